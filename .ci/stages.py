@@ -93,9 +93,9 @@ TABLE = [
 
     Stage("tests", GATE, STRAINS, "the README's test command", from_readme("cargo test --workspace"),
           needs=("clippy",), tools=("linux", "openssl"), locks="debug", variables=DEBUG),
-    Stage("root-tests", GATE, WAITS, "the tests that need root or Docker",
+    Stage("root-tests", GATE, WAITS, "the tests that need root, Docker or libfaketime",
           "cargo test --workspace --test commands -- --ignored --skip ipv6",
-          needs=("clippy",), tools=("linux", "root", "docker"), locks="debug", variables=DEBUG),
+          needs=("clippy",), tools=("linux", "root", "docker", "faketime"), locks="debug", variables=DEBUG),
     Stage("ipv6", GATE, WAITS, "the test that needs IPv6", "cargo test --workspace --test commands -- --ignored ipv6",
           needs=("clippy",), tools=("linux", "ipv6"), locks="debug", variables=DEBUG),
     Stage("chaos", GATE, STRAINS, "nine chaos scenarios of 15 seconds", f"""

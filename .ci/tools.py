@@ -171,5 +171,6 @@ TOOLS: dict[str, Callable[[], list[Path] | None]] = {
     "prometheus": partial(debian, promtool="prometheus"),
     "nats": partial(debian, nats_server="nats-server"),
     "openssl": partial(debian, openssl="openssl"),
+    "faketime": partial(debian, faketime="faketime"),
     "curl": partial(debian, curl="curl"),
 }

@@ -72,6 +72,8 @@ fn everything_that_can_happen_does_and_breaks_no_rule() {
         "{all}"
     );
     let GroupCoverage { processed, redelivered, dead_letters, restored, dropped, rejected, changes, .. } = all.groups;
-    let counts = [processed, redelivered, dead_letters, restored, dropped, rejected, changes];
+    let GroupCoverage { returned, pauses, idle_ends, .. } = all.groups;
+    let counts =
+        [processed, redelivered, dead_letters, restored, dropped, rejected, changes, returned, pauses, idle_ends];
     assert!(counts.into_iter().all(|count| count > 0), "{all}");
 }

@@ -8,8 +8,11 @@
 //! several messages, any of them can be the cause. Each becomes a *suspect*, and uses no attempt. After [`SUSPICIONS_MAX`]
 //! such events, a member gets the message alone, so that its next failure is certain. One event is not enough: most deaths
 //! have other causes, and members work more slowly on single messages.
+//!
+//! **Back-off.** The first failure of a message may be an accident, so the group redelivers it at once. After each further
+//! nack without a delay, the message waits twice as long as before. Such messages also take turns with new ones.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use broky_proto::id::{Offset, VBucketId};
@@ -26,6 +29,9 @@ use crate::take_over::REJOIN_MAX;
 
 /// In a group with `max_attempts`, a message with this many suspicions is delivered alone.
 const SUSPICIONS_MAX: u8 = 2;
+/// The wait after the second failure, and the longest wait.
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
 const NS_PER_MS: i64 = 1_000_000;
 
 /// Whether a message has caused the failure of its delivery.
@@ -87,10 +93,20 @@ impl Delays {
 }
 
 impl Message {
+    /// How long the message waits after its latest failure. `None` unless it has failed repeatedly.
+    pub(crate) fn backoff(&self) -> Option<Duration> {
+        backoff_after(self.failures)
+    }
+
     /// Whether a member must get this message alone, in a group with this `max_attempts`.
     pub(crate) fn is_suspect(&self, max_attempts: u32) -> bool {
         self.suspicions >= SUSPICIONS_MAX && max_attempts > 0
     }
+}
+
+/// How long a message waits after this many failures.
+pub(crate) fn backoff_after(failures: u32) -> Option<Duration> {
+    Some(BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(failures.checked_sub(2)?)).min(BACKOFF_MAX))
 }
 
 impl Group {
@@ -107,6 +123,7 @@ impl Group {
     /// Takes a message back from the member that holds it. The group redelivers the message at the time `until`, or at
     /// once if `until` is `None`.
     pub(crate) fn fail(&mut self, key: Key<Message>, blame: Blame, until: Option<Timestamp>) {
+        self.ensure_partition(key);
         let message = &mut self.messages[key];
         match blame {
             Blame::None => {}
@@ -170,15 +187,19 @@ impl Group {
         let late = self.members.all.iter().filter(|(_, member)| is_late(self, member));
         for member in late.map(|(key, _)| key).collect::<Vec<_>>() {
             let blame = Blame::among(self.members.all[member].outstanding);
+            let mut failed = BTreeSet::new();
             while let Some(key) = self.members.all[member].held.first()
                 && is_late(self, &self.members.all[member])
             {
-                let Message { vbucket, offset, is_begun, .. } = self.messages[key];
+                let Message { vbucket, offset, token, is_begun, .. } = self.messages[key];
+                failed.insert((token, offset));
+                self.announce_taken(member, vbucket, offset);
                 // A member that still hangs on one message has begun no other one.
                 let is_cause = *self.members.all[member].hangs_on.get_or_insert((vbucket, offset)) == (vbucket, offset);
                 let blame = if is_cause { blame } else { Blame::Suspect };
                 self.fail(key, if is_begun { Blame::Certain } else { blame }, None);
             }
+            self.recall_after(member, &failed);
             if self.members.set_presence(member, Presence::Silent) {
                 self.partitions.handle_left(member, &mut self.members);
             }

@@ -8,7 +8,7 @@ use thiserror::Error;
 use crate::backlog::{Fill, Place};
 use crate::group::Group;
 use crate::message::State;
-use crate::options::{Mode, Options};
+use crate::options::Options;
 use crate::take_over::TakeOver;
 
 /// Why a group rejects an update. The group has not changed.
@@ -114,7 +114,7 @@ impl Group {
             }
         }
         for (key, state) in states {
-            if self.options.mode == Mode::KeyAffinity {
+            if self.needs_partition(key) {
                 self.enter_partition(key);
             }
             self.transition(key, state);

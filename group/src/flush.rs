@@ -52,10 +52,12 @@ impl Group {
     /// Puts all actions that are possible now into `out`: deliveries, dead letters, gap reports and records. Call this
     /// after each batch of events, such as new messages or acks, and after [`Group::handle_timeout`].
     pub fn flush(&mut self, now: Timestamp, out: &mut Outbox) {
+        self.drop_expired();
         if self.take_over.is_none() {
             self.assign(now, out);
             self.push_dead_letters(out);
         }
+        self.flush_recalls(now, out);
         self.enforce_limit();
         self.watch_history(now);
         if self.take_over.is_none() {
@@ -74,7 +76,16 @@ impl Group {
         let take_over = self.take_over.as_ref().map(|take_over| take_over.until);
         let store = self.next_store().into_iter().chain(self.backlog.period_end).min();
         let credit = self.members.first_credit_deadline().map(|(deadline, _)| deadline);
-        let times = [deadline, delay, take_over, store, credit, self.members.waits_until, self.gaps.deadline];
+        let times = [
+            deadline,
+            delay,
+            take_over,
+            store,
+            credit,
+            self.members.waits_until,
+            self.gaps.deadline,
+            self.recalls.due_at,
+        ];
         times.into_iter().flatten().min()
     }
 
@@ -167,6 +178,7 @@ impl Group {
         {
             let message = &mut self.messages[key];
             self.members.all[holder].is_isolated = message.is_suspect(self.options.max_attempts);
+            self.schedule.owes_fresh = message.backoff().is_some();
             message.attempts = message.attempts.saturating_add(1);
             self.stats.deliveries += 1;
             self.stats.redeliveries += u64::from(message.attempts > 1);

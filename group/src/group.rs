@@ -11,14 +11,16 @@ use broky_proto::time::Timestamp;
 use crate::attempts::Delays;
 use crate::backlog::{Backlog, Fill, Load, Room};
 use crate::clock::Clock;
+use crate::expiry::Expiries;
 use crate::flush::Records;
 use crate::gaps::Gaps;
 use crate::members::{Member, MemberId, MemberStatus, Members};
 use crate::message::{DeadReason, Message, Queue, State};
-use crate::options::{Mode, Options};
+use crate::options::Options;
 use crate::outbox::Gap;
 use crate::partitions::Partitions;
 use crate::pool::{Key, List, Pool};
+use crate::recall::{Recall, Recalls};
 use crate::record::Timeline;
 use crate::take_over::TakeOver;
 use crate::vbucket::{Known, VBuckets};
@@ -91,6 +93,8 @@ pub struct Group {
     pub(crate) room: Room,
     pub(crate) fill: Fill,
     pub(crate) delays: Delays,
+    pub(crate) expiries: Expiries,
+    pub(crate) recalls: Recalls,
     pub(crate) timeline: Timeline,
     /// The latest reading of the wall clock.
     pub(crate) clock: Clock,
@@ -116,6 +120,8 @@ pub(crate) struct Schedule {
     delayed: BTreeSet<(Timestamp, VBucketId, Offset)>,
     /// Messages that the next [`Group::flush`] pushes as dead letters.
     dead_letters: List<Message>,
+    /// Whether the latest delivery was of a message that keeps failing. A new message is next then.
+    pub(crate) owes_fresh: bool,
 }
 
 impl Schedule {
@@ -158,6 +164,8 @@ impl Group {
             room: Room::default(),
             fill: Fill::default(),
             delays: Delays::default(),
+            expiries: Expiries::default(),
+            recalls: Recalls::default(),
             timeline: Timeline { started_at: clock.unix_ns, has_own_clock: true, ..Timeline::default() },
             clock,
             own_clock: clock,
@@ -237,6 +245,7 @@ impl Group {
 
     /// Changes the state of a message, and updates all lists and counters that depend on the state.
     pub(crate) fn transition(&mut self, key: Key<Message>, to: State) {
+        self.end_recall(key, Recall::None);
         let message = &mut self.messages[key];
         let from = std::mem::replace(&mut message.state, to);
         let (vbucket, offset, partition) = (message.vbucket, message.offset, message.partition);
@@ -299,6 +308,7 @@ impl Group {
         self.mark_changed(key);
         self.backlog.remove(&mut self.messages, key);
         let message = self.messages.remove(key);
+        self.expiries.remove(&message);
         if let Some(partition) = message.partition {
             self.partitions.handle_settled(partition, message.is_retry, &mut self.members);
         }
@@ -319,6 +329,7 @@ impl Group {
         let to = match (&message.body, message.dead, until) {
             (None, ..) => return self.release_unread(key, until),
             (Some(_), Some(_), _) => State::DeadLetterDue,
+            (Some(_), None, _) if message.expires_at < self.clock.unix_ns => return self.expire(key),
             (Some(_), None, Some(until)) => State::Delayed { until },
             (Some(_), None, None) => State::Queued,
         };
@@ -355,12 +366,25 @@ impl Group {
 
     /// The next message to deliver, and the member that receives it.
     pub(crate) fn next_assignment(&mut self, now: Timestamp) -> Option<(Key<Message>, Key<Member>)> {
-        let is_suspect = |key| self.messages[key].is_suspect(self.options.max_attempts);
-        match self.options.mode {
-            Mode::KeyAffinity => self.partitions.next(&mut self.members, is_suspect),
-            Mode::RoundRobin | Mode::Exclusive => {
-                let key = self.schedule.queue.first()?;
-                Some((key, if is_suspect(key) { self.members.next_idle() } else { self.members.next_in_turn(now) }?))
+        loop {
+            let fresh = self.schedule.queue.first_fresh().filter(|_| self.schedule.owes_fresh);
+            if self.is_ordered() && fresh.is_none() && self.members.has_ready_partition() {
+                let is_suspect = |key| self.messages[key].is_suspect(self.options.max_attempts);
+                return self.partitions.next(&mut self.members, is_suspect);
+            }
+            let key = fresh.or(self.schedule.queue.first())?;
+            let message = &self.messages[key];
+            if self.is_ordered() && self.partitions.contains(message.token) {
+                // An earlier message of the key_partition has failed.
+                self.transition(key, State::Unread);
+                self.enter_partition(key);
+                self.transition(key, State::Queued);
+            } else if message.is_suspect(self.options.max_attempts) {
+                return Some((key, self.members.next_idle()?));
+            } else if message.recall == Recall::Returned {
+                return Some((key, self.members.least_busy()?));
+            } else {
+                return Some((key, self.members.next_in_turn(now)?));
             }
         }
     }
@@ -376,6 +400,8 @@ impl Group {
         let mut outstanding = Load::default();
         for (_, member) in self.members.all.iter() {
             assert_eq!(member.held.iter(&self.messages).count(), member.outstanding, "messages of {:?}", member.id);
+            let asked = member.held.iter(&self.messages).filter(|key| self.messages[*key].recall == Recall::Asked);
+            assert_eq!(asked.count(), member.recalled, "recalls of {:?}", member.id);
             member.held.iter(&self.messages).for_each(|key| outstanding.add(&self.messages[key]));
         }
         assert_eq!(outstanding, self.schedule.outstanding, "each held message is counted");

@@ -88,6 +88,7 @@ impl Group {
             None => self.members.insert(id, name, weight, credit),
         };
         self.members.all[key].confirms_gaps = confirms_gaps;
+        self.members.all[key].takes_recalls = false;
         self.gaps.handle_connection(id);
         self.partitions.handle_joined(key, &mut self.members);
         if self.take_over.is_some() {

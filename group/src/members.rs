@@ -85,6 +85,10 @@ pub(crate) struct Member {
     /// Whether the member announced in its latest join that it confirms gap notices. If not, the group treats a notice
     /// as confirmed as soon as it is sent.
     pub(crate) confirms_gaps: bool,
+    /// Whether the member announced in its latest join that it answers recalls.
+    pub(crate) takes_recalls: bool,
+    /// The number of messages whose recall the member has not answered.
+    pub(crate) recalled: usize,
     /// The number of messages that the member holds.
     pub(crate) outstanding: usize,
     /// The messages that the member holds, in the order of their delivery.
@@ -148,6 +152,8 @@ impl Members {
             weight,
             credit,
             confirms_gaps: false,
+            takes_recalls: false,
+            recalled: 0,
             outstanding: 0,
             held: List::default(),
             is_isolated: false,
@@ -220,6 +226,28 @@ impl Members {
     /// The member that gets a suspect message: the next one in the round robin that holds no message.
     pub(crate) fn next_idle(&self) -> Option<Key<Member>> {
         self.first_in_turn(|member| self.may_receive(member) && member.outstanding == 0)
+    }
+
+    /// The member that gets a returned message: the one that holds the fewest.
+    pub(crate) fn least_busy(&self) -> Option<Key<Member>> {
+        let ready = self.all.iter().filter(|(_, member)| self.may_receive(member));
+        ready.min_by_key(|(_, member)| (member.outstanding, self.turn(member))).map(|(key, _)| key)
+    }
+
+    /// The number of the idle members, and their credit. `None` when there is none. Also `None` when weights differ, because
+    /// the shares come first then.
+    pub(crate) fn idle_peers(&self) -> Option<(usize, usize)> {
+        let members = || self.all.iter().map(|(_, member)| member);
+        let is_idle = |it: &&Member| it.presence == Presence::Active && it.outstanding == 0 && self.may_receive(it);
+        let (idle, credit) =
+            members().filter(is_idle).fold((0, 0), |(idle, credit), it| (idle + 1, credit + it.capacity()));
+        let weight = members().next()?.weight;
+        (idle > 0 && members().all(|member| member.weight == weight)).then_some((idle, credit))
+    }
+
+    /// Whether a key_partition has a message for a member.
+    pub(crate) fn has_ready_partition(&self) -> bool {
+        self.all.iter().any(|(_, member)| member.ready.first().is_some())
     }
 
     /// Chooses the member that gets a gap notice: the next one in the round robin, even if it has no credit. Skips

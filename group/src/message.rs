@@ -8,6 +8,7 @@ use crate::backlog::Place;
 use crate::members::{Member, MemberId};
 use crate::partitions::Partition;
 use crate::pool::{Key, List, Pool};
+use crate::recall::Recall;
 
 /// Why a message became a dead letter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -43,11 +44,14 @@ pub(crate) enum State {
 pub(crate) struct Message {
     pub(crate) vbucket: VBucketId,
     pub(crate) offset: Offset,
-    /// The token (hash) of the `key_partition`. Valid only with `body`.
+    /// The token (hash) of the `key_partition`. Valid only with `body`, or after a claim.
     pub(crate) token: Token,
     /// When the leader stored the message, in Unix nanoseconds. Valid only with `body`.
     pub(crate) stored_at: i64,
+    /// When the time to live ends, in Unix nanoseconds. `i64::MAX` for a message without one.
+    pub(crate) expires_at: i64,
     pub(crate) state: State,
+    pub(crate) recall: Recall,
     pub(crate) place: Place,
     /// How often members have received this message.
     pub(crate) attempts: u32,
@@ -66,8 +70,8 @@ pub(crate) struct Message {
     /// Why the group has made this message a dead letter. `None` for all other messages. The reason can be set while
     /// `body` is still `None`; the coordinator then reads the message from the log before it pushes the dead letter.
     pub(crate) dead: Option<DeadReason>,
-    /// The entry of the message's `key_partition` in `Partitions`. Used only in the mode `key_affinity`. `None` until
-    /// the coordinator knows which key_partition the message has.
+    /// The entry of the message's `key_partition` in `Partitions`. `None` in the mode `round_robin`, and until the
+    /// coordinator knows the key_partition. In the mode `exclusive`, only a key_partition with a failed message has one.
     pub(crate) partition: Option<Key<Partition>>,
     /// The encoded message. `None` until the coordinator has read it from the log.
     pub(crate) body: Option<Bytes>,
@@ -80,7 +84,9 @@ impl Message {
             offset,
             token: Token::default(),
             stored_at: 0,
+            expires_at: i64::MAX,
             state: State::Unread,
+            recall: Recall::None,
             place: Place::Log,
             attempts,
             failures: 0,
@@ -119,6 +125,10 @@ impl Queue {
 
     pub(crate) fn first(&self) -> Option<Key<Message>> {
         self.again.first().or(self.fresh.first())
+    }
+
+    pub(crate) fn first_fresh(&self) -> Option<Key<Message>> {
+        self.fresh.first()
     }
 
     /// Whether a message waits that no member has received.

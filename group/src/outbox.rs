@@ -12,6 +12,9 @@ use crate::record::{Progress, Roster};
 /// the outbox.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Outbox {
+    /// Messages to recall from members, before the assignments. Answers go to [`Group::handle_returned`](crate::Group::handle_returned)
+    /// and [`Group::handle_kept`](crate::Group::handle_kept).
+    pub recalls: Vec<(MemberId, VBucketId, Offset)>,
     /// Messages to send to members, in this order.
     pub assignments: Vec<Assignment>,
     /// Messages to push to the dead letter key, once the next batch of records is committed. Retry each push until the message is committed, then call

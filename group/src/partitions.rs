@@ -12,6 +12,9 @@
 //! failed message is settled. While a redelivery is delayed, or a dead letter is not yet committed, the group delivers
 //! nothing of that key_partition.
 //!
+//! An exclusive group delivers in the order of arrival. Its key_partitions get an entry only from a failure on. They have no
+//! share of the credit, and their new messages follow a redelivery at once.
+//!
 //! Two key_partitions with the same token (hash) count as one. Each keeps its order, but a failure in one blocks both.
 
 use std::collections::BTreeMap;
@@ -21,6 +24,7 @@ use broky_proto::planted::Bug;
 
 use crate::members::{Member, Members};
 use crate::message::{Message, Queue, State};
+use crate::options::Mode;
 use crate::pool::{Key, Pool};
 
 /// One key_partition may use only an eighth of a member's credit for new messages, so that it cannot stall the others.
@@ -30,6 +34,8 @@ const CREDIT_PARTS: usize = 8;
 pub(crate) struct Partition {
     token: Token,
     queue: Queue,
+    /// Whether new messages wait for `outstanding_max` and `retries`. False in an exclusive group.
+    is_paced: bool,
     /// The member that receives the messages of this key_partition. The group may change the owner only while the owner
     /// holds none of these messages.
     owner: Option<Key<Member>>,
@@ -47,13 +53,16 @@ pub(crate) struct Partition {
     /// The number of unsettled messages that a member gave back for redelivery, or did not settle in time. Until these
     /// messages are settled, new messages of the key_partition wait.
     retries: usize,
-    /// The number of messages that wait for a delayed redelivery, or for the commit of their dead letter. Meanwhile,
-    /// all messages of the key_partition wait.
+    /// The number of messages that wait for a delayed redelivery, the commit of their dead letter, or the answer to their
+    /// recall. Meanwhile, all messages of the key_partition wait.
     suspended: usize,
 }
 
 impl Partition {
     fn next(&self) -> Option<Key<Message>> {
+        if !self.is_paced {
+            return self.queue.first().filter(|_| self.suspended == 0);
+        }
         // Double the limit for redeliveries, to avoid a deadlock. Messages that follow the failed one may already fill
         // the normal limit. A member that processes in order cannot settle these messages until it receives the failed
         // one again.
@@ -74,8 +83,9 @@ pub(crate) struct Partitions {
 impl Partitions {
     /// Adds one unsettled message to the key_partition with this token (hash). Creates the key_partition's entry if
     /// needed.
-    pub(crate) fn admit(&mut self, token: Token, is_retry: bool) -> Key<Partition> {
-        let new = || Partition { token, outstanding_max: 1, ..Partition::default() };
+    pub(crate) fn admit(&mut self, token: Token, is_retry: bool, mode: Mode) -> Key<Partition> {
+        let new =
+            || Partition { token, is_paced: mode == Mode::KeyAffinity, outstanding_max: 1, ..Partition::default() };
         let key = *self.by_token.entry(token).or_insert_with(|| self.all.insert(new()));
         let partition = &mut self.all[key];
         partition.unsettled += 1;
@@ -87,6 +97,21 @@ impl Partitions {
     /// is settled.
     pub(crate) fn handle_failed(&mut self, key: Key<Partition>) {
         self.all[key].retries += 1;
+    }
+
+    /// Stops the deliveries of a key_partition for one recalled message.
+    pub(crate) fn suspend(&mut self, key: Key<Partition>, members: &mut Members) {
+        self.all[key].suspended += 1;
+        self.withdraw(key, members);
+    }
+
+    /// Undoes [`Partitions::suspend`]. The caller must place the key_partition afterwards.
+    pub(crate) fn resume(&mut self, key: Key<Partition>) {
+        self.all[key].suspended -= 1;
+    }
+
+    pub(crate) fn contains(&self, token: Token) -> bool {
+        self.by_token.contains_key(&token)
     }
 
     /// Whether a message that no member has received waits in the key_partition with this token (hash).
@@ -205,7 +230,7 @@ impl Partitions {
     ///
     /// Before adding the key_partition, chooses its owner again, unless a member holds one of its messages. A
     /// key_partition that is already in the list keeps its owner and position, unless `is_free` is true.
-    fn place(&mut self, key: Key<Partition>, members: &mut Members, is_free: bool) {
+    pub(crate) fn place(&mut self, key: Key<Partition>, members: &mut Members, is_free: bool) {
         let has_next = self.all[key].next().is_some();
         if is_free || !has_next {
             self.withdraw(key, members);

@@ -86,11 +86,31 @@ impl Group {
         let until = self.delays.0.get(&(message.vbucket, message.offset)).copied();
         if message.partition.is_none() {
             message.is_retry |= was_passed;
-            if self.options.mode == Mode::KeyAffinity {
+            if self.needs_partition(key) {
                 self.enter_partition(key);
             }
         }
         self.release(key, until);
+    }
+
+    /// Whether a message that no member holds waits in the queue of its key_partition.
+    pub(crate) fn needs_partition(&self, key: Key<Message>) -> bool {
+        let message = &self.messages[key];
+        match self.options.mode {
+            Mode::RoundRobin => false,
+            Mode::KeyAffinity => true,
+            Mode::Exclusive => message.is_retry || message.failures > 0,
+        }
+    }
+
+    /// In an exclusive group, adds a message that a member holds to its key_partition.
+    pub(crate) fn ensure_partition(&mut self, key: Key<Message>) {
+        let message = &mut self.messages[key];
+        if self.options.mode == Mode::Exclusive && message.partition.is_none() {
+            let partition = self.partitions.admit(message.token, message.is_retry, self.options.mode);
+            message.partition = Some(partition);
+            self.partitions.handle_transition(partition, State::Unread, message.state, &mut self.members);
+        }
     }
 
     /// Adds a message to its key_partition, after the earlier messages.
@@ -98,7 +118,7 @@ impl Group {
         let message = &mut self.messages[key];
         // Redeliveries come first, so this message would overtake an earlier one whose delivery was not recorded.
         message.is_retry = message.is_retry && !self.partitions.has_fresh(message.token);
-        message.partition = Some(self.partitions.admit(message.token, message.is_retry));
+        message.partition = Some(self.partitions.admit(message.token, message.is_retry, self.options.mode));
     }
 
     /// Handles a gap in the group's subscription: reports the offsets `from..to` as lost. Leaves out messages that a

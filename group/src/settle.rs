@@ -7,7 +7,7 @@ use broky_proto::id::{Epoch, Offset, VBucketId};
 use broky_proto::time::Timestamp;
 use thiserror::Error;
 
-use crate::attempts::Blame;
+use crate::attempts::{Blame, backoff_after};
 use crate::group::Group;
 use crate::members::{Member, MemberId, Presence};
 use crate::message::{DeadReason, Message};
@@ -27,7 +27,7 @@ pub struct Session {
 /// A negative acknowledgement. It tells the group how to handle a message that the member could not process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Nack {
-    /// The group redelivers the message at once.
+    /// The group redelivers the message at once after its first failure, and with a growing delay after later ones.
     Now,
     /// The group redelivers the message after a delay.
     After(Duration),
@@ -49,17 +49,6 @@ impl Group {
         if let Some(key) = self.worked_on(now, from, vbucket, offset) {
             self.stats.acks += 1;
             self.settle(key);
-        }
-    }
-
-    /// Settles a message that is past its time to live. [`Group::flush`] has just assigned this message to `member`,
-    /// but the caller must not send it. The member gets its credit back.
-    pub fn expire(&mut self, member: MemberId, vbucket: VBucketId, offset: Offset) {
-        if let Some(key) = self.held(Session { member, epoch: self.epoch }, vbucket, offset) {
-            self.stats.expired += 1;
-            self.stats.deliveries -= 1;
-            self.settle(key);
-            self.grant(member, 1);
         }
     }
 
@@ -101,9 +90,14 @@ impl Group {
         if nack == Nack::DeadLetter && self.options.dead_letter_key.is_empty() {
             return Err(NackError::NoDeadLetterKey);
         }
-        let Some(key) = self.worked_on(now, from, vbucket, offset) else { return Ok(()) };
+        let held = self.worked_on(now, from, vbucket, offset);
+        if let Some(member) = self.members.find(from.member).filter(|_| self.is_ordered() && nack != Nack::DeadLetter) {
+            self.announce_taken(member, vbucket, offset);
+            self.recall_after(member, &held.map(|key| (self.messages[key].token, offset)).into_iter().collect());
+        }
+        let Some(key) = held else { return Ok(()) };
         let until = match nack {
-            Nack::Now => None,
+            Nack::Now => backoff_after(self.messages[key].failures.saturating_add(1)).map(|delay| now.plus(delay)),
             Nack::After(delay) => Some(now.plus(delay)),
             Nack::DeadLetter => {
                 self.messages[key].dead = Some(DeadReason::Rejected);
@@ -126,7 +120,13 @@ impl Group {
 
     /// Like [`Group::held`], and records the member's progress. A member can still work through messages that the group has
     /// taken back. Its present messages wait behind those, so their deadlines begin anew.
-    fn worked_on(&mut self, now: Timestamp, from: Session, vbucket: VBucketId, offset: Offset) -> Option<Key<Message>> {
+    pub(crate) fn worked_on(
+        &mut self,
+        now: Timestamp,
+        from: Session,
+        vbucket: VBucketId,
+        offset: Offset,
+    ) -> Option<Key<Message>> {
         let held = self.held(from, vbucket, offset);
         let member = self.members.find(from.member).filter(|_| from.epoch == self.epoch)?;
         if let Some(key) = held.or(self.members.all[member].held.first()) {

@@ -165,8 +165,11 @@ impl Group {
             message.failures = message.failures.saturating_sub(1);
         }
         message.attempts = message.attempts.max(attempt).max(1);
+        if message.body.is_none() {
+            message.token = token;
+        }
         if has_affinity && message.partition.is_none() {
-            message.partition = Some(self.partitions.admit(token, message.is_retry));
+            message.partition = Some(self.partitions.admit(token, message.is_retry, self.options.mode));
         }
         if let Some(take_over) = self.take_over.as_mut().filter(|_| has_affinity) {
             take_over.claimed.entry(token).and_modify(|last| *last = offset.max(*last)).or_insert(offset);

@@ -135,3 +135,44 @@ def test_exception_in_a_handler_reaches_the_requester_and_the_log(client, caplog
     assert "Traceback" in caplog.text and "it is not a request" in caplog.text
     client.close()
     until(lambda: not server.is_alive())
+
+
+@pytest.mark.parametrize("mode", ["key_affinity", "exclusive"])
+def test_failure_keeps_the_order_of_work(client, mode):
+    member, done = client.group("work", "jobs", mode=mode), []
+    for number in range(1, 6):
+        client.push("jobs", str(number))
+    member.receive(SECONDS).nack()
+    for _ in range(5):
+        with member.receive(SECONDS) as job:
+            done.append(job.text)
+    assert done == ["1", "2", "3", "4", "5"]
+
+
+def test_job_that_always_fails_starves_no_other(client):
+    member, attempts = client.group("work", "jobs", credit=1), 0
+    client.push("jobs", "poison")
+    client.push("jobs", "good")
+    while (job := member.receive(SECONDS)).text == "poison":
+        attempts += 1
+        assert attempts < 10
+        job.nack()
+
+
+def test_idle_member_gets_the_jobs_that_wait_in_a_busy_one(client):
+    busy = client.group("work", "jobs")
+    for number in range(10):
+        client.push("jobs", str(number))
+    with busy.receive(SECONDS):
+        idle = client.group("work")
+        for _ in range(9):
+            with idle.receive(SECONDS) as job:
+                assert job.attempt == 1
+
+
+def test_job_that_expires_inside_a_member_is_skipped(client):
+    member = client.group("work", "jobs")
+    client.push("jobs", "stale", ttl=0.3)
+    client.push("jobs", "fresh")
+    time.sleep(0.8)
+    assert member.receive(SECONDS).text == "fresh"

@@ -3,7 +3,7 @@
 //! | line | effect |
 //! |---|---|
 //! | `ack ID` | the message is processed |
-//! | `nack ID`, `nack ID 30s` | the group delivers the message again: at once, or after this time |
+//! | `nack ID`, `nack ID 30s` | the group delivers the message again: after its back-off, or after this time |
 //! | `dead-letter ID` | the group pushes the message to its dead letter key |
 //! | `extend ID` | the deadline of the message begins anew |
 //!

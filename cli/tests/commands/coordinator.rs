@@ -14,7 +14,7 @@ use crate::process::{Process, command, until};
 const KEY: &str = "job.x";
 
 /// The index of the node that coordinates the group `workers`.
-fn coordinator(cluster: &Cluster) -> usize {
+pub(crate) fn coordinator(cluster: &Cluster) -> usize {
     let path = "/explain?key=x&partition=!system/group/workers";
     let leader = until("the group's vbucket has a leader", || {
         Some(report(cluster.admin(0), path)?["leader"].as_str()?.to_owned())

@@ -23,6 +23,7 @@ mod first;
 mod group_changes;
 mod group_end;
 mod groups;
+mod jobs;
 mod json;
 mod leaving;
 mod limits;

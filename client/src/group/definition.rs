@@ -48,6 +48,11 @@ impl GroupDefinition {
         self.options.get("dead_letter_key").map(String::as_str).filter(|key| !key.is_empty())
     }
 
+    /// Whether the group keeps the messages of each key_partition in order.
+    pub(super) fn is_ordered(&self) -> bool {
+        self.options.get("mode").is_some_and(|mode| mode != "round_robin")
+    }
+
     /// The options for a rejoin, from which the coordinator creates the group again if its records are lost. During an
     /// upgrade, the next coordinator may be an older node. So newer options are omitted while they have their defaults.
     /// An empty `dead_letter_key` is omitted too, because an older node demands the permission to push to it.

@@ -17,9 +17,10 @@ use std::collections::hash_map::Entry;
 use std::time::{Duration, Instant};
 
 use broky_proto::id::{Offset, Token, VBucketId};
-use broky_proto::v1::{HeldMessage, SettleKind, Settlement};
+use broky_proto::v1::{HeldMessage, MessagePlace, SettleKind, Settlement};
 use rustc_hash::{FxHashMap, FxHashSet};
 
+use super::failures::Failures;
 use super::recent::{Recent, Settled};
 
 /// Identifies a message by its position in the log.
@@ -77,6 +78,8 @@ pub(super) struct Ledger {
     unsent: Vec<Settlement>,
     /// The next request extends the deadlines of these messages.
     extended: FxHashSet<MessageId>,
+    /// Follows the nacks in `unsent`.
+    pub(super) failures: Failures,
 }
 
 impl Ledger {
@@ -100,7 +103,7 @@ impl Ledger {
             return None;
         }
         if let Some(decision) = self.recent.find(id).and_then(|settled| settled.to_repeat(now)) {
-            self.unsent.push(settlement(id, decision));
+            self.send(id, token, decision);
             return None;
         }
         self.deliveries += 1;
@@ -111,6 +114,11 @@ impl Ledger {
     /// The number of the group's deliveries of a held message, including those that the ledger has hidden.
     pub(super) fn attempt(&self, delivery: Delivery) -> Option<u32> {
         self.held.get(&delivery.id).filter(|held| held.delivery == delivery.number).map(|held| held.attempt)
+    }
+
+    /// Whether the member holds a message.
+    pub(super) fn holds(&self, id: MessageId) -> bool {
+        self.held.contains_key(&id)
     }
 
     /// Whether the member still holds the message of this delivery.
@@ -126,7 +134,7 @@ impl Ledger {
             return;
         }
         let Held { token, attempt, is_outdated: false, .. } = held.remove() else { return };
-        self.unsent.push(settlement(id, decision));
+        self.send(id, token, decision);
         // `recent` hides redeliveries from the application. A nack without a delay asks for one, so do not record it.
         if decision != NACK {
             self.recent.insert(Settled { id, token, attempt, decision, at: now });
@@ -136,6 +144,7 @@ impl Ledger {
     /// Forgets all settlements, because after a seek the group delivers settled messages again.
     pub(super) fn handle_seek(&mut self) {
         self.recent = Recent::default();
+        self.failures.clear();
         self.unsent.clear();
         self.extended.clear();
         self.held.values_mut().for_each(|held| held.is_outdated = true);
@@ -208,12 +217,14 @@ impl Ledger {
         self.credit_left = self.credit_free().max(1);
         self.extended.clear();
         self.unsent.clear();
+        self.failures.clear();
         self.recent.drop_index();
         let mut reported = Vec::new();
         for settled in self.recent.since(since) {
             let Some(decision) = settled.to_repeat(now) else { continue };
             reported.push(held_message(settled.id, settled.token, settled.attempt));
             self.unsent.push(settlement(settled.id, decision));
+            self.failures.note(settled.id, settled.token, decision);
         }
         // The coordinator's deadlines assume that the member processes the list in order.
         let mut current: Vec<_> = self.held.iter().filter(|(_, held)| !held.is_outdated).collect();
@@ -227,10 +238,21 @@ impl Ledger {
         self.held.len()
     }
 
+    fn send(&mut self, id: MessageId, token: Token, decision: Decision) {
+        self.unsent.push(settlement(id, decision));
+        self.failures.note(id, token, decision);
+    }
+
     /// The credit that the member can add: `credit_max`, less the messages that the member holds, and less the messages
     /// that the node may still send.
     fn credit_free(&self) -> u64 {
         self.credit_max.saturating_sub(self.held.len() as u64 + self.credit_left)
+    }
+}
+
+impl MessageId {
+    pub(super) fn place(self) -> MessagePlace {
+        MessagePlace { vbucket: self.vbucket.0.into(), offset: self.offset.0 }
     }
 }
 

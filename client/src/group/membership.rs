@@ -3,20 +3,23 @@
 //!
 //! Settlements wait in the [`Ledger`] until the transport can send. So one request contains many of them. Received
 //! messages wait in this state until the application takes them. The credit limits their number.
+//!
+//! A waiting message leaves the queue unseen when the coordinator recalls it, or when its time to live ends.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use broky_proto::id::{ClusterId, Epoch, Lineage, VBucketId};
+use broky_proto::id::{ClusterId, Epoch, Lineage, Token, VBucketId};
 use broky_proto::v1::{self, Join, Settle, consume_request::Request};
 use bytes::Bytes;
+use rustc_hash::FxHashSet;
 
 use super::definition::GroupDefinition;
 use super::error::GroupError;
 use super::ledger::Ledger;
 pub use super::ledger::{Decision, Delivery, MessageId};
 use super::recent::Unstored;
-use super::response::{Response, invalid};
+use super::response::{Arrived, Response, invalid};
 use crate::subscription::{Gap, Received};
 
 /// A safety limit against a node that ignores the member's credit. When a member holds more unsettled messages than
@@ -45,6 +48,10 @@ pub struct Membership {
     /// progress is lost. `None` until a coordinator has reported a lineage.
     lineage: Option<Lineage>,
     unstored: Unstored,
+    /// Whether the coordinator sends recalls, and reads the answers to them.
+    has_recalls: bool,
+    /// The fields `returned`, `kept` and `expired` of the next request.
+    answers: Settle,
     messages: VecDeque<Delivered>,
     /// Gaps that wait until the application takes them: at most one for each vbucket.
     gaps: BTreeMap<VBucketId, Gap>,
@@ -68,6 +75,9 @@ pub enum Next {
 pub struct Delivered {
     /// Identifies the message in its settlement.
     pub delivery: Delivery,
+    /// The hash of the key_partition.
+    pub token: Token,
+    expires_at: Option<Instant>,
     pub(super) attempt: u32,
     /// The epoch of the coordinator that sent the message.
     pub(super) coordinator: Epoch,
@@ -86,8 +96,11 @@ impl Membership {
     /// before sends the group's latest definition instead of its own, because an update may have changed the group.
     pub fn begin(&mut self, join: &Join, now: Instant) -> Join {
         self.epoch = None;
+        self.answers = Settle::default();
+        // No answer to the old stream's nacks will come. The coordinator delivers the omitted messages again, in order.
+        self.drop_waiting(|ledger, waiting| ledger.failures.holds_back(waiting.token));
         let (held, credit) = self.ledger.rejoin(self.unstored.since(), now);
-        let join = Join { held, credit, ..join.clone() };
+        let join = Join { held, credit, takes_recalls: true, ..join.clone() };
         if self.cluster.is_none() {
             return join;
         }
@@ -104,15 +117,37 @@ impl Membership {
         self.take(Response::decode(bytes)?, now)
     }
 
-    /// Takes the next gap or message. The next request confirms a gap.
-    pub fn take_next(&mut self) -> Option<Next> {
+    /// Takes the next gap or message. The next request confirms a gap, and reports the expired messages that this call has skipped.
+    pub fn take_next(&mut self, now: impl Fn() -> Instant) -> Option<Next> {
         if let Some((_, gap)) = self.gaps.pop_first() {
             self.taken_gaps.insert(gap.vbucket, gap);
             return Some(Next::Gap(gap));
         }
-        let mut waiting = self.messages.pop_front()?;
-        waiting.attempt = self.ledger.attempt(waiting.delivery).unwrap_or(waiting.attempt);
-        Some(Next::Message(waiting))
+        loop {
+            let index = self.messages.iter().position(|waiting| !self.ledger.failures.holds_back(waiting.token))?;
+            let mut waiting = self.messages.remove(index)?;
+            if waiting.expires_at.is_none_or(|end| now() < end) {
+                waiting.attempt = self.ledger.attempt(waiting.delivery).unwrap_or(waiting.attempt);
+                return Some(Next::Message(waiting));
+            }
+            if self.has_recalls && self.epoch.is_some() {
+                self.ledger.forget(waiting.delivery);
+                self.answers.expired.push(waiting.delivery.id.place());
+            } else {
+                self.ledger.settle(waiting.delivery, Decision::Ack, now());
+            }
+        }
+    }
+
+    /// Whether the member keeps the order of work within each key_partition.
+    #[must_use]
+    pub fn is_ordered(&self) -> bool {
+        self.ledger.failures.is_answered()
+    }
+
+    /// The number of messages that wait for the application.
+    pub(super) fn waiting(&self) -> usize {
+        self.messages.len()
     }
 
     /// Queues the application's decision about a message.
@@ -171,10 +206,14 @@ impl Membership {
                 self.prepare_leave();
                 return Err(loss);
             }
+            self.has_recalls = response.sends_recalls;
             (self.cluster, self.lineage) = (Some(cluster), response.lineage.or(self.lineage));
         }
         if let Some(definition) = response.definition {
             self.handle_definition(definition);
+        }
+        if response.joined.is_some() {
+            self.ledger.failures.set_answered(self.has_recalls && self.definition.is_ordered());
         }
         let Some(coordinator) = self.epoch else {
             return Err(invalid("a response before the confirmation"));
@@ -186,16 +225,51 @@ impl Membership {
             let known = self.gaps.entry(gap.vbucket).or_insert(gap);
             *known = Gap { from: known.from.min(gap.from), to: known.to.max(gap.to), ..gap };
         }
+        self.handle_recalls(&response.recalled);
         for arrived in response.messages {
             if let Some(delivery) = self.ledger.handle_message(arrived.id, arrived.token, arrived.attempt, now) {
-                let (attempt, message) = (arrived.attempt, arrived.message);
-                self.messages.push_back(Delivered { delivery, attempt, coordinator, message });
+                // Both times come from the cluster, so the member's own wall clock does not matter.
+                let age = |stored_at| response.time.and_then(|time| u64::try_from(time.saturating_sub(stored_at)).ok());
+                let left = |(stored_at, life): (i64, Duration)| {
+                    life.saturating_sub(Duration::from_nanos(age(stored_at).unwrap_or(0)))
+                };
+                let expires_at = arrived.life.and_then(|life| now.checked_add(left(life)));
+                let Arrived { token, attempt, message, .. } = arrived;
+                self.messages.push_back(Delivered { delivery, token, expires_at, attempt, coordinator, message });
             }
         }
         if self.ledger.held() > HELD_MAX {
             return Err(invalid("more messages than the credit allows"));
         }
         Ok(())
+    }
+
+    /// Returns the recalled messages that wait, and keeps those that the application has begun.
+    fn handle_recalls(&mut self, recalled: &[MessageId]) {
+        if recalled.is_empty() {
+            return;
+        }
+        let wanted: FxHashSet<_> = recalled.iter().collect();
+        let returned = self.drop_waiting(|_, waiting| wanted.contains(&waiting.delivery.id));
+        self.answers.returned.extend(returned.into_iter().map(MessageId::place));
+        for id in recalled {
+            self.ledger.failures.handle_recall(*id);
+            self.answers.kept.extend(self.ledger.holds(*id).then(|| id.place()));
+        }
+    }
+
+    /// Forgets some of the waiting messages, and returns their ids.
+    fn drop_waiting(&mut self, is_dropped: impl Fn(&Ledger, &Delivered) -> bool) -> Vec<MessageId> {
+        let mut dropped = Vec::new();
+        self.messages.retain(|waiting| {
+            let stays = !is_dropped(&self.ledger, waiting);
+            if !stays {
+                self.ledger.forget(waiting.delivery);
+                dropped.push(waiting.delivery.id);
+            }
+            stays
+        });
+        dropped
     }
 
     fn handle_definition(&mut self, definition: GroupDefinition) {
@@ -238,9 +312,15 @@ impl Membership {
             self.last_request = LastRequest::Sent;
         }
         let settlements = self.ledger.take_settlements();
-        if leave || !settlements.is_empty() || !self.taken_gaps.is_empty() {
+        if leave || !settlements.is_empty() || !self.taken_gaps.is_empty() || self.answers != Settle::default() {
             let gaps = std::mem::take(&mut self.taken_gaps).into_values().map(confirmation).collect();
-            return Some(Request::Settle(Settle { epoch: epoch.0, settlements, gaps, leave }));
+            return Some(Request::Settle(Settle {
+                epoch: epoch.0,
+                settlements,
+                gaps,
+                leave,
+                ..std::mem::take(&mut self.answers)
+            }));
         }
         let credit = if self.is_over { 0 } else { self.ledger.take_credit() };
         (credit > 0).then_some(Request::Credit(credit))

@@ -95,7 +95,8 @@ impl GroupMessage {
         self.decision = Decision::Ack;
     }
 
-    /// Returns the message to the group, which delivers it again at once, to any member.
+    /// Returns the message to the group, which delivers it again to any member: at once after its first failure, and after a
+    /// growing delay from the second one on.
     pub fn nack(self) {}
 
     /// Returns the message to the group, which delivers it again after this time. If the member's connection breaks

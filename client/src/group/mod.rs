@@ -16,6 +16,7 @@ mod change;
 mod definition;
 mod driver;
 mod error;
+mod failures;
 mod ledger;
 pub mod membership;
 mod message;

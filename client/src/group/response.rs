@@ -1,5 +1,7 @@
 //! Decodes and checks the responses of a group's coordinator.
 
+use std::time::Duration;
+
 use broky_proto::id::{ClusterId, Epoch, Lineage, Offset, Token, VBucketId};
 use broky_proto::v1;
 use broky_proto::wire::scan_delivery;
@@ -15,6 +17,12 @@ use crate::subscription::{Gap, Received, checksum};
 pub(super) struct Response {
     pub(super) messages: Vec<Arrived>,
     pub(super) gaps: Vec<Gap>,
+    /// The messages that the coordinator wants back, or has taken back. They precede `messages`.
+    pub(super) recalled: Vec<MessageId>,
+    /// In the first response of a stream: whether the coordinator sends recalls.
+    pub(super) sends_recalls: bool,
+    /// The wall clock of the coordinator, in Unix nanoseconds, if it has sent it.
+    pub(super) time: Option<i64>,
     /// Confirms that the member has joined, with the coordinator's epoch and the cluster id. Set only in the first
     /// response of a stream.
     pub(super) joined: Option<(Epoch, ClusterId)>,
@@ -30,6 +38,8 @@ pub(super) struct Arrived {
     pub(super) id: MessageId,
     pub(super) token: Token,
     pub(super) attempt: u32,
+    /// When the leader stored the message, in Unix nanoseconds, and its time to live. `None` without a time to live.
+    pub(super) life: Option<(i64, Duration)>,
     pub(super) message: Received,
 }
 
@@ -53,7 +63,8 @@ impl Response {
                 damaged.get_or_insert(id);
             }
             let token = Token::of(fields.key_partition.of(content), fields.key.of(content));
-            messages.push(Arrived { id, token, attempt: 1, message: Received::new(bytes, span, fields) });
+            let life = (fields.ttl_ms > 0).then(|| (fields.ts_broker, Duration::from_millis(fields.ttl_ms.into())));
+            messages.push(Arrived { id, token, attempt: 1, life, message: Received::new(bytes, span, fields) });
         });
         let rest = rest.map_err(invalid)?;
         if let Some(MessageId { vbucket, offset }) = damaged {
@@ -75,11 +86,26 @@ impl Response {
         let seeks = definition.as_ref().map_or(0, |definition| definition.seeks);
         let lineage = rest.joined.as_ref().and_then(|joined| joined.lineage);
         let lineage = lineage.map(|lineage| Lineage(lineage.wrapping_sub(seeks)));
+        let id = |place: &v1::MessagePlace| {
+            Some(MessageId { vbucket: VBucketId(place.vbucket.try_into().ok()?), offset: Offset(place.offset) })
+        };
+        let recalled = rest.recalled.iter().filter_map(id).collect();
+        let sends_recalls = rest.joined.as_ref().is_some_and(|joined| joined.sends_recalls);
+        let time = Some(rest.time).filter(|time| *time != 0);
         let joined = rest.joined.map(|joined| match ClusterId::from_bytes(&joined.cluster_id) {
             Some(cluster) => Ok((Epoch(joined.epoch), cluster)),
             None => Err(invalid("a cluster id that has not 16 bytes")),
         });
-        Ok(Self { messages, gaps: gaps.collect::<Result<_, _>>()?, joined: joined.transpose()?, lineage, definition })
+        Ok(Self {
+            messages,
+            recalled,
+            sends_recalls,
+            time,
+            gaps: gaps.collect::<Result<_, _>>()?,
+            joined: joined.transpose()?,
+            lineage,
+            definition,
+        })
     }
 }
 

@@ -94,23 +94,25 @@ impl Session {
     /// The next message or gap. `None` when the membership has ended.
     pub(super) fn poll_next(self: &Arc<Self>, cx: &Context<'_>) -> Poll<Option<Result<GroupEvent, GroupError>>> {
         let mut state = self.lock();
-        match state.membership.take_next() {
-            Some(Next::Gap(gap)) => {
-                let body = state.body.take();
-                drop(state);
-                wake(body);
-                return Poll::Ready(Some(Ok(GroupEvent::Gap(gap))));
-            }
+        let waiting = state.membership.waiting();
+        let next = state.membership.take_next(Instant::now);
+        // A gap needs its confirmation, and skipped messages need their report.
+        let has_skipped = state.membership.waiting() + usize::from(matches!(next, Some(Next::Message(_)))) < waiting;
+        let body = state.body.take_if(|_| has_skipped || matches!(next, Some(Next::Gap(_))));
+        let poll = match next {
+            Some(Next::Gap(gap)) => Poll::Ready(Some(Ok(GroupEvent::Gap(gap)))),
             Some(Next::Message(message)) => {
-                return Poll::Ready(Some(Ok(GroupEvent::Message(GroupMessage::new(self, message)))));
+                Poll::Ready(Some(Ok(GroupEvent::Message(GroupMessage::new(self, message)))))
             }
-            None => {}
-        }
-        if state.membership.is_over() {
-            return Poll::Ready(state.failure.take().map(Err));
-        }
-        store_waker(&mut state.reader, cx);
-        Poll::Pending
+            None if state.membership.is_over() => Poll::Ready(state.failure.take().map(Err)),
+            None => {
+                store_waker(&mut state.reader, cx);
+                Poll::Pending
+            }
+        };
+        drop(state);
+        wake(body);
+        poll
     }
 
     /// Takes all waiting gaps. The next request confirms them.

@@ -22,6 +22,8 @@ const MARGIN_BYTES: usize = 4 << 20;
 const HISTORY_SILENCE: Duration = Duration::from_secs(1);
 /// The memory of a key_partition with unsettled messages, in the mode `key_affinity`.
 const PARTITION_BYTES: usize = 128;
+/// The memory of the entry for a message with a time to live.
+const EXPIRY_BYTES: usize = 48;
 
 /// The limits that the coordinator's node sets for a group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -117,7 +119,9 @@ impl Group {
     /// The memory of the backlog at the coordinator, besides the committed records.
     #[must_use]
     pub fn heap_bytes(&self) -> usize {
-        self.backlog_bytes() - self.backlog.saved.bytes + self.partitions.len() * PARTITION_BYTES
+        self.backlog_bytes() - self.backlog.saved.bytes
+            + self.partitions.len() * PARTITION_BYTES
+            + self.expiries.len() * EXPIRY_BYTES
     }
 
     /// The memory of the backlog's records at each replica.
@@ -189,18 +193,6 @@ impl Group {
                 }
                 State::Outstanding { .. } | State::DeadLetterDue | State::DeadLetterSent | State::Settled => {}
             }
-        }
-    }
-
-    /// Settles the oldest messages while they wait, and `is_expired` returns true for their body. Without this call, expired
-    /// messages would leave the backlog only when a member is ready for them.
-    pub fn expire_oldest(&mut self, is_expired: impl Fn(&[u8]) -> bool) {
-        while let Some(key) = self.backlog.arrivals.first()
-            && matches!(self.messages[key].state, State::Queued | State::Delayed { .. })
-            && self.messages[key].body.as_deref().is_some_and(&is_expired)
-        {
-            self.stats.expired += 1;
-            self.settle(key);
         }
     }
 }

@@ -21,45 +21,38 @@ use crate::read::Incoming;
 /// unacknowledged message keeps its whole buffer in memory, so the buffers are small.
 const COPY_BYTES: usize = 1 << 10;
 
-/// The messages of a delivery.
-#[derive(Default)]
-pub(super) struct Taken {
-    /// Whether any of the messages has a time to live.
-    pub(super) has_ttl: bool,
-    /// The size of the messages, as a backlog counts it.
-    pub(super) bytes: usize,
-}
-
 /// A message in a delivery.
 struct Found {
     vbucket: VBucketId,
     offset: Offset,
     token: Token,
     stored_at: i64,
+    expires_at: Option<i64>,
     /// `start..end` is the range of the message in the delivery, including its protobuf tag and length.
     start: usize,
     end: usize,
 }
 
-/// Passes the messages, gaps and cursors of a delivery to the group. `framed` includes the gRPC prefix.
+/// Passes the messages, gaps and cursors of a delivery to the group. `framed` includes the gRPC prefix. Returns the size of
+/// the messages, as a backlog counts it.
 ///
 /// # Errors
 /// The delivery is invalid, which is a bug of this node.
-pub(super) fn take_delivery(cx: &mut Context<'_>, group: &mut Group, framed: Bytes) -> Result<Taken, Refusal> {
+pub(super) fn take_delivery(cx: &mut Context<'_>, group: &mut Group, framed: Bytes) -> Result<usize, Refusal> {
     let invalid = |error: String| Refusal::new(ErrorCode::Unspecified, format!("an invalid delivery: {error}"));
     let mut deframer = Deframer::new(usize::MAX);
     deframer.push(framed);
-    let mut taken = Taken::default();
+    let mut bytes = 0;
     while let Some(delivery) = deframer.next_message().map_err(|error| invalid(error.to_string()))? {
         let mut messages = Vec::new();
         let rest = scan_delivery(&delivery, |span, message, fields, _| {
             let len = span.len as usize;
-            taken.has_ttl |= fields.ttl_ms > 0;
             messages.push(Found {
                 vbucket: vbucket(fields.vbucket),
                 offset: Offset(fields.offset),
                 token: Token::of(fields.key_partition.of(message), fields.key.of(message)),
                 stored_at: fields.ts_broker,
+                expires_at: fields.expires_at(),
                 start: span.start as usize - prost::length_delimiter_len(len) - 1,
                 end: span.start as usize + len,
             });
@@ -70,14 +63,14 @@ pub(super) fn take_delivery(cx: &mut Context<'_>, group: &mut Group, framed: Byt
             group.handle_gap(vbucket(gap.vbucket), Offset(gap.from), Offset(gap.to));
             cx.observe(Step::Gap(vbucket(gap.vbucket), Offset(gap.from)..Offset(gap.to)), group);
         }
-        taken.bytes += messages.iter().map(|found| found.end - found.start + BACKLOG_OVERHEAD_BYTES).sum::<usize>();
+        bytes += messages.iter().map(|found| found.end - found.start + BACKLOG_OVERHEAD_BYTES).sum::<usize>();
         take_messages(cx, group, &delivery, &messages);
         for cursor in rest.cursors {
             group.handle_cursor(vbucket(cursor.vbucket), Lineage(cursor.lineage), Offset(cursor.offset));
             cx.observe(Step::Cursor(vbucket(cursor.vbucket), Offset(cursor.offset)), group);
         }
     }
-    Ok(taken)
+    Ok(bytes)
 }
 
 /// The start positions in the first delivery of a subscription.
@@ -107,19 +100,19 @@ fn take_messages(cx: &mut Context<'_>, group: &mut Group, delivery: &[u8], mut m
         }
         let (copied, later) = messages.split_at(count);
         let mut copy = copy.freeze();
-        for &Found { vbucket, offset, token, stored_at, start, end } in copied {
+        for &Found { vbucket, offset, token, stored_at, expires_at, start, end } in copied {
             let incoming = Incoming { vbucket, offset, token, stored_at, body: copy.split_to(end - start) };
             cx.observe(Step::Message(&incoming), group);
             group.handle_message(incoming);
+            expires_at.into_iter().for_each(|unix_ns| group.set_expiry(vbucket, offset, unix_ns));
         }
         messages = later;
     }
 }
 
-/// Whether the time to live of a message has passed.
-pub(super) fn is_expired(stored: &[u8], now_unix_ns: i64) -> bool {
-    let message = stored_messages(stored).next().and_then(Result::ok);
-    message.and_then(|(_, message)| Fields::scan(message).ok()).is_some_and(|fields| fields.is_expired(now_unix_ns))
+/// When the time to live of a stored message ends, in Unix nanoseconds.
+pub(super) fn expires_at(stored: &[u8]) -> Option<i64> {
+    Fields::scan(stored_messages(stored).next()?.ok()?.1).ok()?.expires_at()
 }
 
 /// Converts a vbucket number from a delivery. This node has encoded the delivery itself, so the number always fits.
@@ -136,11 +129,12 @@ pub(super) struct Response {
     bytes: usize,
     attempts: Vec<u32>,
     gaps: Vec<v1::Gap>,
+    recalled: Vec<v1::MessagePlace>,
 }
 
 impl Response {
     pub(super) fn is_empty(&self) -> bool {
-        self.messages.is_empty() && self.gaps.is_empty()
+        self.messages.is_empty() && self.gaps.is_empty() && self.recalled.is_empty()
     }
 
     /// Whether a message of this size fits into the response. The first message always fits.
@@ -154,6 +148,10 @@ impl Response {
         self.attempts.push(attempt);
     }
 
+    pub(super) fn push_recall(&mut self, vbucket: VBucketId, offset: Offset) {
+        self.recalled.push(v1::MessagePlace { vbucket: vbucket.0.into(), offset: offset.0 });
+    }
+
     pub(super) fn push_gap(&mut self, vbucket: VBucketId, lineage: Lineage, gap: Gap) {
         // The group does not store the reason for a gap, so infer it from the gap's length. After the loss of all
         // replicas, a vbucket's offsets jump by at least `COUNTED_GAP_MAX`. A gap from eviction is always shorter.
@@ -163,13 +161,19 @@ impl Response {
         self.gaps.push(v1::Gap { vbucket: u32::from(vbucket.0), lineage: lineage.0, from, to, reason });
     }
 
-    /// Removes all messages and gaps, and returns them as a framed `ConsumeResponse`.
-    pub(super) fn take(&mut self) -> Bytes {
+    /// Empties the response, and returns it as a framed `ConsumeResponse` with this `time`.
+    pub(super) fn take(&mut self, time: i64) -> Bytes {
         let mut attempts = std::mem::take(&mut self.attempts);
         if attempts.iter().all(|attempt| *attempt == 1) {
             attempts.clear();
         }
-        let rest = ConsumeResponse { attempts, gaps: std::mem::take(&mut self.gaps), ..ConsumeResponse::default() };
+        let rest = ConsumeResponse {
+            time,
+            recalled: std::mem::take(&mut self.recalled),
+            attempts,
+            gaps: std::mem::take(&mut self.gaps),
+            ..ConsumeResponse::default()
+        };
         let len = std::mem::take(&mut self.bytes) + rest.encoded_len();
         let mut framed = BytesMut::with_capacity(PREFIX_LEN + len);
         framed.put_slice(&prefix(len));

@@ -116,6 +116,8 @@ pub enum Step<'a> {
     Left(MemberId, Option<&'a [(VBucketId, Offset)]>),
     /// A member has settled or extended a message.
     Settled(Session, SettleKind, VBucketId, Offset),
+    /// A member has returned a recalled message.
+    Returned(MemberId, VBucketId, Offset),
     /// A member has confirmed a gap notice.
     GapConfirmed(Session, VBucketId, Range<Offset>),
     /// The group has postponed its deadlines.

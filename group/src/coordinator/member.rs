@@ -7,7 +7,9 @@ use broky_proto::error::Refusal;
 use broky_proto::frame;
 use broky_proto::id::{Epoch, Offset, VBucketId};
 use broky_proto::v1::consume_request::Request;
-use broky_proto::v1::{ConsumeRequest, ConsumeResponse, ErrorCode, Joined, Settle, SettleKind, Settlement};
+use broky_proto::v1::{
+    ConsumeRequest, ConsumeResponse, ErrorCode, Joined, MessagePlace, Settle, SettleKind, Settlement,
+};
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -37,7 +39,7 @@ pub(super) fn join(
     group: &mut Group,
     seats: &mut Seats,
     call: CallId,
-    Joining { mut join, rejoin, rights, .. }: Joining,
+    Joining { mut join, rejoin, rights, takes_recalls, .. }: Joining,
 ) -> Result<(), Refusal> {
     check_access(cx, rights.as_ref(), group.options())?;
     let id = join.id;
@@ -48,11 +50,19 @@ pub(super) fn join(
     }
     let held = join.held.clone();
     group.join(cx.now(), join).map_err(|error| of_join(&cx.site.name, &error))?;
+    if takes_recalls {
+        group.allow_recalls(id, &held);
+    }
     cx.observe(Step::Joined(id, &held), group);
     let shard = cx.host.shard();
     // A client that does not know seeks takes one for a lost position, and so forgets its settlements too.
     let lineage = shard.lead(cx.site.vbucket).map(|lead| lead.lineage.0.wrapping_add(seeks));
-    let joined = Some(Joined { epoch: cx.site.epoch.0, cluster_id: shard.cluster().0.to_vec().into(), lineage });
+    let joined = Some(Joined {
+        epoch: cx.site.epoch.0,
+        cluster_id: shard.cluster().0.to_vec().into(),
+        lineage,
+        sends_recalls: takes_recalls,
+    });
     let response = ConsumeResponse { joined, definition: Some(definition(group)), ..ConsumeResponse::default() };
     cx.out.extend([Action::Respond(call, frame::encode(&response)), Action::Listen(call)]);
     seats.add(cx, id, call, rights);
@@ -95,13 +105,22 @@ fn settle(cx: &mut Context<'_>, group: &mut Group, id: MemberId, settle: Settle)
         group.confirm_gap(from, vbucket, Offset(gap.from)..Offset(gap.to));
         cx.observe(Step::GapConfirmed(from, vbucket, Offset(gap.from)..Offset(gap.to)), group);
     }
+    for (vbucket, offset) in settle.returned.iter().map(place) {
+        if group.handle_returned(from, vbucket, offset) {
+            cx.observe(Step::Returned(id, vbucket, offset), group);
+        }
+    }
+    settle.kept.iter().map(place).for_each(|(vbucket, offset)| group.handle_kept(from, vbucket, offset));
+    settle
+        .expired
+        .iter()
+        .map(place)
+        .for_each(|(vbucket, offset)| group.handle_expired(cx.now(), from, vbucket, offset));
     // A member that leaves returns all its open messages. It may not have begun them, so the group decides on the blame.
     let mut returned = Vec::new();
     for Settlement { vbucket, offset, kind, delay_ms } in settle.settlements {
         let kind = SettleKind::try_from(kind).map_err(|_| violation(cx, format!("unknown settlement {kind}")))?;
-        // No cluster has the vbucket `u16::MAX`, so the group ignores the settlement, as it does for any unknown message.
-        let vbucket = VBucketId(u16::try_from(vbucket).unwrap_or(u16::MAX));
-        let offset = Offset(offset);
+        let (vbucket, offset) = place(&MessagePlace { vbucket, offset });
         let now = cx.now();
         let mut nack = |how| group.nack(now, from, vbucket, offset, how).map_err(|it| violation(cx, it.to_string()));
         match kind {
@@ -127,6 +146,11 @@ fn settle(cx: &mut Context<'_>, group: &mut Group, id: MemberId, settle: Settle)
     }
     cx.observe(Step::Left(id, Some(&returned)), group);
     Ok(ControlFlow::Break(()))
+}
+
+/// No cluster has the vbucket `u16::MAX`, so the group ignores a larger number, as it does for any unknown message.
+fn place(place: &MessagePlace) -> (VBucketId, Offset) {
+    (VBucketId(u16::try_from(place.vbucket).unwrap_or(u16::MAX)), Offset(place.offset))
 }
 
 fn violation(cx: &Context<'_>, reason: impl Into<String>) -> Refusal {

@@ -70,6 +70,7 @@ pub(super) struct Joining {
     pub(super) join: Join,
     /// The stated patterns and key_partitions, without the options.
     pub(super) interest: Stated,
+    pub(super) takes_recalls: bool,
     /// When the member connects again: the number of seeks that it has seen.
     pub(super) rejoin: Option<u64>,
     /// The permissions of the member's user. A node of broky 0.2 sends none.
@@ -215,6 +216,7 @@ impl Joining {
         }
         let (options, interest) = stated(group, host.patterns(), &join.options, &join.patterns, &join.key_partitions)?;
         let (rejoin, rights) = (join.is_rejoin.then_some(join.seeks), join.rights);
+        let takes_recalls = join.takes_recalls;
         let end = join.name.floor_char_boundary(NAME_BYTES_MAX);
         let join = Join {
             id: MemberId(join.member_id),
@@ -225,7 +227,7 @@ impl Joining {
             held: join.held.iter().filter_map(|held| held_message(held, vbuckets)).collect(),
             confirms_gaps: join.confirms_gaps,
         };
-        Ok(Self { join, interest, rejoin, rights })
+        Ok(Self { join, interest, takes_recalls, rejoin, rights })
     }
 }
 

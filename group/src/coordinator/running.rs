@@ -11,7 +11,7 @@ use super::Step;
 use super::action::{CallId, Note, PushId};
 use super::context::Context;
 use super::dead_letters::DeadLetters;
-use super::deliveries::{is_expired, take_delivery};
+use super::deliveries::take_delivery;
 use super::member;
 use super::pauses::Pauses;
 use super::problems::{Facts, Problems};
@@ -37,15 +37,12 @@ pub(super) struct Running {
     dead_letters: DeadLetters,
     pauses: Pauses,
     out: Outbox,
-    /// Whether the group may hold messages with a time to live.
-    has_ttl: bool,
     heartbeat_at: Timestamp,
 }
 
 impl Running {
     pub(super) fn new(group: Group, positions: Positions) -> Self {
         Self {
-            has_ttl: group.record_bytes() > 0,
             group,
             seats: Seats::default(),
             source: Source::default(),
@@ -68,9 +65,7 @@ impl Running {
 
     pub(super) fn take_delivery(&mut self, cx: &mut Context<'_>, delivery: Bytes) -> Result<(), Refusal> {
         self.source.note_delivery();
-        let taken = take_delivery(cx, &mut self.group, delivery)?;
-        self.has_ttl |= taken.has_ttl;
-        self.share.arrived_bytes += taken.bytes;
+        self.share.arrived_bytes += take_delivery(cx, &mut self.group, delivery)?;
         Ok(())
     }
 
@@ -118,14 +113,12 @@ impl Running {
         cx.observe(Step::TimedOut, &self.group);
         let batch = Batch::next_of(&self.group);
         self.flush(cx);
-        let has_expired = self.drop_expired(cx);
         self.seats.respond(cx, &self.group, &mut self.out);
         if self.out.has_records() {
             self.store.add(cx, None, &mut self.out);
         }
         self.dead_letters.add(batch, &mut self.out.dead_letters);
         let timers = [
-            has_expired.then_some(now),
             self.store.turn(cx, false),
             self.dead_letters.turn(cx, &self.group),
             self.source.turn(cx, &self.group),
@@ -157,9 +150,6 @@ impl Running {
     fn tick(&mut self, cx: &mut Context<'_>, may_save: bool) {
         self.heartbeat_at = cx.now().plus(HEARTBEAT_PERIOD);
         self.group.refresh_clock(cx.now(), cx.settings.idle_max);
-        if self.has_ttl {
-            self.group.expire_oldest(|body| is_expired(body, cx.clock.unix_ns));
-        }
         let facts = Facts {
             backlog_bytes_max: backlog_bytes_max(cx.settings, self.group.options()),
             may_save,
@@ -168,15 +158,5 @@ impl Running {
         };
         self.problems.check(cx, &self.group, &facts);
         self.seats.send_heartbeats(cx);
-    }
-
-    /// Settles assigned messages that are past their time to live, instead of sending them. Returns true if a message
-    /// had expired: the group can then assign another message in its place.
-    fn drop_expired(&mut self, cx: &Context<'_>) -> bool {
-        if !self.has_ttl {
-            return false;
-        }
-        let expired = self.out.assignments.extract_if(.., |message| is_expired(&message.body, cx.clock.unix_ns));
-        expired.map(|message| self.group.expire(message.member, message.vbucket, message.offset)).count() > 0
     }
 }

@@ -88,15 +88,17 @@ impl Seats {
         cx.out.extend(self.by_call.keys().map(|call| Action::Respond(*call, framed.clone())));
     }
 
-    /// Sends the assigned messages and the gaps to the members.
+    /// Sends the recalls, the assigned messages and the gaps to the members.
     pub(super) fn respond(&mut self, cx: &mut Context<'_>, group: &Group, out: &mut Outbox) {
-        if out.assignments.is_empty() && out.gaps.is_empty() {
+        if out.assignments.is_empty() && out.gaps.is_empty() && out.recalls.is_empty() {
             return;
         }
+        let time = if group.has_expiries() { cx.clock.unix_ns } else { 0 };
+        out.recalls.drain(..).for_each(|(id, vbucket, offset)| self.seat(id).next.push_recall(vbucket, offset));
         for message in out.assignments.drain(..) {
             let seat = self.seat(message.member);
             if !seat.next.has_room(message.body.len()) {
-                cx.out.push(Action::Respond(seat.call, seat.next.take()));
+                cx.out.push(Action::Respond(seat.call, seat.next.take(time)));
             }
             seat.next.push(message.body, message.attempt);
         }
@@ -105,7 +107,7 @@ impl Seats {
             self.seat(id).next.push_gap(vbucket, lineage, gap);
         }
         let filled = self.by_member.values_mut().filter(|seat| !seat.next.is_empty());
-        cx.out.extend(filled.map(|seat| Action::Respond(seat.call, seat.next.take())));
+        cx.out.extend(filled.map(|seat| Action::Respond(seat.call, seat.next.take(time))));
     }
 
     pub(super) fn send_heartbeats(&self, cx: &mut Context<'_>) {

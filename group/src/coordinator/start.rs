@@ -11,6 +11,7 @@ use bytes::Bytes;
 
 use super::action::{Action, Note, PushId};
 use super::context::{Context, Site};
+use super::deliveries::expires_at;
 use super::records::{ENDED, Positions, Records, records_of, removal_of};
 use super::request::Waiting;
 use super::running::Running;
@@ -108,9 +109,11 @@ fn resume(
     Records { roster, positions, backlog, clock_ns }: Records,
 ) -> Result<Box<Running>, Refusal> {
     let clock = Clock { now: cx.now(), unix_ns: clock_ns.unwrap_or(cx.clock.unix_ns) };
-    let group = Group::take_over(clock, cx.site.epoch, roster, positions.0.clone(), &backlog).map_err(|error| {
+    let mut group = Group::take_over(clock, cx.site.epoch, roster, positions.0.clone(), &backlog).map_err(|error| {
         cx.refusal(ErrorCode::Unspecified, format!("its backlog cannot be read, so the group cannot continue: {error}"))
     })?;
+    group.set_clock(cx.clock);
+    group.restore_expiries(expires_at);
     Ok(Box::new(Running::new(group, positions)))
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use broky_group::{DeadReason, Nack, STORE_INTERVAL};
 use broky_proto::id::{Lineage, Offset};
 
-use crate::coordinator::{A, B, Coordinator, VB};
+use crate::coordinator::{A, B, Coordinator, VB, body};
 
 const DEADLINE: Duration = Duration::from_secs(30);
 const DEAD_LETTERS: [(&str, &str); 2] = [("max_attempts", "2"), ("dead_letter_key", "dead")];
@@ -33,8 +33,9 @@ fn extended_message_stays_with_its_member() {
 fn expired_message_is_settled_and_uses_no_credit() {
     let mut coordinator = Coordinator::new(&[]);
     coordinator.join(A, 1, 1).unwrap();
-    assert_eq!(coordinator.receiver(0), A);
-    coordinator.group.expire(A, VB, Offset(0));
+    coordinator.read(0, body(0, 300), 0);
+    coordinator.group.set_expiry(VB, Offset(0), 1);
+    assert_eq!(coordinator.flush().assignments, []);
     assert_eq!((coordinator.group.stats().expired, coordinator.group.stats().deliveries), (1, 0));
     assert_eq!(coordinator.receiver(0), A);
 }

@@ -362,6 +362,9 @@ pub struct Join {
     /// Nodes set this field, and ignore the value of a client.
     #[prost(message, optional, tag = "13")]
     pub rights: ::core::option::Option<Rights>,
+    /// Whether the member answers `ConsumeResponse.recalled`. If not, messages stay with it until it settles them or is late.
+    #[prost(bool, tag = "14")]
+    pub takes_recalls: bool,
 }
 /// The permissions of a user, as in the access file. The coordinator compares them with the group's definition.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -437,6 +440,22 @@ pub struct Settle {
     /// count as attempts. The node ends the call.
     #[prost(bool, tag = "4")]
     pub leave: bool,
+    /// Recalled messages that the member has not begun, and has forgotten. Their deliveries do not count as attempts.
+    #[prost(message, repeated, tag = "5")]
+    pub returned: ::prost::alloc::vec::Vec<MessagePlace>,
+    /// Recalled messages that the member has begun, and still holds.
+    #[prost(message, repeated, tag = "6")]
+    pub kept: ::prost::alloc::vec::Vec<MessagePlace>,
+    /// Messages that expired before the member began them. They are settled. Needs `Joined.sends_recalls`.
+    #[prost(message, repeated, tag = "7")]
+    pub expired: ::prost::alloc::vec::Vec<MessagePlace>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MessagePlace {
+    #[prost(uint32, tag = "1")]
+    pub vbucket: u32,
+    #[prost(uint64, tag = "2")]
+    pub offset: u64,
 }
 /// A settlement of a message that the member does not hold has no effect. The node counts it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -472,6 +491,13 @@ pub struct ConsumeResponse {
     /// In the response to a change: a remark for people, such as that a seek reaches beyond the oldest message.
     #[prost(string, tag = "7")]
     pub note: ::prost::alloc::string::String,
+    /// Messages that the group wants back, or has taken back. Handle them before `messages`. Answer each one that the member holds
+    /// in `Settle.returned` or `Settle.kept`.
+    #[prost(message, repeated, tag = "9")]
+    pub recalled: ::prost::alloc::vec::Vec<MessagePlace>,
+    /// The coordinator's wall clock in Unix nanoseconds, when messages have a time to live. Otherwise 0.
+    #[prost(sfixed64, tag = "10")]
+    pub time: i64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Joined {
@@ -485,6 +511,9 @@ pub struct Joined {
     /// have lost its position. Older nodes omit it.
     #[prost(uint64, optional, tag = "3")]
     pub lineage: ::core::option::Option<u64>,
+    /// Whether the coordinator has accepted `Join.takes_recalls`.
+    #[prost(bool, tag = "4")]
+    pub sends_recalls: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TopologyRequest {}

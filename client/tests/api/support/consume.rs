@@ -243,7 +243,8 @@ impl State {
             coordinator.members.insert(id, (self.joins.len(), sender));
             let seeks = self.definition.as_ref().map_or(0, |definition| definition.seeks);
             let lineage = coordinator.lineage.map(|lineage| lineage.wrapping_add(seeks));
-            let joined = v1::Joined { epoch, cluster_id: self.map.cluster_id.to_vec().into(), lineage };
+            let joined =
+                v1::Joined { epoch, cluster_id: self.map.cluster_id.to_vec().into(), lineage, sends_recalls: false };
             (
                 stream,
                 ConsumeResponse {

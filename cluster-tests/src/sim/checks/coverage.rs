@@ -63,6 +63,8 @@ pub struct GroupCoverage {
     pub rejected: u64,
     /// Number of updates and seeks.
     pub changes: u64,
+    /// Number of recalled messages that members returned.
+    pub returned: u64,
     /// Number of pauses that coordinators noticed.
     pub pauses: u64,
     /// Number of times that a coordinator began to delete a group without members.
@@ -109,6 +111,7 @@ impl GroupCoverage {
             (&mut self.dropped, other.dropped),
             (&mut self.rejected, other.rejected),
             (&mut self.changes, other.changes),
+            (&mut self.returned, other.returned),
             (&mut self.pauses, other.pauses),
             (&mut self.idle_ends, other.idle_ends),
         ];
@@ -126,11 +129,12 @@ impl fmt::Display for Coverage {
             "{posts} posts between shards, {relayed} frames relayed, {histories} histories fetched, {gaps} gaps; "
         )?;
         let GroupCoverage { processed, redelivered, dead_letters, gaps_sent, gaps_received, .. } = self.groups;
-        let GroupCoverage { take_overs, restored, dropped, rejected, changes, pauses, idle_ends, .. } = self.groups;
+        let GroupCoverage { take_overs, restored, dropped, rejected, changes, returned, pauses, idle_ends, .. } =
+            self.groups;
         write!(f, "groups: {processed} processed, {redelivered} redelivered, {dead_letters} dead letters, ")?;
         write!(f, "{gaps_received} of {gaps_sent} gap notices received, {take_overs} coordinators replaced, ")?;
         write!(f, "{restored} saved messages restored, {dropped} dropped, {rejected} rejected, {changes} changes, ")?;
-        write!(f, "{pauses} pauses noticed, {idle_ends} ended without members; ")?;
+        write!(f, "{returned} returned, {pauses} pauses noticed, {idle_ends} ended without members; ")?;
         write!(f, "{faults} faults, {stalls} stalls, {deaths} deaths, {elections} elections, {lineages} lineages lost")
     }
 }

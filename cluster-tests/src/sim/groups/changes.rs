@@ -41,7 +41,9 @@ impl World {
             1 => (GroupAction::SeekEarliest, None),
             2 => (GroupAction::SeekTime, None),
             3 => (GroupAction::Update, Some(("ack_deadline_ms", rng.pick(&["300", "1000", "4000"]).unwrap()))),
-            _ => (GroupAction::Update, Some(("mode", rng.pick(&["round_robin", "key_affinity"]).unwrap()))),
+            _ => {
+                (GroupAction::Update, Some(("mode", rng.pick(&["round_robin", "key_affinity", "exclusive"]).unwrap())))
+            }
         };
         let change = GroupChange {
             group: self.groups.all[group].name.to_string(),

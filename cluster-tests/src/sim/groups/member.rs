@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
-use broky_client::membership::{Decision, Delivery, Membership, MessageId, Next};
+use broky_client::membership::{Decision, Delivered, Delivery, Membership, MessageId, Next};
 use broky_proto::frame;
+use broky_proto::id::Token;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::consume_request::Request;
 use broky_proto::v1::{ConsumeRequest, Join};
@@ -40,7 +41,9 @@ struct Program {
     join: Join,
     membership: Membership,
     /// The messages that the program is processing, each with the time at which the processing ends.
-    work: Vec<(Delivery, Timestamp)>,
+    work: Vec<(Delivery, Token, Timestamp)>,
+    /// The most messages that the program processes at a time. The others wait in the client library.
+    work_max: usize,
     /// The messages that the program has acknowledged. The run fails if the program gets one of them again.
     acked: FxHashSet<MessageId>,
 }
@@ -77,7 +80,13 @@ impl Program {
             rights: Some(all_rights()),
             ..Join::default()
         };
-        Self { membership: Membership::new(&join), join, work: Vec::new(), acked: FxHashSet::default() }
+        Self {
+            membership: Membership::new(&join),
+            join,
+            work: Vec::new(),
+            work_max: rng.pick(&[1, 4, usize::MAX]).unwrap(),
+            acked: FxHashSet::default(),
+        }
     }
 }
 
@@ -189,25 +198,45 @@ impl World {
         }
     }
 
-    /// Lets the program take the waiting gap notices and messages, and settle the messages that it has processed.
+    /// Lets the program process messages, until it has none or waits for slow ones.
     fn work_on(&mut self, at: usize) {
-        let now = self.now();
-        let instant = self.groups.instant(now);
+        loop {
+            self.take_work(at);
+            if !self.finish_work(at) {
+                return self.send_requests(at);
+            }
+        }
+    }
+
+    /// Lets the program take the waiting gap notices and messages.
+    fn take_work(&mut self, at: usize) {
+        let instant = self.groups.instant(self.now());
         let group = self.groups.members[at].group;
-        while let Some(next) = self.groups.members[at].program.membership.take_next() {
+        while let Program { work, work_max, membership, .. } = &mut self.groups.members[at].program
+            && work.len() < *work_max
+            && let Some(next) = membership.take_next(|| instant)
+        {
             match next {
                 Next::Gap(gap) => {
                     self.checks.coverage.groups.gaps_received += 1;
                     self.checks.groups.note_notified(group, gap.vbucket, gap.from.0..gap.to.0);
                 }
-                Next::Message(delivered) => self.begin_work(at, delivered.delivery, delivered.message.payload()),
+                Next::Message(delivered) => self.begin_work(at, &delivered),
             }
         }
+    }
+
+    /// Settles the messages that the program has processed. Returns whether there were any.
+    fn finish_work(&mut self, at: usize) -> bool {
+        let now = self.now();
+        let instant = self.groups.instant(now);
+        let group = self.groups.members[at].group;
+        let before = self.groups.members[at].program.work.len();
         let Groups { members, all, rng, .. } = &mut self.groups;
         let (this, spec) = (&mut members[at].program, &all[group]);
-        for (delivery, end) in std::mem::take(&mut this.work) {
+        for (delivery, token, end) in std::mem::take(&mut this.work) {
             if end > now && !self.nemesis.is_calm {
-                this.work.push((delivery, end));
+                this.work.push((delivery, token, end));
                 continue;
             }
             let decision = match rng.below(1_000) {
@@ -217,7 +246,7 @@ impl World {
                 50..60 => Decision::DeadLetter,
                 60..80 => {
                     this.membership.extend(delivery);
-                    this.work.push((delivery, now.plus(rng.around(spec.ack_deadline))));
+                    this.work.push((delivery, token, now.plus(rng.around(spec.ack_deadline))));
                     continue;
                 }
                 _ => Decision::Ack,
@@ -227,14 +256,26 @@ impl World {
                 self.checks.groups.note_processed(group, delivery.id.vbucket, delivery.id.offset.0);
                 this.acked.insert(delivery.id);
             }
+            if matches!(decision, Decision::Nack(_)) && this.membership.is_ordered() {
+                self.checks.groups.note_nacked(
+                    group,
+                    this.join.member_id,
+                    token,
+                    (delivery.id.vbucket, delivery.id.offset),
+                );
+            }
             this.membership.settle(delivery, decision, instant);
         }
-        self.send_requests(at);
+        this.work.len() < before
     }
 
-    fn begin_work(&mut self, at: usize, delivery: Delivery, payload: &[u8]) {
+    fn begin_work(&mut self, at: usize, &Delivered { delivery, token, ref message, .. }: &Delivered) {
         let (now, id) = (self.now(), delivery.id);
-        let sound = self.checks.show_member(id.vbucket, id.offset.0, payload);
+        let sound = self.checks.show_member(id.vbucket, id.offset.0, message.payload());
+        self.judge(sound);
+        let Member { group, program, .. } = &self.groups.members[at];
+        let ordered = program.membership.is_ordered().then_some(program.join.member_id);
+        let sound = self.checks.groups.check_begun(*group, ordered, token, (id.vbucket, id.offset));
         self.judge(sound);
         let Groups { members, all, rng, .. } = &mut self.groups;
         let spec = &all[members[at].group];
@@ -244,7 +285,7 @@ impl World {
         }
         // Some messages take longer to process than the group's `ack_deadline`.
         let work = if rng.chance(20) { rng.around(2 * spec.ack_deadline) } else { Duration::ZERO };
-        this.work.push((delivery, now.plus(work)));
+        this.work.push((delivery, token, now.plus(work)));
     }
 
     /// Sends settlements and credit to the coordinator.

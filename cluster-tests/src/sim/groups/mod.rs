@@ -72,9 +72,9 @@ impl Spec {
     /// or all keys for `None`.
     fn draw(number: usize, rng: &mut Rng, vbuckets: VBucketCount, reject_per_mille: u64) -> (Self, Option<u8>) {
         let mut values = Vec::new();
-        let has_affinity = rng.chance(500);
+        let mode = rng.pick(&["key_affinity", "key_affinity", "round_robin", "round_robin", "exclusive"]).unwrap();
         let deadline_ms = rng.pick(&[300, 1_000, 4_000]).unwrap();
-        values.push(("mode", if has_affinity { "key_affinity" } else { "round_robin" }.to_owned()));
+        values.push(("mode", mode.to_owned()));
         values.push(("start", if rng.chance(500) { "earliest" } else { "live" }.to_owned()));
         values.push(("ack_deadline_ms", deadline_ms.to_string()));
         if rng.chance(400) {

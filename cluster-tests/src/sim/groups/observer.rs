@@ -86,6 +86,10 @@ impl Observer<'_> {
                 view.confirm_gap(vbucket, &range)
             }
             Step::GapConfirmed(..) => {}
+            Step::Returned(member, vbucket, offset) => {
+                coverage.returned += 1;
+                view.take_returned(member, vbucket, offset);
+            }
             Step::Paused(pause) => {
                 coverage.pauses += 1;
                 view.postpone(self.now, pause);
@@ -129,6 +133,8 @@ impl Observer<'_> {
             self.checks.coverage.groups.take_overs += 1;
             self.checks.coverage.groups.restored += found.saved().count() as u64;
             view.take_over(self.now, &found);
+        } else if records.iter().any(|record| record.name == "ended") {
+            view.follow_loss();
         }
         self.views.insert(number, view);
         self.checks.groups.note_started(number, self.time);

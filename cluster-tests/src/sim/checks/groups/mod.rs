@@ -24,12 +24,13 @@ mod records_kept;
 mod seek;
 mod stored;
 mod view;
+mod work_order;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use broky_proto::id::{Epoch, Offset, VBucketId};
+use broky_proto::id::{Epoch, Offset, Token, VBucketId};
 use broky_proto::limits::COUNTED_GAP_MAX;
 use broky_proto::time::Timestamp;
 use broky_proto::v1;
@@ -74,6 +75,8 @@ pub(in crate::sim) struct Facts {
     pushed_in: BTreeMap<(VBucketId, Offset), Epoch>,
     /// The epoch that has last counted an ack of each message.
     acked_in: BTreeMap<(VBucketId, Offset), Epoch>,
+    /// The messages that a program has nacked, and that none has begun since: each with the member id and its key_partition.
+    nacked: BTreeMap<(VBucketId, Offset), (u64, Token)>,
     /// Whether the group may deliver settled messages anew, after a seek or the end of its records.
     may_replay: bool,
     /// The group ends after this time without members.

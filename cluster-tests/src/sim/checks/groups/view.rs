@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use broky_group::{Assignment, Gap, Group, Held, Incoming, MemberId, Options, Pause, Progress, REJOIN_MAX};
 use broky_proto::id::{Offset, VBucketId};
+use broky_proto::limits::COUNTED_GAP_MAX;
 use broky_proto::time::Timestamp;
 
 use super::position::{Message, Position};
@@ -74,6 +75,11 @@ impl View {
 
     pub(in crate::sim) fn update(&mut self, options: &Options) {
         self.rules = Rules::of(options);
+    }
+
+    /// Notes that an earlier group of this name has ended with messages. The new group reports that in its first vbucket.
+    pub(in crate::sim) fn follow_loss(&mut self) {
+        self.position(VBucketId(0)).lost = COUNTED_GAP_MAX;
     }
 
     /// Starts the view of a new coordinator from the records that the previous coordinator stored.
@@ -248,6 +254,11 @@ impl View {
     /// Handles a nack: the member returns the message to the group.
     pub(in crate::sim) fn nack(&mut self, member: MemberId, vbucket: VBucketId, offset: Offset) {
         self.failures.push((vbucket, offset.0));
+        self.take_back(member, |it| (it.vbucket, it.offset) == (vbucket, offset.0));
+    }
+
+    /// Takes a recalled message back.
+    pub(in crate::sim) fn take_returned(&mut self, member: MemberId, vbucket: VBucketId, offset: Offset) {
         self.take_back(member, |it| (it.vbucket, it.offset) == (vbucket, offset.0));
     }
 

@@ -1,0 +1,78 @@
+//! Removes the messages that are past their time to live. An expired message takes no room in the backlog, and no member
+//! gets it. A member keeps the messages that it holds, and skips those that expire before its application begins them.
+
+use std::collections::BTreeSet;
+
+use broky_proto::id::{Offset, VBucketId};
+use broky_proto::time::Timestamp;
+
+use crate::group::Group;
+use crate::message::{Message, State};
+use crate::pool::Key;
+use crate::settle::Session;
+
+/// The messages with a time to live that has not passed, by its end in Unix nanoseconds.
+#[derive(Default)]
+pub(crate) struct Expiries(BTreeSet<(i64, VBucketId, Offset)>);
+
+impl Expiries {
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(crate) fn remove(&mut self, message: &Message) {
+        if message.expires_at != i64::MAX {
+            self.0.remove(&(message.expires_at, message.vbucket, message.offset));
+        }
+    }
+}
+
+impl Group {
+    /// Sets when a message expires, in Unix nanoseconds. Call this after [`Group::handle_message`].
+    pub fn set_expiry(&mut self, vbucket: VBucketId, offset: Offset, unix_ns: i64) {
+        if let Some(key) = self.find_unsettled(vbucket, offset) {
+            self.expiries.remove(&self.messages[key]);
+            self.messages[key].expires_at = unix_ns;
+            self.expiries.0.insert((unix_ns, vbucket, offset));
+        }
+    }
+
+    /// Sets the expiry of the saved messages at a new coordinator. `expires_at` reads it from a message's body.
+    pub fn restore_expiries(&mut self, expires_at: impl Fn(&[u8]) -> Option<i64>) {
+        for (_, message) in self.messages.iter_mut() {
+            if let Some(unix_ns) = message.body.as_deref().and_then(&expires_at) {
+                message.expires_at = unix_ns;
+                self.expiries.0.insert((unix_ns, message.vbucket, message.offset));
+            }
+        }
+    }
+
+    /// Settles a message that has expired while it waited inside its member.
+    pub fn handle_expired(&mut self, now: Timestamp, from: Session, vbucket: VBucketId, offset: Offset) {
+        if let Some(key) = self.worked_on(now, from, vbucket, offset) {
+            self.expire(key);
+        }
+    }
+
+    /// Whether any message has a time to live.
+    #[must_use]
+    pub fn has_expiries(&self) -> bool {
+        !self.expiries.0.is_empty()
+    }
+
+    /// Settles the waiting messages that have expired. [`Group::release`] settles the others when they would begin to wait.
+    pub(crate) fn drop_expired(&mut self) {
+        while let Some(&(_, vbucket, offset)) = self.expiries.0.first().filter(|(at, ..)| *at < self.clock.unix_ns) {
+            self.expiries.0.pop_first();
+            let waits = |key: &Key<Message>| matches!(self.messages[*key].state, State::Queued | State::Delayed { .. });
+            if let Some(key) = self.find_unsettled(vbucket, offset).filter(waits) {
+                self.expire(key);
+            }
+        }
+    }
+
+    pub(crate) fn expire(&mut self, key: Key<Message>) {
+        self.stats.expired += 1;
+        self.settle(key);
+    }
+}
