@@ -11,7 +11,7 @@
 //! - [`steward`]: the raft leader moves replicas and leaders, and lets the voters follow the registered nodes.
 //! - [`gossip`]: maps spread without the raft leader.
 //! - [`peer`]: the peer port, and the connections to other nodes.
-//! - [`report`]: the status, the audit log and the reports that nodes exchange.
+//! - [`report`]: the status, the state of the disk, the audit log and the reports that nodes exchange.
 //! - [`shared`]: the state of all these tasks, in components.
 //!
 //! The whole control plane runs on a thread of its own, so a busy shard delays no heartbeat.
@@ -29,6 +29,7 @@ mod ids;
 mod liveness;
 mod local_node;
 mod peer;
+mod platform;
 mod raft;
 mod report;
 mod shared;
@@ -51,6 +52,7 @@ pub use local_node::End;
 pub use peer::{DataConnection, DialError, Dialler, PeerStats};
 pub use raft::propose::ProposeError;
 pub use report::audit::{Audit, AuditEvent, AuditRecord};
+pub use report::disk::DiskStatus;
 pub use report::exchange::Reporter;
 pub use report::status::{ClusterStatus, NodeStatus, RaftStatus};
 pub use shared::ControlConfig;
@@ -157,6 +159,9 @@ impl Control {
         tokio::spawn(detector::keep_inquiring(shared.clone(), suspected));
         tokio::spawn(refound::keep_ready(shared.clone()));
         tokio::spawn(gossip::keep_gossiping(shared.clone(), newer_peers));
+        if let Some(directory) = &shared.config.data_dir {
+            tokio::spawn(report::disk::keep_measuring(shared.clone(), directory.clone()));
+        }
         Ok(Self(shared))
     }
 
@@ -213,7 +218,7 @@ impl Control {
     /// Stops raft cleanly, so that the next process can use the data directory at once.
     pub async fn halt(&self) {
         if let Some(group) = self.0.groups.joined() {
-            group.halt().await;
+            group.close().await;
         }
     }
 }

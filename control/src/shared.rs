@@ -31,6 +31,7 @@ use crate::peer::{Dialler, Gate, PeerStats};
 use crate::raft::groups::Groups;
 use crate::raft::store::DataDirectory;
 use crate::report::audit::Audit;
+use crate::report::disk::DiskStatus;
 use crate::report::exchange::Reporter;
 
 /// The configuration of the control plane.
@@ -79,6 +80,8 @@ pub(crate) struct Shared {
     pub(super) losses: Losses,
     pub(super) quiet: Quiet,
     pub(super) peers: Arc<PeerStats>,
+    /// The latest measurement of the disk. `None` without a data directory.
+    pub(super) disk: Mutex<Option<DiskStatus>>,
     /// The callback that answers a peer's request for information about this node.
     pub(super) reporter: OnceLock<Reporter>,
 }
@@ -109,6 +112,7 @@ impl Shared {
             losses: Losses::default(),
             quiet: Quiet::default(),
             peers: Arc::default(),
+            disk: Mutex::default(),
             reporter: OnceLock::new(),
         }
     }

@@ -172,6 +172,15 @@ groups:
           summary: "the port for {{ $labels.port }} of {{ $labels.instance }} has room for few more connections"
           action: "Look for clients that leave connections open, or raise the limit of open files (LimitNOFILE)."
 
+      # The last part finds an exhausted quota, which the free room does not show.
+      - alert: BrokyDiskNearlyFull
+        expr: broky_disk_free_bytes / (broky_disk_size_bytes > 0) < 0.1 or broky_disk_stalled == 1
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "the disk of --data-dir at {{ $labels.instance }} is full or nearly full"
+          action: "Free some space, or enlarge the disk. `broky status` shows the state. The node keeps its messages and needs no restart."
+
       - alert: BrokyLogLinesLost
         expr: increase(broky_log_lines_dropped_total[5m]) > 0
         labels: {severity: ticket}

@@ -137,6 +137,29 @@ tests:
             exp_annotations:
               summary: "a:7402 loses lines of its log"
               action: "The disk of the log is full, or its reader is slow or has stopped."
+  # The disk of a fills up, b has no data directory, and c has exhausted a quota.
+  - interval: 1m
+    input_series:
+      - {series: 'broky_disk_size_bytes{job="broky", instance="a:7402"}', values: '1000x15'}
+      - {series: 'broky_disk_free_bytes{job="broky", instance="a:7402"}', values: '110x6 90x8'}
+      - {series: 'broky_disk_size_bytes{job="broky", instance="b:7402"}', values: '0x15'}
+      - {series: 'broky_disk_free_bytes{job="broky", instance="b:7402"}', values: '0x15'}
+      - {series: 'broky_disk_size_bytes{job="broky", instance="c:7402"}', values: '1000x15'}
+      - {series: 'broky_disk_free_bytes{job="broky", instance="c:7402"}', values: '500x15'}
+      - {series: 'broky_disk_stalled{job="broky", instance="c:7402"}', values: '0x6 1x8'}
+    alert_rule_test:
+      - {eval_time: 6m, alertname: BrokyDiskNearlyFull, exp_alerts: []}
+      - eval_time: 13m
+        alertname: BrokyDiskNearlyFull
+        exp_alerts:
+          - exp_labels: {severity: "ticket", job: "broky", instance: "a:7402"}
+            exp_annotations:
+              summary: "the disk of --data-dir at a:7402 is full or nearly full"
+              action: "Free some space, or enlarge the disk. `broky status` shows the state. The node keeps its messages and needs no restart."
+          - exp_labels: {severity: "ticket", job: "broky", instance: "c:7402"}
+            exp_annotations:
+              summary: "the disk of --data-dir at c:7402 is full or nearly full"
+              action: "Free some space, or enlarge the disk. `broky status` shows the state. The node keeps its messages and needs no restart."
   # The group mail moves to another node while its jobs wait. The groups busy and empty are well.
   - interval: 1m
     input_series:

@@ -133,6 +133,11 @@ fn show(overview: &Overview, before: Option<&Overview>, width: usize) -> String 
     let _ = writeln!(text, "moves: {moving} vbuckets being copied, {misplaced} not where they belong\n");
     text += &show_groups(overview, before, width);
     text += &show_nodes(overview, before, width);
+    for node in &overview.nodes {
+        if let Some(problem) = node.report.as_ref().and_then(|report| report.disk?.problem()) {
+            let _ = writeln!(text, "{}: {problem}", node.name);
+        }
+    }
     text.push('\n');
     if !overview.slowest.is_empty() {
         text += &table(&SHORT_COLUMNS, &overview.slowest, width);

@@ -1,5 +1,6 @@
 //! Tests of `broky serve --data-dir` on a full disk, and in the directory of a node that another process has replaced.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -11,19 +12,29 @@ use broky_cluster_tests::launch::NodeSpec;
 use crate::admin::{http, report, until_nodes, until_ready};
 use crate::cluster::{Cluster, founders};
 use crate::node::{ServedNode, refused_node, small_node};
-use crate::process::until;
+use crate::process::{run, until};
+use crate::subscribers::metric;
 
 /// A small file system in memory. Dropping this value unmounts it.
 struct Disk(PathBuf);
 
 impl Disk {
-    fn mount() -> Self {
+    /// A disk that is too small for the reserve of the control log.
+    fn small() -> Self {
+        Self::mount("size=8m")
+    }
+
+    fn large() -> Self {
+        Self::mount("size=32m")
+    }
+
+    fn mount(options: &str) -> Self {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let path = std::env::temp_dir().join(format!("broky-disk-{}-{number}", std::process::id()));
         fs::create_dir_all(&path).unwrap();
         let mut mount = Command::new("mount");
-        mount.args(["-t", "tmpfs", "-o", "size=8m", "tmpfs"]).arg(&path);
+        mount.args(["-t", "tmpfs", "-o", options, "tmpfs"]).arg(&path);
         let mounted = mount.output().unwrap();
         assert!(mounted.status.success(), "mount: {}", String::from_utf8_lossy(&mounted.stderr));
         Self(path)
@@ -87,7 +98,7 @@ fn joining(first: &NodeSpec, name: &str) -> NodeSpec {
 #[test]
 #[ignore = "needs root, to mount a small file system"]
 fn first_start_without_room_ends_with_74_and_leaves_no_database() {
-    let disk = Disk::mount();
+    let disk = Disk::small();
     let data = disk.data();
     let flags = ["--name", "a", "--data-dir", &data];
     disk.fill();
@@ -104,33 +115,125 @@ fn first_start_without_room_ends_with_74_and_leaves_no_database() {
 #[cfg(target_os = "linux")]
 #[test]
 #[ignore = "needs root, to mount a small file system"]
-fn node_whose_disk_is_full_for_a_moment_ends_with_74_and_rejoins() {
-    let disk = Disk::mount();
-    let mut specs = founders(&["a", "b", "c"], &[]);
-    specs[2].data_dir = Some(disk.data().into());
-    let mut cluster = Cluster::start_from(&specs, ServedNode::spawn);
-    let mut node = cluster.nodes.remove(2).process;
-    let admin = cluster.admin(0);
-    disk.fill();
-    until("the control log has outgrown the disk", || {
-        // Each of these requests adds an entry to the control log, even when it changes nothing.
-        for _ in 0..50 {
-            http(admin, "POST /nodes/c/drain?force=true HTTP/1.0\r\nhost: localhost\r\ncontent-length: 0\r\n\r\n");
-        }
-        (!node.is_running()).then_some(())
+fn cluster_on_full_disks_fails_over_and_keeps_its_jobs() {
+    let disks = [(); 3].map(|()| Disk::large());
+    let by_default = |spec| NodeSpec { workers: None, memory: None, vbuckets: None, ..spec };
+    let specs: Vec<_> = founders_on(&disks).into_iter().map(by_default).collect();
+    let mut cluster = start_with_jobs(&specs);
+    for replicas in ["2", "3"] {
+        // Other programs take all room that becomes free.
+        disks.iter().for_each(Disk::fill);
+        run(&["set", "--admin", cluster.admin(0), "--replicas", replicas]).with_code(0);
+    }
+    let status = |cluster: &Cluster| String::from_utf8(run(&["status", "--admin", cluster.admin(0)]).stdout).unwrap();
+    until("the status names all full disks", || (status(&cluster).matches(FULL).count() == 3).then_some(()));
+    assert_eq!(metric(cluster.admin(0), "broky_disk_free_bytes "), 0.0);
+    assert!(metric(cluster.admin(0), "broky_disk_reserved_bytes ") > 0.0);
+
+    let killed = until("a node leads", || raft_leader(cluster.admin(0)));
+    cluster.kill(killed);
+    let mut states = NAMES.map(|name| (name, "alive"));
+    states[killed].1 = "fenced";
+    until_nodes(cluster.admin(0), &states);
+    push_jobs(&cluster.nodes[0], 1);
+    cluster.nodes[0].groups(&["create", "late", "other"]).with_code(0);
+    disks.iter().for_each(Disk::fill);
+    cluster.nodes.push(ServedNode::spawn(&specs[killed]));
+    cluster.until_ready();
+
+    disks.iter().for_each(Disk::make_room);
+    until("the status names no full disk", || (!status(&cluster).contains(FULL)).then_some(()));
+    let is_saved =
+        |disk: &Disk| fs::read_to_string(disk.0.join("data/groups.json")).is_ok_and(|it| it.contains("\"late\""));
+    until("the new group is saved", || disks.iter().all(is_saved).then_some(()));
+    assert_eq!(cluster.nodes[0].stderr().matches(FULL).count(), 1);
+    assert_jobs(&cluster.nodes[0], 2);
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+#[ignore = "needs root, to mount a small file system"]
+fn nodes_without_a_reserve_serve_on_full_disks_and_catch_up() {
+    let disks = [(); 3].map(|()| Disk::small());
+    let specs = founders_on(&disks);
+    let mut cluster = start_with_jobs(&specs);
+    let stall = |at: usize| {
+        disks[at].fill();
+        until("the control log has outgrown the disk", || {
+            let is_stalled = [1, 2].into_iter().cycle().take(50).any(|min_isr| {
+                let request = format!("POST /copies?min_isr={min_isr} HTTP/1.0\r\nhost: localhost\r\n\r\n");
+                http(specs[at].admin, &request);
+                metric(cluster.admin(at), "broky_disk_stalled ") == 1.0
+            });
+            is_stalled.then_some(())
+        });
+    };
+    let first = until("a node leads", || raft_leader(cluster.admin(0)));
+    stall(first);
+    let second = until("it knows its successor", || raft_leader(cluster.admin(first)).filter(|at| *at != first));
+    run(&["set", "--admin", cluster.admin(first), "--min-isr", "2"]).with_code(0);
+    until_nodes(cluster.admin(second), &NAMES.map(|name| (name, "alive")));
+    push_jobs(&cluster.nodes[first], 1);
+    // Now the raft group has no majority that can write.
+    stall(second);
+    push_jobs(&cluster.nodes[second], 2);
+
+    disks[first].make_room();
+    disks[second].make_room();
+    cluster.until_ready();
+    until("all nodes have applied the same log", || {
+        let applied = |at| cluster.status(at)["cluster"]["raft"]["last_applied"].as_u64();
+        (applied(0) == applied(1) && applied(1) == applied(2)).then_some(())
     });
-    let ended = node.wait().with_code(74);
-    assert!(ended.stderr.contains("No space left"), "{}", ended.stderr);
-    // A supervisor restarts the node at once. As long as the disk is full, the node must end before it registers, so
-    // its incarnation must not change.
-    let incarnation = || report(admin, "/status")?["cluster"]["nodes"][2]["incarnation"].as_u64();
-    let before = until("the others answer", incarnation);
-    ServedNode::spawn(&specs[2]).process.wait().with_code(74);
-    assert_eq!(until("the others answer", incarnation), before);
-    disk.make_room();
-    cluster.nodes.push(ServedNode::spawn(&specs[2]));
-    specs.iter().for_each(|spec| until_nodes(spec.admin, &[("a", "alive"), ("b", "alive"), ("c", "alive")]));
-    cluster.nodes.into_iter().for_each(ServedNode::stop);
+    assert_jobs(&cluster.nodes[first], 3);
+
+    // A node that waits for room still stops in order. Without a reserve, it starts again only when it has room.
+    stall(first);
+    cluster.stop(first);
+    ServedNode::spawn(&specs[first]).process.wait().with_code(74);
+    disks[first].make_room();
+    cluster.nodes.push(ServedNode::spawn(&specs[first]));
+    cluster.until_ready();
+}
+
+const NAMES: [&str; 3] = ["a", "b", "c"];
+/// How the log and `broky status` name a full disk.
+const FULL: &str = "the disk of --data-dir is full";
+/// The number of jobs in a batch.
+const JOBS: usize = 100;
+
+fn founders_on(disks: &[Disk; 3]) -> Vec<NodeSpec> {
+    let on_disk = |(spec, disk): (NodeSpec, &Disk)| NodeSpec { data_dir: Some(disk.data().into()), ..spec };
+    founders(&NAMES, &[]).into_iter().zip(disks).map(on_disk).collect()
+}
+
+/// Starts a cluster with a group, for which the jobs of batch 0 wait.
+fn start_with_jobs(specs: &[NodeSpec]) -> Cluster {
+    let cluster = Cluster::start_from(specs, ServedNode::spawn);
+    cluster.until_ready();
+    cluster.nodes[0].groups(&["create", "g", "job"]).with_code(0);
+    push_jobs(&cluster.nodes[0], 0);
+    cluster
+}
+
+fn push_jobs(node: &ServedNode, batch: usize) {
+    let lines: Vec<_> = (batch * JOBS..(batch + 1) * JOBS).map(|job| format!("{job}\n")).collect();
+    node.push_lines("job", lines.concat().as_bytes());
+}
+
+/// Checks that a member of the group gets all jobs of these batches.
+fn assert_jobs(node: &ServedNode, batches: usize) {
+    let count = batches * JOBS;
+    let ended = node.run(&["sub", "--group", "g", "--count", &count.to_string()]).wait().with_code(0);
+    let text = String::from_utf8(ended.stdout).unwrap();
+    let jobs: BTreeSet<usize> = text.lines().map(|line| line.parse().unwrap()).collect();
+    assert_eq!(jobs, (0..count).collect());
+}
+
+/// The index in [`NAMES`] of the raft leader that a node hears.
+fn raft_leader(admin: &str) -> Option<usize> {
+    let status = report(admin, "/status")?;
+    NAMES.iter().position(|name| status["cluster"]["raft"]["leader"] == *name)
 }
 
 #[test]

@@ -202,7 +202,7 @@ impl Shared {
                 // This process cannot store raft's state, so it cannot join any new raft group. Exit if it is in no
                 // cluster yet. A member of a cluster keeps running, because it may hold the last replica of some
                 // messages.
-                if self.groups.joined().is_none() {
+                if self.groups.joined().is_none() && self.node.me().is_none() {
                     self.node.end(crate::End::storage(&error));
                 }
                 return Err(error.into());

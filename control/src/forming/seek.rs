@@ -324,7 +324,8 @@ impl Shared {
     }
 
     /// Starts this process's raft instance for the group `id`, or reuses a running one, and makes that group the
-    /// current one. After a storage error, ends the node and returns false.
+    /// current one. After a storage error, returns false. It also ends the node, unless the node may hold
+    /// messages and the error comes from the disk.
     async fn take_part(self: &Arc<Self>, cluster: ClusterId, id: crate::raft::types::GroupId, raft: RaftId) -> bool {
         let _changing = self.groups.changing.lock().await;
         let group = match self.groups.take_promised(|_| true) {
@@ -342,6 +343,12 @@ impl Shared {
             Ok(group) => {
                 self.groups.join(group);
                 true
+            }
+            Err(GroupError::Store(error)) if error.is_disk() && self.node.me().is_some() => {
+                self.node.waiting.set(format!("room on the disk for a new control log: {error}"));
+                // Each attempt to join adds an entry to the cluster's log.
+                tokio::time::sleep(SETTLED).await;
+                false
             }
             Err(error) => {
                 self.node.end(End::storage(&error));

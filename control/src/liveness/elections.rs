@@ -30,10 +30,16 @@ const STABLE: Duration = Duration::from_secs(20);
 pub(crate) async fn keep_pacing(shared: Arc<Shared>, group: Arc<RaftGroup>) {
     let mut metrics = group.raft.server_metrics();
     let (mut vote, mut voted, mut terms) = (metrics.borrow().vote, Instant::now(), 1);
+    let mut was_stalled = false;
     loop {
         tokio::select! {
             Ok(()) = metrics.changed() => {}
             () = shared.quiet.rest(timing::HEARTBEAT) => {}
+        }
+        // The ticks of raft's timer would pile up while raft waits for room on the disk.
+        let is_stalled = group.is_stalled();
+        if std::mem::replace(&mut was_stalled, is_stalled) || is_stalled {
+            group.raft.runtime_config().tick(!is_stalled && !shared.quiet.is_on());
         }
         let newest = metrics.borrow_and_update().vote;
         if newest != vote {
@@ -60,7 +66,8 @@ impl RaftGroup {
             return;
         }
         for _ in 0..count {
-            if self.raft.trigger().elect().await.is_err()
+            if self.is_stalled()
+                || self.raft.trigger().elect().await.is_err()
                 || self.wait_for_successor(old, usual).await
                 || self.is_outrun.load(Ordering::Relaxed) && !self.patience.limit_for_all(Duration::ZERO).is_zero()
             {

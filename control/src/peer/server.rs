@@ -60,6 +60,13 @@ impl Control for Server {
         if request.has_quorum {
             group.note_led();
         }
+        if group.is_stalled() {
+            if request.has_quorum {
+                group.note_leader_while_stalled(RaftId(request.from));
+            }
+            // Senders of all releases pause after this refusal. After an error status, they would retry at once.
+            return refuse(pb::RaftRefusal::NotMe);
+        }
         let payload = match request.kind() {
             pb::RaftKind::Append => {
                 encode(&group.raft.append_entries(decode(&request.payload)?).await.map_err(stopped)?)?

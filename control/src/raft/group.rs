@@ -1,4 +1,8 @@
 //! One raft group that this process takes part in.
+//!
+//! While a write waits for room on a full disk, raft is *stalled*: it handles no request, and its metrics stay as they
+//! were. The process then does not act as the raft leader, and passes no request to raft, whose queue has no limit. It
+//! still sends heartbeats and pulls maps, so its node stays alive and keeps its replicas.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -61,6 +65,8 @@ pub(crate) struct RaftGroup {
     pub(crate) is_outrun: AtomicBool,
     /// When this process last heard from a raft leader that was in contact with a quorum.
     led: Mutex<Option<Instant>>,
+    /// The leader that has last contacted this process while raft was stalled, and raft's vote at that time.
+    unrecorded_leader: Mutex<Option<(RaftId, Vote)>>,
     followed: Mutex<Followed>,
     contacts: Mutex<Contacts>,
     tasks: Mutex<Vec<AbortHandle>>,
@@ -121,6 +127,7 @@ impl RaftGroup {
             seed,
             is_outrun: AtomicBool::new(false),
             led: Mutex::default(),
+            unrecorded_leader: Mutex::default(),
             followed: Mutex::default(),
             contacts: Mutex::default(),
             tasks: Mutex::default(),
@@ -139,11 +146,18 @@ impl RaftGroup {
 
     /// Stops raft for this group permanently, and deletes the group's database.
     pub(crate) async fn retire(&self) {
-        self.halt().await;
+        self.close().await;
         self.store.delete();
     }
 
-    /// Stops raft for this group. The database stays, so that [`resume`](Self::resume) can continue.
+    /// Stops raft for the rest of this process, also on a full disk. The database stays.
+    pub(crate) async fn close(&self) {
+        self.store.stop_waiting();
+        self.halt().await;
+    }
+
+    /// Stops raft for this group. The database stays, so that [`resume`](Self::resume) can continue. While raft is
+    /// stalled, this waits for room.
     pub(crate) async fn halt(&self) {
         for task in lock(&self.tasks).drain(..) {
             task.abort();
@@ -185,14 +199,40 @@ impl RaftGroup {
         Ok(machine)
     }
 
+    /// Whether raft waits for room on the disk.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.store.is_stalled()
+    }
+
+    /// Returns when raft waits for room on the disk.
+    pub(crate) async fn until_stalled(&self) {
+        self.store.until_stalled().await;
+    }
+
+    /// See [`Store::reserve`]. This call can block.
+    pub(crate) fn reserve(&self) -> u64 {
+        self.store.reserve()
+    }
+
     pub(crate) fn is_leader(&self) -> bool {
-        self.raft.metrics().borrow().state == ServerState::Leader
+        self.raft.metrics().borrow().state == ServerState::Leader && !self.is_stalled()
+    }
+
+    /// Records that `leader` leads with a quorum, for as long as the stalled raft cannot learn that.
+    pub(crate) fn note_leader_while_stalled(&self, leader: RaftId) {
+        let vote = self.raft.metrics().borrow().vote;
+        *lock(&self.unrecorded_leader) = Some((leader, vote));
+    }
+
+    fn leader_id(&self, metrics: &Metrics) -> Option<RaftId> {
+        let unrecorded = lock(&self.unrecorded_leader).filter(|(_, vote)| *vote == metrics.vote && self.is_stalled());
+        unrecorded.map(|(leader, _)| leader).or(metrics.current_leader)
     }
 
     /// The raft leader, as far as this member knows. The leader may be dead.
     pub(crate) fn leader(&self) -> Option<(RaftId, Peer)> {
         let metrics = self.metrics();
-        let leader = metrics.current_leader?;
+        let leader = self.leader_id(&metrics)?;
         let peer = metrics.membership_config.membership().get_node(&leader)?.clone();
         Some((leader, peer))
     }
@@ -201,11 +241,12 @@ impl RaftGroup {
     /// message from a leader with a quorum. The leader itself requires recent answers from a quorum.
     pub(crate) fn living_leader(&self) -> Option<RaftId> {
         let metrics = self.metrics();
-        let leader = metrics.current_leader?;
+        let leader = self.leader_id(&metrics)?;
         let limit = self.patience.limit_for_all(timing::LEADERLESS);
         let lives = if leader == self.raft_id {
             let is_alone = metrics.membership_config.voter_ids().count() == 1;
-            let is_acked = metrics.millis_since_quorum_ack.is_some_and(|millis| Duration::from_millis(millis) < limit);
+            let is_acked = !self.is_stalled()
+                && metrics.millis_since_quorum_ack.is_some_and(|millis| Duration::from_millis(millis) < limit);
             // `is_acked` covers only raft's own messages. A stable cluster sends one-byte heartbeats (pulses) instead,
             // which raft's metrics do not show. So also check `followed`, which records the answers to pulses.
             is_alone || is_acked || lock(&self.followed).by_quorum().is_some_and(|at| at.elapsed() < limit)
@@ -269,6 +310,9 @@ impl RaftGroup {
 
     /// Appends an entry to the log, and waits for the entry's outcome. Only the raft leader can do this.
     pub(crate) async fn write(&self, request: Request) -> Result<Answer, ProposeError> {
+        if self.is_stalled() {
+            return Err(ProposeError::NoLeader);
+        }
         write(&self.raft, &self.log, request, self.patience.limit_for_all(timing::COMMIT)).await
     }
 }

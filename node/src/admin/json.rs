@@ -3,7 +3,7 @@
 //! A command may be of another release than the node, and so may two nodes. So a new field needs `#[serde(default)]`,
 //! and no field is ever removed.
 
-pub use broky_control::{ClusterStatus, NodeStatus, RaftStatus};
+pub use broky_control::{ClusterStatus, DiskStatus, NodeStatus, RaftStatus};
 use serde::{Deserialize, Serialize};
 
 pub use super::report::events::Event;
@@ -44,6 +44,8 @@ pub struct Status {
     pub memory_max_bytes: u64,
     /// The age of the node's messages, and the limited parts of its memory. `None` for a node of version 0.2.0.
     pub storage: Option<Storage>,
+    /// The disk of the data directory. `None` without one, and for a node of version 0.3.0 or older.
+    pub disk: Option<DiskStatus>,
     /// Identifies the content of the node's access file; `none` without a file. Older nodes do not report it.
     pub access_hash: Option<String>,
     /// When the node's certificate expires, in seconds since the Unix epoch. `None` without TLS.
@@ -168,6 +170,8 @@ pub struct NodeOverview {
     pub memory_max_bytes: u64,
     /// The age of the node's messages, and the limited parts of its memory. `None` for a node of version 0.2.0.
     pub storage: Option<Storage>,
+    /// The disk of the data directory. `None` without one, and for a node of version 0.3.0 or older.
+    pub disk: Option<DiskStatus>,
     /// Identifies the content of the node's access file; `none` without a file. `None` for a node of version 0.2.0.
     pub access_hash: Option<String>,
     /// The largest number of unread messages that a subscriber has.

@@ -178,6 +178,7 @@ async fn status(State(admin): Node) -> Answer {
         memory_used_bytes: sum(|w| w.memory_used_bytes as u64),
         memory_max_bytes: admin.config.memory_bytes as u64,
         storage: Some(admin.storage(&workers)),
+        disk: admin.control.disk(),
         cluster,
     };
     Answer::json(&status)

@@ -128,7 +128,9 @@ pub(super) async fn keep_writing(admin: &Admin) {
         match tokio::task::spawn_blocking(move || write(&path, &bytes)).await.map_err(io::Error::other).flatten() {
             Ok(()) => (written, has_failed) = (current, false),
             Err(_) if std::mem::replace(&mut has_failed, true) => {}
-            Err(error) => tracing::warn!(file = %file.display(), %error, "the definitions of groups are not saved"),
+            Err(error) => {
+                tracing::warn!(file = %file.display(), %error, "the definitions of groups are not saved; the node retries")
+            }
         }
     }
 }
@@ -152,12 +154,15 @@ fn is_needed(
     vbucket.replicas.contains(&me.node) && !vbucket.isr.contains(&me)
 }
 
+/// Replaces the file. After a failure, as on a full disk, the old file stays, and the draft takes no room.
 fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let draft = path.with_extension("unfinished");
     let mut file = std::fs::File::create(&draft)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    std::fs::rename(draft, path)
+    let written = file.write_all(bytes).and_then(|()| file.sync_all()).and_then(|()| std::fs::rename(&draft, path));
+    if written.is_err() {
+        let _ = std::fs::remove_file(&draft);
+    }
+    written
 }
 
 fn encode(known: &BTreeMap<GroupName, Definition>) -> Vec<u8> {

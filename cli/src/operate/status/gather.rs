@@ -1,7 +1,7 @@
 //! Collects the details of all nodes for `broky status`. The node at `--admin` asks the others, so one reachable address
 //! is enough.
 
-use broky_node::json::{NodeAnswer, NodeStatus, Overview, Status, Storage};
+use broky_node::json::{DiskStatus, NodeAnswer, NodeStatus, Overview, Status, Storage};
 use serde::Serialize;
 
 use super::state::state;
@@ -22,6 +22,7 @@ pub(super) struct Facts {
     pub(super) memory_used_bytes: Option<u64>,
     pub(super) memory_max_bytes: Option<u64>,
     pub(super) storage: Option<Storage>,
+    pub(super) disk: Option<DiskStatus>,
     pub(super) access_hash: Option<String>,
     /// Whether this node's `--access` file differs from the file of the majority of nodes. Also true when no file has a
     /// majority. Nodes without an `access_hash` are ignored.
@@ -56,6 +57,7 @@ impl Facts {
             memory_used_bytes: Some(report.memory_used_bytes),
             memory_max_bytes: Some(report.memory_max_bytes),
             storage: report.storage,
+            disk: report.disk,
             access_hash: report.access_hash.clone(),
             ..Self::default()
         })

@@ -37,6 +37,10 @@ pub(super) fn show(out: &mut impl Write, status: &Status, facts: &[Facts]) -> Re
     if let Some(storage) = status.storage {
         show_storage(out, storage)?;
     }
+    if let Some(disk) = status.disk {
+        let [free, size, reserved] = [disk.free_bytes, disk.size_bytes, disk.reserved_bytes].map(show_bytes);
+        writeln!(out, "disk           {free} of {size} free; the control log has {reserved}")?;
+    }
     writeln!(out, "connections    {}, {} subscriptions", status.connections, status.subscriptions)?;
     writeln!(
         out,
@@ -119,6 +123,9 @@ fn show_nodes(out: &mut impl Write, nodes: &[NodeStatus], facts: &[Facts]) -> Re
     write!(out, "{}", table(&columns, &rows, usize::MAX))?;
     for (node, _) in rows.iter().filter(|(node, facts)| may_answer(node) && !facts.answers) {
         writeln!(out, "\n{} does not answer on {}, its address for other nodes", node.name, node.peer)?;
+    }
+    for (node, problem) in rows.iter().filter_map(|(node, facts)| Some((node, facts.disk?.problem()?))) {
+        writeln!(out, "\n{}: {problem}", node.name)?;
     }
     for (node, facts) in rows.iter().filter(|(_, facts)| facts.access_differs) {
         let difference = match facts.access_hash.as_deref() {

@@ -43,14 +43,19 @@ pub(crate) async fn answer_pulses(shared: Arc<Shared>, mut stream: Stream) {
     // newer term has begun.
     let (vote, last) = (offer.vote, Some(offer.last));
     let heartbeat = AppendEntriesRequest { vote, prev_log_id: last, entries: Vec::new(), leader_commit: last };
-    // This fails only when raft has stopped.
-    let _ = group.raft.append_entries(heartbeat).await;
+    tokio::select! {
+        biased;
+        // A stalled raft does not answer, and this process must leave quiet mode to send its heartbeats.
+        () = group.until_stalled() => {}
+        // This fails only when raft has stopped.
+        _ = group.raft.append_entries(heartbeat) => {}
+    }
 }
 
 /// Confirms to the leader that this process has the raft state in `offer`. Then waits for the next pulse, and returns
 /// the time at which the pulse arrived.
 async fn exchange(shared: &Arc<Shared>, group: &RaftGroup, offer: &Offer, stream: &mut Stream) -> io::Result<Instant> {
-    if shared.node.has_ended() || !offer.matches(&group.raft.metrics().borrow()) {
+    if shared.node.has_ended() || group.is_stalled() || !offer.matches(&group.raft.metrics().borrow()) {
         return Err(io::Error::other("this process does not have the leader's state"));
     }
     let answered = Instant::now();

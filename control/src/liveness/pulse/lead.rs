@@ -46,6 +46,7 @@ pub(crate) async fn keep_pulsing(shared: Arc<Shared>, group: Arc<RaftGroup>) {
             // would wrongly tell the followers that `offer` is still current.
             biased;
             _ = metrics.wait_for(|metrics| !offer.matches(metrics)) => STABLE,
+            () = group.until_stalled() => STABLE,
             Err(error) = pulse(&shared, &group, offer) => {
                 tracing::debug!(%error, "the raft leader stops its pulses");
                 if begun.elapsed() > PAUSE_MAX { STABLE } else { (pause * 2).min(PAUSE_MAX) }
@@ -72,7 +73,8 @@ fn offer(shared: &Shared, group: &RaftGroup) -> Option<Offer> {
     // Do not enter quiet mode if this leader is no longer a voter. It must step down, which raft does on its timer, and
     // quiet mode stops that timer.
     let is_voter = group.voters().contains(&group.raft_id);
-    (is_whole && is_voter && shared.node.me().is_some() && offer.matches(&metrics)).then_some(offer)
+    (is_whole && is_voter && !group.is_stalled() && shared.node.me().is_some() && offer.matches(&metrics))
+        .then_some(offer)
 }
 
 /// Connects to all other nodes, and keeps this process in quiet mode until one of them fails to answer a pulse.

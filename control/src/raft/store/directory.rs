@@ -10,13 +10,14 @@
 //! Some supervisors ignore exit codes and restart every process. Without the marker file, the restarted process would
 //! take its node name back, and so evict the newer process from the cluster.
 //!
-//! A start also needs some free space. Otherwise a node on a full disk would join the cluster and fail at its next
-//! write, again after each restart.
+//! A start also needs some free space, or a database with its reserve. Otherwise a node on a full disk would join the
+//! cluster, and could not store its own registration.
 
 use std::fs::{File, TryLockError};
-use std::io::{self, Write as _};
+use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
+use super::file::{RESERVE_BYTES, owned_bytes};
 use super::{StoreError, files};
 
 /// A process locks this file while it uses the data directory.
@@ -30,8 +31,8 @@ const UNKNOWN: &str = "the last process of this node was replaced or forgotten";
 const DRAFT: &str = "unfinished";
 /// A file that each start writes and deletes, to check for free space.
 const ROOM: &str = "room";
-/// A node starts only with this much free space. That is enough for a new database and a snapshot of a large cluster.
-const ROOM_BYTES: usize = 1 << 20;
+/// With less free space than this, the disk counts as full. A node then starts only if its database has a reserve.
+pub(crate) const ROOM_BYTES: u64 = 1 << 20;
 
 /// A data directory that this process uses. Dropping it unlocks the directory.
 #[derive(Debug)]
@@ -47,7 +48,7 @@ impl DataDirectory {
     /// 2. Delete unfinished files.
     /// 3. Look for the file [`MARK`], which a replaced or forgotten process leaves. If that process had the same node
     ///    name, fail. Otherwise delete this file and all databases, because no process can use them any more.
-    /// 4. Check that there is enough free space.
+    /// 4. Check that there is enough free space, unless a database has its reserve.
     pub(crate) fn take(path: &Path, name: &str) -> Result<Self, StoreError> {
         let directory = Self { path: path.to_owned(), _lock: lock(path)? };
         directory.delete_drafts()?;
@@ -100,9 +101,15 @@ impl DataDirectory {
     }
 
     fn check_room(&self) -> Result<(), StoreError> {
+        let has_reserve = |file: &PathBuf| {
+            file.metadata().is_ok_and(|it| owned_bytes(&it) >= RESERVE_BYTES.max(it.len() + ROOM_BYTES))
+        };
+        if files(&self.path)?.iter().any(has_reserve) {
+            return Ok(());
+        }
         let draft = Draft::new(&self.path.join(ROOM));
         let written = File::create(&draft.path).and_then(|mut room| {
-            room.write_all(&vec![0; ROOM_BYTES])?;
+            io::copy(&mut io::repeat(0).take(ROOM_BYTES), &mut room)?;
             room.sync_data()
         });
         written.map_err(|source| StoreError::Io { path: self.path.clone(), source })

@@ -6,9 +6,11 @@
 //! checksum, and each read verifies it.
 //!
 //! [`log`] is raft's log and vote, [`machine`] the state machine and its snapshots. [`directory`] is the rest of the
-//! data directory, and [`guard`] handles damaged files that make the database panic.
+//! data directory, and [`guard`] handles damaged files that make the database panic. [`mod@file`] reserves room on the
+//! disk. When a write still finds the disk full, it waits for room, and raft waits for the write.
 
 mod directory;
+mod file;
 mod guard;
 mod log;
 mod machine;
@@ -20,6 +22,8 @@ use std::io;
 use std::ops::RangeBounds;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use broky_proto::id::ClusterId;
 
@@ -31,8 +35,9 @@ use tokio::sync::watch;
 
 use super::types::{GroupId, RaftId};
 use directory::Draft;
+use file::{Backend, DiskFile};
 
-pub(crate) use directory::DataDirectory;
+pub(crate) use directory::{DataDirectory, ROOM_BYTES};
 pub(crate) use log::LogStore;
 pub(crate) use machine::{MachineStore, Replicated};
 #[cfg(test)]
@@ -49,6 +54,8 @@ const MAGIC: [u8; 8] = *b"brokyctl";
 /// again.
 const CACHE_BYTES: usize = 1 << 20;
 const CHECKSUM_BYTES: usize = 4;
+/// The pause before a write tries a full disk again.
+const FULL_PAUSE: Duration = Duration::from_millis(250);
 
 /// The first value of a database. It identifies the format, and the process to which the database belongs.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -162,10 +169,28 @@ fn is_disk(kind: io::ErrorKind) -> bool {
 pub(crate) struct Store {
     database: Arc<Database>,
     /// The file of the database. `None` when the database is in memory.
-    path: Option<Arc<Path>>,
+    disk: Option<Arc<OnDisk>>,
     /// Whether this process is receiving a snapshot from the raft leader. True from the first part of the snapshot
     /// until the snapshot is stored or has failed.
     is_receiving: Arc<watch::Sender<bool>>,
+}
+
+#[derive(Debug)]
+struct OnDisk {
+    path: PathBuf,
+    file: Arc<DiskFile>,
+    /// Set when raft stops for good. A write then fails on a full disk, instead of waiting.
+    is_closing: AtomicBool,
+}
+
+impl OnDisk {
+    fn new(path: &Path, file: Arc<DiskFile>) -> Self {
+        Self { path: path.to_owned(), file, is_closing: AtomicBool::new(false) }
+    }
+
+    fn flush(&self) -> Result<(), StoreError> {
+        self.file.flush().map_err(|source| StoreError::Io { path: self.path.clone(), source })
+    }
 }
 
 impl Store {
@@ -177,21 +202,25 @@ impl Store {
         };
         let path = directory.join(file_name(header.group));
         let draft = Draft::new(&path);
-        let database = builder().create(&draft.path).map_err(|error| opening(&path, error))?;
-        let store = Self::begin(database, Some(&path), header).map_err(|error| error.of_file(&path))?;
+        let file = DiskFile::create(&draft.path)?;
+        let database = builder().create_with_backend(Backend(file.clone())).map_err(|error| opening(&path, error))?;
+        let disk = OnDisk::new(&path, file);
+        let store = Self::begin(database, Some(disk), header).map_err(|error| error.of_file(&path))?;
+        store.reserve();
+        store.flush()?;
         draft.finish()?;
         Ok(store)
     }
 
-    fn of(database: Database, path: Option<&Path>) -> Self {
-        Self { database: Arc::new(database), path: path.map(Into::into), is_receiving: Arc::default() }
+    fn of(database: Database, disk: Option<OnDisk>) -> Self {
+        Self { database: Arc::new(database), disk: disk.map(Arc::new), is_receiving: Arc::default() }
     }
 
     /// Writes the tables and the header of a new database.
-    fn begin(database: Database, path: Option<&Path>, header: &Header) -> Result<Self, StoreError> {
-        let store = Self::of(database, path);
+    fn begin(database: Database, disk: Option<OnDisk>, header: &Header) -> Result<Self, StoreError> {
+        let store = Self::of(database, disk);
         let header = seal(header);
-        store.write(Durability::Immediate, |write| {
+        store.commit(Durability::Immediate, |write| {
             write.open_table(LOG)?;
             write.open_table(META)?.insert(HEADER, header.as_slice())?;
             Ok(())
@@ -207,6 +236,8 @@ impl Store {
             let machine = MachineStore::load(store.clone(), None).map_err(|error| error.of_file(path))?;
             let (_, applied) = machine.replicated().snapshot();
             LogStore::new(store.clone()).check(applied).map_err(|error| error.of_file(path))?;
+            store.reserve();
+            store.flush()?;
             Ok((store, header))
         })
         .unwrap_or_else(|| Err(damaged("its structure is broken")))
@@ -214,9 +245,14 @@ impl Store {
 
     fn open_unchecked(path: &Path) -> Result<(Self, Header), StoreError> {
         let damaged = |what: &str| StoreError::Damaged { path: path.to_owned(), what: what.to_owned() };
+        let file = DiskFile::open(path)?;
+        // redb would create a new database in an empty file.
+        if file.is_empty() {
+            return Err(damaged("it is empty"));
+        }
         // Opening takes longer if the previous process was killed, because redb then rebuilds its index of free pages.
-        let database = builder().open(path).map_err(|error| opening(path, error))?;
-        let store = Self::of(database, Some(path));
+        let database = builder().create_with_backend(Backend(file.clone())).map_err(|error| opening(path, error))?;
+        let store = Self::of(database, Some(OnDisk::new(path, file)));
         let header: Header = match store.meta(HEADER) {
             Ok(Some(header)) => header,
             Ok(None) => return Err(damaged("it has no header")),
@@ -234,16 +270,38 @@ impl Store {
     /// Deletes the file of the database. A database in memory has no file. Other handles keep working until they are
     /// dropped.
     pub(crate) fn delete(&self) {
-        if let Some(path) = &self.path
+        if let Some(OnDisk { path, .. }) = self.disk.as_deref()
             && let Err(error) = std::fs::remove_file(path)
         {
             tracing::warn!(path = %path.display(), %error, "an obsolete control database cannot be deleted");
         }
     }
 
-    /// Runs `change` in one transaction, and commits the transaction. With `Durability::Immediate`, the change is
-    /// synced before this call returns.
-    fn write<T>(
+    /// Reserves room on the disk for the database, if possible. Returns the number of bytes that the database owns there.
+    pub(crate) fn reserve(&self) -> u64 {
+        self.disk.as_ref().and_then(|disk| disk.file.reserve().ok()).unwrap_or(0)
+    }
+
+    /// Whether a write waits for room on the disk.
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.disk.as_ref().is_some_and(|disk| *disk.file.is_stalled.borrow())
+    }
+
+    /// Returns when a write waits for room on the disk.
+    pub(crate) async fn until_stalled(&self) {
+        let Some(disk) = &self.disk else { return std::future::pending().await };
+        // This cannot fail, because `self` keeps the sender alive.
+        let _ = disk.file.is_stalled.subscribe().wait_for(|is_stalled| *is_stalled).await;
+    }
+
+    /// Lets current and later writes fail on a full disk, so that raft can stop.
+    pub(crate) fn stop_waiting(&self) {
+        self.disk.iter().for_each(|disk| disk.is_closing.store(true, Ordering::Relaxed));
+    }
+
+    /// Runs `change` in one transaction, and commits the transaction. With `Durability::Immediate`, the next successful
+    /// [`flush`](Self::flush) stores the change.
+    fn commit<T>(
         &self,
         durability: Durability,
         change: impl FnOnce(&redb::WriteTransaction) -> Result<T, StoreError>,
@@ -255,20 +313,28 @@ impl Store {
         Ok(result)
     }
 
-    /// Like `write`, but disk writes run on another thread, so that a node with a slow disk still answers its peers.
+    fn flush(&self) -> Result<(), StoreError> {
+        self.disk.as_ref().map_or(Ok(()), |disk| disk.flush())
+    }
+
+    /// Commits `change` and flushes it. While the disk is full, waits for room. Disk writes run on another thread, so
+    /// that a node with a slow disk still answers its peers.
     async fn write_aside<T: Send + 'static>(
         &self,
         durability: Durability,
         change: impl FnOnce(&redb::WriteTransaction) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
-        if self.path.is_none() {
-            return self.write(durability, change);
-        }
+        let Some(disk) = &self.disk else { return self.commit(durability, change) };
         let store = self.clone();
-        match tokio::task::spawn_blocking(move || store.write(durability, change)).await {
-            Ok(result) => result,
-            Err(error) => Err(StoreError::Io { path: PathBuf::new(), source: io::Error::other(error) }),
+        let (result, mut flushed) = aside(move || Ok((store.commit(durability, change)?, store.flush()))).await?;
+        while matches!(&flushed, Err(StoreError::Io { source, .. }) if file::is_full(source))
+            && !disk.is_closing.load(Ordering::Relaxed)
+        {
+            tokio::time::sleep(FULL_PAUSE).await;
+            let disk = disk.clone();
+            flushed = aside(move || disk.flush()).await;
         }
+        flushed.map(|()| result)
     }
 
     async fn put_meta<T: Serialize>(
@@ -311,6 +377,14 @@ impl Store {
     }
 }
 
+/// Runs `work` on a thread that may block.
+async fn aside<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
+) -> Result<T, StoreError> {
+    let failed = |error| StoreError::Io { path: PathBuf::new(), source: io::Error::other(error) };
+    tokio::task::spawn_blocking(work).await.map_err(failed)?
+}
+
 /// The databases in a directory.
 pub(crate) fn files(directory: &Path) -> Result<Vec<PathBuf>, StoreError> {
     let io = |source| StoreError::Io { path: directory.to_owned(), source };
@@ -340,7 +414,6 @@ fn builder() -> Builder {
 fn opening(path: &Path, error: redb::DatabaseError) -> StoreError {
     let path = path.to_owned();
     match error {
-        redb::DatabaseError::DatabaseAlreadyOpen => StoreError::InUse { path },
         redb::DatabaseError::Storage(redb::StorageError::Io(source))
             if !matches!(source.kind(), io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof) =>
         {

@@ -4,10 +4,11 @@
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use openraft::storage::RaftLogStorage as _;
 use openraft::testing::{StoreBuilder, Suite};
 
 use super::*;
-use crate::raft::types::{StorageError, TypeConfig};
+use crate::raft::types::{StorageError, TypeConfig, Vote};
 
 static NEXT: AtomicU64 = AtomicU64::new(0);
 
@@ -89,6 +90,68 @@ fn database_that_cannot_be_completed_leaves_no_file() {
     std::fs::create_dir_all(taken.join("something")).unwrap();
     Store::create(Some(&scratch.0), &header(7)).unwrap_err();
     assert_eq!(std::fs::read_dir(&scratch.0).unwrap().count(), 1);
+}
+
+fn set_full(store: &Store, is_full: bool) {
+    store.disk.as_ref().unwrap().file.is_full.store(is_full, Ordering::Relaxed);
+}
+
+/// Opens a copy of the database in `directory`, as a start after a kill does.
+fn open_copy(directory: &Path) -> Store {
+    let scratch = Scratch::new();
+    let copy = scratch.0.join("copy");
+    std::fs::copy(files(directory).unwrap().remove(0), &copy).unwrap();
+    Store::open(&copy).unwrap().0
+}
+
+#[tokio::test]
+async fn vote_on_a_full_disk_is_acknowledged_only_when_it_is_stored() {
+    let scratch = Scratch::new();
+    let store = Store::create(Some(&scratch.0), &header(7)).unwrap();
+    let vote = Vote::new(3, RaftId(7));
+    let mut log = LogStore::new(store.clone());
+    set_full(&store, true);
+    let saving = tokio::spawn(async move { log.save_vote(&vote).await });
+    store.until_stalled().await;
+    tokio::time::sleep(FULL_PAUSE * 2).await;
+    assert!(!saving.is_finished());
+    assert!(!LogStore::new(store.clone()).has_entries(), "reads do not wait");
+    set_full(&store, false);
+    saving.await.unwrap().unwrap();
+    assert!(!store.is_stalled());
+    assert_eq!(LogStore::new(open_copy(&scratch.0)).read_vote().await.unwrap(), Some(vote));
+}
+
+#[tokio::test]
+async fn write_on_a_full_disk_fails_when_raft_stops() {
+    let scratch = Scratch::new();
+    let store = Store::create(Some(&scratch.0), &header(7)).unwrap();
+    set_full(&store, true);
+    let stop = async {
+        store.until_stalled().await;
+        store.stop_waiting();
+    };
+    let (saved, ()) = tokio::join!(store.put_meta("x", &1, Durability::Immediate), stop);
+    assert!(saved.unwrap_err().is_disk());
+}
+
+#[tokio::test]
+async fn database_that_grows_and_shrinks_keeps_its_blocks_and_opens() {
+    let scratch = Scratch::new();
+    let path = create(&scratch.0);
+    let mut owned = 0;
+    for round in 0..3 {
+        let (store, _) = Store::open(&path).unwrap();
+        for len in [3 << 20, 0, 0, 0, 0, 1 << 20, 0, 0, 0] {
+            let value = char::from(b'a' + round).to_string().repeat(len);
+            store.put_meta("x", &value, Durability::Immediate).await.unwrap();
+            assert!(open_copy(&scratch.0).meta("x").unwrap() == Some(value));
+            let before = std::mem::replace(&mut owned, file::owned_bytes(&path.metadata().unwrap()));
+            // The file system's own index of the blocks can shrink.
+            assert!(owned + (64 << 10) >= before, "{owned} bytes after {before}");
+        }
+    }
+    assert!(Database::open(&path).unwrap().check_integrity().unwrap(), "earlier releases use redb's own backend");
 }
 
 #[test]

@@ -8,7 +8,7 @@ mod record;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use broky_control::ClusterStatus;
+use broky_control::{ClusterStatus, DiskStatus};
 use metrics_exporter_prometheus::PrometheusBuilder;
 
 use self::groups::record_groups;
@@ -26,6 +26,7 @@ pub(super) fn render(admin: &Admin, workers: &[WorkerStats], groups: Vec<GroupRe
         record_worker_counters(workers);
         record_worker_gauges(workers);
         record_storage(admin.storage(workers));
+        record_disk(admin.control.disk().unwrap_or_default());
         record_ports(admin);
         record_cluster(&admin.cluster());
         record_process(admin);
@@ -165,6 +166,18 @@ fn record_storage(storage: Storage) {
          --memory.",
     );
     gauge("broky_backlogs_max_bytes", storage.backlog_max_bytes).help("Most memory that all groups may use.");
+}
+
+fn record_disk(disk: DiskStatus) {
+    gauge("broky_disk_size_bytes", disk.size_bytes).help("Size of the disk of --data-dir. 0 without that flag.");
+    gauge("broky_disk_free_bytes", disk.free_bytes)
+        .help("Free room on the disk of --data-dir. Near 0: free some space.");
+    gauge("broky_disk_reserved_bytes", disk.reserved_bytes).help(
+        "Room on the disk that belongs to the control log, used or not. Below 16 MiB: the disk is too full for a \
+         reserve, or the file system supports none.",
+    );
+    gauge("broky_disk_stalled", u64::from(disk.is_stalled))
+        .help("1 while the control log waits for room on the disk, so that this node does not vote: free some space.");
 }
 
 fn record_ports(admin: &Admin) {

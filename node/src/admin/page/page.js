@@ -29,6 +29,9 @@ function say(text, kind) {
   $("verdict").className = kind;
 }
 
+/** The same rule as in `DiskStatus::problem`. */
+const isFull = (disk) => disk && (disk.is_stalled || (disk.size_bytes > 0 && disk.free_bytes < 2 ** 20));
+
 /** Says what an operator should know first. */
 function judge({ cluster, nodes, groups, groups_omitted: omitted }) {
   const names = (list) => list.map(({ name }) => name).sort(byName).join(", ");
@@ -43,6 +46,8 @@ function judge({ cluster, nodes, groups, groups_omitted: omitted }) {
   if (cluster.leaderless) faults.push(`${cluster.leaderless} vbuckets without a leader`);
   if (cluster.frozen) faults.push(`${cluster.frozen} vbuckets take no messages`);
   if (cluster.under_replicated) faults.push(`${cluster.under_replicated} vbuckets lack replicas`);
+  const full = nodes.filter(({ report }) => isFull(report?.disk));
+  if (full.length) faults.push(`free some space on the disk of ${names(full)}`);
   const silent = inState("alive").filter(({ name }) => nodes.some((node) => node.name === name && !node.answers));
   if (silent.length) faults.push(`no report from ${names(silent)}`);
   const waiting = groups.reduce((sum, group) => sum + (group.lag_messages ?? 0), 0);

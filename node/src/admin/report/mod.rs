@@ -147,6 +147,7 @@ impl Admin {
             memory_used_bytes: sum(|w| w.memory_used_bytes as u64),
             memory_max_bytes: self.config.memory_bytes as u64,
             storage: Some(self.storage(&workers)),
+            disk: self.control.disk(),
             access_hash: Some(self.config.access.file_hash()),
             lag_messages_max: lag.messages_max,
             lag_seconds_max: lag.seconds_max,
