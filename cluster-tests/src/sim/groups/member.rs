@@ -264,6 +264,7 @@ impl World {
                     (delivery.id.vbucket, delivery.id.offset),
                 );
             }
+            self.output.trace.say(now, || format!("member {at} settles {:?}: {decision:?}", delivery.id));
             this.membership.settle(delivery, decision, instant);
         }
         this.work.len() < before
@@ -271,6 +272,7 @@ impl World {
 
     fn begin_work(&mut self, at: usize, &Delivered { delivery, token, ref message, .. }: &Delivered) {
         let (now, id) = (self.now(), delivery.id);
+        self.say(|| format!("member {at} begins {id:?}"));
         let sound = self.checks.show_member(id.vbucket, id.offset.0, message.payload());
         self.judge(sound);
         let Member { group, program, .. } = &self.groups.members[at];

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use broky_group::{BacklogRecord, Group, GroupName, Outbox, Step};
+use broky_group::{Assignment, BacklogRecord, Group, GroupName, Outbox, Step};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::SettleKind;
 use broky_ring::map::ClusterMap;
@@ -148,6 +148,8 @@ impl Observer<'_> {
         let view = self.views.get_mut(&number).unwrap();
         let (facts, coverage) = (&mut self.checks.groups, &mut self.checks.coverage.groups);
         for assigned in &out.assignments {
+            let Assignment { member, vbucket, offset, .. } = assigned;
+            self.trace.say(self.time, || format!("group {number} assigns {vbucket:?}, {offset:?} to {member:?}"));
             view.assign(self.now, assigned)?;
             coverage.redelivered += u64::from(assigned.attempt > 1);
         }
