@@ -12,7 +12,7 @@
 //! **Back-off.** The first failure of a message may be an accident, so the group redelivers it at once. After each further
 //! nack without a delay, the message waits twice as long as before. Such messages also take turns with new ones.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use broky_proto::id::{Offset, VBucketId};
@@ -115,6 +115,7 @@ impl Group {
         let message = &mut self.messages[key];
         (message.failures, message.suspicions) = (mark.failures, mark.suspicions);
         let due_unix_ns = i64::try_from(mark.due_unix_ms).unwrap_or_default().saturating_mul(NS_PER_MS);
+        self.has_found_delays |= due_unix_ns > 0;
         if let Some(until) = self.own_clock.time_at(due_unix_ns).filter(|_| due_unix_ns > 0) {
             self.delays.0.insert((message.vbucket, message.offset), until);
         }
@@ -187,19 +188,17 @@ impl Group {
         let late = self.members.all.iter().filter(|(_, member)| is_late(self, member));
         for member in late.map(|(key, _)| key).collect::<Vec<_>>() {
             let blame = Blame::among(self.members.all[member].outstanding);
-            let mut failed = BTreeSet::new();
             while let Some(key) = self.members.all[member].held.first()
                 && is_late(self, &self.members.all[member])
             {
-                let Message { vbucket, offset, token, is_begun, .. } = self.messages[key];
-                failed.insert((token, offset));
+                let Message { vbucket, offset, is_begun, .. } = self.messages[key];
+                self.note_failed(member, key);
                 self.announce_taken(member, vbucket, offset);
                 // A member that still hangs on one message has begun no other one.
                 let is_cause = *self.members.all[member].hangs_on.get_or_insert((vbucket, offset)) == (vbucket, offset);
                 let blame = if is_cause { blame } else { Blame::Suspect };
                 self.fail(key, if is_begun { Blame::Certain } else { blame }, None);
             }
-            self.recall_after(member, &failed);
             if self.members.set_presence(member, Presence::Silent) {
                 self.partitions.handle_left(member, &mut self.members);
             }

@@ -1,9 +1,12 @@
 //! The clocks of a group.
 //!
 //! The monotonic time of a coordinator has no meaning at the next one, and wall clocks differ and jump. So a group has its *own
-//! clock* for the times in its records: the ends of delays, and the start of its time without members. That clock begins at
-//! the wall clock, and then advances only by elapsed time. The group stores its reading, and the next coordinator continues
-//! from there. So a failover can lengthen a duration, but nothing shortens it.
+//! clock* for the ends of delays in its records. That clock begins at the wall clock, and then advances only by elapsed time. The
+//! group stores its reading, and its time without members ([`Elapsed`]). The next coordinator continues from there. So a failover
+//! can lengthen a duration, but nothing shortens it.
+//!
+//! Broky 0.3 reads the ends of delays as times of the wall clock. So a group without stored delays returns to the wall clock at
+//! each failover.
 
 use std::time::Duration;
 
@@ -24,6 +27,15 @@ pub struct Clock {
     pub unix_ns: i64,
 }
 
+/// The times that a group has measured, as it stores them.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct Elapsed {
+    /// The reading of the group's own clock.
+    pub unix_ns: i64,
+    /// For how long the group has had no members.
+    pub idle: Duration,
+}
+
 impl Clock {
     /// The wall clock at a time. A time before this moment counts as this moment.
     pub(crate) fn unix_ns_at(self, time: Timestamp) -> i64 {
@@ -41,9 +53,19 @@ impl Group {
     /// For how long the group has had no members. `None` while it has members, or has not begun to store their leave.
     #[must_use]
     pub fn idle_for(&self, now: Timestamp) -> Option<Duration> {
-        let clock = if Bug::IdleByWallClock.is_planted() { self.clock } else { self.own_clock };
-        let since = Some(self.timeline.idle_since).filter(|since| *since != 0)?;
-        Some(Duration::from_nanos(clock.unix_ns_at(now).saturating_sub(since).try_into().unwrap_or(0)))
+        if Bug::IdleByWallClock.is_planted() && self.timeline.idle_since != 0 {
+            return Some(Duration::from_nanos((self.clock.unix_ns - self.timeline.idle_since).try_into().unwrap_or(0)));
+        }
+        self.idle.map(|(at, before)| before.saturating_add(now.since(at)))
+    }
+
+    /// Follows [`Group::take_over`]. `idle` is the stored time without members.
+    pub(crate) fn continue_clocks(&mut self, wall: Clock, idle: Duration) {
+        self.clock = wall;
+        self.idle = (self.timeline.idle_since != 0).then_some((wall.now, idle));
+        if !self.has_found_delays {
+            self.own_clock = wall;
+        }
     }
 
     /// Makes the next flush store the group's own clock, if a delay or the wait for `idle_max` needs a newer reading.

@@ -7,6 +7,7 @@ use broky_proto::id::{Offset, VBucketId};
 use broky_proto::planted::Bug;
 use broky_proto::time::Timestamp;
 
+use crate::clock::Elapsed;
 use crate::group::Group;
 use crate::members::Presence;
 use crate::message::{DeadReason, State};
@@ -53,6 +54,7 @@ impl Group {
     /// after each batch of events, such as new messages or acks, and after [`Group::handle_timeout`].
     pub fn flush(&mut self, now: Timestamp, out: &mut Outbox) {
         self.drop_expired();
+        self.recall_successors();
         if self.take_over.is_none() {
             self.assign(now, out);
             self.push_dead_letters(out);
@@ -208,7 +210,7 @@ impl Group {
                 body: message.body.clone().unwrap_or_default(),
             });
             self.transition(key, State::DeadLetterSent);
-            self.mark_changed(key);
+            self.mark_urgent(key);
         }
     }
 
@@ -216,10 +218,15 @@ impl Group {
         if self.next_store().is_none_or(|due| now < due) {
             return;
         }
+        if self.records.is_roster_dirty {
+            let is_idle = self.roster_members().next().is_none();
+            self.idle = is_idle.then(|| self.idle.unwrap_or((now, Duration::ZERO)));
+        }
         let has_delays = self.schedule.first_delayed().is_some() || !self.delays.0.is_empty();
         if std::mem::take(&mut self.records.is_clock_dirty) || self.records.is_roster_dirty || has_delays {
             self.records.clock_at = now;
-            out.clock_ns = Some(self.own_clock.unix_ns_at(now));
+            out.elapsed =
+                Some(Elapsed { unix_ns: self.own_clock.unix_ns_at(now), idle: self.idle_for(now).unwrap_or_default() });
         }
         self.store_backlog(out);
         let (needs_backlog, marks) = (self.backlog.has_chunks(), self.delays.marks(self.own_clock));
@@ -238,7 +245,7 @@ impl Group {
             let members: Vec<_> = self.roster_members().map(|(id, name)| (id, name.clone())).collect();
             self.timeline.idle_since = match self.timeline.idle_since {
                 _ if !members.is_empty() => 0,
-                0 => self.own_clock.unix_ns_at(now),
+                0 => self.clock.unix_ns_at(now),
                 since => since,
             };
             out.roster = Some(Roster { options: self.options.clone(), members, timeline: self.timeline });

@@ -4,6 +4,7 @@
 //! state.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use broky_proto::id::{Epoch, Lineage, Offset, VBucketId};
 use broky_proto::time::Timestamp;
@@ -100,6 +101,10 @@ pub struct Group {
     pub(crate) clock: Clock,
     /// One reading of the group's own clock: see [`crate::clock`].
     pub(crate) own_clock: Clock,
+    /// Whether the records from which the group has started have the end of a delay.
+    pub(crate) has_found_delays: bool,
+    /// While the group has no members: a time, and how long it has had none by then.
+    pub(crate) idle: Option<(Timestamp, Duration)>,
     /// Set after a change of the coordinator, while the group waits for its previous members to rejoin.
     pub(crate) take_over: Option<TakeOver>,
     /// An empty list that [`Group::ack_to`] reuses, so that the call allocates no memory.
@@ -169,6 +174,8 @@ impl Group {
             timeline: Timeline { started_at: clock.unix_ns, has_own_clock: true, ..Timeline::default() },
             clock,
             own_clock: clock,
+            has_found_delays: false,
+            idle: None,
             take_over: None,
             scratch: Vec::new(),
             stats: Stats::default(),

@@ -53,7 +53,7 @@ mod vbucket;
 pub use attempts::Pause;
 pub use backlog::{BacklogRecord, CHUNK_PREFIX, Room, SAVE_PERIOD, STATES_PREFIX, SavedMessage, Stop, saved_messages};
 pub use change::{Seek, UpdateError};
-pub use clock::Clock;
+pub use clock::{Clock, Elapsed};
 pub use coordinator::{
     Action, CallId, Coordinator, Deletion, First, GroupReport, Host, Lead, MemberReport, NO_SUCH_GROUP, Note, Patterns,
     Push, PushId, Settings, ShardView, SourceId, Starts, Step, UPGRADED_WAIT, Value, farewell, group_name,

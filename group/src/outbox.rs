@@ -4,6 +4,7 @@ use broky_proto::id::{Offset, VBucketId};
 use bytes::Bytes;
 
 use crate::backlog::BacklogRecord;
+use crate::clock::Elapsed;
 use crate::members::MemberId;
 use crate::message::DeadReason;
 use crate::record::{Progress, Roster};
@@ -22,8 +23,8 @@ pub struct Outbox {
     pub dead_letters: Vec<DeadLetter>,
     /// Lost messages to report: the member to notify, the vbucket, and the gap.
     pub gaps: Vec<(MemberId, VBucketId, Gap)>,
-    /// The reading of the group's own clock, to store first. Pass the stored one to [`Group::take_over`](crate::Group::take_over).
-    pub clock_ns: Option<i64>,
+    /// The times that the group has measured, to store first.
+    pub elapsed: Option<Elapsed>,
     /// Records of the backlog to store before `progress`.
     pub saved: Vec<BacklogRecord>,
     /// Records of the group's progress to store, one per vbucket. Each replaces the previous record of its vbucket.
@@ -39,7 +40,7 @@ impl Outbox {
     /// Whether there are records to store.
     #[must_use]
     pub fn has_records(&self) -> bool {
-        self.clock_ns.is_some()
+        self.elapsed.is_some()
             || !self.saved.is_empty()
             || !self.progress.is_empty()
             || self.roster.is_some()

@@ -85,7 +85,9 @@ impl Group {
         }
         let until = self.delays.0.get(&(message.vbucket, message.offset)).copied();
         if message.partition.is_none() {
-            message.is_retry |= was_passed;
+            // The queue of an exclusive group has the order of arrival. A redelivery must not overtake an earlier message there.
+            message.is_retry =
+                if self.options.mode == Mode::Exclusive { until.is_some() } else { message.is_retry || was_passed };
             if self.needs_partition(key) {
                 self.enter_partition(key);
             }
@@ -99,7 +101,7 @@ impl Group {
         match self.options.mode {
             Mode::RoundRobin => false,
             Mode::KeyAffinity => true,
-            Mode::Exclusive => message.is_retry || message.failures > 0,
+            Mode::Exclusive => message.is_retry,
         }
     }
 

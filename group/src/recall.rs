@@ -11,7 +11,7 @@
 //!
 //! The group also recalls messages that it has taken back, so that no member begins a message that another one has.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use broky_proto::id::{Offset, Token, VBucketId};
@@ -46,6 +46,8 @@ pub(crate) enum Recall {
 #[derive(Default)]
 pub(crate) struct Recalls {
     unsent: Vec<(MemberId, VBucketId, Offset)>,
+    /// The messages that have failed at each member since the last flush, in an ordered group.
+    failed: BTreeMap<MemberId, BTreeSet<(Token, Offset)>>,
     /// When a message will have waited too long beside an idle member.
     pub(crate) due_at: Option<Timestamp>,
 }
@@ -96,11 +98,24 @@ impl Group {
         self.recalls.unsent.extend(takes_recalls.then_some((id, vbucket, offset)));
     }
 
-    /// In an ordered group, recalls a member's messages of these key_partitions, from the given offsets on.
-    pub(crate) fn recall_after(&mut self, member: Key<Member>, failed: &BTreeSet<(Token, Offset)>) {
-        if !self.is_ordered() || !self.members.all[member].takes_recalls {
-            return;
+    /// Notes that a message which its member still holds has failed.
+    pub(crate) fn note_failed(&mut self, member: Key<Member>, key: Key<Message>) {
+        let Member { id, takes_recalls, .. } = self.members.all[member];
+        if takes_recalls && self.is_ordered() {
+            self.recalls.failed.entry(id).or_default().insert((self.messages[key].token, self.messages[key].offset));
         }
+    }
+
+    /// Recalls the messages that follow failed ones. Call this before the assignments. One pass serves all failures of a member.
+    pub(crate) fn recall_successors(&mut self) {
+        for (id, failed) in std::mem::take(&mut self.recalls.failed) {
+            if let Some(member) = self.members.find(id).filter(|key| self.members.all[*key].takes_recalls) {
+                self.recall_after(member, &failed);
+            }
+        }
+    }
+
+    fn recall_after(&mut self, member: Key<Member>, failed: &BTreeSet<(Token, Offset)>) {
         let is_later = |it: &Message| failed.range((it.token, Offset::ZERO)..(it.token, it.offset)).next().is_some();
         let held = self.members.all[member].held.iter(&self.messages);
         for key in held.filter(|key| is_later(&self.messages[*key])).collect::<Vec<_>>() {
@@ -141,7 +156,11 @@ impl Group {
         let Member { outstanding, held, .. } = &self.members.all[member];
         let count = (outstanding - outstanding.div_ceil(idle + 1)).min(credit);
         let newest = std::iter::successors(held.last(), |key| held.previous(&self.messages, *key));
-        let mut keys: Vec<_> = newest.take(count).take_while(|key| may_wait(&self.messages[*key])).collect();
+        // A member reads the recalls of a response before its messages. So it must have a message before it can return it.
+        let is_unsent =
+            |key: &Key<Message>| matches!(self.messages[*key].state, State::Outstanding { since, .. } if since == now);
+        let sent = newest.take(outstanding - 1).skip_while(is_unsent);
+        let mut keys: Vec<_> = sent.take(count).take_while(|key| may_wait(&self.messages[*key])).collect();
         keys.reverse();
         keys.into_iter().for_each(|key| self.recall(member, key));
         // This member may never answer, and another one may have waiting messages too.

@@ -68,7 +68,7 @@ pub struct Timeline {
     pub started_at: i64,
     /// The group skips the messages that were stored before this time.
     pub skips_before: i64,
-    /// Since when the group has no members, on its own clock. 0 while it has members.
+    /// Since when the group has no members. Only broky 0.3 ends a group by this time. 0 while it has members.
     pub idle_since: i64,
     /// Whether the writer of the roster has stored the group's own clock too. Broky 0.3 uses the wall clock instead.
     pub has_own_clock: bool,

@@ -93,7 +93,7 @@ impl Group {
         let held = self.worked_on(now, from, vbucket, offset);
         if let Some(member) = self.members.find(from.member).filter(|_| self.is_ordered() && nack != Nack::DeadLetter) {
             self.announce_taken(member, vbucket, offset);
-            self.recall_after(member, &held.map(|key| (self.messages[key].token, offset)).into_iter().collect());
+            held.into_iter().for_each(|key| self.note_failed(member, key));
         }
         let Some(key) = held else { return Ok(()) };
         let until = match nack {

@@ -61,9 +61,7 @@ impl Group {
     ) -> Result<Self, RecordError> {
         let mut group = Self::new(clock, epoch, roster.options);
         let started_at = Some(roster.timeline.started_at).filter(|at| *at != 0).unwrap_or(clock.unix_ns);
-        // An older version has measured this time with the wall clock of another node.
-        let idle_since = if roster.timeline.has_own_clock { roster.timeline.idle_since } else { 0 };
-        group.timeline = Timeline { started_at, idle_since, has_own_clock: true, ..roster.timeline };
+        group.timeline = Timeline { started_at, has_own_clock: true, ..roster.timeline };
         progress.into_iter().for_each(|(id, progress)| group.restore_progress(id, progress));
         group.restore_backlog(backlog)?;
         match TakeOver::new(clock.now, roster.members) {

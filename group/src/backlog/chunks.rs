@@ -38,6 +38,8 @@ pub(crate) struct Chunk {
     states_bytes: usize,
     /// Whether the chunk is in [`Chunks::dirty`].
     is_dirty: bool,
+    /// Whether the next batch must have the states, whatever its size.
+    is_urgent: bool,
 }
 
 #[derive(Default)]
@@ -128,6 +130,7 @@ impl Chunks {
             stored_bytes,
             states_bytes: 0,
             is_dirty: false,
+            is_urgent: false,
         };
         let key = self.all.insert(new);
         let chunk = &mut self.all[key];
@@ -179,6 +182,10 @@ impl Chunks {
         }
     }
 
+    pub(super) fn mark_urgent(&mut self, key: Key<Chunk>) {
+        self.all[key].is_urgent = true;
+    }
+
     /// When the chunks waste much memory, empties the emptiest ones. Returns their messages, which fit into one chunk. The
     /// caller must save these messages in the same batch of records.
     pub(super) fn take_sparse(&mut self) -> Vec<Key<Message>> {
@@ -221,7 +228,7 @@ impl Chunks {
                 self.states_bytes -= states_bytes;
                 self.by_number.remove(&number);
                 out.extend(BacklogRecord::removals(number));
-            } else if bytes < STATES_BYTES_MAX {
+            } else if std::mem::take(&mut chunk.is_urgent) || bytes < STATES_BYTES_MAX {
                 chunk.is_dirty = false;
                 let states = chunk.states(messages, &mark);
                 let record = self.encode_states(key, &states);

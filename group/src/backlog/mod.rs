@@ -200,6 +200,14 @@ impl Group {
         }
     }
 
+    /// Like [`Group::mark_changed`], but the very next batch of records has the state.
+    pub(crate) fn mark_urgent(&mut self, key: Key<Message>) {
+        self.mark_changed(key);
+        if let Place::Saved { chunk, .. } = self.messages[key].place {
+            self.backlog.chunks.mark_urgent(chunk);
+        }
+    }
+
     /// Puts the records of the backlog into `out`. Call this before the progress is encoded.
     pub(crate) fn store_backlog(&mut self, out: &mut Outbox) {
         out.saved.append(&mut self.backlog.chunks.repairs);

@@ -18,7 +18,8 @@ use crate::group::Group;
 const LATE_MIN: Duration = Duration::from_millis(50);
 /// After a pause, the coordinator gets as much time as the pause took to read its input, but at most this time.
 const CATCH_UP_MAX: Duration = Duration::from_secs(1);
-/// A node whose timers are late this often in a row is slow, not paused. Its deadlines must expire too.
+/// A node whose timers are late this often, without a quiet [`CATCH_UP_MAX`] in between, is slow and not paused. Its deadlines
+/// must expire too, so only its long pauses postpone them.
 const LATE_TURNS_MAX: u8 = 8;
 
 #[derive(Default)]
@@ -26,6 +27,8 @@ pub(super) struct Pauses {
     /// The time of the latest turn, and the time at which the next one is due. `None` between a pause and the next turn.
     turns: Option<(Timestamp, Timestamp)>,
     late_turns: u8,
+    /// The time of the latest late turn.
+    late_at: Timestamp,
     /// Until this time, a call that ends may be one that the member or its node has given up during a pause.
     catches_up_until: Timestamp,
 }
@@ -37,8 +40,12 @@ impl Pauses {
         let Some((last, due)) = self.turns.filter(|(_, due)| *due <= now) else { return };
         self.turns = None;
         let late = now.since(due);
-        self.late_turns = if late < LATE_MIN { 0 } else { self.late_turns.saturating_add(1) };
-        if !(1..=LATE_TURNS_MAX).contains(&self.late_turns) || Bug::CountOwnPause.is_planted() {
+        if late < LATE_MIN || Bug::CountOwnPause.is_planted() {
+            return;
+        }
+        let was_quiet = due.since(std::mem::replace(&mut self.late_at, now)) >= CATCH_UP_MAX;
+        self.late_turns = if was_quiet { 1 } else { self.late_turns.saturating_add(1) };
+        if self.late_turns > LATE_TURNS_MAX && late < CATCH_UP_MAX {
             return;
         }
         // The pause began between `last` and `due`.

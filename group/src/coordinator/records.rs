@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `!system/group/NAME/roster` | the options and members |
 //! | `!system/group/NAME/progress/N` | the positions in 32 vbuckets, from vbucket `32 * N` on |
-//! | `!system/group/NAME/progress/clock` | the reading of the group's own clock. Broky 0.3 reads it as an empty list of positions |
+//! | `!system/group/NAME/progress/clock` | the group's own clock, and its time without members. Broky 0.3 reads it as an empty list of positions |
 //! | `!system/group/NAME/jobs/N` | saved messages of the backlog |
 //! | `!system/group/NAME/states/N` | which of these messages are settled, or have failed |
 //! | `!system/group/NAME/ended` | a deleted group has lost messages, and the next group of its name must report that |
@@ -15,6 +15,7 @@
 //! that the group reads.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use broky_proto::error::Refusal;
 use broky_proto::id::{Token, VBucketCount, VBucketId};
@@ -27,6 +28,7 @@ use super::context::Site;
 use super::request::refusal;
 use super::{ShardView, Value};
 use crate::backlog::{BacklogRecord, CHUNK_PREFIX, STATES_PREFIX};
+use crate::clock::Elapsed;
 use crate::options::{GroupName, Options};
 use crate::outbox::Outbox;
 use crate::record::{Progress, Roster, malformed};
@@ -55,6 +57,8 @@ struct ClockRecord {
     /// The tag 1 belongs to the positions.
     #[prost(sfixed64, tag = "2")]
     unix_ns: i64,
+    #[prost(uint64, tag = "3")]
+    idle_ms: u64,
 }
 
 /// The stored state of a group.
@@ -62,8 +66,8 @@ pub(super) struct Records {
     pub(super) roster: Roster,
     pub(super) positions: Positions,
     pub(super) backlog: Vec<BacklogRecord>,
-    /// The reading of the group's own clock. `None` when an older version has stored the group.
-    pub(super) clock_ns: Option<i64>,
+    /// `None` when an older version has stored the group.
+    pub(super) elapsed: Option<Elapsed>,
 }
 
 /// The positions of a group, as they were last stored.
@@ -113,8 +117,11 @@ impl Positions {
         self.0.extend(out.progress.drain(..));
         let of_backlog = |BacklogRecord { name, payload }| record(group, &name, payload);
         let of_progress = |number| record(group, &format!("{PROGRESS}{number}"), self.encode(number).into());
-        let of_clock = |unix_ns| record(group, CLOCK, ClockRecord { unix_ns }.encode_to_vec().into());
-        let messages = (out.clock_ns.take().map(of_clock).into_iter())
+        let of_clock = |Elapsed { unix_ns, idle }| {
+            let idle_ms = idle.as_millis().try_into().unwrap_or(u64::MAX);
+            record(group, CLOCK, ClockRecord { unix_ns, idle_ms }.encode_to_vec().into())
+        };
+        let messages = (out.elapsed.take().map(of_clock).into_iter())
             .chain(out.saved.drain(..).map(of_backlog))
             .chain(changed.into_iter().map(of_progress))
             .chain(out.roster.take().map(|roster| record(group, ROSTER, roster.encode().into())))
@@ -149,7 +156,7 @@ impl Records {
         found: &[BacklogRecord],
     ) -> Result<Option<Self>, Refusal> {
         let (mut roster, mut positions, mut backlog) = (None, Positions::default(), Vec::new());
-        let mut clock_ns = None;
+        let mut elapsed = None;
         for record @ BacklogRecord { name, payload } in found {
             let unreadable = |error| {
                 let reason = format!("the record `{name}` cannot be read, so the group cannot continue: {error}");
@@ -158,7 +165,9 @@ impl Records {
             if name == ROSTER {
                 roster = Some(Roster::decode(payload).map_err(unreadable)?);
             } else if name == CLOCK {
-                clock_ns = Some(ClockRecord::decode(&payload[..]).map_err(malformed).map_err(unreadable)?.unix_ns);
+                let ClockRecord { unix_ns, idle_ms } =
+                    ClockRecord::decode(&payload[..]).map_err(malformed).map_err(unreadable)?;
+                elapsed = Some(Elapsed { unix_ns, idle: Duration::from_millis(idle_ms) });
             } else if name.starts_with(PROGRESS) {
                 let progress = Progress::decode_all(payload).map_err(unreadable)?;
                 positions.0.extend(progress.into_iter().filter(|(vbucket, _)| vbucket.0 < vbuckets.get()));
@@ -167,7 +176,7 @@ impl Records {
             }
         }
         Ok(roster.map(|roster| Self {
-            clock_ns: clock_ns.filter(|_| roster.timeline.has_own_clock),
+            elapsed: elapsed.filter(|_| roster.timeline.has_own_clock),
             roster,
             positions,
             backlog,

@@ -104,15 +104,12 @@ impl Loading {
     }
 }
 
-fn resume(
-    cx: &Context<'_>,
-    Records { roster, positions, backlog, clock_ns }: Records,
-) -> Result<Box<Running>, Refusal> {
-    let clock = Clock { now: cx.now(), unix_ns: clock_ns.unwrap_or(cx.clock.unix_ns) };
+fn resume(cx: &Context<'_>, Records { roster, positions, backlog, elapsed }: Records) -> Result<Box<Running>, Refusal> {
+    let clock = Clock { now: cx.now(), unix_ns: elapsed.map_or(cx.clock.unix_ns, |it| it.unix_ns) };
     let mut group = Group::take_over(clock, cx.site.epoch, roster, positions.0.clone(), &backlog).map_err(|error| {
         cx.refusal(ErrorCode::Unspecified, format!("its backlog cannot be read, so the group cannot continue: {error}"))
     })?;
-    group.set_clock(cx.clock);
+    group.continue_clocks(cx.clock, elapsed.unwrap_or_default().idle);
     group.restore_expiries(expires_at);
     Ok(Box::new(Running::new(group, positions)))
 }

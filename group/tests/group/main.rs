@@ -10,6 +10,7 @@ mod coordinator;
 mod gaps;
 mod limit;
 mod model;
+mod recalls;
 mod records;
 mod settling;
 mod sharing;

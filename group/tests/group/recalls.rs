@@ -1,0 +1,81 @@
+//! Recalls of messages that wait inside a member.
+
+use std::time::Duration;
+
+use broky_group::{Nack, Outbox, STORE_INTERVAL};
+use broky_proto::id::Offset;
+
+use crate::coordinator::{A, B, Coordinator, VB, offsets};
+
+const WAIT: Duration = Duration::from_millis(100);
+
+fn recalled(out: &Outbox) -> Vec<u64> {
+    out.recalls.iter().map(|(.., offset)| offset.0).collect()
+}
+
+/// A group in which A answers recalls, and holds this many messages of one key_partition.
+fn holding(mode: &str, messages: usize) -> Coordinator {
+    let mut coordinator = Coordinator::new(&[("mode", mode)]);
+    coordinator.join(A, 1, 256).unwrap();
+    coordinator.group.allow_recalls(A, &[]);
+    assert_eq!(coordinator.push_many(messages, 300).assignments.len(), messages);
+    coordinator
+}
+
+#[test]
+fn key_partition_waits_for_the_answer_to_its_recall() {
+    for mode in ["key_affinity", "exclusive"] {
+        let mut coordinator = holding(mode, 3);
+        coordinator.nack(A, 0, Nack::Now).unwrap();
+        let out = coordinator.flush();
+        assert_eq!((recalled(&out), offsets(&out)), (vec![0, 1, 2], vec![]), "{mode}");
+        coordinator.group.handle_kept(coordinator.session(A), VB, Offset(1));
+        assert!(coordinator.group.handle_returned(coordinator.session(A), VB, Offset(2)));
+        let again: Vec<_> = coordinator.flush().assignments.iter().map(|it| (it.offset.0, it.attempt)).collect();
+        assert_eq!(again, [(0, 2), (2, 1)], "{mode}");
+    }
+}
+
+#[test]
+fn member_cannot_return_a_message_that_is_not_recalled() {
+    let mut coordinator = holding("round_robin", 1);
+    assert!(!coordinator.group.handle_returned(coordinator.session(A), VB, Offset(0)));
+    assert_eq!(coordinator.group.holder(VB, Offset(0)), Some(A));
+}
+
+#[test]
+fn idle_member_gets_half_of_the_messages_that_have_waited() {
+    let mut coordinator = holding("round_robin", 4);
+    coordinator.join(B, 1, 256).unwrap();
+    assert_eq!(coordinator.wait(WAIT / 2).recalls, []);
+    assert_eq!(recalled(&coordinator.wait(WAIT / 2)), [2, 3]);
+    (2..4).for_each(|offset| assert!(coordinator.group.handle_returned(coordinator.session(A), VB, Offset(offset))));
+    assert_eq!(coordinator.flush().assignments.iter().map(|it| it.member).collect::<Vec<_>>(), [B, B]);
+}
+
+#[test]
+fn recall_does_not_share_a_response_with_its_message() {
+    let mut coordinator = holding("round_robin", 2);
+    coordinator.group.extend(coordinator.now, coordinator.session(A), VB, Offset(1));
+    coordinator.join(B, 1, 256).unwrap();
+    assert_eq!(coordinator.receiver(0), B);
+    coordinator.wait(WAIT);
+    coordinator.ack(B, 2);
+    let out = coordinator.push(0);
+    assert_eq!((out.assignments[0].member, recalled(&out)), (A, vec![]));
+    assert_eq!(recalled(&coordinator.wait(WAIT)), [3]);
+}
+
+#[test]
+fn redelivery_in_an_exclusive_group_does_not_overtake_a_saved_message() {
+    let mut coordinator = Coordinator::new(&[("mode", "exclusive")]);
+    coordinator.push(0);
+    coordinator.save();
+    coordinator.join(A, 1, 256).unwrap();
+    assert_eq!(offsets(&coordinator.push(0)), [0, 1]);
+    coordinator.group.handle_cursor(VB, broky_proto::id::Lineage(2), Offset(2));
+    coordinator.wait(STORE_INTERVAL);
+    coordinator.fail_over();
+    coordinator.push(0);
+    assert_eq!(coordinator.drain(), [0, 1]);
+}
