@@ -184,6 +184,20 @@ impl LocalNode {
         Ok(is_news)
     }
 
+    /// Takes the map of the cluster that registers this process. A process without a cluster pulls the map of any peer that
+    /// reaches it, and that peer may belong to an earlier cluster at the same addresses.
+    pub(super) fn adopt(&self, diff: MapDiff) -> Result<(), DiffError> {
+        match self.merge(diff.clone()) {
+            Err(DiffError::OtherCluster { .. }) if self.me().is_none() => {
+                let mut map = ClusterMap::default();
+                map.merge(diff)?;
+                self.map.send_replace(Arc::new(map));
+                Ok(())
+            }
+            merged => merged.map(drop),
+        }
+    }
+
     /// Ends this process if the map shows that a newer process has taken over its node, or that `broky forget` has
     /// removed the node.
     pub(super) fn check_standing(&self) {
@@ -251,5 +265,28 @@ pub(super) fn standing(map: &ClusterMap, member: Member) -> pb::Standing {
         Some(node) if node.incarnation > member.incarnation => pb::Standing::Replaced,
         None if map.version() > MapVersion(member.incarnation.0) => pb::Standing::Forgotten,
         Some(_) | None => pb::Standing::Ok,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use broky_proto::id::{ClusterId, MapVersion};
+    use broky_ring::member::Copies;
+
+    use super::*;
+    use crate::tests::cluster::Cluster;
+
+    #[test]
+    fn map_of_an_earlier_cluster_does_not_end_a_new_process() {
+        let earlier = Cluster::new(Copies::DEFAULT, &["b", "c", "a", "d"]);
+        let founded = Cluster::new(Copies::DEFAULT, &["a"]);
+        let node = LocalNode::new("a".to_owned(), BootId([7; 16]), None, None);
+        node.merge(earlier.map().diff(MapVersion(0))).unwrap();
+        let cluster = ClusterId([2; 16]);
+        node.adopt(MapDiff { cluster, ..founded.map().diff(MapVersion(0)) }).unwrap();
+        node.registered(founded.member("a"));
+        node.check_standing();
+        assert_eq!((node.map().cluster(), node.has_ended()), (cluster, false));
+        node.adopt(earlier.map().diff(MapVersion(0))).unwrap_err();
     }
 }

@@ -306,7 +306,7 @@ impl Shared {
         if self.groups.joined().is_none() && !self.take_part(cluster, id, raft).await {
             return None;
         }
-        if let Err(error) = self.node.merge(map) {
+        if let Err(error) = self.node.adopt(map) {
             tracing::warn!(%error, "the cluster's map does not fit");
         }
         let overruled = settings::overruled(&self.config, &self.node.map());
