@@ -142,7 +142,7 @@ impl Options {
             change_every_ms: if of_groups.chance(400) { of_groups.between(1_000, 8_000) } else { 0 },
             member_restart_ms: of_groups.pick(&[100, 1_000, 8_000]).unwrap(),
             group_idle_ms: of_groups.pick(&[2_000, 16_000, 16_000, 7 * 86_400_000]).unwrap(),
-            step_every_ms: if of_groups.chance(400) { of_groups.between(1_000, 10_000) } else { 0 },
+            step_every_ms: if of_groups.chance(500) { of_groups.between(200, 3_000) } else { 0 },
             kill_every_ms: often(500, 1_500, 15_000),
             pause_every_ms: often(400, 2_000, 15_000),
             cut_every_ms: often(400, 1_000, 10_000),

@@ -22,6 +22,8 @@ use crate::sim::world::{Event, World};
 const FIRST_CLIENT: usize = 800;
 /// After this time without a response, a member joins again on another connection.
 const SILENCE: Duration = Duration::from_secs(3);
+/// The mean time for which a deployment stops all members of a group.
+const DEPLOY: Duration = Duration::from_secs(4);
 
 pub(super) struct Member {
     pub(super) group: usize,
@@ -112,11 +114,23 @@ impl World {
             6..12 => Some(Incident::Break),
             12..16 => Some(Incident::Leave),
             16..20 => Some(Incident::Die),
+            20..23 => return self.deploy(self.groups.members[at].group),
             _ => None,
         };
         match incident {
             Some(incident) => self.interrupt(at, incident),
             None => self.work_on(at),
+        }
+    }
+
+    /// All members of a group leave, and return some seconds later.
+    fn deploy(&mut self, group: usize) {
+        let until = self.now().plus(self.groups.rng.around(DEPLOY));
+        for at in 0..self.groups.members.len() {
+            if self.groups.members[at].group == group {
+                self.interrupt(at, Incident::Leave);
+                self.groups.members[at].idle_until = until;
+            }
         }
     }
 

@@ -67,6 +67,7 @@ impl Observer<'_> {
             }
             Step::Cursor(vbucket, offset) => view.handle_cursor(vbucket, offset.0),
             Step::Joined(member, held) => {
+                facts.note_joined(number, self.time, member);
                 view.join(self.now, member, held, group, |held| facts.may_be_dead(number, held.vbucket, held.offset));
             }
             Step::Left(member, begun) => view.leave(member, begun),
@@ -101,7 +102,7 @@ impl Observer<'_> {
             Step::DeadLetterPushed(letter) => return facts.check_pushed(number, group.epoch(), letter),
             Step::Ended => {
                 coverage.idle_ends += 1;
-                return facts.check_end(number, self.time, group.stats().messages_held > 0);
+                return facts.check_end(number, self.time, group.epoch(), group.stats().messages_held > 0);
             }
             Step::DeadLetter(vbucket, offset) => {
                 coverage.dead_letters += 1;
@@ -137,7 +138,7 @@ impl Observer<'_> {
             view.follow_loss();
         }
         self.views.insert(number, view);
-        self.checks.groups.note_started(number, self.time);
+        self.checks.groups.note_started(number, self.time, epoch);
         // A worker with an outdated map can start a group after the vbucket has moved on. It may find old records, but cannot
         // store any, because its epoch is fenced.
         let is_current = self.map.vbucket(self.specs[number].vbucket).is_some_and(|vbucket| vbucket.epoch == epoch);
@@ -161,6 +162,7 @@ impl Observer<'_> {
         facts.note_failures(number, view);
         for letter in &out.dead_letters {
             facts.check_dead_letter(number, view, letter)?;
+            facts.note_decided(number, group.epoch(), letter);
             view.note_dying(letter.vbucket, letter.offset);
         }
         Ok(())

@@ -1,4 +1,5 @@
-//! A deposed coordinator has no effect: it pushes no dead letter of a message whose ack a later coordinator counts.
+//! A deposed coordinator has no effect: it pushes no dead letter that it has decided on after its successor's start. Nor does
+//! any coordinator push the dead letter of a message whose ack a later one counts.
 
 use broky_group::{DeadLetter, DeadReason};
 use broky_proto::id::{Epoch, Offset, VBucketId};
@@ -6,6 +7,11 @@ use broky_proto::id::{Epoch, Offset, VBucketId};
 use super::{Broken, Facts, Groups};
 
 impl Groups {
+    pub(in crate::sim) fn note_decided(&mut self, group: usize, epoch: Epoch, letter: &DeadLetter) {
+        let facts = &mut self.0[group];
+        facts.decided_late.extend((epoch < facts.started_in).then_some((epoch, letter.vbucket, letter.offset)));
+    }
+
     pub(in crate::sim) fn check_pushed(
         &mut self,
         group: usize,
@@ -13,6 +19,12 @@ impl Groups {
         letter: &DeadLetter,
     ) -> Result<(), Broken> {
         let facts = &mut self.0[group];
+        if facts.decided_late.contains(&(epoch, letter.vbucket, letter.offset)) && !facts.may_replay {
+            return Err((
+                "deposed",
+                format!("epoch {epoch} makes a dead letter after the start of epoch {}", facts.started_in),
+            ));
+        }
         if letter.reason == DeadReason::Attempts {
             facts.pushed_in.entry((letter.vbucket, letter.offset)).or_insert(epoch);
         }

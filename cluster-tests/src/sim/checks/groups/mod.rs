@@ -30,6 +30,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
+use broky_group::MemberId;
 use broky_proto::id::{Epoch, Offset, Token, VBucketId};
 use broky_proto::limits::COUNTED_GAP_MAX;
 use broky_proto::time::Timestamp;
@@ -81,8 +82,14 @@ pub(in crate::sim) struct Facts {
     may_replay: bool,
     /// The group ends after this time without members.
     idle_max: Duration,
-    /// When a coordinator has first run the group.
-    started_at: Option<Timestamp>,
+    /// The highest epoch in which a coordinator has started the group.
+    started_in: Epoch,
+    /// The dead letters that a coordinator has decided on after its successor's start, each with that coordinator's epoch.
+    decided_late: BTreeSet<(Epoch, VBucketId, Offset)>,
+    /// When each member has first joined.
+    joined_at: BTreeMap<MemberId, Timestamp>,
+    /// The committed records show that the group has started, or has had a member, at this time or later.
+    used_at: Option<Timestamp>,
     /// Whether the group had messages when a coordinator last began to delete it.
     ends_with_messages: bool,
     /// Whether the group was deleted with messages, and no member has received the notice.

@@ -23,6 +23,8 @@ use super::{Broken, Facts, Offsets};
 pub(super) fn see(facts: &mut Facts, offsets: &Offsets, name: &str, payload: &Bytes) -> Result<(), Broken> {
     let before = facts.stored.progress.clone();
     let released = facts.stored.commit(name, payload);
+    let members = facts.stored.roster.iter().flat_map(|roster| &roster.members);
+    facts.used_at = members.filter_map(|(id, _)| facts.joined_at.get(id).copied()).max().max(facts.used_at);
     if name == "roster" && payload.is_empty() {
         facts.skipped.clear();
         facts.may_replay = true;
