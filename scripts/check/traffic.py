@@ -10,6 +10,7 @@ import re
 import subprocess
 import threading
 from collections import Counter
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
@@ -106,14 +107,14 @@ class Reader:
         self.client = client
         self.counts: Counts = Counter()
         self.may_skip = False  # whether missing messages are only counted
-        self.skipped = 0
+        self.skipped: set[tuple[str, str]] = set()
 
     def missing(self, expected: Counts) -> Counts:
         """Checks the new lines, and returns the expected messages that have not arrived yet."""
         self.client.check()
         for key, payload in self.client.take():
             if self.may_skip and int(payload) > self.counts[key]:
-                self.skipped += int(payload) - self.counts[key]
+                self.skipped.update((key, str(number)) for number in range(self.counts[key], int(payload)))
                 self.counts[key] = int(payload)
             assert payload == str(self.counts[key]), f"{self.client.name} got message {payload} of {key}, not {self.counts[key]}"
             self.counts[key] += 1
@@ -143,12 +144,12 @@ class Group:
             if member is stored_of:
                 self.stored.update(messages)
 
-    def wait_for_all(self, pushed: Counts) -> None:
+    def wait_for_all(self, pushed: Counts, excused: Collection[tuple[str, str]] = ()) -> None:
         expected = {(key, str(number)) for key, count in pushed.items() for number in range(count)}
 
         def has_all() -> bool:
             self.collect()
-            return self.deliveries.keys() >= expected
+            return self.deliveries.keys() >= expected.difference(excused)
 
         wait_for(f"group {self.name} gets all {len(expected)} messages", has_all)
-        assert len(self.deliveries) == len(expected), f"group {self.name} got messages that were not pushed"
+        assert self.deliveries.keys() <= expected, f"group {self.name} got messages that were not pushed"
