@@ -35,6 +35,11 @@ fn reader_sees_one_map_version_although_its_shards_have_several() {
 }
 
 #[test]
+fn notice_of_an_ended_group_survives_a_jump_of_the_wall_clock() {
+    assert_eq!(sim::run(&Options::of(7_000_596), How::default()).failure, None);
+}
+
+#[test]
 fn words_and_records_change_nothing() {
     let options = Options::of(3);
     let silent = sim::run_once(&options, How::default());

@@ -38,9 +38,8 @@ pub(super) const PREFIX: &str = "!system/group/";
 pub(super) const ROSTER: &str = "roster";
 const PROGRESS: &str = "progress/";
 const CLOCK: &str = "progress/clock";
+/// This record has no time to live, because a jump of the wall clock would end that.
 pub(super) const ENDED: &str = "ended";
-/// The time to live of the record `ended`, so that unused names take no memory for ever: 49 days.
-const ENDED_TTL_MS: u32 = u32::MAX;
 /// One progress record holds the group's positions in this many vbuckets. Under load, most positions change between two
 /// writes, so with one record per vbucket each write would push far more messages. Each record also has a memory
 /// overhead.
@@ -90,7 +89,7 @@ pub fn vbucket_of(group: &GroupName, vbuckets: VBucketCount) -> VBucketId {
 pub(super) fn removal_of(group: &GroupName, names: &[String], is_loss: bool) -> Bytes {
     let (roster, others): (Vec<_>, Vec<_>) = names.iter().partition(|name| *name == ROSTER);
     let removed = roster.into_iter().chain(others).filter(|name| !is_loss || *name != ENDED);
-    let ended = is_loss.then(|| Message { ttl_ms: ENDED_TTL_MS, ..record(group, ENDED, Bytes::from_static(b"1")) });
+    let ended = is_loss.then(|| record(group, ENDED, Bytes::from_static(b"1")));
     let messages = ended.into_iter().chain(removed.map(|name| record(group, name, Bytes::new()))).collect();
     PushRequest { messages, ..PushRequest::default() }.encode_to_vec().into()
 }

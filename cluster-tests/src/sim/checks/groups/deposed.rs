@@ -9,6 +9,7 @@ use super::{Broken, Facts, Groups};
 impl Groups {
     pub(in crate::sim) fn note_decided(&mut self, group: usize, epoch: Epoch, letter: &DeadLetter) {
         let facts = &mut self.0[group];
+        facts.nacked.remove(&(letter.vbucket, letter.offset));
         facts.decided_late.extend((epoch < facts.started_in).then_some((epoch, letter.vbucket, letter.offset)));
     }
 
