@@ -18,6 +18,8 @@ use crate::group::Group;
 const LATE_MIN: Duration = Duration::from_millis(50);
 /// After a pause, the coordinator gets as much time as the pause took to read its input, but at most this time.
 const CATCH_UP_MAX: Duration = Duration::from_secs(1);
+/// A client gives up a silent connection after 3 s. On a busy node, the end of such a call can arrive this long after the pause.
+const GIVE_UP_MAX: Duration = Duration::from_secs(5);
 /// A node whose timers are late this often, without a quiet [`CATCH_UP_MAX`] in between, is slow and not paused. Its deadlines
 /// must expire too, so only its long pauses postpone them.
 const LATE_TURNS_MAX: u8 = 8;
@@ -52,7 +54,7 @@ impl Pauses {
         let longest = now.since(last);
         let pause = Pause { length: longest.min(2 * late), catch_up: longest.min(CATCH_UP_MAX) };
         if pause.length >= CATCH_UP_MAX {
-            self.catches_up_until = now.plus(CATCH_UP_MAX);
+            self.catches_up_until = now.plus(GIVE_UP_MAX);
         }
         group.postpone_deadlines(now, pause);
         cx.observe(Step::Paused(pause), group);
