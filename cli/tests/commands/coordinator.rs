@@ -101,6 +101,22 @@ async fn group_survives_the_death_of_its_coordinator() {
     a.leave().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn death_of_the_node_of_a_member_uses_no_attempt() {
+    let mut cluster = Cluster::start(&["a", "b", "c"]);
+    cluster.until_replicated();
+    let leader = coordinator(&cluster);
+    let relay = (leader + 1) % 3;
+    let options = [("max_attempts", "1"), ("dead_letter_key", "dead")].map(|(name, value)| (name.into(), value.into()));
+    let strict = |id| Join { options: options.clone().into(), ..join("workers", "job.*", id) };
+    let mut member = Member::join(address(&cluster, relay), strict(1)).await;
+    push(address(&cluster, leader), 0..1);
+    member.receive(1).await;
+    cluster.kill(relay);
+    let mut next = join_again(address(&cluster, leader), strict(2)).await;
+    assert_eq!(payloads(&next.receive(1).await), [0]);
+}
+
 #[test]
 fn member_reports_a_lost_position_and_joins_again() {
     let (names, flags) = (["a", "b", "c"], ["--replicas", "1", "--min-isr", "1"]);

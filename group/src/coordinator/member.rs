@@ -26,7 +26,7 @@ use crate::settle::{Nack, Session};
 /// No coordinator has this epoch. With it, a stopping node leaves for its members.
 const NODE_STOPS: u64 = 0;
 
-/// The last request of a member whose node stops, encoded.
+/// The last request of a member whose node stops or fails, encoded.
 #[must_use]
 pub fn farewell() -> Bytes {
     let settle = Settle { epoch: NODE_STOPS, leave: true, ..Settle::default() };

@@ -6,19 +6,22 @@
 //! - [`RESPONSE`]: a `ConsumeResponse` follows, with its gRPC length prefix.
 //! - [`REFUSAL`]: an error code and a text follow, and the call ends.
 
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
+use broky_group::farewell;
 use broky_proto::error::Refusal;
 use broky_proto::frame::{Deframer, PREFIX_LEN, prefix};
 use broky_proto::limits::SUBSCRIBE_REQUEST_BYTES_MAX;
 use broky_proto::v1::ErrorCode;
 use broky_shard::Frame;
 use bytes::Bytes;
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
+use tokio::sync::mpsc;
 use tokio::task::spawn_local;
 
-use super::outbound::poll_message;
 use crate::worker::{Groups, ResponseReceiver, Worker};
 
 const RESPONSE: u8 = 0;
@@ -59,20 +62,13 @@ pub(crate) struct MemberBody(ResponseReceiver);
 
 impl MemberBody {
     /// Starts to serve a group member's `Consume` call, which another node relays in `request`.
-    pub(super) fn new(worker: &Rc<Worker>, mut request: Incoming) -> Self {
+    pub(super) fn new(worker: &Rc<Worker>, request: Incoming) -> Self {
         let (call, requests, responses) = Groups::of(worker).new_call();
         Groups::of(worker).serve(call);
         spawn_local(async move {
-            let mut deframer = Deframer::new(SUBSCRIBE_REQUEST_BYTES_MAX);
-            loop {
-                let message = tokio::select! {
-                    message = std::future::poll_fn(|cx| poll_message(&mut request, &mut deframer, cx)) => message,
-                    () = requests.closed() => return,
-                };
-                let Some(Ok(message)) = message else { return };
-                // Ignore a failed send. It means that the call has ended, and `requests.closed()` above then ends this
-                // loop.
-                let _ = requests.send(message).await;
+            tokio::select! {
+                () = pass_requests(request, &requests) => {}
+                () = requests.closed() => {}
             }
         });
         Self(responses)
@@ -80,6 +76,24 @@ impl MemberBody {
 
     pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame>> {
         Poll::Ready(ready!(self.0.poll_next(cx)).map(encode_response))
+    }
+}
+
+/// Passes the requests of a relayed member to the coordinator, until the stream ends or is invalid.
+async fn pass_requests(mut stream: Incoming, requests: &mpsc::Sender<Bytes>) {
+    let mut deframer = Deframer::new(SUBSCRIBE_REQUEST_BYTES_MAX);
+    // A send fails only when the call has ended.
+    loop {
+        match deframer.next_message() {
+            Ok(Some(message)) => drop(requests.send(message).await),
+            Ok(None) => match poll_fn(|cx| Pin::new(&mut stream).poll_frame(cx)).await {
+                Some(Ok(frame)) => frame.into_data().into_iter().for_each(|chunk| deframer.push(chunk)),
+                // A node ends the stream in order when its member dies. So the node or the link has failed, and not the member.
+                Some(Err(_)) => return drop(requests.send(farewell()).await),
+                None => return,
+            },
+            Err(_) => return,
+        }
     }
 }
 
