@@ -182,6 +182,8 @@ TABLE = [
     Stage("accept-long", LONG, STRAINS, "the promises of one node with 10 GiB, and backlogs of a million jobs",
           f"scripts/check/accept --binary {BROKY}; scripts/check/queues --binary {BROKY} scale",
           needs=("build-release",), tools=("linux",)),
+    Stage("crowd", LONG, MEASURES, "10,000 idle groups: their memory, their failover, and their cost for other pushes",
+          f"scripts/check/crowd --binary {BROKY}", needs=("build-release",), tools=("linux",)),
     Stage("kubernetes", LONG, STRAINS, "the Helm chart on a real Kubernetes, under load",
           f"scripts/check/kubernetes --binary {BROKY}", needs=("build-release",), tools=("linux", "root", "kubernetes")),
     Stage("sim-long", LONG, COMPUTES, "new seeds of the simulator: $SEEDS, or 20,000",

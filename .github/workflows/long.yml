@@ -16,7 +16,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stages: [sim-long, fuzz-long, macos arm64, release from-git, upgrade-0.2.0 accept-long]
+        stages: [sim-long, fuzz-long, macos arm64, release from-git, upgrade-0.2.0 accept-long crowd]
     steps:
       - uses: actions/checkout@v4
         with:

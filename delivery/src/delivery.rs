@@ -15,7 +15,6 @@ mod expiry;
 mod open;
 mod progress;
 
-use broky_proto::data_v1::News;
 use broky_proto::error::Refusal;
 use broky_proto::id::{MapVersion, VBucketId};
 use broky_proto::v1::ErrorCode;
@@ -23,12 +22,13 @@ use bytes::Bytes;
 
 pub use self::progress::ReaderProgress;
 use crate::blocks::{Block, BlockSeq, Entry};
+use crate::digest::Digests;
 use crate::evict::{holders_of_evicted, overtake};
 use crate::feed::Feed;
 use crate::fill::{Filling, Range};
 use crate::interest::{Interests, Want, WantId};
 use crate::matching::{Matcher, Matches};
-use crate::news::{Sources, has_news};
+use crate::news::{Sources, has_news, turnover_bytes};
 use crate::node_info::{DeliveryConfig, NodeInfo};
 use crate::poll::{Framed, Poll, Reader};
 use crate::readers::Readers;
@@ -37,6 +37,9 @@ use crate::retained::Retained;
 use crate::stats::DeliveryStats;
 use crate::subscription::{Position, SubscriptionId};
 use crate::view::{Kind, View};
+
+/// With fewer interests, a shared search of old blocks saves nothing.
+const SHARING_INTERESTS_MIN: usize = 4;
 
 /// The subscriptions to one shard, and the feed that they read.
 #[derive(Debug)]
@@ -47,8 +50,9 @@ pub struct Delivery {
     matcher: Matcher,
     readers: Readers,
     sources: Sources,
-    /// The value of `Blocks::bytes_total` when the shard last reported news because of the number of new bytes.
-    hurried_at_bytes: u64,
+    /// The memory of the new blocks that [`Delivery::take_turnover`] has not returned.
+    turnover_bytes: usize,
+    digests: Digests,
     /// Unsent requests for *history*: messages that other nodes stored before a subscription opened. The caller takes
     /// the requests with [`Delivery::take_fills`], and sends them to those nodes.
     fills: Vec<(SubscriptionId, Vec<(VBucketId, Range)>)>,
@@ -67,7 +71,8 @@ impl Delivery {
             matcher: Matcher::default(),
             readers: Readers::default(),
             sources: Sources::default(),
-            hurried_at_bytes: 0,
+            turnover_bytes: 0,
+            digests: Digests::default(),
             fills: Vec::new(),
             relays: Relays::default(),
             retained: Retained::new(config.vbuckets),
@@ -100,8 +105,8 @@ impl Delivery {
 
     /// The handler that relays messages from this shard to other nodes, for their subscribers.
     pub fn relays(&mut self) -> RelayHandler<'_> {
-        let Self { relays, feed, interests, stats, info, .. } = self;
-        RelayHandler { relays, feed, interests, stats, cursor_interval_bytes: info.config.cursor_interval_bytes }
+        let Self { relays, feed, interests, stats, .. } = self;
+        RelayHandler { relays, feed, interests, stats }
     }
 
     /// Whether this shard relays messages to another node.
@@ -155,34 +160,29 @@ impl Delivery {
             Kind::Hidden => self.relays.note_block(seq, &block, None),
             Kind::Relayed => {}
         }
-        let is_news = !self.sources.is_empty() && kind != Kind::Hidden && has_news(&block);
+        let needs_news = !self.sources.has_news && !self.sources.is_empty() && kind != Kind::Hidden;
+        self.sources.has_news |= needs_news && has_news(&block);
+        self.turnover_bytes += turnover_bytes(&block);
         self.feed.push(kind, block, matches);
-        let bytes_total = self.feed.blocks.bytes_total;
-        if is_news {
-            self.sources.note_news(bytes_total);
-        }
-        // A flood can replace the whole feed between two heartbeats.
-        if bytes_total - self.hurried_at_bytes >= self.info.config.cursor_interval_bytes {
-            self.hurried_at_bytes = bytes_total;
-            self.sources.tell(None, &mut self.readers, wake);
-            self.relays().pass_news(News::Urgent);
-        }
         if kind == Kind::Hidden {
             self.begin_waiting(wake);
         }
     }
 
-    /// Handles a leader's report on the offsets that it has skipped in relayed vbuckets. Consumer groups get their
-    /// cursors after news: with the next heartbeat, or at once when the news is urgent.
-    pub fn handle_news(&mut self, news: News, wake: &mut Vec<SubscriptionId>) {
-        match news {
-            News::Unspecified | News::None => {}
-            News::Some => self.sources.note_news(self.feed.blocks.bytes_total),
-            News::Urgent => {
-                self.sources.note_news(self.feed.blocks.bytes_total);
-                self.sources.tell(None, &mut self.readers, wake);
-            }
-        }
+    /// Notes that a leader has skipped news in relayed vbuckets.
+    pub fn note_news(&mut self) {
+        self.sources.has_news = true;
+    }
+
+    /// The memory of the blocks since the previous result, without the records that answer a round of cursors. `None` while that
+    /// is below `bytes_min`.
+    pub fn take_turnover(&mut self, bytes_min: usize) -> Option<usize> {
+        (self.turnover_bytes >= bytes_min).then(|| std::mem::take(&mut self.turnover_bytes))
+    }
+
+    /// Continues the round in which consumer groups get their cursors. With `is_new`, another round begins or follows.
+    pub fn step_round(&mut self, is_new: bool, wake: &mut Vec<SubscriptionId>) {
+        self.sources.step(is_new, &mut self.readers, wake);
     }
 
     /// Removes the oldest entry of the feed: a block or a gap note. Passes the block to `on_evicted`, so that the caller
@@ -224,12 +224,29 @@ impl Delivery {
 
     /// Returns the next frame for a subscription, or the reason why there is none.
     pub fn poll(&mut self, id: SubscriptionId) -> Poll<Framed> {
+        if self.skip_unwanted(id) {
+            return Poll::Yield;
+        }
         let Self { info, feed, interests, readers, fills, retained, stats, .. } = self;
         let Some(subscription) = readers.get_mut(id) else {
             return Poll::Ended(Refusal::new(ErrorCode::Unspecified, "the subscription is closed"));
         };
         let interest = interests.at_mut(subscription.interest);
         Reader { id, subscription, interest, feed, retained, info, fills, stats }.poll()
+    }
+
+    /// Moves a consumer group, or another node, that resumes past old blocks that it does not want. Returns whether the search must go on in
+    /// the next poll.
+    fn skip_unwanted(&mut self, id: SubscriptionId) -> bool {
+        let Some(reader) = self.readers.get_mut(id).filter(|it| it.is_source || !it.is_local) else { return false };
+        let is_reading = reader.confirmation.is_none() && reader.ended.is_none() && reader.filling.is_none();
+        let Position::Behind { next, skip: 0 } = reader.position else { return false };
+        if !is_reading || reader.resuming.is_none() || self.interests.len() < SHARING_INTERESTS_MIN {
+            return false;
+        }
+        let (next, is_incomplete) = self.digests.skip(&self.feed.blocks, &self.interests, reader.interest, next);
+        reader.set_behind(next, 0);
+        is_incomplete
     }
 
     /// Sets how many more messages a reader may receive. The caller must poll the reader after it has raised the credit.
@@ -240,14 +257,12 @@ impl Delivery {
     }
 
     /// Counts a heartbeat period for one share of the subscriptions, and adds the readers whose cursors are due to
-    /// `wake`. It takes [`crate::HEARTBEAT_SLOTS`] calls to reach all subscriptions.
-    pub fn handle_heartbeat(&mut self, wake: &mut Vec<SubscriptionId>) {
+    /// `wake`. It takes [`crate::HEARTBEAT_SLOTS`] calls to reach all subscriptions. Returns whether the consumer groups need a
+    /// round of cursors.
+    pub fn handle_heartbeat(&mut self, wake: &mut Vec<SubscriptionId>) -> bool {
         let (bytes_total, interval_bytes) = (self.feed.blocks.bytes_total, self.info.config.cursor_interval_bytes);
-        let slot = self.readers.handle_heartbeat(bytes_total, interval_bytes, wake);
-        if slot == 0 && self.sources.quiet_bytes(bytes_total) >= interval_bytes {
-            self.sources.note_news(bytes_total);
-        }
-        self.sources.tell(Some(slot), &mut self.readers, wake);
+        self.readers.handle_heartbeat(bytes_total, interval_bytes, wake);
+        self.sources.handle_heartbeat()
     }
 
     /// The version of the cluster map that [`Delivery::heartbeat`] reports.

@@ -136,6 +136,8 @@ pub(crate) struct Interest {
     /// It changes when the last local subscription ends, which withdraws the request to relay matching messages. If a
     /// leader confirms that request late, the confirmation carries the old `WantId` and is ignored.
     generation: u32,
+    /// Counts the interests of the shard in the order of their creation.
+    pub(crate) serial: u64,
     tokens: Vec<Token>,
     /// The vbuckets that can hold wanted messages; `None` when every vbucket can.
     pub(crate) vbuckets: Option<Vec<VBucketId>>,
@@ -251,6 +253,8 @@ pub(crate) struct Interests {
     /// Interests that want every message except those with system keys. They need no lookup by key.
     pub(crate) match_all: Vec<InterestId>,
     generation: u32,
+    /// The `serial` of the newest interest.
+    pub(crate) serial: u64,
     /// The interests that began or ended since the last `Delivery::take_wants`. The shard reports them to other nodes.
     pub(crate) wants: Vec<Want>,
 }
@@ -264,6 +268,7 @@ impl Interests {
             index: PatternIndex::default(),
             match_all: Vec::new(),
             generation: 0,
+            serial: 0,
             wants: Vec::new(),
         }
     }
@@ -364,7 +369,9 @@ impl Interests {
             key.patterns.iter().for_each(|pattern| index.insert(pattern, ()));
             index
         });
+        self.serial += 1;
         let interest = Interest {
+            serial: self.serial,
             key: key.clone(),
             generation: self.next_generation(),
             tokens,

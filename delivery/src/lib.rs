@@ -13,6 +13,7 @@ mod block_index;
 mod blocks;
 mod chunked;
 mod delivery;
+mod digest;
 mod evict;
 mod feed;
 mod fill;

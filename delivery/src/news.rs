@@ -1,27 +1,31 @@
-//! Decides when the subscriptions of consumer groups (*sources*) get their cursors.
+//! Gives the subscriptions of consumer groups (*sources*) their cursors, in *rounds*.
 //!
 //! A group stores its position whenever a cursor advances. If the stored position lay behind evicted messages of other
-//! keys, the next coordinator would report a false gap. So a source gets its cursors soon after any *news*.
+//! keys, the next coordinator would report a false gap. But a round costs one record for each group, so rounds must be rare.
+//! The shard begins one whenever a quarter of a node's log has been replaced, and otherwise long after *news*.
 //!
 //! Every message is news, except the progress records of groups. Otherwise the groups of an idle cluster would store
-//! positions in response to one another for ever. Progress records count only when they add up to the cursor interval,
-//! because they too evict older messages.
+//! positions in response to one another for ever. For the same reason, the records that answer a round do not count as
+//! replacing the log.
 //!
 //! Due cursors stay due until the source has caught up.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
+use broky_proto::planted::Bug;
 use broky_proto::wire::Fields;
 
 use crate::blocks::Block;
 use crate::matching::pieces_of;
 use crate::readers::{HEARTBEAT_SLOTS, Readers};
-use crate::records::is_progress;
+use crate::records::{is_progress, is_table};
 use crate::subscription::SubscriptionId;
 
-/// Up to this many sources get their cursors with each heartbeat slot. More sources take turns, because each answers
-/// its cursors with a push.
-const EAGER_SOURCES_MAX: usize = 32;
+/// After a round, news waits for this many heartbeat slots per source. So little traffic costs one record in two seconds,
+/// whatever the number of groups.
+const PAUSE_SLOTS: usize = 2 * HEARTBEAT_SLOTS;
+/// One step of a round reaches this many sources, so that their records do not stall the workers.
+const STEP_SOURCES: usize = 128;
 
 /// Whether a block has a message other than progress records.
 pub(crate) fn has_news(block: &Block) -> bool {
@@ -29,48 +33,63 @@ pub(crate) fn has_news(block: &Block) -> bool {
     !block.has_system || !pieces_of(block).all(|(_, message)| is_quiet(message))
 }
 
+/// The memory of a block, without the records that answer a round.
+pub(crate) fn turnover_bytes(block: &Block) -> usize {
+    if !block.has_system {
+        return block.framed.len() + block.overhead_bytes();
+    }
+    let is_answer = |message| Fields::scan(message).is_ok_and(|fields| is_table(fields.key.of(message)));
+    let bytes: usize =
+        pieces_of(block).filter(|(_, message)| !is_answer(message)).map(|(_, message)| message.len()).sum();
+    if bytes == 0 { 0 } else { bytes + block.overhead_bytes() }
+}
+
 /// The sources at one shard.
 #[derive(Default, Debug)]
 pub(crate) struct Sources {
-    /// For each source: the value of `news` when its cursors last became due.
-    told: BTreeMap<SubscriptionId, u64>,
-    /// Rises with each piece of news.
-    news: u64,
-    /// The value of `Blocks::bytes_total` at the latest news.
-    news_at_bytes: u64,
+    all: BTreeSet<SubscriptionId>,
+    /// Whether the shard has had news since the latest round began.
+    pub(crate) has_news: bool,
+    /// The heartbeat slots since the latest round began.
+    slots: usize,
+    /// The source at which the present round continues.
+    next: Option<SubscriptionId>,
+    /// Whether another round is to follow the present one.
+    is_due: bool,
 }
 
 impl Sources {
     pub(crate) fn is_empty(&self) -> bool {
-        self.told.is_empty()
+        self.all.is_empty()
     }
 
     pub(crate) fn insert(&mut self, id: SubscriptionId) {
-        self.told.insert(id, self.news);
+        self.all.insert(id);
     }
 
     pub(crate) fn remove(&mut self, id: SubscriptionId) {
-        self.told.remove(&id);
+        self.all.remove(&id);
     }
 
-    pub(crate) fn note_news(&mut self, bytes_total: u64) {
-        (self.news, self.news_at_bytes) = (self.news + 1, bytes_total);
+    /// Counts a heartbeat slot. Returns whether news has waited long enough for a round.
+    pub(crate) fn handle_heartbeat(&mut self) -> bool {
+        self.slots = self.slots.saturating_add(1);
+        let has_waited = self.slots >= PAUSE_SLOTS * self.all.len() || Bug::EagerCursors.is_planted();
+        self.has_news && has_waited && !self.is_empty()
     }
 
-    /// Bytes that the feed has received since the latest news.
-    pub(crate) fn quiet_bytes(&self, bytes_total: u64) -> u64 {
-        bytes_total - self.news_at_bytes
-    }
-
-    /// Makes the cursors of the sources with unreported news due. With a heartbeat `slot`, many sources take turns.
-    pub(crate) fn tell(&mut self, slot: Option<usize>, readers: &mut Readers, wake: &mut Vec<SubscriptionId>) {
-        let slot = slot.filter(|_| self.told.len() > EAGER_SOURCES_MAX);
-        for (id, told) in &mut self.told {
-            if *told != self.news && slot.is_none_or(|slot| id.index() % HEARTBEAT_SLOTS == slot) {
-                *told = self.news;
-                readers.at_mut(*id).heartbeats.is_due = true;
-                wake.push(*id);
-            }
+    /// Makes the cursors of the next sources due. With `is_new`, each source gets cursors from now on.
+    pub(crate) fn step(&mut self, is_new: bool, readers: &mut Readers, wake: &mut Vec<SubscriptionId>) {
+        if is_new {
+            (self.is_due, self.has_news, self.slots) = (true, false, 0);
         }
+        let first = self.next.or_else(|| std::mem::take(&mut self.is_due).then_some(SubscriptionId::MIN));
+        let Some(first) = first else { return };
+        let mut rest = self.all.range(first..).copied();
+        for id in rest.by_ref().take(STEP_SOURCES) {
+            readers.at_mut(id).heartbeats.is_due = true;
+            wake.push(id);
+        }
+        self.next = rest.next();
     }
 }

@@ -77,13 +77,7 @@ impl Readers {
 
     /// Counts a heartbeat period for one slot of the subscriptions, and wakes those whose cursors are due. The cursors
     /// are due after `interval_bytes` of new blocks, or after [`CURSORS_EVERY_HEARTBEATS`] periods with any new block.
-    /// Returns the slot.
-    pub(crate) fn handle_heartbeat(
-        &mut self,
-        bytes_total: u64,
-        interval_bytes: u64,
-        wake: &mut Vec<SubscriptionId>,
-    ) -> usize {
+    pub(crate) fn handle_heartbeat(&mut self, bytes_total: u64, interval_bytes: u64, wake: &mut Vec<SubscriptionId>) {
         let slot = self.heartbeat_slot;
         self.heartbeat_slot = (slot + 1) % HEARTBEAT_SLOTS;
         for index in (slot..self.table.capacity()).step_by(HEARTBEAT_SLOTS) {
@@ -98,7 +92,6 @@ impl Readers {
                 wake.push(id_of(index, *generation));
             }
         }
-        slot
     }
 
     /// Ends the selected subscriptions with the same refusal, and adds their readers to `wake`.

@@ -21,6 +21,11 @@ pub(crate) fn is_progress(key: &[u8]) -> bool {
     split(key).is_some_and(|(_, name)| name.starts_with(b"progress/"))
 }
 
+/// Whether a key is that of the record in which a group stores all its positions at once.
+pub(crate) fn is_table(key: &[u8]) -> bool {
+    split(key).is_some_and(|(_, name)| name == b"progress/table")
+}
+
 /// The group whose saved jobs have this key.
 pub(crate) fn group_of_jobs(key: &[u8]) -> Option<&[u8]> {
     split(key).filter(|(_, name)| name.starts_with(b"jobs/")).map(|(group, _)| group)

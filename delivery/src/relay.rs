@@ -93,8 +93,6 @@ struct Relay {
     is_waiting: bool,
     /// Whether the relay has advanced past news ([`crate::news`]) since its last [`Relayed::Passed`].
     has_news: bool,
-    /// The value of `Blocks::bytes_total` at the latest [`Relayed::Passed`] with news.
-    news_at_bytes: u64,
 }
 
 /// All relays: other nodes that read messages here for their own clients.
@@ -157,7 +155,6 @@ pub struct RelayHandler<'a> {
     pub(crate) feed: &'a Feed,
     pub(crate) interests: &'a mut Interests,
     pub(crate) stats: &'a mut DeliveryStats,
-    pub(crate) cursor_interval_bytes: u64,
 }
 
 impl RelayHandler<'_> {
@@ -171,7 +168,6 @@ impl RelayHandler<'_> {
             control: VecDeque::new(),
             is_waiting: false,
             has_news: false,
-            news_at_bytes: self.feed.blocks.bytes_total,
         }))
     }
 
@@ -251,20 +247,20 @@ impl RelayHandler<'_> {
     pub fn pass(&mut self) {
         for (at, relay) in &mut self.relays.table {
             let passed = relay.pass();
-            let quiet_bytes = self.feed.blocks.bytes_total - relay.news_at_bytes;
-            relay.has_news |= !passed.is_empty() && quiet_bytes >= self.cursor_interval_bytes;
             if relay.has_news || !passed.is_empty() {
-                let frame = relay.report(passed, News::Some, self.feed);
+                let frame = relay.report(passed, News::Some);
                 relay.queue(RelayId(at), frame, &mut self.relays.woken);
             }
         }
     }
 
-    /// Like [`RelayHandler::pass`], but only for the relays that have advanced past news. They get `news`.
+    /// Like [`RelayHandler::pass`], but only for the relays that have advanced past news. They get `news`. Urgent news goes to
+    /// all relays.
     pub fn pass_news(&mut self, news: News) {
-        for (at, relay) in self.relays.table.iter_mut().filter(|(_, relay)| relay.has_news) {
+        for (at, relay) in self.relays.table.iter_mut().filter(|(_, relay)| relay.has_news || news == News::Urgent) {
+            relay.has_news = true;
             let passed = relay.pass();
-            let frame = relay.report(passed, news, self.feed);
+            let frame = relay.report(passed, news);
             relay.queue(RelayId(at), frame, &mut self.relays.woken);
         }
     }
@@ -308,11 +304,10 @@ impl Relay {
     }
 
     /// The frame for the skipped offsets `passed`. It carries `news` if the relay has unreported news.
-    fn report(&mut self, passed: Vec<Span>, news: News, feed: &Feed) -> Relayed {
+    fn report(&mut self, passed: Vec<Span>, news: News) -> Relayed {
         if !std::mem::take(&mut self.has_news) {
             return Relayed::Passed(passed, News::None);
         }
-        self.news_at_bytes = feed.blocks.bytes_total;
         Relayed::Passed(passed, news)
     }
 
@@ -365,7 +360,7 @@ impl Relay {
             if looked > SCAN_BYTES_MAX {
                 // Interrupt this long scan, so that other readers do not wait. The frame reports the skipped offsets.
                 let passed = self.pass();
-                return Some(self.report(passed, News::Some, feed));
+                return Some(self.report(passed, News::Some));
             }
         }
     }

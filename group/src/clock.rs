@@ -68,6 +68,11 @@ impl Group {
         }
     }
 
+    /// When [`Group::refresh_clock`] has work for a group without members and messages.
+    pub(crate) fn idle_refresh_at(&self, idle_max: Duration) -> Timestamp {
+        self.records.clock_at.plus(idle_max / LOST_PART)
+    }
+
     /// Makes the next flush store the group's own clock, if a delay or the wait for `idle_max` needs a newer reading.
     pub(crate) fn refresh_clock(&mut self, now: Timestamp, idle_max: Duration) {
         let delay = self.schedule.first_delayed().map(|(until, ..)| until.since(now));

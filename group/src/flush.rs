@@ -19,6 +19,9 @@ use crate::vbucket::Known;
 /// A group stores its progress at most once per interval, so that under load one record covers many acknowledgements.
 /// An idle group stores an acknowledgement at once.
 pub const STORE_INTERVAL: Duration = Duration::from_millis(20);
+/// Positions that only cursors have moved wait this long for their record. The shards of a node send their cursors at
+/// slightly different times, and one record should cover them all.
+pub const CURSORS_WAIT: Duration = Duration::from_millis(150);
 
 /// Tracks the records that store a group's progress: which of them are outdated, and which the coordinator is storing
 /// now.
@@ -32,9 +35,8 @@ pub(crate) struct Records {
     pub(crate) is_clock_dirty: bool,
     /// When the group took that reading.
     pub(crate) clock_at: Timestamp,
-    /// One entry for each progress record that waits for its commit: the vbucket, and the offset below which all
-    /// messages are settled.
-    floors: Vec<(VBucketId, Offset)>,
+    /// When to store the positions that cursors have moved. `None` until a flush has seen such a position.
+    cursors_at: Option<Timestamp>,
     /// Whether the coordinator is storing a batch of records. The next batch waits until this batch is committed.
     is_storing: bool,
     /// The earliest time at which the coordinator may store the next batch of records.
@@ -46,6 +48,10 @@ pub(crate) struct Records {
 impl Records {
     pub(crate) fn new() -> Self {
         Self { is_roster_dirty: true, ..Self::default() }
+    }
+
+    pub(crate) fn shrink(&mut self) {
+        self.dirty.shrink_to_fit();
     }
 }
 
@@ -66,6 +72,9 @@ impl Group {
             self.report_gaps(now, out);
         }
         self.backlog.handle_time(now, self.room.may_save);
+        if self.vbuckets.has_moved() {
+            self.records.cursors_at.get_or_insert(now.plus(CURSORS_WAIT));
+        }
         self.store(now, out);
     }
 
@@ -122,7 +131,7 @@ impl Group {
     /// Call this when a dead letter is committed. The group then removes the original message, which `vbucket` and
     /// `offset` identify.
     pub fn handle_dead_letter(&mut self, vbucket: VBucketId, offset: Offset) {
-        if let Some(Known::Unsettled(key)) = self.vbuckets.get(vbucket).map(|vbucket| vbucket.find(offset))
+        if let Some(key) = self.find_unsettled(vbucket, offset)
             && matches!(self.messages[key].state, State::DeadLetterSent)
         {
             self.stats.dead_letters += 1;
@@ -133,9 +142,6 @@ impl Group {
     /// [`Group::flush`] returns records for the caller to store. Call this method when all of them are committed.
     pub fn handle_stored(&mut self) {
         self.records.is_storing = false;
-        for (vbucket, floor) in self.records.floors.drain(..) {
-            self.vbuckets.at(vbucket).stored_floor = floor;
-        }
     }
 
     /// Whether the stored state is complete: no record is outdated, and none waits for its commit.
@@ -153,7 +159,7 @@ impl Group {
 
     /// When the next batch of records is due. `None` when there is nothing to store, or a batch waits for its commit.
     fn next_store(&self) -> Option<Timestamp> {
-        let Records { is_storing, is_roster_dirty, is_clock_dirty, dirty, next_at, .. } = &self.records;
+        let Records { is_storing, is_roster_dirty, is_clock_dirty, dirty, next_at, cursors_at, .. } = &self.records;
         if *is_storing {
             return None;
         }
@@ -161,7 +167,27 @@ impl Group {
         if self.must_save() {
             return Some(Timestamp::default());
         }
-        (*is_roster_dirty || *is_clock_dirty || !dirty.is_empty() || self.backlog.is_dirty()).then_some(*next_at)
+        if *is_roster_dirty || *is_clock_dirty || !dirty.is_empty() || self.backlog.is_dirty() {
+            return Some(*next_at);
+        }
+        self.vbuckets.has_moved().then(|| cursors_at.unwrap_or_default().max(*next_at))
+    }
+
+    /// The present progress in a vbucket that has a stored position. Call this only between a flush and the next input.
+    pub(crate) fn stored_progress(&self, id: VBucketId) -> Option<Progress> {
+        let gap = self.gaps.unconfirmed(id);
+        let mut progress = match self.vbuckets.active(id) {
+            Some(vbucket) if vbucket.stored_end.is_none() && !vbucket.is_dirty => return None,
+            Some(vbucket) => vbucket.progress(&self.messages, gap, self.delays.marks(self.own_clock)),
+            None => {
+                self.vbuckets.resting(id).map(|(lineage, end)| Progress { lineage, end, gap, ..Progress::default() })?
+            }
+        };
+        progress.needs_backlog = self.backlog.has_chunks();
+        if Bug::StoreBeforeSettled.is_planted() {
+            progress.unsettled.clear();
+        }
+        Some(progress)
     }
 
     /// Marks the stored progress of a vbucket as outdated, so that a later flush stores it again.
@@ -229,18 +255,7 @@ impl Group {
                 Some(Elapsed { unix_ns: self.own_clock.unix_ns_at(now), idle: self.idle_for(now).unwrap_or_default() });
         }
         self.store_backlog(out);
-        let (needs_backlog, marks) = (self.backlog.has_chunks(), self.delays.marks(self.own_clock));
-        for id in self.records.dirty.drain(..) {
-            let vbucket = self.vbuckets.at(id);
-            let progress = vbucket.progress(&self.messages, self.gaps.unconfirmed(id), &marks);
-            let mut progress = Progress { needs_backlog, ..progress };
-            if Bug::StoreBeforeSettled.is_planted() {
-                progress.unsettled.clear();
-            }
-            (vbucket.is_dirty, vbucket.stored_end) = (false, Some(progress.end));
-            self.records.floors.push((id, progress.floor()));
-            out.progress.push((id, progress));
-        }
+        self.store_progress(out);
         if std::mem::take(&mut self.records.is_roster_dirty) {
             let members: Vec<_> = self.roster_members().map(|(id, name)| (id, name.clone())).collect();
             self.timeline.idle_since = match self.timeline.idle_since {
@@ -254,5 +269,23 @@ impl Group {
         self.partitions.trim();
         self.records.batches += 1;
         (self.records.is_storing, self.records.next_at) = (true, now.plus(STORE_INTERVAL));
+    }
+
+    fn store_progress(&mut self, out: &mut Outbox) {
+        out.has_cursors = self.records.cursors_at.take().is_some();
+        for id in self.vbuckets.take_moved() {
+            match self.vbuckets.active(id) {
+                Some(_) => self.mark_dirty(id),
+                None => out.progress.extend(self.stored_progress(id).map(|progress| (id, progress))),
+            }
+        }
+        let mut dirty = std::mem::take(&mut self.records.dirty);
+        for id in dirty.drain(..) {
+            let Some(progress) = self.stored_progress(id) else { unreachable!("vbucket {id} is dirty, and unknown") };
+            let vbucket = self.vbuckets.at(id);
+            (vbucket.is_dirty, vbucket.stored_end) = (false, Some(progress.end));
+            out.progress.push((id, progress));
+        }
+        self.records.dirty = dirty;
     }
 }

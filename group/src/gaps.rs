@@ -47,6 +47,10 @@ impl Gaps {
         self.unsent.is_empty() && self.sent.is_empty()
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.unsent.len() + self.sent.len()
+    }
+
     /// Merges the unconfirmed gaps of a vbucket, sent or unsent, into one gap. The group stores this gap in the
     /// vbucket's progress record.
     pub(crate) fn unconfirmed(&self, id: VBucketId) -> Option<Gap> {

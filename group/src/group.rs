@@ -24,7 +24,8 @@ use crate::pool::{Key, List, Pool};
 use crate::recall::{Recall, Recalls};
 use crate::record::Timeline;
 use crate::take_over::TakeOver;
-use crate::vbucket::{Known, VBuckets};
+use crate::vbucket::VBucket;
+use crate::vbuckets::VBuckets;
 
 /// When a group holds this many unsaved messages, its coordinator saves them before it reads on. This bounds the size of
 /// the progress records.
@@ -209,27 +210,32 @@ impl Group {
     /// The positions at which the coordinator must subscribe. Each has a vbucket, its lineage, and the next offset to
     /// read.
     pub fn positions(&self) -> impl Iterator<Item = (VBucketId, Lineage, Offset)> {
-        self.vbuckets.iter().map(|(id, vbucket)| (id, vbucket.lineage, vbucket.next))
+        let position = |id| self.vbuckets.position(id).map(|(lineage, next)| (id, lineage, next));
+        self.vbuckets.ids().filter_map(position)
     }
 
-    /// Returns an offset below which every message is settled, saved or lost. The offset comes from a committed record, so it
-    /// still holds after a failover.
-    #[must_use]
-    pub fn stored_floor(&self, vbucket: VBucketId) -> Offset {
-        self.vbuckets.get(vbucket).map_or(Offset::ZERO, |vbucket| vbucket.stored_floor)
+    /// Frees the memory that the group's present work does not need. Call this about once a second.
+    pub fn shrink(&mut self) {
+        self.vbuckets.shrink();
+        if self.messages.len() == 0 {
+            self.messages.shrink();
+            self.partitions.shrink();
+            self.backlog.shrink();
+            self.records.shrink();
+            self.scratch = Vec::new();
+        }
     }
 
     /// Whether the group holds the message at this offset, and has not settled it.
     #[must_use]
     pub fn is_unsettled(&self, vbucket: VBucketId, offset: Offset) -> bool {
-        self.vbuckets.get(vbucket).is_some_and(|vbucket| matches!(vbucket.find(offset), Known::Unsettled(_)))
+        self.find_unsettled(vbucket, offset).is_some()
     }
 
     /// The member that holds the message at this offset.
     #[must_use]
     pub fn holder(&self, vbucket: VBucketId, offset: Offset) -> Option<MemberId> {
-        let Known::Unsettled(key) = self.vbuckets.get(vbucket)?.find(offset) else { return None };
-        self.messages[key].holder().map(|member| self.members.all[member].id)
+        self.messages[self.find_unsettled(vbucket, offset)?].holder().map(|member| self.members.all[member].id)
     }
 
     /// The current members of the group with their state, in no particular order.
@@ -402,7 +408,7 @@ impl Group {
     /// # Panics
     /// When a counter is wrong.
     pub fn check_invariants(&self) {
-        let unsettled: usize = self.vbuckets.iter().map(|(_, vbucket)| vbucket.unsettled()).sum();
+        let unsettled: usize = self.vbuckets.all_active().map(VBucket::unsettled).sum();
         assert_eq!(unsettled, self.messages.len(), "each message is in its vbucket");
         let mut outstanding = Load::default();
         for (_, member) in self.members.all.iter() {

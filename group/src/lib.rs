@@ -12,8 +12,8 @@
 //!    expires, or is lost and counted in a gap.
 //! 2. The group stores a record ([`Progress`]), which lists the unsettled messages. A record can be outdated and still
 //!    list a settled message, but it never shows an unsettled message as settled.
-//! 3. [`Group::stored_floor`] advances only when the record is committed. A failover can come earlier, so members
-//!    remember their latest settlements, and repeat them to a new coordinator.
+//! 3. The record is committed. A failover can come earlier, so members remember their latest settlements, and repeat
+//!    them to a new coordinator.
 //!
 //! **Backlog.** The group holds all its unsettled messages, up to a limit in bytes. It saves those that wait for long in
 //! further records, so that they no longer depend on the log.
@@ -49,6 +49,7 @@ mod rounds;
 mod settle;
 mod take_over;
 mod vbucket;
+mod vbuckets;
 
 pub use attempts::Pause;
 pub use backlog::{BacklogRecord, CHUNK_PREFIX, Room, SAVE_PERIOD, STATES_PREFIX, SavedMessage, Stop, saved_messages};
@@ -59,7 +60,7 @@ pub use coordinator::{
     Push, PushId, Settings, ShardView, SourceId, Starts, Step, UPGRADED_WAIT, Value, farewell, group_name,
     not_upgraded, stored_definitions, vbucket_of,
 };
-pub use flush::STORE_INTERVAL;
+pub use flush::{CURSORS_WAIT, STORE_INTERVAL};
 pub use group::{Group, MESSAGE_BYTES_HELD_MAX, MESSAGES_HELD_MAX, Stats};
 pub use join::{Held, Join, JoinError};
 pub use members::{MEMBER_OUTSTANDING_MAX, MEMBERS_MAX, MemberId, MemberStatus, WEIGHT_MAX};
@@ -69,7 +70,7 @@ pub use options::{
 };
 pub use outbox::{Assignment, DeadLetter, Gap, Outbox};
 pub use read::Incoming;
-pub use record::{Mark, Progress, RecordError, Roster, Timeline, UNSETTLED_MAX, UnsettledRun};
+pub use record::{Mark, Progress, RecordError, Roster, TABLE_VERSION, Timeline, UNSETTLED_MAX, UnsettledRun};
 pub use rounds::{Answer, Demands, Gate, Grant, LEASE, Leases, NodeRoom, Round};
 pub use settle::{Nack, NackError, Session};
 pub use take_over::REJOIN_MAX;

@@ -29,6 +29,8 @@ pub struct Outbox {
     pub saved: Vec<BacklogRecord>,
     /// Records of the group's progress to store, one per vbucket. Each replaces the previous record of its vbucket.
     pub progress: Vec<(VBucketId, Progress)>,
+    /// Whether cursors have changed `progress`. They usually change it in all vbuckets.
+    pub has_cursors: bool,
     /// The record with the group's options and members, to store after `progress`. `None` when it has not changed.
     pub roster: Option<Roster>,
     /// Records of the backlog to store last. When the records of all five fields are committed, call

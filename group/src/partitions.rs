@@ -129,6 +129,10 @@ impl Partitions {
         self.all.trim();
     }
 
+    pub(crate) fn shrink(&mut self) {
+        self.all.shrink();
+    }
+
     /// Whether `member` may hold a message of the key_partition with this token (hash). Returns false while another
     /// member holds such a message.
     pub(crate) fn may_hold(&self, token: Token, member: Key<Member>) -> bool {

@@ -88,6 +88,13 @@ impl<T> Pool<T> {
         }
     }
 
+    /// Frees all memory if the pool is empty.
+    pub(crate) fn shrink(&mut self) {
+        if self.nodes.is_empty() {
+            *self = Self::default();
+        }
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.nodes.len()
     }

@@ -139,9 +139,12 @@ impl Group {
     /// Handles a cursor from the group's subscription: advances the vbucket's read position to `offset`, the next
     /// offset to read. In a new group, the first cursor also sets the start position in its vbucket.
     ///
-    /// The group stores each advance, or the next coordinator would report a gap for evicted messages of other keys. A
-    /// stored position is itself a message, so the subscription must send no cursors for these messages alone.
+    /// The group stores each advance, or the next coordinator would report a gap for evicted messages of other keys. So the
+    /// subscription must send cursors rarely, and none for the stored positions alone.
     pub fn handle_cursor(&mut self, id: VBucketId, lineage: Lineage, offset: Offset) {
+        if self.vbuckets.active(id).is_none() {
+            return self.vbuckets.move_to(id, lineage, offset);
+        }
         self.skip_to(id, offset);
         let vbucket = self.vbuckets.at(id);
         let has_new_lineage = std::mem::replace(&mut vbucket.lineage, lineage) != lineage;

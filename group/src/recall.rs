@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use broky_proto::id::{Offset, Token, VBucketId};
+use broky_proto::planted::Bug;
 use broky_proto::time::Timestamp;
 
 use crate::attempts::Blame;
@@ -127,7 +128,9 @@ impl Group {
     /// Recalls messages for the idle members, and passes all recalls to `out`. Call this after the assignments.
     pub(crate) fn flush_recalls(&mut self, now: Timestamp, out: &mut Outbox) {
         self.recalls.due_at = None;
-        if !self.is_ordered() && self.take_over.is_none() && self.schedule.first_queued().is_none() {
+        // Queued messages feed an idle member, unless the busy members hold all that the group may hand out.
+        let lacks_work = self.schedule.first_queued().is_none() || !self.may_assign();
+        if !self.is_ordered() && self.take_over.is_none() && lacks_work && !Bug::KeepWaiting.is_planted() {
             self.share_waiting(now);
         }
         let is_connected = |id| self.members.find(id).is_some_and(|key| self.members.all[key].takes_recalls);
@@ -196,7 +199,7 @@ impl Group {
     }
 
     pub(crate) fn find_unsettled(&self, vbucket: VBucketId, offset: Offset) -> Option<Key<Message>> {
-        if let Known::Unsettled(key) = self.vbuckets.get(vbucket)?.find(offset) { Some(key) } else { None }
+        if let Known::Unsettled(key) = self.vbuckets.find(vbucket, offset) { Some(key) } else { None }
     }
 }
 

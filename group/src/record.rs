@@ -18,6 +18,8 @@ use crate::outbox::Gap;
 const FIRST_VERSION: u32 = 1;
 /// The version of the records that depend on a saved backlog.
 pub(crate) const VERSION: u32 = 2;
+/// The version of a table of positions. Broky 0.4 is the first version that reads it.
+pub const TABLE_VERSION: u32 = 3;
 /// The maximum number of unsettled messages in one record. A running group never reaches this limit. It prevents a
 /// damaged record from exhausting the memory.
 pub const UNSETTLED_MAX: u64 = 1 << 20;
@@ -104,7 +106,7 @@ pub enum RecordError {
     #[error("malformed group record: {0}")]
     Malformed(String),
     /// A later version of broky wrote the record.
-    #[error("group record of version {0}; this is version {VERSION}")]
+    #[error("group record of version {0}; this node knows the versions up to {TABLE_VERSION}")]
     Version(u32),
     /// The record contains impossible offsets, or too many unsettled messages.
     #[error("group record with impossible offsets")]
@@ -154,6 +156,19 @@ struct ProgressRecord {
 struct ProgressRecords {
     #[prost(message, repeated, tag = "1")]
     records: Vec<ProgressRecord>,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct TableRecord {
+    /// Has only the version. An older node reads this field as in [`ProgressRecords`], and so refuses the table.
+    #[prost(message, optional, tag = "1")]
+    header: Option<ProgressRecord>,
+    /// Three numbers for each run of consecutive vbuckets with one lineage: the first vbucket, their number, and the lineage.
+    #[prost(uint64, repeated, tag = "2")]
+    runs: Vec<u64>,
+    /// For each vbucket: its [`Progress::end`] minus that of the previous one.
+    #[prost(sint64, repeated, tag = "3")]
+    ends: Vec<i64>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -216,6 +231,55 @@ impl Progress {
         let unsettled = self.unsettled.first().map(|run| run.first);
         let postponed = self.postponed.iter().map(|(_, from)| *from);
         unsettled.into_iter().chain(postponed).min().unwrap_or(self.end)
+    }
+
+    /// Whether the lineage and the end say everything about the position.
+    pub(crate) fn is_plain(&self) -> bool {
+        let Self { lineage: _, end: _, unsettled, marks, postponed, settled, gap, needs_backlog: _ } = self;
+        unsettled.is_empty() && marks.is_empty() && postponed.is_empty() && settled.is_empty() && gap.is_none()
+    }
+
+    /// Encodes only the lineages and the ends of ascending vbuckets, in one to three bytes for each.
+    #[must_use]
+    pub fn encode_table<'a>(all: impl IntoIterator<Item = (VBucketId, &'a Self)>) -> Vec<u8> {
+        let (mut runs, mut ends) = (Vec::<[u64; 3]>::new(), Vec::new());
+        let mut previous = 0;
+        for (VBucketId(id), Self { lineage, end, .. }) in all {
+            match runs.last_mut() {
+                Some([first, count, of]) if *first + *count == u64::from(id) && *of == lineage.0 => *count += 1,
+                _ => runs.push([id.into(), 1, lineage.0]),
+            }
+            ends.push(end.0.wrapping_sub(std::mem::replace(&mut previous, end.0)).cast_signed());
+        }
+        let header = Some(ProgressRecord { version: TABLE_VERSION, ..ProgressRecord::default() });
+        TableRecord { header, runs: runs.concat(), ends }.encode_to_vec()
+    }
+
+    /// Decodes the result of [`Progress::encode_table`].
+    ///
+    /// # Errors
+    /// See [`RecordError`].
+    pub fn decode_table(bytes: &[u8]) -> Result<Vec<(VBucketId, Self)>, RecordError> {
+        let TableRecord { header, runs, ends } = TableRecord::decode(bytes).map_err(malformed)?;
+        let version = header.map_or(0, |header| header.version);
+        if version != TABLE_VERSION {
+            return Err(RecordError::Version(version));
+        }
+        let (runs, []) = runs.as_chunks::<3>() else { return Err(RecordError::Offsets) };
+        let mut vbuckets = runs
+            .iter()
+            .flat_map(|[first, count, lineage]| (*first..first.saturating_add(*count)).map(|id| (id, *lineage)));
+        let mut end = 0_u64;
+        let position = |difference: i64| {
+            let (id, lineage) = vbuckets.next()?;
+            end = end.wrapping_add_signed(difference);
+            Some((
+                VBucketId(id.try_into().ok()?),
+                Self { lineage: Lineage(lineage), end: Offset(end), ..Self::default() },
+            ))
+        };
+        let all: Option<Vec<_>> = ends.into_iter().map(position).collect();
+        all.filter(|_| vbuckets.next().is_none()).ok_or(RecordError::Offsets)
     }
 
     /// Encodes the progress as a record.

@@ -56,12 +56,13 @@ impl Group {
     /// has not read the log up to `last`, the call has no effect.
     pub fn ack_to(&mut self, now: Timestamp, from: Session, vbucket: VBucketId, last: Offset) {
         let Some(member) = self.sender(from) else { return };
-        let Some(known) = self.vbuckets.get(vbucket).filter(|known| !matches!(known.find(last), Known::Ahead)) else {
+        if matches!(self.vbuckets.find(vbucket, last), Known::Ahead) {
             self.stats.unknown_acks += 1;
             return;
-        };
+        }
         let mut acked = std::mem::take(&mut self.scratch);
-        acked.extend(known.unsettled_to(last).filter(|key| self.messages[*key].holder() == Some(member)));
+        let unsettled = self.vbuckets.active(vbucket).into_iter().flat_map(|active| active.unsettled_to(last));
+        acked.extend(unsettled.filter(|key| self.messages[*key].holder() == Some(member)));
         if acked.is_empty() {
             self.stats.duplicate_acks += 1;
         }
@@ -139,8 +140,7 @@ impl Group {
     /// duplicate, late, unknown or foreign.
     fn held(&mut self, from: Session, vbucket: VBucketId, offset: Offset) -> Option<Key<Message>> {
         let member = self.sender(from)?;
-        let known = self.vbuckets.get(vbucket).map_or(Known::Ahead, |vbucket| vbucket.find(offset));
-        let key = match known {
+        let key = match self.vbuckets.find(vbucket, offset) {
             Known::Unsettled(key) => key,
             Known::Settled => {
                 self.stats.duplicate_acks += 1;

@@ -72,10 +72,13 @@ impl Group {
     }
 
     fn restore_progress(&mut self, id: VBucketId, progress: Progress) {
+        if progress.is_plain() {
+            return self.vbuckets.rest_at(id, progress.lineage, progress.end);
+        }
         let vbucket = self.vbuckets.at(id);
         (vbucket.lineage, vbucket.next, vbucket.recorded) = (progress.lineage, progress.floor(), progress.end);
         vbucket.delivered = progress.end;
-        (vbucket.stored_end, vbucket.stored_floor) = (Some(progress.end), progress.floor());
+        vbucket.stored_end = Some(progress.end);
         vbucket.postponed = Postponed::new(progress.postponed);
         let delivered = progress.unsettled.iter().filter(|run| run.attempts > 0);
         vbucket.claimed = delivered.map(UnsettledRun::end).max().unwrap_or_default();
@@ -122,7 +125,7 @@ impl Group {
             // that a member may have received a saved message.
             let is_claimed = claimed.get(&message.token).is_some_and(|last| message.offset < *last);
             let is_saved = matches!(message.place, Place::Saved { .. });
-            let was_passed = self.vbuckets.get(message.vbucket).is_some_and(|it| it.was_passed(message.offset));
+            let was_passed = self.vbuckets.active(message.vbucket).is_some_and(|it| it.was_passed(message.offset));
             self.queue_read(key, is_claimed || !is_saved && was_passed);
         }
     }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use broky_proto::id::{Lineage, Offset, Token, VBucketId};
+use broky_proto::id::{Lineage, Offset, Token};
 
 use crate::message::Message;
 use crate::outbox::Gap;
@@ -62,8 +62,6 @@ pub(crate) struct VBucket {
     pub(crate) is_dirty: bool,
     /// [`Progress::end`] of the last progress record that the group submitted for storage. `None` before the first one.
     pub(crate) stored_end: Option<Offset>,
-    /// All messages below this offset are settled or saved, according to the latest committed progress record.
-    pub(crate) stored_floor: Offset,
     pub(crate) postponed: Postponed,
     read: Ring,
     /// Messages that the coordinator must still read or reread, but whose state it already knows. The key is the
@@ -116,6 +114,18 @@ impl Ring {
 }
 
 impl VBucket {
+    /// A vbucket whose messages below `next` are settled, as its stored progress says.
+    pub(crate) fn at(lineage: Lineage, next: Offset) -> Self {
+        Self { lineage, next, delivered: next, stored_end: Some(next), ..Self::default() }
+    }
+
+    /// Whether [`VBucket::at`] can restore this state.
+    pub(crate) fn may_rest(&self) -> bool {
+        let is_stored = !self.is_dirty && self.stored_end == Some(self.next);
+        let is_read = !self.is_restoring() && self.postponed.is_empty();
+        is_stored && is_read && self.unsettled() == 0 && self.delivered.max(self.claimed) <= self.next
+    }
+
     pub(crate) fn find(&self, offset: Offset) -> Known {
         let found = if offset < self.next {
             self.read.index_of(offset).and_then(|index| self.read.entries.get(index)).map(|entry| entry.message)
@@ -289,28 +299,5 @@ impl VBucket {
         let settled = self.expected.range(first..end.max(first)).filter(|(_, message)| message.is_none());
         let settled = settled.map(|(offset, _)| *offset).collect();
         Progress { lineage: self.lineage, end, unsettled, marks, postponed, settled, gap, needs_backlog: false }
-    }
-}
-
-/// A consumer group's state for each vbucket, indexed by vbucket id. [`VBuckets::at`] creates missing entries.
-#[derive(Default)]
-pub(crate) struct VBuckets(Vec<Option<Box<VBucket>>>);
-
-impl VBuckets {
-    pub(crate) fn get(&self, id: VBucketId) -> Option<&VBucket> {
-        self.0.get(usize::from(id.0))?.as_deref()
-    }
-
-    pub(crate) fn at(&mut self, id: VBucketId) -> &mut VBucket {
-        let index = usize::from(id.0);
-        if index >= self.0.len() {
-            self.0.resize_with(index + 1, || None);
-        }
-        #[expect(clippy::indexing_slicing, reason = "the lines above extend the list to this index")]
-        self.0[index].get_or_insert_default()
-    }
-
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (VBucketId, &VBucket)> {
-        (0..).map(VBucketId).zip(&self.0).filter_map(|(id, vbucket)| Some((id, vbucket.as_deref()?)))
     }
 }

@@ -59,6 +59,12 @@ pub enum Bug {
     UnfencedDeadLetter,
     /// After a failure, a member continues with the later messages of the same key_partition.
     WorkPastFailure,
+    /// A reader skips old blocks by a search from before its interest began.
+    StaleDigest,
+    /// Idle consumer groups store their positions soon after each message of another key.
+    EagerCursors,
+    /// A consumer group leaves waiting messages inside a busy member while another member is idle.
+    KeepWaiting,
 }
 
 /// The bug was not planted, because only builds with debug assertions contain the deliberate bugs.
@@ -68,7 +74,7 @@ pub struct NotInThisBuild;
 
 impl Bug {
     /// Every bug that the simulator can plant.
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 23] = [
         Self::AckBeforeIsr,
         Self::TruncateByHw,
         Self::ForgetProducers,
@@ -89,6 +95,9 @@ impl Bug {
         Self::CountOwnPause,
         Self::UnfencedDeadLetter,
         Self::WorkPastFailure,
+        Self::StaleDigest,
+        Self::EagerCursors,
+        Self::KeepWaiting,
     ];
 
     /// The name of the bug in `sim --plant NAME`.
@@ -115,6 +124,9 @@ impl Bug {
             Self::CountOwnPause => "count-own-pause",
             Self::UnfencedDeadLetter => "unfenced-dead-letter",
             Self::WorkPastFailure => "work-past-failure",
+            Self::StaleDigest => "stale-digest",
+            Self::EagerCursors => "eager-cursors",
+            Self::KeepWaiting => "keep-waiting",
         }
     }
 

@@ -278,6 +278,10 @@ impl Shard {
         if self.now.since(self.periodic.passed_news_at) >= NEWS_PERIOD {
             self.periodic.passed_news_at = self.now;
             self.delivery.relays().pass_news(News::Some);
+            // A worker without subscriptions has no heartbeats.
+            if self.delivery.subscriptions() == 0 {
+                self.follow_rounds(out);
+            }
         }
         self.wake_relays(out);
         self.periodic.is_idle = is_idle && self.leading.is_acknowledged();

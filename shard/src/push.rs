@@ -192,6 +192,7 @@ impl Shard {
             entries = entries_of(&block);
         }
         self.delivery.handle_block(kind, block, &entries, &mut out.woken_parts);
+        self.count_turnover(out);
         self.writers.recycle(entries);
         for waiter in waiting {
             self.replies.done(waiter.reply, &mut out.replies);

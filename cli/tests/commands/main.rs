@@ -13,6 +13,7 @@ mod closed_readers;
 mod cluster;
 mod coordinator;
 mod copies;
+mod crowds;
 mod demo;
 mod elsewhere;
 mod ends;

@@ -93,6 +93,8 @@ pub struct Options {
     pub step_every_ms: u64,
     /// The number of consumer groups, 0 to 9.
     pub groups: u64,
+    /// The number of further groups that no message matches, in a run with groups. A run has at most ten groups.
+    pub idle_groups: u64,
     /// A group saves its messages at once when it has this many unsaved ones. 0 means the group's own limit.
     pub unsaved_max: u64,
     /// A backlog has room for about this many messages. With 0, only the memory limits it.
@@ -143,6 +145,7 @@ impl Options {
             member_restart_ms: of_groups.pick(&[100, 1_000, 8_000]).unwrap(),
             group_idle_ms: of_groups.pick(&[2_000, 16_000, 16_000, 7 * 86_400_000]).unwrap(),
             step_every_ms: if of_groups.chance(500) { of_groups.between(200, 3_000) } else { 0 },
+            idle_groups: of_groups.pick(&[0, 0, 3, 8]).unwrap(),
             kill_every_ms: often(500, 1_500, 15_000),
             pause_every_ms: often(400, 2_000, 15_000),
             cut_every_ms: often(400, 1_000, 10_000),
@@ -185,7 +188,7 @@ impl Options {
         Copies { replicas: small(self.replicas), min_isr: small(self.min_isr) }
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 42] {
+    fn fields(&mut self) -> [(&'static str, &mut u64); 43] {
         [
             ("nodes", &mut self.nodes),
             ("shards", &mut self.shards),
@@ -222,6 +225,7 @@ impl Options {
             ("churn_every_ms", &mut self.churn_every_ms),
             ("set_every_ms", &mut self.set_every_ms),
             ("groups", &mut self.groups),
+            ("idle_groups", &mut self.idle_groups),
             ("unsaved_max", &mut self.unsaved_max),
             ("backlog_messages", &mut self.backlog_messages),
             ("reject_per_mille", &mut self.reject_per_mille),
@@ -266,7 +270,7 @@ mod tests {
         let mut again = Options { seed: 7, ..Options::of(8) };
         options.to_string().split(' ').skip(1).for_each(|assignment| again.set(assignment).unwrap());
         assert_eq!(again, options);
-        assert_eq!(options.to_string().split(' ').count(), 43);
+        assert_eq!(options.to_string().split(' ').count(), 44);
         assert!(again.set("nodes").is_err() && again.set("nodes=x").is_err() && again.set("node=1").is_err());
     }
 }

@@ -156,7 +156,7 @@ impl World {
         for _ in 0..options.readers {
             world.add_reader();
         }
-        (0..options.groups.min(9)).for_each(|_| world.add_group());
+        world.add_groups();
         world.schedule.after(WATCH, Event::Watch);
         world
     }

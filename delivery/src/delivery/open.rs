@@ -44,17 +44,13 @@ impl Delivery {
         Ok(id)
     }
 
-    /// Like [`Delivery::open`], for a consumer group. The group gets its cursors soon after every message that is no
-    /// progress record of a group. If the group starts in the past, it also gets them when it has caught up.
+    /// Like [`Delivery::open`], for a consumer group. The group gets its cursors in rounds
+    /// ([`Delivery::step_round`]). If the group starts in the past, it also gets them when it has caught up.
     ///
     /// # Errors
     /// See [`Delivery::open`].
     pub fn open_source(&mut self, open: &v1::Open) -> Result<SubscriptionId, Refusal> {
         let id = self.open(open)?;
-        if self.sources.is_empty() {
-            // Without sources, no block was checked for news. So count the quiet bytes from here.
-            self.sources.note_news(self.feed.blocks.bytes_total);
-        }
         self.sources.insert(id);
         let subscription = self.readers.at_mut(id);
         let start = open.start.as_ref().and_then(|start| start.start.as_ref());

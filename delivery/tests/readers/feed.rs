@@ -134,9 +134,8 @@ impl Feed {
                     spans.iter().for_each(|span| self.delivery.view_mut(span.vbucket).pass_relayed_to(span.end));
                     self.delivery.confirm_want(WantId(name), &mut wake);
                 }
-                Relayed::Passed(spans, news) => {
+                Relayed::Passed(spans, _) => {
                     spans.iter().for_each(|span| self.delivery.view_mut(span.vbucket).pass_relayed_to(span.end));
-                    self.delivery.handle_news(news, &mut wake);
                 }
                 Relayed::Left(vbucket, _) => self.delivery.view_mut(vbucket).pause_relayed(),
             }

@@ -84,6 +84,11 @@ impl Chunk {
 }
 
 impl Chunks {
+    pub(super) fn shrink(&mut self) {
+        self.all.shrink();
+        self.dirty.shrink_to_fit();
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.all.len() == 0
     }

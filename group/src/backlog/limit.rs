@@ -24,6 +24,8 @@ const HISTORY_SILENCE: Duration = Duration::from_secs(1);
 const PARTITION_BYTES: usize = 128;
 /// The memory of the entry for a message with a time to live.
 const EXPIRY_BYTES: usize = 48;
+/// The memory of an unconfirmed gap.
+const GAP_BYTES: usize = 64;
 
 /// The limits that the coordinator's node sets for a group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -114,6 +116,12 @@ impl Group {
     #[must_use]
     pub fn free_bytes(&self) -> usize {
         if self.wants_more() { self.backlog_bytes_max().saturating_sub(self.backlog_bytes()) } else { 0 }
+    }
+
+    /// The memory of the positions and of the unconfirmed gaps.
+    #[must_use]
+    pub fn position_bytes(&self) -> usize {
+        self.vbuckets.heap_bytes() + self.gaps.len() * GAP_BYTES
     }
 
     /// The memory of the backlog at the coordinator, besides the committed records.

@@ -134,6 +134,10 @@ impl Backlog {
         self.chunks.is_dirty()
     }
 
+    pub(crate) fn shrink(&mut self) {
+        self.chunks.shrink();
+    }
+
     pub(crate) fn has_chunks(&self) -> bool {
         !self.chunks.is_empty()
     }

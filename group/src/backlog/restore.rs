@@ -52,7 +52,9 @@ impl Group {
 
     fn restore_messages(&mut self, mut entries: Vec<Entry>, found: &mut [Found]) {
         let vbuckets = &self.vbuckets;
-        entries.retain(|Entry { saved, .. }| vbuckets.get(saved.vbucket).is_some_and(|it| saved.offset < it.next));
+        entries.retain(|Entry { saved, .. }| {
+            vbuckets.position(saved.vbucket).is_some_and(|(_, next)| saved.offset < next)
+        });
         // Of two copies, keep the older one. The states of the newer one may be missing.
         let number = |chunk: usize| found.get(chunk).map(|found| found.number);
         entries.sort_unstable_by_key(|Entry { saved, chunk, .. }| (saved.vbucket, saved.offset, number(*chunk)));

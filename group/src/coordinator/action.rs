@@ -56,7 +56,7 @@ pub enum Action {
     AskStarts(CallId),
     /// Send the [`Demands`](crate::Demands) to the other nodes soon.
     RequestRound,
-    /// Count this memory of all the coordinator's backlogs in the node's budget.
+    /// Count this memory of all the coordinator's groups in the node's budget.
     CountHeap {
         /// Replaces the previous number.
         bytes: usize,

@@ -33,16 +33,23 @@ struct Found {
     end: usize,
 }
 
-/// Passes the messages, gaps and cursors of a delivery to the group. `framed` includes the gRPC prefix. Returns the size of
-/// the messages, as a backlog counts it.
+/// The content of a delivery.
+#[derive(Default)]
+pub(super) struct Taken {
+    /// The size of the messages, as a backlog counts it.
+    pub(super) bytes: usize,
+    pub(super) cursors: usize,
+}
+
+/// Passes the messages, gaps and cursors of a delivery to the group. `framed` includes the gRPC prefix.
 ///
 /// # Errors
 /// The delivery is invalid, which is a bug of this node.
-pub(super) fn take_delivery(cx: &mut Context<'_>, group: &mut Group, framed: Bytes) -> Result<usize, Refusal> {
+pub(super) fn take_delivery(cx: &mut Context<'_>, group: &mut Group, framed: Bytes) -> Result<Taken, Refusal> {
     let invalid = |error: String| Refusal::new(ErrorCode::Unspecified, format!("an invalid delivery: {error}"));
     let mut deframer = Deframer::new(usize::MAX);
     deframer.push(framed);
-    let mut bytes = 0;
+    let mut taken = Taken::default();
     while let Some(delivery) = deframer.next_message().map_err(|error| invalid(error.to_string()))? {
         let mut messages = Vec::new();
         let rest = scan_delivery(&delivery, |span, message, fields, _| {
@@ -63,14 +70,15 @@ pub(super) fn take_delivery(cx: &mut Context<'_>, group: &mut Group, framed: Byt
             group.handle_gap(vbucket(gap.vbucket), Offset(gap.from), Offset(gap.to));
             cx.observe(Step::Gap(vbucket(gap.vbucket), Offset(gap.from)..Offset(gap.to)), group);
         }
-        bytes += messages.iter().map(|found| found.end - found.start + BACKLOG_OVERHEAD_BYTES).sum::<usize>();
+        taken.cursors += rest.cursors.len();
+        taken.bytes += messages.iter().map(|found| found.end - found.start + BACKLOG_OVERHEAD_BYTES).sum::<usize>();
         take_messages(cx, group, &delivery, &messages);
         for cursor in rest.cursors {
             group.handle_cursor(vbucket(cursor.vbucket), Lineage(cursor.lineage), Offset(cursor.offset));
             cx.observe(Step::Cursor(vbucket(cursor.vbucket), Offset(cursor.offset)), group);
         }
     }
-    Ok(bytes)
+    Ok(taken)
 }
 
 /// The start positions in the first delivery of a subscription.

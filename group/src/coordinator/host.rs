@@ -30,6 +30,8 @@ pub trait Host {
     fn patterns(&self) -> &dyn Patterns;
     /// Whether all living nodes know backlogs. When that is not known yet, the node begins to find out.
     fn is_upgraded(&self) -> bool;
+    /// Whether all nodes, also the dead ones, are known to read [`TABLE_VERSION`](crate::TABLE_VERSION).
+    fn knows_tables(&self) -> bool;
     /// The groups that the node has a definition of, and whose records are lost.
     fn lost_groups(&self) -> Vec<GroupName>;
     /// The options of one of the [`Host::lost_groups`].

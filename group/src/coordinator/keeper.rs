@@ -17,6 +17,8 @@ use crate::options::GroupName;
 const PAUSE_MIN: Duration = Duration::from_millis(25);
 /// The longest pause is an eighth of `Settings::idle_max`, within these bounds.
 const PAUSE_BOUNDS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
+/// One timeout starts this many stored groups, so that thousands of them do not stall the worker.
+const STARTS_MAX: usize = 32;
 
 /// The times at which a coordinator looks for groups.
 #[derive(Default)]
@@ -24,11 +26,17 @@ pub(super) struct Keeper {
     pub(super) next_at: Timestamp,
     /// The pause before `next_at`. Zero after a new map.
     pause: Duration,
+    /// The stored groups that are to start.
+    queue: Vec<GroupName>,
     /// The stored groups that cannot run because too many do, each with the time at which the coordinator found it so.
     resting: BTreeMap<GroupName, Timestamp>,
 }
 
 impl Keeper {
+    pub(super) fn has_queue(&self) -> bool {
+        !self.queue.is_empty()
+    }
+
     pub(super) fn hasten(&mut self) {
         self.next_at = Timestamp::default();
         self.pause = Duration::ZERO;
@@ -36,20 +44,25 @@ impl Keeper {
 }
 
 impl Coordinator {
+    pub(super) fn start_queued(&mut self, host: &mut dyn Host) {
+        for name in self.keeper.queue.split_off(self.keeper.queue.len().saturating_sub(STARTS_MAX)) {
+            // Only a member may stop another group to make room.
+            if self.find(&name).is_none()
+                && !self.is_full()
+                && let Ok(site) = self.site_of(host.shard(), &name)
+            {
+                self.insert(Slot::loading(host, site));
+            }
+        }
+    }
+
     pub(super) fn keep_groups(&mut self, host: &mut dyn Host, clock: Clock, out: &mut Vec<Action>) {
         let pause_max = (self.settings.idle_max / 8).clamp(PAUSE_BOUNDS.0, PAUSE_BOUNDS.1);
         self.keeper.pause = (self.keeper.pause * 2).clamp(PAUSE_MIN, pause_max);
         self.keeper.next_at = clock.now.plus(self.keeper.pause);
         let stored = led_rosters(host.shard());
-        for name in stored.iter().map(|roster| &roster.group).chain(&host.lost_groups()) {
-            // Only a member may stop another group to make room.
-            if self.find(name).is_none()
-                && !self.is_full()
-                && let Ok(site) = self.site_of(host.shard(), name)
-            {
-                self.insert(Slot::loading(host, site));
-            }
-        }
+        let names = stored.iter().map(|roster| roster.group.clone()).chain(host.lost_groups());
+        self.keeper.queue = names.filter(|name| self.find(name).is_none()).collect();
         let mut rested = std::mem::take(&mut self.keeper.resting);
         for roster in stored {
             let idle = match self.find(&roster.group) {

@@ -12,6 +12,7 @@
 //! epoch changes, the coordinator ends the members' calls. The shard rejects the records of an old epoch.
 
 mod action;
+mod admission;
 mod change;
 mod context;
 mod dead_letters;
@@ -21,6 +22,7 @@ mod host;
 mod keeper;
 mod member;
 mod pauses;
+mod positions;
 mod problems;
 mod records;
 mod report;
@@ -43,6 +45,7 @@ use bytes::Bytes;
 
 pub use self::action::{Action, CallId, Note, Push, PushId, SourceId};
 use self::action::{Id, SlotKey};
+use self::admission::{Admission, Need};
 pub use self::change::Starts;
 pub use self::context::UPGRADED_WAIT;
 use self::context::{Context, Site};
@@ -54,14 +57,12 @@ pub use self::records::{stored_definitions, vbucket_of};
 pub use self::report::{GroupReport, MemberReport};
 use self::request::{Asked, refusal};
 pub use self::request::{First, group_name, not_upgraded};
+use self::running::Running;
 use self::slot::Slot;
 pub use self::start::NO_SUCH_GROUP;
 use crate::clock::Clock;
 use crate::group::{MESSAGE_BYTES_HELD_MAX, MESSAGES_HELD_MAX};
 use crate::options::GroupName;
-
-/// The most groups that run at one coordinator.
-const GROUPS_MAX: usize = 1_024;
 
 /// The limits of a coordinator's groups.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -76,6 +77,13 @@ pub struct Settings {
     pub unsaved_messages_max: usize,
     /// One push of records has at most this many bytes, unless it has only one record.
     pub request_bytes_max: usize,
+    /// The memory of a running group without positions and messages.
+    pub group_bytes: usize,
+    /// The most groups that run at the coordinator. The limit for records stops new groups earlier, so this one matters after a
+    /// failover.
+    pub groups_max: usize,
+    /// The most groups that read old messages at a time after they have opened their subscriptions. At least one.
+    pub catching_up_max: usize,
 }
 
 /// The groups that one worker coordinates. The module's documentation says how to drive it.
@@ -89,7 +97,8 @@ pub struct Coordinator {
     /// The slots that have had an input since their last turn.
     changed: BTreeSet<SlotKey>,
     keeper: Keeper,
-    /// The memory of all backlogs, besides their records.
+    admission: Admission,
+    /// The memory of all groups, besides their records.
     heap_bytes: usize,
     /// Why the coordinator takes no more calls. `None` until its node stops.
     stop: Option<Refusal>,
@@ -99,12 +108,16 @@ impl Settings {
     /// The settings for a node with `memory_bytes`, of which each shard has `shard_bytes`.
     #[must_use]
     pub fn new(memory_bytes: usize, shard_bytes: usize, idle_max: Duration) -> Self {
+        let shards = memory_bytes / shard_bytes;
         Self {
             idle_max,
             backlog_bytes_max: memory_bytes / 4,
             outstanding_bytes_max: MESSAGE_BYTES_HELD_MAX.min(shard_bytes / 4),
             unsaved_messages_max: MESSAGES_HELD_MAX,
             request_bytes_max: 1 << 20,
+            group_bytes: room::group_bytes(shards),
+            groups_max: room::groups_max(shards, shard_bytes),
+            catching_up_max: 256,
         }
     }
 }
@@ -121,6 +134,7 @@ impl Coordinator {
             timers: BTreeSet::new(),
             changed: BTreeSet::new(),
             keeper: Keeper::default(),
+            admission: Admission::new(settings.catching_up_max),
             heap_bytes: 0,
             stop: None,
         }
@@ -217,8 +231,13 @@ impl Coordinator {
         if self.stop.is_some() {
             return None;
         }
-        let input = (!self.changed.is_empty()).then(Timestamp::default);
-        input.into_iter().chain(self.timers.first().map(|(at, _)| *at)).chain([self.keeper.next_at]).min()
+        let has_work = !self.changed.is_empty() || self.keeper.has_queue() || self.admission.has_batch();
+        has_work
+            .then(Timestamp::default)
+            .into_iter()
+            .chain(self.timers.first().map(|(at, _)| *at))
+            .chain([self.keeper.next_at])
+            .min()
     }
 
     /// Gives a turn to each group that has had an input, or whose timer has expired.
@@ -227,8 +246,15 @@ impl Coordinator {
         if self.stop.is_none() && self.keeper.next_at <= clock.now {
             self.keep_groups(host, clock, out);
         }
+        if self.stop.is_none() {
+            self.start_queued(host);
+        }
         self.changed.extend(self.timers.iter().take_while(|(at, _)| *at <= clock.now).map(|(_, key)| *key));
         while let Some(key) = self.changed.pop_first() {
+            self.turn(host, clock, key, out);
+        }
+        for key in self.admission.take_batch() {
+            self.slots.get_mut(&key).into_iter().for_each(Slot::grant_permit);
             self.turn(host, clock, key, out);
         }
     }
@@ -266,7 +292,8 @@ impl Coordinator {
         };
         self.timers.remove(&(std::mem::replace(&mut slot.turn_at, next), key));
         self.timers.insert((next, key));
-        let heap_bytes = slot.running().map_or(0, |running| room::heap_bytes(&running.group));
+        self.admission.note(key, slot.running().map_or(Need::None, Running::need));
+        let heap_bytes = slot.running().map_or(0, |running| room::heap_bytes(&self.settings, &running.group));
         let before = std::mem::replace(&mut slot.heap_bytes, heap_bytes);
         self.count_heap(before, heap_bytes, out);
     }
@@ -294,7 +321,7 @@ impl Coordinator {
         let now = host.clock().now;
         let unused = self.slots.values().filter_map(|slot| Some((slot.running()?.unused_for(now)?, &slot.site)));
         let Some((_, site)) = unused.max_by_key(|(idle, _)| *idle) else {
-            let reason = format!("group {name} cannot start: {GROUPS_MAX} groups run here, which is the limit");
+            let reason = format!("group {name} cannot start: {}", self.why_full());
             return Err(Refusal::new(ErrorCode::Overloaded, reason));
         };
         out.push(Action::Note(site.name.clone(), Note::Rests));
@@ -304,7 +331,11 @@ impl Coordinator {
     }
 
     fn is_full(&self) -> bool {
-        self.slots.len() >= GROUPS_MAX
+        self.slots.len() >= self.settings.groups_max
+    }
+
+    fn why_full(&self) -> String {
+        format!("{} groups fill the memory of its worker; delete unused groups, or raise --memory", self.slots.len())
     }
 
     fn find(&self, name: &GroupName) -> Option<&Slot> {
@@ -333,6 +364,7 @@ impl Coordinator {
         let Some(Slot { mut site, state, turn_at, heap_bytes }) = self.slots.remove(&key) else { return };
         self.by_name.remove(&site.name);
         self.timers.remove(&(turn_at, key));
+        self.admission.note(key, Need::None);
         if state.is_removing() {
             // If the deletion has failed, the group must start again.
             self.keeper.hasten();

@@ -33,7 +33,7 @@ pub(super) struct Facts<'a> {
     /// The backlog's limit while the nodes have room.
     pub(super) backlog_bytes_max: usize,
     pub(super) may_save: bool,
-    /// Whether the group's subscription has begun.
+    /// Whether the group's subscription has begun, or waits only for other groups.
     pub(super) is_reading: bool,
     /// Why the latest dead letters are not committed.
     pub(super) dead_letter_failure: Option<&'a str>,
@@ -62,6 +62,10 @@ fn is_full(group: &Group) -> bool {
 }
 
 impl Problems {
+    pub(super) fn is_empty(&self) -> bool {
+        self.found.is_empty()
+    }
+
     /// Checks a group, and logs its lasting problems. Call this about once a second.
     pub(super) fn check(&mut self, cx: &mut Context<'_>, group: &Group, facts: &Facts<'_>) {
         let now = cx.now();

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `!system/group/NAME/roster` | the options and members |
 //! | `!system/group/NAME/progress/N` | the positions in 32 vbuckets, from vbucket `32 * N` on |
+//! | `!system/group/NAME/progress/table` | the offsets in the vbuckets that no `progress/N` has: see [`super::positions`] |
 //! | `!system/group/NAME/progress/clock` | the group's own clock, and its time without members. Broky 0.3 reads it as an empty list of positions |
 //! | `!system/group/NAME/jobs/N` | saved messages of the backlog |
 //! | `!system/group/NAME/states/N` | which of these messages are settled, or have failed |
@@ -14,7 +15,7 @@
 //! the roster comes after the positions. So a coordinator that finds a roster also finds a position for each vbucket
 //! that the group reads.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use broky_proto::error::Refusal;
@@ -25,6 +26,7 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::context::Site;
+use super::positions::{PROGRESS, Positions};
 use super::request::refusal;
 use super::{ShardView, Value};
 use crate::backlog::{BacklogRecord, CHUNK_PREFIX, STATES_PREFIX};
@@ -36,14 +38,9 @@ use crate::record::{Progress, Roster, malformed};
 /// Consumer groups store their state as retained values, under keys with this prefix.
 pub(super) const PREFIX: &str = "!system/group/";
 pub(super) const ROSTER: &str = "roster";
-const PROGRESS: &str = "progress/";
 const CLOCK: &str = "progress/clock";
 /// This record has no time to live, because a jump of the wall clock would end that.
 pub(super) const ENDED: &str = "ended";
-/// One progress record holds the group's positions in this many vbuckets. Under load, most positions change between two
-/// writes, so with one record per vbucket each write would push far more messages. Each record also has a memory
-/// overhead.
-const VBUCKETS_PER_RECORD: u16 = 32;
 
 /// The record that proves the existence of a group.
 pub(super) struct StoredRoster {
@@ -64,14 +61,11 @@ struct ClockRecord {
 pub(super) struct Records {
     pub(super) roster: Roster,
     pub(super) positions: Positions,
+    pub(super) progress: BTreeMap<VBucketId, Progress>,
     pub(super) backlog: Vec<BacklogRecord>,
     /// `None` when an older version has stored the group.
     pub(super) elapsed: Option<Elapsed>,
 }
-
-/// The positions of a group, as they were last stored.
-#[derive(Clone, Default)]
-pub(super) struct Positions(pub(super) BTreeMap<VBucketId, Progress>);
 
 /// The key_partition of a group's records.
 fn key_partition(group: &GroupName) -> String {
@@ -108,43 +102,35 @@ fn payload_of(stored: &Bytes) -> Option<Bytes> {
     Some(stored.slice_ref(fields.payload.of(message)))
 }
 
-impl Positions {
-    /// Removes the records from `out`, and returns encoded `PushRequest`s that store them. Each request must be committed
-    /// before the next one is pushed. It has at most `bytes_max`, unless it has only one record.
-    pub(super) fn take_requests(&mut self, group: &GroupName, bytes_max: usize, out: &mut Outbox) -> Vec<Bytes> {
-        let changed: BTreeSet<u16> = out.progress.iter().map(|(vbucket, _)| vbucket.0 / VBUCKETS_PER_RECORD).collect();
-        self.0.extend(out.progress.drain(..));
-        let of_backlog = |BacklogRecord { name, payload }| record(group, &name, payload);
-        let of_progress = |number| record(group, &format!("{PROGRESS}{number}"), self.encode(number).into());
-        let of_clock = |Elapsed { unix_ns, idle }| {
-            let idle_ms = idle.as_millis().try_into().unwrap_or(u64::MAX);
-            record(group, CLOCK, ClockRecord { unix_ns, idle_ms }.encode_to_vec().into())
-        };
-        let messages = (out.elapsed.take().map(of_clock).into_iter())
-            .chain(out.saved.drain(..).map(of_backlog))
-            .chain(changed.into_iter().map(of_progress))
-            .chain(out.roster.take().map(|roster| record(group, ROSTER, roster.encode().into())))
-            .chain(out.settled.drain(..).map(of_backlog));
-        let (mut requests, mut bytes) = (Vec::<PushRequest>::new(), 0);
-        for message in messages {
-            bytes += message.encoded_len();
-            match requests.last_mut().filter(|_| bytes <= bytes_max) {
-                Some(request) => request.messages.push(message),
-                None => {
-                    bytes = message.encoded_len();
-                    requests.push(PushRequest { messages: vec![message], ..PushRequest::default() });
-                }
+/// Removes the records from `out`, and returns encoded `PushRequest`s that store them and the records `positions`. Each
+/// request must be committed before the next one is pushed. It has at most `bytes_max`, unless it has only one record.
+pub(super) fn take_requests(
+    group: &GroupName,
+    positions: Vec<BacklogRecord>,
+    bytes_max: usize,
+    out: &mut Outbox,
+) -> Vec<Bytes> {
+    let named = |BacklogRecord { name, payload }| record(group, &name, payload);
+    let of_clock = |Elapsed { unix_ns, idle }| {
+        let idle_ms = idle.as_millis().try_into().unwrap_or(u64::MAX);
+        record(group, CLOCK, ClockRecord { unix_ns, idle_ms }.encode_to_vec().into())
+    };
+    let messages = (out.elapsed.take().map(of_clock).into_iter())
+        .chain(out.saved.drain(..).chain(positions).map(named))
+        .chain(out.roster.take().map(|roster| record(group, ROSTER, roster.encode().into())))
+        .chain(out.settled.drain(..).map(named));
+    let (mut requests, mut bytes) = (Vec::<PushRequest>::new(), 0);
+    for message in messages {
+        bytes += message.encoded_len();
+        match requests.last_mut().filter(|_| bytes <= bytes_max) {
+            Some(request) => request.messages.push(message),
+            None => {
+                bytes = message.encoded_len();
+                requests.push(PushRequest { messages: vec![message], ..PushRequest::default() });
             }
         }
-        requests.into_iter().map(|request| request.encode_to_vec().into()).collect()
     }
-
-    /// Encodes the payload of the record `progress/{number}`.
-    fn encode(&self, number: u16) -> Vec<u8> {
-        let first = number * VBUCKETS_PER_RECORD;
-        let vbuckets = VBucketId(first)..=VBucketId(first + (VBUCKETS_PER_RECORD - 1));
-        Progress::encode_all(self.0.range(vbuckets).map(|(vbucket, progress)| (*vbucket, progress)))
-    }
+    requests.into_iter().map(|request| request.encode_to_vec().into()).collect()
 }
 
 impl Records {
@@ -155,6 +141,7 @@ impl Records {
         found: &[BacklogRecord],
     ) -> Result<Option<Self>, Refusal> {
         let (mut roster, mut positions, mut backlog) = (None, Positions::default(), Vec::new());
+        let mut progress = BTreeMap::new();
         let mut elapsed = None;
         for record @ BacklogRecord { name, payload } in found {
             let unreadable = |error| {
@@ -168,16 +155,17 @@ impl Records {
                     ClockRecord::decode(&payload[..]).map_err(malformed).map_err(unreadable)?;
                 elapsed = Some(Elapsed { unix_ns, idle: Duration::from_millis(idle_ms) });
             } else if name.starts_with(PROGRESS) {
-                let progress = Progress::decode_all(payload).map_err(unreadable)?;
-                positions.0.extend(progress.into_iter().filter(|(vbucket, _)| vbucket.0 < vbuckets.get()));
+                positions.decode(record, &mut progress).map_err(unreadable)?;
             } else if name.starts_with(CHUNK_PREFIX) || name.starts_with(STATES_PREFIX) {
                 backlog.push(record.clone());
             }
         }
+        progress.split_off(&VBucketId(vbuckets.get()));
         Ok(roster.map(|roster| Self {
             elapsed: elapsed.filter(|_| roster.timeline.has_own_clock),
             roster,
             positions,
+            progress,
             backlog,
         }))
     }
@@ -230,23 +218,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn request_has_the_changed_positions_and_then_the_roster() {
-        let progress = [0, 1, 31, 32, 1_023].map(|vbucket| (VBucketId(vbucket), Progress::default())).to_vec();
-        let mut out = Outbox { progress, roster: Some(Roster::default()), ..Outbox::default() };
+    fn request_has_the_positions_and_then_the_roster() {
+        let positions = vec![BacklogRecord { name: "progress/31".to_owned(), payload: "1".into() }];
+        let mut out = Outbox { roster: Some(Roster::default()), ..Outbox::default() };
         let group = GroupName::new("g").unwrap();
-        let mut positions = Positions::default();
-        let request = PushRequest::decode(positions.take_requests(&group, 1 << 20, &mut out).remove(0)).unwrap();
+        let request = PushRequest::decode(take_requests(&group, positions, 1 << 20, &mut out).remove(0)).unwrap();
         let keys: Vec<_> = request.messages.iter().map(|message| message.key.clone()).collect();
-        let progress = |number| format!("!system/group/g/progress/{number}");
-        assert_eq!(keys, [progress(0), progress(1), progress(31), "!system/group/g/roster".to_owned()]);
+        assert_eq!(keys, ["!system/group/g/progress/31", "!system/group/g/roster"]);
         assert!(request.messages.iter().all(|message| message.retain && message.key_partition == "!system/group/g"));
-        assert!(positions.take_requests(&group, 1 << 20, &mut out).is_empty());
-        // When the position in one vbucket changes, the rewritten record keeps the positions in the other vbuckets.
-        out.progress.push((VBucketId(1), Progress::default()));
-        let request = PushRequest::decode(positions.take_requests(&group, 1 << 20, &mut out).remove(0)).unwrap();
-        let [record] = request.messages.as_slice() else { panic!("{request:?}") };
-        let stored = Progress::decode_all(&record.payload).unwrap();
-        assert_eq!(stored.iter().map(|(vbucket, _)| vbucket.0).collect::<Vec<_>>(), [0, 1, 31]);
+        assert!(take_requests(&group, Vec::new(), 1 << 20, &mut out).is_empty());
     }
 
     #[test]
@@ -254,7 +234,7 @@ mod tests {
         let record = |name: &str, bytes| BacklogRecord { name: name.to_owned(), payload: vec![1; bytes].into() };
         let (saved, settled) = (vec![record("jobs/1", 600_000), record("jobs/2", 2 << 20)], vec![record("jobs/0", 0)]);
         let mut out = Outbox { saved, roster: Some(Roster::default()), settled, ..Outbox::default() };
-        let requests = Positions::default().take_requests(&GroupName::new("g").unwrap(), 1 << 20, &mut out);
+        let requests = take_requests(&GroupName::new("g").unwrap(), Vec::new(), 1 << 20, &mut out);
         let names = |request: Bytes| {
             let messages = PushRequest::decode(request).unwrap().messages;
             messages.into_iter().map(|message| message.key.slice("!system/group/g/".len()..)).collect::<Vec<_>>()

@@ -9,7 +9,7 @@ use super::problems::is_rejecting;
 use super::records::{Records, StoredRoster, led_rosters, records_of};
 use super::running::Running;
 use super::slot::Slot;
-use super::{Coordinator, GROUPS_MAX, ShardView};
+use super::{Coordinator, ShardView};
 use crate::group::Stats;
 use crate::members::MemberStatus;
 use crate::options::Options;
@@ -113,11 +113,7 @@ impl Coordinator {
         let report = |StoredRoster { group, payload }| {
             let problem = match Records::decode(&group, shard.vbuckets(), &records_of(shard, &group)) {
                 Err(refusal) => format!("{}; delete the group", refusal.reason),
-                Ok(_) if self.is_full() => {
-                    format!(
-                        "the group reads nothing, because {GROUPS_MAX} groups run at its worker; delete unused groups"
-                    )
-                }
+                Ok(_) if self.is_full() => format!("the group reads nothing, because {}", self.why_full()),
                 Ok(_) => "the group is starting at a new coordinator".to_owned(),
             };
             let options = Roster::decode(&payload).unwrap_or_default().options;

@@ -11,8 +11,15 @@ use crate::group::Group;
 use crate::options::{Options, WhenFull};
 use crate::rounds::Rejects;
 
-/// The node's budget learns of a group's memory in steps of this size.
+/// The node's budget learns of a backlog's memory in steps of this size.
 const STEP_BYTES: usize = 16 << 10;
+/// The same for the memory of the positions.
+const POSITIONS_STEP_BYTES: usize = 1 << 10;
+/// The memory of a running group without positions and messages, and that of its subscription at each shard.
+const GROUP_BYTES: usize = 4 << 10;
+const PART_BYTES: usize = 1 << 10;
+/// The usual memory of the positions of an idle group.
+const POSITIONS_BYTES: usize = 3 << 10;
 
 /// The state with which a running group takes part in the rounds between nodes.
 #[derive(Default)]
@@ -25,8 +32,19 @@ pub(super) struct Share {
 }
 
 /// The memory of a group besides its records, as the node's budget counts it.
-pub(super) fn heap_bytes(group: &Group) -> usize {
-    group.heap_bytes() / STEP_BYTES * STEP_BYTES
+pub(super) fn heap_bytes(settings: &Settings, group: &Group) -> usize {
+    let positions = group.position_bytes().next_multiple_of(POSITIONS_STEP_BYTES);
+    settings.group_bytes + positions + group.heap_bytes() / STEP_BYTES * STEP_BYTES
+}
+
+/// The memory of a running group without positions and messages, at a node with this many shards.
+pub(super) fn group_bytes(shards: usize) -> usize {
+    GROUP_BYTES + shards * PART_BYTES
+}
+
+/// How many idle groups fill half of a shard's memory.
+pub(super) fn groups_max(shards: usize, shard_bytes: usize) -> usize {
+    shard_bytes / 2 / (group_bytes(shards) + POSITIONS_BYTES)
 }
 
 /// The limit of a group's backlog while the nodes have room.
@@ -49,6 +67,10 @@ pub(super) fn check_backlog_max(cx: &Context<'_>, options: &Options) -> Result<(
 }
 
 impl Share {
+    pub(super) fn has_demand(&self) -> bool {
+        self.updates.is_some()
+    }
+
     /// The present limits of a group.
     pub(super) fn room(&self, cx: &mut Context<'_>, group: &Group, has_members: bool) -> Room {
         let mut node = cx.host.shard().room();

@@ -9,13 +9,14 @@ use bytes::Bytes;
 
 use super::Step;
 use super::action::{CallId, Note, PushId};
+use super::admission::Need;
 use super::context::Context;
 use super::dead_letters::DeadLetters;
 use super::deliveries::take_delivery;
 use super::member;
 use super::pauses::Pauses;
+use super::positions::Positions;
 use super::problems::{Facts, Problems};
-use super::records::Positions;
 use super::room::{Share, backlog_bytes_max};
 use super::seats::Seats;
 use super::source::Source;
@@ -24,8 +25,10 @@ use crate::backlog::BacklogRecord;
 use crate::group::Group;
 use crate::outbox::Outbox;
 
-/// The interval between heartbeats to the members.
+/// The longest interval between heartbeats to the members.
 const HEARTBEAT_PERIOD: Duration = Duration::from_millis(900);
+/// Heartbeats are due at multiples of this time, so that many groups share a wake-up of their worker.
+const HEARTBEAT_GRID_NS: u64 = 100_000_000;
 
 pub(super) struct Running {
     pub(super) group: Group,
@@ -64,8 +67,9 @@ impl Running {
     }
 
     pub(super) fn take_delivery(&mut self, cx: &mut Context<'_>, delivery: Bytes) -> Result<(), Refusal> {
-        self.source.note_delivery();
-        self.share.arrived_bytes += take_delivery(cx, &mut self.group, delivery)?;
+        let taken = take_delivery(cx, &mut self.group, delivery)?;
+        self.source.note_delivery(cx.now(), taken.cursors);
+        self.share.arrived_bytes += taken.bytes;
         Ok(())
     }
 
@@ -95,7 +99,7 @@ impl Running {
     pub(super) fn store_start(&mut self, cx: &mut Context<'_>, removal: Option<Bytes>, last: Option<String>) {
         self.flush(cx);
         self.out.settled.extend(last.map(|name| BacklogRecord { name, payload: Bytes::new() }));
-        self.store.add(cx, removal, &mut self.out);
+        self.store.add(cx, &self.group, removal, &mut self.out);
     }
 
     /// Sends assigned messages to the members, stores the group's state, pushes its dead letters, and reads on. Returns the
@@ -106,7 +110,8 @@ impl Running {
         let room = self.share.room(cx, &self.group, !self.seats.is_empty());
         self.group.set_room(room);
         self.group.set_clock(cx.clock);
-        if self.heartbeat_at <= now {
+        let has_ticked = self.heartbeat_at <= now;
+        if has_ticked {
             self.tick(cx, room.may_save);
         }
         self.group.handle_timeout(now);
@@ -115,7 +120,7 @@ impl Running {
         self.flush(cx);
         self.seats.respond(cx, &self.group, &mut self.out);
         if self.out.has_records() {
-            self.store.add(cx, None, &mut self.out);
+            self.store.add(cx, &self.group, None, &mut self.out);
         }
         self.dead_letters.add(batch, &mut self.out.dead_letters);
         let timers = [
@@ -125,7 +130,14 @@ impl Running {
             self.group.next_timeout(),
         ];
         self.share.report(cx, &self.group, self.source.has_begun());
-        self.pauses.end_turn(now, timers.into_iter().flatten().fold(self.heartbeat_at, Timestamp::min), &self.group)
+        let may_sleep = has_ticked && self.is_unused() && self.is_settled();
+        let sleep_end = may_sleep.then(|| self.group.idle_refresh_at(cx.settings.idle_max));
+        let tick_at = sleep_end.unwrap_or_default().max(self.heartbeat_at);
+        self.pauses.end_turn(now, timers.into_iter().flatten().fold(tick_at, Timestamp::min), &self.group)
+    }
+
+    pub(super) fn need(&self) -> Need {
+        self.source.need(!self.seats.is_empty())
     }
 
     /// Ends the calls of the members, and the subscription.
@@ -137,8 +149,16 @@ impl Running {
 
     /// For how long the group has had no members. `None` when it has members or messages.
     pub(super) fn unused_for(&self, now: Timestamp) -> Option<Duration> {
-        let is_unused = self.seats.is_empty() && self.group.is_stored() && self.group.stats().messages_held == 0;
-        self.group.idle_for(now).filter(|_| is_unused)
+        self.group.idle_for(now).filter(|_| self.is_unused())
+    }
+
+    fn is_unused(&self) -> bool {
+        self.seats.is_empty() && self.group.is_stored() && self.group.messages.len() == 0
+    }
+
+    /// Whether the group has nothing to watch or report until its next input.
+    fn is_settled(&self) -> bool {
+        self.source.has_begun() && self.need() == Need::None && self.problems.is_empty() && !self.share.has_demand()
     }
 
     fn flush(&mut self, cx: &mut Context<'_>) {
@@ -148,12 +168,16 @@ impl Running {
 
     /// Does the work that is due once per heartbeat.
     fn tick(&mut self, cx: &mut Context<'_>, may_save: bool) {
-        self.heartbeat_at = cx.now().plus(HEARTBEAT_PERIOD);
+        self.heartbeat_at = Timestamp(cx.now().plus(HEARTBEAT_PERIOD).0 / HEARTBEAT_GRID_NS * HEARTBEAT_GRID_NS);
+        self.group.shrink();
+        if self.group.messages.len() == 0 {
+            self.out = Outbox::default();
+        }
         self.group.refresh_clock(cx.now(), cx.settings.idle_max);
         let facts = Facts {
             backlog_bytes_max: backlog_bytes_max(cx.settings, self.group.options()),
             may_save,
-            is_reading: self.source.has_begun(),
+            is_reading: self.source.has_begun() || matches!(self.need(), Need::Permit { .. }),
             dead_letter_failure: self.dead_letters.failure.as_deref(),
         };
         self.problems.check(cx, &self.group, &facts);

@@ -62,6 +62,12 @@ impl Slot {
         if let Phase::Running(running) = &self.state.phase { Some(running) } else { None }
     }
 
+    pub(super) fn grant_permit(&mut self) {
+        if let Phase::Running(running) = &mut self.state.phase {
+            running.source.grant_permit();
+        }
+    }
+
     /// Whether the slot must end, because its epoch is over. A removal that is under way waits for its outcome.
     pub(super) fn is_deposed(&self, shard: &dyn ShardView) -> bool {
         let is_pushed = matches!(&self.state.phase, Phase::Removing(removal) if removal.is_pushed());

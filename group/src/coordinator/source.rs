@@ -7,12 +7,15 @@ use broky_proto::time::Timestamp;
 use broky_proto::v1::{self, Earliest, Live, Open, start};
 
 use super::action::{Action, SourceId};
+use super::admission::Need;
 use super::context::Context;
 use crate::group::Group;
 use crate::options::{Options, Start};
 
 /// The minimum time between two attempts to open the subscription.
 const REOPEN_PERIOD: Duration = Duration::from_millis(100);
+/// A subscription that has not caught up after this time no longer delays the subscriptions of other groups.
+const CATCH_UP_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct Source {
@@ -23,6 +26,21 @@ pub(super) struct Source {
     /// Whether the first delivery has confirmed the subscription.
     has_begun: bool,
     reopen_at: Timestamp,
+    permit: Permit,
+}
+
+/// A subscription at old positions needs a permit: see [`super::admission`].
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+enum Permit {
+    #[default]
+    None,
+    Wanted,
+    Granted,
+    /// The subscription has begun. It has caught up when it has sent this many further cursors.
+    InUse {
+        cursors: usize,
+        until: Timestamp,
+    },
 }
 
 impl Source {
@@ -43,9 +61,32 @@ impl Source {
         self.open(cx, options, start);
     }
 
-    pub(super) fn note_delivery(&mut self) {
+    pub(super) fn need(&self, has_members: bool) -> Need {
+        match self.permit {
+            Permit::None => Need::None,
+            Permit::Wanted => Need::Permit { has_members },
+            Permit::Granted | Permit::InUse { .. } => Need::Time,
+        }
+    }
+
+    /// Lets the next turn open the subscription.
+    pub(super) fn grant_permit(&mut self) {
+        if self.permit == Permit::Wanted {
+            self.permit = Permit::Granted;
+        }
+    }
+
+    /// Notes a delivery with this many cursors.
+    pub(super) fn note_delivery(&mut self, now: Timestamp, received: usize) {
         self.is_reading = false;
         self.has_begun = true;
+        self.permit = match self.permit {
+            Permit::Granted => Permit::InUse { cursors: received, until: now.plus(CATCH_UP_MAX) },
+            Permit::InUse { cursors, until } if received < cursors => {
+                Permit::InUse { cursors: cursors - received, until }
+            }
+            Permit::None | Permit::Wanted | Permit::InUse { .. } => Permit::None,
+        };
     }
 
     pub(super) fn close(&mut self, cx: &mut Context<'_>) {
@@ -61,9 +102,13 @@ impl Source {
 
     /// Opens the subscription, or requests its next delivery. Returns the time of the next attempt to open it.
     pub(super) fn turn(&mut self, cx: &mut Context<'_>, group: &Group) -> Option<Timestamp> {
+        if matches!(self.permit, Permit::InUse { until, .. } if until <= cx.now()) {
+            self.permit = Permit::None;
+        }
         match self.id {
             None if cx.now() < self.reopen_at => return Some(self.reopen_at),
-            None => self.resume(cx, group),
+            None if self.permit == Permit::Granted => self.resume(cx, group),
+            None => self.permit = Permit::Wanted,
             Some(id) if !self.is_reading && group.wants_more() => {
                 self.is_reading = true;
                 cx.out.push(Action::Read(id));
@@ -96,6 +141,7 @@ impl Source {
         };
         let id = SourceId(cx.next_id());
         cx.out.extend([Action::Open(id, Box::new(open)), Action::Read(id)]);
-        *self = Self { id: Some(id), is_reading: true, has_begun: false, reopen_at: cx.now().plus(REOPEN_PERIOD) };
+        let reopen_at = cx.now().plus(REOPEN_PERIOD);
+        *self = Self { id: Some(id), is_reading: true, has_begun: false, reopen_at, permit: self.permit };
     }
 }

@@ -12,7 +12,8 @@ use bytes::Bytes;
 use super::action::{Action, Note, PushId};
 use super::context::{Context, Site};
 use super::deliveries::expires_at;
-use super::records::{ENDED, Positions, Records, records_of, removal_of};
+use super::positions::Positions;
+use super::records::{ENDED, Records, records_of, removal_of};
 use super::request::Waiting;
 use super::running::Running;
 use super::{Host, Step};
@@ -104,9 +105,10 @@ impl Loading {
     }
 }
 
-fn resume(cx: &Context<'_>, Records { roster, positions, backlog, elapsed }: Records) -> Result<Box<Running>, Refusal> {
+fn resume(cx: &Context<'_>, records: Records) -> Result<Box<Running>, Refusal> {
+    let Records { roster, positions, progress, backlog, elapsed } = records;
     let clock = Clock { now: cx.now(), unix_ns: elapsed.map_or(cx.clock.unix_ns, |it| it.unix_ns) };
-    let mut group = Group::take_over(clock, cx.site.epoch, roster, positions.0.clone(), &backlog).map_err(|error| {
+    let mut group = Group::take_over(clock, cx.site.epoch, roster, progress, &backlog).map_err(|error| {
         cx.refusal(ErrorCode::Unspecified, format!("its backlog cannot be read, so the group cannot continue: {error}"))
     })?;
     group.continue_clocks(cx.clock, elapsed.unwrap_or_default().idle);

@@ -11,7 +11,8 @@ use bytes::Bytes;
 
 use super::action::{Push, PushId};
 use super::context::Context;
-use super::records::{Positions, stored_record};
+use super::positions::Positions;
+use super::records::{stored_record, take_requests};
 use crate::group::Group;
 use crate::outbox::Outbox;
 
@@ -83,12 +84,13 @@ impl Store {
         self.backoff.pause == BACKOFF_MIN
     }
 
-    /// Takes a batch of records out of `out`. The request `first` precedes them.
-    pub(super) fn add(&mut self, cx: &Context<'_>, first: Option<Bytes>, out: &mut Outbox) {
+    /// Takes a batch of records out of `out`, which `group` has just filled. The request `first` precedes them.
+    pub(super) fn add(&mut self, cx: &Context<'_>, group: &Group, first: Option<Bytes>, out: &mut Outbox) {
         assert!(self.is_idle(), "group {} stores one batch at a time", cx.site.name);
         self.chunks.extend(out.saved.iter().filter(|it| it.chunk_number().is_some()).map(|it| it.name.clone()));
         self.requests.extend(first);
-        self.requests.extend(self.positions.take_requests(&cx.site.name, cx.settings.request_bytes_max, out));
+        let positions = self.positions.take_records(group, cx.host.knows_tables(), out);
+        self.requests.extend(take_requests(&cx.site.name, positions, cx.settings.request_bytes_max, out));
     }
 
     /// Pushes the next request. Returns the time of the next attempt, if a pause delays it.

@@ -233,8 +233,11 @@ mod tests {
         demands.update(&name, 0, 900, 0);
         let allowance = |demands: &mut Demands, now| demands.round(now, 3).0.grants[0].bytes;
         assert_eq!(allowance(&mut demands, now), 300);
-        demands
-            .handle_answer(NodeId(1), &Answer { admitted: [("g".into(), 600)].into(), room: room(0, 0) }, |_, _| false);
+        demands.handle_answer(
+            NodeId(1),
+            &Answer { admitted: [("g".into(), 600)].into(), room: room(0, 0), records_version: 0 },
+            |_, _| false,
+        );
         assert_eq!(allowance(&mut demands, now), 100);
         demands.update(&name, 300, 600, 300);
         assert_eq!(allowance(&mut demands, now), 100);

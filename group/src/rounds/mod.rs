@@ -46,4 +46,7 @@ pub struct Answer {
     /// For each group: the bytes that its gate has admitted since the previous round.
     admitted: BTreeMap<String, u64>,
     room: NodeRoom,
+    /// The highest version of records that the node reads. Broky 0.3 sends none.
+    #[serde(default)]
+    pub records_version: u32,
 }

@@ -129,6 +129,7 @@ impl Coordinator {
         self.now = self.now.plus(time);
         self.group.set_clock(clock(self.now));
         self.group.handle_timeout(self.now);
+        self.group.shrink();
         self.flush()
     }
 

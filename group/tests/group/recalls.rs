@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use broky_group::{Nack, Outbox, STORE_INTERVAL};
+use broky_group::{Nack, Outbox, Room, STORE_INTERVAL};
 use broky_proto::id::Offset;
 
 use crate::coordinator::{A, B, Coordinator, VB, offsets};
@@ -34,6 +34,15 @@ fn key_partition_waits_for_the_answer_to_its_recall() {
         let again: Vec<_> = coordinator.flush().assignments.iter().map(|it| (it.offset.0, it.attempt)).collect();
         assert_eq!(again, [(0, 2), (2, 1)], "{mode}");
     }
+}
+
+#[test]
+fn idle_member_gets_work_when_a_busy_one_holds_all_that_the_group_may_hand_out() {
+    let mut coordinator = holding("round_robin", 10);
+    coordinator.group.set_room(Room { outstanding_bytes: 1, ..Room::default() });
+    coordinator.join(B, 1, 256).unwrap();
+    assert_eq!(offsets(&coordinator.push_many(5, 300)), []);
+    assert_eq!(recalled(&coordinator.wait(WAIT)), [5, 6, 7, 8, 9]);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use broky_group::{DeadReason, Nack, STORE_INTERVAL};
+use broky_group::{CURSORS_WAIT, DeadReason, Nack, STORE_INTERVAL};
 use broky_proto::id::{Lineage, Offset};
 
 use crate::coordinator::{A, B, Coordinator, VB, body};
@@ -75,7 +75,7 @@ fn idle_group_stores_a_settlement_at_once_and_a_busy_one_in_batches() {
     assert_eq!(coordinator.flush().progress, []);
     assert_eq!(coordinator.group.next_timeout(), Some(coordinator.now.plus(STORE_INTERVAL)));
     assert_eq!(coordinator.wait(STORE_INTERVAL).progress[0].1.floor(), Offset(2));
-    assert_eq!(coordinator.group.stored_floor(VB), Offset(2));
+    assert_eq!(coordinator.store.progress[&VB].floor(), Offset(2));
 }
 
 #[test]
@@ -83,7 +83,7 @@ fn cursor_is_stored_only_when_it_advances() {
     let mut coordinator = Coordinator::with_two(&[]);
     let records = |offset| {
         coordinator.group.handle_cursor(VB, Lineage(1), Offset(offset));
-        coordinator.wait(STORE_INTERVAL).progress.len()
+        coordinator.flush().progress.len() + coordinator.wait(CURSORS_WAIT).progress.len()
     };
     assert_eq!([0, 0, 1, 1, 7].map(records), [1, 0, 1, 0, 1]);
 }

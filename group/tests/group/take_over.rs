@@ -64,7 +64,7 @@ fn settlement_is_stored_when_the_message_is_read_again() {
     coordinator.wait(STORE_INTERVAL);
     coordinator.push(0);
     coordinator.wait(STORE_INTERVAL);
-    assert_eq!(coordinator.group.stored_floor(VB), Offset(1));
+    assert_eq!(coordinator.store.progress[&VB].floor(), Offset(1));
 }
 
 #[test]

@@ -232,6 +232,7 @@ impl World {
         self.now = self.now.plus(time);
         self.group.set_clock(clock(self.now));
         self.group.handle_timeout(self.now);
+        self.group.shrink();
         if self.known.awaited.as_ref().is_some_and(|(_, until)| *until <= self.now) {
             self.end_wait();
         }

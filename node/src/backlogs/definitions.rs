@@ -26,6 +26,9 @@ const FILE: &str = "groups.json";
 const VERSION: u32 = 1;
 /// How often a node looks for changed definitions. The coordinator of a group does not wait for this period.
 const PERIOD: Duration = Duration::from_secs(2);
+/// A look costs the workers about 10 µs for each group. So each group adds this time to the period, and a tenth of it to the
+/// pause after a look.
+const PERIOD_PER_GROUP: Duration = Duration::from_millis(2);
 /// A node keeps the definition of a lost group for this long after the group's vbucket has got a leader again.
 const RESTORE_WAIT: Duration = Duration::from_secs(60);
 
@@ -105,7 +108,9 @@ pub(super) async fn keep_writing(admin: &Admin) {
     let Definitions { file: Some(file), known, changed } = &admin.hub.definitions else { return };
     let (mut written, mut missed_since, mut has_failed) = (lock(known).clone(), BTreeMap::new(), false);
     loop {
-        let _ = tokio::time::timeout(PERIOD, changed.notified()).await;
+        let extra = PERIOD_PER_GROUP * u32::try_from(written.len()).unwrap_or(u32::MAX);
+        tokio::time::sleep(extra / 10).await;
+        let _ = tokio::time::timeout(PERIOD + extra, changed.notified()).await;
         let Some(held) = admin.ask_workers(ToWorker::Definitions).await.filter(|held| !held.is_empty()) else {
             continue;
         };

@@ -13,6 +13,7 @@ mod definitions;
 mod gates;
 mod rounds;
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
@@ -28,6 +29,8 @@ use crate::group_host::SharedGate;
 pub(crate) struct Hub {
     /// Whether all living nodes know backlogs. It never becomes false again.
     is_upgraded: watch::Sender<bool>,
+    /// Whether all nodes, also the dead ones, read tables of positions. It never becomes false again.
+    knows_tables: AtomicBool,
     /// Changes whenever a round is due. False until this node has to do with a group.
     is_wanted: watch::Sender<bool>,
     demands: Mutex<Demands>,
@@ -52,6 +55,7 @@ impl Hub {
         let (errands, queue) = mpsc::unbounded_channel();
         let hub = Self {
             is_upgraded: watch::Sender::new(false),
+            knows_tables: AtomicBool::new(false),
             is_wanted: watch::Sender::new(false),
             demands: Mutex::default(),
             leases: Mutex::default(),
@@ -69,6 +73,10 @@ impl Hub {
             self.is_wanted.send_if_modified(|is_wanted| !std::mem::replace(is_wanted, true));
         }
         is_upgraded
+    }
+
+    pub(crate) fn knows_tables(&self) -> bool {
+        self.knows_tables.load(Ordering::Relaxed)
     }
 
     /// Like [`Hub::is_upgraded`], but gives the other nodes some time to answer.

@@ -5,8 +5,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use broky_group::TABLE_VERSION;
 use broky_proto::id::Member;
 use tokio::sync::mpsc;
 
@@ -28,28 +30,33 @@ const RETRY_MAX: Duration = Duration::from_secs(1);
 pub(super) async fn keep_exchanging(admin: &Arc<Admin>) {
     // The wait cannot fail, because the hub has the sender.
     let _ = admin.hub.is_wanted.subscribe().wait_for(|is_wanted| *is_wanted).await;
-    // Each task sends its member once.
+    // Each task sends its member once, with the version of the records that the member reads.
     let (answered, mut answers) = mpsc::unbounded_channel();
-    let (mut maps, mut tasks) = (admin.control.map(), BTreeMap::<Member, (AbortOnDrop, bool)>::new());
+    let (mut maps, mut tasks) = (admin.control.map(), BTreeMap::<Member, (AbortOnDrop, Option<u32>)>::new());
     loop {
         let map = maps.borrow_and_update().clone();
         tasks.retain(|member, _| map.is_alive(*member));
         for member in map.nodes().filter_map(|(node, _)| map.alive(node)) {
-            let start = || (AbortOnDrop(tokio::spawn(exchange(admin.clone(), member, answered.clone()))), false);
+            let start = || (AbortOnDrop(tokio::spawn(exchange(admin.clone(), member, answered.clone()))), None);
             tasks.entry(member).or_insert_with(start);
         }
-        if !tasks.is_empty() && tasks.values().all(|(_, has_answered)| *has_answered) {
+        if !tasks.is_empty() && tasks.values().all(|(_, version)| version.is_some()) {
             admin.hub.is_upgraded.send_replace(true);
+            // A dead node may return with an older version.
+            let current = tasks.values().filter(|(_, version)| *version >= Some(TABLE_VERSION));
+            admin.hub.knows_tables.fetch_or(current.count() == map.nodes().count(), Ordering::Relaxed);
         }
         tokio::select! {
             Ok(()) = maps.changed() => {}
-            Some(member) = answers.recv() => tasks.get_mut(&member).into_iter().for_each(|task| task.1 = true),
+            Some((member, version)) = answers.recv() => {
+                tasks.get_mut(&member).into_iter().for_each(|task| task.1 = Some(version));
+            }
         }
     }
 }
 
 /// Sends rounds to one process.
-async fn exchange(admin: Arc<Admin>, member: Member, answered: mpsc::UnboundedSender<Member>) {
+async fn exchange(admin: Arc<Admin>, member: Member, answered: mpsc::UnboundedSender<(Member, u32)>) {
     let (mut wanted, mut answered, mut pause) = (admin.hub.is_wanted.subscribe(), Some(answered), PAUSE);
     loop {
         wanted.mark_unchanged();
@@ -69,7 +76,7 @@ async fn exchange(admin: Arc<Admin>, member: Member, answered: mpsc::UnboundedSe
         admin.hub.demands().handle_answer(member.node, &answer, |vbucket, node| holds_copy(&map, vbucket, node));
         if let Some(answered) = answered.take() {
             // The send fails only when the node stops.
-            let _ = answered.send(member);
+            let _ = answered.send((member, answer.records_version));
         }
         pause = PAUSE;
         tokio::time::sleep(PAUSE).await;

@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 use thiserror::Error;
 
 use crate::config::ShardId;
+use crate::readers::Rounds;
 
 /// An account rounds the memory in use up to a multiple of this size.
 const GRAIN_BYTES: usize = 16 << 10;
@@ -25,6 +26,15 @@ pub struct Budget {
     accounts: Arc<[Account]>,
     /// The number of arenas that the node's shards have closed. It is the clock that compares the ages of arenas.
     closed: Arc<AtomicU64>,
+    turnover: Arc<Turnover>,
+}
+
+/// The counters from which the shards derive their [`Rounds`].
+#[derive(Default, Debug)]
+struct Turnover {
+    /// How often the node's log has been replaced, with 32 bits after the point.
+    logs: AtomicU64,
+    requests: AtomicU64,
 }
 
 /// The memory is below the minimum. Nothing was started; give the node more memory.
@@ -91,7 +101,8 @@ impl Budget {
         if got < Self::SHARD_BYTES_MIN {
             return Err(MemoryTooSmall { got });
         }
-        Ok(Self { limit_bytes, accounts: (0..shards).map(|_| Account::default()).collect(), closed: Arc::default() })
+        let accounts = (0..shards).map(|_| Account::default()).collect();
+        Ok(Self { limit_bytes, accounts, closed: Arc::default(), turnover: Arc::default() })
     }
 
     /// The most memory that the shards use together, in bytes.
@@ -138,6 +149,20 @@ impl Budget {
     /// The stamp for an arena that closes now.
     pub(crate) fn stamp(&self) -> Stamp {
         Stamp(self.closed.fetch_add(1, Relaxed) + 1)
+    }
+
+    /// Counts new blocks of this size, while the node keeps `kept_bytes` that it cannot evict.
+    pub(crate) fn add_turnover(&self, bytes: usize, kept_bytes: usize) {
+        let log_bytes = self.target_bytes().saturating_sub(kept_bytes).max(self.limit_bytes / 8);
+        self.turnover.logs.fetch_add(((bytes as u64) << 32) / log_bytes as u64, Relaxed);
+    }
+
+    pub(crate) fn request_round(&self) {
+        self.turnover.requests.fetch_add(1, Relaxed);
+    }
+
+    pub(crate) fn rounds(&self) -> Rounds {
+        Rounds { quarters: self.turnover.logs.load(Relaxed) >> 30, requests: self.turnover.requests.load(Relaxed) }
     }
 
     /// Whether the arena `own` is nearly as old as the arena `oldest`, or older. The tolerance of a quarter lets

@@ -19,7 +19,7 @@ use broky_proto::v1::{self, ErrorCode};
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::{Demand, FromPart, HomeProgress, Load, ReaderId, ToPart, memory_pressure};
+use super::{Demand, FromPart, HomeProgress, Load, Opening, ReaderId, ToPart, memory_pressure};
 use crate::config::ShardId;
 use crate::post::{Item, Posts};
 
@@ -38,6 +38,7 @@ pub(super) struct Merge {
     /// The shard whose answer to a pull the transport has not taken completely. This shard has the credit.
     pulled: Option<ShardId>,
     has_begun: bool,
+    wants_heartbeats: bool,
     is_heartbeat_due: bool,
     sent_messages: u64,
     ended: Option<Refusal>,
@@ -73,7 +74,7 @@ impl Merge {
         id: ReaderId,
         shards: &[ShardId],
         own: Option<(ShardId, SubscriptionId)>,
-        credit: Option<u64>,
+        opening: &Opening,
     ) -> Self {
         let source = |shard: &ShardId| Source {
             shard: *shard,
@@ -88,7 +89,8 @@ impl Merge {
             id,
             sources: shards.iter().map(source).collect(),
             turn: 0,
-            credit,
+            credit: opening.credit(),
+            wants_heartbeats: !matches!(opening, Opening::Group(_)),
             pulled: None,
             has_begun: false,
             is_heartbeat_due: false,
@@ -229,7 +231,7 @@ impl Merge {
     /// Makes a heartbeat due. Returns whether the reader must wake.
     pub(super) fn handle_heartbeat(&mut self, posts: &mut Posts) -> bool {
         self.sources.iter_mut().for_each(|source| source.report(self.id, posts));
-        self.has_begun && !std::mem::replace(&mut self.is_heartbeat_due, true)
+        self.has_begun && self.wants_heartbeats && !std::mem::replace(&mut self.is_heartbeat_due, true)
     }
 
     pub(super) fn add_credit(&mut self, messages: u64) {

@@ -12,6 +12,7 @@
 
 mod merge;
 mod parts;
+mod rounds;
 
 use std::sync::Arc;
 
@@ -24,6 +25,7 @@ use slab::Slab;
 
 use self::merge::{Merge, Step};
 pub(crate) use self::parts::Parts;
+pub(crate) use self::rounds::Rounds;
 use crate::config::ShardId;
 use crate::outbox::Outbox;
 use crate::post::Item;
@@ -125,6 +127,7 @@ pub(crate) struct Readers {
     table: Slab<Merge>,
     generation: u64,
     heartbeat_slot: usize,
+    rounds: Rounds,
 }
 
 impl Readers {
@@ -159,8 +162,8 @@ impl Shard {
         self.open_reader(Opening::Client(open), vbuckets, out)
     }
 
-    /// Like [`Shard::open_subscription`], for a consumer group. Its frames include expired messages, and it gets
-    /// its cursors sooner ([`broky_delivery::Delivery::open_source`]).
+    /// Like [`Shard::open_subscription`], for a consumer group. Its frames include expired messages. It gets no
+    /// heartbeats, and its cursors in rounds ([`broky_delivery::Delivery::open_source`]).
     ///
     /// # Errors
     /// See [`Shard::open_subscription`].
@@ -187,7 +190,7 @@ impl Shard {
         let id = ReaderId { index: self.readers.table.vacant_key(), generation: self.readers.generation };
         let own = owners.contains(&home).then(|| self.open_part((home, id), &opening, out)).transpose();
         self.settle_subscriptions(out);
-        self.readers.table.insert(Merge::new(id, &owners, own?.map(|part| (home, part)), opening.credit()));
+        self.readers.table.insert(Merge::new(id, &owners, own?.map(|part| (home, part)), &opening));
         let opening = Arc::new(opening);
         for owner in owners.into_iter().filter(|owner| *owner != home) {
             out.posts.send(owner, Item::ToPart(id, ToPart::Open(opening.clone())));
@@ -247,7 +250,12 @@ impl Shard {
     /// Makes the heartbeats of one share of the subscriptions due. It takes [`HEARTBEAT_SLOTS`] calls to reach all
     /// subscriptions, so the node does not send all heartbeats at once.
     pub fn handle_heartbeat(&mut self, out: &mut Outbox) {
-        self.delivery.handle_heartbeat(&mut out.woken_parts);
+        // A round that another shard has begun may satisfy this one.
+        let is_current = self.readers.rounds == self.config.memory.rounds();
+        if self.delivery.handle_heartbeat(&mut out.woken_parts) && is_current {
+            self.config.memory.request_round();
+        }
+        self.follow_rounds(out);
         let Readers { table, heartbeat_slot, .. } = &mut self.readers;
         *heartbeat_slot = (*heartbeat_slot + 1) % HEARTBEAT_SLOTS;
         for index in (*heartbeat_slot..table.capacity()).step_by(HEARTBEAT_SLOTS) {

@@ -424,7 +424,7 @@ impl Shard {
         let (spans, _) = self.attached_spans(id, &passed.spans.unwrap_or_default())?;
         let news = if news == News::Unspecified { self.upstreams.rate(&spans) } else { news };
         self.skip_spans(spans);
-        self.delivery.handle_news(news, &mut out.woken_parts);
+        self.handle_news(news, out);
         Ok(())
     }
 
@@ -491,6 +491,7 @@ impl Shard {
         self.memory.arenas.note_delivered(block.arena, self.delivery.feed().tail());
         let entries = if self.delivery.needs_entries(&block) { entries_of(&block) } else { Vec::new() };
         self.delivery.handle_block(Kind::Relayed, block, &entries, &mut out.woken_parts);
+        self.count_turnover(out);
         self.wake_relays(out);
     }
 }

@@ -75,14 +75,42 @@ fn source_gets_cursors_once_soon_after_news_and_never_for_progress_records() {
 }
 
 #[test]
-fn progress_records_count_when_they_add_up_to_the_interval() {
+fn progress_records_count_when_they_add_up_to_a_quarter_of_the_log() {
     for node in [LEADER, OTHER] {
         let mut source = Source::live(node);
-        (0..5).for_each(|_| drop(source.pair.push(vec![record("g", "progress/0", MEMORY_BYTES / 16)])));
-        assert_eq!(source.cursors(), []);
-        assert_eq!(source.after(Duration::from_secs(2)), [5], "at node {node}");
+        (0..4).for_each(|_| drop(source.pair.push(vec![record("g", "progress/0", MEMORY_BYTES / 16)])));
+        assert_eq!(source.cursors(), [4], "at node {node}");
         assert_eq!(source.after(LONG), []);
     }
+}
+
+#[test]
+fn answers_to_a_round_cause_no_further_round() {
+    for node in [LEADER, OTHER] {
+        let mut source = Source::live(node);
+        (0..8).for_each(|_| drop(source.pair.push(vec![record("g", "progress/table", MEMORY_BYTES / 16)])));
+        assert_eq!(source.after(LONG), [], "at node {node}");
+    }
+}
+
+#[test]
+fn steady_news_brings_cursors_less_often_with_more_sources() {
+    let rounds = |sources| {
+        let mut source = Source::live(LEADER);
+        for _ in 1..sources {
+            source = Source::open(source.pair, LEADER, Start::Live(v1::Live {}), 0);
+        }
+        let push_and_wait = |_| {
+            source.pair.push(vec![message("other", 1)]);
+            source.after(SOON).len()
+        };
+        (0..1_000).map(push_and_wait).sum::<usize>()
+    };
+    let (alone, among_ten) = (rounds(1), rounds(10));
+    assert!(
+        among_ten > 0 && among_ten * 10 <= alone && alone < 200,
+        "{alone} rounds, and {among_ten} with ten sources"
+    );
 }
 
 #[test]

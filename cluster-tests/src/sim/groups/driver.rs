@@ -26,6 +26,8 @@ const CHECKED_MAX: usize = 256;
 const PAUSE_MIN: Duration = Duration::from_millis(200);
 /// For this time after a pause, a worker has unread input.
 const UNREAD_FOR: Duration = Duration::from_millis(20);
+/// About the memory of a message besides its payload, with its share of the records that it causes.
+const MESSAGE_OVERHEAD_BYTES: u64 = 1_000;
 /// The shortest time between two turns of a driver.
 const TURN_MIN: Duration = Duration::from_micros(10);
 
@@ -122,16 +124,30 @@ impl World {
         input: impl FnOnce(&mut Coordinator, &mut dyn Host, &mut Vec<Action>) -> T,
     ) -> T {
         let clock = broky_group::Clock { now: self.clock(at), unix_ns: self.wall_clock(at) };
+        // The first processes store pages, as in a cluster with an older node, unless the seed is even.
+        let knows_tables = self.nodes[at.node].life > 1 || self.options.seed.is_multiple_of(2);
+        let traffic_bytes = self.checks.coverage.acked * (self.options.payload_bytes + MESSAGE_OVERHEAD_BYTES);
         let process = self.nodes[at.node].process.as_mut().unwrap();
         let worker = &mut process.workers[usize::from(at.shard)];
         let Driver { coordinator, views, resumed_at, .. } = &mut worker.groups;
         let (checks, specs, map) = (&mut self.checks, &mut self.groups.all, self.metadata.map());
         let (trace, time) = (&mut self.output.trace, self.schedule.now());
         let has_just_resumed = time.since(*resumed_at) < UNREAD_FOR;
-        let observer =
-            Observer { has_just_resumed, at, now: clock.now, time, views, checks, specs, map, trace, broken: Ok(()) };
+        let observer = Observer {
+            has_just_resumed,
+            traffic_bytes,
+            at,
+            now: clock.now,
+            time,
+            views,
+            checks,
+            specs,
+            map,
+            trace,
+            broken: Ok(()),
+        };
         let shard = MappedShard(&worker.shard, &worker.map);
-        let mut host = SimHost { clock, shard, demands: &mut process.rounds_of_groups.demands, observer };
+        let mut host = SimHost { clock, knows_tables, shard, demands: &mut process.rounds_of_groups.demands, observer };
         let mut out = Vec::new();
         let result = input(coordinator, &mut host, &mut out);
         let (sound, next) = (host.observer.broken, coordinator.next_timeout());

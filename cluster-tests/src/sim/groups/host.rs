@@ -8,6 +8,7 @@ use super::observer::Observer;
 
 pub(super) struct SimHost<'a> {
     pub(super) clock: Clock,
+    pub(super) knows_tables: bool,
     pub(super) shard: MappedShard<'a>,
     pub(super) demands: &'a mut Demands,
     pub(super) observer: Observer<'a>,
@@ -28,6 +29,10 @@ impl Host for SimHost<'_> {
 
     fn is_upgraded(&self) -> bool {
         true
+    }
+
+    fn knows_tables(&self) -> bool {
+        self.knows_tables
     }
 
     fn lost_groups(&self) -> Vec<GroupName> {

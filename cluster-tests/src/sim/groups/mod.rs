@@ -69,8 +69,14 @@ impl Groups {
 
 impl Spec {
     /// Chooses random options for a group. Also returns a one-byte prefix: the group reads only keys with this prefix,
-    /// or all keys for `None`.
-    fn draw(number: usize, rng: &mut Rng, vbuckets: VBucketCount, reject_per_mille: u64) -> (Self, Option<u8>) {
+    /// or all keys for `None`. No key matches an idle group.
+    fn draw(
+        number: usize,
+        is_idle: bool,
+        rng: &mut Rng,
+        vbuckets: VBucketCount,
+        reject_per_mille: u64,
+    ) -> (Self, Option<u8>) {
         let mut values = Vec::new();
         let mode = rng.pick(&["key_affinity", "key_affinity", "round_robin", "round_robin", "exclusive"]).unwrap();
         let deadline_ms = rng.pick(&[300, 1_000, 4_000]).unwrap();
@@ -82,10 +88,14 @@ impl Spec {
             values.push(("max_attempts", rng.pick(&[0, 1, 2, 5]).unwrap().to_string()));
         }
         values.push(("when_full", if rng.chance(reject_per_mille) { "reject" } else { "drop_oldest" }.to_owned()));
-        let tag = rng.chance(400).then_some(b'a');
+        let tag = if is_idle { Some(b'z') } else { rng.chance(400).then_some(b'a') };
         // Producers' keys begin with `a` or `b`. To read them all, list both prefixes: `*` would also match the group's
         // own dead letters.
-        let patterns = if tag.is_some() { vec!["a*".into()] } else { vec!["a*".into(), "b*".into()] };
+        let patterns = match tag {
+            Some(b'z') => vec![format!("z{number}*").into()],
+            Some(_) => vec!["a*".into()],
+            None => vec!["a*".into(), "b*".into()],
+        };
         let options = Options::parse(values.iter().map(|(name, value)| (*name, value.as_str()))).unwrap();
         let name = GroupName::new(&format!("g{number}")).unwrap();
         let spec = Self {
@@ -100,14 +110,21 @@ impl Spec {
 }
 
 impl World {
+    /// Adds the consumer groups of the run. The checks know a group by one digit, so there are at most ten.
+    pub(super) fn add_groups(&mut self) {
+        let idle = if self.options.groups > 0 { self.options.idle_groups } else { 0 };
+        (0..(self.options.groups + idle).min(10)).for_each(|number| self.add_group(number >= self.options.groups));
+    }
+
     /// Adds a consumer group and its members.
-    pub(super) fn add_group(&mut self) {
+    fn add_group(&mut self, is_idle: bool) {
         let group = self.groups.all.len();
-        let (spec, tag) = Spec::draw(group, &mut self.groups.rng, self.vbuckets, self.options.reject_per_mille);
+        let (spec, tag) =
+            Spec::draw(group, is_idle, &mut self.groups.rng, self.vbuckets, self.options.reject_per_mille);
         self.checks.groups.add(tag, spec.vbucket, Duration::from_millis(self.options.group_idle_ms));
         self.groups.all.push(spec);
         self.change_group_later(group);
-        for _ in 0..self.groups.rng.between(1, 4) {
+        for _ in 0..self.groups.rng.between(1, if is_idle { 1 } else { 4 }) {
             let at = self.groups.members.len();
             let member = Member::new(group, &self.groups.all[group], &mut self.groups.rng, self.schedule.now());
             self.groups.members.push(member);
@@ -127,6 +144,7 @@ impl World {
             unsaved_messages_max: real.unsaved_messages_max.min(limit(self.options.unsaved_max)),
             // With small requests, failovers find each part of a batch.
             request_bytes_max: self.groups.rng.pick(&[1, 200, real.request_bytes_max]).unwrap(),
+            catching_up_max: self.groups.rng.pick(&[1, 2, real.catching_up_max]).unwrap(),
             ..real
         }
     }

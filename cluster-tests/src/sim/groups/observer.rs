@@ -20,6 +20,8 @@ pub(super) struct Observer<'a> {
     pub(super) time: Timestamp,
     /// Whether a pause of the worker has just ended, so that its input is unread.
     pub(super) has_just_resumed: bool,
+    /// About the memory of all messages so far.
+    pub(super) traffic_bytes: u64,
     pub(super) views: &'a mut BTreeMap<usize, View>,
     pub(super) checks: &'a mut Checks,
     pub(super) specs: &'a mut [Spec],
@@ -158,6 +160,10 @@ impl Observer<'_> {
         for (_, vbucket, gap) in &out.gaps {
             coverage.gaps_sent += 1;
             view.report_gap(*vbucket, *gap)?;
+        }
+        view.check_shares(self.now, out, group)?;
+        if out.has_cursors {
+            view.check_cost(self.now, self.traffic_bytes)?;
         }
         facts.note_failures(number, view);
         for letter in &out.dead_letters {

@@ -30,6 +30,10 @@ impl Host for WorkerHost<'_> {
         self.hub.is_upgraded()
     }
 
+    fn knows_tables(&self) -> bool {
+        self.hub.knows_tables()
+    }
+
     fn lost_groups(&self) -> Vec<GroupName> {
         self.hub.definitions.all_lost(self.shard.1)
     }

@@ -12,7 +12,10 @@ use prost::Message as _;
 pub(in crate::sim) struct Stored {
     /// `None` while the group does not exist.
     pub(in crate::sim) roster: Option<Roster>,
+    /// The positions of `page`, and otherwise those of `table`.
     pub(in crate::sim) progress: BTreeMap<VBucketId, Progress>,
+    page: Vec<(VBucketId, Progress)>,
+    table: Vec<(VBucketId, Progress)>,
     /// The messages of each chunk, by its number.
     chunks: BTreeMap<u64, Vec<Saved>>,
     /// One bit for each settled message of a chunk, by the chunk's number.
@@ -55,9 +58,13 @@ impl Stored {
             match name {
                 "roster" => self.roster = (!payload.is_empty()).then(|| Roster::decode(payload).unwrap()),
                 // A run has at most 16 vbuckets, whose positions fit into one record.
-                "progress/0" => self.progress = Progress::decode_all(payload).unwrap().into_iter().collect(),
-                _ => {}
+                "progress/0" => self.page = Progress::decode_all(payload).unwrap(),
+                "progress/table" if payload.is_empty() => self.table.clear(),
+                "progress/table" => self.table = Progress::decode_table(payload).unwrap(),
+                _ => return Vec::new(),
             }
+            self.progress = self.table.iter().cloned().collect();
+            self.progress.extend(self.page.iter().cloned());
             return Vec::new();
         };
         let mut before: Vec<_> = self.unsettled_in(number).collect();

@@ -15,6 +15,7 @@ use broky_proto::id::{Offset, VBucketId};
 use broky_proto::limits::COUNTED_GAP_MAX;
 use broky_proto::time::Timestamp;
 
+use super::cost::Cost;
 use super::position::{Message, Position};
 use super::stored::Saved;
 use super::{Broken, Stored, affinity, gaps, one_holder};
@@ -28,12 +29,14 @@ struct Holding {
     since: Timestamp,
     /// Whether the member has extended this message, or has worked on a later one.
     is_begun: bool,
+    is_recalled: bool,
 }
 
 /// The options of a group that the checks depend on.
 pub(super) struct Rules {
     ack_deadline: Duration,
     has_affinity: bool,
+    is_round_robin: bool,
     pub(super) attempts_max: u32,
     /// Whether a full backlog drops messages.
     pub(super) drops: bool,
@@ -53,6 +56,9 @@ pub(in crate::sim) struct View {
     /// a joining member can keep messages that it got from the previous coordinator. `None` once no member is missing,
     /// or the deadline has passed.
     awaited: Option<(Vec<MemberId>, Timestamp)>,
+    /// Since when each flush has left messages inside a busy member, beside an idle one.
+    pub(super) unfair_since: Option<Timestamp>,
+    pub(super) cost: Cost,
 }
 
 impl Rules {
@@ -61,6 +67,7 @@ impl Rules {
         Self {
             ack_deadline: Duration::from_millis(values["ack_deadline_ms"].parse().unwrap()),
             has_affinity: values["mode"] == "key_affinity",
+            is_round_robin: values["mode"] == "round_robin",
             attempts_max: values["max_attempts"].parse().unwrap(),
             drops: values["when_full"] == "drop_oldest",
         }
@@ -70,7 +77,16 @@ impl Rules {
 impl View {
     pub(in crate::sim) fn new(options: &Options) -> Self {
         let (positions, holdings) = (BTreeMap::new(), BTreeMap::new());
-        Self { rules: Rules::of(options), skips_before: 0, failures: Vec::new(), positions, holdings, awaited: None }
+        Self {
+            rules: Rules::of(options),
+            skips_before: 0,
+            failures: Vec::new(),
+            positions,
+            holdings,
+            awaited: None,
+            unfair_since: None,
+            cost: Cost::default(),
+        }
     }
 
     pub(in crate::sim) fn update(&mut self, options: &Options) {
@@ -257,6 +273,23 @@ impl View {
         self.take_back(member, |it| (it.vbucket, it.offset) == (vbucket, offset.0));
     }
 
+    pub(super) fn note_recalled(&mut self, member: MemberId, vbucket: VBucketId, offset: Offset) {
+        let holdings = self.holdings.get_mut(&member).into_iter().flatten();
+        holdings.filter(|it| (it.vbucket, it.offset) == (vbucket, offset.0)).for_each(|it| it.is_recalled = true);
+    }
+
+    /// A member of a group with round robin that has had waiting messages for `time`, and no recall.
+    pub(super) fn member_with_waiting(&self, now: Timestamp, time: Duration) -> Option<MemberId> {
+        let has_waiting = |holdings: &[Holding]| match holdings {
+            [_, rest @ ..] if !holdings.iter().any(|it| it.is_recalled) => {
+                !rest.is_empty() && rest.iter().all(|it| !it.is_begun && now.since(it.since) > time)
+            }
+            _ => false,
+        };
+        let busy = self.holdings.iter().find(|(_, holdings)| has_waiting(holdings)).map(|(member, _)| *member);
+        busy.filter(|_| self.rules.is_round_robin && self.awaited.is_none())
+    }
+
     /// Takes a recalled message back.
     pub(in crate::sim) fn take_returned(&mut self, member: MemberId, vbucket: VBucketId, offset: Offset) {
         self.take_back(member, |it| (it.vbucket, it.offset) == (vbucket, offset.0));
@@ -322,7 +355,13 @@ impl View {
         let position = self.position(vbucket);
         position.delivered = position.delivered.max(offset + 1);
         position.open.entry(offset).or_default().holder = Some(member);
-        self.holdings.entry(member).or_default().push(Holding { vbucket, offset, since: now, is_begun: false });
+        self.holdings.entry(member).or_default().push(Holding {
+            vbucket,
+            offset,
+            since: now,
+            is_begun: false,
+            is_recalled: false,
+        });
     }
 
     /// Returns each message of a member that `is_returned` selects to the group.

@@ -1,0 +1,92 @@
+//! Tests of many idle groups: the records that other keys cause, their memory, and their failover.
+
+use broky_client::{Client, Message};
+use serde_json::Value;
+
+use crate::admin::{get, report};
+use crate::cluster::Cluster;
+use crate::node::ServedNode;
+use crate::process::until;
+
+const FLAGS: [&str; 4] = ["--workers", "4", "--memory", "64MiB"];
+
+async fn with_groups(node: &ServedNode, count: usize) -> Client {
+    let client = Client::connect([node.address.as_str()]).await.unwrap();
+    let mut tasks = tokio::task::JoinSet::new();
+    for first in 0..8 {
+        let client = client.clone();
+        tasks.spawn(async move {
+            for number in (first..count).step_by(8) {
+                client.create_group(format!("g{number}"), [format!("order.{number}")]).await.unwrap();
+            }
+        });
+    }
+    tasks.join_all().await;
+    client
+}
+
+async fn push(client: &Client, messages: impl Iterator<Item = Message>) {
+    assert!(client.push(&messages.collect::<Vec<_>>()).await.unwrap().iter().all(Result::is_ok));
+}
+
+/// Waits until this many running groups fulfil a condition, and returns their reports.
+fn until_all(admin: &str, count: usize, condition: impl Fn(&Value) -> bool) -> Vec<Value> {
+    until("all groups are ready", || {
+        let groups = report(admin, "/groups")?["groups"].as_array()?.clone();
+        (groups.iter().filter(|it| it["is_running"] == true && condition(it)).count() == count).then_some(groups)
+    })
+}
+
+fn metric(node: &ServedNode, name: &str) -> u64 {
+    let page = get(&node.admin, "/metrics");
+    page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok()).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unrelated_pushes_make_idle_groups_store_almost_nothing() {
+    let node = ServedNode::start_with(&FLAGS);
+    let client = with_groups(&node, 60).await;
+    until_all(&node.admin, 60, |group| group["is_stored"] == true);
+    let before = metric(&node, "broky_log_block_bytes_total");
+    for number in 0..20 {
+        push(&client, [Message::new(format!("other.{number}"), "x")].into_iter()).await;
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+    }
+    let bytes = metric(&node, "broky_log_block_bytes_total") - before;
+    assert!(bytes < 60 * 2_000, "20 pushes have stored {bytes} bytes, more than one record per group");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idle_groups_are_small_and_count_towards_the_memory() {
+    let node = ServedNode::start_with(&FLAGS);
+    let before = metric(&node, "broky_memory_used_bytes");
+    let _client = with_groups(&node, 400).await;
+    until_all(&node.admin, 400, |group| group["is_stored"] == true);
+    let each = (metric(&node, "broky_memory_used_bytes") - before) / 400;
+    assert!((8 << 10..24 << 10).contains(&each), "a group counts with {each} bytes");
+    #[cfg(target_os = "linux")]
+    {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", node.process.id())).unwrap();
+        let anonymous = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.strip_suffix("kB")).unwrap();
+        assert!(anonymous.trim().parse::<u64>().unwrap() < 100 << 10, "the node takes {anonymous} KiB");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idle_groups_report_no_gap_after_a_flood_and_a_failover() {
+    let mut cluster = Cluster::start(&["a", "b", "c"]);
+    cluster.until_replicated();
+    let client = with_groups(&cluster.nodes[1], 60).await;
+    let payload = bytes::Bytes::from(vec![b'x'; 100_000]);
+    for round in 0..40 {
+        push(&client, (0..20).map(|number| Message::new(format!("other.{round}.{number}"), payload.clone()))).await;
+    }
+    let admin = cluster.admin(1).to_owned();
+    assert!(metric(&cluster.nodes[1], "broky_log_evicted_messages_total") > 0);
+    until_all(&admin, 60, |group| group["is_stored"] == true);
+    cluster.kill(0);
+    until_all(&admin, 60, |group| group["node"] != "a");
+    push(&client, (0..60).map(|number| Message::new(format!("order.{number}"), "job"))).await;
+    let groups = until_all(&admin, 60, |group| group["backlog_messages"] == 1);
+    assert!(groups.iter().all(|group| group["lost_messages"] == 0 && group["uncounted_gaps"] == 0), "{groups:?}");
+}

@@ -1,0 +1,69 @@
+//! Decides when the consumer groups of a node get their cursors, and so store their positions.
+//!
+//! A stored position must not lie behind evicted messages. Any shard's traffic evicts the blocks of all shards, so the node's
+//! [`Budget`](crate::Budget) counts the *turnover* of the whole log. A *round* of cursors begins in three cases:
+//!
+//! - A quarter of this node's log has been replaced. The node also reports that to the nodes that it relays to.
+//! - Another node reports this.
+//! - News has waited for long.
+//!
+//! All shards take part in each round, so that a group stores one record for all of them.
+
+use broky_proto::data_v1::News;
+
+use crate::outbox::Outbox;
+use crate::shard::Shard;
+
+/// A shard reports its turnover to the budget in this many steps per share of the memory, and with each heartbeat.
+const STEPS: usize = 64;
+
+/// The counts of the budget for which this shard has begun rounds.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(crate) struct Rounds {
+    /// The replaced quarters of the node's log.
+    pub(crate) quarters: u64,
+    /// The rounds that shards have requested.
+    pub(crate) requests: u64,
+}
+
+impl Shard {
+    /// Call this after a new block. A flood can replace the whole log between two heartbeats.
+    pub(crate) fn count_turnover(&mut self, out: &mut Outbox) {
+        if self.report_turnover(self.config.memory.share_bytes() / STEPS) {
+            self.follow_rounds(out);
+        }
+    }
+
+    /// Handles a leader's report on the offsets that it has skipped in relayed vbuckets.
+    pub(crate) fn handle_news(&mut self, news: News, out: &mut Outbox) {
+        match news {
+            News::Unspecified | News::None => {}
+            News::Some => self.delivery.note_news(),
+            News::Urgent => {
+                self.config.memory.request_round();
+                self.follow_rounds(out);
+            }
+        }
+    }
+
+    /// Begins the rounds that any shard has caused, and continues the present one.
+    pub(crate) fn follow_rounds(&mut self, out: &mut Outbox) {
+        self.report_turnover(1);
+        let rounds = self.config.memory.rounds();
+        let before = std::mem::replace(&mut self.readers.rounds, rounds);
+        if rounds.quarters != before.quarters {
+            self.delivery.relays().pass_news(News::Urgent);
+            self.wake_relays(out);
+        }
+        self.delivery.step_round(rounds != before, &mut out.woken_parts);
+    }
+
+    /// Adds the new blocks to the node's turnover, if they have at least `bytes_min`. Returns whether they had.
+    fn report_turnover(&mut self, bytes_min: usize) -> bool {
+        let Some(bytes) = self.delivery.take_turnover(bytes_min) else { return false };
+        let memory = &self.config.memory;
+        let values = self.delivery.retained().value_bytes() + memory.sum_of_others(self.config.shard).value_bytes;
+        memory.add_turnover(bytes, values + self.group_usage().bytes);
+        true
+    }
+}
