@@ -107,7 +107,7 @@ TABLE = [
     Stage("accept", GATE, STRAINS, "the promises of one node, with 1 GiB", f"scripts/check/accept --quick --binary {BROKY}",
           needs=("build-release",), tools=("linux",)),
     Stage("alerts", GATE, WAITS, "each alert fires for its cause, and none in a rolling restart",
-          f"scripts/check/alerts --binary {BROKY}", needs=("build-release",), tools=("linux", "prometheus")),
+          f"scripts/check/alerts --binary {BROKY}", needs=("build-release",), tools=("linux", "prometheus", "faketime")),
     Stage("starved", GATE, WAITS, "a founding and a rolling restart on a starved host",
           f"scripts/check/starved --binary {BROKY}", needs=("build-release",), tools=("linux",)),
     Stage("queues", GATE, STRAINS, "groups as work queues, on five nodes", f"scripts/check/queues --binary {BROKY}",

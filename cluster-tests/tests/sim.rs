@@ -53,10 +53,10 @@ fn words_and_records_change_nothing() {
 #[test]
 fn everything_that_can_happen_does_and_breaks_no_rule() {
     let coverages = on_all_cores(122..182, |seed| {
-        // The simulator records no events of consumer groups, so the checker judges runs without groups.
+        // The simulator records no events of consumer groups, and the checker knows no times to live.
         let is_recorded = seed % 2 == 0;
         let options = Options::of(seed);
-        let options = if is_recorded { Options { groups: 0, ..options } } else { options };
+        let options = if is_recorded { Options { groups: 0, ttl_ms: 0, ..options } } else { options };
         let report = sim::run(&options, How { is_recorded, ..How::default() });
         assert_eq!(report.failure, None, "{}", report.options);
         if is_recorded {
@@ -76,6 +76,7 @@ fn everything_that_can_happen_does_and_breaks_no_rule() {
             .all(|count| count > 0),
         "{all}"
     );
+    assert!(all.expired > 0 && all.groups.expired > 0, "{all}");
     let GroupCoverage { processed, redelivered, dead_letters, restored, dropped, rejected, changes, .. } = all.groups;
     let GroupCoverage { returned, pauses, idle_ends, .. } = all.groups;
     let counts =

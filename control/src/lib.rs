@@ -10,6 +10,7 @@
 //!   decide, heartbeats of one byte replace all periodic work.
 //! - [`steward`]: the raft leader moves replicas and leaders, and lets the voters follow the registered nodes.
 //! - [`gossip`]: maps spread without the raft leader.
+//! - [`clock`]: the nodes align the clock for times to live, and compare their wall clocks.
 //! - [`peer`]: the peer port, and the connections to other nodes.
 //! - [`report`]: the status, the state of the disk, the audit log and the reports that nodes exchange.
 //! - [`shared`]: the state of all these tasks, in components.
@@ -23,6 +24,7 @@
 
 #![deny(missing_docs)]
 
+mod clock;
 mod forming;
 mod gossip;
 mod ids;
@@ -47,6 +49,7 @@ use broky_proto::peer_v1::control_client::ControlClient;
 use broky_proto::peer_v1::control_server::ControlServer;
 use broky_ring::map::ClusterMap;
 use broky_ring::member::BootId;
+pub use clock::ClusterTime;
 pub use liveness::evidence::NoAnswer;
 pub use local_node::End;
 pub use peer::{DataConnection, DialError, Dialler, PeerStats};
@@ -159,6 +162,7 @@ impl Control {
         tokio::spawn(detector::keep_inquiring(shared.clone(), suspected));
         tokio::spawn(refound::keep_ready(shared.clone()));
         tokio::spawn(gossip::keep_gossiping(shared.clone(), newer_peers));
+        tokio::spawn(clock::keep_comparing(shared.clone()));
         if let Some(directory) = &shared.config.data_dir {
             tokio::spawn(report::disk::keep_measuring(shared.clone(), directory.clone()));
         }

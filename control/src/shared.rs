@@ -18,6 +18,7 @@ use tokio::sync::mpsc;
 
 use super::local_node::{LocalNode, standing};
 use super::timing;
+use crate::clock::Clocks;
 use crate::forming::contact::Losses;
 use crate::forming::known_peers::KnownPeers;
 use crate::forming::settings;
@@ -79,6 +80,7 @@ pub(crate) struct Shared {
     pub(super) evidence: Evidence,
     pub(super) losses: Losses,
     pub(super) quiet: Quiet,
+    pub(super) clocks: Clocks,
     pub(super) peers: Arc<PeerStats>,
     /// The latest measurement of the disk. `None` without a data directory.
     pub(super) disk: Mutex<Option<DiskStatus>>,
@@ -111,6 +113,7 @@ impl Shared {
             evidence: Evidence::new(suspicions),
             losses: Losses::default(),
             quiet: Quiet::default(),
+            clocks: Clocks::default(),
             peers: Arc::default(),
             disk: Mutex::default(),
             reporter: OnceLock::new(),

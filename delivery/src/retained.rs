@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use broky_proto::id::{Epoch, Offset, VBucketCount, VBucketId};
 use broky_proto::vbucket_map::VBucketMap;
-use broky_proto::wire::{Fields, Stored, stored_len, stored_len_max, stored_messages};
+use broky_proto::wire::{Fields, Stored, TS_CLUSTER_LEN, stored_len, stored_len_max, stored_messages};
 use bytes::Bytes;
 
 pub(crate) use self::value::Location;
@@ -66,7 +66,7 @@ pub struct Retained {
     /// Kept apart from `vbuckets`, so that a reader can check all vbuckets without a cache miss for each.
     extents: VBucketMap<Extent>,
     by_key: BTreeSet<Keyed>,
-    /// The values with a time to live, ordered by their expiry in Unix nanoseconds.
+    /// The values with a time to live, ordered by their expiry on the cluster clock.
     by_expiry: BTreeSet<(i64, VBucketId, Offset)>,
     tally: Tally,
 }
@@ -94,7 +94,9 @@ impl Retained {
             Some(known) => self.remove(vbucket, known),
             None => {}
         }
-        self.expire(fields.ts_broker);
+        if fields.ttl_ms > 0 {
+            self.expire(fields.ts_cluster);
+        }
         if fields.payload.len > 0 {
             self.tally.add(message, &fields, stored.len() + VALUE_OVERHEAD_BYTES);
             self.by_expiry.extend(fields.expires_at().map(|at| (at, vbucket, offset)));
@@ -113,10 +115,10 @@ impl Retained {
         extent.end = extent.end.max(Offset(offset.0.saturating_add(1)));
     }
 
-    /// Frees values that expired before `now_unix_ns`, at most `EXPIRED_MAX` per call.
-    pub fn expire(&mut self, now_unix_ns: i64) {
+    /// Frees values that expired before `cluster_ns`, at most `EXPIRED_MAX` per call.
+    pub fn expire(&mut self, cluster_ns: i64) {
         for _ in 0..EXPIRED_MAX {
-            let Some(&(_, vbucket, offset)) = self.by_expiry.first().filter(|(at, ..)| *at < now_unix_ns) else {
+            let Some(&(_, vbucket, offset)) = self.by_expiry.first().filter(|(at, ..)| *at < cluster_ns) else {
                 return;
             };
             self.by_expiry.pop_first();
@@ -124,7 +126,7 @@ impl Retained {
         }
     }
 
-    /// When the next value expires, in Unix nanoseconds. `None` when no value has a time to live.
+    /// When the next value expires, on the cluster clock. `None` when no value has a time to live.
     #[must_use]
     pub fn next_expiry(&self) -> Option<i64> {
         self.by_expiry.first().map(|(at, ..)| *at)
@@ -134,15 +136,16 @@ impl Retained {
     /// replaces a value of at least the same size.
     #[must_use]
     pub fn growth(&self, vbucket: VBucketId, message: &[u8], fields: &Fields) -> usize {
+        let ts_cluster = (fields.ttl_ms > 0).then_some(0);
         let Some(old) = self.find(vbucket, &Value::probe(effective_partition(message, fields), fields.key.of(message)))
         else {
-            return stored_len_max(message.len()) + VALUE_OVERHEAD_BYTES;
+            return stored_len_max(message.len() + ts_cluster.map_or(0, |_| TS_CLUSTER_LEN)) + VALUE_OVERHEAD_BYTES;
         };
         // `old` includes the broker-assigned fields, so compute the size that the new message will have with them. The
         // zeros are placeholders for fields of fixed size. The size of the epoch varies, but the new epoch is unknown
         // here, so assume that of `old`.
         let epoch = Epoch(scan_stored(old).map_or(0, |(_, fields)| fields.epoch));
-        let stored = Stored { crc32: 0, ts_broker: 0, epoch, vbucket, offset: Offset::ZERO };
+        let stored = Stored { crc32: 0, ts_broker: 0, ts_cluster, epoch, vbucket, offset: Offset::ZERO };
         stored_len(message.len(), &stored).saturating_sub(old.len())
     }
 
@@ -313,7 +316,8 @@ mod tests {
     }
 
     fn stored_at(offset: u64, ts_broker: i64, message: &Message) -> Bytes {
-        let assigned = Stored { crc32: 0, ts_broker, epoch: Epoch(1), vbucket: VBUCKET, offset: Offset(offset) };
+        let assigned =
+            Stored { crc32: 0, ts_broker, ts_cluster: None, epoch: Epoch(1), vbucket: VBUCKET, offset: Offset(offset) };
         let mut block = BytesMut::new();
         append_stored(&mut block, &message.encode_to_vec(), &assigned);
         block.freeze()
@@ -349,6 +353,16 @@ mod tests {
         assert_eq!(offsets(&retained), [2, 3, 4]);
         retained.clear(VBUCKET);
         assert_eq!((retained.by_expiry.len(), retained.bytes()), (0, 0));
+    }
+
+    #[test]
+    fn wall_clock_of_a_later_value_frees_nothing() {
+        let mut retained = Retained::new(VBucketCount::DEFAULT);
+        let message =
+            |key: &'static str, ttl_ms| Message { key: key.into(), payload: "1".into(), ttl_ms, ..Message::default() };
+        retained.take(VBUCKET, &stored_at(0, 1, &message("a", 5)));
+        retained.take(VBUCKET, &stored_at(1, i64::MAX, &message("b", 0)));
+        assert_eq!(offsets(&retained), [0, 1]);
     }
 
     #[test]

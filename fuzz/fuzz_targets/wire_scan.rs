@@ -25,7 +25,8 @@ fuzz_target!(|data: &[u8]| {
 /// Checks that a valid message can be stored, and that the stored message has the fields that the node assigned.
 fn check_stored(message: &[u8]) {
     let epoch = Epoch(u64::MAX >> (message.len() % 64));
-    let stored = Stored { crc32: 1, ts_broker: -2, epoch, vbucket: VBucketId(3), offset: Offset(4) };
+    let ts_cluster = message.len().is_multiple_of(2).then_some(-5);
+    let stored = Stored { crc32: 1, ts_broker: -2, ts_cluster, epoch, vbucket: VBucketId(3), offset: Offset(4) };
     let mut block = BytesMut::new();
     append_stored(&mut block, message, &stored);
     assert_eq!(block.len(), stored_len(message.len(), &stored));
@@ -34,4 +35,5 @@ fn check_stored(message: &[u8]) {
     let fields = Fields::scan(read).unwrap();
     assert_eq!((fields.crc32, fields.ts_broker, fields.epoch), (1, -2, epoch.0));
     assert_eq!((fields.vbucket, fields.offset), (3, 4));
+    assert_eq!(fields.ts_cluster, ts_cluster.unwrap_or(-2));
 }

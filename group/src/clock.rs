@@ -18,13 +18,15 @@ use crate::group::Group;
 /// A failover lengthens a duration by at most this part of it, besides the time without a coordinator.
 const LOST_PART: u32 = 16;
 
-/// One moment, on both clocks.
+/// One moment, on the clocks of a node.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Clock {
     /// The monotonic time.
     pub now: Timestamp,
     /// The wall clock, in Unix nanoseconds.
     pub unix_ns: i64,
+    /// The cluster clock, in nanoseconds. It measures times to live.
+    pub cluster_ns: i64,
 }
 
 /// The times that a group has measured, as it stores them.

@@ -11,7 +11,7 @@ use crate::message::{Message, State};
 use crate::pool::Key;
 use crate::settle::Session;
 
-/// The messages with a time to live that has not passed, by its end in Unix nanoseconds.
+/// The messages with a time to live that has not passed, by its end on the cluster clock.
 #[derive(Default)]
 pub(crate) struct Expiries(BTreeSet<(i64, VBucketId, Offset)>);
 
@@ -28,21 +28,21 @@ impl Expiries {
 }
 
 impl Group {
-    /// Sets when a message expires, in Unix nanoseconds. Call this after [`Group::handle_message`].
-    pub fn set_expiry(&mut self, vbucket: VBucketId, offset: Offset, unix_ns: i64) {
+    /// Sets when a message expires, on the cluster clock. Call this after [`Group::handle_message`].
+    pub fn set_expiry(&mut self, vbucket: VBucketId, offset: Offset, cluster_ns: i64) {
         if let Some(key) = self.find_unsettled(vbucket, offset) {
             self.expiries.remove(&self.messages[key]);
-            self.messages[key].expires_at = unix_ns;
-            self.expiries.0.insert((unix_ns, vbucket, offset));
+            self.messages[key].expires_at = cluster_ns;
+            self.expiries.0.insert((cluster_ns, vbucket, offset));
         }
     }
 
     /// Sets the expiry of the saved messages at a new coordinator. `expires_at` reads it from a message's body.
     pub fn restore_expiries(&mut self, expires_at: impl Fn(&[u8]) -> Option<i64>) {
         for (_, message) in self.messages.iter_mut() {
-            if let Some(unix_ns) = message.body.as_deref().and_then(&expires_at) {
-                message.expires_at = unix_ns;
-                self.expiries.0.insert((unix_ns, message.vbucket, message.offset));
+            if let Some(cluster_ns) = message.body.as_deref().and_then(&expires_at) {
+                message.expires_at = cluster_ns;
+                self.expiries.0.insert((cluster_ns, message.vbucket, message.offset));
             }
         }
     }
@@ -62,7 +62,7 @@ impl Group {
 
     /// Settles the waiting messages that have expired. [`Group::release`] settles the others when they would begin to wait.
     pub(crate) fn drop_expired(&mut self) {
-        while let Some(&(_, vbucket, offset)) = self.expiries.0.first().filter(|(at, ..)| *at < self.clock.unix_ns) {
+        while let Some(&(_, vbucket, offset)) = self.expiries.0.first().filter(|(at, ..)| *at < self.clock.cluster_ns) {
             self.expiries.0.pop_first();
             let waits = |key: &Key<Message>| matches!(self.messages[*key].state, State::Queued | State::Delayed { .. });
             if let Some(key) = self.find_unsettled(vbucket, offset).filter(waits) {

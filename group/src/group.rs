@@ -183,7 +183,7 @@ impl Group {
         }
     }
 
-    /// Tells the group the present time on both clocks. The wall clock has no effect on durations.
+    /// Tells the group the present time. The wall clock has no effect on durations.
     pub fn set_clock(&mut self, clock: Clock) {
         self.clock = clock;
     }
@@ -342,7 +342,7 @@ impl Group {
         let to = match (&message.body, message.dead, until) {
             (None, ..) => return self.release_unread(key, until),
             (Some(_), Some(_), _) => State::DeadLetterDue,
-            (Some(_), None, _) if message.expires_at < self.clock.unix_ns => return self.expire(key),
+            (Some(_), None, _) if message.expires_at < self.clock.cluster_ns => return self.expire(key),
             (Some(_), None, Some(until)) => State::Delayed { until },
             (Some(_), None, None) => State::Queued,
         };

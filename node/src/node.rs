@@ -319,8 +319,13 @@ impl Shell {
         report: oneshot::Sender<Result<(), StartError>>,
         workers: &mut Vec<JoinHandle<()>>,
     ) -> Option<(Channels, AbortOnDrop)> {
+        let joining = async {
+            let me = self.control.registered().await?;
+            self.control.align_clock(me).await;
+            Ok(me)
+        };
         let registered = tokio::select! {
-            registered = self.control.registered() => registered,
+            registered = joining => registered,
             never = serve_lobby(&clients, &self.client_port, self.config.tls.clone(), self.standard.clone()) => {
                 match never {}
             }
@@ -439,6 +444,7 @@ impl Shell {
             to_control: to_control.clone(),
             group_idle: self.config.group_idle,
             dialler: self.control.dialler(),
+            cluster_time: self.control.cluster_time(),
             access: self.config.access.clone(),
             hub: self.hub.clone(),
         };

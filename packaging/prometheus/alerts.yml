@@ -93,6 +93,14 @@ groups:
           summary: "the certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           action: "Renew it. The node reloads the files within seconds. With an expired certificate, it gets no new connections."
 
+      - alert: BrokyClockSkew
+        expr: abs(broky_clock_skew_seconds) > 1
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "the wall clock of {{ $labels.instance }} differs from the other nodes by {{ $value | humanizeDuration }}"
+          action: "Synchronize the clocks with NTP. Until then, message times and seeks to a time are off by that much."
+
       - alert: BrokyNodeUnreachable
         expr: up{job=~"broky.*"} == 0
         for: 2m

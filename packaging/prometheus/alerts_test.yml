@@ -321,6 +321,20 @@ tests:
             exp_annotations:
               summary: "the certificate of a:7402 expires in 13d 23h 53m 0s"
               action: "Renew it. The node reloads the files within seconds. With an expired certificate, it gets no new connections."
+  # The wall clock of a is behind. That of b is within the limit.
+  - interval: 1m
+    input_series:
+      - {series: 'broky_clock_skew_seconds{job="broky", instance="a:7402"}', values: '-30x20'}
+      - {series: 'broky_clock_skew_seconds{job="broky", instance="b:7402"}', values: '0.5x20'}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: BrokyClockSkew, exp_alerts: []}
+      - eval_time: 12m
+        alertname: BrokyClockSkew
+        exp_alerts:
+          - exp_labels: {severity: "ticket", job: "broky", instance: "a:7402"}
+            exp_annotations:
+              summary: "the wall clock of a:7402 differs from the other nodes by 30s"
+              action: "Synchronize the clocks with NTP. Until then, message times and seeks to a time are off by that much."
   # Two clusters have a group with the same name. The members in one cluster must not hide the fault of the other.
   - interval: 1m
     input_series:

@@ -43,6 +43,8 @@ pub enum Bug {
     ReorderPart,
     /// The confirmation of a subscription has only the gaps of its last shard.
     GapsOfOnePart,
+    /// A time to live begins at the leader's wall clock, instead of the cluster clock.
+    TtlByWallClock,
     /// A consumer group's stored progress marks messages as settled, although members still hold these messages.
     StoreBeforeSettled,
     /// A key_partition of a consumer group moves to another member while the previous member still holds messages.
@@ -74,7 +76,7 @@ pub struct NotInThisBuild;
 
 impl Bug {
     /// Every bug that the simulator can plant.
-    pub const ALL: [Self; 23] = [
+    pub const ALL: [Self; 24] = [
         Self::AckBeforeIsr,
         Self::TruncateByHw,
         Self::ForgetProducers,
@@ -87,6 +89,7 @@ impl Bug {
         Self::RelayWithoutPosition,
         Self::ReorderPart,
         Self::GapsOfOnePart,
+        Self::TtlByWallClock,
         Self::StoreBeforeSettled,
         Self::MoveHeldPartition,
         Self::ForgetChunks,
@@ -116,6 +119,7 @@ impl Bug {
             Self::RelayWithoutPosition => "relay-without-position",
             Self::ReorderPart => "reorder-part",
             Self::GapsOfOnePart => "gaps-of-one-part",
+            Self::TtlByWallClock => "ttl-by-wall-clock",
             Self::StoreBeforeSettled => "store-before-settled",
             Self::MoveHeldPartition => "move-held-partition",
             Self::ForgetChunks => "forget-chunks",

@@ -1,4 +1,4 @@
-//! The time type for crates that must not read a clock, such as `shard`. Their callers pass the current time as an
+//! The time types for crates that must not read a clock, such as `shard`. Their callers pass the current time as an
 //! argument.
 
 use std::time::Duration;
@@ -19,4 +19,13 @@ impl Timestamp {
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
+}
+
+/// The moment at which a leader stores a push, on both clocks that stored messages refer to.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct PushTime {
+    /// The wall clock, in Unix nanoseconds.
+    pub unix_ns: i64,
+    /// The cluster clock, in nanoseconds. Only a push with retained values or times to live needs it.
+    pub cluster_ns: i64,
 }

@@ -2,7 +2,7 @@
 //!
 //! One state machine, replicated by raft, decides which nodes hold and lead each vbucket, and which copies are in sync.
 //! A single node runs the same machine as a cluster of one. The crate is pure: no clock, socket, thread or randomness.
-//! Its only notion of time is the raft log index.
+//! The machine's only notion of time is the raft log index.
 //!
 //! - [`state`] is the machine: [`state::ClusterState::apply`] turns commands into outcomes, and
 //!   [`state::ClusterState::next_moves`] returns the commands that a controller should propose next.
@@ -11,10 +11,12 @@
 //! - [`ring`] gives the order in which nodes are candidates for a vbucket.
 //! - [`lineage`] keeps offsets unique when a vbucket loses all its copies and starts a new log.
 //! - [`gossip`] decides when nodes compare their maps.
+//! - [`clock`] is the clock that the nodes share for times to live.
 
 #![deny(missing_docs)]
 #![forbid(unsafe_code)]
 
+pub mod clock;
 pub mod command;
 pub mod gossip;
 pub mod lineage;

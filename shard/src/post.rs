@@ -106,9 +106,9 @@ impl Shard {
     /// Completes the outbox, and returns one post for each worker that must get messages. Call this before carrying out
     /// any other action. Afterwards, `out.wake` and `out.replies` concern only this worker.
     ///
-    /// `now_unix_ns` reads the wall clock.
-    pub fn take_posts(&mut self, now_unix_ns: &dyn Fn() -> i64, out: &mut Outbox) -> Vec<(ShardId, Post)> {
-        self.serve_woken_parts(now_unix_ns, out);
+    /// `cluster_ns` reads the cluster clock.
+    pub fn take_posts(&mut self, cluster_ns: &dyn Fn() -> i64, out: &mut Outbox) -> Vec<(ShardId, Post)> {
+        self.serve_woken_parts(cluster_ns, out);
         let from = self.config.shard;
         // Replies come last, so that a worker's readers can see a message before its producer gets the answer.
         for reply in out.replies.extract_if(.., |reply| reply.ticket.home != from) {
@@ -117,13 +117,13 @@ impl Shard {
         out.posts.0.drain(..).map(|(to, items)| (to, Post { from, items })).collect()
     }
 
-    /// Handles the messages of another worker of this node. `now_unix_ns` reads the wall clock.
-    pub fn handle_post(&mut self, now_unix_ns: &dyn Fn() -> i64, Post { from, items }: Post, out: &mut Outbox) {
+    /// Handles the messages of another worker of this node. `cluster_ns` reads the cluster clock.
+    pub fn handle_post(&mut self, cluster_ns: &dyn Fn() -> i64, Post { from, items }: Post, out: &mut Outbox) {
         for item in items {
             match item {
                 Item::Push(handed) => out.handed.push(handed),
                 Item::Reply(reply) => out.replies.push(reply),
-                Item::ToPart(reader, request) => self.handle_to_part(now_unix_ns, (from, reader), request, out),
+                Item::ToPart(reader, request) => self.handle_to_part(cluster_ns, (from, reader), request, out),
                 Item::FromPart(reader, result) => self.handle_from_part(from, reader, result, out),
                 Item::Trim => self.trim(out),
             }

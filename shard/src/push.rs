@@ -8,6 +8,7 @@ use std::sync::Arc;
 use broky_delivery::{Kind, Quota};
 use broky_proto::id::VBucketId;
 use broky_proto::planted::Bug;
+use broky_proto::time::PushTime;
 use broky_proto::wire::{self, Push};
 use broky_replication::Replica;
 use bytes::Bytes;
@@ -25,32 +26,32 @@ use crate::store::{Storing, ValueLimit, room_needed};
 impl Shard {
     /// Stores the messages of a scanned request. This shard must own them ([`Shard::hand_out`]).
     ///
-    /// `request` holds the scanned bytes, and `now_unix_ns` is the wall clock. The shard adds a reply with `ticket` and
+    /// `request` holds the scanned bytes. The shard adds a reply with `ticket` and
     /// the outcome to `out.replies`. With `Acks::Committed` this happens when all blocks with messages of the request
     /// are committed, otherwise at once.
-    pub fn push(&mut self, now_unix_ns: i64, request: &[u8], push: &Push, ticket: Ticket, out: &mut Outbox) {
-        self.push_with(ValueLimit::Enforced, now_unix_ns, request, push, ticket, out);
+    pub fn push(&mut self, now: PushTime, request: &[u8], push: &Push, ticket: Ticket, out: &mut Outbox) {
+        self.push_with(ValueLimit::Enforced, now, request, push, ticket, out);
     }
 
     /// Does the same as [`Shard::push`], with or without the limit for retained values.
     pub fn push_with(
         &mut self,
         value_limit: ValueLimit,
-        now_unix_ns: i64,
+        now: PushTime,
         request: &[u8],
         push: &Push,
         ticket: Ticket,
         out: &mut Outbox,
     ) {
         if push.has_retained {
-            self.delivery.retained_mut().expire(now_unix_ns);
+            self.delivery.retained_mut().expire(now.cluster_ns);
         }
         if let Err(refusal) = self.make_room_for(push, out) {
             let outcome = self.store().refuse(push, &refusal);
             out.replies.push(Reply { ticket, outcome });
             return;
         }
-        let mut storing = self.store().begin(value_limit, now_unix_ns, request, push, ticket);
+        let mut storing = self.store().begin(value_limit, now, request, push, ticket);
         while let Some((vbucket, run)) = self.store().store_runs(&mut storing) {
             self.store_each(&mut storing, run, vbucket, out);
         }
@@ -64,7 +65,7 @@ impl Shard {
     /// Makes room for a request in the open blocks to which its messages go.
     fn make_room_for(&mut self, push: &Push, out: &mut Outbox) -> Result<(), Arc<str>> {
         if let Some(set) = self.writers.only() {
-            let bytes = push.entries.iter().map(|entry| entry.message.len as usize).sum();
+            let bytes = push.entries.iter().map(wire::Entry::len_to_store).sum();
             return self.make_room(set, room_needed(bytes, push.entries.len()), out);
         }
         self.store().room_by_set(push).try_for_each(|(set, need)| self.make_room(set, need, out))
@@ -210,9 +211,9 @@ impl Shard {
     }
 
     /// Frees retained values that have expired, so that other shards can use their memory. Returns when the next value
-    /// expires. Both times are in Unix nanoseconds.
-    pub fn expire_values(&mut self, now_unix_ns: i64) -> Option<i64> {
-        self.delivery.retained_mut().expire(now_unix_ns);
+    /// expires. Both times are on the cluster clock.
+    pub fn expire_values(&mut self, cluster_ns: i64) -> Option<i64> {
+        self.delivery.retained_mut().expire(cluster_ns);
         self.publish_usage();
         self.delivery.retained().next_expiry()
     }

@@ -9,6 +9,7 @@ mod admin_port;
 mod back_pressure;
 mod blocked;
 mod certificates;
+mod clocks;
 mod closed_readers;
 mod cluster;
 mod coordinator;

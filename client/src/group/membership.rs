@@ -228,12 +228,7 @@ impl Membership {
         self.handle_recalls(&response.recalled);
         for arrived in response.messages {
             if let Some(delivery) = self.ledger.handle_message(arrived.id, arrived.token, arrived.attempt, now) {
-                // Both times come from the cluster, so the member's own wall clock does not matter.
-                let age = |stored_at| response.time.and_then(|time| u64::try_from(time.saturating_sub(stored_at)).ok());
-                let left = |(stored_at, life): (i64, Duration)| {
-                    life.saturating_sub(Duration::from_nanos(age(stored_at).unwrap_or(0)))
-                };
-                let expires_at = arrived.life.and_then(|life| now.checked_add(left(life)));
+                let expires_at = arrived.life.and_then(|life| now.checked_add(life));
                 let Arrived { token, attempt, message, .. } = arrived;
                 self.messages.push_back(Delivered { delivery, token, expires_at, attempt, coordinator, message });
             }

@@ -21,8 +21,6 @@ pub(super) struct Response {
     pub(super) recalled: Vec<MessageId>,
     /// In the first response of a stream: whether the coordinator sends recalls.
     pub(super) sends_recalls: bool,
-    /// The wall clock of the coordinator, in Unix nanoseconds, if it has sent it.
-    pub(super) time: Option<i64>,
     /// Confirms that the member has joined, with the coordinator's epoch and the cluster id. Set only in the first
     /// response of a stream.
     pub(super) joined: Option<(Epoch, ClusterId)>,
@@ -38,8 +36,8 @@ pub(super) struct Arrived {
     pub(super) id: MessageId,
     pub(super) token: Token,
     pub(super) attempt: u32,
-    /// When the leader stored the message, in Unix nanoseconds, and its time to live. `None` without a time to live.
-    pub(super) life: Option<(i64, Duration)>,
+    /// The rest of the message's time to live. `None` without a time to live.
+    pub(super) life: Option<Duration>,
     pub(super) message: Received,
 }
 
@@ -63,7 +61,7 @@ impl Response {
                 damaged.get_or_insert(id);
             }
             let token = Token::of(fields.key_partition.of(content), fields.key.of(content));
-            let life = (fields.ttl_ms > 0).then(|| (fields.ts_broker, Duration::from_millis(fields.ttl_ms.into())));
+            let life = (fields.ttl_ms > 0).then(|| Duration::from_millis(fields.ttl_ms.into()));
             messages.push(Arrived { id, token, attempt: 1, life, message: Received::new(bytes, span, fields) });
         });
         let rest = rest.map_err(invalid)?;
@@ -80,6 +78,9 @@ impl Response {
         for (arrived, attempt) in messages.iter_mut().zip(rest.attempts) {
             arrived.attempt = attempt;
         }
+        for (arrived, left_ms) in messages.iter_mut().zip(rest.ttl_left_ms) {
+            arrived.life = arrived.life.map(|whole| whole.min(Duration::from_millis(left_ms.into())));
+        }
         let gaps = rest.gaps.iter().map(|gap| Gap::new(gap).ok_or_else(|| invalid("an impossible gap")));
         let definition = rest.definition.map(GroupDefinition::from);
         // The node adds the number of seeks to the lineage, so that older clients also drop their settlements at a seek.
@@ -91,7 +92,6 @@ impl Response {
         };
         let recalled = rest.recalled.iter().filter_map(id).collect();
         let sends_recalls = rest.joined.as_ref().is_some_and(|joined| joined.sends_recalls);
-        let time = Some(rest.time).filter(|time| *time != 0);
         let joined = rest.joined.map(|joined| match ClusterId::from_bytes(&joined.cluster_id) {
             Some(cluster) => Ok((Epoch(joined.epoch), cluster)),
             None => Err(invalid("a cluster id that has not 16 bytes")),
@@ -100,7 +100,6 @@ impl Response {
             messages,
             recalled,
             sends_recalls,
-            time,
             gaps: gaps.collect::<Result<_, _>>()?,
             joined: joined.transpose()?,
             lineage,

@@ -20,7 +20,8 @@ fn confirmed() -> Confirmed {
 fn message(vbucket: u16, offset: u64, is_damaged: bool) -> Bytes {
     let message = Message { key: "k".into(), payload: offset.to_string().into(), ..Message::default() }.encode_to_vec();
     let crc32 = crc(&message) ^ u32::from(is_damaged);
-    let stored = Stored { crc32, ts_broker: 1, epoch: Epoch(2), vbucket: Id(vbucket), offset: Offset(offset) };
+    let stored =
+        Stored { crc32, ts_broker: 1, ts_cluster: None, epoch: Epoch(2), vbucket: Id(vbucket), offset: Offset(offset) };
     let mut block = BytesMut::new();
     append_stored(&mut block, &message, &stored);
     block.freeze()

@@ -83,6 +83,7 @@ impl World {
         let spare = u16::try_from(self.rngs.workers.below(self.options.spare_workers + 1)).unwrap();
         let settings = self.group_settings();
         self.nodes[at].process = Some(Process::new(member, self.vbuckets, (self.shards(), spare), seed, settings));
+        self.align_clock(at);
         self.note_birth(at, member);
         // A random first delay, so that the timers of different threads do not fire at the same moment.
         for (timer, period) in [(NodeTimer::Beat, BEAT), (NodeTimer::Gossip, TICK)] {
@@ -148,6 +149,7 @@ impl World {
     }
 
     /// Compares the cluster map of a node with that of another node. The node with the older map gets the changes.
+    /// Both nodes get the other's cluster clock.
     fn gossip(&mut self, at: usize) {
         let peers = (0..self.nodes.len()).filter(|peer| *peer != at).collect();
         let Some(process) = &mut self.nodes[at].process else { return };
@@ -160,6 +162,8 @@ impl World {
         let version = |at: usize| self.nodes[at].process.as_ref().map(|process| process.map.version());
         let (Some(ours), Some(theirs)) = (version(at), version(peer)) else { return };
         let mut wait = self.network.delay(there.0, there.1) + self.network.delay(back.0, back.1);
+        self.pass_reading(at, peer, wait);
+        self.pass_reading(peer, at, wait);
         let (newer, older, since) = match ours.cmp(&theirs) {
             Ordering::Less => (peer, at, ours),
             Ordering::Equal => return,

@@ -96,8 +96,8 @@ impl World {
     /// Polls a subscription, and carries out the effects. A poll changes no log, so this skips the checks of
     /// [`World::act`].
     pub(super) fn poll_subscription(&mut self, at: WorkerId, id: ReaderId) -> Poll {
-        let (wall, mut out) = (self.wall_clock(at), Outbox::default());
-        let poll = self.worker_mut(at).shard.poll_subscription(&|| wall, id, &mut out);
+        let (time, mut out) = (self.cluster_clock(at), Outbox::default());
+        let poll = self.worker_mut(at).shard.poll_subscription(&|| time, id, &mut out);
         if !out.is_empty() {
             self.carry_out(at, out);
         }
@@ -105,8 +105,8 @@ impl World {
     }
 
     fn carry_out(&mut self, at: WorkerId, mut out: Outbox) {
-        let wall = self.wall_clock(at);
-        for (to, post) in self.worker_mut(at).shard.take_posts(&|| wall, &mut out) {
+        let time = self.cluster_clock(at);
+        for (to, post) in self.worker_mut(at).shard.take_posts(&|| time, &mut out) {
             self.post(Sender::Worker(at.shard), WorkerId { shard: to.0, ..at }, ToWorker::Post(post));
         }
         self.use_connections(at, &mut out);
@@ -234,8 +234,9 @@ impl World {
     }
 
     fn store(&mut self, at: WorkerId, request: &[u8], push: &Push, ticket: Ticket) {
-        let wall = self.wall_clock(at);
-        self.act(at, |shard, out, _| shard.push(wall, request, push, ticket, out));
+        let time = self.push_time(at);
+        self.checks.time_to_live.note_offered(request, push);
+        self.act(at, |shard, out, _| shard.push(time, request, push, ticket, out));
     }
 
     fn forward(&mut self, at: WorkerId, member: Member, PartId(part): PartId, request: &Bytes, push: &Push) {

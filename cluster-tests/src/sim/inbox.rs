@@ -51,8 +51,8 @@ impl World {
             None => return false,
             Some(ToWorker::Post(post)) => {
                 self.checks.coverage.posts += 1;
-                let wall = self.wall_clock(at);
-                self.act(at, |shard, out, _| shard.handle_post(&|| wall, post, out));
+                let time = self.cluster_clock(at);
+                self.act(at, |shard, out, _| shard.handle_post(&|| time, post, out));
             }
             Some(ToWorker::Map(map)) => self.take_map(at, map),
             Some(ToWorker::Call(call)) => self.take_call(at, call),

@@ -24,6 +24,7 @@
 mod cases;
 mod census;
 mod checks;
+mod clocks;
 mod control;
 mod faults;
 mod frames;

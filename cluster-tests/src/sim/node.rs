@@ -4,6 +4,7 @@ use broky_group::Settings;
 use broky_proto::id::{Member, VBucketCount, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_replication::Log;
+use broky_ring::clock::ClusterClock;
 use broky_ring::gossip::Rounds;
 use broky_ring::map::ClusterMap;
 use broky_ring::member::BootId;
@@ -55,6 +56,7 @@ pub(super) struct Process {
     pub(super) member: Member,
     /// The newest cluster map of the control thread. Each worker gets it through its inbox.
     pub(super) map: ClusterMap,
+    pub(super) cluster_clock: ClusterClock,
     pub(super) rounds: Rounds<usize>,
     /// When the node will next compare its cluster map with the map of another node, by the node's own clock.
     pub(super) compares_at: Timestamp,
@@ -84,6 +86,7 @@ impl Process {
         Self {
             member,
             map: ClusterMap::default(),
+            cluster_clock: ClusterClock::default(),
             rounds: Rounds::new(seed),
             compares_at: Timestamp::default(),
             rounds_of_groups: groups::Rounds::default(),

@@ -42,6 +42,8 @@ pub struct Options {
     pub batch_max: u64,
     /// The size of a payload's padding, in bytes. Large payloads cause evictions.
     pub payload_bytes: u64,
+    /// The time to live of every fourth message, in milliseconds. 0 means that no message has one.
+    pub ttl_ms: u64,
     /// The minimum delay of a frame on a link, in microseconds.
     pub delay_min_us: u64,
     /// The mean delay of a frame on a link, in microseconds.
@@ -128,8 +130,10 @@ impl Options {
         let mut of_groups = Rng::stream(seed, "group options");
         let mut of_workers = Rng::stream(seed, "worker options");
         let mut of_copies = Rng::stream(seed, "copy options");
+        let mut of_ttl = Rng::stream(seed, "time to live");
         Self {
             seed,
+            ttl_ms: if of_ttl.chance(300) { of_ttl.pick(&[30, 300, 1_000, 3_000, 10_000]).unwrap() } else { 0 },
             set_every_ms: if of_copies.chance(150) { of_copies.between(1_000, 8_000) } else { 0 },
             shards: of_workers.between(1, 7),
             spare_workers: of_workers.between(0, 3),
@@ -188,7 +192,7 @@ impl Options {
         Copies { replicas: small(self.replicas), min_isr: small(self.min_isr) }
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 43] {
+    fn fields(&mut self) -> [(&'static str, &mut u64); 44] {
         [
             ("nodes", &mut self.nodes),
             ("shards", &mut self.shards),
@@ -204,6 +208,7 @@ impl Options {
             ("push_every_ms", &mut self.push_every_ms),
             ("batch_max", &mut self.batch_max),
             ("payload_bytes", &mut self.payload_bytes),
+            ("ttl_ms", &mut self.ttl_ms),
             ("delay_min_us", &mut self.delay_min_us),
             ("delay_mean_us", &mut self.delay_mean_us),
             ("stalls_per_mille", &mut self.stalls_per_mille),
@@ -270,7 +275,7 @@ mod tests {
         let mut again = Options { seed: 7, ..Options::of(8) };
         options.to_string().split(' ').skip(1).for_each(|assignment| again.set(assignment).unwrap());
         assert_eq!(again, options);
-        assert_eq!(options.to_string().split(' ').count(), 44);
+        assert_eq!(options.to_string().split(' ').count(), 45);
         assert!(again.set("nodes").is_err() && again.set("nodes=x").is_err() && again.set("node=1").is_err());
     }
 }

@@ -166,9 +166,11 @@ impl World {
             let run = this.queue.iter().zip(first..).take(usize::try_from(count).unwrap()).take_while(is_next).count();
             let messages: Vec<Message> = this.queue.drain(..run).collect();
             let padding = usize::try_from(self.options.payload_bytes).unwrap();
+            let ttl_ms = u32::try_from(self.options.ttl_ms).unwrap();
             let encoded = messages.iter().map(|message| v1::Message {
                 key: message.key.clone(),
                 payload: message.id.payload(padding),
+                ttl_ms: if message.id.sequence.is_multiple_of(4) { ttl_ms } else { 0 },
                 ..v1::Message::default()
             });
             let request = v1::PushRequest {

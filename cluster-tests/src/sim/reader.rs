@@ -48,6 +48,8 @@ pub(super) struct Reader {
     /// The reader takes no delivery before this moment. A slow reader uses this to pause after each delivery.
     pub(super) busy_until: Timestamp,
     heard: Timestamp,
+    /// When the current subscription began.
+    subscribed_at: Timestamp,
     version: MapVersion,
     pub(super) received: u64,
     pub(super) missed: u64,
@@ -93,6 +95,7 @@ impl World {
             role,
             busy_until: now,
             heard: now,
+            subscribed_at: now,
             version: MapVersion(0),
             received: 0,
             missed: 0,
@@ -148,6 +151,7 @@ impl World {
             ..Open::default()
         };
         (this.node, this.heard, this.version) = (node, now, MapVersion(0));
+        this.subscribed_at = now;
         let role = this.role;
         self.record_subscribe(at, node, &open, role);
         let kind = Kind::Subscribe { reader: at, open: open.encode_to_vec().into(), subscription: None };
@@ -180,6 +184,7 @@ impl World {
         let delivery = Delivery::decode(super::frames::deframed(bytes)).unwrap();
         self.say(|| format!("reader {at} is sent {}", show(&delivery)));
         self.record_delivery(at, &delivery);
+        self.checks.coverage.expired += delivery.expired;
         if let Err((rule, words)) = self.follow(at, &delivery) {
             let words = format!("reader {at} at node {}: {words}", self.readers[at].node);
             self.fail(rule, words);
@@ -246,14 +251,17 @@ impl World {
         if message.offset < next {
             return Err(("order", format!("vbucket {vbucket}: offset {} after {next}", message.offset)));
         }
-        let is_skip = this.tag.is_none() && message.offset > next;
+        // With times to live, the end of the run checks the skipped offsets.
+        let is_skip = this.tag.is_none() && message.offset > next && self.options.ttl_ms == 0;
         if is_skip && !self.checks.are_records(VBucketId(vbucket), next, message.offset) {
             let words = format!("vbucket {vbucket}: offset {} after {next}", message.offset);
             return Err(("no silent skip", words));
         }
         self.checks.note_passed(sight, next, message.offset);
         let place = Position { vbucket: VBucketId(vbucket), lineage, epoch: message.epoch, offset: message.offset };
-        self.checks.show(sight, place, &message.key, &message.payload)
+        self.checks.show(sight, place, &message.key, &message.payload)?;
+        // A delivery can wait for a slow reader for any time, but no node prepares it before the subscription.
+        self.checks.check_fresh(place.vbucket, place.offset, this.subscribed_at)
     }
 
     fn take_cursor(&mut self, at: usize, cursor: &v1::Cursor) -> Result<(), Broken> {

@@ -223,6 +223,8 @@ impl World {
         let facts = facts(&event);
         let now = self.now();
         self.output.trace.note(now, facts);
+        let drift = Duration::from_nanos((now.0 - START.0) / 1_000_000 * self.options.drift_ppm);
+        self.checks.time_to_live.set_time(now, drift);
         match event {
             Event::Arrive(id, side) => self.arrive(id, side),
             Event::DialTimeout(id) => self.give_up_dialling(id),

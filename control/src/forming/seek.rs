@@ -309,6 +309,7 @@ impl Shared {
         if let Err(error) = self.node.adopt(map) {
             tracing::warn!(%error, "the cluster's map does not fit");
         }
+        self.handle_clocks(answer.clocks.as_ref());
         let overruled = settings::overruled(&self.config, &self.node.map());
         if !overruled.is_empty() {
             tracing::info!(settings = overruled.join(", "), "the settings of the cluster apply");

@@ -27,13 +27,18 @@ pub(crate) enum PullError {
 }
 
 impl Shared {
-    /// Pulls the changes of the map from the peer at `address`. Returns whether any of them were new to this node.
+    /// Pulls the changes of the map from the peer at `address`, and exchanges clocks with it. Returns whether any changes
+    /// were new to this node.
     pub(crate) async fn pull_map(self: &Arc<Self>, address: &str) -> Result<bool, PullError> {
         let MapVersion(since) = self.node.map().version();
-        let request = pb::PullMapRequest { since, address: self.config.addresses.peer.clone() };
-        let call = |mut client: Client| async move { client.pull_map(request).await };
+        // Read the clocks after the dial, so that the reading is fresh.
+        let call = |mut client: Client| async move {
+            let address = self.config.addresses.peer.clone();
+            client.pull_map(pb::PullMapRequest { since, address, clocks: self.own_clocks() }).await
+        };
         let response =
             self.ask(address, timing::CALL, call).await.map_err(|error| PullError::Call(error.to_string()))?;
+        self.handle_clocks(response.clocks.as_ref());
         let diff: MapDiff = postcard::from_bytes(&response.diff).map_err(|_| PullError::Malformed)?;
         Ok(self.node.merge(diff)?)
     }

@@ -156,13 +156,14 @@ impl Control for Server {
 
     async fn pull_map(&self, request: Request<pb::PullMapRequest>) -> Answered<pb::PullMapResponse> {
         let request = request.into_inner();
+        self.shared.handle_clocks(request.clocks.as_ref());
         let since = MapVersion(request.since);
         let map = self.shared.node.map();
         if since > map.version() && !request.address.is_empty() {
             self.ahead.send_replace(Some(request.address));
         }
         let diff: MapDiff = map.diff(since);
-        Ok(Response::new(pb::PullMapResponse { diff: encode(&diff)? }))
+        Ok(Response::new(pb::PullMapResponse { diff: encode(&diff)?, clocks: self.shared.own_clocks() }))
     }
 
     async fn report(&self, request: Request<pb::ReportRequest>) -> Answered<pb::ReportResponse> {
@@ -263,6 +264,7 @@ impl Server {
                     group: group.id.0.to_vec().into(),
                     member: Some(pb_member(registration.member)),
                     map: postcard::to_stdvec(&map).unwrap_or_default().into(),
+                    clocks: self.shared.own_clocks(),
                     ..answer(pb::Joining::Done)
                 }
             }

@@ -7,6 +7,7 @@ use broky_ring::map::{ClusterMap, Liveness, Node, VBucket};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use crate::clock::CLOCK_SKEW_MAX;
 use crate::raft::types::{Machine, Membership, RaftId};
 use crate::shared::lock;
 use crate::steward::voters::has_its_vote;
@@ -87,6 +88,9 @@ pub struct NodeStatus {
     pub in_sync: usize,
     /// Vbuckets that are being copied to the node.
     pub learning: usize,
+    /// By how much the node's wall clock is ahead of the median of all nodes. `None` when the reporting node does not know.
+    #[serde(default)]
+    pub clock_skew_seconds: Option<f64>,
     /// Whether this is the reporting node.
     pub is_me: bool,
 }
@@ -114,6 +118,12 @@ impl NodeStatus {
     #[must_use]
     pub fn is_alive(&self) -> bool {
         self.liveness == "alive"
+    }
+
+    /// `clock_skew_seconds`, if the skew is large enough for a warning.
+    #[must_use]
+    pub fn large_clock_skew_seconds(&self) -> Option<f64> {
+        self.clock_skew_seconds.filter(|skew| skew.abs() > CLOCK_SKEW_MAX.as_secs_f64())
     }
 }
 
@@ -208,6 +218,7 @@ impl Control {
                 counts.entry(*node).or_default().learning += 1;
             }
         }
+        let skews = self.0.clock_skews();
         let status = |id: NodeId, node: &Node| {
             let Counts { leads, in_sync, learning } = counts.get(&id).copied().unwrap_or_default();
             NodeStatus {
@@ -231,6 +242,7 @@ impl Control {
                 copies: map.copies_at(id),
                 in_sync,
                 learning,
+                clock_skew_seconds: skews.get(&Member { node: id, incarnation: node.incarnation }).copied(),
                 is_me: me == Some(id),
             }
         };

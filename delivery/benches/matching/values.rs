@@ -84,7 +84,8 @@ fn filled(values: u64) -> Delivery {
         let key = Bytes::from(key(offset * 611_953 % values));
         let vbucket = VBUCKETS.vbucket_of(Token::of(b"", &key));
         let message = v1::Message { key, payload: "101.5".into(), retain: true, ..v1::Message::default() };
-        let assigned = Stored { crc32: 0, ts_broker: 1, epoch: Epoch(1), vbucket, offset: Offset(offset) };
+        let assigned =
+            Stored { crc32: 0, ts_broker: 1, ts_cluster: None, epoch: Epoch(1), vbucket, offset: Offset(offset) };
         stored.clear();
         append_stored(&mut stored, &message.encode_to_vec(), &assigned);
         delivery.retained_mut().take(vbucket, &Bytes::copy_from_slice(&stored));

@@ -20,7 +20,7 @@ use crate::subscription::SubscriptionId;
 
 impl Delivery {
     /// Removes the expired messages from a frame of a subscription. Sets the delivery's field `expired` to the count of
-    /// removed messages, and refunds their credit. `now` reads the wall clock, in nanoseconds since the Unix epoch.
+    /// removed messages, and refunds their credit. `now` reads the cluster clock.
     pub fn drop_expired(&mut self, id: SubscriptionId, frame: &mut Framed, now: impl FnOnce() -> i64) {
         if !frame.may_expire {
             return;

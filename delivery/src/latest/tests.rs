@@ -44,7 +44,7 @@ impl Store {
         let offset = *self.ends.at(vbucket);
         *self.ends.at_mut(vbucket) = offset.plus(1);
         let mut stored = BytesMut::new();
-        let assigned = Stored { crc32: 0, ts_broker: 0, epoch: Epoch(1), vbucket, offset };
+        let assigned = Stored { crc32: 0, ts_broker: 0, ts_cluster: None, epoch: Epoch(1), vbucket, offset };
         append_stored(&mut stored, &message.encode_to_vec(), &assigned);
         self.retained.take(vbucket, &stored.freeze());
         self.model.retain(|_, old| old.key != message.key || partition_of(old) != partition_of(message));

@@ -202,7 +202,8 @@ impl Feed {
         let scanned = scan_push(&request, usize::MAX).unwrap().entries[0];
         let offset = Offset(self.next);
         self.next += 1;
-        let stored = Stored { crc32: scanned.crc32, ts_broker: 1, epoch: Epoch(1), vbucket: VBUCKET, offset };
+        let stored =
+            Stored { crc32: scanned.crc32, ts_broker: 1, ts_cluster: None, epoch: Epoch(1), vbucket: VBUCKET, offset };
         let start = buffer.len();
         let span = append_stored(buffer, scanned.message.of(&request), &stored);
         Entry {

@@ -33,7 +33,8 @@ fn prices(key_partition: &'static str) -> Delivery {
         let vbucket = VBUCKETS.vbucket_of(Token::of(key_partition.as_bytes(), &key));
         let message =
             v1::Message { key, key_partition: key_partition.into(), payload: "1".into(), ..v1::Message::default() };
-        let assigned = Stored { crc32: 0, ts_broker: 1, epoch: Epoch(1), vbucket, offset: Offset(number) };
+        let assigned =
+            Stored { crc32: 0, ts_broker: 1, ts_cluster: None, epoch: Epoch(1), vbucket, offset: Offset(number) };
         let mut stored = BytesMut::new();
         append_stored(&mut stored, &message.encode_to_vec(), &assigned);
         delivery.retained_mut().take(vbucket, &stored.freeze());

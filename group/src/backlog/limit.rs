@@ -195,6 +195,8 @@ impl Group {
         while let Some(key) = next.filter(|_| self.backlog_bytes() > target) {
             next = self.backlog.arrivals.next(&self.messages, key);
             match self.messages[key].state {
+                // While a new coordinator waits for members, the backlog keeps expired messages. Their removal is no loss.
+                State::Unread if self.messages[key].expires_at < self.clock.cluster_ns => self.expire(key),
                 State::Unread | State::Queued | State::Delayed { .. } => {
                     self.stats.dropped += 1;
                     self.lose(key);

@@ -112,15 +112,21 @@ fn take_messages(cx: &mut Context<'_>, group: &mut Group, delivery: &[u8], mut m
             let incoming = Incoming { vbucket, offset, token, stored_at, body: copy.split_to(end - start) };
             cx.observe(Step::Message(&incoming), group);
             group.handle_message(incoming);
-            expires_at.into_iter().for_each(|unix_ns| group.set_expiry(vbucket, offset, unix_ns));
+            expires_at.into_iter().for_each(|cluster_ns| group.set_expiry(vbucket, offset, cluster_ns));
         }
         messages = later;
     }
 }
 
-/// When the time to live of a stored message ends, in Unix nanoseconds.
+/// When the time to live of a stored message ends, on the cluster clock.
 pub(super) fn expires_at(stored: &[u8]) -> Option<i64> {
     Fields::scan(stored_messages(stored).next()?.ok()?.1).ok()?.expires_at()
+}
+
+/// The rest of a stored message's time to live, rounded up to milliseconds. 0 for a message without one.
+fn ttl_left_ms(stored: &[u8], cluster_ns: i64) -> u32 {
+    let left_ns = expires_at(stored).map_or(0, |end| end.saturating_sub(cluster_ns).max(0).unsigned_abs());
+    u32::try_from(left_ns.div_ceil(1_000_000)).unwrap_or(u32::MAX)
 }
 
 /// Converts a vbucket number from a delivery. This node has encoded the delivery itself, so the number always fits.
@@ -169,14 +175,16 @@ impl Response {
         self.gaps.push(v1::Gap { vbucket: u32::from(vbucket.0), lineage: lineage.0, from, to, reason });
     }
 
-    /// Empties the response, and returns it as a framed `ConsumeResponse` with this `time`.
-    pub(super) fn take(&mut self, time: i64) -> Bytes {
+    /// Empties the response, and returns it as a framed `ConsumeResponse`. `cluster_ns` is the cluster clock, if any
+    /// message may have a time to live.
+    pub(super) fn take(&mut self, cluster_ns: Option<i64>) -> Bytes {
         let mut attempts = std::mem::take(&mut self.attempts);
         if attempts.iter().all(|attempt| *attempt == 1) {
             attempts.clear();
         }
+        let left = |now| self.messages.iter().map(|message| ttl_left_ms(message, now)).collect();
         let rest = ConsumeResponse {
-            time,
+            ttl_left_ms: cluster_ns.map(left).unwrap_or_default(),
             recalled: std::mem::take(&mut self.recalled),
             attempts,
             gaps: std::mem::take(&mut self.gaps),

@@ -118,6 +118,8 @@ pub enum Step<'a> {
     Left(MemberId, Option<&'a [(VBucketId, Offset)]>),
     /// A member has settled or extended a message.
     Settled(Session, SettleKind, VBucketId, Offset),
+    /// A member has reported that a message has expired before its work began.
+    Expired(Session, VBucketId, Offset),
     /// A member has returned a recalled message.
     Returned(MemberId, VBucketId, Offset),
     /// A member has confirmed a gap notice.

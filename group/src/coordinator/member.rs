@@ -111,11 +111,10 @@ fn settle(cx: &mut Context<'_>, group: &mut Group, id: MemberId, settle: Settle)
         }
     }
     settle.kept.iter().map(place).for_each(|(vbucket, offset)| group.handle_kept(from, vbucket, offset));
-    settle
-        .expired
-        .iter()
-        .map(place)
-        .for_each(|(vbucket, offset)| group.handle_expired(cx.now(), from, vbucket, offset));
+    for (vbucket, offset) in settle.expired.iter().map(place) {
+        group.handle_expired(cx.now(), from, vbucket, offset);
+        cx.observe(Step::Expired(from, vbucket, offset), group);
+    }
     // A member that leaves returns all its open messages. It may not have begun them, so the group decides on the blame.
     let mut returned = Vec::new();
     for Settlement { vbucket, offset, kind, delay_ms } in settle.settlements {

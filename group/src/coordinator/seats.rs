@@ -93,7 +93,7 @@ impl Seats {
         if out.assignments.is_empty() && out.gaps.is_empty() && out.recalls.is_empty() {
             return;
         }
-        let time = if group.has_expiries() { cx.clock.unix_ns } else { 0 };
+        let time = group.has_expiries().then_some(cx.clock.cluster_ns);
         out.recalls.drain(..).for_each(|(id, vbucket, offset)| self.seat(id).next.push_recall(vbucket, offset));
         for message in out.assignments.drain(..) {
             let seat = self.seat(message.member);

@@ -107,7 +107,7 @@ impl Loading {
 
 fn resume(cx: &Context<'_>, records: Records) -> Result<Box<Running>, Refusal> {
     let Records { roster, positions, progress, backlog, elapsed } = records;
-    let clock = Clock { now: cx.now(), unix_ns: elapsed.map_or(cx.clock.unix_ns, |it| it.unix_ns) };
+    let clock = Clock { unix_ns: elapsed.map_or(cx.clock.unix_ns, |it| it.unix_ns), ..cx.clock };
     let mut group = Group::take_over(clock, cx.site.epoch, roster, progress, &backlog).map_err(|error| {
         cx.refusal(ErrorCode::Unspecified, format!("its backlog cannot be read, so the group cannot continue: {error}"))
     })?;

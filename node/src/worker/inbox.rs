@@ -19,7 +19,7 @@ use tokio::task::spawn_local;
 
 use super::progress::{PartReports, Question};
 use super::search::{Search, Searched};
-use super::{Gateway, Groups, Lag, Latencies, MemberCall, ReaderReport, Worker, now_unix_ns};
+use super::{Gateway, Groups, Lag, Latencies, MemberCall, ReaderReport, Worker};
 
 /// A worker's inbox. It is unbounded, but its senders limit their requests in flight: a worker stops reading push
 /// streams when too many bytes wait for outcomes.
@@ -140,7 +140,7 @@ impl Worker {
                 ToWorker::Connection { stream, permit } => self.serve(gateway.clone(), stream, permit),
                 ToWorker::Post(post) => {
                     self.spin.note_work();
-                    self.act(|shard, out| shard.handle_post(&now_unix_ns, post, out));
+                    self.act(|shard, out| shard.handle_post(&|| self.cluster_time.now_ns(), post, out));
                 }
                 ToWorker::Map(map) => self.take_map(map),
                 ToWorker::Peer(connection) => self.serve_peer(connection),
@@ -171,7 +171,9 @@ impl Worker {
     pub(super) async fn keep_serving_calls(self: &Rc<Self>, inbox: &mut mpsc::UnboundedReceiver<ToWorker>) {
         while let Some(message) = inbox.recv().await {
             match message {
-                ToWorker::Post(post) => self.act(|shard, out| shard.handle_post(&now_unix_ns, post, out)),
+                ToWorker::Post(post) => {
+                    self.act(|shard, out| shard.handle_post(&|| self.cluster_time.now_ns(), post, out))
+                }
                 // A push that a former leader has rejected waits for the map with the new leader.
                 ToWorker::Map(map) => self.take_map(map),
                 _ => {}

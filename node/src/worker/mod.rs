@@ -33,8 +33,12 @@ mod testing;
 mod thread;
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use broky_control::ClusterTime;
+use broky_proto::time::PushTime;
+use broky_proto::wire::Push;
 use broky_shard::{Outbox, Shard, ShardId};
 use tokio::sync::Notify;
 
@@ -75,6 +79,7 @@ struct Worker {
     relays: Relays,
     groups: Groups,
     spin: Spin,
+    cluster_time: Arc<ClusterTime>,
     /// Wakes [`Worker::keep_expiring`].
     has_expiring_values: Notify,
 }
@@ -95,12 +100,19 @@ impl Worker {
             relays: Relays::default(),
             groups: Groups::new(config),
             spin: Spin::new(config.has_own_core),
+            cluster_time: config.cluster_time.clone(),
             has_expiring_values: Notify::new(),
         }
     }
 
     fn id(&self) -> ShardId {
         self.shard.read().config().shard
+    }
+
+    /// The time for the messages of `push`. Reads the cluster clock only when the shard needs it.
+    fn push_time(&self, push: &Push) -> PushTime {
+        let cluster_ns = if push.has_ttl || push.has_retained { self.cluster_time.now_ns() } else { 0 };
+        PushTime { unix_ns: now_unix_ns(), cluster_ns }
     }
 
     /// Calls `change` on the shard. Then carries out the actions that the shard has put into its outbox.
@@ -127,7 +139,7 @@ impl Worker {
     /// Frees retained values when they expire. Otherwise they would keep other shards from storing theirs.
     async fn keep_expiring(self: Rc<Self>) {
         loop {
-            let now = now_unix_ns();
+            let now = self.cluster_time.now_ns();
             let Some(next) = self.shard.write().expire_values(now) else {
                 self.has_expiring_values.notified().await;
                 continue;
@@ -187,7 +199,7 @@ impl Worker {
     }
 
     fn send_posts(&self, outbox: &mut Outbox) {
-        let posts = self.shard.write().take_posts(&now_unix_ns, outbox);
+        let posts = self.shard.write().take_posts(&|| self.cluster_time.now_ns(), outbox);
         for (to, post) in posts {
             #[expect(clippy::indexing_slicing, reason = "every worker of the node has an inbox")]
             // The send fails only when the node stops.

@@ -23,7 +23,7 @@ use tokio::sync::Notify;
 
 use super::latency::Timer;
 use super::request_bytes::RequestBytes;
-use super::{Worker, WorkerConfig, now_unix_ns};
+use super::{Worker, WorkerConfig};
 use crate::access::User;
 
 /// A request with messages that have no outcome yet.
@@ -154,7 +154,9 @@ impl Worker {
         push.epochs = vec![epoch; push.entries.len()];
         let key = self.pushes.begin(&push, request.len());
         let ticket = Ticket { home: self.id(), waits: Waits::Request(key) };
-        self.act_quickly(|shard, out| shard.push_with(value_limit, now_unix_ns(), &request, &push, ticket, out));
+        self.act_quickly(|shard, out| {
+            shard.push_with(value_limit, self.push_time(&push), &request, &push, ticket, out)
+        });
         self.pushes.release(key);
         Ok(PushTicket { requests: self.pushes.requests.clone(), key, is_done: false })
     }
@@ -225,7 +227,7 @@ impl Worker {
     }
 
     fn store(self: &Rc<Self>, request: &[u8], push: &Push, ticket: Ticket) {
-        self.act_quickly(|shard, out| shard.push(now_unix_ns(), request, push, ticket, out));
+        self.act_quickly(|shard, out| shard.push(self.push_time(push), request, push, ticket, out));
     }
 
     /// Handles the outcome of messages that this worker has passed to a shard.

@@ -18,8 +18,8 @@ use broky_proto::wire::{Fields, stored_messages, stored_position};
 use broky_shard::Shard;
 use bytes::Bytes;
 
+use super::Worker;
 use super::excerpt::FoundMessage;
-use super::{Worker, now_unix_ns};
 
 /// A step of a search reads about this many bytes.
 const STEP_BYTES: usize = 256 << 10;
@@ -50,6 +50,8 @@ type Rank = (i64, u32, u64);
 /// The state of a search.
 struct Searching {
     search: Search,
+    /// The cluster clock at the start of the search.
+    cluster_ns: i64,
     /// The offsets that are not searched yet, for each unfinished vbucket.
     open: BTreeMap<VBucketId, Range<Offset>>,
     /// The blocks before this one are not searched yet.
@@ -60,7 +62,7 @@ struct Searching {
 impl Worker {
     /// Searches the vbuckets that this worker's shard leads.
     pub(super) async fn search(self: Rc<Self>, search: Search) -> Searched {
-        let mut searching = Searching::new(search, &self.shard.read());
+        let mut searching = Searching::new(search, self.cluster_time.now_ns(), &self.shard.read());
         let led = searching.open.len();
         while !searching.open.is_empty() && Instant::now() < searching.search.deadline {
             searching.step(&self.shard.read());
@@ -71,7 +73,7 @@ impl Worker {
 }
 
 impl Searching {
-    fn new(search: Search, shard: &Shard) -> Self {
+    fn new(search: Search, cluster_ns: i64, shard: &Shard) -> Self {
         let feed = shard.delivery().feed();
         let is_led = |vbucket: &VBucketId| shard.replica(*vbucket).is_some_and(|replica| replica.leader().is_some());
         let offsets = |vbucket| {
@@ -80,7 +82,7 @@ impl Searching {
             (vbucket, if search.is_for_retained { Offset::ZERO } else { log.start() }..log.end())
         };
         let open = shard.config().vbuckets.iter().filter(is_led).map(offsets).collect();
-        Self { search, open, block: feed.tail(), newest: BTreeMap::new() }
+        Self { search, cluster_ns, open, block: feed.tail(), newest: BTreeMap::new() }
     }
 
     fn step(&mut self, shard: &Shard) {
@@ -142,7 +144,7 @@ impl Searching {
             return false;
         }
         if self.search.pattern.matches(fields.key.of(message))
-            && !fields.is_expired(now_unix_ns())
+            && !fields.is_expired(self.cluster_ns)
             && let Some(found) = FoundMessage::of(owner.slice_ref(message))
         {
             if is_full {

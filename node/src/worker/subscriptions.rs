@@ -9,7 +9,7 @@ use broky_proto::v1::{Open, Progress};
 use broky_shard::ReaderId;
 use bytes::Bytes;
 
-use super::{ConnectionId, Worker, now_unix_ns, shutting_down};
+use super::{ConnectionId, Worker, shutting_down};
 
 /// The next frame of a subscription, or the error that ends it. `None` after the last frame.
 type Next = Option<Result<Bytes, Refusal>>;
@@ -52,7 +52,7 @@ impl Worker {
 
     /// The next frame for a subscription. When no frame is ready, the reader's task wakes as soon as there is one.
     pub(crate) fn poll_subscription(self: &Rc<Self>, id: ReaderId, cx: &Context<'_>) -> Poll<Next> {
-        let poll = self.act_quickly(|shard, out| shard.poll_subscription(&now_unix_ns, id, out));
+        let poll = self.act_quickly(|shard, out| shard.poll_subscription(&|| self.cluster_time.now_ns(), id, out));
         self.resume_histories();
         match poll {
             delivery::Poll::Frame(frame) => {

@@ -52,6 +52,7 @@ pub(super) fn found(state: &mut ClusterState, access: Access) -> Rc<Worker> {
         to_control: mpsc::unbounded_channel().0,
         group_idle: Duration::MAX,
         dialler: broky_control::Dialler::default(),
+        cluster_time: Arc::default(),
         access: Arc::new(access),
         hub: Hub::new(Definitions::default()).0,
     };

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use broky_control::Dialler;
+use broky_control::{ClusterTime, Dialler};
 use broky_proto::v1::TopologyResponse;
 use broky_ring::map::ClusterMap;
 use broky_shard::ShardConfig;
@@ -45,6 +45,8 @@ pub(crate) struct WorkerConfig {
     pub group_idle: Duration,
     /// Opens connections to other nodes.
     pub dialler: Dialler,
+    /// The clock that measures times to live.
+    pub cluster_time: Arc<ClusterTime>,
     /// The users and their permissions.
     pub access: Arc<Access>,
     /// The state that coordinators share with the control thread.

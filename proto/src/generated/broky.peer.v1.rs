@@ -197,6 +197,26 @@ pub struct JoinResponse {
     /// The changes since version 0, postcard.
     #[prost(bytes = "bytes", tag = "7")]
     pub map: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "8")]
+    pub clocks: ::core::option::Option<Clocks>,
+}
+/// The clocks of a process at one moment. Absent up to version 0.3.0, and until the process has a cluster clock.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Clocks {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub cluster: ::prost::bytes::Bytes,
+    /// Unset: the process is not registered yet.
+    #[prost(message, optional, tag = "2")]
+    pub sender: ::core::option::Option<Member>,
+    /// The incarnation that has begun the cluster clock.
+    #[prost(uint64, tag = "3")]
+    pub origin: u64,
+    /// The cluster clock, in nanoseconds.
+    #[prost(sfixed64, tag = "4")]
+    pub cluster_ns: i64,
+    /// The wall clock, in Unix nanoseconds.
+    #[prost(sfixed64, tag = "5")]
+    pub unix_ns: i64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct HeartbeatRequest {
@@ -244,12 +264,16 @@ pub struct PullMapRequest {
     /// The sender's address for peers. Empty: the receiver does not ask in turn.
     #[prost(string, tag = "2")]
     pub address: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "3")]
+    pub clocks: ::core::option::Option<Clocks>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PullMapResponse {
     /// The changes, postcard.
     #[prost(bytes = "bytes", tag = "1")]
     pub diff: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "2")]
+    pub clocks: ::core::option::Option<Clocks>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProbeRequest {
@@ -734,7 +758,7 @@ pub mod control_client {
                 .insert(GrpcMethod::new("broky.peer.v1.Control", "Succeed"));
             self.inner.unary(req, path, codec).await
         }
-        /// Returns the changes of the cluster map since a version.
+        /// Returns the changes of the cluster map since a version. Both sides also send their clocks.
         pub async fn pull_map(
             &mut self,
             request: impl tonic::IntoRequest<super::PullMapRequest>,
@@ -856,7 +880,7 @@ pub mod control_server {
             &self,
             request: tonic::Request<super::SucceedRequest>,
         ) -> std::result::Result<tonic::Response<super::SucceedResponse>, tonic::Status>;
-        /// Returns the changes of the cluster map since a version.
+        /// Returns the changes of the cluster map since a version. Both sides also send their clocks.
         async fn pull_map(
             &self,
             request: tonic::Request<super::PullMapRequest>,

@@ -25,7 +25,7 @@ pub struct Message {
     /// `retain` replaces it. With an empty payload, the message removes the value.
     #[prost(bool, tag = "7")]
     pub retain: bool,
-    /// Time to live in milliseconds, from `ts_broker` on. After that, no node delivers the message. 0: no limit.
+    /// Time to live in elapsed milliseconds, from when the leader stores the message. After that, no node delivers it. 0: no limit.
     #[prost(uint32, tag = "8")]
     pub ttl_ms: u32,
     /// CRC-32 (IEEE) of key_partition, key and payload, concatenated.
@@ -495,9 +495,10 @@ pub struct ConsumeResponse {
     /// in `Settle.returned` or `Settle.kept`.
     #[prost(message, repeated, tag = "9")]
     pub recalled: ::prost::alloc::vec::Vec<MessagePlace>,
-    /// The coordinator's wall clock in Unix nanoseconds, when messages have a time to live. Otherwise 0.
-    #[prost(sfixed64, tag = "10")]
-    pub time: i64,
+    /// For each of `messages`, the rest of its time to live in milliseconds; 0 for a message without one. May be empty: then count
+    /// with the whole `ttl_ms`.
+    #[prost(uint32, repeated, tag = "10")]
+    pub ttl_left_ms: ::prost::alloc::vec::Vec<u32>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Joined {

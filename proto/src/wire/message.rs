@@ -51,6 +51,9 @@ pub struct Fields {
     pub crc32: u32,
     /// Field 12: when the leader stored the message, in Unix nanoseconds.
     pub ts_broker: i64,
+    /// Field 10: when the leader stored a message with a time to live, on the cluster clock. Equals `ts_broker` for other
+    /// messages, and when a node of version 0.3.0 or older has stored the message.
+    pub ts_cluster: i64,
     /// Field 13: the epoch of the leader that stored the message.
     pub epoch: u64,
     /// Field 14: the message's vbucket.
@@ -60,16 +63,16 @@ pub struct Fields {
 }
 
 impl Fields {
-    /// When the message expires, in Unix nanoseconds. `None` for a message without a time to live.
+    /// When the message expires, on the cluster clock. `None` for a message without a time to live.
     #[must_use]
     pub fn expires_at(&self) -> Option<i64> {
-        (self.ttl_ms > 0).then(|| self.ts_broker.saturating_add(i64::from(self.ttl_ms) * 1_000_000))
+        (self.ttl_ms > 0).then(|| self.ts_cluster.saturating_add(i64::from(self.ttl_ms) * 1_000_000))
     }
 
     /// Whether the message's time to live has passed.
     #[must_use]
-    pub fn is_expired(&self, now_unix_ns: i64) -> bool {
-        self.expires_at().is_some_and(|at| at < now_unix_ns)
+    pub fn is_expired(&self, cluster_ns: i64) -> bool {
+        self.expires_at().is_some_and(|at| at < cluster_ns)
     }
 
     /// Finds and validates every field of an encoded `Message`. As in protobuf, the last value of a field wins.
@@ -134,11 +137,17 @@ impl Fields {
             }
             7 => self.retain = varint32(field, wire_type, reader)? != 0,
             8 => self.ttl_ms = varint32(field, wire_type, reader)? as u32,
+            // Older leaders store a client's field 10 of any type, so another type must not be an error.
+            10 if wire_type == FIXED64 => self.ts_cluster = reader.fixed64()?.cast_signed(),
             11 => {
                 expect_type(field, wire_type, FIXED32)?;
                 self.crc32 = reader.fixed32()?;
             }
-            12 => self.ts_broker = fixed64(field, wire_type, reader)?.cast_signed(),
+            // Leaders of all versions append field 12 to the client's bytes. So a client's field 10 never counts.
+            12 => {
+                self.ts_broker = fixed64(field, wire_type, reader)?.cast_signed();
+                self.ts_cluster = self.ts_broker;
+            }
             13 => self.epoch = varint(field, wire_type, reader)?,
             14 => self.vbucket = varint32(field, wire_type, reader)? as u32,
             15 => self.offset = fixed64(field, wire_type, reader)?,

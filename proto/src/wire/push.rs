@@ -2,6 +2,7 @@
 
 use super::message::{Fields, Span};
 use super::reader::{FIXED32, FIXED64, LEN, Reader, VARINT, WireError, expect_type};
+use super::stored::TS_CLUSTER_LEN;
 use crate::id::{Epoch, Numbered, ProducerEpoch, ProducerId, Sequence, Token, UserId};
 use crate::limits::{BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, KEY_BYTES_MAX};
 use crate::v1::{Acks, ErrorCode};
@@ -19,6 +20,17 @@ pub struct Entry {
     pub token: Token,
     /// The checksum that the broker assigns.
     pub crc32: u32,
+    /// Whether the message has a time to live.
+    pub has_ttl: bool,
+}
+
+impl Entry {
+    /// The length of the message, plus that of the broker-assigned field that only messages with a time to live get.
+    #[inline]
+    #[must_use]
+    pub fn len_to_store(&self) -> usize {
+        self.message.len as usize + usize::from(self.has_ttl) * TS_CLUSTER_LEN
+    }
 }
 
 /// One message of a scanned request that cannot be stored. The broker still stores the valid messages of the request.
@@ -125,11 +137,12 @@ impl Push {
             return;
         }
         self.has_retained |= fields.retain;
-        self.has_ttl |= fields.ttl_ms > 0;
+        let has_ttl = fields.ttl_ms > 0;
+        self.has_ttl |= has_ttl;
         let (token, crc32) = fields.token_and_checksum(message);
         #[expect(clippy::cast_possible_truncation, reason = "positions inside a request of at most BATCH_BYTES_MAX")]
         let message = Span { start: start as u32, len: message.len() as u32 };
-        self.entries.push(Entry { index, message, key: fields.key, token: Token(token), crc32 });
+        self.entries.push(Entry { index, message, key: fields.key, token: Token(token), crc32, has_ttl });
     }
 
     fn read_option(&mut self, field: u32, wire_type: u8, reader: &mut Reader<'_>) -> Result<(), WireError> {

@@ -8,6 +8,7 @@ use super::reader::{LEN, Reader, WireError, expect_type};
 use crate::id::{Epoch, Offset, VBucketId};
 
 const TAG_MESSAGES: u8 = 1 << 3 | LEN;
+const TAG_TS_CLUSTER: u8 = 10 << 3 | 1;
 const TAG_CRC32: u8 = 11 << 3 | 5;
 const TAG_TS_BROKER: u8 = 12 << 3 | 1;
 const TAG_EPOCH: u8 = 13 << 3;
@@ -16,8 +17,12 @@ const TAG_OFFSET: u8 = 15 << 3 | 1;
 
 /// Maximum size of the broker-assigned fields: crc32, ts_broker, epoch, vbucket and offset, each with its tag.
 const ASSIGNED_MAX: usize = 5 + 9 + 11 + 4 + 9;
-/// The most bytes that [`append_stored`] adds to a message below 4 GiB: tag, length and broker-assigned fields.
+/// The most bytes that [`append_stored`] adds to a message below 4 GiB without a time to live: tag, length and
+/// broker-assigned fields.
 const OVERHEAD_MAX: usize = 1 + 5 + ASSIGNED_MAX;
+
+/// The size of the additional field of a message with a time to live, with its tag.
+pub const TS_CLUSTER_LEN: usize = 9;
 
 /// The number of bytes of a varint.
 #[inline]
@@ -33,6 +38,8 @@ pub struct Stored {
     pub crc32: u32,
     /// When the leader stored the message, in Unix nanoseconds.
     pub ts_broker: i64,
+    /// The same moment on the cluster clock. Only a message with a time to live has it.
+    pub ts_cluster: Option<i64>,
     /// Epoch of the leader that stores the message.
     pub epoch: Epoch,
     /// The message's vbucket.
@@ -48,7 +55,8 @@ pub fn stored_len(message_len: usize, stored: &Stored) -> usize {
     1 + varint_len(body as u64) + body
 }
 
-/// The most bytes [`append_stored`] can write for a message of `message_len` bytes.
+/// The most bytes [`append_stored`] can write for a message of `message_len` bytes. If the message may have a time to live,
+/// pass [`Entry::len_to_store`](super::Entry::len_to_store).
 #[inline]
 #[must_use]
 pub fn stored_len_max(message_len: usize) -> usize {
@@ -57,7 +65,8 @@ pub fn stored_len_max(message_len: usize) -> usize {
 
 #[inline]
 fn assigned_len(stored: &Stored) -> usize {
-    5 + 9 + 1 + varint_len(stored.epoch.0) + 1 + varint_len(u64::from(stored.vbucket.0)) + 9
+    let ts_cluster_len = if stored.ts_cluster.is_some() { TS_CLUSTER_LEN } else { 0 };
+    5 + 9 + ts_cluster_len + 1 + varint_len(stored.epoch.0) + 1 + varint_len(u64::from(stored.vbucket.0)) + 9
 }
 
 /// Appends a client's encoded message to a block, followed by the broker-assigned fields.
@@ -71,6 +80,9 @@ pub fn append_stored(block: &mut BytesMut, message: &[u8], stored: &Stored) -> S
     block.extend_from_slice(message);
     put_fixed(block, TAG_CRC32, stored.crc32.to_le_bytes());
     put_fixed(block, TAG_TS_BROKER, stored.ts_broker.to_le_bytes());
+    if let Some(ts_cluster) = stored.ts_cluster {
+        put_fixed(block, TAG_TS_CLUSTER, ts_cluster.to_le_bytes());
+    }
     put_varint(block, TAG_EPOCH, stored.epoch.0);
     put_varint(block, TAG_VBUCKET, u64::from(stored.vbucket.0));
     put_fixed(block, TAG_OFFSET, stored.offset.0.to_le_bytes());
@@ -221,10 +233,38 @@ mod tests {
             // The epoch and the offset have bytes that look like the tags.
             let (epoch, offset) = (Epoch(TAG_VBUCKET.into()), Offset(u64::from_le_bytes([TAG_OFFSET; 8])));
             let mut block = BytesMut::new();
-            let span = append_stored(&mut block, b"", &Stored { crc32: 1, ts_broker: 1, epoch, vbucket, offset });
+            let span = append_stored(
+                &mut block,
+                b"",
+                &Stored { crc32: 1, ts_broker: 1, ts_cluster: None, epoch, vbucket, offset },
+            );
             assert_eq!(stored_position(span.of(&block)), Some((vbucket, offset)));
         }
         assert_eq!(stored_position(&[0; 30]), None);
+    }
+
+    /// Stores a message with a time to live of 1 ms and these further bytes. Returns when it expires.
+    fn expiry(more: &[u8], ts_cluster: Option<i64>) -> Option<i64> {
+        let message = [&[8 << 3, 1], more].concat();
+        let stored =
+            Stored { crc32: 1, ts_broker: 5, ts_cluster, epoch: Epoch(1), vbucket: VBucketId(2), offset: Offset(3) };
+        let mut block = BytesMut::new();
+        let span = append_stored(&mut block, &message, &stored);
+        assert_eq!(block.len(), stored_len(message.len(), &stored));
+        assert_eq!(stored_position(span.of(&block)), Some((stored.vbucket, stored.offset)));
+        Fields::scan(span.of(&block)).unwrap().expires_at()
+    }
+
+    #[test]
+    fn time_to_live_begins_at_the_cluster_clock_or_else_at_the_wall_clock() {
+        assert_eq!((expiry(&[], Some(7)), expiry(&[], None)), (Some(1_000_007), Some(1_000_005)));
+    }
+
+    #[test]
+    fn cluster_clock_of_a_client_is_ignored() {
+        for forged in [&[TAG_TS_CLUSTER; 9][..], &[10 << 3, 1]] {
+            assert_eq!((expiry(forged, Some(7)), expiry(forged, None)), (Some(1_000_007), Some(1_000_005)));
+        }
     }
 
     #[test]
@@ -234,6 +274,7 @@ mod tests {
             let stored = Stored {
                 crc32: 1,
                 ts_broker: -1,
+                ts_cluster: None,
                 epoch: Epoch(epoch),
                 vbucket: VBucketId(vbucket),
                 offset: Offset(u64::MAX),

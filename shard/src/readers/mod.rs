@@ -199,14 +199,14 @@ impl Shard {
     }
 
     /// Returns the next frame for a subscription, or the reason why there is none. After [`Poll::Pending`], poll again
-    /// when [`Outbox::wake`] lists the subscription. `now_unix_ns` reads the wall clock.
-    pub fn poll_subscription(&mut self, now_unix_ns: &dyn Fn() -> i64, id: ReaderId, out: &mut Outbox) -> Poll {
+    /// when [`Outbox::wake`] lists the subscription. `cluster_ns` reads the cluster clock.
+    pub fn poll_subscription(&mut self, cluster_ns: &dyn Fn() -> i64, id: ReaderId, out: &mut Outbox) -> Poll {
         let Self { readers, parts, delivery, .. } = self;
         let Some(merge) = readers.get_mut(id) else {
             return Poll::Ended(Refusal::new(ErrorCode::Unspecified, "the subscription is closed"));
         };
         let version = delivery.map_version();
-        match merge.poll(version, |part, credit| parts.poll(delivery, part, credit, now_unix_ns), &mut out.posts) {
+        match merge.poll(version, |part, credit| parts.poll(delivery, part, credit, cluster_ns), &mut out.posts) {
             Step::Heartbeat => Poll::Frame(delivery.heartbeat()),
             Step::Cursors(cursors) => Poll::Frame(frame::join(&[cursors, delivery.heartbeat()])),
             Step::Poll(poll) => poll,

@@ -72,7 +72,7 @@ impl Parts {
         delivery: &mut Delivery,
         id: SubscriptionId,
         credit: Option<u64>,
-        now_unix_ns: &dyn Fn() -> i64,
+        cluster_ns: &dyn Fn() -> i64,
     ) -> Poll<Framed> {
         if let Some(credit) = credit {
             delivery.set_credit(id, credit);
@@ -81,7 +81,7 @@ impl Parts {
         if let Poll::Frame(frame) = &mut poll
             && self.get_mut(id).is_some_and(|part| part.drops_expired)
         {
-            delivery.drop_expired(id, frame, now_unix_ns);
+            delivery.drop_expired(id, frame, cluster_ns);
         }
         poll
     }
@@ -153,7 +153,7 @@ impl Shard {
 
     pub(crate) fn handle_to_part(
         &mut self,
-        now_unix_ns: &dyn Fn() -> i64,
+        cluster_ns: &dyn Fn() -> i64,
         owner: Owner,
         request: ToPart,
         out: &mut Outbox,
@@ -179,7 +179,7 @@ impl Shard {
                 }
                 self.parts.copied_bytes -= load.copied_bytes;
             }
-            (ToPart::Pull(credit), Some(id)) => self.answer_pull(now_unix_ns, id, credit, out),
+            (ToPart::Pull(credit), Some(id)) => self.answer_pull(cluster_ns, id, credit, out),
             (ToPart::Close, Some(id)) => self.close_part(id),
             // The shard has refused to open the part.
             (ToPart::Taken(_) | ToPart::Pull(_) | ToPart::Close, None) => {}
@@ -187,25 +187,25 @@ impl Shard {
     }
 
     /// Wakes this worker's subscriptions whose parts have something to read. Posts the frames of the other parts.
-    pub(crate) fn serve_woken_parts(&mut self, now_unix_ns: &dyn Fn() -> i64, out: &mut Outbox) {
+    pub(crate) fn serve_woken_parts(&mut self, cluster_ns: &dyn Fn() -> i64, out: &mut Outbox) {
         let mut woken = std::mem::take(&mut out.woken_parts);
         for id in woken.drain(..) {
             match self.parts.get_mut(id).map(|part| part.owner) {
                 Some((home, reader)) if home == self.config.shard => out.wake.push(reader),
-                Some(_) => self.post_frames(now_unix_ns, id, out),
+                Some(_) => self.post_frames(cluster_ns, id, out),
                 None => {}
             }
         }
         out.woken_parts = woken;
     }
 
-    fn post_frames(&mut self, now_unix_ns: &dyn Fn() -> i64, id: SubscriptionId, out: &mut Outbox) {
+    fn post_frames(&mut self, cluster_ns: &dyn Fn() -> i64, id: SubscriptionId, out: &mut Outbox) {
         let copied_bytes_max = self.config.memory.share_bytes() / 16;
         while let Some(part) = self.parts.get_mut(id).filter(|part| !part.is_paused && part.posted.bytes < WINDOW_BYTES)
         {
             let is_pulled =
                 part.has_credit || part.arenas.len() >= ARENAS_MAX || self.parts.copied_bytes > copied_bytes_max;
-            let poll = if is_pulled { Poll::Yield } else { self.parts.poll(&mut self.delivery, id, None, now_unix_ns) };
+            let poll = if is_pulled { Poll::Yield } else { self.parts.poll(&mut self.delivery, id, None, cluster_ns) };
             let result = match poll {
                 Poll::Frame(frame) => FromPart::Frame(frame),
                 Poll::Pending => return,
@@ -220,14 +220,14 @@ impl Shard {
 
     fn answer_pull(
         &mut self,
-        now_unix_ns: &dyn Fn() -> i64,
+        cluster_ns: &dyn Fn() -> i64,
         id: SubscriptionId,
         mut credit: Option<u64>,
         out: &mut Outbox,
     ) {
         let mut load = Load::default();
         let demand = loop {
-            match self.parts.poll(&mut self.delivery, id, credit, now_unix_ns) {
+            match self.parts.poll(&mut self.delivery, id, credit, cluster_ns) {
                 Poll::Frame(frame) => {
                     load.add(&frame);
                     credit = credit.map(|credit| credit - frame.cost());

@@ -106,7 +106,14 @@ impl Store<'_> {
         (vbucket, epoch): (VBucketId, Epoch),
         charges: &mut Charges,
     ) -> Result<(), Rejection> {
-        let stored = Stored { crc32: 0, ts_broker: 0, epoch, vbucket, offset: Offset::ZERO };
+        let stored = Stored {
+            crc32: 0,
+            ts_broker: 0,
+            ts_cluster: entry.has_ttl.then_some(0),
+            epoch,
+            vbucket,
+            offset: Offset::ZERO,
+        };
         let bytes = stored_len(entry.message.len as usize, &stored) + BACKLOG_OVERHEAD_BYTES;
         let mut gates = self.gates.of(storing.request, entry);
         if let Some(gate) = gates.clone().find(|gate| bytes > gate.message_bytes_max()) {

@@ -3,6 +3,8 @@
 use broky_delivery::{ArenaId, Block, Entry, Run};
 use broky_proto::frame::{PREFIX_LEN, prefix};
 use broky_proto::id::{Epoch, Offset, ProducerId, Sequence, VBucketCount, VBucketId};
+use broky_proto::planted::Bug;
+use broky_proto::time::PushTime;
 use broky_proto::vbucket_map::VBucketMap;
 use broky_proto::wire::{self, Stored, append_stored, stored_len_max};
 use bytes::{BufMut, BytesMut};
@@ -40,7 +42,7 @@ pub(crate) struct Source {
 /// Where consecutive messages are stored.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StoredAt {
-    pub(crate) ts_broker: i64,
+    pub(crate) time: PushTime,
     pub(crate) epoch: Epoch,
     pub(crate) vbucket: VBucketId,
     /// Offset of the first message.
@@ -167,11 +169,13 @@ impl OpenBlock {
             self.buffer.put_slice(&[0; PREFIX_LEN]);
         }
         self.count(stored_at.vbucket, stored_at.offset, count);
-        let StoredAt { ts_broker, epoch, vbucket, mut offset } = stored_at;
+        let StoredAt { time, epoch, vbucket, mut offset } = stored_at;
+        let cluster_ns = if Bug::TtlByWallClock.is_planted() { time.unix_ns } else { time.cluster_ns };
         for entry in run {
             let message = entry.message.of(request);
             let start = self.buffer.len();
-            let stored = Stored { crc32: entry.crc32, ts_broker, epoch, vbucket, offset };
+            let ts_cluster = entry.has_ttl.then_some(cluster_ns);
+            let stored = Stored { crc32: entry.crc32, ts_broker: time.unix_ns, ts_cluster, epoch, vbucket, offset };
             let span = append_stored(&mut self.buffer, message, &stored);
             self.has_system |= broky_delivery::is_system_key(entry.key.of(message));
             #[expect(clippy::cast_possible_truncation, reason = "a block is far below u32::MAX bytes")]
@@ -192,7 +196,7 @@ impl OpenBlock {
         self.has_retained = true;
         for entry in run {
             let message = entry.message.of(request);
-            self.kept.add(entry.key.of(message), message, stored_len_max(message.len()));
+            self.kept.add(entry.key.of(message), message, stored_len_max(entry.len_to_store()));
         }
     }
 

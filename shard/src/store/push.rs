@@ -6,6 +6,7 @@ use broky_delivery::Retained;
 use broky_proto::frame::PREFIX_LEN;
 use broky_proto::id::{Epoch, Offset, VBucketCount, VBucketId};
 use broky_proto::limits::DELIVERY_BYTES_MAX;
+use broky_proto::time::PushTime;
 use broky_proto::v1::{self, Acks, ErrorCode};
 use broky_proto::vbucket_map::VBucketMap;
 use broky_proto::wire::{self, Push, stored_len_max};
@@ -28,7 +29,7 @@ use crate::shard::ShardStats;
 
 /// The state of one push request while the shard stores its messages.
 pub(crate) struct Storing<'a> {
-    now_unix_ns: i64,
+    now: PushTime,
     pub(super) request: &'a [u8],
     pub(super) push: &'a Push,
     /// The messages at which [`Store::store_runs`] continues.
@@ -76,7 +77,7 @@ impl Store<'_> {
     pub(crate) fn begin<'a>(
         &mut self,
         value_limit: ValueLimit,
-        now_unix_ns: i64,
+        now: PushTime,
         request: &'a [u8],
         push: &'a Push,
         ticket: Ticket,
@@ -88,7 +89,7 @@ impl Store<'_> {
         let (rest, outcome) = (push.entries.as_slice(), PartOutcome::default());
         let is_gated = self.gates.want_any(request, rest);
         let has_limits = is_gated || push.has_retained;
-        Storing { now_unix_ns, request, push, rest, reply, value_limit, is_gated, has_limits, outcome }
+        Storing { now, request, push, rest, reply, value_limit, is_gated, has_limits, outcome }
     }
 
     /// Stores the remaining messages of a request, run by run. Stops at a run that needs the slow path, and returns
@@ -160,7 +161,7 @@ impl Store<'_> {
         let mut needs: Vec<(SetId, usize, usize)> = Vec::new();
         for entry in &push.entries {
             let vbucket = self.config.vbuckets.vbucket_of(entry.token);
-            let (set, len) = (self.writers.set_of(vbucket), entry.message.len as usize);
+            let (set, len) = (self.writers.set_of(vbucket), entry.len_to_store());
             match needs.iter_mut().find(|need| need.0 == set) {
                 Some(need) => (need.1, need.2) = (need.1 + len, need.2 + 1),
                 None => needs.push((set, len, 1)),
@@ -280,7 +281,7 @@ impl Storing<'_> {
         replies: &mut Replies,
     ) {
         let Some(first) = run.first() else { unreachable!("an empty run in vbucket {vbucket}") };
-        let Self { push, reply, now_unix_ns: ts_broker, .. } = *self;
+        let Self { push, reply, now, .. } = *self;
         if push.want_positions {
             let count = u32::try_from(run.len()).unwrap_or(u32::MAX);
             note_positions(&mut self.outcome, (first.index, count), vbucket, replica, offset);
@@ -294,7 +295,7 @@ impl Storing<'_> {
         }
         let sequence = push.sequence.plus(u64::from(first.index));
         let source = Source { producer: push.producer, sequence, index: first.index, reply };
-        open.append(self.request, run, StoredAt { ts_broker, epoch: replica.epoch(), vbucket, offset }, source);
+        open.append(self.request, run, StoredAt { time: now, epoch: replica.epoch(), vbucket, offset }, source);
         if push.has_retained {
             open.note_retained(self.request, run);
         }
@@ -338,7 +339,7 @@ fn run_len(push: &Push, at: usize, vbuckets: VBucketCount) -> usize {
 /// receive a whole block as one gRPC message.
 #[inline]
 fn fits(run: &[wire::Entry], open: &OpenBlock) -> bool {
-    let bytes: usize = run.iter().map(|entry| stored_len_max(entry.message.len as usize)).sum();
+    let bytes: usize = run.iter().map(|entry| stored_len_max(entry.len_to_store())).sum();
     open.len() + bytes <= DELIVERY_BYTES_MAX
 }
 

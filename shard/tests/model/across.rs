@@ -10,7 +10,7 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use crate::log::{LINEAGE, payload};
-use crate::world::{MEMORY_BYTES, World, ticket_of};
+use crate::world::{MEMORY_BYTES, World, push_time, ticket_of};
 
 const VBUCKETS: u32 = 16;
 
@@ -94,7 +94,7 @@ fn fill_values(world: &mut World, vbuckets: &[u16], ttl_ms: u32) -> usize {
         let request = v1::PushRequest { messages, ..v1::PushRequest::default() }.encode_to_vec();
         let (shards, mut out) = (world.shards.len(), Outbox::default());
         let shard = &mut world.shards[usize::from(vbucket) % shards];
-        shard.push(1, &request, &scan_push(&request, usize::MAX).unwrap(), ticket_of(0), &mut out);
+        shard.push(push_time(1), &request, &scan_push(&request, usize::MAX).unwrap(), ticket_of(0), &mut out);
         shard.flush(&mut out);
         if let Some(exception) = out.replies[0].outcome.exceptions.first() {
             assert!(matches!(exception.kind, ExceptionKind::Rejected { code: ErrorCode::RetainedFull, .. }));

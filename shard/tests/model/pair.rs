@@ -18,7 +18,7 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use crate::cluster::Cluster;
-use crate::world::{CLUSTER, ticket_of};
+use crate::world::{CLUSTER, push_time, ticket_of};
 
 pub(crate) struct Pair {
     pub(crate) leader: Shard,
@@ -155,7 +155,7 @@ pub(crate) fn store(
     let bytes = request.encode_to_vec();
     let mut push = Push { acks: v1::Acks::Leader, ..scan_push(&bytes, usize::MAX).unwrap() };
     change(&mut push);
-    shard.push_with(limit, 1, &bytes, &push, ticket_of(0), out);
+    shard.push_with(limit, push_time(1), &bytes, &push, ticket_of(0), out);
     let mut collector = Collector::new(&push);
     assert!(collector.take(out.replies.pop().unwrap().outcome));
     collector.into_response()

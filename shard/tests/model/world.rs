@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use broky_delivery::Poll;
 use broky_proto::id::{ClusterId, VBucketCount, VBucketId};
+use broky_proto::time::PushTime;
 use broky_proto::v1::{self, Acks, ErrorCode, OutcomeKind};
 use broky_proto::wire::{Push, scan_push};
 use broky_shard::{Budget, Collector, Outbox, Post, ReaderId, Shard, ShardConfig, ShardId, Ticket, Waits, divide};
@@ -131,7 +132,7 @@ impl World {
             }
             let mut out = Outbox::default();
             let ticket = Ticket { home: self.shards[shard].config().shard, ..ticket_of(ticket) };
-            self.shards[shard].push(self.now, &pushed.bytes, &part, ticket, &mut out);
+            self.shards[shard].push(push_time(self.now), &pushed.bytes, &part, ticket, &mut out);
             self.carry_out(shard, out);
         }
     }
@@ -464,4 +465,9 @@ pub(crate) fn ticket_of(number: u64) -> Ticket {
 fn number_of(ticket: Ticket) -> u64 {
     let Waits::Request(number) = ticket.waits else { panic!("{ticket:?} was never used") };
     number as u64
+}
+
+/// The wall clock and the cluster clock of the tests are equal.
+pub(crate) fn push_time(ns: i64) -> PushTime {
+    PushTime { unix_ns: ns, cluster_ns: ns }
 }

@@ -88,6 +88,15 @@ fn show_cluster(out: &mut impl Write, cluster: &ClusterStatus) -> Result<()> {
         "health         {under_replicated} vbuckets under-replicated, {frozen} frozen, {leaderless} without a leader"
     )?;
     writeln!(out, "moves          {moving} vbuckets being copied, {misplaced} not yet where they should be")?;
+    for node in &cluster.nodes {
+        let Some(skew) = node.large_clock_skew_seconds() else { continue };
+        let side = if skew > 0.0 { "ahead of" } else { "behind" };
+        let (name, seconds) = (&node.name, skew.abs());
+        writeln!(
+            out,
+            "clock          {name} is {seconds:.0} s {side} the other nodes: synchronize the clocks with NTP"
+        )?;
+    }
     let raft = &cluster.raft;
     let leader = raft.leader.as_deref().unwrap_or("nobody");
     writeln!(

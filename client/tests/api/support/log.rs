@@ -89,6 +89,7 @@ impl Stored {
         let stored = wire::Stored {
             crc32: self.crc32 ^ u32::from(is_damaged),
             ts_broker: 1,
+            ts_cluster: None,
             epoch: Epoch(EPOCH),
             vbucket: VBucketId(self.vbucket),
             offset: Offset(self.offset),

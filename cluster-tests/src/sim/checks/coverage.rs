@@ -36,6 +36,8 @@ pub struct Coverage {
     pub gaps: u64,
     /// Number of offsets that gap notices reported as missing.
     pub missed: u64,
+    /// Number of expired messages that nodes withheld from readers.
+    pub expired: u64,
     /// Counts of the events of consumer groups.
     pub groups: GroupCoverage,
 }
@@ -61,6 +63,8 @@ pub struct GroupCoverage {
     pub dropped: u64,
     /// Number of times that a full backlog rejected the push of a message.
     pub rejected: u64,
+    /// Number of messages that expired in groups.
+    pub expired: u64,
     /// Number of updates and seeks.
     pub changes: u64,
     /// Number of recalled messages that members returned.
@@ -89,6 +93,7 @@ impl Coverage {
             (&mut self.relayed, other.relayed),
             (&mut self.histories, other.histories),
             (&mut self.gaps, other.gaps),
+            (&mut self.expired, other.expired),
         ];
         pairs.into_iter().for_each(|(sum, more)| *sum += more);
         // Saturate, because this sum can overflow. When a vbucket loses all its copies, its offsets jump to a multiple
@@ -109,6 +114,7 @@ impl GroupCoverage {
             (&mut self.take_overs, other.take_overs),
             (&mut self.restored, other.restored),
             (&mut self.dropped, other.dropped),
+            (&mut self.expired, other.expired),
             (&mut self.rejected, other.rejected),
             (&mut self.changes, other.changes),
             (&mut self.returned, other.returned),
@@ -128,6 +134,7 @@ impl fmt::Display for Coverage {
             f,
             "{posts} posts between shards, {relayed} frames relayed, {histories} histories fetched, {gaps} gaps; "
         )?;
+        write!(f, "{} expired for readers, {} in groups; ", self.expired, self.groups.expired)?;
         let GroupCoverage { processed, redelivered, dead_letters, gaps_sent, gaps_received, .. } = self.groups;
         let GroupCoverage { take_overs, restored, dropped, rejected, changes, returned, pauses, idle_ends, .. } =
             self.groups;

@@ -18,6 +18,7 @@ mod one_leader;
 mod order;
 mod progress;
 mod replicas_agree;
+mod time_to_live;
 
 use broky_proto::id::{Member, VBucketCount, VBucketId};
 
@@ -35,6 +36,7 @@ use offsets::Offsets;
 use one_leader::OneLeader;
 use order::Order;
 use replicas_agree::ReplicasAgree;
+use time_to_live::TimeToLive;
 
 /// The place of a message in the log of a vbucket.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -73,6 +75,7 @@ pub(super) struct Checks {
     no_silent_skip: NoSilentSkip,
     one_leader: OneLeader,
     replicas_agree: ReplicasAgree,
+    pub(super) time_to_live: TimeToLive,
     pub(super) groups: Groups,
     pub(super) coverage: Coverage,
 }
@@ -88,6 +91,7 @@ impl Checks {
             no_silent_skip: NoSilentSkip::default(),
             one_leader: OneLeader::default(),
             replicas_agree: ReplicasAgree::default(),
+            time_to_live: TimeToLive::default(),
             groups: Groups::default(),
             coverage: Coverage::default(),
         }
@@ -134,7 +138,7 @@ impl Checks {
 
     /// Notes that a reader moved from the offset `from` to the offset `to` without a gap notice.
     pub(super) fn note_passed(&mut self, sight: Sight, from: u64, to: u64) {
-        self.no_silent_skip.note(sight, from, to);
+        self.no_silent_skip.note(sight, from, to, self.time_to_live.horizon());
     }
 
     /// Notes a message that a group's coordinator pushes: the group's stored state, or a dead letter.
@@ -228,7 +232,7 @@ impl World {
 
     /// Checks the rules for the end of a run, when no client or node has work left.
     pub(super) fn look_at_the_end(&mut self) {
-        let sound = self.checks.no_silent_skip.finish(&self.checks.offsets);
+        let sound = self.checks.no_silent_skip.finish(&self.checks.offsets, &self.checks.time_to_live);
         self.judge(sound);
         let sound = acked_kept::finish(self);
         self.judge(sound);

@@ -123,7 +123,11 @@ impl World {
         at: WorkerId,
         input: impl FnOnce(&mut Coordinator, &mut dyn Host, &mut Vec<Action>) -> T,
     ) -> T {
-        let clock = broky_group::Clock { now: self.clock(at), unix_ns: self.wall_clock(at) };
+        let clock = broky_group::Clock {
+            now: self.clock(at),
+            unix_ns: self.wall_clock(at),
+            cluster_ns: self.cluster_clock(at),
+        };
         // The first processes store pages, as in a cluster with an older node, unless the seed is even.
         let knows_tables = self.nodes[at.node].life > 1 || self.options.seed.is_multiple_of(2);
         let traffic_bytes = self.checks.coverage.acked * (self.options.payload_bytes + MESSAGE_OVERHEAD_BYTES);
@@ -138,6 +142,7 @@ impl World {
             traffic_bytes,
             at,
             now: clock.now,
+            cluster_ns: clock.cluster_ns,
             time,
             views,
             checks,

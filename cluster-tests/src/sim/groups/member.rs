@@ -270,7 +270,9 @@ impl World {
                 self.checks.groups.note_processed(group, delivery.id.vbucket, delivery.id.offset.0);
                 this.acked.insert(delivery.id);
             }
-            if matches!(decision, Decision::Nack(_)) && this.membership.is_ordered() {
+            // The client library may skip the retry of a message with a time to live.
+            let may_expire = self.checks.has_ttl(delivery.id.vbucket, delivery.id.offset.0);
+            if matches!(decision, Decision::Nack(_)) && this.membership.is_ordered() && !may_expire {
                 self.checks.groups.note_nacked(
                     group,
                     this.join.member_id,

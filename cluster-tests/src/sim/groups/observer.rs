@@ -16,6 +16,8 @@ pub(super) struct Observer<'a> {
     pub(super) at: WorkerId,
     /// The time on the node's own clock.
     pub(super) now: Timestamp,
+    /// The node's cluster clock.
+    pub(super) cluster_ns: i64,
     /// The time of the simulation.
     pub(super) time: Timestamp,
     /// Whether a pause of the worker has just ended, so that its input is unread.
@@ -59,6 +61,7 @@ impl Observer<'_> {
             Step::Started(records) => return self.start(number, records, group),
             Step::Flushed(out) => return self.check_flush(number, out, group),
             Step::Message(incoming) => {
+                self.checks.time_to_live.note_read(incoming);
                 if view.handle_message(incoming) {
                     facts.note_skipped(number, incoming.vbucket, incoming.offset.0..incoming.offset.0 + 1);
                 }
@@ -79,10 +82,20 @@ impl Observer<'_> {
                     SettleKind::AckTo => unreachable!("the client library settles each message on its own"),
                     SettleKind::Ack if has_effect => {
                         view.settle(vbucket, offset);
-                        return facts.check_acked(number, from.epoch, (vbucket, offset));
+                        facts.check_acked(number, from.epoch, (vbucket, offset))?;
+                        // Between two calls, the client library acknowledges the expired messages that it skips.
+                        if !facts.is_settled(number, vbucket, offset.0) {
+                            return self.checks.check_expired(number, vbucket, offset.0);
+                        }
                     }
                     SettleKind::Nack | SettleKind::DeadLetter if has_effect => view.nack(from.member, vbucket, offset),
                     SettleKind::Ack | SettleKind::Nack | SettleKind::DeadLetter | SettleKind::Extend => {}
+                }
+            }
+            Step::Expired(from, vbucket, offset) => {
+                if from.epoch == group.epoch() && view.note_work(self.now, from.member, vbucket, offset) {
+                    view.settle(vbucket, offset);
+                    self.checks.check_expired(number, vbucket, offset.0)?;
                 }
             }
             Step::GapConfirmed(from, vbucket, range) if from.epoch == group.epoch() => {
@@ -149,6 +162,13 @@ impl Observer<'_> {
 
     fn check_flush(&mut self, number: usize, out: &Outbox, group: &Group) -> Result<(), Broken> {
         let view = self.views.get_mut(&number).unwrap();
+        for (vbucket, offset) in view.missing(group) {
+            if self.checks.time_to_live.seems_expired(vbucket, offset, self.cluster_ns) {
+                view.settle(vbucket, offset);
+                self.checks.check_expired(number, vbucket, offset.0)?;
+            }
+        }
+        out.assignments.iter().try_for_each(|it| self.checks.check_fresh(it.vbucket, it.offset.0, self.time))?;
         let (facts, coverage) = (&mut self.checks.groups, &mut self.checks.coverage.groups);
         for assigned in &out.assignments {
             let Assignment { member, vbucket, offset, .. } = assigned;

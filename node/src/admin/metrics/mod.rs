@@ -244,6 +244,11 @@ fn record_cluster(cluster: &ClusterStatus) {
              forget.",
         );
     }
+    let skew = cluster.nodes.iter().find(|node| node.is_me).and_then(|node| node.clock_skew_seconds);
+    seconds("broky_clock_skew_seconds", skew.unwrap_or_default()).help(
+        "By how much the wall clock of this node is ahead of the median of all nodes. Beyond a second in either \
+         direction: synchronize the clocks with NTP.",
+    );
     let ClusterStatus { leaderless, frozen, under_replicated, moving, .. } = cluster;
     let faults =
         [("leaderless", leaderless), ("frozen", frozen), ("under_replicated", under_replicated), ("moving", moving)];

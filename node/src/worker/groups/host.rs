@@ -1,5 +1,6 @@
 //! Answers the questions of a coordinator about its node.
 
+use broky_control::ClusterTime;
 use broky_group::{Clock, Demands, GroupName, Host, Options, Patterns, ShardView};
 
 use crate::backlogs::Hub;
@@ -10,12 +11,13 @@ use crate::worker::peer::replicate::Peers;
 pub(super) struct WorkerHost<'a> {
     pub(super) shard: &'a MappedShard<'a>,
     pub(super) peers: &'a Peers,
+    pub(super) cluster_time: &'a ClusterTime,
     pub(super) hub: &'a Hub,
 }
 
 impl Host for WorkerHost<'_> {
     fn clock(&self) -> Clock {
-        Clock { now: self.peers.now(), unix_ns: now_unix_ns() }
+        Clock { now: self.peers.now(), unix_ns: now_unix_ns(), cluster_ns: self.cluster_time.now_ns() }
     }
 
     fn shard(&self) -> &dyn ShardView {

@@ -151,7 +151,8 @@ impl Driver {
         let Worker { groups, peers, .. } = &*self.0;
         let mut out = groups.spare.take();
         let result = self.look(|shard| {
-            input(&mut groups.coordinator.borrow_mut(), &mut WorkerHost { shard, peers, hub: &groups.hub }, &mut out)
+            let mut host = WorkerHost { shard, peers, cluster_time: &self.0.cluster_time, hub: &groups.hub };
+            input(&mut groups.coordinator.borrow_mut(), &mut host, &mut out)
         });
         out.drain(..).for_each(|action| self.carry_out(action));
         groups.spare.set(out);

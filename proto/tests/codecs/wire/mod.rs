@@ -66,6 +66,7 @@ fn stored() -> impl Strategy<Value = Stored> {
         |(crc32, ts_broker, epoch, vbucket, offset)| Stored {
             crc32,
             ts_broker,
+            ts_cluster: crc32.is_multiple_of(2).then_some(!ts_broker),
             epoch: Epoch(epoch),
             vbucket: VBucketId(vbucket),
             offset: Offset(offset),

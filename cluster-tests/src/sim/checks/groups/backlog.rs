@@ -1,11 +1,24 @@
 //! A group holds each unsettled message that it has read. The only exception is a full backlog with `drop_oldest`, which
-//! may drop messages that no member holds.
+//! may drop messages that no member holds. Expired messages have [their own rule](crate::sim::checks::time_to_live).
 
 use broky_group::Group;
-use broky_proto::id::Offset;
+use broky_proto::id::{Offset, VBucketId};
 use broky_proto::limits::BACKLOG_OVERHEAD_BYTES;
 
 use super::{Broken, Groups, View};
+
+impl View {
+    /// The unsettled messages that no member holds, and that the group has removed.
+    pub(in crate::sim) fn missing(&self, group: &Group) -> Vec<(VBucketId, Offset)> {
+        if self.positions.values().map(|position| position.open.len()).sum::<usize>() == group.stats().messages_held {
+            return Vec::new();
+        }
+        let waiting = self.positions.iter().flat_map(|(vbucket, position)| {
+            position.open.iter().filter(|(_, it)| it.holder.is_none()).map(|(offset, _)| (*vbucket, Offset(*offset)))
+        });
+        waiting.filter(|(vbucket, offset)| !group.is_unsettled(*vbucket, *offset)).collect()
+    }
+}
 
 impl Groups {
     /// Checks the messages that a group holds after a flush, and counts the missing ones as lost. Returns their number.

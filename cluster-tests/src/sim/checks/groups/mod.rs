@@ -128,6 +128,11 @@ impl Groups {
         self.0[group].settled.insert((vbucket, offset));
     }
 
+    /// Whether a member has processed the message, it has expired, or its dead letter is committed.
+    pub(in crate::sim) fn is_settled(&self, group: usize, vbucket: VBucketId, offset: u64) -> bool {
+        self.0[group].settled.contains(&(vbucket, offset))
+    }
+
     /// Notes that the group's coordinator could not read the offsets `from..to`, and received a gap instead.
     pub(in crate::sim) fn note_lost(&mut self, group: usize, vbucket: VBucketId, from: u64, to: u64) {
         self.0[group].lost.push((vbucket, from, to));

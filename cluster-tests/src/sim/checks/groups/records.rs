@@ -1,7 +1,7 @@
 //! The records of a group must not skip an unsettled message. The committed progress may pass a message in these cases
 //! only:
 //!
-//! - A member has processed the message.
+//! - A member has processed the message, or the message has expired.
 //! - The message's dead letter is committed.
 //! - A committed chunk has the message. The message is *saved*.
 //! - The log lost the message before the coordinator could read it.

@@ -1,0 +1,123 @@
+//! Tests of nodes whose wall clocks differ or jump, with default settings. libfaketime shifts the wall clock of a node.
+
+use std::path::PathBuf;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use broky_cluster_tests::launch::NodeSpec;
+
+use crate::cluster::{Cluster, founders};
+use crate::node::{ServedNode, lone_node, serve};
+use crate::process::{Process, command, run, until};
+use crate::subscribers::metric;
+
+const WARNING: &str = "the wall clock of a node differs";
+
+/// A wall clock that a test can set.
+struct WallClock(PathBuf);
+
+impl WallClock {
+    fn new(name: &str, offset: &str) -> Self {
+        let clock = Self(std::env::temp_dir().join(format!("broky-clock-{name}-{}", std::process::id())));
+        clock.set(offset);
+        clock
+    }
+
+    /// Sets the clock to the true time plus `offset`, such as `+30` or `-365d`.
+    fn set(&self, offset: &str) {
+        let new = self.0.with_extension("new");
+        std::fs::write(&new, format!("{offset}\n")).unwrap();
+        std::fs::rename(new, &self.0).unwrap();
+    }
+
+    /// The command of a node with this clock.
+    fn serve(&self, spec: &NodeSpec) -> Command {
+        let mut command = serve(spec);
+        command.env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1").env("FAKETIME_TIMESTAMP_FILE", &self.0);
+        command.env("FAKETIME_NO_CACHE", "1").env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
+        command
+    }
+
+    fn spawn(&self, spec: &NodeSpec) -> ServedNode {
+        ServedNode::of(spec, Process::start(&mut self.serve(spec)))
+    }
+}
+
+impl Drop for WallClock {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_file(&self.0);
+    }
+}
+
+fn retain(node: &ServedNode, key: &str, ttl: &str) {
+    node.run(&["push", key, "--quiet", "--retain", "--ttl", ttl]).finish(format!("{key}\n").as_bytes()).with_code(0);
+}
+
+/// The number of messages that a new subscription gets.
+fn count(node: &ServedNode, pattern: &str, from: &str) -> usize {
+    let ended = node.run(&["sub", pattern, "--quiet", "--from", from, "--until-end"]).wait().with_code(0);
+    String::from_utf8(ended.stdout).unwrap().lines().count()
+}
+
+#[test]
+#[ignore = "needs Debian's package faketime"]
+fn requests_succeed_and_nodes_warn_when_one_clock_is_ahead() {
+    let clock = WallClock::new("ahead", "+30");
+    let spawn =
+        |spec: &NodeSpec| if spec.name.as_deref() == Some("c") { clock.spawn(spec) } else { ServedNode::spawn(spec) };
+    let cluster = Cluster::start_from(&founders(&["a", "b", "c"], &[]), spawn);
+    cluster.until_ready();
+    for (at, node) in cluster.nodes.iter().enumerate() {
+        let pattern = format!("k{at}.*");
+        let responder = Process::start(&mut command(&["reply", &pattern, "--server", &node.address, "--", "cat"]));
+        until("the responder subscribes", || responder.stderr().contains("subscribed to").then_some(()));
+        for (number, asked) in cluster.nodes.iter().cycle().take(12).enumerate() {
+            let request = asked.run(&["request", &format!("k{at}.{number}"), "x", "--timeout", "1"]);
+            assert_eq!(request.wait().with_code(0).stdout, b"x");
+        }
+    }
+    for (node, skew) in cluster.nodes.iter().zip([0.0, 0.0, 30.0]) {
+        until("the node warns", || node.stderr().contains(WARNING).then_some(()));
+        assert_eq!(node.stderr().matches(WARNING).count(), 1, "{}", node.stderr());
+        assert!((metric(&node.admin, "broky_clock_skew_seconds ") - skew).abs() < 0.5);
+        let status = String::from_utf8(run(&["status", "--admin", &node.admin]).with_code(0).stdout).unwrap();
+        assert!(status.contains("c is 30 s ahead of the other nodes"), "{status}");
+    }
+}
+
+#[test]
+#[ignore = "needs Debian's package faketime"]
+fn node_that_restarts_with_a_wrong_clock_expires_nothing() {
+    let specs = founders(&["a", "b", "c"], &[]);
+    let mut cluster = Cluster::start_from(&specs, ServedNode::spawn);
+    cluster.until_ready();
+    (0..8).for_each(|number| retain(&cluster.nodes[0], &format!("k{number}"), "1h"));
+    cluster.kill(0);
+    let clock = WallClock::new("restart", "+365d");
+    cluster.nodes.push(clock.spawn(&specs[0]));
+    cluster.until_ready();
+    for node in &cluster.nodes {
+        assert_eq!((count(node, "k*", "earliest"), count(node, "k*", "latest")), (8, 8));
+    }
+}
+
+#[test]
+#[ignore = "needs Debian's package faketime"]
+fn jump_of_the_wall_clock_changes_no_time_to_live() {
+    for (name, jump) in [("forward", "+365d"), ("back", "-365d")] {
+        let clock = WallClock::new(name, "+0");
+        let node = ServedNode::start_as(&mut clock.serve(&lone_node(&[])));
+        node.groups(&["create", "g", "k*"]).with_code(0);
+        retain(&node, "k.long", "1h");
+        let pushed_at = Instant::now();
+        retain(&node, "k.short", "3s");
+        clock.set(jump);
+        retain(&node, "k.later", "1h");
+        until("the short message has expired", || (count(&node, "k.short", "earliest") == 0).then_some(()));
+        assert!(pushed_at.elapsed() >= Duration::from_secs(3), "{jump}");
+        assert_eq!((count(&node, "k*", "earliest"), count(&node, "k*", "latest")), (2, 2), "{jump}");
+        let jobs = node.run(&["sub", "k*", "--group", "g", "--count", "2"]).wait().with_code(0).stdout;
+        let jobs = String::from_utf8(jobs).unwrap();
+        assert!(jobs.contains("k.long") && jobs.contains("k.later"), "{jump}: {jobs}");
+    }
+}

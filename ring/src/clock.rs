@@ -1,0 +1,131 @@
+//! The *cluster clock*, which measures times to live, and the comparison of the nodes' wall clocks.
+//!
+//! One node stores a message, and any node may decide that it has expired. Wall clocks differ and jump, and a monotonic
+//! clock has a meaning only in its own process. So the nodes share a third clock. It begins at the wall clock of one
+//! process, and then advances by elapsed time only. Nodes pass on its [`Reading`], and the receiver applies two rules:
+//!
+//! 1. Of two clocks, the one that the lower incarnation has begun wins. Incarnations grow across the whole cluster, so a
+//!    process that joins or restarts never imposes its own clock.
+//! 2. Of two readings of one clock, the later one wins, as in Lamport's "Time, Clocks, and the Ordering of Events" (1978).
+//!
+//! **Invariant:** a clock never goes back, and never passes the fastest monotonic clock among the nodes. A delay only makes
+//! a reading earlier, so readings may arrive late, twice, or in any order. The price: a node can lag by the delay of the
+//! quickest reading, plus its drift since then.
+
+use std::collections::BTreeMap;
+
+use broky_proto::id::Incarnation;
+use broky_proto::time::Timestamp;
+
+/// The time on a cluster clock.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Reading {
+    /// The process that has begun the clock.
+    pub origin: Incarnation,
+    /// The time in nanoseconds.
+    pub cluster_ns: i64,
+}
+
+/// One process's copy of the cluster clock.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct ClusterClock {
+    /// The reading at the monotonic time zero. `None` until the process adopts or begins a clock.
+    at_zero: Option<Reading>,
+}
+
+impl ClusterClock {
+    /// The reading at the monotonic time `now`. `None` until the process adopts or begins a clock.
+    #[must_use]
+    pub fn read(self, now: Timestamp) -> Option<Reading> {
+        self.at_zero.map(|zero| Reading { cluster_ns: zero.cluster_ns.saturating_add_unsigned(now.0), ..zero })
+    }
+
+    /// Begins a clock at the wall clock `unix_ns`, unless this process has one. Ask the other nodes for theirs first.
+    pub fn begin(&mut self, now: Timestamp, me: Incarnation, unix_ns: i64) {
+        if self.at_zero.is_none() {
+            self.handle_reading(now, Reading { origin: me, cluster_ns: unix_ns });
+        }
+    }
+
+    /// Aligns the clock with a reading that another node of the cluster has taken before `now`.
+    pub fn handle_reading(&mut self, now: Timestamp, reading: Reading) {
+        let theirs = Reading { cluster_ns: reading.cluster_ns.saturating_sub_unsigned(now.0), ..reading };
+        let rank = |it: Reading| (std::cmp::Reverse(it.origin), it.cluster_ns);
+        if self.at_zero.is_none_or(|ours| rank(theirs) > rank(ours)) {
+            self.at_zero = Some(theirs);
+        }
+    }
+}
+
+/// The *skew* of each node: by how many nanoseconds its wall clock is ahead of the median wall clock. `ahead_ns` says by how
+/// much each wall clock is ahead of the cluster clock.
+///
+/// The cluster clock is no reference, because it may have begun at a wrong wall clock. It only chooses between the two
+/// medians of an even number of nodes.
+#[must_use]
+pub fn skews<Node: Ord + Copy>(ahead_ns: &BTreeMap<Node, i64>) -> BTreeMap<Node, i64> {
+    let mut sorted: Vec<i64> = ahead_ns.values().copied().collect();
+    sorted.sort_unstable();
+    let middle = [sorted.len().saturating_sub(1) / 2, sorted.len() / 2].into_iter().filter_map(|at| sorted.get(at));
+    let Some(median) = middle.min_by_key(|ahead| ahead.unsigned_abs()) else { return BTreeMap::new() };
+    ahead_ns.iter().map(|(node, ahead)| (*node, ahead.saturating_sub(*median))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn reading(origin: u64, cluster_ns: i64) -> Reading {
+        Reading { origin: Incarnation(origin), cluster_ns }
+    }
+
+    /// A clock that the incarnation 5 has begun at the monotonic time 100, with its wall clock at 1,000.
+    fn begun() -> ClusterClock {
+        let mut clock = ClusterClock::default();
+        clock.begin(Timestamp(100), Incarnation(5), 1_000);
+        clock
+    }
+
+    #[test]
+    fn clock_begins_at_the_wall_clock_and_advances_by_elapsed_time() {
+        assert_eq!(ClusterClock::default().read(Timestamp(100)), None);
+        assert_eq!(begun().read(Timestamp(130)), Some(reading(5, 1_030)));
+    }
+
+    #[test]
+    fn process_that_has_adopted_a_clock_begins_none() {
+        let mut clock = ClusterClock::default();
+        clock.handle_reading(Timestamp(0), reading(5, 1_000));
+        clock.begin(Timestamp(10), Incarnation(2), 9_000);
+        assert_eq!(clock.read(Timestamp(10)), Some(reading(5, 1_010)));
+    }
+
+    #[test]
+    fn later_reading_advances_the_clock_and_a_delayed_one_changes_nothing() {
+        let mut clock = begun();
+        clock.handle_reading(Timestamp(200), reading(5, 1_107));
+        clock.handle_reading(Timestamp(300), reading(5, 1_107));
+        assert_eq!(clock.read(Timestamp(300)), Some(reading(5, 1_207)));
+    }
+
+    #[test]
+    fn clock_of_the_lower_incarnation_wins_whatever_it_shows() {
+        for cluster_ns in [i64::MIN / 2, i64::MAX] {
+            let mut clock = begun();
+            clock.handle_reading(Timestamp(200), reading(6, cluster_ns));
+            assert_eq!(clock, begun());
+            clock.handle_reading(Timestamp(200), reading(4, cluster_ns));
+            assert_eq!(clock.read(Timestamp(200)), Some(reading(4, cluster_ns)));
+        }
+    }
+
+    #[test]
+    fn skew_is_measured_against_the_median_wall_clock() {
+        let of = |ahead: &[i64]| skews(&(0..).zip(ahead.iter().copied()).collect()).into_values().collect::<Vec<_>>();
+        assert_eq!(of(&[0, 30, 0]), [0, 30, 0]);
+        assert_eq!(of(&[-30, 0, -30]), [0, 30, 0], "the wrong node has begun the cluster clock");
+        assert_eq!(of(&[0, -30]), [0, -30]);
+        assert_eq!(of(&[365]), [0]);
+        assert!(of(&[]).is_empty());
+    }
+}
