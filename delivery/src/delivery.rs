@@ -182,6 +182,7 @@ impl Delivery {
 
     /// Continues the round in which consumer groups get their cursors. With `is_new`, another round begins or follows.
     pub fn step_round(&mut self, is_new: bool, wake: &mut Vec<SubscriptionId>) {
+        self.feed.shared_cursors = None;
         self.sources.step(is_new, &mut self.readers, wake);
     }
 

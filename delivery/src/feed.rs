@@ -6,6 +6,7 @@ use broky_proto::error::Refusal;
 use broky_proto::id::{Lineage, Offset, VBucketCount, VBucketId};
 use broky_proto::v1::{self, ErrorCode, GapReason};
 use broky_proto::vbucket_map::VBucketMap;
+use bytes::Bytes;
 
 use crate::blocks::{Block, BlockSeq, Blocks};
 use crate::interest::Interest;
@@ -24,6 +25,8 @@ pub struct Feed {
     /// The views of other shards' vbuckets stay empty.
     views: VBucketMap<View>,
     has_others: bool,
+    /// The framed cursors of all vbuckets, and the tail at that time. The sources of one step of a round share them.
+    pub(crate) shared_cursors: Option<(BlockSeq, Bytes)>,
 }
 
 /// How many offsets a client's resume position may be ahead of this shard. The client may have read at a node that got
@@ -33,7 +36,7 @@ const LAG_MAX: u64 = 1 << 24;
 impl Feed {
     pub(crate) fn new(&DeliveryConfig { shard, shards, vbuckets, .. }: &DeliveryConfig) -> Self {
         let views = VBucketMap::new(vbuckets, |_| View::default());
-        Self { blocks: Blocks::default(), shard, shards, vbuckets, views, has_others: false }
+        Self { blocks: Blocks::default(), shard, shards, vbuckets, views, has_others: false, shared_cursors: None }
     }
 
     /// The part of a vbucket that readers can see.

@@ -24,8 +24,8 @@ use crate::subscription::SubscriptionId;
 /// After a round, news waits for this many heartbeat slots per source. So little traffic costs one record in two seconds,
 /// whatever the number of groups.
 const PAUSE_SLOTS: usize = 2 * HEARTBEAT_SLOTS;
-/// One step of a round reaches this many sources, so that their records do not stall the workers.
-const STEP_SOURCES: usize = 128;
+/// Rounds reach this many sources per heartbeat slot. A source costs about 0.2 ms, so rounds take at most an eighth of a core.
+const SOURCES_PER_SLOT: usize = 64;
 
 /// Whether a block has a message other than progress records.
 pub(crate) fn has_news(block: &Block) -> bool {
@@ -52,6 +52,8 @@ pub(crate) struct Sources {
     pub(crate) has_news: bool,
     /// The heartbeat slots since the latest round began.
     slots: usize,
+    /// The sources that rounds have reached in the present slot.
+    reached: usize,
     /// The source at which the present round continues.
     next: Option<SubscriptionId>,
     /// Whether another round is to follow the present one.
@@ -74,6 +76,7 @@ impl Sources {
     /// Counts a heartbeat slot. Returns whether news has waited long enough for a round.
     pub(crate) fn handle_heartbeat(&mut self) -> bool {
         self.slots = self.slots.saturating_add(1);
+        self.reached = 0;
         let has_waited = self.slots >= PAUSE_SLOTS * self.all.len() || Bug::EagerCursors.is_planted();
         self.has_news && has_waited && !self.is_empty()
     }
@@ -86,7 +89,8 @@ impl Sources {
         let first = self.next.or_else(|| std::mem::take(&mut self.is_due).then_some(SubscriptionId::MIN));
         let Some(first) = first else { return };
         let mut rest = self.all.range(first..).copied();
-        for id in rest.by_ref().take(STEP_SOURCES) {
+        for id in rest.by_ref().take(SOURCES_PER_SLOT - self.reached) {
+            self.reached += 1;
             readers.at_mut(id).heartbeats.is_due = true;
             wake.push(id);
         }

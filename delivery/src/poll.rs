@@ -174,8 +174,17 @@ impl Reader<'_> {
         }
         subscription.heartbeats =
             Heartbeats { cursors_at_bytes: self.feed.blocks.bytes_total, ..Heartbeats::default() };
+        let is_shared = subscription.is_source && self.interest.vbuckets.is_none();
+        let tail = self.feed.tail();
+        if let Some((_, framed)) = self.feed.shared_cursors.as_ref().filter(|(at, _)| is_shared && *at == tail) {
+            return Some(framed.clone());
+        }
         let cursors = self.feed.cursors(self.interest, |_, view| view.seen().end());
-        Some(frame::encode(&v1::Delivery { cursors, ..v1::Delivery::default() }))
+        let framed = frame::encode(&v1::Delivery { cursors, ..v1::Delivery::default() });
+        if is_shared {
+            self.feed.shared_cursors = Some((tail, framed.clone()));
+        }
+        Some(framed)
     }
 
     fn poll_feed(&mut self) -> Poll<Framed> {
