@@ -18,7 +18,7 @@ use broky_proto::wire::Fields;
 use crate::blocks::Block;
 use crate::matching::pieces_of;
 use crate::readers::{HEARTBEAT_SLOTS, Readers};
-use crate::records::{is_progress, is_table};
+use crate::records::{answers_round, is_progress};
 use crate::subscription::SubscriptionId;
 
 /// After a round, news waits for this many heartbeat slots per source. So little traffic costs one record in two seconds,
@@ -38,7 +38,7 @@ pub(crate) fn turnover_bytes(block: &Block) -> usize {
     if !block.has_system {
         return block.framed.len() + block.overhead_bytes();
     }
-    let is_answer = |message| Fields::scan(message).is_ok_and(|fields| is_table(fields.key.of(message)));
+    let is_answer = |message| Fields::scan(message).is_ok_and(|fields| answers_round(message, &fields));
     let bytes: usize =
         pieces_of(block).filter(|(_, message)| !is_answer(message)).map(|(_, message)| message.len()).sum();
     if bytes == 0 { 0 } else { bytes + block.overhead_bytes() }

@@ -21,9 +21,9 @@ pub(crate) fn is_progress(key: &[u8]) -> bool {
     split(key).is_some_and(|(_, name)| name.starts_with(b"progress/"))
 }
 
-/// Whether a key is that of the record in which a group stores all its positions at once.
-pub(crate) fn is_table(key: &[u8]) -> bool {
-    split(key).is_some_and(|(_, name)| name == b"progress/table")
+/// Whether a message stores positions that a round of cursors has moved. A group marks such records with a header.
+pub(crate) fn answers_round(message: &[u8], fields: &Fields) -> bool {
+    fields.headers > 0 && is_progress(fields.key.of(message))
 }
 
 /// The group whose saved jobs have this key.

@@ -68,6 +68,9 @@ pub struct Retained {
     by_key: BTreeSet<Keyed>,
     /// The values with a time to live, ordered by their expiry on the cluster clock.
     by_expiry: BTreeSet<(i64, VBucketId, Offset)>,
+    /// The latest reading of this node's cluster clock. The time in a message is no substitute: older nodes put their wall
+    /// clock there.
+    cluster_ns: i64,
     tally: Tally,
 }
 
@@ -78,6 +81,7 @@ impl Retained {
             extents: VBucketMap::new(vbuckets, |_| Extent::default()),
             by_key: BTreeSet::new(),
             by_expiry: BTreeSet::new(),
+            cluster_ns: i64::MIN,
             tally: Tally::default(),
         }
     }
@@ -95,7 +99,7 @@ impl Retained {
             None => {}
         }
         if fields.ttl_ms > 0 {
-            self.expire(fields.ts_cluster);
+            self.expire(self.cluster_ns);
         }
         if fields.payload.len > 0 {
             self.tally.add(message, &fields, stored.len() + VALUE_OVERHEAD_BYTES);
@@ -117,6 +121,7 @@ impl Retained {
 
     /// Frees values that expired before `cluster_ns`, at most `EXPIRED_MAX` per call.
     pub fn expire(&mut self, cluster_ns: i64) {
+        self.cluster_ns = cluster_ns;
         for _ in 0..EXPIRED_MAX {
             let Some(&(_, vbucket, offset)) = self.by_expiry.first().filter(|(at, ..)| *at < cluster_ns) else {
                 return;
@@ -342,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn later_value_frees_expired_ones_but_not_their_replacements() {
+    fn expired_values_are_freed_but_not_their_replacements() {
         let mut retained = Retained::new(VBucketCount::DEFAULT);
         for (offset, ms, key, ttl_ms) in
             [(0, 0, "a", 5), (1, 0, "b", 5), (2, 0, "c", 9), (3, 1, "b", 0), (4, 6, "d", 1)]
@@ -350,6 +355,7 @@ mod tests {
             let message = Message { key: key.into(), payload: "1".into(), ttl_ms, ..Message::default() };
             retained.take(VBUCKET, &stored_at(offset, ms * 1_000_000, &message));
         }
+        retained.expire(6_000_000);
         assert_eq!(offsets(&retained), [2, 3, 4]);
         retained.clear(VBUCKET);
         assert_eq!((retained.by_expiry.len(), retained.bytes()), (0, 0));
@@ -362,7 +368,8 @@ mod tests {
             |key: &'static str, ttl_ms| Message { key: key.into(), payload: "1".into(), ttl_ms, ..Message::default() };
         retained.take(VBUCKET, &stored_at(0, 1, &message("a", 5)));
         retained.take(VBUCKET, &stored_at(1, i64::MAX, &message("b", 0)));
-        assert_eq!(offsets(&retained), [0, 1]);
+        retained.take(VBUCKET, &stored_at(2, i64::MAX, &message("c", 5)));
+        assert_eq!(offsets(&retained), [0, 1, 2]);
     }
 
     #[test]

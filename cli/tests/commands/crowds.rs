@@ -3,8 +3,9 @@
 use broky_client::{Client, Message};
 use serde_json::Value;
 
-use crate::admin::{get, report};
-use crate::cluster::Cluster;
+use crate::admin::{get, report, until_nodes};
+use crate::cluster::{Cluster, founders};
+use crate::jobs::next;
 use crate::node::ServedNode;
 use crate::process::until;
 
@@ -73,8 +74,57 @@ async fn idle_groups_are_small_and_count_towards_the_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_patterns_of_an_idle_group_match_no_earlier_message() {
+    let node = ServedNode::start_with(&FLAGS);
+    let client = with_groups(&node, 30).await;
+    push(&client, (0..20).map(|number| Message::new(format!("refund.{number}"), "old"))).await;
+    client.update_group("g1").patterns(["order.1", "refund.*"]).await.unwrap();
+    push(&client, [Message::new("refund.new", "new")].into_iter()).await;
+    let mut member = client.join_group("g1").await.unwrap();
+    assert_eq!(next(&mut member).await.payload(), b"new");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn groups_that_wait_for_a_dead_node_do_not_hold_up_another_group() {
+    let mut specs = founders(&["a", "b", "c"], &["--replicas", "1", "--min-isr", "1"]);
+    specs.iter_mut().for_each(|spec| spec.workers = Some(1));
+    let mut cluster = Cluster::start_from(&specs, ServedNode::spawn);
+    cluster.until_ready();
+    let client = with_groups(&cluster.nodes[0], 1_100).await;
+    let groups = until_all(cluster.admin(0), 1_100, |_| true);
+    let at_a = groups.iter().filter(|group| group["node"] == "a");
+    let names: Vec<_> = at_a.map(|group| group["name"].as_str().unwrap().to_owned()).collect();
+    assert!(names.len() > 257, "the groups use up the permits");
+    // This group reads only the vbucket of its own records.
+    let (healthy, partition) = (&names[0], format!("!system/group/{}", names[0]));
+    cluster.nodes[0].groups(&["delete", healthy]).with_code(0);
+    client.create_group(healthy, ["pay"]).key_partitions([partition.clone()]).await.unwrap();
+    cluster.kill(2);
+    until_nodes(cluster.admin(0), &[("a", "alive"), ("b", "alive"), ("c", "dead")]);
+    let updates = names[1..].iter().map(|name| client.update_group(name).patterns(["new"]).into_future());
+    assert!(updates.collect::<tokio::task::JoinSet<_>>().join_all().await.iter().all(Result::is_ok));
+    client.update_group(healthy).patterns(["pay", "refund"]).await.unwrap();
+    push(&client, [Message::new("pay", "job").key_partition(partition)].into_iter()).await;
+    let group_has = |condition: &dyn Fn(&Value) -> bool| {
+        report(cluster.admin(0), "/groups")?["groups"].as_array()?.iter().any(condition).then_some(())
+    };
+    until("the job is read", || group_has(&|group| group["backlog_messages"] == 1));
+    until("the cause shows", || group_has(&|group| group["problems"].to_string().contains("not available")));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_groups_report_no_gap_after_a_flood_and_a_failover() {
-    let mut cluster = Cluster::start(&["a", "b", "c"]);
+    check_failover_after_flood(Cluster::start(&["a", "b", "c"])).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idle_groups_report_no_gap_when_they_continue_at_a_smaller_node() {
+    let mut specs = founders(&["a", "b", "c"], &[]);
+    specs[..2].iter_mut().for_each(|spec| spec.memory = Some("1GiB".to_owned()));
+    check_failover_after_flood(Cluster::start_from(&specs, ServedNode::spawn)).await;
+}
+
+async fn check_failover_after_flood(mut cluster: Cluster) {
     cluster.until_replicated();
     let client = with_groups(&cluster.nodes[1], 60).await;
     let payload = bytes::Bytes::from(vec![b'x'; 100_000]);
@@ -82,7 +132,7 @@ async fn idle_groups_report_no_gap_after_a_flood_and_a_failover() {
         push(&client, (0..20).map(|number| Message::new(format!("other.{round}.{number}"), payload.clone()))).await;
     }
     let admin = cluster.admin(1).to_owned();
-    assert!(metric(&cluster.nodes[1], "broky_log_evicted_messages_total") > 0);
+    assert!(metric(&cluster.nodes[2], "broky_log_evicted_messages_total") > 0);
     until_all(&admin, 60, |group| group["is_stored"] == true);
     cluster.kill(0);
     until_all(&admin, 60, |group| group["node"] != "a");

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use broky_client::{Client, GroupEvent, GroupMember, GroupMessage, GroupMode, Message};
 use broky_cluster_tests::wait::in_time;
 use rustix::process::Signal;
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::admin::report;
@@ -27,7 +28,7 @@ fn jobs(numbers: std::ops::Range<u32>) -> impl Iterator<Item = Message> {
     numbers.map(|number| Message::new("job", number.to_string()))
 }
 
-async fn next(member: &mut GroupMember) -> GroupMessage {
+pub(crate) async fn next(member: &mut GroupMember) -> GroupMessage {
     match in_time("a job", member.next()).await {
         Some(Ok(GroupEvent::Message(job))) => job,
         other => panic!("{other:?}"),
@@ -144,7 +145,8 @@ async fn member_skips_the_jobs_that_expire_while_they_wait_in_it() {
 }
 
 /// Eight members take one job each. Then the coordinator pauses until `resume_when` returns, and they acknowledge meanwhile.
-async fn ack_during_a_pause(coordinator: &ServedNode, resume_when: impl AsyncFnOnce()) -> (Client, Vec<GroupMember>) {
+/// Then they go on working, because an ack can get lost with its connection, and another member then gets that job.
+async fn ack_during_a_pause(coordinator: &ServedNode, resume_when: impl AsyncFnOnce()) -> (Client, JoinSet<()>) {
     let client = connect(coordinator).await;
     let mut members = Vec::new();
     for _ in 0..8 {
@@ -160,7 +162,14 @@ async fn ack_during_a_pause(coordinator: &ServedNode, resume_when: impl AsyncFnO
     running.into_iter().for_each(GroupMessage::ack);
     resume_when().await;
     coordinator.process.signal(Signal::CONT);
-    (client, members)
+    let keep_working = |mut member: GroupMember| async move {
+        while let Some(Ok(event)) = member.next().await {
+            if let GroupEvent::Message(job) = event {
+                job.ack();
+            }
+        }
+    };
+    (client, members.into_iter().map(keep_working).collect())
 }
 
 /// Waits until the group has settled all jobs. Then checks that the log has no dead letter.

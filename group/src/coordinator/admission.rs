@@ -2,9 +2,10 @@
 //!
 //! After a failover, thousands of groups can open their subscriptions at old positions. Until it has caught up, each
 //! subscription needs tables of all vbuckets, and searches the log. So the groups wait for a *permit*. Permits come in
-//! batches, because subscriptions that are open at the same time share one search. Groups with members come first.
+//! batches, because subscriptions that are open at the same time share one search. Groups with members come first. Otherwise
+//! the groups keep their order of arrival, so those that fail again and again do not hold up the others.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::action::SlotKey;
 
@@ -22,8 +23,10 @@ pub(super) enum Need {
 pub(super) struct Admission {
     /// This many groups catch up at a time.
     batch_max: usize,
-    /// The groups that wait. The flag is true for a group without members.
-    queue: BTreeSet<(bool, SlotKey)>,
+    /// The groups that wait, by their ticket. The flag is true for a group without members.
+    queue: BTreeSet<(bool, u64, SlotKey)>,
+    tickets: BTreeMap<SlotKey, u64>,
+    last_ticket: u64,
     catching_up: BTreeSet<SlotKey>,
     /// Whether groups were left in the queue after the latest batch.
     is_congested: bool,
@@ -31,16 +34,25 @@ pub(super) struct Admission {
 
 impl Admission {
     pub(super) fn new(batch_max: usize) -> Self {
-        Self { batch_max, queue: BTreeSet::new(), catching_up: BTreeSet::new(), is_congested: false }
+        let (queue, tickets, catching_up) = Default::default();
+        Self { batch_max, queue, tickets, last_ticket: 0, catching_up, is_congested: false }
     }
 
     pub(super) fn note(&mut self, key: SlotKey, need: Need) {
-        self.queue.remove(&(false, key));
-        self.queue.remove(&(true, key));
+        let ticket = self.tickets.remove(&key);
+        if let Some(ticket) = ticket {
+            self.queue.remove(&(false, ticket, key));
+            self.queue.remove(&(true, ticket, key));
+        }
         self.catching_up.remove(&key);
         match need {
             Need::None => {}
-            Need::Permit { has_members } => _ = self.queue.insert((!has_members, key)),
+            Need::Permit { has_members } => {
+                self.last_ticket += 1;
+                let ticket = ticket.unwrap_or(self.last_ticket);
+                self.tickets.insert(key, ticket);
+                self.queue.insert((!has_members, ticket, key));
+            }
             Need::Time => _ = self.catching_up.insert(key),
         }
     }
@@ -57,7 +69,8 @@ impl Admission {
             return Vec::new();
         }
         let queue = std::iter::from_fn(|| self.queue.pop_first());
-        let batch: Vec<_> = queue.take(self.batch_max - self.catching_up.len()).map(|(_, key)| key).collect();
+        let batch: Vec<_> = queue.take(self.batch_max - self.catching_up.len()).map(|(.., key)| key).collect();
+        batch.iter().for_each(|key| _ = self.tickets.remove(key));
         self.catching_up.extend(&batch);
         self.is_congested = !self.queue.is_empty();
         batch
@@ -79,6 +92,17 @@ mod tests {
         admission.note(SlotKey(192), Need::None);
         let batch = admission.take_batch();
         assert_eq!((batch.len(), batch[0]), (193, SlotKey(999)));
+    }
+
+    #[test]
+    fn group_that_asks_again_comes_after_those_that_wait() {
+        let (mut admission, need) = (Admission::new(1), Need::Permit { has_members: false });
+        (0..3).for_each(|key| admission.note(SlotKey(key), need));
+        for key in [0, 1, 2, 0].map(SlotKey) {
+            assert_eq!(admission.take_batch(), [key]);
+            admission.note(key, need);
+            admission.note(SlotKey(2), need);
+        }
     }
 
     #[test]

@@ -25,10 +25,12 @@ use super::source::Source;
 use super::store::Batch;
 use crate::change::Seek;
 use crate::group::Group;
-use crate::options::Start;
+use crate::options::{Options, Start};
 
 /// A change fails when it takes longer.
 const TIMEOUT: Duration = Duration::from_secs(15);
+/// An update of the patterns waits this long for fresh cursors. A group that has stopped reading gets none.
+const CURSORS_WAIT: Duration = Duration::from_secs(2);
 
 /// The oldest messages of the cluster.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -44,6 +46,9 @@ pub struct Starts {
 pub(super) struct Changes(BTreeMap<CallId, (Timestamp, Awaited)>);
 
 enum Awaited {
+    /// An update waits until the old patterns have moved the positions to the present. The cursors of an idle group can be
+    /// hours old, and the new patterns would match the messages since then.
+    Cursors { change: Change, until: Timestamp },
     /// A seek waits for the first delivery of a subscription, which has its positions.
     Positions { source: Source, keeps_from: Option<i64> },
     /// A seek into the past waits for the starts of the leaders' logs. This node does not know where a relayed vbucket starts.
@@ -51,6 +56,12 @@ enum Awaited {
     Starts(Seek),
     /// The group has changed. `note` is a text for the client.
     Commit { batch: Batch, note: String },
+}
+
+impl Awaited {
+    fn commit_of(group: &Group) -> Self {
+        Self::Commit { batch: Batch::next_of(group), note: String::new() }
+    }
 }
 
 impl Changes {
@@ -68,7 +79,16 @@ impl Changes {
             Kind::Create => {
                 running.group.options().check_same(&change.stated).map_err(|it| of_options(&cx.site.name, &it))?;
             }
-            Kind::Update => update(cx, running, &change)?,
+            Kind::Update => {
+                let options = updated(cx, running.group.options(), &change)?;
+                if options.patterns() != running.group.options().patterns() {
+                    running.source.reopen(cx);
+                    let until = cx.now().plus(CURSORS_WAIT);
+                    self.0.insert(call, (since.plus(TIMEOUT), Awaited::Cursors { change, until }));
+                    return Ok(());
+                }
+                update(cx, running, options)?;
+            }
             Kind::Seek { keeps_from } => {
                 let mut source = Source::default();
                 let start = if keeps_from.is_some() { Start::Earliest } else { Start::Live };
@@ -77,9 +97,21 @@ impl Changes {
                 return Ok(());
             }
         }
-        let commit = Awaited::Commit { batch: Batch::next_of(&running.group), note: String::new() };
-        self.0.insert(call, (since.plus(TIMEOUT), commit));
+        self.0.insert(call, (since.plus(TIMEOUT), Awaited::commit_of(&running.group)));
         Ok(())
+    }
+
+    /// Applies the updates that need no longer wait for cursors. Call this before the group's turn.
+    pub(super) fn apply_updates(&mut self, cx: &mut Context<'_>, running: &mut Running) {
+        let (now, has_cursors) = (cx.now(), running.source.has_caught_up());
+        for call in self.0.keys().copied().collect::<Vec<_>>() {
+            if let Some((_, Awaited::Cursors { change, until })) = self.0.get(&call)
+                && (has_cursors || *until <= now)
+            {
+                let done = updated(cx, running.group.options(), change).and_then(|new| update(cx, running, new));
+                self.advance(cx, call, done.map(|()| Awaited::commit_of(&running.group)));
+            }
+        }
     }
 
     pub(super) fn handle_delivery(
@@ -91,7 +123,7 @@ impl Changes {
     ) {
         let found = self.0.iter_mut().find_map(|(call, (_, awaited))| match awaited {
             Awaited::Positions { source, keeps_from } if source.id() == Some(id) => Some((*call, *keeps_from, source)),
-            Awaited::Positions { .. } | Awaited::Starts(_) | Awaited::Commit { .. } => None,
+            Awaited::Cursors { .. } | Awaited::Positions { .. } | Awaited::Starts(_) | Awaited::Commit { .. } => None,
         });
         let Some((call, keeps_from, source)) = found else { return };
         source.close(cx);
@@ -138,13 +170,17 @@ impl Changes {
                     cx.save_definition();
                     cx.out.extend([Action::Respond(call, frame::encode(&response)), Action::End(call, None)]);
                 }
-                Awaited::Positions { .. } | Awaited::Starts(_) | Awaited::Commit { .. } => {
+                Awaited::Cursors { .. } | Awaited::Positions { .. } | Awaited::Starts(_) | Awaited::Commit { .. } => {
                     let late = format!("the change is not committed after {TIMEOUT:?}, and may still take effect");
                     fail(cx, call, awaited, cx.refusal(ErrorCode::TimedOut, late));
                 }
             }
         }
-        self.0.values().map(|(until, _)| *until).min()
+        let due = |(deadline, awaited): &(Timestamp, Awaited)| match awaited {
+            Awaited::Cursors { until, .. } => *until.min(deadline),
+            Awaited::Positions { .. } | Awaited::Starts(_) | Awaited::Commit { .. } => *deadline,
+        };
+        self.0.values().map(due).min()
     }
 
     pub(super) fn end(&mut self, cx: &mut Context<'_>, refusal: &Refusal) {
@@ -169,8 +205,8 @@ fn fail(cx: &mut Context<'_>, call: CallId, awaited: Awaited, refusal: Refusal) 
     cx.out.push(Action::End(call, Some(refusal)));
 }
 
-fn update(cx: &mut Context<'_>, running: &mut Running, change: &Change) -> Result<(), Refusal> {
-    let before = running.group.options();
+/// The options that an update results in.
+fn updated(cx: &mut Context<'_>, before: &Options, change: &Change) -> Result<Options, Refusal> {
     let mut options = define(cx, before, &change.stated)?;
     if options.key_partitions.is_empty() {
         options.key_partitions.clone_from(&before.key_partitions);
@@ -179,6 +215,11 @@ fn update(cx: &mut Context<'_>, running: &mut Running, change: &Change) -> Resul
     if options.backlog_bytes_max() != before.backlog_bytes_max() {
         check_backlog_max(cx, &options)?;
     }
+    Ok(options)
+}
+
+fn update(cx: &mut Context<'_>, running: &mut Running, options: Options) -> Result<(), Refusal> {
+    let before = running.group.options();
     if options == *before {
         return Ok(());
     }

@@ -53,7 +53,7 @@ impl Positions {
     pub(super) fn take_records(&mut self, group: &Group, knows_tables: bool, out: &mut Outbox) -> Vec<BacklogRecord> {
         let mut changed = std::mem::take(&mut out.progress);
         changed.sort_unstable_by_key(|(id, _)| *id);
-        let uses_table = std::mem::take(&mut out.has_cursors) && (knows_tables || self.has_table);
+        let uses_table = out.has_cursors && (knows_tables || self.has_table);
         let changed_pages: BTreeSet<u16> = changed.iter().map(|(id, _)| page_of(*id)).collect();
         let mut changed = changed.into_iter().peekable();
         let ids = group.vbuckets.ids().filter(|id| uses_table || changed_pages.contains(&page_of(*id)));

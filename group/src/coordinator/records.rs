@@ -14,6 +14,9 @@
 //! All records of a group have the key_partition `!system/group/NAME`, so they are in one log, in order. In each push,
 //! the roster comes after the positions. So a coordinator that finds a roster also finds a position for each vbucket
 //! that the group reads.
+//!
+//! Positions that cursors have moved have the header `cursors`. The nodes do not count these records as traffic, or each round
+//! of cursors could cause the next one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -111,12 +114,15 @@ pub(super) fn take_requests(
     out: &mut Outbox,
 ) -> Vec<Bytes> {
     let named = |BacklogRecord { name, payload }| record(group, &name, payload);
+    let mark = std::mem::take(&mut out.has_cursors).then(|| ("cursors".to_owned(), Bytes::new()));
+    let marked = |record| Message { headers: mark.iter().cloned().collect(), ..named(record) };
     let of_clock = |Elapsed { unix_ns, idle }| {
         let idle_ms = idle.as_millis().try_into().unwrap_or(u64::MAX);
         record(group, CLOCK, ClockRecord { unix_ns, idle_ms }.encode_to_vec().into())
     };
     let messages = (out.elapsed.take().map(of_clock).into_iter())
-        .chain(out.saved.drain(..).chain(positions).map(named))
+        .chain(out.saved.drain(..).map(named))
+        .chain(positions.into_iter().map(marked))
         .chain(out.roster.take().map(|roster| record(group, ROSTER, roster.encode().into())))
         .chain(out.settled.drain(..).map(named));
     let (mut requests, mut bytes) = (Vec::<PushRequest>::new(), 0);
@@ -227,6 +233,18 @@ mod tests {
         assert_eq!(keys, ["!system/group/g/progress/31", "!system/group/g/roster"]);
         assert!(request.messages.iter().all(|message| message.retain && message.key_partition == "!system/group/g"));
         assert!(take_requests(&group, Vec::new(), 1 << 20, &mut out).is_empty());
+    }
+
+    #[test]
+    fn only_the_positions_of_a_round_have_a_header() {
+        let mut out = Outbox { has_cursors: true, ..Outbox::default() };
+        for expected in [[1, 0], [0, 0]] {
+            out.roster = Some(Roster::default());
+            let positions = vec![BacklogRecord { name: "progress/0".to_owned(), payload: "1".into() }];
+            let request = take_requests(&GroupName::new("g").unwrap(), positions, 1 << 20, &mut out).remove(0);
+            let messages = PushRequest::decode(request).unwrap().messages;
+            assert_eq!(messages.iter().map(|message| message.headers.len()).collect::<Vec<_>>(), expected);
+        }
     }
 
     #[test]

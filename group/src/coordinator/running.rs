@@ -158,7 +158,7 @@ impl Running {
 
     /// Whether the group has nothing to watch or report until its next input.
     fn is_settled(&self) -> bool {
-        self.source.has_begun() && self.need() == Need::None && self.problems.is_empty() && !self.share.has_demand()
+        self.source.has_caught_up() && self.problems.is_empty() && !self.share.has_demand()
     }
 
     fn flush(&mut self, cx: &mut Context<'_>) {
@@ -177,7 +177,7 @@ impl Running {
         let facts = Facts {
             backlog_bytes_max: backlog_bytes_max(cx.settings, self.group.options()),
             may_save,
-            is_reading: self.source.has_begun() || matches!(self.need(), Need::Permit { .. }),
+            is_reading: self.source.is_healthy(),
             dead_letter_failure: self.dead_letters.failure.as_deref(),
         };
         self.problems.check(cx, &self.group, &facts);

@@ -14,7 +14,7 @@ use crate::options::{Options, Start};
 
 /// The minimum time between two attempts to open the subscription.
 const REOPEN_PERIOD: Duration = Duration::from_millis(100);
-/// A subscription that has not caught up after this time no longer delays the subscriptions of other groups.
+/// A subscription that has not begun, or not caught up, after this time no longer delays the subscriptions of other groups.
 const CATCH_UP_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
@@ -25,6 +25,8 @@ pub(super) struct Source {
     is_reading: bool,
     /// Whether the first delivery has confirmed the subscription.
     has_begun: bool,
+    /// Whether the previous subscription has not begun in time.
+    was_late: bool,
     reopen_at: Timestamp,
     permit: Permit,
 }
@@ -36,6 +38,10 @@ enum Permit {
     None,
     Wanted,
     Granted,
+    /// The subscription is open, and has not begun.
+    Opening {
+        until: Timestamp,
+    },
     /// The subscription has begun. It has caught up when it has sent this many further cursors.
     InUse {
         cursors: usize,
@@ -52,6 +58,16 @@ impl Source {
         self.has_begun
     }
 
+    /// Whether the subscription has begun, or waits only for other groups.
+    pub(super) fn is_healthy(&self) -> bool {
+        self.has_begun || self.permit == Permit::Wanted && !self.was_late
+    }
+
+    /// Whether the subscription has begun, and has sent fresh cursors or used up its time for that.
+    pub(super) fn has_caught_up(&self) -> bool {
+        self.has_begun && self.permit == Permit::None
+    }
+
     /// Opens a subscription whose first delivery has the positions of `start`, and requests that delivery.
     pub(super) fn open_at(&mut self, cx: &mut Context<'_>, options: &Options, start: Start) {
         let start = match start {
@@ -65,7 +81,7 @@ impl Source {
         match self.permit {
             Permit::None => Need::None,
             Permit::Wanted => Need::Permit { has_members },
-            Permit::Granted | Permit::InUse { .. } => Need::Time,
+            Permit::Granted | Permit::Opening { .. } | Permit::InUse { .. } => Need::Time,
         }
     }
 
@@ -81,11 +97,11 @@ impl Source {
         self.is_reading = false;
         self.has_begun = true;
         self.permit = match self.permit {
-            Permit::Granted => Permit::InUse { cursors: received, until: now.plus(CATCH_UP_MAX) },
+            Permit::Opening { .. } => Permit::InUse { cursors: received, until: now.plus(CATCH_UP_MAX) },
             Permit::InUse { cursors, until } if received < cursors => {
                 Permit::InUse { cursors: cursors - received, until }
             }
-            Permit::None | Permit::Wanted | Permit::InUse { .. } => Permit::None,
+            Permit::None | Permit::Wanted | Permit::Granted | Permit::InUse { .. } => Permit::None,
         };
     }
 
@@ -102,8 +118,14 @@ impl Source {
 
     /// Opens the subscription, or requests its next delivery. Returns the time of the next attempt to open it.
     pub(super) fn turn(&mut self, cx: &mut Context<'_>, group: &Group) -> Option<Timestamp> {
-        if matches!(self.permit, Permit::InUse { until, .. } if until <= cx.now()) {
-            self.permit = Permit::None;
+        match self.permit {
+            Permit::InUse { until, .. } if until <= cx.now() => self.permit = Permit::None,
+            // A vbucket is not available. The group queues again, because each open subscription takes memory.
+            Permit::Opening { until } if until <= cx.now() => {
+                self.close(cx);
+                self.was_late = true;
+            }
+            Permit::None | Permit::Wanted | Permit::Granted | Permit::Opening { .. } | Permit::InUse { .. } => {}
         }
         match self.id {
             None if cx.now() < self.reopen_at => return Some(self.reopen_at),
@@ -129,6 +151,7 @@ impl Source {
         let resume =
             v1::Resume { cluster_id, cursors: group.positions().map(cursor).collect(), ..v1::Resume::default() };
         self.open(cx, group.options(), start::Start::Resume(resume));
+        self.permit = Permit::Opening { until: cx.now().plus(CATCH_UP_MAX) };
     }
 
     fn open(&mut self, cx: &mut Context<'_>, options: &Options, start: start::Start) {
@@ -142,6 +165,6 @@ impl Source {
         let id = SourceId(cx.next_id());
         cx.out.extend([Action::Open(id, Box::new(open)), Action::Read(id)]);
         let reopen_at = cx.now().plus(REOPEN_PERIOD);
-        *self = Self { id: Some(id), is_reading: true, has_begun: false, reopen_at, permit: self.permit };
+        *self = Self { id: Some(id), is_reading: true, reopen_at, ..Self::default() };
     }
 }

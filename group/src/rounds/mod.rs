@@ -45,7 +45,8 @@ pub struct Grant {
 pub struct Answer {
     /// For each group: the bytes that its gate has admitted since the previous round.
     admitted: BTreeMap<String, u64>,
-    room: NodeRoom,
+    /// The node's memory for groups.
+    pub room: NodeRoom,
     /// The highest version of records that the node reads. Broky 0.3 sends none.
     #[serde(default)]
     pub records_version: u32,

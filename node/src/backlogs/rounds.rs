@@ -1,14 +1,14 @@
 //! Sends the demands of this node's groups to each living node, this one included.
 //!
 //! Each node has a task of its own, so a silent node delays no other one. A node whose groups keep up, and do not reject,
-//! sends one round to each node, to learn that all are upgraded. After that it sends nothing.
+//! sends one round to each node, to learn its version and its memory. After that it sends nothing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use broky_group::TABLE_VERSION;
+use broky_group::{Answer, TABLE_VERSION};
 use broky_proto::id::Member;
 use tokio::sync::mpsc;
 
@@ -16,6 +16,7 @@ use crate::admin::Admin;
 use crate::admin::report::Question;
 use crate::group_host::holds_copy;
 use crate::task::AbortOnDrop;
+use crate::worker::ToWorker;
 
 /// The shortest pause between two rounds to one node.
 const PAUSE: Duration = Duration::from_millis(8);
@@ -30,9 +31,9 @@ const RETRY_MAX: Duration = Duration::from_secs(1);
 pub(super) async fn keep_exchanging(admin: &Arc<Admin>) {
     // The wait cannot fail, because the hub has the sender.
     let _ = admin.hub.is_wanted.subscribe().wait_for(|is_wanted| *is_wanted).await;
-    // Each task sends its member once, with the version of the records that the member reads.
+    // Each task passes on the first answer of its member.
     let (answered, mut answers) = mpsc::unbounded_channel();
-    let (mut maps, mut tasks) = (admin.control.map(), BTreeMap::<Member, (AbortOnDrop, Option<u32>)>::new());
+    let (mut maps, mut tasks) = (admin.control.map(), BTreeMap::<Member, (AbortOnDrop, Option<Answer>)>::new());
     loop {
         let map = maps.borrow_and_update().clone();
         tasks.retain(|member, _| map.is_alive(*member));
@@ -40,23 +41,31 @@ pub(super) async fn keep_exchanging(admin: &Arc<Admin>) {
             let start = || (AbortOnDrop(tokio::spawn(exchange(admin.clone(), member, answered.clone()))), None);
             tasks.entry(member).or_insert_with(start);
         }
-        if !tasks.is_empty() && tasks.values().all(|(_, version)| version.is_some()) {
+        let known = || tasks.values().filter_map(|(_, answer)| answer.as_ref());
+        if !tasks.is_empty() && known().count() == tasks.len() {
             admin.hub.is_upgraded.send_replace(true);
             // A dead node may return with an older version.
-            let current = tasks.values().filter(|(_, version)| *version >= Some(TABLE_VERSION));
+            let current = known().filter(|answer| answer.records_version >= TABLE_VERSION);
             admin.hub.knows_tables.fetch_or(current.count() == map.nodes().count(), Ordering::Relaxed);
+        }
+        let smallest = known().map(|answer| answer.room.memory_bytes).min();
+        if let Some((bytes, inbox)) = smallest.zip(admin.inboxes.get().and_then(|all| all.first())) {
+            // The send fails only when the node stops.
+            let _ = inbox.send(ToWorker::SmallestMemory(bytes));
         }
         tokio::select! {
             Ok(()) = maps.changed() => {}
-            Some((member, version)) = answers.recv() => {
-                tasks.get_mut(&member).into_iter().for_each(|task| task.1 = Some(version));
+            Some((member, answer)) = answers.recv() => {
+                if let Some(task) = tasks.get_mut(&member) {
+                    task.1 = Some(answer);
+                }
             }
         }
     }
 }
 
 /// Sends rounds to one process.
-async fn exchange(admin: Arc<Admin>, member: Member, answered: mpsc::UnboundedSender<(Member, u32)>) {
+async fn exchange(admin: Arc<Admin>, member: Member, answered: mpsc::UnboundedSender<(Member, Answer)>) {
     let (mut wanted, mut answered, mut pause) = (admin.hub.is_wanted.subscribe(), Some(answered), PAUSE);
     loop {
         wanted.mark_unchanged();
@@ -76,7 +85,7 @@ async fn exchange(admin: Arc<Admin>, member: Member, answered: mpsc::UnboundedSe
         admin.hub.demands().handle_answer(member.node, &answer, |vbucket, node| holds_copy(&map, vbucket, node));
         if let Some(answered) = answered.take() {
             // The send fails only when the node stops.
-            let _ = answered.send((member, answer.records_version));
+            let _ = answered.send((member, answer));
         }
         pause = PAUSE;
         tokio::time::sleep(PAUSE).await;

@@ -59,6 +59,8 @@ pub(crate) enum ToWorker {
     ChangeGroup { change: Box<GroupChange>, answer: oneshot::Sender<Result<ConsumeResponse, Refusal>> },
     /// Report the node's memory for groups.
     GroupRoom(oneshot::Sender<NodeRoom>),
+    /// The least `--memory` among the living nodes.
+    SmallestMemory(usize),
     /// Report the options of the groups whose records this worker holds, each with the lineage of their vbucket.
     Definitions(oneshot::Sender<Vec<(GroupName, Lineage, Options)>>),
     /// Limit pushes by these gates from now on.
@@ -160,6 +162,7 @@ impl Worker {
                 ToWorker::ChangeGroup { change, answer } => reply(answer, Groups::of(self).pass_change(*change)),
                 ToWorker::GroupRoom(answer) => drop(answer.send(Groups::of(self).room())),
                 ToWorker::Definitions(answer) => drop(answer.send(Groups::of(self).definitions())),
+                ToWorker::SmallestMemory(bytes) => self.shard.read().set_smallest_memory(bytes),
                 ToWorker::Gates(gates) => self.shard.write().set_gates(gates),
                 ToWorker::Publish(request) => drop(spawn_local(self.clone().publish(request))),
                 ToWorker::Stop => return,

@@ -35,6 +35,8 @@ struct Turnover {
     /// How often the node's log has been replaced, with 32 bits after the point.
     logs: AtomicU64,
     requests: AtomicU64,
+    /// The least memory among the nodes of the cluster, in bytes. 0 while it is unknown.
+    smallest_bytes: AtomicUsize,
 }
 
 /// The memory is below the minimum. Nothing was started; give the node more memory.
@@ -151,10 +153,17 @@ impl Budget {
         Stamp(self.closed.fetch_add(1, Relaxed) + 1)
     }
 
-    /// Counts new blocks of this size, while the node keeps `kept_bytes` that it cannot evict.
+    /// Counts new blocks of this size, while the node keeps `kept_bytes` that it cannot evict. The measure is the log of the
+    /// smallest node, because a group can continue there.
     pub(crate) fn add_turnover(&self, bytes: usize, kept_bytes: usize) {
-        let log_bytes = self.target_bytes().saturating_sub(kept_bytes).max(self.limit_bytes / 8);
+        let smallest = Some(self.turnover.smallest_bytes.load(Relaxed)).filter(|it| (1..self.limit_bytes).contains(it));
+        let (limit, target) = smallest.map_or((self.limit_bytes, self.target_bytes()), |it| (it, it - it / 8));
+        let log_bytes = target.saturating_sub(kept_bytes).max(limit.div_ceil(8));
         self.turnover.logs.fetch_add(((bytes as u64) << 32) / log_bytes as u64, Relaxed);
+    }
+
+    pub(crate) fn set_smallest(&self, limit_bytes: usize) {
+        self.turnover.smallest_bytes.store(limit_bytes, Relaxed);
     }
 
     pub(crate) fn request_round(&self) {

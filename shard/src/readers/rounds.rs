@@ -3,7 +3,7 @@
 //! A stored position must not lie behind evicted messages. Any shard's traffic evicts the blocks of all shards, so the node's
 //! [`Budget`](crate::Budget) counts the *turnover* of the whole log. A *round* of cursors begins in three cases:
 //!
-//! - A quarter of this node's log has been replaced. The node also reports that to the nodes that it relays to.
+//! - New blocks would fill a quarter of the smallest node's log. The node also reports that to the nodes that it relays to.
 //! - Another node reports this.
 //! - News has waited for long.
 //!
@@ -27,6 +27,11 @@ pub(crate) struct Rounds {
 }
 
 impl Shard {
+    /// Tells all shards of the node the least `--memory` among the nodes of the cluster.
+    pub fn set_smallest_memory(&self, bytes: usize) {
+        self.config.memory.set_smallest(bytes);
+    }
+
     /// Call this after a new block. A flood can replace the whole log between two heartbeats.
     pub(crate) fn count_turnover(&mut self, out: &mut Outbox) {
         if self.report_turnover(self.config.memory.share_bytes() / STEPS) {

@@ -86,10 +86,12 @@ fn progress_records_count_when_they_add_up_to_a_quarter_of_the_log() {
 
 #[test]
 fn answers_to_a_round_cause_no_further_round() {
-    for node in [LEADER, OTHER] {
+    for (node, name) in [(LEADER, "progress/table"), (OTHER, "progress/table"), (LEADER, "progress/0")] {
         let mut source = Source::live(node);
-        (0..8).for_each(|_| drop(source.pair.push(vec![record("g", "progress/table", MEMORY_BYTES / 16)])));
-        assert_eq!(source.after(LONG), [], "at node {node}");
+        let mut answer = record("g", name, MEMORY_BYTES / 16);
+        answer.headers.insert("cursors".to_owned(), bytes::Bytes::new());
+        (0..8).for_each(|_| drop(source.pair.push(vec![answer.clone()])));
+        assert_eq!(source.after(LONG), [], "{name} at node {node}");
     }
 }
 

@@ -56,6 +56,7 @@ impl World {
             delay_mean_us,
             stalls_per_mille,
             drift_ppm,
+            idle_groups: 0,
             ..options
         })
     }
