@@ -100,7 +100,7 @@ async fn groups_that_wait_for_a_dead_node_do_not_hold_up_another_group() {
     cluster.nodes[0].groups(&["delete", healthy]).with_code(0);
     client.create_group(healthy, ["pay"]).key_partitions([partition.clone()]).await.unwrap();
     cluster.kill(2);
-    until_nodes(cluster.admin(0), &[("a", "alive"), ("b", "alive"), ("c", "dead")]);
+    until_nodes(cluster.admin(0), &[("a", "alive"), ("b", "alive"), ("c", "fenced")]);
     let updates = names[1..].iter().map(|name| client.update_group(name).patterns(["new"]).into_future());
     assert!(updates.collect::<tokio::task::JoinSet<_>>().join_all().await.iter().all(Result::is_ok));
     client.update_group(healthy).patterns(["pay", "refund"]).await.unwrap();
