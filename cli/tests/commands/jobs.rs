@@ -145,7 +145,7 @@ async fn member_skips_the_jobs_that_expire_while_they_wait_in_it() {
 }
 
 /// Eight members take one job each. Then the coordinator pauses until `resume_when` returns, and they acknowledge meanwhile.
-/// Then they go on working, because an ack can get lost with its connection, and another member then gets that job.
+/// Afterwards they acknowledge each job, because an ack can get lost with its connection. Another member then receives that job.
 async fn ack_during_a_pause(coordinator: &ServedNode, resume_when: impl AsyncFnOnce()) -> (Client, JoinSet<()>) {
     let client = connect(coordinator).await;
     let mut members = Vec::new();
