@@ -56,7 +56,7 @@ pub(in crate::sim) struct View {
     /// a joining member can keep messages that it got from the previous coordinator. `None` once no member is missing,
     /// or the deadline has passed.
     awaited: Option<(Vec<MemberId>, Timestamp)>,
-    /// Since when each flush has left messages inside a busy member, beside an idle one.
+    /// When a flush first left the waiting messages inside a busy member, beside an idle one.
     pub(super) unfair_since: Option<Timestamp>,
     pub(super) cost: Cost,
 }
