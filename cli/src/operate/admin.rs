@@ -20,8 +20,8 @@ use crate::shell::runtime::block_on;
 /// Timeout of a request. It must cover the slowest requests: cluster changes such as a drain, which wait for a raft
 /// commit.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// A longer answer is an error: 16 MiB.
-const ANSWER_BYTES_MAX: usize = 16 << 20;
+/// A longer answer is an error: 256 MiB. Each consumer group takes about 1 KiB of a list.
+const ANSWER_BYTES_MAX: usize = 256 << 20;
 const TLS_FAILED: &str = "the TLS connection failed";
 /// The beginning of the answer with which a node rejects the header `Host`.
 const FOREIGN_HOST: &str = "the Host header";

@@ -57,6 +57,7 @@ pub use self::records::{stored_definitions, vbucket_of};
 pub use self::report::{GroupReport, MemberReport};
 use self::request::{Asked, refusal};
 pub use self::request::{First, group_name, not_upgraded};
+use self::room::Heap;
 use self::running::Running;
 use self::slot::Slot;
 pub use self::start::NO_SUCH_GROUP;
@@ -98,8 +99,7 @@ pub struct Coordinator {
     changed: BTreeSet<SlotKey>,
     keeper: Keeper,
     admission: Admission,
-    /// The memory of all groups, besides their records.
-    heap_bytes: usize,
+    heap: Heap,
     /// Why the coordinator takes no more calls. `None` until its node stops.
     stop: Option<Refusal>,
 }
@@ -135,7 +135,7 @@ impl Coordinator {
             changed: BTreeSet::new(),
             keeper: Keeper::default(),
             admission: Admission::new(settings.catching_up_max),
-            heap_bytes: 0,
+            heap: Heap::default(),
             stop: None,
         }
     }
@@ -265,7 +265,7 @@ impl Coordinator {
     /// When a counter is wrong.
     pub fn check_invariants(&self, messages_max: usize) {
         assert_eq!(self.slots.len(), self.by_name.len(), "each slot has a name");
-        assert_eq!(self.slots.values().map(|slot| slot.heap_bytes).sum::<usize>(), self.heap_bytes, "the heap");
+        assert_eq!(self.slots.values().map(|slot| slot.heap_bytes).sum::<usize>(), self.heap.bytes, "the heap");
         let groups = self.slots.values().filter_map(Slot::running).map(|running| &running.group);
         groups.filter(|group| group.messages.len() <= messages_max).for_each(|group| group.check_invariants());
     }
@@ -294,8 +294,7 @@ impl Coordinator {
         self.timers.insert((next, key));
         self.admission.note(key, slot.running().map_or(Need::None, Running::need));
         let heap_bytes = slot.running().map_or(0, |running| room::heap_bytes(&self.settings, &running.group));
-        let before = std::mem::replace(&mut slot.heap_bytes, heap_bytes);
-        self.count_heap(before, heap_bytes, out);
+        self.heap.replace(&mut slot.heap_bytes, heap_bytes, out);
     }
 
     /// The slot of a group. Creates it when the group does not run yet.
@@ -361,7 +360,7 @@ impl Coordinator {
 
     /// Stops a group, and fails its calls with `refusal`. The stored state remains, so the group can start again.
     fn end(&mut self, host: &mut dyn Host, key: SlotKey, refusal: &Refusal, out: &mut Vec<Action>) {
-        let Some(Slot { mut site, state, turn_at, heap_bytes }) = self.slots.remove(&key) else { return };
+        let Some(Slot { mut site, state, turn_at, mut heap_bytes }) = self.slots.remove(&key) else { return };
         self.by_name.remove(&site.name);
         self.timers.remove(&(turn_at, key));
         self.admission.note(key, Need::None);
@@ -370,13 +369,6 @@ impl Coordinator {
             self.keeper.hasten();
         }
         state.end(&mut Context { clock: host.clock(), host, settings: &self.settings, site: &mut site, out }, refusal);
-        self.count_heap(heap_bytes, 0, out);
-    }
-
-    fn count_heap(&mut self, before: usize, now: usize, out: &mut Vec<Action>) {
-        if before != now {
-            self.heap_bytes = self.heap_bytes - before + now;
-            out.push(Action::CountHeap { bytes: self.heap_bytes });
-        }
+        self.heap.replace(&mut heap_bytes, 0, out);
     }
 }

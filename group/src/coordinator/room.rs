@@ -11,10 +11,10 @@ use crate::group::Group;
 use crate::options::{Options, WhenFull};
 use crate::rounds::Rejects;
 
-/// The node's budget learns of a backlog's memory in steps of this size.
+/// The node's budget learns of the memory of a coordinator's groups in steps of this size.
 const STEP_BYTES: usize = 16 << 10;
-/// The same for the memory of the positions.
-const POSITIONS_STEP_BYTES: usize = 1 << 10;
+/// The memory of the lists and tables that a group needs from its first message on.
+const WORK_BYTES: usize = 4 << 10;
 /// The memory of a running group without positions and messages, and that of its subscription at each shard.
 const GROUP_BYTES: usize = 4 << 10;
 const PART_BYTES: usize = 1 << 10;
@@ -31,10 +31,31 @@ pub(super) struct Share {
     pub(super) arrived_bytes: usize,
 }
 
+/// The memory of all groups of a coordinator, besides their records.
+#[derive(Default)]
+pub(super) struct Heap {
+    pub(super) bytes: usize,
+    /// The figure in the node's budget. It is at least `bytes`, and does not change with each message.
+    counted_bytes: usize,
+}
+
+impl Heap {
+    /// Replaces the memory of one group.
+    pub(super) fn replace(&mut self, of_group: &mut usize, bytes: usize, out: &mut Vec<Action>) {
+        self.bytes = self.bytes - std::mem::replace(of_group, bytes) + bytes;
+        let needed = self.bytes.next_multiple_of(STEP_BYTES);
+        let slack = STEP_BYTES.min(needed);
+        if !(needed..=needed + slack).contains(&self.counted_bytes) {
+            self.counted_bytes = needed;
+            out.push(Action::CountHeap { bytes: needed });
+        }
+    }
+}
+
 /// The memory of a group besides its records, as the node's budget counts it.
 pub(super) fn heap_bytes(settings: &Settings, group: &Group) -> usize {
-    let positions = group.position_bytes().next_multiple_of(POSITIONS_STEP_BYTES);
-    settings.group_bytes + positions + group.heap_bytes() / STEP_BYTES * STEP_BYTES
+    let work = if group.messages.len() > 0 { WORK_BYTES } else { 0 };
+    settings.group_bytes + group.position_bytes() + work + group.heap_bytes()
 }
 
 /// The memory of a running group without positions and messages, at a node with this many shards.
@@ -132,5 +153,26 @@ impl Share {
         if self.updates.take().is_some() {
             cx.with_demands(|all, site| all.close(&site.name));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn budget_counts_many_small_backlogs_in_few_steps() {
+        let mut heap = Heap::default();
+        let mut out = Vec::new();
+        let mut groups = [0; 1_024];
+        groups.iter_mut().for_each(|group| heap.replace(group, 1_024, &mut out));
+        assert!(matches!(out.last(), Some(Action::CountHeap { bytes: 0x10_0000 })));
+        assert_eq!(out.len(), 64);
+        for bytes in [2_000, 1_024].repeat(100) {
+            heap.replace(&mut groups[0], bytes, &mut out);
+        }
+        assert_eq!(out.len(), 65);
+        groups.iter_mut().for_each(|group| heap.replace(group, 0, &mut out));
+        assert!(matches!(out.last(), Some(Action::CountHeap { bytes: 0 })));
     }
 }

@@ -18,7 +18,6 @@ use broky_ring::state::NodeRefusal;
 use http::{StatusCode, header};
 use percent_encoding::percent_decode_str;
 use serde::Serialize;
-use serde_json::Value;
 
 use super::{Admin, copies, foreign, groups, json, messages, metrics, page};
 use crate::worker::{ToWorker, WorkerStats};
@@ -29,7 +28,7 @@ type Node = State<Arc<Admin>>;
 #[derive(Debug)]
 pub(super) enum Answer {
     /// A JSON document, with the status 200.
-    Json(Value),
+    Json(String),
     /// Metrics in Prometheus' text format, with the status 200.
     Metrics(String),
     /// A status, and one line of text for people.
@@ -42,7 +41,7 @@ impl Answer {
     }
 
     pub(super) fn json(document: &impl Serialize) -> Self {
-        serde_json::to_value(document)
+        serde_json::to_string(document)
             .map_or_else(|error| Self::text(StatusCode::INTERNAL_SERVER_ERROR, error), Self::Json)
     }
 }
@@ -50,7 +49,7 @@ impl Answer {
 impl IntoResponse for Answer {
     fn into_response(self) -> Response {
         let (status, kind, body) = match self {
-            Self::Json(value) => (StatusCode::OK, "application/json", format!("{value}\n")),
+            Self::Json(text) => (StatusCode::OK, "application/json", text + "\n"),
             Self::Metrics(text) => (StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", text),
             Self::Text(status, line) => (status, "text/plain; charset=utf-8", line + "\n"),
         };

@@ -60,7 +60,7 @@ impl Admin {
             true => self.report(question.clone()).await,
             false => self.ask_peer(&node.addresses.peer, question).await,
         };
-        serde_json::from_value(answer?).ok()
+        serde_json::from_slice(&answer?).ok()
     }
 
     /// Where the logs start at their leaders. `None` when a vbucket has no leader that answers.

@@ -21,7 +21,6 @@ use bytes::Bytes;
 pub(crate) use history::{History, keep_history};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use tokio::task::JoinSet;
 
 use self::events::Event;
@@ -105,24 +104,22 @@ pub(crate) fn unix_seconds() -> f64 {
 }
 
 impl Admin {
-    /// Answers a [`Question`] for this node. `None` when a worker does not answer.
-    pub(crate) async fn report(&self, question: Question) -> Option<Value> {
+    /// Answers a [`Question`] for this node, in JSON. `None` when a worker does not answer.
+    pub(crate) async fn report(&self, question: Question) -> Option<Bytes> {
         match question {
-            Question::Overview => serde_json::to_value(self.own_overview().await?).ok(),
-            Question::Subscribers => serde_json::to_value(self.readers(None).await?).ok(),
-            Question::Groups => serde_json::to_value(self.own_groups(false).await?).ok(),
-            Question::DeleteGroup(name) => {
-                serde_json::to_value(self.delete_own_group(GroupName::new(&name).ok()?).await).ok()
-            }
-            Question::Round(round) => serde_json::to_value(self.answer_round(round).await?).ok(),
-            Question::Starts => serde_json::to_value(self.own_starts().await?).ok(),
-            Question::Logs => serde_json::to_value(self.own_logs().await?).ok(),
-            Question::Messages(wanted) => serde_json::to_value(self.own_messages(wanted).await?).ok(),
+            Question::Overview => encode(&self.own_overview().await?),
+            Question::Subscribers => encode(&self.readers(None).await?),
+            Question::Groups => encode(&self.own_groups(false).await?),
+            Question::DeleteGroup(name) => encode(&self.delete_own_group(GroupName::new(&name).ok()?).await),
+            Question::Round(round) => encode(&self.answer_round(round).await?),
+            Question::Starts => encode(&self.own_starts().await?),
+            Question::Logs => encode(&self.own_logs().await?),
+            Question::Messages(wanted) => encode(&self.own_messages(wanted).await?),
             Question::Key { key, key_partition } => {
                 let count = self.control.map().borrow().vbucket_count()?;
                 let log = self.log_of(count.vbucket_of(Token::of(&key_partition, &key))).await?;
                 let readers = self.readers(Some((key.into(), key_partition.into()))).await?;
-                serde_json::to_value(KeyReport { subscribers: readers, log }).ok()
+                encode(&KeyReport { subscribers: readers, log })
             }
         }
     }
@@ -195,14 +192,13 @@ impl Admin {
             let admin = admin.upgrade();
             Box::pin(async move {
                 let question = serde_json::from_slice(&question).ok()?;
-                Some(serde_json::to_vec(&admin?.report(question).await?).ok()?.into())
+                admin?.report(question).await
             })
         }));
     }
 
-    async fn ask_peer(&self, address: &str, question: &Question) -> Option<Value> {
-        let question = serde_json::to_vec(question).ok()?;
-        serde_json::from_slice(&self.control.ask_report(address, question.into()).await?).ok()
+    async fn ask_peer(&self, address: &str, question: &Question) -> Option<Bytes> {
+        self.control.ask_report(address, encode(question)?).await
     }
 
     /// Asks every registered node, including this one. Returns the name of each node with its answer, or with `None`
@@ -222,7 +218,7 @@ impl Admin {
         }
         let mut answers = asked.join_all().await;
         answers.sort_by_key(|(at, _)| *at);
-        let parse = |answer| serde_json::from_value(answer).ok();
+        let parse = |answer: Bytes| serde_json::from_slice(&answer).ok();
         map.nodes().zip(answers).map(|((_, node), (_, answer))| (node.name.clone(), answer.and_then(parse))).collect()
     }
 
@@ -297,6 +293,11 @@ impl Admin {
         explained.set_groups(groups);
         Some(explained)
     }
+}
+
+/// Reports stay text until they get their type. For thousands of groups, a `serde_json::Value` takes ten times the memory.
+fn encode(document: &impl Serialize) -> Option<Bytes> {
+    serde_json::to_vec(document).ok().map(Bytes::from)
 }
 
 /// Merges the subscribers or groups in all `answers` into one list, and adds the node's name to each entry. Also returns
