@@ -17,13 +17,17 @@ use crate::options::GroupName;
 const PAUSE_MIN: Duration = Duration::from_millis(25);
 /// The longest pause is an eighth of `Settings::idle_max`, within these bounds.
 const PAUSE_BOUNDS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
+/// A look takes about 5 µs for each group. The next one waits this long for each, so that a burst of maps cannot stall the worker.
+const PAUSE_PER_GROUP: Duration = Duration::from_micros(100);
 /// One timeout starts this many stored groups, so that thousands of them do not stall the worker.
-const STARTS_MAX: usize = 32;
+const STARTS_MAX: usize = 8;
 
 /// The times at which a coordinator looks for groups.
 #[derive(Default)]
 pub(super) struct Keeper {
     pub(super) next_at: Timestamp,
+    /// Not even a new map causes a look before this time.
+    earliest_at: Timestamp,
     /// The pause before `next_at`. Zero after a new map.
     pause: Duration,
     /// The stored groups that are to start.
@@ -38,7 +42,7 @@ impl Keeper {
     }
 
     pub(super) fn hasten(&mut self) {
-        self.next_at = Timestamp::default();
+        self.next_at = self.earliest_at;
         self.pause = Duration::ZERO;
     }
 }
@@ -59,8 +63,9 @@ impl Coordinator {
     pub(super) fn keep_groups(&mut self, host: &mut dyn Host, clock: Clock, out: &mut Vec<Action>) {
         let pause_max = (self.settings.idle_max / 8).clamp(PAUSE_BOUNDS.0, PAUSE_BOUNDS.1);
         self.keeper.pause = (self.keeper.pause * 2).clamp(PAUSE_MIN, pause_max);
-        self.keeper.next_at = clock.now.plus(self.keeper.pause);
         let stored = led_rosters(host.shard());
+        self.keeper.earliest_at = clock.now.plus(PAUSE_PER_GROUP * u32::try_from(stored.len()).unwrap_or(u32::MAX));
+        self.keeper.next_at = clock.now.plus(self.keeper.pause).max(self.keeper.earliest_at);
         let names = stored.iter().map(|roster| roster.group.clone()).chain(host.lost_groups());
         self.keeper.queue = names.filter(|name| self.find(name).is_none()).collect();
         let mut rested = std::mem::take(&mut self.keeper.resting);

@@ -39,8 +39,8 @@ impl Positions {
     ) -> Result<(), RecordError> {
         if record.name == TABLE {
             self.has_table = true;
-            let mut pages = std::mem::replace(all, Progress::decode_table(&record.payload)?.into_iter().collect());
-            all.append(&mut pages);
+            let pages = std::mem::replace(all, Progress::decode_table(&record.payload)?.into_iter().collect());
+            all.extend(pages);
         } else {
             self.pages.extend(record.name.strip_prefix(PROGRESS).and_then(|number| number.parse::<u16>().ok()));
             all.extend(Progress::decode_all(&record.payload)?);

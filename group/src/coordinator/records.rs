@@ -72,7 +72,7 @@ pub(super) struct Records {
 
 /// The key_partition of a group's records.
 fn key_partition(group: &GroupName) -> String {
-    format!("{PREFIX}{group}")
+    [PREFIX, group.as_str()].concat()
 }
 
 /// The vbucket with the records of a group.

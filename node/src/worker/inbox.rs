@@ -19,6 +19,7 @@ use tokio::task::spawn_local;
 
 use super::progress::{PartReports, Question};
 use super::search::{Search, Searched};
+use super::slice::TimeSlice;
 use super::{Gateway, Groups, Lag, Latencies, MemberCall, ReaderReport, Worker};
 
 /// A worker's inbox. It is unbounded, but its senders limit their requests in flight: a worker stops reading push
@@ -137,6 +138,7 @@ impl Worker {
         inbox: &mut mpsc::UnboundedReceiver<ToWorker>,
         gateway: &Rc<impl Gateway>,
     ) {
+        let mut slice = TimeSlice::default();
         while let Some(message) = inbox.recv().await {
             match message {
                 ToWorker::Connection { stream, permit } => self.serve(gateway.clone(), stream, permit),
@@ -167,6 +169,7 @@ impl Worker {
                 ToWorker::Publish(request) => drop(spawn_local(self.clone().publish(request))),
                 ToWorker::Stop => return,
             }
+            if inbox.is_empty() { slice.end() } else { slice.yield_if_over().await }
         }
     }
 

@@ -25,6 +25,7 @@ mod request_bytes;
 mod requests;
 mod search;
 mod session;
+mod slice;
 mod spin;
 mod stop;
 mod subscriptions;

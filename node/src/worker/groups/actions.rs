@@ -1,15 +1,12 @@
 //! Carries out the actions of a coordinator. A task waits for each answer, and passes it back.
 
 use std::future::poll_fn;
-use std::rc::Rc;
 
-use broky_group::{Action, CallId, GroupName, Note, Push, PushId, SourceId};
-use broky_proto::error::Refusal;
+use broky_group::{Action, CallId, GroupName, Note, Push, PushId};
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
-use broky_proto::v1::{ErrorCode, Open};
-use broky_shard::{ReaderId, ValueLimit};
+use broky_shard::ValueLimit;
 use bytes::Bytes;
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_local;
 
 use super::Driver;
@@ -23,14 +20,6 @@ pub(super) struct Call {
     /// The further requests, until the task `listener` takes them.
     requests: Option<mpsc::Receiver<Bytes>>,
     listener: Option<AbortOnDrop>,
-}
-
-/// The subscription of a group.
-pub(super) struct Source {
-    pub(super) reader: ReaderId,
-    /// Makes the task read one delivery.
-    wanted: Rc<Notify>,
-    _task: AbortOnDrop,
 }
 
 impl Call {
@@ -69,7 +58,7 @@ impl Driver {
             // The send fails only when the asking task has timed out.
             Action::Deleted(id, result) => drop(groups.deletions.borrow_mut().remove(&id).map(|it| it.send(result))),
             Action::Open(id, open) => self.open(id, *open),
-            Action::Read(id) => groups.sources.borrow().get(&id).into_iter().for_each(|it| it.wanted.notify_one()),
+            Action::Read(id) => groups.sources.borrow().get(&id).into_iter().for_each(|it| it.waker.wake_by_ref()),
             Action::Close(id) => {
                 let closed = groups.sources.borrow_mut().remove(&id);
                 closed.into_iter().for_each(|source| self.0.close_subscription(source.reader));
@@ -89,34 +78,6 @@ impl Driver {
             self.tell(|coordinator, host, out| coordinator.handle_request(host, id, request, out));
         }
         self.tell(|coordinator, host, out| coordinator.handle_call_end(host, id, out));
-    }
-
-    fn open(&self, id: SourceId, open: Open) {
-        match self.0.open_subscription(None, open, "") {
-            Ok(reader) => {
-                let wanted = Rc::new(Notify::new());
-                let task = AbortOnDrop(spawn_local(self.clone().read(id, reader, wanted.clone())));
-                self.0.groups.sources.borrow_mut().insert(id, Source { reader, wanted, _task: task });
-            }
-            Err(refusal) => {
-                self.tell(|coordinator, host, out| coordinator.handle_delivery(host, id, Err(refusal), out))
-            }
-        }
-    }
-
-    async fn read(self, id: SourceId, reader: ReaderId, wanted: Rc<Notify>) {
-        loop {
-            wanted.notified().await;
-            let next = poll_fn(|cx| self.0.poll_subscription(reader, cx)).await;
-            let next = next.unwrap_or_else(|| Err(Refusal::new(ErrorCode::Unspecified, "the subscription has ended")));
-            // The turn follows at once, so that the messages reach the members without a further wake-up.
-            self.tell(|coordinator, host, out| {
-                coordinator.handle_delivery(host, id, next, out);
-                coordinator.handle_timeout(host, out);
-            });
-            // Let the tasks of members and other connections run before the next delivery.
-            tokio::task::yield_now().await;
-        }
     }
 
     fn push(&self, id: PushId, content: Push, request: Bytes) {

@@ -9,6 +9,7 @@ mod actions;
 mod call;
 mod host;
 mod route;
+mod sources;
 #[cfg(test)]
 mod tests;
 
@@ -24,14 +25,16 @@ use broky_group::{
 use broky_proto::id::Lineage;
 use broky_proto::time::Timestamp;
 pub(crate) use call::{MemberCall, ResponseReceiver};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::spawn_local;
 
-use self::actions::{Call, Source};
+use self::actions::Call;
 use self::host::WorkerHost;
+use self::sources::Source;
 use super::{Worker, WorkerConfig, now_unix_ns, shutting_down};
 use crate::backlogs::Hub;
 use crate::group_host::MappedShard;
+use crate::task::AbortOnDrop;
 
 /// The coordinator of a worker, with its calls and subscriptions.
 pub(super) struct Groups {
@@ -39,6 +42,9 @@ pub(super) struct Groups {
     hub: Arc<Hub>,
     calls: RefCell<BTreeMap<CallId, Call>>,
     sources: RefCell<BTreeMap<SourceId, Source>>,
+    /// The queue of the sources to poll, and its other end until [`Driver::run`] takes that.
+    ready: mpsc::UnboundedSender<SourceId>,
+    unread: Cell<Option<mpsc::UnboundedReceiver<SourceId>>>,
     deletions: RefCell<BTreeMap<CallId, oneshot::Sender<Deletion>>>,
     /// An empty list, whose memory the next input reuses.
     spare: Cell<Vec<Action>>,
@@ -56,11 +62,14 @@ impl Groups {
     pub(super) fn new(config: &WorkerConfig) -> Self {
         let memory = &config.shard.memory;
         let settings = Settings::new(memory.limit_bytes(), memory.share_bytes(), config.group_idle);
+        let (ready, unread) = mpsc::unbounded_channel();
         Self {
             coordinator: RefCell::new(Coordinator::new(settings)),
             hub: config.hub.clone(),
             calls: RefCell::default(),
             sources: RefCell::default(),
+            ready,
+            unread: Cell::new(Some(unread)),
             deletions: RefCell::default(),
             spare: Cell::default(),
             timeout: Cell::default(),
@@ -74,9 +83,10 @@ impl Groups {
 }
 
 impl Driver {
-    /// Fires the coordinator's timeouts. Never returns.
+    /// Reads the groups' subscriptions, and fires the coordinator's timeouts. Never returns.
     pub(super) async fn run(self) {
         let groups = &self.0.groups;
+        let _reading = groups.unread.take().map(|ready| AbortOnDrop(spawn_local(self.clone().keep_reading(ready))));
         loop {
             groups.timeout.set(None);
             self.tell(Coordinator::handle_timeout);
