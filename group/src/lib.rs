@@ -27,6 +27,7 @@
 
 mod attempts;
 mod backlog;
+mod catalog;
 mod change;
 mod clock;
 mod coordinator;
@@ -53,6 +54,7 @@ mod vbuckets;
 
 pub use attempts::Pause;
 pub use backlog::{BacklogRecord, CHUNK_PREFIX, Room, SAVE_PERIOD, STATES_PREFIX, SavedMessage, Stop, saved_messages};
+pub use catalog::{Catalog, Definition, RecordsVBucket};
 pub use change::{Seek, UpdateError};
 pub use clock::{Clock, Elapsed};
 pub use coordinator::{
@@ -71,6 +73,6 @@ pub use options::{
 pub use outbox::{Assignment, DeadLetter, Gap, Outbox};
 pub use read::Incoming;
 pub use record::{Mark, Progress, RecordError, Roster, TABLE_VERSION, Timeline, UNSETTLED_MAX, UnsettledRun};
-pub use rounds::{Answer, Demands, Gate, Grant, LEASE, Leases, NodeRoom, Round};
+pub use rounds::{Answer, Demands, Gate, Grant, LEASE, Leases, NodeRoom, Round, Versions};
 pub use settle::{Nack, NackError, Session};
 pub use take_over::REJOIN_MAX;

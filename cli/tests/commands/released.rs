@@ -81,7 +81,8 @@ fn assert_same_groups(node: &ServedNode, written: &Value) {
         (groups.len() == written.len() && groups.iter().all(|group| group["is_running"] == true))
             .then(|| groups.clone())
     };
-    for (mut group, old) in until("every group is back", groups).into_iter().zip(written) {
+    for mut group in until("every group is back", groups) {
+        let old = written.iter().find(|old| old["name"] == group["name"]).unwrap();
         group["options"].as_object_mut().unwrap().retain(|option, _| old["options"].get(option).is_some());
         assert_eq!(DEFINITION.map(|field| &group[field]), DEFINITION.map(|field| &old[field]));
     }

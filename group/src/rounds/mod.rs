@@ -6,6 +6,7 @@
 
 mod demand;
 mod leases;
+mod versions;
 
 use std::collections::BTreeMap;
 
@@ -14,6 +15,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::demand::Rejects;
 pub use self::demand::{Demands, NodeRoom};
 pub use self::leases::{Gate, LEASE, Leases};
+pub use self::versions::Versions;
 
 /// The allowances of one node's groups for another node.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize, Debug)]

@@ -1,19 +1,17 @@
 //! Keeps the definitions of groups in the data directory, so that they survive a restart of all nodes.
 //!
-//! Each replica of a group's records writes the group's options into the file `groups.json`, with the lineage of the records'
-//! vbucket. When that vbucket has another lineage, the records are lost. Its leader then creates the group again from the
-//! file. Positions and messages stay in memory only.
+//! The [`Catalog`] decides which definitions the file `groups.json` has. Positions and messages stay in memory only.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use broky_group::{GroupName, Options, Roster, vbucket_of};
-use broky_proto::id::{ClusterId, Lineage};
+use broky_group::{Catalog, Definition, GroupName, Options, RecordsVBucket, Roster, vbucket_of};
+use broky_proto::id::{ClusterId, Lineage, Member};
 use broky_ring::map::ClusterMap;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -29,23 +27,13 @@ const PERIOD: Duration = Duration::from_secs(2);
 /// A look costs the workers about 10 µs for each group. So each group adds this time to the period, and a tenth of it to the
 /// pause after a look.
 const PERIOD_PER_GROUP: Duration = Duration::from_millis(2);
-/// A node keeps the definition of a lost group for this long after the group's vbucket has got a leader again.
-const RESTORE_WAIT: Duration = Duration::from_secs(60);
 
 /// The definitions of the groups whose records this node holds, or has held. Empty without a data directory.
 #[derive(Default)]
 pub(crate) struct Definitions {
     file: Option<PathBuf>,
-    known: Mutex<BTreeMap<GroupName, Definition>>,
+    catalog: Mutex<Catalog>,
     changed: Notify,
-}
-
-#[derive(Clone, PartialEq, Eq, Debug)]
-struct Definition {
-    options: Options,
-    cluster: ClusterId,
-    /// The lineage of the vbucket with the group's records.
-    lineage: Lineage,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -75,38 +63,34 @@ impl Definitions {
                 BTreeMap::new()
             }
         };
-        Self { file: Some(file), known: Mutex::new(known), changed: Notify::new() }
+        Self { file: Some(file), catalog: Mutex::new(Catalog::new(known)), changed: Notify::new() }
     }
 
     /// The groups that have lost their records.
-    pub(crate) fn all_lost(&self, map: &ClusterMap) -> Vec<GroupName> {
-        let known = lock(&self.known);
-        known.iter().filter(|(name, definition)| definition.is_lost(name, map)).map(|(name, _)| name.clone()).collect()
+    pub(crate) fn all_lost(&self, map: &ClusterMap, me: Member) -> Vec<GroupName> {
+        let catalog = lock(&self.catalog);
+        let lost = catalog.known().iter().filter(|(name, it)| it.is_lost(records_vbucket(map, me, name)));
+        lost.map(|(name, _)| name.clone()).collect()
     }
 
     /// The options of a group that has lost its records.
-    pub(crate) fn lost(&self, name: &GroupName, map: &ClusterMap) -> Option<Options> {
-        lock(&self.known).get(name).filter(|it| it.is_lost(name, map)).map(|it| it.options.clone())
+    pub(crate) fn lost(&self, name: &GroupName, map: &ClusterMap, me: Member) -> Option<Options> {
+        let catalog = lock(&self.catalog);
+        catalog.known().get(name).filter(|it| it.is_lost(records_vbucket(map, me, name))).map(|it| it.options.clone())
     }
 
     /// Call this at the coordinator when it has stored or removed the roster of a group.
     pub(crate) fn note_changed(&self, name: &GroupName) {
-        lock(&self.known).remove(name);
+        lock(&self.catalog).handle_changed(name);
         self.changed.notify_one();
-    }
-}
-
-impl Definition {
-    fn is_lost(&self, name: &GroupName, map: &ClusterMap) -> bool {
-        let vbucket = map.vbucket_count().and_then(|count| map.vbucket(vbucket_of(name, count)));
-        self.cluster != map.cluster() || vbucket.is_some_and(|vbucket| vbucket.lineage != self.lineage)
     }
 }
 
 /// Writes the file whenever the definitions have changed. Never returns, unless the node has no data directory.
 pub(super) async fn keep_writing(admin: &Admin) {
-    let Definitions { file: Some(file), known, changed } = &admin.hub.definitions else { return };
-    let (mut written, mut missed_since, mut has_failed) = (lock(known).clone(), BTreeMap::new(), false);
+    let Definitions { file: Some(file), catalog, changed } = &admin.hub.definitions else { return };
+    let mut written = lock(catalog).known().clone();
+    let mut has_failed = false;
     loop {
         let extra = PERIOD_PER_GROUP * u32::try_from(written.len()).unwrap_or(u32::MAX);
         tokio::time::sleep(extra / 10).await;
@@ -115,16 +99,13 @@ pub(super) async fn keep_writing(admin: &Admin) {
             continue;
         };
         let map = admin.control.map().borrow().clone();
+        let Some(me) = admin.control.me() else { continue };
         let current = {
-            let mut known = lock(known);
-            let held: BTreeMap<_, _> = held.into_iter().flatten().map(|(name, at, it)| (name, (at, it))).collect();
-            known.retain(|name, it| !held.contains_key(name) && is_needed(admin, &map, name, it, &mut missed_since));
-            missed_since.retain(|name, _| known.contains_key(name));
-            let cluster = map.cluster();
-            known.extend(
-                held.into_iter().map(|(name, (lineage, options))| (name, Definition { options, cluster, lineage })),
-            );
-            known.clone()
+            let definition = |(name, lineage, options)| (name, Definition { options, cluster: map.cluster(), lineage });
+            let held = held.into_iter().flatten().map(definition).collect();
+            let mut catalog = lock(catalog);
+            catalog.handle_held(admin.hub.now(), held, |name| records_vbucket(&map, me, name));
+            catalog.known().clone()
         };
         if current == written {
             continue;
@@ -140,23 +121,14 @@ pub(super) async fn keep_writing(admin: &Admin) {
     }
 }
 
-/// Whether to keep the definition of a group whose records this node does not hold.
-fn is_needed(
-    admin: &Admin,
-    map: &ClusterMap,
-    name: &GroupName,
-    definition: &Definition,
-    missed_since: &mut BTreeMap<GroupName, Instant>,
-) -> bool {
+fn records_vbucket(map: &ClusterMap, me: Member, name: &GroupName) -> RecordsVBucket {
     let vbucket = map.vbucket_count().and_then(|count| map.vbucket(vbucket_of(name, count)));
-    let Some((vbucket, me)) = vbucket.filter(|vbucket| vbucket.leader.is_some()).zip(admin.control.me()) else {
-        return true;
-    };
-    if definition.is_lost(name, map) {
-        return missed_since.entry(name.clone()).or_insert_with(Instant::now).elapsed() < RESTORE_WAIT;
+    RecordsVBucket {
+        cluster: map.cluster(),
+        lineage: vbucket.map(|it| it.lineage),
+        has_leader: vbucket.is_some_and(|it| it.leader.is_some()),
+        is_catching_up: vbucket.is_some_and(|it| it.replicas.contains(&me.node) && !it.isr.contains(&me)),
     }
-    // A replica that is not in sync may not have received the records yet. Otherwise the group is deleted, or has moved.
-    vbucket.replicas.contains(&me.node) && !vbucket.isr.contains(&me)
 }
 
 /// Replaces the file. After a failure, as on a full disk, the old file stays, and the draft takes no room.

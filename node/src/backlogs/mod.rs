@@ -13,11 +13,10 @@ mod definitions;
 mod gates;
 mod rounds;
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use broky_group::{Demands, GroupName, Leases, Starts, UPGRADED_WAIT};
+use broky_group::{Demands, GroupName, Leases, Starts, UPGRADED_WAIT, Versions};
 use broky_proto::time::Timestamp;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -27,10 +26,7 @@ use crate::group_host::SharedGate;
 
 /// The state that the coordinators of a node share with its control thread.
 pub(crate) struct Hub {
-    /// Whether all living nodes know backlogs. It never becomes false again.
-    is_upgraded: watch::Sender<bool>,
-    /// Whether all nodes, also the dead ones, read tables of positions. It never becomes false again.
-    knows_tables: AtomicBool,
+    versions: watch::Sender<Versions>,
     /// Changes whenever a round is due. False until this node has to do with a group.
     is_wanted: watch::Sender<bool>,
     demands: Mutex<Demands>,
@@ -54,8 +50,7 @@ impl Hub {
     pub(crate) fn new(definitions: Definitions) -> (Arc<Self>, mpsc::UnboundedReceiver<Errand>) {
         let (errands, queue) = mpsc::unbounded_channel();
         let hub = Self {
-            is_upgraded: watch::Sender::new(false),
-            knows_tables: AtomicBool::new(false),
+            versions: watch::Sender::default(),
             is_wanted: watch::Sender::new(false),
             demands: Mutex::default(),
             leases: Mutex::default(),
@@ -68,7 +63,7 @@ impl Hub {
 
     /// Whether all living nodes know backlogs. When that is not known yet, the node begins to find out.
     pub(crate) fn is_upgraded(&self) -> bool {
-        let is_upgraded = *self.is_upgraded.borrow();
+        let is_upgraded = self.versions.borrow().knows_backlogs;
         if !is_upgraded {
             self.is_wanted.send_if_modified(|is_wanted| !std::mem::replace(is_wanted, true));
         }
@@ -76,13 +71,13 @@ impl Hub {
     }
 
     pub(crate) fn knows_tables(&self) -> bool {
-        self.knows_tables.load(Ordering::Relaxed)
+        self.versions.borrow().knows_tables
     }
 
     /// Like [`Hub::is_upgraded`], but gives the other nodes some time to answer.
     pub(crate) async fn await_upgraded(&self) -> bool {
-        let mut known = self.is_upgraded.subscribe();
-        self.is_upgraded() || tokio::time::timeout(UPGRADED_WAIT, known.wait_for(|is_so| *is_so)).await.is_ok()
+        let mut known = self.versions.subscribe();
+        self.is_upgraded() || tokio::time::timeout(UPGRADED_WAIT, known.wait_for(|it| it.knows_backlogs)).await.is_ok()
     }
 
     pub(crate) fn demands(&self) -> MutexGuard<'_, Demands> {

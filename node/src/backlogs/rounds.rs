@@ -5,10 +5,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use broky_group::{Answer, TABLE_VERSION};
+use broky_group::Answer;
 use broky_proto::id::Member;
 use tokio::sync::mpsc;
 
@@ -41,14 +40,9 @@ pub(super) async fn keep_exchanging(admin: &Arc<Admin>) {
             let start = || (AbortOnDrop(tokio::spawn(exchange(admin.clone(), member, answered.clone()))), None);
             tasks.entry(member).or_insert_with(start);
         }
-        let known = || tasks.values().filter_map(|(_, answer)| answer.as_ref());
-        if !tasks.is_empty() && known().count() == tasks.len() {
-            admin.hub.is_upgraded.send_replace(true);
-            // A dead node may return with an older version.
-            let current = known().filter(|answer| answer.records_version >= TABLE_VERSION);
-            admin.hub.knows_tables.fetch_or(current.count() == map.nodes().count(), Ordering::Relaxed);
-        }
-        let smallest = known().map(|answer| answer.room.memory_bytes).min();
+        let living: Vec<_> = tasks.values().map(|(_, answer)| answer.as_ref()).collect();
+        admin.hub.versions.send_modify(|versions| versions.handle_answers(&living, map.nodes().count()));
+        let smallest = living.into_iter().flatten().map(|answer| answer.room.memory_bytes).min();
         if let Some((bytes, inbox)) = smallest.zip(admin.inboxes.get().and_then(|all| all.first())) {
             // The send fails only when the node stops.
             let _ = inbox.send(ToWorker::SmallestMemory(bytes));

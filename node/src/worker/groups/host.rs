@@ -37,11 +37,11 @@ impl Host for WorkerHost<'_> {
     }
 
     fn lost_groups(&self) -> Vec<GroupName> {
-        self.hub.definitions.all_lost(self.shard.1)
+        self.hub.definitions.all_lost(self.shard.1, self.shard.0.config().me)
     }
 
     fn lost_options(&self, group: &GroupName) -> Option<Options> {
-        self.hub.definitions.lost(group, self.shard.1)
+        self.hub.definitions.lost(group, self.shard.1, self.shard.0.config().me)
     }
 
     fn change_demands(&mut self, change: &mut dyn FnMut(&mut Demands)) {
