@@ -174,6 +174,11 @@ impl Delivery {
         self.sources.has_news = true;
     }
 
+    /// Notes that a replica has joined an ISR, so that consumer groups get their cursors soon.
+    pub fn note_new_copies(&mut self) {
+        self.sources.has_new_copies = !self.sources.is_empty();
+    }
+
     /// The memory of the blocks since the previous result, without the records that answer a round of cursors. `None` while that
     /// is below `bytes_min`.
     pub fn take_turnover(&mut self, bytes_min: usize) -> Option<usize> {

@@ -2,7 +2,8 @@
 //!
 //! A group stores its position whenever a cursor advances. If the stored position lay behind evicted messages of other
 //! keys, the next coordinator would report a false gap. But a round costs one record for each group, so rounds must be rare.
-//! The shard begins one whenever a quarter of a node's log has been replaced, and otherwise long after *news*.
+//! The shard begins one whenever a quarter of a node's log has been replaced, soon after a replica has joined an ISR, and
+//! otherwise long after *news*.
 //!
 //! Every message is news, except the progress records of groups. Otherwise the groups of an idle cluster would store
 //! positions in response to one another for ever. For the same reason, the records that answer a round do not count as
@@ -50,6 +51,8 @@ pub(crate) struct Sources {
     all: BTreeSet<SubscriptionId>,
     /// Whether the shard has had news since the latest round began.
     pub(crate) has_news: bool,
+    /// Whether a replica has joined an ISR since the latest round began.
+    pub(crate) has_new_copies: bool,
     /// The heartbeat slots since the latest round began.
     slots: usize,
     /// The sources that rounds have reached in the present slot.
@@ -73,18 +76,20 @@ impl Sources {
         self.all.remove(&id);
     }
 
-    /// Counts a heartbeat slot. Returns whether news has waited long enough for a round.
+    /// Counts a heartbeat slot. Returns whether a round is due.
     pub(crate) fn handle_heartbeat(&mut self) -> bool {
         self.slots = self.slots.saturating_add(1);
         self.reached = 0;
         let has_waited = self.slots >= PAUSE_SLOTS * self.all.len() || Bug::EagerCursors.is_planted();
-        self.has_news && has_waited && !self.is_empty()
+        let follows_copies = self.has_new_copies && self.slots >= HEARTBEAT_SLOTS;
+        (self.has_news && has_waited || follows_copies) && !self.is_empty()
     }
 
     /// Makes the cursors of the next sources due. With `is_new`, each source gets cursors from now on.
     pub(crate) fn step(&mut self, is_new: bool, readers: &mut Readers, wake: &mut Vec<SubscriptionId>) {
         if is_new {
             (self.is_due, self.has_news, self.slots) = (true, false, 0);
+            self.has_new_copies = false;
         }
         let first = self.next.or_else(|| std::mem::take(&mut self.is_due).then_some(SubscriptionId::MIN));
         let Some(first) = first else { return };

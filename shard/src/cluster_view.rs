@@ -66,6 +66,8 @@ pub(crate) struct ClusterView {
     pub(crate) members: Vec<Member>,
     /// The followers of the vbuckets that this shard leads, ascending. The shard needs a link to each.
     pub(crate) wanted_sessions: Vec<Member>,
+    /// The sum of the sizes of all ISRs.
+    pub(crate) copies_in_sync: usize,
     /// The leader, ISR and replicas of each vbucket. Only the entries of vbuckets that this shard owns are up to date.
     assignments: VBucketMap<Assignment>,
     leaders: VBucketMap<Option<Member>>,
@@ -76,6 +78,7 @@ impl ClusterView {
         Self {
             me,
             version: MapVersion(0),
+            copies_in_sync: 0,
             members: Vec::new(),
             wanted_sessions: Vec::new(),
             assignments: VBucketMap::new(vbuckets, |_| Assignment::default()),
@@ -86,6 +89,7 @@ impl ClusterView {
     /// Updates this view from a newer map: the version, the process of each node, and the leader of each vbucket.
     pub(crate) fn handle_map(&mut self, map: &ClusterMap) {
         self.version = map.version();
+        self.copies_in_sync = map.vbuckets().map(|(_, vbucket)| vbucket.isr.len()).sum();
         self.members = map.nodes().map(|(node, entry)| Member { node, incarnation: entry.incarnation }).collect();
         for (leader, (_, vbucket)) in self.leaders.values_mut().zip(map.vbuckets()) {
             *leader = vbucket.leader;

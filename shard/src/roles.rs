@@ -21,7 +21,11 @@ impl Shard {
         }
         // Seal the open blocks first: their messages belong to the epochs and replica sets of the old map.
         self.flush(out);
+        let copies_before = self.cluster.copies_in_sync;
         self.cluster.handle_map(map);
+        if self.cluster.copies_in_sync > copies_before {
+            self.delivery.note_new_copies();
+        }
         let is_barred = |node: &NodeId| map.alive(*node).is_none() || map.node(*node).is_some_and(|it| it.is_draining);
         let barred: Vec<NodeId> = map.nodes().map(|(node, _)| node).filter(is_barred).collect();
         self.leader().handle_map(barred);

@@ -124,6 +124,26 @@ async fn idle_groups_report_no_gap_when_they_continue_at_a_smaller_node() {
     check_failover_after_flood(Cluster::start_from(&specs, ServedNode::spawn)).await;
 }
 
+/// The restarted node copies the quiet vbuckets first, and evicts them for the busy one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idle_groups_report_no_gap_when_they_return_to_a_restarted_node() {
+    let mut cluster = Cluster::start(&["a", "b", "c"]);
+    cluster.until_replicated();
+    let client = with_groups(&cluster.nodes[1], 60).await;
+    let admin = cluster.admin(1).to_owned();
+    let at_a = until_all(&admin, 60, |_| true).iter().filter(|group| group["node"] == "a").count();
+    let payload = bytes::Bytes::from(vec![b'x'; 10_000]);
+    for _ in 0..40 {
+        push(&client, (0..200).map(|_| Message::new("busy", payload.clone()))).await;
+    }
+    until_all(&admin, 60, |group| group["is_stored"] == true);
+    cluster.stop(0);
+    until_all(&admin, 60, |group| group["node"] != "a");
+    cluster.join("a");
+    until_all(&admin, at_a, |group| group["node"] == "a");
+    check_jobs_without_gaps(&client, &admin).await;
+}
+
 async fn check_failover_after_flood(mut cluster: Cluster) {
     cluster.until_replicated();
     let client = with_groups(&cluster.nodes[1], 60).await;
@@ -136,7 +156,11 @@ async fn check_failover_after_flood(mut cluster: Cluster) {
     until_all(&admin, 60, |group| group["is_stored"] == true);
     cluster.kill(0);
     until_all(&admin, 60, |group| group["node"] != "a");
-    push(&client, (0..60).map(|number| Message::new(format!("order.{number}"), "job"))).await;
-    let groups = until_all(&admin, 60, |group| group["backlog_messages"] == 1);
+    check_jobs_without_gaps(&client, &admin).await;
+}
+
+async fn check_jobs_without_gaps(client: &Client, admin: &str) {
+    push(client, (0..60).map(|number| Message::new(format!("order.{number}"), "job"))).await;
+    let groups = until_all(admin, 60, |group| group["backlog_messages"] == 1);
     assert!(groups.iter().all(|group| group["lost_messages"] == 0 && group["uncounted_gaps"] == 0), "{groups:?}");
 }

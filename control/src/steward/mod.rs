@@ -12,7 +12,8 @@ pub(crate) mod voters;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use broky_proto::id::{Epoch, MapVersion, VBucketId};
+use broky_proto::id::{Epoch, MapVersion, NodeId, VBucketId};
+use broky_ring::map::VBucket;
 use broky_ring::state::MoveLimits;
 use openraft::{ChangeMembers, LogIdOptionExt as _};
 use tokio::time::Instant;
@@ -67,6 +68,8 @@ struct Steward {
     /// The epoch of each vbucket, and when the steward noticed the change to this epoch. The time is `None` until the
     /// steward sees a change.
     epochs: BTreeMap<VBucketId, (Epoch, Option<Instant>)>,
+    /// When the steward last saw each living node with a replica outside the ISR.
+    behind: BTreeMap<NodeId, Instant>,
 }
 
 /// The raft leader's next step to bring the cluster into its desired state.
@@ -88,6 +91,7 @@ impl Steward {
             registered: BTreeSet::new(),
             settled: None,
             epochs: BTreeMap::new(),
+            behind: BTreeMap::new(),
         }
     }
 
@@ -184,7 +188,8 @@ impl Steward {
         if self.settled == Some(situation) {
             return Ok(false);
         }
-        let unsettled = self.unsettled();
+        let mut unsettled = self.unsettled();
+        unsettled.extend(self.awaiting_copies());
         let limits = MoveLimits { may_regroup, ..MoveLimits::for_vbuckets(self.epochs.len()) };
         let moves = self.group.replicated.with(|machine| machine.state().next_moves_around(limits, &unsettled));
         for command in moves {
@@ -195,8 +200,8 @@ impl Steward {
         }
         if self.version() == version {
             // There was nothing to move, or every move was rejected. So skip the planning until the map changes, unless
-            // `unsettled` has entries. Those vbuckets have just changed their leader, and may change it again only
-            // after a delay. No map change signals the end of that delay.
+            // `unsettled` has entries. Those vbuckets may change their leader only after a delay.
+            // No map change signals the end of that delay.
             self.settled = unsettled.is_empty().then_some(situation);
             return Ok(false);
         }
@@ -221,6 +226,24 @@ impl Steward {
             }
         }
         unsettled
+    }
+
+    /// Vbuckets whose preferred leader has lacked any of its copies within the last [`timing::RETURN`]. A node that copies full
+    /// logs evicts recent messages too. Consumer groups must store newer positions before they move there, or they report gaps.
+    fn awaiting_copies(&mut self) -> Vec<VBucketId> {
+        let map = self.group.replicated.map().borrow().clone();
+        let now = Instant::now();
+        for (_, vbucket) in map.vbuckets().filter(|(_, vbucket)| vbucket.leader.is_some()) {
+            let living = vbucket.replicas.iter().filter_map(|node| map.alive(*node));
+            self.behind.extend(living.filter(|member| !vbucket.isr.contains(member)).map(|member| (member.node, now)));
+        }
+        self.behind.retain(|_, at| now - *at < timing::RETURN);
+        let waits = |vbucket: &VBucket| {
+            let leaders = vbucket.target.leader().zip(vbucket.leader);
+            leaders
+                .is_some_and(|(preferred, present)| preferred != present.node && self.behind.contains_key(&preferred))
+        };
+        map.vbuckets().filter(|(_, vbucket)| waits(vbucket)).map(|(id, _)| id).collect()
     }
 
     /// The facts on which the moves depend: the map's version, and whether all nodes run this version.

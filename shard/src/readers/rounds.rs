@@ -1,10 +1,11 @@
 //! Decides when the consumer groups of a node get their cursors, and so store their positions.
 //!
 //! A stored position must not lie behind evicted messages. Any shard's traffic evicts the blocks of all shards, so the node's
-//! [`Budget`](crate::Budget) counts the *turnover* of the whole log. A *round* of cursors begins in three cases:
+//! [`Budget`](crate::Budget) counts the *turnover* of the whole log. A *round* of cursors begins in four cases:
 //!
 //! - New blocks would fill a quarter of the smallest node's log. The node also reports that to the nodes that it relays to.
 //! - Another node reports this.
+//! - A replica has joined an ISR. Its node evicts blocks in the order of their copying, so it can lack recent ones.
 //! - News has waited for long.
 //!
 //! All shards take part in each round, so that a group stores one record for all of them.
