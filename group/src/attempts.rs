@@ -32,6 +32,8 @@ const SUSPICIONS_MAX: u8 = 2;
 /// The wait after the second failure, and the longest wait.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
+/// Operators learn of a message with this many failures.
+const FAILURES_REPORTED: u32 = 5;
 const NS_PER_MS: i64 = 1_000_000;
 
 /// Whether a message has caused the failure of its delivery.
@@ -131,6 +133,9 @@ impl Group {
             Blame::Suspect => message.suspicions = message.suspicions.saturating_add(1),
             Blame::Certain => message.failures = message.failures.saturating_add(1),
         }
+        if message.failures >= FAILURES_REPORTED {
+            self.failing = Some((message.vbucket, message.offset));
+        }
         message.is_begun = false;
         message.last_holder = message.holder().map(|holder| self.members.all[holder].id);
         if !std::mem::replace(&mut message.is_retry, true)
@@ -203,6 +208,12 @@ impl Group {
                 self.partitions.handle_left(member, &mut self.members);
             }
         }
+    }
+
+    /// A message that keeps failing, in a group that would retry it for ever.
+    pub(crate) fn failing(&self) -> Option<&Message> {
+        let (vbucket, offset) = self.failing.filter(|_| self.options.max_attempts == 0)?;
+        Some(&self.messages[self.find_unsettled(vbucket, offset)?]).filter(|it| it.failures >= FAILURES_REPORTED)
     }
 
     /// Whether a member holds a suspect, or the next message is one.

@@ -1,5 +1,5 @@
 //! Removes the messages that are past their time to live. An expired message takes no room in the backlog, and no member
-//! gets it. A member keeps the messages that it holds, and skips those that expire before its application begins them.
+//! gets it. A member skips or returns the messages that expire before its application begins them.
 
 use std::collections::BTreeSet;
 
@@ -11,18 +11,23 @@ use crate::message::{Message, State};
 use crate::pool::Key;
 use crate::settle::Session;
 
-/// The messages with a time to live that has not passed, by its end on the cluster clock.
 #[derive(Default)]
-pub(crate) struct Expiries(BTreeSet<(i64, VBucketId, Offset)>);
+pub(crate) struct Expiries {
+    /// The messages with a time to live that has not passed, by its end on the cluster clock.
+    pending: BTreeSet<(i64, VBucketId, Offset)>,
+    /// The expired messages that a member may still claim from a new coordinator.
+    unclaimed: BTreeSet<(VBucketId, Offset)>,
+}
 
 impl Expiries {
     pub(crate) fn len(&self) -> usize {
-        self.0.len()
+        self.pending.len() + self.unclaimed.len()
     }
 
     pub(crate) fn remove(&mut self, message: &Message) {
         if message.expires_at != i64::MAX {
-            self.0.remove(&(message.expires_at, message.vbucket, message.offset));
+            self.pending.remove(&(message.expires_at, message.vbucket, message.offset));
+            self.unclaimed.remove(&(message.vbucket, message.offset));
         }
     }
 }
@@ -33,7 +38,7 @@ impl Group {
         if let Some(key) = self.find_unsettled(vbucket, offset) {
             self.expiries.remove(&self.messages[key]);
             self.messages[key].expires_at = cluster_ns;
-            self.expiries.0.insert((cluster_ns, vbucket, offset));
+            self.expiries.pending.insert((cluster_ns, vbucket, offset));
         }
     }
 
@@ -42,7 +47,7 @@ impl Group {
         for (_, message) in self.messages.iter_mut() {
             if let Some(cluster_ns) = message.body.as_deref().and_then(&expires_at) {
                 message.expires_at = cluster_ns;
-                self.expiries.0.insert((cluster_ns, message.vbucket, message.offset));
+                self.expiries.pending.insert((cluster_ns, message.vbucket, message.offset));
             }
         }
     }
@@ -57,14 +62,29 @@ impl Group {
     /// Whether any message has a time to live.
     #[must_use]
     pub fn has_expiries(&self) -> bool {
-        !self.expiries.0.is_empty()
+        !self.expiries.pending.is_empty()
     }
 
     /// Settles the waiting messages that have expired. [`Group::release`] settles the others when they would begin to wait.
     pub(crate) fn drop_expired(&mut self) {
-        while let Some(&(_, vbucket, offset)) = self.expiries.0.first().filter(|(at, ..)| *at < self.clock.cluster_ns) {
-            self.expiries.0.pop_first();
-            let waits = |key: &Key<Message>| matches!(self.messages[*key].state, State::Queued | State::Delayed { .. });
+        while let Some(&(_, vbucket, offset)) =
+            self.expiries.pending.first().filter(|(at, ..)| *at < self.clock.cluster_ns)
+        {
+            self.expiries.pending.pop_first();
+            let Some(key) = self.find_unsettled(vbucket, offset) else { continue };
+            match self.messages[key].state {
+                State::Queued | State::Delayed { .. } => self.expire(key),
+                State::Outstanding { .. } => self.recall_expired(key),
+                State::Unread => _ = self.expiries.unclaimed.insert((vbucket, offset)),
+                State::DeadLetterDue | State::DeadLetterSent | State::Settled => {}
+            }
+        }
+    }
+
+    /// Settles the expired messages that wait for a claim, so that a full backlog drops no other message in their place.
+    pub(crate) fn drop_unclaimed(&mut self) {
+        for (vbucket, offset) in std::mem::take(&mut self.expiries.unclaimed) {
+            let waits = |key: &Key<Message>| matches!(self.messages[*key].state, State::Unread);
             if let Some(key) = self.find_unsettled(vbucket, offset).filter(waits) {
                 self.expire(key);
             }

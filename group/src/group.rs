@@ -110,6 +110,8 @@ pub struct Group {
     pub(crate) take_over: Option<TakeOver>,
     /// An empty list that [`Group::ack_to`] reuses, so that the call allocates no memory.
     pub(crate) scratch: Vec<Key<Message>>,
+    /// The latest message that has failed often: see [`Group::failing`].
+    pub(crate) failing: Option<(VBucketId, Offset)>,
     pub(crate) stats: Stats,
 }
 
@@ -179,6 +181,7 @@ impl Group {
             idle: None,
             take_over: None,
             scratch: Vec::new(),
+            failing: None,
             stats: Stats::default(),
         }
     }

@@ -101,8 +101,27 @@ impl Group {
 
     /// Removes a member that is dead, or has lost its connection. The group redelivers the messages that this member held.
     pub fn leave(&mut self, id: MemberId) {
-        let blame = Blame::among(self.members.find(id).map_or(0, |member| self.members.all[member].outstanding));
+        let blame = self.members.find(id).map_or(Blame::None, |member| self.blame_at_death(&self.members.all[member]));
         self.remove_member(id, |_| blame);
+    }
+
+    /// Whether the death of a member would make its message a dead letter.
+    pub(crate) fn is_on_last_attempt(&self, id: MemberId) -> bool {
+        let Some(member) = self.members.find(id).map(|key| &self.members.all[key]) else { return false };
+        let is_last = |key| (1..=self.messages[key].failures.saturating_add(1)).contains(&self.options.max_attempts);
+        self.blame_at_death(member) == Blame::Certain && member.held.first().is_some_and(is_last)
+    }
+
+    /// Stops the deliveries to a member until it joins again. Returns the first deadline of its messages, if it holds any.
+    pub(crate) fn withdraw_credit(&mut self, id: MemberId) -> Option<Timestamp> {
+        let key = self.members.find(id)?;
+        self.members.all[key].credit = 0;
+        self.deadline_of(&self.members.all[key])
+    }
+
+    fn blame_at_death(&self, member: &Member) -> Blame {
+        let first = member.held.first().map(|key| (self.messages[key].vbucket, self.messages[key].offset));
+        Blame::among(member.outstanding + usize::from(member.hangs_on.is_some() && member.hangs_on != first))
     }
 
     /// Removes a member whose node stops. The member has not failed, so its messages are not to blame.

@@ -64,6 +64,8 @@ pub struct MemberStatus {
     /// - The member missed an ack deadline. Since then, it has not settled a message, extended a deadline or rejoined.
     /// - The group uses key affinity, and the member had neither credit nor messages for as long as an ack deadline.
     pub is_silent: bool,
+    /// The vbucket and offset of a message on which the member still works, although the group has taken it back.
+    pub hangs_on: Option<(VBucketId, Offset)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -95,7 +97,7 @@ pub(crate) struct Member {
     pub(crate) held: List<Message>,
     /// Whether the member holds a suspect message, and so must get no other one.
     pub(crate) is_isolated: bool,
-    /// While the member is silent: the message whose deadline it missed first.
+    /// A message on which the member still works, although the group has taken it back. The next settlement clears it.
     pub(crate) hangs_on: Option<(VBucketId, Offset)>,
     /// Those key_partitions of this member that have a message to deliver.
     pub(crate) ready: List<Partition>,
@@ -231,14 +233,14 @@ impl Members {
     /// The member that gets a returned message: the one that holds the fewest.
     pub(crate) fn least_busy(&self) -> Option<Key<Member>> {
         let ready = self.all.iter().filter(|(_, member)| self.may_receive(member));
-        ready.min_by_key(|(_, member)| (member.outstanding, self.turn(member))).map(|(key, _)| key)
+        ready.min_by_key(|(_, member)| (member.load(), self.turn(member))).map(|(key, _)| key)
     }
 
     /// The number of the idle members, and their credit. `None` when there is none. Also `None` when weights differ, because
     /// the shares come first then.
     pub(crate) fn idle_peers(&self) -> Option<(usize, usize)> {
         let members = || self.all.iter().map(|(_, member)| member);
-        let is_idle = |it: &&Member| it.presence == Presence::Active && it.outstanding == 0 && self.may_receive(it);
+        let is_idle = |it: &&Member| it.presence == Presence::Active && it.load() == 0 && self.may_receive(it);
         let (idle, credit) =
             members().filter(is_idle).fold((0, 0), |(idle, credit), it| (idle + 1, credit + it.capacity()));
         let weight = members().next()?.weight;
@@ -355,11 +357,17 @@ impl Members {
             credit: member.credit,
             outstanding: member.outstanding,
             is_silent: matches!(member.presence, Presence::Silent | Presence::OutOfCredit),
+            hangs_on: member.hangs_on,
         })
     }
 }
 
 impl Member {
+    /// The number of messages that occupy the member.
+    pub(crate) fn load(&self) -> usize {
+        self.outstanding + usize::from(self.hangs_on.is_some())
+    }
+
     /// How many messages the member can hold in total: its current messages plus its remaining credit, at most
     /// `MEMBER_OUTSTANDING_MAX`.
     pub(crate) fn capacity(&self) -> usize {

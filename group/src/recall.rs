@@ -86,6 +86,24 @@ impl Group {
                 self.partitions.place(partition, &mut self.members, false);
             }
         }
+        self.note_busy(from, vbucket, offset);
+    }
+
+    /// Notes that a member works on a message. If the member does not hold that message, all its own messages may wait behind it.
+    pub(crate) fn note_busy(&mut self, from: Session, vbucket: VBucketId, offset: Offset) {
+        if let Some(member) = self.members.find(from.member).filter(|_| from.epoch == self.epoch)
+            && self.held_by(member, vbucket, offset).is_none()
+        {
+            self.members.all[member].hangs_on.get_or_insert((vbucket, offset));
+        }
+    }
+
+    /// Recalls an expired message, so that it takes neither room nor credit while it waits inside its member.
+    pub(crate) fn recall_expired(&mut self, key: Key<Message>) {
+        if let Some(member) = self.messages[key].holder().filter(|member| self.members.all[*member].takes_recalls) {
+            self.ensure_partition(key);
+            self.recall(member, key);
+        }
     }
 
     /// Whether the group keeps the messages of each key_partition in order.
@@ -156,13 +174,14 @@ impl Group {
             self.recalls.due_at = Some(since.plus(WAIT_MAX));
             return;
         }
-        let Member { outstanding, held, .. } = &self.members.all[member];
-        let count = (outstanding - outstanding.div_ceil(idle + 1)).min(credit);
+        let held = &self.members.all[member].held;
+        let load = self.members.all[member].load();
+        let count = (load - load.div_ceil(idle + 1)).min(credit);
         let newest = std::iter::successors(held.last(), |key| held.previous(&self.messages, *key));
         // A member reads the recalls of a response before its messages. So it must have a message before it can return it.
         let is_unsent =
             |key: &Key<Message>| matches!(self.messages[*key].state, State::Outstanding { since, .. } if since == now);
-        let sent = newest.take(outstanding - 1).skip_while(is_unsent);
+        let sent = newest.take(load - 1).skip_while(is_unsent);
         let mut keys: Vec<_> = sent.take(count).take_while(|key| may_wait(&self.messages[*key])).collect();
         keys.reverse();
         keys.into_iter().for_each(|key| self.recall(member, key));
@@ -173,7 +192,8 @@ impl Group {
     /// Since when the second message of a member waits. `None` when the member has no message to return.
     fn waiting_since(&self, member: &Member) -> Option<Timestamp> {
         let may_return = member.takes_recalls && member.recalled == 0 && may_wait(&self.messages[member.held.last()?]);
-        let second = member.held.next(&self.messages, member.held.first()?).filter(|_| may_return)?;
+        let first = member.held.first().filter(|_| may_return)?;
+        let second = if member.hangs_on.is_some() { first } else { member.held.next(&self.messages, first)? };
         if let State::Outstanding { since, .. } = self.messages[second].state { Some(since) } else { None }
     }
 

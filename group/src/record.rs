@@ -66,9 +66,9 @@ pub struct Timeline {
     pub updates: u64,
     /// The number of seeks.
     pub seeks: u64,
-    /// When the group was created, or the time of the last seek. Older messages are its *history*.
+    /// When the group was created, or the time of the last seek. Older messages are its *history*. 1 once it has read them.
     pub started_at: i64,
-    /// The group skips the messages that were stored before this time.
+    /// The group skips the messages that were stored before this time. 0 once it has read its history.
     pub skips_before: i64,
     /// Since when the group has no members. Only broky 0.3 ends a group by this time. 0 while it has members.
     pub idle_since: i64,

@@ -117,6 +117,7 @@ impl Group {
         if let Some(key) = self.worked_on(now, from, vbucket, offset) {
             self.messages[key].is_begun = true;
         }
+        self.note_busy(from, vbucket, offset);
     }
 
     /// Like [`Group::held`], and records the member's progress. A member can still work through messages that the group has
@@ -130,6 +131,7 @@ impl Group {
     ) -> Option<Key<Message>> {
         let held = self.held(from, vbucket, offset);
         let member = self.members.find(from.member).filter(|_| from.epoch == self.epoch)?;
+        self.members.all[member].hangs_on.take_if(|place| *place == (vbucket, offset));
         if let Some(key) = held.or(self.members.all[member].held.first()) {
             self.note_work(now, key);
         }

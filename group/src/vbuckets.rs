@@ -22,8 +22,8 @@ pub(crate) struct VBuckets {
 }
 
 /// A set of vbuckets, with one bit for each.
-#[derive(Default)]
-struct Set(Vec<u64>);
+#[derive(Clone, Default)]
+pub(crate) struct Set(Vec<u64>);
 
 /// One number for each vbucket. Each takes as many bytes as the largest difference to the first number needs.
 #[derive(Default)]
@@ -139,11 +139,19 @@ impl VBuckets {
 }
 
 impl Set {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.iter().all(|word| *word == 0)
+    }
+
+    pub(crate) fn subtract(&mut self, other: &Self) {
+        self.0.iter_mut().zip(&other.0).for_each(|(word, removed)| *word &= !removed);
+    }
+
     fn contains(&self, id: VBucketId) -> bool {
         self.0.get(usize::from(id.0 / 64)).is_some_and(|word| word >> (id.0 % 64) & 1 == 1)
     }
 
-    fn insert(&mut self, id: VBucketId) {
+    pub(crate) fn insert(&mut self, id: VBucketId) {
         let index = usize::from(id.0 / 64);
         self.0.resize(self.0.len().max(index + 1), 0);
         self.0.iter_mut().skip(index).take(1).for_each(|word| *word |= 1 << (id.0 % 64));

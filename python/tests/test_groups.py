@@ -3,6 +3,7 @@
 import contextlib
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timedelta, timezone
 
 import broky
@@ -176,3 +177,38 @@ def test_job_that_expires_inside_a_member_is_skipped(client):
     client.push("jobs", "fresh")
     time.sleep(0.8)
     assert member.receive(SECONDS).text == "fresh"
+
+
+def test_serve_begins_no_request_whose_caller_has_given_up(client):
+    begun, may_end = [], threading.Event()
+
+    def handle(request):
+        begun.append(request.text)
+        may_end.wait(SECONDS)
+        return "done"
+
+    client.group("service", "ask").close()
+    with ThreadPoolExecutor(21) as pool:
+        threading.Thread(target=client.serve, args=("service", "ask", handle), daemon=True).start()
+        slow = pool.submit(client.request, "ask", "slow", timeout=SECONDS)
+        until(lambda: begun)
+        stale = [pool.submit(client.request, "ask", "stale", timeout=1) for _ in range(20)]
+        assert all(isinstance(request.exception(), TimeoutError) for request in stale)
+        # A time to live begins at the node, a little later than the caller's timeout.
+        with pytest.raises(TimeoutError):
+            client.request("unserved", "", timeout=1)
+        may_end.set()
+        assert slow.result().text == client.request("ask", "fresh").text == "done"
+    assert begun == ["slow", "fresh"]
+
+
+def test_handler_that_never_returns_delays_no_other_job(client):
+    hung = client.group("work", "jobs", ack_deadline=1)
+    client.push("jobs", "first")
+    stuck = hung.receive(SECONDS)
+    client.push("jobs", "second")
+    other, done = client.group("work"), set()
+    while len(done) < 2:
+        with other.receive(SECONDS) as job:
+            done.add(job.text)
+    assert done == {stuck.text, "second"}

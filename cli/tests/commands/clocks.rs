@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use broky_cluster_tests::launch::NodeSpec;
 
+use crate::admin::report;
 use crate::cluster::{Cluster, founders};
 use crate::node::{ServedNode, lone_node, serve};
 use crate::process::{Process, command, run, until};
@@ -120,4 +121,37 @@ fn jump_of_the_wall_clock_changes_no_time_to_live() {
         let jobs = String::from_utf8(jobs).unwrap();
         assert!(jobs.contains("k.long") && jobs.contains("k.later"), "{jump}: {jobs}");
     }
+}
+
+#[test]
+#[ignore = "needs Debian's package faketime"]
+fn jump_of_the_wall_clock_deletes_no_group() {
+    let clock = WallClock::new("idle", "+0");
+    let node = ServedNode::start_as(&mut clock.serve(&lone_node(&["--group-idle", "60s"])));
+    node.groups(&["create", "g", "job"]).with_code(0);
+    node.push_lines("job", "x\n".repeat(100).as_bytes());
+    node.until_group("backlog_messages", 100);
+    clock.set("+365d");
+    // The node looks for idle groups at least every 7.5 s.
+    until("the clock has been a year ahead for 9 s", || {
+        let age = report(&node.admin, "/groups")?["groups"][0]["oldest_seconds"].as_f64();
+        (age.expect("the group exists") > 365.0 * 86_400.0 + 9.0).then_some(())
+    });
+    node.until_group("backlog_messages", 100);
+}
+
+#[test]
+#[ignore = "needs Debian's package faketime"]
+fn group_reads_new_jobs_after_a_seek_and_a_jump_back() {
+    let clock = WallClock::new("seek", "+0");
+    let node = ServedNode::start_as(&mut clock.serve(&lone_node(&[])));
+    node.groups(&["create", "g", "job", "--backlog-max", "64KiB"]).with_code(0);
+    node.groups(&["seek", "g", "--to", "10m"]).with_code(0);
+    node.push_lines("job", b"before\n");
+    node.until_group("backlog_messages", 1);
+    node.until_group("is_stored", true);
+    clock.set("-365d");
+    // The group neither skips these jobs, nor stops at its limit as it does for history.
+    (0..10).for_each(|_| node.push_lines("job", "x\n".repeat(100).as_bytes()));
+    node.until_group("received_messages", 1_001);
 }

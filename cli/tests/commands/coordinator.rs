@@ -9,6 +9,7 @@ use broky_proto::v1::{HeldMessage, Join, SettleKind};
 
 use crate::admin::report;
 use crate::cluster::Cluster;
+use crate::node::ServedNode;
 use crate::process::{Process, command, until};
 
 const KEY: &str = "job.x";
@@ -115,6 +116,53 @@ async fn death_of_the_node_of_a_member_uses_no_attempt() {
     cluster.kill(relay);
     let mut next = join_again(address(&cluster, leader), strict(2)).await;
     assert_eq!(payloads(&next.receive(1).await), [0]);
+}
+
+/// A client gives up its connection when the node between it and the coordinator pauses.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn broken_call_makes_a_dead_letter_only_when_its_member_stays_away() {
+    let node = ServedNode::start();
+    let address = node.address.parse().unwrap();
+    let options = [("max_attempts", "1"), ("dead_letter_key", "dead")].map(|(name, value)| (name.into(), value.into()));
+    let strict = Join { options: options.into(), ..join("workers", "job.*", 1) };
+    let mut member = Member::join(address, strict.clone()).await;
+    push(address, 0..1);
+    let running = member.receive(1).await;
+    drop(member);
+    until_call_has_ended(&node);
+    let mut member = Member::join(address, Join { held: running.iter().map(held).collect(), ..strict }).await;
+    member.settle(&running, SettleKind::Ack);
+    assert_eq!(node.until_group("backlog_messages", 0)["dead_letters"], 0);
+    push(address, 1..2);
+    member.receive(1).await;
+    drop(member);
+    node.until_group("dead_letters", 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_that_reconnects_after_a_pause_of_the_coordinator_keeps_its_job() {
+    let node = ServedNode::start();
+    let address = node.address.parse().unwrap();
+    let first = join("workers", "job.*", 1);
+    let mut member = Member::join(address, first.clone()).await;
+    push(address, 0..1);
+    let running = member.receive(1).await;
+    node.process.stop();
+    drop(member);
+    tokio::time::sleep(std::time::Duration::from_secs(3)).await;
+    node.process.signal(rustix::process::Signal::CONT);
+    until_call_has_ended(&node);
+    let _other = Member::join(address, join("workers", "job.*", 2)).await;
+    let mut member = Member::join(address, Join { held: running.iter().map(held).collect(), ..first }).await;
+    member.settle(&running, SettleKind::Ack);
+    assert_eq!(node.until_group("backlog_messages", 0)["redelivered_messages"], 0);
+}
+
+fn until_call_has_ended(node: &ServedNode) {
+    until("the member has no credit", || {
+        let credit = report(&node.admin, "/groups")?["groups"][0]["members"][0]["credit"].as_u64();
+        credit.is_none_or(|credit| credit == 0).then_some(())
+    });
 }
 
 #[test]

@@ -1,5 +1,5 @@
 //! Tests of groups as job queues, with the Rust client and default settings: the order of work, retries, fair shares, expiry,
-//! and nodes that pause or whose clock jumps.
+//! and nodes that pause.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use crate::admin::report;
 use crate::cluster::Cluster;
 use crate::coordinator::coordinator;
-use crate::node::{ServedNode, lone_node, serve};
+use crate::node::ServedNode;
 use crate::process::until;
 
 async fn connect(node: &ServedNode) -> Client {
@@ -219,23 +219,25 @@ async fn next_member_learns_that_an_idle_group_has_ended_with_jobs() {
     assert!(matches!(in_time("a notice", member.next()).await, Some(Ok(GroupEvent::Gap(_)))));
 }
 
-#[test]
-#[ignore = "needs Debian's package faketime"]
-fn jump_of_the_wall_clock_deletes_no_group() {
-    let file = std::env::temp_dir().join(format!("broky-faketime-{}", std::process::id()));
-    std::fs::write(&file, "+0\n").unwrap();
-    let mut command = serve(&lone_node(&["--group-idle", "60s"]));
-    command.env("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1").env("FAKETIME_TIMESTAMP_FILE", &file);
-    let node = ServedNode::start_as(command.env("FAKETIME_NO_CACHE", "1").env("FAKETIME_DONT_FAKE_MONOTONIC", "1"));
-    node.groups(&["create", "g", "job"]).with_code(0);
-    node.push_lines("job", "x\n".repeat(100).as_bytes());
-    node.until_group("backlog_messages", 100);
-    std::fs::write(&file, "+365d\n").unwrap();
-    // The node looks for idle groups at least every 7.5 s.
-    until("the clock has been a year ahead for 9 s", || {
-        let age = report(&node.admin, "/groups")?["groups"][0]["oldest_seconds"].as_f64();
-        (age.expect("the group exists") > 365.0 * 86_400.0 + 9.0).then_some(())
-    });
-    node.until_group("backlog_messages", 100);
-    std::fs::remove_file(file).unwrap();
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failing_job_and_hung_member_show_with_their_cures() {
+    let node = ServedNode::start();
+    let client = connect(&node).await;
+    let mut member = client.group("g", ["job"]).await.unwrap();
+    let until_shown = |words: &str| {
+        until(words, || {
+            report(&node.admin, "/groups")?["groups"][0]["problems"].to_string().contains(words).then_some(())
+        });
+        until("the log has the problem", || node.stderr().contains(words).then_some(()));
+    };
+    push(&client, jobs(0..1)).await;
+    for _ in 0..5 {
+        next(&mut member).await.nack();
+    }
+    let stuck = next(&mut member).await;
+    until_shown("has failed 5 times, and is retried without an end; correct the handler");
+    client.update_group("g").ack_deadline(Duration::from_secs(1)).await.unwrap();
+    until_shown("has settled nothing since; restart it");
+    stuck.ack();
+    node.until_group("problems", Vec::<String>::new());
 }

@@ -20,6 +20,8 @@ use crate::options::WhenFull;
 const MARGIN_BYTES: usize = 4 << 20;
 /// After this time without history, the group has read all of it.
 const HISTORY_SILENCE: Duration = Duration::from_secs(1);
+/// `Timeline::started_at` of a group that has read its history. 0 stands for a record of broky 0.2.
+const NO_HISTORY: i64 = 1;
 /// The memory of a key_partition with unsettled messages, in the mode `key_affinity`.
 const PARTITION_BYTES: usize = 128;
 /// The memory of the entry for a message with a time to live.
@@ -156,6 +158,26 @@ impl Group {
         }
     }
 
+    /// Stops judging messages by their time, because the coordinator has read the whole history. After a step of a wall clock,
+    /// new messages would otherwise count as history, and a past seek would skip them. Returns whether the group has changed.
+    pub(crate) fn end_history(&mut self) -> bool {
+        // The next coordinator may read the last messages again, and must not drop those beyond the limit.
+        let is_needed = self.backlog.unsaved.messages > 0 && self.backlog_bytes() > self.backlog_bytes_max();
+        if self.timeline.started_at == NO_HISTORY || is_needed {
+            return false;
+        }
+        self.timeline.started_at = NO_HISTORY;
+        self.timeline.skips_before = 0;
+        self.records.is_roster_dirty = true;
+        // The positions behind the skipped messages must be stored first.
+        for id in self.vbuckets.ids() {
+            if self.vbuckets.active(id).is_some_and(|vbucket| vbucket.stored_end.is_some()) {
+                self.mark_dirty(id);
+            }
+        }
+        true
+    }
+
     fn is_paused(&self) -> bool {
         let limit = self.backlog_bytes_max();
         let has_margin =
@@ -185,6 +207,9 @@ impl Group {
 
     /// Drops the oldest waiting messages for those that have arrived beyond the limit.
     pub(crate) fn enforce_limit(&mut self) {
+        if self.fill.excess_bytes > 0 {
+            self.drop_unclaimed();
+        }
         let (size, limit) = (self.backlog_bytes(), self.backlog_bytes_max());
         self.fill.excess_bytes = self.fill.excess_bytes.min(size.saturating_sub(limit));
         if self.options.when_full == WhenFull::Reject {
@@ -195,8 +220,6 @@ impl Group {
         while let Some(key) = next.filter(|_| self.backlog_bytes() > target) {
             next = self.backlog.arrivals.next(&self.messages, key);
             match self.messages[key].state {
-                // While a new coordinator waits for members, the backlog keeps expired messages. Their removal is no loss.
-                State::Unread if self.messages[key].expires_at < self.clock.cluster_ns => self.expire(key),
                 State::Unread | State::Queued | State::Delayed { .. } => {
                     self.stats.dropped += 1;
                     self.lose(key);

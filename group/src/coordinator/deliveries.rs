@@ -16,6 +16,7 @@ use super::context::Context;
 use crate::group::Group;
 use crate::outbox::Gap;
 use crate::read::Incoming;
+use crate::vbuckets::Set;
 
 /// The messages of a group are copied into shared buffers of at most this size; a longer message has its own buffer. An
 /// unacknowledged message keeps its whole buffer in memory, so the buffers are small.
@@ -38,7 +39,10 @@ struct Found {
 pub(super) struct Taken {
     /// The size of the messages, as a backlog counts it.
     pub(super) bytes: usize,
-    pub(super) cursors: usize,
+    /// The vbuckets with a cursor.
+    pub(super) cursors: Set,
+    /// Whether the cursors are at the end of the log. The history from another node begins with cursors too.
+    pub(super) is_at_end: bool,
 }
 
 /// Passes the messages, gaps and cursors of a delivery to the group. `framed` includes the gRPC prefix.
@@ -70,10 +74,11 @@ pub(super) fn take_delivery(cx: &mut Context<'_>, group: &mut Group, framed: Byt
             group.handle_gap(vbucket(gap.vbucket), Offset(gap.from), Offset(gap.to));
             cx.observe(Step::Gap(vbucket(gap.vbucket), Offset(gap.from)..Offset(gap.to)), group);
         }
-        taken.cursors += rest.cursors.len();
+        taken.is_at_end = rest.heartbeat.is_some();
         taken.bytes += messages.iter().map(|found| found.end - found.start + BACKLOG_OVERHEAD_BYTES).sum::<usize>();
         take_messages(cx, group, &delivery, &messages);
         for cursor in rest.cursors {
+            taken.cursors.insert(vbucket(cursor.vbucket));
             group.handle_cursor(vbucket(cursor.vbucket), Lineage(cursor.lineage), Offset(cursor.offset));
             cx.observe(Step::Cursor(vbucket(cursor.vbucket), Offset(cursor.offset)), group);
         }

@@ -138,6 +138,8 @@ pub enum Step<'a> {
     Updated,
     /// The group has a new position.
     Sought(&'a Seek),
+    /// The group has read the messages from before its creation or last seek, and skips no more.
+    HistoryEnded,
     /// The group has stopped for its deletion.
     Ended,
 }

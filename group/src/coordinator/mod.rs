@@ -11,6 +11,7 @@
 //! **Invariant:** a running group belongs to one leader epoch of its vbucket, and an epoch has only one leader. When the
 //! epoch changes, the coordinator ends the members' calls. The shard rejects the records of an old epoch.
 
+mod absences;
 mod action;
 mod admission;
 mod change;

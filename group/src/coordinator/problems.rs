@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use broky_proto::id::{Offset, VBucketId};
 use broky_proto::time::Timestamp;
 
 use super::action::Note;
@@ -25,6 +26,8 @@ enum Problem {
     NotUpgraded,
     NotReading,
     DeadLetters,
+    Failing,
+    Hanging,
     Stopped(Stop),
 }
 
@@ -61,6 +64,11 @@ fn is_full(group: &Group) -> bool {
     group.backlog_bytes() >= group.backlog_bytes_max() - group.backlog_bytes_max() / 16
 }
 
+/// The name of a member that has missed a deadline and has settled nothing since, and the late message.
+fn hanging(group: &Group) -> Option<(String, (VBucketId, Offset))> {
+    group.members().filter(|member| member.is_silent).find_map(|member| Some((member.name, member.hangs_on?)))
+}
+
 impl Problems {
     pub(super) fn is_empty(&self) -> bool {
         self.found.is_empty()
@@ -84,6 +92,8 @@ impl Problems {
             (!facts.may_save && self.stats.messages_held > 0, Problem::NotUpgraded),
             (!facts.is_reading, Problem::NotReading),
             (facts.dead_letter_failure.is_some(), Problem::DeadLetters),
+            (group.failing().is_some(), Problem::Failing),
+            (hanging(group).is_some(), Problem::Hanging),
         ];
         let found = conditions.into_iter().filter_map(|(applies, problem)| applies.then_some(problem));
         let earlier = std::mem::replace(&mut self.found, found.chain(group.stop().map(Problem::Stopped)).collect());
@@ -125,6 +135,23 @@ impl Problems {
             Problem::DeadLetters => {
                 let cause = facts.dead_letter_failure.unwrap_or_default();
                 format!("dead letters are not stored: {cause}; remove the cause, or set another dead_letter_key")
+            }
+            Problem::Failing => {
+                let Some(message) = group.failing() else { unreachable!("the check has just found the message") };
+                format!(
+                    "message {}:{} has failed {} times, and is retried without an end; correct the handler, or set \
+                     max_attempts and dead_letter_key",
+                    message.vbucket, message.offset, message.failures
+                )
+            }
+            Problem::Hanging => {
+                let Some((name, (vbucket, offset))) = hanging(group) else {
+                    unreachable!("the check has just found the member")
+                };
+                format!(
+                    "member {name:?} has missed the deadline of message {vbucket}:{offset}, and has settled nothing \
+                     since; restart it if it hangs, or raise ack_deadline_ms for long work"
+                )
             }
             Problem::Stopped(Stop::Backlog) => {
                 format!("the backlog is full, and further messages wait in the log until it evicts them; {cure}")

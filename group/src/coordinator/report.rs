@@ -184,7 +184,7 @@ fn ignored_acks(stats: &Stats) -> BTreeMap<String, u64> {
 
 impl From<MemberStatus> for MemberReport {
     fn from(member: MemberStatus) -> Self {
-        let MemberStatus { id: _, name, weight, credit, outstanding: outstanding_messages, is_silent } = member;
+        let MemberStatus { name, weight, credit, outstanding: outstanding_messages, is_silent, .. } = member;
         Self { name, weight, credit, outstanding_messages, is_silent }
     }
 }

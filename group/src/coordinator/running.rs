@@ -8,6 +8,7 @@ use broky_proto::v1::PushResponse;
 use bytes::Bytes;
 
 use super::Step;
+use super::absences::Absences;
 use super::action::{CallId, Note, PushId};
 use super::admission::Need;
 use super::context::Context;
@@ -17,12 +18,14 @@ use super::member;
 use super::pauses::Pauses;
 use super::positions::Positions;
 use super::problems::{Facts, Problems};
+use super::request::Joining;
 use super::room::{Share, backlog_bytes_max};
 use super::seats::Seats;
 use super::source::Source;
 use super::store::{Batch, Store};
 use crate::backlog::BacklogRecord;
 use crate::group::Group;
+use crate::options::Mode;
 use crate::outbox::Outbox;
 
 /// The longest interval between heartbeats to the members.
@@ -39,6 +42,7 @@ pub(super) struct Running {
     pub(super) problems: Problems,
     dead_letters: DeadLetters,
     pauses: Pauses,
+    absences: Absences,
     out: Outbox,
     heartbeat_at: Timestamp,
 }
@@ -54,6 +58,7 @@ impl Running {
             problems: Problems::default(),
             dead_letters: DeadLetters::default(),
             pauses: Pauses::default(),
+            absences: Absences::default(),
             out: Outbox::default(),
             heartbeat_at: Timestamp::default(),
         }
@@ -68,7 +73,7 @@ impl Running {
 
     pub(super) fn take_delivery(&mut self, cx: &mut Context<'_>, delivery: Bytes) -> Result<(), Refusal> {
         let taken = take_delivery(cx, &mut self.group, delivery)?;
-        self.source.note_delivery(cx.now(), taken.cursors);
+        self.source.note_delivery(cx.now(), &taken);
         self.share.arrived_bytes += taken.bytes;
         Ok(())
     }
@@ -82,17 +87,25 @@ impl Running {
         }
     }
 
-    /// Removes a member whose call has ended without a leave.
+    pub(super) fn join(&mut self, cx: &mut Context<'_>, call: CallId, joining: Joining) -> Result<(), Refusal> {
+        // An absent member must not keep its own restart out of an exclusive group.
+        if self.group.options().mode == Mode::Exclusive && self.group.members.find(joining.join.id).is_none() {
+            self.absences.expire(cx, &mut self.group, &mut self.seats, Timestamp(u64::MAX));
+        }
+        member::join(cx, &mut self.group, &mut self.seats, call, joining)
+    }
+
+    pub(super) fn handle_request(&mut self, cx: &mut Context<'_>, call: CallId, request: Bytes) {
+        if !self.absences.contains(call) {
+            member::handle_request(cx, &mut self.group, &mut self.seats, call, request);
+        }
+    }
+
+    /// Handles a call that has ended without a leave.
     pub(super) fn end_call(&mut self, cx: &mut Context<'_>, call: CallId, refusal: Option<Refusal>) {
         self.pauses.notice(cx, &mut self.group);
-        match self.seats.member_of(call) {
-            Some(id) if self.pauses.is_catching_up(cx.now()) => {
-                self.seats.remove(cx, id, refusal);
-                self.group.disconnect(id);
-                cx.observe(Step::Left(id, Some(&[])), &self.group);
-            }
-            Some(_) | None => member::lose(cx, &mut self.group, &mut self.seats, call, refusal),
-        }
+        let is_excused = self.pauses.is_catching_up(cx.now());
+        self.absences.handle_call_end(cx, (&mut self.group, &mut self.seats), call, refusal, is_excused);
     }
 
     /// Begins to store the first records of a new group, after the request `removal`. Then removes the record `last`.
@@ -114,6 +127,7 @@ impl Running {
         if has_ticked {
             self.tick(cx, room.may_save);
         }
+        self.absences.expire(cx, &mut self.group, &mut self.seats, now);
         self.group.handle_timeout(now);
         cx.observe(Step::TimedOut, &self.group);
         let batch = Batch::next_of(&self.group);
@@ -127,6 +141,7 @@ impl Running {
             self.store.turn(cx, false),
             self.dead_letters.turn(cx, &self.group),
             self.source.turn(cx, &self.group),
+            self.absences.next_timeout(),
             self.group.next_timeout(),
         ];
         self.share.report(cx, &self.group, self.source.has_begun());
@@ -162,6 +177,9 @@ impl Running {
     }
 
     fn flush(&mut self, cx: &mut Context<'_>) {
+        if self.source.has_read_history() && self.group.end_history() {
+            cx.observe(Step::HistoryEnded, &self.group);
+        }
         self.group.flush(cx.now(), &mut self.out);
         cx.observe(Step::Flushed(&self.out), &self.group);
     }

@@ -15,7 +15,7 @@ use super::delete::{Deleting, Deletion, Removal};
 use super::request::{Asked, Waiting};
 use super::running::Running;
 use super::start::{Creation, Loading, Started};
-use super::{Host, ShardView, member};
+use super::{Host, ShardView};
 
 pub(super) struct Slot {
     pub(super) site: Site,
@@ -100,7 +100,7 @@ impl State {
 
     pub(super) fn handle_request(&mut self, cx: &mut Context<'_>, call: CallId, request: Bytes) {
         if let Phase::Running(running) = &mut self.phase {
-            member::handle_request(cx, &mut running.group, &mut running.seats, call, request);
+            running.handle_request(cx, call, request);
         }
     }
 
@@ -202,7 +202,7 @@ fn run(cx: &mut Context<'_>, running: &mut Running, waiting: &mut Vec<Waiting>, 
             continue;
         };
         let served = allowed.and_then(|()| match asked {
-            Asked::Join(joining) => member::join(cx, &mut running.group, &mut running.seats, call, joining),
+            Asked::Join(joining) => running.join(cx, call, joining),
             Asked::Change(change) => changes.begin(cx, running, call, since, change),
         });
         cx.out.extend(served.err().map(|refusal| Action::End(call, Some(refusal))));

@@ -9,8 +9,10 @@ use broky_proto::v1::{self, Earliest, Live, Open, start};
 use super::action::{Action, SourceId};
 use super::admission::Need;
 use super::context::Context;
+use super::deliveries::Taken;
 use crate::group::Group;
 use crate::options::{Options, Start};
+use crate::vbuckets::Set;
 
 /// The minimum time between two attempts to open the subscription.
 const REOPEN_PERIOD: Duration = Duration::from_millis(100);
@@ -27,6 +29,8 @@ pub(super) struct Source {
     has_begun: bool,
     /// Whether the previous subscription has not begun in time.
     was_late: bool,
+    /// The vbuckets in which the subscription has not reached the end of the log yet. `None` afterwards.
+    behind: Option<Set>,
     reopen_at: Timestamp,
     permit: Permit,
 }
@@ -42,9 +46,8 @@ enum Permit {
     Opening {
         until: Timestamp,
     },
-    /// The subscription has begun. It has caught up when it has sent this many further cursors.
+    /// The subscription has begun, and has not caught up.
     InUse {
-        cursors: usize,
         until: Timestamp,
     },
 }
@@ -66,6 +69,11 @@ impl Source {
     /// Whether the subscription has begun, and has sent fresh cursors or used up its time for that.
     pub(super) fn has_caught_up(&self) -> bool {
         self.has_begun && self.permit == Permit::None
+    }
+
+    /// Whether the group has read all messages from before the subscription.
+    pub(super) fn has_read_history(&self) -> bool {
+        self.has_begun && self.behind.is_none()
     }
 
     /// Opens a subscription whose first delivery has the positions of `start`, and requests that delivery.
@@ -92,15 +100,18 @@ impl Source {
         }
     }
 
-    /// Notes a delivery with this many cursors.
-    pub(super) fn note_delivery(&mut self, now: Timestamp, received: usize) {
+    pub(super) fn note_delivery(&mut self, now: Timestamp, taken: &Taken) {
         self.is_reading = false;
-        self.has_begun = true;
+        let is_first = !std::mem::replace(&mut self.has_begun, true);
+        match &mut self.behind {
+            Some(behind) if is_first => behind.clone_from(&taken.cursors),
+            Some(behind) if taken.is_at_end => behind.subtract(&taken.cursors),
+            Some(_) | None => {}
+        }
+        self.behind.take_if(|behind| behind.is_empty());
         self.permit = match self.permit {
-            Permit::Opening { .. } => Permit::InUse { cursors: received, until: now.plus(CATCH_UP_MAX) },
-            Permit::InUse { cursors, until } if received < cursors => {
-                Permit::InUse { cursors: cursors - received, until }
-            }
+            Permit::Opening { .. } => Permit::InUse { until: now.plus(CATCH_UP_MAX) },
+            Permit::InUse { .. } if self.behind.is_some() => self.permit,
             Permit::None | Permit::Wanted | Permit::Granted | Permit::InUse { .. } => Permit::None,
         };
     }
@@ -119,7 +130,7 @@ impl Source {
     /// Opens the subscription, or requests its next delivery. Returns the time of the next attempt to open it.
     pub(super) fn turn(&mut self, cx: &mut Context<'_>, group: &Group) -> Option<Timestamp> {
         match self.permit {
-            Permit::InUse { until, .. } if until <= cx.now() => self.permit = Permit::None,
+            Permit::InUse { until } if until <= cx.now() => self.permit = Permit::None,
             // A vbucket is not available. The group queues again, because each open subscription takes memory.
             Permit::Opening { until } if until <= cx.now() => {
                 self.close(cx);
@@ -155,6 +166,7 @@ impl Source {
     }
 
     fn open(&mut self, cx: &mut Context<'_>, options: &Options, start: start::Start) {
+        let behind = (!matches!(start, start::Start::Live(_))).then(Set::default);
         let open = Open {
             patterns: options.patterns().to_vec(),
             key_partitions: options.key_partitions().to_vec(),
@@ -165,6 +177,6 @@ impl Source {
         let id = SourceId(cx.next_id());
         cx.out.extend([Action::Open(id, Box::new(open)), Action::Read(id)]);
         let reopen_at = cx.now().plus(REOPEN_PERIOD);
-        *self = Self { id: Some(id), is_reading: true, reopen_at, ..Self::default() };
+        *self = Self { id: Some(id), is_reading: true, behind, reopen_at, ..Self::default() };
     }
 }

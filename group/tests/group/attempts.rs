@@ -236,3 +236,29 @@ fn delayed_nack_that_is_repeated_after_a_failover_uses_one_attempt() {
     assert_eq!(dead_letters(&coordinator.flush()), [0; 0]);
     assert_eq!(offsets(&coordinator.wait(HOUR)), [0]);
 }
+
+#[test]
+fn death_of_a_hung_member_does_not_blame_its_next_message() {
+    let mut coordinator = with_messages("round_robin", "1", 1);
+    coordinator.join(A, 1, 256).unwrap();
+    coordinator.flush();
+    assert_eq!(dead_letters(&coordinator.wait(DEADLINE)), [0]);
+    assert_eq!(coordinator.receiver(1), A);
+    coordinator.group.leave(A);
+    assert_eq!(coordinator.drain(), [1]);
+}
+
+#[test]
+fn member_that_still_hangs_after_a_rejoin_makes_no_second_dead_letter() {
+    let mut coordinator = with_messages("round_robin", "1", 1);
+    coordinator.join(A, 1, 256).unwrap();
+    coordinator.flush();
+    assert_eq!(dead_letters(&coordinator.wait(DEADLINE)), [0]);
+    let held = [Held { vbucket: VB, offset: Offset(0), token: Default::default(), attempt: 1 }];
+    coordinator.join_with(A, 1, 256, held.to_vec()).unwrap();
+    coordinator.group.allow_recalls(A, &held);
+    let out = coordinator.push(1);
+    assert_eq!((offsets(&out), out.recalls), (vec![1], vec![(A, VB, Offset(0))]));
+    coordinator.group.handle_kept(coordinator.session(A), VB, Offset(0));
+    assert_eq!(dead_letters(&coordinator.wait(DEADLINE)), [0; 0]);
+}

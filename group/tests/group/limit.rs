@@ -161,3 +161,15 @@ fn update_of_the_patterns_saves_the_waiting_messages() {
     coordinator.group.update(Options::default().reading(vec!["other".into()], Vec::new())).unwrap();
     assert!(!coordinator.flush().saved.is_empty());
 }
+
+#[test]
+fn expired_message_makes_room_first_while_a_new_coordinator_waits_for_members() {
+    let mut coordinator = Coordinator::new(&[("backlog_max", "65536")]);
+    coordinator.join(A, 1, 0).unwrap();
+    coordinator.save();
+    coordinator.fail_over();
+    coordinator.push_many(2, 30_000);
+    coordinator.group.set_expiry(VB, Offset(1), i64::MIN);
+    coordinator.push_many(1, 30_000);
+    assert_eq!(coordinator.drain(), [0, 2]);
+}

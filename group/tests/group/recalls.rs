@@ -6,6 +6,7 @@ use broky_group::{Nack, Outbox, Room, STORE_INTERVAL};
 use broky_proto::id::Offset;
 
 use crate::coordinator::{A, B, Coordinator, VB, offsets};
+use crate::store::clock;
 
 const WAIT: Duration = Duration::from_millis(100);
 
@@ -87,4 +88,30 @@ fn redelivery_in_an_exclusive_group_does_not_overtake_a_saved_message() {
     coordinator.fail_over();
     coordinator.push(0);
     assert_eq!(coordinator.drain(), [0, 1]);
+}
+
+#[test]
+fn only_message_of_a_member_is_recalled_while_it_works_on_one_that_it_has_lost() {
+    let mut coordinator = holding("round_robin", 1);
+    coordinator.join(B, 1, 256).unwrap();
+    assert_eq!(coordinator.wait(Duration::from_secs(30)).assignments[0].member, B);
+    coordinator.ack(B, 0);
+    coordinator.group.extend(coordinator.now, coordinator.session(A), VB, Offset(0));
+    assert_eq!(coordinator.receiver(0), A);
+    assert_eq!(recalled(&coordinator.wait(WAIT)), [1]);
+    assert!(coordinator.group.handle_returned(coordinator.session(A), VB, Offset(1)));
+    assert_eq!(coordinator.flush().assignments[0].member, B);
+}
+
+#[test]
+fn message_that_expires_inside_a_busy_member_frees_its_room() {
+    for mode in ["round_robin", "key_affinity", "exclusive"] {
+        let mut coordinator = holding(mode, 3);
+        coordinator.group.set_expiry(VB, Offset(1), clock(coordinator.now).cluster_ns);
+        assert_eq!(recalled(&coordinator.wait(WAIT)), [1], "{mode}");
+        assert!(coordinator.group.handle_returned(coordinator.session(A), VB, Offset(1)));
+        assert_eq!((coordinator.group.stats().expired, coordinator.group.backlog_bytes()), (1, 600), "{mode}");
+        assert_eq!(offsets(&coordinator.push(0)), [3], "{mode}");
+        coordinator.group.check_invariants();
+    }
 }

@@ -129,6 +129,7 @@ impl Observer<'_> {
                 coverage.changes += 1;
                 view.update(group.options());
             }
+            Step::HistoryEnded => view.end_history(),
             Step::Sought(seek) => {
                 coverage.changes += 1;
                 self.specs[number].has_sought = true;

@@ -14,7 +14,8 @@ impl View {
     /// Checks the shares after a flush.
     pub(in crate::sim) fn check_shares(&mut self, now: Timestamp, out: &Outbox, group: &Group) -> Result<(), Broken> {
         out.recalls.iter().for_each(|(member, vbucket, offset)| self.note_recalled(*member, *vbucket, *offset));
-        let idle = group.members().find(|it| it.outstanding == 0 && it.credit > 0 && !it.is_silent);
+        let idle =
+            group.members().find(|it| it.outstanding == 0 && it.credit > 0 && !it.is_silent && it.hangs_on.is_none());
         let busy = self.member_with_waiting(now, UNFAIR_MAX).filter(|_| out.recalls.is_empty());
         // New messages occupy the idle member from time to time. They do not excuse the wait of the older ones.
         self.unfair_since = busy.and(self.unfair_since.or(idle.as_ref().map(|_| now)));

@@ -93,6 +93,10 @@ impl View {
         self.rules = Rules::of(options);
     }
 
+    pub(in crate::sim) fn end_history(&mut self) {
+        self.skips_before = 0;
+    }
+
     /// Notes that an earlier group of this name has ended with messages. The new group reports that in its first vbucket.
     pub(in crate::sim) fn follow_loss(&mut self) {
         self.position(VBucketId(0)).lost = COUNTED_GAP_MAX;

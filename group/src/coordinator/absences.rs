@@ -1,0 +1,71 @@
+//! Decides what the end of a call means, when its member has not said that it leaves.
+//!
+//! The member has died, or has given up a silent connection. The coordinator cannot tell which, so it normally redelivers the
+//! member's messages at once. In two cases, the member is first *absent* for a while: it gets no messages, and keeps those
+//! that it holds if it joins again in time.
+//!
+//! - The coordinator itself has just been paused. Most members are then alive, and still at work.
+//! - A death would make a dead letter. The member may have acknowledged the message behind a paused node.
+
+use std::collections::BTreeMap;
+
+use broky_proto::error::Refusal;
+use broky_proto::time::Timestamp;
+
+use super::action::{Action, CallId};
+use super::context::Context;
+use super::seats::Seats;
+use super::{Step, member};
+use crate::group::Group;
+use crate::take_over::REJOIN_MAX;
+
+/// The ended calls whose members are absent. Such a call keeps its seat, and the driver drops its responses.
+#[derive(Default)]
+pub(super) struct Absences(BTreeMap<CallId, Absence>);
+
+struct Absence {
+    until: Timestamp,
+    /// Whether a pause of the coordinator explains the end of the call.
+    is_excused: bool,
+}
+
+impl Absences {
+    pub(super) fn handle_call_end(
+        &mut self,
+        cx: &mut Context<'_>,
+        (group, seats): (&mut Group, &mut Seats),
+        call: CallId,
+        refusal: Option<Refusal>,
+        is_excused: bool,
+    ) {
+        let Some(id) = seats.member_of(call).filter(|_| !self.contains(call)) else { return };
+        let is_awaited = is_excused || group.is_on_last_attempt(id);
+        let Some(deadline) = group.withdraw_credit(id).filter(|_| is_awaited) else {
+            return member::lose(cx, group, seats, call, refusal);
+        };
+        cx.out.push(Action::End(call, refusal));
+        self.0.insert(call, Absence { until: deadline.min(cx.now().plus(REJOIN_MAX)), is_excused });
+    }
+
+    pub(super) fn contains(&self, call: CallId) -> bool {
+        self.0.contains_key(&call)
+    }
+
+    /// Removes the members that have not returned by `now`.
+    pub(super) fn expire(&mut self, cx: &mut Context<'_>, group: &mut Group, seats: &mut Seats, now: Timestamp) {
+        for (call, absence) in self.0.extract_if(.., |_, absence| absence.until <= now) {
+            match seats.member_of(call) {
+                Some(id) if absence.is_excused => {
+                    seats.remove(cx, id, None);
+                    group.disconnect(id);
+                    cx.observe(Step::Left(id, Some(&[])), group);
+                }
+                Some(_) | None => member::lose(cx, group, seats, call, None),
+            }
+        }
+    }
+
+    pub(super) fn next_timeout(&self) -> Option<Timestamp> {
+        self.0.values().map(|absence| absence.until).min()
+    }
+}
