@@ -40,6 +40,11 @@ fn notice_of_an_ended_group_survives_a_jump_of_the_wall_clock() {
 }
 
 #[test]
+fn cursor_behind_expired_history_keeps_its_lineage() {
+    assert_eq!(sim::run(&Options { groups: 2, ..Options::of(53_000_948) }, How::default()).failure, None);
+}
+
+#[test]
 fn words_and_records_change_nothing() {
     let options = Options::of(3);
     let silent = sim::run_once(&options, How::default());

@@ -107,6 +107,12 @@ impl Filling {
         })
     }
 
+    /// Gives a cursor the lineage in which the subscription has started, so that the client never sees the lineage decrease.
+    /// While the reader gets its history, the leader or this node can reach a newer lineage before the other one.
+    pub(crate) fn keep_lineage(&mut self, cursor: &mut v1::Cursor) {
+        cursor.lineage = start_of(&mut self.starts, cursor.vbucket).map_or(cursor.lineage, |it| it.lineage);
+    }
+
     /// Whether the reader still needs retained values of a vbucket from this node.
     pub(crate) fn needs_values(&self, vbucket: VBucketId) -> bool {
         self.latest.as_ref().is_some_and(|latest| latest.needs(vbucket))
@@ -278,10 +284,7 @@ fn take(filling: &mut Filling, delivery: Bytes, allowance: u64) -> Option<Taken>
             note(&mut filling.lacking, gap.vbucket, Offset(gap.to));
         }
         for cursor in &mut decoded.cursors {
-            // Replace the leader's lineage with the one in which the subscription started, so that the client never
-            // sees the lineage decrease. For example, the leader is in lineage 2 while this node is still in lineage 1.
-            // Without this step, the client would see 2 here, and then 1 in this node's next cursor.
-            cursor.lineage = start_of(&mut filling.starts, cursor.vbucket).map_or(cursor.lineage, |it| it.lineage);
+            filling.keep_lineage(cursor);
             note(&mut filling.lacking, cursor.vbucket, Offset(cursor.offset));
         }
         if gaps.is_empty() && decoded.cursors.is_empty() {

@@ -28,7 +28,10 @@ impl Delivery {
         let Some(Fresh { mut framed, expired, passed }) = fresh_part(&frame.bytes, now()) else { return };
         // Add cursors, so that the client's resume position moves past the expired messages.
         let cursor = |(vbucket, next): (VBucketId, Offset)| self.feed.view(vbucket).cursor(vbucket, next);
-        let cursors = passed.into_iter().map(cursor).collect();
+        let mut cursors: Vec<_> = passed.into_iter().map(cursor).collect();
+        if let Some(filling) = self.readers.get_mut(id).and_then(|subscription| subscription.filling.as_mut()) {
+            cursors.iter_mut().for_each(|cursor| filling.keep_lineage(cursor));
+        }
         framed.extend_from_slice(&v1::Delivery { expired, cursors, ..v1::Delivery::default() }.encode_to_vec());
         let header = prefix(framed.len() - PREFIX_LEN);
         if let Some(place) = framed.first_chunk_mut::<PREFIX_LEN>() {
