@@ -58,7 +58,7 @@ pub struct Pause {
 
 impl Pause {
     /// The new end of a wait that would end at `end`, and takes `whole` from its start.
-    fn postpone(self, now: Timestamp, end: Timestamp, whole: Duration) -> Timestamp {
+    pub(crate) fn postpone(self, now: Timestamp, end: Timestamp, whole: Duration) -> Timestamp {
         end.plus(self.length).max(now.plus(self.catch_up)).min(now.plus(whole)).max(end)
     }
 }
@@ -116,6 +116,7 @@ impl Group {
     pub(crate) fn restore_mark(&mut self, key: Key<Message>, mark: Mark) {
         let message = &mut self.messages[key];
         (message.failures, message.suspicions) = (mark.failures, mark.suspicions);
+        message.is_inherited = true;
         let due_unix_ns = i64::try_from(mark.due_unix_ms).unwrap_or_default().saturating_mul(NS_PER_MS);
         self.has_found_delays |= due_unix_ns > 0;
         if let Some(until) = self.own_clock.time_at(due_unix_ns).filter(|_| due_unix_ns > 0) {

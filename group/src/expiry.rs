@@ -13,7 +13,7 @@ use crate::settle::Session;
 
 #[derive(Default)]
 pub(crate) struct Expiries {
-    /// The messages with a time to live that has not passed, by its end on the cluster clock.
+    /// The messages with a time to live, by its end on the cluster clock.
     pending: BTreeSet<(i64, VBucketId, Offset)>,
     /// The expired messages that a member may still claim from a new coordinator.
     unclaimed: BTreeSet<(VBucketId, Offset)>,
@@ -22,6 +22,13 @@ pub(crate) struct Expiries {
 impl Expiries {
     pub(crate) fn len(&self) -> usize {
         self.pending.len() + self.unclaimed.len()
+    }
+
+    /// Makes the next flush recall a claimed message that has expired.
+    pub(crate) fn handle_claimed(&mut self, message: &Message) {
+        if self.unclaimed.remove(&(message.vbucket, message.offset)) {
+            self.pending.insert((message.expires_at, message.vbucket, message.offset));
+        }
     }
 
     pub(crate) fn remove(&mut self, message: &Message) {

@@ -208,6 +208,7 @@ impl Group {
             self.members.all[holder].is_isolated = message.is_suspect(self.options.max_attempts);
             self.schedule.owes_fresh = message.backoff().is_some();
             message.attempts = message.attempts.saturating_add(1);
+            message.is_inherited = false;
             self.stats.deliveries += 1;
             self.stats.redeliveries += u64::from(message.attempts > 1);
             out.assignments.push(Assignment {

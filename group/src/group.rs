@@ -386,15 +386,17 @@ impl Group {
             let fresh = self.schedule.queue.first_fresh().filter(|_| self.schedule.owes_fresh);
             if self.is_ordered() && fresh.is_none() && self.members.has_ready_partition() {
                 let is_suspect = |key| self.messages[key].is_suspect(self.options.max_attempts);
-                return self.partitions.next(&mut self.members, is_suspect);
+                let (key, member) = self.partitions.next(&mut self.members, is_suspect)?;
+                if self.gather_predecessors(key) {
+                    continue;
+                }
+                return Some((key, member));
             }
             let key = fresh.or(self.schedule.queue.first())?;
             let message = &self.messages[key];
             if self.is_ordered() && self.partitions.contains(message.token) {
                 // An earlier message of the key_partition has failed.
-                self.transition(key, State::Unread);
-                self.enter_partition(key);
-                self.transition(key, State::Queued);
+                self.move_to_partition(key);
             } else if message.is_suspect(self.options.max_attempts) {
                 return Some((key, self.members.next_idle()?));
             } else if message.recall == Recall::Returned {

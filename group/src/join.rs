@@ -112,11 +112,14 @@ impl Group {
         self.blame_at_death(member) == Blame::Certain && member.held.first().is_some_and(is_last)
     }
 
-    /// Stops the deliveries to a member until it joins again. Returns the first deadline of its messages, if it holds any.
-    pub(crate) fn withdraw_credit(&mut self, id: MemberId) -> Option<Timestamp> {
-        let key = self.members.find(id)?;
-        self.members.all[key].credit = 0;
-        self.deadline_of(&self.members.all[key])
+    /// Stops the deliveries to a member until it joins again.
+    pub(crate) fn withdraw_credit(&mut self, id: MemberId) {
+        self.members.find(id).into_iter().for_each(|key| self.members.all[key].credit = 0);
+    }
+
+    /// The first deadline of a member's messages. `None` when it holds none.
+    pub(crate) fn deadline_for(&self, id: MemberId) -> Option<Timestamp> {
+        self.deadline_of(&self.members.all[self.members.find(id)?])
     }
 
     fn blame_at_death(&self, member: &Member) -> Blame {

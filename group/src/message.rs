@@ -61,6 +61,8 @@ pub(crate) struct Message {
     pub(crate) suspicions: u8,
     /// Whether the holder has evidently begun to process the message.
     pub(crate) is_begun: bool,
+    /// Whether an earlier coordinator has made the latest delivery. Earlier messages of the key_partition may then still wait.
+    pub(crate) is_inherited: bool,
     /// Whether a member received the message before and did not settle it, perhaps under an earlier coordinator. Such a
     /// message waits in [`Queue::again`].
     pub(crate) is_retry: bool,
@@ -92,6 +94,7 @@ impl Message {
             failures: 0,
             suspicions: 0,
             is_begun: false,
+            is_inherited: false,
             is_retry: attempts > 0,
             last_holder: None,
             dead: None,
@@ -116,9 +119,16 @@ pub(crate) struct Queue {
     again: List<Message>,
     /// Messages that no member has received, in the order in which the coordinator read them.
     fresh: List<Message>,
+    /// Whether `again` has all messages, so that a redelivery overtakes none.
+    is_single: bool,
 }
 
 impl Queue {
+    /// A queue in which redeliveries have no priority.
+    pub(crate) fn single() -> Self {
+        Self { is_single: true, ..Self::default() }
+    }
+
     pub(crate) fn first_again(&self) -> Option<Key<Message>> {
         self.again.first()
     }
@@ -137,14 +147,14 @@ impl Queue {
     }
 
     pub(crate) fn push(&mut self, messages: &mut Pool<Message>, key: Key<Message>) {
-        let list = if messages[key].is_retry { &mut self.again } else { &mut self.fresh };
+        let list = self.list_of(&messages[key]);
         list.push_back(messages, key);
     }
 
     /// Adds a message to the queue of one key_partition. Messages to redeliver come first. Both lists are sorted by offset.
     /// All messages of the queue must come from one vbucket.
     pub(crate) fn push_in_order(&mut self, messages: &mut Pool<Message>, key: Key<Message>) {
-        let list = if messages[key].is_retry { &mut self.again } else { &mut self.fresh };
+        let list = self.list_of(&messages[key]);
         let offset = messages[key].offset;
         let first = list.first().filter(|first| messages[*first].offset > offset);
         if first.is_some() {
@@ -159,7 +169,11 @@ impl Queue {
     }
 
     pub(crate) fn remove(&mut self, messages: &mut Pool<Message>, key: Key<Message>) {
-        let list = if messages[key].is_retry { &mut self.again } else { &mut self.fresh };
+        let list = self.list_of(&messages[key]);
         list.remove(messages, key);
+    }
+
+    fn list_of(&mut self, message: &Message) -> &mut List<Message> {
+        if message.is_retry || self.is_single { &mut self.again } else { &mut self.fresh }
     }
 }

@@ -84,8 +84,9 @@ impl Partitions {
     /// Adds one unsettled message to the key_partition with this token (hash). Creates the key_partition's entry if
     /// needed.
     pub(crate) fn admit(&mut self, token: Token, is_retry: bool, mode: Mode) -> Key<Partition> {
-        let new =
-            || Partition { token, is_paced: mode == Mode::KeyAffinity, outstanding_max: 1, ..Partition::default() };
+        let is_paced = mode == Mode::KeyAffinity;
+        let queue = if is_paced { Queue::default() } else { Queue::single() };
+        let new = || Partition { token, queue, is_paced, outstanding_max: 1, ..Partition::default() };
         let key = *self.by_token.entry(token).or_insert_with(|| self.all.insert(new()));
         let partition = &mut self.all[key];
         partition.unsettled += 1;

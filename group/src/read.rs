@@ -123,6 +123,27 @@ impl Group {
         message.partition = Some(self.partitions.admit(message.token, message.is_retry, self.options.mode));
     }
 
+    /// Moves a message from the queue of an exclusive group to that of its key_partition.
+    pub(crate) fn move_to_partition(&mut self, key: Key<Message>) {
+        self.transition(key, State::Unread);
+        self.enter_partition(key);
+        self.transition(key, State::Queued);
+    }
+
+    /// Keeps a redelivery in an exclusive group from overtaking the earlier messages that a failover has put back into the
+    /// group's queue. Returns whether there were any.
+    pub(crate) fn gather_predecessors(&mut self, key: Key<Message>) -> bool {
+        let Message { vbucket, offset, token, is_inherited, .. } = self.messages[key];
+        if !is_inherited || self.options.mode != Mode::Exclusive {
+            return false;
+        }
+        let waits = |it: &Message| it.token == token && it.partition.is_none() && matches!(it.state, State::Queued);
+        let earlier = self.vbuckets.at(vbucket).unsettled_to(offset);
+        let earlier: Vec<_> = earlier.filter(|key| waits(&self.messages[*key])).collect();
+        earlier.iter().for_each(|key| self.move_to_partition(*key));
+        !earlier.is_empty()
+    }
+
     /// Handles a gap in the group's subscription: reports the offsets `from..to` as lost. Leaves out messages that a
     /// member holds, because the member can still settle them.
     pub fn handle_gap(&mut self, id: VBucketId, from: Offset, to: Offset) {

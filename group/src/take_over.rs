@@ -166,6 +166,7 @@ impl Group {
             message.failures = message.failures.saturating_sub(1);
         }
         message.attempts = message.attempts.max(attempt).max(1);
+        message.is_inherited = true;
         if message.body.is_none() {
             message.token = token;
         }
@@ -175,6 +176,7 @@ impl Group {
         if let Some(take_over) = self.take_over.as_mut().filter(|_| has_affinity) {
             take_over.claimed.entry(token).and_modify(|last| *last = offset.max(*last)).or_insert(offset);
         }
+        self.expiries.handle_claimed(&self.messages[key]);
         self.transition(key, State::Outstanding { holder: member, since: now });
     }
 }

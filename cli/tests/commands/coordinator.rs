@@ -124,19 +124,28 @@ async fn broken_call_makes_a_dead_letter_only_when_its_member_stays_away() {
     let node = ServedNode::start();
     let address = node.address.parse().unwrap();
     let options = [("max_attempts", "1"), ("dead_letter_key", "dead")].map(|(name, value)| (name.into(), value.into()));
-    let strict = Join { options: options.into(), ..join("workers", "job.*", 1) };
-    let mut member = Member::join(address, strict.clone()).await;
+    let mut strict = Join { options: options.into(), ..join("workers", "job.*", 1) };
+    strict.options.insert("mode".into(), "exclusive".into());
+    let mut crashed = Member::join(address, Join { member_id: 3, ..strict.clone() }).await;
     push(address, 0..1);
+    crashed.receive(1).await;
+    drop(crashed);
+    until_call_has_ended(&node);
+    let mut member = Member::join(address, strict.clone()).await;
+    node.until_group("dead_letters", 1);
+    push(address, 1..2);
     let running = member.receive(1).await;
     drop(member);
     until_call_has_ended(&node);
+    // Neither a standby nor a pause of the coordinator ends the wait.
+    let standby = tokio::spawn(Member::try_join(address, join("workers", "job.*", 2)));
+    node.process.stop();
+    tokio::time::sleep(std::time::Duration::from_secs(3)).await;
+    node.process.signal(rustix::process::Signal::CONT);
     let mut member = Member::join(address, Join { held: running.iter().map(held).collect(), ..strict }).await;
+    assert!(standby.await.unwrap().is_err());
     member.settle(&running, SettleKind::Ack);
-    assert_eq!(node.until_group("backlog_messages", 0)["dead_letters"], 0);
-    push(address, 1..2);
-    member.receive(1).await;
-    drop(member);
-    node.until_group("dead_letters", 1);
+    assert_eq!(node.until_group("backlog_messages", 0)["dead_letters"], 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -20,7 +20,7 @@ use crate::options::WhenFull;
 const MARGIN_BYTES: usize = 4 << 20;
 /// After this time without history, the group has read all of it.
 const HISTORY_SILENCE: Duration = Duration::from_secs(1);
-/// `Timeline::started_at` of a group that has read its history. 0 stands for a record of broky 0.2.
+/// `Timeline::started_at` of a group that has read its history. Records of broky 0.2 have 0.
 const NO_HISTORY: i64 = 1;
 /// The memory of a key_partition with unsettled messages, in the mode `key_affinity`.
 const PARTITION_BYTES: usize = 128;

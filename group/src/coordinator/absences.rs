@@ -1,4 +1,4 @@
-//! Decides what the end of a call means, when its member has not said that it leaves.
+//! Handles a call that ends although its member has not announced its leave.
 //!
 //! The member has died, or has given up a silent connection. The coordinator cannot tell which, so it normally redelivers the
 //! member's messages at once. In two cases, the member is first *absent* for a while: it gets no messages, and keeps those
@@ -16,6 +16,7 @@ use super::action::{Action, CallId};
 use super::context::Context;
 use super::seats::Seats;
 use super::{Step, member};
+use crate::attempts::Pause;
 use crate::group::Group;
 use crate::take_over::REJOIN_MAX;
 
@@ -40,20 +41,34 @@ impl Absences {
     ) {
         let Some(id) = seats.member_of(call).filter(|_| !self.contains(call)) else { return };
         let is_awaited = is_excused || group.is_on_last_attempt(id);
-        let Some(deadline) = group.withdraw_credit(id).filter(|_| is_awaited) else {
+        if !is_awaited || group.deadline_for(id).is_none() {
             return member::lose(cx, group, seats, call, refusal);
-        };
+        }
+        group.withdraw_credit(id);
         cx.out.push(Action::End(call, refusal));
-        self.0.insert(call, Absence { until: deadline.min(cx.now().plus(REJOIN_MAX)), is_excused });
+        self.0.insert(call, Absence { until: cx.now().plus(REJOIN_MAX), is_excused });
     }
 
     pub(super) fn contains(&self, call: CallId) -> bool {
         self.0.contains_key(&call)
     }
 
-    /// Removes the members that have not returned by `now`.
-    pub(super) fn expire(&mut self, cx: &mut Context<'_>, group: &mut Group, seats: &mut Seats, now: Timestamp) {
-        for (call, absence) in self.0.extract_if(.., |_, absence| absence.until <= now) {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Gives the absent members the time back in which the coordinator did not run.
+    pub(super) fn postpone(&mut self, now: Timestamp, pause: Pause) {
+        self.0.values_mut().for_each(|absence| absence.until = pause.postpone(now, absence.until, REJOIN_MAX));
+    }
+
+    /// Removes the members that have not returned in time. Call this before the group handles its deadlines.
+    pub(super) fn expire(&mut self, cx: &mut Context<'_>, group: &mut Group, seats: &mut Seats) {
+        let is_over = |call: &CallId, absence: &mut Absence| {
+            let deadline = seats.member_of(*call).and_then(|id| group.deadline_for(id));
+            deadline.is_none_or(|deadline| deadline.min(absence.until) <= cx.now())
+        };
+        for (call, absence) in self.0.extract_if(.., is_over).collect::<Vec<_>>() {
             match seats.member_of(call) {
                 Some(id) if absence.is_excused => {
                     seats.remove(cx, id, None);

@@ -10,6 +10,7 @@ use broky_proto::planted::Bug;
 use broky_proto::time::Timestamp;
 
 use super::Step;
+use super::absences::Absences;
 use super::context::Context;
 use crate::attempts::Pause;
 use crate::group::Group;
@@ -37,7 +38,7 @@ pub(super) struct Pauses {
 
 impl Pauses {
     /// Postpones the deadlines of a group if its turn is overdue. Call this before anything can fail a message.
-    pub(super) fn notice(&mut self, cx: &mut Context<'_>, group: &mut Group) {
+    pub(super) fn notice(&mut self, cx: &mut Context<'_>, group: &mut Group, absences: &mut Absences) {
         let now = cx.now();
         let Some((last, due)) = self.turns.filter(|(_, due)| *due <= now) else { return };
         self.turns = None;
@@ -57,6 +58,7 @@ impl Pauses {
             self.catches_up_until = now.plus(GIVE_UP_MAX);
         }
         group.postpone_deadlines(now, pause);
+        absences.postpone(now, pause);
         cx.observe(Step::Paused(pause), group);
     }
 

@@ -18,7 +18,7 @@ use super::member;
 use super::pauses::Pauses;
 use super::positions::Positions;
 use super::problems::{Facts, Problems};
-use super::request::Joining;
+use super::request::Asked;
 use super::room::{Share, backlog_bytes_max};
 use super::seats::Seats;
 use super::source::Source;
@@ -87,12 +87,10 @@ impl Running {
         }
     }
 
-    pub(super) fn join(&mut self, cx: &mut Context<'_>, call: CallId, joining: Joining) -> Result<(), Refusal> {
-        // An absent member must not keep its own restart out of an exclusive group.
-        if self.group.options().mode == Mode::Exclusive && self.group.members.find(joining.join.id).is_none() {
-            self.absences.expire(cx, &mut self.group, &mut self.seats, Timestamp(u64::MAX));
-        }
-        member::join(cx, &mut self.group, &mut self.seats, call, joining)
+    /// Whether a join must wait until the absent member of an exclusive group has returned or left. It may be that member's restart.
+    pub(super) fn delays(&self, asked: &Asked) -> bool {
+        let is_new = matches!(asked, Asked::Join(joining) if self.group.members.find(joining.join.id).is_none());
+        is_new && self.group.options().mode == Mode::Exclusive && !self.absences.is_empty()
     }
 
     pub(super) fn handle_request(&mut self, cx: &mut Context<'_>, call: CallId, request: Bytes) {
@@ -103,7 +101,7 @@ impl Running {
 
     /// Handles a call that has ended without a leave.
     pub(super) fn end_call(&mut self, cx: &mut Context<'_>, call: CallId, refusal: Option<Refusal>) {
-        self.pauses.notice(cx, &mut self.group);
+        self.pauses.notice(cx, &mut self.group, &mut self.absences);
         let is_excused = self.pauses.is_catching_up(cx.now());
         self.absences.handle_call_end(cx, (&mut self.group, &mut self.seats), call, refusal, is_excused);
     }
@@ -119,7 +117,7 @@ impl Running {
     /// time of the next turn.
     pub(super) fn turn(&mut self, cx: &mut Context<'_>) -> Timestamp {
         let now = cx.now();
-        self.pauses.notice(cx, &mut self.group);
+        self.pauses.notice(cx, &mut self.group, &mut self.absences);
         let room = self.share.room(cx, &self.group, !self.seats.is_empty());
         self.group.set_room(room);
         self.group.set_clock(cx.clock);
@@ -127,7 +125,7 @@ impl Running {
         if has_ticked {
             self.tick(cx, room.may_save);
         }
-        self.absences.expire(cx, &mut self.group, &mut self.seats, now);
+        self.absences.expire(cx, &mut self.group, &mut self.seats);
         self.group.handle_timeout(now);
         cx.observe(Step::TimedOut, &self.group);
         let batch = Batch::next_of(&self.group);

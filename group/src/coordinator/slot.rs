@@ -15,7 +15,7 @@ use super::delete::{Deleting, Deletion, Removal};
 use super::request::{Asked, Waiting};
 use super::running::Running;
 use super::start::{Creation, Loading, Started};
-use super::{Host, ShardView};
+use super::{Host, ShardView, member};
 
 pub(super) struct Slot {
     pub(super) site: Site,
@@ -197,12 +197,13 @@ impl State {
 /// One turn of a running group. Returns the time of the next one.
 fn run(cx: &mut Context<'_>, running: &mut Running, waiting: &mut Vec<Waiting>, changes: &mut Changes) -> Timestamp {
     for Waiting { call, since, asked } in std::mem::take(waiting) {
-        let Some(allowed) = asked.check_versions(cx, since, running.group.options()) else {
+        let allowed = asked.check_versions(cx, since, running.group.options());
+        let Some(allowed) = allowed.filter(|_| !running.delays(&asked)) else {
             waiting.push(Waiting { call, since, asked });
             continue;
         };
         let served = allowed.and_then(|()| match asked {
-            Asked::Join(joining) => running.join(cx, call, joining),
+            Asked::Join(joining) => member::join(cx, &mut running.group, &mut running.seats, call, joining),
             Asked::Change(change) => changes.begin(cx, running, call, since, change),
         });
         cx.out.extend(served.err().map(|refusal| Action::End(call, Some(refusal))));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use broky_group::{Nack, Outbox, Room, STORE_INTERVAL};
+use broky_group::{Held, Nack, Outbox, Room, STORE_INTERVAL};
 use broky_proto::id::Offset;
 
 use crate::coordinator::{A, B, Coordinator, VB, offsets};
@@ -113,5 +113,32 @@ fn message_that_expires_inside_a_busy_member_frees_its_room() {
         assert_eq!((coordinator.group.stats().expired, coordinator.group.backlog_bytes()), (1, 600), "{mode}");
         assert_eq!(offsets(&coordinator.push(0)), [3], "{mode}");
         coordinator.group.check_invariants();
+    }
+}
+
+#[test]
+fn message_that_expires_during_a_failover_is_recalled_after_its_claim() {
+    let mut coordinator = holding("round_robin", 1);
+    coordinator.save();
+    coordinator.fail_over();
+    coordinator.group.set_expiry(VB, Offset(0), i64::MIN);
+    coordinator.flush();
+    let held = [Held { vbucket: VB, offset: Offset(0), token: Default::default(), attempt: 1 }];
+    coordinator.join_with(A, 1, 256, held.to_vec()).unwrap();
+    coordinator.group.allow_recalls(A, &held);
+    assert_eq!(recalled(&coordinator.flush()), [0]);
+}
+
+#[test]
+fn claimed_message_that_fails_does_not_overtake_an_unclaimed_one() {
+    for delay in [Duration::ZERO, WAIT] {
+        let mut coordinator = holding("exclusive", 3);
+        coordinator.save();
+        coordinator.fail_over();
+        let held = Held { vbucket: VB, offset: Offset(1), token: Default::default(), attempt: 1 };
+        coordinator.join_with(A, 1, 256, vec![held]).unwrap();
+        coordinator.nack(A, 1, Nack::After(delay)).unwrap();
+        let delivered = [Duration::ZERO, WAIT].map(|time| offsets(&coordinator.wait(time)));
+        assert_eq!(delivered.concat(), [0, 1, 2], "{delay:?}");
     }
 }
