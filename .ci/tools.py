@@ -102,7 +102,8 @@ def apt(*packages: str) -> None:
     if os.geteuid() != 0 or not shutil.which("apt-get"):
         raise Unavailable(f"programs are missing: install what Debian has in {', '.join(packages)}")
     update_apt()
-    install(", ".join(packages), "apt-get", "install", "--yes", "--no-install-recommends", *packages)
+    # Another run, or the system's own updates, may hold the lock.
+    install(", ".join(packages), "apt-get", "install", "--yes", "--no-install-recommends", "-o", "DPkg::Lock::Timeout=300", *packages)
 
 
 @cache
