@@ -37,7 +37,9 @@ impl Host for WorkerHost<'_> {
     }
 
     fn lost_groups(&self) -> Vec<GroupName> {
-        self.hub.definitions.all_lost(self.shard.1, self.shard.0.config().me)
+        // A worker without a shard can start no group, and its search would keep the other workers from the definitions.
+        let config = self.shard.0.config();
+        if config.shard.0 < config.shards { self.hub.definitions.all_lost(self.shard.1, config.me) } else { Vec::new() }
     }
 
     fn lost_options(&self, group: &GroupName) -> Option<Options> {
