@@ -1,12 +1,13 @@
-//! Connections of broky, below every protocol: TLS, token files, and the limits of a node's ports.
+//! Connections of broky, below every protocol: TLS, HTTP/2, token files, and the limits of a node's ports.
 //!
-//! Clients need only [`tls::ClientTls`], [`tls::Stream`] and [`token`]. The parts for nodes require the Cargo feature
-//! `node`.
+//! Clients need only [`tls::ClientTls`], [`tls::Stream`], [`http2`] and [`token`]. The parts for nodes require the
+//! Cargo feature `node`.
 
 #![deny(missing_docs)]
 
 #[cfg(feature = "node")]
 pub mod handshakes;
+pub mod http2;
 #[cfg(feature = "node")]
 pub mod log_limit;
 mod platform;

@@ -50,6 +50,19 @@ pub(crate) fn limit_unsent(socket: &tokio::net::TcpStream, bytes: u32) -> std::i
     }
 }
 
+/// Makes the kernel end a connection whose peer takes no sent byte for this long. Other systems than Linux keep their
+/// own limit.
+#[cfg(feature = "node")]
+pub(crate) fn limit_stall(socket: &tokio::net::TcpStream, limit: std::time::Duration) -> std::io::Result<()> {
+    #[cfg(target_os = "linux")]
+    return socket2::SockRef::from(socket).set_tcp_user_timeout(Some(limit));
+    #[cfg(not(target_os = "linux"))]
+    {
+        let _ = (socket, limit);
+        Ok(())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs;

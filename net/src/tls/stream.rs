@@ -49,9 +49,23 @@ impl Stream {
     /// When the connection is broken.
     #[cfg(feature = "node")]
     pub fn limit_unsent(&self, bytes: u32) -> io::Result<()> {
+        self.socket().map_or(Ok(()), |socket| crate::platform::limit_unsent(socket, bytes))
+    }
+
+    /// Ends the connection when the other host takes no sent byte for this long. The default is 15 minutes on Linux.
+    ///
+    /// # Errors
+    /// When the connection is broken.
+    #[cfg(feature = "node")]
+    pub fn limit_stall(&self, limit: std::time::Duration) -> io::Result<()> {
+        self.socket().map_or(Ok(()), |socket| crate::platform::limit_stall(socket, limit))
+    }
+
+    #[cfg(feature = "node")]
+    fn socket(&self) -> Option<&TcpStream> {
         match self {
-            Self::Plain(socket) => crate::platform::limit_unsent(socket, bytes),
-            Self::Tls(stream) => stream.get_ref().0.0.as_ref().map_or(Ok(()), |inner| inner.limit_unsent(bytes)),
+            Self::Plain(socket) => Some(socket),
+            Self::Tls(stream) => stream.get_ref().0.0.as_ref()?.socket(),
         }
     }
 
