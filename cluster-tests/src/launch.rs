@@ -27,6 +27,8 @@ pub struct NodeSpec {
     pub expect: Option<usize>,
     /// `--data-dir`.
     pub data_dir: Option<PathBuf>,
+    /// `--zone`.
+    pub zone: Option<String>,
     /// `--workers`.
     pub workers: Option<u16>,
     /// `--memory`, for example `64MiB`.
@@ -49,6 +51,7 @@ impl Default for NodeSpec {
             join: Vec::new(),
             expect: None,
             data_dir: None,
+            zone: None,
             workers: None,
             memory: None,
             vbuckets: None,
@@ -86,6 +89,7 @@ impl NodeSpec {
             ("--join", (!join.is_empty()).then(|| join.join(","))),
             ("--expect", self.expect.map(|count| count.to_string())),
             ("--data-dir", self.data_dir.as_ref().map(|path| path.display().to_string())),
+            ("--zone", self.zone.clone()),
             ("--workers", self.workers.map(|count| count.to_string())),
             ("--memory", self.memory.clone()),
             ("--vbuckets", self.vbuckets.map(|count| count.to_string())),

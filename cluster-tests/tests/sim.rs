@@ -44,6 +44,36 @@ fn cursor_behind_expired_history_keeps_its_lineage() {
     assert_eq!(sim::run(&Options { groups: 2, ..Options::of(53_000_948) }, How::default()).failure, None);
 }
 
+/// Three nodes without faults, whose producers push more than their narrow links carry. `settings` changes options.
+#[cfg(test)]
+fn overload(settings: &str) -> Coverage {
+    let mut options = Options::of(1);
+    let shown = options.to_string();
+    let names = shown.split(' ').filter_map(|assignment| assignment.split('=').next());
+    for fault in names.filter(|name| name.ends_with("_every_ms") || name.ends_with("_per_mille")) {
+        options.set(&format!("{fault}=0")).unwrap();
+    }
+    let usual = "nodes=3 replicas=3 min_isr=2 shards=1 vbuckets=8 groups=0 idle_groups=0 ttl_ms=0 readers=1 producers=4 \
+                 inbox_delay_us=5 delay_min_us=100 delay_mean_us=200 push_every_ms=50 batch_max=1 link_bytes_per_ms=125";
+    usual.split(' ').chain(settings.split(' ')).for_each(|assignment| options.set(assignment).unwrap());
+    let report = sim::run(&options, How::default());
+    assert_eq!(report.failure, None, "{}", report.options);
+    report.coverage
+}
+
+#[test]
+fn saturated_links_cost_no_copy_although_a_frame_needs_seconds() {
+    let coverage = overload("narrow_nodes=3 payload_bytes=300000 push_every_ms=2000 seconds=20");
+    assert!(coverage.saturations > 0 && coverage.departures == 0, "{coverage}");
+}
+
+#[test]
+fn follower_on_the_only_narrow_link_leaves_and_does_not_flap() {
+    let coverage = overload("narrow_nodes=1 payload_bytes=20000 seconds=40");
+    assert!((1..=6).contains(&coverage.slow_departures), "{coverage}");
+    assert_eq!(coverage.departures, coverage.slow_departures);
+}
+
 #[test]
 fn words_and_records_change_nothing() {
     let options = Options::of(3);

@@ -59,6 +59,8 @@ pub(crate) const PULSE_LATE: Duration = Duration::from_millis(192);
 pub(crate) const QUIET_CHECK: Duration = Duration::from_secs(60);
 /// A node that is silent for this long counts as dead. That is about four heartbeats.
 pub(crate) const SILENCE: Duration = Duration::from_millis(1000);
+/// A node whose data keeps arriving counts as dead only after this time without a heartbeat.
+pub(crate) const SILENCE_WITH_DATA: Duration = Duration::from_secs(20);
 /// The raft leader checks for silent members at most once in this interval.
 pub(crate) const WATCH: Duration = Duration::from_millis(50);
 /// When a periodic task runs this late, it assumes that its own process was paused. The pause is then not treated as

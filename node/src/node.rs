@@ -270,14 +270,14 @@ impl Shell {
             let address = admin.address.clone();
             let admin = Arc::new(admin);
             let _backlogs = AbortOnDrop(tokio::spawn(backlogs::serve(admin.clone(), errands)));
-            let serving = tokio::spawn(admin::serve(admins, admin));
+            let serving = tokio::spawn(admin::serve(admins, admin.clone()));
             let _health = AbortOnDrop(tokio::spawn(self.standard.clone().keep_fresh()));
             let _permissions = AbortOnDrop(tokio::spawn(access::keep_fresh(self.config.access.clone())));
             let _fresh = self.config.tls.clone().map(|tls| AbortOnDrop(tokio::spawn(keep_fresh(tls, address))));
             let (mut workers, mut channels) = (Vec::new(), None);
             let running = async {
                 let Some((opened, _accepting)) = self.start(clients, report, &mut workers).await else { return };
-                self.serve(channels.insert(opened)).await;
+                self.serve(&admin, channels.insert(opened)).await;
             };
             tokio::select! {
                 () = running => {}
@@ -293,7 +293,7 @@ impl Shell {
             let ended = tokio::task::spawn_blocking(move || workers.into_iter().for_each(|worker| drop(worker.join())));
             let helping = async {
                 if let Some(channels) = &mut channels {
-                    self.serve(channels).await;
+                    self.serve(&admin, channels).await;
                 }
                 std::future::pending::<()>().await;
             };
@@ -355,7 +355,7 @@ impl Shell {
     }
 
     /// Passes maps and links to the workers, and carries out their requests. Returns when the control plane ends.
-    async fn serve(&mut self, Channels { map, told, from_workers }: &mut Channels) {
+    async fn serve(&mut self, admin: &Admin, Channels { map, told, from_workers }: &mut Channels) {
         loop {
             tokio::select! {
                 changed = map.changed() => {
@@ -370,7 +370,7 @@ impl Shell {
                     }
                 }
                 Some(connection) = self.data_connections.recv() => self.hand_on(connection),
-                Some(request) = from_workers.recv() => self.carry_out(request),
+                Some(request) = from_workers.recv() => self.carry_out(admin, request),
             }
         }
     }
@@ -387,8 +387,11 @@ impl Shell {
         }
     }
 
-    fn carry_out(&self, request: FromWorker) {
+    fn carry_out(&self, admin: &Admin, request: FromWorker) {
         match request {
+            FromWorker::FollowerLeft { follower, reason, vbuckets } => {
+                admin.announce_follower_left(follower, reason.name(), vbuckets)
+            }
             FromWorker::Unreachable { member, how } => self.control.report_unreachable(member, how),
             FromWorker::Propose { command } => {
                 let control = self.control.clone();

@@ -49,6 +49,11 @@ impl Readiness {
         self.control.not_ready().or_else(|| self.inboxes.get().is_none().then(|| "starting".to_owned()))
     }
 
+    /// Whether this node hears a raft leader.
+    pub(crate) fn hears_cluster(&self) -> bool {
+        self.control.hears_leader()
+    }
+
     /// Makes this node unready for the rest of its life.
     pub(crate) fn stop(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);

@@ -133,6 +133,17 @@ groups:
           summary: "{{ $value }} vbuckets take no messages"
           action: "Too few replicas are in sync. `broky status` shows which nodes are missing; start them."
 
+      - alert: BrokySinglePointOfFailure
+        expr: >-
+          max by (job, kind) (broky_cluster_risks{kind="zone"}) > 0 and on (job) max by (job) (broky_cluster_zones) > 1
+          or max by (job, kind) (broky_cluster_risks{kind="node"}) > 0
+          and on (job) max by (job) (broky_cluster_nodes{state="alive"}) > 2
+        for: 30m
+        labels: {severity: ticket}
+        annotations:
+          summary: "the loss of one {{ $labels.kind }} would stop pushes"
+          action: "`broky status` names it. Use three zones, keep --replicas above --min-isr, and get all copies in sync."
+
       - alert: BrokyUnderReplicated
         expr: max by (job) (broky_cluster_vbuckets{fault="under_replicated"}) > 0
         for: 10m

@@ -48,11 +48,11 @@ pub fn prefix(len: usize) -> [u8; PREFIX_LEN] {
 #[must_use]
 pub fn encode(message: &impl prost::Message) -> Bytes {
     let len = message.encoded_len();
-    let mut out = BytesMut::with_capacity(PREFIX_LEN + len);
+    let mut out = Vec::with_capacity(PREFIX_LEN + len);
     out.put_slice(&prefix(len));
     // Encoding fails only when the buffer has no room, and this buffer has enough.
     let _ = message.encode(&mut out);
-    out.freeze()
+    out.into()
 }
 
 /// Encodes the header of a gRPC message that ends with a payload of `len` bytes. The caller sends the payload directly

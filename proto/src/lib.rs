@@ -57,5 +57,8 @@ pub mod peer_v1 {
 /// a subscriber to `*` receives only messages of clients.
 pub const SYSTEM_PREFIX: &[u8] = b"!system";
 
+/// The header that ties a call to the `Heartbeats` call of its connection.
+pub const HEARTBEATS_HEADER: &str = "broky-heartbeats";
+
 /// The encoded `FileDescriptorSet` of package `broky.v1`, for reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!("generated/descriptors.bin");

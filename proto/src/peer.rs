@@ -45,7 +45,7 @@ pub enum Purpose {
 pub struct Hello {
     /// The purpose of the connection.
     pub purpose: Purpose,
-    /// The number of the dialing shard, for the data plane. Zero for other purposes.
+    /// The number of the dialing shard, for the data plane. 1 for a detour that will carry data. Otherwise 0.
     pub shard: u16,
     /// The sender's cluster. `None` when the sender is in no cluster.
     pub cluster: Option<ClusterId>,

@@ -56,8 +56,8 @@ mod shard;
 mod store;
 
 pub use config::{ShardConfig, ShardId};
-pub use follower::InboundError;
-pub use leader::{IDLE_PERIOD, LAG_MAX, NOTICE_DELAY, TICK};
+pub use follower::{Arrivals, InboundError};
+pub use leader::{DepartureReason, IDLE_PERIOD, LAG_MAX, LinkNotice, NOTICE_DELAY, TICK};
 pub use memory::budget::{Budget, GroupUsage, MemoryTooSmall};
 pub use outbox::{Frame, HistoryId, InboundId, Outbox, Proposals, Reply, SessionId, Ticket, UpstreamId, Waits};
 pub use post::{Handed, Handling, Post};

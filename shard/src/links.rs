@@ -47,6 +47,12 @@ impl Shard {
         self.leader().note_absent(member, is_refused);
     }
 
+    /// Records that bytes of a process have arrived on some replication link of this node. A stalled link to that
+    /// process then gets more time.
+    pub fn note_heard(&mut self, at: Timestamp, member: Member) {
+        self.leading.note_heard(at, member);
+    }
+
     /// Handles a frame from a follower.
     ///
     /// # Errors
@@ -65,9 +71,11 @@ impl Shard {
                 self.catch_up(id, out);
             }
             to_leader::Frame::Ack(ack) => {
-                if self.leader().handle_ack(id, ack.seq)? {
+                if self.leader().handle_ack(id, ack)? {
+                    self.held.handle_ack();
                     self.deliver_committed(out);
                 }
+                self.release_held(out);
                 self.catch_up(id, out);
             }
             to_leader::Frame::Detached(detached) => self.leader().handle_detached(id, &detached)?,
@@ -119,6 +127,11 @@ impl Shard {
     /// Handles the end of a link from a leader.
     pub fn handle_inbound_closed(&mut self, id: InboundId) {
         self.follower().handle_inbound_closed(id);
+    }
+
+    /// Handles the result of [`crate::Arrivals::handle_bytes`]. The next [`Shard::flush`] reports the progress to the leader.
+    pub fn handle_arrival(&mut self, id: InboundId, bytes: u64) {
+        self.from_leaders.report(id, self.config.memory.count_replicated(bytes));
     }
 
     /// Handles a frame from a leader. The next [`Shard::flush`] acknowledges it.
@@ -222,8 +235,7 @@ impl Shard {
     /// Advances the shard's clock. An idle shard ticks only once per [`IDLE_PERIOD`], so its clock falls behind.
     ///
     /// While the shard is idle, call this before any method that changes the shard. Otherwise a timeout could start in
-    /// the past, and expire too early. A push does not need this call, because the next tick restarts the timeouts of
-    /// the sent blocks.
+    /// the past, and expire too early.
     pub fn handle_time(&mut self, now: Timestamp) {
         self.now = self.now.max(now);
     }
@@ -252,13 +264,15 @@ impl Shard {
             self.periodic.busy_at = self.now;
         }
         let is_idle = self.now.since(self.periodic.busy_at) >= IDLE_AFTER;
-        let was_idle = self.periodic.is_idle;
-        self.leader().begin_tick(due, was_idle);
+        self.leader().begin_tick(due);
         for id in self.leading.session_ids() {
             self.leader().tick_session(id, is_idle, out);
             self.catch_up(id, out);
         }
         self.leader().close_laggards(out);
+        self.release_held(out);
+        let awaited = self.held.awaited();
+        self.leader().review_strain(&awaited, out);
         if let Some(round) = self.leader().begin_round() {
             // Seal the open blocks first. This round may advance high watermarks, and a high watermark must not pass
             // messages of an open block.
@@ -291,7 +305,7 @@ impl Shard {
     /// - Every follower is in sync and answers quickly, and no ISR proposal is due.
     /// - This shard fetches no messages from other nodes for subscribers.
     fn is_calm(&self) -> bool {
-        self.leading.is_calm(self.now) && self.upstreams.is_unused() && !self.has_histories()
+        self.leading.is_calm(self.now) && self.held.is_empty() && self.upstreams.is_unused() && !self.has_histories()
     }
 
     /// True in each of these cases:

@@ -6,6 +6,7 @@ use broky_ring::command::IsrChange;
 use bytes::Bytes;
 
 use crate::config::ShardId;
+use crate::leader::LinkNotice;
 use crate::post::{Handed, Posts};
 use crate::readers::ReaderId;
 use crate::route::router::PartId;
@@ -107,6 +108,8 @@ pub struct Outbox {
     pub close_sessions: Vec<SessionId>,
     /// The caller has to close these links from leaders. The string is the reason.
     pub close_inbound: Vec<(InboundId, String)>,
+    /// Events for the log and the metrics.
+    pub link_notices: Vec<LinkNotice>,
     /// Proposals for the control plane.
     pub proposals: Proposals,
     /// Frames for the leaders that relay messages to this shard.
@@ -137,6 +140,7 @@ impl Outbox {
             to_leaders,
             close_sessions,
             close_inbound,
+            link_notices,
             proposals,
             to_upstreams,
             wake_relays,
@@ -148,7 +152,7 @@ impl Outbox {
         let are_leaders_quiet = to_leaders.is_empty() && close_inbound.is_empty();
         let are_relays_quiet = to_upstreams.is_empty() && wake_relays.is_empty() && histories.is_empty();
         let are_links_quiet = are_followers_quiet && are_leaders_quiet && are_relays_quiet;
-        are_clients_quiet && are_shards_quiet && are_links_quiet && proposals.is_empty()
+        are_clients_quiet && are_shards_quiet && are_links_quiet && link_notices.is_empty() && proposals.is_empty()
     }
 }
 

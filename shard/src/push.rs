@@ -19,9 +19,13 @@ use crate::memory::cost;
 use crate::outbox::{Outbox, Reply, Ticket};
 use crate::shard::Shard;
 use crate::store::gates::{Gate, Gates};
+use crate::store::held::{HeldPush, bytes_of};
 use crate::store::open_block::Sealed;
 use crate::store::writers::SetId;
 use crate::store::{Storing, ValueLimit, room_needed};
+
+/// Links count only sealed blocks. So the shard seals its blocks each time that it has released this many bytes.
+const RELEASE_STEP_BYTES: usize = 16 << 10;
 
 impl Shard {
     /// Stores the messages of a scanned request. This shard must own them ([`Shard::hand_out`]).
@@ -29,11 +33,49 @@ impl Shard {
     /// `request` holds the scanned bytes. The shard adds a reply with `ticket` and
     /// the outcome to `out.replies`. With `Acks::Committed` this happens when all blocks with messages of the request
     /// are committed, otherwise at once.
-    pub fn push(&mut self, now: PushTime, request: &[u8], push: &Push, ticket: Ticket, out: &mut Outbox) {
-        self.push_with(ValueLimit::Enforced, now, request, push, ticket, out);
+    ///
+    /// While a link to a follower is full, the request may wait. When the shard [has followers](Shard::has_followers),
+    /// call [`Shard::handle_time`] first, because the shard measures its links.
+    pub fn push(&mut self, now: PushTime, request: &Bytes, push: &Push, ticket: Ticket, out: &mut Outbox) {
+        let is_blocked = self.leading.full_links().any(|link| self.leading.carries(link, push, self.config.vbuckets));
+        if self.held.admit(push, is_blocked) {
+            return self.push_with(ValueLimit::Enforced, now, request, push, ticket, out);
+        }
+        self.stats.held_requests += 1;
+        self.held.hold(HeldPush { arrival: (now, self.now), request: request.clone(), push: push.clone(), ticket });
     }
 
-    /// Does the same as [`Shard::push`], with or without the limit for retained values.
+    /// Whether this shard has a link to a follower.
+    #[inline]
+    #[must_use]
+    pub fn has_followers(&self) -> bool {
+        self.leading.has_links()
+    }
+
+    /// Stores the held pushes for which the links have room now.
+    pub(crate) fn release_held(&mut self, out: &mut Outbox) {
+        let mut unsent_bytes = 0;
+        while !self.held.is_empty() {
+            let full: Vec<_> = self.leading.full_links().collect();
+            let needs = |push: &Push, link| self.leading.carries(link, push, self.config.vbuckets);
+            let Some(held) = self.held.release(&full, needs) else { return };
+            self.push_with(ValueLimit::Enforced, held.time_at(self.now), &held.request, &held.push, held.ticket, out);
+            self.config.memory.count_advance();
+            unsent_bytes += bytes_of(&held.push);
+            if unsent_bytes >= RELEASE_STEP_BYTES {
+                unsent_bytes = 0;
+                self.flush(out);
+            }
+        }
+    }
+
+    /// Whether the caller may read more pushes that other nodes forward. The node limits those of its own clients itself.
+    #[must_use]
+    pub fn takes_forwarded(&self) -> bool {
+        self.held.forwarded_bytes() < self.config.memory.share_bytes() / 8
+    }
+
+    /// Does the same as [`Shard::push`], with or without the limit for retained values. The request never waits.
     pub fn push_with(
         &mut self,
         value_limit: ValueLimit,
@@ -65,8 +107,7 @@ impl Shard {
     /// Makes room for a request in the open blocks to which its messages go.
     fn make_room_for(&mut self, push: &Push, out: &mut Outbox) -> Result<(), Arc<str>> {
         if let Some(set) = self.writers.only() {
-            let bytes = push.entries.iter().map(wire::Entry::len_to_store).sum();
-            return self.make_room(set, room_needed(bytes, push.entries.len()), out);
+            return self.make_room(set, room_needed(bytes_of(push), push.entries.len()), out);
         }
         self.store().room_by_set(push).try_for_each(|(set, need)| self.make_room(set, need, out))
     }

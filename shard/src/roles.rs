@@ -46,6 +46,7 @@ impl Shard {
             }
             self.leading.request_round();
         }
+        self.release_held(out);
         self.follower().answer_waiting(out);
         self.deliver_committed(out);
         self.rewatch(out);

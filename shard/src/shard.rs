@@ -20,6 +20,7 @@ use crate::relay::upstream::Upstreams;
 use crate::store::Store;
 use crate::store::early::EarlyRejections;
 use crate::store::gates::Gates;
+use crate::store::held::Held;
 use crate::store::replies::Replies;
 use crate::store::reserved::Reserved;
 use crate::store::writers::Writers;
@@ -49,6 +50,8 @@ pub struct ShardStats {
     /// How often the shard dropped a producer's deduplication state to free memory. Retries of such a producer may be
     /// stored twice.
     pub forgotten_producers: u64,
+    /// Requests that have waited for room on the link to a follower.
+    pub held_requests: u64,
 }
 
 /// One worker's share of the broker: its vbuckets, and the subscriptions of its connections.
@@ -68,6 +71,7 @@ pub struct Shard {
     pub(crate) replies: Replies,
     pub(crate) memory: Memory,
     pub(crate) leading: Leading,
+    pub(crate) held: Held,
     pub(crate) early: EarlyRejections,
     pub(crate) gates: Gates,
     pub(crate) reserved: Reserved,
@@ -115,6 +119,7 @@ impl Shard {
             replies: Replies::default(),
             memory: Memory::new(&config),
             leading: Leading::default(),
+            held: Held::default(),
             early: EarlyRejections::default(),
             gates: Gates::new(Vec::new()),
             reserved: Reserved::default(),

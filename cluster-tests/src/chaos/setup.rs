@@ -49,6 +49,8 @@ pub struct ClusterSetup {
     /// Number of nodes that form the cluster. Default 3. Each vbucket has three copies, and needs at least two of them
     /// in sync to accept pushes.
     pub nodes: usize,
+    /// The zones of the first nodes. Further nodes have none.
+    pub zones: &'static [&'static str],
     /// Whether nodes keep the raft log with the cluster metadata on disk. Messages are always in memory only. Default:
     /// no.
     pub is_durable: bool,
@@ -103,6 +105,7 @@ impl Setup {
         Self {
             cluster: ClusterSetup {
                 nodes: 3,
+                zones: &[],
                 is_durable: false,
                 is_direct: false,
                 vbuckets: 64,
@@ -144,6 +147,7 @@ impl Setup {
             host: self.conditions.host.clone(),
             directory: self.conditions.directory.join(self.scenario).join("nodes"),
             nodes: self.cluster.nodes,
+            zones: self.cluster.zones,
             is_durable: self.cluster.is_durable,
             vbuckets: self.cluster.vbuckets,
             memory: format!("{}MiB", self.memory_bytes() >> 20),

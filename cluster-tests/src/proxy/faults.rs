@@ -1,6 +1,7 @@
 //! The faults that a link can have, and the two ends of a link.
 
 use std::fmt;
+use std::num::NonZeroU32;
 use std::time::Duration;
 
 /// One end of a link: a node, or all clients together.
@@ -34,6 +35,8 @@ pub struct Faults {
     /// Probability that the proxy holds a chunk back for 200 ms to 1 s, like a retransmitted packet. Later chunks wait
     /// behind this chunk. Values above 1 count as 1; values below 0 and NaN count as 0.
     pub stall: f64,
+    /// The rate that all connections of the link share. Each connection holds one chunk in the queue. `None` is unlimited.
+    pub bytes_per_second: Option<NonZeroU32>,
     /// When `true`, no bytes, EOFs or resets pass, but connections stay open. The proxy holds the data, and delivers it
     /// when this flag is `false` again.
     pub is_cut: bool,

@@ -1,8 +1,10 @@
 //! One direction of the traffic between two parties: its faults, and counters that show the effects of the faults.
 
 use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::faults::{Faults, Party};
 
@@ -33,11 +35,27 @@ pub(super) struct Link {
     pub to: Party,
     faults: watch::Sender<Faults>,
     counts: Mutex<Counts>,
+    /// When the link has carried all queued chunks at its rate.
+    free_at: Mutex<Instant>,
 }
 
 impl Link {
     pub(super) fn new(from: Party, to: Party) -> Self {
-        Self { from, to, faults: watch::Sender::default(), counts: Mutex::default() }
+        Self {
+            from,
+            to,
+            faults: watch::Sender::default(),
+            counts: Mutex::default(),
+            free_at: Mutex::new(Instant::now()),
+        }
+    }
+
+    /// Queues a chunk, and returns when the link has carried it. `None` when the link has no rate.
+    pub(super) fn enqueue(&self, now: Instant, bytes: usize, faults: &Faults) -> Option<Instant> {
+        let time = Duration::from_secs(bytes as u64) / faults.bytes_per_second?.get();
+        let mut free_at = self.free_at.lock().unwrap_or_else(PoisonError::into_inner);
+        *free_at = now.max(*free_at) + time;
+        Some(*free_at)
     }
 
     pub(super) fn set(&self, change: impl FnOnce(&mut Faults)) {

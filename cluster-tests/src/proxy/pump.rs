@@ -170,6 +170,7 @@ impl Pump<'_> {
         let mut held = Held::new(Instant::now());
         let mut buffer = vec![0; CHUNK_BYTES];
         let (mut sender_gone, mut is_gone) = (self.sender_gone.clone(), false);
+        let mut queued_until = None;
         loop {
             let room = held.room().min(CHUNK_BYTES);
             let buffer = buffer.get_mut(..room).unwrap_or_default();
@@ -181,12 +182,14 @@ impl Pump<'_> {
                 }
                 () = self.sender_broken.notified() => held.end(Instant::now(), End::Reset, &faults),
                 () = until_true(&mut sender_gone), if !is_gone => is_gone = true,
-                read = read(&mut sender, buffer, is_gone), if room > 0 => {
+                () = sleep_until(queued_until.unwrap_or_else(Instant::now)), if queued_until.is_some() => queued_until = None,
+                read = read(&mut sender, buffer, is_gone), if room > 0 && queued_until.is_none() => {
                     let now = Instant::now();
                     match read.map(|len| buffer.get(..len)) {
                         Ok(Some([]) | None) => held.end(now, End::Eof, &faults),
                         Ok(Some(bytes)) => {
-                            held.push(now, Bytes::copy_from_slice(bytes), self.chance.draw(&faults));
+                            queued_until = self.link.enqueue(now, bytes.len(), &faults);
+                            held.push(queued_until.unwrap_or(now), Bytes::copy_from_slice(bytes), self.chance.draw(&faults));
                             self.link.count(|counts| counts.bytes_taken += bytes.len() as u64);
                         }
                         Err(_) => held.end(now, End::Reset, &faults),

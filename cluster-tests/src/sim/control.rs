@@ -196,7 +196,7 @@ impl World {
             Message::Register(boot) => {
                 let name = self.nodes[at].name.clone();
                 if self.nodes[at].boot == boot
-                    && let Some(member) = self.metadata.register(&name, boot, now)
+                    && let Some(member) = self.metadata.register(&name, self.options.zone_of(at), boot, now)
                 {
                     self.record_incarnation(at, member);
                     let wait = self.network.delay(Place::Control, Place::Node(at));

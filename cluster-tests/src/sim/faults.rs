@@ -237,9 +237,12 @@ impl World {
     fn isolate(&mut self, node: usize) {
         let rng = &mut self.nemesis.rng;
         let (with_control, with_nodes, only_one_way) = (rng.chance(500), rng.chance(700), rng.chance(250));
-        let others = (0..self.nodes.len()).filter(|at| with_nodes && *at != node).map(Place::Node);
+        let with_zone = self.options.zones > 1 && rng.chance(500);
+        let is_lost = |at: &usize| *at == node || with_zone && self.options.zone_of(*at) == self.options.zone_of(node);
+        let (lost, others): (Vec<usize>, Vec<usize>) = (0..self.nodes.len()).partition(is_lost);
+        let others = others.into_iter().filter(|_| with_nodes).map(Place::Node);
         let places: Vec<Place> = others.chain(with_control.then_some(Place::Control)).collect();
-        for place in places {
+        for (node, place) in lost.into_iter().flat_map(|node| places.iter().map(move |place| (node, *place))) {
             self.cut_way(Place::Node(node), place);
             if !only_one_way {
                 self.cut_way(place, Place::Node(node));

@@ -10,8 +10,8 @@ use broky_proto::wire::{Push, scan_push};
 use broky_proto::{forward, frame};
 use broky_ring::command::Command;
 use broky_shard::{
-    Collector, Handed, Handling, NOTICE_DELAY, Outbox, Part, PartId, PartOutcome, Proposals, ReaderId, Routed, Router,
-    Shard, ShardId, TICK, Target, Ticket, Waits, Whole,
+    Collector, DepartureReason, Handed, Handling, LinkNotice, NOTICE_DELAY, Outbox, Part, PartId, PartOutcome,
+    Proposals, ReaderId, Routed, Router, Shard, ShardId, TICK, Target, Ticket, Waits, Whole,
 };
 use bytes::Bytes;
 
@@ -110,6 +110,16 @@ impl World {
             self.post(Sender::Worker(at.shard), WorkerId { shard: to.0, ..at }, ToWorker::Post(post));
         }
         self.use_connections(at, &mut out);
+        for notice in out.link_notices.drain(..) {
+            self.say(|| format!("{at:?}: {notice:?}"));
+            match notice {
+                LinkNotice::Saturated { .. } => self.checks.coverage.saturations += 1,
+                LinkNotice::Departure { reason, .. } => {
+                    self.checks.coverage.departures += 1;
+                    self.checks.coverage.slow_departures += u64::from(reason == DepartureReason::Slow);
+                }
+            }
+        }
         self.propose(at, std::mem::take(&mut out.proposals));
         for (name, member, request) in out.histories.drain(..) {
             self.fetch_history(at, name, member, request);
@@ -233,10 +243,13 @@ impl World {
         }
     }
 
-    fn store(&mut self, at: WorkerId, request: &[u8], push: &Push, ticket: Ticket) {
+    fn store(&mut self, at: WorkerId, request: &Bytes, push: &Push, ticket: Ticket) {
         let time = self.push_time(at);
         self.checks.time_to_live.note_offered(request, push);
-        self.act(at, |shard, out, _| shard.push(time, request, push, ticket, out));
+        self.act(at, |shard, out, now| {
+            shard.handle_time(now);
+            shard.push(time, request, push, ticket, out);
+        });
     }
 
     fn forward(&mut self, at: WorkerId, member: Member, PartId(part): PartId, request: &Bytes, push: &Push) {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use broky_proto::id::Member;
 use broky_proto::relay::decode_history;
+use broky_proto::time::Timestamp;
 use broky_proto::v1::Open;
 use broky_shard::{HistoryId, InboundId, SessionId, UpstreamId};
 use prost::Message as _;
@@ -30,6 +31,8 @@ const BACKLOG_MAX: usize = 2;
 /// When the receiver of a connection has no room for the next item, the simulator tries to deliver the item again after
 /// this time.
 const ROOM: Duration = Duration::from_millis(10);
+/// A frame crosses a narrow link in parts of this size.
+const PART_BYTES: usize = 8 << 10;
 
 impl World {
     /// Opens a connection. The connection is usable when the listener has accepted it.
@@ -46,10 +49,36 @@ impl World {
     pub(super) fn send(&mut self, id: StreamId, to: Side, item: Item) {
         let now = self.now();
         let Some(stream) = self.streams.get_mut(id) else { return };
-        let (from, place) = stream.way_to(to);
-        let at = now.plus(self.network.delay(from, place));
-        let at = stream.end_mut(to).put(at, item);
-        self.schedule.at(at, Event::Arrive(id, to));
+        let way = stream.way_to(to);
+        let delay = self.network.delay(way.0, way.1);
+        let mut put = |leaves: Timestamp, item| {
+            let at = stream.end_mut(to).put(leaves.plus(delay), item);
+            self.schedule.at(at, Event::Arrive(id, to));
+        };
+        match &item {
+            Item::Frame(frame) if self.network.is_narrow(way) => {
+                for parts in 1..=frame.len() / PART_BYTES {
+                    put(self.network.enqueue(now, way, id, PART_BYTES), Item::Part(parts * PART_BYTES));
+                }
+                put(self.network.enqueue(now, way, id, frame.len() % PART_BYTES), item);
+            }
+            _ => put(now, item),
+        }
+    }
+
+    /// Lets a follower report that bytes arrive. `part` has the bytes of an incomplete frame, and `frame` those of a whole one.
+    fn count_arrival(&mut self, id: StreamId, side: Side, (part, frame): (usize, usize)) {
+        let Some(stream) = self.streams.get(id).filter(|_| side == Side::Listener) else { return };
+        let (&Kind::Replicate { inbound, .. }, Some(at)) = (&stream.kind, stream.end(side).worker) else { return };
+        let now = self.clock(at);
+        if let Some(leader) = stream.end(Side::Dialler).worker.and_then(|from| self.nodes[from.node].member()) {
+            self.workers_of(at.node).for_each(|worker| self.worker_mut(worker).shard.note_heard(now, leader));
+        }
+        let end = self.streams.get_mut(id).unwrap().end_mut(side);
+        end.received_bytes += frame as u64;
+        if let Some(bytes) = end.arrivals.handle_bytes(now, end.received_bytes + part as u64) {
+            self.act(at, |shard, _, _| shard.handle_arrival(inbound, bytes));
+        }
     }
 
     /// Handles the next item that arrived at one side of a connection. The item waits while a network partition blocks
@@ -77,7 +106,11 @@ impl World {
             _ if !is_there => {}
             Item::Welcome => self.welcome(id),
             Item::Refused => self.refused(id),
-            Item::Frame(bytes) => self.take(id, side, bytes),
+            Item::Part(bytes) => self.count_arrival(id, side, (bytes, 0)),
+            Item::Frame(bytes) => {
+                self.count_arrival(id, side, (0, bytes.len()));
+                self.take(id, side, bytes);
+            }
             Item::Room => self.make_room(id),
             Item::Done => self.finish_history(id),
         }
@@ -88,7 +121,8 @@ impl World {
         end.worker.is_some_and(|at| self.nodes[at.node].life == end.life && self.is_held_up(at))
     }
 
-    /// Whether one side of a connection can take the next item now. The result is false in two cases:
+    /// Whether one side of a connection can take the next item now. The result is false in these cases:
+    /// - A leader holds too many forwarded pushes.
     /// - A node fetches past messages for a subscriber, and [`BACKLOG_MAX`] deliveries already wait for the subscriber.
     /// - A slow reader is still busy with the previous delivery.
     fn has_room(&self, id: StreamId, side: Side) -> bool {
@@ -100,6 +134,7 @@ impl World {
             (Kind::History { name, .. }, Side::Dialler, Some(shard)) => {
                 shard.history_backlog(*name).is_none_or(|backlog| backlog < BACKLOG_MAX)
             }
+            (Kind::Forward { .. }, Side::Listener, Some(shard)) => shard.takes_forwarded(),
             (Kind::Subscribe { reader, .. }, Side::Dialler, _) => self.readers[*reader].busy_until <= self.now(),
             _ => true,
         }

@@ -104,8 +104,8 @@ impl Metadata {
 
     /// Registers a process under a node's name. A repeated request with the same name and boot id returns the same
     /// member id.
-    pub(super) fn register(&mut self, name: &str, boot: BootId, now: Timestamp) -> Option<Member> {
-        let (addresses, zone) = (Addresses::default(), Zone::default());
+    pub(super) fn register(&mut self, name: &str, zone: Zone, boot: BootId, now: Timestamp) -> Option<Member> {
+        let addresses = Addresses::default();
         match self.apply(Command::Register { name: name.to_owned(), boot, addresses, zone }) {
             Outcome::Register(Ok(registration)) => {
                 self.hear(registration.member, MapVersion(0), now);

@@ -5,6 +5,8 @@
 //! only adds delay. On a blocked link, frames wait until the partition ends, or until one side closes the connection
 //! after a timeout.
 //!
+//! A *narrow* link has a rate. Each of its connections has a queue, and those with queued bytes share the rate equally.
+//!
 //! Duplicates and reordering come from higher layers. Clients repeat requests on another connection. Messages to and
 //! from the control plane can be lost or arrive twice.
 
@@ -15,6 +17,7 @@ use broky_proto::time::Timestamp;
 
 use super::options::Options;
 use super::rng::Rng;
+use super::streams::StreamId;
 
 /// A party of the simulation: a sender and receiver of frames.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -49,6 +52,10 @@ pub(super) struct Network {
     cut: BTreeSet<(Place, Place)>,
     /// The links that a fault slows down, each with its largest additional delay.
     clogged: BTreeMap<(Place, Place), Duration>,
+    bytes_per_ms: u64,
+    narrow_nodes: u64,
+    /// For each narrow link: when the queue of each connection is empty.
+    queues: BTreeMap<(Place, Place), BTreeMap<StreamId, Timestamp>>,
 }
 
 impl Network {
@@ -60,6 +67,9 @@ impl Network {
             stalls_per_mille: options.stalls_per_mille,
             cut: BTreeSet::new(),
             clogged: BTreeMap::new(),
+            bytes_per_ms: options.link_bytes_per_ms,
+            narrow_nodes: options.narrow_nodes,
+            queues: BTreeMap::new(),
         }
     }
 
@@ -73,6 +83,23 @@ impl Network {
             Some(longer) => delay + self.rng.within(Duration::ZERO, *longer),
             None => delay,
         }
+    }
+
+    /// Whether the link from one party to another has a rate.
+    pub(super) fn is_narrow(&self, way: (Place, Place)) -> bool {
+        let (Place::Node(from), Place::Node(to)) = way else { return false };
+        self.bytes_per_ms > 0 && (from.min(to) as u64) < self.narrow_nodes
+    }
+
+    /// Adds bytes to the queue of a connection on a narrow link. Returns when the last of them leaves.
+    pub(super) fn enqueue(&mut self, now: Timestamp, way: (Place, Place), id: StreamId, bytes: usize) -> Timestamp {
+        let queues = self.queues.entry(way).or_default();
+        queues.retain(|_, empty_at| *empty_at > now);
+        let begins = queues.remove(&id).unwrap_or(now);
+        let sharing = 1 + queues.values().filter(|empty_at| **empty_at > begins).count();
+        let leaves = begins.plus(Duration::from_micros((bytes * sharing) as u64 * 1_000 / self.bytes_per_ms));
+        queues.insert(id, leaves);
+        leaves
     }
 
     /// Whether frames pass from one party to another.
@@ -101,6 +128,7 @@ impl Network {
         self.cut.clear();
         self.clogged.clear();
         self.stalls_per_mille = 0;
+        self.bytes_per_ms = 0;
     }
 }
 

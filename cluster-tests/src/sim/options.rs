@@ -7,7 +7,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use broky_ring::member::Copies;
+use broky_ring::member::{Copies, Zone};
 
 use super::rng::Rng;
 
@@ -109,6 +109,12 @@ pub struct Options {
     pub member_restart_ms: u64,
     /// A group ends after this time without members, in milliseconds.
     pub group_idle_ms: u64,
+    /// The rate of each narrow link between two nodes, per direction. With 0, no link is narrow.
+    pub link_bytes_per_ms: u64,
+    /// The links of this many nodes are narrow.
+    pub narrow_nodes: u64,
+    /// The nodes take this many zones in turn. A node that is cut off often takes its zone along. With 0, they have none.
+    pub zones: u64,
 }
 
 impl Options {
@@ -119,6 +125,8 @@ impl Options {
         let nodes = [1, 2, 3, 3, 3, 4, 5, 6][usize::try_from(rng.below(8)).unwrap_or_default()];
         let replicas = rng.between(1, 3).max(if rng.chance(600) { 3 } else { 1 });
         let is_large = rng.chance(60);
+        let mut of_links = Rng::stream(seed, "link options");
+        let is_narrow = !of_links.chance(800);
         let delay_min_us = [20, 100, 1_000, 10_000][usize::try_from(rng.below(4)).unwrap_or_default()];
         let mut often = |per_mille: u64, from: u64, to: u64| {
             let is_on = rng.chance(per_mille);
@@ -133,6 +141,9 @@ impl Options {
         let mut of_ttl = Rng::stream(seed, "time to live");
         Self {
             seed,
+            link_bytes_per_ms: if is_narrow { of_links.between(20, 200) * if is_large { 20 } else { 1 } } else { 0 },
+            narrow_nodes: of_links.pick(&[1, nodes]).unwrap(),
+            zones: of_links.pick(&[0, 0, 0, 1, 2, 3]).unwrap(),
             ttl_ms: if of_ttl.chance(300) { of_ttl.pick(&[30, 300, 1_000, 3_000, 10_000]).unwrap() } else { 0 },
             set_every_ms: if of_copies.chance(150) { of_copies.between(1_000, 8_000) } else { 0 },
             shards: of_workers.between(1, 7),
@@ -168,7 +179,11 @@ impl Options {
             readers: rng.between(1, 5),
             push_every_ms: if is_large { rng.between(50, 200) } else { rng.between(5, 150) },
             batch_max: if is_large { 3 } else { rng.between(1, 12) },
-            payload_bytes: if is_large { rng.between(100_000, 400_000) } else { rng.below(100) },
+            payload_bytes: if is_large {
+                rng.between(100_000, 400_000)
+            } else {
+                rng.below(100) * if is_narrow { 80 } else { 1 }
+            },
             delay_min_us,
             delay_mean_us: delay_min_us * rng.between(1, 4),
             stalls_per_mille: if rng.chance(300) { rng.between(1, 20) } else { 0 },
@@ -192,7 +207,7 @@ impl Options {
         Copies { replicas: small(self.replicas), min_isr: small(self.min_isr) }
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 44] {
+    fn fields(&mut self) -> [(&'static str, &mut u64); 47] {
         [
             ("nodes", &mut self.nodes),
             ("shards", &mut self.shards),
@@ -238,6 +253,9 @@ impl Options {
             ("member_restart_ms", &mut self.member_restart_ms),
             ("group_idle_ms", &mut self.group_idle_ms),
             ("step_every_ms", &mut self.step_every_ms),
+            ("link_bytes_per_ms", &mut self.link_bytes_per_ms),
+            ("narrow_nodes", &mut self.narrow_nodes),
+            ("zones", &mut self.zones),
         ]
     }
 
@@ -254,6 +272,11 @@ impl Options {
         let (_, field) = field.ok_or_else(|| format!("there is no option {name:?}; there are {}", names.join(", ")))?;
         *field = value;
         Ok(())
+    }
+
+    /// The zone of the node with this index.
+    pub(super) fn zone_of(&self, node: usize) -> Zone {
+        Zone((node as u64).checked_rem(self.zones).map(|zone| format!("z{zone}")).unwrap_or_default())
     }
 }
 
@@ -275,7 +298,7 @@ mod tests {
         let mut again = Options { seed: 7, ..Options::of(8) };
         options.to_string().split(' ').skip(1).for_each(|assignment| again.set(assignment).unwrap());
         assert_eq!(again, options);
-        assert_eq!(options.to_string().split(' ').count(), 45);
+        assert_eq!(options.to_string().split(' ').count(), 48);
         assert!(again.set("nodes").is_err() && again.set("nodes=x").is_err() && again.set("node=1").is_err());
     }
 }

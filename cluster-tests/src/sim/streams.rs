@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use broky_delivery::RelayId;
 use broky_proto::id::Member;
 use broky_proto::time::Timestamp;
-use broky_shard::{HistoryId, InboundId, ReaderId, SessionId, UpstreamId};
+use broky_shard::{Arrivals, HistoryId, InboundId, ReaderId, SessionId, UpstreamId};
 use bytes::Bytes;
 
 use super::network::Place;
@@ -46,6 +46,8 @@ pub(super) enum Item {
     /// process.
     Refused,
     Frame(Bytes),
+    /// This many bytes of the next frame have crossed a narrow link.
+    Part(usize),
     /// The side that opened the connection took a frame, so the other side may send another frame.
     Room,
     /// Ends a connection on which a node fetches past messages for a subscriber. The serving node has sent all
@@ -119,6 +121,9 @@ pub(super) struct End {
     pub(super) is_open: bool,
     /// The items in flight to this side, with their arrival times.
     inbox: VecDeque<(Timestamp, Item)>,
+    /// The bytes of the complete frames that this side has received.
+    pub(super) received_bytes: u64,
+    pub(super) arrivals: Arrivals,
 }
 
 #[derive(Clone, Debug)]
@@ -176,7 +181,15 @@ impl End {
             Party::Worker(worker) => Some(worker),
             Party::Client(_) => None,
         };
-        Self { place: party.place(), worker, life, is_open: true, inbox: VecDeque::new() }
+        Self {
+            place: party.place(),
+            worker,
+            life,
+            is_open: true,
+            inbox: VecDeque::new(),
+            received_bytes: 0,
+            arrivals: Arrivals::default(),
+        }
     }
 
     /// Queues an item for this side behind all earlier items. The item arrives at `at` or later. Returns the arrival
@@ -200,7 +213,7 @@ impl End {
 
     /// Drops all frames in flight to this side, after a reset.
     pub(super) fn forget_frames(&mut self) {
-        self.inbox.retain(|(_, item)| !matches!(item, Item::Frame(_) | Item::Room | Item::Done));
+        self.inbox.retain(|(_, item)| !matches!(item, Item::Frame(_) | Item::Part(_) | Item::Room | Item::Done));
     }
 }
 

@@ -31,6 +31,8 @@ pub struct ClusterOptions {
     pub directory: PathBuf,
     /// Number of nodes that form the cluster.
     pub nodes: usize,
+    /// The zones of the first nodes. Further nodes have none.
+    pub zones: &'static [&'static str],
     /// Whether nodes keep the control plane's raft log on disk (`--data-dir`). Containers always do.
     pub is_durable: bool,
     /// Number of vbuckets (`--vbuckets`).

@@ -49,6 +49,7 @@ impl Processes {
             join: node.join.clone(),
             expect: node.expect,
             data_dir: self.options.is_durable.then(|| data_of(&self.options.directory, node)),
+            zone: self.options.zones.get(at).map(ToString::to_string),
             workers: Some(self.options.workers_of(at)),
             memory: Some(self.options.memory.clone()),
             vbuckets: Some(self.options.vbuckets),

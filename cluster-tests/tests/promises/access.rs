@@ -100,6 +100,11 @@ pub(crate) async fn attempt(connection: &mut Connection, method: &str, token: Op
             call.half_close();
             call.next::<v1::TopologyResponse>().await.map_or_else(|end| verdict(&end), |_| Verdict::Allowed)
         }
+        "Heartbeats" => match call.next::<v1::ConnectionHeartbeat>().await {
+            // The call lacks its header, which the node checks after the identity.
+            Err(end) if end.code == ErrorCode::Malformed => Verdict::Allowed,
+            answer => verdict(&answer.unwrap_err()),
+        },
         other => panic!("{other} has no rule: add it here, and to docs/security.md"),
     }
 }
@@ -175,7 +180,7 @@ async fn every_call_checks_the_identity_and_the_permissions() {
     for method in &methods {
         let mut connection = Connection::open(node.address()).await;
         // Every user may see the cluster map, because clients need it.
-        let other = if method == "Topology" { Allowed } else { Refused(ErrorCode::Denied) };
+        let other = if method == "Topology" || method == "Heartbeats" { Allowed } else { Refused(ErrorCode::Denied) };
         for (token, expected) in identities(other) {
             assert_eq!(attempt(&mut connection, method, token).await, expected, "{method} as {token:?}");
         }

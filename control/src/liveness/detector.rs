@@ -4,8 +4,8 @@
 //!
 //! - The connection to the process breaks, its port refuses new connections, and a second node is also refused. The
 //!   second node is needed because the leader's own firewall may cause the refusal.
-//! - The process has sent no heartbeat for a second. It may only be paused, and can become alive again without a
-//!   restart.
+//! - The process has sent no heartbeat for a second, and no data to any node. It may only be paused, and can become
+//!   alive again without a restart.
 //!
 //! The leader then *fences* the process: one raft entry marks it as dead for all its vbuckets.
 //!
@@ -85,10 +85,15 @@ pub(crate) async fn keep_watch(shared: Arc<Shared>, group: Arc<RaftGroup>) {
 }
 
 async fn watch_once(shared: &Arc<Shared>, group: &Arc<RaftGroup>, map: &ClusterMap, me: Member, now: Instant) {
-    let silent = shared.evidence.heard().silent(map, me, now);
+    let silent_at = |now| {
+        let mut heard = shared.evidence.heard();
+        shared.dialler.data_links.heard().into_iter().for_each(|(member, at)| heard.note_data(member, at));
+        heard.silent(map, me, now)
+    };
+    let silent = silent_at(now);
     if !silent.is_empty() && still_leads(group).await {
         // Look for silent members again: during the quorum check, a heartbeat may have arrived.
-        let still = shared.evidence.heard().silent(map, me, Instant::now());
+        let still = silent_at(Instant::now());
         for member in still.into_iter().filter(|member| silent.contains(member)) {
             tracing::warn!(node = map.name_of(member.node), "the node is dead: it sent no heartbeat for a second");
             decide(group, Command::Fence { member }).await;

@@ -53,6 +53,12 @@ pub(crate) async fn keep_pacing(shared: Arc<Shared>, group: Arc<RaftGroup>) {
         let limit = (timing::RAFT_ELECTION_MIN + extra) * terms * if is_outrun { OUTRUN_FACTOR } else { 1 };
         let waited = group.leaderless().map_or(voted.elapsed(), |silence| silence.min(voted.elapsed()));
         group.raft.runtime_config().elect(extra.is_zero() || waited > limit);
+        // The outdated rival may find no peer slow. It would then raise its term again during each wait of this voter.
+        let lacks_only_term = group.lacks_only_term.swap(false, Ordering::Relaxed);
+        if lacks_only_term && !is_outrun && !vote.is_committed() && !extra.is_zero() {
+            // This fails only when raft has ended.
+            let _ = group.raft.trigger().elect().await;
+        }
     }
 }
 

@@ -13,8 +13,9 @@ use crate::timing;
 /// The revision of this version's behaviour, which heartbeats carry. A raft leader uses a feature only when all nodes
 /// have reported its revision.
 ///
-/// 1: subscribers miss no message when their node gives up a replica, so placement may regroup a cluster.
-pub(crate) const REVISION: u32 = 1;
+/// - 1: subscribers miss no message when their node gives up a replica, so placement may regroup a cluster.
+/// - 2: a node gets ready without a vote when the zones allow only three voters.
+pub(crate) const REVISION: u32 = 2;
 
 /// For each member, when the raft leader last heard it.
 #[derive(Debug, Default)]
@@ -27,6 +28,8 @@ struct Life {
     heard: Instant,
     /// The time of the member's last heartbeat to this process.
     beat: Option<Instant>,
+    /// When any node last received replicated data or acknowledgements from the member.
+    data: Option<Instant>,
     /// How many heartbeats the member has sent since it was fenced, that is, declared dead.
     beats: u32,
     /// When this process saw that the member was fenced. `None` while the member counts as alive.
@@ -40,7 +43,7 @@ const BEATS_TO_RETURN: u32 = 2;
 
 impl Life {
     fn new(heard: Instant) -> Self {
-        Self { heard, beat: None, beats: 0, fenced: None, revision: 0 }
+        Self { heard, beat: None, data: None, beats: 0, fenced: None, revision: 0 }
     }
 }
 
@@ -52,14 +55,26 @@ impl Heard {
         life.beats = life.beats.saturating_add(1);
     }
 
+    /// Records that bytes of a member have arrived at some node.
+    pub(crate) fn note_data(&mut self, member: Member, at: Instant) {
+        self.0.entry(member).and_modify(|life| life.data = life.data.max(Some(at)));
+    }
+
     pub(crate) fn note_revision(&mut self, member: Member, revision: u32) {
         self.0.entry(member).and_modify(|life| life.revision = revision);
     }
 
-    /// Whether every living node except `me` has reported this version's [`REVISION`], or a later one.
-    pub(crate) fn are_all_current(&self, map: &ClusterMap, me: Option<Member>) -> bool {
+    /// Whether every living node except `me` has reported [`REVISION`] 1, or a later one.
+    pub(crate) fn may_regroup(&self, map: &ClusterMap, me: Option<Member>) -> bool {
         let mut others = map.nodes().filter_map(|(id, _)| map.alive(id)).filter(|member| Some(*member) != me);
-        others.all(|member| self.0.get(&member).is_some_and(|life| life.revision >= REVISION))
+        others.all(|member| self.0.get(&member).is_some_and(|life| life.revision >= 1))
+    }
+
+    /// Whether a living node has reported [`REVISION`] 1. Nodes that a new raft leader has not heard yet
+    /// do not count, or each election would change the voters.
+    pub(crate) fn expects_five_voters(&self, map: &ClusterMap, me: Option<Member>) -> bool {
+        let mut others = self.0.iter().filter(|(member, _)| map.is_alive(**member) && Some(**member) != me);
+        others.any(|(_, life)| life.revision == 1)
     }
 
     /// Backdates the start of a member's heartbeat timeout to `since`, so that it expires sooner. If the member has
@@ -98,7 +113,10 @@ impl Heard {
 
     /// Members that are alive according to the map, but have been silent for too long.
     pub(crate) fn silent(&self, map: &ClusterMap, me: Member, now: Instant) -> Vec<Member> {
-        let is_silent = |life: &Life| now.duration_since(life.heard) > timing::SILENCE;
+        let is_silent = |life: &Life| {
+            let has_data = life.data.is_some_and(|at| now.duration_since(at) <= timing::SILENCE);
+            now.duration_since(life.heard) > if has_data { timing::SILENCE_WITH_DATA } else { timing::SILENCE }
+        };
         let silent = self.0.iter().filter(|(member, life)| **member != me && map.is_alive(**member) && is_silent(life));
         silent.map(|(member, _)| *member).collect()
     }
@@ -196,9 +214,22 @@ mod tests {
         heard.follow(map, Instant::now());
         heard.note_revision(cluster.member("new"), REVISION);
         heard.note_revision(cluster.member("old"), 0);
-        assert!(!heard.are_all_current(map, me));
+        assert!(!heard.may_regroup(map, me));
         heard.note_revision(cluster.member("old"), REVISION);
-        assert!(heard.are_all_current(map, me));
+        assert!(heard.may_regroup(map, me));
+    }
+
+    #[tokio::test]
+    async fn data_replaces_heartbeats_for_a_limited_time() {
+        let cluster = Cluster::new(Copies::DEFAULT, &["me", "busy"]);
+        let begun = Instant::now();
+        let is_silent = |(data, now)| {
+            let mut heard = Heard::default();
+            heard.follow(cluster.map(), begun);
+            heard.note_data(cluster.member("busy"), begun + Duration::from_secs(data));
+            !heard.silent(cluster.map(), cluster.member("me"), begun + Duration::from_secs(now)).is_empty()
+        };
+        assert_eq!([(5, 5), (3, 5), (25, 25)].map(is_silent), [false, true, true]);
     }
 
     #[tokio::test]

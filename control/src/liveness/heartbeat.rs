@@ -117,6 +117,7 @@ pub(crate) async fn beat(shared: &Arc<Shared>, group: &RaftGroup, me: Member, le
         refused: shared.evidence.unreachable(NoAnswer::Refused),
         silent: shared.evidence.unreachable(NoAnswer::Silent),
         revision: REVISION,
+        heard: shared.dialler.data_links.heard_within(timing::HEARTBEAT).map(pb_member).collect(),
     };
     let call = |mut client: crate::Client| async move { client.heartbeat(request).await };
     let response = shared.ask(&leader.address, timing::HEARTBEAT, call).await?;
@@ -158,6 +159,9 @@ async fn replace_leader(
     since: Instant,
 ) {
     let Some((member, _)) = shared.node.node_called(&peer.name) else { return };
+    if how == NoAnswer::Silent && shared.dialler.data_links.heard_within(timing::SILENCE / 4).any(|it| it == member) {
+        return;
+    }
     shared.evidence.note_unreachable(member, how);
     let (voters, vote) = (group.voters(), group.metrics().vote);
     if !voters.contains(&group.raft_id) || !is_agreed(shared, group, &voters, old, member, peer).await {

@@ -1,5 +1,6 @@
 //! Liveness: heartbeats, and the decision that a process is dead.
 
+pub(crate) mod data_links;
 pub(crate) mod detector;
 pub(crate) mod elections;
 pub(crate) mod evidence;

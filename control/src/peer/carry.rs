@@ -9,8 +9,9 @@ use broky_net::tls::Stream;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-/// The maximum number of detours that a node carries at the same time. Each takes two file descriptors and a little
-/// memory.
+/// `Hello::shard` of a detour for the data plane. Such detours have their own limit, so they cannot displace the others.
+pub(super) const FOR_DATA: u16 = 1;
+/// The most detours that a node carries for the control plane. Each takes two file descriptors and a little memory.
 pub(super) const CARRIED_MAX: usize = 64;
 /// This node closes a detour when one direction carries nothing for this long. Raft's heartbeats are far more frequent,
 /// so a detour in use stays open.

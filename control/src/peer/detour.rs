@@ -5,7 +5,7 @@
 //! forward the bytes of the connection, and do not interpret them. A detour is in use until a direct connection
 //! succeeds.
 //!
-//! Only the control plane uses detours. Replication decides over direct links whether a replica is in sync.
+//! This module keeps the detours of the control plane. The data plane opens its own with `Dialler::greet_around`.
 //!
 //! Detours do not hide a paused or dead process. A paused process is silent on every path. A process that refuses the
 //! direct connection is gone, so the search for a detour ends.

@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use broky_net::tls::{NodeTls, Stream};
-use broky_proto::peer::{Hello, PeerError, REPLY_BYTES, Reply};
+use broky_proto::peer::{Hello, PeerError, Purpose, REPLY_BYTES, Reply};
 use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{self, SendRequest};
@@ -15,11 +15,13 @@ use thiserror::Error;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tonic::body::Body;
 
+use super::carry::FOR_DATA;
 use super::locations::Locations;
 use super::patience::Patience;
-use crate::timing;
+use crate::{DataLinks, timing};
 
 /// Interval of the HTTP/2 pings that detect a dead connection. The pings are only a fallback, because requests have
 /// their own, shorter timeouts.
@@ -73,6 +75,15 @@ impl From<io::Error> for DialError {
             _ => Self::Io(error),
         }
     }
+}
+
+/// The path of a connection.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Way {
+    /// Straight to the peer.
+    Direct,
+    /// Through a third node.
+    Detour,
 }
 
 /// An HTTP/2 connection to a peer. Clones are handles to the same connection.
@@ -129,6 +140,8 @@ pub struct Dialler {
     tls: Option<Arc<NodeTls>>,
     pub(crate) locations: Arc<Locations>,
     pub(crate) patience: Patience,
+    /// The workers add their replication links here.
+    pub data_links: DataLinks,
 }
 
 impl Dialler {
@@ -142,12 +155,60 @@ impl Dialler {
         self.patience.limit(address, usual)
     }
 
+    /// Connects to a peer for the data plane, and exchanges the hello. When the peer does not answer soon, also asks the
+    /// nodes at `vias` to carry the connection. `usual` is the time for a direct connection.
+    ///
+    /// # Errors
+    /// The error of the direct attempt, when no attempt succeeds.
+    pub async fn greet_around(
+        &self,
+        address: &str,
+        hello: &Hello,
+        vias: &[String],
+        usual: Duration,
+    ) -> Result<(Stream, Way), DialError> {
+        let limit = self.limit(address, usual);
+        let mut detours = JoinSet::new();
+        for via in vias {
+            let via = via.clone();
+            let dialler = self.clone();
+            let hello = *hello;
+            detours.spawn(async move {
+                tokio::time::sleep(limit / 4).await;
+                let detour = Hello { purpose: Purpose::Detour, shard: FOR_DATA, ..hello };
+                tokio::time::timeout(limit * 3 / 2, dialler.greet_through(&via, &detour, &hello)).await.ok()?.ok()
+            });
+        }
+        let mut around = async || loop {
+            if let Ok(Some(stream)) = detours.join_next().await? {
+                return Some((stream, Way::Detour));
+            }
+        };
+        let direct = tokio::select! {
+            biased;
+            direct = tokio::time::timeout(limit, self.greet(address, hello)) => direct,
+            Some(found) = around() => return Ok(found),
+        };
+        match direct.unwrap_or(Err(DialError::Silent(limit))) {
+            Err(error @ (DialError::Silent(_) | DialError::Io(_))) => around().await.ok_or(error),
+            answered => Ok((answered?, Way::Direct)),
+        }
+    }
+
+    async fn greet_through(&self, via: &str, detour: &Hello, hello: &Hello) -> Result<Stream, DialError> {
+        // `encrypt` starts a second TLS session, with the peer, inside the session with `via`. So `via` cannot
+        // decrypt the bytes that it forwards. Without TLS, `encrypt` does nothing.
+        let mut stream = encrypt(self.greet(via, detour).await?, self.tls.as_deref()).await?;
+        greet_over(&mut stream, hello).await?;
+        Ok(stream)
+    }
+
     /// Connects to a peer, sends the hello, and reads the answer. The hello names the two processes and the purpose of
     /// the connection. With TLS, all this is encrypted.
     ///
     /// # Errors
     /// See [`DialError`].
-    pub async fn greet(&self, address: &str, hello: &Hello) -> Result<Stream, DialError> {
+    pub(crate) async fn greet(&self, address: &str, hello: &Hello) -> Result<Stream, DialError> {
         loop {
             let location = self.locations.of(address);
             tokio::select! {
@@ -209,13 +270,7 @@ impl Dialler {
     /// Connects to a peer through the process at `via`. Sends `detour` to that process to request forwarding, and then
     /// `hello` to the peer. Returns `None` on failure, which does not prove that the peer is dead.
     pub(crate) async fn dial_through(&self, via: &str, detour: &Hello, hello: &Hello, usual: Duration) -> Option<Link> {
-        let dialling = async {
-            // `encrypt` starts a second TLS session, with the peer, inside the session with `via`. So `via` cannot
-            // decrypt the bytes that it forwards. Without TLS, `encrypt` does nothing.
-            let mut stream = encrypt(self.greet(via, detour).await?, self.tls.as_deref()).await?;
-            greet_over(&mut stream, hello).await?;
-            begin(stream).await
-        };
+        let dialling = async { begin(self.greet_through(via, detour, hello).await?).await };
         match tokio::time::timeout(self.limit(via, usual), dialling).await {
             Ok(Ok(link)) => Some(link),
             Ok(Err(error)) => {

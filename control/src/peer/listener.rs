@@ -23,7 +23,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tonic::body::Body;
 use tower_service::Service;
 
-use super::carry::{CARRIED_MAX, carry};
+use super::carry::{CARRIED_MAX, FOR_DATA, carry};
 
 /// A peer must send its first message, the hello, within this time.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -110,7 +110,7 @@ pub(crate) async fn accept_peers<G, S>(
     S: Service<Request<Incoming>, Response = Response<Body>, Error = Infallible> + Clone + Send + Sync + 'static,
     S::Future: Send,
 {
-    let detours = Arc::new(Semaphore::new(CARRIED_MAX));
+    let detours = Arc::new([CARRIED_MAX, stats.port.stats().open_max / 8].map(Semaphore::new));
     loop {
         let (stream, permit) = stats.port.accept(&listener).await;
         stats.accepted.fetch_add(1, Ordering::Relaxed);
@@ -135,6 +135,8 @@ pub(crate) async fn accept_peers<G, S>(
                 Purpose::Pulse => gate.answer_pulses(stream).await,
                 Purpose::Detour => {
                     let place = hello.to.and_then(|to| gate.place_of(to));
+                    let [for_control, for_data] = &*detours;
+                    let detours = if hello.shard == FOR_DATA { for_data } else { for_control };
                     // When the target is unknown or too many detours are open, the connection closes. The node that
                     // dialled then tries to reach the target through another node.
                     if let (Some(place), Ok(_turn)) = (place, detours.try_acquire()) {

@@ -13,7 +13,7 @@ pub(crate) mod locations;
 pub(crate) mod patience;
 pub(crate) mod server;
 
-pub use dial::{DialError, Dialler};
+pub use dial::{DialError, Dialler, Way};
 pub(crate) use dial::{Ending, Link};
 pub use listener::{DataConnection, PeerStats};
 pub(crate) use listener::{Gate, accept_peers};

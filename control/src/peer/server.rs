@@ -137,6 +137,12 @@ impl Control for Server {
         if standing == pb::Standing::Ok {
             self.shared.evidence.note_heard(from);
             self.shared.evidence.heard().note_revision(from, request.revision);
+            for heard in &request.heard {
+                self.shared
+                    .evidence
+                    .heard()
+                    .note_data(member(heard), tokio::time::Instant::now() - crate::timing::HEARTBEAT);
+            }
             let reports = [(request.refused, NoAnswer::Refused), (request.silent, NoAnswer::Silent)];
             for (members, how) in reports {
                 for about in members.iter().map(member).filter(|about| *about != from).take(REPORTS_MAX) {

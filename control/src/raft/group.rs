@@ -37,6 +37,8 @@ const SNAPSHOT_ENTRIES: u64 = 256;
 const KEPT_ENTRIES: u64 = 64;
 const BEHIND_ENTRIES: u64 = 2 * SNAPSHOT_ENTRIES;
 const PAYLOAD_ENTRIES: u64 = 64;
+/// A raft leader that hears no quorum appends nothing while this many entries are not applied.
+const UNHEARD_ENTRIES_MAX: u64 = 3;
 
 /// Why this process cannot take part in a raft group.
 #[derive(Debug, Error)]
@@ -63,6 +65,8 @@ pub(crate) struct RaftGroup {
     pub(crate) seed: Option<Machine>,
     /// Set when a voter has rejected this process's latest candidacy with a newer log.
     pub(crate) is_outrun: AtomicBool,
+    /// Set when a candidate with an older log has rejected this process's candidacy for its lower term.
+    pub(crate) lacks_only_term: AtomicBool,
     /// When this process last heard from a raft leader that was in contact with a quorum.
     led: Mutex<Option<Instant>>,
     /// The leader that has last contacted this process while raft was stalled, and raft's vote at that time.
@@ -126,6 +130,7 @@ impl RaftGroup {
             patience: shared.patience().clone(),
             seed,
             is_outrun: AtomicBool::new(false),
+            lacks_only_term: AtomicBool::new(false),
             led: Mutex::default(),
             unrecorded_leader: Mutex::default(),
             followed: Mutex::default(),
@@ -310,10 +315,17 @@ impl RaftGroup {
 
     /// Appends an entry to the log, and waits for the entry's outcome. Only the raft leader can do this.
     pub(crate) async fn write(&self, request: Request) -> Result<Answer, ProposeError> {
-        if self.is_stalled() {
+        if self.is_stalled() || self.is_without_quorum() {
             return Err(ProposeError::NoLeader);
         }
         write(&self.raft, &self.log, request, self.patience.limit_for_all(timing::COMMIT)).await
+    }
+
+    /// Whether more entries would only lengthen the log. A new leader has not heard its quorum yet, so it may append a few.
+    fn is_without_quorum(&self) -> bool {
+        let metrics = self.metrics();
+        let unapplied = metrics.last_log_index.unwrap_or(0).saturating_sub(metrics.last_applied.index().unwrap_or(0));
+        unapplied >= UNHEARD_ENTRIES_MAX && self.living_leader().is_none()
     }
 }
 

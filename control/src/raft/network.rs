@@ -162,10 +162,11 @@ impl RaftNetwork<TypeConfig> for Route {
         let group = self.shared.groups.by_id(&self.group.0);
         group.iter().for_each(|group| group.is_outrun.store(false, Ordering::Relaxed));
         let sent: Result<VoteResponse<RaftId>, _> = self.send(pb::RaftKind::Vote, &rpc, option.soft_ttl()).await;
-        if let (Some(group), Ok(response)) = (group, &sent)
-            && response.last_log_id > rpc.last_log_id
-        {
-            group.is_outrun.store(true, Ordering::Relaxed);
+        if let (Some(group), Ok(response)) = (group, &sent) {
+            group.is_outrun.fetch_or(response.last_log_id > rpc.last_log_id, Ordering::Relaxed);
+            let is_rival = response.vote > rpc.vote && response.vote.leader_id.voted_for() == Some(self.to);
+            let is_outdated = response.last_log_id < rpc.last_log_id && !response.vote.is_committed();
+            group.lacks_only_term.fetch_or(is_rival && is_outdated, Ordering::Relaxed);
         }
         sent.map_err(|failure| rpc_error(&failure))
     }

@@ -3,4 +3,5 @@
 pub(crate) mod audit;
 pub(crate) mod disk;
 pub(crate) mod exchange;
+pub(crate) mod risks;
 pub(crate) mod status;

@@ -7,6 +7,7 @@ use broky_ring::map::{ClusterMap, Liveness, Node, VBucket};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use super::risks::{Risk, risks};
 use crate::clock::CLOCK_SKEW_MAX;
 use crate::raft::types::{Machine, Membership, RaftId};
 use crate::shared::lock;
@@ -45,6 +46,9 @@ pub struct ClusterStatus {
     pub nodes: Vec<NodeStatus>,
     /// The raft group that manages the cluster's metadata.
     pub raft: RaftStatus,
+    /// The nodes and zones whose loss alone would stop pushes. Older releases omit this field.
+    #[serde(default)]
+    pub risks: Option<Vec<Risk>>,
     /// The reason why this node is not ready. `None` when it is ready.
     pub waiting_for: Option<String>,
 }
@@ -135,8 +139,9 @@ impl Control {
     /// The state of the cluster, as this node knows it.
     pub fn status(&self) -> ClusterStatus {
         let map = self.0.node.map();
-        let is_current = self.0.groups.joined().is_some_and(|group| group.living_leader().is_some());
+        let is_current = self.hears_leader();
         let count = |is: &dyn Fn(&VBucket) -> bool| map.vbuckets().filter(|(_, vb)| is(vb)).count();
+        let raft = self.raft_status();
         ClusterStatus {
             cluster_id: map.cluster().to_string(),
             map_version: map.version().0,
@@ -150,9 +155,15 @@ impl Control {
             replicas: map.copies().replicas,
             min_isr: map.copies().min_isr,
             nodes: self.nodes(&map, is_current),
-            raft: self.raft_status(),
+            risks: Some(risks(&map, &raft.voters)),
+            raft,
             waiting_for: self.not_ready(),
         }
+    }
+
+    /// Whether this node is in contact with a raft leader that has a quorum.
+    pub fn hears_leader(&self) -> bool {
+        self.0.groups.joined().is_some_and(|group| group.living_leader().is_some())
     }
 
     /// The reason why the control plane or the copies of this node are not ready. `None` when they are ready.

@@ -8,6 +8,7 @@
 pub(crate) mod handover;
 pub(crate) mod stopping;
 pub(crate) mod voters;
+mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -154,6 +155,7 @@ impl Steward {
             membership,
             caught_up: &caught_up,
             overdue: &overdue,
+            heeds_zones: !self.shared.evidence.heard().expects_five_voters(&map, self.shared.node.me()),
         };
         let successors = view.successors();
         if !successors.is_empty() {
@@ -246,10 +248,10 @@ impl Steward {
         map.vbuckets().filter(|(_, vbucket)| waits(vbucket)).map(|(id, _)| id).collect()
     }
 
-    /// The facts on which the moves depend: the map's version, and whether all nodes run this version.
+    /// The facts on which the moves depend: the map's version, and whether all nodes allow a regrouping.
     fn situation(&self) -> (MapVersion, bool) {
         let map = self.group.replicated.map().borrow().clone();
-        (self.version(), self.shared.evidence.heard().are_all_current(&map, self.shared.node.me()))
+        (self.version(), self.shared.evidence.heard().may_regroup(&map, self.shared.node.me()))
     }
 
     fn version(&self) -> MapVersion {

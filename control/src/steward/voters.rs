@@ -10,6 +10,8 @@
 //! - With two or four living nodes, a voter that has died keeps its vote. It may return, and keeping it does not raise
 //!   the majority.
 //!
+//! When the living nodes have three zones or more, [`zones`](super::zones) chooses among them instead.
+//!
 //! A draining node does not vote. If it leads the raft group, another voter has to take over the lead first
 //! ([`View::successors`]) before the voters change.
 //!
@@ -21,6 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use broky_proto::id::NodeId;
 use broky_ring::map::{ClusterMap, Liveness};
 
+use super::zones::spread;
 use crate::raft::types::{Membership, Peer, RaftId};
 
 /// How many nodes vote at most. Five voters tolerate two deaths. With more voters, each commit would wait for more
@@ -52,6 +55,8 @@ pub(crate) struct View<'a> {
     /// Raft members that will never be registered under their raft id. Each one missed the deadline to register, lost
     /// its node name to a newer process, or was removed by `broky forget`.
     pub(crate) overdue: &'a BTreeSet<RaftId>,
+    /// False during an upgrade. A restarted node of an older version would wait for a vote that the zones do not allow.
+    pub(crate) heeds_zones: bool,
 }
 
 /// How many voters there should be, when `living` nodes can vote. `has_dead` is true when a current voter is dead.
@@ -77,8 +82,10 @@ pub(crate) fn has_its_vote(
     let [voters] = membership.get_joint_config().as_slice() else { return false };
     let is_fit = |node| map.node(node).is_some_and(|node| node.liveness == Liveness::Alive && !node.is_draining);
     let fit: BTreeSet<RaftId> = wanted.iter().filter(|(_, (node, _))| is_fit(*node)).map(|(id, _)| *id).collect();
+    let zones: Vec<_> = fit.iter().filter_map(|id| Some((*id, &map.node(wanted.get(id)?.0)?.zone))).collect();
+    let needed = spread(&zones).map_or(voter_count(fit.len(), false), |voters| voters.len());
     voters.iter().all(|id| wanted.contains_key(id))
-        && (voters.contains(&me) || voters.intersection(&fit).count() >= voter_count(fit.len(), false))
+        && (voters.contains(&me) || voters.intersection(&fit).count() >= needed)
 }
 
 /// The state of a member of the raft group. The variants are in order of preference: the best voters are
@@ -147,7 +154,13 @@ impl View<'_> {
         let is_staying_leader = |id: RaftId| id == self.me && !self.is_leaving();
         candidates
             .sort_by_key(|id| (!is_staying_leader(*id), self.fitness(*id), !current.contains(id), self.node(*id)));
-        let mut voters: BTreeSet<RaftId> = candidates.into_iter().take(goal).collect();
+        let living = candidates.iter().filter(|id| self.fitness(**id) == Fitness::Fit);
+        let zones: Vec<_> = living.filter_map(|id| Some((*id, &self.map.node(self.node(*id))?.zone))).collect();
+        let is_zoned = self.heeds_zones && pending == 0 && self.fitness(self.me) == Fitness::Fit;
+        let mut voters: BTreeSet<RaftId> = match spread(&zones).filter(|_| is_zoned) {
+            Some(voters) => voters.into_iter().collect(),
+            None => candidates.into_iter().take(goal).collect(),
+        };
         if self.is_leaving() || voters.is_empty() {
             voters.insert(self.me);
         }
@@ -180,212 +193,5 @@ impl View<'_> {
 }
 
 #[cfg(test)]
-mod tests {
-    use broky_proto::id::{ClusterId, VBucketCount};
-    use broky_ring::command::Command;
-    use broky_ring::member::{Addresses, BootId, Copies, Zone};
-
-    use super::*;
-    use crate::raft::types::{Machine, Request};
-
-    struct World {
-        machine: Machine,
-        index: u64,
-        membership: Membership,
-    }
-
-    impl World {
-        /// A cluster of these nodes, in a raft group with these voters and learners. The number of a node is its name
-        /// and its raft id.
-        fn new(nodes: &[u64], voters: &[u64], learners: &[u64]) -> Self {
-            let vbuckets = VBucketCount::new(4).unwrap();
-            let found = Command::Found {
-                cluster: ClusterId([1; 16]),
-                vbuckets,
-                shards: std::num::NonZeroU16::MIN,
-                copies: Copies::DEFAULT,
-                expect: 1,
-            };
-            let membership = Membership::new(
-                vec![voters.iter().copied().map(RaftId).collect()],
-                voters.iter().chain(learners).map(|id| (RaftId(*id), peer(*id))).collect::<BTreeMap<_, _>>(),
-            );
-            let mut world = Self { machine: Machine::founded(found).unwrap(), index: 0, membership };
-            for id in nodes {
-                world.register(*id, *id);
-            }
-            world
-        }
-
-        fn register(&mut self, name: u64, raft: u64) {
-            let addresses = Addresses { peer: name.to_string(), ..Addresses::default() };
-            let boot = BootId(u128::from(raft).to_be_bytes());
-            let command = Command::Register { name: name.to_string(), boot, addresses, zone: Zone::default() };
-            self.apply(Request::Register { command, raft: RaftId(raft) });
-        }
-
-        fn apply(&mut self, request: Request) {
-            self.index += 1;
-            self.machine.apply(self.index, request);
-        }
-
-        fn fence(&mut self, node: u32) {
-            let member = self.machine.state().map().alive(NodeId(node)).unwrap();
-            self.apply(Request::Command(Command::Fence { member }));
-        }
-
-        fn drain(&mut self, node: u32) {
-            self.apply(Request::Command(Command::Drain { node: NodeId(node), force: true }));
-        }
-
-        /// The view of the group's leader, which is member 1.
-        fn view<T>(&self, caught_up: &[u64], overdue: &[u64], look: impl FnOnce(View<'_>) -> T) -> T {
-            look(View {
-                me: RaftId(1),
-                map: self.machine.state().map(),
-                wanted: &self.machine.peers(),
-                membership: &self.membership,
-                caught_up: &ids(caught_up),
-                overdue: &ids(overdue),
-            })
-        }
-
-        fn next(&self, caught_up: &[u64], overdue: &[u64]) -> Option<Change> {
-            self.view(caught_up, overdue, |view| view.next_change())
-        }
-
-        fn successors(&self) -> BTreeSet<RaftId> {
-            self.view(&[], &[], |view| view.successors())
-        }
-    }
-
-    fn peer(name: u64) -> Peer {
-        Peer { name: name.to_string(), address: name.to_string() }
-    }
-
-    fn ids(ids: &[u64]) -> BTreeSet<RaftId> {
-        ids.iter().copied().map(RaftId).collect()
-    }
-
-    #[test]
-    fn registered_process_becomes_learner_then_voter() {
-        let world = World::new(&[1, 2, 3], &[1], &[]);
-        assert_eq!(world.next(&[1], &[]), Some(Change::Add([2, 3].map(|id| (RaftId(id), peer(id))).into())));
-        let world = World::new(&[1, 2, 3], &[1], &[2, 3]);
-        assert_eq!(world.next(&[1], &[]), None);
-        assert_eq!(world.next(&[1, 2], &[]), Some(Change::Vote(ids(&[1, 2]))));
-        assert_eq!(world.next(&[1, 2, 3], &[]), Some(Change::Vote(ids(&[1, 2, 3]))));
-    }
-
-    #[test]
-    fn at_most_five_vote_and_an_odd_number_of_four() {
-        let all: Vec<u64> = (1..=9).collect();
-        assert_eq!(World::new(&all, &[1], &all[1..]).next(&all, &[]), Some(Change::Vote(ids(&[1, 2, 3, 4, 5]))));
-        assert_eq!(World::new(&all[..4], &[1, 2, 3], &[4]).next(&all, &[]), None);
-    }
-
-    #[test]
-    fn replaced_process_is_removed_and_its_successor_votes() {
-        let mut world = World::new(&[1, 2, 3], &[1, 2, 3], &[33]);
-        world.register(3, 33);
-        world.membership = Membership::new(
-            vec![ids(&[1, 2, 3])],
-            [(1, 1), (2, 2), (3, 3), (33, 3)]
-                .map(|(id, name)| (RaftId(id), peer(name)))
-                .into_iter()
-                .collect::<BTreeMap<_, _>>(),
-        );
-        assert_eq!(world.next(&[1, 2, 33], &[]), Some(Change::Vote(ids(&[1, 2, 33]))));
-        world.membership = Membership::new(
-            vec![ids(&[1, 2, 33])],
-            [(1, 1), (2, 2), (3, 3), (33, 3)]
-                .map(|(id, name)| (RaftId(id), peer(name)))
-                .into_iter()
-                .collect::<BTreeMap<_, _>>(),
-        );
-        assert_eq!(world.next(&[1, 2, 33], &[]), Some(Change::Remove(ids(&[3]))));
-    }
-
-    #[test]
-    fn dead_voter_keeps_its_place_until_a_living_node_can_take_it() {
-        let mut world = World::new(&[1, 2, 3], &[1, 2, 3], &[]);
-        world.fence(3);
-        assert_eq!(world.next(&[1, 2], &[]), None);
-        let mut world = World::new(&[1, 2, 3, 4], &[1, 2, 3], &[4]);
-        world.fence(3);
-        assert_eq!(world.next(&[1, 2, 4], &[]), Some(Change::Vote(ids(&[1, 2, 4]))));
-    }
-
-    #[test]
-    fn dead_voters_do_not_raise_the_majority() {
-        // Nodes 2 and 3 die for good. Nodes 4 and 5 replace them under new names.
-        let mut world = World::new(&[1, 2, 3, 4, 5], &[1, 2, 3], &[4, 5]);
-        world.fence(2);
-        world.fence(3);
-        assert_eq!(world.next(&[1, 4, 5], &[]), Some(Change::Vote(ids(&[1, 4, 5]))));
-        let mut world = World::new(&[1, 2, 3, 4, 5], &[1, 2, 3, 4, 5], &[]);
-        world.fence(4);
-        assert_eq!(world.next(&[1, 2, 3, 5], &[]), None, "three of five are as many as two of three");
-        world.fence(5);
-        assert_eq!(world.next(&[1, 2, 3], &[]), Some(Change::Vote(ids(&[1, 2, 3]))));
-    }
-
-    #[test]
-    fn drained_node_does_not_vote() {
-        let mut world = World::new(&[1, 2, 3], &[1, 2, 3], &[]);
-        world.drain(3);
-        assert_eq!(world.successors(), ids(&[]));
-        assert_eq!(world.next(&[1, 2, 3], &[]), Some(Change::Vote(ids(&[1, 2]))));
-    }
-
-    #[test]
-    fn drained_leader_is_succeeded_by_a_living_voter_that_stays() {
-        let mut world = World::new(&[1, 2, 3, 4, 5], &[1, 2, 3, 4], &[5]);
-        world.drain(1);
-        world.drain(2);
-        world.fence(3);
-        assert_eq!(world.successors(), ids(&[4]));
-    }
-
-    #[test]
-    fn drained_leader_waits_for_a_successor_that_votes() {
-        let mut world = World::new(&[1, 2], &[1], &[2]);
-        world.drain(1);
-        assert_eq!(world.successors(), ids(&[]));
-        assert_eq!(world.next(&[1], &[]), None);
-        assert_eq!(world.next(&[1, 2], &[]), Some(Change::Vote(ids(&[1, 2]))));
-        let mut world = World::new(&[1, 2, 3], &[1, 2], &[]);
-        world.fence(2);
-        world.drain(1);
-        assert_eq!(world.successors(), ids(&[]), "the other voter is dead");
-    }
-
-    #[test]
-    fn member_that_never_registers_is_dropped_when_it_had_the_time() {
-        let world = World::new(&[1, 2], &[1, 2, 9], &[]);
-        assert_eq!(world.next(&[1, 2, 9], &[]), None);
-        assert_eq!(world.next(&[1, 2, 9], &[9]), Some(Change::Vote(ids(&[1, 2]))));
-    }
-
-    #[test]
-    fn new_process_has_its_vote_when_it_votes_or_is_not_needed() {
-        let has = |world: &World, me| {
-            has_its_vote(RaftId(me), world.machine.state().map(), &world.machine.peers(), &world.membership)
-        };
-        assert!(has(&World::new(&[1, 2, 3], &[1, 2, 3], &[]), 3));
-        assert!(!has(&World::new(&[1, 2, 3], &[1, 2], &[3]), 3));
-        assert!(!has(&World::new(&[1, 2, 3, 4, 5], &[1, 2, 3, 4], &[5]), 5));
-        let mut world = World::new(&[1, 2, 3, 4], &[1, 2, 3], &[4]);
-        assert!(has(&world, 4), "three of four nodes vote");
-        world.register(3, 33);
-        assert!(!has(&world, 33), "its predecessor still votes");
-    }
-
-    #[test]
-    fn moved_node_is_updated() {
-        let mut world = World::new(&[1, 2], &[1, 2], &[]);
-        let nodes = [(RaftId(1), peer(1)), (RaftId(2), Peer { address: "old".to_owned(), ..peer(2) })];
-        world.membership = Membership::new(vec![ids(&[1, 2])], nodes.into_iter().collect::<BTreeMap<_, _>>());
-        assert_eq!(world.next(&[1, 2], &[]), Some(Change::Update([(RaftId(2), peer(2))].into())));
-    }
-}
+#[path = "voters_tests.rs"]
+mod tests;

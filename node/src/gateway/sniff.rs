@@ -4,6 +4,8 @@
 
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -23,6 +25,12 @@ const DISMISS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many bytes may wait in the kernel for an HTTP/1 client. HTTP/1 has no flow control of its own. Without this
 /// limit, some hundred readers that never read use up the kernel's memory for TCP, and all connections stall.
 const HTTP1_UNSENT_BYTES_MAX: u32 = 64 << 10;
+
+/// When an HTTP/1 client takes no byte for this long, it counts as gone. A quiet event stream sends bytes every 15 s.
+const HTTP1_STALL_MAX: Duration = Duration::from_secs(45);
+/// The same limit for a connection with a member of a group, which gets a heartbeat each second. A member that is gone
+/// delays each job that it gets.
+const MEMBER_STALL_MAX: Duration = Duration::from_secs(10);
 
 /// The first HTTP/2 frame of a server.
 const EMPTY_SETTINGS: &[u8] = b"\0\0\0\x04\0\0\0\0\0";
@@ -89,7 +97,7 @@ async fn begin(socket: TcpStream, tls: Option<&NodeTls>, has_begun_tls: bool) ->
             }
             Sniffed::Refused(io::Error::other("the client does not use TLS"))
         }
-        Ok(true) => Sniffed::Http2(Replayed { stream, unread: Bytes::from_static(PREFACE) }),
+        Ok(true) => Sniffed::Http2(Replayed::new(stream, Bytes::from_static(PREFACE))),
         // The unencrypted answer lets the client detect that this port has no TLS.
         Ok(false) if has_begun_tls && tls.is_none() => {
             dismiss(&mut stream, http1_answer(false).as_bytes()).await;
@@ -100,10 +108,12 @@ async fn begin(socket: TcpStream, tls: Option<&NodeTls>, has_begun_tls: bool) ->
             dismiss(&mut stream, http1_answer(true).as_bytes()).await;
             Sniffed::Refused(io::Error::other("the client does not use TLS"))
         }
-        Ok(false) => match stream.limit_unsent(HTTP1_UNSENT_BYTES_MAX) {
-            Ok(()) => Sniffed::Http1(Replayed { stream, unread: read.into() }),
-            Err(_) => Sniffed::Silent,
-        },
+        Ok(false) => {
+            match stream.limit_unsent(HTTP1_UNSENT_BYTES_MAX).and_then(|()| stream.limit_stall(HTTP1_STALL_MAX)) {
+                Ok(()) => Sniffed::Http1(Replayed::new(stream, read.into())),
+                Err(_) => Sniffed::Silent,
+            }
+        }
         Err(_) => Sniffed::Silent,
     }
 }
@@ -146,9 +156,20 @@ pub(crate) struct Replayed {
     stream: Stream,
     /// The first bytes, as far as the server has not read them yet.
     unread: Bytes,
+    has_new_member: Arc<AtomicBool>,
 }
 
 impl Replayed {
+    fn new(stream: Stream, unread: Bytes) -> Self {
+        Self { stream, unread, has_new_member: Arc::default() }
+    }
+
+    /// Set this flag when a member of a group joins. The next flush then applies [`MEMBER_STALL_MAX`]. The caller cannot
+    /// do that itself, because the HTTP/2 library owns the stream.
+    pub(crate) fn member_flag(&self) -> Arc<AtomicBool> {
+        self.has_new_member.clone()
+    }
+
     pub(crate) fn is_encrypted(&self) -> bool {
         self.stream.is_encrypted()
     }
@@ -188,6 +209,10 @@ impl AsyncWrite for Replayed {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.has_new_member.load(Ordering::Relaxed) {
+            self.has_new_member.store(false, Ordering::Relaxed);
+            self.stream.limit_stall(MEMBER_STALL_MAX)?;
+        }
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 

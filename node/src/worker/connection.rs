@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use broky_net::http2::WindowBudget;
 use broky_net::port::Permit;
 use broky_proto::error::Refusal;
 use broky_proto::v1::{ErrorCode, TopologyResponse};
@@ -199,6 +200,11 @@ impl Connection {
         let clients = &self.worker.clients;
         let is_encrypted = clients.connections.borrow().get(self.id.0).is_some_and(|state| state.is_encrypted);
         clients.access.credential(is_encrypted, None, headers) != Credential::Plaintext
+    }
+
+    /// The memory by which the flow-control windows of all connections may grow.
+    pub(crate) fn window_budget(&self) -> WindowBudget {
+        self.worker.peers.windows.clone()
     }
 
     /// Lets the gateway notice that the node stops.

@@ -12,7 +12,7 @@ use broky_proto::error::Refusal;
 use broky_proto::id::{Lineage, Offset, VBucketId};
 use broky_proto::v1::{ConsumeResponse, GroupChange};
 use broky_ring::map::ClusterMap;
-use broky_shard::{Gate, Post, ShardStats};
+use broky_shard::{DepartureReason, Gate, Post, ShardStats};
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_local;
@@ -115,6 +115,10 @@ pub(crate) struct WorkerStats {
     pub memory_pinned_bytes: usize,
     /// The bytes of requests that have arrived only in part, at all workers of the node.
     pub inbound_bytes: usize,
+    /// The bytes by which the windows of the whole node have grown.
+    pub window_bytes: usize,
+    /// How often the shard has removed a follower from ISRs, for each of [`DepartureReason::ALL`].
+    pub departures: [u64; DepartureReason::ALL.len()],
     /// The largest lags of the readers.
     pub lag: Lag,
     /// The times from push requests to their outcomes.
@@ -213,6 +217,8 @@ impl Worker {
             memory_used_bytes: shard.memory_used(),
             memory_pinned_bytes: shard.pinned_bytes(),
             inbound_bytes: self.clients.incomplete.total(),
+            window_bytes: self.peers.windows.used_bytes(),
+            departures: self.peers.notices.departures(),
             lag,
             latencies: self.pushes.timer.latencies(),
             uncommitted_messages: shard.uncommitted_messages(),

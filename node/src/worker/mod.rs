@@ -110,8 +110,11 @@ impl Worker {
         self.shard.read().config().shard
     }
 
-    /// The time for the messages of `push`. Reads the cluster clock only when the shard needs it.
+    /// The time for the messages of `push`. Also advances the shard's clock. Reads each clock only when the shard needs it.
     fn push_time(&self, push: &Push) -> PushTime {
+        if self.shard.read().has_followers() {
+            self.shard.write().handle_time(self.peers.now());
+        }
         let cluster_ns = if push.has_ttl || push.has_retained { self.cluster_time.now_ns() } else { 0 };
         PushTime { unix_ns: now_unix_ns(), cluster_ns }
     }

@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
+use broky_net::http2::WindowBudget;
+
 /// The lowest possible limit on the total size of requests. It applies to nodes with little memory.
 const BYTES_MAX_MIN: usize = 32 << 20;
 
@@ -14,13 +16,15 @@ pub(crate) struct InTransit {
     pub(super) incomplete: RequestBytes,
     /// Requests that wait for other shards or nodes.
     pub(super) waiting: RequestBytes,
+    /// The growth of the windows for distant clients and nodes. They may send that much more before this node reads it.
+    pub(super) windows: WindowBudget,
 }
 
 impl InTransit {
-    /// Limits each total to a quarter of `memory_bytes`, but allows at least [`BYTES_MAX_MIN`].
+    /// Limits each total to a quarter of `memory_bytes`, but allows at least [`BYTES_MAX_MIN`]. Windows may grow by an eighth.
     pub(crate) fn new(memory_bytes: usize) -> Self {
         let new = || RequestBytes { total: Arc::default(), max: (memory_bytes / 4).max(BYTES_MAX_MIN) };
-        Self { incomplete: new(), waiting: new() }
+        Self { incomplete: new(), waiting: new(), windows: WindowBudget::new(memory_bytes / 8) }
     }
 }
 

@@ -4,7 +4,7 @@
 //! messages among their leaders: this shard, or the same shard of another node. When a former leader rejects messages,
 //! the router resends them to the new leader.
 
-use std::cell::RefCell;
+use std::cell::{Ref, RefCell};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
@@ -67,6 +67,10 @@ impl Pushes {
     /// The number of requests that wait for their outcome.
     pub(super) fn waiting(&self) -> usize {
         self.requests.borrow().len()
+    }
+
+    pub(super) fn router(&self) -> Ref<'_, Router> {
+        self.router.borrow()
     }
 
     /// Registers a request, and adds its size to [`Pushes::bytes`]. The request's outcome, or [`Pushes::release`],
@@ -154,9 +158,8 @@ impl Worker {
         push.epochs = vec![epoch; push.entries.len()];
         let key = self.pushes.begin(&push, request.len());
         let ticket = Ticket { home: self.id(), waits: Waits::Request(key) };
-        self.act_quickly(|shard, out| {
-            shard.push_with(value_limit, self.push_time(&push), &request, &push, ticket, out)
-        });
+        let now = self.push_time(&push);
+        self.act_quickly(|shard, out| shard.push_with(value_limit, now, &request, &push, ticket, out));
         self.pushes.release(key);
         Ok(PushTicket { requests: self.pushes.requests.clone(), key, is_done: false })
     }
@@ -226,8 +229,9 @@ impl Worker {
         }
     }
 
-    fn store(self: &Rc<Self>, request: &[u8], push: &Push, ticket: Ticket) {
-        self.act_quickly(|shard, out| shard.push(self.push_time(push), request, push, ticket, out));
+    fn store(self: &Rc<Self>, request: &Bytes, push: &Push, ticket: Ticket) {
+        let now = self.push_time(push);
+        self.act_quickly(|shard, out| shard.push(now, request, push, ticket, out));
     }
 
     /// Handles the outcome of messages that this worker has passed to a shard.

@@ -251,11 +251,14 @@ pub struct Values {
     #[prost(bool, tag = "4")]
     pub is_last: bool,
 }
-/// The follower has stored all blocks up to this one.
+/// The follower has stored all blocks up to this one. While a frame arrives slowly, the follower repeats its last `Ack`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Ack {
     #[prost(uint64, tag = "1")]
     pub seq: u64,
+    /// The bytes that the follower's process has received from all leaders. 0 in most acknowledgements.
+    #[prost(uint64, tag = "2")]
+    pub received_bytes: u64,
 }
 /// Messages that the receiver has to store.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -279,6 +282,7 @@ pub struct Forward {
 /// Their outcomes: all are stored as required, except for the exceptions.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Forwarded {
+    /// No part has the number 0. With that number, the leader only shows that bytes are arriving.
     #[prost(uint64, tag = "1")]
     pub part: u64,
     #[prost(message, repeated, tag = "2")]

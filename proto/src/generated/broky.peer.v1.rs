@@ -230,9 +230,12 @@ pub struct HeartbeatRequest {
     /// Peers that do not answer.
     #[prost(message, repeated, tag = "4")]
     pub silent: ::prost::alloc::vec::Vec<Member>,
-    /// The revision of the sender's behaviour: 0 up to version 0.2.0, then 1.
+    /// The revision of the sender's behaviour: 0 up to version 0.2.0, 1 in 0.3.0, then 2.
     #[prost(uint32, tag = "5")]
     pub revision: u32,
+    /// The processes whose bytes have arrived on a replication link within the last 256 ms.
+    #[prost(message, repeated, tag = "6")]
+    pub heard: ::prost::alloc::vec::Vec<Member>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeartbeatResponse {

@@ -260,7 +260,7 @@ pub struct Delivery {
     /// Only in the first delivery.
     #[prost(message, optional, tag = "4")]
     pub confirmed: ::core::option::Option<Confirmed>,
-    /// At least once a second.
+    /// At least once a second. When a `Heartbeats` call covers the subscription: only after other deliveries.
     #[prost(message, optional, tag = "5")]
     pub heartbeat: ::core::option::Option<Heartbeat>,
     /// Retained values, with their original offsets. They do not change the reader's position.
@@ -295,6 +295,19 @@ pub struct Confirmed {
 pub struct Heartbeat {
     #[prost(uint64, tag = "1")]
     pub map_version: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HeartbeatsRequest {}
+/// The first one comes at once. Then one comes each second, while the connection has a subscription, a member, an unanswered
+/// push, or arriving bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConnectionHeartbeat {
+    /// The node hears the cluster's raft leader. So a late answer does not mean that the node is cut off.
+    #[prost(bool, tag = "1")]
+    pub hears_cluster: bool,
+    /// The oldest unanswered push of this connection is still arriving, or it waits in a queue that advances.
+    #[prost(bool, tag = "2")]
+    pub has_progress: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ConsumeRequest {

@@ -11,6 +11,7 @@
 //! ignores the vbucket's messages, and stores the rest of the frame. It reports this before it acknowledges the frame,
 //! so the old leader does not count the ignored messages as replicated.
 
+mod arrivals;
 mod attach;
 mod check;
 
@@ -27,6 +28,7 @@ use broky_replication::{Following, ProducerState, Replica, Role, SequenceRun};
 use bytes::Bytes;
 use thiserror::Error;
 
+pub use self::arrivals::Arrivals;
 pub(crate) use self::attach::Attached;
 use self::check::Header;
 pub(crate) use self::check::check_vbuckets;
@@ -82,6 +84,8 @@ struct Inbound {
     blocks: VecDeque<(u64, Arc<[Run]>)>,
     taken: u64,
     acknowledged: u64,
+    /// The `received_bytes` of the next acknowledgement. With `Some`, that one is due even without a new frame.
+    report: Option<u64>,
 }
 
 /// The links from leaders.
@@ -124,6 +128,14 @@ impl FromLeaders {
         self.is_turn_due
     }
 
+    /// Makes the next flush report the node's received bytes on a link, unless the link is closed.
+    pub(crate) fn report(&mut self, id: InboundId, received_bytes: u64) {
+        if let Some(link) = self.links.get_mut(&id) {
+            link.report = Some(received_bytes);
+            self.is_turn_due = true;
+        }
+    }
+
     /// Records that the leader still has to send the older retained values of a vbucket.
     pub(crate) fn await_values(&mut self, vbucket: VBucketId) {
         self.lacks_values.insert(vbucket);
@@ -142,7 +154,7 @@ impl Follower<'_> {
         for (older, _) in self.from_leaders.links.extract_if(.., |_, link| link.leader.node == leader.node) {
             out.close_inbound.push((older, "replaced by a newer link".to_owned()));
         }
-        let link = Inbound { leader, waiting: None, blocks: VecDeque::new(), taken: 0, acknowledged: 0 };
+        let link = Inbound { leader, waiting: None, blocks: VecDeque::new(), taken: 0, acknowledged: 0, report: None };
         self.from_leaders.links.insert(id, link);
         if is_read {
             out.to_leaders.push((id, reading(true)));
@@ -172,9 +184,10 @@ impl Follower<'_> {
     /// Acknowledges the frames that arrived since the last flush.
     pub(crate) fn acknowledge(&mut self, out: &mut Outbox) {
         for (id, link) in &mut self.from_leaders.links {
-            if link.taken > link.acknowledged {
+            if link.taken > link.acknowledged || link.report.is_some() {
                 link.acknowledged = link.taken;
-                let ack = to_leader::Frame::Ack(Ack { seq: link.taken });
+                let ack =
+                    to_leader::Frame::Ack(Ack { seq: link.taken, received_bytes: link.report.take().unwrap_or(0) });
                 out.to_leaders.push((*id, encode_to_leader(ack).into()));
             }
         }

@@ -28,16 +28,11 @@ use prost::Message as _;
 use rustc_hash::FxHashMap;
 
 use super::pace::work_of;
-use super::sessions::{Ends, Pass, Session, Stage, Turn};
+use super::sessions::{CHUNK_BYTES_MAX, Ends, Pass, Session, Stage, Turn};
 use super::{Leader, held, note_origins};
 use crate::commit::block::{PartBuilder, StoredMessage, add_origin, origins_of, stored_of};
 use crate::outbox::{Frame, Outbox, SessionId};
 use crate::store::open_block::Origin;
-
-/// The leader collects missing messages into a chunk, and sends the chunk at this size: 256 KiB.
-const CHUNK_BYTES: usize = 256 << 10;
-/// Maximum size of unacknowledged catch-up data per follower: 1 MiB.
-const IN_FLIGHT_BYTES_MAX: usize = 1 << 20;
 
 /// The bytes that the catch-up rate limit charges for skipping a block that the follower does not need. The cost is
 /// low, because the leader checks only the block's offset ranges.
@@ -114,9 +109,9 @@ impl Leader<'_> {
     /// Does one step of a follower's catch-up: begins a pass, or sends a chunk.
     pub(crate) fn step_catch_up(&mut self, id: SessionId, out: &mut Outbox) -> CatchUp {
         let session = self.leading.session(id);
-        if session.is_settled() || session.catch_up_bytes() >= IN_FLIGHT_BYTES_MAX {
+        let Some(bytes) = (!session.is_settled()).then(|| session.catch_up_room()).flatten() else {
             return CatchUp::Stops;
-        }
+        };
         let Some(pass) = session.pass else {
             return if self.start_pass(id, out) { CatchUp::Continues } else { CatchUp::Stops };
         };
@@ -126,7 +121,7 @@ impl Leader<'_> {
         if session.allowance == 0 {
             return CatchUp::Stops;
         }
-        self.send_chunk(id, pass, out);
+        self.send_chunk(id, pass, bytes, out);
         CatchUp::Continues
     }
 
@@ -196,8 +191,8 @@ impl Leader<'_> {
         true
     }
 
-    /// Sends the follower the next chunk of missing messages.
-    fn send_chunk(&mut self, id: SessionId, pass: Pass, out: &mut Outbox) {
+    /// Sends the follower the next chunk of missing messages, with about `bytes` bytes.
+    fn send_chunk(&mut self, id: SessionId, pass: Pass, bytes: usize, out: &mut Outbox) {
         let oldest = self.feed.oldest();
         if pass.at < oldest {
             // The shard has evicted the next block to send, so start the catch-up again. If the follower lacks evicted
@@ -210,7 +205,7 @@ impl Leader<'_> {
         let mut chunk = Chunk { meta: Replicated { is_committed: true, ..Replicated::default() }, ..Chunk::default() };
         let mut at = pass.at;
         let (mut looked, mut work) = (0, 0);
-        while at < tail && chunk.part.len() < CHUNK_BYTES && looked < 4 * CHUNK_BYTES {
+        while at < tail && chunk.part.len() < bytes && looked < 4 * CHUNK_BYTES_MAX {
             if let Some(block) = self.feed.block(at) {
                 let has_some = collect(session, Turn::InPass, self.replicas, block, &[], &mut chunk);
                 work += if has_some { work_of(block) } else { SKIPPED };

@@ -8,9 +8,10 @@ use std::time::Duration;
 use broky_proto::id::{Member, NodeId};
 use broky_proto::time::Timestamp;
 
+use super::DepartureReason;
 use super::isr::PING_PERIOD;
 
-/// A follower that acknowledges nothing for this long is out of sync.
+/// A follower that shows no progress for this long is out of sync. On a slow link it has more time.
 pub const LAG_MAX: Duration = Duration::from_secs(1);
 /// Delay before the leader again proposes ISR changes that the control plane has not decided.
 pub(crate) const PROPOSE_AGAIN: Duration = Duration::from_secs(1);
@@ -20,13 +21,29 @@ const JOIN_PACE: Duration = Duration::from_millis(250);
 /// When the periodic check (tick) is this late, the leader's own worker thread was stalled. The leader then restarts
 /// the followers' timeouts, because their acknowledgements may have arrived but still be unread.
 const STALLED: Duration = Duration::from_millis(500);
+/// The first [`Suspension`] of a follower. Each further one is twice as long, up to [`SUSPENSION_MAX`].
+const SUSPENSION_MIN: Duration = Duration::from_secs(15);
+/// The longest suspension. This long after the end of a suspension, the leader forgets it.
+const SUSPENSION_MAX: Duration = Duration::from_secs(240);
 
 /// A follower that is disconnected or still catching up. It counts as out of sync when [`LAG_MAX`] has passed after
-/// `since`. `is_refused` skips this wait: the follower refuses connections, or the leader closed its link for lagging.
+/// `since`.
 #[derive(Clone, Copy, Debug)]
 struct Absent {
     since: Timestamp,
+    /// Whether the follower refuses connections. It is then out of sync at once.
     is_refused: bool,
+    /// Why the leader has closed the follower's link. The follower is then out of sync at once.
+    closed_for: Option<DepartureReason>,
+    /// The links that have opened during this absence.
+    links: u32,
+}
+
+/// The time for which a follower that was too slow stays outside the ISRs, and gets no data.
+#[derive(Clone, Copy, Debug)]
+struct Suspension {
+    until: Timestamp,
+    length: Duration,
 }
 
 /// One round of ISR changes that the shard proposes to the control plane.
@@ -45,6 +62,8 @@ pub(crate) struct Round {
 pub(crate) struct Followers {
     /// Followers that are disconnected or still catching up.
     absent: BTreeMap<Member, Absent>,
+    /// The latest suspension of each follower that had one.
+    suspensions: BTreeMap<Member, Suspension>,
     /// Nodes that may not enter an ISR, because they are dead or being drained.
     barred: Vec<NodeId>,
     /// When a node was last removed from `barred`.
@@ -83,27 +102,62 @@ impl Followers {
         }
         self.barred = barred;
         self.absent.retain(|member, _| members.contains(member));
+        self.suspensions.retain(|member, _| members.contains(member));
     }
 
-    /// Notes that a link to a follower has opened. The follower's timeout keeps running until the follower has caught
-    /// up. If each new link reset the timeout, a follower that keeps reconnecting would never time out.
-    pub(crate) fn note_link(&mut self, member: Member) {
+    /// Notes that a link to a follower has opened.
+    pub(crate) fn note_link(&mut self, now: Timestamp, member: Member) {
         if let Some(absent) = self.absent.get_mut(&member) {
             absent.is_refused = false;
+            absent.links = absent.links.saturating_add(1);
+        }
+        self.note_progress(now, member);
+    }
+
+    /// Restarts the timeout of an absent follower, but only on its first link. Otherwise a follower that keeps
+    /// reconnecting would never time out.
+    pub(crate) fn note_progress(&mut self, now: Timestamp, member: Member) {
+        if let Some(absent) = self.absent.get_mut(&member).filter(|absent| absent.links <= 1) {
+            absent.since = now;
         }
     }
 
     /// Marks a follower as [`Absent`]: it has no link, or has not caught up on its link. After [`LAG_MAX`], it is out
     /// of sync. If it refuses connections (`is_refused`), it is out of sync at once.
     pub(crate) fn note_absent(&mut self, now: Timestamp, member: Member, is_refused: bool) {
-        let absent = self.absent.entry(member).or_insert(Absent { since: now, is_refused });
+        let absent = self.absent.entry(member).or_insert(Absent { since: now, is_refused, closed_for: None, links: 0 });
         absent.is_refused |= is_refused;
     }
 
     /// Notes that the leader closed a link because the follower does not keep up. The follower stays out of sync until
     /// a new link has brought it up to date.
-    pub(crate) fn note_lagging(&mut self, member: Member) {
-        self.absent.insert(member, Absent { since: Timestamp::default(), is_refused: true });
+    pub(crate) fn note_lagging(&mut self, now: Timestamp, member: Member, reason: DepartureReason) {
+        self.absent.insert(member, Absent { since: now, is_refused: false, closed_for: Some(reason), links: 0 });
+    }
+
+    /// Why the leader has closed the link of a follower that is out of sync.
+    pub(crate) fn closed_for(&self, member: Member) -> Option<DepartureReason> {
+        self.absent.get(&member)?.closed_for
+    }
+
+    /// Whether the follower was out of sync in the latest [`Round`].
+    pub(crate) fn is_leaving(&self, member: Member) -> bool {
+        self.leaving.contains(&member)
+    }
+
+    /// Begins a [`Suspension`], unless one is running.
+    pub(crate) fn suspend(&mut self, now: Timestamp, member: Member) {
+        if self.is_suspended(now, member) {
+            return;
+        }
+        let recent = self.suspensions.get(&member).filter(|latest| now.since(latest.until) < SUSPENSION_MAX);
+        let length = recent.map_or(SUSPENSION_MIN, |latest| (2 * latest.length).min(SUSPENSION_MAX));
+        self.suspensions.insert(member, Suspension { until: now.plus(length), length });
+        self.request_round();
+    }
+
+    pub(crate) fn is_suspended(&self, now: Timestamp, member: Member) -> bool {
+        self.suspensions.get(&member).is_some_and(|latest| now < latest.until)
     }
 
     /// Notes that a follower has a link and is in sync, so that it is no longer [`Absent`].
@@ -124,7 +178,8 @@ impl Followers {
     /// Begins a round of ISR proposals, if one is due. `has_joiners` is true when followers may be ready to join an
     /// ISR.
     pub(crate) fn begin_round(&mut self, now: Timestamp, has_joiners: bool) -> Option<Round> {
-        let out_of_sync = |absent: &Absent| absent.is_refused || now.since(absent.since) >= LAG_MAX;
+        let out_of_sync =
+            |absent: &Absent| absent.is_refused || absent.closed_for.is_some() || now.since(absent.since) >= LAG_MAX;
         let leaving: Vec<Member> =
             self.absent.iter().filter(|(_, absent)| out_of_sync(absent)).map(|(member, _)| *member).collect();
         let is_again = now.since(self.proposed_at) >= PROPOSE_AGAIN;
@@ -181,6 +236,29 @@ mod tests {
         let round = followers.begin_round(begun.plus(LAG_MAX / 2), false).unwrap();
         assert_eq!((round.leaving, round.is_again), (vec![MEMBER], false));
         assert!(followers.begin_round(begun.plus(LAG_MAX / 2), false).is_none(), "nothing is new");
+    }
+
+    #[test]
+    fn only_the_first_link_of_an_absence_restarts_its_timeout() {
+        let mut followers = Followers::default();
+        followers.note_absent(at(LAG_MAX), MEMBER, false);
+        followers.note_link(at(2 * LAG_MAX), MEMBER);
+        assert_eq!(followers.begin_round(at(2 * LAG_MAX), false).unwrap().leaving, []);
+        followers.note_link(at(3 * LAG_MAX), MEMBER);
+        assert_eq!(followers.begin_round(at(3 * LAG_MAX), false).unwrap().leaving, [MEMBER]);
+    }
+
+    #[test]
+    fn suspensions_grow_until_the_follower_keeps_up() {
+        let mut followers = Followers::default();
+        let mut now = 0;
+        let lengths = [5, 5, 5, 5, 5, 5, 300].map(|calm_seconds| {
+            let begun = now + calm_seconds;
+            followers.suspend(at(Duration::from_secs(begun)), MEMBER);
+            now = (begun..9_999).find(|it| !followers.is_suspended(at(Duration::from_secs(*it)), MEMBER)).unwrap();
+            now - begun
+        });
+        assert_eq!(lengths, [15, 30, 60, 120, 240, 240, 15]);
     }
 
     #[test]

@@ -4,11 +4,15 @@
 //! the offsets of one that wants to join.
 //!
 //! **Leaving.** A follower is out of sync, for all vbuckets on its link, in each of these cases:
-//! - It has not acknowledged a frame for a second. A link without messages carries pings instead.
+//! - It has shown no progress for a second, or for longer on a slow link. The length of the queue does not count. A
+//!   link without messages carries pings.
 //! - Nothing listens at its address any more. This case has no grace period.
 //! - The bytes that it has not acknowledged exceed half of the memory budget, or 8 MiB if that is more. This case has
 //!   no grace period either.
-//! - It is in an ISR, but has been disconnected or catching up for a second. A reconnect does not restart this timeout.
+//! - It is in an ISR, but has been disconnected or behind for a second, without progress.
+//!
+//! A follower that is [too slow](super::strain) is *suspended*. It leaves each ISR that can spare it, and gets no data
+//! of these vbuckets for a while.
 //!
 //! **Joining.** A follower must hold all committed messages, and all messages that the leader had at the start of its
 //! epoch. It must also hold the deduplication state, so that it can recognise retries if it becomes the leader.
@@ -25,6 +29,7 @@
 //! whose removal left the ISR below `min_isr`. No message was committed after that, so this follower holds all
 //! committed messages.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use broky_proto::id::{Member, VBucketId};
@@ -33,9 +38,9 @@ use broky_replication::Replica;
 use broky_ring::command::{BATCH_MAX, IsrChange};
 use broky_ring::lineage::extension_due;
 
-use super::followers::{LAG_MAX, PROPOSE_AGAIN, Round};
+use super::followers::{PROPOSE_AGAIN, Round};
 use super::sessions::{Session, Stage};
-use super::{Leader, held};
+use super::{DepartureReason, Leader, LinkNotice, held};
 use crate::outbox::{Outbox, SessionId};
 
 /// When the leader has sent no frame for this long, it pings the follower.
@@ -61,17 +66,15 @@ struct Findings {
     /// The vbuckets whose high watermark may now be able to advance. A high watermark also waits for followers that are
     /// about to join the ISR. In these vbuckets, the list of such followers has changed.
     released: Vec<VBucketId>,
+    /// The number of ISRs that each follower is to leave.
+    departures: BTreeMap<Member, usize>,
 }
 
 impl Leader<'_> {
-    /// Begins a tick that was planned for `due`: reviews the followers' timeouts. `was_idle` is true when the previous
-    /// tick found the shard idle.
-    pub(crate) fn begin_tick(&mut self, due: Timestamp, was_idle: bool) {
-        // Restart the followers' timeouts in two cases, in which a healthy follower could seem late:
-        // - This worker was stalled, so acknowledgements may have arrived but still be unread.
-        // - The shard was idle, so its clock was up to `IDLE_PERIOD` behind. A push does not advance the clock, so a
-        //   block that was just sent can seem seconds old.
-        if self.leading.followers.handle_tick(self.now, due) || was_idle {
+    /// Begins a tick that was planned for `due`: reviews the followers' timeouts.
+    pub(crate) fn begin_tick(&mut self, due: Timestamp) {
+        // When this worker was stalled, acknowledgements may have arrived but still be unread.
+        if self.leading.followers.handle_tick(self.now, due) {
             self.leading.sessions.values_mut().for_each(|session| session.restart_timeouts(self.now));
         }
         self.leading.pace.handle_tick();
@@ -87,7 +90,36 @@ impl Leader<'_> {
         if self.now.since(session.last_sent) >= if is_idle { IDLE_AFTER } else { PING_PERIOD } {
             self.ping(id, out);
         }
-        self.ask(id, out);
+        self.spare_suspended(id);
+        // On a slow link, a request in each tick would fill the link.
+        if !self.leading.session(id).is_asked {
+            self.ask(id, out);
+        }
+    }
+
+    /// Stops replicating the vbuckets whose ISR a suspended follower has left.
+    fn spare_suspended(&mut self, id: SessionId) {
+        let session = self.leading.session(id);
+        if !self.leading.followers.is_suspended(self.now, session.member) {
+            return;
+        }
+        let sent = session.stages().filter(|(_, stage)| stage.is_live() || stage.is_behind());
+        let spared: Vec<_> = sent.filter(|(vbucket, _)| self.is_spared(session.member, *vbucket)).collect();
+        for (vbucket, _) in spared {
+            self.leading.session_mut(id).set_stage(vbucket, Stage::Asked);
+            self.leading.request_round();
+        }
+    }
+
+    /// Whether a follower is suspended, and the vbucket can commit without it.
+    pub(super) fn is_spared(&self, member: Member, vbucket: VBucketId) -> bool {
+        let followers = &self.leading.followers;
+        let Some(leader) = self.replica(vbucket).and_then(Replica::leader) else { return false };
+        let isr = leader.isr();
+        followers.is_suspended(self.now, member)
+            && !isr.members.contains(&member)
+            && leader.proposed().is_none_or(|proposal| !proposal.isr.contains(&member))
+            && isr.members.iter().filter(|other| !followers.is_leaving(**other)).count() >= isr.min
     }
 
     /// Records which followers have a link that keeps them in sync, and which have none.
@@ -99,6 +131,9 @@ impl Leader<'_> {
             self.cluster.wanted_sessions.iter().partition(|it| is_current(it));
         present.into_iter().for_each(|member| self.leading.followers.note_in_sync(member));
         lacking.into_iter().for_each(|member| self.leading.followers.note_absent(self.now, member, false));
+        for session in self.leading.sessions.values().filter(|session| session.is_attaching()) {
+            self.leading.followers.note_progress(self.now, session.member);
+        }
     }
 
     /// Whether the follower of a link is up to date in every vbucket for which it is in the ISR.
@@ -121,25 +156,21 @@ impl Leader<'_> {
         assignments.any(|((_, stage), assignment)| stage.is_behind() && !assignment.is_whole)
     }
 
-    /// Closes links to followers that do not acknowledge, or that have too many bytes in flight.
+    /// The most unacknowledged bytes on one link. The link's window stays far below that.
+    pub(super) fn in_flight_bytes_max(&self) -> usize {
+        (self.config.memory.share_bytes() / 2).max(8 << 20)
+    }
+
+    /// Closes links to followers that show no progress, or that have too many bytes in flight.
     pub(crate) fn close_laggards(&mut self, out: &mut Outbox) {
-        let bytes_max = (self.config.memory.share_bytes() / 2).max(8 << 20);
+        let bytes_max = self.in_flight_bytes_max();
         let now = self.now;
-        let lags = |session: &Session| {
-            let waits = session.waits_since().is_some_and(|since| now.since(since) >= LAG_MAX);
-            waits || session.in_flight_bytes() > bytes_max
-        };
-        let laggards: Vec<(SessionId, Member)> = self
-            .leading
-            .sessions
-            .iter()
-            .filter(|(_, session)| lags(session))
-            .map(|(id, session)| (*id, session.member))
-            .collect();
-        for (id, member) in laggards {
-            self.leading.sessions.remove(&id);
+        let lags =
+            |_: &SessionId, session: &mut Session| session.is_silent(now) || session.in_flight_bytes() > bytes_max;
+        for (id, session) in self.leading.sessions.extract_if(.., lags) {
+            let reason = if session.is_silent(now) { DepartureReason::Silent } else { DepartureReason::Slow };
             out.close_sessions.push(id);
-            self.leading.followers.note_lagging(member);
+            self.leading.followers.note_lagging(now, session.member, reason);
         }
     }
 
@@ -171,6 +202,19 @@ impl Leader<'_> {
         }
         for (id, _) in sessions {
             self.leading.session_mut(id).has_joiners = findings.joining.contains(&id);
+        }
+        for (follower, vbuckets) in findings.departures {
+            out.link_notices.push(LinkNotice::Departure { follower, reason: self.reason_for(follower), vbuckets });
+        }
+    }
+
+    fn reason_for(&self, follower: Member) -> DepartureReason {
+        let has_link = self.leading.sessions.values().any(|session| session.member == follower);
+        match self.leading.followers.closed_for(follower) {
+            Some(reason) => reason,
+            None if !self.leading.followers.is_leaving(follower) => DepartureReason::Slow,
+            None if has_link => DepartureReason::Behind,
+            None => DepartureReason::Unreachable,
         }
     }
 
@@ -213,7 +257,7 @@ impl Leader<'_> {
             return;
         }
         let isr = leader.isr();
-        let leaves: Vec<Member> = isr.members.iter().copied().filter(|member| leaving.contains(member)).collect();
+        let mut leaves: Vec<Member> = isr.members.iter().copied().filter(|member| leaving.contains(member)).collect();
         let left = isr.members.len() + joins.len() - leaves.len();
         if left < isr.min && (!leaves.is_empty() || is_alone) {
             // Offer to give up the lead of at most `BATCH_MAX` vbuckets at a time. The other vbuckets follow after the
@@ -223,7 +267,13 @@ impl Leader<'_> {
             }
             return;
         }
-        out.proposals.isr_changes.extend(leader.propose(&joins, &leaves).map(|proposal| change(vbucket, proposal)));
+        let is_slow =
+            |member: &&Member| self.leading.followers.is_suspended(self.now, **member) && !leaving.contains(member);
+        leaves.extend(isr.members.iter().filter(is_slow).take(left.saturating_sub(isr.min)));
+        if let Some(proposal) = leader.propose(&joins, &leaves) {
+            leaves.into_iter().for_each(|member| *findings.departures.entry(member).or_default() += 1);
+            out.proposals.isr_changes.push(change(vbucket, proposal));
+        }
     }
 
     /// Whether this leader is cut off from the other replicas of the vbucket. All conditions must hold:

@@ -6,25 +6,29 @@
 //! [`Leader`] neither seals nor delivers blocks. When a step needs that, the caller in [`crate::links`] does it.
 
 mod catch_up;
+mod flow;
 mod followers;
 mod isr;
+mod notice;
 mod pace;
 mod sessions;
+mod strain;
 mod values;
 
 use std::time::Duration;
 
 use broky_delivery::{Block, Feed, Retained};
 use broky_proto::data_v1::{
-    Attach, AttachVBucket, Begin, BeginVBucket, Detached, Ping, Replicated, Summary, to_follower,
+    Ack, Attach, AttachVBucket, Begin, BeginVBucket, Detached, Ping, Replicated, Summary, to_follower,
 };
 use broky_proto::frame::PREFIX_LEN;
-use broky_proto::id::{Epoch, Lineage, Member, NodeId, Offset, VBucketId};
+use broky_proto::id::{Epoch, Lineage, Member, NodeId, Offset, VBucketCount, VBucketId};
 use broky_proto::replicate::{
     PeerError, ReplicatedOrigin, ReplicatedRun, encode_block, encode_to_follower, vbucket as vbucket_of,
 };
 use broky_proto::time::Timestamp;
 use broky_proto::vbucket_map::VBucketMap;
+use broky_proto::wire::Push;
 use broky_replication::{Attachment, EpochHistory, LogSummary, Replica};
 
 pub(crate) use self::catch_up::CatchUp;
@@ -32,6 +36,7 @@ use self::followers::Followers;
 pub use self::followers::LAG_MAX;
 pub(crate) use self::isr::{IDLE_AFTER, PING_PERIOD};
 pub use self::isr::{IDLE_PERIOD, TICK};
+pub use self::notice::{DepartureReason, LinkNotice};
 use self::pace::Pace;
 use self::sessions::{Ends, Session, Sessions, Stage, Turn};
 use crate::cluster_view::{Assignment, ClusterView};
@@ -56,6 +61,8 @@ pub(crate) struct Leading {
     /// The leader's state about each follower. This state remains when the link to the follower closes.
     followers: Followers,
     pace: Pace,
+    /// The start of the current period of [`strain`]. `None` while no push waits for a link.
+    strained_since: Option<Timestamp>,
     /// When the shard last checked whether the vbuckets that it leads need more offsets. A leader reserves offsets in
     /// the cluster state before it assigns them to messages.
     extended_at: Timestamp,
@@ -85,6 +92,27 @@ impl Leading {
         self.sessions.contains_key(&id)
     }
 
+    #[inline]
+    pub(crate) fn has_links(&self) -> bool {
+        !self.sessions.is_empty()
+    }
+
+    pub(crate) fn note_heard(&mut self, at: Timestamp, member: Member) {
+        self.sessions.values_mut().filter(|session| session.member == member).for_each(|it| it.node_heard_at = at);
+    }
+
+    /// The links whose window is full.
+    #[inline]
+    pub(crate) fn full_links(&self) -> impl Iterator<Item = SessionId> {
+        self.sessions.iter().filter(|(_, session)| session.is_full()).map(|(id, _)| *id)
+    }
+
+    /// Whether a message of `push` would go over this open link at once.
+    pub(crate) fn carries(&self, id: SessionId, push: &Push, vbuckets: VBucketCount) -> bool {
+        let session = self.session(id);
+        push.entries.iter().any(|entry| session.stage(vbuckets.vbucket_of(entry.token)).is_live())
+    }
+
     /// A link that the caller knows to be open. Panics if the link is closed.
     fn session(&self, id: SessionId) -> &Session {
         self.sessions.get(&id).unwrap_or_else(|| unreachable!("{id:?} is closed"))
@@ -106,7 +134,7 @@ impl Leading {
             let is_answered = session.waits_since().is_none_or(|since| now.since(since) < TICK);
             session.is_synced_throughout() && !session.has_joiners && is_answered
         };
-        self.followers.is_calm() && self.sessions.values().all(is_calm)
+        self.followers.is_calm() && self.strained_since.is_none() && self.sessions.values().all(is_calm)
     }
 
     /// Whether the leader has sent messages to a follower since the last tick.
@@ -151,8 +179,8 @@ impl Leader<'_> {
 
     /// Handles a newly opened link to a follower.
     pub(crate) fn handle_session_open(&mut self, now: Timestamp, id: SessionId, member: Member, out: &mut Outbox) {
-        self.leading.followers.note_link(member);
-        let mut session = Session::new(member, self.config.vbuckets, now);
+        self.leading.followers.note_link(now, member);
+        let mut session = Session::new(member, self.config.vbuckets, now, self.in_flight_bytes_max() / 4);
         let led = self.cluster.led_with_copy_at(member);
         led.for_each(|vbucket| session.set_stage(vbucket, Stage::Asked));
         self.leading.sessions.insert(id, session);
@@ -183,11 +211,14 @@ impl Leader<'_> {
         if session.is_settled() {
             return;
         }
-        let asked = session.stages().filter(|(_, stage)| *stage == Stage::Asked);
+        let asked = session
+            .stages()
+            .filter(|(vbucket, stage)| *stage == Stage::Asked && !self.is_spared(session.member, *vbucket));
         let epoch = |vbucket: VBucketId| self.replica(vbucket).map(|replica| replica.epoch().0).unwrap_or_default();
         let vbuckets: Vec<_> =
             asked.map(|(vbucket, _)| AttachVBucket { vbucket: u32::from(vbucket.0), epoch: epoch(vbucket) }).collect();
         if !vbuckets.is_empty() {
+            self.leading.session_mut(id).is_asked = true;
             let attach = Attach { map_version: self.cluster.version.0, vbuckets };
             out.to_followers.push((id, encode_to_follower(to_follower::Frame::Attach(attach)).into()));
         }
@@ -201,13 +232,20 @@ impl Leader<'_> {
         self.send_notices(out);
     }
 
-    /// Handles the acknowledgement of all frames up to `seq`. Returns whether a high watermark has advanced.
-    pub(crate) fn handle_ack(&mut self, id: SessionId, seq: u64) -> Result<bool, PeerError> {
+    /// Handles the acknowledgement of all frames up to `ack.seq`. Returns whether a high watermark has advanced.
+    pub(crate) fn handle_ack(&mut self, id: SessionId, ack: Ack) -> Result<bool, PeerError> {
         let Some(session) = self.leading.sessions.get_mut(&id) else { return Ok(false) };
+        let Ack { seq, received_bytes } = ack;
+        if received_bytes > 0 {
+            session.strain.note_report(self.now, received_bytes);
+            if session.is_full() {
+                self.config.memory.count_advance();
+            }
+        }
         let (member, replicas) = (session.member, &mut *self.replicas);
         let mut has_moved = false;
         let mut has_joiner = false;
-        let is_sane = session.handle_ack(seq, |vbucket, end| {
+        let is_sane = session.handle_ack(self.now, seq, |vbucket, end| {
             if let Some(replica) = replicas.at_mut(vbucket) {
                 has_moved |= replica.handle_ack(member, end);
                 has_joiner |= replica.leader().is_some_and(|leader| !leader.isr().members.contains(&member));
@@ -265,6 +303,7 @@ impl Leader<'_> {
         }
         self.begin(id, &begins, out);
         if let Some(session) = self.leading.sessions.get_mut(&id) {
+            session.is_asked = false;
             lacking.into_iter().for_each(|(vbucket, below)| session.lack_values(vbucket, below));
         }
         Ok(())

@@ -20,7 +20,12 @@ use broky_proto::data_v1::Committed;
 use broky_proto::id::{Member, Offset, VBucketCount, VBucketId};
 use broky_proto::time::Timestamp;
 
+use super::flow::{Flow, STALL_MAX, Sample};
+use super::strain::Strain;
 use crate::outbox::SessionId;
+
+/// The usual size of a frame with data that a follower lacks from the past: 256 KiB.
+pub(super) const CHUNK_BYTES_MAX: usize = 256 << 10;
 
 /// The stage of a vbucket's replication on a link to a follower.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -105,6 +110,8 @@ struct SentFrame {
     seq: u64,
     sent_at: Timestamp,
     bytes: usize,
+    /// The unacknowledged bytes before this frame, when it was sent.
+    ahead_bytes: usize,
     is_catch_up: bool,
     ends: Ends,
 }
@@ -194,7 +201,17 @@ pub(crate) struct Session {
     acknowledged: u64,
     /// The number of the last frame that carried the deduplication state of a vbucket.
     synced: u64,
+    /// The number of the last frame that was sent before a vbucket changed its stage.
+    staged: u64,
     in_flight: InFlight,
+    /// When the follower last showed progress.
+    heard_at: Timestamp,
+    /// When bytes of the follower's process last arrived on any replication link of this node.
+    pub(super) node_heard_at: Timestamp,
+    pub(super) flow: Flow,
+    pub(super) strain: Strain,
+    /// Whether the follower has yet to answer a request for its log ends.
+    pub(crate) is_asked: bool,
     pub(crate) last_sent: Timestamp,
     /// Whether, since the last tick, the leader has sent a frame that changes the follower's logs.
     pub(crate) has_sent_messages: bool,
@@ -213,7 +230,7 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    pub(crate) fn new(member: Member, vbuckets: VBucketCount, now: Timestamp) -> Self {
+    pub(crate) fn new(member: Member, vbuckets: VBucketCount, now: Timestamp, window_bytes_max: usize) -> Self {
         Self {
             member,
             stages: vec![Stage::Absent; vbuckets.len()],
@@ -222,7 +239,13 @@ impl Session {
             next_seq: 1,
             acknowledged: 0,
             synced: 0,
+            staged: 0,
             in_flight: InFlight::default(),
+            heard_at: now,
+            node_heard_at: now,
+            flow: Flow::new(now, window_bytes_max),
+            strain: Strain::default(),
+            is_asked: false,
             last_sent: now,
             has_sent_messages: false,
             notices: Notices::default(),
@@ -247,6 +270,9 @@ impl Session {
         }
         if let Some(known) = self.stages.get_mut(usize::from(vbucket.0)) {
             let before = std::mem::replace(known, stage);
+            if std::mem::discriminant(&before) != std::mem::discriminant(&stage) {
+                self.staged = self.next_seq - 1;
+            }
             self.unsettled = self.unsettled + usize::from(is_unsettled(stage)) - usize::from(is_unsettled(before));
         }
     }
@@ -290,7 +316,30 @@ impl Session {
 
     /// Restarts the time-out of all unacknowledged frames.
     pub(crate) fn restart_timeouts(&mut self, now: Timestamp) {
-        self.in_flight.frames.iter_mut().for_each(|frame| frame.sent_at = frame.sent_at.max(now));
+        self.heard_at = now;
+    }
+
+    /// Whether a frame is unacknowledged, and the follower has shown no progress for too long.
+    pub(crate) fn is_silent(&self, now: Timestamp) -> bool {
+        let is_heard = now.since(self.node_heard_at) < self.flow.silence_max();
+        let limit = match is_heard {
+            // No commit waits for these frames.
+            true if self.in_flight.frames.iter().all(|frame| matches!(frame.ends, Ends::Nothing)) => STALL_MAX,
+            true => self.flow.stall_max(),
+            false => self.flow.silence_max(),
+        };
+        self.waits_since().is_some_and(|since| now.since(since.max(self.heard_at)) >= limit)
+    }
+
+    /// Whether frames are in flight that the follower needs before a vbucket can reach its next stage.
+    pub(crate) fn is_attaching(&self) -> bool {
+        self.acknowledged < self.staged.max(self.synced)
+    }
+
+    /// Whether new blocks fill the window.
+    #[inline]
+    pub(crate) fn is_full(&self) -> bool {
+        self.in_flight_bytes() >= self.flow.window_bytes()
     }
 
     pub(crate) fn next_seq(&self) -> u64 {
@@ -311,7 +360,14 @@ impl Session {
         let seq = self.next_seq;
         self.next_seq += 1;
         self.has_sent_messages |= !matches!(ends, Ends::Nothing);
-        self.in_flight.push(SentFrame { seq, sent_at: now, bytes, is_catch_up, ends });
+        self.in_flight.push(SentFrame {
+            seq,
+            sent_at: now,
+            bytes,
+            ahead_bytes: self.in_flight.bytes,
+            is_catch_up,
+            ends,
+        });
         self.last_sent = now;
         seq
     }
@@ -320,13 +376,24 @@ impl Session {
     /// offset that the follower's log has reached.
     ///
     /// Returns false when the follower breaks the protocol: the leader never sent a frame with the number `seq`.
-    pub(crate) fn handle_ack(&mut self, seq: u64, mut holds: impl FnMut(VBucketId, Offset)) -> bool {
+    pub(crate) fn handle_ack(&mut self, now: Timestamp, seq: u64, mut holds: impl FnMut(VBucketId, Offset)) -> bool {
         if seq >= self.next_seq {
             return false;
         }
         self.acknowledged = self.acknowledged.max(seq);
         self.values.retain(|_, values| !matches!(values, OlderValues::Sent(sent) if *sent <= seq));
+        self.heard_at = now;
+        if let Some(since) = self.waits_since() {
+            self.flow.note_delay(now, now.since(since));
+        }
+        let bytes_before = self.in_flight.bytes;
         while let Some(frame) = self.in_flight.pop_through(seq) {
+            if frame.seq == seq {
+                let delay = now.since(frame.sent_at);
+                let sample = Sample { delay, frame_bytes: frame.bytes, ahead_bytes: frame.ahead_bytes };
+                self.flow.handle_sample(now, sample);
+                self.strain.note_sample(sample, bytes_before - self.in_flight.bytes, self.flow.round_trip());
+            }
             let stages = &self.stages;
             frame.ends.for_each(|vbucket, end| {
                 let begun = stages.get(usize::from(vbucket.0)).and_then(|stage| stage.begun());
@@ -343,12 +410,16 @@ impl Session {
         self.in_flight.frames.front().map(|frame| frame.sent_at)
     }
 
+    /// The unacknowledged bytes, without the data for catching up.
+    #[inline]
     pub(crate) fn in_flight_bytes(&self) -> usize {
-        self.in_flight.bytes
+        self.in_flight.bytes - self.in_flight.catch_up_bytes
     }
 
-    pub(crate) fn catch_up_bytes(&self) -> usize {
-        self.in_flight.catch_up_bytes
+    /// The size for the next frame with data that the follower lacks from the past. `None` while such data fills the window.
+    pub(crate) fn catch_up_room(&self) -> Option<usize> {
+        let bytes_max = self.flow.catch_up_bytes_max();
+        (self.in_flight.catch_up_bytes < bytes_max).then(|| bytes_max.min(CHUNK_BYTES_MAX))
     }
 }
 

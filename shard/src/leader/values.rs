@@ -12,30 +12,23 @@ use super::sessions::{Ends, Lacking};
 use super::{Leader, held};
 use crate::outbox::{Outbox, SessionId};
 
-/// The leader sends retained values to a follower in frames of about this size: 256 KiB.
-const FRAME_BYTES: usize = 256 << 10;
-/// While a follower has this many bytes of unacknowledged catch-up data (1 MiB), the leader sends it no more values.
-const IN_FLIGHT_BYTES_MAX: usize = 1 << 20;
-
 impl Leader<'_> {
     /// Sends a follower the next retained values that it lacks, in one frame.
     pub(crate) fn send_values(&mut self, id: SessionId, out: &mut Outbox) {
         let now = self.now;
         let session = self.leading.session_mut(id);
-        if session.catch_up_bytes() >= IN_FLIGHT_BYTES_MAX {
-            return;
-        }
+        let Some(bytes_max) = session.catch_up_room() else { return };
         let (mut frames, mut bytes) = (Vec::new(), 0);
         let lacking: Vec<_> = session.lacking().collect();
         for (vbucket, Lacking { next, below }) in lacking {
-            if bytes >= FRAME_BYTES {
+            if bytes >= bytes_max {
                 break;
             }
             let mut messages = Vec::new();
             let mut rest = self.retained.from(vbucket, next).take_while(|(offset, _)| *offset < below);
             let next = loop {
                 let Some((offset, stored)) = rest.next() else { break None };
-                if bytes + messages.len() >= FRAME_BYTES {
+                if bytes + messages.len() >= bytes_max {
                     break Some(offset);
                 }
                 messages.extend_from_slice(stored);

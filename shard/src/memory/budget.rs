@@ -27,6 +27,9 @@ pub struct Budget {
     /// The number of arenas that the node's shards have closed. It is the clock that compares the ages of arenas.
     closed: Arc<AtomicU64>,
     turnover: Arc<Turnover>,
+    /// The bytes that the node has received from leaders. Each link adds to it a few times a second.
+    replicated_bytes: Arc<AtomicU64>,
+    advances: Arc<AtomicU64>,
 }
 
 /// The counters from which the shards derive their [`Rounds`].
@@ -104,7 +107,29 @@ impl Budget {
             return Err(MemoryTooSmall { got });
         }
         let accounts = (0..shards).map(|_| Account::default()).collect();
-        Ok(Self { limit_bytes, accounts, closed: Arc::default(), turnover: Arc::default() })
+        Ok(Self {
+            limit_bytes,
+            accounts,
+            closed: Arc::default(),
+            turnover: Arc::default(),
+            replicated_bytes: Arc::default(),
+            advances: Arc::default(),
+        })
+    }
+
+    /// A number that grows while full links to followers make progress, and so do the pushes that wait for them.
+    #[must_use]
+    pub fn advances(&self) -> u64 {
+        self.advances.load(Relaxed)
+    }
+
+    pub(crate) fn count_advance(&self) {
+        self.advances.fetch_add(1, Relaxed);
+    }
+
+    /// Counts bytes that have arrived from a leader, and returns the total of the node.
+    pub(crate) fn count_replicated(&self, bytes: u64) -> u64 {
+        self.replicated_bytes.fetch_add(bytes, Relaxed) + bytes
     }
 
     /// The most memory that the shards use together, in bytes.

@@ -38,7 +38,7 @@ pub(super) struct Merge {
     /// The shard whose answer to a pull the transport has not taken completely. This shard has the credit.
     pulled: Option<ShardId>,
     has_begun: bool,
-    wants_heartbeats: bool,
+    heartbeats: Heartbeats,
     is_heartbeat_due: bool,
     sent_messages: u64,
     ended: Option<Refusal>,
@@ -68,6 +68,16 @@ pub(super) enum Step {
     Poll(Poll),
 }
 
+/// When a subscription gets heartbeats.
+#[derive(Debug)]
+enum Heartbeats {
+    Never,
+    Regular,
+    /// After the confirmation and after messages, because clients then report their progress. Holds the number of messages
+    /// before the latest heartbeat.
+    AfterMessages(Option<u64>),
+}
+
 impl Merge {
     /// `own` names the part at this worker's shard, if the subscription has one.
     pub(super) fn new(
@@ -90,7 +100,7 @@ impl Merge {
             sources: shards.iter().map(source).collect(),
             turn: 0,
             credit: opening.credit(),
-            wants_heartbeats: !matches!(opening, Opening::Group(_)),
+            heartbeats: if matches!(opening, Opening::Group(_)) { Heartbeats::Never } else { Heartbeats::Regular },
             pulled: None,
             has_begun: false,
             is_heartbeat_due: false,
@@ -231,7 +241,17 @@ impl Merge {
     /// Makes a heartbeat due. Returns whether the reader must wake.
     pub(super) fn handle_heartbeat(&mut self, posts: &mut Posts) -> bool {
         self.sources.iter_mut().for_each(|source| source.report(self.id, posts));
-        self.has_begun && self.wants_heartbeats && !std::mem::replace(&mut self.is_heartbeat_due, true)
+        let is_wanted = self.has_begun
+            && match &mut self.heartbeats {
+                Heartbeats::Never => false,
+                Heartbeats::Regular => true,
+                Heartbeats::AfterMessages(sent) => sent.replace(self.sent_messages) != Some(self.sent_messages),
+            };
+        is_wanted && !std::mem::replace(&mut self.is_heartbeat_due, true)
+    }
+
+    pub(super) fn omit_idle_heartbeats(&mut self) {
+        self.heartbeats = Heartbeats::AfterMessages(None);
     }
 
     pub(super) fn add_credit(&mut self, messages: u64) {

@@ -221,6 +221,13 @@ impl Shard {
         }
     }
 
+    /// Sends a subscription no heartbeats while it is idle, because its connection has heartbeats.
+    pub fn omit_idle_heartbeats(&mut self, id: ReaderId) {
+        if let Some(merge) = self.readers.get_mut(id) {
+            merge.omit_idle_heartbeats();
+        }
+    }
+
     /// Closes the parts of a subscription, and drops its queued frames. The next poll returns the reason that ended the
     /// subscription. Call this for a subscription in [`Outbox::cut`] that has no transport to close.
     pub fn release_subscription(&mut self, id: ReaderId, out: &mut Outbox) {

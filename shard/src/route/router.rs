@@ -118,6 +118,8 @@ struct Batch {
     bytes: Bytes,
     push: Arc<Push>,
     deadline: Timestamp,
+    /// Whether a former leader has already rejected these messages.
+    was_misdirected: bool,
     /// Whether a leader may already have stored these messages. True if the router sent them, and the link broke before
     /// the answer.
     is_in_doubt: bool,
@@ -191,7 +193,7 @@ impl Router {
         self.arrivals += 1;
         let deadline = now().plus(if push.producer == ProducerId(0) { DEADLINE_ALONE } else { DEADLINE });
         let (arrival, push) = (self.arrivals, Arc::new(push));
-        let batch = Batch { ticket, arrival, bytes, push, deadline, is_in_doubt: false };
+        let batch = Batch { ticket, arrival, bytes, push, deadline, was_misdirected: false, is_in_doubt: false };
         let batch = self.refuse_after_failures(batch, out);
         self.dispatch(batch, out, |router, vbucket| {
             let traffic = router.traffic.at(vbucket);
@@ -212,7 +214,7 @@ impl Router {
         self.arrivals += 1;
         let (arrival, push) = (self.arrivals, Arc::new(push));
         let (deadline, is_in_doubt) = (Timestamp::default(), false);
-        let batch = Batch { ticket, arrival, bytes: Bytes::new(), push, deadline, is_in_doubt };
+        let batch = Batch { ticket, arrival, bytes: Bytes::new(), push, deadline, was_misdirected: false, is_in_doubt };
         self.note_failures(&batch, &exceptions);
         let outcome = PartOutcome { messages: len(&batch), exceptions, positions: Vec::new() };
         out.outcomes.push(Reply { ticket, outcome });
@@ -246,7 +248,11 @@ impl Router {
             return;
         }
         self.resend_at = self.resend_at.max(now.plus(PAUSE));
-        self.wait(with_entries(&batch, entries, Vec::new()));
+        // The former leader may have held the messages beyond their deadline, because its links were full. A producer
+        // then resends them itself, straight to the new leader.
+        let is_renewed = !batch.was_misdirected && batch.push.producer == ProducerId(0);
+        let deadline = if is_renewed { batch.deadline.max(now.plus(DEADLINE)) } else { batch.deadline };
+        self.wait(Batch { deadline, was_misdirected: true, ..with_entries(&batch, entries, Vec::new()) });
         self.handle_timeout(now, out);
     }
 
@@ -309,6 +315,17 @@ impl Router {
     #[must_use]
     pub fn unanswered_at(&self, member: Member) -> Vec<PartId> {
         self.unanswered.iter().filter(|(_, (to, _))| *to == Target::Node(member)).map(|(id, _)| *id).collect()
+    }
+
+    /// Whether the oldest unanswered part at a process is overdue, and has only messages that other nodes lead by now. The
+    /// caller should then close the link. Its queue would only be rejected, and until then it blocks these vbuckets.
+    #[must_use]
+    pub fn is_stuck_at(&self, now: Timestamp, member: Member) -> bool {
+        let there = Target::Node(member);
+        let has_moved =
+            |entry: &Entry| self.leaders.at(self.vbuckets.vbucket_of(entry.token)).is_some_and(|(to, _)| to != there);
+        let oldest = self.unanswered.values().find(|(to, _)| *to == there);
+        oldest.is_some_and(|(_, batch)| now >= batch.deadline && batch.push.entries.iter().all(has_moved))
     }
 
     /// When to call [`Router::handle_timeout`]; `None` while no message waits.

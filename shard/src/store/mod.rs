@@ -3,6 +3,7 @@
 mod admit;
 pub(crate) mod early;
 pub(crate) mod gates;
+pub(crate) mod held;
 pub(crate) mod kept;
 pub(crate) mod open_block;
 pub(crate) mod outcome;

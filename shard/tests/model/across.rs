@@ -94,7 +94,13 @@ fn fill_values(world: &mut World, vbuckets: &[u16], ttl_ms: u32) -> usize {
         let request = v1::PushRequest { messages, ..v1::PushRequest::default() }.encode_to_vec();
         let (shards, mut out) = (world.shards.len(), Outbox::default());
         let shard = &mut world.shards[usize::from(vbucket) % shards];
-        shard.push(push_time(1), &request, &scan_push(&request, usize::MAX).unwrap(), ticket_of(0), &mut out);
+        shard.push(
+            push_time(1),
+            &request.clone().into(),
+            &scan_push(&request, usize::MAX).unwrap(),
+            ticket_of(0),
+            &mut out,
+        );
         shard.flush(&mut out);
         if let Some(exception) = out.replies[0].outcome.exceptions.first() {
             assert!(matches!(exception.kind, ExceptionKind::Rejected { code: ErrorCode::RetainedFull, .. }));

@@ -103,7 +103,13 @@ fn rejection_of_a_large_request_is_one_outcome_and_survives_forwarding() {
     assert_eq!(outcome.reason, "the backlog of group g-job* is full; wait for its members, or raise its backlog_max");
 
     let (bytes, mut out) = (request.encode_to_vec(), Outbox::default());
-    pair.leader.push(push_time(1), &bytes, &scan_push(&bytes, usize::MAX).unwrap(), ticket_of(0), &mut out);
+    pair.leader.push(
+        push_time(1),
+        &bytes.clone().into(),
+        &scan_push(&bytes, usize::MAX).unwrap(),
+        ticket_of(0),
+        &mut out,
+    );
     let part = out.replies.remove(0).outcome;
     let answer = part.clone().into_forwarded(1);
     assert!(answer.encoded_len() < 60_000 * 12, "{} bytes", answer.encoded_len());

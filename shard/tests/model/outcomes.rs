@@ -68,7 +68,7 @@ fn request(vbucket: u16, sequence: u64, payload_bytes: usize) -> v1::PushRequest
 fn push(shard: &mut Shard, request: &v1::PushRequest) -> Vec<PartOutcome> {
     let bytes = request.encode_to_vec();
     let mut out = Outbox::default();
-    shard.push(push_time(1), &bytes, &scan_push(&bytes, usize::MAX).unwrap(), ticket_of(1), &mut out);
+    shard.push(push_time(1), &bytes.clone().into(), &scan_push(&bytes, usize::MAX).unwrap(), ticket_of(1), &mut out);
     shard.flush(&mut out);
     shard.check_invariants();
     out.replies.into_iter().map(|reply| reply.outcome).collect()
@@ -206,7 +206,7 @@ fn forward(shard: &mut Shard, epoch: Epoch, producer_id: u64, sequence: u64) -> 
     let bytes = v1::PushRequest { producer_id, producer_epoch: 1, ..request(0, sequence, 1) }.encode_to_vec();
     let push = Push { epochs: vec![epoch], ..scan_push(&bytes, usize::MAX).unwrap() };
     let mut out = Outbox::default();
-    shard.push(push_time(1), &bytes, &push, ticket_of(1), &mut out);
+    shard.push(push_time(1), &bytes.clone().into(), &push, ticket_of(1), &mut out);
     shard.flush(&mut out);
     let exceptions = out.replies.into_iter().flat_map(|reply| reply.outcome.exceptions);
     exceptions.map(|exception| exception.kind).find_map(|kind| match kind {

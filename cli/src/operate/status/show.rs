@@ -88,6 +88,7 @@ fn show_cluster(out: &mut impl Write, cluster: &ClusterStatus) -> Result<()> {
         "health         {under_replicated} vbuckets under-replicated, {frozen} frozen, {leaderless} without a leader"
     )?;
     writeln!(out, "moves          {moving} vbuckets being copied, {misplaced} not yet where they should be")?;
+    show_risks(out, cluster)?;
     for node in &cluster.nodes {
         let Some(skew) = node.large_clock_skew_seconds() else { continue };
         let side = if skew > 0.0 { "ahead of" } else { "behind" };
@@ -108,6 +109,27 @@ fn show_cluster(out: &mut impl Write, cluster: &ClusterStatus) -> Result<()> {
         list(&raft.voters),
         list(&raft.learners)
     )
+}
+
+fn show_risks(out: &mut impl Write, cluster: &ClusterStatus) -> Result<()> {
+    let Some(risks) = &cluster.risks else { return Ok(()) };
+    if risks.is_empty() {
+        let or_zone = if cluster.nodes.iter().all(|node| node.zone.is_empty()) { "" } else { " or zone" };
+        writeln!(out, "risk           none: pushes continue after the loss of any one node{or_zone}")?;
+    }
+    for risk in risks {
+        let lost = if risk.name.is_empty() {
+            "the nodes without a zone".to_owned()
+        } else {
+            format!("{} {}", risk.kind, risk.name)
+        };
+        let effect = match risk.loses_majority {
+            true => "the cluster: no majority of the voters would remain".to_owned(),
+            false => format!("{} vbuckets: too few copies would remain", risk.frozen),
+        };
+        writeln!(out, "risk           the loss of {lost} would stop {effect}")?;
+    }
+    Ok(())
 }
 
 fn show_nodes(out: &mut impl Write, nodes: &[NodeStatus], facts: &[Facts]) -> Result<()> {

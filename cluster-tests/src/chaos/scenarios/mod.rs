@@ -6,6 +6,7 @@ mod bounce;
 mod changes;
 mod choreography;
 mod churn;
+mod cut_link;
 mod disk;
 mod groups;
 mod grow;
@@ -22,10 +23,12 @@ mod pause;
 mod quorum;
 mod replace;
 mod rolling;
+mod saturated;
 mod slow;
 mod stale;
 mod total;
 mod touch;
+mod zone;
 
 use super::Scenario;
 
@@ -39,6 +42,9 @@ pub const SCENARIOS: &[Scenario] = &[
     choreography::SCENARIO,
     partition::SCENARIO,
     one_way::SCENARIO,
+    cut_link::SCENARIO,
+    zone::SCENARIO,
+    saturated::SCENARIO,
     overlap::SCENARIO,
     total::SCENARIO,
     total::IN_MEMORY,

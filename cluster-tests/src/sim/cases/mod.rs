@@ -29,7 +29,7 @@ const PATIENCE: Duration = Duration::from_secs(10);
 impl World {
     /// Creates a simulated cluster without faults and messages, and runs it until all copies are in sync.
     fn at_rest(options: &Options) -> Self {
-        let mut world = Self::new(options, How::default());
+        let mut world = Self::new(&Options { link_bytes_per_ms: 0, zones: 0, ..options.clone() }, How::default());
         world.nemesis.is_calm = true;
         world.until(PATIENCE, |world| world.unrest_of_nodes().is_none());
         world

@@ -32,6 +32,12 @@ pub struct Coverage {
     pub relayed: u64,
     /// Number of times that a node fetched past messages from another node's log for a subscriber.
     pub histories: u64,
+    /// Number of periods in which pushes waited for the link to a follower.
+    pub saturations: u64,
+    /// Number of times that a leader removed a follower from ISRs.
+    pub departures: u64,
+    /// Those of `departures` in which the follower was too slow.
+    pub slow_departures: u64,
     /// Number of gap notices that readers got.
     pub gaps: u64,
     /// Number of offsets that gap notices reported as missing.
@@ -92,6 +98,9 @@ impl Coverage {
             (&mut self.posts, other.posts),
             (&mut self.relayed, other.relayed),
             (&mut self.histories, other.histories),
+            (&mut self.saturations, other.saturations),
+            (&mut self.departures, other.departures),
+            (&mut self.slow_departures, other.slow_departures),
             (&mut self.gaps, other.gaps),
             (&mut self.expired, other.expired),
         ];
@@ -134,6 +143,8 @@ impl fmt::Display for Coverage {
             f,
             "{posts} posts between shards, {relayed} frames relayed, {histories} histories fetched, {gaps} gaps; "
         )?;
+        let Self { saturations, departures, slow_departures, .. } = self;
+        write!(f, "{saturations} saturations, {departures} departures from ISRs ({slow_departures} too slow); ")?;
         write!(f, "{} expired for readers, {} in groups; ", self.expired, self.groups.expired)?;
         let GroupCoverage { processed, redelivered, dead_letters, gaps_sent, gaps_received, .. } = self.groups;
         let GroupCoverage { take_overs, restored, dropped, rejected, changes, returned, pauses, idle_ends, .. } =

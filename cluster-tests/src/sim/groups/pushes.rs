@@ -30,7 +30,10 @@ impl World {
         let limit = if is_limited { ValueLimit::Enforced } else { ValueLimit::Ignored };
         let time = self.push_time(at);
         let ticket = Ticket { home: ShardId(at.shard), waits: Waits::Request(number) };
-        self.act(at, |shard, out, _| shard.push_with(limit, time, &request, &scanned, ticket, out));
+        self.act(at, |shard, out, now| {
+            shard.handle_time(now);
+            shard.push_with(limit, time, &request, &scanned, ticket, out);
+        });
     }
 
     /// Adds an outcome to a coordinator's push. When all outcomes are known, the next turn passes them on.

@@ -5,10 +5,12 @@
 mod groups;
 mod record;
 
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use broky_control::{ClusterStatus, DiskStatus};
+use broky_shard::DepartureReason;
 use metrics_exporter_prometheus::PrometheusBuilder;
 
 use self::groups::record_groups;
@@ -25,6 +27,7 @@ pub(super) fn render(admin: &Admin, workers: &[WorkerStats], groups: Vec<GroupRe
     let text = scrape(|| {
         record_worker_counters(workers);
         record_worker_gauges(workers);
+        record_links(workers);
         record_storage(admin.storage(workers));
         record_disk(admin.control.disk().unwrap_or_default());
         record_ports(admin);
@@ -155,6 +158,18 @@ fn record_worker_gauges(workers: &[WorkerStats]) {
         .help("Vbuckets of which this node follows the leader, in sync or catching up.");
 }
 
+fn record_links(workers: &[WorkerStats]) {
+    for (at, reason) in DepartureReason::ALL.into_iter().enumerate() {
+        let count = workers.iter().filter_map(|worker| worker.departures.get(at)).sum();
+        labelled(Kind::Counter, "broky_replication_departures_total", ("reason", reason.name()), count)
+            .help("Times that a shard of this node removed a follower from ISRs. Rising: the log names the follower.");
+    }
+    counter("broky_push_held_requests_total", workers.iter().map(|worker| worker.shard.held_requests).sum())
+        .help("Pushes that waited for the link to a follower. Rising steadily: that link limits the producers.");
+    gauge("broky_connections_window_bytes", workers.first().map_or(0, |worker| worker.window_bytes as u64))
+        .help("Growth of the windows for distant senders. Near an eighth of --memory: raise --memory.");
+}
+
 fn record_storage(storage: Storage) {
     seconds("broky_log_oldest_seconds", storage.oldest_message_seconds.unwrap_or_default())
         .help("Age of the oldest message in memory: how far a subscriber can fall behind. Too low: raise --memory.");
@@ -243,6 +258,13 @@ fn record_cluster(cluster: &ClusterStatus) {
             "Nodes of the cluster by state, as this node knows it. Dead: restart them, or replace them with broky \
              forget.",
         );
+    }
+    let zones: BTreeSet<_> = cluster.nodes.iter().map(|node| &node.zone).collect();
+    gauge("broky_cluster_zones", zones.len() as u64).help("Zones of the nodes. To survive the loss of one, use three.");
+    for kind in ["node", "zone"] {
+        let count = cluster.risks.iter().flatten().filter(|risk| risk.kind == kind).count();
+        labelled(Kind::Gauge, "broky_cluster_risks", ("kind", kind), count as u64)
+            .help("Nodes or zones whose loss alone would stop pushes. Above 0: broky status names them.");
     }
     let skew = cluster.nodes.iter().find(|node| node.is_me).and_then(|node| node.clock_skew_seconds);
     seconds("broky_clock_skew_seconds", skew.unwrap_or_default()).help(

@@ -14,6 +14,7 @@ const WORDS = {
   "node-draining": (event) => `${event.node} is being drained`,
   "node-forgotten": (event) => `${event.node} was removed`,
   "subscriber-missed": (event) => `${event.subscriber} missed ${count(event.messages)} messages at ${event.node}`,
+  "follower-left": (event) => `${event.follower} is out of sync in ${some(event.vbuckets, "vbucket")} of ${event.node}: ${event.reason}`,
   "group-ended": (event) => `group ${event.group} ended without members, and dropped ${some(event.jobs, "waiting job")}`,
 };
 

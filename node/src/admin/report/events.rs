@@ -64,6 +64,8 @@ pub(crate) enum Kind {
     SubscriberMissed { subscriber: String, messages: u64 },
     /// A group that the node coordinated had no member for `--group-idle`. Its waiting jobs are dropped.
     GroupEnded { group: String, jobs: u64 },
+    /// The node removes a follower from the ISR of vbuckets that it leads.
+    FollowerLeft { follower: String, reason: String, vbuckets: usize },
 }
 
 impl Kind {
@@ -78,6 +80,7 @@ impl Kind {
             Self::LeaderLost { .. } => "leader-lost",
             Self::SubscriberMissed { .. } => "subscriber-missed",
             Self::GroupEnded { .. } => "group-ended",
+            Self::FollowerLeft { .. } => "follower-left",
         }
     }
 }
@@ -91,7 +94,7 @@ impl Event {
     /// Whether every node derives this event from the cluster map. If not, only the node where the event happened knows
     /// it.
     pub(crate) fn is_of_cluster(&self) -> bool {
-        !matches!(self.kind, Kind::SubscriberMissed { .. } | Kind::GroupEnded { .. })
+        !matches!(self.kind, Kind::SubscriberMissed { .. } | Kind::GroupEnded { .. } | Kind::FollowerLeft { .. })
     }
 
     /// Whether a node of version 0.2.0 can read this event in the report of another node.
@@ -149,6 +152,11 @@ impl Admin {
     /// Notes and publishes that a group has ended for lack of members, while `jobs` messages waited for it.
     pub(crate) fn announce_group_ended(&self, group: &str, jobs: u64) {
         self.announce(Kind::GroupEnded { group: group.to_owned(), jobs });
+    }
+
+    /// Notes and publishes that this node removes a follower from ISRs.
+    pub(crate) fn announce_follower_left(&self, follower: String, reason: &str, vbuckets: usize) {
+        self.announce(Kind::FollowerLeft { follower, reason: reason.to_owned(), vbuckets });
     }
 
     /// Notes and publishes an event that only this node knows.

@@ -1,4 +1,4 @@
-//! The response body of all client calls. hyper needs a single type for them.
+//! The response body of all client calls.
 
 use std::error::Error;
 use std::pin::Pin;
@@ -9,6 +9,7 @@ use http::HeaderMap;
 use http_body::{Body, Frame};
 
 use super::consume::Consume;
+use super::heartbeats::Heartbeats;
 use super::push::PushStream;
 use super::standard::StandardBody;
 use super::status::{ok_trailers, refusal_trailers};
@@ -29,6 +30,7 @@ pub(crate) enum ServerBody {
     Subscribe(Box<Subscribe>),
     Consume(Box<Consume>),
     Topology(Box<Topology>),
+    Heartbeats(Box<Heartbeats>),
     /// The body of a health check or a reflection call.
     Standard(StandardBody),
     /// The answer to a request of the HTTP API.
@@ -53,6 +55,7 @@ impl Body for ServerBody {
             Self::Subscribe(stream) => stream.poll_next(cx),
             Self::Consume(stream) => stream.poll_next(cx),
             Self::Topology(stream) => stream.poll_next(cx),
+            Self::Heartbeats(stream) => stream.poll_next(cx),
         });
         let trailers = match next {
             Some(Ok(messages)) => return Poll::Ready(Some(Ok(Frame::data(messages)))),
@@ -67,7 +70,9 @@ impl Body for ServerBody {
         match self {
             Self::Empty => true,
             Self::Unary(message, trailers) => message.is_none() && trailers.is_none(),
-            Self::PushStream(_) | Self::Subscribe(_) | Self::Consume(_) | Self::Topology(_) => false,
+            Self::PushStream(_) | Self::Subscribe(_) | Self::Consume(_) | Self::Topology(_) | Self::Heartbeats(_) => {
+                false
+            }
             Self::Standard(body) => body.is_end_stream(),
             Self::Http(body) => body.is_end_stream(),
         }

@@ -3,12 +3,13 @@
 
 use std::task::{Context, Poll};
 
+use broky_net::http2::Received;
 use broky_proto::error::Refusal;
 use broky_proto::limits::SUBSCRIBE_REQUEST_BYTES_MAX;
 use broky_proto::v1::ErrorCode;
 use bytes::Bytes;
-use hyper::body::Incoming;
 
+use super::heartbeats::Waiting;
 use super::read::Messages;
 use super::small::SmallFrames;
 use super::status::user_agent;
@@ -18,13 +19,20 @@ use crate::worker::{Membership, Session};
 pub(crate) struct Consume {
     membership: Membership,
     small: SmallFrames,
+    _waiting: Option<Waiting>,
 }
 
 impl Consume {
-    pub(super) fn new(session: &Session, request: http::Request<Incoming>, small: SmallFrames) -> Self {
+    /// `waiting` is `Some` when the connection's heartbeats cover the call.
+    pub(super) fn new(
+        session: &Session,
+        request: http::Request<Received>,
+        small: SmallFrames,
+        waiting: Option<Waiting>,
+    ) -> Self {
         let agent = user_agent(request.headers());
         let messages = Messages::new(session, request, SUBSCRIBE_REQUEST_BYTES_MAX, ErrorCode::LimitExceeded);
-        Self { membership: session.join(messages, agent), small }
+        Self { membership: session.join(messages, agent), small, _waiting: waiting }
     }
 
     pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Refusal>>> {

@@ -1,23 +1,23 @@
 //! The HTTP/2 connection of a client. It carries gRPC calls, and requests of the HTTP API.
 
-use std::pin::pin;
+use std::future::poll_fn;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use broky_net::http2::{Broken, KeepAlive, Server, Window, respond};
 use broky_net::port::Permit;
-use hyper::server::conn::http2;
-use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::task::spawn_local;
 
+use super::heartbeats::Coverage;
 use super::service::ClientService;
 use super::small::SmallFrames;
 use super::standard::StandardServices;
 use crate::gateway::http::WebPages;
 use crate::gateway::sniff::Replayed;
-use crate::task::LocalExecutor;
 use crate::worker::Connection;
 
-/// How many bytes a client may send on one stream before the node reads them.
+/// How many bytes a client may send on one stream before the node reads them. It grows for a fast and distant client.
 const STREAM_WINDOW_BYTES: u32 = 512 << 10;
 /// How many bytes a client may send on all streams of a connection together before the node reads them. This is much
 /// more than one stream may send. So a stream that the node does not read leaves room for the other streams.
@@ -34,10 +34,8 @@ const STREAMS_MAX: u32 = 1024;
 const HEADER_BYTES_MAX: u32 = 16 << 10;
 /// When this many bytes of a stream wait for the socket, the transport does not poll the stream for more.
 const SEND_BUFFER_BYTES: usize = 256 << 10;
-const KEEP_ALIVE: Duration = Duration::from_secs(20);
-/// When a client does not answer a ping for this long, the node closes the connection. The time is long enough for a
-/// subscriber that is briefly suspended, for example by a debugger or a closed laptop lid.
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(40);
+/// The time-out is long enough for a subscriber that is briefly suspended, for example by a debugger or a closed laptop lid.
+const KEEP_ALIVE: KeepAlive = KeepAlive { interval: Duration::from_secs(20), timeout: Duration::from_secs(40) };
 const RESETS_PENDING_MAX: usize = 20;
 const RESETS_OF_OURS_MAX: usize = 256;
 
@@ -50,35 +48,52 @@ pub(in crate::gateway) async fn serve(
     pages: Arc<WebPages>,
 ) {
     let revoked = permit.revoked();
-    let stop = connection.stop_watch();
-    let service =
-        ClientService { connection: Rc::new(connection), permit, small: SmallFrames::default(), standard, pages };
-    let connection = http2::Builder::new(LocalExecutor)
-        .timer(TokioTimer::new())
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_frame_size(FRAME_BYTES_MAX)
-        .max_concurrent_streams(STREAMS_MAX)
-        .max_header_list_size(HEADER_BYTES_MAX)
-        .max_send_buf_size(SEND_BUFFER_BYTES)
-        .max_pending_accept_reset_streams(RESETS_PENDING_MAX)
-        .max_local_error_reset_streams(RESETS_OF_OURS_MAX)
-        .keep_alive_interval(KEEP_ALIVE)
-        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
-        .auto_date_header(false)
-        .serve_connection(TokioIo::new(stream), service);
-    let mut connection = pin!(connection);
+    let served = async {
+        let stop = connection.stop_watch();
+        let member_flag = stream.member_flag();
+        let window = Window::growing(STREAM_WINDOW_BYTES, connection.window_budget());
+        let mut server = Server::begin(settings(), stream, window, KEEP_ALIVE).await?;
+        let service = ClientService {
+            connection: Rc::new(connection),
+            permit,
+            small: SmallFrames::default(),
+            standard,
+            pages,
+            traffic: server.traffic().clone(),
+            coverage: Coverage::default(),
+            member_flag,
+        };
+        loop {
+            let next = poll_fn(|cx| {
+                if stop.poll(cx).is_ready() {
+                    server.shut_down();
+                }
+                server.poll_call(cx)
+            });
+            let Some((request, responder)) = next.await? else { return Ok::<_, Broken>(()) };
+            spawn_local(respond(responder, service.call(request)));
+        }
+    };
     let ended = tokio::select! {
-        ended = connection.as_mut() => ended,
+        ended = served => ended,
         // The port is at its limit of connections, and the client has made no call. So this connection closes in
         // favour of a new connection.
         () = revoked => return,
-        () = std::future::poll_fn(|cx| stop.poll(cx)) => {
-            connection.as_mut().graceful_shutdown();
-            connection.await
-        }
     };
     if let Err(error) = ended {
         tracing::debug!(%error, "a connection broke");
     }
+}
+
+fn settings() -> h2::server::Builder {
+    let mut builder = h2::server::Builder::new();
+    builder
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_frame_size(FRAME_BYTES_MAX)
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_header_list_size(HEADER_BYTES_MAX)
+        .max_send_buffer_size(SEND_BUFFER_BYTES)
+        .max_pending_accept_reset_streams(RESETS_PENDING_MAX)
+        .max_local_error_reset_streams(Some(RESETS_OF_OURS_MAX));
+    builder
 }

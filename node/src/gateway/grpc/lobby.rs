@@ -85,7 +85,7 @@ async fn serve(lobby: Arc<Lobby>, socket: TcpStream, mut permit: Permit) {
 
 async fn answer(standard: StandardServices, request: Request<Incoming>) -> Result<Response<StandardBody>, Infallible> {
     if request.uri().path().starts_with(HEALTH) {
-        return Ok(standard.call(request).await);
+        return Ok(standard.call(request.map(StandardBody::new)).await);
     }
     let kind = request.headers().get(header::CONTENT_TYPE);
     if kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {

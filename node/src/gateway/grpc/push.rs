@@ -1,27 +1,29 @@
 //! Serves `Push` and `PushStream` calls.
 
+use std::rc::Weak;
 use std::task::{Context, Poll};
 
+use broky_net::http2::Received;
 use broky_proto::error::Refusal;
 use broky_proto::frame;
 use broky_proto::limits::BATCH_BYTES_MAX;
 use broky_proto::v1::ErrorCode;
 use bytes::{Bytes, BytesMut};
 use http::Request;
-use hyper::body::Incoming;
 
 use super::body::ServerBody;
+use super::heartbeats::{Covered, Waiting};
 use super::read::Messages;
 use super::small::SmallFrames;
 use super::status::{ok_trailers, violation};
 use crate::worker::{PushCall, Session};
 
-fn messages(session: &Session, request: Request<Incoming>) -> Messages {
+fn messages(session: &Session, request: Request<Received>) -> Messages {
     Messages::new(session, request, BATCH_BYTES_MAX, ErrorCode::BatchTooLarge)
 }
 
 /// Serves a `Push` call, which has one request and one response.
-pub(super) async fn push(session: Session, request: Request<Incoming>) -> Result<ServerBody, Refusal> {
+pub(super) async fn push(session: Session, request: Request<Received>) -> Result<ServerBody, Refusal> {
     let response = session.push_one(messages(&session, request)).await?;
     let response = response.ok_or_else(|| violation("the call holds no request"))?;
     Ok(ServerBody::Unary(Some(frame::encode(&response)), Some(ok_trailers())))
@@ -31,11 +33,19 @@ pub(super) async fn push(session: Session, request: Request<Incoming>) -> Result
 pub(crate) struct PushStream {
     call: PushCall<Messages>,
     small: SmallFrames,
+    covered: Weak<Covered>,
+    /// `Some` while a request is unanswered, if the heartbeats of the connection cover this call.
+    waiting: Option<Waiting>,
 }
 
 impl PushStream {
-    pub(super) fn new(session: &Session, request: Request<Incoming>, small: SmallFrames) -> Self {
-        Self { call: session.push(messages(session, request)), small }
+    pub(super) fn new(
+        session: &Session,
+        request: Request<Received>,
+        small: SmallFrames,
+        covered: Weak<Covered>,
+    ) -> Self {
+        Self { call: session.push(messages(session, request)), small, covered, waiting: None }
     }
 
     /// The next responses, joined into one frame.
@@ -50,6 +60,7 @@ impl PushStream {
                 (Some(_), Some(joined)) => joined.extend_from_slice(&response),
             }
         });
+        self.waiting = self.covered.upgrade().filter(|_| self.call.has_unanswered()).map(|it| it.pushes.clone());
         match joined.map(BytesMut::freeze).or(first) {
             Some(responses) => Poll::Ready(Some(Ok(self.small.fill_up(responses)))),
             None => end.map(|end| end.err().map(Err)),

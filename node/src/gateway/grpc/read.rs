@@ -3,6 +3,7 @@
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use broky_net::http2::Received;
 use broky_proto::error::Refusal;
 use broky_proto::frame::{Deframer, FrameError};
 use broky_proto::v1::ErrorCode;
@@ -10,7 +11,6 @@ use bytes::Bytes;
 use futures_util::Stream;
 use http::{HeaderValue, Request};
 use http_body::Body as _;
-use hyper::body::Incoming;
 
 use super::status::{encoding, framing};
 use crate::worker::{Arrival, Session};
@@ -18,7 +18,7 @@ use crate::worker::{Arrival, Session};
 /// Reads the gRPC messages of a request body.
 pub(super) struct Messages {
     arrival: Arrival,
-    body: Incoming,
+    body: Received,
     deframer: Deframer,
     /// The error code for a message that is too long.
     too_large: ErrorCode,
@@ -32,7 +32,7 @@ impl Messages {
     /// the error code `too_large`.
     pub(super) fn new(
         session: &Session,
-        request: Request<Incoming>,
+        request: Request<Received>,
         message_bytes_max: usize,
         too_large: ErrorCode,
     ) -> Self {

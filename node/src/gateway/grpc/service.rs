@@ -1,20 +1,22 @@
 //! Routes each call to the code that serves it.
 
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use broky_net::http2::{Received, Traffic};
 use broky_net::port::Permit;
+use broky_proto::HEARTBEATS_HEADER;
 use http::{Method, Request, Response, StatusCode, header};
-use hyper::body::Incoming;
-use hyper::service::Service;
+use http_body_util::Either;
 
 use super::body::ServerBody;
 use super::consume::Consume;
+use super::heartbeats::Coverage;
 use super::push::{PushStream, push};
 use super::small::SmallFrames;
-use super::standard::{HEALTH, StandardServices};
+use super::standard::{HEALTH, StandardBody, StandardServices};
 use super::status::{not_grpc, refuse, respond};
 use super::subscribe::Subscribe;
 use super::topology::Topology;
@@ -28,18 +30,19 @@ pub(super) struct ClientService {
     pub(super) small: SmallFrames,
     pub(super) standard: StandardServices,
     pub(super) pages: Arc<WebPages>,
+    pub(super) traffic: Traffic,
+    pub(super) coverage: Coverage,
+    pub(super) member_flag: Arc<AtomicBool>,
 }
 
-impl Service<Request<Incoming>> for ClientService {
-    type Response = Response<ServerBody>;
-    type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<Response<ServerBody>, Infallible>>>>;
+type Answer = Pin<Box<dyn Future<Output = Response<ServerBody>>>>;
 
-    fn call(&self, request: Request<Incoming>) -> Self::Future {
+impl ClientService {
+    pub(super) fn call(&self, request: Request<Received>) -> Answer {
         self.permit.note_request();
         if request.uri().path().starts_with(api::PREFIX) {
-            let response = api::respond(self.connection.clone(), self.pages.clone(), request);
-            return Box::pin(async move { Ok(response.await.map(ServerBody::Http)) });
+            let response = api::respond(self.connection.clone(), self.pages.clone(), request.map(Either::Right));
+            return Box::pin(async move { response.await.map(ServerBody::Http) });
         }
         if request.method() != Method::POST {
             return ready(not_grpc(StatusCode::METHOD_NOT_ALLOWED));
@@ -53,35 +56,55 @@ impl Service<Request<Incoming>> for ClientService {
             Err(refusal) => return ready(refuse(refusal)),
         };
         let small = self.small.clone();
+        let covered = self.coverage.of(request.headers());
+        let reader = || covered.as_ref().map(|covered| covered.readers.clone());
         let body = match request.uri().path() {
             "/broky.v1.Broker/Push" => {
-                return Box::pin(async move { Ok(push(session, request).await.map_or_else(refuse, respond)) });
+                return Box::pin(async move {
+                    let _waiting = covered.map(|covered| covered.pushes.clone());
+                    push(session, request).await.map_or_else(refuse, respond)
+                });
             }
             "/broky.v1.Broker/PushStream" => {
-                ServerBody::PushStream(Box::new(PushStream::new(&session, request, small)))
+                let covered = covered.as_ref().map(Rc::downgrade).unwrap_or_default();
+                ServerBody::PushStream(Box::new(PushStream::new(&session, request, small, covered)))
             }
-            "/broky.v1.Broker/Subscribe" => ServerBody::Subscribe(Box::new(Subscribe::new(&session, request, small))),
-            "/broky.v1.Broker/Consume" => ServerBody::Consume(Box::new(Consume::new(&session, request, small))),
+            "/broky.v1.Broker/Subscribe" => {
+                ServerBody::Subscribe(Box::new(Subscribe::new(&session, request, small, reader())))
+            }
+            "/broky.v1.Broker/Consume" => {
+                self.member_flag.store(true, Ordering::Relaxed);
+                ServerBody::Consume(Box::new(Consume::new(&session, request, small, reader())))
+            }
             "/broky.v1.Broker/Topology" => ServerBody::Topology(Box::new(Topology::new(&session, request))),
+            "/broky.v1.Broker/Heartbeats" => {
+                let readiness = self.standard.readiness().clone();
+                match self.coverage.begin(&session, request.headers(), self.traffic.clone(), readiness) {
+                    Ok(heartbeats) => ServerBody::Heartbeats(Box::new(heartbeats)),
+                    Err(refusal) => return ready(refuse(refusal)),
+                }
+            }
             _ => return self.call_standard(request),
         };
-        ready(respond(body))
+        let mut response = respond(body);
+        if let Some(covered) = covered {
+            response.headers_mut().insert(HEARTBEATS_HEADER, covered.header.clone());
+        }
+        ready(response)
+    }
+
+    fn call_standard(&self, request: Request<Received>) -> Answer {
+        let response = self.standard.clone().call(request.map(StandardBody::new));
+        Box::pin(async move { response.await.map(ServerBody::Standard) })
     }
 }
 
-impl ClientService {
-    fn call_standard(&self, request: Request<Incoming>) -> <Self as Service<Request<Incoming>>>::Future {
-        let response = self.standard.clone().call(request);
-        Box::pin(async move { Ok(response.await.map(ServerBody::Standard)) })
-    }
-}
-
-fn ready(response: Response<ServerBody>) -> Pin<Box<dyn Future<Output = Result<Response<ServerBody>, Infallible>>>> {
-    Box::pin(std::future::ready(Ok(response)))
+fn ready(response: Response<ServerBody>) -> Answer {
+    Box::pin(std::future::ready(response))
 }
 
 /// Whether the content type is `application/grpc`, alone or with a subtype or parameters.
-fn is_grpc(request: &Request<Incoming>) -> bool {
+fn is_grpc(request: &Request<Received>) -> bool {
     let content_type = request.headers().get(header::CONTENT_TYPE).map(|value| value.as_bytes());
     matches!(content_type.and_then(|value| value.strip_prefix(b"application/grpc")), Some([] | [b'+' | b';', ..]))
 }

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use broky_control::rest;
 use http::{Request, Response};
-use hyper::body::Incoming;
 use tokio::sync::Mutex;
 use tonic::service::Routes;
 use tonic_health::ServingStatus;
@@ -25,7 +24,7 @@ const WATCH_READY: Duration = Duration::from_secs(2);
 /// The same for a node that is not ready.
 const WATCH_UNREADY: Duration = Duration::from_millis(256);
 
-/// The response body of a call to [`StandardServices`].
+/// The request body and the response body of a call to [`StandardServices`].
 pub(super) type StandardBody = tonic::body::Body;
 
 /// Serves gRPC health checks and reflection, and answers all other calls with `UNIMPLEMENTED`.
@@ -58,12 +57,17 @@ impl StandardServices {
     }
 
     /// Serves one call.
-    pub(super) async fn call(mut self, request: Request<Incoming>) -> Response<StandardBody> {
+    pub(super) async fn call(mut self, request: Request<StandardBody>) -> Response<StandardBody> {
         if request.uri().path().starts_with(HEALTH) {
             self.refresh().await;
         }
-        let Ok(response) = self.routes.call(request.map(StandardBody::new)).await;
+        let Ok(response) = self.routes.call(request).await;
         response
+    }
+
+    /// The readiness that health checks report.
+    pub(super) fn readiness(&self) -> &Arc<Readiness> {
+        &self.readiness
     }
 
     /// Reports each change of the readiness to open `Watch` calls. Never returns.

@@ -2,12 +2,13 @@
 
 use std::task::{Context, Poll};
 
+use broky_net::http2::Received;
 use broky_proto::error::Refusal;
 use broky_proto::limits::SUBSCRIBE_REQUEST_BYTES_MAX;
 use broky_proto::v1::ErrorCode;
 use bytes::Bytes;
-use hyper::body::Incoming;
 
+use super::heartbeats::Waiting;
 use super::read::Messages;
 use super::small::SmallFrames;
 use super::status::user_agent;
@@ -17,13 +18,24 @@ use crate::worker::{Session, SubscribeCall};
 pub(crate) struct Subscribe {
     call: SubscribeCall<Messages>,
     small: SmallFrames,
+    _waiting: Option<Waiting>,
 }
 
 impl Subscribe {
-    pub(super) fn new(session: &Session, request: http::Request<Incoming>, small: SmallFrames) -> Self {
+    /// `waiting` is `Some` when the connection's heartbeats cover the call.
+    pub(super) fn new(
+        session: &Session,
+        request: http::Request<Received>,
+        small: SmallFrames,
+        waiting: Option<Waiting>,
+    ) -> Self {
         let agent = user_agent(request.headers());
         let messages = Messages::new(session, request, SUBSCRIBE_REQUEST_BYTES_MAX, ErrorCode::LimitExceeded);
-        Self { call: session.subscribe(messages, agent), small }
+        let mut call = session.subscribe(messages, agent);
+        if waiting.is_some() {
+            call.omit_idle_heartbeats();
+        }
+        Self { call, small, _waiting: waiting }
     }
 
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Refusal>>> {

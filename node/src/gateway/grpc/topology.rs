@@ -3,13 +3,13 @@
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use broky_net::http2::Received;
 use broky_proto::error::Refusal;
 use broky_proto::frame;
 use broky_proto::limits::SUBSCRIBE_REQUEST_BYTES_MAX;
 use broky_proto::v1::{ErrorCode, TopologyResponse};
 use bytes::Bytes;
 use http::Request;
-use hyper::body::Incoming;
 use tokio::sync::watch;
 
 use super::read::Messages;
@@ -29,7 +29,7 @@ pub(crate) struct Topology {
 }
 
 impl Topology {
-    pub(crate) fn new(session: &Session, request: Request<Incoming>) -> Self {
+    pub(crate) fn new(session: &Session, request: Request<Received>) -> Self {
         let latest = session.topology();
         let stop = session.stop_watch();
         let request = Some(Messages::new(session, request, SUBSCRIBE_REQUEST_BYTES_MAX, ErrorCode::LimitExceeded));

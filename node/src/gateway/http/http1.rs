@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use broky_net::port::Permit;
 use futures_util::FutureExt as _;
+use http_body_util::Either;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -46,10 +47,10 @@ async fn exchange(
     pages: Arc<WebPages>,
 ) -> bool {
     let (stop, asked) = (connection.stop_watch(), Notify::new());
-    let service = service_fn(|request| {
+    let service = service_fn(|request: http::Request<_>| {
         asked.notify_one();
         // hyper keeps the memory of this future for the whole connection, so the large one is in a box.
-        Box::pin(respond(connection.clone(), pages.clone(), request)).map(Ok::<_, Infallible>)
+        Box::pin(respond(connection.clone(), pages.clone(), request.map(Either::Left))).map(Ok::<_, Infallible>)
     });
     let mut builder = http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(BUFFER_BYTES_MAX);

@@ -27,7 +27,6 @@ use std::sync::Arc;
 use broky_proto::v1::ErrorCode;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header};
-use hyper::body::Incoming;
 use percent_encoding::percent_decode_str;
 
 use self::answer::Failure;
@@ -55,10 +54,10 @@ enum Route {
 pub(super) async fn respond(
     connection: Rc<Connection>,
     pages: Arc<WebPages>,
-    request: Request<Incoming>,
+    request: Request<read::Incoming>,
 ) -> Response<HttpBody> {
     let (head, body) = request.into_parts();
-    let (version, (body, unread)) = (head.version, RequestBody::new(body));
+    let (version, (body, unread)) = (head.version, RequestBody::new(&head.headers, body));
     let request = Request::from_parts(head, body);
     let (mut response, origin) = match pages.check_origin(&request) {
         Ok(origin) => (call(&connection, &pages, request).await.unwrap_or_else(Failure::into_response), origin),

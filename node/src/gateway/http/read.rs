@@ -5,13 +5,14 @@ use std::pin::Pin;
 use std::task::Poll;
 use std::time::Duration;
 
+use broky_net::http2::Received;
 use broky_proto::error::Refusal;
 use broky_proto::limits::BATCH_BYTES_MAX;
 use broky_proto::v1::ErrorCode;
 use bytes::Bytes;
 use http::{HeaderMap, header};
 use http_body::Body as _;
-use hyper::body::Incoming;
+use http_body_util::Either;
 use tokio::sync::oneshot;
 
 use super::answer::Failure;
@@ -20,22 +21,31 @@ use crate::worker::Session;
 /// How long the node discards the rest of a body before it rejects the request.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// A body that arrives over HTTP/1 or over HTTP/2.
+pub(in crate::gateway) type Incoming = Either<hyper::body::Incoming, Received>;
+
 /// The body of a request. When a route drops it before its end, the rest goes to an [`Unread`].
-pub(super) struct RequestBody(Option<(Incoming, oneshot::Sender<Incoming>)>);
+pub(super) struct RequestBody {
+    rest: Option<(Incoming, oneshot::Sender<Incoming>)>,
+    /// The header `content-length`, or 0.
+    announced_bytes: u64,
+}
 
 /// The part of a body that no route has read.
 pub(super) struct Unread(oneshot::Receiver<Incoming>);
 
 impl RequestBody {
-    pub(super) fn new(body: Incoming) -> (Self, Unread) {
+    pub(super) fn new(headers: &HeaderMap, body: Incoming) -> (Self, Unread) {
         let (sender, receiver) = oneshot::channel();
-        (Self((!body.is_end_stream()).then_some((body, sender))), Unread(receiver))
+        let length = headers.get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
+        let rest = (!body.is_end_stream()).then_some((body, sender));
+        (Self { rest, announced_bytes: length.unwrap_or(0) }, Unread(receiver))
     }
 }
 
 impl Drop for RequestBody {
     fn drop(&mut self) {
-        if let Some((body, sender)) = self.0.take() {
+        if let Some((body, sender)) = self.rest.take() {
             // Without a receiver, the request has ended.
             drop(sender.send(body));
         }
@@ -66,13 +76,13 @@ pub(super) async fn read_body(
     mut whole: RequestBody,
     too_large: ErrorCode,
 ) -> Result<Bytes, Refusal> {
-    let Some((body, _)) = &mut whole.0 else { return Ok(Bytes::new()) };
+    let Some((body, _)) = &mut whole.rest else { return Ok(Bytes::new()) };
     let (mut arrival, mut bytes) = (session.arrival(), Vec::new());
     let check = |length: u64| match length > BATCH_BYTES_MAX as u64 {
         true => Err(Refusal::new(too_large, format!("the body has more than {BATCH_BYTES_MAX} bytes"))),
         false => Ok(()),
     };
-    check(body.size_hint().lower())?;
+    check(whole.announced_bytes)?;
     loop {
         // The head counts as one byte, so that the time limit also applies to a body that never begins.
         arrival.note_buffered(bytes.len() + 1)?;
@@ -81,7 +91,7 @@ pub(super) async fn read_body(
             Poll::Pending => arrival.poll_timeout(cx).map(Err),
         });
         let Some(frame) = next.await? else {
-            whole.0 = None;
+            whole.rest = None;
             return Ok(bytes.into());
         };
         let frame = frame.map_err(|error| Refusal::new(ErrorCode::Malformed, format!("incomplete body: {error}")))?;

@@ -12,13 +12,14 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use broky_group::farewell;
+use broky_net::http2::Received;
 use broky_proto::error::Refusal;
 use broky_proto::frame::{Deframer, PREFIX_LEN, prefix};
 use broky_proto::limits::SUBSCRIBE_REQUEST_BYTES_MAX;
 use broky_proto::v1::ErrorCode;
 use broky_shard::Frame;
 use bytes::Bytes;
-use hyper::body::{Body as _, Incoming};
+use http_body::Body as _;
 use tokio::sync::mpsc;
 use tokio::task::spawn_local;
 
@@ -62,7 +63,7 @@ pub(crate) struct MemberBody(ResponseReceiver);
 
 impl MemberBody {
     /// Starts to serve a group member's `Consume` call, which another node relays in `request`.
-    pub(super) fn new(worker: &Rc<Worker>, request: Incoming) -> Self {
+    pub(super) fn new(worker: &Rc<Worker>, request: Received) -> Self {
         let (call, requests, responses) = Groups::of(worker).new_call();
         Groups::of(worker).serve(call);
         spawn_local(async move {
@@ -80,7 +81,7 @@ impl MemberBody {
 }
 
 /// Passes the requests of a relayed member to the coordinator, until the stream ends or is invalid.
-async fn pass_requests(mut stream: Incoming, requests: &mpsc::Sender<Bytes>) {
+async fn pass_requests(mut stream: Received, requests: &mpsc::Sender<Bytes>) {
     let mut deframer = Deframer::new(SUBSCRIBE_REQUEST_BYTES_MAX);
     // A send fails only when the call has ended.
     loop {

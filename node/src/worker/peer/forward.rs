@@ -95,6 +95,12 @@ impl Worker {
                     let (id, outcome) = PartOutcome::of_forwarded(outcome);
                     self.spin.note_work();
                     self.route(|router, out| router.handle_outcome(self.peers.now(), id, outcome, out));
+                    let router = self.pushes.router();
+                    // A report of arriving bytes has no part. Outcomes can come in a burst that ends the wait anyway.
+                    let is_stuck = id == PartId(0) && router.is_stuck_at(self.peers.now(), member);
+                    if is_stuck || stream.is_needless_detour() && router.unanswered_at(member).is_empty() {
+                        break;
+                    }
                 }
             }
             Some(Err(error)) => self.peers.report_unreachable(member, error.is_gone()),

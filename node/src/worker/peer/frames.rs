@@ -16,7 +16,7 @@ use super::consume::MemberBody;
 use super::relay_bodies::{HistoryBody, RelayBody};
 
 /// The header and the block of one frame, chained so that the block is not copied.
-type FrameBuf = Chain<Bytes, Bytes>;
+pub(super) type FrameBuf = Chain<Bytes, Bytes>;
 
 #[derive(Default)]
 struct Queue {

@@ -1,58 +1,110 @@
 //! Serving the data connections that other processes have dialled.
 
-use std::convert::Infallible;
-use std::future::Ready;
+use std::future::{poll_fn, ready};
 use std::rc::Rc;
 
+use broky_net::http2::{Broken, Received, Server, Window, respond};
 use broky_net::tls::Stream;
+use broky_proto::data_v1::Forwarded;
 use broky_proto::forward::FORWARD_BYTES_MAX;
-use broky_proto::frame::Deframer;
+use broky_proto::frame::{self, Deframer};
 use broky_proto::id::Member;
 use broky_proto::replicate::FRAME_BYTES_MAX as MESSAGE_BYTES_MAX;
+use broky_shard::{Arrivals, InboundId, TICK};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Request, Response, StatusCode};
-use hyper::body::Incoming;
-use hyper::server::conn::http2;
-use hyper::service::Service;
-use hyper_util::rt::TokioIo;
+use tokio::sync::oneshot;
 use tokio::task::spawn_local;
 
 use super::consume::MemberBody;
 use super::forward::ForwardLink;
-use super::keep_alive::{PingTimer, SERVED_KEEP_ALIVE, SERVED_KEEP_ALIVE_TIMEOUT};
+use super::keep_alive::SERVED;
 use super::outbound::poll_message;
 use super::relay_bodies::{HistoryBody, RelayBody};
 use super::{FRAME_BYTES_MAX, FrameQueue, Frames, Method, SERIAL, STREAM_WINDOW_BYTES};
-use crate::task::LocalExecutor;
 use crate::worker::Worker;
 
-/// Serves the streams of one connection.
+/// A node opens one stream on each connection.
+const STREAMS_MAX: u32 = 16;
+const HEADER_BYTES_MAX: u32 = 16 << 10;
+
+/// Serves the stream of one connection.
 struct DataService {
     worker: Rc<Worker>,
     /// The process that has opened the connection.
     from: Member,
-    timer: PingTimer,
+    /// `None` when the other process sends little.
+    upload: Option<Upload>,
+    arrivals: Arrivals,
 }
 
-impl Service<Request<Incoming>> for DataService {
-    type Response = Response<Frames>;
-    type Error = Infallible;
-    type Future = Ready<Result<Response<Frames>, Infallible>>;
+/// A stream whose sender must learn that its bytes are arriving.
+enum Upload {
+    Blocks(InboundId),
+    Pushes(FrameQueue),
+}
 
-    fn call(&self, request: Request<Incoming>) -> Self::Future {
+/// Serves another process' connection until it ends.
+pub(crate) async fn serve(worker: Rc<Worker>, from: Member, stream: Stream) {
+    let service = DataService { worker, from, upload: None, arrivals: Arrivals::default() };
+    if let Err(error) = service.run(stream).await {
+        tracing::debug!(%from, %error, "a peer's connection broke");
+    }
+}
+
+impl DataService {
+    async fn run(mut self, stream: Stream) -> Result<(), Broken> {
+        let mut builder = h2::server::Builder::new();
+        builder
+            .initial_connection_window_size(STREAM_WINDOW_BYTES)
+            .max_frame_size(FRAME_BYTES_MAX)
+            .max_concurrent_streams(STREAMS_MAX)
+            .max_header_list_size(HEADER_BYTES_MAX);
+        let mut server = Server::begin(builder, stream, Window::fixed(STREAM_WINDOW_BYTES), SERVED).await?;
+        let mut _link = None;
+        loop {
+            let next = poll_fn(|cx| {
+                let before = server.traffic().received_bytes();
+                let call = server.poll_call(cx);
+                if server.traffic().received_bytes() > before {
+                    self.report_arrivals(server.traffic().received_bytes());
+                }
+                call
+            });
+            let Some((request, responder)) = next.await? else { return Ok(()) };
+            let method = Method::ALL.into_iter().find(|method| method.path() == request.uri().path());
+            server.set_keep_alive(method.map_or(SERVED, Method::served_keep_alive));
+            if method == Some(Method::Replicate) {
+                _link = Some(self.worker.peers.dialler.data_links.add(self.from, server.traffic().clone()));
+            }
+            spawn_local(respond(responder, ready(self.call(method, request))));
+        }
+    }
+
+    fn report_arrivals(&mut self, total_bytes: u64) {
+        let Some(upload) = &self.upload else { return };
+        let Some(bytes) = self.arrivals.handle_bytes(self.worker.peers.now(), total_bytes) else { return };
+        match upload {
+            Upload::Blocks(id) => self.worker.act(|shard, _| shard.handle_arrival(*id, bytes)),
+            Upload::Pushes(answers) => answers.push(frame::encode(&Forwarded::default()).into()),
+        }
+    }
+
+    fn call(&mut self, method: Option<Method>, request: Request<Received>) -> Response<Frames> {
         let queue = FrameQueue::default();
         let mut response = Response::new(queue.frames());
-        let method = Method::ALL.into_iter().find(|method| method.path() == request.uri().path());
-        let (worker, from) = (self.worker.clone(), self.from);
+        let worker = self.worker.clone();
         let serial = request.headers().get(SERIAL).and_then(|serial| serial.to_str().ok()?.parse().ok());
         let body = request.into_body();
         match method {
             Some(Method::Replicate) => {
-                self.timer.adapt(Method::Replicate);
-                spawn_local(follow(worker, from, body, queue));
+                let (id, ended) = worker.open_inbound(self.from, queue.clone());
+                self.upload = Some(Upload::Blocks(id));
+                spawn_local(follow(worker, self.from, (id, ended), body, queue));
             }
             Some(Method::Forward) => {
-                let link = ForwardLink { from, serial: serial.unwrap_or_default() };
+                let link = ForwardLink { from: self.from, serial: serial.unwrap_or_default() };
+                self.upload = Some(Upload::Pushes(queue.clone()));
                 spawn_local(take_forwards(worker, link, body, queue));
             }
             Some(Method::Relay) => *response.body_mut() = Frames::Relay(Box::new(RelayBody::new(worker, body))),
@@ -61,20 +113,25 @@ impl Service<Request<Incoming>> for DataService {
             None => {
                 *response.status_mut() = StatusCode::NOT_FOUND;
                 queue.close();
-                return std::future::ready(Ok(response));
+                return response;
             }
         }
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-        std::future::ready(Ok(response))
+        response
     }
 }
 
 /// Handles the replication frames of a leader, until the stream ends or a frame is invalid.
-async fn follow(worker: Rc<Worker>, leader: Member, mut body: Incoming, queue: FrameQueue) {
+async fn follow(
+    worker: Rc<Worker>,
+    leader: Member,
+    (id, ended): (InboundId, oneshot::Receiver<()>),
+    mut body: Received,
+    queue: FrameQueue,
+) {
     let mut deframer = Deframer::new(MESSAGE_BYTES_MAX);
-    let (id, ended) = worker.open_inbound(leader, queue.clone());
     let taking = async {
-        while let Some(message) = std::future::poll_fn(|cx| poll_message(&mut body, &mut deframer, cx)).await {
+        while let Some(message) = poll_fn(|cx| poll_message(&mut body, &mut deframer, cx)).await {
             worker.take_from_leader(id, message.map_err(|error| error.to_string())?)?;
         }
         Ok::<(), String>(())
@@ -95,10 +152,10 @@ async fn follow(worker: Rc<Worker>, leader: Member, mut body: Incoming, queue: F
 ///
 /// The last condition keeps the pushes in order. The sender resends its unanswered pushes on the newer stream. A later
 /// push that is still in transit on the old stream must not be stored before them.
-async fn take_forwards(worker: Rc<Worker>, link: ForwardLink, mut body: Incoming, queue: FrameQueue) {
+async fn take_forwards(worker: Rc<Worker>, link: ForwardLink, mut body: Received, queue: FrameQueue) {
     let mut deframer = Deframer::new(FORWARD_BYTES_MAX);
     while worker.forwards.is_newest(link)
-        && let Some(message) = std::future::poll_fn(|cx| poll_message(&mut body, &mut deframer, cx)).await
+        && let Some(message) = poll_fn(|cx| poll_message(&mut body, &mut deframer, cx)).await
         && worker.forwards.is_newest(link)
     {
         let taken = message.map_err(|error| error.to_string());
@@ -111,23 +168,9 @@ async fn take_forwards(worker: Rc<Worker>, link: ForwardLink, mut body: Incoming
             );
             break;
         }
+        while !worker.shard.read().takes_forwarded() {
+            tokio::time::sleep(TICK).await;
+        }
     }
     queue.close();
-}
-
-/// Serves another process' connection until it ends.
-pub(crate) async fn serve(worker: Rc<Worker>, from: Member, stream: Stream) {
-    let timer = PingTimer::default();
-    let connection = http2::Builder::new(LocalExecutor)
-        .timer(timer.clone())
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(STREAM_WINDOW_BYTES)
-        .max_frame_size(FRAME_BYTES_MAX)
-        .keep_alive_interval(SERVED_KEEP_ALIVE)
-        .keep_alive_timeout(SERVED_KEEP_ALIVE_TIMEOUT)
-        .auto_date_header(false)
-        .serve_connection(TokioIo::new(stream), DataService { worker, from, timer });
-    if let Err(error) = connection.await {
-        tracing::debug!(%from, %error, "a peer's connection broke");
-    }
 }

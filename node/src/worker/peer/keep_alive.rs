@@ -1,63 +1,41 @@
-//! The HTTP/2 pings that find dead links between nodes.
+//! When a silent link between nodes counts as dead.
 //!
-//! Links for forwarded pushes and relayed deliveries ping often, because they have no other way to detect a silent
-//! peer.
-//!
-//! Replication links ping rarely, so that an idle node can sleep. Their pings serve only to close abandoned
-//! connections, because the leader detects a dead follower by missing acknowledgements.
+//! A node that sends much gets no answer to its ping for a long time, because the ping waits behind the data. So its
+//! limit is either long, or the receiver reports the arriving bytes ([`broky_shard::Arrivals`]).
 
-use std::pin::Pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use hyper::rt::{Sleep, Timer};
-use hyper_util::rt::TokioTimer;
+use broky_net::http2::KeepAlive;
 
 use super::Method;
 
-/// Interval of the pings that the dialling node sends.
-pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(1);
-/// When a ping has no answer for this long, the link ends.
-pub(super) const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The ping interval on connections that this node has accepted from other nodes. The next constant is the timeout of
-/// these pings.
-///
-/// When a ping times out, this node closes the connection. That discards any forwarded pushes that are still in
-/// transit. After so long a silence, their sender has most likely given up on them already.
-pub(super) const SERVED_KEEP_ALIVE: Duration = Duration::from_secs(2);
-pub(super) const SERVED_KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
-/// On a replication link, the interval and the timeout of HTTP/2 pings are longer by this time.
-const REPLICATION_DELAY: Duration = Duration::from_secs(30);
+/// For a dialling node that has no other way to detect a silent peer.
+const DIALLED: KeepAlive = KeepAlive { interval: Duration::from_secs(1), timeout: Duration::from_secs(2) };
+/// For an accepting node. The end of the link discards forwarded pushes that are still in transit. After so long a
+/// silence, their sender has most likely given up on them already.
+pub(super) const SERVED: KeepAlive = KeepAlive { interval: Duration::from_secs(2), timeout: Duration::from_secs(3) };
+/// Serves only to close abandoned connections, and lets an idle node sleep.
+const RARE: KeepAlive = KeepAlive { interval: Duration::from_secs(30), timeout: Duration::from_secs(30) };
+/// Serves the same purpose. The pings also keep a detour open, which ends after 30 s without a byte in one direction.
+const SENDING: KeepAlive = KeepAlive { interval: Duration::from_secs(10), timeout: Duration::from_secs(50) };
 
-/// The timer for the pings of one connection. On a replication link, it adds [`REPLICATION_DELAY`] to each deadline.
-///
-/// hyper's own ping settings cannot do this, because they are fixed when the connection opens. The accepting node
-/// learns only later, from the first request, whether the link is for replication.
-#[derive(Clone, Default)]
-pub(super) struct PingTimer {
-    is_replication: Arc<AtomicBool>,
-}
-
-impl PingTimer {
-    /// If `method` shows that this is a replication link, lengthens the ping interval and timeout by
-    /// [`REPLICATION_DELAY`].
-    pub(super) fn adapt(&self, method: Method) {
-        self.is_replication.store(method == Method::Replicate, Ordering::Relaxed);
-    }
-}
-
-impl Timer for PingTimer {
-    fn sleep(&self, duration: Duration) -> Pin<Box<dyn Sleep>> {
-        self.sleep_until(self.now() + duration)
+impl Method {
+    /// The limits of the node that has opened the link.
+    pub(super) fn dialled_keep_alive(self) -> KeepAlive {
+        match self {
+            // The shard detects a dead follower itself.
+            Self::Replicate => RARE,
+            Self::Forward | Self::Relay | Self::History | Self::Consume => DIALLED,
+        }
     }
 
-    fn sleep_until(&self, deadline: Instant) -> Pin<Box<dyn Sleep>> {
-        let delay = if self.is_replication.load(Ordering::Relaxed) { REPLICATION_DELAY } else { Duration::ZERO };
-        TokioTimer::new().sleep_until(deadline + delay)
-    }
-
-    fn now(&self) -> Instant {
-        TokioTimer::new().now()
+    /// The limits of the node that has accepted the link.
+    pub(super) fn served_keep_alive(self) -> KeepAlive {
+        match self {
+            Self::Replicate => RARE,
+            Self::Relay | Self::History => SENDING,
+            // The window of `Consume` is small, so its updates show progress.
+            Self::Forward | Self::Consume => SERVED,
+        }
     }
 }

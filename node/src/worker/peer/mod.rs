@@ -14,16 +14,19 @@ mod frames;
 mod inbound;
 mod keep_alive;
 pub(crate) mod links;
+mod notices;
 mod outbound;
 pub(crate) mod relay_bodies;
 pub(crate) mod relays;
 pub(crate) mod replicate;
 
+use broky_net::http2::{Window, WindowBudget};
+
 pub(crate) use consume::{decode_response, encode_request};
 pub(crate) use frames::FrameQueue;
 use frames::Frames;
 pub(crate) use inbound::serve;
-pub(crate) use outbound::{Outbound, open};
+pub(crate) use outbound::Outbound;
 
 /// The purpose of a stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -44,12 +47,11 @@ impl Method {
     const ALL: [Self; 5] = [Self::Replicate, Self::Forward, Self::Relay, Self::History, Self::Consume];
 
     /// The stream's flow-control window: the most bytes that may be sent before the receiver has read them.
-    fn window(self) -> u32 {
+    fn window(self, budget: &WindowBudget) -> Window {
         match self {
-            Self::Replicate | Self::Forward | Self::Relay => STREAM_WINDOW_BYTES,
-            // Use a small window to limit the memory for unread data. Many of these streams may be open at once, and
-            // their readers may be slow.
-            Self::History | Self::Consume => HISTORY_WINDOW_BYTES,
+            Self::Replicate | Self::Forward | Self::Relay => Window::fixed(STREAM_WINDOW_BYTES),
+            Self::History => Window::growing(READER_WINDOW_BYTES, budget.clone()),
+            Self::Consume => Window::fixed(READER_WINDOW_BYTES),
         }
     }
 
@@ -73,4 +75,5 @@ const FRAME_BYTES_MAX: u32 = 4 << 20;
 /// The flow-control window of the streams for replication, forwarded pushes and relayed deliveries. It has room for
 /// several blocks. So when a follower has read one block, the next block has already arrived.
 const STREAM_WINDOW_BYTES: u32 = 32 << 20;
-const HISTORY_WINDOW_BYTES: u32 = 256 << 10;
+/// The window of a stream for one client. It is small, because many such streams may be open, and their readers may be slow.
+const READER_WINDOW_BYTES: u32 = 256 << 10;

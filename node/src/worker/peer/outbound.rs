@@ -4,7 +4,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use broky_control::{DialError, Dialler};
+use broky_control::{DialError, Dialler, Way};
+use broky_net::http2::{Received, Traffic, Window, connect, send_body};
 use broky_proto::frame::Deframer;
 use broky_proto::peer::Hello;
 use broky_proto::replicate::{FRAME_BYTES_MAX as MESSAGE_BYTES_MAX, PeerError};
@@ -12,73 +13,100 @@ use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Request, StatusCode};
 use http_body::Body as _;
-use hyper::body::Incoming;
-use hyper::client::conn::http2;
-use hyper_util::rt::TokioIo;
 use tokio::task::spawn_local;
 
-use super::keep_alive::{KEEP_ALIVE, KEEP_ALIVE_TIMEOUT, PingTimer};
-use super::{FRAME_BYTES_MAX, FrameQueue, Method, SERIAL};
-use crate::task::{AbortOnDrop, LocalExecutor};
+use super::{FRAME_BYTES_MAX, FrameQueue, Method, SERIAL, STREAM_WINDOW_BYTES};
+use crate::task::AbortOnDrop;
+
+/// The pause between two attempts to reach a process directly, while a stream uses a detour.
+const DIRECT_PAUSE: Duration = Duration::from_secs(2);
 
 /// A stream that this worker opened to another process. This value reads the responses; a [`FrameQueue`] supplies the
 /// outgoing frames.
 pub(crate) struct Outbound {
-    body: Incoming,
+    pub(super) traffic: Traffic,
+    body: Received,
     deframer: Deframer,
+    /// For a stream through a third node: the task that ends when the process answers directly.
+    direct: Option<AbortOnDrop>,
     /// Dropping this field closes the connection. To stop sending but still receive, close the stream's [`FrameQueue`].
-    _connection: AbortOnDrop,
+    _tasks: [AbortOnDrop; 2],
 }
 
-/// Opens a stream to a process, and begins to send the frames of `queue`. After an error, the process may still have
-/// received some frames: see [`FrameQueue::has_given`].
-///
-/// `serial` lets the receiver recognise the newest stream. It must grow with each stream that this worker opens.
-pub(crate) async fn open(
-    address: &str,
-    hello: &Hello,
-    (method, serial): (Method, u64),
-    queue: &FrameQueue,
-    usual: Duration,
-    dialler: &Dialler,
-) -> Result<Outbound, DialError> {
-    let deadline = dialler.limit(address, usual);
-    let dialling = async {
-        let stream = dialler.greet(address, hello).await?;
-        let timer = PingTimer::default();
-        timer.adapt(method);
-        let (mut sender, connection) = http2::Builder::new(LocalExecutor)
-            .timer(timer)
-            .initial_stream_window_size(method.window())
-            .initial_connection_window_size(method.window())
-            .max_frame_size(FRAME_BYTES_MAX)
-            .keep_alive_interval(KEEP_ALIVE)
-            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
-            .handshake(TokioIo::new(stream))
-            .await?;
-        let connection = spawn_local(async move {
-            if let Err(error) = connection.await {
+/// How to reach a process.
+pub(super) struct Route {
+    pub(super) dialler: Dialler,
+    pub(super) address: String,
+    pub(super) hello: Hello,
+    /// The addresses of the nodes that may carry the connection, when the process does not answer directly.
+    pub(super) vias: Vec<String>,
+    /// The time for each of two steps, unless the process is known to be slow: the connection, and the response.
+    pub(super) timeout: Duration,
+}
+
+impl Route {
+    /// Opens a stream, and begins to send the frames of `queue`. After an error, the process may still have received some
+    /// frames: see [`FrameQueue::has_given`].
+    ///
+    /// `serial` lets the receiver recognise the newest stream. It must grow with each stream that this worker opens.
+    pub(super) async fn open(
+        self,
+        method: Method,
+        serial: u64,
+        window: Window,
+        queue: &FrameQueue,
+    ) -> Result<Outbound, DialError> {
+        let (stream, way) = self.dialler.greet_around(&self.address, &self.hello, &self.vias, self.timeout).await?;
+        let mut builder = h2::client::Builder::new();
+        builder.initial_connection_window_size(STREAM_WINDOW_BYTES).max_frame_size(FRAME_BYTES_MAX);
+        let (caller, running) = connect(builder, stream, window, method.dialled_keep_alive()).await.map_err(broken)?;
+        let running = AbortOnDrop(spawn_local(async move {
+            if let Err(error) = running.await {
                 tracing::debug!(%error, "a data link ended");
             }
-        });
-        let connection = AbortOnDrop(connection);
-        let request = Request::post(format!("http://{address}{}", method.path()))
+        }));
+        let request = Request::post(format!("http://{}{}", self.address, method.path()))
             .header(CONTENT_TYPE, HeaderValue::from_static("application/grpc"))
             .header(SERIAL, HeaderValue::from(serial))
-            .body(queue.frames())
-            .map_err(|error| DialError::Io(std::io::Error::other(error)))?;
-        let response = sender.send_request(request).await?;
+            .body(())
+            .map_err(broken)?;
+        let (response, requests) = caller.call(request).map_err(broken)?;
+        let sending = AbortOnDrop(spawn_local(send_body(queue.frames(), requests)));
+        let limit = self.dialler.limit(&self.address, self.timeout);
+        let response =
+            tokio::time::timeout(limit, response).await.map_err(|_| DialError::Silent(limit))?.map_err(broken)?;
         if response.status() != StatusCode::OK {
-            let words = format!("a peer answered {}", response.status());
-            return Err(DialError::Io(std::io::Error::other(words)));
+            return Err(broken(format!("a peer answered {}", response.status())));
         }
-        let (body, deframer) = (response.into_body(), Deframer::new(MESSAGE_BYTES_MAX));
-        Ok(Outbound { body, deframer, _connection: connection })
-    };
-    tokio::time::timeout(deadline, dialling).await.unwrap_or(Err(DialError::Silent(deadline)))
+        Ok(Outbound {
+            traffic: caller.traffic().clone(),
+            body: response.into_body(),
+            deframer: Deframer::new(MESSAGE_BYTES_MAX),
+            direct: (way == Way::Detour).then(|| AbortOnDrop(spawn_local(self.until_direct()))),
+            _tasks: [running, sending],
+        })
+    }
+
+    async fn until_direct(self) {
+        loop {
+            tokio::time::sleep(DIRECT_PAUSE).await;
+            if self.dialler.greet_around(&self.address, &self.hello, &[], self.timeout).await.is_ok() {
+                return;
+            }
+        }
+    }
+}
+
+fn broken(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> DialError {
+    DialError::Io(std::io::Error::other(error))
 }
 
 impl Outbound {
+    /// Whether this stream goes through a third node, although a new stream would not need to.
+    pub(crate) fn is_needless_detour(&self) -> bool {
+        self.direct.as_ref().is_some_and(|task| task.0.is_finished())
+    }
+
     /// The peer's next message; `None` when the stream has ended.
     pub(crate) async fn next(&mut self) -> Option<Result<Bytes, PeerError>> {
         std::future::poll_fn(|cx| poll_message(&mut self.body, &mut self.deframer, cx)).await
@@ -87,7 +115,7 @@ impl Outbound {
 
 /// The next message of a stream, without its gRPC prefix.
 pub(super) fn poll_message(
-    body: &mut Incoming,
+    body: &mut Received,
     deframer: &mut Deframer,
     cx: &mut Context<'_>,
 ) -> Poll<Option<Result<Bytes, PeerError>>> {
@@ -110,90 +138,66 @@ pub(super) fn poll_message(
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
+    use std::future::{poll_fn, ready};
 
-    use broky_proto::id::{ClusterId, Incarnation, Member, NodeId};
+    use broky_net::http2::{Server, respond};
+    use broky_proto::id::{Incarnation, Member, NodeId};
     use broky_proto::peer::{HELLO_BYTES, Purpose, Reply};
-    use hyper::service::service_fn;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    use tokio::net::TcpListener;
-    use tokio::sync::oneshot;
+    use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
-    use crate::worker::peer::frames::Frames;
+    use crate::worker::peer::frames::FrameBuf;
+    use crate::worker::peer::keep_alive::SERVED;
 
-    /// Serves one connection until `fallen_silent` completes. Then keeps it open without an answer.
-    async fn serve_for_a_while(listener: TcpListener, fallen_silent: oneshot::Receiver<()>) {
+    async fn accept(listener: &TcpListener) -> Server<TcpStream, FrameBuf> {
         let (mut stream, _) = listener.accept().await.unwrap();
         stream.read_exact(&mut [0; HELLO_BYTES]).await.unwrap();
         stream.write_all(&Reply::Ok.encode()).await.unwrap();
-        let answer =
-            |_: Request<Incoming>| async { Ok::<_, Infallible>(http::Response::new(FrameQueue::default().frames())) };
-        let serving = hyper::server::conn::http2::Builder::new(LocalExecutor)
-            .serve_connection(TokioIo::new(stream), service_fn(answer));
-        let mut serving = std::pin::pin!(serving);
-        tokio::select! {
-            ended = &mut serving => ended.unwrap(),
-            _ = fallen_silent => {}
-        }
-        std::future::pending().await
+        Server::begin(h2::server::Builder::new(), stream, Window::fixed(1 << 16), SERVED).await.unwrap()
+    }
+
+    fn open(listener: &TcpListener, queue: FrameQueue) -> tokio::task::JoinHandle<Outbound> {
+        let member = Some(Member { node: NodeId(1), incarnation: Incarnation(1) });
+        let route = Route {
+            dialler: Dialler::default(),
+            address: listener.local_addr().unwrap().to_string(),
+            hello: Hello { purpose: Purpose::Data, shard: 0, cluster: None, from: member, to: member },
+            vias: Vec::new(),
+            timeout: Duration::from_secs(60),
+        };
+        spawn_local(async move { route.open(Method::Forward, 1, Window::fixed(1 << 16), &queue).await.unwrap() })
     }
 
     #[tokio::test]
     async fn link_to_a_peer_that_falls_silent_ends() {
-        let member = Member { node: NodeId(1), incarnation: Incarnation(1) };
-        let cluster = Some(ClusterId([1; 16]));
-        let hello = Hello { purpose: Purpose::Data, shard: 0, cluster, from: Some(member), to: Some(member) };
         let scene = async {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let address = listener.local_addr().unwrap().to_string();
-            let (fall_silent, fallen_silent) = oneshot::channel();
-            let peer = tokio::task::spawn_local(serve_for_a_while(listener, fallen_silent));
-            let queue = FrameQueue::default();
-            let limit = Duration::from_secs(60);
-            let mut link =
-                open(&address, &hello, (Method::Relay, 1), &queue, limit, &Dialler::default()).await.unwrap();
-            fall_silent.send(()).unwrap();
-            // With our ping settings, the link ends after about 3 s. With hyper's default ping timeout, it would take
-            // longer than 15 s. So this test fails if `open` does not set its own timeout.
+            let opening = open(&listener, FrameQueue::default());
+            let mut peer = accept(&listener).await;
+            let (_request, responder) = poll_fn(|cx| peer.poll_call(cx)).await.unwrap().unwrap();
+            spawn_local(respond(responder, ready(http::Response::new(FrameQueue::default().frames()))));
+            let mut link = tokio::select! {
+                link = opening => link.unwrap(),
+                _ = poll_fn(|cx| peer.poll_call(cx)) => panic!("the connection has ended"),
+            };
             let ended = tokio::time::timeout(Duration::from_secs(15), link.next()).await;
             assert!(matches!(ended, Ok(None)), "{ended:?}");
-            assert!(!peer.is_finished(), "the peer has closed nothing");
         };
         tokio::task::LocalSet::new().run_until(scene).await;
     }
 
     #[tokio::test]
     async fn frames_count_as_sent_before_the_peer_answers_the_request() {
-        let member = Member { node: NodeId(1), incarnation: Incarnation(1) };
-        let hello = Hello { purpose: Purpose::Data, shard: 0, cluster: None, from: Some(member), to: Some(member) };
         let scene = async {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let address = listener.local_addr().unwrap().to_string();
-            let peer = tokio::task::spawn_local(async move {
-                let (mut stream, _) = listener.accept().await.unwrap();
-                stream.read_exact(&mut [0; HELLO_BYTES]).await.unwrap();
-                stream.write_all(&Reply::Ok.encode()).await.unwrap();
-                let no_answer = |_: Request<Incoming>| async {
-                    std::future::pending::<Result<http::Response<Frames>, Infallible>>().await
-                };
-                let serving = hyper::server::conn::http2::Builder::new(LocalExecutor);
-                serving.serve_connection(TokioIo::new(stream), service_fn(no_answer)).await
-            });
             let queue = FrameQueue::default();
             queue.push(Bytes::from_static(b"a part").into());
-            let given = async {
-                while !queue.has_given() {
-                    tokio::task::yield_now().await
-                }
-            };
-            let dialler = Dialler::default();
-            let opened = open(&address, &hello, (Method::Forward, 1), &queue, Duration::from_secs(60), &dialler);
-            tokio::select! {
-                _ = opened => panic!("no peer has answered"),
-                () = given => {}
-            }
-            peer.abort();
+            let opening = open(&listener, queue.clone());
+            let _peer = accept(&listener).await;
+            tokio::time::timeout(Duration::from_secs(15), queue.until_shorter_than(1)).await.unwrap();
+            assert!(queue.has_given());
+            assert!(!opening.is_finished());
         };
         tokio::task::LocalSet::new().run_until(scene).await;
     }

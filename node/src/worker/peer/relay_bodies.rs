@@ -5,11 +5,11 @@ use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
 use broky_delivery::RelayId;
+use broky_net::http2::Received;
 use broky_proto::frame::{Deframer, PREFIX_LEN};
 use broky_proto::relay::TO_OWNER_BYTES_MAX;
 use broky_shard::{Frame, ReaderId};
 use bytes::Bytes;
-use hyper::body::Incoming;
 
 use super::outbound::poll_message;
 use crate::worker::Worker;
@@ -18,12 +18,12 @@ use crate::worker::Worker;
 pub(crate) struct RelayBody {
     worker: Rc<Worker>,
     id: RelayId,
-    request: Incoming,
+    request: Received,
     deframer: Deframer,
 }
 
 impl RelayBody {
-    pub(super) fn new(worker: Rc<Worker>, request: Incoming) -> Self {
+    pub(super) fn new(worker: Rc<Worker>, request: Received) -> Self {
         let id = worker.open_relay();
         Self { worker, id, request, deframer: Deframer::new(TO_OWNER_BYTES_MAX) }
     }
@@ -57,7 +57,7 @@ enum State {
 /// The response body that sends *history* to another node: messages committed before that node's subscription opened.
 pub(crate) struct HistoryBody {
     worker: Rc<Worker>,
-    request: Incoming,
+    request: Received,
     deframer: Deframer,
     state: State,
 }
@@ -66,7 +66,7 @@ pub(crate) struct HistoryBody {
 const END: [u8; PREFIX_LEN] = [0; PREFIX_LEN];
 
 impl HistoryBody {
-    pub(super) fn new(worker: Rc<Worker>, request: Incoming) -> Self {
+    pub(super) fn new(worker: Rc<Worker>, request: Received) -> Self {
         Self { worker, request, deframer: Deframer::new(TO_OWNER_BYTES_MAX), state: State::Opening }
     }
 

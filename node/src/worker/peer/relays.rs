@@ -86,7 +86,9 @@ impl Worker {
             self.act(|shard, out| shard.handle_upstream_closed(id, out));
         });
         self.act(|shard, out| shard.handle_upstream_open(id, member, out));
-        while let Some(message) = stream.next().await {
+        while !stream.is_needless_detour()
+            && let Some(message) = stream.next().await
+        {
             let taken = message
                 .and_then(decode_to_relay)
                 .and_then(|frame| self.act(|shard, out| shard.handle_to_relay(id, frame, out)));

@@ -8,18 +8,21 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use broky_control::{DataConnection, DialError, Dialler, NoAnswer};
+use broky_net::http2::WindowBudget;
 use broky_proto::id::Member;
 use broky_proto::peer::{Hello, Purpose};
 use broky_proto::replicate::{decode_to_follower, decode_to_leader};
 use broky_proto::time::Timestamp;
 use broky_ring::command::Command;
 use broky_ring::map::ClusterMap;
-use broky_shard::{IDLE_PERIOD, InboundId, NOTICE_DELAY, Outbox, SessionId, ShardId, TICK};
+use broky_shard::{DepartureReason, IDLE_PERIOD, InboundId, NOTICE_DELAY, Outbox, SessionId, ShardId, TICK};
 use bytes::Bytes;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::task::spawn_local;
 
 use super::links::Links;
+use super::notices::Notices;
+use super::outbound::Route;
 use super::{FrameQueue, Method, Outbound};
 use crate::worker::{Groups, OnDrop, Worker, WorkerConfig, peer};
 
@@ -30,10 +33,14 @@ pub(crate) enum FromWorker {
     Propose { command: Command },
     /// The worker cannot reach the process `member`. Check whether that process is gone.
     Unreachable { member: Member, how: NoAnswer },
+    /// Publish that the shard removes the node with this name from ISRs.
+    FollowerLeft { follower: String, reason: DepartureReason, vbuckets: usize },
 }
 
 /// Time that another node has to answer a connection attempt.
 const DIAL_TIMEOUT: Duration = Duration::from_millis(800);
+/// How many other nodes a worker asks at once to carry a connection.
+const VIAS_MAX: usize = 3;
 
 /// One open replication stream, to a follower or from a leader.
 struct Stream {
@@ -62,8 +69,9 @@ pub(crate) struct Peers {
     pub(crate) is_idle: Cell<bool>,
     /// Wakes [`Worker::keep_noticing`] when the high watermark has moved.
     has_late_notices: Notify,
-    /// The certificate of this node. `None` without TLS.
-    dialler: Dialler,
+    pub(super) dialler: Dialler,
+    pub(crate) windows: WindowBudget,
+    pub(crate) notices: Notices,
 }
 
 impl Peers {
@@ -77,6 +85,8 @@ impl Peers {
             map: RefCell::default(),
             to_control: config.to_control.clone(),
             dialler: config.dialler.clone(),
+            windows: config.in_transit.windows.clone(),
+            notices: Notices::default(),
             links: Links::default(),
             sessions: RefCell::default(),
             inbound: RefCell::default(),
@@ -92,7 +102,11 @@ impl Peers {
     /// This worker's monotonic clock. Its initial value is 24 hours, so that subtracting a long period does not
     /// underflow.
     pub(crate) fn now(&self) -> Timestamp {
-        Timestamp(0).plus(Duration::from_secs(86_400) + self.started.elapsed())
+        self.time_of(Instant::now())
+    }
+
+    fn time_of(&self, at: Instant) -> Timestamp {
+        Timestamp(0).plus(Duration::from_secs(86_400) + at.duration_since(self.started))
     }
 
     /// The next unused id, for streams and sessions.
@@ -122,8 +136,22 @@ impl Peers {
         let map = self.map();
         let address = &map.node(member.node).filter(|node| node.incarnation == member.incarnation)?.addresses.peer;
         let hello = Hello { to: Some(member), shard: shard.0, ..self.hello };
-        let opened = peer::open(address, &hello, (method, self.next_id()), queue, DIAL_TIMEOUT, &self.dialler).await;
+        let serial = self.next_id();
+        // Only a direct link may keep a follower in sync. Otherwise each commit would depend on a third node.
+        let vias = if method == Method::Replicate { Vec::new() } else { self.vias(member, serial) };
+        let route =
+            Route { dialler: self.dialler.clone(), address: address.clone(), hello, vias, timeout: DIAL_TIMEOUT };
+        let opened = route.open(method, serial, method.window(&self.windows), queue).await;
         Some(opened.inspect_err(|error| tracing::debug!(%member, %address, %error, "a node cannot be reached")))
+    }
+
+    /// The addresses of some living nodes that can carry a connection to `member`. Another `turn` selects other nodes.
+    fn vias(&self, member: Member, turn: u64) -> Vec<String> {
+        let map = self.map();
+        let others = map.nodes().filter(|(id, _)| map.alive(*id).is_some_and(|it| it != self.me && it != member));
+        let mut others: Vec<_> = others.collect();
+        others.sort_by_key(|(id, _)| crc32fast::hash(&(turn + u64::from(id.0)).to_le_bytes()));
+        others.iter().take(VIAS_MAX).map(|(_, node)| node.addresses.peer.clone()).collect()
     }
 
     /// Reports to the control plane that a process cannot be reached. `is_refused` is true when nothing listens on its
@@ -165,6 +193,9 @@ impl Peers {
             tracing::debug!(reason, "a leader's link is closed");
             self.inbound.borrow_mut().remove(&id);
         }
+        for event in outbox.link_notices.drain(..).filter_map(|notice| self.notices.handle(notice, &self.map())) {
+            drop(self.to_control.send(event));
+        }
         let propose = |command| drop(self.to_control.send(FromWorker::Propose { command }));
         let leader = self.me;
         if !outbox.proposals.isr_changes.is_empty() {
@@ -202,6 +233,7 @@ impl Worker {
     /// Replicates to a follower until its stream ends.
     async fn lead(self: &Rc<Self>, member: Member, mut stream: Outbound, queue: FrameQueue) {
         let id = SessionId(self.peers.next_id());
+        let _link = self.peers.dialler.data_links.add(member, stream.traffic.clone());
         let (ended, mut is_ended) = oneshot::channel();
         self.peers.sessions.borrow_mut().insert(id, Stream { queue, _ended: ended });
         let guard = OnDrop(|| {
@@ -312,6 +344,9 @@ impl Worker {
             }
             self.peers.is_idle.set(false);
             let now = self.peers.now();
+            for (member, at) in self.peers.dialler.data_links.heard() {
+                self.shard.write().note_heard(self.peers.time_of(at.into_std()), member);
+            }
             self.act(|shard, out| shard.handle_tick(now, due, out));
         }
     }

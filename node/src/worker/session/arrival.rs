@@ -13,8 +13,10 @@ use tokio::time::Sleep;
 use super::Session;
 use crate::worker::Worker;
 
-/// Time that a client has to complete a message after its first byte.
+/// Time that a client has to complete a message, or to send another [`PROGRESS_BYTES`] of it.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A client that sends less would hold the node's memory almost for free: 64 KiB.
+const PROGRESS_BYTES: usize = 64 << 10;
 
 /// The partly received request of one call. Its bytes count towards a limit that all calls of the node share.
 pub(crate) struct Arrival {
@@ -46,6 +48,9 @@ impl Arrival {
         if now == self.buffered {
             return Ok(());
         }
+        if now / PROGRESS_BYTES > self.buffered / PROGRESS_BYTES {
+            self.deadline = None;
+        }
         let grows = now > self.buffered;
         let fits = self.worker.clients.incomplete.resize(self.buffered, now);
         self.buffered = now;
@@ -62,7 +67,10 @@ impl Arrival {
             return Poll::Pending;
         }
         ready!(self.deadline.get_or_insert_with(|| Box::pin(tokio::time::sleep(MESSAGE_TIMEOUT))).as_mut().poll(cx));
-        let reason = format!("a message was not completed within {} s", MESSAGE_TIMEOUT.as_secs());
+        let reason = format!(
+            "a message was not completed within {} s, and less than {PROGRESS_BYTES} bytes of it arrived",
+            MESSAGE_TIMEOUT.as_secs()
+        );
         Poll::Ready(Refusal::new(ErrorCode::TimedOut, reason))
     }
 }

@@ -63,6 +63,11 @@ impl Session {
         self.worker.clients.topology.clone()
     }
 
+    /// A number that grows while the pushes advance that wait for the links to followers.
+    pub(crate) fn link_advances(&self) -> u64 {
+        self.worker.shard.read().config().memory.advances()
+    }
+
     /// Lets a call notice that the node stops.
     pub(crate) fn stop_watch(&self) -> StopWatch {
         StopWatch::new(self.worker.clients.stop.clone())

@@ -86,6 +86,11 @@ impl<R: Requests> PushCall<R> {
         }
     }
 
+    /// Whether a request waits for its outcome.
+    pub(crate) fn has_unanswered(&self) -> bool {
+        !self.in_flight.is_empty()
+    }
+
     /// Reads the requests that have arrived, while [`Self::has_room`] allows it. Returns `Ready` after the client's
     /// last request, or after an error.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Refusal>> {

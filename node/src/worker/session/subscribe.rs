@@ -41,6 +41,7 @@ pub(crate) struct SubscribeCall<R> {
     agent: String,
     /// Whether the client has closed its side of the stream. The deliveries continue after that.
     is_half_closed: bool,
+    omits_idle_heartbeats: bool,
     state: State,
 }
 
@@ -55,7 +56,14 @@ impl Session {
     /// `agent` names the client's program. It becomes the subscriber's name if that request has none.
     pub(crate) fn subscribe<R: Requests>(&self, requests: R, agent: String) -> SubscribeCall<R> {
         let state = State::Opening(Box::pin(tokio::time::sleep(OPEN_TIMEOUT)));
-        SubscribeCall { session: self.clone(), requests, agent, is_half_closed: false, state }
+        SubscribeCall {
+            session: self.clone(),
+            requests,
+            agent,
+            is_half_closed: false,
+            omits_idle_heartbeats: false,
+            state,
+        }
     }
 
     fn open(&self, open: Open, agent: &str) -> Result<Subscription, Refusal> {
@@ -70,6 +78,11 @@ impl Session {
 }
 
 impl<R: Requests> SubscribeCall<R> {
+    /// Call this before the first poll, when the connection has heartbeats of its own.
+    pub(crate) fn omit_idle_heartbeats(&mut self) {
+        self.omits_idle_heartbeats = true;
+    }
+
     /// The next `Delivery`, encoded and with a gRPC prefix, or the error that ends the call. Poll only when the
     /// transport has room: unread messages stay in the shard's feed, and cost no memory of their own.
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Refusal>>> {
@@ -113,7 +126,11 @@ impl<R: Requests> SubscribeCall<R> {
     fn handle(&mut self, request: SubscribeRequest) -> Result<(), Refusal> {
         match (&mut self.state, request.request) {
             (State::Opening(_), Some(Request::Open(open))) => {
-                self.state = State::Open(self.session.open(open, &self.agent)?);
+                let subscription = self.session.open(open, &self.agent)?;
+                if self.omits_idle_heartbeats {
+                    subscription.worker.shard.write().omit_idle_heartbeats(subscription.id);
+                }
+                self.state = State::Open(subscription);
                 Ok(())
             }
             (State::Open(subscription), Some(Request::Credit(credit))) => {
