@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use broky_net::http2::KeepAlive;
 use broky_net::tls::ClientTls;
 use broky_net::token::TokenFile;
 
@@ -23,10 +24,10 @@ impl Default for ClientBuilder {
     fn default() -> Self {
         let settings = Settings {
             connect_timeout: Duration::from_secs(5),
-            stream_window_bytes: 2 << 20,
-            streams_per_connection: 8,
-            keep_alive_interval: Duration::from_secs(10),
-            keep_alive_timeout: Duration::from_secs(5),
+            stream_window_bytes: None,
+            streams_per_connection: None,
+            keep_alive: KeepAlive { interval: Duration::from_secs(10), timeout: Duration::from_secs(5) },
+            zone: None,
             tls: None,
             token: None,
         };
@@ -56,6 +57,16 @@ impl ClientBuilder {
         self
     }
 
+    /// Names the zone in which this program runs, as in `broky serve --zone`. Subscriptions then read from a node in
+    /// that zone. While no node there answers, they read from any node, and return later. An empty name means no zone.
+    ///
+    /// Producers and members of groups still connect to the nodes that lead their data.
+    #[must_use]
+    pub fn zone(mut self, zone: impl Into<String>) -> Self {
+        self.settings.zone = Some(zone.into()).filter(|zone| !zone.is_empty());
+        self
+    }
+
     /// Sets how long the client waits for an address to answer, and for a new subscription to be confirmed. Default 5
     /// s. With a higher value, [`ClientBuilder::connect`] waits longer at a dead node before it tries the next address.
     #[must_use]
@@ -74,30 +85,31 @@ impl ClientBuilder {
     }
 
     /// Sets the HTTP/2 flow-control window of one stream: the number of bytes that a node may send before the
-    /// subscription reads them. Default 2 MiB, at least 65,535 bytes. With a higher value, slow subscriptions take more
-    /// memory. HTTP/2 limits the window of a connection to 2 GiB. So the client caps this setting at 2 GiB divided by
+    /// subscription reads them. At least 65,535 bytes. With a higher value, slow subscriptions take more memory. By
+    /// default, the window is 2 MiB, and grows up to 16 MiB on a fast and distant link.
+    ///
+    /// HTTP/2 limits the window of a connection to 2 GiB. So the client caps this setting at 2 GiB divided by
     /// [`ClientBuilder::streams_per_connection`].
     #[must_use]
     pub fn stream_window_bytes(mut self, bytes: u32) -> Self {
-        self.settings.stream_window_bytes = bytes.max(STREAM_WINDOW_BYTES_MIN);
+        self.settings.stream_window_bytes = Some(bytes.max(STREAM_WINDOW_BYTES_MIN));
         self
     }
 
-    /// Sets the number of subscriptions that share a connection. Default 8, from 1 to 100. The flow-control window of a
-    /// connection is this number times the stream window, at least 64 MiB. A higher value means fewer connections, and
-    /// less throughput for each busy subscription.
+    /// Sets the number of subscriptions that share a connection, from 1 to 100. A higher value means fewer connections,
+    /// and less throughput for each busy subscription. By default the number is 8, and grows up to 96 with the number of
+    /// connections.
     #[must_use]
     pub fn streams_per_connection(mut self, streams: usize) -> Self {
-        self.settings.streams_per_connection = streams.clamp(1, STREAMS_PER_CONNECTION_MAX);
+        self.settings.streams_per_connection = Some(streams.clamp(1, STREAMS_PER_CONNECTION_MAX));
         self
     }
 
-    /// After `interval` without received data, the client pings a connection that has open streams. Without an answer
+    /// After `interval` without received data, the client pings a connection. When no byte arrives
     /// within `timeout`, the client closes the connection. Default 10 s and 5 s.
     #[must_use]
     pub fn keep_alive(mut self, interval: Duration, timeout: Duration) -> Self {
-        self.settings.keep_alive_interval = interval.min(TIMEOUT_MAX);
-        self.settings.keep_alive_timeout = timeout.min(TIMEOUT_MAX);
+        self.settings.keep_alive = KeepAlive { interval: interval.min(TIMEOUT_MAX), timeout: timeout.min(TIMEOUT_MAX) };
         self
     }
 

@@ -17,7 +17,7 @@ use crate::stream::ConfirmLimit;
 use crate::subscription::{MessageView, Opener, SubscribeError, SubscribeOptions, Subscription, Upstream};
 use crate::sync::lock;
 use crate::topology::{Feed, Topology, TopologyError, TopologyWatch};
-use crate::transport::{Attempt, CallError, ConnectError, Dialing, Pool, ask_topology, within};
+use crate::transport::{Attempt, CallError, ConnectError, Dialing, Pool, ask_topology};
 
 /// A client of a broky cluster. A clone is another handle to the same client.
 ///
@@ -287,7 +287,11 @@ impl Client {
             let message = responses.next().await.ok_or_else(|| CallError::invalid("no topology in the answer"))?;
             TopologyResponse::decode(message?).map_err(CallError::invalid)
         };
-        let response = within(self.shared.pool.connect_timeout(), call).await.inspect_err(|_| connection.suspect())?;
+        let response = connection
+            .life()
+            .while_moving(self.shared.pool.connect_timeout(), call)
+            .await
+            .inspect_err(|_| connection.suspect())?;
         Ok(Topology::new(response)?)
     }
 

@@ -39,7 +39,7 @@
 //! messages. The client needs a tokio runtime with I/O and time enabled. The main modules are `producer` (batching and
 //! resending), `subscription` (deliveries and positions), `group` (members and settlements) and `request` (requests and
 //! replies). `message` and `encode` hold pushed messages and their encoding, and `topology` the cluster map. `stream`
-//! opens and reopens streams, and `transport` makes HTTP/2 connections and gRPC calls over hyper.
+//! opens and reopens streams, and `transport` makes HTTP/2 connections and gRPC calls.
 
 #![deny(missing_docs)]
 

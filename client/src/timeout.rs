@@ -1,7 +1,7 @@
 //! Limits the timeouts that an application sets.
 //!
 //! Applications pass `Duration::MAX` to disable a timeout. Adding that value to an `Instant` panics, in this crate and
-//! in hyper. So the client limits each timeout before it computes a deadline.
+//! in its connections. So the client limits each timeout before it computes a deadline.
 
 use std::time::Duration;
 

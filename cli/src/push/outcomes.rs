@@ -161,8 +161,14 @@ impl<'a> Outcomes<'a> {
         inner.back_pressure.look(rejection.as_ref());
         let is_due = rejection.is_none() && !inner.waiting.is_empty() && inner.answered.elapsed() >= NOTICE_AFTER;
         if is_due && !inner.is_wait_told && !self.is_quiet {
-            let reason = self.producer.obstacle().unwrap_or_else(|| "no answer".to_owned());
-            say!("broky: no message is committed: {reason}; retrying each for up to {:?}", self.timeout);
+            match self.producer.obstacle() {
+                Some(reason) => {
+                    say!("broky: no message is committed: {reason}; retrying each for up to {:?}", self.timeout)
+                }
+                None => {
+                    say!("broky: no message is committed: no answer yet; waiting up to {:?} for progress", self.timeout)
+                }
+            }
             inner.is_wait_told = true;
         }
     }

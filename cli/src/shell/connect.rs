@@ -5,6 +5,7 @@
 //! second that they retry.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -28,6 +29,25 @@ static TLS: OnceLock<ClientTls> = OnceLock::new();
 pub(crate) fn use_tls(tls: ClientTls) {
     // An error means that an earlier call has set the TLS settings.
     let _ = TLS.set(tls);
+}
+
+/// The zone of this process ([`use_zone`]).
+static ZONE: OnceLock<String> = OnceLock::new();
+
+/// Makes all later subscriptions of this process prefer the nodes in a zone. Only the first call has an effect.
+pub(crate) fn use_zone(zone: &str) {
+    ZONE.get_or_init(|| zone.trim().to_owned());
+}
+
+/// Warns on stderr when no node is in the zone of this process.
+pub(crate) async fn check_zone(client: &Client) {
+    let Some(zone) = ZONE.get().filter(|zone| !zone.is_empty()) else { return };
+    let Ok(map) = client.topology().await else { return };
+    let zones: BTreeSet<&str> = map.nodes.iter().map(|node| node.zone.as_str()).filter(|it| !it.is_empty()).collect();
+    if !zones.contains(zone.as_str()) {
+        let known = if zones.is_empty() { "none".to_owned() } else { Vec::from_iter(zones).join(", ") };
+        say!("broky: no node is in the zone {zone:?}, so any node serves this command; known zones: {known}");
+    }
 }
 
 /// The authentication token of this process ([`use_token`]).
@@ -75,7 +95,7 @@ pub(crate) async fn connect(servers: impl IntoIterator<Item = impl Into<String>>
 
 /// Returns a client builder for `servers`, with the TLS settings and the token of this process.
 pub(crate) fn builder(servers: impl IntoIterator<Item = impl Into<String>>) -> ClientBuilder {
-    let builder = Client::builder().addresses(servers);
+    let builder = Client::builder().addresses(servers).zone(ZONE.get().cloned().unwrap_or_default());
     let builder = match tls() {
         Some(tls) => builder.tls(tls.clone()),
         None => builder,

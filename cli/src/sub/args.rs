@@ -23,6 +23,9 @@ pub(crate) struct SubArgs {
     /// Nodes to connect to: host:port, separated by commas.
     #[arg(long, env = "BROKY_SERVER", value_name = "ADDR,..", value_delimiter = ',', default_value = "127.0.0.1:7400")]
     pub server: Vec<String>,
+    /// Read from a node in this zone, while one answers.
+    #[arg(long, env = "BROKY_ZONE", value_name = "Z")]
+    pub zone: Option<String>,
     /// Where to begin: `live` (new messages), `earliest`, `latest` (the retained message of each key), an age (`10m`)
     /// or a time (`2026-12-18T10:30`). --from FILE means the same as --position FILE.
     #[arg(long, value_name = "START", default_value = "live", value_parser = parse_begin)]

@@ -30,13 +30,14 @@ use self::args::{Begin, SubArgs};
 use self::position::PositionFile;
 use self::recent::Recent;
 use self::session::Session;
-use crate::shell::connect::{Reach, Refusal};
+use crate::shell::connect::{Reach, Refusal, check_zone, use_zone};
 use crate::shell::exit::{FAILED, fail};
 use crate::shell::runtime::block_on_with;
 use crate::shell::say::say;
 
 /// Writes messages to stdout until `--count` is reached, the subscription ends, or the user interrupts the command.
 pub(crate) fn run(args: &SubArgs) -> anyhow::Result<()> {
+    use_zone(args.zone.as_deref().unwrap_or_default());
     // Formatting messages keeps this thread busy, so a second thread drives the connection.
     block_on_with(tokio::runtime::Builder::new_multi_thread().worker_threads(1), subscribe(args))
 }
@@ -157,7 +158,11 @@ async fn open<T>(
     subscribe: impl AsyncFn(&Client) -> Result<T, SubscribeError>,
 ) -> anyhow::Result<(Client, T)> {
     let reach = Reach { servers: &args.server, timeout: args.timeout, is_quiet: args.quiet };
-    reach.open(async |client| subscribe(client).await.map_err(|error| refusal(args, error))).await
+    let opened = reach.open(async |client| subscribe(client).await.map_err(|error| refusal(args, error))).await?;
+    if !args.quiet {
+        check_zone(&opened.0).await;
+    }
+    Ok(opened)
 }
 
 fn refusal(args: &SubArgs, error: SubscribeError) -> Refusal {

@@ -65,3 +65,4 @@ mod tools;
 mod unreachable;
 mod views;
 mod workers;
+mod zones;

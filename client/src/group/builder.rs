@@ -23,9 +23,6 @@ use crate::transport::ConnectError;
 
 /// The maximum number of messages that a group lets one member hold.
 const CREDIT_MAX: u64 = 16_384;
-/// How long a client that joins a group waits for the first cluster map. Without a map, the client calls any node, and
-/// that node forwards the call to the coordinator.
-const MAP_WAIT: Duration = Duration::from_millis(250);
 
 /// The settings for joining a consumer group. `Client::group` creates this builder. Await it to join.
 ///
@@ -92,10 +89,7 @@ impl GroupBuilder {
         if shared.is_closed() {
             return Err(GroupError::Connect(ConnectError::Closed));
         }
-        let mut map = shared.feed.subscribe();
-        // Ignore a timeout. Without a cluster map, the client calls any node, and that node forwards the call to the
-        // coordinator.
-        let _ = tokio::time::timeout(MAP_WAIT, map.wait_for(Option::is_some)).await;
+        let map = shared.feed.first_map().await;
         let session = Arc::new(Session::new(&join));
         shared.register_member(&session);
         let call = Consume { session: Arc::clone(&session), join, map };

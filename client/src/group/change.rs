@@ -185,7 +185,7 @@ impl Call for Change {
     const METHOD: Method = Method::Consume;
 
     fn begin(&self) -> RequestBody {
-        RequestBody::Once(Some(encode(&ConsumeRequest { request: Some(Request::Change(self.change.clone())) })))
+        RequestBody::Once(encode(&ConsumeRequest { request: Some(Request::Change(self.change.clone())) }))
     }
 
     fn wanted(&self) -> Option<Arc<str>> {

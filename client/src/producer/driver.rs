@@ -211,7 +211,7 @@ impl Driver {
     }
 
     async fn serve(&mut self, connection: &Connection, place: Lease) -> Stop {
-        let body = RequestBody::Stream(Box::new(self.lane.handle_connect(connection.address())));
+        let body = RequestBody::Stream(Box::new(self.lane.handle_connect(connection)));
         let call = connection.call(Method::PushStream, body, place);
         let mut responses = match self.attend(call).await {
             Ok(Ok(responses)) => responses,

@@ -12,19 +12,14 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::answer::Violation;
-use super::lanes::Lanes;
+use super::lanes::{Lanes, NOT_REACHED};
 use super::router::Slot;
 use super::window::Next;
 use crate::sync::{store_waker, wake};
-use crate::transport::{CallError, Outgoing};
+use crate::transport::{CallError, Connection, Outgoing};
 
 /// The producer removes a lane (stream to a node) that is idle for this long, unless it is the only lane.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// The silence timeout for a node that leads no vbucket. When such a node leaves a request unanswered for this long,
-/// the driver closes the stream. The timeout is short, because the node has probably lost its vbuckets by dying or by
-/// being cut off.
-const DESERTED_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// How long a push may be unanswered before the client asks other nodes for the cluster map.
 const SILENCE_NOTED: Duration = Duration::from_millis(250);
@@ -69,15 +64,18 @@ impl LaneHandle {
         self.lanes.lock().router.way_out(self.slot, avoid, turn)
     }
 
-    /// Begins a stream to this address. Returns the request body of the stream.
-    pub(super) fn handle_connect(&self, address: &Arc<str>) -> LaneBody {
+    /// Begins a stream on this connection. Returns the request body of the stream.
+    pub(super) fn handle_connect(&self, connection: &Connection) -> LaneBody {
         let mut state = self.lanes.lock();
         state.streams += 1;
         let stream = state.streams;
-        state.router.handle_connect(self.slot, address);
+        state.router.handle_connect(self.slot, connection.address());
+        let leads = state.router.is_at_leader(self.slot);
         let port = state.port(self.slot);
+        port.patience.handle_connect(connection.address(), leads);
         port.stream = stream;
         port.parked = None;
+        port.life = Some(Arc::clone(connection.life()));
         port.heard = Instant::now();
         LaneBody { lanes: Arc::clone(&self.lanes), slot: self.slot, stream }
     }
@@ -89,6 +87,7 @@ impl LaneHandle {
             state.router.act(self.slot, |window| window.handle_disconnect());
             let port = state.port(self.slot);
             port.stream = 0;
+            port.life = None;
             port.last_error = reason;
             port.parked.take()
         };
@@ -116,14 +115,22 @@ impl LaneHandle {
         let (next, waker, others, is_over) = {
             let mut state = self.lanes.lock();
             let port = state.port(self.slot);
-            port.heard = Instant::now();
+            let before = std::mem::replace(&mut port.heard, Instant::now());
+            let took = std::mem::take(&mut port.is_timed).then(|| port.heard - before);
+            port.patience.handle_answer(port.heard - before, took.is_some());
+            if port.last_error == NOT_REACHED {
+                "no progress within the delivery timeout".clone_into(&mut port.last_error);
+            }
             // Remember why the node asks for a retry, as the error text for messages that time out later. Skip
             // `OUT_OF_SEQUENCE`: it only says that an earlier message of the vbucket was rejected, and not why.
             let is_cause = |outcome: &&Outcome| outcome.retry && outcome.code() != ErrorCode::OutOfSequence;
             if let Some(refused) = response.outcomes.iter().find(is_cause) {
                 port.last_error = format!("{}: {}", refused.code().name(), refused.reason);
             }
-            let next = state.router.act(self.slot, |window| window.handle_response(response))?;
+            let next = state.router.act(self.slot, |window| {
+                took.into_iter().for_each(|took| window.note_round_trip(took));
+                window.handle_response(response)
+            })?;
             if next == Next::Throttled {
                 let choice = state.on_backlog_full;
                 state.router.act(self.slot, |window| window.handle_backlog_full(choice));
@@ -164,13 +171,17 @@ impl LaneHandle {
             let mut state = self.lanes.lock();
             let state = &mut *state;
             let reason = std::mem::take(&mut state.port(self.slot).last_error);
+            let life = state.port(self.slot).life.clone();
+            if life.as_ref().is_some_and(|life| life.has_progress(self.lanes.silence_timeout)) {
+                state.router.act(self.slot, |window| window.note_progress());
+            }
+            let round_trip = state.router.window(self.slot).round_trip();
             let is_owed = state.router.act(self.slot, |window| window.handle_timeout(now, &reason));
             state.router.handle_timeout(now);
             state.router.settle_changeover();
-            let patience = match state.router.is_deserted(self.slot) {
-                true => DESERTED_TIMEOUT.min(self.lanes.silence_timeout),
-                false => self.lanes.silence_timeout,
-            };
+            let leads = state.router.is_at_leader(self.slot);
+            let patience = state.port(self.slot).patience.limit(leads, self.lanes.silence_timeout);
+            let is_alive = life.is_some_and(|life| life.is_working(patience) || life.has_progress(patience));
             let is_over = state.router.is_over(self.slot);
             let is_spare = state.router.is_spare(self.slot);
             let window = state.router.window(self.slot);
@@ -179,9 +190,10 @@ impl LaneHandle {
             port.last_error = reason;
             let tick = if is_owed {
                 Tick::Leave("no answer within the delivery timeout".to_owned())
-            } else if is_awaiting && now.duration_since(port.heard) > patience {
+            } else if is_awaiting && now.duration_since(port.heard) > patience && !is_alive {
+                port.patience.handle_timeout();
                 Tick::Leave(format!("no answer within {patience:?}"))
-            } else if is_awaiting && now.duration_since(port.heard) > SILENCE_NOTED {
+            } else if is_awaiting && now.duration_since(port.heard) > SILENCE_NOTED + round_trip {
                 Tick::Silent
             } else if !is_empty {
                 Tick::Busy
@@ -229,7 +241,9 @@ impl Outgoing for LaneBody {
         let was_awaiting = state.router.window(self.slot).is_awaiting();
         if let Some(request) = state.router.next_request(self.slot) {
             if !was_awaiting {
-                state.port(self.slot).heard = Instant::now();
+                let port = state.port(self.slot);
+                port.heard = Instant::now();
+                port.is_timed = true;
             }
             return Poll::Ready(Some(request));
         }

@@ -18,6 +18,7 @@ use super::answer::FlushSummary;
 use super::error::PushError;
 use super::lane::LaneHandle;
 use super::options::ProducerOptions;
+use super::patience::Patience;
 use super::router::{Router, Slot};
 use super::throttle::OnBacklogFull;
 use super::ticket::Outcomes;
@@ -25,6 +26,10 @@ use crate::backoff::random;
 use crate::encode::Encoder;
 use crate::sync::{lock, wake};
 use crate::topology::Topology;
+use crate::transport::Life;
+
+/// The error of a lane before its first answer.
+pub(super) const NOT_REACHED: &str = "no node was reached yet";
 
 /// The lanes (streams to nodes, with their unsettled messages) of one producer.
 pub(crate) struct Lanes {
@@ -61,6 +66,11 @@ pub(super) struct Port {
     /// The start of the node's current silence, for `silence_timeout`. Set to the current time when a stream opens or
     /// an answer arrives. Also set when the lane sends a request while all earlier requests are answered.
     pub(super) heard: Instant,
+    /// Whether `heard` is the time at which the lane sent its oldest unanswered request.
+    pub(super) is_timed: bool,
+    /// The signs of life on the connection of the stream.
+    pub(super) life: Option<Arc<Life>>,
+    pub(super) patience: Patience,
     /// The latest error on this stream. Messages that reach the delivery timeout fail with this reason.
     pub(super) last_error: String,
     /// Whether the driver task checks the timeouts regularly. The driver stops its checks when every message has an
@@ -320,7 +330,10 @@ impl Port {
             parked: None,
             stream: 0,
             heard: Instant::now(),
-            last_error: "no node was reached yet".to_owned(),
+            is_timed: false,
+            life: None,
+            patience: Patience::default(),
+            last_error: NOT_REACHED.to_owned(),
             is_ticking: false,
             idle_since: None,
             driver: Arc::default(),

@@ -21,6 +21,7 @@ mod lane;
 mod lanes;
 mod numbering;
 mod options;
+mod patience;
 mod router;
 mod throttle;
 mod ticket;

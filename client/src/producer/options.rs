@@ -22,13 +22,13 @@ pub struct ProducerOptions {
     pub in_flight_bytes_max: usize,
     /// When this many requests to a node are unanswered, a batch for that node waits until it is full or an answer
     /// arrives. Default 1, at least 1. A higher value makes batches under load smaller, which costs client and node
-    /// more CPU per message.
+    /// more CPU per message. A distant node gets about one request for each millisecond of its round trip, up to 128.
     pub unanswered_requests_max: usize,
     /// How long the producer retries a message before it reports the push as failed. Default 30 s, at least 1 ms. With
-    /// a higher value, pushes survive longer outages, but errors are reported later. While a group with a full
-    /// backlog slows the producer, each committed message restarts this time.
+    /// a higher value, pushes survive longer outages, but errors are reported later. Progress restarts this
+    /// time: an outcome for an earlier message to the same node, or bytes that arrive there.
     pub delivery_timeout: Duration,
-    /// When requests are unanswered and the node sends nothing for this long, the producer moves the stream to another
+    /// When requests are unanswered and the node shows no life for this long, the producer moves the stream to another
     /// node. Default 3 s, at least 1 ms. A value below the failover time causes needless resends.
     pub silence_timeout: Duration,
     /// Maximum size of an encoded message, in bytes. The push of a larger message fails at once. Use the same value as

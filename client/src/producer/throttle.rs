@@ -72,8 +72,8 @@ impl Throttle {
         if answer.has_fault {
             self.rejection = None;
         }
+        self.is_patience_due |= answer.has_progress && (self.messages_max.is_some() || !answer.wants_retry);
         let Some(messages_max) = &mut self.messages_max else { return };
-        self.is_patience_due |= answer.has_progress;
         if answer.wants_retry {
             self.calm_requests = 0;
             return;

@@ -16,7 +16,7 @@ use super::ticket::{Outcomes, Receipt, Settled, Ticket};
 use crate::client::Shared;
 use crate::encode::{Encoder, Options, finish_request};
 use crate::message::AsMessage;
-use crate::transport::{CallError, Dialing, Method, RequestBody, within};
+use crate::transport::{CallError, Dialing, Method, RequestBody};
 
 /// The producer id, epoch and first sequence of a batch. The broker uses them to detect duplicates. See
 /// `Client::push_numbered`.
@@ -50,12 +50,12 @@ pub(crate) async fn push(
     let found = shared.pool.connection(Dialing::Shared, None, None).await;
     let (connection, place) = found.map_err(|error| PushError::NotSent { reason: error.to_string().into() })?;
     let call = async {
-        let body = RequestBody::Once(Some(request));
+        let body = RequestBody::Once(request);
         let mut responses = connection.call(Method::Push, body, place).await?;
         let response = responses.next().await.ok_or_else(|| CallError::invalid("no answer in the response"))?;
         PushResponse::decode(response?).map_err(CallError::invalid)
     };
-    let response = within(shared.pool.connect_timeout(), call).await.map_err(|error| {
+    let response = connection.life().while_working(shared.pool.connect_timeout(), call).await.map_err(|error| {
         if !matches!(error, CallError::Refused { .. }) {
             connection.suspect();
         }

@@ -27,6 +27,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use broky_proto::id::{ProducerEpoch, Token};
 use broky_proto::limits::BATCH_MESSAGES_MAX;
@@ -43,6 +44,13 @@ use super::throttle::{OnBacklogFull, Throttle};
 use super::ticket::Outcomes;
 use crate::encode::Encoder;
 use crate::transport::CallError;
+
+/// With a longer round trip, a window sends one more unanswered request for each further millisecond. Otherwise a
+/// message would wait for the round trip of the previous one.
+const NEAR: Duration = Duration::from_millis(2);
+const DISTANT_REQUESTS_MAX: usize = 128;
+/// After more rewinds without a settled batch, the progress of a request does not count. Or slow retries would never end.
+const PATIENT_REWINDS_MAX: u32 = 4;
 
 /// Whether the window may send requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -103,6 +111,12 @@ pub(crate) struct Window {
     /// later messages with `OUT_OF_SEQUENCE`, which explains nothing. If these messages finally fail, the application
     /// gets this error instead.
     cause: Option<PushError>,
+    /// The shortest time in which the node of this stream has answered.
+    round_trip: Option<Duration>,
+    /// The option of the same name, or more on a distant link.
+    unanswered_requests_max: usize,
+    /// The rewinds since an answer last settled a batch.
+    rewinds: u32,
     throttle: Throttle,
     summary: FlushSummary,
     memory: Memory,
@@ -129,6 +143,9 @@ struct Memory {
 impl Window {
     pub(crate) fn new(options: ProducerOptions) -> Self {
         Self {
+            round_trip: None,
+            rewinds: 0,
+            unanswered_requests_max: options.unanswered_requests_max,
             options,
             phase: Phase::Disconnected,
             epoch: EpochState { latest: ProducerEpoch(0), must_raise: true },
@@ -280,6 +297,34 @@ impl Window {
     /// Handles a new stream: the window starts to send.
     pub(crate) fn handle_connect(&mut self) {
         self.phase = Phase::Sending;
+        self.round_trip = None;
+    }
+
+    /// Records the time in which the node has answered a request that had no other request before it.
+    pub(crate) fn note_round_trip(&mut self, took: Duration) {
+        // The first answer of a stream may be slow for other reasons. With more requests in flight, no later answer
+        // would correct that.
+        let Some(before) = self.round_trip.replace(took) else { return self.set_distance(Duration::ZERO) };
+        self.round_trip = Some(before.min(took));
+        self.set_distance(before.min(took));
+    }
+
+    fn set_distance(&mut self, round_trip: Duration) {
+        let distant = usize::try_from(round_trip.saturating_sub(NEAR).as_millis()).unwrap_or(usize::MAX);
+        self.unanswered_requests_max = self.options.unanswered_requests_max.max(distant.min(DISTANT_REQUESTS_MAX));
+    }
+
+    /// Zero before the first answer.
+    pub(crate) fn round_trip(&self) -> Duration {
+        self.round_trip.unwrap_or_default()
+    }
+
+    /// Records that the oldest request is arriving at the node, or advances in its queue. That restarts the delivery
+    /// timeout, unless the request keeps failing.
+    pub(crate) fn note_progress(&mut self) {
+        if self.is_awaiting() && self.rewinds <= PATIENT_REWINDS_MAX && self.back_pressure().is_none() {
+            self.throttle.be_patient();
+        }
     }
 
     /// Handles a broken stream. The nodes may have stored the unanswered batches. The window resends them on the next
@@ -329,6 +374,7 @@ impl Window {
             check_coverage(&response, batch.part_messages())?;
             let answer = apply(batch, response, &mut self.cause, &mut self.summary);
             (wants_retry, is_done) = (answer.wants_retry, batch.is_done());
+            self.rewinds = if is_done { 0 } else { self.rewinds };
             self.throttle.handle_answer(&answer, is_done);
             self.is_leave_wanted |= answer.wants_leave;
             self.memory.release_if_done(batch, self.options.batch_bytes_max);
@@ -380,6 +426,10 @@ impl Window {
     /// Fails batches that are past the delivery timeout, with `reason` as the error text. Returns true when one of them
     /// is still unanswered on the current stream. The caller must then close the stream.
     pub(crate) fn handle_timeout(&mut self, now: Instant, reason: &str) -> bool {
+        if self.held_from.is_some_and(|held| self.front >= held) {
+            // All messages wait for another lane, which measures its own progress.
+            self.throttle.be_patient();
+        }
         // A throttled window first waits for the answer to its request, or the outcome would be unknown.
         let expects_rejection = self.back_pressure().is_some() && self.is_awaiting();
         if self.throttle.is_patient(now, self.options.delivery_timeout) || expects_rejection {
@@ -456,7 +506,7 @@ impl Window {
     }
 
     fn is_open_due(&self) -> bool {
-        self.open.is_some() && (self.is_urgent || self.awaiting.len() < self.options.unanswered_requests_max)
+        self.open.is_some() && (self.is_urgent || self.awaiting.len() < self.unanswered_requests_max)
     }
 
     fn close_open(&mut self) {
@@ -465,6 +515,7 @@ impl Window {
     }
 
     fn rewind(&mut self) {
+        self.rewinds = self.rewinds.saturating_add(1);
         self.is_leave_wanted = false;
         self.epoch.must_raise = true;
         self.next = self.front;

@@ -8,7 +8,7 @@ mod opening;
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use broky_proto::v1::ErrorCode;
@@ -23,16 +23,19 @@ use crate::transport::{CallError, Connection, Pool, Responses};
 pub(crate) struct OpenStream {
     connection: Connection,
     responses: Responses,
-    /// Timeout for the next response. Nodes send a heartbeat each second.
+    /// Timeout for the next bytes. Nodes send a heartbeat each second, on the stream or on its connection.
     silence: Pin<Box<Sleep>>,
     silence_timeout: Duration,
-    is_waiting: bool,
+    /// The stream's received bytes when `silence` was started. `None` while the application does not wait.
+    waits_at_bytes: Option<u64>,
+    /// For a covered stream whose `silence` has expired: ends when the whole connection is silent.
+    connection_silence: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
 }
 
 impl OpenStream {
     fn new(connection: Connection, responses: Responses, silence_timeout: Duration) -> Self {
         let silence = Box::pin(tokio::time::sleep(Duration::ZERO));
-        Self { connection, responses, silence, silence_timeout, is_waiting: false }
+        Self { connection, responses, silence, silence_timeout, waits_at_bytes: None, connection_silence: None }
     }
 
     /// The address of the node that serves the stream.
@@ -44,16 +47,25 @@ impl OpenStream {
     /// node was silent for longer than the silence timeout.
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, CallError>>> {
         if let Poll::Ready(response) = self.responses.poll_next(cx) {
-            self.is_waiting = false;
+            self.waits_at_bytes = None;
             return Poll::Ready(response);
         }
         // Start the silence timeout when the application begins to wait, not at the last response. Time that the
         // application spends between polls must not count as the node's silence, or a healthy stream could time out.
-        if !self.is_waiting {
-            self.is_waiting = true;
-            self.silence.as_mut().reset(Instant::now() + self.silence_timeout);
+        let limit = self.silence_timeout;
+        if self.waits_at_bytes.replace(self.responses.received_bytes) != self.waits_at_bytes {
+            self.silence.as_mut().reset(Instant::now() + limit);
+            self.connection_silence = None;
         }
-        self.silence.as_mut().poll(cx).map(|()| Some(Err(CallError::TimedOut(self.silence_timeout))))
+        ready!(self.silence.as_mut().poll(cx));
+        if self.responses.is_covered {
+            let life = Arc::clone(self.connection.life());
+            let silence =
+                self.connection_silence.get_or_insert_with(|| Box::pin(async move { life.silence(limit).await }));
+            ready!(silence.as_mut().poll(cx));
+            self.connection_silence = None;
+        }
+        Poll::Ready(Some(Err(CallError::TimedOut(limit))))
     }
 
     /// Records that the stream broke with this error. Returns the address that the next attempt should avoid.

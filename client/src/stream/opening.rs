@@ -12,7 +12,7 @@ use super::OpenStream;
 use crate::backoff::{Backoff, random};
 use crate::client::Shared;
 use crate::sync::lock;
-use crate::transport::{CallError, ConnectError, Dialing, Method, RequestBody, within};
+use crate::transport::{CallError, ConnectError, Dialing, Method, RequestBody};
 
 /// The gRPC call that an [`Opening`] makes. The first response confirms the stream.
 pub(crate) trait Call: Send + Sync + 'static {
@@ -96,8 +96,10 @@ impl<C: Call> Opening<C> {
         deadline: Option<Instant>,
     ) -> Result<Opened, OpenError> {
         let mut foreign = Vec::new();
+        let mut tried = Vec::new();
         loop {
-            let error = match self.attempt(&mut avoid).await {
+            let untried = self.untried(&mut tried, avoid.as_ref());
+            let error = match self.attempt(untried, &mut avoid).await {
                 Ok(opened) => return Ok(opened),
                 Err(error) => error,
             };
@@ -121,12 +123,27 @@ impl<C: Call> Opening<C> {
         }
     }
 
+    /// Adds `failed` to the nodes that this stream has tried. After two of them, returns another node. Otherwise the stream
+    /// would alternate between the two, because they have open connections.
+    fn untried(&self, tried: &mut Vec<Arc<str>>, failed: Option<&Arc<str>>) -> Option<Arc<str>> {
+        tried.extend(failed.filter(|failed| !tried.contains(failed)).cloned());
+        if tried.len() < 2 {
+            return None;
+        }
+        let next = self.shared.pool.order(None, None).into_iter().find(|address| !tried.contains(address));
+        match &next {
+            Some(next) => tried.push(Arc::clone(next)),
+            None => tried.clear(),
+        }
+        next
+    }
+
     /// Makes one attempt. When a node does not confirm the stream, sets `avoid` to its address.
-    async fn attempt(&self, avoid: &mut Option<Arc<str>>) -> Result<Opened, OpenError> {
+    async fn attempt(&self, untried: Option<Arc<str>>, avoid: &mut Option<Arc<str>>) -> Result<Opened, OpenError> {
         if self.shared.is_closed() {
             return Err(OpenError::Connect(ConnectError::Closed));
         }
-        let wanted = self.call.wanted().filter(|wanted| avoid.as_ref() != Some(wanted));
+        let wanted = self.call.wanted().filter(|wanted| avoid.as_ref() != Some(wanted)).or(untried);
         let connecting = self.shared.pool.connection(Dialing::Shared, wanted.as_deref(), avoid.as_deref());
         let (connection, place) = connecting.await.map_err(OpenError::Connect)?;
         let confirmed = async {
@@ -137,7 +154,7 @@ impl<C: Call> Opening<C> {
             }
         };
         let (begun, confirm) = (Instant::now(), &self.shared.confirm_limit);
-        match within(confirm.limit(self.silence_timeout), confirmed).await {
+        match connection.life().while_moving(confirm.limit(self.silence_timeout), confirmed).await {
             Ok((responses, first)) => {
                 confirm.handle_confirmation(begun.elapsed(), self.silence_timeout);
                 self.shared.pool.handle_answer(connection.address());
@@ -148,7 +165,11 @@ impl<C: Call> Opening<C> {
                 if matches!(error, CallError::TimedOut(_)) {
                     confirm.handle_timeout();
                 }
-                self.shared.pool.handle_call_error(&connection, &error);
+                // Other streams stay on a connection that works, so giving it up would only add connections.
+                if !(matches!(error, CallError::TimedOut(_)) && connection.life().is_working(self.silence_timeout / 2))
+                {
+                    self.shared.pool.handle_call_error(&connection, &error);
+                }
                 // Whatever the error, the next attempt prefers another node. That node may accept a stream that this
                 // node rejected.
                 *avoid = Some(Arc::clone(connection.address()));

@@ -18,6 +18,7 @@ mod options;
 mod progress;
 mod receive;
 mod upstream;
+mod zone;
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -42,6 +43,7 @@ pub(crate) use self::opener::default_name;
 pub use self::options::{OnSlow, ResumeToken, Start, SubscribeOptions};
 use self::progress::Taken;
 pub(crate) use self::upstream::Upstream;
+use self::zone::ZoneCheck;
 use crate::backoff::Backoff;
 use crate::client::Shared;
 use crate::stream::{LastFailure, OpenError, OpenStream, Opened};
@@ -76,6 +78,7 @@ pub struct Subscription {
     taken_from_stream: Taken,
     messages: u64,
     reconnects: Reconnects,
+    zone_check: ZoneCheck,
     follows_new_clusters: bool,
 }
 
@@ -155,6 +158,7 @@ impl Subscription {
             taken_from_stream: Taken::default(),
             messages: 0,
             reconnects,
+            zone_check: ZoneCheck::new(),
             follows_new_clusters: false,
         };
         subscription.open_first().await?;

@@ -17,6 +17,8 @@ pub(super) struct Taken {
     ts_broker: i64,
     /// The value of `messages` in the latest report, and the time of that report.
     reported: Option<(u64, Instant)>,
+    /// Whether the next call of [`Taken::report`] ignores [`REPORT_EVERY`].
+    pub(super) is_urgent: bool,
 }
 
 impl Taken {
@@ -30,7 +32,8 @@ impl Taken {
 
     /// Returns a progress report for the node, if a report is due now.
     pub(super) fn report(&mut self, now: Instant) -> Option<Progress> {
-        let is_due = |(messages, at)| self.messages > messages && now.duration_since(at) >= REPORT_EVERY;
+        let pause = if std::mem::take(&mut self.is_urgent) { Duration::ZERO } else { REPORT_EVERY };
+        let is_due = |(messages, at)| self.messages > messages && now.duration_since(at) >= pause;
         if !self.reported.is_none_or(is_due) {
             return None;
         }

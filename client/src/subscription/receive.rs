@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use broky_proto::frame::encode;
 use broky_proto::v1::{self, ErrorCode};
 use bytes::Bytes;
 
@@ -15,7 +16,8 @@ use crate::transport::{CallError, Method, RequestBody};
 /// The call that opens a subscription's stream.
 struct Subscribe {
     upstream: Arc<Upstream>,
-    open: v1::Open,
+    /// The first request, encoded once for all attempts. With its cursors, it is large.
+    open: Bytes,
 }
 
 impl Call for Subscribe {
@@ -38,6 +40,9 @@ impl Subscription {
         {
             self.intake.cursors.restore(&token.resume).map_err(|error| SubscribeError::Options(error.to_string()))?;
         }
+        if self.shared.pool.has_zone() {
+            self.shared.feed.first_map().await;
+        }
         let opened = self.opening().open_first().await?;
         self.handle_opened(opened)?;
         let first = self.left.take().and_then(|left| self.hold_loss(left.batch));
@@ -54,6 +59,7 @@ impl Subscription {
         };
         let until = self.until.as_ref().map(|until| until.resume.cursors.clone()).unwrap_or_default();
         let open = v1::Open { name: self.name.clone(), until, ..self.options.to_open(start) };
+        let open = encode(&v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Open(open)) });
         Opening {
             shared: Arc::clone(&self.shared),
             call: Subscribe { upstream: Arc::clone(&self.upstream), open },
@@ -128,6 +134,12 @@ impl Subscription {
                     }
                 }
                 State::Open(stream) => {
+                    // A new stream would repeat the retained values.
+                    if !self.intake.awaits_latest && self.zone_check.is_return_due(&self.shared.pool, stream.address())
+                    {
+                        self.state = State::Opening(Box::pin(self.opening().run(None, None)));
+                        continue;
+                    }
                     let Poll::Ready(delivery) = stream.poll_next(cx) else { return self.pending_unless_closed(cx) };
                     match delivery {
                         Some(Ok(delivery)) => {
@@ -138,6 +150,7 @@ impl Subscription {
                             // The delivery had nothing for the application; it may be a heartbeat. Report progress
                             // anyway. Reports are rate-limited, so the report for the last messages may have been
                             // skipped. On an idle stream, nothing else would send it.
+                            self.taken_from_stream.is_urgent = true;
                             self.report_progress();
                         }
                         Some(Err(error)) => self.handle_break(error),

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
 use broky_proto::frame::encode;
-use broky_proto::v1::{Open, Progress, SubscribeRequest, subscribe_request::Request};
+use broky_proto::v1::{Progress, SubscribeRequest, subscribe_request::Request};
 use bytes::Bytes;
 
 use crate::sync::{lock, store_waker, wake};
@@ -23,7 +23,7 @@ struct State {
     /// The number of the current stream, counted from 1. The request body of an older stream ends when it sees that
     /// this number has changed.
     stream: u64,
-    open: Option<Open>,
+    open: Option<Bytes>,
     credit: u64,
     progress: Option<Progress>,
     is_closed: bool,
@@ -35,7 +35,7 @@ struct State {
 
 impl Upstream {
     /// Begins a stream with this opening request, and returns the stream's request body.
-    pub(super) fn begin(self: &Arc<Self>, open: Open) -> UpstreamBody {
+    pub(super) fn begin(self: &Arc<Self>, open: Bytes) -> UpstreamBody {
         let stream = self.change(|state| {
             state.stream += 1;
             state.credit = 0;
@@ -95,7 +95,7 @@ impl Outgoing for UpstreamBody {
             return Poll::Ready(None);
         }
         let request = if let Some(open) = state.open.take() {
-            Request::Open(open)
+            return Poll::Ready(Some(open));
         } else if state.credit > 0 {
             Request::Credit(std::mem::take(&mut state.credit))
         } else if let Some(progress) = state.progress.take() {
@@ -110,9 +110,14 @@ impl Outgoing for UpstreamBody {
 
 #[cfg(test)]
 mod tests {
+    use broky_proto::v1::Open;
     use prost::Message as _;
 
     use super::*;
+
+    fn open() -> Bytes {
+        encode(&SubscribeRequest { request: Some(Request::Open(Open::default())) })
+    }
 
     fn poll(body: &mut UpstreamBody) -> Poll<Option<Request>> {
         body.poll_next(&mut Context::from_waker(Waker::noop()))
@@ -122,7 +127,7 @@ mod tests {
     #[test]
     fn credit_goes_as_one_sum_behind_the_opening() {
         let upstream = Arc::new(Upstream::default());
-        let mut body = upstream.begin(Open::default());
+        let mut body = upstream.begin(open());
         upstream.add_credit(3);
         upstream.add_credit(4);
         assert_eq!(poll(&mut body), Poll::Ready(Some(Request::Open(Open::default()))));
@@ -133,8 +138,8 @@ mod tests {
     #[test]
     fn body_of_an_older_stream_ends() {
         let upstream = Arc::new(Upstream::default());
-        let mut old = upstream.begin(Open::default());
-        let mut new = upstream.begin(Open::default());
+        let mut old = upstream.begin(open());
+        let mut new = upstream.begin(open());
         assert_eq!(poll(&mut old), Poll::Ready(None));
         assert!(matches!(poll(&mut new), Poll::Ready(Some(Request::Open(_)))));
         upstream.close();

@@ -12,6 +12,7 @@
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use futures_core::Stream;
 use tokio::sync::watch;
@@ -22,6 +23,8 @@ use super::search::{MapStream, decode, search};
 use crate::backoff::{Backoff, random};
 use crate::sync::lock;
 use crate::transport::{Connection, Pool, Responses, within};
+
+const MAP_WAIT: Duration = Duration::from_millis(250);
 
 type Latest = Option<Arc<Topology>>;
 
@@ -58,6 +61,14 @@ impl Feed {
     pub(crate) fn subscribe(&self) -> watch::Receiver<Latest> {
         self.start(None);
         self.latest.clone()
+    }
+
+    /// Like [`Feed::subscribe`], but first waits a moment for the first map. The map only helps to choose a node, so the
+    /// caller can continue without one.
+    pub(crate) async fn first_map(&self) -> watch::Receiver<Latest> {
+        let mut map = self.subscribe();
+        let _ = tokio::time::timeout(MAP_WAIT, map.wait_for(Option::is_some)).await;
+        map
     }
 
     /// Stops receiving new maps.
@@ -161,7 +172,7 @@ impl Follower {
     fn take(&self, map: Topology) -> bool {
         let latest = self.latest.borrow().clone();
         if latest.as_ref().is_none_or(|latest| map.supersedes(latest)) {
-            self.pool.learn(&map.addresses());
+            self.pool.learn(&map);
             self.latest.send_replace(Some(Arc::new(map)));
             return true;
         }

@@ -5,6 +5,8 @@
 //! backoff time that doubles with each failure. The client still tries it last, because all other addresses may fail
 //! too.
 //!
+//! An address is *near* when its node is in the client's zone. It comes first, unless it has failed since its last answer.
+//!
 //! Only an answer to a call resets the backoff. A successful connect is not enough, because the kernel completes TCP
 //! handshakes even for a paused node.
 
@@ -34,11 +36,26 @@ struct Known {
     /// Number of failures since the last answer from this address.
     failures: u32,
     shunned_until: Option<Instant>,
+    is_near: bool,
+    /// The time limit of the latest probe of a near address.
+    probed_until: Option<Instant>,
 }
 
 impl Known {
     fn new(address: Arc<str>, is_given: bool) -> Self {
-        Self { address, is_given, is_proven: false, failures: 0, shunned_until: None }
+        Self {
+            address,
+            is_given,
+            is_proven: false,
+            failures: 0,
+            shunned_until: None,
+            is_near: false,
+            probed_until: None,
+        }
+    }
+
+    fn is_preferred(&self) -> bool {
+        self.is_near && self.failures == 0
     }
 
     fn is_shunned(&self, now: Instant) -> bool {
@@ -52,13 +69,41 @@ impl Addresses {
     }
 
     /// Adds the addresses of a new cluster map. Removes addresses of earlier maps that the new map does not list.
-    pub(super) fn learn(&mut self, listed: &[Arc<str>]) {
+    pub(super) fn learn(&mut self, listed: &[Arc<str>], near: &[&str]) {
         self.all.retain(|known| known.is_given || listed.contains(&known.address));
         for address in listed {
             if self.find(address).is_none() {
                 self.all.push(Known::new(Arc::clone(address), false));
             }
         }
+        self.all.iter_mut().for_each(|known| known.is_near = near.contains(&&*known.address));
+    }
+
+    /// Whether `address` is outside the client's zone, while an address inside is worth a try.
+    pub(super) fn has_nearer(&self, address: &str) -> bool {
+        self.all.iter().any(Known::is_preferred) && !self.is_near(address)
+    }
+
+    /// Like [`Addresses::has_nearer`], but the address inside must have answered.
+    pub(super) fn has_proven_nearer(&self, address: &str) -> bool {
+        self.all.iter().any(|known| known.is_preferred() && known.is_proven) && !self.is_near(address)
+    }
+
+    /// The near addresses to probe for a stream at `address`. Returns each address once in `limit`.
+    pub(super) fn take_probes(&mut self, address: &str, now: Instant, limit: Duration) -> Vec<Arc<str>> {
+        if self.is_near(address) || self.has_proven_nearer(address) {
+            return Vec::new();
+        }
+        let is_due = |known: &&mut Known| known.is_near && known.probed_until.is_none_or(|until| until <= now);
+        let begin = |known: &mut Known| {
+            known.probed_until = Some(now + limit);
+            Arc::clone(&known.address)
+        };
+        self.all.iter_mut().filter(is_due).map(begin).collect()
+    }
+
+    fn is_near(&self, address: &str) -> bool {
+        self.find(address).is_some_and(|known| known.is_near)
     }
 
     /// Records that a connection attempt to this address failed, or that a stream to it broke or went silent.
@@ -76,7 +121,11 @@ impl Addresses {
     /// Records that a node answered a call at this address.
     pub(super) fn handle_answer(&mut self, address: &str) {
         if let Some(known) = self.all.iter_mut().find(|known| *known.address == *address) {
-            *known = Known { is_proven: true, ..Known::new(Arc::clone(&known.address), known.is_given) };
+            *known = Known {
+                is_proven: true,
+                is_near: known.is_near,
+                ..Known::new(Arc::clone(&known.address), known.is_given)
+            };
         }
     }
 
@@ -88,6 +137,7 @@ impl Addresses {
     /// Every address, in this order:
     ///
     /// - `wanted`, unless it failed recently
+    /// - near addresses without a failure
     /// - addresses that the application gave, or that have answered before
     /// - other addresses
     /// - addresses that failed recently
@@ -104,13 +154,14 @@ impl Addresses {
         let rank = |known: &Known| {
             let is_shunned = known.is_shunned(now);
             if avoid == Some(&*known.address) {
-                return 4;
+                return 5;
             }
             match (is_shunned, known.is_given || known.is_proven) {
-                (true, _) => 3,
+                (true, _) => 4,
                 (false, _) if wanted == Some(&*known.address) => 0,
-                (false, true) => 1,
-                (false, false) => 2,
+                (false, _) if known.is_preferred() => 1,
+                (false, true) => 2,
+                (false, false) => 3,
             }
         };
         let mut keyed: Vec<(u8, u64, &Arc<str>)> =
@@ -131,7 +182,7 @@ mod tests {
     fn addresses(given: &[&str], learnt: &[&str]) -> Addresses {
         let list = |names: &[&str]| names.iter().map(|name| Arc::from(*name)).collect::<Vec<Arc<str>>>();
         let mut addresses = Addresses::new(list(given));
-        addresses.learn(&list(learnt));
+        addresses.learn(&list(learnt), &[]);
         addresses
     }
 
@@ -186,8 +237,21 @@ mod tests {
     fn learnt_addresses_are_forgotten_and_given_ones_are_not() {
         let now = Instant::now();
         let mut addresses = addresses(&["a:1"], &["b:1"]);
-        addresses.learn(&[Arc::from("c:1")]);
+        addresses.learn(&[Arc::from("c:1")], &[]);
         assert_eq!(order(&addresses, None, None, now), ["a:1", "c:1"]);
         assert!(!addresses.is_trusted("b:1", now));
+    }
+
+    #[test]
+    fn near_address_comes_first_until_it_fails_and_again_after_an_answer() {
+        let mut addresses = Addresses::new(vec!["a:1".into()]);
+        addresses.learn(&["a:1".into(), "b:1".into()], &["b:1"]);
+        assert_eq!(order(&addresses, None, None, Instant::now()), ["b:1", "a:1"]);
+        addresses.handle_failure("b:1", Instant::now());
+        let later = Instant::now() + SHUN_MAX;
+        assert_eq!(order(&addresses, None, None, later), ["a:1", "b:1"]);
+        assert_eq!([1, 2].map(|_| addresses.take_probes("a:1", later, SHUN_MAX).len()), [1, 0]);
+        addresses.handle_answer("b:1");
+        assert_eq!(["a:1", "b:1"].map(|address| addresses.has_proven_nearer(address)), [true, false]);
     }
 }

@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use http_body::{Body, Frame};
 
-/// A stream of requests. hyper polls this value when the HTTP/2 stream can take another request.
+/// A stream of requests. The connection polls this value when the HTTP/2 stream can take another request.
 pub(crate) trait Outgoing: Send + 'static {
     /// The next request, with its gRPC prefix. `None` ends the request stream.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>>;
@@ -15,25 +15,20 @@ pub(crate) trait Outgoing: Send + 'static {
 
 /// The request body of a gRPC call.
 pub(crate) enum RequestBody {
-    /// One request, with its gRPC prefix. `None` once hyper has taken it.
-    Once(Option<Bytes>),
+    /// One request, with its gRPC prefix.
+    Once(Bytes),
     /// A stream of requests, each with its gRPC prefix.
     Stream(Box<dyn Outgoing>),
 }
 
-impl Body for RequestBody {
+/// A stream of requests as an HTTP body.
+pub(super) struct Requests(pub(super) Box<dyn Outgoing>);
+
+impl Body for Requests {
     type Data = Bytes;
     type Error = Infallible;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let next = match self.get_mut() {
-            Self::Once(request) => Poll::Ready(request.take()),
-            Self::Stream(outgoing) => outgoing.poll_next(cx),
-        };
-        next.map(|chunk| chunk.map(|chunk| Ok(Frame::data(chunk))))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        matches!(self, Self::Once(None))
+        self.get_mut().0.poll_next(cx).map(|chunk| chunk.map(|chunk| Ok(Frame::data(chunk))))
     }
 }

@@ -3,15 +3,15 @@
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use broky_net::http2::Received;
+use broky_proto::HEARTBEATS_HEADER;
 use broky_proto::frame::Deframer;
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, TE};
 use http::{HeaderValue, Request, Response, StatusCode};
 use http_body::Body as _;
-use hyper::body::Incoming;
 
-use super::body::RequestBody;
-use super::connection::Lease;
+use super::kept::Lease;
 use super::status::{self, CallError};
 
 /// The methods of `broky.v1.Broker`.
@@ -22,6 +22,7 @@ pub(crate) enum Method {
     Subscribe,
     Consume,
     Topology,
+    Heartbeats,
 }
 
 impl Method {
@@ -32,35 +33,40 @@ impl Method {
             Self::Subscribe => "Subscribe",
             Self::Consume => "Consume",
             Self::Topology => "Topology",
+            Self::Heartbeats => "Heartbeats",
         }
     }
 
-    pub(super) fn request(
-        self,
-        authority: &str,
-        is_encrypted: bool,
-        body: RequestBody,
-    ) -> Result<Request<RequestBody>, CallError> {
+    pub(super) fn request(self, authority: &str, is_encrypted: bool) -> Result<Request<()>, CallError> {
         let scheme = if is_encrypted { "https" } else { "http" };
         Request::post(format!("{scheme}://{authority}/broky.v1.Broker/{}", self.name()))
             .header(CONTENT_TYPE, HeaderValue::from_static("application/grpc"))
             .header(TE, HeaderValue::from_static("trailers"))
-            .body(body)
+            .body(())
             .map_err(|error| CallError::Invalid(format!("address {authority}: {error}")))
     }
 }
 
 /// The messages of a response. Dropping this value resets the HTTP/2 stream.
 pub(crate) struct Responses {
-    body: Incoming,
+    body: Received,
     deframer: Deframer,
     is_ended: bool,
-    _lease: Lease,
+    /// Whether the heartbeats of the connection show life for this call.
+    pub(crate) is_covered: bool,
+    /// The bytes that have arrived, including those of an incomplete message.
+    pub(crate) received_bytes: u64,
+    /// `None` for the heartbeats of the connection, which must not keep the connection open.
+    _lease: Option<Lease>,
 }
 
 impl Responses {
     /// Accepts a response if its headers show gRPC and no error status.
-    pub(super) fn new(response: Response<Incoming>, message_bytes_max: usize, lease: Lease) -> Result<Self, CallError> {
+    pub(super) fn new(
+        response: Response<Received>,
+        message_bytes_max: usize,
+        lease: Option<Lease>,
+    ) -> Result<Self, CallError> {
         if response.status() != StatusCode::OK {
             return Err(CallError::Invalid(format!("HTTP status {}", response.status())));
         }
@@ -69,7 +75,15 @@ impl Responses {
             return Err(CallError::Invalid(format!("content-type {kind:?}")));
         }
         let is_ended = status::from_headers(response.headers()).transpose()?.is_some();
-        Ok(Self { body: response.into_body(), deframer: Deframer::new(message_bytes_max), is_ended, _lease: lease })
+        let is_covered = response.headers().contains_key(HEARTBEATS_HEADER);
+        Ok(Self {
+            body: response.into_body(),
+            deframer: Deframer::new(message_bytes_max),
+            is_ended,
+            is_covered,
+            received_bytes: 0,
+            _lease: lease,
+        })
     }
 
     /// The next message, without its gRPC prefix. `None` after the call ended with success.
@@ -85,13 +99,16 @@ impl Responses {
             }
             match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => match frame.into_data() {
-                    Ok(chunk) => self.deframer.push(chunk),
+                    Ok(chunk) => {
+                        self.received_bytes += chunk.len() as u64;
+                        self.deframer.push(chunk);
+                    }
                     Err(frame) => {
                         let trailers = frame.into_trailers().unwrap_or_default();
                         self.end(status::from_headers(&trailers))?;
                     }
                 },
-                Some(Err(error)) => return Poll::Ready(Some(Err(error.into()))),
+                Some(Err(error)) => return Poll::Ready(Some(Err(CallError::Connection(error.to_string())))),
                 None => self.end(None)?,
             }
         }

@@ -2,27 +2,37 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use broky_net::http2::{Caller, KeepAlive, Window, WindowBudget, connect, send_body};
 use broky_net::tls::{Alert, ClientTls, Stream};
 use broky_net::token::TokenFile;
+use broky_proto::HEARTBEATS_HEADER;
+use broky_proto::frame::encode;
+use broky_proto::v1::HeartbeatsRequest;
+use bytes::Bytes;
 use http::HeaderValue;
 use http::header::AUTHORIZATION;
-use hyper::client::conn::http2::{self, SendRequest};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use thiserror::Error;
 use tokio::net::TcpStream;
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
 
-use super::body::RequestBody;
+use super::body::{RequestBody, Requests};
 use super::call::{Method, Responses};
-use super::status::{CallError, with_causes};
+use super::kept::{Lease, STREAMS_MAX, Streams};
+use super::life::Life;
+use super::status::CallError;
+use crate::backoff::random;
 
 /// Largest DATA frame that the client accepts. A whole delivery fits into one frame, so the client need not copy its
 /// parts together.
 const FRAME_BYTES_MAX: u32 = 1 << 20;
 /// Largest gRPC message that the client accepts from a node. Deliveries and cluster maps are far smaller.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
+/// The window of a stream, until it grows.
+const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 /// The largest flow-control window that HTTP/2 allows.
 const WINDOW_BYTES_MAX: u32 = (1 << 31) - 1;
 /// Minimum flow-control window of a connection.
@@ -150,10 +160,13 @@ pub(crate) struct Settings {
     pub(crate) tls: Option<ClientTls>,
     pub(crate) token: Option<Token>,
     pub(crate) connect_timeout: Duration,
-    pub(crate) stream_window_bytes: u32,
-    pub(crate) streams_per_connection: usize,
-    pub(crate) keep_alive_interval: Duration,
-    pub(crate) keep_alive_timeout: Duration,
+    /// With `None`, the window follows the link.
+    pub(crate) stream_window_bytes: Option<u32>,
+    /// With `None`, the number grows with the number of connections.
+    pub(crate) streams_per_connection: Option<usize>,
+    pub(crate) keep_alive: KeepAlive,
+    /// The zone in which the client prefers to read.
+    pub(crate) zone: Option<String>,
 }
 
 /// A connection. A clone is another handle to the same connection. The connection closes when the last handle and the
@@ -161,59 +174,44 @@ pub(crate) struct Settings {
 #[derive(Clone)]
 pub(crate) struct Connection {
     address: Arc<str>,
-    sender: SendRequest<RequestBody>,
+    caller: Caller<Bytes>,
     is_encrypted: bool,
     token: Option<Token>,
     /// The header for all calls on this connection. A node closes a connection when a token of its calls is removed.
     /// The client then opens the streams again, on a connection with the present token.
     authorization: Option<HeaderValue>,
     alert: Alert,
-    state: Arc<State>,
+    /// The random value of [`HEARTBEATS_HEADER`].
+    id: HeaderValue,
+    life: Arc<Life>,
+    streams: Arc<Streams>,
+    is_suspect: Arc<AtomicBool>,
 }
 
-#[derive(Default)]
-struct State {
-    /// Number of open streams that carry messages. Each of them holds a [`Lease`].
-    leases: AtomicUsize,
-    /// Number of open streams that carry the cluster map. These streams carry little data, so they do not count against
-    /// `streams_per_connection`.
-    map_leases: AtomicUsize,
-    is_suspect: AtomicBool,
-}
-
-/// Reserves room for one stream on a connection. Dropping this value frees the room.
-pub(crate) struct Lease {
-    state: Arc<State>,
-    is_for_map: bool,
-}
-
-impl Lease {
-    fn new(state: &Arc<State>, is_for_map: bool) -> Self {
-        let lease = Self { state: Arc::clone(state), is_for_map };
-        lease.count().fetch_add(1, Ordering::Relaxed);
-        lease
-    }
-
-    fn count(&self) -> &AtomicUsize {
-        if self.is_for_map { &self.state.map_leases } else { &self.state.leases }
-    }
-}
-
-impl Drop for Lease {
-    fn drop(&mut self) {
-        self.count().fetch_sub(1, Ordering::Relaxed);
+impl Settings {
+    /// The window of each stream, and that of the connection. The latter must be at least the sum of the former.
+    /// Otherwise unread streams could fill it, and block the other streams.
+    fn windows(&self) -> (Window, u32) {
+        // The heartbeats are one more stream.
+        let streams = u32::try_from(self.streams_per_connection.unwrap_or(STREAMS_MAX) + 1).unwrap_or(u32::MAX);
+        let window = match self.stream_window_bytes {
+            Some(bytes) => Window::fixed(bytes.min(WINDOW_BYTES_MAX / streams)),
+            None => Window::growing(STREAM_WINDOW_BYTES, WindowBudget::new(usize::MAX)),
+        };
+        let total = window.bytes_max().saturating_mul(streams).clamp(CONNECTION_WINDOW_BYTES_MIN, WINDOW_BYTES_MAX);
+        (window, total)
     }
 }
 
 impl Connection {
     /// Connects to `address`, `host:port`, within the timeout.
-    pub(crate) async fn dial(address: &Arc<str>, settings: &Settings) -> Result<Self, String> {
+    pub(super) async fn dial(address: &Arc<str>, settings: &Settings, streams: Arc<Streams>) -> Result<Self, String> {
         let limit = settings.connect_timeout;
-        let dialed = tokio::time::timeout(limit, Self::dial_unbounded(address, settings)).await;
+        let dialed = tokio::time::timeout(limit, Self::dial_unbounded(address, settings, streams)).await;
         dialed.map_err(|_| format!("no connection within {limit:?}"))?
     }
 
-    async fn dial_unbounded(address: &Arc<str>, settings: &Settings) -> Result<Self, String> {
+    async fn dial_unbounded(address: &Arc<str>, settings: &Settings, streams: Arc<Streams>) -> Result<Self, String> {
         let socket = TcpStream::connect(&**address).await.map_err(|error| error.to_string())?;
         socket.set_nodelay(true).map_err(|error| error.to_string())?;
         let stream = match &settings.tls {
@@ -221,33 +219,51 @@ impl Connection {
             None => Stream::Plain(socket),
         };
         let is_encrypted = stream.is_encrypted();
-        let streams = u32::try_from(settings.streams_per_connection).unwrap_or(u32::MAX);
-        // The connection's flow-control window must be at least the sum of its streams' windows. Otherwise unread
-        // streams could fill it and block the other streams.
-        let stream_window = settings.stream_window_bytes.min(WINDOW_BYTES_MAX / streams.max(1));
-        let window = stream_window.saturating_mul(streams);
-        let window = window.clamp(CONNECTION_WINDOW_BYTES_MIN, WINDOW_BYTES_MAX);
+        let (window, connection_window_bytes) = settings.windows();
         let alert = Alert::default();
-        let (sender, connection) = http2::Builder::new(TokioExecutor::new())
-            .timer(TokioTimer::new())
-            .initial_stream_window_size(stream_window)
-            .initial_connection_window_size(window)
-            .max_frame_size(FRAME_BYTES_MAX)
-            .keep_alive_interval(settings.keep_alive_interval)
-            .keep_alive_timeout(settings.keep_alive_timeout)
-            .handshake(TokioIo::new(alert.watch(stream)))
+        let mut builder = h2::client::Builder::new();
+        builder.initial_connection_window_size(connection_window_bytes).max_frame_size(FRAME_BYTES_MAX);
+        let (caller, running) = connect(builder, alert.watch(stream), window, settings.keep_alive)
             .await
-            .map_err(|error| alert.text().unwrap_or_else(|| super::status::with_causes(&error)))?;
-        let address = Arc::clone(address);
-        let peer = Arc::clone(&address);
+            .map_err(|error| alert.text().unwrap_or_else(|| error.to_string()))?;
+        let peer = Arc::clone(address);
         tokio::spawn(async move {
-            if let Err(error) = connection.await {
-                tracing::debug!(peer = &*peer, error = %with_causes(&error), "connection ended");
+            if let Err(error) = running.await {
+                tracing::debug!(peer = &*peer, %error, "connection ended");
             }
         });
-        let token = settings.token.clone();
-        let authorization = token.as_ref().and_then(Token::header);
-        Ok(Self { address, sender, is_encrypted, token, authorization, alert, state: Arc::default() })
+        let connection = Self {
+            address: Arc::clone(address),
+            life: Arc::new(Life::new(caller.traffic().clone())),
+            caller,
+            is_encrypted,
+            token: settings.token.clone(),
+            authorization: settings.token.as_ref().and_then(Token::header),
+            alert,
+            id: random().into(),
+            streams,
+            is_suspect: Arc::default(),
+        };
+        connection.ask_for_heartbeats();
+        Ok(connection)
+    }
+
+    /// This must be the first call, because the heartbeats cover only later ones.
+    fn ask_for_heartbeats(&self) {
+        let heartbeats = self.begin(Method::Heartbeats, RequestBody::Once(encode(&HeartbeatsRequest {})), None);
+        let (in_use, unused) = oneshot::channel();
+        self.streams.heartbeats.get_or_init(|| in_use);
+        let life = Arc::clone(&self.life);
+        tokio::spawn(async move {
+            tokio::select! {
+                () = life.listen(heartbeats) => {}
+                _ = unused => {}
+            }
+        });
+    }
+
+    pub(crate) fn life(&self) -> &Arc<Life> {
+        &self.life
     }
 
     pub(crate) fn address(&self) -> &Arc<str> {
@@ -256,33 +272,28 @@ impl Connection {
 
     /// Whether new streams may use the connection. They avoid one with a replaced token, because it will be closed.
     pub(crate) fn is_usable(&self) -> bool {
-        !self.sender.is_closed()
-            && !self.state.is_suspect.load(Ordering::Relaxed)
+        !self.caller.is_closed()
+            && !self.is_suspect.load(Ordering::Relaxed)
             && self.token.as_ref().and_then(Token::header) == self.authorization
     }
 
     /// Keeps new streams off the connection, because a stream on it broke or went silent.
     pub(crate) fn suspect(&self) {
-        self.state.is_suspect.store(true, Ordering::Relaxed);
+        self.is_suspect.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn leases(&self) -> usize {
-        self.state.leases.load(Ordering::Relaxed)
-    }
-
-    /// Whether no stream uses the connection.
-    pub(super) fn is_free(&self) -> bool {
-        self.leases() == 0 && self.state.map_leases.load(Ordering::Relaxed) == 0
+    pub(super) fn streams(&self) -> &Arc<Streams> {
+        &self.streams
     }
 
     /// Reserves room for one stream that carries messages.
     pub(crate) fn lease(&self) -> Lease {
-        Lease::new(&self.state, false)
+        Lease::new(&self.streams, false)
     }
 
     /// Reserves room for one stream that carries the cluster map.
     pub(crate) fn map_lease(&self) -> Lease {
-        Lease::new(&self.state, true)
+        Lease::new(&self.streams, true)
     }
 
     /// Starts a call. The body is sent from now on, even while the returned future is not polled. Dropping the future
@@ -293,19 +304,40 @@ impl Connection {
         body: RequestBody,
         lease: Lease,
     ) -> impl Future<Output = Result<Responses, CallError>> + Send + use<> {
-        let mut sender = self.sender.clone();
-        let response = method.request(&self.address, self.is_encrypted, body).map(|mut request| {
+        self.begin(method, body, Some(lease))
+    }
+
+    fn begin(
+        &self,
+        method: Method,
+        body: RequestBody,
+        lease: Option<Lease>,
+    ) -> impl Future<Output = Result<Responses, CallError>> + Send + use<> {
+        let alert = self.alert.clone();
+        let broken = move |error: h2::Error| CallError::Connection(alert.text().unwrap_or_else(|| error.to_string()));
+        let mut sending = JoinSet::new();
+        let response = method.request(&self.address, self.is_encrypted).and_then(|mut request| {
+            request.headers_mut().insert(HEARTBEATS_HEADER, self.id.clone());
             if let Some(header) = &self.authorization {
                 request.headers_mut().insert(AUTHORIZATION, header.clone());
             }
-            sender.send_request(request)
+            let (response, mut stream) = self.caller.call(request).map_err(&broken)?;
+            match body {
+                // The response reports a broken stream.
+                RequestBody::Once(request) => drop(stream.send_data(request, true)),
+                RequestBody::Stream(requests) => drop(sending.spawn(send_body(Requests(requests), stream))),
+            }
+            Ok(response)
         });
-        let alert = self.alert.clone();
+        let life = Arc::clone(&self.life);
         async move {
-            let response = response?.await.map_err(|error| {
-                CallError::Connection(alert.text().unwrap_or_else(|| super::status::with_causes(&error)))
-            })?;
-            Responses::new(response, MESSAGE_BYTES_MAX, lease)
+            let responses = Responses::new(response?.await.map_err(broken)?, MESSAGE_BYTES_MAX, lease)?;
+            // The body outlives the responses, so that the last requests of a stream reach the node.
+            sending.detach_all();
+            if !responses.is_covered && !matches!(method, Method::Push | Method::Heartbeats) {
+                life.note_uncovered();
+            }
+            Ok(responses)
         }
     }
 }

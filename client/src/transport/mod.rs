@@ -1,12 +1,11 @@
-//! HTTP/2 connections and gRPC calls on them, built directly on hyper.
+//! HTTP/2 connections and gRPC calls on them, built on [`broky_net::http2`].
 //!
 //! A gRPC library decodes every message and copies every body. Here a request body is a series of `Bytes` that already
 //! carry gRPC's prefix ([`RequestBody`]). A response body is split into messages in place ([`Responses`]). So batches
 //! and deliveries pass through without a copy.
 //!
-//! This code relies on the following behaviour, as found in the sources of hyper 1.12 and h2 0.4.20:
-//! - hyper polls a request body for the next chunk once it has passed the previous chunk to h2. While the stream has no
-//!   send capacity, hyper holds at most one chunk. h2 gets each chunk whole, and sends it as the windows allow.
+//! This code relies on the following behaviour, as found in the sources of h2 0.4.20:
+//! - h2 takes each chunk of a request body whole, and sends it as the windows allow.
 //! - h2 sends a chunk as DATA frames of at most the *peer's* `SETTINGS_MAX_FRAME_SIZE`. It returns received frames one
 //!   by one. So the frame size that the client announces decides whether a delivery arrives in one piece.
 //! - Reading a chunk of a response body returns its flow-control window at once. Unread data stays in the windows, so a
@@ -20,6 +19,8 @@ mod addresses;
 mod body;
 mod call;
 mod connection;
+mod kept;
+mod life;
 mod pool;
 mod probe;
 mod status;
@@ -27,7 +28,9 @@ mod status;
 pub(crate) use body::{Outgoing, RequestBody};
 pub(crate) use call::{Method, Responses};
 pub use connection::{Attempt, ConnectError, InvalidToken};
-pub(crate) use connection::{Connection, Lease, Settings, Token};
+pub(crate) use connection::{Connection, Settings, Token};
+pub(crate) use kept::Lease;
+pub(crate) use life::Life;
 pub(crate) use pool::{Dialing, Pool, first_success};
 pub(crate) use probe::ask_topology;
 pub use status::CallError;

@@ -5,7 +5,7 @@
 //! for a moment, the client also tries the next address. So it does not wait for the connect timeout of an address that
 //! drops packets.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Once};
 use std::time::Duration;
 
 use tokio::sync::{Notify, broadcast};
@@ -13,10 +13,12 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::addresses::Addresses;
-use super::connection::{Attempt, ConnectError, Connection, Lease, Settings};
+use super::connection::{Attempt, ConnectError, Connection, Settings};
+use super::kept::{Kept, Lease};
 use super::status::CallError;
 use crate::backoff::random;
 use crate::sync::lock;
+use crate::topology::Topology;
 
 /// The intended use of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -32,26 +34,14 @@ pub(crate) struct Pool {
     addresses: Mutex<Addresses>,
     settings: Settings,
     kept: Mutex<Kept>,
-    /// Locked while a shared connection is opened. Concurrent callers wait for that connection, and do not open their
-    /// own.
-    dialing: tokio::sync::Mutex<()>,
+    /// Warns that no node has the zone of the client.
+    unknown_zone: Once,
     /// Wakes tasks when any address fails. Each woken task then checks whether its own address has failed.
     failed: Notify,
     /// Announces the address of a node that is late with its answer to a push.
     silent: broadcast::Sender<Arc<str>>,
 }
 
-/// Open connections that later streams may use.
-#[derive(Default)]
-struct Kept {
-    connections: Vec<Connection>,
-    /// Whether the client is closed. Then a connection attempt that is still running must not add its connection.
-    is_closed: bool,
-}
-
-/// How long a task waits while another task opens a shared connection. After this time, the waiting task opens its own
-/// connection. Without this limit, an address that drops packets would block all tasks until the connect timeout.
-const DIALING_WAIT: Duration = Duration::from_millis(100);
 /// How long an attempt to connect runs before the client also tries the next address.
 const STAGGER: Duration = Duration::from_millis(250);
 /// Capacity of the channel `Pool::silent`, which announces nodes that are late to answer a push. Each receiver watches
@@ -85,7 +75,7 @@ impl Pool {
             addresses: Mutex::new(Addresses::new(addresses)),
             settings,
             kept: Mutex::default(),
-            dialing: tokio::sync::Mutex::new(()),
+            unknown_zone: Once::new(),
             failed: Notify::new(),
             silent: broadcast::Sender::new(SILENCES_MAX),
         }
@@ -100,36 +90,32 @@ impl Pool {
         avoid: Option<&str>,
     ) -> Result<(Connection, Lease), ConnectError> {
         let fits = |address: &str| {
-            avoid != Some(address) && wanted.is_none_or(|wanted| wanted == address) && self.is_trusted(address)
+            let is_wanted = wanted.map_or_else(|| !lock(&self.addresses).has_nearer(address), |it| it == address);
+            avoid != Some(address) && is_wanted && self.is_trusted(address)
         };
         if lock(&self.kept).is_closed {
             return Err(ConnectError::Closed);
         }
-        if let Some(found) = self.find(dialing, fits) {
-            return Ok(found);
-        }
-        let _turn = match dialing {
-            Dialing::Dedicated => None,
-            Dialing::Shared => tokio::time::timeout(DIALING_WAIT, self.dialing.lock()).await.ok(),
+        let open = match dialing {
+            Dialing::Dedicated => lock(&self.kept).take_free(fits),
+            Dialing::Shared => lock(&self.kept).share(&self.settings, fits),
         };
-        if let Some(found) = self.find(dialing, fits) {
-            return Ok(found);
+        if let Some(open) = open {
+            return Ok(open);
         }
         // `avoid` must not wait until the other attempts have timed out. It can be a load balancer, and the only address
         // that works while DNS still has the old addresses of restarted nodes.
-        let (last, mut addresses): (Vec<_>, Vec<_>) =
-            self.order(wanted, avoid).into_iter().partition(|address| avoid == Some(&**address));
-        addresses.extend(last);
+        let addresses = self.order(wanted, avoid);
         let attempt = |address: Arc<str>| {
-            let open = self.find(dialing, |open| avoid == Some(open) && *open == *address);
+            let (dial, lease) = match dialing {
+                Dialing::Dedicated => Kept::default().reserve(&self.settings, &address),
+                Dialing::Shared => lock(&self.kept).reserve(&self.settings, &address),
+            };
             let settings = self.settings.clone();
             async move {
-                match open {
-                    Some((connection, lease)) => Ok((connection, Some(lease))),
-                    None => match Connection::dial(&address, &settings).await {
-                        Ok(connection) => Ok((connection, None)),
-                        Err(error) => Err(Attempt { address: address.to_string(), error }),
-                    },
+                match dial.connection(&settings).await {
+                    Ok(connection) => Ok((connection, lease)),
+                    Err(error) => Err(Attempt { address: address.to_string(), error }),
                 }
             }
         };
@@ -138,17 +124,28 @@ impl Pool {
             self.handle_failure(&attempt.address);
             attempts.push(attempt);
         };
-        match first_success(addresses, attempt, handle_error).await {
-            Some((connection, Some(lease))) => Ok((connection, lease)),
-            Some((connection, None)) => {
-                let lease = connection.lease();
-                if dialing == Dialing::Shared {
-                    self.keep(&connection);
-                }
-                Ok((connection, lease))
-            }
-            None => Err(ConnectError::Unreachable { attempts }),
+        let found = first_success(addresses.clone(), attempt, handle_error).await;
+        let (connection, lease) = found.ok_or(ConnectError::Unreachable { attempts })?;
+        // The overtaken attempts have ended without a result. Each later call would wait for the near addresses again.
+        if lock(&self.addresses).has_nearer(connection.address()) {
+            addresses.iter().take_while(|it| *it != connection.address()).for_each(|it| self.handle_failure(it));
         }
+        Ok((connection, lease))
+    }
+
+    /// Whether the client names a zone.
+    pub(crate) fn has_zone(&self) -> bool {
+        self.settings.zone.is_some()
+    }
+
+    /// Whether a stream at `address` should move into the client's zone. Probes the nodes there in the background.
+    pub(crate) fn should_leave(self: &Arc<Self>, address: &str) -> bool {
+        let mut addresses = lock(&self.addresses);
+        for near in addresses.take_probes(address, Instant::now(), self.connect_timeout()) {
+            let pool = Arc::clone(self);
+            tokio::spawn(async move { pool.probe(&near).await.is_ok() });
+        }
+        addresses.has_proven_nearer(address)
     }
 
     /// How long the client waits for one address to answer.
@@ -158,40 +155,17 @@ impl Pool {
 
     /// Drops every connection, and keeps no new ones. A connection closes when its last stream ends.
     pub(crate) fn close(&self) {
-        let mut kept = lock(&self.kept);
-        kept.is_closed = true;
-        kept.connections.clear();
+        lock(&self.kept).close();
     }
 
     /// Keeps a shared connection for later streams.
     pub(crate) fn keep(&self, connection: &Connection) {
-        let mut kept = lock(&self.kept);
-        if !kept.is_closed {
-            kept.connections.push(connection.clone());
-        }
-    }
-
-    fn find(&self, dialing: Dialing, fits: impl Fn(&str) -> bool) -> Option<(Connection, Lease)> {
-        let connections = &mut lock(&self.kept).connections;
-        connections.retain(Connection::is_usable);
-        let has_room = |connection: &Connection| match dialing {
-            Dialing::Dedicated => connection.is_free(),
-            Dialing::Shared => connection.leases() < self.settings.streams_per_connection,
-        };
-        let at = connections.iter().position(|connection| has_room(connection) && fits(connection.address()))?;
-        match dialing {
-            Dialing::Dedicated => {
-                let connection = connections.swap_remove(at);
-                let lease = connection.lease();
-                Some((connection, lease))
-            }
-            Dialing::Shared => connections.get(at).map(|connection| (connection.clone(), connection.lease())),
-        }
+        lock(&self.kept).keep(connection);
     }
 
     /// Opens a new connection to this address.
     pub(crate) async fn dial(&self, address: &Arc<str>) -> Result<Connection, String> {
-        Connection::dial(address, &self.settings).await.inspect_err(|_| self.handle_failure(address))
+        Connection::dial(address, &self.settings, Arc::default()).await.inspect_err(|_| self.handle_failure(address))
     }
 
     /// Every known address, in the order to try them.
@@ -202,10 +176,7 @@ impl Pool {
     /// Returns every address like [`order`](Self::order), but addresses with a shared connection come first.
     pub(crate) fn order_shared(&self, avoid: Option<&str>) -> Vec<Arc<str>> {
         let addresses = self.order(None, avoid);
-        let is_connected = |address: &str| {
-            let leads_there = |connection: &Connection| connection.is_usable() && **connection.address() == *address;
-            lock(&self.kept).connections.iter().any(leads_there)
-        };
+        let is_connected = |address: &str| lock(&self.kept).open_at(address).is_some();
         let is_preferred =
             |address: &Arc<str>| avoid != Some(&**address) && self.is_trusted(address) && is_connected(address);
         let (mut ordered, others): (Vec<_>, Vec<_>) = addresses.into_iter().partition(is_preferred);
@@ -216,14 +187,19 @@ impl Pool {
     /// Finds an open shared connection to this address, for receiving cluster maps. The [`Lease`] reserves one stream
     /// for the maps.
     pub(crate) fn shared_at(&self, address: &str) -> Option<(Connection, Lease)> {
-        let kept = lock(&self.kept);
-        let mut usable = kept.connections.iter().filter(|connection| connection.is_usable());
-        usable.find(|connection| **connection.address() == *address).map(|found| (found.clone(), found.map_lease()))
+        lock(&self.kept).open_at(address).map(|found| (found.clone(), found.map_lease()))
     }
 
     /// Adds the addresses that a new cluster map lists.
-    pub(crate) fn learn(&self, addresses: &[Arc<str>]) {
-        lock(&self.addresses).learn(addresses);
+    pub(crate) fn learn(&self, map: &Topology) {
+        let zone = self.settings.zone.as_deref();
+        let near = map.nodes.iter().filter(|node| Some(node.zone.as_str()) == zone);
+        let near: Vec<&str> = near.map(|node| node.address.as_str()).collect();
+        if zone.is_some() && near.is_empty() {
+            self.unknown_zone
+                .call_once(|| tracing::warn!(zone, "no node is in the zone of this client: it reads from any node"));
+        }
+        lock(&self.addresses).learn(&map.addresses(), &near);
     }
 
     /// Whether an address is known and has not failed recently.
@@ -317,10 +293,13 @@ mod tests {
             tls: None,
             token: None,
             connect_timeout: Duration::from_secs(1),
-            stream_window_bytes: 1 << 16,
-            streams_per_connection: 1,
-            keep_alive_interval: Duration::from_secs(1),
-            keep_alive_timeout: Duration::from_secs(1),
+            stream_window_bytes: None,
+            streams_per_connection: None,
+            keep_alive: broky_net::http2::KeepAlive {
+                interval: Duration::from_secs(60),
+                timeout: Duration::from_secs(60),
+            },
+            zone: None,
         };
         Pool::new(Vec::new(), settings)
     }
@@ -354,6 +333,18 @@ mod tests {
         let connecting = pool.connection(Dialing::Shared, None, Some(&service));
         let (connection, _) = tokio::time::timeout(Duration::from_secs(20), connecting).await.unwrap().ok().unwrap();
         assert_eq!(*connection.address(), service);
+    }
+
+    #[tokio::test]
+    async fn streams_that_connect_at_once_share_few_connections() {
+        let node = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let settings = Settings { connect_timeout: Duration::from_secs(60), ..empty_pool().settings };
+        let pool = Arc::new(Pool::new(vec![node.local_addr().unwrap().to_string().into()], settings));
+        let connect =
+            |pool: Arc<Pool>| async move { pool.connection(Dialing::Shared, Some("gone:1"), None).await.ok() };
+        let streams = std::iter::repeat_n(pool, 400).map(connect).collect::<JoinSet<_>>().join_all().await;
+        let connections = streams.iter().map(|stream| Arc::as_ptr(stream.as_ref().unwrap().0.streams()));
+        assert_eq!(connections.collect::<std::collections::BTreeSet<_>>().len(), 20);
     }
 
     #[tokio::test]

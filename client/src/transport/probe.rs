@@ -10,13 +10,14 @@ use broky_proto::v1::{ErrorCode, TopologyRequest};
 
 use super::body::RequestBody;
 use super::call::{Method, Responses};
-use super::connection::{Connection, Lease};
+use super::connection::Connection;
+use super::kept::Lease;
 use super::pool::Pool;
 use super::status::CallError;
 
 /// Opens a stream on which the node sends its current cluster map, then each newer one.
 pub(crate) async fn ask_topology(connection: &Connection, place: Lease) -> Result<Responses, CallError> {
-    let request = RequestBody::Once(Some(encode(&TopologyRequest {})));
+    let request = RequestBody::Once(encode(&TopologyRequest {}));
     connection.call(Method::Topology, request, place).await
 }
 

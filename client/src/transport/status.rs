@@ -91,7 +91,7 @@ pub(crate) async fn within<T>(
     tokio::time::timeout(limit, call).await.unwrap_or(Err(CallError::TimedOut(limit)))
 }
 
-/// Formats an error and its causes on one line. hyper's own text alone ("http2 error") says little.
+/// Formats an error and its causes on one line.
 pub(super) fn with_causes(error: &dyn std::error::Error) -> String {
     let chain = std::iter::successors(Some(error), |&error| error.source());
     chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")

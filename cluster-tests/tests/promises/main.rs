@@ -15,6 +15,7 @@ mod groups;
 mod http_api;
 mod interest;
 mod limits;
+mod links;
 mod order;
 mod restart;
 mod resume;

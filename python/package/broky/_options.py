@@ -29,6 +29,8 @@ class ConnectOptions(TypedDict, total=False):
     """The file with the token. The client reads it again when it changes. Default: `BROKY_TOKEN_FILE`."""
     lazy: bool | None
     """Connect at the first use, so that the program can start before the cluster."""
+    zone: str | None
+    """The zone of this program. Subscriptions read from a node in that zone while one answers."""
     connect_timeout: Seconds | None
     """How long to wait for an address, and for a new subscription or membership. Default 5."""
     backoff: tuple[Seconds, Seconds] | None
@@ -36,9 +38,9 @@ class ConnectOptions(TypedDict, total=False):
     keep_alive: tuple[Seconds, Seconds] | None
     """The silence after which the client pings a node, and how long it waits for the answer. Default (10, 5)."""
     stream_window_bytes: int | None
-    """The bytes that a node may send ahead of each subscription. Default 2 MiB."""
+    """The bytes that a node may send ahead of each subscription. Default 2 MiB, and more on a distant link."""
     streams_per_connection: int | None
-    """The number of subscriptions that share a connection. Default 8."""
+    """The number of subscriptions that share a connection. Default 8, and more with many connections."""
 
 
 class RequestOptions(TypedDict, total=False):

@@ -289,7 +289,13 @@ impl Router {
 
     /// The address of the node that a lane should connect to. `None` allows any node.
     pub(crate) fn target(&self, slot: Slot) -> Option<Arc<str>> {
-        self.lane(slot).target.clone().filter(|_| self.routes.is_some())
+        let destinations = &self.routes.as_ref()?.destinations;
+        let leads = |address: &&Arc<str>| destinations.iter().any(|destination| destination.address == **address);
+        let lane = self.lane(slot);
+        let target = lane.target.as_ref()?;
+        // A node that has lost all its vbuckets would only forward the messages, and it may be too slow for that.
+        let leader = [target].into_iter().chain(&lane.connected).find(leads).cloned();
+        leader.or_else(|| self.way_out(slot, target, 0)).or_else(|| lane.target.clone())
     }
 
     /// Picks another node for a lane after its stream to the address `avoid` has failed. The candidates are the leaders
@@ -306,11 +312,11 @@ impl Router {
         leaders.get(at).map(|address| Arc::clone(address))
     }
 
-    /// Whether a lane is connected to a node that leads no vbucket in the newest cluster map.
-    pub(crate) fn is_deserted(&self, slot: Slot) -> bool {
-        let (Some(routes), Some(connected)) = (&self.routes, &self.lane(slot).connected) else { return false };
-        !routes.destinations.is_empty()
-            && !routes.destinations.iter().any(|destination| destination.address == *connected)
+    /// Whether a lane is connected to the address of a leader. `None` without a stream, or without known leaders.
+    pub(crate) fn is_at_leader(&self, slot: Slot) -> Option<bool> {
+        let routes = self.routes.as_ref().filter(|routes| !routes.destinations.is_empty())?;
+        let connected = self.lane(slot).connected.as_ref()?;
+        Some(routes.destinations.iter().any(|destination| destination.address == *connected))
     }
 
     /// Sends every open batch at the next opportunity. Returns the end position of each lane (stream to a node). All

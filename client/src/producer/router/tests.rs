@@ -433,3 +433,14 @@ fn new_lane_of_a_vbucket_uses_a_higher_epoch_than_the_old_lane() {
     assert_eq!(bench.push(1), b);
     assert_eq!(epoch_of(&mut bench, b), 4, "above that of a lane that is gone");
 }
+
+#[test]
+fn lane_does_not_return_to_a_node_that_leads_nothing() {
+    let mut bench = Bench::new();
+    bench.map("aabc");
+    let lane = bench.push(3);
+    bench.connect(lane, "b");
+    assert_eq!(bench.target(lane).as_deref(), Some("c"));
+    bench.map_of(&["a", "b", "c"], "aabb");
+    assert_eq!(bench.target(lane).as_deref(), Some("b"));
+}
