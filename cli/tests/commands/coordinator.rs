@@ -113,8 +113,9 @@ async fn death_of_the_node_of_a_member_uses_no_attempt() {
     let mut member = Member::join(address(&cluster, relay), strict(1)).await;
     push(address(&cluster, leader), 0..1);
     member.receive(1).await;
+    let coordinator = address(&cluster, leader);
     cluster.kill(relay);
-    let mut next = join_again(address(&cluster, leader), strict(2)).await;
+    let mut next = join_again(coordinator, strict(2)).await;
     assert_eq!(payloads(&next.receive(1).await), [0]);
 }
 
