@@ -98,10 +98,11 @@ TABLE = [
           needs=("clippy",), tools=("linux", "root", "docker", "faketime"), locks="debug", variables=DEBUG),
     Stage("ipv6", GATE, WAITS, "the test that needs IPv6", "cargo test --workspace --test commands -- --ignored ipv6",
           needs=("clippy",), tools=("linux", "ipv6"), locks="debug", variables=DEBUG),
-    Stage("chaos", GATE, STRAINS, "nine chaos scenarios of 15 seconds", f"""
+    Stage("chaos", GATE, STRAINS, "twelve chaos scenarios of 15 seconds", f"""
           {SHORT_CHAOS} --tls --scenario bounce
           {SHORT_CHAOS} --scenario pause --scenario overlap --scenario total --scenario replace
           {SHORT_CHAOS} --scenario backlog --scenario changes
+          {SHORT_CHAOS} --scenario zone --scenario saturated --scenario cut-link
           {SHORT_CHAOS} --workers 1,4,16 --scenario churn
           {SHORT_CHAOS} --workers 1 --scenario partition""", needs=("clippy", "build-release"), tools=("linux",)),
     Stage("accept", GATE, STRAINS, "the promises of one node, with 1 GiB", f"scripts/check/accept --quick --binary {BROKY}",
@@ -184,6 +185,9 @@ TABLE = [
           needs=("build-release",), tools=("linux",)),
     Stage("crowd", LONG, MEASURES, "10,000 idle groups: their memory, their failover, and their cost for other pushes",
           f"scripts/check/crowd --binary {BROKY}", needs=("build-release",), tools=("linux",)),
+    Stage("networks", LONG, MEASURES, "lost zones, and slow, distant, saturated and cut links, with real TCP",
+          f"scripts/check/networks --binary {BROKY}; scripts/check/links --binary {BROKY} --wheel {WHEEL}/*.whl",
+          needs=("build-release", "build-released", "build-wheel"), tools=("linux", "root", "iproute")),
     Stage("kubernetes", LONG, STRAINS, "the Helm chart on a real Kubernetes, under load",
           f"scripts/check/kubernetes --binary {BROKY}", needs=("build-release",), tools=("linux", "root", "kubernetes")),
     Stage("sim-long", LONG, COMPUTES, "new seeds of the simulator: $SEEDS, or 20,000",

@@ -170,6 +170,7 @@ TOOLS: dict[str, Callable[[], list[Path] | None]] = {
     "arm64": partial(debian, qemu_aarch64="qemu-user", aarch64_linux_gnu_gcc="gcc-aarch64-linux-gnu libc6-dev-arm64-cross"),
     "browser": partial(debian, chromium="chromium", nginx="nginx"),
     "prometheus": partial(debian, promtool="prometheus"),
+    "iproute": partial(debian, ip="iproute2"),
     "nats": partial(debian, nats_server="nats-server"),
     "openssl": partial(debian, openssl="openssl"),
     "faketime": partial(debian, faketime="faketime"),

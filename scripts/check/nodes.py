@@ -83,18 +83,24 @@ def exit_on_sigterm() -> None:
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
 
 
+def run_part(name: str, part: Callable[[], str]) -> bool:
+    """Runs one part of a check, and prints its outcome. Returns whether it has passed."""
+    begun = time.monotonic()
+    try:
+        outcome = f"ok      {name}: {part()} ({time.monotonic() - begun:.0f} s)\n"
+    except Exception as error:  # noqa: BLE001 - the result reports it
+        outcome = f"FAILED  {name}: {error!s}\n{''.join(traceback.format_tb(error.__traceback__)[1:])}"
+    print(outcome, end="", flush=True)
+    return outcome.startswith("ok")
+
+
 def side_by_side(parts: Mapping[str, Callable[[], str]]) -> bool:
     """Runs the parts of a check at the same time, and prints the outcome of each. Returns whether all have passed."""
     passed: list[str] = []
 
     def run(name: str) -> None:
-        begun = time.monotonic()
-        try:
-            outcome = f"ok      {name}: {parts[name]()} ({time.monotonic() - begun:.0f} s)\n"
+        if run_part(name, parts[name]):
             passed.append(name)
-        except Exception as error:  # noqa: BLE001 - the result reports it
-            outcome = f"FAILED  {name}: {error!s}\n{''.join(traceback.format_tb(error.__traceback__)[1:])}"
-        print(outcome, end="", flush=True)
 
     # Daemon threads do not delay the end of an interrupted script.
     threads = [threading.Thread(target=run, args=(name,), daemon=True) for name in parts]
