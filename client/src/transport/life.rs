@@ -24,6 +24,8 @@ use crate::sync::lock;
 const LATE: Duration = Duration::from_millis(1_200);
 /// Fewer bytes within a time limit are only heartbeats, or a trickle.
 const PROGRESS_BYTES_MIN: u64 = 4 << 10;
+/// Fewer bytes per second are no life. Heartbeats alone have four times as many.
+const TRICKLE_RATE: u64 = 4;
 /// A call fails after this many of its time limits, because the progress may be that of other calls.
 const LIMITS_MAX: u32 = 12;
 
@@ -84,9 +86,16 @@ impl Life {
         self.is_mixed.store(true, Ordering::Relaxed);
     }
 
-    /// Waits until the node of the covered calls has been silent for `limit`.
+    /// Waits until the node of the covered calls has been silent for `limit`, or has only trickled for twice as long.
     pub(crate) async fn silence(&self, limit: Duration) {
+        let mut counted = (Instant::now(), self.traffic.received_bytes());
         loop {
+            if counted.0.elapsed() >= 2 * limit {
+                let (_, before) = std::mem::replace(&mut counted, (Instant::now(), self.traffic.received_bytes()));
+                if counted.1 - before < 2 * limit.as_secs() * TRICKLE_RATE && *self.is_late.borrow() {
+                    return;
+                }
+            }
             if limit >= LATE {
                 // This cannot fail, because `self` has the sender.
                 let _ = self.is_late.subscribe().wait_for(|is_late| *is_late).await;

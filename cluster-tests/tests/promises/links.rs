@@ -15,15 +15,20 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 
-/// Forwards connections to `target` at 80 kB/s, and counts their bytes in both directions.
+const TRICKLES_FROM: usize = 1 << 30;
+
+/// Forwards connections to `target` at 80 kB/s, and counts their bytes in both directions. From a count of [`TRICKLES_FROM`]
+/// on, it forwards one byte a second.
 async fn narrow_link(target: SocketAddr, carried: Arc<AtomicUsize>) -> SocketAddr {
     async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, carried: Arc<AtomicUsize>) {
         let mut buffer = [0; 8_000];
-        while let Ok(len @ 1..) = from.read(&mut buffer).await
-            && to.write_all(&buffer[..len]).await.is_ok()
-        {
+        loop {
+            let (bytes_max, micros_per_byte) =
+                if carried.load(Ordering::Relaxed) < TRICKLES_FROM { (8_000, 12) } else { (1, 1_000_000) };
+            let Ok(len @ 1..) = from.read(&mut buffer[..bytes_max]).await else { return };
+            let Ok(()) = to.write_all(&buffer[..len]).await else { return };
             carried.fetch_add(len, Ordering::Relaxed);
-            tokio::time::sleep(Duration::from_millis(len as u64 / 80)).await;
+            tokio::time::sleep(Duration::from_micros(len as u64 * micros_per_byte)).await;
         }
     }
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -52,6 +57,20 @@ async fn message_that_outlasts_the_silence_timeouts_crosses_once_in_each_directi
     in_time("the message", subscription.next_batch()).await.unwrap().unwrap();
     let carried = carried.load(Ordering::Relaxed);
     assert!((2 * BYTES..2 * BYTES + BYTES / 4).contains(&carried), "{carried} bytes");
+}
+
+#[tokio::test]
+async fn subscription_leaves_a_node_that_trickles() {
+    let node = TestNode::start(4);
+    let carried = Arc::default();
+    let link = narrow_link(node.address(), Arc::clone(&carried)).await;
+    let client = Client::connect([link.to_string()]).await.unwrap();
+    let mut subscription = client.subscribe(SubscribeOptions::new(["large"])).await.unwrap();
+    carried.store(TRICKLES_FROM, Ordering::Relaxed);
+    let direct = Client::connect([node.address().to_string()]).await.unwrap();
+    direct.push(&[Message::new("large", vec![7; 100_000])]).await.unwrap();
+    // The cluster map has given the client the node's own address.
+    in_time("the message", subscription.next_batch()).await.unwrap().unwrap();
 }
 
 async fn call(connection: &mut Connection, method: &str, header: &str) -> Call {
