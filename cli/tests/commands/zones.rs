@@ -34,11 +34,11 @@ fn status_names_the_zone_with_most_voters_until_a_third_zone_joins() {
 #[test]
 fn subscriber_reads_in_its_zone_and_warns_of_an_unknown_one() {
     let cluster = cluster_in(["east", "", "west"]);
-    let _near = cluster.nodes[0].subscribe(&["x", "--zone", "west"]);
+    let _near = cluster.nodes[0].run(&["sub", "x", "--zone", "west"]);
     until("the subscriber reads in its zone", || {
         cluster.nodes[0].push_lines("x", b"x\n");
         (report(cluster.admin(2), "/status")?["subscriptions"] == 1).then_some(())
     });
-    let lost = cluster.nodes[0].subscribe(&["x", "--zone", "south"]);
+    let lost = cluster.nodes[0].run(&["sub", "x", "--zone", "south"]);
     until("the warning", || lost.stderr().contains("known zones: east, west").then_some(()));
 }
