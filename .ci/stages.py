@@ -98,10 +98,10 @@ TABLE = [
           needs=("clippy",), tools=("linux", "root", "docker", "faketime"), locks="debug", variables=DEBUG),
     Stage("ipv6", GATE, WAITS, "the test that needs IPv6", "cargo test --workspace --test commands -- --ignored ipv6",
           needs=("clippy",), tools=("linux", "ipv6"), locks="debug", variables=DEBUG),
-    Stage("chaos", GATE, STRAINS, "twelve chaos scenarios of 15 seconds", f"""
+    Stage("chaos", GATE, STRAINS, "thirteen chaos scenarios of 15 seconds", f"""
           {SHORT_CHAOS} --tls --scenario bounce
           {SHORT_CHAOS} --scenario pause --scenario overlap --scenario total --scenario replace
-          {SHORT_CHAOS} --scenario backlog --scenario changes
+          {SHORT_CHAOS} --scenario backlog --scenario changes --scenario counter
           {SHORT_CHAOS} --scenario zone --scenario saturated --scenario cut-link
           {SHORT_CHAOS} --workers 1,4,16 --scenario churn
           {SHORT_CHAOS} --workers 1 --scenario partition""", needs=("clippy", "build-release"), tools=("linux",)),
@@ -113,6 +113,9 @@ TABLE = [
           f"scripts/check/starved --binary {BROKY}", needs=("build-release",), tools=("linux",)),
     Stage("queues", GATE, STRAINS, "groups as work queues, on five nodes", f"scripts/check/queues --binary {BROKY}",
           needs=("build-release",), tools=("linux",)),
+    Stage("jobs", GATE, STRAINS, "scheduled jobs, dead letters, workers in Node and Go, planned stops and backups",
+          f"scripts/check/jobs --binary {BROKY}; scripts/check/stops --binary {BROKY}",
+          needs=("build-release", "build-released"), tools=("linux", "languages")),
     Stage("interop", GATE, WAITS, "generated gRPC clients, reflection and promtool", f"scripts/check/interop --binary {BROKY}",
           needs=("build-release",), tools=("linux", "clients", "prometheus")),
     Stage("page", GATE, STRAINS, "the status page in a browser", f"scripts/check/page --binary {BROKY}",

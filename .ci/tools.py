@@ -174,5 +174,6 @@ TOOLS: dict[str, Callable[[], list[Path] | None]] = {
     "nats": partial(debian, nats_server="nats-server"),
     "openssl": partial(debian, openssl="openssl"),
     "faketime": partial(debian, faketime="faketime"),
+    "languages": partial(debian, node="nodejs", go="golang-go"),
     "curl": partial(debian, curl="curl"),
 }

@@ -8,9 +8,12 @@ use clap::error::ContextKind;
 use clap::parser::ValueSource;
 use clap::{Arg, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
+use crate::backup::args::{BackupArgs, RestoreArgs};
 use crate::bench::args::BenchArgs;
 use crate::cert::args::CertArgs;
 use crate::demo::args::DemoArgs;
+use crate::jobs::JobsArgs;
+use crate::lock::LockArgs;
 use crate::manual::ManualArgs;
 use crate::operate::args::{DrainArgs, ExplainArgs, ForgetArgs, GroupsArgs, ListArgs, StatusArgs, TopArgs};
 use crate::operate::set::SetArgs;
@@ -72,6 +75,14 @@ pub(crate) enum Command {
     Request(RequestArgs),
     /// Run a command for each request, and reply with its output.
     Reply(ReplyArgs),
+    /// List the jobs of a group without taking them, or retry or delete them.
+    Jobs(JobsArgs),
+    /// Run a command while holding a lock.
+    Lock(LockArgs),
+    /// Write the retained values, and the groups with their jobs, to a file.
+    Backup(BackupArgs),
+    /// Add the values, groups and jobs of a backup that a cluster lacks.
+    Restore(RestoreArgs),
     /// Show a node and its cluster: live nodes, leaders, copies, lag and moves.
     Status(StatusArgs),
     /// List the subscribers of all nodes, and how far each is behind.
@@ -162,6 +173,10 @@ fn addresses(command: &mut Command) -> Option<&mut Vec<String>> {
         Command::Sub(args) => Some(&mut args.server),
         Command::Request(args) => Some(&mut args.server),
         Command::Reply(args) => Some(&mut args.server),
+        Command::Jobs(JobsArgs { nodes, .. })
+        | Command::Lock(LockArgs { nodes, .. })
+        | Command::Backup(BackupArgs { nodes, .. })
+        | Command::Restore(RestoreArgs { nodes, .. }) => Some(&mut nodes.server),
         Command::Bench(args) => Some(&mut args.server),
         Command::Tool(tool) => tool.servers(),
         Command::Demo(_)

@@ -1,10 +1,13 @@
 //! The `broky` command.
 
 mod args;
+mod backup;
 mod bench;
 mod cert;
 mod demo;
 mod identity;
+mod jobs;
+mod lock;
 mod manual;
 mod operate;
 mod push;
@@ -34,9 +37,9 @@ pub fn main() -> std::process::ExitCode {
 fn run(args: Args) -> anyhow::Result<()> {
     identity::prepare(&args)?;
     // With huge pages of 2 MiB, an idle node takes twice the memory, and a busy node needs more CPU time per delivery.
-    // For allocations before this call, mimalloc's Cargo feature `no_thp` avoids them. `broky reply` keeps them, because
-    // the programs that it starts would inherit the setting.
-    if !matches!(args.command, Command::Reply(_)) {
+    // For allocations before this call, mimalloc's Cargo feature `no_thp` avoids them. `reply` and `lock` keep them, because
+    // the programs that they start would inherit the setting.
+    if !matches!(args.command, Command::Reply(_) | Command::Lock(_)) {
         platform().disable_huge_pages();
     }
     match args.command {
@@ -46,6 +49,10 @@ fn run(args: Args) -> anyhow::Result<()> {
         Command::Sub(args) => sub::run(&args),
         Command::Request(args) => request::run(&args),
         Command::Reply(args) => reply::run(&args),
+        Command::Jobs(args) => jobs::run(&args),
+        Command::Lock(args) => lock::run(&args),
+        Command::Backup(args) => backup::run(&args),
+        Command::Restore(args) => backup::restore::run(&args),
         Command::Status(args) => status::run(&args),
         Command::Subscribers(args) => subscribers::run(&args),
         Command::Groups(args) => groups::run(&args),

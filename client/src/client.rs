@@ -18,6 +18,7 @@ use crate::subscription::{MessageView, Opener, SubscribeError, SubscribeOptions,
 use crate::sync::lock;
 use crate::topology::{Feed, Topology, TopologyError, TopologyWatch};
 use crate::transport::{Attempt, CallError, ConnectError, Dialing, Pool, ask_topology};
+use crate::upgraded::Upgraded;
 
 /// A client of a broky cluster. A clone is another handle to the same client.
 ///
@@ -25,7 +26,7 @@ use crate::transport::{Attempt, CallError, ConnectError, Dialing, Pool, ask_topo
 /// every request.
 #[derive(Clone)]
 pub struct Client {
-    shared: Arc<Shared>,
+    pub(crate) shared: Arc<Shared>,
     /// The producer and the subscription that `request` and `reply` use. They must end when the last `Client` is
     /// dropped, so they are not in `Shared`. The subscription holds an `Arc<Shared>`, and would form a reference cycle
     /// there.
@@ -38,6 +39,7 @@ pub(crate) struct Shared {
     pub(crate) backoff: Backoff,
     pub(crate) confirm_limit: ConfirmLimit,
     is_closed: AtomicBool,
+    pub(crate) upgraded: Upgraded,
     pub(crate) feed: Arc<Feed>,
     producers: Mutex<Vec<Weak<Lanes>>>,
     upstreams: Mutex<Vec<Weak<Upstream>>>,
@@ -52,6 +54,7 @@ impl Client {
             backoff,
             confirm_limit: ConfirmLimit::default(),
             is_closed: AtomicBool::new(false),
+            upgraded: Upgraded::default(),
             producers: Mutex::default(),
             upstreams: Mutex::default(),
             members: Mutex::default(),
@@ -229,7 +232,7 @@ impl Client {
     }
 
     /// Prepares a request: a message to which another program replies. Await the returned [`Request`] to send the
-    /// request and get the reply. A request without a responder ends at its timeout.
+    /// request and get the reply. A request without a responder fails at once: see [`RequestError::NoReply`](crate::RequestError::NoReply).
     ///
     /// ```no_run
     /// # async fn example(client: broky_client::Client) -> Result<(), broky_client::RequestError> {
@@ -356,6 +359,12 @@ impl Client {
 impl std::fmt::Debug for Client {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Client").field("is_closed", &self.shared.is_closed()).finish_non_exhaustive()
+    }
+}
+
+impl std::fmt::Debug for Shared {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Shared").finish_non_exhaustive()
     }
 }
 

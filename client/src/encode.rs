@@ -9,7 +9,7 @@ use broky_proto::id::{ProducerEpoch, ProducerId, Sequence, Token};
 use broky_proto::v1::Acks;
 use bytes::Bytes;
 
-use crate::message::{MessageRef, UID_BYTES};
+use crate::message::{AsMessage, MessageRef, UID_BYTES};
 
 const VARINT: u8 = 0;
 const FIXED64: u8 = 1;
@@ -42,6 +42,7 @@ pub(crate) const OPTIONS_BYTES_MAX: usize = 2 + 9 + 11 + 2 + 5;
 #[derive(Clone, Copy)]
 pub(crate) struct Encoder<'a> {
     message: MessageRef<'a>,
+    terms: &'a [u8],
     len: usize,
 }
 
@@ -67,7 +68,14 @@ impl<'a> Encoder<'a> {
         if message.ttl_ms != 0 {
             len += 1 + varint_len(message.ttl_ms as usize);
         }
-        Self { message, len }
+        Self { message, terms: &[], len }
+    }
+
+    /// Like [`Encoder::new`], with the terms of the message.
+    #[inline]
+    pub(crate) fn of(message: &'a impl AsMessage) -> Self {
+        let plain = Self::new(message.as_message());
+        Self { terms: message.terms(), len: plain.len + message.terms().len(), ..plain }
     }
 
     /// The hash of the message's partition key, or of its key when the partition key is empty. It selects the vbucket.
@@ -123,6 +131,9 @@ impl<'a> Encoder<'a> {
         if message.ttl_ms != 0 {
             out.push(TAG_TTL_MS);
             put_varint(out, u64::from(message.ttl_ms));
+        }
+        if !self.terms.is_empty() {
+            out.extend_from_slice(self.terms);
         }
     }
 }

@@ -10,6 +10,8 @@
 //!   the cluster no longer holds are reported as a [`Gap`].
 //! - Share work: [`Client::group`] joins a consumer group. A [`GroupMember`] receives a share of the messages, and
 //!   settles each of them. [`Client::create_group`], [`Client::update_group`] and [`Client::seek_group`] manage groups.
+//!   [`Client::jobs`] lists, retries and deletes their jobs.
+//! - Keep state: [`Client::value`] and [`Client::set_value`] read and write retained values. [`Client::lock`] takes a lock.
 //! - Ask another program: [`Client::request`] sends a request and waits for the reply. [`Client::reply`] sends the
 //!   reply.
 //!
@@ -48,6 +50,7 @@ mod builder;
 mod client;
 mod encode;
 mod group;
+mod lock;
 mod message;
 mod producer;
 mod request;
@@ -57,6 +60,8 @@ mod sync;
 mod timeout;
 mod topology;
 mod transport;
+mod upgraded;
+mod values;
 
 pub use broky_net::tls::{ClientTls, TlsError};
 pub use broky_net::token::{TokenFile, TokenFileError};
@@ -69,8 +74,10 @@ pub use client::Client;
 pub use group::membership;
 pub use group::{
     GroupBuilder, GroupChangeBuilder, GroupChangeError, GroupChanged, GroupDefinition, GroupError, GroupEvent,
-    GroupMember, GroupMessage, GroupMode, GroupSeek, GroupStart, WhenFull,
+    GroupMember, GroupMessage, GroupMode, GroupSeek, GroupStart, InvalidJobId, Job, JobId, JobPage, JobState, Jobs,
+    WhenFull,
 };
+pub use lock::{Lock, LockBuilder, LockError};
 pub use message::{AsMessage, Message, MessageRef};
 pub use producer::{
     FlushSummary, OnBacklogFull, Position, Producer, ProducerOptions, PushError, PushNumbers, Receipt, Ticket,

@@ -3,9 +3,12 @@
 //! A producer takes either, by value or by reference, through [`AsMessage`]. With [`MessageRef`], an application can
 //! reuse one key or payload buffer for many messages, without first copying it.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use broky_proto::id::Offset;
+use broky_proto::v1;
 use bytes::Bytes;
+use prost::Message as _;
 use svix_ksuid::{Ksuid, KsuidLike as _};
 
 pub(crate) const UID_BYTES: usize = broky_proto::limits::UID_BYTES;
@@ -21,6 +24,8 @@ pub struct Message {
     headers: Vec<(String, Bytes)>,
     retain: bool,
     ttl_ms: u32,
+    /// The delay, the priority and the conditions, encoded.
+    terms: Vec<u8>,
 }
 
 impl Message {
@@ -88,6 +93,73 @@ impl Message {
         self.ttl_ms = ttl_ms;
         self
     }
+
+    /// Makes groups hold the message back for this time, at most 366 days. Subscriptions get it at once.
+    #[must_use]
+    pub fn delay(self, delay: Duration) -> Self {
+        self.with_terms(|terms| v1::Message { delay_ms: millis_up(delay), due_ms: 0, ..terms })
+    }
+
+    /// Like [`Message::delay`], until this time on the wall clock of a node. A time in the past is due at once.
+    #[must_use]
+    pub fn due(self, time: SystemTime) -> Self {
+        let due_ms = millis_up(time.duration_since(UNIX_EPOCH).unwrap_or_default());
+        self.with_terms(|terms| v1::Message { delay_ms: 0, due_ms, ..terms })
+    }
+
+    /// Sets the priority, from 0, the default, to 9. Groups deliver higher priorities first. Where a group keeps the order of a
+    /// key_partition, that order wins.
+    #[must_use]
+    pub fn priority(self, priority: u8) -> Self {
+        self.with_terms(|terms| v1::Message { priority: priority.into(), ..terms })
+    }
+
+    /// Stores this retained value only if its key has none. See `PushError::is_condition_failed`.
+    #[must_use]
+    pub fn if_absent(self) -> Self {
+        self.with_terms(|terms| v1::Message { if_absent: true, ..terms })
+    }
+
+    /// Stores this retained value only if the present one has this offset. See `PushError::is_condition_failed`.
+    #[must_use]
+    pub fn if_offset(self, offset: Offset) -> Self {
+        self.with_terms(|terms| v1::Message { if_offset: Some(offset.0), ..terms })
+    }
+
+    /// Makes subscribers get a message when this retained value expires. See `MessageView::is_expiry`.
+    #[must_use]
+    pub fn announce_expiry(self) -> Self {
+        self.with_terms(|terms| v1::Message { announce_expiry: true, ..terms })
+    }
+
+    /// The key and the key_partition.
+    pub(crate) fn keys(&self) -> (Bytes, Bytes) {
+        (self.key.clone(), self.key_partition.clone())
+    }
+
+    fn with_terms(self, change: impl FnOnce(v1::Message) -> v1::Message) -> Self {
+        let Ok(terms) = v1::Message::decode(&*self.terms) else { unreachable!("this type has encoded the terms") };
+        Self { terms: change(terms).encode_terms(), ..self }
+    }
+}
+
+#[doc(hidden)]
+impl From<v1::Message> for Message {
+    fn from(message: v1::Message) -> Self {
+        let terms = message.encode_terms();
+        let v1::Message { key_partition, key, payload, ts_producer, uid, headers, retain, ttl_ms, .. } = message;
+        Self {
+            key_partition,
+            key,
+            payload,
+            ts_producer,
+            uid: (*uid).try_into().ok(),
+            headers: headers.into_iter().collect(),
+            retain,
+            ttl_ms,
+            terms,
+        }
+    }
 }
 
 /// Like [`Message`], but it borrows its bytes. So the caller can push from its own buffer without first making a copy.
@@ -124,9 +196,20 @@ impl<'a> MessageRef<'a> {
 pub trait AsMessage {
     /// The message's fields, borrowed.
     fn as_message(&self) -> MessageRef<'_>;
+
+    /// The delay, the priority and the conditions of a [`Message`], encoded. A type that wraps a `Message` must pass them on.
+    #[inline]
+    fn terms(&self) -> &[u8] {
+        &[]
+    }
 }
 
 impl AsMessage for Message {
+    #[inline]
+    fn terms(&self) -> &[u8] {
+        &self.terms
+    }
+
     #[inline]
     fn as_message(&self) -> MessageRef<'_> {
         MessageRef {
@@ -151,7 +234,16 @@ impl AsMessage for MessageRef<'_> {
 
 impl<M: AsMessage + ?Sized> AsMessage for &M {
     #[inline]
+    fn terms(&self) -> &[u8] {
+        (**self).terms()
+    }
+
+    #[inline]
     fn as_message(&self) -> MessageRef<'_> {
         (**self).as_message()
     }
+}
+
+fn millis_up(time: Duration) -> u64 {
+    time.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX)
 }

@@ -116,6 +116,7 @@ impl Member {
     /// Settles messages, for example with an acknowledgement. `kind` applies to all of them.
     pub fn settle(&mut self, messages: &[Received], kind: SettleKind) {
         let settle = |message: &Received| Settlement {
+            error: String::new(),
             vbucket: message.vbucket,
             offset: message.offset,
             kind: kind.into(),

@@ -31,23 +31,23 @@ fn one_seed_is_one_run() {
 
 #[test]
 fn reader_sees_one_map_version_although_its_shards_have_several() {
-    assert_eq!(sim::run(&Options::of(3_200_015), How::default()).failure, None);
+    assert_eq!(sim::run(&Options::plain(3_200_015), How::default()).failure, None);
 }
 
 #[test]
 fn notice_of_an_ended_group_survives_a_jump_of_the_wall_clock() {
-    assert_eq!(sim::run(&Options::of(7_000_596), How::default()).failure, None);
+    assert_eq!(sim::run(&Options::plain(7_000_596), How::default()).failure, None);
 }
 
 #[test]
 fn cursor_behind_expired_history_keeps_its_lineage() {
-    assert_eq!(sim::run(&Options { groups: 2, ..Options::of(53_000_948) }, How::default()).failure, None);
+    assert_eq!(sim::run(&Options { groups: 2, ..Options::plain(53_000_948) }, How::default()).failure, None);
 }
 
 /// Three nodes without faults, whose producers push more than their narrow links carry. `settings` changes options.
 #[cfg(test)]
 fn overload(settings: &str) -> Coverage {
-    let mut options = Options::of(1);
+    let mut options = Options::plain(1);
     let shown = options.to_string();
     let names = shown.split(' ').filter_map(|assignment| assignment.split('=').next());
     for fault in names.filter(|name| name.ends_with("_every_ms") || name.ends_with("_per_mille")) {
@@ -76,7 +76,7 @@ fn follower_on_the_only_narrow_link_leaves_and_does_not_flap() {
 
 #[test]
 fn words_and_records_change_nothing() {
-    let options = Options::of(3);
+    let options = Options::plain(3);
     let silent = sim::run_once(&options, How::default());
     let told = sim::run_once(&options, How { words: 50, is_recorded: true, is_ruled: false });
     assert_eq!((silent.hash, silent.events), (told.hash, told.events));
@@ -91,7 +91,7 @@ fn everything_that_can_happen_does_and_breaks_no_rule() {
         // The simulator records no events of consumer groups, and the checker knows no times to live.
         let is_recorded = seed % 2 == 0;
         let options = Options::of(seed);
-        let options = if is_recorded { Options { groups: 0, ttl_ms: 0, ..options } } else { options };
+        let options = if is_recorded { Options { groups: 0, ttl_ms: 0, ..Options::plain(seed) } } else { options };
         let report = sim::run(&options, How { is_recorded, ..How::default() });
         assert_eq!(report.failure, None, "{}", report.options);
         if is_recorded {

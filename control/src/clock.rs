@@ -83,11 +83,11 @@ impl Control {
     }
 
     /// Adopts the cluster clock of the other nodes, or begins one if they have none. The process `me` must call this
-    /// after its registration, and before it serves clients.
-    pub async fn align_clock(&self, me: Member) {
+    /// after its registration, and before it serves clients. `begin` turns the wall clock into the first reading of a new clock.
+    pub async fn align_clock(&self, me: Member, begin: impl FnOnce(i64) -> i64) {
         if self.0.clocks.read().is_none() {
             self.0.exchange_clocks().await;
-            self.0.clocks.change(|clock, now| clock.begin(now, me.incarnation, wall_clock_ns()));
+            self.0.clocks.change(|clock, now| clock.begin(now, me.incarnation, begin(wall_clock_ns())));
         }
         // Another process may have begun a clock at the same time. This exchange leaves both with the same one.
         self.0.exchange_clocks().await;

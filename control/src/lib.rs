@@ -236,6 +236,11 @@ impl Control {
         self.0.node.me()
     }
 
+    /// The random id of this process.
+    pub fn boot(&self) -> BootId {
+        self.0.node.boot
+    }
+
     /// Opens connections to other nodes.
     pub fn dialler(&self) -> Dialler {
         self.0.dialler.clone()

@@ -60,6 +60,8 @@ pub struct ControlConfig {
     pub shards: NonZeroU16,
     /// The directory of raft's log. `None` when the log is only in memory.
     pub data_dir: Option<PathBuf>,
+    /// The earlier processes whose saved copies this one has: see [`broky_ring::command::Command::Resume`].
+    pub predecessors: Vec<BootId>,
     /// How long a node must be dead before the cluster rebuilds its replicas on other nodes.
     pub dead_after: Duration,
     /// The certificate of this node. With `None`, the connections between nodes use no TLS.

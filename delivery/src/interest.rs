@@ -235,7 +235,8 @@ impl Interest {
 }
 
 /// The bytes that determine a message's vbucket: its key_partition, or its key if the key_partition is empty.
-pub(crate) fn effective_partition<'a>(message: &'a [u8], fields: &Fields) -> &'a [u8] {
+#[must_use]
+pub fn effective_partition<'a>(message: &'a [u8], fields: &Fields) -> &'a [u8] {
     match fields.key_partition.of(message) {
         [] => fields.key.of(message),
         key_partition => key_partition,

@@ -40,7 +40,7 @@ pub use blocks::{ArenaId, Block, BlockSeq, Entry, Run};
 pub use delivery::{Delivery, ReaderProgress};
 pub use feed::Feed;
 pub use fill::{Filling, Range};
-pub use interest::{InterestKey, Want, WantId};
+pub use interest::{InterestKey, Want, WantId, effective_partition};
 pub use node_info::DeliveryConfig;
 pub use pattern::{Pattern, PatternError, is_system_key};
 pub use poll::{Content, Framed, JOINED_BYTES_MAX, Poll, SMALL_BYTES};

@@ -9,7 +9,8 @@
 //! Two more indexes find values without a scan: by key_partition and key in each vbucket, and by key in all vbuckets.
 //! The latter spans the shard, because a key with a key_partition can be in any vbucket.
 //!
-//! Expired values are freed when new values arrive, and when the caller asks for it ([`Retained::expire`]).
+//! Expired values are freed when new values arrive, and when the caller asks for it ([`Retained::expire`]). A value with
+//! `announce_expiry` stays until its leader removes it, so that a new leader knows which announcements are missing.
 
 mod value;
 
@@ -19,7 +20,7 @@ use std::sync::Arc;
 
 use broky_proto::id::{Epoch, Offset, VBucketCount, VBucketId};
 use broky_proto::vbucket_map::VBucketMap;
-use broky_proto::wire::{Fields, Stored, TS_CLUSTER_LEN, stored_len, stored_len_max, stored_messages};
+use broky_proto::wire::{Fields, Stored, TS_CLUSTER_LEN, Terms, stored_len, stored_len_max, stored_messages};
 use bytes::Bytes;
 
 pub(crate) use self::value::Location;
@@ -68,6 +69,8 @@ pub struct Retained {
     by_key: BTreeSet<Keyed>,
     /// The values with a time to live, ordered by their expiry on the cluster clock.
     by_expiry: BTreeSet<(i64, VBucketId, Offset)>,
+    /// Takes the place of `by_expiry` for the values with `announce_expiry`.
+    announced: BTreeSet<(i64, VBucketId, Offset)>,
     /// The latest reading of this node's cluster clock. The time in a message is no substitute: older nodes put their wall
     /// clock there.
     cluster_ns: i64,
@@ -81,6 +84,7 @@ impl Retained {
             extents: VBucketMap::new(vbuckets, |_| Extent::default()),
             by_key: BTreeSet::new(),
             by_expiry: BTreeSet::new(),
+            announced: BTreeSet::new(),
             cluster_ns: i64::MIN,
             tally: Tally::default(),
         }
@@ -103,7 +107,9 @@ impl Retained {
         }
         if fields.payload.len > 0 {
             self.tally.add(message, &fields, stored.len() + VALUE_OVERHEAD_BYTES);
-            self.by_expiry.extend(fields.expires_at().map(|at| (at, vbucket, offset)));
+            let expiries =
+                if Terms::of(message, &fields).announce_expiry { &mut self.announced } else { &mut self.by_expiry };
+            expiries.extend(fields.expires_at().map(|at| (at, vbucket, offset)));
             self.insert(Location { vbucket, offset }, Arc::new(value));
         }
     }
@@ -137,11 +143,27 @@ impl Retained {
         self.by_expiry.first().map(|(at, ..)| *at)
     }
 
+    /// The values with `announce_expiry`, ordered by their expiry on the cluster clock.
+    pub fn announced(&self) -> impl Iterator<Item = (i64, VBucketId, Offset)> {
+        self.announced.iter().copied()
+    }
+
+    /// The fields of the value that has the key and the key_partition of a message.
+    #[must_use]
+    pub fn present(&self, vbucket: VBucketId, message: &[u8], fields: &Fields) -> Option<Fields> {
+        Some(
+            scan_stored(
+                self.find(vbucket, &Value::probe(effective_partition(message, fields), fields.key.of(message)))?,
+            )?
+            .1,
+        )
+    }
+
     /// The additional memory that the value of a pushed message would need, in bytes. It is zero when the message
     /// replaces a value of at least the same size.
     #[must_use]
     pub fn growth(&self, vbucket: VBucketId, message: &[u8], fields: &Fields) -> usize {
-        let ts_cluster = (fields.ttl_ms > 0).then_some(0);
+        let ts_cluster = (fields.ttl_ms > 0 || Terms::of(message, fields).is_scheduled()).then_some(0);
         let Some(old) = self.find(vbucket, &Value::probe(effective_partition(message, fields), fields.key.of(message)))
         else {
             return stored_len_max(message.len() + ts_cluster.map_or(0, |_| TS_CLUSTER_LEN)) + VALUE_OVERHEAD_BYTES;
@@ -180,6 +202,7 @@ impl Retained {
         }
         if let Some(at) = fields.expires_at() {
             self.by_expiry.remove(&(at, vbucket, Offset(fields.offset)));
+            self.announced.remove(&(at, vbucket, Offset(fields.offset)));
         }
         self.by_key.remove(&Keyed { value, location: Location { vbucket, offset: Offset(fields.offset) } });
         self.extents.at_mut(vbucket).values -= 1;

@@ -68,7 +68,14 @@ fn run_group(mode: &str, members: u64, acks: Acks, runs: u64) {
         let first = run / u64::from(VBUCKETS) * RUN;
         for offset in (first..first + RUN).map(Offset) {
             let token = Token(u32::from(vbucket.0) << 16 | u32::try_from(offset.0 * 7 % 1_000).expect("below 1,000"));
-            group.handle_message(Incoming { vbucket, offset, token, stored_at: 0, body: body.clone() });
+            group.handle_message(Incoming {
+                has_terms: false,
+                vbucket,
+                offset,
+                token,
+                stored_at: 0,
+                body: body.clone(),
+            });
         }
         // One run every 64 microseconds: a million messages a second.
         let now = Timestamp(run * 64_000);

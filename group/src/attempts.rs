@@ -9,8 +9,9 @@
 //! such events, a member gets the message alone, so that its next failure is certain. One event is not enough: most deaths
 //! have other causes, and members work more slowly on single messages.
 //!
-//! **Back-off.** The first failure of a message may be an accident, so the group redelivers it at once. After each further
-//! nack without a delay, the message waits twice as long as before. Such messages also take turns with new ones.
+//! **Back-off.** The first failure of a message may be an accident, so by default the group redelivers it at once. After each
+//! further nack without a delay, the message waits twice as long as before. Jitter shortens each wait by up to a quarter,
+//! so that messages which have failed together do not return together. Such messages also take turns with new ones.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,17 +22,18 @@ use broky_proto::time::Timestamp;
 
 use crate::clock::Clock;
 use crate::group::Group;
-use crate::members::{Member, Presence};
+use crate::members::{Member, Presence, mix};
 use crate::message::{Message, State};
+use crate::options::Options;
 use crate::pool::Key;
 use crate::record::Mark;
 use crate::take_over::REJOIN_MAX;
 
 /// In a group with `max_attempts`, a message with this many suspicions is delivered alone.
 const SUSPICIONS_MAX: u8 = 2;
-/// The wait after the second failure, and the longest wait.
+/// The wait after the second failure, in a group without `backoff_ms`.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
-const BACKOFF_MAX: Duration = Duration::from_secs(30);
+
 /// Operators learn of a message with this many failures.
 const FAILURES_REPORTED: u32 = 5;
 const NS_PER_MS: i64 = 1_000_000;
@@ -82,22 +84,34 @@ impl Delays {
                 State::Delayed { until } => Some(until),
                 State::Unread => self.0.get(&(message.vbucket, message.offset)).copied(),
                 State::Queued
+                | State::Scheduled { .. }
+                | State::Leased { .. }
+                | State::Dead
                 | State::Outstanding { .. }
                 | State::DeadLetterDue
                 | State::DeadLetterSent
                 | State::Settled => None,
             };
             let due_unix_ms = until.map_or(0, |until| (clock.unix_ns_at(until) / NS_PER_MS + 1).unsigned_abs());
-            let mark = Mark { failures: message.failures, suspicions: message.suspicions, due_unix_ms };
+            let Message { failures, suspicions, is_kept_dead: is_dead, is_released, lease, .. } = *message;
+            let mark = Mark { failures, suspicions, due_unix_ms, is_dead, is_released, lease };
             (mark != Mark::default()).then_some(mark)
         }
     }
 }
 
 impl Message {
-    /// How long the message waits after its latest failure. `None` unless it has failed repeatedly.
-    pub(crate) fn backoff(&self) -> Option<Duration> {
-        backoff_after(self.failures)
+    /// How long the message waits after its next failure.
+    pub(crate) fn backoff(&self, options: &Options) -> Duration {
+        let (first, doublings) = match options.backoff.is_zero() {
+            true if self.failures == 0 => return Duration::ZERO,
+            true => (BACKOFF_MIN, self.failures - 1),
+            false => (options.backoff, self.failures),
+        };
+        let wait = first.saturating_mul(2_u32.saturating_pow(doublings)).min(options.backoff_max.max(options.backoff));
+        let [jitter, ..] =
+            mix(mix(self.offset.0) ^ u64::from(self.vbucket.0) << 32 ^ u64::from(self.failures)).to_le_bytes();
+        wait - wait * u32::from(jitter) / 1_024
     }
 
     /// Whether a member must get this message alone, in a group with this `max_attempts`.
@@ -106,16 +120,14 @@ impl Message {
     }
 }
 
-/// How long a message waits after this many failures.
-pub(crate) fn backoff_after(failures: u32) -> Option<Duration> {
-    Some(BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(failures.checked_sub(2)?)).min(BACKOFF_MAX))
-}
-
 impl Group {
     /// Applies the stored mark of a message at a new coordinator.
     pub(crate) fn restore_mark(&mut self, key: Key<Message>, mark: Mark) {
         let message = &mut self.messages[key];
         (message.failures, message.suspicions) = (mark.failures, mark.suspicions);
+        message.is_kept_dead = mark.is_dead && !Bug::ForgetDead.is_planted();
+        message.is_released = mark.is_released;
+        message.lease = if Bug::ForgetLeases.is_planted() { 0 } else { mark.lease };
         message.is_inherited = true;
         let due_unix_ns = i64::try_from(mark.due_unix_ms).unwrap_or_default().saturating_mul(NS_PER_MS);
         self.has_found_delays |= due_unix_ns > 0;
@@ -138,6 +150,7 @@ impl Group {
             self.failing = Some((message.vbucket, message.offset));
         }
         message.is_begun = false;
+        message.lease = 0;
         message.last_holder = message.holder().map(|holder| self.members.all[holder].id);
         if !std::mem::replace(&mut message.is_retry, true)
             && let Some(partition) = message.partition
@@ -162,6 +175,7 @@ impl Group {
     /// Gives the members the time back in which the coordinator did not run.
     pub fn postpone_deadlines(&mut self, now: Timestamp, pause: Pause) {
         let whole = self.options.ack_deadline;
+        self.leases.excused_until = pause.postpone(now, now, whole).max(self.leases.excused_until);
         for (_, member) in self.members.all.iter_mut() {
             member.credit_deadline = member.credit_deadline.map(|end| pause.postpone(now, end, whole));
             let Some(first) = member.held.first() else { continue };
@@ -177,7 +191,12 @@ impl Group {
 
     /// The earliest deadline of all members' messages.
     pub(crate) fn first_deadline(&self) -> Option<Timestamp> {
-        self.members.all.iter().filter_map(|(_, member)| self.deadline_of(member)).min()
+        self.members
+            .all
+            .iter()
+            .filter_map(|(_, member)| self.deadline_of(member))
+            .chain(self.leases.first_deadline())
+            .min()
     }
 
     /// The earliest deadline of a member's messages.
@@ -214,7 +233,8 @@ impl Group {
     /// A message that keeps failing, in a group that would retry it for ever.
     pub(crate) fn failing(&self) -> Option<&Message> {
         let (vbucket, offset) = self.failing.filter(|_| self.options.max_attempts == 0)?;
-        Some(&self.messages[self.find_unsettled(vbucket, offset)?]).filter(|it| it.failures >= FAILURES_REPORTED)
+        Some(&self.messages[self.find_unsettled(vbucket, offset)?])
+            .filter(|it| it.failures >= FAILURES_REPORTED && !it.is_kept_dead)
     }
 
     /// Whether a member holds a suspect, or the next message is one.

@@ -7,8 +7,9 @@ use thiserror::Error;
 
 use crate::backlog::{Fill, Place};
 use crate::group::Group;
-use crate::message::State;
-use crate::options::Options;
+use crate::leases::TAKERS_NAME;
+use crate::message::{Message, State};
+use crate::options::{Mode, Options};
 use crate::take_over::TakeOver;
 
 /// Why a group rejects an update. The group has not changed.
@@ -52,7 +53,8 @@ impl Group {
         }
         let changes_mode = options.mode != self.options.mode;
         let removes_key = options.dead_letter_key.is_empty() && !self.options.dead_letter_key.is_empty();
-        let members: Vec<_> = self.roster_members().map(|(_, name)| name.clone()).collect();
+        let takers = (self.leases.member.is_some() || self.leases.load.messages > 0).then(|| TAKERS_NAME.to_owned());
+        let members: Vec<_> = self.roster_members().map(|(_, name)| name.clone()).chain(takers).collect();
         if !members.is_empty() && (changes_mode || removes_key) {
             let change = if changes_mode { "`mode` cannot change" } else { "`dead_letter_key` cannot be removed" };
             return Err(UpdateError::InUse { change, members });
@@ -110,11 +112,15 @@ impl Group {
                 self.transition(key, State::Unread);
             }
             if let Some(partition) = self.messages[key].partition.take() {
-                self.partitions.handle_settled(partition, self.messages[key].is_retry, &mut self.members);
+                self.partitions.handle_settled(partition, &self.messages[key], &mut self.members);
             }
         }
         for (key, state) in states {
-            if self.needs_partition(key) {
+            let Message { priority, is_unordered, .. } = self.messages[key];
+            if priority > 0 && !is_unordered && !state.is_parked() && self.options.mode == Mode::Exclusive {
+                self.promote_predecessors(key);
+            }
+            if self.needs_partition(key) && !state.is_parked() {
                 self.enter_partition(key);
             }
             self.transition(key, state);

@@ -80,10 +80,10 @@ impl Group {
             self.expiries.pending.pop_first();
             let Some(key) = self.find_unsettled(vbucket, offset) else { continue };
             match self.messages[key].state {
-                State::Queued | State::Delayed { .. } => self.expire(key),
-                State::Outstanding { .. } => self.recall_expired(key),
+                State::Queued | State::Delayed { .. } | State::Scheduled { .. } | State::Dead => self.expire(key),
+                State::Outstanding { .. } => self.recall_from_holder(key),
                 State::Unread => _ = self.expiries.unclaimed.insert((vbucket, offset)),
-                State::DeadLetterDue | State::DeadLetterSent | State::Settled => {}
+                State::Leased { .. } | State::DeadLetterDue | State::DeadLetterSent | State::Settled => {}
             }
         }
     }

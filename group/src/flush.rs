@@ -9,10 +9,11 @@ use broky_proto::time::Timestamp;
 
 use crate::clock::Elapsed;
 use crate::group::Group;
-use crate::members::Presence;
-use crate::message::{DeadReason, State};
+use crate::members::{Member, Presence};
+use crate::message::{DeadReason, Message, State};
 use crate::options::Mode;
 use crate::outbox::{Assignment, DeadLetter, Outbox};
+use crate::pool::Key;
 use crate::record::{Progress, Roster};
 use crate::vbucket::Known;
 
@@ -31,6 +32,8 @@ pub(crate) struct Records {
     dirty: Vec<VBucketId>,
     /// Whether the stored roster (options and members) is missing or outdated.
     pub(crate) is_roster_dirty: bool,
+    /// Whether a caller waits for the next batch. That batch is due at once, even without a change.
+    pub(crate) is_awaited: bool,
     /// Whether the stored reading of the group's own clock is too old.
     pub(crate) is_clock_dirty: bool,
     /// When the group took that reading.
@@ -62,7 +65,9 @@ impl Group {
         self.drop_expired();
         self.recall_successors();
         if self.take_over.is_none() {
+            self.make_way(now);
             self.assign(now, out);
+            self.answer_takers(now, out);
             self.push_dead_letters(out);
         }
         self.flush_recalls(now, out);
@@ -96,6 +101,8 @@ impl Group {
             self.members.waits_until,
             self.gaps.deadline,
             self.recalls.due_at,
+            self.recalls.way_at.filter(|_| self.schedule.outstanding.messages > 1 && self.take_over.is_none()),
+            self.first_due(),
         ];
         times.into_iter().flatten().min()
     }
@@ -112,6 +119,8 @@ impl Group {
             self.end_take_over();
         }
         self.take_back_late(now);
+        self.end_leases(now);
+        self.queue_due();
         while let Some((_, member)) = self.members.first_credit_deadline().filter(|(deadline, _)| *deadline <= now) {
             self.members.set_presence(member, Presence::OutOfCredit);
             self.partitions.handle_left(member, &mut self.members);
@@ -164,7 +173,7 @@ impl Group {
             return None;
         }
         // Unsaved messages can keep the coordinator from reading, so they do not wait for the interval.
-        if self.must_save() {
+        if self.must_save() || self.records.is_awaited {
             return Some(Timestamp::default());
         }
         if *is_roster_dirty || *is_clock_dirty || !dirty.is_empty() || self.backlog.is_dirty() {
@@ -204,26 +213,37 @@ impl Group {
         while self.may_assign()
             && let Some((key, holder)) = self.next_assignment(now)
         {
-            let message = &mut self.messages[key];
+            if self.leases.member == Some(holder) {
+                self.lease(now, key, holder, out);
+                continue;
+            }
+            self.count_delivery(now, key, holder);
+            let message = &self.messages[key];
             self.members.all[holder].is_isolated = message.is_suspect(self.options.max_attempts);
-            self.schedule.owes_fresh = message.backoff().is_some();
-            message.attempts = message.attempts.saturating_add(1);
-            message.is_inherited = false;
-            self.stats.deliveries += 1;
-            self.stats.redeliveries += u64::from(message.attempts > 1);
             out.assignments.push(Assignment {
                 member: self.members.all[holder].id,
                 vbucket: message.vbucket,
                 offset: message.offset,
                 attempt: message.attempts,
+                is_retried: message.is_released,
                 body: message.body.clone().unwrap_or_default(),
             });
-            self.members.handle_delivered(now, holder);
             self.transition(key, State::Outstanding { holder, since: now });
         }
         if self.options.mode == Mode::KeyAffinity {
             self.members.await_credit(deadline);
         }
+    }
+
+    #[inline]
+    pub(crate) fn count_delivery(&mut self, now: Timestamp, key: Key<Message>, member: Key<Member>) {
+        let message = &mut self.messages[key];
+        self.schedule.owes_fresh = message.failures > 1;
+        message.attempts = message.attempts.saturating_add(1);
+        message.is_inherited = false;
+        self.stats.deliveries += 1;
+        self.stats.redeliveries += u64::from(message.attempts > 1);
+        self.members.handle_delivered(now, member);
     }
 
     fn push_dead_letters(&mut self, out: &mut Outbox) {
@@ -234,6 +254,7 @@ impl Group {
                 offset: message.offset,
                 attempts: message.attempts,
                 reason: message.dead.unwrap_or(DeadReason::Attempts),
+                error: message.error.as_deref().cloned().unwrap_or_default(),
                 body: message.body.clone().unwrap_or_default(),
             });
             self.transition(key, State::DeadLetterSent);
@@ -249,6 +270,8 @@ impl Group {
             let is_idle = self.roster_members().next().is_none();
             self.idle = is_idle.then(|| self.idle.unwrap_or((now, Duration::ZERO)));
         }
+        // Only a record proves to the caller that this coordinator is not deposed.
+        self.records.is_clock_dirty |= std::mem::take(&mut self.records.is_awaited) && self.records.dirty.is_empty();
         let has_delays = self.schedule.first_delayed().is_some() || !self.delays.0.is_empty();
         if std::mem::take(&mut self.records.is_clock_dirty) || self.records.is_roster_dirty || has_delays {
             self.records.clock_at = now;

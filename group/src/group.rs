@@ -15,12 +15,15 @@ use crate::clock::Clock;
 use crate::expiry::Expiries;
 use crate::flush::Records;
 use crate::gaps::Gaps;
+use crate::leases::Leases;
 use crate::members::{Member, MemberId, MemberStatus, Members};
 use crate::message::{DeadReason, Message, Queue, State};
 use crate::options::Options;
 use crate::outbox::Gap;
+use crate::parked::Parked;
 use crate::partitions::Partitions;
 use crate::pool::{Key, List, Pool};
+use crate::priority::Ranked;
 use crate::recall::{Recall, Recalls};
 use crate::record::Timeline;
 use crate::take_over::TakeOver;
@@ -47,7 +50,7 @@ pub struct Stats {
     pub acks: u64,
     /// Messages that no member received, because their time to live had passed.
     pub expired: u64,
-    /// Messages that became dead letters. A message counts once its dead letter is committed.
+    /// Messages that became dead letters. With a dead letter key, a message counts once its dead letter is committed.
     pub dead_letters: u64,
     /// The sum of [`Gap::messages`](crate::Gap::messages) over all gaps of known length.
     pub lost_messages: u64,
@@ -70,6 +73,10 @@ pub struct Stats {
     pub messages_held: usize,
     /// The part of `messages_held` that waits for the end of a nack's delay.
     pub messages_delayed: usize,
+    /// The part of `messages_held` that is not due yet.
+    pub messages_scheduled: usize,
+    /// The part of `messages_held` that stays as dead letters.
+    pub messages_dead: usize,
     /// Bytes of the messages that the group holds.
     pub message_bytes_held: usize,
     /// When the leader stored the oldest message of the backlog, in Unix nanoseconds. `None` without such a message.
@@ -97,6 +104,8 @@ pub struct Group {
     pub(crate) delays: Delays,
     pub(crate) expiries: Expiries,
     pub(crate) recalls: Recalls,
+    pub(crate) parked: Parked,
+    pub(crate) leases: Leases,
     pub(crate) timeline: Timeline,
     /// The latest reading of the wall clock.
     pub(crate) clock: Clock,
@@ -119,7 +128,7 @@ pub struct Group {
 #[derive(Default)]
 pub(crate) struct Schedule {
     /// Messages that wait for delivery to any member. Empty in the mode `key_affinity`, which uses [`Partitions`].
-    queue: Queue,
+    queue: Ranked<Queue>,
     /// The messages that members hold. Each member has the list of its own.
     pub(crate) outstanding: Load,
     /// The dead letters that wait for their commit.
@@ -134,7 +143,11 @@ pub(crate) struct Schedule {
 
 impl Schedule {
     pub(crate) fn first_queued(&self) -> Option<Key<Message>> {
-        self.queue.first()
+        self.queue.find(Queue::first)
+    }
+
+    pub(crate) fn queues(&self) -> impl Iterator<Item = &Queue> {
+        self.queue.iter()
     }
 
     pub(crate) fn first_delayed(&self) -> Option<&(Timestamp, VBucketId, Offset)> {
@@ -174,6 +187,8 @@ impl Group {
             delays: Delays::default(),
             expiries: Expiries::default(),
             recalls: Recalls::default(),
+            parked: Parked::default(),
+            leases: Leases::default(),
             timeline: Timeline { started_at: clock.unix_ns, has_own_clock: true, ..Timeline::default() },
             clock,
             own_clock: clock,
@@ -253,6 +268,8 @@ impl Group {
         Stats {
             messages_held: self.messages.len(),
             messages_delayed: self.schedule.delayed.len(),
+            messages_scheduled: self.parked.scheduled.len(),
+            messages_dead: self.parked.dead,
             message_bytes_held: self.backlog.saved.bytes + self.backlog.unsaved.bytes,
             oldest_stored_at: arrivals.find(|message| message.body.is_some()).map(|message| message.stored_at),
             ..self.stats
@@ -264,15 +281,21 @@ impl Group {
         self.end_recall(key, Recall::None);
         let message = &mut self.messages[key];
         let from = std::mem::replace(&mut message.state, to);
-        let (vbucket, offset, partition) = (message.vbucket, message.offset, message.partition);
+        let Message { vbucket, offset, partition, priority, .. } = *message;
         match from {
             State::Queued => match partition {
                 Some(partition) => self.partitions.queue(partition).remove(&mut self.messages, key),
-                None => self.schedule.queue.remove(&mut self.messages, key),
+                None => self.schedule.queue.at(priority).remove(&mut self.messages, key),
             },
             State::Outstanding { holder, since } => self.take_from(holder, key, since),
             State::Delayed { until } => {
                 self.schedule.delayed.remove(&(until, vbucket, offset));
+            }
+            State::Scheduled { due_ns } => _ = self.parked.scheduled.remove(&(due_ns, vbucket, offset)),
+            State::Dead => self.parked.dead -= 1,
+            State::Leased { until } => {
+                self.leases.by_deadline.remove(&(until, vbucket, offset));
+                self.leases.load.subtract(&self.messages[key]);
             }
             State::DeadLetterDue => self.schedule.dead_letters.remove(&mut self.messages, key),
             State::DeadLetterSent => self.schedule.dying.subtract(&self.messages[key]),
@@ -282,7 +305,7 @@ impl Group {
         match to {
             State::Queued => match partition {
                 Some(partition) => self.partitions.queue(partition).push_in_order(&mut self.messages, key),
-                None => self.schedule.queue.push(&mut self.messages, key),
+                None => self.schedule.queue.at(priority).push(&mut self.messages, key),
             },
             State::Outstanding { holder, .. } => {
                 self.schedule.outstanding.add(&self.messages[key]);
@@ -292,6 +315,13 @@ impl Group {
             }
             State::Delayed { until } => {
                 self.schedule.delayed.insert((until, vbucket, offset));
+            }
+            State::Scheduled { due_ns } => _ = self.parked.scheduled.insert((due_ns, vbucket, offset)),
+            State::Dead => self.parked.dead += 1,
+            State::Leased { until } => {
+                self.leases.by_deadline.insert((until, vbucket, offset));
+                self.leases.load.add(&self.messages[key]);
+                self.vbuckets.at(vbucket).handle_delivered(offset);
             }
             State::DeadLetterDue => self.schedule.dead_letters.push_back(&mut self.messages, key),
             State::DeadLetterSent => self.schedule.dying.add(&self.messages[key]),
@@ -323,10 +353,11 @@ impl Group {
         self.transition(key, State::Settled);
         self.mark_changed(key);
         self.backlog.remove(&mut self.messages, key);
-        let message = self.messages.remove(key);
+        let mut message = self.messages.remove(key);
+        self.parked.set_error(&mut message, "");
         self.expiries.remove(&message);
         if let Some(partition) = message.partition {
-            self.partitions.handle_settled(partition, message.is_retry, &mut self.members);
+            self.partitions.handle_settled(partition, &message, &mut self.members);
         }
         self.vbuckets.at(message.vbucket).settle(message.offset);
     }
@@ -339,11 +370,16 @@ impl Group {
     pub(crate) fn release(&mut self, key: Key<Message>, until: Option<Timestamp>) {
         let message = &mut self.messages[key];
         let has_attempts = self.options.max_attempts == 0 || message.failures < self.options.max_attempts;
-        if !has_attempts {
+        if !has_attempts && message.lease == 0 {
             message.dead.get_or_insert(DeadReason::Attempts);
         }
         let to = match (&message.body, message.dead, until) {
             (None, ..) => return self.release_unread(key, until),
+            (Some(_), ..) if message.lease != 0 => {
+                State::Leased { until: self.clock.now.plus(self.options.ack_deadline) }
+            }
+            (Some(_), ..) if message.is_kept_dead => return self.keep_dead(key),
+            (Some(_), Some(_), _) if self.options.dead_letter_key.is_empty() => return self.keep_dead(key),
             (Some(_), Some(_), _) => State::DeadLetterDue,
             (Some(_), None, _) if message.expires_at < self.clock.cluster_ns => return self.expire(key),
             (Some(_), None, Some(until)) => State::Delayed { until },
@@ -383,7 +419,7 @@ impl Group {
     /// The next message to deliver, and the member that receives it.
     pub(crate) fn next_assignment(&mut self, now: Timestamp) -> Option<(Key<Message>, Key<Member>)> {
         loop {
-            let fresh = self.schedule.queue.first_fresh().filter(|_| self.schedule.owes_fresh);
+            let fresh = if self.schedule.owes_fresh { self.schedule.queue.find(Queue::first_fresh) } else { None };
             if self.is_ordered() && fresh.is_none() && self.members.has_ready_partition() {
                 let is_suspect = |key| self.messages[key].is_suspect(self.options.max_attempts);
                 let (key, member) = self.partitions.next(&mut self.members, is_suspect)?;
@@ -392,7 +428,7 @@ impl Group {
                 }
                 return Some((key, member));
             }
-            let key = fresh.or(self.schedule.queue.first())?;
+            let key = fresh.or(self.schedule.first_queued())?;
             let message = &self.messages[key];
             if self.is_ordered() && self.partitions.contains(message.token) {
                 // An earlier message of the key_partition has failed.
@@ -423,6 +459,13 @@ impl Group {
             member.held.iter(&self.messages).for_each(|key| outstanding.add(&self.messages[key]));
         }
         assert_eq!(outstanding, self.schedule.outstanding, "each held message is counted");
+        let count = |is_so: fn(State) -> bool| self.messages.iter().filter(|(_, message)| is_so(message.state)).count();
+        assert_eq!(count(State::is_parked), self.parked.len(), "each parked message is counted");
+        assert_eq!(
+            count(|state| matches!(state, State::Leased { .. })),
+            self.leases.by_deadline.len(),
+            "each lease has a deadline"
+        );
         self.backlog.check_invariants(&self.messages);
         self.partitions.check_invariants();
     }

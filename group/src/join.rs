@@ -89,6 +89,7 @@ impl Group {
         };
         self.members.all[key].confirms_gaps = confirms_gaps;
         self.members.all[key].takes_recalls = false;
+        self.members.all[key].is_draining = false;
         self.gaps.handle_connection(id);
         self.partitions.handle_joined(key, &mut self.members);
         if self.take_over.is_some() {
@@ -115,6 +116,21 @@ impl Group {
     /// Stops the deliveries to a member until it joins again.
     pub(crate) fn withdraw_credit(&mut self, id: MemberId) {
         self.members.find(id).into_iter().for_each(|key| self.members.all[key].credit = 0);
+    }
+
+    /// Stops the deliveries to a member, and recalls its messages. It keeps those that it has begun.
+    pub fn drain(&mut self, id: MemberId) {
+        let Some(member) = self.members.find(id) else { return };
+        self.withdraw_credit(id);
+        self.members.all[member].is_draining = true;
+        self.members.set_presence(member, Presence::OutOfCredit);
+        self.partitions.handle_left(member, &mut self.members);
+        self.members.all[member]
+            .held
+            .iter(&self.messages)
+            .collect::<Vec<_>>()
+            .into_iter()
+            .for_each(|key| self.recall_from_holder(key));
     }
 
     /// The first deadline of a member's messages. `None` when it holds none.
@@ -190,9 +206,14 @@ impl Group {
         Ok(())
     }
 
-    /// Id and name of all members, including those that have yet to rejoin after a change of the coordinator.
+    /// Id and name of all members but the takers, including those that have yet to rejoin after a change of the coordinator.
     pub(crate) fn roster_members(&self) -> impl Iterator<Item = (MemberId, &String)> {
-        let present = self.members.all.iter().map(|(_, member)| (member.id, &member.name));
+        let present = self
+            .members
+            .all
+            .iter()
+            .filter(|(key, _)| self.leases.member != Some(*key))
+            .map(|(_, member)| (member.id, &member.name));
         let awaited = self.take_over.iter().flat_map(|take_over| &take_over.awaited).map(|(id, name)| (*id, name));
         present.chain(awaited)
     }

@@ -35,14 +35,18 @@ mod expiry;
 mod flush;
 mod gaps;
 mod group;
+mod jobs;
 mod join;
+mod leases;
 mod members;
 mod message;
 mod options;
 mod outbox;
+mod parked;
 mod partitions;
 mod pool;
 mod postponed;
+mod priority;
 mod read;
 mod recall;
 mod record;
@@ -60,19 +64,20 @@ pub use clock::{Clock, Elapsed};
 pub use coordinator::{
     Action, CallId, Coordinator, Deletion, First, GroupReport, Host, Lead, MemberReport, NO_SUCH_GROUP, Note, Patterns,
     Push, PushId, Settings, ShardView, SourceId, Starts, Step, UPGRADED_WAIT, Value, farewell, group_name,
-    not_upgraded, stored_definitions, vbucket_of,
+    has_stored_reader, not_upgraded, stored_definitions, vbucket_of,
 };
 pub use flush::{CURSORS_WAIT, STORE_INTERVAL};
 pub use group::{Group, MESSAGE_BYTES_HELD_MAX, MESSAGES_HELD_MAX, Stats};
 pub use join::{Held, Join, JoinError};
+pub use leases::{Lease, TakerId};
 pub use members::{MEMBER_OUTSTANDING_MAX, MEMBERS_MAX, MemberId, MemberStatus, WEIGHT_MAX};
 pub use message::DeadReason;
 pub use options::{
     BACKLOG_BYTES_MIN, GROUP_NAME_BYTES_MAX, GroupName, Mode, NameError, OptionError, Options, Start, Stated, WhenFull,
 };
-pub use outbox::{Assignment, DeadLetter, Gap, Outbox};
+pub use outbox::{Assignment, DeadLetter, Gap, Outbox, Taken};
 pub use read::Incoming;
 pub use record::{Mark, Progress, RecordError, Roster, TABLE_VERSION, Timeline, UNSETTLED_MAX, UnsettledRun};
-pub use rounds::{Answer, Demands, Gate, Grant, LEASE, Leases, NodeRoom, Round, Versions};
-pub use settle::{Nack, NackError, Session};
+pub use rounds::{Answer, Demands, Gate, Grant, LEASE, Leases, NodeRoom, Round, Support, Versions};
+pub use settle::{Nack, Session};
 pub use take_over::REJOIN_MAX;

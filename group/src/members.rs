@@ -30,6 +30,7 @@ use broky_proto::time::Timestamp;
 use crate::message::Message;
 use crate::partitions::Partition;
 use crate::pool::{Key, List, Pool};
+use crate::priority::Ranked;
 
 /// The maximum number of members in a group.
 pub const MEMBERS_MAX: usize = 1_024;
@@ -89,6 +90,8 @@ pub(crate) struct Member {
     pub(crate) confirms_gaps: bool,
     /// Whether the member announced in its latest join that it answers recalls.
     pub(crate) takes_recalls: bool,
+    /// Whether the member wants no further message until it joins again.
+    pub(crate) is_draining: bool,
     /// The number of messages whose recall the member has not answered.
     pub(crate) recalled: usize,
     /// The number of messages that the member holds.
@@ -100,7 +103,7 @@ pub(crate) struct Member {
     /// A message on which the member still works, although the group has taken it back. The next settlement clears it.
     pub(crate) hangs_on: Option<(VBucketId, Offset)>,
     /// Those key_partitions of this member that have a message to deliver.
-    pub(crate) ready: List<Partition>,
+    pub(crate) ready: Ranked<List<Partition>>,
     presence: Presence,
     /// The virtual time of this member's next turn. The member with the lowest pass receives the next message.
     ///
@@ -155,12 +158,13 @@ impl Members {
             credit,
             confirms_gaps: false,
             takes_recalls: false,
+            is_draining: false,
             recalled: 0,
             outstanding: 0,
             held: List::default(),
             is_isolated: false,
             hangs_on: None,
-            ready: List::default(),
+            ready: Ranked::default(),
             presence: Presence::Active,
             pass: 0,
             served: self.served,
@@ -249,7 +253,7 @@ impl Members {
 
     /// Whether a key_partition has a message for a member.
     pub(crate) fn has_ready_partition(&self) -> bool {
-        self.all.iter().any(|(_, member)| member.ready.first().is_some())
+        self.all.iter().any(|(_, member)| member.ready.find(List::first).is_some())
     }
 
     /// Chooses the member that gets a gap notice: the next one in the round robin, even if it has no credit. Skips
@@ -281,7 +285,8 @@ impl Members {
         &self,
         is_suspect: impl Fn(Key<Partition>) -> bool,
     ) -> Option<(Key<Member>, Key<Partition>)> {
-        let mut ready = self.all.iter().filter_map(|(key, member)| Some((key, member, member.ready.first()?)));
+        let mut ready =
+            self.all.iter().filter_map(|(key, member)| Some((key, member, member.ready.find(List::first)?)));
         let may = |member: &Member, partition| {
             self.may_receive(member) && (member.outstanding == 0 || !is_suspect(partition))
         };
@@ -395,7 +400,7 @@ impl Member {
 }
 
 /// The finalizer of SplitMix64, by Sebastiano Vigna: each bit of the input affects each bit of the result.
-fn mix(mut bits: u64) -> u64 {
+pub(crate) fn mix(mut bits: u64) -> u64 {
     bits = bits.wrapping_add(0x9e37_79b9_7f4a_7c15);
     bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

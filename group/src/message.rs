@@ -1,5 +1,7 @@
 //! A message of a consumer group, and the queue of messages that wait for a member.
 
+use std::sync::Arc;
+
 use broky_proto::id::{Offset, Token, VBucketId};
 use broky_proto::time::Timestamp;
 use bytes::Bytes;
@@ -32,6 +34,12 @@ pub(crate) enum State {
     Outstanding { holder: Key<Member>, since: Timestamp },
     /// A member has returned the message. The group redelivers it at the time `until`.
     Delayed { until: Timestamp },
+    /// The message is not due before this time on the cluster clock: see [`crate::parked`].
+    Scheduled { due_ns: i64 },
+    /// A taker holds the message: see [`crate::leases`].
+    Leased { until: Timestamp },
+    /// The message is a dead letter that stays with its group.
+    Dead,
     /// The message has become a dead letter. The next `Group::flush` asks the coordinator to push it.
     DeadLetterDue,
     /// The coordinator is pushing the dead letter. The group waits until the dead letter is committed.
@@ -72,6 +80,20 @@ pub(crate) struct Message {
     /// Why the group has made this message a dead letter. `None` for all other messages. The reason can be set while
     /// `body` is still `None`; the coordinator then reads the message from the log before it pushes the dead letter.
     pub(crate) dead: Option<DeadReason>,
+    /// Whether the message is in the state [`State::Dead`], or enters it when the coordinator has read it.
+    pub(crate) is_kept_dead: bool,
+    /// The reason that a member has given for the latest failure.
+    pub(crate) error: Option<Arc<String>>,
+    /// Whether the body may have terms.
+    pub(crate) has_terms: bool,
+    /// Whether the delay and the restored state in these terms no longer apply.
+    pub(crate) is_released: bool,
+    /// Whether the message has no fixed place in the order of its key_partition, because it is scheduled or was dead.
+    pub(crate) is_unordered: bool,
+    /// It does not change while the message is in a queue or has a `partition`.
+    pub(crate) priority: u8,
+    /// The number of the present lease. 0 without one.
+    pub(crate) lease: u32,
     /// The entry of the message's `key_partition` in `Partitions`. `None` in the mode `round_robin`, and until the
     /// coordinator knows the key_partition. In the mode `exclusive`, only a key_partition with a failed message has one.
     pub(crate) partition: Option<Key<Partition>>,
@@ -98,6 +120,13 @@ impl Message {
             is_retry: attempts > 0,
             last_holder: None,
             dead: None,
+            is_kept_dead: false,
+            error: None,
+            has_terms: false,
+            is_released: false,
+            is_unordered: false,
+            priority: 0,
+            lease: 0,
             partition: None,
             body: None,
         }
@@ -151,9 +180,13 @@ impl Queue {
         list.push_back(messages, key);
     }
 
-    /// Adds a message to the queue of one key_partition. Messages to redeliver come first. Both lists are sorted by offset.
+    /// Adds a message to the queue of one key_partition. Messages to redeliver come first. Both lists are sorted by offset,
+    /// except for new messages that are unordered.
     /// All messages of the queue must come from one vbucket.
     pub(crate) fn push_in_order(&mut self, messages: &mut Pool<Message>, key: Key<Message>) {
+        if messages[key].is_unordered && !messages[key].is_retry {
+            return self.push(messages, key);
+        }
         let list = self.list_of(&messages[key]);
         let offset = messages[key].offset;
         let first = list.first().filter(|first| messages[*first].offset > offset);
@@ -174,6 +207,6 @@ impl Queue {
     }
 
     fn list_of(&mut self, message: &Message) -> &mut List<Message> {
-        if message.is_retry || self.is_single { &mut self.again } else { &mut self.fresh }
+        if message.is_retry || self.is_single && !message.is_unordered { &mut self.again } else { &mut self.fresh }
     }
 }

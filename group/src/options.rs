@@ -17,6 +17,9 @@ pub const GROUP_NAME_BYTES_MAX: usize = 128;
 pub const BACKLOG_BYTES_MIN: usize = 64 << 10;
 const DEADLINE_MS_MIN: u64 = 10;
 const DEADLINE_MS_MAX: u64 = 24 * 60 * 60 * 1_000;
+const BACKOFF_MAX_DEFAULT: Duration = Duration::from_secs(30);
+/// Broky 0.3 knows this many options, and refuses other names.
+const RELEASED_OPTIONS: usize = 7;
 /// An error shows at most this many bytes of the patterns or key_partitions.
 const SHOWN_BYTES_MAX: usize = 200;
 
@@ -119,6 +122,9 @@ pub struct Options {
     /// The limit of the backlog, in bytes. 0 leaves the limit to the coordinator's node.
     pub(crate) backlog_bytes_max: usize,
     pub(crate) when_full: WhenFull,
+    /// The wait after the first failure. Zero for none: see [`crate::attempts`].
+    pub(crate) backoff: Duration,
+    pub(crate) backoff_max: Duration,
     pub(crate) patterns: Vec<Bytes>,
     pub(crate) key_partitions: Vec<Bytes>,
 }
@@ -139,9 +145,6 @@ pub enum OptionError {
         /// The valid values.
         expected: &'static str,
     },
-    /// `max_attempts` is set, but `dead_letter_key` is not. Messages that reach the maximum would be lost.
-    #[error("group option `max_attempts` needs `dead_letter_key`")]
-    NoDeadLetterKey,
     /// The member's value differs from the value of the group.
     #[error("group option `{option}` is `{group}` in this group, not `{member}`; omit it, or update the group")]
     Differs {
@@ -164,6 +167,8 @@ impl Default for Options {
             dead_letter_key: String::new(),
             backlog_bytes_max: 0,
             when_full: WhenFull::default(),
+            backoff: Duration::ZERO,
+            backoff_max: BACKOFF_MAX_DEFAULT,
             patterns: Vec::new(),
             key_partitions: Vec::new(),
         }
@@ -182,6 +187,8 @@ impl Options {
     /// | `dead_letter_key` | a key; empty for none | empty |
     /// | `backlog_max` | bytes, at least 65,536; 0 for the node's default | 0 |
     /// | `when_full` | `drop_oldest` or `reject` | `drop_oldest` |
+    /// | `backoff_ms` | 0 to 86,400,000 | 0 |
+    /// | `backoff_max_ms` | 0 to 86,400,000 | 30,000 |
     ///
     /// # Errors
     /// See [`OptionError`].
@@ -192,16 +199,8 @@ impl Options {
     /// These options, with the stated ones in their place.
     ///
     /// # Errors
-    /// The result has `max_attempts`, but no `dead_letter_key`.
+    /// A stated value is invalid.
     pub fn with(&self, stated: &Stated) -> Result<Self, OptionError> {
-        let options = self.overlay(stated)?;
-        if options.max_attempts > 0 && options.dead_letter_key.is_empty() {
-            return Err(OptionError::NoDeadLetterKey);
-        }
-        Ok(options)
-    }
-
-    fn overlay(&self, stated: &Stated) -> Result<Self, OptionError> {
         let mut options = self.clone();
         stated.values.iter().try_for_each(|(name, value)| options.set(name, value))?;
         if stated.has_patterns() {
@@ -234,7 +233,7 @@ impl Options {
 
     /// The name and value of each option that [`Options::parse`] reads.
     #[must_use]
-    pub fn values(&self) -> [(&'static str, String); 7] {
+    pub fn values(&self) -> [(&'static str, String); 9] {
         let mode = match self.mode {
             Mode::RoundRobin => "round_robin",
             Mode::KeyAffinity => "key_affinity",
@@ -256,7 +255,24 @@ impl Options {
             ("dead_letter_key", self.dead_letter_key.clone()),
             ("backlog_max", self.backlog_bytes_max.to_string()),
             ("when_full", when_full.to_owned()),
+            ("backoff_ms", self.backoff.as_millis().to_string()),
+            ("backoff_max_ms", self.backoff_max.as_millis().to_string()),
         ]
+    }
+
+    /// Like [`Options::values`], for records and members. Omits the back-off while it has its defaults, so that older nodes
+    /// can run the group.
+    pub(crate) fn portable_values(&self) -> impl Iterator<Item = (&'static str, String)> {
+        self.values().into_iter().take(if self.has_own_backoff() { usize::MAX } else { RELEASED_OPTIONS })
+    }
+
+    /// Whether broky 0.3 would refuse these options.
+    pub(crate) fn needs_jobs(&self) -> bool {
+        self.has_own_backoff() || self.max_attempts > 0 && self.dead_letter_key.is_empty()
+    }
+
+    fn has_own_backoff(&self) -> bool {
+        !self.backoff.is_zero() || self.backoff_max != BACKOFF_MAX_DEFAULT
     }
 
     /// Where a new group starts to read.
@@ -288,7 +304,7 @@ impl Options {
     /// # Errors
     /// [`OptionError::Differs`] for the first difference.
     pub fn check_same(&self, stated: &Stated) -> Result<(), OptionError> {
-        let member = Self { start: self.start, ..self.overlay(stated)? };
+        let member = Self { start: self.start, ..self.with(stated)? };
         let mut pairs = self.values().into_iter().zip(member.values());
         if let Some(((option, group), (_, member))) = pairs.find(|(group, member)| group != member) {
             return Err(OptionError::Differs { option, group, member });
@@ -307,6 +323,10 @@ impl Options {
 
     fn set(&mut self, name: &str, value: &str) -> Result<(), OptionError> {
         let error = |option, expected| OptionError::Value { option, value: value.to_owned(), expected };
+        let wait = |option| {
+            let ms = value.parse().ok().filter(|ms| *ms <= DEADLINE_MS_MAX);
+            ms.map(Duration::from_millis).ok_or_else(|| error(option, "a number of milliseconds up to 86400000"))
+        };
         match name {
             "mode" => {
                 self.mode = match value {
@@ -347,6 +367,8 @@ impl Options {
                     _ => return Err(error("when_full", "drop_oldest or reject")),
                 }
             }
+            "backoff_ms" => self.backoff = wait("backoff_ms")?,
+            "backoff_max_ms" => self.backoff_max = wait("backoff_max_ms")?,
             unknown => return Err(OptionError::Unknown(unknown.to_owned())),
         }
         Ok(())

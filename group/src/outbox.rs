@@ -5,6 +5,7 @@ use bytes::Bytes;
 
 use crate::backlog::BacklogRecord;
 use crate::clock::Elapsed;
+use crate::leases::{Lease, TakerId};
 use crate::members::MemberId;
 use crate::message::DeadReason;
 use crate::record::{Progress, Roster};
@@ -18,6 +19,8 @@ pub struct Outbox {
     pub recalls: Vec<(MemberId, VBucketId, Offset)>,
     /// Messages to send to members, in this order.
     pub assignments: Vec<Assignment>,
+    /// Answers for takers. Send them when the next batch of records is committed.
+    pub taken: Vec<Taken>,
     /// Messages to push to the dead letter key, once the next batch of records is committed. Retry each push until the message is committed, then call
     /// [`Group::handle_dead_letter`](crate::Group::handle_dead_letter).
     pub dead_letters: Vec<DeadLetter>,
@@ -50,6 +53,15 @@ impl Outbox {
     }
 }
 
+/// The jobs of one taker.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Taken {
+    /// The taker, which waits no longer.
+    pub taker: TakerId,
+    /// At least one.
+    pub leases: Vec<Lease>,
+}
+
 /// One delivery of a message to a member.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Assignment {
@@ -61,6 +73,8 @@ pub struct Assignment {
     pub offset: Offset,
     /// The number of deliveries of this message, this one included.
     pub attempt: u32,
+    /// Whether an operator has retried or restored the message.
+    pub is_retried: bool,
     /// The encoded message.
     pub body: Bytes,
 }
@@ -76,6 +90,8 @@ pub struct DeadLetter {
     pub attempts: u32,
     /// Why the group stops delivering the message.
     pub reason: DeadReason,
+    /// The reason that a member has given. Empty without one.
+    pub error: String,
     /// The encoded message.
     pub body: Bytes,
 }

@@ -25,7 +25,8 @@ use broky_proto::planted::Bug;
 use crate::members::{Member, Members};
 use crate::message::{Message, Queue, State};
 use crate::options::Mode;
-use crate::pool::{Key, Pool};
+use crate::pool::{Key, List, Pool};
+use crate::priority::Ranked;
 
 /// One key_partition may use only an eighth of a member's credit for new messages, so that it cannot stall the others.
 const CREDIT_PARTS: usize = 8;
@@ -53,9 +54,14 @@ pub(crate) struct Partition {
     /// The number of unsettled messages that a member gave back for redelivery, or did not settle in time. Until these
     /// messages are settled, new messages of the key_partition wait.
     retries: usize,
-    /// The number of messages that wait for a delayed redelivery, the commit of their dead letter, or the answer to their
+    /// The number of messages that wait for a delayed redelivery, a taker, the commit of their dead letter, or the answer to their
     /// recall. Meanwhile, all messages of the key_partition wait.
     suspended: usize,
+    /// The number of unsettled messages with a priority, and the highest priority since that number was 0.
+    urgent: usize,
+    priority: u8,
+    /// The priority with which this key_partition is in its owner's `Member::ready`.
+    listed_priority: u8,
 }
 
 impl Partition {
@@ -83,14 +89,16 @@ pub(crate) struct Partitions {
 impl Partitions {
     /// Adds one unsettled message to the key_partition with this token (hash). Creates the key_partition's entry if
     /// needed.
-    pub(crate) fn admit(&mut self, token: Token, is_retry: bool, mode: Mode) -> Key<Partition> {
+    pub(crate) fn admit(&mut self, token: Token, message: &Message, mode: Mode) -> Key<Partition> {
         let is_paced = mode == Mode::KeyAffinity;
         let queue = if is_paced { Queue::default() } else { Queue::single() };
         let new = || Partition { token, queue, is_paced, outstanding_max: 1, ..Partition::default() };
         let key = *self.by_token.entry(token).or_insert_with(|| self.all.insert(new()));
         let partition = &mut self.all[key];
         partition.unsettled += 1;
-        partition.retries += usize::from(is_retry);
+        partition.retries += usize::from(message.is_retry);
+        partition.urgent += usize::from(message.priority > 0);
+        partition.priority = partition.priority.max(message.priority);
         key
     }
 
@@ -109,6 +117,19 @@ impl Partitions {
     /// Undoes [`Partitions::suspend`]. The caller must place the key_partition afterwards.
     pub(crate) fn resume(&mut self, key: Key<Partition>) {
         self.all[key].suspended -= 1;
+    }
+
+    pub(crate) fn priority_of(&self, token: Token) -> Option<u8> {
+        self.by_token.get(&token).map(|key| self.all[*key].priority)
+    }
+
+    /// The highest priority in a member's list.
+    pub(crate) fn first_priority(&self, ready: &Ranked<List<Partition>>) -> Option<u8> {
+        ready.find(List::first).map(|key| self.all[key].priority)
+    }
+
+    pub(crate) fn queues(&self) -> impl Iterator<Item = &Queue> {
+        self.all.iter().map(|(_, partition)| &partition.queue)
     }
 
     pub(crate) fn contains(&self, token: Token) -> bool {
@@ -149,7 +170,7 @@ impl Partitions {
         is_suspect: impl Fn(Key<Message>) -> bool,
     ) -> Option<(Key<Message>, Key<Member>)> {
         let (member, key) = members.next_with_partition(|key| self.all[key].next().is_some_and(&is_suspect))?;
-        let ready = &mut members.all[member].ready;
+        let ready = members.all[member].ready.at(self.all[key].listed_priority);
         ready.remove(&mut self.all, key);
         ready.push_back(&mut self.all, key);
         Some((self.all[key].next()?, member))
@@ -165,8 +186,10 @@ impl Partitions {
         let partition = &mut self.all[key];
         match from {
             State::Outstanding { .. } => partition.outstanding -= 1,
-            State::Delayed { .. } | State::DeadLetterDue | State::DeadLetterSent => partition.suspended -= 1,
-            State::Unread | State::Queued | State::Settled => {}
+            State::Delayed { .. } | State::Leased { .. } | State::DeadLetterDue | State::DeadLetterSent => {
+                partition.suspended -= 1
+            }
+            State::Unread | State::Queued | State::Scheduled { .. } | State::Dead | State::Settled => {}
         }
         let is_free = partition.outstanding == 0 && matches!(from, State::Outstanding { .. });
         match to {
@@ -179,18 +202,24 @@ impl Partitions {
                     self.all[key].owner = Some(holder);
                 }
             }
-            State::Delayed { .. } | State::DeadLetterDue | State::DeadLetterSent => partition.suspended += 1,
-            State::Unread | State::Queued | State::Settled => {}
+            State::Delayed { .. } | State::Leased { .. } | State::DeadLetterDue | State::DeadLetterSent => {
+                partition.suspended += 1
+            }
+            State::Unread | State::Queued | State::Scheduled { .. } | State::Dead | State::Settled => {}
         }
         self.place(key, members, is_free);
     }
 
     /// Decrements the counters of a key_partition for a settled message. Removes the key_partition when no unsettled
     /// message remains.
-    pub(crate) fn handle_settled(&mut self, key: Key<Partition>, is_retry: bool, members: &mut Members) {
+    pub(crate) fn handle_settled(&mut self, key: Key<Partition>, message: &Message, members: &mut Members) {
         let partition = &mut self.all[key];
         partition.unsettled -= 1;
-        partition.retries -= usize::from(is_retry);
+        partition.retries -= usize::from(message.is_retry);
+        partition.urgent -= usize::from(message.priority > 0);
+        if partition.urgent == 0 {
+            partition.priority = 0;
+        }
         if partition.unsettled > 0 {
             return self.place(key, members, false);
         }
@@ -237,7 +266,7 @@ impl Partitions {
     /// key_partition that is already in the list keeps its owner and position, unless `is_free` is true.
     pub(crate) fn place(&mut self, key: Key<Partition>, members: &mut Members, is_free: bool) {
         let has_next = self.all[key].next().is_some();
-        if is_free || !has_next {
+        if is_free || !has_next || self.all[key].priority != self.all[key].listed_priority {
             self.withdraw(key, members);
         }
         let partition = &mut self.all[key];
@@ -249,14 +278,15 @@ impl Partitions {
         }
         if let Some(owner) = partition.owner {
             partition.is_ready = true;
-            members.all[owner].ready.push_back(&mut self.all, key);
+            partition.listed_priority = partition.priority;
+            members.all[owner].ready.at(partition.priority).push_back(&mut self.all, key);
         }
     }
 
     fn withdraw(&mut self, key: Key<Partition>, members: &mut Members) {
         let partition = &mut self.all[key];
         if let Some(owner) = partition.owner.filter(|_| std::mem::take(&mut partition.is_ready)) {
-            members.all[owner].ready.remove(&mut self.all, key);
+            members.all[owner].ready.at(partition.listed_priority).remove(&mut self.all, key);
         }
     }
 }

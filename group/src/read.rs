@@ -22,6 +22,8 @@ pub struct Incoming {
     pub token: Token,
     /// When the leader stored the message, in Unix nanoseconds.
     pub stored_at: i64,
+    /// Whether the message has terms, such as a delay or a priority.
+    pub has_terms: bool,
     /// The encoded message. The group keeps it until the message is settled.
     pub body: Bytes,
 }
@@ -29,7 +31,7 @@ pub struct Incoming {
 impl Group {
     /// Handles the next message of the group's subscription. Ignores offsets that the group has already read.
     pub fn handle_message(&mut self, incoming: Incoming) {
-        let Incoming { vbucket: id, offset, token, stored_at, body } = incoming;
+        let Incoming { vbucket: id, offset, token, stored_at, has_terms, body } = incoming;
         if self.vbuckets.at(id).is_restoring() {
             self.skip_to(id, offset);
         }
@@ -68,6 +70,7 @@ impl Group {
             self.schedule.outstanding.bytes += body.len();
         }
         (message.token, message.stored_at, message.body) = (token, stored_at, Some(body));
+        message.has_terms = has_terms;
         let is_due = matches!(message.state, State::Unread) && self.take_over.is_none();
         self.backlog.enter(&mut self.messages, key);
         self.note_arrival(cost, stored_at);
@@ -83,11 +86,21 @@ impl Group {
         if message.body.is_none() {
             return self.lose(key);
         }
+        if message.has_terms && message.partition.is_none() && self.apply_terms(key) {
+            return;
+        }
+        let message = &mut self.messages[key];
         let until = self.delays.0.get(&(message.vbucket, message.offset)).copied();
         if message.partition.is_none() {
             // The queue of an exclusive group has the order of arrival. A redelivery must not overtake an earlier message there.
-            message.is_retry =
-                if self.options.mode == Mode::Exclusive { until.is_some() } else { message.is_retry || was_passed };
+            message.is_retry = if self.options.mode == Mode::Exclusive {
+                until.is_some()
+            } else {
+                message.is_retry || was_passed && (self.options.mode == Mode::RoundRobin || !message.is_unordered)
+            };
+            if message.priority > 0 && !message.is_unordered && self.options.mode == Mode::Exclusive {
+                self.promote_predecessors(key);
+            }
             if self.needs_partition(key) {
                 self.enter_partition(key);
             }
@@ -101,7 +114,7 @@ impl Group {
         match self.options.mode {
             Mode::RoundRobin => false,
             Mode::KeyAffinity => true,
-            Mode::Exclusive => message.is_retry,
+            Mode::Exclusive => message.is_retry || message.priority > 0,
         }
     }
 
@@ -109,7 +122,7 @@ impl Group {
     pub(crate) fn ensure_partition(&mut self, key: Key<Message>) {
         let message = &mut self.messages[key];
         if self.options.mode == Mode::Exclusive && message.partition.is_none() {
-            let partition = self.partitions.admit(message.token, message.is_retry, self.options.mode);
+            let partition = self.partitions.admit(message.token, message, self.options.mode);
             message.partition = Some(partition);
             self.partitions.handle_transition(partition, State::Unread, message.state, &mut self.members);
         }
@@ -120,7 +133,7 @@ impl Group {
         let message = &mut self.messages[key];
         // Redeliveries come first, so this message would overtake an earlier one whose delivery was not recorded.
         message.is_retry = message.is_retry && !self.partitions.has_fresh(message.token);
-        message.partition = Some(self.partitions.admit(message.token, message.is_retry, self.options.mode));
+        message.partition = Some(self.partitions.admit(message.token, message, self.options.mode));
     }
 
     /// Moves a message from the queue of an exclusive group to that of its key_partition.

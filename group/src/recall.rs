@@ -30,7 +30,7 @@ use crate::settle::Session;
 use crate::vbucket::Known;
 
 /// A message may wait this long inside a member while another member is idle.
-const WAIT_MAX: Duration = Duration::from_millis(100);
+pub(crate) const WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// The state of the recall of a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -51,6 +51,8 @@ pub(crate) struct Recalls {
     failed: BTreeMap<MemberId, BTreeSet<(Token, Offset)>>,
     /// When a message will have waited too long beside an idle member.
     pub(crate) due_at: Option<Timestamp>,
+    /// When to look for urgent messages behind slow work. `None` until a message has a priority.
+    pub(crate) way_at: Option<Timestamp>,
 }
 
 impl Group {
@@ -98,8 +100,8 @@ impl Group {
         }
     }
 
-    /// Recalls an expired message, so that it takes neither room nor credit while it waits inside its member.
-    pub(crate) fn recall_expired(&mut self, key: Key<Message>) {
+    /// Recalls a message, if its member answers recalls.
+    pub(crate) fn recall_from_holder(&mut self, key: Key<Message>) {
         if let Some(member) = self.messages[key].holder().filter(|member| self.members.all[*member].takes_recalls) {
             self.ensure_partition(key);
             self.recall(member, key);
@@ -190,7 +192,7 @@ impl Group {
     }
 
     /// Since when the second message of a member waits. `None` when the member has no message to return.
-    fn waiting_since(&self, member: &Member) -> Option<Timestamp> {
+    pub(crate) fn waiting_since(&self, member: &Member) -> Option<Timestamp> {
         let may_return = member.takes_recalls && member.recalled == 0 && may_wait(&self.messages[member.held.last()?]);
         let first = member.held.first().filter(|_| may_return)?;
         let second = if member.hangs_on.is_some() { first } else { member.held.next(&self.messages, first)? };
@@ -224,6 +226,6 @@ impl Group {
 }
 
 /// Whether the holder may not have begun a message.
-fn may_wait(message: &Message) -> bool {
+pub(crate) fn may_wait(message: &Message) -> bool {
     message.recall == Recall::None && !message.is_begun
 }

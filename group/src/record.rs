@@ -20,6 +20,8 @@ const FIRST_VERSION: u32 = 1;
 pub(crate) const VERSION: u32 = 2;
 /// The version of a table of positions. Broky 0.4 is the first version that reads it.
 pub const TABLE_VERSION: u32 = 3;
+/// A node that reports this version knows the terms of messages, leases, and dead letters that stay.
+pub(crate) const JOBS_VERSION: u32 = 4;
 /// The maximum number of unsettled messages in one record. A running group never reaches this limit. It prevents a
 /// damaged record from exhausting the memory.
 pub const UNSETTLED_MAX: u64 = 1 << 20;
@@ -57,6 +59,12 @@ pub struct Mark {
     pub suspicions: u8,
     /// When the delay of a nack ends, in Unix milliseconds on the group's own clock. 0 without a delay.
     pub due_unix_ms: u64,
+    /// Whether the message is a dead letter that stays with its group.
+    pub is_dead: bool,
+    /// Whether the delay and the restored state from the push no longer apply.
+    pub is_released: bool,
+    /// The number of a taker's lease. 0 without one.
+    pub lease: u32,
 }
 
 /// The changes of a group. Times are in Unix nanoseconds, and 0 in a record of broky 0.2.
@@ -207,13 +215,24 @@ struct RosterRecord {
 const FIRST_OPTIONS: usize = 5;
 
 impl Mark {
+    /// The second number has the suspicions in its lowest byte, then the flags, and then the lease. Broky 0.3 knows only the
+    /// suspicions, so the other fields stay 0 until all nodes are upgraded.
     pub(crate) fn to_numbers(self) -> [u64; 3] {
-        [self.failures.into(), self.suspicions.into(), self.due_unix_ms]
+        let flags = u8::from(self.is_dead) | u8::from(self.is_released) << 1;
+        let [a, b, c, d] = self.lease.to_le_bytes();
+        [self.failures.into(), u64::from_le_bytes([self.suspicions, flags, a, b, c, d, 0, 0]), self.due_unix_ms]
     }
 
-    pub(crate) fn of_numbers([failures, suspicions, due_unix_ms]: [u64; 3]) -> Self {
-        let (failures, suspicions) = (failures.try_into(), suspicions.try_into());
-        Self { failures: failures.unwrap_or(u32::MAX), suspicions: suspicions.unwrap_or(u8::MAX), due_unix_ms }
+    pub(crate) fn of_numbers([failures, packed, due_unix_ms]: [u64; 3]) -> Self {
+        let [suspicions, flags, lease @ .., _, _] = packed.to_le_bytes();
+        Self {
+            failures: failures.try_into().unwrap_or(u32::MAX),
+            suspicions,
+            due_unix_ms,
+            is_dead: flags & 1 != 0,
+            is_released: flags & 2 != 0,
+            lease: u32::from_le_bytes(lease),
+        }
     }
 }
 
@@ -380,7 +399,7 @@ impl Roster {
     /// Encodes the options and members as a record.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let values = self.options.values().into_iter();
+        let values = self.options.portable_values();
         let mut options: Vec<_> = values.flat_map(|(name, value)| [name.to_owned(), value]).collect();
         let later_options = options.split_off(2 * FIRST_OPTIONS);
         let (members, names) = self.members.iter().map(|(id, name)| (id.0, name.clone())).unzip();

@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use broky_proto::id::{Epoch, Offset, VBucketId};
 use broky_proto::time::Timestamp;
-use thiserror::Error;
 
-use crate::attempts::{Blame, backoff_after};
+use crate::attempts::Blame;
 use crate::group::Group;
 use crate::members::{Member, MemberId, Presence};
 use crate::message::{DeadReason, Message};
@@ -27,20 +26,14 @@ pub struct Session {
 /// A negative acknowledgement. It tells the group how to handle a message that the member could not process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Nack {
-    /// The group redelivers the message at once after its first failure, and with a growing delay after later ones.
+    /// The group redelivers the message after its back-off.
     Now,
     /// The group redelivers the message after a delay.
     After(Duration),
+    /// Like [`Nack::After`], but the message has not failed, and its delivery does not count.
+    Postpone(Duration),
     /// The message becomes a dead letter.
     DeadLetter,
-}
-
-/// Why the group rejects a [`Nack`]. The member still holds the message.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
-pub enum NackError {
-    /// The group has no dead letter key. Acknowledge the message, or set the option `dead_letter_key`.
-    #[error("the group has no dead letter key")]
-    NoDeadLetterKey,
 }
 
 impl Group {
@@ -76,39 +69,48 @@ impl Group {
     }
 
     /// Handles a member's negative acknowledgement. `nack` says whether the message is redelivered or becomes a dead
-    /// letter.
-    ///
-    /// # Errors
-    /// See [`NackError`].
+    /// letter. `error` is the member's reason, or empty.
     pub fn nack(
         &mut self,
         now: Timestamp,
         from: Session,
-        vbucket: VBucketId,
-        offset: Offset,
+        (vbucket, offset): (VBucketId, Offset),
         nack: Nack,
-    ) -> Result<(), NackError> {
-        if nack == Nack::DeadLetter && self.options.dead_letter_key.is_empty() {
-            return Err(NackError::NoDeadLetterKey);
-        }
+        error: &str,
+    ) {
         let held = self.worked_on(now, from, vbucket, offset);
         if let Some(member) = self.members.find(from.member).filter(|_| self.is_ordered() && nack != Nack::DeadLetter) {
             self.announce_taken(member, vbucket, offset);
             held.into_iter().for_each(|key| self.note_failed(member, key));
         }
-        let Some(key) = held else { return Ok(()) };
-        let until = match nack {
-            Nack::Now => backoff_after(self.messages[key].failures.saturating_add(1)).map(|delay| now.plus(delay)),
-            Nack::After(delay) => Some(now.plus(delay)),
+        if let Some(key) = held {
+            self.take_back(now, key, nack, error);
+        }
+    }
+
+    /// Applies the negative acknowledgement of a member or taker that holds the message.
+    pub(crate) fn take_back(&mut self, now: Timestamp, key: Key<Message>, nack: Nack, error: &str) {
+        let message = &mut self.messages[key];
+        let (blame, delay) = match nack {
+            Nack::Now => (Blame::Certain, message.backoff(&self.options)),
+            Nack::After(delay) => (Blame::Certain, delay),
+            Nack::Postpone(delay) => {
+                message.attempts = message.attempts.saturating_sub(1);
+                (Blame::None, delay)
+            }
             Nack::DeadLetter => {
-                self.messages[key].dead = Some(DeadReason::Rejected);
-                None
+                message.dead = Some(DeadReason::Rejected);
+                (Blame::Certain, Duration::ZERO)
             }
         };
-        // The member has survived the message, so it is no suspect.
-        self.messages[key].suspicions = 0;
-        self.fail(key, Blame::Certain, until);
-        Ok(())
+        if !error.is_empty() {
+            self.parked.set_error(message, error);
+        }
+        if blame == Blame::Certain {
+            // The member has survived the message, so it is no suspect.
+            message.suspicions = 0;
+        }
+        self.fail(key, blame, (!delay.is_zero()).then(|| now.plus(delay)));
     }
 
     /// Restarts the ack deadline of a message, if the member `from` holds the message. The deadlines of the member's
@@ -186,7 +188,7 @@ impl Group {
 
     /// Marks a member as active, because its ack or nack shows that it does not hang.
     fn hear(&mut self, member: Key<Member>) {
-        if self.members.set_presence(member, Presence::Active) {
+        if !self.members.all[member].is_draining && self.members.set_presence(member, Presence::Active) {
             self.partitions.handle_joined(member, &mut self.members);
         }
     }

@@ -154,11 +154,15 @@ impl Group {
             }
         };
         let message = &mut self.messages[key];
-        if !matches!(message.state, State::Unread | State::Queued) {
+        if !matches!(message.state, State::Unread | State::Queued) || message.is_kept_dead || message.lease != 0 {
             return;
         }
         // The previous coordinator has stored the last failure, and so may have pushed the dead letter.
         if self.options.max_attempts > 0 && message.failures >= self.options.max_attempts {
+            return;
+        }
+        // The member may only repeat a settlement from before an operator's retry.
+        if message.is_released && attempt <= message.attempts {
             return;
         }
         // A member repeats its delayed nacks at a new coordinator. When the first nack is stored, the two count as one.
@@ -171,7 +175,7 @@ impl Group {
             message.token = token;
         }
         if has_affinity && message.partition.is_none() {
-            message.partition = Some(self.partitions.admit(token, message.is_retry, self.options.mode));
+            message.partition = Some(self.partitions.admit(token, message, self.options.mode));
         }
         if let Some(take_over) = self.take_over.as_mut().filter(|_| has_affinity) {
             take_over.claimed.entry(token).and_modify(|last| *last = offset.max(*last)).or_insert(offset);

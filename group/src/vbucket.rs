@@ -249,6 +249,16 @@ impl VBucket {
         self.entries_from(0).take_while(move |(offset, _)| *offset <= last).filter_map(|(_, message)| message)
     }
 
+    /// The unsettled messages that the group has read, from an offset on.
+    pub(crate) fn unsettled_from(&self, from: Offset) -> impl Iterator<Item = Key<Message>> {
+        self.read.entries.range(self.read.index_from(from)..).filter_map(|entry| entry.message)
+    }
+
+    /// The unsettled messages that the group has read before an offset, the latest first.
+    pub(crate) fn unsettled_before(&self, end: Offset) -> impl Iterator<Item = Key<Message>> {
+        self.read.entries.range(..self.read.index_from(end)).rev().filter_map(|entry| entry.message)
+    }
+
     /// The entries of `read` from an index on, and then those of `expected`.
     fn entries_from(&self, index: usize) -> impl Iterator<Item = (Offset, Option<Key<Message>>)> {
         let read = self.read.entries.range(index..).map(|entry| (entry.offset, entry.message));

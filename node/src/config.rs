@@ -186,6 +186,14 @@ pub enum StartError {
     /// The disk under the data directory is full or fails. Start the node again when the disk works and has room.
     #[error("the control plane cannot store its log (--data-dir)")]
     Storage(#[source] ControlFault),
+    /// The file with the saved copies is damaged, has a newer version, or needs more memory. The file is unchanged.
+    #[error("cannot load {}; without this file, the node starts without its saved copies", path.display())]
+    Saved {
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
     /// This process cannot be a member of the cluster. [`End`] has the reason, and says what to do.
     #[error(transparent)]
     Ended(End),

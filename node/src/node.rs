@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
+use std::path::Path;
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::thread::JoinHandle;
@@ -18,7 +19,7 @@ use broky_proto::id::Member;
 use broky_proto::v1::TopologyResponse;
 use broky_ring::map::ClusterMap;
 use broky_ring::member::{Addresses, Zone};
-use broky_shard::{Budget, ShardConfig, ShardId};
+use broky_shard::{Budget, Outbox, Shard, ShardConfig, ShardId};
 use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -33,15 +34,19 @@ use crate::config::{NodeConfig, StartError};
 use crate::gateway::{ClientPort, StandardServices, serve_lobby};
 use crate::limits::CORES;
 use crate::ready::Readiness;
+use crate::saved::{Saved, save};
 use crate::task::AbortOnDrop;
 use crate::topology::topology;
-use crate::worker::{FromWorker, InTransit, Inbox, ToWorker, WorkerConfig};
+use crate::worker::{FromWorker, InTransit, Inbox, Start, ToWorker, WorkerConfig};
 
 /// How long a starting node waits for every vbucket to get a leader. After that time, the node serves clients anyway,
 /// because some vbuckets may stay leaderless until more nodes have started.
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the remaining tasks of the control thread may take when the node stops.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// A thread that returns the shards which it or its workers have run.
+type Thread = JoinHandle<Vec<Shard>>;
 
 /// A running node. Drop it to stop the node.
 #[derive(Debug)]
@@ -51,9 +56,10 @@ pub struct Node {
     admin_address: SocketAddr,
     control: Control,
     workers: NonZeroU16,
+    hub: Arc<Hub>,
     inboxes: Arc<OnceLock<Vec<Inbox>>>,
     started: Option<oneshot::Receiver<Result<(), StartError>>>,
-    thread: Option<(oneshot::Sender<()>, JoinHandle<()>)>,
+    thread: Option<(oneshot::Sender<()>, Thread)>,
 }
 
 impl Node {
@@ -83,6 +89,8 @@ impl Node {
     pub fn begin(config: NodeConfig) -> Result<Self, StartError> {
         let system = |what| move |source| StartError::System { what, source };
         budget(&config, config.shards())?;
+        let saved =
+            config.data_dir.as_deref().map_or(Ok(None), |directory| Saved::find(directory, config.memory_bytes))?;
         let clients = listen(config.listen, "clients (--listen)")?;
         let peers = listen(config.peer_listen, "other nodes (--peer-listen)")?;
         let admins = listen(config.admin_listen, "the admin HTTP (--admin-listen)")?;
@@ -94,22 +102,19 @@ impl Node {
             .enable_all()
             .build()
             .map_err(system("the control runtime"))?;
-        let addresses = Addresses {
-            client: advertised(config.advertise.as_deref(), client_address, true),
-            peer: advertised(config.advertise.as_deref(), peer_address, false),
-            admin: advertised(config.advertise.as_deref(), admin_address, false),
-        };
+        let addresses = addresses(&config, [client_address, peer_address, admin_address]);
         // This channel carries the data connections that other nodes open to this node. It needs no bound, because the
         // peer listener already limits the number of open connections.
         let (data, data_connections) = mpsc::unbounded_channel();
         let audit = config.audit.as_deref().map(|path| Audit::begin(path, &config.name));
         let audit = audit.transpose().map_err(system("the audit"))?;
-        let control = control_config(&config, addresses.clone(), audit);
+        let control = control_config(&config, addresses.clone(), audit, saved.as_ref());
         let launch = async {
             let peers = tokio::net::TcpListener::from_std(peers).map_err(system("the peer listener"))?;
             Control::launch(control, peers, data).await.map_err(StartError::from)
         };
         let control = runtime.block_on(launch)?;
+        saved.iter().for_each(|saved| saved.note_start(control.boot()));
         let client_port = Port::clients();
         let inboxes = Arc::new(OnceLock::new());
         let readiness = Arc::new(Readiness::new(control.clone(), config.tls.clone(), inboxes.clone()));
@@ -137,11 +142,12 @@ impl Node {
             inboxes: inboxes.clone(),
             client_port,
             data_connections,
-            hub,
+            hub: hub.clone(),
+            saved,
         };
         let thread = shell.spawn(runtime, clients, admins, (admin, errands), report)?;
         let (started, thread) = (Some(started), Some(thread));
-        Ok(Self { client_address, peer_address, admin_address, control, workers, inboxes, started, thread })
+        Ok(Self { client_address, peer_address, admin_address, control, workers, hub, inboxes, started, thread })
     }
 
     /// Waits until the node accepts calls. That can take until other nodes have joined.
@@ -193,14 +199,29 @@ impl Node {
     pub fn stop(self) {
         drop(self);
     }
+
+    /// Stops the node, and then writes its copies into its data directory. The next start loads them.
+    ///
+    /// # Errors
+    /// Nothing is saved: the disk is full or fails, or another node could not read the registration of the next process.
+    pub fn stop_and_save(mut self, data_dir: &Path) -> std::io::Result<()> {
+        let shards = self.end_threads();
+        let Some(memory_bytes) = shards.first().map(|shard| shard.config().memory.limit_bytes()) else { return Ok(()) };
+        self.hub.knows_jobs().check().map_err(|refusal| std::io::Error::other(refusal.reason))?;
+        save(data_dir, &self.control, memory_bytes, shards)
+    }
+
+    /// Returns no shard when the workers have not started.
+    fn end_threads(&mut self) -> Vec<Shard> {
+        let Some((stop, thread)) = self.thread.take() else { return Vec::new() };
+        let _ = stop.send(());
+        thread.join().unwrap_or_default()
+    }
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
-        if let Some((stop, thread)) = self.thread.take() {
-            let _ = stop.send(());
-            let _ = thread.join();
-        }
+        self.end_threads();
     }
 }
 
@@ -214,7 +235,21 @@ fn budget(config: &NodeConfig, shards: NonZeroU16) -> Result<Budget, StartError>
     Budget::new(config.memory_bytes, shards).map_err(|source| StartError::Memory { shards, source })
 }
 
-fn control_config(config: &NodeConfig, addresses: Addresses, audit: Option<Audit>) -> ControlConfig {
+fn addresses(config: &NodeConfig, [client, peer, admin]: [SocketAddr; 3]) -> Addresses {
+    let host = config.advertise.as_deref();
+    Addresses {
+        client: advertised(host, client, true),
+        peer: advertised(host, peer, false),
+        admin: advertised(host, admin, false),
+    }
+}
+
+fn control_config(
+    config: &NodeConfig,
+    addresses: Addresses,
+    audit: Option<Audit>,
+    saved: Option<&Saved>,
+) -> ControlConfig {
     ControlConfig {
         name: config.name.clone(),
         addresses,
@@ -226,6 +261,7 @@ fn control_config(config: &NodeConfig, addresses: Addresses, audit: Option<Audit
         message_bytes_max: config.message_bytes_max,
         shards: config.shards(),
         data_dir: config.data_dir.clone(),
+        predecessors: saved.map(Saved::predecessors).unwrap_or_default(),
         dead_after: config.dead_after,
         tls: config.tls.clone(),
         audit,
@@ -242,6 +278,8 @@ struct Shell {
     client_port: Arc<Port>,
     data_connections: mpsc::UnboundedReceiver<DataConnection>,
     hub: Arc<Hub>,
+    /// The saved copies, until the workers start.
+    saved: Option<Saved>,
 }
 
 /// The control thread's ends of its channels to running workers.
@@ -259,13 +297,14 @@ impl Shell {
         admins: std::net::TcpListener,
         (admin, errands): (Admin, mpsc::UnboundedReceiver<Errand>),
         report: oneshot::Sender<Result<(), StartError>>,
-    ) -> Result<(oneshot::Sender<()>, JoinHandle<()>), StartError> {
+    ) -> Result<(oneshot::Sender<()>, Thread), StartError> {
         let (stop, stopped) = oneshot::channel();
         let run = async move {
             let (Ok(clients), Ok(admins)) =
                 (tokio::net::TcpListener::from_std(clients), tokio::net::TcpListener::from_std(admins))
             else {
-                return tracing::error!("the listeners cannot be registered with the runtime");
+                tracing::error!("the listeners cannot be registered with the runtime");
+                return Vec::new();
             };
             let address = admin.address.clone();
             let admin = Arc::new(admin);
@@ -290,23 +329,27 @@ impl Shell {
             }
             // The workers end their open calls now. Pushes among them may need newer maps, so the control plane keeps
             // serving the workers until they have ended.
-            let ended = tokio::task::spawn_blocking(move || workers.into_iter().for_each(|worker| drop(worker.join())));
+            let ended = tokio::task::spawn_blocking(move || {
+                workers.into_iter().flat_map(|worker: Thread| worker.join().unwrap_or_default()).collect()
+            });
             let helping = async {
                 if let Some(channels) = &mut channels {
                     self.serve(&admin, channels).await;
                 }
-                std::future::pending::<()>().await;
+                std::future::pending::<std::convert::Infallible>().await
             };
-            tokio::select! {
-                _ = ended => {}
-                () = helping => {}
-            }
+            let shards = tokio::select! {
+                shards = ended => shards.unwrap_or_default(),
+                never = helping => match never {},
+            };
             serving.abort();
             self.control.halt().await;
+            shards
         };
         let thread = std::thread::Builder::new().name("broky-control".to_owned()).spawn(move || {
-            runtime.block_on(run);
+            let shards = runtime.block_on(run);
             runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+            shards
         });
         Ok((stop, thread.map_err(|source| StartError::System { what: "the control thread", source })?))
     }
@@ -314,14 +357,17 @@ impl Shell {
     /// Waits for a cluster, starts the workers, and starts the task that accepts clients. Returns `None` when the process
     /// cannot register in a cluster, or when the workers cannot start.
     async fn start(
-        &self,
+        &mut self,
         clients: tokio::net::TcpListener,
         report: oneshot::Sender<Result<(), StartError>>,
-        workers: &mut Vec<JoinHandle<()>>,
+        workers: &mut Vec<Thread>,
     ) -> Option<(Channels, AbortOnDrop)> {
+        let saved = self.saved.take();
         let joining = async {
             let me = self.control.registered().await?;
-            self.control.align_clock(me).await;
+            self.control
+                .align_clock(me, |unix_ns| saved.as_ref().map_or(unix_ns, |saved| saved.cluster_ns_at(unix_ns)))
+                .await;
             Ok(me)
         };
         let registered = tokio::select! {
@@ -338,17 +384,21 @@ impl Shell {
             }
         };
         let mut map = self.control.map();
-        let is_placed = |map: &Arc<ClusterMap>| map.vbuckets().all(|(_, vbucket)| vbucket.leader.is_some());
+        let is_placed =
+            |map: &Arc<ClusterMap>| saved.is_some() || map.vbuckets().all(|(_, vbucket)| vbucket.leader.is_some());
         let _ = tokio::time::timeout(PLACEMENT_TIMEOUT, map.wait_for(is_placed)).await;
         let newest = map.borrow_and_update().clone();
         let told = watch::Sender::new(topology(&newest, self.config.message_bytes_max));
         let (to_control, from_workers) = mpsc::unbounded_channel();
-        let started = self.start_workers(me, &newest, &told, &to_control, workers);
+        self.hub.note_start(&newest, saved.is_some());
+        let shards = self.shards(me, &newest, saved).await;
+        let started = shards.and_then(|shards| self.start_workers(shards, &newest, &told, &to_control, workers));
         let has_started = started.is_ok();
         let _ = report.send(started);
         if !has_started {
             return None;
         }
+        self.hub.request_round();
         let inboxes = self.inboxes.get().into_iter().flatten().take(workers.len()).cloned().collect();
         let accepting = tokio::spawn(keep_accepting(clients, inboxes, self.client_port.clone()));
         Some((Channels { map, told, from_workers }, AbortOnDrop(accepting)))
@@ -406,37 +456,55 @@ impl Shell {
         }
     }
 
-    fn start_workers(
+    /// The shard of each worker, with the actions that it has requested so far.
+    async fn shards(
         &self,
         me: Member,
         map: &Arc<ClusterMap>,
-        told: &watch::Sender<TopologyResponse>,
-        to_control: &mpsc::UnboundedSender<FromWorker>,
-        workers: &mut Vec<JoinHandle<()>>,
-    ) -> Result<(), StartError> {
-        let (threads, shards) = (self.config.threads().get(), map.shards().unwrap_or_else(|| self.config.shards()));
+        saved: Option<Saved>,
+    ) -> Result<Vec<(Shard, Outbox)>, StartError> {
+        let shards = map.shards().unwrap_or_else(|| self.config.shards());
         if let Some(wanted) = self.config.shards.filter(|wanted| *wanted != shards) {
             tracing::warn!(wanted, shards, "each node has as many shards as the cluster was founded with");
         }
+        let memory = budget(&self.config, shards)?;
+        let config = |shard| ShardConfig {
+            shard: ShardId(shard),
+            shards: shards.get(),
+            me,
+            cluster: map.cluster(),
+            vbuckets: map.vbucket_count().unwrap_or(self.config.vbuckets),
+            memory: memory.clone(),
+            block_bytes_max: ShardConfig::BLOCK_BYTES_MAX_DEFAULT,
+        };
+        let empty = (0..self.config.threads().max(shards).get())
+            .map(|shard| (Shard::new(config(shard)), Outbox::default()))
+            .collect();
+        match saved {
+            Some(saved) => saved.load(map, empty).await,
+            None => Ok(empty),
+        }
+    }
+
+    fn start_workers(
+        &self,
+        shards: Vec<(Shard, Outbox)>,
+        map: &Arc<ClusterMap>,
+        told: &watch::Sender<TopologyResponse>,
+        to_control: &mpsc::UnboundedSender<FromWorker>,
+        workers: &mut Vec<Thread>,
+    ) -> Result<(), StartError> {
+        let threads = self.config.threads().get();
         let has_own_core = usize::from(threads) <= *CORES;
         if !has_own_core {
             tracing::info!(workers = threads, cores = *CORES, "the node has more workers than cores");
         }
-        let (memory, in_transit) = (budget(&self.config, shards)?, InTransit::new(self.config.memory_bytes));
-        let (senders, receivers): (Vec<_>, Vec<_>) =
-            (0..threads.max(shards.get())).map(|_| mpsc::unbounded_channel()).unzip();
+        let in_transit = InTransit::new(self.config.memory_bytes);
+        let (senders, receivers): (Vec<_>, Vec<_>) = shards.iter().map(|_| mpsc::unbounded_channel()).unzip();
         let inboxes = self.inboxes.get_or_init(|| senders);
         let serving = Arc::new(AtomicUsize::new(inboxes.len()));
-        let config = |shard| WorkerConfig {
-            shard: ShardConfig {
-                shard: ShardId(shard),
-                shards: shards.get(),
-                me,
-                cluster: map.cluster(),
-                vbuckets: map.vbucket_count().unwrap_or(self.config.vbuckets),
-                memory: memory.clone(),
-                block_bytes_max: ShardConfig::BLOCK_BYTES_MAX_DEFAULT,
-            },
+        let config = |shard: &Shard| WorkerConfig {
+            shard: shard.config().clone(),
             has_own_core,
             serving: serving.clone(),
             in_transit: in_transit.clone(),
@@ -452,9 +520,15 @@ impl Shell {
             hub: self.hub.clone(),
         };
         let mut by_thread = BTreeMap::<u16, Vec<_>>::new();
-        for (shard, inbox) in (0..).zip(receivers) {
+        for ((number, inbox), (shard, out)) in (0..).zip(receivers).zip(shards) {
             let gateway = ClientPort::new(&self.config, self.standard.clone(), threads);
-            by_thread.entry(shard % threads).or_default().push((config(shard), gateway, inbox));
+            by_thread.entry(number % threads).or_default().push(Start {
+                config: config(&shard),
+                shard,
+                out,
+                gateway,
+                inbox,
+            });
         }
         for (number, group) in by_thread {
             let thread = crate::worker::spawn(number.into(), group);

@@ -5,6 +5,11 @@ use crate::v1::ErrorCode;
 /// A failed call carries the name of its [`ErrorCode`] under this metadata key, in addition to the gRPC status.
 pub const CODE_METADATA: &str = "broky-code";
 
+/// The cause of a message whose `if_offset` or `if_absent` does not hold.
+pub const CONDITION_FAILED: &str = "CONDITION_FAILED";
+/// The reason of such a message. Nodes and clients recognise the cause by this text, so it must not change.
+pub const CONDITION_FAILED_REASON: &str = "the value of the key is not the one that the condition names";
+
 /// The gRPC status codes that broky uses, by number.
 ///
 /// Source: <https://grpc.io/docs/guides/status-codes/>.
@@ -93,6 +98,13 @@ impl ErrorCode {
         self.as_str_name().trim_start_matches("ERROR_CODE_")
     }
 
+    /// The most exact stable name of a failure with this code and this reason, such as `CONDITION_FAILED`. Mostly it is the
+    /// name of the code. Later versions may add names.
+    #[must_use]
+    pub fn cause(self, reason: &str) -> &'static str {
+        if reason == CONDITION_FAILED_REASON { CONDITION_FAILED } else { self.name() }
+    }
+
     /// The code with this [`ErrorCode::name`]. `Unspecified` when there is none.
     #[must_use]
     pub fn from_name(name: &str) -> Self {
@@ -102,7 +114,7 @@ impl ErrorCode {
 
 /// Why a request was rejected: a stable code, and a text for people.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{}: {reason}", code.name())]
+#[error("{}: {reason}", code.cause(reason))]
 pub struct Refusal {
     /// The stable code.
     pub code: ErrorCode,

@@ -57,8 +57,36 @@ pub mod peer_v1 {
 /// a subscriber to `*` receives only messages of clients.
 pub const SYSTEM_PREFIX: &[u8] = b"!system";
 
+/// The header that says why a node has pushed a message: a dead letter, or the removal of an expired value.
+pub const REASON_HEADER: &str = "broky-reason";
+
 /// The header that ties a call to the `Heartbeats` call of its connection.
 pub const HEARTBEATS_HEADER: &str = "broky-heartbeats";
 
 /// The encoded `FileDescriptorSet` of package `broky.v1`, for reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!("generated/descriptors.bin");
+
+/// The pattern that matches only this key.
+#[must_use]
+pub fn exact_pattern(key: &[u8]) -> bytes::Bytes {
+    key.iter().flat_map(|byte| b"*?\\".contains(byte).then_some(b'\\').into_iter().chain([*byte])).collect()
+}
+
+impl v1::Message {
+    /// The encoded fields 16 to 22. Empty for a message without [terms](wire::Terms).
+    #[must_use]
+    pub fn encode_terms(&self) -> Vec<u8> {
+        let Self { delay_ms, due_ms, priority, if_offset, if_absent, announce_expiry, .. } = *self;
+        let restored = self.restored.clone();
+        prost::Message::encode_to_vec(&Self {
+            delay_ms,
+            due_ms,
+            priority,
+            if_offset,
+            if_absent,
+            announce_expiry,
+            restored,
+            ..Self::default()
+        })
+    }
+}

@@ -32,3 +32,14 @@ pub const NAME_BYTES_MAX: usize = 128;
 pub const UID_BYTES: usize = 20;
 /// A message counts towards the backlog of a consumer group with its stored size, plus this many bytes for its state.
 pub const BACKLOG_OVERHEAD_BYTES: usize = 160;
+
+/// The longest delay of a pushed message: 366 days.
+pub const DELAY_MS_MAX: u64 = 366 * 86_400_000;
+/// The highest priority of a message. The lowest is 0.
+pub const PRIORITY_MAX: u8 = 9;
+/// The most bytes of the reason why a job has failed. A longer text is cut.
+pub const ERROR_BYTES_MAX: usize = 256;
+/// The most jobs or receipts in one `JobsRequest` or its response.
+pub const JOBS_MAX: u32 = 10_000;
+/// The longest wait of a take for a job: one minute.
+pub const TAKE_WAIT_MS_MAX: u32 = 60_000;

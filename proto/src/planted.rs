@@ -67,6 +67,18 @@ pub enum Bug {
     EagerCursors,
     /// A consumer group leaves waiting messages inside a busy member while another member is idle.
     KeepWaiting,
+    /// A consumer group compares due times with its wall clock.
+    DueByWallClock,
+    /// A new coordinator does not know which jobs are taken.
+    ForgetLeases,
+    /// A new coordinator delivers dead letters again.
+    ForgetDead,
+    /// A leader compares a condition only with committed values.
+    IgnoreUncommitted,
+    /// A node that stops saves only the messages that it knows as committed.
+    SaveCommittedOnly,
+    /// The cluster accepts the saved state of an older process than the last one.
+    TrustStaleSave,
 }
 
 /// The bug was not planted, because only builds with debug assertions contain the deliberate bugs.
@@ -76,7 +88,7 @@ pub struct NotInThisBuild;
 
 impl Bug {
     /// Every bug that the simulator can plant.
-    pub const ALL: [Self; 24] = [
+    pub const ALL: [Self; 30] = [
         Self::AckBeforeIsr,
         Self::TruncateByHw,
         Self::ForgetProducers,
@@ -101,6 +113,12 @@ impl Bug {
         Self::StaleDigest,
         Self::EagerCursors,
         Self::KeepWaiting,
+        Self::DueByWallClock,
+        Self::ForgetLeases,
+        Self::ForgetDead,
+        Self::IgnoreUncommitted,
+        Self::SaveCommittedOnly,
+        Self::TrustStaleSave,
     ];
 
     /// The name of the bug in `sim --plant NAME`.
@@ -131,6 +149,12 @@ impl Bug {
             Self::StaleDigest => "stale-digest",
             Self::EagerCursors => "eager-cursors",
             Self::KeepWaiting => "keep-waiting",
+            Self::DueByWallClock => "due-by-wall-clock",
+            Self::ForgetLeases => "forget-leases",
+            Self::ForgetDead => "forget-dead",
+            Self::IgnoreUncommitted => "ignore-uncommitted",
+            Self::SaveCommittedOnly => "save-committed-only",
+            Self::TrustStaleSave => "trust-stale-save",
         }
     }
 

@@ -12,3 +12,8 @@ pub const REPLY_TO: &str = "broky-reply-to";
 pub const CORRELATION_ID: &str = "broky-correlation-id";
 /// The header that marks a reply as an error. Its value is the reason, as text.
 pub const ERROR: &str = "broky-error";
+
+/// The headers of a W3C trace context. A reply repeats those of its request.
+pub const TRACE_HEADERS: [&str; 2] = ["traceparent", "tracestate"];
+/// When a reply takes longer than this, the requester asks whether there is a responder.
+pub const RESPONDERS_AFTER: std::time::Duration = std::time::Duration::from_millis(20);

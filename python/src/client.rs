@@ -13,6 +13,8 @@ use pyo3::types::PyDict;
 use crate::convert::{data_list, duration, owned_data, to_python_as_is, wrong_type};
 use crate::failure::Failure;
 use crate::group::{self, Member};
+use crate::listing::{PAGE_JOBS, job_id, select};
+use crate::lock::Lock;
 use crate::message::{Message, Outgoing, outgoing};
 use crate::operation::Operation;
 use crate::options::{Keyword, keywords};
@@ -34,7 +36,7 @@ pub(crate) struct Connection {
 /// The paths of the CA's certificate, and of the client's certificate and key.
 type TlsFiles = (PathBuf, Option<(PathBuf, PathBuf)>);
 
-to_python_as_is!(Client, usize);
+to_python_as_is!(Client, usize, u64);
 
 /// Connects to a cluster.
 #[pyfunction]
@@ -151,6 +153,43 @@ impl Client {
     fn seek_group(&self, name: &Bound<'_, PyAny>, to: &Bound<'_, PyAny>) -> PyResult<Operation> {
         let (name, to) = (group_name(name)?, group::seek_target(to)?);
         self.spawn(|connection| async move { Ok(connection.client.seek_group(name, to).await?) })
+    }
+
+    fn jobs(&self, name: &Bound<'_, PyAny>, options: &Bound<'_, PyDict>, start: Option<String>) -> PyResult<Operation> {
+        let jobs = select(self.connection()?.client.jobs(group_name(name)?), options)?;
+        let start = start.map(job_id).transpose()?;
+        self.spawn(|_| async move { Ok(jobs.page(start, PAGE_JOBS).await?) })
+    }
+
+    fn change_jobs(&self, name: &Bound<'_, PyAny>, options: &Bound<'_, PyDict>, delete: bool) -> PyResult<Operation> {
+        let jobs = select(self.connection()?.client.jobs(group_name(name)?), options)?;
+        self.spawn(|_| async move { Ok(if delete { jobs.delete().await? } else { jobs.retry().await? }) })
+    }
+
+    fn value(&self, key: &Bound<'_, PyAny>, partition: Option<&Bound<'_, PyAny>>) -> PyResult<Operation> {
+        let key = owned_data("key", key)?;
+        let partition = partition.map(|it| owned_data("partition", it)).transpose()?.unwrap_or_default();
+        self.spawn(|connection| async move { Ok(connection.client.value_in(key, partition).await?) })
+    }
+
+    fn set_value(
+        &self,
+        key: &Bound<'_, PyAny>,
+        payload: &Bound<'_, PyAny>,
+        options: &Bound<'_, PyDict>,
+    ) -> PyResult<Operation> {
+        let message = outgoing(key, payload, Some(options))?;
+        self.spawn(|connection| async move { Ok(connection.client.set_value(message).await?.0) })
+    }
+
+    fn lock(&self, key: &Bound<'_, PyAny>, lease: &Bound<'_, PyAny>, wait: &Bound<'_, PyAny>) -> PyResult<Operation> {
+        let key = owned_data("key", key)?;
+        let lease = duration("lease", lease)?;
+        let wait = duration("wait", wait)?;
+        if !(100..=86_400_000).contains(&lease.as_millis()) {
+            return Err(PyValueError::new_err("lease must lie between 0.1 seconds and a day"));
+        }
+        self.spawn(|connection| Lock::take(connection, key, lease, wait))
     }
 
     fn request(

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use broky_client::{
-    ConnectError, ErrorCode, GroupChangeError, GroupError, Loss, PushError, ReplyError, RequestError, SubscribeError,
-    TopologyError,
+    ConnectError, ErrorCode, GroupChangeError, GroupError, LockError, Loss, PushError, ReplyError, RequestError,
+    SubscribeError, TopologyError,
 };
 use pyo3::prelude::*;
 
@@ -90,6 +90,7 @@ impl From<PushError> for Failure {
         let (class, code) = match &error {
             PushError::Closed => return Self::closed("producer or its client"),
             PushError::MessageTooLarge { .. } => ("PushRejectedError", ErrorCode::MessageTooLarge),
+            PushError::Rejected { code, .. } if error.is_condition_failed() => ("ConditionFailedError", *code),
             PushError::Rejected { code, .. } => ("PushRejectedError", *code),
             PushError::WouldBlock | PushError::NotSent { .. } => ("PushRejectedError", ErrorCode::Unspecified),
             PushError::Unknown { .. } => ("PushUnknownError", ErrorCode::Unspecified),
@@ -152,6 +153,7 @@ impl From<RequestError> for Failure {
         match error {
             RequestError::Push(error) => error.into(),
             RequestError::Inbox(error) => error.into(),
+            _ if error.is_no_responder() => Self::new("NoResponderError", error, ErrorCode::Unspecified, true),
             RequestError::NoReply(_) => Self::new("NoReplyError", error, ErrorCode::Unspecified, true),
             RequestError::Failed(reason) => Self::plain("ResponderError", reason),
             _ => Self::plain("RequestError", error),
@@ -173,6 +175,15 @@ impl From<TopologyError> for Failure {
         match error {
             TopologyError::Connect(error) => error.into(),
             TopologyError::Call(call) => Self::new("ConnectError", &call, call.code(), call.is_retryable()),
+        }
+    }
+}
+
+impl From<LockError> for Failure {
+    fn from(error: LockError) -> Self {
+        match error {
+            LockError::Push(error) => error.into(),
+            _ => Self::new("LockInUseError", error, ErrorCode::Unspecified, true),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! [`Member`] of a consumer group, and the calls that change a group.
 
 use std::sync::{Arc, Mutex, Weak};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use broky_client::{
     GroupChangeBuilder, GroupDefinition, GroupError, GroupEvent, GroupMember, GroupMode, GroupSeek, GroupStart, Loss,
@@ -51,6 +51,8 @@ macro_rules! with_group_option {
             "ack_deadline" => $builder.ack_deadline($option.duration()?),
             "max_attempts" => $builder.max_attempts($option.number()?),
             "dead_letter_key" => $builder.dead_letter_key($option.text()?),
+            "backoff" => $builder.backoff($option.duration()?),
+            "backoff_max" => $builder.backoff_max($option.duration()?),
             "backlog_max" => $builder.backlog_max($option.number()?),
             "when_full" => $builder
                 .when_full($option.choice(&[("drop_oldest", WhenFull::DropOldest), ("reject", WhenFull::Reject)])?),
@@ -113,6 +115,10 @@ impl Member {
         }))
     }
 
+    fn drain(&self) -> PyResult<()> {
+        Ok(self.read(GroupMember::drain).map(drop)?)
+    }
+
     fn definition(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         self.read(GroupMember::definition)?.ok_or_else(|| Failure::closed("group member"))?.to_python(py)
     }
@@ -148,8 +154,7 @@ pub(crate) fn seek_target(to: &Bound<'_, PyAny>) -> PyResult<GroupSeek> {
         return option.choice(&[("earliest", GroupSeek::Earliest), ("live", GroupSeek::Live)]);
     }
     if to.is_instance_of::<PyDateTime>() {
-        let seconds: f64 = to.call_method0("timestamp")?.extract()?;
-        return Ok(GroupSeek::Since(UNIX_EPOCH + Duration::from_secs_f64(seconds.max(0.0))));
+        return option.time().map(GroupSeek::Since);
     }
     option.duration().map(GroupSeek::Ago)
 }

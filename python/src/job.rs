@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use broky_client::{GroupMessage, Received};
+use pyo3::exceptions::PyBaseException;
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 use slab::Slab;
@@ -48,12 +49,14 @@ struct Claim {
     membership: Arc<Membership>,
     key: usize,
     settle: Settle,
+    error: String,
 }
 
 #[derive(Clone, Copy)]
 enum Settle {
     Ack,
     Nack(std::time::Duration),
+    Postpone(std::time::Duration),
     DeadLetter,
 }
 
@@ -63,19 +66,26 @@ const NACK: Settle = Settle::Nack(std::time::Duration::ZERO);
 impl Job {
     /// Reports that the job is done. The group does not deliver it again.
     fn ack(&self) -> PyResult<()> {
-        Ok(self.settle(Settle::Ack)?)
+        Ok(self.settle(Settle::Ack, None)?)
     }
 
-    /// Returns the job to the group, which delivers it again: at once, or after `delay` seconds.
-    #[pyo3(signature = (delay=None))]
-    fn nack(&self, delay: Option<&Bound<'_, PyAny>>) -> PyResult<()> {
+    /// Returns the job to the group, which delivers it again: after its back-off, or after `delay` seconds.
+    /// `error` is a text or an exception that says why the job has failed.
+    #[pyo3(signature = (delay=None, *, error=None))]
+    fn nack(&self, delay: Option<&Bound<'_, PyAny>>, error: Option<&Bound<'_, PyAny>>) -> PyResult<()> {
         let delay = delay.map(|delay| duration("delay", delay)).transpose()?;
-        Ok(self.settle(delay.map_or(NACK, Settle::Nack))?)
+        Ok(self.settle(delay.map_or(NACK, Settle::Nack), error)?)
     }
 
-    /// Gives the job up. The group pushes it to its `dead_letter_key`. Without such a key, this is a nack.
-    fn dead_letter(&self) -> PyResult<()> {
-        Ok(self.settle(Settle::DeadLetter)?)
+    /// Returns the job to the group for `delay` seconds, without using an attempt.
+    fn postpone(&self, delay: &Bound<'_, PyAny>) -> PyResult<()> {
+        Ok(self.settle(Settle::Postpone(duration("delay", delay)?), None)?)
+    }
+
+    /// Gives the job up. It stays with the group as a dead letter, or goes to the group's `dead_letter_key`.
+    #[pyo3(signature = (*, error=None))]
+    fn dead_letter(&self, error: Option<&Bound<'_, PyAny>>) -> PyResult<()> {
+        Ok(self.settle(Settle::DeadLetter, error)?)
     }
 
     /// Restarts the ack deadline. A `with` block does this by itself.
@@ -88,14 +98,14 @@ impl Job {
         Ok(this)
     }
 
-    #[pyo3(signature = (kind, _error, _traceback, /))]
+    #[pyo3(signature = (kind, error, _traceback, /))]
     fn __exit__(
         &self,
         kind: &Bound<'_, PyAny>,
-        _error: &Bound<'_, PyAny>,
+        error: &Bound<'_, PyAny>,
         _traceback: &Bound<'_, PyAny>,
     ) -> PyResult<()> {
-        Ok(self.settle(if kind.is_none() { Settle::Ack } else { NACK })?)
+        if kind.is_none() { self.ack() } else { self.nack(None, Some(error)) }
     }
 
     fn __aenter__(this: Bound<'_, Self>) -> PyResult<Bound<'_, PyAny>> {
@@ -115,10 +125,12 @@ impl Job {
 }
 
 impl Job {
-    fn settle(&self, settle: Settle) -> Result<(), Failure> {
+    fn settle(&self, settle: Settle, error: Option<&Bound<'_, PyAny>>) -> Result<(), Failure> {
+        let error = error.map(describe).unwrap_or_default();
         self.claim.with(|claim| {
             if let Some(mut claim) = lock(claim).take() {
                 claim.settle = settle;
+                claim.error = error;
             }
         })
     }
@@ -137,7 +149,7 @@ impl Taken {
     pub(crate) fn new(membership: &Arc<Membership>, message: GroupMessage) -> Self {
         let (received, attempt, epoch) = (message.received().clone(), message.attempt(), message.coordinator_epoch());
         let key = lock(&membership.jobs).0.insert(Held { message, is_running: false });
-        let claim = Claim { membership: Arc::clone(membership), key, settle: NACK };
+        let claim = Claim { membership: Arc::clone(membership), key, settle: NACK, error: String::new() };
         let claim = Guarded::new(membership.connection.runtime, Mutex::new(Some(claim)));
         Self(received, Job { attempt, coordinator_epoch: epoch.0, claim })
     }
@@ -160,8 +172,9 @@ impl Drop for Claim {
         let message = lock(&self.membership.jobs).0.remove(self.key).message;
         match self.settle {
             Settle::Ack => message.ack(),
-            Settle::Nack(delay) => message.nack_after(delay),
-            Settle::DeadLetter => message.dead_letter(),
+            Settle::Nack(delay) => message.with_error(&self.error).nack_after(delay),
+            Settle::Postpone(delay) => message.postpone(delay),
+            Settle::DeadLetter => message.with_error(&self.error).dead_letter(),
         }
     }
 }
@@ -170,4 +183,13 @@ impl Drop for Claim {
 fn ready<'py>(value: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
     static READY: PyOnceLock<Py<PyAny>> = PyOnceLock::new();
     READY.import(value.py(), "broky._loop", "ready")?.call1((value,))
+}
+
+/// A text, or an exception with its class.
+fn describe(error: &Bound<'_, PyAny>) -> String {
+    let text = error.str().map(|text| text.to_string_lossy().into_owned()).unwrap_or_default();
+    match error.get_type().name() {
+        Ok(class) if error.is_instance_of::<PyBaseException>() => format!("{class}: {text}"),
+        Ok(_) | Err(_) => text,
+    }
 }

@@ -14,6 +14,8 @@ mod convert;
 mod failure;
 mod group;
 mod job;
+mod listing;
+mod lock;
 mod logs;
 mod message;
 mod operation;
@@ -33,6 +35,8 @@ mod _native {
     use crate::group::Member;
     #[pymodule_export]
     use crate::job::Job;
+    #[pymodule_export]
+    use crate::lock::Lock;
     #[cfg(unix)]
     #[pymodule_export]
     use crate::logs::log_descriptor;

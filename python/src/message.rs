@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use broky_client::Received;
+use broky_client::{Offset, Received};
 use pyo3::IntoPyObjectExt as _;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyMapping, PyString};
@@ -116,6 +116,18 @@ impl Message {
         self.0.view().is_retained()
     }
 
+    /// The priority, from 0 to 9.
+    #[getter]
+    fn priority(&self) -> u8 {
+        self.0.view().priority()
+    }
+
+    /// Whether this message announces that the value of its key has expired.
+    #[getter]
+    fn is_expiry(&self) -> bool {
+        self.0.view().is_expiry()
+    }
+
     /// Whether the sender waits for a reply; see `Client.reply`.
     #[getter]
     fn is_request(&self) -> bool {
@@ -151,12 +163,25 @@ pub(crate) fn outgoing(
     options: Option<&Bound<'_, PyDict>>,
 ) -> PyResult<broky_client::Message> {
     let mut message = broky_client::Message::new(owned_data("key", key)?, owned_data("payload", payload)?);
+    let mut is_scheduled = false;
     for option in options.map(keywords).transpose()?.unwrap_or_default() {
         message = match option.name.as_str() {
             "partition" => message.key_partition(option.data()?),
             "headers" => with_headers(message, &option)?,
             "retain" => message.retain(option.flag()?),
             "ttl" => message.ttl_ms(ttl_ms(&option)?),
+            "delay" | "due" if std::mem::replace(&mut is_scheduled, true) => {
+                return Err(option.invalid("is one too many: give either delay or due"));
+            }
+            "delay" => message.delay(option.duration()?),
+            "due" => message.due(option.time()?),
+            "priority" => message.priority(
+                Some(option.number()?).filter(|it| *it <= 9).ok_or_else(|| option.invalid("must be 0 to 9"))?,
+            ),
+            "if_offset" => message.if_offset(Offset(option.number()?)),
+            "if_absent" | "announce_expiry" if !option.flag()? => message,
+            "if_absent" => message.if_absent(),
+            "announce_expiry" => message.announce_expiry(),
             "producer_time_ns" => message.ts_producer(option.number()?),
             "uid" => match option.flag() {
                 Ok(true) => message.with_uid(),

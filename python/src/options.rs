@@ -1,11 +1,11 @@
 //! Reads keyword arguments. `broky._options` declares and documents them, once for the blocking and the asyncio client.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use pyo3::exceptions::{PyTypeError, PyValueError};
 use pyo3::prelude::*;
-use pyo3::types::{PyDict, PyInt};
+use pyo3::types::{PyDateTime, PyDict, PyInt};
 
 use crate::convert::{data_list, duration, owned_data, wrong_type};
 
@@ -52,6 +52,14 @@ impl<'py> Keyword<'py> {
 
     pub(crate) fn duration(&self) -> PyResult<Duration> {
         duration(&self.name, &self.value)
+    }
+
+    pub(crate) fn time(&self) -> PyResult<SystemTime> {
+        if !self.value.is_instance_of::<PyDateTime>() {
+            return Err(wrong_type(&self.name, "a datetime", &self.value));
+        }
+        let seconds: f64 = self.value.call_method0("timestamp")?.extract()?;
+        Ok(UNIX_EPOCH + Duration::from_secs_f64(seconds.max(0.0)))
     }
 
     /// The choice that the value names.

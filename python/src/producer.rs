@@ -105,7 +105,7 @@ impl Producer {
         payload: &Bound<'_, PyAny>,
         options: &Bound<'_, PyDict>,
     ) -> PyResult<Option<Ticket>> {
-        let push = |message: MessageRef<'_>| {
+        let push = |message: &dyn AsMessage| {
             self.0.with(|Owner(pipeline)| match pipeline.turn.count().then(|| pipeline.producer.try_push(message)) {
                 Some(Ok(ticket)) => Ok(Some(pipeline.keep(ticket, pipeline.is_checked))),
                 Some(Err(PushError::WouldBlock)) | None => Ok(None),
@@ -113,8 +113,8 @@ impl Producer {
             })?
         };
         Ok(match options.is_empty() {
-            true => push(MessageRef::new(data("key", key)?.as_bytes(), data("payload", payload)?.as_bytes()))?,
-            false => push(outgoing(key, payload, Some(options))?.as_message())?,
+            true => push(&MessageRef::new(data("key", key)?.as_bytes(), data("payload", payload)?.as_bytes()))?,
+            false => push(&outgoing(key, payload, Some(options))?)?,
         })
     }
 

@@ -63,6 +63,15 @@ impl Replica {
         }
     }
 
+    /// A replica without a role that continues a saved log. `None` when the bounds are out of order.
+    #[must_use]
+    pub fn reopen(LogSummary { lineage, start, end, epochs }: LogSummary, high_watermark: Offset) -> Option<Self> {
+        let mut replica = Self { epochs, ..Self::new(lineage, start) };
+        replica.log.extend(end.since(start));
+        replica.log.commit(high_watermark);
+        (start..=end).contains(&high_watermark).then_some(replica)
+    }
+
     /// Becomes the leader of `epoch`. All messages in the log stay, because the previous leader may have committed them
     /// without this replica knowing it. They are committed again in the new epoch.
     ///
@@ -308,6 +317,11 @@ impl Replica {
     /// arrive, so the producer's later messages do not wait for one.
     pub fn dismiss(&mut self, message: Numbered) {
         self.dedup.came_again(message);
+    }
+
+    /// Like [`Replica::dismiss`], for a message whose condition has failed. A retry then fails too.
+    pub fn dismiss_unmet(&mut self, message: Numbered) {
+        self.dedup.note_unmet(message, self.log.end());
     }
 
     /// Records that this shard rejected a message before the replica became the leader. The sender will retry the

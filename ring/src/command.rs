@@ -138,6 +138,29 @@ pub enum Command {
         /// The new number of copies and the new `min_isr`.
         copies: Copies,
     },
+    /// Registers a process that has the saved copies of an earlier one. If the node's registered process is among
+    /// `predecessors`, the new process takes its place in each ISR, and as an eligible leader. Otherwise the copies are stale, and
+    /// this is a [`Command::Register`]. Broky 0.3 cannot read this command.
+    #[expect(missing_docs, reason = "as in `Register`")]
+    Resume {
+        name: String,
+        boot: BootId,
+        addresses: Addresses,
+        zone: Zone,
+        /// The process that has saved the copies, and the later ones that have ended before they used them.
+        predecessors: Vec<BootId>,
+    },
+}
+
+impl Command {
+    /// The command that registers a process, with or without saved copies.
+    #[must_use]
+    pub fn register(name: String, boot: BootId, addresses: Addresses, zone: Zone, predecessors: Vec<BootId>) -> Self {
+        match predecessors.is_empty() {
+            true => Self::Register { name, boot, addresses, zone },
+            false => Self::Resume { name, boot, addresses, zone, predecessors },
+        }
+    }
 }
 
 /// A leader's proposal for one ISR.
@@ -214,7 +237,7 @@ pub enum Outcome {
     NotFounded,
     /// The answer to [`Command::Found`].
     Found(Result<(), FoundRefusal>),
-    /// The answer to [`Command::Register`].
+    /// The answer to [`Command::Register`] and [`Command::Resume`].
     Register(Result<Registration, RegisterRefusal>),
     /// The answer to [`Command::Fence`], `Unfence`, `Evict`, `Drain`, `Undrain` and `Forget`.
     Node(Result<Effect, NodeRefusal>),

@@ -16,6 +16,7 @@
 #![deny(missing_docs)]
 #![forbid(unsafe_code)]
 
+pub mod calm;
 pub mod clock;
 pub mod command;
 pub mod gossip;

@@ -25,6 +25,7 @@ import tempfile
 import threading
 import time
 import traceback
+import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -127,6 +128,18 @@ def get(address: str, path: str, seconds: float = 5) -> str | None:
             return str(answer.read().decode())
     except (OSError, HTTPException):
         return None
+
+
+def post(address: str, path: str, body: object = None, **headers: str) -> tuple[int, Any]:
+    """The status and the JSON of an answer. A body that is not bytes is sent as JSON. In a header's name, `_` stands for `-`."""
+    data = b"" if body is None else body if isinstance(body, bytes) else json.dumps(body).encode()
+    request = urllib.request.Request(f"http://{address}{path}", data, {k.replace("_", "-"): v for k, v in headers.items()})
+    try:
+        answer = WITHOUT_PROXY.open(request, timeout=60)
+    except urllib.error.HTTPError as error:
+        answer = error
+    with answer:
+        return answer.status, json.load(answer)
 
 
 def port_of(address: str) -> int:
@@ -447,6 +460,19 @@ class Cluster(Processes):
     def run(self, *command: str, **options: Any) -> subprocess.Popen[bytes]:
         """Starts a `broky` command that uses this cluster."""
         return self.spawn([self.binary, *command, "--server", ",".join(self.clients)], **options)
+
+    def output(self, *command: str | Path, data: bytes = b"", code: int = 0) -> str:
+        """Runs a `broky` command, which must end with this code. Returns its stdout and its stderr."""
+        done = subprocess.run([self.binary, *command], input=data, capture_output=True, check=False, timeout=180,
+                              env={**os.environ, "BROKY_SERVER": ",".join(self.clients)})
+        assert done.returncode == code, f"{command}: exit code {done.returncode}: {done.stderr.decode()}"
+        return (done.stdout + done.stderr).decode()
+
+    def restart(self, node: Node, *, kill: bool = False) -> None:
+        """Restarts a node as soon as the cluster can spare it."""
+        self.wait_until_may_stop(node)
+        (node.kill if kill else node.stop)()
+        self.start()
 
     def push(self, data: bytes, *arguments: str) -> None:
         """Pushes this input, and waits until all of it is committed."""

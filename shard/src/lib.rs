@@ -8,11 +8,13 @@
 //! A node can have more workers than shards. The [`Shard`] of such a worker owns no vbucket. It only hands out the pushes
 //! and merges the subscriptions of the worker's connections.
 //!
-//! Three modules have entry points of [`Shard`] that combine several subjects:
+//! Five modules have entry points of [`Shard`] that combine several subjects:
 //!
 //! - `push` stores, seals, commits and delivers messages.
 //! - `links` handles the replication links and the periodic tick.
 //! - `roles` applies the cluster map, which decides whether the shard leads or follows a vbucket.
+//! - `values` updates the retained values, and announces those that expire.
+//! - `saved` carries the replicas over a planned stop.
 //!
 //! Each folder has one subject. A *handler* borrows only those components of the shard that its subject needs.
 //!
@@ -52,8 +54,10 @@ mod readers;
 mod relay;
 mod roles;
 mod route;
+mod saved;
 mod shard;
 mod store;
+mod values;
 
 pub use config::{ShardConfig, ShardId};
 pub use follower::{Arrivals, InboundError};
@@ -64,6 +68,7 @@ pub use post::{Handed, Handling, Post};
 pub use readers::{HomeProgress, ReaderId};
 pub use route::divide::divide;
 pub use route::router::{Part, PartId, Routed, Router, Target, Whole};
+pub use saved::{InvalidRecords, Loader};
 pub use shard::{Shard, ShardStats};
 pub use store::ValueLimit;
 pub use store::gates::Gate;

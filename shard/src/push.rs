@@ -13,7 +13,7 @@ use broky_proto::wire::{self, Push};
 use broky_replication::Replica;
 use bytes::Bytes;
 
-use crate::commit::block::{entries_of, stored_of};
+use crate::commit::block::entries_of;
 use crate::commit::pending::Progress;
 use crate::memory::cost;
 use crate::outbox::{Outbox, Reply, Ticket};
@@ -97,6 +97,10 @@ impl Shard {
         while let Some((vbucket, run)) = self.store().store_runs(&mut storing) {
             self.store_each(&mut storing, run, vbucket, out);
         }
+        if let Some(mut conditions) = storing.conditions.take() {
+            let has_barriers = self.push_own(now, conditions.take_barriers(), out);
+            self.store().reject_unmet(&mut storing, &conditions, has_barriers);
+        }
         self.store().finish(storing, ticket, out);
         if push.has_retained {
             self.memory.has_pending_values = true;
@@ -118,6 +122,9 @@ impl Shard {
     fn store_each(&mut self, storing: &mut Storing<'_>, run: &[wire::Entry], vbucket: VBucketId, out: &mut Outbox) {
         let (set, checks_values) = (self.writers.set_of(vbucket), self.store().may_exceed_values(storing));
         for entry in run {
+            if !self.store().meets_condition(storing, entry, vbucket) {
+                continue;
+            }
             let Some(charges) = self.store().admit(storing, entry, vbucket, checks_values) else { continue };
             if self.store().is_full_for(set, entry) {
                 self.flush(out);
@@ -239,31 +246,6 @@ impl Shard {
         for waiter in waiting {
             self.replies.done(waiter.reply, &mut out.replies);
         }
-    }
-
-    /// Updates the retained values from a committed block. Only messages with the `retain` flag change a value.
-    pub(crate) fn retain(&mut self, encoded: &[u8], out: &mut Outbox) {
-        for stored in stored_of(encoded).filter(|stored| stored.is_retained && self.config.owns(stored.vbucket)) {
-            // Copy each message, because a retained value must outlive its block. A slice would keep the block's memory
-            // allocated after eviction.
-            self.delivery.retained_mut().take(stored.vbucket, &Bytes::copy_from_slice(stored.bytes));
-            out.has_expiring_values |= stored.has_ttl;
-        }
-    }
-
-    /// Frees retained values that have expired, so that other shards can use their memory. Returns when the next value
-    /// expires. Both times are on the cluster clock.
-    pub fn expire_values(&mut self, cluster_ns: i64) -> Option<i64> {
-        self.delivery.retained_mut().expire(cluster_ns);
-        self.publish_usage();
-        self.delivery.retained().next_expiry()
-    }
-
-    /// Drops the retained values of a vbucket. Called when this node discards its log of the vbucket.
-    pub(crate) fn drop_values(&mut self, vbucket: VBucketId, out: &mut Outbox) {
-        self.from_leaders.stop_awaiting_values(vbucket);
-        self.delivery.drop_retained(vbucket, &mut out.woken_parts);
-        self.publish_usage();
     }
 
     /// Acts on opened and closed subscriptions. Notifies the relaying leaders of the added and removed interests

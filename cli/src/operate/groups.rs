@@ -24,7 +24,7 @@ const COLUMNS: [Column<Group>; 13] = [
     ("held", Align::Right, |group| group.report.outstanding_messages.to_string()),
     ("acked", Align::Right, |group| group.report.acked_messages.to_string()),
     ("again", Align::Right, |group| group.report.redelivered_messages.to_string()),
-    ("dead", Align::Right, |group| group.report.dead_letters.to_string()),
+    ("dead", Align::Right, show_dead),
     ("lost", Align::Right, |group| group.report.lost_messages.to_string()),
     ("patterns", Align::Left, |group| printable(&group.report.patterns.join(" "))),
     ("members", Align::Left, show_members),
@@ -94,6 +94,12 @@ fn show_members(OnNode { report: group, .. }: &Group) -> String {
     if members.is_empty() { "none".to_owned() } else { members.join(" ") }
 }
 
+/// The dead letters that the group keeps, or those that it has pushed to its key.
+fn show_dead(OnNode { report: group, .. }: &Group) -> String {
+    let has_key = group.options.get("dead_letter_key").is_some_and(|key| !key.is_empty());
+    if has_key { group.dead_letters } else { group.dead_messages }.to_string()
+}
+
 fn show_lag(OnNode { report: group, .. }: &Group) -> String {
     group.lag_messages.map_or_else(|| "?".to_owned(), |lag| lag.to_string())
 }
@@ -120,7 +126,8 @@ fn show_backlog(group: &GroupReport) -> String {
     let (bytes, limit) = (show_bytes(group.backlog_bytes), show_bytes(group.backlog_max_bytes));
     let (messages, delayed, oldest) = (group.backlog_messages, group.delayed_messages, show_oldest(group));
     let rejecting = if group.is_rejecting { "  (full: pushes are rejected)" } else { "" };
-    format!("{bytes} of {limit}  messages={messages}  delayed={delayed}  oldest={oldest}{rejecting}")
+    let parked = format!("scheduled={}  dead={}", group.scheduled_messages, group.dead_messages);
+    format!("{bytes} of {limit}  messages={messages}  delayed={delayed}  oldest={oldest}  {parked}{rejecting}")
 }
 
 pub(super) fn show_options(options: &BTreeMap<String, String>) -> String {

@@ -11,5 +11,5 @@ pub(crate) mod nodes;
 pub(crate) mod set;
 pub(crate) mod status;
 pub(crate) mod subscribers;
-mod table;
+pub(crate) mod table;
 pub(crate) mod top;

@@ -8,18 +8,22 @@ use std::time::Duration;
 use clap::ValueEnum;
 use clap::builder::{OsStringValueParser, TypedValueParser as _};
 
+use super::terms::TermFlags;
 use crate::shell::units::{parse_bytes, parse_seconds, parse_time};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct PushArgs {
     /// The key of every message. Subscribers select messages by key.
-    #[arg(required_unless_present = "keyed")]
+    #[arg(required_unless_present_any = ["keyed", "json"])]
     pub key: Option<OsString>,
     /// Read each line as a key, DELIMITER, and a payload. Default delimiter: a tab. Blank lines are skipped. Blanks
     /// around the key, and the quotes that spreadsheets add to cells, are removed.
     #[arg(long, value_name = "DELIMITER", num_args = 0..=1, require_equals = true, default_missing_value = "\t")]
     #[arg(conflicts_with_all = ["key", "chunk"])]
     pub keyed: Option<OsString>,
+    /// Read each line as a message in JSON, as `sub --format json`, `jobs --json` and /v1/values print it.
+    #[arg(long, conflicts_with_all = ["key", "keyed", "chunk", "partition", "header", "retain", "ttl", "TermFlags"])]
+    pub json: bool,
     /// Nodes to connect to: host:port, separated by commas.
     #[arg(long, env = "BROKY_SERVER", value_name = "ADDR,..", value_delimiter = ',', default_value = "127.0.0.1:7400")]
     pub server: Vec<String>,
@@ -29,13 +33,15 @@ pub(crate) struct PushArgs {
     /// A header of every message; may be given more than once.
     #[arg(long, value_name = "NAME=VALUE", value_parser = OsStringValueParser::new().try_map(parse_header))]
     pub header: Vec<(String, Vec<u8>)>,
-    /// Retain the last message of each key: subscriptions with `--from latest` begin with it. An empty message removes the
-    /// retained one.
+    /// Make the message the value of its key in its key_partition: subscriptions with `--from latest` begin with it. An
+    /// empty message removes the value.
     #[arg(long)]
     pub retain: bool,
     /// Time to live of each message, such as `500ms` or `1h`. After that, no subscription gets it.
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     pub ttl: Option<Duration>,
+    #[command(flatten)]
+    pub terms: TermFlags,
     /// How to split stdin into messages.
     #[arg(long, value_enum, default_value_t = Chunk::Lines)]
     pub chunk: Chunk,

@@ -6,6 +6,7 @@ mod keyed;
 mod outcomes;
 mod pace;
 mod source;
+mod terms;
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal as _};
@@ -13,7 +14,9 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use broky_client::{Client, ErrorCode, FlushSummary, MessageRef, OnBacklogFull, Producer, ProducerOptions, PushError};
+use broky_client::{
+    AsMessage, Client, ErrorCode, FlushSummary, MessageRef, OnBacklogFull, Producer, ProducerOptions, PushError,
+};
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use bytes::Bytes;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -25,6 +28,7 @@ use self::keyed::{Cell, Doubt, Keyed, Row};
 use self::outcomes::Outcomes;
 use self::pace::Pace;
 use self::source::{Content, Input, Lines};
+use self::terms::{WithTerms, message_of_line};
 use crate::shell::connect::Reach;
 use crate::shell::exit::{FAILED, INTERRUPTED, IO_ERROR, NO_INPUT, OrExit as _, UNAVAILABLE, USAGE, fail};
 use crate::shell::runtime::block_on;
@@ -208,6 +212,8 @@ struct Pusher<'a> {
     headers: Vec<(String, Bytes)>,
     retain: bool,
     ttl_ms: u32,
+    terms: Vec<u8>,
+    is_json: bool,
     message_bytes_max: usize,
     pace: Pace,
     lines: Lines,
@@ -238,7 +244,10 @@ impl<'a> Pusher<'a> {
             ttl_ms: args.ttl.map_or(0, |ttl| u32::try_from(ttl.as_millis()).unwrap_or(u32::MAX).max(1)),
             message_bytes_max,
             pace: Pace::new(args.rate),
-            lines: Lines::new(message_bytes_max),
+            terms: args.terms.encode(),
+            is_json: args.json,
+            // JSON needs up to six characters for a byte.
+            lines: Lines::new(if args.json { 6 * message_bytes_max + 1_024 } else { message_bytes_max }),
             pushed: 0,
             skipped: 0,
             offered: None,
@@ -284,19 +293,30 @@ impl<'a> Pusher<'a> {
                 return Ok(());
             }
         };
-        let (key, payload) = match self.keyed {
-            None => (self.key.into(), bytes[..].into()),
-            Some(keyed) => match self.divide(keyed, &bytes)? {
-                Some(cells) => cells,
-                None => return Ok(()),
-            },
+        let parsed;
+        let (key, payload);
+        let message = if self.is_json {
+            let Some(message) = self.parse(&bytes) else { return Ok(()) };
+            parsed = message;
+            WithTerms(parsed.as_message(), parsed.terms())
+        } else {
+            (key, payload) = match self.keyed {
+                None => (self.key.into(), bytes[..].into()),
+                Some(keyed) => match self.divide(keyed, &bytes)? {
+                    Some(cells) => cells,
+                    None => return Ok(()),
+                },
+            };
+            let Self { partition: key_partition, ref headers, retain, ttl_ms, .. } = *self;
+            WithTerms(
+                MessageRef { key_partition, headers, retain, ttl_ms, ..MessageRef::new(&key, &payload) },
+                &self.terms,
+            )
         };
         // A signal can cancel this function at an `await` below. Keep the message in `offered`, so that [`Self::leave`]
         // can then count it as not pushed.
         self.offered = Some(bytes.clone());
         self.pace.wait().await;
-        let (key_partition, headers, retain, ttl_ms) = (self.partition, &self.headers[..], self.retain, self.ttl_ms);
-        let message = MessageRef { key_partition, headers, retain, ttl_ms, ..MessageRef::new(&key, &payload) };
         let pushed = self.producer.push(message).await;
         self.offered = None;
         self.pushed += 1;
@@ -308,6 +328,19 @@ impl<'a> Pusher<'a> {
             Err(error) => return Err(error).or_exit(FAILED),
         }
         Ok(())
+    }
+
+    /// The message in a line of JSON. Returns `None` after skipping or rejecting the line.
+    fn parse(&mut self, line: &Bytes) -> Option<broky_client::Message> {
+        match message_of_line(line) {
+            Some(Ok(message)) => return Some(message),
+            Some(Err(reason)) => {
+                self.pushed += 1;
+                self.outcomes.refuse(self.number(), &reason, Some(line));
+            }
+            None => self.skipped += 1,
+        }
+        None
     }
 
     /// The key and the payload of a line. Returns `None` after skipping or rejecting the line.

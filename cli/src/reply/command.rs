@@ -1,5 +1,6 @@
 //! Runs the command of `broky reply` for one request.
 
+use std::collections::HashMap;
 use std::ffi::OsString;
 use std::io::{Read as _, Write as _};
 use std::os::unix::ffi::OsStringExt as _;
@@ -7,6 +8,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
+use broky_proto::request::TRACE_HEADERS;
 use bytes::Bytes;
 
 use crate::request::too_large;
@@ -18,6 +20,8 @@ pub(super) struct Job {
     pub(super) servers: String,
     pub(super) key: Vec<u8>,
     pub(super) payload: Bytes,
+    /// The headers of the request.
+    pub(super) headers: HashMap<String, Bytes>,
 }
 
 impl Job {
@@ -29,6 +33,11 @@ impl Job {
         let Some((program, arguments)) = self.command.split_first() else { return Err("no command".to_owned()) };
         let mut command = Command::new(program);
         command.args(arguments).env("BROKY_SERVER", self.servers).env("BROKY_KEY", OsString::from_vec(self.key));
+        for (name, value) in self.headers.iter().filter(|(_, value)| !value.contains(&0)) {
+            let prefix = if TRACE_HEADERS.contains(&name.as_str()) { "" } else { "BROKY_HEADER_" };
+            let name = name.to_ascii_uppercase().replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+            command.env(format!("{prefix}{name}"), OsString::from_vec(value.to_vec()));
+        }
         // Start the command in its own process group, so that Ctrl-C reaches only broky, and the command can finish its
         // request.
         let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0).spawn();

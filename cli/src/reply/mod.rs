@@ -166,7 +166,8 @@ async fn reply(args: &ReplyArgs, client: Client, request: Request) {
         return request.ack();
     }
     let (command, servers) = (args.command.clone(), args.server.join(","));
-    let job = Job { command, servers, key: view.key().to_vec(), payload: request.payload_bytes() };
+    let job =
+        Job { command, servers, key: view.key().to_vec(), payload: request.payload_bytes(), headers: view.headers() };
     let mut output = pin!(tokio::task::spawn_blocking(move || job.run()));
     let output = loop {
         tokio::select! {
@@ -200,6 +201,7 @@ enum Requests {
     Shared(GroupMember),
 }
 
+#[expect(clippy::large_enum_variant, reason = "nearly every item is a request")]
 enum Item {
     Request(Request),
     Missed(Loss),

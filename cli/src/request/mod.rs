@@ -43,6 +43,7 @@ async fn request(args: &RequestArgs, payload: Vec<u8>) -> anyhow::Result<Receive
     }
     let left = deadline.saturating_duration_since(Instant::now());
     client.request(message).timeout(left).await.map_err(|error| match error {
+        error if error.is_no_responder() => fail(NOT_IN_TIME, error),
         RequestError::NoReply(_) => fail(NOT_IN_TIME, format!("no reply within {:?}", args.timeout)),
         RequestError::Push(PushError::NotSent { .. } | PushError::Unknown { .. }) | RequestError::Inbox(_) => {
             fail(UNAVAILABLE, error)

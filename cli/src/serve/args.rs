@@ -58,10 +58,13 @@ pub(crate) struct ServeArgs {
     /// Failure domain of this node, such as a rack. Copies are kept in distinct zones.
     #[arg(long, env = "BROKY_ZONE", value_name = "Z", default_value = "", value_parser = TEXT)]
     pub zone: String,
-    /// Folder for the raft log with the cluster's metadata. Messages are never written to disk. Default: the log is in
-    /// memory.
+    /// Folder for the raft log with the cluster's metadata. Default: the log is in memory.
     #[arg(long, env = "BROKY_DATA_DIR", value_name = "DIR", value_parser = path())]
     pub data_dir: Option<PathBuf>,
+    /// At a clean stop, write the values, groups and messages to --data-dir. The next start loads them. Without this flag,
+    /// no message touches a disk.
+    #[arg(long, env = "BROKY_SAVE_ON_STOP", value_parser = SWITCH)]
+    pub save_on_stop: bool,
     /// Rebuild a dead node's copies elsewhere after this many seconds.
     #[arg(long, env = "BROKY_DEAD_AFTER", value_name = "SECONDS", default_value_t = 300, value_parser = number::<u64>())]
     pub dead_after: u64,

@@ -84,6 +84,9 @@ pub(crate) fn run(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<()> {
     };
     let outcome = runtime.block_on(run);
     tracing::info!(target: LOG_TARGET, "node stopping");
+    if let Some(directory) = args.data_dir.as_ref().filter(|_| args.save_on_stop && outcome.is_ok()) {
+        return node.stop_and_save(directory).context("--save-on-stop: nothing is saved").or_exit(IO_ERROR);
+    }
     node.stop();
     outcome
 }
@@ -93,7 +96,7 @@ pub(crate) fn run(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<()> {
 fn not_started(error: StartError) -> anyhow::Error {
     let code = match &error {
         StartError::Ended(end) => code_of_end(end),
-        StartError::Storage(_) => IO_ERROR,
+        StartError::Storage(_) | StartError::Saved { .. } => IO_ERROR,
         StartError::Listen { .. }
         | StartError::Memory { .. }
         | StartError::Control(_)
@@ -225,6 +228,9 @@ fn cluster_faults(args: &ServeArgs, copies: Copies) -> Vec<String> {
         if !is_good {
             faults.push(format!("--join {address:?} is not host:port"));
         }
+    }
+    if args.save_on_stop && args.data_dir.is_none() {
+        faults.push("--save-on-stop needs --data-dir".to_owned());
     }
     if args.dead_after == 0 {
         faults.push("--dead-after must be at least 1 second".to_owned());

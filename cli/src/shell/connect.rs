@@ -11,11 +11,13 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use broky_client::{
-    Client, ClientBuilder, ClientTls, ConnectError, GroupError, InvalidToken, SubscribeError, TokenFile,
+    Client, ClientBuilder, ClientTls, ConnectError, GroupChangeError, GroupError, InvalidToken, SubscribeError,
+    TokenFile,
 };
 
 use super::exit::{FAILED, UNAVAILABLE, USAGE, fail};
 use super::say::say;
+use super::units::parse_seconds;
 
 /// After this time, the command tells the user that it retries. Most nodes have started by then.
 const NOTICE_AFTER: Duration = Duration::from_secs(1);
@@ -119,6 +121,23 @@ pub(crate) struct Reach<'a> {
     pub is_quiet: bool,
 }
 
+/// The flags of a command that connects to the client port.
+#[derive(Debug, clap::Args)]
+pub(crate) struct NodeFlags {
+    /// Nodes to connect to: host:port, separated by commas.
+    #[arg(long, env = "BROKY_SERVER", value_name = "ADDR,..", value_delimiter = ',', default_value = "127.0.0.1:7400")]
+    pub server: Vec<String>,
+    /// How long to wait for the cluster, in seconds.
+    #[arg(long, value_name = "S", default_value = "30", value_parser = parse_seconds)]
+    pub timeout: Duration,
+}
+
+impl NodeFlags {
+    pub(crate) fn reach(&self) -> Reach<'_> {
+        Reach { servers: &self.server, timeout: self.timeout, is_quiet: true }
+    }
+}
+
 /// Why an attempt to connect failed, and whether to retry.
 pub(crate) enum Refusal {
     /// The next attempt can succeed.
@@ -159,6 +178,12 @@ impl From<GroupError> for Refusal {
             error if error.is_retryable() => Self::Passing(error.to_string()),
             error => Self::Final(fail(FAILED, error)),
         }
+    }
+}
+
+impl From<GroupChangeError> for Refusal {
+    fn from(error: GroupChangeError) -> Self {
+        if error.is_retryable() { Self::Passing(error.to_string()) } else { Self::Final(fail(FAILED, error)) }
     }
 }
 

@@ -10,6 +10,8 @@ use super::stdio::ReaderGone;
 pub(crate) const FAILED: u8 = 1;
 /// The command was used wrongly. clap ends with the same code.
 pub(crate) const USAGE: u8 = 2;
+/// A file has the wrong content.
+pub(crate) const BAD_DATA: u8 = 65;
 /// A file that the user named cannot be read.
 pub(crate) const NO_INPUT: u8 = 66;
 /// The cluster has no node with the name that the user gave.

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use broky_client::{GroupBuilder, GroupMode, WhenFull};
+use broky_client::GroupBuilder;
 use clap::ValueEnum;
 
 use super::units::{parse_bytes, parse_time};
@@ -17,8 +17,7 @@ pub(crate) struct DeliveryFlags {
     /// All messages of a key_partition go to the same member of the group, in order.
     #[arg(long, requires = "group")]
     pub affinity: bool,
-    /// The group accepts only one member. To use the group as a lock while a command runs, add --count 0 --then COMMAND
-    /// to `broky sub`.
+    /// The group accepts only one member. For a lock with a lease, see `broky lock`.
     #[arg(long, requires = "group", conflicts_with = "affinity")]
     pub exclusive: bool,
     /// Time that a member has to acknowledge a message, such as `500ms` or `5m`. After that, the group delivers the
@@ -28,9 +27,17 @@ pub(crate) struct DeliveryFlags {
     /// After this many failed attempts, a message becomes a dead letter. Default of a new group: 0, no limit.
     #[arg(long, value_name = "N", requires = "group")]
     pub max_attempts: Option<u32>,
-    /// The key to which the group pushes dead letters: messages that no member could process. Empty for none.
+    /// Push dead letters, which no member could process, to this key. Default of a new group: empty, so they stay with
+    /// the group; see `broky jobs`.
     #[arg(long, value_name = "KEY", requires = "group")]
     pub dead_letter: Option<String>,
+    /// The wait after a message's first failure. It doubles with each further one. Default of a new group: the first retry
+    /// comes at once.
+    #[arg(long, value_name = "TIME", requires = "group", value_parser = parse_time)]
+    pub backoff: Option<Duration>,
+    /// The longest wait after a failure. Default of a new group: 30s.
+    #[arg(long, value_name = "TIME", requires = "group", value_parser = parse_time)]
+    pub backoff_max: Option<Duration>,
 }
 
 /// The limit for the messages that a group has not settled.
@@ -57,23 +64,11 @@ pub(crate) enum Full {
 
 impl DeliveryFlags {
     /// States the given options for a member.
-    pub(crate) fn state(&self, mut member: GroupBuilder) -> GroupBuilder {
-        if self.affinity || self.exclusive {
-            member = member.mode(if self.affinity { GroupMode::KeyAffinity } else { GroupMode::Exclusive });
-        }
-        if let Some(deadline) = self.ack_deadline {
-            member = member.ack_deadline(deadline);
-        }
-        if let Some(attempts) = self.max_attempts {
-            member = member.max_attempts(attempts);
-        }
-        match &self.dead_letter {
-            Some(key) => member.dead_letter_key(key),
-            None => member,
-        }
+    pub(crate) fn state(&self, member: GroupBuilder) -> GroupBuilder {
+        state(member, self.options())
     }
 
-    /// The names and values of the given options, for the admin port.
+    /// The names and values of the given options.
     pub(crate) fn options(&self) -> BTreeMap<String, String> {
         let mode = self.affinity.then_some("key_affinity").or(self.exclusive.then_some("exclusive"));
         given([
@@ -81,24 +76,19 @@ impl DeliveryFlags {
             ("ack_deadline_ms", self.ack_deadline.map(|deadline| deadline.as_millis().to_string())),
             ("max_attempts", self.max_attempts.map(|attempts| attempts.to_string())),
             ("dead_letter_key", self.dead_letter.clone()),
+            ("backoff_ms", self.backoff.map(|wait| wait.as_millis().to_string())),
+            ("backoff_max_ms", self.backoff_max.map(|wait| wait.as_millis().to_string())),
         ])
     }
 }
 
 impl BacklogFlags {
     /// States the given options for a member.
-    pub(crate) fn state(&self, mut member: GroupBuilder) -> GroupBuilder {
-        if let Some(bytes) = self.backlog_max {
-            member = member.backlog_max(bytes as u64);
-        }
-        match self.when_full {
-            Some(Full::DropOldest) => member.when_full(WhenFull::DropOldest),
-            Some(Full::Reject) => member.when_full(WhenFull::Reject),
-            None => member,
-        }
+    pub(crate) fn state(&self, member: GroupBuilder) -> GroupBuilder {
+        state(member, self.options())
     }
 
-    /// The names and values of the given options, for the admin port.
+    /// The names and values of the given options.
     pub(crate) fn options(&self) -> BTreeMap<String, String> {
         let when_full = self.when_full.map(|when_full| match when_full {
             Full::DropOldest => "drop_oldest".to_owned(),
@@ -110,4 +100,8 @@ impl BacklogFlags {
 
 fn given<const N: usize>(options: [(&str, Option<String>); N]) -> BTreeMap<String, String> {
     options.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect()
+}
+
+fn state(member: GroupBuilder, options: BTreeMap<String, String>) -> GroupBuilder {
+    options.into_iter().fold(member, |member, (name, value)| member.option(&name, value))
 }

@@ -8,6 +8,7 @@ pub(crate) mod connect;
 pub(crate) mod exit;
 pub(crate) mod group_flags;
 pub(crate) mod platform;
+pub(crate) mod process_tree;
 pub(crate) mod runtime;
 pub(crate) mod say;
 pub(crate) mod settings;

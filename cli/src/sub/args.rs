@@ -9,7 +9,7 @@ use clap::ValueEnum;
 use super::placeholders::Template;
 use super::time::parse_moment;
 use crate::shell::group_flags::{BacklogFlags, DeliveryFlags};
-use crate::shell::units::parse_seconds;
+use crate::shell::units::{parse_seconds, parse_time};
 
 /// Words that people try as a start position. They are rejected with a hint, because `--from` would take them for file
 /// names.
@@ -26,7 +26,7 @@ pub(crate) struct SubArgs {
     /// Read from a node in this zone, while one answers.
     #[arg(long, env = "BROKY_ZONE", value_name = "Z")]
     pub zone: Option<String>,
-    /// Where to begin: `live` (new messages), `earliest`, `latest` (the retained message of each key), an age (`10m`)
+    /// Where to begin: `live` (new messages), `earliest`, `latest` (the retained values), an age (`10m`)
     /// or a time (`2026-12-18T10:30`). --from FILE means the same as --position FILE.
     #[arg(long, value_name = "START", default_value = "live", value_parser = parse_begin)]
     pub from: Begin,
@@ -40,7 +40,8 @@ pub(crate) struct SubArgs {
     #[arg(long)]
     pub until_end: bool,
     /// Format of a message: `lines`, `payload`, `json`, or a text with fields: %k key, %p payload, %P
-    /// key_partition, %h headers, %t time, %v vbucket, %o offset, %% percent sign; \n, \t, \0 and \\ as usual.
+    /// key_partition, %h headers, %t time, %v vbucket, %o offset, %a attempt, %% percent sign;
+    /// \n, \t, \0 and \\ as usual.
     #[arg(long, value_name = "FORMAT", default_value = "lines", value_parser = parse_format)]
     pub format: Format,
     /// End after this many messages.
@@ -66,6 +67,9 @@ pub(crate) struct SubArgs {
     /// When to acknowledge a message of the group.
     #[arg(long, value_enum, requires = "group", default_value_t = Ack::Auto)]
     pub ack: Ack,
+    /// After a signal, take no new message, and wait this long for the decisions about the printed ones.
+    #[arg(long, value_name = "TIME", requires = "group", conflicts_with = "exclusive", value_parser = parse_time)]
+    pub drain: Option<Duration>,
     #[command(flatten)]
     pub delivery: DeliveryFlags,
     #[command(flatten)]
@@ -131,7 +135,8 @@ pub(crate) enum Format {
 pub(crate) enum Ack {
     /// Acknowledge a message once it is written to stdout.
     Auto,
-    /// Read decisions from stdin, one per line: `ack ID`, `nack ID [DELAY]`, `dead-letter ID`, `extend ID`. ID is
+    /// Read decisions from stdin, one per line: `ack ID`, `nack ID [DELAY] [-- ERROR]`, `postpone ID DELAY`,
+    /// `dead-letter ID [-- ERROR]`, `extend ID`. ID is
     /// `VBUCKET:OFFSET`: use a --format with %v:%o.
     Manual,
 }

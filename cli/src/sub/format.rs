@@ -13,7 +13,12 @@ use svix_ksuid::{Ksuid, KsuidLike as _};
 use super::args::Format;
 use super::template::write_template;
 
-pub(super) fn write_message(out: &mut impl Write, format: &Format, message: &MessageView<'_>) -> io::Result<()> {
+pub(super) fn write_message(
+    out: &mut impl Write,
+    format: &Format,
+    message: &MessageView<'_>,
+    attempt: Option<u32>,
+) -> io::Result<()> {
     match format {
         Format::Payload => out.write_all(message.payload()),
         Format::Lines => {
@@ -21,17 +26,17 @@ pub(super) fn write_message(out: &mut impl Write, format: &Format, message: &Mes
             out.write_all(b"\n")
         }
         Format::Json => {
-            serde_json::to_writer(&mut *out, &Json::new(message))?;
+            serde_json::to_writer(&mut *out, &Json::new(message, attempt))?;
             out.write_all(b"\n")
         }
-        Format::Template(template) => write_template(out, template, message),
+        Format::Template(template) => write_template(out, template, message, attempt.unwrap_or(1)),
     }
 }
 
 /// The fields of a message for `--format json`. A field that is not valid UTF-8 is encoded in base64. The list `base64`
 /// names these encoded fields.
 #[derive(Serialize)]
-struct Json<'a> {
+pub(crate) struct Json<'a> {
     key: Cow<'a, str>,
     key_partition: Cow<'a, str>,
     payload: Cow<'a, str>,
@@ -50,10 +55,16 @@ struct Json<'a> {
     vbucket: u16,
     offset: u64,
     base64: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    attempt: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    priority: Option<u8>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    announce_expiry: Option<bool>,
 }
 
 impl<'a> Json<'a> {
-    fn new(message: &MessageView<'a>) -> Self {
+    pub(crate) fn new(message: &MessageView<'a>, attempt: Option<u32>) -> Self {
         let mut base64 = Vec::new();
         let mut text = |name: &str, bytes: &'a [u8]| match std::str::from_utf8(bytes) {
             Ok(text) => Cow::Borrowed(text),
@@ -88,6 +99,9 @@ impl<'a> Json<'a> {
             vbucket: message.vbucket().0,
             offset: message.offset().0,
             base64,
+            attempt,
+            priority: Some(message.priority()).filter(|it| *it > 0),
+            announce_expiry: message.announces_expiry().then_some(true),
         }
     }
 }

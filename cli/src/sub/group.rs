@@ -49,9 +49,6 @@ pub(super) async fn consume(args: &SubArgs, group: &str) -> anyhow::Result<()> {
         let words = "a group keeps its own position: with --group, use --from live or --from earliest";
         return Err(fail(USAGE, words));
     }
-    if args.delivery.max_attempts.is_some_and(|attempts| attempts > 0) && args.delivery.dead_letter.is_none() {
-        return Err(fail(USAGE, "--max-attempts needs --dead-letter KEY"));
-    }
     let has_id = match &args.format {
         Format::Payload | Format::Lines => false,
         Format::Json => true,
@@ -253,6 +250,14 @@ impl Session<'_> {
                 self.writing.drain(..).for_each(GroupMessage::ack);
             }
         }
+        if let Some(time) = self.args.drain.filter(|_| self.is_signalled) {
+            drop(self.member.drain());
+            tokio::select! {
+                decided = self.settlements.await_all() => decided?,
+                () = tokio::time::sleep(time) => {}
+                _ = signals.next() => {}
+            }
+        }
         let has_open = self.settlements.has_open() || !self.writing.is_empty() || !self.gathered.is_empty();
         if has_open && !self.is_signalled {
             self.is_signalled = tokio::time::timeout(SIGNAL_WAIT, signals.next()).await.is_ok();
@@ -317,7 +322,7 @@ impl Session<'_> {
 
     fn write(&mut self, message: GroupMessage) {
         // Writing to a vector cannot fail.
-        let _ = write_message(self.output.buffer(), &self.args.format, &message.view());
+        let _ = write_message(self.output.buffer(), &self.args.format, &message.view(), Some(message.attempt()));
         match self.args.ack {
             Ack::Auto => self.gathered.push(message),
             Ack::Manual => self.settlements.add(message),

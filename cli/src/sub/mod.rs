@@ -1,7 +1,7 @@
 //! `broky sub`: subscribes, and writes the messages to stdout.
 
 pub(crate) mod args;
-mod format;
+pub(crate) mod format;
 mod gaps;
 mod group;
 mod hints;
@@ -9,7 +9,7 @@ mod notices;
 mod output;
 pub(crate) mod placeholders;
 mod position;
-mod process_tree;
+
 mod recent;
 mod session;
 mod settle;

@@ -15,6 +15,7 @@ pub(crate) enum Part {
     Time,
     VBucket,
     Offset,
+    Attempt,
 }
 
 impl Template {
@@ -35,6 +36,7 @@ impl Template {
                     Some('h') => Part::Headers,
                     Some('t') => Part::Time,
                     Some('v') => Part::VBucket,
+                    Some('a') => Part::Attempt,
                     Some('o') => Part::Offset,
                     Some(other) => return Err(format!("there is no field %{other}; for a percent sign, write %%")),
                     None => return Err("a % at the end names no field; for a percent sign, write %%".to_owned()),

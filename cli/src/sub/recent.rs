@@ -32,7 +32,7 @@ impl Recent {
                 }
                 let mut text = Vec::new();
                 // Writing to a vector cannot fail.
-                let _ = write_message(&mut text, format, &message);
+                let _ = write_message(&mut text, format, &message, None);
                 messages.push_back(text);
             }
         }

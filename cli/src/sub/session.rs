@@ -205,7 +205,7 @@ impl<'a> Session<'a> {
                 Some(Ok(Event::Message(message))) if self.is_too_old(&message) => {}
                 Some(Ok(Event::Message(message))) => {
                     // Writing to a vector cannot fail.
-                    let _ = write_message(self.output.buffer(), &self.args.format, &message.view());
+                    let _ = write_message(self.output.buffer(), &self.args.format, &message.view(), None);
                     self.count_message();
                 }
             }

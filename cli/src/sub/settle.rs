@@ -4,8 +4,11 @@
 //! |---|---|
 //! | `ack ID` | the message is processed |
 //! | `nack ID`, `nack ID 30s` | the group delivers the message again: after its back-off, or after this time |
-//! | `dead-letter ID` | the group pushes the message to its dead letter key |
+//! | `postpone ID 30s` | the same, without using an attempt |
+//! | `dead-letter ID` | the message becomes a dead letter |
 //! | `extend ID` | the deadline of the message begins anew |
+//!
+//! A nack or a dead letter can end with ` -- ` and the reason.
 //!
 //! ID is `VBUCKET:OFFSET`. With these lines, a program in any language can be a member of a group, without a client
 //! library. When stdin ends, the command ends, and the group delivers the unsettled messages to other members.
@@ -25,7 +28,7 @@ use crate::shell::stdin::{Stdin, read_on_thread};
 use crate::shell::text::Text;
 use crate::shell::units::parse_time;
 
-/// The maximum length of a line on stdin. Valid lines are far shorter.
+/// A longer line on stdin is cut. Only a reason can be so long.
 const LINE_BYTES_MAX: u64 = 1_024;
 /// How many lines the stdin thread reads ahead.
 const READ_AHEAD: usize = 256;
@@ -48,6 +51,7 @@ enum Decision {
     Ack,
     /// The group delivers the message again, after this time.
     Nack(Duration),
+    Postpone(Duration),
     DeadLetter,
     Extend,
 }
@@ -82,6 +86,11 @@ impl Settlements {
     /// As for [`Settlements::next`].
     pub(super) async fn finish(&mut self) -> anyhow::Result<()> {
         self.reading = None;
+        self.await_all().await
+    }
+
+    /// Carries out decisions until no message is open, or stdin ends.
+    pub(super) async fn await_all(&mut self) -> anyhow::Result<()> {
         while self.has_open() && self.next().await? {}
         Ok(())
     }
@@ -98,10 +107,11 @@ impl Settlements {
         if line.is_empty() {
             return Ok(true);
         }
-        let Some((id, decision)) = parse(&line) else {
+        let (words, error) = line.split_once(" --").map_or((&*line, ""), |(words, error)| (words, error.trim()));
+        let Some((id, decision)) = parse(words) else {
             return Err(fail(
                 FAILED,
-                format!("this line on stdin is neither ack, nack, dead-letter nor extend: {line:?}"),
+                format!("this line on stdin is neither ack, nack, postpone, dead-letter nor extend: {line:?}"),
             ));
         };
         match (self.open.remove(&id), decision) {
@@ -109,8 +119,9 @@ impl Settlements {
                 say!("broky: message {}:{} is not open, so this line on stdin has no effect: {line}", id.0, id.1)
             }
             (Some(message), Decision::Ack) => message.ack(),
-            (Some(message), Decision::Nack(delay)) => message.nack_after(delay),
-            (Some(message), Decision::DeadLetter) => message.dead_letter(),
+            (Some(message), Decision::Nack(delay)) => message.with_error(error).nack_after(delay),
+            (Some(message), Decision::Postpone(delay)) => message.postpone(delay),
+            (Some(message), Decision::DeadLetter) => message.with_error(error).dead_letter(),
             (Some(message), Decision::Extend) => {
                 message.extend();
                 self.open.insert(id, message);
@@ -124,6 +135,9 @@ impl Settlements {
 fn read_line(stdin: &mut BufReader<Text<Stdin>>) -> io::Result<Option<String>> {
     let mut line = Vec::new();
     stdin.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line)?;
+    if !line.ends_with(b"\n") && memchr::memmem::find(&line, b" -- ").is_some() {
+        stdin.skip_until(b'\n')?;
+    }
     // Drop a line that the stop has cut, because a part of an id may name another message.
     let is_whole = !line.is_empty() && !stdin.get_ref().source().is_stopped();
     Ok(is_whole.then(|| String::from_utf8_lossy(&line).trim_end().to_owned()))
@@ -135,6 +149,7 @@ fn parse(line: &str) -> Option<(MessageId, Decision)> {
         ["ack", id] => (id, Decision::Ack),
         ["nack", id] => (id, Decision::Nack(Duration::ZERO)),
         ["nack", id, delay] => (id, Decision::Nack(parse_time(delay).ok()?)),
+        ["postpone", id, delay] => (id, Decision::Postpone(parse_time(delay).ok()?)),
         ["dead-letter", id] => (id, Decision::DeadLetter),
         ["extend", id] => (id, Decision::Extend),
         _ => return None,

@@ -7,7 +7,12 @@ use chrono::{DateTime, SecondsFormat};
 
 use super::placeholders::{Part, Template};
 
-pub(super) fn write_template(out: &mut impl Write, template: &Template, message: &MessageView<'_>) -> io::Result<()> {
+pub(super) fn write_template(
+    out: &mut impl Write,
+    template: &Template,
+    message: &MessageView<'_>,
+    attempt: u32,
+) -> io::Result<()> {
     for part in &template.0 {
         match part {
             Part::Text(text) => out.write_all(text.as_bytes())?,
@@ -19,6 +24,7 @@ pub(super) fn write_template(out: &mut impl Write, template: &Template, message:
             Part::Headers => write_headers(out, message)?,
             Part::Time => write!(out, "{}", show_moment(message.ts_broker()))?,
             Part::VBucket => write!(out, "{}", message.vbucket())?,
+            Part::Attempt => write!(out, "{attempt}")?,
             Part::Offset => write!(out, "{}", message.offset())?,
         }
     }

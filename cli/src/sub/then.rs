@@ -5,17 +5,16 @@
 
 use std::io;
 use std::os::fd::AsFd as _;
-use std::os::unix::process::ExitStatusExt as _;
+
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use rustix::io::retry_on_intr;
-use rustix::process::{Pid, Signal, WaitOptions, wait};
+use rustix::process::Signal;
 use tokio::sync::oneshot;
 
-use super::process_tree::ProcessTree;
 use crate::shell::exit::{FAILED, OrExit as _, fail};
+use crate::shell::process_tree::{ProcessTree, spawn};
 use crate::shell::say::say;
 use crate::shell::signals::{Ending, Signals};
 
@@ -40,17 +39,7 @@ impl Then {
             let stdout = io::stderr().as_fd().try_clone_to_owned()?;
             let mut shell = Command::new("sh");
             shell.args(["-c", command]).env("BROKY_SERVER", servers.join(",")).stdin(stdin).stdout(stdout);
-            let shell = Pid::from_child(&shell.spawn()?);
-            let (tell, ended) = oneshot::channel();
-            let wait = move || {
-                // Ignore a failed send: `sub` is ending, and no longer waits for the exit status.
-                let _ = tell.send(reap_until(shell));
-                // With `--exclusive`, this process adopts children that outlive the shell. Wait for them too, so that
-                // they leave no zombies.
-                while retry_on_intr(|| wait(WaitOptions::empty())).is_ok() {}
-            };
-            std::thread::Builder::new().name("broky-then".to_owned()).spawn(wait)?;
-            Ok::<_, io::Error>(Self { ended: Some(ended), processes: None })
+            Ok::<_, io::Error>(Self { ended: Some(spawn(&mut shell)?), processes: None })
         };
         start().context("cannot start the command of --then").or_exit(FAILED)
     }
@@ -118,16 +107,5 @@ impl Then {
         }
         self.processes = None;
         Ok(())
-    }
-}
-
-/// Waits until the shell has ended. Also reaps other children, because adopted orphans would remain as zombies.
-fn reap_until(shell: Pid) -> io::Result<ExitStatus> {
-    loop {
-        if let Some((child, status)) = retry_on_intr(|| wait(WaitOptions::empty()))?
-            && child == shell
-        {
-            return Ok(ExitStatus::from_raw(status.as_raw()));
-        }
     }
 }

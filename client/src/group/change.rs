@@ -9,23 +9,18 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use broky_proto::frame::encode;
 use broky_proto::v1::{self, ConsumeRequest, ErrorCode, GroupAction, consume_request::Request};
 use bytes::Bytes;
-use prost::Message as _;
+
 use thiserror::Error;
-use tokio::sync::watch;
 
 use super::definition::GroupDefinition;
 use super::driver::coordinator;
 use super::options::{GroupMode, GroupStart, WhenFull, option_setters};
 use crate::client::Shared;
-use crate::stream::{Call, LastFailure, OpenError, Opening};
-use crate::topology::Topology;
-use crate::transport::{CallError, ConnectError, Method, RequestBody};
+use crate::stream::{OpenError, ask};
 
-/// When a node does not answer a change for this long, the client tries another node.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::transport::{CallError, ConnectError, Method};
 
 /// Where a group continues after `Client::seek_group`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -107,7 +102,7 @@ impl From<OpenError> for GroupChangeError {
                 ErrorCode::BadPattern => Self::BadPattern(message),
                 ErrorCode::PositionAhead => Self::FutureTime(message),
                 ErrorCode::LimitExceeded => Self::LimitExceeded(message),
-                // A node of version 0.2.0 expects a join as the first request.
+                // An older node does not know this first request.
                 ErrorCode::Unimplemented | ErrorCode::ProtocolViolation => Self::Unsupported(message),
                 code => Self::Refused { code, reason: message },
             },
@@ -153,14 +148,7 @@ impl GroupChangeBuilder {
 
     async fn apply(self) -> Result<GroupChanged, GroupChangeError> {
         let Self { shared, change } = self;
-        if shared.is_closed() {
-            return Err(GroupChangeError::Connect(ConnectError::Closed));
-        }
-        let call = Change { change, map: shared.feed.subscribe() };
-        let (backoff, last_failure) = (shared.backoff, LastFailure::default());
-        let opening = Opening { shared, call, silence_timeout: ANSWER_TIMEOUT, backoff, last_failure };
-        let response = v1::ConsumeResponse::decode(opening.open_first().await?.first);
-        let response = response.map_err(|error| GroupChangeError::InvalidResponse(error.to_string()))?;
+        let response = ask_coordinator(&shared, change.group.clone(), Request::Change(change)).await?;
         let missing = || GroupChangeError::InvalidResponse("no definition of the group".to_owned());
         Ok(GroupChanged { definition: response.definition.ok_or_else(missing)?.into(), note: response.note })
     }
@@ -175,20 +163,16 @@ impl IntoFuture for GroupChangeBuilder {
     }
 }
 
-/// The gRPC call that changes a group.
-struct Change {
-    change: v1::GroupChange,
-    map: watch::Receiver<Option<Arc<Topology>>>,
-}
-
-impl Call for Change {
-    const METHOD: Method = Method::Consume;
-
-    fn begin(&self) -> RequestBody {
-        RequestBody::Once(encode(&ConsumeRequest { request: Some(Request::Change(self.change.clone())) }))
+/// Sends the only request of a call to the coordinator of a group.
+pub(super) async fn ask_coordinator(
+    shared: &Arc<Shared>,
+    group: String,
+    request: Request,
+) -> Result<v1::ConsumeResponse, GroupChangeError> {
+    if shared.is_closed() {
+        return Err(GroupChangeError::Connect(ConnectError::Closed));
     }
-
-    fn wanted(&self) -> Option<Arc<str>> {
-        coordinator(self.map.borrow().as_ref()?, &self.change.group)
-    }
+    let map = shared.feed.subscribe();
+    let wanted = move || coordinator(map.borrow().as_ref()?, &group);
+    Ok(ask(shared, Method::Consume, &ConsumeRequest { request: Some(request) }, wanted).await?)
 }

@@ -32,7 +32,9 @@ pub(super) struct Consume {
 }
 
 impl Call for Consume {
-    const METHOD: Method = Method::Consume;
+    fn method(&self) -> Method {
+        Method::Consume
+    }
 
     fn begin(&self) -> RequestBody {
         RequestBody::Stream(Box::new(self.session.begin(&self.join)))

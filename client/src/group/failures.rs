@@ -34,7 +34,10 @@ impl Failures {
 
     /// Notes a settlement that the member sends.
     pub(super) fn note(&mut self, id: MessageId, token: Token, decision: Decision) {
-        if self.is_answered && matches!(decision, Decision::Nack(_)) && self.by_message.insert(id, token).is_none() {
+        if self.is_answered
+            && matches!(decision, Decision::Nack(_) | Decision::Postpone(_))
+            && self.by_message.insert(id, token).is_none()
+        {
             *self.by_token.entry(token).or_default() += 1;
         }
     }

@@ -50,10 +50,15 @@ pub enum Decision {
     DeadLetter,
     /// The group delivers the message again, after this time.
     Nack(Duration),
+    /// The same, but the delivery does not count as an attempt.
+    Postpone(Duration),
 }
 
 /// A nack without a delay.
 const NACK: Decision = Decision::Nack(Duration::ZERO);
+
+/// One request has reasons of about this size, so that it stays below the limit of the nodes: 1 MiB.
+const ERRORS_BYTES_MAX: usize = 1 << 20;
 
 struct Held {
     delivery: u64,
@@ -76,6 +81,8 @@ pub(super) struct Ledger {
     recent: Recent,
     /// Settlements that wait for the next request. Each delivery adds at most one.
     unsent: Vec<Settlement>,
+    /// The size of their reasons.
+    error_bytes: usize,
     /// The next request extends the deadlines of these messages.
     extended: FxHashSet<MessageId>,
     /// Follows the nacks in `unsent`.
@@ -141,6 +148,22 @@ impl Ledger {
         }
     }
 
+    /// Adds a reason to the latest settlement, if that is the one of this message.
+    pub(super) fn explain(&mut self, id: MessageId, error: String) {
+        if let Some(last) =
+            self.unsent.last_mut().filter(|it| (it.vbucket, it.offset) == (id.vbucket.0.into(), id.offset.0))
+            && self.error_bytes < ERRORS_BYTES_MAX
+        {
+            self.error_bytes += error.len();
+            last.error = error;
+        }
+    }
+
+    /// Forgets a dead letter or a delay, because an operator has retried the message.
+    pub(super) fn handle_retried(&mut self, id: MessageId) {
+        self.recent.find(id).filter(|it| it.decision != Decision::Ack).into_iter().for_each(|it| it.decision = NACK);
+    }
+
     /// Forgets all settlements, because after a seek the group delivers settled messages again.
     pub(super) fn handle_seek(&mut self) {
         self.recent = Recent::default();
@@ -150,7 +173,7 @@ impl Ledger {
         self.held.values_mut().for_each(|held| held.is_outdated = true);
     }
 
-    /// Turns dead letters into nacks, because an update has removed the group's dead letter key.
+    /// Turns dead letters into nacks, because the group has no dead letter key, and its coordinator needs one.
     pub(super) fn withdraw_dead_letters(&mut self) {
         self.recent.retain(|settled| settled.decision != Decision::DeadLetter);
         let letters = self.unsent.iter_mut().filter(|settlement| settlement.kind() == SettleKind::DeadLetter);
@@ -188,6 +211,7 @@ impl Ledger {
 
     /// The settlements for the next request.
     pub(super) fn take_settlements(&mut self) -> Vec<Settlement> {
+        self.error_bytes = 0;
         let mut settlements = std::mem::take(&mut self.unsent);
         let extended = self.extended.drain().filter(|id| self.held.get(id).is_some_and(|held| !held.is_outdated));
         settlements.extend(extended.map(|id| Settlement { kind: SettleKind::Extend.into(), ..settlement(id, NACK) }));
@@ -265,9 +289,10 @@ fn settlement(id: MessageId, decision: Decision) -> Settlement {
         Decision::Ack => (SettleKind::Ack, Duration::ZERO),
         Decision::DeadLetter => (SettleKind::DeadLetter, Duration::ZERO),
         Decision::Nack(delay) => (SettleKind::Nack, delay),
+        Decision::Postpone(delay) => (SettleKind::Postpone, delay),
     };
     let delay_ms = u32::try_from(delay.as_millis()).unwrap_or(u32::MAX);
-    Settlement { vbucket: id.vbucket.0.into(), offset: id.offset.0, kind: kind.into(), delay_ms }
+    Settlement { vbucket: id.vbucket.0.into(), offset: id.offset.0, kind: kind.into(), delay_ms, error: String::new() }
 }
 
 #[cfg(test)]

@@ -50,6 +50,10 @@ pub struct Membership {
     unstored: Unstored,
     /// Whether the coordinator sends recalls, and reads the answers to them.
     has_recalls: bool,
+    /// Whether the coordinator keeps dead letters without a key.
+    knows_jobs: bool,
+    /// Whether the application takes no further message.
+    is_draining: bool,
     /// The fields `returned`, `kept` and `expired` of the next request.
     answers: Settle,
     messages: VecDeque<Delivered>,
@@ -96,7 +100,7 @@ impl Membership {
     /// before sends the group's latest definition instead of its own, because an update may have changed the group.
     pub fn begin(&mut self, join: &Join, now: Instant) -> Join {
         self.epoch = None;
-        self.answers = Settle::default();
+        self.answers = Settle { drain: self.is_draining, ..Settle::default() };
         // No answer to the old stream's nacks will come. The coordinator delivers the omitted messages again, in order.
         self.drop_waiting(|ledger, waiting| ledger.failures.holds_back(waiting.token));
         let (held, credit) = self.ledger.rejoin(self.unstored.since(), now);
@@ -119,6 +123,9 @@ impl Membership {
 
     /// Takes the next gap or message. The next request confirms a gap, and reports the expired messages that this call has skipped.
     pub fn take_next(&mut self, now: impl Fn() -> Instant) -> Option<Next> {
+        if self.is_draining {
+            return None;
+        }
         if let Some((_, gap)) = self.gaps.pop_first() {
             self.taken_gaps.insert(gap.vbucket, gap);
             return Some(Next::Gap(gap));
@@ -152,8 +159,25 @@ impl Membership {
 
     /// Queues the application's decision about a message.
     pub fn settle(&mut self, delivery: Delivery, decision: Decision, now: Instant) {
-        let lacks_key = decision == Decision::DeadLetter && self.definition.dead_letter_key().is_none();
+        let lacks_key =
+            decision == Decision::DeadLetter && self.definition.dead_letter_key().is_none() && !self.knows_jobs;
         self.ledger.settle(delivery, if lacks_key { Decision::Nack(Duration::ZERO) } else { decision }, now);
+    }
+
+    /// Adds a reason to the settlement that [`Membership::settle`] has just queued.
+    pub(super) fn explain(&mut self, delivery: Delivery, error: String) {
+        self.ledger.explain(delivery.id, error);
+    }
+
+    /// Stops handing out messages, and asks the coordinator to recall the waiting ones.
+    pub fn drain(&mut self) {
+        self.answers.drain |= !std::mem::replace(&mut self.is_draining, true);
+    }
+
+    /// Whether a draining member can leave: the application has settled its messages, and a coordinator listens.
+    #[must_use]
+    pub fn is_drained(&self) -> bool {
+        self.is_draining && self.epoch.is_some() && self.ledger.held() == self.messages.len()
     }
 
     /// Asks the coordinator to restart the ack deadline of a message.
@@ -207,6 +231,7 @@ impl Membership {
                 return Err(loss);
             }
             self.has_recalls = response.sends_recalls;
+            self.knows_jobs = response.knows_jobs;
             (self.cluster, self.lineage) = (Some(cluster), response.lineage.or(self.lineage));
         }
         if let Some(definition) = response.definition {
@@ -227,6 +252,9 @@ impl Membership {
         }
         self.handle_recalls(&response.recalled);
         for arrived in response.messages {
+            if arrived.is_retried {
+                self.ledger.handle_retried(arrived.id);
+            }
             if let Some(delivery) = self.ledger.handle_message(arrived.id, arrived.token, arrived.attempt, now) {
                 let expires_at = arrived.life.and_then(|life| now.checked_add(life));
                 let Arrived { token, attempt, message, .. } = arrived;
@@ -272,7 +300,7 @@ impl Membership {
             self.messages.drain(..).for_each(|waiting| self.ledger.forget(waiting.delivery));
             self.ledger.handle_seek();
         }
-        if definition.dead_letter_key().is_none() && self.definition.dead_letter_key().is_some() {
+        if definition.dead_letter_key().is_none() && !self.knows_jobs {
             self.ledger.withdraw_dead_letters();
         }
         self.definition = definition;
@@ -317,7 +345,7 @@ impl Membership {
                 ..std::mem::take(&mut self.answers)
             }));
         }
-        let credit = if self.is_over { 0 } else { self.ledger.take_credit() };
+        let credit = if self.is_over || self.is_draining { 0 } else { self.ledger.take_credit() };
         (credit > 0).then_some(Request::Credit(credit))
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broky_proto::id::{Epoch, Offset, VBucketId};
+use broky_proto::limits::ERROR_BYTES_MAX;
 use bytes::Bytes;
 
 use super::definition::GroupDefinition;
@@ -28,11 +29,12 @@ pub struct GroupMessage {
     delivered: Delivered,
     /// The settlement to send to the group when this `GroupMessage` is dropped.
     decision: Decision,
+    error: Option<Box<str>>,
 }
 
 impl GroupMessage {
     pub(super) fn new(session: &Arc<Session>, delivered: Delivered) -> Self {
-        Self { session: Arc::clone(session), delivered, decision: Decision::Nack(Duration::ZERO) }
+        Self { session: Arc::clone(session), delivered, decision: Decision::Nack(Duration::ZERO), error: None }
     }
 
     /// A view of every field of the message.
@@ -105,8 +107,22 @@ impl GroupMessage {
         self.decision = Decision::Nack(delay);
     }
 
-    /// Rejects the message. The group pushes it to the group's dead letter key, and does not deliver it again. In a
-    /// group without such a key, this is the same as [`nack`](Self::nack).
+    /// Like [`nack_after`](Self::nack_after), for a message that has not failed. It uses no attempt. While a node of version 0.3.0
+    /// lives, this ends the membership with an error.
+    pub fn postpone(mut self, delay: Duration) {
+        self.decision = Decision::Postpone(delay);
+    }
+
+    /// States why the message has failed, for its nack or its dead letter. The group keeps the first 256 bytes.
+    pub fn with_error(mut self, error: impl fmt::Display) -> Self {
+        let mut text = error.to_string();
+        text.truncate(text.floor_char_boundary(ERROR_BYTES_MAX));
+        self.error = (!text.is_empty()).then(|| text.into());
+        self
+    }
+
+    /// Makes the message a dead letter. It stays with the group, or goes to the group's dead letter key if there is one. Without
+    /// that key, this is the same as [`nack`](Self::nack) while a node of version 0.3.0 lives.
     pub fn dead_letter(mut self) {
         self.decision = Decision::DeadLetter;
     }
@@ -126,7 +142,7 @@ impl GroupMessage {
 
 impl Drop for GroupMessage {
     fn drop(&mut self) {
-        self.session.settle(self.delivered.delivery, self.decision);
+        self.session.settle(self.delivered.delivery, self.decision, self.error.take());
     }
 }
 

@@ -17,6 +17,7 @@ mod definition;
 mod driver;
 mod error;
 mod failures;
+mod jobs;
 mod ledger;
 pub mod membership;
 mod message;
@@ -38,6 +39,7 @@ pub use self::change::{GroupChangeBuilder, GroupChangeError, GroupChanged, Group
 pub use self::definition::GroupDefinition;
 use self::driver::Connection;
 pub use self::error::GroupError;
+pub use self::jobs::{InvalidJobId, Job, JobId, JobPage, JobState, Jobs};
 pub use self::message::GroupMessage;
 pub use self::options::{GroupMode, GroupStart, WhenFull};
 pub(crate) use self::session::Session;
@@ -64,6 +66,7 @@ pub struct GroupMember {
 
 /// An item from a group.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "nearly every event is a message")]
 pub enum GroupEvent {
     /// A message to process and settle.
     Message(GroupMessage),
@@ -98,6 +101,15 @@ impl GroupMember {
     pub async fn release(self) {
         self.session.release();
         self.session.finished().await;
+    }
+
+    /// Stops the member gracefully. From this call on, it takes no new message, and returns the waiting ones without an attempt.
+    /// When the application has settled those that it has, the member leaves. Then the returned future is ready, and
+    /// [`GroupMember::next`] returns `None`. To give up earlier, call [`GroupMember::release`].
+    pub fn drain(&self) -> impl Future<Output = ()> + use<> {
+        let session = Arc::clone(&self.session);
+        session.drain();
+        async move { session.finished().await }
     }
 
     /// The group's present patterns and options. With a node of version 0.2.0, only those that this member has stated.

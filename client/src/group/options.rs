@@ -12,8 +12,8 @@ pub enum GroupMode {
     /// One member receives all messages of a `key_partition`, in order. Another member takes over when this member
     /// leaves or dies.
     KeyAffinity,
-    /// The group accepts only one member, and refuses others with [`GroupError::Mismatch`]. So the group serves as a
-    /// lock.
+    /// The group accepts only one member, and refuses others with [`GroupError::Mismatch`]. For a lock with a
+    /// lease, see `Client::lock`.
     Exclusive,
 }
 
@@ -72,14 +72,13 @@ macro_rules! option_setters {
             self.option("ack_deadline_ms", deadline.as_millis().to_string())
         }
 
-        /// Sets the number of failed attempts after which a message becomes a dead letter. Default 0: no limit. Any
-        /// other number needs a [`dead_letter_key`](Self::dead_letter_key).
+        /// Sets the number of failed attempts after which a message becomes a dead letter. Default 0: no limit.
         pub fn max_attempts(self, attempts: u32) -> Self {
             self.option("max_attempts", attempts.to_string())
         }
 
         /// Sets the key for dead letters. When no member could process a message, the group pushes the message to this
-        /// key. Default: the empty text, which means no key.
+        /// key. Default: the empty text, with which dead letters stay in the group.
         pub fn dead_letter_key(self, key: impl Into<String>) -> Self {
             self.option("dead_letter_key", key)
         }
@@ -100,7 +99,19 @@ macro_rules! option_setters {
             self.option("when_full", name)
         }
 
-        fn option(mut self, name: &str, value: impl Into<String>) -> Self {
+        /// Sets the wait after the first failure of a message, at most a day. It doubles with each further failure. By default, the
+        /// first retry comes at once, and the second one after 100 ms.
+        pub fn backoff(self, first: Duration) -> Self {
+            self.option("backoff_ms", first.as_millis().to_string())
+        }
+
+        /// Sets the wait at which the doubling ends. Default 30 s, at most a day.
+        pub fn backoff_max(self, longest: Duration) -> Self {
+            self.option("backoff_max_ms", longest.as_millis().to_string())
+        }
+
+        /// Sets an option by its name in [`GroupDefinition::options`](crate::GroupDefinition::options).
+        pub fn option(mut self, name: &str, value: impl Into<String>) -> Self {
             self.$request.options.insert(name.to_owned(), value.into());
             self
         }

@@ -37,9 +37,13 @@ pub(super) struct Settled {
 impl Settled {
     /// The decision to send again: a nack has its remaining delay. `None` for a nack whose delay is over.
     pub(super) fn to_repeat(self, now: Instant) -> Option<Decision> {
-        let Decision::Nack(delay) = self.decision else { return Some(self.decision) };
+        let (delay, again): (_, fn(_) -> _) = match self.decision {
+            Decision::Ack | Decision::DeadLetter => return Some(self.decision),
+            Decision::Nack(delay) => (delay, Decision::Nack),
+            Decision::Postpone(delay) => (delay, Decision::Postpone),
+        };
         let left = delay.saturating_sub(now.saturating_duration_since(self.at));
-        (left > DELAY_TOLERANCE + delay / 100).then_some(Decision::Nack(left))
+        (left > DELAY_TOLERANCE + delay / 100).then(|| again(left))
     }
 }
 
@@ -78,13 +82,13 @@ impl Recent {
 
     /// The latest settlement of the message. `None` if the application did not settle it, or if this list no longer
     /// contains the message.
-    pub(super) fn find(&mut self, id: MessageId) -> Option<Settled> {
+    pub(super) fn find(&mut self, id: MessageId) -> Option<&mut Settled> {
         if self.highest.get(&id.vbucket).is_none_or(|highest| id.offset > *highest) {
             return None;
         }
         let entries = self.all.iter().enumerate().map(|(at, settled)| (settled.id, self.forgotten.wrapping_add(at)));
         let index = self.index.get_or_insert_with(|| entries.collect());
-        self.all.get(index.get(&id)?.wrapping_sub(self.forgotten)).copied()
+        self.all.get_mut(index.get(&id)?.wrapping_sub(self.forgotten))
     }
 
     pub(super) fn retain(&mut self, is_kept: impl Fn(&Settled) -> bool) {

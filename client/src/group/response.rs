@@ -21,6 +21,8 @@ pub(super) struct Response {
     pub(super) recalled: Vec<MessageId>,
     /// In the first response of a stream: whether the coordinator sends recalls.
     pub(super) sends_recalls: bool,
+    /// In the first response of a stream: whether the coordinator keeps dead letters without a key.
+    pub(super) knows_jobs: bool,
     /// Confirms that the member has joined, with the coordinator's epoch and the cluster id. Set only in the first
     /// response of a stream.
     pub(super) joined: Option<(Epoch, ClusterId)>,
@@ -36,6 +38,8 @@ pub(super) struct Arrived {
     pub(super) id: MessageId,
     pub(super) token: Token,
     pub(super) attempt: u32,
+    /// Whether an operator has retried the message.
+    pub(super) is_retried: bool,
     /// The rest of the message's time to live. `None` without a time to live.
     pub(super) life: Option<Duration>,
     pub(super) message: Received,
@@ -62,7 +66,14 @@ impl Response {
             }
             let token = Token::of(fields.key_partition.of(content), fields.key.of(content));
             let life = (fields.ttl_ms > 0).then(|| Duration::from_millis(fields.ttl_ms.into()));
-            messages.push(Arrived { id, token, attempt: 1, life, message: Received::new(bytes, span, fields) });
+            messages.push(Arrived {
+                id,
+                token,
+                attempt: 1,
+                is_retried: false,
+                life,
+                message: Received::new(bytes, span, fields),
+            });
         });
         let rest = rest.map_err(invalid)?;
         if let Some(MessageId { vbucket, offset }) = damaged {
@@ -81,6 +92,9 @@ impl Response {
         for (arrived, left_ms) in messages.iter_mut().zip(rest.ttl_left_ms) {
             arrived.life = arrived.life.map(|whole| whole.min(Duration::from_millis(left_ms.into())));
         }
+        rest.retried
+            .iter()
+            .for_each(|at| messages.get_mut(*at as usize).into_iter().for_each(|it| it.is_retried = true));
         let gaps = rest.gaps.iter().map(|gap| Gap::new(gap).ok_or_else(|| invalid("an impossible gap")));
         let definition = rest.definition.map(GroupDefinition::from);
         // The node adds the number of seeks to the lineage, so that older clients also drop their settlements at a seek.
@@ -92,6 +106,7 @@ impl Response {
         };
         let recalled = rest.recalled.iter().filter_map(id).collect();
         let sends_recalls = rest.joined.as_ref().is_some_and(|joined| joined.sends_recalls);
+        let knows_jobs = rest.joined.as_ref().is_some_and(|joined| joined.knows_jobs);
         let joined = rest.joined.map(|joined| match ClusterId::from_bytes(&joined.cluster_id) {
             Some(cluster) => Ok((Epoch(joined.epoch), cluster)),
             None => Err(invalid("a cluster id that has not 16 bytes")),
@@ -100,6 +115,7 @@ impl Response {
             messages,
             recalled,
             sends_recalls,
+            knows_jobs,
             gaps: gaps.collect::<Result<_, _>>()?,
             joined: joined.transpose()?,
             lineage,

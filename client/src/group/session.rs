@@ -120,8 +120,15 @@ impl Session {
         self.change(Membership::take_gaps)
     }
 
-    pub(super) fn settle(&self, delivery: Delivery, decision: Decision) {
-        self.change(|membership| membership.settle(delivery, decision, Instant::now()));
+    pub(super) fn settle(&self, delivery: Delivery, decision: Decision, error: Option<Box<str>>) {
+        self.change(|membership| {
+            membership.settle(delivery, decision, Instant::now());
+            error.into_iter().for_each(|error| membership.explain(delivery, error.into()));
+        });
+    }
+
+    pub(super) fn drain(&self) {
+        self.change(Membership::drain);
     }
 
     pub(super) fn extend(&self, delivery: Delivery) {
@@ -216,6 +223,11 @@ impl Outgoing for Requests {
         }
         if state.membership.is_over() {
             return Poll::Ready(None);
+        }
+        if state.membership.is_drained() {
+            drop(state);
+            self.session.leave();
+            return self.poll_next(cx);
         }
         store_waker(&mut state.body, cx);
         Poll::Pending

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use broky_proto::error::CONDITION_FAILED;
 use broky_proto::limits::BATCH_MESSAGES_MAX;
 use broky_proto::v1::ErrorCode;
 use thiserror::Error;
@@ -34,7 +35,7 @@ pub enum PushError {
     /// If `retry` is true, the cause is temporary, and a later push can succeed. A `Producer` reports such a rejection
     /// only after it has retried until the delivery timeout. If `retry` is false, the same message would be rejected
     /// again.
-    #[error("rejected ({}): {reason}", code.name())]
+    #[error("rejected ({}): {reason}", code.cause(reason))]
     Rejected {
         /// The broker's error code. Its meaning is the same in every version.
         code: ErrorCode,
@@ -70,6 +71,12 @@ impl PushError {
     #[must_use]
     pub fn is_backlog_full(&self) -> bool {
         matches!(self, Self::Rejected { code: ErrorCode::BacklogFull, retry: true, .. })
+    }
+
+    /// Whether `Message::if_absent` or `Message::if_offset` did not hold. Read the value again before you retry.
+    #[must_use]
+    pub fn is_condition_failed(&self) -> bool {
+        matches!(self, Self::Rejected { code, reason, .. } if code.cause(reason) == CONDITION_FAILED)
     }
 
     /// Whether pushing the message again can succeed. After [`PushError::Unknown`] a second push may store a duplicate.

@@ -10,7 +10,7 @@ use broky_proto::v1::{Acks, ErrorCode, OutcomeKind, PushResponse};
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::answer::check_coverage;
+use super::answer::{check_coverage, reason_of};
 use super::error::PushError;
 use super::ticket::{Outcomes, Receipt, Settled, Ticket};
 use crate::client::Shared;
@@ -36,7 +36,7 @@ pub(crate) type Results = Vec<Result<Receipt, PushError>>;
 /// Pushes a batch in one call, without retries. The broker deduplicates only if `numbers` is given. Without `numbers`,
 /// a retry by the caller could store the batch twice.
 pub(crate) async fn push(
-    shared: &Shared,
+    shared: &Arc<Shared>,
     numbers: Option<PushNumbers>,
     messages: &[impl AsMessage],
 ) -> Result<Results, PushError> {
@@ -47,6 +47,9 @@ pub(crate) async fn push(
         return Ok(Vec::new());
     }
     let request = request(numbers, messages)?;
+    if messages.iter().any(|message| !message.terms().is_empty()) {
+        shared.check_upgraded().await?;
+    }
     let found = shared.pool.connection(Dialing::Shared, None, None).await;
     let (connection, place) = found.map_err(|error| PushError::NotSent { reason: error.to_string().into() })?;
     let call = async {
@@ -65,13 +68,13 @@ pub(crate) async fn push(
 }
 
 fn request(numbers: Option<PushNumbers>, messages: &[impl AsMessage]) -> Result<Bytes, PushError> {
-    let bytes: usize = messages.iter().map(|message| Encoder::new(message.as_message()).field_len()).sum();
+    let bytes: usize = messages.iter().map(|message| Encoder::of(message).field_len()).sum();
     if bytes > BATCH_BYTES_MAX || messages.len() > BATCH_MESSAGES_MAX {
         return Err(PushError::MessageTooLarge { bytes, bytes_max: BATCH_BYTES_MAX });
     }
     let mut buffer = Vec::with_capacity(PREFIX_LEN + bytes + crate::encode::OPTIONS_BYTES_MAX);
     buffer.extend_from_slice(&[0; PREFIX_LEN]);
-    messages.iter().for_each(|message| Encoder::new(message.as_message()).append(&mut buffer));
+    messages.iter().for_each(|message| Encoder::of(message).append(&mut buffer));
     let (producer, epoch, sequence) = match numbers {
         Some(PushNumbers { producer_id, epoch, sequence }) => {
             (ProducerId(producer_id.get()), ProducerEpoch(epoch), Sequence(sequence))
@@ -100,7 +103,7 @@ fn results(messages: usize, response: PushResponse) -> Result<Results, PushError
     let outcomes = Arc::new(Outcomes::default());
     outcomes.add_positions(response.positions);
     for outcome in response.outcomes {
-        let reason: Arc<str> = outcome.reason.as_str().into();
+        let reason: Arc<str> = reason_of(&outcome).into();
         let settled = match outcome.kind() {
             OutcomeKind::Committed => Settled::Committed { duplicate: outcome.duplicate },
             OutcomeKind::Rejected => {

@@ -12,11 +12,14 @@ mod inbox;
 mod reply;
 
 use std::future::IntoFuture;
+use std::ops::RangeInclusive;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use broky_proto::request::{CORRELATION_ID, REPLY_TO};
+use broky_proto::request::{CORRELATION_ID, REPLY_TO, RESPONDERS_AFTER};
+use broky_proto::v1::{RespondersRequest, RespondersResponse};
+use bytes::Bytes;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -27,8 +30,9 @@ use crate::backoff::{Backoff, random};
 use crate::client::Client;
 use crate::message::Message;
 use crate::producer::{OnBacklogFull, Producer, ProducerOptions, PushError};
+use crate::stream::ask;
 use crate::subscription::{Received, SubscribeError};
-use crate::transport::CallError;
+use crate::transport::{CallError, Method};
 
 /// The longest timeout of a request. The timeout becomes the message's `ttl_ms`, which has only 32 bits.
 const TIMEOUT_MAX: Duration = Duration::from_millis(u32::MAX as u64);
@@ -42,7 +46,14 @@ const RETRY_MAX: Duration = Duration::from_millis(100);
 pub(crate) struct Requests {
     inbox: Mutex<Option<Arc<Inbox>>>,
     producer: OnceLock<Producer>,
+    /// The producer of `Client::set_value`, which reports positions.
+    pub(crate) of_values: OnceLock<Producer>,
+    /// One request at a time asks for its responders. This is the latest answer that has found none.
+    absence: Mutex<Option<Absence>>,
 }
+
+/// A key and a key_partition had no responder during this time.
+type Absence = ((Bytes, Bytes), RangeInclusive<Instant>);
 
 impl Requests {
     /// Returns the inbox. Opens one if there is none, or if the last one has failed.
@@ -104,6 +115,7 @@ impl Request {
             .header(CORRELATION_ID, expected.id.to_string())
             .ttl_ms(ttl_ms(timeout));
         let producer = requests.producer(&client).map_err(RequestError::Push)?;
+        let mut has_no_responder = pin!(lacks_responders(&client, message.keys(), Instant::now()));
         let mut push = pin!(push_until(producer, message, deadline));
         let mut is_late = pin!(sleep_until(deadline));
         let mut pushed = None;
@@ -117,6 +129,9 @@ impl Request {
                     // stored.
                     outcome => pushed = Some(outcome),
                 },
+                () = &mut has_no_responder, if matches!(pushed, Some(Ok(()))) => {
+                    return Err(RequestError::NoReply(Duration::ZERO));
+                }
                 () = &mut is_late => return Err(match pushed {
                     Some(Ok(_)) => RequestError::NoReply(timeout),
                     Some(Err(error)) => RequestError::Push(error),
@@ -128,6 +143,27 @@ impl Request {
             }
         }
     }
+}
+
+/// Ends when a request that has begun at `begun`, and is committed now, certainly has no responder. Otherwise it never ends.
+async fn lacks_responders(client: &Client, keys: (Bytes, Bytes), begun: Instant) {
+    let committed = Instant::now();
+    tokio::time::sleep(RESPONDERS_AFTER).await;
+    let mut absence = client.requests.absence.lock().await;
+    if absence.as_ref().is_some_and(|(of, time)| *of == keys && time.contains(&begun) && time.contains(&committed)) {
+        return;
+    }
+    let asked = Instant::now();
+    let (key, key_partition) = keys.clone();
+    let request = RespondersRequest { key, key_partition, age_ms: ttl_ms(asked - begun) };
+    if let Ok(RespondersResponse { are_absent: true }) =
+        Box::pin(ask(&client.shared, Method::Responders, &request, || None)).await
+    {
+        *absence = Some((keys, begun..=asked));
+        return;
+    }
+    drop(absence);
+    std::future::pending().await
 }
 
 /// Pushes a request. While the backlog of a group is full, retries until shortly before `deadline`, so that the caller

@@ -1,6 +1,6 @@
 //! Replies to requests.
 
-use broky_proto::request::{CORRELATION_ID, ERROR, INBOX_PREFIX, REPLY_TO};
+use broky_proto::request::{CORRELATION_ID, ERROR, INBOX_PREFIX, REPLY_TO, TRACE_HEADERS};
 use bytes::Bytes;
 
 use super::error::ReplyError;
@@ -35,6 +35,8 @@ pub(crate) async fn reply(
     // no longer waits.
     let reply =
         reply.header(CORRELATION_ID, headers.remove(CORRELATION_ID).unwrap_or_default()).ttl_ms(request.ttl_ms());
+    let trace = TRACE_HEADERS.into_iter().filter_map(|name| headers.remove_entry(name));
+    let reply = trace.fold(reply, |reply, (name, value)| reply.header(name, value));
     let producer = client.requests.producer(client).map_err(ReplyError::Push)?;
     producer.send(reply).await.map_err(ReplyError::Push)?;
     Ok(())

@@ -3,6 +3,7 @@
 //! [`Opening`] opens a stream, and retries until a node confirms it. [`OpenStream`] reads the responses, and notices
 //! when the node goes silent.
 
+mod ask;
 mod limit;
 mod opening;
 
@@ -15,6 +16,7 @@ use broky_proto::v1::ErrorCode;
 use bytes::Bytes;
 use tokio::time::{Instant, Sleep};
 
+pub(crate) use self::ask::ask;
 pub(crate) use self::limit::ConfirmLimit;
 pub(crate) use self::opening::{Call, LastFailure, OpenError, Opened, Opening};
 use crate::transport::{CallError, Connection, Pool, Responses};

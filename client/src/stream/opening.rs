@@ -17,7 +17,7 @@ use crate::transport::{CallError, ConnectError, Dialing, Method, RequestBody};
 /// The gRPC call that an [`Opening`] makes. The first response confirms the stream.
 pub(crate) trait Call: Send + Sync + 'static {
     /// The gRPC method to call.
-    const METHOD: Method;
+    fn method(&self) -> Method;
 
     /// Begins a stream, and returns its request body. Ends the request body of the previous stream.
     fn begin(&self) -> RequestBody;
@@ -147,7 +147,7 @@ impl<C: Call> Opening<C> {
         let connecting = self.shared.pool.connection(Dialing::Shared, wanted.as_deref(), avoid.as_deref());
         let (connection, place) = connecting.await.map_err(OpenError::Connect)?;
         let confirmed = async {
-            let mut responses = connection.call(C::METHOD, self.call.begin(), place).await?;
+            let mut responses = connection.call(self.call.method(), self.call.begin(), place).await?;
             match responses.next().await {
                 Some(first) => Ok((responses, first?)),
                 None => Err(CallError::Connection("the stream ended before it was confirmed".to_owned())),

@@ -6,8 +6,8 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 
 use broky_proto::id::{Epoch, Offset, VBucketId};
-use broky_proto::v1;
-use broky_proto::wire::{Fields, Span};
+use broky_proto::wire::{Fields, Span, Terms};
+use broky_proto::{REASON_HEADER, v1};
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -192,6 +192,32 @@ impl<'a> MessageView<'a> {
     #[must_use]
     pub fn ttl_ms(&self) -> u32 {
         self.fields.ttl_ms
+    }
+
+    /// The priority, from 0 to 9.
+    #[must_use]
+    pub fn priority(&self) -> u8 {
+        Terms::of(self.message, self.fields).priority
+    }
+
+    /// Whether the producer has set `Message::announce_expiry`.
+    #[must_use]
+    pub fn announces_expiry(&self) -> bool {
+        Terms::of(self.message, self.fields).announce_expiry
+    }
+
+    /// Whether this message announces that the value of its key has expired.
+    #[must_use]
+    pub fn is_expiry(&self) -> bool {
+        self.retain()
+            && self.payload().is_empty()
+            && self.headers().get(REASON_HEADER).is_some_and(|it| it == "expired")
+    }
+
+    /// The whole message, as the protocol encodes it.
+    #[must_use]
+    pub fn encoded(&self) -> &'a [u8] {
+        self.message
     }
 
     /// CRC-32 over key_partition, key and payload. The client has verified it.

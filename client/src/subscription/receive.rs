@@ -21,7 +21,9 @@ struct Subscribe {
 }
 
 impl Call for Subscribe {
-    const METHOD: Method = Method::Subscribe;
+    fn method(&self) -> Method {
+        Method::Subscribe
+    }
 
     fn begin(&self) -> RequestBody {
         RequestBody::Stream(Box::new(self.upstream.begin(self.open.clone())))

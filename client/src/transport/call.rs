@@ -23,6 +23,8 @@ pub(crate) enum Method {
     Consume,
     Topology,
     Heartbeats,
+    Upgraded,
+    Responders,
 }
 
 impl Method {
@@ -34,6 +36,8 @@ impl Method {
             Self::Consume => "Consume",
             Self::Topology => "Topology",
             Self::Heartbeats => "Heartbeats",
+            Self::Upgraded => "Upgraded",
+            Self::Responders => "Responders",
         }
     }
 

@@ -78,9 +78,9 @@ fn main() -> ExitCode {
         return print_census(&args.census);
     }
     if args.judge != Judge::Rules || args.history.is_some() {
-        // The checker cannot judge consumer groups and times to live, so turn them off by default. The user's own `--set`
+        // The checker cannot judge these features, so turn them off by default. The user's own `--set`
         // comes later in the list, and overrides this default.
-        args.set.splice(..0, ["groups=0".to_owned(), "ttl_ms=0".to_owned()]);
+        args.set.splice(..0, ["groups=0", "ttl_ms=0", "shop_every_ms=0", "stop_every_ms=0"].map(str::to_owned));
     }
     let args = args;
     std::panic::set_hook(Box::new(|panic| {

@@ -98,7 +98,7 @@ fn options(nodes: u64) -> Options {
         drift_ppm: 0,
         credit_per_mille: 0,
         window: 8,
-        ..Options::of(1)
+        ..Options::plain(1)
     }
 }
 

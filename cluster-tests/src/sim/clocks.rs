@@ -26,7 +26,8 @@ impl World {
             self.checks.time_to_live.note_adopted(delay);
         }
         let me = self.nodes[at].member().unwrap().incarnation;
-        let wall = self.wall_clock(WorkerId { node: at, shard: 0 });
+        let wall = self.wall_clock(WorkerId { node: at, shard: 0 })
+            + self.nodes[at].saved.as_ref().map_or(0, |it| it.clock_ahead_ns);
         self.change_clock(at, |clock, now| clock.begin(now, me, wall));
     }
 

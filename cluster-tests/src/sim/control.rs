@@ -25,6 +25,7 @@ impl World {
         let node = &mut self.nodes[at];
         node.life += 1;
         (node.is_running, node.is_paused, node.boot) = (true, false, boot);
+        node.saved.iter_mut().for_each(|saved| saved.boots.push(boot));
         self.say(|| format!("node {at} begins"));
         self.record_spawn(at);
         self.node_timer(at, Duration::ZERO, NodeTimer::Register);
@@ -96,6 +97,7 @@ impl World {
                 self.timer(worker, wait, timer);
             }
         }
+        self.load_saved(at);
     }
 
     /// Schedules a timer of a node's control thread. `wait` is measured by the node's own clock.
@@ -195,8 +197,11 @@ impl World {
         match message {
             Message::Register(boot) => {
                 let name = self.nodes[at].name.clone();
+                let predecessors =
+                    self.nodes[at].saved.iter().flat_map(|it| &it.boots).copied().filter(|it| *it != boot).collect();
                 if self.nodes[at].boot == boot
-                    && let Some(member) = self.metadata.register(&name, self.options.zone_of(at), boot, now)
+                    && let Some(member) =
+                        self.metadata.register(&name, self.options.zone_of(at), (boot, predecessors), now)
                 {
                     self.record_incarnation(at, member);
                     let wait = self.network.delay(Place::Control, Place::Node(at));

@@ -37,6 +37,8 @@ pub(super) enum Fault {
     Set,
     /// The wall clock of a node is set.
     Step,
+    /// One node or all of them stop cleanly, and save their copies.
+    Stop,
 }
 
 impl Fault {
@@ -55,6 +57,7 @@ impl Fault {
             Self::Churn => "churn",
             Self::Set => "set",
             Self::Step => "step",
+            Self::Stop => "stop",
         }
     }
 
@@ -77,6 +80,7 @@ impl Fault {
             Self::EndStall(at) => 15 | at.code() << 8,
             Self::Set => 16,
             Self::Step => 17,
+            Self::Stop => 18,
         }
     }
 }
@@ -114,6 +118,7 @@ impl World {
             Fault::Churn,
             Fault::Set,
             Fault::Step,
+            Fault::Stop,
         ] {
             self.strike_later(fault);
         }
@@ -134,6 +139,7 @@ impl World {
             Fault::Churn => options.churn_every_ms,
             Fault::Set => options.set_every_ms,
             Fault::Step => options.step_every_ms,
+            Fault::Stop => options.stop_every_ms,
             Fault::Restart(_) | Fault::Resume(_) | Fault::EndStall(_) | Fault::CutWay(..) | Fault::ClogWay(..) => 0,
         };
         if every > 0 {
@@ -197,6 +203,8 @@ impl World {
             Fault::Churn => self.churn(),
             Fault::Set => self.set_copies(),
             Fault::Step => self.step_clock(node),
+            Fault::Stop if self.nemesis.rng.chance(700) => self.stop_and_save(node),
+            Fault::Stop => running.into_iter().for_each(|at| self.stop_and_save(at)),
             Fault::Restart(_) | Fault::Resume(_) | Fault::EndStall(_) | Fault::CutWay(..) | Fault::ClogWay(..) => {}
         }
     }

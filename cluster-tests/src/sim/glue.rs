@@ -59,6 +59,14 @@ impl World {
             }
             Timer::Heartbeat => {
                 self.act(at, |shard, out, _| shard.handle_heartbeat(out));
+                if self.options.shop_every_ms > 0 {
+                    let time = self.push_time(at);
+                    self.act(at, |shard, out, now| {
+                        shard.handle_time(now);
+                        shard.announce_expired(time, out);
+                        shard.expire_values(time.cluster_ns);
+                    });
+                }
                 self.timer(at, HEARTBEAT, Timer::Heartbeat);
             }
             Timer::Reroute => {
@@ -104,7 +112,7 @@ impl World {
         poll
     }
 
-    fn carry_out(&mut self, at: WorkerId, mut out: Outbox) {
+    pub(super) fn carry_out(&mut self, at: WorkerId, mut out: Outbox) {
         let time = self.cluster_clock(at);
         for (to, post) in self.worker_mut(at).shard.take_posts(&|| time, &mut out) {
             self.post(Sender::Worker(at.shard), WorkerId { shard: to.0, ..at }, ToWorker::Post(post));
@@ -312,6 +320,9 @@ impl World {
     /// Adds an outcome to the response for a client's request. Then sends every complete response. Each connection gets
     /// its responses in the order of its requests.
     fn answer_client(&mut self, at: WorkerId, number: usize, outcome: PartOutcome) {
+        if let Some(writer) = self.writer_of(at, number) {
+            return self.take_write_outcome(writer, outcome);
+        }
         let worker = self.worker_mut(at);
         if worker.groups.has_pushed(number) {
             return self.take_group_outcome(at, number, outcome);

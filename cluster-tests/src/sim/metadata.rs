@@ -85,8 +85,12 @@ impl Metadata {
     pub(super) fn apply(&mut self, command: Command) -> Outcome {
         let before = self.state.clone();
         let next = LogIndex(self.state.applied().0 + 1);
+        let may_inherit = matches!(command, Command::Resume { .. });
         let outcome = self.state.apply(next, command);
-        let sound = self.state.check_invariants().and_then(|()| self.state.check_successor(&before));
+        let sound = self
+            .state
+            .check_invariants()
+            .and_then(|()| if may_inherit { Ok(()) } else { self.state.check_successor(&before) });
         if let Err(violation) = sound {
             self.broken.get_or_insert_with(|| format!("{violation:?}"));
         }
@@ -104,9 +108,15 @@ impl Metadata {
 
     /// Registers a process under a node's name. A repeated request with the same name and boot id returns the same
     /// member id.
-    pub(super) fn register(&mut self, name: &str, zone: Zone, boot: BootId, now: Timestamp) -> Option<Member> {
+    pub(super) fn register(
+        &mut self,
+        name: &str,
+        zone: Zone,
+        (boot, predecessors): (BootId, Vec<BootId>),
+        now: Timestamp,
+    ) -> Option<Member> {
         let addresses = Addresses::default();
-        match self.apply(Command::Register { name: name.to_owned(), boot, addresses, zone }) {
+        match self.apply(Command::register(name.to_owned(), boot, addresses, zone, predecessors)) {
             Outcome::Register(Ok(registration)) => {
                 self.hear(registration.member, MapVersion(0), now);
                 Some(registration.member)

@@ -41,7 +41,9 @@ mod producer;
 mod reader;
 mod record;
 mod rng;
+mod saved;
 mod schedule;
+mod shop;
 mod streams;
 mod trace;
 mod worker;
@@ -211,6 +213,6 @@ impl World {
     /// messages that members of groups processed. If no number grows, clients make no progress.
     fn progress(&self) -> (u64, u64, u64) {
         let read = self.readers.iter().map(|reader| reader.received + reader.missed).sum();
-        (self.checks.coverage.acked, read, self.checks.coverage.groups.processed)
+        (self.checks.coverage.acked, read, self.checks.coverage.groups.processed + self.checks.coverage.taken)
     }
 }

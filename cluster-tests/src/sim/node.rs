@@ -13,6 +13,7 @@ use broky_shard::{Budget, Shard, ShardConfig, ShardId};
 use super::groups;
 use super::metadata::CLUSTER;
 use super::network::Clock;
+use super::saved::Saved;
 use super::worker::Worker;
 use super::world::Event;
 
@@ -39,6 +40,7 @@ pub(super) struct Node {
     pub(super) process: Option<Process>,
     /// Events that arrived while the process was paused, or their worker stalled. The simulator handles them when the pause ends.
     pub(super) deferred: Vec<Event>,
+    pub(super) saved: Option<Saved>,
 }
 
 impl Node {

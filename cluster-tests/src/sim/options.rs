@@ -115,12 +115,30 @@ pub struct Options {
     pub narrow_nodes: u64,
     /// The nodes take this many zones in turn. A node that is cut off often takes its zone along. With 0, they have none.
     pub zones: u64,
+    /// The mean time between two planned stops, in milliseconds. 0 means never.
+    pub stop_every_ms: u64,
+    /// The mean time between two steps of the shop, in milliseconds. With 0, the run has none.
+    pub shop_every_ms: u64,
 }
 
 impl Options {
     /// Derives random options from a seed.
     #[must_use]
     pub fn of(seed: u64) -> Self {
+        let plain = Self::plain(seed);
+        let mut rng = Rng::stream(seed, "shop options");
+        Self {
+            // The rule for the cost of groups knows nothing of the shop's traffic.
+            shop_every_ms: if plain.groups == 0 && rng.chance(600) { rng.between(20, 100) } else { 0 },
+            // Only the wall clock can measure a stop of all nodes.
+            stop_every_ms: if plain.step_every_ms == 0 && rng.chance(500) { rng.between(500, 8_000) } else { 0 },
+            ..plain
+        }
+    }
+
+    /// The options of a seed, without the shop and planned stops.
+    #[must_use]
+    pub fn plain(seed: u64) -> Self {
         let mut rng = Rng::stream(seed, "options");
         let nodes = [1, 2, 3, 3, 3, 4, 5, 6][usize::try_from(rng.below(8)).unwrap_or_default()];
         let replicas = rng.between(1, 3).max(if rng.chance(600) { 3 } else { 1 });
@@ -141,6 +159,8 @@ impl Options {
         let mut of_ttl = Rng::stream(seed, "time to live");
         Self {
             seed,
+            stop_every_ms: 0,
+            shop_every_ms: 0,
             link_bytes_per_ms: if is_narrow { of_links.between(20, 200) * if is_large { 20 } else { 1 } } else { 0 },
             narrow_nodes: of_links.pick(&[1, nodes]).unwrap(),
             zones: of_links.pick(&[0, 0, 0, 1, 2, 3]).unwrap(),
@@ -207,7 +227,7 @@ impl Options {
         Copies { replicas: small(self.replicas), min_isr: small(self.min_isr) }
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 47] {
+    fn fields(&mut self) -> [(&'static str, &mut u64); 49] {
         [
             ("nodes", &mut self.nodes),
             ("shards", &mut self.shards),
@@ -256,6 +276,8 @@ impl Options {
             ("link_bytes_per_ms", &mut self.link_bytes_per_ms),
             ("narrow_nodes", &mut self.narrow_nodes),
             ("zones", &mut self.zones),
+            ("stop_every_ms", &mut self.stop_every_ms),
+            ("shop_every_ms", &mut self.shop_every_ms),
         ]
     }
 
@@ -298,7 +320,7 @@ mod tests {
         let mut again = Options { seed: 7, ..Options::of(8) };
         options.to_string().split(' ').skip(1).for_each(|assignment| again.set(assignment).unwrap());
         assert_eq!(again, options);
-        assert_eq!(options.to_string().split(' ').count(), 48);
+        assert_eq!(options.to_string().split(' ').count(), 50);
         assert!(again.set("nodes").is_err() && again.set("nodes=x").is_err() && again.set("node=1").is_err());
     }
 }

@@ -23,6 +23,7 @@ use super::reader::Reader;
 use super::record::Recorder;
 use super::rng::Rng;
 use super::schedule::Schedule;
+use super::shop::Shop;
 use super::streams::{Side, StreamId, Streams};
 use super::trace::Trace;
 use super::worker::{Timer, WorkerId};
@@ -69,6 +70,7 @@ pub(super) enum Event {
     Operator(usize),
     /// A member of a consumer group runs its periodic step.
     Member(usize),
+    Shop,
     Fault(Fault),
     Mend(Fault),
 }
@@ -103,6 +105,7 @@ pub(super) struct World {
     pub(super) producers: Vec<Producer>,
     pub(super) readers: Vec<Reader>,
     pub(super) groups: Groups,
+    pub(super) shop: Shop,
     pub(super) nemesis: Nemesis,
     pub(super) checks: Checks,
     pub(super) rngs: Rngs,
@@ -145,6 +148,7 @@ impl World {
             producers: Vec::new(),
             readers: Vec::new(),
             groups: Groups::new(seed),
+            shop: Shop::new(options),
             nemesis: Nemesis::new(seed),
             checks: Checks::new(vbuckets),
             rngs: Rngs::new(seed),
@@ -157,6 +161,7 @@ impl World {
             world.add_reader();
         }
         world.add_groups();
+        world.step_shop();
         world.schedule.after(WATCH, Event::Watch);
         world
     }
@@ -180,6 +185,7 @@ impl World {
             wall_error_ns: 0,
             process: None,
             deferred: Vec::new(),
+            saved: None,
         });
         self.start_node(at);
     }
@@ -253,6 +259,7 @@ impl World {
             Event::PushOn(at) => self.push_on(at),
             Event::Reader(at) => self.read(at),
             Event::Member(at) => self.take_part(at),
+            Event::Shop => self.step_shop(),
             Event::Operator(group) => self.change_group(group),
             Event::Fault(fault) => self.strike(fault),
             Event::Mend(fault) => self.mend(fault),
@@ -351,6 +358,7 @@ fn facts(event: &Event) -> [u64; 4] {
         Event::Fault(fault) => [13, fault.code(), 0, 0],
         Event::Mend(fault) => [14, fault.code(), 0, 0],
         Event::Group(at, life) => [16, at.code(), *life, 0],
+        Event::Shop => [22, 0, 0, 0],
         Event::Operator(group) => [21, number(*group), 0, 0],
         Event::Member(at) => [17, number(*at), 0, 0],
     }

@@ -100,6 +100,14 @@ pub(crate) async fn attempt(connection: &mut Connection, method: &str, token: Op
             call.half_close();
             call.next::<v1::TopologyResponse>().await.map_or_else(|end| verdict(&end), |_| Verdict::Allowed)
         }
+        "Upgraded" | "Responders" => {
+            call.try_send(broky_proto::frame::encode(&v1::RespondersRequest {
+                key: "orders".into(),
+                ..Default::default()
+            }));
+            call.half_close();
+            call.next::<v1::RespondersResponse>().await.map_or_else(|end| verdict(&end), |_| Verdict::Allowed)
+        }
         "Heartbeats" => match call.next::<v1::ConnectionHeartbeat>().await {
             // The call lacks its header, which the node checks after the identity.
             Err(end) if end.code == ErrorCode::Malformed => Verdict::Allowed,
@@ -113,7 +121,7 @@ pub(crate) async fn attempt(connection: &mut Connection, method: &str, token: Op
 async fn routes(node: &TestNode) -> Vec<String> {
     let answer = call(node.address(), "GET /v1/", "", "").await;
     let words = answer.body.split([' ', ',', ';']).filter(|word| word.starts_with("/v1/"));
-    words.chain(["/v1/subscribe?token"]).map(str::to_owned).collect()
+    words.chain(["/v1/subscribe?token", "/v1/groups/NAME/jobs"]).map(str::to_owned).collect()
 }
 
 /// Makes an HTTP request that uses the key `orders`.
@@ -128,6 +136,11 @@ async fn attempt_route(node: &TestNode, route: &str, token: Option<&str>) -> Ver
         "/v1/push" => Some(call(address, "POST /v1/push", &header, r#"{"key":"orders"}"#).await),
         "/v1/push/KEY" => Some(call(address, "POST /v1/push/orders", &header, "").await),
         "/v1/values" => Some(call(address, "GET /v1/values?pattern=orders", &header, "").await),
+        "/v1/values/KEY" => {
+            Some(call(address, "GET /v1/values/orders", &header, "").await).filter(|it| it.status != 404)
+        }
+        "/v1/groups/NAME/" => Some(call(address, "POST /v1/groups/billing/take?wait_ms=0", &header, "").await),
+        "/v1/groups/NAME/jobs" => Some(call(address, "GET /v1/groups/billing/jobs", &header, "").await),
         "/v1/request/KEY" => Some(call(address, "POST /v1/request/orders?timeout_ms=1500", &header, "").await),
         "/v1/subscribe" => subscribe("", &header).await,
         "/v1/subscribe?token" => subscribe(&query, "").await,
@@ -180,7 +193,11 @@ async fn every_call_checks_the_identity_and_the_permissions() {
     for method in &methods {
         let mut connection = Connection::open(node.address()).await;
         // Every user may see the cluster map, because clients need it.
-        let other = if method == "Topology" || method == "Heartbeats" { Allowed } else { Refused(ErrorCode::Denied) };
+        let other = if ["Topology", "Heartbeats", "Upgraded"].contains(&method.as_str()) {
+            Allowed
+        } else {
+            Refused(ErrorCode::Denied)
+        };
         for (token, expected) in identities(other) {
             assert_eq!(attempt(&mut connection, method, token).await, expected, "{method} as {token:?}");
         }
@@ -188,8 +205,11 @@ async fn every_call_checks_the_identity_and_the_permissions() {
     let routes = routes(&node).await;
     assert!(routes.len() >= 6, "{routes:?}");
     for route in &routes {
-        let reader =
-            if route.contains("push") || route.contains("request") { Refused(ErrorCode::Denied) } else { Allowed };
+        let reader = if ["push", "request", "groups"].iter().any(|word| route.contains(word)) {
+            Refused(ErrorCode::Denied)
+        } else {
+            Allowed
+        };
         for (token, expected) in identities(Refused(ErrorCode::Denied)).into_iter().chain([(Some("reader"), reader)]) {
             assert_eq!(attempt_route(&node, route, token).await, expected, "{route} as {token:?}");
         }

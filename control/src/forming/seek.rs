@@ -110,12 +110,9 @@ impl Shared {
         if !group.is_seeded() || !self.may_rejoin(group).await {
             return;
         }
-        let command = Command::Register {
-            name: self.config.name.clone(),
-            boot: self.node.boot,
-            addresses: self.config.addresses.clone(),
-            zone: self.config.zone.clone(),
-        };
+        let crate::ControlConfig { name, addresses, zone, predecessors, .. } = &self.config;
+        let command =
+            Command::register(name.clone(), self.node.boot, addresses.clone(), zone.clone(), predecessors.clone());
         match group.write(Request::Register { command, raft: group.raft_id }).await {
             Ok(Answer::Outcome(Outcome::Register(Ok(registration)))) => {
                 let map = group.replicated.map().borrow().clone();
@@ -285,6 +282,7 @@ impl Shared {
             addresses: Some(pb::Addresses { client, peer, admin }),
             zone,
             raft: raft.0,
+            predecessors: self.config.predecessors.iter().map(|boot| boot.0.to_vec().into()).collect(),
             group: self.groups.joined().map(|group| group.id.0.to_vec()).unwrap_or_default().into(),
         };
         let call = |mut client: crate::Client| async move { client.join(request).await };

@@ -290,11 +290,13 @@ impl Server {
 fn registration(request: &pb::JoinRequest) -> Option<Entry> {
     let process = request.me.as_ref()?;
     let addresses = request.addresses.clone()?;
-    let command = Command::Register {
-        name: process.name.clone(),
-        boot: BootId(process.boot.as_ref().try_into().ok()?),
-        addresses: Addresses { client: addresses.client, peer: addresses.peer, admin: addresses.admin },
-        zone: Zone(request.zone.clone()),
-    };
+    let boot = |bytes: &bytes::Bytes| bytes.as_ref().try_into().ok().map(BootId);
+    let command = Command::register(
+        process.name.clone(),
+        boot(&process.boot)?,
+        Addresses { client: addresses.client, peer: addresses.peer, admin: addresses.admin },
+        Zone(request.zone.clone()),
+        request.predecessors.iter().map(boot).collect::<Option<_>>()?,
+    );
     Some(Entry::Register { command, raft: RaftId(request.raft) })
 }

@@ -71,6 +71,7 @@ fn lone_config(name: &str) -> ControlConfig {
         message_bytes_max: 1 << 20,
         shards: NonZeroU16::MIN,
         data_dir: None,
+        predecessors: Vec::new(),
         dead_after: DEAD_AFTER,
         tls: None,
         audit: None,

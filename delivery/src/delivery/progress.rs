@@ -11,7 +11,7 @@ use broky_proto::id::{Offset, VBucketId};
 
 use super::Delivery;
 use crate::blocks::BlockSeq;
-use crate::interest::InterestKey;
+use crate::interest::{InterestId, InterestKey};
 use crate::stats::sum_gaps;
 use crate::subscription::{Position, Subscription, SubscriptionId};
 
@@ -63,10 +63,7 @@ impl Delivery {
     /// Subscriptions of this node's clients that get messages with this key and key_partition.
     #[must_use]
     pub fn readers_of(&self, key: &[u8], key_partition: &[u8]) -> Vec<SubscriptionId> {
-        let mut interests = Vec::new();
-        self.interests.find(key, true, &mut interests);
-        let partition = if key_partition.is_empty() { key } else { key_partition };
-        interests.retain(|id| self.interests.at(*id).wants_partition(partition));
+        let interests = self.interests_in(key, key_partition);
         let readers = self.local_readers().filter(|(_, subscription)| interests.contains(&subscription.interest));
         readers.map(|(id, _)| id).collect()
     }
@@ -98,6 +95,20 @@ impl Delivery {
             Position::Behind { next, skip } => (next, skip),
             Position::Overtaken { .. } => (self.feed.oldest(), 0),
         }
+    }
+
+    /// Whether a subscription or another node wants messages with this key and key_partition.
+    #[must_use]
+    pub fn is_wanted(&self, key: &[u8], key_partition: &[u8]) -> bool {
+        !self.interests_in(key, key_partition).is_empty()
+    }
+
+    fn interests_in(&self, key: &[u8], key_partition: &[u8]) -> Vec<InterestId> {
+        let mut interests = Vec::new();
+        self.interests.find(key, true, &mut interests);
+        let partition = if key_partition.is_empty() { key } else { key_partition };
+        interests.retain(|id| self.interests.at(*id).wants_partition(partition));
+        interests
     }
 
     fn local_readers(&self) -> impl Iterator<Item = (SubscriptionId, &Subscription)> {

@@ -76,7 +76,7 @@ impl Chunk {
         for (index, key) in self.messages.iter().enumerate() {
             match key.map(|key| &messages[key]) {
                 None => states.settle(index),
-                Some(message) => states.add(index, message.attempts, mark(message)),
+                Some(message) => states.add(index, message, mark(message)),
             }
         }
         states

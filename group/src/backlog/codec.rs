@@ -1,6 +1,7 @@
 //! The two records of a chunk, in protobuf. The bodies of a decoded chunk are slices of its record.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use broky_proto::id::{Offset, Token, VBucketId};
 use broky_proto::limits::BATCH_BYTES_MAX;
@@ -49,6 +50,8 @@ pub(super) struct States {
     settled: Vec<u8>,
     /// The number of deliveries and the mark of each unsettled message that has any.
     tried: BTreeMap<usize, (u32, Mark)>,
+    /// The reasons that members have given for failures.
+    errors: BTreeMap<u64, Arc<String>>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -72,6 +75,11 @@ struct StatesRecord {
     /// Five numbers for each entry of [`States::tried`]: the index, the deliveries, and the fields of the mark.
     #[prost(uint64, repeated, tag = "3")]
     tried: Vec<u64>,
+    /// The indexes in [`States::errors`], and their texts. An empty text repeats the previous one.
+    #[prost(uint64, repeated, tag = "4")]
+    failed: Vec<u64>,
+    #[prost(string, repeated, tag = "5")]
+    errors: Vec<String>,
 }
 
 impl BacklogRecord {
@@ -84,7 +92,14 @@ impl BacklogRecord {
             [*index as u64, u64::from(*attempts)].into_iter().chain(mark.to_numbers())
         };
         let tried = states.tried.iter().flat_map(numbers).collect();
-        let record = StatesRecord { version: VERSION, settled: states.settled.clone(), tried };
+        let mut previous = None;
+        let errors = states
+            .errors
+            .values()
+            .map(|error| if previous.replace(error) == Some(error) { String::new() } else { error.to_string() })
+            .collect();
+        let failed = states.errors.keys().copied().collect();
+        let record = StatesRecord { version: VERSION, settled: states.settled.clone(), tried, failed, errors };
         Self { name: format!("{STATES_PREFIX}{number}"), payload: record.encode_to_vec().into() }
     }
 
@@ -107,13 +122,24 @@ impl BacklogRecord {
 
 impl States {
     pub(super) fn decode(payload: &[u8]) -> Result<Self, RecordError> {
-        let StatesRecord { version, settled, tried } = StatesRecord::decode(payload).map_err(malformed)?;
+        let StatesRecord { version, settled, tried, failed, errors } =
+            StatesRecord::decode(payload).map_err(malformed)?;
         check_version(version)?;
         let (tried, []) = tried.as_chunks::<5>() else { return Err(RecordError::Offsets) };
         let entry = |[index, attempts, mark @ ..]: &[u64; 5]| {
             Some((usize::try_from(*index).ok()?, (u32::try_from(*attempts).ok()?, Mark::of_numbers(*mark))))
         };
-        Ok(Self { settled, tried: tried.iter().map(entry).collect::<Option<_>>().ok_or(RecordError::Offsets)? })
+        let errors = errors.into_iter().scan(Arc::default(), |previous, error| {
+            if !error.is_empty() {
+                *previous = Arc::new(error);
+            }
+            Some(previous.clone())
+        });
+        Ok(Self {
+            settled,
+            errors: failed.into_iter().zip(errors).collect(),
+            tried: tried.iter().map(entry).collect::<Option<_>>().ok_or(RecordError::Offsets)?,
+        })
     }
 
     pub(super) fn is_settled(&self, index: usize) -> bool {
@@ -126,10 +152,15 @@ impl States {
     }
 
     /// Records the deliveries and the mark of an unsettled message.
-    pub(super) fn add(&mut self, index: usize, attempts: u32, mark: Option<Mark>) {
-        if attempts > 0 || mark.is_some() {
-            self.tried.insert(index, (attempts, mark.unwrap_or_default()));
+    pub(super) fn add(&mut self, index: usize, message: &Message, mark: Option<Mark>) {
+        if message.attempts > 0 || mark.is_some() {
+            self.tried.insert(index, (message.attempts, mark.unwrap_or_default()));
+            self.errors.extend(message.error.clone().map(|error| (index as u64, error)));
         }
+    }
+
+    pub(super) fn error(&self, index: usize) -> &str {
+        self.errors.get(&(index as u64)).map_or("", |error| error)
     }
 
     /// The deliveries and the mark of an unsettled message.

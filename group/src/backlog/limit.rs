@@ -90,8 +90,8 @@ impl Group {
     /// The limit that keeps the group from reading or delivering, if there is one.
     #[must_use]
     pub fn stop(&self) -> Option<Stop> {
-        let is_waiting =
-            self.backlog.saved.messages + self.backlog.unsaved.messages > self.schedule.outstanding.messages;
+        let is_waiting = self.backlog.saved.messages + self.backlog.unsaved.messages
+            > self.schedule.outstanding.messages + self.leases.load.messages + self.parked.len();
         let stops = [
             (self.is_paused(), Stop::Backlog),
             (self.backlog.is_crowded(&self.room), Stop::Unsaved),
@@ -132,6 +132,7 @@ impl Group {
         self.backlog_bytes() - self.backlog.saved.bytes
             + self.partitions.len() * PARTITION_BYTES
             + self.expiries.len() * EXPIRY_BYTES
+            + self.parked.heap_bytes()
     }
 
     /// The memory of the backlog's records at each replica.
@@ -144,8 +145,8 @@ impl Group {
     /// So these alone must not exceed the backlog's limit.
     pub(crate) fn may_assign(&self) -> bool {
         let (outstanding, dying) = (self.schedule.outstanding, self.schedule.dying);
-        let bytes = outstanding.bytes + dying.bytes;
-        let cost = bytes + (outstanding.messages + dying.messages) * BACKLOG_OVERHEAD_BYTES;
+        let bytes = outstanding.bytes + dying.bytes + self.leases.load.bytes;
+        let cost = bytes + (outstanding.messages + dying.messages + self.leases.load.messages) * BACKLOG_OVERHEAD_BYTES;
         bytes < self.room.outstanding_bytes && cost < self.backlog_bytes_max().max(1)
     }
 
@@ -220,11 +221,15 @@ impl Group {
         while let Some(key) = next.filter(|_| self.backlog_bytes() > target) {
             next = self.backlog.arrivals.next(&self.messages, key);
             match self.messages[key].state {
-                State::Unread | State::Queued | State::Delayed { .. } => {
+                State::Unread | State::Queued | State::Delayed { .. } | State::Scheduled { .. } | State::Dead => {
                     self.stats.dropped += 1;
                     self.lose(key);
                 }
-                State::Outstanding { .. } | State::DeadLetterDue | State::DeadLetterSent | State::Settled => {}
+                State::Outstanding { .. }
+                | State::Leased { .. }
+                | State::DeadLetterDue
+                | State::DeadLetterSent
+                | State::Settled => {}
             }
         }
     }

@@ -65,11 +65,17 @@ impl Group {
             let Some(Found { states, keys, .. }) = found.get_mut(chunk) else { unreachable!("no chunk {chunk}") };
             let (attempts, mark) = states.tried(index);
             let body = Some(body).filter(|body| !body.is_empty());
-            let key =
-                self.messages.insert(Message { token, stored_at, body, ..Message::new(vbucket, offset, attempts) });
+            let key = self.messages.insert(Message {
+                token,
+                stored_at,
+                body,
+                has_terms: true,
+                ..Message::new(vbucket, offset, attempts)
+            });
             keys.iter_mut().skip(index).take(1).for_each(|slot| *slot = Some(key));
             self.vbuckets.at(vbucket).restore(offset, key);
             self.restore_mark(key, mark);
+            self.parked.set_error(&mut self.messages[key], states.error(index));
             let time = previous.filter(|(id, _)| *id == vbucket).map_or(stored_at, |(_, time)| stored_at.max(time));
             previous = Some((vbucket, time));
             by_age.push((time, key));

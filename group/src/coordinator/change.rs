@@ -212,6 +212,9 @@ fn updated(cx: &mut Context<'_>, before: &Options, change: &Change) -> Result<Op
         options.key_partitions.clone_from(&before.key_partitions);
     }
     check_author(cx, change.rights.as_ref(), &options)?;
+    if options.needs_jobs() {
+        cx.check_jobs()?;
+    }
     if options.backlog_bytes_max() != before.backlog_bytes_max() {
         check_backlog_max(cx, &options)?;
     }
@@ -230,6 +233,7 @@ fn update(cx: &mut Context<'_>, running: &mut Running, options: Options) -> Resu
     if has_new_patterns {
         running.source.reopen(cx);
     }
+    running.jobs.dismiss_takers(cx, &mut running.group);
     running.seats.announce(cx, &mut running.group);
     Ok(())
 }

@@ -14,7 +14,7 @@ use super::{Host, Settings, Step};
 use crate::clock::Clock;
 use crate::group::Group;
 use crate::options::GroupName;
-use crate::rounds::Demands;
+use crate::rounds::{Demands, Support};
 
 /// How often a group checks a condition of its node that no input announces.
 const POLL_PERIOD: Duration = Duration::from_millis(2);
@@ -80,6 +80,17 @@ impl Context<'_> {
     pub(super) fn is_upgraded(&self, since: Timestamp) -> Option<bool> {
         let is_upgraded = self.host.is_upgraded();
         (is_upgraded || self.now().since(since) >= UPGRADED_WAIT).then_some(is_upgraded)
+    }
+
+    /// Checks that all nodes know leases, and dead letters that stay.
+    pub(super) fn check_jobs(&self) -> Result<(), Refusal> {
+        self.host.knows_jobs().check().map_err(|it| self.refusal(it.code, it.reason))
+    }
+
+    /// Like [`Context::check_jobs`], for a request that has arrived at `since`. `None` while the nodes have time to answer.
+    pub(super) fn await_jobs(&self, since: Timestamp) -> Option<Result<(), Refusal>> {
+        (self.host.knows_jobs() != Support::Unknown || self.now().since(since) >= UPGRADED_WAIT)
+            .then(|| self.check_jobs())
     }
 
     pub(super) fn with_demands<T: Default>(&mut self, mut change: impl FnMut(&mut Demands, &Site) -> T) -> T {

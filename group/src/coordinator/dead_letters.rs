@@ -6,8 +6,10 @@
 
 use std::collections::VecDeque;
 
+use broky_proto::REASON_HEADER;
 use broky_proto::error::Refusal;
 use broky_proto::planted::Bug;
+use broky_proto::request::ERROR;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{Message, OutcomeKind, PushRequest, PushResponse};
 use broky_proto::wire::stored_messages;
@@ -117,12 +119,13 @@ fn message(letter: &DeadLetter, key: &Bytes) -> Message {
     };
     let mut headers = original.headers;
     headers.extend([
-        ("broky-reason".to_owned(), Bytes::from_static(reason.as_bytes())),
+        (REASON_HEADER.to_owned(), Bytes::from_static(reason.as_bytes())),
         ("broky-attempts".to_owned(), letter.attempts.to_string().into()),
         ("broky-vbucket".to_owned(), letter.vbucket.to_string().into()),
         ("broky-offset".to_owned(), letter.offset.to_string().into()),
         ("broky-key".to_owned(), original.key),
     ]);
+    headers.extend((!letter.error.is_empty()).then(|| (ERROR.to_owned(), letter.error.clone().into())));
     Message {
         key_partition: original.key_partition,
         key: key.clone(),

@@ -7,14 +7,14 @@ use broky_proto::frame::{Deframer, PREFIX_LEN, prefix};
 use broky_proto::id::{Lineage, Offset, Token, VBucketId};
 use broky_proto::limits::{BACKLOG_OVERHEAD_BYTES, COUNTED_GAP_MAX, DELIVERY_BYTES_MAX};
 use broky_proto::v1::{self, ConsumeResponse, Delivery, ErrorCode, GapReason};
-use broky_proto::wire::{Fields, scan_delivery, stored_messages};
+use broky_proto::wire::{Fields, Terms, scan_delivery, stored_messages};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::Message as _;
 
 use super::Step;
 use super::context::Context;
 use crate::group::Group;
-use crate::outbox::Gap;
+use crate::outbox::{Assignment, Gap};
 use crate::read::Incoming;
 use crate::vbuckets::Set;
 
@@ -29,6 +29,7 @@ struct Found {
     token: Token,
     stored_at: i64,
     expires_at: Option<i64>,
+    has_terms: bool,
     /// `start..end` is the range of the message in the delivery, including its protobuf tag and length.
     start: usize,
     end: usize,
@@ -57,6 +58,11 @@ pub(super) fn take_delivery(cx: &mut Context<'_>, group: &mut Group, framed: Byt
     while let Some(delivery) = deframer.next_message().map_err(|error| invalid(error.to_string()))? {
         let mut messages = Vec::new();
         let rest = scan_delivery(&delivery, |span, message, fields, _| {
+            if fields.has_terms
+                && Terms::of(message, &fields).restored(message).is_some_and(|it| it.group != cx.site.name.as_str())
+            {
+                return;
+            }
             let len = span.len as usize;
             messages.push(Found {
                 vbucket: vbucket(fields.vbucket),
@@ -64,6 +70,7 @@ pub(super) fn take_delivery(cx: &mut Context<'_>, group: &mut Group, framed: Byt
                 token: Token::of(fields.key_partition.of(message), fields.key.of(message)),
                 stored_at: fields.ts_broker,
                 expires_at: fields.expires_at(),
+                has_terms: fields.has_terms,
                 start: span.start as usize - prost::length_delimiter_len(len) - 1,
                 end: span.start as usize + len,
             });
@@ -113,8 +120,8 @@ fn take_messages(cx: &mut Context<'_>, group: &mut Group, delivery: &[u8], mut m
         }
         let (copied, later) = messages.split_at(count);
         let mut copy = copy.freeze();
-        for &Found { vbucket, offset, token, stored_at, expires_at, start, end } in copied {
-            let incoming = Incoming { vbucket, offset, token, stored_at, body: copy.split_to(end - start) };
+        for &Found { vbucket, offset, token, stored_at, expires_at, has_terms, start, end } in copied {
+            let incoming = Incoming { vbucket, offset, token, stored_at, has_terms, body: copy.split_to(end - start) };
             cx.observe(Step::Message(&incoming), group);
             group.handle_message(incoming);
             expires_at.into_iter().for_each(|cluster_ns| group.set_expiry(vbucket, offset, cluster_ns));
@@ -147,6 +154,7 @@ pub(super) struct Response {
     messages: Vec<Bytes>,
     bytes: usize,
     attempts: Vec<u32>,
+    retried: Vec<u32>,
     gaps: Vec<v1::Gap>,
     recalled: Vec<v1::MessagePlace>,
 }
@@ -161,7 +169,10 @@ impl Response {
         self.messages.is_empty() || self.bytes + bytes <= DELIVERY_BYTES_MAX
     }
 
-    pub(super) fn push(&mut self, message: Bytes, attempt: u32) {
+    pub(super) fn push(&mut self, Assignment { body: message, attempt, is_retried, .. }: Assignment) {
+        if is_retried {
+            self.retried.extend(u32::try_from(self.messages.len()));
+        }
         self.bytes += message.len();
         self.messages.push(message);
         self.attempts.push(attempt);
@@ -172,12 +183,7 @@ impl Response {
     }
 
     pub(super) fn push_gap(&mut self, vbucket: VBucketId, lineage: Lineage, gap: Gap) {
-        // The group does not store the reason for a gap, so infer it from the gap's length. After the loss of all
-        // replicas, a vbucket's offsets jump by at least `COUNTED_GAP_MAX`. A gap from eviction is always shorter.
-        let is_lost = gap.messages >= COUNTED_GAP_MAX;
-        let reason = if is_lost { GapReason::Lost } else { GapReason::Evicted }.into();
-        let (from, to) = (gap.from.0, gap.to.0);
-        self.gaps.push(v1::Gap { vbucket: u32::from(vbucket.0), lineage: lineage.0, from, to, reason });
+        self.gaps.push(encode_gap(vbucket, lineage, gap));
     }
 
     /// Empties the response, and returns it as a framed `ConsumeResponse`. `cluster_ns` is the cluster clock, if any
@@ -191,6 +197,7 @@ impl Response {
         let rest = ConsumeResponse {
             ttl_left_ms: cluster_ns.map(left).unwrap_or_default(),
             recalled: std::mem::take(&mut self.recalled),
+            retried: std::mem::take(&mut self.retried),
             attempts,
             gaps: std::mem::take(&mut self.gaps),
             ..ConsumeResponse::default()
@@ -203,4 +210,13 @@ impl Response {
         let _ = rest.encode(&mut framed);
         framed.freeze()
     }
+}
+
+pub(super) fn encode_gap(vbucket: VBucketId, lineage: Lineage, gap: Gap) -> v1::Gap {
+    // The group does not store the reason for a gap, so infer it from the gap's length. After the loss of all
+    // replicas, a vbucket's offsets jump by at least `COUNTED_GAP_MAX`. A gap from eviction is always shorter.
+    let is_lost = gap.messages >= COUNTED_GAP_MAX;
+    let reason = if is_lost { GapReason::Lost } else { GapReason::Evicted }.into();
+    let (from, to) = (gap.from.0, gap.to.0);
+    v1::Gap { vbucket: u32::from(vbucket.0), lineage: lineage.0, from, to, reason }
 }

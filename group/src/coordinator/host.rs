@@ -17,7 +17,7 @@ use crate::members::MemberId;
 use crate::options::{GroupName, Options};
 use crate::outbox::{DeadLetter, Outbox};
 use crate::read::Incoming;
-use crate::rounds::{Demands, NodeRoom};
+use crate::rounds::{Demands, NodeRoom, Support};
 use crate::settle::Session;
 
 /// The node of a coordinator.
@@ -28,10 +28,12 @@ pub trait Host {
     fn shard(&self) -> &dyn ShardView;
     /// The rules of patterns and permissions.
     fn patterns(&self) -> &dyn Patterns;
-    /// Whether all living nodes know backlogs. When that is not known yet, the node begins to find out.
+    /// Whether all living nodes know backlogs.
     fn is_upgraded(&self) -> bool;
     /// Whether all nodes, also the dead ones, are known to read [`TABLE_VERSION`](crate::TABLE_VERSION).
     fn knows_tables(&self) -> bool;
+    /// Whether the nodes know leases, and dead letters that stay.
+    fn knows_jobs(&self) -> Support;
     /// The groups that the node has a definition of, and whose records are lost.
     fn lost_groups(&self) -> Vec<GroupName>;
     /// The options of one of the [`Host::lost_groups`].

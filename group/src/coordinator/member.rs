@@ -62,6 +62,7 @@ pub(super) fn join(
         cluster_id: shard.cluster().0.to_vec().into(),
         lineage,
         sends_recalls: takes_recalls,
+        knows_jobs: true,
     });
     let response = ConsumeResponse { joined, definition: Some(definition(group)), ..ConsumeResponse::default() };
     cx.out.extend([Action::Respond(call, frame::encode(&response)), Action::Listen(call)]);
@@ -79,7 +80,9 @@ pub(super) fn handle_request(cx: &mut Context<'_>, group: &mut Group, seats: &mu
             group.grant(id, credit);
             Ok(ControlFlow::Continue(()))
         }
-        Some(Request::Join(_) | Request::Change(_)) => Err(violation(cx, "the member has joined already")),
+        Some(Request::Join(_) | Request::Change(_) | Request::Jobs(_)) => {
+            Err(violation(cx, "the member has joined already"))
+        }
         None => Err(violation(cx, "a request holds nothing")),
     });
     match handled {
@@ -117,24 +120,33 @@ fn settle(cx: &mut Context<'_>, group: &mut Group, id: MemberId, settle: Settle)
     }
     // A member that leaves returns all its open messages. It may not have begun them, so the group decides on the blame.
     let mut returned = Vec::new();
-    for Settlement { vbucket, offset, kind, delay_ms } in settle.settlements {
+    for Settlement { vbucket, offset, kind, delay_ms, error } in settle.settlements {
         let kind = SettleKind::try_from(kind).map_err(|_| violation(cx, format!("unknown settlement {kind}")))?;
         let (vbucket, offset) = place(&MessagePlace { vbucket, offset });
         let now = cx.now();
-        let mut nack = |how| group.nack(now, from, vbucket, offset, how).map_err(|it| violation(cx, it.to_string()));
-        match kind {
-            SettleKind::Ack => group.ack(now, from, vbucket, offset),
-            SettleKind::AckTo => group.ack_to(now, from, vbucket, offset),
-            SettleKind::Extend => group.extend(now, from, vbucket, offset),
-            SettleKind::Nack if delay_ms == 0 && settle.leave => {
+        match nack_of(kind, delay_ms) {
+            Some(Nack::Now) if settle.leave && error.is_empty() => {
                 returned.push((vbucket, offset));
                 continue;
             }
-            SettleKind::Nack if delay_ms == 0 => nack(Nack::Now)?,
-            SettleKind::Nack => nack(Nack::After(Duration::from_millis(delay_ms.into())))?,
-            SettleKind::DeadLetter => nack(Nack::DeadLetter)?,
+            Some(nack) => {
+                if kind == SettleKind::Postpone {
+                    cx.check_jobs()?;
+                }
+                let cannot_stay = nack == Nack::DeadLetter
+                    && group.options().dead_letter_key().is_empty()
+                    && cx.check_jobs().is_err();
+                let nack = if cannot_stay { Nack::Now } else { nack };
+                group.nack(now, from, (vbucket, offset), nack, &error);
+            }
+            None if kind == SettleKind::Extend => group.extend(now, from, vbucket, offset),
+            None if kind == SettleKind::AckTo => group.ack_to(now, from, vbucket, offset),
+            None => group.ack(now, from, vbucket, offset),
         }
         cx.observe(Step::Settled(from, kind, vbucket, offset), group);
+    }
+    if settle.drain {
+        group.drain(id);
     }
     if !settle.leave {
         return Ok(ControlFlow::Continue(()));
@@ -147,8 +159,20 @@ fn settle(cx: &mut Context<'_>, group: &mut Group, id: MemberId, settle: Settle)
     Ok(ControlFlow::Break(()))
 }
 
+/// `None` for a settlement that does not return its message.
+pub(super) fn nack_of(kind: SettleKind, delay_ms: u32) -> Option<Nack> {
+    let delay = || Duration::from_millis(delay_ms.into());
+    match kind {
+        SettleKind::Ack | SettleKind::AckTo | SettleKind::Extend => None,
+        SettleKind::Nack if delay_ms == 0 => Some(Nack::Now),
+        SettleKind::Nack => Some(Nack::After(delay())),
+        SettleKind::Postpone => Some(Nack::Postpone(delay())),
+        SettleKind::DeadLetter => Some(Nack::DeadLetter),
+    }
+}
+
 /// No cluster has the vbucket `u16::MAX`, so the group ignores a larger number, as it does for any unknown message.
-fn place(place: &MessagePlace) -> (VBucketId, Offset) {
+pub(super) fn place(place: &MessagePlace) -> (VBucketId, Offset) {
     (VBucketId(u16::try_from(place.vbucket).unwrap_or(u16::MAX)), Offset(place.offset))
 }
 

@@ -20,11 +20,14 @@ mod dead_letters;
 mod delete;
 mod deliveries;
 mod host;
+mod jobs;
+mod jobs_request;
 mod keeper;
 mod member;
 mod pauses;
 mod positions;
 mod problems;
+mod receipt;
 mod records;
 mod report;
 mod request;
@@ -54,7 +57,7 @@ pub use self::delete::Deletion;
 pub use self::host::{Host, Lead, Patterns, ShardView, Step, Value};
 use self::keeper::Keeper;
 pub use self::member::farewell;
-pub use self::records::{stored_definitions, vbucket_of};
+pub use self::records::{has_stored_reader, stored_definitions, vbucket_of};
 pub use self::report::{GroupReport, MemberReport};
 use self::request::{Asked, refusal};
 pub use self::request::{First, group_name, not_upgraded};
@@ -141,7 +144,7 @@ impl Coordinator {
         }
     }
 
-    /// Opens a `Consume` call with its first request: the join of a member, or a change of a group. Pass on further requests
+    /// Opens a `Consume` call with its first request: a join, a change, or a request for jobs. Pass on further requests
     /// only after [`Action::Listen`].
     ///
     /// # Errors
@@ -220,7 +223,11 @@ impl Coordinator {
 
     /// Ends all groups, and refuses later calls, because the node stops.
     pub fn stop(&mut self, host: &mut dyn Host, refusal: Refusal, out: &mut Vec<Action>) {
-        while let Some(key) = self.slots.keys().next().copied() {
+        while let Some((&key, slot)) = self.slots.iter_mut().next() {
+            if slot.hasten_records() {
+                let clock = host.clock();
+                self.turn(host, clock, key, out);
+            }
             self.end(host, key, &refusal, out);
         }
         self.stop = Some(refusal);

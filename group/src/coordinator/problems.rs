@@ -112,6 +112,8 @@ impl Problems {
     fn text(problem: Problem, group: &Group, facts: &Facts<'_>) -> String {
         let (limit, wanted) = (group.backlog_bytes_max(), facts.backlog_bytes_max);
         let cure = match group.members().next() {
+            _ if 2 * group.parked.dead > group.messages.len() => "most jobs are dead letters: retry or delete them",
+            _ if 2 * group.parked.len() > group.messages.len() => "most jobs are not due yet: raise backlog_max",
             Some(_) => "add members, or raise backlog_max",
             None => "no member runs: start one, raise backlog_max, or delete the group",
         };
@@ -140,7 +142,7 @@ impl Problems {
                 let Some(message) = group.failing() else { unreachable!("the check has just found the message") };
                 format!(
                     "message {}:{} has failed {} times, and is retried without an end; correct the handler, or set \
-                     max_attempts and dead_letter_key",
+                     max_attempts",
                     message.vbucket, message.offset, message.failures
                 )
             }

@@ -31,7 +31,7 @@ use prost::Message as _;
 use super::context::Site;
 use super::positions::{PROGRESS, Positions};
 use super::request::refusal;
-use super::{ShardView, Value};
+use super::{Patterns, ShardView, Value};
 use crate::backlog::{BacklogRecord, CHUNK_PREFIX, STATES_PREFIX};
 use crate::clock::Elapsed;
 use crate::options::{GroupName, Options};
@@ -209,6 +209,17 @@ pub fn stored_definitions(shard: &dyn ShardView) -> Vec<(GroupName, VBucketId, O
             .filter_map(move |it| Some((it.group, vbucket, Roster::decode(&it.payload).ok()?.options)))
     };
     shard.vbuckets().iter().flat_map(definitions).collect()
+}
+
+/// Whether a group whose records a shard holds reads the messages with this key and key_partition. The group need not run.
+#[must_use]
+pub fn has_stored_reader(shard: &dyn ShardView, rules: &dyn Patterns, key: &[u8], key_partition: &[u8]) -> bool {
+    let partition = if key_partition.is_empty() { key } else { key_partition };
+    stored_definitions(shard).iter().any(|(.., options)| {
+        let partitions = options.key_partitions();
+        options.patterns().iter().any(|pattern| rules.matches(pattern, key))
+            && (partitions.is_empty() || partitions.iter().any(|it| it == partition))
+    })
 }
 
 fn rosters(shard: &dyn ShardView, vbucket: VBucketId) -> impl Iterator<Item = StoredRoster> {

@@ -11,6 +11,7 @@ use super::running::Running;
 use super::slot::Slot;
 use super::{Coordinator, ShardView};
 use crate::group::Stats;
+use crate::leases::TAKERS;
 use crate::members::MemberStatus;
 use crate::options::Options;
 use crate::record::Roster;
@@ -63,10 +64,14 @@ pub struct GroupReport {
     pub backlog_bytes: u64,
     /// The present limit of the backlog: `backlog_max`, or less while the nodes lack room.
     pub backlog_max_bytes: u64,
-    /// The age of the oldest unsettled message. 0 when there is none.
+    /// For how long the oldest unsettled message has been due. Dead letters do not count. 0 when there is none.
     pub oldest_seconds: f64,
     /// Messages that wait for the end of a nack's delay. `lag_messages` includes them.
     pub delayed_messages: u64,
+    /// Messages that are not due yet. They are no lag.
+    pub scheduled_messages: u64,
+    /// The dead letters that stay with the group. They are no lag.
+    pub dead_messages: u64,
     /// Messages that the group has read from the log.
     pub received_messages: u64,
     /// Whether the group makes the nodes reject pushes, because its backlog is full.
@@ -146,16 +151,23 @@ fn report(
     unread_messages: u64,
 ) -> GroupReport {
     let stats: Stats = group.stats();
-    let members: Vec<_> = group.members().map(MemberReport::from).collect();
-    let outstanding_messages = members.iter().map(|member| member.outstanding_messages).sum();
-    let waiting_messages = stats.messages_held.saturating_sub(outstanding_messages) as u64;
+    let leased = group.leases.load.messages;
+    let members =
+        group.members().map(|it| if it.id == TAKERS { MemberStatus { outstanding: leased, ..it } } else { it });
+    let members: Vec<_> = members.map(MemberReport::from).collect();
+    let outstanding_messages = group.schedule.outstanding.messages + leased;
+    let waiting_messages = stats.messages_held.saturating_sub(outstanding_messages + group.parked.len()) as u64;
     GroupReport {
         is_running: true,
         backlog_messages: stats.messages_held as u64,
         backlog_bytes: group.backlog_bytes() as u64,
         backlog_max_bytes: group.backlog_bytes_max() as u64,
-        oldest_seconds: stats.oldest_stored_at.map_or(0.0, |at| now_unix_ns.saturating_sub(at).max(0) as f64 / 1e9),
+        oldest_seconds: group
+            .waiting_since_unix_ns()
+            .map_or(0.0, |at| now_unix_ns.saturating_sub(at).max(0) as f64 / 1e9),
         delayed_messages: stats.messages_delayed as u64,
+        scheduled_messages: stats.messages_scheduled as u64,
+        dead_messages: stats.messages_dead as u64,
         received_messages: stats.received,
         is_rejecting: is_rejecting(group),
         problems: problems.shown.clone(),

@@ -5,12 +5,13 @@ use broky_proto::id::{Offset, Token, VBucketId};
 use broky_proto::limits::{KEY_PARTITIONS_MAX, NAME_BYTES_MAX, PATTERNS_MAX};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::consume_request::Request;
-use broky_proto::v1::{self, ConsumeRequest, ErrorCode, GroupAction, GroupChange, Rights};
+use broky_proto::v1::{self, ConsumeRequest, ErrorCode, GroupAction, GroupChange, JobsRequest, Rights};
 use bytes::Bytes;
 use prost::Message as _;
 
 use super::action::CallId;
 use super::context::Context;
+use super::jobs_request::JobsAsked;
 use super::records::PREFIX;
 use super::room::check_backlog_max;
 use super::{Host, NO_SUCH_GROUP, Patterns};
@@ -33,12 +34,15 @@ pub enum First {
     Join(v1::Join),
     /// A client or an operator changes a group.
     Change(GroupChange),
+    /// A client or an operator takes, settles, lists, retries or deletes jobs.
+    Jobs(JobsRequest),
 }
 
 /// A valid first request.
 pub(super) enum Asked {
     Join(Joining),
     Change(Change),
+    Jobs(JobsAsked),
 }
 
 /// A call that the coordinator has not served yet.
@@ -86,8 +90,9 @@ impl First {
         match decode(request)? {
             Some(Request::Join(join)) => Ok(Self::Join(join)),
             Some(Request::Change(change)) => Ok(Self::Change(change)),
+            Some(Request::Jobs(jobs)) => Ok(Self::Jobs(jobs)),
             Some(Request::Settle(_) | Request::Credit(_)) | None => {
-                Err(Refusal::new(ErrorCode::ProtocolViolation, "the first request must be `join` or `change`"))
+                Err(Refusal::new(ErrorCode::ProtocolViolation, "the first request must be `join`, `change` or `jobs`"))
             }
         }
     }
@@ -100,11 +105,14 @@ pub(super) fn decode(request: Bytes) -> Result<Option<Request>, Refusal> {
 
 impl Asked {
     pub(super) fn parse(first: First, host: &dyn Host) -> Result<(GroupName, Self), Refusal> {
-        let (First::Join(v1::Join { group, .. }) | First::Change(GroupChange { group, .. })) = &first;
+        let (First::Join(v1::Join { group, .. })
+        | First::Change(GroupChange { group, .. })
+        | First::Jobs(JobsRequest { group, .. })) = &first;
         let group = group_name(group)?;
         let asked = match first {
             First::Join(join) => Self::Join(Joining::parse(&group, join, host)?),
             First::Change(change) => Self::Change(Change::parse(&group, change, host)?),
+            First::Jobs(jobs) => Self::Jobs(JobsAsked::parse(&group, jobs, host)?),
         };
         Ok((group, asked))
     }
@@ -126,6 +134,7 @@ impl Asked {
         let joining = match self {
             Self::Join(joining) => joining,
             Self::Change(change) => return change.check_versions(cx, since),
+            Self::Jobs(_) => return cx.await_jobs(since),
         };
         let same = options.check_same(&joining.interest);
         if joining.interest.has_patterns() && same.is_ok() || joining.rights.is_some() && cx.is_upgraded(since)? {
@@ -139,6 +148,11 @@ impl Asked {
     pub(super) fn define(&self, cx: &Context<'_>, since: Timestamp) -> Option<Result<Options, Refusal>> {
         let (stated, rights) = match self {
             Self::Join(joining) => (&joining.join.options, &joining.rights),
+            Self::Jobs(jobs) => match cx.await_jobs(since)? {
+                Ok(()) if jobs.stated.has_patterns() => (&jobs.stated, &jobs.rights),
+                Ok(()) => return Some(Err(cx.refusal(ErrorCode::GroupMismatch, NO_SUCH_GROUP))),
+                Err(refusal) => return Some(Err(refusal)),
+            },
             Self::Change(change) => match change.check_versions(cx, since)? {
                 Ok(()) if change.kind == Kind::Create => (&change.stated, &change.rights),
                 Ok(()) => return Some(Err(cx.refusal(ErrorCode::GroupMismatch, NO_SUCH_GROUP))),
@@ -149,6 +163,9 @@ impl Asked {
             check_author(cx, rights.as_ref(), &options)?;
             check_backlog_max(cx, &options).map(|()| options)
         });
+        if options.as_ref().is_ok_and(Options::needs_jobs) {
+            return Some(cx.await_jobs(since)?.and(options));
+        }
         let needs_backlog =
             |options: &Options| options.backlog_bytes_max().is_some() || options.when_full == WhenFull::Reject;
         if options.as_ref().is_ok_and(needs_backlog) && !cx.is_upgraded(since)? {
@@ -232,7 +249,7 @@ impl Joining {
 }
 
 /// Validates the options and patterns that a request states. Returns all of them, and then the patterns and key_partitions alone.
-fn stated<'a>(
+pub(super) fn stated<'a>(
     group: &GroupName,
     rules: &dyn Patterns,
     options: impl IntoIterator<Item = (&'a String, &'a String)>,
@@ -309,7 +326,7 @@ pub(super) fn of_join(group: &GroupName, error: &JoinError) -> Refusal {
 
 pub(super) fn of_options(group: &GroupName, error: &OptionError) -> Refusal {
     let code = match error {
-        OptionError::Unknown(_) | OptionError::Value { .. } | OptionError::NoDeadLetterKey => ErrorCode::Malformed,
+        OptionError::Unknown(_) | OptionError::Value { .. } => ErrorCode::Malformed,
         OptionError::Differs { .. } => ErrorCode::GroupMismatch,
     };
     refusal(code, group, error.to_string())

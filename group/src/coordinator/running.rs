@@ -14,6 +14,8 @@ use super::admission::Need;
 use super::context::Context;
 use super::dead_letters::DeadLetters;
 use super::deliveries::take_delivery;
+use super::jobs::JobCalls;
+use super::jobs_request::{JobsAsked, Task};
 use super::member;
 use super::pauses::Pauses;
 use super::positions::Positions;
@@ -30,12 +32,15 @@ use crate::outbox::Outbox;
 
 /// The longest interval between heartbeats to the members.
 const HEARTBEAT_PERIOD: Duration = Duration::from_millis(900);
+/// A pass over the jobs waits this long for a group that has just started to read the log.
+const READ_WAIT: Duration = Duration::from_secs(2);
 /// Heartbeats are due at multiples of this time, so that many groups share a wake-up of their worker.
 const HEARTBEAT_GRID_NS: u64 = 100_000_000;
 
 pub(super) struct Running {
     pub(super) group: Group,
     pub(super) seats: Seats,
+    pub(super) jobs: JobCalls,
     pub(super) source: Source,
     pub(super) store: Store,
     pub(super) share: Share,
@@ -52,6 +57,7 @@ impl Running {
         Self {
             group,
             seats: Seats::default(),
+            jobs: JobCalls::default(),
             source: Source::default(),
             store: Store::new(positions),
             share: Share::default(),
@@ -72,6 +78,7 @@ impl Running {
     }
 
     pub(super) fn take_delivery(&mut self, cx: &mut Context<'_>, delivery: Bytes) -> Result<(), Refusal> {
+        self.group.set_clock(cx.clock);
         let taken = take_delivery(cx, &mut self.group, delivery)?;
         self.source.note_delivery(cx.now(), &taken);
         self.share.arrived_bytes += taken.bytes;
@@ -88,7 +95,13 @@ impl Running {
     }
 
     /// Whether a join must wait until the absent member of an exclusive group has returned or left. It may be that member's restart.
-    pub(super) fn delays(&self, asked: &Asked) -> bool {
+    ///
+    /// A pass over the jobs waits too, until a new coordinator knows their states.
+    pub(super) fn delays(&self, asked: &Asked, waited: Duration) -> bool {
+        if let Asked::Jobs(JobsAsked { task: Task::Scan(_), .. }) = asked {
+            return self.group.take_over.is_some()
+                || !self.source.has_read_history() && self.group.wants_more() && waited < READ_WAIT;
+        }
         let is_new = matches!(asked, Asked::Join(joining) if self.group.members.find(joining.join.id).is_none());
         is_new && self.group.options().mode == Mode::Exclusive && !self.absences.is_empty()
     }
@@ -102,6 +115,7 @@ impl Running {
     /// Handles a call that has ended without a leave.
     pub(super) fn end_call(&mut self, cx: &mut Context<'_>, call: CallId, refusal: Option<Refusal>) {
         self.pauses.notice(cx, &mut self.group, &mut self.absences);
+        self.jobs.handle_call_end(cx, &mut self.group, call);
         let is_excused = self.pauses.is_catching_up(cx.now());
         self.absences.handle_call_end(cx, (&mut self.group, &mut self.seats), call, refusal, is_excused);
     }
@@ -118,7 +132,7 @@ impl Running {
     pub(super) fn turn(&mut self, cx: &mut Context<'_>) -> Timestamp {
         let now = cx.now();
         self.pauses.notice(cx, &mut self.group, &mut self.absences);
-        let room = self.share.room(cx, &self.group, !self.seats.is_empty());
+        let room = self.share.room(cx, &self.group, self.has_members());
         self.group.set_room(room);
         self.group.set_clock(cx.clock);
         let has_ticked = self.heartbeat_at <= now;
@@ -128,14 +142,18 @@ impl Running {
         self.absences.expire(cx, &mut self.group, &mut self.seats);
         self.group.handle_timeout(now);
         cx.observe(Step::TimedOut, &self.group);
+        let has_unread = !self.source.has_read_history() || !self.group.wants_more();
+        self.jobs.scan(cx, &mut self.group, has_unread);
         let batch = Batch::next_of(&self.group);
         self.flush(cx);
-        self.seats.respond(cx, &self.group, &mut self.out);
         if self.out.has_records() {
             self.store.add(cx, &self.group, None, &mut self.out);
         }
+        let jobs_at = self.jobs.turn(cx, &mut self.group, batch, &mut self.out);
+        self.seats.respond(cx, &self.group, &mut self.out);
         self.dead_letters.add(batch, &mut self.out.dead_letters);
         let timers = [
+            jobs_at,
             self.store.turn(cx, false),
             self.dead_letters.turn(cx, &self.group),
             self.source.turn(cx, &self.group),
@@ -150,12 +168,13 @@ impl Running {
     }
 
     pub(super) fn need(&self) -> Need {
-        self.source.need(!self.seats.is_empty())
+        self.source.need(self.has_members())
     }
 
     /// Ends the calls of the members, and the subscription.
     pub(super) fn end(&mut self, cx: &mut Context<'_>, refusal: &Refusal) {
         self.seats.end(cx, refusal);
+        self.jobs.end(cx, refusal);
         self.source.close(cx);
         self.share.end(cx);
     }
@@ -165,8 +184,12 @@ impl Running {
         self.group.idle_for(now).filter(|_| self.is_unused())
     }
 
+    fn has_members(&self) -> bool {
+        !self.seats.is_empty() || self.group.leases.member.is_some()
+    }
+
     fn is_unused(&self) -> bool {
-        self.seats.is_empty() && self.group.is_stored() && self.group.messages.len() == 0
+        !self.has_members() && self.group.is_stored() && self.group.messages.len() == 0
     }
 
     /// Whether the group has nothing to watch or report until its next input.

@@ -35,7 +35,7 @@ pub(super) fn definition(group: &Group) -> GroupDefinition {
     GroupDefinition {
         patterns: options.patterns().to_vec(),
         key_partitions: options.key_partitions().to_vec(),
-        options: options.values().into_iter().map(|(name, value)| (name.to_owned(), value)).collect(),
+        options: options.portable_values().map(|(name, value)| (name.to_owned(), value)).collect(),
         seeks: group.timeline().seeks,
     }
 }
@@ -100,7 +100,7 @@ impl Seats {
             if !seat.next.has_room(message.body.len()) {
                 cx.out.push(Action::Respond(seat.call, seat.next.take(time)));
             }
-            seat.next.push(message.body, message.attempt);
+            seat.next.push(message);
         }
         for (id, vbucket, gap) in out.gaps.drain(..) {
             let lineage = group.vbuckets.position(vbucket).unwrap_or_default().0;

@@ -62,6 +62,13 @@ impl Slot {
         if let Phase::Running(running) = &self.state.phase { Some(running) } else { None }
     }
 
+    /// Makes the next turn store the group's changes without the usual interval. Returns whether there are any.
+    pub(super) fn hasten_records(&mut self) -> bool {
+        let Phase::Running(running) = &mut self.state.phase else { return false };
+        running.group.records.is_awaited = !running.group.is_stored();
+        running.group.records.is_awaited
+    }
+
     pub(super) fn grant_permit(&mut self) {
         if let Phase::Running(running) = &mut self.state.phase {
             running.source.grant_permit();
@@ -198,13 +205,14 @@ impl State {
 fn run(cx: &mut Context<'_>, running: &mut Running, waiting: &mut Vec<Waiting>, changes: &mut Changes) -> Timestamp {
     for Waiting { call, since, asked } in std::mem::take(waiting) {
         let allowed = asked.check_versions(cx, since, running.group.options());
-        let Some(allowed) = allowed.filter(|_| !running.delays(&asked)) else {
+        let Some(allowed) = allowed.filter(|_| !running.delays(&asked, cx.now().since(since))) else {
             waiting.push(Waiting { call, since, asked });
             continue;
         };
         let served = allowed.and_then(|()| match asked {
             Asked::Join(joining) => member::join(cx, &mut running.group, &mut running.seats, call, joining),
             Asked::Change(change) => changes.begin(cx, running, call, since, change),
+            Asked::Jobs(jobs) => running.jobs.begin(cx, &mut running.group, call, jobs),
         });
         cx.out.extend(served.err().map(|refusal| Action::End(call, Some(refusal))));
     }

@@ -235,7 +235,7 @@ mod tests {
         assert_eq!(allowance(&mut demands, now), 300);
         demands.handle_answer(
             NodeId(1),
-            &Answer { admitted: [("g".into(), 600)].into(), room: room(0, 0), records_version: 0 },
+            &Answer { knows_jobs: true, admitted: [("g".into(), 600)].into(), room: room(0, 0), records_version: 0 },
             |_, _| false,
         );
         assert_eq!(allowance(&mut demands, now), 100);

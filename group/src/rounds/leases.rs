@@ -9,7 +9,7 @@ use std::time::Duration;
 use broky_proto::time::Timestamp;
 
 use super::{Answer, Grant, NodeRoom, Round};
-use crate::record::TABLE_VERSION;
+use crate::record::JOBS_VERSION;
 
 /// A gate ends after this time without a round.
 pub const LEASE: Duration = Duration::from_secs(30);
@@ -68,7 +68,7 @@ impl<G: Gate> Leases<G> {
             admitted.insert(grant.group.clone(), gate.grant(grant.bytes));
             self.leases.insert(grant.group.clone(), Lease { gate, grant, until: now.plus(LEASE) });
         }
-        Answer { admitted, room, records_version: TABLE_VERSION }
+        Answer { admitted, room, records_version: JOBS_VERSION, knows_jobs: false }
     }
 
     /// When the first lease ends.

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::demand::Rejects;
 pub use self::demand::{Demands, NodeRoom};
 pub use self::leases::{Gate, LEASE, Leases};
-pub use self::versions::Versions;
+pub use self::versions::{Support, Versions};
 
 /// The allowances of one node's groups for another node.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize, Debug)]
@@ -52,4 +52,7 @@ pub struct Answer {
     /// The highest version of records that the node reads. Broky 0.3 sends none.
     #[serde(default)]
     pub records_version: u32,
+    /// Whether the node has found [`Support::All`].
+    #[serde(default)]
+    pub knows_jobs: bool,
 }

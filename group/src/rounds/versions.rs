@@ -2,24 +2,63 @@
 //!
 //! Any node can become a group's coordinator, so a group may store only records that all nodes read.
 
-use super::Answer;
-use crate::record::TABLE_VERSION;
+use broky_proto::error::Refusal;
+use broky_proto::v1::ErrorCode;
 
-/// The kinds of records that the cluster reads. No field becomes false again, because such records may exist by then.
+use super::Answer;
+use crate::record::{JOBS_VERSION, TABLE_VERSION};
+
+/// The kinds of records that the cluster reads. No flag becomes false again, because such records may exist by then.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Versions {
     /// Whether all living nodes know backlogs. Broky 0.2 answers no round.
     pub knows_backlogs: bool,
     /// Whether all nodes read tables of positions. A dead node may return with an older version.
     pub knows_tables: bool,
+    /// Whether the nodes know the terms of messages, requests for jobs, and saved states.
+    pub jobs: Support,
+}
+
+/// Whether the nodes know a feature.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub enum Support {
+    /// A living node has not answered yet. Broky 0.2 never does.
+    #[default]
+    Unknown,
+    /// The present process of a node has an older version.
+    Partial,
+    /// All nodes know the feature.
+    All,
+}
+
+impl Support {
+    /// Checks that a request may use the feature.
+    ///
+    /// # Errors
+    /// A node may be too old for it.
+    pub fn check(self) -> Result<(), Refusal> {
+        let (code, cause) = match self {
+            Self::All => return Ok(()),
+            Self::Partial => (ErrorCode::Unimplemented, "a node has an older version"),
+            Self::Unknown => (ErrorCode::NotReady, "a node has an older version, or does not answer"),
+        };
+        Err(Refusal::new(code, format!("this needs version 0.4.0 at all nodes, but {cause}")))
+    }
 }
 
 impl Versions {
-    /// Applies the first answer of each living node, as far as it has answered. The cluster has `nodes` nodes, dead ones included.
-    pub fn handle_answers(&mut self, living: &[Option<&Answer>], nodes: usize) {
+    /// Applies the first answer of each living and each dead node's process, as far as it has answered.
+    pub fn handle_answers(&mut self, living: &[Option<&Answer>], dead: &[Option<&Answer>]) {
+        let mut answers = living.iter().chain(dead).flatten();
+        // A dead process may only be paused.
+        if answers.clone().any(|answer| answer.records_version < JOBS_VERSION) {
+            self.jobs = Support::Partial;
+        } else if !living.is_empty() && living.iter().all(Option::is_some) || answers.any(|answer| answer.knows_jobs) {
+            self.jobs = Support::All;
+        }
         let current = living.iter().flatten().filter(|answer| answer.records_version >= TABLE_VERSION);
         self.knows_backlogs |= !living.is_empty() && living.iter().all(Option::is_some);
-        self.knows_tables |= !living.is_empty() && current.count() == nodes;
+        self.knows_tables |= !living.is_empty() && current.count() == living.len() + dead.len();
     }
 }
 
@@ -31,8 +70,12 @@ mod tests {
     #[test]
     fn tables_wait_for_silent_old_and_dead_nodes() {
         let room = NodeRoom { memory_bytes: 0, share_bytes: 0, used_bytes: 0, backlogs: 0 };
-        let [old, new] =
-            [0, TABLE_VERSION].map(|records_version| Answer { admitted: [].into(), room, records_version });
+        let [old, new] = [0, TABLE_VERSION].map(|records_version| Answer {
+            admitted: [].into(),
+            room,
+            records_version,
+            knows_jobs: false,
+        });
         let mut versions = Versions::default();
         for (living, knows_backlogs, knows_tables) in [
             (vec![], false, false),
@@ -42,8 +85,27 @@ mod tests {
             (vec![Some(&new), Some(&new)], true, true),
             (vec![Some(&new), None], true, true),
         ] {
-            versions.handle_answers(&living, 2);
-            assert_eq!(versions, Versions { knows_backlogs, knows_tables }, "{living:?}");
+            versions.handle_answers(&living, &vec![None; 2 - living.len()]);
+            assert_eq!(versions, Versions { knows_backlogs, knows_tables, ..versions }, "{living:?}");
+        }
+    }
+
+    #[test]
+    fn jobs_wait_for_each_older_process_but_for_no_unknown_dead_one() {
+        let room = NodeRoom { memory_bytes: 0, share_bytes: 0, used_bytes: 0, backlogs: 0 };
+        let answers = [(0, false), (JOBS_VERSION, false), (JOBS_VERSION, true)]
+            .map(|(records_version, knows_jobs)| Answer { admitted: [].into(), room, records_version, knows_jobs });
+        let [old, new, sure] = answers.each_ref().map(Some);
+        for (living, dead, expected) in [
+            ([new, None], None, Support::Unknown),
+            ([sure, None], None, Support::All),
+            ([sure, old], None, Support::Partial),
+            ([new, new], old, Support::Partial),
+            ([new, new], None, Support::All),
+        ] {
+            let mut versions = Versions::default();
+            versions.handle_answers(&living, &[dead]);
+            assert_eq!(versions.jobs, expected, "{living:?} {dead:?}");
         }
     }
 }

@@ -165,7 +165,7 @@ fn delay_and_failures_survive_failovers() {
         let mut coordinator = with_messages(mode, "2", 1);
         coordinator.join(A, 1, 100).unwrap();
         coordinator.flush();
-        coordinator.nack(A, 0, Nack::After(HOUR)).unwrap();
+        coordinator.nack(A, 0, Nack::After(HOUR));
         let due = coordinator.now.plus(HOUR);
         for _ in 0..2 {
             if is_saved {
@@ -181,7 +181,7 @@ fn delay_and_failures_survive_failovers() {
         }
         assert_eq!(coordinator.wait(due.since(coordinator.now) - Duration::from_millis(1)).assignments, []);
         assert_eq!(coordinator.wait(Duration::from_millis(5)).assignments[0].attempt, 2);
-        coordinator.nack(A, 0, Nack::Now).unwrap();
+        coordinator.nack(A, 0, Nack::Now);
         assert_eq!(dead_letters(&coordinator.flush()), [0], "{mode}, saved: {is_saved}");
     }
 }
@@ -227,12 +227,12 @@ fn delayed_nack_that_is_repeated_after_a_failover_uses_one_attempt() {
     let mut coordinator = with_messages("round_robin", "2", 1);
     coordinator.join(A, 1, 1).unwrap();
     coordinator.flush();
-    coordinator.nack(A, 0, Nack::After(HOUR)).unwrap();
+    coordinator.nack(A, 0, Nack::After(HOUR));
     coordinator.save();
     coordinator.fail_over();
     let held = Held { vbucket: VB, offset: Offset(0), token: Default::default(), attempt: 1 };
     coordinator.join_with(A, 1, 1, vec![held]).unwrap();
-    coordinator.nack(A, 0, Nack::After(HOUR)).unwrap();
+    coordinator.nack(A, 0, Nack::After(HOUR));
     assert_eq!(dead_letters(&coordinator.flush()), [0; 0]);
     assert_eq!(offsets(&coordinator.wait(HOUR)), [0]);
 }

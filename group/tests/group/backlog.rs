@@ -126,7 +126,7 @@ fn few_unsettled_messages_keep_few_records() {
     coordinator.flush();
     for offset in 0..10_000 {
         match offset % 100 {
-            0 => coordinator.nack(A, offset, Nack::After(HOUR)).unwrap(),
+            0 => coordinator.nack(A, offset, Nack::After(HOUR)),
             _ => coordinator.ack(A, offset),
         }
     }
@@ -146,7 +146,7 @@ fn before_a_mixed_batch() -> (Coordinator, Vec<Record>) {
     coordinator.join(A, 1, 120).unwrap();
     coordinator.save();
     for offset in (0..120).step_by(10) {
-        coordinator.nack(A, offset, Nack::After(HOUR)).unwrap();
+        coordinator.nack(A, offset, Nack::After(HOUR));
         coordinator.ack(A, offset + 1);
     }
     coordinator.save();
@@ -213,7 +213,7 @@ fn delayed_message_keeps_its_place_behind_one_whose_delivery_was_not_stored() {
     coordinator.save();
     coordinator.join(A, 1, 16).unwrap();
     assert_eq!(offsets(&coordinator.flush()), [0, 1]);
-    coordinator.nack(A, 1, Nack::After(HOUR)).unwrap();
+    coordinator.nack(A, 1, Nack::After(HOUR));
     coordinator.save();
     coordinator.fail_over();
     coordinator.wait(HOUR * 2);
@@ -252,7 +252,7 @@ fn delayed_messages_do_not_stop_new_ones() {
     for offset in 0..140 {
         assert!(coordinator.group.wants_more());
         assert_eq!(offsets(&coordinator.push_many(1, 500_000)), [offset]);
-        coordinator.nack(A, offset, Nack::After(HOUR)).unwrap();
+        coordinator.nack(A, offset, Nack::After(HOUR));
     }
     assert_eq!((coordinator.group.stats().messages_delayed, coordinator.group.stop()), (140, None));
     assert_eq!(coordinator.push_many(10, 200).assignments.len(), 10);

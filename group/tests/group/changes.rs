@@ -85,7 +85,7 @@ fn mode_changes_with_a_backlog_when_no_member_runs() {
     let mut coordinator = Coordinator::new(&[]);
     coordinator.join(A, 1, 2).unwrap();
     [1, 2, 1, 2, 1].into_iter().for_each(|partition| drop(coordinator.push(partition)));
-    coordinator.nack(A, 0, Nack::After(10 * SECOND)).unwrap();
+    coordinator.nack(A, 0, Nack::After(10 * SECOND));
     coordinator.save();
     let refused = update(&mut coordinator, &[("mode", "key_affinity")]).unwrap_err();
     assert_eq!(refused.to_string(), "`mode` cannot change while the group has members; stop them first: member-1");
@@ -110,7 +110,7 @@ fn dead_letter_key_stays_while_it_is_needed() {
     let mut coordinator = Coordinator::new(&[("dead_letter_key", "dead")]);
     coordinator.join(A, 1, 1).unwrap();
     coordinator.push(0);
-    coordinator.nack(A, 0, Nack::DeadLetter).unwrap();
+    coordinator.nack(A, 0, Nack::DeadLetter);
     coordinator.flush();
     let remove = |coordinator: &mut Coordinator| update(coordinator, &[("dead_letter_key", "")]);
     assert!(matches!(remove(&mut coordinator), Err(UpdateError::InUse { .. })));

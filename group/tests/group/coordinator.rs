@@ -106,7 +106,7 @@ impl Coordinator {
     pub(crate) fn read(&mut self, partition: u32, body: Bytes, stored_at: i64) {
         let (offset, token) = (Offset(self.next), Token(partition));
         self.next += 1;
-        self.group.handle_message(Incoming { vbucket: VB, offset, token, stored_at, body });
+        self.group.handle_message(Incoming { has_terms: false, vbucket: VB, offset, token, stored_at, body });
     }
 
     /// Reads a message, and returns the member that receives it.
@@ -141,8 +141,8 @@ impl Coordinator {
         self.group.ack(self.now, self.session(member), VB, Offset(offset));
     }
 
-    pub(crate) fn nack(&mut self, member: MemberId, offset: u64, nack: Nack) -> Result<(), NackError> {
-        self.group.nack(self.now, self.session(member), VB, Offset(offset), nack)
+    pub(crate) fn nack(&mut self, member: MemberId, offset: u64, nack: Nack) {
+        self.group.nack(self.now, self.session(member), (VB, Offset(offset)), nack, "");
     }
 
     /// Another node takes the group over from the committed records.

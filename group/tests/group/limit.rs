@@ -36,7 +36,7 @@ fn full_backlog_drops_its_oldest_messages_and_counts_only_those() {
     // Only each third offset matches the group.
     for offset in (0..130).map(|number| Offset(3 * number)) {
         let (token, stored_at, body) = (Default::default(), clock(coordinator.now).unix_ns, body(0, COST));
-        coordinator.group.handle_message(Incoming { vbucket: VB, offset, token, stored_at, body });
+        coordinator.group.handle_message(Incoming { has_terms: false, vbucket: VB, offset, token, stored_at, body });
         coordinator.wait(Duration::from_millis(10));
     }
     assert_eq!((coordinator.group.stats().dropped, coordinator.group.stats().lost_messages), (30, 30));
@@ -134,7 +134,7 @@ fn members_and_uncommitted_dead_letters_take_no_more_than_the_limit() {
     for _ in 0..300 {
         assigned.extend(offsets(&coordinator.push_many(1, COST)));
         if let Some(offset) = assigned.last().filter(|offset| *offset % 2 == 0) {
-            coordinator.nack(A, *offset, Nack::DeadLetter).unwrap();
+            coordinator.nack(A, *offset, Nack::DeadLetter);
         }
     }
     assert_eq!((assigned.len(), coordinator.group.backlog_bytes()), (100, 100_000));

@@ -12,6 +12,7 @@ mod limit;
 mod model;
 mod recalls;
 mod records;
+mod scheduled;
 mod settling;
 mod sharing;
 mod store;

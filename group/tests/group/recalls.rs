@@ -27,7 +27,7 @@ fn holding(mode: &str, messages: usize) -> Coordinator {
 fn key_partition_waits_for_the_answer_to_its_recall() {
     for mode in ["key_affinity", "exclusive"] {
         let mut coordinator = holding(mode, 3);
-        coordinator.nack(A, 0, Nack::Now).unwrap();
+        coordinator.nack(A, 0, Nack::Now);
         let out = coordinator.flush();
         assert_eq!((recalled(&out), offsets(&out)), (vec![0, 1, 2], vec![]), "{mode}");
         coordinator.group.handle_kept(coordinator.session(A), VB, Offset(1));
@@ -137,7 +137,7 @@ fn claimed_message_that_fails_does_not_overtake_an_unclaimed_one() {
         coordinator.fail_over();
         let held = Held { vbucket: VB, offset: Offset(1), token: Default::default(), attempt: 1 };
         coordinator.join_with(A, 1, 256, vec![held]).unwrap();
-        coordinator.nack(A, 1, Nack::After(delay)).unwrap();
+        coordinator.nack(A, 1, Nack::After(delay));
         let delivered = [Duration::ZERO, WAIT].map(|time| offsets(&coordinator.wait(time)));
         assert_eq!(delivered.concat(), [0, 1, 2], "{delay:?}");
     }

@@ -69,7 +69,7 @@ fn with_chunk() -> Coordinator {
     (0..5).for_each(|partition| drop(coordinator.push(partition)));
     coordinator.save();
     coordinator.ack(A, 0);
-    coordinator.nack(A, 1, Nack::After(std::time::Duration::from_secs(9))).unwrap();
+    coordinator.nack(A, 1, Nack::After(std::time::Duration::from_secs(9)));
     coordinator.save();
     coordinator
 }

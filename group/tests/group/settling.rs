@@ -52,9 +52,9 @@ fn ack_to_settles_only_the_messages_of_its_sender() {
 fn dead_letter_is_committed_before_the_message_is_settled() {
     let mut coordinator = Coordinator::with_two(&DEAD_LETTERS);
     coordinator.push(0);
-    coordinator.nack(A, 0, Nack::Now).unwrap();
+    coordinator.nack(A, 0, Nack::Now);
     assert_eq!(coordinator.flush().assignments[0].member, B);
-    coordinator.nack(B, 0, Nack::Now).unwrap();
+    coordinator.nack(B, 0, Nack::Now);
     let dead = coordinator.wait(STORE_INTERVAL).dead_letters.remove(0);
     assert_eq!((dead.offset, dead.attempts, dead.reason), (Offset(0), 2, DeadReason::Attempts));
     assert_eq!(coordinator.store.progress[&VB].floor(), Offset(0));

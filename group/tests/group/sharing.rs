@@ -171,7 +171,7 @@ fn failed_message_blocks_only_its_own_partition() {
     let mut coordinator = Coordinator::new(&[("mode", "key_affinity")]);
     coordinator.join(A, 1, u64::MAX).unwrap();
     coordinator.push(1);
-    coordinator.nack(A, 0, Nack::After(std::time::Duration::from_secs(1))).unwrap();
+    coordinator.nack(A, 0, Nack::After(std::time::Duration::from_secs(1)));
     assert_eq!(coordinator.push(1).assignments, []);
     assert_eq!(coordinator.receiver(2), A);
     let again = coordinator.wait(std::time::Duration::from_secs(1));
@@ -201,7 +201,7 @@ fn blocked_partition_does_not_stop_the_group() {
     let mut coordinator = Coordinator::new(&[("mode", "key_affinity")]);
     coordinator.join(A, 1, u64::MAX).unwrap();
     coordinator.push(0);
-    coordinator.nack(A, 0, Nack::After(Duration::from_secs(10))).unwrap();
+    coordinator.nack(A, 0, Nack::After(Duration::from_secs(10)));
     let end = 3 * MESSAGES_HELD_MAX as u64;
     for offset in 1..end {
         assert!(coordinator.group.wants_more());

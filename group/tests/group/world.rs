@@ -150,7 +150,14 @@ impl World {
             if place.1.0 >= start {
                 if let Some(token) = token {
                     let body = self.body.clone();
-                    self.group.handle_message(Incoming { vbucket, offset: place.1, token, stored_at, body });
+                    self.group.handle_message(Incoming {
+                        has_terms: false,
+                        vbucket,
+                        offset: place.1,
+                        token,
+                        stored_at,
+                        body,
+                    });
                 }
                 if is_open && token.is_some() && (is_known || stored_at >= self.store.roster.timeline.skips_before) {
                     self.known.kept.insert(place);
@@ -212,7 +219,7 @@ impl World {
     }
 
     pub(crate) fn nack(&mut self, member: MemberId, place: Place, nack: Nack) {
-        self.group.nack(self.now, self.session(member), place.0, place.1, nack).unwrap();
+        self.group.nack(self.now, self.session(member), place, nack, "");
         self.note_work(place);
         // The group forgets a claimed message that it has neither read nor stored.
         if let Nack::After(delay) = nack

@@ -1,18 +1,21 @@
-//! The routes that create, update, move and delete consumer groups.
+//! The routes that create, update, move and delete consumer groups, and those for their jobs.
 
 use std::sync::Arc;
 
 use axum::body::Bytes;
-use axum::extract::{Path, State};
-use broky_group::{Deletion, NO_SUCH_GROUP, group_name};
+use axum::extract::{Path, RawQuery, Request, State};
+use axum::response::Response;
+use broky_group::{Deletion, First, NO_SUCH_GROUP, group_name};
 use broky_proto::error::{Refusal, Status};
-use broky_proto::v1::{self, ErrorCode, GroupAction, Rights};
+use broky_proto::v1::{self, ErrorCode, GroupAction, JobsAction, JobsRequest, Rights};
 use http::StatusCode;
 
 use super::Admin;
 use super::json::{GroupChange, GroupChanged, SeekTarget};
+use super::messages::{private, reader};
 use super::report::unix_seconds;
 use super::routes::Answer;
+use crate::gateway::jobs::{chunks, parse_selection};
 
 type Node = State<Arc<Admin>>;
 
@@ -34,7 +37,10 @@ pub(super) async fn delete(State(admin): Node, Path(name): Path<String>) -> Answ
         Err(refusal) => return refused(refusal),
     };
     let groups = admin.all_groups().await.groups;
-    let jobs = groups.iter().find(|it| it.report.name == name.as_str()).and_then(|it| it.report.lag_messages);
+    let jobs = groups
+        .iter()
+        .find(|it| it.report.name == name.as_str())
+        .and_then(|it| Some(it.report.lag_messages? + it.report.scheduled_messages + it.report.dead_messages));
     match (admin.delete_group(name).await, jobs.unwrap_or_default()) {
         (Deletion::Deleted, 0) => Answer::text(StatusCode::OK, "deleted"),
         (Deletion::Deleted, jobs) => {
@@ -61,8 +67,6 @@ async fn change(admin: &Admin, group: String, action: Option<GroupAction>, body:
         (None, Some(SeekTarget::SecondsAgo(ago))) => (GroupAction::SeekTime, ((unix_seconds() - ago) * 1e9) as i64),
         (Some(_), Some(_)) | (None, None) => return Err(malformed("a seek needs `to`, and only a seek".to_owned())),
     };
-    // Only admins reach this route.
-    let all = vec!["*".to_owned(), "!system*".to_owned()];
     let change = v1::GroupChange {
         group,
         patterns: patterns.into_iter().map(Bytes::from).collect(),
@@ -70,12 +74,59 @@ async fn change(admin: &Admin, group: String, action: Option<GroupAction>, body:
         options: options.into_iter().collect(),
         action: action.into(),
         time,
-        rights: Some(Rights { subscribe: all.clone(), push: all }),
+        rights: Some(all_rights()),
     };
-    let response = admin.change_group(change).await?;
+    let response = admin.ask_group(First::Change(change)).await?;
     let definition = response.definition.unwrap_or_default();
     let patterns = definition.patterns.iter().map(|pattern| String::from_utf8_lossy(pattern).into_owned()).collect();
     Ok(Answer::json(&GroupChanged { patterns, options: definition.options.into_iter().collect(), note: response.note }))
+}
+
+/// Lists jobs for a caller who may subscribe to the group's patterns.
+pub(super) async fn list_jobs(
+    State(admin): Node,
+    Path(name): Path<String>,
+    RawQuery(query): RawQuery,
+    request: Request,
+) -> Response {
+    private(match reader(&admin, &request) {
+        Ok(user) => {
+            jobs(
+                &admin,
+                parse_selection(name, JobsAction::List, &query.unwrap_or_default()),
+                Rights { subscribe: user.rights().subscribe, ..all_rights() },
+            )
+            .await
+        }
+        Err(refusal) => refusal,
+    })
+}
+
+/// Retries or deletes jobs.
+pub(super) async fn change_jobs(
+    action: JobsAction,
+    (State(admin), Path(name), RawQuery(query)): (Node, Path<String>, RawQuery),
+) -> Answer {
+    jobs(&admin, parse_selection(name, action, &query.unwrap_or_default()), all_rights()).await
+}
+
+/// Answers as the client port does.
+async fn jobs(admin: &Admin, request: Result<JobsRequest, String>, rights: Rights) -> Answer {
+    let request = match request {
+        Ok(request) => JobsRequest { rights: Some(rights), ..request },
+        Err(reason) => return Answer::text(StatusCode::BAD_REQUEST, reason),
+    };
+    let action = request.action();
+    admin.ask_group(First::Jobs(request)).await.map_or_else(refused, |response| {
+        let text = chunks(action, response.jobs.unwrap_or_default()).collect::<Vec<_>>().concat();
+        Answer::Json(String::from_utf8_lossy(text.trim_ascii_end()).into_owned())
+    })
+}
+
+/// Only admins reach these routes.
+fn all_rights() -> Rights {
+    let all = vec!["*".to_owned(), "!system*".to_owned()];
+    Rights { subscribe: all.clone(), push: all }
 }
 
 fn refused(Refusal { code, reason }: Refusal) -> Answer {

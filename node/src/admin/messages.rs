@@ -1,4 +1,4 @@
-//! `GET /messages`: the only route that shows the content of messages.
+//! `GET /messages`: shows the content of messages. The list of jobs has the same guards.
 //!
 //! The other routes need no identity on loopback or without TLS. This route always identifies its caller as the client
 //! port does, and needs the permission to subscribe to the pattern. So it shows nothing that the caller could not
@@ -23,6 +23,7 @@ use super::Admin;
 use super::report::messages::{FOUND_MAX, Wanted};
 use super::routes::{Answer, query_value};
 use super::server::Certificate;
+use crate::access::User;
 
 /// A node gathers at most this many searches at a time.
 const SEARCHES_MAX: usize = 4;
@@ -41,13 +42,13 @@ pub(super) fn router() -> Router<Arc<Admin>> {
                 format_args!("{SEARCHES_MAX} searches are running: retry in a second"),
             ),
         };
-        ([(header::CACHE_CONTROL, "no-store"), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")], answer).into_response()
+        private(answer)
     };
     Router::new().route("/messages", get(handler))
 }
 
-/// Reads the request, and checks that its sender may see the messages.
-fn check(admin: &Admin, request: &Request) -> Result<Wanted, Answer> {
+/// Identifies the sender of a request for the content of messages.
+pub(super) fn reader(admin: &Admin, request: &Request) -> Result<Arc<User>, Answer> {
     if request.headers().get("sec-fetch-site").is_some_and(|site| site != "same-origin" && site != "none") {
         return Err(Answer::text(StatusCode::FORBIDDEN, "the request comes from a web page of another site"));
     }
@@ -61,11 +62,22 @@ fn check(admin: &Admin, request: &Request) -> Result<Wanted, Answer> {
     let certificate = request.extensions().get::<Certificate>().map(|Certificate(name)| name.as_str());
     // On a node with TLS, a caller without an identity has no rights, although a loopback port has no TLS.
     let credential = access.credential(config.tls.is_some(), certificate, request.headers());
-    let user =
-        access.identify(&credential).map_err(|refusal| Answer::text(StatusCode::UNAUTHORIZED, refusal.reason))?;
+    access.identify(&credential).map_err(|refusal| Answer::text(StatusCode::UNAUTHORIZED, refusal.reason))
+}
+
+/// Keeps the content of messages out of caches.
+pub(super) fn private(answer: Answer) -> Response {
+    ([(header::CACHE_CONTROL, "no-store"), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")], answer).into_response()
+}
+
+/// Reads the request, and checks that its sender may see the messages.
+fn check(admin: &Admin, request: &Request) -> Result<Wanted, Answer> {
+    let user = reader(admin, request)?;
     let wanted = parse(request.uri().query().unwrap_or_default())
         .map_err(|reason| Answer::text(StatusCode::BAD_REQUEST, reason))?;
-    access
+    admin
+        .config
+        .access
         .check_patterns(&user, &[wanted.pattern.clone().into()])
         .map_err(|refusal| Answer::text(StatusCode::FORBIDDEN, refusal.reason))?;
     Ok(wanted)

@@ -13,6 +13,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use broky_control::{NoVerdict, ProposeError};
 use broky_proto::id::NodeId;
+use broky_proto::v1::JobsAction;
 use broky_ring::command::{Command, Effect, Outcome};
 use broky_ring::state::NodeRefusal;
 use http::{StatusCode, header};
@@ -78,6 +79,15 @@ pub(super) fn router(admin: Arc<Admin>) -> Router {
         .route("/groups/{name}/update", post(groups::update).route_layer(from_own_page.clone()))
         .route("/groups/{name}/seek", post(groups::seek).route_layer(from_own_page.clone()))
         .route("/groups/{name}/delete", post(groups::delete).route_layer(from_own_page.clone()))
+        .route("/groups/{name}/jobs", get(groups::list_jobs).route_layer(from_own_page.clone()))
+        .route(
+            "/groups/{name}/jobs/retry",
+            post(|it| groups::change_jobs(JobsAction::Retry, it)).route_layer(from_own_page.clone()),
+        )
+        .route(
+            "/groups/{name}/jobs/delete",
+            post(|it| groups::change_jobs(JobsAction::Delete, it)).route_layer(from_own_page.clone()),
+        )
         .route("/nodes/{name}/drain", post(drain).route_layer(from_own_page.clone()))
         .route("/nodes/{name}/forget", post(forget).route_layer(from_own_page))
         .layer(from_fn(reject_empty_names))

@@ -12,7 +12,8 @@ impl Admin {
     /// Applies a coordinator's round. `None` when the workers do not run yet, or do not answer.
     pub(crate) async fn answer_round(&self, round: Round) -> Option<Answer> {
         let room = ask(self.inboxes.get()?.first()?, ToWorker::GroupRoom).await?;
-        let answer = lock(&self.hub.leases).handle_round(self.hub.now(), round, room);
+        let mut answer = lock(&self.hub.leases).handle_round(self.hub.now(), round, room);
+        answer.knows_jobs = self.hub.knows_jobs() == broky_group::Support::All;
         publish(self);
         Some(answer)
     }

@@ -14,24 +14,36 @@ mod gates;
 mod rounds;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use broky_group::{Demands, GroupName, Leases, Starts, UPGRADED_WAIT, Versions};
+use broky_group::{Demands, GroupName, Leases, Starts, Support, UPGRADED_WAIT, Versions};
+use broky_proto::error::Refusal;
+use broky_proto::id::Member;
 use broky_proto::time::Timestamp;
-use tokio::sync::{mpsc, oneshot, watch};
+use broky_ring::calm::Calm;
+use broky_ring::map::ClusterMap;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
 pub(crate) use self::definitions::Definitions;
 use crate::admin::Admin;
 use crate::group_host::SharedGate;
+use crate::worker::Sought;
+
+/// A node asks the others for responders this many times at once, and then pauses. So its clients cannot keep the control
+/// threads from their heartbeats.
+const SEARCHES_MAX: usize = 4;
+const SEARCH_PAUSE: Duration = Duration::from_millis(4);
 
 /// The state that the coordinators of a node share with its control thread.
 pub(crate) struct Hub {
     versions: watch::Sender<Versions>,
-    /// Changes whenever a round is due. False until this node has to do with a group.
+    /// Changes whenever a round is due. False until the workers start.
     is_wanted: watch::Sender<bool>,
     demands: Mutex<Demands>,
     leases: Mutex<Leases<SharedGate>>,
     started: Instant,
+    calm: Mutex<Calm>,
+    searches: Arc<Semaphore>,
     pub(crate) definitions: Definitions,
     errands: mpsc::UnboundedSender<Errand>,
 }
@@ -43,6 +55,8 @@ pub(crate) enum Errand {
     Ended(GroupName, u64),
     /// Ask the nodes where their logs start. The answer is `None` when a leader is silent.
     Starts(oneshot::Sender<Option<Starts>>),
+    /// Ask the nodes whether a request that has begun at this time has no responder.
+    Responders(Sought, Instant, OwnedSemaphorePermit, oneshot::Sender<bool>),
 }
 
 impl Hub {
@@ -55,19 +69,61 @@ impl Hub {
             demands: Mutex::default(),
             leases: Mutex::default(),
             started: Instant::now(),
+            calm: Mutex::default(),
+            searches: Arc::new(Semaphore::new(SEARCHES_MAX)),
             definitions,
             errands,
         };
         (Arc::new(hub), queue)
     }
 
-    /// Whether all living nodes know backlogs. When that is not known yet, the node begins to find out.
-    pub(crate) fn is_upgraded(&self) -> bool {
-        let is_upgraded = self.versions.borrow().knows_backlogs;
-        if !is_upgraded {
-            self.is_wanted.send_if_modified(|is_wanted| !std::mem::replace(is_wanted, true));
+    /// Call this before the workers start. A node saves its copies only in an upgraded cluster, so `has_saved` proves that.
+    pub(crate) fn note_start(&self, map: &ClusterMap, has_saved: bool) {
+        if has_saved || map.nodes().count() == 1 {
+            self.versions.send_modify(|versions| versions.jobs = Support::All);
         }
-        is_upgraded
+        // After a restart of all nodes, none has seen the death of another one.
+        if has_saved || map.vbuckets().any(|(_, vbucket)| vbucket.lineage.0 > 0) {
+            lock(&self.calm).disturb(self.now());
+        }
+    }
+
+    /// Whether all living nodes know backlogs.
+    pub(crate) fn is_upgraded(&self) -> bool {
+        self.versions.borrow().knows_backlogs
+    }
+
+    pub(crate) fn knows_jobs(&self) -> Support {
+        self.versions.borrow().jobs
+    }
+
+    /// Checks [`Hub::knows_jobs`], and gives the other nodes some time to answer.
+    pub(crate) async fn await_jobs(&self) -> Result<(), Refusal> {
+        if self.knows_jobs() == Support::Unknown {
+            let mut known = self.versions.subscribe();
+            let _ = tokio::time::timeout(UPGRADED_WAIT, known.wait_for(|it| it.jobs != Support::Unknown)).await;
+        }
+        self.knows_jobs().check()
+    }
+
+    /// Whether no node has had a responder since a request has begun.
+    pub(crate) async fn lacks_responders(&self, sought: Sought, begun: Instant) -> bool {
+        let Ok(permit) = self.searches.clone().acquire_owned().await else { unreachable!("the semaphore stays open") };
+        let (answer, answered) = oneshot::channel();
+        self.send(Errand::Responders(sought, begun, permit, answer));
+        answered.await.unwrap_or(false)
+    }
+
+    /// Returns the living processes of the newest map, and notes the deaths since the previous one.
+    pub(crate) fn note_living(&self, map: &ClusterMap) -> Vec<Member> {
+        let living: Vec<_> = map.nodes().filter_map(|(node, _)| map.alive(node)).collect();
+        lock(&self.calm).handle_living(self.now(), living.clone());
+        living
+    }
+
+    /// See [`Calm::covers_all`].
+    pub(crate) fn covers_all(&self, asked: &[Member]) -> bool {
+        lock(&self.calm).covers_all(self.now(), asked)
     }
 
     pub(crate) fn knows_tables(&self) -> bool {
@@ -104,6 +160,14 @@ pub(crate) async fn serve(admin: Arc<Admin>, mut errands: mpsc::UnboundedReceive
         while let Some(errand) = errands.recv().await {
             match errand {
                 Errand::Ended(group, jobs) => admin.announce_group_ended(group.as_str(), jobs),
+                Errand::Responders(sought, begun, permit, answer) => {
+                    let admin = admin.clone();
+                    tokio::spawn(async move {
+                        let _ = answer.send(admin.lacks_responders(sought, begun).await);
+                        tokio::time::sleep(SEARCH_PAUSE).await;
+                        drop(permit);
+                    });
+                }
                 Errand::Starts(answer) => drop(answer.send(admin.all_starts().await)),
             }
         }
@@ -118,4 +182,10 @@ pub(crate) async fn serve(admin: Arc<Admin>, mut errands: mpsc::UnboundedReceive
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl std::fmt::Debug for Hub {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Hub").finish_non_exhaustive()
+    }
 }

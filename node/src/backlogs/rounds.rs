@@ -33,15 +33,22 @@ pub(super) async fn keep_exchanging(admin: &Arc<Admin>) {
     // Each task passes on the first answer of its member.
     let (answered, mut answers) = mpsc::unbounded_channel();
     let (mut maps, mut tasks) = (admin.control.map(), BTreeMap::<Member, (AbortOnDrop, Option<Answer>)>::new());
+    let mut of_dead = BTreeMap::new();
     loop {
         let map = maps.borrow_and_update().clone();
-        tasks.retain(|member, _| map.is_alive(*member));
-        for member in map.nodes().filter_map(|(node, _)| map.alive(node)) {
+        for (member, (_, answer)) in tasks.extract_if(.., |member, _| !map.is_alive(*member)) {
+            of_dead.extend(answer.map(|answer| (member, answer)));
+        }
+        of_dead.retain(|member, _| map.is_current(*member));
+        for member in admin.hub.note_living(&map) {
             let start = || (AbortOnDrop(tokio::spawn(exchange(admin.clone(), member, answered.clone()))), None);
             tasks.entry(member).or_insert_with(start);
         }
         let living: Vec<_> = tasks.values().map(|(_, answer)| answer.as_ref()).collect();
-        admin.hub.versions.send_modify(|versions| versions.handle_answers(&living, map.nodes().count()));
+        let dead =
+            map.nodes().map(|(node, it)| Member { node, incarnation: it.incarnation }).filter(|it| !map.is_alive(*it));
+        let dead: Vec<_> = dead.map(|member| of_dead.get(&member)).collect();
+        admin.hub.versions.send_modify(|versions| versions.handle_answers(&living, &dead));
         let smallest = living.into_iter().flatten().map(|answer| answer.room.memory_bytes).min();
         if let Some((bytes, inbox)) = smallest.zip(admin.inboxes.get().and_then(|all| all.first())) {
             // The send fails only when the node stops.

@@ -23,7 +23,8 @@ use tokio::net::TcpStream;
 
 pub(crate) use self::grpc::{StandardServices, serve_lobby};
 use self::http::WebPages;
-pub use self::http::{Origin, OriginError};
+pub(crate) use self::http::jobs;
+pub use self::http::{Origin, OriginError, message_of_json};
 use self::sniff::{Sniffed, sniff};
 use crate::config::NodeConfig;
 use crate::worker::{Connection, Gateway};

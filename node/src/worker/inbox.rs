@@ -3,14 +3,15 @@
 use std::net::TcpStream;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use broky_control::DataConnection;
 use broky_delivery::DeliveryStats;
-use broky_group::{Deletion, GroupName, GroupReport, NodeRoom, Options};
+use broky_group::{Deletion, First, GroupName, GroupReport, NodeRoom, Options};
 use broky_net::port::Permit;
 use broky_proto::error::Refusal;
 use broky_proto::id::{Lineage, Offset, VBucketId};
-use broky_proto::v1::{ConsumeResponse, GroupChange};
+use broky_proto::v1::ConsumeResponse;
 use broky_ring::map::ClusterMap;
 use broky_shard::{DepartureReason, Gate, Post, ShardStats};
 use bytes::Bytes;
@@ -20,7 +21,7 @@ use tokio::task::spawn_local;
 use super::progress::{PartReports, Question};
 use super::search::{Search, Searched};
 use super::slice::TimeSlice;
-use super::{Gateway, Groups, Lag, Latencies, MemberCall, ReaderReport, Worker};
+use super::{Gateway, Groups, Lag, Latencies, MemberCall, ReaderReport, Sought, Worker};
 
 /// A worker's inbox. It is unbounded, but its senders limit their requests in flight: a worker stops reading push
 /// streams when too many bytes wait for outcomes.
@@ -56,8 +57,10 @@ pub(crate) enum ToWorker {
     Groups { is_running: bool, answer: oneshot::Sender<Vec<GroupReport>> },
     /// Delete a group that this worker coordinates.
     DeleteGroup { group: GroupName, answer: oneshot::Sender<Deletion> },
-    /// Pass the change of a group to its coordinator.
-    ChangeGroup { change: Box<GroupChange>, answer: oneshot::Sender<Result<ConsumeResponse, Refusal>> },
+    /// Report for how long a request has had no responder at this worker.
+    Responders(Sought, oneshot::Sender<Duration>),
+    /// Pass a change or a request for jobs to the coordinator of its group.
+    AskGroup { request: Box<First>, answer: oneshot::Sender<Result<ConsumeResponse, Refusal>> },
     /// Report the node's memory for groups.
     GroupRoom(oneshot::Sender<NodeRoom>),
     /// The least `--memory` among the living nodes.
@@ -165,7 +168,8 @@ impl Worker {
                 ToWorker::Readers(asked, answer) => reply(answer, self.clone().report_readers(asked)),
                 ToWorker::Groups { is_running, answer } => reply(answer, Groups::of(self).report(is_running)),
                 ToWorker::DeleteGroup { group, answer } => Groups::of(self).delete(&group, answer),
-                ToWorker::ChangeGroup { change, answer } => reply(answer, Groups::of(self).pass_change(*change)),
+                ToWorker::AskGroup { request, answer } => reply(answer, Groups::of(self).ask(*request)),
+                ToWorker::Responders(sought, answer) => drop(answer.send(self.time_without_responder(&sought))),
                 ToWorker::GroupRoom(answer) => drop(answer.send(Groups::of(self).room())),
                 ToWorker::Definitions(answer) => drop(answer.send(Groups::of(self).definitions())),
                 ToWorker::SmallestMemory(bytes) => self.shard.read().set_smallest_memory(bytes),

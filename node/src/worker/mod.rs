@@ -23,6 +23,7 @@ mod publish;
 mod readers;
 mod request_bytes;
 mod requests;
+mod responders;
 mod search;
 mod session;
 mod slice;
@@ -52,19 +53,22 @@ pub(crate) use latency::Latencies;
 pub(crate) use progress::Lag;
 pub use progress::ReaderReport;
 pub(crate) use request_bytes::InTransit;
+pub(crate) use responders::Sought;
 pub(crate) use search::Search;
 pub(crate) use session::{Arrival, Membership, PushCall, Session, SubscribeCall};
 pub(crate) use stop::{StopWatch, shutting_down};
-pub(crate) use thread::{WorkerConfig, spawn};
+pub(crate) use thread::{Start, WorkerConfig, spawn};
 
 use self::peer::forward::Forwards;
 use self::peer::relays::Relays;
 use self::peer::replicate::Peers;
+use crate::backlogs::Hub;
 use connection::{Clients, ConnectionId};
 use groups::{Groups, ResponseReceiver};
 use own_shard::OwnShard;
 use readers::Readers;
 use requests::Pushes;
+use responders::Departed;
 use spin::Spin;
 
 /// The state of a worker thread.
@@ -79,6 +83,8 @@ struct Worker {
     forwards: Forwards,
     relays: Relays,
     groups: Groups,
+    departed: Departed,
+    hub: Arc<Hub>,
     spin: Spin,
     cluster_time: Arc<ClusterTime>,
     /// Wakes [`Worker::keep_expiring`].
@@ -86,12 +92,12 @@ struct Worker {
 }
 
 impl Worker {
-    fn new(config: &WorkerConfig) -> Self {
-        let (mut shard, peers) = (Shard::new(config.shard.clone()), Peers::new(config));
+    fn new(config: &WorkerConfig, mut shard: Shard, out: Outbox) -> Self {
+        let peers = Peers::new(config);
         // Timeouts can begin before the first tick.
         shard.handle_time(peers.now());
         Self {
-            shard: OwnShard::new(shard),
+            shard: OwnShard::new(shard, out),
             inboxes: config.inboxes.clone(),
             clients: Clients::new(config),
             pushes: Pushes::new(config),
@@ -100,6 +106,8 @@ impl Worker {
             forwards: Forwards::default(),
             relays: Relays::default(),
             groups: Groups::new(config),
+            departed: Departed::default(),
+            hub: config.hub.clone(),
             spin: Spin::new(config.has_own_core),
             cluster_time: config.cluster_time.clone(),
             has_expiring_values: Notify::new(),
@@ -115,7 +123,8 @@ impl Worker {
         if self.shard.read().has_followers() {
             self.shard.write().handle_time(self.peers.now());
         }
-        let cluster_ns = if push.has_ttl || push.has_retained { self.cluster_time.now_ns() } else { 0 };
+        let cluster_ns =
+            if push.has_ttl || push.has_retained || push.has_terms { self.cluster_time.now_ns() } else { 0 };
         PushTime { unix_ns: now_unix_ns(), cluster_ns }
     }
 
@@ -140,11 +149,15 @@ impl Worker {
         done
     }
 
-    /// Frees retained values when they expire. Otherwise they would keep other shards from storing theirs.
+    /// Frees and announces retained values when they expire. Otherwise they would keep other shards from storing theirs.
     async fn keep_expiring(self: Rc<Self>) {
         loop {
             let now = self.cluster_time.now_ns();
-            let Some(next) = self.shard.write().expire_values(now) else {
+            let announced = self.act(|shard, out| {
+                shard.handle_time(self.peers.now());
+                shard.announce_expired(PushTime { unix_ns: now_unix_ns(), cluster_ns: now }, out)
+            });
+            let Some(next) = self.shard.write().expire_values(now).into_iter().chain(announced).min() else {
                 self.has_expiring_values.notified().await;
                 continue;
             };
@@ -232,7 +245,7 @@ impl<F: Fn()> Drop for OnDrop<F> {
 }
 
 /// The wall clock, in Unix nanoseconds.
-fn now_unix_ns() -> i64 {
+pub(crate) fn now_unix_ns() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_nanos()).unwrap_or(i64::MAX)
 }

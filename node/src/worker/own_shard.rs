@@ -14,9 +14,14 @@ pub(super) struct OwnShard {
 }
 
 impl OwnShard {
-    pub(super) fn new(shard: Shard) -> Self {
-        let (shard, outbox) = (RefCell::new(shard), RefCell::default());
+    pub(super) fn new(shard: Shard, out: Outbox) -> Self {
+        let (shard, outbox) = (RefCell::new(shard), RefCell::new(out));
         Self { shard, outbox, is_flush_due: Cell::new(false), flush_due: Notify::new() }
+    }
+
+    /// Takes the shard of a worker that has ended.
+    pub(super) fn take(&self) -> Shard {
+        self.shard.replace_with(|shard| Shard::new(shard.config().clone()))
     }
 
     pub(super) fn read(&self) -> Ref<'_, Shard> {

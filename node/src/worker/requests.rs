@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use broky_proto::error::Refusal;
 use broky_proto::id::Epoch;
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
-use broky_proto::v1::PushResponse;
+use broky_proto::v1::{ErrorCode, PushResponse};
 use broky_proto::wire::{Push, scan_push};
 use broky_shard::{
     Collector, Handed, Handling, Part, PartOutcome, Routed, Router, Target, Ticket, ValueLimit, Waits, Whole,
@@ -23,7 +23,7 @@ use tokio::sync::Notify;
 
 use super::latency::Timer;
 use super::request_bytes::RequestBytes;
-use super::{Worker, WorkerConfig};
+use super::{Worker, WorkerConfig, now_unix_ns};
 use crate::access::User;
 
 /// A request with messages that have no outcome yet.
@@ -127,7 +127,32 @@ impl Worker {
         if push.has_retained {
             push.user = user.id;
         }
+        if push.has_terms {
+            self.check_terms(user, &request, &mut push)?;
+        }
         Ok(self.push_scanned(request, push))
+    }
+
+    /// Rejects the messages whose terms an older node would ignore, or that exceed the user's permissions or a limit.
+    #[cold]
+    fn check_terms(&self, user: &User, request: &[u8], push: &mut Push) -> Result<(), Refusal> {
+        let supported = self.hub.knows_jobs().check();
+        // No later message may overtake one that its producer retries.
+        if supported.as_ref().is_err_and(|refusal| refusal.code.is_retryable()) {
+            return supported;
+        }
+        let unix_ns = now_unix_ns();
+        push.check_terms(request, |message, fields, terms| {
+            supported.clone()?;
+            match terms.restored(message).filter(|restored| !user.may_join(&restored.group)) {
+                Some(_) => Err(Refusal::new(
+                    ErrorCode::Denied,
+                    format!("{} may not restore the jobs of this group", user.name),
+                )),
+                None => terms.check_delay(fields, unix_ns),
+            }
+        });
+        Ok(())
     }
 
     /// Does the same as [`Worker::push`], with another limit for the size of a message.

@@ -56,7 +56,8 @@ pub(super) fn found(state: &mut ClusterState, access: Access) -> Rc<Worker> {
         access: Arc::new(access),
         hub: Hub::new(Definitions::default()).0,
     };
-    let worker = Rc::new(Worker::new(&config));
+    let worker =
+        Rc::new(Worker::new(&config, broky_shard::Shard::new(config.shard.clone()), broky_shard::Outbox::default()));
     worker.take_map(config.map);
     tokio::task::spawn_local(worker.clone().keep_flushing());
     worker

@@ -9,7 +9,8 @@ use std::time::Duration;
 use broky_control::{ClusterTime, Dialler};
 use broky_proto::v1::TopologyResponse;
 use broky_ring::map::ClusterMap;
-use broky_shard::ShardConfig;
+use broky_shard::{Outbox, Shard, ShardConfig};
+use futures_util::future::join_all;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
 
@@ -53,32 +54,39 @@ pub(crate) struct WorkerConfig {
     pub hub: Arc<Hub>,
 }
 
-/// Starts the thread with this number. It runs `workers`, each with its settings, its gateway and its inbox.
+/// The parts of a worker that is about to start.
+pub(crate) struct Start<G> {
+    pub config: WorkerConfig,
+    /// The shard, which has had no cluster map yet, and the actions that it has requested.
+    pub shard: Shard,
+    pub out: Outbox,
+    pub gateway: G,
+    pub inbox: mpsc::UnboundedReceiver<ToWorker>,
+}
+
+/// Starts the thread with this number. It runs `workers`, and returns their shards when all their links are closed.
 ///
 /// # Errors
 /// When the system cannot create the thread or its runtime.
 pub(crate) fn spawn(
     number: usize,
-    workers: Vec<(WorkerConfig, impl Gateway + Send, mpsc::UnboundedReceiver<ToWorker>)>,
-) -> io::Result<std::thread::JoinHandle<()>> {
+    workers: Vec<Start<impl Gateway + Send>>,
+) -> io::Result<std::thread::JoinHandle<Vec<Shard>>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     std::thread::Builder::new().name(format!("broky-worker-{number}")).spawn(move || {
-        LocalSet::new().block_on(&runtime, async {
-            let start = |(config, gateway, inbox)| spawn_local(run(config, gateway, inbox));
-            for task in workers.into_iter().map(start).collect::<Vec<_>>() {
-                if let Err(error) = task.await {
-                    std::panic::resume_unwind(error.into_panic());
-                }
-            }
-        });
+        let ended =
+            LocalSet::new().block_on(&runtime, async { join_all(workers.into_iter().map(run).map(spawn_local)).await });
         // Dropping the `LocalSet` has closed all remaining connections. Do not wait for the runtime's blocking
         // tasks, such as DNS lookups.
         runtime.shutdown_background();
+        let ended =
+            ended.into_iter().map(|it| it.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic())));
+        ended.map(|worker| worker.shard.take()).collect()
     })
 }
 
-async fn run(config: WorkerConfig, gateway: impl Gateway, mut inbox: mpsc::UnboundedReceiver<ToWorker>) {
-    let worker = Rc::new(Worker::new(&config));
+async fn run(Start { config, shard, out, gateway, mut inbox }: Start<impl Gateway>) -> Rc<Worker> {
+    let worker = Rc::new(Worker::new(&config, shard, out));
     worker.take_map(config.map.clone());
     let awake = worker.clone();
     let tasks = [
@@ -107,6 +115,7 @@ async fn run(config: WorkerConfig, gateway: impl Gateway, mut inbox: mpsc::Unbou
         () = worker.keep_serving_calls(&mut inbox) => {}
     }
     tasks.iter().for_each(JoinHandle::abort);
+    worker
 }
 
 async fn until(is_so: impl Fn() -> bool) {

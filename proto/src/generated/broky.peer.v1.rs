@@ -179,6 +179,9 @@ pub struct JoinRequest {
     /// Its present group. Empty: it is in none.
     #[prost(bytes = "bytes", tag = "5")]
     pub group: ::prost::bytes::Bytes,
+    /// The boot ids of the earlier processes whose saved copies it has.
+    #[prost(bytes = "bytes", repeated, tag = "6")]
+    pub predecessors: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JoinResponse {

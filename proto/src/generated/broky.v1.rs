@@ -28,6 +28,28 @@ pub struct Message {
     /// Time to live in elapsed milliseconds, from when the leader stores the message. After that, no node delivers it. 0: no limit.
     #[prost(uint32, tag = "8")]
     pub ttl_ms: u32,
+    /// Groups hold the message back for this many elapsed milliseconds, at most 366 days. Subscriptions get it at once.
+    #[prost(uint64, tag = "16")]
+    pub delay_ms: u64,
+    /// Instead of `delay_ms`: the due time in Unix milliseconds. The leader converts it to a delay by its wall clock.
+    #[prost(uint64, tag = "17")]
+    pub due_ms: u64,
+    /// 0 to 9. Groups deliver higher priorities first.
+    #[prost(uint32, tag = "18")]
+    pub priority: u32,
+    /// With `retain`: stores the message only if the present value has this offset.
+    #[prost(fixed64, optional, tag = "19")]
+    pub if_offset: ::core::option::Option<u64>,
+    /// With `retain`: stores the message only if there is no value.
+    #[prost(bool, tag = "20")]
+    pub if_absent: bool,
+    /// With `retain` and `ttl_ms`: when the value expires, its leader removes it with a message. That message has `retain`, no
+    /// payload, and the header `broky-reason: expired`.
+    #[prost(bool, tag = "21")]
+    pub announce_expiry: bool,
+    /// An encoded `Restored`, for a job from a backup.
+    #[prost(bytes = "bytes", tag = "22")]
+    pub restored: ::prost::bytes::Bytes,
     /// CRC-32 (IEEE) of key_partition, key and payload, concatenated.
     #[prost(fixed32, tag = "11")]
     pub crc32: u32,
@@ -42,6 +64,28 @@ pub struct Message {
     /// Position in the vbucket's log. Offsets have no holes, and within a lineage an offset never gets other content.
     #[prost(fixed64, tag = "15")]
     pub offset: u64,
+}
+/// The state of a job from a backup. The user needs the permission for the group.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Restored {
+    /// Other groups skip the message.
+    #[prost(string, tag = "1")]
+    pub group: ::prost::alloc::string::String,
+    /// Identifies the job in all backups, so that a repeated restore can skip it.
+    #[prost(fixed64, tag = "2")]
+    pub origin: u64,
+    /// As in `Job`.
+    #[prost(uint32, tag = "3")]
+    pub attempts: u32,
+    #[prost(uint32, tag = "4")]
+    pub failures: u32,
+    #[prost(bool, tag = "5")]
+    pub is_dead: bool,
+    #[prost(string, tag = "6")]
+    pub error: ::prost::alloc::string::String,
+    /// The rest of the wait after a failure.
+    #[prost(uint32, tag = "7")]
+    pub delay_ms: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PushRequest {
@@ -88,6 +132,10 @@ pub struct Outcome {
     /// An earlier attempt had already stored the messages.
     #[prost(bool, tag = "7")]
     pub duplicate: bool,
+    /// A stable name that is more exact than the code, or empty. New ones may appear. CONDITION_FAILED: `if_offset` or `if_absent`
+    /// does not hold, and no attempt has stored the message.
+    #[prost(string, tag = "8")]
+    pub cause: ::prost::alloc::string::String,
 }
 /// Where consecutive messages of one request are stored: message `first + i` at `offset + i`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -309,9 +357,30 @@ pub struct ConnectionHeartbeat {
     #[prost(bool, tag = "2")]
     pub has_progress: bool,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpgradedRequest {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpgradedResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RespondersRequest {
+    /// Those of the request. The user needs the permission to push it.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key_partition: ::prost::bytes::Bytes,
+    /// The time since its push began. A subscription that has ended in this time may still reply.
+    #[prost(uint32, tag = "3")]
+    pub age_ms: u32,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RespondersResponse {
+    /// No subscription and no group matches the request. False also when that is not certain, as during a failover.
+    #[prost(bool, tag = "1")]
+    pub are_absent: bool,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ConsumeRequest {
-    #[prost(oneof = "consume_request::Request", tags = "1, 2, 3, 4")]
+    #[prost(oneof = "consume_request::Request", tags = "1, 2, 3, 4, 5")]
     pub request: ::core::option::Option<consume_request::Request>,
 }
 /// Nested message and enum types in `ConsumeRequest`.
@@ -327,6 +396,8 @@ pub mod consume_request {
         Credit(u64),
         #[prost(message, tag = "4")]
         Change(super::GroupChange),
+        #[prost(message, tag = "5")]
+        Jobs(super::JobsRequest),
     }
 }
 /// The first member creates the group. A later member accepts what it does not state. What it states must be the same as in
@@ -410,6 +481,107 @@ pub struct GroupChange {
     #[prost(message, optional, tag = "7")]
     pub rights: ::core::option::Option<Rights>,
 }
+/// A job is an unsettled message of a group. The response to a change comes when the change is committed.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct JobsRequest {
+    /// As in `Join`. Only a take has patterns and options, and can create the group.
+    #[prost(string, tag = "1")]
+    pub group: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub patterns: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    #[prost(map = "string, string", tag = "3")]
+    pub options: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    #[prost(enumeration = "JobsAction", tag = "4")]
+    pub action: i32,
+    /// 1 to 10,000. A response also ends after about 1 MiB.
+    #[prost(uint32, tag = "5")]
+    pub max: u32,
+    /// How long a take waits for a job: at most 60,000.
+    #[prost(uint32, tag = "6")]
+    pub wait_ms: u32,
+    /// At most 10,000.
+    #[prost(message, repeated, tag = "7")]
+    pub receipts: ::prost::alloc::vec::Vec<Receipt>,
+    /// Select the jobs in one state, or one job. A retry or a deletion needs one of the two.
+    #[prost(enumeration = "JobState", tag = "8")]
+    pub state: i32,
+    #[prost(message, optional, tag = "9")]
+    pub job: ::core::option::Option<MessagePlace>,
+    /// `JobsResponse.next` of the previous page.
+    #[prost(message, optional, tag = "10")]
+    pub from: ::core::option::Option<MessagePlace>,
+    /// Nodes set this field, and ignore the value of a client.
+    #[prost(message, optional, tag = "11")]
+    pub rights: ::core::option::Option<Rights>,
+}
+/// The settlement of a taken job.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Receipt {
+    #[prost(string, tag = "1")]
+    pub receipt: ::prost::alloc::string::String,
+    /// As in `Settlement`, but not SETTLE_KIND_ACK_TO.
+    #[prost(enumeration = "SettleKind", tag = "2")]
+    pub kind: i32,
+    #[prost(uint32, tag = "3")]
+    pub delay_ms: u32,
+    #[prost(string, tag = "4")]
+    pub error: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Job {
+    #[prost(message, optional, tag = "1")]
+    pub message: ::core::option::Option<Message>,
+    #[prost(enumeration = "JobState", tag = "2")]
+    pub state: i32,
+    /// The number of deliveries, and the number of those that count towards `max_attempts`.
+    #[prost(uint32, tag = "3")]
+    pub attempts: u32,
+    #[prost(uint32, tag = "4")]
+    pub failures: u32,
+    /// The reason that a member has given for the latest failure.
+    #[prost(string, tag = "5")]
+    pub error: ::prost::alloc::string::String,
+    /// For a delayed job: the rest of its delay.
+    #[prost(uint64, tag = "6")]
+    pub due_in_ms: u64,
+    /// Whether that delay is the one from the push.
+    #[prost(bool, tag = "7")]
+    pub is_scheduled: bool,
+    /// 0 without a time to live.
+    #[prost(uint32, tag = "8")]
+    pub ttl_left_ms: u32,
+    /// For a running job: the name of its member.
+    #[prost(string, tag = "9")]
+    pub member: ::prost::alloc::string::String,
+    /// Only after a take.
+    #[prost(string, tag = "10")]
+    pub receipt: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct JobsResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub jobs: ::prost::alloc::vec::Vec<Job>,
+    /// After a take: messages that the group has lost.
+    #[prost(message, repeated, tag = "2")]
+    pub gaps: ::prost::alloc::vec::Vec<Gap>,
+    /// One for each receipt.
+    #[prost(enumeration = "ReceiptResult", repeated, tag = "3")]
+    pub results: ::prost::alloc::vec::Vec<i32>,
+    /// The start of the next page. Missing on the last one.
+    #[prost(message, optional, tag = "4")]
+    pub next: ::core::option::Option<MessagePlace>,
+    /// The number of retried or deleted jobs.
+    #[prost(uint64, tag = "5")]
+    pub count: u64,
+    /// After a list: the room in the backlog, and whether further jobs may wait in the log.
+    #[prost(uint64, tag = "6")]
+    pub free_bytes: u64,
+    #[prost(bool, tag = "7")]
+    pub has_unread: bool,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GroupDefinition {
     #[prost(bytes = "bytes", repeated, tag = "1")]
@@ -462,6 +634,9 @@ pub struct Settle {
     /// Messages that expired before the member began them. They are settled. Needs `Joined.sends_recalls`.
     #[prost(message, repeated, tag = "7")]
     pub expired: ::prost::alloc::vec::Vec<MessagePlace>,
+    /// The member wants no further message on this call. The group withdraws its credit, and recalls all its messages.
+    #[prost(bool, tag = "8")]
+    pub drain: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MessagePlace {
@@ -471,7 +646,7 @@ pub struct MessagePlace {
     pub offset: u64,
 }
 /// A settlement of a message that the member does not hold has no effect. The node counts it.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Settlement {
     #[prost(uint32, tag = "1")]
     pub vbucket: u32,
@@ -481,6 +656,9 @@ pub struct Settlement {
     pub kind: i32,
     #[prost(uint32, tag = "4")]
     pub delay_ms: u32,
+    /// Why the message has failed, for people. The group keeps the first 256 bytes.
+    #[prost(string, tag = "5")]
+    pub error: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ConsumeResponse {
@@ -512,6 +690,12 @@ pub struct ConsumeResponse {
     /// with the whole `ttl_ms`.
     #[prost(uint32, repeated, tag = "10")]
     pub ttl_left_ms: ::prost::alloc::vec::Vec<u32>,
+    /// The response to `ConsumeRequest.jobs`.
+    #[prost(message, optional, tag = "11")]
+    pub jobs: ::core::option::Option<JobsResponse>,
+    /// The indexes of the `messages` that an operator has retried. Earlier nacks and dead letters do not apply to them.
+    #[prost(uint32, repeated, tag = "12")]
+    pub retried: ::prost::alloc::vec::Vec<u32>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Joined {
@@ -528,6 +712,9 @@ pub struct Joined {
     /// Whether the coordinator has accepted `Join.takes_recalls`.
     #[prost(bool, tag = "4")]
     pub sends_recalls: bool,
+    /// Whether the coordinator knows postponing, and dead letters without a key.
+    #[prost(bool, tag = "5")]
+    pub knows_jobs: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TopologyRequest {}
@@ -687,7 +874,7 @@ pub enum ErrorCode {
     /// The group has other options, is in use by its only member, or does not exist.
     GroupMismatch = 21,
     /// The vbucket has stored a later message of this producer, but not this one. It can never store this one, because that
-    /// would break the order.
+    /// would break the order. Also the code of the cause CONDITION_FAILED.
     SequenceTooLow = 22,
     /// The call has no identity, or the node does not know it. Use a client certificate or a token.
     Unauthenticated = 23,
@@ -873,6 +1060,117 @@ impl GroupAction {
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
+pub enum JobsAction {
+    Unspecified = 0,
+    /// Takes up to `max` jobs without a membership. Each has a receipt, and must be settled within the group's deadline. Keep the
+    /// request stream open until the response arrives: its end says that the caller has gone.
+    Take = 1,
+    /// Applies `receipts`.
+    Settle = 2,
+    /// Lists up to `max` selected jobs, by vbucket and offset.
+    List = 3,
+    /// Lets the selected dead and delayed jobs run now. A dead job gets all its attempts again.
+    Retry = 4,
+    /// Deletes the selected jobs, except running ones.
+    Delete = 5,
+}
+impl JobsAction {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "JOBS_ACTION_UNSPECIFIED",
+            Self::Take => "JOBS_ACTION_TAKE",
+            Self::Settle => "JOBS_ACTION_SETTLE",
+            Self::List => "JOBS_ACTION_LIST",
+            Self::Retry => "JOBS_ACTION_RETRY",
+            Self::Delete => "JOBS_ACTION_DELETE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "JOBS_ACTION_UNSPECIFIED" => Some(Self::Unspecified),
+            "JOBS_ACTION_TAKE" => Some(Self::Take),
+            "JOBS_ACTION_SETTLE" => Some(Self::Settle),
+            "JOBS_ACTION_LIST" => Some(Self::List),
+            "JOBS_ACTION_RETRY" => Some(Self::Retry),
+            "JOBS_ACTION_DELETE" => Some(Self::Delete),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum JobState {
+    Unspecified = 0,
+    Waiting = 1,
+    /// Not due yet, postponed, or in its back-off.
+    Delayed = 2,
+    Running = 3,
+    Dead = 4,
+}
+impl JobState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "JOB_STATE_UNSPECIFIED",
+            Self::Waiting => "JOB_STATE_WAITING",
+            Self::Delayed => "JOB_STATE_DELAYED",
+            Self::Running => "JOB_STATE_RUNNING",
+            Self::Dead => "JOB_STATE_DEAD",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "JOB_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "JOB_STATE_WAITING" => Some(Self::Waiting),
+            "JOB_STATE_DELAYED" => Some(Self::Delayed),
+            "JOB_STATE_RUNNING" => Some(Self::Running),
+            "JOB_STATE_DEAD" => Some(Self::Dead),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ReceiptResult {
+    Unspecified = 0,
+    /// The settlement is applied. An acknowledgement also gets this result when the job is gone already.
+    Ok = 1,
+    /// The deadline has passed, or the receipt was used before. Nothing has changed.
+    Stale = 2,
+}
+impl ReceiptResult {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "RECEIPT_RESULT_UNSPECIFIED",
+            Self::Ok => "RECEIPT_RESULT_OK",
+            Self::Stale => "RECEIPT_RESULT_STALE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "RECEIPT_RESULT_UNSPECIFIED" => Some(Self::Unspecified),
+            "RECEIPT_RESULT_OK" => Some(Self::Ok),
+            "RECEIPT_RESULT_STALE" => Some(Self::Stale),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
 pub enum SettleKind {
     /// The message is processed.
     Ack = 0,
@@ -880,10 +1178,13 @@ pub enum SettleKind {
     AckTo = 1,
     /// Deliver the message again, to any member, after `delay_ms`.
     Nack = 2,
-    /// Push the message to the group's dead letter key.
+    /// Make the message a dead letter. Without a dead letter key, this needs `Joined.knows_jobs`, and is a nack while an
+    /// older node lives.
     DeadLetter = 3,
     /// Begin the message's deadline anew.
     Extend = 4,
+    /// Deliver the message again after `delay_ms`, and do not count this delivery. Needs `Joined.knows_jobs`.
+    Postpone = 5,
 }
 impl SettleKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -897,6 +1198,7 @@ impl SettleKind {
             Self::Nack => "SETTLE_KIND_NACK",
             Self::DeadLetter => "SETTLE_KIND_DEAD_LETTER",
             Self::Extend => "SETTLE_KIND_EXTEND",
+            Self::Postpone => "SETTLE_KIND_POSTPONE",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -907,6 +1209,7 @@ impl SettleKind {
             "SETTLE_KIND_NACK" => Some(Self::Nack),
             "SETTLE_KIND_DEAD_LETTER" => Some(Self::DeadLetter),
             "SETTLE_KIND_EXTEND" => Some(Self::Extend),
+            "SETTLE_KIND_POSTPONE" => Some(Self::Postpone),
             _ => None,
         }
     }

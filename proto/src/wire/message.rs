@@ -51,7 +51,7 @@ pub struct Fields {
     pub crc32: u32,
     /// Field 12: when the leader stored the message, in Unix nanoseconds.
     pub ts_broker: i64,
-    /// Field 10: when the leader stored a message with a time to live, on the cluster clock. Equals `ts_broker` for other
+    /// Field 10: when the leader stored a message with a time to live or a delay, on the cluster clock. Equals `ts_broker` for other
     /// messages, and when a node of version 0.3.0 or older has stored the message.
     pub ts_cluster: i64,
     /// Field 13: the epoch of the leader that stored the message.
@@ -60,6 +60,8 @@ pub struct Fields {
     pub vbucket: u32,
     /// Field 15: the message's offset in its vbucket.
     pub offset: u64,
+    /// Whether the message has any of the fields 16 to 22: see [`Terms`](super::Terms).
+    pub has_terms: bool,
 }
 
 impl Fields {
@@ -151,6 +153,10 @@ impl Fields {
             13 => self.epoch = varint(field, wire_type, reader)?,
             14 => self.vbucket = varint32(field, wire_type, reader)? as u32,
             15 => self.offset = fixed64(field, wire_type, reader)?,
+            16..=22 => {
+                self.has_terms = true;
+                reader.skip(field, wire_type)?;
+            }
             _ => reader.skip(field, wire_type)?,
         }
         Ok(())
@@ -182,7 +188,7 @@ impl Fields {
 }
 
 #[inline(always)]
-fn span(field: u32, wire_type: u8, reader: &mut Reader<'_>) -> Result<Span, WireError> {
+pub(super) fn span(field: u32, wire_type: u8, reader: &mut Reader<'_>) -> Result<Span, WireError> {
     expect_type(field, wire_type, LEN)?;
     let len = reader.delimited()?.len();
     // Both casts are lossless, because `Fields::scan` rejects messages longer than `u32::MAX` bytes.
@@ -191,19 +197,19 @@ fn span(field: u32, wire_type: u8, reader: &mut Reader<'_>) -> Result<Span, Wire
 }
 
 #[inline]
-fn fixed64(field: u32, wire_type: u8, reader: &mut Reader<'_>) -> Result<u64, WireError> {
+pub(super) fn fixed64(field: u32, wire_type: u8, reader: &mut Reader<'_>) -> Result<u64, WireError> {
     expect_type(field, wire_type, FIXED64)?;
     reader.fixed64()
 }
 
 #[inline(always)]
-fn varint(field: u32, wire_type: u8, reader: &mut Reader<'_>) -> Result<u64, WireError> {
+pub(super) fn varint(field: u32, wire_type: u8, reader: &mut Reader<'_>) -> Result<u64, WireError> {
     expect_type(field, wire_type, VARINT)?;
     reader.varint()
 }
 
 #[inline(always)]
-fn varint32(field: u32, wire_type: u8, reader: &mut Reader<'_>) -> Result<u64, WireError> {
+pub(super) fn varint32(field: u32, wire_type: u8, reader: &mut Reader<'_>) -> Result<u64, WireError> {
     expect_type(field, wire_type, VARINT)?;
     reader.varint32()
 }

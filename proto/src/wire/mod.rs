@@ -18,6 +18,7 @@ mod message;
 mod push;
 mod reader;
 mod stored;
+mod terms;
 
 pub use message::{Fields, Span};
 pub use push::{Entry, Push, Rejected, scan_push};
@@ -26,3 +27,4 @@ pub use stored::{
     Part, Stored, TS_CLUSTER_LEN, append_stored, delivered_messages, scan_delivery, stored_len, stored_len_max,
     stored_messages, stored_position,
 };
+pub use terms::Terms;

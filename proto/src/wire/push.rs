@@ -3,6 +3,8 @@
 use super::message::{Fields, Span};
 use super::reader::{FIXED32, FIXED64, LEN, Reader, VARINT, WireError, expect_type};
 use super::stored::TS_CLUSTER_LEN;
+use super::terms::Terms;
+use crate::error::Refusal;
 use crate::id::{Epoch, Numbered, ProducerEpoch, ProducerId, Sequence, Token, UserId};
 use crate::limits::{BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, KEY_BYTES_MAX};
 use crate::v1::{Acks, ErrorCode};
@@ -20,16 +22,16 @@ pub struct Entry {
     pub token: Token,
     /// The checksum that the broker assigns.
     pub crc32: u32,
-    /// Whether the message has a time to live.
-    pub has_ttl: bool,
+    /// Whether the message has a time to live or a delay, and so gets the time of the cluster clock.
+    pub is_timed: bool,
 }
 
 impl Entry {
-    /// The length of the message, plus that of the broker-assigned field that only messages with a time to live get.
+    /// The length of the message, plus that of the broker-assigned field that only timed messages get.
     #[inline]
     #[must_use]
     pub fn len_to_store(&self) -> usize {
-        self.message.len as usize + usize::from(self.has_ttl) * TS_CLUSTER_LEN
+        self.message.len as usize + usize::from(self.is_timed) * TS_CLUSTER_LEN
     }
 }
 
@@ -68,6 +70,10 @@ pub struct Push {
     pub has_retained: bool,
     /// Whether any message of the request has a time to live.
     pub has_ttl: bool,
+    /// Whether any message of the request has [`Terms`].
+    pub has_terms: bool,
+    /// Whether any of these terms is a condition.
+    pub has_conditions: bool,
     /// The user that pushes the retained values of the request. The scan leaves it zero, and the receiving node sets it.
     pub user: UserId,
 }
@@ -137,12 +143,22 @@ impl Push {
             return;
         }
         self.has_retained |= fields.retain;
-        let has_ttl = fields.ttl_ms > 0;
-        self.has_ttl |= has_ttl;
+        let mut is_timed = fields.ttl_ms > 0;
+        self.has_ttl |= is_timed;
+        if fields.has_terms {
+            match Terms::parse(message, &fields) {
+                Ok(terms) => {
+                    self.has_terms |= terms != Terms::default();
+                    self.has_conditions |= terms.has_condition();
+                    is_timed |= terms.is_scheduled();
+                }
+                Err(Refusal { code, reason }) => return self.rejected.push(Rejected { index, code, reason }),
+            }
+        }
         let (token, crc32) = fields.token_and_checksum(message);
         #[expect(clippy::cast_possible_truncation, reason = "positions inside a request of at most BATCH_BYTES_MAX")]
         let message = Span { start: start as u32, len: message.len() as u32 };
-        self.entries.push(Entry { index, message, key: fields.key, token: Token(token), crc32, has_ttl });
+        self.entries.push(Entry { index, message, key: fields.key, token: Token(token), crc32, is_timed });
     }
 
     fn read_option(&mut self, field: u32, wire_type: u8, reader: &mut Reader<'_>) -> Result<(), WireError> {
@@ -181,6 +197,21 @@ impl Push {
         let Self { producer, producer_epoch: epoch, .. } = *self;
         let sequence = self.sequence.plus(u64::from(index));
         (producer.0 != 0).then_some(Numbered { producer, epoch, sequence })
+    }
+
+    /// Rejects the messages with terms for which `check` fails. Call this before the request is divided.
+    pub fn check_terms(&mut self, request: &[u8], check: impl Fn(&[u8], &Fields, Terms) -> Result<(), Refusal>) {
+        self.entries.retain(|entry| {
+            let message = entry.message.of(request);
+            let Ok(fields) = Fields::scan(message) else { unreachable!("message {} was scanned before", entry.index) };
+            let terms = Some(Terms::of(message, &fields)).filter(|terms| *terms != Terms::default());
+            let Some(Err(Refusal { code, reason })) = terms.map(|terms| check(message, &fields, terms)) else {
+                return true;
+            };
+            self.rejected.push(Rejected { index: entry.index, code, reason });
+            false
+        });
+        self.rejected.sort_unstable_by_key(|rejected| rejected.index);
     }
 
     /// The number of messages in the request.

@@ -38,7 +38,7 @@ pub struct Stored {
     pub crc32: u32,
     /// When the leader stored the message, in Unix nanoseconds.
     pub ts_broker: i64,
-    /// The same moment on the cluster clock. Only a message with a time to live has it.
+    /// The same moment on the cluster clock. Only a message with a time to live or a delay has it.
     pub ts_cluster: Option<i64>,
     /// Epoch of the leader that stores the message.
     pub epoch: Epoch,

@@ -11,9 +11,10 @@ The client retries pushes without storing them twice, resumes subscriptions, and
 import pkgutil
 
 from . import _native, _process, aio
-from ._blocking import Client, Member, Producer, Subscription, connect
+from ._blocking import Client, Lock, Member, Producer, Subscription, connect
 from ._errors import (
     ClosedError,
+    ConditionFailedError,
     ConfigError,
     ConnectError,
     Error,
@@ -21,7 +22,10 @@ from ._errors import (
     GapError,
     GroupError,
     InternalError,
+    LockInUseError,
+    LockLostError,
     NoReplyError,
+    NoResponderError,
     PushError,
     PushRejectedError,
     PushUnknownError,
@@ -35,6 +39,7 @@ from ._types import (
     Gap,
     GroupChange,
     GroupDefinition,
+    JobInfo,
     NodeInfo,
     Outage,
     Position,
@@ -47,6 +52,7 @@ from ._types import (
 __all__ = [
     "Client",
     "ClosedError",
+    "ConditionFailedError",
     "ConfigError",
     "ConnectError",
     "Error",
@@ -58,9 +64,14 @@ __all__ = [
     "GroupError",
     "InternalError",
     "Job",
+    "JobInfo",
+    "Lock",
+    "LockInUseError",
+    "LockLostError",
     "Member",
     "Message",
     "NoReplyError",
+    "NoResponderError",
     "NodeInfo",
     "Outage",
     "Outgoing",

@@ -14,17 +14,20 @@ from ._options import (
     Data,
     DataList,
     GroupOptions,
+    JobSelection,
     MemberOptions,
     MessageOptions,
     ProducerOptions,
     RequestOptions,
     Seconds,
     SubscribeOptions,
+    ValueOptions,
 )
 from ._process import log
 from ._settings import start_connecting
 from ._shared import (
     BaseClient,
+    BaseLock,
     BaseMember,
     BaseProducer,
     BaseReader,
@@ -39,7 +42,7 @@ from ._shared import (
     named,
     report_handler_failure,
 )
-from ._types import GroupChange, PushNumbers, Receipt, Summary
+from ._types import GroupChange, JobInfo, PushNumbers, Receipt, Summary
 
 if TYPE_CHECKING:
     from typing_extensions import Self, Unpack
@@ -92,6 +95,18 @@ class Client(BaseClient):
         """Returns the retained values of the matching keys, ordered by key. Raises `SubscribeError` after 15 s of silence."""
         return self._native.values(patterns, partitions).wait()
 
+    def value(self, key: Data, *, partition: Data | None = None) -> Message | None:
+        """Returns the retained value of one key. It can be a moment old; a write with its `offset` then fails."""
+        return self._native.value(key, partition).wait()
+
+    def set_value(self, key: Data, payload: Data, **options: Unpack[ValueOptions]) -> int:
+        """Stores a retained value, and returns its offset. An empty payload removes the value."""
+        return self._native.set_value(key, payload, options).wait()
+
+    def lock(self, key: Data, *, lease: Seconds = 10, wait: Seconds = 0) -> Lock:
+        """Takes a lock. A holder that is dead, paused or cut off keeps it for `lease`. Raises `LockInUseError` after `wait`."""
+        return Lock(self._native.lock(key, lease, wait).wait())
+
     def group(
         self, group: str, patterns: DataList = (), *, on_gap: OnGap | None = None, **options: Unpack[MemberOptions]
     ) -> Member:
@@ -113,6 +128,21 @@ class Client(BaseClient):
     def seek_group(self, group: str, to: Literal["earliest", "live"] | datetime | Seconds) -> GroupChange:
         """Moves a group to the oldest messages, to new messages, to a time, or to so many seconds ago."""
         return self._native.seek_group(group, to).wait()
+
+    def jobs(self, group: str, **selection: Unpack[JobSelection]) -> Iterator[JobInfo]:
+        """Yields the jobs of a group, without taking them."""
+        start: str | None = "0:0"
+        while start is not None:
+            page, start = self._native.jobs(group, selection, start).wait()
+            yield from page
+
+    def retry_jobs(self, group: str, **selection: Unpack[JobSelection]) -> int:
+        """Lets the selected dead or delayed jobs run now, and returns their number. Dead ones get all attempts again."""
+        return self._native.change_jobs(group, selection, delete=False).wait()
+
+    def delete_jobs(self, group: str, **selection: Unpack[JobSelection]) -> int:
+        """Deletes the selected jobs, except running ones, and returns their number."""
+        return self._native.change_jobs(group, selection, delete=True).wait()
 
     def request(self, key: Data, payload: Data, *, timeout: Seconds = 10, **options: Unpack[RequestOptions]) -> Message:
         """Sends a request, and returns the first reply. Raises `NoReplyError`, `ResponderError` or a `PushError`."""
@@ -201,6 +231,24 @@ class Producer(BaseProducer):
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if not is_interrupt(kind):
             self.close()
+
+
+class Lock(BaseLock):
+    """A lock whose lease the client renews. A `with` block releases it, and raises `LockLostError` if it was lost."""
+
+    def __init__(self, native: _native.Lock) -> None:
+        self._native = native
+
+    def release(self) -> None:
+        """Lets others take the lock."""
+        self._release().wait()
+
+    def __enter__(self) -> Self:
+        self._enter()
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self._release(check=kind is None).wait()
 
 
 class _Reader(BaseReader[Item_co]):

@@ -42,6 +42,10 @@ class PushRejectedError(PushError):
     """The message is certainly not stored, so pushing it again cannot store it twice."""
 
 
+class ConditionFailedError(PushRejectedError):
+    """The key's value is not as `if_absent` or `if_offset` demands. Read it again."""
+
+
 class PushUnknownError(PushError):
     """The message was sent, and no answer arrived in time. Pushing it again may store it twice."""
 
@@ -69,8 +73,20 @@ class RequestError(Error):
 
 
 class NoReplyError(RequestError, TimeoutError):
-    """No reply arrived in time. Either no program serves the key, or a slow one may still process the request."""
+    """No reply arrived in time. A slow responder may still process the request."""
+
+
+class NoResponderError(NoReplyError):
+    """No subscription and no group matches the key of the request."""
 
 
 class ResponderError(RequestError):
     """The responder could not process the request. The text is its reason."""
+
+
+class LockInUseError(Error):
+    """Another holder has the lock."""
+
+
+class LockLostError(Error):
+    """The lease ended before the `with` block did. Another holder may have worked at the same time."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Mapping
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Literal, TypedDict, Union
 
 Data = Union[str, bytes, bytearray, memoryview]
@@ -53,15 +53,40 @@ class RequestOptions(TypedDict, total=False):
     """A unique id of 20 bytes, or `True` for a new KSUID."""
     producer_time_ns: int | None
     """A timestamp, such as `time.time_ns()`."""
+    priority: int | None
+    """Groups deliver higher priorities first: 0, the default, to 9."""
 
 
-class MessageOptions(RequestOptions, total=False):
+class ValueOptions(RequestOptions, total=False):
+    """Options of a retained value."""
+
+    ttl: Seconds | None
+    """After this time, no subscription gets the message. Default: no limit."""
+    if_absent: bool | None
+    """Store the value only if its key has none. Otherwise raise `ConditionFailedError`."""
+    if_offset: int | None
+    """Store the value only if the present one has this offset. Otherwise raise `ConditionFailedError`."""
+    announce_expiry: bool | None
+    """When the value expires, subscribers get a message with `is_expiry`."""
+
+
+class MessageOptions(ValueOptions, total=False):
     """Options of a pushed message."""
 
     retain: bool | None
     """Make the message the retained value of its key and partition key. An empty payload removes the value."""
-    ttl: Seconds | None
-    """After this time, no subscription gets the message. Default: no limit."""
+    delay: Seconds | None
+    """Groups hold the message back for this time, at most 366 days. Subscriptions get it at once."""
+    due: datetime | None
+    """The same until this time."""
+
+
+class JobSelection(TypedDict, total=False):
+    """Selects jobs of a group."""
+
+    state: Literal["waiting", "delayed", "running", "dead"] | None
+    id: str | None
+    """One job: the `id` of its `JobInfo`."""
 
 
 class ProducerOptions(TypedDict, total=False):
@@ -125,7 +150,11 @@ class GroupOptions(TypedDict, total=False):
     max_attempts: int | None
     """After this many failed attempts, a job becomes a dead letter. Default 0: no limit."""
     dead_letter_key: str | None
-    """The key to which the group pushes dead letters. `max_attempts` needs it."""
+    """The key to which the group pushes dead letters. Default: they stay with the group; see `Client.jobs`."""
+    backoff: Seconds | None
+    """The wait after a job's first failure. It doubles with each further one. Default: the first retry comes at once."""
+    backoff_max: Seconds | None
+    """The longest wait after a failure. Default 30."""
     backlog_max: int | None
     """The limit for unsettled jobs, in bytes. Default: a quarter of the nodes' `--memory`."""
     when_full: Literal["drop_oldest", "reject"] | None

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import Callable, Generic, Protocol, TypeVar
 
 from . import _native
-from ._errors import GapError
+from ._errors import GapError, LockLostError
 from ._options import Seconds
 from ._process import log
 from ._types import Gap, GroupDefinition, Outage, SubscriptionStats, Summary
@@ -108,6 +108,44 @@ class BaseMember(BaseReader[_native.Job]):
     def definition(self) -> GroupDefinition:
         """The group's present patterns and options."""
         return self._native.definition()
+
+    def drain(self) -> None:
+        """Takes no new job, and returns the waiting ones. The loop over the member ends when the running ones are settled.
+
+        The call does not wait, so a signal handler can make it.
+        """
+        self._native.drain()
+
+
+class BaseLock:
+    """The state of a lock."""
+
+    _native: _native.Lock
+    _is_released = False
+    _is_entered = False
+
+    @property
+    def fence(self) -> int:
+        """A number that is higher for each later holder. Pass it with each write, so that a storage can reject older ones."""
+        return self._native.fence
+
+    @property
+    def held(self) -> bool:
+        """Whether the lease still runs."""
+        return self._native.is_held()
+
+    def _enter(self) -> None:
+        if self._is_entered or self._is_released:
+            raise RuntimeError("a lock serves one block: call client.lock() for each")
+        self._is_entered = True
+
+    def _release(self, *, check: bool = False) -> _native.Operation[None]:
+        is_lost = not self.held and not self._is_released
+        self._is_released = True
+        releasing = self._native.release()
+        if check and is_lost:
+            raise LockLostError("the lease has ended before the block did")
+        return releasing
 
 
 def named(options: Mapping[str, object]) -> dict[str, object]:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Literal, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
+
+if TYPE_CHECKING:
+    from ._native import Message
 
 
 class Position(NamedTuple):
@@ -93,6 +96,21 @@ class GroupChange(NamedTuple):
 
     definition: GroupDefinition
     note: str
+
+
+class JobInfo(NamedTuple):
+    """A job in the list of `Client.jobs`."""
+
+    id: str
+    state: Literal["waiting", "delayed", "running", "dead"]
+    message: Message
+    attempt: int
+    """The number of deliveries so far."""
+    error: str
+    """Why the latest attempt has failed, if its member has said so."""
+    due_in: float | None
+    """The rest of the delay, in seconds."""
+    member: str
 
 
 class NodeInfo(NamedTuple):

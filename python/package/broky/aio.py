@@ -26,12 +26,12 @@ from ._options import Data, DataList, Seconds
 from ._process import log
 from ._settings import start_connecting
 from ._shared import Item_co, OnGap
-from ._types import GroupChange, PushNumbers, Receipt, Summary
+from ._types import GroupChange, JobInfo, PushNumbers, Receipt, Summary
 
 if TYPE_CHECKING:
     from typing_extensions import Self, Unpack
 
-__all__ = ["Client", "Connecting", "Member", "Producer", "Subscription", "connect"]
+__all__ = ["Client", "Connecting", "Lock", "Member", "Producer", "Subscription", "connect"]
 
 T = TypeVar("T")
 Handler = Callable[[Job], Union[Data, Awaitable[Data]]]
@@ -86,6 +86,18 @@ class Client(shared.BaseClient):
         """Returns the retained values of the matching keys, ordered by key. Raises `SubscribeError` after 15 s of silence."""
         return await wait(self._native.values(patterns, partitions))
 
+    async def value(self, key: Data, *, partition: Data | None = None) -> Message | None:
+        """Returns the retained value of one key. It can be a moment old; a write with its `offset` then fails."""
+        return await wait(self._native.value(key, partition))
+
+    async def set_value(self, key: Data, payload: Data, **options: Unpack[opt.ValueOptions]) -> int:
+        """Stores a retained value, and returns its offset. An empty payload removes the value."""
+        return await wait(self._native.set_value(key, payload, options))
+
+    def lock(self, key: Data, *, lease: Seconds = 10, wait: Seconds = 0) -> Lock:
+        """Prepares a lock. It is taken at `await` or `async with`."""
+        return Lock(lambda: self._native.lock(key, lease, wait))
+
     def group(
         self, group: str, patterns: DataList = (), *, on_gap: OnGap | None = None, **options: Unpack[opt.MemberOptions]
     ) -> Member:
@@ -105,6 +117,22 @@ class Client(shared.BaseClient):
     async def seek_group(self, group: str, to: Literal["earliest", "live"] | datetime | Seconds) -> GroupChange:
         """Moves a group to the oldest messages, to new messages, to a time, or to so many seconds ago."""
         return await wait(self._native.seek_group(group, to))
+
+    async def jobs(self, group: str, **selection: Unpack[opt.JobSelection]) -> AsyncIterator[JobInfo]:
+        """Yields the jobs of a group, without taking them."""
+        start: str | None = "0:0"
+        while start is not None:
+            page, start = await wait(self._native.jobs(group, selection, start))
+            for job in page:
+                yield job
+
+    async def retry_jobs(self, group: str, **selection: Unpack[opt.JobSelection]) -> int:
+        """Lets the selected dead or delayed jobs run now, and returns their number. Dead ones get all attempts again."""
+        return await wait(self._native.change_jobs(group, selection, delete=False))
+
+    async def delete_jobs(self, group: str, **selection: Unpack[opt.JobSelection]) -> int:
+        """Deletes the selected jobs, except running ones, and returns their number."""
+        return await wait(self._native.change_jobs(group, selection, delete=True))
 
     async def request(
         self, key: Data, payload: Data, *, timeout: Seconds = 10, **options: Unpack[opt.RequestOptions]
@@ -203,7 +231,35 @@ class _Unopened:
     """Takes the place of a native subscription or member until that is open."""
 
     def __getattr__(self, name: str) -> object:
-        raise RuntimeError(f"{name} is not known yet: await the subscription or member first")
+        raise RuntimeError(f"{name} is not known yet: await the subscription, member or lock first")
+
+
+class Lock(shared.BaseLock):
+    """A lock whose lease the client renews. An `async with` block releases it, and raises `LockLostError` if it was lost."""
+
+    def __init__(self, start: Callable[[], _native.Operation[_native.Lock]]) -> None:
+        self._start: Callable[[], _native.Operation[_native.Lock]] | None = start
+        self._native = cast(Any, _Unopened())
+
+    async def release(self) -> None:
+        """Lets others take the lock."""
+        await wait(self._release())
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        return self._take().__await__()
+
+    async def __aenter__(self) -> Self:
+        self._enter()
+        return await self._take()
+
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        await wait(self._release(check=kind is None))
+
+    async def _take(self) -> Self:
+        if self._start is not None:
+            self._native = await wait(self._start())
+            self._start = None
+        return self
 
 
 class _Reader(shared.BaseReader[Item_co]):

@@ -48,7 +48,7 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Checks that the change from `earlier` to this state is legal.
+    /// Checks that the change from `earlier` to this state is legal, unless a process has inherited saved copies by it.
     ///
     /// # Errors
     /// The first broken rule. For example, an epoch decreased, or a lineage ended although a process may still hold its

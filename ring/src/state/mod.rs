@@ -117,7 +117,10 @@ impl ClusterState {
             }
             _ if !self.is_founded() => Outcome::NotFounded,
             Command::Register { name, boot, addresses, zone } => {
-                Outcome::Register(self.register(name, boot, addresses, zone))
+                Outcome::Register(self.register(name, boot, addresses, zone, &[]))
+            }
+            Command::Resume { name, boot, addresses, zone, predecessors } => {
+                Outcome::Register(self.register(name, boot, addresses, zone, &predecessors))
             }
             Command::Fence { member } => Outcome::Node(self.fence(member)),
             Command::Unfence { member } => Outcome::Node(self.unfence(member)),

@@ -4,6 +4,9 @@
 //! removes the node's earlier processes from every ISR, leadership and list of eligible leaders (KIP-903). The process
 //! serves no request before that entry is applied.
 //!
+//! The exception is a process with the copies that the registered one has saved at its end. It holds all that its predecessor
+//! has acknowledged, so it inherits each place as a holder. It leads only after an election, which begins a new epoch.
+//!
 //! Registrations are retried and may arrive late. Each carries the random [`BootId`] of its process, so the cluster
 //! recognizes a retry and repeats its answer. But if a newer process of the node has registered in the meantime, the
 //! cluster rejects the retry. So a delayed proposal of a dead process cannot replace the living one.
@@ -58,6 +61,7 @@ impl ClusterState {
         boot: BootId,
         addresses: Addresses,
         zone: Zone,
+        predecessors: &[BootId],
     ) -> Result<Registration, RegisterRefusal> {
         let lengths = [&addresses.client, &addresses.peer, &addresses.admin, &zone.0, &name].map(String::len);
         if name.is_empty() || lengths.iter().any(|len| *len > NAME_BYTES_MAX) {
@@ -85,10 +89,21 @@ impl ClusterState {
         self.map.nodes.insert(id, node);
         self.map.version = version;
         let boots = self.boots.entry(id).or_default();
+        let trusted = if Bug::TrustStaleSave.is_planted() { BOOTS_MAX } else { 1 };
+        let inherits = boots.iter().take(trusted).any(|last| predecessors.contains(last));
         boots.push_front(boot);
         boots.truncate(BOOTS_MAX);
         let member = Member { node: id, incarnation };
         self.edit_all(|vbucket| {
+            if inherits {
+                vbucket
+                    .isr
+                    .iter_mut()
+                    .chain(&mut vbucket.eligible)
+                    .filter(|holder| holder.node == id)
+                    .for_each(|holder| *holder = member);
+                return;
+            }
             let seat = vbucket.isr.iter().position(|member| member.node == id);
             vbucket.strip(id);
             // A deliberate bug that tests the simulator: the new, empty process takes the place of its predecessor in

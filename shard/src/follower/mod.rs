@@ -332,7 +332,7 @@ impl Follower<'_> {
     pub(crate) fn handle_synced(&mut self, leader: Member, synced: Synced) -> Result<u64, InboundError> {
         let mut checked = Vec::with_capacity(synced.vbuckets.len());
         for mut entry in synced.vbuckets {
-            let states = entry.producers.drain(..).map(producer_state).collect::<Result<Vec<_>, _>>()?;
+            let states = entry.producers.drain(..).map(decode_producer).collect::<Result<Vec<_>, _>>()?;
             checked.push((vbucket_of(entry.vbucket, self.vbuckets)?, states, entry));
         }
         for (vbucket, states, entry) in checked {
@@ -461,7 +461,7 @@ fn offsets_of(block: &Block) -> Vec<(VBucketId, Offset)> {
     offsets
 }
 
-fn producer_state(known: broky_proto::data_v1::ProducerState) -> Result<ProducerState, PeerError> {
+pub(crate) fn decode_producer(known: broky_proto::data_v1::ProducerState) -> Result<ProducerState, PeerError> {
     if [known.run_counts.len(), known.run_offsets.len()] != [known.run_firsts.len(); 2] {
         return Err(PeerError::Lengths);
     }

@@ -251,7 +251,7 @@ impl Leader<'_> {
                 vbucket: u32::from(vbucket.0),
                 epoch: replica.epoch().0,
                 high_watermark: replica.log().high_watermark().0,
-                producers: replica.dedup().snapshot().into_iter().map(producer_state).collect(),
+                producers: replica.dedup().snapshot().into_iter().map(encode_producer).collect(),
                 has_forgotten: replica.dedup().has_forgotten(),
             });
             if synced.bytes >= SYNCED_BYTES {
@@ -320,7 +320,7 @@ fn send(session: &mut Session, id: SessionId, now: Timestamp, chunk: Chunk, out:
     out.to_followers.push((id, Frame { head: encode_block(&meta, body.len()), body }));
 }
 
-fn producer_state(known: broky_replication::ProducerState) -> ProducerState {
+pub(crate) fn encode_producer(known: broky_replication::ProducerState) -> ProducerState {
     ProducerState {
         id: known.id.0,
         last: known.last.0,

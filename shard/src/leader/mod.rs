@@ -32,6 +32,7 @@ use broky_proto::wire::Push;
 use broky_replication::{Attachment, EpochHistory, LogSummary, Replica};
 
 pub(crate) use self::catch_up::CatchUp;
+pub(crate) use self::catch_up::encode_producer;
 use self::followers::Followers;
 pub use self::followers::LAG_MAX;
 pub(crate) use self::isr::{IDLE_AFTER, PING_PERIOD};

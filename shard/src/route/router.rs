@@ -27,6 +27,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use broky_proto::error::CONDITION_FAILED_REASON;
 use broky_proto::id::{Epoch, Member, ProducerId, VBucketCount, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::ErrorCode;
@@ -487,9 +488,11 @@ fn is_misdirected(kind: &ExceptionKind) -> bool {
     matches!(kind, ExceptionKind::Rejected { code: ErrorCode::NotLeader | ErrorCode::ShuttingDown, .. })
 }
 
-/// Changes a rejection to `unknown`: an earlier attempt may have stored the message.
+/// Changes a rejection to `unknown`: an earlier attempt may have stored the message. A failed condition rules that out.
 fn doubt(exception: &mut Exception) {
-    if let ExceptionKind::Rejected { code, reason } = &mut exception.kind {
+    if let ExceptionKind::Rejected { code, reason } = &mut exception.kind
+        && &**reason != CONDITION_FAILED_REASON
+    {
         let (code, reason) = (*code, reason.clone());
         exception.kind = ExceptionKind::Unknown { code, reason };
     }

@@ -10,9 +10,10 @@ use broky_delivery::{Quota, is_record};
 use broky_proto::id::{Epoch, Offset, VBucketId};
 use broky_proto::limits::BACKLOG_OVERHEAD_BYTES;
 use broky_proto::v1::ErrorCode;
-use broky_proto::wire::{Entry, Fields, Stored, stored_len};
+use broky_proto::wire::{Entry, Fields, Stored, Terms, stored_len};
 use broky_replication::Verdict;
 
+use super::conditions::scan;
 use super::kept::Kept;
 use super::outcome::{Exception, ExceptionKind};
 use super::reason::Reason;
@@ -35,7 +36,9 @@ impl Store<'_> {
     #[inline]
     pub(super) fn needs_checks(&mut self, storing: &Storing<'_>, run: &[Entry]) -> bool {
         storing.has_limits
-            && (self.may_exceed_values(storing) || storing.is_gated && self.gates.want_any(storing.request, run))
+            && (storing.conditions.is_some()
+                || self.may_exceed_values(storing)
+                || storing.is_gated && self.gates.want_any(storing.request, run))
     }
 
     /// Whether the request may contain retained values that exceed a limit.
@@ -109,13 +112,18 @@ impl Store<'_> {
         let stored = Stored {
             crc32: 0,
             ts_broker: 0,
-            ts_cluster: entry.has_ttl.then_some(0),
+            ts_cluster: entry.is_timed.then_some(0),
             epoch,
             vbucket,
             offset: Offset::ZERO,
         };
         let bytes = stored_len(entry.message.len as usize, &stored) + BACKLOG_OVERHEAD_BYTES;
-        let mut gates = self.gates.of(storing.request, entry);
+        let message = entry.message.of(storing.request);
+        let restored = storing.push.has_terms.then(|| Terms::of(message, &scan(message)).restored(message)).flatten();
+        let mut gates = self
+            .gates
+            .of(storing.request, entry)
+            .filter(|gate| restored.as_ref().is_none_or(|it| it.group == gate.group()));
         if let Some(gate) = gates.clone().find(|gate| bytes > gate.message_bytes_max()) {
             return Err((ErrorCode::MessageTooLarge, gate.too_large.clone()));
         }

@@ -1,6 +1,7 @@
 //! Storing: a leader appends pushed messages to open blocks, and reports the outcome of each message.
 
 mod admit;
+pub(crate) mod conditions;
 pub(crate) mod early;
 pub(crate) mod gates;
 pub(crate) mod held;

@@ -57,6 +57,7 @@ pub(crate) struct Waiter {
     /// - `None`: the block holds messages of the request. [`Origin::index`] identifies them.
     /// - `Some(index)`: the request's message at `index` is a retry of an already stored message, which may be
     ///   uncommitted. That message is in this block or an earlier one, so it is committed once this block is.
+    ///   A failed condition waits in the same way.
     pub(crate) duplicate: Option<u32>,
 }
 
@@ -151,6 +152,11 @@ impl OpenBlock {
         (arena != ArenaId::default()).then_some(arena)
     }
 
+    /// The stored messages. `None` when none of them has `retain`.
+    pub(crate) fn with_retained(&self) -> Option<&[u8]> {
+        self.buffer.get(PREFIX_LEN..).filter(|_| self.has_retained)
+    }
+
     /// Whether the block holds messages of a vbucket.
     pub(crate) fn has(&self, vbucket: VBucketId) -> bool {
         *self.run_of.at(vbucket) > 0
@@ -174,7 +180,7 @@ impl OpenBlock {
         for entry in run {
             let message = entry.message.of(request);
             let start = self.buffer.len();
-            let ts_cluster = entry.has_ttl.then_some(cluster_ns);
+            let ts_cluster = entry.is_timed.then_some(cluster_ns);
             let stored = Stored { crc32: entry.crc32, ts_broker: time.unix_ns, ts_cluster, epoch, vbucket, offset };
             let span = append_stored(&mut self.buffer, message, &stored);
             self.has_system |= broky_delivery::is_system_key(entry.key.of(message));

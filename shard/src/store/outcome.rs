@@ -5,6 +5,7 @@
 //! When all results have arrived, [`Collector`] reports all other messages as committed. Each message gets exactly one
 //! outcome.
 
+use broky_proto::error::{CONDITION_FAILED, CONDITION_FAILED_REASON};
 use broky_proto::v1::{self, ErrorCode, OutcomeKind};
 use broky_proto::wire::{Push, Rejected};
 use broky_replication::Append;
@@ -182,10 +183,12 @@ fn push_exception(outcomes: &mut Vec<v1::Outcome>, Exception { index, kind }: Ex
         ExceptionKind::Unknown { code, reason } => (OutcomeKind::Unknown, *code, &**reason),
     };
     let duplicate = outcome == OutcomeKind::Committed;
+    let cause = if reason == CONDITION_FAILED_REASON { CONDITION_FAILED } else { "" };
     let shown = if duplicate || *reasons_bytes < REASONS_BYTES_MAX { reason } else { REASON_OMITTED };
     if let Some(last) = outcomes.last_mut()
         && last.first + last.count == index
         && (last.kind(), last.code(), last.duplicate) == (outcome, code, duplicate)
+        && last.cause == cause
         && (last.reason == reason || last.reason == shown)
     {
         last.count += 1;
@@ -193,7 +196,16 @@ fn push_exception(outcomes: &mut Vec<v1::Outcome>, Exception { index, kind }: Ex
     }
     *reasons_bytes += shown.len();
     let (kind, retry, code, reason) = (outcome.into(), code.is_retryable(), code.into(), shown.to_owned());
-    outcomes.push(v1::Outcome { first: index, count: 1, kind, retry, code, reason, duplicate });
+    outcomes.push(v1::Outcome {
+        first: index,
+        count: 1,
+        kind,
+        retry,
+        code,
+        reason,
+        duplicate,
+        cause: cause.to_owned(),
+    });
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use broky_proto::wire::{self, Push, stored_len_max};
 use broky_replication::{Append, Replica};
 
 use super::admit::Charges;
+use super::conditions::Conditions;
 use super::early::EarlyRejections;
 use super::gates::Gates;
 use super::open_block::{OpenBlock, Source, StoredAt, Waiter};
@@ -29,19 +30,21 @@ use crate::shard::ShardStats;
 
 /// The state of one push request while the shard stores its messages.
 pub(crate) struct Storing<'a> {
-    now: PushTime,
+    pub(super) now: PushTime,
     pub(super) request: &'a [u8],
     pub(super) push: &'a Push,
     /// The messages at which [`Store::store_runs`] continues.
     rest: &'a [wire::Entry],
     /// The reply that waits for the request's blocks; `None` when the producer does not wait for the commit.
-    reply: Option<ReplyKey>,
+    pub(super) reply: Option<ReplyKey>,
     pub(super) value_limit: ValueLimit,
     /// Whether the gate of a group wants a message of the request.
     pub(super) is_gated: bool,
     /// Whether the request is gated, or has retained values. Other requests need no check of single messages.
     pub(super) has_limits: bool,
     pub(super) outcome: PartOutcome,
+    /// `None` when no message of the request has a condition.
+    pub(crate) conditions: Option<Box<Conditions>>,
 }
 
 /// Whether the limits for the memory of retained values and of groups apply to a request.
@@ -50,7 +53,7 @@ pub enum ValueLimit {
     /// The shard rejects retained values and records that would exceed their memory limit.
     Enforced,
     /// The shard stores retained values even beyond the limit. The node uses this for the state of existing consumer
-    /// groups, which must not be rejected.
+    /// groups, and for other messages of its own. No gate applies either.
     Ignored,
 }
 
@@ -87,9 +90,10 @@ impl Store<'_> {
             Acks::Leader | Acks::None => None,
         };
         let (rest, outcome) = (push.entries.as_slice(), PartOutcome::default());
-        let is_gated = self.gates.want_any(request, rest);
+        let conditions = push.has_conditions.then(|| self.begin_conditions(request, rest));
+        let is_gated = value_limit == ValueLimit::Enforced && self.gates.want_any(request, rest);
         let has_limits = is_gated || push.has_retained;
-        Storing { now, request, push, rest, reply, value_limit, is_gated, has_limits, outcome }
+        Storing { now, request, push, rest, reply, value_limit, is_gated, has_limits, outcome, conditions }
     }
 
     /// Stores the remaining messages of a request, run by run. Stops at a run that needs the slow path, and returns
@@ -214,6 +218,9 @@ impl Store<'_> {
                 storing.write(run, (vbucket, offset), replica, open, self.replies);
                 self.stats.pushed_messages += 1;
                 self.charge(storing.request, entry, (vbucket, offset), charges);
+                if let Some(conditions) = &mut storing.conditions {
+                    conditions.note_stored(entry.message.of(storing.request), offset, storing.now.cluster_ns);
+                }
             }
             Append::Duplicate(offset) => {
                 if let Some(offset) = offset.filter(|_| push.want_positions) {
@@ -237,7 +244,7 @@ impl Store<'_> {
 
     /// Delays the reply to a duplicate message until the vbucket's newest block is committed. By then, the original
     /// message is committed too.
-    fn wait_for_last_of(&mut self, vbucket: VBucketId, set: SetId, waiter: Waiter) {
+    pub(super) fn wait_for_last_of(&mut self, vbucket: VBucketId, set: SetId, waiter: Waiter) {
         let open = self.writers.open(set);
         let waiting = if open.has(vbucket) { Some(&mut open.waiting) } else { self.pending.last_of(vbucket) };
         if let Some(waiting) = waiting {

@@ -115,6 +115,7 @@ impl Coordinator {
                 let (_, body) = stored_messages(&block).next().unwrap().unwrap();
                 let message = v1::Message::decode(body).unwrap();
                 self.group.handle_message(Incoming {
+                    has_terms: false,
                     stored_at: 0,
                     vbucket: VBucketId(stored.vbucket),
                     offset: Offset(stored.offset),
@@ -175,7 +176,7 @@ impl Coordinator {
 
     fn handle_request(&mut self, member: MemberId, request: Request) {
         match request {
-            Request::Join(_) | Request::Change(_) => panic!("{request:?} after the join"),
+            Request::Join(_) | Request::Change(_) | Request::Jobs(_) => panic!("{request:?} after the join"),
             Request::Credit(credit) => self.group.grant(member, credit),
             Request::Settle(settle) => {
                 let from = Session { member, epoch: Epoch(settle.epoch) };
@@ -202,9 +203,10 @@ impl Coordinator {
             SettleKind::Extend => return self.group.extend(now(), from, vbucket, offset),
             SettleKind::Nack if delay.is_zero() => Nack::Now,
             SettleKind::Nack => Nack::After(delay),
+            SettleKind::Postpone => Nack::Postpone(delay),
             SettleKind::DeadLetter => Nack::DeadLetter,
         };
-        self.group.nack(now(), from, vbucket, offset, nack).unwrap();
+        self.group.nack(now(), from, (vbucket, offset), nack, &settlement.error);
     }
 }
 
@@ -243,8 +245,13 @@ impl State {
             coordinator.members.insert(id, (self.joins.len(), sender));
             let seeks = self.definition.as_ref().map_or(0, |definition| definition.seeks);
             let lineage = coordinator.lineage.map(|lineage| lineage.wrapping_add(seeks));
-            let joined =
-                v1::Joined { epoch, cluster_id: self.map.cluster_id.to_vec().into(), lineage, sends_recalls: false };
+            let joined = v1::Joined {
+                knows_jobs: false,
+                epoch,
+                cluster_id: self.map.cluster_id.to_vec().into(),
+                lineage,
+                sends_recalls: false,
+            };
             (
                 stream,
                 ConsumeResponse {
@@ -272,7 +279,7 @@ pub(crate) async fn serve(broker: Broker, mut requests: Requests, answer: Sender
     let join = match ConsumeRequest::decode(first).unwrap().request {
         Some(Request::Join(join)) => join,
         Some(Request::Change(change)) => return serve_change(&broker, change, answer).await,
-        Some(Request::Settle(_) | Request::Credit(_)) | None => {
+        Some(Request::Settle(_) | Request::Credit(_) | Request::Jobs(_)) | None => {
             return answer.end(ErrorCode::ProtocolViolation, "join comes first").await;
         }
     };

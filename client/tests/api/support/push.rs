@@ -106,6 +106,7 @@ fn store_one(
     let sequence = push.sequence.0 + u64::from(entry.index);
     let vbucket = vbucket_of(entry.token);
     let rejected = |code: ErrorCode, retry| Outcome {
+        cause: String::new(),
         first: entry.index,
         count: 1,
         kind: OutcomeKind::Rejected.into(),

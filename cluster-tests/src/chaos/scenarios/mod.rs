@@ -6,6 +6,7 @@ mod bounce;
 mod changes;
 mod choreography;
 mod churn;
+mod counter;
 mod cut_link;
 mod disk;
 mod groups;
@@ -61,6 +62,7 @@ pub const SCENARIOS: &[Scenario] = &[
     groups::COORDINATORS,
     backlog::SCENARIO,
     changes::SCENARIO,
+    counter::SCENARIO,
     jitter::SCENARIO,
     slow::SCENARIO,
     herd::SCENARIO,

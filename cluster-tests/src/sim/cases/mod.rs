@@ -45,7 +45,7 @@ impl World {
     fn small_with_groups(nodes: u64, groups: u64) -> Self {
         let (delay_min_us, delay_mean_us, stalls_per_mille, drift_ppm) = (100, 100, 0, 0);
         let (vbuckets, replicas, min_isr, producers, readers) = (1, 3, 2, 1, 0);
-        let options = Options { nodes, vbuckets, replicas, min_isr, producers, readers, groups, ..Options::of(1) };
+        let options = Options { nodes, vbuckets, replicas, min_isr, producers, readers, groups, ..Options::plain(1) };
         let (shards, spare_workers, inbox_delay_us, credit_per_mille) = (4, 0, 5, 0);
         Self::at_rest(&Options {
             shards,
@@ -111,7 +111,7 @@ impl World {
 #[test]
 fn node_without_a_path_to_the_raft_leader_learns_the_newest_map() {
     for seed in 0..20 {
-        let mut world = World::at_rest(&Options { nodes: 4, groups: 0, ..Options::of(seed) });
+        let mut world = World::at_rest(&Options { nodes: 4, groups: 0, ..Options::plain(seed) });
         world.network.cut(Place::Node(0), Place::Control);
         world.network.cut(Place::Control, Place::Node(0));
         world.decide(Command::Drain { node: world.member(1).node, force: true }, 1);
@@ -257,7 +257,7 @@ fn group_continues_when_its_coordinator_dies() {
 fn distant_follower_joins_the_isr_under_constant_load() {
     let (delay_min_us, delay_mean_us, stalls_per_mille, lost_per_mille) = (20_000, 20_000, 0, 0);
     let (nodes, vbuckets, replicas, min_isr, producers, readers, groups) = (2, 1, 2, 1, 1, 0, 0);
-    let options = Options { nodes, vbuckets, replicas, min_isr, producers, readers, groups, ..Options::of(1) };
+    let options = Options { nodes, vbuckets, replicas, min_isr, producers, readers, groups, ..Options::plain(1) };
     let mut world =
         World::at_rest(&Options { delay_min_us, delay_mean_us, stalls_per_mille, lost_per_mille, ..options });
     let [leader, ..] = world.roles();

@@ -72,7 +72,7 @@ pub(super) fn check_holders(world: &World, vbucket: VBucketId) -> Result<(), Bro
 /// Checks that the loss of a vbucket's messages was unavoidable. A new lineage may begin only when every process that
 /// held all committed messages is dead.
 pub(super) fn check_excuse(world: &World, change: &Change) -> Result<(), Broken> {
-    let alive = change.holders.iter().find(|member| lives(world, **member).is_some());
+    let alive = change.holders.iter().find(|member| lives(world, **member).is_some() || world.is_saved(**member));
     match alive {
         Some(member) => Err(("acked is kept", format!("vbucket {}: lost, and {member} lives", change.vbucket))),
         None => Ok(()),

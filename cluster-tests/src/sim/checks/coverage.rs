@@ -44,6 +44,14 @@ pub struct Coverage {
     pub missed: u64,
     /// Number of expired messages that nodes withheld from readers.
     pub expired: u64,
+    /// Number of committed writes and expiries of values.
+    pub values: u64,
+    /// Number of writes whose condition has failed.
+    pub unmet: u64,
+    /// Number of jobs that takers got.
+    pub taken: u64,
+    /// Number of copies that processes loaded after a planned stop.
+    pub loaded: u64,
     /// Counts of the events of consumer groups.
     pub groups: GroupCoverage,
 }
@@ -102,6 +110,10 @@ impl Coverage {
             (&mut self.departures, other.departures),
             (&mut self.slow_departures, other.slow_departures),
             (&mut self.gaps, other.gaps),
+            (&mut self.values, other.values),
+            (&mut self.unmet, other.unmet),
+            (&mut self.taken, other.taken),
+            (&mut self.loaded, other.loaded),
             (&mut self.expired, other.expired),
         ];
         pairs.into_iter().for_each(|(sum, more)| *sum += more);
@@ -153,6 +165,8 @@ impl fmt::Display for Coverage {
         write!(f, "{gaps_received} of {gaps_sent} gap notices received, {take_overs} coordinators replaced, ")?;
         write!(f, "{restored} saved messages restored, {dropped} dropped, {rejected} rejected, {changes} changes, ")?;
         write!(f, "{returned} returned, {pauses} pauses noticed, {idle_ends} ended without members; ")?;
+        let Self { values, unmet, taken, loaded, .. } = self;
+        write!(f, "{values} values, {unmet} conditions failed, {taken} jobs taken, {loaded} saved copies loaded; ")?;
         write!(f, "{faults} faults, {stalls} stalls, {deaths} deaths, {elections} elections, {lineages} lineages lost")
     }
 }

@@ -207,6 +207,7 @@ impl World {
                 self.checks.offsets.lose(change.vbucket, change.base);
                 self.checks.order.lose(change.vbucket, change.base);
                 self.checks.groups.lose(change.vbucket, change.base);
+                self.shop.lose(change.vbucket, change.base);
             } else if change.is_new_leader {
                 self.checks.coverage.elections += 1;
                 let sound = acked_kept::check_holders(self, change.vbucket);

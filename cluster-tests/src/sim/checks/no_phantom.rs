@@ -33,7 +33,8 @@ impl NoPhantom {
 
     /// Derives the id of a stored message from its content. Fails if the payload is corrupt.
     pub(super) fn read(&self, place: Place, key: &[u8], payload: &[u8]) -> Result<MessageId, Broken> {
-        let id = MessageId::of_stored(key, payload, place.offset);
+        // Barriers have the same content in all vbuckets.
+        let id = MessageId::of_stored(key, payload, place.offset ^ u64::from(place.vbucket.0) << 56);
         id.ok_or_else(|| ("no phantom", format!("a payload at {place:?} is not as it was")))
     }
 

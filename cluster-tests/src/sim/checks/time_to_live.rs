@@ -13,6 +13,7 @@ use broky_proto::time::Timestamp;
 use broky_proto::wire::{Fields, Push, stored_messages};
 
 use super::{Broken, Checks, MessageId};
+use crate::sim::shop::Shop;
 
 const RULE: &str = "time to live";
 /// Allows for rounding, and for the time between two steps of a coordinator.
@@ -47,7 +48,11 @@ impl TimeToLive {
 
     /// Notes that a shard gets these messages to store.
     pub(in crate::sim) fn note_offered(&mut self, request: &[u8], push: &Push) {
-        for entry in push.entries.iter().filter(|entry| entry.has_ttl) {
+        for entry in push
+            .entries
+            .iter()
+            .filter(|entry| entry.is_timed && !Shop::has_key(entry.key.of(entry.message.of(request))))
+        {
             let message = entry.message.of(request);
             let fields = Fields::scan(message).unwrap();
             let end = self.now.plus(Duration::from_millis(fields.ttl_ms.into()));
@@ -72,7 +77,7 @@ impl TimeToLive {
     }
 
     /// The latest end of a time to live that a node may treat as passed now.
-    pub(super) fn horizon(&self) -> Timestamp {
+    pub(in crate::sim) fn horizon(&self) -> Timestamp {
         self.now.plus(self.slack())
     }
 

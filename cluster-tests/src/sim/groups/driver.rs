@@ -92,7 +92,7 @@ impl World {
     }
 
     pub(in crate::sim) fn follow_map_with_groups(&mut self, at: WorkerId) {
-        if self.options.groups > 0 {
+        if self.options.groups + self.options.shop_every_ms > 0 {
             self.tell(at, Coordinator::handle_map);
         }
     }
@@ -118,7 +118,7 @@ impl World {
     }
 
     /// Passes an input to a worker's coordinator, checks its steps, and carries out its actions.
-    pub(super) fn tell<T>(
+    pub(in crate::sim) fn tell<T>(
         &mut self,
         at: WorkerId,
         input: impl FnOnce(&mut Coordinator, &mut dyn Host, &mut Vec<Action>) -> T,
@@ -129,7 +129,8 @@ impl World {
             cluster_ns: self.cluster_clock(at),
         };
         // The first processes store pages, as in a cluster with an older node, unless the seed is even.
-        let knows_tables = self.nodes[at.node].life > 1 || self.options.seed.is_multiple_of(2);
+        let knows_tables =
+            self.nodes[at.node].life > 1 || self.options.seed.is_multiple_of(2) || self.options.shop_every_ms > 0;
         let traffic_bytes = self.checks.coverage.acked * (self.options.payload_bytes + MESSAGE_OVERHEAD_BYTES);
         let process = self.nodes[at.node].process.as_mut().unwrap();
         let worker = &mut process.workers[usize::from(at.shard)];
@@ -139,6 +140,7 @@ impl World {
         let has_just_resumed = time.since(*resumed_at) < UNREAD_FOR;
         let observer = Observer {
             has_just_resumed,
+            shop: &mut self.shop,
             traffic_bytes,
             at,
             now: clock.now,
@@ -165,9 +167,11 @@ impl World {
     }
 
     fn carry_out_for_group(&mut self, at: WorkerId, action: Action) {
-        let driver = &mut self.worker_mut(at).groups;
+        let of_shop = (self.options.shop_every_ms > 0).then(|| (at, self.nodes[at.node].life));
+        let driver = &mut self.nodes[at.node].process.as_mut().unwrap().workers[usize::from(at.shard)].groups;
         match action {
             Action::Respond(call, frame) | Action::Heartbeat(call, frame) => {
+                self.shop.workers.heard.extend(of_shop.map(|to| (to, call, Some(frame.clone()))));
                 driver
                     .calls
                     .get(&call)
@@ -176,6 +180,7 @@ impl World {
                     .for_each(|id| self.pass_to_member(at, id, Some(frame.clone())));
             }
             Action::End(call, refusal) => {
+                self.shop.workers.heard.extend(of_shop.map(|to| (to, call, None)));
                 driver.calls.remove(&call).into_iter().for_each(|id| self.pass_to_member(at, id, None));
                 refusal.into_iter().for_each(|refusal| self.say(|| format!("{at} ends a call: {refusal}")));
             }

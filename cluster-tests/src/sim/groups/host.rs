@@ -1,7 +1,7 @@
 //! Answers the questions of a coordinator about its simulated node. All nodes have the same version, and none has a data
 //! directory.
 
-use broky_group::{Clock, Demands, Group, GroupName, Host, Options, Patterns, ShardView, Step};
+use broky_group::{Clock, Demands, Group, GroupName, Host, Options, Patterns, ShardView, Step, Support};
 use broky_node::group_host::{MappedShard, NodePatterns};
 
 use super::observer::Observer;
@@ -33,6 +33,10 @@ impl Host for SimHost<'_> {
 
     fn knows_tables(&self) -> bool {
         self.knows_tables
+    }
+
+    fn knows_jobs(&self) -> Support {
+        if self.knows_tables { Support::All } else { Support::Partial }
     }
 
     fn lost_groups(&self) -> Vec<GroupName> {

@@ -257,6 +257,8 @@ impl World {
                 _ if self.nemesis.is_calm => Decision::Ack,
                 0..30 => Decision::Nack(Duration::ZERO),
                 30..50 => Decision::Nack(rng.around(Duration::from_millis(300))),
+                // Only the shop has rules for dead letters that stay.
+                50..60 if this.join.options["dead_letter_key"].is_empty() => Decision::Nack(Duration::ZERO),
                 50..60 => Decision::DeadLetter,
                 60..80 => {
                     this.membership.extend(delivery);

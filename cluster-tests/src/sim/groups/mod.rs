@@ -139,6 +139,12 @@ impl World {
         let memory_bytes = Budget::SHARD_BYTES_MIN * usize::from(self.shards());
         let real =
             Settings::new(memory_bytes, Budget::SHARD_BYTES_MIN, Duration::from_millis(self.options.group_idle_ms));
+        if self.options.shop_every_ms > 0 {
+            return Settings {
+                request_bytes_max: self.groups.rng.pick(&[1, real.request_bytes_max]).unwrap(),
+                ..Settings::new(memory_bytes, Budget::SHARD_BYTES_MIN, Duration::from_secs(86_400))
+            };
+        }
         Settings {
             backlog_bytes_max: real.backlog_bytes_max.min(limit(self.options.backlog_messages * message_bytes)),
             unsaved_messages_max: real.unsaved_messages_max.min(limit(self.options.unsaved_max)),
@@ -151,6 +157,6 @@ impl World {
 }
 
 /// The permissions of members and operators.
-fn all_rights() -> Rights {
+pub(super) fn all_rights() -> Rights {
     Rights { subscribe: vec!["*".to_owned()], push: vec!["*".to_owned()] }
 }

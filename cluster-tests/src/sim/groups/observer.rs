@@ -9,6 +9,7 @@ use broky_ring::map::ClusterMap;
 
 use super::Spec;
 use crate::sim::checks::{Broken, Checks, Stored, View};
+use crate::sim::shop::Shop;
 use crate::sim::trace::Trace;
 use crate::sim::worker::WorkerId;
 
@@ -26,6 +27,7 @@ pub(super) struct Observer<'a> {
     pub(super) traffic_bytes: u64,
     pub(super) views: &'a mut BTreeMap<usize, View>,
     pub(super) checks: &'a mut Checks,
+    pub(super) shop: &'a mut Shop,
     pub(super) specs: &'a mut [Spec],
     /// The newest map of the control plane.
     pub(super) map: &'a ClusterMap,
@@ -36,7 +38,6 @@ pub(super) struct Observer<'a> {
 
 impl Observer<'_> {
     pub(super) fn observe(&mut self, name: &GroupName, step: Step<'_>, group: &Group) {
-        let number = self.specs.iter().position(|spec| spec.name == *name).unwrap();
         if !matches!(
             step,
             Step::DeadLetterPushed(_)
@@ -48,6 +49,12 @@ impl Observer<'_> {
         ) {
             self.trace.say(self.time, || format!("group {name} at {}: {step:?}", self.at));
         }
+        let Some(number) = self.specs.iter().position(|spec| spec.name == *name) else {
+            if let Step::Gap(vbucket, range) = step {
+                self.shop.jobs.note_gap(vbucket, &range);
+            }
+            return;
+        };
         let sound = self.follow(number, step, group).map_err(|(rule, words)| (rule, format!("group {name}: {words}")));
         if self.broken.is_ok() {
             self.broken = sound;
@@ -80,6 +87,7 @@ impl Observer<'_> {
                 let has_effect = from.epoch == group.epoch() && view.note_work(self.now, from.member, vbucket, offset);
                 match kind {
                     SettleKind::AckTo => unreachable!("the client library settles each message on its own"),
+                    SettleKind::Postpone => unreachable!("only the shop postpones"),
                     SettleKind::Ack if has_effect => {
                         view.settle(vbucket, offset);
                         facts.check_acked(number, from.epoch, (vbucket, offset))?;

@@ -9,7 +9,7 @@ const GROUPS_MAX: usize = 1_024;
 /// Name, type and help text of a metric, and its value.
 type Metric = (&'static str, Kind, &'static str, fn(&GroupReport) -> u64);
 
-const METRICS: [Metric; 16] = [
+const METRICS: [Metric; 18] = [
     (
         "broky_group_members",
         Kind::Gauge,
@@ -37,7 +37,7 @@ const METRICS: [Metric; 16] = [
     (
         "broky_group_dead_letters_total",
         Kind::Counter,
-        "Messages that no member could process. Rising: look at the group's dead letter key.",
+        "Messages that no member could process. Rising: see broky jobs, or the group's dead letter key.",
         |group| group.dead_letters,
     ),
     (
@@ -69,6 +69,18 @@ const METRICS: [Metric; 16] = [
         Kind::Gauge,
         "Messages that wait for the end of a nack's delay. The lag includes them.",
         |group| group.delayed_messages,
+    ),
+    (
+        "broky_group_scheduled_messages",
+        Kind::Gauge,
+        "Messages whose push has a delay that still runs. They are no lag.",
+        |group| group.scheduled_messages,
+    ),
+    (
+        "broky_group_dead_messages",
+        Kind::Gauge,
+        "Dead letters that stay with the group. Above 0: retry or delete them with broky jobs.",
+        |group| group.dead_messages,
     ),
     ("broky_group_backlog_messages", Kind::Gauge, "Unsettled messages, including those that members hold.", |group| {
         group.backlog_messages

@@ -8,13 +8,13 @@ let token = "";
 export class Denied extends Error {}
 
 /** The JSON at a path. When the node refuses the request, the page shows the form for a token. */
-export async function get(path, patienceMs) {
+export async function get(path, patienceMs, method = "GET") {
   const used = token, headers = token ? { authorization: `Bearer ${token}` } : {};
-  const answer = await fetch(path, { headers, signal: AbortSignal.timeout(patienceMs), cache: "no-store" });
+  const answer = await fetch(path, { method, headers, signal: AbortSignal.timeout(patienceMs), cache: "no-store" });
   if (answer.ok) return answer.json();
   const reason = (await answer.text()).trim() || `status ${answer.status}`;
   if (answer.status !== 401 && answer.status !== 403) throw new Error(reason);
-  if (used !== token) return get(path, patienceMs);
+  if (used !== token) return get(path, patienceMs, method);
   $("login").hidden = false;
   throw new Denied(reason);
 }

@@ -3,6 +3,7 @@
 import { SPAN_SECONDS, showChart } from "./chart.js";
 import { $, badIf, fill, fillPairs, fillTable, make } from "./dom.js";
 import { age, byName, bytesOf, count, exact, some } from "./format.js";
+import { jobsLink } from "./jobs.js";
 import { literal, messagesLink } from "./messages.js";
 
 /** A rate is the mean of this many intervals between samples. */
@@ -41,6 +42,7 @@ export function troubles(group) {
 
 const rate = (group, field) => count(samples.get(group.name)?.at(-1)?.[field]);
 const oldest = (group) => group.backlog_messages && group.backlog_max_bytes ? age(group.oldest_seconds) : "–";
+const dead = (group) => group.options.dead_letter_key ? group.dead_letters : group.dead_messages;
 const members = (group) => badIf(!group.members.length && group.lag_messages > 0, group.members.length);
 
 function backlog({ backlog_bytes: used, backlog_max_bytes: max }) {
@@ -60,7 +62,7 @@ export function showGroups({ groups, groups_omitted: omitted, groups_silent: sil
     ["Members", members],
     ["In/s", (group) => rate(group, "arriving")],
     ["Acked/s", (group) => rate(group, "leaving")],
-    ["Dead letters", (group) => badIf(group.dead_letters, exact(group.dead_letters))],
+    ["Dead letters", (group) => badIf(dead(group), exact(dead(group)))],
     ["Lost", (group) => badIf(group.lost_messages, exact(group.lost_messages))],
     ["Backlog", backlog],
   ], groups.toSorted((one, other) => byName(one.name, other.name)), "There are no groups");
@@ -77,9 +79,12 @@ export function showGroup(name, group, { time, groups_silent: silent }) {
   const unknown = silent.length ? `No node reports this group. ${silent.join(", ")} did not answer.` : "No group has this name.";
   fill($("group-problems"), ...(group ? troubles(group) : [unknown]).map((text) => make("li", { class: "bad" }, text)));
   if (!group) return;
+  const jobs = (state, number) => make("a", { href: jobsLink(name, state) }, exact(number));
   fillPairs($("group-figures"), [
-    ["Waiting", exact(group.lag_messages)], ["Held by members", exact(group.outstanding_messages)],
-    ["Delayed by a nack", exact(group.delayed_messages)], ["Oldest job", oldest(group)], ["Members", members(group)],
+    ["Waiting", jobs("waiting", group.lag_messages)], ["Held by members", jobs("running", group.outstanding_messages)],
+    ["Delayed by a nack", jobs("delayed", group.delayed_messages)],
+    ["Scheduled", jobs("delayed", group.scheduled_messages)],
+    ["Dead", jobs("dead", group.dead_messages)], ["Oldest job", oldest(group)], ["Members", members(group)],
     ["Backlog", backlog(group)],
   ]);
   const line = (label, field) =>
@@ -108,7 +113,7 @@ function showCounters(group) {
   ]);
 }
 
-function showDefinition({ patterns, key_partitions: partitions, options }) {
+function showDefinition({ name, patterns, key_partitions: partitions, options }) {
   const links = patterns.map((pattern) => make("a", { href: messagesLink(pattern) }, pattern));
   const more = patterns.length < PATTERNS_SHOWN ? [] : [`(the first ${PATTERNS_SHOWN})`];
   const pairs = Object.entries(options).map(([option, value]) => [option, value || "–"]);
@@ -116,7 +121,6 @@ function showDefinition({ patterns, key_partitions: partitions, options }) {
     ["patterns", make("span", { class: "links" }, ...links, ...more)], ["key_partitions", partitions || "all"], ...pairs,
   ]);
   const key = options.dead_letter_key;
-  const letters = key ? make("a", { href: messagesLink(literal(key)), id: "dead-letters" }, "Look at the dead letters")
-    : make("span", { class: "faint" }, "This group has no dead letter key.");
-  fill($("group-letters"), letters);
+  const href = key ? messagesLink(literal(key)) : jobsLink(name, "dead");
+  fill($("group-letters"), make("a", { href, id: "dead-letters" }, "Look at the dead letters"));
 }

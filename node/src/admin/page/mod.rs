@@ -18,7 +18,7 @@ struct File {
 }
 
 /// The path of each file, and the file.
-const FILES: [(&str, File); 11] = [
+const FILES: [(&str, File); 12] = [
     ("/", File { kind: "text/html; charset=utf-8", text: include_str!("page.html") }),
     ("/page.css", File { kind: "text/css; charset=utf-8", text: include_str!("page.css") }),
     ("/page.js", script(include_str!("page.js"))),
@@ -29,6 +29,7 @@ const FILES: [(&str, File); 11] = [
     ("/events.js", script(include_str!("events.js"))),
     ("/format.js", script(include_str!("format.js"))),
     ("/groups.js", script(include_str!("groups.js"))),
+    ("/jobs.js", script(include_str!("jobs.js"))),
     ("/messages.js", script(include_str!("messages.js"))),
 ];
 

@@ -1,5 +1,6 @@
 // Fetches /overview each second, and shows the view that the URL's fragment names:
 // `#/` for the cluster, `#/groups/NAME` for one group, `#/messages?pattern=P&from=F` for messages.
+// `#/jobs?group=NAME&state=S&from=ID` shows a page of jobs.
 
 import { Denied, get, onLogin } from "./api.js";
 import { showCluster } from "./cluster.js";
@@ -7,6 +8,7 @@ import { $, fill } from "./dom.js";
 import { showEvents } from "./events.js";
 import { age, byName, some } from "./format.js";
 import { sampleGroups, showGroup, showGroups, troubles } from "./groups.js";
+import { showJobs } from "./jobs.js";
 import { showMessages } from "./messages.js";
 
 const EVERY_MS = 1000, PATIENCE_MS = 2500;
@@ -21,6 +23,7 @@ function route() {
   const [, path, query] = location.hash.match(/^#?([^?]*)\??(.*)$/s);
   // Names of groups have no characters that need an encoding.
   if (path.startsWith("/groups/")) return { view: "group", name: path.slice("/groups/".length) };
+  if (path === "/jobs") return { view: "jobs", query: new URLSearchParams(query) };
   return path === "/messages" ? { view: "messages", query: new URLSearchParams(query) } : { view: "cluster" };
 }
 
@@ -64,10 +67,11 @@ function show() {
 
 function navigate() {
   const { view, query } = route();
-  for (const other of ["cluster", "group", "messages"]) $(`${other}-view`).hidden = other !== view;
+  for (const other of ["cluster", "group", "jobs", "messages"]) $(`${other}-view`).hidden = other !== view;
   for (const link of document.querySelectorAll("nav a")) link.setAttribute("aria-current", link.dataset.view === view);
   scrollTo(0, 0);
   if (view === "messages") showMessages(query);
+  if (view === "jobs") showJobs(query);
   show();
 }
 

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use broky_group::{Deletion, GroupName, GroupReport, Starts, vbucket_of};
+use broky_group::{Deletion, First, GroupName, GroupReport, Starts, vbucket_of};
 use broky_proto::error::Refusal;
 use broky_proto::id::Offset;
-use broky_proto::v1::{ConsumeResponse, GroupChange};
+use broky_proto::v1::ConsumeResponse;
 use broky_ring::map::Node;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -43,11 +43,11 @@ impl Admin {
         Groups { groups, silent }
     }
 
-    /// Creates, updates or moves a group, at the node that coordinates it. Returns the coordinator's response.
-    pub(crate) async fn change_group(&self, change: GroupChange) -> Result<ConsumeResponse, Refusal> {
+    /// Passes a change or a request for jobs to the node that coordinates its group. Returns the coordinator's response.
+    pub(crate) async fn ask_group(&self, request: First) -> Result<ConsumeResponse, Refusal> {
         let (answer, answered) = oneshot::channel();
         if let Some(inbox) = self.inboxes.get().and_then(|inboxes| inboxes.first()) {
-            let _ = inbox.send(ToWorker::ChangeGroup { change: Box::new(change), answer });
+            let _ = inbox.send(ToWorker::AskGroup { request: Box::new(request), answer });
         } else {
             return Err(Refusal::new(broky_proto::v1::ErrorCode::NotReady, "this node is in no cluster yet"));
         }

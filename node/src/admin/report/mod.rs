@@ -10,13 +10,14 @@ mod groups;
 mod history;
 mod lag;
 pub(crate) mod messages;
+mod responders;
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use broky_group::{GroupName, Round};
-use broky_proto::id::{Token, VBucketId};
+use broky_proto::id::{Member, Token, VBucketId};
 use bytes::Bytes;
 pub(crate) use history::{History, keep_history};
 use serde::de::DeserializeOwned;
@@ -28,7 +29,7 @@ use self::messages::Wanted;
 use super::Admin;
 use super::json::{Explained, Log, NodeAnswer, NodeOverview, OnNode, Overview, Replica, Storage, Subscribers};
 use crate::topology::leaders;
-use crate::worker::{HeldLog, Lag, ReaderReport, ToWorker, WorkerStats};
+use crate::worker::{HeldLog, Lag, ReaderReport, Sought, ToWorker, WorkerStats};
 
 /// A request to one node. Each variant asks for a report about that node, except `DeleteGroup` and `Round`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
@@ -53,6 +54,8 @@ pub(crate) enum Question {
     Key { key: Vec<u8>, key_partition: Vec<u8> },
     /// The newest messages of a pattern, in the vbuckets that the node leads.
     Messages(Wanted),
+    /// For how long a request has had no responder. The list has all processes that get this question.
+    Responders(Sought, Vec<Member>),
 }
 
 /// One node's answer to [`Question::Key`].
@@ -112,6 +115,7 @@ impl Admin {
             Question::Groups => encode(&self.own_groups(false).await?),
             Question::DeleteGroup(name) => encode(&self.delete_own_group(GroupName::new(&name).ok()?).await),
             Question::Round(round) => encode(&self.answer_round(round).await?),
+            Question::Responders(sought, asked) => encode(&self.time_without_responder(sought, &asked).await?),
             Question::Starts => encode(&self.own_starts().await?),
             Question::Logs => encode(&self.own_logs().await?),
             Question::Messages(wanted) => encode(&self.own_messages(wanted).await?),

@@ -4,6 +4,7 @@
 //! node scans a pushed batch in the buffer where the batch arrived. A delivery sends the bytes of the block without a
 //! copy.
 
+mod ask;
 mod body;
 mod consume;
 mod heartbeats;

@@ -11,6 +11,7 @@ use broky_proto::HEARTBEATS_HEADER;
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::Either;
 
+use super::ask::{responders, upgraded};
 use super::body::ServerBody;
 use super::consume::Consume;
 use super::heartbeats::Coverage;
@@ -64,6 +65,12 @@ impl ClientService {
                     let _waiting = covered.map(|covered| covered.pushes.clone());
                     push(session, request).await.map_or_else(refuse, respond)
                 });
+            }
+            "/broky.v1.Broker/Upgraded" => {
+                return Box::pin(async { upgraded(session, request).await.map_or_else(refuse, respond) });
+            }
+            "/broky.v1.Broker/Responders" => {
+                return Box::pin(async { responders(session, request).await.map_or_else(refuse, respond) });
             }
             "/broky.v1.Broker/PushStream" => {
                 let covered = covered.as_ref().map(Rc::downgrade).unwrap_or_default();

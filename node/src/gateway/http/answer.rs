@@ -76,6 +76,8 @@ impl Body for HttpBody {
 pub(super) struct Failure {
     pub(super) status: StatusCode,
     pub(super) code: &'static str,
+    /// A stable name that is more exact than the code.
+    pub(super) cause: Option<&'static str>,
     pub(super) reason: String,
     /// Whether the same request can succeed later, or at another node.
     pub(super) retry: bool,
@@ -86,7 +88,7 @@ pub(super) struct Failure {
 impl Failure {
     pub(super) fn new(code: ErrorCode, reason: impl Into<String>) -> Self {
         let (status, retry) = (status_of(code), code.is_retryable());
-        Self { status, code: code.name(), reason: reason.into(), retry, allowed: None }
+        Self { status, code: code.name(), cause: None, reason: reason.into(), retry, allowed: None }
     }
 
     pub(super) fn malformed(reason: impl Into<String>) -> Self {
@@ -105,6 +107,9 @@ impl Failure {
     /// Adds the fields of the failure to an open object.
     pub(super) fn describe(&self, json: &mut Json) {
         json.field("code", self.code).field("reason", &self.reason).field("retry", &self.retry);
+        if let Some(cause) = self.cause {
+            json.field("cause", cause);
+        }
     }
 
     pub(super) fn into_response(self) -> Response<HttpBody> {

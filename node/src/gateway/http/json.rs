@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use broky_proto::v1::Message;
+use broky_proto::v1::{Gap, Message};
 use bytes::Bytes;
 use serde::Serialize;
 
@@ -63,6 +63,12 @@ impl Json {
         if message.ttl_ms > 0 {
             self.field("ttl_ms", &message.ttl_ms);
         }
+        if message.priority > 0 {
+            self.field("priority", &message.priority);
+        }
+        if message.announce_expiry {
+            self.field("announce_expiry", &true);
+        }
         let (mut texts, mut others) = (BTreeMap::new(), BTreeMap::new());
         for (name, value) in &message.headers {
             match str::from_utf8(value) {
@@ -79,6 +85,12 @@ impl Json {
         self.name("payload", if is_text { "" } else { "_base64" });
         self.raw("\"");
         self.unwritten = Some(Payload { rest: message.payload, is_text, suffix });
+    }
+
+    /// Adds the field `gaps` to the open object.
+    pub(super) fn gaps(&mut self, gaps: &[Gap]) -> &mut Self {
+        let gap = |it: &Gap| serde_json::json!({ "vbucket": it.vbucket, "from": it.from.to_string(), "to": it.to.to_string() });
+        self.field("gaps", &gaps.iter().map(gap).collect::<Vec<_>>())
     }
 
     /// Converts more of the last payload. Returns whether the chunk has room for the next object.

@@ -1,4 +1,4 @@
-//! Reads messages from JSON lines.
+//! Reads messages from JSON lines, or from a JSON array. It accepts each form in which broky prints a message.
 
 use std::collections::BTreeMap;
 
@@ -11,6 +11,7 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
+use svix_ksuid::{Ksuid, KsuidLike as _};
 
 /// One message. An unknown field is an error, because a misspelt field would silently lose its content.
 #[derive(Deserialize)]
@@ -18,6 +19,7 @@ use serde_json::value::RawValue;
 struct Line<'a> {
     key: Option<String>,
     key_base64: Option<String>,
+    #[serde(alias = "key_partition")]
     partition: Option<String>,
     partition_base64: Option<String>,
     #[serde(borrow)]
@@ -27,6 +29,22 @@ struct Line<'a> {
     headers_base64: Option<BTreeMap<String, String>>,
     retain: Option<bool>,
     ttl_ms: Option<u32>,
+    delay_ms: Option<u64>,
+    due_ms: Option<u64>,
+    priority: Option<u32>,
+    /// A number, or its digits as a string.
+    #[serde(borrow)]
+    if_offset: Option<&'a RawValue>,
+    if_absent: Option<bool>,
+    announce_expiry: Option<bool>,
+    uid: Option<String>,
+    /// Tools that read numbers as floats change `ts_producer`, so `ts_producer_text` wins.
+    #[serde(borrow)]
+    ts_producer: Option<&'a RawValue>,
+    #[serde(borrow)]
+    ts_producer_text: Option<&'a RawValue>,
+    /// The fields whose text is base64, as `broky sub` lists them.
+    base64: Option<Vec<String>>,
     // A delivered message has these fields too, and can be pushed as it is.
     #[serde(rename = "type")]
     _type: Option<IgnoredAny>,
@@ -36,6 +54,28 @@ struct Line<'a> {
     _offset: Option<IgnoredAny>,
     #[serde(rename = "time_ms")]
     _time_ms: Option<IgnoredAny>,
+    #[serde(rename = "crc32")]
+    _crc32: Option<IgnoredAny>,
+    #[serde(rename = "epoch")]
+    _epoch: Option<IgnoredAny>,
+    #[serde(rename = "ts_broker")]
+    _ts_broker: Option<IgnoredAny>,
+    #[serde(rename = "ts_broker_text")]
+    _ts_broker_text: Option<IgnoredAny>,
+    #[serde(rename = "attempt")]
+    _attempt: Option<IgnoredAny>,
+    #[serde(rename = "id")]
+    _id: Option<IgnoredAny>,
+    #[serde(rename = "state")]
+    _state: Option<IgnoredAny>,
+    #[serde(rename = "error")]
+    _error: Option<IgnoredAny>,
+    #[serde(rename = "member")]
+    _member: Option<IgnoredAny>,
+    #[serde(rename = "due_in_ms")]
+    _due_in_ms: Option<IgnoredAny>,
+    #[serde(rename = "receipt")]
+    _receipt: Option<IgnoredAny>,
 }
 
 /// The messages of a body. The error names the first invalid line.
@@ -45,7 +85,15 @@ pub(super) fn messages(body: &[u8]) -> Result<Vec<Message>, Refusal> {
         return Err(malformed("the body is UTF-16 or UTF-32: save it as UTF-8".to_owned()));
     }
     let mut messages = Vec::new();
-    for (line, number) in body.split(|byte| *byte == b'\n').zip(1..) {
+    let whole = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body).trim_ascii();
+    let (noun, texts): (_, Box<dyn Iterator<Item = &[u8]>>) = if whole.starts_with(b"[") {
+        let elements: Vec<&RawValue> =
+            serde_json::from_slice(whole).map_err(|error| malformed(format!("the body is no JSON array: {error}")))?;
+        ("element", Box::new(elements.into_iter().map(|raw| raw.get().as_bytes())))
+    } else {
+        ("line", Box::new(body.split(|byte| *byte == b'\n')))
+    };
+    for (line, number) in texts.zip(1..) {
         // A body that joins several files can have a byte order mark before any line.
         let line = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(line).trim_ascii();
         if line.is_empty() {
@@ -55,15 +103,19 @@ pub(super) fn messages(body: &[u8]) -> Result<Vec<Message>, Refusal> {
             let reason = format!("the body has more than {BATCH_MESSAGES_MAX} messages");
             return Err(Refusal::new(ErrorCode::BatchTooLarge, reason));
         }
-        messages.push(message(line).map_err(|reason| malformed(format!("line {number}: {reason}")))?);
+        messages.push(message_of_json(line).map_err(|reason| malformed(format!("{noun} {number}: {reason}")))?);
     }
-    if messages.is_empty() {
+    if messages.is_empty() && !whole.starts_with(b"[") {
         return Err(malformed("the body has no message".to_owned()));
     }
     Ok(messages)
 }
 
-fn message(line: &[u8]) -> Result<Message, String> {
+/// Reads one message from a JSON object.
+///
+/// # Errors
+/// A text for people.
+pub fn message_of_json(line: &[u8]) -> Result<Message, String> {
     let line = str::from_utf8(line).map_err(|_| "the line is not UTF-8")?;
     if !line.starts_with('{') {
         return Err("each line must be one JSON object".to_owned());
@@ -75,15 +127,40 @@ fn message(line: &[u8]) -> Result<Message, String> {
     });
     let texts = line.headers.into_iter().flatten().map(|(name, value)| Ok((name, value.into())));
     let others = line.headers_base64.into_iter().flatten().map(|(name, value)| Ok((name, decode("headers", &value)?)));
-    Ok(Message {
+    let uid = line.uid.map(|text| text.parse::<Ksuid>().map_err(|_| "`uid` is no KSUID")).transpose()?;
+    let mut message = Message {
         key: either("key", line.key, line.key_base64)?.ok_or("the field `key` is missing")?,
         key_partition: either("partition", line.partition, line.partition_base64)?.unwrap_or_default(),
         payload: either("payload", payload.transpose()?, line.payload_base64)?.unwrap_or_default(),
         headers: texts.chain(others).collect::<Result<_, String>>()?,
         retain: line.retain.unwrap_or_default(),
         ttl_ms: line.ttl_ms.unwrap_or_default(),
+        delay_ms: line.delay_ms.unwrap_or_default(),
+        due_ms: line.due_ms.unwrap_or_default(),
+        priority: line.priority.unwrap_or_default(),
+        if_offset: number("if_offset", line.if_offset)?,
+        if_absent: line.if_absent.unwrap_or_default(),
+        announce_expiry: line.announce_expiry.unwrap_or_default(),
+        uid: uid.map(|uid| Bytes::copy_from_slice(uid.bytes())).unwrap_or_default(),
+        ts_producer: number("ts_producer", line.ts_producer_text.or(line.ts_producer))?.unwrap_or_default(),
         ..Message::default()
-    })
+    };
+    for name in line.base64.iter().flatten() {
+        let field = match name.as_str() {
+            "key" => Some(&mut message.key),
+            "key_partition" => Some(&mut message.key_partition),
+            "payload" => Some(&mut message.payload),
+            other => other.strip_prefix("headers.").and_then(|header| message.headers.get_mut(header)),
+        };
+        let field = field.ok_or_else(|| format!("`base64` lists {name:?}, which is no field of the message"))?;
+        *field = decode(name, &String::from_utf8_lossy(field))?;
+    }
+    Ok(message)
+}
+
+fn number<T: std::str::FromStr>(name: &str, raw: Option<&RawValue>) -> Result<Option<T>, String> {
+    raw.map(|raw| raw.get().trim_matches('"').parse().map_err(|_| format!("`{name}` must be a whole number")))
+        .transpose()
 }
 
 /// The bytes of a field that can be text or base64.

@@ -11,6 +11,7 @@ mod answer;
 mod deliveries;
 mod events;
 mod http1;
+pub(crate) mod jobs;
 mod json;
 mod lines;
 mod pages;
@@ -32,6 +33,8 @@ use percent_encoding::percent_decode_str;
 use self::answer::Failure;
 pub(crate) use self::answer::HttpBody;
 pub(super) use self::http1::serve;
+use self::jobs::Verb;
+pub use self::lines::message_of_json;
 pub(crate) use self::pages::WebPages;
 pub use self::pages::{Origin, OriginError};
 use self::query::Query;
@@ -47,7 +50,9 @@ enum Route {
     PushLines,
     Subscribe,
     Values,
+    Value(Bytes),
     Request(Bytes),
+    Jobs(String, Verb),
 }
 
 /// Answers one request.
@@ -103,6 +108,8 @@ async fn call(
         Route::PushLines => push::push_lines(session, query, &head.headers, body).await,
         Route::Values => values::values(&session, query, &head.headers).await,
         Route::Request(key) => request::request(session, key, query, &head.headers, body).await,
+        Route::Value(key) => values::value(&session, key, query, &head.headers).await,
+        Route::Jobs(group, verb) => jobs::serve(session, group, verb, query, body).await,
         Route::Subscribe => unreachable!("a subscription was answered"),
     }
 }
@@ -115,7 +122,10 @@ fn credentials(route: &Route, headers: &HeaderMap, query: &mut Query) -> Result<
             let value = HeaderValue::from_bytes(&[b"Bearer ", &token[..]].concat());
             Some(value.map_err(|_| Failure::malformed("the token has a control character"))?)
         }
-        (Some(_), Route::Push(_) | Route::PushLines | Route::Values | Route::Request(_)) => {
+        (
+            Some(_),
+            Route::Push(_) | Route::PushLines | Route::Values | Route::Value(_) | Route::Request(_) | Route::Jobs(..),
+        ) => {
             let reason = "only /v1/subscribe takes a token in the query: send the header `Authorization: Bearer TOKEN`";
             return Err(Failure::malformed(reason));
         }
@@ -134,6 +144,13 @@ impl Route {
             ("push" | "request", Some("")) | ("request", None) => Err(Failure::malformed("the path names no key")),
             ("push", Some(rest)) => Ok(Self::Push(key(rest))),
             ("request", Some(rest)) => Ok(Self::Request(key(rest))),
+            ("values", Some(rest)) if !rest.is_empty() => Ok(Self::Value(key(rest))),
+            ("groups", Some(rest)) => rest
+                .split_once('/')
+                .and_then(|(name, verb)| {
+                    Some(Self::Jobs(percent_decode_str(name).decode_utf8_lossy().into_owned(), Verb::of(verb)?))
+                })
+                .ok_or_else(|| not_found(path)),
             _ => Err(not_found(path)),
         }
     }
@@ -141,7 +158,8 @@ impl Route {
     fn method(&self) -> Method {
         match self {
             Self::Push(_) | Self::PushLines | Self::Request(_) => Method::POST,
-            Self::Subscribe | Self::Values => Method::GET,
+            Self::Subscribe | Self::Values | Self::Value(_) => Method::GET,
+            Self::Jobs(_, verb) => verb.method(),
         }
     }
 }
@@ -151,7 +169,8 @@ fn not_found(path: &str) -> Failure {
         let failure = Failure::new(ErrorCode::ProtocolViolation, "gRPC needs HTTP/2");
         return failure.with_status(StatusCode::HTTP_VERSION_NOT_SUPPORTED);
     }
-    let reason = "this port serves gRPC, /v1/push, /v1/push/KEY, /v1/subscribe, /v1/values and /v1/request/KEY; \
+    let reason = "this port serves gRPC, /v1/push, /v1/push/KEY, /v1/subscribe, /v1/values, /v1/values/KEY, /v1/request/KEY, \
+                  and /v1/groups/NAME/ with take, ack, nack, postpone, dead-letter, extend, jobs, jobs/retry or jobs/delete; \
                   metrics and status are on the admin port";
     Failure::new(ErrorCode::Unimplemented, reason).with_status(StatusCode::NOT_FOUND)
 }

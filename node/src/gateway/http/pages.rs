@@ -109,6 +109,8 @@ impl WebPages {
             headers.insert(header::ACCESS_CONTROL_ALLOW_CREDENTIALS, HeaderValue::from_static("true"));
         }
         headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+        headers
+            .insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("etag, traceparent, tracestate"));
         headers.insert(header::VARY, HeaderValue::from_static("origin"));
     }
 
@@ -121,7 +123,8 @@ impl WebPages {
 pub(super) fn preflight() -> Response<HttpBody> {
     let mut response = Response::new(HttpBody::Whole(Bytes::new()));
     *response.status_mut() = StatusCode::NO_CONTENT;
-    let allowed = "authorization, cache-control, content-type, idempotency-key, last-event-id";
+    let allowed = "authorization, cache-control, content-type, idempotency-key, if-match, if-none-match, last-event-id, \
+                   traceparent, tracestate";
     response.headers_mut().extend([
         (header::ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("GET, POST")),
         (header::ACCESS_CONTROL_ALLOW_HEADERS, HeaderValue::from_static(allowed)),

@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 
 use broky_net::tls::sha256;
-use broky_proto::error::Refusal;
+use broky_proto::error::{CONDITION_FAILED, Refusal};
+use broky_proto::limits::BATCH_BYTES_MAX;
+use broky_proto::request::TRACE_HEADERS;
 use broky_proto::v1::{ErrorCode, Message, Outcome, OutcomeKind, PushRequest, PushResponse};
 use bytes::Bytes;
 use futures_util::stream;
-use http::{HeaderMap, HeaderValue, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use prost::Message as _;
 
 use super::answer::{Failure, HttpBody, JSON, JSON_LINES, status_of};
@@ -15,7 +17,11 @@ use super::json::Json;
 use super::lines;
 use super::query::Query;
 use super::read::{RequestBody, check_encoding, read_body};
+use super::values::etag;
 use crate::worker::Session;
+
+/// A longer header of a trace context is dropped, as the W3C allows.
+const TRACE_BYTES_MAX: usize = 512;
 
 /// How the node recognises a repeated request.
 pub(super) enum Repeats {
@@ -36,16 +42,32 @@ pub(super) async fn push_one(
     body: RequestBody,
 ) -> Result<Response<HttpBody>, Failure> {
     let (retain, ttl_ms) = (query.switch("retain")?, query.number("ttl_ms")?.unwrap_or_default());
-    let message = Message { retain, ttl_ms, ..envelope(key, &mut query)? };
+    let mut message = Message {
+        retain,
+        ttl_ms,
+        delay_ms: query.number("delay_ms")?.unwrap_or_default(),
+        due_ms: query.number("due_ms")?.unwrap_or_default(),
+        if_offset: query.number("if_offset")?,
+        if_absent: query.switch("if_absent")?,
+        announce_expiry: query.switch("announce_expiry")?,
+        ..envelope(key, &mut query)?
+    };
+    add_conditions(&mut message, headers)?;
     let repeats = Repeats::of(&mut query, headers)?;
-    query.finish("partition, retain, ttl_ms, header, producer and sequence")?;
+    query.finish(
+        "partition, retain, ttl_ms, delay_ms, due_ms, priority, if_offset, if_absent, announce_expiry, header, \
+         producer and sequence",
+    )?;
     check_encoding(headers)?;
     let messages = move |payload| Ok(vec![Message { payload, ..message }]);
-    let mut outcomes = Outcomes::new(push(&session, (body, ErrorCode::MessageTooLarge), messages, repeats).await?);
-    Ok(HttpBody::Whole(outcomes.next().unwrap_or_default()).respond(outcomes.status(), JSON))
+    let mut outcomes =
+        Outcomes::new(push(&session, headers, (body, ErrorCode::MessageTooLarge), messages, repeats).await?);
+    let mut response = HttpBody::Whole(outcomes.next().unwrap_or_default()).respond(outcomes.status(), JSON);
+    response.headers_mut().extend(outcomes.response.positions.first().filter(|_| retain).map(|it| etag(it.offset)));
+    Ok(response)
 }
 
-/// Pushes each line of the body as a message.
+/// Pushes each line of the body as a message, or each element of an array.
 pub(super) async fn push_lines(
     session: Session,
     mut query: Query,
@@ -54,14 +76,17 @@ pub(super) async fn push_lines(
 ) -> Result<Response<HttpBody>, Failure> {
     let repeats = Repeats::of(&mut query, headers)?;
     query.finish("producer and sequence")?;
+    if headers.contains_key(header::IF_MATCH) || headers.contains_key(header::IF_NONE_MATCH) {
+        return Err(Failure::malformed("give `if_offset` or `if_absent` in each message, and no conditional header"));
+    }
     check_encoding(headers)?;
     let messages = |body: Bytes| lines::messages(&body);
-    let outcomes = Outcomes::new(push(&session, (body, ErrorCode::BatchTooLarge), messages, repeats).await?);
+    let outcomes = Outcomes::new(push(&session, headers, (body, ErrorCode::BatchTooLarge), messages, repeats).await?);
     let status = outcomes.status();
     Ok(HttpBody::chunks(stream::iter(outcomes.map(Ok))).respond(status, JSON_LINES))
 }
 
-/// A message without a payload, from the parameters `partition` and `header`.
+/// A message without a payload, from the parameters `partition`, `priority` and `header`.
 pub(super) fn envelope(key: Bytes, query: &mut Query) -> Result<Message, Failure> {
     let header = |pair: Bytes| {
         let at = pair.iter().position(|byte| *byte == b'=')?;
@@ -69,22 +94,81 @@ pub(super) fn envelope(key: Bytes, query: &mut Query) -> Result<Message, Failure
     };
     let headers = query.all("header").into_iter().map(header).collect::<Option<_>>();
     let headers = headers.ok_or_else(|| Failure::malformed("header must be NAME=VALUE, with a name in UTF-8"))?;
-    Ok(Message { key, key_partition: query.one("partition")?.unwrap_or_default(), headers, ..Message::default() })
+    let priority = query.number("priority")?.unwrap_or_default();
+    Ok(Message {
+        key,
+        priority,
+        key_partition: query.one("partition")?.unwrap_or_default(),
+        headers,
+        ..Message::default()
+    })
+}
+
+/// Applies the headers `If-Match` and `If-None-Match`. A form that a message cannot express is an error.
+fn add_conditions(message: &mut Message, headers: &HeaderMap) -> Result<(), Failure> {
+    for tag in headers.get_all(header::IF_MATCH) {
+        // A proxy that compresses a response marks its tag as weak.
+        let offset = tag.to_str().ok().and_then(|tag| tag.trim_start_matches("W/").trim_matches('"').parse().ok());
+        let offset = offset.filter(|_| message.if_offset.is_none());
+        message.if_offset = Some(offset.ok_or_else(|| {
+            Failure::malformed("If-Match takes one ETag, such as \"17\", and no if_offset beside it")
+        })?);
+    }
+    for tag in headers.get_all(header::IF_NONE_MATCH) {
+        message.if_absent =
+            (tag == "*").then_some(true).ok_or_else(|| Failure::malformed("If-None-Match takes only *"))?;
+    }
+    Ok(())
+}
+
+/// The W3C trace context of a request. Empty without a `traceparent` of the right form.
+fn trace_of(headers: &HeaderMap) -> Vec<(String, Bytes)> {
+    let [parent, _] = TRACE_HEADERS;
+    let is_valid =
+        |it: &HeaderValue| it.as_bytes().split(|byte| *byte == b'-').map(<[u8]>::len).take(4).eq([2, 32, 16, 2]);
+    let joined = |name: &str| headers.get_all(name).iter().map(HeaderValue::as_bytes).collect::<Vec<_>>().join(&b',');
+    let names = TRACE_HEADERS.into_iter().filter(|_| headers.get(parent).is_some_and(is_valid));
+    names
+        .map(|name| (name.to_owned(), Bytes::from(joined(name))))
+        .filter(|(_, value)| (1..=TRACE_BYTES_MAX).contains(&value.len()))
+        .collect()
+}
+
+/// Adds a trace context to the messages that have none. A request that would exceed a limit with it stays as it is.
+fn add_trace(request: &mut PushRequest, trace: &[(String, Bytes)], message_bytes_max: usize) {
+    let Some((parent, _)) = trace.first() else { return };
+    // The length before the message can grow by one byte.
+    let bytes = Message { headers: trace.iter().cloned().collect(), ..Message::default() }.encoded_len() + 1;
+    if request.encoded_len() + request.messages.len() * bytes <= BATCH_BYTES_MAX {
+        let lacking = request
+            .messages
+            .iter_mut()
+            .filter(|it| !it.headers.contains_key(parent) && it.encoded_len() + bytes <= message_bytes_max);
+        lacking.for_each(|message| message.headers.extend(trace.iter().cloned()));
+    }
 }
 
 /// Reads a body and pushes its `messages`. The error code is for a body over the limit.
 pub(super) async fn push(
     session: &Session,
+    headers: &HeaderMap,
     (body, too_large): (RequestBody, ErrorCode),
     messages: impl FnOnce(Bytes) -> Result<Vec<Message>, Refusal> + 'static,
     repeats: Repeats,
 ) -> Result<PushResponse, Refusal> {
     let reader = session.clone();
+    let trace = trace_of(headers);
     // The session polls this future only when the user's rate limit allows a request.
     let request = async move {
         let messages = messages(read_body(&reader, body, too_large).await?)?;
         let (producer_id, sequence) = repeats.numbers(&messages);
-        let request = PushRequest { messages, producer_id, sequence, want_positions: true, ..PushRequest::default() };
+        if messages.iter().any(|message| !message.encode_terms().is_empty()) {
+            reader.check_upgraded().await?;
+        }
+        let mut request =
+            PushRequest { messages, producer_id, sequence, want_positions: true, ..PushRequest::default() };
+        // A retry has another trace, so the producer id must not depend on it.
+        add_trace(&mut request, &trace, reader.topology().borrow().message_bytes_max as usize);
         Ok(Bytes::from(request.encode_to_vec()))
     };
     match session.push_one(Box::pin(stream::once(request))).await? {
@@ -135,6 +219,7 @@ fn producer_of(key: &[u8], messages: &[Message]) -> u64 {
             add(name.as_bytes());
             add(value);
         }
+        Some(message.encode_terms()).filter(|terms| !terms.is_empty()).into_iter().for_each(|terms| add(&terms));
     }
     let [a, b, c, d, e, f, g, h, ..] = sha256(&content);
     u64::from_le_bytes([a, b, c, d, e, f, g, h]).max(1)
@@ -144,6 +229,7 @@ fn producer_of(key: &[u8], messages: &[Message]) -> u64 {
 fn status(outcome: &Outcome) -> StatusCode {
     match outcome.kind() {
         OutcomeKind::Committed => StatusCode::OK,
+        OutcomeKind::Rejected if outcome.cause == CONDITION_FAILED => StatusCode::PRECONDITION_FAILED,
         OutcomeKind::Rejected => status_of(outcome.code()),
         OutcomeKind::Unknown | OutcomeKind::Unspecified => StatusCode::GATEWAY_TIMEOUT,
     }
@@ -182,6 +268,9 @@ impl Outcomes {
             true => json.field("duplicate", &outcome.duplicate),
             false => {
                 json.field("code", outcome.code().name()).field("reason", &outcome.reason);
+                if !outcome.cause.is_empty() {
+                    json.field("cause", &outcome.cause);
+                }
                 json.field("retry", &outcome.retry)
             }
         };

@@ -31,6 +31,11 @@ impl Query {
         if values.is_empty() { Ok(value) } else { Err(Failure::malformed(format!("{name} is given more than once"))) }
     }
 
+    /// Takes a text. Bytes that are not UTF-8 are replaced.
+    pub(super) fn text(&mut self, name: &str) -> Result<Option<String>, Failure> {
+        Ok(self.one(name)?.map(|value| String::from_utf8_lossy(&value).into_owned()))
+    }
+
     /// Takes a whole number.
     pub(super) fn number<T: FromStr>(&mut self, name: &str) -> Result<Option<T>, Failure> {
         let wrong = || Failure::malformed(format!("{name} must be a whole number of {} bits", 8 * size_of::<T>()));

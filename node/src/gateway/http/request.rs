@@ -3,14 +3,14 @@
 //! Each request has an inbox of its own ([`broky_proto::request`]), which is subscribed before the push.
 
 use std::future::poll_fn;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use broky_net::tls::new_token;
 use broky_proto::error::Refusal;
-use broky_proto::request::{CORRELATION_ID, ERROR, INBOX_PREFIX, REPLY_TO};
+use broky_proto::request::{CORRELATION_ID, ERROR, INBOX_PREFIX, REPLY_TO, RESPONDERS_AFTER, TRACE_HEADERS};
 use broky_proto::v1::{self, ErrorCode, OutcomeKind};
 use bytes::Bytes;
-use http::{HeaderMap, Response, StatusCode};
+use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 
 use super::answer::{Failure, HttpBody};
 use super::deliveries::{Deliveries, Item};
@@ -34,9 +34,10 @@ pub(super) async fn request(
     }
     // No responder needs a request after its sender has given up.
     let message = v1::Message { ttl_ms: timeout_ms, ..envelope(key, &mut query)? };
-    query.finish("partition, header and timeout_ms")?;
+    query.finish("partition, priority, header and timeout_ms")?;
     check_encoding(headers)?;
-    let exchange = tokio::time::timeout(Duration::from_millis(timeout_ms.into()), exchange(&session, message, body));
+    let exchange =
+        tokio::time::timeout(Duration::from_millis(timeout_ms.into()), exchange(&session, headers, message, body));
     let late = |_| unanswered(Refusal::new(ErrorCode::TimedOut, format!("no reply within {timeout_ms} ms")));
     let reply = exchange.await.map_err(late)??;
     match reply.headers.get(ERROR) {
@@ -46,28 +47,55 @@ pub(super) async fn request(
         }
         // The copy releases the shard's memory, which a client that does not read would hold.
         None => {
-            Ok(HttpBody::Whole(Bytes::copy_from_slice(&reply.payload))
-                .respond(StatusCode::OK, "application/octet-stream"))
+            let mut response = HttpBody::Whole(Bytes::copy_from_slice(&reply.payload))
+                .respond(StatusCode::OK, "application/octet-stream");
+            let traced =
+                |name| Some((HeaderName::from_static(name), HeaderValue::from_bytes(reply.headers.get(name)?).ok()?));
+            response.headers_mut().extend(TRACE_HEADERS.into_iter().filter_map(traced));
+            Ok(response)
         }
     }
 }
 
-async fn exchange(session: &Session, mut message: v1::Message, body: RequestBody) -> Result<v1::Message, Failure> {
+async fn exchange(
+    session: &Session,
+    headers: &HeaderMap,
+    mut message: v1::Message,
+    body: RequestBody,
+) -> Result<v1::Message, Failure> {
     let random = new_token().map_err(|error| Failure::new(ErrorCode::Unspecified, error.to_string()))?;
     let key = Bytes::from(format!("{INBOX_PREFIX}{random}"));
     let (patterns, key_partitions) = (vec![key.clone()], vec![key.clone()]);
     let open = v1::Open { patterns, key_partitions, name: "HTTP request".to_owned(), ..v1::Open::default() };
     let (mut inbox, _) = Deliveries::open(session, open).await?;
     message.headers.extend([(REPLY_TO.to_owned(), key), (CORRELATION_ID.to_owned(), Bytes::from("1"))]);
+    let asked =
+        v1::RespondersRequest { key: message.key.clone(), key_partition: message.key_partition.clone(), age_ms: 0 };
+    let begun = Instant::now();
     let messages = move |payload| Ok(vec![v1::Message { payload, ..message }]);
-    let response = push(session, (body, ErrorCode::MessageTooLarge), messages, Repeats::Unrecognised).await?;
+    let response = push(session, headers, (body, ErrorCode::MessageTooLarge), messages, Repeats::Unrecognised).await?;
     // A request with an unknown outcome may be stored, so its reply can still come.
     if let Some(outcome) = response.outcomes.iter().find(|outcome| outcome.kind() == OutcomeKind::Rejected) {
         return Err(Failure::new(outcome.code(), &outcome.reason));
     }
-    loop {
-        if let Item::Message(_, reply) = poll_fn(|cx| inbox.poll_item(cx)).await.map_err(unanswered)? {
-            return Ok(reply);
+    let lacks_responders = async {
+        tokio::time::sleep(RESPONDERS_AFTER).await;
+        let age_ms = begun.elapsed().as_millis().try_into().unwrap_or(u32::MAX);
+        session.lacks_responders(v1::RespondersRequest { age_ms, ..asked }).await
+    };
+    let reply = async {
+        loop {
+            if let Item::Message(_, reply) = poll_fn(|cx| inbox.poll_item(cx)).await.map_err(unanswered)? {
+                return Ok(reply);
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        reply = reply => reply,
+        Ok(true) = lacks_responders => {
+            let refusal = Refusal::new(ErrorCode::TimedOut, "no reply, because no subscription or group matches the key");
+            Err(Failure { cause: Some("NO_RESPONDER"), ..unanswered(refusal) })
         }
     }
 }

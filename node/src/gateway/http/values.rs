@@ -1,16 +1,18 @@
-//! `GET /v1/values`: the retained values as a JSON array.
+//! `GET /v1/values`: the retained values as a JSON array. `GET /v1/values/KEY`: the payload of one value.
 
 use std::collections::HashSet;
+use std::future::poll_fn;
 use std::hash::{BuildHasher as _, RandomState};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use broky_proto::error::Refusal;
+use broky_proto::exact_pattern;
 use broky_proto::v1::{self, ErrorCode, start::Start};
 use broky_proto::wire::Part;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
-use http::{HeaderMap, Response, StatusCode};
+use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 
 use super::answer::{Failure, HttpBody, JSON};
 use super::deliveries::{Deliveries, Item, open_of};
@@ -40,6 +42,60 @@ pub(super) async fn values(
     // Until the first chunk is sent, an error can still have its status.
     let first = values.next().await.transpose()?;
     Ok(HttpBody::chunks(stream::iter(first.map(Ok)).chain(values)).respond(StatusCode::OK, JSON))
+}
+
+pub(super) async fn value(
+    session: &Session,
+    key: Bytes,
+    mut query: Query,
+    headers: &HeaderMap,
+) -> Result<Response<HttpBody>, Failure> {
+    let partition = query.one("partition")?.filter(|it| !it.is_empty()).unwrap_or_else(|| key.clone());
+    query.finish("partition")?;
+    let start = Some(v1::Start { start: Some(Start::Latest(v1::Latest { all_keys: true })) });
+    let open = v1::Open {
+        patterns: vec![exact_pattern(&key)],
+        key_partitions: vec![partition],
+        start,
+        name: "HTTP value".to_owned(),
+        ..v1::Open::default()
+    };
+    let (mut deliveries, _) = Deliveries::open(session, open).await?;
+    let mut idle_heartbeats = 0;
+    while idle_heartbeats <= IDLE_HEARTBEATS_MAX {
+        match poll_fn(|cx| deliveries.poll_item(cx)).await? {
+            Item::Message(Part::Retained, value) => {
+                let tag = etag(value.offset);
+                let (status, payload) = match headers.get(header::IF_NONE_MATCH) == Some(&tag.1) {
+                    true => (StatusCode::NOT_MODIFIED, Bytes::new()),
+                    false => (StatusCode::OK, Bytes::copy_from_slice(&value.payload)),
+                };
+                let mut response = HttpBody::Whole(payload).respond(status, "application/octet-stream");
+                response.headers_mut().extend([tag]);
+                return Ok(response);
+            }
+            Item::Rest(rest) if rest.has_latest => {
+                let failure = Failure::new(ErrorCode::Unspecified, "the key has no value in this partition");
+                return Err(Failure { code: "NO_VALUE", ..failure.with_status(StatusCode::NOT_FOUND) });
+            }
+            Item::Rest(rest) => idle_heartbeats += u8::from(rest.heartbeat.is_some()),
+            Item::Gaps(_) | Item::Message(Part::Messages, _) => {}
+        }
+    }
+    Err(unavailable().into())
+}
+
+/// The header that names the offset of a value.
+pub(super) fn etag(offset: u64) -> (HeaderName, HeaderValue) {
+    let Ok(tag) = format!("\"{offset}\"").try_into() else { unreachable!("digits and quotes are a header") };
+    (header::ETAG, tag)
+}
+
+fn unavailable() -> Refusal {
+    Refusal::new(
+        ErrorCode::NotReady,
+        "another node does not send its values: it is unavailable, or has an older version",
+    )
 }
 
 /// The array, in full chunks.
@@ -72,8 +128,7 @@ impl Values {
             Item::Gaps(_) | Item::Message(Part::Messages, _) => {}
         }
         if self.idle_heartbeats > IDLE_HEARTBEATS_MAX {
-            let reason = "another node does not send its values: it is unavailable, or has an older version";
-            return Err(Refusal::new(ErrorCode::NotReady, reason));
+            return Err(unavailable());
         }
         Ok(())
     }

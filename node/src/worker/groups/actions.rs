@@ -65,9 +65,9 @@ impl Driver {
             }
             Action::Push(id, content, request) => self.push(id, content, request),
             Action::AskStarts(id) => drop(spawn_local(self.clone().ask_starts(id))),
-            Action::RequestRound => groups.hub.request_round(),
+            Action::RequestRound => self.0.hub.request_round(),
             Action::CountHeap { bytes } => self.0.act_quickly(|shard, out| shard.set_group_bytes(bytes, out)),
-            Action::SaveDefinition(name) => groups.hub.definitions.note_changed(&name),
+            Action::SaveDefinition(name) => self.0.hub.definitions.note_changed(&name),
             Action::Note(name, note) => self.report_note(name, note),
         }
     }
@@ -101,7 +101,7 @@ impl Driver {
 
     async fn ask_starts(self, id: CallId) {
         let (answer, answered) = oneshot::channel();
-        self.0.groups.hub.send(Errand::Starts(answer));
+        self.0.hub.send(Errand::Starts(answer));
         let starts = answered.await.ok().flatten();
         self.tell(|coordinator, host, out| coordinator.handle_starts(host, id, starts, out));
     }
@@ -126,7 +126,7 @@ impl Driver {
             }
             Note::EndedIdle { jobs } => {
                 tracing::warn!(group = %name, jobs, "a group had no members for --group-idle, and has ended with its backlog");
-                self.0.groups.hub.send(Errand::Ended(name, jobs as u64));
+                self.0.hub.send(Errand::Ended(name, jobs as u64));
             }
         }
     }

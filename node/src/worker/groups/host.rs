@@ -1,7 +1,7 @@
 //! Answers the questions of a coordinator about its node.
 
 use broky_control::ClusterTime;
-use broky_group::{Clock, Demands, GroupName, Host, Options, Patterns, ShardView};
+use broky_group::{Clock, Demands, GroupName, Host, Options, Patterns, ShardView, Support};
 
 use crate::backlogs::Hub;
 use crate::group_host::{MappedShard, NodePatterns};
@@ -34,6 +34,10 @@ impl Host for WorkerHost<'_> {
 
     fn knows_tables(&self) -> bool {
         self.hub.knows_tables()
+    }
+
+    fn knows_jobs(&self) -> Support {
+        self.hub.knows_jobs()
     }
 
     fn lost_groups(&self) -> Vec<GroupName> {

@@ -6,6 +6,7 @@
 //! vbucket ([`route`]).
 
 mod actions;
+mod ask;
 mod call;
 mod host;
 mod route;
@@ -16,7 +17,6 @@ mod tests;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::sync::Arc;
 
 use broky_group::{
     Action, CallId, Coordinator, Deletion, GroupName, GroupReport, Host, NodeRoom, Options, Settings, ShardView as _,
@@ -32,14 +32,14 @@ use self::actions::Call;
 use self::host::WorkerHost;
 use self::sources::Source;
 use super::{Worker, WorkerConfig, now_unix_ns, shutting_down};
-use crate::backlogs::Hub;
+
 use crate::group_host::MappedShard;
 use crate::task::AbortOnDrop;
 
 /// The coordinator of a worker, with its calls and subscriptions.
 pub(super) struct Groups {
     coordinator: RefCell<Coordinator>,
-    hub: Arc<Hub>,
+
     calls: RefCell<BTreeMap<CallId, Call>>,
     sources: RefCell<BTreeMap<SourceId, Source>>,
     /// The queue of the sources to poll, and its other end until [`Driver::run`] takes that.
@@ -65,7 +65,7 @@ impl Groups {
         let (ready, unread) = mpsc::unbounded_channel();
         Self {
             coordinator: RefCell::new(Coordinator::new(settings)),
-            hub: config.hub.clone(),
+
             calls: RefCell::default(),
             sources: RefCell::default(),
             ready,
@@ -161,7 +161,7 @@ impl Driver {
         let Worker { groups, peers, .. } = &*self.0;
         let mut out = groups.spare.take();
         let result = self.look(|shard| {
-            let mut host = WorkerHost { shard, peers, cluster_time: &self.0.cluster_time, hub: &groups.hub };
+            let mut host = WorkerHost { shard, peers, cluster_time: &self.0.cluster_time, hub: &self.0.hub };
             input(&mut groups.coordinator.borrow_mut(), &mut host, &mut out)
         });
         out.drain(..).for_each(|action| self.carry_out(action));

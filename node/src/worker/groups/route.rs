@@ -1,16 +1,14 @@
 //! Passes a `Consume` call to the coordinator of its group: to a worker of this node, or through a link to another node.
 
-use std::time::Duration;
-
-use broky_group::{GroupName, group_name, not_upgraded, vbucket_of};
+use broky_group::{GroupName, vbucket_of};
 use broky_proto::error::Refusal;
-use broky_proto::frame::PREFIX_LEN;
+
 use broky_proto::id::Member;
-use broky_proto::v1::consume_request::Request;
-use broky_proto::v1::{ConsumeRequest, ConsumeResponse, ErrorCode, GroupChange};
+
+use broky_proto::v1::ErrorCode;
 use broky_shard::{ShardConfig, ShardId};
 use bytes::Bytes;
-use prost::Message as _;
+
 use tokio::sync::mpsc;
 use tokio::task::spawn_local;
 
@@ -19,8 +17,6 @@ use super::call::{MemberCall, ResponseReceiver, ResponseSender};
 use crate::worker::ToWorker;
 use crate::worker::peer::{FrameQueue, Method, Outbound, decode_response, encode_request};
 
-/// An operator waits this long for the response to a change. The coordinator gives up earlier.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// When this many bytes wait for the client, this node reads no more from the coordinator: 256 KiB.
 const WAITING_BYTES_MAX: usize = 256 << 10;
 /// When this many requests wait for the link to the coordinator, this node reads no more from the client.
@@ -51,28 +47,6 @@ impl Driver {
             let _ = inbox.send(ToWorker::Member(call));
         }
         Ok(())
-    }
-
-    /// Passes an operator's change to the group's coordinator, and returns its response.
-    pub(in crate::worker) async fn pass_change(self, change: GroupChange) -> Result<ConsumeResponse, Refusal> {
-        let name = group_name(&change.group)?;
-        let (call, requests, mut responses) = self.new_call();
-        // The send cannot fail or wait, because the queue is new.
-        let _ = requests.send(ConsumeRequest { request: Some(Request::Change(change)) }.encode_to_vec().into()).await;
-        drop(requests);
-        self.pass_call(&name, call)?;
-        let unknown = || {
-            Refusal::new(
-                ErrorCode::NotReady,
-                format!("group {name}: the coordinator has not confirmed the change; retry"),
-            )
-        };
-        let response = tokio::time::timeout(CHANGE_TIMEOUT, std::future::poll_fn(|cx| responses.poll_next(cx))).await;
-        let framed = response.ok().flatten().ok_or_else(unknown)?.map_err(|error| match error.code {
-            ErrorCode::ProtocolViolation => not_upgraded(&name),
-            _ => error,
-        })?;
-        ConsumeResponse::decode(framed.get(PREFIX_LEN..).unwrap_or_default()).map_err(|_| unknown())
     }
 
     /// Proxies a call to its coordinator, which runs on the shard `owner` of the node `leader`.

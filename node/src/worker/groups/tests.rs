@@ -1,6 +1,7 @@
 //! Tests of groups, on a worker without connections.
 
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::time::Duration;
 
 use broky_group::WEIGHT_MAX;

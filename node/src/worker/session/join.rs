@@ -91,7 +91,7 @@ async fn read(
 /// A request need not state the group's patterns, and an update can change them. So the coordinator gets the user's rights,
 /// and checks them against the group's definition.
 async fn join(
-    Session { worker, user, .. }: &Session,
+    session @ Session { worker, user, .. }: &Session,
     first: Bytes,
     agent: &str,
     call: MemberCall,
@@ -104,6 +104,11 @@ async fn join(
             access.check_join(user, &join)?;
             let name = if join.name.is_empty() { agent.to_owned() } else { join.name };
             (group, Request::Join(Join { name, rights, ..join }))
+        }
+        First::Jobs(jobs) => {
+            let jobs = session.authorize(jobs)?;
+            worker.hub.await_jobs().await?;
+            (group_name(&jobs.group)?, Request::Jobs(jobs))
         }
         First::Change(change) => {
             let group = group_name(&change.group)?;

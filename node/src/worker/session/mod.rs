@@ -7,7 +7,7 @@
 //! |---|---|
 //! | [`Session::push`], [`Session::push_one`] | push permissions, the user's rate limit, the bounds of requests in flight |
 //! | [`Session::subscribe`] | subscribe permissions, the size of requests, the time limits for the start |
-//! | [`Session::join`] | permissions for the patterns, the group and its dead letters, the bounds of the call's queues |
+//! | [`Session::join`], [`Session::jobs`] | permissions for the patterns, the group and its dead letters, the bounds of the call's queues |
 //! | [`Session::arrival`] | the bounds of partly received requests; a gateway must report what it buffers |
 //!
 //! A session *pulls* requests from its gateway. While a guard says to wait, the session does not pull, and the
@@ -16,6 +16,7 @@
 //! **Invariant:** the type `Worker` is private to the module `worker`, so a gateway cannot bypass the session.
 
 mod arrival;
+mod ask;
 mod join;
 mod pace;
 mod push;

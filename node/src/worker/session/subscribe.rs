@@ -18,6 +18,7 @@ use tokio::time::Sleep;
 
 use super::{Requests, Session};
 use crate::worker::Worker;
+use crate::worker::responders::common_prefix;
 
 /// Time that a client has to send its first request.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,6 +31,10 @@ const READY_TIMEOUT: Duration = Duration::from_secs(10);
 struct Subscription {
     worker: Rc<Worker>,
     id: ReaderId,
+    /// The text with which all its keys begin.
+    prefix: Box<[u8]>,
+    /// Whether the node has ended it with an error after which clients return.
+    may_return: bool,
     /// Expires when the subscription has waited too long for its start. `None` once it has begun.
     deadline: Option<Pin<Box<Sleep>>>,
 }
@@ -68,10 +73,13 @@ impl Session {
 
     fn open(&self, open: Open, agent: &str) -> Result<Subscription, Refusal> {
         self.worker.clients.access.check_patterns(&self.user, &open.patterns)?;
+        let prefix = common_prefix(&open.patterns);
         let id = self.worker.open_subscription(Some(self.connection), open, agent)?;
         Ok(Subscription {
             worker: self.worker.clone(),
             id,
+            prefix,
+            may_return: false,
             deadline: Some(Box::pin(tokio::time::sleep(READY_TIMEOUT))),
         })
     }
@@ -88,7 +96,10 @@ impl<R: Requests> SubscribeCall<R> {
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Refusal>>> {
         self.read(cx)?;
         match &mut self.state {
-            State::Open(subscription) => subscription.poll_next(cx),
+            State::Open(subscription) => subscription.poll_next(cx).map_err(|refusal| {
+                subscription.may_return = refusal.code.is_retryable();
+                refusal
+            }),
             State::Opening(deadline) => {
                 ready!(deadline.as_mut().poll(cx));
                 let reason = format!("no subscription was opened within {} s", OPEN_TIMEOUT.as_secs());
@@ -170,6 +181,7 @@ impl Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
+        self.worker.departed.note(std::mem::take(&mut self.prefix), self.may_return);
         self.worker.close_subscription(self.id);
     }
 }

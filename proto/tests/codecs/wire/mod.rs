@@ -44,6 +44,7 @@ fn message() -> impl Strategy<Value = v1::Message> {
             epoch,
             vbucket,
             offset,
+            ..v1::Message::default()
         }
     })
 }

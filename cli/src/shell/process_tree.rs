@@ -1,4 +1,4 @@
-//! Finds all processes of a shell command that `broky sub` runs, in order to signal each of them.
+//! Finds all processes of a command that `sub` or `lock` runs, in order to signal each of them.
 //!
 //! A shell does not forward signals to its children. Signalling a separate process group would reach them, but such a
 //! group cannot read from the terminal. So this module finds the descendants in the list of all processes.
@@ -7,15 +7,18 @@
 //! or signalled. But it inherits the end of a pipe, which shows that it still runs.
 
 use std::io::{self, PipeReader};
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::{Command, ExitStatus};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::io::{FdFlags, fcntl_setfd};
-use rustix::process::{Pid, Signal, getpid, kill_process};
+use rustix::io::{FdFlags, fcntl_setfd, retry_on_intr};
+use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, wait};
+use tokio::sync::oneshot;
 
 use crate::shell::platform::platform;
 
 /// The descendants of this process, except those that already ran before [`ProcessTree::track`].
-pub(super) struct ProcessTree {
+pub(crate) struct ProcessTree {
     /// The known processes, parents first.
     known: Vec<Pid>,
     /// Descendants that already ran before the shell command started, for example `tee` in `broky sub > >(tee log)`.
@@ -26,7 +29,7 @@ pub(super) struct ProcessTree {
 
 impl ProcessTree {
     /// Tracks the processes that `start` starts, and returns its result.
-    pub(super) fn track<T>(start: impl FnOnce() -> T) -> io::Result<(Self, T)> {
+    pub(crate) fn track<T>(start: impl FnOnce() -> T) -> io::Result<(Self, T)> {
         let adopts = platform().adopt_orphans()?;
         let mut before = Self { known: Vec::new(), inherited: Vec::new(), orphans: None };
         before.refresh()?;
@@ -40,11 +43,11 @@ impl ProcessTree {
     }
 
     /// Stops waiting for orphans that no signal can reach.
-    pub(super) fn forget_orphans(&mut self) {
+    pub(crate) fn forget_orphans(&mut self) {
         self.orphans = None;
     }
 
-    pub(super) fn signal(&self, signal: Signal) {
+    pub(crate) fn signal(&self, signal: Signal) {
         for process in &self.known {
             // Ignore a failure, and signal the remaining processes. This one has just ended, or belongs to another
             // user.
@@ -53,7 +56,7 @@ impl ProcessTree {
     }
 
     /// Removes the processes that have ended, and adds new descendants.
-    pub(super) fn refresh(&mut self) -> io::Result<()> {
+    pub(crate) fn refresh(&mut self) -> io::Result<()> {
         let living = platform().living_processes()?;
         for list in [&mut self.known, &mut self.inherited] {
             list.retain(|listed| living.iter().any(|(process, _)| process == listed));
@@ -68,8 +71,30 @@ impl ProcessTree {
         Ok(())
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         let is_open = |pipe| poll(&mut [PollFd::new(pipe, PollFlags::IN)], Some(&Timespec::default())) != Ok(1);
         self.known.is_empty() && !self.orphans.as_ref().is_some_and(is_open)
+    }
+}
+
+/// Starts a command, and a thread that reaps all children, because adopted orphans would remain as zombies.
+pub(crate) fn spawn(command: &mut Command) -> io::Result<oneshot::Receiver<io::Result<ExitStatus>>> {
+    let first = Pid::from_child(&command.spawn()?);
+    let (tell, ended) = oneshot::channel();
+    let reap = move || {
+        // After a failed send, nobody waits for the exit status.
+        let _ = tell.send(reap_until(first));
+        while retry_on_intr(|| wait(WaitOptions::empty())).is_ok() {}
+    };
+    std::thread::Builder::new().name("broky-reap".to_owned()).spawn(reap).map(|_| ended)
+}
+
+fn reap_until(first: Pid) -> io::Result<ExitStatus> {
+    loop {
+        if let Some((child, status)) = retry_on_intr(|| wait(WaitOptions::empty()))?
+            && child == first
+        {
+            return Ok(ExitStatus::from_raw(status.as_raw()));
+        }
     }
 }

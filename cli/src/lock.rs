@@ -1,0 +1,109 @@
+//! `broky lock`: runs a command while this process holds a lock.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use broky_client::{Lock, LockError};
+use rustix::process::Signal;
+use tokio::time::Instant;
+
+use crate::shell::connect::NodeFlags;
+use crate::shell::exit::{FAILED, INTERRUPTED, NOT_IN_TIME, OrExit as _, UNAVAILABLE, USAGE, fail};
+use crate::shell::process_tree::{ProcessTree, spawn};
+use crate::shell::runtime::block_on;
+use crate::shell::signals::{Ending, Signals};
+use crate::shell::units::parse_time;
+
+/// How often to check whether the command's processes have ended.
+const CHECK_EVERY: Duration = Duration::from_millis(10);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct LockArgs {
+    /// The key of the lock.
+    key: OsString,
+    /// The command and its arguments. Its variable BROKY_FENCE has a number that is higher for each later holder.
+    #[arg(last = true, required = true)]
+    command: Vec<OsString>,
+    /// How long a holder that is dead, paused or cut off keeps the lock: 100ms to 1d.
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_time)]
+    lease: Duration,
+    /// Wait this long for a lock that is in use. Default: end at once, with code 75.
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    wait: Option<Duration>,
+    #[command(flatten)]
+    pub nodes: NodeFlags,
+}
+
+/// Ends with the exit code of the command.
+pub(crate) fn run(args: &LockArgs) -> anyhow::Result<()> {
+    if !(100..=86_400_000).contains(&args.lease.as_millis()) {
+        return Err(fail(USAGE, "--lease must lie between 100ms and 1d"));
+    }
+    block_on(async {
+        let mut signals = Signals::of_command()?;
+        let lock = tokio::select! {
+            lock = take(args) => lock?,
+            _ = signals.next() => return Err(fail(INTERRUPTED, "interrupted")),
+        };
+        let outcome = supervise(args, &lock, &mut signals).await;
+        lock.release().await;
+        outcome
+    })
+}
+
+async fn take(args: &LockArgs) -> anyhow::Result<Lock> {
+    let client = args.nodes.reach().connect().await?;
+    let taken = client.lock(args.key.as_bytes().to_vec()).lease(args.lease).wait(args.wait.unwrap_or_default()).await;
+    taken.map_err(|error| fail(if error == LockError::InUse { NOT_IN_TIME } else { FAILED }, error))
+}
+
+/// Runs the command. None of its processes is left afterwards.
+async fn supervise(args: &LockArgs, lock: &Lock, signals: &mut Signals<Ending>) -> anyhow::Result<()> {
+    let (program, arguments) = args.command.split_first().context("no command")?;
+    let mut command = Command::new(program);
+    command
+        .args(arguments)
+        .env("BROKY_SERVER", args.nodes.server.join(","))
+        .env("BROKY_FENCE", lock.fence().to_string());
+    let (mut processes, ended) = ProcessTree::track(|| spawn(&mut command))?;
+    let mut ended = ended.with_context(|| format!("cannot start {}", program.display())).or_exit(FAILED)?;
+    let status = loop {
+        tokio::select! {
+            biased;
+            () = lock.lost() => break None,
+            status = &mut ended => break Some(status??).filter(|_| lock.is_held()),
+            ending = signals.next() => {
+                send(&mut processes, if ending == Ending::Interrupt { Signal::INT } else { Signal::TERM });
+            }
+        }
+    };
+    // A lock is lost a tenth of its lease before another process can take it.
+    stop(processes, args.lease / 20).await;
+    let status =
+        status.ok_or_else(|| fail(UNAVAILABLE, "the lease ended while the command ran, so the command is stopped"))?;
+    match status.code().or(status.signal().map(|signal| 128 + signal)).and_then(|code| u8::try_from(code).ok()) {
+        Some(0) => Ok(()),
+        code => Err(fail(code.unwrap_or(FAILED), format!("the command failed: {status}"))),
+    }
+}
+
+/// Sends SIGTERM, and SIGKILL after `grace`.
+async fn stop(mut processes: ProcessTree, grace: Duration) {
+    let deadline = Instant::now() + grace;
+    processes.forget_orphans();
+    send(&mut processes, Signal::TERM);
+    while !processes.is_empty() {
+        tokio::time::sleep(CHECK_EVERY.min(grace)).await;
+        send(&mut processes, if Instant::now() < deadline { Signal::CONT } else { Signal::KILL });
+    }
+}
+
+fn send(processes: &mut ProcessTree, signal: Signal) {
+    // After a failure, the known processes stay.
+    let _ = processes.refresh();
+    processes.signal(signal);
+}

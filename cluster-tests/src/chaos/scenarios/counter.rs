@@ -1,0 +1,148 @@
+//! Clients count up one value by compare-and-set, while its leader is killed, paused and cut off. Afterwards the outcomes of
+//! their writes are compared with the log.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+
+use broky_client::{Client, Message, PushError, Start, SubscribeError, SubscribeOptions};
+use broky_proto::id::Token;
+use tokio::task::JoinSet;
+
+use crate::chaos::{Arena, Scenario, Violations};
+use crate::error::HarnessError;
+use crate::secure::connect;
+
+const CLIENTS: usize = 16;
+/// The other subscribers of the run do not get this key.
+const KEY: &str = "!system/counter";
+
+pub(super) const SCENARIO: Scenario = Scenario {
+    name: "counter",
+    about: "16 clients count up one value by compare-and-set while its leader fails; no update is lost or applied twice",
+    setup: |setup| {
+        setup.cluster.nodes = 5;
+        setup.load.rate_per_second = 500;
+        setup.warm = Duration::from_secs(1);
+        setup.plan(&["kill"]);
+        setup.expect.leader_change = true;
+    },
+    run: |arena| Box::pin(run(arena)),
+};
+
+/// A payload, and whether the client was told that it is stored. The payload has the count, the client and its attempt.
+type Write = (String, bool);
+
+async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
+    let is_over = Arc::new(AtomicBool::new(false));
+    let mut clients = JoinSet::new();
+    for number in 0..CLIENTS {
+        clients.spawn(count(connect(arena.cluster.addresses()).await?, number, is_over.clone()));
+    }
+    let mut turn = 0;
+    while arena.goes_on()? {
+        arena.pass_some(Duration::from_millis(500), Duration::from_millis(1_500)).await;
+        let leader = leader(arena).await?;
+        match turn % 3 {
+            0 => arena.kill(leader)?,
+            1 => arena.pause(leader)?,
+            _ => arena.isolate(leader)?,
+        }
+        arena.pass_some(Duration::from_secs(2), Duration::from_secs(4)).await;
+        arena.mend_everything()?;
+        arena.until_full(Duration::from_secs(60)).await?;
+        turn += 1;
+    }
+    is_over.store(true, Relaxed);
+    let writes = clients.join_all().await.concat();
+    let log = read_log(connect(arena.cluster.addresses()).await?)
+        .await
+        .map_err(|error| HarnessError::answer("read the counter", error))?;
+    let stored = writes.iter().filter(|(_, is_stored)| *is_stored).count();
+    arena.verdict.rule(
+        "the clients competed",
+        format!("{stored} of {} writes won", writes.len()),
+        (20..writes.len()).contains(&stored),
+    );
+    arena.verdict.never("lost or double update", &check(&log, &writes));
+    Ok(())
+}
+
+async fn leader(arena: &Arena) -> Result<usize, HarnessError> {
+    let map = arena.map().await?;
+    let vbucket = map.vbucket_count().and_then(|count| map.vbucket(count.vbucket_of(Token::of(b"", KEY.as_bytes()))));
+    let name = vbucket.and_then(|it| Some(&map.node(it.leader?.node)?.name));
+    Ok(arena.cluster.running().find(|(_, node)| Some(&node.name) == name).map_or(0, |(at, _)| at))
+}
+
+/// Returns the writes with a known outcome.
+async fn count(client: Client, number: usize, is_over: Arc<AtomicBool>) -> Vec<Write> {
+    let mut writes = Vec::new();
+    for attempt in (0_u64..).take_while(|_| !is_over.load(Relaxed)) {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+        let Ok(old) = client.value(KEY).await else { continue };
+        let payload = format!(
+            "{} {number} {attempt}",
+            old.as_ref().map_or(0, |it| count_of(&String::from_utf8_lossy(it.payload()))) + 1
+        );
+        let message = Message::new(KEY, payload.clone());
+        match client
+            .set_value(match old {
+                Some(old) => message.if_offset(old.offset()),
+                None => message.if_absent(),
+            })
+            .await
+        {
+            Err(PushError::Unknown { .. }) => {}
+            outcome => writes.push((payload, outcome.is_ok())),
+        }
+    }
+    writes
+}
+
+async fn read_log(client: Client) -> Result<Vec<String>, SubscribeError> {
+    // A follower may not know of the last commit yet, so a last message marks the end.
+    let end = client.set_value(Message::new(KEY, "")).await.ok();
+    let mut subscription = client.subscribe(SubscribeOptions::new([KEY]).start(Start::Earliest)).await?;
+    let mut log = Vec::new();
+    while let Ok(Some(batch)) = tokio::time::timeout(Duration::from_secs(30), subscription.next_batch()).await {
+        for message in batch?.messages() {
+            if Some(message.offset()) == end {
+                return Ok(log);
+            }
+            log.push(String::from_utf8_lossy(message.payload()).into_owned());
+        }
+    }
+    Ok(log)
+}
+
+fn check(log: &[String], writes: &[Write]) -> Violations {
+    let mut violations = Violations::default();
+    for (place, payload) in (1..).zip(log).filter(|(place, payload)| count_of(payload) != *place) {
+        violations.add(|| format!("update {place} is {payload:?}"));
+    }
+    let log: HashSet<_> = log.iter().collect();
+    for (payload, is_stored) in writes.iter().filter(|(payload, is_stored)| log.contains(payload) != *is_stored) {
+        violations.add(|| {
+            format!("{payload:?} was {}", if *is_stored { "confirmed, and is lost" } else { "rejected, and is stored" })
+        });
+    }
+    violations
+}
+
+fn count_of(payload: &str) -> u64 {
+    payload.split(' ').next().and_then(|count| count.parse().ok()).unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn check_finds_lost_overwritten_repeated_and_rejected_updates() {
+        let writes = [("1 a".to_owned(), true), ("2 b".to_owned(), false)];
+        let found = |log: &str| check(&log.split(',').map(str::to_owned).collect::<Vec<_>>(), &writes).count;
+        assert_eq!(["1 a,2 c", "1 c", "1 a,1 c", "1 a,1 a", "1 a,2 b"].map(found), [0, 1, 1, 1, 1]);
+    }
+}

@@ -1,0 +1,122 @@
+//! An application beside the producers and readers. It uses delays, priorities, leases, dead letters, conditions and expiry
+//! events, and judges them only by its own responses and by the committed logs.
+//!
+//! Its calls reach a worker of any node directly. It gives them up after a short time, and repeats them elsewhere.
+
+mod jobs;
+mod values;
+mod workers;
+mod writers;
+
+use std::time::{Duration, Instant};
+
+use broky_proto::id::VBucketId;
+use broky_proto::v1::Message;
+
+use self::jobs::JobRules;
+use self::values::ValueRules;
+use self::workers::Workers;
+use self::writers::Writer;
+use super::checks::{Broken, Place};
+use super::options::Options;
+use super::rng::Rng;
+use super::worker::WorkerId;
+use super::world::{Event, World};
+
+/// The beginnings of the keys. Readers treat the jobs like dead letters, and do not get the values.
+const JOBS: &str = "do.";
+const VALUES: &str = "!system/shop/";
+/// A call without a response is given up after this time.
+const PATIENCE: Duration = Duration::from_millis(1_500);
+
+pub(super) struct Shop {
+    rng: Rng,
+    writers: Vec<Writer>,
+    pub(super) workers: Workers,
+    pub(super) jobs: JobRules,
+    values: ValueRules,
+    /// For each vbucket: the offset after the last message that the rules have seen.
+    ends: Vec<u64>,
+    /// Stands for the virtual time 0.
+    zero: Instant,
+}
+
+/// A worker, and the number of its process.
+type Target = (WorkerId, u64);
+
+impl Shop {
+    pub(super) fn new(options: &Options) -> Self {
+        let mut rng = Rng::stream(options.seed, "shop");
+        Self {
+            writers: Writer::all(),
+            workers: Workers::new(&mut rng),
+            rng,
+            jobs: JobRules::default(),
+            values: ValueRules::default(),
+            ends: vec![0; usize::try_from(options.vbuckets).unwrap()],
+            zero: Instant::now(),
+        }
+    }
+
+    pub(super) fn has_key(key: &[u8]) -> bool {
+        key.starts_with(JOBS.as_bytes()) || key.starts_with(VALUES.as_bytes())
+    }
+
+    /// Notes that a vbucket has lost all its copies, and continues at the offset `base`.
+    pub(super) fn lose(&mut self, vbucket: VBucketId, base: u64) {
+        self.ends[usize::from(vbucket.0)] = base;
+        self.values.lose(vbucket);
+        self.jobs = JobRules::default();
+    }
+
+    /// One reason why the run cannot end yet.
+    pub(super) fn unrest(&self) -> Option<Broken> {
+        let writing = self
+            .writers
+            .iter()
+            .find(|it| it.is_busy())
+            .map(|_| ("progress", "a write of the shop has no outcome".to_owned()));
+        writing.or_else(|| self.values.unannounced()).or_else(|| self.jobs.undone())
+    }
+}
+
+impl World {
+    pub(super) fn step_shop(&mut self) {
+        if self.options.shop_every_ms == 0 {
+            return;
+        }
+        let wait = self.shop.rng.around(Duration::from_millis(self.options.shop_every_ms));
+        self.schedule.after(wait, Event::Shop);
+        (0..self.shop.writers.len()).for_each(|writer| self.step_writer(writer));
+        self.step_workers();
+    }
+
+    /// Checks a committed message of the shop.
+    pub(super) fn see_in_shop(&mut self, place: Place, message: &Message) -> Result<(), Broken> {
+        let end = &mut self.shop.ends[usize::from(place.vbucket.0)];
+        if place.offset < *end {
+            return Ok(());
+        }
+        *end = place.offset + 1;
+        if !message.retain {
+            self.shop.jobs.note_committed(message.ts_producer, place);
+            return Ok(());
+        }
+        self.checks.coverage.values += 1;
+        self.shop.values.check_committed(self.checks.time_to_live.horizon(), place, message)
+    }
+
+    /// The worker for a vbucket, mostly at its leader. `None` when that worker does not run.
+    fn target(&mut self, vbucket: VBucketId) -> Option<Target> {
+        let leader = self.metadata.map().vbucket(vbucket).and_then(|it| self.node_of(it.leader?));
+        let any = usize::try_from(self.shop.rng.below(self.nodes.len() as u64)).unwrap();
+        let node = leader.filter(|_| self.shop.rng.chance(700)).unwrap_or(any);
+        Some((WorkerId { node, shard: vbucket.0 % self.shards() }, self.nodes[node].life))
+            .filter(|target| self.answers(*target))
+    }
+
+    fn answers(&self, (at, life): Target) -> bool {
+        let node = &self.nodes[at.node];
+        node.life == life && node.process.is_some() && !self.is_held_up(at)
+    }
+}

@@ -1,0 +1,75 @@
+//! The rules for values. A committed write has met its condition, and a write that was rejected for it is never committed. An
+//! expiry is announced once, and not early.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use broky_proto::id::VBucketId;
+use broky_proto::time::Timestamp;
+use broky_proto::v1::Message;
+use bytes::Bytes;
+
+use crate::sim::checks::{Broken, Place};
+
+/// `ts_producer` identifies a write. It is the time of its first attempt.
+#[derive(Default)]
+pub(super) struct ValueRules {
+    /// The place of each value, and the earliest end of its time to live.
+    present: BTreeMap<Bytes, (Place, Option<Timestamp>)>,
+    committed: BTreeMap<i64, VBucketId>,
+    unmet: BTreeSet<i64>,
+}
+
+impl ValueRules {
+    pub(super) fn offset_of(&self, key: &[u8]) -> Option<u64> {
+        self.present.get(key).map(|(place, _)| place.offset)
+    }
+
+    /// No time to live that ends after `horizon` has passed.
+    pub(super) fn check_committed(
+        &mut self,
+        horizon: Timestamp,
+        place: Place,
+        message: &Message,
+    ) -> Result<(), Broken> {
+        let Message { ts_producer: write, if_absent, if_offset, ttl_ms, .. } = *message;
+        let before = self.present.remove(&message.key);
+        let has_expired = before.and_then(|(_, end)| end).is_some_and(|end| end <= horizon);
+        if write == 0 {
+            return has_expired
+                .then_some(())
+                .ok_or_else(|| ("expiry", format!("{place:?} announces the end of {before:?}")));
+        }
+        if !message.payload.is_empty() {
+            let end = (ttl_ms > 0).then(|| Timestamp(write.cast_unsigned()).plus(Duration::from_millis(ttl_ms.into())));
+            self.present.insert(message.key.clone(), (place, end));
+        }
+        if if_offset != before.map(|(place, _)| place.offset) && !(if_absent && has_expired) {
+            return Err(("conditions", format!("{place:?} expects {if_offset:?}, and replaces {before:?}")));
+        }
+        if self.committed.insert(write, place.vbucket).is_some() || self.unmet.contains(&write) {
+            return Err(("conditions", format!("write {write} at {place:?} has had an outcome")));
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_unmet(&mut self, write: i64) -> Result<(), Broken> {
+        self.unmet.insert(write);
+        self.committed
+            .get(&write)
+            .map_or(Ok(()), |_| Err(("conditions", format!("write {write} is committed, and rejected"))))
+    }
+
+    pub(super) fn lose(&mut self, vbucket: VBucketId) {
+        self.present.retain(|_, (place, _)| place.vbucket != vbucket);
+        self.committed.retain(|_, of| *of != vbucket);
+        self.unmet.clear();
+    }
+
+    pub(super) fn unannounced(&self) -> Option<Broken> {
+        self.present
+            .values()
+            .find(|(_, end)| end.is_some())
+            .map(|value| ("expiry", format!("no end of {value:?} is announced")))
+    }
+}

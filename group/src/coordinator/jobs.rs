@@ -1,0 +1,260 @@
+//! Serves the calls that take, settle, list, retry or delete jobs.
+//!
+//! **Invariant:** a caller learns of a lease or a change only after its commit. So the next coordinator honours each
+//! receipt, and a deposed coordinator hands out nothing. Such a batch of records does not wait for the usual interval.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use broky_proto::error::Refusal;
+use broky_proto::frame;
+use broky_proto::id::VBucketId;
+use broky_proto::time::Timestamp;
+use broky_proto::v1::{
+    ConsumeResponse, ErrorCode, Job, JobState, JobsResponse, MessagePlace, Receipt, ReceiptResult, SettleKind,
+};
+
+use super::action::{Action, CallId, Id};
+use super::context::Context;
+use super::deliveries::encode_gap;
+use super::jobs_request::{JobsAsked, Scan, Task, Visit};
+use super::member::nack_of;
+use super::receipt::Receipts;
+use super::request::{check_access, of_options};
+use super::seats::definition;
+use super::store::Batch;
+use crate::group::Group;
+use crate::leases::{Lease, PAGE_BYTES, TAKERS, TakerId};
+use crate::message::Message;
+use crate::options::Mode;
+use crate::outbox::{Gap, Outbox, Taken};
+use crate::settle::{Nack, Session};
+
+/// The most takers that wait at one group, and the most passes over its jobs.
+const TAKERS_MAX: usize = 16_384;
+const SCANS_MAX: usize = 256;
+/// One turn visits at most this many jobs.
+const VISITS_MAX: usize = 8_192;
+/// A call fails when its commit takes longer.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+pub(super) struct JobCalls {
+    /// The takers that wait for a job, each with the end of its wait.
+    takers: BTreeMap<CallId, Timestamp>,
+    wait_ends: BTreeSet<(Timestamp, CallId)>,
+    /// Each pass with its response so far, and the size of that response.
+    scans: VecDeque<(CallId, Scan, JobsResponse, usize)>,
+    /// In the order of their batches.
+    uncommitted: VecDeque<Uncommitted>,
+    /// The gap notices for the next taker.
+    gaps: BTreeMap<VBucketId, Gap>,
+}
+
+struct Uncommitted {
+    call: CallId,
+    batch: Batch,
+    until: Timestamp,
+    response: JobsResponse,
+    leases: Vec<Lease>,
+}
+
+impl JobCalls {
+    pub(super) fn begin(
+        &mut self,
+        cx: &mut Context<'_>,
+        group: &mut Group,
+        call: CallId,
+        asked: JobsAsked,
+    ) -> Result<(), Refusal> {
+        check_access(cx, asked.rights.as_ref(), group.options())?;
+        group.options().check_same(&asked.stated).map_err(|error| of_options(&cx.site.name, &error))?;
+        match asked.task {
+            Task::Take { .. } if group.options().mode == Mode::Exclusive => {
+                return Err(
+                    cx.refusal(ErrorCode::GroupMismatch, "an exclusive group needs a member that stays connected")
+                );
+            }
+            Task::Take { .. } if self.takers.len() >= TAKERS_MAX => {
+                return Err(cx.refusal(ErrorCode::Overloaded, format!("{TAKERS_MAX} callers wait for a job already")));
+            }
+            Task::Scan(_) if self.scans.len() >= SCANS_MAX => {
+                return Err(cx.refusal(ErrorCode::Overloaded, format!("{SCANS_MAX} callers search the jobs already")));
+            }
+            Task::Take { max, wait } => {
+                group.take(cx.now(), TakerId(call.0.serial), max);
+                self.takers.insert(call, cx.now().plus(wait));
+                self.wait_ends.insert((cx.now().plus(wait), call));
+                cx.out.push(Action::Listen(call));
+            }
+            Task::Settle(receipts) => {
+                let results =
+                    receipts.iter().map(|(lease, receipt)| settle(cx.now(), group, *lease, receipt).into()).collect();
+                self.commit(cx, group, call, JobsResponse { results, ..JobsResponse::default() });
+            }
+            Task::Scan(scan) => self.scans.push_back((call, scan, JobsResponse::default(), 0)),
+        }
+        Ok(())
+    }
+
+    /// Handles a caller that has gone. Its jobs return without an attempt.
+    pub(super) fn handle_call_end(&mut self, cx: &mut Context<'_>, group: &mut Group, call: CallId) {
+        if self.remove_taker(call) {
+            group.cancel_take(TakerId(call.0.serial));
+            cx.out.push(Action::End(call, None));
+        } else if let Some(at) = self.uncommitted.iter().position(|it| it.call == call) {
+            self.uncommitted.remove(at).into_iter().for_each(|gone| gone.abandon(cx, group, None));
+        }
+    }
+
+    /// Continues one pass over the jobs. Call this before the group's flush.
+    pub(super) fn scan(&mut self, cx: &mut Context<'_>, group: &mut Group, has_unread: bool) {
+        let Some((call, mut scan, mut response, mut bytes)) = self.scans.pop_front() else { return };
+        if !visit(group, &mut scan, &mut response, &mut bytes) {
+            self.scans.push_back((call, scan, response, bytes));
+        } else if let Visit::List { .. } = scan.visit {
+            let jobs = Some(JobsResponse { free_bytes: group.free_bytes() as u64, has_unread, ..response });
+            respond(
+                cx,
+                call,
+                &ConsumeResponse { jobs, definition: Some(definition(group)), ..ConsumeResponse::default() },
+            );
+        } else {
+            self.commit(cx, group, call, response);
+        }
+    }
+
+    /// Handles a flush, whose state is in `batch`. Sends the responses that are due, and returns the time of the next turn.
+    pub(super) fn turn(
+        &mut self,
+        cx: &mut Context<'_>,
+        group: &mut Group,
+        batch: Batch,
+        out: &mut Outbox,
+    ) -> Option<Timestamp> {
+        let now = cx.now();
+        self.gaps.extend(out.gaps.extract_if(.., |(id, ..)| *id == TAKERS).map(|(_, vbucket, gap)| (vbucket, gap)));
+        for Taken { taker, leases } in out.taken.drain(..) {
+            let call = CallId(Id { serial: taker.0, ..cx.site.last_id });
+            self.remove_taker(call);
+            let receipts = Receipts::of(cx.host.shard().cluster(), &cx.site.name);
+            let job = |lease: &Lease| {
+                let job = group.describe(group.find_unsettled(lease.vbucket, lease.offset)?);
+                Some(Job { receipt: receipts.write(*lease), member: String::new(), ..job })
+            };
+            let response = JobsResponse { jobs: leases.iter().filter_map(job).collect(), ..JobsResponse::default() };
+            self.uncommitted.push_back(Uncommitted { call, batch, until: now.plus(COMMIT_TIMEOUT), response, leases });
+        }
+        while let Some(done) = self.uncommitted.pop_front_if(|it| it.batch.is_committed(group)) {
+            self.finish(cx, group, done.call, done.response, !done.leases.is_empty());
+        }
+        while let Some(&(_, call)) = self.wait_ends.first().filter(|(end, _)| *end <= now || !self.gaps.is_empty()) {
+            self.remove_taker(call);
+            group.cancel_take(TakerId(call.0.serial));
+            self.finish(cx, group, call, JobsResponse::default(), true);
+        }
+        while let Some(late) = self.uncommitted.pop_front_if(|it| it.until <= now) {
+            let reason = format!("the change is not committed after {COMMIT_TIMEOUT:?}, and may still take effect");
+            late.abandon(cx, group, Some(cx.refusal(ErrorCode::NotEnoughReplicas, reason)));
+        }
+        let times = [
+            self.wait_ends.first().map(|(end, _)| *end),
+            self.uncommitted.front().map(|it| it.until),
+            self.scans.front().map(|_| now),
+        ];
+        times.into_iter().flatten().min()
+    }
+
+    /// Ends the waits of the takers, because their users may not have the rights for new patterns.
+    pub(super) fn dismiss_takers(&mut self, cx: &mut Context<'_>, group: &mut Group) {
+        self.wait_ends.clear();
+        for call in std::mem::take(&mut self.takers).into_keys() {
+            group.cancel_take(TakerId(call.0.serial));
+            cx.out.push(Action::End(call, Some(cx.refusal(ErrorCode::NotReady, "the group has changed; ask again"))));
+        }
+    }
+
+    pub(super) fn end(&mut self, cx: &mut Context<'_>, refusal: &Refusal) {
+        let Self { takers, scans, uncommitted, .. } = std::mem::take(self);
+        let calls =
+            takers.into_keys().chain(scans.iter().map(|(call, ..)| *call)).chain(uncommitted.iter().map(|it| it.call));
+        cx.out.extend(calls.map(|call| Action::End(call, Some(refusal.clone()))));
+    }
+
+    fn commit(&mut self, cx: &Context<'_>, group: &mut Group, call: CallId, response: JobsResponse) {
+        group.records.is_awaited = true;
+        let until = cx.now().plus(COMMIT_TIMEOUT);
+        self.uncommitted.push_back(Uncommitted {
+            call,
+            batch: Batch::next_of(group),
+            until,
+            response,
+            leases: Vec::new(),
+        });
+    }
+
+    fn finish(
+        &mut self,
+        cx: &mut Context<'_>,
+        group: &mut Group,
+        call: CallId,
+        mut response: JobsResponse,
+        is_take: bool,
+    ) {
+        for (vbucket, gap) in if is_take { std::mem::take(&mut self.gaps) } else { BTreeMap::new() } {
+            response.gaps.push(encode_gap(vbucket, group.vbuckets.position(vbucket).unwrap_or_default().0, gap));
+            group.confirm_gap(Session { member: TAKERS, epoch: group.epoch }, vbucket, gap.from..gap.to);
+        }
+        respond(cx, call, &ConsumeResponse { jobs: Some(response), ..ConsumeResponse::default() });
+    }
+
+    fn remove_taker(&mut self, call: CallId) -> bool {
+        self.takers.remove(&call).is_some_and(|end| self.wait_ends.remove(&(end, call)))
+    }
+}
+
+impl Uncommitted {
+    fn abandon(self, cx: &mut Context<'_>, group: &mut Group, refusal: Option<Refusal>) {
+        for lease in self.leases {
+            group.nack_lease(cx.now(), lease, Nack::Postpone(Duration::ZERO), "");
+        }
+        cx.out.push(Action::End(self.call, refusal));
+    }
+}
+
+fn respond(cx: &mut Context<'_>, call: CallId, response: &ConsumeResponse) {
+    cx.out.extend([Action::Respond(call, frame::encode(response)), Action::End(call, None)]);
+}
+
+fn settle(now: Timestamp, group: &mut Group, lease: Lease, receipt: &Receipt) -> ReceiptResult {
+    let is_applied = match nack_of(receipt.kind(), receipt.delay_ms) {
+        Some(nack) => group.nack_lease(now, lease, nack, &receipt.error),
+        None if receipt.kind() == SettleKind::Extend => group.extend_lease(now, lease),
+        None => group.ack_lease(lease),
+    };
+    if is_applied { ReceiptResult::Ok } else { ReceiptResult::Stale }
+}
+
+/// Visits the next jobs. Returns whether the response is complete.
+fn visit(group: &mut Group, scan: &mut Scan, response: &mut JobsResponse, bytes: &mut usize) -> bool {
+    let keys: Vec<_> = group.jobs_from(scan.next).take(if scan.is_single { 1 } else { VISITS_MAX }).collect();
+    for key in keys.iter().copied() {
+        let message = &group.messages[key];
+        let Message { vbucket, offset, .. } = *message;
+        let is_named = std::mem::replace(&mut scan.next, (vbucket, offset.plus(1))) == (vbucket, offset);
+        if scan.is_single && !is_named || ![JobState::Unspecified, message.job_state()].contains(&scan.state) {
+            continue;
+        }
+        *bytes += message.page_bytes();
+        match scan.visit {
+            Visit::List { max } if response.jobs.len() >= max || !response.jobs.is_empty() && *bytes > PAGE_BYTES => {
+                response.next = Some(MessagePlace { vbucket: vbucket.0.into(), offset: offset.0 });
+                return true;
+            }
+            Visit::List { .. } => response.jobs.push(group.describe(key)),
+            Visit::Retry => response.count += u64::from(group.retry_job(vbucket, offset)),
+            Visit::Delete => response.count += u64::from(group.delete_job(vbucket, offset)),
+        }
+    }
+    keys.len() < VISITS_MAX
+}

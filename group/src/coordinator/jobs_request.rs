@@ -1,0 +1,107 @@
+//! Validates a `JobsRequest`. An invalid request changes nothing, also when only one of its receipts is invalid.
+
+use std::time::Duration;
+
+use broky_proto::error::Refusal;
+use broky_proto::id::{Offset, VBucketId};
+use broky_proto::limits::{JOBS_MAX, TAKE_WAIT_MS_MAX};
+use broky_proto::v1::{ErrorCode, JobState, JobsAction, JobsRequest, Receipt, Rights, SettleKind};
+
+use super::Host;
+use super::member::place;
+use super::receipt::Receipts;
+use super::request::{refusal, stated};
+use crate::leases::Lease;
+use crate::options::{GroupName, Stated};
+
+/// A valid request.
+pub(super) struct JobsAsked {
+    pub(super) task: Task,
+    pub(super) stated: Stated,
+    pub(super) rights: Option<Rights>,
+}
+
+pub(super) enum Task {
+    Take { max: u32, wait: Duration },
+    Settle(Vec<(Lease, Receipt)>),
+    Scan(Scan),
+}
+
+/// A pass over the jobs, which can take several turns.
+pub(super) struct Scan {
+    pub(super) visit: Visit,
+    /// `Unspecified` selects all states.
+    pub(super) state: JobState,
+    pub(super) next: (VBucketId, Offset),
+    /// Whether only the job at `next` is selected.
+    pub(super) is_single: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Visit {
+    List { max: usize },
+    Retry,
+    Delete,
+}
+
+impl JobsAsked {
+    pub(super) fn parse(group: &GroupName, mut request: JobsRequest, host: &dyn Host) -> Result<Self, Refusal> {
+        let (stated, _) = stated(group, host.patterns(), &request.options, &request.patterns, &[])?;
+        let rights = request.rights.take();
+        let task = Task::parse(request, Receipts::of(host.shard().cluster(), group));
+        Ok(Self { task: task.map_err(|reason| refusal(ErrorCode::Malformed, group, reason))?, stated, rights })
+    }
+}
+
+impl Task {
+    fn parse(request: JobsRequest, receipts: Receipts) -> Result<Self, String> {
+        let JobsRequest { max, wait_ms, job, from, .. } = request;
+        let action = request.action();
+        let state = JobState::try_from(request.state).map_err(|_| "the state is unknown")?;
+        if action != JobsAction::Take && !(request.patterns.is_empty() && request.options.is_empty()) {
+            return Err("only a take has patterns and options".to_owned());
+        }
+        let scan = |visit| {
+            let next = job.or(from).as_ref().map_or((VBucketId(0), Offset::ZERO), place);
+            Ok(Self::Scan(Scan { visit, state, next, is_single: job.is_some() }))
+        };
+        match action {
+            JobsAction::Unspecified => Err("the request has no known action".to_owned()),
+            JobsAction::Take | JobsAction::List if !(1..=JOBS_MAX).contains(&max) => {
+                Err(format!("`max` is 1 to {JOBS_MAX}, not {max}"))
+            }
+            JobsAction::Take if wait_ms > TAKE_WAIT_MS_MAX => {
+                Err(format!("`wait_ms` is at most {TAKE_WAIT_MS_MAX}, not {wait_ms}"))
+            }
+            JobsAction::Take => Ok(Self::Take { max, wait: Duration::from_millis(wait_ms.into()) }),
+            JobsAction::Settle if !(1..=JOBS_MAX as usize).contains(&request.receipts.len()) => {
+                Err(format!("give 1 to {JOBS_MAX} receipts, not {}", request.receipts.len()))
+            }
+            JobsAction::Settle => request
+                .receipts
+                .into_iter()
+                .map(|it| settlement(it, receipts))
+                .collect::<Result<_, _>>()
+                .map(Self::Settle),
+            JobsAction::List => scan(Visit::List { max: max as usize }),
+            JobsAction::Retry | JobsAction::Delete if state == JobState::Unspecified && job.is_none() => {
+                Err("name one job, or a state".to_owned())
+            }
+            JobsAction::Retry if matches!(state, JobState::Waiting | JobState::Running) => {
+                Err("only dead and delayed jobs can be retried".to_owned())
+            }
+            JobsAction::Delete if state == JobState::Running => Err("running jobs cannot be deleted".to_owned()),
+            JobsAction::Retry => scan(Visit::Retry),
+            JobsAction::Delete => scan(Visit::Delete),
+        }
+    }
+}
+
+fn settlement(receipt: Receipt, receipts: Receipts) -> Result<(Lease, Receipt), String> {
+    if matches!(SettleKind::try_from(receipt.kind), Ok(SettleKind::AckTo) | Err(_)) {
+        return Err(format!("a receipt cannot have the settlement {}", receipt.kind));
+    }
+    let foreign =
+        || format!("nothing is settled, because this is no receipt of this group and cluster: {:?}", receipt.receipt);
+    Ok((receipts.read(&receipt.receipt).ok_or_else(foreign)?, receipt))
+}

@@ -1,0 +1,75 @@
+// Shows a page of a group's jobs, and retries or deletes them.
+import { get } from "./api.js";
+import { $, fill, make } from "./dom.js";
+import { age, clock, some } from "./format.js";
+
+const PATIENCE_MS = 15000, LIMIT = 50, PAYLOAD_SHOWN = 4096;
+/** What an operator can do with the jobs in each state. */
+const ACTIONS = new Map([["waiting", ["Delete"]], ["delayed", ["Retry", "Delete"]], ["running", []], ["dead", ["Retry", "Delete"]]]);
+
+/** The number of the latest request. The answer to an earlier one is dropped. */
+let requests = 0;
+
+export const jobsLink = (group, state, from) => `#/jobs?${new URLSearchParams({ group, state, ...(from && { from }) })}`;
+
+/** Shows the page that a link describes. `done` is the result of an action. */
+export async function showJobs(query, done = "") {
+  const { group = "", state = "waiting", from } = Object.fromEntries(query);
+  const path = `groups/${encodeURIComponent(group)}/jobs`;
+  const request = ++requests;
+  const buttons = (id) => ACTIONS.get(state).map((action) => {
+    const button = make("button", { type: "button" }, id ? action : `${action} all`);
+    button.addEventListener("click", async () => {
+      const isHarmless = id && action === "Retry";
+      if (!isHarmless && !confirm(`${action} ${id ? `the job ${id}` : `all ${state} jobs`} of ${group}?`)) return;
+      try {
+        const selection = new URLSearchParams({ state, ...(id && { id }) });
+        const { count } = await get(`${path}/${action.toLowerCase()}?${selection}`, PATIENCE_MS, "POST");
+        if (request === requests) showJobs(query, `${action === "Retry" ? "Retried" : "Deleted"} ${some(count, "job")}. `);
+      } catch (error) {
+        say(error.message, true);
+      }
+    });
+    return button;
+  });
+  fill($("jobs-title"), "Jobs of ", make("a", { href: `#/groups/${encodeURIComponent(group)}` }, group));
+  const tab = (other) => make("a", { href: jobsLink(group, other), "aria-current": other === state }, other);
+  fill($("jobs-states"), ...[...ACTIONS.keys()].map(tab));
+  for (const part of ["jobs", "jobs-actions", "jobs-next"]) $(part).replaceChildren();
+  say("Loading");
+  try {
+    const { jobs, next } = await get(`${path}?${new URLSearchParams({ state, max: LIMIT, ...(from && { from }) })}`, PATIENCE_MS);
+    if (request !== requests) return;
+    say(`${done}${some(jobs.length, `${state} job`)}${next || from ? " on this page" : ""}.`);
+    if (jobs.length) $("jobs-actions").append(...buttons());
+    $("jobs").append(...jobs.map((job) => describe(job, buttons(job.id))));
+    if (next) fill($("jobs-next"), make("a", { href: jobsLink(group, state, next) }, "Next page"));
+  } catch (error) {
+    if (request === requests) say(error.message, true);
+  }
+}
+
+function say(text, isBad = false) {
+  fill($("jobs-note"), text);
+  $("jobs-note").className = isBad ? "bad" : "faint";
+}
+
+function describe(job, buttons) {
+  const at = new Date(job.time_ms);
+  const payload = job.payload ?? `base64 ${job.payload_base64}`;
+  const facts = [
+    `id ${job.id}`,
+    some(job.attempt, "attempt"),
+    job.priority && `priority ${job.priority}`,
+    job.due_in_ms && `due in ${age(job.due_in_ms / 1000)}`,
+    job.member && `at ${job.member}`,
+  ];
+  return make("li", {},
+    make("p", {},
+      make("time", { datetime: at.toISOString(), title: at.toString() }, clock(job.time_ms / 1000)),
+      make("bdi", { class: "key" }, job.key ?? `base64 ${job.key_base64}`)),
+    make("p", { class: "faint links" }, ...facts.filter(Boolean).map((fact) => make("bdi", {}, fact))),
+    make("p", { class: "bad" }, make("bdi", {}, job.error ?? "")),
+    ...(payload ? [make("pre", { tabindex: 0 }, payload.slice(0, PAYLOAD_SHOWN) + (payload.length > PAYLOAD_SHOWN ? " …" : ""))] : []),
+    make("p", { class: "links" }, ...buttons));
+}

@@ -1,0 +1,121 @@
+//! The frame of the files with a saved state or a backup.
+//!
+//! The file begins with 12 bytes that name its kind, and a version.
+//! Records follow, each with the lengths of its head and its body, a CRC-32, and
+//! these two. All numbers have four bytes, in little-endian order. An empty record ends a section. The CRC-32 begins with the
+//! position of its record, so it also finds records that are missing or out of order.
+
+use std::fs::File;
+use std::io::{self, BufReader, BufWriter, Read as _, Seek as _, SeekFrom, Write as _};
+use std::path::Path;
+
+const VERSION: u32 = 1;
+const START_BYTES: u64 = 16;
+const PREFIX_BYTES: u64 = 12;
+/// No record is longer: 64 MiB. So a damaged length cannot exhaust the memory.
+const RECORD_BYTES_MAX: usize = 64 << 20;
+/// Longer records bypass the buffer.
+const BUFFER_BYTES: usize = 32 << 10;
+
+/// Writes a file.
+#[derive(Debug)]
+pub struct Writer {
+    file: BufWriter<File>,
+    position: u64,
+}
+
+/// Reads and checks a file.
+#[derive(Debug)]
+pub struct Reader {
+    file: BufReader<File>,
+    /// Where the next record begins.
+    pub position: u64,
+    record: Vec<u8>,
+}
+
+impl Writer {
+    /// Begins an empty file.
+    pub fn new(file: File, kind: &[u8; 12]) -> io::Result<Self> {
+        let mut file = BufWriter::with_capacity(BUFFER_BYTES, file);
+        file.write_all(&[&kind[..], &VERSION.to_le_bytes()].concat())?;
+        Ok(Self { file, position: START_BYTES })
+    }
+
+    /// Appends a record that is not empty.
+    pub fn write(&mut self, head: &[u8], body: &[u8]) -> io::Result<()> {
+        let len = |bytes: &[u8]| u32::try_from(bytes.len()).map_err(io::Error::other);
+        let prefix = [len(head)?, len(body)?, checksum(self.position, head, body)].map(u32::to_le_bytes);
+        self.position += PREFIX_BYTES + (head.len() + body.len()) as u64;
+        [prefix.as_flattened(), head, body].into_iter().try_for_each(|bytes| self.file.write_all(bytes))
+    }
+
+    /// Appends the empty record.
+    pub fn end_section(&mut self) -> io::Result<()> {
+        self.write(&[], &[])
+    }
+
+    /// Waits until the disk has the file. Returns its size.
+    pub fn finish(self) -> io::Result<u64> {
+        let file = self.file.into_inner()?;
+        if file.metadata()?.is_file() {
+            file.sync_all()?;
+        }
+        Ok(self.position)
+    }
+}
+
+impl Reader {
+    /// Opens a file at its first record.
+    pub fn open(path: &Path, kind: &[u8; 12]) -> io::Result<Self> {
+        let mut file = BufReader::with_capacity(BUFFER_BYTES, File::open(path)?);
+        let mut start = [[0; 4]; 4];
+        file.read_exact(start.as_flattened_mut()).map_err(cut)?;
+        let [magic @ .., version] = start;
+        match u32::from_le_bytes(version) {
+            _ if magic.as_flattened() != kind => Err(io::Error::other("it is another kind of file")),
+            VERSION => Ok(Self { file, position: START_BYTES, record: Vec::new() }),
+            other => Err(io::Error::other(format!("it has version {other}, and this program reads version {VERSION}"))),
+        }
+    }
+
+    /// Continues at an earlier [`Reader::position`].
+    pub fn seek(&mut self, position: u64) -> io::Result<()> {
+        self.position = self.file.seek(SeekFrom::Start(position))?;
+        Ok(())
+    }
+
+    /// The head and the body of the next record. `None` at the end of a section.
+    pub fn read(&mut self) -> io::Result<Option<(&[u8], &[u8])>> {
+        let position = self.position;
+        let damaged = || io::Error::other(format!("it is damaged after byte {position}"));
+        let mut prefix = [[0; 4]; 3];
+        self.file.read_exact(prefix.as_flattened_mut()).map_err(cut)?;
+        let [head_len, body_len, expected] = prefix.map(u32::from_le_bytes);
+        let len =
+            Some(head_len as usize + body_len as usize).filter(|len| *len <= RECORD_BYTES_MAX).ok_or_else(damaged)?;
+        self.record.resize(self.record.len().max(len), 0);
+        let (record, _) = self.record.split_at_mut(len);
+        self.file.read_exact(record).map_err(cut)?;
+        self.position += PREFIX_BYTES + len as u64;
+        let (head, body) = record.split_at(head_len as usize);
+        if checksum(position, head, body) == expected { Ok((len > 0).then_some((head, body))) } else { Err(damaged()) }
+    }
+
+    /// The bytes after the last record.
+    pub fn rest(&mut self) -> io::Result<Vec<u8>> {
+        let mut rest = Vec::new();
+        self.file.by_ref().take(RECORD_BYTES_MAX as u64).read_to_end(&mut rest).map(|_| rest)
+    }
+}
+
+fn checksum(position: u64, head: &[u8], body: &[u8]) -> u32 {
+    let mut crc = crc32fast::Hasher::new();
+    [[position, head.len() as u64].map(u64::to_le_bytes).as_flattened(), head, body]
+        .into_iter()
+        .for_each(|bytes| crc.update(bytes));
+    crc.finalize()
+}
+
+fn cut(error: io::Error) -> io::Error {
+    if error.kind() == io::ErrorKind::UnexpectedEof { io::Error::other("it is truncated") } else { error }
+}

@@ -1,0 +1,222 @@
+//! The routes below `/v1/groups/NAME/`: they take, settle, list, retry and delete jobs.
+
+use broky_group::Options;
+use broky_proto::limits::{ERROR_BYTES_MAX, JOBS_MAX};
+use broky_proto::v1::{
+    ErrorCode, Job, JobState, JobsAction, JobsRequest, JobsResponse, MessagePlace, Receipt, ReceiptResult, SettleKind,
+};
+use bytes::Bytes;
+use futures_util::stream;
+use http::{Method, Response, StatusCode};
+
+use super::answer::{Failure, HttpBody, JSON};
+use super::json::Json;
+use super::query::Query;
+use super::read::{RequestBody, read_body};
+use crate::worker::Session;
+
+/// Shorter than the idle timeouts of common proxies.
+const WAIT_MS_DEFAULT: u32 = 20_000;
+const PAGE_DEFAULT: u32 = 100;
+const RECEIPT_BYTES_MAX: usize = 64;
+const STATES: [(JobState, &str); 4] = [
+    (JobState::Waiting, "waiting"),
+    (JobState::Delayed, "delayed"),
+    (JobState::Running, "running"),
+    (JobState::Dead, "dead"),
+];
+
+/// The part of a path after the group's name.
+#[derive(Clone, Copy)]
+pub(super) enum Verb {
+    Take,
+    Settle(SettleKind),
+    Select(JobsAction),
+}
+
+impl Verb {
+    pub(super) fn of(path: &str) -> Option<Self> {
+        Some(match path {
+            "take" => Self::Take,
+            "ack" => Self::Settle(SettleKind::Ack),
+            "nack" => Self::Settle(SettleKind::Nack),
+            "postpone" => Self::Settle(SettleKind::Postpone),
+            "dead-letter" => Self::Settle(SettleKind::DeadLetter),
+            "extend" => Self::Settle(SettleKind::Extend),
+            "jobs" => Self::Select(JobsAction::List),
+            "jobs/retry" => Self::Select(JobsAction::Retry),
+            "jobs/delete" => Self::Select(JobsAction::Delete),
+            _ => return None,
+        })
+    }
+
+    pub(super) fn method(self) -> Method {
+        if matches!(self, Self::Select(JobsAction::List)) { Method::GET } else { Method::POST }
+    }
+}
+
+pub(super) async fn serve(
+    session: Session,
+    group: String,
+    verb: Verb,
+    query: Query,
+    body: RequestBody,
+) -> Result<Response<HttpBody>, Failure> {
+    let body = read_body(&session, body, ErrorCode::BatchTooLarge).await?;
+    let request = match verb {
+        Verb::Settle(kind) => return settle(&session, group, receipts(kind, query, &body)?).await,
+        _ if !matches!(body.trim_ascii(), b"" | b"{}" | b"null") => {
+            return Err(Failure::malformed("this path takes no body: give the parameters in the query"));
+        }
+        Verb::Take => take(group, query)?,
+        Verb::Select(action) => selection(group, action, query)?,
+    };
+    let mut chunks = chunks(request.action(), session.jobs(request).await?).peekable();
+    let first = chunks.next().unwrap_or_default();
+    let body = match chunks.peek() {
+        None => HttpBody::Whole(first),
+        Some(_) => HttpBody::chunks(stream::iter([first].into_iter().chain(chunks).map(Ok))),
+    };
+    Ok(body.respond(StatusCode::OK, JSON))
+}
+
+/// Reads a request to list, retry or delete jobs, for the admin port. The error is a text for people.
+pub(crate) fn parse_selection(group: String, action: JobsAction, query: &str) -> Result<JobsRequest, String> {
+    selection(group, action, Query::parse(query)).map_err(|failure| failure.reason)
+}
+
+/// The JSON of a response.
+pub(crate) fn chunks(
+    action: JobsAction,
+    JobsResponse { jobs, gaps, next, count, .. }: JobsResponse,
+) -> impl Iterator<Item = Bytes> {
+    let mut json = Json::default();
+    json.raw("{");
+    let mut end = Some("]}\n");
+    match action {
+        JobsAction::Take => json.gaps(&gaps).raw(",\"jobs\":["),
+        JobsAction::List => {
+            json.field("next", &next.map(|it| format!("{}:{}", it.vbucket, it.offset))).raw(",\"jobs\":[")
+        }
+        JobsAction::Retry | JobsAction::Delete | JobsAction::Settle | JobsAction::Unspecified => {
+            end = Some("}\n");
+            json.field("count", &count)
+        }
+    };
+    let mut jobs = jobs.into_iter().enumerate();
+    std::iter::from_fn(move || {
+        while json.fill() && end.is_some() {
+            match jobs.next() {
+                Some((at, job)) => write_job(json.raw(if at == 0 { "\n{" } else { ",\n{" }), job),
+                None => _ = json.raw(end.take()?),
+            }
+        }
+        Some(json.take()).filter(|chunk| !chunk.is_empty())
+    })
+}
+
+fn write_job(json: &mut Json, mut job: Job) {
+    let message = job.message.take().unwrap_or_default();
+    json.field("id", &format!("{}:{}", message.vbucket, message.offset)).field("attempt", &job.attempts);
+    if job.receipt.is_empty() {
+        json.field("state", &STATES.iter().find(|(state, _)| *state == job.state()).map(|(_, name)| name));
+    }
+    for (name, text) in [("receipt", &job.receipt), ("error", &job.error), ("member", &job.member)] {
+        if !text.is_empty() {
+            json.field(name, text);
+        }
+    }
+    if job.due_in_ms > 0 {
+        json.field("due_in_ms", &job.due_in_ms);
+    }
+    json.message(message, "");
+}
+
+fn take(group: String, mut query: Query) -> Result<JobsRequest, Failure> {
+    let mut request = JobsRequest {
+        group,
+        action: JobsAction::Take.into(),
+        max: query.number("max")?.unwrap_or(1),
+        wait_ms: query.number("wait_ms")?.unwrap_or(WAIT_MS_DEFAULT),
+        patterns: query.all("pattern"),
+        ..JobsRequest::default()
+    };
+    for (name, _) in Options::default().values() {
+        request.options.extend(query.text(name)?.map(|value| (name.to_owned(), value)));
+    }
+    query.finish("max, wait_ms, pattern, and the options of a group").map(|()| request)
+}
+
+fn selection(group: String, action: JobsAction, mut query: Query) -> Result<JobsRequest, Failure> {
+    let mut request =
+        JobsRequest { group, action: action.into(), job: place(&mut query, "id")?, ..JobsRequest::default() };
+    if let Some(wanted) = query.text("state")? {
+        let found = STATES.iter().find(|(_, name)| *name == wanted);
+        request
+            .set_state(found.ok_or_else(|| Failure::malformed("state must be waiting, delayed, running or dead"))?.0);
+    }
+    if action != JobsAction::List {
+        return query.finish("state and id").map(|()| request);
+    }
+    request.max = query.number("max")?.unwrap_or(PAGE_DEFAULT);
+    request.from = place(&mut query, "from")?;
+    query.finish("state, id, max and from").map(|()| request)
+}
+
+fn place(query: &mut Query, name: &str) -> Result<Option<MessagePlace>, Failure> {
+    let parse = |text: String| {
+        let (vbucket, offset) = text.split_once(':')?;
+        Some(MessagePlace { vbucket: vbucket.parse().ok()?, offset: offset.parse().ok()? })
+    };
+    query
+        .text(name)?
+        .map(|text| parse(text).ok_or_else(|| Failure::malformed(format!("{name} must be VBUCKET:OFFSET"))))
+        .transpose()
+}
+
+fn receipts(kind: SettleKind, mut query: Query, body: &[u8]) -> Result<Vec<Receipt>, Failure> {
+    let (has_delay, has_error, known) = match kind {
+        SettleKind::Nack => (true, true, "receipt, delay_ms and error"),
+        SettleKind::Postpone => (true, false, "receipt and delay_ms"),
+        SettleKind::DeadLetter => (false, true, "receipt and error"),
+        SettleKind::Ack | SettleKind::AckTo | SettleKind::Extend => (false, false, "receipt"),
+    };
+    let delay_ms = if has_delay { query.number("delay_ms")?.unwrap_or(0) } else { 0 };
+    let mut error = if has_error { query.text("error")?.unwrap_or_default() } else { String::new() };
+    error.truncate(error.floor_char_boundary(ERROR_BYTES_MAX));
+    let mut texts: Vec<String> =
+        query.all("receipt").iter().map(|it| String::from_utf8_lossy(it).into_owned()).collect();
+    query.finish(known)?;
+    if !body.trim_ascii().is_empty() {
+        let listed = serde_json::from_slice::<Vec<String>>(body);
+        texts.extend(
+            listed
+                .map_err(|error| Failure::malformed(format!("the body must be a JSON array of receipts: {error}")))?,
+        );
+    }
+    if texts.len() > JOBS_MAX as usize || texts.iter().any(|text| text.len() > RECEIPT_BYTES_MAX) {
+        return Err(Failure::malformed(format!(
+            "give at most {JOBS_MAX} receipts, of at most {RECEIPT_BYTES_MAX} bytes each"
+        )));
+    }
+    Ok(texts
+        .into_iter()
+        .map(|receipt| Receipt { receipt, kind: kind.into(), delay_ms, error: error.clone() })
+        .collect())
+}
+
+async fn settle(session: &Session, group: String, receipts: Vec<Receipt>) -> Result<Response<HttpBody>, Failure> {
+    let request =
+        JobsRequest { group, action: JobsAction::Settle.into(), receipts: receipts.clone(), ..JobsRequest::default() };
+    let response = session.jobs(request).await?;
+    let stale = receipts.iter().zip(response.results()).filter(|(_, result)| *result != ReceiptResult::Ok);
+    let stale: Vec<_> = stale.map(|(it, _)| &it.receipt).collect();
+    let mut json = Json::default();
+    json.raw("{").field("count", &(receipts.len() - stale.len())).field("stale", &stale);
+    if !stale.is_empty() {
+        let reason = "the receipts in `stale` were used before, or their deadline has passed; the others are applied";
+        Failure { cause: Some("STALE_RECEIPT"), ..Failure::new(ErrorCode::GroupMismatch, reason) }.describe(&mut json);
+    }
+    Ok(HttpBody::Whole(json.raw("}\n").take())
+        .respond(if stale.is_empty() { StatusCode::OK } else { StatusCode::CONFLICT }, JSON))
+}

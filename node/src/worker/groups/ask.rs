@@ -1,0 +1,79 @@
+//! Makes the calls with one request and one response, for callers that speak HTTP.
+
+use std::future::poll_fn;
+use std::time::{Duration, Instant};
+
+use broky_group::{First, GroupName, group_name, not_upgraded, vbucket_of};
+use broky_proto::error::Refusal;
+use broky_proto::frame::PREFIX_LEN;
+use broky_proto::v1::consume_request::Request;
+use broky_proto::v1::{ConsumeRequest, ConsumeResponse, ErrorCode, JobsRequest};
+use prost::Message as _;
+
+use super::Driver;
+
+/// The wait for a response, besides the wait that the request asks for. The coordinator gives up earlier.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A request for jobs looks for a coordinator for this long, with these pauses.
+const FAILOVER_MAX: Duration = Duration::from_secs(5);
+const RETRY_PAUSE: Duration = Duration::from_millis(25);
+
+impl Driver {
+    /// Passes a change or a request for jobs to the group's coordinator, and returns its response.
+    pub(in crate::worker) async fn ask(self, request: First) -> Result<ConsumeResponse, Refusal> {
+        match request {
+            First::Change(change) => {
+                self.exchange(&group_name(&change.group)?, Request::Change(change), Duration::ZERO).await
+            }
+            First::Jobs(jobs) => self.ask_jobs(jobs).await,
+            First::Join(_) => unreachable!("a member needs a stream"),
+        }
+    }
+
+    /// Repeats the request while the coordinator changes. That is safe for all its actions.
+    async fn ask_jobs(&self, request: JobsRequest) -> Result<ConsumeResponse, Refusal> {
+        let name = group_name(&request.group)?;
+        self.0.hub.await_jobs().await?;
+        let begun = Instant::now();
+        let mut failed_at = None;
+        loop {
+            let waited_ms = failed_at.map_or(0, |_| begun.elapsed().as_millis().try_into().unwrap_or(u32::MAX));
+            let wait_ms = request.wait_ms.saturating_sub(waited_ms);
+            let attempt = Request::Jobs(JobsRequest { wait_ms, ..request.clone() });
+            match self.exchange(&name, attempt, Duration::from_millis(wait_ms.into())).await {
+                Err(Refusal { code: ErrorCode::NotLeader | ErrorCode::NotReady | ErrorCode::ShuttingDown, .. })
+                    if failed_at.get_or_insert_with(Instant::now).elapsed() < FAILOVER_MAX || wait_ms > 0 => {}
+                result => return result,
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    async fn exchange(&self, name: &GroupName, request: Request, wait: Duration) -> Result<ConsumeResponse, Refusal> {
+        let (call, requests, mut responses) = self.new_call();
+        // The send cannot fail, because the queue is new. Its end tells the coordinator that the caller has gone.
+        let _ = requests.try_send(ConsumeRequest { request: Some(request) }.encode_to_vec().into());
+        let vbucket = vbucket_of(name, self.0.shard.read().config().vbuckets);
+        let epoch = self.0.peers.map().vbucket(vbucket).map(|it| it.epoch.0);
+        let mut topology = self.0.clients.topology.clone();
+        self.pass_call(name, call)?;
+        let response = tokio::select! {
+            biased;
+            response = poll_fn(|cx| responses.poll_next(cx)) => response,
+            // A paused coordinator does not end the call.
+            Ok(_) = topology.wait_for(|it| it.epochs.get(usize::from(vbucket.0)).copied() > epoch) => None,
+            () = tokio::time::sleep(wait + RESPONSE_TIMEOUT) => None,
+        };
+        let unknown = || {
+            Refusal::new(
+                ErrorCode::NotReady,
+                format!("group {name}: the coordinator has not confirmed the change; retry"),
+            )
+        };
+        let framed = response.ok_or_else(unknown)?.map_err(|error| match error.code {
+            ErrorCode::ProtocolViolation => not_upgraded(name),
+            _ => error,
+        })?;
+        ConsumeResponse::decode(framed.slice(PREFIX_LEN..)).map_err(|_| unknown())
+    }
+}

@@ -1,0 +1,68 @@
+//! The calls with one request and one response, besides a push.
+
+use std::future::poll_fn;
+use std::time::{Duration, Instant};
+
+use broky_group::{First, group_name};
+use broky_proto::error::Refusal;
+use broky_proto::limits::KEY_BYTES_MAX;
+use broky_proto::v1::{ErrorCode, JobsRequest, JobsResponse, Join, RespondersRequest};
+
+use super::Session;
+use crate::worker::groups::Groups;
+use crate::worker::{Sought, shutting_down};
+
+/// A question about responders may have taken this much longer to the node than its request.
+const JITTER: Duration = Duration::from_millis(20);
+
+impl Session {
+    /// Takes, settles, lists, retries or deletes jobs. Dropping the future ends a take.
+    pub(crate) async fn jobs(&self, request: JobsRequest) -> Result<JobsResponse, Refusal> {
+        let request = First::Jobs(self.authorize(request)?);
+        let stop = self.stop_watch();
+        tokio::select! {
+            biased;
+            response = Groups::of(&self.worker).ask(request) => Ok(response?.jobs.unwrap_or_default()),
+            () = poll_fn(|cx| stop.poll(cx)) => Err(shutting_down()),
+        }
+    }
+
+    /// Checks that all nodes know the terms of messages. Gives them some time to answer.
+    pub(crate) async fn check_upgraded(&self) -> Result<(), Refusal> {
+        self.worker.hub.await_jobs().await
+    }
+
+    /// Whether a request certainly has no responder.
+    pub(crate) async fn lacks_responders(&self, request: RespondersRequest) -> Result<bool, Refusal> {
+        let RespondersRequest { key, key_partition, age_ms } = request;
+        if key.len().max(key_partition.len()) > KEY_BYTES_MAX {
+            return Err(Refusal::new(
+                ErrorCode::LimitExceeded,
+                format!("a key or key_partition has more than {KEY_BYTES_MAX} bytes"),
+            ));
+        }
+        if !self.user.may_push(&key) {
+            self.worker.clients.access.note_denied(&self.user, 1, "push");
+            return Err(Refusal::new(
+                ErrorCode::Denied,
+                format!("{} may not push to \"{}\"", self.user.name, key.escape_ascii()),
+            ));
+        }
+        let Some(begun) = Instant::now().checked_sub(Duration::from_millis(age_ms.into()) + JITTER) else {
+            return Ok(false);
+        };
+        let sought = Sought { key: key.into(), key_partition: key_partition.into(), in_records: false };
+        let is_here = self.worker.time_without_responder(&sought) <= begun.elapsed();
+        Ok(!is_here && self.worker.hub.lacks_responders(sought, begun).await)
+    }
+
+    /// Checks the permission for the group, and adds the user's rights for the coordinator.
+    pub(super) fn authorize(&self, request: JobsRequest) -> Result<JobsRequest, Refusal> {
+        group_name(&request.group)?;
+        let JobsRequest { group, patterns, options, .. } = &request;
+        let join =
+            Join { group: group.clone(), patterns: patterns.clone(), options: options.clone(), ..Join::default() };
+        self.worker.clients.access.check_join(&self.user, &join)?;
+        Ok(JobsRequest { rights: Some(self.user.rights()), ..request })
+    }
+}

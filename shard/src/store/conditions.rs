@@ -1,0 +1,172 @@
+//! Decides on conditional writes: messages with `if_offset` or `if_absent`.
+//!
+//! The leader compares a condition with the end of its log, so uncommitted messages count. A duplicate gets its first outcome.
+//!
+//! **Invariant:** when a condition fails, no attempt of that message is ever committed. Otherwise its producer would apply an
+//! update twice. So the rejection waits until the messages before it are committed. That is enough when one of them has replaced
+//! the expected value. In the other cases, a new leader may have stored an earlier attempt. The leader then appends a *barrier*: a
+//! message that no subscriber asks for. A deposed leader cannot commit it, and reports `unknown`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use broky_delivery::effective_partition;
+use broky_proto::error::CONDITION_FAILED_REASON;
+use broky_proto::id::{Offset, VBucketId};
+use broky_proto::planted::Bug;
+use broky_proto::v1::{ErrorCode, Message};
+use broky_proto::wire::{Entry, Fields, Terms, stored_messages};
+use broky_replication::{Append, Verdict};
+use bytes::Bytes;
+
+use super::open_block::Waiter;
+use super::outcome::{Exception, ExceptionKind, exception};
+use super::{Store, Storing};
+
+const BARRIER_KEY: &[u8] = b"!system/barrier";
+
+/// For some keys: the fields of their last message with `retain`, committed or not.
+#[derive(Default)]
+pub(crate) struct Newest(BTreeMap<Vec<u8>, Option<Fields>>);
+
+/// The state of a request with conditions.
+pub(crate) struct Conditions {
+    newest: Newest,
+    /// The messages whose condition has failed, by their index in the request.
+    unmet: Vec<(u32, VBucketId)>,
+    barriers: BTreeMap<VBucketId, Message>,
+}
+
+impl Newest {
+    /// The last message with the key and the key_partition of `message`.
+    pub(crate) fn of(&self, message: &[u8], fields: &Fields) -> Option<Fields> {
+        *self.0.get(&identity(message, fields))?
+    }
+
+    fn note(&mut self, message: &[u8], fields: Fields) {
+        if fields.retain
+            && let Some(newest) = self.0.get_mut(&identity(message, &fields))
+        {
+            *newest = Some(fields);
+        }
+    }
+}
+
+impl Conditions {
+    /// Notes that the leader has stored a message of the request.
+    pub(super) fn note_stored(&mut self, message: &[u8], offset: Offset, cluster_ns: i64) {
+        self.newest.note(message, Fields { offset: offset.0, ts_cluster: cluster_ns, ..scan(message) });
+    }
+
+    pub(crate) fn take_barriers(&mut self) -> Vec<Message> {
+        std::mem::take(&mut self.barriers).into_values().collect()
+    }
+}
+
+impl Store<'_> {
+    /// Finds the last messages with the keys of these messages. Reads the uncommitted blocks of their vbuckets once.
+    pub(crate) fn newest<'m>(&mut self, messages: impl Iterator<Item = (VBucketId, &'m [u8])>) -> Newest {
+        let mut newest = Newest::default();
+        let mut vbuckets = BTreeSet::new();
+        for (vbucket, message) in messages {
+            let fields = scan(message);
+            newest.0.insert(identity(message, &fields), self.retained.present(vbucket, message, &fields));
+            vbuckets.insert(vbucket);
+        }
+        if Bug::IgnoreUncommitted.is_planted() {
+            return newest;
+        }
+        let mut read = |encoded: &[u8]| {
+            let scanned = stored_messages(encoded).flatten().filter_map(|(_, it)| Some((it, Fields::scan(it).ok()?)));
+            scanned.for_each(|(message, fields)| newest.note(message, fields));
+        };
+        let pending = self.pending.iter().map(|sealed| &sealed.block).filter(|block| block.has_retained);
+        pending
+            .filter(|block| block.runs.iter().any(|run| vbuckets.contains(&run.vbucket)))
+            .for_each(|block| read(block.encoded()));
+        for set in self.writers.sets() {
+            let open = self.writers.open(set);
+            open.with_retained()
+                .filter(|_| vbuckets.iter().any(|vbucket| open.has(*vbucket)))
+                .into_iter()
+                .for_each(&mut read);
+        }
+        newest
+    }
+
+    #[cold]
+    pub(super) fn begin_conditions(&mut self, request: &[u8], entries: &[Entry]) -> Box<Conditions> {
+        let vbuckets = self.config.vbuckets;
+        let newest =
+            self.newest(entries.iter().map(|entry| (vbuckets.vbucket_of(entry.token), entry.message.of(request))));
+        Box::new(Conditions { newest, unmet: Vec::new(), barriers: BTreeMap::new() })
+    }
+
+    /// Returns false when a message must not be stored because of its condition.
+    pub(crate) fn meets_condition(&mut self, storing: &mut Storing<'_>, entry: &Entry, vbucket: VBucketId) -> bool {
+        let Some(conditions) = &mut storing.conditions else { return true };
+        let message = entry.message.of(storing.request);
+        let fields = scan(message);
+        let terms = Terms::of(message, &fields);
+        let led = self.replicas.at_mut(vbucket).as_mut().filter(|it| it.leader().is_some());
+        let Some(replica) = led.filter(|_| terms.has_condition()) else { return true };
+        let newest = conditions.newest.of(message, &fields);
+        let present = newest
+            .filter(|it| it.payload.len > 0 && !it.is_expired(storing.now.cluster_ns))
+            .map(|it| Offset(it.offset));
+        let numbered = storing.push.message_of(entry.index);
+        match numbered.map_or(Verdict::New, |it| replica.dedup().check(it)) {
+            Verdict::New if replica.leader().is_some_and(|leader| leader.is_frozen()) => return true,
+            Verdict::New if present == terms.if_offset && !numbered.is_some_and(|it| replica.dedup().is_unmet(it)) => {
+                return true;
+            }
+            Verdict::Duplicate(Some(_)) | Verdict::OutOfSequence | Verdict::Forgotten => return true,
+            // The replica no longer knows which sequences have failed.
+            Verdict::Duplicate(None) => {
+                numbered.into_iter().for_each(|it| replica.dismiss(it));
+                storing.outcome.exceptions.extend(exception(entry.index, Append::Forgotten));
+                return false;
+            }
+            Verdict::New | Verdict::TooLow => numbered.into_iter().for_each(|it| replica.dismiss_unmet(it)),
+        }
+        let is_replaced = newest.zip(terms.if_offset).is_some_and(|(newest, expected)| expected.0 < newest.offset);
+        if !is_replaced && !self.cluster.assignment(vbucket).others.is_empty() {
+            conditions.barriers.entry(vbucket).or_insert_with(|| barrier(effective_partition(message, &fields)));
+        }
+        conditions.unmet.push((entry.index, vbucket));
+        false
+    }
+
+    /// Rejects the messages whose condition has failed. `has_barriers` says whether all barriers are stored.
+    pub(crate) fn reject_unmet(&mut self, storing: &mut Storing<'_>, conditions: &Conditions, has_barriers: bool) {
+        let kind = match has_barriers {
+            true => ExceptionKind::Rejected { code: ErrorCode::SequenceTooLow, reason: CONDITION_FAILED_REASON.into() },
+            false => ExceptionKind::Rejected {
+                code: ErrorCode::Overloaded,
+                reason: "the leader cannot check the condition now".into(),
+            },
+        };
+        for &(index, vbucket) in &conditions.unmet {
+            self.stats.rejected_messages += 1;
+            storing.outcome.exceptions.push(Exception { index, kind: kind.clone() });
+            if let Some(reply) = storing.reply {
+                self.wait_for_last_of(vbucket, self.writers.set_of(vbucket), Waiter { reply, duplicate: Some(index) });
+            }
+        }
+        storing.outcome.exceptions.sort_unstable_by_key(|exception| exception.index);
+    }
+}
+
+fn barrier(key_partition: &[u8]) -> Message {
+    // An empty key_partition would stand for the barrier's key. These four bytes have the same CRC-32 as no bytes.
+    let key_partition = if key_partition.is_empty() { b"\x9d\x0a\xd9\x6d" } else { key_partition };
+    Message { key_partition: Bytes::copy_from_slice(key_partition), key: BARRIER_KEY.into(), ..Message::default() }
+}
+
+pub(crate) fn scan(message: &[u8]) -> Fields {
+    Fields::scan(message)
+        .unwrap_or_else(|error| unreachable!("a message was scanned before, and is invalid now: {error}"))
+}
+
+fn identity(message: &[u8], fields: &Fields) -> Vec<u8> {
+    [&fields.key.len.to_le_bytes(), fields.key.of(message), effective_partition(message, fields)].concat()
+}

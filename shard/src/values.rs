@@ -1,0 +1,102 @@
+//! Keeps the retained values of a shard up to date, and announces those that expire.
+//!
+//! An announcement is an ordinary message that removes the value. The leader appends it only while the expired value is the
+//! last message of its key in the log. So it is committed once, also when the leader changes.
+
+use broky_proto::REASON_HEADER;
+use broky_proto::id::VBucketId;
+use broky_proto::time::PushTime;
+use broky_proto::v1::{Acks, Message, PushRequest};
+use broky_proto::wire::{scan_push, stored_messages};
+use broky_replication::Replica;
+use bytes::Bytes;
+use prost::Message as _;
+
+use crate::commit::block::stored_of;
+use crate::outbox::{Outbox, Ticket, Waits};
+use crate::shard::Shard;
+use crate::store::ValueLimit;
+use crate::store::conditions::scan;
+
+/// At most this many announcements wait for their commit.
+const ANNOUNCEMENTS_MAX: usize = 1_024;
+/// While only other leaders have announcements to make, the shard looks again after this time: 100 ms.
+const OTHERS_WAIT_NS: i64 = 100_000_000;
+/// The shard stores its own messages in requests of this many, which fit into a block with the longest keys.
+const OWN_MESSAGES_MAX: usize = 32;
+
+impl Shard {
+    /// Updates the retained values from a committed block. Only messages with the `retain` flag change a value.
+    pub(crate) fn retain(&mut self, encoded: &[u8], out: &mut Outbox) {
+        for stored in stored_of(encoded).filter(|stored| stored.is_retained && self.config.owns(stored.vbucket)) {
+            // Copy each message, because a retained value must outlive its block. A slice would keep the block's memory
+            // allocated after eviction.
+            self.delivery.retained_mut().take(stored.vbucket, &Bytes::copy_from_slice(stored.bytes));
+            out.has_expiring_values |= stored.has_ttl;
+        }
+    }
+
+    /// Frees retained values that have expired, so that other shards can use their memory. Returns when the next value
+    /// expires. Both times are on the cluster clock.
+    pub fn expire_values(&mut self, cluster_ns: i64) -> Option<i64> {
+        self.delivery.retained_mut().expire(cluster_ns);
+        self.publish_usage();
+        self.delivery.retained().next_expiry()
+    }
+
+    /// Drops the retained values of a vbucket. Called when this node discards its log of the vbucket.
+    pub(crate) fn drop_values(&mut self, vbucket: VBucketId, out: &mut Outbox) {
+        self.from_leaders.stop_awaiting_values(vbucket);
+        self.delivery.drop_retained(vbucket, &mut out.woken_parts);
+        self.publish_usage();
+    }
+
+    /// Announces the expired values with `announce_expiry` in the vbuckets that this shard leads. Returns when to call this
+    /// again, on the cluster clock.
+    pub fn announce_expired(&mut self, now: PushTime, out: &mut Outbox) -> Option<i64> {
+        let retained = self.delivery.retained();
+        let (first_ns, ..) = retained.announced().next()?;
+        let is_led =
+            |vbucket| self.replica(vbucket).and_then(Replica::leader).is_some_and(|leader| !leader.is_frozen());
+        let due =
+            retained.announced().take_while(|(at, ..)| *at < now.cluster_ns).filter(|(_, vbucket, _)| is_led(*vbucket));
+        let message = |(_, vbucket, offset)| {
+            let (_, stored) = retained.from(vbucket, offset).next()?;
+            Some((vbucket, stored.slice_ref(stored_messages(stored).next()?.ok()?.1)))
+        };
+        let due: Vec<(VBucketId, Bytes)> = due.take(ANNOUNCEMENTS_MAX).filter_map(message).collect();
+        if due.is_empty() {
+            return Some(if first_ns < now.cluster_ns { now.cluster_ns + OTHERS_WAIT_NS } else { first_ns });
+        }
+        let newest = self.store().newest(due.iter().map(|(vbucket, message)| (*vbucket, &**message)));
+        let announcement = |(_, message): &(_, Bytes)| {
+            let fields = scan(message);
+            (newest.of(message, &fields)?.offset == fields.offset).then(|| Message {
+                key_partition: message.slice_ref(fields.key_partition.of(message)),
+                key: message.slice_ref(fields.key.of(message)),
+                headers: [(REASON_HEADER.to_owned(), Bytes::from_static(b"expired"))].into(),
+                retain: true,
+                ..Message::default()
+            })
+        };
+        // After a failure, the next call finds the same values.
+        self.push_own(now, due.iter().filter_map(announcement).collect(), out);
+        Some(now.cluster_ns)
+    }
+
+    /// Appends messages of the shard itself. Returns whether all of them are stored.
+    pub(crate) fn push_own(&mut self, now: PushTime, messages: Vec<Message>, out: &mut Outbox) -> bool {
+        messages.chunks(OWN_MESSAGES_MAX).all(|messages| {
+            let request =
+                PushRequest { messages: messages.to_vec(), acks: Acks::Leader.into(), ..PushRequest::default() };
+            let request = request.encode_to_vec();
+            let Ok(push) = scan_push(&request, usize::MAX) else {
+                unreachable!("the shard has encoded an invalid request")
+            };
+            // With these `acks`, the reply is the last effect of the call. No other component sees its ticket.
+            let ticket = Ticket { home: self.config.shard, waits: Waits::Request(usize::MAX) };
+            self.push_with(ValueLimit::Ignored, now, &request, &push, ticket, out);
+            out.replies.pop().is_some_and(|reply| reply.outcome.exceptions.is_empty())
+        })
+    }
+}
