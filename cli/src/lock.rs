@@ -1,9 +1,10 @@
 //! `broky lock`: runs a command while this process holds a lock.
 
 use std::ffi::OsString;
+use std::io::{self, IsTerminal as _, PipeWriter, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::process::ExitStatusExt as _;
-use std::process::Command;
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -20,6 +21,8 @@ use crate::shell::units::parse_time;
 
 /// How often to check whether the command's processes have ended.
 const CHECK_EVERY: Duration = Duration::from_millis(10);
+/// The longest time between SIGTERM and SIGKILL.
+const GRACE_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct LockArgs {
@@ -50,7 +53,10 @@ pub(crate) fn run(args: &LockArgs) -> anyhow::Result<()> {
             _ = signals.next() => return Err(fail(INTERRUPTED, "interrupted")),
         };
         let outcome = supervise(args, &lock, &mut signals).await;
-        lock.release().await;
+        tokio::select! {
+            () = lock.release() => {}
+            _ = signals.next() => {}
+        }
         outcome
     })
 }
@@ -69,26 +75,41 @@ async fn supervise(args: &LockArgs, lock: &Lock, signals: &mut Signals<Ending>) 
         .args(arguments)
         .env("BROKY_SERVER", args.nodes.server.join(","))
         .env("BROKY_FENCE", lock.fence().to_string());
+    let mut guard = start_guard()?;
     let (mut processes, ended) = ProcessTree::track(|| spawn(&mut command))?;
-    let mut ended = ended.with_context(|| format!("cannot start {}", program.display())).or_exit(FAILED)?;
+    let (first, mut ended) = ended.with_context(|| format!("cannot start {}", program.display())).or_exit(FAILED)?;
+    // Without its guard, the command still runs.
+    let _ = writeln!(guard, "{}", first.as_raw_nonzero());
     let status = loop {
         tokio::select! {
             biased;
             () = lock.lost() => break None,
             status = &mut ended => break Some(status??).filter(|_| lock.is_held()),
-            ending = signals.next() => {
-                send(&mut processes, if ending == Ending::Interrupt { Signal::INT } else { Signal::TERM });
-            }
+            ending = signals.next() => match ending {
+                // The terminal has sent Ctrl-C to the command too.
+                Ending::Interrupt if io::stdin().is_terminal() || io::stderr().is_terminal() => {}
+                Ending::Interrupt => send(&mut processes, Signal::INT),
+                Ending::Terminate => send(&mut processes, Signal::TERM),
+            },
         }
     };
+    let _ = writeln!(guard);
     // A lock is lost a tenth of its lease before another process can take it.
-    stop(processes, args.lease / 20).await;
+    stop(processes, GRACE_MAX.min(args.lease / 20)).await;
     let status =
         status.ok_or_else(|| fail(UNAVAILABLE, "the lease ended while the command ran, so the command is stopped"))?;
     match status.code().or(status.signal().map(|signal| 128 + signal)).and_then(|code| u8::try_from(code).ok()) {
         Some(0) => Ok(()),
         code => Err(fail(code.unwrap_or(FAILED), format!("the command failed: {status}"))),
     }
+}
+
+/// Starts a process that stops the command when this one is killed. It reads the command's id, and then waits for another line.
+fn start_guard() -> io::Result<PipeWriter> {
+    let (reader, writer) = io::pipe()?;
+    let mut guard = Command::new("sh");
+    guard.args(["-c", "read -r id && { read -r _ || kill $id; }"]).process_group(0);
+    guard.stdin(reader).stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(|_| writer)
 }
 
 /// Sends SIGTERM, and SIGKILL after `grace`.

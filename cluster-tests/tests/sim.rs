@@ -118,3 +118,29 @@ fn everything_that_can_happen_does_and_breaks_no_rule() {
         [processed, redelivered, dead_letters, restored, dropped, rejected, changes, returned, pauses, idle_ends];
     assert!(counts.into_iter().all(|count| count > 0), "{all}");
 }
+
+#[cfg(test)]
+fn with_shop_and_stops(seed: u64) -> Options {
+    Options {
+        groups: 0,
+        readers: 1,
+        payload_bytes: 10,
+        producers: 1,
+        shop_every_ms: 25,
+        total_every_ms: 0,
+        replicas: 3,
+        step_every_ms: 0,
+        stop_every_ms: 2_500,
+        ..Options::plain(seed)
+    }
+}
+
+#[test]
+fn retry_is_recognized_after_a_saved_block_was_copied() {
+    assert_eq!(sim::run(&with_shop_and_stops(1_022), How::default()).failure, None);
+}
+
+#[test]
+fn late_attempt_of_a_rejected_write_fails_at_the_next_leader() {
+    assert_eq!(sim::run(&with_shop_and_stops(1_150), How::default()).failure, None);
+}

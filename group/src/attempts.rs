@@ -93,8 +93,8 @@ impl Delays {
                 | State::Settled => None,
             };
             let due_unix_ms = until.map_or(0, |until| (clock.unix_ns_at(until) / NS_PER_MS + 1).unsigned_abs());
-            let Message { failures, suspicions, is_kept_dead: is_dead, is_released, lease, .. } = *message;
-            let mark = Mark { failures, suspicions, due_unix_ms, is_dead, is_released, lease };
+            let Message { failures, suspicions, is_kept_dead: is_dead, is_released, is_revived, lease, .. } = *message;
+            let mark = Mark { failures, suspicions, due_unix_ms, is_dead, is_released, is_revived, lease };
             (mark != Mark::default()).then_some(mark)
         }
     }
@@ -127,6 +127,7 @@ impl Group {
         (message.failures, message.suspicions) = (mark.failures, mark.suspicions);
         message.is_kept_dead = mark.is_dead && !Bug::ForgetDead.is_planted();
         message.is_released = mark.is_released;
+        message.is_revived = mark.is_revived;
         message.lease = if Bug::ForgetLeases.is_planted() { 0 } else { mark.lease };
         message.is_inherited = true;
         let due_unix_ns = i64::try_from(mark.due_unix_ms).unwrap_or_default().saturating_mul(NS_PER_MS);

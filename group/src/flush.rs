@@ -237,6 +237,9 @@ impl Group {
 
     #[inline]
     pub(crate) fn count_delivery(&mut self, now: Timestamp, key: Key<Message>, member: Key<Member>) {
+        if std::mem::take(&mut self.messages[key].is_revived) {
+            self.mark_urgent(key);
+        }
         let message = &mut self.messages[key];
         self.schedule.owes_fresh = message.failures > 1;
         message.attempts = message.attempts.saturating_add(1);

@@ -73,6 +73,7 @@ impl Group {
     pub fn retry_job(&mut self, vbucket: VBucketId, offset: Offset) -> bool {
         let Some(key) = self.touch(vbucket, offset, &[JobState::Delayed, JobState::Dead]) else { return false };
         self.messages[key].is_released = true;
+        self.messages[key].is_revived = true;
         if self.messages[key].state.is_parked() {
             self.unpark(key)
         } else {

@@ -116,7 +116,9 @@ impl Group {
             }
             Known::Ahead => return false,
         };
-        let is_idle = matches!(self.messages[key].state, State::Queued | State::Delayed { .. } | State::Dead);
+        // After a seek, the message has had no delivery.
+        let is_idle = self.messages[key].attempts > 0
+            && matches!(self.messages[key].state, State::Queued | State::Delayed { .. } | State::Dead);
         if !is_idle && self.leased(lease).is_none() {
             return false;
         }
@@ -124,6 +126,12 @@ impl Group {
         self.mark_urgent(key);
         self.settle(key);
         true
+    }
+
+    /// Whether a new coordinator has not given the message of a lease its place in the order yet.
+    pub(crate) fn is_unread(&self, lease: Lease) -> bool {
+        self.find_unsettled(lease.vbucket, lease.offset)
+            .is_some_and(|key| matches!(self.messages[key].state, State::Unread))
     }
 
     /// Takes a message back. Returns false when the lease has ended.

@@ -88,6 +88,8 @@ pub(crate) struct Message {
     pub(crate) has_terms: bool,
     /// Whether the delay and the restored state in these terms no longer apply.
     pub(crate) is_released: bool,
+    /// Whether an operator has retried the message since its last delivery.
+    pub(crate) is_revived: bool,
     /// Whether the message has no fixed place in the order of its key_partition, because it is scheduled or was dead.
     pub(crate) is_unordered: bool,
     /// It does not change while the message is in a queue or has a `partition`.
@@ -124,6 +126,7 @@ impl Message {
             error: None,
             has_terms: false,
             is_released: false,
+            is_revived: false,
             is_unordered: false,
             priority: 0,
             lease: 0,

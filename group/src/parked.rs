@@ -20,6 +20,7 @@ use crate::Clock;
 use crate::backlog::Place;
 use crate::group::Group;
 use crate::message::{Message, State};
+use crate::options::Mode;
 use crate::pool::Key;
 
 /// One turn queues at most this many due messages, so that a million of them do not stall the worker.
@@ -65,6 +66,13 @@ impl Message {
         let (_, encoded) = stored_messages(self.body.as_ref().filter(|_| self.has_terms)?).next()?.ok()?;
         let fields = Fields::scan(encoded).ok().filter(|fields| fields.has_terms)?;
         Some((encoded, fields, Terms::of(encoded, &fields)))
+    }
+
+    /// Gives a claimed message its priority, if that cannot change the order of its key_partition.
+    pub(crate) fn read_priority(&mut self, mode: Mode) {
+        if mode != Mode::Exclusive && self.partition.is_none() && !matches!(self.state, State::Queued) {
+            self.priority = self.terms().map_or(0, |(.., terms)| terms.priority);
+        }
     }
 
     /// Moves a due time a little, if the wall clocks put it later. A leader's cluster clock can lag by the delay of a reading, so

@@ -57,8 +57,8 @@ pub(crate) struct Partition {
     /// The number of messages that wait for a delayed redelivery, a taker, the commit of their dead letter, or the answer to their
     /// recall. Meanwhile, all messages of the key_partition wait.
     suspended: usize,
-    /// The number of unsettled messages with a priority, and the highest priority since that number was 0.
-    urgent: usize,
+    /// The number of unsettled messages for each priority above 0, and the highest of these priorities.
+    urgent: BTreeMap<u8, u32>,
     priority: u8,
     /// The priority with which this key_partition is in its owner's `Member::ready`.
     listed_priority: u8,
@@ -97,7 +97,9 @@ impl Partitions {
         let partition = &mut self.all[key];
         partition.unsettled += 1;
         partition.retries += usize::from(message.is_retry);
-        partition.urgent += usize::from(message.priority > 0);
+        if message.priority > 0 {
+            *partition.urgent.entry(message.priority).or_default() += 1;
+        }
         partition.priority = partition.priority.max(message.priority);
         key
     }
@@ -216,9 +218,10 @@ impl Partitions {
         let partition = &mut self.all[key];
         partition.unsettled -= 1;
         partition.retries -= usize::from(message.is_retry);
-        partition.urgent -= usize::from(message.priority > 0);
-        if partition.urgent == 0 {
-            partition.priority = 0;
+        if message.priority > 0 {
+            partition.urgent.entry(message.priority).and_modify(|count| *count -= 1);
+            partition.urgent.retain(|_, count| *count > 0);
+            partition.priority = partition.urgent.keys().last().copied().unwrap_or(0);
         }
         if partition.unsettled > 0 {
             return self.place(key, members, false);

@@ -71,6 +71,9 @@ impl Group {
         }
         (message.token, message.stored_at, message.body) = (token, stored_at, Some(body));
         message.has_terms = has_terms;
+        if has_terms && message.holder().is_some() {
+            message.read_priority(self.options.mode);
+        }
         let is_due = matches!(message.state, State::Unread) && self.take_over.is_none();
         self.backlog.enter(&mut self.messages, key);
         self.note_arrival(cost, stored_at);

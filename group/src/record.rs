@@ -63,6 +63,8 @@ pub struct Mark {
     pub is_dead: bool,
     /// Whether the delay and the restored state from the push no longer apply.
     pub is_released: bool,
+    /// Whether an operator has retried the message since its last delivery.
+    pub is_revived: bool,
     /// The number of a taker's lease. 0 without one.
     pub lease: u32,
 }
@@ -218,7 +220,7 @@ impl Mark {
     /// The second number has the suspicions in its lowest byte, then the flags, and then the lease. Broky 0.3 knows only the
     /// suspicions, so the other fields stay 0 until all nodes are upgraded.
     pub(crate) fn to_numbers(self) -> [u64; 3] {
-        let flags = u8::from(self.is_dead) | u8::from(self.is_released) << 1;
+        let flags = u8::from(self.is_dead) | u8::from(self.is_released) << 1 | u8::from(self.is_revived) << 2;
         let [a, b, c, d] = self.lease.to_le_bytes();
         [self.failures.into(), u64::from_le_bytes([self.suspicions, flags, a, b, c, d, 0, 0]), self.due_unix_ms]
     }
@@ -231,6 +233,7 @@ impl Mark {
             due_unix_ms,
             is_dead: flags & 1 != 0,
             is_released: flags & 2 != 0,
+            is_revived: flags & 4 != 0,
             lease: u32::from_le_bytes(lease),
         }
     }

@@ -9,10 +9,10 @@ fn progress() -> impl Strategy<Value = Progress> {
     let gap = prop::option::of((0_u64..100, 100_u64..=u64::MAX, any::<u64>()));
     let postponed = prop::collection::vec((any::<u32>().prop_map(Token), any::<u64>().prop_map(Offset)), 0..5);
     let settled = prop::collection::btree_set(any::<u64>(), 0..5);
-    let mark = |(offset, failures, suspicions, due_unix_ms, is_dead, is_released, lease)| {
-        (Offset(offset), Mark { failures, suspicions, due_unix_ms, is_dead, is_released, lease })
+    let mark = |(offset, failures, suspicions, due_unix_ms, is_dead, is_released, is_revived, lease)| {
+        (Offset(offset), Mark { failures, suspicions, due_unix_ms, is_dead, is_released, is_revived, lease })
     };
-    let marks = prop::collection::vec(any::<(u64, u32, u8, u64, bool, bool, u32)>().prop_map(mark), 0..5);
+    let marks = prop::collection::vec(any::<(u64, u32, u8, u64, bool, bool, bool, u32)>().prop_map(mark), 0..5);
     (any::<(u64, bool)>(), runs, 0_u64..1_000, postponed, settled, gap, marks).prop_map(
         |((lineage, needs_backlog), runs, behind, postponed, settled, gap, marks)| {
             let mut end = Offset::ZERO;

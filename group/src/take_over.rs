@@ -162,7 +162,7 @@ impl Group {
             return;
         }
         // The member may only repeat a settlement from before an operator's retry.
-        if message.is_released && attempt <= message.attempts {
+        if message.is_revived || message.is_released && attempt < message.attempts {
             return;
         }
         // A member repeats its delayed nacks at a new coordinator. When the first nack is stored, the two count as one.
@@ -171,6 +171,7 @@ impl Group {
         }
         message.attempts = message.attempts.max(attempt).max(1);
         message.is_inherited = true;
+        message.read_priority(self.options.mode);
         if message.body.is_none() {
             message.token = token;
         }

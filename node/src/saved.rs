@@ -170,7 +170,8 @@ impl Saved {
     fn check(path: &Path, memory_bytes: usize) -> io::Result<Self> {
         let mut reader = Reader::open(path, MAGIC)?;
         let header: Header = serde_json::from_slice(reader.read()?.unwrap_or_default().0)?;
-        let needed = header.memory_bytes.min(header.retained_bytes.saturating_mul(2));
+        // By default, a backlog may take a quarter of the memory.
+        let needed = header.memory_bytes.min(header.retained_bytes.saturating_mul(4));
         if memory_bytes < needed {
             return Err(io::Error::other(format!(
                 "its values and jobs need a --memory of {}MiB",

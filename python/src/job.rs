@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use broky_client::{GroupMessage, Received};
-use pyo3::exceptions::PyBaseException;
+use pyo3::exceptions::{PyBaseException, PyValueError};
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 use slab::Slab;
@@ -79,7 +79,9 @@ impl Job {
 
     /// Returns the job to the group for `delay` seconds, without using an attempt.
     fn postpone(&self, delay: &Bound<'_, PyAny>) -> PyResult<()> {
-        Ok(self.settle(Settle::Postpone(duration("delay", delay)?), None)?)
+        let delay = duration("delay", delay)?;
+        u32::try_from(delay.as_millis()).map_err(|_| PyValueError::new_err("delay must be at most 49 days"))?;
+        Ok(self.settle(Settle::Postpone(delay), None)?)
     }
 
     /// Gives the job up. It stays with the group as a dead letter, or goes to the group's `dead_letter_key`.

@@ -17,9 +17,12 @@ use crate::runtime::{Guarded, lock};
 pub(crate) struct Lock {
     #[pyo3(get)]
     fence: u64,
-    /// The lock keeps its client open. `None` after the release.
-    held: Guarded<Mutex<Option<(broky_client::Lock, Arc<Connection>)>>>,
+    ///  `None` after the release.
+    held: Guarded<Mutex<Option<Held>>>,
 }
+
+/// A lock keeps its client open.
+type Held = (broky_client::Lock, Arc<Connection>);
 
 to_python_as_is!(Lock);
 

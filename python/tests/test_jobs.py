@@ -72,13 +72,13 @@ def test_contradicting_terms_are_rejected(client, options, cause):
     client.push("k", "next")
 
 
-@pytest.mark.parametrize(("mode", "order"), [("round_robin", "a9 b5 a0"), ("key_affinity", "a0 a9 b5")])
+@pytest.mark.parametrize(("mode", "order"), [("round_robin", "a9 b5 a1 a0"), ("key_affinity", "a0 a9 b5 a1")])
 def test_priority_wins_unless_the_order_of_a_key_does(client, mode, order):
     client.create_group("work", "?", mode=mode)
-    for text in ("a0", "a9", "b5"):
+    for text in ("a0", "a9", "a1", "b5"):
         client.push(text[0], text, priority=int(text[1]))
-    expect_states(client, *["waiting"] * 3)
-    assert work(client.group("work", credit=1), 3) == order.split()
+    expect_states(client, *["waiting"] * 4)
+    assert work(client.group("work", credit=1), 4) == order.split()
 
 
 def test_postponing_uses_no_attempt_and_a_dead_letter_keeps_its_error(client):
@@ -181,6 +181,9 @@ def test_receipt_counts_once_and_only_in_its_group(client, node):
     assert [post(node, f"/v1/groups/work/{verb}", [job["receipt"]])[0] for verb in ("extend", "nack", "nack")] == [200, 200, 409]
     [again] = post(node, "/v1/groups/work/take")[1]["jobs"]
     assert [post(node, "/v1/groups/work/ack", [it["receipt"]])[0] for it in (job, again, again)] == [409, 200, 200]
+    client.seek_group("work", "earliest")
+    expect_states(client, "waiting")
+    assert post(node, "/v1/groups/work/ack", [again["receipt"]])[0] == 409
 
 
 def test_poll_whose_caller_has_gone_gets_no_job(client, node):

@@ -106,8 +106,6 @@ pub struct ProducerState {
 struct Producer {
     last: Sequence,
     order: ProducerOrder,
-    /// The latest message whose condition has failed at this replica. Zero for none.
-    unmet: Sequence,
     runs: VecDeque<SequenceRun>,
     /// Whether the replica has dropped the oldest entries of `runs` to save memory.
     has_dropped: bool,
@@ -183,20 +181,6 @@ impl Dedup {
         }
     }
 
-    /// Records that the condition of a message has failed. The producer's later messages do not wait for a retry.
-    pub fn note_unmet(&mut self, message: Numbered, log_end: Offset) {
-        self.update(message.producer, log_end, |known| {
-            known.unmet = known.unmet.max(message.sequence);
-            known.order.pass(message.epoch, message.sequence);
-        });
-    }
-
-    /// Whether this is the producer's latest message whose condition has failed.
-    #[must_use]
-    pub fn is_unmet(&self, message: Numbered) -> bool {
-        self.producers.get(message.producer).is_some_and(|known| known.unmet == message.sequence)
-    }
-
     /// Records a message that this node rejected before it became the leader. Until the producer retries the message,
     /// this replica rejects the producer's later messages.
     ///
@@ -253,17 +237,7 @@ impl Dedup {
         states.truncate(PRODUCERS_MAX);
         let producer = |known: ProducerState| {
             let ProducerState { id, last, runs, has_dropped, used } = known;
-            (
-                id,
-                Producer {
-                    last,
-                    unmet: Sequence(0),
-                    order: ProducerOrder::default(),
-                    runs: runs.into(),
-                    has_dropped,
-                    used,
-                },
-            )
+            (id, Producer { last, order: ProducerOrder::default(), runs: runs.into(), has_dropped, used })
         };
         self.producers = states.into_iter().map(producer).collect();
     }
@@ -305,8 +279,7 @@ impl Dedup {
             self.forget_oldest();
         }
         let (order, runs) = (ProducerOrder::default(), VecDeque::with_capacity(1));
-        self.producers
-            .insert(producer, Producer { last: Sequence(0), unmet: Sequence(0), order, runs, has_dropped: false, used })
+        self.producers.insert(producer, Producer { last: Sequence(0), order, runs, has_dropped: false, used })
     }
 }
 

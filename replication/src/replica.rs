@@ -319,11 +319,6 @@ impl Replica {
         self.dedup.came_again(message);
     }
 
-    /// Like [`Replica::dismiss`], for a message whose condition has failed. A retry then fails too.
-    pub fn dismiss_unmet(&mut self, message: Numbered) {
-        self.dedup.note_unmet(message, self.log.end());
-    }
-
     /// Records that this shard rejected a message before the replica became the leader. The sender will retry the
     /// message. Until then, later messages of the same producer are rejected.
     pub fn refused_before(&mut self, message: Numbered) {

@@ -468,8 +468,8 @@ class Cluster(Processes):
         assert done.returncode == code, f"{command}: exit code {done.returncode}: {done.stderr.decode()}"
         return (done.stdout + done.stderr).decode()
 
-    def restart(self, node: Node, *, kill: bool = False) -> None:
-        """Restarts a node as soon as the cluster can spare it."""
+    def replace(self, node: Node, *, kill: bool = False) -> None:
+        """Replaces the process of a node as soon as the cluster can spare it."""
         self.wait_until_may_stop(node)
         (node.kill if kill else node.stop)()
         self.start()

@@ -98,7 +98,7 @@ impl Shard {
             self.store_each(&mut storing, run, vbucket, out);
         }
         if let Some(mut conditions) = storing.conditions.take() {
-            let has_barriers = self.push_own(now, conditions.take_barriers(), out);
+            let has_barriers = conditions.take_barriers().all(|barrier| self.push_own(now, barrier, out));
             self.store().reject_unmet(&mut storing, &conditions, has_barriers);
         }
         self.store().finish(storing, ticket, out);

@@ -12,7 +12,7 @@ use std::ops::Range;
 
 use broky_delivery::{Block, BlockSeq, Run};
 use broky_proto::data_v1::ProducerState;
-use broky_proto::id::{Epoch, Lineage, Offset, VBucketId};
+use broky_proto::id::{Epoch, Lineage, Offset, ProducerId, Sequence, VBucketId};
 use broky_proto::planted::Bug;
 use broky_proto::vbucket_map::VBucketMap;
 use broky_replication::{EpochHistory, LogSummary, Replica};
@@ -21,13 +21,13 @@ use broky_ring::map::ClusterMap;
 use prost::Message as _;
 use thiserror::Error;
 
-use crate::commit::block::part_of;
+use crate::commit::block::{origins_of, part_of};
 use crate::follower::decode_producer;
 use crate::leader::encode_producer;
 use crate::outbox::Outbox;
 use crate::shard::Shard;
 use crate::store::kept::Kept;
-use crate::store::open_block::Sealed;
+use crate::store::open_block::{Origin, Sealed};
 
 /// The records are not those that [`Shard::save`] has written. Do not use the shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
@@ -59,6 +59,9 @@ struct Head {
     has_retained: bool,
     #[prost(bool, tag = "6")]
     has_ttl: bool,
+    /// Four numbers for each origin of an uncommitted block: the first message, the count, the producer and the sequence.
+    #[prost(uint64, repeated, tag = "7")]
+    origins: Vec<u64>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -101,14 +104,18 @@ impl Shard {
             older.try_for_each(|(_, stored)| write(&of_value, stored))?;
         }
         let feed = self.delivery.feed();
-        let committed = (feed.oldest().0..feed.tail().0).filter_map(|seq| feed.block(BlockSeq(seq)));
-        for block in committed.chain(self.pending.iter().map(|sealed| &sealed.block)).filter(|block| block.messages > 0)
-        {
+        let committed = (feed.oldest().0..feed.tail().0).filter_map(|seq| Some((feed.block(BlockSeq(seq))?, &[][..])));
+        let pending = self.pending.iter().map(|sealed| (&sealed.block, &*sealed.origins));
+        for (block, origins) in committed.chain(pending).filter(|(block, _)| block.messages > 0) {
+            let origins = origins
+                .iter()
+                .flat_map(|it| [it.first.into(), it.count.into(), it.producer.0, it.sequence.0])
+                .collect();
             let runs =
                 block.runs.iter().flat_map(|run| [run.vbucket.0.into(), run.first.0, run.count.into()]).collect();
             let Block { has_system, has_retained, has_ttl, .. } = *block;
             write(
-                &Head { runs, has_system, has_retained, has_ttl, ..Head::default() }.encode_to_vec(),
+                &Head { runs, origins, has_system, has_retained, has_ttl, ..Head::default() }.encode_to_vec(),
                 block.encoded(),
             )?;
         }
@@ -185,12 +192,15 @@ impl Loader<'_> {
         }
         let count = runs.iter().try_fold(0_u32, |sum, run| sum.checked_add(run.count))?;
         let Head { has_system, has_retained, has_ttl, .. } = *head;
+        let mut origins: Vec<_> = head.origins.as_chunks().0.iter().map(decode_origin).collect::<Option<_>>()?;
         let (arena, framed) = self.shard.keep_copy(messages, out);
         let mut block = Block { framed, runs: runs.into(), messages: count, has_system, has_retained, has_ttl, arena };
         if wanted.iter().map(|(_, range)| range.end.since(range.start)).sum::<u64>() < count.into() {
             let firsts: BTreeMap<_, _> = wanted.iter().rev().map(|(id, range)| (*id, range.start)).collect();
             let taken = |id| Some(*firsts.get(&id)?..self.missing.at(id).as_ref()?.start);
-            block = part_of(&block, |id, offset| taken(id).is_some_and(|range| range.contains(&offset)))?.block;
+            let part = part_of(&block, |id, offset| taken(id).is_some_and(|range| range.contains(&offset)))?;
+            origins = origins_of(&origins, &part.numbers);
+            block = part.block;
             self.shard.memory.arenas.note_gone(arena);
         }
         let kept = Kept::of(&block);
@@ -198,7 +208,7 @@ impl Loader<'_> {
             block,
             kept,
             entries: Vec::new(),
-            origins: Vec::new(),
+            origins,
             waiting: Vec::new(),
             sent: Vec::new(),
         });
@@ -244,4 +254,15 @@ impl SavedLog {
         replica.restore_producers(producers, self.has_forgotten);
         Some(replica)
     }
+}
+
+fn decode_origin(&[first, count, producer, sequence]: &[u64; 4]) -> Option<Origin> {
+    Some(Origin {
+        first: first.try_into().ok()?,
+        index: 0,
+        count: count.try_into().ok()?,
+        producer: ProducerId(producer),
+        sequence: Sequence(sequence),
+        reply: None,
+    })
 }

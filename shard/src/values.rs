@@ -80,23 +80,24 @@ impl Shard {
             })
         };
         // After a failure, the next call finds the same values.
-        self.push_own(now, due.iter().filter_map(announcement).collect(), out);
+        for due in due.chunks(OWN_MESSAGES_MAX) {
+            let messages: Vec<_> = due.iter().filter_map(announcement).collect();
+            if !messages.is_empty() && !self.push_own(now, PushRequest { messages, ..PushRequest::default() }, out) {
+                break;
+            }
+        }
         Some(now.cluster_ns)
     }
 
     /// Appends messages of the shard itself. Returns whether all of them are stored.
-    pub(crate) fn push_own(&mut self, now: PushTime, messages: Vec<Message>, out: &mut Outbox) -> bool {
-        messages.chunks(OWN_MESSAGES_MAX).all(|messages| {
-            let request =
-                PushRequest { messages: messages.to_vec(), acks: Acks::Leader.into(), ..PushRequest::default() };
-            let request = request.encode_to_vec();
-            let Ok(push) = scan_push(&request, usize::MAX) else {
-                unreachable!("the shard has encoded an invalid request")
-            };
-            // With these `acks`, the reply is the last effect of the call. No other component sees its ticket.
-            let ticket = Ticket { home: self.config.shard, waits: Waits::Request(usize::MAX) };
-            self.push_with(ValueLimit::Ignored, now, &request, &push, ticket, out);
-            out.replies.pop().is_some_and(|reply| reply.outcome.exceptions.is_empty())
-        })
+    pub(crate) fn push_own(&mut self, now: PushTime, request: PushRequest, out: &mut Outbox) -> bool {
+        let request = PushRequest { acks: Acks::Leader.into(), ..request }.encode_to_vec();
+        let Ok(push) = scan_push(&request, usize::MAX) else {
+            unreachable!("the shard has encoded an invalid request")
+        };
+        // With these `acks`, the reply is the last effect of the call. No other component sees its ticket.
+        let ticket = Ticket { home: self.config.shard, waits: Waits::Request(usize::MAX) };
+        self.push_with(ValueLimit::Ignored, now, &request, &push, ticket, out);
+        out.replies.pop().is_some_and(|reply| reply.outcome.exceptions.is_empty())
     }
 }

@@ -103,7 +103,9 @@ impl Times {
             .map(|state| Restored { delay_ms: short(self.retry), ..state }.encode_to_vec().into())
             .unwrap_or_default();
         let is_alive = self.expires.is_none() || rest(self.expires) > rest(self.due);
-        is_alive.then(|| Message { ttl_ms: short(self.expires), delay_ms: rest(self.due), restored, ..message })
+        // Subscribers must still learn that the value has ended.
+        let ttl_ms = short(self.expires).max(message.announce_expiry.into());
+        (is_alive || message.announce_expiry).then(|| Message { ttl_ms, delay_ms: rest(self.due), restored, ..message })
     }
 }
 

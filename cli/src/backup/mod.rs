@@ -51,7 +51,7 @@ pub(crate) fn run(args: &BackupArgs) -> anyhow::Result<()> {
         if io::stdout().is_terminal() {
             return Err(fail(USAGE, "a backup is binary: redirect stdout to a file"));
         }
-        until_signal(save(args, io::stdout().as_fd().try_clone_to_owned()?.into()))?
+        block_on(save(args, io::stdout().as_fd().try_clone_to_owned()?.into()))?
     } else if fs::metadata(&args.file).is_ok_and(|it| !it.is_file()) {
         return Err(fail(USAGE, format!("{} is no regular file; for a pipe, use -", args.file.display())));
     } else {

@@ -7,7 +7,7 @@ use std::io;
 use std::path::Path;
 
 use anyhow::Context as _;
-use broky_client::{GroupDefinition, GroupStart, Producer, ProducerOptions, Ticket};
+use broky_client::{GroupDefinition, GroupStart, Producer, ProducerOptions, PushError, Ticket};
 use broky_delivery::Pattern;
 use broky_node::checked_file::Reader;
 use broky_proto::v1::{self, Message};
@@ -22,8 +22,10 @@ use crate::shell::say::say;
 use crate::shell::units::show_bytes;
 
 /// The room that a job takes in a backlog, besides its pushed size.
-const JOB_OVERHEAD_BYTES: u64 = 210;
+const JOB_OVERHEAD_BYTES: u64 = 200;
 const TICKETS_MAX: usize = 8_192;
+/// The command names this many of the values and jobs that it leaves out.
+const NAMED_MAX: u64 = 10;
 
 /// For each group: the origin of each job, and its room in the backlog.
 type Sizes = HashMap<String, Vec<(u64, u64)>>;
@@ -35,7 +37,7 @@ struct Counts {
     jobs: u64,
     present: u64,
     expired: u64,
-    unmatched: u64,
+    left_out: u64,
 }
 
 /// The group that gets the next jobs.
@@ -45,6 +47,7 @@ struct Target {
     key_partitions: Vec<Bytes>,
     /// The origins of the jobs that it has.
     present: HashSet<u64>,
+    has_room: bool,
 }
 
 struct Restore<'a> {
@@ -71,20 +74,25 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
         let producer = cluster.client.producer_with(options)?;
         Restore { cluster, producer, tickets: VecDeque::new(), counts: &mut counts }.all(reader, sizes).await
     });
-    let Counts { values, groups, jobs, present, expired, unmatched } = counts;
+    let Counts { values, groups, jobs, present, expired, left_out } = counts;
     say!("restored {values} values, {groups} groups and {jobs} jobs; {present} were there, {expired} have expired");
     outcome.inspect_err(|_| say!("broky: the restore is incomplete, and can be repeated"))?;
-    anyhow::ensure!(unmatched == 0, "{unmatched} jobs are left out, because their group's patterns do not match them");
+    anyhow::ensure!(
+        left_out == 0,
+        "the restore is incomplete, and can be repeated: {left_out} values or jobs are left out"
+    );
     Ok(())
 }
 
 /// Reads the whole file, and returns to its first entry.
 fn check(path: &Path) -> io::Result<(Reader, Sizes)> {
-    let mut reader = Reader::open(path, KIND)?;
+    let mut reader = Reader::open(if path == "-" { "/dev/stdin".as_ref() } else { path }, KIND)?;
     let first = reader.position;
     let mut sizes = Sizes::new();
     while let Some(entry) = Entry::read(&mut reader)? {
-        if let Entry::Job(_, message, state) = entry {
+        if let Entry::Job(times, message, state) = entry
+            && let Some(message) = times.apply(message, Some(state.clone()))
+        {
             sizes
                 .entry(state.group)
                 .or_default()
@@ -113,10 +121,13 @@ impl Restore<'_> {
                         .into_iter()
                         .flatten()
                         .filter(|(origin, _)| !target.present.contains(origin));
-                    self.check_room(&name, missing.map(|(_, bytes)| bytes).sum()).await?;
+                    target.has_room = self.has_room(&name, missing.map(|(_, bytes)| bytes).sum()).await?;
                 }
                 Entry::Job(_, _, state) if target.present.contains(&state.origin) => self.counts.present += 1,
-                Entry::Job(_, message, _) if !target.reads(&message) => self.counts.unmatched += 1,
+                Entry::Job(..) if !target.has_room => self.counts.left_out += 1,
+                Entry::Job(_, message, state) if !target.reads(&message) => self
+                    .counts
+                    .leave_out(&message.key, format_args!("add a pattern for it to the group {}", state.group)),
                 Entry::Job(times, message, state) => self.push(times.apply(message, Some(state))).await?,
             }
         }
@@ -155,16 +166,16 @@ impl Restore<'_> {
         Ok(target)
     }
 
-    async fn check_room(&self, name: &str, needed: u64) -> anyhow::Result<()> {
+    async fn has_room(&self, name: &str, needed: u64) -> anyhow::Result<bool> {
         let free =
             self.cluster.first_page(name, |page| page.free_bytes >= needed).await?.map_or(0, |page| page.free_bytes);
-        anyhow::ensure!(
-            free >= needed,
-            "the jobs of {name} need {}, and its backlog has room for {}: raise its --backlog-max, or the nodes' --memory",
-            show_bytes(needed),
-            show_bytes(free)
-        );
-        Ok(())
+        if free < needed {
+            say!(
+                "broky: the backlog of {name} lacks room for {}: raise its --backlog-max, or the nodes' --memory",
+                show_bytes(needed - free)
+            );
+        }
+        Ok(free >= needed)
     }
 
     async fn push(&mut self, message: Option<Message>) -> anyhow::Result<()> {
@@ -185,6 +196,7 @@ impl Restore<'_> {
                 Ok(_) if is_value => self.counts.values += 1,
                 Ok(_) => self.counts.jobs += 1,
                 Err(error) if error.is_condition_failed() => self.counts.present += 1,
+                Err(error @ PushError::Rejected { retry: false, .. }) => self.counts.leave_out(&key, error),
                 Err(error) => return Err(error).with_context(|| format!("the key {}", key.escape_ascii())),
             }
         }
@@ -195,12 +207,26 @@ impl Restore<'_> {
 impl Target {
     fn of(definition: &GroupDefinition) -> anyhow::Result<Self> {
         let patterns = definition.patterns.iter().map(|text| Pattern::parse(text)).collect::<Result<_, _>>()?;
-        Ok(Self { patterns, key_partitions: definition.key_partitions.clone(), present: HashSet::new() })
+        Ok(Self {
+            patterns,
+            key_partitions: definition.key_partitions.clone(),
+            present: HashSet::new(),
+            has_room: false,
+        })
     }
 
     fn reads(&self, Message { key, key_partition, .. }: &Message) -> bool {
         let partition = if key_partition.is_empty() { key } else { key_partition };
         self.patterns.iter().any(|pattern| pattern.matches(key))
             && (self.key_partitions.is_empty() || self.key_partitions.contains(partition))
+    }
+}
+
+impl Counts {
+    fn leave_out(&mut self, key: &[u8], reason: impl std::fmt::Display) {
+        self.left_out += 1;
+        if self.left_out <= NAMED_MAX {
+            say!("broky: {} is left out: {reason}", key.escape_ascii());
+        }
     }
 }

@@ -28,7 +28,7 @@ use self::keyed::{Cell, Doubt, Keyed, Row};
 use self::outcomes::Outcomes;
 use self::pace::Pace;
 use self::source::{Content, Input, Lines};
-use self::terms::{WithTerms, message_of_line};
+use self::terms::{WithTerms, is_other_layout, message_of_line};
 use crate::shell::connect::Reach;
 use crate::shell::exit::{FAILED, INTERRUPTED, IO_ERROR, NO_INPUT, OrExit as _, UNAVAILABLE, USAGE, fail};
 use crate::shell::runtime::block_on;
@@ -296,6 +296,10 @@ impl<'a> Pusher<'a> {
         let parsed;
         let (key, payload);
         let message = if self.is_json {
+            if is_other_layout(&bytes) {
+                self.offered = Some(bytes);
+                return Err(fail(IO_ERROR, "--json needs one message per line; convert an array with jq -c '.[]'"));
+            }
             let Some(message) = self.parse(&bytes) else { return Ok(()) };
             parsed = message;
             WithTerms(parsed.as_message(), parsed.terms())

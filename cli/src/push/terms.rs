@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use broky_client::{AsMessage, Message, MessageRef};
 use broky_proto::v1;
+use serde::de::IgnoredAny;
 
 use crate::shell::units::parse_time;
 use crate::sub::time::parse_moment;
@@ -74,4 +75,10 @@ fn parse_due(text: &str) -> Result<u64, &'static str> {
     unix_ns
         .map(|it| it.max(1).unsigned_abs().div_ceil(1_000_000))
         .ok_or("this is no time such as 2027-01-18T10:30; for a duration, use --delay")
+}
+
+/// Whether a line shows that the input is indented JSON, or an array in one line.
+pub(super) fn is_other_layout(line: &[u8]) -> bool {
+    line.trim_ascii() == b"{"
+        || line.starts_with(b"[") && serde_json::from_slice::<Vec<IgnoredAny>>(line).is_ok_and(|all| all.len() > 1)
 }

@@ -78,7 +78,7 @@ impl ProcessTree {
 }
 
 /// Starts a command, and a thread that reaps all children, because adopted orphans would remain as zombies.
-pub(crate) fn spawn(command: &mut Command) -> io::Result<oneshot::Receiver<io::Result<ExitStatus>>> {
+pub(crate) fn spawn(command: &mut Command) -> io::Result<(Pid, oneshot::Receiver<io::Result<ExitStatus>>)> {
     let first = Pid::from_child(&command.spawn()?);
     let (tell, ended) = oneshot::channel();
     let reap = move || {
@@ -86,7 +86,7 @@ pub(crate) fn spawn(command: &mut Command) -> io::Result<oneshot::Receiver<io::R
         let _ = tell.send(reap_until(first));
         while retry_on_intr(|| wait(WaitOptions::empty())).is_ok() {}
     };
-    std::thread::Builder::new().name("broky-reap".to_owned()).spawn(reap).map(|_| ended)
+    std::thread::Builder::new().name("broky-reap".to_owned()).spawn(reap).map(|_| (first, ended))
 }
 
 fn reap_until(first: Pid) -> io::Result<ExitStatus> {

@@ -114,6 +114,10 @@ impl Settlements {
                 format!("this line on stdin is neither ack, nack, postpone, dead-letter nor extend: {line:?}"),
             ));
         };
+        if matches!(decision, Decision::Nack(delay) | Decision::Postpone(delay) if delay.as_millis() > u128::from(u32::MAX))
+        {
+            say!("broky: a message waits for at most 49 days: {line}");
+        }
         match (self.open.remove(&id), decision) {
             (None, _) => {
                 say!("broky: message {}:{} is not open, so this line on stdin has no effect: {line}", id.0, id.1)

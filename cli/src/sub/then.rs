@@ -39,7 +39,7 @@ impl Then {
             let stdout = io::stderr().as_fd().try_clone_to_owned()?;
             let mut shell = Command::new("sh");
             shell.args(["-c", command]).env("BROKY_SERVER", servers.join(",")).stdin(stdin).stdout(stdout);
-            Ok::<_, io::Error>(Self { ended: Some(spawn(&mut shell)?), processes: None })
+            Ok::<_, io::Error>(Self { ended: Some(spawn(&mut shell)?.1), processes: None })
         };
         start().context("cannot start the command of --then").or_exit(FAILED)
     }

@@ -107,7 +107,8 @@ impl GroupMessage {
         self.decision = Decision::Nack(delay);
     }
 
-    /// Like [`nack_after`](Self::nack_after), for a message that has not failed. It uses no attempt. While a node of version 0.3.0
+    /// Like [`nack_after`](Self::nack_after), for a message that has not failed. It uses no attempt. Both wait for at most 49 days.
+    /// While a node of version 0.3.0
     /// lives, this ends the membership with an error.
     pub fn postpone(mut self, delay: Duration) {
         self.decision = Decision::Postpone(delay);

@@ -286,7 +286,7 @@ impl World {
         }
         // A reader below `end` has also read everything, if no remaining message is meant for it. A reader gets neither
         // the messages outside its filter nor the stored state of consumer groups.
-        let may_skip = this.tag.is_some() || self.options.groups > 0;
+        let may_skip = this.tag.is_some() || self.options.groups + self.options.shop_every_ms > 0;
         this.cursors.get(&vbucket.0).is_some_and(|cursor| {
             let sight = Sight { reader: at, tag: this.tag, vbucket };
             cursor.next >= end || may_skip && !self.checks.has_wanted(sight, cursor.next, end)

@@ -70,6 +70,9 @@ impl Task {
             JobsAction::Take | JobsAction::List if !(1..=JOBS_MAX).contains(&max) => {
                 Err(format!("`max` is 1 to {JOBS_MAX}, not {max}"))
             }
+            JobsAction::Take if request.options.get("mode").is_some_and(|mode| mode == "exclusive") => {
+                Err("an exclusive group needs a member that stays connected".to_owned())
+            }
             JobsAction::Take if wait_ms > TAKE_WAIT_MS_MAX => {
                 Err(format!("`wait_ms` is at most {TAKE_WAIT_MS_MAX}, not {wait_ms}"))
             }

@@ -29,6 +29,7 @@ use crate::backlog::BacklogRecord;
 use crate::group::Group;
 use crate::options::Mode;
 use crate::outbox::Outbox;
+use crate::take_over::REJOIN_MAX;
 
 /// The longest interval between heartbeats to the members.
 const HEARTBEAT_PERIOD: Duration = Duration::from_millis(900);
@@ -96,11 +97,14 @@ impl Running {
 
     /// Whether a join must wait until the absent member of an exclusive group has returned or left. It may be that member's restart.
     ///
-    /// A pass over the jobs waits too, until a new coordinator knows their states.
+    /// Receipts and passes over the jobs wait too, until a new coordinator knows their states.
     pub(super) fn delays(&self, asked: &Asked, waited: Duration) -> bool {
         if let Asked::Jobs(JobsAsked { task: Task::Scan(_), .. }) = asked {
             return self.group.take_over.is_some()
                 || !self.source.has_read_history() && self.group.wants_more() && waited < READ_WAIT;
+        }
+        if let Asked::Jobs(JobsAsked { task: Task::Settle(receipts), .. }) = asked {
+            return waited < REJOIN_MAX + READ_WAIT && receipts.iter().any(|(lease, _)| self.group.is_unread(*lease));
         }
         let is_new = matches!(asked, Asked::Join(joining) if self.group.members.find(joining.join.id).is_none());
         is_new && self.group.options().mode == Mode::Exclusive && !self.absences.is_empty()

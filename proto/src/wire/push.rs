@@ -4,6 +4,7 @@ use super::message::{Fields, Span};
 use super::reader::{FIXED32, FIXED64, LEN, Reader, VARINT, WireError, expect_type};
 use super::stored::TS_CLUSTER_LEN;
 use super::terms::Terms;
+use super::terms::fits_when_restored;
 use crate::error::Refusal;
 use crate::id::{Epoch, Numbered, ProducerEpoch, ProducerId, Sequence, Token, UserId};
 use crate::limits::{BATCH_BYTES_MAX, BATCH_MESSAGES_MAX, KEY_BYTES_MAX};
@@ -124,7 +125,7 @@ fn malformed(error: WireError) -> (ErrorCode, String) {
 impl Push {
     #[inline]
     fn take(&mut self, index: u32, message: &[u8], start: usize, message_bytes_max: usize) {
-        if message.len() > message_bytes_max {
+        if message.len() > message_bytes_max && !fits_when_restored(message, message_bytes_max) {
             let reason = format!("the message has {} bytes; the limit is {message_bytes_max}", message.len());
             self.rejected.push(Rejected { index, code: ErrorCode::MessageTooLarge, reason });
             return;

@@ -9,10 +9,12 @@ use super::message::{Fields, Span, fixed64, span, varint, varint32};
 use super::reader::{Reader, WireError};
 use crate::error::Refusal;
 use crate::id::Offset;
-use crate::limits::{DELAY_MS_MAX, PRIORITY_MAX};
-use crate::v1::{ErrorCode, Restored};
+use crate::limits::{DELAY_MS_MAX, MESSAGE_BYTES_HARD_MAX, PRIORITY_MAX};
+use crate::v1::{ErrorCode, Message, Restored};
 
 const NS_PER_MS: i64 = 1_000_000;
+/// Enough for the longest name of a group, and the longest error.
+const RESTORED_BYTES_MAX: usize = 1_024;
 
 /// The fields 16 to 22 of a `Message`.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -118,4 +120,17 @@ impl Terms {
         }
         Ok(terms)
     }
+}
+
+/// Whether only the terms that a restore adds make a message exceed the limit.
+#[cold]
+pub(super) fn fits_when_restored(message: &[u8], bytes_max: usize) -> bool {
+    let terms = Terms::scan(message).unwrap_or_default();
+    let added = Message {
+        if_absent: terms.if_absent,
+        restored: terms.restored.of(message).to_vec().into(),
+        ..Message::default()
+    }
+    .encoded_len();
+    message.len() <= bytes_max.saturating_add(added.min(RESTORED_BYTES_MAX)).min(MESSAGE_BYTES_HARD_MAX)
 }

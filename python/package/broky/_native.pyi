@@ -7,7 +7,17 @@ from typing_extensions import Self, Unpack, disjoint_base
 
 from ._errors import PushError
 from ._options import Data, DataList, MessageOptions, Seconds
-from ._types import GroupChange, GroupDefinition, JobInfo, NodeInfo, Outage, PushNumbers, Receipt, SubscriptionStats, Summary
+from ._types import (
+    GroupChange,
+    GroupDefinition,
+    JobInfo,
+    NodeInfo,
+    Outage,
+    PushNumbers,
+    Receipt,
+    SubscriptionStats,
+    Summary,
+)
 
 __all__ = [
     "VERSION",

@@ -6,14 +6,17 @@
 //! update twice. So the rejection waits until the messages before it are committed. That is enough when one of them has replaced
 //! the expected value. In the other cases, a new leader may have stored an earlier attempt. The leader then appends a *barrier*: a
 //! message that no subscriber asks for. A deposed leader cannot commit it, and reports `unknown`.
+//!
+//! An earlier attempt can also arrive later, at another leader, when the condition holds again. So the barrier has the sequence of
+//! the rejected message, under a second producer id: its *shadow*. Replicas remember shadows as they remember all producers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use broky_delivery::effective_partition;
 use broky_proto::error::CONDITION_FAILED_REASON;
-use broky_proto::id::{Offset, VBucketId};
+use broky_proto::id::{Numbered, Offset, ProducerEpoch, ProducerId, VBucketId};
 use broky_proto::planted::Bug;
-use broky_proto::v1::{ErrorCode, Message};
+use broky_proto::v1::{ErrorCode, Message, PushRequest};
 use broky_proto::wire::{Entry, Fields, Terms, stored_messages};
 use broky_replication::{Append, Verdict};
 use bytes::Bytes;
@@ -23,6 +26,8 @@ use super::outcome::{Exception, ExceptionKind, exception};
 use super::{Store, Storing};
 
 const BARRIER_KEY: &[u8] = b"!system/barrier";
+/// Any irregular number, so that ids which people choose are no shadows of each other.
+const SHADOW_MASK: u64 = 0x6b1d_53c9_e07a_f48d;
 
 /// For some keys: the fields of their last message with `retain`, committed or not.
 #[derive(Default)]
@@ -33,7 +38,7 @@ pub(crate) struct Conditions {
     newest: Newest,
     /// The messages whose condition has failed, by their index in the request.
     unmet: Vec<(u32, VBucketId)>,
-    barriers: BTreeMap<VBucketId, Message>,
+    barriers: BTreeMap<VBucketId, PushRequest>,
 }
 
 impl Newest {
@@ -57,8 +62,8 @@ impl Conditions {
         self.newest.note(message, Fields { offset: offset.0, ts_cluster: cluster_ns, ..scan(message) });
     }
 
-    pub(crate) fn take_barriers(&mut self) -> Vec<Message> {
-        std::mem::take(&mut self.barriers).into_values().collect()
+    pub(crate) fn take_barriers(&mut self) -> impl Iterator<Item = PushRequest> {
+        std::mem::take(&mut self.barriers).into_values()
     }
 }
 
@@ -114,9 +119,12 @@ impl Store<'_> {
             .filter(|it| it.payload.len > 0 && !it.is_expired(storing.now.cluster_ns))
             .map(|it| Offset(it.offset));
         let numbered = storing.push.message_of(entry.index);
+        let shadow = numbered.map(shadow_of);
+        let is_barred =
+            shadow.is_some_and(|it| !matches!(replica.dedup().check(it), Verdict::New | Verdict::OutOfSequence));
         match numbered.map_or(Verdict::New, |it| replica.dedup().check(it)) {
             Verdict::New if replica.leader().is_some_and(|leader| leader.is_frozen()) => return true,
-            Verdict::New if present == terms.if_offset && !numbered.is_some_and(|it| replica.dedup().is_unmet(it)) => {
+            Verdict::New if present == terms.if_offset && !is_barred => {
                 return true;
             }
             Verdict::Duplicate(Some(_)) | Verdict::OutOfSequence | Verdict::Forgotten => return true,
@@ -126,11 +134,11 @@ impl Store<'_> {
                 storing.outcome.exceptions.extend(exception(entry.index, Append::Forgotten));
                 return false;
             }
-            Verdict::New | Verdict::TooLow => numbered.into_iter().for_each(|it| replica.dismiss_unmet(it)),
+            Verdict::New | Verdict::TooLow => numbered.into_iter().chain(shadow).for_each(|it| replica.dismiss(it)),
         }
         let is_replaced = newest.zip(terms.if_offset).is_some_and(|(newest, expected)| expected.0 < newest.offset);
-        if !is_replaced && !self.cluster.assignment(vbucket).others.is_empty() {
-            conditions.barriers.entry(vbucket).or_insert_with(|| barrier(effective_partition(message, &fields)));
+        if !is_replaced && !is_barred {
+            conditions.barriers.insert(vbucket, barrier(effective_partition(message, &fields), shadow));
         }
         conditions.unmet.push((entry.index, vbucket));
         false
@@ -156,10 +164,17 @@ impl Store<'_> {
     }
 }
 
-fn barrier(key_partition: &[u8]) -> Message {
+fn shadow_of(message: Numbered) -> Numbered {
+    Numbered { producer: ProducerId(message.producer.0 ^ SHADOW_MASK), epoch: ProducerEpoch(0), ..message }
+}
+
+fn barrier(key_partition: &[u8], shadow: Option<Numbered>) -> PushRequest {
     // An empty key_partition would stand for the barrier's key. These four bytes have the same CRC-32 as no bytes.
     let key_partition = if key_partition.is_empty() { b"\x9d\x0a\xd9\x6d" } else { key_partition };
-    Message { key_partition: Bytes::copy_from_slice(key_partition), key: BARRIER_KEY.into(), ..Message::default() }
+    let message =
+        Message { key_partition: Bytes::copy_from_slice(key_partition), key: BARRIER_KEY.into(), ..Message::default() };
+    let (producer_id, sequence) = shadow.map_or((0, 0), |it| (it.producer.0, it.sequence.0));
+    PushRequest { messages: vec![message], producer_id, sequence, ..PushRequest::default() }
 }
 
 pub(crate) fn scan(message: &[u8]) -> Fields {

@@ -31,7 +31,9 @@ impl Gate {
     /// Creates a gate without allowance. A message that costs more than `message_bytes_max` is rejected for good.
     #[must_use]
     pub fn new(group: String, interest: InterestKey, message_bytes_max: usize) -> Self {
-        let full = format!("the backlog of group {group} is full; wait for its members, or raise its backlog_max");
+        let full = format!(
+            "the backlog of group {group} is full; wait for its members, delete dead jobs, or raise its backlog_max"
+        );
         let too_large = format!(
             "the message needs more than the {message_bytes_max} bytes that the backlog of group {group} may hold; \
              push smaller messages, or raise its backlog_max"

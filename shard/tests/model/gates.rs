@@ -100,7 +100,10 @@ fn rejection_of_a_large_request_is_one_outcome_and_survives_forwarding() {
     let response = pair.push_with(ValueLimit::Enforced, &request, |_| {});
     let [outcome] = response.outcomes.as_slice() else { panic!("{} outcomes", response.outcomes.len()) };
     assert_eq!((outcome.count, outcome.code(), outcome.retry), (60_000, BacklogFull, true));
-    assert_eq!(outcome.reason, "the backlog of group g-job* is full; wait for its members, or raise its backlog_max");
+    assert_eq!(
+        outcome.reason,
+        "the backlog of group g-job* is full; wait for its members, delete dead jobs, or raise its backlog_max"
+    );
 
     let (bytes, mut out) = (request.encode_to_vec(), Outbox::default());
     pair.leader.push(

@@ -31,6 +31,8 @@ struct Line<'a> {
     ttl_ms: Option<u32>,
     delay_ms: Option<u64>,
     due_ms: Option<u64>,
+    /// The rest of the delay of a listed job.
+    due_in_ms: Option<u64>,
     priority: Option<u32>,
     /// A number, or its digits as a string.
     #[serde(borrow)]
@@ -72,8 +74,7 @@ struct Line<'a> {
     _error: Option<IgnoredAny>,
     #[serde(rename = "member")]
     _member: Option<IgnoredAny>,
-    #[serde(rename = "due_in_ms")]
-    _due_in_ms: Option<IgnoredAny>,
+
     #[serde(rename = "receipt")]
     _receipt: Option<IgnoredAny>,
 }
@@ -135,7 +136,7 @@ pub fn message_of_json(line: &[u8]) -> Result<Message, String> {
         headers: texts.chain(others).collect::<Result<_, String>>()?,
         retain: line.retain.unwrap_or_default(),
         ttl_ms: line.ttl_ms.unwrap_or_default(),
-        delay_ms: line.delay_ms.unwrap_or_default(),
+        delay_ms: line.delay_ms.or(line.due_in_ms.filter(|_| line.due_ms.is_none())).unwrap_or_default(),
         due_ms: line.due_ms.unwrap_or_default(),
         priority: line.priority.unwrap_or_default(),
         if_offset: number("if_offset", line.if_offset)?,
