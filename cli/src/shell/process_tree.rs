@@ -82,7 +82,7 @@ pub(crate) fn spawn(command: &mut Command) -> io::Result<(Pid, oneshot::Receiver
     let first = Pid::from_child(&command.spawn()?);
     let (tell, ended) = oneshot::channel();
     let reap = move || {
-        // After a failed send, nobody waits for the exit status.
+        // The send fails when the exit status is no longer needed.
         let _ = tell.send(reap_until(first));
         while retry_on_intr(|| wait(WaitOptions::empty())).is_ok() {}
     };

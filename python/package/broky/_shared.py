@@ -10,6 +10,7 @@ from typing import Callable, Generic, Protocol, TypeVar
 
 from . import _native
 from ._errors import GapError, LockLostError
+from ._native import Operation
 from ._options import Seconds
 from ._process import log
 from ._types import Gap, GroupDefinition, Outage, SubscriptionStats, Summary
@@ -139,7 +140,7 @@ class BaseLock:
             raise RuntimeError("a lock serves one block: call client.lock() for each")
         self._is_entered = True
 
-    def _release(self, *, check: bool = False) -> _native.Operation[None]:
+    def _release(self, *, check: bool = False) -> Operation[None]:
         is_lost = not self.held and not self._is_released
         self._is_released = True
         releasing = self._native.release()

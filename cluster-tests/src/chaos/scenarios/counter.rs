@@ -31,7 +31,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
     run: |arena| Box::pin(run(arena)),
 };
 
-/// A payload, and whether the client was told that it is stored. The payload has the count, the client and its attempt.
+/// A payload, and whether its outcome was a commit. The payload has the count, the client and its attempt.
 type Write = (String, bool);
 
 async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
