@@ -212,12 +212,15 @@ def test_printed_values_can_be_pushed_again(client, node):
     client.set_value(b"\xff", b"\0\xfe", partition="p", headers={"h": b"\xfd"})
     client.set_value("k", "[1],")
     wanted = values()
-    for text in (get(node, "/v1/values?pattern=*").encode(), output("sub", "--from", "latest", "--until-end", "--format", "json")):
-        for push in (lambda text: post(node, "/v1/push", text), lambda text: output("push", "--json", data=text)):
-            for key, partition, *_ in wanted:
-                client.set_value(key, "", partition=partition)
-            push(text)
-            assert values() == wanted
+    array = get(node, "/v1/values?pattern=*").encode()
+    lines = output("sub", "--from", "latest", "--until-end", "--format", "json")
+    for push in (lambda: post(node, "/v1/push", array)[1][1], lambda: [post(node, "/v1/push", it) for it in lines.splitlines()],
+                 lambda: output("push", "--json", data=array), lambda: output("push", "--json", data=lines)):
+        for key, partition, *_ in wanted:
+            client.set_value(key, "", partition=partition)
+        push()
+        assert values() == wanted
+    assert post(node, "/v1/push", []) == (200, [])
 
 
 def test_shell_worker_postpones_explains_and_drains(client):

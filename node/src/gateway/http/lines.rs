@@ -86,17 +86,17 @@ pub(super) fn messages(body: &[u8]) -> Result<Vec<Message>, Refusal> {
         return Err(malformed("the body is UTF-16 or UTF-32: save it as UTF-8".to_owned()));
     }
     let mut messages = Vec::new();
-    let whole = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body).trim_ascii();
-    let (noun, texts): (_, Box<dyn Iterator<Item = &[u8]>>) = if whole.starts_with(b"[") {
-        let elements: Vec<&RawValue> =
-            serde_json::from_slice(whole).map_err(|error| malformed(format!("the body is no JSON array: {error}")))?;
+
+    let (noun, texts): (_, Box<dyn Iterator<Item = &[u8]>>) = if is_array(body) {
+        let elements: Vec<&RawValue> = serde_json::from_slice(trim(body))
+            .map_err(|error| malformed(format!("the body is no JSON array: {error}")))?;
         ("element", Box::new(elements.into_iter().map(|raw| raw.get().as_bytes())))
     } else {
         ("line", Box::new(body.split(|byte| *byte == b'\n')))
     };
     for (line, number) in texts.zip(1..) {
         // A body that joins several files can have a byte order mark before any line.
-        let line = line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(line).trim_ascii();
+        let line = trim(line);
         if line.is_empty() {
             continue;
         }
@@ -106,10 +106,18 @@ pub(super) fn messages(body: &[u8]) -> Result<Vec<Message>, Refusal> {
         }
         messages.push(message_of_json(line).map_err(|reason| malformed(format!("{noun} {number}: {reason}")))?);
     }
-    if messages.is_empty() && !whole.starts_with(b"[") {
+    if messages.is_empty() && !is_array(body) {
         return Err(malformed("the body has no message".to_owned()));
     }
     Ok(messages)
+}
+
+pub(super) fn is_array(body: &[u8]) -> bool {
+    trim(body).starts_with(b"[")
+}
+
+fn trim(text: &[u8]) -> &[u8] {
+    text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text).trim_ascii()
 }
 
 /// Reads one message from a JSON object.

@@ -1,6 +1,8 @@
 //! `POST /v1/push/KEY` and `POST /v1/push`.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
 use broky_net::tls::sha256;
 use broky_proto::error::{CONDITION_FAILED, Refusal};
@@ -80,10 +82,19 @@ pub(super) async fn push_lines(
         return Err(Failure::malformed("give `if_offset` or `if_absent` in each message, and no conditional header"));
     }
     check_encoding(headers)?;
-    let messages = |body: Bytes| lines::messages(&body);
+    let is_array = Rc::new(Cell::new(false));
+    let noted = is_array.clone();
+    let messages = move |body: Bytes| {
+        noted.set(lines::is_array(&body));
+        lines::messages(&body)
+    };
     let outcomes = Outcomes::new(push(&session, headers, (body, ErrorCode::BatchTooLarge), messages, repeats).await?);
     let status = outcomes.status();
-    Ok(HttpBody::chunks(stream::iter(outcomes.map(Ok))).respond(status, JSON_LINES))
+    if !is_array.get() {
+        return Ok(HttpBody::chunks(stream::iter(outcomes.map(Ok))).respond(status, JSON_LINES));
+    }
+    let array = ["[".into()].into_iter().chain(Outcomes { has_commas: true, ..outcomes }).chain(["]\n".into()]);
+    Ok(HttpBody::chunks(stream::iter(array.map(Ok))).respond(status, JSON))
 }
 
 /// A message without a payload, from the parameters `partition`, `priority` and `header`.
@@ -240,11 +251,12 @@ struct Outcomes {
     response: PushResponse,
     /// The index of the next message.
     next: u32,
+    has_commas: bool,
 }
 
 impl Outcomes {
     fn new(response: PushResponse) -> Self {
-        Self { response, next: 0 }
+        Self { response, next: 0, has_commas: false }
     }
 
     /// The status of the first failure that a retry can mend, or else of the first failure.
@@ -263,7 +275,7 @@ impl Outcomes {
             OutcomeKind::Rejected => "rejected",
             OutcomeKind::Unknown | OutcomeKind::Unspecified => "unknown",
         };
-        json.raw("{").field("outcome", name);
+        json.raw(if self.has_commas && index > 0 { ",{" } else { "{" }).field("outcome", name);
         match outcome.kind() == OutcomeKind::Committed {
             true => json.field("duplicate", &outcome.duplicate),
             false => {
