@@ -97,7 +97,7 @@ fn bad_change_names_its_cause() {
         (&["update", "g", "--ack-deadline", "1s"][..], 1, "g is not updated"),
         (&["seek", "g", "--to", "live"], 1, "g is not moved"),
         (&["create", "g", "a", "--backlog-max", "1000GiB"], 1, "backlog_max"),
-        (&["create", "g", "a", "--max-attempts", "3"], 1, "dead_letter_key"),
+        (&["create", "g", "a", "--dead-letter", "a"], 1, "pattern"),
         (&["create", "g"], 2, "PATTERN"),
         (&["update", "g"], 2, "name an option"),
         (&["seek", "g", "--to", "soon"], 2, "earliest, live"),

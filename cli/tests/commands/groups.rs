@@ -220,7 +220,7 @@ fn benchmark_of_a_group_gets_each_message_once() {
 fn flags_of_a_group_that_do_not_fit_together_are_refused() {
     let group = ["sub", "--group", "g"];
     for (flags, words) in [
-        (&["--max-attempts", "3"][..], "--dead-letter"),
+        (&["--drain", "3s", "--exclusive"][..], "--drain"),
         (&["--ack", "manual"], "%v:%o"),
         (&["--ack-deadline", "soon"], "30s"),
     ] {

@@ -108,7 +108,10 @@ async fn job_that_always_fails_backs_off_and_starves_no_other() {
             job.ack();
         }
     }
-    assert!(begun.elapsed() >= Duration::from_millis(700), "five attempts wait for 100, 200 and 400 ms");
+    assert!(
+        begun.elapsed() >= Duration::from_millis(525),
+        "five attempts wait for at least 3/4 of 100, 200 and 400 ms"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

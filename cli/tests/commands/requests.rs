@@ -82,7 +82,10 @@ fn responder_that_is_stopped_still_replies() {
 fn requester_learns_why_it_gets_no_reply() {
     let node = ServedNode::start();
     let failed = |args: &[&str], code| node.run(&[&["request"], args].concat()).wait().with_code(code).stderr;
-    let silence = failed(&["k", "--timeout", "0.5"], 75);
+    let absence = failed(&["k"], 75);
+    assert!(absence.contains("no subscription or group matches"), "{absence}");
+    node.groups(&["create", "idle", "slow"]).with_code(0);
+    let silence = failed(&["slow", "--timeout", "0.5"], 75);
     assert!(silence.contains("no reply within 500ms"), "{silence}");
     let responder = reply(&node, &[], "exit 3");
     let error = failed(&["k"], 1);

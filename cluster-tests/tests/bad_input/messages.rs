@@ -191,7 +191,8 @@ async fn last_value_of_a_field_wins(workers: u16) {
 async fn unknown_fields_are_carried(workers: u16) {
     let victim = Victim::start(workers).await;
     let mut connection = victim.connect().await;
-    let message = Wire::new().bytes(2, "unknown").bytes(9, "reserved").varint(1000, 7).fixed64(16, 1).fixed32(17, 2);
+    let message =
+        Wire::new().bytes(2, "unknown").bytes(9, "reserved").varint(1000, 7).fixed64(1016, 1).fixed32(1017, 2);
     let sent = Wire::new().bytes(99, "x").varint(98, 3).bytes(1, message).varint(2, 77);
     assert_committed(&push_bytes(&mut connection, sent).await.unwrap(), 1);
     drop(connection);

@@ -215,7 +215,7 @@ async fn invalid_changes_are_refused_with_their_cure(workers: u16) {
         (change(Create, "new", &["k"], &[("backlog_max", "30000000")]), ErrorCode::LimitExceeded, "--memory"),
         (change(Update, "jobs", &[], &[("backlog_max", "30000000")]), ErrorCode::LimitExceeded, "--memory"),
         (change(Update, "jobs", &[], &[("backlog_max", "1")]), ErrorCode::Malformed, "65536"),
-        (change(Update, "jobs", &[], &[("max_attempts", "3")]), ErrorCode::Malformed, "dead_letter_key"),
+        (change(Update, "jobs", &[], &[("backoff_ms", "soon")]), ErrorCode::Malformed, "backoff_ms"),
         (change(Update, "jobs", &[], &[("dead_letter_key", "jobs")]), ErrorCode::Malformed, "pattern"),
         (change(Create, "jobs", &["jobs"], &[SMALL]), ErrorCode::GroupMismatch, "update the group"),
         (change(Create, "new", &[], &[]), ErrorCode::BadPattern, "at least one pattern"),

@@ -229,7 +229,7 @@ mod tests {
             (b"{\"key\":\"a\",\"key_base64\":\"YQ==\"}", "line 1: give only one"),
             (b"{\"key_base64\":\"?\"}", "line 1: `key_base64` is not base64"),
             (b"{\"key\":\"a\"}{\"key\":\"b\"}", "line 1: trailing characters at column 12"),
-            (b"[{\"key\":\"a\"}]", "line 1: each line must be one JSON object"),
+            (br#"[{"key":"a"},7]"#, "element 2"),
             (b"{\"key\":\"\xfc\"}", "line 1: the line is not UTF-8"),
             (b"\xff\xfe{\0", "the body is UTF-16"),
             (b"\r\n", "the body has no message"),
