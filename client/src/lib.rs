@@ -88,4 +88,6 @@ pub use subscription::{
     SubscribeOptions, Subscription, SubscriptionStats,
 };
 pub use topology::{Topology, TopologyError, TopologyNode, TopologyWatch};
+#[doc(hidden)]
+pub use transport::ON_SOCKET;
 pub use transport::{Attempt, CallError, ConnectError, InvalidToken};

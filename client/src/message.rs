@@ -132,6 +132,27 @@ impl Message {
         self.with_terms(|terms| v1::Message { announce_expiry: true, ..terms })
     }
 
+    /// The message in the form of the protocol.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn encode(self) -> Bytes {
+        let Self { key_partition, key, payload, ts_producer, uid, headers, retain, ttl_ms, terms } = self;
+        let uid = uid.map(Bytes::from_owner).unwrap_or_default();
+        let headers = headers.into_iter().collect();
+        let message = v1::Message {
+            key_partition,
+            key,
+            payload,
+            ts_producer,
+            uid,
+            headers,
+            retain,
+            ttl_ms,
+            ..v1::Message::default()
+        };
+        [message.encode_to_vec(), terms].concat().into()
+    }
+
     /// The key and the key_partition.
     pub(crate) fn keys(&self) -> (Bytes, Bytes) {
         (self.key.clone(), self.key_partition.clone())

@@ -38,7 +38,7 @@ impl Failure {
     }
 
     pub(crate) fn forked() -> Self {
-        Self::plain("ForkError", "this object is from before a fork; call broky.connect() in the child process")
+        Self::plain("ForkError", "this object is from before a fork; create it again in the child process")
     }
 
     pub(crate) fn panic(text: &str) -> Self {

@@ -132,6 +132,12 @@ impl Member {
     }
 }
 
+impl Membership {
+    pub(crate) fn has_ended(&self) -> bool {
+        self.source.stream().as_ref().is_none_or(GroupMember::has_ended)
+    }
+}
+
 /// Creates or updates a group.
 pub(crate) fn change(
     connection: Arc<Connection>,

@@ -3,7 +3,8 @@
 use std::sync::{Arc, Mutex};
 
 use broky_client::{GroupMessage, Received};
-use pyo3::exceptions::{PyBaseException, PyValueError};
+use pyo3::exceptions::asyncio::CancelledError;
+use pyo3::exceptions::{PyBaseException, PyKeyboardInterrupt, PySystemExit, PyValueError};
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 use slab::Slab;
@@ -16,7 +17,8 @@ use crate::runtime::{Guarded, lock};
 
 /// A message of a consumer group. Settle it with `with job:`, `async with job:`, or one of the methods.
 ///
-/// The block acks the job at its end, and nacks it after an exception. While the block runs, the client extends the ack
+/// The block acks the job at its end, and nacks it after an exception. Ctrl-C, `sys.exit` and a cancellation use no attempt.
+/// While the block runs, the client extends the ack
 /// deadline. The first settlement counts. No method waits: settlements are sent in the background. A job that is
 /// garbage-collected without a settlement is nacked.
 #[pyclass(frozen, extends = Message, module = "broky")]
@@ -52,7 +54,7 @@ struct Claim {
     error: String,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 enum Settle {
     Ack,
     Nack(std::time::Duration),
@@ -60,6 +62,7 @@ enum Settle {
     DeadLetter,
 }
 
+const RELEASE: Settle = Settle::Postpone(std::time::Duration::ZERO);
 const NACK: Settle = Settle::Nack(std::time::Duration::ZERO);
 
 #[pymethods]
@@ -107,7 +110,13 @@ impl Job {
         error: &Bound<'_, PyAny>,
         _traceback: &Bound<'_, PyAny>,
     ) -> PyResult<()> {
-        if kind.is_none() { self.ack() } else { self.nack(None, Some(error)) }
+        if kind.is_none() {
+            self.ack()
+        } else if !is_interrupt(error) {
+            self.nack(None, Some(error))
+        } else {
+            Ok(self.settle(RELEASE, None)?)
+        }
     }
 
     fn __aenter__(this: Bound<'_, Self>) -> PyResult<Bound<'_, PyAny>> {
@@ -133,6 +142,9 @@ impl Job {
             if let Some(mut claim) = lock(claim).take() {
                 claim.settle = settle;
                 claim.error = error;
+                if settle != RELEASE && claim.membership.has_ended() {
+                    tracing::warn!("a job is settled after its member has closed, so it runs again; use drain()");
+                }
             }
         })
     }
@@ -194,4 +206,12 @@ fn describe(error: &Bound<'_, PyAny>) -> String {
         Ok(class) if error.is_instance_of::<PyBaseException>() => format!("{class}: {text}"),
         Ok(_) | Err(_) => text,
     }
+}
+
+/// Whether an exception ends the worker, and says nothing about its job.
+fn is_interrupt(error: &Bound<'_, PyAny>) -> bool {
+    error.is_instance_of::<PyKeyboardInterrupt>()
+        || error.is_instance_of::<PySystemExit>()
+        || error.is_instance_of::<CancelledError>()
+        || error.get_type().name().is_ok_and(|name| name == "GreenletExit")
 }

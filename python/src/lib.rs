@@ -22,12 +22,13 @@ mod operation;
 mod options;
 mod producer;
 mod runtime;
+mod sockets;
 mod source;
 mod subscription;
 mod topology;
 
 /// The native part of the package broky. Not a public interface.
-#[pyo3::pymodule]
+#[pyo3::pymodule(gil_used = true)]
 mod _native {
     #[pymodule_export]
     use crate::client::{Client, connect, finish};
@@ -37,11 +38,8 @@ mod _native {
     use crate::job::Job;
     #[pymodule_export]
     use crate::lock::Lock;
-    #[cfg(unix)]
     #[pymodule_export]
-    use crate::logs::log_descriptor;
-    #[pymodule_export]
-    use crate::logs::log_to_port;
+    use crate::logs::{LogReader, start};
     #[pymodule_export]
     use crate::message::{Message, Outgoing};
     #[pymodule_export]
@@ -49,7 +47,9 @@ mod _native {
     #[pymodule_export]
     use crate::producer::{Producer, Ticket};
     #[pymodule_export]
-    use crate::runtime::{handle_fork, provoke_panic};
+    use crate::runtime::{claim, provoke_panic};
+    #[pymodule_export]
+    use crate::sockets::inherited_sockets;
     #[pymodule_export]
     use crate::subscription::{Subscription, token_covers};
     #[pymodule_export]

@@ -1,20 +1,38 @@
 //! Passes the log events of the Rust client to Python's `logging`.
 //!
-//! Each event is one datagram: a byte with Python's level, then the text. A Python thread reads them. So the background
-//! thread needs neither the GIL nor a lock that a `fork` could leave locked. When the socket is full, events are dropped.
+//! Each runtime has a queue, which a Python thread reads. So the background thread needs no GIL, and a fork leaves no
+//! descriptor behind. When the queue is full, events are dropped.
 
 use std::fmt::{Debug, Write as _};
-use std::net::{Ipv4Addr, UdpSocket};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use pyo3::prelude::*;
+use tokio::sync::Notify;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Metadata, Subscriber, span};
 
-/// macOS drops a longer datagram between Unix sockets.
-const DATAGRAM_BYTES_MAX: usize = 2048;
+use crate::convert::to_python_as_is;
+use crate::operation::Operation;
+use crate::runtime::{Runtime, lock};
 
-/// Sends each event with this function.
-struct Forwarder<F>(F);
+const EVENTS_MAX: usize = 1_024;
+
+#[derive(Default)]
+pub(crate) struct Logs {
+    /// Python's level, and the text.
+    events: Mutex<Vec<(u8, String)>>,
+    changed: Notify,
+    has_reader: AtomicBool,
+}
+
+/// The reader of a runtime's events.
+#[pyclass(frozen, module = "broky._native")]
+pub(crate) struct LogReader(&'static Runtime);
+
+to_python_as_is!((u8, String));
+
+struct Forwarder;
 
 #[derive(Default)]
 struct Line {
@@ -22,38 +40,47 @@ struct Line {
     fields: String,
 }
 
-/// The descriptor to which log events are sent. Python replaces it with a connected socket, through `dup2`.
-#[cfg(unix)]
+/// Starts a runtime if this process needs one. Returns the reader of its events to the first caller.
 #[pyfunction]
-pub(crate) fn log_descriptor() -> PyResult<i32> {
-    use std::os::fd::AsRawFd as _;
-    use std::os::unix::net::UnixDatagram;
-
-    static SOCKET: std::sync::OnceLock<UnixDatagram> = std::sync::OnceLock::new();
-    let unconnected = UnixDatagram::unbound()?;
-    let socket = SOCKET.get_or_init(|| unconnected);
-    forward(|event| drop(socket.send(event)));
-    Ok(socket.as_raw_fd())
+pub(crate) fn start() -> PyResult<Option<LogReader>> {
+    let runtime = Runtime::current()?;
+    Ok((!runtime.logs.has_reader.swap(true, Ordering::Relaxed)).then_some(LogReader(runtime)))
 }
 
-/// Sends log events to this UDP port on loopback, and returns the port that they come from. Only the first call of a
-/// process has an effect, so this way is for systems without `fork`.
-#[pyfunction]
-pub(crate) fn log_to_port(port: u16) -> PyResult<u16> {
-    let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
-    socket.connect((Ipv4Addr::LOCALHOST, port))?;
-    socket.set_nonblocking(true)?;
-    let own = socket.local_addr()?.port();
-    forward(move |event| drop(socket.send(event)));
-    Ok(own)
+#[pymethods]
+impl LogReader {
+    /// Waits for events, or for [`LogReader::interrupt`].
+    fn receive(&self) -> Operation {
+        let logs = &self.0.logs;
+        Operation::local(self.0, async move {
+            logs.changed.notified().await;
+            Ok(std::mem::take(&mut *lock(&logs.events)))
+        })
+    }
+
+    /// Adds an event with the level 0.
+    fn interrupt(&self) -> PyResult<()> {
+        Ok(self.0.enter(|| self.0.logs.add(0, String::new()))?)
+    }
 }
 
-fn forward(send: impl Fn(&[u8]) + Send + Sync + 'static) {
-    // This fails when an earlier call has set the subscriber.
-    let _ = tracing::subscriber::set_global_default(Forwarder(send));
+impl Logs {
+    fn add(&self, level: u8, text: String) {
+        let mut events = lock(&self.events);
+        if level == 0 || events.len() < EVENTS_MAX {
+            events.push((level, text));
+        }
+        drop(events);
+        self.changed.notify_one();
+    }
 }
 
-impl<F: Fn(&[u8]) + 'static> Subscriber for Forwarder<F> {
+pub(crate) fn forward() {
+    // This library has its own copy of `tracing`, so no other subscriber is set.
+    let _ = tracing::subscriber::set_global_default(Forwarder);
+}
+
+impl Subscriber for Forwarder {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         let is_ours = metadata.target().starts_with("broky") || metadata.target().starts_with("_native");
         is_ours && metadata.is_event() && *metadata.level() <= Level::DEBUG
@@ -68,9 +95,9 @@ impl<F: Fn(&[u8]) + 'static> Subscriber for Forwarder<F> {
         };
         let mut line = Line::default();
         event.record(&mut line);
-        let mut datagram = [&[level], line.message.as_bytes(), line.fields.as_bytes()].concat();
-        datagram.truncate(DATAGRAM_BYTES_MAX);
-        self.0(&datagram);
+        if let Some(runtime) = Runtime::of_thread() {
+            runtime.logs.add(level, line.message + &line.fields);
+        }
     }
 
     fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {

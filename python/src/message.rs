@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use broky_client::{Offset, Received};
 use pyo3::IntoPyObjectExt as _;
+use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyMapping, PyString};
 
 use crate::convert::{ToPython, owned_data, text, wrong_type};
 use crate::options::{Keyword, keywords};
 
-/// A received message.
+/// A received message. It can be copied and pickled. For tests, it takes the arguments of `Client.push`.
 ///
 /// It shares the memory of its whole delivery. To keep some messages for long, keep their fields instead.
 #[pyclass(frozen, subclass, module = "broky")]
@@ -22,6 +23,25 @@ pub(crate) struct Outgoing(pub(crate) broky_client::Message);
 
 #[pymethods]
 impl Message {
+    #[new]
+    #[pyo3(signature = (key, payload, **options))]
+    fn new(key: &Bound<'_, PyAny>, payload: &Bound<'_, PyAny>, options: Option<&Bound<'_, PyDict>>) -> PyResult<Self> {
+        Self::_decode(&outgoing(key, payload, options)?.encode(), false)
+    }
+
+    #[staticmethod]
+    fn _decode(encoded: &[u8], is_retained: bool) -> PyResult<Self> {
+        Received::decode(encoded.to_vec().into(), is_retained)
+            .map(Self)
+            .ok_or_else(|| PyValueError::new_err("this is no valid message"))
+    }
+
+    /// The copy of a job is a plain message, because only the original can be settled.
+    fn __reduce__(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        let view = self.0.view();
+        (py.import("broky._shared")?.getattr("decode_message")?, (view.encoded(), view.is_retained())).into_py_any(py)
+    }
+
     /// The key. Bytes that are not UTF-8 become surrogates, as in file names; a push restores them.
     #[getter]
     fn key<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {

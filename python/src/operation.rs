@@ -12,7 +12,10 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
 use std::time::Duration;
 
+use pyo3::intern;
 use pyo3::prelude::*;
+use pyo3::sync::PyOnceLock;
+use pyo3::types::PyDict;
 use tokio::task::AbortHandle;
 
 use crate::convert::ToPython;
@@ -39,6 +42,7 @@ struct Woken {
     ids: Mutex<Vec<u64>>,
     reader: PipeReader,
     writer: PipeWriter,
+    process: u32,
 }
 
 struct TaskWaker {
@@ -93,6 +97,25 @@ impl Operation {
         })
     }
 
+    fn block(this: &Bound<'_, Self>, is_daemon: bool) -> PyResult<Py<PyAny>> {
+        static MODULES: PyOnceLock<Py<PyDict>> = PyOnceLock::new();
+        let py = this.py();
+        if MODULES.import(py, "sys", "modules")?.get_item(intern!(py, "gevent"))?.is_some_and(|it| !it.is_none()) {
+            let result = py.import("broky._gevent")?.call_method1("wait", (this, is_daemon))?;
+            if !result.is(py.NotImplemented()) {
+                return Ok(result.unbind());
+            }
+        }
+        let waker = Waker::from(Arc::new(ThreadWaker(std::thread::current())));
+        loop {
+            if let Poll::Ready(convert) = this.get().step(&waker)? {
+                return convert(py);
+            }
+            py.detach(|| if is_daemon { std::thread::park() } else { std::thread::park_timeout(SIGNAL_INTERVAL) });
+            py.check_signals().inspect_err(|_| this.get().cancel())?;
+        }
+    }
+
     fn step(&self, waker: &Waker) -> Result<Poll<Conversion>, Failure> {
         let polled = self.0.with(|work| {
             let mut work = lock(work);
@@ -115,15 +138,13 @@ impl Operation {
 impl Operation {
     /// Blocks the thread, without the GIL, until the result is there. An exception of a signal handler cancels the
     /// operation.
-    pub(crate) fn wait(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
-        let waker = Waker::from(Arc::new(ThreadWaker(std::thread::current())));
-        loop {
-            if let Poll::Ready(convert) = self.step(&waker)? {
-                return convert(py);
-            }
-            py.detach(|| std::thread::park_timeout(SIGNAL_INTERVAL));
-            py.check_signals().inspect_err(|_| self.cancel())?;
-        }
+    pub(crate) fn wait(this: &Bound<'_, Self>) -> PyResult<Py<PyAny>> {
+        Self::block(this, false)
+    }
+
+    /// Like [`Operation::wait`], for a daemon thread: it sleeps until the result is there.
+    fn wait_idly(this: &Bound<'_, Self>) -> PyResult<Py<PyAny>> {
+        Self::block(this, true)
     }
 
     /// Returns the result. If there is none yet, returns `NotImplemented`, and later reports `id` to `wakeups`.
@@ -146,7 +167,7 @@ impl Wakeups {
     #[new]
     fn new() -> PyResult<Self> {
         let (reader, writer) = std::io::pipe()?;
-        Ok(Self(Arc::new(Woken { ids: Mutex::default(), reader, writer })))
+        Ok(Self(Arc::new(Woken { ids: Mutex::default(), reader, writer, process: std::process::id() })))
     }
 
     /// The descriptor that becomes readable after a wake-up.
@@ -169,6 +190,15 @@ impl Wakeups {
     /// Lets one call of [`Wakeups::wait`] return without ids.
     fn interrupt(&self) -> PyResult<()> {
         Ok((&self.0.writer).write_all(&[0])?)
+    }
+}
+
+impl Drop for Wakeups {
+    fn drop(&mut self) {
+        // The child of a fork may have closed the pipe, and have its own files under these numbers.
+        if self.0.process != std::process::id() {
+            std::mem::forget(Arc::clone(&self.0));
+        }
     }
 }
 

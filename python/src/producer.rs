@@ -106,7 +106,7 @@ impl Producer {
         options: &Bound<'_, PyDict>,
     ) -> PyResult<Option<Ticket>> {
         let push = |message: &dyn AsMessage| {
-            self.0.with(|Owner(pipeline)| match pipeline.turn.count().then(|| pipeline.producer.try_push(message)) {
+            self.0.with(|Owner(pipeline)| match pipeline.turn.lasts().then(|| pipeline.producer.try_push(message)) {
                 Some(Ok(ticket)) => Ok(Some(pipeline.keep(ticket, pipeline.is_checked))),
                 Some(Err(PushError::WouldBlock)) | None => Ok(None),
                 Some(Err(error)) => Err(Failure::from(error)),
@@ -186,7 +186,7 @@ impl Ticket {
 
     /// Blocks until the push has an outcome. Returns the receipt, or raises a `PushError`.
     fn result(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
-        self.outcome()?.wait(py)
+        Operation::wait(&Bound::new(py, self.outcome()?)?)
     }
 
     fn __await__<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {

@@ -10,7 +10,7 @@
 use std::any::Any;
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicU32, Ordering};
+
 use std::sync::{Arc, Mutex, MutexGuard, Once, OnceLock, PoisonError, Weak};
 
 use pyo3::prelude::*;
@@ -19,17 +19,19 @@ use tokio::sync::{Notify, watch};
 
 use crate::client::Connection;
 use crate::failure::Failure;
+use crate::logs::{self, Logs};
 use crate::operation::Operation;
 use crate::producer::Pipeline;
+use crate::sockets::{self, Sockets};
 
-/// The id of this process. Each call compares it with its runtime's id, and a system call would cost too much for that.
-static PROCESS: AtomicU32 = AtomicU32::new(0);
 /// Only threads that hold the GIL lock this, so it is never locked during a `fork`.
 static CURRENT: Mutex<Option<&'static Runtime>> = Mutex::new(None);
 
 thread_local! {
     /// The runtime that this thread drives. `None` in Python's threads.
     static DRIVEN: Cell<Option<&'static Runtime>> = const { Cell::new(None) };
+    /// The runtime that this Python thread has used last.
+    static ENTERED: Cell<Option<&'static Runtime>> = const { Cell::new(None) };
 }
 
 /// A tokio runtime on a thread of its own. It lives until the process ends.
@@ -43,6 +45,8 @@ pub(crate) struct Runtime {
     closing: watch::Sender<()>,
     pub(crate) connections: Registry<Connection>,
     pub(crate) pipelines: Registry<Pipeline>,
+    pub(crate) logs: Logs,
+    pub(crate) sockets: Sockets,
 }
 
 /// A value of a runtime that a Python object owns.
@@ -68,14 +72,26 @@ impl Runtime {
 
     /// The usable runtime of this process, if it has one.
     pub(crate) fn running() -> Option<&'static Self> {
-        // A C library can fork without calling Python's hooks.
-        handle_fork();
         lock(&CURRENT).filter(|runtime| runtime.check().is_ok())
+    }
+
+    /// The runtime of the parent, if this process is its child and has none of its own.
+    pub(crate) fn inherited() -> Option<&'static Self> {
+        lock(&CURRENT).filter(|runtime| runtime.is_inherited())
+    }
+
+    /// The runtime whose code this thread runs.
+    pub(crate) fn of_thread() -> Option<&'static Self> {
+        DRIVEN.get().or(ENTERED.get()).filter(|runtime| !runtime.is_inherited())
     }
 
     fn start() -> std::io::Result<&'static Self> {
         static HOOK: Once = Once::new();
-        HOOK.call_once(watch_panics);
+        HOOK.call_once(|| {
+            watch_panics();
+            logs::forward();
+            sockets::watch();
+        });
         let tokio = Builder::new_current_thread().enable_all().build()?;
         let runtime: &Self = Box::leak(Box::new(Self {
             handle: tokio.handle().clone(),
@@ -85,6 +101,8 @@ impl Runtime {
             closing: watch::Sender::new(()),
             connections: Registry::default(),
             pipelines: Registry::default(),
+            logs: Logs::default(),
+            sockets: Sockets::default(),
         }));
         std::thread::Builder::new().name("broky".to_owned()).spawn(move || {
             DRIVEN.set(Some(runtime));
@@ -94,8 +112,9 @@ impl Runtime {
     }
 
     /// Runs code of the Rust client on a Python thread. A panic becomes a failure.
-    pub(crate) fn enter<R>(&self, run: impl FnOnce() -> R) -> Result<R, Failure> {
+    pub(crate) fn enter<R>(&'static self, run: impl FnOnce() -> R) -> Result<R, Failure> {
         self.check()?;
+        ENTERED.set(Some(self));
         let _context = self.handle.enter();
         catch_unwind(AssertUnwindSafe(run)).map_err(|panic| Failure::panic(text_of(&*panic)))
     }
@@ -121,8 +140,9 @@ impl Runtime {
         self.panic.get().map_or(Ok(()), |text| Err(Failure::panic(text)))
     }
 
+    /// Asks the kernel, because a program such as uWSGI forks without Python's hooks.
     fn is_inherited(&self) -> bool {
-        self.process != PROCESS.load(Ordering::Relaxed)
+        self.process != std::process::id()
     }
 }
 
@@ -172,10 +192,11 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Records the id of this process. Call it in the child after a fork.
+/// Whether this is the first interpreter that has imported the module. The classes and the statics belong to that one.
 #[pyfunction]
-pub(crate) fn handle_fork() {
-    PROCESS.store(std::process::id(), Ordering::Relaxed);
+pub(crate) fn claim(interpreter: usize) -> bool {
+    static OWNER: OnceLock<usize> = OnceLock::new();
+    *OWNER.get_or_init(|| interpreter) == interpreter
 }
 
 /// Panics in the caller's thread or in a background task, for the tests of both cases.

@@ -3,10 +3,10 @@
 //! The streams remember one waker. A source gives them a waker that wakes all readers.
 
 use std::pin::Pin;
-use std::sync::atomic::{AtomicU32, Ordering};
+
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Wake, Waker};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_core::Stream;
 use tokio::sync::Notify;
@@ -14,8 +14,8 @@ use tokio::sync::Notify;
 use crate::failure::Failure;
 use crate::runtime::lock;
 
-/// After this many calls without a wait, a task lets the other tasks of its event loop run.
-const TURN_CALLS: u32 = 1024;
+/// After this time without a wait, a task lets the other tasks of its event loop run.
+const TURN: Duration = Duration::from_millis(3);
 
 /// A stream with several readers.
 pub(crate) struct Source<S> {
@@ -28,9 +28,9 @@ pub(crate) struct Source<S> {
     turn: Turn,
 }
 
-/// Counts the calls that did not wait. Without it, a busy stream or producer would starve the event loop.
+/// The time until which calls need not wait. Without it, a busy stream or producer would starve the event loop.
 #[derive(Default)]
-pub(crate) struct Turn(AtomicU32);
+pub(crate) struct Turn(Mutex<Option<Instant>>);
 
 #[derive(Default)]
 struct Readers(Notify);
@@ -44,12 +44,11 @@ impl<S: Stream + Unpin> Source<S> {
 
     /// The next item, if it is there and the caller's turn is not over. Otherwise the caller uses [`Source::next`].
     pub(crate) fn take(&self) -> Result<Option<S::Item>, Failure> {
-        if self.turn.count() { self.poll() } else { Ok(None) }
+        if self.turn.lasts() { self.poll() } else { Ok(None) }
     }
 
     /// Waits for the next item. Cancelling the call loses nothing.
     pub(crate) async fn next(&self, timeout: Option<Duration>) -> Result<S::Item, Failure> {
-        self.turn.count();
         self.turn.renew().await;
         let next = async {
             loop {
@@ -59,6 +58,7 @@ impl<S: Stream + Unpin> Source<S> {
                     return Ok(item);
                 }
                 woken.await;
+                self.turn.begin();
             }
         };
         match timeout {
@@ -84,7 +84,7 @@ impl<S: Stream + Unpin> Source<S> {
 
     /// Makes the next call of [`Source::next`] let other tasks run first.
     pub(crate) fn end_turn(&self) {
-        self.turn.0.store(TURN_CALLS, Ordering::Relaxed);
+        *lock(&self.turn.0) = None;
     }
 
     pub(crate) fn stream(&self) -> MutexGuard<'_, Option<S>> {
@@ -100,19 +100,19 @@ impl<S: Stream + Unpin> Source<S> {
 }
 
 impl Turn {
-    /// Counts a call. Returns false when the turn is over.
-    pub(crate) fn count(&self) -> bool {
-        // The GIL orders the calls, and a lost count would do no harm.
-        let calls = self.0.load(Ordering::Relaxed);
-        self.0.store(calls.saturating_add(1), Ordering::Relaxed);
-        calls < TURN_CALLS
+    pub(crate) fn lasts(&self) -> bool {
+        lock(&self.0).is_some_and(|end| Instant::now() < end)
+    }
+
+    fn begin(&self) {
+        *lock(&self.0) = Some(Instant::now() + TURN);
     }
 
     /// If the turn is over, lets other tasks run, and begins a new turn.
     pub(crate) async fn renew(&self) {
-        if self.0.load(Ordering::Relaxed) >= TURN_CALLS {
-            self.0.store(0, Ordering::Relaxed);
+        if !self.lasts() {
             tokio::task::yield_now().await;
+            self.begin();
         }
     }
 }

@@ -140,7 +140,7 @@ async def test_cancelled_handler_returns_its_job(client):
     task = asyncio.ensure_future(work())
     await is_running.wait()
     task.cancel()
-    assert (await member.receive()).attempt == 2
+    assert (await member.receive()).attempt == 1
 
 
 @with_client

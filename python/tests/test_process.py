@@ -103,8 +103,7 @@ def test_child_of_a_fork_fails_clearly_and_connects_anew(client, script):
         ticket = producer.push("jobs", "held")
         job = member.receive()
         if os.fork() == 0:
-            calls = [lambda: client.push("key", ""), lambda: producer.push("key", ""), lambda: next(subscription),
-                     lambda: next(member), job.ack, ticket.result, client.close]
+            calls = [lambda: producer.push("key", ""), lambda: next(subscription), lambda: next(member), job.ack, ticket.result]
             for call in calls:
                 try:
                     call()
@@ -123,7 +122,7 @@ def test_child_of_a_fork_fails_clearly_and_connects_anew(client, script):
         client.push("jobs", "next")
         print(member.receive().text)
     """)
-    assert program.finish() == (0, "True " * 7 + "held\nfrom the child\nnext\n", "")
+    assert program.finish() == (0, "True " * 5 + "held\nfrom the child\nnext\n", "")
 
 
 def test_exit_with_open_clients_sends_pushes_and_acks(client, script):
@@ -204,26 +203,6 @@ def test_events_of_the_rust_client_reach_logging(broky_node, caplog):
         until(lambda: "member lost its stream, joining again" in caplog.text and member.outage)
     assert {(record.name, record.levelname) for record in caplog.records} == {("broky", "DEBUG")}
     assert 'group="work"' in caplog.text
-
-
-def test_logs_reach_logging_through_udp_as_on_windows(broky_node, script):
-    program = script("""
-        import logging, socket
-        from broky import _platform, _process
-        _platform.LogChannel.__init__.__defaults__ = (False,)
-        logging.basicConfig(level=logging.DEBUG, stream=sys.stdout, format="%(message).22s")
-        logging.getLogger("broky").addFilter(lambda record: record.getMessage().startswith(("member lost", "from another")))
-        member = broky.connect().group("work", "jobs")
-        reader = _process._forwarder.channel._reader
-        socket.socket(type=socket.SOCK_DGRAM).sendto(b"\\x28from another program", reader.getsockname())
-        print(reader.family.name)
-        input()
-    """)
-    program.expect("AF_INET")
-    broky_node.process.kill()
-    program.expect("member lost its stream")
-    program.proceed()
-    assert program.finish()[::2] == (0, "")
 
 
 def test_event_loop_without_add_reader_is_woken_as_on_windows(broky_node, script):

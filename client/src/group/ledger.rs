@@ -180,6 +180,13 @@ impl Ledger {
         letters.for_each(|letter| letter.set_kind(SettleKind::Nack));
     }
 
+    /// Turns postponements without a delay into nacks, because the coordinator does not know them.
+    pub(super) fn withdraw_releases(&mut self) {
+        self.recent.retain(|settled| settled.decision != Decision::Postpone(Duration::ZERO));
+        let releases = self.unsent.iter_mut().filter(|it| it.kind() == SettleKind::Postpone && it.delay_ms == 0);
+        releases.for_each(|release| release.set_kind(SettleKind::Nack));
+    }
+
     /// Forgets all held messages. Sends no settlement for them.
     pub(super) fn forget_all(&mut self) {
         self.held.clear();

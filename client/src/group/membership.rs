@@ -161,7 +161,12 @@ impl Membership {
     pub fn settle(&mut self, delivery: Delivery, decision: Decision, now: Instant) {
         let lacks_key =
             decision == Decision::DeadLetter && self.definition.dead_letter_key().is_none() && !self.knows_jobs;
-        self.ledger.settle(delivery, if lacks_key { Decision::Nack(Duration::ZERO) } else { decision }, now);
+        let lacks_release = decision == Decision::Postpone(Duration::ZERO) && !self.knows_jobs;
+        self.ledger.settle(
+            delivery,
+            if lacks_key || lacks_release { Decision::Nack(Duration::ZERO) } else { decision },
+            now,
+        );
     }
 
     /// Adds a reason to the settlement that [`Membership::settle`] has just queued.
@@ -232,6 +237,9 @@ impl Membership {
             }
             self.has_recalls = response.sends_recalls;
             self.knows_jobs = response.knows_jobs;
+            if !self.knows_jobs {
+                self.ledger.withdraw_releases();
+            }
             (self.cluster, self.lineage) = (Some(cluster), response.lineage.or(self.lineage));
         }
         if let Some(definition) = response.definition {

@@ -108,8 +108,7 @@ impl GroupMessage {
     }
 
     /// Like [`nack_after`](Self::nack_after), for a message that has not failed. It uses no attempt. Both wait for at most 49 days.
-    /// While a node of version 0.3.0
-    /// lives, this ends the membership with an error.
+    /// While a node of version 0.3.0 lives, a delay above zero ends the membership with an error.
     pub fn postpone(mut self, delay: Duration) {
         self.decision = Decision::Postpone(delay);
     }

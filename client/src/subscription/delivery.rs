@@ -277,6 +277,13 @@ impl Received {
         Self { message: delivery.slice(start..start + message.len as usize), fields, is_retained: false }
     }
 
+    /// Reads the result of [`MessageView::encoded`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn decode(message: Bytes, is_retained: bool) -> Option<Self> {
+        Some(Self { fields: Fields::scan(&message).ok()?, message, is_retained })
+    }
+
     /// A view of every field of the message.
     #[inline]
     #[must_use]

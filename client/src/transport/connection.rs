@@ -213,6 +213,7 @@ impl Connection {
 
     async fn dial_unbounded(address: &Arc<str>, settings: &Settings, streams: Arc<Streams>) -> Result<Self, String> {
         let socket = TcpStream::connect(&**address).await.map_err(|error| error.to_string())?;
+        ON_SOCKET.get().into_iter().for_each(|note| note(&socket));
         socket.set_nodelay(true).map_err(|error| error.to_string())?;
         let stream = match &settings.tls {
             Some(tls) => tls.connect(address, socket).await.map_err(|error| format!("TLS: {error}"))?,
@@ -341,6 +342,9 @@ impl Connection {
         }
     }
 }
+
+/// Gets each new connection of this process. The Python package closes them in the child of a fork.
+pub static ON_SOCKET: std::sync::OnceLock<fn(&TcpStream)> = std::sync::OnceLock::new();
 
 #[cfg(test)]
 mod tests {

@@ -27,7 +27,7 @@ mod status;
 
 pub(crate) use body::{Outgoing, RequestBody};
 pub(crate) use call::{Method, Responses};
-pub use connection::{Attempt, ConnectError, InvalidToken};
+pub use connection::{Attempt, ConnectError, InvalidToken, ON_SOCKET};
 pub(crate) use connection::{Connection, Settings, Token};
 pub(crate) use kept::Lease;
 pub(crate) use life::Life;

@@ -130,7 +130,7 @@ fn settle(cx: &mut Context<'_>, group: &mut Group, id: MemberId, settle: Settle)
                 continue;
             }
             Some(nack) => {
-                if kind == SettleKind::Postpone {
+                if kind == SettleKind::Postpone && delay_ms > 0 {
                     cx.check_jobs()?;
                 }
                 let cannot_stay = nack == Nack::DeadLetter

@@ -24,7 +24,7 @@ from ._options import (
     ValueOptions,
 )
 from ._process import log
-from ._settings import start_connecting
+from ._settings import Settings
 from ._shared import (
     BaseClient,
     BaseLock,
@@ -40,6 +40,7 @@ from ._shared import (
     is_interrupt,
     log_gap,
     named,
+    refuse_async,
     report_handler_failure,
 )
 from ._types import GroupChange, JobInfo, PushNumbers, Receipt, Summary
@@ -56,7 +57,8 @@ def connect(servers: str | Iterable[str] | None = None, **options: Unpack[Connec
     `servers` is "host:port,host:port" or a list. Default: `BROKY_SERVER`, or else 127.0.0.1:7400. Raises
     `ConnectError` when no node answers, and `ConfigError` for an invalid address, certificate or token.
     """
-    return Client(start_connecting(servers, options).wait())
+    settings = Settings(servers, options)
+    return Client(settings.connect().wait(), settings)
 
 
 class Client(BaseClient):
@@ -89,6 +91,7 @@ class Client(BaseClient):
         After the call returns, the subscription gets every matching message, or reports a gap. A gap raises `GapError`,
         unless `on_gap` takes it.
         """
+        refuse_async("on_gap", on_gap)
         return Subscription(checked_on_gap(on_gap), self._native.subscribe(patterns, named(options)).wait())
 
     def values(self, patterns: DataList, *, partitions: DataList | None = None) -> list[Message]:
@@ -115,6 +118,7 @@ class Client(BaseClient):
         The first member creates the group. Without patterns, the group must exist. Raises `GroupError` when stated
         patterns or options differ from the group's.
         """
+        refuse_async("on_gap", on_gap)
         return Member(checked_on_gap(on_gap), self._native.group(group, patterns, named(options)).wait())
 
     def create_group(self, group: str, patterns: DataList, **options: Unpack[GroupOptions]) -> GroupChange:
@@ -163,7 +167,9 @@ class Client(BaseClient):
 
         An exception in the handler is logged, and the requester gets it as a `ResponderError`.
         """
+        refuse_async("the handler", handler)
         with self.group(group, patterns, on_gap=log_gap, **options) as member:
+            self._note_serving(member)
             for request in member:
                 with request:
                     self._answer(request, handler)
@@ -183,14 +189,15 @@ class Client(BaseClient):
 
     def close(self) -> None:
         """Ends all subscriptions and memberships, and waits until each push has an outcome."""
-        self._native.close().wait()
+        if closing := self._close():
+            closing.wait()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        closing = self._native.close()
-        if not is_interrupt(kind):
+        closing = self._close()
+        if closing and not is_interrupt(kind):
             closing.wait()
 
     def _answer(self, request: Job, handler: Callable[[Job], Data]) -> None:
@@ -275,6 +282,12 @@ class _Reader(BaseReader[Item_co]):
                 self._handle_gap(error)
             except ClosedError:
                 raise StopIteration from None
+
+    def _handle_gap(self, error: GapError) -> None:
+        try:
+            refuse_async("on_gap", self._report_gap(error))
+        except StopIteration as stop:
+            raise RuntimeError("on_gap raised StopIteration") from stop
 
     def _wait(self, receive: Callable[[Seconds | None], _native.Operation[T]], timeout: Seconds | None) -> T:
         while True:

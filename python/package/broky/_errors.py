@@ -27,7 +27,7 @@ class ClosedError(Error):
 
 
 class ForkError(Error):
-    """The object is from before a `fork`. It works only in the parent. Connect again in the child."""
+    """The object is from before a `fork`. It works only in the parent. Create it again in the child. A client does that by itself."""
 
 
 class InternalError(Error):

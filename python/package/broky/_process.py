@@ -5,10 +5,13 @@ from __future__ import annotations
 import atexit
 import contextlib
 import logging
+import os
+import stat
+import sys
 import threading
 
 from . import _native, _platform
-from ._errors import InternalError
+from ._errors import ForkError, InternalError
 
 EXIT_SECONDS = 2.0
 """How long the interpreter's exit waits for unsettled pushes and unsent acks."""
@@ -17,47 +20,58 @@ log = logging.getLogger("broky")
 
 
 class _LogForwarder:
-    """A thread that logs the events of the Rust client. Each datagram is a byte with the level, and then the text."""
+    """A thread that logs the events of the Rust client."""
 
-    def __init__(self) -> None:
-        self.channel = _platform.LogChannel()
+    def __init__(self, reader: _native.LogReader) -> None:
+        self.reader = reader
         self.thread = threading.Thread(target=self._forward, name="broky-logs", daemon=True)
-        self.thread.start()
+        _platform.start_thread(self.thread)
 
     def stop(self) -> None:
         """Logs the remaining events. A daemon thread that writes during the interpreter's shutdown can abort it."""
-        self.channel.end()
-        self.thread.join(EXIT_SECONDS)
+        with contextlib.suppress(ForkError, InternalError):
+            self.reader.interrupt()
+            self.thread.join(EXIT_SECONDS)
 
     def _forward(self) -> None:
-        with contextlib.closing(self.channel):
-            while event := self.channel.receive():
-                log.log(event[0], "%s", event[1:].decode(errors="replace"))
+        with contextlib.suppress(ForkError, InternalError):
+            while True:
+                for level, text in self.reader.receive().wait_idly():
+                    if not level:
+                        return
+                    log.log(level, "%s", text)
 
 
 _forwarder: _LogForwarder | None = None
-_starting = threading.Lock()
 
 
-def forward_logs() -> None:
-    """Starts the thread for logs, unless it runs. A program that only imports broky has no threads."""
+def start_threads() -> None:
+    """Starts the threads of this process, unless they run. A program that only imports broky has none."""
     global _forwarder
-    with _starting:
-        _forwarder = _forwarder or _LogForwarder()
+    _close_inherited()
+    with _platform.signals_blocked():
+        reader = _native.start()
+    if reader:
+        _forwarder = _LogForwarder(reader)
 
 
 def install_hooks() -> None:
     """Registers the hooks. Exit handlers that a program registers after its import can still use their clients."""
-    _platform.after_fork(_handle_fork)
+    if not _native.claim(id(sys)):
+        raise ImportError("broky works in one interpreter of a process, and another one has imported it")
+    if not getattr(sys, "_is_gil_enabled", lambda: True)():
+        raise ImportError("broky needs the GIL: start Python without PYTHON_GIL=0 and -X gil=0")
+    _platform.after_fork(_close_inherited)
     atexit.register(_finish)
 
 
-def _handle_fork() -> None:
-    global _forwarder, _starting
-    _native.handle_fork()
-    if _forwarder is not None:
-        _forwarder.channel.close()
-    _forwarder, _starting = None, threading.Lock()
+def _close_inherited() -> None:
+    for descriptor, inode in _native.inherited_sockets().items():
+        with contextlib.suppress(OSError):
+            status = os.fstat(descriptor)
+            # On macOS, all TCP sockets have the inode 0.
+            if stat.S_ISSOCK(status.st_mode) and status.st_ino == inode != 0:
+                os.close(descriptor)
 
 
 def _finish() -> None:

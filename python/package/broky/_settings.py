@@ -13,19 +13,30 @@ from ._options import ConnectOptions, File
 DEFAULT_SERVER = "127.0.0.1:7400"
 
 
-def start_connecting(servers: str | Iterable[str] | None, stated: ConnectOptions) -> _native.Operation[_native.Client]:
-    """Starts to connect with these arguments."""
-    options: dict[str, Any] = dict(stated)
-    ca, certificate, key, token_file = (
-        _file(options.pop(name, None), name) for name in ("tls_ca", "tls_cert", "tls_key", "token_file")
-    )
-    if (certificate is None) != (key is None) or (certificate is not None and ca is None):
-        raise ConfigError("tls_cert and tls_key need each other, and tls_ca")
-    identity = None if certificate is None or key is None else (certificate, key)
-    token = _token(options.pop("token", None), token_file)
-    _process.forward_logs()
-    tls = None if ca is None else (ca, identity)
-    return _native.connect(_addresses(servers), tls, token, token_file if token is None else None, options)
+class Settings:
+    """The arguments of `connect`. The child of a fork connects with them again, perhaps in another directory."""
+
+    def __init__(self, servers: str | Iterable[str] | None, stated: ConnectOptions) -> None:
+        self._options: dict[str, Any] = dict(stated)
+        ca, certificate, key, token_file = (
+            _absolute(_file(self._options.pop(name, None), name)) for name in ("tls_ca", "tls_cert", "tls_key", "token_file")
+        )
+        if (certificate is None) != (key is None) or (certificate is not None and ca is None):
+            raise ConfigError("tls_cert and tls_key need each other, and tls_ca")
+        identity = None if certificate is None or key is None else (certificate, key)
+        token = _token(self._options.pop("token", None), token_file)
+        tls = None if ca is None else (ca, identity)
+        self._arguments = (_addresses(servers), tls, token, token_file if token is None else None)
+
+    def connect(self, **changes: object) -> _native.Operation[_native.Client]:
+        _process.start_threads()
+        return _native.connect(*self._arguments, {**self._options, **changes})
+
+
+def _absolute(path: str | None) -> str | None:
+    if path is None or path == "system" or os.path.isabs(path) or not os.path.exists(path):
+        return path
+    return os.path.join(os.getcwd(), path)
 
 
 def _variable(name: str) -> str | None:

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import socket
 import sys
+import weakref
 from collections.abc import Mapping
 from typing import Callable, Generic, Protocol, TypeVar
 
 from . import _native
 from ._errors import GapError, LockLostError
-from ._native import Operation
+from ._native import Client, Operation, Producer
 from ._options import Seconds
 from ._process import log
+from ._settings import Settings
 from ._types import Gap, GroupDefinition, Outage, SubscriptionStats, Summary
 
 OnGap = Callable[[Gap], object]
@@ -20,12 +23,54 @@ Item_co = TypeVar("Item_co", covariant=True)
 
 
 class BaseClient:
-    """The state of a client."""
+    """The state of a client. In the child of a fork, its first call connects again."""
 
-    def __init__(self, native: _native.Client) -> None:
-        self._native = native
+    def __init__(self, native: Client, settings: Settings) -> None:
+        self._settings = settings
+        self._is_closed = False
+        self._is_draining = False
+        self._adopt(native)
+
+    def drain(self) -> None:
+        """Drains the members that `serve` runs, so that it returns after the running request. A signal handler can call this."""
+        self._is_draining = True
+        for member in list(self._serving) if self._process == os.getpid() else ():
+            member.drain()
+
+    @property
+    def _native(self) -> Client:
+        self._follow_fork()
+        return self._client
+
+    @property
+    def _producer(self) -> Producer:
+        self._follow_fork()
+        return self._pusher
+
+    def _close(self) -> Operation[None] | None:
+        self._is_closed = True
+        return self._client.close() if self._process == os.getpid() else None
+
+    def _note_serving(self, member: BaseMember) -> None:
+        self._serving.add(member)
+        if self._is_draining:
+            member.drain()
+
+    def _follow_fork(self) -> None:
+        if self._process != os.getpid():
+            native = self._settings.connect(lazy=True).wait()
+            # Another thread or greenlet may have been faster.
+            if self._process != os.getpid():
+                self._adopt(native)
+                if self._is_closed:
+                    native.close().wait()
+
+    def _adopt(self, native: Client) -> None:
         # The producer of `push` has no stream before its first message. It leaves the size check to the nodes.
-        self._producer = native.producer({"positions": True, "message_bytes_max": sys.maxsize})
+        self._pusher = native.producer({"positions": True, "message_bytes_max": sys.maxsize})
+        self._client = native
+        self._serving: weakref.WeakSet[BaseMember] = weakref.WeakSet()
+        self._process = os.getpid()
 
 
 class BaseProducer:
@@ -75,10 +120,10 @@ class BaseReader(Generic[Item_co]):
         """The current outage. `None` while a node serves this reader."""
         return self._native.outage()
 
-    def _handle_gap(self, error: GapError) -> None:
+    def _report_gap(self, error: GapError) -> object:
         if self._on_gap is None:
             raise error
-        self._on_gap(error.gap)
+        return self._on_gap(error.gap)
 
 
 class BaseSubscription(BaseReader[_native.Message]):
@@ -163,6 +208,17 @@ def checked_on_gap(on_gap: OnGap | None) -> OnGap | None:
     if on_gap is not None and not callable(on_gap):
         raise TypeError(f"on_gap must be callable, not {type(on_gap).__name__}")
     return on_gap
+
+
+def refuse_async(name: str, callback: object) -> None:
+    """Rejects a coroutine function, or its result. The blocking client would never run it."""
+    if inspect.iscoroutinefunction(callback) or inspect.iscoroutine(callback):
+        raise TypeError(f"{name} is asynchronous: use broky.aio")
+
+
+def decode_message(encoded: bytes, is_retained: bool) -> _native.Message:
+    """Pickled messages name this function, so it must keep its name."""
+    return _native.Message._decode(encoded, is_retained)
 
 
 def is_interrupt(kind: type[BaseException] | None) -> bool:

@@ -24,7 +24,7 @@ from ._loop import wait
 from ._native import Job, Message, Outgoing, Ticket, Topology
 from ._options import Data, DataList, Seconds
 from ._process import log
-from ._settings import start_connecting
+from ._settings import Settings
 from ._shared import Item_co, OnGap
 from ._types import GroupChange, JobInfo, PushNumbers, Receipt, Summary
 
@@ -39,20 +39,21 @@ Handler = Callable[[Job], Union[Data, Awaitable[Data]]]
 
 def connect(servers: str | Iterable[str] | None = None, **options: Unpack[opt.ConnectOptions]) -> Connecting:
     """Connects to a cluster. Use the result with `await` or `async with`."""
-    return Connecting(lambda: start_connecting(servers, options))
+    return Connecting(lambda: Settings(servers, options))
 
 
 class Connecting:
     """The result of `connect`."""
 
-    def __init__(self, start: Callable[[], _native.Operation[_native.Client]]) -> None:
+    def __init__(self, start: Callable[[], Settings]) -> None:
         self._start = start
 
     def __await__(self) -> Generator[Any, None, Client]:
         return self.__aenter__().__await__()
 
     async def __aenter__(self) -> Client:
-        self._client = Client(await wait(self._start()))
+        settings = self._start()
+        self._client = Client(await wait(settings.connect()), settings)
         return self._client
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
@@ -156,6 +157,7 @@ class Client(shared.BaseClient):
         The handler may be a coroutine function. Its exception is logged, and the requester gets a `ResponderError`.
         """
         async with self.group(group, patterns, on_gap=shared.log_gap, **options) as member:
+            self._note_serving(member)
             async for request in member:
                 with request:
                     await self._answer(request, handler)
@@ -175,14 +177,15 @@ class Client(shared.BaseClient):
 
     async def close(self) -> None:
         """Ends all subscriptions and memberships, and waits until each push has an outcome."""
-        await wait(self._native.close())
+        if closing := self._close():
+            await wait(closing)
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        closing = self._native.close()
-        if not shared.is_interrupt(kind):
+        closing = self._close()
+        if closing and not shared.is_interrupt(kind):
             await wait(closing)
 
     async def _answer(self, request: Job, handler: Handler) -> None:
@@ -294,7 +297,7 @@ class _Reader(shared.BaseReader[Item_co]):
                 item = self._native.take()
                 return await wait(self._native.receive(None)) if item is None else item
             except GapError as error:
-                self._handle_gap(error)
+                await self._handle_gap(error)
             except ClosedError:
                 raise StopAsyncIteration from None
 
@@ -311,12 +314,19 @@ class _Reader(shared.BaseReader[Item_co]):
         if not self._is_open:
             raise ClosedError("closed before it was open")
 
+    async def _handle_gap(self, error: GapError) -> None:
+        try:
+            if inspect.isawaitable(result := self._report_gap(error)):
+                await result
+        except StopAsyncIteration as stop:
+            raise RuntimeError("on_gap raised StopAsyncIteration") from stop
+
     async def _wait(self, receive: Callable[[Seconds | None], _native.Operation[T]], timeout: Seconds | None) -> T:
         while True:
             try:
                 return await wait(receive(timeout))
             except GapError as error:
-                self._handle_gap(error)
+                await self._handle_gap(error)
 
 
 class Subscription(_Reader[Message], shared.BaseSubscription):
