@@ -224,6 +224,8 @@ impl Connection {
         let alert = Alert::default();
         let mut builder = h2::client::Builder::new();
         builder.initial_connection_window_size(connection_window_bytes).max_frame_size(FRAME_BYTES_MAX);
+        // h2 counts each late frame of a cancelled call as an error, and would close the connection after 1,024 of them.
+        builder.max_local_error_reset_streams(None);
         let (caller, running) = connect(builder, alert.watch(stream), window, settings.keep_alive)
             .await
             .map_err(|error| alert.text().unwrap_or_else(|| error.to_string()))?;
