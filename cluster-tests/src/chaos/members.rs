@@ -30,7 +30,7 @@ use crate::secure::connect;
 pub(super) const GROUP: &str = "chaos";
 /// The key_partition of the records in which the group stores its progress. The group's coordinator is the leader of
 /// this key_partition's vbucket.
-const RECORDS: &str = "!system/group/chaos";
+pub(super) const RECORDS: &str = "!system/group/chaos";
 /// The time that a member has to settle a message.
 const ACK_DEADLINE: Duration = Duration::from_secs(10);
 /// The longest time that a member works on a message.

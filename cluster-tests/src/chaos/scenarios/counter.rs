@@ -7,15 +7,17 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use broky_client::{Client, Message, PushError, Start, SubscribeError, SubscribeOptions};
-use broky_proto::id::Token;
+
 use tokio::task::JoinSet;
 
+use crate::chaos::members::RECORDS;
 use crate::chaos::{Arena, Scenario, Violations};
 use crate::error::HarnessError;
 use crate::secure::connect;
 
 const CLIENTS: usize = 16;
-/// The other subscribers of the run do not get this key.
+/// The other subscribers of the run do not get this key. It has the key_partition of the group's records, because only
+/// there the history may lack offsets.
 const KEY: &str = "!system/counter";
 
 pub(super) const SCENARIO: Scenario = Scenario {
@@ -23,6 +25,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
     about: "16 clients count up one value by compare-and-set while its leader fails; no update is lost or applied twice",
     setup: |setup| {
         setup.cluster.nodes = 5;
+        setup.group.members = 2;
         setup.load.rate_per_second = 500;
         setup.warm = Duration::from_secs(1);
         setup.plan(&["kill"]);
@@ -43,7 +46,7 @@ async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
     let mut turn = 0;
     while arena.goes_on()? {
         arena.pass_some(Duration::from_millis(500), Duration::from_millis(1_500)).await;
-        let leader = leader(arena).await?;
+        let leader = arena.coordinator().await?;
         match turn % 3 {
             0 => arena.kill(leader)?,
             1 => arena.pause(leader)?,
@@ -69,24 +72,17 @@ async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
     Ok(())
 }
 
-async fn leader(arena: &Arena) -> Result<usize, HarnessError> {
-    let map = arena.map().await?;
-    let vbucket = map.vbucket_count().and_then(|count| map.vbucket(count.vbucket_of(Token::of(b"", KEY.as_bytes()))));
-    let name = vbucket.and_then(|it| Some(&map.node(it.leader?.node)?.name));
-    Ok(arena.cluster.running().find(|(_, node)| Some(&node.name) == name).map_or(0, |(at, _)| at))
-}
-
 /// Returns the writes with a known outcome.
 async fn count(client: Client, number: usize, is_over: Arc<AtomicBool>) -> Vec<Write> {
     let mut writes = Vec::new();
     for attempt in (0_u64..).take_while(|_| !is_over.load(Relaxed)) {
         tokio::time::sleep(Duration::from_millis(10)).await;
-        let Ok(old) = client.value(KEY).await else { continue };
+        let Ok(old) = client.value_in(KEY, RECORDS).await else { continue };
         let payload = format!(
             "{} {number} {attempt}",
             old.as_ref().map_or(0, |it| count_of(&String::from_utf8_lossy(it.payload()))) + 1
         );
-        let message = Message::new(KEY, payload.clone());
+        let message = Message::new(KEY, payload.clone()).key_partition(RECORDS);
         match client
             .set_value(match old {
                 Some(old) => message.if_offset(old.offset()),
@@ -103,7 +99,7 @@ async fn count(client: Client, number: usize, is_over: Arc<AtomicBool>) -> Vec<W
 
 async fn read_log(client: Client) -> Result<Vec<String>, SubscribeError> {
     // A follower may not know of the last commit yet, so a last message marks the end.
-    let end = client.set_value(Message::new(KEY, "")).await.ok();
+    let end = client.set_value(Message::new(KEY, "").key_partition(RECORDS)).await.ok();
     let mut subscription = client.subscribe(SubscribeOptions::new([KEY]).start(Start::Earliest)).await?;
     let mut log = Vec::new();
     while let Ok(Some(batch)) = tokio::time::timeout(Duration::from_secs(30), subscription.next_batch()).await {
