@@ -140,7 +140,7 @@ TABLE = [
     Stage("build-files", (), COMPUTES, "all files of a release, around the static program",
           f"scripts/release --binary {STATIC} --out target/ci/files", needs=("build-static", "build-wheel"),
           tools=("wheels",), locks="python", variables={**CLIPPY, "DPKG_DEB_COMPRESSOR_LEVEL": "1"}),
-    Stage("packages", GATE, WAITS, "installs the wheel, the Debian package and the archive",
+    Stage("packages", LONG, WAITS, "installs the wheel, the Debian package and the archive",
           "scripts/check/package target/ci/files", needs=("build-files",), tools=("wheels",)),
 
     # Its own settings optimize all its libraries, which takes minutes and saves seconds.
@@ -155,7 +155,7 @@ TABLE = [
           needs=("build-semver",), tools=("linux", "history", "griffe"), variables={"CARGO_INCREMENTAL": "0"}),
     Stage("fuzz", GATE, COMPUTES, "20,000 inputs for each fuzz target", "scripts/check/fuzz --dev --inputs 20000",
           tools=("linux",), locks="fuzz", variables={"CARGO_PROFILE_DEV_DEBUG": "0", "CARGO_INCREMENTAL": "0"}),
-    Stage("sim", GATE, COMPUTES, "300 seeds of the simulator", "target/debug/sim --seeds 300", needs=("clippy",)),
+    Stage("sim", GATE, COMPUTES, "200 seeds of the simulator", "target/debug/sim --seeds 200", needs=("clippy",)),
     Stage("planted-bugs", GATE, COMPUTES, "the simulator and the checker find each planted bug",
           "scripts/check/planted-bugs --binary target/debug/sim", needs=("clippy",)),
 

@@ -106,10 +106,10 @@ class Table(unittest.TestCase):
             if script.is_file() and os.access(script, os.X_OK):
                 self.assertRegex(commands, rf"scripts/check/{script.name}\b")
 
-    def test_hosted_ci_runs_the_gate_and_the_checks_that_only_compile(self):
+    def test_hosted_ci_runs_the_gate_and_the_checks_of_builds(self):
         named = re.findall(r"^ +- stages: (.*)", (ROOT / ".github/workflows/ci.yml").read_text(), re.MULTILINE)
         gate = [name for name, each in STAGES.items() if "gate" in each.levels]
-        self.assertCountEqual(" ".join(named).split(), [*gate, "platforms", "interface"])
+        self.assertCountEqual(" ".join(named).split(), [*gate, "platforms", "interface", "packages"])
 
 
 class Command(unittest.TestCase):
