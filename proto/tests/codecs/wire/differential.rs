@@ -3,7 +3,7 @@
 use broky_proto::id::Token;
 use broky_proto::limits::{BATCH_MESSAGES_MAX, KEY_BYTES_MAX, UID_BYTES};
 use broky_proto::v1::{self, Acks, ErrorCode};
-use broky_proto::wire::{Fields, Part, Push, Rejected, scan_delivery, scan_push, stored_messages};
+use broky_proto::wire::{Fields, Part, Push, Rejected, Terms, scan_delivery, scan_push, stored_messages};
 use prost::Message as _;
 
 /// Checks that the scan of a request matches prost. If the scan rejects a request that prost accepts, a rule of the
@@ -36,7 +36,9 @@ fn check_accepted(request: &[u8], message_bytes_max: usize, push: &Push, decoded
         let bytes = entry.message.of(request);
         let message = v1::Message::decode(bytes).unwrap();
         let content = [&message.key_partition[..], &message.key, &message.payload].concat();
-        assert!(bytes.len() <= message_bytes_max);
+        let added =
+            v1::Message { if_absent: message.if_absent, restored: message.restored.clone(), ..Default::default() };
+        assert!(bytes.len() - added.encoded_len() <= message_bytes_max);
         assert_eq!(entry.key.of(bytes), message.key);
         assert_eq!(entry.token, Token::of(&message.key_partition, &message.key));
         assert_eq!(entry.crc32, crc32fast::hash(&content));
@@ -62,6 +64,7 @@ fn check_accepted(request: &[u8], message_bytes_max: usize, push: &Push, decoded
         let is_justified = match code {
             ErrorCode::MessageTooLarge => true,
             ErrorCode::LimitExceeded => is_long,
+            ErrorCode::Malformed if has_invalid_terms(&message.encode_to_vec()) => true,
             ErrorCode::Malformed => ![0, UID_BYTES].contains(&message.uid.len()) || is_strict(reason),
             other => panic!("{other:?} is no reason to reject a message"),
         };
@@ -73,6 +76,7 @@ fn check_accepted(request: &[u8], message_bytes_max: usize, push: &Push, decoded
 pub(crate) fn check_message(bytes: &[u8]) {
     let decoded = v1::Message::decode(bytes);
     let fields = match Fields::scan(bytes) {
+        Ok(_) if has_invalid_terms(bytes) => return,
         Ok(fields) => fields,
         Err(error) => {
             let is_uid = |message: &v1::Message| ![0, UID_BYTES].contains(&message.uid.len());
@@ -98,8 +102,13 @@ pub(crate) fn check_message(bytes: &[u8]) {
 /// Checks that the scan of a delivery matches prost, or rejects the delivery.
 pub(crate) fn check_delivery(delivery: &[u8]) {
     let (mut messages, mut retained) = (Vec::new(), Vec::new());
+    let mut is_pushable = true;
     let on_message = |span: broky_proto::wire::Span, bytes: &[u8], fields: Fields, part: Part| {
         assert_eq!(span.of(delivery), bytes);
+        if has_invalid_terms(bytes) {
+            is_pushable = false;
+            return;
+        }
         let message = v1::Message::decode(bytes).unwrap();
         assert_eq!(message.offset, fields.offset);
         match part {
@@ -108,6 +117,9 @@ pub(crate) fn check_delivery(delivery: &[u8]) {
         }
     };
     let Ok(rest) = scan_delivery(delivery, on_message) else { return };
+    if !is_pushable {
+        return;
+    }
     let Ok(mut decoded) = v1::Delivery::decode(delivery) else {
         assert!(v1::Delivery::decode(&rest[..]).is_err(), "prost fails at none of the parts");
         return;
@@ -129,4 +141,9 @@ pub(crate) fn check_delivery(delivery: &[u8]) {
 fn is_strict(reason: &str) -> bool {
     let is_group = reason.ends_with("has wire type 3") || reason.ends_with("has wire type 4");
     is_group || reason.starts_with("field 6 has wire") || reason.starts_with("overlong")
+}
+
+/// A push rejects such a message. The scan accepts it, because a node of version 0.3.0 may have stored it.
+fn has_invalid_terms(message: &[u8]) -> bool {
+    Fields::scan(message).is_ok_and(|fields| Terms::parse(message, &fields).is_err())
 }
