@@ -20,7 +20,7 @@ resources:
     cpu: 2
     memory: 768Mi
 
-# Further settings of `broky serve`, such as `BROKY_SHARDS: 4`.
+# Further settings of `broky serve`, such as `BROKY_SHARDS: 4`. BROKY_ALLOW_HOST adds to the names of the Services.
 env: {}
 
 # Either value turns TLS on. Without TLS, every pod that reaches the nodes may do everything.
@@ -57,6 +57,24 @@ prometheus:
   # Labels by which your Prometheus selects them.
   labels: {}
 
+# Listen on IPv6 as well as IPv4. Needed where IPv6 is the only or the first family of the cluster.
+ipv6: false
+# Leave the ids of the user and the groups to OpenShift.
+openshift: false
+# Fields that add to the chart's own, or replace them, such as `runAsUser: 1000`.
+podSecurityContext: {}
+# An existing ServiceAccount. It needs no permissions.
+serviceAccountName: ""
+# With BROKY_SAVE_ON_STOP, a node must write its messages within this time.
+terminationGracePeriodSeconds: 30
+# Empty: spread over hosts and zones where possible. An entry without a labelSelector selects the nodes.
+topologySpreadConstraints: []
+# Of the chart's objects and pods.
+commonLabels: {}
+# Of the Service for clients.
+serviceAnnotations: {}
+
+podLabels: {}
 podAnnotations: {}
 nodeSelector: {}
 tolerations: []

@@ -1,3 +1,8 @@
+{{/*
+`helm upgrade --reuse-values` uses the values.yaml of the installed chart. So each template must work without the values that an
+earlier chart lacks, and the schema must not require them.
+*/}}
+
 {{/* The name of the StatefulSet and of the Service for clients. The other objects add a suffix to it. */}}
 {{- define "broky.name" -}}
 {{- $name := contains "broky" .Release.Name | ternary .Release.Name (printf "%s-broky" .Release.Name) -}}
@@ -17,6 +22,21 @@
 {{ include "broky.name" . }}-nodes.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end -}}
 
+{{/* The names that a node accepts in the header Host: each form that DNS resolves in a pod, and the user's names. */}}
+{{- define "broky.allowedHosts" -}}
+{{- $name := include "broky.name" . -}}
+{{- $hosts := list -}}
+{{- range list $name (print $name "-nodes") (print $name "-join") (print "$(BROKY_NAME)." $name "-nodes") -}}
+{{- $short := print . "." $.Release.Namespace -}}
+{{- $full := print $short ".svc." (trimSuffix "." $.Values.clusterDomain) -}}
+{{- $hosts = concat $hosts (list . $short (print $short ".svc") $full) -}}
+{{- end -}}
+{{- range .Values.env.BROKY_ALLOW_HOST | default "" | toString | splitList "," -}}
+{{- $hosts = append $hosts (trim .) -}}
+{{- end -}}
+{{ $hosts | compact | uniq | join "," }}
+{{- end -}}
+
 {{/* Selects the nodes and the pods of the hooks. */}}
 {{- define "broky.releaseSelector" -}}
 app.kubernetes.io/name: broky
@@ -32,6 +52,26 @@ app.kubernetes.io/component: node
 {{ include "broky.releaseSelector" . }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
+{{- with .Values.commonLabels }}
+{{ include "broky.userLabels" . }}
+{{- end }}
+{{- end -}}
+
+{{/* The user's labels for the pods of nodes and hooks. */}}
+{{- define "broky.podLabels" -}}
+{{- with mergeOverwrite (dict) (.Values.commonLabels | default dict) (.Values.podLabels | default dict) -}}
+{{ include "broky.userLabels" . }}
+{{- end -}}
+{{- end -}}
+
+{{/* Prints a map of labels. Selectors and Helm depend on the chart's own labels, so the map must not replace them. */}}
+{{- define "broky.userLabels" -}}
+{{- range keys . -}}
+{{- if regexMatch `^(app\.kubernetes\.io/(name|instance|component|managed-by)|helm\.sh/chart)$` . -}}
+{{- fail (printf "commonLabels and podLabels must not have %s, because the chart sets it" .) -}}
+{{- end -}}
+{{- end -}}
+{{ toYaml . }}
 {{- end -}}
 
 {{/* The name of the Secret with the certificate. Empty without TLS. */}}
@@ -58,18 +98,27 @@ eighth of the limit remains for socket buffers and many connections.
 {{ sub $mebibytes (add 150 (div $mebibytes 8)) }}MiB
 {{- end -}}
 
+{{/* OpenShift assigns ids from a range of the namespace, and rejects a pod that asks for others. */}}
+{{- define "broky.podSecurityContext" -}}
+{{- $context := dict "runAsNonRoot" true "seccompProfile" (dict "type" "RuntimeDefault") -}}
+{{- if not .Values.openshift -}}
+{{- $context = merge $context (dict "runAsUser" 65532 "runAsGroup" 65532 "fsGroup" 65532) -}}
+{{- end -}}
+{{- range $field, $value := .Values.podSecurityContext -}}
+{{- $_ := set $context $field $value -}}
+{{- end -}}
+{{ toYaml $context }}
+{{- end -}}
+
 {{/* The fields that the pods of nodes and hooks share. */}}
 {{- define "broky.pod" -}}
 # Kubernetes' variables for a Service named broky would begin with BROKY_, like the settings.
 enableServiceLinks: false
 automountServiceAccountToken: false
-securityContext:
-  runAsNonRoot: true
-  runAsUser: 65532
-  runAsGroup: 65532
-  fsGroup: 65532
-  seccompProfile:
-    type: RuntimeDefault
+securityContext: {{- include "broky.podSecurityContext" . | nindent 2 }}
+{{- with .Values.serviceAccountName }}
+serviceAccountName: {{ quote . }}
+{{- end }}
 {{- with .Values.image.pullSecrets }}
 imagePullSecrets:
   {{- range . }}
@@ -101,16 +150,18 @@ securityContext:
 
 {{/* The variables of a node that the chart sets. `env` must not replace them. */}}
 {{- define "broky.wiring" -}}
+{{- /* [::] also accepts IPv4. It is not the default, because a kernel without IPv6 cannot listen on it. */ -}}
+{{- $any := empty .Values.ipv6 | ternary "0.0.0.0" "[::]" -}}
 - name: BROKY_NAME
   valueFrom:
     fieldRef:
       fieldPath: metadata.name
 - name: BROKY_LISTEN
-  value: 0.0.0.0:7400
+  value: "{{ $any }}:7400"
 - name: BROKY_PEER_LISTEN
-  value: 0.0.0.0:7401
+  value: "{{ $any }}:7401"
 - name: BROKY_ADMIN_LISTEN
-  value: 0.0.0.0:7402
+  value: "{{ $any }}:7402"
 - name: BROKY_ADVERTISE
   value: $(BROKY_NAME).{{ include "broky.nodesHost" . }}
 - name: BROKY_JOIN
@@ -145,6 +196,8 @@ securityContext:
 {{- end -}}
 {{- end -}}
 {{ include "broky.wiring" . }}
+- name: BROKY_ALLOW_HOST
+  value: {{ include "broky.allowedHosts" . | quote }}
 {{- if not (hasKey .Values.env "BROKY_MEMORY") }}
 - name: BROKY_MEMORY
   value: {{ include "broky.memory" . }}
@@ -156,7 +209,7 @@ securityContext:
     fieldRef:
       fieldPath: metadata.labels['topology.kubernetes.io/zone']
 {{- end }}
-{{- range $name, $value := .Values.env }}
+{{- range $name, $value := omit .Values.env "BROKY_ALLOW_HOST" }}
 - name: {{ $name }}
   {{- /* Helm reads numbers as floats, and would print 1048576 with an exponent. */}}
   value: {{ kindIs "float64" $value | ternary (int64 $value) $value | quote }}

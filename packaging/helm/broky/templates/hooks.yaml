@@ -33,6 +33,9 @@ spec:
       labels:
         {{- include "broky.releaseSelector" $ | nindent 8 }}
         app.kubernetes.io/component: {{ $command }}
+        {{- with include "broky.podLabels" $ }}
+        {{- nindent 8 . }}
+        {{- end }}
       {{- with $.Values.podAnnotations }}
       annotations: {{- toYaml . | nindent 8 }}
       {{- end }}

@@ -3,6 +3,12 @@
 {{- /* The rules and the dashboard tell clusters apart by the label `job`. */}}
 {{- $job := printf "broky/%s/%s" .Release.Namespace $name }}
 {{- $labels := merge (include "broky.labels" . | fromYaml) .Values.prometheus.labels }}
+{{- /* Prometheus selects by its labels, so they override commonLabels. */}}
+{{- range $key, $value := .Values.prometheus.labels }}
+{{- if hasKey ($.Values.commonLabels | default dict) $key }}
+{{- $_ := set $labels $key $value }}
+{{- end }}
+{{- end }}
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:

@@ -5,6 +5,9 @@ metadata:
   name: {{ include "broky.name" . }}
   namespace: {{ .Release.Namespace | quote }}
   labels: {{- include "broky.labels" . | nindent 4 }}
+  {{- with .Values.serviceAnnotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
 spec:
   selector: {{- include "broky.nodeSelector" . | nindent 4 }}
   ports:

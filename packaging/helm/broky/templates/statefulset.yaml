@@ -28,6 +28,9 @@ spec:
   template:
     metadata:
       labels: {{- include "broky.nodeSelector" . | nindent 8 }}
+        {{- with include "broky.podLabels" $ }}
+        {{- nindent 8 . }}
+        {{- end }}
       {{- with .Values.podAnnotations }}
       annotations: {{- toYaml . | nindent 8 }}
       {{- end }}
@@ -36,13 +39,24 @@ spec:
       {{- with .Values.affinity }}
       affinity: {{- toYaml . | nindent 8 }}
       {{- end }}
+      {{- with .Values.terminationGracePeriodSeconds }}
+      terminationGracePeriodSeconds: {{ int . }}
+      {{- end }}
       topologySpreadConstraints:
+        {{- range .Values.topologySpreadConstraints }}
+        - {{ toYaml . | indent 10 | trim }}
+          {{- if not (hasKey . "labelSelector") }}
+          labelSelector:
+            matchLabels: {{- include "broky.nodeSelector" $ | nindent 14 }}
+          {{- end }}
+        {{- else }}
         {{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
         - topologyKey: {{ . }}
           maxSkew: 1
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels: {{- include "broky.nodeSelector" $ | nindent 14 }}
+        {{- end }}
         {{- end }}
       containers:
         - name: broky
