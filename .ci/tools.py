@@ -164,7 +164,7 @@ TOOLS: dict[str, Callable[[], list[Path] | None]] = {
     "wheels": partial(pip, "wheels", *WHEEL_TOOLS, "auditwheel==6.8.2", "cargo-zigbuild==0.24.1"),
     "griffe": partial(pip, "griffe", "griffe==2.5.0"),
     "audit": partial(conda, "audit", "cargo-deny=0.19.0", "actionlint=1.7.12", "shellcheck=0.11.0"),
-    "helm": partial(conda, "helm", "kubernetes-helm"),
+    "helm": lambda: conda("helm4", "kubernetes-helm=4") + conda("helm3", "kubernetes-helm=3"),
     # The oldest Rust that broky supports.
     "cross": partial(conda, "cross", *(f"{name}={RUST_MIN}.0" for name in ("rust", *(f"rust-std-{it}" for it in TARGETS)))),
     "arm64": partial(debian, qemu_aarch64="qemu-user", aarch64_linux_gnu_gcc="gcc-aarch64-linux-gnu libc6-dev-arm64-cross"),
