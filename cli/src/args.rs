@@ -10,7 +10,7 @@ use clap::{Arg, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use crate::backup::args::{BackupArgs, RestoreArgs};
 use crate::bench::args::BenchArgs;
-use crate::cert::args::CertArgs;
+use crate::cert::args::{CertArgs, TokenArgs};
 use crate::demo::args::DemoArgs;
 use crate::jobs::JobsArgs;
 use crate::lock::LockArgs;
@@ -104,7 +104,9 @@ pub(crate) enum Command {
     /// Make certificates for nodes and clients, to use TLS.
     Cert(CertArgs),
     /// Make a token for a client. Print the token, and the line to add to the `--access` file.
-    Token,
+    ///
+    /// With --subject, sign a token that expires, as a backend does for an end user.
+    Token(TokenArgs),
     #[command(flatten)]
     Tool(Tool),
     /// Write manual pages and shell completions.
@@ -189,7 +191,7 @@ fn addresses(command: &mut Command) -> Option<&mut Vec<String>> {
         | Command::Forget(_)
         | Command::Set(_)
         | Command::Cert(_)
-        | Command::Token
+        | Command::Token(_)
         | Command::Manual(_) => None,
     }
 }

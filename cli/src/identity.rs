@@ -17,7 +17,7 @@ use crate::shell::say::say;
 pub(crate) fn prepare(args: &Args) -> anyhow::Result<()> {
     if matches!(
         args.command,
-        Command::Serve(_) | Command::Cert(_) | Command::Token | Command::Demo(_) | Command::Manual(_)
+        Command::Serve(_) | Command::Cert(_) | Command::Token(_) | Command::Demo(_) | Command::Manual(_)
     ) {
         return Ok(());
     }

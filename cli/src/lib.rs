@@ -63,7 +63,7 @@ fn run(args: Args) -> anyhow::Result<()> {
         Command::Set(args) => set::run(&args),
         Command::Bench(args) => bench::run(&args),
         Command::Cert(args) => cert::run(&args),
-        Command::Token => cert::print_token(),
+        Command::Token(args) => cert::print_token(&args),
         Command::Manual(args) => manual::run(&args),
         Command::Tool(tool) => crate::tools::run(&tool),
     }

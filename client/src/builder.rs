@@ -148,6 +148,22 @@ impl ClientBuilder {
         self
     }
 
+    /// Does the same as [`ClientBuilder::token`], for signed tokens that expire. The client calls `fetch` for its first
+    /// connection, and whenever a node has rejected the token. Subscriptions, members and producers then continue without a
+    /// loss. When `fetch` fails or exceeds the connect timeout, the client retries as for an unreachable node.
+    #[must_use]
+    pub fn token_fn<F, E>(mut self, fetch: impl Fn() -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<String, E>> + Send + 'static,
+        E: std::fmt::Display,
+    {
+        self.settings.token = Some(Token::function(Box::new(move || {
+            let token = fetch();
+            Box::pin(async move { token.await.map_err(|error| error.to_string()) })
+        })));
+        self
+    }
+
     /// Connects: tries the addresses in random order until a node answers.
     ///
     /// # Errors

@@ -284,6 +284,13 @@ impl Client {
 
     /// Asks one node for its current cluster map. Another node may have a newer map.
     pub async fn topology(&self) -> Result<Topology, TopologyError> {
+        match self.ask_topology().await {
+            Err(TopologyError::Call(error)) if error.is_renewal() => self.ask_topology().await,
+            result => result,
+        }
+    }
+
+    async fn ask_topology(&self) -> Result<Topology, TopologyError> {
         let (connection, place) = self.shared.pool.connection(Dialing::Shared, None, None).await?;
         let call = async {
             let mut responses = ask_topology(&connection, place).await?;

@@ -14,7 +14,8 @@ use crate::wait::{in_time, until};
 /// Default memory of a test node, in bytes.
 const MEMORY_BYTES: usize = 64 << 20;
 /// Metrics that must be zero after all clients have disconnected.
-const LEFTOVERS: [&str; 5] = [
+const LEFTOVERS: [&str; 6] = [
+    "broky_connections_memory_bytes",
     "broky_connections_open",
     "broky_delivery_subscriptions",
     "broky_delivery_interests",

@@ -40,6 +40,10 @@ pub fn bind(address: SocketAddr) -> io::Result<std::net::TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     // Without this option, `bind` would fail after a restart while connections of the old process are in `TIME_WAIT`.
     socket.set_reuse_address(true)?;
+    if address.is_ipv6() {
+        // With this, `[::]` also serves IPv4, whatever the system's default. Some systems cannot do that.
+        let _ = socket.set_only_v6(false);
+    }
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
@@ -118,10 +122,9 @@ struct State {
 }
 
 impl Port {
-    /// The port that clients connect to.
-    pub fn clients() -> Arc<Self> {
-        let max = Shares::of(files_max()).clients;
-        Self::new(max, max)
+    /// The port that clients connect to. `unused_max` limits the connections that have sent no request yet.
+    pub fn clients(unused_max: usize) -> Arc<Self> {
+        Self::new(Shares::of(files_max()).clients, unused_max)
     }
 
     /// The port that other nodes connect to.

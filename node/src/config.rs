@@ -17,7 +17,7 @@ use thiserror::Error;
 
 use crate::access::Access;
 use crate::gateway::Origin;
-use crate::limits::CORES;
+use crate::limits::{CORES, MemoryLimit};
 
 /// The upper limit for a node's default number of workers.
 const WORKERS_MAX: usize = 64;
@@ -44,6 +44,9 @@ pub struct NodeConfig {
     /// Memory for messages and their index, in bytes. All shards of the node share it. Default: 512 MiB. With more
     /// memory, slow and resuming subscribers miss fewer messages.
     pub memory_bytes: usize,
+    /// Memory for the connections of clients and their calls, in bytes. Default: half of the memory that the machine or
+    /// the container has beside `memory_bytes`.
+    pub connection_bytes: Option<usize>,
     /// The longest encoded message that the node accepts, in bytes. Default: 1 MiB. With a higher limit, one message
     /// can delay others for longer.
     pub message_bytes_max: usize,
@@ -93,6 +96,8 @@ pub struct NodeConfig {
     pub access: Arc<Access>,
     /// The origins of the web pages that may use the HTTP API of the client port. Default: none.
     pub allowed_origins: Vec<Origin>,
+    /// Further names of this node for the header `Host`, without ports. Default: none.
+    pub allowed_hosts: Vec<String>,
     /// The file in which this process records the decisions of the control log, as lines of
     /// [`AuditRecord`](crate::AuditRecord)s. Test checkers read it after a run. Default: none. The file grows without a
     /// bound.
@@ -102,6 +107,9 @@ pub struct NodeConfig {
 impl NodeConfig {
     /// The default of `memory_bytes`: 512 MiB.
     pub const MEMORY_BYTES_DEFAULT: usize = 512 << 20;
+
+    /// The least `connection_bytes`: 4 MiB.
+    pub const CONNECTION_BYTES_MIN: usize = 4 << 20;
 
     /// The default configuration of a node with this name.
     #[must_use]
@@ -113,6 +121,7 @@ impl NodeConfig {
             admin_listen: SocketAddr::from(([127, 0, 0, 1], 7402)),
             advertise: None,
             memory_bytes: Self::MEMORY_BYTES_DEFAULT,
+            connection_bytes: None,
             message_bytes_max: MESSAGE_BYTES_MAX,
             vbuckets: VBucketCount::DEFAULT,
             join: Vec::new(),
@@ -128,6 +137,7 @@ impl NodeConfig {
             tls: None,
             access: Arc::new(Access::open()),
             allowed_origins: Vec::new(),
+            allowed_hosts: Vec::new(),
             audit: None,
         }
     }
@@ -135,6 +145,13 @@ impl NodeConfig {
     /// The number of worker threads of this process.
     pub(crate) fn threads(&self) -> NonZeroU16 {
         self.workers.unwrap_or_else(|| workers_for(*CORES))
+    }
+
+    /// The limit for the memory of client connections.
+    pub(crate) fn connection_bytes(&self) -> usize {
+        let default =
+            || MemoryLimit::current().map_or(self.memory_bytes, |limit| limit.spare_bytes(self.memory_bytes) / 2);
+        self.connection_bytes.unwrap_or_else(default).max(Self::CONNECTION_BYTES_MIN)
     }
 
     /// The number of shards of each node, in a cluster that this node founds.

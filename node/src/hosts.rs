@@ -17,7 +17,7 @@ const PRIVATE_DOMAINS: [&str; 4] = [".localhost", ".internal", ".svc", ".cluster
 
 /// The names of a node.
 pub(crate) struct OwnHosts {
-    /// The machine's name, the advertised one, and the hosts of the allowed origins.
+    /// The machine's name, the advertised one, the allowed ones, and the hosts of the allowed origins.
     names: Vec<String>,
 }
 
@@ -25,7 +25,14 @@ impl OwnHosts {
     pub(crate) fn new(config: &NodeConfig) -> Self {
         let advertised = config.advertise.as_deref().map(|address| split(address).0.to_owned());
         let allowed = config.allowed_origins.iter().filter_map(Origin::host).map(str::to_owned);
-        Self { names: [host_name()].into_iter().chain(advertised).chain(allowed).collect() }
+        Self {
+            names: [host_name()]
+                .into_iter()
+                .chain(advertised)
+                .chain(allowed)
+                .chain(config.allowed_hosts.clone())
+                .collect(),
+        }
     }
 
     /// Whether the value of a `Host` header is an IP address, a name of this node, or a name outside public DNS.

@@ -88,13 +88,22 @@ impl MemoryLimit {
         self.most_for_messages().min(NodeConfig::MEMORY_BYTES_DEFAULT)
     }
 
+    /// The memory that is left beside a full log of `memory_bytes`.
+    pub(crate) fn spare_bytes(self, memory_bytes: usize) -> usize {
+        usize::try_from(self.bytes.saturating_sub(full_bytes(memory_bytes))).unwrap_or(usize::MAX)
+    }
+
     /// Whether this limit has room for a `--memory` of `memory_bytes`, plus the node's minimum overhead. If not, the
     /// operating system kills the node before its log is full.
     #[must_use]
     pub fn has_room_for(self, memory_bytes: usize) -> bool {
-        let memory = memory_bytes as u64;
-        memory.saturating_add(memory / 16).saturating_add(FULL_BYTES) <= self.bytes
+        full_bytes(memory_bytes) <= self.bytes
     }
+}
+
+fn full_bytes(memory_bytes: usize) -> u64 {
+    let memory = memory_bytes as u64;
+    memory.saturating_add(memory / 16).saturating_add(FULL_BYTES)
 }
 
 /// The number of cores that this process may use, by its CPU quota and its affinity mask. It is read once.

@@ -30,8 +30,9 @@ use crate::admin::{self, Admin};
 use crate::advertise::advertised;
 use crate::backlogs::{self, Definitions, Errand, Hub};
 use crate::certificate::keep_fresh;
+use crate::client_memory::ClientMemory;
 use crate::config::{NodeConfig, StartError};
-use crate::gateway::{ClientPort, StandardServices, serve_lobby};
+use crate::gateway::{ClientPort, SILENT_BYTES, StandardServices, serve_lobby};
 use crate::limits::CORES;
 use crate::ready::Readiness;
 use crate::saved::{Saved, save};
@@ -115,7 +116,8 @@ impl Node {
         };
         let control = runtime.block_on(launch)?;
         saved.iter().for_each(|saved| saved.note_start(control.boot()));
-        let client_port = Port::clients();
+        let client_memory = ClientMemory::new(config.connection_bytes());
+        let client_port = Port::clients(client_memory.bytes_max / 4 / SILENT_BYTES);
         let inboxes = Arc::new(OnceLock::new());
         let readiness = Arc::new(Readiness::new(control.clone(), config.tls.clone(), inboxes.clone()));
         let standard = StandardServices::new(readiness.clone()).map_err(system("the gRPC services"))?;
@@ -127,6 +129,7 @@ impl Node {
             config: config.clone(),
             inboxes: inboxes.clone(),
             client_port: client_port.clone(),
+            client_memory: client_memory.clone(),
             admin_port: Port::admin(),
             started: Instant::now(),
             journal: Journal::default(),
@@ -141,6 +144,7 @@ impl Node {
             standard,
             inboxes: inboxes.clone(),
             client_port,
+            client_memory,
             data_connections,
             hub: hub.clone(),
             saved,
@@ -276,6 +280,7 @@ struct Shell {
     /// The inboxes of the workers. Empty until the workers run.
     inboxes: Arc<OnceLock<Vec<Inbox>>>,
     client_port: Arc<Port>,
+    client_memory: Arc<ClientMemory>,
     data_connections: mpsc::UnboundedReceiver<DataConnection>,
     hub: Arc<Hub>,
     /// The saved copies, until the workers start.
@@ -372,7 +377,7 @@ impl Shell {
         };
         let registered = tokio::select! {
             registered = joining => registered,
-            never = serve_lobby(&clients, &self.client_port, self.config.tls.clone(), self.standard.clone()) => {
+            never = serve_lobby(&clients, &self.client_port, &self.config, self.standard.clone()) => {
                 match never {}
             }
         };
@@ -508,6 +513,7 @@ impl Shell {
             has_own_core,
             serving: serving.clone(),
             in_transit: in_transit.clone(),
+            client_memory: self.client_memory.clone(),
             message_bytes_max: self.config.message_bytes_max,
             inboxes: inboxes.clone(),
             topology: told.subscribe(),

@@ -10,6 +10,11 @@ pub const CONDITION_FAILED: &str = "CONDITION_FAILED";
 /// The reason of such a message. Nodes and clients recognise the cause by this text, so it must not change.
 pub const CONDITION_FAILED_REASON: &str = "the value of the key is not the one that the condition names";
 
+/// The cause of a call whose signed token has expired. The call can succeed with a fresh token.
+pub const TOKEN_EXPIRED: &str = "TOKEN_EXPIRED";
+/// The reason of such a call. It must not change either.
+pub const TOKEN_EXPIRED_REASON: &str = "the token has expired";
+
 /// The gRPC status codes that broky uses, by number.
 ///
 /// Source: <https://grpc.io/docs/guides/status-codes/>.
@@ -102,7 +107,11 @@ impl ErrorCode {
     /// name of the code. Later versions may add names.
     #[must_use]
     pub fn cause(self, reason: &str) -> &'static str {
-        if reason == CONDITION_FAILED_REASON { CONDITION_FAILED } else { self.name() }
+        match reason {
+            CONDITION_FAILED_REASON => CONDITION_FAILED,
+            TOKEN_EXPIRED_REASON => TOKEN_EXPIRED,
+            _ => self.name(),
+        }
     }
 
     /// The code with this [`ErrorCode::name`]. `Unspecified` when there is none.

@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU64;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use broky_client::{ClientBuilder, ClientTls, PushNumbers, TokenFile};
@@ -21,6 +21,7 @@ use crate::options::{Keyword, keywords};
 use crate::producer::Producer;
 use crate::runtime::{Guarded, Runtime};
 use crate::subscription::{self, Subscription, selection};
+use crate::tokens::{self, TokenRequests};
 use crate::topology::{Topology, TopologyWatch};
 
 /// A client of the Rust client library.
@@ -31,6 +32,7 @@ pub(crate) struct Client(Guarded<Arc<Connection>>);
 pub(crate) struct Connection {
     pub(crate) runtime: &'static Runtime,
     pub(crate) client: broky_client::Client,
+    tokens: Weak<tokens::Open>,
 }
 
 /// The paths of the CA's certificate, and of the client's certificate and key.
@@ -45,6 +47,7 @@ pub(crate) fn connect(
     tls: Option<TlsFiles>,
     token: Option<String>,
     token_file: Option<PathBuf>,
+    token_requests: Option<&TokenRequests>,
     options: &Bound<'_, PyDict>,
 ) -> PyResult<Operation> {
     let (mut builder, is_lazy) = builder(options)?;
@@ -52,6 +55,10 @@ pub(crate) fn connect(
     if let Some(token) = token {
         builder = builder.token(token).map_err(Failure::config)?;
     }
+    let (mut builder, tokens) = match token_requests {
+        Some(requests) => requests.attach(builder)?,
+        None => (builder, Weak::new()),
+    };
     let runtime = Runtime::current()?;
     Ok(Operation::spawn(runtime, async move {
         if let Some(path) = token_file {
@@ -66,7 +73,7 @@ pub(crate) fn connect(
             builder = builder.tls(tls.map_err(Failure::config)?);
         }
         let client = if is_lazy { builder.connect_lazily()? } else { builder.connect().await? };
-        let connection = Arc::new(Connection { runtime, client });
+        let connection = Arc::new(Connection { runtime, client, tokens });
         runtime.connections.add(&connection);
         Ok(Client(Guarded::new(runtime, connection)))
     }))
@@ -224,7 +231,10 @@ impl Client {
 
     fn close(&self) -> PyResult<Operation> {
         let connection = self.connection()?;
-        Ok(Operation::closing(self.0.runtime, async move { connection.client.close().await }))
+        Ok(Operation::closing(self.0.runtime, async move {
+            connection.client.close().await;
+            connection.tokens.upgrade().inspect(|tokens| tokens.close());
+        }))
     }
 }
 

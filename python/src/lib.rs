@@ -25,6 +25,7 @@ mod runtime;
 mod sockets;
 mod source;
 mod subscription;
+mod tokens;
 mod topology;
 
 /// The native part of the package broky. Not a public interface.
@@ -52,6 +53,8 @@ mod _native {
     use crate::sockets::inherited_sockets;
     #[pymodule_export]
     use crate::subscription::{Subscription, token_covers};
+    #[pymodule_export]
+    use crate::tokens::TokenRequests;
     #[pymodule_export]
     use crate::topology::{Topology, TopologyWatch};
 

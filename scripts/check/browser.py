@@ -1,4 +1,4 @@
-"""A headless Chromium, for the checks of the status page and of the HTTP gateway."""
+"""Headless browsers, for the checks of the status page and of the HTTP gateway."""
 
 from __future__ import annotations
 
@@ -10,10 +10,23 @@ import time
 from pathlib import Path
 from typing import IO, Any
 
-from nodes import Processes, need_tool
+from nodes import Processes, need_tool, port_of
 
 # A name of another site, which this browser resolves to 127.0.0.1.
 FOREIGN = "foreign.example"
+
+
+def open_in_firefox(owner: Processes, url: str) -> None:
+    """Shows a page of this machine. Firefox sends its own requests to a closed local port."""
+    folder = owner.folder / "firefox"
+    folder.mkdir()
+    port = port_of(owner.free_address())
+    settings = {"proxy.type": 1, "proxy.http": "127.0.0.1", "proxy.http_port": port, "proxy.ssl": "127.0.0.1", "proxy.ssl_port": port,
+                "proxy.failover_direct": False, "proxy.allow_bypass": False, "dns.forceResolve": "127.0.0.1", "trr.mode": 5,
+                "captive-portal-service.enabled": False, "connectivity-service.enabled": False}
+    (folder / "user.js").write_text("".join(f'user_pref("network.{k}", {json.dumps(v)});\n' for k, v in settings.items()))
+    owner.spawn([need_tool("firefox-esr"), "--headless", "--no-remote", "--profile", folder, url],
+                env={**os.environ, "HOME": str(folder)}, stdout=subprocess.DEVNULL)
 
 
 class Browser:

@@ -4,9 +4,10 @@
 pub(crate) mod args;
 
 use broky_net::tls::{Subject, TlsError, issue, new_token, sha256};
+use broky_node::Access;
 
-use self::args::CertArgs;
-use crate::shell::exit::{IO_ERROR, USAGE, fail};
+use self::args::{CertArgs, TokenArgs};
+use crate::shell::exit::{CONFIG, IO_ERROR, OrExit as _, USAGE, fail};
 use crate::shell::stdio::print;
 
 /// Makes the certificates, and prints the names of their files.
@@ -24,8 +25,13 @@ pub(crate) fn run(args: &CertArgs) -> anyhow::Result<()> {
     Ok(print(&lines.collect::<String>())?)
 }
 
-/// Prints a new token, and a line with its hash to paste into the access file (`--access`).
-pub(crate) fn print_token() -> anyhow::Result<()> {
+/// Prints a signed token. Or prints a new token, and a line with its hash to paste into the access file (`--access`).
+pub(crate) fn print_token(args: &TokenArgs) -> anyhow::Result<()> {
+    if let (Some(subject), Some(file)) = (&args.subject, &args.access) {
+        let claims = [&args.claim[..], &[("sub".to_owned(), subject.clone())]].concat();
+        let token = Access::new(file.clone()).or_exit(CONFIG)?.mint(args.signed.as_deref(), &claims, args.ttl);
+        return Ok(print(&(token.map_err(|reason| fail(USAGE, reason))? + "\n"))?);
+    }
     let token = new_token()?;
     let hash: String = sha256(token.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect();
     Ok(print(&format!("{token}\ntoken = \"sha256:{hash}\"\n"))?)

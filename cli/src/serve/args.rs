@@ -55,6 +55,9 @@ pub(crate) struct ServeArgs {
     /// Web pages that may push and subscribe over HTTP, such as https://shop.example, separated by commas. Default: none.
     #[arg(long, env = "BROKY_ALLOW_ORIGIN", value_name = "ORIGIN,..", value_delimiter = ',')]
     pub allow_origin: Vec<String>,
+    /// Further host names under which HTTP clients reach this node without TLS, separated by commas.
+    #[arg(long, env = "BROKY_ALLOW_HOST", value_name = "NAME,..", value_delimiter = ',')]
+    pub allow_host: Vec<String>,
     /// Failure domain of this node, such as a rack. Copies are kept in distinct zones.
     #[arg(long, env = "BROKY_ZONE", value_name = "Z", default_value = "", value_parser = TEXT)]
     pub zone: String,
@@ -75,6 +78,10 @@ pub(crate) struct ServeArgs {
     /// Default: 512MiB, or less when the machine or the container has too little.
     #[arg(long, env = "BROKY_MEMORY", value_name = "SIZE", value_parser = SIZE)]
     pub memory: Option<usize>,
+    /// Memory for the connections of clients. When it is full, the node refuses further ones. Default: half of the memory
+    /// that the machine or the container has beside --memory.
+    #[arg(long, env = "BROKY_CONNECTION_MEMORY", value_name = "SIZE", value_parser = SIZE)]
+    pub connection_memory: Option<usize>,
     /// The longest message that the node accepts.
     #[arg(long, env = "BROKY_MESSAGE_MAX", value_name = "SIZE", default_value = "1MiB", value_parser = SIZE)]
     pub message_max: usize,

@@ -177,6 +177,7 @@ fn config(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<NodeConfig> {
     }
     let copies = Copies { replicas: args.replicas, min_isr: args.min_isr.unwrap_or(Copies::of(args.replicas).min_isr) };
     faults.extend(cluster_faults(args, copies));
+    faults.extend(client_faults(args));
     let origins = args.allow_origin.iter().filter(|text| !text.is_empty()).filter_map(|text| {
         text.parse().inspect_err(|error| faults.push(format!("--allow-origin {text:?}: {error}"))).ok()
     });
@@ -203,8 +204,28 @@ fn config(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<NodeConfig> {
     config.shards = args.shards.and_then(NonZeroU16::new);
     config.publishes_events = args.events;
     config.allowed_origins = allowed_origins;
+    config.allowed_hosts = allowed_hosts(args).map(str::to_owned).collect();
+    config.connection_bytes = args.connection_memory;
     config.audit = args.audit.clone();
     Ok(config)
+}
+
+fn allowed_hosts(args: &ServeArgs) -> impl Iterator<Item = &str> {
+    args.allow_host.iter().map(|host| host.trim().trim_end_matches('.')).filter(|host| !host.is_empty())
+}
+
+/// Checks the settings about clients, and returns a text for each wrong one.
+fn client_faults(args: &ServeArgs) -> impl Iterator<Item = String> {
+    let is_wrong = |host: &&str| !host.chars().all(|it| it.is_ascii_alphanumeric() || "-_.".contains(it));
+    let hosts = allowed_hosts(args)
+        .filter(is_wrong)
+        .map(|host| format!("--allow-host {host:?} must be one name, without a scheme, a port or *"));
+    let least = NodeConfig::CONNECTION_BYTES_MIN;
+    hosts.chain(
+        args.connection_memory
+            .filter(|bytes| *bytes < least)
+            .map(|_| format!("--connection-memory must be at least {}", show_bytes(least as u64))),
+    )
 }
 
 /// Checks the settings about the cluster, and returns a text for each wrong one.

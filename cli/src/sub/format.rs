@@ -26,7 +26,7 @@ pub(super) fn write_message(
             out.write_all(b"\n")
         }
         Format::Json => {
-            serde_json::to_writer(&mut *out, &Json::new(message, attempt))?;
+            broky_node::write_json(&mut *out, &Json::new(message, attempt))?;
             out.write_all(b"\n")
         }
         Format::Template(template) => write_template(out, template, message, attempt.unwrap_or(1)),

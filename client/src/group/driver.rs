@@ -99,7 +99,7 @@ impl Driver {
             // it open. The drop sends that node an HTTP/2 reset.
             drop(stream);
             let opened = tokio::select! {
-                opened = self.opening.clone().reopen(Some(avoid)) => opened?,
+                opened = self.opening.clone().reopen(avoid) => opened?,
                 () = session.left() => return Ok(()),
             };
             self.opening.backoff = opened.backoff;

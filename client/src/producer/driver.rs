@@ -159,6 +159,11 @@ impl Driver {
                     avoid = Some(Arc::clone(connection.address()));
                     continue;
                 }
+                Stop::Broken(error) if error.is_renewal() => {
+                    self.lane.handle_disconnect(error.to_string());
+                    avoid = None;
+                    continue;
+                }
                 Stop::Leave(reason) => reason,
                 Stop::Broken(error) => {
                     // Only a permanent rejection makes the messages of the rejected request fail. After any other

@@ -50,6 +50,17 @@ pub(crate) async fn push(
     if messages.iter().any(|message| !message.terms().is_empty()) {
         shared.check_upgraded().await?;
     }
+    let response = match exchange(shared, request.clone()).await {
+        // The next connection has a fresh token.
+        Err(PushError::Rejected { code: ErrorCode::Unauthenticated, retry: true, .. }) => {
+            exchange(shared, request).await
+        }
+        response => response,
+    };
+    results(messages.len(), response?)
+}
+
+async fn exchange(shared: &Shared, request: Bytes) -> Result<PushResponse, PushError> {
     let found = shared.pool.connection(Dialing::Shared, None, None).await;
     let (connection, place) = found.map_err(|error| PushError::NotSent { reason: error.to_string().into() })?;
     let call = async {
@@ -58,13 +69,12 @@ pub(crate) async fn push(
         let response = responses.next().await.ok_or_else(|| CallError::invalid("no answer in the response"))?;
         PushResponse::decode(response?).map_err(CallError::invalid)
     };
-    let response = connection.life().while_working(shared.pool.connect_timeout(), call).await.map_err(|error| {
+    connection.life().while_working(shared.pool.connect_timeout(), call).await.map_err(|error| {
         if !matches!(error, CallError::Refused { .. }) {
             connection.suspect();
         }
         failed(&error)
-    })?;
-    results(messages.len(), response)
+    })
 }
 
 fn request(numbers: Option<PushNumbers>, messages: &[impl AsMessage]) -> Result<Bytes, PushError> {

@@ -71,7 +71,7 @@ impl OpenStream {
     }
 
     /// Records that the stream broke with this error. Returns the address that the next attempt should avoid.
-    pub(crate) fn handle_break(&self, pool: &Pool, error: &CallError) -> Arc<str> {
+    pub(crate) fn handle_break(&self, pool: &Pool, error: &CallError) -> Option<Arc<str>> {
         let address = self.connection.address();
         let is_leaving = matches!(error.code(), ErrorCode::ShuttingDown | ErrorCode::MemoryPressure);
         let is_refused = matches!(error, CallError::Refused { .. });
@@ -81,6 +81,6 @@ impl OpenStream {
         if !is_refused || error.code() == ErrorCode::ShuttingDown {
             pool.handle_failure(address);
         }
-        Arc::clone(address)
+        (!error.is_renewal()).then(|| Arc::clone(address))
     }
 }

@@ -197,7 +197,7 @@ impl Subscription {
         tracing::debug!(%error, "subscription lost, opening it again");
         let mut avoid = None;
         if let State::Open(stream) = &self.state {
-            avoid = Some(stream.handle_break(&self.shared.pool, &error));
+            avoid = stream.handle_break(&self.shared.pool, &error);
         }
         self.reconnects.handle_break();
         self.state = State::Opening(Box::pin(self.opening().reopen(avoid)));

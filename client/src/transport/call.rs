@@ -8,11 +8,12 @@ use broky_proto::HEARTBEATS_HEADER;
 use broky_proto::frame::Deframer;
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, TE};
-use http::{HeaderValue, Request, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use http_body::Body as _;
 
 use super::kept::Lease;
 use super::status::{self, CallError};
+use super::token::Bearer;
 
 /// The methods of `broky.v1.Broker`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -62,6 +63,7 @@ pub(crate) struct Responses {
     pub(crate) received_bytes: u64,
     /// `None` for the heartbeats of the connection, which must not keep the connection open.
     _lease: Option<Lease>,
+    bearer: Option<Bearer>,
 }
 
 impl Responses {
@@ -70,6 +72,7 @@ impl Responses {
         response: Response<Received>,
         message_bytes_max: usize,
         lease: Option<Lease>,
+        bearer: Option<Bearer>,
     ) -> Result<Self, CallError> {
         if response.status() != StatusCode::OK {
             return Err(CallError::Invalid(format!("HTTP status {}", response.status())));
@@ -78,7 +81,8 @@ impl Responses {
         if !kind.starts_with("application/grpc") {
             return Err(CallError::Invalid(format!("content-type {kind:?}")));
         }
-        let is_ended = status::from_headers(response.headers()).transpose()?.is_some();
+        let is_ended = status_of(response.headers(), bearer.as_ref()).transpose()?.is_some();
+        bearer.iter().for_each(Bearer::note_accepted);
         let is_covered = response.headers().contains_key(HEARTBEATS_HEADER);
         Ok(Self {
             body: response.into_body(),
@@ -87,6 +91,7 @@ impl Responses {
             is_covered,
             received_bytes: 0,
             _lease: lease,
+            bearer,
         })
     }
 
@@ -109,7 +114,7 @@ impl Responses {
                     }
                     Err(frame) => {
                         let trailers = frame.into_trailers().unwrap_or_default();
-                        self.end(status::from_headers(&trailers))?;
+                        self.end(status_of(&trailers, self.bearer.as_ref()))?;
                     }
                 },
                 Some(Err(error)) => return Poll::Ready(Some(Err(CallError::Connection(error.to_string())))),
@@ -128,4 +133,12 @@ impl Responses {
         status.unwrap_or_else(|| Err(CallError::Connection("the stream ended without a status".to_owned())))?;
         Ok(self.deframer.finish()?)
     }
+}
+
+fn status_of(headers: &HeaderMap, bearer: Option<&Bearer>) -> Option<Result<(), CallError>> {
+    let mut status = status::from_headers(headers)?;
+    if let (Err(error), Some(bearer)) = (&mut status, bearer) {
+        bearer.handle_error(error);
+    }
+    Some(status)
 }

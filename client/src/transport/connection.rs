@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use broky_net::http2::{Caller, KeepAlive, Window, WindowBudget, connect, send_body};
 use broky_net::tls::{Alert, ClientTls, Stream};
-use broky_net::token::TokenFile;
 use broky_proto::HEARTBEATS_HEADER;
 use broky_proto::frame::encode;
 use broky_proto::v1::HeartbeatsRequest;
@@ -24,6 +23,7 @@ use super::call::{Method, Responses};
 use super::kept::{Lease, STREAMS_MAX, Streams};
 use super::life::Life;
 use super::status::CallError;
+use super::token::{Bearer, Token};
 use crate::backoff::random;
 
 /// Largest DATA frame that the client accepts. A whole delivery fits into one frame, so the client need not copy its
@@ -119,40 +119,6 @@ impl fmt::Display for Attempt {
     }
 }
 
-/// A user's access token is empty, or contains characters other than visible ASCII.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
-#[error("this is no token: it is empty, or has characters that no token has")]
-pub struct InvalidToken;
-
-/// The source of the header `authorization`.
-#[derive(Clone, Debug)]
-pub(crate) enum Token {
-    Fixed(HeaderValue),
-    File(TokenFile),
-}
-
-impl Token {
-    pub(crate) fn new(token: &str) -> Result<Self, InvalidToken> {
-        bearer(token).map(Self::Fixed).ok_or(InvalidToken)
-    }
-
-    /// The header with the present token.
-    fn header(&self) -> Option<HeaderValue> {
-        match self {
-            Self::Fixed(header) => Some(header.clone()),
-            Self::File(file) => bearer(&file.token()),
-        }
-    }
-}
-
-/// The header value for a valid token. It is marked as sensitive, so that `Debug` output hides the token.
-fn bearer(token: &str) -> Option<HeaderValue> {
-    let token = Some(token).filter(|token| !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic()))?;
-    let mut value = HeaderValue::try_from(format!("Bearer {token}")).ok()?;
-    value.set_sensitive(true);
-    Some(value)
-}
-
 /// Settings of new connections.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
@@ -176,10 +142,9 @@ pub(crate) struct Connection {
     address: Arc<str>,
     caller: Caller<Bytes>,
     is_encrypted: bool,
-    token: Option<Token>,
-    /// The header for all calls on this connection. A node closes a connection when a token of its calls is removed.
+    /// The token for all calls on this connection. A node closes a connection when a token of its calls is removed.
     /// The client then opens the streams again, on a connection with the present token.
-    authorization: Option<HeaderValue>,
+    bearer: Option<Bearer>,
     alert: Alert,
     /// The random value of [`HEARTBEATS_HEADER`].
     id: HeaderValue,
@@ -207,11 +172,20 @@ impl Connection {
     /// Connects to `address`, `host:port`, within the timeout.
     pub(super) async fn dial(address: &Arc<str>, settings: &Settings, streams: Arc<Streams>) -> Result<Self, String> {
         let limit = settings.connect_timeout;
-        let dialed = tokio::time::timeout(limit, Self::dial_unbounded(address, settings, streams)).await;
+        let bearer = match &settings.token {
+            Some(token) => Some(token.bearer(limit).await?),
+            None => None,
+        };
+        let dialed = tokio::time::timeout(limit, Self::dial_unbounded(address, settings, bearer, streams)).await;
         dialed.map_err(|_| format!("no connection within {limit:?}"))?
     }
 
-    async fn dial_unbounded(address: &Arc<str>, settings: &Settings, streams: Arc<Streams>) -> Result<Self, String> {
+    async fn dial_unbounded(
+        address: &Arc<str>,
+        settings: &Settings,
+        bearer: Option<Bearer>,
+        streams: Arc<Streams>,
+    ) -> Result<Self, String> {
         let socket = TcpStream::connect(&**address).await.map_err(|error| error.to_string())?;
         ON_SOCKET.get().into_iter().for_each(|note| note(&socket));
         socket.set_nodelay(true).map_err(|error| error.to_string())?;
@@ -240,8 +214,7 @@ impl Connection {
             life: Arc::new(Life::new(caller.traffic().clone())),
             caller,
             is_encrypted,
-            token: settings.token.clone(),
-            authorization: settings.token.as_ref().and_then(Token::header),
+            bearer,
             alert,
             id: random().into(),
             streams,
@@ -277,7 +250,7 @@ impl Connection {
     pub(crate) fn is_usable(&self) -> bool {
         !self.caller.is_closed()
             && !self.is_suspect.load(Ordering::Relaxed)
-            && self.token.as_ref().and_then(Token::header) == self.authorization
+            && self.bearer.as_ref().is_none_or(Bearer::is_present)
     }
 
     /// Keeps new streams off the connection, because a stream on it broke or went silent.
@@ -321,8 +294,8 @@ impl Connection {
         let mut sending = JoinSet::new();
         let response = method.request(&self.address, self.is_encrypted).and_then(|mut request| {
             request.headers_mut().insert(HEARTBEATS_HEADER, self.id.clone());
-            if let Some(header) = &self.authorization {
-                request.headers_mut().insert(AUTHORIZATION, header.clone());
+            if let Some(bearer) = &self.bearer {
+                request.headers_mut().insert(AUTHORIZATION, bearer.header());
             }
             let (response, mut stream) = self.caller.call(request).map_err(&broken)?;
             match body {
@@ -333,8 +306,9 @@ impl Connection {
             Ok(response)
         });
         let life = Arc::clone(&self.life);
+        let bearer = self.bearer.clone();
         async move {
-            let responses = Responses::new(response?.await.map_err(broken)?, MESSAGE_BYTES_MAX, lease)?;
+            let responses = Responses::new(response?.await.map_err(broken)?, MESSAGE_BYTES_MAX, lease, bearer)?;
             // The body outlives the responses, so that the last requests of a stream reach the node.
             sending.detach_all();
             if !responses.is_covered && !matches!(method, Method::Push | Method::Heartbeats) {

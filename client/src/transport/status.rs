@@ -39,6 +39,8 @@ pub enum CallError {
 /// (4), resource exhausted (8), aborted (10), unavailable (14). Also cancelled (1) and unknown (2), which servers send
 /// after broken connections.
 const RETRYABLE_STATUS: [u16; 6] = [1, 2, 4, 8, 10, 14];
+/// The status that the client gives to a rejected token while it gets a newer one: aborted.
+pub(super) const RENEWAL_STATUS: u16 = 10;
 
 impl CallError {
     /// Whether the same call can succeed after a while, or at another node.
@@ -47,7 +49,7 @@ impl CallError {
         match self {
             Self::Connection(_) | Self::TimedOut(_) => true,
             Self::Refused { status, code: ErrorCode::Unspecified, .. } => RETRYABLE_STATUS.contains(status),
-            Self::Refused { code, .. } => code.is_retryable(),
+            Self::Refused { code, .. } => code.is_retryable() || self.is_renewal(),
             Self::Invalid(_) => false,
         }
     }
@@ -59,6 +61,11 @@ impl CallError {
             Self::Refused { code, .. } => *code,
             Self::Connection(_) | Self::Invalid(_) | Self::TimedOut(_) => ErrorCode::Unspecified,
         }
+    }
+
+    /// Whether only the token was outdated. The node works, and has not read the unanswered requests.
+    pub(crate) fn is_renewal(&self) -> bool {
+        matches!(self, Self::Refused { status: RENEWAL_STATUS, code: ErrorCode::Unauthenticated, .. })
     }
 
     pub(crate) fn invalid(reason: impl ToString) -> Self {
@@ -110,7 +117,7 @@ pub(super) fn from_headers(headers: &HeaderMap) -> Option<Result<(), CallError>>
     let mut message = percent_decode(text("grpc-message"));
     // Remove a prefix such as "DENIED: ", because `CallError` prints the code itself. Nodes add this prefix for clients
     // that show only `grpc-message`.
-    if let Some(reason) = message.strip_prefix(code.name()).and_then(|rest| rest.strip_prefix(": ")) {
+    if let Some((_, reason)) = message.split_once(": ").filter(|(name, reason)| *name == code.cause(reason)) {
         message = reason.to_owned();
     }
     Some(Err(CallError::Refused { status, code, message }))

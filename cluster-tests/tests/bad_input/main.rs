@@ -12,6 +12,7 @@ mod floods;
 mod frames;
 mod framing;
 mod http_api;
+mod http_rules;
 mod messages;
 mod opening;
 mod resume;

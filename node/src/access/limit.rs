@@ -12,9 +12,10 @@
 //!
 //! Source: the generic cell rate algorithm, <https://en.wikipedia.org/wiki/Generic_cell_rate_algorithm>.
 
+use std::collections::HashMap;
 use std::num::NonZeroUsize;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use broky_proto::units::parse_bytes;
@@ -108,6 +109,32 @@ impl Meter {
             Ok(_) => Ok(CountedConnection(self.clone())),
             Err(_) => Err(max),
         }
+    }
+}
+
+/// One meter for each subject of signed tokens. Only the subjects with a connection or a recent push need memory.
+#[derive(Debug)]
+pub(super) struct Meters {
+    pub(super) limit: Limit,
+    by_subject: Mutex<HashMap<String, Arc<Meter>>>,
+}
+
+impl Meters {
+    pub(super) fn new(limit: Limit) -> Self {
+        Self { limit, by_subject: Mutex::default() }
+    }
+
+    pub(super) fn of(&self, subject: &str) -> Arc<Meter> {
+        let mut meters = self.by_subject.lock().unwrap_or_else(PoisonError::into_inner);
+        if meters.len() == meters.capacity() {
+            let is_ahead =
+                |it: &Meter| Duration::from_nanos(it.sent_at_ns.load(Ordering::Relaxed)) > it.start.elapsed();
+            meters.retain(|_, meter| Arc::strong_count(meter) > 1 || is_ahead(meter));
+            // The next scan comes only after as many new subjects.
+            let kept = meters.len();
+            meters.reserve(kept);
+        }
+        meters.entry(subject.to_owned()).or_insert_with(|| Arc::new(Meter::new(self.limit))).clone()
     }
 }
 
@@ -209,5 +236,14 @@ mod tests {
             let error = Limit::parse(&file["limit"]).unwrap_err();
             assert!(error.starts_with(field), "{text}: {error}");
         }
+    }
+
+    #[test]
+    fn meters_forget_only_unused_subjects() {
+        let meters = Meters::new(Limit::default());
+        let used = meters.of("used");
+        (0..1000).for_each(|subject| drop(meters.of(&subject.to_string())));
+        assert!(Arc::ptr_eq(&used, &meters.of("used")));
+        assert!(meters.by_subject.lock().unwrap().len() < 10);
     }
 }

@@ -4,18 +4,22 @@
 //! file* (`--access`) lists the users and their permissions ([`rules`]). When the file changes, the node reloads it,
 //! and closes the connections of users whose permissions have changed.
 //!
+//! Files are parsed and signatures are verified on other threads, so neither stalls a worker or the control plane.
+//!
 //! Without a file, a client with a certificate of the cluster's CA may do everything, and so may every client of a port
 //! without TLS.
 
+mod files;
 mod jobs;
 mod limit;
 mod permission;
 mod rules;
+mod signed;
+mod user;
 
-use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use broky_delivery::Quota;
@@ -24,12 +28,15 @@ use broky_proto::error::Refusal;
 use broky_proto::v1::{ErrorCode, Join, Rights};
 use bytes::Bytes;
 use http::{HeaderMap, header};
+use tokio::sync::{Mutex, Semaphore};
+use tokio::task::spawn_blocking;
 
+use files::Files;
 pub(crate) use limit::{CountedConnection, Meter};
 use permission::Permission;
 pub use rules::AccessError;
-pub(crate) use rules::User;
 use rules::{Rules, TokenHash};
+pub(crate) use user::User;
 
 /// How often the node checks whether the access file has changed.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -54,8 +61,10 @@ pub enum Credential {
 #[derive(Debug)]
 pub struct Access {
     file: Option<PathBuf>,
-    /// The metadata of the access file ([`version_of`]), taken just before the node last read the file.
-    seen: Mutex<Option<[i128; 4]>>,
+    /// The files of the latest read. The lock is held during a read.
+    files: Arc<Mutex<Files>>,
+    /// One permit for each signature that the node may verify at the same time. Callers get them in turn.
+    verifiers: Arc<Semaphore>,
     rules: RwLock<(u64, Arc<Rules>)>,
     /// The number of rejected calls: without an identity, or with a wrong one.
     refused: AtomicU64,
@@ -71,8 +80,21 @@ impl Access {
     /// # Errors
     /// When the file cannot be read or is wrong; see [`AccessError`].
     pub fn new(file: PathBuf) -> Result<Self, AccessError> {
-        let seen = Mutex::new(version_of(&file));
-        Ok(Self { seen, ..Self::with(Rules::read(&file, &Rules::default())?, Some(file)) })
+        let mut files = Files::default();
+        let rules = Rules::read(&file, &Rules::default(), &mut files)?;
+        Ok(Self { files: Arc::new(Mutex::new(files)), ..Self::with(rules, Some(file)) })
+    }
+
+    /// Signs a token with the secret of a table `[signed.NAME]`. A file with only one such table needs no `name`.
+    ///
+    /// # Errors
+    /// A text for people: there is no such table or secret, or a node would reject these claims.
+    pub fn mint(&self, name: Option<&str>, claims: &[(String, String)], lifetime: Duration) -> Result<String, String> {
+        let signers = &self.rules().signers;
+        let signer = name.map_or(signers.values().next().filter(|_| signers.len() == 1), |name| signers.get(name));
+        let unknown =
+            || format!("name one of the file's tables [signed.NAME] with --signed; it has {:?}", signers.keys());
+        signer.ok_or_else(unknown)?.mint(claims, lifetime)
     }
 
     /// The permissions without an access file: all clients with a certificate, and all clients of a port without TLS,
@@ -86,7 +108,8 @@ impl Access {
         let (refused, denied) = (AtomicU64::new(0), AtomicU64::new(0));
         Self {
             file,
-            seen: Mutex::default(),
+            files: Arc::default(),
+            verifiers: Arc::new(Semaphore::new(crate::limits::CORES.div_ceil(4))),
             rules: RwLock::new((0, Arc::new(rules))),
             refused,
             denied,
@@ -100,8 +123,7 @@ impl Access {
     /// A node without an access file ignores tokens, because only that file defines them. Every node ignores
     /// `authorization` headers with a scheme other than `Bearer`, because they may be meant for a proxy.
     pub fn credential(&self, is_encrypted: bool, certificate: Option<&str>, headers: &HeaderMap) -> Credential {
-        let authorization = headers.get(header::AUTHORIZATION).filter(|_| self.file.is_some());
-        if let Some(token) = authorization.and_then(|value| bearer_token(value.as_bytes())) {
+        if let Some(token) = token_of(headers).filter(|_| self.file.is_some()) {
             return Credential::Token(TokenHash::of(token));
         }
         match certificate {
@@ -111,26 +133,61 @@ impl Access {
         }
     }
 
-    /// The user with these credentials.
+    /// The user that the access file lists with these credentials. Signed tokens need [`Access::log_in`].
     pub fn identify(&self, credential: &Credential) -> Result<Arc<User>, Refusal> {
-        let mut found = self.rules().identify(credential);
-        if found.is_err() && matches!(credential, Credential::Token(_)) {
-            // A client may have its new token before the periodic check has found it. A refusal would end the client.
-            self.refresh();
-            found = self.rules().identify(credential);
-        }
-        found.map_err(|reason| {
-            self.refused.fetch_add(1, Ordering::Relaxed);
-            if self.complaints.is_due() {
-                tracing::warn!(reason, "a call is refused");
+        self.rules().identify(credential).map_err(|reason| self.refuse(reason))
+    }
+
+    /// The user with these credentials, by the rules that apply when this returns. `headers` have the token.
+    pub(crate) async fn log_in(
+        self: &Arc<Self>,
+        credential: &Credential,
+        headers: &HeaderMap,
+    ) -> Result<Arc<User>, Refusal> {
+        // Only a reload repeats this.
+        loop {
+            let version = self.version();
+            let mut found = self.rules().identify(credential);
+            if let Some(token) = token_of(headers).filter(|_| found.is_err()) {
+                if signed::is_signed(token) && !self.rules().signers.is_empty() {
+                    found = self.verify(token).await?.map(Arc::new);
+                }
+                if found.is_err() {
+                    // A client may have its new token before the periodic check has found it. A refusal would end the client.
+                    self.refresh().await;
+                }
             }
-            Refusal::new(ErrorCode::Unauthenticated, reason)
-        })
+            if self.version() == version {
+                return found.map_err(|reason| self.refuse(reason));
+            }
+        }
+    }
+
+    async fn verify(&self, token: &[u8]) -> Result<Result<User, String>, Refusal> {
+        let permit = self.verifiers.clone().acquire_owned().await;
+        let rules = self.rules();
+        let token = token.to_vec();
+        let verified = spawn_blocking(move || {
+            let _permit = permit;
+            signed::verify(rules.signers.values(), &token)
+        });
+        verified.await.map_err(|_| crate::worker::shutting_down())
+    }
+
+    fn refuse(&self, reason: String) -> Refusal {
+        self.refused.fetch_add(1, Ordering::Relaxed);
+        if self.complaints.is_due() {
+            tracing::warn!(reason, "a call is refused");
+        }
+        Refusal::new(ErrorCode::Unauthenticated, reason)
     }
 
     /// Whether these credentials still identify this user, with the same permissions and limits.
     pub(crate) fn is_unchanged(&self, credential: &Credential, user: &User) -> bool {
-        self.rules().identify(credential).is_ok_and(|now| *now == *user)
+        match &user.grant {
+            Some(grant) => self.rules().signers.values().any(|signer| signer.upholds(grant)),
+            None => self.rules().identify(credential).is_ok_and(|now| *now == *user),
+        }
     }
 
     /// Records that a user had no permission for this many messages or calls.
@@ -208,16 +265,22 @@ impl Access {
         self.rules.read().unwrap_or_else(PoisonError::into_inner).1.clone()
     }
 
-    /// Reads the access file again if it has changed.
-    fn refresh(&self) {
-        let Some(file) = &self.file else { return };
-        // The lock is held during the read, so that a concurrent caller returns only with the new rules in place.
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        let version = version_of(file);
-        if std::mem::replace(&mut *seen, version) == version {
-            return;
+    /// Reads the access file again if it or a key file has changed. Returns only with the new rules in place.
+    pub(crate) async fn refresh(self: &Arc<Self>) {
+        let mut files = self.files.clone().lock_owned().await;
+        if files.has_changed() {
+            let access = self.clone();
+            // This fails only when the node stops.
+            let _ = spawn_blocking(move || access.reload(&mut files)).await;
         }
-        match Rules::read(file, &self.rules()) {
+    }
+
+    fn reload(&self, files: &mut Files) {
+        let Some(file) = &self.file else { return };
+        *files = Files::default();
+        // This reference frees the old rules outside the lock.
+        let earlier = self.rules();
+        match Rules::read(file, &earlier, files) {
             Ok(rules) => {
                 self.replace(rules);
                 tracing::info!(file = %file.display(), "new permissions");
@@ -260,17 +323,13 @@ fn may_not_subscribe(user: &str, pattern: &[u8]) -> String {
 pub(crate) async fn keep_fresh(access: Arc<Access>) {
     while access.can_change() {
         tokio::time::sleep(PERIOD).await;
-        access.refresh();
+        access.refresh().await;
     }
     std::future::pending().await
 }
 
-/// A value that changes whenever the content of the file changes. The modification time alone is not enough, because
-/// some programs set it themselves.
-fn version_of(file: &Path) -> Option<[i128; 4]> {
-    let it = std::fs::metadata(file).ok()?;
-    let change = i128::from(it.ctime()) * 1_000_000_000 + i128::from(it.ctime_nsec());
-    Some([it.ino().into(), it.len().into(), it.mtime().into(), change])
+fn token_of(headers: &HeaderMap) -> Option<&[u8]> {
+    bearer_token(headers.get(header::AUTHORIZATION)?.as_bytes())
 }
 
 /// The token in the value of an `authorization` header. HTTP ignores the case of the scheme.

@@ -14,10 +14,10 @@ const INBOX: &[u8] = broky_proto::request::INBOX_PREFIX.as_bytes();
 
 /// The message keys or consumer group names that a user may use.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub(crate) struct Permission(Vec<Entry>);
+pub(crate) struct Permission(pub(super) Vec<Entry>);
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum Entry {
+pub(super) enum Entry {
     Exact(Vec<u8>),
     Prefix(Vec<u8>),
 }

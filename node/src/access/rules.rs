@@ -7,18 +7,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use broky_delivery::Quota;
-use broky_net::log_limit::LogLimit;
-use broky_net::tls::{read_text, sha256};
-use broky_proto::id::UserId;
+use broky_net::tls::sha256;
 use broky_proto::units::parse_bytes;
-use broky_proto::v1::{ErrorCode, Rights};
-use broky_proto::wire::{Push, Rejected};
 use serde::Deserialize;
 use thiserror::Error;
 
 use super::Credential;
+use super::files::Files;
 use super::limit::{Limit, Meter};
 use super::permission::Permission;
+use super::signed::{self, Signer};
+use super::user::{User, id_of};
 
 /// In the access file, the hash of a token begins with this text.
 const HASH_PREFIX: &str = "sha256:";
@@ -75,92 +74,6 @@ impl TokenHash {
     }
 }
 
-/// A user and its permissions.
-#[derive(Debug, Default)]
-pub struct User {
-    /// The name for logs and errors.
-    pub name: String,
-    /// Identifies the user to the leaders that apply its limit for retained values. Zero without an access file.
-    pub id: UserId,
-    push: Permission,
-    subscribe: Permission,
-    groups: Permission,
-    /// Whether the user may use all pages of the admin port.
-    pub is_admin: bool,
-    /// Counts the user's connections and pushed bytes. `None` when the user has no limit.
-    pub meter: Option<Arc<Meter>>,
-    /// Allows one log line per minute about this user's forbidden requests or excess connections.
-    pub(crate) complaints: LogLimit,
-}
-
-impl PartialEq for User {
-    fn eq(&self, other: &Self) -> bool {
-        let permissions = |user: &Self| (user.push.clone(), user.subscribe.clone(), user.groups.clone(), user.is_admin);
-        self.name == other.name && permissions(self) == permissions(other) && self.limit() == other.limit()
-    }
-}
-
-impl User {
-    fn all_powerful(name: &str) -> Self {
-        let [push, subscribe, groups] = [(); 3].map(|()| Permission::all());
-        Self { name: name.to_owned(), push, subscribe, groups, is_admin: true, ..Self::default() }
-    }
-
-    fn limit(&self) -> Option<Limit> {
-        self.meter.as_ref().map(|meter| meter.limit)
-    }
-
-    /// Rejects those messages in `push` that have a key forbidden to this user. Returns how many messages this call
-    /// rejected.
-    #[inline]
-    pub fn reject_forbidden(&self, request: &[u8], push: &mut Push) -> usize {
-        if self.push.is_all() {
-            return 0;
-        }
-        let before = push.rejected.len();
-        // Cache the result for the previous key, because consecutive messages often have the same key.
-        let mut last: Option<(&[u8], bool)> = None;
-        push.entries.retain(|entry| {
-            let key = entry.key.of(entry.message.of(request));
-            let is_allowed = match last {
-                Some((known, is_allowed)) if known == key => is_allowed,
-                _ => self.push.allows_push(key),
-            };
-            last = Some((key, is_allowed));
-            if !is_allowed {
-                let reason = format!("{} may not push to {:?}", self.name, key.escape_ascii().to_string());
-                push.rejected.push(Rejected { index: entry.index, code: ErrorCode::Denied, reason });
-            }
-            is_allowed
-        });
-        let rejected = push.rejected.len() - before;
-        if rejected > 0 {
-            push.rejected.sort_unstable_by_key(|rejected| rejected.index);
-        }
-        rejected
-    }
-
-    /// The first of these patterns that the user may not subscribe to.
-    pub fn forbidden_pattern<'a, T: AsRef<[u8]>>(&self, patterns: &'a [T]) -> Option<&'a T> {
-        patterns.iter().find(|pattern| !self.subscribe.allows_pattern(pattern.as_ref()))
-    }
-
-    /// Whether the user may push messages with this key.
-    pub fn may_push(&self, key: &[u8]) -> bool {
-        self.push.allows_push(key)
-    }
-
-    /// The user's permissions for keys, for the coordinator of a group ([`super::check_rights`]).
-    pub fn rights(&self) -> Rights {
-        Rights { subscribe: self.subscribe.to_texts(), push: self.push.to_texts() }
-    }
-
-    /// Whether the user may join the consumer group with this name.
-    pub fn may_join(&self, group: &str) -> bool {
-        self.groups.allows(group.as_bytes())
-    }
-}
-
 /// The users of the cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Rules {
@@ -179,6 +92,8 @@ pub(crate) struct Rules {
     meters: HashMap<String, Arc<Meter>>,
     /// The limits for retained values, each with the keys that it counts.
     quotas: Vec<(Arc<Quota>, Permission)>,
+    /// The tables for signed tokens, by name.
+    pub(super) signers: BTreeMap<String, Signer>,
 }
 
 #[derive(Deserialize)]
@@ -187,6 +102,8 @@ struct File {
     #[serde(default)]
     users: BTreeMap<String, Entry>,
     anonymous: Option<Entry>,
+    #[serde(default)]
+    signed: BTreeMap<String, signed::Table>,
 }
 
 #[derive(Deserialize)]
@@ -219,7 +136,7 @@ impl Entry {
 
     /// `table` names the user's section of the access file.
     fn user(&self, table: &str, name: &str, meter: Option<Arc<Meter>>) -> Result<User, String> {
-        let id = UserId(sha256(table.as_bytes()).first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes)));
+        let id = id_of(table);
         if self.admin {
             return Ok(User { id, meter, ..User::all_powerful(name) });
         }
@@ -245,22 +162,24 @@ impl Rules {
 
     /// Reads the rules from a file. `earlier` holds the rules from before this reload. A user with an unchanged limit
     /// keeps its [`Meter`] from `earlier`, so that its open connections still count towards the limit.
-    pub(crate) fn read(path: &Path, earlier: &Self) -> Result<Self, AccessError> {
-        let text = read_text(path).map_err(|error| AccessError::File { path: path.to_owned(), error })?;
-        Self::parse(&text, earlier).map_err(|reason| AccessError::Content { path: path.to_owned(), reason })
+    pub(super) fn read(path: &Path, earlier: &Self, files: &mut Files) -> Result<Self, AccessError> {
+        let text = files.read(path).map_err(|error| AccessError::File { path: path.to_owned(), error })?;
+        Self::build(&text, earlier, files)
+            .map_err(|reason| AccessError::Content { path: path.to_owned(), reason: without_secrets(&reason) })
     }
 
+    #[cfg(test)]
     pub(super) fn parse(text: &str, earlier: &Self) -> Result<Self, String> {
-        Self::build(text, earlier).map_err(|reason| without_secrets(&reason))
+        Self::build(text, earlier, &mut Files::default()).map_err(|reason| without_secrets(&reason))
     }
 
-    fn build(text: &str, earlier: &Self) -> Result<Self, String> {
+    fn build(text: &str, earlier: &Self, files: &mut Files) -> Result<Self, String> {
         let content = text.trim_start_matches('\u{feff}');
         if content.contains(char::REPLACEMENT_CHARACTER) {
             return Err("this file has an unknown encoding: save it as UTF-8".to_owned());
         }
         let file: File = toml::from_str(content).map_err(|error| explain(content, &error))?;
-        if file.users.is_empty() && file.anonymous.is_none() {
+        if file.users.is_empty() && file.anonymous.is_none() && file.signed.is_empty() {
             // Reject a file without users, because it would lock out all clients. A reload can find the file empty
             // while an operator is overwriting it.
             return Err("this file names no user".to_owned());
@@ -273,7 +192,7 @@ impl Rules {
             let wrong = |reason: &str| format!("{table}: {reason}");
             let meter = rules.meter(&table, entry, earlier)?;
             let user = Arc::new(entry.user(&table, name, meter).map_err(|error| wrong(&error))?);
-            rules.add_quota(name, &user, entry, earlier).map_err(wrong)?;
+            rules.add_quota(name, &user, entry.retained_max.as_ref(), earlier).map_err(wrong)?;
             let tokens = entry.tokens().ok_or_else(|| wrong("token is not the hash that `broky token` prints"))?;
             if tokens.is_empty() && entry.certificate.is_none() {
                 return Err(wrong("this user has neither a token nor a certificate"));
@@ -296,8 +215,18 @@ impl Rules {
             let meter = rules.meter("anonymous", entry, earlier)?;
             let user = entry.user("anonymous", "a client without an identity", meter);
             let user = user.map_err(|error| format!("anonymous: {error}"))?;
-            rules.add_quota("[anonymous]", &user, entry, earlier).map_err(|error| format!("anonymous: {error}"))?;
+            rules
+                .add_quota("[anonymous]", &user, entry.retained_max.as_ref(), earlier)
+                .map_err(|error| format!("anonymous: {error}"))?;
             rules.anonymous = Some(Arc::new(user));
+        }
+        for (name, table) in file.signed {
+            let wrong = |reason: &str| format!("signed.{name}: {reason}");
+            let signer =
+                Signer::new(&name, &table, earlier.signers.get(&name), files).map_err(|error| wrong(&error))?;
+            let all = signer.all_subjects();
+            rules.add_quota(&format!("[signed.{name}]"), &all, table.retained_max.as_ref(), earlier).map_err(wrong)?;
+            rules.signers.insert(name, signer);
         }
         Ok(rules)
     }
@@ -316,8 +245,14 @@ impl Rules {
 
     /// Adds the user's limit for retained values, if it has one. Reuses an unchanged quota from `earlier`, the rules
     /// before the reload, so that the shards need not count its values again.
-    fn add_quota(&mut self, name: &str, user: &User, entry: &Entry, earlier: &Self) -> Result<(), &'static str> {
-        let Some(value) = &entry.retained_max else { return Ok(()) };
+    fn add_quota(
+        &mut self,
+        name: &str,
+        user: &User,
+        max: Option<&toml::Value>,
+        earlier: &Self,
+    ) -> Result<(), &'static str> {
+        let Some(value) = max else { return Ok(()) };
         let bytes_max = value.as_str().and_then(|size| parse_bytes(size.trim()).ok());
         let bytes_max = bytes_max.ok_or("retained_max must be a size, such as \"10MiB\"")?;
         let mut known = earlier.quotas.iter();

@@ -49,8 +49,8 @@ pub(super) async fn check_host(State(hosts): State<Arc<Hosts>>, request: Request
         && !hosts.is_exempt(&request)
     {
         let reason = format!(
-            "the Host header names no host of this node: use its address or TLS, or start it with --allow-origin \
-             http://{host}"
+            "the Host header names no host of this node: use its address or TLS, or start it with --allow-host {}",
+            crate::advertise::split(host).0
         );
         return Answer::text(StatusCode::FORBIDDEN, reason).into_response();
     }

@@ -27,6 +27,7 @@ use self::report::events::keep_watching;
 use self::report::{Journal, keep_history};
 use self::routes::Answer;
 use crate::backlogs::Hub;
+use crate::client_memory::ClientMemory;
 use crate::config::NodeConfig;
 use crate::ready::Readiness;
 use crate::task::AbortOnDrop;
@@ -44,6 +45,7 @@ pub(crate) struct Admin {
     /// The inbox of each worker thread, for requests such as `ToWorker::Logs`. Empty until the workers have started.
     pub(crate) inboxes: Arc<OnceLock<Vec<Inbox>>>,
     pub(crate) client_port: Arc<Port>,
+    pub(crate) client_memory: Arc<ClientMemory>,
     pub(crate) admin_port: Arc<Port>,
     pub(crate) started: Instant,
     pub(crate) journal: Journal,

@@ -115,9 +115,14 @@ async fn serve_one(
         }
         // A browser needs the files of the status page to ask for a token.
         let is_open = is_trusted || OPEN.contains(&request.uri().path()) || page::has_file(request.uri().path());
-        let allowed = if is_open { Ok(()) } else { admin.authorize(certificate.as_deref(), request.headers()) };
         let mut router = router.clone();
+        let admin = admin.clone();
+        let certificate = certificate.clone();
         async move {
+            if request.headers().contains_key(http::header::AUTHORIZATION) {
+                admin.config.access.refresh().await;
+            }
+            let allowed = if is_open { Ok(()) } else { admin.authorize(certificate.as_deref(), request.headers()) };
             match allowed {
                 Ok(()) => router.call(request).await,
                 Err(refusal) => Ok(refusal.into_response()),

@@ -11,7 +11,6 @@ mod grpc;
 mod http;
 mod sniff;
 
-use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,17 +19,33 @@ use broky_net::handshakes::Handshakes;
 use broky_net::port::Permit;
 use broky_net::tls::NodeTls;
 use tokio::net::TcpStream;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 pub(crate) use self::grpc::{StandardServices, serve_lobby};
 use self::http::WebPages;
 pub(crate) use self::http::jobs;
 pub use self::http::{Origin, OriginError, message_of_json};
-use self::sniff::{Sniffed, sniff};
+use self::sniff::{Replayed, Sniffed, sniff};
+use crate::client_memory::{Charge, Purpose};
 use crate::config::NodeConfig;
 use crate::worker::{Connection, Gateway};
 
 /// Time that a client has to send the HTTP/2 preface, or the head of its first HTTP/1 request.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The memory of a connection, as measured: before its first bytes, with HTTP/2, and in addition with TLS.
+pub(crate) const SILENT_BYTES: usize = 2 << 10;
+const HTTP2_BYTES: usize = 44 << 10;
+const TLS_BYTES: usize = 12 << 10;
+/// A full node explains its refusal to this many connections at a time, each for this long. It closes further ones.
+const REFUSALS_MAX: usize = 128;
+const REFUSAL_TIME: Duration = Duration::from_secs(1);
+
+/// The memory with which the node serves a connection.
+enum Room {
+    Admitted(Charge),
+    Refused { _slot: OwnedSemaphorePermit },
+}
 
 /// One worker's share of the client port.
 pub(crate) struct ClientPort {
@@ -39,20 +54,35 @@ pub(crate) struct ClientPort {
     handshakes: Handshakes,
     standard: StandardServices,
     pages: Arc<WebPages>,
+    refusals: Arc<Semaphore>,
 }
 
 impl ClientPort {
     /// `workers` is the number of workers that share the port.
     pub(crate) fn new(config: &NodeConfig, standard: StandardServices, workers: u16) -> Self {
         let pages = Arc::new(WebPages::new(config));
-        Self { tls: config.tls.clone(), handshakes: Handshakes::new(workers.into()), standard, pages }
+        let refusals = Arc::new(Semaphore::new(REFUSALS_MAX.div_ceil(workers.into())));
+        Self { tls: config.tls.clone(), handshakes: Handshakes::new(workers.into()), standard, pages, refusals }
+    }
+
+    /// Charges a connection whose protocol needs `bytes`. With `None`, the caller must close it.
+    fn admit(&self, connection: &mut Connection, stream: &Replayed, bytes: usize) -> Option<Room> {
+        connection.note_tls(stream.is_encrypted(), stream.client_name());
+        match connection.charge(Purpose::Connection, bytes + if stream.is_encrypted() { TLS_BYTES } else { 0 }) {
+            Ok(charge) => Some(Room::Admitted(charge)),
+            Err(refusal) => {
+                connection.refuse(refusal);
+                Some(Room::Refused { _slot: self.refusals.clone().try_acquire_owned().ok()? })
+            }
+        }
     }
 }
 
 impl Gateway for ClientPort {
-    async fn serve(self: Rc<Self>, connection: Connection, stream: TcpStream, mut permit: Permit) {
-        let sniffed = pin!(sniff(stream, self.tls.as_deref(), &self.handshakes));
+    async fn serve(self: Rc<Self>, mut connection: Connection, stream: TcpStream, mut permit: Permit) {
         let stop = connection.stop_watch();
+        // Each step is in a box, so that a connection holds only the memory of its current step.
+        let sniffed = Box::pin(sniff(stream, self.tls.as_deref(), &self.handshakes));
         let sniffed = tokio::select! {
             sniffed = permit.first_request(FIRST_REQUEST_TIMEOUT, sniffed) => sniffed,
             // A silent connection must not delay the stop, because the node's vbuckets wait for a new leader.
@@ -61,14 +91,17 @@ impl Gateway for ClientPort {
         drop(stop);
         match sniffed {
             Some(Sniffed::Http2(stream)) => {
-                connection.note_tls(stream.is_encrypted(), stream.client_name());
-                // `Box::pin` allocates the large HTTP/2 state only now that the preface has arrived. Without it, that
-                // state would be part of this task, and every silent connection would occupy the memory.
-                Box::pin(grpc::serve(connection, stream, permit, self.standard.clone(), self.pages.clone())).await;
+                let Some(room) = self.admit(&mut connection, &stream, HTTP2_BYTES) else { return };
+                let served =
+                    Box::pin(grpc::serve(connection, stream, permit, self.standard.clone(), self.pages.clone()));
+                match &room {
+                    Room::Admitted(_) => served.await,
+                    Room::Refused { .. } => _ = tokio::time::timeout(REFUSAL_TIME, served).await,
+                }
             }
             Some(Sniffed::Http1(stream)) => {
-                connection.note_tls(stream.is_encrypted(), stream.client_name());
-                Box::pin(http::serve(connection, stream, permit, self.pages.clone())).await;
+                let Some(room) = self.admit(&mut connection, &stream, http::HTTP1_BYTES) else { return };
+                Box::pin(http::serve(connection, stream, permit, room, self.pages.clone())).await;
             }
             Some(Sniffed::Other) => tracing::debug!("a connection did not begin as HTTP"),
             Some(Sniffed::Refused(error)) => match permit.port().note_failed_handshake(&error.to_string()) {

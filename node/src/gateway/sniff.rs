@@ -164,6 +164,22 @@ impl Replayed {
         Self { stream, unread, has_new_member: Arc::default() }
     }
 
+    /// Ready when the client has closed its side of the connection. A byte that arrives instead stays for the next read.
+    pub(crate) fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.unread.is_empty() {
+            let mut byte = [0];
+            let mut read = ReadBuf::new(&mut byte);
+            if std::task::ready!(Pin::new(&mut self.stream).poll_read(cx, &mut read)).is_err()
+                || read.filled().is_empty()
+            {
+                return Poll::Ready(());
+            }
+            self.unread = Bytes::copy_from_slice(&byte);
+            cx.waker().wake_by_ref();
+        }
+        Poll::Pending
+    }
+
     /// Set this flag when a member of a group joins. The next flush then applies [`MEMBER_STALL_MAX`]. The caller cannot
     /// do that itself, because the HTTP/2 library owns the stream.
     pub(crate) fn member_flag(&self) -> Arc<AtomicBool> {
@@ -187,6 +203,10 @@ impl AsyncRead for Replayed {
         }
         let count = self.unread.len().min(out.remaining());
         out.put_slice(&self.unread.split_to(count));
+        // Otherwise this method and `poll_end` would take turns, and pass an upload byte by byte.
+        if out.remaining() > 0 {
+            let _ = Pin::new(&mut self.stream).poll_read(cx, out);
+        }
         Poll::Ready(Ok(()))
     }
 }
@@ -245,5 +265,17 @@ mod tests {
         let answer = http1_answer(true);
         let (head, body) = answer.split_once("\r\n\r\n").unwrap();
         assert!(head.ends_with(&format!("content-length: {}", body.len())), "{head}");
+    }
+
+    #[tokio::test]
+    async fn look_for_the_end_does_not_shorten_the_next_read() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (socket, _) = listener.accept().await.unwrap();
+        client.write_all(b"upload").await.unwrap();
+        socket.readable().await.unwrap();
+        let mut stream = Replayed::new(Stream::Plain(socket), Bytes::new());
+        assert!(stream.poll_end(&mut Context::from_waker(std::task::Waker::noop())).is_pending());
+        assert_eq!(stream.read(&mut [0; 64]).await.unwrap(), 6);
     }
 }

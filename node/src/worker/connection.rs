@@ -1,6 +1,6 @@
 //! The connections of clients, and their users. A [`Gateway`] speaks the protocol of each connection.
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::net::{SocketAddr, TcpStream};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -12,18 +12,20 @@ use broky_proto::error::Refusal;
 use broky_proto::v1::{ErrorCode, TopologyResponse};
 use http::HeaderMap;
 use slab::Slab;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::task::{AbortHandle, spawn_local};
 
+use super::logins::Logins;
 use super::request_bytes::RequestBytes;
 use super::stop::Stop;
 use super::{OnDrop, Session, StopWatch, Worker, WorkerConfig};
-use crate::access::{Access, CountedConnection, Credential, User};
+use crate::access::{Access, Credential, User};
+use crate::client_memory::{Charge, ClientMemory, Purpose};
 
 /// How often a worker checks whether the node has reloaded the access file.
 const USERS_PERIOD: Duration = Duration::from_secs(1);
-/// How many different users may make calls on one connection.
-const USERS_MAX: usize = 4_096;
+/// The memory of any call, as measured.
+const CALL_BYTES: usize = 6 << 10;
 
 /// Identifies a client connection of a worker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -39,34 +41,35 @@ pub(crate) trait Gateway: 'static {
 pub(crate) struct Connection {
     worker: Rc<Worker>,
     id: ConnectionId,
+    state: Rc<State>,
+    /// The answer to all calls, when the node has no room for the connection.
+    refusal: Option<Refusal>,
 }
 
 /// The state of an open client connection.
 #[derive(Default)]
 struct State {
     /// Aborts the task that serves the connection. Set right after the task was spawned.
-    task: Option<AbortHandle>,
+    task: OnceCell<AbortHandle>,
     /// The client's address. `None` when the system does not report it.
     client: Option<SocketAddr>,
-    is_encrypted: bool,
-    /// The name in the client's certificate.
-    certificate: Option<String>,
-    /// The credentials that calls on this connection have used, each with its user. Most connections use only one
-    /// credential.
-    users: Vec<(Credential, Arc<User>)>,
-    /// One guard for each user that has a connection limit. The guard counts this connection towards that limit.
-    counted: Vec<CountedConnection>,
+    /// Set for a connection with TLS: the name in the client's certificate.
+    tls: OnceCell<Option<String>>,
+    logins: RefCell<Logins>,
+    /// A connection identifies one new user at a time. So its bad tokens cannot crowd out the logins of other connections.
+    logging_in: Mutex<()>,
 }
 
 /// The client connections of a worker, and the state that their calls share.
 pub(super) struct Clients {
-    connections: RefCell<Slab<State>>,
+    connections: RefCell<Slab<Rc<State>>>,
     /// The cluster map in the form that clients get.
     pub(crate) topology: watch::Receiver<TopologyResponse>,
     pub(super) stop: Rc<Stop>,
     /// Counts the bytes of partly received gRPC messages against a limit.
     pub(crate) incomplete: RequestBytes,
     pub(crate) access: Arc<Access>,
+    pub(super) memory: Arc<ClientMemory>,
 }
 
 impl Clients {
@@ -77,6 +80,7 @@ impl Clients {
             stop: Rc::default(),
             incomplete: config.in_transit.incomplete.clone(),
             access: config.access.clone(),
+            memory: config.client_memory.clone(),
         }
     }
 
@@ -89,39 +93,11 @@ impl Clients {
         self.connections.borrow().get(connection.0)?.client
     }
 
-    /// Identifies the user behind a call.
-    fn identify(&self, connection: ConnectionId, headers: &HeaderMap) -> Result<Arc<User>, Refusal> {
-        let mut connections = self.connections.borrow_mut();
-        let Some(connection) = connections.get_mut(connection.0) else {
-            return Err(Refusal::new(ErrorCode::ShuttingDown, "the connection is closing"));
-        };
-        let credential = self.access.credential(connection.is_encrypted, connection.certificate.as_deref(), headers);
-        if let Some((_, user)) = connection.users.iter().find(|(known, _)| *known == credential) {
-            return Ok(user.clone());
-        }
-        let user = self.access.identify(&credential)?;
-        // A proxy can send the calls of many users on one connection. `users` must list them all, so that the node can
-        // close the connection when an operator removes any of them. So when the list is full, reject the call instead
-        // of evicting an entry.
-        if connection.users.len() >= USERS_MAX {
-            let reason = format!("this connection has served {USERS_MAX} users: open another one");
-            return Err(Refusal::new(ErrorCode::LimitExceeded, reason));
-        }
-        if let Some(meter) = &user.meter
-            && !connection.counted.iter().any(|counted| counted.is_of(meter))
-        {
-            connection.counted.push(self.access.count_connection(&user, meter)?);
-        }
-        connection.users.push((credential, user.clone()));
-        Ok(user)
-    }
-
     /// Closes the connections of removed users, and of users with new permissions. Their clients connect again.
     fn cut_changed_users(&self) {
-        let is_same = |(credential, user): &(Credential, Arc<User>)| self.access.is_unchanged(credential, user);
         for (_, connection) in self.connections.borrow().iter() {
-            if !connection.users.iter().all(is_same) {
-                connection.task.iter().for_each(AbortHandle::abort);
+            if connection.logins.borrow().has_changed(&self.access) {
+                connection.task.get().into_iter().for_each(AbortHandle::abort);
             }
         }
     }
@@ -129,7 +105,7 @@ impl Clients {
     /// Closes a connection, and drops the data that waits to be sent on it.
     pub(super) fn cut(&self, connection: ConnectionId) {
         let connections = self.connections.borrow();
-        if let Some(task) = connections.get(connection.0).and_then(|state| state.task.as_ref()) {
+        if let Some(task) = connections.get(connection.0).and_then(|state| state.task.get()) {
             task.abort();
         }
     }
@@ -155,51 +131,87 @@ impl Worker {
     pub(super) fn serve(self: &Rc<Self>, gateway: Rc<impl Gateway>, stream: TcpStream, permit: Permit) {
         let connection = self.connect(stream.peer_addr().ok());
         let id = connection.id;
+        let state = connection.state.clone();
         let worker = self.clone();
         let task = spawn_local(async move {
             let _guard = OnDrop(|| drop(worker.clients.connections.borrow_mut().try_remove(id.0)));
             let Ok(stream) = tokio::net::TcpStream::from_std(stream) else { return };
             gateway.serve(connection, stream, permit).await;
         });
-        if let Some(state) = self.clients.connections.borrow_mut().get_mut(id.0) {
-            state.task = Some(task.abort_handle());
-        }
+        state.task.get_or_init(|| task.abort_handle());
     }
 
     /// Registers a new connection of the client at this address.
     pub(super) fn connect(self: &Rc<Self>, client: Option<SocketAddr>) -> Connection {
-        let id = ConnectionId(self.clients.connections.borrow_mut().insert(State { client, ..State::default() }));
-        Connection { worker: self.clone(), id }
+        let state = Rc::new(State { client, ..State::default() });
+        let id = ConnectionId(self.clients.connections.borrow_mut().insert(state.clone()));
+        Connection { worker: self.clone(), id, state, refusal: None }
     }
 }
 
 impl Connection {
     /// The client's address. `None` when the system does not report it.
     pub(crate) fn client(&self) -> Option<SocketAddr> {
-        self.worker.clients.address(self.id)
+        self.state.client
     }
 
     /// Records the result of the TLS handshake. `certificate` is the name in the client's certificate.
     pub(crate) fn note_tls(&self, is_encrypted: bool, certificate: Option<String>) {
-        if let Some(state) = self.worker.clients.connections.borrow_mut().get_mut(self.id.0) {
-            (state.is_encrypted, state.certificate) = (is_encrypted, certificate);
+        if is_encrypted {
+            self.state.tls.get_or_init(|| certificate);
         }
+    }
+
+    /// Charges memory that the gateway needs for this connection.
+    pub(crate) fn charge(&self, purpose: Purpose, bytes: usize) -> Result<Charge, Refusal> {
+        self.worker.clients.memory.charge(purpose, bytes)
+    }
+
+    /// Rejects all calls of this connection.
+    pub(crate) fn refuse(&mut self, refusal: Refusal) {
+        self.refusal = Some(refusal);
     }
 
     /// Identifies the user of a call by the token in `headers`, or by the connection's certificate.
     ///
     /// # Errors
-    /// The user is unknown, or has too many connections.
-    pub(crate) fn session(&self, headers: &HeaderMap) -> Result<Session, Refusal> {
-        Ok(Session::new(self.worker.clone(), self.id, self.worker.clients.identify(self.id, headers)?))
+    /// The user is unknown or has too many connections, or the node has no room.
+    pub(crate) async fn session(&self, headers: &HeaderMap) -> Result<Session, Refusal> {
+        self.refusal.clone().map_or(Ok(()), Err)?;
+        let charge = self.charge(Purpose::Call, CALL_BYTES)?;
+        let clients = &self.worker.clients;
+        let credential = self.credential(headers);
+        let known = self.state.logins.borrow().find(&credential);
+        let user = match known {
+            Some(user) => user,
+            None => Box::pin(self.log_in(credential, headers)).await?,
+        };
+        // Another connection may have the id by now.
+        if !clients.connections.borrow().get(self.id.0).is_some_and(|state| Rc::ptr_eq(state, &self.state)) {
+            return Err(Refusal::new(ErrorCode::ShuttingDown, "the connection is closing"));
+        }
+        let counted = self.state.logins.borrow_mut().count(&clients.access, &user)?;
+        Ok(Session::new(self.worker.clone(), self.id, user, (charge, counted)))
+    }
+
+    async fn log_in(&self, credential: Credential, headers: &HeaderMap) -> Result<Arc<User>, Refusal> {
+        let _turn = self.state.logging_in.lock().await;
+        if let Some(user) = self.state.logins.borrow().find(&credential) {
+            return Ok(user);
+        }
+        let user = self.worker.clients.access.log_in(&credential, headers).await?;
+        self.state.logins.borrow_mut().add(credential, user.clone()).map(|()| user)
+    }
+
+    fn credential(&self, headers: &HeaderMap) -> Credential {
+        let tls = self.state.tls.get();
+        self.worker.clients.access.credential(tls.is_some(), tls.and_then(Option::as_deref), headers)
     }
 
     /// Whether a web page that has only taken over the node's name cannot make this call. With TLS, the browser has
     /// checked the node's certificate. Without TLS, the call needs a token, which [`Connection::session`] then checks.
     pub(crate) fn has_proof(&self, headers: &HeaderMap) -> bool {
-        let clients = &self.worker.clients;
-        let is_encrypted = clients.connections.borrow().get(self.id.0).is_some_and(|state| state.is_encrypted);
-        clients.access.credential(is_encrypted, None, headers) != Credential::Plaintext
+        self.credential(headers) != Credential::Plaintext
     }
 
     /// The memory by which the flow-control windows of all connections may grow.

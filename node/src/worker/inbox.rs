@@ -10,7 +10,7 @@ use broky_delivery::DeliveryStats;
 use broky_group::{Deletion, First, GroupName, GroupReport, NodeRoom, Options};
 use broky_net::port::Permit;
 use broky_proto::error::Refusal;
-use broky_proto::id::{Lineage, Offset, VBucketId};
+use broky_proto::id::{Lineage, Offset, ProducerId, VBucketId};
 use broky_proto::v1::ConsumeResponse;
 use broky_ring::map::ClusterMap;
 use broky_shard::{DepartureReason, Gate, Post, ShardStats};
@@ -72,6 +72,8 @@ pub(crate) enum ToWorker {
     /// Store the messages of this encoded `PushRequest`, which comes from the node itself. No client waits for the
     /// outcome.
     Publish(Bytes),
+    /// Let the router forget the failed messages of this producer.
+    ForgetFailures(ProducerId),
     /// Stop the worker.
     Stop,
 }
@@ -175,6 +177,7 @@ impl Worker {
                 ToWorker::SmallestMemory(bytes) => self.shard.read().set_smallest_memory(bytes),
                 ToWorker::Gates(gates) => self.shard.write().set_gates(gates),
                 ToWorker::Publish(request) => drop(spawn_local(self.clone().publish(request))),
+                ToWorker::ForgetFailures(producer) => _ = self.route(|router, _| router.forget_failures(producer)),
                 ToWorker::Stop => return,
             }
             if inbox.is_empty() { slice.end() } else { slice.yield_if_over().await }

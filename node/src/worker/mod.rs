@@ -16,6 +16,7 @@ mod excerpt;
 mod groups;
 mod inbox;
 mod latency;
+mod logins;
 mod own_shard;
 mod peer;
 mod progress;
@@ -55,7 +56,7 @@ pub use progress::ReaderReport;
 pub(crate) use request_bytes::InTransit;
 pub(crate) use responders::Sought;
 pub(crate) use search::Search;
-pub(crate) use session::{Arrival, Membership, PushCall, Session, SubscribeCall};
+pub(crate) use session::{Arrival, CallEnd, Membership, PushCall, Session, SubscribeCall};
 pub(crate) use stop::{StopWatch, shutting_down};
 pub(crate) use thread::{Start, WorkerConfig, spawn};
 

@@ -45,6 +45,7 @@ pub(super) fn found(state: &mut ClusterState, access: Access) -> Rc<Worker> {
         has_own_core: false,
         serving: Arc::default(),
         in_transit: InTransit::new(Budget::SHARD_BYTES_MIN),
+        client_memory: crate::client_memory::ClientMemory::new(1 << 20),
         message_bytes_max: 1 << 20,
         inboxes: vec![mpsc::unbounded_channel().0],
         topology: watch::channel(TopologyResponse::default()).1,

@@ -18,6 +18,7 @@ use super::inbox::{Inbox, ToWorker};
 use super::{FromWorker, Gateway, Groups, InTransit, Worker};
 use crate::access::Access;
 use crate::backlogs::Hub;
+use crate::client_memory::ClientMemory;
 
 /// When the node stops, the worker waits at most this long for open calls to end.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -30,6 +31,8 @@ pub(crate) struct WorkerConfig {
     pub has_own_core: bool,
     /// The requests that the node's workers hold.
     pub in_transit: InTransit,
+    /// The memory of the node's client connections.
+    pub client_memory: Arc<ClientMemory>,
     /// The number of workers that may still have open calls. Each worker subtracts itself when the node stops.
     pub serving: Arc<AtomicUsize>,
     /// The size limit of one message.

@@ -32,6 +32,7 @@ __all__ = [
     "Producer",
     "Subscription",
     "Ticket",
+    "TokenRequests",
     "Topology",
     "TopologyWatch",
     "Wakeups",
@@ -53,6 +54,7 @@ def connect(
     tls: tuple[str, tuple[str, str] | None] | None,
     token: str | None,
     token_file: str | None,
+    token_requests: TokenRequests | None,
     options: Mapping[str, object],
 ) -> Operation[Client]: ...
 def finish(seconds: float) -> Operation[int] | None: ...
@@ -234,6 +236,11 @@ class Lock:
     def fence(self) -> int: ...
     def is_held(self) -> bool: ...
     def release(self) -> Operation[None]: ...
+
+@final
+class TokenRequests:
+    def receive(self) -> Operation[bool]: ...
+    def answer(self, text: str, is_error: bool) -> None: ...
 
 @final
 class LogReader:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from datetime import datetime, timedelta
 from typing import Literal, TypedDict, Union
 
@@ -23,8 +23,8 @@ class ConnectOptions(TypedDict, total=False):
     """The client's certificate. Default: `BROKY_TLS_CERT`."""
     tls_key: File | None
     """The key of the certificate. Default: `BROKY_TLS_KEY`."""
-    token: str | None
-    """The access token. Default: the content of `token_file`, or else `BROKY_TOKEN`."""
+    token: str | Callable[[], str | Awaitable[str]] | None
+    """The access token, or a function that returns a fresh one. Default: the content of `token_file`, or else `BROKY_TOKEN`."""
     token_file: File | None
     """The file with the token. The client reads it again when it changes. Default: `BROKY_TOKEN_FILE`."""
     lazy: bool | None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import Iterable
 from typing import Any
@@ -9,6 +10,7 @@ from typing import Any
 from . import _native, _process
 from ._errors import ConfigError
 from ._options import ConnectOptions, File
+from ._tokens import TokenFunction
 
 DEFAULT_SERVER = "127.0.0.1:7400"
 
@@ -16,7 +18,9 @@ DEFAULT_SERVER = "127.0.0.1:7400"
 class Settings:
     """The arguments of `connect`. The child of a fork connects with them again, perhaps in another directory."""
 
-    def __init__(self, servers: str | Iterable[str] | None, stated: ConnectOptions) -> None:
+    def __init__(
+        self, servers: str | Iterable[str] | None, stated: ConnectOptions, loop: asyncio.AbstractEventLoop | None = None
+    ) -> None:
         self._options: dict[str, Any] = dict(stated)
         ca, certificate, key, token_file = (
             _absolute(_file(self._options.pop(name, None), name)) for name in ("tls_ca", "tls_cert", "tls_key", "token_file")
@@ -24,13 +28,19 @@ class Settings:
         if (certificate is None) != (key is None) or (certificate is not None and ca is None):
             raise ConfigError("tls_cert and tls_key need each other, and tls_ca")
         identity = None if certificate is None or key is None else (certificate, key)
-        token = _token(self._options.pop("token", None), token_file)
+        given = self._options.pop("token", None)
+        self._function = TokenFunction(given, loop) if callable(given) else None
+        token = None if self._function else _token(given, token_file)
         tls = None if ca is None else (ca, identity)
-        self._arguments = (_addresses(servers), tls, token, token_file if token is None else None)
+        self._arguments = (_addresses(servers), tls, token, token_file if given is None else None)
 
     def connect(self, **changes: object) -> _native.Operation[_native.Client]:
         _process.start_threads()
-        return _native.connect(*self._arguments, {**self._options, **changes})
+        requests = _native.TokenRequests() if self._function else None
+        connecting = _native.connect(*self._arguments, requests, {**self._options, **changes})
+        if self._function and requests:
+            self._function.serve(requests)
+        return connecting
 
 
 def _absolute(path: str | None) -> str | None:
@@ -65,7 +75,7 @@ def _token(token: str | None, file: str | None) -> str | None:
     """The token that does not come from a file. The native client reads the file, and follows its changes."""
     if token is not None:
         if not isinstance(token, str):
-            raise TypeError(f"token must be str, not {type(token).__name__}")
+            raise TypeError(f"token must be str or a function, not {type(token).__name__}")
         return _token_in(token)
     return (_token_in(_variable("BROKY_TOKEN") or "") or None) if file is None else None
 

@@ -39,7 +39,7 @@ Handler = Callable[[Job], Union[Data, Awaitable[Data]]]
 
 def connect(servers: str | Iterable[str] | None = None, **options: Unpack[opt.ConnectOptions]) -> Connecting:
     """Connects to a cluster. Use the result with `await` or `async with`."""
-    return Connecting(lambda: Settings(servers, options))
+    return Connecting(lambda: Settings(servers, options, asyncio.get_running_loop()))
 
 
 class Connecting:

@@ -108,6 +108,10 @@ impl ProducerOrders {
         self.count += producer.vbuckets.len() - before;
     }
 
+    pub(crate) fn remove(&mut self, producer: ProducerId) {
+        self.count -= self.producers.remove(&producer).map_or(0, |it| it.vbuckets.len());
+    }
+
     /// Forgets half of the producers. Keeps those with the most recent failures.
     fn forget(&mut self) {
         let mut arrivals: Vec<u64> = self.producers.values().map(|producer| producer.failed_at).collect();

@@ -312,6 +312,11 @@ impl Router {
         }
     }
 
+    /// Stops waiting for the retries of a producer. This keeps its order only if it sends one request at a time.
+    pub fn forget_failures(&mut self, producer: ProducerId) {
+        self.orders.remove(producer);
+    }
+
     /// The parts that were sent to another node's process and have no outcome yet.
     #[must_use]
     pub fn unanswered_at(&self, member: Member) -> Vec<PartId> {

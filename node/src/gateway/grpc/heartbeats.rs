@@ -23,7 +23,7 @@ use http::{HeaderMap, HeaderValue};
 use tokio::time::Sleep;
 
 use crate::ready::Readiness;
-use crate::worker::{Session, StopWatch};
+use crate::worker::{CallEnd, Session};
 
 /// The longest time between two heartbeats.
 const PERIOD: Duration = Duration::from_millis(900);
@@ -52,7 +52,7 @@ pub(super) struct Waiting(Rc<()>);
 /// The response body of a `Heartbeats` call.
 pub(crate) struct Heartbeats {
     covered: Rc<Covered>,
-    stop: StopWatch,
+    stop: CallEnd,
     readiness: Arc<Readiness>,
     traffic: Traffic,
     /// The connection's received bytes at the start of this period.
@@ -89,7 +89,7 @@ impl Coverage {
         self.0.replace(Rc::downgrade(&covered));
         Ok(Heartbeats {
             covered,
-            stop: session.stop_watch(),
+            stop: session.call_end(),
             readiness,
             traffic,
             received_bytes: 0,

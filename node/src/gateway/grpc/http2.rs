@@ -53,7 +53,7 @@ pub(in crate::gateway) async fn serve(
         let member_flag = stream.member_flag();
         let window = Window::growing(STREAM_WINDOW_BYTES, connection.window_budget());
         let mut server = Server::begin(settings(), stream, window, KEEP_ALIVE).await?;
-        let service = ClientService {
+        let service = Rc::new(ClientService {
             connection: Rc::new(connection),
             permit,
             small: SmallFrames::default(),
@@ -62,7 +62,7 @@ pub(in crate::gateway) async fn serve(
             traffic: server.traffic().clone(),
             coverage: Coverage::default(),
             member_flag,
-        };
+        });
         loop {
             let next = poll_fn(|cx| {
                 if stop.poll(cx).is_ready() {

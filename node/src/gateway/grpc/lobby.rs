@@ -13,7 +13,8 @@ use broky_net::port::{Permit, Port};
 use broky_net::tls::NodeTls;
 use broky_proto::error::Refusal;
 use broky_proto::v1::ErrorCode;
-use http::{HeaderValue, Request, Response, StatusCode, header};
+use http::{Request, Response, header};
+use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -23,7 +24,9 @@ use tokio::sync::watch;
 
 use super::standard::{HEALTH, StandardBody, StandardServices};
 use super::status::refuse;
+use crate::config::NodeConfig;
 use crate::gateway::FIRST_REQUEST_TIMEOUT;
+use crate::gateway::http::{WebPages, respond_unready};
 use crate::gateway::sniff::{Sniffed, sniff};
 
 /// The lobby opens after this time. A node usually has its cluster before that, and its first clients just wait.
@@ -34,6 +37,7 @@ const REASON: &str = "this node is in no cluster yet: /readyz on its admin port 
 struct Lobby {
     tls: Option<Arc<NodeTls>>,
     handshakes: Handshakes,
+    pages: WebPages,
     standard: StandardServices,
     /// Never gets a value. Its sender is dropped when the lobby closes.
     open: watch::Receiver<()>,
@@ -43,12 +47,18 @@ struct Lobby {
 pub(crate) async fn serve_lobby(
     listener: &TcpListener,
     port: &Arc<Port>,
-    tls: Option<Arc<NodeTls>>,
+    config: &NodeConfig,
     standard: StandardServices,
 ) -> Infallible {
     tokio::time::sleep(OPEN_AFTER).await;
     let (_closes_on_drop, open) = watch::channel(());
-    let lobby = Arc::new(Lobby { tls, handshakes: Handshakes::new(1), standard, open });
+    let lobby = Arc::new(Lobby {
+        tls: config.tls.clone(),
+        pages: WebPages::new(config),
+        handshakes: Handshakes::new(1),
+        standard,
+        open,
+    });
     loop {
         // At the port's limit of connections, `accept` returns no permit. Dropping the connection then closes it.
         if let (socket, Some(permit)) = port.accept(listener).await {
@@ -61,8 +71,7 @@ async fn serve(lobby: Arc<Lobby>, socket: TcpStream, mut permit: Permit) {
     let sniffed = sniff(socket, lobby.tls.as_deref(), &lobby.handshakes);
     let sniffed = permit.first_request(FIRST_REQUEST_TIMEOUT, sniffed).await;
     let Some(Sniffed::Http2(stream) | Sniffed::Http1(stream)) = sniffed else { return };
-    let standard = lobby.standard.clone();
-    let service = service_fn(move |request| answer(standard.clone(), request));
+    let service = service_fn(|request| answer(lobby.clone(), request));
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder.http1().keep_alive(false);
     let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
@@ -83,20 +92,14 @@ async fn serve(lobby: Arc<Lobby>, socket: TcpStream, mut permit: Permit) {
     }
 }
 
-async fn answer(standard: StandardServices, request: Request<Incoming>) -> Result<Response<StandardBody>, Infallible> {
+async fn answer(lobby: Arc<Lobby>, request: Request<Incoming>) -> Result<Response<StandardBody>, Infallible> {
     if request.uri().path().starts_with(HEALTH) {
-        return Ok(standard.call(request.map(StandardBody::new)).await);
+        return Ok(lobby.standard.clone().call(request.map(StandardBody::new)).await);
     }
     let kind = request.headers().get(header::CONTENT_TYPE);
     if kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
         return Ok(refuse(Refusal::new(ErrorCode::NotReady, REASON)).map(|_| StandardBody::empty()));
     }
-    let failure = serde_json::json!({ "code": ErrorCode::NotReady.name(), "reason": REASON, "retry": true });
-    let mut response = Response::new(StandardBody::new(format!("{failure}\n")));
-    *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
-    response.headers_mut().extend([
-        (header::CONTENT_TYPE, HeaderValue::from_static("application/json")),
-        (header::RETRY_AFTER, HeaderValue::from_static("1")),
-    ]);
-    Ok(response)
+    let response = respond_unready(&lobby.pages, &request, Refusal::new(ErrorCode::NotReady, REASON));
+    Ok(response.map(|body| StandardBody::new(Full::new(body))))
 }

@@ -22,7 +22,7 @@ use super::status::{not_grpc, refuse, respond};
 use super::subscribe::Subscribe;
 use super::topology::Topology;
 use crate::gateway::http::{self as api, WebPages};
-use crate::worker::Connection;
+use crate::worker::{Connection, Session};
 
 /// Serves the calls of one connection.
 pub(super) struct ClientService {
@@ -39,7 +39,7 @@ pub(super) struct ClientService {
 type Answer = Pin<Box<dyn Future<Output = Response<ServerBody>>>>;
 
 impl ClientService {
-    pub(super) fn call(&self, request: Request<Received>) -> Answer {
+    pub(super) fn call(self: &Rc<Self>, request: Request<Received>) -> Answer {
         self.permit.note_request();
         if request.uri().path().starts_with(api::PREFIX) {
             let response = api::respond(self.connection.clone(), self.pages.clone(), request.map(Either::Right));
@@ -51,11 +51,17 @@ impl ClientService {
         if !is_grpc(&request) {
             return ready(not_grpc(StatusCode::UNSUPPORTED_MEDIA_TYPE));
         }
-        let session = match self.connection.session(request.headers()) {
-            Ok(session) => session,
-            Err(_) if request.uri().path().starts_with(HEALTH) => return self.call_standard(request),
-            Err(refusal) => return ready(refuse(refusal)),
-        };
+        let service = self.clone();
+        Box::pin(async move {
+            match service.connection.session(request.headers()).await {
+                Ok(session) => service.route(session, request).await,
+                Err(_) if request.uri().path().starts_with(HEALTH) => service.call_standard(request).await,
+                Err(refusal) => refuse(refusal),
+            }
+        })
+    }
+
+    fn route(&self, session: Session, request: Request<Received>) -> Answer {
         let small = self.small.clone();
         let covered = self.coverage.of(request.headers());
         let reader = || covered.as_ref().map(|covered| covered.readers.clone());

@@ -13,14 +13,15 @@ use http::Request;
 use tokio::sync::watch;
 
 use super::read::Messages;
-use crate::worker::{Session, StopWatch, shutting_down};
+use crate::worker::{CallEnd, Session, shutting_down};
 
 /// Completes when the node has a newer cluster map than the client.
 type Changed = Pin<Box<dyn Future<Output = Result<(), Refusal>>>>;
 
 /// The response body of a `Topology` call.
 pub(crate) struct Topology {
-    stop: StopWatch,
+    stop: CallEnd,
+    _session: Session,
     latest: watch::Receiver<TopologyResponse>,
     changed: Option<Changed>,
     /// The request body. The request has no fields, but the node reads it in order to reject an invalid one. `None`
@@ -31,9 +32,9 @@ pub(crate) struct Topology {
 impl Topology {
     pub(crate) fn new(session: &Session, request: Request<Received>) -> Self {
         let latest = session.topology();
-        let stop = session.stop_watch();
+        let stop = session.call_end();
         let request = Some(Messages::new(session, request, SUBSCRIBE_REQUEST_BYTES_MAX, ErrorCode::LimitExceeded));
-        Self { stop, latest, changed: None, request }
+        Self { stop, _session: session.clone(), latest, changed: None, request }
     }
 
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Refusal>>> {

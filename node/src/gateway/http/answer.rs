@@ -16,7 +16,7 @@ use super::json::Json;
 pub(super) const CHUNK_BYTES: usize = 16 << 10;
 
 pub(super) const JSON: &str = "application/json";
-pub(super) const JSON_LINES: &str = "application/x-ndjson";
+pub(super) const JSON_LINES: &str = "application/x-ndjson; charset=utf-8";
 
 /// The body of a response.
 pub(crate) enum HttpBody {
@@ -88,7 +88,9 @@ pub(super) struct Failure {
 impl Failure {
     pub(super) fn new(code: ErrorCode, reason: impl Into<String>) -> Self {
         let (status, retry) = (status_of(code), code.is_retryable());
-        Self { status, code: code.name(), cause: None, reason: reason.into(), retry, allowed: None }
+        let reason = reason.into();
+        let cause = Some(code.cause(&reason)).filter(|cause| *cause != code.name());
+        Self { status, code: code.name(), cause, reason, retry, allowed: None }
     }
 
     pub(super) fn malformed(reason: impl Into<String>) -> Self {
@@ -117,8 +119,9 @@ impl Failure {
         self.describe(json.raw("{"));
         json.raw("}\n");
         let mut response = HttpBody::Whole(json.take()).respond(self.status, JSON);
-        if let Some(allowed) = self.allowed.and_then(|method| HeaderValue::from_str(method.as_str()).ok()) {
-            response.headers_mut().insert(header::ALLOW, allowed);
+        if let Some(method) = self.allowed {
+            let allowed = if method == Method::GET { "GET, HEAD, OPTIONS" } else { "POST, OPTIONS" };
+            response.headers_mut().insert(header::ALLOW, HeaderValue::from_static(allowed));
         }
         response
     }

@@ -23,12 +23,14 @@ use serde_json::json;
 
 use super::answer::{Failure, HttpBody, JSON_LINES};
 use super::deliveries::{Deliveries, Item, open_of};
+use super::handover::Lasting;
 use super::json::Json;
 use super::position::Position;
 use super::query::Query;
 use crate::worker::Session;
 
 const EVENT_STREAM: &str = "text/event-stream";
+const EVENTS: &str = "text/event-stream; charset=utf-8";
 /// Makes a browser reconnect after one second, instead of three to five.
 const RETRY: &str = "retry: 1000\n";
 /// A quiet stream sends something after this many heartbeats. Proxies close a connection that is silent for a minute.
@@ -52,11 +54,10 @@ pub(super) async fn subscribe(
     mut query: Query,
 ) -> Result<Response<HttpBody>, Failure> {
     // An unknown user must not make the node unpack an id.
-    if let Err(refusal) = &session
-        && !refusal.code.is_retryable()
-    {
-        return Err(refusal.clone().into());
-    }
+    let session = match session {
+        Ok(session) => session,
+        Err(refusal) => return Ok(refuse(&headers, refusal)),
+    };
     let format = Format::of(&headers, query.switch("ids")?);
     let mut open = open_of(&mut query, &headers)?;
     if let Some(name) = query.one("name")? {
@@ -69,24 +70,33 @@ pub(super) async fn subscribe(
         writer.resume(resume);
     }
     open.start = Some(v1::Start { start: Some(start) });
-    let deliveries = match async { Deliveries::open(&session?, open).await }.await {
-        Ok((deliveries, confirmed)) => {
-            // Without a copy, the stream would keep the whole confirmation with its cursors.
-            writer.cluster_id = Bytes::copy_from_slice(&confirmed.cluster_id);
-            Some(deliveries)
-        }
-        // `EventSource` never retries after a status other than 200.
-        Err(refusal) if format == Format::Events && refusal.code.is_retryable() => {
-            writer.end(refusal);
-            None
-        }
-        Err(refusal) => return Err(refusal.into()),
+    let (deliveries, confirmed) = match Deliveries::open(&session, open).await {
+        Ok(opened) => opened,
+        Err(refusal) => return Ok(refuse(&headers, refusal)),
     };
-    let content_type = if format == Format::Events { EVENT_STREAM } else { JSON_LINES };
-    let mut response = HttpBody::chunks(Events { deliveries, writer }).respond(StatusCode::OK, content_type);
+    // Without a copy, the stream would keep the whole confirmation with its cursors.
+    writer.cluster_id = Bytes::copy_from_slice(&confirmed.cluster_id);
+    let content_type = if format == Format::Events { EVENTS } else { JSON_LINES };
+    let mut response =
+        HttpBody::chunks(Events { deliveries: Some(deliveries), writer }).respond(StatusCode::OK, content_type);
+    response.extensions_mut().insert(Lasting);
     // nginx then passes each event on at once, whatever its configuration.
     response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
     Ok(response)
+}
+
+/// Rejects a subscription. `EventSource` never retries after a status other than 200, so it gets an event `end` instead.
+pub(super) fn refuse(headers: &HeaderMap, refusal: Refusal) -> Response<HttpBody> {
+    if !refusal.code.is_retryable() || Format::of(headers, false) != Format::Events {
+        return Failure::from(refusal).into_response();
+    }
+    let mut writer = Writer::new(Format::Events, Position::new(&v1::Open::default()), false);
+    // As in `Writer::resume`, the event must not erase the client's id. A header has no line end.
+    if let Some(id) = headers.get("last-event-id").and_then(|id| id.to_str().ok()) {
+        writer.json.raw("id: ").raw(id).raw("\n");
+    }
+    writer.end(refusal);
+    HttpBody::Whole(writer.json.take()).respond(StatusCode::OK, EVENTS)
 }
 
 fn start_of(open: &v1::Open, headers: &HeaderMap, query: &mut Query) -> Result<Start, Failure> {

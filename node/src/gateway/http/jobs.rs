@@ -10,6 +10,7 @@ use futures_util::stream;
 use http::{Method, Response, StatusCode};
 
 use super::answer::{Failure, HttpBody, JSON};
+use super::http1::HalfClosed;
 use super::json::Json;
 use super::query::Query;
 use super::read::{RequestBody, read_body};
@@ -61,6 +62,7 @@ pub(super) async fn serve(
     verb: Verb,
     query: Query,
     body: RequestBody,
+    half_closed: Option<HalfClosed>,
 ) -> Result<Response<HttpBody>, Failure> {
     let body = read_body(&session, body, ErrorCode::BatchTooLarge).await?;
     let request = match verb {
@@ -71,7 +73,15 @@ pub(super) async fn serve(
         Verb::Take => take(group, query)?,
         Verb::Select(action) => selection(group, action, query)?,
     };
-    let mut chunks = chunks(request.action(), session.jobs(request).await?).peekable();
+    let action = request.action();
+    // A client that has closed its side may be gone, and would keep a job until the deadline.
+    let half_closed = half_closed.filter(|_| request.wait_ms > 0);
+    let response = tokio::select! {
+        biased;
+        response = session.jobs(request) => response?,
+        Some(()) = async { half_closed?.0.wait_for(|it| *it).await.ok().map(drop) } => JobsResponse::default(),
+    };
+    let mut chunks = chunks(action, response).peekable();
     let first = chunks.next().unwrap_or_default();
     let body = match chunks.peek() {
         None => HttpBody::Whole(first),

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use serde::Serialize;
 
 use super::answer::CHUNK_BYTES;
+use crate::write_json;
 
 /// A payload is converted in pieces of this size. It is a multiple of three, so that base64 pads only the last piece.
 const PIECE_BYTES: usize = 3 << 11;
@@ -43,7 +44,7 @@ impl Json {
     /// Adds a field to the open object. The object must have begun in this chunk.
     pub(super) fn field(&mut self, name: &str, value: &(impl Serialize + ?Sized)) -> &mut Self {
         self.name(name, "");
-        let written = serde_json::to_writer(&mut self.text, value);
+        let written = write_json(&mut self.text, value);
         assert!(written.is_ok(), "the field {name} is no JSON: {written:?}");
         self
     }
@@ -139,7 +140,7 @@ impl Json {
         // A piece can end within a character, which then begins the next piece.
         let text = piece.utf8_chunks().next().map_or("", |chunk| chunk.valid());
         let quote = self.text.len();
-        let written = serde_json::to_writer(&mut self.text, text);
+        let written = write_json(&mut self.text, text);
         assert!(written.is_ok(), "a text is no JSON: {written:?}");
         self.text.pop();
         self.text.remove(quote);

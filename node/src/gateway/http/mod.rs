@@ -10,6 +10,7 @@
 mod answer;
 mod deliveries;
 mod events;
+mod handover;
 mod http1;
 pub(crate) mod jobs;
 mod json;
@@ -25,14 +26,16 @@ mod values;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use broky_proto::error::Refusal;
 use broky_proto::v1::ErrorCode;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header};
+use http_body::Body as _;
 use percent_encoding::percent_decode_str;
 
-use self::answer::Failure;
 pub(crate) use self::answer::HttpBody;
-pub(super) use self::http1::serve;
+use self::answer::{Failure, JSON};
+pub(super) use self::http1::{HTTP1_BYTES, serve};
 use self::jobs::Verb;
 pub use self::lines::message_of_json;
 pub(crate) use self::pages::WebPages;
@@ -43,6 +46,12 @@ use crate::worker::Connection;
 
 /// The paths of all routes begin with this text.
 pub(super) const PREFIX: &str = "/v1/";
+
+/// The path, the type and the text of each file. Files need no identity, and no cluster.
+const FILES: [(&str, &str, &str); 2] = [
+    ("/v1/broky.js", "text/javascript; charset=utf-8", include_str!("broky.js")),
+    ("/v1/openapi.json", JSON, include_str!("openapi.json")),
+];
 
 /// The route of a path. The bytes are a key.
 enum Route {
@@ -63,6 +72,7 @@ pub(super) async fn respond(
 ) -> Response<HttpBody> {
     let (head, body) = request.into_parts();
     let (version, (body, unread)) = (head.version, RequestBody::new(&head.headers, body));
+    let method = head.method.clone();
     let request = Request::from_parts(head, body);
     let (mut response, origin) = match pages.check_origin(&request) {
         Ok(origin) => (call(&connection, &pages, request).await.unwrap_or_else(Failure::into_response), origin),
@@ -77,7 +87,53 @@ pub(super) async fn respond(
         unread.discard().await;
     }
     pages.add_headers(origin, response.headers_mut());
+    for_method(&method, response)
+}
+
+/// Answers a request while the node has no workers.
+pub(super) fn respond_unready<B>(pages: &WebPages, request: &Request<B>, refusal: Refusal) -> Response<Bytes> {
+    let (mut response, origin) = match pages.check_origin(request) {
+        Ok(origin) if request.method() == Method::OPTIONS => (pages::preflight(), origin),
+        Ok(origin) if matches!(Route::of(request.uri().path()), Ok(Route::Subscribe)) => {
+            (events::refuse(request.headers(), refusal), origin)
+        }
+        Ok(origin) => (
+            file(request.method(), request.uri().path()).unwrap_or_else(|| Failure::from(refusal).into_response()),
+            origin,
+        ),
+        Err(failure) => (failure.into_response(), None),
+    };
+    pages.add_headers(origin, response.headers_mut());
+    for_method(request.method(), response).map(|body| match body {
+        HttpBody::Whole(bytes) => bytes,
+        HttpBody::Chunks(_) => unreachable!("only a session answers in chunks"),
+    })
+}
+
+/// Removes the body from the response to `HEAD`.
+fn for_method(method: &Method, mut response: Response<HttpBody>) -> Response<HttpBody> {
+    if method == Method::HEAD {
+        let length = std::mem::replace(response.body_mut(), HttpBody::Whole(Bytes::new())).size_hint().exact();
+        response.headers_mut().extend(length.filter(|it| *it > 0).map(|it| (header::CONTENT_LENGTH, it.into())));
+    }
     response
+}
+
+fn file(method: &Method, path: &str) -> Option<Response<HttpBody>> {
+    let (_, content_type, text) = FILES.into_iter().find(|(name, ..)| *name == path)?;
+    Some(
+        other_method(method, Method::GET)
+            .unwrap_or_else(|| HttpBody::Whole(text.into()).respond(StatusCode::OK, content_type)),
+    )
+}
+
+/// The response to a method other than `own`, which is that of the path.
+fn other_method(method: &Method, own: Method) -> Option<Response<HttpBody>> {
+    match *method {
+        Method::OPTIONS => Some(pages::preflight()),
+        Method::HEAD if own == Method::GET => None,
+        _ => (*method != own).then(|| Failure::wrong_method(own).into_response()),
+    }
 }
 
 async fn call(
@@ -86,19 +142,20 @@ async fn call(
     request: Request<RequestBody>,
 ) -> Result<Response<HttpBody>, Failure> {
     let (head, body) = request.into_parts();
-    let route = Route::of(head.uri.path())?;
-    if head.method == Method::OPTIONS {
-        return Ok(pages::preflight());
+    read::check_head(&head)?;
+    if let Some(response) = file(&head.method, head.uri.path()) {
+        return Ok(response);
     }
-    if head.method != route.method() {
-        return Err(Failure::wrong_method(route.method()));
+    let route = Route::of(head.uri.path())?;
+    if let Some(response) = other_method(&head.method, route.method()) {
+        return Ok(response);
     }
     let mut query = Query::parse(head.uri.query().unwrap_or_default());
     let credentials = credentials(&route, &head.headers, &mut query)?;
     if !connection.has_proof(&credentials) {
         pages.check_host(&head)?;
     }
-    let session = connection.session(&credentials);
+    let session = connection.session(&credentials).await;
     if let Route::Subscribe = route {
         return events::subscribe(session, head.headers, query).await;
     }
@@ -109,7 +166,9 @@ async fn call(
         Route::Values => values::values(&session, query, &head.headers).await,
         Route::Request(key) => request::request(session, key, query, &head.headers, body).await,
         Route::Value(key) => values::value(&session, key, query, &head.headers).await,
-        Route::Jobs(group, verb) => jobs::serve(session, group, verb, query, body).await,
+        Route::Jobs(group, verb) => {
+            jobs::serve(session, group, verb, query, body, head.extensions.get().cloned()).await
+        }
         Route::Subscribe => unreachable!("a subscription was answered"),
     }
 }
@@ -171,6 +230,6 @@ fn not_found(path: &str) -> Failure {
     }
     let reason = "this port serves gRPC, /v1/push, /v1/push/KEY, /v1/subscribe, /v1/values, /v1/values/KEY, /v1/request/KEY, \
                   and /v1/groups/NAME/ with take, ack, nack, postpone, dead-letter, extend, jobs, jobs/retry or jobs/delete; \
-                  metrics and status are on the admin port";
+                  openapi.json beside them describes them; metrics and status are on the admin port";
     Failure::new(ErrorCode::Unimplemented, reason).with_status(StatusCode::NOT_FOUND)
 }

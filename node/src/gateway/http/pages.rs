@@ -95,7 +95,8 @@ impl WebPages {
         }
         let reason = format!(
             "the header Host has {host:?}, which is no name of this node: use its address, TLS or a token, or start it \
-             with --allow-origin http://{host}"
+             with --allow-host {}",
+            split(host).0
         );
         Err(Failure::new(ErrorCode::Denied, reason))
     }
@@ -109,8 +110,10 @@ impl WebPages {
             headers.insert(header::ACCESS_CONTROL_ALLOW_CREDENTIALS, HeaderValue::from_static("true"));
         }
         headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
-        headers
-            .insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("etag, traceparent, tracestate"));
+        headers.insert(
+            header::ACCESS_CONTROL_EXPOSE_HEADERS,
+            HeaderValue::from_static("etag, retry-after, traceparent, tracestate"),
+        );
         headers.insert(header::VARY, HeaderValue::from_static("origin"));
     }
 

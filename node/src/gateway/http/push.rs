@@ -6,6 +6,7 @@ use std::rc::Rc;
 
 use broky_net::tls::sha256;
 use broky_proto::error::{CONDITION_FAILED, Refusal};
+use broky_proto::id::ProducerId;
 use broky_proto::limits::BATCH_BYTES_MAX;
 use broky_proto::request::TRACE_HEADERS;
 use broky_proto::v1::{ErrorCode, Message, Outcome, OutcomeKind, PushRequest, PushResponse};
@@ -24,6 +25,11 @@ use crate::worker::Session;
 
 /// A longer header of a trace context is dropped, as the W3C allows.
 const TRACE_BYTES_MAX: usize = 512;
+
+/// The cause of a message that waits for the retry of an earlier request, and its reason.
+const EARLIER_REJECTED: &str = "EARLIER_REJECTED";
+const EARLIER_REJECTED_REASON: &str = "an earlier message of this producer was rejected: repeat that request first, \
+    or give it up and push with a new producer number";
 
 /// How the node recognises a repeated request.
 pub(super) enum Repeats {
@@ -82,6 +88,7 @@ pub(super) async fn push_lines(
         return Err(Failure::malformed("give `if_offset` or `if_absent` in each message, and no conditional header"));
     }
     check_encoding(headers)?;
+    let may_repeat = !matches!(repeats, Repeats::Unrecognised);
     let is_array = Rc::new(Cell::new(false));
     let noted = is_array.clone();
     let messages = move |body: Bytes| {
@@ -89,7 +96,13 @@ pub(super) async fn push_lines(
         lines::messages(&body)
     };
     let outcomes = Outcomes::new(push(&session, headers, (body, ErrorCode::BatchTooLarge), messages, repeats).await?);
-    let status = outcomes.status();
+    let mut status = outcomes.status();
+    // Generic clients repeat a request after these statuses, and would store its committed messages again.
+    let invites_retry =
+        status.is_server_error() || matches!(status, StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS);
+    if invites_retry && !may_repeat && outcomes.response.outcomes.iter().any(|it| it.kind() == OutcomeKind::Committed) {
+        status = StatusCode::UNPROCESSABLE_ENTITY;
+    }
     if !is_array.get() {
         return Ok(HttpBody::chunks(stream::iter(outcomes.map(Ok))).respond(status, JSON_LINES));
     }
@@ -169,6 +182,11 @@ pub(super) async fn push(
 ) -> Result<PushResponse, Refusal> {
     let reader = session.clone();
     let trace = trace_of(headers);
+    let producer = match repeats {
+        Repeats::BySequence { producer, .. } => Some(ProducerId(producer)),
+        Repeats::Unrecognised | Repeats::ByKey(_) => None,
+    };
+
     // The session polls this future only when the user's rate limit allows a request.
     let request = async move {
         let messages = messages(read_body(&reader, body, too_large).await?)?;
@@ -182,9 +200,25 @@ pub(super) async fn push(
         add_trace(&mut request, &trace, reader.topology().borrow().message_bytes_max as usize);
         Ok(Bytes::from(request.encode_to_vec()))
     };
-    match session.push_one(Box::pin(stream::once(request))).await? {
-        Some(response) => Ok(response),
-        None => unreachable!("the stream had a request"),
+    let Some(mut response) = session.push_one(Box::pin(stream::once(request))).await? else {
+        unreachable!("the stream had a request")
+    };
+    if let Some(producer) = producer.filter(|_| response.outcomes.iter().any(|it| it.kind() != OutcomeKind::Committed))
+    {
+        session.forget_failures(producer);
+        explain_blocked(&mut response.outcomes);
+    }
+    Ok(response)
+}
+
+/// When a request has failed only behind an earlier request, its own retry cannot help.
+fn explain_blocked(outcomes: &mut [Outcome]) {
+    if outcomes.iter().all(|it| !it.retry || it.code() == ErrorCode::OutOfSequence) {
+        for outcome in outcomes.iter_mut().filter(|it| it.retry && it.kind() == OutcomeKind::Rejected) {
+            outcome.retry = false;
+            outcome.cause = EARLIER_REJECTED.to_owned();
+            outcome.reason = EARLIER_REJECTED_REASON.to_owned();
+        }
     }
 }
 
@@ -241,6 +275,7 @@ fn status(outcome: &Outcome) -> StatusCode {
     match outcome.kind() {
         OutcomeKind::Committed => StatusCode::OK,
         OutcomeKind::Rejected if outcome.cause == CONDITION_FAILED => StatusCode::PRECONDITION_FAILED,
+        OutcomeKind::Rejected if outcome.cause == EARLIER_REJECTED => StatusCode::CONFLICT,
         OutcomeKind::Rejected => status_of(outcome.code()),
         OutcomeKind::Unknown | OutcomeKind::Unspecified => StatusCode::GATEWAY_TIMEOUT,
     }

@@ -10,7 +10,9 @@ use broky_proto::error::Refusal;
 use broky_proto::limits::BATCH_BYTES_MAX;
 use broky_proto::v1::ErrorCode;
 use bytes::Bytes;
-use http::{HeaderMap, header};
+use http::request::Parts;
+use http::uri::Authority;
+use http::{HeaderMap, Version, header};
 use http_body::Body as _;
 use http_body_util::Either;
 use tokio::sync::oneshot;
@@ -62,9 +64,23 @@ impl Unread {
     }
 }
 
+/// Applies the rules for a head that hyper leaves to its caller (RFC 9112, sections 3.2 and 6.1).
+pub(super) fn check_head(head: &Parts) -> Result<(), Failure> {
+    let mut hosts = head.headers.get_all(header::HOST).iter().map(|host| host.as_bytes());
+    let is_host = |host: &[u8]| Authority::try_from(host).is_ok() && !host.contains(&b'@');
+    if !hosts.next().map_or(head.version != Version::HTTP_11, is_host) || hosts.next().is_some() {
+        return Err(Failure::malformed("the request needs one valid header Host"));
+    }
+    let mut codings = head.headers.get_all(header::TRANSFER_ENCODING).iter();
+    if codings.next().is_some_and(|it| !it.as_bytes().eq_ignore_ascii_case(b"chunked")) || codings.next().is_some() {
+        return Err(Failure::new(ErrorCode::Unimplemented, "the only Transfer-Encoding is chunked"));
+    }
+    Ok(())
+}
+
 /// Rejects a compressed body, which subscribers could not tell from the original.
 pub(super) fn check_encoding(headers: &HeaderMap) -> Result<(), Failure> {
-    match headers.get(header::CONTENT_ENCODING).filter(|encoding| *encoding != "identity") {
+    match headers.get_all(header::CONTENT_ENCODING).iter().find(|it| !it.as_bytes().eq_ignore_ascii_case(b"identity")) {
         Some(encoding) => Err(Failure::malformed(format!("the node does not decode Content-Encoding {encoding:?}"))),
         None => Ok(()),
     }

@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 
 use broky_proto::error::Refusal;
 use broky_proto::exact_pattern;
+use broky_proto::limits::PATTERN_BYTES_MAX;
 use broky_proto::v1::{self, ErrorCode, start::Start};
 use broky_proto::wire::Part;
 use bytes::Bytes;
@@ -54,7 +55,7 @@ pub(super) async fn value(
     query.finish("partition")?;
     let start = Some(v1::Start { start: Some(Start::Latest(v1::Latest { all_keys: true })) });
     let open = v1::Open {
-        patterns: vec![exact_pattern(&key)],
+        patterns: vec![pattern_of(&key)],
         key_partitions: vec![partition],
         start,
         name: "HTTP value".to_owned(),
@@ -64,9 +65,10 @@ pub(super) async fn value(
     let mut idle_heartbeats = 0;
     while idle_heartbeats <= IDLE_HEARTBEATS_MAX {
         match poll_fn(|cx| deliveries.poll_item(cx)).await? {
+            Item::Message(Part::Retained, value) if value.key != key => {}
             Item::Message(Part::Retained, value) => {
                 let tag = etag(value.offset);
-                let (status, payload) = match headers.get(header::IF_NONE_MATCH) == Some(&tag.1) {
+                let (status, payload) = match has_tag(headers, &tag.1) {
                     true => (StatusCode::NOT_MODIFIED, Bytes::new()),
                     false => (StatusCode::OK, Bytes::copy_from_slice(&value.payload)),
                 };
@@ -85,10 +87,22 @@ pub(super) async fn value(
     Err(unavailable().into())
 }
 
+/// A pattern that matches the key. A key can be longer than a pattern, which then has only its beginning.
+fn pattern_of(key: &Bytes) -> Bytes {
+    let beginning = || [&exact_pattern(&key.slice(..PATTERN_BYTES_MAX / 2 - 1))[..], b"*"].concat().into();
+    Some(exact_pattern(key)).filter(|pattern| pattern.len() <= PATTERN_BYTES_MAX).unwrap_or_else(beginning)
+}
+
 /// The header that names the offset of a value.
 pub(super) fn etag(offset: u64) -> (HeaderName, HeaderValue) {
     let Ok(tag) = format!("\"{offset}\"").try_into() else { unreachable!("digits and quotes are a header") };
     (header::ETAG, tag)
+}
+
+/// Whether `If-None-Match` names this tag (RFC 9110, section 13.1.2).
+fn has_tag(headers: &HeaderMap, tag: &HeaderValue) -> bool {
+    let lists = headers.get_all(header::IF_NONE_MATCH).iter().filter_map(|list| list.to_str().ok());
+    lists.flat_map(|list| list.split(',')).map(str::trim).any(|it| it == "*" || tag == it.trim_start_matches("W/"))
 }
 
 fn unavailable() -> Refusal {

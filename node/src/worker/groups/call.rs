@@ -108,11 +108,6 @@ impl ResponseSender {
         self.room.available_permits() >= self.bytes_max
     }
 
-    /// Waits until the client's call has ended.
-    pub(crate) async fn closed(&self) {
-        self.queue.closed().await;
-    }
-
     fn put(&self, response: Result<Bytes, Refusal>, cost: usize) {
         // The send fails when the client's call has ended.
         let _ = self.queue.send(Queued { response, cost });

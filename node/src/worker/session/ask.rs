@@ -1,6 +1,7 @@
 //! The calls with one request and one response, besides a push.
 
 use std::future::poll_fn;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use broky_group::{First, group_name};
@@ -9,8 +10,8 @@ use broky_proto::limits::KEY_BYTES_MAX;
 use broky_proto::v1::{ErrorCode, JobsRequest, JobsResponse, Join, RespondersRequest};
 
 use super::Session;
+use crate::worker::Sought;
 use crate::worker::groups::Groups;
-use crate::worker::{Sought, shutting_down};
 
 /// A question about responders may have taken this much longer to the node than its request.
 const JITTER: Duration = Duration::from_millis(20);
@@ -19,11 +20,12 @@ impl Session {
     /// Takes, settles, lists, retries or deletes jobs. Dropping the future ends a take.
     pub(crate) async fn jobs(&self, request: JobsRequest) -> Result<JobsResponse, Refusal> {
         let request = First::Jobs(self.authorize(request)?);
-        let stop = self.stop_watch();
+        self.check_token()?;
+        let mut end = self.call_end();
         tokio::select! {
             biased;
             response = Groups::of(&self.worker).ask(request) => Ok(response?.jobs.unwrap_or_default()),
-            () = poll_fn(|cx| stop.poll(cx)) => Err(shutting_down()),
+            refusal = poll_fn(|cx| end.check(cx).map_or_else(Poll::Ready, |()| Poll::Pending)) => Err(refusal),
         }
     }
 

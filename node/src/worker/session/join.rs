@@ -1,5 +1,7 @@
 //! The call of a consumer group's member. The session passes its requests to the group's coordinator.
 
+use std::cell::RefCell;
+use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -9,22 +11,30 @@ use broky_proto::limits::SUBSCRIBE_REQUEST_BYTES_MAX;
 use broky_proto::v1::consume_request::Request;
 use broky_proto::v1::{ConsumeRequest, ErrorCode, GroupChange, Join};
 use bytes::Bytes;
-use futures_util::StreamExt as _;
+use futures_util::{FutureExt as _, StreamExt as _};
 use prost::Message as _;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_local;
 
 use super::{Requests, Session};
-use crate::worker::StopWatch;
+use crate::client_memory::Purpose;
+use crate::worker::CallEnd;
 use crate::worker::groups::{Groups, MemberCall, ResponseReceiver};
 
 /// A client must send its first request within this time.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// After its token has expired, a member keeps its messages for this long. When it joins again by then, none runs twice.
+const RENEWAL_TIME: Duration = Duration::from_secs(5);
+/// The memory of a member's call, as measured.
+const MEMBER_BYTES: usize = 12 << 10;
 
 /// The responses to a member of a consumer group. Dropping this value ends the member's call.
 pub(crate) struct Membership {
-    stop: StopWatch,
-    responses: ResponseReceiver,
+    end: CallEnd,
+    /// The task that reads the requests shares it, so that the coordinator's side can outlast an expired token.
+    responses: Rc<RefCell<ResponseReceiver>>,
+    /// Its drop notifies that task.
+    _open: oneshot::Sender<()>,
 }
 
 impl Session {
@@ -35,16 +45,19 @@ impl Session {
     /// responses.
     pub(crate) fn join(&self, requests: impl Requests, agent: String) -> Membership {
         let (call, to_coordinator, responses) = Groups::of(&self.worker).new_call();
-        spawn_local(read(self.clone(), requests, agent, call, to_coordinator));
-        Membership { stop: self.stop_watch(), responses }
+        let responses = Rc::new(RefCell::new(responses));
+        let kept = responses.clone();
+        let (open, closed) = oneshot::channel();
+        spawn_local(read(self.clone(), requests, agent, call, to_coordinator, closed).map(|()| drop(kept)));
+        Membership { end: self.call_end(), responses, _open: open }
     }
 }
 
 impl Membership {
     /// The next `ConsumeResponse`, encoded and with a gRPC prefix, or the error that ends the call.
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Refusal>>> {
-        self.stop.check(cx)?;
-        self.responses.poll_next(cx)
+        self.end.check(cx)?;
+        self.responses.borrow_mut().poll_next(cx)
     }
 }
 
@@ -55,9 +68,11 @@ async fn read(
     agent: String,
     call: MemberCall,
     requests: mpsc::Sender<Bytes>,
+    closed: oneshot::Receiver<()>,
 ) {
     let responses = call.responses.clone();
     let reading = async {
+        let _charge = session.worker.clients.memory.charge(Purpose::Reader, MEMBER_BYTES)?;
         let first = tokio::time::timeout(JOIN_TIMEOUT, next(&mut messages)).await;
         let first = first.map_err(|_| {
             Refusal::new(ErrorCode::TimedOut, format!("no group was joined within {} s", JOIN_TIMEOUT.as_secs()))
@@ -67,6 +82,7 @@ async fn read(
         };
         join(&session, first, &agent, call, &requests).await?;
         while let Some(request) = next(&mut messages).await? {
+            session.check_token()?;
             // Ignore a failed send: it means that the coordinator has already ended the call.
             let _ = requests.send(request).await;
         }
@@ -74,9 +90,17 @@ async fn read(
     };
     let ended = tokio::select! {
         ended = reading => ended,
-        () = responses.closed() => Ok(()),
+        _ = closed => Ok(()),
     };
-    if session.worker.clients.stop.is_stopping() {
+    drop(messages);
+    let has_expired = session.user.has_expired();
+    let is_stopping = session.worker.clients.stop.is_stopping();
+    drop(session);
+    if has_expired && !is_stopping {
+        // The coordinator ends this call when the member has joined again.
+        let _ = tokio::time::timeout(RENEWAL_TIME, requests.closed()).await;
+    }
+    if has_expired || is_stopping {
         // A full queue only costs the member's messages a suspicion or an attempt.
         let _ = requests.try_send(farewell());
     }

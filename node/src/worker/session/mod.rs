@@ -10,6 +10,8 @@
 //! | [`Session::join`], [`Session::jobs`] | permissions for the patterns, the group and its dead letters, the bounds of the call's queues |
 //! | [`Session::arrival`] | the bounds of partly received requests; a gateway must report what it buffers |
 //!
+//! Each call ends when its signed token expires ([`CallEnd`]).
+//!
 //! A session *pulls* requests from its gateway. While a guard says to wait, the session does not pull, and the
 //! transport's flow control stops the client.
 //!
@@ -17,6 +19,7 @@
 
 mod arrival;
 mod ask;
+mod end;
 mod join;
 mod pace;
 mod push;
@@ -34,12 +37,14 @@ use futures_util::Stream;
 use tokio::sync::watch;
 
 pub(crate) use self::arrival::Arrival;
+pub(crate) use self::end::CallEnd;
 pub(crate) use self::join::Membership;
 pub(crate) use self::push::PushCall;
 pub(crate) use self::subscribe::SubscribeCall;
+use super::Worker;
 use super::connection::ConnectionId;
-use super::{StopWatch, Worker};
-use crate::access::User;
+use crate::access::{CountedConnection, User};
+use crate::client_memory::Charge;
 
 /// The encoded requests of one call, as a gateway receives them. An error ends the call.
 pub(crate) trait Requests: Stream<Item = Result<Bytes, Refusal>> + Unpin + 'static {}
@@ -52,11 +57,15 @@ pub(crate) struct Session {
     worker: Rc<Worker>,
     connection: ConnectionId,
     user: Arc<User>,
+    _held: Rc<Held>,
 }
 
+/// The share of a call in the limits of its node and of its user.
+type Held = (Charge, Option<Rc<CountedConnection>>);
+
 impl Session {
-    pub(super) fn new(worker: Rc<Worker>, connection: ConnectionId, user: Arc<User>) -> Self {
-        Self { worker, connection, user }
+    pub(super) fn new(worker: Rc<Worker>, connection: ConnectionId, user: Arc<User>, held: Held) -> Self {
+        Self { worker, connection, user, _held: Rc::new(held) }
     }
 
     /// The cluster map in the form that clients get. Every user may read it.
@@ -67,10 +76,5 @@ impl Session {
     /// A number that grows while the pushes advance that wait for the links to followers.
     pub(crate) fn link_advances(&self) -> u64 {
         self.worker.shard.read().config().memory.advances()
-    }
-
-    /// Lets a call notice that the node stops.
-    pub(crate) fn stop_watch(&self) -> StopWatch {
-        StopWatch::new(self.worker.clients.stop.clone())
     }
 }

@@ -5,12 +5,13 @@ use std::future::poll_fn;
 use std::task::{Context, Poll, ready};
 
 use broky_proto::error::Refusal;
+use broky_proto::id::ProducerId;
 use broky_proto::v1::PushResponse;
 
 use super::pace::Paced;
 use super::{Requests, Session};
-use crate::worker::StopWatch;
 use crate::worker::requests::PushTicket;
+use crate::worker::{CallEnd, ToWorker};
 
 /// When this many requests of a stream wait for their outcome, the node stops reading the stream.
 pub(super) const IN_FLIGHT_MAX: usize = 1024;
@@ -22,7 +23,7 @@ const TURN_BYTES_MAX: usize = 1 << 20;
 /// A call that pushes requests. It answers them in order.
 pub(crate) struct PushCall<R> {
     session: Session,
-    stop: StopWatch,
+    stop: CallEnd,
     requests: Paced<R>,
     /// The requests without a response, oldest first. Each has its size in bytes.
     in_flight: VecDeque<(PushTicket, usize)>,
@@ -37,11 +38,20 @@ impl Session {
     pub(crate) fn push<R: Requests>(&self, requests: R) -> PushCall<R> {
         PushCall {
             session: self.clone(),
-            stop: self.stop_watch(),
+            stop: self.call_end(),
             requests: Paced::new(requests, &self.user),
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
             end: None,
+        }
+    }
+
+    /// Lets this node's routers forget the failed messages of a producer that has no request in flight. It may retry them
+    /// through another node, and this node would then wait for that retry for ever.
+    pub(crate) fn forget_failures(&self, producer: ProducerId) {
+        for inbox in &self.worker.inboxes {
+            // The send fails only when the node stops.
+            let _ = inbox.send(ToWorker::ForgetFailures(producer));
         }
     }
 
@@ -50,6 +60,7 @@ impl Session {
     pub(crate) async fn push_one(&self, requests: impl Requests) -> Result<Option<PushResponse>, Refusal> {
         let mut requests = Paced::new(requests, &self.user);
         let Some(request) = poll_fn(|cx| requests.poll_request(cx)).await.transpose()? else { return Ok(None) };
+        self.check_token()?;
         let mut ticket = self.worker.push_as(&self.user, request)?;
         Ok(Some(poll_fn(|cx| ticket.poll(cx)).await))
     }

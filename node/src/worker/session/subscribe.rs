@@ -16,10 +16,15 @@ use futures_util::StreamExt as _;
 use prost::Message as _;
 use tokio::time::Sleep;
 
+use super::end::Expiry;
 use super::{Requests, Session};
+use crate::client_memory::{Charge, Purpose};
 use crate::worker::Worker;
 use crate::worker::responders::common_prefix;
 
+/// The memory of a subscription at each shard, and of each pattern or key_partition there, as measured.
+const PART_BYTES: usize = 1 << 10;
+const FILTER_BYTES: usize = 256;
 /// Time that a client has to send its first request.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// After reading this many requests in one poll, a stream yields to the worker's other tasks.
@@ -31,6 +36,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(10);
 struct Subscription {
     worker: Rc<Worker>,
     id: ReaderId,
+    _charge: Charge,
     /// The text with which all its keys begin.
     prefix: Box<[u8]>,
     /// Whether the node has ended it with an error after which clients return.
@@ -42,6 +48,7 @@ struct Subscription {
 /// A call that subscribes. It reads the client's requests whenever it is polled for a delivery.
 pub(crate) struct SubscribeCall<R> {
     session: Session,
+    expiry: Expiry,
     requests: R,
     agent: String,
     /// Whether the client has closed its side of the stream. The deliveries continue after that.
@@ -63,6 +70,7 @@ impl Session {
         let state = State::Opening(Box::pin(tokio::time::sleep(OPEN_TIMEOUT)));
         SubscribeCall {
             session: self.clone(),
+            expiry: self.expiry(),
             requests,
             agent,
             is_half_closed: false,
@@ -73,11 +81,16 @@ impl Session {
 
     fn open(&self, open: Open, agent: &str) -> Result<Subscription, Refusal> {
         self.worker.clients.access.check_patterns(&self.user, &open.patterns)?;
+        let filters = open.patterns.iter().chain(&open.key_partitions).map(|it| FILTER_BYTES + 4 * it.len());
+        let shards = usize::from(self.worker.shard.read().config().shards);
+        let charge =
+            self.worker.clients.memory.charge(Purpose::Reader, shards * (PART_BYTES + filters.sum::<usize>()))?;
         let prefix = common_prefix(&open.patterns);
         let id = self.worker.open_subscription(Some(self.connection), open, agent)?;
         Ok(Subscription {
             worker: self.worker.clone(),
             id,
+            _charge: charge,
             prefix,
             may_return: false,
             deadline: Some(Box::pin(tokio::time::sleep(READY_TIMEOUT))),
@@ -94,6 +107,12 @@ impl<R: Requests> SubscribeCall<R> {
     /// The next `Delivery`, encoded and with a gRPC prefix, or the error that ends the call. Poll only when the
     /// transport has room: unread messages stay in the shard's feed, and cost no memory of their own.
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Refusal>>> {
+        if let Err(expired) = self.expiry.check(cx) {
+            if let State::Open(subscription) = &mut self.state {
+                subscription.may_return = true;
+            }
+            return Poll::Ready(Some(Err(expired)));
+        }
         self.read(cx)?;
         match &mut self.state {
             State::Open(subscription) => subscription.poll_next(cx).map_err(|refusal| {

@@ -11,7 +11,7 @@ use broky_proto::v1::{
     ConsumeRequest, ErrorCode, Join, Message, Open, OutcomeKind, PushRequest, SubscribeRequest, subscribe_request,
 };
 use broky_ring::state::ClusterState;
-use futures_util::{StreamExt as _, stream};
+use futures_util::{FutureExt as _, StreamExt as _, stream};
 use http::HeaderMap;
 use prost::Message as _;
 use tokio::task::spawn_local;
@@ -47,7 +47,7 @@ fn worker() -> Rc<Worker> {
 fn connect(worker: &Rc<Worker>, certificate: &str) -> Result<Session, Refusal> {
     let connection = worker.connect(None);
     connection.note_tls(true, Some(certificate.to_owned()));
-    connection.session(&HeaderMap::new())
+    connection.session(&HeaderMap::new()).now_or_never().unwrap()
 }
 
 fn request(key: &'static str, payload_bytes: usize) -> Bytes {

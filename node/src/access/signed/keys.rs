@@ -1,0 +1,94 @@
+//! Reads the keys that verify signed tokens. Each key has exactly one algorithm (RFC 8725, section 3.1).
+//!
+//! **Invariant:** no error quotes the content of a file.
+
+use broky_net::token::token_in;
+use jsonwebtoken::jwk::{Jwk, PublicKeyUse};
+use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind};
+use serde_json::Value;
+
+const SECRET_BYTES_MIN: usize = 32;
+const RSA_BYTES_MIN: usize = 256;
+const PEM_BEGIN: &str = "-----BEGIN ";
+
+/// Reads the keys in the text of a file. The second argument is the algorithm that the access file states.
+pub(super) type Format = fn(&str, Option<Algorithm>) -> Result<Vec<Key>, String>;
+
+#[derive(Debug)]
+pub(super) struct Key {
+    /// The `kid` of a key in a JWKS file.
+    pub(super) id: Option<String>,
+    pub(super) algorithm: Algorithm,
+    pub(super) key: DecodingKey,
+}
+
+impl Key {
+    fn new(key: DecodingKey, stated: Option<Algorithm>) -> Result<Self, String> {
+        let family = key.family();
+        let fitting = match (family, material(&key).len()) {
+            (AlgorithmFamily::Hmac, SECRET_BYTES_MIN..)
+            | (AlgorithmFamily::Rsa, RSA_BYTES_MIN..)
+            | (AlgorithmFamily::Ed, 32) => family.algorithms(),
+            (AlgorithmFamily::Ec, 65) => &[Algorithm::ES256],
+            (AlgorithmFamily::Ec, 97) => &[Algorithm::ES384],
+            (AlgorithmFamily::Hmac, _) => return Err(format!("a secret needs at least {SECRET_BYTES_MIN} bytes")),
+            _ => return Err("a key must be P-256, P-384, Ed25519, or RSA with at least 2048 bits".to_owned()),
+        };
+        let algorithm = fitting.iter().copied().find(|it| stated.is_none_or(|stated| stated == *it));
+        Ok(Self {
+            id: None,
+            algorithm: algorithm.ok_or_else(|| format!("this key needs an algorithm of {fitting:?}"))?,
+            key,
+        })
+    }
+}
+
+/// The bytes that tell a key from other keys.
+pub(super) fn material(key: &DecodingKey) -> &[u8] {
+    match key.kind() {
+        DecodingKeyKind::SecretOrDer(bytes) | DecodingKeyKind::RsaModulusExponent { n: bytes, .. } => bytes,
+    }
+}
+
+pub(super) fn secret(text: &str, algorithm: Option<Algorithm>) -> Result<Vec<Key>, String> {
+    let secret = token_in(text);
+    // With a public key as the secret, any reader of that key could sign.
+    if secret.contains(PEM_BEGIN) || secret.contains("\"kty\"") {
+        return Err("this is no secret: name the file in public_key_file or jwks_file".to_owned());
+    }
+    if secret.contains(|it: char| it.is_control() || it == char::REPLACEMENT_CHARACTER) {
+        return Err("a secret must be one line of UTF-8".to_owned());
+    }
+    Ok(vec![Key::new(DecodingKey::from_secret(secret.as_bytes()).map_err(|_| "the file is empty")?, algorithm)?])
+}
+
+pub(super) fn public(text: &str, algorithm: Option<Algorithm>) -> Result<Vec<Key>, String> {
+    const INVALID: &str = "this is no whole public key in PEM form";
+    if text.contains("PRIVATE KEY-----") {
+        return Err("this is a private key: `openssl pkey -pubout` prints its public key".to_owned());
+    }
+    let text: String =
+        text.split(['\r', '\n']).map(str::trim).filter(|line| !line.is_empty()).flat_map(|line| [line, "\n"]).collect();
+    let key = |block: &str| {
+        let pem = format!("{PEM_BEGIN}{block}");
+        let readers = [DecodingKey::from_rsa_pem, DecodingKey::from_ec_pem, DecodingKey::from_ed_pem];
+        Key::new(readers.iter().find_map(|read| read(pem.as_bytes()).ok()).ok_or(INVALID)?, algorithm)
+    };
+    // The further certificates of a chain belong to CAs, which must not sign tokens.
+    let blocks_max = if text.contains("CERTIFICATE-----") { 1 } else { usize::MAX };
+    text.split_once(PEM_BEGIN).ok_or(INVALID)?.1.split(PEM_BEGIN).take(blocks_max).map(key).collect()
+}
+
+/// Skips the keys of other kinds and for other purposes (RFC 7517, section 5).
+pub(super) fn jwks(text: &str, algorithm: Option<Algorithm>) -> Result<Vec<Key>, String> {
+    let set: Value = serde_json::from_str(text).map_err(|error| format!("this is no whole JSON document: {error}"))?;
+    let key = |value: &Value| {
+        let jwk: Jwk = serde_json::from_value(value.clone()).ok()?;
+        let own = jwk.common.key_algorithm.map(Algorithm::try_from).transpose().ok()?;
+        let key = Key::new(DecodingKey::from_jwk(&jwk).ok()?, own.or(algorithm)).ok()?;
+        let signs = matches!(jwk.common.public_key_use, None | Some(PublicKeyUse::Signature));
+        (signs && algorithm.is_none_or(|it| it == key.algorithm)).then_some(Key { id: jwk.common.key_id, ..key })
+    };
+    let keys: Vec<_> = set.get("keys").and_then(Value::as_array).into_iter().flatten().filter_map(key).collect();
+    if keys.is_empty() { Err("`keys` has no key for signatures with a usable algorithm".to_owned()) } else { Ok(keys) }
+}

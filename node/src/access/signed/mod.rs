@@ -1,0 +1,227 @@
+//! Signed tokens (JWT): the credentials that a backend gives to its end users.
+//!
+//! A table `[signed.NAME]` of the access file names the trusted keys, and the permissions of their tokens. A token only
+//! fills in claims ([`template`]). It cannot name a permission, a key file or an algorithm of its own.
+//!
+//! **Invariant:** no error and no user name quotes a part of a token.
+//!
+//! Source: RFC 7519 and RFC 8725.
+
+mod crypto;
+mod keys;
+mod template;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use broky_net::log_limit::LogLimit;
+use broky_net::tls::sha256;
+use broky_proto::error::TOKEN_EXPIRED_REASON;
+use jsonwebtoken::errors::ErrorKind;
+use jsonwebtoken::{Algorithm, AlgorithmFamily, EncodingKey, Header, Validation};
+use serde::Deserialize;
+
+use self::keys::{Format, Key, material};
+use self::template::{Claims, Templates, claim};
+use super::files::Files;
+use super::limit::{Limit, Meters};
+use super::user::{Grant, User, id_of};
+
+const TOKEN_BYTES_MAX: usize = 8 << 10;
+/// The allowances for wrong clocks: a token is valid for this long after `exp`, and before `nbf`.
+const AFTER_EXPIRY_SECONDS: f64 = 5.0;
+const BEFORE_START_SECONDS: u64 = 30;
+/// An `exp` in milliseconds is further away than this: 100 years.
+const LIFETIME_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
+
+/// A table `[signed.NAME]`, as the access file has it.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Table {
+    secret_file: Option<Paths>,
+    public_key_file: Option<Paths>,
+    jwks_file: Option<Paths>,
+    algorithm: Option<Algorithm>,
+    audience: Option<String>,
+    issuer: Option<String>,
+    push: Vec<String>,
+    subscribe: Vec<String>,
+    groups: Vec<String>,
+    limit: Option<toml::Value>,
+    pub(super) retained_max: Option<toml::Value>,
+}
+
+#[derive(Deserialize)]
+#[serde(untagged, expecting = "expected a path, or a list of paths")]
+enum Paths {
+    One(PathBuf),
+    Several(Vec<PathBuf>),
+}
+
+/// The keys of one table, and the permissions of their tokens.
+#[derive(Debug)]
+pub(super) struct Signer {
+    table: String,
+    /// Each key with the fingerprint of its [`Grant`]s.
+    keys: Vec<(Key, [u8; 32])>,
+    audience: Option<String>,
+    issuer: Option<String>,
+    templates: Templates,
+    meters: Option<Arc<Meters>>,
+    complaints: Arc<LogLimit>,
+}
+
+/// Whether a token has the three parts of a JWT.
+pub(super) fn is_signed(token: &[u8]) -> bool {
+    token.split(|byte| *byte == b'.').count() == 3
+}
+
+/// The user of a token, by the first table whose key, audience and issuer fit. This can take milliseconds.
+pub(super) fn verify<'a>(signers: impl Iterator<Item = &'a Signer>, token: &[u8]) -> Result<User, String> {
+    if token.len() > TOKEN_BYTES_MAX {
+        return Err(format!("the token has more than {TOKEN_BYTES_MAX} bytes"));
+    }
+    let header = jsonwebtoken::decode_header(token).map_err(|_| "the token is unsigned, or its header is invalid")?;
+    let mut unverified = "no trusted key has the token's algorithm and key id";
+    let mut mismatch = None;
+    for (signer, (key, fingerprint)) in signers.flat_map(|signer| signer.keys.iter().map(move |key| (signer, key))) {
+        if key.algorithm != header.alg || key.id.as_ref().zip(header.kid.as_ref()).is_some_and(|(id, kid)| id != kid) {
+            continue;
+        }
+        match jsonwebtoken::decode(token, &key.key, &signer.validation(key)).map_err(|error| error.into_kind()) {
+            Ok(verified) => return signer.user(&verified.claims, *fingerprint),
+            Err(ErrorKind::InvalidSignature) => unverified = "no trusted key has made the token's signature",
+            Err(error) => mismatch = mismatch.or_else(|| Some(describe(&error))),
+        }
+    }
+    Err(mismatch.unwrap_or_else(|| unverified.to_owned()))
+}
+
+impl Signer {
+    /// `earlier` is the same table before this reload. With an unchanged limit, its subjects keep their meters.
+    pub(super) fn new(name: &str, table: &Table, earlier: Option<&Self>, files: &mut Files) -> Result<Self, String> {
+        crypto::install();
+        let Table { audience, issuer, push, subscribe, groups, .. } = table;
+        let limit = table.limit.as_ref().map(Limit::parse).transpose()?;
+        let known = earlier.and_then(|it| it.meters.clone()).filter(|meters| Some(meters.limit) == limit);
+        let with_fingerprint = |key: Key| {
+            let settings = format!("{:?}", (name, key.algorithm, audience, issuer, push, subscribe, groups, limit));
+            let fingerprint = sha256(&[settings.as_bytes(), material(&key.key)].concat());
+            (key, fingerprint)
+        };
+        Ok(Self {
+            table: format!("signed.{name}"),
+            keys: table.keys(files)?.into_iter().map(with_fingerprint).collect(),
+            audience: audience.clone(),
+            issuer: issuer.clone(),
+            templates: Templates::parse([push, subscribe, groups])?,
+            meters: known.or_else(|| limit.map(|limit| Arc::new(Meters::new(limit)))),
+            complaints: Arc::default(),
+        })
+    }
+
+    /// Whether this table still has the key and the settings with which a token was verified.
+    pub(super) fn upholds(&self, grant: &Grant) -> bool {
+        self.keys.iter().any(|(_, fingerprint)| *fingerprint == grant.fingerprint)
+    }
+
+    /// All subjects as one user, for the limit of retained values.
+    pub(super) fn all_subjects(&self) -> User {
+        User { id: id_of(&self.table), push: self.templates.widest_push(), ..User::default() }
+    }
+
+    /// Signs a token with the table's first secret.
+    pub(super) fn mint(&self, stated: &[(String, String)], lifetime: Duration) -> Result<String, String> {
+        let secret = self.keys.iter().map(|(key, _)| key).find(|key| key.key.family() == AlgorithmFamily::Hmac);
+        let secret =
+            secret.ok_or_else(|| format!("{} has no secret_file, and a public key cannot sign", self.table))?;
+        let mut claims = Claims::from_iter([("exp".to_owned(), unix_time().saturating_add(lifetime).as_secs().into())]);
+        for (name, value) in [("aud", &self.audience), ("iss", &self.issuer)] {
+            claims.extend(value.clone().map(|value| (name.to_owned(), value.into())));
+        }
+        claims.extend(stated.iter().cloned().map(|(name, value)| (name, value.into())));
+        let key = EncodingKey::from_secret(material(&secret.key));
+        let token = key.and_then(|key| jsonwebtoken::encode(&Header::new(secret.algorithm), &claims, &key));
+        let token = token.map_err(|error| error.to_string())?;
+        verify([self].into_iter(), token.as_bytes()).map(|_| token)
+    }
+
+    fn validation(&self, key: &Key) -> Validation {
+        let required = [self.audience.as_ref().map(|_| "aud"), self.issuer.as_ref().map(|_| "iss")];
+        Validation {
+            required_spec_claims: required.into_iter().flatten().map(str::to_owned).collect(),
+            aud: self.audience.clone().map(|it| [it].into()),
+            iss: self.issuer.clone().map(|it| [it].into()),
+            // `Signer::user` checks it, so that new calls fail from the moment at which open calls end.
+            validate_exp: false,
+            validate_nbf: true,
+            // The library subtracts it from the time, which can be 0 on a machine without a clock.
+            leeway: BEFORE_START_SECONDS.min(unix_time().as_secs()),
+            ..Validation::new(key.algorithm)
+        }
+    }
+
+    fn user(&self, claims: &Claims, fingerprint: [u8; 32]) -> Result<User, String> {
+        let end = claims.get("exp").and_then(|it| it.as_f64()).ok_or("the token lacks the claim exp, as a number")?;
+        let seconds_left = end + AFTER_EXPIRY_SECONDS - unix_time().as_secs_f64();
+        if seconds_left > LIFETIME_MAX.as_secs_f64() {
+            return Err("the token's claim exp is more than 100 years away: give it in seconds".to_owned());
+        }
+        let left = Duration::try_from_secs_f64(seconds_left).map_err(|_| TOKEN_EXPIRED_REASON)?;
+        let subject = claim(claims, "sub")?;
+        let [push, subscribe, groups] = self.templates.fill(claims)?;
+        Ok(User {
+            name: format!("a user of {}", self.table),
+            id: id_of(&self.table),
+            push,
+            subscribe,
+            groups,
+            is_admin: false,
+            meter: self.meters.as_ref().map(|meters| meters.of(&subject)),
+            complaints: self.complaints.clone(),
+            grant: Some(Grant { expires: Instant::now() + left, fingerprint }),
+        })
+    }
+}
+
+impl Table {
+    fn keys(&self, files: &mut Files) -> Result<Vec<Key>, String> {
+        let fields: [(_, _, Format); 3] = [
+            ("secret_file", &self.secret_file, keys::secret),
+            ("public_key_file", &self.public_key_file, keys::public),
+            ("jwks_file", &self.jwks_file, keys::jwks),
+        ];
+        let mut keys = Vec::new();
+        for (field, paths, format) in fields {
+            let paths = match paths {
+                Some(Paths::One(path)) => std::slice::from_ref(path),
+                Some(Paths::Several(paths)) => paths,
+                None => &[],
+            };
+            for (path, number) in paths.iter().zip(1..) {
+                // A path that does not exist may be the secret itself.
+                let text = files.read(path).map_err(|error| format!("file {number} of {field}: {error}"))?;
+                keys.extend(
+                    format(&text, self.algorithm).map_err(|error| format!("{field} {}: {error}", path.display()))?,
+                );
+            }
+        }
+        if keys.is_empty() { Err("give secret_file, public_key_file or jwks_file".to_owned()) } else { Ok(keys) }
+    }
+}
+
+fn describe(error: &ErrorKind) -> String {
+    match error {
+        ErrorKind::ImmatureSignature => "the token is not valid yet: compare the clocks".to_owned(),
+        ErrorKind::InvalidAudience => "the token is for another audience".to_owned(),
+        ErrorKind::InvalidIssuer => "the token is from another issuer".to_owned(),
+        ErrorKind::MissingRequiredClaim(name) => format!("the token lacks the claim {name}"),
+        ErrorKind::InvalidClaimFormat(name) => format!("the token's claim {name} has a wrong type"),
+        _ => "the token is no valid JWT, or needs an unknown extension".to_owned(),
+    }
+}
+
+fn unix_time() -> Duration {
+    UNIX_EPOCH.elapsed().unwrap_or_default()
+}

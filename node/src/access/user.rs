@@ -1,0 +1,119 @@
+//! A user and its permissions.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use broky_net::log_limit::LogLimit;
+use broky_net::tls::sha256;
+use broky_proto::id::UserId;
+use broky_proto::v1::{ErrorCode, Rights};
+use broky_proto::wire::{Push, Rejected};
+
+use super::limit::{Limit, Meter};
+use super::permission::Permission;
+
+/// A user and its permissions.
+#[derive(Debug, Default)]
+pub struct User {
+    /// The name for logs and errors.
+    pub name: String,
+    /// Identifies the user to the leaders that apply its limit for retained values. Zero without an access file.
+    pub id: UserId,
+    pub(super) push: Permission,
+    pub(super) subscribe: Permission,
+    pub(super) groups: Permission,
+    /// Whether the user may use all pages of the admin port.
+    pub is_admin: bool,
+    /// Counts the user's connections and pushed bytes. `None` when the user has no limit.
+    pub meter: Option<Arc<Meter>>,
+    /// Allows one log line per minute about this user's forbidden requests or excess connections.
+    pub(crate) complaints: Arc<LogLimit>,
+    /// `None` unless the user has shown a signed token.
+    pub(crate) grant: Option<Grant>,
+}
+
+/// How long a signed token is valid.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Grant {
+    pub(crate) expires: Instant,
+    /// The hash of the key and of its table's settings. The token is valid while the rules have this hash.
+    pub(super) fingerprint: [u8; 32],
+}
+
+impl PartialEq for User {
+    fn eq(&self, other: &Self) -> bool {
+        let permissions = |user: &Self| (user.push.clone(), user.subscribe.clone(), user.groups.clone(), user.is_admin);
+        self.name == other.name && permissions(self) == permissions(other) && self.limit() == other.limit()
+    }
+}
+
+impl User {
+    /// Whether the user has a signed token that has expired.
+    pub(crate) fn has_expired(&self) -> bool {
+        self.grant.is_some_and(|grant| grant.expires <= Instant::now())
+    }
+
+    pub(super) fn all_powerful(name: &str) -> Self {
+        let [push, subscribe, groups] = [(); 3].map(|()| Permission::all());
+        Self { name: name.to_owned(), push, subscribe, groups, is_admin: true, ..Self::default() }
+    }
+
+    fn limit(&self) -> Option<Limit> {
+        self.meter.as_ref().map(|meter| meter.limit)
+    }
+
+    /// Rejects those messages in `push` that have a key forbidden to this user. Returns how many messages this call
+    /// rejected.
+    #[inline]
+    pub fn reject_forbidden(&self, request: &[u8], push: &mut Push) -> usize {
+        if self.push.is_all() {
+            return 0;
+        }
+        let before = push.rejected.len();
+        // Cache the result for the previous key, because consecutive messages often have the same key.
+        let mut last: Option<(&[u8], bool)> = None;
+        push.entries.retain(|entry| {
+            let key = entry.key.of(entry.message.of(request));
+            let is_allowed = match last {
+                Some((known, is_allowed)) if known == key => is_allowed,
+                _ => self.push.allows_push(key),
+            };
+            last = Some((key, is_allowed));
+            if !is_allowed {
+                let reason = format!("{} may not push to {:?}", self.name, key.escape_ascii().to_string());
+                push.rejected.push(Rejected { index: entry.index, code: ErrorCode::Denied, reason });
+            }
+            is_allowed
+        });
+        let rejected = push.rejected.len() - before;
+        if rejected > 0 {
+            push.rejected.sort_unstable_by_key(|rejected| rejected.index);
+        }
+        rejected
+    }
+
+    /// The first of these patterns that the user may not subscribe to.
+    pub fn forbidden_pattern<'a, T: AsRef<[u8]>>(&self, patterns: &'a [T]) -> Option<&'a T> {
+        patterns.iter().find(|pattern| !self.subscribe.allows_pattern(pattern.as_ref()))
+    }
+
+    /// Whether the user may push messages with this key.
+    pub fn may_push(&self, key: &[u8]) -> bool {
+        self.push.allows_push(key)
+    }
+
+    /// The user's permissions for keys, for the coordinator of a group ([`super::check_rights`]).
+    pub fn rights(&self) -> Rights {
+        Rights { subscribe: self.subscribe.to_texts(), push: self.push.to_texts() }
+    }
+
+    /// Whether the user may join the consumer group with this name.
+    pub fn may_join(&self, group: &str) -> bool {
+        self.groups.allows(group.as_bytes())
+    }
+}
+
+/// The id of the users of a table in the access file, such as `users.alice`.
+pub(super) fn id_of(table: &str) -> UserId {
+    UserId(sha256(table.as_bytes()).first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes)))
+}

@@ -1,0 +1,103 @@
+//! Bounds the memory of client connections and their calls, which lies outside `--memory`.
+//!
+//! Each connection and call is *charged* with its measured size. New connections may fill only a part of the limit, so
+//! the clients that are connected can still make calls.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+
+use broky_net::log_limit::LogLimit;
+use broky_proto::error::Refusal;
+use broky_proto::v1::ErrorCode;
+
+/// The purpose of a charge. It decides how far the charge may fill the limit.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Purpose {
+    /// A new connection.
+    Connection,
+    /// A subscription, a member of a group, or the unsent data of a slow reader.
+    Reader,
+    /// Any call.
+    Call,
+}
+
+/// The charges of all workers of a node.
+#[derive(Debug, Default)]
+pub(crate) struct ClientMemory {
+    pub(crate) bytes_max: usize,
+    used_bytes: AtomicUsize,
+    refused: AtomicU64,
+    complaints: LogLimit,
+}
+
+/// Bytes that count towards the limit until this value is dropped.
+#[derive(Debug)]
+pub(crate) struct Charge {
+    memory: Arc<ClientMemory>,
+    bytes: usize,
+}
+
+impl ClientMemory {
+    pub(crate) fn new(bytes_max: usize) -> Arc<Self> {
+        Arc::new(Self { bytes_max, ..Self::default() })
+    }
+
+    pub(crate) fn charge(self: &Arc<Self>, purpose: Purpose, bytes: usize) -> Result<Charge, Refusal> {
+        let eighths = match purpose {
+            Purpose::Connection => 6,
+            Purpose::Reader => 7,
+            Purpose::Call => 8,
+        };
+        let add = |used: usize| Some(used + bytes).filter(|used| *used <= self.bytes_max / 8 * eighths);
+        if self.used_bytes.fetch_update(Relaxed, Relaxed, add).is_ok() {
+            return Ok(Charge { memory: self.clone(), bytes });
+        }
+        self.refused.fetch_add(1, Relaxed);
+        if self.complaints.is_due() {
+            tracing::warn!(bytes_max = self.bytes_max, "clients are refused: --connection-memory is full");
+        }
+        Err(Refusal::new(
+            ErrorCode::Overloaded,
+            "the clients of this node fill its --connection-memory: use another node",
+        ))
+    }
+
+    pub(crate) fn used_bytes(&self) -> usize {
+        self.used_bytes.load(Relaxed)
+    }
+
+    /// The number of charges that did not fit.
+    pub(crate) fn refused(&self) -> u64 {
+        self.refused.load(Relaxed)
+    }
+}
+
+impl Charge {
+    /// Returns a part of the charge early.
+    pub(crate) fn release(&mut self, bytes: usize) {
+        self.bytes -= bytes;
+        self.memory.used_bytes.fetch_sub(bytes, Relaxed);
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.release(self.bytes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connections_leave_room_for_readers_and_readers_for_calls() {
+        let memory = ClientMemory::new(800);
+        let fill = |purpose| std::iter::from_fn(|| memory.charge(purpose, 10).ok()).collect::<Vec<_>>();
+        let charges = [Purpose::Connection, Purpose::Reader, Purpose::Call].map(fill);
+        assert_eq!(charges.each_ref().map(Vec::len), [60, 10, 10]);
+        drop(charges);
+        assert_eq!((memory.used_bytes(), memory.refused()), (0, 3));
+    }
+}

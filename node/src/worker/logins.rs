@@ -1,0 +1,59 @@
+//! The users of one connection. A proxy can send the calls of many users on it.
+//!
+//! The list has every user with an open call, so that the node can close the connection when an operator removes one.
+//! Users of the access file stay in the list. The subjects of signed tokens are countless, so they leave it, and count
+//! towards their limit of connections only during a call.
+
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+
+use broky_proto::error::Refusal;
+use broky_proto::v1::ErrorCode;
+
+use crate::access::{Access, CountedConnection, Credential, User};
+
+/// How many different users may make calls on one connection.
+const USERS_MAX: usize = 4_096;
+
+#[derive(Default)]
+pub(super) struct Logins {
+    users: Vec<(Credential, Arc<User>)>,
+    /// One guard for each user with a limit. It counts this connection towards that limit.
+    counted: Vec<Weak<CountedConnection>>,
+    /// The guards that last as long as the connection.
+    lasting: Vec<Rc<CountedConnection>>,
+}
+
+impl Logins {
+    pub(super) fn find(&self, credential: &Credential) -> Option<Arc<User>> {
+        self.users.iter().find(|(known, user)| known == credential && !user.has_expired()).map(|(_, user)| user.clone())
+    }
+
+    pub(super) fn add(&mut self, credential: Credential, user: Arc<User>) -> Result<(), Refusal> {
+        self.users.retain(|(_, user)| user.grant.is_none() || Arc::strong_count(user) > 1);
+        if self.users.len() >= USERS_MAX {
+            let reason = format!("this connection has served {USERS_MAX} users: open another one");
+            return Err(Refusal::new(ErrorCode::LimitExceeded, reason));
+        }
+        self.users.push((credential, user));
+        Ok(())
+    }
+
+    /// Counts the connection towards the limit of a user, at least until the result is dropped.
+    pub(super) fn count(&mut self, access: &Access, user: &User) -> Result<Option<Rc<CountedConnection>>, Refusal> {
+        let Some(meter) = &user.meter else { return Ok(None) };
+        if let Some(known) = self.counted.iter().filter_map(Weak::upgrade).find(|counted| counted.is_of(meter)) {
+            return Ok(Some(known));
+        }
+        let counted = Rc::new(access.count_connection(user, meter)?);
+        self.counted.retain(|counted| counted.strong_count() > 0);
+        self.counted.push(Rc::downgrade(&counted));
+        self.lasting.extend(user.grant.is_none().then(|| counted.clone()));
+        Ok(Some(counted))
+    }
+
+    /// Whether a user was removed, or has other permissions now.
+    pub(super) fn has_changed(&self, access: &Access) -> bool {
+        !self.users.iter().all(|(credential, user)| access.is_unchanged(credential, user))
+    }
+}

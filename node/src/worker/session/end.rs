@@ -1,0 +1,55 @@
+//! Ends an open call when its signed token expires, or when the node stops.
+
+use std::pin::Pin;
+use std::task::Context;
+
+use broky_proto::error::{Refusal, TOKEN_EXPIRED_REASON};
+use broky_proto::v1::ErrorCode;
+use tokio::time::{Sleep, sleep_until};
+
+use super::Session;
+use crate::worker::StopWatch;
+
+/// Lets one task notice that the token of its call has expired.
+pub(super) struct Expiry(Option<Pin<Box<Sleep>>>);
+
+/// Lets one task notice that its call must end.
+pub(crate) struct CallEnd {
+    stop: StopWatch,
+    expiry: Expiry,
+}
+
+impl Session {
+    pub(crate) fn call_end(&self) -> CallEnd {
+        CallEnd { stop: StopWatch::new(self.worker.clients.stop.clone()), expiry: self.expiry() }
+    }
+
+    pub(super) fn expiry(&self) -> Expiry {
+        Expiry(self.user.grant.map(|grant| Box::pin(sleep_until(grant.expires.into()))))
+    }
+
+    /// Call this after a wait for the client, which may have outlasted the token.
+    pub(super) fn check_token(&self) -> Result<(), Refusal> {
+        if self.user.has_expired() { Err(expired()) } else { Ok(()) }
+    }
+}
+
+impl Expiry {
+    /// Fails after the expiry. Before it, the expiry wakes the task.
+    pub(super) fn check(&mut self, cx: &mut Context<'_>) -> Result<(), Refusal> {
+        let is_over = self.0.as_mut().is_some_and(|timer| timer.is_elapsed() || timer.as_mut().poll(cx).is_ready());
+        if is_over { Err(expired()) } else { Ok(()) }
+    }
+}
+
+impl CallEnd {
+    /// Fails when the call must end. Otherwise a later end wakes the task.
+    pub(crate) fn check(&mut self, cx: &mut Context<'_>) -> Result<(), Refusal> {
+        self.stop.check(cx)?;
+        self.expiry.check(cx)
+    }
+}
+
+fn expired() -> Refusal {
+    Refusal::new(ErrorCode::Unauthenticated, TOKEN_EXPIRED_REASON)
+}
