@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 
-/// Measure a broker: throughput, or latency with one message in flight, or latency at a fixed rate.
+/// Measure a broker: throughput, or the latency of single messages and of requests.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct BenchArgs {
     /// The kind of measurement.
@@ -23,6 +23,23 @@ pub(crate) struct BenchArgs {
     /// server.
     #[arg(long, value_name = "ADDR,..", conflicts_with_all = ["server", "nats"], value_delimiter = ',')]
     pub jetstream: Option<Vec<String>>,
+
+    /// Measure pub/sub on this Valkey server instead.
+    #[arg(long, value_name = "ADDR", conflicts_with_all = ["server", "nats", "jetstream", "read_from"])]
+    pub valkey: Option<String>,
+
+    /// With --valkey: measure a stream instead of pub/sub.
+    #[arg(long, requires = "valkey")]
+    pub stream: bool,
+
+    /// Measure the copier at this address instead: see --serve-copier.
+    #[arg(long, value_name = "ADDR", conflicts_with_all = ["server", "nats", "jetstream", "valkey", "read_from"])]
+    pub copier: Option<String>,
+
+    /// Do not measure, but run a copier at this address. It only copies bytes between connections, which is the least
+    /// work that a broker can do.
+    #[arg(long, value_name = "ADDR", conflicts_with_all = ["server", "nats", "jetstream", "valkey", "copier"])]
+    pub serve_copier: Option<String>,
 
     /// Which node of a cluster subscribers read from: any, or the leader or a follower of their key.
     #[arg(long, value_enum, default_value_t = ReadFrom::Any, conflicts_with = "nats")]
@@ -61,6 +78,10 @@ pub(crate) struct BenchArgs {
     /// Number of key_partitions (for NATS: subjects), used in turn.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=10_000))]
     pub keys: u16,
+
+    /// Let each publisher use only one of the keys. With as many keys as publishers, each has its own.
+    #[arg(long)]
+    pub key_per_publisher: bool,
 
     /// Measure for this long.
     #[arg(long, value_name = "S", default_value = "5", value_parser = parse_seconds)]
@@ -104,6 +125,10 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_name = "S", default_value = "10", value_parser = parse_seconds)]
     pub stall: Duration,
 
+    /// Print the lines `measuring` and `measured` around the measured time, for a script that observes the broker.
+    #[arg(long)]
+    pub marks: bool,
+
     /// Print one JSON object.
     #[arg(long)]
     pub json: bool,
@@ -114,10 +139,12 @@ pub(crate) struct BenchArgs {
 pub(crate) enum Mode {
     /// Delivered messages per second, when publishers send as fast as the slowest subscriber reads.
     Throughput,
-    /// Latency with one message in flight per publisher.
+    /// Latency with one message in flight per publisher: each sends again when all subscribers have its last message.
     OneInFlight,
     /// Latency at a fixed rate, measured from the time at which each message was due to be sent.
     OpenLoop,
+    /// Round trips of requests, with one in flight per publisher. One responder sends each payload back.
+    Request,
 }
 
 /// How the members of a JetStream consumer get messages.
@@ -134,7 +161,8 @@ pub(crate) enum Consumer {
 pub(crate) enum Pacing {
     /// Check the clock all the time: exact, and uses a whole core.
     Spin,
-    /// Sleep for a millisecond at a time: leaves the core free, but sends messages in bursts.
+    /// Sleep: leaves the core free, but sends messages in bursts, about one each millisecond. Up to 2 ms of the timer's
+    /// delay do not count as latency.
     Sleep,
 }
 

@@ -4,6 +4,7 @@
 //! keys and the pattern are the same as in the NATS benchmark. With several keys, the pattern has a wildcard.
 
 mod members;
+mod request;
 
 use std::cell::OnceCell;
 use std::sync::{Arc, Weak};
@@ -15,10 +16,10 @@ use broky_client::{
 };
 
 use self::members::Members;
+use self::request::{Requester, Responder};
 use super::args::{ReadFrom, name_of};
-use super::check::STAMP_BYTES;
 use super::plan::{Group, Plan};
-use super::run::{Outgoing, Sink};
+use super::run::{Outgoing, Replies, Sink};
 use super::subject::Subject;
 use super::target::{Publish, Receive, Target};
 use crate::shell::back_pressure::BackPressure;
@@ -27,6 +28,8 @@ use crate::shell::exit::{OrExit as _, UNAVAILABLE};
 
 /// Maximum number of group names that `group_name` tries, to get a coordinator on a node that `--read-from` allows.
 const NAMES_MAX: u32 = 1_000;
+/// Streams per connection of a requester or responder: the client's default.
+const REQUEST_STREAMS: usize = 8;
 const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Opens broky publishers and subscribers for one worker thread of the benchmark.
@@ -39,7 +42,8 @@ pub(crate) struct Broky {
 impl Broky {
     async fn connect(&self, addresses: &[String], streams: usize) -> Result<Client> {
         let builder = builder(addresses).streams_per_connection(streams);
-        let client = builder.connect().await.with_context(|| format!("connecting to {}", addresses.join(",")));
+        let client = builder.connect().await.map_err(|error| name_protocol(error.into()));
+        let client = client.with_context(|| format!("connecting to {}", addresses.join(",")));
         client.or_exit(UNAVAILABLE)
     }
 
@@ -80,6 +84,8 @@ impl Target for Broky {
     type Publisher = Publisher;
     type Subscriber = Subscriber;
     type Members = Members;
+    type Requester = Requester;
+    type Responder = Responder;
 
     fn new(plan: Plan) -> Self {
         Self { plan, group: OnceCell::new() }
@@ -118,6 +124,14 @@ impl Target for Broky {
         Members::join(clients, &name, &Subject::pattern(self.plan.keys), group.credit).await
     }
 
+    async fn requester(&self, replies: Replies) -> Result<Requester> {
+        Ok(Requester::new(self.connect(&self.plan.addresses, REQUEST_STREAMS).await?, &self.plan, replies))
+    }
+
+    async fn responder(&self) -> Result<Responder> {
+        Responder::subscribe(self.connect(&self.sources().await?, REQUEST_STREAMS).await?, &self.plan).await
+    }
+
     async fn describe(&self) -> Result<String> {
         let topology = self.topology().await?;
         Ok(format!("broky {}, {} node(s)", env!("CARGO_PKG_VERSION"), topology.nodes.len()))
@@ -133,6 +147,12 @@ impl Target for Broky {
         // A failure does not change the result. Nodes of version 0.2.0 know no updates, and keep no backlogs.
         let _ = tokio::time::timeout(CLEAN_UP_TIMEOUT, updating).await;
     }
+}
+
+/// Explains the error that HTTP/2 reports when it reads the text of another protocol as the header of a frame.
+fn name_protocol(error: anyhow::Error) -> anyhow::Error {
+    let is_foreign = format!("{error:#}").contains("frame with invalid size");
+    if is_foreign { error.context("the peer speaks another protocol") } else { error }
 }
 
 /// Reports when a group with a full backlog slows the producer, because the benchmark then measures that group.
@@ -154,12 +174,8 @@ pub(crate) struct Publisher {
 
 impl Publish for Publisher {
     async fn publish(&mut self, outgoing: &mut Outgoing<'_>) -> Result<()> {
-        let stamp_len = self.payload.len().min(STAMP_BYTES);
         while let Some(stamp) = outgoing.take() {
-            let encoded = stamp.encode();
-            if let (Some(place), Some(encoded)) = (self.payload.get_mut(..stamp_len), encoded.get(..stamp_len)) {
-                place.copy_from_slice(encoded);
-            }
+            stamp.write_to(&mut self.payload);
             let message = MessageRef::new(self.subject.of(stamp.key), &self.payload);
             // Do not await each message's outcome. `finish` returns an error if any push has failed.
             self.producer.push_detached(message).await?;

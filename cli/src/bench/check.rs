@@ -34,6 +34,15 @@ impl Stamp {
         (head | u128::from(self.intended_ns) << 64).to_le_bytes()
     }
 
+    /// Writes the stamp to the start of a payload, as far as it fits.
+    #[inline]
+    pub(crate) fn write_to(self, payload: &mut [u8]) {
+        match payload.first_chunk_mut() {
+            Some(head) => *head = self.encode(),
+            None => payload.iter_mut().zip(self.encode()).for_each(|(place, byte)| *place = byte),
+        }
+    }
+
     /// Reads the stamp from the start of a payload. `None` when the payload is too short.
     #[inline]
     pub(crate) fn decode(payload: &[u8]) -> Option<Self> {
@@ -214,17 +223,20 @@ impl Checker {
     }
 }
 
-/// Assigns keys and sequence numbers to the messages of one publisher. Uses the keys round-robin.
+/// Assigns keys and sequence numbers to the messages of one publisher. Uses the keys round-robin, or only one.
 pub(crate) struct Numbering {
     publisher: u16,
     key: u16,
+    keeps_key: bool,
     next: Box<[u32]>,
 }
 
 impl Numbering {
     /// `keys` is the number of keys. It must fit in 16 bits, and the range of `--keys` ensures that.
-    pub(crate) fn new(publisher: u16, keys: usize) -> Self {
-        Self { publisher, key: 0, next: vec![0; keys].into() }
+    pub(crate) fn new(publisher: u16, keys: usize, keeps_key: bool) -> Self {
+        // With the same first key, all publishers would write to the same shard at the same time.
+        let key = u16::try_from(keys).map_or(publisher, |keys| publisher % keys);
+        Self { publisher, key, keeps_key, next: vec![0; keys].into() }
     }
 
     #[inline]
@@ -232,7 +244,9 @@ impl Numbering {
         let key = self.key;
         let next = self.next.get_mut(usize::from(key));
         let sequence = next.map_or(0, |next| std::mem::replace(next, next.wrapping_add(1)));
-        self.key = if usize::from(key) + 1 < self.next.len() { key + 1 } else { 0 };
+        if !self.keeps_key {
+            self.key = if usize::from(key) + 1 < self.next.len() { key + 1 } else { 0 };
+        }
         Stamp { publisher: self.publisher, key, sequence, intended_ns }
     }
 }
@@ -331,8 +345,8 @@ mod tests {
 
     #[test]
     fn keys_rotate_and_each_has_its_own_sequence() {
-        let mut numbering = Numbering::new(3, 2);
+        let mut numbering = Numbering::new(3, 2, false);
         let seen: Vec<_> = (0..5).map(|_| numbering.stamp(0)).map(|stamp| (stamp.key, stamp.sequence)).collect();
-        assert_eq!(seen, [(0, 0), (1, 0), (0, 1), (1, 1), (0, 2)]);
+        assert_eq!(seen, [(1, 0), (0, 0), (1, 1), (0, 1), (1, 2)]);
     }
 }

@@ -9,19 +9,25 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use hdrhistogram::Histogram;
 
+use super::args::Mode;
 use super::check::Losses;
 use super::plan::{Length, Plan};
 use super::run::{Phase, Sample, Shared, new_latencies};
 use super::units::{narrow, wide};
+use super::window::Window;
 use super::worker::Report;
+use crate::shell::stdio::print;
 
 /// How often the main thread checks the counters of the worker threads.
 const LOOK: Duration = Duration::from_millis(5);
 /// Time limit for opening all connections. 10,000 connections take many seconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(180);
+/// With `--marks`, the load continues this long after the measured time. So an observer does not count the closing of
+/// connections.
+const OBSERVER_DELAY: Duration = Duration::from_millis(50);
 
 /// The main function of a worker thread: [`work`](super::worker::work) for one kind of broker.
 type Work = fn(usize, Arc<Shared>, Sender<Report>) -> Result<Histogram<u64>>;
@@ -41,6 +47,8 @@ pub(crate) struct Outcome {
     pub(crate) losses: Losses,
     /// Latencies in nanoseconds, of the messages that were scheduled to be sent in the measured time.
     pub(crate) latencies: Histogram<u64>,
+    /// The CPU time of the busiest worker thread in the measured time.
+    pub(crate) busiest: Duration,
     /// Why the run ended early. `None` when the run reached its planned end.
     pub(crate) failure: Option<String>,
 }
@@ -60,15 +68,20 @@ pub(crate) fn drive(plan: &Plan, work: Work) -> Result<Outcome> {
     }
     let coordinator = Coordinator { shared: &shared, reports: &reports };
     let measured = coordinator.conduct();
-    shared.window.close();
+    shared.close();
     shared.phase.send_replace(Phase::Finished);
     let mut latencies = new_latencies()?;
     for thread in threads {
         let seen = thread.join().map_err(|_| anyhow!("a worker thread panicked"))??;
         latencies.add(&seen)?;
     }
-    Ok(Outcome { latencies, ..measured? })
+    let busiest = Duration::from_nanos(shared.busiest_ns.load(Ordering::Relaxed));
+    Ok(Outcome { latencies, busiest, ..measured? })
 }
+
+#[derive(Debug, thiserror::Error)]
+#[error("nothing was delivered for {0} s")]
+struct Stalled(f64);
 
 struct Coordinator<'a> {
     shared: &'a Shared,
@@ -80,15 +93,22 @@ impl Coordinator<'_> {
         let begun = Instant::now();
         let description = self.connect()?;
         let connecting = begun.elapsed();
-        self.shared.phase.send_replace(Phase::Running);
+        self.shared.phase.send_replace(Phase::WarmingUp);
 
         let result = self.warm_up();
+        if self.shared.plan.prints_marks {
+            print("measuring\n")?;
+        }
         let first = self.shared.sample();
         self.shared.begin_recording();
         let result = result.and_then(|()| self.measure(first));
         let last = self.shared.sample();
         self.shared.end_recording();
-        self.shared.window.close();
+        if self.shared.plan.prints_marks {
+            print("measured\n")?;
+            std::thread::sleep(OBSERVER_DELAY);
+        }
+        self.shared.close();
         let result = result.and_then(|()| self.drain());
         let end = self.shared.sample();
         Ok(Outcome {
@@ -100,6 +120,7 @@ impl Coordinator<'_> {
             sent_total: end.published,
             losses: Losses::judge(end.published, self.shared.plan.subscribers, end.found),
             latencies: new_latencies()?,
+            busiest: Duration::ZERO,
             failure: result.err().map(|error| format!("{error:#}")),
         })
     }
@@ -119,10 +140,22 @@ impl Coordinator<'_> {
         Ok(described)
     }
 
-    /// Waits for the warm-up time, and until every subscriber has received messages.
+    /// Waits for the warm-up time, and until messages have passed through every window.
     fn warm_up(&self) -> Result<()> {
         let end = Instant::now() + self.shared.plan.warmup;
-        self.watch(|_| Instant::now() >= end && self.shared.window.settled() > 0)
+        let has_begun = |now: Sample| match self.shared.plan.mode {
+            // At a low rate, the first segment of the window would take minutes.
+            Mode::OpenLoop => now.found.delivered >= wide(self.shared.plan.subscribers),
+            Mode::Throughput | Mode::OneInFlight | Mode::Request => {
+                self.shared.windows().iter().all(|window| window.settled() > 0)
+            }
+        };
+        let stall = self.shared.plan.stall;
+        // One publisher can starve while the messages of the others arrive.
+        let is_starved = |now: Sample| self.shared.plan.has_one_in_flight() && now.at > end + 2 * stall;
+        self.watch(|now| now.at >= end && has_begun(now) || is_starved(now))?;
+        ensure!(has_begun(self.shared.sample()), "the first message of a publisher was not delivered");
+        Ok(())
     }
 
     fn measure(&self, first: Sample) -> Result<()> {
@@ -142,8 +175,13 @@ impl Coordinator<'_> {
         let drained = |now: Sample| {
             self.shared.publishing.load(Ordering::Acquire) == 0 && now.found.delivered >= now.published * subscribers
         };
-        let result = self.watch(drained);
-        if self.shared.publishing.load(Ordering::Acquire) == 0 { self.pending_failure() } else { result }
+        match self.watch(drained) {
+            Err(error) if !error.is::<Stalled>() => Err(error),
+            Err(error) if self.shared.publishing.load(Ordering::Acquire) > 0 => {
+                Err(error.context("a publisher still waits for the broker's answer"))
+            }
+            Ok(()) | Err(_) => self.pending_failure(),
+        }
     }
 
     /// Checks the counters until `done` returns true. Fails when a worker fails, or when no message is delivered for
@@ -156,11 +194,13 @@ impl Coordinator<'_> {
             if done(now) {
                 return Ok(());
             }
-            let idle = now.found.delivered >= self.shared.window.reserved() * subscribers;
+            let reserved: u64 = self.shared.windows().iter().map(Window::reserved).sum();
+            let is_scheduled = self.shared.plan.mode == Mode::OpenLoop && !self.shared.is_closed();
+            let idle = is_scheduled && now.found.delivered >= reserved * subscribers;
             if now.found.delivered > progress.found.delivered || idle {
                 progress = now;
             } else if now.at - progress.at > self.shared.plan.stall {
-                bail!("nothing was delivered for {} s", self.shared.plan.stall.as_secs_f64());
+                bail!(Stalled(self.shared.plan.stall.as_secs_f64()));
             }
             self.pending_failure()?;
             std::thread::sleep(LOOK);

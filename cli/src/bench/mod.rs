@@ -1,13 +1,14 @@
-//! `broky bench`: measures a broker from outside, and nats-server in the same way.
+//! `broky bench`: measures a broker from outside, and nats-server, Valkey and a plain [`copier`] in the same way.
 //!
 //! The work is the same for every broker. Publishers send numbered messages. Every subscriber checks that each message
 //! arrives once, and in order per publisher and key. Only the code that sends and reads a message differs ([`target`]).
-//! There are three modes:
+//! There are four modes:
 //!
 //! - Throughput: publishers send as fast as the slowest subscriber allows.
-//! - One message in flight: the latency of an idle broker.
+//! - One message in flight: each publisher waits for the delivery of its own last message, and for no other publisher.
 //! - Open loop: the latency at a fixed rate, from the *intended* send time. So a stall counts for every message that it
 //!   delays, not only for one.
+//! - Requests: like one message in flight, but a responder sends each message back to its publisher.
 //!
 //! With `--members`, the subscriber is a consumer group: each message reaches one of the members, which acknowledges
 //! it.
@@ -24,7 +25,9 @@
 pub(crate) mod args;
 mod broky;
 mod check;
+mod copier;
 mod drive;
+mod limit;
 mod machine;
 mod nats;
 mod pace;
@@ -34,10 +37,13 @@ mod run;
 mod subject;
 mod target;
 mod units;
+mod valkey;
 mod window;
+mod wire;
 mod worker;
 
 use anyhow::{Result, bail};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use self::args::BenchArgs;
 use self::drive::Outcome;
@@ -51,12 +57,20 @@ use self::plan::{Broker, Plan};
 /// - No message arrives for the `--stall` time.
 /// - Messages are lost, repeated or reordered. This is no error with NATS core, which may drop messages by design.
 pub(crate) fn run(args: &BenchArgs) -> Result<()> {
+    // Each client needs a file, and the usual limit is 1,024. If the limit stays, a failed connection names it.
+    let files = getrlimit(Resource::Nofile);
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files });
+    if let Some(address) = &args.serve_copier {
+        return copier::serve(address);
+    }
     let plan = Plan::new(args)?;
     let machine = machine::Machine::probe();
     let work = match plan.broker {
         Broker::Broky => worker::work::<broky::Broky>,
         Broker::Nats => worker::work::<nats::Nats>,
         Broker::JetStream => worker::work::<nats::jetstream::JetStream>,
+        Broker::Valkey | Broker::ValkeyStream => worker::work::<valkey::Valkey>,
+        Broker::Copier => worker::work::<copier::Copier>,
     };
     let outcome = drive::drive(&plan, work)?;
     report::print(&plan, &machine, &outcome, args.json)?;

@@ -12,7 +12,9 @@ mod frame;
 pub(crate) mod jetstream;
 mod parse;
 mod reader;
+mod request;
 
+use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::Poll;
@@ -25,8 +27,9 @@ use self::connection::{connect, send};
 use self::frame::Frame;
 use self::parse::Parser;
 use self::reader::{Buffer, Reader, Subscriber};
-use super::plan::{Group, Plan};
-use super::run::Outgoing;
+use self::request::{Requester, Responder};
+use super::plan::Plan;
+use super::run::{Outgoing, Replies};
 use super::subject::Subject;
 use super::target::{Publish, Target};
 
@@ -40,10 +43,12 @@ pub(crate) struct Nats {
 impl Target for Nats {
     type Publisher = Publisher;
     type Subscriber = Subscriber;
-    type Members = Subscriber;
+    type Members = Infallible;
+    type Requester = Requester;
+    type Responder = Responder;
 
     fn new(plan: Plan) -> Self {
-        let address = plan.addresses.first().cloned().unwrap_or_default();
+        let address = plan.address().to_owned();
         Self { address, buffer: reader::buffer(plan.size), plan }
     }
 
@@ -61,8 +66,12 @@ impl Target for Nats {
         Ok(vec![Subscriber::new(stream, Reader::new(parser, self.buffer.clone()), count)])
     }
 
-    async fn members(&self, _: Group) -> Result<Self::Members> {
-        bail!("NATS core has no acknowledgements: use --jetstream")
+    async fn requester(&self, replies: Replies) -> Result<Requester> {
+        Requester::open(&self.plan, self.buffer.clone(), replies).await
+    }
+
+    async fn responder(&self) -> Result<Responder> {
+        Responder::open(&self.plan, self.buffer.clone()).await
     }
 
     async fn describe(&self) -> Result<String> {
@@ -115,9 +124,5 @@ impl Publish for Publisher {
         // Send all messages in one write. `Plan::run_messages` limits their number.
         send(&mut self.stream, &self.buffer).await.context("writing")?;
         self.look_for_ping().await
-    }
-
-    async fn finish(&mut self) -> Result<()> {
-        Ok(())
     }
 }

@@ -13,6 +13,10 @@ use super::run::Shared;
 use super::units::wide;
 
 const NANOS_PER_SECOND: u128 = 1_000_000_000;
+/// The runtime's timer rounds both a deadline and its wait up to a millisecond. This delay is not the broker's.
+const TIMER_DELAY_MAX_NS: u64 = 2_000_000;
+/// A sleeping publisher notices the end of the run after at most this time.
+const SLEEP_MAX: Duration = Duration::from_millis(50);
 
 /// Intended send times of one publisher's messages, at equal intervals. The publishers take turns, so that they do not
 /// all send at the same moment.
@@ -46,6 +50,7 @@ pub(crate) enum Times<'a> {
     Schedule {
         schedule: &'a Schedule,
         index: u64,
+        woken_ns: u64,
     },
 }
 
@@ -54,10 +59,10 @@ impl Times<'_> {
     pub(crate) fn next_ns(&mut self) -> u64 {
         match self {
             Self::Now(now_ns) => *now_ns,
-            Self::Schedule { schedule, index } => {
+            Self::Schedule { schedule, index, woken_ns } => {
                 let intended_ns = schedule.intended_ns(*index);
                 *index += 1;
-                intended_ns
+                intended_ns.max(*woken_ns)
             }
         }
     }
@@ -67,6 +72,8 @@ impl Times<'_> {
 pub(crate) struct Pace {
     run_messages: u64,
     sent: u64,
+    /// The end of the last sleep. The latency of a message that became due during the sleep counts from here.
+    woken_ns: u64,
     pacing: Pacing,
     schedule: Option<Schedule>,
 }
@@ -81,14 +88,14 @@ impl Pace {
             publishers: wide(plan.publishers).into(),
             publisher: publisher.into(),
         });
-        Self { run_messages: plan.run_messages, sent: 0, pacing: plan.pacing, schedule }
+        Self { run_messages: plan.run_messages, sent: 0, woken_ns: 0, pacing: plan.pacing, schedule }
     }
 
     /// Waits until at least one message is due, and returns the number of due messages. Returns zero when the run has
     /// ended meanwhile.
-    pub(crate) async fn due(&self, shared: &Shared) -> u64 {
+    pub(crate) async fn due(&mut self, shared: &Shared) -> u64 {
         let Some(schedule) = &self.schedule else { return self.run_messages };
-        while !shared.window.is_closed() {
+        while !shared.is_closed() {
             let due = schedule.due(shared.now_ns()).saturating_sub(self.sent);
             if due > 0 {
                 return due.min(self.run_messages);
@@ -96,7 +103,12 @@ impl Pace {
             match self.pacing {
                 // Let the runtime poll its sockets once. Then check the time again.
                 Pacing::Spin => tokio::task::yield_now().await,
-                Pacing::Sleep => tokio::time::sleep(Duration::from_micros(1)).await,
+                Pacing::Sleep => {
+                    let due_ns = schedule.intended_ns(self.sent);
+                    tokio::time::sleep(Duration::from_nanos(due_ns.saturating_sub(shared.now_ns())).min(SLEEP_MAX))
+                        .await;
+                    self.woken_ns = shared.now_ns().min(due_ns + TIMER_DELAY_MAX_NS);
+                }
             }
         }
         0
@@ -108,7 +120,7 @@ impl Pace {
         self.sent += messages;
         match &self.schedule {
             None => Times::Now(shared.now_ns()),
-            Some(schedule) => Times::Schedule { schedule, index },
+            Some(schedule) => Times::Schedule { schedule, index, woken_ns: self.woken_ns },
         }
     }
 }

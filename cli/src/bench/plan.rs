@@ -36,6 +36,11 @@ pub(crate) enum Broker {
     Nats,
     /// JetStream. Each server has every message in memory.
     JetStream,
+    /// Valkey's pub/sub, which stores no messages.
+    Valkey,
+    #[serde(rename = "valkey-stream")]
+    ValkeyStream,
+    Copier,
 }
 
 /// How long a run measures, after the warm-up.
@@ -72,6 +77,8 @@ pub(crate) struct Plan {
     pub(crate) subscribers_per_connection: usize,
     pub(crate) size: usize,
     pub(crate) keys: usize,
+    pub(crate) has_key_per_publisher: bool,
+    pub(crate) prints_marks: bool,
     pub(crate) length: Length,
     pub(crate) warmup: Duration,
     pub(crate) stall: Duration,
@@ -103,6 +110,12 @@ impl Plan {
         let stamped = args.size >= STAMP_BYTES;
         ensure!(stamped || args.mode == Mode::Throughput, "latency needs --size of at least {STAMP_BYTES} bytes");
         ensure!(args.size <= 64 << 20, "--size is limited to 64 MiB");
+        let has_one_reader = subscribers == 1 && args.members.is_none();
+        ensure!(
+            has_one_reader || args.mode != Mode::Request,
+            "requests have one responder: omit --subscribers and --members"
+        );
+        ensure!(args.size > 0 || args.copier.is_none(), "the copier needs --size of at least 1 byte");
         let sequences = u64::from(args.publishers) * u64::from(args.keys) * u64::from(args.subscribers);
         ensure!(sequences <= SEQUENCES_MAX, "publishers x keys x subscribers is limited to {SEQUENCES_MAX}");
 
@@ -110,16 +123,19 @@ impl Plan {
         let window_bytes =
             args.window.unwrap_or_else(|| (UNDELIVERED_BYTES / subscribers).clamp(WINDOW_BYTES_MIN, WINDOW_BYTES_MAX));
         let (run_messages, window_messages) = match args.mode {
-            Mode::OneInFlight => (1, wide(publishers)),
+            Mode::OneInFlight | Mode::Request => (1, wide(publishers)),
             Mode::Throughput | Mode::OpenLoop => {
                 let window = wide(window_bytes / args.size.max(1)).max(16);
                 (wide(batch_bytes / args.size.max(1)).clamp(1, window / 4), window)
             }
         };
-        let (broker, addresses) = match (&args.nats, &args.jetstream) {
-            (Some(address), _) => (Broker::Nats, vec![address.clone()]),
-            (None, Some(addresses)) => (Broker::JetStream, addresses.clone()),
-            (None, None) => (Broker::Broky, args.server.clone()),
+        let (broker, addresses) = match (&args.nats, &args.jetstream, &args.valkey, &args.copier) {
+            (Some(address), ..) => (Broker::Nats, vec![address.clone()]),
+            (_, Some(addresses), ..) => (Broker::JetStream, addresses.clone()),
+            (.., Some(address), _) if args.stream => (Broker::ValkeyStream, vec![address.clone()]),
+            (.., Some(address), _) => (Broker::Valkey, vec![address.clone()]),
+            (.., Some(address)) => (Broker::Copier, vec![address.clone()]),
+            (None, None, None, None) => (Broker::Broky, args.server.clone()),
         };
         Ok(Self {
             mode: args.mode,
@@ -133,6 +149,8 @@ impl Plan {
             subscribers_per_connection: narrow(args.subscribers_per_connection.into()),
             size: args.size,
             keys: usize::from(args.keys),
+            has_key_per_publisher: args.key_per_publisher,
+            prints_marks: args.marks,
             length: args.messages.map_or(Length::Time(args.seconds), Length::Messages),
             warmup: args.warmup,
             stall: args.stall,
@@ -150,6 +168,16 @@ impl Plan {
     /// intended send time.
     pub(crate) fn is_stamped(&self) -> bool {
         self.size >= STAMP_BYTES
+    }
+
+    /// Whether each publisher has a window of its own, which holds one message.
+    pub(crate) fn has_one_in_flight(&self) -> bool {
+        matches!(self.mode, Mode::OneInFlight | Mode::Request)
+    }
+
+    /// The address of a broker that has only one server.
+    pub(crate) fn address(&self) -> &str {
+        self.addresses.first().map_or("", String::as_str)
     }
 
     /// Whether to record latencies. A throughput run records none. Under full load, latency is mostly time in queues,

@@ -4,12 +4,13 @@ use anyhow::Result;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use super::args::{Mode, name_of};
+use super::args::{Mode, Pacing, name_of};
 use super::check::Losses;
 use super::drive::Outcome;
+use super::limit::Load;
 use super::machine::Machine;
 use super::plan::{Broker, Length, Plan};
-use super::units::human;
+use super::units::{human, nanos};
 
 /// Latencies of the measured messages, in microseconds.
 #[derive(Serialize, Clone, Copy, Debug)]
@@ -53,6 +54,7 @@ struct Parameters {
     subscribers_per_connection: usize,
     size: usize,
     keys: usize,
+    key_per_publisher: bool,
     seconds: Option<f64>,
     messages: Option<u64>,
     warmup_seconds: f64,
@@ -80,6 +82,7 @@ impl Parameters {
             subscribers_per_connection: plan.subscribers_per_connection,
             size: plan.size,
             keys: plan.keys,
+            key_per_publisher: plan.has_key_per_publisher,
             seconds,
             messages,
             warmup_seconds: plan.warmup.as_secs_f64(),
@@ -106,6 +109,11 @@ struct Report<'a> {
     /// Delivered payload per second, in units of 10^6 bytes.
     megabytes_per_second: f64,
     latency_us: Option<LatencyUs>,
+    /// The share of a core that the generator's busiest thread has used.
+    generator_cpu: f64,
+    generator_is_limit: bool,
+    /// Why the figures do not show the broker under the intended load.
+    warning: Option<String>,
     sent: u64,
     #[serde(flatten)]
     losses: Losses,
@@ -117,6 +125,12 @@ impl<'a> Report<'a> {
         let seconds = outcome.measured.as_secs_f64();
         let per_second = |count: u64| if seconds > 0.0 { count as f64 / seconds } else { 0.0 };
         let delivered_per_second = per_second(outcome.delivered);
+        let load = Load {
+            cpu: per_second(nanos(outcome.busiest)) / 1e9,
+            spins: plan.mode == Mode::OpenLoop && plan.pacing == Pacing::Spin,
+            due: (plan.mode == Mode::OpenLoop).then_some(plan.rate as f64 * seconds),
+            sent: outcome.published as f64,
+        };
         Self {
             broker: plan.broker,
             broker_version: &outcome.description,
@@ -129,6 +143,9 @@ impl<'a> Report<'a> {
             delivered_per_second,
             megabytes_per_second: delivered_per_second * plan.size as f64 / 1e6,
             latency_us: LatencyUs::of(&outcome.latencies),
+            generator_cpu: load.cpu,
+            generator_is_limit: load.is_generator_limit(),
+            warning: load.warning(),
             sent: outcome.sent_total,
             losses: outcome.losses,
             failure: outcome.failure.as_deref(),
@@ -159,6 +176,8 @@ impl<'a> Report<'a> {
         let Losses { lost, duplicated, reordered, .. } = self.losses;
         let losses = format!("{lost} lost, {duplicated} repeated, {reordered} out of order");
         rows.push(("checked", format!("{} sent: {losses}", human(self.sent as f64))));
+        rows.push(("generator", format!("{:.0} % of a core", 100.0 * self.generator_cpu)));
+        rows.extend(self.warning.clone().map(|warning| ("warning", warning)));
         rows.iter().map(|(name, value)| format!("{name:<12} {value}\n")).collect()
     }
 }

@@ -23,7 +23,9 @@ const LATENCY_MAX_NS: u64 = 60_000_000_000;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Phase {
     Connecting,
-    Running,
+    WarmingUp,
+    Measuring,
+    Draining,
     Finished,
 }
 
@@ -67,7 +69,12 @@ pub(crate) struct Sample {
 pub(crate) struct Shared {
     pub(crate) plan: Plan,
     pub(crate) origin: Instant,
-    pub(crate) window: Window,
+    /// The window that all publishers share, unless each has its own.
+    window: Window,
+    /// With one message in flight: the window of each publisher. Otherwise empty.
+    own_windows: Box<[Window]>,
+    /// The CPU time of the busiest worker thread in the measured time.
+    pub(crate) busiest_ns: AtomicU64,
     pub(crate) phase: watch::Sender<Phase>,
     pub(crate) publishing: AtomicUsize,
     /// Start of the measured time, in nanoseconds since `origin`. `until_ns` is its end. The latency of a message is
@@ -79,10 +86,13 @@ pub(crate) struct Shared {
 
 impl Shared {
     pub(crate) fn new(plan: &Plan) -> Self {
+        let own_windows = if plan.has_one_in_flight() { plan.publishers } else { 0 };
         Self {
             plan: plan.clone(),
             origin: Instant::now(),
             window: Window::new(plan.window_messages, plan.subscribers),
+            own_windows: (0..own_windows).map(|_| Window::new(1, plan.subscribers)).collect(),
+            busiest_ns: AtomicU64::new(0),
             phase: watch::Sender::new(Phase::Connecting),
             publishing: AtomicUsize::new(plan.publishers),
             from_ns: AtomicU64::new(u64::MAX),
@@ -96,11 +106,31 @@ impl Shared {
         nanos(self.origin.elapsed())
     }
 
+    pub(crate) fn window_of(&self, publisher: u16) -> &Window {
+        self.own_windows.get(usize::from(publisher)).unwrap_or(&self.window)
+    }
+
+    /// The windows that the publishers use.
+    pub(crate) fn windows(&self) -> &[Window] {
+        if self.own_windows.is_empty() { std::slice::from_ref(&self.window) } else { &self.own_windows }
+    }
+
+    /// Stops the publishers.
+    pub(crate) fn close(&self) {
+        self.windows().iter().for_each(Window::close);
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.windows().iter().all(Window::is_closed)
+    }
+
     pub(crate) fn begin_recording(&self) {
+        self.phase.send_replace(Phase::Measuring);
         self.from_ns.store(self.now_ns(), Ordering::Relaxed);
     }
 
     pub(crate) fn end_recording(&self) {
+        self.phase.send_replace(Phase::Draining);
         self.until_ns.store(self.now_ns(), Ordering::Relaxed);
     }
 
@@ -154,6 +184,9 @@ pub(crate) type Latencies = Rc<RefCell<Histogram<u64>>>;
 pub(crate) fn new_latencies() -> anyhow::Result<Histogram<u64>> {
     Ok(Histogram::new_with_bounds(1, LATENCY_MAX_NS, 3)?)
 }
+
+/// The sink for the replies to all requesters of one worker thread.
+pub(crate) type Replies = Rc<RefCell<Sink>>;
 
 /// The state of one subscriber of a connection.
 struct Reader {
@@ -229,6 +262,11 @@ impl Sink {
                     let latency_ns = self.arrived_ns.saturating_sub(stamp.intended_ns);
                     self.latencies.borrow_mut().saturating_record(latency_ns);
                 }
+                if let Some(window) = self.shared.own_windows.get(usize::from(stamp.publisher)) {
+                    // The window holds one message, so the number of settled messages is the index of the open segment.
+                    window.pass(window.settled());
+                    return;
+                }
             }
             _ => reader.checker.count(&mut self.findings),
         }
@@ -237,6 +275,13 @@ impl Sink {
             reader.segments += 1;
             reader.segment_end += self.shared.window.segment();
         }
+    }
+
+    /// Checks and counts the reply to a request.
+    pub(crate) fn reply(&mut self, payload: &[u8]) {
+        self.arrived();
+        self.message(0, payload);
+        self.settle();
     }
 
     /// Moves the message counts from this sink to the thread's counters. Call this after each read from the connection.

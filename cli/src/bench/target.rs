@@ -2,17 +2,23 @@
 //!
 //! Worker threads share no connections. So these types need not be `Send`, and each worker creates its own [`Target`].
 
-use anyhow::Result;
+use std::convert::Infallible;
+
+use anyhow::{Result, bail};
 
 use super::plan::{Group, Plan};
-use super::run::{Outgoing, Sink};
+use super::run::{Outgoing, Replies, Sink};
 
-/// Opens connections to a broker, for one worker thread.
+const NO_REQUESTS: &str = "--mode request needs broky or --nats";
+
+/// Opens connections to a broker, for one worker thread. A role that the broker lacks has the type [`Infallible`].
 pub(crate) trait Target: 'static {
     type Publisher: Publish + 'static;
     type Subscriber: Receive + 'static;
     /// All members of a consumer group.
     type Members: Receive + 'static;
+    type Requester: Publish + 'static;
+    type Responder: Receive + 'static;
 
     fn new(plan: Plan) -> Self;
 
@@ -25,7 +31,19 @@ pub(crate) trait Target: 'static {
 
     /// Opens the members of a consumer group. Each message reaches one of them, which acknowledges it. When this call
     /// returns, the broker has confirmed all members.
-    async fn members(&self, group: Group) -> Result<Self::Members>;
+    async fn members(&self, _: Group) -> Result<Self::Members> {
+        bail!("--members needs broky or --jetstream")
+    }
+
+    /// A publisher of requests, with its own connection. It waits for each reply, and passes it to the sink.
+    async fn requester(&self, _: Replies) -> Result<Self::Requester> {
+        bail!(NO_REQUESTS)
+    }
+
+    /// A subscriber that sends the payload of each request back, and passes nothing to its sink.
+    async fn responder(&self) -> Result<Self::Responder> {
+        bail!(NO_REQUESTS)
+    }
 
     /// A description of the broker, such as its version.
     async fn describe(&self) -> Result<String>;
@@ -40,7 +58,9 @@ pub(crate) trait Publish {
     async fn publish(&mut self, outgoing: &mut Outgoing<'_>) -> Result<()>;
 
     /// Waits until the broker has accepted all published messages.
-    async fn finish(&mut self) -> Result<()>;
+    async fn finish(&mut self) -> Result<()> {
+        Ok(())
+    }
 }
 
 /// Receives messages for one or more subscribers of a connection.
@@ -53,4 +73,16 @@ pub(crate) trait Receive {
     /// Waits for messages. Then calls [`Sink::arrived`] once, and [`Sink::message`] for each message. Returns after
     /// each read, so that the caller can update the counters.
     async fn receive(&mut self, sink: &mut Sink) -> Result<()>;
+}
+
+impl Publish for Infallible {
+    async fn publish(&mut self, _: &mut Outgoing<'_>) -> Result<()> {
+        match *self {}
+    }
+}
+
+impl Receive for Infallible {
+    async fn receive(&mut self, _: &mut Sink) -> Result<()> {
+        match *self {}
+    }
 }

@@ -10,11 +10,14 @@ use anyhow::{Context as _, Result};
 use hdrhistogram::Histogram;
 use tokio::task::{LocalSet, spawn_local};
 
+use super::args::Mode;
 use super::check::Numbering;
+use super::limit::thread_cpu;
 use super::pace::Pace;
 use super::plan::Plan;
 use super::run::{Latencies, Outgoing, Phase, Shared, Sink, new_latencies};
 use super::target::{Publish, Receive, Target};
+use super::units::nanos;
 
 /// Messages from the worker threads to the main thread.
 pub(crate) enum Report {
@@ -75,7 +78,14 @@ impl<T: Target> Crew<T> {
     async fn serve(self) {
         let mut phase = self.shared.phase.subscribe();
         // `wait_for` cannot fail, because `shared` keeps the sender of `phase` alive.
-        let finished = async { phase.wait_for(|phase| *phase == Phase::Finished).await.is_ok() };
+        let mut reach = async |wanted| phase.wait_for(|phase| *phase >= wanted).await.is_ok();
+        let finished = async {
+            reach(Phase::Measuring).await;
+            let before = thread_cpu();
+            reach(Phase::Draining).await;
+            self.shared.busiest_ns.fetch_max(nanos(thread_cpu().saturating_sub(before)), Ordering::Relaxed);
+            reach(Phase::Finished).await
+        };
         let crew = async {
             if let Err(error) = self.start().await {
                 let _ = self.reports.send(Report::Failed(error));
@@ -92,7 +102,12 @@ impl<T: Target> Crew<T> {
     /// Connects the publishers and subscribers of this thread, and spawns a task for each.
     async fn start(&self) -> Result<()> {
         let share = Share::of(self.worker, &self.shared.plan);
+        let replies = (self.shared.plan.mode == Mode::Request).then(|| Rc::new(RefCell::new(self.sink(1))));
         for count in share.connections {
+            if replies.is_some() {
+                self.spawn_subscriber(self.target.responder().await.context("connecting the responder")?);
+                continue;
+            }
             if let Some(group) = self.shared.plan.group {
                 self.spawn_subscriber(self.target.members(group).await.context("connecting the members")?);
                 continue;
@@ -102,6 +117,11 @@ impl<T: Target> Crew<T> {
             }
         }
         for id in share.publishers {
+            if let Some(replies) = &replies {
+                let requester = self.target.requester(replies.clone()).await.context("connecting a requester")?;
+                self.spawn_publisher(id, requester);
+                continue;
+            }
             let publisher = self.target.publisher().await.context("connecting a publisher")?;
             self.spawn_publisher(id, publisher);
         }
@@ -110,8 +130,12 @@ impl<T: Target> Crew<T> {
         Ok(())
     }
 
+    fn sink(&self, subscribers: usize) -> Sink {
+        Sink::new(self.shared.clone(), self.worker, self.latencies.clone(), subscribers)
+    }
+
     fn spawn_subscriber(&self, mut subscriber: impl Receive + 'static) {
-        let mut sink = Sink::new(self.shared.clone(), self.worker, self.latencies.clone(), subscriber.subscribers());
+        let mut sink = self.sink(subscriber.subscribers());
         let reports = self.reports.clone();
         spawn_local(async move {
             loop {
@@ -125,32 +149,29 @@ impl<T: Target> Crew<T> {
         });
     }
 
-    fn spawn_publisher(&self, id: u16, mut publisher: T::Publisher) {
+    fn spawn_publisher(&self, id: u16, mut publisher: impl Publish + 'static) {
         let (shared, worker, reports) = (self.shared.clone(), self.worker, self.reports.clone());
         spawn_local(async move {
             let published = publish(&shared, worker, id, &mut publisher).await;
-            shared.publishing.fetch_sub(1, Ordering::AcqRel);
             if let Err(error) = published {
                 let _ = reports.send(Report::Failed(error.context("a publisher")));
             }
+            shared.publishing.fetch_sub(1, Ordering::AcqRel);
             // Keep the publisher's connection open until the run has finished.
             let _ = shared.phase.subscribe().wait_for(|phase| *phase == Phase::Finished).await;
         });
     }
 }
 
-/// Runs one publisher until the end of the run. Each round sends the messages that are due, as far as the flow control
-/// (`shared.window`) allows.
+/// Runs one publisher until the end of the run. Each round sends the messages that are due, as far as its window
+/// allows.
 async fn publish<P: Publish>(shared: &Shared, worker: usize, id: u16, publisher: &mut P) -> Result<()> {
-    let started = shared.phase.subscribe().wait_for(|phase| *phase >= Phase::Running).await.map(|phase| *phase);
-    if !matches!(started, Ok(Phase::Running)) {
-        return Ok(());
-    }
-    let mut numbering = Numbering::new(id, shared.plan.keys);
+    let _ = shared.phase.subscribe().wait_for(|phase| *phase >= Phase::WarmingUp).await;
+    let mut numbering = Numbering::new(id, shared.plan.keys, shared.plan.has_key_per_publisher);
     let mut pace = Pace::new(&shared.plan, id, shared.now_ns());
     loop {
         let due = pace.due(shared).await;
-        let granted = shared.window.reserve(due).await;
+        let granted = shared.window_of(id).reserve(due).await;
         if granted == 0 {
             return publisher.finish().await;
         }

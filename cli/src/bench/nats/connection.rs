@@ -8,7 +8,9 @@ use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
+use super::contains;
 use super::parse::Parser;
+use crate::bench::wire::{expect_start, in_time};
 use crate::shell::connect::tls;
 
 /// Largest answer that this module reads: the server's greeting, or a response of the JetStream API.
@@ -24,6 +26,7 @@ pub(super) struct Greeting {
     pub(super) version: String,
     /// The server's name in responses of the JetStream API.
     pub(super) server_name: String,
+    pub(super) has_jetstream: bool,
 }
 
 impl Greeting {
@@ -31,7 +34,8 @@ impl Greeting {
         let info = said.strip_prefix("INFO ").and_then(|rest| rest.lines().next()).context("no greeting")?;
         let info: Value = serde_json::from_str(info).context("nats-server's greeting")?;
         let text = |field, default| info.get(field).and_then(Value::as_str).unwrap_or(default).to_owned();
-        Ok(Self { version: text("version", "of unknown version"), server_name: text("server_name", "") })
+        let has_jetstream = info.get("jetstream") == Some(&Value::Bool(true));
+        Ok(Self { version: text("version", "of unknown version"), server_name: text("server_name", ""), has_jetstream })
     }
 }
 
@@ -41,7 +45,11 @@ impl Greeting {
 /// # Errors
 /// When no server answers at the address, when it is not a nats-server, or when it rejects the connection.
 pub(super) async fn connect(address: &str, more: &[u8]) -> Result<(Stream, Greeting)> {
-    let mut socket = TcpStream::connect(address).await.with_context(|| format!("connecting to {address}"))?;
+    in_time(shake_hands(address, more)).await.with_context(|| format!("nats-server at {address}"))
+}
+
+async fn shake_hands(address: &str, more: &[u8]) -> Result<(Stream, Greeting)> {
+    let mut socket = TcpStream::connect(address).await?;
     socket.set_nodelay(true)?;
     let mut said = Vec::new();
     let mut stream = match tls() {
@@ -49,19 +57,26 @@ pub(super) async fn connect(address: &str, more: &[u8]) -> Result<(Stream, Greet
         Some(tls) => {
             // The server sends its greeting before TLS begins.
             while !said.ends_with(b"\r\n") {
-                read_more(&mut socket, &mut said).await.with_context(|| format!("nats-server at {address}"))?;
+                read_more(&mut socket, &mut said).await?;
+                expect_start(&said, b"INFO ")?;
             }
-            tls.connect(address, socket).await.with_context(|| format!("TLS with {address}"))?
+            tls.connect(address, socket).await.context("TLS")?
         }
     };
     send(&mut stream, &[CONNECT, more, b"PING\r\n"].concat()).await?;
-    while !said.ends_with(b"PONG\r\n") {
-        read_more(&mut stream, &mut said).await.with_context(|| format!("nats-server at {address}"))?;
+    // Newer servers send a second `INFO` after the `PONG`. The next reader must not begin in the middle of that line.
+    while !(contains(&said, b"\nPONG\r\n") && said.ends_with(b"\r\n")) {
+        read_more(&mut stream, &mut said).await?;
+        expect_start(&said, b"INFO ")?;
+        ensure!(!contains(&said, b"\n-ERR"), "refuses: {}", String::from_utf8_lossy(&said));
     }
-    let said = String::from_utf8_lossy(&said).into_owned();
-    ensure!(said.starts_with("INFO "), "no nats-server at {address}");
-    ensure!(!said.contains("-ERR"), "nats-server at {address} refuses: {said}");
-    Ok((stream, Greeting::parse(&said)?))
+    Ok((stream, Greeting::parse(&String::from_utf8_lossy(&said))?))
+}
+
+/// A new reply subject. Subjects are global, so a client with a shared one would get the answers to other clients.
+pub(super) fn inbox() -> String {
+    static INBOXES: AtomicU64 = AtomicU64::new(0);
+    format!("_INBOX.{}.{}", std::process::id(), INBOXES.fetch_add(1, Ordering::Relaxed))
 }
 
 /// Sends an API request over a new connection, and waits for the answer. The caller must limit the wait, because a
@@ -71,9 +86,7 @@ pub(super) async fn connect(address: &str, more: &[u8]) -> Result<(Stream, Greet
 /// The same errors as [`connect`]. Also when the answer is not JSON.
 pub(super) async fn request(address: &str, subject: &str, question: &Value) -> Result<Value> {
     let body = if question.is_null() { String::new() } else { question.to_string() };
-    // Subjects are global. Each request needs its own reply subject, or it could get the answer to another request.
-    static REQUESTS: AtomicU64 = AtomicU64::new(0);
-    let inbox = format!("_INBOX.bench.{}.{}", std::process::id(), REQUESTS.fetch_add(1, Ordering::Relaxed));
+    let inbox = inbox();
     let (mut stream, _) = connect(address, format!("SUB {inbox} 0\r\n").as_bytes()).await?;
     let asked = format!("PUB {subject} {inbox} {}\r\n{body}\r\n", body.len());
     send(&mut stream, asked.as_bytes()).await?;

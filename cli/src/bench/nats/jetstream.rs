@@ -17,8 +17,8 @@
 mod cluster;
 mod members;
 
+use std::convert::Infallible;
 use std::future::poll_fn;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
 use anyhow::{Context as _, Result, ensure};
@@ -30,13 +30,10 @@ use self::members::Members;
 use super::super::plan::{Group, Plan};
 use super::super::run::Outgoing;
 use super::super::target::{Publish, Target};
-use super::connection::{connect, send};
+use super::connection::{connect, inbox, send};
 use super::frame::{self, Frame};
 use super::parse::{Event, Parser};
 use super::reader::{self, Buffer, Reader, Subscriber};
-
-/// Number of inboxes (reply subjects) so far. It makes each inbox of this process unique.
-static INBOXES: AtomicU64 = AtomicU64::new(0);
 
 /// Opens JetStream publishers and subscribers for one worker thread of the benchmark.
 pub(crate) struct JetStream {
@@ -55,6 +52,8 @@ impl Target for JetStream {
     type Publisher = Publisher;
     type Subscriber = Subscriber;
     type Members = Members;
+    type Requester = Infallible;
+    type Responder = Infallible;
 
     fn new(plan: Plan) -> Self {
         Self { buffer: reader::buffer(plan.size), plan, cluster: OnceCell::new() }
@@ -64,6 +63,8 @@ impl Target for JetStream {
         let leader = self.cluster().await?.leader()?;
         let inbox = inbox();
         let (stream, _) = connect(leader, format!("SUB {inbox} 0\r\n").as_bytes()).await?;
+        // With one in flight, the delivery alone releases the next message, as for the other brokers.
+        let unanswered_max = if self.plan.has_one_in_flight() { u64::MAX } else { self.plan.window_messages };
         Ok(Publisher {
             stream,
             frame: Frame::new(self.plan.size, self.plan.keys, Some(&inbox)),
@@ -71,7 +72,7 @@ impl Target for JetStream {
             answers: Reader::new(Parser::new(inbox.len()), self.buffer.clone()),
             sent: 0,
             tally: Tally::default(),
-            pacing: Pacing { unanswered_max: self.plan.window_messages, burst: self.plan.burst_messages, of_burst: 0 },
+            pacing: Pacing { unanswered_max, burst: self.plan.burst_messages, of_burst: 0 },
         })
     }
 
@@ -101,10 +102,12 @@ impl Target for JetStream {
         let cluster = self.cluster().await?;
         Ok(format!("nats-server {}, JetStream in memory, {} replica(s)", cluster.version, cluster.replicas()))
     }
-}
 
-fn inbox() -> String {
-    format!("_INBOX.{}.{}", std::process::id(), INBOXES.fetch_add(1, Ordering::Relaxed))
+    async fn clean_up(&self) {
+        if let Some(cluster) = self.cluster.get() {
+            cluster.delete_consumers().await;
+        }
+    }
 }
 
 /// Counts JetStream's answers to the messages of one publisher.

@@ -13,6 +13,7 @@
 //! Each worker thread of the benchmark empties the stream when it opens the stream. All workers do so before any of
 //! them publishes.
 
+use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -52,6 +53,8 @@ pub(super) struct Cluster {
     pub(super) version: String,
     /// Name of the server that leads the stream. Empty when there is only one server.
     leader: String,
+    /// Names of the consumers that this worker thread uses.
+    consumers: RefCell<Vec<String>>,
 }
 
 impl Cluster {
@@ -63,13 +66,14 @@ impl Cluster {
         let (mut servers, mut version) = (Vec::new(), String::new());
         for address in addresses {
             let (_, greeting) = connect(address, b"").await?;
+            ensure!(greeting.has_jetstream, "nats-server at {address} runs without JetStream");
             version = greeting.version;
             servers.push(Server { name: greeting.server_name, address: address.clone() });
         }
         let address = addresses.first().context("no address")?;
         let stream = ask(address, &format!("STREAM.CREATE.{STREAM}"), &stream_config(addresses.len())).await?;
         ask(address, &format!("STREAM.PURGE.{STREAM}"), &Value::Null).await?;
-        Ok(Self { servers, version, leader: leader(&stream).to_owned() })
+        Ok(Self { servers, version, leader: leader(&stream).to_owned(), consumers: RefCell::default() })
     }
 
     /// Address of the server that leads the stream.
@@ -91,11 +95,23 @@ impl Cluster {
             let place = leader(&consumer);
             let name = consumer.get("name").and_then(Value::as_str).context("a consumer without a name")?;
             if read_from.fits(place == self.leader) {
+                self.consumers.borrow_mut().push(name.to_owned());
                 return Ok((self.address(place)?, name.to_owned()));
             }
             ask(self.leader()?, &format!("CONSUMER.DELETE.{STREAM}.{name}"), &Value::Null).await?;
         }
         bail!("none of {PLACEMENTS_MAX} consumers came to be at the {}", name_of(read_from))
+    }
+
+    /// Deletes the consumers of this run. After a failure, JetStream removes them when they have been inactive.
+    pub(super) async fn delete_consumers(&self) {
+        let deleting = async {
+            for name in self.consumers.take() {
+                ask(self.leader()?, &format!("CONSUMER.DELETE.{STREAM}.{name}"), &Value::Null).await?;
+            }
+            anyhow::Ok(())
+        };
+        let _ = tokio::time::timeout(ANSWER_TIMEOUT, deleting).await;
     }
 
     fn address(&self, name: &str) -> Result<&str> {
@@ -187,7 +203,12 @@ mod tests {
 
     fn cluster(names: &[&str], leader: &str) -> Cluster {
         let server = |name: &&str| Server { name: (*name).to_owned(), address: format!("{name}:4222") };
-        Cluster { servers: names.iter().map(server).collect(), version: String::new(), leader: leader.to_owned() }
+        Cluster {
+            servers: names.iter().map(server).collect(),
+            version: String::new(),
+            leader: leader.to_owned(),
+            consumers: RefCell::default(),
+        }
     }
 
     #[test]
