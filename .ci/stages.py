@@ -120,6 +120,8 @@ TABLE = [
           needs=("build-release",), tools=("linux", "clients", "prometheus")),
     Stage("openapi", GATE, WAITS, "schemathesis with the OpenAPI document; streams in requests and httpx",
           f"scripts/check/openapi --binary {BROKY}", needs=("build-release",), tools=("linux", "openapi")),
+    Stage("bench-modes", GATE, STRAINS, "each mode of the benchmark by the brokers' counts, and bad peers",
+          f"scripts/bench/check --binary {BROKY}", needs=("build-release",), tools=("linux", "nats", "valkey")),
     Stage("page", GATE, STRAINS, "the status page in a browser", f"scripts/check/page --binary {BROKY}",
           needs=("build-release",), tools=("linux", "browser")),
     Stage("http", GATE, STRAINS, "HTTP in a browser behind nginx, while nodes are killed",
@@ -208,6 +210,6 @@ TABLE = [
           needs=("build-release", "build-harness"), minutes_max=HOURS),
     Stage("benchmarks", LONG, MEASURES, "broky against nats-server: $RUNS runs, or 5",
           'scripts/compare --broky target/static/release/broky --runs "${RUNS:-5}" --report-only',
-          needs=("build-dist",), tools=("nats",), minutes_max=HOURS),
+          needs=("build-dist",), tools=("nats", "valkey"), minutes_max=HOURS),
 ]
 STAGES = {stage.name: stage for stage in TABLE}

@@ -176,6 +176,7 @@ TOOLS: dict[str, Callable[[], list[Path] | None]] = {
     "prometheus": partial(debian, promtool="prometheus"),
     "iproute": partial(debian, ip="iproute2"),
     "nats": partial(debian, nats_server="nats-server"),
+    "valkey": partial(conda, "valkey", "valkey-server=9"),
     "openssl": partial(debian, openssl="openssl"),
     "faketime": partial(debian, faketime="faketime"),
     "languages": partial(debian, node="nodejs", go="golang-go"),

@@ -1,9 +1,10 @@
-"""Brokers for one measurement: broky and nats-server, alone or as clusters. scripts/check/nodes.py runs their processes."""
+"""Brokers for one measurement: broky, nats-server, Valkey and the copier. scripts/check/nodes.py runs their processes."""
 
 from __future__ import annotations
 
 import json
 import re
+import shutil
 import socket
 import sys
 from argparse import Namespace
@@ -13,17 +14,18 @@ from pathlib import Path
 from typing import Any
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "check"))
-from nodes import Cluster, Node, Server, get, need_binary, need_tool, port_of
+from nodes import Cluster, Node, Server, get, need_binary, need_tool, port_of, unavailable
 
-__all__ = ["CLUSTER", "MIB", "SHAPE_MEMORY", "Broker", "Node", "Server", "is_at_rest", "need_binary", "need_tool"]
+__all__ = ["CLUSTER", "MIB", "SHAPE_MEMORY", "Broker", "Node", "Server", "is_at_rest", "need_binary", "need_tool", "need_valkey"]
 
 MIB = 1 << 20
 CLUSTER = 3
 ONE_WORKER = ("--workers", "1")  # the default follows the cores, and a row must mean the same on every machine
-SHAPE = re.compile(r"(broky|nats)-(\d+)x(\d+)")  # a kind of broker with so many nodes, and so many workers in each
+SHAPE = re.compile(r"(broky|nats|jetstream)-(\d+)x(\d+)")  # a kind of broker with so many nodes, and so many workers in each
 # The other kinds: the broker, and the number of its servers.
 KINDS = {"nats": ("nats", 1), "nats-tls": ("nats", 1), "jetstream": ("jetstream", CLUSTER), "jetstream-1": ("jetstream", 1),
-         "broky": ("broky", 1), "broky-tls": ("broky", 1), "broky-3": ("broky", CLUSTER)}
+         "broky": ("broky", 1), "broky-tls": ("broky", 1), "broky-3": ("broky", CLUSTER),
+         "valkey": ("valkey", 1), "copier": ("copier", 1)}
 SHAPE_MEMORY = "256MiB"  # enough for 16 workers, and the same for all shapes, because they are compared with each other
 JETSTREAM_MEMORY = 4 << 30  # what the streams of a server may take; the bench's keeps 64 MiB
 
@@ -38,7 +40,7 @@ NATS_CLUSTER = """cluster {{ name: bench, listen: "{peer}", routes: [{routes}] }
 
 
 class Broker(Cluster):
-    """The servers of a kind of broker. Those of nats-server are in `servers`, but not in `nodes`."""
+    """The servers of a kind of broker. Those of other brokers are in `servers`, but not in `nodes`."""
 
     def __init__(self, kind: str, tools: Namespace) -> None:
         shape = SHAPE.fullmatch(kind)
@@ -49,7 +51,14 @@ class Broker(Cluster):
         self.tls: list[str] = []
         self.is_formed: Callable[[], bool] = lambda: True  # asked once all servers are ready
         if name == "jetstream":
-            self.add_jetstream(tools.nats_server, size)
+            self.add_jetstream(tools.nats_server, size, shape[3] if shape else None)
+        elif name == "valkey":
+            address = self.free_address()
+            flags = ["--bind", "127.0.0.1", "--port", str(port_of(address)), "--save", "", "--dir", str(self.folder)]
+            self.add_server([tools.valkey_server, *flags], address)
+        elif name == "copier":
+            address = self.free_address()
+            self.add_server([tools.bench, "bench", "--serve-copier", address], address)
         elif name == "nats" and shape:
             self.add_routed_nats(tools.nats_server, size, shape[3])
         elif name == "nats":
@@ -90,9 +99,10 @@ class Broker(Cluster):
         self.tls = [f"--tls-{name}={folder}/{file}" for name, file in files.items()]
         return folder
 
-    def add_nats(self, command: list[str], address: str, admin: str | None = None) -> None:
+    def add_server(self, command: list[str], address: str, admin: str | None = None) -> None:
         self.clients.append(address)
-        Server(self, f"nats-{len(self.clients)}", command, partial(is_nats_ready, address, admin))
+        self.admins += [admin] if admin else []
+        Server(self, f"{self.kind}-{len(self.clients)}", command, partial(is_server_ready, address, admin))
 
     def add_lone_nats(self, program: str) -> None:
         address = self.free_address()
@@ -100,7 +110,7 @@ class Broker(Cluster):
         if self.kind.endswith("-tls"):
             folder = self.make_certificates("n1")
             command += ["--tls", "--tlscert", f"{folder}/n1.pem", "--tlskey", f"{folder}/n1.key"]
-        self.add_nats(command, address)
+        self.add_server(command, address)
 
     def add_routed_nats(self, program: str, size: int, threads: str) -> None:
         """Servers of NATS core, with a route between each two."""
@@ -111,10 +121,11 @@ class Broker(Cluster):
             command += ["-m", str(port_of(admin))]
             if size > 1:
                 command += ["--cluster_name", "bench", "--cluster", f"nats://{peer}", "--routes", routes]
-            self.add_nats(command, address, admin)
+            self.add_server(command, address, admin)
         self.is_formed = lambda: all(json.loads(get(admin, "/varz") or "{}").get("remotes") == size - 1 for admin in admins)
 
-    def add_jetstream(self, program: str, size: int) -> None:
+    def add_jetstream(self, program: str, size: int, threads: str | None) -> None:
+        limit = ["env", f"GOMAXPROCS={threads}"] if threads else []
         addresses, peers, admins = ([self.free_address() for _ in range(size)] for _ in range(3))
         routes = ", ".join(f'"nats://{peer}"' for peer in peers)
         for number, (address, peer, admin) in enumerate(zip(addresses, peers, admins), 1):
@@ -123,10 +134,15 @@ class Broker(Cluster):
             config = directory / "nats.conf"
             text = NATS_CONFIG.format(number=number, address=address, admin=admin, directory=directory, memory=JETSTREAM_MEMORY)
             config.write_text(text + (NATS_CLUSTER.format(peer=peer, routes=routes) if size > 1 else ""))
-            self.add_nats([program, "-c", str(config)], address, admin)
+            self.add_server([*limit, program, "-c", str(config)], address, admin)
 
 
-def is_nats_ready(address: str, admin: str | None) -> bool:
+def need_valkey(path: str | None) -> str:
+    name = path or "valkey-server"
+    return shutil.which(name) or unavailable(f"the program {name} is missing", "install conda-forge's package valkey-server")
+
+
+def is_server_ready(address: str, admin: str | None) -> bool:
     try:
         socket.create_connection(("127.0.0.1", port_of(address)), timeout=1).close()
     except OSError:

@@ -57,7 +57,7 @@ class Disturbance:
 
     def read(self) -> float:
         children = resource.getrusage(resource.RUSAGE_CHILDREN)
-        return machine_cpu_seconds() - children.ru_utime - children.ru_stime - self.broker.cpu_seconds()
+        return machine_cpu_seconds() - children.ru_utime - children.ru_stime - self.broker.cpu_seconds() - time.process_time()
 
     def cores(self) -> float:
         return round(max(self.read() - self.before, 0) / (time.monotonic() - self.begun), 2)
@@ -91,12 +91,16 @@ def measure(kind: str, flags: list[str], options: Namespace, observer: Observer 
 
 
 def measure_undisturbed(kind: str, flags: list[str], options: Namespace, observer: Observer | None = None) -> Report:
-    """A run that others did not disturb, if one is to be had."""
-    best = measure(kind, flags, options, observer)
+    return least_disturbed(lambda: measure(kind, flags, options, observer), options)
+
+
+def least_disturbed(run: Callable[[], Report], options: Namespace) -> Report:
+    """Repeats a run while other work disturbs it, at most `--retries` times."""
+    best = run()
     for _ in range(options.retries):
         if best["other_cores"] <= ROUGH_CORES or fault(best):
             break
-        report = measure(kind, flags, options, observer)
+        report = run()
         if report["other_cores"] < best["other_cores"] or fault(report):
             best = report
     return best

@@ -61,11 +61,11 @@ class Shape:
 ALL = (
     Shape("1x1"),
     Shape("1x4", "shape-1x1", 1.3),
-    Shape("1x16", "shape-1x1", 1.5),
+    Shape("1x16", "shape-1x1", 1.3),
     Shape("3x1", "shape-1x1", 4),
     Shape("3x16", "shape-3x1", 1.8),
     Shape("7x1", "shape-3x1", 1.6),
-    Shape("7x4", "shape-3x1", 2.5),
+    Shape("7x4", "shape-3x1", 2),
     Shape("1x16", clients=16, share_max=1 / 6),
 )
 
