@@ -164,7 +164,8 @@ def test_renewal_loses_and_repeats_nothing(shop):
                 client.push_batch([broky.Outgoing("order.ann.batch", str(pushed + 1))])
                 client.topology()
                 pushed += 2
-            assert rival.receive(0.1) is None
+            with pytest.raises(broky.ReceiveTimeoutError):
+                rival.receive(0.1)
         client.push("order.ann.job", "last")
         assert worker.receive(SECONDS).payload == b"last"
         assert {messages.receive(SECONDS).text for _ in range(pushed + 1)} == {*map(str, range(pushed)), "last"}
