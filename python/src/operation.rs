@@ -7,9 +7,10 @@
 use std::future::poll_fn;
 use std::io::{PipeReader, PipeWriter, Read as _, Write as _};
 use std::pin::{Pin, pin};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Context, Poll, Wake, Waker};
-use std::thread::Thread;
+use std::thread::{Thread, ThreadId};
 use std::time::Duration;
 
 use pyo3::intern;
@@ -24,6 +25,9 @@ use crate::runtime::{Guarded, Runtime, lock};
 
 /// A blocked thread checks for signals this often. Python runs signal handlers only when a thread asks for it.
 const SIGNAL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The thread that runs the interpreter's exit, once that has begun.
+pub(crate) static EXITING: OnceLock<(u32, ThreadId)> = OnceLock::new();
 
 /// Creates the Python value of a result. It runs on the Python thread, when no lock is held.
 type Conversion = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>;
@@ -50,7 +54,8 @@ struct TaskWaker {
     id: u64,
 }
 
-struct ThreadWaker(Thread);
+/// The flag tells a wake-up from a time-out.
+struct ThreadWaker(Thread, AtomicBool);
 
 struct AbortOnDrop(AbortHandle);
 
@@ -106,12 +111,13 @@ impl Operation {
                 return Ok(result.unbind());
             }
         }
-        let waker = Waker::from(Arc::new(ThreadWaker(std::thread::current())));
+        let thread = Arc::new(ThreadWaker(std::thread::current(), AtomicBool::new(false)));
+        let waker = Waker::from(Arc::clone(&thread));
         loop {
             if let Poll::Ready(convert) = this.get().step(&waker)? {
                 return convert(py);
             }
-            py.detach(|| if is_daemon { std::thread::park() } else { std::thread::park_timeout(SIGNAL_INTERVAL) });
+            py.detach(|| thread.sleep(is_daemon));
             py.check_signals().inspect_err(|_| this.get().cancel())?;
         }
     }
@@ -217,8 +223,23 @@ impl Wake for TaskWaker {
     }
 }
 
+impl ThreadWaker {
+    fn sleep(&self, is_daemon: bool) {
+        if !is_daemon {
+            std::thread::park_timeout(SIGNAL_INTERVAL);
+        }
+        // During its exit, Python ends another thread that asks for the GIL, and that crashes inside this library.
+        let is_left_behind =
+            || EXITING.get().is_some_and(|(process, it)| *it != self.0.id() && *process == std::process::id());
+        while !self.1.swap(false, Ordering::Acquire) && (is_daemon || is_left_behind()) {
+            std::thread::park();
+        }
+    }
+}
+
 impl Wake for ThreadWaker {
     fn wake(self: Arc<Self>) {
+        self.1.store(true, Ordering::Release);
         self.0.unpark();
     }
 }

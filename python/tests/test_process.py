@@ -249,3 +249,20 @@ def test_fixture_says_how_to_get_the_binary(pytester, monkeypatch):
     result = pytester.run(sys.executable, "-m", "pytest", timeout=SECONDS)
     result.assert_outcomes(errors=1)
     result.stdout.fnmatch_lines(["*not on PATH*cargo install*BROKY_BINARY*"])
+
+
+def test_exit_leaves_a_daemon_thread_in_its_push(script):
+    program = script("""
+        import socket, threading
+
+        class SlowEnd:
+            def __del__(self, sleep=time.sleep):
+                sleep(0.3)
+
+        silent = socket.create_server(("127.0.0.1", 0))
+        client = broky.connect(f"127.0.0.1:{silent.getsockname()[1]}", lazy=True)
+        threading.Thread(target=client.push, args=("k", "x"), daemon=True).start()
+        time.sleep(0.3)
+        slow = SlowEnd()
+    """)
+    assert program.finish()[0] == 0

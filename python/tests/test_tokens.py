@@ -106,6 +106,7 @@ def test_public_keys_verify_only_their_algorithm(shop):
 def test_unusable_key_file_stops_a_start_but_not_a_running_node(shop):
     for settings, text, cause in (('secret_file = "missing horse"', "", "No such file"), ('secret_file = "key"', "horse", "32 bytes"),
                                   ('secret_file = "key"', pem(RSA), "no secret"), ('public_key_file = "key"', pem(RSA)[:200], "PEM"),
+                                  ('public_key_file = "key"', pem(ec.generate_private_key(ec.SECP256K1())), "P-256"),
                                   ('jwks_file = "key"', '{"keys": [', "JSON"), ('jwks_file = "key"', '{"keys": []}', "no key")):
         trust(shop, settings, key=text)
         until(lambda cause=cause: push(shop, "unknown") and cause in shop.nodes[0].log_text())
@@ -207,3 +208,12 @@ def test_workers_go_on_while_the_access_file_is_read(shop):
         (shop.folder / "slow").write_text("n" * 32)
         slow.write("n" * 32)
     assert [login.result()[0] for login in waiting] == [200] * 8
+
+
+def test_token_function_that_hangs_is_called_again(shop, monkeypatch):
+    monkeypatch.setattr("broky._tokens.AWAIT_SECONDS", 0.1)
+    released = threading.Event()
+    calls = iter([released.wait, sign])
+    with broky.connect(shop.clients, token=lambda: next(calls, sign)()) as client:
+        client.push("order.ann.1", "x")
+    released.set()

@@ -74,7 +74,9 @@ impl Token {
                 let issued = timeout(limit, function.present())
                     .await
                     .unwrap_or_else(|_| Err(format!("no result within {limit:?}")));
-                issued.map_err(|error| format!("the token function has failed: {error}"))?
+                issued
+                    .inspect_err(|error| tracing::warn!(error, "the token function has failed"))
+                    .map_err(|error| format!("the token function has failed: {error}"))?
             }
         };
         Ok(Bearer { source: self.clone(), issued })
@@ -89,7 +91,7 @@ impl Function {
         }
         sleep_until(*due).await;
         *due = Instant::now() + FETCH_INTERVAL_MIN;
-        let token = (self.fetch)().await.inspect_err(|error| tracing::warn!(error, "the token function has failed"))?;
+        let token = (self.fetch)().await?;
         let header = header_of(token.trim()).map_err(|error| error.to_string())?;
         Ok(Arc::clone(latest.insert(Issued::new(header))))
     }

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from . import _native, _platform
 from ._errors import ForkError, InternalError
 
-AWAIT_SECONDS = 30
+AWAIT_SECONDS = 10
 NEEDS_LOOP = "a token function that returns an awaitable needs broky.aio, and the event loop of its connect"
 
 
@@ -32,15 +32,21 @@ class TokenFunction:
     def _answer(self, requests: _native.TokenRequests) -> None:
         with contextlib.suppress(ForkError, InternalError):
             while requests.receive().wait_idly():
-                try:
-                    requests.answer(self._call(), False)
-                except BaseException as error:  # noqa: BLE001 - the client logs it, and names it in its errors
-                    requests.answer(ascii(error), True)
+                # A call that hangs must not prevent the next one.
+                call = threading.Thread(target=self._answer_once, args=(requests,), name="broky-token", daemon=True)
+                call.start()
+                call.join(AWAIT_SECONDS)
+
+    def _answer_once(self, requests: _native.TokenRequests) -> None:
+        try:
+            requests.answer(self._call(), False)
+        except BaseException as error:  # noqa: BLE001 - the client logs it, and names it in its errors
+            requests.answer(ascii(error), True)
 
     def _call(self) -> str:
         token = self._function()
         if inspect.isawaitable(token):
-            if self._loop is None:
+            if self._loop is None or self._loop.is_closed():
                 raise TypeError(NEEDS_LOOP)
             token = asyncio.run_coroutine_threadsafe(_bounded(token), self._loop).result(2 * AWAIT_SECONDS)
         if not isinstance(token, str):
