@@ -5,6 +5,7 @@
 use broky_net::token::token_in;
 use jsonwebtoken::jwk::{Jwk, PublicKeyUse};
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind};
+use ring::agreement::{self, ECDH_P256, ECDH_P384, EphemeralPrivateKey, UnparsedPublicKey, agree_ephemeral};
 use serde_json::Value;
 
 const SECRET_BYTES_MIN: usize = 32;
@@ -29,8 +30,8 @@ impl Key {
             (AlgorithmFamily::Hmac, SECRET_BYTES_MIN..)
             | (AlgorithmFamily::Rsa, RSA_BYTES_MIN..)
             | (AlgorithmFamily::Ed, 32) => family.algorithms(),
-            (AlgorithmFamily::Ec, 65) => &[Algorithm::ES256],
-            (AlgorithmFamily::Ec, 97) => &[Algorithm::ES384],
+            (AlgorithmFamily::Ec, 65) if is_on(&ECDH_P256, &key) => &[Algorithm::ES256],
+            (AlgorithmFamily::Ec, 97) if is_on(&ECDH_P384, &key) => &[Algorithm::ES384],
             (AlgorithmFamily::Hmac, _) => return Err(format!("a secret needs at least {SECRET_BYTES_MIN} bytes")),
             _ => return Err("a key must be P-256, P-384, Ed25519, or RSA with at least 2048 bits".to_owned()),
         };
@@ -41,6 +42,12 @@ impl Key {
             key,
         })
     }
+}
+
+/// The keys of other curves can have the same length. ring checks a point only when it uses it.
+fn is_on(curve: &'static agreement::Algorithm, key: &DecodingKey) -> bool {
+    let own = EphemeralPrivateKey::generate(curve, &ring::rand::SystemRandom::new());
+    own.and_then(|own| agree_ephemeral(own, &UnparsedPublicKey::new(curve, material(key)), |_| ())).is_ok()
 }
 
 /// The bytes that tell a key from other keys.

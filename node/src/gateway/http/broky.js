@@ -84,7 +84,7 @@ class Subscription {
   }
 
   async #read(url) {
-    this.#bearer ??= await this.#within(OPEN_MS, this.#freshToken());
+    this.#bearer ??= await this.#freshToken();
     const headers = {};
     if (this.#bearer) headers.Authorization = `Bearer ${this.#bearer}`;
     if (this.#id) headers["Last-Event-ID"] = this.#id;
@@ -95,6 +95,10 @@ class Subscription {
       const failure = await this.#within(OPEN_MS, response.json().catch(() => null));
       const ofProxy = { reason: `${url} answers ${status}`, retry: status >= 500 || status === 408 || status === 429 };
       throw new BrokyError(failure?.code ? failure : ofProxy);
+    }
+    if (!response.headers.get("content-type")?.startsWith("application/x-ndjson")) {
+      await this.#call("onError", new BrokyError({ reason: `${url} is no broky node`, retry: true }));
+      return;
     }
     if (!this.#id) {
       this.#offsets.clear();
@@ -111,7 +115,7 @@ class Subscription {
 
   async #freshToken() {
     try {
-      const token = typeof this.#token === "function" ? await this.#token() : this.#token;
+      const token = typeof this.#token === "function" ? await this.#within(OPEN_MS, this.#token()) : this.#token;
       if (this.#token == null || /^[!-~]+$/.test(token?.trim?.() ?? "")) return token?.trim();
       throw new TypeError("a token must be a text of visible ASCII characters");
     } catch (error) {
@@ -157,7 +161,7 @@ class Subscription {
 
   #within(ms, promise) {
     let timer;
-    const late = new Promise((_, reject) => (timer = setTimeout(reject, ms)));
+    const late = new Promise((_, reject) => (timer = setTimeout(() => reject(new Error(`no result within ${ms} ms`)), ms)));
     return Promise.race([promise, late]).finally(() => clearTimeout(timer));
   }
 
