@@ -130,6 +130,8 @@ TABLE = [
           f"scripts/check/customers --binary {BROKY}", needs=("build-release",), tools=("linux", "browser", "firefox", "jwt")),
     Stage("connections", GATE, STRAINS, "more connections than a node can hold", f"scripts/check/connections --binary {BROKY}",
           needs=("build-release",), tools=("linux",)),
+    Stage("threads", GATE, STRAINS, "a light load runs on one thread, and a heavy one on all",
+          f"scripts/check/threads --binary {BROKY}", needs=("build-release",), tools=("linux",)),
     Stage("compose", GATE, WAITS, "three containers, one of them killed; then with TLS",
           f"scripts/check/compose --binary {STATIC}", needs=("build-static",), tools=("docker",)),
     Stage("chaos-containers", GATE, STRAINS, "chaos with containers that are cut off",

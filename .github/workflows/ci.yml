@@ -29,7 +29,7 @@ jobs:
           - stages: format lint-python runner workflows dependencies chart platforms fuzz
           - stages: clippy tests root-tests ipv6 sim planted-bugs
           - stages: demo accept alerts interop openapi page http customers connections upgrade kafka jobs
-          - stages: chaos chaos-containers compose starved queues bench-modes
+          - stages: chaos chaos-containers compose starved queues bench-modes threads
           - stages: python readme packages interface
     steps:
       - uses: actions/checkout@v4

@@ -52,6 +52,7 @@ impl TestNode {
         config.admin_listen = config.listen;
         config.memory_bytes = MEMORY_BYTES;
         config.workers = NonZeroU16::new(workers);
+        config.always_moves = true;
         change(&mut config);
         // A node creates its own tokio runtimes. Tokio forbids that on a thread of another runtime, so start the node
         // on a new thread.

@@ -78,6 +78,8 @@ pub struct NodeConfig {
     /// The number of worker threads of this process. Nodes of one cluster may differ. Default: one less than the cores
     /// that the process may use, at least 1 and at most 64.
     pub workers: Option<NonZeroU16>,
+    /// For tests: whether the workers keep moving between threads, whatever the load. Default: no.
+    pub always_moves: bool,
     /// The number of shards of each node. A shard stores and replicates a part of the vbuckets, on one thread. Applies
     /// only when this node founds the cluster. Default: half of the workers, at most 4, and only as many as the memory
     /// allows. With more shards, a node can use more cores for that work, but each message costs more.
@@ -131,6 +133,7 @@ impl NodeConfig {
             data_dir: None,
             dead_after: DEAD_AFTER,
             workers: None,
+            always_moves: false,
             shards: None,
             group_idle: Duration::from_secs(7 * 86_400),
             publishes_events: true,

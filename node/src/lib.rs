@@ -5,7 +5,8 @@
 //!
 //! - `worker`: moves the messages between sockets and its shard. Clients reach it through `gateway`, as the users of
 //!   `access`.
-//! - `node`: the control thread. It runs the control plane, accepts connections, and serves `admin`.
+//! - `threads`: runs the workers, on one thread while that thread can carry the load.
+//! - `shell`: the control thread. It runs the control plane, accepts connections, and serves `admin`.
 
 #![deny(missing_docs)]
 
@@ -29,7 +30,9 @@ pub mod platform;
 mod ports;
 mod ready;
 mod saved;
+mod shell;
 mod task;
+mod threads;
 mod topology;
 mod worker;
 

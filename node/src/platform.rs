@@ -16,6 +16,14 @@ pub(crate) fn threads() -> Option<u64> {
     proc_field("self/status", "Threads")?.parse().ok()
 }
 
+/// The number of cores on which this process may run, whatever its CPU quota. Only Linux has quotas.
+pub(crate) fn cores_without_quota() -> Option<usize> {
+    #[cfg(target_os = "linux")]
+    return rustix::thread::sched_getaffinity(None).ok()?.count().try_into().ok();
+    #[cfg(not(target_os = "linux"))]
+    None
+}
+
 /// The number of file descriptors that this process has open.
 pub(crate) fn open_files() -> u64 {
     let folder = fs::read_dir("/proc/self/fd").or_else(|_| fs::read_dir("/dev/fd"));

@@ -109,6 +109,9 @@ pub(crate) struct ServeArgs {
     /// For tests: write the changes of the cluster map and the ISR decisions to this file, as this node applies them.
     #[arg(long, env = "BROKY_AUDIT", value_name = "FILE", hide = true, value_parser = path())]
     pub audit: Option<PathBuf>,
+    /// For tests: keep moving the workers between threads, whatever the load.
+    #[arg(long, env = "BROKY_ALWAYS_MOVE", hide = true, value_parser = SWITCH)]
+    pub always_move: bool,
     /// Stop when stdin ends. With a pipe from the parent process, the node stops when the parent exits or is killed.
     #[arg(long, hide = true)]
     pub stop_with_stdin: bool,

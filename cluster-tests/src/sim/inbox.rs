@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use broky_proto::time::Timestamp;
 use broky_ring::map::ClusterMap;
 use broky_shard::Post;
 
@@ -16,6 +17,9 @@ use super::groups::Call;
 use super::streams::Side;
 use super::worker::WorkerId;
 use super::world::{Event, World};
+
+/// The wait of a message while the workers of its node share one thread.
+const SHARED_THREAD_WAIT: Duration = Duration::from_micros(1);
 
 /// The thread that sent a message.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -42,6 +46,10 @@ impl World {
     pub(super) fn post(&mut self, from: Sender, to: WorkerId, message: ToWorker) {
         self.worker_mut(to).inbox.0.entry(from).or_default().push_back(message);
         let wait = self.rngs.workers.around(Duration::from_micros(self.options.inbox_delay_us));
+        let phase = self.now().since(Timestamp::default()).as_millis().checked_div(self.options.move_every_ms.into());
+        let shares_thread =
+            from != Sender::Control && phase.is_some_and(|phase| (phase + to.node as u128).is_multiple_of(2));
+        let wait = if shares_thread { SHARED_THREAD_WAIT } else { wait };
         self.schedule.after(wait, Event::Inbox(to, self.nodes[to.node].life, from));
     }
 

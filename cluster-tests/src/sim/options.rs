@@ -24,6 +24,8 @@ pub struct Options {
     pub spare_workers: u64,
     /// The mean time that a message waits in a worker's inbox, in microseconds.
     pub inbox_delay_us: u64,
+    /// The workers of a node share one thread and spread again in turns, each for this many milliseconds. 0 for never.
+    pub move_every_ms: u64,
     /// The number of vbuckets, 1 to 16. With few vbuckets, concurrent events more often affect the same vbucket.
     pub vbuckets: u64,
     /// The number of copies of each vbucket, 1 to 3.
@@ -172,6 +174,7 @@ impl Options {
             inbox_delay_us: of_workers.pick(&[5, 200, 5_000, 30_000]).unwrap(),
             stall_every_ms: if of_workers.chance(400) { of_workers.between(500, 10_000) } else { 0 },
             resubscribe_per_mille: if of_workers.chance(400) { of_workers.between(20, 300) } else { 5 },
+            move_every_ms: of_workers.pick(&[0, 0, 0, 40, 2_000]).unwrap(),
             groups: if of_groups.chance(500) { of_groups.between(1, 2) } else { 0 },
             unsaved_max: of_groups.pick(&[0, 0, 8, 64]).unwrap(),
             backlog_messages: of_groups.pick(&[0, 0, 30, 300]).unwrap(),
@@ -227,12 +230,13 @@ impl Options {
         Copies { replicas: small(self.replicas), min_isr: small(self.min_isr) }
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 49] {
+    fn fields(&mut self) -> [(&'static str, &mut u64); 50] {
         [
             ("nodes", &mut self.nodes),
             ("shards", &mut self.shards),
             ("spare_workers", &mut self.spare_workers),
             ("credit_per_mille", &mut self.credit_per_mille),
+            ("move_every_ms", &mut self.move_every_ms),
             ("inbox_delay_us", &mut self.inbox_delay_us),
             ("vbuckets", &mut self.vbuckets),
             ("replicas", &mut self.replicas),

@@ -40,6 +40,8 @@ impl Processes {
         flags.push(format!("--shards={}", self.options.shards));
         flags.push(format!("--audit={}", audit.display()));
         flags.extend(node.advertised.map(|address| format!("--advertise={address}")));
+        // Under the light load of a scenario, the other nodes keep their workers on one thread.
+        flags.extend((at % 2 == 1).then(|| "--always-move".to_owned()));
         flags.extend(node_flags());
         NodeSpec {
             name: Some(node.name.clone()),

@@ -11,7 +11,6 @@ mod grpc;
 mod http;
 mod sniff;
 
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -79,7 +78,7 @@ impl ClientPort {
 }
 
 impl Gateway for ClientPort {
-    async fn serve(self: Rc<Self>, mut connection: Connection, stream: TcpStream, mut permit: Permit) {
+    async fn serve(self: Arc<Self>, mut connection: Connection, stream: TcpStream, mut permit: Permit) {
         let stop = connection.stop_watch();
         // Each step is in a box, so that a connection holds only the memory of its current step.
         let sniffed = Box::pin(sniff(stream, self.tls.as_deref(), &self.handshakes));

@@ -16,6 +16,8 @@ use tokio::net::TcpStream;
 
 use broky_net::handshakes::Handshakes;
 
+use crate::threads::Movable;
+
 /// The first bytes that every HTTP/2 client sends.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
@@ -153,7 +155,7 @@ fn looks_like_http1(read: &[u8]) -> bool {
 /// A connection from which [`sniff`] has read the first bytes. It yields these bytes again before all others.
 #[derive(Debug)]
 pub(crate) struct Replayed {
-    stream: Stream,
+    stream: Movable,
     /// The first bytes, as far as the server has not read them yet.
     unread: Bytes,
     has_new_member: Arc<AtomicBool>,
@@ -161,7 +163,7 @@ pub(crate) struct Replayed {
 
 impl Replayed {
     fn new(stream: Stream, unread: Bytes) -> Self {
-        Self { stream, unread, has_new_member: Arc::default() }
+        Self { stream: Movable::new(stream), unread, has_new_member: Arc::default() }
     }
 
     /// Ready when the client has closed its side of the connection. A byte that arrives instead stays for the next read.
@@ -180,6 +182,12 @@ impl Replayed {
         Poll::Pending
     }
 
+    /// Like [`Replayed::poll_end`], when no further request may come. Such bytes would hide the end, so they count as the end.
+    /// Some clients send a line end after their request.
+    pub(crate) fn poll_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if std::mem::take(&mut self.unread).trim_ascii().is_empty() { self.poll_end(cx) } else { Poll::Ready(()) }
+    }
+
     /// Set this flag when a member of a group joins. The next flush then applies [`MEMBER_STALL_MAX`]. The caller cannot
     /// do that itself, because the HTTP/2 library owns the stream.
     pub(crate) fn member_flag(&self) -> Arc<AtomicBool> {
@@ -187,12 +195,12 @@ impl Replayed {
     }
 
     pub(crate) fn is_encrypted(&self) -> bool {
-        self.stream.is_encrypted()
+        self.stream.get().is_ok_and(Stream::is_encrypted)
     }
 
     /// The name in the client's certificate. `None` when it has shown none.
     pub(crate) fn client_name(&self) -> Option<String> {
-        self.stream.peer_name()
+        self.stream.get().ok()?.peer_name()
     }
 }
 
@@ -231,7 +239,7 @@ impl AsyncWrite for Replayed {
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.has_new_member.load(Ordering::Relaxed) {
             self.has_new_member.store(false, Ordering::Relaxed);
-            self.stream.limit_stall(MEMBER_STALL_MAX)?;
+            self.stream.get()?.limit_stall(MEMBER_STALL_MAX)?;
         }
         Pin::new(&mut self.stream).poll_flush(cx)
     }

@@ -1,11 +1,10 @@
 //! The connections of clients, and their users. A [`Gateway`] speaks the protocol of each connection.
 
-use std::cell::{OnceCell, RefCell};
 use std::net::{SocketAddr, TcpStream};
-use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use atomic_refcell::AtomicRefCell;
 use broky_net::http2::WindowBudget;
 use broky_net::port::Permit;
 use broky_proto::error::Refusal;
@@ -13,7 +12,6 @@ use broky_proto::v1::{ErrorCode, TopologyResponse};
 use http::HeaderMap;
 use slab::Slab;
 use tokio::sync::{Mutex, watch};
-use tokio::task::{AbortHandle, spawn_local};
 
 use super::logins::Logins;
 use super::request_bytes::RequestBytes;
@@ -21,6 +19,7 @@ use super::stop::Stop;
 use super::{OnDrop, Session, StopWatch, Worker, WorkerConfig};
 use crate::access::{Access, Credential, User};
 use crate::client_memory::{Charge, ClientMemory, Purpose};
+use crate::threads::{Task, spawn};
 
 /// How often a worker checks whether the node has reloaded the access file.
 const USERS_PERIOD: Duration = Duration::from_secs(1);
@@ -31,17 +30,22 @@ const CALL_BYTES: usize = 6 << 10;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct ConnectionId(usize);
 
-/// Speaks the protocols of clients. Each worker has one gateway, which runs on the worker's thread.
-pub(crate) trait Gateway: 'static {
+/// Speaks the protocols of clients. Each worker has one gateway, which runs among its tasks.
+pub(crate) trait Gateway: Send + Sync + 'static {
     /// Serves a connection until it ends. The worker drops the future to close the connection.
-    async fn serve(self: Rc<Self>, connection: Connection, stream: tokio::net::TcpStream, permit: Permit);
+    fn serve(
+        self: Arc<Self>,
+        connection: Connection,
+        stream: tokio::net::TcpStream,
+        permit: Permit,
+    ) -> impl Future<Output = ()> + Send;
 }
 
 /// A gateway's handle to one client connection.
 pub(crate) struct Connection {
-    worker: Rc<Worker>,
+    worker: Arc<Worker>,
     id: ConnectionId,
-    state: Rc<State>,
+    state: Arc<State>,
     /// The answer to all calls, when the node has no room for the connection.
     refusal: Option<Refusal>,
 }
@@ -50,22 +54,22 @@ pub(crate) struct Connection {
 #[derive(Default)]
 struct State {
     /// Aborts the task that serves the connection. Set right after the task was spawned.
-    task: OnceCell<AbortHandle>,
+    task: OnceLock<Task>,
     /// The client's address. `None` when the system does not report it.
     client: Option<SocketAddr>,
     /// Set for a connection with TLS: the name in the client's certificate.
-    tls: OnceCell<Option<String>>,
-    logins: RefCell<Logins>,
+    tls: OnceLock<Option<String>>,
+    logins: AtomicRefCell<Logins>,
     /// A connection identifies one new user at a time. So its bad tokens cannot crowd out the logins of other connections.
     logging_in: Mutex<()>,
 }
 
 /// The client connections of a worker, and the state that their calls share.
 pub(super) struct Clients {
-    connections: RefCell<Slab<Rc<State>>>,
+    connections: AtomicRefCell<Slab<Arc<State>>>,
     /// The cluster map in the form that clients get.
     pub(crate) topology: watch::Receiver<TopologyResponse>,
-    pub(super) stop: Rc<Stop>,
+    pub(super) stop: Arc<Stop>,
     /// Counts the bytes of partly received gRPC messages against a limit.
     pub(crate) incomplete: RequestBytes,
     pub(crate) access: Arc<Access>,
@@ -75,9 +79,9 @@ pub(super) struct Clients {
 impl Clients {
     pub(super) fn new(config: &WorkerConfig) -> Self {
         Self {
-            connections: RefCell::default(),
+            connections: AtomicRefCell::default(),
             topology: config.topology.clone(),
-            stop: Rc::default(),
+            stop: Arc::default(),
             incomplete: config.in_transit.incomplete.clone(),
             access: config.access.clone(),
             memory: config.client_memory.clone(),
@@ -96,8 +100,8 @@ impl Clients {
     /// Closes the connections of removed users, and of users with new permissions. Their clients connect again.
     fn cut_changed_users(&self) {
         for (_, connection) in self.connections.borrow().iter() {
-            if connection.logins.borrow().has_changed(&self.access) {
-                connection.task.get().into_iter().for_each(AbortHandle::abort);
+            if connection.logins.borrow_mut().has_changed(&self.access) {
+                connection.task.get().into_iter().for_each(Task::abort);
             }
         }
     }
@@ -114,7 +118,7 @@ impl Clients {
 impl Worker {
     /// Closes the connections of removed or changed users after each reload of the access file. Passes the users'
     /// limits for retained values to the shard.
-    pub(super) async fn keep_checking_users(self: Rc<Self>) {
+    pub(super) async fn keep_checking_users(self: Arc<Self>) {
         let mut version = self.clients.access.version();
         self.shard.write().set_quotas(self.clients.access.quotas());
         while self.clients.access.can_change() {
@@ -128,22 +132,22 @@ impl Worker {
     }
 
     /// Lets `gateway` serve a client's connection until it ends.
-    pub(super) fn serve(self: &Rc<Self>, gateway: Rc<impl Gateway>, stream: TcpStream, permit: Permit) {
+    pub(super) fn serve(self: &Arc<Self>, gateway: Arc<impl Gateway>, stream: TcpStream, permit: Permit) {
         let connection = self.connect(stream.peer_addr().ok());
         let id = connection.id;
         let state = connection.state.clone();
         let worker = self.clone();
-        let task = spawn_local(async move {
+        let task = spawn(async move {
             let _guard = OnDrop(|| drop(worker.clients.connections.borrow_mut().try_remove(id.0)));
             let Ok(stream) = tokio::net::TcpStream::from_std(stream) else { return };
             gateway.serve(connection, stream, permit).await;
         });
-        state.task.get_or_init(|| task.abort_handle());
+        state.task.get_or_init(|| task);
     }
 
     /// Registers a new connection of the client at this address.
-    pub(super) fn connect(self: &Rc<Self>, client: Option<SocketAddr>) -> Connection {
-        let state = Rc::new(State { client, ..State::default() });
+    pub(super) fn connect(self: &Arc<Self>, client: Option<SocketAddr>) -> Connection {
+        let state = Arc::new(State { client, ..State::default() });
         let id = ConnectionId(self.clients.connections.borrow_mut().insert(state.clone()));
         Connection { worker: self.clone(), id, state, refusal: None }
     }
@@ -187,7 +191,7 @@ impl Connection {
             None => Box::pin(self.log_in(credential, headers)).await?,
         };
         // Another connection may have the id by now.
-        if !clients.connections.borrow().get(self.id.0).is_some_and(|state| Rc::ptr_eq(state, &self.state)) {
+        if !clients.connections.borrow().get(self.id.0).is_some_and(|state| Arc::ptr_eq(state, &self.state)) {
             return Err(Refusal::new(ErrorCode::ShuttingDown, "the connection is closing"));
         }
         let counted = self.state.logins.borrow_mut().count(&clients.access, &user)?;

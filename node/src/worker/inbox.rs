@@ -1,7 +1,6 @@
 //! The messages that a worker gets from other threads.
 
 use std::net::TcpStream;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,12 +15,12 @@ use broky_ring::map::ClusterMap;
 use broky_shard::{DepartureReason, Gate, Post, ShardStats};
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::spawn_local;
 
 use super::progress::{PartReports, Question};
 use super::search::{Search, Searched};
 use super::slice::TimeSlice;
 use super::{Gateway, Groups, Lag, Latencies, MemberCall, ReaderReport, Sought, Worker};
+use crate::threads::spawn;
 
 /// A worker's inbox. It is unbounded, but its senders limit their requests in flight: a worker stops reading push
 /// streams when too many bytes wait for outcomes.
@@ -143,16 +142,15 @@ pub(crate) struct WorkerStats {
 impl Worker {
     /// Handles messages until the inbox closes or [`ToWorker::Stop`] arrives.
     pub(super) async fn keep_receiving(
-        self: &Rc<Self>,
+        self: &Arc<Self>,
         inbox: &mut mpsc::UnboundedReceiver<ToWorker>,
-        gateway: &Rc<impl Gateway>,
+        gateway: &Arc<impl Gateway>,
     ) {
         let mut slice = TimeSlice::default();
         while let Some(message) = inbox.recv().await {
             match message {
                 ToWorker::Connection { stream, permit } => self.serve(gateway.clone(), stream, permit),
                 ToWorker::Post(post) => {
-                    self.spin.note_work();
                     self.act(|shard, out| shard.handle_post(&|| self.cluster_time.now_ns(), post, out));
                 }
                 ToWorker::Map(map) => self.take_map(map),
@@ -176,7 +174,7 @@ impl Worker {
                 ToWorker::Definitions(answer) => drop(answer.send(Groups::of(self).definitions())),
                 ToWorker::SmallestMemory(bytes) => self.shard.read().set_smallest_memory(bytes),
                 ToWorker::Gates(gates) => self.shard.write().set_gates(gates),
-                ToWorker::Publish(request) => drop(spawn_local(self.clone().publish(request))),
+                ToWorker::Publish(request) => drop(spawn(self.clone().publish(request))),
                 ToWorker::ForgetFailures(producer) => _ = self.route(|router, _| router.forget_failures(producer)),
                 ToWorker::Stop => return,
             }
@@ -185,7 +183,7 @@ impl Worker {
     }
 
     /// Handles only the messages that open calls may wait for, while the node stops. Drops all other messages.
-    pub(super) async fn keep_serving_calls(self: &Rc<Self>, inbox: &mut mpsc::UnboundedReceiver<ToWorker>) {
+    pub(super) async fn keep_serving_calls(self: &Arc<Self>, inbox: &mut mpsc::UnboundedReceiver<ToWorker>) {
         while let Some(message) = inbox.recv().await {
             match message {
                 ToWorker::Post(post) => {
@@ -208,7 +206,7 @@ impl Worker {
         shard.config().vbuckets.iter().filter_map(held).collect()
     }
 
-    async fn stats(self: Rc<Self>) -> WorkerStats {
+    async fn stats(self: Arc<Self>) -> WorkerStats {
         let lag = self.lag().await;
         let shard = self.shard.read();
         WorkerStats {
@@ -238,6 +236,6 @@ impl Worker {
 }
 
 /// Computes an answer in a task of its own, so that the inbox does not wait for it.
-fn reply<T: 'static>(answer: oneshot::Sender<T>, result: impl Future<Output = T> + 'static) {
-    spawn_local(async move { drop(answer.send(result.await)) });
+fn reply<T: Send + 'static>(answer: oneshot::Sender<T>, result: impl Future<Output = T> + Send + 'static) {
+    spawn(async move { drop(answer.send(result.await)) });
 }

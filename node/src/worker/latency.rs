@@ -1,7 +1,10 @@
 //! A histogram of the time from a push request to its outcome.
 
-use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
+
+use atomic_refcell::AtomicRefCell;
+
+use crate::threads::Cell;
 
 /// The inclusive upper limits of the histogram's buckets, in microseconds. One more bucket has no limit.
 const LIMITS_US: [u64; 15] = [
@@ -52,7 +55,7 @@ impl Latencies {
 #[derive(Default)]
 pub(super) struct Timer {
     requests: Cell<u32>,
-    latencies: RefCell<Latencies>,
+    latencies: AtomicRefCell<Latencies>,
 }
 
 impl Timer {

@@ -4,8 +4,8 @@
 //! Users of the access file stay in the list. The subjects of signed tokens are countless, so they leave it, and count
 //! towards their limit of connections only during a call.
 
-use std::rc::{Rc, Weak};
 use std::sync::Arc;
+use std::sync::Weak;
 
 use broky_proto::error::Refusal;
 use broky_proto::v1::ErrorCode;
@@ -21,7 +21,7 @@ pub(super) struct Logins {
     /// One guard for each user with a limit. It counts this connection towards that limit.
     counted: Vec<Weak<CountedConnection>>,
     /// The guards that last as long as the connection.
-    lasting: Vec<Rc<CountedConnection>>,
+    lasting: Vec<Arc<CountedConnection>>,
 }
 
 impl Logins {
@@ -30,7 +30,7 @@ impl Logins {
     }
 
     pub(super) fn add(&mut self, credential: Credential, user: Arc<User>) -> Result<(), Refusal> {
-        self.users.retain(|(_, user)| user.grant.is_none() || Arc::strong_count(user) > 1);
+        self.users.retain(|(_, user)| is_in_use(user));
         if self.users.len() >= USERS_MAX {
             let reason = format!("this connection has served {USERS_MAX} users: open another one");
             return Err(Refusal::new(ErrorCode::LimitExceeded, reason));
@@ -40,20 +40,25 @@ impl Logins {
     }
 
     /// Counts the connection towards the limit of a user, at least until the result is dropped.
-    pub(super) fn count(&mut self, access: &Access, user: &User) -> Result<Option<Rc<CountedConnection>>, Refusal> {
+    pub(super) fn count(&mut self, access: &Access, user: &User) -> Result<Option<Arc<CountedConnection>>, Refusal> {
         let Some(meter) = &user.meter else { return Ok(None) };
         if let Some(known) = self.counted.iter().filter_map(Weak::upgrade).find(|counted| counted.is_of(meter)) {
             return Ok(Some(known));
         }
-        let counted = Rc::new(access.count_connection(user, meter)?);
+        let counted = Arc::new(access.count_connection(user, meter)?);
         self.counted.retain(|counted| counted.strong_count() > 0);
-        self.counted.push(Rc::downgrade(&counted));
+        self.counted.push(Arc::downgrade(&counted));
         self.lasting.extend(user.grant.is_none().then(|| counted.clone()));
         Ok(Some(counted))
     }
 
     /// Whether a user was removed, or has other permissions now.
-    pub(super) fn has_changed(&self, access: &Access) -> bool {
+    pub(super) fn has_changed(&mut self, access: &Access) -> bool {
+        self.users.retain(|(_, user)| is_in_use(user));
         !self.users.iter().all(|(credential, user)| access.is_unchanged(credential, user))
     }
+}
+
+fn is_in_use(user: &Arc<User>) -> bool {
+    user.grant.is_none() || Arc::strong_count(user) > 1
 }

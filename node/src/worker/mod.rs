@@ -1,8 +1,9 @@
-//! A worker: one thread with its share of the client connections. The first workers also have a shard each, which owns
+//! A worker: a set of tasks with its share of the client connections. The first workers also have a shard each, which owns
 //! vbuckets. Workers exchange requests and framed deliveries through their inboxes, and keep no copy of one another's
 //! state.
 //!
-//! When the cluster has more shards than this process has threads, a thread runs one [`Worker`] for each of its shards.
+//! [`crate::threads`] runs one task of a worker at a time, but not always on the same thread. So a worker's cells are
+//! atomic, and no task ever waits for one.
 //!
 //! A worker consists of components. Each has its own file, and only the code in that file can change its fields. The
 //! methods of [`Worker`] are the steps that need several components, or that start tasks.
@@ -16,6 +17,7 @@ mod excerpt;
 mod groups;
 mod inbox;
 mod latency;
+mod life;
 mod logins;
 mod own_shard;
 mod peer;
@@ -28,14 +30,11 @@ mod responders;
 mod search;
 mod session;
 mod slice;
-mod spin;
 mod stop;
 mod subscriptions;
 #[cfg(test)]
 mod testing;
-mod thread;
 
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -51,6 +50,7 @@ pub use excerpt::{Excerpt, FoundMessage};
 pub(crate) use groups::MemberCall;
 pub(crate) use inbox::{HeldLog, Inbox, ToWorker, WorkerStats};
 pub(crate) use latency::Latencies;
+pub(crate) use life::{Ended, Start, WorkerConfig, run};
 pub(crate) use progress::Lag;
 pub use progress::ReaderReport;
 pub(crate) use request_bytes::InTransit;
@@ -58,7 +58,6 @@ pub(crate) use responders::Sought;
 pub(crate) use search::Search;
 pub(crate) use session::{Arrival, CallEnd, Membership, PushCall, Session, SubscribeCall};
 pub(crate) use stop::{StopWatch, shutting_down};
-pub(crate) use thread::{Start, WorkerConfig, spawn};
 
 use self::peer::forward::Forwards;
 use self::peer::relays::Relays;
@@ -70,9 +69,8 @@ use own_shard::OwnShard;
 use readers::Readers;
 use requests::Pushes;
 use responders::Departed;
-use spin::Spin;
 
-/// The state of a worker thread.
+/// The state of a worker.
 struct Worker {
     shard: OwnShard,
     /// The inboxes of all workers, including this one.
@@ -86,7 +84,6 @@ struct Worker {
     groups: Groups,
     departed: Departed,
     hub: Arc<Hub>,
-    spin: Spin,
     cluster_time: Arc<ClusterTime>,
     /// Wakes [`Worker::keep_expiring`].
     has_expiring_values: Notify,
@@ -109,7 +106,6 @@ impl Worker {
             groups: Groups::new(config),
             departed: Departed::default(),
             hub: config.hub.clone(),
-            spin: Spin::new(config.has_own_core),
             cluster_time: config.cluster_time.clone(),
             has_expiring_values: Notify::new(),
         }
@@ -130,7 +126,7 @@ impl Worker {
     }
 
     /// Calls `change` on the shard. Then carries out the actions that the shard has put into its outbox.
-    fn act<T>(self: &Rc<Self>, change: impl FnOnce(&mut Shard, &mut Outbox) -> T) -> T {
+    fn act<T>(self: &Arc<Self>, change: impl FnOnce(&mut Shard, &mut Outbox) -> T) -> T {
         if self.peers.is_idle.get() {
             self.shard.write().handle_time(self.peers.now());
         }
@@ -141,7 +137,7 @@ impl Worker {
     }
 
     /// Like [`Worker::act`], for a push or a poll. These need no monotonic clock, and often leave the outbox empty.
-    fn act_quickly<T>(self: &Rc<Self>, change: impl FnOnce(&mut Shard, &mut Outbox) -> T) -> T {
+    fn act_quickly<T>(self: &Arc<Self>, change: impl FnOnce(&mut Shard, &mut Outbox) -> T) -> T {
         let (done, has_actions) = self.shard.change(|shard, out| (change(shard, out), !out.is_empty()));
         if has_actions {
             self.dispatch();
@@ -151,7 +147,7 @@ impl Worker {
     }
 
     /// Frees and announces retained values when they expire. Otherwise they would keep other shards from storing theirs.
-    async fn keep_expiring(self: Rc<Self>) {
+    async fn keep_expiring(self: Arc<Self>) {
         loop {
             let now = self.cluster_time.now_ns();
             let announced = self.act(|shard, out| {
@@ -168,10 +164,9 @@ impl Worker {
     }
 
     /// Seals and commits the open blocks whenever a flush is due.
-    async fn keep_flushing(self: Rc<Self>) {
+    async fn keep_flushing(self: Arc<Self>) {
         loop {
             self.shard.flush_due().await;
-            self.spin.note_work();
             self.shard.change(Shard::flush);
             self.dispatch();
         }
@@ -179,7 +174,7 @@ impl Worker {
 
     /// Sends regular heartbeats to the subscriptions. Each round wakes only one part of the subscriptions, so that the
     /// node does not send all heartbeats at once.
-    async fn keep_heartbeats(self: Rc<Self>) {
+    async fn keep_heartbeats(self: Arc<Self>) {
         loop {
             if self.shard.read().subscriptions() + self.shard.read().delivery().subscriptions() == 0 {
                 self.readers.opened.notified().await;
@@ -191,7 +186,7 @@ impl Worker {
 
     /// Carries out the actions that the shard has requested. Subscribers wake before pushes complete. So a message is
     /// on its way to its subscribers before the producer gets its answer.
-    fn dispatch(self: &Rc<Self>) {
+    fn dispatch(self: &Arc<Self>) {
         self.shard.take_actions(|outbox| {
             self.send_posts(outbox);
             self.readers.wake(outbox.wake.drain(..));

@@ -1,35 +1,37 @@
 //! Holds the shard of a worker, collects the actions that the shard requests, and schedules flushes.
 
-use std::cell::{Cell, Ref, RefCell, RefMut};
-
+use atomic_refcell::{AtomicRef, AtomicRefCell, AtomicRefMut};
 use broky_shard::{Outbox, Shard};
 use tokio::sync::Notify;
 
+use crate::threads::Cell;
+
 pub(super) struct OwnShard {
-    shard: RefCell<Shard>,
+    shard: AtomicRefCell<Shard>,
     /// Actions that the shard has requested since the last [`OwnShard::take_actions`].
-    outbox: RefCell<Outbox>,
+    outbox: AtomicRefCell<Outbox>,
     is_flush_due: Cell<bool>,
     flush_due: Notify,
 }
 
 impl OwnShard {
     pub(super) fn new(shard: Shard, out: Outbox) -> Self {
-        let (shard, outbox) = (RefCell::new(shard), RefCell::new(out));
+        let (shard, outbox) = (AtomicRefCell::new(shard), AtomicRefCell::new(out));
         Self { shard, outbox, is_flush_due: Cell::new(false), flush_due: Notify::new() }
     }
 
     /// Takes the shard of a worker that has ended.
     pub(super) fn take(&self) -> Shard {
-        self.shard.replace_with(|shard| Shard::new(shard.config().clone()))
+        let empty = Shard::new(self.read().config().clone());
+        std::mem::replace(&mut self.write(), empty)
     }
 
-    pub(super) fn read(&self) -> Ref<'_, Shard> {
+    pub(super) fn read(&self) -> AtomicRef<'_, Shard> {
         self.shard.borrow()
     }
 
     /// Borrows the shard for a change that needs no [`Outbox`].
-    pub(super) fn write(&self) -> RefMut<'_, Shard> {
+    pub(super) fn write(&self) -> AtomicRefMut<'_, Shard> {
         self.shard.borrow_mut()
     }
 

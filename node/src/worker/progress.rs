@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::rc::Rc;
+use std::sync::Arc;
 
 use broky_proto::id::{Offset, Token};
 use broky_shard::{ReaderId, Shard, ShardId};
@@ -171,7 +171,7 @@ impl Worker {
 
     /// Describes this worker's subscribers. If `message` has a key and a key_partition, includes only the subscribers
     /// that would receive such a message.
-    pub(super) async fn report_readers(self: Rc<Self>, message: Option<(Bytes, Bytes)>) -> Vec<ReaderReport> {
+    pub(super) async fn report_readers(self: Arc<Self>, message: Option<(Bytes, Bytes)>) -> Vec<ReaderReport> {
         let backlogs = self.backlogs(true, message).await;
         let now = now_unix_ns();
         let report = |(id, mut backlog): (ReaderId, Backlog)| {

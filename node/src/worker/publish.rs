@@ -1,6 +1,6 @@
 //! Pushes the messages that the node itself produces, such as cluster events.
 
-use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use broky_proto::v1::OutcomeKind;
@@ -19,7 +19,7 @@ impl Worker {
     ///
     /// Retries are necessary because these messages often announce the death of a node. The router may still send the
     /// first attempt to the dead node.
-    pub(super) async fn publish(self: Rc<Self>, request: Bytes) {
+    pub(super) async fn publish(self: Arc<Self>, request: Bytes) {
         let started = Instant::now();
         loop {
             let reason = match self.push(request.clone()) {

@@ -4,10 +4,10 @@
 //! time. So a client can report how many messages its application has *taken* from the client library. Without such
 //! reports, a message counts as taken when the node has sent it.
 
-use std::cell::RefCell;
 use std::task::{Context, Waker};
 use std::time::Instant;
 
+use atomic_refcell::AtomicRefCell;
 use broky_proto::limits::NAME_BYTES_MAX;
 use broky_proto::v1::Progress;
 use broky_shard::{ReaderId, Shard};
@@ -42,7 +42,7 @@ struct Taken {
 /// The client behind each subscription, by the index of the subscription.
 #[derive(Default)]
 pub(super) struct Readers {
-    table: RefCell<Vec<Reader>>,
+    table: AtomicRefCell<Vec<Reader>>,
     /// Notified when a subscription opens.
     pub(super) opened: Notify,
 }

@@ -4,11 +4,11 @@
 //! messages among their leaders: this shard, or the same shard of another node. When a former leader rejects messages,
 //! the router resends them to the new leader.
 
-use std::cell::{Ref, RefCell};
-use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
+use atomic_refcell::{AtomicRef, AtomicRefCell};
 use broky_proto::error::Refusal;
 use broky_proto::id::Epoch;
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
@@ -42,10 +42,10 @@ struct Request {
 /// The router of this worker's shard, and the requests of this worker's clients that wait for their outcome.
 pub(crate) struct Pushes {
     message_bytes_max: usize,
-    router: RefCell<Router>,
+    router: AtomicRefCell<Router>,
     /// Wakes the task that resends messages to new leaders.
     rerouting: Notify,
-    requests: Rc<RefCell<Slab<Request>>>,
+    requests: Arc<AtomicRefCell<Slab<Request>>>,
     /// Tracks and limits the total size of the requests that wait for an outcome from other shards or nodes.
     pub(crate) bytes: RequestBytes,
     pub(super) timer: Timer,
@@ -56,9 +56,9 @@ impl Pushes {
         let shard = &config.shard;
         Self {
             message_bytes_max: config.message_bytes_max,
-            router: RefCell::new(Router::new(shard.me, shard.vbuckets)),
+            router: AtomicRefCell::new(Router::new(shard.me, shard.vbuckets)),
             rerouting: Notify::new(),
-            requests: Rc::default(),
+            requests: Arc::default(),
             bytes: config.in_transit.waiting.clone(),
             timer: Timer::default(),
         }
@@ -69,7 +69,7 @@ impl Pushes {
         self.requests.borrow().len()
     }
 
-    pub(super) fn router(&self) -> Ref<'_, Router> {
+    pub(super) fn router(&self) -> AtomicRef<'_, Router> {
         self.router.borrow()
     }
 
@@ -115,12 +115,12 @@ impl Worker {
     ///
     /// # Errors
     /// When the request as a whole is invalid. Nothing was stored then.
-    pub(crate) fn push(self: &Rc<Self>, request: Bytes) -> Result<PushTicket, Refusal> {
+    pub(crate) fn push(self: &Arc<Self>, request: Bytes) -> Result<PushTicket, Refusal> {
         self.push_up_to(request, self.pushes.message_bytes_max)
     }
 
     /// Does the same as [`Worker::push`] for a user. Rejects the messages that the user may not push.
-    pub(crate) fn push_as(self: &Rc<Self>, user: &User, request: Bytes) -> Result<PushTicket, Refusal> {
+    pub(crate) fn push_as(self: &Arc<Self>, user: &User, request: Bytes) -> Result<PushTicket, Refusal> {
         let mut push = scan(&request, self.pushes.message_bytes_max)?;
         let forbidden = user.reject_forbidden(&request, &mut push);
         self.clients.access.note_denied(user, forbidden, "push");
@@ -156,12 +156,16 @@ impl Worker {
     }
 
     /// Does the same as [`Worker::push`], with another limit for the size of a message.
-    pub(super) fn push_up_to(self: &Rc<Self>, request: Bytes, message_bytes_max: usize) -> Result<PushTicket, Refusal> {
+    pub(super) fn push_up_to(
+        self: &Arc<Self>,
+        request: Bytes,
+        message_bytes_max: usize,
+    ) -> Result<PushTicket, Refusal> {
         let push = scan(&request, message_bytes_max)?;
         Ok(self.push_scanned(request, push))
     }
 
-    fn push_scanned(self: &Rc<Self>, request: Bytes, push: Push) -> PushTicket {
+    fn push_scanned(self: &Arc<Self>, request: Bytes, push: Push) -> PushTicket {
         let pushes = &self.pushes;
         let handling = if pushes.bytes.may_wait(request.len()) { Handling::Route } else { Handling::Refuse };
         let key = pushes.begin(&push, if handling == Handling::Route { request.len() } else { 0 });
@@ -174,7 +178,7 @@ impl Worker {
     /// Stores messages that the node itself creates, such as group records. This worker's shard must lead their
     /// vbuckets in `epoch`. Otherwise the shard rejects the messages, and they are not forwarded to the new leader.
     pub(super) fn push_in_epoch(
-        self: &Rc<Self>,
+        self: &Arc<Self>,
         request: Bytes,
         epoch: Epoch,
         value_limit: ValueLimit,
@@ -191,7 +195,7 @@ impl Worker {
 
     /// Runs an operation on the router, and carries out the actions that it requests. Returns whether the router has
     /// passed a whole request to the shard, and so keeps no part of it.
-    pub(super) fn route(self: &Rc<Self>, decide: impl FnOnce(&mut Router, &mut Routed)) -> bool {
+    pub(super) fn route(self: &Arc<Self>, decide: impl FnOnce(&mut Router, &mut Routed)) -> bool {
         let mut routed = Routed::default();
         decide(&mut self.pushes.router.borrow_mut(), &mut routed);
         let (home, is_whole) = (self.id(), routed.whole.is_some());
@@ -218,7 +222,7 @@ impl Worker {
 
     /// Resends messages once the new leader of their vbucket is known. When a message's deadline passes first, the
     /// router gives up, and reports the failure in the request's outcome.
-    pub(super) async fn keep_rerouting(self: Rc<Self>) {
+    pub(super) async fn keep_rerouting(self: Arc<Self>) {
         loop {
             let next = self.pushes.router.borrow().next_timeout();
             match next {
@@ -233,7 +237,7 @@ impl Worker {
 
     /// Passes a scanned request to the shards of this node that own its messages. Returns whether this worker's shard has
     /// copied all messages, so that nothing holds the request's bytes any more.
-    pub(super) fn hand_out(self: &Rc<Self>, request: Bytes, push: Push, how: (Waits, Handling)) -> bool {
+    pub(super) fn hand_out(self: &Arc<Self>, request: Bytes, push: Push, how: (Waits, Handling)) -> bool {
         let messages = push.entries.len();
         let Some(own) = self.act_quickly(|shard, out| shard.hand_out(request, push, how, out)) else { return false };
         let has_all = own.push.entries.len() == messages;
@@ -241,7 +245,7 @@ impl Worker {
     }
 
     /// Takes the messages of a request that belong to this worker's shard. Returns whether the shard has copied them all.
-    pub(super) fn take_handed(self: &Rc<Self>, Handed { ticket, handling, request, push }: Handed) -> bool {
+    pub(super) fn take_handed(self: &Arc<Self>, Handed { ticket, handling, request, push }: Handed) -> bool {
         match handling {
             Handling::Route => self.route(|router, out| router.push(|| self.peers.now(), ticket, request, push, out)),
             Handling::Refuse => {
@@ -254,13 +258,13 @@ impl Worker {
         }
     }
 
-    fn store(self: &Rc<Self>, request: &Bytes, push: &Push, ticket: Ticket) {
+    fn store(self: &Arc<Self>, request: &Bytes, push: &Push, ticket: Ticket) {
         let now = self.push_time(push);
         self.act_quickly(|shard, out| shard.push(now, request, push, ticket, out));
     }
 
     /// Handles the outcome of messages that this worker has passed to a shard.
-    pub(super) fn reply(self: &Rc<Self>, waits: Waits, outcome: PartOutcome) {
+    pub(super) fn reply(self: &Arc<Self>, waits: Waits, outcome: PartOutcome) {
         match waits {
             Waits::Request(key) => self.pushes.handle_outcome(key, outcome),
             Waits::Part(id) => {
@@ -277,7 +281,7 @@ const REROUTE_MIN: Duration = Duration::from_millis(1);
 /// A handle with which the caller waits for the outcome of one push. If the handle is dropped early, the outcome is
 /// discarded.
 pub(crate) struct PushTicket {
-    requests: Rc<RefCell<Slab<Request>>>,
+    requests: Arc<AtomicRefCell<Slab<Request>>>,
     key: usize,
     is_done: bool,
 }

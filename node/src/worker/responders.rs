@@ -3,10 +3,10 @@
 //! A responder can take a request, end its subscription, and reply later. So the worker remembers its latest ended
 //! subscriptions. In doubt, the answer is yes: the requester then waits for its timeout.
 
-use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use atomic_refcell::AtomicRefCell;
 use broky_group::has_stored_reader;
 use broky_proto::request::INBOX_PREFIX;
 use bytes::Bytes;
@@ -31,7 +31,7 @@ pub(crate) struct Sought {
 
 /// The latest ended subscriptions. Each has the time until which it counts, and the text with which all its keys begin.
 #[derive(Default)]
-pub(super) struct Departed(RefCell<VecDeque<(Instant, Box<[u8]>)>>);
+pub(super) struct Departed(AtomicRefCell<VecDeque<(Instant, Box<[u8]>)>>);
 
 impl Departed {
     pub(super) fn note(&self, prefix: Box<[u8]>, may_return: bool) {

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Instant;
 
 use broky_delivery::{Block, BlockSeq, Pattern};
@@ -61,7 +61,7 @@ struct Searching {
 
 impl Worker {
     /// Searches the vbuckets that this worker's shard leads.
-    pub(super) async fn search(self: Rc<Self>, search: Search) -> Searched {
+    pub(super) async fn search(self: Arc<Self>, search: Search) -> Searched {
         let mut searching = Searching::new(search, self.cluster_time.now_ns(), &self.shard.read());
         let led = searching.open.len();
         while !searching.open.is_empty() && Instant::now() < searching.search.deadline {

@@ -1,12 +1,14 @@
 //! Notifies a worker's tasks when the worker stops.
 
-use std::cell::{Cell, RefCell};
-use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
+use atomic_refcell::AtomicRefCell;
 use broky_proto::error::Refusal;
 use broky_proto::v1::ErrorCode;
 use slab::Slab;
+
+use crate::threads::Cell;
 
 /// The refusal that ends a call because the node stops.
 pub(crate) fn shutting_down() -> Refusal {
@@ -17,7 +19,7 @@ pub(crate) fn shutting_down() -> Refusal {
 #[derive(Default)]
 pub(super) struct Stop {
     is_stopping: Cell<bool>,
-    waiting: RefCell<Slab<Option<Waker>>>,
+    waiting: AtomicRefCell<Slab<Option<Waker>>>,
 }
 
 impl Stop {
@@ -37,12 +39,12 @@ impl Stop {
 
 /// Lets one task wait for the worker's stop.
 pub(crate) struct StopWatch {
-    stop: Rc<Stop>,
+    stop: Arc<Stop>,
     key: usize,
 }
 
 impl StopWatch {
-    pub(super) fn new(stop: Rc<Stop>) -> Self {
+    pub(super) fn new(stop: Arc<Stop>) -> Self {
         let key = stop.waiting.borrow_mut().insert(None);
         Self { stop, key }
     }

@@ -1,6 +1,6 @@
 //! Subscriptions of this worker's connections.
 
-use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use broky_delivery as delivery;
@@ -18,7 +18,7 @@ impl Worker {
     /// Opens a subscription. `agent` is the client's `user-agent` header. It becomes the subscriber's name if `open`
     /// has no name. `connection` is `None` for the subscription of a consumer group.
     pub(crate) fn open_subscription(
-        self: &Rc<Self>,
+        self: &Arc<Self>,
         connection: Option<ConnectionId>,
         mut open: Open,
         agent: &str,
@@ -37,7 +37,7 @@ impl Worker {
 
     /// Updates the links on which this worker reads from the leaders of subscribed vbuckets that this node does not
     /// hold. Opens missing links, and closes unneeded ones.
-    pub(super) fn look_after_upstreams(self: &Rc<Self>) {
+    pub(super) fn look_after_upstreams(self: &Arc<Self>) {
         // A lone node needs no links, because it holds every vbucket.
         if self.peers.map().nodes().count() > 1 {
             self.link_upstreams();
@@ -51,7 +51,7 @@ impl Worker {
     }
 
     /// The next frame for a subscription. When no frame is ready, the reader's task wakes as soon as there is one.
-    pub(crate) fn poll_subscription(self: &Rc<Self>, id: ReaderId, cx: &Context<'_>) -> Poll<Next> {
+    pub(crate) fn poll_subscription(self: &Arc<Self>, id: ReaderId, cx: &Context<'_>) -> Poll<Next> {
         let poll = self.act_quickly(|shard, out| shard.poll_subscription(&|| self.cluster_time.now_ns(), id, out));
         self.resume_histories();
         match poll {
@@ -68,7 +68,7 @@ impl Worker {
     }
 
     /// Frees the memory of a stalled subscription.
-    pub(super) fn cut(self: &Rc<Self>, id: ReaderId) {
+    pub(super) fn cut(self: &Arc<Self>, id: ReaderId) {
         match self.readers.connection_of(id) {
             Some(connection) => self.clients.cut(connection),
             None => self.act(|shard, out| shard.release_subscription(id, out)),
@@ -86,13 +86,13 @@ impl Worker {
     }
 
     /// Closes a subscription when its reader ends.
-    pub(crate) fn close_subscription(self: &Rc<Self>, id: ReaderId) {
+    pub(crate) fn close_subscription(self: &Arc<Self>, id: ReaderId) {
         self.act(|shard, out| shard.close_subscription(id, out));
         self.readers.close(id);
     }
 
     /// Ends all subscriptions because the node stops.
-    pub(super) fn end_subscriptions(self: &Rc<Self>) {
+    pub(super) fn end_subscriptions(self: &Arc<Self>) {
         self.act(|shard, out| shard.end_subscriptions(&shutting_down(), out));
     }
 }

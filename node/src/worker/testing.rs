@@ -1,7 +1,6 @@
 //! A worker without a thread and without sockets, for tests.
 
 use std::num::NonZeroU16;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +16,7 @@ use tokio::sync::{mpsc, watch};
 use super::{InTransit, Worker, WorkerConfig};
 use crate::access::Access;
 use crate::backlogs::{Definitions, Hub};
+use crate::threads::spawn;
 
 pub(super) fn apply(state: &mut ClusterState, command: Command) -> Outcome {
     state.apply(LogIndex(state.applied().0 + 1), command)
@@ -32,7 +32,7 @@ pub(super) fn register(state: &mut ClusterState, boot: BootId) -> Member {
 }
 
 /// Founds a cluster of one node, and returns its only worker.
-pub(super) fn found(state: &mut ClusterState, access: Access) -> Rc<Worker> {
+pub(super) fn found(state: &mut ClusterState, access: Access) -> Arc<Worker> {
     let (cluster, vbuckets) = (ClusterId([5; 16]), VBucketCount::new(16).unwrap());
     let copies = Copies { replicas: 1, min_isr: 1 };
     apply(state, Command::Found { cluster, vbuckets, shards: NonZeroU16::MIN, copies, expect: 1 });
@@ -42,7 +42,6 @@ pub(super) fn found(state: &mut ClusterState, access: Access) -> Rc<Worker> {
     let (memory, block_bytes_max) = (Budget::new(Budget::SHARD_BYTES_MIN, 1).unwrap(), 1 << 16);
     let config = WorkerConfig {
         shard: ShardConfig { shard: ShardId(0), shards: 1, me, cluster, vbuckets, memory, block_bytes_max },
-        has_own_core: false,
         serving: Arc::default(),
         in_transit: InTransit::new(Budget::SHARD_BYTES_MIN),
         client_memory: crate::client_memory::ClientMemory::new(1 << 20),
@@ -57,9 +56,10 @@ pub(super) fn found(state: &mut ClusterState, access: Access) -> Rc<Worker> {
         access: Arc::new(access),
         hub: Hub::new(Definitions::default()).0,
     };
+    crate::threads::enter_worker();
     let worker =
-        Rc::new(Worker::new(&config, broky_shard::Shard::new(config.shard.clone()), broky_shard::Outbox::default()));
+        Arc::new(Worker::new(&config, broky_shard::Shard::new(config.shard.clone()), broky_shard::Outbox::default()));
     worker.take_map(config.map);
-    tokio::task::spawn_local(worker.clone().keep_flushing());
+    spawn(worker.clone().keep_flushing());
     worker
 }

@@ -57,6 +57,7 @@ impl World {
             stalls_per_mille,
             drift_ppm,
             idle_groups: 0,
+            move_every_ms: 0,
             ..options
         })
     }

@@ -115,7 +115,15 @@ fn stalled_worker_costs_neither_the_log_nor_more_memory() {
 fn slow_workers_do_not_push_a_node_out_of_the_isr() {
     let options = World::small(3).options;
     let (shards, inbox_delay_us, vbuckets, producers, batch_max) = (2, 60_000, 8, 16, 8);
-    let mut world = World::at_rest(&Options { shards, inbox_delay_us, vbuckets, producers, batch_max, ..options });
+    let mut world = World::at_rest(&Options {
+        shards,
+        inbox_delay_us,
+        move_every_ms: 0,
+        vbuckets,
+        producers,
+        batch_max,
+        ..options
+    });
     (world.options.payload_bytes, world.options.push_every_ms) = (PAYLOAD_BYTES as u64, 5);
     (world.options.lost_per_mille, world.nemesis.is_calm) = (0, false);
     let (version, end) = (world.metadata.map().version(), world.now().plus(Duration::from_secs(3)));

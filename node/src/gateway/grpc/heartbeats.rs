@@ -6,13 +6,13 @@
 //! The hard case is a proxy that sends the calls of one client connection to different nodes. So the heartbeats *cover*
 //! only calls that arrive on the same connection of the node, and that have the same [`HEARTBEATS_HEADER`].
 
-use std::cell::RefCell;
 use std::pin::Pin;
-use std::rc::{Rc, Weak};
 use std::sync::Arc;
+use std::sync::Weak;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use atomic_refcell::AtomicRefCell;
 use broky_control::rest;
 use broky_net::http2::Traffic;
 use broky_proto::error::Refusal;
@@ -34,7 +34,7 @@ const PROXY_HEADERS: [&str; 4] = ["forwarded", "via", "x-forwarded-for", "x-forw
 
 /// The `Heartbeats` call of one connection, while it has one.
 #[derive(Default)]
-pub(super) struct Coverage(RefCell<Weak<Covered>>);
+pub(super) struct Coverage(AtomicRefCell<Weak<Covered>>);
 
 /// The calls that a `Heartbeats` call covers.
 pub(super) struct Covered {
@@ -47,11 +47,11 @@ pub(super) struct Covered {
 
 /// Counts the calls that wait for the node, by the number of its clones.
 #[derive(Clone, Default)]
-pub(super) struct Waiting(Rc<()>);
+pub(super) struct Waiting(Arc<()>);
 
 /// The response body of a `Heartbeats` call.
 pub(crate) struct Heartbeats {
-    covered: Rc<Covered>,
+    covered: Arc<Covered>,
     stop: CallEnd,
     readiness: Arc<Readiness>,
     traffic: Traffic,
@@ -66,7 +66,7 @@ pub(crate) struct Heartbeats {
 
 impl Coverage {
     /// `Some` when the connection's heartbeats cover the call with these headers.
-    pub(super) fn of(&self, headers: &HeaderMap) -> Option<Rc<Covered>> {
+    pub(super) fn of(&self, headers: &HeaderMap) -> Option<Arc<Covered>> {
         self.0.borrow().upgrade().filter(|covered| headers.get(HEARTBEATS_HEADER) == Some(&covered.header))
     }
 
@@ -85,8 +85,8 @@ impl Coverage {
             let reason = "a connection has at most one call of Heartbeats, and none behind a proxy";
             return Err(Refusal::new(ErrorCode::LimitExceeded, reason));
         }
-        let covered = Rc::new(Covered { header, readers: Waiting::default(), pushes: Waiting::default() });
-        self.0.replace(Rc::downgrade(&covered));
+        let covered = Arc::new(Covered { header, readers: Waiting::default(), pushes: Waiting::default() });
+        *self.0.borrow_mut() = Arc::downgrade(&covered);
         Ok(Heartbeats {
             covered,
             stop: session.call_end(),
@@ -102,7 +102,7 @@ impl Coverage {
 
 impl Waiting {
     fn has_calls(&self) -> bool {
-        Rc::strong_count(&self.0) > 1
+        Arc::strong_count(&self.0) > 1
     }
 }
 

@@ -1,13 +1,11 @@
 //! The HTTP/2 connection of a client. It carries gRPC calls, and requests of the HTTP API.
 
 use std::future::poll_fn;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use broky_net::http2::{Broken, KeepAlive, Server, Window, respond};
 use broky_net::port::Permit;
-use tokio::task::spawn_local;
 
 use super::heartbeats::Coverage;
 use super::service::ClientService;
@@ -15,6 +13,7 @@ use super::small::SmallFrames;
 use super::standard::StandardServices;
 use crate::gateway::http::WebPages;
 use crate::gateway::sniff::Replayed;
+use crate::threads::spawn;
 use crate::worker::Connection;
 
 /// How many bytes a client may send on one stream before the node reads them. It grows for a fast and distant client.
@@ -53,8 +52,8 @@ pub(in crate::gateway) async fn serve(
         let member_flag = stream.member_flag();
         let window = Window::growing(STREAM_WINDOW_BYTES, connection.window_budget());
         let mut server = Server::begin(settings(), stream, window, KEEP_ALIVE).await?;
-        let service = Rc::new(ClientService {
-            connection: Rc::new(connection),
+        let service = Arc::new(ClientService {
+            connection: Arc::new(connection),
             permit,
             small: SmallFrames::default(),
             standard,
@@ -71,7 +70,7 @@ pub(in crate::gateway) async fn serve(
                 server.poll_call(cx)
             });
             let Some((request, responder)) = next.await? else { return Ok::<_, Broken>(()) };
-            spawn_local(respond(responder, service.call(request)));
+            spawn(respond(responder, service.call(request)));
         }
     };
     let ended = tokio::select! {

@@ -1,6 +1,6 @@
 //! Serves `Push` and `PushStream` calls.
 
-use std::rc::Weak;
+use std::sync::Weak;
 use std::task::{Context, Poll};
 
 use broky_net::http2::Received;

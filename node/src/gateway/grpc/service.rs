@@ -1,7 +1,6 @@
 //! Routes each call to the code that serves it.
 
 use std::pin::Pin;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -26,7 +25,7 @@ use crate::worker::{Connection, Session};
 
 /// Serves the calls of one connection.
 pub(super) struct ClientService {
-    pub(super) connection: Rc<Connection>,
+    pub(super) connection: Arc<Connection>,
     pub(super) permit: Permit,
     pub(super) small: SmallFrames,
     pub(super) standard: StandardServices,
@@ -36,10 +35,10 @@ pub(super) struct ClientService {
     pub(super) member_flag: Arc<AtomicBool>,
 }
 
-type Answer = Pin<Box<dyn Future<Output = Response<ServerBody>>>>;
+type Answer = Pin<Box<dyn Future<Output = Response<ServerBody>> + Send>>;
 
 impl ClientService {
-    pub(super) fn call(self: &Rc<Self>, request: Request<Received>) -> Answer {
+    pub(super) fn call(self: &Arc<Self>, request: Request<Received>) -> Answer {
         self.permit.note_request();
         if request.uri().path().starts_with(api::PREFIX) {
             let response = api::respond(self.connection.clone(), self.pages.clone(), request.map(Either::Right));
@@ -79,7 +78,7 @@ impl ClientService {
                 return Box::pin(async { responders(session, request).await.map_or_else(refuse, respond) });
             }
             "/broky.v1.Broker/PushStream" => {
-                let covered = covered.as_ref().map(Rc::downgrade).unwrap_or_default();
+                let covered = covered.as_ref().map(Arc::downgrade).unwrap_or_default();
                 ServerBody::PushStream(Box::new(PushStream::new(&session, request, small, covered)))
             }
             "/broky.v1.Broker/Subscribe" => {

@@ -14,11 +14,12 @@
 //!
 //! Source: `proto/streams/counts.rs` of h2 0.4.20.
 
-use std::cell::Cell;
-use std::rc::Rc;
+use std::sync::Arc;
 
 use broky_proto::frame;
 use bytes::Bytes;
+
+use crate::threads::Cell;
 
 /// Small frames are padded to this size, at which their penalty is only 1. A frame of 256 bytes would have no penalty,
 /// but is slower to send: h2 writes each such frame with a separate system call.
@@ -32,7 +33,7 @@ const ALLOWANCE_BYTES: usize = 12_800;
 /// Pads the small frames of one connection, after the connection has used up [`ALLOWANCE_BYTES`].
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SmallFrames {
-    counted_bytes: Rc<Cell<usize>>,
+    counted_bytes: Arc<Cell<usize>>,
 }
 
 impl SmallFrames {
@@ -68,7 +69,7 @@ mod tests {
 
     #[test]
     fn long_frames_are_not_copied() {
-        let frames = SmallFrames { counted_bytes: Rc::new(Cell::new(ALLOWANCE_BYTES)) };
+        let frames = SmallFrames { counted_bytes: Arc::new(Cell::new(ALLOWANCE_BYTES)) };
         let frame = Bytes::from(vec![0; FILLED_BYTES]);
         assert_eq!(frames.fill_up(frame.clone()).as_ptr(), frame.as_ptr());
     }

@@ -1,6 +1,6 @@
 //! Serves `Subscribe` calls.
 
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use broky_net::http2::Received;
 use broky_proto::error::Refusal;
@@ -14,9 +14,14 @@ use super::small::SmallFrames;
 use super::status::user_agent;
 use crate::worker::{Session, SubscribeCall};
 
+/// Deliveries are joined up to this size. h2 would write those of different shards with one system call each.
+const JOINED_BYTES_MAX: usize = 8 << 10;
+
 /// The response body of a `Subscribe` call. The transport polls it when it can send more.
 pub(crate) struct Subscribe {
     call: SubscribeCall<Messages>,
+    /// The result that has ended the last series of small deliveries.
+    ahead: Poll<Option<Result<Bytes, Refusal>>>,
     small: SmallFrames,
     _waiting: Option<Waiting>,
 }
@@ -35,10 +40,26 @@ impl Subscribe {
         if waiting.is_some() {
             call.omit_idle_heartbeats();
         }
-        Self { call, small, _waiting: waiting }
+        Self { call, ahead: Poll::Pending, small, _waiting: waiting }
     }
 
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Refusal>>> {
-        self.call.poll_next(cx).map_ok(|frame| self.small.fill_up(frame))
+        let first = match std::mem::replace(&mut self.ahead, Poll::Pending) {
+            Poll::Ready(first) => first,
+            Poll::Pending => ready!(self.call.poll_next(cx)),
+        };
+        let Some(Ok(first)) = first else { return Poll::Ready(first) };
+        let mut rest = Vec::new();
+        while first.len() + rest.len() < JOINED_BYTES_MAX {
+            match self.call.poll_next(cx) {
+                Poll::Ready(Some(Ok(next))) if next.len() < JOINED_BYTES_MAX => rest.extend_from_slice(&next),
+                other => {
+                    self.ahead = other;
+                    break;
+                }
+            }
+        }
+        let frame = if rest.is_empty() { first } else { [&first[..], &rest].concat().into() };
+        Poll::Ready(Some(Ok(self.small.fill_up(frame))))
     }
 }

@@ -16,7 +16,7 @@ use super::read::Messages;
 use crate::worker::{CallEnd, Session, shutting_down};
 
 /// Completes when the node has a newer cluster map than the client.
-type Changed = Pin<Box<dyn Future<Output = Result<(), Refusal>>>>;
+type Changed = Pin<Box<dyn Future<Output = Result<(), Refusal>> + Send>>;
 
 /// The response body of a `Topology` call.
 pub(crate) struct Topology {

@@ -23,11 +23,11 @@ pub(crate) enum HttpBody {
     /// A body of known length. It is empty after the transport has taken it.
     Whole(Bytes),
     /// A body that grows when the transport has room. An error breaks the connection or stream.
-    Chunks(Pin<Box<dyn Stream<Item = Result<Bytes, Refusal>>>>),
+    Chunks(Pin<Box<dyn Stream<Item = Result<Bytes, Refusal>> + Send>>),
 }
 
 impl HttpBody {
-    pub(super) fn chunks(chunks: impl Stream<Item = Result<Bytes, Refusal>> + 'static) -> Self {
+    pub(super) fn chunks(chunks: impl Stream<Item = Result<Bytes, Refusal>> + Send + 'static) -> Self {
         Self::Chunks(Box::pin(chunks))
     }
 

@@ -3,14 +3,15 @@
 //! hyper writes the head of the response. After the next flush, the connection drops hyper, and [`Handover::send`] writes
 //! the body. The connection closes with the stream.
 
-use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 
+use atomic_refcell::AtomicRefCell;
 use bytes::Buf as _;
-use futures_util::{FutureExt as _, stream};
+use futures_util::future::poll_immediate;
+use futures_util::stream;
 use http::{HeaderValue, Response, Version, header};
 use http_body::Body as _;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
@@ -19,6 +20,7 @@ use tokio::task::unconstrained;
 use super::HttpBody;
 use crate::client_memory::{Charge, Purpose};
 use crate::gateway::sniff::Replayed;
+use crate::threads::Cell;
 use crate::worker::Connection;
 
 /// The data that TLS can buffer for a slow reader.
@@ -40,10 +42,10 @@ pub(super) struct Handover {
 
 /// A socket that hyper borrows.
 pub(super) struct Lent<'a> {
-    pub(super) stream: RefCell<&'a mut Replayed>,
+    pub(super) stream: AtomicRefCell<&'a mut Replayed>,
     /// The bytes that hyper has read since the last response.
     read_bytes: Cell<usize>,
-    growth: RefCell<Option<Charge>>,
+    growth: AtomicRefCell<Option<Charge>>,
     unflushed: Cell<Option<Handover>>,
     /// Set when hyper has sent the head of this response.
     pub(super) flushed: Cell<Option<Handover>>,
@@ -52,9 +54,9 @@ pub(super) struct Lent<'a> {
 impl<'a> Lent<'a> {
     pub(super) fn new(stream: &'a mut Replayed) -> Self {
         Self {
-            stream: RefCell::new(stream),
+            stream: AtomicRefCell::new(stream),
             read_bytes: Cell::default(),
-            growth: RefCell::default(),
+            growth: AtomicRefCell::default(),
             unflushed: Cell::default(),
             flushed: Cell::default(),
         }
@@ -93,13 +95,13 @@ impl Handover {
         loop {
             let next = poll_fn(|cx| match Pin::new(&mut self.body).poll_frame(cx) {
                 Poll::Ready(frame) => Poll::Ready(frame.transpose().map_err(io::Error::other)),
-                Poll::Pending => stream.poll_end(cx).map(|()| Err(io::ErrorKind::UnexpectedEof.into())),
+                Poll::Pending => stream.poll_gone(cx).map(|()| Err(io::ErrorKind::UnexpectedEof.into())),
             });
             let data = next.await?.and_then(|frame| frame.into_data().ok()).unwrap_or_default();
             // The buffer of a chunk grows by doubling.
             let held_bytes = 2 * data.len() + if stream.is_encrypted() { TLS_BUFFER_BYTES } else { 0 };
             let mut written = pin!(write(stream, &data, self.is_chunked));
-            match unconstrained(written.as_mut()).now_or_never() {
+            match poll_immediate(unconstrained(written.as_mut())).await {
                 Some(written) => written?,
                 None => {
                     let _charge = connection.charge(Purpose::Reader, held_bytes).map_err(io::Error::other)?;

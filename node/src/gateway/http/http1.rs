@@ -3,7 +3,6 @@
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::pin;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -54,7 +53,7 @@ pub(in crate::gateway) async fn serve(
     room: Room,
     pages: Arc<WebPages>,
 ) {
-    let connection = Rc::new(connection);
+    let connection = Arc::new(connection);
     let keeps_alive = matches!(room, Room::Admitted(_));
     let exchanged = Box::pin(exchange(&connection, &mut stream, &mut permit, pages, keeps_alive));
     let (next, mut charge) = match room {
@@ -78,7 +77,7 @@ pub(in crate::gateway) async fn serve(
 }
 
 async fn exchange(
-    connection: &Rc<Connection>,
+    connection: &Arc<Connection>,
     stream: &mut Replayed,
     permit: &mut Permit,
     pages: Arc<WebPages>,

@@ -23,7 +23,6 @@ mod read;
 mod request;
 mod values;
 
-use std::rc::Rc;
 use std::sync::Arc;
 
 use broky_proto::error::Refusal;
@@ -66,7 +65,7 @@ enum Route {
 
 /// Answers one request.
 pub(super) async fn respond(
-    connection: Rc<Connection>,
+    connection: Arc<Connection>,
     pages: Arc<WebPages>,
     request: Request<read::Incoming>,
 ) -> Response<HttpBody> {

@@ -1,8 +1,7 @@
 //! `POST /v1/push/KEY` and `POST /v1/push`.
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::sync::Arc;
 
 use broky_net::tls::sha256;
 use broky_proto::error::{CONDITION_FAILED, Refusal};
@@ -21,6 +20,7 @@ use super::lines;
 use super::query::Query;
 use super::read::{RequestBody, check_encoding, read_body};
 use super::values::etag;
+use crate::threads::Cell;
 use crate::worker::Session;
 
 /// A longer header of a trace context is dropped, as the W3C allows.
@@ -89,7 +89,7 @@ pub(super) async fn push_lines(
     }
     check_encoding(headers)?;
     let may_repeat = !matches!(repeats, Repeats::Unrecognised);
-    let is_array = Rc::new(Cell::new(false));
+    let is_array = Arc::new(Cell::new(false));
     let noted = is_array.clone();
     let messages = move |body: Bytes| {
         noted.set(lines::is_array(&body));
@@ -177,7 +177,7 @@ pub(super) async fn push(
     session: &Session,
     headers: &HeaderMap,
     (body, too_large): (RequestBody, ErrorCode),
-    messages: impl FnOnce(Bytes) -> Result<Vec<Message>, Refusal> + 'static,
+    messages: impl FnOnce(Bytes) -> Result<Vec<Message>, Refusal> + Send + 'static,
     repeats: Repeats,
 ) -> Result<PushResponse, Refusal> {
     let reader = session.clone();

@@ -7,19 +7,18 @@ use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use broky_shard::ValueLimit;
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::spawn_local;
 
 use super::Driver;
 use super::call::ResponseSender;
 use crate::backlogs::Errand;
-use crate::task::AbortOnDrop;
+use crate::threads::{OwnedTask, spawn};
 
 /// A call at the coordinator. Dropping it ends the call.
 pub(super) struct Call {
     responses: ResponseSender,
     /// The further requests, until the task `listener` takes them.
     requests: Option<mpsc::Receiver<Bytes>>,
-    listener: Option<AbortOnDrop>,
+    listener: Option<OwnedTask>,
 }
 
 impl Call {
@@ -34,8 +33,7 @@ impl Driver {
         match action {
             Action::Listen(id) => {
                 if let Some(call) = groups.calls.borrow_mut().get_mut(&id) {
-                    call.listener =
-                        call.requests.take().map(|it| AbortOnDrop(spawn_local(self.clone().listen(id, it))));
+                    call.listener = call.requests.take().map(|it| OwnedTask(spawn(self.clone().listen(id, it))));
                 }
             }
             Action::Respond(id, response) => {
@@ -64,7 +62,7 @@ impl Driver {
                 closed.into_iter().for_each(|source| self.0.close_subscription(source.reader));
             }
             Action::Push(id, content, request) => self.push(id, content, request),
-            Action::AskStarts(id) => drop(spawn_local(self.clone().ask_starts(id))),
+            Action::AskStarts(id) => drop(spawn(self.clone().ask_starts(id))),
             Action::RequestRound => self.0.hub.request_round(),
             Action::CountHeap { bytes } => self.0.act_quickly(|shard, out| shard.set_group_bytes(bytes, out)),
             Action::SaveDefinition(name) => self.0.hub.definitions.note_changed(&name),
@@ -74,7 +72,6 @@ impl Driver {
 
     async fn listen(self, id: CallId, mut requests: mpsc::Receiver<Bytes>) {
         while let Some(request) = requests.recv().await {
-            self.0.spin.note_work();
             self.tell(|coordinator, host, out| coordinator.handle_request(host, id, request, out));
         }
         self.tell(|coordinator, host, out| coordinator.handle_call_end(host, id, out));
@@ -90,7 +87,7 @@ impl Driver {
             Push::DeadLetters => self.0.push_up_to(request, MESSAGE_BYTES_HARD_MAX),
         };
         let driver = self.clone();
-        spawn_local(async move {
+        spawn(async move {
             let outcome = match ticket {
                 Ok(mut ticket) => Ok(poll_fn(|cx| ticket.poll(cx)).await),
                 Err(refusal) => Err(refusal),

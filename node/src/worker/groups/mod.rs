@@ -14,10 +14,10 @@ mod sources;
 #[cfg(test)]
 mod tests;
 
-use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::sync::Arc;
 
+use atomic_refcell::AtomicRefCell;
 use broky_group::{
     Action, CallId, Coordinator, Deletion, GroupName, GroupReport, Host, NodeRoom, Options, Settings, ShardView as _,
     SourceId, stored_definitions,
@@ -26,26 +26,25 @@ use broky_proto::id::Lineage;
 use broky_proto::time::Timestamp;
 pub(crate) use call::{MemberCall, ResponseReceiver};
 use tokio::sync::{Notify, mpsc, oneshot};
-use tokio::task::spawn_local;
 
 use self::actions::Call;
 use self::host::WorkerHost;
 use self::sources::Source;
 use super::{Worker, WorkerConfig, now_unix_ns, shutting_down};
+use crate::threads::{Cell, OwnedTask, spawn};
 
 use crate::group_host::MappedShard;
-use crate::task::AbortOnDrop;
 
 /// The coordinator of a worker, with its calls and subscriptions.
 pub(super) struct Groups {
-    coordinator: RefCell<Coordinator>,
+    coordinator: AtomicRefCell<Coordinator>,
 
-    calls: RefCell<BTreeMap<CallId, Call>>,
-    sources: RefCell<BTreeMap<SourceId, Source>>,
+    calls: AtomicRefCell<BTreeMap<CallId, Call>>,
+    sources: AtomicRefCell<BTreeMap<SourceId, Source>>,
     /// The queue of the sources to poll, and its other end until [`Driver::run`] takes that.
     ready: mpsc::UnboundedSender<SourceId>,
     unread: Cell<Option<mpsc::UnboundedReceiver<SourceId>>>,
-    deletions: RefCell<BTreeMap<CallId, oneshot::Sender<Deletion>>>,
+    deletions: AtomicRefCell<BTreeMap<CallId, oneshot::Sender<Deletion>>>,
     /// An empty list, whose memory the next input reuses.
     spare: Cell<Vec<Action>>,
     /// The timeout for which [`Driver::run`] waits. `None` while it does not wait.
@@ -56,7 +55,7 @@ pub(super) struct Groups {
 
 /// The access to a worker's groups.
 #[derive(Clone)]
-pub(super) struct Driver(Rc<Worker>);
+pub(super) struct Driver(Arc<Worker>);
 
 impl Groups {
     pub(super) fn new(config: &WorkerConfig) -> Self {
@@ -64,20 +63,20 @@ impl Groups {
         let settings = Settings::new(memory.limit_bytes(), memory.share_bytes(), config.group_idle);
         let (ready, unread) = mpsc::unbounded_channel();
         Self {
-            coordinator: RefCell::new(Coordinator::new(settings)),
+            coordinator: AtomicRefCell::new(Coordinator::new(settings)),
 
-            calls: RefCell::default(),
-            sources: RefCell::default(),
+            calls: AtomicRefCell::default(),
+            sources: AtomicRefCell::default(),
             ready,
             unread: Cell::new(Some(unread)),
-            deletions: RefCell::default(),
+            deletions: AtomicRefCell::default(),
             spare: Cell::default(),
             timeout: Cell::default(),
             hastened: Notify::new(),
         }
     }
 
-    pub(super) fn of(worker: &Rc<Worker>) -> Driver {
+    pub(super) fn of(worker: &Arc<Worker>) -> Driver {
         Driver(worker.clone())
     }
 }
@@ -86,7 +85,7 @@ impl Driver {
     /// Reads the groups' subscriptions, and fires the coordinator's timeouts. Never returns.
     pub(super) async fn run(self) {
         let groups = &self.0.groups;
-        let _reading = groups.unread.take().map(|ready| AbortOnDrop(spawn_local(self.clone().keep_reading(ready))));
+        let _reading = groups.unread.take().map(|ready| OwnedTask(spawn(self.clone().keep_reading(ready))));
         loop {
             groups.timeout.set(None);
             self.tell(Coordinator::handle_timeout);
@@ -111,7 +110,7 @@ impl Driver {
 
     /// Serves a call for a group that this worker coordinates.
     pub(super) fn serve(self, MemberCall { mut requests, responses }: MemberCall) {
-        spawn_local(async move {
+        spawn(async move {
             let Some(first) = requests.recv().await else { return };
             match self.tell(|coordinator, host, out| coordinator.open_call(host, first, out)) {
                 Ok(id) => drop(self.0.groups.calls.borrow_mut().insert(id, Call::new(requests, responses))),

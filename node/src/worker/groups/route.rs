@@ -10,10 +10,10 @@ use broky_shard::{ShardConfig, ShardId};
 use bytes::Bytes;
 
 use tokio::sync::mpsc;
-use tokio::task::spawn_local;
 
 use super::Driver;
 use super::call::{MemberCall, ResponseReceiver, ResponseSender};
+use crate::threads::spawn;
 use crate::worker::ToWorker;
 use crate::worker::peer::{FrameQueue, Method, Outbound, decode_response, encode_request};
 
@@ -41,7 +41,7 @@ impl Driver {
         })?;
         let owner = ShardId::of(vbucket, shards);
         if leader != me {
-            spawn_local(self.clone().relay(call, leader, owner));
+            spawn(self.clone().relay(call, leader, owner));
         } else if let Some(inbox) = self.0.inboxes.get(usize::from(owner.0)) {
             // The send fails only when the node stops.
             let _ = inbox.send(ToWorker::Member(call));

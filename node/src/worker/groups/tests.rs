@@ -56,7 +56,7 @@ async fn with_driver(test: impl AsyncFnOnce(ClusterState, Driver)) {
     let run = async {
         let mut state = ClusterState::new();
         let driver = Groups::of(&found(&mut state, Access::open()));
-        spawn_local(driver.clone().run());
+        spawn(driver.clone().run());
         test(state, driver).await;
     };
     LocalSet::new().run_until(tokio::time::timeout(Duration::from_secs(30), run)).await.unwrap();

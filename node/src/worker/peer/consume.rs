@@ -8,7 +8,7 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use broky_group::farewell;
@@ -21,8 +21,8 @@ use broky_shard::Frame;
 use bytes::Bytes;
 use http_body::Body as _;
 use tokio::sync::mpsc;
-use tokio::task::spawn_local;
 
+use crate::threads::spawn;
 use crate::worker::{Groups, ResponseReceiver, Worker};
 
 const RESPONSE: u8 = 0;
@@ -63,10 +63,10 @@ pub(crate) struct MemberBody(ResponseReceiver);
 
 impl MemberBody {
     /// Starts to serve a group member's `Consume` call, which another node relays in `request`.
-    pub(super) fn new(worker: &Rc<Worker>, request: Received) -> Self {
+    pub(super) fn new(worker: &Arc<Worker>, request: Received) -> Self {
         let (call, requests, responses) = Groups::of(worker).new_call();
         Groups::of(worker).serve(call);
-        spawn_local(async move {
+        spawn(async move {
             tokio::select! {
                 () = pass_requests(request, &requests) => {}
                 () = requests.closed() => {}

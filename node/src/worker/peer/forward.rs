@@ -1,10 +1,10 @@
 //! Pushes that this worker forwards to the leaders in other processes, and pushes that other nodes forward to this
 //! worker.
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::sync::Arc;
 
+use atomic_refcell::AtomicRefCell;
 use broky_proto::forward::{ForwardError, decode, decode_outcome, encode};
 use broky_proto::frame;
 use broky_proto::id::Member;
@@ -12,15 +12,15 @@ use broky_proto::wire::Push;
 use broky_shard::{Collector, Handling, PartId, PartOutcome, Waits};
 use bytes::Bytes;
 use slab::Slab;
-use tokio::task::{AbortHandle, spawn_local};
 
 use super::{FrameQueue, Method};
+use crate::threads::{Task, spawn};
 use crate::worker::Worker;
 
 /// The link on which this worker forwards pushes to another process.
 struct Link {
     queue: FrameQueue,
-    task: AbortHandle,
+    task: Task,
 }
 
 /// A push that another node has forwarded to this worker, and that has no outcome yet.
@@ -45,11 +45,11 @@ pub(crate) struct ForwardLink {
 /// this worker, until the push has an outcome.
 #[derive(Default)]
 pub(crate) struct Forwards {
-    links: RefCell<BTreeMap<Member, Link>>,
+    links: AtomicRefCell<BTreeMap<Member, Link>>,
     /// For each process that forwards pushes to this worker: the highest `ForwardLink::serial` so far, which identifies
     /// its newest stream.
-    newest: RefCell<BTreeMap<Member, u64>>,
-    waiting: RefCell<Slab<Waiting>>,
+    newest: AtomicRefCell<BTreeMap<Member, u64>>,
+    waiting: AtomicRefCell<Slab<Waiting>>,
 }
 
 impl Forwards {
@@ -76,24 +76,23 @@ impl Forwards {
 
 impl Worker {
     /// Forwards messages to `member`, the process that leads their vbuckets.
-    pub(crate) fn forward(self: &Rc<Self>, member: Member, id: PartId, request: &Bytes, push: &Push) {
+    pub(crate) fn forward(self: &Arc<Self>, member: Member, id: PartId, request: &Bytes, push: &Push) {
         let mut links = self.forwards.links.borrow_mut();
         let link = links.entry(member).or_insert_with(|| {
             let queue = FrameQueue::default();
-            let task = spawn_local(self.clone().keep_forwarding(member, queue.clone()));
-            Link { queue, task: task.abort_handle() }
+            let task = spawn(self.clone().keep_forwarding(member, queue.clone()));
+            Link { queue, task }
         });
         link.queue.push(encode(id.0, request, push).into());
     }
 
     /// Forwards pushes to one process until the link breaks.
-    async fn keep_forwarding(self: Rc<Self>, member: Member, queue: FrameQueue) {
+    async fn keep_forwarding(self: Arc<Self>, member: Member, queue: FrameQueue) {
         match self.peers.open(member, Method::Forward, &queue).await {
             Some(Ok(mut stream)) => {
                 while let Some(Ok(message)) = stream.next().await {
                     let Ok(outcome) = decode_outcome(message) else { break };
                     let (id, outcome) = PartOutcome::of_forwarded(outcome);
-                    self.spin.note_work();
                     self.route(|router, out| router.handle_outcome(self.peers.now(), id, outcome, out));
                     let router = self.pushes.router();
                     // A report of arriving bytes has no part. Outcomes can come in a burst that ends the wait anyway.
@@ -120,7 +119,7 @@ impl Worker {
     /// Closes the links to processes that are dead or no longer in the map. The router resends the unanswered messages
     /// of these links to the current leaders. Messages without a producer id get the outcome `unknown` instead, because
     /// the leaders could not detect duplicates.
-    pub(crate) fn prune_forwards(self: &Rc<Self>) {
+    pub(crate) fn prune_forwards(self: &Arc<Self>) {
         let map = self.peers.map();
         let is_replaced = |member: &Member| map.node(member.node).is_some_and(|it| it.incarnation > member.incarnation);
         self.forwards.newest.borrow_mut().retain(|member, _| !is_replaced(member));
@@ -134,9 +133,8 @@ impl Worker {
     }
 
     /// Stores the messages that another node has forwarded. The outcome goes to `answers`.
-    pub(crate) fn take_forwarded(self: &Rc<Self>, message: Bytes, answers: &FrameQueue) -> Result<(), ForwardError> {
+    pub(crate) fn take_forwarded(self: &Arc<Self>, message: Bytes, answers: &FrameQueue) -> Result<(), ForwardError> {
         let (part, request, push) = decode(message)?;
-        self.spin.note_work();
         let collector = Collector::new(&push);
         let waiting = Waiting { part, collector, answers: answers.clone() };
         let key = self.forwards.waiting.borrow_mut().insert(waiting);

@@ -1,12 +1,12 @@
 //! The queue of frames that wait to be sent to another node.
 
-use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::pin::Pin;
-use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
+use atomic_refcell::AtomicRefCell;
 use broky_shard::Frame;
 use bytes::buf::Chain;
 use bytes::{Buf as _, Bytes};
@@ -33,7 +33,7 @@ struct Queue {
 /// The frames that wait to be sent on one stream to another node. The shard limits the unacknowledged frames, and
 /// thereby the length of this queue.
 #[derive(Clone, Default)]
-pub(crate) struct FrameQueue(Rc<RefCell<Queue>>);
+pub(crate) struct FrameQueue(Arc<AtomicRefCell<Queue>>);
 
 impl FrameQueue {
     pub(crate) fn push(&self, frame: Frame) {

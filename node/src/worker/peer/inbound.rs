@@ -1,7 +1,7 @@
 //! Serving the data connections that other processes have dialled.
 
 use std::future::{poll_fn, ready};
-use std::rc::Rc;
+use std::sync::Arc;
 
 use broky_net::http2::{Broken, Received, Server, Window, respond};
 use broky_net::tls::Stream;
@@ -14,7 +14,6 @@ use broky_shard::{Arrivals, InboundId, TICK};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Request, Response, StatusCode};
 use tokio::sync::oneshot;
-use tokio::task::spawn_local;
 
 use super::consume::MemberBody;
 use super::forward::ForwardLink;
@@ -22,6 +21,7 @@ use super::keep_alive::SERVED;
 use super::outbound::poll_message;
 use super::relay_bodies::{HistoryBody, RelayBody};
 use super::{FRAME_BYTES_MAX, FrameQueue, Frames, Method, SERIAL, STREAM_WINDOW_BYTES};
+use crate::threads::{Movable, spawn};
 use crate::worker::Worker;
 
 /// A node opens one stream on each connection.
@@ -30,7 +30,7 @@ const HEADER_BYTES_MAX: u32 = 16 << 10;
 
 /// Serves the stream of one connection.
 struct DataService {
-    worker: Rc<Worker>,
+    worker: Arc<Worker>,
     /// The process that has opened the connection.
     from: Member,
     /// `None` when the other process sends little.
@@ -45,7 +45,7 @@ enum Upload {
 }
 
 /// Serves another process' connection until it ends.
-pub(crate) async fn serve(worker: Rc<Worker>, from: Member, stream: Stream) {
+pub(crate) async fn serve(worker: Arc<Worker>, from: Member, stream: Stream) {
     let service = DataService { worker, from, upload: None, arrivals: Arrivals::default() };
     if let Err(error) = service.run(stream).await {
         tracing::debug!(%from, %error, "a peer's connection broke");
@@ -60,7 +60,8 @@ impl DataService {
             .max_frame_size(FRAME_BYTES_MAX)
             .max_concurrent_streams(STREAMS_MAX)
             .max_header_list_size(HEADER_BYTES_MAX);
-        let mut server = Server::begin(builder, stream, Window::fixed(STREAM_WINDOW_BYTES), SERVED).await?;
+        let mut server =
+            Server::begin(builder, Movable::new(stream), Window::fixed(STREAM_WINDOW_BYTES), SERVED).await?;
         let mut _link = None;
         loop {
             let next = poll_fn(|cx| {
@@ -77,7 +78,7 @@ impl DataService {
             if method == Some(Method::Replicate) {
                 _link = Some(self.worker.peers.dialler.data_links.add(self.from, server.traffic().clone()));
             }
-            spawn_local(respond(responder, ready(self.call(method, request))));
+            spawn(respond(responder, ready(self.call(method, request))));
         }
     }
 
@@ -100,12 +101,12 @@ impl DataService {
             Some(Method::Replicate) => {
                 let (id, ended) = worker.open_inbound(self.from, queue.clone());
                 self.upload = Some(Upload::Blocks(id));
-                spawn_local(follow(worker, self.from, (id, ended), body, queue));
+                spawn(follow(worker, self.from, (id, ended), body, queue));
             }
             Some(Method::Forward) => {
                 let link = ForwardLink { from: self.from, serial: serial.unwrap_or_default() };
                 self.upload = Some(Upload::Pushes(queue.clone()));
-                spawn_local(take_forwards(worker, link, body, queue));
+                spawn(take_forwards(worker, link, body, queue));
             }
             Some(Method::Relay) => *response.body_mut() = Frames::Relay(Box::new(RelayBody::new(worker, body))),
             Some(Method::History) => *response.body_mut() = Frames::History(Box::new(HistoryBody::new(worker, body))),
@@ -123,7 +124,7 @@ impl DataService {
 
 /// Handles the replication frames of a leader, until the stream ends or a frame is invalid.
 async fn follow(
-    worker: Rc<Worker>,
+    worker: Arc<Worker>,
     leader: Member,
     (id, ended): (InboundId, oneshot::Receiver<()>),
     mut body: Received,
@@ -152,7 +153,7 @@ async fn follow(
 ///
 /// The last condition keeps the pushes in order. The sender resends its unanswered pushes on the newer stream. A later
 /// push that is still in transit on the old stream must not be stored before them.
-async fn take_forwards(worker: Rc<Worker>, link: ForwardLink, mut body: Received, queue: FrameQueue) {
+async fn take_forwards(worker: Arc<Worker>, link: ForwardLink, mut body: Received, queue: FrameQueue) {
     let mut deframer = Deframer::new(FORWARD_BYTES_MAX);
     while worker.forwards.is_newest(link)
         && let Some(message) = poll_fn(|cx| poll_message(&mut body, &mut deframer, cx)).await

@@ -1,15 +1,15 @@
 //! Keeps streams open to the nodes that the shard exchanges data with, such as its followers. Reconnects when a stream
 //! breaks.
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
+use atomic_refcell::AtomicRefCell;
 use broky_proto::id::Member;
-use tokio::task::{AbortHandle, spawn_local};
 
 use super::{FrameQueue, Method, Outbound};
+use crate::threads::{Task, spawn};
 use crate::worker::Worker;
 
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
@@ -18,19 +18,19 @@ const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// One task for each peer process that the shard needs a link to. The task opens the link, and reopens it after a
 /// break.
 #[derive(Default)]
-pub(crate) struct Links(RefCell<BTreeMap<Member, AbortHandle>>);
+pub(crate) struct Links(AtomicRefCell<BTreeMap<Member, Task>>);
 
 impl Links {
     /// Spawns the task `keep` for each process in `wanted` that has no task. Aborts the tasks of processes that are not
     /// in `wanted`.
     pub(crate) fn update<F>(&self, wanted: &[Member], keep: impl Fn(Member) -> F)
     where
-        F: Future<Output = ()> + 'static,
+        F: Future<Output = ()> + Send + 'static,
     {
         let mut tasks = self.0.borrow_mut();
         tasks.extract_if(.., |member, _| !wanted.contains(member)).for_each(|(_, task)| task.abort());
         for member in wanted {
-            tasks.entry(*member).or_insert_with(|| spawn_local(keep(*member)).abort_handle());
+            tasks.entry(*member).or_insert_with(|| spawn(keep(*member)));
         }
     }
 }
@@ -39,10 +39,10 @@ impl Worker {
     /// Opens a stream to a process, and opens a new stream whenever the previous stream has ended. `serve` handles each
     /// stream. Returns when the process is no longer in the map.
     pub(crate) async fn keep_link(
-        self: Rc<Self>,
+        self: Arc<Self>,
         member: Member,
         method: Method,
-        serve: impl AsyncFn(&Rc<Self>, Member, Outbound, FrameQueue),
+        serve: impl AsyncFn(&Arc<Self>, Member, Outbound, FrameQueue),
     ) {
         let mut backoff = BACKOFF_MIN;
         loop {

@@ -1,8 +1,8 @@
 //! Logs and counts the events on a worker's links to followers.
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
 
+use atomic_refcell::AtomicRefCell;
 use broky_net::log_limit::LogLimit;
 use broky_ring::map::ClusterMap;
 use broky_shard::{DepartureReason, LinkNotice};
@@ -11,7 +11,7 @@ use super::replicate::FromWorker;
 
 #[derive(Default)]
 pub(crate) struct Notices {
-    departures: RefCell<BTreeMap<DepartureReason, u64>>,
+    departures: AtomicRefCell<BTreeMap<DepartureReason, u64>>,
     saturation: LogLimit,
 }
 

@@ -13,10 +13,9 @@ use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Request, StatusCode};
 use http_body::Body as _;
-use tokio::task::spawn_local;
 
 use super::{FRAME_BYTES_MAX, FrameQueue, Method, SERIAL, STREAM_WINDOW_BYTES};
-use crate::task::AbortOnDrop;
+use crate::threads::{Movable, OwnedTask, spawn};
 
 /// The pause between two attempts to reach a process directly, while a stream uses a detour.
 const DIRECT_PAUSE: Duration = Duration::from_secs(2);
@@ -28,9 +27,9 @@ pub(crate) struct Outbound {
     body: Received,
     deframer: Deframer,
     /// For a stream through a third node: the task that ends when the process answers directly.
-    direct: Option<AbortOnDrop>,
+    direct: Option<OwnedTask>,
     /// Dropping this field closes the connection. To stop sending but still receive, close the stream's [`FrameQueue`].
-    _tasks: [AbortOnDrop; 2],
+    _tasks: [OwnedTask; 2],
 }
 
 /// How to reach a process.
@@ -59,8 +58,9 @@ impl Route {
         let (stream, way) = self.dialler.greet_around(&self.address, &self.hello, &self.vias, self.timeout).await?;
         let mut builder = h2::client::Builder::new();
         builder.initial_connection_window_size(STREAM_WINDOW_BYTES).max_frame_size(FRAME_BYTES_MAX);
+        let stream = if way == Way::Detour { Movable::staying(stream) } else { Movable::new(stream) };
         let (caller, running) = connect(builder, stream, window, method.dialled_keep_alive()).await.map_err(broken)?;
-        let running = AbortOnDrop(spawn_local(async move {
+        let running = OwnedTask(spawn(async move {
             if let Err(error) = running.await {
                 tracing::debug!(%error, "a data link ended");
             }
@@ -71,7 +71,7 @@ impl Route {
             .body(())
             .map_err(broken)?;
         let (response, requests) = caller.call(request).map_err(broken)?;
-        let sending = AbortOnDrop(spawn_local(send_body(queue.frames(), requests)));
+        let sending = OwnedTask(spawn(send_body(queue.frames(), requests)));
         let limit = self.dialler.limit(&self.address, self.timeout);
         let response =
             tokio::time::timeout(limit, response).await.map_err(|_| DialError::Silent(limit))?.map_err(broken)?;
@@ -82,7 +82,7 @@ impl Route {
             traffic: caller.traffic().clone(),
             body: response.into_body(),
             deframer: Deframer::new(MESSAGE_BYTES_MAX),
-            direct: (way == Way::Detour).then(|| AbortOnDrop(spawn_local(self.until_direct()))),
+            direct: (way == Way::Detour).then(|| OwnedTask(spawn(self.until_direct()))),
             _tasks: [running, sending],
         })
     }
@@ -166,7 +166,9 @@ mod tests {
             vias: Vec::new(),
             timeout: Duration::from_secs(60),
         };
-        spawn_local(async move { route.open(Method::Forward, 1, Window::fixed(1 << 16), &queue).await.unwrap() })
+        tokio::task::spawn_local(async move {
+            route.open(Method::Forward, 1, Window::fixed(1 << 16), &queue).await.unwrap()
+        })
     }
 
     #[tokio::test]
@@ -176,7 +178,7 @@ mod tests {
             let opening = open(&listener, FrameQueue::default());
             let mut peer = accept(&listener).await;
             let (_request, responder) = poll_fn(|cx| peer.poll_call(cx)).await.unwrap().unwrap();
-            spawn_local(respond(responder, ready(http::Response::new(FrameQueue::default().frames()))));
+            tokio::task::spawn_local(respond(responder, ready(http::Response::new(FrameQueue::default().frames()))));
             let mut link = tokio::select! {
                 link = opening => link.unwrap(),
                 _ = poll_fn(|cx| peer.poll_call(cx)) => panic!("the connection has ended"),
@@ -184,6 +186,7 @@ mod tests {
             let ended = tokio::time::timeout(Duration::from_secs(15), link.next()).await;
             assert!(matches!(ended, Ok(None)), "{ended:?}");
         };
+        crate::threads::enter_worker();
         tokio::task::LocalSet::new().run_until(scene).await;
     }
 
@@ -199,6 +202,7 @@ mod tests {
             assert!(queue.has_given());
             assert!(!opening.is_finished());
         };
+        crate::threads::enter_worker();
         tokio::task::LocalSet::new().run_until(scene).await;
     }
 }

@@ -1,7 +1,7 @@
 //! The streams that another node reads from this one: deliveries for its clients, and older messages for one of its
 //! subscriptions.
 
-use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use broky_delivery::RelayId;
@@ -16,14 +16,14 @@ use crate::worker::Worker;
 
 /// The response body with the deliveries that another node passes on to its clients.
 pub(crate) struct RelayBody {
-    worker: Rc<Worker>,
+    worker: Arc<Worker>,
     id: RelayId,
     request: Received,
     deframer: Deframer,
 }
 
 impl RelayBody {
-    pub(super) fn new(worker: Rc<Worker>, request: Received) -> Self {
+    pub(super) fn new(worker: Arc<Worker>, request: Received) -> Self {
         let id = worker.open_relay();
         Self { worker, id, request, deframer: Deframer::new(TO_OWNER_BYTES_MAX) }
     }
@@ -56,7 +56,7 @@ enum State {
 
 /// The response body that sends *history* to another node: messages committed before that node's subscription opened.
 pub(crate) struct HistoryBody {
-    worker: Rc<Worker>,
+    worker: Arc<Worker>,
     request: Received,
     deframer: Deframer,
     state: State,
@@ -66,7 +66,7 @@ pub(crate) struct HistoryBody {
 const END: [u8; PREFIX_LEN] = [0; PREFIX_LEN];
 
 impl HistoryBody {
-    pub(super) fn new(worker: Rc<Worker>, request: Received) -> Self {
+    pub(super) fn new(worker: Arc<Worker>, request: Received) -> Self {
         Self { worker, request, deframer: Deframer::new(TO_OWNER_BYTES_MAX), state: State::Opening }
     }
 

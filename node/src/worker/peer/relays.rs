@@ -1,12 +1,12 @@
 //! Relayed deliveries between nodes. When a worker's clients subscribe to messages that its node does not hold, the
 //! worker reads these messages from their leaders. Other nodes read from this worker in the same way.
 
-use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use atomic_refcell::AtomicRefCell;
 use broky_delivery::RelayId;
 use broky_proto::error::Refusal;
 use broky_proto::id::Member;
@@ -15,11 +15,11 @@ use broky_proto::v1::ErrorCode;
 use broky_shard::{Frame, HistoryId, Outbox, ReaderId, UpstreamId};
 use bytes::Bytes;
 use tokio::sync::{Notify, Semaphore};
-use tokio::task::spawn_local;
 use tokio::time::Instant;
 
 use super::links::Links;
 use super::{FrameQueue, Method, Outbound};
+use crate::threads::{Cell, spawn};
 use crate::worker::{OnDrop, Worker};
 
 /// A subscription that starts at older messages may have to fetch them from another node. These messages are its
@@ -41,10 +41,10 @@ const STALLED: Duration = Duration::from_secs(5);
 pub(crate) struct Relays {
     /// The links to the leaders that this worker reads from.
     pub(crate) links: Links,
-    queues: RefCell<BTreeMap<UpstreamId, FrameQueue>>,
+    queues: AtomicRefCell<BTreeMap<UpstreamId, FrameQueue>>,
     next_id: Cell<u64>,
     /// The wakers of the streams on which other nodes wait for the next delivery from this worker.
-    wakers: RefCell<BTreeMap<RelayId, Waker>>,
+    wakers: AtomicRefCell<BTreeMap<RelayId, Waker>>,
     /// Wakes the tasks that fetch older messages from other nodes, when a subscriber has read a delivery or has closed.
     room: Notify,
     /// Limits the streams that fetch older messages from other nodes to [`HISTORIES_MAX`]. Each stream holds one
@@ -59,9 +59,9 @@ impl Default for Relays {
     fn default() -> Self {
         Self {
             links: Links::default(),
-            queues: RefCell::default(),
+            queues: AtomicRefCell::default(),
             next_id: Cell::default(),
-            wakers: RefCell::default(),
+            wakers: AtomicRefCell::default(),
             room: Notify::new(),
             histories: Semaphore::new(HISTORIES_MAX),
             beginnings: Semaphore::new(BEGINNINGS_MAX),
@@ -72,13 +72,13 @@ impl Default for Relays {
 impl Worker {
     /// Opens the links on which the shard wants to read relayed deliveries, and closes the links that it no longer
     /// wants.
-    pub(crate) fn link_upstreams(self: &Rc<Self>) {
+    pub(crate) fn link_upstreams(self: &Arc<Self>) {
         let wanted = self.shard.read().wanted_upstreams();
         self.relays.links.update(&wanted, |member| self.clone().keep_link(member, Method::Relay, Self::take_relayed));
     }
 
     /// Takes the relayed deliveries of a leader until its stream ends.
-    async fn take_relayed(self: &Rc<Self>, member: Member, mut stream: Outbound, queue: FrameQueue) {
+    async fn take_relayed(self: &Arc<Self>, member: Member, mut stream: Outbound, queue: FrameQueue) {
         let id = UpstreamId(self.relays.next_id.replace(self.relays.next_id.get() + 1));
         self.relays.queues.borrow_mut().insert(id, queue);
         let guard = OnDrop(|| {
@@ -96,13 +96,12 @@ impl Worker {
                 tracing::warn!(node = self.peers.name_of(member), %error, "a relayed stream begins anew");
                 break;
             }
-            self.spin.note_work();
         }
         drop(guard);
     }
 
     /// Carries out the actions of the shard that concern relayed deliveries.
-    pub(crate) fn dispatch_relays(self: &Rc<Self>, outbox: &mut Outbox) {
+    pub(crate) fn dispatch_relays(self: &Arc<Self>, outbox: &mut Outbox) {
         for (id, frame) in outbox.to_upstreams.drain(..) {
             if let Some(queue) = self.relays.queues.borrow().get(&id) {
                 queue.push(frame);
@@ -114,7 +113,7 @@ impl Worker {
             }
         }
         for (name, member, request) in outbox.histories.drain(..) {
-            spawn_local(self.clone().fetch_history(name, member, request));
+            spawn(self.clone().fetch_history(name, member, request));
         }
         self.resume_histories();
     }
@@ -128,14 +127,14 @@ impl Worker {
 
     /// Fetches older messages for a subscription from the node `member`, no faster than the subscriber reads. Notifies
     /// the shard when the fetch ends.
-    async fn fetch_history(self: Rc<Self>, name: HistoryId, member: Member, request: Bytes) {
+    async fn fetch_history(self: Arc<Self>, name: HistoryId, member: Member, request: Bytes) {
         let is_whole = self.take_history(name, member, request).await;
         self.act(|shard, out| shard.handle_history_end(name, is_whole, out));
     }
 
     /// Streams older messages for a subscription from the node `member` into the shard. Returns whether all requested
     /// messages have arrived.
-    async fn take_history(self: &Rc<Self>, name: HistoryId, member: Member, request: Bytes) -> bool {
+    async fn take_history(self: &Arc<Self>, name: HistoryId, member: Member, request: Bytes) -> bool {
         let Relays { histories, beginnings, .. } = &self.relays;
         // The node cannot confirm a new subscription before the first fetched delivery arrives. Slow subscribers must
         // not delay that by holding all `histories` permits. So when none is free, take a `beginnings` permit and fetch
@@ -186,7 +185,7 @@ impl Worker {
 
     /// Handles a frame on the relay link `id`. With these frames, another node selects the messages that this worker
     /// must send to it: by vbucket, pattern and key_partition.
-    pub(crate) fn take_from_relay(self: &Rc<Self>, id: RelayId, message: Bytes) -> Result<(), String> {
+    pub(crate) fn take_from_relay(self: &Arc<Self>, id: RelayId, message: Bytes) -> Result<(), String> {
         let frame = decode_to_owner(message).map_err(|error| error.to_string())?;
         self.act(|shard, out| shard.handle_to_upstream(id, frame, out)).map_err(|error| error.to_string())
     }
@@ -209,7 +208,7 @@ impl Worker {
     }
 
     /// Opens a subscription for another node, which fetches older messages on behalf of one of its subscribers.
-    pub(crate) fn open_history(self: &Rc<Self>, request: Bytes) -> Result<ReaderId, Refusal> {
+    pub(crate) fn open_history(self: &Arc<Self>, request: Bytes) -> Result<ReaderId, Refusal> {
         let history = decode_history(request).map_err(|error| Refusal::new(ErrorCode::Malformed, error.to_string()))?;
         let id = self.act(|shard, out| shard.open_history(&history, out))?;
         self.readers.open(id, None, "");

@@ -1,12 +1,11 @@
 //! A worker's view of the cluster: its map, its replication links to other nodes, and its requests to the control
 //! plane.
 
-use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use atomic_refcell::AtomicRefCell;
 use broky_control::{DataConnection, DialError, Dialler, NoAnswer};
 use broky_net::http2::WindowBudget;
 use broky_proto::id::Member;
@@ -18,12 +17,12 @@ use broky_ring::map::ClusterMap;
 use broky_shard::{DepartureReason, IDLE_PERIOD, InboundId, NOTICE_DELAY, Outbox, SessionId, ShardId, TICK};
 use bytes::Bytes;
 use tokio::sync::{Notify, mpsc, oneshot};
-use tokio::task::spawn_local;
 
 use super::links::Links;
 use super::notices::Notices;
 use super::outbound::Route;
 use super::{FrameQueue, Method, Outbound};
+use crate::threads::{Cell, spawn};
 use crate::worker::{Groups, OnDrop, Worker, WorkerConfig, peer};
 
 /// A request of a worker to the control thread.
@@ -56,12 +55,12 @@ pub(crate) struct Peers {
     /// The template for the first message on each connection that this worker opens. [`Peers::open_at`] sets the target
     /// process and shard.
     hello: Hello,
-    map: RefCell<Arc<ClusterMap>>,
+    map: AtomicRefCell<Arc<ClusterMap>>,
     to_control: mpsc::UnboundedSender<FromWorker>,
     /// The replication links to followers.
     links: Links,
-    sessions: RefCell<BTreeMap<SessionId, Stream>>,
-    inbound: RefCell<BTreeMap<InboundId, Stream>>,
+    sessions: AtomicRefCell<BTreeMap<SessionId, Stream>>,
+    inbound: AtomicRefCell<BTreeMap<InboundId, Stream>>,
     next_id: Cell<u64>,
     /// Wakes [`Worker::keep_ticking`] when a link has opened or closed, or when the shard may want other links.
     pub(crate) links_changed: Notify,
@@ -82,14 +81,14 @@ impl Peers {
             started: Instant::now(),
             me: shard.me,
             hello: Hello { purpose: Purpose::Data, shard: shard.shard.0, cluster, from, to: None },
-            map: RefCell::default(),
+            map: AtomicRefCell::default(),
             to_control: config.to_control.clone(),
             dialler: config.dialler.clone(),
             windows: config.in_transit.windows.clone(),
             notices: Notices::default(),
             links: Links::default(),
-            sessions: RefCell::default(),
-            inbound: RefCell::default(),
+            sessions: AtomicRefCell::default(),
+            inbound: AtomicRefCell::default(),
             // Ids start at 1, because 0 is a placeholder. An outgoing stream sends its id in the `broky-serial` header,
             // and the receiver uses 0 when this header is missing.
             next_id: Cell::new(1),
@@ -212,7 +211,7 @@ impl Peers {
 
 impl Worker {
     /// Applies a newer cluster map.
-    pub(crate) fn take_map(self: &Rc<Self>, map: Arc<ClusterMap>) {
+    pub(crate) fn take_map(self: &Arc<Self>, map: Arc<ClusterMap>) {
         self.act(|shard, out| shard.handle_map(&map, out));
         *self.peers.map.borrow_mut() = map.clone();
         self.route(|router, out| router.handle_map(self.peers.now(), &map, out));
@@ -224,14 +223,14 @@ impl Worker {
     }
 
     /// Opens the links to the followers that the shard wants to reach, and closes the links to all other followers.
-    fn link_followers(self: &Rc<Self>) {
+    fn link_followers(self: &Arc<Self>) {
         let shard = self.shard.read();
         let keep = |member| self.clone().keep_link(member, Method::Replicate, Self::lead);
         self.peers.links.update(shard.wanted_sessions(), keep);
     }
 
     /// Replicates to a follower until its stream ends.
-    async fn lead(self: &Rc<Self>, member: Member, mut stream: Outbound, queue: FrameQueue) {
+    async fn lead(self: &Arc<Self>, member: Member, mut stream: Outbound, queue: FrameQueue) {
         let id = SessionId(self.peers.next_id());
         let _link = self.peers.dialler.data_links.add(member, stream.traffic.clone());
         let (ended, mut is_ended) = oneshot::channel();
@@ -259,7 +258,6 @@ impl Worker {
                 tracing::warn!(follower = self.peers.name_of(member), %error, "a follower breaks the protocol");
                 break false;
             }
-            self.spin.note_work();
         };
         drop(guard);
         if is_broken {
@@ -271,11 +269,11 @@ impl Worker {
 
     /// Serves a connection that another node has opened to this worker, for example to replicate blocks or forward
     /// pushes.
-    pub(crate) fn serve_peer(self: &Rc<Self>, connection: DataConnection) {
+    pub(crate) fn serve_peer(self: &Arc<Self>, connection: DataConnection) {
         let DataConnection { stream, hello, permit } = connection;
         let (Some(leader), Ok(stream)) = (hello.from, stream.attach()) else { return };
         let served = peer::serve(self.clone(), leader, stream);
-        spawn_local(async move {
+        spawn(async move {
             served.await;
             drop(permit);
         });
@@ -283,7 +281,7 @@ impl Worker {
 
     /// Registers a replication stream from a leader. The returned channel completes when the shard closes the stream.
     pub(crate) fn open_inbound(
-        self: &Rc<Self>,
+        self: &Arc<Self>,
         leader: Member,
         queue: FrameQueue,
     ) -> (InboundId, oneshot::Receiver<()>) {
@@ -296,10 +294,9 @@ impl Worker {
     }
 
     /// Handles a replication frame that a leader has sent.
-    pub(crate) fn take_from_leader(self: &Rc<Self>, id: InboundId, message: Bytes) -> Result<(), String> {
+    pub(crate) fn take_from_leader(self: &Arc<Self>, id: InboundId, message: Bytes) -> Result<(), String> {
         let frame = decode_to_follower(message).map_err(|error| error.to_string())?;
         let now = self.peers.now();
-        self.spin.note_work();
         self.act(|shard, out| shard.handle_to_follower(now, id, frame, out)).map_err(|error| error.to_string())
     }
 
@@ -312,7 +309,7 @@ impl Worker {
     /// Sends the new high watermarks to the followers that have no subscribers, `NOTICE_DELAY` after a commit. The
     /// delay often saves a frame: when another block goes to the follower in the meantime, that block carries the high
     /// watermarks.
-    pub(crate) async fn keep_noticing(self: Rc<Self>) {
+    pub(crate) async fn keep_noticing(self: Arc<Self>) {
         loop {
             self.peers.has_late_notices.notified().await;
             tokio::time::sleep(NOTICE_DELAY).await;
@@ -330,7 +327,7 @@ impl Worker {
     }
 
     /// Runs the shard's periodic check, which times out links and updates ISRs.
-    pub(crate) async fn keep_ticking(self: Rc<Self>) {
+    pub(crate) async fn keep_ticking(self: Arc<Self>) {
         loop {
             let pause = self.shard.read().tick_pause();
             self.peers.is_idle.set(pause == IDLE_PERIOD);

@@ -2,7 +2,7 @@
 
 use std::future::Future as _;
 use std::pin::Pin;
-use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ const PROGRESS_BYTES: usize = 64 << 10;
 
 /// The partly received request of one call. Its bytes count towards a limit that all calls of the node share.
 pub(crate) struct Arrival {
-    worker: Rc<Worker>,
+    worker: Arc<Worker>,
     /// Number of buffered bytes. The node's total, `Clients::incomplete`, includes this number.
     buffered: usize,
     /// Expires when a message has been incomplete for too long. `None` while no message is incomplete.

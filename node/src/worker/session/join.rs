@@ -1,10 +1,10 @@
 //! The call of a consumer group's member. The session passes its requests to the group's coordinator.
 
-use std::cell::RefCell;
-use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use atomic_refcell::AtomicRefCell;
 use broky_group::{First, farewell, group_name};
 use broky_proto::error::Refusal;
 use broky_proto::limits::SUBSCRIBE_REQUEST_BYTES_MAX;
@@ -14,10 +14,10 @@ use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _};
 use prost::Message as _;
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::spawn_local;
 
 use super::{Requests, Session};
 use crate::client_memory::Purpose;
+use crate::threads::spawn;
 use crate::worker::CallEnd;
 use crate::worker::groups::{Groups, MemberCall, ResponseReceiver};
 
@@ -32,7 +32,7 @@ const MEMBER_BYTES: usize = 12 << 10;
 pub(crate) struct Membership {
     end: CallEnd,
     /// The task that reads the requests shares it, so that the coordinator's side can outlast an expired token.
-    responses: Rc<RefCell<ResponseReceiver>>,
+    responses: Arc<AtomicRefCell<ResponseReceiver>>,
     /// Its drop notifies that task.
     _open: oneshot::Sender<()>,
 }
@@ -45,10 +45,10 @@ impl Session {
     /// responses.
     pub(crate) fn join(&self, requests: impl Requests, agent: String) -> Membership {
         let (call, to_coordinator, responses) = Groups::of(&self.worker).new_call();
-        let responses = Rc::new(RefCell::new(responses));
+        let responses = Arc::new(AtomicRefCell::new(responses));
         let kept = responses.clone();
         let (open, closed) = oneshot::channel();
-        spawn_local(read(self.clone(), requests, agent, call, to_coordinator, closed).map(|()| drop(kept)));
+        spawn(read(self.clone(), requests, agent, call, to_coordinator, closed).map(|()| drop(kept)));
         Membership { end: self.call_end(), responses, _open: open }
     }
 }

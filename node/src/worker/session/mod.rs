@@ -27,7 +27,6 @@ mod subscribe;
 #[cfg(test)]
 mod tests;
 
-use std::rc::Rc;
 use std::sync::Arc;
 
 use broky_proto::error::Refusal;
@@ -47,25 +46,25 @@ use crate::access::{CountedConnection, User};
 use crate::client_memory::Charge;
 
 /// The encoded requests of one call, as a gateway receives them. An error ends the call.
-pub(crate) trait Requests: Stream<Item = Result<Bytes, Refusal>> + Unpin + 'static {}
+pub(crate) trait Requests: Stream<Item = Result<Bytes, Refusal>> + Unpin + Send + 'static {}
 
-impl<S: Stream<Item = Result<Bytes, Refusal>> + Unpin + 'static> Requests for S {}
+impl<S: Stream<Item = Result<Bytes, Refusal>> + Unpin + Send + 'static> Requests for S {}
 
 /// An identified user on one connection of a worker.
 #[derive(Clone)]
 pub(crate) struct Session {
-    worker: Rc<Worker>,
+    worker: Arc<Worker>,
     connection: ConnectionId,
     user: Arc<User>,
-    _held: Rc<Held>,
+    _held: Arc<Held>,
 }
 
 /// The share of a call in the limits of its node and of its user.
-type Held = (Charge, Option<Rc<CountedConnection>>);
+type Held = (Charge, Option<Arc<CountedConnection>>);
 
 impl Session {
-    pub(super) fn new(worker: Rc<Worker>, connection: ConnectionId, user: Arc<User>, held: Held) -> Self {
-        Self { worker, connection, user, _held: Rc::new(held) }
+    pub(super) fn new(worker: Arc<Worker>, connection: ConnectionId, user: Arc<User>, held: Held) -> Self {
+        Self { worker, connection, user, _held: Arc::new(held) }
     }
 
     /// The cluster map in the form that clients get. Every user may read it.

@@ -2,7 +2,7 @@
 
 use std::future::Future as _;
 use std::pin::Pin;
-use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An open subscription. Dropping it closes the subscription.
 struct Subscription {
-    worker: Rc<Worker>,
+    worker: Arc<Worker>,
     id: ReaderId,
     _charge: Charge,
     /// The text with which all its keys begin.

@@ -1,6 +1,5 @@
 //! Tests of a caller that uses a [`Session`] without any protocol.
 
-use std::cell::Cell;
 use std::future::poll_fn;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -19,6 +18,7 @@ use tokio::task::spawn_local;
 use super::push::{IN_FLIGHT_BYTES_MAX, IN_FLIGHT_MAX};
 use super::*;
 use crate::access::Access;
+use crate::threads::Cell;
 use crate::worker::testing::found;
 
 const USERS: &str = r#"
@@ -35,7 +35,7 @@ limit = { bytes = "1KiB/s", connections = 1 }
 "#;
 
 /// A worker that commits nothing until the test starts its task `keep_flushing`.
-fn worker() -> Rc<Worker> {
+fn worker() -> Arc<Worker> {
     let name = format!("broky-session-{}-{:?}.toml", std::process::id(), std::thread::current().id());
     let file = std::env::temp_dir().join(name);
     std::fs::write(&file, USERS).unwrap();
@@ -44,7 +44,7 @@ fn worker() -> Rc<Worker> {
     found(&mut ClusterState::new(), access.unwrap())
 }
 
-fn connect(worker: &Rc<Worker>, certificate: &str) -> Result<Session, Refusal> {
+fn connect(worker: &Arc<Worker>, certificate: &str) -> Result<Session, Refusal> {
     let connection = worker.connect(None);
     connection.note_tls(true, Some(certificate.to_owned()));
     connection.session(&HeaderMap::new()).now_or_never().unwrap()
@@ -57,7 +57,7 @@ fn request(key: &'static str, payload_bytes: usize) -> Bytes {
 
 /// Offers `request` to a session without end, and returns how many the session takes while no time passes.
 fn taken_at_once(session: &Session, request: Bytes) -> usize {
-    let taken = Rc::new(Cell::new(0));
+    let taken = Arc::new(Cell::new(0));
     let counter = taken.clone();
     let mut call = session.push(stream::repeat(Ok(request)).inspect(move |_| counter.set(counter.get() + 1)));
     for _ in 0..100 {
@@ -151,7 +151,7 @@ async fn push_is_bound_by_the_requests_in_flight() {
 #[tokio::test(flavor = "local")]
 async fn push_is_bound_by_the_bytes_in_flight() {
     let (first, large) = (request("orders.eu", 1), request("salaries", 512 << 10));
-    let taken = Rc::new(Cell::new(0));
+    let taken = Arc::new(Cell::new(0));
     let counter = taken.clone();
     // The first request gets no outcome, so the rejected requests behind it stay in flight too.
     let rest = stream::repeat(Ok(large.clone())).inspect(move |_| counter.set(counter.get() + 1));

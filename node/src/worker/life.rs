@@ -1,7 +1,5 @@
-//! A worker's thread.
+//! The start and the end of a worker.
 
-use std::io;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -10,15 +8,14 @@ use broky_control::{ClusterTime, Dialler};
 use broky_proto::v1::TopologyResponse;
 use broky_ring::map::ClusterMap;
 use broky_shard::{Outbox, Shard, ShardConfig};
-use futures_util::future::join_all;
 use tokio::sync::{mpsc, watch};
-use tokio::task::{JoinHandle, LocalSet, spawn_local};
 
 use super::inbox::{Inbox, ToWorker};
 use super::{FromWorker, Gateway, Groups, InTransit, Worker};
 use crate::access::Access;
 use crate::backlogs::Hub;
 use crate::client_memory::ClientMemory;
+use crate::threads::{Task, spawn};
 
 /// When the node stops, the worker waits at most this long for open calls to end.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -27,8 +24,6 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) struct WorkerConfig {
     /// The settings of the worker's shard.
     pub shard: ShardConfig,
-    /// Whether the process has a core for each worker thread.
-    pub has_own_core: bool,
     /// The requests that the node's workers hold.
     pub in_transit: InTransit,
     /// The memory of the node's client connections.
@@ -67,43 +62,31 @@ pub(crate) struct Start<G> {
     pub inbox: mpsc::UnboundedReceiver<ToWorker>,
 }
 
-/// Starts the thread with this number. It runs `workers`, and returns their shards when all their links are closed.
-///
-/// # Errors
-/// When the system cannot create the thread or its runtime.
-pub(crate) fn spawn(
-    number: usize,
-    workers: Vec<Start<impl Gateway + Send>>,
-) -> io::Result<std::thread::JoinHandle<Vec<Shard>>> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    std::thread::Builder::new().name(format!("broky-worker-{number}")).spawn(move || {
-        let ended =
-            LocalSet::new().block_on(&runtime, async { join_all(workers.into_iter().map(run).map(spawn_local)).await });
-        // Dropping the `LocalSet` has closed all remaining connections. Do not wait for the runtime's blocking
-        // tasks, such as DNS lookups.
-        runtime.shutdown_background();
-        let ended =
-            ended.into_iter().map(|it| it.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic())));
-        ended.map(|worker| worker.shard.take()).collect()
-    })
+/// A worker whose main task has ended.
+pub(crate) struct Ended(Arc<Worker>);
+
+impl Ended {
+    /// Call this after the worker's other tasks were dropped, so that all its links are closed.
+    pub(crate) fn into_shard(self) -> Shard {
+        self.0.shard.take()
+    }
 }
 
-async fn run(Start { config, shard, out, gateway, mut inbox }: Start<impl Gateway>) -> Rc<Worker> {
-    let worker = Rc::new(Worker::new(&config, shard, out));
+/// The main task of a worker.
+pub(crate) async fn run(Start { config, shard, out, gateway, mut inbox }: Start<impl Gateway>) -> Ended {
+    let worker = Arc::new(Worker::new(&config, shard, out));
     worker.take_map(config.map.clone());
-    let awake = worker.clone();
     let tasks = [
-        spawn_local(worker.clone().keep_flushing()),
-        spawn_local(async move { awake.spin.keep_awake().await }),
-        spawn_local(worker.clone().keep_heartbeats()),
-        spawn_local(worker.clone().keep_expiring()),
-        spawn_local(worker.clone().keep_rerouting()),
-        spawn_local(worker.clone().keep_noticing()),
-        spawn_local(worker.clone().keep_ticking()),
-        spawn_local(Groups::of(&worker).run()),
-        spawn_local(worker.clone().keep_checking_users()),
+        spawn(worker.clone().keep_flushing()),
+        spawn(worker.clone().keep_heartbeats()),
+        spawn(worker.clone().keep_expiring()),
+        spawn(worker.clone().keep_rerouting()),
+        spawn(worker.clone().keep_noticing()),
+        spawn(worker.clone().keep_ticking()),
+        spawn(Groups::of(&worker).run()),
+        spawn(worker.clone().keep_checking_users()),
     ];
-    worker.keep_receiving(&mut inbox, &Rc::new(gateway)).await;
+    worker.keep_receiving(&mut inbox, &Arc::new(gateway)).await;
     worker.clients.stop.stop();
     Groups::of(&worker).stop();
     worker.end_subscriptions();
@@ -117,8 +100,8 @@ async fn run(Start { config, shard, out, gateway, mut inbox }: Start<impl Gatewa
         _ = tokio::time::timeout(STOP_TIMEOUT, ending) => {}
         () = worker.keep_serving_calls(&mut inbox) => {}
     }
-    tasks.iter().for_each(JoinHandle::abort);
-    worker
+    tasks.iter().for_each(Task::abort);
+    Ended(worker)
 }
 
 async fn until(is_so: impl Fn() -> bool) {

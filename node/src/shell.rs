@@ -1,0 +1,308 @@
+//! The control thread: waits for a cluster, starts the workers, serves their requests, and stops them.
+
+use std::num::NonZeroU16;
+use std::sync::atomic::AtomicUsize;
+use std::sync::{Arc, OnceLock};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use broky_control::{Control, DataConnection};
+use broky_net::port::Port;
+use broky_proto::id::Member;
+use broky_proto::v1::TopologyResponse;
+use broky_ring::map::ClusterMap;
+use broky_shard::{Budget, Outbox, Shard, ShardConfig, ShardId};
+use tokio::runtime::Runtime;
+use tokio::sync::{mpsc, oneshot, watch};
+
+use crate::accept::keep_accepting;
+use crate::access;
+use crate::admin::{self, Admin};
+use crate::backlogs::{self, Errand, Hub};
+use crate::certificate::keep_fresh;
+use crate::client_memory::ClientMemory;
+use crate::config::{NodeConfig, StartError};
+use crate::gateway::{ClientPort, StandardServices, serve_lobby};
+use crate::limits::CORES;
+use crate::saved::Saved;
+use crate::task::AbortOnDrop;
+use crate::threads::Running;
+use crate::topology::topology;
+use crate::worker::{Ended, FromWorker, InTransit, Inbox, Start, ToWorker, WorkerConfig};
+
+/// How long a starting node waits for every vbucket to get a leader. After that time, the node serves clients anyway,
+/// because some vbuckets may stay leaderless until more nodes have started.
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the remaining tasks of the control thread may take when the node stops.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// A thread that returns the shards which it or its workers have run.
+pub(crate) type Thread = JoinHandle<Vec<Shard>>;
+
+/// The configuration, state and channels with which the control thread runs the node.
+pub(crate) struct Shell {
+    pub(crate) config: NodeConfig,
+    pub(crate) control: Control,
+    pub(crate) standard: StandardServices,
+    /// The inboxes of the workers. Empty until the workers run.
+    pub(crate) inboxes: Arc<OnceLock<Vec<Inbox>>>,
+    pub(crate) client_port: Arc<Port>,
+    pub(crate) client_memory: Arc<ClientMemory>,
+    pub(crate) data_connections: mpsc::UnboundedReceiver<DataConnection>,
+    pub(crate) hub: Arc<Hub>,
+    /// The saved copies, until the workers start.
+    pub(crate) saved: Option<Saved>,
+}
+
+/// The control thread's ends of its channels to running workers.
+struct Channels {
+    map: watch::Receiver<Arc<ClusterMap>>,
+    told: watch::Sender<TopologyResponse>,
+    from_workers: mpsc::UnboundedReceiver<FromWorker>,
+}
+
+impl Shell {
+    pub(crate) fn spawn(
+        mut self,
+        runtime: Runtime,
+        clients: std::net::TcpListener,
+        admins: std::net::TcpListener,
+        (admin, errands): (Admin, mpsc::UnboundedReceiver<Errand>),
+        report: oneshot::Sender<Result<(), StartError>>,
+    ) -> Result<(oneshot::Sender<()>, Thread), StartError> {
+        let (stop, stopped) = oneshot::channel();
+        let run = async move {
+            let (Ok(clients), Ok(admins)) =
+                (tokio::net::TcpListener::from_std(clients), tokio::net::TcpListener::from_std(admins))
+            else {
+                tracing::error!("the listeners cannot be registered with the runtime");
+                return Vec::new();
+            };
+            let address = admin.address.clone();
+            let admin = Arc::new(admin);
+            let _backlogs = AbortOnDrop(tokio::spawn(backlogs::serve(admin.clone(), errands)));
+            let serving = tokio::spawn(admin::serve(admins, admin.clone()));
+            let _health = AbortOnDrop(tokio::spawn(self.standard.clone().keep_fresh()));
+            let _permissions = AbortOnDrop(tokio::spawn(access::keep_fresh(self.config.access.clone())));
+            let _fresh = self.config.tls.clone().map(|tls| AbortOnDrop(tokio::spawn(keep_fresh(tls, address))));
+            let mut workers = None;
+            let mut channels = None;
+            let running = async {
+                let Some((opened, _accepting)) = self.start(clients, report, &mut workers).await else { return };
+                self.serve(&admin, channels.insert(opened)).await;
+            };
+            tokio::select! {
+                () = running => {}
+                // `Node::drop` sends this message. A dropped sender also stops the node.
+                _ = stopped => {}
+            }
+            self.standard.stop().await;
+            for inbox in self.inboxes.get().into_iter().flatten() {
+                let _ = inbox.send(ToWorker::Stop);
+            }
+            // The workers end their open calls now. Pushes among them may need newer maps, so the control plane keeps
+            // serving the workers until they have ended.
+            let ended = tokio::task::spawn_blocking(move || {
+                workers.into_iter().flat_map(Running::join).map(Ended::into_shard).collect()
+            });
+            let helping = async {
+                if let Some(channels) = &mut channels {
+                    self.serve(&admin, channels).await;
+                }
+                std::future::pending::<std::convert::Infallible>().await
+            };
+            let shards = tokio::select! {
+                shards = ended => shards.unwrap_or_default(),
+                never = helping => match never {},
+            };
+            serving.abort();
+            self.control.halt().await;
+            shards
+        };
+        let thread = std::thread::Builder::new().name("broky-control".to_owned()).spawn(move || {
+            let shards = runtime.block_on(run);
+            runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+            shards
+        });
+        Ok((stop, thread.map_err(|source| StartError::System { what: "the control thread", source })?))
+    }
+
+    /// Waits for a cluster, starts the workers, and starts the task that accepts clients. Returns `None` when the process
+    /// cannot register in a cluster, or when the workers cannot start.
+    async fn start(
+        &mut self,
+        clients: tokio::net::TcpListener,
+        report: oneshot::Sender<Result<(), StartError>>,
+        workers: &mut Option<Running<Ended>>,
+    ) -> Option<(Channels, AbortOnDrop)> {
+        let saved = self.saved.take();
+        let joining = async {
+            let me = self.control.registered().await?;
+            self.control
+                .align_clock(me, |unix_ns| saved.as_ref().map_or(unix_ns, |saved| saved.cluster_ns_at(unix_ns)))
+                .await;
+            Ok(me)
+        };
+        let registered = tokio::select! {
+            registered = joining => registered,
+            never = serve_lobby(&clients, &self.client_port, &self.config, self.standard.clone()) => {
+                match never {}
+            }
+        };
+        let me = match registered {
+            Ok(me) => me,
+            Err(end) => {
+                let _ = report.send(Err(StartError::Ended(end)));
+                return None;
+            }
+        };
+        let mut map = self.control.map();
+        let is_placed =
+            |map: &Arc<ClusterMap>| saved.is_some() || map.vbuckets().all(|(_, vbucket)| vbucket.leader.is_some());
+        let _ = tokio::time::timeout(PLACEMENT_TIMEOUT, map.wait_for(is_placed)).await;
+        let newest = map.borrow_and_update().clone();
+        let told = watch::Sender::new(topology(&newest, self.config.message_bytes_max));
+        let (to_control, from_workers) = mpsc::unbounded_channel();
+        self.hub.note_start(&newest, saved.is_some());
+        let shards = self.shards(me, &newest, saved).await;
+        let started = shards.and_then(|shards| self.start_workers(shards, &newest, &told, &to_control, workers));
+        let has_started = started.is_ok();
+        let _ = report.send(started);
+        if !has_started {
+            return None;
+        }
+        self.hub.request_round();
+        let inboxes =
+            self.inboxes.get().into_iter().flatten().take(self.config.threads().get().into()).cloned().collect();
+        let accepting = tokio::spawn(keep_accepting(clients, inboxes, self.client_port.clone()));
+        Some((Channels { map, told, from_workers }, AbortOnDrop(accepting)))
+    }
+
+    /// Passes maps and links to the workers, and carries out their requests. Returns when the control plane ends.
+    async fn serve(&mut self, admin: &Admin, Channels { map, told, from_workers }: &mut Channels) {
+        loop {
+            tokio::select! {
+                changed = map.changed() => {
+                    if changed.is_err() {
+                        return;
+                    }
+                    let newest = map.borrow_and_update().clone();
+                    told.send_replace(topology(&newest, self.config.message_bytes_max));
+                    for inbox in self.inboxes.get().into_iter().flatten() {
+                        // The send fails when the worker has ended. That worker needs no map any more.
+                        let _ = inbox.send(ToWorker::Map(newest.clone()));
+                    }
+                }
+                Some(connection) = self.data_connections.recv() => self.hand_on(connection),
+                Some(request) = from_workers.recv() => self.carry_out(admin, request),
+            }
+        }
+    }
+
+    /// Another node has connected to one of this node's shards. Passes the connection to that shard's worker.
+    fn hand_on(&self, connection: DataConnection) {
+        let hello = connection.hello;
+        let inboxes = self.inboxes.get().map(Vec::as_slice).unwrap_or_default();
+        match inboxes.get(usize::from(hello.shard)) {
+            Some(inbox) => drop(inbox.send(ToWorker::Peer(connection))),
+            // Close the connection, because this node's workers have not started yet. The other node will reconnect.
+            None if inboxes.is_empty() => {}
+            None => tracing::warn!(from = ?hello.from, shard = hello.shard, "a link to a shard that no node has"),
+        }
+    }
+
+    fn carry_out(&self, admin: &Admin, request: FromWorker) {
+        match request {
+            FromWorker::FollowerLeft { follower, reason, vbuckets } => {
+                admin.announce_follower_left(follower, reason.name(), vbuckets)
+            }
+            FromWorker::Unreachable { member, how } => self.control.report_unreachable(member, how),
+            FromWorker::Propose { command } => {
+                let control = self.control.clone();
+                tokio::spawn(async move {
+                    // The worker needs no answer. It watches the cluster map, and proposes the command again if the map
+                    // does not show the change.
+                    if let Err(error) = control.propose(command).await {
+                        tracing::debug!(%error, "a proposal has no outcome");
+                    }
+                });
+            }
+        }
+    }
+
+    /// The shard of each worker, with the actions that it has requested so far.
+    async fn shards(
+        &self,
+        me: Member,
+        map: &Arc<ClusterMap>,
+        saved: Option<Saved>,
+    ) -> Result<Vec<(Shard, Outbox)>, StartError> {
+        let shards = map.shards().unwrap_or_else(|| self.config.shards());
+        if let Some(wanted) = self.config.shards.filter(|wanted| *wanted != shards) {
+            tracing::warn!(wanted, shards, "each node has as many shards as the cluster was founded with");
+        }
+        let memory = budget(&self.config, shards)?;
+        let config = |shard| ShardConfig {
+            shard: ShardId(shard),
+            shards: shards.get(),
+            me,
+            cluster: map.cluster(),
+            vbuckets: map.vbucket_count().unwrap_or(self.config.vbuckets),
+            memory: memory.clone(),
+            block_bytes_max: ShardConfig::BLOCK_BYTES_MAX_DEFAULT,
+        };
+        let empty = (0..self.config.threads().max(shards).get())
+            .map(|shard| (Shard::new(config(shard)), Outbox::default()))
+            .collect();
+        match saved {
+            Some(saved) => saved.load(map, empty).await,
+            None => Ok(empty),
+        }
+    }
+
+    fn start_workers(
+        &self,
+        shards: Vec<(Shard, Outbox)>,
+        map: &Arc<ClusterMap>,
+        told: &watch::Sender<TopologyResponse>,
+        to_control: &mpsc::UnboundedSender<FromWorker>,
+        workers: &mut Option<Running<Ended>>,
+    ) -> Result<(), StartError> {
+        let threads = self.config.threads().get();
+        if usize::from(threads) > *CORES {
+            tracing::info!(workers = threads, cores = *CORES, "the node has more workers than cores");
+        }
+        let in_transit = InTransit::new(self.config.memory_bytes);
+        let (senders, receivers): (Vec<_>, Vec<_>) = shards.iter().map(|_| mpsc::unbounded_channel()).unzip();
+        let inboxes = self.inboxes.get_or_init(|| senders);
+        let serving = Arc::new(AtomicUsize::new(inboxes.len()));
+        let config = |shard: &Shard| WorkerConfig {
+            shard: shard.config().clone(),
+            serving: serving.clone(),
+            in_transit: in_transit.clone(),
+            client_memory: self.client_memory.clone(),
+            message_bytes_max: self.config.message_bytes_max,
+            inboxes: inboxes.clone(),
+            topology: told.subscribe(),
+            map: map.clone(),
+            to_control: to_control.clone(),
+            group_idle: self.config.group_idle,
+            dialler: self.control.dialler(),
+            cluster_time: self.control.cluster_time(),
+            access: self.config.access.clone(),
+            hub: self.hub.clone(),
+        };
+        let mains = receivers.into_iter().zip(shards).map(|(inbox, (shard, out))| {
+            let gateway = ClientPort::new(&self.config, self.standard.clone(), threads);
+            crate::worker::run(Start { config: config(&shard), shard, out, gateway, inbox })
+        });
+        let running = crate::threads::run(threads.into(), self.config.always_moves, mains);
+        *workers = Some(running.map_err(|source| StartError::System { what: "a worker thread", source })?);
+        Ok(())
+    }
+}
+
+pub(crate) fn budget(config: &NodeConfig, shards: NonZeroU16) -> Result<Budget, StartError> {
+    let shards = shards.get();
+    Budget::new(config.memory_bytes, shards).map_err(|source| StartError::Memory { shards, source })
+}
