@@ -23,7 +23,7 @@ async fn with_full_backlog() -> TestNode {
     let node = TestNode::start(4);
     let created = call(
         node.address(),
-        "POST /v1/groups/g/take?pattern=full&wait_ms=0&backlog_max=64KiB&when_full=reject",
+        "POST /v1/groups/g/take?pattern=full&wait_ms=0&backlog_max=65536&when_full=reject",
         "",
         "",
     )
