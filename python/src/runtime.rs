@@ -37,7 +37,7 @@ thread_local! {
 /// A tokio runtime on a thread of its own. It lives until the process ends.
 pub(crate) struct Runtime {
     pub(crate) handle: Handle,
-    process: u32,
+    forks: forkguard::Guard,
     /// The text of the first panic on the runtime's thread.
     panic: OnceLock<String>,
     pub(crate) panicked: Notify,
@@ -95,7 +95,7 @@ impl Runtime {
         let tokio = Builder::new_current_thread().enable_all().build()?;
         let runtime: &Self = Box::leak(Box::new(Self {
             handle: tokio.handle().clone(),
-            process: std::process::id(),
+            forks: forkguard::new(),
             panic: OnceLock::new(),
             panicked: Notify::new(),
             closing: watch::Sender::new(()),
@@ -140,9 +140,9 @@ impl Runtime {
         self.panic.get().map_or(Ok(()), |text| Err(Failure::panic(text)))
     }
 
-    /// Asks the kernel, because a program such as uWSGI forks without Python's hooks.
+    /// Uses the hook of the C library, because uWSGI forks without Python's hooks, and `getpid` is a system call.
     fn is_inherited(&self) -> bool {
-        self.process != std::process::id()
+        self.forks.clone().detected_fork()
     }
 }
 
