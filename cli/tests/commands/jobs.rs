@@ -148,7 +148,8 @@ async fn member_skips_the_jobs_that_expire_while_they_wait_in_it() {
 }
 
 /// Eight members take one job each. Then the coordinator pauses until `resume_when` returns, and they acknowledge meanwhile.
-/// Afterwards they acknowledge each job, because an ack can get lost with its connection. Another member then receives that job.
+/// They also acknowledge each further job. Another member receives a job when its ack is lost with the connection, or when
+/// the pause comes before its holder is in the stored roster.
 async fn ack_during_a_pause(coordinator: &ServedNode, resume_when: impl AsyncFnOnce()) -> (Client, JoinSet<()>) {
     let client = connect(coordinator).await;
     let mut members = Vec::new();
@@ -163,8 +164,6 @@ async fn ack_during_a_pause(coordinator: &ServedNode, resume_when: impl AsyncFnO
     }
     coordinator.process.stop();
     running.into_iter().for_each(GroupMessage::ack);
-    resume_when().await;
-    coordinator.process.signal(Signal::CONT);
     let keep_working = |mut member: GroupMember| async move {
         while let Some(Ok(event)) = member.next().await {
             if let GroupEvent::Message(job) = event {
@@ -172,7 +171,10 @@ async fn ack_during_a_pause(coordinator: &ServedNode, resume_when: impl AsyncFnO
             }
         }
     };
-    (client, members.into_iter().map(keep_working).collect())
+    let working = members.into_iter().map(keep_working).collect();
+    resume_when().await;
+    coordinator.process.signal(Signal::CONT);
+    (client, working)
 }
 
 /// Waits until the group has settled all jobs. Then checks that the log has no dead letter.
