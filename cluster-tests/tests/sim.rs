@@ -20,6 +20,12 @@ fn on_all_cores<T: Send>(seeds: Range<u64>, work: impl Fn(u64) -> T + Sync) -> V
 }
 
 #[test]
+fn new_follower_behind_an_overloaded_link_gets_in_sync_when_the_link_widens() {
+    let outcome = sim::run_once(&Options { seconds: 1, ..Options::of(4_900_683) }, How::default());
+    assert!(outcome.failure.is_none(), "{:?}", outcome.failure);
+}
+
+#[test]
 fn one_seed_is_one_run() {
     let hashes = on_all_cores(0..10, |seed| {
         let [one, other] = [(); 2].map(|()| sim::run_once(&Options::of(seed), How::default()));

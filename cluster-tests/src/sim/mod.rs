@@ -164,7 +164,7 @@ pub fn current_seed() -> Option<u64> {
 impl World {
     /// Runs all phases. Returns the time from the end of the faults until no client or node had work left.
     fn live(&mut self) -> Duration {
-        let is_placed = self.run_while(PLACED, |world| world.unrest_of_nodes().is_some());
+        let is_placed = self.place_copies();
         if !is_placed && self.output.failure.is_none() {
             let unrest = self.unrest_of_nodes().unwrap_or_default();
             self.fail("progress", format!("the cluster does not come to be: {unrest}"));
@@ -178,6 +178,19 @@ impl World {
             self.come_to_rest();
         }
         self.now().since(healed)
+    }
+
+    /// Waits until all copies are in sync. Producers wait only for in-sync followers, so their load can exceed the narrow link
+    /// of a new follower for ever. That follower must get in sync once its link is wide.
+    fn place_copies(&mut self) -> bool {
+        let wait = |world: &mut Self| world.run_while(PLACED, |world| world.unrest_of_nodes().is_some());
+        if wait(self) {
+            return true;
+        }
+        let rate = std::mem::take(&mut self.network.bytes_per_ms);
+        let is_placed = rate > 0 && wait(self);
+        self.network.bytes_per_ms = rate;
+        is_placed
     }
 
     /// Waits until no client or node has work left. Then a final reader reads the whole log from the beginning.

@@ -52,7 +52,7 @@ pub(super) struct Network {
     cut: BTreeSet<(Place, Place)>,
     /// The links that a fault slows down, each with its largest additional delay.
     clogged: BTreeMap<(Place, Place), Duration>,
-    bytes_per_ms: u64,
+    pub(super) bytes_per_ms: u64,
     narrow_nodes: u64,
     /// For each narrow link: when the queue of each connection is empty.
     queues: BTreeMap<(Place, Place), BTreeMap<StreamId, Timestamp>>,
