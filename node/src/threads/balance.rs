@@ -3,7 +3,8 @@
 //! Work that crosses threads costs a wake-up, which takes longer than a small push. So more threads pay in two cases:
 //!
 //! - A thread stays nearly full. The number of threads then doubles.
-//! - The load is *bulk*: each turn moves so many bytes that a wake-up does not matter. It gets all threads at once.
+//! - The load is *bulk*: each read or write moves so many bytes that a wake-up does not matter. It gets all threads at once.
+//!   Many small messages in one turn are no bulk: on more threads, each would need its own wake-up.
 //!
 //! The hard case is the way back, because spread workers need more time for the same load. So the node tries fewer threads
 //! whenever they might suffice. Each failed trial doubles the wait for the next one.
@@ -17,7 +18,7 @@ const FULL: f64 = 0.85;
 const FULL_TIME: Duration = Duration::from_millis(75);
 /// A load becomes bulk at these values, and stays so down to half of them.
 const BULK_CORES: f64 = 0.25;
-const BULK_TURN_BYTES: usize = 4 << 10;
+const BULK_TRANSFER_BYTES: usize = 4 << 10;
 const WAIT_MIN: Duration = Duration::from_millis(250);
 const WAIT_MAX: Duration = Duration::from_secs(4);
 
@@ -26,8 +27,8 @@ const WAIT_MAX: Duration = Duration::from_secs(4);
 pub(super) struct Load {
     pub(super) cores: f64,
     pub(super) cores_of_busiest: f64,
-    /// The bytes that the average turn has read and written.
-    pub(super) turn_bytes: usize,
+    /// The bytes of the average read or write.
+    pub(super) transfer_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -51,8 +52,8 @@ impl Balance {
     /// Returns the number of threads from now on.
     pub(super) fn handle_period(&mut self, length: Duration, load: Load) -> usize {
         let factor: u8 = if self.threads == self.threads_max { 2 } else { 1 };
-        let is_bulk =
-            load.cores * f64::from(factor) >= BULK_CORES && load.turn_bytes * usize::from(factor) >= BULK_TURN_BYTES;
+        let is_bulk = load.cores * f64::from(factor) >= BULK_CORES
+            && load.transfer_bytes * usize::from(factor) >= BULK_TRANSFER_BYTES;
         let is_calm = !is_bulk && (load.cores < 1.0 || load.cores_of_busiest < FULL / 2.0);
         self.full = if load.cores_of_busiest >= FULL { self.full + length } else { Duration::ZERO };
         self.calm = if is_calm { self.calm + length } else { Duration::ZERO };
@@ -84,11 +85,11 @@ mod tests {
     use super::*;
 
     /// The numbers of threads during some seconds of an even load that wants so many cores.
-    fn run(balance: &mut Balance, seconds: u32, wanted: f64, turn_bytes: usize) -> Vec<usize> {
+    fn run(balance: &mut Balance, seconds: u32, wanted: f64, transfer_bytes: usize) -> Vec<usize> {
         let step = |_| {
             let threads = f64::from(u8::try_from(balance.threads).unwrap());
             let cores = wanted.min(threads);
-            balance.handle_period(PERIOD, Load { cores, cores_of_busiest: cores / threads, turn_bytes })
+            balance.handle_period(PERIOD, Load { cores, cores_of_busiest: cores / threads, transfer_bytes })
         };
         (0..40 * seconds).map(step).collect()
     }

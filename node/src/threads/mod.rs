@@ -44,8 +44,8 @@ const TURNS_PER_POLL_MAX: u32 = 31;
 thread_local! {
     /// The number of this thread. `None` on threads without workers.
     static THREAD: std::cell::Cell<Option<usize>> = const { std::cell::Cell::new(None) };
-    /// The bytes that sockets have read and written in this turn.
-    static BYTES: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+    /// The reads and writes of sockets in this turn.
+    static TURN: std::cell::Cell<Work> = const { std::cell::Cell::new(Work { time: Duration::ZERO, transfers: 0, bytes: 0 }) };
 }
 
 /// Running workers with results of the type `T`.
@@ -82,7 +82,7 @@ struct Period {
 #[derive(Clone, Copy, Default)]
 struct Work {
     time: Duration,
-    turns: usize,
+    transfers: usize,
     bytes: usize,
 }
 
@@ -150,7 +150,7 @@ impl Carried {
             let begun = Instant::now();
             let must_yield = self.tasks.turn();
             let now = Instant::now();
-            work = work.plus(Work { time: now - begun, turns: 1, bytes: BYTES.take() });
+            work = work.plus(Work { time: now - begun, ..TURN.take() });
             if now - reported >= REPORT_INTERVAL {
                 reported = now;
                 self.pool.report(now, thread, std::mem::take(&mut work));
@@ -194,7 +194,7 @@ impl Pool {
         let load = Load {
             cores,
             cores_of_busiest: cores * busiest.div_duration_f64(all.time),
-            turn_bytes: all.bytes / all.turns,
+            transfer_bytes: all.bytes / all.transfers.max(1),
         };
         let threads = match self.always_moves {
             true => self.in_use.load(Relaxed) % self.threads.len() + 1,
@@ -208,7 +208,7 @@ impl Pool {
 
 impl Work {
     fn plus(self, more: Self) -> Self {
-        Self { time: self.time + more.time, turns: self.turns + more.turns, bytes: self.bytes + more.bytes }
+        Self { time: self.time + more.time, transfers: self.transfers + more.transfers, bytes: self.bytes + more.bytes }
     }
 }
 

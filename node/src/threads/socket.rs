@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use broky_net::tls::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::{BYTES, THREAD};
+use super::{THREAD, TURN, Work};
 
 /// One task must do both the reads and the writes.
 #[derive(Debug)]
@@ -56,7 +56,7 @@ impl Movable {
 }
 
 fn count(bytes: usize) -> usize {
-    BYTES.set(BYTES.get() + bytes);
+    TURN.set(TURN.get().plus(Work { transfers: 1, bytes, ..Work::default() }));
     bytes
 }
 
