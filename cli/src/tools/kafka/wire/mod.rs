@@ -7,7 +7,13 @@
 //! - [`broker`] combines the questions of all partitions that one broker leads, and sends them over one connection.
 //! - [`connection`] negotiates versions, and [`sasl`] logs in.
 //!
-//! `docs/tools/kafka.md` says why librdkafka does not do this work.
+//! librdkafka, through the crate `rdkafka` 0.40, would fit into the static binary, but cannot copy each record once:
+//!
+//! - When a topic is created again, librdkafka 2.16 keeps its offset, and skips the first records without an error. If
+//!   the leader epoch has fallen, it stalls. The crate shows neither topic ids nor leader epochs, so a program cannot
+//!   notice that.
+//! - The crate panics on a header name that is not UTF-8.
+//! - Its TLS needs OpenSSL. A build of the crate with both takes nine minutes of CPU time, and needs Perl and make.
 //!
 //! Sources: Kafka's protocol guide, KIP-219 (throttling), KIP-320 (leader epochs), KIP-368 (session lifetime) and
 //! KIP-516 (topic ids).
