@@ -1,4 +1,4 @@
-# docs/kubernetes.md describes these values.
+# docs/kubernetes.md says how to install, secure and scale a cluster.
 
 # Change this number with `helm upgrade`. `kubectl scale` removes pods without moving their messages.
 nodes: 3
@@ -34,7 +34,7 @@ access:
   # An existing Secret with access.toml: the users and their permissions.
   secret: ""
 
-# A volume for the control log of each node. Messages are never on it.
+# A volume for the control log of each node. Messages are on it only with BROKY_SAVE_ON_STOP.
 volume:
   enabled: false
   size: 1Gi
@@ -80,4 +80,5 @@ nodeSelector: {}
 tolerations: []
 affinity: {}
 priorityClassName: ""
+# The DNS domain of your Kubernetes.
 clusterDomain: cluster.local
