@@ -166,6 +166,7 @@ TOOLS: dict[str, Callable[[], list[Path] | None]] = {
                        "httpx==0.29.0"),
     "griffe": partial(pip, "griffe", "griffe==2.5.0"),
     "audit": partial(conda, "audit", "cargo-deny=0.19.0", "actionlint=1.7.12", "shellcheck=0.11.0"),
+    "mdbook": partial(conda, "mdbook", "mdbook=0.5.2"),
     "helm": lambda: conda("helm4", "kubernetes-helm=4") + conda("helm3", "kubernetes-helm=3"),
     # The oldest Rust that broky supports.
     "cross": partial(conda, "cross", *(f"{name}={RUST_MIN}.0" for name in ("rust", *(f"rust-std-{it}" for it in TARGETS)))),
