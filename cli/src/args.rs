@@ -25,7 +25,7 @@ use crate::shell::settings::{path, tidy};
 use crate::sub::args::SubArgs;
 use crate::tools::args::{Tool, command_of};
 
-/// A clustered, in-memory push/subscribe broker. It delivers only replicated messages, and reports every loss.
+/// A clustered, in-memory push/subscribe broker. It copies each message before a subscriber sees it.
 #[derive(Debug, Parser)]
 #[command(name = "broky", version, max_term_width = 110)]
 pub(crate) struct Args {

@@ -1,4 +1,4 @@
-//! The stable error codes, with their gRPC status and whether to retry. docs/protocol.md describes each code.
+//! The stable error codes, with their gRPC status and whether to retry. docs/reference/errors.md describes each code.
 
 use crate::v1::ErrorCode;
 

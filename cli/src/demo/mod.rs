@@ -160,7 +160,7 @@ impl Demo {
         self.pusher.settle(..at(RETURN_PERCENT)).await;
         let interruption = self.pusher.watch(victim.leads.clone());
         narrator.say(format_args!(
-            "others lead in its place: no push to what it led was acked for {}",
+            "others lead in its place: pushes to its keys have waited for {}",
             show_time(interruption.all)
         ));
         nodes.start_one(victim.at)?;

@@ -8,7 +8,7 @@ use super::stdio::ReaderGone;
 
 /// A message or request was rejected, a message was lost, or the command failed for a reason without its own code.
 pub(crate) const FAILED: u8 = 1;
-/// The command was used wrongly. clap ends with the same code.
+/// The command was used wrongly.
 pub(crate) const USAGE: u8 = 2;
 /// A file has the wrong content.
 pub(crate) const BAD_DATA: u8 = 65;
@@ -20,7 +20,7 @@ pub(crate) const NO_NODE: u8 = 68;
 pub(crate) const UNAVAILABLE: u8 = 69;
 /// Reading or writing failed.
 pub(crate) const IO_ERROR: u8 = 74;
-/// The command reached its timeout. The work may still complete later.
+/// The command reached its timeout, and its work may still complete. Also: a request has no responder, or a lock is in use.
 pub(crate) const NOT_IN_TIME: u8 = 75;
 /// The cluster does not accept this node: another process has its name, or `broky forget` removed it, or the cluster
 /// rejected it. Also: Kafka rejects the login.

@@ -825,7 +825,7 @@ impl OutcomeKind {
         }
     }
 }
-/// Stable codes. docs/protocol.md has a table: meaning, whether state changed, whether to retry.
+/// Stable codes. docs/reference/errors.md says which of them allow a retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum ErrorCode {
