@@ -185,6 +185,12 @@ impl Delivery {
         (self.turnover_bytes >= bytes_min).then(|| std::mem::take(&mut self.turnover_bytes))
     }
 
+    /// Makes the cursors of one source due, outside a round. The caller must wake the source.
+    pub fn ask_cursors(&mut self, id: SubscriptionId) {
+        self.feed.shared_cursors = None;
+        self.readers.at_mut(id).heartbeats.is_due = true;
+    }
+
     /// Continues the round in which consumer groups get their cursors. With `is_new`, another round begins or follows.
     pub fn step_round(&mut self, is_new: bool, wake: &mut Vec<SubscriptionId>) {
         self.feed.shared_cursors = None;

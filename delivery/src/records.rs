@@ -1,19 +1,26 @@
-//! Recognises the *records* of consumer groups: the retained values in which a group stores its state.
+//! Recognises *records*: the retained values in which a consumer group or a host of MQTT sessions stores its state.
 //!
-//! A record has the key `!system/group/NAME/...` and the key_partition `!system/group/NAME`. Both must have the prefix.
+//! A record has a key such as `!system/group/NAME/...`, and the key_partition `!system/group/NAME`. Both must have a prefix.
 //! Permissions cover only keys, so any user could claim the room of records with the key_partition alone.
 
 use broky_proto::wire::Fields;
 
 use crate::interest::effective_partition;
 
-/// The keys and key_partitions of all records begin with this text.
-pub const RECORD_PREFIX: &[u8] = b"!system/group/";
+/// The keys and key_partitions of all records begin with one of these texts.
+const PREFIXES: [&[u8]; 2] = [b"!system/group/", b"!system/mqtt/"];
 
-/// Whether a message with `retain` sets or removes a record of a consumer group.
+/// Whether a key or a key_partition is reserved for records.
+#[inline]
+#[must_use]
+pub fn is_record_key(key: &[u8]) -> bool {
+    PREFIXES.iter().any(|prefix| key.starts_with(prefix))
+}
+
+/// Whether a message with `retain` sets or removes a record.
 #[must_use]
 pub fn is_record(message: &[u8], fields: &Fields) -> bool {
-    fields.key.of(message).starts_with(RECORD_PREFIX) && effective_partition(message, fields).starts_with(RECORD_PREFIX)
+    is_record_key(fields.key.of(message)) && is_record_key(effective_partition(message, fields))
 }
 
 /// Whether a key is that of a progress record, which holds positions of a group.
@@ -33,6 +40,6 @@ pub(crate) fn group_of_jobs(key: &[u8]) -> Option<&[u8]> {
 
 /// The name of the group, and the name of the record.
 fn split(key: &[u8]) -> Option<(&[u8], &[u8])> {
-    let mut levels = key.strip_prefix(RECORD_PREFIX)?.splitn(2, |byte| *byte == b'/');
+    let mut levels = PREFIXES.iter().find_map(|prefix| key.strip_prefix(*prefix))?.splitn(2, |byte| *byte == b'/');
     levels.next().zip(levels.next())
 }

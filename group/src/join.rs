@@ -73,6 +73,9 @@ impl Group {
     /// See [`JoinError`].
     pub fn join(&mut self, now: Timestamp, join: Join) -> Result<(), JoinError> {
         self.check_join(&join)?;
+        if self.options.idle.is_some() {
+            self.options.idle = self.options.with(&join.options)?.idle;
+        }
         let Join { id, name, weight, credit, held, confirms_gaps, .. } = join;
         let key = match self.members.find(id) {
             Some(key) => {

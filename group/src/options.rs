@@ -125,6 +125,8 @@ pub struct Options {
     /// The wait after the first failure. Zero for none: see [`crate::attempts`].
     pub(crate) backoff: Duration,
     pub(crate) backoff_max: Duration,
+    /// The group ends after this time without members, and that is no loss. It is the longest time that a member has stated.
+    pub(crate) idle: Option<Duration>,
     pub(crate) patterns: Vec<Bytes>,
     pub(crate) key_partitions: Vec<Bytes>,
 }
@@ -169,6 +171,7 @@ impl Default for Options {
             when_full: WhenFull::default(),
             backoff: Duration::ZERO,
             backoff_max: BACKOFF_MAX_DEFAULT,
+            idle: None,
             patterns: Vec::new(),
             key_partitions: Vec::new(),
         }
@@ -189,6 +192,7 @@ impl Options {
     /// | `when_full` | `drop_oldest` or `reject` | `drop_oldest` |
     /// | `backoff_ms` | 0 to 86,400,000 | 0 |
     /// | `backoff_max_ms` | 0 to 86,400,000 | 30,000 |
+    /// | `idle_ms` | at least 1,000; it can only grow | the node's time |
     ///
     /// # Errors
     /// See [`OptionError`].
@@ -231,7 +235,7 @@ impl Options {
         &self.key_partitions
     }
 
-    /// The name and value of each option that [`Options::parse`] reads.
+    /// The name and value of each option in which the members must agree.
     #[must_use]
     pub fn values(&self) -> [(&'static str, String); 9] {
         let mode = match self.mode {
@@ -263,12 +267,15 @@ impl Options {
     /// Like [`Options::values`], for records and members. Omits the back-off while it has its defaults, so that older nodes
     /// can run the group.
     pub(crate) fn portable_values(&self) -> impl Iterator<Item = (&'static str, String)> {
-        self.values().into_iter().take(if self.has_own_backoff() { usize::MAX } else { RELEASED_OPTIONS })
+        self.values()
+            .into_iter()
+            .take(if self.has_own_backoff() { usize::MAX } else { RELEASED_OPTIONS })
+            .chain(self.idle.map(|idle| ("idle_ms", idle.as_millis().to_string())))
     }
 
     /// Whether broky 0.3 would refuse these options.
     pub(crate) fn needs_jobs(&self) -> bool {
-        self.has_own_backoff() || self.max_attempts > 0 && self.dead_letter_key.is_empty()
+        self.has_own_backoff() || self.idle.is_some() || self.max_attempts > 0 && self.dead_letter_key.is_empty()
     }
 
     fn has_own_backoff(&self) -> bool {
@@ -369,6 +376,11 @@ impl Options {
             }
             "backoff_ms" => self.backoff = wait("backoff_ms")?,
             "backoff_max_ms" => self.backoff_max = wait("backoff_max_ms")?,
+            "idle_ms" => {
+                let ms = value.parse().ok().filter(|ms| *ms >= 1_000);
+                let ms = ms.ok_or_else(|| error("idle_ms", "a number of milliseconds from 1000 on"))?;
+                self.idle = self.idle.max(Some(Duration::from_millis(ms)));
+            }
             unknown => return Err(OptionError::Unknown(unknown.to_owned())),
         }
         Ok(())

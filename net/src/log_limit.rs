@@ -26,11 +26,11 @@ impl LogLimit {
 
 /// A rate limit that allows one log line per minute for each cause. It tracks at most [`CAUSES_MAX`] causes.
 #[derive(Debug, Default)]
-pub(crate) struct LogLimitPerCause(Mutex<Vec<(String, Instant)>>);
+pub struct LogLimitPerCause(Mutex<Vec<(String, Instant)>>);
 
 impl LogLimitPerCause {
     /// Whether the caller may log `cause` now. Texts that differ only in digits, such as times, are the same cause.
-    pub(crate) fn is_due(&self, now: Instant, cause: &str) -> bool {
+    pub fn is_due(&self, now: Instant, cause: &str) -> bool {
         let cause = cause.replace(|c: char| c.is_ascii_digit(), "");
         let mut logged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         logged.retain(|(_, at)| now < *at + PERIOD);

@@ -32,6 +32,8 @@ pub struct NodeConfig {
     pub name: String,
     /// The address on which clients connect. Default: 127.0.0.1:7400. Port 0 takes a free port.
     pub listen: SocketAddr,
+    /// A further address for clients, such as port 1883 for MQTT. It serves the same protocols. Default: none.
+    pub mqtt_listen: Option<SocketAddr>,
     /// The address on which other nodes connect. Default: 127.0.0.1:7401. Port 0 takes a free port.
     pub peer_listen: SocketAddr,
     /// The address of the admin HTTP server, which serves the status page, `/metrics` and the health checks. Default:
@@ -87,6 +89,11 @@ pub struct NodeConfig {
     /// The node deletes a consumer group after this time without members. Default: 7 days. With a shorter time, a group
     /// can lose its position while its consumers are stopped.
     pub group_idle: Duration,
+    /// At this size of its queue, an MQTT session loses its oldest messages. Default: 16 MiB. With a higher limit, a few
+    /// sessions can fill the memory of all.
+    pub mqtt_queue_bytes_max: usize,
+    /// The longest life of an MQTT session without a connection. Default: 7 days. Abandoned sessions hold memory for this long.
+    pub mqtt_session_max: Duration,
     /// Whether this node publishes cluster events as messages, with keys that begin with `!system/events/`. Default:
     /// yes.
     pub publishes_events: bool,
@@ -136,6 +143,9 @@ impl NodeConfig {
             always_moves: false,
             shards: None,
             group_idle: Duration::from_secs(7 * 86_400),
+            mqtt_listen: None,
+            mqtt_queue_bytes_max: 16 << 20,
+            mqtt_session_max: Duration::from_secs(7 * 86_400),
             publishes_events: true,
             tls: None,
             access: Arc::new(Access::open()),

@@ -25,6 +25,7 @@ mod hosts;
 mod json_line;
 mod limits;
 mod log;
+pub mod mqtt_host;
 mod node;
 pub mod platform;
 mod ports;

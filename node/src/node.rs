@@ -72,6 +72,7 @@ impl Node {
         let saved =
             config.data_dir.as_deref().map_or(Ok(None), |directory| Saved::find(directory, config.memory_bytes))?;
         let clients = listen(config.listen, "clients (--listen)")?;
+        let second_listener = config.mqtt_listen.map(|it| listen(it, "clients (--mqtt-listen)")).transpose()?;
         let peers = listen(config.peer_listen, "other nodes (--peer-listen)")?;
         let admins = listen(config.admin_listen, "the admin HTTP (--admin-listen)")?;
         let client_address = clients.local_addr().map_err(system("the client listener"))?;
@@ -124,6 +125,7 @@ impl Node {
             inboxes: inboxes.clone(),
             client_port,
             client_memory,
+            second_listener,
             data_connections,
             hub: hub.clone(),
             saved,

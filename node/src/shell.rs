@@ -12,6 +12,7 @@ use broky_proto::id::Member;
 use broky_proto::v1::TopologyResponse;
 use broky_ring::map::ClusterMap;
 use broky_shard::{Budget, Outbox, Shard, ShardConfig, ShardId};
+use futures_util::future::{FutureExt as _, join_all};
 use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -48,6 +49,8 @@ pub(crate) struct Shell {
     pub(crate) inboxes: Arc<OnceLock<Vec<Inbox>>>,
     pub(crate) client_port: Arc<Port>,
     pub(crate) client_memory: Arc<ClientMemory>,
+    /// The listener of `--mqtt-listen`, until the workers start.
+    pub(crate) second_listener: Option<std::net::TcpListener>,
     pub(crate) data_connections: mpsc::UnboundedReceiver<DataConnection>,
     pub(crate) hub: Arc<Hub>,
     /// The saved copies, until the workers start.
@@ -172,9 +175,13 @@ impl Shell {
             return None;
         }
         self.hub.request_round();
-        let inboxes =
+        let inboxes: Vec<_> =
             self.inboxes.get().into_iter().flatten().take(self.config.threads().get().into()).cloned().collect();
-        let accepting = tokio::spawn(keep_accepting(clients, inboxes, self.client_port.clone()));
+        let second = self.second_listener.take().map(tokio::net::TcpListener::from_std);
+        let second =
+            second.and_then(|it| it.map_err(|error| tracing::error!(%error, "--mqtt-listen does not work")).ok());
+        let accept = |listener| keep_accepting(listener, inboxes.clone(), self.client_port.clone());
+        let accepting = tokio::spawn(join_all([clients].into_iter().chain(second).map(accept)).map(drop));
         Some((Channels { map, told, from_workers }, AbortOnDrop(accepting)))
     }
 
@@ -287,6 +294,8 @@ impl Shell {
             map: map.clone(),
             to_control: to_control.clone(),
             group_idle: self.config.group_idle,
+            mqtt_queue_bytes_max: self.config.mqtt_queue_bytes_max,
+            mqtt_session_max: self.config.mqtt_session_max,
             dialler: self.control.dialler(),
             cluster_time: self.control.cluster_time(),
             access: self.config.access.clone(),

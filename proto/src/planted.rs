@@ -79,6 +79,14 @@ pub enum Bug {
     SaveCommittedOnly,
     /// The cluster accepts the saved state of an older process than the last one.
     TrustStaleSave,
+    /// An MQTT host sends packets before the records behind them are committed.
+    SendUnstored,
+    /// An MQTT host stores its positions, but not the messages in its queues.
+    ForgetQueues,
+    /// A new MQTT host does not know which publishes wait for their PUBREL.
+    ForgetReceived,
+    /// A new MQTT host repeats open wills and publishes under another producer id.
+    NewHostProducer,
 }
 
 /// The bug was not planted, because only builds with debug assertions contain the deliberate bugs.
@@ -88,7 +96,7 @@ pub struct NotInThisBuild;
 
 impl Bug {
     /// Every bug that the simulator can plant.
-    pub const ALL: [Self; 30] = [
+    pub const ALL: [Self; 34] = [
         Self::AckBeforeIsr,
         Self::TruncateByHw,
         Self::ForgetProducers,
@@ -119,6 +127,10 @@ impl Bug {
         Self::IgnoreUncommitted,
         Self::SaveCommittedOnly,
         Self::TrustStaleSave,
+        Self::SendUnstored,
+        Self::ForgetQueues,
+        Self::ForgetReceived,
+        Self::NewHostProducer,
     ];
 
     /// The name of the bug in `sim --plant NAME`.
@@ -155,6 +167,10 @@ impl Bug {
             Self::IgnoreUncommitted => "ignore-uncommitted",
             Self::SaveCommittedOnly => "save-committed-only",
             Self::TrustStaleSave => "trust-stale-save",
+            Self::SendUnstored => "send-unstored",
+            Self::ForgetQueues => "forget-queues",
+            Self::ForgetReceived => "forget-received",
+            Self::NewHostProducer => "new-host-producer",
         }
     }
 

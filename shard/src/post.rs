@@ -10,6 +10,7 @@ use broky_proto::wire::Push;
 use bytes::Bytes;
 
 use crate::config::ShardId;
+use crate::memory::Heap;
 use crate::outbox::{Outbox, Reply, Ticket, Waits};
 use crate::readers::{FromPart, ReaderId, ToPart};
 use crate::route::divide::divide;
@@ -52,6 +53,8 @@ pub(crate) enum Item {
     FromPart(ReaderId, FromPart),
     /// The node's memory is full, and the receiver has the oldest blocks or unused arenas.
     Trim,
+    /// The sender has no shard, so the receiver counts the heap of its sessions.
+    SessionBytes(usize),
 }
 
 /// The messages of a request that belong to one shard.
@@ -126,6 +129,7 @@ impl Shard {
                 Item::ToPart(reader, request) => self.handle_to_part(cluster_ns, (from, reader), request, out),
                 Item::FromPart(reader, result) => self.handle_from_part(from, reader, result, out),
                 Item::Trim => self.trim(out),
+                Item::SessionBytes(bytes) => self.count_heap(Heap::Sessions(from), bytes, out),
             }
         }
         self.settle_subscriptions(out);

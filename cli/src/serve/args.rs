@@ -21,6 +21,9 @@ pub(crate) struct ServeArgs {
     /// Where clients connect.
     #[arg(long, env = "BROKY_LISTEN", value_name = "ADDR", default_value = "127.0.0.1:7400", value_parser = ADDR)]
     pub listen: SocketAddr,
+    /// A second address for clients, such as 127.0.0.1:1883. MQTT also works without it, on --listen.
+    #[arg(long, env = "BROKY_MQTT_LISTEN", value_name = "ADDR", value_parser = ADDR)]
+    pub mqtt_listen: Option<SocketAddr>,
     /// Where other nodes connect.
     #[arg(long, env = "BROKY_PEER_LISTEN", value_name = "ADDR", default_value = "127.0.0.1:7401", value_parser = ADDR)]
     pub peer_listen: SocketAddr,
@@ -74,6 +77,12 @@ pub(crate) struct ServeArgs {
     /// End a consumer group after this time without members: `12h`, `7d`. Its position is then lost.
     #[arg(long, env = "BROKY_GROUP_IDLE", value_name = "TIME", default_value = "7d", value_parser = TIME)]
     pub group_idle: Duration,
+    /// At this size of its queue, an MQTT session loses its oldest messages.
+    #[arg(long, env = "BROKY_MQTT_QUEUE_MAX", value_name = "SIZE", default_value = "16MiB", value_parser = SIZE)]
+    pub mqtt_queue_max: usize,
+    /// End an MQTT session after at most this time without a connection.
+    #[arg(long, env = "BROKY_MQTT_SESSION_MAX", value_name = "TIME", default_value = "7d", value_parser = TIME)]
+    pub mqtt_session_max: Duration,
     /// Memory for messages. When it is full, the node evicts the oldest messages. At least 16MiB for each shard.
     /// Default: 512MiB, or less when the machine or the container has too little.
     #[arg(long, env = "BROKY_MEMORY", value_name = "SIZE", value_parser = SIZE)]

@@ -52,7 +52,7 @@ pub(crate) fn run(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<()> {
     logging::start(args.log.as_deref());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let is_exposed = |(_, address): &(_, SocketAddr)| config.tls.is_none() && !address.ip().is_loopback();
-    let exposed: Vec<_> = listeners(args).into_iter().filter(is_exposed).collect();
+    let exposed: Vec<_> = listeners(args).filter(is_exposed).collect();
     let (name, memory) = (config.name.clone(), config.memory_bytes);
     // Install the signal handlers before the node opens its ports. A supervisor may send SIGTERM as soon as it sees the
     // node. Without a handler, that would kill the process without a clean stop.
@@ -130,8 +130,9 @@ fn node_tls(args: &ServeArgs, given: &TlsArgs, name: &str) -> anyhow::Result<Opt
 }
 
 /// The addresses that the node listens on, each with its flag.
-fn listeners(args: &ServeArgs) -> [(&'static str, SocketAddr); 3] {
-    [("--listen", args.listen), ("--peer-listen", args.peer_listen), ("--admin-listen", args.admin_listen)]
+fn listeners(args: &ServeArgs) -> impl Iterator<Item = (&'static str, SocketAddr)> {
+    let usual = [("--listen", args.listen), ("--peer-listen", args.peer_listen), ("--admin-listen", args.admin_listen)];
+    usual.into_iter().chain(args.mqtt_listen.map(|address| ("--mqtt-listen", address)))
 }
 
 /// Returns the node's configuration. If settings are wrong, the error names all of them at once.
@@ -197,6 +198,9 @@ fn config(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<NodeConfig> {
     config.data_dir = args.data_dir.clone();
     config.dead_after = Duration::from_secs(args.dead_after);
     config.group_idle = args.group_idle;
+    config.mqtt_listen = args.mqtt_listen;
+    config.mqtt_queue_bytes_max = args.mqtt_queue_max;
+    config.mqtt_session_max = args.mqtt_session_max;
     config.memory_bytes = args.memory.or(limit.map(MemoryLimit::default_for_messages)).unwrap_or(config.memory_bytes);
     config.message_bytes_max = args.message_max;
     config.vbuckets = vbuckets.unwrap_or(VBucketCount::DEFAULT);

@@ -19,6 +19,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(25);
 const PAUSE_BOUNDS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
 /// A look takes about 5 µs for each group. The next one waits this long for each, so that a burst of maps cannot stall the worker.
 const PAUSE_PER_GROUP: Duration = Duration::from_micros(100);
+/// A group with the option `idle_ms` ends at most this much later.
+pub(super) const OWN_IDLE_PAUSE: Duration = Duration::from_millis(500);
 /// One timeout starts this many stored groups, so that thousands of them do not stall the worker.
 const STARTS_MAX: usize = 8;
 
@@ -39,6 +41,11 @@ pub(super) struct Keeper {
 impl Keeper {
     pub(super) fn has_queue(&self) -> bool {
         !self.queue.is_empty()
+    }
+
+    /// Makes sure that a look follows this time soon.
+    pub(super) fn look_at(&mut self, at: Timestamp) {
+        self.next_at = self.next_at.min(at.max(self.earliest_at));
     }
 
     pub(super) fn hasten(&mut self) {
@@ -78,9 +85,13 @@ impl Coordinator {
                     Some(clock.now.since(since))
                 }
             };
-            if idle.is_some_and(|idle| idle >= self.settings.idle_max) {
+            let own_max = self.find(&roster.group).and_then(|slot| slot.running()?.group.options().idle);
+            if let Some((max, idle)) = own_max.zip(idle) {
+                self.keeper.look_at(clock.now.plus(max.saturating_sub(idle).max(OWN_IDLE_PAUSE)));
+            }
+            if idle.is_some_and(|idle| idle >= own_max.unwrap_or(self.settings.idle_max)) {
                 // After a failure, the next look tries again.
-                let _ = self.begin_deletion(host, &roster.group, true, out);
+                let _ = self.begin_deletion(host, &roster.group, own_max.is_none(), out);
             }
         }
     }

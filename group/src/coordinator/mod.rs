@@ -301,6 +301,11 @@ impl Coordinator {
         self.timers.remove(&(std::mem::replace(&mut slot.turn_at, next), key));
         self.timers.insert((next, key));
         self.admission.note(key, slot.running().map_or(Need::None, Running::need));
+        if let Some(left) =
+            slot.running().and_then(|it| Some(it.group.options().idle?.saturating_sub(it.group.idle_for(clock.now)?)))
+        {
+            self.keeper.look_at(clock.now.plus(left.max(keeper::OWN_IDLE_PAUSE)));
+        }
         let heap_bytes = slot.running().map_or(0, |running| room::heap_bytes(&self.settings, &running.group));
         self.heap.replace(&mut slot.heap_bytes, heap_bytes, out);
     }

@@ -201,7 +201,7 @@ impl Loaded {
         dialling.alpn_protocols = vec![HTTP2.to_vec()];
         let shown = Arc::new(Shown { own, public });
         Ok(Self {
-            clients: server(Arc::clone(&clients), shown.clone(), &[HTTP2, HTTP1])?,
+            clients: server(Arc::clone(&clients), shown.clone(), &[HTTP2, HTTP1, b"mqtt"])?,
             admins: server(clients, only_own.clone(), &[HTTP1])?,
             peers: server(Arc::clone(&nodes), only_own, &[HTTP2])?,
             dialling: Arc::new(dialling),

@@ -1,4 +1,5 @@
-//! Decides whether a pattern can match the saved jobs of a group: the keys `!system/group/NAME/jobs/N`.
+//! Decides whether a pattern can match the saved jobs of a group: the keys `!system/group/NAME/jobs/N`. The records of
+//! MQTT sessions hold messages with any key too, and count as such.
 //!
 //! The form of these keys is a list of places, each of which takes some bytes. The check follows the pattern, and keeps
 //! the set of places that a matching key can have reached. So `!system/group/*/roster` matches no jobs.
@@ -8,34 +9,37 @@ use broky_delivery::is_system_key;
 use super::permission::literal_prefix;
 
 /// The form of the keys. [`NAME`] stands for one or more bytes other than `/`, and [`NUMBER`] for one or more digits.
-const FORM: &[u8] = b"!system/group/@/jobs/#";
+const FORMS: [&[u8]; 2] = [b"!system/group/@/jobs/#", b"!system/mqtt/#/@/#"];
 const NAME: u8 = b'@';
 const NUMBER: u8 = b'#';
 
-/// Bit `n` is set when a key can have filled the first `n` places of [`FORM`].
+/// Bit `n` is set when a key can have filled the first `n` places of a form.
 type Reached = u32;
 
 /// Whether a subscription with this pattern can receive saved jobs.
 pub(super) fn can_match_jobs(pattern: &[u8]) -> bool {
-    if !is_system_key(&literal_prefix(pattern).0) {
-        return false;
-    }
+    is_system_key(&literal_prefix(pattern).0) && FORMS.iter().any(|form| can_match(form, pattern))
+}
+
+fn can_match(form: &[u8], pattern: &[u8]) -> bool {
     let (mut reached, mut rest): (Reached, _) = (1, pattern);
     while reached != 0 {
         (reached, rest) = match rest {
-            [] => return reached & 1 << FORM.len() != 0,
-            [b'*', rest @ ..] => ((0..FORM.len()).fold(reached, |reached, _| reached | step(reached, None)), rest),
-            [b'?', rest @ ..] => (step(reached, None), rest),
-            [b'\\', byte, rest @ ..] | [byte, rest @ ..] => (step(reached, Some(*byte)), rest),
+            [] => return reached & 1 << form.len() != 0,
+            [b'*', rest @ ..] => {
+                ((0..form.len()).fold(reached, |reached, _| reached | step(form, reached, None)), rest)
+            }
+            [b'?', rest @ ..] => (step(form, reached, None), rest),
+            [b'\\', byte, rest @ ..] | [byte, rest @ ..] => (step(form, reached, Some(*byte)), rest),
         };
     }
     false
 }
 
 /// The places after one more byte of the key. `None` stands for any byte.
-fn step(reached: Reached, byte: Option<u8>) -> Reached {
+fn step(form: &[u8], reached: Reached, byte: Option<u8>) -> Reached {
     let mut next = 0;
-    for (at, place) in FORM.iter().enumerate() {
+    for (at, place) in form.iter().enumerate() {
         let (takes, from) = match *place {
             NAME => (byte != Some(b'/'), 0b11 << at),
             NUMBER => (byte.is_none_or(|byte| byte.is_ascii_digit()), 0b11 << at),

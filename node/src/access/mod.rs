@@ -12,6 +12,7 @@
 mod files;
 mod jobs;
 mod limit;
+mod mqtt;
 mod permission;
 mod rules;
 mod signed;
@@ -33,6 +34,7 @@ use tokio::task::spawn_blocking;
 
 use files::Files;
 pub(crate) use limit::{CountedConnection, Meter};
+pub(crate) use mqtt::MqttUser;
 use permission::Permission;
 pub use rules::AccessError;
 use rules::{Rules, TokenHash};

@@ -1,6 +1,6 @@
 //! Permissions for message keys and consumer group names. Each entry is an exact value, or a prefix followed by `*`.
 
-use broky_delivery::{RECORD_PREFIX, is_system_key};
+use broky_delivery::{is_record_key, is_system_key};
 use broky_proto::SYSTEM_PREFIX;
 
 use super::jobs::can_match_jobs;
@@ -75,7 +75,7 @@ impl Permission {
     /// the keys of records need the permission for all keys.
     #[inline]
     pub(crate) fn allows_push(&self, key: &[u8]) -> bool {
-        if key.starts_with(RECORD_PREFIX) { self.is_all() } else { self.allows(key) }
+        if is_record_key(key) { self.is_all() } else { self.allows(key) }
     }
 
     /// Whether this permission allows every key that the subscription pattern can match. The saved jobs of groups hold

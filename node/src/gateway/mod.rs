@@ -9,6 +9,7 @@
 
 mod grpc;
 mod http;
+mod mqtt;
 mod sniff;
 
 use std::sync::Arc;
@@ -24,6 +25,7 @@ pub(crate) use self::grpc::{StandardServices, serve_lobby};
 use self::http::WebPages;
 pub(crate) use self::http::jobs;
 pub use self::http::{Origin, OriginError, message_of_json};
+use self::mqtt::Proof;
 use self::sniff::{Replayed, Sniffed, sniff};
 use crate::client_memory::{Charge, Purpose};
 use crate::config::NodeConfig;
@@ -31,6 +33,8 @@ use crate::worker::{Connection, Gateway};
 
 /// Time that a client has to send the HTTP/2 preface, or the head of its first HTTP/1 request.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same time with a TLS handshake, for which a small device needs several seconds.
+const TLS_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The memory of a connection, as measured: before its first bytes, with HTTP/2, and in addition with TLS.
 pub(crate) const SILENT_BYTES: usize = 2 << 10;
@@ -80,10 +84,11 @@ impl ClientPort {
 impl Gateway for ClientPort {
     async fn serve(self: Arc<Self>, mut connection: Connection, stream: TcpStream, mut permit: Permit) {
         let stop = connection.stop_watch();
+        let limit = if self.tls.is_some() { TLS_TIMEOUT } else { FIRST_REQUEST_TIMEOUT };
         // Each step is in a box, so that a connection holds only the memory of its current step.
         let sniffed = Box::pin(sniff(stream, self.tls.as_deref(), &self.handshakes));
         let sniffed = tokio::select! {
-            sniffed = permit.first_request(FIRST_REQUEST_TIMEOUT, sniffed) => sniffed,
+            sniffed = permit.first_request(limit, sniffed) => sniffed,
             // A silent connection must not delay the stop, because the node's vbuckets wait for a new leader.
             () = std::future::poll_fn(|cx| stop.poll(cx)) => return,
         };
@@ -102,7 +107,11 @@ impl Gateway for ClientPort {
                 let Some(room) = self.admit(&mut connection, &stream, http::HTTP1_BYTES) else { return };
                 Box::pin(http::serve(connection, stream, permit, room, self.pages.clone())).await;
             }
-            Some(Sniffed::Other) => tracing::debug!("a connection did not begin as HTTP"),
+            Some(Sniffed::Mqtt(stream)) => {
+                let Some(room) = self.admit(&mut connection, &stream, mqtt::MQTT_BYTES) else { return };
+                Box::pin(mqtt::serve(&connection, Box::new(stream), &mut permit, &room, Proof::Optional)).await;
+            }
+            Some(Sniffed::Other) => tracing::debug!("a connection did not begin as HTTP or MQTT"),
             Some(Sniffed::Refused(error)) => match permit.port().note_failed_handshake(&error.to_string()) {
                 true => tracing::warn!(client = ?connection.client(), %error, "a client cannot connect"),
                 false => tracing::debug!(%error, "a client cannot connect"),

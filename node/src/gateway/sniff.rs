@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use broky_mqtt::codec::{CONNECT, Reason, refusal, version_of};
 use broky_net::tls::{NodeTls, Stream, begins_with_tls};
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
@@ -24,11 +25,11 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// How long the node waits for a rejected client to read the answer and close the connection.
 const DISMISS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How many bytes may wait in the kernel for an HTTP/1 client. HTTP/1 has no flow control of its own. Without this
+/// How many bytes may wait in the kernel for an HTTP/1 or MQTT client. Neither limits the bytes in flight. Without this
 /// limit, some hundred readers that never read use up the kernel's memory for TCP, and all connections stall.
 const HTTP1_UNSENT_BYTES_MAX: u32 = 64 << 10;
 
-/// When an HTTP/1 client takes no byte for this long, it counts as gone. A quiet event stream sends bytes every 15 s.
+/// When such a client takes no byte for this long, it counts as gone. A quiet event stream sends bytes every 15 s.
 const HTTP1_STALL_MAX: Duration = Duration::from_secs(45);
 /// The same limit for a connection with a member of a group, which gets a heartbeat each second. A member that is gone
 /// delays each job that it gets.
@@ -59,6 +60,8 @@ pub(crate) enum Sniffed {
     Http2(Replayed),
     /// The connection begins like an HTTP/1 request. Reading the stream returns its first bytes again.
     Http1(Replayed),
+    /// The connection begins like the CONNECT of MQTT. Reading the stream returns its first bytes again.
+    Mqtt(Replayed),
     /// The connection uses another protocol.
     Other,
     /// The client closed the connection before it sent a whole preface.
@@ -105,13 +108,18 @@ async fn begin(socket: TcpStream, tls: Option<&NodeTls>, has_begun_tls: bool) ->
             dismiss(&mut stream, http1_answer(false).as_bytes()).await;
             Sniffed::Refused(io::Error::other("the client uses TLS, and this node has no --tls"))
         }
-        Ok(false) if !looks_like_http1(&read) => Sniffed::Other,
+        Ok(false) if is_mqtt(&read) && tls.is_some() && !has_begun_tls => {
+            dismiss(&mut stream, &refusal(version_of(&read), Reason::NOT_AUTHORIZED)).await;
+            Sniffed::Refused(io::Error::other("the client does not use TLS"))
+        }
+        Ok(false) if !looks_like_http1(&read) && !is_mqtt(&read) => Sniffed::Other,
         Ok(false) if tls.is_some() && !has_begun_tls => {
             dismiss(&mut stream, http1_answer(true).as_bytes()).await;
             Sniffed::Refused(io::Error::other("the client does not use TLS"))
         }
         Ok(false) => {
             match stream.limit_unsent(HTTP1_UNSENT_BYTES_MAX).and_then(|()| stream.limit_stall(HTTP1_STALL_MAX)) {
+                Ok(()) if is_mqtt(&read) => Sniffed::Mqtt(Replayed::new(stream, read.into())),
                 Ok(()) => Sniffed::Http1(Replayed::new(stream, read.into())),
                 Err(_) => Sniffed::Silent,
             }
@@ -146,6 +154,10 @@ async fn read_preface(stream: &mut Stream, read: &mut Vec<u8>) -> io::Result<boo
         }
     }
     Ok(true)
+}
+
+fn is_mqtt(read: &[u8]) -> bool {
+    read.first() == Some(&CONNECT)
 }
 
 fn looks_like_http1(read: &[u8]) -> bool {

@@ -223,6 +223,12 @@ impl Connection {
         self.worker.peers.windows.clone()
     }
 
+    /// Counts and logs a refused CONNECT.
+    pub(crate) fn note_mqtt_fault(&self, fault: broky_mqtt::codec::Fault) {
+        let client = self.client().map(|address| address.to_string()).unwrap_or_default();
+        super::Mqtt::of(&self.worker).tell(|broker, _| broker.note_refused(client, fault));
+    }
+
     /// Lets the gateway notice that the node stops.
     pub(crate) fn stop_watch(&self) -> StopWatch {
         StopWatch::new(self.worker.clients.stop.clone())

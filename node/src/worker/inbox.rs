@@ -16,6 +16,7 @@ use broky_shard::{DepartureReason, Gate, Post, ShardStats};
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 
+use super::mqtt::Mqtt;
 use super::progress::{PartReports, Question};
 use super::search::{Search, Searched};
 use super::slice::TimeSlice;
@@ -39,6 +40,10 @@ pub(crate) enum ToWorker {
     Peer(DataConnection),
     /// Serve this member of a consumer group. This worker coordinates the group.
     Member(MemberCall),
+    /// Serve this link from the MQTT clients of a worker.
+    MqttLink(MemberCall),
+    /// Report at most this many MQTT sessions, the largest first.
+    MqttSessions(usize, oneshot::Sender<Vec<broky_mqtt::SessionReport>>),
     /// Report the parts that another worker's subscriptions have at this worker's shard.
     Parts(Question, oneshot::Sender<PartReports>),
     /// Report the counters of this worker.
@@ -137,6 +142,8 @@ pub(crate) struct WorkerStats {
     pub retained_max_bytes: usize,
     /// The memory of this shard's groups: their records, and the heap of their coordinators.
     pub group_bytes: usize,
+    /// The counters of MQTT.
+    pub mqtt: broky_mqtt::Stats,
 }
 
 impl Worker {
@@ -156,6 +163,7 @@ impl Worker {
                 ToWorker::Map(map) => self.take_map(map),
                 ToWorker::Peer(connection) => self.serve_peer(connection),
                 ToWorker::Member(call) => Groups::of(self).serve(call),
+                ToWorker::MqttLink(call) => Mqtt::of(self).accept(call),
                 // Sending an answer fails only when the asking task has timed out.
                 ToWorker::Parts(question, answer) => drop(answer.send(question.answer(&self.shard.read()))),
                 ToWorker::Stats(answer) => reply(answer, self.clone().stats()),
@@ -170,6 +178,7 @@ impl Worker {
                 ToWorker::DeleteGroup { group, answer } => Groups::of(self).delete(&group, answer),
                 ToWorker::AskGroup { request, answer } => reply(answer, Groups::of(self).ask(*request)),
                 ToWorker::Responders(sought, answer) => drop(answer.send(self.time_without_responder(&sought))),
+                ToWorker::MqttSessions(max, answer) => drop(answer.send(self.mqtt.sessions(max))),
                 ToWorker::GroupRoom(answer) => drop(answer.send(Groups::of(self).room())),
                 ToWorker::Definitions(answer) => drop(answer.send(Groups::of(self).definitions())),
                 ToWorker::SmallestMemory(bytes) => self.shard.read().set_smallest_memory(bytes),
@@ -231,6 +240,7 @@ impl Worker {
             retained_bytes: shard.delivery().retained().value_bytes(),
             retained_max_bytes: shard.config().memory.retained_bytes_max(),
             group_bytes: shard.group_bytes(),
+            mqtt: self.mqtt.broker().stats(),
         }
     }
 }

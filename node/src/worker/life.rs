@@ -11,6 +11,7 @@ use broky_shard::{Outbox, Shard, ShardConfig};
 use tokio::sync::{mpsc, watch};
 
 use super::inbox::{Inbox, ToWorker};
+use super::mqtt::Mqtt;
 use super::{FromWorker, Gateway, Groups, InTransit, Worker};
 use crate::access::Access;
 use crate::backlogs::Hub;
@@ -42,6 +43,9 @@ pub(crate) struct WorkerConfig {
     pub to_control: mpsc::UnboundedSender<FromWorker>,
     /// The worker deletes a consumer group after this time without members.
     pub group_idle: Duration,
+    /// The limits of an MQTT session.
+    pub mqtt_queue_bytes_max: usize,
+    pub mqtt_session_max: Duration,
     /// Opens connections to other nodes.
     pub dialler: Dialler,
     /// The clock that measures times to live.
@@ -84,6 +88,7 @@ pub(crate) async fn run(Start { config, shard, out, gateway, mut inbox }: Start<
         spawn(worker.clone().keep_noticing()),
         spawn(worker.clone().keep_ticking()),
         spawn(Groups::of(&worker).run()),
+        spawn(Mqtt::of(&worker).run()),
         spawn(worker.clone().keep_checking_users()),
     ];
     worker.keep_receiving(&mut inbox, &Arc::new(gateway)).await;
@@ -91,7 +96,7 @@ pub(crate) async fn run(Start { config, shard, out, gateway, mut inbox }: Start<
     Groups::of(&worker).stop();
     worker.end_subscriptions();
     let ending = async {
-        until(|| worker.clients.connections() == 0).await;
+        until(|| worker.clients.connections() == 0 && !worker.mqtt.broker().has_connections()).await;
         config.serving.fetch_sub(1, Ordering::Relaxed);
         // The open calls of other workers still need this worker's shard.
         until(|| config.serving.load(Ordering::Relaxed) == 0).await;

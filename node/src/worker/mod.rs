@@ -10,7 +10,7 @@
 //!
 //! Clients reach a worker through a [`Session`], other threads through its [`Inbox`], and other nodes through [`peer`].
 //!
-//! **Invariant:** this module knows no client protocol, and imports no gateway.
+//! **Invariant:** this module parses no client protocol, and imports no gateway.
 
 mod connection;
 mod excerpt;
@@ -19,6 +19,7 @@ mod inbox;
 mod latency;
 mod life;
 mod logins;
+mod mqtt;
 mod own_shard;
 mod peer;
 mod progress;
@@ -56,7 +57,7 @@ pub use progress::ReaderReport;
 pub(crate) use request_bytes::InTransit;
 pub(crate) use responders::Sought;
 pub(crate) use search::Search;
-pub(crate) use session::{Arrival, CallEnd, Membership, PushCall, Session, SubscribeCall};
+pub(crate) use session::{Arrival, CallEnd, Membership, MqttCall, PushCall, Session, SubscribeCall};
 pub(crate) use stop::{StopWatch, shutting_down};
 
 use self::peer::forward::Forwards;
@@ -65,6 +66,7 @@ use self::peer::replicate::Peers;
 use crate::backlogs::Hub;
 use connection::{Clients, ConnectionId};
 use groups::{Groups, ResponseReceiver};
+use mqtt::Mqtt;
 use own_shard::OwnShard;
 use readers::Readers;
 use requests::Pushes;
@@ -82,6 +84,7 @@ struct Worker {
     forwards: Forwards,
     relays: Relays,
     groups: Groups,
+    mqtt: Mqtt,
     departed: Departed,
     hub: Arc<Hub>,
     cluster_time: Arc<ClusterTime>,
@@ -104,6 +107,7 @@ impl Worker {
             forwards: Forwards::default(),
             relays: Relays::default(),
             groups: Groups::new(config),
+            mqtt: Mqtt::new(config),
             departed: Departed::default(),
             hub: config.hub.clone(),
             cluster_time: config.cluster_time.clone(),

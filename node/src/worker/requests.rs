@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use atomic_refcell::{AtomicRef, AtomicRefCell};
 use broky_proto::error::Refusal;
 use broky_proto::id::Epoch;
+use broky_proto::id::UserId;
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use broky_proto::v1::{ErrorCode, PushResponse};
 use broky_proto::wire::{Push, scan_push};
@@ -162,6 +163,12 @@ impl Worker {
         message_bytes_max: usize,
     ) -> Result<PushTicket, Refusal> {
         let push = scan(&request, message_bytes_max)?;
+        Ok(self.push_scanned(request, push))
+    }
+
+    /// Pushes messages whose sizes and permissions the caller has checked. The user's limit for retained values applies.
+    pub(super) fn push_checked(self: &Arc<Self>, user: UserId, request: Bytes) -> Result<PushTicket, Refusal> {
+        let push = Push { user, ..scan(&request, MESSAGE_BYTES_HARD_MAX)? };
         Ok(self.push_scanned(request, push))
     }
 

@@ -51,6 +51,8 @@ pub(super) fn found(state: &mut ClusterState, access: Access) -> Arc<Worker> {
         map: Arc::new(state.map().clone()),
         to_control: mpsc::unbounded_channel().0,
         group_idle: Duration::MAX,
+        mqtt_queue_bytes_max: 1 << 20,
+        mqtt_session_max: Duration::MAX,
         dialler: broky_control::Dialler::default(),
         cluster_time: Arc::default(),
         access: Arc::new(access),

@@ -16,6 +16,7 @@ pub(crate) mod arena;
 pub(crate) mod budget;
 pub(crate) mod producers;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use broky_delivery::{ArenaId, Block, Kind};
@@ -28,6 +29,7 @@ use self::budget::{GroupUsage, Usage};
 use self::producers::ProducerCounts;
 use crate::commit::block::APART;
 use crate::config::ShardConfig;
+use crate::config::ShardId;
 use crate::outbox::Outbox;
 use crate::post::Item;
 use crate::shard::Shard;
@@ -50,8 +52,17 @@ pub(crate) struct Memory {
     pub(crate) producers: ProducerCounts,
     /// Whether uncommitted blocks may hold retained values.
     pub(crate) has_pending_values: bool,
-    /// The heap that the coordinators of this worker use.
+    /// The sum of `heaps`.
     pub(crate) group_heap_bytes: usize,
+    heaps: BTreeMap<Heap, usize>,
+}
+
+/// A user of the memory of groups, besides the records.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Heap {
+    Coordinator,
+    /// The sessions of this worker.
+    Sessions(ShardId),
 }
 
 impl Memory {
@@ -63,6 +74,7 @@ impl Memory {
             producers: ProducerCounts::new(config.vbuckets, config.memory.share_bytes()),
             has_pending_values: false,
             group_heap_bytes: 0,
+            heaps: BTreeMap::new(),
         }
     }
 
@@ -89,7 +101,21 @@ impl Shard {
     /// Sets the heap that the coordinators of this worker use, in bytes. It counts towards the budget, so the node
     /// evicts old messages for it.
     pub fn set_group_bytes(&mut self, bytes: usize, out: &mut Outbox) {
-        let has_grown = bytes > std::mem::replace(&mut self.memory.group_heap_bytes, bytes);
+        self.count_heap(Heap::Coordinator, bytes, out);
+    }
+
+    /// Like [`Shard::set_group_bytes`], for the queues that a protocol keeps for its sessions. The worker needs no shard.
+    pub fn set_session_bytes(&mut self, bytes: usize, out: &mut Outbox) {
+        let ShardConfig { shard, shards, .. } = self.config;
+        match ShardId(shard.0 % shards) {
+            own if own == shard => self.count_heap(Heap::Sessions(shard), bytes, out),
+            other => out.posts.send(other, Item::SessionBytes(bytes)),
+        }
+    }
+
+    pub(crate) fn count_heap(&mut self, heap: Heap, bytes: usize, out: &mut Outbox) {
+        let has_grown = bytes > self.memory.heaps.insert(heap, bytes).unwrap_or(0);
+        self.memory.group_heap_bytes = self.memory.heaps.values().sum();
         self.publish_usage();
         if has_grown {
             self.enforce_budget(out);

@@ -269,11 +269,17 @@ impl Merge {
     /// Closes the parts at other shards. Returns the part at this worker's shard, which the caller must close.
     pub(super) fn close_parts(&mut self, posts: &mut Posts) -> Option<SubscriptionId> {
         self.end(Refusal::new(ErrorCode::Unspecified, "the subscription is closed"));
-        let sources = std::mem::take(&mut self.sources);
-        for source in sources.iter().filter(|source| source.own.is_none()) {
-            posts.send(source.shard, Item::ToPart(self.id, ToPart::Close));
+        let own = self.tell_parts(|| ToPart::Close, posts);
+        self.sources = Vec::new();
+        own
+    }
+
+    /// Posts an instruction to the parts at other shards. Returns the part at this worker's shard.
+    pub(super) fn tell_parts(&self, instruction: fn() -> ToPart, posts: &mut Posts) -> Option<SubscriptionId> {
+        for source in self.sources.iter().filter(|source| source.own.is_none()) {
+            posts.send(source.shard, Item::ToPart(self.id, instruction()));
         }
-        sources.iter().find_map(|source| source.own)
+        self.sources.iter().find_map(|source| source.own)
     }
 
     pub(super) fn id(&self) -> ReaderId {

@@ -75,6 +75,8 @@ pub(crate) enum ToPart {
     /// Send the frames that are ready, and then [`FromPart::Answered`]. The number is the credit for these frames, if
     /// the subscription has a credit.
     Pull(Option<u64>),
+    /// Send the cursors after catching up.
+    Cursors,
     Close,
 }
 
@@ -219,6 +221,19 @@ impl Shard {
         if let Some(merge) = self.readers.get_mut(id) {
             merge.add_credit(messages);
         }
+    }
+
+    /// Lets each part of a [source](Shard::open_group_source) send its cursors when it has caught up.
+    pub fn ask_cursors(&mut self, id: ReaderId, out: &mut Outbox) {
+        if let Some(part) = self.readers.get(id).and_then(|merge| merge.tell_parts(|| ToPart::Cursors, &mut out.posts))
+        {
+            self.ask_part_for_cursors(part, out);
+        }
+    }
+
+    fn ask_part_for_cursors(&mut self, part: SubscriptionId, out: &mut Outbox) {
+        self.delivery.ask_cursors(part);
+        out.woken_parts.push(part);
     }
 
     /// Sends a subscription no heartbeats while it is idle, because its connection has heartbeats.

@@ -180,9 +180,10 @@ impl Shard {
                 self.parts.copied_bytes -= load.copied_bytes;
             }
             (ToPart::Pull(credit), Some(id)) => self.answer_pull(cluster_ns, id, credit, out),
+            (ToPart::Cursors, Some(id)) => self.ask_part_for_cursors(id, out),
             (ToPart::Close, Some(id)) => self.close_part(id),
             // The shard has refused to open the part.
-            (ToPart::Taken(_) | ToPart::Pull(_) | ToPart::Close, None) => {}
+            (ToPart::Taken(_) | ToPart::Pull(_) | ToPart::Cursors | ToPart::Close, None) => {}
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::iter::Sum;
 
-use broky_delivery::{Block, RECORD_PREFIX, is_record};
+use broky_delivery::{Block, is_record, is_record_key};
 use broky_proto::wire::{Fields, stored_messages};
 
 /// The bytes of a block that may stay in memory after its eviction. Both figures can be too high.
@@ -30,7 +30,7 @@ impl Kept {
 
     /// Counts a message that may have `retain`, and takes `bytes` in its block.
     pub(crate) fn add(&mut self, key: &[u8], message: &[u8], bytes: usize) {
-        if key.starts_with(RECORD_PREFIX) { self.add_scanned(message, bytes) } else { self.value_bytes += bytes }
+        if is_record_key(key) { self.add_scanned(message, bytes) } else { self.value_bytes += bytes }
     }
 
     fn add_scanned(&mut self, message: &[u8], bytes: usize) {

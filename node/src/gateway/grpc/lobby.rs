@@ -27,6 +27,7 @@ use super::status::refuse;
 use crate::config::NodeConfig;
 use crate::gateway::FIRST_REQUEST_TIMEOUT;
 use crate::gateway::http::{WebPages, respond_unready};
+use crate::gateway::mqtt;
 use crate::gateway::sniff::{Sniffed, sniff};
 
 /// The lobby opens after this time. A node usually has its cluster before that, and its first clients just wait.
@@ -70,6 +71,9 @@ pub(crate) async fn serve_lobby(
 async fn serve(lobby: Arc<Lobby>, socket: TcpStream, mut permit: Permit) {
     let sniffed = sniff(socket, lobby.tls.as_deref(), &lobby.handshakes);
     let sniffed = permit.first_request(FIRST_REQUEST_TIMEOUT, sniffed).await;
+    if let Some(Sniffed::Mqtt(stream)) = sniffed {
+        return mqtt::refuse_unready(stream, permit).await;
+    }
     let Some(Sniffed::Http2(stream) | Sniffed::Http1(stream)) = sniffed else { return };
     let service = service_fn(|request| answer(lobby.clone(), request));
     let mut builder = auto::Builder::new(TokioExecutor::new());

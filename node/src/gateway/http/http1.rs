@@ -17,8 +17,10 @@ use tokio::sync::{Notify, watch};
 
 use super::handover::{Handover, Lent};
 use super::{WebPages, respond};
+use crate::gateway::mqtt::{self, Proof, WebSocket};
 use crate::gateway::sniff::{Replayed, dismiss};
 use crate::gateway::{FIRST_REQUEST_TIMEOUT, REFUSAL_TIME, Room};
+use crate::threads::Cell;
 use crate::worker::Connection;
 
 /// Time that a client has for the head of each further request. It exceeds the 60 s for which proxies keep an idle
@@ -43,6 +45,7 @@ enum Next {
     /// Let the client read its answer. It may still be sending a body that the node has rejected.
     Dismiss,
     Stream(Handover),
+    Mqtt(Proof),
 }
 
 /// Serves the requests of a connection until it ends.
@@ -50,20 +53,27 @@ pub(in crate::gateway) async fn serve(
     connection: Connection,
     mut stream: Replayed,
     mut permit: Permit,
-    room: Room,
+    mut room: Room,
     pages: Arc<WebPages>,
 ) {
     let connection = Arc::new(connection);
     let keeps_alive = matches!(room, Room::Admitted(_));
     let exchanged = Box::pin(exchange(&connection, &mut stream, &mut permit, pages, keeps_alive));
-    let (next, mut charge) = match room {
-        Room::Admitted(charge) => (exchanged.await, Some(charge)),
-        Room::Refused { _slot } => (tokio::time::timeout(REFUSAL_TIME, exchanged).await.unwrap_or(Next::Close), None),
+    let next = match room {
+        Room::Admitted(_) => exchanged.await,
+        Room::Refused { .. } => tokio::time::timeout(REFUSAL_TIME, exchanged).await.unwrap_or(Next::Close),
     };
-    charge.iter_mut().for_each(|charge| charge.release(HYPER_BYTES));
+    // The buffers of a WebSocket take the place of hyper's.
+    if let (Room::Admitted(charge), false) = (&mut room, matches!(next, Next::Mqtt(_))) {
+        charge.release(HYPER_BYTES);
+    }
     let has_answer = match next {
         Next::Close => false,
         Next::Dismiss => true,
+        Next::Mqtt(proof) => {
+            let stream = Box::new(WebSocket::new(&connection, stream));
+            return Box::pin(mqtt::serve(&connection, stream, &mut permit, &room, proof)).await;
+        }
         Next::Stream(body) => body.send(&connection, &mut stream).await.is_ok(),
     };
     if has_answer {
@@ -86,6 +96,8 @@ async fn exchange(
     let stop = connection.stop_watch();
     let asked = Notify::new();
     let lent = &Lent::new(stream);
+    let upgraded = &Cell::new(None);
+    let after_hyper = || upgraded.get().map_or(Next::Dismiss, Next::Mqtt);
     let is_half_closed = watch::Sender::new(false);
     let service = service_fn(|mut request: http::Request<_>| {
         asked.notify_one();
@@ -93,6 +105,7 @@ async fn exchange(
         request.extensions_mut().insert(HalfClosed(is_half_closed.subscribe()));
         // hyper keeps the memory of this future for the whole connection, so the large one is in a box.
         Box::pin(respond(connection.clone(), pages.clone(), request.map(Either::Left))).map(move |response| {
+            upgraded.set(response.extensions().get::<Proof>().copied());
             Ok::<_, Infallible>(lent.keep_lasting(version, lent.charge_growth(connection, response)))
         })
     });
@@ -103,7 +116,7 @@ async fn exchange(
     let first = async {
         tokio::select! {
             biased;
-            _ = served.as_mut() => Err(Next::Dismiss),
+            _ = served.as_mut() => Err(after_hyper()),
             () = asked.notified() => Ok(()),
             () = poll_fn(|cx| stop.poll(cx)) => Err(Next::Close),
         }
@@ -117,7 +130,7 @@ async fn exchange(
             served.as_mut().graceful_shutdown();
         }
         let ended = served.as_mut().poll(cx).map_err(|error| tracing::debug!(%error, "an HTTP connection broke"));
-        lent.flushed.take().map_or(ended.map(|_| Next::Dismiss), |body| Poll::Ready(Next::Stream(body)))
+        lent.flushed.take().map_or(ended.map(|_| after_hyper()), |body| Poll::Ready(Next::Stream(body)))
     });
     let abandoned = async {
         poll_fn(|cx| lent.stream.borrow_mut().poll_end(cx)).await;

@@ -21,6 +21,7 @@ mod push;
 mod query;
 mod read;
 mod request;
+mod upgrade;
 mod values;
 
 use std::sync::Arc;
@@ -142,6 +143,9 @@ async fn call(
 ) -> Result<Response<HttpBody>, Failure> {
     let (head, body) = request.into_parts();
     read::check_head(&head)?;
+    if upgrade::is_meant(&head) {
+        return upgrade::accept(pages, &head);
+    }
     if let Some(response) = file(&head.method, head.uri.path()) {
         return Ok(response);
     }

@@ -75,7 +75,7 @@ impl MemberCall {
 impl ResponseSender {
     /// Reduces the queue's capacity to `bytes_max`. Use this together with [`send`](Self::send), which waits for room
     /// and so needs no large queue.
-    pub(super) fn with_room(self, bytes_max: usize) -> Self {
+    pub(in crate::worker) fn with_room(self, bytes_max: usize) -> Self {
         self.room.forget_permits(self.bytes_max - bytes_max);
         Self { bytes_max, ..self }
     }
@@ -89,7 +89,7 @@ impl ResponseSender {
     }
 
     /// Waits until the response fits into the queue, and sends it.
-    pub(super) async fn send(&self, response: Bytes) {
+    pub(in crate::worker) async fn send(&self, response: Bytes) {
         let cost = response.len().min(self.bytes_max);
         // This fails when the receiver is gone. Then no client waits for the response.
         if let Ok(room) = self.room.acquire_many(permits(cost)).await {

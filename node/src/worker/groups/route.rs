@@ -41,7 +41,7 @@ impl Driver {
         })?;
         let owner = ShardId::of(vbucket, shards);
         if leader != me {
-            spawn(self.clone().relay(call, leader, owner));
+            spawn(self.clone().relay(Method::Consume, call, leader, owner));
         } else if let Some(inbox) = self.0.inboxes.get(usize::from(owner.0)) {
             // The send fails only when the node stops.
             let _ = inbox.send(ToWorker::Member(call));
@@ -50,7 +50,7 @@ impl Driver {
     }
 
     /// Proxies a call to its coordinator, which runs on the shard `owner` of the node `leader`.
-    async fn relay(self, call: MemberCall, leader: Member, owner: ShardId) {
+    pub(in crate::worker) async fn relay(self, method: Method, call: MemberCall, leader: Member, owner: ShardId) {
         let MemberCall { requests, responses } = call;
         let responses = responses.with_room(WAITING_BYTES_MAX);
         let queue = FrameQueue::default();
@@ -58,7 +58,7 @@ impl Driver {
         let refuse = |code, problem: &str| {
             responses.end(Refusal::new(code, format!("node {name}, which coordinates the group, {problem}")));
         };
-        let stream = match self.0.peers.open_at(leader, owner, Method::Consume, &queue).await {
+        let stream = match self.0.peers.open_at(leader, owner, method, &queue).await {
             Some(Ok(stream)) => stream,
             Some(Err(error)) => {
                 self.0.peers.report_unreachable(leader, error.is_gone());

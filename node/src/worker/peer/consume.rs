@@ -23,7 +23,7 @@ use http_body::Body as _;
 use tokio::sync::mpsc;
 
 use crate::threads::spawn;
-use crate::worker::{Groups, ResponseReceiver, Worker};
+use crate::worker::{Groups, MemberCall, ResponseReceiver, Worker};
 
 const RESPONSE: u8 = 0;
 const REFUSAL: u8 = 1;
@@ -62,10 +62,10 @@ pub(crate) fn decode_response(message: &Bytes) -> Result<Bytes, Refusal> {
 pub(crate) struct MemberBody(ResponseReceiver);
 
 impl MemberBody {
-    /// Starts to serve a group member's `Consume` call, which another node relays in `request`.
-    pub(super) fn new(worker: &Arc<Worker>, request: Received) -> Self {
+    /// Lets `serve` take the call that another node relays in `request`.
+    pub(super) fn new(worker: &Arc<Worker>, request: Received, serve: impl FnOnce(MemberCall)) -> Self {
         let (call, requests, responses) = Groups::of(worker).new_call();
-        Groups::of(worker).serve(call);
+        serve(call);
         spawn(async move {
             tokio::select! {
                 () = pass_requests(request, &requests) => {}

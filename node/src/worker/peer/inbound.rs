@@ -23,6 +23,7 @@ use super::relay_bodies::{HistoryBody, RelayBody};
 use super::{FRAME_BYTES_MAX, FrameQueue, Frames, Method, SERIAL, STREAM_WINDOW_BYTES};
 use crate::threads::{Movable, spawn};
 use crate::worker::Worker;
+use crate::worker::{Groups, Mqtt};
 
 /// A node opens one stream on each connection.
 const STREAMS_MAX: u32 = 16;
@@ -110,7 +111,14 @@ impl DataService {
             }
             Some(Method::Relay) => *response.body_mut() = Frames::Relay(Box::new(RelayBody::new(worker, body))),
             Some(Method::History) => *response.body_mut() = Frames::History(Box::new(HistoryBody::new(worker, body))),
-            Some(Method::Consume) => *response.body_mut() = Frames::Consume(Box::new(MemberBody::new(&worker, body))),
+            Some(Method::Consume) => {
+                *response.body_mut() =
+                    Frames::Consume(Box::new(MemberBody::new(&worker, body, |call| Groups::of(&worker).serve(call))))
+            }
+            Some(Method::Mqtt) => {
+                *response.body_mut() =
+                    Frames::Consume(Box::new(MemberBody::new(&worker, body, |call| Mqtt::of(&worker).accept(call))))
+            }
             None => {
                 *response.status_mut() = StatusCode::NOT_FOUND;
                 queue.close();

@@ -25,7 +25,7 @@ impl Method {
         match self {
             // The shard detects a dead follower itself.
             Self::Replicate => RARE,
-            Self::Forward | Self::Relay | Self::History | Self::Consume => DIALLED,
+            Self::Forward | Self::Relay | Self::History | Self::Consume | Self::Mqtt => DIALLED,
         }
     }
 
@@ -35,7 +35,7 @@ impl Method {
             Self::Replicate => RARE,
             Self::Relay | Self::History => SENDING,
             // The window of `Consume` is small, so its updates show progress.
-            Self::Forward | Self::Consume => SERVED,
+            Self::Forward | Self::Consume | Self::Mqtt => SERVED,
         }
     }
 }

@@ -41,16 +41,18 @@ pub(crate) enum Method {
     History,
     /// The `Consume` call of a consumer group's member, relayed to the group's coordinator.
     Consume,
+    /// The link from a worker's MQTT clients to the hosts of their sessions. It has the format of `Consume`.
+    Mqtt,
 }
 
 impl Method {
-    const ALL: [Self; 5] = [Self::Replicate, Self::Forward, Self::Relay, Self::History, Self::Consume];
+    const ALL: [Self; 6] = [Self::Replicate, Self::Forward, Self::Relay, Self::History, Self::Consume, Self::Mqtt];
 
     /// The stream's flow-control window: the most bytes that may be sent before the receiver has read them.
     fn window(self, budget: &WindowBudget) -> Window {
         match self {
             Self::Replicate | Self::Forward | Self::Relay => Window::fixed(STREAM_WINDOW_BYTES),
-            Self::History => Window::growing(READER_WINDOW_BYTES, budget.clone()),
+            Self::History | Self::Mqtt => Window::growing(READER_WINDOW_BYTES, budget.clone()),
             Self::Consume => Window::fixed(READER_WINDOW_BYTES),
         }
     }
@@ -62,6 +64,7 @@ impl Method {
             Self::Relay => "/broky.data.v1.Data/Relay",
             Self::History => "/broky.data.v1.Data/History",
             Self::Consume => "/broky.data.v1.Data/Consume",
+            Self::Mqtt => "/broky.data.v1.Data/Mqtt",
         }
     }
 }

@@ -23,6 +23,7 @@ use super::notices::Notices;
 use super::outbound::Route;
 use super::{FrameQueue, Method, Outbound};
 use crate::threads::{Cell, spawn};
+use crate::worker::mqtt::Mqtt;
 use crate::worker::{Groups, OnDrop, Worker, WorkerConfig, peer};
 
 /// A request of a worker to the control thread.
@@ -165,6 +166,11 @@ impl Peers {
         self.map.borrow().clone()
     }
 
+    /// Unlike [`Peers::map`], this writes to no counter that other workers share.
+    pub(crate) fn borrowed_map(&self) -> atomic_refcell::AtomicRef<'_, Arc<ClusterMap>> {
+        self.map.borrow()
+    }
+
     /// The name of the node to which a process belongs.
     pub(crate) fn name_of(&self, member: Member) -> String {
         self.map.borrow().name_of(member.node).to_owned()
@@ -217,6 +223,7 @@ impl Worker {
         self.route(|router, out| router.handle_map(self.peers.now(), &map, out));
         self.prune_forwards();
         Groups::of(self).handle_map();
+        Mqtt::of(self).handle_map();
         self.link_followers();
         self.link_upstreams();
         self.peers.links_changed.notify_one();

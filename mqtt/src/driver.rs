@@ -1,0 +1,199 @@
+//! The contract between a [`Broker`](crate::Broker) and its driver: the facts that it reads, and the actions that it requests.
+
+use std::time::Duration;
+
+use broky_proto::id::{ClusterId, Epoch, Lineage, Member, Offset, UserId, VBucketCount, VBucketId};
+use broky_proto::time::Timestamp;
+use broky_proto::v1::Open;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::front::ConnectionId;
+use crate::hub::SessionKey;
+use crate::link::{LinkId, Links};
+use crate::records::HostId;
+use crate::report::{Note, Stats};
+
+/// A message must fit into one record and one frame, together with its receivers.
+pub(crate) const MESSAGE_BYTES_MAX: usize = 3 << 20;
+
+/// The settings of one worker.
+#[derive(Clone, Copy, Debug)]
+pub struct Settings {
+    /// The id of the cluster.
+    pub cluster: ClusterId,
+    /// The cluster's number of vbuckets.
+    pub vbuckets: VBucketCount,
+    /// This worker.
+    pub me: Place,
+    /// The number of workers of this node.
+    pub workers: usize,
+    /// The longest packet of a client. Values above 2 MiB count as 2 MiB.
+    pub packet_bytes_max: usize,
+    /// At this size of its queue, a session loses its oldest messages.
+    pub queue_bytes_max: usize,
+    /// The longest life of a session without a connection.
+    pub session_expiry_max: Duration,
+}
+
+/// A worker of a process.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct Place {
+    /// The process.
+    pub member: Member,
+    /// The number of the worker, which is also that of its shard.
+    pub worker: u16,
+}
+
+/// The leadership of a vbucket.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Lead {
+    /// The leader.
+    pub place: Place,
+    /// The leader epoch.
+    pub epoch: Epoch,
+    /// The history of the log.
+    pub lineage: Lineage,
+}
+
+/// The memory that the sessions and the consumer groups of a node share.
+#[derive(Clone, Copy, Debug)]
+pub struct Room {
+    /// The limit.
+    pub share_bytes: usize,
+    /// Their records and their heap.
+    pub used_bytes: usize,
+}
+
+/// A user's permissions for reading, as in the access file.
+#[derive(Clone, Default, Debug, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "named as in the access file")]
+pub struct Rights {
+    pub subscribe: Vec<String>,
+    pub groups: Vec<String>,
+}
+
+/// The worker of a broker.
+pub trait Node {
+    /// The monotonic clock.
+    fn now(&self) -> Timestamp;
+    /// The cluster clock.
+    fn cluster_ns(&self) -> i64;
+    /// `None` while a vbucket has no leader.
+    fn lead(&self, vbucket: VBucketId) -> Option<Lead>;
+    /// False for a process that is unknown, fenced or replaced.
+    fn is_alive(&self, member: Member) -> bool;
+    /// The offset after the last message of a vbucket that this worker leads, committed or not.
+    fn log_end(&self, vbucket: VBucketId) -> Offset;
+    /// The encoded retained values with this key_partition. `None` until all messages below `end` are readable.
+    fn values(&self, vbucket: VBucketId, key_partition: &[u8], end: Offset) -> Option<Vec<Bytes>>;
+    /// The node's memory for sessions.
+    fn room(&self) -> Room;
+    /// A user with these rights, and no others.
+    fn user(&self, rights: &Rights) -> Box<dyn User>;
+}
+
+/// The user of a connection.
+pub trait User: Send + Sync {
+    /// Each pair of id and name has its own client ids.
+    fn identity(&self) -> (UserId, &str);
+    /// Whether the user may push to a key.
+    fn may_push(&self, key: &[u8]) -> bool;
+    /// Whether the user may read all keys of a pattern.
+    fn may_subscribe(&self, pattern: &[u8]) -> bool;
+    /// Whether the user may join a group.
+    fn may_join(&self, group: &str) -> bool;
+    /// The permissions for [`Node::user`].
+    fn rights(&self) -> Rights;
+    /// Counts a request for which the user lacked the permission.
+    fn note_denied(&self, _what: &str) {}
+}
+
+/// Identifies a push, a subscription, or the call of a group's member. It is never reused.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Ticket {
+    serial: u64,
+    /// `None` for the worker's own hub and producer.
+    pub(crate) host: Option<HostId>,
+    pub(crate) session: Option<SessionKey>,
+}
+
+/// The way of a push.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Route {
+    /// To the leaders. Permissions and sizes are checked. The user's limit for retained values applies.
+    Leaders(UserId),
+    /// To this worker's shard, which must lead the vbucket in this epoch. No limit for values applies.
+    InEpoch(Epoch),
+}
+
+/// A request to the driver. The methods in these descriptions are those of [`Broker`](crate::Broker).
+#[derive(Debug)]
+pub enum Action {
+    /// Offer the connection's unread bytes again, and call `write`.
+    Wake(ConnectionId),
+    /// Push this encoded `PushRequest`, and call `handle_pushed`.
+    Push(Ticket, Route, Bytes),
+    /// Open a subscription like that of a group. Pass a failure to `handle_delivery`.
+    Open(Ticket, Box<Open>),
+    /// Pass the subscription's next frame or its end to `handle_delivery`.
+    Read(Ticket),
+    /// Let the subscription send its cursors when it has caught up.
+    AskCursors(Ticket),
+    /// Close the subscription, if it is open.
+    Close(Ticket),
+    /// Open a `Consume` call to the coordinator of this group. Pass each response and the end to `handle_response`.
+    Call(Ticket, String),
+    /// Send this encoded `ConsumeRequest`.
+    Request(Ticket, Bytes),
+    /// End the call after its requests, if it is open.
+    EndCall(Ticket),
+    /// Open a link to this worker, which calls `accept_link`. Both ends call `handle_frame` and `handle_link_end`.
+    Dial(LinkId, Place),
+    /// Call `next_frame` whenever the link has room, until it returns `None`.
+    Flush(LinkId),
+    /// Close the link.
+    EndLink(LinkId),
+    /// Count this much memory of the broker in the node's [`Room`].
+    CountHeap(usize),
+    /// Log this.
+    Note(Note),
+}
+
+/// The state that all parts of a broker share.
+#[derive(Default)]
+pub(crate) struct Outbox {
+    pub(crate) actions: Vec<Action>,
+    pub(crate) links: Links,
+    pub(crate) stats: Stats,
+    /// Whether the node has no memory for further sessions and filters.
+    pub(crate) is_full: bool,
+    serial: u64,
+}
+
+/// The surroundings of one input.
+pub(crate) struct Context<'a> {
+    pub(crate) node: &'a dyn Node,
+    pub(crate) now: Timestamp,
+    pub(crate) settings: &'a Settings,
+    pub(crate) out: &'a mut Outbox,
+}
+
+impl Context<'_> {
+    pub(crate) fn act(&mut self, action: Action) {
+        self.out.actions.push(action);
+    }
+
+    pub(crate) fn note(&mut self, note: Note) {
+        self.act(Action::Note(note));
+    }
+
+    pub(crate) fn serial(&mut self) -> u64 {
+        self.out.serial += 1;
+        self.out.serial
+    }
+
+    pub(crate) fn ticket(&mut self, host: Option<HostId>, session: Option<SessionKey>) -> Ticket {
+        Ticket { serial: self.serial(), host, session }
+    }
+}

@@ -1,0 +1,252 @@
+//! The front: the connections of one worker, their producer, and the hub of their clean sessions.
+//!
+//! A connection outlives its socket until its pushes have their outcomes, and its host has stored its end.
+
+mod attach;
+mod connection;
+mod input;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use broky_proto::error::Refusal;
+use broky_proto::time::Timestamp;
+use broky_proto::v1::PushResponse;
+use bytes::Bytes;
+
+use self::connection::Connection;
+use crate::codec::{Connect, Fault, Reason};
+use crate::driver::{Action, Context, Settings, Ticket, User};
+use crate::hub::Hub;
+use crate::link::{Down, Ending, LinkId, Seat};
+use crate::producer::Producer;
+use crate::records::HostId;
+use crate::table::{Key, Table, Timers, earliest, stable_hash};
+use crate::topic::may_publish;
+
+/// The unanswered publishes of all connections of a worker.
+const PUBLISH_BYTES_MAX: usize = 2 << 20;
+/// A worker without connections closes its links after this time, because their pings keep nodes awake.
+const LINKS_IDLE: Duration = Duration::from_secs(10);
+
+/// Identifies a connection at its worker.
+pub type ConnectionId = Key<'c'>;
+
+/// The result of [`Broker::handle_bytes`](crate::Broker::handle_bytes).
+#[derive(Clone, Copy, Debug)]
+pub struct Input {
+    /// The driver keeps the other bytes, and offers them again.
+    pub taken_bytes: usize,
+    /// Whether the driver must not read from the socket before the next [`Action::Wake`].
+    pub is_blocked: bool,
+}
+
+/// The result of [`Broker::write`](crate::Broker::write).
+#[derive(Debug)]
+pub struct Output {
+    /// These bytes follow the buffer.
+    pub payload: Bytes,
+    /// Whether the driver must call again when the socket has room.
+    pub has_more: bool,
+    /// Whether the driver must close the socket after the last bytes.
+    pub is_ending: bool,
+}
+
+pub(crate) struct Front {
+    connections: Table<'c', Connection>,
+    pub(crate) common: Common,
+    idle_at: Option<Timestamp>,
+}
+
+/// The parts of a front that its connections use.
+pub(crate) struct Common {
+    pub(crate) hub: Hub,
+    /// Whether the hub or the producer needs a turn.
+    pub(crate) has_work: bool,
+    /// Whether a write has made room in the window of a clean session.
+    has_new_window: bool,
+    pub(crate) publish_bytes: usize,
+    producer: Producer<(ConnectionId, u64)>,
+    timers: Timers<ConnectionId>,
+    /// The connections that the next turn reviews.
+    due: Vec<ConnectionId>,
+    /// The connections that wait until `publish_bytes` falls.
+    waiting: BTreeSet<ConnectionId>,
+}
+
+impl Front {
+    pub(crate) fn new(settings: &Settings) -> Self {
+        let common = Common {
+            hub: Hub::new(None),
+            has_work: false,
+            has_new_window: false,
+            publish_bytes: 0,
+            producer: Producer::new(stable_hash(&("front", settings.me)), None, 0),
+            timers: Timers::default(),
+            due: Vec::new(),
+            waiting: BTreeSet::new(),
+        };
+        Self { connections: Table::default(), common, idle_at: None }
+    }
+
+    pub(crate) fn connect(
+        &mut self,
+        cx: &mut Context<'_>,
+        connect: &Connect<'_>,
+        user: Box<dyn User>,
+        random: [u128; 2],
+    ) -> ConnectionId {
+        let id = self.connections.insert(|id| Connection::new(cx, id, connect, user, random));
+        cx.out.stats.connections += 1;
+        self.idle_at = None;
+        self.common.due.push(id);
+        if let Some(will) = &connect.will {
+            let user = &*self.connections[id].user;
+            if !may_publish(user, will.topic) {
+                user.note_denied("push");
+                self.fail(cx, id, Reason::NOT_AUTHORIZED.because("the user may not publish to the topic of the will"));
+            } else if will.payload.len() > cx.settings.packet_bytes_max {
+                self.fail(cx, id, Reason::TOO_LARGE.because("the will is larger than --message-max"));
+            }
+        }
+        id
+    }
+
+    pub(crate) fn handle_bytes(&mut self, cx: &mut Context<'_>, id: ConnectionId, bytes: &[u8]) -> Input {
+        self.connections[id].handle_bytes(cx, &mut self.common, bytes)
+    }
+
+    pub(crate) fn write(&mut self, cx: &mut Context<'_>, id: ConnectionId, buffer: &mut Vec<u8>) -> Output {
+        let output = self.connections[id].write(cx, &mut self.common, buffer);
+        // With one window for each turn, a subscriber could not keep up with many publishers.
+        if std::mem::take(&mut self.common.has_new_window) {
+            self.deliver(cx);
+        }
+        Output { has_more: self.has_output(id), ..output }
+    }
+
+    pub(crate) fn is_ending(&self, id: ConnectionId) -> bool {
+        self.connections[id].ending.is_some()
+    }
+
+    pub(crate) fn has_output(&self, id: ConnectionId) -> bool {
+        !self.connections[id].output.is_empty()
+    }
+
+    pub(crate) fn fail(&mut self, cx: &mut Context<'_>, id: ConnectionId, fault: Fault) {
+        self.connections[id].fail(cx, &mut self.common, fault);
+    }
+
+    pub(crate) fn handle_delay(&mut self, id: ConnectionId, until: Timestamp) {
+        self.connections[id].heard_at = until;
+    }
+
+    pub(crate) fn handle_socket_end(&mut self, cx: &mut Context<'_>, id: ConnectionId) {
+        let connection = &mut self.connections[id];
+        connection.end(cx, &mut self.common, Ending::default());
+        connection.has_socket = false;
+        connection.output.clear();
+        cx.out.stats.connections -= 1;
+        self.common.due.push(id);
+    }
+
+    pub(crate) fn handle_down(&mut self, cx: &mut Context<'_>, seat: Seat, down: Down) {
+        let connection = self.connections.find(seat.connection);
+        if let Some(connection) = connection.filter(|it| it.attachment.way().is_some_and(|way| way.seat == seat)) {
+            connection.handle_down(cx, &mut self.common, down);
+        }
+    }
+
+    pub(crate) fn handle_pushed(
+        &mut self,
+        cx: &mut Context<'_>,
+        ticket: Ticket,
+        response: &Result<PushResponse, Refusal>,
+    ) {
+        let mut settled = self.common.producer.handle_pushed(cx, ticket, response).into_iter().peekable();
+        while let Some(((id, serial), result)) = settled.next() {
+            let connection = &mut self.connections[id];
+            connection.pushes -= 1;
+            connection.settle(cx, &mut self.common, serial, result);
+            if settled.peek().is_none_or(|((next, _), _)| *next != id) {
+                connection.unblock(cx);
+                self.common.due.extend(connection.ending.map(|_| id));
+            }
+        }
+    }
+
+    pub(crate) fn handle_map(&mut self, cx: &mut Context<'_>) {
+        let mut leads = BTreeMap::<HostId, _>::new();
+        for connection in self.connections.values_mut() {
+            let lead = *leads
+                .entry(connection.host)
+                .or_insert_with_key(|host| cx.node.lead(host.vbucket(cx.settings.vbuckets)));
+            match connection.attachment.way() {
+                Some(way) if Some(way.lead) == lead => {}
+                // A link that opens later still carries the attachment.
+                Some(_) => connection.detach(cx, &mut self.common, true),
+                None => self.common.due.push(connection.id),
+            }
+        }
+    }
+
+    pub(crate) fn handle_link_end(&mut self, cx: &Context<'_>, link: LinkId, was_open: bool) {
+        for connection in
+            self.connections.values_mut().filter(|it| it.attachment.way().is_some_and(|way| way.link == link))
+        {
+            connection.detach(cx, &mut self.common, was_open);
+        }
+    }
+
+    pub(crate) fn has_work(&self) -> bool {
+        self.common.has_work || !self.common.due.is_empty()
+    }
+
+    pub(crate) fn turn(&mut self, cx: &mut Context<'_>) {
+        let worker = &mut self.common;
+        worker.has_work = false;
+        worker.due.extend(worker.timers.take_due(cx.now));
+        for id in std::mem::take(&mut worker.due) {
+            if self.connections.find(id).is_some_and(|connection| connection.review(cx, worker)) {
+                worker.publish_bytes -= self.connections.remove(id).publish_bytes;
+                self.idle_at = (self.connections.values().len() == 0).then(|| cx.now.plus(LINKS_IDLE));
+            }
+        }
+        self.deliver(cx);
+        let worker = &mut self.common;
+        worker.producer.turn(cx);
+        if worker.publish_bytes < PUBLISH_BYTES_MAX {
+            cx.out.actions.extend(std::mem::take(&mut worker.waiting).into_iter().map(Action::Wake));
+        }
+        if self.idle_at.take_if(|at| *at <= cx.now).is_some() {
+            for (_, link) in cx.out.links.dialled().collect::<Vec<_>>() {
+                cx.out.links.remove(link);
+                cx.act(Action::EndLink(link));
+            }
+        }
+    }
+
+    fn deliver(&mut self, cx: &mut Context<'_>) {
+        self.common.hub.turn(cx);
+        for (address, down) in std::mem::take(&mut self.common.hub.common.out) {
+            if let Some(connection) = self.connections.find(address.seat.connection) {
+                connection.handle_down(cx, &mut self.common, down);
+            }
+        }
+    }
+
+    pub(crate) fn next_timeout(&self) -> Option<Timestamp> {
+        let worker = &self.common;
+        earliest([worker.timers.next(), worker.hub.next_timeout(), worker.producer.next_timeout(), self.idle_at])
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.connections.values().len() == 0
+    }
+}
+
+impl Common {
+    fn is_full(&self) -> bool {
+        self.publish_bytes >= PUBLISH_BYTES_MAX
+    }
+}

@@ -1,0 +1,158 @@
+//! The messages that a host stores exactly once: wills, and the publishes with QoS 2 of persistent sessions.
+//!
+//! The host commits a record with the message and its sequence, and then pushes the message. Its successor repeats the
+//! push as the same producer, so the leader recognises a duplicate.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use broky_proto::id::VBucketId;
+use broky_proto::planted::Bug;
+
+use super::Host;
+use crate::codec::{PacketId, RECEIVE_MAX, Reason, Reply, Step, Version};
+use crate::driver::{Context, Lead};
+use crate::link::{Address, Signal};
+use crate::message::Pushed;
+use crate::producer::{Failure, Producer};
+use crate::records::{Cause, Changes, ClientName, HostId, Kind, Number, Promised};
+use crate::report::Note;
+use crate::table::stable_hash;
+
+/// A new host skips this many producer epochs, which its predecessor may have used after its last record.
+pub(super) const EPOCHS_SKIPPED: u32 = 4_096;
+/// MQTT 3.1.1 announces no limit, so its clients get a generous one.
+const UNRELEASED_V3_MAX: usize = 16_384;
+
+pub(super) struct Promises {
+    pub(super) producer: Producer<(Number, Cause)>,
+    /// Above all sequences of earlier hosts.
+    first_sequence: u64,
+    /// The next sequence in each vbucket. Consecutive ones can share a request.
+    sequences: BTreeMap<VBucketId, u64>,
+    /// They wait for the next batch.
+    pub(super) unstored: Vec<(Number, Promised)>,
+}
+
+/// A publish with QoS 2, until its PUBREL.
+pub(super) enum Incoming {
+    /// With the requests that wait for the outcome.
+    Pushing(Vec<(Address, u64)>),
+    Stored,
+}
+
+/// The most publishes of a client that may wait for their PUBREL.
+pub(crate) fn unreleased_max(version: Version) -> usize {
+    if version == Version::V5 { RECEIVE_MAX.into() } else { UNRELEASED_V3_MAX }
+}
+
+impl Promises {
+    pub(super) fn new(host: HostId, lead: Lead, epoch: u32) -> Self {
+        let salt = if Bug::NewHostProducer.is_planted() { epoch } else { 0 };
+        Self {
+            producer: Producer::new(stable_hash(&("host", host, lead.lineage, salt)), Some(host), epoch),
+            first_sequence: u64::from(epoch) << 31,
+            sequences: BTreeMap::new(),
+            unstored: Vec::new(),
+        }
+    }
+
+    pub(super) fn add(&mut self, cx: &Context<'_>, changes: &mut Changes, message: Pushed, cause: Cause) {
+        let sequence =
+            self.sequences.entry(cx.settings.vbuckets.vbucket_of(message.token)).or_insert(self.first_sequence);
+        *sequence += 1;
+        let promised = Promised { message, sequence: *sequence, cause };
+        let number = changes.number();
+        changes.put(Kind::Push, number, &promised);
+        self.unstored.push((number, promised));
+    }
+}
+
+impl Host {
+    pub(super) fn handle_publish(
+        &mut self,
+        cx: &Context<'_>,
+        number: Number,
+        asker: (Address, u64),
+        id: PacketId,
+        message: Pushed,
+    ) {
+        let client = self.clients.at(number);
+        let is_full = client.incoming.len() >= unreleased_max(client.version);
+        match client.incoming.entry(id) {
+            Entry::Vacant(_) if is_full => self.signal(asker.0, Signal::End(Reason::RECEIVE_MAX_EXCEEDED)),
+            Entry::Vacant(vacant) => {
+                vacant.insert(Incoming::Pushing(vec![asker]));
+                self.promises.add(cx, &mut self.hub.common.changes, message, Cause::Publish(number, id));
+            }
+            Entry::Occupied(known) => match known.into_mut() {
+                Incoming::Pushing(askers) => {
+                    askers.retain(|(address, _)| *address == asker.0);
+                    askers.push(asker);
+                }
+                Incoming::Stored => self.answer(asker, Some(Reply::Step(Step::Rec, id, Reason::SUCCESS))),
+            },
+        }
+    }
+
+    /// The answer names no unknown packet id, because the front may only repeat its request.
+    pub(super) fn handle_release(&mut self, number: Number, asker: (Address, u64), id: PacketId) {
+        let incoming = &mut self.clients.at(number).incoming;
+        if matches!(incoming.get(&id), Some(Incoming::Pushing(_))) {
+            return self.signal(asker.0, Signal::End(Reason::PROTOCOL_ERROR));
+        }
+        self.clients
+            .receiving
+            .extend(self.clients.all.get_mut(&number).and_then(|it| it.incoming.remove(&id)).map(|_| number));
+        self.answer(asker, Some(Reply::Step(Step::Comp, id, Reason::SUCCESS)));
+    }
+
+    pub(super) fn handle_outcome(
+        &mut self,
+        cx: &mut Context<'_>,
+        (push, cause): (Number, Cause),
+        result: Result<(), Failure>,
+    ) {
+        self.hub.common.changes.remove(Kind::Push, push);
+        let reason = match result {
+            Ok(()) => Reason::SUCCESS,
+            Err(Failure::Rejected(reason)) => reason,
+            Err(Failure::Unknown) => Reason::UNSPECIFIED,
+        };
+        let (number, id) = match cause {
+            Cause::Will(name, _) => return self.handle_will_outcome(cx, &name, reason),
+            Cause::Publish(number, id) => (number, id),
+        };
+        let Some(client) = self.clients.all.get_mut(&number) else { return };
+        let before =
+            if result.is_ok() { client.incoming.insert(id, Incoming::Stored) } else { client.incoming.remove(&id) };
+        self.clients.receiving.insert(number);
+        if let Some(Incoming::Pushing(askers)) = before {
+            askers.into_iter().for_each(|asker| self.answer(asker, Some(Reply::Step(Step::Rec, id, reason))));
+        }
+    }
+
+    fn handle_will_outcome(&mut self, cx: &mut Context<'_>, name: &ClientName, reason: Reason) {
+        if reason.is_error() {
+            cx.note(Note::WillRejected(name.id.to_string(), reason))
+        } else {
+            cx.out.stats.wills += 1
+        }
+        self.clients.open_wills.remove(name);
+        self.admit(cx, name);
+    }
+
+    /// Adds the changed packet ids to the next batch.
+    pub(super) fn store_received(&mut self) {
+        for number in std::mem::take(&mut self.clients.receiving) {
+            let incoming = self.clients.all.get(&number).into_iter().flat_map(|client| &client.incoming);
+            let ids: Vec<_> = incoming.filter(|(_, it)| matches!(it, Incoming::Stored)).map(|(id, _)| *id).collect();
+            let changes = &mut self.hub.common.changes;
+            if ids.is_empty() {
+                changes.remove(Kind::Received, number)
+            } else {
+                changes.put(Kind::Received, number, &ids)
+            }
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! The waiting messages of sessions. A hub has one copy and at most one record of a message, for all its queues.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use crate::codec::{Header, Options, PacketId, QoS};
+use crate::driver::Ticket;
+use crate::message::Message;
+use crate::records::{Changes, Kind, Lane, Number};
+use crate::table::{Key, Table, trim};
+
+/// The memory of an entry, with the spare room of its queue.
+const ENTRY_BYTES: usize = 48;
+
+#[derive(Default)]
+pub(super) struct Pool {
+    messages: Table<'m', Pooled>,
+    /// The memory of all messages and entries.
+    pub(super) bytes: usize,
+}
+
+pub(super) struct Pooled {
+    pub(super) message: Arc<Message>,
+    pub(super) number: Number,
+    pub(super) keeper: Keeper,
+    entries: usize,
+}
+
+/// The place in which a message survives its hub.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Keeper {
+    None,
+    Record,
+    /// The consumer group that has delivered it on this call.
+    Group(Ticket),
+}
+
+/// A message for one session. It must return to [`Pool::release`].
+pub(super) struct Entry {
+    key: Key<'m'>,
+    pub(super) header: Header,
+}
+
+#[derive(Default)]
+pub(super) struct Queue {
+    entries: VecDeque<Entry>,
+    pub(super) bytes: usize,
+}
+
+impl Pool {
+    /// The caller must make at least one entry.
+    pub(super) fn insert(&mut self, message: Arc<Message>, number: Number, keeper: Keeper) -> Key<'m'> {
+        self.bytes += message.cost();
+        self.messages.insert(|_| Pooled { message, number, keeper, entries: 0 })
+    }
+
+    pub(super) fn entry(&mut self, key: Key<'m'>, header: Header) -> Entry {
+        self.messages[key].entries += 1;
+        self.bytes += header.cost();
+        Entry { key, header }
+    }
+
+    pub(super) fn of(&self, entry: &Entry) -> &Pooled {
+        &self.messages[entry.key]
+    }
+
+    /// The share of an entry in the limits of its session.
+    pub(super) fn cost(&self, entry: &Entry) -> usize {
+        self.of(entry).message.cost() + entry.header.cost()
+    }
+
+    pub(super) fn release(&mut self, Entry { key, header }: Entry, changes: &mut Changes) {
+        self.bytes -= header.cost();
+        self.messages[key].entries -= 1;
+        if self.messages[key].entries == 0 {
+            let Pooled { message, number, keeper, .. } = self.messages.remove(key);
+            self.bytes -= message.cost();
+            if keeper == Keeper::Record {
+                changes.remove(Kind::Message, number);
+            }
+        }
+    }
+
+    pub(super) fn entries(&self) -> usize {
+        self.messages.values().map(|pooled| pooled.entries).sum()
+    }
+}
+
+impl Queue {
+    pub(super) fn push(&mut self, pool: &Pool, entry: Entry) {
+        self.bytes += pool.cost(&entry);
+        self.entries.push_back(entry);
+    }
+
+    pub(super) fn pop(&mut self, pool: &Pool) -> Option<Entry> {
+        let entry = self.entries.pop_front()?;
+        self.bytes -= pool.cost(&entry);
+        Some(entry)
+    }
+
+    pub(super) fn entries(&self) -> &VecDeque<Entry> {
+        &self.entries
+    }
+
+    pub(super) fn trim(&mut self) {
+        trim(&mut self.entries);
+    }
+}
+
+impl Header {
+    /// One copy for all matching filters of a session, with the highest QoS and all identifiers (3.3.4-2, 3.3.4-4).
+    pub(super) fn merge<'a>(
+        message: &Message,
+        lane: Lane,
+        filters: impl Iterator<Item = &'a Options> + Clone,
+    ) -> Option<Self> {
+        Some(Self {
+            qos: filters.clone().map(|options| options.qos).max()?.min(message.qos),
+            retain: message.retain
+                && (lane == Lane::Values || filters.clone().any(|options| options.retain_as_published)),
+            is_repeat: false,
+            id: PacketId(0),
+            identifiers: filters.filter_map(|options| options.identifier).collect(),
+        })
+    }
+
+    pub(super) fn is_acknowledged(&self) -> bool {
+        self.qos > QoS::AtMostOnce
+    }
+
+    pub(super) fn cost(&self) -> usize {
+        ENTRY_BYTES + 4 * self.identifiers.len()
+    }
+}

@@ -1,0 +1,191 @@
+//! Sends the messages of a session, and takes their acknowledgements.
+//!
+//! Deliveries with QoS 1 and 2 have rising numbers. An attachment names the last one that its connection has had. So a new
+//! connection gets all open deliveries again, and one whose host has moved gets none twice (4.4.0-1).
+
+use std::sync::Arc;
+
+use broky_proto::v1::SettleKind;
+
+use super::Common;
+use super::queue::{Entry, Keeper};
+use super::session::MqttSession;
+use crate::codec::{Header, PacketId, QoS, Reason, Reply, Step};
+use crate::driver::Context;
+use crate::link::{Ack, Address, Down, Signal, Terms};
+use crate::message::Message;
+use crate::records::{Flight, Kind, Lane};
+use crate::report::Loss;
+use crate::table::trim;
+use crate::topic::GAPS;
+
+/// The cost of the messages between a hub and one socket.
+pub(crate) const WINDOW_BYTES: usize = 256 << 10;
+/// The cost of the messages that wait for one client's acknowledgement.
+const FLIGHT_BYTES_MAX: usize = 4 << 20;
+
+#[derive(Clone, Copy)]
+pub(super) struct Attachment {
+    pub(super) address: Address,
+    pub(super) terms: Terms,
+    /// The last delivery that the connection has had.
+    pub(super) received: u64,
+    pub(super) unwritten_bytes: usize,
+    /// Whether the last message was a notice. Constant losses must leave room for other messages.
+    pub(super) has_noticed: bool,
+}
+
+impl MqttSession {
+    pub(super) fn send(&mut self, cx: &mut Context<'_>, hub: &mut Common) {
+        let Some(mut to) = self.attachment else { return };
+        while to.unwritten_bytes < WINDOW_BYTES {
+            let is_sent = match self.flights.back().is_some_and(|(flight, _)| flight.delivery > to.received) {
+                true => self.resend(cx, hub, &mut to),
+                false => self.send_next(cx, hub, &mut to),
+            };
+            if !is_sent {
+                break;
+            }
+        }
+        self.attachment = Some(to);
+        self.values.trim();
+        self.live.trim();
+        trim(&mut self.flights);
+    }
+
+    /// Returns false when the client's window is full.
+    fn resend(&mut self, cx: &mut Context<'_>, hub: &mut Common, to: &mut Attachment) -> bool {
+        let at = self.flights.partition_point(|(flight, _)| flight.delivery <= to.received);
+        let Some((flight, entry)) = self.flights.get_mut(at) else { unreachable!("no flight is unsent") };
+        if let Some(entry) = entry.take_if(|entry| !to.takes(hub, entry)) {
+            self.flight_bytes -= hub.pool.cost(&entry);
+            self.drop_entry(cx, hub, entry, Loss::TooLarge);
+            return true;
+        }
+        match entry {
+            Some(_) if at >= to.terms.receive_max as usize => return false,
+            Some(entry) => to.publish(hub, entry, Some(flight), true),
+            // The client may hold the packet id of a lost message, and would ignore the next message with it.
+            None if flight.qos == QoS::ExactlyOnce => {
+                flight.is_released = true;
+                to.received = flight.delivery;
+                hub.out.push((to.address, Down::Signal(Signal::Release(flight.delivery, flight.id))));
+                hub.touch(self.key, Kind::Sent);
+            }
+            None => {
+                self.flights.remove(at);
+                hub.touch(self.key, Kind::Sent);
+            }
+        }
+        true
+    }
+
+    /// Returns false when nothing can leave the queues.
+    fn send_next(&mut self, cx: &mut Context<'_>, hub: &mut Common, to: &mut Attachment) -> bool {
+        let has_room = self.flights.len() < to.terms.receive_max as usize && self.flight_bytes < FLIGHT_BYTES_MAX;
+        if !self.losses.is_empty() && has_room && self.values.bytes == 0 && (!to.has_noticed || self.live.bytes == 0) {
+            to.has_noticed = true;
+            self.enqueue_notice(hub);
+        }
+        // Live messages wait for a lookup, because a retained value must not follow a newer message (4.6.0-5).
+        let lane = if self.values.bytes > 0 || self.lookup.is_some() { Lane::Values } else { Lane::Live };
+        let queue = self.lane(lane);
+        let may_send = queue.entries().front().is_some_and(|entry| has_room || !entry.header.is_acknowledged());
+        let Some(entry) = may_send.then(|| queue.pop(&hub.pool)).flatten() else { return false };
+        to.has_noticed &= lane == Lane::Values;
+        let pooled = hub.pool.of(&entry);
+        let is_returned = matches!(pooled.keeper, Keeper::Group(call) if !self.members.has(call));
+        let is_expired = pooled.message.expires_ns.is_some_and(|at| at < cx.node.cluster_ns());
+        let fits = to.takes(hub, &entry);
+        // A notice that is too large must not cause the next one.
+        if is_returned || is_expired || !fits && pooled.message.topic() == GAPS.as_bytes() {
+            self.release(hub, entry, SettleKind::Ack);
+        } else if !fits {
+            self.drop_entry(cx, hub, entry, Loss::TooLarge);
+        } else if entry.header.is_acknowledged() {
+            let flight = self.next_flight(entry.header.qos);
+            to.publish(hub, &entry, Some(&flight), false);
+            self.flight_bytes += hub.pool.cost(&entry);
+            self.flights.push_back((flight, Some(entry)));
+            hub.touch(self.key, Kind::Sent);
+        } else {
+            to.publish(hub, &entry, None, false);
+            self.release(hub, entry, SettleKind::Ack);
+        }
+        true
+    }
+
+    fn next_flight(&mut self, qos: QoS) -> Flight {
+        self.delivery += 1;
+        let may_collide = self.flights.front().is_some_and(|(oldest, _)| self.delivery - oldest.delivery > 1 << 15);
+        loop {
+            self.id = PacketId(self.id.0.checked_add(1).unwrap_or(1));
+            if !may_collide || self.flights.iter().all(|(flight, _)| flight.id != self.id) {
+                return Flight { delivery: self.delivery, id: self.id, qos, is_released: false };
+            }
+        }
+    }
+
+    fn enqueue_notice(&mut self, hub: &mut Common) {
+        let Some(options) = [GAPS, "$broky/+", "$broky/#"].into_iter().find_map(|it| self.filters.options(it)) else {
+            return;
+        };
+        for (loss, count) in std::mem::take(&mut self.losses) {
+            let count = if loss == Loss::CopiesLost { "null".to_owned() } else { count.to_string() };
+            let notice = Message::notice(&format!(r#"{{"reason":"{}","count":{count}}}"#, loss.name()));
+            if let Some(header) = Header::merge(&notice, Lane::Values, [&options].into_iter()) {
+                self.enqueue_value(hub, Arc::new(notice), header);
+            }
+        }
+        hub.touch(self.key, Kind::Losses);
+    }
+
+    /// Returns the answer to the client.
+    pub(super) fn handle_ack(&mut self, hub: &mut Common, ack: Ack) -> Option<Reply> {
+        let goes_on = ack.step == Step::Rec && !ack.reason.is_error();
+        let Some((at, (flight, entry))) = self.flights.iter_mut().enumerate().find(|(_, (it, _))| it.id == ack.id)
+        else {
+            return goes_on.then_some(Reply::Step(Step::Rel, ack.id, Reason::UNKNOWN_PACKET_ID));
+        };
+        if flight.delivery > ack.received {
+            return None;
+        }
+        let is_in_order = match ack.step {
+            Step::Ack => flight.qos == QoS::AtLeastOnce,
+            Step::Rec => flight.qos == QoS::ExactlyOnce,
+            Step::Comp => flight.is_released,
+            Step::Rel => false,
+        };
+        if !is_in_order {
+            self.signal(hub, Signal::End(Reason::PROTOCOL_ERROR));
+            return None;
+        }
+        flight.is_released = true;
+        if let Some(entry) = entry.take() {
+            self.flight_bytes -= hub.pool.cost(&entry);
+            self.release(hub, entry, SettleKind::Ack);
+        }
+        if !goes_on {
+            self.flights.remove(at);
+        }
+        hub.touch(self.key, Kind::Sent);
+        self.wake(hub);
+        goes_on.then_some(Reply::Step(Step::Rel, ack.id, Reason::SUCCESS))
+    }
+}
+
+impl Attachment {
+    fn takes(&self, hub: &Common, entry: &Entry) -> bool {
+        let Terms { packet_bytes_max: max, version, .. } = self.terms;
+        max == u32::MAX || entry.header.packet_bytes(&hub.pool.of(entry).message, version) <= max as usize
+    }
+
+    fn publish(&mut self, hub: &mut Common, entry: &Entry, flight: Option<&Flight>, is_repeat: bool) {
+        let message = hub.pool.of(entry).message.clone();
+        let (delivery, id) = flight.map_or((0, PacketId(0)), |flight| (flight.delivery, flight.id));
+        self.received = self.received.max(delivery);
+        self.unwritten_bytes += message.cost();
+        hub.out
+            .push((self.address, Down::Publish(delivery, Header { id, is_repeat, ..entry.header.clone() }, message)));
+    }
+}

@@ -1,0 +1,210 @@
+//! Shared subscriptions. While a session is attached, it is a member of one consumer group for each of them.
+//!
+//! The group keeps the messages, so a host makes no records of them. When a member leaves, the group gives its unsettled
+//! messages to another one.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use broky_proto::error::Refusal;
+use broky_proto::id::{Offset, VBucketId};
+use broky_proto::time::Timestamp;
+use broky_proto::v1::consume_request::Request;
+use broky_proto::v1::{ConsumeRequest, ConsumeResponse, Join, Settle, SettleKind, Settlement};
+use bytes::Bytes;
+use prost::Message as _;
+
+use super::queue::Keeper;
+use super::session::MqttSession;
+use super::source::{RETRY_PAUSE, Scanned, scan};
+use super::{Common, copy};
+use crate::codec::Header;
+use crate::driver::{Action, Context, MESSAGE_BYTES_MAX, Ticket};
+use crate::link::Terms;
+use crate::records::Lane;
+use crate::report::{Loss, Note};
+use crate::table::stable_hash;
+use crate::topic::{group_of, matches, patterns, split_shared};
+
+/// The most unsettled messages of a member. Other members cannot get them.
+const CREDIT_MAX: u32 = 64;
+/// A third of a group's default deadline.
+const EXTEND_PERIOD: Duration = Duration::from_secs(10);
+const REFUSED_PAUSE: Duration = Duration::from_secs(2);
+/// A message for which the session has no room returns after this time.
+const POSTPONE_MS: u32 = 1_000;
+/// A group of clean sessions outlasts a failover, in which it has no members.
+const IDLE_S_MIN: u32 = 5;
+
+#[derive(Default)]
+pub(super) struct Members(Vec<Member>);
+
+#[derive(Default)]
+struct Member {
+    /// With `$share/NAME/`.
+    filter: Box<str>,
+    call: Option<Ticket>,
+    /// The coordinator's epoch, once the member has joined.
+    epoch: Option<u64>,
+    is_refused: bool,
+    held: BTreeSet<(VBucketId, Offset)>,
+    settled: Vec<Settlement>,
+    /// Without a call: the next attempt. Otherwise: the next extension of the deadlines.
+    due: Timestamp,
+}
+
+impl Members {
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    pub(super) fn has(&self, call: Ticket) -> bool {
+        self.0.iter().any(|member| member.call == Some(call))
+    }
+
+    /// Ignores a filter that is not shared.
+    pub(super) fn add(&mut self, filter: &str) {
+        if split_shared(filter).is_some() && self.0.iter().all(|member| *member.filter != *filter) {
+            self.0.push(Member { filter: filter.into(), ..Member::default() });
+        }
+    }
+
+    /// `None` while the group has not answered.
+    pub(super) fn is_accepted(&self, filter: &str) -> Option<bool> {
+        let Some(member) = self.0.iter().find(|member| *member.filter == *filter) else { return Some(true) };
+        (member.epoch.is_some() || member.is_refused).then_some(member.epoch.is_some())
+    }
+
+    pub(super) fn settle(&mut self, call: Ticket, place: (VBucketId, Offset), kind: SettleKind) {
+        if let Some(member) = self.find(call) {
+            member.held.remove(&place);
+            member.settled.push(settlement(place, kind));
+        }
+    }
+
+    pub(super) fn leave(&mut self, cx: &mut Context<'_>, is_meant: impl Fn(&str) -> bool) {
+        for Member { call, epoch, settled, .. } in self.0.extract_if(.., |member| is_meant(&member.filter)) {
+            let Some(call) = call else { continue };
+            if let Some(epoch) = epoch {
+                send(
+                    cx,
+                    call,
+                    Request::Settle(Settle { epoch, settlements: settled, leave: true, ..Settle::default() }),
+                );
+            }
+            cx.act(Action::EndCall(call));
+        }
+    }
+
+    fn find(&mut self, call: Ticket) -> Option<&mut Member> {
+        self.0.iter_mut().find(|member| member.call == Some(call))
+    }
+}
+
+impl MqttSession {
+    /// Joins the groups, and sends the settlements. Returns when to do that again.
+    pub(super) fn serve_groups(&mut self, cx: &mut Context<'_>, hub: &Common) -> Option<Timestamp> {
+        let terms = self.attachment?.terms;
+        for member in &mut self.members.0 {
+            if member.call.is_none() && member.due <= cx.now {
+                let call = *member.call.insert(cx.ticket(hub.changes.host, Some(self.key)));
+                let member_id = stable_hash(&(self.publisher, &member.filter));
+                let join = Join { member_id, name: self.name.id.to_string(), ..member.join(terms) };
+                cx.act(Action::Call(call, join.group.clone()));
+                send(cx, call, Request::Join(join));
+            }
+            member.flush(cx);
+        }
+        self.members
+            .0
+            .iter()
+            .filter(|it| it.call.is_none() || it.epoch.is_some() && !it.held.is_empty())
+            .map(|it| it.due)
+            .min()
+    }
+
+    pub(super) fn handle_response(
+        &mut self,
+        cx: &mut Context<'_>,
+        hub: &mut Common,
+        call: Ticket,
+        frame: &Result<Bytes, Refusal>,
+    ) {
+        self.wake(hub);
+        let Some(member) = self.members.find(call) else { return };
+        let Scanned { messages, rest: ConsumeResponse { joined, gaps, .. } } = match scan(frame) {
+            Ok(scanned) => scanned,
+            Err(refusal) => {
+                let is_refused = !refusal.code.is_retryable();
+                let due = cx.now.plus(if is_refused { REFUSED_PAUSE } else { RETRY_PAUSE });
+                *member = Member { filter: member.filter.clone(), is_refused, due, ..Member::default() };
+                cx.act(Action::EndCall(call));
+                return cx.note(Note::Retries(refusal));
+            }
+        };
+        member.epoch = member.epoch.or(joined.map(|joined| joined.epoch));
+        let text = member.filter.clone();
+        let (Some(options), Some((_, filter))) = (self.filters.options(&text), split_shared(&text)) else {
+            unreachable!("{text} has a member, but is no shared filter of the session");
+        };
+        gaps.iter().for_each(|gap| self.lose_range(cx, hub, gap));
+        for (stored, fields) in messages {
+            let Ok(vbucket) = fields.vbucket.try_into().map(VBucketId) else { continue };
+            let place = (vbucket, Offset(fields.offset));
+            let mut message =
+                matches(filter, &options, fields.key.of(stored)).then(|| copy(cx, stored, &fields)).flatten();
+            if message.take_if(|_| stored.len() > MESSAGE_BYTES_MAX).is_some() {
+                self.lose(cx, hub, Loss::TooLarge, 1);
+            }
+            let header =
+                message.as_ref().and_then(|message| Header::merge(message, Lane::Live, [&options].into_iter()));
+            let Some((message, header)) = message.zip(header) else {
+                self.members.settle(call, place, SettleKind::Ack);
+                continue;
+            };
+            self.members.find(call).into_iter().for_each(|member| _ = member.held.insert(place));
+            let key = hub.pool.insert(Arc::new(message), hub.changes.number(), Keeper::Group(call));
+            self.enqueue(cx, hub, key, header);
+        }
+    }
+}
+
+impl Member {
+    fn join(&self, terms: Terms) -> Join {
+        let Some((name, filter)) = split_shared(&self.filter) else { unreachable!("{} is not shared", self.filter) };
+        let idle_ms = u64::from(terms.session_expiry_s.max(IDLE_S_MIN)) * 1_000;
+        Join {
+            group: group_of(name, filter),
+            patterns: patterns(filter).collect(),
+            options: [("idle_ms".to_owned(), idle_ms.to_string())].into(),
+            credit: terms.receive_max.min(CREDIT_MAX).into(),
+            ..Join::default()
+        }
+    }
+
+    fn flush(&mut self, cx: &mut Context<'_>) {
+        let Some((call, epoch)) = self.call.zip(self.epoch) else { return };
+        let mut settlements = std::mem::take(&mut self.settled);
+        let credit = settlements.len() as u64;
+        if self.due <= cx.now {
+            self.due = cx.now.plus(EXTEND_PERIOD);
+            settlements.extend(self.held.iter().map(|place| settlement(*place, SettleKind::Extend)));
+        }
+        if !settlements.is_empty() {
+            send(cx, call, Request::Settle(Settle { epoch, settlements, ..Settle::default() }));
+        }
+        if credit > 0 {
+            send(cx, call, Request::Credit(credit));
+        }
+    }
+}
+
+fn settlement((vbucket, offset): (VBucketId, Offset), kind: SettleKind) -> Settlement {
+    let delay_ms = if kind == SettleKind::Postpone { POSTPONE_MS } else { 0 };
+    Settlement { vbucket: vbucket.0.into(), offset: offset.0, kind: kind.into(), delay_ms, ..Settlement::default() }
+}
+
+fn send(cx: &mut Context<'_>, call: Ticket, request: Request) {
+    cx.act(Action::Request(call, ConsumeRequest { request: Some(request) }.encode_to_vec().into()));
+}

@@ -1,0 +1,146 @@
+//! Fetches the retained values for new filters, by a short subscription that starts with `latest`.
+//!
+//! The session reads the next frame only when it has sent the last one, so no limit of a queue drops a value. The filter
+//! is active before the lookup begins. A value that is newer than the filter comes as a live message, and the lookup omits it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use broky_proto::error::Refusal;
+use broky_proto::time::Timestamp;
+use broky_proto::v1::{Delivery, Latest, start::Start};
+use bytes::Bytes;
+
+use super::session::MqttSession;
+use super::source::{RETRY_PAUSE, Scanned, open, scan};
+use super::{Common, copy};
+use crate::codec::Header;
+use crate::driver::{Action, Context, MESSAGE_BYTES_MAX, Ticket};
+use crate::records::{Kind, Lane, Number};
+use crate::report::{Loss, Note};
+use crate::topic::{has_wildcard, matches, patterns};
+
+/// A hub opens no lookup while this many wait for the node. Lookups that wait for their clients do not count.
+pub(super) const BUSY_MAX: usize = 8;
+const FILTERS_PER_LOOKUP: usize = 64;
+
+pub(super) enum Lookup {
+    /// The session is in [`Common::asking`].
+    Waiting,
+    Paused(Timestamp),
+    Open(Box<(Ticket, Vec<Number>)>),
+}
+
+impl MqttSession {
+    pub(super) fn ask_for_values(&mut self, hub: &mut Common) {
+        if self.lookup.is_none() && self.filters.all.iter().any(|(_, filter)| filter.lacks_values) {
+            self.lookup = Some(Lookup::Waiting);
+            hub.asking.push_back(self.key);
+        }
+    }
+
+    pub(super) fn open_lookup(&mut self, cx: &mut Context<'_>, hub: &mut Common) {
+        if self.lookup.take_if(|lookup| matches!(lookup, Lookup::Waiting)).is_none() {
+            return;
+        }
+        let due = self.filters.all.iter().filter(|(_, filter)| filter.lacks_values).take(FILTERS_PER_LOOKUP);
+        let (numbers, texts): (Vec<_>, Vec<_>) = due.map(|(number, filter)| (*number, &*filter.text)).unzip();
+        if texts.is_empty() {
+            return self.wake(hub);
+        }
+        let mut open = open(texts.iter().flat_map(|text| patterns(text)).collect(), Start::Latest(Latest::default()));
+        if !texts.iter().any(|text| has_wildcard(text)) {
+            open.key_partitions = texts.iter().map(|text| Bytes::copy_from_slice(text.as_bytes())).collect();
+        }
+        let ticket = cx.ticket(hub.changes.host, Some(self.key));
+        cx.act(Action::Open(ticket, open));
+        self.lookup = Some(Lookup::Open(Box::new((ticket, numbers))));
+        self.continue_lookup(cx, hub);
+    }
+
+    /// Returns the end of a pause.
+    pub(super) fn continue_lookup(&mut self, cx: &mut Context<'_>, hub: &mut Common) -> Option<Timestamp> {
+        match self.lookup.as_ref()? {
+            Lookup::Paused(until) if cx.now < *until => return Some(*until),
+            Lookup::Paused(_) => {
+                self.lookup = Some(Lookup::Waiting);
+                hub.asking.push_back(self.key);
+            }
+            Lookup::Open(open) if self.values.bytes == 0 && hub.busy.insert(self.key) => cx.act(Action::Read(open.0)),
+            Lookup::Open(_) | Lookup::Waiting => {}
+        }
+        None
+    }
+
+    pub(super) fn close_lookup(&mut self, cx: &mut Context<'_>, hub: &mut Common) {
+        if let Some(Lookup::Open(open)) = self.lookup.take() {
+            hub.busy.remove(&self.key);
+            cx.act(Action::Close(open.0));
+        }
+    }
+
+    pub(super) fn handle_values(
+        &mut self,
+        cx: &mut Context<'_>,
+        hub: &mut Common,
+        ticket: Ticket,
+        frame: &Result<Bytes, Refusal>,
+    ) {
+        let numbers = match &self.lookup {
+            Some(Lookup::Open(open)) if open.0 == ticket => open.1.clone(),
+            Some(Lookup::Open(_) | Lookup::Waiting | Lookup::Paused(_)) | None => return,
+        };
+        hub.busy.remove(&self.key);
+        self.wake(hub);
+        let scanned: Scanned<'_, Delivery> = match scan(frame) {
+            Ok(scanned) => scanned,
+            Err(refusal) => {
+                self.close_lookup(cx, hub);
+                self.lookup = Some(Lookup::Paused(cx.now.plus(RETRY_PAUSE)));
+                return cx.note(Note::Retries(refusal));
+            }
+        };
+        if !scanned.messages.is_empty() {
+            self.enqueue_values(cx, hub, &numbers, &scanned);
+        }
+        if scanned.rest.has_latest {
+            for (number, filter) in self.filters.all.iter_mut().filter(|(number, _)| numbers.contains(number)) {
+                filter.lacks_values = false;
+                hub.changes.put(Kind::Filter, *number, filter);
+            }
+            self.close_lookup(cx, hub);
+            self.ask_for_values(hub);
+        }
+    }
+
+    fn enqueue_values(
+        &mut self,
+        cx: &mut Context<'_>,
+        hub: &mut Common,
+        numbers: &[Number],
+        scanned: &Scanned<'_, Delivery>,
+    ) {
+        let filters = self.filters.all.iter().filter(|(number, _)| numbers.contains(number));
+        let filters: Vec<_> = filters.map(|(_, filter)| (filter.text.clone(), filter.options)).collect();
+        let live = self.live.entries().iter().map(|entry| &hub.pool.of(entry).message);
+        let live: BTreeSet<_> = live.filter(|message| message.retain).map(|message| message.place).collect();
+        for (stored, fields) in &scanned.messages {
+            let mut matching =
+                filters.iter().filter(|(text, options)| matches(text, options, fields.key.of(stored))).peekable();
+            if matching.peek().is_none() || fields.offset >= hub.source.positions.of(fields.vbucket).0 {
+                continue;
+            }
+            let value = copy(cx, stored, fields).filter(|value| value.retain && !live.contains(&value.place));
+            let Some(value) = value.map(Arc::new) else { continue };
+            let is_own = value.publisher == self.publisher;
+            for (_, options) in matching.filter(|(_, options)| !(options.no_local && is_own)) {
+                match Header::merge(&value, Lane::Values, [options].into_iter())
+                    .filter(|_| stored.len() <= MESSAGE_BYTES_MAX)
+                {
+                    Some(header) => self.enqueue_value(hub, value.clone(), header),
+                    None => self.lose(cx, hub, Loss::TooLarge, 1),
+                }
+            }
+        }
+    }
+}

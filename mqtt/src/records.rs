@@ -1,0 +1,295 @@
+//! The records of a host: retained values with the keys `!system/mqtt/HOST/KIND/NUMBER`.
+//!
+//! A host writes its changes in *batches*. After a failover, any prefix of the last batch can exist. So a batch has its new
+//! values in the order of [`Kind`], and then its removals. The [`Head`] in its middle decides: records with numbers that
+//! it does not cover count as never written, and the new host reads their messages from the log again.
+//!
+//! A payload is the byte [`VERSION`], and then a type of this module in postcard's format.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use broky_proto::id::{Offset, Token, VBucketCount, VBucketId};
+use broky_proto::wire::Fields;
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::codec::{Header, Options, PacketId, QoS};
+use crate::driver::Place;
+use crate::front::ConnectionId;
+use crate::message::{Blob, Pushed};
+use crate::table::{serialize, stable_hash};
+
+pub(crate) const PREFIX: &str = "!system/mqtt/";
+const VERSION: u8 = 1;
+/// The number is fixed, because each client id must keep its host.
+const HOSTS: u8 = 64;
+
+/// Identifies one of the cluster's 64 hosts.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct HostId(u8);
+
+/// Identifies a client, a filter, a message or a push at its hub. Later ones have higher numbers.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug, Serialize, Deserialize)]
+pub(crate) struct Number(pub(crate) u64);
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Kind {
+    /// A [`Queued`] message.
+    Message,
+    /// A [`Promised`] push.
+    Push,
+    /// The unreported losses of a client, each with its count. They precede the positions that skip the messages.
+    Losses,
+    /// A [`Head`]. Number 0 has all positions, and number 1 those that have moved since.
+    Head,
+    /// A [`Client`].
+    Client,
+    /// A [`Filter`].
+    Filter,
+    /// The deliveries that a client was [`Sent`].
+    Sent,
+    /// The packet ids of a client's stored publishes that wait for their PUBREL.
+    Received,
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(crate) struct ClientName {
+    pub(crate) id: Box<str>,
+    pub(crate) user: Box<str>,
+    pub(crate) user_id: u64,
+}
+
+/// Identifies a connection in the cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Origin {
+    pub(crate) place: Place,
+    pub(crate) connection: ConnectionId,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Will {
+    pub(crate) message: Pushed,
+    pub(crate) delay_s: u32,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Head {
+    pub(crate) next: Number,
+    pub(crate) producer_epoch: u32,
+    pub(crate) positions: Vec<(VBucketId, Offset)>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Client {
+    pub(crate) name: ClientName,
+    /// The latest connection, and the Session Present of its CONNACK.
+    pub(crate) origin: Origin,
+    pub(crate) was_present: bool,
+    /// When that connection has ended, on the cluster clock.
+    pub(crate) closed_ns: Option<i64>,
+    pub(crate) session_expiry_s: u32,
+    pub(crate) is_hosted: bool,
+    pub(crate) will: Option<Box<Will>>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Filter {
+    pub(crate) client: Number,
+    pub(crate) text: Box<str>,
+    pub(crate) options: Options,
+    /// Whether the session has yet to get retained values for it.
+    pub(crate) lacks_values: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Queued {
+    pub(crate) message: Blob,
+    pub(crate) lane: Lane,
+    pub(crate) receivers: Vec<(Number, Header)>,
+}
+
+/// The two queues of a session.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) enum Lane {
+    /// Retained values and notices. They go first.
+    Values,
+    Live,
+}
+
+#[derive(Default, Debug, Serialize, Deserialize)]
+pub(crate) struct Sent {
+    /// The messages below these numbers have left their lanes.
+    pub(crate) values: Number,
+    pub(crate) live: Number,
+    /// The number and the packet id of the latest delivery.
+    pub(crate) delivery: u64,
+    pub(crate) id: PacketId,
+    /// Each with its message, while the host needs that.
+    pub(crate) flights: Vec<(Flight, Option<Number>)>,
+}
+
+/// A delivery that waits for the client.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Flight {
+    pub(crate) delivery: u64,
+    pub(crate) id: PacketId,
+    pub(crate) qos: QoS,
+    /// Whether PUBREL replaces the PUBLISH.
+    pub(crate) is_released: bool,
+}
+
+/// A message that the host stores exactly once. Its successor repeats the push with the same sequence.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Promised {
+    pub(crate) message: Pushed,
+    pub(crate) sequence: u64,
+    pub(crate) cause: Cause,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Cause {
+    Publish(Number, PacketId),
+    Will(ClientName, Origin),
+}
+
+/// The next batch. The hub of a worker has no records, and uses only the numbers.
+pub(crate) struct Changes {
+    pub(crate) host: Option<HostId>,
+    pub(crate) next: Number,
+    /// An empty payload removes a record.
+    records: BTreeMap<(Kind, Number), Vec<u8>>,
+    pub(crate) bytes: usize,
+}
+
+/// The records that a new host has found.
+#[derive(Default)]
+pub(crate) struct Found {
+    records: BTreeMap<(Kind, Number), Bytes>,
+    pub(crate) unreadable: Vec<String>,
+}
+
+impl HostId {
+    /// All hosts.
+    pub fn all() -> impl Iterator<Item = Self> {
+        (0..HOSTS).map(Self)
+    }
+
+    pub(crate) fn of(name: &ClientName) -> Self {
+        Self(stable_hash(name).to_le_bytes()[0] % HOSTS)
+    }
+
+    pub(crate) fn key_partition(self) -> String {
+        format!("{PREFIX}{self}")
+    }
+
+    /// The vbucket with the host's records. The host runs at its leader.
+    #[must_use]
+    pub fn vbucket(self, vbuckets: VBucketCount) -> VBucketId {
+        vbuckets.vbucket_of(Token::of(self.key_partition().as_bytes(), b""))
+    }
+}
+
+impl fmt::Display for HostId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl Kind {
+    const ALL: [Self; 8] =
+        [Self::Message, Self::Push, Self::Losses, Self::Head, Self::Client, Self::Filter, Self::Sent, Self::Received];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Message => "message",
+            Self::Push => "push",
+            Self::Losses => "losses",
+            // Records with this name cause no round of cursors.
+            Self::Head => "progress",
+            Self::Client => "client",
+            Self::Filter => "filter",
+            Self::Sent => "sent",
+            Self::Received => "received",
+        }
+    }
+}
+
+impl Changes {
+    pub(crate) fn new(host: Option<HostId>) -> Self {
+        Self { host, next: Number(0), records: BTreeMap::new(), bytes: 0 }
+    }
+
+    pub(crate) fn number(&mut self) -> Number {
+        self.next.0 += 1;
+        Number(self.next.0 - 1)
+    }
+
+    pub(crate) fn put(&mut self, kind: Kind, number: Number, record: &impl Serialize) {
+        if self.host.is_some() {
+            let mut head = Vec::with_capacity(64);
+            head.push(VERSION);
+            let payload = serialize(record, head);
+            self.bytes += payload.len();
+            self.records.insert((kind, number), payload);
+        }
+    }
+
+    pub(crate) fn remove(&mut self, kind: Kind, number: Number) {
+        if self.host.is_some() {
+            self.records.insert((kind, number), Vec::new());
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.records.is_empty()
+    }
+
+    /// Removals begin with the clients, so that no session survives without a part of its records.
+    pub(crate) fn take(&mut self) -> Vec<((Kind, Number), Vec<u8>)> {
+        self.bytes = 0;
+        let mut batch: Vec<_> = std::mem::take(&mut self.records).into_iter().collect();
+        batch.sort_by_key(|((kind, _), payload)| payload.is_empty().then_some(*kind != Kind::Client));
+        batch
+    }
+}
+
+impl Found {
+    pub(crate) fn new(values: Vec<Bytes>) -> Self {
+        let mut found = Self::default();
+        for value in values {
+            let Ok(fields) = Fields::scan(&value) else { unreachable!("a stored message is invalid") };
+            let key = String::from_utf8_lossy(fields.key.of(&value));
+            let mut levels = key.rsplit('/');
+            let number = levels.next().and_then(|number| number.parse().ok()).map(Number);
+            let kind = levels.next().and_then(|name| Kind::ALL.into_iter().find(|kind| kind.name() == name));
+            match kind.zip(number) {
+                Some(name) => drop(found.records.insert(name, value.slice_ref(fields.payload.of(&value)))),
+                None => found.unreadable.push(key.into_owned()),
+            }
+        }
+        found
+    }
+
+    /// Takes the records of one kind, by rising numbers.
+    pub(crate) fn take<T: DeserializeOwned>(&mut self, kind: Kind) -> Vec<(Number, T)> {
+        let mut taken = Vec::new();
+        for ((_, number), payload) in self.records.extract_if((kind, Number(0))..=(kind, Number(u64::MAX)), |_, _| true)
+        {
+            match payload.strip_prefix(&[VERSION]).and_then(|encoded| postcard::from_bytes(encoded).ok()) {
+                Some(record) => taken.push((number, record)),
+                None => self.unreadable.push(format!("{}/{}", kind.name(), number.0)),
+            }
+        }
+        taken
+    }
+
+    /// Removes the records of an incomplete batch.
+    pub(crate) fn discard_uncovered(&mut self, changes: &mut Changes) {
+        let next = changes.next;
+        for ((kind, number), _) in self.records.extract_if(.., |(_, number), _| *number >= next) {
+            changes.remove(kind, number);
+        }
+    }
+}

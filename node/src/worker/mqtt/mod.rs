@@ -1,0 +1,154 @@
+//! Drives the worker's [`Broker`], which makes all decisions about MQTT. The driver passes inputs to it, and carries out its
+//! [`actions`]. Without MQTT clients, only a new cluster map wakes the driver.
+
+mod actions;
+mod links;
+mod notes;
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Waker;
+use std::time::Duration;
+
+use atomic_refcell::{AtomicRef, AtomicRefCell};
+use broky_mqtt::{Broker, ConnectionId, LinkId, Node, Place, SessionReport, Settings, Ticket};
+use broky_shard::{ReaderId, ShardConfig};
+use bytes::Bytes;
+use tokio::sync::{Notify, mpsc};
+use tokio::time::Instant;
+
+use super::{Worker, WorkerConfig};
+use crate::mqtt_host::ShardNode;
+use crate::threads::OwnedTask;
+
+/// The broker of a worker, with its connections, subscriptions, calls and links.
+pub(super) struct Mqtt {
+    broker: AtomicRefCell<Broker>,
+    has_work: Notify,
+    /// By the index of the connection.
+    wakers: AtomicRefCell<Vec<Option<Waker>>>,
+    sources: AtomicRefCell<BTreeMap<Ticket, (ReaderId, Served)>>,
+    /// The credit of a member bounds its requests.
+    calls: AtomicRefCell<BTreeMap<Ticket, mpsc::UnboundedSender<Bytes>>>,
+    links: AtomicRefCell<BTreeMap<LinkId, Served>>,
+}
+
+/// A task that works when the broker asks for it.
+struct Served {
+    is_asked: Arc<Notify>,
+    _task: OwnedTask,
+}
+
+/// The access to a worker's broker.
+#[derive(Clone)]
+pub(super) struct Driver(pub(super) Arc<Worker>);
+
+impl Mqtt {
+    pub(super) fn new(config: &WorkerConfig) -> Self {
+        let ShardConfig { cluster, vbuckets, me, shard, .. } = config.shard;
+        let broker = Broker::new(Settings {
+            cluster,
+            vbuckets,
+            me: Place { member: me, worker: shard.0 },
+            workers: config.inboxes.len(),
+            packet_bytes_max: config.message_bytes_max,
+            queue_bytes_max: config.mqtt_queue_bytes_max,
+            session_expiry_max: config.mqtt_session_max,
+        });
+        Self {
+            broker: broker.into(),
+            has_work: Notify::new(),
+            wakers: AtomicRefCell::default(),
+            sources: AtomicRefCell::default(),
+            calls: AtomicRefCell::default(),
+            links: AtomicRefCell::default(),
+        }
+    }
+
+    pub(super) fn of(worker: &Arc<Worker>) -> Driver {
+        Driver(worker.clone())
+    }
+
+    pub(super) fn broker(&self) -> AtomicRef<'_, Broker> {
+        self.broker.borrow()
+    }
+
+    pub(super) fn sessions(&self, max: usize) -> Vec<SessionReport> {
+        let mut sessions: Vec<_> = self.broker().sessions().collect();
+        sessions.sort_by_key(|session| Reverse(session.bytes));
+        sessions.truncate(max);
+        sessions
+    }
+
+    /// Sets the task that serves a connection.
+    pub(super) fn set_waker(&self, id: ConnectionId, waker: Option<Waker>) {
+        let mut wakers = self.wakers.borrow_mut();
+        match wakers.get_mut(id.index()) {
+            Some(known) => *known = waker,
+            None => {
+                wakers.resize(id.index(), None);
+                wakers.push(waker);
+            }
+        }
+    }
+}
+
+impl Driver {
+    /// Gives the broker its turns. Each follows the tasks that were ready before it. Never returns.
+    pub(super) async fn run(self) {
+        let mqtt = &self.0.mqtt;
+        let mut timer = pin!(tokio::time::sleep(Duration::ZERO));
+        let mut armed = None;
+        loop {
+            self.tell(Broker::turn);
+            let next = mqtt.broker().next_timeout();
+            if let Some(next) = next.filter(|next| armed.is_none_or(|armed| *next < armed)) {
+                armed = Some(next);
+                timer.as_mut().reset(Instant::now() + next.since(self.0.peers.now()));
+            }
+            tokio::select! {
+                biased;
+                () = mqtt.has_work.notified() => tokio::task::consume_budget().await,
+                () = &mut timer, if armed.is_some() => armed = None,
+            }
+        }
+    }
+
+    pub(super) fn handle_map(&self) {
+        self.tell(Broker::handle_map);
+    }
+
+    /// Passes an input to the broker, and carries out the resulting actions.
+    pub(super) fn tell<T>(&self, input: impl FnOnce(&mut Broker, &dyn Node) -> T) -> T {
+        let result = self.tell_only(input);
+        let actions = std::mem::take(self.0.mqtt.broker.borrow_mut().actions());
+        actions.into_iter().for_each(|action| self.carry_out(action));
+        result
+    }
+
+    /// Leaves the actions to the next turn. So it starts no task, and works in a `drop`.
+    pub(super) fn tell_only<T>(&self, input: impl FnOnce(&mut Broker, &dyn Node) -> T) -> T {
+        let Worker { mqtt, peers, shard, cluster_time, .. } = &*self.0;
+        let mut broker = mqtt.broker.borrow_mut();
+        let node = ShardNode {
+            shard: &shard.read(),
+            map: &peers.borrowed_map(),
+            now: peers.now(),
+            cluster_ns: &|| cluster_time.now_ns(),
+        };
+        let result = input(&mut broker, &node);
+        if broker.has_work() {
+            mqtt.has_work.notify_one();
+        }
+        result
+    }
+}
+
+impl Served {
+    fn start<F: Future<Output = ()> + Send + 'static>(serve: impl FnOnce(Arc<Notify>) -> F) -> Self {
+        let is_asked = Arc::new(Notify::new());
+        Self { _task: OwnedTask(crate::threads::spawn(serve(is_asked.clone()))), is_asked }
+    }
+}
