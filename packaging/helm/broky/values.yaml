@@ -34,6 +34,12 @@ access:
   # An existing Secret with access.toml: the users and their permissions.
   secret: ""
 
+# Nodes always serve MQTT on the client port. This adds a port to the Service for clients, which leads there.
+mqtt:
+  enabled: false
+  # With TLS, clients expect 8883.
+  port: 1883
+
 # A volume for the control log of each node. Messages are never on it.
 volume:
   enabled: false
@@ -44,7 +50,7 @@ volume:
 # The two lists have entries as in the `from` of a NetworkPolicy. The default is all pods of the release's namespace.
 networkPolicy:
   enabled: true
-  # May use the client port.
+  # May use the client port, also through mqtt.port.
   clients:
     - podSelector: {}
   # May use the admin port. Prometheus needs it.

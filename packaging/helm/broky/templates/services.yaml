@@ -13,6 +13,10 @@ spec:
   ports:
     - {name: clients, port: 7400, targetPort: clients}
     - {name: admin, port: 7402, targetPort: admin}
+    {{- /* With --reuse-values, `mqtt` or its port can be missing. A NetworkPolicy sees only the target port. */}}
+    {{- if (.Values.mqtt).enabled }}
+    - {name: mqtt, port: {{ .Values.mqtt.port | default 1883 }}, targetPort: clients}
+    {{- end }}
 ---
 # Gives each pod a name. Nodes must find each other before they are ready.
 apiVersion: v1
