@@ -97,6 +97,10 @@ pub trait Node {
 pub trait User: Send + Sync {
     /// Each pair of id and name has its own client ids.
     fn identity(&self) -> (UserId, &str);
+    /// Tells users with the same identity apart, such as the holders of signed tokens. Each has its own client ids too.
+    fn subject(&self) -> Option<UserId> {
+        None
+    }
     /// Whether the user may push to a key.
     fn may_push(&self, key: &[u8]) -> bool;
     /// Whether the user may read all keys of a pattern.

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use broky_proto::id::{Offset, Token, VBucketCount, VBucketId};
+use broky_proto::id::{Offset, Token, UserId, VBucketCount, VBucketId};
 use broky_proto::wire::Fields;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -174,6 +174,12 @@ impl HostId {
     /// All hosts.
     pub fn all() -> impl Iterator<Item = Self> {
         (0..HOSTS).map(Self)
+    }
+
+    /// The host of a client id, for a user with this [identity](crate::User::identity).
+    #[must_use]
+    pub fn of_client((user_id, user): (UserId, &str), id: &str) -> Self {
+        Self::of(&ClientName { id: id.into(), user: user.into(), user_id: user_id.0 })
     }
 
     pub(crate) fn of(name: &ClientName) -> Self {

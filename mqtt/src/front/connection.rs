@@ -87,7 +87,7 @@ impl Connection {
         let name = ClientName {
             id: assigned_id.as_deref().unwrap_or(connect.client_id).into(),
             user: user_name.into(),
-            user_id: user_id.0,
+            user_id: user.subject().unwrap_or(user_id).0,
         };
         let publisher = stable_hash(&name);
         let is_lasting = *version == Version::V3 && !connect.clean_start;

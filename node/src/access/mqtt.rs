@@ -28,6 +28,10 @@ impl broky_mqtt::User for MqttUser {
         (self.user.id, &self.user.name)
     }
 
+    fn subject(&self) -> Option<UserId> {
+        self.user.grant.map(|grant| grant.subject)
+    }
+
     fn may_push(&self, key: &[u8]) -> bool {
         self.user.may_push(key)
     }

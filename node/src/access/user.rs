@@ -38,6 +38,8 @@ pub(crate) struct Grant {
     pub(crate) expires: Instant,
     /// The hash of the key and of its table's settings. The token is valid while the rules have this hash.
     pub(super) fingerprint: [u8; 32],
+    /// A hash of the table and the claim `sub`.
+    pub(super) subject: UserId,
 }
 
 impl PartialEq for User {

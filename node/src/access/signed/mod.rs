@@ -180,7 +180,11 @@ impl Signer {
             is_admin: false,
             meter: self.meters.as_ref().map(|meters| meters.of(&subject)),
             complaints: self.complaints.clone(),
-            grant: Some(Grant { expires: Instant::now() + left, fingerprint }),
+            grant: Some(Grant {
+                expires: Instant::now() + left,
+                fingerprint,
+                subject: id_of(&format!("{}\0{subject}", self.table)),
+            }),
         })
     }
 }
