@@ -19,6 +19,8 @@ use crate::table::{Key, Table, serialize, trim};
 
 /// A frame ends after this many bytes.
 const FRAME_BYTES: usize = 64 << 10;
+/// Further messages wait in the queues of their sessions.
+const QUEUED_BYTES_MAX: usize = 8 << 20;
 
 /// Identifies one end of a link.
 pub type LinkId = Key<'l'>;
@@ -88,8 +90,8 @@ pub(crate) struct Ending {
 pub(crate) enum Request {
     Ack(Ack),
     Change(Change),
-    /// A PUBLISH with QoS 2.
-    Publish(PacketId, Pushed),
+    /// A PUBLISH with QoS 2. A denied one has no message, but may repeat one that was allowed.
+    Publish(PacketId, Option<Pushed>),
     /// Its PUBREL.
     Release(PacketId),
 }
@@ -161,21 +163,22 @@ pub(crate) struct Links {
 
 struct Link {
     is_open: bool,
-    /// The windows of the connections bound it.
     queue: VecDeque<Item>,
+    /// The cost of the messages in `queue`.
+    queued_bytes: usize,
 }
 
 impl Outbox {
     pub(crate) fn link_to(&mut self, place: Place) -> LinkId {
         *self.links.dialled.entry(place).or_insert_with(|| {
-            let id = self.links.table.insert(|_| Link { is_open: false, queue: VecDeque::new() });
+            let id = self.links.table.insert(|_| Link { is_open: false, queue: VecDeque::new(), queued_bytes: 0 });
             self.actions.push(Action::Dial(id, place));
             id
         })
     }
 
     pub(crate) fn accept_link(&mut self) -> LinkId {
-        let id = self.links.table.insert(|_| Link { is_open: true, queue: VecDeque::new() });
+        let id = self.links.table.insert(|_| Link { is_open: true, queue: VecDeque::new(), queued_bytes: 0 });
         self.send(id, Item::Greeting);
         id
     }
@@ -190,6 +193,9 @@ impl Outbox {
         let Some(link) = self.links.table.find(id) else { return };
         if link.queue.is_empty() {
             self.actions.push(Action::Flush(id));
+        }
+        if let Item::Down(_, Down::Publish(.., message)) = &item {
+            link.queued_bytes += message.cost();
         }
         link.queue.push_back(item);
     }
@@ -206,6 +212,10 @@ impl Links {
         self.table.find(id).map(|link| link.is_open)
     }
 
+    pub(crate) fn is_full(&mut self, id: LinkId) -> bool {
+        self.table.find(id).is_some_and(|link| link.queued_bytes > QUEUED_BYTES_MAX)
+    }
+
     pub(crate) fn dialled(&self) -> impl Iterator<Item = (Place, LinkId)> {
         self.dialled.iter().map(|(place, id)| (*place, *id))
     }
@@ -216,7 +226,8 @@ impl Links {
     }
 
     pub(crate) fn next_frame(&mut self, id: LinkId) -> Option<Bytes> {
-        let Link { queue, .. } = self.table.find(id).filter(|link| link.is_open && !link.queue.is_empty())?;
+        let Link { queue, queued_bytes, .. } =
+            self.table.find(id).filter(|link| link.is_open && !link.queue.is_empty())?;
         let mut frame = vec![0; PREFIX_LEN];
         // The map holds each message, so that no other gets its address.
         let mut included = BTreeMap::new();
@@ -232,6 +243,7 @@ impl Links {
                 Item::Up(host, seat, up) => Encoded::Up(host, seat, up),
                 Item::Down(seat, Down::Signal(signal)) => Encoded::Signal(seat, signal),
                 Item::Down(seat, Down::Publish(number, header, message)) => {
+                    *queued_bytes -= message.cost();
                     if !is_included {
                         message_bytes += message.stored.len();
                         frame = serialize(&Encoded::Message(Blob(message.stored.clone())), frame);

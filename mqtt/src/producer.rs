@@ -25,6 +25,8 @@ const RETRY_TIME: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// A request takes no further message after this many bytes.
 const REQUEST_BYTES: usize = 256 << 10;
+/// With more open bytes, a message for a full backlog gets no retry, because it would take the room of other publishers.
+const PARKED_BYTES_MAX: usize = 1 << 20;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Failure {
@@ -229,10 +231,14 @@ impl<O> Producer<O> {
     ) {
         let lane = lane_of(&mut self.lanes, vbucket);
         let is_host = self.host.is_some();
+        let is_crowded = self.bytes > PARKED_BYTES_MAX;
         let mut again = VecDeque::new();
         // Messages behind one that leaves the lane were rejected only for their order, and need no pause.
         let mut has_cause = false;
         for (mut entry, outcome) in lane.queue.drain(..std::mem::take(&mut lane.sent)).zip(outcomes) {
+            if is_crowded && outcome.code() == ErrorCode::BacklogFull {
+                entry.deadline = cx.now;
+            }
             if let Some(result) = entry.judge(cx.now, outcome, is_host) {
                 has_cause |= result.is_err();
                 self.bytes -= entry.message.len();
@@ -251,7 +257,7 @@ impl<O> Producer<O> {
         again.append(&mut lane.queue);
         let keeps_sequences = is_host || again.iter().any(|entry| entry.may_be_stored);
         for entry in again {
-            match lane.parked_topics.contains(&entry.message.token) {
+            match !entry.may_be_stored && lane.parked_topics.contains(&entry.message.token) {
                 true => lane.parked.push(Entry { sequence: None, ..entry }),
                 false => lane.queue.push_back(Entry { sequence: entry.sequence.filter(|_| keeps_sequences), ..entry }),
             }

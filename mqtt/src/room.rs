@@ -1,7 +1,7 @@
 //! Keeps the sessions of a worker within the memory that they share with other workers and with consumer groups.
 //!
-//! Queues may fill seven eighths of that room, and sessions all of it. So a new session displaces queued messages. Each
-//! worker also has a small *floor* for both, which full backlogs cannot take.
+//! Queues may fill seven eighths of that room. Sessions and filters may fill three quarters, but displace queued messages
+//! only from one half. Each worker also has a small *floor* for both, which full backlogs cannot take.
 
 use std::time::Duration;
 
@@ -63,7 +63,9 @@ impl Allowance {
         }
         let Room { share_bytes, used_bytes } = cx.node.room();
         let floor = share_bytes / 8 / cx.settings.workers;
-        cx.out.is_full = used_bytes > share_bytes && usage.fixed_bytes > floor / 4;
+        let has_its_part = usage.fixed_bytes > share_bytes / 2 / cx.settings.workers;
+        cx.out.is_full = has_its_part && used_bytes > share_bytes / 4 * 3
+            || used_bytes > share_bytes && usage.fixed_bytes > floor / 4;
         self.next_at = (usage.queue_bytes > floor)
             .then(|| self.next_at.filter(|at| cx.now < *at).unwrap_or(cx.now.plus(IDLE_PAUSE)));
         // A queued byte can cost another in its record, and other workers use the same room.

@@ -91,7 +91,7 @@ pub(crate) struct ServeArgs {
     /// that the machine or the container has beside --memory.
     #[arg(long, env = "BROKY_CONNECTION_MEMORY", value_name = "SIZE", value_parser = SIZE)]
     pub connection_memory: Option<usize>,
-    /// The longest message that the node accepts.
+    /// The longest message that the node accepts: at most 4095KiB.
     #[arg(long, env = "BROKY_MESSAGE_MAX", value_name = "SIZE", default_value = "1MiB", value_parser = SIZE)]
     pub message_max: usize,
     /// Number of vbuckets (partitions), a power of two up to 32768. Fixed when the cluster is founded.

@@ -56,6 +56,11 @@ pub fn refusal(version: Version, reason: Reason) -> Vec<u8> {
 }
 
 impl Reply {
+    /// `None` unless this answers a change of filters.
+    pub(crate) fn reasons(&self) -> Option<&[Reason]> {
+        if let Self::SubAck(_, reasons) | Self::UnsubAck(_, reasons) = self { Some(reasons) } else { None }
+    }
+
     pub(crate) fn encode(&self, version: Version, out: &mut Vec<u8>) {
         let is_v5 = version == Version::V5;
         match self {

@@ -197,7 +197,7 @@ impl Connection {
                 if reason.is_error() { Err(Failure::Rejected(reason)) } else { Ok(()) },
             );
         }
-        if matches!(reply, Some(Reply::SubAck(..) | Reply::UnsubAck(..))) {
+        if reply.as_ref().and_then(Reply::reasons).is_some() {
             self.changes.pop_front();
         }
         reply.into_iter().for_each(|reply| self.reply(cx, reply));

@@ -39,6 +39,8 @@ pub(super) struct Connection {
     pub(super) greeting: Option<Box<(Option<Opening>, Accepted)>>,
     /// `Some` once the connection takes no more packets.
     pub(super) ending: Option<Ending>,
+    /// Whether a DISCONNECT with the code 0 waits for earlier packets.
+    pub(super) drops_will: bool,
     pub(super) has_socket: bool,
     pub(super) attachment: Attachment,
     /// The clean session in the worker's hub. Otherwise the host has the session.
@@ -56,6 +58,8 @@ pub(super) struct Connection {
     pub(super) unreleased: BTreeSet<PacketId>,
     pub(super) aliases: BTreeMap<u32, Box<str>>,
     pub(super) output: VecDeque<Outgoing>,
+    /// The reason codes of the SUBACKs and UNSUBACKs in `output`.
+    pub(super) reason_bytes: usize,
     /// The last delivery that has entered `output`.
     pub(super) received: u64,
     /// The cost of the written messages that the hub still counts.
@@ -120,6 +124,8 @@ impl Connection {
             terms,
             greeting: Some(Box::new((Some(Opening { clean_start: connect.clean_start, will }), accepted))),
             ending: None,
+            drops_will: false,
+            reason_bytes: 0,
             has_socket: true,
             attachment: Attachment::new(cx.now),
             session: None,
@@ -149,6 +155,7 @@ impl Connection {
     }
 
     pub(super) fn reply(&mut self, cx: &mut Context<'_>, reply: Reply) {
+        self.reason_bytes += reply.reasons().map_or(0, <[_]>::len);
         self.send(cx, Outgoing::Reply(reply));
     }
 
@@ -168,6 +175,7 @@ impl Connection {
         {
             match outgoing {
                 Outgoing::Reply(reply) => {
+                    self.reason_bytes -= reply.reasons().map_or(0, <[_]>::len);
                     let start = buffer.len();
                     reply.encode(self.terms.version, buffer);
                     if buffer.len() - start > self.terms.packet_bytes_max as usize {
@@ -231,7 +239,8 @@ impl Connection {
     pub(super) fn end(&mut self, cx: &mut Context<'_>, worker: &mut Common, ending: Ending) {
         if self.ending.is_none() {
             // A client without a CONNACK has no will.
-            self.ending = Some(Ending { drops_will: ending.drops_will || self.greeting.is_some(), ..ending });
+            self.ending =
+                Some(Ending { drops_will: ending.drops_will || self.drops_will || self.greeting.is_some(), ..ending });
             self.session.take().into_iter().for_each(|key| worker.hub.remove(cx, key));
             worker.due.push(self.id);
             cx.act(Action::Wake(self.id));

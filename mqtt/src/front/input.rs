@@ -64,6 +64,7 @@ impl Connection {
                 return Ok(false);
             };
             if !self.has_room(worker, &packet, bytes) {
+                self.drops_will = matches!(packet, Packet::Disconnect { reason: Reason::SUCCESS, .. });
                 break;
             }
             *rest = rest.split_at(bytes).1;
@@ -85,7 +86,7 @@ impl Connection {
             Packet::Subscribe(..) | Packet::Unsubscribe(..) => {
                 self.slots.is_empty()
                     && self.changes.len() < CHANGES_MAX
-                    && self.changes.iter().sum::<usize>() < OPEN_BYTES_MAX
+                    && self.changes.iter().sum::<usize>() + self.reason_bytes < OPEN_BYTES_MAX
             }
             Packet::Disconnect { .. } => return self.changes.is_empty(),
             Packet::Step(..) | Packet::Ping => true,
@@ -166,7 +167,10 @@ impl Connection {
         let mut topic = publish.topic;
         if let Some(alias) = publish.properties.number(property::ALIAS) {
             Reason::BAD_ALIAS.unless((1..=ALIASES_MAX.into()).contains(&alias), "the topic alias is not 1 to 16")?;
-            self.aliases.extend((!topic.is_empty()).then(|| (alias, topic.into())));
+            if !topic.is_empty() {
+                worker.hub.common.fixed_bytes += topic.len();
+                worker.hub.common.fixed_bytes -= self.aliases.insert(alias, topic.into()).map_or(0, |old| old.len());
+            }
             topic = self.aliases.get(&alias).ok_or(Reason::PROTOCOL_ERROR.because("the topic alias is unknown"))?;
         }
         let is_allowed = may_publish(&*self.user, topic);
@@ -182,13 +186,15 @@ impl Connection {
         self.publish_bytes += bytes;
         worker.publish_bytes += bytes;
         self.slots.push_back(Slot { serial, qos: publish.qos, id: publish.id, bytes, result: None });
-        if is_repeat {
+        if !is_allowed {
+            self.user.note_denied("push");
+        }
+        if is_exact && self.session.is_none() {
+            self.request(cx, serial, Request::Publish(publish.id, is_allowed.then_some(message)));
+        } else if is_repeat {
             self.settle(cx, worker, serial, Ok(()));
         } else if !is_allowed {
-            self.user.note_denied("push");
             self.settle(cx, worker, serial, Err(Failure::Rejected(Reason::NOT_AUTHORIZED)));
-        } else if is_exact && self.session.is_none() {
-            self.request(cx, serial, Request::Publish(publish.id, message));
         } else {
             self.pushes += 1;
             worker.producer.push(cx, (self.id, serial), message, None);

@@ -120,6 +120,7 @@ impl Front {
         let output = self.connections[id].write(cx, &mut self.common, buffer);
         // With one window for each turn, a subscriber could not keep up with many publishers.
         if std::mem::take(&mut self.common.has_new_window) {
+            self.common.hub.serve_sessions(cx);
             self.deliver(cx);
         }
         Output { has_more: self.has_output(id), ..output }
@@ -208,10 +209,13 @@ impl Front {
         worker.due.extend(worker.timers.take_due(cx.now));
         for id in std::mem::take(&mut worker.due) {
             if self.connections.find(id).is_some_and(|connection| connection.review(cx, worker)) {
-                worker.publish_bytes -= self.connections.remove(id).publish_bytes;
+                let ended = self.connections.remove(id);
+                worker.publish_bytes -= ended.publish_bytes;
+                worker.hub.common.fixed_bytes -= ended.aliases.values().map(|topic| topic.len()).sum::<usize>();
                 self.idle_at = (self.connections.values().len() == 0).then(|| cx.now.plus(LINKS_IDLE));
             }
         }
+        worker.hub.turn(cx);
         self.deliver(cx);
         let worker = &mut self.common;
         worker.producer.turn(cx);
@@ -227,7 +231,6 @@ impl Front {
     }
 
     fn deliver(&mut self, cx: &mut Context<'_>) {
-        self.common.hub.turn(cx);
         for (address, down) in std::mem::take(&mut self.common.hub.common.out) {
             if let Some(connection) = self.connections.find(address.seat.connection) {
                 connection.handle_down(cx, &mut self.common, down);

@@ -20,7 +20,7 @@ use crate::report::Note;
 use crate::table::{Timers, earliest};
 
 /// A connection counts as closed when its front does not attach or end it within this time. The front gives up sooner.
-pub(super) const ABSENCE_MAX: Duration = Duration::from_secs(7);
+pub(crate) const ABSENCE_MAX: Duration = Duration::from_secs(7);
 /// After this many takeovers in quick succession, each further one waits for [`DUEL_PAUSE`].
 const DUEL_TAKEOVERS: u32 = 5;
 const DUEL_PAUSE: Duration = Duration::from_secs(1);
@@ -85,6 +85,12 @@ impl Host {
             (None, None) => return self.signal(address, Signal::Closed(Reason::UNAVAILABLE)),
             (_, Some(opening)) => opening,
         };
+        // The limits of connections bound the other clients, so a full node still serves them.
+        let is_large = opening.will.as_ref().is_some_and(|will| will.message.len() > CLIENT_BYTES);
+        let is_new = known.is_none_or(|number| self.clients.at(number).session.is_none());
+        if cx.out.is_full && (is_new && attach.terms.session_expiry_s > 0 || is_large) {
+            return self.signal(address, Signal::Closed(Reason::QUOTA_EXCEEDED));
+        }
         let takeovers = connected.map_or(0, |number| self.begin_takeover(cx, number));
         let name = attach.name.clone();
         if let Some(earlier) =
@@ -124,11 +130,6 @@ impl Host {
         let Some(Arrival { address, attach, opening, takeovers }) = self.clients.arrivals.remove(name) else { return };
         let session_expiry_s = attach.terms.session_expiry_s;
         let will = opening.will.map(Box::new);
-        // The limits of connections bound the other clients, so a full node still serves them.
-        let is_large = will.as_ref().is_some_and(|will| will.message.len() > CLIENT_BYTES);
-        if cx.out.is_full && (known.is_none() && session_expiry_s > 0 || is_large) {
-            return self.signal(address, Signal::Closed(Reason::QUOTA_EXCEEDED));
-        }
         let was_present = known.is_some();
         let is_hosted = was_present || session_expiry_s > 0;
         let record = records::Client {

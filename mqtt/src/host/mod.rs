@@ -14,6 +14,7 @@ use broky_proto::planted::Bug;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::PushResponse;
 
+pub(crate) use self::clients::ABSENCE_MAX;
 use self::clients::Clients;
 pub(crate) use self::hosts::Hosts;
 use self::journal::Journal;

@@ -75,13 +75,16 @@ impl Host {
         number: Number,
         asker: (Address, u64),
         id: PacketId,
-        message: Pushed,
+        message: Option<Pushed>,
     ) {
         let client = self.clients.at(number);
         let is_full = client.incoming.len() >= unreleased_max(client.version);
         match client.incoming.entry(id) {
             Entry::Vacant(_) if is_full => self.signal(asker.0, Signal::End(Reason::RECEIVE_MAX_EXCEEDED)),
             Entry::Vacant(vacant) => {
+                let Some(message) = message else {
+                    return self.answer(asker, Some(Reply::Step(Step::Rec, id, Reason::NOT_AUTHORIZED)));
+                };
                 vacant.insert(Incoming::Pushing(vec![asker]));
                 self.promises.add(cx, &mut self.hub.common.changes, message, Cause::Publish(number, id));
             }

@@ -18,7 +18,7 @@ use crate::table::stable_hash;
 use crate::topic::{GAPS, grant, is_read, split_shared};
 
 pub(crate) const FILTERS_MAX: usize = 4_096;
-const FILTER_BYTES_MAX: usize = 16 << 20;
+const FILTER_BYTES_MAX: usize = 8 << 20;
 const SHARED_MAX: usize = 64;
 /// The most memory of a level in the tree, and that of a group's member.
 const LEVEL_BYTES: usize = 256;
@@ -139,12 +139,11 @@ impl MqttSession {
         }
         let found = self.filters.search(&filter.text);
         let (Ok(at) | Err(at)) = found;
-        if found.is_ok() {
-            hub.changes.remove(Kind::Filter, self.filters.all.remove(at).0);
-        } else {
-            self.filters.bytes += cost(&filter.text);
-            hub.fixed_bytes += cost(&filter.text);
+        if let Some(known) = self.filters.all.get_mut(at).filter(|_| found.is_ok()) {
+            return hub.changes.remove(Kind::Filter, std::mem::replace(known, (number, filter)).0);
         }
+        self.filters.bytes += cost(&filter.text);
+        hub.fixed_bytes += cost(&filter.text);
         self.filters.all.insert(at, (number, filter));
     }
 

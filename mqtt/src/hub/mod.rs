@@ -20,7 +20,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use broky_proto::error::Refusal;
-use broky_proto::id::Token;
+use broky_proto::id::{Offset, Token};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{Gap, SettleKind};
 use broky_proto::wire::Fields;
@@ -31,7 +31,7 @@ use self::queue::{Entry, Keeper, Pool};
 use self::send::Attachment;
 pub(crate) use self::send::WINDOW_BYTES;
 use self::session::MqttSession;
-use self::source::{Positions, Source};
+use self::source::{Positions, Scanned, Source};
 use self::tree::Tree;
 use crate::codec::{Header, Options, Reply};
 use crate::driver::{Context, MESSAGE_BYTES_MAX, Rights, Ticket};
@@ -46,6 +46,8 @@ use crate::topic::{has_wildcard, is_read};
 const SESSION_BYTES: usize = 512;
 /// A host reads no further while its next batch has this many bytes.
 const UNSTORED_BYTES_MAX: usize = 1 << 20;
+/// After this many matches, the sockets and the limit of memory get their turn.
+const TURN_MATCHES_MAX: usize = 1 << 16;
 /// The cost of the receivers in one record. A message with more gets a further record.
 const RECEIVER_BYTES_MAX: usize = 512 << 10;
 
@@ -57,6 +59,9 @@ pub(crate) struct Hub {
     /// Empty lists, whose memory each message reuses.
     matched: Vec<(SessionKey, Options)>,
     receivers: Vec<(SessionKey, Header)>,
+    /// The matches since the last turn, and the frame that waits for the next one. The positions skip its handled messages.
+    matches: usize,
+    unfinished: Option<(Ticket, Result<Bytes, Refusal>)>,
 }
 
 /// The parts of a hub that its sessions use.
@@ -98,7 +103,14 @@ impl Hub {
             asking: VecDeque::new(),
             busy: BTreeSet::new(),
         };
-        Self { sessions: Table::default(), common, matched: Vec::new(), receivers: Vec::new() }
+        Self {
+            sessions: Table::default(),
+            common,
+            matched: Vec::new(),
+            receivers: Vec::new(),
+            matches: 0,
+            unfinished: None,
+        }
     }
 
     pub(crate) fn open(&mut self, number: Number, name: Arc<ClientName>) -> SessionKey {
@@ -198,12 +210,27 @@ impl Hub {
     pub(crate) fn handle_delivery(&mut self, cx: &mut Context<'_>, ticket: Ticket, frame: &Result<Bytes, Refusal>) {
         if let Some(key) = ticket.session {
             self.sessions.find(key).into_iter().for_each(|it| it.handle_values(cx, &mut self.common, ticket, frame));
-        } else if let Some(scanned) = self.common.source.handle_frame(cx, ticket, frame) {
-            if !scanned.rest.is_empty() {
-                self.report_gaps(cx, &scanned.rest);
+        } else if let Some(Scanned { messages, rest: (gaps, cursors) }) =
+            self.common.source.handle_frame(cx, ticket, frame)
+        {
+            if !gaps.is_empty() {
+                self.report_gaps(cx, &gaps);
             }
-            scanned.messages.iter().for_each(|(stored, fields)| self.fan_out(cx, stored, fields));
+            for (stored, fields) in &messages {
+                if self.matches >= TURN_MATCHES_MAX {
+                    self.unfinished = Some((ticket, frame.clone()));
+                    return;
+                }
+                if self.positions().advance(fields.vbucket, Offset(fields.offset).plus(1)) {
+                    self.fan_out(cx, stored, fields);
+                    self.matches += self.matched.len();
+                }
+            }
+            self.common.source.end_frame(&cursors);
             self.common.read_on(cx);
+        } else if frame.is_err() {
+            // A filter may have waited only for the successor that has failed.
+            self.common.changing.clone().into_iter().for_each(|key| self.sessions[key].wake(&mut self.common));
         }
     }
 
@@ -221,7 +248,7 @@ impl Hub {
     }
 
     fn fan_out(&mut self, cx: &mut Context<'_>, stored: &[u8], fields: &Fields) {
-        let Self { sessions, common: hub, matched, receivers } = self;
+        let Self { sessions, common: hub, matched, receivers, .. } = self;
         hub.tree.find(fields.key.of(stored), matched);
         let Some(message) = matched.first().and_then(|_| copy(cx, stored, fields)).map(Arc::new) else { return };
         let mut by_session = matched.chunk_by(|one, other| one.0 == other.0).peekable();
@@ -252,6 +279,15 @@ impl Hub {
         if self.common.tidy_at.take_if(|at| *at <= cx.now).is_some() {
             self.tidy();
         }
+        self.matches = 0;
+        if let Some((ticket, frame)) = self.unfinished.take_if(|_| self.common.may_read()) {
+            self.handle_delivery(cx, ticket, &frame);
+        }
+        self.serve_sessions(cx);
+    }
+
+    /// The part of a turn that reads no message.
+    pub(crate) fn serve_sessions(&mut self, cx: &mut Context<'_>) {
         let hub = &mut self.common;
         let mut woken = hub.timers.take_due(cx.now);
         if hub.source.hand_over(cx, hub.tree.is_empty()) {
@@ -262,8 +298,8 @@ impl Hub {
             if let Some(key) = hub.ready.pop() {
                 let Some(session) = self.sessions.find(key) else { continue };
                 session.apply_changes(cx, hub);
-                session.send(cx, hub);
-                let next = earliest([session.continue_lookup(cx, hub), session.serve_groups(cx, hub)]);
+                let next =
+                    earliest([session.send(cx, hub), session.continue_lookup(cx, hub), session.serve_groups(cx, hub)]);
                 hub.timers.set(key, &mut session.timer, next);
                 session.is_ready = false;
             } else if hub.busy.len() < values::BUSY_MAX
@@ -292,7 +328,8 @@ impl Hub {
     }
 
     pub(crate) fn next_timeout(&self) -> Option<Timestamp> {
-        earliest([self.common.timers.next(), self.common.source.next_timeout(), self.common.tidy_at])
+        let at_once = self.unfinished.as_ref().filter(|_| self.common.may_read()).map(|_| Timestamp(0));
+        earliest([at_once, self.common.timers.next(), self.common.source.next_timeout(), self.common.tidy_at])
     }
 
     pub(crate) fn positions(&mut self) -> &mut Positions {
@@ -338,7 +375,11 @@ impl Hub {
 
 impl Common {
     fn read_on(&mut self, cx: &mut Context<'_>) {
-        self.source.turn(cx, self.changes.host, self.changes.bytes < UNSTORED_BYTES_MAX);
+        self.source.turn(cx, self.changes.host, self.may_read());
+    }
+
+    fn may_read(&self) -> bool {
+        self.changes.bytes < UNSTORED_BYTES_MAX
     }
 
     fn touch(&mut self, key: SessionKey, kind: Kind) {

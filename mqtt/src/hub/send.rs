@@ -4,7 +4,9 @@
 //! connection gets all open deliveries again, and one whose host has moved gets none twice (4.4.0-1).
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use broky_proto::time::Timestamp;
 use broky_proto::v1::SettleKind;
 
 use super::Common;
@@ -23,6 +25,7 @@ use crate::topic::GAPS;
 pub(crate) const WINDOW_BYTES: usize = 256 << 10;
 /// The cost of the messages that wait for one client's acknowledgement.
 const FLIGHT_BYTES_MAX: usize = 4 << 20;
+const FULL_LINK_PAUSE: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Copy)]
 pub(super) struct Attachment {
@@ -36,8 +39,12 @@ pub(super) struct Attachment {
 }
 
 impl MqttSession {
-    pub(super) fn send(&mut self, cx: &mut Context<'_>, hub: &mut Common) {
-        let Some(mut to) = self.attachment else { return };
+    /// Returns when to try again, if the link to the front is full.
+    pub(super) fn send(&mut self, cx: &mut Context<'_>, hub: &mut Common) -> Option<Timestamp> {
+        let mut to = self.attachment?;
+        if to.address.link.is_some_and(|link| cx.out.links.is_full(link)) {
+            return Some(cx.now.plus(FULL_LINK_PAUSE));
+        }
         while to.unwritten_bytes < WINDOW_BYTES {
             let is_sent = match self.flights.back().is_some_and(|(flight, _)| flight.delivery > to.received) {
                 true => self.resend(cx, hub, &mut to),
@@ -51,6 +58,7 @@ impl MqttSession {
         self.values.trim();
         self.live.trim();
         trim(&mut self.flights);
+        None
     }
 
     /// Returns false when the client's window is full.

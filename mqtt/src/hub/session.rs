@@ -12,7 +12,7 @@ use super::filters::Filters;
 use super::queue::{Entry, Keeper, Queue};
 use super::send::Attachment;
 use super::shared::Members;
-use super::values::Lookup;
+use super::values::{Lookup, Progress};
 use super::{Common, SessionKey};
 use crate::codec::{Header, PacketId};
 use crate::driver::Context;
@@ -33,6 +33,7 @@ pub(super) struct MqttSession {
     pub(super) attachment: Option<Attachment>,
     pub(super) filters: Filters,
     pub(super) lookup: Option<Lookup>,
+    pub(super) looked_up: Option<Box<Progress>>,
     pub(super) members: Members,
     pub(super) values: Queue,
     pub(super) live: Queue,
@@ -59,6 +60,7 @@ impl MqttSession {
             attachment: None,
             filters: Filters::default(),
             lookup: None,
+            looked_up: None,
             members: Members::default(),
             values: Queue::default(),
             live: Queue::default(),
@@ -207,6 +209,8 @@ impl Common {
             receivers.filter(|(_, header)| header.is_acknowledged()).map(|(client, header)| (client, header.clone()));
         let receivers: Vec<_> = if self.changes.host.is_some() { receivers.collect() } else { Vec::new() };
         if receivers.is_empty() || Bug::ForgetQueues.is_planted() {
+            // Such a message waits for the batch too.
+            self.changes.bytes += self.changes.host.map_or(0, |_| message.cost());
             return self.pool.insert(message, number, Keeper::None);
         }
         self.changes.put(Kind::Message, number, &Queued { message: Blob(message.stored.clone()), lane, receivers });

@@ -21,6 +21,7 @@ use super::source::{RETRY_PAUSE, Scanned, scan};
 use super::{Common, copy};
 use crate::codec::Header;
 use crate::driver::{Action, Context, MESSAGE_BYTES_MAX, Ticket};
+use crate::host::ABSENCE_MAX;
 use crate::link::Terms;
 use crate::records::Lane;
 use crate::report::{Loss, Note};
@@ -35,7 +36,7 @@ const REFUSED_PAUSE: Duration = Duration::from_secs(2);
 /// A message for which the session has no room returns after this time.
 const POSTPONE_MS: u32 = 1_000;
 /// A group of clean sessions outlasts a failover, in which it has no members.
-const IDLE_S_MIN: u32 = 5;
+const CLEAN_IDLE: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(super) struct Members(Vec<Member>);
@@ -173,7 +174,9 @@ impl MqttSession {
 impl Member {
     fn join(&self, terms: Terms) -> Join {
         let Some((name, filter)) = split_shared(&self.filter) else { unreachable!("{} is not shared", self.filter) };
-        let idle_ms = u64::from(terms.session_expiry_s.max(IDLE_S_MIN)) * 1_000;
+        // After a broken link, the member leaves at once, but the expiry of its session begins later.
+        let expiry = Duration::from_secs(terms.session_expiry_s.into());
+        let idle_ms = if expiry.is_zero() { CLEAN_IDLE } else { expiry + ABSENCE_MAX }.as_millis();
         Join {
             group: group_of(name, filter),
             patterns: patterns(filter).collect(),

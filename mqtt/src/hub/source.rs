@@ -96,14 +96,15 @@ impl Source {
         earliest([self.paused_until, self.successor.as_ref().and_then(|it| Some(it.start.as_ref()?.1))])
     }
 
-    /// Returns the new messages and gaps of a frame.
+    /// Returns the messages, the new gaps and the cursors of a frame. The caller advances the positions for each message, and
+    /// then calls [`Source::end_frame`].
     pub(super) fn handle_frame<'a>(
         &mut self,
         cx: &mut Context<'_>,
         ticket: Ticket,
         frame: &'a Result<Bytes, Refusal>,
-    ) -> Option<Scanned<'a, Vec<Gap>>> {
-        let Scanned { mut messages, rest: Delivery { mut gaps, cursors, .. } } =
+    ) -> Option<Scanned<'a, (Vec<Gap>, Vec<Cursor>)>> {
+        let Scanned { messages, rest: Delivery { mut gaps, cursors, .. } } =
             scan(frame).map_err(|refusal| self.handle_failure(cx, ticket, refusal)).ok()?;
         if let Some(successor) = self.successor.as_mut().filter(|it| it.ticket == ticket) {
             successor.start = Some((cursors, cx.now.plus(HANDOVER_MAX)));
@@ -111,14 +112,16 @@ impl Source {
             return None;
         }
         self.present.filter(|present| *present == ticket)?;
-        self.is_reading = false;
         gaps.retain_mut(|gap| {
             gap.from = gap.from.max(self.positions.of(gap.vbucket).0);
             self.positions.skip_to(gap.vbucket, gap.to)
         });
-        messages.retain(|(_, fields)| self.positions.advance(fields.vbucket, Offset(fields.offset).plus(1)));
+        Some(Scanned { messages, rest: (gaps, cursors) })
+    }
+
+    pub(super) fn end_frame(&mut self, cursors: &[Cursor]) {
+        self.is_reading = false;
         cursors.iter().for_each(|cursor| _ = self.positions.skip_to(cursor.vbucket, cursor.offset));
-        Some(Scanned { messages, rest: gaps })
     }
 
     fn handle_failure(&mut self, cx: &mut Context<'_>, ticket: Ticket, refusal: Refusal) {

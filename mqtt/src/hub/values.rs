@@ -3,7 +3,7 @@
 //! The session reads the next frame only when it has sent the last one, so no limit of a queue drops a value. The filter
 //! is active before the lookup begins. A value that is newer than the filter comes as a live message, and the lookup omits it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use broky_proto::error::Refusal;
@@ -29,6 +29,12 @@ pub(super) enum Lookup {
     Waiting,
     Paused(Timestamp),
     Open(Box<(Ticket, Vec<Number>)>),
+}
+
+/// Lets an interrupted lookup for the same filters skip the values that the session has had. They come by rising offsets.
+pub(super) struct Progress {
+    filters: Vec<Number>,
+    next: BTreeMap<u32, u64>,
 }
 
 impl MqttSession {
@@ -104,6 +110,7 @@ impl MqttSession {
             self.enqueue_values(cx, hub, &numbers, &scanned);
         }
         if scanned.rest.has_latest {
+            self.looked_up = None;
             for (number, filter) in self.filters.all.iter_mut().filter(|(number, _)| numbers.contains(number)) {
                 filter.lacks_values = false;
                 hub.changes.put(Kind::Filter, *number, filter);
@@ -124,23 +131,27 @@ impl MqttSession {
         let filters: Vec<_> = filters.map(|(_, filter)| (filter.text.clone(), filter.options)).collect();
         let live = self.live.entries().iter().map(|entry| &hub.pool.of(entry).message);
         let live: BTreeSet<_> = live.filter(|message| message.retain).map(|message| message.place).collect();
+        let progress = self.looked_up.take().filter(|it| it.filters == numbers);
+        let mut progress =
+            progress.unwrap_or_else(|| Box::new(Progress { filters: numbers.to_vec(), next: BTreeMap::new() }));
         for (stored, fields) in &scanned.messages {
-            let mut matching =
-                filters.iter().filter(|(text, options)| matches(text, options, fields.key.of(stored))).peekable();
-            if matching.peek().is_none() || fields.offset >= hub.source.positions.of(fields.vbucket).0 {
+            let matching = filters.iter().filter(|(text, options)| matches(text, options, fields.key.of(stored)));
+            let mut matching: Vec<_> = matching.map(|(_, options)| *options).collect();
+            let next = progress.next.entry(fields.vbucket).or_default();
+            if matching.is_empty() || !(*next..hub.source.positions.of(fields.vbucket).0).contains(&fields.offset) {
                 continue;
             }
-            let value = copy(cx, stored, fields).filter(|value| value.retain && !live.contains(&value.place));
-            let Some(value) = value.map(Arc::new) else { continue };
-            let is_own = value.publisher == self.publisher;
-            for (_, options) in matching.filter(|(_, options)| !(options.no_local && is_own)) {
-                match Header::merge(&value, Lane::Values, [options].into_iter())
-                    .filter(|_| stored.len() <= MESSAGE_BYTES_MAX)
-                {
-                    Some(header) => self.enqueue_value(hub, value.clone(), header),
-                    None => self.lose(cx, hub, Loss::TooLarge, 1),
-                }
+            *next = fields.offset + 1;
+            let Some(value) = copy(cx, stored, fields).filter(|it| it.retain && !live.contains(&it.place)) else {
+                continue;
+            };
+            matching.retain(|options| !options.no_local || value.publisher != self.publisher);
+            match Header::merge(&value, Lane::Values, matching.iter()) {
+                Some(_) if stored.len() > MESSAGE_BYTES_MAX => self.lose(cx, hub, Loss::TooLarge, 1),
+                Some(header) => self.enqueue_value(hub, Arc::new(value), header),
+                None => {}
             }
         }
+        self.looked_up = Some(progress);
     }
 }

@@ -33,6 +33,9 @@ pub(super) fn log(note: Note) {
         Note::Unreadable(host, record) if OTHERS.is_due(now, "record") => {
             tracing::error!(%host, record, "a record of MQTT sessions cannot be read, and is ignored");
         }
+        Note::Retries(refusal) if !refusal.code.is_retryable() && OTHERS.is_due(now, refusal.code.name()) => {
+            tracing::warn!(%refusal, "a request for MQTT sessions has failed, and is retried");
+        }
         Note::Closed(..)
         | Note::Lost(..)
         | Note::SameId(_)
