@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 pub use super::report::events::Event;
 pub use crate::worker::{Excerpt, FoundMessage, ReaderReport};
 pub use broky_group::{GroupReport, MemberReport};
+pub use broky_mqtt::SessionReport;
 
 /// `GET /status`: the state of the node that answers.
 #[derive(Serialize, Deserialize, Debug)]
@@ -75,7 +76,7 @@ pub struct Storage {
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
 pub struct HeldLog(pub u16, pub u64, pub u64, pub u64);
 
-/// A subscriber or a consumer group, with the node that has it.
+/// A subscriber, a consumer group or an MQTT session, with the node that has it.
 #[derive(Serialize, Deserialize, Debug)]
 pub struct OnNode<T> {
     /// The name of the node.
@@ -100,6 +101,20 @@ pub struct Groups {
     /// The consumer groups of all nodes, with the largest lag first.
     pub groups: Vec<OnNode<GroupReport>>,
     /// The nodes that did not answer.
+    pub silent: Vec<String>,
+}
+
+/// `GET /mqtt/sessions`.
+#[derive(Default, Serialize, Deserialize, Debug)]
+#[serde(default)]
+pub struct MqttSessions {
+    /// The number of open MQTT connections.
+    pub connections: usize,
+    /// The number of persistent sessions, with or without a connection.
+    pub persistent_sessions: usize,
+    /// At most 1,000 sessions, with the largest queue first.
+    pub sessions: Vec<OnNode<SessionReport>>,
+    /// The nodes that did not answer, or whose version has no MQTT.
     pub silent: Vec<String>,
 }
 
@@ -130,6 +145,9 @@ pub struct Overview {
     pub nodes: Vec<NodeAnswer>,
     /// The subscribers with the most unread messages.
     pub slowest: Vec<OnNode<ReaderReport>>,
+    /// The MQTT sessions with the largest queues.
+    #[serde(default)]
+    pub mqtt: MqttSessions,
     /// The latest events, oldest first. Commands do not read them, because a newer node may report unknown kinds.
     #[serde(skip_deserializing)]
     pub events: Vec<Event>,
@@ -180,6 +198,9 @@ pub struct NodeOverview {
     pub lag_seconds_max: f64,
     /// The subscribers with the most unread messages.
     pub slowest: Vec<ReaderReport>,
+    /// The node's largest MQTT sessions. The gathering node moves them to [`Overview::mqtt`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mqtt: Option<MqttSessions>,
     /// Samples of the last minutes. Each sample has its age in seconds, the total of pushed messages, and the total of
     /// delivered messages.
     pub history: Vec<(f64, u64, u64)>,

@@ -72,6 +72,7 @@ pub(super) fn router(admin: Arc<Admin>) -> Router {
         .route("/overview", get(overview))
         .route("/subscribers", get(async |State(admin): Node| Answer::json(&admin.all_subscribers().await)))
         .route("/groups", get(async |State(admin): Node| Answer::json(&admin.all_groups().await)))
+        .route("/mqtt/sessions", get(async |State(admin): Node| Answer::json(&admin.all_mqtt_sessions().await)))
         .route("/explain", get(explain))
         .route("/nodes/{name}/can-stop", get(can_stop))
         .route("/copies", post(copies::set).route_layer(from_own_page.clone()))

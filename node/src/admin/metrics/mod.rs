@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use broky_control::{ClusterStatus, DiskStatus};
+use broky_mqtt::Loss;
 use broky_shard::DepartureReason;
 use metrics_exporter_prometheus::PrometheusBuilder;
 
@@ -17,6 +18,7 @@ use self::groups::record_groups;
 use self::record::{Kind, counter, gauge, labelled, seconds};
 use super::Admin;
 use super::json::Storage;
+use super::report::mqtt::mqtt_stats;
 use crate::admin::json::GroupReport;
 use crate::log::dropped_log_lines;
 use crate::platform;
@@ -28,6 +30,7 @@ pub(super) fn render(admin: &Admin, workers: &[WorkerStats], groups: Vec<GroupRe
         record_worker_counters(workers);
         record_worker_gauges(workers);
         record_links(workers);
+        record_mqtt(&mqtt_stats(workers));
         record_storage(admin.storage(workers));
         record_disk(admin.control.disk().unwrap_or_default());
         record_ports(admin);
@@ -168,6 +171,33 @@ fn record_links(workers: &[WorkerStats]) {
         .help("Pushes that waited for the link to a follower. Rising steadily: that link limits the producers.");
     gauge("broky_connections_window_bytes", workers.first().map_or(0, |worker| worker.window_bytes as u64))
         .help("Growth of the windows for distant senders. Near an eighth of --memory: raise --memory.");
+}
+
+fn record_mqtt(stats: &broky_mqtt::Stats) {
+    gauge("broky_mqtt_connections_open", stats.connections as u64).help("MQTT connections now.");
+    gauge("broky_mqtt_persistent_sessions", stats.persistent_sessions as u64).help(
+        "Persistent MQTT sessions that this node hosts. Rising steadily: clients do not reuse their ids; lower \
+         --mqtt-session-max.",
+    );
+    gauge("broky_mqtt_memory_bytes", stats.heap_bytes as u64).help(
+        "Memory of MQTT sessions, their filters and their queues. High: /mqtt/sessions lists the largest queues.",
+    );
+    counter("broky_mqtt_received_messages_total", stats.received_messages).help("PUBLISH packets from MQTT clients.");
+    counter("broky_mqtt_sent_messages_total", stats.sent_messages).help("PUBLISH packets to MQTT clients.");
+    counter("broky_mqtt_skipped_messages_total", stats.skipped_messages).help(
+        "Messages that match an MQTT filter, but whose key is no valid topic. Rising: use keys in UTF-8, without + \
+         and #.",
+    );
+    for (loss, count) in Loss::ALL.into_iter().zip(stats.lost_messages) {
+        labelled(Kind::Counter, "broky_mqtt_lost_messages_total", ("reason", loss.name()), count).help(
+            "Messages that MQTT sessions have lost. Rising: the log names the clients. Make them faster, or raise \
+             --mqtt-queue-max or --memory.",
+        );
+    }
+    counter("broky_mqtt_connections_failed_total", stats.faults)
+        .help("MQTT connections that this node has ended or refused. Rising: read the causes in the log.");
+    counter("broky_mqtt_wills_total", stats.wills)
+        .help("Wills that this node has published. Rising fast: MQTT clients lose their connections.");
 }
 
 fn record_storage(storage: Storage) {

@@ -1,8 +1,8 @@
-// Shows the nodes, the token ring, the rates and the subscribers.
+// Shows the nodes, the token ring, the rates, the subscribers and the MQTT sessions.
 
 import { SPAN_SECONDS, showChart } from "./chart.js";
 import { $, badIf, fill, fillTable, make, swatch } from "./dom.js";
-import { age, byName, bytesOf, count, some } from "./format.js";
+import { age, byName, bytes, bytesOf, count, exact, some } from "./format.js";
 
 const COLORS = 8;
 const STATES = { alive: "alive", fenced: "dead", evicted: "dead, replaced", unknown: "unknown" };
@@ -19,6 +19,7 @@ export function showCluster(overview, before) {
   showRing(overview, colors);
   showChart("rates", overview.time, [["pushed", rates(overview, 1)], ["delivered", rates(overview, 2)]]);
   showSubscribers(overview);
+  showSessions(overview);
 }
 
 function showNodes(nodes, colors, overview, before) {
@@ -112,4 +113,24 @@ function showSubscribers({ slowest, groups }) {
     ["Address", (reader) => reader.address ?? "", "text"],
     ["Node", (reader) => reader.node, "text"],
   ], slowest, behind ? "Only groups are behind: see above" : "No subscriber is behind");
+}
+
+/** Behind a load balancer, the overview can come from an older node, which reports no `mqtt`. */
+function showSessions({ mqtt }) {
+  $("mqtt").hidden = !mqtt?.sessions.length;
+  if ($("mqtt").hidden) return;
+  fillTable($("sessions"), [
+    ["Client id", (session) => session.client_id, "name"],
+    ["State", (session) => session.is_connected ? "connected" : "offline"],
+    ["Kind", (session) => session.is_persistent ? "persistent" : "clean"],
+    ["Filters", (session) => exact(session.filters)],
+    ["Queued", (session) => exact(session.queued_messages)],
+    ["In flight", (session) => exact(session.in_flight_messages)],
+    ["Memory", (session) => bytes(session.bytes)],
+    ["Unreported losses", (session) => badIf(session.unreported_losses > 0, count(session.unreported_losses))],
+    ["User", (session) => session.user, "text"],
+    ["Node", (session) => session.node, "text"],
+  ], mqtt.sessions);
+  const totals = `${some(mqtt.connections, "connection")} and ${some(mqtt.persistent_sessions, "persistent session")}`;
+  fill($("sessions-note"), mqtt.silent.length ? `${totals}, without those of ${mqtt.silent.join(", ")}` : totals);
 }

@@ -10,6 +10,7 @@ mod groups;
 mod history;
 mod lag;
 pub(crate) mod messages;
+pub(crate) mod mqtt;
 mod responders;
 
 use std::collections::VecDeque;
@@ -27,7 +28,9 @@ use tokio::task::JoinSet;
 use self::events::Event;
 use self::messages::Wanted;
 use super::Admin;
-use super::json::{Explained, Log, NodeAnswer, NodeOverview, OnNode, Overview, Replica, Storage, Subscribers};
+use super::json::{
+    Explained, Log, MqttSessions, NodeAnswer, NodeOverview, OnNode, Overview, Replica, Storage, Subscribers,
+};
 use crate::topology::leaders;
 use crate::worker::{HeldLog, Lag, ReaderReport, Sought, ToWorker, WorkerStats};
 
@@ -41,6 +44,8 @@ pub(crate) enum Question {
     Subscribers,
     /// The consumer groups that the node coordinates.
     Groups,
+    /// The largest MQTT sessions of the node.
+    MqttSessions,
     /// Delete the group of this name, which the node coordinates.
     DeleteGroup(String),
     /// Renew the allowances for the asking node's groups, and report the room for backlogs.
@@ -65,7 +70,7 @@ struct KeyReport {
     log: Option<Log>,
 }
 
-/// How many subscribers an overview lists at most, for each node and for the whole cluster.
+/// How many subscribers or MQTT sessions an overview lists at most, for each node and for the whole cluster.
 const SLOWEST_MAX: usize = 20;
 /// How many events an overview lists at most.
 const EVENTS_MAX: usize = 50;
@@ -113,6 +118,10 @@ impl Admin {
             Question::Overview => encode(&self.own_overview().await?),
             Question::Subscribers => encode(&self.readers(None).await?),
             Question::Groups => encode(&self.own_groups(false).await?),
+            Question::MqttSessions => {
+                let workers = self.ask_workers(ToWorker::Stats).await?;
+                encode(&self.own_mqtt_sessions(&workers, mqtt::SESSIONS_MAX).await?)
+            }
             Question::DeleteGroup(name) => encode(&self.delete_own_group(GroupName::new(&name).ok()?).await),
             Question::Round(round) => encode(&self.answer_round(round).await?),
             Question::Responders(sought, asked) => encode(&self.time_without_responder(sought, &asked).await?),
@@ -153,6 +162,7 @@ impl Admin {
             lag_messages_max: lag.messages_max,
             lag_seconds_max: lag.seconds_max,
             slowest,
+            mqtt: Some(self.own_mqtt_sessions(&workers, SLOWEST_MAX).await?),
             history: self.journal.history.lock().unwrap_or_else(PoisonError::into_inner).points(),
             events,
             more_events,
@@ -241,7 +251,9 @@ impl Admin {
         let mut events = Journal::events(&self.journal.cluster);
         let (mut nodes, mut slowest) = (Vec::new(), Vec::new());
         let (reports, groups) = tokio::join!(self.ask_all::<NodeOverview>(&Question::Overview), self.all_groups());
+        let mut mqtt = MqttSessions::default();
         for (name, mut report) in reports {
+            mqtt.merge(&name, report.as_mut().and_then(|report| report.mqtt.take()), SLOWEST_MAX);
             if let Some(report) = &mut report {
                 events.append(&mut report.events);
                 events.append(&mut report.more_events);
@@ -264,6 +276,7 @@ impl Admin {
             groups_silent: Vec::new(),
             nodes,
             slowest,
+            mqtt,
             events,
         };
         overview.set_groups(groups);
