@@ -12,6 +12,9 @@
 #
 # The names do not end in .localhost, because resolvers that follow RFC 6761, such as the c-ares of gRPC for Python and C++,
 # take each of those for their own container.
+#
+# The three client ports also serve MQTT. N1_MQTT=1883 publishes n1's on the usual port of MQTT as well. Without that variable,
+# Docker picks a free port, because another broker may have 1883.
 
 x-node: &node
   image: ${BROKY_IMAGE:-broky}
@@ -55,7 +58,10 @@ services:
       BROKY_NAME: n1
       BROKY_LISTEN: 0.0.0.0:${N1_PORT:-7400}
       BROKY_ADVERTISE: n1.broky.internal:${N1_PORT:-7400}
-    ports: ["127.0.0.1:${N1_PORT:-7400}:${N1_PORT:-7400}", "127.0.0.1:${N1_ADMIN:-7402}:7402"]
+    ports:
+      - "127.0.0.1:${N1_PORT:-7400}:${N1_PORT:-7400}"
+      - "127.0.0.1:${N1_MQTT:-}:${N1_PORT:-7400}"
+      - "127.0.0.1:${N1_ADMIN:-7402}:7402"
     networks: {default: {aliases: [n1.broky.internal, n1.localhost]}}
     volumes: ["n1:/data"]
   n2:

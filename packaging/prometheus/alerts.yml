@@ -175,6 +175,13 @@ groups:
           summary: "subscribers at {{ $labels.instance }} have missed messages"
           action: "`broky subscribers` counts them for each. Make the subscriber faster, or raise --memory."
 
+      - alert: BrokyMqttSessionsLoseMessages
+        expr: increase(broky_mqtt_lost_messages_total[5m]) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: "MQTT sessions at {{ $labels.instance }} have lost messages: {{ $labels.reason }}"
+          action: "The log names the clients. For queue_full, raise --mqtt-queue-max. For memory_full and evicted, raise --memory."
+
       - alert: BrokyPushesSlow
         expr: histogram_quantile(0.99, sum by (job, le, instance) (rate(broky_push_seconds_bucket[5m]))) > 1
         for: 5m

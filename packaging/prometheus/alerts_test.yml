@@ -100,6 +100,18 @@ tests:
               action: "`broky subscribers` counts them for each. Make the subscriber faster, or raise --memory."
   - interval: 1m
     input_series:
+      - {series: 'broky_mqtt_lost_messages_total{job="broky", instance="a:7402", reason="queue_full"}', values: '0 0 0 5x10'}
+    alert_rule_test:
+      - {eval_time: 2m, alertname: BrokyMqttSessionsLoseMessages, exp_alerts: []}
+      - eval_time: 4m
+        alertname: BrokyMqttSessionsLoseMessages
+        exp_alerts:
+          - exp_labels: {severity: "ticket", job: "broky", instance: "a:7402", reason: "queue_full"}
+            exp_annotations:
+              summary: "MQTT sessions at a:7402 have lost messages: queue_full"
+              action: "The log names the clients. For queue_full, raise --mqtt-queue-max. For memory_full and evicted, raise --memory."
+  - interval: 1m
+    input_series:
       - {series: 'broky_port_connections_open{job="broky", port="clients", instance="a:7402"}', values: '5 5 95x10'}
       - {series: 'broky_port_connections_max{job="broky", port="clients", instance="a:7402"}', values: '100x12'}
     alert_rule_test:
