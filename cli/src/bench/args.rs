@@ -32,6 +32,19 @@ pub(crate) struct BenchArgs {
     #[arg(long, requires = "valkey")]
     pub stream: bool,
 
+    /// Measure MQTT 3.1.1 at these addresses instead, of broky or any other broker. The clients use them in turn.
+    #[arg(long, value_name = "ADDR,..", value_delimiter = ',')]
+    #[arg(conflicts_with_all = ["server", "nats", "jetstream", "valkey", "copier", "serve_copier", "read_from"])]
+    pub mqtt: Option<Vec<String>>,
+
+    /// With --mqtt: the QoS of publishers and subscribers. A publisher has up to 256 unacknowledged messages.
+    #[arg(long, value_name = "N", requires = "mqtt", default_value_t = 1, value_parser = clap::value_parser!(u8).range(0..=2))]
+    pub qos: u8,
+
+    /// With --mqtt: give the subscribers persistent sessions. The run deletes them at its end.
+    #[arg(long, requires = "mqtt")]
+    pub persistent: bool,
+
     /// Measure the copier at this address instead: see --serve-copier.
     #[arg(long, value_name = "ADDR", conflicts_with_all = ["server", "nats", "jetstream", "valkey", "read_from"])]
     pub copier: Option<String>,

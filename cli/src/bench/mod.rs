@@ -1,4 +1,4 @@
-//! `broky bench`: measures a broker from outside, and nats-server, Valkey and a plain [`copier`] in the same way.
+//! `broky bench`: measures a broker from outside, and nats-server, Valkey, MQTT and a plain [`copier`] in the same way.
 //!
 //! The work is the same for every broker. Publishers send numbered messages. Every subscriber checks that each message
 //! arrives once, and in order per publisher and key. Only the code that sends and reads a message differs ([`target`]).
@@ -29,6 +29,7 @@ mod copier;
 mod drive;
 mod limit;
 mod machine;
+mod mqtt;
 mod nats;
 mod pace;
 mod plan;
@@ -70,6 +71,7 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
         Broker::Nats => worker::work::<nats::Nats>,
         Broker::JetStream => worker::work::<nats::jetstream::JetStream>,
         Broker::Valkey | Broker::ValkeyStream => worker::work::<valkey::Valkey>,
+        Broker::Mqtt => worker::work::<mqtt::Mqtt>,
         Broker::Copier => worker::work::<copier::Copier>,
     };
     let outcome = drive::drive(&plan, work)?;

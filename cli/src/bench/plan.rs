@@ -40,6 +40,8 @@ pub(crate) enum Broker {
     Valkey,
     #[serde(rename = "valkey-stream")]
     ValkeyStream,
+    /// Any broker of MQTT, also broky.
+    Mqtt,
     Copier,
 }
 
@@ -75,6 +77,10 @@ pub(crate) struct Plan {
     pub(crate) subscribers: usize,
     pub(crate) group: Option<Group>,
     pub(crate) subscribers_per_connection: usize,
+    /// The QoS of MQTT: 0, 1 or 2.
+    pub(crate) qos: u8,
+    /// Whether the subscribers of MQTT have persistent sessions.
+    pub(crate) is_persistent: bool,
     pub(crate) size: usize,
     pub(crate) keys: usize,
     pub(crate) has_key_per_publisher: bool,
@@ -129,13 +135,14 @@ impl Plan {
                 (wide(batch_bytes / args.size.max(1)).clamp(1, window / 4), window)
             }
         };
-        let (broker, addresses) = match (&args.nats, &args.jetstream, &args.valkey, &args.copier) {
+        let (broker, addresses) = match (&args.nats, &args.jetstream, &args.mqtt, &args.valkey, &args.copier) {
             (Some(address), ..) => (Broker::Nats, vec![address.clone()]),
             (_, Some(addresses), ..) => (Broker::JetStream, addresses.clone()),
+            (_, _, Some(addresses), ..) => (Broker::Mqtt, addresses.clone()),
             (.., Some(address), _) if args.stream => (Broker::ValkeyStream, vec![address.clone()]),
             (.., Some(address), _) => (Broker::Valkey, vec![address.clone()]),
             (.., Some(address)) => (Broker::Copier, vec![address.clone()]),
-            (None, None, None, None) => (Broker::Broky, args.server.clone()),
+            (None, None, None, None, None) => (Broker::Broky, args.server.clone()),
         };
         Ok(Self {
             mode: args.mode,
@@ -147,6 +154,8 @@ impl Plan {
             subscribers,
             group: args.members.map(|members| Group { members, credit: args.credit, consumer: args.consumer }),
             subscribers_per_connection: narrow(args.subscribers_per_connection.into()),
+            qos: args.qos,
+            is_persistent: args.persistent,
             size: args.size,
             keys: usize::from(args.keys),
             has_key_per_publisher: args.key_per_publisher,

@@ -14,9 +14,17 @@ pub(crate) struct Subject {
 
 impl Subject {
     pub(crate) fn new(keys: usize) -> Self {
+        Self::with_separator(keys, '.')
+    }
+
+    /// `separator` is the ASCII character between the prefix and the digits.
+    pub(crate) fn with_separator(keys: usize, separator: char) -> Self {
         match keys {
             1 => Self { bytes: SUBJECT.into(), key_at: None },
-            _ => Self { bytes: format!("{SUBJECT}.{:0KEY_DIGITS$}", 0).into(), key_at: Some(SUBJECT.len() + 1) },
+            _ => Self {
+                bytes: format!("{SUBJECT}{separator}{:0KEY_DIGITS$}", 0).into(),
+                key_at: Some(SUBJECT.len() + 1),
+            },
         }
     }
 

@@ -1,4 +1,4 @@
-//! A plain TCP connection for Valkey and the copier, and the checks of every handshake with another broker.
+//! A plain TCP connection for Valkey, MQTT and the copier, and the checks of every handshake with another broker.
 
 use std::time::Duration;
 
