@@ -1,0 +1,8 @@
+//! The bytes of MQTT clients, through the codec and a whole broker. `stub::play` describes the input.
+
+#![no_main]
+
+#[path = "../../mqtt/tests/stub/mod.rs"]
+mod stub;
+
+libfuzzer_sys::fuzz_target!(|script: &[u8]| _ = stub::play(script));
