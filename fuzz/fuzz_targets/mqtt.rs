@@ -5,4 +5,4 @@
 #[path = "../../mqtt/tests/stub/mod.rs"]
 mod stub;
 
-libfuzzer_sys::fuzz_target!(|script: &[u8]| _ = stub::play(script));
+libfuzzer_sys::fuzz_target!(|script: &[u8]| drop(stub::play(script)));
