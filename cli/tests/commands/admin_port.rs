@@ -106,7 +106,17 @@ fn foreign_page_reads_nothing_and_probes_and_scripts_do() {
     let browser = "accept-language: en\r\n";
     for admin in [&local.admin, &open.0] {
         until_ready(admin);
-        for path in ["/", "/status", "/overview", "/groups", "/subscribers", "/logs", "/explain?key=k", "/metrics"] {
+        for path in [
+            "/",
+            "/status",
+            "/overview",
+            "/groups",
+            "/subscribers",
+            "/mqtt/sessions",
+            "/logs",
+            "/explain?key=k",
+            "/metrics",
+        ] {
             assert_eq!(get(admin, path, "foreign.example:7402", browser), "403", "{path}");
             for host in ["10.1.2.3:7402", "localhost", "broky.default.svc.cluster.local:7402"] {
                 assert_eq!(get(admin, path, host, browser), "200", "{path} at {host}");

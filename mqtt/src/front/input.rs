@@ -141,6 +141,8 @@ impl Connection {
         let granted = grant(&*self.user, filter, options);
         if granted == Err(Reason::NOT_AUTHORIZED) {
             self.user.note_denied("subscribe");
+            // Programs from MQTT 3.1.1, such as the suites of Paho, know only this code for a refused filter.
+            return Err(Reason::UNSPECIFIED);
         }
         granted.map(|options| (filter.to_owned(), options))
     }

@@ -156,7 +156,7 @@ impl Entry {
 impl Rules {
     /// The rules of a node without an access file.
     pub(crate) fn open() -> Self {
-        let without_file = Some(Arc::new(User::all_powerful("a client with a certificate")));
+        let without_file = Some(Arc::new(User::all_powerful("any client")));
         Self { without_file, file_hash: NO_FILE.to_owned(), ..Self::default() }
     }
 
