@@ -138,6 +138,8 @@ pub(crate) struct Flight {
     pub(crate) qos: QoS,
     /// Whether PUBREL replaces the PUBLISH.
     pub(crate) is_released: bool,
+    /// Whether the hub has dropped its copy for lack of memory. That is a loss only when a resend is due.
+    pub(crate) is_shed: bool,
 }
 
 /// A message that the host stores exactly once. Its successor repeats the push with the same sequence.

@@ -70,6 +70,10 @@ impl MqttSession {
             self.drop_entry(cx, hub, entry, Loss::TooLarge);
             return true;
         }
+        if std::mem::take(&mut flight.is_shed) && !flight.is_released {
+            self.lose(cx, hub, Loss::MemoryFull, 1);
+            return true;
+        }
         match entry {
             Some(_) if at >= to.terms.receive_max as usize => return false,
             Some(entry) => to.publish(hub, entry, Some(flight), true),
@@ -129,7 +133,7 @@ impl MqttSession {
         loop {
             self.id = PacketId(self.id.0.checked_add(1).unwrap_or(1));
             if !may_collide || self.flights.iter().all(|(flight, _)| flight.id != self.id) {
-                return Flight { delivery: self.delivery, id: self.id, qos, is_released: false };
+                return Flight { delivery: self.delivery, id: self.id, qos, is_released: false, is_shed: false };
             }
         }
     }

@@ -118,12 +118,15 @@ impl MqttSession {
         self.values.push(&hub.pool, entry);
     }
 
-    /// Drops the oldest message that waits, or else one in flight.
+    /// Drops the oldest message that waits, or else the copies of those in flight.
     pub(super) fn shed(&mut self, cx: &mut Context<'_>, hub: &mut Common) {
         match self.live.pop(&hub.pool).or_else(|| self.values.pop(&hub.pool)) {
             Some(oldest) => self.drop_entry(cx, hub, oldest, Loss::MemoryFull),
             None => {
-                self.extract(hub, |_, _| true).into_iter().for_each(|it| self.drop_entry(cx, hub, it, Loss::MemoryFull))
+                for (flight, entry) in &mut self.flights {
+                    flight.is_shed |= entry.as_ref().is_some_and(|it| hub.pool.of(it).keeper == Keeper::Record);
+                }
+                self.extract(hub, |_, _| true).into_iter().for_each(|it| self.release(hub, it, SettleKind::Postpone));
             }
         }
         self.live.trim();
