@@ -98,10 +98,10 @@ TABLE = [
           needs=("clippy",), tools=("linux", "root", "docker", "faketime"), locks="debug", variables=DEBUG),
     Stage("ipv6", GATE, WAITS, "the test that needs IPv6", "cargo test --workspace --test commands -- --ignored ipv6",
           needs=("clippy",), tools=("linux", "ipv6"), locks="debug", variables=DEBUG),
-    Stage("chaos", GATE, STRAINS, "thirteen chaos scenarios of 15 seconds", f"""
+    Stage("chaos", GATE, STRAINS, "fourteen chaos scenarios of 15 seconds", f"""
           {SHORT_CHAOS} --tls --scenario bounce
           {SHORT_CHAOS} --scenario pause --scenario overlap --scenario total --scenario replace
-          {SHORT_CHAOS} --scenario backlog --scenario changes --scenario counter
+          {SHORT_CHAOS} --scenario backlog --scenario changes --scenario counter --scenario mqtt
           {SHORT_CHAOS} --scenario zone --scenario saturated --scenario cut-link
           {SHORT_CHAOS} --workers 1,4,16 --scenario churn
           {SHORT_CHAOS} --workers 1 --scenario partition""", needs=("clippy", "build-release"), tools=("linux",)),
@@ -139,12 +139,15 @@ TABLE = [
           needs=("clippy", "build-static"), tools=("docker",)),
     Stage("python", GATE, WAITS, "the Python package: mypy, its stubs and its tests",
           f"scripts/check/python --binary {BROKY} --wheel {WHEEL}/*.whl", needs=("build-release", "build-wheel")),
+    Stage("mqtt", GATE, STRAINS, "MQTT: real clients, users, failovers, full queues and bad input",
+          f"scripts/check/mqtt --binary {BROKY} --wheel {WHEEL}/*.whl",
+          needs=("build-release", "build-wheel"), tools=("linux", "mosquitto", "mqtt.js", "paho")),
     Stage("readme", GATE, STRAINS, "pastes the README's blocks into a shell",
           f"scripts/check/readme --binary {BROKY} --wheel {WHEEL}/*.whl",
           needs=("build-release", "build-wheel"), tools=("linux", "curl", "browser")),
     Stage("recipes", GATE, STRAINS, "the tutorial, the recipes and the example application, as they are written",
           f"scripts/check/recipes --binary {BROKY} --wheel {WHEEL}/*.whl",
-          needs=("build-release", "build-wheel"), tools=("linux", "curl", "languages", "browser", "jwt")),
+          needs=("build-release", "build-wheel"), tools=("linux", "curl", "languages", "browser", "jwt", "mosquitto")),
     Stage("manual", GATE, WAITS, "builds the site; checks all links, and the generated reference",
           f"scripts/manual/build; scripts/manual/reference --binary {BROKY} --check",
           needs=("build-release",), tools=("linux", "mdbook")),

@@ -30,7 +30,7 @@ jobs:
           - stages: clippy tests root-tests ipv6 sim planted-bugs
           - stages: demo accept alerts interop openapi page http customers connections upgrade kafka jobs
           - stages: chaos chaos-containers compose starved queues bench-modes threads
-          - stages: python readme recipes manual packages interface
+          - stages: python mqtt readme recipes manual packages interface
     steps:
       - uses: actions/checkout@v4
         with:
