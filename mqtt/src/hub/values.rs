@@ -3,7 +3,7 @@
 //! The session reads the next frame only when it has sent the last one, so no limit of a queue drops a value. The filter
 //! is active before the lookup begins. A value that is newer than the filter comes as a live message, and the lookup omits it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use broky_proto::error::Refusal;
@@ -16,6 +16,7 @@ use super::source::{RETRY_PAUSE, Scanned, open, scan};
 use super::{Common, copy};
 use crate::codec::Header;
 use crate::driver::{Action, Context, MESSAGE_BYTES_MAX, Ticket};
+use crate::message::Message;
 use crate::records::{Kind, Lane, Number};
 use crate::report::{Loss, Note};
 use crate::topic::{has_wildcard, matches, patterns};
@@ -129,8 +130,9 @@ impl MqttSession {
     ) {
         let filters = self.filters.all.iter().filter(|(number, _)| numbers.contains(number));
         let filters: Vec<_> = filters.map(|(_, filter)| (filter.text.clone(), filter.options)).collect();
-        let live = self.live.entries().iter().map(|entry| &hub.pool.of(entry).message);
-        let live: BTreeSet<_> = live.filter(|message| message.retain).map(|message| message.place).collect();
+        let live: Vec<_> = self.live.entries().iter().map(|entry| hub.pool.of(entry).message.clone()).collect();
+        let mut queued = BTreeMap::<_, Vec<&Message>>::new();
+        live.iter().for_each(|message| queued.entry((message.place.0, message.topic())).or_default().push(message));
         let progress = self.looked_up.take().filter(|it| it.filters == numbers);
         let mut progress =
             progress.unwrap_or_else(|| Box::new(Progress { filters: numbers.to_vec(), next: BTreeMap::new() }));
@@ -142,16 +144,29 @@ impl MqttSession {
                 continue;
             }
             *next = fields.offset + 1;
-            let Some(value) = copy(cx, stored, fields).filter(|it| it.retain && !live.contains(&it.place)) else {
-                continue;
-            };
+            let Some(value) = copy(cx, stored, fields).filter(|it| it.retain) else { continue };
+            let of_topic = queued.get(&(value.place.0, value.topic())).map_or(&[][..], Vec::as_slice);
+            let Some(lane) = lane_of(&value, of_topic) else { continue };
             matching.retain(|options| !options.no_local || value.publisher != self.publisher);
             match Header::merge(&value, Lane::Values, matching.iter()) {
                 Some(_) if stored.len() > MESSAGE_BYTES_MAX => self.lose(cx, hub, Loss::TooLarge, 1),
+                Some(header) if lane == Lane::Live => {
+                    let key = hub.keep(Arc::new(value), lane, [(self.number, &header)].into_iter());
+                    self.enqueue(cx, hub, key, header);
+                }
                 Some(header) => self.enqueue_value(hub, Arc::new(value), header),
                 None => {}
             }
         }
         self.looked_up = Some(progress);
     }
+}
+
+/// The lane of a value, given the live messages of its topic in the queue. `None` when one of them replaces the value.
+///
+/// Older messages can remain from a removed filter. The value follows them, or the client would end with a stale one.
+fn lane_of(value: &Message, queued: &[&Message]) -> Option<Lane> {
+    let has_older = queued.iter().any(|it| it.place < value.place);
+    let replaces = |it: &&Message| it.place == value.place || has_older && it.retain && it.place > value.place;
+    (!queued.iter().any(replaces)).then_some(if has_older { Lane::Live } else { Lane::Values })
 }
