@@ -49,6 +49,7 @@ pub mod supervisor;
 pub mod wait;
 pub mod wire;
 
+mod mqtt;
 mod padding;
 mod percentile;
 

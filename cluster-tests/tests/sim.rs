@@ -21,7 +21,7 @@ fn on_all_cores<T: Send>(seeds: Range<u64>, work: impl Fn(u64) -> T + Sync) -> V
 
 #[test]
 fn new_follower_behind_an_overloaded_link_gets_in_sync_when_the_link_widens() {
-    let outcome = sim::run_once(&Options { seconds: 1, ..Options::of(4_900_683) }, How::default());
+    let outcome = sim::run_once(&Options { seconds: 1, mqtt_clients: 0, ..Options::of(4_900_683) }, How::default());
     assert!(outcome.failure.is_none(), "{:?}", outcome.failure);
 }
 
@@ -53,15 +53,20 @@ fn cursor_behind_expired_history_keeps_its_lineage() {
 /// Three nodes without faults, whose producers push more than their narrow links carry. `settings` changes options.
 #[cfg(test)]
 fn overload(settings: &str) -> Coverage {
-    let mut options = Options::plain(1);
+    let usual = "nodes=3 replicas=3 min_isr=2 shards=1 vbuckets=8 groups=0 idle_groups=0 ttl_ms=0 readers=1 producers=4 \
+                 inbox_delay_us=5 delay_min_us=100 delay_mean_us=200 push_every_ms=50 batch_max=1 link_bytes_per_ms=125";
+    run_without_other_faults(1, &format!("{usual} {settings}"))
+}
+
+#[cfg(test)]
+fn run_without_other_faults(seed: u64, settings: &str) -> Coverage {
+    let mut options = Options::plain(seed);
     let shown = options.to_string();
     let names = shown.split(' ').filter_map(|assignment| assignment.split('=').next());
     for fault in names.filter(|name| name.ends_with("_every_ms") || name.ends_with("_per_mille")) {
         options.set(&format!("{fault}=0")).unwrap();
     }
-    let usual = "nodes=3 replicas=3 min_isr=2 shards=1 vbuckets=8 groups=0 idle_groups=0 ttl_ms=0 readers=1 producers=4 \
-                 inbox_delay_us=5 delay_min_us=100 delay_mean_us=200 push_every_ms=50 batch_max=1 link_bytes_per_ms=125";
-    usual.split(' ').chain(settings.split(' ')).for_each(|assignment| options.set(assignment).unwrap());
+    settings.split(' ').for_each(|assignment| options.set(assignment).unwrap());
     let report = sim::run(&options, How::default());
     assert_eq!(report.failure, None, "{}", report.options);
     report.coverage
@@ -149,4 +154,42 @@ fn retry_is_recognized_after_a_saved_block_was_copied() {
 #[test]
 fn late_attempt_of_a_rejected_write_fails_at_the_next_leader() {
     assert_eq!(sim::run(&with_shop_and_stops(1_150), How::default()).failure, None);
+}
+
+/// Three nodes with busy MQTT clients, little other load, and only the faults in `settings`.
+#[cfg(test)]
+fn with_mqtt(seed: u64, settings: &str) -> Coverage {
+    let usual = "nodes=3 replicas=3 min_isr=2 shards=2 groups=0 readers=1 producers=1 push_every_ms=500 payload_bytes=10 \
+                 link_bytes_per_ms=0 seconds=15 mqtt_clients=6 mqtt_step_ms=50 mqtt_shared=1";
+    run_without_other_faults(seed, &format!("{usual} {settings}"))
+}
+
+#[test]
+fn without_faults_mqtt_ends_no_connection_and_sends_only_due_wills() {
+    for coverage in on_all_cores(0..2, |seed| with_mqtt(seed, "inbox_delay_us=200")) {
+        let missing = coverage.mqtt.missing();
+        assert!(missing.contains(&"notices") && !missing.contains(&"wills"), "{coverage}");
+    }
+}
+
+#[test]
+fn mqtt_sessions_survive_failovers_and_report_full_queues() {
+    let settings = "kill_every_ms=5000 pause_every_ms=5000 mqtt_queue_bytes=20000";
+    let mut all = Coverage::default();
+    on_all_cores(0..4, |seed| with_mqtt(seed, settings)).iter().for_each(|coverage| all.add(coverage));
+    assert!(all.deaths > 0 && all.mqtt.missing().is_empty(), "{all}");
+}
+
+#[test]
+fn mqtt_clients_learn_of_lost_copies() {
+    let coverage = with_mqtt(1, "replicas=1 min_isr=1 vbuckets=8 kill_every_ms=3000");
+    assert!(coverage.lineages > 0 && !coverage.mqtt.missing().contains(&"notices"), "{coverage}");
+}
+
+#[test]
+fn retained_value_follows_the_queued_messages_of_a_removed_filter() {
+    let light =
+        Options { groups: 0, shop_every_ms: 0, readers: 1, producers: 1, push_every_ms: 500, ..Options::of(31) };
+    let options = Options { payload_bytes: 10, mqtt_clients: 7, mqtt_step_ms: 30, seconds: 5, ..light };
+    assert_eq!(sim::run(&options, How::default()).failure, None);
 }

@@ -80,7 +80,10 @@ fn main() -> ExitCode {
     if args.judge != Judge::Rules || args.history.is_some() {
         // The checker cannot judge these features, so turn them off by default. The user's own `--set`
         // comes later in the list, and overrides this default.
-        args.set.splice(..0, ["groups=0", "ttl_ms=0", "shop_every_ms=0", "stop_every_ms=0"].map(str::to_owned));
+        args.set.splice(
+            ..0,
+            ["groups=0", "ttl_ms=0", "shop_every_ms=0", "stop_every_ms=0", "mqtt_clients=0"].map(str::to_owned),
+        );
     }
     let args = args;
     std::panic::set_hook(Box::new(|panic| {

@@ -149,7 +149,9 @@ fn judge_log(log: &Log<'_>, told: &Told, facts: &Facts, coverage: &mut Coverage,
     offsets::judge_log(log, findings);
     // A consumer group stores its progress as messages in one vbucket. The test history does not contain these
     // messages, so their offsets look empty. Do not report empty offsets of that vbucket as holes or as skipped.
-    let has_unknown = facts.has_group_records(log.vbucket) || offsets::judge_holes(log, told, findings);
+    let has_unknown = facts.run.expect.unrecorded_messages
+        || facts.has_group_records(log.vbucket)
+        || offsets::judge_holes(log, told, findings);
     signalled::judge_log(log, told, has_unknown, facts, findings);
     leaders::judge_log(log, facts, findings);
     agreed::judge_dumps(log, findings);

@@ -54,6 +54,9 @@ pub struct Expectations {
     /// Whether nodes may evict messages before all readers got them. If `false`, the checker reports a missing message
     /// as lost, even when an eviction explains its absence.
     pub evictions: bool,
+    /// Whether the logs also have messages that no client records. If `true`, the checker accepts offsets that look empty.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unrecorded_messages: bool,
 }
 
 /// The first record of every file of a history, except the file with the [`Run`] header.

@@ -155,6 +155,7 @@ impl World {
         }
         self.strike_later(fault);
         self.checks.coverage.faults += 1;
+        self.mqtt.fleet.note_fault();
         let running: Vec<usize> = (0..self.nodes.len()).filter(|at| self.nodes[*at].is_running).collect();
         let Some(node) = self.nemesis.rng.pick(&running) else { return };
         self.record_strike(fault, node);

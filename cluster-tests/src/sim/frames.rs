@@ -37,6 +37,9 @@ impl World {
     pub(super) fn take(&mut self, id: StreamId, side: Side, bytes: Bytes) {
         let stream = self.streams.get(id).unwrap();
         let (kind, place) = (stream.kind.clone(), stream.end(side).worker);
+        if let Kind::Mqtt(channel) = kind {
+            return self.take_from_channel(place, (id, side), channel, Some(bytes));
+        }
         let Some(at) = place else {
             match kind {
                 Kind::Push { producer } => self.take_response(producer, id, bytes),
@@ -83,7 +86,7 @@ impl World {
                 true
             }
             (Kind::Relay { .. } | Kind::History { .. } | Kind::Subscribe { .. }, _) => true,
-            (Kind::Push { .. } | Kind::Consume { .. }, _) => true,
+            (Kind::Push { .. } | Kind::Consume { .. } | Kind::Mqtt(_), _) => true,
         };
         if !is_sound {
             self.close(id, side, false);

@@ -148,6 +148,7 @@ impl World {
 
     /// Carries out the actions that wake readers, send frames and close connections.
     fn use_connections(&mut self, at: WorkerId, out: &mut Outbox) {
+        out.wake.iter().chain(&out.cut).for_each(|reader| self.wake_broker(at, *reader));
         let worker = self.worker_mut(at);
         let wakes_group = worker.groups.reads(out.wake.iter().chain(&out.cut));
         let connections = &worker.connections;
@@ -324,6 +325,9 @@ impl World {
             return self.take_write_outcome(writer, outcome);
         }
         let worker = self.worker_mut(at);
+        if worker.mqtt.as_ref().is_some_and(|driver| driver.pushes.contains_key(&number)) {
+            return self.take_broker_outcome(at, number, outcome);
+        }
         if worker.groups.has_pushed(number) {
             return self.take_group_outcome(at, number, outcome);
         }

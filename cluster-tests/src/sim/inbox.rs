@@ -75,6 +75,7 @@ impl World {
         self.act(at, |shard, out, _| shard.handle_map(&map, out));
         self.route(at, |router, now, out| router.handle_map(now, &map, out));
         self.follow_map_with_groups(at);
+        self.follow_map_with_broker(at);
         let forwards = self.worker(at).forwarding.outgoing.clone();
         for (member, stream) in forwards.into_iter().filter(|(member, _)| !map.is_alive(*member)) {
             self.worker_mut(at).forwarding.outgoing.remove(&member);

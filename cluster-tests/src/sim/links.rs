@@ -157,6 +157,7 @@ impl World {
             Kind::Replicate { member, .. } | Kind::Forward { member } => is_meant(member),
             Kind::Relay { member, .. } | Kind::History { member, .. } => is_meant(member),
             Kind::Push { .. } | Kind::Subscribe { .. } | Kind::Consume { .. } => self.nodes[at.node].process.is_some(),
+            Kind::Mqtt(channel) => listener.is_open && self.takes_channel(at, *channel),
         };
         if !is_here || !is_meant {
             self.streams.get_mut(id).unwrap().end_mut(Side::Listener).is_open = false;
@@ -171,6 +172,7 @@ impl World {
                 self.act(at, |shard, out, _| shard.handle_inbound_open(inbound, leader, out));
             }
             Kind::Forward { .. } | Kind::Consume { .. } => {}
+            Kind::Mqtt(channel) => self.accept_channel(at, id, channel),
             Kind::Push { .. } => {
                 self.worker_mut(at).requests.order.insert(id, Default::default());
             }
@@ -235,7 +237,7 @@ impl World {
             }
             (Kind::Push { producer }, _) => self.connected(producer, id),
             (Kind::Consume { member }, _) => self.join_group(member, id),
-            (Kind::History { .. } | Kind::Subscribe { .. }, _) => {}
+            (Kind::History { .. } | Kind::Subscribe { .. } | Kind::Mqtt(_), _) => {}
             (_, None) => {}
         }
     }
@@ -311,6 +313,7 @@ impl World {
             (Kind::Push { producer }, _) => self.disconnected(producer, id),
             (Kind::Subscribe { reader, .. }, _) => self.unsubscribed(reader, id),
             (Kind::Consume { member }, _) => self.lose_group(member, id),
+            (Kind::Mqtt(channel), at) => self.take_from_channel(at, (id, Side::Dialler), channel, None),
             (_, None) => {}
         }
     }
@@ -345,6 +348,7 @@ impl World {
                 self.act(at, |shard, out, _| shard.close_subscription(subscription, out));
             }
             Kind::Consume { member } => self.pass_to_coordinator(at, member, id, None),
+            Kind::Mqtt(channel) => self.take_from_channel(Some(at), (id, Side::Listener), channel, None),
             Kind::Relay { .. } | Kind::History { .. } | Kind::Subscribe { .. } => {}
         }
     }

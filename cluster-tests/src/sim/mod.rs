@@ -34,6 +34,7 @@ mod inbox;
 mod links;
 mod message;
 mod metadata;
+mod mqtt;
 mod network;
 mod node;
 mod options;
@@ -57,9 +58,11 @@ pub use self::census::{Census, census};
 pub use self::checks::{Coverage, GroupCoverage};
 pub use self::options::Options;
 pub use self::record::{judge, write};
+pub(crate) use self::rng::Rng;
 pub use self::world::Failure;
 use self::world::World;
 use crate::history::Record;
+pub use crate::mqtt::MqttCoverage;
 
 /// The time limit for a new cluster to elect leaders and place all copies.
 const PLACED: Duration = Duration::from_secs(30);
@@ -170,6 +173,7 @@ impl World {
             self.fail("progress", format!("the cluster does not come to be: {unrest}"));
         }
         self.begin_faults();
+        self.step_fleet();
         let until = self.now().plus(self.options.faults_for());
         self.run_until(until);
         let healed = self.now();
@@ -225,7 +229,8 @@ impl World {
     /// The number of acknowledged messages, the number of messages that readers received or missed, and the number of
     /// messages that members of groups processed. If no number grows, clients make no progress.
     fn progress(&self) -> (u64, u64, u64) {
-        let read = self.readers.iter().map(|reader| reader.received + reader.missed).sum();
+        let read = self.readers.iter().map(|reader| reader.received + reader.missed).sum::<u64>();
+        let read = read + self.checks.coverage.mqtt.received();
         (self.checks.coverage.acked, read, self.checks.coverage.groups.processed + self.checks.coverage.taken)
     }
 }

@@ -121,6 +121,14 @@ pub struct Options {
     pub stop_every_ms: u64,
     /// The mean time between two steps of the shop, in milliseconds. With 0, the run has none.
     pub shop_every_ms: u64,
+    /// The number of MQTT clients. With 0, the workers have no MQTT brokers.
+    pub mqtt_clients: u64,
+    /// The mean time between two steps of each MQTT client, in milliseconds. A client publishes at about every eighth step.
+    pub mqtt_step_ms: u64,
+    /// The limit for the queue of an MQTT session.
+    pub mqtt_queue_bytes: u64,
+    /// With 1, the MQTT clients also use a shared subscription.
+    pub mqtt_shared: u64,
 }
 
 impl Options {
@@ -129,16 +137,24 @@ impl Options {
     pub fn of(seed: u64) -> Self {
         let plain = Self::plain(seed);
         let mut rng = Rng::stream(seed, "shop options");
+        let mut of_mqtt = Rng::stream(seed, "mqtt options");
+        let has_mqtt = plain.groups == 0 && of_mqtt.chance(660);
         Self {
-            // The rule for the cost of groups knows nothing of the shop's traffic.
+            // The rule for the cost of groups knows nothing of the traffic of MQTT and the shop.
+            mqtt_clients: if has_mqtt { of_mqtt.between(3, 5) } else { 0 },
+            mqtt_step_ms: of_mqtt.between(80, 250),
+            mqtt_queue_bytes: if of_mqtt.chance(200) { 2_000 } else { plain.mqtt_queue_bytes },
+            mqtt_shared: of_mqtt.chance(400).into(),
             shop_every_ms: if plain.groups == 0 && rng.chance(600) { rng.between(20, 100) } else { 0 },
+            // With MQTT, a second costs half as much again.
+            seconds: if has_mqtt { plain.seconds * 4 / 5 } else { plain.seconds },
             // Only the wall clock can measure a stop of all nodes.
             stop_every_ms: if plain.step_every_ms == 0 && rng.chance(500) { rng.between(500, 8_000) } else { 0 },
             ..plain
         }
     }
 
-    /// The options of a seed, without the shop and planned stops.
+    /// The options of a seed, without MQTT, the shop and planned stops.
     #[must_use]
     pub fn plain(seed: u64) -> Self {
         let mut rng = Rng::stream(seed, "options");
@@ -163,6 +179,10 @@ impl Options {
             seed,
             stop_every_ms: 0,
             shop_every_ms: 0,
+            mqtt_clients: 0,
+            mqtt_step_ms: 100,
+            mqtt_queue_bytes: 16 << 20,
+            mqtt_shared: 0,
             link_bytes_per_ms: if is_narrow { of_links.between(20, 200) * if is_large { 20 } else { 1 } } else { 0 },
             narrow_nodes: of_links.pick(&[1, nodes]).unwrap(),
             zones: of_links.pick(&[0, 0, 0, 1, 2, 3]).unwrap(),
@@ -224,13 +244,18 @@ impl Options {
         Duration::from_secs(self.seconds)
     }
 
+    /// Whether the workers coordinate groups, and push records.
+    pub(super) fn has_records(&self) -> bool {
+        self.groups + self.shop_every_ms + self.mqtt_clients > 0
+    }
+
     /// The settings with which the cluster is founded.
     pub(super) fn copies(&self) -> Copies {
         let small = |number: u64| u8::try_from(number).unwrap_or(u8::MAX);
         Copies { replicas: small(self.replicas), min_isr: small(self.min_isr) }
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 50] {
+    fn fields(&mut self) -> [(&'static str, &mut u64); 54] {
         [
             ("nodes", &mut self.nodes),
             ("shards", &mut self.shards),
@@ -282,6 +307,10 @@ impl Options {
             ("zones", &mut self.zones),
             ("stop_every_ms", &mut self.stop_every_ms),
             ("shop_every_ms", &mut self.shop_every_ms),
+            ("mqtt_clients", &mut self.mqtt_clients),
+            ("mqtt_step_ms", &mut self.mqtt_step_ms),
+            ("mqtt_queue_bytes", &mut self.mqtt_queue_bytes),
+            ("mqtt_shared", &mut self.mqtt_shared),
         ]
     }
 
@@ -324,7 +353,7 @@ mod tests {
         let mut again = Options { seed: 7, ..Options::of(8) };
         options.to_string().split(' ').skip(1).for_each(|assignment| again.set(assignment).unwrap());
         assert_eq!(again, options);
-        assert_eq!(options.to_string().split(' ').count(), 51);
+        assert_eq!(options.to_string().split(' ').count(), 55);
         assert!(again.set("nodes").is_err() && again.set("nodes=x").is_err() && again.set("node=1").is_err());
     }
 }

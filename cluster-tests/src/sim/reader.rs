@@ -286,12 +286,16 @@ impl World {
         }
         // A reader below `end` has also read everything, if no remaining message is meant for it. A reader gets neither
         // the messages outside its filter nor the stored state of consumer groups.
-        let may_skip = this.tag.is_some() || self.options.groups + self.options.shop_every_ms > 0;
+        let may_skip = this.tag.is_some() || self.options.has_records();
         this.cursors.get(&vbucket.0).is_some_and(|cursor| {
             let sight = Sight { reader: at, tag: this.tag, vbucket };
             cursor.next >= end || may_skip && !self.checks.has_wanted(sight, cursor.next, end)
         })
     }
+}
+
+pub(super) fn show_frame(frame: &Bytes) -> String {
+    show(&Delivery::decode(super::frames::deframed(frame.clone())).unwrap())
 }
 
 fn show(delivery: &Delivery) -> String {

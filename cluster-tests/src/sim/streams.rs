@@ -13,6 +13,7 @@ use broky_proto::time::Timestamp;
 use broky_shard::{Arrivals, HistoryId, InboundId, ReaderId, SessionId, UpstreamId};
 use bytes::Bytes;
 
+use super::mqtt::Channel;
 use super::network::Place;
 use super::worker::WorkerId;
 
@@ -90,6 +91,7 @@ pub(super) enum Kind {
     Consume {
         member: usize,
     },
+    Mqtt(Channel),
 }
 
 /// The owner of one side of a connection.

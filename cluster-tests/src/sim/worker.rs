@@ -99,6 +99,7 @@ pub(super) struct Worker {
     pub(super) forwarding: Forwarding,
     pub(super) requests: Requests,
     pub(super) groups: Driver,
+    pub(super) mqtt: Option<super::mqtt::Driver>,
     /// The counter for the ids of links and requests.
     next: u64,
 }
@@ -158,6 +159,7 @@ impl Worker {
             forwarding: Forwarding::default(),
             requests: Requests::default(),
             groups: Driver::new(settings),
+            mqtt: None,
             // It skips 0, because a real node reserves 0 for streams without an id.
             next: 1,
         }

@@ -15,6 +15,7 @@ use super::faults::{Fault, Nemesis};
 use super::groups::Groups;
 use super::inbox::Sender;
 use super::metadata::{Metadata, WATCH};
+use super::mqtt::Mqtt;
 use super::network::{Clock, Network, Place};
 use super::node::{Node, NodeTimer};
 use super::options::Options;
@@ -71,6 +72,10 @@ pub(super) enum Event {
     /// A member of a consumer group runs its periodic step.
     Member(usize),
     Shop,
+    /// A worker drives its MQTT broker.
+    Broker(WorkerId, u64),
+    /// The MQTT clients run their periodic step.
+    Fleet,
     Fault(Fault),
     Mend(Fault),
 }
@@ -106,6 +111,7 @@ pub(super) struct World {
     pub(super) readers: Vec<Reader>,
     pub(super) groups: Groups,
     pub(super) shop: Shop,
+    pub(super) mqtt: Mqtt,
     pub(super) nemesis: Nemesis,
     pub(super) checks: Checks,
     pub(super) rngs: Rngs,
@@ -149,6 +155,7 @@ impl World {
             readers: Vec::new(),
             groups: Groups::new(seed),
             shop: Shop::new(options),
+            mqtt: Mqtt::new(options, how),
             nemesis: Nemesis::new(seed),
             checks: Checks::new(vbuckets),
             rngs: Rngs::new(seed),
@@ -250,8 +257,9 @@ impl World {
                 self.begin(at, member);
             }
             Event::Group(at, life) if self.is_for_worker(at, life, &event) => self.coordinate(at),
+            Event::Broker(at, life) if self.is_for_worker(at, life, &event) => self.turn_broker(at),
             Event::Node(..) | Event::News(..) | Event::Registered(..) => {}
-            Event::Worker(..) | Event::Inbox(..) | Event::Group(..) => {}
+            Event::Worker(..) | Event::Inbox(..) | Event::Group(..) | Event::Broker(..) => {}
             Event::Told(at, life, message) => self.hear(at, life, message),
             Event::Watch => self.watch(),
             Event::Broadcast => self.broadcast(),
@@ -260,6 +268,7 @@ impl World {
             Event::Reader(at) => self.read(at),
             Event::Member(at) => self.take_part(at),
             Event::Shop => self.step_shop(),
+            Event::Fleet => self.step_fleet(),
             Event::Operator(group) => self.change_group(group),
             Event::Fault(fault) => self.strike(fault),
             Event::Mend(fault) => self.mend(fault),
@@ -359,6 +368,8 @@ fn facts(event: &Event) -> [u64; 4] {
         Event::Mend(fault) => [14, fault.code(), 0, 0],
         Event::Group(at, life) => [16, at.code(), *life, 0],
         Event::Shop => [22, 0, 0, 0],
+        Event::Broker(at, life) => [23, at.code(), *life, 0],
+        Event::Fleet => [24, 0, 0, 0],
         Event::Operator(group) => [21, number(*group), 0, 0],
         Event::Member(at) => [17, number(*at), 0, 0],
     }

@@ -17,6 +17,7 @@ mod kill;
 mod last_replica;
 mod late_add;
 mod memory;
+mod mqtt;
 mod one_way;
 mod overlap;
 mod partition;
@@ -63,6 +64,7 @@ pub const SCENARIOS: &[Scenario] = &[
     backlog::SCENARIO,
     changes::SCENARIO,
     counter::SCENARIO,
+    mqtt::SCENARIO,
     jitter::SCENARIO,
     slow::SCENARIO,
     herd::SCENARIO,

@@ -178,7 +178,12 @@ impl<'o, S: FnMut(Process, &Record<'_>) -> Result<(), HistoryError>> World<'o, S
         let Generate { kills, total_losses, slow, seed, .. } = *self.options;
         let faults = [("kill", kills), ("kill-all", total_losses)];
         let faults = faults.iter().filter(|(_, count)| *count > 0).map(|(kind, _)| (*kind).to_owned());
-        let expect = Expectations { leader_change: kills > 0, total_loss: total_losses > 0, evictions: slow > 0 };
+        let expect = Expectations {
+            unrecorded_messages: false,
+            leader_change: kills > 0,
+            total_loss: total_losses > 0,
+            evictions: slow > 0,
+        };
         Run {
             run: format!("generated-{seed}"),
             scenario: "generated".to_owned(),

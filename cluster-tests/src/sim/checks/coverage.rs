@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use crate::mqtt::MqttCoverage;
+
 /// Counts of the events in a run.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Coverage {
@@ -54,6 +56,8 @@ pub struct Coverage {
     pub loaded: u64,
     /// Counts of the events of consumer groups.
     pub groups: GroupCoverage,
+    /// Counts of the events of MQTT clients.
+    pub mqtt: MqttCoverage,
 }
 
 /// Counts of the events of consumer groups in a run.
@@ -121,6 +125,7 @@ impl Coverage {
         // of 2^40. So a single gap can span about 2^40 offsets.
         self.missed = self.missed.saturating_add(other.missed);
         self.groups.add(&other.groups);
+        self.mqtt.add(&other.mqtt);
     }
 }
 
@@ -167,6 +172,7 @@ impl fmt::Display for Coverage {
         write!(f, "{returned} returned, {pauses} pauses noticed, {idle_ends} ended without members; ")?;
         let Self { values, unmet, taken, loaded, .. } = self;
         write!(f, "{values} values, {unmet} conditions failed, {taken} jobs taken, {loaded} saved copies loaded; ")?;
+        write!(f, "mqtt: {}; ", self.mqtt)?;
         write!(f, "{faults} faults, {stalls} stalls, {deaths} deaths, {elections} elections, {lineages} lineages lost")
     }
 }

@@ -208,6 +208,7 @@ impl World {
                 self.checks.order.lose(change.vbucket, change.base);
                 self.checks.groups.lose(change.vbucket, change.base);
                 self.shop.lose(change.vbucket, change.base);
+                self.mqtt.fleet.lose(self.schedule.now(), self.vbuckets, change.vbucket);
             } else if change.is_new_leader {
                 self.checks.coverage.elections += 1;
                 let sound = acked_kept::check_holders(self, change.vbucket);

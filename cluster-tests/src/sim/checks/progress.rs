@@ -15,7 +15,11 @@ impl World {
     pub(in crate::sim) fn unrest(&self) -> Option<Broken> {
         let unrest = self.unrest_of_nodes().or_else(|| self.unrest_of_clients());
         let unsettled = || Some(("all is settled", self.checks.groups.unsettled(&self.checks.offsets, self.vbuckets)?));
-        unrest.map(|words| ("progress", words)).or_else(unsettled).or_else(|| self.shop.unrest())
+        unrest
+            .map(|words| ("progress", words))
+            .or_else(unsettled)
+            .or_else(|| self.shop.unrest())
+            .or_else(|| self.unrest_of_mqtt())
     }
 
     /// Returns one reason why the cluster is not stable yet. Returns `None` when every vbucket has a leader and a full

@@ -92,7 +92,7 @@ impl World {
     }
 
     pub(in crate::sim) fn follow_map_with_groups(&mut self, at: WorkerId) {
-        if self.options.groups + self.options.shop_every_ms > 0 {
+        if self.options.has_records() {
             self.tell(at, Coordinator::handle_map);
         }
     }
@@ -129,8 +129,9 @@ impl World {
             cluster_ns: self.cluster_clock(at),
         };
         // The first processes store pages, as in a cluster with an older node, unless the seed is even.
-        let knows_tables =
-            self.nodes[at.node].life > 1 || self.options.seed.is_multiple_of(2) || self.options.shop_every_ms > 0;
+        let knows_tables = self.nodes[at.node].life > 1
+            || self.options.seed.is_multiple_of(2)
+            || self.options.shop_every_ms + self.options.mqtt_clients > 0;
         let traffic_bytes = self.checks.coverage.acked * (self.options.payload_bytes + MESSAGE_OVERHEAD_BYTES);
         let process = self.nodes[at.node].process.as_mut().unwrap();
         let worker = &mut process.workers[usize::from(at.shard)];

@@ -50,7 +50,9 @@ impl Observer<'_> {
             self.trace.say(self.time, || format!("group {name} at {}: {step:?}", self.at));
         }
         let Some(number) = self.specs.iter().position(|spec| spec.name == *name) else {
-            if let Step::Gap(vbucket, range) = step {
+            if let Step::Gap(vbucket, range) = step
+                && !name.to_string().starts_with(crate::mqtt::SHARE)
+            {
                 self.shop.jobs.note_gap(vbucket, &range);
             }
             return;

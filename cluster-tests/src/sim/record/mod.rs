@@ -63,6 +63,7 @@ impl Recorder {
 /// so a short run may have none.
 fn head(options: &Options) -> Run {
     let expect = Expectations {
+        unrecorded_messages: false,
         leader_change: false,
         total_loss: options.total_every_ms > 0 || options.kill_every_ms > 0 || options.churn_every_ms > 0,
         evictions: may_evict(options),
