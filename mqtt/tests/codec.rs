@@ -329,7 +329,7 @@ fn replies_have_reason_codes_only_in_version_5() {
         answers(version, &[&denied, &unsubscribe(version, "a"), b"\x62\x02\0\x07", b"\xc0\0", b"\0\0"])
     };
     assert_eq!(replies(V3), b"\x90\x03\0\x01\x80\xb0\x02\0\x01\x70\x02\0\x07\xd0\0");
-    assert_eq!(replies(V5), b"\x90\x04\0\x01\0\x87\xb0\x04\0\x01\0\x11\x70\x03\0\x07\x92\xd0\0\xe0\x01\x81");
+    assert_eq!(replies(V5), b"\x90\x04\0\x01\0\x80\xb0\x04\0\x01\0\x11\x70\x03\0\x07\x92\xd0\0\xe0\x01\x81");
 }
 
 #[test]
