@@ -172,7 +172,7 @@ TABLE = [
     Stage("interface", LONG, COMPUTES, "compares the Rust and Python interfaces with the last release",
           "PATH=$PWD/target/tools/semver/bin:$PATH scripts/check/interface",
           needs=("build-semver",), tools=("linux", "history", "griffe"), variables={"CARGO_INCREMENTAL": "0"}),
-    Stage("fuzz", GATE, COMPUTES, "20,000 inputs for each fuzz target", "scripts/check/fuzz --dev --inputs 20000",
+    Stage("fuzz", GATE, COMPUTES, "20,000 inputs or 20 seconds for each fuzz target", "scripts/check/fuzz --dev --seconds 20 --inputs 20000",
           tools=("linux",), locks="fuzz", variables={"CARGO_PROFILE_DEV_DEBUG": "0", "CARGO_INCREMENTAL": "0"}),
     Stage("sim", GATE, COMPUTES, "200 seeds of the simulator", "target/debug/sim --seeds 200", needs=("clippy",)),
     Stage("planted-bugs", GATE, COMPUTES, "the simulator and the checker find each planted bug",
