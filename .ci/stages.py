@@ -53,6 +53,7 @@ def from_readme(start: str) -> str:
 BROKY = "target/ci/broky"
 STATIC = "target/static/relinked/broky"
 WHEEL = "target/ci/wheel"
+OLD = "target/ci/broky-old"
 # In the profile `dev`, the harness would need two cores for the usual rate of 5,000 messages a second.
 CHAOS = "target/debug/chaos --untimed --rate-max 1000"
 SHORT_CHAOS = f"{CHAOS} --binary {BROKY} --minutes 0.25"
@@ -88,8 +89,8 @@ TABLE = [
           needs=("build-release",), locks="release"),
     Stage("build-wheel", (), COMPUTES, "the Python client for manylinux, with clippy", f"scripts/build-wheel --out {WHEEL}",
           tools=("wheels",), locks="python", variables=CLIPPY),
-    Stage("build-released", (), COMPUTES, "the last release", "scripts/build-released last",
-          tools=("linux", "history"), locks="release"),
+    Stage("build-old", (), COMPUTES, "the last release, with little optimization",
+          f'install "$(scripts/build-released last --dev)" {OLD}', tools=("linux", "history")),
 
     Stage("tests", GATE, STRAINS, "the README's test command", from_readme("cargo test --workspace"),
           needs=("clippy",), tools=("linux", "openssl"), locks="debug", variables=DEBUG),
@@ -114,8 +115,8 @@ TABLE = [
     Stage("queues", GATE, STRAINS, "groups as work queues, on five nodes", f"scripts/check/queues --binary {BROKY}",
           needs=("build-release",), tools=("linux",)),
     Stage("jobs", GATE, STRAINS, "scheduled jobs, dead letters, workers in Node and Go, planned stops and backups",
-          f"scripts/check/jobs --binary {BROKY}; scripts/check/stops --binary {BROKY}",
-          needs=("build-release", "build-released"), tools=("linux", "languages")),
+          f"scripts/check/jobs --binary {BROKY} --old {OLD}; scripts/check/stops --binary {BROKY}",
+          needs=("build-release", "build-old"), tools=("linux", "languages")),
     Stage("interop", GATE, WAITS, "generated gRPC clients, reflection and promtool", f"scripts/check/interop --binary {BROKY}",
           needs=("build-release",), tools=("linux", "clients", "prometheus")),
     Stage("openapi", GATE, WAITS, "schemathesis with the OpenAPI document; streams in requests and httpx",
@@ -152,9 +153,9 @@ TABLE = [
           f"scripts/manual/build; scripts/manual/reference --binary {BROKY} --check",
           needs=("build-release",), tools=("linux", "mdbook")),
     Stage("upgrade", GATE, STRAINS, "an upgrade from the last release, one node at a time and under load",
-          f"scripts/check/upgrade --binary {BROKY}", needs=("build-release", "build-released")),
+          f"scripts/check/upgrade --binary {BROKY} --old {OLD}", needs=("build-release", "build-old")),
     Stage("kafka", GATE, WAITS, "fanout and the Kafka source, with librdkafka's mock cluster",
-          f"scripts/check/kafka --binary {BROKY}", needs=("build-release", "build-released"), tools=("clients",)),
+          f"scripts/check/kafka --binary {BROKY} --old {OLD}", needs=("build-release", "build-old"), tools=("clients",)),
     # Nothing keeps this Debian package, so it needs no good compression.
     Stage("build-files", (), COMPUTES, "all files of a release, around the static program",
           f"scripts/release --binary {STATIC} --out target/ci/files", needs=("build-static", "build-wheel"),
@@ -184,7 +185,9 @@ TABLE = [
     Stage("build-dist", (), COMPUTES, "the static program with link-time optimization", "scripts/build-static",
           tools=("linux",), minutes_max=HOURS),
     Stage("build-0.2.0", (), COMPUTES, "release 0.2.0", "scripts/build-released 0.2.0",
-          tools=("linux", "history"), locks="release"),
+          tools=("linux", "history"), locks="released"),
+    Stage("build-released", (), COMPUTES, "the last release", "scripts/build-released last",
+          tools=("linux", "history"), locks="released"),
     Stage("upgrade-0.2.0", LONG, STRAINS, "the upgrade and the Kafka source's handover, from 0.2.0", f"""
           scripts/check/upgrade --binary {BROKY} --release 0.2.0
           scripts/check/kafka --binary {BROKY} --old target/released/0.2.0/broky check_released""",
