@@ -258,6 +258,13 @@ def resume(node: Node, client_id: str, **options: Any) -> Client:
     return client
 
 
+def leave_session(address: str, client_id: str, topic: str) -> None:
+    """Creates a persistent session with one filter, and disconnects."""
+    client = dial(address, connect_packet(client_id, expiry=7 * 24 * 3600))
+    equal(client.connack(), Reason.SUCCESS, f"the CONNACK of {address}")
+    client.subscribe(topic).disconnect()
+
+
 def numbered(count: int, size: int = 0) -> list[bytes]:
     return [str(n).encode().ljust(size) for n in range(count)]
 
