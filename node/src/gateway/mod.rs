@@ -88,7 +88,7 @@ impl Gateway for ClientPort {
         // Each step is in a box, so that a connection holds only the memory of its current step.
         let sniffed = Box::pin(sniff(stream, self.tls.as_deref(), &self.handshakes));
         let sniffed = tokio::select! {
-            sniffed = permit.first_request(limit, sniffed) => sniffed,
+            sniffed = Box::pin(permit.first_request(limit, sniffed)) => sniffed,
             // A silent connection must not delay the stop, because the node's vbuckets wait for a new leader.
             () = std::future::poll_fn(|cx| stop.poll(cx)) => return,
         };
@@ -100,7 +100,7 @@ impl Gateway for ClientPort {
                     Box::pin(grpc::serve(connection, stream, permit, self.standard.clone(), self.pages.clone()));
                 match &room {
                     Room::Admitted(_) => served.await,
-                    Room::Refused { .. } => _ = tokio::time::timeout(REFUSAL_TIME, served).await,
+                    Room::Refused { .. } => _ = Box::pin(tokio::time::timeout(REFUSAL_TIME, served)).await,
                 }
             }
             Some(Sniffed::Http1(stream)) => {

@@ -35,6 +35,8 @@ impl Logins {
             let reason = format!("this connection has served {USERS_MAX} users: open another one");
             return Err(Refusal::new(ErrorCode::LimitExceeded, reason));
         }
+        // Most connections have one user.
+        self.users.reserve_exact(self.users.is_empty().into());
         self.users.push((credential, user));
         Ok(())
     }
