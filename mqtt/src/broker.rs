@@ -251,9 +251,15 @@ impl Parts {
         Usage::of(&self.front.common.hub, self.front.common.publish_bytes).plus(self.hosts.usage)
     }
 
-    /// Drops the oldest messages of the longest queues.
+    /// Drops spare messages, and then the oldest ones of the longest queues.
     fn shed(&mut self, cx: &mut Context<'_>, mut excess_bytes: usize) {
         self.front.common.has_work = true;
+        for host in HostId::all().map(Some).chain([None]) {
+            let Some(hub) = self.hub(host) else { continue };
+            let before = hub.queue_bytes();
+            hub.drop_spare(cx);
+            excess_bytes = excess_bytes.saturating_sub(before - hub.queue_bytes());
+        }
         let queues = self.hubs().flat_map(|hub| hub.queues().map(|(bytes, key)| (bytes, hub.common.changes.host, key)));
         let mut longest: BinaryHeap<_> = queues.filter(|(bytes, ..)| *bytes > 0).collect();
         while excess_bytes > 0

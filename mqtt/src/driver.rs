@@ -172,6 +172,8 @@ pub(crate) struct Outbox {
     pub(crate) stats: Stats,
     /// Whether the node has no memory for further sessions and filters.
     pub(crate) is_full: bool,
+    /// The open lookups of retained values that have gone beyond their first page.
+    pub(crate) long_lookups: usize,
     serial: u64,
 }
 

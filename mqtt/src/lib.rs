@@ -26,6 +26,7 @@ mod report;
 mod room;
 mod table;
 mod topic;
+mod unreleased;
 
 pub use broker::Broker;
 pub use driver::{Action, Lead, Node, Place, Rights, Room, Route, Settings, Ticket, User};

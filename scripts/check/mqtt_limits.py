@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 from mqtt_wire import (
+    DISCONNECT,
     GAPS,
     PUBACK,
     WINDOW,
@@ -19,8 +21,11 @@ from mqtt_wire import (
     dial,
     equal,
     numbered,
+    packet,
+    publish_packet,
     resume,
     sessions,
+    sized,
     try_connect,
 )
 from nodes import Cluster, Node, wait_for
@@ -126,6 +131,42 @@ def check_unacknowledged(binary: str) -> str:
         return f"{lost} of 20 resends are reported as lost, and no acknowledged message is; {peak(node)}"
 
 
+def check_values(binary: str) -> str:
+    """Clients that stop in the middle of their retained values."""
+    with watched_node(binary) as node:
+        values = numbered(3000, 1000)
+        connect(node).publish_all(((f"value/{n}", value) for n, value in enumerate(values)), retain=True)
+        stalled = [connect(node, receive_max=1 if n % 175 else 20, expiry=600 * (n % 10 == 0)).subscribe("value/#", GAPS) for n in range(700)]
+        for client in stalled:
+            client.messages.appendleft(client.receive(acks=False))
+        stalled[0].subscribe("other")
+        for client in [connect(node).subscribe("value/#", GAPS), *stalled[::175]]:
+            equal(sorted(client.payloads(len(values))), sorted(values), "the values")
+            equal(client.ping(), [], "further messages")
+        return f"{len(stalled)} stalled clients cost no client a value; {peak(node)}"
+
+
+def check_expiry(binary: str) -> str:
+    with watched_node(binary, "--mqtt-queue-max", f"{QUEUE_MAX // MIB}MiB") as node:
+        for name, seconds in (("raised", 600), ("brief", 1)):
+            client = connect(node, name, expiry=1).subscribe(f"$share/{name}/job")
+            client.send(packet(DISCONNECT, b"\0" + sized(b"\x11" + seconds.to_bytes(4, "big"))))
+            client.rest()
+        publisher = connect(node)
+        publisher.publish("job", b"job")
+        connect(node, "away", expiry=600).subscribe("news", GAPS).disconnect()
+        publisher.publish("news", b"lasting")
+        for _ in range(2):
+            publisher.send(publish_packet("news", bytes(QUEUE_MAX * 2 // 3), properties=b"\x02\0\0\0\x01"))
+            equal(publisher.reason(PUBACK), Reason.SUCCESS)
+            time.sleep(1.5)  # The message expires after one second.
+        equal(resume(node, "away").payloads(1), [b"lasting"])
+        wait_for("the group of the expired session ends", lambda: "brief." not in node.page("/groups"))
+        assert "raised." in node.page("/groups"), "a group ends before its session"
+        equal(resume(node, "raised").payloads(1), [b"job"])
+        return "expired messages displace no other, and a DISCONNECT prolongs a shared subscription"
+
+
 def check_filters(node: Node) -> None:
     filters = [f"{n}/+" for n in range(FILTERS_MAX + 1000)]
     for expiry in (600, 0):
@@ -160,4 +201,5 @@ def check_crowd(binary: str) -> str:
         return f"{FILTERS_MAX} filters and {len(accepted)} sessions fit, and further ones are refused; {peak(node)}"
 
 
-PARTS = {"offline": check_offline, "stalled": check_stalled, "unacknowledged": check_unacknowledged, "crowd": check_crowd}
+PARTS = {"offline": check_offline, "stalled": check_stalled, "unacknowledged": check_unacknowledged, "values": check_values,
+         "expiry": check_expiry, "crowd": check_crowd}

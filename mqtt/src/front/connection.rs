@@ -1,6 +1,6 @@
 //! The state of one connection: its start, its output, its deadlines and its end.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use broky_proto::time::Timestamp;
 use super::attach::Attachment;
 use super::input::Slot;
 use super::{Common, ConnectionId, Output};
-use crate::codec::{Accepted, Connect, Fault, Header, PacketId, RECEIVE_MAX, Reason, Reply, Version, property};
+use crate::codec::{Accepted, Connect, Fault, Header, RECEIVE_MAX, Reason, Reply, Version, property};
 use crate::driver::{Action, Context, Settings, User};
 use crate::hub::{SessionKey, WINDOW_BYTES};
 use crate::link::{Ending, Opening, Request, Terms, Up};
@@ -18,6 +18,7 @@ use crate::message::{Message, Pushed};
 use crate::records::{ClientName, HostId, Will};
 use crate::report::Note;
 use crate::table::{earliest, stable_hash, trim};
+use crate::unreleased::Unreleased;
 
 /// One write takes no further packet after this many bytes.
 const WRITE_BYTES: usize = 32 << 10;
@@ -55,7 +56,7 @@ pub(super) struct Connection {
     /// The number of its messages in the worker's producer.
     pub(super) pushes: usize,
     /// For a clean session: the publishes with QoS 2 that wait for their PUBREL.
-    pub(super) unreleased: BTreeSet<PacketId>,
+    pub(super) unreleased: Unreleased,
     pub(super) aliases: BTreeMap<u32, Box<str>>,
     pub(super) output: VecDeque<Outgoing>,
     /// The reason codes of the SUBACKs and UNSUBACKs in `output`.
@@ -134,9 +135,9 @@ impl Connection {
             publish_bytes: 0,
             changes: VecDeque::new(),
             pushes: 0,
-            unreleased: BTreeSet::new(),
+            unreleased: Unreleased::default(),
             aliases: BTreeMap::new(),
-            output: VecDeque::new(),
+            output: VecDeque::with_capacity(1),
             received: 0,
             written_bytes: 0,
             keep_alive: Duration::from_millis(u64::from(connect.keep_alive_s) * 1_500),

@@ -7,7 +7,6 @@ use crate::codec::{
     ALIASES_MAX, Fault, Options, Packet, PacketId, Publish, QoS, Reason, Reply, Step, Version, decode, property,
 };
 use crate::driver::{Context, MESSAGE_BYTES_MAX};
-use crate::host::unreleased_max;
 use crate::hub::FILTERS_MAX;
 use crate::link::{Ack, Change, Ending, Request};
 use crate::message::Pushed;
@@ -153,7 +152,11 @@ impl Connection {
             (None, false) => self.request(cx, serial, Request::Ack(ack)),
             (Some(key), false) => worker.hub.handle_ack(key, ack).into_iter().for_each(|reply| self.reply(cx, reply)),
             (Some(_), true) => {
-                let reason = if self.unreleased.remove(&ack.id) { Reason::SUCCESS } else { Reason::UNKNOWN_PACKET_ID };
+                let reason = if self.unreleased.remove(&mut worker.hub, ack.id) {
+                    Reason::SUCCESS
+                } else {
+                    Reason::UNKNOWN_PACKET_ID
+                };
                 self.reply(cx, Reply::Step(Step::Comp, ack.id, reason));
             }
         }
@@ -179,16 +182,19 @@ impl Connection {
         let message = Pushed::new(publish, topic, self.publisher, self.user.identity().0);
         Reason::TOO_LARGE.unless(message.len() < MESSAGE_BYTES_MAX, "a message with its headers is too large")?;
         let is_exact = publish.qos == QoS::ExactlyOnce;
-        let is_repeat = is_exact && self.session.is_some() && !self.unreleased.insert(publish.id);
-        if self.unreleased.len() > unreleased_max(self.terms.version) {
-            return Err(fault_of(Reason::RECEIVE_MAX_EXCEEDED));
+        let is_repeat = is_exact && self.unreleased.ids().contains(&publish.id);
+        if is_exact && self.session.is_some() && !is_repeat {
+            if self.unreleased.room(cx, self.terms.version) == 0 {
+                return Err(fault_of(Reason::RECEIVE_MAX_EXCEEDED));
+            }
+            self.unreleased.insert(&mut worker.hub, publish.id);
         }
         let bytes = message.len() + SLOT_BYTES;
         cx.out.stats.received_messages += 1;
         self.publish_bytes += bytes;
         worker.publish_bytes += bytes;
         self.slots.push_back(Slot { serial, qos: publish.qos, id: publish.id, bytes, result: None });
-        if !is_allowed {
+        if !is_allowed && !self.user.may_push(topic.as_bytes()) {
             self.user.note_denied("push");
         }
         if is_exact && self.session.is_none() {
@@ -224,7 +230,7 @@ impl Connection {
                 Ok(()) if qos == QoS::AtMostOnce => {}
                 Ok(()) => self.reply(cx, Reply::Step(step, id, Reason::SUCCESS)),
                 Err(Failure::Rejected(reason)) if qos > QoS::AtMostOnce && self.terms.version == Version::V5 => {
-                    self.unreleased.remove(&id);
+                    self.unreleased.remove(&mut worker.hub, id);
                     self.reply(cx, Reply::Step(step, id, reason));
                 }
                 Err(failure) => {
@@ -242,7 +248,9 @@ impl Connection {
 impl Failure {
     fn fault(self) -> Fault {
         match self {
-            Self::Rejected(reason @ Reason::NOT_AUTHORIZED) => reason.because("the user may not publish to the topic"),
+            Self::Rejected(reason @ Reason::NOT_AUTHORIZED) => {
+                reason.because("the topic is reserved, or the user may not publish to it")
+            }
             Self::Rejected(reason @ Reason::QUOTA_EXCEEDED) => {
                 reason.because("a backlog or the retained values are full")
             }

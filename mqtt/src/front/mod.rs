@@ -211,6 +211,7 @@ impl Front {
             if self.connections.find(id).is_some_and(|connection| connection.review(cx, worker)) {
                 let ended = self.connections.remove(id);
                 worker.publish_bytes -= ended.publish_bytes;
+                ended.unreleased.end(&mut worker.hub);
                 worker.hub.common.fixed_bytes -= ended.aliases.values().map(|topic| topic.len()).sum::<usize>();
                 self.idle_at = (self.connections.values().len() == 0).then(|| cx.now.plus(LINKS_IDLE));
             }

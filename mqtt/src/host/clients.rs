@@ -10,7 +10,6 @@ use std::time::Duration;
 use broky_proto::time::Timestamp;
 
 use super::Host;
-use super::promises::Incoming;
 use crate::codec::{PacketId, Reason, Version};
 use crate::driver::Context;
 use crate::hub::SessionKey;
@@ -18,6 +17,7 @@ use crate::link::{Address, Attach, Down, Ending, LinkId, Opening, Signal};
 use crate::records::{self, Cause, ClientName, Kind, Number};
 use crate::report::Note;
 use crate::table::{Timers, earliest};
+use crate::unreleased::Unreleased;
 
 /// A connection counts as closed when its front does not attach or end it within this time. The front gives up sooner.
 pub(crate) const ABSENCE_MAX: Duration = Duration::from_secs(7);
@@ -36,7 +36,7 @@ pub(super) struct Clients {
     arrivals: BTreeMap<ClientName, Arrival>,
     /// The clients whose will is being pushed.
     pub(super) open_wills: BTreeSet<ClientName>,
-    /// The clients whose `incoming` is not in a batch yet.
+    /// The clients whose `unreleased` is not in a batch yet.
     pub(super) receiving: BTreeSet<Number>,
     pub(super) timers: Timers<Number>,
 }
@@ -44,7 +44,9 @@ pub(super) struct Clients {
 pub(super) struct Client {
     pub(super) record: records::Client,
     pub(super) session: Option<SessionKey>,
-    pub(super) incoming: BTreeMap<PacketId, Incoming>,
+    /// The publishes with QoS 2: those without an outcome, each with the requests that wait for it, and the stored ones.
+    pub(super) pushing: BTreeMap<PacketId, Vec<(Address, u64)>>,
+    pub(super) unreleased: Unreleased,
     pub(super) version: Version,
     address: Option<Address>,
     /// When the connection counts as closed.
@@ -160,7 +162,8 @@ impl Host {
             session: record.is_hosted.then(|| self.hub.open(number, name.clone())),
             counted_bytes: cost(&record),
             record,
-            incoming: BTreeMap::new(),
+            pushing: BTreeMap::new(),
+            unreleased: Unreleased::default(),
             version: Version::V5,
             address: None,
             absent_at: None,
@@ -230,6 +233,9 @@ impl Host {
     }
 
     fn close(&mut self, cx: &mut Context<'_>, number: Number, ending: Ending) {
+        if let Some((key, seconds)) = self.clients.at(number).session.zip(ending.session_expiry_s) {
+            self.hub.set_expiry(cx, key, seconds);
+        }
         if let Some(address) = self.unseat(cx, number) {
             self.signal(address, Signal::Closed(Reason::UNAVAILABLE));
         }
@@ -298,6 +304,7 @@ impl Host {
         self.clients.by_name.remove(&client.record.name);
         self.clients.timers.set(number, &mut client.timer, None);
         self.hub.common.fixed_bytes -= client.counted_bytes;
+        client.unreleased.end(&mut self.hub);
         self.hub.common.changes.remove(Kind::Client, number);
         if let Some(key) = client.session {
             self.clients.receiving.insert(number);

@@ -6,7 +6,7 @@ use broky_proto::planted::Bug;
 
 use super::clients::{ABSENCE_MAX, Clients};
 use super::journal::Journal;
-use super::promises::{EPOCHS_SKIPPED, Incoming, Promises};
+use super::promises::{EPOCHS_SKIPPED, Promises};
 use super::{Held, Host};
 use crate::codec::PacketId;
 use crate::driver::{Context, Lead};
@@ -63,7 +63,7 @@ impl Host {
         }
         for (number, ids) in found.take::<Vec<PacketId>>(Kind::Received) {
             match self.clients.all.get_mut(&number).filter(|_| !Bug::ForgetReceived.is_planted()) {
-                Some(client) => client.incoming.extend(ids.into_iter().map(|id| (id, Incoming::Stored))),
+                Some(client) => ids.into_iter().for_each(|id| client.unreleased.insert(&mut self.hub, id)),
                 None => self.hub.common.changes.remove(Kind::Received, number),
             }
         }
@@ -72,10 +72,10 @@ impl Host {
     fn load_promise(&mut self, cx: &Context<'_>, push: Number, promised: Promised) {
         match &promised.cause {
             Cause::Publish(number, id) => {
-                self.clients
-                    .all
-                    .entry(*number)
-                    .and_modify(|it| _ = it.incoming.insert(*id, Incoming::Pushing(Vec::new())));
+                if let Some(client) = self.clients.all.get_mut(number) {
+                    client.unreleased.remove(&mut self.hub, *id);
+                    client.pushing.insert(*id, Vec::new());
+                }
             }
             Cause::Will(name, origin) => {
                 self.clients.open_wills.insert(name.clone());

@@ -19,7 +19,6 @@ use self::clients::Clients;
 pub(crate) use self::hosts::Hosts;
 use self::journal::Journal;
 use self::promises::Promises;
-pub(crate) use self::promises::unreleased_max;
 use crate::codec::Reply;
 use crate::driver::{Context, Lead, Ticket};
 use crate::hub::Hub;

@@ -4,13 +4,12 @@
 //! push as the same producer, so the leader recognises a duplicate.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 
 use broky_proto::id::VBucketId;
 use broky_proto::planted::Bug;
 
 use super::Host;
-use crate::codec::{PacketId, RECEIVE_MAX, Reason, Reply, Step, Version};
+use crate::codec::{PacketId, Reason, Reply, Step};
 use crate::driver::{Context, Lead};
 use crate::link::{Address, Signal};
 use crate::message::Pushed;
@@ -21,8 +20,6 @@ use crate::table::stable_hash;
 
 /// A new host skips this many producer epochs, which its predecessor may have used after its last record.
 pub(super) const EPOCHS_SKIPPED: u32 = 4_096;
-/// MQTT 3.1.1 announces no limit, so its clients get a generous one.
-const UNRELEASED_V3_MAX: usize = 16_384;
 
 pub(super) struct Promises {
     pub(super) producer: Producer<(Number, Cause)>,
@@ -32,18 +29,6 @@ pub(super) struct Promises {
     sequences: BTreeMap<VBucketId, u64>,
     /// They wait for the next batch.
     pub(super) unstored: Vec<(Number, Promised)>,
-}
-
-/// A publish with QoS 2, until its PUBREL.
-pub(super) enum Incoming {
-    /// With the requests that wait for the outcome.
-    Pushing(Vec<(Address, u64)>),
-    Stored,
-}
-
-/// The most publishes of a client that may wait for their PUBREL.
-pub(crate) fn unreleased_max(version: Version) -> usize {
-    if version == Version::V5 { RECEIVE_MAX.into() } else { UNRELEASED_V3_MAX }
 }
 
 impl Promises {
@@ -78,35 +63,30 @@ impl Host {
         message: Option<Pushed>,
     ) {
         let client = self.clients.at(number);
-        let is_full = client.incoming.len() >= unreleased_max(client.version);
-        match client.incoming.entry(id) {
-            Entry::Vacant(_) if is_full => self.signal(asker.0, Signal::End(Reason::RECEIVE_MAX_EXCEEDED)),
-            Entry::Vacant(vacant) => {
-                let Some(message) = message else {
-                    return self.answer(asker, Some(Reply::Step(Step::Rec, id, Reason::NOT_AUTHORIZED)));
-                };
-                vacant.insert(Incoming::Pushing(vec![asker]));
-                self.promises.add(cx, &mut self.hub.common.changes, message, Cause::Publish(number, id));
-            }
-            Entry::Occupied(known) => match known.into_mut() {
-                Incoming::Pushing(askers) => {
-                    askers.retain(|(address, _)| *address == asker.0);
-                    askers.push(asker);
-                }
-                Incoming::Stored => self.answer(asker, Some(Reply::Step(Step::Rec, id, Reason::SUCCESS))),
-            },
+        if let Some(askers) = client.pushing.get_mut(&id) {
+            askers.retain(|(address, _)| *address == asker.0);
+            askers.push(asker);
+        } else if client.unreleased.ids().contains(&id) {
+            self.answer(asker, Some(Reply::Step(Step::Rec, id, Reason::SUCCESS)));
+        } else if client.pushing.len() >= client.unreleased.room(cx, client.version) {
+            self.signal(asker.0, Signal::End(Reason::RECEIVE_MAX_EXCEEDED));
+        } else if let Some(message) = message {
+            client.pushing.insert(id, vec![asker]);
+            self.promises.add(cx, &mut self.hub.common.changes, message, Cause::Publish(number, id));
+        } else {
+            self.answer(asker, Some(Reply::Step(Step::Rec, id, Reason::NOT_AUTHORIZED)));
         }
     }
 
     /// The answer names no unknown packet id, because the front may only repeat its request.
     pub(super) fn handle_release(&mut self, number: Number, asker: (Address, u64), id: PacketId) {
-        let incoming = &mut self.clients.at(number).incoming;
-        if matches!(incoming.get(&id), Some(Incoming::Pushing(_))) {
+        let client = self.clients.at(number);
+        if client.pushing.contains_key(&id) {
             return self.signal(asker.0, Signal::End(Reason::PROTOCOL_ERROR));
         }
-        self.clients
-            .receiving
-            .extend(self.clients.all.get_mut(&number).and_then(|it| it.incoming.remove(&id)).map(|_| number));
+        if client.unreleased.remove(&mut self.hub, id) {
+            self.clients.receiving.insert(number);
+        }
         self.answer(asker, Some(Reply::Step(Step::Comp, id, Reason::SUCCESS)));
     }
 
@@ -127,11 +107,12 @@ impl Host {
             Cause::Publish(number, id) => (number, id),
         };
         let Some(client) = self.clients.all.get_mut(&number) else { return };
-        let before =
-            if result.is_ok() { client.incoming.insert(id, Incoming::Stored) } else { client.incoming.remove(&id) };
+        if result.is_ok() {
+            client.unreleased.insert(&mut self.hub, id);
+        }
         self.clients.receiving.insert(number);
-        if let Some(Incoming::Pushing(askers)) = before {
-            askers.into_iter().for_each(|asker| self.answer(asker, Some(Reply::Step(Step::Rec, id, reason))));
+        for asker in client.pushing.remove(&id).into_iter().flatten() {
+            self.answer(asker, Some(Reply::Step(Step::Rec, id, reason)));
         }
     }
 
@@ -148,8 +129,7 @@ impl Host {
     /// Adds the changed packet ids to the next batch.
     pub(super) fn store_received(&mut self) {
         for number in std::mem::take(&mut self.clients.receiving) {
-            let incoming = self.clients.all.get(&number).into_iter().flat_map(|client| &client.incoming);
-            let ids: Vec<_> = incoming.filter(|(_, it)| matches!(it, Incoming::Stored)).map(|(id, _)| *id).collect();
+            let ids: Vec<_> = self.clients.all.get(&number).into_iter().flat_map(|it| it.unreleased.ids()).collect();
             let changes = &mut self.hub.common.changes;
             if ids.is_empty() {
                 changes.remove(Kind::Received, number)

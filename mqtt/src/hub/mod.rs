@@ -7,6 +7,7 @@
 
 mod cover;
 mod filters;
+mod lookup;
 mod queue;
 mod send;
 mod session;
@@ -81,7 +82,7 @@ pub(crate) struct Common {
     touched: BTreeSet<(SessionKey, Kind)>,
     /// The sessions with an unanswered SUBSCRIBE.
     changing: BTreeSet<SessionKey>,
-    /// The sessions whose lookup waits for its start, and those whose lookup waits for a frame.
+    /// The sessions whose lookup waits for its start, and those whose lookup reads its first page.
     asking: VecDeque<SessionKey>,
     busy: BTreeSet<SessionKey>,
 }
@@ -141,6 +142,11 @@ impl Hub {
         session.close_lookup(cx, &mut self.common);
         self.common.changing.remove(&key);
         self.common.timers.set(key, &mut session.timer, None);
+    }
+
+    /// Call this before the session is detached.
+    pub(crate) fn set_expiry(&self, cx: &mut Context<'_>, key: SessionKey, seconds: u32) {
+        self.sessions[key].prolong_groups(cx, &self.common, seconds);
     }
 
     /// Also drops the messages with QoS 0, and those of groups.
@@ -302,10 +308,10 @@ impl Hub {
                     earliest([session.send(cx, hub), session.continue_lookup(cx, hub), session.serve_groups(cx, hub)]);
                 hub.timers.set(key, &mut session.timer, next);
                 session.is_ready = false;
-            } else if hub.busy.len() < values::BUSY_MAX
+            } else if hub.busy.len() < lookup::BUSY_MAX
                 && let Some(key) = hub.asking.pop_front()
             {
-                self.sessions.find(key).into_iter().for_each(|session| session.open_lookup(cx, hub));
+                self.sessions.find(key).into_iter().for_each(|session| session.begin_lookup(cx, hub));
             } else {
                 return hub.read_on(cx);
             }
@@ -343,6 +349,14 @@ impl Hub {
     /// The size of each session's messages.
     pub(crate) fn queues(&self) -> impl ExactSizeIterator<Item = (usize, SessionKey)> {
         self.sessions.values().map(|session| (session.bytes(), session.key))
+    }
+
+    /// Drops the messages whose absence is no loss.
+    pub(crate) fn drop_spare(&mut self, cx: &Context<'_>) {
+        for session in self.sessions.values_mut() {
+            session.return_values(&mut self.common);
+            session.drop_expired(cx, &mut self.common);
+        }
     }
 
     /// Drops a message of a session, and returns the size of its remaining ones.

@@ -11,6 +11,8 @@ use crate::table::{Key, Table, trim};
 
 /// The memory of an entry, with the spare room of its queue.
 const ENTRY_BYTES: usize = 48;
+/// A search for expired messages visits the whole queue, so the next one waits this long.
+const SEARCH_PAUSE_NS: i64 = 1_000_000_000;
 
 #[derive(Default)]
 pub(super) struct Pool {
@@ -45,6 +47,8 @@ pub(super) struct Entry {
 pub(super) struct Queue {
     entries: VecDeque<Entry>,
     pub(super) bytes: usize,
+    /// From this time on the cluster clock, a search for expired messages is due.
+    expires_ns: Option<i64>,
 }
 
 impl Pool {
@@ -89,6 +93,9 @@ impl Pool {
 impl Queue {
     pub(super) fn push(&mut self, pool: &Pool, entry: Entry) {
         self.bytes += pool.cost(&entry);
+        if let Some(at) = pool.of(&entry).message.expires_ns {
+            self.expires_ns = Some(self.expires_ns.map_or(at, |known| known.min(at)));
+        }
         self.entries.push_back(entry);
     }
 
@@ -96,6 +103,23 @@ impl Queue {
         let entry = self.entries.pop_front()?;
         self.bytes -= pool.cost(&entry);
         Some(entry)
+    }
+
+    pub(super) fn extract(&mut self, pool: &Pool, is_meant: impl Fn(&Entry) -> bool) -> Vec<Entry> {
+        let mut taken = Vec::new();
+        for entry in std::mem::take(self).entries {
+            if is_meant(&entry) { taken.push(entry) } else { self.push(pool, entry) }
+        }
+        taken
+    }
+
+    pub(super) fn extract_expired(&mut self, pool: &Pool, cluster_ns: impl Fn() -> i64) -> Vec<Entry> {
+        let Some(now) = self.expires_ns.and_then(|at| Some(cluster_ns()).filter(|now| at < *now)) else {
+            return Vec::new();
+        };
+        let taken = self.extract(pool, |entry| pool.of(entry).message.expires_ns.is_some_and(|at| at < now));
+        self.expires_ns = self.expires_ns.map(|at| at.max(now.saturating_add(SEARCH_PAUSE_NS)));
+        taken
     }
 
     pub(super) fn entries(&self) -> &VecDeque<Entry> {

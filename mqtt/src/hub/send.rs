@@ -61,6 +61,15 @@ impl MqttSession {
         None
     }
 
+    /// Whether the client can take a message of any QoS.
+    pub(super) fn can_send(&self) -> bool {
+        self.attachment.as_ref().is_some_and(|to| to.unwritten_bytes < WINDOW_BYTES && self.has_flight_room(to))
+    }
+
+    fn has_flight_room(&self, to: &Attachment) -> bool {
+        self.flights.len() < to.terms.receive_max as usize && self.flight_bytes < FLIGHT_BYTES_MAX
+    }
+
     /// Returns false when the client's window is full.
     fn resend(&mut self, cx: &mut Context<'_>, hub: &mut Common, to: &mut Attachment) -> bool {
         let at = self.flights.partition_point(|(flight, _)| flight.delivery <= to.received);
@@ -94,7 +103,7 @@ impl MqttSession {
 
     /// Returns false when nothing can leave the queues.
     fn send_next(&mut self, cx: &mut Context<'_>, hub: &mut Common, to: &mut Attachment) -> bool {
-        let has_room = self.flights.len() < to.terms.receive_max as usize && self.flight_bytes < FLIGHT_BYTES_MAX;
+        let has_room = self.has_flight_room(to);
         if !self.losses.is_empty() && has_room && self.values.bytes == 0 && (!to.has_noticed || self.live.bytes == 0) {
             to.has_noticed = true;
             self.enqueue_notice(hub);

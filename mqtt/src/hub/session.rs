@@ -9,10 +9,11 @@ use broky_proto::time::Timestamp;
 use broky_proto::v1::{Gap, SettleKind};
 
 use super::filters::Filters;
+use super::lookup::Lookup;
 use super::queue::{Entry, Keeper, Queue};
 use super::send::Attachment;
 use super::shared::Members;
-use super::values::{Lookup, Progress};
+use super::values::Progress;
 use super::{Common, SessionKey};
 use crate::codec::{Header, PacketId};
 use crate::driver::Context;
@@ -101,6 +102,7 @@ impl MqttSession {
         let bytes_max = cx.settings.queue_bytes_max.saturating_sub(hub.pool.cost(&entry));
         if self.live.bytes > bytes_max {
             self.send(cx, hub);
+            self.drop_expired(cx, hub);
         }
         while self.live.bytes > bytes_max
             && let Some(oldest) = self.live.pop(&hub.pool)
@@ -109,6 +111,13 @@ impl MqttSession {
         }
         self.live.push(&hub.pool, entry);
         self.wake(hub);
+    }
+
+    pub(super) fn drop_expired(&mut self, cx: &Context<'_>, hub: &mut Common) {
+        for entry in self.live.extract_expired(&hub.pool, || cx.node.cluster_ns()) {
+            self.release(hub, entry, SettleKind::Ack);
+            self.wake(hub);
+        }
     }
 
     /// Queues a retained value or a notice.
@@ -138,10 +147,7 @@ impl MqttSession {
         let in_flight = self.flights.iter_mut().filter_map(|(_, entry)| entry.take_if(|entry| is_meant(hub, entry)));
         let mut taken: Vec<_> = in_flight.inspect(|entry| self.flight_bytes -= hub.pool.cost(entry)).collect();
         for queue in [&mut self.values, &mut self.live] {
-            let mut all = std::mem::take(queue);
-            while let Some(entry) = all.pop(&hub.pool) {
-                if is_meant(hub, &entry) { taken.push(entry) } else { queue.push(&hub.pool, entry) }
-            }
+            taken.extend(queue.extract(&hub.pool, |entry| is_meant(hub, entry)));
         }
         taken
     }

@@ -125,6 +125,19 @@ impl MqttSession {
             .min()
     }
 
+    /// Lets the groups last for a longer session expiry. Only a join can tell them, so a further member joins and leaves.
+    pub(super) fn prolong_groups(&self, cx: &mut Context<'_>, hub: &Common, session_expiry_s: u32) {
+        let Some(to) = self.attachment.filter(|it| it.terms.session_expiry_s < session_expiry_s) else { return };
+        for member in &self.members.0 {
+            let call = cx.ticket(hub.changes.host, None);
+            let member_id = stable_hash(&(self.publisher, session_expiry_s));
+            let join = Join { member_id, credit: 1, ..member.join(Terms { session_expiry_s, ..to.terms }) };
+            cx.act(Action::Call(call, join.group.clone()));
+            send(cx, call, Request::Join(join));
+            cx.act(Action::EndCall(call));
+        }
+    }
+
     pub(super) fn handle_response(
         &mut self,
         cx: &mut Context<'_>,

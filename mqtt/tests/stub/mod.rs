@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use broky_mqtt::codec::{Fault, Version, decode, decode_connect, refusal};
-use broky_mqtt::{Action, Broker, ConnectionId, LinkId, Settings};
+use broky_mqtt::{Action, Broker, ConnectionId, LinkId, Route, Settings};
 use broky_proto::id::{ClusterId, VBucketCount};
 
 use self::node::{Anyone, ME, Stub};
@@ -18,9 +18,9 @@ const STEPS_MAX: usize = 64;
 /// A broker that still has work after this many rounds without an input is in a loop.
 const ROUNDS_MAX: usize = 10_000;
 
-struct World {
-    broker: Broker,
-    node: Stub,
+pub(crate) struct World {
+    pub(crate) broker: Broker,
+    pub(crate) node: Stub,
     clients: [Client; 4],
     /// The other end of each link.
     links: BTreeMap<LinkId, LinkId>,
@@ -42,8 +42,13 @@ struct Client {
 /// | 4 to 7 | the socket of client 0 to 3 closes |
 /// | 8 to 11 | N seconds pass |
 /// | 12 to 15 | a new epoch begins, so the hosts start again from their records |
-pub(crate) fn play(mut script: &[u8]) -> [Vec<u8>; 4] {
-    let mut world = World::new();
+pub(crate) fn play(script: &[u8]) -> [Vec<u8>; 4] {
+    let mut world = World::new(b"");
+    run(&mut world, script);
+    end(world)
+}
+
+pub(crate) fn run(world: &mut World, mut script: &[u8]) {
     for _ in 0..STEPS_MAX {
         let Some(&[kind, number]) = script.split_off(..2) else { break };
         let client = &mut world.clients[usize::from(kind % 4)];
@@ -62,6 +67,10 @@ pub(crate) fn play(mut script: &[u8]) -> [Vec<u8>; 4] {
         }
         world.settle();
     }
+}
+
+/// Lets all sessions expire, and returns the bytes that each client has received.
+pub(crate) fn end(mut world: World) -> [Vec<u8>; 4] {
     world.clients.iter_mut().for_each(|client| client.close(&mut world.broker, &world.node));
     for _ in 0..3 {
         world.settle();
@@ -69,6 +78,7 @@ pub(crate) fn play(mut script: &[u8]) -> [Vec<u8>; 4] {
     }
     assert!(!world.broker.has_connections(), "a connection outlives its socket by hours");
     assert_eq!(world.broker.sessions().next(), None, "a session outlives its expiry");
+    assert_eq!(world.broker.stats().heap_bytes, 0, "memory still counts after the last session");
     world.clients.map(|client| client.received)
 }
 
@@ -90,8 +100,10 @@ pub(crate) fn check_lengths(input: &[u8]) {
 }
 
 impl World {
-    fn new() -> Self {
-        let node = Stub::default();
+    /// `records` is a `PushRequest` with the records that the hosts find.
+    pub(crate) fn new(records: &[u8]) -> Self {
+        let mut node = Stub::default();
+        node.push(Route::InEpoch(node.epoch), records);
         let mut broker = Broker::new(Settings {
             cluster: ClusterId([0; 16]),
             vbuckets: VBucketCount::new(1).unwrap(),

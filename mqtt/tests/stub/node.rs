@@ -14,11 +14,14 @@ use prost::Message as _;
 pub(super) const ME: Place = Place { member: Member { node: NodeId(1), incarnation: Incarnation(1) }, worker: 0 };
 
 #[derive(Default)]
-pub(super) struct Stub {
+pub(crate) struct Stub {
+    /// The memory that other workers and groups use.
+    pub(crate) used_bytes: usize,
+
     pub(super) now: Timestamp,
     pub(super) epoch: Epoch,
     /// The messages of clients, as fields of a `Delivery`.
-    log: Vec<Bytes>,
+    pub(crate) log: Vec<Bytes>,
     /// The retained values by key_partition and key, in the same form.
     values: BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Bytes>>,
     readers: BTreeMap<Ticket, Reader>,
@@ -37,6 +40,7 @@ pub(super) struct Anyone;
 impl Stub {
     pub(super) fn push(&mut self, route: Route, request: &[u8]) -> PushResponse {
         let mut response = PushResponse::default();
+
         for (_, message) in delimited_fields(request) {
             let fields = Fields::scan(message).unwrap();
             let offset = self.log_end(VBucketId(0));
@@ -123,7 +127,7 @@ impl Node for Stub {
     }
 
     fn room(&self) -> Room {
-        Room { share_bytes: 64 << 20, used_bytes: 0 }
+        Room { share_bytes: 64 << 10, used_bytes: self.used_bytes }
     }
 
     fn user(&self, _: &Rights) -> Box<dyn User> {
