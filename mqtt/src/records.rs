@@ -25,6 +25,9 @@ pub(crate) const PREFIX: &str = "!system/mqtt/";
 const VERSION: u8 = 1;
 /// The number is fixed, because each client id must keep its host.
 const HOSTS: u8 = 64;
+/// Up to this many messages of up to this size share a record. A record costs far more than a small message.
+const RUN_MAX: usize = 32;
+const SMALL_BYTES: usize = 1 << 10;
 
 /// Identifies one of the cluster's 64 hosts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -36,7 +39,7 @@ pub(crate) struct Number(pub(crate) u64);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Kind {
-    /// A [`Queued`] message.
+    /// [`Queued`] messages. The record has the number of the first one.
     Message,
     /// A [`Promised`] push.
     Push,
@@ -103,9 +106,10 @@ pub(crate) struct Filter {
     pub(crate) lacks_values: bool,
 }
 
+/// Messages with consecutive numbers. They have the same receivers, so an absent client keeps no messages of others alive.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Queued {
-    pub(crate) message: Blob,
+    pub(crate) messages: Vec<Blob>,
     pub(crate) lane: Lane,
     pub(crate) receivers: Vec<(Number, Header)>,
 }
@@ -162,6 +166,10 @@ pub(crate) struct Changes {
     pub(crate) next: Number,
     /// An empty payload removes a record.
     records: BTreeMap<(Kind, Number), Vec<u8>>,
+    /// The newest record of messages, which can still grow.
+    run: Option<(Number, Queued)>,
+    /// For each record of messages, also of earlier batches: how many of them the hub still needs.
+    needed: BTreeMap<Number, usize>,
     pub(crate) bytes: usize,
 }
 
@@ -226,7 +234,7 @@ impl Kind {
 
 impl Changes {
     pub(crate) fn new(host: Option<HostId>) -> Self {
-        Self { host, next: Number(0), records: BTreeMap::new(), bytes: 0 }
+        Self { host, next: Number(0), records: BTreeMap::new(), run: None, needed: BTreeMap::new(), bytes: 0 }
     }
 
     pub(crate) fn number(&mut self) -> Number {
@@ -250,12 +258,53 @@ impl Changes {
         }
     }
 
+    /// Stores a message until [`Changes::remove_message`].
+    pub(crate) fn put_message(&mut self, number: Number, message: Blob, lane: Lane, receivers: Vec<(Number, Header)>) {
+        let continues = |(first, run): &(Number, Queued)| {
+            first.0 + run.messages.len() as u64 == number.0 && run.lane == lane && run.receivers == receivers
+        };
+        let is_large = message.0.len() > SMALL_BYTES;
+        if is_large || !self.run.as_ref().is_some_and(continues) {
+            self.end_run();
+        }
+        let (first, run) = self.run.get_or_insert((number, Queued { messages: Vec::new(), lane, receivers }));
+        run.messages.push(message);
+        *self.needed.entry(*first).or_default() += 1;
+        if is_large || run.messages.len() == RUN_MAX {
+            self.end_run();
+        }
+    }
+
+    /// Keeps a record of an earlier host, of whose messages the hub needs `count`.
+    pub(crate) fn adopt_messages(&mut self, first: Number, count: usize) {
+        if count == 0 { self.remove(Kind::Message, first) } else { _ = self.needed.insert(first, count) }
+    }
+
+    pub(crate) fn remove_message(&mut self, number: Number) {
+        let Some((&first, count)) = self.needed.range_mut(..=number).next_back() else {
+            unreachable!("message {number:?} has no record")
+        };
+        *count -= 1;
+        if *count == 0 {
+            self.needed.remove(&first);
+            self.run.take_if(|(open, _)| *open == first);
+            self.remove(Kind::Message, first);
+        }
+    }
+
+    fn end_run(&mut self) {
+        if let Some((first, run)) = self.run.take() {
+            self.put(Kind::Message, first, &run);
+        }
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
-        self.records.is_empty()
+        self.records.is_empty() && self.run.is_none()
     }
 
     /// Removals begin with the clients, so that no session survives without a part of its records.
     pub(crate) fn take(&mut self) -> Vec<((Kind, Number), Vec<u8>)> {
+        self.end_run();
         self.bytes = 0;
         let mut batch: Vec<_> = std::mem::take(&mut self.records).into_iter().collect();
         batch.sort_by_key(|((kind, _), payload)| payload.is_empty().then_some(*kind != Kind::Client));

@@ -46,6 +46,17 @@ fn only_a_full_node_limits_withheld_pubrels_to_the_window() {
     }
 }
 
+#[test]
+fn new_host_resends_only_the_unacknowledged_messages_of_a_record() {
+    let publishes =
+        |first, ids: std::ops::Range<u8>| -> Vec<u8> { ids.flat_map(|id| [first, 6, 0, 1, b't', 0, id, id]).collect() };
+    let before =
+        sends(&[PERSISTENT, b"\x82\x06\0\x01\0\x01t\x01", &publishes(0x32, 1..9), b"\x40\x02\0\x01\x40\x02\0\x03"]);
+    let [received, ..] = play(&[&*before, &[4, 0, 12, 0], &sends(&[PERSISTENT])].concat());
+    let expected = [vec![0x20, 2, 1, 0], publishes(0x3a, 2..3), publishes(0x3a, 4..9)].concat();
+    assert!(received.ends_with(&expected), "{received:02x?}");
+}
+
 /// The file must never change. Its client has subscribed to `t`, and has published `one` with QoS 2 and `two` with QoS 1. It
 /// has answered nothing, and its connection has broken with a will.
 #[test]

@@ -31,7 +31,7 @@ pub(crate) struct Accepted {
 }
 
 /// The fields of a PUBLISH that differ between its receivers.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Header {
     pub(crate) qos: QoS,
     pub(crate) retain: bool,

@@ -53,7 +53,8 @@ pub struct Output {
 }
 
 pub(crate) struct Front {
-    connections: Table<'c', Connection>,
+    /// In boxes, because the table grows by doubling.
+    connections: Table<'c', Box<Connection>>,
     pub(crate) common: Common,
     idle_at: Option<Timestamp>,
 }
@@ -96,7 +97,7 @@ impl Front {
         user: Box<dyn User>,
         random: [u128; 2],
     ) -> ConnectionId {
-        let id = self.connections.insert(|id| Connection::new(cx, id, connect, user, random));
+        let id = self.connections.insert(|id| Box::new(Connection::new(cx, id, connect, user, random)));
         cx.out.stats.connections += 1;
         self.idle_at = None;
         self.common.due.push(id);

@@ -55,7 +55,7 @@ const RECEIVER_BYTES_MAX: usize = 512 << 10;
 pub(crate) type SessionKey = Key<'s'>;
 
 pub(crate) struct Hub {
-    sessions: Table<'s', MqttSession>,
+    sessions: Table<'s', Box<MqttSession>>,
     pub(crate) common: Common,
     /// Empty lists, whose memory each message reuses.
     matched: Vec<(SessionKey, Options)>,
@@ -116,7 +116,7 @@ impl Hub {
 
     pub(crate) fn open(&mut self, number: Number, name: Arc<ClientName>) -> SessionKey {
         self.common.fixed_bytes += SESSION_BYTES;
-        self.sessions.insert(|key| MqttSession::new(key, number, name))
+        self.sessions.insert(|key| Box::new(MqttSession::new(key, number, name)))
     }
 
     pub(crate) fn check_rights(&mut self, cx: &mut Context<'_>, key: SessionKey, rights: &Rights) {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::codec::{Header, Options, PacketId, QoS};
 use crate::driver::Ticket;
 use crate::message::Message;
-use crate::records::{Changes, Kind, Lane, Number};
+use crate::records::{Changes, Lane, Number};
 use crate::table::{Key, Table, trim};
 
 /// The memory of an entry, with the spare room of its queue.
@@ -80,7 +80,7 @@ impl Pool {
             let Pooled { message, number, keeper, .. } = self.messages.remove(key);
             self.bytes -= message.cost();
             if keeper == Keeper::Record {
-                changes.remove(Kind::Message, number);
+                changes.remove_message(number);
             }
         }
     }

@@ -19,7 +19,7 @@ use crate::codec::{Header, PacketId};
 use crate::driver::Context;
 use crate::link::{Down, Signal};
 use crate::message::{Blob, Message};
-use crate::records::{ClientName, Flight, Kind, Lane, Number, Queued};
+use crate::records::{ClientName, Flight, Kind, Lane, Number};
 use crate::report::{Loss, Note, SessionReport};
 use crate::table::{Key, stable_hash};
 
@@ -222,7 +222,7 @@ impl Common {
             self.changes.bytes += self.changes.host.map_or(0, |_| message.cost());
             return self.pool.insert(message, number, Keeper::None);
         }
-        self.changes.put(Kind::Message, number, &Queued { message: Blob(message.stored.clone()), lane, receivers });
+        self.changes.put_message(number, Blob(message.stored.clone()), lane, receivers);
         self.pool.insert(message, number, Keeper::Record)
     }
 }

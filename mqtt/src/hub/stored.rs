@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 
 use super::queue::{Keeper, Queue};
 use super::{Hub, SessionKey};
-use crate::message::Message;
+use crate::message::{Blob, Message};
 use crate::records::{Filter, Found, Kind, Lane, Number, Queued, Sent};
 use crate::topic::is_read;
 
@@ -62,10 +62,10 @@ impl Hub {
             session.id = sent.id;
             session.flights = sent.flights.iter().map(|(flight, _)| (*flight, None)).collect();
         }
-        for (number, queued) in found.take(Kind::Message) {
-            if self.restore_message(number, queued, &keys, &sent).is_none() {
-                self.common.changes.remove(Kind::Message, number);
-            }
+        for (first, queued) in found.take::<Queued>(Kind::Message) {
+            let numbered = (first.0..).map(Number).zip(&queued.messages);
+            let count = numbered.filter_map(|it| self.restore_message(it, &queued, &keys, &sent)).count();
+            self.common.changes.adopt_messages(first, count);
         }
     }
 
@@ -88,16 +88,17 @@ impl Hub {
     /// `None` when no session needs the message.
     fn restore_message(
         &mut self,
-        number: Number,
-        queued: Queued,
+        (number, stored): (Number, &Blob),
+        queued: &Queued,
         keys: &BTreeMap<Number, SessionKey>,
         sent: &BTreeMap<SessionKey, Sent>,
     ) -> Option<()> {
-        let message = Arc::new(Message::parse(queued.message.0)?);
+        let message = Arc::new(Message::parse(stored.0.clone())?);
         let pool = &mut self.common.pool;
         let mut pooled = None;
         let nothing = Sent::default();
-        for (key, header) in queued.receivers.into_iter().filter_map(|(client, it)| Some((*keys.get(&client)?, it))) {
+        for (key, header) in queued.receivers.iter().cloned().filter_map(|(client, it)| Some((*keys.get(&client)?, it)))
+        {
             let session = &mut self.sessions[key];
             let sent = sent.get(&key).unwrap_or(&nothing);
             let entry = || {
