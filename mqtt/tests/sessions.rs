@@ -63,6 +63,8 @@ fn new_host_resends_only_the_unacknowledged_messages_of_a_record() {
 fn session_continues_from_records_of_version_1() {
     let mut world = World::new(include_bytes!("records-1.bin"));
     world.node.log.resize(3, bytes::Bytes::new());
+    // The stub always has the same incarnation, so the host would take its first connection for the stored one.
+    run(&mut world, b"\x01\x0f\x10\x0d\0\x04MQTT\x04\x02\0\0\0\x01b");
     run(&mut world, &sends(&[PERSISTENT, b"\x3c\x08\0\x01t\0\x07one", b"\x30\x06\0\x01tnew"]));
     let expected: [&[u8]; 6] = [
         b"\x20\x02\x01\0",
