@@ -17,7 +17,7 @@ client.push("parent", str(os.getpid()), retain=True)
 def application(request, respond):
     client.push("visits", str(os.getpid()))
     respond("200 OK", [])
-    return [b"ok"]
+    return [b"%d" % os.getpid()]
 """
 
 
@@ -33,9 +33,16 @@ def test_client_of_the_parent_works_in_the_workers_of_a_server(client, server):
         (owner.folder / "shop.py").write_text(APPLICATION)
         address = owner.free_address()
         parent = owner.spawn([Path(sys.executable).with_name(program), *flags, address], cwd=owner.folder)
+        workers = set()
+
+        def have_both_workers_answered():
+            workers.update(pool.map(lambda _: int(get(address, "/", SECONDS)), range(50)))
+            return len(workers) == 2
+
         try:
             until(lambda: get(address, "/"))
-            assert list(pool.map(lambda _: get(address, "/", SECONDS), range(50))) == ["ok"] * 50
+            # A worker of gunicorn misses a SIGTERM while it starts.
+            until(have_both_workers_answered)
         finally:
             parent.terminate()
             parent.wait(SECONDS)
