@@ -61,7 +61,7 @@ impl Batch {
         let records = (0..).zip(&self.values).map(|(delta, value)| self.record(delta, value));
         let mut records = records.collect::<Vec<_>>().concat();
         if self.is_compressed {
-            records = zstd::encode_all(&records[..], 1).unwrap();
+            records = ruzstd::encoding::compress_to_vec(&records[..], ruzstd::encoding::CompressionLevel::Fastest);
         }
         let attributes = u8::from(self.is_compressed) << 2
             | u8::from(self.append_time_ms.is_some()) << 3
