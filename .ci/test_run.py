@@ -102,9 +102,10 @@ class Table(unittest.TestCase):
 
     def test_every_check_belongs_to_a_stage(self):
         commands = " ".join(each.command for each in STAGES.values())
-        for script in (ROOT / "scripts/check").iterdir():
-            if script.is_file() and os.access(script, os.X_OK):
-                self.assertRegex(commands, rf"scripts/check/{script.name}\b")
+        for folder in "scripts/check", "cluster-tests/checks":
+            for script in (ROOT / folder).iterdir():
+                if script.is_file() and os.access(script, os.X_OK):
+                    self.assertRegex(commands, rf"{folder}/{script.name}\b")
 
     def test_hosted_ci_runs_the_gate_and_the_checks_of_builds(self):
         named = re.findall(r"^ +- stages: (.*)", (ROOT / ".github/workflows/ci.yml").read_text(), re.MULTILINE)
