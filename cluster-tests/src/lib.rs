@@ -2,6 +2,8 @@
 //!
 //! - [`node`] starts a node inside the process of the test, on free ports.
 //! - [`launch`] builds the command line of a node that runs as a process.
+//! - [`program`] runs the `broky` program, for the tests in `processes/` and those of the command line.
+//! - [`turns`] limits the number of tests that run nodes at the same time.
 //! - [`metrics`] and [`http`] read the node's metrics, and call its HTTP API.
 //! - [`grpc`] and [`wire`] imitate faulty clients, with low-level HTTP/2 and hand-made protobuf bytes. Tests with
 //!   correct clients use `broky_client`.
@@ -41,11 +43,13 @@ pub mod member;
 pub mod metrics;
 pub mod node;
 pub mod observer;
+pub mod program;
 pub mod proxy;
 pub mod relay;
 pub mod secure;
 pub mod sim;
 pub mod supervisor;
+pub mod turns;
 pub mod wait;
 pub mod wire;
 

@@ -1,7 +1,7 @@
 //! Tests of commands that push to a group whose backlog is full, and which rejects more.
 
+use crate::folder::folder;
 use crate::node::ServedNode;
-use crate::position::folder;
 use crate::process::{Process, Signal, until};
 
 /// Starts a node with the group `slow`, which reads this pattern and has room for fewer than 64 jobs.

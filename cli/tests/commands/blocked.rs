@@ -4,8 +4,9 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
+use crate::folder::folder;
+use crate::lines::lines;
 use crate::node::{ServedNode, free};
-use crate::position::{folder, lines};
 use crate::process::{Process, Signal, until};
 
 /// A full pipe holds at least this many unread bytes. Its capacity is 64 KiB, but small writes leave a part of each

@@ -2,9 +2,9 @@
 
 use std::fs;
 
-use crate::groups::{MANUAL, read_one};
+use crate::folder::folder;
+use crate::lines::{MANUAL, read_one};
 use crate::node::ServedNode;
-use crate::position::folder;
 use crate::process::Signal;
 
 #[test]

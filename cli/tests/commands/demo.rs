@@ -67,7 +67,7 @@ fn demo_pushes_the_file_it_is_given() {
 #[test]
 fn demo_leaves_no_logs_when_stdout_is_closed() {
     let _turn = take_turn();
-    let logs = crate::position::folder("demo-closed");
+    let logs = crate::folder::folder("demo-closed");
     Process::start_with_closed_socket(command(&["demo", "--lines", "1000"]).env("TMPDIR", &logs)).wait().with_code(141);
     assert_eq!(logs.read_dir().unwrap().count(), 0);
 }

@@ -1,6 +1,6 @@
 //! Tests of `broky groups create`, `update`, `seek` and `delete`, and of members that follow them.
 
-use crate::groups::{MANUAL, read_one};
+use crate::lines::{MANUAL, read_one};
 use crate::node::ServedNode;
 use crate::process::{Ended, Signal, run, until};
 

@@ -3,8 +3,9 @@
 use std::path::Path;
 use std::process::Command;
 
+use crate::folder::folder;
+use crate::lines::{MANUAL, lines, read_one};
 use crate::node::ServedNode;
-use crate::position::folder;
 use crate::process::{Process, until};
 
 const BROKY: &str = env!("CARGO_BIN_EXE_broky");
@@ -15,10 +16,6 @@ fn join(node: &ServedNode, args: &[&str]) -> Process {
     // Check stderr, not the list of members: with `--count`, the member may already have its messages and be gone.
     until("the member joins", || member.stderr().contains("subscribed to").then_some(()));
     member
-}
-
-pub(crate) fn lines(range: std::ops::Range<u32>) -> String {
-    range.map(|n| format!("{n}\n")).collect()
 }
 
 fn sorted(outputs: &[Vec<u8>]) -> Vec<u32> {
@@ -51,7 +48,7 @@ fn examples_of_the_manual_work() {
 fn two_members_share_the_lines_of_a_push() {
     let node = ServedNode::start();
     let members = [(), ()].map(|()| join(&node, &["--count", "500"]));
-    node.push_lines("k", lines(0..1_000).as_bytes());
+    node.push_lines("k", &lines(0..1_000));
     let outputs = members.map(|member| member.wait().with_code(0).stdout);
     assert_eq!(sorted(&outputs), (0..1_000).collect::<Vec<_>>());
     node.stop();
@@ -87,7 +84,7 @@ fn messages_of_a_killed_member_go_to_the_other_one() {
 fn member_that_ends_leaves_no_written_message_to_others() {
     let node = ServedNode::start();
     let first = join(&node, &["--count", "10"]);
-    node.push_lines("k", lines(0..30).as_bytes());
+    node.push_lines("k", &lines(0..30));
     let first = first.wait().with_code(0).stdout;
     let second = join(&node, &["--count", "20"]).wait().with_code(0).stdout;
     assert_eq!(sorted(&[first, second]), (0..30).collect::<Vec<_>>());
@@ -142,16 +139,6 @@ fn exclusive_group_is_a_lock_for_a_command() {
     next.write(b"done\n");
     next.wait().with_code(0);
     node.stop();
-}
-
-/// The flags of a member whose program settles the messages. Each output line has the id and the payload.
-pub(crate) const MANUAL: [&str; 4] = ["--ack", "manual", "--format", "%v:%o %p\\n"];
-
-/// Reads the next message of a member with [`MANUAL`]. Returns its id and its payload.
-pub(crate) fn read_one(member: &mut Process) -> (String, String) {
-    let line = member.read_line();
-    let (id, payload) = line.trim_end().split_once(' ').unwrap();
-    (id.to_owned(), payload.to_owned())
 }
 
 #[test]

@@ -4,8 +4,8 @@
 use std::fs;
 
 use crate::cluster::Cluster;
+use crate::folder::folder;
 use crate::node::ServedNode;
-use crate::position::folder;
 use crate::process::{Process, Signal, command, until};
 
 #[test]

@@ -1,23 +1,12 @@
 //! Tests of `sub --from FILE`, which stores its position in a file.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
+use crate::folder::folder;
+use crate::lines::lines;
 use crate::node::ServedNode;
 use crate::process::{Signal, run, until};
-
-/// Creates an empty folder for one test.
-pub(crate) fn folder(name: &str) -> PathBuf {
-    let folder = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}.{}", std::process::id()));
-    // An earlier test process with the same id may have left a folder with this name.
-    let _ = fs::remove_dir_all(&folder);
-    fs::create_dir_all(&folder).unwrap();
-    folder
-}
-
-pub(crate) fn lines(numbers: std::ops::Range<u32>) -> Vec<u8> {
-    numbers.flat_map(|number| format!("{number}\n").into_bytes()).collect()
-}
 
 /// Returns the names of the files in a folder.
 fn names(folder: &Path) -> Vec<String> {

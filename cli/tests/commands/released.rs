@@ -11,8 +11,8 @@ use broky_cluster_tests::http::EventStream;
 use serde_json::Value;
 
 use crate::cluster::{Cluster, founders};
+use crate::folder::folder;
 use crate::node::ServedNode;
-use crate::position::folder;
 use crate::process::until;
 
 /// The fields in the report of a group that describe its definition.

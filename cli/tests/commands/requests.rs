@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::process::Command;
 
+use crate::folder::folder;
 use crate::node::{ServedNode, free};
-use crate::position::folder;
 use crate::process::{Process, Signal, command, until};
 
 const BROKY: &str = env!("CARGO_BIN_EXE_broky");

@@ -3,9 +3,9 @@
 
 use std::fs;
 
-use crate::groups::{MANUAL, read_one};
+use crate::folder::folder;
+use crate::lines::{MANUAL, read_one};
 use crate::node::ServedNode;
-use crate::position::folder;
 use crate::process::{Ended, Process, command, run};
 
 fn utf16(text: &str, bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {

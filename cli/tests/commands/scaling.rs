@@ -1,29 +1,10 @@
 //! Tests of `drain --except` and `forget --except`, and of the commands that default to the node at `--admin`.
 
-use std::net::{Shutdown, TcpListener, TcpStream};
-
 use crate::admin::{until_nodes, until_ready};
+use crate::balancer::service;
 use crate::cluster::Cluster;
 use crate::node::free;
 use crate::process::{Ended, Process, Signal, command, run, until};
-
-/// Starts a load balancer, which passes each connection to the next of `targets`. Returns its address.
-pub(crate) fn service(targets: Vec<String>) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    std::thread::spawn(move || {
-        for (near, target) in listener.incoming().map_while(Result::ok).zip(targets.iter().cycle()) {
-            let Ok(far) = TcpStream::connect(target) else { continue };
-            for (mut from, mut to) in [(near.try_clone().unwrap(), far.try_clone().unwrap()), (far, near)] {
-                std::thread::spawn(move || {
-                    let _ = std::io::copy(&mut from, &mut to);
-                    let _ = to.shutdown(Shutdown::Write);
-                });
-            }
-        }
-    });
-    address
-}
 
 /// The names of the nodes that are draining, in alphabetical order.
 fn draining(cluster: &Cluster) -> Vec<String> {

@@ -1,67 +1,15 @@
 //! Tests of TLS and permissions: `cert`, `token`, `serve --tls --access`, and clients with certificates and tokens.
 
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::admin::get;
 use crate::node::{ServedNode, free, lone_node, refused_node, serve};
 use crate::process::{Ended, Process, command, run, until};
-
-/// A folder with the certificates of the node `n1` and of the clients `app` and `ops`. It is removed with its files.
-pub(crate) struct Folder(PathBuf);
-
-impl Folder {
-    pub(crate) fn new() -> Self {
-        static COUNT: AtomicU32 = AtomicU32::new(0);
-        let name = format!("broky-secure-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
-        let folder = Self(std::env::temp_dir().join(name));
-        folder.cert(&["n1", "--client", "app", "--client", "ops"]).with_code(0);
-        folder
-    }
-
-    pub(crate) fn cert(&self, args: &[&str]) -> Ended {
-        run(&[&["cert", "--dir", self.path()], args].concat())
-    }
-
-    pub(crate) fn path(&self) -> &str {
-        self.0.to_str().unwrap()
-    }
-
-    pub(crate) fn file(&self, name: &str) -> String {
-        self.0.join(name).to_str().unwrap().to_owned()
-    }
-
-    /// Starts the node n1 with its certificate and these additional flags.
-    pub(crate) fn serve(&self, flags: &[&str]) -> ServedNode {
-        ServedNode::start_with(&[&["--name", "n1", "--tls", self.path()], flags].concat())
-    }
-
-    /// Runs a command as a client with a certificate. Without a name, the client has none.
-    pub(crate) fn run_as(&self, client: Option<&str>, node: &ServedNode, args: &[&str], input: &str) -> Ended {
-        let mut command = node.command(args);
-        command.args(["--tls-ca", &self.file("ca.pem")]);
-        if let Some(name) = client {
-            command.args(["--tls-cert", &self.file(&format!("{name}.pem"))]);
-            command.args(["--tls-key", &self.file(&format!("{name}.key"))]);
-        }
-        finish(&mut command, input)
-    }
-}
-
-impl Drop for Folder {
-    fn drop(&mut self) {
-        std::fs::remove_dir_all(&self.0).unwrap();
-    }
-}
+use crate::tls::{Folder, assert_says};
 
 fn finish(command: &mut std::process::Command, input: &str) -> Ended {
     Process::start(command).finish(input.as_bytes())
-}
-
-#[track_caller]
-pub(crate) fn assert_says(ended: &Ended, words: &str) {
-    assert!(ended.code != Some(0) && ended.stderr.contains(words), "{words:?} is not in {}", ended.stderr);
 }
 
 #[test]
@@ -184,7 +132,7 @@ fn node_takes_a_renewed_certificate_while_clients_push() {
     let mut pusher = Process::start(&mut command);
     pusher.write(b"before\n");
     for file in ["n1.pem", "n1.key"] {
-        std::fs::remove_file(folder.0.join(file)).unwrap();
+        std::fs::remove_file(folder.file(file)).unwrap();
     }
     folder.cert(&["n1"]).with_code(0);
     until("the node has the new certificate", || node.stderr().contains("valid_for=").then_some(()));

@@ -1,7 +1,7 @@
 //! Tests of other signals than SIGINT and SIGTERM: from a closed terminal, from logrotate, or from a mistyped `kill`.
 
+use crate::folder::folder;
 use crate::node::{ServedNode, lone_node, serve};
-use crate::position::folder;
 use crate::process::{Platform, Process, Signal, command_after, on_each_platform, until, with_default_signals};
 
 on_each_platform!(publisher_whose_terminal_closes_prints_its_summary, nohup_protects_a_publisher);

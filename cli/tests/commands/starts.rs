@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use chrono::{SecondsFormat, Utc};
 
+use crate::folder::folder;
 use crate::node::ServedNode;
-use crate::position::folder;
 use crate::process::{run, until};
 
 #[test]

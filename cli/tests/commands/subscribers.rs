@@ -4,22 +4,10 @@ use std::fmt::Write as _;
 
 use serde_json::Value;
 
-use crate::admin::get;
+use crate::admin::{get, json, metric};
 use crate::cluster::Cluster;
 use crate::node::ServedNode;
 use crate::process::{Process, Signal, command, run, until};
-
-/// Runs a command with `--json` at a node, and returns what it prints.
-pub(crate) fn json(args: &[&str], admin: &str) -> Value {
-    let out = run(&[args, &["--json", "--admin", admin]].concat()).with_code(0).stdout;
-    serde_json::from_slice(&out).unwrap()
-}
-
-pub(crate) fn metric(admin: &str, name: &str) -> f64 {
-    let page = get(admin, "/metrics");
-    let line = page.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_else(|| panic!("no {name} in {page}"));
-    line.trim().parse().unwrap()
-}
 
 #[test]
 fn reader_that_stands_still_is_listed_with_its_lag() {

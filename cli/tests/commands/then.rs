@@ -4,8 +4,8 @@ use std::os::unix::process::CommandExt as _;
 
 use rustix::process::{Pid, kill_process_group};
 
+use crate::lines::lines;
 use crate::node::ServedNode;
-use crate::position::lines;
 use crate::process::{Platform, Process, Signal, command_after, on_each_platform, until};
 
 const BROKY: &str = env!("CARGO_BIN_EXE_broky");

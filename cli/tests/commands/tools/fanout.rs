@@ -8,8 +8,8 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use self::service::{Daemon, Instance, Record, Service, assert_soon, collect};
+use crate::folder::folder;
 use crate::node::ServedNode;
-use crate::position::folder;
 use crate::process::{DEADLINE, Process, Signal, command, run, until};
 
 /// The numbers from 1 to `count`, as lines.

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::thread;
 
-use crate::position::folder;
+use crate::folder::folder;
 use crate::process::{Ended, Process, command, until};
 
 /// The only file that may remain after the end of a lossless stream.

@@ -7,8 +7,9 @@ use std::process::Command;
 use std::time::Instant;
 
 use crate::cluster::Cluster;
+use crate::folder::folder;
+use crate::lines::lines;
 use crate::node::{ServedNode, free};
-use crate::position::{folder, lines};
 use crate::process::{Ended, Process, Signal, command, run, until};
 
 const BROKY: &str = env!("CARGO_BIN_EXE_broky");

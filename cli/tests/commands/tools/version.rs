@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use crate::position::folder;
+use crate::folder::folder;
 use crate::process::{Process, command, run};
 
 #[test]

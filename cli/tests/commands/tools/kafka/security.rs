@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::mock::{Account, Api, Authority, ClientAuth, Kafka, Release};
 use super::target::{Target, terminate, until_said};
-use crate::position::folder;
+use crate::folder::folder;
 use crate::process::{Process, command};
 
 const MECHANISMS: [&str; 3] = ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"];

@@ -6,7 +6,7 @@ use crate::admin::http;
 use crate::cluster::Cluster;
 use crate::node::ServedNode;
 use crate::process::{Process, command, run, until};
-use crate::secure::Folder;
+use crate::tls::Folder;
 
 const OWN_HOST: &str = "host: localhost\r\n";
 

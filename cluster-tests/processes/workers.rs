@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::groups::{MANUAL, lines, read_one};
+use crate::lines::{MANUAL, lines, read_one};
 use crate::node::ServedNode;
 use crate::process::{Process, Signal, until};
 
@@ -15,7 +15,7 @@ fn start(jobs: u32, group_flags: &[&str], push_flags: &[&str]) -> ServedNode {
     let node = ServedNode::start();
     let create = ["create", "g", "job", "--max-attempts", "3", "--dead-letter", "dead"];
     node.groups(&[&create, group_flags].concat()).with_code(0);
-    node.run(&[&["push", "job"], push_flags].concat()).finish(lines(0..jobs).as_bytes()).with_code(0);
+    node.run(&[&["push", "job"], push_flags].concat()).finish(&lines(0..jobs)).with_code(0);
     node
 }
 

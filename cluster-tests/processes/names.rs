@@ -10,7 +10,7 @@ use broky_cluster_tests::launch::NodeSpec;
 use crate::admin::{get, is_ok, report, until_nodes, until_ready};
 use crate::node::{ServedNode, free, small_node};
 use crate::process::{Process, until};
-use crate::secure::Folder;
+use crate::tls::Folder;
 
 /// Describes nodes on hosts that only this test process uses. All hosts of one test have the same ports.
 fn hosts(count: u8) -> Vec<NodeSpec> {

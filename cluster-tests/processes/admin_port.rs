@@ -9,12 +9,12 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde_json::Value;
 
 use crate::admin::{http, report, until_ready};
+use crate::balancer::service;
 use crate::cluster::Cluster;
 use crate::node::ServedNode;
 use crate::process::{run, until};
 use crate::ready::reissue;
-use crate::scaling::service;
-use crate::secure::Folder;
+use crate::tls::Folder;
 
 fn code(answer: &str) -> &str {
     answer.split(' ').nth(1).unwrap_or(answer)

@@ -8,12 +8,11 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::admin::{http, until_nodes};
+use crate::admin::{http, metric, until_nodes};
 use crate::cluster::Cluster;
+use crate::folder::folder;
 use crate::node::ServedNode;
-use crate::position::folder;
 use crate::process::{Ended, Process, command, command_after, run, until};
-use crate::subscribers::metric;
 
 const VBUCKETS: u64 = 16;
 const KEYS: usize = 32;

@@ -2,7 +2,7 @@
 
 use crate::node::ServedNode;
 use crate::process::{Process, run, until};
-use crate::secure::{Folder, assert_says};
+use crate::tls::{Folder, assert_says};
 
 /// A new token, and its hash as a TOML string.
 fn new_token() -> (String, String) {

@@ -7,7 +7,7 @@ use std::process::Command;
 use crate::admin::http;
 use crate::node::{ServedNode, free, lone_node, serve};
 use crate::process::{Ended, Process, Signal, run, until};
-use crate::secure::Folder;
+use crate::tls::Folder;
 
 /// The test searches for each private key in pieces of this length. Any leak of twice this length has a whole piece.
 const PIECE: usize = 12;

@@ -2,24 +2,24 @@
 
 use std::process::Command;
 
-use broky_cluster_tests::launch::{NodeSpec, free_address};
+use crate::launch::{NodeSpec, free_address};
 use serde_json::Value;
 
-use crate::admin::report;
-use crate::process::{Ended, Process, Signal, command, command_after, run, until};
+use super::admin::report;
+use super::process::{Ended, Process, Signal, command, command_after, run, until};
 
 /// Returns an address with a free port. The system never assigns this port to another process by itself.
-pub(crate) fn free() -> String {
+pub fn free() -> String {
     free_address().unwrap().to_string()
 }
 
 /// Describes a node with default settings and these flags. Only its log names its ports.
-pub(crate) fn lone_node(flags: &[&str]) -> NodeSpec {
+pub fn lone_node(flags: &[&str]) -> NodeSpec {
     NodeSpec::default().with(flags)
 }
 
 /// Describes a node with little memory and few vbuckets. Its ports are known before its start.
-pub(crate) fn small_node(name: &str) -> NodeSpec {
+pub fn small_node(name: &str) -> NodeSpec {
     NodeSpec {
         name: Some(name.to_owned()),
         workers: Some(4),
@@ -32,7 +32,7 @@ pub(crate) fn small_node(name: &str) -> NodeSpec {
 /// The command of a node.
 ///
 /// A node gets four workers, whatever the cores of this machine. A test that sets `--memory` chooses the number itself.
-pub(crate) fn serve(spec: &NodeSpec) -> Command {
+pub fn serve(spec: &NodeSpec) -> Command {
     let arguments = spec.arguments();
     let mut serve = command(&[]);
     if !arguments.iter().any(|argument| argument == "--memory") {
@@ -43,38 +43,42 @@ pub(crate) fn serve(spec: &NodeSpec) -> Command {
 }
 
 /// The command of a node that a shell starts after `setup`. See [`command_after`].
-pub(crate) fn serve_after(setup: &str, spec: &NodeSpec) -> Command {
+pub fn serve_after(setup: &str, spec: &NodeSpec) -> Command {
     let mut shell = command_after(setup, &[]);
     shell.args(spec.arguments());
     shell
 }
 
 /// Starts a lone node that cannot run with these flags, and waits for its end.
-pub(crate) fn refused_node(flags: &[&str]) -> Ended {
+pub fn refused_node(flags: &[&str]) -> Ended {
     Process::start(&mut serve(&lone_node(flags))).wait()
 }
 
 /// A running node, and its addresses. Dropping this value kills the node.
-pub(crate) struct ServedNode {
-    pub(crate) process: Process,
-    pub(crate) address: String,
-    pub(crate) admin: String,
-    pub(crate) peers: String,
+pub struct ServedNode {
+    /// The process of the node.
+    pub process: Process,
+    /// The address for clients.
+    pub address: String,
+    /// The address for operators.
+    pub admin: String,
+    /// The address for other nodes.
+    pub peers: String,
 }
 
 impl ServedNode {
     /// Starts a lone node, and waits until it serves.
-    pub(crate) fn start() -> Self {
+    pub fn start() -> Self {
         Self::start_with(&[])
     }
 
     /// Does the same as [`ServedNode::start`], with additional flags.
-    pub(crate) fn start_with(flags: &[&str]) -> Self {
+    pub fn start_with(flags: &[&str]) -> Self {
         Self::start_as(&mut serve(&lone_node(flags)))
     }
 
     /// Starts a node with this command, waits until it serves, and reads its addresses from its log.
-    pub(crate) fn start_as(command: &mut Command) -> Self {
+    pub fn start_as(command: &mut Command) -> Self {
         let mut process = Process::start(command);
         let started = until("the node starts", || {
             assert!(process.is_running(), "{}", process.stderr());
@@ -88,28 +92,29 @@ impl ServedNode {
     }
 
     /// Starts a node whose ports are known, and does not wait for it.
-    pub(crate) fn spawn(spec: &NodeSpec) -> Self {
+    pub fn spawn(spec: &NodeSpec) -> Self {
         Self::of(spec, Process::start(&mut serve(spec)))
     }
 
     /// Wraps the process of a node whose ports are known.
-    pub(crate) fn of(spec: &NodeSpec, process: Process) -> Self {
+    pub fn of(spec: &NodeSpec, process: Process) -> Self {
         Self { process, address: spec.client.to_string(), admin: spec.admin.to_string(), peers: spec.peer.to_string() }
     }
 
     /// Starts a `broky` subcommand that connects to this node.
-    pub(crate) fn run(&self, args: &[&str]) -> Process {
+    pub fn run(&self, args: &[&str]) -> Process {
         Process::start(&mut self.command(args))
     }
 
-    pub(crate) fn command(&self, args: &[&str]) -> Command {
+    /// A `broky` subcommand that connects to this node.
+    pub fn command(&self, args: &[&str]) -> Command {
         let mut command = command(args);
         command.args(["--server", &self.address]);
         command
     }
 
     /// Starts `broky sub`, and waits until its subscription is active.
-    pub(crate) fn subscribe(&self, args: &[&str]) -> Process {
+    pub fn subscribe(&self, args: &[&str]) -> Process {
         let before = self.status()["subscriptions"].as_u64().unwrap();
         let mut all = vec!["sub"];
         all.extend(args);
@@ -122,7 +127,7 @@ impl ServedNode {
     }
 
     /// Pushes each line as a message with this key.
-    pub(crate) fn push_lines(&self, key: &str, lines: &[u8]) {
+    pub fn push_lines(&self, key: &str, lines: &[u8]) {
         let mut push = self.run(&["push", key, "--quiet"]);
         push.write(lines);
         push.close_stdin();
@@ -130,17 +135,17 @@ impl ServedNode {
     }
 
     /// The log of the node so far.
-    pub(crate) fn stderr(&self) -> String {
+    pub fn stderr(&self) -> String {
         self.process.stderr()
     }
 
     /// Requests the node's status.
-    pub(crate) fn status(&self) -> Value {
+    pub fn status(&self) -> Value {
         until("the node answers", || report(&self.admin, "/status"))
     }
 
     /// Waits until the only group of the node has this many members.
-    pub(crate) fn until_members(&self, count: usize) {
+    pub fn until_members(&self, count: usize) {
         until(&format!("the group has {count} members"), || {
             let report = report(&self.admin, "/groups")?;
             (report["groups"][0]["members"].as_array()?.len() == count).then_some(())
@@ -148,12 +153,12 @@ impl ServedNode {
     }
 
     /// Runs `broky groups` with these arguments at this node's admin port.
-    pub(crate) fn groups(&self, args: &[&str]) -> Ended {
+    pub fn groups(&self, args: &[&str]) -> Ended {
         run(&[&["groups", "--admin", &self.admin], args].concat())
     }
 
     /// Waits until a field in the report of the node's only group has this value. Returns the report.
-    pub(crate) fn until_group(&self, field: &str, value: impl Into<Value>) -> Value {
+    pub fn until_group(&self, field: &str, value: impl Into<Value>) -> Value {
         let value = value.into();
         until(&format!("the group has {field} = {value}"), || {
             let mut answer = report(&self.admin, "/groups")?;
@@ -162,7 +167,7 @@ impl ServedNode {
     }
 
     /// Stops the node with SIGTERM, as an init system does, and expects exit code 0.
-    pub(crate) fn stop(self) {
+    pub fn stop(self) {
         self.process.signal(Signal::TERM);
         self.process.wait().with_code(0);
     }

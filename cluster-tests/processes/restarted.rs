@@ -3,8 +3,8 @@
 use broky_cluster_tests::launch::NodeSpec;
 
 use crate::cluster::founders;
+use crate::folder::folder;
 use crate::node::{ServedNode, free};
-use crate::position::folder;
 use crate::process::{Process, Signal, command, until};
 
 fn start_at(address: &str) -> ServedNode {

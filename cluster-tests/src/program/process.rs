@@ -5,22 +5,22 @@ use std::io::{BufRead as _, BufReader, Read, Write as _};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-pub(crate) use rustix::process::Signal;
+pub use rustix::process::Signal;
 use rustix::process::{Pid, WaitId, WaitIdOptions, kill_process, waitid};
 
 /// Time limit for each single wait in these tests.
-pub(crate) const DEADLINE: Duration = Duration::from_secs(40);
+pub const DEADLINE: Duration = Duration::from_secs(40);
 /// The shortest pause between two checks of a condition.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 /// The longest pause between two checks of a condition.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// Waits until `condition` returns a value, and returns that value. Fails the test after [`DEADLINE`].
-pub(crate) fn until<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
+pub fn until<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + DEADLINE;
     loop {
         let began = Instant::now();
@@ -33,15 +33,25 @@ pub(crate) fn until<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> 
     }
 }
 
+/// The path of the `broky` program that cargo has built for this test.
+pub fn broky() -> &'static str {
+    static PATH: LazyLock<String> = LazyLock::new(|| {
+        let missing = |_| panic!("CARGO_BIN_EXE_broky must name the program; cargo sets it for the tests of broky-cli");
+        std::env::var("CARGO_BIN_EXE_broky").unwrap_or_else(missing)
+    });
+    &PATH
+}
+
 /// A `broky` command with these arguments, and without the environment variables of the test.
-pub(crate) fn command(args: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_broky"));
+pub fn command(args: &[&str]) -> Command {
+    let mut command = Command::new(broky());
     command.args(args).env_clear();
     command
 }
 
 /// Generates two tests for a function that takes environment variables for its commands. The second test selects the
 /// code that macOS has in place of Linux's own calls.
+#[macro_export]
 macro_rules! on_each_platform {
     ($($claim:ident),* $(,)?) => {
         mod native {
@@ -53,15 +63,15 @@ macro_rules! on_each_platform {
         }
     };
 }
-pub(crate) use on_each_platform;
+pub use crate::on_each_platform;
 
 /// The environment variables that [`on_each_platform`] passes.
-pub(crate) type Platform = &'static [(&'static str, &'static str)];
+pub type Platform = &'static [(&'static str, &'static str)];
 
 /// A `broky` command that a shell starts after `setup`, for example `ulimit -n 150` or `exec 2>/dev/full`.
-pub(crate) fn command_after(setup: &str, args: &[&str]) -> Command {
+pub fn command_after(setup: &str, args: &[&str]) -> Command {
     let mut shell = Command::new("/bin/sh");
-    shell.args(["-c", &format!("{setup} && exec \"$0\" \"$@\""), env!("CARGO_BIN_EXE_broky")]).args(args).env_clear();
+    shell.args(["-c", &format!("{setup} && exec \"$0\" \"$@\""), broky()]).args(args).env_clear();
     shell
 }
 
@@ -70,21 +80,21 @@ pub(crate) fn command_after(setup: &str, args: &[&str]) -> Command {
 /// A child ignores the signals that its parent ignores. Tests under `nohup` ignore SIGHUP, and tests in a shell's
 /// background job ignore SIGINT.
 #[cfg(target_os = "linux")]
-pub(crate) fn with_default_signals(command: &Command) -> Command {
+pub fn with_default_signals(command: &Command) -> Command {
     let mut env = Command::new("/usr/bin/env");
     env.arg("--default-signal").arg(command.get_program()).args(command.get_args()).env_clear();
     env
 }
 
 /// Runs a `broky` command with an empty stdin, and waits for its end.
-pub(crate) fn run(args: &[&str]) -> Ended {
+pub fn run(args: &[&str]) -> Ended {
     let mut process = Process::start(&mut command(args));
     process.close_stdin();
     process.wait()
 }
 
 /// A running `broky` process. Dropping this value kills the process.
-pub(crate) struct Process {
+pub struct Process {
     child: Child,
     stdin: Option<ChildStdin>,
     stdout: Option<BufReader<ChildStdout>>,
@@ -94,28 +104,30 @@ pub(crate) struct Process {
 
 /// Exit code and output of a process.
 #[derive(Debug)]
-pub(crate) struct Ended {
+pub struct Ended {
     /// The exit code. `None` when a signal killed the process.
-    pub(crate) code: Option<i32>,
-    pub(crate) stdout: Vec<u8>,
-    pub(crate) stderr: String,
+    pub code: Option<i32>,
+    /// Everything that the test has not read from stdout before.
+    pub stdout: Vec<u8>,
+    /// The whole stderr.
+    pub stderr: String,
 }
 
 impl Process {
     /// Starts a command. Its stdin, stdout and stderr are pipes.
-    pub(crate) fn start(command: &mut Command) -> Self {
+    pub fn start(command: &mut Command) -> Self {
         Self::start_reading(command, Stdio::piped())
     }
 
     /// Does the same as [`Process::start`], but with this stdin.
-    pub(crate) fn start_reading(command: &mut Command, stdin: Stdio) -> Self {
+    pub fn start_reading(command: &mut Command, stdin: Stdio) -> Self {
         let mut child = command.stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let pipe = child.stderr.take().unwrap();
         Self::unread(child).listen(pipe)
     }
 
     /// Starts a command with a disconnected socket as its stdout.
-    pub(crate) fn start_with_closed_socket(command: &mut Command) -> Self {
+    pub fn start_with_closed_socket(command: &mut Command) -> Self {
         let (socket, _) = UnixStream::pair().unwrap();
         let mut child =
             command.stdin(Stdio::piped()).stdout(OwnedFd::from(socket)).stderr(Stdio::piped()).spawn().unwrap();
@@ -124,7 +136,7 @@ impl Process {
     }
 
     /// Starts a command with a pipe for stderr that is never read, so it fills up.
-    pub(crate) fn start_unread(command: &mut Command) -> Self {
+    pub fn start_unread(command: &mut Command) -> Self {
         Self::unread(command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap())
     }
 
@@ -144,69 +156,72 @@ impl Process {
     }
 
     /// Returns the process's stderr so far.
-    pub(crate) fn stderr(&self) -> String {
+    pub fn stderr(&self) -> String {
         self.stderr.lock().unwrap().clone()
     }
 
     /// Writes to the process's stdin.
-    pub(crate) fn write(&mut self, bytes: &[u8]) {
+    pub fn write(&mut self, bytes: &[u8]) {
         let stdin = self.stdin.as_mut().unwrap();
         stdin.write_all(bytes).unwrap();
         stdin.flush().unwrap();
     }
 
     /// Writes the whole input, and waits for the end of the process. The process may end without reading the input.
-    pub(crate) fn finish(mut self, input: &[u8]) -> Ended {
+    pub fn finish(mut self, input: &[u8]) -> Ended {
         if let Err(error) = self.stdin.take().unwrap().write_all(input) {
             assert_eq!(error.kind(), std::io::ErrorKind::BrokenPipe);
         }
         self.wait()
     }
 
-    pub(crate) fn close_stdin(&mut self) {
+    /// Closes the test's end of the process's stdin.
+    pub fn close_stdin(&mut self) {
         self.stdin = None;
     }
 
     /// Reads the next line of the process's stdout. Empty at the end of the output.
-    pub(crate) fn read_line(&mut self) -> String {
+    pub fn read_line(&mut self) -> String {
         let mut line = String::new();
         self.stdout.as_mut().unwrap().read_line(&mut line).unwrap();
         line
     }
 
     /// Reads exactly this many bytes of the process's stdout.
-    pub(crate) fn read(&mut self, bytes: usize) -> Vec<u8> {
+    pub fn read(&mut self, bytes: usize) -> Vec<u8> {
         let mut read = vec![0; bytes];
         self.stdout.as_mut().unwrap().read_exact(&mut read).unwrap();
         read
     }
 
     /// Number of unread bytes in the pipe of the process's stdout.
-    pub(crate) fn unread_bytes(&self) -> u64 {
+    pub fn unread_bytes(&self) -> u64 {
         rustix::io::ioctl_fionread(self.stdout.as_ref().unwrap().get_ref()).unwrap()
     }
 
     /// Closes the test's end of the process's stdout.
-    pub(crate) fn close_stdout(&mut self) {
+    pub fn close_stdout(&mut self) {
         self.stdout = None;
     }
 
     /// Whether the process is still running.
-    pub(crate) fn is_running(&mut self) -> bool {
+    pub fn is_running(&mut self) -> bool {
         self.child.try_wait().unwrap().is_none()
     }
 
-    pub(crate) fn id(&self) -> u32 {
+    /// The id of the process.
+    pub fn id(&self) -> u32 {
         self.child.id()
     }
 
-    pub(crate) fn signal(&self, signal: Signal) {
+    /// Sends a signal to the process.
+    pub fn signal(&self, signal: Signal) {
         kill_process(Pid::from_child(&self.child), signal).unwrap();
     }
 
     /// Suspends the process, as Ctrl-Z does. Returns when all its threads have stopped, because they continue for a
     /// moment after the signal.
-    pub(crate) fn stop(&self) {
+    pub fn stop(&self) {
         self.signal(Signal::STOP);
         let this = || WaitId::Pid(Pid::from_child(&self.child));
         let has_stopped = || waitid(this(), WaitIdOptions::STOPPED | WaitIdOptions::NOHANG).unwrap();
@@ -214,7 +229,7 @@ impl Process {
     }
 
     /// Reads the process's output until the process ends.
-    pub(crate) fn wait(mut self) -> Ended {
+    pub fn wait(mut self) -> Ended {
         let stdout = self.stdout.take().map(|mut stdout| {
             std::thread::spawn(move || {
                 let mut all = Vec::new();
@@ -245,7 +260,7 @@ impl Drop for Process {
 impl Ended {
     /// Fails unless the process ended with this code. Returns its output.
     #[track_caller]
-    pub(crate) fn with_code(self, code: i32) -> Self {
+    pub fn with_code(self, code: i32) -> Self {
         assert_eq!(self.code, Some(code), "stderr: {}", self.stderr);
         self
     }

@@ -9,11 +9,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use broky_cluster_tests::launch::NodeSpec;
 
-use crate::admin::{http, report, until_nodes, until_ready};
+use crate::admin::{http, metric, report, until_nodes, until_ready};
 use crate::cluster::{Cluster, founders};
 use crate::node::{ServedNode, refused_node, small_node};
 use crate::process::{run, until};
-use crate::subscribers::metric;
 
 /// A small file system in memory. Dropping this value unmounts it.
 struct Disk(PathBuf);

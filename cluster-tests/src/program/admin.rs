@@ -5,10 +5,10 @@ use std::net::{TcpStream, ToSocketAddrs};
 
 use serde_json::Value;
 
-use crate::process::{DEADLINE, until};
+use super::process::{DEADLINE, run, until};
 
 /// Sends a whole request, and returns the answer with its head. Empty when nothing listens at the address.
-pub(crate) fn http(address: impl ToSocketAddrs, request: &str) -> String {
+pub fn http(address: impl ToSocketAddrs, request: &str) -> String {
     let Ok(mut stream) = TcpStream::connect(address) else { return String::new() };
     let _ = stream.set_read_timeout(Some(DEADLINE));
     let _ = stream.write_all(request.as_bytes());
@@ -18,26 +18,27 @@ pub(crate) fn http(address: impl ToSocketAddrs, request: &str) -> String {
 }
 
 /// Sends a GET request without headers. See [`http`].
-pub(crate) fn get(address: impl ToSocketAddrs, path: &str) -> String {
+pub fn get(address: impl ToSocketAddrs, path: &str) -> String {
     http(address, &format!("GET {path} HTTP/1.0\r\n\r\n"))
 }
 
 /// Whether a GET request has the status 200.
-pub(crate) fn is_ok(admin: impl ToSocketAddrs, path: &str) -> bool {
+pub fn is_ok(admin: impl ToSocketAddrs, path: &str) -> bool {
     get(admin, path).split(' ').nth(1) == Some("200")
 }
 
 /// Requests a page in JSON. `None` when the node does not answer with JSON.
-pub(crate) fn report(admin: impl ToSocketAddrs, path: &str) -> Option<Value> {
+pub fn report(admin: impl ToSocketAddrs, path: &str) -> Option<Value> {
     serde_json::from_str(get(admin, path).split_once("\r\n\r\n")?.1).ok()
 }
 
-pub(crate) fn until_ready(admin: impl ToSocketAddrs) {
+/// Waits until `/readyz` has the status 200.
+pub fn until_ready(admin: impl ToSocketAddrs) {
     until("the node is ready", || is_ok(&admin, "/readyz").then_some(()));
 }
 
 /// Waits until a node reports exactly these nodes, each with its liveness. The names must be in alphabetical order.
-pub(crate) fn until_nodes(admin: impl ToSocketAddrs, expected: &[(&str, &str)]) {
+pub fn until_nodes(admin: impl ToSocketAddrs, expected: &[(&str, &str)]) {
     until(&format!("the cluster has the nodes {expected:?}"), || {
         let status = report(&admin, "/status")?;
         let nodes = status["cluster"]["nodes"].as_array()?.iter();
@@ -46,4 +47,17 @@ pub(crate) fn until_nodes(admin: impl ToSocketAddrs, expected: &[(&str, &str)]) 
         states.sort_unstable();
         (states == expected).then_some(())
     });
+}
+
+/// Runs a command with `--json` at a node, and returns what it prints.
+pub fn json(args: &[&str], admin: &str) -> Value {
+    let out = run(&[args, &["--json", "--admin", admin]].concat()).with_code(0).stdout;
+    serde_json::from_slice(&out).unwrap()
+}
+
+/// The value on the line of `/metrics` that starts with `name`.
+pub fn metric(admin: &str, name: &str) -> f64 {
+    let page = get(admin, "/metrics");
+    let line = page.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_else(|| panic!("no {name} in {page}"));
+    line.trim().parse().unwrap()
 }

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use crate::node::{ServedNode, lone_node, refused_node, serve};
 use crate::process::{Ended, Process, command, until};
-use crate::secure::{Folder, assert_says};
+use crate::tls::{Folder, assert_says};
 
 const P256: &str = "ecparam -genkey -name prime256v1";
 /// The extensions that cert-manager gives a certificate by default: no extended key usage.

@@ -2,9 +2,9 @@
 
 use serde_json::Value;
 
+use crate::admin::json;
 use crate::cluster::Cluster;
 use crate::process::{Process, command, until};
-use crate::subscribers::json;
 
 /// The dead node is the leader of the vbucket that events belong to. So no node can publish its death at once.
 #[test]

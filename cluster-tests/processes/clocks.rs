@@ -6,11 +6,10 @@ use std::time::{Duration, Instant};
 
 use broky_cluster_tests::launch::NodeSpec;
 
-use crate::admin::report;
+use crate::admin::{metric, report};
 use crate::cluster::{Cluster, founders};
 use crate::node::{ServedNode, lone_node, serve};
 use crate::process::{Process, command, run, until};
-use crate::subscribers::metric;
 
 const WARNING: &str = "the wall clock of a node differs";
 

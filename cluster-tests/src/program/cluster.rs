@@ -2,24 +2,24 @@
 
 use std::net::SocketAddr;
 
-use broky_cluster_tests::launch::NodeSpec;
+use crate::launch::NodeSpec;
 use serde_json::Value;
 
-use crate::admin::{until_nodes, until_ready};
-use crate::node::{ServedNode, small_node};
-use crate::process::until;
+use super::admin::{until_nodes, until_ready};
+use super::node::{ServedNode, small_node};
+use super::process::until;
 
 /// Describes small nodes that found one cluster together.
-pub(crate) fn founders(names: &[&str], flags: &[&str]) -> Vec<NodeSpec> {
+pub fn founders(names: &[&str], flags: &[&str]) -> Vec<NodeSpec> {
     let specs: Vec<_> = names.iter().map(|name| small_node(name).with(flags)).collect();
     let join: Vec<_> = specs.iter().map(|spec| spec.peer).collect();
     specs.into_iter().map(|spec| NodeSpec { join: join.clone(), expect: Some(names.len()), ..spec }).collect()
 }
 
 /// Nodes that have formed a cluster.
-pub(crate) struct Cluster {
+pub struct Cluster {
     /// Dropping a node kills it. The later nodes then have lower indices.
-    pub(crate) nodes: Vec<ServedNode>,
+    pub nodes: Vec<ServedNode>,
     /// The peer addresses that a new node gets. They include those of killed nodes.
     join: Vec<SocketAddr>,
 }
@@ -27,17 +27,17 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Starts nodes with these names, which must be in alphabetical order. Waits until each node reports all of them as
     /// alive.
-    pub(crate) fn start(names: &[&str]) -> Self {
+    pub fn start(names: &[&str]) -> Self {
         Self::start_with(names, &[])
     }
 
     /// Does the same as [`Cluster::start`], with additional flags.
-    pub(crate) fn start_with(names: &[&str], flags: &[&str]) -> Self {
+    pub fn start_with(names: &[&str], flags: &[&str]) -> Self {
         Self::start_from(&founders(names, flags), ServedNode::spawn)
     }
 
     /// Does the same as [`Cluster::start`], but starts each of these nodes with `spawn`.
-    pub(crate) fn start_from(specs: &[NodeSpec], spawn: impl FnMut(&NodeSpec) -> ServedNode) -> Self {
+    pub fn start_from(specs: &[NodeSpec], spawn: impl FnMut(&NodeSpec) -> ServedNode) -> Self {
         let nodes = specs.iter().map(spawn).collect();
         let alive: Vec<_> = specs.iter().map(|spec| (spec.name.as_deref().unwrap(), "alive")).collect();
         specs.iter().for_each(|spec| until_nodes(spec.admin, &alive));
@@ -45,12 +45,12 @@ impl Cluster {
     }
 
     /// Starts a new node that joins the cluster, or restarts a stopped one. Returns its index.
-    pub(crate) fn join(&mut self, name: &str) -> usize {
+    pub fn join(&mut self, name: &str) -> usize {
         self.join_with(name, &[])
     }
 
     /// Does the same as [`Cluster::join`], with additional flags.
-    pub(crate) fn join_with(&mut self, name: &str, flags: &[&str]) -> usize {
+    pub fn join_with(&mut self, name: &str, flags: &[&str]) -> usize {
         let spec = NodeSpec { join: self.join.clone(), ..small_node(name) };
         self.nodes.push(ServedNode::spawn(&spec.with(flags)));
         self.join.push(spec.peer);
@@ -58,34 +58,34 @@ impl Cluster {
     }
 
     /// Stops a node with SIGTERM, and waits for the end of its process.
-    pub(crate) fn stop(&mut self, at: usize) {
+    pub fn stop(&mut self, at: usize) {
         let node = self.nodes.remove(at);
         self.join.retain(|peer| peer.to_string() != node.peers);
         node.stop();
     }
 
     /// Kills a node with SIGKILL, and waits for the end of its process.
-    pub(crate) fn kill(&mut self, at: usize) {
+    pub fn kill(&mut self, at: usize) {
         self.nodes.remove(at);
     }
 
     /// The admin address of a node.
-    pub(crate) fn admin(&self, at: usize) -> &str {
+    pub fn admin(&self, at: usize) -> &str {
         &self.nodes[at].admin
     }
 
     /// Requests the status of a node and its cluster.
-    pub(crate) fn status(&self, at: usize) -> Value {
+    pub fn status(&self, at: usize) -> Value {
         self.nodes[at].status()
     }
 
     /// Waits until every node is ready.
-    pub(crate) fn until_ready(&self) {
+    pub fn until_ready(&self) {
         self.nodes.iter().for_each(|node| until_ready(&node.admin));
     }
 
     /// Waits until the first node reports that every vbucket has all its copies.
-    pub(crate) fn until_replicated(&self) {
+    pub fn until_replicated(&self) {
         until("every vbucket has its replicas", || (self.status(0)["cluster"]["under_replicated"] == 0).then_some(()));
     }
 }

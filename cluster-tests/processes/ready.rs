@@ -10,7 +10,7 @@ use crate::admin::{get, http, is_ok, until_ready};
 use crate::cluster::{Cluster, founders};
 use crate::node::ServedNode;
 use crate::process::{Process, command, run, until};
-use crate::secure::Folder;
+use crate::tls::Folder;
 
 const SERVING: [u8; 2] = [8, 1];
 const NOT_SERVING: [u8; 2] = [8, 2];

@@ -1,0 +1,34 @@
+//! Tests of the broker's promises on real `broky serve` processes, which the tests kill, pause and restart.
+
+#![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may fail")]
+#![cfg_attr(not(target_os = "linux"), allow(dead_code, unused_imports, reason = "helpers of the tests for Linux"))]
+
+mod admin_port;
+mod certificates;
+mod clocks;
+mod coordinator;
+mod copies;
+mod crowds;
+mod elsewhere;
+mod events;
+mod expiry;
+mod group_end;
+mod jobs;
+mod limits;
+mod log;
+mod membership;
+mod messages;
+// Only Linux has loopback addresses other than 127.0.0.1.
+#[cfg(target_os = "linux")]
+mod names;
+mod procedures;
+mod ready;
+mod restarted;
+mod retained;
+mod secrets;
+mod storage;
+mod tokens;
+mod workers;
+mod zones;
+
+use broky_cluster_tests::program::{admin, balancer, cluster, folder, lines, node, process, tls};
