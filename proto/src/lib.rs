@@ -1,6 +1,7 @@
 //! Wire types of broky, and the ids and units that all crates share.
 //!
-//! - [`v1`] holds the generated messages of the client protocol.
+//! - [`v1`] holds the generated messages of the client protocol. With the feature `tonic`, `v1::broker_client` holds
+//!   the generated tonic client. `examples/tonic_client.rs` uses it.
 //! - [`id`] holds ids, positions and sizes.
 //! - [`wire`] reads and extends encoded messages in place.
 //! - [`frame`] implements gRPC's length-prefixed framing.
@@ -9,7 +10,7 @@
 //! - [`units`] parses sizes.
 //! - [`peer`] is the greeting between nodes; [`replicate`], [`forward`] and [`relay`] are their data frames.
 //!
-//! This crate depends on no other crate of the workspace. It uses no clock, socket or thread.
+//! This crate depends on no other crate of the workspace. Except in the tonic client, it uses no clock, socket or thread.
 //!
 //! After a change to a `.proto` file, run `scripts/generate-proto` and commit `src/generated`.
 
@@ -31,6 +32,7 @@ pub mod wire;
 
 /// Generated messages of package `broky.v1`.
 #[expect(missing_docs, clippy::large_enum_variant, reason = "generated; the comments are in the .proto file")]
+#[cfg_attr(feature = "tonic", expect(clippy::allow_attributes_without_reason, reason = "generated"))]
 pub mod v1 {
     include!("generated/broky.v1.rs");
 }

@@ -23,7 +23,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     let client = protox::compile([CLIENT], ["."])?;
     fs::write(Path::new(OUT).join("descriptors.bin"), client.encode_to_vec())?;
     let messages = || tonic_prost_build::configure().out_dir(OUT);
-    messages().bytes(".broky.v1").build_server(false).build_client(false).compile_fds(client)?;
+    // broky-client and the Python package use the messages without tonic.
+    let with_tonic = r#"#[cfg(feature = "tonic")]"#;
+    messages().bytes(".broky.v1").build_server(false).client_mod_attribute(".", with_tonic).compile_fds(client)?;
     // Compile the control protocol separately from the client protocol, so that gRPC reflection does not show it to
     // clients.
     let control = protox::compile([CONTROL], ["."])?;

@@ -1214,3 +1214,286 @@ impl SettleKind {
         }
     }
 }
+/// Generated client implementations.
+#[cfg(feature = "tonic")]
+pub mod broker_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// The broker. Any node takes any request.
+    #[derive(Debug, Clone)]
+    pub struct BrokerClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl BrokerClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> BrokerClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> BrokerClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            BrokerClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Pushes one batch and waits for its outcome.
+        pub async fn push(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PushRequest>,
+        ) -> std::result::Result<tonic::Response<super::PushResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/broky.v1.Broker/Push");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("broky.v1.Broker", "Push"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Pushes batches without waiting for each outcome. Each request gets one response, in order.
+        pub async fn push_stream(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::PushRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::PushResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/broky.v1.Broker/PushStream",
+            );
+            let mut req = request.into_streaming_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("broky.v1.Broker", "PushStream"));
+            self.inner.streaming(req, path, codec).await
+        }
+        /// Opens one subscription. The first request must hold `open`; the first delivery confirms it.
+        pub async fn subscribe(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::SubscribeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::Delivery>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/broky.v1.Broker/Subscribe",
+            );
+            let mut req = request.into_streaming_request();
+            req.extensions_mut().insert(GrpcMethod::new("broky.v1.Broker", "Subscribe"));
+            self.inner.streaming(req, path, codec).await
+        }
+        /// Makes the client a member of a consumer group. The first request must hold `join`; the first response confirms it.
+        /// With `change` or `jobs` as its only request, the call ends after one response.
+        pub async fn consume(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::ConsumeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::ConsumeResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/broky.v1.Broker/Consume");
+            let mut req = request.into_streaming_request();
+            req.extensions_mut().insert(GrpcMethod::new("broky.v1.Broker", "Consume"));
+            self.inner.streaming(req, path, codec).await
+        }
+        /// Sends the current cluster map, then each newer one.
+        pub async fn topology(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TopologyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::TopologyResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/broky.v1.Broker/Topology");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("broky.v1.Broker", "Topology"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// Optional. Sends heartbeats for all calls of a connection, so that idle subscriptions need none of their own. This call
+        /// and the other calls must have the same random text in the header `broky-heartbeats`. The node repeats the header in
+        /// the response of each call that these heartbeats cover.
+        pub async fn heartbeats(
+            &mut self,
+            request: impl tonic::IntoRequest<super::HeartbeatsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::ConnectionHeartbeat>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/broky.v1.Broker/Heartbeats",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("broky.v1.Broker", "Heartbeats"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// Succeeds when all nodes know the fields 16 to 22 of `Message`, and fails with UNIMPLEMENTED while an older node lives. Call
+        /// this once before you push such a message, because an older node would ignore these fields.
+        pub async fn upgraded(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UpgradedRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::UpgradedResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/broky.v1.Broker/Upgraded");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("broky.v1.Broker", "Upgraded"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Asks whether any subscription or group can get a request. Call this when a reply is late.
+        pub async fn responders(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RespondersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RespondersResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/broky.v1.Broker/Responders",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("broky.v1.Broker", "Responders"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
