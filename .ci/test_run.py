@@ -102,7 +102,7 @@ class Table(unittest.TestCase):
 
     def test_every_check_belongs_to_a_stage(self):
         commands = " ".join(each.command for each in STAGES.values())
-        for folder in "scripts/check", "cluster-tests/checks":
+        for folder in "scripts/check", "cluster-tests/checks", "cluster-tests/network":
             for script in (ROOT / folder).iterdir():
                 if script.is_file() and os.access(script, os.X_OK):
                     self.assertRegex(commands, rf"{folder}/{script.name}\b")

@@ -143,21 +143,28 @@ def history() -> None:
     require(is_shallow.strip() == b"false", "the released commits are missing: use a git clone, and run git fetch --unshallow")
 
 
-def kubernetes() -> None:
-    require((ROOT.parent / "shared/kubernetes/up").exists(),
-            "../shared/kubernetes is missing: give scripts/check/kubernetes another folder with --kubernetes")
+def kubernetes() -> list[Path]:
     require(Path("/sys/fs/cgroup/memory").is_dir(), "this Kubernetes needs cgroups of version 1: use another machine")
+    debian(containerd="containerd", crun="crun", busybox="busybox", iptables="iptables", ip="iproute2", openssl="openssl")
+    return conda("kubernetes", "kubernetes-server=1.34", "kubernetes-node=1.34", "kubernetes-client=1.34", "etcd=3.4",
+                 "cni-plugins=1.3", "coredns=1.8")
+
+
+def network_lab() -> None:
+    require(Path("/dev/net/tun").exists(), "the network lab needs /dev/net/tun: load the module tun, or use another machine")
+    debian(ip="iproute2", cc="gcc")
 
 
 WHEEL_TOOLS = (ROOT / "python/requirements-build.txt").read_text().splitlines()
 TARGETS = ("aarch64-apple-darwin", "aarch64-unknown-linux-gnu", "x86_64-pc-windows-msvc")
 TOOLS: dict[str, Callable[[], list[Path] | None]] = {
     "linux": linux,
-    "root": lambda: require(os.geteuid() == 0, "this stage mounts file systems: run it as root"),
+    "root": lambda: require(os.geteuid() == 0, "this stage mounts file systems, or makes namespaces or users: run it as root"),
     "docker": docker,
     "ipv6": ipv6,
     "history": history,
     "kubernetes": kubernetes,
+    "network-lab": network_lab,
     "lint": partial(pip, "lint", "ruff==0.17.7", "mypy==2.4.1"),
     "clients": partial(pip, "clients", "grpcio-tools", "grpcio-reflection", "grpcio-health-checking", "msgpack",
                        "confluent-kafka>=2.16"),
@@ -171,6 +178,7 @@ TOOLS: dict[str, Callable[[], list[Path] | None]] = {
     # The oldest Rust that broky supports.
     "cross": partial(conda, "cross", *(f"{name}={RUST_MIN}.0" for name in ("rust", *(f"rust-std-{it}" for it in TARGETS)))),
     "arm64": partial(debian, qemu_aarch64="qemu-user", aarch64_linux_gnu_gcc="gcc-aarch64-linux-gnu libc6-dev-arm64-cross"),
+    "nginx": partial(debian, nginx="nginx"),
     "browser": partial(debian, chromium="chromium", nginx="nginx"),
     "firefox": partial(debian, firefox_esr="firefox-esr"),
     "jwt": partial(pip, "jwt", "pyjwt[crypto]"),
@@ -178,7 +186,6 @@ TOOLS: dict[str, Callable[[], list[Path] | None]] = {
     "mqtt.js": partial(debian, mqtt="node-mqtt"),
     "paho": partial(pip, "paho", "paho-mqtt==2.2.0", "pyjwt"),
     "prometheus": partial(debian, promtool="prometheus"),
-    "iproute": partial(debian, ip="iproute2"),
     "nats": partial(debian, nats_server="nats-server"),
     "valkey": partial(conda, "valkey", "valkey-server=9"),
     "openssl": partial(debian, openssl="openssl"),

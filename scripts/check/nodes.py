@@ -146,6 +146,12 @@ def port_of(address: str) -> int:
     return int(address.rpartition(":")[2])
 
 
+def cpu_seconds(pid: int) -> float:
+    """User and system time of a process so far, in ticks of the kernel. It includes threads that have ended."""
+    fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
 class Ports:
     """The ports that this process has claimed. The kernel releases their locks when the process ends."""
 
@@ -221,13 +227,13 @@ class Server:
         self.log = owner.folder / f"{name}.log"
         self.command = list(command)
         self.probe = probe
-        self.files_max: int | None = None  # the soft limit of open files
+        self.files_max: int | None = None  # the soft and the hard limit of open files
         self.is_wanted = False  # whether the process should run
         self.process: subprocess.Popen[bytes]
         owner.servers.append(self)
 
     def start(self, **options: Any) -> None:
-        limit = ["/bin/sh", "-c", f'ulimit -Sn {self.files_max} && exec "$@"', "sh"] if self.files_max else []
+        limit = ["/bin/sh", "-c", f'ulimit -n {self.files_max} && exec "$@"', "sh"] if self.files_max else []
         with self.log.open("ab") as log:
             options = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log, **options}
             self.process = CHILDREN.start([*limit, *self.command], **options)
@@ -276,10 +282,8 @@ class Server:
         return int(Path(f"/proc/{self.process.pid}/status").read_text().split(f"{field}:")[1].split()[0]) * 1024
 
     def cpu_seconds(self) -> float:
-        """User and system time so far, in ticks of the kernel. It includes threads that have ended."""
         self.check()
-        fields = Path(f"/proc/{self.process.pid}/stat").read_text().rsplit(")", 1)[1].split()
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+        return cpu_seconds(self.process.pid)
 
     def run_seconds(self) -> float:
         """The time of the running threads on a core, to the nanosecond. Ticks are too coarse for an idle node."""

@@ -1,0 +1,214 @@
+"""Hosts in network namespaces, on links with delays and rates, and the nodes of broky on them. It needs root.
+
+    with Lab(binary, 4) as net:           # the hosts 0 to 3, at 10.77.0.1 to 10.77.0.4
+        net.rtt([0, 1, 2], [3], 150)
+        net.cluster([0, 1, 2])
+
+delayline.c creates the namespaces and carries their packets. They have no names and no route out, and end with their processes.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import json
+import os
+import re
+import subprocess
+import threading
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection, HTTPException
+from pathlib import Path
+from typing import Any
+
+from nodes import Processes, Server, need_tool
+
+CLIENT_PORT = 7400
+PEER_PORT = 7401
+ADMIN_PORT = 7402
+QUEUE_MS = 100  # of a link with a rate
+LIBC = ctypes.CDLL(None, use_errno=True)
+
+
+class NoAnswer(AssertionError):
+    """The admin port of a node does not answer, or answers with an error."""
+
+
+def ip(host: int) -> str:
+    return f"10.77.0.{host + 1}"
+
+
+def peers(hosts: Iterable[int]) -> str:
+    return ",".join(f"{ip(host)}:{PEER_PORT}" for host in hosts)
+
+
+class Lab(Processes):
+    """A network of `size` hosts. Links below 100 Mbit/s need small packets, and so no offload."""
+
+    def __init__(self, binary: str, size: int, *, has_offload: bool = True) -> None:
+        super().__init__()
+        self.binary = binary
+        self.size = size
+        self.has_offload = has_offload
+        self.namespaces: list[str] = []  # the path of each host's namespace
+        self.nodes: dict[int, Server] = {}  # by host
+        self.flags: dict[int, Sequence[object]] = {}  # of each node
+        self.mutex = threading.Lock()  # of a command to the delay line
+        self.delay_line: subprocess.Popen[bytes]
+
+    def start(self, seconds: float = 60) -> None:
+        program = self.folder / "delayline"
+        source = Path(__file__).with_name("delayline.c")
+        subprocess.run([need_tool("cc", "gcc"), "-O2", "-Wall", "-Wextra", "-Werror", "-o", program, source], check=True)
+        # A late packet would look like a slow link, so the delay line gets the cores first.
+        command = ["nice", "-n", "-10", str(program), str(self.size), "offload" if self.has_offload else "packets"]
+        self.delay_line = self.spawn(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        self.namespaces = [self.read_answer() for _ in range(self.size)]
+        for host in range(self.size):
+            steps = f"link set lo up\naddress add {ip(host)}/24 dev wan\nlink set wan txqueuelen 10000 up\n"
+            subprocess.run(self.on_host(host, need_tool("ip", "iproute2"), "-batch", "-"), input=steps, text=True, check=True)
+
+    def ask(self, command: str) -> str:
+        assert self.delay_line.stdin
+        with self.mutex:
+            os.write(self.delay_line.stdin.fileno(), f"{command}\n".encode())
+            return self.read_answer()
+
+    def tell(self, command: str) -> None:
+        answer = self.ask(command)
+        assert answer == "ok", f"the delay line rejects '{command}': {answer}"
+
+    def read_answer(self) -> str:
+        assert self.delay_line.stdout
+        line: bytes = self.delay_line.stdout.readline()
+        assert line, f"the delay line has ended: {self.folder / 'commands.log'} has the reason"
+        return line.decode().strip()
+
+    def rtt(self, these: Iterable[int], those: Sequence[int], ms: float) -> None:
+        """Sets the round trip between two sets of hosts, and ends a cut between them."""
+        for source, target in both_ways(these, those):
+            self.tell(f"delay {source} {target} {ms / 2}")
+
+    def cut(self, these: Iterable[int], those: Sequence[int]) -> None:
+        for source, target in both_ways(these, those):
+            self.tell(f"cut {source} {target}")
+
+    def limit(self, hosts: Iterable[int], mbit: float) -> None:
+        """Gives the links of these hosts a rate. 0 is unlimited."""
+        for host in hosts:
+            self.tell(f"rate {host} {mbit} {QUEUE_MS}")
+
+    def carried(self, sources: Iterable[int], targets: Sequence[int]) -> int:
+        """The bytes that have gone from some hosts to others."""
+        return sum(int(self.ask(f"carried {source} {target}")) for source in sources for target in targets)
+
+    def use_reno(self) -> None:
+        """Replaces the machine's congestion control on all hosts. Each namespace has its own setting."""
+        for host in range(self.size):
+            with self.inside(host):
+                Path("/proc/sys/net/ipv4/tcp_congestion_control").write_text("reno")
+
+    def on_host(self, host: int, *command: object) -> list[str]:
+        return ["nsenter", f"--net={self.namespaces[host]}", *map(str, command)]
+
+    @contextmanager
+    def inside(self, host: int) -> Iterator[None]:
+        """Sockets that this thread opens in the block belong to the host."""
+        with open("/proc/thread-self/ns/net") as home, open(self.namespaces[host]) as there:
+            enter_namespace(there.fileno())
+            try:
+                yield
+            finally:
+                enter_namespace(home.fileno())
+
+    def connect(self, host: int, address: str, port: int = CLIENT_PORT) -> HTTPConnection:
+        connection = HTTPConnection(address, port, timeout=10)
+        # A silent reconnection would start on the machine's own network.
+        connection.auto_open = False
+        with self.inside(host):
+            connection.connect()
+        return connection
+
+    def cluster(self, hosts: Sequence[int], *flags: object, zones: str = "") -> None:
+        """Founds a cluster, and waits until all copies are in sync. `zones` has a letter for each host."""
+        join = ["--join", peers(hosts), "--expect", len(hosts)] if len(hosts) > 1 else []
+        for host in hosts:
+            self.add_node(host, *join, *flags, *(["--zone", zones[host]] if zones else []))
+        self.wait_until_ready()
+        self.wait_for("all copies are in sync", self.is_whole)
+
+    def add_node(self, host: int, *flags: object) -> None:
+        """Starts a node, and does not wait."""
+        self.nodes[host] = Server(self, f"n{host}", [], lambda: self.answers(host, "/readyz"))
+        self.flags[host] = flags
+        self.start_node(host)
+
+    def start_node(self, host: int) -> None:
+        node = self.nodes[host]
+        node.command = self.on_host(host, self.binary, "serve", "--name", node.name, "--workers", 4,
+                                    "--listen", f"{ip(host)}:{CLIENT_PORT}", "--peer-listen", f"{ip(host)}:{PEER_PORT}",
+                                    "--admin-listen", f"127.0.0.1:{ADMIN_PORT}", *self.flags[host])
+        # Release 0.2.0 would reject the flag --insecure.
+        node.start(env={**os.environ, "BROKY_INSECURE": "true"})
+
+    def restart(self, host: int) -> None:
+        """Kills a node and starts it again, with the current `binary`. Returns when the new process has registered."""
+        self.nodes[host].kill()
+        self.start_node(host)
+        self.wait_for(f"n{host} registers", lambda: any(node["is_me"] for node in self.view(host).get("nodes", [])))
+
+    def addresses(self, hosts: Iterable[int]) -> str:
+        """The value of `--server` for these nodes."""
+        return ",".join(f"{ip(host)}:{CLIENT_PORT}" for host in hosts)
+
+    def page(self, host: int, path: str) -> str:
+        """A page of a node's admin port."""
+        try:
+            with closing(self.connect(host, "127.0.0.1", ADMIN_PORT)) as connection:
+                connection.request("GET", path)
+                answer = connection.getresponse()
+                text = answer.read().decode()
+        except (OSError, HTTPException) as error:
+            raise NoAnswer(f"n{host} does not answer {path}: {error}") from None
+        if answer.status != 200:
+            raise NoAnswer(f"n{host} answers {path} with {answer.status}: {text}")
+        return text
+
+    def answers(self, host: int, path: str) -> bool:
+        try:
+            self.page(host, path)
+        except NoAnswer:
+            return False
+        return True
+
+    def status(self, host: int) -> Any:
+        return json.loads(self.page(host, "/status"))
+
+    def view(self, host: int) -> dict[str, Any]:
+        """The cluster, as a node sees it. Empty while the node starts."""
+        try:
+            return dict(self.status(host).get("cluster") or {})
+        except NoAnswer:
+            return {}
+
+    def is_whole(self) -> bool:
+        """Whether each node knows all nodes, and sees all copies in sync and no moves."""
+        faults = ("leaderless", "under_replicated", "moving", "misplaced")
+        views = (self.view(host) for host in self.nodes)
+        return all(view and len(view["nodes"]) == len(self.nodes) and not any(view[it] for it in faults) for view in views)
+
+    def total(self, hosts: Iterable[int], name: str) -> int:
+        """The sum of all series of a metric at these nodes."""
+        pages = "".join(self.page(host, "/metrics") for host in hosts)
+        values = re.findall(rf"^{name}(?:{{.*}})? (\S+)$", pages, re.MULTILINE)
+        assert values, f"there is no metric {name}"
+        return int(sum(map(float, values)))
+
+
+def both_ways(these: Iterable[int], those: Sequence[int]) -> list[tuple[int, int]]:
+    return [way for one in these for other in those for way in ((one, other), (other, one))]
+
+
+def enter_namespace(file: int) -> None:
+    if LIBC.setns(file, 0) != 0:
+        raise OSError(ctypes.get_errno(), "cannot enter a network namespace")
