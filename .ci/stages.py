@@ -210,6 +210,19 @@ TABLE = [
     Stage("accept-long", LONG, STRAINS, "the promises of one node with 10 GiB, and backlogs of a million jobs",
           f"cluster-tests/checks/accept --binary {BROKY}; cluster-tests/checks/queues --binary {BROKY} scale",
           needs=("build-release",), tools=("linux",)),
+    Stage("bench-scripts", LONG, STRAINS, "one brief run of each benchmark script; its figures count for nothing", f"""
+          python3 -m zipfile --extract {WHEEL}/*.whl target/ci/package; export PYTHONPATH=$PWD/target/ci/package
+          scripts/bench/groups --binary {BROKY} --old {OLD} --runs 1 --values 10000
+          scripts/bench/jobs --binary {BROKY} --quick
+          scripts/bench/python --binary {BROKY} --runs 1
+          scripts/bench/kcat --binary {BROKY} --topic bench --fill 10000 --runs 1
+          scripts/bench/logins --binary {BROKY} --runs 1
+          scripts/bench/moves --broky {BROKY} --report-only
+          scripts/bench/mqtt --binary {BROKY} --nats-server nats-server --seconds 0.2 --publishers 2 --subscribers 2 --sessions 20
+          scripts/bench/streams --broky {BROKY} --streams 20 --stuck 2
+          scripts/bench/compare --broky {BROKY} --quick --rows 1-1-128 --quiet-wait 0 --retries 0 --report-only --out target/ci/compare.json
+          scripts/bench/plot target/ci/compare.json --out target/ci/compare.svg""",
+          needs=("build-release", "build-wheel", "build-old"), tools=("linux", "root", "nats", "bench", "bench-peers")),
     Stage("crowd", LONG, MEASURES, "10,000 idle groups: their memory, their failover, and their cost for other pushes",
           f"cluster-tests/checks/crowd --binary {BROKY}", needs=("build-release",), tools=("linux",)),
     Stage("networks", LONG, MEASURES, "lost zones, and slow, distant, saturated and cut links, with real TCP",

@@ -6,6 +6,7 @@ Python packages, conda-forge's programs and their pinned versions go to target/t
 from __future__ import annotations
 
 import os
+import platform
 import re
 import shutil
 import socket
@@ -125,6 +126,26 @@ def linux() -> None:
     debian(sysctl="procps")
 
 
+def browser() -> None:
+    need_browser("chromium", "google-chrome")
+    debian(nginx="nginx")
+
+
+def need_browser(package: str, other_program: str) -> None:
+    """Accepts Debian's build of a browser, or that of its makers. Ubuntu has only snaps, which cannot use the checks' folders."""
+    if shutil.which(package) or shutil.which(other_program):
+        return
+    is_ubuntu = platform.freedesktop_os_release()["ID"] == "ubuntu"
+    require(not is_ubuntu, f"Ubuntu has no package {package} that the checks can use: install {other_program} from its makers")
+    apt(package)
+
+
+def prometheus() -> None:
+    """Debian 12 has promtool in the package prometheus. Later systems have a package for it."""
+    debian(promtool="prometheus")
+    debian(promtool="promtool")
+
+
 def docker() -> None:
     require(succeeds("docker", "info"), "no Docker engine answers: install and start Docker")
     has_compose = succeeds("docker-compose", "version") or succeeds("docker", "compose", "version")
@@ -171,6 +192,7 @@ TOOLS: dict[str, Callable[[], list[Path] | None]] = {
     "wheels": partial(pip, "wheels", *WHEEL_TOOLS, "auditwheel==6.8.2", "cargo-zigbuild==0.24.1"),
     "openapi": partial(pip, "openapi", "schemathesis==4.32.5", "hypothesis==6.179.0", "jsonschema-rs==0.60.3", "requests==2.34.2",
                        "httpx==0.29.0"),
+    "bench": partial(pip, "bench", "nats-py==2.17.0", "pyjwt[crypto]", "confluent-kafka>=2.16"),
     "griffe": partial(pip, "griffe", "griffe==2.5.0"),
     "audit": partial(conda, "audit", "cargo-deny=0.19.0", "actionlint=1.7.12", "shellcheck=0.11.0"),
     "mdbook": partial(conda, "mdbook", "mdbook=0.5.2"),
@@ -179,14 +201,15 @@ TOOLS: dict[str, Callable[[], list[Path] | None]] = {
     "cross": partial(conda, "cross", *(f"{name}={RUST_MIN}.0" for name in ("rust", *(f"rust-std-{it}" for it in TARGETS)))),
     "arm64": partial(debian, qemu_aarch64="qemu-user", aarch64_linux_gnu_gcc="gcc-aarch64-linux-gnu libc6-dev-arm64-cross"),
     "nginx": partial(debian, nginx="nginx"),
-    "browser": partial(debian, chromium="chromium", nginx="nginx"),
-    "firefox": partial(debian, firefox_esr="firefox-esr"),
+    "browser": browser,
+    "firefox": partial(need_browser, "firefox-esr", "firefox"),
     "jwt": partial(pip, "jwt", "pyjwt[crypto]"),
     "mosquitto": partial(debian, mosquitto_pub="mosquitto-clients"),
     "mqtt.js": partial(debian, mqtt="node-mqtt"),
     "paho": partial(pip, "paho", "paho-mqtt==2.2.0", "pyjwt"),
-    "prometheus": partial(debian, promtool="prometheus"),
+    "prometheus": prometheus,
     "nats": partial(debian, nats_server="nats-server"),
+    "bench-peers": partial(debian, kcat="kcat", mosquitto="mosquitto"),
     "valkey": partial(conda, "valkey", "valkey-server=9"),
     "openssl": partial(debian, openssl="openssl"),
     "faketime": partial(debian, faketime="faketime"),
