@@ -20,40 +20,47 @@ env:
 jobs:
   gate:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    name: ${{ matrix.name }}
+    timeout-minutes: 120
     strategy:
       fail-fast: false
       matrix:
-        # The stages of one line share their builds. The stage `runner` checks that no stage is missing here.
+        # Stages that need the same build share a job. The stage `runner` checks that no stage is missing here.
         include:
-          - stages: format lint-python runner workflows dependencies chart platforms fuzz
-          - stages: clippy tests root-tests ipv6 sim planted-bugs
-          - stages: demo accept alerts interop openapi page http customers connections upgrade kafka jobs
-          - stages: chaos chaos-containers compose starved queues bench-modes threads
-          - stages: python mqtt readme recipes manual packages interface
+          - name: lint
+            stages: format lint-python runner workflows dependencies chart
+          - name: interfaces
+            stages: platforms interface fuzz
+          - name: tests
+            stages: clippy tests root-tests ipv6 sim planted-bugs
+              demo accept starved queues connections threads upgrade chaos chaos-containers compose
+              alerts interop openapi page http proxy customers kafka jobs bench-modes
+              python mqtt readme recipes manual packages
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # for the released commits
-      - uses: mamba-org/setup-micromamba@v2
-      - run: rustup toolchain install "$RUST" --profile default && rustup default "$RUST"
-      # Root installs Debian's packages, and some tests mount file systems.
-      - run: sudo --preserve-env env PATH="$PATH" HOME="$HOME" .ci/run ${{ matrix.stages }}
-      - uses: actions/upload-artifact@v4
-        if: failure()
+      - uses: ./.github/actions/stages
         with:
-          name: logs-${{ strategy.job-index }}
-          path: target/ci/*.log
+          name: ${{ matrix.name }}
+          stages: ${{ matrix.stages }}
 
   macos:
-    runs-on: macos-14
+    runs-on: macos-26
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v6
         with:
           python-version: "3.12"
       - run: rustup toolchain install "$RUST" --profile default && rustup default "$RUST"
+      - uses: actions/cache@v6
+        with:
+          key: ${{ runner.os }}-${{ env.RUST }}-${{ hashFiles('Cargo.*', '*/Cargo.*') }}
+          path: |
+            ~/.cargo/registry/index
+            ~/.cargo/registry/cache
+            target/release
       - run: .ci/run demo
 
   windows:
@@ -63,7 +70,15 @@ jobs:
       run:
         shell: bash
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: rustup toolchain install "$RUST" --profile minimal && rustup default "$RUST"
+      - uses: actions/cache@v6
+        with:
+          key: ${{ runner.os }}-${{ env.RUST }}-${{ hashFiles('Cargo.*', '*/Cargo.*') }}
+          path: |
+            ~/.cargo/registry/index
+            ~/.cargo/registry/cache
+            target/debug
+            python/target
       - run: cargo test --locked --package broky-client
       - run: pip install ./python && python -c 'import broky, broky.aio'

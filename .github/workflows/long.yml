@@ -1,4 +1,5 @@
-# The stages of the long level that a hosted machine can run. Kubernetes needs ../shared, and timed stages need a quiet machine.
+# The stages of the long level that a hosted machine can run.
+# Kubernetes needs cgroups of version 1, and timed stages need a quiet machine.
 name: Long
 
 on:
@@ -9,18 +10,37 @@ on:
 permissions:
   contents: read
 
+env:
+  RUST: "1.95"
+
 jobs:
   long:
     runs-on: ubuntu-24.04
+    name: ${{ matrix.name }}
     timeout-minutes: 300
     strategy:
       fail-fast: false
       matrix:
-        stages: [sim-long, fuzz-long, macos arm64, release from-git, upgrade-0.2.0 accept-long crowd]
+        # Stages that need the same build share a job.
+        include:
+          - name: simulator
+            stages: sim-long
+          - name: fuzz
+            stages: fuzz-long
+          - name: platforms
+            stages: macos arm64
+          - name: files
+            stages: release
+          - name: environments
+            stages: environments
+          - name: nodes
+            stages: from-git upgrade-0.2.0 accept-long crowd bench-scripts
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # for the released commits
-      - uses: mamba-org/setup-micromamba@v2
-      - run: rustup toolchain install 1.95 --profile default && rustup default 1.95
-      - run: sudo --preserve-env env PATH="$PATH" HOME="$HOME" .ci/run ${{ matrix.stages }}
+      - uses: ./.github/actions/stages
+        with:
+          name: ${{ matrix.name }}
+          stages: ${{ matrix.stages }}
+          has-cache: "false" # a cache would expire between two weekly runs

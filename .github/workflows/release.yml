@@ -1,4 +1,5 @@
 # Builds the files of a tag on each system, and attaches them to a draft of the release. A maintainer publishes it.
+# It uses no cache, so no earlier run can change these files.
 name: Release
 
 on:
@@ -18,10 +19,10 @@ jobs:
     timeout-minutes: 90
     strategy:
       matrix:
-        system: [ubuntu-24.04, ubuntu-24.04-arm, macos-14, windows-2022]
+        system: [ubuntu-24.04, ubuntu-24.04-arm, macos-26, windows-2022]
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v6
         with:
           python-version: "3.12"
       - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
@@ -29,7 +30,7 @@ jobs:
       - run: python scripts/release --tag "$GITHUB_REF_NAME"
       - if: runner.os == 'Linux'
         run: pip install auditwheel && scripts/check/package target/files
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: ${{ matrix.system }}
           path: target/files
@@ -40,7 +41,7 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
           path: files
           merge-multiple: true

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import os
+import shutil
 import subprocess
 import time
 from pathlib import Path
@@ -16,6 +17,14 @@ from nodes import Processes, need_tool, port_of
 FOREIGN = "foreign.example"
 
 
+def need_firefox() -> str:
+    return shutil.which("firefox-esr") or need_tool("firefox", "firefox-esr")
+
+
+def need_chromium() -> str:
+    return shutil.which("chromium") or need_tool("google-chrome", "chromium")
+
+
 def open_in_firefox(owner: Processes, url: str) -> None:
     """Shows a page of this machine. Firefox sends its own requests to a closed local port."""
     folder = owner.folder / "firefox"
@@ -25,7 +34,7 @@ def open_in_firefox(owner: Processes, url: str) -> None:
                 "proxy.failover_direct": False, "proxy.allow_bypass": False, "dns.forceResolve": "127.0.0.1", "trr.mode": 5,
                 "captive-portal-service.enabled": False, "connectivity-service.enabled": False}
     (folder / "user.js").write_text("".join(f'user_pref("network.{k}", {json.dumps(v)});\n' for k, v in settings.items()))
-    owner.spawn([need_tool("firefox-esr"), "--headless", "--no-remote", "--profile", folder, url],
+    owner.spawn([need_firefox(), "--headless", "--no-remote", "--profile", folder, url],
                 env={**os.environ, "HOME": str(folder)}, stdout=subprocess.DEVNULL)
 
 
@@ -36,10 +45,10 @@ class Browser:
         folder = owner.folder / "browser"
         (its_input, ours), (our_input, its_output) = os.pipe(), os.pipe()
         flags = ["--headless=new", "--no-sandbox", "--disable-gpu", "--remote-debugging-pipe", f"--user-data-dir={folder}"]
-        flags.append(f"--host-resolver-rules=MAP {FOREIGN} 127.0.0.1")
+        flags += ["--no-proxy-server", f"--host-resolver-rules=MAP {FOREIGN} 127.0.0.1"]
         # The protocol's pipes are descriptors 3 and 4. Unlike sh, bash can name descriptors above 9.
         shell = f'exec "$@" 3<&{its_input} 4>&{its_output}'
-        command = ["bash", "-c", shell, "bash", need_tool("chromium"), *flags, "about:blank"]
+        command = ["bash", "-c", shell, "bash", need_chromium(), *flags, "about:blank"]
         owner.spawn(command, pass_fds=(its_input, its_output), stdout=subprocess.DEVNULL)
         os.close(its_input)
         os.close(its_output)
