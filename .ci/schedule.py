@@ -132,7 +132,7 @@ class Schedule:
         stage = run.stage
         run.begun = time.monotonic() - self.origin
         print(f"[{run.begun:5.0f} s] {stage.name}: {stage.about}", flush=True)
-        variables = {**os.environ, **self.variables, **stage.variables, "PATH": os.pathsep.join([*path, os.environ["PATH"]])}
+        variables = {**inherited(), **self.variables, **stage.variables, "PATH": os.pathsep.join([*path, os.environ["PATH"]])}
         command = [*(lowest_priority() if stage.load is Load.COMPUTES else []), "bash", "-euo", "pipefail", "-c", stage.command]
         with contextlib.nullcontext() if stage.name == self.shown else (LOGS / f"{stage.name}.log").open("wb") as output:
             # A process group lets `stop` reach all processes. A session would get its own share of the CPU, whatever its priority.
@@ -174,6 +174,15 @@ class Schedule:
 def with_needs(stage: Stage) -> set[str]:
     """The name of a stage, and those of all stages that must run before it."""
     return {stage.name}.union(*(with_needs(STAGES[name]) for name in stage.needs))
+
+
+def inherited() -> dict[str, str]:
+    """The caller's variables, without its settings of broky. Downloads keep their proxy, but requests to nodes avoid it."""
+    variables = {name: value for name, value in os.environ.items() if not name.startswith("BROKY_")}
+    exceptions = variables.get("no_proxy") or variables.get("NO_PROXY")
+    if exceptions != "*":
+        exceptions = "127.0.0.1,localhost,::1" + (f",{exceptions}" if exceptions else "")
+    return {**variables, "no_proxy": exceptions, "NO_PROXY": exceptions}
 
 
 @cache

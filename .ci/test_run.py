@@ -67,6 +67,11 @@ class Scheduling(unittest.TestCase):
         self.assertIn("a: skipped: no such tool: install it", self.output.getvalue())
         self.assertEqual(self.run_stages(*stages, is_strict=True), {"a": Outcome.FAILED, "b": Outcome.NOT_RUN})
 
+    def test_stage_gets_no_setting_of_broky_and_no_proxy_for_loopback(self):
+        command = '[ -z "${BROKY_SERVER:-}" ]; [ "$no_proxy" = "$NO_PROXY" ]; [[ $no_proxy = 127.0.0.1,*,mirror.example ]]'
+        with mock.patch.dict(os.environ, BROKY_SERVER="127.0.0.1:1", no_proxy="", NO_PROXY="mirror.example"):
+            self.assertEqual(self.run_stages(stage("a", command)), {"a": Outcome.PASSED})
+
     def test_build_runs_beside_a_stage_that_strains(self):
         outcomes = self.run_stages(stage("a", meet("a", "b"), Load.STRAINS), stage("b", meet("b", "a"), Load.COMPUTES))
         self.assertEqual(set(outcomes.values()), {Outcome.PASSED})
@@ -102,13 +107,13 @@ class Table(unittest.TestCase):
 
     def test_every_check_belongs_to_a_stage(self):
         commands = " ".join(each.command for each in STAGES.values())
-        for folder in "scripts/check", "cluster-tests/checks", "cluster-tests/network":
+        for folder in "scripts/check", "scripts/bench", "cluster-tests/checks", "cluster-tests/network":
             for script in (ROOT / folder).iterdir():
                 if script.is_file() and os.access(script, os.X_OK):
-                    self.assertRegex(commands, rf"{folder}/{script.name}\b")
+                    self.assertTrue(re.search(rf"{folder}/{script.name}\b", commands), f"no stage runs {folder}/{script.name}")
 
     def test_hosted_ci_runs_the_gate_and_the_checks_of_builds(self):
-        named = re.findall(r"^ +- stages: (.*)", (ROOT / ".github/workflows/ci.yml").read_text(), re.MULTILINE)
+        named = re.findall(r"^ +stages: (\w.*(?:\n {14}.*)*)", (ROOT / ".github/workflows/ci.yml").read_text(), re.MULTILINE)
         gate = [name for name, each in STAGES.items() if "gate" in each.levels]
         self.assertCountEqual(" ".join(named).split(), [*gate, "platforms", "interface", "packages"])
 

@@ -24,7 +24,7 @@ class Kafka:
     """A mock cluster with the brokers 1 to 3, and a producer. It ends with the process."""
 
     def __init__(self) -> None:
-        loaded = re.search(r"/\S*librdkafka\S*", Path("/proc/self/maps").read_text())
+        loaded = re.search(r"/.*librdkafka\S*", Path("/proc/self/maps").read_text())
         assert loaded, "confluent-kafka has not loaded librdkafka"
         self.library = library = ctypes.CDLL(loaded.group())
         library.rd_kafka_new.restype = library.rd_kafka_mock_cluster_new.restype = ctypes.c_void_p
