@@ -17,6 +17,7 @@ use broky_ring::map::Liveness;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
+use crate::BoxFuture;
 use crate::Control;
 use crate::ids::{member, pb_member};
 use crate::shared::{Shared, lock};
@@ -143,21 +144,23 @@ impl Shared {
     }
 
     /// Exchanges clocks with all living peers at once. Returns when each has answered or timed out.
-    async fn exchange_clocks(self: &Arc<Self>) {
-        let me = self.node.me().map(|me| me.node);
-        let mut asking = JoinSet::new();
-        for (_, node) in
-            self.node.map().nodes().filter(|(id, node)| Some(*id) != me && node.liveness == Liveness::Alive)
-        {
-            let shared = self.clone();
-            let peer = node.addresses.peer.clone();
-            asking.spawn(async move {
-                if let Err(error) = shared.pull_map(&peer).await {
-                    tracing::debug!(peer, %error, "clocks were not compared");
-                }
-            });
-        }
-        asking.join_all().await;
+    fn exchange_clocks(self: &Arc<Self>) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let me = self.node.me().map(|me| me.node);
+            let mut asking = JoinSet::new();
+            for (_, node) in
+                self.node.map().nodes().filter(|(id, node)| Some(*id) != me && node.liveness == Liveness::Alive)
+            {
+                let shared = self.clone();
+                let peer = node.addresses.peer.clone();
+                asking.spawn(async move {
+                    if let Err(error) = shared.pull_map(&peer).await {
+                        tracing::debug!(peer, %error, "clocks were not compared");
+                    }
+                });
+            }
+            asking.join_all().await;
+        })
     }
 }
 

@@ -42,6 +42,7 @@ mod timing;
 
 use std::fmt;
 use std::path::Path;
+use std::pin::Pin;
 use std::sync::Arc;
 
 use broky_proto::id::Member;
@@ -79,6 +80,12 @@ use crate::peer::{links, server};
 use crate::raft::{store, types};
 
 type Client = ControlClient<Link>;
+
+/// The result of a public function that reaches raft or a peer.
+///
+/// Rust compiles the body of an `async fn` in the crate that awaits it. Without the box, `node` would compile the whole
+/// control plane a second time, which takes a third of its build.
+pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// A handle to the control plane of this process. Clones are handles to the same control plane. The control plane ends
 /// with the runtime that started it.
@@ -136,39 +143,41 @@ impl Control {
     ///
     /// # Errors
     /// See [`ControlError`].
-    pub async fn launch(
+    pub fn launch(
         config: ControlConfig,
         listener: TcpListener,
         data: mpsc::UnboundedSender<DataConnection>,
-    ) -> Result<Self, ControlError> {
-        let (suspicions, suspected) = mpsc::unbounded_channel();
-        let directory = config.data_dir.as_deref().map(|path| DataDirectory::take(path, &config.name));
-        let directory = directory.transpose().map_err(GroupError::from)?;
-        let shared = Arc::new(Shared::new(config, BootId(random()?), directory, suspicions));
-        shared.locations().note_bound(listener.local_addr()?);
-        if let Some(directory) = &shared.config.data_dir
-            && let Some(group) = reopen(&shared, directory).await?
-        {
-            shared.groups.join(group);
-        }
-        let (ahead, newer_peers) = watch::channel(None);
-        let server = ControlServer::new(server::Server { shared: shared.clone(), ahead })
-            .max_decoding_message_size(links::MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(links::MESSAGE_BYTES_MAX);
-        let server = Served(server);
-        let tls = shared.config.tls.clone();
-        tokio::spawn(accept_peers(listener, tls, shared.clone(), server, data, shared.peers.clone()));
-        tokio::spawn(resolve::keep_resolving(shared.clone()));
-        tokio::spawn(seek::keep_seeking(shared.clone()));
-        tokio::spawn(heartbeat::keep_beating(shared.clone()));
-        tokio::spawn(detector::keep_inquiring(shared.clone(), suspected));
-        tokio::spawn(refound::keep_ready(shared.clone()));
-        tokio::spawn(gossip::keep_gossiping(shared.clone(), newer_peers));
-        tokio::spawn(clock::keep_comparing(shared.clone()));
-        if let Some(directory) = &shared.config.data_dir {
-            tokio::spawn(report::disk::keep_measuring(shared.clone(), directory.clone()));
-        }
-        Ok(Self(shared))
+    ) -> BoxFuture<'static, Result<Self, ControlError>> {
+        Box::pin(async move {
+            let (suspicions, suspected) = mpsc::unbounded_channel();
+            let directory = config.data_dir.as_deref().map(|path| DataDirectory::take(path, &config.name));
+            let directory = directory.transpose().map_err(GroupError::from)?;
+            let shared = Arc::new(Shared::new(config, BootId(random()?), directory, suspicions));
+            shared.locations().note_bound(listener.local_addr()?);
+            if let Some(directory) = &shared.config.data_dir
+                && let Some(group) = reopen(&shared, directory).await?
+            {
+                shared.groups.join(group);
+            }
+            let (ahead, newer_peers) = watch::channel(None);
+            let server = ControlServer::new(server::Server { shared: shared.clone(), ahead })
+                .max_decoding_message_size(links::MESSAGE_BYTES_MAX)
+                .max_encoding_message_size(links::MESSAGE_BYTES_MAX);
+            let server = Served(server);
+            let tls = shared.config.tls.clone();
+            tokio::spawn(accept_peers(listener, tls, shared.clone(), server, data, shared.peers.clone()));
+            tokio::spawn(resolve::keep_resolving(shared.clone()));
+            tokio::spawn(seek::keep_seeking(shared.clone()));
+            tokio::spawn(heartbeat::keep_beating(shared.clone()));
+            tokio::spawn(detector::keep_inquiring(shared.clone(), suspected));
+            tokio::spawn(refound::keep_ready(shared.clone()));
+            tokio::spawn(gossip::keep_gossiping(shared.clone(), newer_peers));
+            tokio::spawn(clock::keep_comparing(shared.clone()));
+            if let Some(directory) = &shared.config.data_dir {
+                tokio::spawn(report::disk::keep_measuring(shared.clone(), directory.clone()));
+            }
+            Ok(Self(shared))
+        })
     }
 
     /// Waits until this process is registered in a cluster, and has applied the registration to its local state.
@@ -222,10 +231,12 @@ impl Control {
     }
 
     /// Stops raft cleanly, so that the next process can use the data directory at once.
-    pub async fn halt(&self) {
-        if let Some(group) = self.0.groups.joined() {
-            group.close().await;
-        }
+    pub fn halt(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Some(group) = self.0.groups.joined() {
+                group.close().await;
+            }
+        })
     }
 }
 

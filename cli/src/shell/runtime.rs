@@ -1,5 +1,7 @@
 //! Runs the asynchronous part of a command.
 
+use std::pin::Pin;
+
 use tokio::runtime::Builder;
 
 /// Runs `work` to completion on this thread. Does not wait for blocking tasks that are still running then, because they
@@ -14,6 +16,8 @@ pub(crate) fn block_on_with<T>(
     work: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
     let runtime = builder.enable_all().build()?;
+    // Behind `dyn`, the commands share the code of `block_on`, instead of compiling a copy each.
+    let work: Pin<Box<dyn Future<Output = _>>> = Box::pin(work);
     let outcome = runtime.block_on(work);
     runtime.shutdown_background();
     outcome

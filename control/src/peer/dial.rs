@@ -21,6 +21,7 @@ use tonic::body::Body;
 use super::carry::FOR_DATA;
 use super::locations::Locations;
 use super::patience::Patience;
+use crate::BoxFuture;
 use crate::{DataLinks, timing};
 
 /// Interval of the HTTP/2 pings that detect a dead connection. The pings are only a fallback, because requests have
@@ -160,39 +161,41 @@ impl Dialler {
     ///
     /// # Errors
     /// The error of the direct attempt, when no attempt succeeds.
-    pub async fn greet_around(
-        &self,
-        address: &str,
-        hello: &Hello,
-        vias: &[String],
+    pub fn greet_around<'a>(
+        &'a self,
+        address: &'a str,
+        hello: &'a Hello,
+        vias: &'a [String],
         usual: Duration,
-    ) -> Result<(Stream, Way), DialError> {
-        let limit = self.limit(address, usual);
-        let mut detours = JoinSet::new();
-        for via in vias {
-            let via = via.clone();
-            let dialler = self.clone();
-            let hello = *hello;
-            detours.spawn(async move {
-                tokio::time::sleep(limit / 4).await;
-                let detour = Hello { purpose: Purpose::Detour, shard: FOR_DATA, ..hello };
-                tokio::time::timeout(limit * 3 / 2, dialler.greet_through(&via, &detour, &hello)).await.ok()?.ok()
-            });
-        }
-        let mut around = async || loop {
-            if let Ok(Some(stream)) = detours.join_next().await? {
-                return Some((stream, Way::Detour));
+    ) -> BoxFuture<'a, Result<(Stream, Way), DialError>> {
+        Box::pin(async move {
+            let limit = self.limit(address, usual);
+            let mut detours = JoinSet::new();
+            for via in vias {
+                let via = via.clone();
+                let dialler = self.clone();
+                let hello = *hello;
+                detours.spawn(async move {
+                    tokio::time::sleep(limit / 4).await;
+                    let detour = Hello { purpose: Purpose::Detour, shard: FOR_DATA, ..hello };
+                    tokio::time::timeout(limit * 3 / 2, dialler.greet_through(&via, &detour, &hello)).await.ok()?.ok()
+                });
             }
-        };
-        let direct = tokio::select! {
-            biased;
-            direct = tokio::time::timeout(limit, self.greet(address, hello)) => direct,
-            Some(found) = around() => return Ok(found),
-        };
-        match direct.unwrap_or(Err(DialError::Silent(limit))) {
-            Err(error @ (DialError::Silent(_) | DialError::Io(_))) => around().await.ok_or(error),
-            answered => Ok((answered?, Way::Direct)),
-        }
+            let mut around = async || loop {
+                if let Ok(Some(stream)) = detours.join_next().await? {
+                    return Some((stream, Way::Detour));
+                }
+            };
+            let direct = tokio::select! {
+                biased;
+                direct = tokio::time::timeout(limit, self.greet(address, hello)) => direct,
+                Some(found) = around() => return Ok(found),
+            };
+            match direct.unwrap_or(Err(DialError::Silent(limit))) {
+                Err(error @ (DialError::Silent(_) | DialError::Io(_))) => around().await.ok_or(error),
+                answered => Ok((answered?, Way::Direct)),
+            }
+        })
     }
 
     async fn greet_through(&self, via: &str, detour: &Hello, hello: &Hello) -> Result<Stream, DialError> {

@@ -8,6 +8,7 @@ use thiserror::Error;
 use tokio::time::Instant;
 
 use super::types::{Answer, Request};
+use crate::BoxFuture;
 use crate::Control;
 use crate::peer::links::CallError;
 use crate::shared::Shared;
@@ -32,18 +33,20 @@ impl Control {
     ///
     /// # Errors
     /// See [`ProposeError`].
-    pub async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
-        let deadline = Instant::now() + self.0.patience().limit_for_all(timing::PROPOSE);
-        loop {
-            match self.0.submit(Request::Command(command.clone())).await {
-                Ok(Answer::Outcome(outcome)) => return Ok(outcome),
-                // A command never gets these results. `None` is the result of raft's internal entries. `Seeded` is
-                // the result of the entry with the initial cluster state.
-                Ok(Answer::None | Answer::Seeded) => return Err(ProposeError::Unknown),
-                Err(ProposeError::NoLeader) if Instant::now() < deadline => tokio::time::sleep(timing::RETRY).await,
-                Err(error) => return Err(error),
+    pub fn propose(&self, command: Command) -> BoxFuture<'_, Result<Outcome, ProposeError>> {
+        Box::pin(async move {
+            let deadline = Instant::now() + self.0.patience().limit_for_all(timing::PROPOSE);
+            loop {
+                match self.0.submit(Request::Command(command.clone())).await {
+                    Ok(Answer::Outcome(outcome)) => return Ok(outcome),
+                    // A command never gets these results. `None` is the result of raft's internal entries. `Seeded` is
+                    // the result of the entry with the initial cluster state.
+                    Ok(Answer::None | Answer::Seeded) => return Err(ProposeError::Unknown),
+                    Err(ProposeError::NoLeader) if Instant::now() < deadline => tokio::time::sleep(timing::RETRY).await,
+                    Err(error) => return Err(error),
+                }
             }
-        }
+        })
     }
 }
 

@@ -6,6 +6,7 @@ use std::pin::Pin;
 use broky_proto::peer_v1 as pb;
 use bytes::Bytes;
 
+use crate::BoxFuture;
 use crate::{Client, Control, timing};
 
 /// Handles a peer's request for a report about this node, such as a list of its subscribers. Takes the encoded request,
@@ -21,15 +22,17 @@ impl Control {
 
     /// Asks the node at `address` for a report, such as a list of its subscribers. `question` is the encoded request.
     /// Returns the encoded report, or `None` when the node does not answer.
-    pub async fn ask_report(&self, address: &str, question: Bytes) -> Option<Bytes> {
-        let request = pb::ReportRequest { question };
-        let call = |mut client: Client| async move { client.report(request).await };
-        match self.0.ask(address, timing::CALL, call).await {
-            Ok(answer) => Some(answer.report).filter(|report| !report.is_empty()),
-            Err(error) => {
-                tracing::debug!(address, %error, "a node does not report");
-                None
+    pub fn ask_report<'a>(&'a self, address: &'a str, question: Bytes) -> BoxFuture<'a, Option<Bytes>> {
+        Box::pin(async move {
+            let request = pb::ReportRequest { question };
+            let call = |mut client: Client| async move { client.report(request).await };
+            match self.0.ask(address, timing::CALL, call).await {
+                Ok(answer) => Some(answer.report).filter(|report| !report.is_empty()),
+                Err(error) => {
+                    tracing::debug!(address, %error, "a node does not report");
+                    None
+                }
             }
-        }
+        })
     }
 }

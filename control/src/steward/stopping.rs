@@ -19,6 +19,7 @@ use broky_ring::member::Copies;
 use thiserror::Error;
 use tokio::task::JoinSet;
 
+use crate::BoxFuture;
 use crate::Control;
 use crate::raft::types::Membership;
 
@@ -172,19 +173,21 @@ impl Control {
     ///
     /// # Errors
     /// See [`NoVerdict`].
-    pub async fn may_stop(&self, name: &str) -> Result<Verdict, NoVerdict> {
-        let group =
-            self.0.groups.joined().filter(|group| group.living_leader().is_some()).ok_or(NoVerdict::NoLeader)?;
-        if !group.is_leader() {
-            let (_, leader) = group.leader().ok_or(NoVerdict::NoLeader)?;
-            self.0.pull_map(&leader.address).await.map_err(|_| NoVerdict::NoLeader)?;
-        }
-        let map = self.0.node.map();
-        let (node, _) = map.nodes().find(|(_, node)| node.name == name).ok_or(NoVerdict::UnknownNode)?;
-        let present = self.present(&map).await;
-        let metrics = group.metrics();
-        let membership = metrics.membership_config.membership();
-        Ok(View { map: &map, membership, present: &present }.verdict(node))
+    pub fn may_stop<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Verdict, NoVerdict>> {
+        Box::pin(async move {
+            let group =
+                self.0.groups.joined().filter(|group| group.living_leader().is_some()).ok_or(NoVerdict::NoLeader)?;
+            if !group.is_leader() {
+                let (_, leader) = group.leader().ok_or(NoVerdict::NoLeader)?;
+                self.0.pull_map(&leader.address).await.map_err(|_| NoVerdict::NoLeader)?;
+            }
+            let map = self.0.node.map();
+            let (node, _) = map.nodes().find(|(_, node)| node.name == name).ok_or(NoVerdict::UnknownNode)?;
+            let present = self.present(&map).await;
+            let metrics = group.metrics();
+            let membership = metrics.membership_config.membership();
+            Ok(View { map: &map, membership, present: &present }.verdict(node))
+        })
     }
 
     /// The nodes whose current process answers a probe.
