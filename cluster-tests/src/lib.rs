@@ -8,6 +8,7 @@
 //! - [`grpc`] and [`wire`] imitate faulty clients, with low-level HTTP/2 and hand-made protobuf bytes. Tests with
 //!   correct clients use `broky_client`.
 //! - [`member`] is a member of a consumer group that sends only the requests that the test wants.
+//! - [`mqtt_client`] is such a client for MQTT.
 //! - [`relay`] is a TCP forwarder. It gives clients a fixed address while a test replaces the node behind it.
 //! - [`ledger`] records the messages that a subscriber receives.
 //! - [`wait`] waits for conditions. Tests never wait for a fixed time.
@@ -30,10 +31,8 @@
 #![expect(clippy::unwrap_used, reason = "for tests: a failure here fails the test")]
 
 pub mod chaos;
-pub mod check;
 pub mod error;
 pub mod grpc;
-pub mod history;
 pub mod http;
 pub mod journal;
 pub mod launch;
@@ -41,21 +40,20 @@ pub mod ledger;
 pub mod linux;
 pub mod member;
 pub mod metrics;
+pub mod mqtt_client;
 pub mod node;
 pub mod observer;
 pub mod program;
 pub mod proxy;
 pub mod relay;
 pub mod secure;
-pub mod sim;
 pub mod supervisor;
 pub mod turns;
 pub mod wait;
 pub mod wire;
 
-mod mqtt;
-mod padding;
-mod percentile;
+pub use broky_sim::{check, history, sim};
+use broky_sim::{mqtt, padding, percentile};
 
 /// Generates two tests for each given function. One test runs a node with one worker thread, and the other runs a node
 /// with three. The second test covers the passing of messages between workers.

@@ -32,33 +32,40 @@ type Broken = (&'static str, String);
 
 /// Identifies a connection. It is never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct SocketId(u64);
+pub struct SocketId(u64);
 
 /// A request to the driver.
-pub(crate) enum Action {
+pub enum Action {
     /// Connect to any node. Pass a failure to [`Fleet::handle_end`].
     Dial(SocketId),
+    /// Write these bytes to the connection.
     Send(SocketId, Vec<u8>),
+    /// End the connection.
     Close(SocketId),
     /// A line for the trace.
     Say(String),
+    /// A rule is broken.
     Fail(Broken),
 }
 
 /// All model clients of a run.
-pub(crate) struct Fleet {
+pub struct Fleet {
     clients: Vec<Client>,
     cx: Context,
 }
 
-pub(crate) struct FleetSetup {
-    pub(crate) seed: u64,
-    pub(crate) clients: usize,
+/// The settings of a [`Fleet`].
+pub struct FleetSetup {
+    /// Decides all choices of the clients.
+    pub seed: u64,
+    /// The number of clients.
+    pub clients: usize,
     /// The first levels of all topics.
-    pub(crate) root: &'static str,
+    pub root: &'static str,
     /// Whether the clients use a shared subscription.
-    pub(crate) has_jobs: bool,
-    pub(crate) is_traced: bool,
+    pub has_jobs: bool,
+    /// Whether the fleet describes its steps with [`Action::Say`].
+    pub is_traced: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -83,7 +90,8 @@ struct Context {
 }
 
 impl Fleet {
-    pub(crate) fn new(FleetSetup { seed, clients, root, has_jobs, is_traced }: FleetSetup) -> Self {
+    /// Creates clients that are not connected yet.
+    pub fn new(FleetSetup { seed, clients, root, has_jobs, is_traced }: FleetSetup) -> Self {
         let mut cx = Context {
             now: Timestamp::default(),
             rng: Rng::stream(seed, "mqtt clients"),
@@ -102,24 +110,26 @@ impl Fleet {
     }
 
     /// The driver carries these out after each input.
-    pub(crate) fn take_actions(&mut self) -> Vec<Action> {
+    pub fn take_actions(&mut self) -> Vec<Action> {
         std::mem::take(&mut self.cx.actions)
     }
 
     /// Lets each client act. The frequency of the calls decides the load.
-    pub(crate) fn step(&mut self, now: Timestamp, is_calm: bool) {
+    pub fn step(&mut self, now: Timestamp, is_calm: bool) {
         self.cx.now = now;
         self.cx.is_calm = is_calm;
         self.clients.iter_mut().for_each(|client| client.step(&mut self.cx));
     }
 
-    pub(crate) fn handle_bytes(&mut self, now: Timestamp, socket: SocketId, bytes: &[u8]) {
+    /// Passes bytes that a connection has received to its client.
+    pub fn handle_bytes(&mut self, now: Timestamp, socket: SocketId, bytes: &[u8]) {
         self.cx.now = now;
         let sound = self.clients.iter_mut().try_for_each(|client| client.handle_bytes(&mut self.cx, socket, bytes));
         self.cx.actions.extend(sound.err().map(Action::Fail));
     }
 
-    pub(crate) fn handle_end(&mut self, now: Timestamp, socket: SocketId) {
+    /// Notes that a connection has ended, or could not be opened.
+    pub fn handle_end(&mut self, now: Timestamp, socket: SocketId) {
         self.cx.now = now;
         self.cx.say(|| format!("{socket:?} ends"));
         let sound = self.clients.iter_mut().try_for_each(|client| client.handle_end(&mut self.cx, socket));
@@ -127,7 +137,7 @@ impl Fleet {
     }
 
     /// From now on, the cluster may end connections and reject publishes.
-    pub(crate) fn note_fault(&mut self) {
+    pub fn note_fault(&mut self) {
         self.cx.checker.has_faults = true;
     }
 
@@ -144,12 +154,13 @@ impl Fleet {
     }
 
     /// One reason why the run cannot end yet.
-    pub(crate) fn unrest(&self) -> Option<Broken> {
+    pub fn unrest(&self) -> Option<Broken> {
         let busy = self.clients.iter().find(|client| !client.is_at_rest());
         busy.map(|client| ("mqtt rest", format!("{client:?}"))).or_else(|| self.cx.checker.unrest())
     }
 
-    pub(crate) fn coverage(&self) -> MqttCoverage {
+    /// The counts of the events so far.
+    pub fn coverage(&self) -> MqttCoverage {
         self.cx.checker.coverage
     }
 }

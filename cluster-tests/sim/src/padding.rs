@@ -4,7 +4,7 @@
 ///
 /// Compares the padding with itself, shifted by one byte. That is one call of `memcmp`. In a test build, a loop over
 /// the bytes takes a tenth of the simulator's time.
-pub(crate) fn is_filled_with(padding: &[u8], fill: u8) -> bool {
+pub fn is_filled_with(padding: &[u8], fill: u8) -> bool {
     padding.split_first().is_none_or(|(first, rest)| *first == fill && padding.starts_with(rest))
 }
 

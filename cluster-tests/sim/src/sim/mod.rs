@@ -58,7 +58,7 @@ pub use self::census::{Census, census};
 pub use self::checks::{Coverage, GroupCoverage};
 pub use self::options::Options;
 pub use self::record::{judge, write};
-pub(crate) use self::rng::Rng;
+pub use self::rng::Rng;
 pub use self::world::Failure;
 use self::world::World;
 use crate::history::Record;

@@ -53,7 +53,8 @@ impl MqttCoverage {
         self.0.iter_mut().zip(other.0).for_each(|(sum, more)| *sum += more);
     }
 
-    pub(crate) fn received(&self) -> u64 {
+    /// The number of messages that the clients have received.
+    pub fn received(&self) -> u64 {
         self.0[Count::Received as usize]
     }
 

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 /// A stream of random numbers. The same seed and name give the same numbers.
 #[derive(Clone, Debug)]
-pub(crate) struct Rng(u64);
+pub struct Rng(u64);
 
 impl Rng {
     /// The stream for one concern, for example `"network"`.
-    pub(crate) fn stream(seed: u64, concern: &str) -> Self {
+    pub fn stream(seed: u64, concern: &str) -> Self {
         let hash = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
         let mut rng = Self(concern.bytes().fold(seed ^ 0xcbf2_9ce4_8422_2325, hash));
         // Discard the first number. Removing this step would change the run of every seed.
@@ -42,7 +42,7 @@ impl Rng {
     }
 
     /// A random element of `from`. `None` if `from` is empty.
-    pub(crate) fn pick<T: Copy>(&mut self, from: &[T]) -> Option<T> {
+    pub fn pick<T: Copy>(&mut self, from: &[T]) -> Option<T> {
         let at = self.below(from.len() as u64);
         from.get(usize::try_from(at).unwrap_or_default()).copied()
     }

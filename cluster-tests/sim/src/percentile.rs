@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// Computes a percentile of durations by the nearest-rank method. The list need not be sorted. Returns zero when the
 /// list is empty.
-pub(crate) fn percentile(durations: &[Duration], percent: usize) -> Duration {
+pub fn percentile(durations: &[Duration], percent: usize) -> Duration {
     let mut sorted = durations.to_vec();
     sorted.sort_unstable();
     let rank = (sorted.len() * percent).div_ceil(100).max(1);
@@ -12,13 +12,13 @@ pub(crate) fn percentile(durations: &[Duration], percent: usize) -> Duration {
 }
 
 /// Formats the median, the 99th percentile, the maximum and the number of the durations.
-pub(crate) fn spread(durations: &[Duration]) -> String {
+pub fn spread(durations: &[Duration]) -> String {
     let [p50, p99, max] = [50, 99, 100].map(|percent| show(percentile(durations, percent)));
     format!("p50 {p50}, p99 {p99}, max {max} of {}", durations.len())
 }
 
 /// Formats a duration in milliseconds.
-pub(crate) fn show(duration: Duration) -> String {
+pub fn show(duration: Duration) -> String {
     let ms = duration.as_secs_f64() * 1e3;
     if ms < 10.0 { format!("{ms:.1} ms") } else { format!("{ms:.0} ms") }
 }
