@@ -301,7 +301,8 @@ impl Client {
             .life()
             .while_moving(self.shared.pool.connect_timeout(), call)
             .await
-            .inspect_err(|_| connection.suspect())?;
+            .inspect_err(|_| connection.suspect())
+            .inspect_err(|error| self.shared.pool.handle_call_error(&connection, error))?;
         Ok(Topology::new(response)?)
     }
 

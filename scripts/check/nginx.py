@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shutil
+from pathlib import Path
 
 from nodes import ROOT, Cluster, get, need_tool
 
@@ -30,6 +31,11 @@ def replace(text: str, pattern: str, new: str) -> str:
     return text
 
 
+def temporary_paths(folder: Path) -> str:
+    """The directives that keep nginx's temporary files in a folder. Only root may use the default ones."""
+    return " ".join(f"{module}_temp_path {folder}/{module};" for module in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
+
+
 class Nginx:
     """Serves /v1/, /prices.html and /blank.html at `address`. Two other origins serve only the pages."""
 
@@ -44,8 +50,7 @@ class Nginx:
         site = replace(site, r"listen \S+;", f"listen {self.address};")
         site = replace(site, r"/var/www/broky", f"{folder}/www")
         site = replace(site, r"/var/log/nginx/(.*;)", rf"{folder}/\1 access_log {folder}/resumed.log resumed;")
-        modules = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
-        temporary = " ".join(f"{module}_temp_path {folder}/{module};" for module in modules)
+        temporary = temporary_paths(folder)
         main = MAIN.format(folder=folder, temporary=temporary, site=site, allowed=self.allowed, foreign=self.foreign)
         (folder / "nginx.conf").write_text(main)
 

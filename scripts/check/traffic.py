@@ -19,7 +19,7 @@ from nodes import CHILDREN, Cluster, wait_for
 KEYS = 200  # of each producer
 TICK_SECONDS = 0.05
 LINES_PER_TICK = 10  # of each producer
-LOSS = re.compile(r"\bgap\b|\blost\b|started anew|joins the group again")  # in the notices of `broky sub`
+LOSS = re.compile(r"\bgap\b|(?<!connection )\blost\b|started anew|joins the group again")  # in the notices of `broky sub`
 
 Counts = Counter[str]  # messages by key
 

@@ -70,9 +70,7 @@ async fn exchange(shared: &Shared, request: Bytes) -> Result<PushResponse, PushE
         PushResponse::decode(response?).map_err(CallError::invalid)
     };
     connection.life().while_working(shared.pool.connect_timeout(), call).await.map_err(|error| {
-        if !matches!(error, CallError::Refused { .. }) {
-            connection.suspect();
-        }
+        shared.pool.handle_call_error(&connection, &error);
         failed(&error)
     })
 }

@@ -74,7 +74,7 @@ impl OpenStream {
     pub(crate) fn handle_break(&self, pool: &Pool, error: &CallError) -> Option<Arc<str>> {
         let address = self.connection.address();
         let is_leaving = matches!(error.code(), ErrorCode::ShuttingDown | ErrorCode::MemoryPressure);
-        let is_refused = matches!(error, CallError::Refused { .. });
+        let is_refused = error.proves_life();
         if is_leaving || !is_refused {
             self.connection.suspect();
         }

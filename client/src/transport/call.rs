@@ -8,7 +8,7 @@ use broky_proto::HEARTBEATS_HEADER;
 use broky_proto::frame::Deframer;
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, TE};
-use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
+use http::{HeaderValue, Request, Response};
 use http_body::Body as _;
 
 use super::kept::Lease;
@@ -74,14 +74,8 @@ impl Responses {
         lease: Option<Lease>,
         bearer: Option<Bearer>,
     ) -> Result<Self, CallError> {
-        if response.status() != StatusCode::OK {
-            return Err(CallError::Invalid(format!("HTTP status {}", response.status())));
-        }
-        let kind = response.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
-        if !kind.starts_with("application/grpc") {
-            return Err(CallError::Invalid(format!("content-type {kind:?}")));
-        }
-        let is_ended = status_of(response.headers(), bearer.as_ref()).transpose()?.is_some();
+        let status = status::from_head(response.status(), response.headers());
+        let is_ended = note_rejection(status, bearer.as_ref()).transpose()?.is_some();
         bearer.iter().for_each(Bearer::note_accepted);
         let is_covered = response.headers().contains_key(HEARTBEATS_HEADER);
         Ok(Self {
@@ -114,7 +108,7 @@ impl Responses {
                     }
                     Err(frame) => {
                         let trailers = frame.into_trailers().unwrap_or_default();
-                        self.end(status_of(&trailers, self.bearer.as_ref()))?;
+                        self.end(note_rejection(status::from_headers(&trailers), self.bearer.as_ref()))?;
                     }
                 },
                 Some(Err(error)) => return Poll::Ready(Some(Err(CallError::Connection(error.to_string())))),
@@ -135,10 +129,10 @@ impl Responses {
     }
 }
 
-fn status_of(headers: &HeaderMap, bearer: Option<&Bearer>) -> Option<Result<(), CallError>> {
-    let mut status = status::from_headers(headers)?;
-    if let (Err(error), Some(bearer)) = (&mut status, bearer) {
+/// Tells the token of the connection about an error, which may become retryable there.
+fn note_rejection(mut status: Option<Result<(), CallError>>, bearer: Option<&Bearer>) -> Option<Result<(), CallError>> {
+    if let (Some(Err(error)), Some(bearer)) = (&mut status, bearer) {
         bearer.handle_error(error);
     }
-    Some(status)
+    status
 }

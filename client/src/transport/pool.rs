@@ -222,7 +222,7 @@ impl Pool {
     /// After a failed call, keeps new streams off the connection, and records a failure of its address. Does nothing
     /// when the node has sent an error status, because the status shows that the node is alive.
     pub(crate) fn handle_call_error(&self, connection: &Connection, error: &CallError) {
-        if !matches!(error, CallError::Refused { .. }) {
+        if !error.proves_life() {
             connection.suspect();
             self.handle_failure(connection.address());
         }

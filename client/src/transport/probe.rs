@@ -33,8 +33,8 @@ impl Pool {
                 // This user has too many connections to the node, so the node would also reject later calls. Fail the
                 // probe, because another node may accept the user.
                 Err(error) if error.code() == ErrorCode::Overloaded => Err(error.to_string()),
-                // Any other error status proves that the node is alive, so the probe succeeds.
-                Err(CallError::Refused { .. }) => Ok((connection, None)),
+                // Any other error of the node proves that it is alive, so the probe succeeds.
+                Err(error) if error.proves_life() => Ok((connection, None)),
                 Err(error) => Err(error.to_string()),
             }
         };

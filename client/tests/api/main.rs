@@ -7,6 +7,7 @@ mod client;
 mod cluster;
 mod group;
 mod group_changes;
+mod proxy;
 mod push;
 mod request;
 mod settings;
