@@ -6,9 +6,10 @@ use broky_client::{Job, JobId, JobState, Jobs};
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use serde::Serialize;
 
-use crate::operate::table::{Align, Column, printable, table};
+use crate::operate::table::{Align, Column, table};
 use crate::shell::connect::NodeFlags;
 use crate::shell::exit::{FAILED, IO_ERROR, OrExit as _, fail};
+use crate::shell::printable::printable;
 use crate::shell::runtime::block_on;
 use crate::shell::say::say;
 use crate::shell::stdio::print;
@@ -26,7 +27,7 @@ const COLUMNS: [Column<Job>; 8] = [
     ("member", Align::Left, |job| cell(job.member.as_bytes())),
     ("key", Align::Left, |job| cell(job.message.key())),
     ("payload", Align::Left, |job| cell(job.message.payload())),
-    ("error", Align::Left, |job| printable(&job.error)),
+    ("error", Align::Left, |job| job.error.clone()),
 ];
 
 #[derive(Debug, clap::Args)]
@@ -136,7 +137,7 @@ fn show_time(time: Duration) -> String {
 }
 
 fn cell(bytes: &[u8]) -> String {
-    let text = printable(&String::from_utf8_lossy(bytes));
+    let text = printable(bytes);
     match text.chars().count() {
         0 => "-".to_owned(),
         1..=CELL_MAX => text,

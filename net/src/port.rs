@@ -13,12 +13,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, oneshot};
 
-use crate::log_limit::LogLimitPerCause;
+use crate::log_limit::{LogLimit, LogLimitPerCause};
+
+/// How an operator gives a node more file descriptors. `broky serve` raises its soft limit itself.
+pub const MORE_FILES: &str = "raise the hard limit (ulimit -n, LimitNOFILE= of systemd, --ulimit nofile= of Docker)";
 
 /// The node reserves a quarter of its file descriptors for uses other than client connections. These two constants
 /// bound the size of this reserve.
@@ -56,8 +60,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// How many file descriptors this process may have open.
-fn files_max() -> usize {
+pub fn files_max() -> usize {
     getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok()).unwrap_or(usize::MAX)
+}
+
+/// How many client connections the file descriptors of this process allow.
+pub fn clients_max() -> usize {
+    Shares::of(files_max()).clients
 }
 
 /// How many connections each port may have open.
@@ -98,7 +107,10 @@ pub struct PortStats {
 /// The connections of one port, and their limits.
 #[derive(Debug)]
 pub struct Port {
+    name: &'static str,
     open_max: usize,
+    /// Whether `open_max` would be higher with more file descriptors.
+    lacks_files: bool,
     /// The limit for open connections that have sent no request yet.
     unused_max: usize,
     state: Mutex<State>,
@@ -110,6 +122,10 @@ pub struct Port {
     failed_handshakes: AtomicU64,
     /// Limits the log lines about failed handshakes.
     complaints: LogLimitPerCause,
+    /// Limits the log lines about a full port.
+    full_warnings: LogLimit,
+    /// Limits the log lines about errors of the listener.
+    accept_warnings: LogLimit,
 }
 
 #[derive(Debug, Default)]
@@ -124,25 +140,28 @@ struct State {
 impl Port {
     /// The port that clients connect to. `unused_max` limits the connections that have sent no request yet.
     pub fn clients(unused_max: usize) -> Arc<Self> {
-        Self::new(Shares::of(files_max()).clients, unused_max)
+        Self::new("client", clients_max(), unused_max, true)
     }
 
     /// The port that other nodes connect to.
     pub fn peers() -> Arc<Self> {
-        Self::new(Shares::of(files_max()).peers, UNUSED_PEERS_MAX)
+        let max = Shares::of(files_max()).peers;
+        Self::new("peer", max, UNUSED_PEERS_MAX, max < FILES_RESERVED_MAX)
     }
 
     /// The admin port.
     pub fn admin() -> Arc<Self> {
         let max = Shares::of(files_max()).admin;
-        Self::new(max, max)
+        Self::new("admin", max, max, max < ADMIN_MAX)
     }
 
     /// A port that allows `open_max` connections in total. `unused_max` limits the connections that have sent no
     /// request yet.
-    fn new(open_max: usize, unused_max: usize) -> Arc<Self> {
+    fn new(name: &'static str, open_max: usize, unused_max: usize, lacks_files: bool) -> Arc<Self> {
         Arc::new(Self {
+            name,
             open_max,
+            lacks_files,
             unused_max,
             state: Mutex::default(),
             closed: Notify::new(),
@@ -151,20 +170,19 @@ impl Port {
             timed_out: AtomicU64::new(0),
             failed_handshakes: AtomicU64::new(0),
             complaints: LogLimitPerCause::default(),
+            full_warnings: LogLimit::default(),
+            accept_warnings: LogLimit::default(),
         })
     }
 
     /// Accepts the next connection, and returns it with its permit to be open. When the port is full, there is no
     /// permit, and the caller must close the connection.
     pub async fn accept(self: &Arc<Self>, listener: &TcpListener) -> (TcpStream, Option<Permit>) {
-        let mut has_failed = false;
         let stream = loop {
             match listener.accept().await {
                 Ok((stream, _)) => break stream,
                 Err(error) => {
-                    if !std::mem::replace(&mut has_failed, true) {
-                        tracing::warn!(%error, "cannot accept connections");
-                    }
+                    self.warn_of_error(&error);
                     tokio::time::sleep(EXHAUSTED_PAUSE).await;
                 }
             }
@@ -209,6 +227,7 @@ impl Port {
         if let Some(permit) = self.try_permit() {
             return Some(permit);
         }
+        self.warn_if_full();
         let (_, oldest) = lock(&self.state).unused.pop_first()?;
         self.refused.fetch_add(1, Ordering::Relaxed);
         // The send fails when the task of that connection is ending already.
@@ -222,6 +241,29 @@ impl Port {
             }
         };
         tokio::time::timeout(CLOSE_TIMEOUT, permitted).await.ok()
+    }
+
+    fn warn_of_error(&self, error: &io::Error) {
+        if !self.accept_warnings.is_due() {
+            return;
+        }
+        if Errno::from_io_error(error) == Some(Errno::MFILE) {
+            tracing::warn!(port = self.name, %error, files = files_max(), "cannot accept connections: {MORE_FILES}");
+        } else {
+            tracing::warn!(port = self.name, %error, "cannot accept connections");
+        }
+    }
+
+    fn warn_if_full(&self) {
+        let is_full = lock(&self.state).open >= self.open_max;
+        if is_full && self.lacks_files && self.full_warnings.is_due() {
+            tracing::warn!(
+                port = self.name,
+                connections = self.open_max,
+                files = files_max(),
+                "the limit of open files is reached, so connections are refused: {MORE_FILES}"
+            );
+        }
     }
 
     fn try_permit(self: &Arc<Self>) -> Option<Permit> {
@@ -351,7 +393,7 @@ mod tests {
 
     #[tokio::test]
     async fn full_port_closes_the_oldest_unused_connections() {
-        let (port, listener) = (Port::new(4, 4), listen().await);
+        let (port, listener) = (Port::new("test", 4, 4, true), listen().await);
         let mut silent = Vec::new();
         for _ in 0..20 {
             let (near, far, permit) = connect(&port, &listener).await;
@@ -367,7 +409,7 @@ mod tests {
 
     #[tokio::test]
     async fn connection_in_use_is_never_closed_for_another() {
-        let (port, listener) = (Port::new(2, 2), listen().await);
+        let (port, listener) = (Port::new("test", 2, 2, true), listen().await);
         let mut used = Vec::new();
         for _ in 0..2 {
             let (near, far, permit) = connect(&port, &listener).await;
@@ -383,7 +425,7 @@ mod tests {
 
     #[tokio::test]
     async fn used_connections_do_not_count_as_unused() {
-        let (port, listener) = (Port::new(10, 1), listen().await);
+        let (port, listener) = (Port::new("test", 10, 1, true), listen().await);
         let (_near, far, permit) = connect(&port, &listener).await;
         permit.as_ref().unwrap().note_request();
         let (mut unused, second, second_permit) = connect(&port, &listener).await;
@@ -396,7 +438,7 @@ mod tests {
 
     #[tokio::test]
     async fn connection_without_a_request_is_counted() {
-        let (port, listener) = (Port::new(2, 2), listen().await);
+        let (port, listener) = (Port::new("test", 2, 2, true), listen().await);
         let (_near, _far, permit) = connect(&port, &listener).await;
         let request = permit.unwrap().first_request(Duration::from_millis(1), std::future::pending::<()>()).await;
         assert_eq!((request, port.stats().timed_out, port.stats().open), (None, 1, 0));

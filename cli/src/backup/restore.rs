@@ -18,6 +18,7 @@ use super::args::RestoreArgs;
 use super::entry::{Entry, KIND, origin};
 use super::{Cluster, until_signal};
 use crate::shell::exit::{BAD_DATA, NO_INPUT, fail};
+use crate::shell::printable::printable;
 use crate::shell::say::say;
 use crate::shell::units::show_bytes;
 
@@ -197,7 +198,7 @@ impl Restore<'_> {
                 Ok(_) => self.counts.jobs += 1,
                 Err(error) if error.is_condition_failed() => self.counts.present += 1,
                 Err(error @ PushError::Rejected { retry: false, .. }) => self.counts.leave_out(&key, error),
-                Err(error) => return Err(error).with_context(|| format!("the key {}", key.escape_ascii())),
+                Err(error) => return Err(error).with_context(|| format!("the key {}", printable(&key))),
             }
         }
         Ok(())
@@ -226,7 +227,7 @@ impl Counts {
     fn leave_out(&mut self, key: &[u8], reason: impl std::fmt::Display) {
         self.left_out += 1;
         if self.left_out <= NAMED_MAX {
-            say!("broky: {} is left out: {reason}", key.escape_ascii());
+            say!("broky: {} is left out: {reason}", printable(key));
         }
     }
 }

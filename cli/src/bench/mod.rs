@@ -44,11 +44,11 @@ mod wire;
 mod worker;
 
 use anyhow::{Result, bail};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use self::args::BenchArgs;
 use self::drive::Outcome;
 use self::plan::{Broker, Plan};
+use crate::shell::open_files;
 
 /// Runs the benchmark and prints its result. Blocks until the end, so call it outside of a runtime.
 ///
@@ -58,9 +58,7 @@ use self::plan::{Broker, Plan};
 /// - No message arrives for the `--stall` time.
 /// - Messages are lost, repeated or reordered. This is no error with NATS core, which may drop messages by design.
 pub(crate) fn run(args: &BenchArgs) -> Result<()> {
-    // Each client needs a file, and the usual limit is 1,024. If the limit stays, a failed connection names it.
-    let files = getrlimit(Resource::Nofile);
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files });
+    open_files::raise_limit();
     if let Some(address) = &args.serve_copier {
         return copier::serve(address);
     }

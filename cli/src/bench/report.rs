@@ -11,6 +11,7 @@ use super::limit::Load;
 use super::machine::Machine;
 use super::plan::{Broker, Length, Plan};
 use super::units::{human, nanos};
+use crate::shell::printable::printable;
 
 /// Latencies of the measured messages, in microseconds.
 #[derive(Serialize, Clone, Copy, Debug)]
@@ -178,7 +179,7 @@ impl<'a> Report<'a> {
         rows.push(("checked", format!("{} sent: {losses}", human(self.sent as f64))));
         rows.push(("generator", format!("{:.0} % of a core", 100.0 * self.generator_cpu)));
         rows.extend(self.warning.clone().map(|warning| ("warning", warning)));
-        rows.iter().map(|(name, value)| format!("{name:<12} {value}\n")).collect()
+        rows.iter().map(|(name, value)| format!("{name:<12} {}\n", printable(value))).collect()
     }
 }
 

@@ -8,6 +8,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::shell::connect::tls;
+use crate::shell::printable::printable;
 
 /// The same as the connect timeout of broky's client.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -81,6 +82,6 @@ pub(super) fn expect_start(said: &[u8], start: &[u8]) -> Result<()> {
 }
 
 pub(super) fn unexpected(said: &[u8]) -> anyhow::Error {
-    let quote = said.get(..QUOTE_BYTES).unwrap_or(said).escape_ascii();
+    let quote = printable(said.get(..QUOTE_BYTES).unwrap_or(said));
     anyhow!("the peer speaks another protocol, or refuses: it says \"{quote}\"")
 }

@@ -15,7 +15,7 @@ use anyhow::Context as _;
 use broky_node::Ports;
 
 use super::watch::is_ready;
-use crate::shell::exit::{CONFIG, FAILED, OrExit as _, fail};
+use crate::shell::exit::{CONFIG, FAILED, OrExit as _, fail_with_lines};
 
 /// Memory of each node for messages.
 pub(super) const MEMORY_MIB: usize = 96;
@@ -146,8 +146,8 @@ impl Nodes {
             }
             Failure::TooSlow => (format!("the nodes formed no cluster within {FORMED_WITHIN:?}"), 0..self.nodes.len()),
         };
-        let logs = self.nodes.get(concerned).unwrap_or_default().iter().map(DemoNode::log_tail);
-        fail(FAILED, std::iter::once(words).chain(logs).collect::<Vec<_>>().join("\n"))
+        let logs = self.nodes.get(concerned).unwrap_or_default().iter().flat_map(DemoNode::log_tail);
+        fail_with_lines(FAILED, std::iter::once(words).chain(logs), "")
     }
 
     /// Kills a node with SIGKILL.
@@ -201,11 +201,12 @@ impl DemoNode {
         Ok(command)
     }
 
-    fn log_tail(&self) -> String {
+    fn log_tail(&self) -> Vec<String> {
         let log = std::fs::read_to_string(&self.log).unwrap_or_default();
         let lines: Vec<_> = log.lines().collect();
         let from = lines.len().saturating_sub(LOG_LINES);
-        format!("{} said:\n{}", self.name, lines.get(from..).unwrap_or_default().join("\n"))
+        let tail = lines.into_iter().skip(from).map(str::to_owned);
+        std::iter::once(format!("{} said:", self.name)).chain(tail).collect()
     }
 }
 

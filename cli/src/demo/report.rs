@@ -4,6 +4,7 @@ use std::io::Write;
 use std::time::Duration;
 
 use crate::shell::exit::{IO_ERROR, OrExit as _};
+use crate::shell::printable::printable;
 use crate::shell::stdio::Stdout;
 
 use super::SUBSCRIBERS;
@@ -59,7 +60,7 @@ impl Report {
             writeln!(out, "{wrong} messages were not what was pushed or asked for")?;
         }
         if let Some(failure) = failure {
-            writeln!(out, "{} pushes failed, the first: {failure}", pushed - acked)?;
+            writeln!(out, "{} pushes failed, the first: {}", pushed - acked, printable(failure.to_string()))?;
         }
         let victim = &self.victim;
         writeln!(

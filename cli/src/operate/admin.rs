@@ -84,6 +84,11 @@ fn ask(address: &str, method: &Method, path: &str, body: &str, timeout: Duration
     })
 }
 
+/// Whether a status from a node or a proxy means that the cluster cannot answer now, so that a retry can succeed.
+pub(crate) fn is_unavailable(status: u16) -> bool {
+    matches!(status, 429 | 502..=504)
+}
+
 /// The error text for an answer with an unexpected status.
 pub(crate) fn show_status(address: &str, status: u16, body: &str) -> String {
     match status {
@@ -133,6 +138,11 @@ async fn send(address: &str, tls: Option<&ClientTls>, request: Request<Full<Byte
         None => anyhow::Error::new(error).context(NO_ADMIN),
     })?;
     let status = response.status().as_u16();
+    let kind = response.headers().get(header::CONTENT_TYPE);
+    // The error page of a proxy says no more than its status, in many lines.
+    if !response.status().is_success() && kind.is_some_and(|kind| kind.as_bytes().starts_with(b"text/html")) {
+        return Ok(Answer { status, body: format!("a proxy or web server answers {}", response.status()) });
+    }
     let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await.map_err(|error| anyhow!(error))?;
     Ok(Answer { status, body: String::from_utf8(body.to_bytes().into()).context(NO_ADMIN)? })
 }

@@ -9,8 +9,9 @@ use broky_node::json::{Explained, GroupReport, Log};
 use super::admin::{encode, get};
 use super::args::ExplainArgs;
 use super::subscribers::{show_age, show_name, warn_of_silent};
-use super::table::{or_unknown, printable};
+use super::table::or_unknown;
 use crate::shell::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
+use crate::shell::printable::printable;
 use crate::shell::stdio::print;
 
 /// Shows the vbucket of a key, its replicas, and the groups and subscribers that match.
@@ -38,7 +39,7 @@ fn show(explained: &Explained) -> String {
     let mut text = String::new();
     let _ = writeln!(text, "vbucket        {} (token {:#010x})", explained.vbucket, explained.token);
     let _ = match &explained.leader {
-        Some(leader) => writeln!(text, "leader         {leader}, epoch {}", explained.epoch),
+        Some(leader) => writeln!(text, "leader         {}, epoch {}", printable(leader), explained.epoch),
         None => writeln!(text, "leader         none: messages wait until a replica is back"),
     };
     if explained.is_frozen {
@@ -55,7 +56,7 @@ fn show(explained: &Explained) -> String {
             }
             None => "no answer".to_owned(),
         };
-        let _ = writeln!(text, "replica        {}: {state}, {log}", replica.node);
+        let _ = writeln!(text, "replica        {}: {state}, {log}", printable(&replica.node));
     }
     text.extend(explained.groups.iter().flatten().map(|group| show_group(&group.report)));
     if explained.subscribers.is_empty() {

@@ -5,11 +5,11 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::Context as _;
 use broky_node::json::{GroupChange, GroupChanged, SeekTarget};
 
-use super::admin::{Answer, encode, post, post_json};
+use super::admin::{Answer, encode, is_unavailable, post, post_json};
 use super::args::{CreateArgs, ListArgs, UpdateArgs};
 use super::groups::show_options;
-use super::table::printable;
 use crate::shell::exit::{FAILED, IO_ERROR, OrExit as _, UNAVAILABLE, USAGE, fail};
+use crate::shell::printable::printable;
 use crate::shell::say::say;
 use crate::shell::stdio::print;
 use crate::sub::time::parse_moment;
@@ -41,7 +41,7 @@ pub(super) fn delete(args: &ListArgs, name: &str) -> anyhow::Result<()> {
     let answer = post(&args.admin, &format!("/groups/{}/delete", encode(name))).or_exit(UNAVAILABLE)?;
     let body = accepted(answer, name, "deleted")?;
     // The node's text names the backlog that the group has dropped. An older node answers only "deleted".
-    let text = printable(body.trim());
+    let text = body.trim();
     say!("{name} is deleted{}", text.strip_prefix("deleted").map_or_else(|| format!(": {text}"), str::to_owned));
     Ok(())
 }
@@ -63,17 +63,18 @@ fn apply(args: &ListArgs, name: &str, (action, done): (&str, &str), change: &Gro
     }
     say!("{name} is {done}");
     if !changed.note.is_empty() {
-        say!("broky: note: {}", printable(&changed.note));
+        say!("broky: note: {}", changed.note);
     }
-    let patterns = printable(&changed.patterns.join(" "));
+    let patterns = printable(changed.patterns.join(" "));
     print(&format!("patterns      {patterns}\noptions       {}\n", show_options(&changed.options))).or_exit(IO_ERROR)
 }
 
 /// Returns the body of a successful answer.
 fn accepted(answer: Answer, name: &str, done: &str) -> anyhow::Result<String> {
-    let code = if answer.status == 503 { UNAVAILABLE } else { FAILED };
+    let code = if is_unavailable(answer.status) { UNAVAILABLE } else { FAILED };
     match answer.status {
         200 => Ok(answer.body),
+        502 | 504 => Err(fail(code, format!("{name} may or may not be {done}: {}", answer.body.trim()))),
         _ => Err(fail(code, format!("{name} is not {done}: {}", answer.body.trim()))),
     }
 }

@@ -9,8 +9,9 @@ use broky_node::json::{GroupReport, Groups, MemberReport, OnNode};
 use super::admin::get;
 use super::args::{GroupsAction, GroupsArgs, ListArgs};
 use super::group_changes::{create, delete, seek, update};
-use super::table::{Align, Column, printable, table};
+use super::table::{Align, Column, table};
 use crate::shell::exit::{FAILED, IO_ERROR, OrExit as _, UNAVAILABLE, fail};
+use crate::shell::printable::printable;
 use crate::shell::say::say;
 use crate::shell::stdio::print;
 use crate::shell::units::show_bytes;
@@ -18,7 +19,7 @@ use crate::shell::units::show_bytes;
 type Group = OnNode<GroupReport>;
 
 const COLUMNS: [Column<Group>; 13] = [
-    ("group", Align::Left, |group| printable(&group.report.name)),
+    ("group", Align::Left, |group| group.report.name.clone()),
     ("node", Align::Left, |group| group.node.clone()),
     ("lag", Align::Right, show_lag),
     ("held", Align::Right, |group| group.report.outstanding_messages.to_string()),
@@ -26,7 +27,7 @@ const COLUMNS: [Column<Group>; 13] = [
     ("again", Align::Right, |group| group.report.redelivered_messages.to_string()),
     ("dead", Align::Right, show_dead),
     ("lost", Align::Right, |group| group.report.lost_messages.to_string()),
-    ("patterns", Align::Left, |group| printable(&group.report.patterns.join(" "))),
+    ("patterns", Align::Left, |group| group.report.patterns.join(" ")),
     ("members", Align::Left, show_members),
     ("backlog", Align::Right, |group| if_known(group, |group| show_bytes(group.backlog_bytes))),
     ("limit", Align::Right, |group| if_known(group, |group| show_bytes(group.backlog_max_bytes))),
@@ -34,7 +35,7 @@ const COLUMNS: [Column<Group>; 13] = [
 ];
 
 const MEMBER_COLUMNS: [Column<MemberReport>; 5] = [
-    ("member", Align::Left, |member| printable(&member.name)),
+    ("member", Align::Left, |member| member.name.clone()),
     ("weight", Align::Right, |member| member.weight.to_string()),
     ("credit", Align::Right, |member| member.credit.to_string()),
     ("held", Align::Right, |member| member.outstanding_messages.to_string()),
@@ -61,7 +62,7 @@ fn list(args: &ListArgs) -> anyhow::Result<()> {
     let answer = parse(&body)?;
     print(&table(&COLUMNS, &answer.groups, usize::MAX)).or_exit(IO_ERROR)?;
     for OnNode { report: group, .. } in &answer.groups {
-        group.problems.iter().for_each(|problem| say!("broky: {}: {}", printable(&group.name), printable(problem)));
+        group.problems.iter().for_each(|problem| say!("broky: {}: {problem}", group.name));
     }
     if !answer.silent.is_empty() {
         say!("broky: {} did not answer; their groups are missing", answer.silent.join(", "));
@@ -131,14 +132,14 @@ fn show_backlog(group: &GroupReport) -> String {
 }
 
 pub(super) fn show_options(options: &BTreeMap<String, String>) -> String {
-    let pairs: Vec<_> = options.iter().map(|(name, value)| format!("{name}={}", printable(value))).collect();
+    let pairs: Vec<_> = options.iter().map(|(name, value)| printable(format!("{name}={value}"))).collect();
     pairs.join("  ")
 }
 
 fn describe(whole: &Group) -> String {
     let OnNode { node, report: group } = whole;
     let pairs = |pairs: &mut dyn Iterator<Item = (&str, String)>| {
-        let pairs: Vec<_> = pairs.map(|(name, value)| format!("{name}={}", printable(&value))).collect();
+        let pairs: Vec<_> = pairs.map(|(name, value)| printable(format!("{name}={value}"))).collect();
         pairs.join("  ")
     };
     let counts = [
@@ -155,8 +156,8 @@ fn describe(whole: &Group) -> String {
         "group {} at node {}\npatterns      {}\noptions       {}\nmessages      {}\nignored acks  {}\n\
          backlog       {}\n{}\n{}",
         printable(&group.name),
-        node,
-        printable(&group.patterns.join(" ")),
+        printable(node),
+        printable(group.patterns.join(" ")),
         show_options(&group.options),
         pairs(&mut counts.into_iter()),
         pairs(&mut group.ignored_acks.iter().map(|(name, count)| (name.as_str(), count.to_string()))),
@@ -169,5 +170,5 @@ fn describe(whole: &Group) -> String {
 /// The member's name, and the number of its unacknowledged messages.
 fn show_member(member: &MemberReport) -> String {
     let silent = if member.is_silent { ", silent" } else { "" };
-    format!("{}({}{silent})", printable(&member.name), member.outstanding_messages)
+    format!("{}({}{silent})", member.name, member.outstanding_messages)
 }

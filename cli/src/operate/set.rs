@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use broky_node::json::ClusterStatus;
 use broky_ring::member::Copies;
 
-use super::admin::post;
+use super::admin::{is_unavailable, post};
 use super::nodes::{Progress, in_rounds};
 use crate::shell::exit::{FAILED, OrExit as _, UNAVAILABLE, USAGE, fail};
 use crate::shell::say::say;
@@ -41,7 +41,10 @@ pub(crate) fn run(args: &SetArgs) -> anyhow::Result<()> {
             say!("{}", summary(cluster, copies));
             return Ok(Progress::Done);
         };
-        Ok(Progress::Waiting { too_slow: format!("not done in time: {report}; {CONTINUES}"), report })
+        Ok(Progress::Waiting {
+            too_slow: vec![format!("not done in time: {report}; {CONTINUES}")],
+            report: vec![report],
+        })
     })
 }
 
@@ -55,7 +58,7 @@ fn request(args: &SetArgs) -> anyhow::Result<Copies> {
         200 => serde_json::from_str(words).context("the node's answer has no settings"),
         400 => Err(fail(USAGE, words)),
         404 => Err(fail(FAILED, format!("the node at {} has an older version; upgrade all nodes first", args.admin))),
-        502..=504 => Err(fail(UNAVAILABLE, words)),
+        status if is_unavailable(status) => Err(fail(UNAVAILABLE, words)),
         _ => Err(fail(FAILED, format!("nothing is changed: {words}"))),
     }
 }

@@ -5,8 +5,9 @@ use broky_node::json::{OnNode, ReaderReport, Subscribers};
 
 use super::admin::get;
 use super::args::ListArgs;
-use super::table::{Align, Column, printable, table};
+use super::table::{Align, Column, table};
 use crate::shell::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
+use crate::shell::printable::printable;
 use crate::shell::say::say;
 use crate::shell::stdio::print;
 
@@ -57,7 +58,7 @@ pub(crate) fn show_name(OnNode { report, .. }: &Subscriber) -> String {
 }
 
 fn show_patterns(OnNode { report, .. }: &Subscriber) -> String {
-    let patterns = printable(&report.patterns.join(" "));
+    let patterns = report.patterns.join(" ");
     match report.key_partitions {
         0 => patterns,
         count => format!("{patterns} ({count} key_partitions)"),

@@ -2,6 +2,8 @@
 
 use std::fmt::Write as _;
 
+use crate::shell::printable::printable;
+
 /// Alignment of the cells in a column.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Align {
@@ -14,10 +16,10 @@ pub(crate) enum Align {
 /// A column of a table: its heading, its alignment, and the function that returns the cell of a row.
 pub(crate) type Column<T> = (&'static str, Align, fn(&T) -> String);
 
-/// Formats rows below a header. Cuts lines that are longer than `width`.
+/// Formats rows below a header, with printable cells. Cuts lines that are longer than `width`.
 pub(crate) fn table<T>(columns: &[Column<T>], rows: &[T], width: usize) -> String {
     let mut lines: Vec<Vec<String>> = vec![columns.iter().map(|(name, ..)| (*name).to_owned()).collect()];
-    lines.extend(rows.iter().map(|row| columns.iter().map(|(.., cell)| cell(row)).collect()));
+    lines.extend(rows.iter().map(|row| columns.iter().map(|(.., cell)| printable(cell(row))).collect()));
     let column = |at: usize| lines.iter().filter_map(|line| line.get(at)).map(|cell| cell.chars().count()).max();
     let widths: Vec<_> = (0..columns.len()).map(|at| column(at).unwrap_or_default()).collect();
     let mut text = String::new();
@@ -44,11 +46,6 @@ pub(crate) fn or_unknown(number: Option<u64>, show: fn(u64) -> String) -> String
 /// The key to sort nodes by their names, so that `n2` comes before `n10`.
 pub(crate) fn name_order(name: &str) -> (&str, usize, &str) {
     (name.trim_end_matches(|c: char| c.is_ascii_digit()), name.len(), name)
-}
-
-/// Replaces control characters. Names come from users, and such a character could move the terminal's cursor.
-pub(crate) fn printable(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
 }
 
 #[cfg(test)]

@@ -12,8 +12,9 @@ use super::admin::get_within;
 use super::args::TopArgs;
 use super::status::state;
 use super::subscribers::{SHORT_COLUMNS, show_age};
-use super::table::{Align, Column, name_order, or_unknown, printable, table};
+use super::table::{Align, Column, name_order, or_unknown, table};
 use crate::shell::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
+use crate::shell::printable::printable;
 use crate::shell::signals::{Ending, Signals};
 use crate::shell::stdio::print;
 use crate::shell::units::{show_bytes, show_count};
@@ -85,7 +86,7 @@ async fn keep_showing(admin: &str) -> anyhow::Result<Ending> {
                 before = Some(overview);
                 last.clone()
             }
-            Err(error) => format!("{error:#}; retrying. The last answer:\n\n{last}"),
+            Err(error) => format!("{}; retrying. The last answer:\n\n{last}", printable(format!("{error:#}"))),
         };
         let shown: String = text.lines().take(lines).map(|line| format!("{line}{CLEAR_LINE}")).collect();
         print(&format!("{HOME}{}{CLEAR_REST}", shown.trim_end_matches("\r\n"))).or_exit(IO_ERROR)?;
@@ -123,8 +124,8 @@ fn show(overview: &Overview, before: Option<&Overview>, width: usize) -> String 
         &overview.cluster;
     // The results of `writeln!` are ignored below, because writing to a string cannot fail.
     let mut text = String::new();
-    let leader = raft.leader.as_deref().unwrap_or("none");
-    let _ = writeln!(text, "broky, as {} sees it; raft leader: {leader}", overview.node);
+    let leader = printable(raft.leader.as_deref().unwrap_or("none"));
+    let _ = writeln!(text, "broky, as {} sees it; raft leader: {leader}", printable(&overview.node));
     if !is_current {
         let _ = writeln!(text, "no raft leader is heard: what follows was true before");
     }
@@ -135,7 +136,7 @@ fn show(overview: &Overview, before: Option<&Overview>, width: usize) -> String 
     text += &show_nodes(overview, before, width);
     for node in &overview.nodes {
         if let Some(problem) = node.report.as_ref().and_then(|report| report.disk?.problem()) {
-            let _ = writeln!(text, "{}: {problem}", node.name);
+            let _ = writeln!(text, "{}: {problem}", printable(&node.name));
         }
     }
     text.push('\n');

@@ -26,6 +26,7 @@ use self::backlog::Backlog;
 use self::command::Job;
 use crate::shell::connect::Reach;
 use crate::shell::exit::{FAILED, fail};
+use crate::shell::printable::printable;
 use crate::shell::runtime::block_on;
 use crate::shell::say::say;
 use crate::shell::signals::{Ending, Signals};
@@ -160,7 +161,7 @@ async fn serve<'a>(
 /// Runs the command for one request, and sends the reply.
 async fn reply(args: &ReplyArgs, client: Client, request: Request) {
     let view = request.view();
-    let key = view.key().escape_ascii();
+    let key = printable(view.key());
     if view.reply_to().is_none() {
         say!("broky: a message with the key {key} is no request, and gets no reply");
         return request.ack();

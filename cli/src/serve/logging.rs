@@ -7,17 +7,22 @@
 //! these errors only once a minute, so that the node's own lines can be found.
 
 use std::collections::HashMap;
+use std::fmt::Debug;
 use std::io::IsTerminal as _;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Metadata, Subscriber, callsite};
+use tracing_subscriber::field::{RecordFields, VisitOutput as _};
 use tracing_subscriber::filter::FilterExt as _;
+use tracing_subscriber::fmt::format::{DefaultVisitor, FormatFields, Writer};
 use tracing_subscriber::layer::{Context, Filter, Layer as _, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, fmt, registry};
 
+use crate::shell::printable::printable;
 use crate::shell::say::{LogWriter, say};
 
 /// The filter of a node without `--log`. It hides `openraft::replication`, which logs an error for every attempt to
@@ -37,7 +42,8 @@ pub(crate) fn start(filter: Option<&str>) {
     let chosen = parsed.ok().flatten().unwrap_or_else(|| EnvFilter::new(DEFAULT));
     // If the filter names openraft, the user wants all of openraft's lines. So do not suppress repeated lines then.
     let wants_library = filter.is_some_and(|filter| filter.contains(LIBRARY));
-    let lines = fmt::layer().with_writer(|| LogWriter).with_ansi(std::io::stderr().is_terminal());
+    let lines =
+        fmt::layer().fmt_fields(PrintableFields).with_writer(|| LogWriter).with_ansi(std::io::stderr().is_terminal());
     registry().with(lines.with_filter(chosen.and(Repeats::new(!wants_library)))).init();
     // A mistyped level such as `verbose` parses without an error, as the name of a module. The filter then hides all
     // log lines of broky, so warn the user.
@@ -54,6 +60,33 @@ pub(crate) fn start(filter: Option<&str>) {
 fn parse(filter: &str) -> Result<EnvFilter, tracing_subscriber::filter::ParseError> {
     let directives: Vec<_> = filter.split(',').map(str::trim).filter(|directive| !directive.is_empty()).collect();
     EnvFilter::try_new(directives.join(","))
+}
+
+/// Formats the message and the fields of a log line with [`printable`], because they quote clients.
+struct PrintableFields;
+
+struct PrintableVisitor<'a>(DefaultVisitor<'a>);
+
+impl<'a> FormatFields<'a> for PrintableFields {
+    fn format_fields<R: RecordFields>(&self, writer: Writer<'a>, fields: R) -> std::fmt::Result {
+        let mut visitor = PrintableVisitor(DefaultVisitor::new(writer, true));
+        fields.record(&mut visitor);
+        visitor.0.finish()
+    }
+}
+
+impl Visit for PrintableVisitor<'_> {
+    fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
+        self.0.record_debug(field, &format_args!("{}", printable(format!("{value:?}"))));
+    }
+
+    /// Quotes a string. Its `Debug` would also escape the joiners and vowel signs of many scripts.
+    fn record_str(&mut self, field: &Field, value: &str) {
+        if field.name() == "message" {
+            return self.record_debug(field, &format_args!("{value}"));
+        }
+        self.record_debug(field, &format_args!("\"{}\"", value.replace('\\', "\\\\").replace('"', "\\\"")));
+    }
 }
 
 /// A log filter that passes at most one line per minute from each log statement of openraft.
@@ -113,6 +146,17 @@ mod tests {
         fn flush(&mut self) -> std::io::Result<()> {
             Ok(())
         }
+    }
+
+    #[test]
+    fn message_and_fields_stay_on_one_line() {
+        let (mut reader, writer) = std::io::pipe().unwrap();
+        let layer = fmt::layer().fmt_fields(PrintableFields).with_writer(Mutex::new(writer)).with_ansi(false);
+        let text = "\x1b[31m\n\u{202e}हिन्दी\"";
+        tracing::subscriber::with_default(registry().with(layer), || tracing::error!(a = text, b = %text, "{text}"));
+        let line = std::io::read_to_string(&mut reader).unwrap();
+        let shown = r"\x1b[31m\n\u{202e}हिन्दी";
+        assert!(line.ends_with(&format!("{shown}\" a=\"{shown}\\\"\" b={shown}\"\n")), "{line}");
     }
 
     #[test]

@@ -10,19 +10,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use broky_net::port::{MORE_FILES, clients_max, files_max};
 use broky_net::tls::{NodeFiles, NodeTls};
 use broky_node::platform::host_name;
 use broky_node::{Access, End, LimitSource, MemoryLimit, Node, NodeConfig, StartError};
 use broky_proto::id::VBucketCount;
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use broky_ring::member::{Copies, REPLICAS_MAX};
-use rustix::process::{Resource, getrlimit};
 use tokio::sync::Notify;
 use tokio::time::Interval;
 
 use self::args::ServeArgs;
 use crate::args::TlsArgs;
-use crate::shell::exit::{CONFIG, FAILED, Failure, IO_ERROR, NOT_PERMITTED, OrExit as _, fail};
+use crate::shell::exit::{CONFIG, FAILED, Failure, IO_ERROR, NOT_PERMITTED, OrExit as _, fail, fail_with_lines};
+use crate::shell::open_files;
 use crate::shell::signals::{NodeSignal, Signals};
 use crate::shell::units::{parse_advertised, show_bytes};
 
@@ -31,10 +32,10 @@ use crate::shell::units::{parse_advertised, show_bytes};
 const LOG_TARGET: &str = "broky::serve";
 /// Maximum length of a node's name and of its address in the cluster's state.
 const NAME_BYTES_MAX: usize = 255;
-/// Number of file descriptors that the node reserves for other purposes than client connections.
-const FILES_RESERVED: u64 = 128;
-/// The node logs a warning when the limit of open files allows fewer client connections than this.
-const CLIENTS_FEW: u64 = 64;
+/// The node logs its limit of open files when that is lower than this.
+const FILES_LOW: usize = 4096;
+/// That line is a warning when the limit allows fewer client connections than this.
+const CLIENTS_FEW: usize = 64;
 /// The highest allowed value of `--workers` and `--shards`.
 const WORKERS_MAX: u16 = 1024;
 /// How often a node logs a warning when other hosts can reach it without encryption and authentication.
@@ -44,6 +45,7 @@ const ORPHAN_STOP: Duration = Duration::from_secs(10);
 
 /// Runs a node until it gets a stop signal, or ends by itself.
 pub(crate) fn run(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<()> {
+    open_files::raise_limit();
     let mut config = config(args, tls)?;
     config.tls = node_tls(args, tls, &config.name)?;
     if let Some(file) = &args.access {
@@ -184,7 +186,7 @@ fn config(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<NodeConfig> {
     });
     let allowed_origins = origins.collect();
     if !faults.is_empty() {
-        return Err(fail(CONFIG, faults.join("\n       ")));
+        return Err(fail_with_lines(CONFIG, faults, "       "));
     }
     let mut config = NodeConfig::new(args.name.clone().unwrap_or_else(host_name));
     config.listen = args.listen;
@@ -285,14 +287,12 @@ fn warn_of_limits(memory: usize) {
     if let Some(limit) = MemoryLimit::current().filter(|limit| memory > limit.most_for_messages()) {
         tracing::warn!(target: LOG_TARGET, "{}", describe_memory(memory, limit));
     }
-    let files = getrlimit(Resource::Nofile).current;
-    if let Some(files) = files.filter(|files| files.saturating_sub(FILES_RESERVED) < CLIENTS_FEW) {
-        tracing::warn!(
-            target: LOG_TARGET,
-            files,
-            clients = files.saturating_sub(FILES_RESERVED).max(1),
-            "the limit of open files (ulimit -n) leaves room for few clients: further ones are refused"
-        );
+    let files = files_max();
+    let clients = clients_max();
+    if clients < CLIENTS_FEW {
+        tracing::warn!(target: LOG_TARGET, files, clients, "the limit of open files is very low: {MORE_FILES}");
+    } else if files < FILES_LOW {
+        tracing::info!(target: LOG_TARGET, files, clients, "the limit of open files is low: for more clients, {MORE_FILES}");
     }
 }
 

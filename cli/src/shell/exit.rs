@@ -3,7 +3,8 @@
 use std::io;
 use std::process::ExitCode;
 
-use super::say::say;
+use super::printable::printable;
+use super::say::{lines, say};
 use super::stdio::ReaderGone;
 
 /// A message or request was rejected, a message was lost, or the command failed for a reason without its own code.
@@ -43,6 +44,11 @@ pub(crate) struct Failure {
     pub error: anyhow::Error,
 }
 
+/// The text of an error with several lines. Each line is printable, so all line breaks are broky's own.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Lines(String);
+
 /// Gives an error its exit code.
 pub(crate) trait OrExit<T> {
     /// Makes the command end with this exit code after an error.
@@ -58,9 +64,19 @@ impl<T, E: Into<anyhow::Error>> OrExit<T> for Result<T, E> {
     }
 }
 
-/// Creates an error with this exit code and text.
+/// Creates an error with this exit code and text. The user sees the text as one line.
 pub(crate) fn fail(code: u8, words: impl std::fmt::Display) -> anyhow::Error {
     Failure { code, error: anyhow::anyhow!("{words}") }.into()
+}
+
+/// Creates an error whose text has several lines. `indent` precedes each line but the first.
+pub(crate) fn fail_with_lines(
+    code: u8,
+    lines: impl IntoIterator<Item = impl AsRef<[u8]>>,
+    indent: &str,
+) -> anyhow::Error {
+    let lines: Vec<String> = lines.into_iter().map(printable).collect();
+    Failure { code, error: Lines(lines.join(&format!("\n{indent}"))).into() }.into()
 }
 
 /// Reports an error on stderr, and returns the exit code.
@@ -70,7 +86,9 @@ pub(crate) fn code_of(outcome: anyhow::Result<()>) -> ExitCode {
         return ExitCode::from(PIPE_CLOSED);
     }
     let code = error.downcast_ref::<Failure>().map_or(FAILED, |failure| failure.code);
-    if !matches!(code, INTERRUPTED | PIPE_CLOSED) {
+    if error.downcast_ref::<Failure>().is_some_and(|failure| failure.error.is::<Lines>()) {
+        lines(format!("broky: {error:#}").lines());
+    } else if !matches!(code, INTERRUPTED | PIPE_CLOSED) {
         say!("broky: {error:#}");
     }
     ExitCode::from(code)

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use rustix::event::PollFlags;
 
+use super::printable::printable;
 use super::stdio::when_ready;
 
 /// Maximum number of bytes in the queue. An empty queue accepts one line of any length.
@@ -42,7 +43,7 @@ fn count_dropped_log_lines(lines: u64) {
     }
 }
 
-/// Writes a line to stderr, formatted like `println!`.
+/// Writes one line to stderr, formatted like `println!`. Control characters and line breaks become escapes.
 macro_rules! say {
     ($($words:tt)*) => { $crate::shell::say::line(format_args!($($words)*)) };
 }
@@ -50,7 +51,12 @@ pub(crate) use say;
 
 /// Queues a line for stderr.
 pub(crate) fn line(words: fmt::Arguments<'_>) {
-    submit(format!("{words}\n").into_bytes());
+    lines([words.to_string()]);
+}
+
+/// Queues several lines for stderr, which stay together.
+pub(crate) fn lines(lines: impl IntoIterator<Item = impl AsRef<[u8]>>) {
+    submit(lines.into_iter().map(|line| printable(line) + "\n").collect::<String>().into_bytes());
 }
 
 /// Waits until all lines are written to stderr, at most [`FINISH_WITHIN`]. Call it at the end of the process.
@@ -69,7 +75,7 @@ pub(crate) fn take_panics() {
             // Writing to a string cannot fail.
             let _ = writeln!(text, "{backtrace}");
         }
-        submit(text.into_bytes());
+        lines(text.lines());
         // A release build aborts the process right after this hook, so the lines must be written now.
         finish();
     }));

@@ -120,7 +120,7 @@ fn progress(cluster: &ClusterStatus, nodes: &[&NodeStatus]) -> Progress {
         too_slow.push(format!("{name} is not empty in time: {left}; it is still being drained"));
     }
     if !reports.is_empty() {
-        return Progress::Waiting { report: reports.join("\n"), too_slow: too_slow.join("\n") };
+        return Progress::Waiting { report: reports, too_slow };
     }
     for NodeStatus { name, .. } in nodes {
         say!("{name} is empty: `broky forget {name}` removes it");

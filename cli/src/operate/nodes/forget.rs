@@ -26,8 +26,11 @@ pub(crate) fn forget(args: &ForgetArgs) -> anyhow::Result<()> {
             };
             waiting.push(reason);
         }
-        let report = waiting.join("\n");
-        Ok(if waiting.is_empty() { Progress::Done } else { Progress::Waiting { too_slow: report.clone(), report } })
+        Ok(if waiting.is_empty() {
+            Progress::Done
+        } else {
+            Progress::Waiting { too_slow: waiting.clone(), report: waiting }
+        })
     })
 }
 

@@ -13,11 +13,11 @@ use broky_node::json::{ClusterStatus, Status};
 
 pub(crate) use self::drain::drain;
 pub(crate) use self::forget::forget;
-use super::admin::{Answer, encode, post, probe, show_status};
+use super::admin::{Answer, encode, is_unavailable, post, probe, show_status};
 use super::status::NO_STATUS;
-use crate::shell::exit::{FAILED, INTERRUPTED, NO_NODE, NOT_IN_TIME, UNAVAILABLE, fail};
+use crate::shell::exit::{FAILED, INTERRUPTED, NO_NODE, NOT_IN_TIME, UNAVAILABLE, fail, fail_with_lines};
 use crate::shell::runtime::block_on;
-use crate::shell::say::say;
+use crate::shell::say::{lines, say};
 use crate::shell::signals::Signals;
 
 /// The pause between two rounds.
@@ -50,10 +50,10 @@ impl From<Setback> for anyhow::Error {
 /// The result of a round.
 pub(super) enum Progress {
     Done,
-    /// The command waits. `report` describes the state, and `too_slow` is the error after a timeout.
+    /// The command waits. The lines of `report` describe the state, and `too_slow` is the error after a timeout.
     Waiting {
-        report: String,
-        too_slow: String,
+        report: Vec<String>,
+        too_slow: Vec<String>,
     },
 }
 
@@ -84,7 +84,7 @@ fn repeat(
 ) -> anyhow::Result<()> {
     let started = Instant::now();
     let mut succeeded = started;
-    let mut said: Option<(String, Instant)> = None;
+    let mut said: Option<(Vec<String>, Instant)> = None;
     // After a timeout, the state of the cluster says more than one failed round.
     let mut slow = None;
     loop {
@@ -92,18 +92,18 @@ fn repeat(
             Ok(Progress::Done) => return Ok(()),
             Ok(Progress::Waiting { report, too_slow }) => {
                 (succeeded, slow) = (Instant::now(), Some(too_slow.clone()));
-                (report, fail(NOT_IN_TIME, too_slow))
+                (report, fail_with_lines(NOT_IN_TIME, too_slow, ""))
             }
             Err(Setback::Passing(code, words)) if succeeded.elapsed() < PATIENCE => {
-                (format!("{words}; retrying"), fail(code, words))
+                (vec![format!("{words}; retrying")], fail(code, words))
             }
             Err(setback) => return Err(setback.into()),
         };
         if timeout.is_some_and(|timeout| started.elapsed() >= timeout) {
-            return Err(slow.map_or(failure, |words| fail(NOT_IN_TIME, words)));
+            return Err(slow.map_or(failure, |slow| fail_with_lines(NOT_IN_TIME, slow, "")));
         }
         if said.as_ref().is_none_or(|(said, at)| *said != report && at.elapsed() >= REPORT_EVERY) {
-            say!("{report}");
+            lines(&report);
             said = Some((report, Instant::now()));
         }
         std::thread::sleep(PERIOD);
@@ -135,7 +135,7 @@ fn decide(admin: &str, node: &str, action: &str, refused: &str) -> Result<(), Se
     match answer.status {
         200 => Ok(()),
         404 => Err(Setback::NoNode(words)),
-        502..=504 => Err(Setback::Passing(UNAVAILABLE, words)),
+        status if is_unavailable(status) => Err(Setback::Passing(UNAVAILABLE, words)),
         _ => Err(Setback::Refused(format!("{node} {refused}: {words}"))),
     }
 }

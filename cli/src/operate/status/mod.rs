@@ -16,6 +16,7 @@ pub(super) use self::state::state;
 use super::admin::{encode, get, probe, show_status};
 use super::args::StatusArgs;
 use crate::shell::exit::{FAILED, IO_ERROR, NO_NODE, OrExit as _, UNAVAILABLE, fail};
+use crate::shell::printable::printable;
 use crate::shell::stdio::{Stdout, print};
 
 pub(super) const NO_STATUS: &str = "the node's answer is not a status";
@@ -52,7 +53,7 @@ fn ready(args: &StatusArgs) -> anyhow::Result<()> {
     let answer = probe(&args.admin, "/readyz").or_exit(UNAVAILABLE)?;
     let words = answer.body.trim();
     match answer.status {
-        200 => print(&format!("{words}\n")).or_exit(IO_ERROR),
+        200 => print(&format!("{}\n", printable(words))).or_exit(IO_ERROR),
         503 => Err(fail(FAILED, format!("not ready: {words}"))),
         status => Err(fail(UNAVAILABLE, show_status(&args.admin, status, words))),
     }
@@ -65,7 +66,7 @@ fn can_stop(args: &StatusArgs, node: &str) -> anyhow::Result<()> {
     let answer = probe(&args.admin, &path).or_exit(UNAVAILABLE)?;
     let words = answer.body.trim();
     match answer.status {
-        200 => print(&format!("{words}\n")).or_exit(IO_ERROR),
+        200 => print(&format!("{}\n", printable(words))).or_exit(IO_ERROR),
         404 => Err(fail(NO_NODE, format!("{words}; `broky status` lists the nodes"))),
         409 => Err(fail(FAILED, words)),
         _ => Err(fail(UNAVAILABLE, words)),

@@ -9,6 +9,7 @@ use super::gather::Facts;
 use super::state::{may_answer, state};
 use crate::operate::subscribers::show_age;
 use crate::operate::table::{Align, Column, name_order, or_unknown, table};
+use crate::shell::printable::printable;
 use crate::shell::units::{show_bytes, show_count};
 
 /// The `access_hash` that a node reports when it has no file of users and permissions (`--access`).
@@ -19,9 +20,12 @@ pub(super) fn show(out: &mut impl Write, status: &Status, facts: &[Facts]) -> Re
     writeln!(
         out,
         "node           {} at {}, up {:.0} s, {} worker(s){shards}",
-        status.name, status.address, status.uptime_seconds, status.workers
+        printable(&status.name),
+        printable(&status.address),
+        status.uptime_seconds,
+        status.workers
     )?;
-    writeln!(out, "cluster        {}", status.cluster_id)?;
+    writeln!(out, "cluster        {}", printable(&status.cluster_id))?;
     if let Some(expires) =
         status.certificate_expires.and_then(|seconds| DateTime::from_timestamp(seconds.try_into().ok()?, 0))
     {
@@ -67,7 +71,7 @@ fn show_oldest(storage: Storage) -> String {
 
 fn show_cluster(out: &mut impl Write, cluster: &ClusterStatus) -> Result<()> {
     if let Some(reason) = &cluster.waiting_for {
-        writeln!(out, "not ready      {reason}")?;
+        writeln!(out, "not ready      {}", printable(reason))?;
     }
     let ClusterStatus { replicas, vbuckets, min_isr, under_replicated, frozen, leaderless, moving, misplaced, .. } =
         cluster;
@@ -92,14 +96,14 @@ fn show_cluster(out: &mut impl Write, cluster: &ClusterStatus) -> Result<()> {
     for node in &cluster.nodes {
         let Some(skew) = node.large_clock_skew_seconds() else { continue };
         let side = if skew > 0.0 { "ahead of" } else { "behind" };
-        let (name, seconds) = (&node.name, skew.abs());
+        let (name, seconds) = (printable(&node.name), skew.abs());
         writeln!(
             out,
             "clock          {name} is {seconds:.0} s {side} the other nodes: synchronize the clocks with NTP"
         )?;
     }
     let raft = &cluster.raft;
-    let leader = raft.leader.as_deref().unwrap_or("nobody");
+    let leader = printable(raft.leader.as_deref().unwrap_or("nobody"));
     writeln!(
         out,
         "raft           led by {leader} in term {}, {} applied, map {}; voters: {}; learners: {}",
@@ -121,7 +125,7 @@ fn show_risks(out: &mut impl Write, cluster: &ClusterStatus) -> Result<()> {
         let lost = if risk.name.is_empty() {
             "the nodes without a zone".to_owned()
         } else {
-            format!("{} {}", risk.kind, risk.name)
+            printable(format!("{} {}", risk.kind, risk.name))
         };
         let effect = match risk.loses_majority {
             true => "the cluster: no majority of the voters would remain".to_owned(),
@@ -153,23 +157,28 @@ fn show_nodes(out: &mut impl Write, nodes: &[NodeStatus], facts: &[Facts]) -> Re
     rows.sort_by_key(|(node, _)| name_order(&node.name));
     write!(out, "{}", table(&columns, &rows, usize::MAX))?;
     for (node, _) in rows.iter().filter(|(node, facts)| may_answer(node) && !facts.answers) {
-        writeln!(out, "\n{} does not answer on {}, its address for other nodes", node.name, node.peer)?;
+        writeln!(
+            out,
+            "\n{} does not answer on {}, its address for other nodes",
+            printable(&node.name),
+            printable(&node.peer)
+        )?;
     }
     for (node, problem) in rows.iter().filter_map(|(node, facts)| Some((node, facts.disk?.problem()?))) {
-        writeln!(out, "\n{}: {problem}", node.name)?;
+        writeln!(out, "\n{}: {problem}", printable(&node.name))?;
     }
     for (node, facts) in rows.iter().filter(|(_, facts)| facts.access_differs) {
         let difference = match facts.access_hash.as_deref() {
             Some(NO_ACCESS) => "no access file, unlike other nodes",
             Some(_) | None => "another access file than other nodes",
         };
-        writeln!(out, "\n{} has {difference}: give all nodes the same file (--access)", node.name)?;
+        writeln!(out, "\n{} has {difference}: give all nodes the same file (--access)", printable(&node.name))?;
     }
     Ok(())
 }
 
 fn list(names: &[String]) -> String {
-    if names.is_empty() { "none".to_owned() } else { names.join(", ") }
+    if names.is_empty() { "none".to_owned() } else { printable(names.join(", ")) }
 }
 
 fn show_expiry(expires: DateTime<Utc>, now: DateTime<Utc>) -> String {

@@ -43,6 +43,7 @@ use super::kafka::{Kafka, Source};
 use super::node::LocalNode;
 use crate::shell::connect::{Reach, connect};
 use crate::shell::exit::{CONFIG, OrExit as _, USAGE, fail};
+use crate::shell::open_files;
 use crate::shell::runtime::block_on_with;
 use crate::shell::say::say;
 use crate::shell::signals::Signals;
@@ -117,6 +118,7 @@ impl Fanout {
 
 pub(crate) fn run(args: &FanoutArgs) -> anyhow::Result<()> {
     let _profile = args.cpuprofile.as_deref().map(Profile::start).transpose()?;
+    open_files::raise_limit();
     block_on_with(&mut tokio::runtime::Builder::new_multi_thread(), serve_until_signal(args))
 }
 

@@ -37,7 +37,7 @@ mod watch;
 use std::fmt::Display;
 
 use self::args::{FilebusArgs, Implementation, Side, USAGE_LINE};
-use crate::shell::exit::{USAGE, fail};
+use crate::shell::exit::{USAGE, fail_with_lines};
 use crate::shell::say::say;
 
 use self::chunker::Unit;
@@ -46,7 +46,8 @@ use self::files::Files;
 pub(crate) fn run(args: &FilebusArgs) -> anyhow::Result<()> {
     let Some(filename) = &args.filename else {
         let help = "For more information, try '--help'.";
-        return Err(fail(USAGE, format!("--filename is missing\n\nUsage: {USAGE_LINE}\n\n{help}")));
+        let text = format!("--filename is missing\n\nUsage: {USAGE_LINE}\n\n{help}");
+        return Err(fail_with_lines(USAGE, text.lines(), ""));
     };
     let files = Files::new(filename)?;
     match &args.side {

@@ -16,6 +16,7 @@ use super::client::Client;
 use super::metrics::METRICS_PREFIX;
 use super::msgpack::{Cursor, Stop};
 use crate::shell::exit::{UNAVAILABLE, fail};
+use crate::shell::printable::printable;
 use crate::shell::signals::Signals;
 use crate::shell::stdio::print;
 use crate::shell::units::show_count;
@@ -140,7 +141,7 @@ pub(super) async fn log_metrics(address: &str) -> anyhow::Result<()> {
         tokio::select! {
             message = client.recv() => {
                 let Some(message) = message else { return Err(fail(UNAVAILABLE, "the server closed the connection")) };
-                print(&format!("{} - {}\n", message.topic, message.value))?;
+                print(&(printable(format!("{} - {}", message.topic, message.value)) + "\n"))?;
             }
             ending = signals.next() => return ending.outcome(),
         }

@@ -29,12 +29,14 @@ mod retained;
 mod server;
 
 use self::args::{LbrokerAction, LbrokerArgs};
+use crate::shell::open_files;
 
 pub use client::{Client, Message, Sender};
 pub use command::{Command, Decoder, Fault};
 use gateway::LogFormat;
 
 pub(crate) async fn run(args: &LbrokerArgs) -> anyhow::Result<()> {
+    open_files::raise_limit();
     let log = match (args.json, args.debug) {
         (true, _) => Some(LogFormat::Json),
         (false, 1..) => Some(LogFormat::Text),

@@ -7,7 +7,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -30,7 +29,6 @@ const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
 
 pub(super) async fn run(args: &ServerArgs, log: Option<LogFormat>) -> anyhow::Result<()> {
     let mut signals = Signals::of_command()?;
-    raise_file_limit();
     let address = SocketAddr::new(args.listen, args.port);
     // Listen before connecting to the cluster, so that early clients are not refused. Their connections wait in the
     // kernel until the gateway is ready.
@@ -106,13 +104,4 @@ async fn node_end(node: &mut Option<LocalNode>) -> anyhow::Error {
         tokio::time::sleep(CHECK_NODE_EVERY).await;
     }
     fail(UNAVAILABLE, "the node of this gateway has ended")
-}
-
-/// Allows as many open files as the system permits this user. Each client needs one, and the usual limit is 1,024.
-fn raise_file_limit() {
-    /// macOS reports no maximum, but its older versions refuse more than this.
-    const FILES_MAX_MACOS: u64 = 10_240;
-    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    // If this call fails, the old limit stays. `accept` then reports an error when the server reaches that limit.
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum.or(Some(FILES_MAX_MACOS)), maximum });
 }
