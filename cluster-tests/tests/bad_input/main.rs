@@ -14,6 +14,8 @@ mod framing;
 mod http_api;
 mod http_rules;
 mod messages;
+mod mqtt;
+mod metadata;
 mod opening;
 mod resume;
 mod silence;

@@ -1,16 +1,18 @@
 //! The HTTP/2 connection of a client. It carries gRPC calls, and requests of the HTTP API.
 
-use std::future::poll_fn;
+use std::future::{poll_fn, ready};
 use std::sync::Arc;
 use std::time::Duration;
 
 use broky_net::http2::{Broken, KeepAlive, Server, Window, respond};
 use broky_net::port::Permit;
 
+use super::deadline::Deadline;
 use super::heartbeats::Coverage;
 use super::service::ClientService;
 use super::small::SmallFrames;
 use super::standard::StandardServices;
+use super::status::refuse;
 use crate::gateway::http::WebPages;
 use crate::gateway::sniff::Replayed;
 use crate::threads::spawn;
@@ -70,7 +72,11 @@ pub(in crate::gateway) async fn serve(
                 server.poll_call(cx)
             });
             let Some((request, responder)) = next.await? else { return Ok::<_, Broken>(()) };
-            spawn(respond(responder, service.call(request)));
+            match Deadline::of(&request) {
+                Ok(None) => spawn(respond(responder, service.call(request))),
+                Ok(Some(deadline)) => spawn(deadline.respond(responder, service.call(request))),
+                Err(refusal) => spawn(respond(responder, ready(refuse(refusal)))),
+            };
         }
     };
     let ended = tokio::select! {

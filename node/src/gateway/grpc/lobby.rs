@@ -22,6 +22,7 @@ use hyper_util::server::conn::auto;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
+use super::deadline::Deadline;
 use super::standard::{HEALTH, StandardBody, StandardServices};
 use super::status::refuse;
 use crate::config::NodeConfig;
@@ -98,7 +99,13 @@ async fn serve(lobby: Arc<Lobby>, socket: TcpStream, mut permit: Permit) {
 
 async fn answer(lobby: Arc<Lobby>, request: Request<Incoming>) -> Result<Response<StandardBody>, Infallible> {
     if request.uri().path().starts_with(HEALTH) {
-        return Ok(lobby.standard.clone().call(request.map(StandardBody::new)).await);
+        let deadline = Deadline::of(&request);
+        let response = lobby.standard.clone().call(request.map(StandardBody::new));
+        return Ok(match deadline {
+            Ok(None) => response.await,
+            Ok(Some(deadline)) => deadline.limit(response).await.map(StandardBody::new),
+            Err(refusal) => refuse(refusal).map(|_| StandardBody::empty()),
+        });
     }
     let kind = request.headers().get(header::CONTENT_TYPE);
     if kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {

@@ -116,7 +116,7 @@ fn ready(response: Response<ServerBody>) -> Answer {
 }
 
 /// Whether the content type is `application/grpc`, alone or with a subtype or parameters.
-fn is_grpc(request: &Request<Received>) -> bool {
+pub(super) fn is_grpc<B>(request: &Request<B>) -> bool {
     let content_type = request.headers().get(header::CONTENT_TYPE).map(|value| value.as_bytes());
     matches!(content_type.and_then(|value| value.strip_prefix(b"application/grpc")), Some([] | [b'+' | b';', ..]))
 }

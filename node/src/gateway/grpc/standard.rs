@@ -6,12 +6,14 @@ use std::time::Duration;
 
 use broky_control::rest;
 use http::{Request, Response};
+use http_body_util::BodyExt as _;
 use tokio::sync::Mutex;
 use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 use tower_service::Service as _;
 
+use super::status::bound_message;
 use crate::ready::Readiness;
 
 /// The name under which health checks ask for the client API.
@@ -61,8 +63,15 @@ impl StandardServices {
         if request.uri().path().starts_with(HEALTH) {
             self.refresh().await;
         }
-        let Ok(response) = self.routes.call(request).await;
-        response
+        let Ok(mut response) = self.routes.call(request).await;
+        // The errors of reflection quote the request.
+        bound_message(response.headers_mut());
+        response.map(|body| {
+            StandardBody::new(body.map_frame(|mut frame| {
+                frame.trailers_mut().into_iter().for_each(bound_message);
+                frame
+            }))
+        })
     }
 
     /// The readiness that health checks report.

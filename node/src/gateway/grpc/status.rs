@@ -17,6 +17,10 @@ const ACCEPTED_ENCODINGS: HeaderValue = HeaderValue::from_static("identity");
 /// The start of the error text for a message with an invalid compression flag. For example, the flag "compressed" is
 /// invalid in a call without `grpc-encoding`. `refusal_trailers` recognises the error by this text.
 const BAD_COMPRESSION_FLAG: &str = "compression flag";
+/// The longest `grpc-message`, after its encoding. By default, nginx accepts 4 KiB of headers, and gRPC's libraries accept
+/// 8 KiB. With more, the client gets a broken stream instead of the error.
+const MESSAGE_BYTES_MAX: usize = 2 << 10;
+const CUT_MARK: &[u8] = b"...";
 
 /// The trailers of a successful call.
 pub(crate) fn ok_trailers() -> HeaderMap {
@@ -25,18 +29,40 @@ pub(crate) fn ok_trailers() -> HeaderMap {
 
 /// The trailers of a rejected call.
 pub(crate) fn refusal_trailers(refusal: &Refusal) -> HeaderMap {
-    let mut trailers = HeaderMap::with_capacity(3);
     let status = match refusal.code {
         // The gRPC specification demands the status INTERNAL for a wrong compression flag, unlike for other malformed
         // messages.
         ErrorCode::Malformed if refusal.reason.starts_with(BAD_COMPRESSION_FLAG) => Status::Internal,
         code => code.status(),
     };
-    trailers.insert("grpc-status", HeaderValue::from(status as u16));
-    let message = percent_encode(&refusal.to_string());
-    trailers.insert("grpc-message", HeaderValue::from_str(&message).unwrap_or(HeaderValue::from_static("error")));
+    let mut trailers = failure_trailers(status, &refusal.to_string());
     trailers.insert(CODE_METADATA, HeaderValue::from_static(refusal.code.name()));
     trailers
+}
+
+/// The trailers of a failed call, without an error code.
+pub(super) fn failure_trailers(status: Status, message: &str) -> HeaderMap {
+    let mut trailers = HeaderMap::with_capacity(3);
+    trailers.insert("grpc-status", HeaderValue::from(status as u16));
+    let message = percent_encode(message);
+    trailers.insert("grpc-message", HeaderValue::from_str(&message).unwrap_or(HeaderValue::from_static("error")));
+    bound_message(&mut trailers);
+    trailers
+}
+
+/// Cuts a `grpc-message` that is longer than [`MESSAGE_BYTES_MAX`], between two characters.
+pub(super) fn bound_message(trailers: &mut HeaderMap) {
+    let Some(message) = trailers.get_mut("grpc-message").filter(|it| it.len() > MESSAGE_BYTES_MAX) else { return };
+    let encoded = message.as_bytes();
+    let is_between_characters = |at: &usize| {
+        let (before, after) = encoded.split_at(*at);
+        let is_in_escape = matches!(before, [.., b'%'] | [.., b'%', _]);
+        // The bytes 0x80 to 0xBF continue a character of UTF-8.
+        !is_in_escape && !matches!(after, [b'%', b'8' | b'9' | b'A' | b'B', ..])
+    };
+    let end = (0..=MESSAGE_BYTES_MAX - CUT_MARK.len()).rfind(is_between_characters).unwrap_or(0);
+    let cut = [encoded.split_at(end).0, CUT_MARK].concat();
+    *message = HeaderValue::from_bytes(&cut).unwrap_or(HeaderValue::from_static("error"));
 }
 
 /// A streaming or unary response with this body and the gRPC headers.
@@ -108,5 +134,18 @@ mod tests {
     #[test]
     fn message_survives_percent_encoding() {
         assert_eq!(percent_encode("50 % of ü\n"), "50 %25 of %C3%BC%0A");
+    }
+
+    #[test]
+    fn long_message_is_cut_between_characters() {
+        for offset in 0..32 {
+            let message = "x".repeat(offset) + &"é%😀 y".repeat(1_000);
+            let trailers = failure_trailers(Status::Internal, &message);
+            let sent = trailers["grpc-message"].to_str().unwrap();
+            assert!((MESSAGE_BYTES_MAX - 12..=MESSAGE_BYTES_MAX).contains(&sent.len()), "{}", sent.len());
+            let kept = sent.strip_suffix("...").unwrap();
+            let decoded = percent_encoding::percent_decode_str(kept).decode_utf8().unwrap();
+            assert!(message.starts_with(&*decoded) && percent_encode(&decoded) == kept, "{kept}");
+        }
     }
 }
