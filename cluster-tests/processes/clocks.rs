@@ -8,6 +8,7 @@ use broky_cluster_tests::launch::NodeSpec;
 
 use crate::admin::{metric, report};
 use crate::cluster::{Cluster, founders};
+use crate::folder::{folder, replace};
 use crate::node::{ServedNode, lone_node, serve};
 use crate::process::{Process, command, run, until};
 
@@ -18,16 +19,14 @@ struct WallClock(PathBuf);
 
 impl WallClock {
     fn new(name: &str, offset: &str) -> Self {
-        let clock = Self(std::env::temp_dir().join(format!("broky-clock-{name}-{}", std::process::id())));
+        let clock = Self(folder(name).join("offset"));
         clock.set(offset);
         clock
     }
 
     /// Sets the clock to the true time plus `offset`, such as `+30` or `-365d`.
     fn set(&self, offset: &str) {
-        let new = self.0.with_extension("new");
-        std::fs::write(&new, format!("{offset}\n")).unwrap();
-        std::fs::rename(new, &self.0).unwrap();
+        replace(self.0.to_str().unwrap(), format!("{offset}\n"));
     }
 
     /// The command of a node with this clock.
@@ -40,12 +39,6 @@ impl WallClock {
 
     fn spawn(&self, spec: &NodeSpec) -> ServedNode {
         ServedNode::of(spec, Process::start(&mut self.serve(spec)))
-    }
-}
-
-impl Drop for WallClock {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_file(&self.0);
     }
 }
 
@@ -66,13 +59,13 @@ fn requests_succeed_and_nodes_warn_when_one_clock_is_ahead() {
     let spawn =
         |spec: &NodeSpec| if spec.name.as_deref() == Some("c") { clock.spawn(spec) } else { ServedNode::spawn(spec) };
     let cluster = Cluster::start_from(&founders(&["a", "b", "c"], &[]), spawn);
-    cluster.until_ready();
     for (at, node) in cluster.nodes.iter().enumerate() {
         let pattern = format!("k{at}.*");
         let responder = Process::start(&mut command(&["reply", &pattern, "--server", &node.address, "--", "cat"]));
         until("the responder subscribes", || responder.stderr().contains("subscribed to").then_some(()));
         for (number, asked) in cluster.nodes.iter().cycle().take(12).enumerate() {
-            let request = asked.run(&["request", &format!("k{at}.{number}"), "x", "--timeout", "1"]);
+            // The timeout is shorter than the difference of the clocks.
+            let request = asked.run(&["request", &format!("k{at}.{number}"), "x", "--timeout", "20"]);
             assert_eq!(request.wait().with_code(0).stdout, b"x");
         }
     }
@@ -90,7 +83,6 @@ fn requests_succeed_and_nodes_warn_when_one_clock_is_ahead() {
 fn node_that_restarts_with_a_wrong_clock_expires_nothing() {
     let specs = founders(&["a", "b", "c"], &[]);
     let mut cluster = Cluster::start_from(&specs, ServedNode::spawn);
-    cluster.until_ready();
     (0..8).for_each(|number| retain(&cluster.nodes[0], &format!("k{number}"), "1h"));
     cluster.kill(0);
     let clock = WallClock::new("restart", "+365d");

@@ -12,7 +12,7 @@ use crate::admin::{http, metric, until_nodes};
 use crate::cluster::Cluster;
 use crate::folder::folder;
 use crate::node::ServedNode;
-use crate::process::{Ended, Process, command, command_after, run, until};
+use crate::process::{Ended, Process, command, command_after, quoted, run, until};
 
 const VBUCKETS: u64 = 16;
 const KEYS: usize = 32;
@@ -39,7 +39,7 @@ fn until_replicas(cluster: &Cluster, replicas: u64) {
 fn push_rounds(server: &str, running: &Receiver<()>) -> usize {
     let mut push = Process::start(&mut command(&["push", "--keyed=:", "--server", server]));
     let mut round = 0;
-    while running.recv_timeout(Duration::from_millis(15)) == Err(RecvTimeoutError::Timeout) {
+    while running.recv_timeout(Duration::from_millis(50)) == Err(RecvTimeoutError::Timeout) {
         let lines: Vec<u8> = (0..KEYS).flat_map(|key| format!("{key} is a key:{key} {round}\n").into_bytes()).collect();
         push.write(&lines);
         round += 1;
@@ -55,7 +55,7 @@ impl Reader {
     fn start(server: &str, name: &str) -> Self {
         let file = folder(name).join("messages");
         let args = ["sub", "--from", "earliest", "--server", server];
-        Self(Process::start(&mut command_after(&format!("exec >'{}'", file.display()), &args)), file)
+        Self(Process::start(&mut command_after(&format!("exec >{}", quoted(&file)), &args)), file)
     }
 
     /// Checks that the subscriber receives every message once, in the order of its key, and no gap.
@@ -85,7 +85,7 @@ fn replicas_go_from_one_to_three_and_back_to_two_under_load() {
     let pushed = || (0..5).map(|at| cluster.status(at)["pushed_messages"].as_u64().unwrap()).sum::<u64>();
     for replicas in [3, 2] {
         let before = pushed();
-        until("messages flow", || (pushed() > before + 500).then_some(()));
+        until("messages flow", || (pushed() > before + 200).then_some(()));
         set(cluster.admin(3), &["--replicas", &replicas.to_string()]).with_code(0);
         let status = cluster.status(3);
         assert_eq!((settings(&status), in_sync(&status)), ([replicas, 2], replicas * VBUCKETS));

@@ -89,7 +89,6 @@ async fn groups_that_wait_for_a_dead_node_do_not_hold_up_another_group() {
     let mut specs = founders(&["a", "b", "c"], &["--replicas", "1", "--min-isr", "1"]);
     specs.iter_mut().for_each(|spec| spec.workers = Some(1));
     let mut cluster = Cluster::start_from(&specs, ServedNode::spawn);
-    cluster.until_ready();
     let client = with_groups(&cluster.nodes[0], 1_100).await;
     let groups = until_all(cluster.admin(0), 1_100, |_| true);
     let at_a = groups.iter().filter(|group| group["node"] == "a");
@@ -120,7 +119,7 @@ async fn idle_groups_report_no_gap_after_a_flood_and_a_failover() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_groups_report_no_gap_when_they_continue_at_a_smaller_node() {
     let mut specs = founders(&["a", "b", "c"], &[]);
-    specs[..2].iter_mut().for_each(|spec| spec.memory = Some("1GiB".to_owned()));
+    specs[..2].iter_mut().for_each(|spec| spec.memory = Some("384MiB".to_owned()));
     check_failover_after_flood(Cluster::start_from(&specs, ServedNode::spawn)).await;
 }
 

@@ -11,7 +11,6 @@ fn start() -> Vec<ServedNode> {
     let mut specs = founders(&["n0", "n1", "n2", "n3"], &["--replicas", "2", "--vbuckets", "64", "--memory", "80MiB"]);
     specs.iter_mut().zip(2..).for_each(|(spec, workers)| spec.workers = Some(workers));
     let cluster = Cluster::start_from(&specs, ServedNode::spawn);
-    cluster.until_ready();
     cluster.nodes
 }
 

@@ -23,7 +23,7 @@ fn group_hands_out_no_expired_message() {
     until("the group exists", || member.stderr().contains("subscribed to").then_some(()));
     push(&node, &["k0"], "first\n");
     assert_eq!(member.wait().with_code(0).stdout, b"first\n");
-    push(&node, &["k1", "--ttl", "1s"], "short\n");
+    push(&node, &["k1", "--ttl", "3s"], "short\n");
     push(&node, &["k2"], "unlimited\n");
     until("the message has expired", || (messages(&node, "earliest") == "first\nunlimited\n").then_some(()));
     let member = node.run(&["sub", "k*", "--group", "g", "--count", "1"]);

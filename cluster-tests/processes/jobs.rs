@@ -141,7 +141,11 @@ async fn member_skips_the_jobs_that_expire_while_they_wait_in_it() {
     let mut member = client.group("g", ["job"]).await.unwrap();
     let life = Duration::from_secs(2);
     push(&client, jobs(0..20).map(|job| job.ttl_ms(2_000)).chain(jobs(20..21))).await;
-    node.until_group("outstanding_messages", 21);
+    // On a slow machine, some jobs expire before they reach the member.
+    until("the group has handed out its jobs", || {
+        let group = report(&node.admin, "/groups")?["groups"][0].take();
+        (group["outstanding_messages"].as_u64()? + group["expired_messages"].as_u64()? == 21).then_some(())
+    });
     sleep(life).await;
     assert_eq!(work(&mut member, 1).await, [20]);
     assert_eq!(node.until_group("backlog_messages", 0)["expired_messages"], 20);

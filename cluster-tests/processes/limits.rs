@@ -15,7 +15,8 @@ const MIB: usize = 1 << 20;
 fn memory_that_cannot_fit_is_refused_with_both_numbers() {
     // No test machine has 16 TiB of memory.
     let ended = refused_node(&["--memory", "16384GiB"]).with_code(78);
-    for words in ["--memory 16.0 TiB is too much", "this machine has"] {
+    // The limit is that of the machine, or of the container in which this test runs.
+    for words in ["--memory 16.0 TiB is too much: this ", "use at most "] {
         assert!(ended.stderr.contains(words), "{words:?} is not in: {}", ended.stderr);
     }
     // `ulimit -d` takes KiB, so the limit is 391 MiB.

@@ -2,8 +2,9 @@
 
 use broky_cluster_tests::launch::{NodeSpec, free_address};
 
-use crate::admin::{get, http, is_ok, until_nodes};
+use crate::admin::{get, http, is_ok, until_nodes, until_ready};
 use crate::cluster::founders;
+use crate::folder::folder;
 use crate::node::{ServedNode, refused_node, small_node};
 use crate::process::{run, until};
 
@@ -17,6 +18,7 @@ fn two_nodes_form_a_cluster_and_one_is_replaced_drained_and_forgotten() {
     let b = ServedNode::spawn(&specs[1]);
     for admin in [&a.admin, &b.admin] {
         until_nodes(admin, &[("a", "alive"), ("b", "alive")]);
+        until_ready(admin);
     }
     let text = run(&["status", "--admin", &b.admin]).with_code(0).stdout;
     let text = String::from_utf8(text).unwrap();
@@ -56,7 +58,7 @@ fn node_that_waits_for_others_can_be_stopped() {
 
 #[test]
 fn data_directory_keeps_the_cluster_and_is_nobody_elses() {
-    let directory = std::env::temp_dir().join(format!("broky-commands-{}", std::process::id()));
+    let directory = folder("kept").join("data");
     let path = directory.to_str().unwrap().to_owned();
     let node = ServedNode::start_with(&["--name", "a", "--data-dir", &path]);
     let cluster = node.status()["cluster_id"].clone();
@@ -66,5 +68,4 @@ fn data_directory_keeps_the_cluster_and_is_nobody_elses() {
     let node = ServedNode::start_with(&["--name", "a", "--data-dir", &path]);
     assert_eq!(node.status()["cluster_id"], cluster);
     node.stop();
-    let _ = std::fs::remove_dir_all(directory);
 }

@@ -50,7 +50,7 @@ fn any_node_finds_the_newest_messages_of_all_nodes_once() {
 
 #[test]
 fn retained_values_are_found_after_their_messages_are_evicted() {
-    let node = ServedNode::start_with(&["--memory", "32MiB"]);
+    let node = ServedNode::start_with(&["--memory", "16MiB"]);
     for line in ["price.tea=1\n", "price.milk=2\n", "price.tea=3\n", "other=4\n"] {
         node.run(&["push", "--keyed==", "--retain"]).finish(line.as_bytes()).with_code(0);
     }
@@ -62,9 +62,9 @@ fn retained_values_are_found_after_their_messages_are_evicted() {
     node.stop();
 }
 
-/// Lines of about 50 MB with many keys.
+/// Lines of about 25 MB with many keys.
 fn flood() -> Vec<u8> {
-    (0..1_000).flat_map(|number| format!("flood.{number}={}\n", "x".repeat(50_000)).into_bytes()).collect()
+    (0..1_000).flat_map(|number| format!("flood.{number}={}\n", "x".repeat(25_000)).into_bytes()).collect()
 }
 
 #[test]

@@ -8,9 +8,9 @@ use std::process::Command;
 use broky_cluster_tests::launch::NodeSpec;
 
 use crate::admin::{get, is_ok, report, until_nodes, until_ready};
+use crate::folder::folder;
 use crate::node::{ServedNode, free, small_node};
 use crate::process::{Process, until};
-use crate::tls::Folder;
 
 /// Describes nodes on hosts that only this test process uses. All hosts of one test have the same ports.
 fn hosts(count: u8) -> Vec<NodeSpec> {
@@ -59,8 +59,8 @@ fn nodes_whose_names_do_not_resolve_form_a_cluster_and_return_at_other_addresses
 
 #[test]
 fn nodes_with_data_directories_return_at_other_addresses() {
-    let folder = Folder::new();
-    restart_at_other_addresses(|name| Some(folder.file(name).into()));
+    let data = folder("names");
+    restart_at_other_addresses(|name| Some(data.join(name)));
 }
 
 /// Starts five nodes behind a load balancer, and restarts one after the other. `data_of` gives the data directory of a node.
@@ -138,7 +138,7 @@ fn join_uses_every_address_of_a_name() {
     // The first address of the name is stale: the system accepts connections there, but no node answers.
     let _stale = TcpListener::bind(hosts[0].peer).unwrap();
     let ips: Vec<_> = hosts.iter().map(|host| host.peer.ip().to_string()).collect();
-    let file = format!("{}/hosts-{}", env!("CARGO_TARGET_TMPDIR"), std::process::id());
+    let file = folder("names").join("hosts").to_str().unwrap().to_owned();
     std::fs::write(&file, ips.join(" nodes\n") + " nodes\n").unwrap();
     let (join, names) = (format!("nodes:{}", hosts[0].peer.port()), ["a", "b", "c"]);
     let start = |(name, host)| {
@@ -151,5 +151,4 @@ fn join_uses_every_address_of_a_name() {
     };
     let _nodes: Vec<_> = names.into_iter().zip(&hosts[1..]).map(start).collect();
     until_nodes(hosts[1].admin, &names.map(|name| (name, "alive")));
-    std::fs::remove_file(file).unwrap();
 }

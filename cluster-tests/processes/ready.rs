@@ -8,6 +8,7 @@ use broky_proto::v1::ErrorCode;
 
 use crate::admin::{get, http, is_ok, until_ready};
 use crate::cluster::{Cluster, founders};
+use crate::folder::replace;
 use crate::node::ServedNode;
 use crate::process::{Process, command, run, until};
 use crate::tls::Folder;
@@ -51,13 +52,12 @@ async fn client_port_answers_before_the_founding() {
 #[tokio::test]
 async fn node_stays_ready_for_an_election_and_not_without_a_majority() {
     let mut cluster = Cluster::start(&["a", "b", "c"]);
-    cluster.until_ready();
     let (admin, clients) = (cluster.admin(0).to_owned(), cluster.nodes[0].address.clone());
     let mut connection = Connection::open(clients.parse().unwrap()).await;
     let mut watch = health(&mut connection, "Watch").await;
     assert_eq!(watch.next_bytes().await.unwrap(), SERVING[..]);
-    cluster.nodes.truncate(1);
     let killed = Instant::now();
+    cluster.nodes.truncate(1);
     until("the node is not ready", || (!is_ok(&admin, "/readyz")).then_some(()));
     assert!(killed.elapsed() > Duration::from_secs(4), "{:?}", killed.elapsed());
     assert_eq!(check(&clients).await, NOT_SERVING);
@@ -68,7 +68,6 @@ async fn node_stays_ready_for_an_election_and_not_without_a_majority() {
 #[test]
 fn next_node_may_stop_as_soon_as_a_restarted_one_is_ready() {
     let mut cluster = Cluster::start(&["a", "b", "c"]);
-    cluster.until_ready();
     for (name, next) in [("a", "b"), ("b", "c"), ("c", "a")] {
         cluster.stop(0);
         let at = cluster.join(name);
@@ -89,7 +88,7 @@ pub(crate) fn reissue(folder: &Folder, expires: SystemTime) {
     let mut own = rcgen::CertificateParams::new(["broky.test".to_owned()]).unwrap();
     (own.extended_key_usages, own.not_after) = (vec![ClientAuth, ServerAuth], expires.into());
     let own = own.signed_by(&key("n1.key"), &rcgen::Issuer::new(ca, key("ca.key"))).unwrap();
-    std::fs::write(folder.file("n1.pem"), own.pem()).unwrap();
+    replace(&folder.file("n1.pem"), own.pem());
 }
 
 #[test]
@@ -104,6 +103,6 @@ fn node_is_not_ready_while_its_certificate_is_expired() {
     // The expired certificate stays in the file, as an intermediate that the chain does not need.
     let expired = std::fs::read_to_string(folder.file("n1.pem")).unwrap();
     reissue(&folder, SystemTime::now() + Duration::from_secs(600));
-    std::fs::write(folder.file("n1.pem"), std::fs::read_to_string(folder.file("n1.pem")).unwrap() + &expired).unwrap();
+    replace(&folder.file("n1.pem"), std::fs::read_to_string(folder.file("n1.pem")).unwrap() + &expired);
     until_ready(&node.admin);
 }

@@ -1,5 +1,6 @@
 //! Tests of retained values: `push --retain` and `sub --from latest`.
 
+use crate::admin::until_ready;
 use crate::cluster::Cluster;
 use crate::node::ServedNode;
 use crate::process::{Process, command, run, until};
@@ -94,7 +95,8 @@ fn values_are_copied_to_a_node_that_joins_after_their_eviction() {
     evict(&server(&cluster));
     // Replace all nodes, one by one.
     for name in ["d", "e", "f"] {
-        cluster.join(name);
+        let new = cluster.join(name);
+        until_ready(cluster.admin(new));
         let old = cluster.status(0)["name"].as_str().unwrap().to_owned();
         run(&["drain", &old, "--admin", cluster.admin(0)]).with_code(0);
         cluster.stop(0);

@@ -5,6 +5,7 @@ use std::fs;
 use std::process::Command;
 
 use crate::admin::http;
+use crate::folder::replace;
 use crate::node::{ServedNode, free, lone_node, serve};
 use crate::process::{Ended, Process, Signal, run, until};
 use crate::tls::Folder;
@@ -176,10 +177,10 @@ fn change_files(shown: &mut Shown, folder: &Folder, nodes: &[ServedNode; 2], new
         until(text, || nodes.iter().all(|node| node.stderr().contains(text)).then_some(()));
     };
     let access = folder.file("access.toml");
-    fs::write(&access, new.permissions()).unwrap();
+    replace(&access, new.permissions());
     logged("new permissions");
     // A user forgets the quotation marks. The parser's own error quotes the line.
-    fs::write(&access, new.permissions().replace('"', "")).unwrap();
+    replace(&access, new.permissions().replace('"', ""));
     logged("the new permissions cannot be used");
     let refused = shown.run(&mut serve(&lone_node(&["--access", &access])), "");
     assert!(refused.with_code(78).stderr.contains("access.toml"));
@@ -187,7 +188,7 @@ fn change_files(shown: &mut Shown, folder: &Folder, nodes: &[ServedNode; 2], new
     // The private key is in the wrong file, and has lost its line breaks.
     for node in ["n1", "n2"] {
         let key = fs::read_to_string(folder.file(&format!("{node}.key"))).unwrap();
-        fs::write(folder.file(&format!("{node}.pem")), key.replace('\n', " ")).unwrap();
+        replace(&folder.file(&format!("{node}.pem")), key.replace('\n', " "));
     }
     logged("the new certificate cannot be used");
 }

@@ -5,12 +5,12 @@ use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::atomic::{AtomicU32, Ordering};
 
 use broky_cluster_tests::launch::NodeSpec;
 
 use crate::admin::{http, metric, report, until_nodes, until_ready};
 use crate::cluster::{Cluster, founders};
+use crate::folder::folder;
 use crate::node::{ServedNode, refused_node, small_node};
 use crate::process::{run, until};
 
@@ -28,10 +28,7 @@ impl Disk {
     }
 
     fn mount(options: &str) -> Self {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let path = std::env::temp_dir().join(format!("broky-disk-{}-{number}", std::process::id()));
-        fs::create_dir_all(&path).unwrap();
+        let path = folder("disk");
         let mut mount = Command::new("mount");
         mount.args(["-t", "tmpfs", "-o", options, "tmpfs"]).arg(&path);
         let mounted = mount.output().unwrap();
@@ -60,32 +57,12 @@ impl Disk {
 impl Drop for Disk {
     fn drop(&mut self) {
         let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
-        let _ = fs::remove_dir(&self.0);
     }
 }
 
 fn files(directory: &str) -> Vec<String> {
     let name = |entry: std::io::Result<fs::DirEntry>| entry.unwrap().file_name().into_string().unwrap();
     fs::read_dir(directory).unwrap().map(name).collect()
-}
-
-/// A folder that is removed when this value is dropped.
-struct Folder(PathBuf);
-
-impl Folder {
-    fn new(name: &str) -> Self {
-        Self(std::env::temp_dir().join(format!("broky-{name}-{}", std::process::id())))
-    }
-
-    fn path(&self) -> &str {
-        self.0.to_str().unwrap()
-    }
-}
-
-impl Drop for Folder {
-    fn drop(&mut self) {
-        let _ = fs::remove_dir_all(&self.0);
-    }
 }
 
 /// Describes a node that joins the cluster of `first`.
@@ -209,7 +186,6 @@ fn founders_on(disks: &[Disk; 3]) -> Vec<NodeSpec> {
 /// Starts a cluster with a group, for which the jobs of batch 0 wait.
 fn start_with_jobs(specs: &[NodeSpec]) -> Cluster {
     let cluster = Cluster::start_from(specs, ServedNode::spawn);
-    cluster.until_ready();
     cluster.nodes[0].groups(&["create", "g", "job"]).with_code(0);
     push_jobs(&cluster.nodes[0], 0);
     cluster
@@ -237,8 +213,8 @@ fn raft_leader(admin: &str) -> Option<usize> {
 
 #[test]
 fn replaced_node_that_is_started_again_ends_with_77_and_its_replacement_lives() {
-    let folder = Folder::new("replaced");
-    let data = folder.path();
+    let folder = folder("replaced").join("data");
+    let data = folder.to_str().unwrap();
     let first = founders(&["a"], &[]).remove(0);
     let a = ServedNode::spawn(&first);
     let old = joining(&first, "b").with(&["--data-dir", data]);
@@ -259,10 +235,10 @@ fn replaced_node_that_is_started_again_ends_with_77_and_its_replacement_lives() 
 
 #[test]
 fn node_that_was_replaced_while_it_was_away_leaves_its_replacement_alone() {
-    let folder = Folder::new("away");
+    let folder = folder("away").join("data");
     let first = founders(&["a"], &[]).remove(0);
     let _a = ServedNode::spawn(&first);
-    let old = joining(&first, "b").with(&["--data-dir", folder.path()]);
+    let old = joining(&first, "b").with(&["--data-dir", folder.to_str().unwrap()]);
     let away = ServedNode::spawn(&old);
     until_nodes(first.admin, &[("a", "alive"), ("b", "alive")]);
     drop(away);

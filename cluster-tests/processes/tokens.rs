@@ -1,5 +1,6 @@
 //! Tests of users with several tokens, and of clients whose token file changes.
 
+use crate::folder::replace;
 use crate::node::ServedNode;
 use crate::process::{Process, run, until};
 use crate::tls::{Folder, assert_says};
@@ -9,11 +10,6 @@ fn new_token() -> (String, String) {
     let printed = String::from_utf8(run(&["token"]).with_code(0).stdout).unwrap();
     let (token, hash) = printed.trim().split_once("\ntoken = ").unwrap();
     (token.to_owned(), hash.to_owned())
-}
-
-fn replace(file: &str, content: impl AsRef<[u8]>) {
-    std::fs::write(format!("{file}.new"), content).unwrap();
-    std::fs::rename(format!("{file}.new"), file).unwrap();
 }
 
 fn user_with(token: &str) -> String {

@@ -100,9 +100,10 @@ fn job_that_crashes_its_worker_is_the_only_dead_letter() {
 
 #[test]
 fn jobs_that_wait_in_a_busy_worker_run_once() {
-    let node = start(100, &["--ack-deadline", "2s"], &[]);
+    // All jobs together take longer than the deadline.
+    let node = start(50, &["--ack-deadline", "4s"], &[]);
     let mut worker = worker(&node);
-    for expected in 0..100 {
+    for expected in 0..50 {
         let (id, job) = read_one(&mut worker);
         assert_eq!(job, expected.to_string());
         // This is the job's work.
@@ -180,7 +181,7 @@ fn responder_that_is_ended_at_once_blames_no_request() {
         responder.wait().with_code(0);
     }
     // The command needs longer than the deadline, so the responder must extend it.
-    node.groups(&["update", "g", "--ack-deadline", "600ms", "--max-attempts", "1"]).with_code(0);
-    let _responder = responder_for(&node, &["/bin/sleep", "1.5"]);
+    node.groups(&["update", "g", "--ack-deadline", "3s", "--max-attempts", "1"]).with_code(0);
+    let _responder = responder_for(&node, &["/bin/sleep", "4"]);
     assert_eq!(dead_letters(&node), "");
 }

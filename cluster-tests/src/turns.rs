@@ -16,9 +16,8 @@ const TURNS_PER_CORE: usize = 3;
 /// A test holds up to about 70 files, so this many tests fit into a limit of 1,024.
 const TURNS_MAX: usize = 12;
 
-/// The number of tests that have a turn.
-static TAKEN: Mutex<usize> = Mutex::new(0);
-static RETURNED: Condvar = Condvar::new();
+static QUEUE: Mutex<Queue> = Mutex::new(Queue { arrived: 0, ended: 0 });
+static TURN_ENDED: Condvar = Condvar::new();
 
 thread_local! {
     static TURN: Turn = Turn::wait();
@@ -39,21 +38,31 @@ fn is_thread_of_a_test() -> bool {
     thread::current().name().is_some_and(is_path)
 }
 
+/// Tests get their turns in the order of their arrival.
+struct Queue {
+    /// The number of tests that have asked for a turn.
+    arrived: usize,
+    /// The number of tests whose turn has ended.
+    ended: usize,
+}
+
 struct Turn;
 
 impl Turn {
     fn wait() -> Self {
         let cores = thread::available_parallelism().map_or(1, NonZero::get);
         let turns = (cores * TURNS_PER_CORE).min(TURNS_MAX);
-        let mut taken = RETURNED.wait_while(TAKEN.lock().unwrap(), |taken| *taken >= turns).unwrap();
-        *taken += 1;
+        let mut queue = QUEUE.lock().unwrap();
+        let earlier = queue.arrived;
+        queue.arrived += 1;
+        drop(TURN_ENDED.wait_while(queue, |queue| earlier >= queue.ended + turns).unwrap());
         Self
     }
 }
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        *TAKEN.lock().unwrap() -= 1;
-        RETURNED.notify_one();
+        QUEUE.lock().unwrap().ended += 1;
+        TURN_ENDED.notify_all();
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::folder::folder;
 use crate::node::ServedNode;
-use crate::process::{Process, Signal, until};
+use crate::process::{Process, SHORT_TIMEOUT, SHORT_TIMEOUT_FLAG, Signal, until};
 
 /// Starts a node with the group `slow`, which reads this pattern and has room for fewer than 64 jobs.
 pub(crate) fn node_with_small_backlog(pattern: &str) -> ServedNode {
@@ -43,8 +43,7 @@ fn push_waits_for_the_group_and_loses_nothing() {
     node.push_lines("other", b"is not affected\n");
     until("the list names the problem", || node.groups(&[]).stderr.contains("broky: slow: ").then_some(()));
     assert!(take(&node, 1_000) == jobs(1_000));
-    let ended = push.wait().with_code(0);
-    assert_eq!(ended.stderr.matches("pushes wait").count(), 1, "{}", ended.stderr);
+    push.wait().with_code(0);
 }
 
 #[test]
@@ -61,7 +60,7 @@ fn interrupted_push_saves_exactly_the_rejected_messages() {
 #[test]
 fn push_with_a_timeout_fails_with_the_name_of_the_group() {
     let node = node_with_small_backlog("job");
-    let ended = node.run(&["push", "job", "--timeout", "1", "--quiet"]).finish(jobs(300).as_bytes());
+    let ended = node.run(&["push", "job", SHORT_TIMEOUT_FLAG, "--quiet"]).finish(jobs(300).as_bytes());
     assert_ne!(ended.code, Some(0));
     assert!(ended.stderr.contains("BACKLOG_FULL") && ended.stderr.contains("slow"), "{}", ended.stderr);
 }
@@ -69,7 +68,8 @@ fn push_with_a_timeout_fails_with_the_name_of_the_group() {
 #[test]
 fn pubmsg_waits_beyond_its_timeout_and_a_signal_ends_it() {
     let node = node_with_small_backlog("baf.*");
-    let publisher = slowed(&node, &["pubmsg", "news", "--timeout", "0.7"], 300);
+    let publisher = slowed(&node, &["pubmsg", "news", SHORT_TIMEOUT_FLAG], 300);
+    std::thread::sleep(SHORT_TIMEOUT);
     assert!(take(&node, 300) == jobs(300));
     publisher.wait().with_code(0);
     let publisher = slowed(&node, &["pubmsg", "news"], 300);

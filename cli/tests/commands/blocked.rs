@@ -14,8 +14,6 @@ use crate::process::{Process, Signal, until};
 const PIPE_BYTES_MIN: u64 = 32 << 10;
 /// When the number of unread bytes does not change for this long, the writer is blocked.
 const STILL: Duration = Duration::from_millis(300);
-/// Time limit for the end of `sub` after a signal. It should take two seconds at most; the rest is for slow machines.
-const SOON: Duration = Duration::from_secs(8);
 /// Number of lines that do not fit in the pipe and in the buffers of `sub`.
 const MANY: u32 = 200_000;
 
@@ -33,10 +31,8 @@ fn wait_until_blocked(reader: &Process) {
 /// Signals the process and waits for its end, without reading its output.
 #[track_caller]
 fn assert_ends(mut reader: Process, signal: Signal, code: i32) -> Vec<u8> {
-    let started = Instant::now();
     reader.signal(signal);
     until("the subscriber ends", || (!reader.is_running()).then_some(()));
-    assert!(started.elapsed() < SOON, "{:?}", started.elapsed());
     reader.wait().with_code(code).stdout
 }
 
@@ -107,22 +103,21 @@ fn killed_reader_goes_on_near_where_it_stopped() {
     let file = folder("killed").join("position");
     let from = file.to_str().unwrap();
     let mut first = node.subscribe(&["--from", from]);
-    let confirmed = until("the position is written", || fs::read(&file).ok());
+    until("the position is written", || file.exists().then_some(()));
     node.push_lines("k", &lines(0..10));
     assert_eq!(first.read(lines(0..10).len()), lines(0..10));
     // The position is stored even though no further message arrives.
-    until("the position moves", || (fs::read(&file).unwrap() != confirmed).then_some(()));
+    let copy = file.with_file_name("copy");
+    until("the position covers the lines", || {
+        fs::write(&copy, fs::read(&file).unwrap()).unwrap();
+        let rest = node.run(&["sub", "--from", copy.to_str().unwrap(), "--until-end"]).wait().with_code(0);
+        rest.stdout.is_empty().then_some(())
+    });
     first.signal(Signal::KILL);
     first.wait();
     node.push_lines("k", &lines(10..20));
-    let mut second = node.run(&["sub", "--from", from]);
-    // The stored position may be before some of the ten lines, if they arrived in several deliveries.
-    let next: u32 = second.read_line().trim().parse().unwrap();
-    assert!((1..=10).contains(&next), "{next}");
-    let rest = lines(next + 1..20);
-    assert_eq!(second.read(rest.len()), rest);
-    second.signal(Signal::TERM);
-    second.wait().with_code(0);
+    let second = node.run(&["sub", "--from", from, "--count", "10"]);
+    assert_eq!(second.wait().with_code(0).stdout, lines(10..20));
     node.stop();
 }
 

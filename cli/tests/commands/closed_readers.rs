@@ -5,7 +5,7 @@ use std::fs;
 use crate::folder::folder;
 use crate::lines::{MANUAL, read_one};
 use crate::node::ServedNode;
-use crate::process::Signal;
+use crate::process::{Signal, quoted};
 
 #[test]
 fn reader_may_leave_after_the_last_message_of_a_count() {
@@ -14,7 +14,7 @@ fn reader_may_leave_after_the_last_message_of_a_count() {
     for flags in [&[][..], &["--group", "g"]] {
         // The command of `--then` keeps `sub` running until the reader has left.
         let gate = folder(&format!("closed-reader-{}", flags.len())).join("gate");
-        let then = format!("while [ ! -e {} ] && kill -0 $PPID; do sleep .05; done; sleep .1", gate.display());
+        let then = format!("while [ ! -e {} ] && kill -0 $PPID; do sleep .05; done; sleep .1", quoted(&gate));
         let mut sub = node.run(&[&["sub", "k", "--from", "earliest", "--count", "1", "--then", &then], flags].concat());
         assert_eq!(sub.read_line(), "1\n");
         sub.close_stdout();

@@ -3,8 +3,9 @@
 use std::fs;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use crate::folder::folder;
 use crate::node::{lone_node, serve};
-use crate::process::{Ended, Process, Signal, command, until};
+use crate::process::{Ended, Process, Signal, command, command_after, until};
 
 /// Waits until no other test runs a demo. A demo keeps two cores busy, so several at once miss their time limits.
 fn take_turn() -> MutexGuard<'static, ()> {
@@ -13,8 +14,8 @@ fn take_turn() -> MutexGuard<'static, ()> {
 }
 
 fn demo(args: &[&str]) -> Process {
-    // A demo that is killed cannot remove its nodes' logs, so put them into the tests' own folder.
-    Process::start(command(&[&["demo"], args].concat()).env("TMPDIR", env!("CARGO_TARGET_TMPDIR")))
+    // A demo that is killed cannot remove its nodes' logs, so put them into a folder of the test.
+    Process::start(command(&[&["demo"], args].concat()).env("TMPDIR", folder("demo")))
 }
 
 fn stdout(ended: &Ended) -> String {
@@ -42,9 +43,9 @@ fn is_gone(pid: &str) -> bool {
 #[test]
 fn demo_kills_the_busiest_node_and_nothing_is_lost() {
     let _turn = take_turn();
-    let ended = demo(&["--lines", "20000", "--workers", "4"]).wait().with_code(0);
+    let ended = demo(&["--lines", "5000", "--workers", "4"]).wait().with_code(0);
     let text = stdout(&ended);
-    assert!(text.contains("pushed 20000, acked 20000"), "{text}");
+    assert!(text.contains("pushed 5000, acked 5000"), "{text}");
     assert!(text.contains("lost 0, duplicated 0, reordered 0"), "{text}");
     assert!(text.contains("verdict: nothing lost, nothing repeated, order kept"), "{text}");
     assert!(ended.stderr.contains("4 worker(s) each"), "{}", ended.stderr);
@@ -67,7 +68,7 @@ fn demo_pushes_the_file_it_is_given() {
 #[test]
 fn demo_leaves_no_logs_when_stdout_is_closed() {
     let _turn = take_turn();
-    let logs = crate::folder::folder("demo-closed");
+    let logs = folder("demo-closed");
     Process::start_with_closed_socket(command(&["demo", "--lines", "1000"]).env("TMPDIR", &logs)).wait().with_code(141);
     assert_eq!(logs.read_dir().unwrap().count(), 0);
 }
@@ -106,8 +107,7 @@ fn node_stops_with_its_stdin_when_it_is_to() {
 #[test]
 fn demo_shows_what_a_node_said_that_did_not_start() {
     // This limit of open files is enough for the demo, but not for a node.
-    let few_files = format!("ulimit -n 24; exec {} demo --lines 1000", env!("CARGO_BIN_EXE_broky"));
-    let mut shell = std::process::Command::new("sh");
-    let ended = Process::start(shell.env_clear().args(["-c", &few_files])).wait().with_code(1);
+    let mut demo = command_after("ulimit -n 28", &["demo", "--lines", "1000", "--workers", "6"]);
+    let ended = Process::start(demo.env("TMPDIR", folder("demo"))).wait().with_code(1);
     assert!(ended.stderr.contains(" said:\n") && ended.stderr.contains("Too many open files"), "{}", ended.stderr);
 }

@@ -1,11 +1,12 @@
 //! Tests of message fields: keys, headers and payloads with any bytes, and their output formats.
 
 use std::ffi::OsStr;
+use std::io::Write as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::process::Stdio;
 
 use crate::node::ServedNode;
-use crate::process::Process;
+use crate::process::{Process, until};
 
 #[test]
 fn keys_come_from_lines_and_fields_are_written_as_asked() {
@@ -56,13 +57,15 @@ fn whole_input_is_one_message_or_fails_with_the_limit() {
 #[test]
 fn pipes_in_non_blocking_mode_are_waited_for() {
     let node = ServedNode::start();
-    let lines: Vec<u8> = (0..60_000).flat_map(|n| format!("line {n}\n").into_bytes()).collect();
+    let lines: Vec<u8> = (0..20_000).flat_map(|n| format!("line {n}\n").into_bytes()).collect();
     // Test a stdin in non-blocking mode. Other programs on the same pipe can set it.
     let (stdin, mut writer) = std::io::pipe().unwrap();
     rustix::io::ioctl_fionbio(&stdin, true).unwrap();
     let push = Process::start_reading(&mut node.command(&["push", "k", "--quiet"]), Stdio::from(stdin));
-    std::thread::sleep(std::time::Duration::from_millis(200));
-    std::io::Write::write_all(&mut writer, &lines).unwrap();
+    let (first, rest) = lines.split_at("line 0\n".len());
+    writer.write_all(first).unwrap();
+    until("the push has emptied the pipe", || (node.status()["pushed_messages"] == 1).then_some(()));
+    writer.write_all(rest).unwrap();
     drop(writer);
     push.wait().with_code(0);
     let (mut reader, stdout) = std::io::pipe().unwrap();

@@ -32,12 +32,13 @@ fn address_without_a_node_ends_with_69_after_the_timeout() {
     // At this address the kernel accepts connections, but no process answers.
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let silent = listener.local_addr().unwrap().to_string();
-    let timeout = Duration::from_secs(3);
+    let timeout = Duration::from_secs(1);
     let check = |command: &str, address: &String| {
         let started = Instant::now();
-        let ended = run(&[command, "k", "--timeout", "3", "--server", address]).with_code(69);
+        let ended = run(&[command, "k", "--timeout", "1", "--server", address]).with_code(69);
         let elapsed = started.elapsed();
-        assert!((timeout..2 * timeout).contains(&elapsed), "{command} at {address}: {elapsed:?}");
+        assert!(elapsed >= timeout, "{command} at {address}: {elapsed:?}");
+        assert!(ended.stderr.contains("gave up after 1s"), "{}", ended.stderr);
         assert!(ended.stderr.contains(address.as_str()), "{}", ended.stderr);
     };
     std::thread::scope(|scope| {

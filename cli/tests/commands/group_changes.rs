@@ -73,7 +73,7 @@ fn member_accepts_the_options_and_patterns_that_it_does_not_state() {
     let node = ServedNode::start();
     node.push_lines("job", b"one\ntwo\nthree\n");
     let take = |flags: &[&str]| node.run(&[&["sub", "--group", "g", "--count", "1"], flags].concat()).wait();
-    let first = ["job", "--from", "earliest", "--affinity", "--ack-deadline", "5s", "--backlog-max", "1MiB"];
+    let first = ["job", "--from", "earliest", "--affinity", "--ack-deadline", "1m", "--backlog-max", "1MiB"];
     assert_eq!(stdout(take(&first)), "one\n");
     assert_eq!(stdout(take(&["job"])), "two\n");
     let last = take(&[]).with_code(0);

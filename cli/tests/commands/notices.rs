@@ -21,7 +21,11 @@ fn subscriber_reports_an_outage_and_its_end() {
     let address = free();
     let start = || ServedNode::start_with(&["--name", "nancy", "--listen", &address]);
     let node = start();
-    let (reader, quiet) = (node.subscribe(&[]), node.subscribe(&["--quiet"]));
+    let reader = node.subscribe(&[]);
+    let mut quiet = node.subscribe(&["--quiet"]);
+    // Only a message shows that the quiet subscriber has its confirmation.
+    node.push_lines("k", b"one\n");
+    assert_eq!(quiet.read_line(), "one\n");
     node.stop();
     until("the outage is reported", || reader.stderr().contains("broky: no node answers, retrying").then_some(()));
     let node = start();

@@ -3,6 +3,8 @@
 use std::fmt::Write as _;
 use std::fs::File;
 
+use crate::folder::folder;
+use crate::lines::lines;
 use crate::node::ServedNode;
 use crate::process::{Process, until};
 
@@ -166,10 +168,10 @@ fn message_over_any_limit_is_named_and_the_others_are_committed() {
 #[test]
 fn file_for_stdin_is_pushed_whole() {
     let node = ServedNode::start();
-    let lines = include_bytes!("../../../Cargo.lock");
-    let count = lines.split(|byte| *byte == b'\n').count() - 1;
-    let reader = node.subscribe(&["k", "--count", &count.to_string()]);
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../Cargo.lock");
+    let lines = lines(0..20_000);
+    let path = folder("stdin").join("lines");
+    std::fs::write(&path, &lines).unwrap();
+    let reader = node.subscribe(&["k", "--count", "20000"]);
     let file = File::open(path).unwrap();
     Process::start_reading(&mut node.command(&["push", "k"]), file.into()).wait().with_code(0);
     assert!(reader.wait().with_code(0).stdout == lines, "the copy differs");

@@ -74,13 +74,14 @@ fn position_that_cannot_be_kept_any_more_leaves_nothing_behind() {
     let node = ServedNode::start();
     let folder = folder("taken-away");
     let file = folder.join("position");
-    let mut reader = node.subscribe(&["--from", file.to_str().unwrap()]);
+    let reader = node.subscribe(&["--from", file.to_str().unwrap()]);
     until("the position is written", || file.exists().then_some(()));
     // Replace the file by a folder. Then the next position cannot be written.
+    reader.stop();
     fs::remove_file(&file).unwrap();
     fs::create_dir(&file).unwrap();
+    reader.signal(Signal::CONT);
     node.push_lines("k", b"x\n");
-    assert_eq!(reader.read_line(), "x\n");
     assert!(reader.wait().with_code(74).stderr.contains("cannot keep the position"));
     assert_eq!(names(&folder), ["position"]);
     node.stop();

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use crate::folder::folder;
 use crate::node::{ServedNode, free};
-use crate::process::{Process, Signal, command, until};
+use crate::process::{Process, SHORT_TIMEOUT, SHORT_TIMEOUT_FLAG, Signal, command, quoted, until};
 
 const BROKY: &str = env!("CARGO_BIN_EXE_broky");
 
@@ -52,7 +52,7 @@ fn command_gets_the_key_and_every_byte_of_the_request() {
 fn responders_in_a_group_run_one_command_for_each_request() {
     let node = ServedNode::start();
     let file = folder("requests").join("runs");
-    let shell = format!("echo >>{}; cat", file.display());
+    let shell = format!("echo >>{}; cat", quoted(&file));
     let responders = [(), ()].map(|()| reply(&node, &["--group", "g", "--jobs", "4"], &shell));
     let requests: Vec<_> = (0..8).map(|n| node.run(&["request", "k", &n.to_string()])).collect();
     for (n, request) in requests.into_iter().enumerate() {
@@ -85,8 +85,8 @@ fn requester_learns_why_it_gets_no_reply() {
     let absence = failed(&["k"], 75);
     assert!(absence.contains("no subscription or group matches"), "{absence}");
     node.groups(&["create", "idle", "slow"]).with_code(0);
-    let silence = failed(&["slow", "--timeout", "0.5"], 75);
-    assert!(silence.contains("no reply within 500ms"), "{silence}");
+    let silence = failed(&["slow", SHORT_TIMEOUT_FLAG], 75);
+    assert!(silence.contains("no reply within 3s"), "{silence}");
     let responder = reply(&node, &[], "exit 3");
     let error = failed(&["k"], 1);
     assert!(error.contains("exit status: 3"), "{error}");
@@ -95,7 +95,7 @@ fn requester_learns_why_it_gets_no_reply() {
     let error = failed(&["k"], 1);
     assert!(error.contains("MESSAGE_TOO_LARGE"), "{error}");
     node.stop();
-    let unreachable = crate::process::run(&["request", "k", "--server", "127.0.0.1:1", "--timeout", "0.2"]);
+    let unreachable = crate::process::run(&["request", "k", "--server", &free(), "--timeout", "0.2"]);
     unreachable.with_code(69);
 }
 
@@ -113,14 +113,13 @@ fn payload_over_any_limit_is_reported_as_too_large() {
 fn responder_skips_a_request_that_expired_while_it_was_busy() {
     let node = ServedNode::start();
     let gate = folder("expired-requests").join("gate");
-    let shell = format!("echo ran $BROKY_KEY >&2; until [ -e {} ]; do sleep .05; done", gate.display());
+    let shell = format!("echo ran $BROKY_KEY >&2; until [ -e {} ]; do sleep .05; done", quoted(&gate));
     let responder = reply(&node, &[], &shell);
     let first = node.run(&["request", "k1", "--timeout", "60"]);
     until("the command runs", || responder.stderr().contains("ran k1").then_some(()));
-    // The request for `other` only adds a second, so that `k2` has also expired by the responder's clock.
-    for key in ["k2", "other"] {
-        node.run(&["request", key, "--timeout", "1"]).wait().with_code(75);
-    }
+    node.run(&["request", "k2", SHORT_TIMEOUT_FLAG]).wait().with_code(75);
+    // The responder measures the timeout from the arrival of the request, which can be just before its end.
+    std::thread::sleep(SHORT_TIMEOUT);
     std::fs::write(gate, "").unwrap();
     first.wait().with_code(0);
     node.run(&["request", "k3"]).wait().with_code(0);
@@ -135,15 +134,14 @@ fn busy_responder_subscribes_again_at_once_after_a_restart() {
         let listen = ["--listen", &free()];
         let node = ServedNode::start_with(&listen);
         let gate = folder(&format!("busy-responder-{}", flags.len())).join("gate");
-        let shell =
-            format!("echo ran >&2; while [ ! -e {} ] && kill -0 $PPID; do sleep .05; done; cat", gate.display());
+        let shell = format!("echo ran >&2; while [ ! -e {} ] && kill -0 $PPID; do sleep .05; done; cat", quoted(&gate));
         let responder = reply(&node, flags, &shell);
         let first = node.run(&["request", "k1", "--timeout", "60"]);
         until("the command runs", || responder.stderr().contains("ran\n").then_some(()));
         drop((first, node));
         let node = ServedNode::start_with(&listen);
         until("it subscribes again", || (responder.stderr().matches("subscribed to").count() == 2).then_some(()));
-        let second = node.run(&["request", "k2", "tea", "--timeout", "20"]);
+        let second = node.run(&["request", "k2", "tea", "--timeout", "60"]);
         std::fs::write(gate, "").unwrap();
         assert_eq!(second.wait().with_code(0).stdout, b"tea");
         responder.signal(Signal::TERM);

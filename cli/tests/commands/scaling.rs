@@ -24,7 +24,6 @@ fn assert_ends(ended: Ended, code: i32, words: &str) {
 #[test]
 fn five_nodes_shrink_to_three_through_a_load_balancer() {
     let mut cluster = Cluster::start(&["a", "b", "c", "d", "e"]);
-    cluster.until_ready();
     // One address has no node, as during a restart.
     let admin = service(cluster.nodes.iter().map(|node| node.admin.clone()).chain([free()]).collect());
     let ask = |args: &[&str]| run(&[args, &["--admin", &admin]].concat());
@@ -35,7 +34,7 @@ fn five_nodes_shrink_to_three_through_a_load_balancer() {
     assert_eq!(draining(&cluster), [""; 0]);
 
     assert_ends(ask(&["drain", "--except", "a, b,c"]), 0, "e is empty");
-    assert_eq!(draining(&cluster), ["d", "e"]);
+    until("a knows it too", || (draining(&cluster) == ["d", "e"]).then_some(()));
     until_ready(cluster.admin(4));
     let early = run(&["forget", "--except", "a,b,c", "--timeout", "0.2", "--admin", cluster.admin(0)]);
     assert_ends(early, 75, "d is not forgotten: it still runs");
@@ -51,7 +50,6 @@ fn five_nodes_shrink_to_three_through_a_load_balancer() {
 #[test]
 fn dead_node_that_is_not_listed_is_forgotten_only_without_copies() {
     let mut cluster = Cluster::start(&["a", "b", "c", "d"]);
-    cluster.until_ready();
     cluster.stop(3);
     until_nodes(cluster.admin(0), &[("a", "alive"), ("b", "alive"), ("c", "alive"), ("d", "fenced")]);
     let ask = |args: &[&str]| run(&[args, &["--admin", cluster.admin(0)]].concat());
@@ -70,8 +68,7 @@ fn dead_node_that_is_not_listed_is_forgotten_only_without_copies() {
 #[test]
 fn drain_waits_for_a_paused_node_with_the_last_copies() {
     let cluster = Cluster::start_with(&["a", "b", "c"], &["--replicas", "1"]);
-    cluster.until_ready();
-    cluster.nodes[2].process.signal(Signal::STOP);
+    cluster.nodes[2].process.stop();
     until_nodes(cluster.admin(0), &[("a", "alive"), ("b", "alive"), ("c", "fenced")]);
     let drain = |timeout| run(&["drain", "--except", "a,b", "--timeout", timeout, "--admin", cluster.admin(0)]);
     assert_ends(drain("1"), 75, "c is not empty in time");
@@ -82,11 +79,10 @@ fn drain_waits_for_a_paused_node_with_the_last_copies() {
 #[test]
 fn commands_without_a_name_mean_the_node_that_they_reach() {
     let cluster = Cluster::start(&["a", "b", "c"]);
-    cluster.until_ready();
     let admin = cluster.admin(1);
     let answer =
-        until("b may stop", || Some(run(&["status", "--can-stop", "--admin", admin])).filter(|it| it.code != Some(1)));
-    assert_eq!(answer.with_code(0).stdout, b"b may stop\n");
+        until("b may stop", || Some(run(&["status", "--can-stop", "--admin", admin])).filter(|it| it.code == Some(0)));
+    assert_eq!(answer.stdout, b"b may stop\n");
     assert_ends(run(&["drain", "--admin", &admin.replace("127.0.0.1", "0.0.0.0")]), 2, "name the node");
     assert_ends(run(&["drain", "--admin", admin]), 0, "b is empty");
     run(&["forget", "--admin", admin]).with_code(2);

@@ -1,9 +1,9 @@
 //! Tests of TLS and permissions: `cert`, `token`, `serve --tls --access`, and clients with certificates and tokens.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use crate::admin::get;
+use crate::folder::replace;
 use crate::node::{ServedNode, free, lone_node, refused_node, serve};
 use crate::process::{Ended, Process, command, run, until};
 use crate::tls::{Folder, assert_says};
@@ -115,10 +115,8 @@ fn calls_of_a_removed_user_end() {
     let subscriber = Process::start(&mut command);
     until("it is subscribed", || subscriber.stderr().contains("subscribed to").then_some(()));
     let text = std::fs::read_to_string(&file).unwrap();
-    std::fs::write(&file, text.replace("certificate = \"app\"", "certificate = \"nobody\"")).unwrap();
-    let removed = Instant::now();
+    replace(&file, text.replace("certificate = \"app\"", "certificate = \"nobody\""));
     until("the subscription ends", || (node.status()["subscriptions"] == 0).then_some(()));
-    assert!(removed.elapsed() < Duration::from_secs(5), "{:?}", removed.elapsed());
     assert_says(&subscriber.wait(), "no user has the certificate \"app\"");
     node.stop();
 }

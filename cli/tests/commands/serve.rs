@@ -78,7 +78,9 @@ fn names_that_mean_nothing_are_refused() {
 
 #[test]
 fn address_to_tell_clients_may_be_a_name() {
-    for advertise in ["broky-1.example.org:7400", "[::1]:7400", "10.0.0.1:1"] {
+    // A part of a host name has 63 bytes at most. So this name causes no request to a name server.
+    let name = format!("{}.example.org:7400", "n".repeat(64));
+    for advertise in [&name, "[::1]:7400", "127.0.0.9:1"] {
         let node = ServedNode::start_with(&["--advertise", advertise]);
         assert_eq!(node.status()["address"], advertise);
         node.stop();

@@ -1,14 +1,14 @@
 //! Tests of other signals than SIGINT and SIGTERM: from a closed terminal, from logrotate, or from a mistyped `kill`.
 
 use crate::folder::folder;
-use crate::node::{ServedNode, lone_node, serve};
-use crate::process::{Platform, Process, Signal, command_after, on_each_platform, until, with_default_signals};
+use crate::node::ServedNode;
+use crate::process::{Platform, Process, Signal, command_after, on_each_platform, until};
 
 on_each_platform!(publisher_whose_terminal_closes_prints_its_summary, nohup_protects_a_publisher);
 
 #[test]
 fn node_logs_signals_that_are_not_meant_to_stop_it_and_continues() {
-    let node = ServedNode::start_as(&mut with_default_signals(&serve(&lone_node(&["--workers", "4"]))));
+    let node = ServedNode::start();
     let address = node.address.clone();
     let process = node.process;
     for (signal, words) in [(Signal::HUP, "SIGHUP"), (Signal::USR1, "SIGUSR1"), (Signal::USR2, "SIGUSR2")] {
@@ -35,7 +35,7 @@ fn node_answers_sighup_with_the_files_that_it_reloads() {
 fn publisher_whose_terminal_closes_prints_its_summary(platform: Platform) {
     let node = ServedNode::start();
     let reader = node.subscribe(&["--count", "1"]);
-    let mut push = Process::start(with_default_signals(&node.command(&["push", "k"])).envs(platform.to_vec()));
+    let mut push = Process::start(node.command(&["push", "k"]).envs(platform.to_vec()));
     push.write(b"one\n");
     assert_eq!(reader.wait().with_code(0).stdout, b"one\n");
     push.signal(Signal::HUP);
@@ -49,7 +49,7 @@ fn subscriber_whose_terminal_closes_keeps_its_position() {
     let node = ServedNode::start();
     let file = folder("hang-up").join("position");
     let from = ["--from", file.to_str().unwrap()];
-    let mut first = Process::start(&mut with_default_signals(node.command(&["sub"]).args(from)));
+    let mut first = Process::start(node.command(&["sub"]).args(from));
     until("it has subscribed", || first.stderr().contains("subscribed to").then_some(()));
     // `sub` also stores its position once a second. Send the signal sooner, so that only the signal can store it.
     node.push_lines("k", b"one\ntwo\n");

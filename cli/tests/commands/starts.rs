@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use chrono::{SecondsFormat, Utc};
+use chrono::{DateTime, SecondsFormat};
 
 use crate::folder::folder;
 use crate::node::ServedNode;
-use crate::process::{run, until};
+use crate::process::{Process, command, until};
 
 #[test]
 fn position_of_a_narrower_subscription_is_refused() {
@@ -30,9 +30,8 @@ fn position_of_a_narrower_subscription_is_refused() {
 #[test]
 fn start_that_is_none_is_refused_and_makes_no_file() {
     let folder = folder("starts");
-    std::env::set_current_dir(&folder).unwrap();
     for word in ["newest", "now", "beginning"] {
-        let ended = run(&["sub", "--from", word]).with_code(2);
+        let ended = Process::start(command(&["sub", "--from", word]).current_dir(&folder)).wait().with_code(2);
         assert!(ended.stderr.contains("earliest") && ended.stderr.contains("--position"), "{}", ended.stderr);
     }
     assert_eq!(std::fs::read_dir(&folder).unwrap().count(), 0);
@@ -42,12 +41,13 @@ fn start_that_is_none_is_refused_and_makes_no_file() {
 fn subscription_begins_at_a_time_and_ends_with_the_messages_that_were_there() {
     let node = ServedNode::start();
     node.push_lines("k", b"old\n");
-    std::thread::sleep(Duration::from_millis(20));
-    let moment = Utc::now().to_rfc3339_opts(SecondsFormat::Nanos, true);
-    std::thread::sleep(Duration::from_millis(20));
     node.push_lines("k", b"new\n");
     node.push_lines("other", b"other\n");
     let sub = |args: &[&str]| node.run(&[&["sub", "--until-end"], args].concat()).wait().with_code(0).stdout;
+    // The moment comes from the node's own clock.
+    let new: serde_json::Value = serde_json::from_slice(&sub(&["k", "--last", "1", "--format", "json"])).unwrap();
+    let moment = DateTime::from_timestamp_nanos(new["ts_broker"].as_i64().unwrap());
+    let moment = moment.to_rfc3339_opts(SecondsFormat::Nanos, true);
     assert_eq!(sub(&["k", "--from", &moment]), b"new\n", "{moment}");
     assert_eq!(sub(&["k", "--from", "10m"]), b"old\nnew\n");
     assert_eq!(sub(&["k", "--from", "earliest"]), b"old\nnew\n");

@@ -4,14 +4,14 @@ use std::fmt::Write as _;
 
 use serde_json::Value;
 
-use crate::admin::{get, json, metric};
+use crate::admin::{get, json, metric, until_metric};
 use crate::cluster::Cluster;
 use crate::node::ServedNode;
 use crate::process::{Process, Signal, command, run, until};
 
 #[test]
 fn reader_that_stands_still_is_listed_with_its_lag() {
-    const BEHIND: u64 = 100_000;
+    const BEHIND: u64 = 20_000;
     let node = ServedNode::start();
     let mut reader = node.subscribe(&["lag.*", "--name", "sleeper", "--quiet"]);
     node.push_lines("lag.a", b"first\n");
@@ -70,8 +70,8 @@ fn explain_shows_who_gets_a_message() {
     let text = until("the log has both", || Some(explain("log.a")).filter(|text| text.contains("offsets 0 to 1")));
     assert!(text.contains("leader") && text.contains("logs: ") && !text.contains("others"), "{text}");
     assert!(explain("nothing").contains("none matches this key"), "{text}");
-    let json = json(&["explain", "log.a"], &node.admin);
-    assert_eq!(json["subscribers"][0]["offset"], 2, "{json}");
+    let offset = || json(&["explain", "log.a"], &node.admin)["subscribers"][0]["offset"].take();
+    until("the subscriber has both", || (offset() == 2).then_some(()));
     node.stop();
 }
 
@@ -79,14 +79,13 @@ fn explain_shows_who_gets_a_message() {
 fn metrics_tell_of_the_cluster() {
     let mut cluster = Cluster::start(&["a", "b", "c"]);
     let admin = cluster.admin(0).to_owned();
-    until("all is well", || {
-        (metric(&admin, "broky_cluster_vbuckets{fault=\"under_replicated\"}") == 0.0).then_some(())
-    });
-    assert_eq!(metric(&admin, "broky_cluster_nodes{state=\"alive\"}"), 3.0);
-    until("all replicas are in sync", || (metric(&admin, "broky_cluster_replicas_in_sync ") == 48.0).then_some(()));
-    until("it is ready", || (metric(&admin, "broky_ready ") == 1.0).then_some(()));
+    let under_replicated = "broky_cluster_vbuckets{fault=\"under_replicated\"}";
+    until_metric(&admin, under_replicated, 0.0);
+    until_metric(&admin, "broky_cluster_nodes{state=\"alive\"}", 3.0);
+    until_metric(&admin, "broky_cluster_replicas_in_sync ", 48.0);
+    until_metric(&admin, "broky_ready ", 1.0);
     cluster.kill(2);
-    until("the dead node shows", || (metric(&admin, "broky_cluster_nodes{state=\"dead\"}") == 1.0).then_some(()));
-    assert_eq!(metric(&admin, "broky_cluster_vbuckets{fault=\"under_replicated\"}"), 16.0);
-    assert_eq!(metric(&admin, "broky_raft_has_leader "), 1.0);
+    until_metric(&admin, "broky_cluster_nodes{state=\"dead\"}", 1.0);
+    until_metric(&admin, under_replicated, 16.0);
+    until_metric(&admin, "broky_raft_has_leader ", 1.0);
 }

@@ -6,9 +6,8 @@ use rustix::process::{Pid, kill_process_group};
 
 use crate::lines::lines;
 use crate::node::ServedNode;
-use crate::process::{Platform, Process, Signal, command_after, on_each_platform, until};
+use crate::process::{Platform, Process, Signal, broky, command_after, on_each_platform, quoted, until};
 
-const BROKY: &str = env!("CARGO_BIN_EXE_broky");
 /// The arguments that run a command under a lock. The command follows them.
 const LOCK: [&str; 8] = ["sub", "none", "--group", "l", "--exclusive", "--count", "0", "--then"];
 
@@ -23,7 +22,7 @@ on_each_platform!(
 fn command_of_then_misses_none_of_its_own_messages() {
     let node = ServedNode::start();
     // The `push` in this command must use the server of `sub`. The output of `echo` must not appear among the messages.
-    let command = format!("echo noise; seq 0 49 | {BROKY} push k");
+    let command = format!("echo noise; seq 0 49 | {} push k", quoted(broky()));
     for _ in 0..5 {
         let ended = node.run(&["sub", "k", "--count", "50", "--then", &command]).wait().with_code(0);
         assert_eq!(ended.stdout, lines(0..50));

@@ -1,22 +1,20 @@
 //! Tests of `push` during failures. It reports failed messages at once, and ends when no node answers.
 
 use std::fs;
-use std::time::{Duration, Instant};
+use std::thread::sleep;
 
 use crate::node::ServedNode;
-use crate::process::{Process, Signal, until};
+use crate::process::{Process, SHORT_TIMEOUT, SHORT_TIMEOUT_FLAG, Signal, until};
 
-/// Time limit for steps that must not wait for the delivery timeout of 30 s. Even a slow machine keeps it.
-const SOON: Duration = Duration::from_secs(10);
+/// A timeout beyond the time limit of the tests. So a test fails if the push waits for it.
+const NO_TIMEOUT_FLAG: &str = "--timeout=600";
 
-/// Starts a push, and waits until one message is committed.
-fn push_that_works(node: &ServedNode, args: &[&str]) -> Process {
-    let mut push = node.run(&[&["push", "k"], args].concat());
-    push.write(b"one\n");
-    until("the message is stored", || (node.status()["pushed_messages"] == 1).then_some(()));
-    // The node answers a status request only after it has sent its earlier answers, so `push` now has the outcome.
-    // Otherwise a test could stop the node too early, and the outcome would be unknown.
-    node.status();
+/// Starts a push of lines with the form `key:payload`. Waits until it has committed one line, and rejected a second one.
+fn push_that_works(node: &ServedNode, timeout: &str) -> Process {
+    let mut push = node.run(&["push", "--keyed=:", timeout]);
+    push.write(b"k:one\nno key\n");
+    // A push reports failures in the order of its input. So this report shows that it has the first outcome too.
+    until("the push has both outcomes", || push.stderr().contains("message 2: ").then_some(()));
     push
 }
 
@@ -36,34 +34,34 @@ fn unread_bytes(address: &str) -> u64 {
 #[test]
 fn node_that_died_ends_a_push_with_69() {
     let node = ServedNode::start();
-    let mut push = push_that_works(&node, &["--timeout", "1"]);
+    let mut push = push_that_works(&node, SHORT_TIMEOUT_FLAG);
     let mut serve = node.process;
     serve.signal(Signal::KILL);
     until("the node is gone", || (!serve.is_running()).then_some(()));
-    push.write(b"two\nthree\n");
+    push.write(b"k:three\nk:four\n");
     // The push ends by itself, although its stdin stays open.
     let ended = push.wait().with_code(69);
-    assert!(ended.stderr.contains("1 committed") && ended.stderr.contains("messages 2 to 3: "), "{}", ended.stderr);
+    assert!(ended.stderr.contains("1 committed") && ended.stderr.contains("messages 3 to 4: "), "{}", ended.stderr);
     assert!(ended.stderr.contains("no node"), "{}", ended.stderr);
 }
 
 #[test]
 fn node_that_is_silent_ends_a_push_with_69_and_what_was_sent_is_unknown() {
     let node = ServedNode::start();
-    let mut push = push_that_works(&node, &["--timeout", "1.5"]);
+    let mut push = push_that_works(&node, SHORT_TIMEOUT_FLAG);
     let serve = node.process;
     serve.stop();
-    push.write(b"two\nthree\n");
+    push.write(b"k:three\nk:four\n");
     let ended = push.wait().with_code(69);
-    assert!(ended.stderr.contains("1 committed, 0 rejected, 2 unknown"), "{}", ended.stderr);
+    assert!(ended.stderr.contains("1 committed, 1 rejected, 2 unknown"), "{}", ended.stderr);
 }
 
 #[test]
 fn node_that_died_ends_a_push_whose_input_has_ended_with_69() {
     let node = ServedNode::start();
-    let mut push = push_that_works(&node, &["--timeout", "1"]);
+    let mut push = push_that_works(&node, SHORT_TIMEOUT_FLAG);
     drop(node);
-    push.write(b"two\n");
+    push.write(b"k:three\n");
     push.close_stdin();
     push.wait().with_code(69);
 }
@@ -71,31 +69,28 @@ fn node_that_died_ends_a_push_whose_input_has_ended_with_69() {
 #[test]
 fn late_line_does_not_prolong_a_push_to_a_silent_node() {
     let node = ServedNode::start();
-    let timeout = Duration::from_secs(4);
-    let mut push = push_that_works(&node, &["--timeout", "4"]);
+    let mut push = push_that_works(&node, SHORT_TIMEOUT_FLAG);
     let serve = node.process;
     serve.stop();
-    push.write(b"two\n");
-    let started = Instant::now();
-    until("most of the timeout has passed", || (started.elapsed() > timeout * 3 / 4).then_some(()));
-    push.write(b"three\n");
-    push.wait().with_code(69);
-    let elapsed = started.elapsed();
-    assert!(elapsed < timeout * 3 / 2, "{elapsed:?}: the last line was tried for a timeout of its own");
+    push.write(b"k:three\n");
+    sleep(SHORT_TIMEOUT * 2 / 3);
+    // The push has not timed out yet, unless this test was slow. Then it has ended without the late line.
+    let ended = push.finish(b"k:four\n").with_code(69);
+    // A line is named only when it has failed, which the late one does after a timeout of its own.
+    assert!(ended.stderr.contains("message 3: ") && !ended.stderr.contains("message 4"), "{}", ended.stderr);
 }
 
 #[test]
 fn refused_messages_do_not_end_a_push() {
     let node = ServedNode::start_with(&["--message-max", "1KiB"]);
     let mut reader = node.subscribe(&[]);
-    let mut push = node.run(&["push", "k", "--timeout", "1"]);
+    let mut push = node.run(&["push", "k", SHORT_TIMEOUT_FLAG]);
     let large = ["x".repeat(2048).as_bytes(), b"\n"].concat();
     // For longer than the delivery timeout, every message is rejected and none is committed.
-    let started = Instant::now();
     for number in 1..=3 {
         push.write(&large);
         until("the failure is told", || push.stderr().contains(&format!("message {number}: ")).then_some(()));
-        until("time passes", || (started.elapsed() > Duration::from_millis(700) * number).then_some(()));
+        sleep(SHORT_TIMEOUT * 2 / 5);
     }
     assert!(push.is_running());
     push.write(b"last\n");
@@ -109,11 +104,9 @@ fn refused_messages_do_not_end_a_push() {
 #[test]
 fn failure_is_told_while_no_input_comes() {
     let node = ServedNode::start_with(&["--message-max", "1KiB"]);
-    let mut push = node.run(&["push", "k"]);
-    let started = Instant::now();
+    let mut push = node.run(&["push", "k", NO_TIMEOUT_FLAG]);
     push.write(&["x".repeat(2048).as_bytes(), b"\n"].concat());
     until("the failure is told", || push.stderr().contains("message 1: rejected (MESSAGE_TOO_LARGE)").then_some(()));
-    assert!(started.elapsed() < SOON, "{:?}", started.elapsed());
     assert!(push.is_running());
     push.close_stdin();
     push.wait().with_code(1);
@@ -124,22 +117,19 @@ fn failure_is_told_while_no_input_comes() {
 #[test]
 fn second_signal_ends_a_push_at_once_and_the_rest_is_unknown() {
     let node = ServedNode::start();
-    let mut push = push_that_works(&node, &[]);
+    let mut push = push_that_works(&node, NO_TIMEOUT_FLAG);
     let address = node.address.clone();
     let serve = node.process;
     serve.stop();
-    let large = ["x".repeat(2048).as_bytes(), b"\n"].concat();
-    push.write(&large.repeat(2));
+    push.write(format!("k:{}\n", "x".repeat(2048)).repeat(2).as_bytes());
     // The stopped node also has unread pings, but these are far fewer bytes than the two messages.
     until("both are sent", || (unread_bytes(&address) > 4096).then_some(()));
-    let started = Instant::now();
     push.signal(Signal::INT);
     until("the first is noticed", || push.stderr().contains("once more").then_some(()));
     assert!(push.is_running());
     push.signal(Signal::INT);
     let ended = push.wait().with_code(130);
-    assert!(started.elapsed() < SOON, "{:?}", started.elapsed());
-    assert!(ended.stderr.contains("1 committed, 0 rejected, 2 unknown"), "{}", ended.stderr);
+    assert!(ended.stderr.contains("1 committed, 1 rejected, 2 unknown"), "{}", ended.stderr);
 }
 
 #[test]

@@ -61,3 +61,8 @@ pub fn metric(admin: &str, name: &str) -> f64 {
     let line = page.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_else(|| panic!("no {name} in {page}"));
     line.trim().parse().unwrap()
 }
+
+/// Waits until a [`metric`] has this value.
+pub fn until_metric(admin: &str, name: &str, value: f64) {
+    until(&format!("{name} is {value}"), || (metric(admin, name) == value).then_some(()));
+}

@@ -25,8 +25,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts nodes with these names, which must be in alphabetical order. Waits until each node reports all of them as
-    /// alive.
+    /// Starts nodes with these names, which must be in alphabetical order. Waits until each node is ready, and reports
+    /// all of them as alive.
     pub fn start(names: &[&str]) -> Self {
         Self::start_with(names, &[])
     }
@@ -41,7 +41,9 @@ impl Cluster {
         let nodes = specs.iter().map(spawn).collect();
         let alive: Vec<_> = specs.iter().map(|spec| (spec.name.as_deref().unwrap(), "alive")).collect();
         specs.iter().for_each(|spec| until_nodes(spec.admin, &alive));
-        Self { nodes, join: specs.iter().map(|spec| spec.peer).collect() }
+        let cluster = Self { nodes, join: specs.iter().map(|spec| spec.peer).collect() };
+        cluster.until_ready();
+        cluster
     }
 
     /// Starts a new node that joins the cluster, or restarts a stopped one. Returns its index.

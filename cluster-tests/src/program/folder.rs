@@ -31,6 +31,13 @@ pub fn folder(name: &str) -> PathBuf {
     }
 }
 
+/// Replaces a file in one step, so that a running process never reads a part of the new content.
+pub fn replace(file: &str, content: impl AsRef<[u8]>) {
+    let new = format!("{file}.new");
+    fs::write(&new, content).unwrap();
+    fs::rename(new, file).unwrap();
+}
+
 struct Temporary(PathBuf);
 
 impl Drop for Temporary {

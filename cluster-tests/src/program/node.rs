@@ -13,9 +13,11 @@ pub fn free() -> String {
     free_address().unwrap().to_string()
 }
 
-/// Describes a node with default settings and these flags. Only its log names its ports.
+/// Describes a node with default settings and these flags.
+///
+/// No later node gets its ports, so the clients of a dead node never reach the node of another test.
 pub fn lone_node(flags: &[&str]) -> NodeSpec {
-    NodeSpec::default().with(flags)
+    NodeSpec::on_free_ports().unwrap().with(flags)
 }
 
 /// Describes a node with little memory and few vbuckets. Its ports are known before its start.
@@ -31,21 +33,19 @@ pub fn small_node(name: &str) -> NodeSpec {
 
 /// The command of a node.
 ///
-/// A node gets four workers, whatever the cores of this machine. A test that sets `--memory` chooses the number itself.
+/// Unless `spec` names a number, the node gets four workers, or one with `--memory`. No test depends on the cores.
 pub fn serve(spec: &NodeSpec) -> Command {
     let arguments = spec.arguments();
+    let has_memory = arguments.iter().any(|argument| argument == "--memory");
     let mut serve = command(&[]);
-    if !arguments.iter().any(|argument| argument == "--memory") {
-        serve.env("BROKY_WORKERS", "4");
-    }
-    serve.args(arguments);
+    serve.env("BROKY_WORKERS", if has_memory { "1" } else { "4" }).args(arguments);
     serve
 }
 
-/// The command of a node that a shell starts after `setup`. See [`command_after`].
+/// The command of a node that a shell starts after `setup`. See [`command_after`]. By default, it has one worker.
 pub fn serve_after(setup: &str, spec: &NodeSpec) -> Command {
     let mut shell = command_after(setup, &[]);
-    shell.args(spec.arguments());
+    shell.env("BROKY_WORKERS", "1").args(spec.arguments());
     shell
 }
 
@@ -121,7 +121,9 @@ impl ServedNode {
         let mut process = self.run(&all);
         until("the subscription stands", || {
             assert!(process.is_running(), "{}", process.stderr());
-            (self.status()["subscriptions"].as_u64().unwrap() > before).then_some(())
+            // The node counts a subscription before `sub` has the confirmation.
+            let is_confirmed = args.contains(&"--quiet") || process.stderr().contains("subscribed to");
+            (is_confirmed && self.status()["subscriptions"].as_u64().unwrap() > before).then_some(())
         });
         process
     }

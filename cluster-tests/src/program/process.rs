@@ -4,16 +4,25 @@
 use std::io::{BufRead as _, BufReader, Read, Write as _};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
+use std::path::Path;
 use std::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command, Stdio};
-use std::sync::{Arc, LazyLock, Mutex};
+use std::sync::{Arc, LazyLock, Mutex, Once};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 pub use rustix::process::Signal;
 use rustix::process::{Pid, WaitId, WaitIdOptions, kill_process, waitid};
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::turns;
 
 /// Time limit for each single wait in these tests.
 pub const DEADLINE: Duration = Duration::from_secs(40);
+/// A `--timeout` that a test waits for. The command must connect and get an answer before it, also on a busy machine.
+pub const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// [`SHORT_TIMEOUT`] as an argument of a command.
+pub const SHORT_TIMEOUT_FLAG: &str = "--timeout=3";
 /// The shortest pause between two checks of a condition.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 /// The longest pause between two checks of a condition.
@@ -21,6 +30,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// Waits until `condition` returns a value, and returns that value. Fails the test after [`DEADLINE`].
 pub fn until<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
+    turns::take();
     let deadline = Instant::now() + DEADLINE;
     loop {
         let began = Instant::now();
@@ -42,8 +52,14 @@ pub fn broky() -> &'static str {
     &PATH
 }
 
+/// A path as one word for a shell.
+pub fn quoted(path: impl AsRef<Path>) -> String {
+    format!("'{}'", path.as_ref().to_str().unwrap().replace('\'', r"'\''"))
+}
+
 /// A `broky` command with these arguments, and without the environment variables of the test.
 pub fn command(args: &[&str]) -> Command {
+    turns::take();
     let mut command = Command::new(broky());
     command.args(args).env_clear();
     command
@@ -75,17 +91,6 @@ pub fn command_after(setup: &str, args: &[&str]) -> Command {
     shell
 }
 
-/// The same program and arguments, with the default action for every signal.
-///
-/// A child ignores the signals that its parent ignores. Tests under `nohup` ignore SIGHUP, and tests in a shell's
-/// background job ignore SIGINT.
-#[cfg(target_os = "linux")]
-pub fn with_default_signals(command: &Command) -> Command {
-    let mut env = Command::new("/usr/bin/env");
-    env.arg("--default-signal").arg(command.get_program()).args(command.get_args()).env_clear();
-    env
-}
-
 /// Runs a `broky` command with an empty stdin, and waits for its end.
 pub fn run(args: &[&str]) -> Ended {
     let mut process = Process::start(&mut command(args));
@@ -97,7 +102,7 @@ pub fn run(args: &[&str]) -> Ended {
 pub struct Process {
     child: Child,
     stdin: Option<ChildStdin>,
-    stdout: Option<BufReader<ChildStdout>>,
+    stdout: Option<BufReader<Stdout>>,
     stderr: Arc<Mutex<String>>,
     listener: Option<JoinHandle<()>>,
 }
@@ -121,7 +126,7 @@ impl Process {
 
     /// Does the same as [`Process::start`], but with this stdin.
     pub fn start_reading(command: &mut Command, stdin: Stdio) -> Self {
-        let mut child = command.stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut child = spawn(command.stdin(stdin).stdout(Stdio::piped()));
         let pipe = child.stderr.take().unwrap();
         Self::unread(child).listen(pipe)
     }
@@ -129,19 +134,18 @@ impl Process {
     /// Starts a command with a disconnected socket as its stdout.
     pub fn start_with_closed_socket(command: &mut Command) -> Self {
         let (socket, _) = UnixStream::pair().unwrap();
-        let mut child =
-            command.stdin(Stdio::piped()).stdout(OwnedFd::from(socket)).stderr(Stdio::piped()).spawn().unwrap();
+        let mut child = spawn(command.stdin(Stdio::piped()).stdout(OwnedFd::from(socket)));
         let pipe = child.stderr.take().unwrap();
         Self::unread(child).listen(pipe)
     }
 
     /// Starts a command with a pipe for stderr that is never read, so it fills up.
     pub fn start_unread(command: &mut Command) -> Self {
-        Self::unread(command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap())
+        Self::unread(spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped())))
     }
 
     fn unread(mut child: Child) -> Self {
-        let (stdin, stdout) = (child.stdin.take(), child.stdout.take().map(BufReader::new));
+        let (stdin, stdout) = (child.stdin.take(), child.stdout.take().map(Stdout).map(BufReader::new));
         Self { child, stdin, stdout, stderr: Arc::default(), listener: None }
     }
 
@@ -196,7 +200,7 @@ impl Process {
 
     /// Number of unread bytes in the pipe of the process's stdout.
     pub fn unread_bytes(&self) -> u64 {
-        rustix::io::ioctl_fionread(self.stdout.as_ref().unwrap().get_ref()).unwrap()
+        rustix::io::ioctl_fionread(&self.stdout.as_ref().unwrap().get_ref().0).unwrap()
     }
 
     /// Closes the test's end of the process's stdout.
@@ -264,4 +268,46 @@ impl Ended {
         assert_eq!(self.code, Some(code), "stderr: {}", self.stderr);
         self
     }
+}
+
+/// The stdout of a process. A read fails when no byte arrives within [`DEADLINE`].
+struct Stdout(ChildStdout);
+
+impl Read for Stdout {
+    fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
+        let timeout = Timespec::try_from(DEADLINE).unwrap();
+        if poll(&mut [PollFd::new(&self.0, PollFlags::IN)], Some(&timeout))? == 0 {
+            return Err(std::io::Error::new(std::io::ErrorKind::TimedOut, format!("no output within {DEADLINE:?}")));
+        }
+        self.0.read(buffer)
+    }
+}
+
+/// Starts a command in the test's turn, with a pipe as its stderr.
+fn spawn(command: &mut Command) -> Child {
+    static SIGNALS: Once = Once::new();
+    SIGNALS.call_once(handle_ignored_signals);
+    turns::take();
+    command.stderr(Stdio::piped()).spawn().unwrap()
+}
+
+/// Gives all later children the default action for the signals that end a command.
+///
+/// A child ignores the signals that its parent ignores. Tests under `nohup` ignore SIGHUP, and tests in a shell's
+/// background job ignore SIGINT and SIGQUIT. A handler that does nothing has the same effect, but no child inherits it.
+fn handle_ignored_signals() {
+    let Ok(status) = std::fs::read_to_string("/proc/self/status") else { return };
+    let Some(mask) = status.lines().find_map(|line| line.strip_prefix("SigIgn:")) else { return };
+    let ignored = u128::from_str_radix(mask.trim(), 16).unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().unwrap();
+    let context = runtime.enter();
+    for number in [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM].map(Signal::as_raw) {
+        if ignored & (1 << (number - 1)) != 0 {
+            // Tokio keeps the handler after the `drop`.
+            drop(signal(SignalKind::from_raw(number)).unwrap());
+        }
+    }
+    drop(context);
+    // A plain drop would panic in an async test.
+    runtime.shutdown_background();
 }

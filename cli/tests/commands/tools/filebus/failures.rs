@@ -7,8 +7,6 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
 use super::{Bus, RESIDUE, noise, read, read_line, records};
-#[cfg(target_os = "linux")]
-use crate::process::with_default_signals;
 use crate::process::{Process, Signal, command, until};
 
 /// Size of a chunk that does not fit in a pipe. So its consumer blocks before the acknowledgement.
@@ -96,7 +94,7 @@ fn chunk_of_a_killed_producer_stays() {
 #[test]
 fn signals_end_every_process_and_the_stream_remains() {
     let bus = Bus::new("signals");
-    let join = |args: &[&str]| bus.joined(Process::start(&mut with_default_signals(bus.command(&["-v"]).args(args))));
+    let join = |args: &[&str]| bus.joined(Process::start(bus.command(&["-v"]).args(args)));
     for signal in [Signal::INT, Signal::TERM] {
         let idle = join(&["--lossless", "consumer"]);
         let lossy = join(&["consumer"]);
