@@ -270,6 +270,19 @@ fn invalid_properties_and_options_get_their_reason_codes() {
 }
 
 #[test]
+fn invalid_text_is_malformed_in_each_field() {
+    for bad in [&b"\xff"[..], b"a\0b", b"\xc0\x80", b"\xed\xa0\x80", b"\xe2\x82"] {
+        let cases = [
+            ("a topic", publish(V5, bad, b"")),
+            ("a filter", packet(0x82, &[&[0, 1, 0], &text(bad), &[1]])),
+            ("a user property", publish(V5, b"t", &[&b"\x26\0\x01k"[..], &text(bad)].concat())),
+        ];
+        assert_rejected(Some(V5), MALFORMED, &cases);
+        assert_rejected(None, MALFORMED, &[("a client id", connect(V5, 2, b"", &text(bad)))]);
+    }
+}
+
+#[test]
 fn wildcards_must_fill_their_levels() {
     for filter in ["#", "+", "/", "/#", "+/+", "a//b", "a/+/#", "$share", "$share/g/#", "$share/g//"] {
         assert!(matches!(decoded(&unsubscribe(V5, filter), V5), Packet::Unsubscribe(_, all) if all == [filter]));
@@ -337,6 +350,11 @@ fn alias_outside_the_range_ends_the_connection() {
     for alias in [0, 17] {
         assert_eq!(answers(V5, &[&publish(V5, b"t", &[0x23, 0, alias])]), b"\xe0\x01\x94");
     }
+}
+
+#[test]
+fn unknown_alias_ends_the_connection() {
+    assert_eq!(answers(V5, &[&publish(V5, b"", b"\x23\0\x01")]), b"\xe0\x01\x82");
 }
 
 #[test]

@@ -1,13 +1,18 @@
-//! The memory and the stored form of sessions. All clients speak MQTT 3.1.1.
+//! Sessions: their memory, their stored form, packets out of order, and takeovers. Clients speak MQTT 3.1.1, unless a
+//! test needs reason codes.
 
 #![cfg(test)]
 
 mod stub;
 
+use broky_mqtt::Note;
+
 use self::stub::{World, end, play, run};
 
 const CLEAN: &[u8] = b"\x10\x0d\0\x04MQTT\x04\x02\0\0\0\x01a";
 const PERSISTENT: &[u8] = b"\x10\x0d\0\x04MQTT\x04\x00\0\0\0\x01a";
+const CLEAN_V5: &[u8] = b"\x10\x0e\0\x04MQTT\x05\x02\0\0\0\0\x01a";
+const PERSISTENT_V5: &[u8] = b"\x10\x13\0\x04MQTT\x05\x00\0\0\x05\x11\0\0\0\x64\0\x01a";
 
 /// The script in which the first client sends these packets.
 fn sends(packets: &[&[u8]]) -> Vec<u8> {
@@ -44,6 +49,51 @@ fn only_a_full_node_limits_withheld_pubrels_to_the_window() {
         run(&mut world, &publishes);
         assert_eq!(pubrecs(end(world)), 256);
     }
+}
+
+#[test]
+fn publish_beyond_the_receive_maximum_ends_the_connection() {
+    let publishes: Vec<_> =
+        (1..=257_u16).map(|id| [&b"\x34\x06\0\x01t"[..], &id.to_be_bytes(), &[0]].concat()).collect();
+    let pubrecs = (1..=256_u16).flat_map(|id| [[0x50, 2], id.to_be_bytes()]).flatten();
+    let expected: Vec<u8> = pubrecs.chain(*b"\xe0\x01\x93").collect();
+    for connect in [CLEAN_V5, PERSISTENT_V5] {
+        let [received, ..] = play(&sends(&[connect, &publishes[..256].concat(), &publishes[256]]));
+        assert!(received.ends_with(&expected), "{received:02x?}");
+    }
+}
+
+#[test]
+fn steps_with_an_unknown_id_do_not_end_the_connection() {
+    // For a persistent session, the node itself repeats a PUBREL after a failover. So an unknown id is no error.
+    for (connect, pubcomp) in [(CLEAN_V5, &b"\x70\x03\0\x09\x92"[..]), (PERSISTENT_V5, b"\x70\x02\0\x09")] {
+        let [received, ..] = play(&sends(&[connect, b"\x40\x02\0\x09", b"\x50\x02\0\x09", b"\x62\x02\0\x09"]));
+        let after_connack = &received[2 + usize::from(received[1])..];
+        assert_eq!(after_connack, [b"\x62\x03\0\x09\x92", pubcomp].concat());
+    }
+}
+
+#[test]
+fn pubcomp_for_a_delivery_with_qos_1_ends_the_connection() {
+    for connect in [CLEAN_V5, PERSISTENT_V5] {
+        let subscribe = b"\x82\x07\0\x01\0\0\x01t\x01";
+        let [received, ..] = play(&sends(&[connect, subscribe, b"\x32\x06\0\x01t\0\x07\0", b"\x70\x02\0\x01"]));
+        assert!(received.ends_with(b"\xe0\x01\x82"), "{received:02x?}");
+    }
+}
+
+#[test]
+fn sixth_quick_takeover_waits_a_second_and_is_logged() {
+    let with_will = b"\x10\x14\0\x04MQTT\x05\x06\0\0\0\0\x01a\0\0\x01t\0\0";
+    let mut world = World::new(b"");
+    for client in [0, 1, 0, 1, 0, 1, 0] {
+        assert!(!world.notes.iter().any(|note| matches!(note, Note::SameId(_))));
+        run(&mut world, &[&[client, with_will.len().try_into().unwrap()], &with_will[..]].concat());
+    }
+    assert_eq!(world.broker.stats().wills, 5);
+    assert!(world.notes.iter().any(|note| matches!(note, Note::SameId(id) if id == "a")), "{:?}", world.notes);
+    run(&mut world, &[8, 1]);
+    assert_eq!(world.broker.stats().wills, 6);
 }
 
 #[test]

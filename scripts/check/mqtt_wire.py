@@ -18,26 +18,17 @@ WINDOW = 256  # the node's Receive Maximum
 GAPS = "$broky/gaps"
 # The first bytes of packets.
 CONNECT, CONNACK, PUBLISH, PUBACK, PUBREC, PUBREL, PUBCOMP = 0x10, 0x20, 0x30, 0x40, 0x50, 0x62, 0x70
-SUBSCRIBE, SUBACK, UNSUBSCRIBE, UNSUBACK, PINGREQ, PINGRESP, DISCONNECT = 0x82, 0x90, 0xA2, 0xB0, 0xC0, 0xD0, 0xE0
+SUBSCRIBE, SUBACK, PINGREQ, PINGRESP, DISCONNECT = 0x82, 0x90, 0xC0, 0xD0, 0xE0
 
 
 class Reason(IntEnum):
     SUCCESS = 0
-    MALFORMED = 0x81
-    PROTOCOL_ERROR = 0x82
-    BAD_CLIENT_ID = 0x85
     BAD_PASSWORD = 0x86
     NOT_AUTHORIZED = 0x87
     UNAVAILABLE = 0x88
     BUSY = 0x89
     SHUTTING_DOWN = 0x8B
-    KEEP_ALIVE_TIMEOUT = 0x8D
     TAKEN_OVER = 0x8E
-    BAD_TOPIC = 0x90
-    UNKNOWN_PACKET_ID = 0x92
-    RECEIVE_MAX_EXCEEDED = 0x93
-    BAD_ALIAS = 0x94
-    TOO_LARGE = 0x95
     QUOTA_EXCEEDED = 0x97
     MAXIMUM_CONNECT_TIME = 0xA0
 
@@ -93,12 +84,12 @@ def after_properties(body: bytes, at: int) -> bytes:
     return body[properties.stop:]
 
 
-def connect_packet(client_id: str | bytes = "", *, expiry: int = 0, password: str = "", will: str = "", keep_alive: int = 0,
+def connect_packet(client_id: str | bytes = "", *, expiry: int = 0, password: str = "", will: str = "",
                    receive_max: int = WINDOW, packet_max: int = 1 << 28) -> bytes:
     """With an expiry, the client resumes its session. `will` is the topic of a will with QoS 1."""
     flags = (0 if expiry else 2) | (0x0C if will else 0) | (0x40 if password else 0)
     properties = b"\x11" + expiry.to_bytes(4, "big") + b"\x21" + short(receive_max) + b"\x27" + packet_max.to_bytes(4, "big")
-    body = field("MQTT") + bytes([5, flags]) + short(keep_alive) + sized(properties) + field(client_id)
+    body = field("MQTT") + bytes([5, flags]) + short(0) + sized(properties) + field(client_id)
     return packet(CONNECT, body + (b"\0" + field(will) + field("gone") if will else b"") + (field(password) if password else b""))
 
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use broky_mqtt::codec::{Fault, Version, decode, decode_connect, refusal};
-use broky_mqtt::{Action, Broker, ConnectionId, LinkId, Route, Settings};
+use broky_mqtt::{Action, Broker, ConnectionId, LinkId, Note, Route, Settings};
 use broky_proto::id::{ClusterId, VBucketCount};
 
 use self::node::{Anyone, ME, Stub};
@@ -21,6 +21,7 @@ const ROUNDS_MAX: usize = 10_000;
 pub(crate) struct World {
     pub(crate) broker: Broker,
     pub(crate) node: Stub,
+    pub(crate) notes: Vec<Note>,
     clients: [Client; 4],
     /// The other end of each link.
     links: BTreeMap<LinkId, LinkId>,
@@ -114,7 +115,7 @@ impl World {
             session_expiry_max: Duration::from_secs(200),
         });
         broker.handle_map(&node);
-        Self { broker, node, clients: Default::default(), links: BTreeMap::new(), connects: 0 }
+        Self { broker, node, notes: Vec::new(), clients: Default::default(), links: BTreeMap::new(), connects: 0 }
     }
 
     /// Runs the broker until it only waits.
@@ -159,7 +160,8 @@ impl World {
             }
             Action::EndLink(link) => broker.handle_link_end(node, links[&link]),
             Action::Call(..) | Action::Request(..) | Action::EndCall(_) => {}
-            Action::Wake(_) | Action::AskCursors(_) | Action::CountHeap(_) | Action::Note(_) => {}
+            Action::Note(note) => self.notes.push(note),
+            Action::Wake(_) | Action::AskCursors(_) | Action::CountHeap(_) => {}
         }
     }
 }
