@@ -42,7 +42,7 @@ pub(crate) enum Verdict {
 }
 
 /// The methods of the service, from its definition.
-fn methods() -> Vec<String> {
+pub(crate) fn methods() -> Vec<String> {
     let set = FileDescriptorSet::decode(broky_proto::DESCRIPTORS).unwrap();
     let services = set.file.iter().flat_map(|file| &file.service);
     let broker = services.filter(|service| service.name() == "Broker");

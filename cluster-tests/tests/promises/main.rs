@@ -21,3 +21,4 @@ mod restart;
 mod resume;
 mod slow;
 mod stop;
+mod tonic_client;
