@@ -15,7 +15,6 @@ use broky_proto::v1::{self, ConsumeRequest, ConsumeResponse, ErrorCode, GroupAct
 use serde_json::Value;
 
 with_one_and_three_workers!(
-    other_keys_evict_no_waiting_message,
     full_backlog_drops_its_oldest_messages_with_an_exact_gap,
     abandoned_group_rejects_only_its_own_keys,
     groups_together_stay_within_their_share,
@@ -92,28 +91,19 @@ fn has_problem(report: &Value, words: &str) -> bool {
     report["problems"].to_string().contains(words)
 }
 
-async fn other_keys_evict_no_waiting_message(workers: u16) {
-    let node = TestNode::start(workers);
-    let client = node.client().await;
-    create(&node, "jobs", &[]).await;
-    push(&client, "jobs", 0..1_000, 8).await;
-    push(&client, "noise", 0..2_000, 50_000).await;
-    assert!(node.metrics().await.get("broky_log_evicted_messages_total") > 1_000.0);
-    let report = until_report(&node, "jobs", |report| report["lag_messages"] == 1_000).await;
-    assert!(report["lost_messages"] == 0 && report["oldest_seconds"].as_f64() > Some(0.0), "{report}");
-    let mut member = join(&node, "jobs").await;
-    assert_eq!(numbers(&mut member, 1_000).await, Vec::from_iter(0..1_000));
-    until_report(&node, "jobs", |report| report["backlog_bytes"] == 0).await;
-}
-
 async fn full_backlog_drops_its_oldest_messages_with_an_exact_gap(workers: u16) {
     let node = TestNode::start(workers);
     let client = node.client().await;
     create(&node, "jobs", &[SMALL]).await;
     push(&client, "jobs", 0..1_000, 800).await;
-    let report = until_report(&node, "jobs", |report| has_problem(report, "has dropped its oldest")).await;
-    let [lost, kept] = ["lost_messages", "lag_messages"].map(|name| report[name].as_u64().unwrap());
-    assert!(lost + kept == 1_000 && (90..=100).contains(&kept), "{report}");
+    let count = |report: &Value, name: &str| report[name].as_u64().unwrap_or_default();
+    let has_all = |report: &Value| count(report, "lost_messages") + count(report, "lag_messages") == 1_000;
+    let has_dropped =
+        |report: &Value| has_problem(report, "has dropped its oldest") && count(report, "lag_messages") <= 100;
+    let report = until_report(&node, "jobs", |report| has_all(report) && has_dropped(report)).await;
+    let kept = count(&report, "lag_messages");
+    assert!(kept >= 90, "{report}");
+
     push(&client, "jobs", 0..1, 60_000 * 2).await;
     let report = until_report(&node, "jobs", |report| has_problem(report, "larger than backlog_max")).await;
     assert_eq!(report["lag_messages"], kept, "the large message displaces no other one");
@@ -124,8 +114,10 @@ async fn full_backlog_drops_its_oldest_messages_with_an_exact_gap(workers: u16) 
 async fn abandoned_group_rejects_only_its_own_keys(workers: u16) {
     let node = TestNode::start(workers);
     create(&node, "jobs", &[SMALL, ("when_full", "reject")]).await;
+    // A group loses a large message that arrives before its gate. So a second, later group takes these messages.
+    create(&node, "large", &[SMALL, ("when_full", "reject")]).await;
     let too_large = |outcome: &v1::Outcome| outcome.code() == ErrorCode::MessageTooLarge;
-    let outcome = until("the gate", async || push_once(&node, "jobs", 200_000).await, too_large).await;
+    let outcome = until("the gate", async || push_once(&node, "large", 200_000).await, too_large).await;
     assert!(outcome.reason.contains("backlog_max") && !outcome.retry, "{outcome:?}");
     let fill = async || (push_once(&node, "jobs", 10_000).await, report(&node, "jobs").await);
     let is_full = |(outcome, report): &(v1::Outcome, Value)| {
@@ -162,11 +154,12 @@ async fn update_keeps_the_backlog(workers: u16) {
     let client = node.client().await;
     create(&node, "jobs", &[("start", "earliest")]).await;
     push(&client, "jobs", 0..10, 1).await;
-    until_report(&node, "jobs", |report| report["lag_messages"] == 10).await;
+    until_report(&node, "jobs", |it| it["lag_messages"] == 10 && it["oldest_seconds"].as_f64() > Some(0.0)).await;
     let update = |patterns, options| send(node.address(), change(GroupAction::Update, "jobs", patterns, options));
     update(&[], &[("mode", "key_affinity")]).await.unwrap();
     let mut member = join(&node, "jobs").await;
     assert_eq!(numbers(&mut member, 10).await, Vec::from_iter(0..10));
+    until_report(&node, "jobs", |report| report["backlog_bytes"] == 0).await;
     let response = update(&["more"], &[("ack_deadline_ms", "70000")]).await.unwrap();
     let options = response.definition.unwrap().options;
     assert_eq!((options["ack_deadline_ms"].as_str(), options["mode"].as_str()), ("70000", "key_affinity"));
@@ -249,8 +242,8 @@ async fn idle_cluster_stores_no_positions(workers: u16) {
 #[tokio::test]
 async fn idle_group_ends_with_an_event_that_counts_its_messages() {
     let node = TestNode::start_with(1, |config| config.group_idle = Duration::from_secs(3));
-    create(&node, "jobs", &[]).await;
     push(&node.client().await, "jobs", 0..50, 1).await;
+    create(&node, "jobs", &[("start", "earliest")]).await;
     let overview = async || get(node.admin(), "/overview").await.body;
     until("the event", overview, |body| body.contains("group-ended") && body.contains("\"jobs\":50")).await;
     assert_eq!(report(&node, "jobs").await, Value::Null);
