@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
-use std::time::Instant;
 
 use broky_proto::peer_v1 as pb;
 use broky_ring::member::BootId;
+use tokio::time::Instant;
 
 use crate::peer::patience::Patience;
 use crate::shared::lock;

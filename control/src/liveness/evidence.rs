@@ -163,7 +163,7 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn record_of_a_lost_leader_expires_and_is_used_once() {
         let evidence = Evidence::new(mpsc::unbounded_channel().0);
         let (member, since) = (Member { node: NodeId(1), incarnation: Incarnation(1) }, Instant::now());

@@ -8,17 +8,14 @@ use super::*;
 
 #[test]
 fn killed_follower_is_fenced_at_once() {
-    assert_median_below("it is fenced before its silence tells", timing::SILENCE, || {
-        let (_, mut instances, leader) = three();
-        let victim = (leader + 1) % 3;
-        let node = instances[victim].me().node;
-        let killed = Instant::now();
-        drop(instances.remove(victim));
-        until("the killed follower is fenced", || {
-            instances.iter().all(|other| other.liveness(node) == Some(Liveness::Fenced)).then_some(())
-        });
-        killed.elapsed()
+    let (_, mut instances, leader) = three();
+    let node = instances.remove((leader + 1) % 3).me().node;
+    let killed = now();
+    until("the killed follower is fenced", || {
+        instances.iter().all(|other| other.liveness(node) == Some(Liveness::Fenced)).then_some(())
     });
+    // The last heartbeat can be one interval old, and the silence counts from there.
+    assert_within(timing::SILENCE - timing::PULSE, killed);
 }
 
 #[test]
@@ -27,19 +24,17 @@ fn killed_raft_leader_is_replaced_and_fenced_before_raft_itself_would_notice() {
     // elect sooner, because they see that the leader's port refuses connections.
     let raft = timing::RAFT_ELECTION_MAX + timing::RAFT_ELECTION_MIN;
     for count in [3, 5] {
-        assert_median_below("it is replaced and fenced", raft, || {
-            let mut instances = start_all(&Spec::many(count));
-            until_formed(&instances);
-            let first = until_settled(&instances);
-            let node = instances[first].me().node;
-            let killed = Instant::now();
-            drop(instances.remove(first));
-            leader(&instances);
-            until("the killed leader is fenced", || {
-                instances.iter().all(|other| other.liveness(node) == Some(Liveness::Fenced)).then_some(())
-            });
-            killed.elapsed()
+        let mut instances = start_all(&Spec::many(count));
+        until_formed(&instances);
+        let first = until_settled(&instances);
+        let node = instances[first].me().node;
+        let killed = now();
+        drop(instances.remove(first));
+        leader(&instances);
+        until("the killed leader is fenced", || {
+            instances.iter().all(|other| other.liveness(node) == Some(Liveness::Fenced)).then_some(())
         });
+        assert_within(raft, killed);
     }
 }
 
@@ -56,8 +51,10 @@ fn process_that_was_started_in_the_raft_leaders_place_is_not_taken_for_it() {
     let mut spec = specs[first].clone();
     spec.config.join = vec![free_address().to_string()];
     let _stranger = spec.start();
+    let is_closed = || shared.links.path(&leader.address, Use::Other).link().is_none();
+    until("the follower notices the end of its connection", || follower.inside(|_| is_closed()).then_some(()));
     let beat = crate::liveness::heartbeat::beat(shared, &group, follower.me(), &leader);
-    let answer = follower.runtime.as_ref().unwrap().block_on(beat);
+    let answer = follower.run(beat);
     assert!(matches!(&answer, Err(CallError::Dial(error)) if error.is_gone()), "{answer:?}");
 }
 
@@ -75,44 +72,39 @@ fn paused_follower_is_fenced_and_returns_with_the_same_incarnation() {
 
 #[test]
 fn paused_raft_leader_is_replaced_and_returns_as_a_follower() {
-    assert_median_below("its silence is not counted anew", timing::SILENCE, || {
-        let (_, mut instances, first) = three();
-        let paused = instances.remove(first);
-        let me = paused.me();
-        paused.pause(Duration::from_secs(5));
-        let started = Instant::now();
-        until("there is another leader", || {
-            // This test runs no workers. So report the silent leader to the control plane, as workers would.
-            for other in &instances {
-                let _runtime = other.runtime.as_ref().unwrap().enter();
-                other.control().report_unreachable(me, NoAnswer::Silent);
-            }
-            instances.iter().any(Instance::is_raft_leader).then_some(())
-        });
-        let elected = started.elapsed();
-        until("the paused leader is fenced", || {
-            instances.iter().all(|other| other.liveness(me.node) == Some(Liveness::Fenced)).then_some(())
-        });
-        let fenced = started.elapsed();
-        println!("elected after {elected:?}, fenced after {fenced:?}");
-        until("it is back", || paused.map().is_alive(me).then_some(()));
-        assert_eq!(paused.ended(), None);
-        // Check two limits with one return value, which `assert_median_below` requires to be below `timing::SILENCE`.
-        // Normally, return the time from the election to the fencing. If the total time is 3 s or more, return that
-        // total instead, so that the attempt fails.
-        if fenced < Duration::from_secs(3) { fenced - elected } else { fenced }
+    let (_, mut instances, first) = three();
+    let paused = instances.remove(first);
+    let me = paused.me();
+    paused.pause(Duration::from_secs(5));
+    let started = now();
+    until("there is another leader", || {
+        // This test runs no workers. So report the silent leader to the control plane, as workers would.
+        for other in &instances {
+            other.inside(|control| control.report_unreachable(me, NoAnswer::Silent));
+        }
+        instances.iter().any(Instance::is_raft_leader).then_some(())
     });
+    let elected = now();
+    until("the paused leader is fenced", || {
+        instances.iter().all(|other| other.liveness(me.node) == Some(Liveness::Fenced)).then_some(())
+    });
+    // The new leader does not count the silence anew.
+    assert_within(timing::SILENCE, elected);
+    assert_within(Duration::from_secs(3), started);
+    until("it is back", || paused.map().is_alive(me).then_some(()));
+    assert_eq!(paused.ended(), None);
 }
 
 #[test]
 fn record_of_a_lost_leader_is_deleted_once_a_leader_answers() {
     let (_, mut instances, first) = three();
     let old = instances.remove(first);
-    let long_ago = tokio::time::Instant::now() - timing::SILENCE * 2;
+    let long_ago = now() - timing::SILENCE * 2;
     for (at, other) in [(0, 1), (1, 0)] {
-        instances[at].control().0.evidence.note_lost_leader(instances[other].me(), long_ago);
+        let lost = instances[other].me();
+        instances[at].inside(|control| control.0.evidence.note_lost_leader(lost, long_ago));
     }
-    let knows_nothing = |instance: &Instance| !instance.control().0.evidence.has_lost_leader();
+    let knows_nothing = |instance: &Instance| !instance.inside(|control| control.0.evidence.has_lost_leader());
     until("the leader has answered", || instances.iter().all(knows_nothing).then_some(()));
     let node = old.me().node;
     // The two surviving members must not be fenced (marked as dead). That would change their entries in the map.
@@ -133,7 +125,7 @@ fn member_reported_as_unreachable_is_not_fenced_while_the_leader_reaches_it() {
     let (_, instances, leader) = three();
     let (reporter, about) = (&instances[(leader + 1) % 3], &instances[(leader + 2) % 3]);
     let me = about.me();
-    reporter.control().report_unreachable(me, NoAnswer::Refused);
+    reporter.inside(|control| control.report_unreachable(me, NoAnswer::Refused));
     // This command changes nothing. Waiting for its commit gives the raft leader time to probe the reported node.
     let drained = instances[leader].propose(Command::Undrain { node: me.node }).unwrap();
     assert_eq!(drained, Outcome::Node(Ok(Effect::Unchanged)));
@@ -195,27 +187,25 @@ fn forgotten_node_ends() {
     }
     let end = until("the forgotten node ends", || instances[3].ended());
     assert_eq!(end, End::Forgotten { name: "late".to_owned() });
-    until("it is out of the raft group", || instances[0].control().status().raft.learners.is_empty().then_some(()));
+    until("it is out of the raft group", || instances[0].raft_status().learners.is_empty().then_some(()));
 }
 
 #[test]
 fn drained_raft_leader_hands_over_the_lead_and_its_vote() {
     for count in [2, 3, 5] {
-        assert_median_below("it is succeeded before raft's lease ends", timing::RAFT_ELECTION_MAX, || {
-            let instances = start_all(&Spec::many(count));
-            until_formed(&instances);
-            let first = until_settled(&instances);
-            let (node, name) = (instances[first].me().node, instances[first].name().to_owned());
-            let drained = Instant::now();
-            until("it is being drained", || {
-                instances[first].propose(Command::Drain { node, force: true }).is_ok_and(|_| true).then_some(())
-            });
-            let others = || instances.iter().filter(|other| other.name() != name);
-            until("another one leads", || others().any(Instance::is_raft_leader).then_some(()));
-            let took = drained.elapsed();
-            until("it does not vote", || others().all(|other| !other.voters().contains(&name)).then_some(()));
-            took
+        let instances = start_all(&Spec::many(count));
+        until_formed(&instances);
+        let first = until_settled(&instances);
+        let (node, name) = (instances[first].me().node, instances[first].name().to_owned());
+        let drained = now();
+        until("it is being drained", || {
+            instances[first].propose(Command::Drain { node, force: true }).is_ok_and(|_| true).then_some(())
         });
+        let others = || instances.iter().filter(|other| other.name() != name);
+        until("another one leads", || others().any(Instance::is_raft_leader).then_some(()));
+        // The successor does not wait for the end of raft's lease.
+        assert_within(timing::RAFT_ELECTION_MAX, drained);
+        until("it does not vote", || others().all(|other| !other.voters().contains(&name)).then_some(()));
     }
 }
 

@@ -4,15 +4,12 @@ use super::*;
 
 #[test]
 fn lone_node_is_a_cluster_at_once() {
-    assert_median_below("it is a cluster at once", Duration::from_millis(500), || {
-        let started = Instant::now();
-        let node = Spec::lone("a").start();
-        until_formed(std::slice::from_ref(&node));
-        started.elapsed()
-    });
+    let started = now();
     let node = Spec::lone("a").start();
+    until_formed(std::slice::from_ref(&node));
+    assert_within(Duration::from_millis(500), started);
     until("everything is led", || node.map().vbuckets().all(|(_, vb)| vb.leader == node.control().me()).then_some(()));
-    until("ready", || node.control().not_ready().is_none().then_some(()));
+    until("ready", || node.not_ready().is_none().then_some(()));
 }
 
 #[test]
@@ -59,7 +56,7 @@ fn no_cluster_forms_before_all_expected_nodes_have_met() {
     let specs = Spec::many(3);
     let early: Vec<Instance> = specs[..2].iter().map(Spec::start).collect();
     for node in &early {
-        until("two have met", || node.control().not_ready().filter(|reason| reason.starts_with("2 of 3")));
+        until("two have met", || node.not_ready().filter(|reason| reason.starts_with("2 of 3")));
         assert_eq!(node.control().me(), None);
     }
     let mut all = early;
@@ -73,7 +70,7 @@ fn founders_that_crash_while_forming_do_no_harm() {
     for round in 0..6 {
         let instances = start_all(&specs);
         // Each round kills a node a little later, to hit every phase of the cluster's founding.
-        std::thread::sleep(Duration::from_millis(40 * round));
+        pass(Duration::from_millis(40 * round));
         let mut instances = instances;
         drop(instances.remove(usize::try_from(round).unwrap() % 3));
         instances.push(specs[usize::try_from(round).unwrap() % 3].start());
@@ -88,11 +85,11 @@ fn later_nodes_join_and_the_fourth_does_not_vote() {
     let late = Spec::joining("late", &specs[1]).start();
     instances.push(late);
     assert_eq!(until_formed(&instances), before);
-    let status = until("it follows", || {
-        let status = instances[3].control().status();
-        (status.raft.learners == ["late"]).then_some(status)
+    let raft = until("it follows", || {
+        let raft = instances[3].raft_status();
+        (raft.learners == ["late"]).then_some(raft)
     });
-    assert_eq!(status.raft.voters.len(), 3);
+    assert_eq!(raft.voters.len(), 3);
 }
 
 #[test]
@@ -126,7 +123,7 @@ fn six_nodes_found_a_cluster_and_five_remain_voters() {
     let instances = start_all(&Spec::many(6));
     until_formed(&instances);
     until("one is a learner", || {
-        let raft = instances[0].control().status().raft;
+        let raft = instances[0].raft_status();
         (raft.voters.len() == 5 && raft.learners.len() == 1).then_some(())
     });
 }
@@ -136,7 +133,7 @@ fn six_nodes_found_a_cluster_and_five_remain_voters() {
 fn until_waiting(instances: &[Instance], words: &[&str]) {
     for node in instances {
         until("the node says why it waits", || {
-            let reason = node.control().not_ready()?;
+            let reason = node.not_ready()?;
             words.iter().all(|word| reason.contains(word)).then_some(())
         });
     }

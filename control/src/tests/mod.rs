@@ -1,8 +1,10 @@
-//! The tests run several control planes in one process. Each has its own runtime, and they talk over real sockets.
+//! The tests run several control planes in one process. Each has its own runtime, and they talk over real sockets. Their
+//! time is virtual ([`clock`]), and passes only while a test waits.
 //!
 //! Dropping an instance corresponds to `kill -9`: its tasks end and its sockets close, without a notice to the others.
-//! Blocking the only thread of its runtime corresponds to `SIGSTOP`: its sockets stay open, but nothing answers.
+//! Pausing it corresponds to `SIGSTOP`: its sockets stay open, but nothing answers.
 
+mod clock;
 pub(super) mod cluster;
 mod death;
 mod forming;
@@ -15,17 +17,19 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::path::PathBuf;
+use std::rc::Rc;
 use std::sync::atomic::{AtomicU16, Ordering};
-use std::time::{Duration, Instant};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use broky_net::port::bind;
 use broky_proto::id::{ClusterId, Incarnation, NodeId, VBucketCount};
 use broky_ring::command::{Command, Outcome};
 use broky_ring::map::Liveness;
 use broky_ring::member::{Addresses, Copies, Zone};
-use tokio::runtime::Runtime;
 use tracing_subscriber::EnvFilter;
 
+use self::clock::{Process, now, pass};
 use super::*;
 
 const DEADLINE: Duration = Duration::from_secs(30);
@@ -33,29 +37,35 @@ const DEADLINE: Duration = Duration::from_secs(30);
 /// Waits until `condition` returns a value. Prints how long that took.
 #[track_caller]
 fn until<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
-    let started = Instant::now();
+    let started = now();
     loop {
         if let Some(value) = condition() {
-            println!("{what}: {:?}", started.elapsed());
+            println!("{what}: {:?}", now() - started);
             return value;
         }
-        assert!(started.elapsed() < DEADLINE, "not within {DEADLINE:?}: {what}");
-        std::thread::sleep(Duration::from_millis(2));
+        assert!(now() - started < DEADLINE, "not within {DEADLINE:?}: {what}");
+        clock::step();
     }
 }
 
-/// Asserts that the median duration of five attempts is below `limit`, which is the timeout of a slower mechanism. A
-/// single attempt can be too slow on a busy machine. Stops as soon as three attempts agree.
+/// Asserts that less than `limit` has passed since `start`. The limit is the timeout of a slower mechanism.
 #[track_caller]
-fn assert_median_below(what: &str, limit: Duration, attempt: impl Fn() -> Duration) {
-    let (mut in_time, mut late) = (0, Vec::new());
-    while in_time < 3 {
-        match attempt() {
-            took if took < limit => in_time += 1,
-            took => late.push(took),
+fn assert_within(limit: Duration, start: tokio::time::Instant) {
+    let took = now() - start;
+    assert!(took < limit, "{took:?} is not within {limit:?}");
+}
+
+/// Runs a future as a part of this process, while all instances work.
+#[track_caller]
+fn run<T>(process: &Process, future: impl Future<Output = T>) -> T {
+    let mut future = std::pin::pin!(future);
+    until("the call returns", || {
+        let _inside = process.enter();
+        match future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(output) => Some(output),
+            Poll::Pending => None,
         }
-        assert!(late.len() < 3, "not within {limit:?}: {what}: {late:?}");
-    }
+    })
 }
 
 /// The configuration of a node that founds a cluster of its own. It has no addresses yet.
@@ -130,44 +140,60 @@ impl Spec {
         if std::env::var_os("BROKY_LOG").is_some() {
             let _ = tracing_subscriber::fmt().with_env_filter(EnvFilter::from_env("BROKY_LOG")).try_init();
         }
-        // The runtime has one thread, so that blocking this thread pauses the whole instance.
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let process = Process::start();
         let (data, data_connections) = mpsc::unbounded_channel();
         let listener = bind(self.address).unwrap();
-        let control = runtime.block_on(async {
+        let control = run(&process, async {
             Control::launch(self.config.clone(), tokio::net::TcpListener::from_std(listener).unwrap(), data).await
         })?;
-        Ok(Instance { spec: self.clone(), control: Some(control), runtime: Some(runtime), _data: data_connections })
+        Ok(Instance { spec: self.clone(), control, process, _data: data_connections })
     }
 }
 
 /// A loopback address that only this process uses. 127.0.0.1 is unsuitable: there, another process could take a free
-/// port for an outgoing connection before the test binds the port.
+/// port for an outgoing connection before the test binds the port. The ports differ from a node's default
+/// ports, because a node can listen on all addresses.
 fn free_address() -> SocketAddr {
     static NEXT: AtomicU16 = AtomicU16::new(1);
     let [.., high, low] = std::process::id().to_be_bytes();
     let [round, next] = NEXT.fetch_add(1, Ordering::Relaxed).to_be_bytes();
-    SocketAddr::from(([127, high | 0x40, low, next], 7401 + u16::from(round)))
+    SocketAddr::from(([127, high | 0x40, low, next], 9401 + u16::from(round)))
 }
 
 /// A running control plane. Dropping it kills it.
 struct Instance {
     spec: Spec,
-    control: Option<Control>,
-    runtime: Option<Runtime>,
+    control: Control,
+    process: Rc<Process>,
     _data: mpsc::UnboundedReceiver<DataConnection>,
 }
 
-impl Drop for Instance {
-    fn drop(&mut self) {
-        drop(self.control.take());
-        self.runtime.take().unwrap().shutdown_timeout(Duration::from_secs(1));
-    }
-}
-
 impl Instance {
+    /// The control plane, for calls that read no clock.
     fn control(&self) -> &Control {
-        self.control.as_ref().unwrap()
+        &self.control
+    }
+
+    /// Calls the control plane with the clock of this instance.
+    fn inside<T>(&self, call: impl FnOnce(&Control) -> T) -> T {
+        let _inside = self.process.enter();
+        call(&self.control)
+    }
+
+    fn run<T>(&self, future: impl Future<Output = T>) -> T {
+        run(&self.process, future)
+    }
+
+    fn not_ready(&self) -> Option<String> {
+        self.inside(Control::not_ready)
+    }
+
+    fn raft_status(&self) -> RaftStatus {
+        self.inside(Control::status).raft
+    }
+
+    fn has_living_leader(&self) -> bool {
+        self.inside(|control| control.0.groups.joined().is_some_and(|group| group.living_leader().is_some()))
     }
 
     fn name(&self) -> &str {
@@ -183,12 +209,12 @@ impl Instance {
     }
 
     fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
-        self.runtime.as_ref().unwrap().block_on(self.control().propose(command))
+        self.run(self.control().propose(command))
     }
 
     /// Pauses the instance for this long, as `SIGSTOP` would.
     fn pause(&self, time: Duration) {
-        self.runtime.as_ref().unwrap().spawn(async move { std::thread::sleep(time) });
+        self.process.pause(time);
     }
 
     fn liveness(&self, node: NodeId) -> Option<Liveness> {
@@ -196,7 +222,7 @@ impl Instance {
     }
 
     fn is_raft_leader(&self) -> bool {
-        self.control().0.groups.joined().is_some_and(|group| group.is_leader() && group.living_leader().is_some())
+        self.control().0.groups.joined().is_some_and(|group| group.is_leader()) && self.has_living_leader()
     }
 
     fn ended(&self) -> Option<End> {
@@ -204,7 +230,7 @@ impl Instance {
     }
 
     fn voters(&self) -> BTreeSet<String> {
-        self.control().status().raft.voters.into_iter().collect()
+        self.raft_status().voters.into_iter().collect()
     }
 }
 

@@ -12,10 +12,14 @@ use broky_ring::map::DiffError;
 use super::*;
 
 fn say(address: SocketAddr, bytes: &[u8]) -> Reply {
-    let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(DEADLINE)).unwrap();
+    say_on(&mut TcpStream::connect(address).unwrap(), bytes)
+}
+
+fn say_on(stream: &mut TcpStream, bytes: &[u8]) -> Reply {
     stream.write_all(bytes).unwrap();
+    stream.set_nonblocking(true).unwrap();
     let mut reply = [0; REPLY_BYTES];
+    until("the node answers", || stream.peek(&mut reply).ok().filter(|len| *len == REPLY_BYTES));
     stream.read_exact(&mut reply).unwrap();
     Reply::decode(&reply).unwrap()
 }
@@ -70,9 +74,8 @@ fn data_connections_are_handed_on_with_their_hello() {
     let taken = until("it is handed on", || node._data.try_recv().ok());
     assert_eq!(taken.hello, hello);
     let mut next = [0; 14];
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let read = async { tokio::io::AsyncReadExt::read_exact(&mut taken.stream.attach().unwrap(), &mut next).await };
-    runtime.block_on(read).unwrap();
+    node.run(read).unwrap();
     assert_eq!(&next, b"PRI * HTTP/2.0");
 }
 
@@ -88,13 +91,7 @@ fn detour_leads_to_the_named_process() {
         to,
     };
     let mut stream = TcpStream::connect(via.spec.address).unwrap();
-    stream.set_read_timeout(Some(DEADLINE)).unwrap();
-    let mut say = |hello: Hello| {
-        stream.write_all(&hello.encode()).unwrap();
-        let mut reply = [0; REPLY_BYTES];
-        stream.read_exact(&mut reply).unwrap();
-        Reply::decode(&reply).unwrap()
-    };
+    let mut say = |hello: Hello| say_on(&mut stream, &hello.encode());
     assert_eq!(say(hello(Purpose::Detour, Some(far.me()))), Reply::Ok);
     // This second hello is addressed to `far`, and any other node would reject it. So `Ok` proves that `via` forwards
     // the connection to `far`.
@@ -110,11 +107,8 @@ fn detour_to_nowhere_ends() {
     let cluster = instances[1].control().0.groups.cluster();
     let hello = Hello { purpose: Purpose::Detour, shard: 0, cluster, from: Some(from), to: Some(gone) };
     let mut stream = TcpStream::connect(instances[1].spec.address).unwrap();
-    stream.set_read_timeout(Some(DEADLINE)).unwrap();
-    stream.write_all(&hello.encode()).unwrap();
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).unwrap();
-    assert_eq!(Reply::decode(&answer), Ok(Reply::Ok));
+    assert_eq!(say_on(&mut stream, &hello.encode()), Reply::Ok);
+    assert_eq!(until("the connection ends", || stream.read(&mut [0]).ok()), 0);
 }
 
 #[test]
@@ -130,7 +124,7 @@ fn process_to_which_there_is_no_way_is_silent() {
     let shared = &instances[0].control().0;
     let others = vec![(instances[1].me(), specs[1].address.to_string())];
     let opinions = crate::liveness::detector::second_opinions(shared, member, "nowhere", others);
-    let opinions = instances[0].runtime.as_ref().unwrap().block_on(opinions);
+    let opinions = instances[0].run(opinions);
     assert_eq!(opinions, [Some(pb::Reach::Silent)]);
 }
 
@@ -138,8 +132,8 @@ fn process_to_which_there_is_no_way_is_silent() {
 fn silent_connections_do_not_keep_peers_out_for_ever() {
     let node = Spec::lone("a").start();
     until_formed(std::slice::from_ref(&node));
-    let silent: Vec<TcpStream> = (0..100).map(|_| TcpStream::connect(node.spec.address).unwrap()).collect();
-    until("the surplus is turned away", || (node.control().peers().bad.load(Ordering::Relaxed) >= 36).then_some(()));
+    let silent: Vec<TcpStream> = (0..70).map(|_| TcpStream::connect(node.spec.address).unwrap()).collect();
+    until("the surplus is turned away", || (node.control().peers().bad.load(Ordering::Relaxed) >= 6).then_some(()));
     let second = Spec::joining("b", &node.spec).start();
     until_formed(&[node, second]);
     drop(silent);
@@ -147,8 +141,9 @@ fn silent_connections_do_not_keep_peers_out_for_ever() {
 
 #[test]
 fn proposal_reaches_the_leader_from_everywhere_and_the_map_comes_back() {
-    let (_, instances, _) = three();
-    let node = instances[0].me().node;
+    let (_, instances, leader) = three();
+    // A drained raft leader hands over its lead, and a proposal at that moment has no outcome.
+    let node = instances[(leader + 1) % 3].me().node;
     for (at, instance) in instances.iter().enumerate() {
         let command = if at % 2 == 0 { Command::Drain { node, force: true } } else { Command::Undrain { node } };
         assert_eq!(instance.propose(command), Ok(Outcome::Node(Ok(Effect::Changed))));
@@ -164,7 +159,7 @@ fn map_is_pulled_from_a_peer_and_never_goes_back() {
     let late = Spec::joining("late", &specs[0]).start();
     until("it is registered", || late.control().me());
     let address = specs[0].address.to_string();
-    let pulled = late.runtime.as_ref().unwrap().block_on(late.control().0.pull_map(&address));
+    let pulled = late.run(late.control().0.pull_map(&address));
     assert!(pulled.is_ok(), "{pulled:?}");
     let version = late.map().version();
     assert_eq!(late.control().0.node.merge(instances[0].map().diff(MapVersion(0))).err(), None);
@@ -210,6 +205,6 @@ fn node_of_another_cluster_is_not_taken_for_a_member() {
     until_formed(std::slice::from_ref(&ours));
     until_formed(std::slice::from_ref(&theirs));
     let address = ours.spec.address.to_string();
-    let pulled = theirs.runtime.as_ref().unwrap().block_on(theirs.control().0.pull_map(&address));
+    let pulled = theirs.run(theirs.control().0.pull_map(&address));
     assert!(pulled.unwrap_err().to_string().contains("OtherCluster"));
 }

@@ -10,12 +10,12 @@ fn group(instance: &Instance) -> Arc<RaftGroup> {
 
 /// Waits until all instances have been in quiet mode for `time`, without a break.
 fn until_quiet_for(instances: &[Instance], time: Duration) {
-    let mut since = Instant::now();
+    let mut since = now();
     until("all nodes are quiet", || {
         if !instances.iter().all(|instance| instance.control().0.quiet.is_on()) {
-            since = Instant::now();
+            since = now();
         }
-        (since.elapsed() > time).then_some(())
+        (now() - since > time).then_some(())
     });
 }
 
@@ -47,7 +47,7 @@ fn decision_after_a_long_quiet_time_causes_no_election_and_no_death() {
     // Stay in quiet mode, without raft heartbeats, for the leader's lease plus the election timeout. Outside quiet
     // mode, the followers would start an election by then.
     until_quiet_for(&instances, timing::RAFT_ELECTION_MAX * 2);
-    assert!(instances.iter().all(|instance| group(instance).living_leader().is_some()));
+    assert!(instances.iter().all(Instance::has_living_leader));
     let state = || (group(&instances[1]).metrics().vote, instances[1].map().version());
     let before = state();
     instances[1].propose(Command::Undrain { node: instances[1].me().node }).unwrap();

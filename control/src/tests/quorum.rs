@@ -38,7 +38,7 @@ fn lost_majority_is_re_founded_by_the_survivor_when_all_are_accounted_for() {
 
 /// Whether the instance has received an answer from a raft leader.
 fn knows(instance: &Instance) -> bool {
-    instance.control().0.groups.joined().is_some_and(|group| group.last_contact().is_some())
+    instance.inside(|control| control.0.groups.joined().is_some_and(|group| group.last_contact().is_some()))
 }
 
 pub(super) fn lineages(instance: &Instance) -> Vec<Lineage> {
@@ -55,20 +55,12 @@ fn survivor_whose_workers_are_the_first_to_notice_knew_all() {
     let before = lineages(&survivor);
     let dead: Vec<Spec> = instances.iter().map(|instance| instance.spec.clone()).collect();
     let members: Vec<_> = instances.iter().map(Instance::me).collect();
-    let (is_over, order) = (std::sync::atomic::AtomicBool::new(false), std::sync::atomic::Ordering::Relaxed);
-    let mut instances = std::thread::scope(|scope| {
-        scope.spawn(|| {
-            // This test runs no workers. Report the dead nodes as a worker does when it cannot reopen its links.
-            while !is_over.load(order) {
-                members.iter().for_each(|dead| survivor.control().report_unreachable(*dead, NoAnswer::Refused));
-                std::thread::sleep(Duration::from_micros(200));
-            }
-        });
-        drop(instances);
-        let restarted: Vec<Instance> = dead.iter().map(Spec::start).collect();
-        is_over.store(true, order);
-        restarted
-    });
+    drop(instances);
+    // This test runs no workers. Report the dead nodes as a worker does when it cannot reopen its links.
+    for member in members {
+        survivor.inside(|control| control.report_unreachable(member, NoAnswer::Refused));
+    }
+    let mut instances = start_all(&dead);
     instances.push(survivor);
     assert_eq!(until_formed(&instances), cluster);
     assert_eq!(lineages(&instances[2]), before, "it knew all that was decided");
@@ -128,7 +120,7 @@ fn learner_that_slept_through_a_re_founding_follows_the_cluster() {
     instances.push(late);
     until_formed(&instances);
     let late = instances.pop().unwrap();
-    until("it follows", || (late.control().status().raft.learners == ["late"]).then_some(()));
+    until("it follows", || (late.raft_status().learners == ["late"]).then_some(()));
     let me = late.me();
     let leader = leader(&instances);
     instances.rotate_left(leader);
@@ -151,10 +143,7 @@ fn survivor_waits_for_all_voters_and_keeps_its_map() {
     drop(instances);
     let first = dead[0].start();
     until("the majority is missed", || {
-        first.control().not_ready().filter(|reason| reason.contains("no leader")).and_then(|_| {
-            let gone = survivor.control().0.groups.joined()?.living_leader().is_none();
-            gone.then_some(())
-        })
+        first.not_ready().filter(|reason| reason.contains("no leader") && !survivor.has_living_leader())
     });
     assert_eq!((first.control().me(), survivor.map().cluster()), (None, cluster));
     let instances = [survivor, first, dead[1].start()];
