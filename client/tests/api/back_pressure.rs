@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use broky_client::{Client, Message, OnBacklogFull, Producer, ProducerOptions, RequestError, Ticket};
 
-use crate::support::{Broker, in_time};
+use crate::support::{Broker, in_time, use_virtual_time};
 
 /// The delivery timeout and the silence timeout of the producers.
 const TIMEOUT: Duration = Duration::from_millis(600);
 
 /// Starts two nodes with a full backlog, and a producer that has pushed this many jobs.
 async fn start(jobs: usize) -> (Vec<Broker>, Client, Producer, Vec<Ticket>) {
+    use_virtual_time();
     let nodes = Broker::start_cluster(2).await;
     nodes[0].lock().pushes.room = Some(0);
     let client = Client::connect([nodes[0].address()]).await.unwrap();

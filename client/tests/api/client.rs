@@ -5,14 +5,13 @@ use std::time::Duration;
 use broky_client::{Client, ConnectError, ErrorCode, Message, PushError, PushNumbers, VBucketId};
 use tokio::net::TcpListener;
 
-use crate::support::{Broker, PushFault, in_time};
+use crate::support::{Broker, PushFault, closed_port, in_time, unresolvable_address};
 
 #[tokio::test]
 async fn connect_names_every_address_that_failed() {
-    let closed = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let closed = closed_port();
     let address = closed.local_addr().unwrap().to_string();
-    drop(closed);
-    let error = in_time(Client::connect([address.as_str(), "no.such.host.invalid:1"])).await.unwrap_err();
+    let error = in_time(Client::connect([address.clone(), unresolvable_address()])).await.unwrap_err();
     let ConnectError::Unreachable { attempts } = &error else { panic!("{error}") };
     assert_eq!(attempts.len(), 2);
     assert!(error.to_string().contains(&address), "{error}");

@@ -1,14 +1,15 @@
 //! Tests producers, subscriptions and the cluster map with several fake nodes, some of which fail.
 
 use std::collections::{HashMap, HashSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use broky_client::{
     Client, ErrorCode, MapVersion, Message, Producer, ProducerOptions, SubscribeOptions, Subscription, VBucketId,
 };
+use tokio::time::Instant;
 
 use crate::support::log::partition_in;
-use crate::support::{Broker, PushFault, in_time};
+use crate::support::{Broker, PushFault, in_time, unresolvable_address, use_virtual_time};
 
 /// Number of vbuckets in the fake cluster.
 const VBUCKETS: u16 = 4;
@@ -107,6 +108,7 @@ fn arrived(broker: &Broker) -> usize {
 
 #[tokio::test]
 async fn messages_go_straight_to_their_leaders() {
+    use_virtual_time();
     let (brokers, client) = start(3).await;
     let mut pusher = Pusher::new(&client, eager());
     pusher.push(2_000).await;
@@ -120,6 +122,7 @@ async fn messages_go_straight_to_their_leaders() {
 
 #[tokio::test]
 async fn producer_of_a_single_node_has_one_stream() {
+    use_virtual_time();
     let (brokers, client) = start(1).await;
     let mut pusher = Pusher::new(&client, eager());
     pusher.push(500).await;
@@ -131,6 +134,7 @@ async fn producer_of_a_single_node_has_one_stream() {
 
 #[tokio::test]
 async fn order_holds_while_leaders_change_under_load() {
+    use_virtual_time();
     let (brokers, client) = start(3).await;
     let mut pusher = Pusher::new(&client, eager());
     for round in 0..30 {
@@ -166,6 +170,7 @@ async fn vbucket_that_is_never_settled_follows_its_leader_all_the_same() {
 
 #[tokio::test]
 async fn death_of_a_node_loses_nothing_and_repeats_nothing() {
+    use_virtual_time();
     let (brokers, client) = start(3).await;
     let mut pusher = Pusher::new(&client, eager());
     pusher.push_for(Duration::from_millis(50)).await;
@@ -182,6 +187,7 @@ async fn death_of_a_node_loses_nothing_and_repeats_nothing() {
 
 #[tokio::test]
 async fn lane_goes_home_when_its_node_is_back() {
+    use_virtual_time();
     let (brokers, client) = start(2).await;
     let mut pusher = Pusher::new(&client, eager());
     pusher.push_for(Duration::from_millis(20)).await;
@@ -204,6 +210,7 @@ async fn lane_goes_home_when_its_node_is_back() {
 
 #[tokio::test]
 async fn silent_node_is_left_for_one_that_forwards() {
+    use_virtual_time();
     let (brokers, client) = start(3).await;
     let options = ProducerOptions { silence_timeout: Duration::from_millis(100), ..eager() };
     let mut pusher = Pusher::new(&client, options);
@@ -219,6 +226,7 @@ async fn silent_node_is_left_for_one_that_forwards() {
 
 #[tokio::test]
 async fn silent_node_that_leads_nothing_any_more_is_left_at_once() {
+    use_virtual_time();
     let (brokers, client) = start(3).await;
     let mut pusher = Pusher::new(&client, ProducerOptions { silence_timeout: Duration::from_secs(600), ..eager() });
     // One of the nodes also sends the cluster map to the client, so the test pauses each in turn.
@@ -237,6 +245,7 @@ async fn silent_node_that_leads_nothing_any_more_is_left_at_once() {
 
 #[tokio::test]
 async fn map_comes_from_a_node_that_owes_an_answer_while_the_others_are_silent() {
+    use_virtual_time();
     let brokers = Broker::start_cluster(3).await;
     brokers[0].lead([0; 4].map(Some));
     // The timeouts are so long that the test fails if the client waits for one of them.
@@ -260,8 +269,9 @@ async fn map_comes_from_a_node_that_owes_an_answer_while_the_others_are_silent()
 
 #[tokio::test]
 async fn address_that_leads_nowhere_does_no_harm() {
+    use_virtual_time();
     let brokers = Broker::start_cluster(2).await;
-    brokers[0].lock().map.nodes[1] = "no.such.host.invalid:7400".to_owned();
+    brokers[0].lock().map.nodes[1] = unresolvable_address();
     let client = connect(&brokers[..1]).await;
     let mut pusher = Pusher::new(&client, eager());
     let start = Instant::now();
@@ -274,6 +284,7 @@ async fn address_that_leads_nowhere_does_no_harm() {
 
 #[tokio::test]
 async fn refused_message_is_tried_again_when_the_map_changes() {
+    use_virtual_time();
     let brokers = Broker::start_cluster(2).await;
     let wait = Duration::from_secs(15);
     let builder = Client::builder().address(brokers[0].address()).backoff(wait, wait);
@@ -299,6 +310,7 @@ async fn refused_message_is_tried_again_when_the_map_changes() {
 
 #[tokio::test]
 async fn node_that_refuses_for_long_is_left_for_another() {
+    use_virtual_time();
     let (brokers, client) = start(2).await;
     let refusal = PushFault::Reject { vbucket: Some(0), code: ErrorCode::NotLeader, retry: true };
     let options = ProducerOptions { silence_timeout: Duration::from_millis(50), ..ProducerOptions::default() };
@@ -313,6 +325,7 @@ async fn node_that_refuses_for_long_is_left_for_another() {
 
 #[tokio::test]
 async fn node_that_refuses_what_another_leads_is_left_for_that_one() {
+    use_virtual_time();
     let (brokers, client) = start(5).await;
     let refusal = PushFault::Reject { vbucket: Some(0), code: ErrorCode::NotLeader, retry: true };
     let options = ProducerOptions { silence_timeout: Duration::from_secs(600), ..ProducerOptions::default() };
@@ -331,6 +344,7 @@ async fn node_that_refuses_what_another_leads_is_left_for_that_one() {
 
 #[tokio::test]
 async fn silent_node_is_left_for_whoever_leads_what_waits_there() {
+    use_virtual_time();
     let (brokers, client) = start(5).await;
     let options = ProducerOptions { silence_timeout: Duration::from_millis(50), ..ProducerOptions::default() };
     let producer = client.producer_with(options).unwrap();
@@ -346,6 +360,7 @@ async fn silent_node_is_left_for_whoever_leads_what_waits_there() {
 
 #[tokio::test]
 async fn node_that_leaves_and_one_that_joins_are_followed() {
+    use_virtual_time();
     let (brokers, client) = start(3).await;
     let mut pusher = Pusher::new(&client, eager());
     pusher.push(100).await;
@@ -377,6 +392,7 @@ async fn one_address_is_enough_to_survive_the_node_behind_it() {
 
 #[tokio::test]
 async fn map_is_watched_across_the_death_of_nodes_and_never_goes_back() {
+    use_virtual_time();
     let (brokers, client) = start(2).await;
     let mut watch = client.watch_topology().unwrap();
     assert_eq!(in_time(watch.next()).await.unwrap().map_version, MapVersion(1));
@@ -417,6 +433,7 @@ async fn take(subscription: &mut Subscription, numbers: &mut Vec<usize>, count: 
 
 #[tokio::test]
 async fn subscription_survives_its_node_without_gap_or_duplicate() {
+    use_virtual_time();
     let (brokers, client) = start(3).await;
     let options = SubscribeOptions { silence_timeout: Duration::from_millis(200), ..SubscribeOptions::new(["*"]) };
     let mut subscription = in_time(client.subscribe(options)).await.unwrap();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use broky_client::{Client, ErrorCode, Message, Producer, ProducerOptions, PushError, Ticket};
 
-use crate::support::{Arrived, Broker, PushFault, in_time};
+use crate::support::{Arrived, Broker, PushFault, in_time, use_virtual_time};
 
 async fn start() -> (Broker, Client) {
     let broker = Broker::start().await;
@@ -157,6 +157,7 @@ async fn unknown_outcome_is_cleared_up_by_a_retry() {
 
 #[tokio::test]
 async fn message_without_an_answer_is_unknown_after_the_delivery_timeout() {
+    use_virtual_time();
     let (broker, client) = start().await;
     broker.fault([PushFault::Ignore]);
     let options = ProducerOptions { delivery_timeout: Duration::from_secs(1), ..ProducerOptions::default() };
@@ -171,6 +172,7 @@ async fn message_without_an_answer_is_unknown_after_the_delivery_timeout() {
 
 #[tokio::test]
 async fn silent_node_is_left() {
+    use_virtual_time();
     let (broker, client) = start().await;
     broker.fault([PushFault::Ignore]);
     let options = ProducerOptions { silence_timeout: Duration::from_millis(50), ..ProducerOptions::default() };
@@ -181,6 +183,7 @@ async fn silent_node_is_left() {
 
 #[tokio::test]
 async fn silent_node_is_left_for_another() {
+    use_virtual_time();
     let (first, second) = (Broker::start().await, Broker::start().await);
     first.fault([PushFault::Ignore]);
     second.fault([PushFault::Ignore]);
@@ -195,6 +198,7 @@ async fn silent_node_is_left_for_another() {
 
 #[tokio::test]
 async fn message_is_reported_as_not_sent_without_a_node() {
+    use_virtual_time();
     let client = Client::builder().address("127.0.0.1:1").connect_lazily().unwrap();
     let options = ProducerOptions { delivery_timeout: Duration::from_millis(50), ..ProducerOptions::default() };
     let producer = client.producer_with(options).unwrap();
@@ -214,6 +218,7 @@ async fn node_that_comes_up_late_gets_what_was_pushed_before() {
 
 #[tokio::test]
 async fn full_window_holds_pushers_back() {
+    use_virtual_time();
     let (broker, client) = start().await;
     broker.fault([PushFault::Ignore]);
     let options = ProducerOptions {

@@ -9,7 +9,7 @@ use broky_client::{
 use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 
-use crate::support::{Broker, PushFault, State, in_time};
+use crate::support::{Broker, PushFault, State, in_time, use_virtual_time};
 
 async fn start() -> (Broker, Client) {
     let broker = Broker::start().await;
@@ -59,11 +59,11 @@ fn text(reply: &Received) -> String {
     String::from_utf8(reply.payload().to_vec()).unwrap()
 }
 
-/// Sends requests until one of them is stored in time and then gets no reply.
+/// Sends a request that gets no reply. The test must use virtual time, so that the request is stored in time.
 async fn ask_in_vain(client: &Client, payload: &'static str) {
-    let timeout = Duration::from_millis(30);
-    let ask = || client.request(Message::new("ask.x", payload)).timeout(timeout).into_future();
-    in_time(async { while ask().await.unwrap_err() != RequestError::NoReply(timeout) {} }).await;
+    let timeout = Duration::from_secs(1);
+    let request = client.request(Message::new("ask.x", payload)).timeout(timeout);
+    assert_eq!(in_time(request.into_future()).await.unwrap_err(), RequestError::NoReply(timeout));
 }
 
 /// Number of inboxes that were opened so far.
@@ -132,6 +132,7 @@ async fn request_of_a_responder_that_dies_goes_to_another_one() {
 
 #[tokio::test]
 async fn late_reply_is_ignored() {
+    use_virtual_time();
     let (_broker, client) = start().await;
     let mut requests = subscribe(&client).await;
     ask_in_vain(&client, "one").await;
@@ -198,6 +199,7 @@ async fn rejected_request_fails_at_once() {
 
 #[tokio::test]
 async fn request_that_no_node_takes_says_so_at_its_deadline() {
+    use_virtual_time();
     let (broker, client) = start().await;
     let request = |payload: &'static str| {
         let request = client.request(Message::new("ask.x", payload)).timeout(Duration::from_millis(50));
@@ -236,6 +238,7 @@ async fn closing_the_client_ends_its_requests() {
 
 #[tokio::test]
 async fn inbox_ends_with_the_last_handle_of_the_client() {
+    use_virtual_time();
     let (broker, client) = start().await;
     ask_in_vain(&client, "one").await;
     drop(client);

@@ -11,7 +11,7 @@ use broky_client::{
 use broky_proto::v1;
 use futures_util::StreamExt as _;
 
-use crate::support::{Broker, in_time};
+use crate::support::{Broker, in_time, use_virtual_time};
 
 async fn start() -> (Broker, Client) {
     let broker = Broker::start().await;
@@ -115,6 +115,7 @@ async fn break_before_anything_arrived_loses_nothing() {
 
 #[tokio::test]
 async fn silent_stream_is_replaced() {
+    use_virtual_time();
     let (broker, client) = start().await;
     broker.lock().subscriptions.mute = 1;
     let options = SubscribeOptions { silence_timeout: Duration::from_millis(50), ..all() };

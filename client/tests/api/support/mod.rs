@@ -1,6 +1,7 @@
 //! A fake broker in the test's process, with just enough behaviour to test a client. It has a log per vbucket, and
 //! deduplicates. After a rejected message it rejects all later ones of the vbucket. It fails at chosen points.
 
+mod clock;
 pub(crate) mod consume;
 pub(crate) mod log;
 mod push;
@@ -13,10 +14,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use broky_proto::v1::{self, ErrorCode};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 
+pub(crate) use clock::use_virtual_time;
 use log::{Log, Stored};
 
 /// The lineage of every vbucket.
@@ -133,6 +135,8 @@ pub(crate) struct Broker {
     changed: Arc<watch::Sender<u64>>,
     cut: Arc<Notify>,
     address: SocketAddr,
+    /// Keeps other tests from the port while the node is dead.
+    _port: Arc<TcpSocket>,
     /// Index of this node in `Map::nodes`.
     place: usize,
     is_paused: Arc<watch::Sender<bool>>,
@@ -153,8 +157,9 @@ impl Broker {
         let changed = Arc::new(watch::Sender::new(0));
         let mut brokers = Vec::new();
         for place in 0..nodes {
-            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let address = listener.local_addr().unwrap();
+            let port = closed_port();
+            let address = port.local_addr().unwrap();
+            let listener = TcpListener::bind(address).await.unwrap();
             state.lock().unwrap().map.nodes.push(address.to_string());
             state.lock().unwrap().maps_asked_at.push(0);
             let broker = Self {
@@ -162,6 +167,7 @@ impl Broker {
                 changed: Arc::clone(&changed),
                 cut: Arc::default(),
                 address,
+                _port: Arc::new(port),
                 place,
                 is_paused: Arc::new(watch::Sender::new(false)),
                 accepting: Arc::default(),
@@ -251,6 +257,19 @@ impl Broker {
     fn touch(&self) {
         self.changed.send_modify(|count| *count += 1);
     }
+}
+
+/// Reserves a port that refuses connections. Only a listener that names the port can take it.
+pub(crate) fn closed_port() -> TcpSocket {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    socket
+}
+
+/// An address whose lookup fails without a request to a name server, because a part of a name has 63 bytes at most.
+pub(crate) fn unresolvable_address() -> String {
+    format!("{}.invalid:1", "x".repeat(64))
 }
 
 /// Fails the test when `future` takes too long.
