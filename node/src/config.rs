@@ -82,6 +82,9 @@ pub struct NodeConfig {
     pub workers: Option<NonZeroU16>,
     /// For tests: whether the workers keep moving between threads, whatever the load. Default: no.
     pub always_moves: bool,
+    /// How long a stopping node waits for open calls to end. Default: 3 seconds. With a longer time, one slow client
+    /// delays the stop for longer.
+    pub stop_timeout: Duration,
     /// The number of shards of each node. A shard stores and replicates a part of the vbuckets, on one thread. Applies
     /// only when this node founds the cluster. Default: half of the workers, at most 4, and only as many as the memory
     /// allows. With more shards, a node can use more cores for that work, but each message costs more.
@@ -141,6 +144,7 @@ impl NodeConfig {
             dead_after: DEAD_AFTER,
             workers: None,
             always_moves: false,
+            stop_timeout: Duration::from_secs(3),
             shards: None,
             group_idle: Duration::from_secs(7 * 86_400),
             mqtt_listen: None,

@@ -286,6 +286,7 @@ impl Shell {
         let config = |shard: &Shard| WorkerConfig {
             shard: shard.config().clone(),
             serving: serving.clone(),
+            stop_timeout: self.config.stop_timeout,
             in_transit: in_transit.clone(),
             client_memory: self.client_memory.clone(),
             message_bytes_max: self.config.message_bytes_max,

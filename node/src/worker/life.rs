@@ -18,9 +18,6 @@ use crate::backlogs::Hub;
 use crate::client_memory::ClientMemory;
 use crate::threads::{Task, spawn};
 
-/// When the node stops, the worker waits at most this long for open calls to end.
-const STOP_TIMEOUT: Duration = Duration::from_secs(3);
-
 /// The settings and channels of a worker.
 pub(crate) struct WorkerConfig {
     /// The settings of the worker's shard.
@@ -31,6 +28,8 @@ pub(crate) struct WorkerConfig {
     pub client_memory: Arc<ClientMemory>,
     /// The number of workers that may still have open calls. Each worker subtracts itself when the node stops.
     pub serving: Arc<AtomicUsize>,
+    /// When the node stops, the worker waits at most this long for open calls to end.
+    pub stop_timeout: Duration,
     /// The size limit of one message.
     pub message_bytes_max: usize,
     /// The inboxes of all workers, including this one.
@@ -102,7 +101,7 @@ pub(crate) async fn run(Start { config, shard, out, gateway, mut inbox }: Start<
         until(|| config.serving.load(Ordering::Relaxed) == 0).await;
     };
     tokio::select! {
-        _ = tokio::time::timeout(STOP_TIMEOUT, ending) => {}
+        _ = tokio::time::timeout(config.stop_timeout, ending) => {}
         () = worker.keep_serving_calls(&mut inbox) => {}
     }
     tasks.iter().for_each(Task::abort);

@@ -43,6 +43,7 @@ pub(super) fn found(state: &mut ClusterState, access: Access) -> Arc<Worker> {
     let config = WorkerConfig {
         shard: ShardConfig { shard: ShardId(0), shards: 1, me, cluster, vbuckets, memory, block_bytes_max },
         serving: Arc::default(),
+        stop_timeout: Duration::MAX,
         in_transit: InTransit::new(Budget::SHARD_BYTES_MIN),
         client_memory: crate::client_memory::ClientMemory::new(1 << 20),
         message_bytes_max: 1 << 20,

@@ -183,6 +183,7 @@ mod tests {
                 link = opening => link.unwrap(),
                 _ = poll_fn(|cx| peer.poll_call(cx)) => panic!("the connection has ended"),
             };
+            tokio::time::pause();
             let ended = tokio::time::timeout(Duration::from_secs(15), link.next()).await;
             assert!(matches!(ended, Ok(None)), "{ended:?}");
         };
