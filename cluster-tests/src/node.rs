@@ -2,14 +2,16 @@
 
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use broky_client::Client;
+use broky_client::{Client, SubscribeOptions};
 use broky_node::{Node, NodeConfig};
 
 use crate::http::get;
+use crate::launch::free_address;
 use crate::metrics::Metrics;
-use crate::wait::{in_time, until};
+use crate::turns;
+use crate::wait::{DEADLINE, in_time, until};
 
 /// Default memory of a test node, in bytes.
 const MEMORY_BYTES: usize = 64 << 20;
@@ -40,12 +42,19 @@ impl TestNode {
         Self::start_with(workers, |_| ())
     }
 
-    /// Starts a node with changed settings.
+    /// Starts a node whose clients outlive it. No other test gets its client port after its stop.
+    #[must_use]
+    pub fn start_on_own_port(workers: u16) -> Self {
+        Self::start_with(workers, |config| config.listen = free_address().unwrap())
+    }
+
+    /// Starts a node with changed settings, when the test has its turn ([`turns`]).
     ///
     /// # Panics
     /// When the node does not start.
     #[must_use]
     pub fn start_with(workers: u16, change: impl FnOnce(&mut NodeConfig)) -> Self {
+        turns::take();
         let mut config = NodeConfig::new("test");
         config.listen = SocketAddr::from(([127, 0, 0, 1], 0));
         config.peer_listen = config.listen;
@@ -85,9 +94,10 @@ impl TestNode {
         client_of(self.client_address).await
     }
 
-    /// The current metrics of the node.
+    /// The current metrics of the node. Waits while the node answers with 503, because a worker is too busy to report.
     pub async fn metrics(&self) -> Metrics {
-        let answer = get(self.admin_address, "/metrics").await;
+        let scrape = async || get(self.admin_address, "/metrics").await;
+        let answer = until("all workers report", scrape, |answer| answer.status != 503).await;
         assert_eq!(answer.status, 200, "{}", answer.body);
         Metrics::parse(&answer.body).unwrap()
     }
@@ -108,12 +118,10 @@ impl TestNode {
         until("nothing is left of the clients", look, Vec::is_empty).await;
     }
 
-    /// Stops the node in the same way as SIGTERM. Returns the time that the node needed to stop.
-    pub async fn stop(mut self) -> Duration {
+    /// Stops the node in the same way as SIGTERM.
+    pub async fn stop(mut self) {
         let node = self.node.take().unwrap();
-        let started = Instant::now();
         in_time("the node stops", tokio::task::spawn_blocking(|| node.stop())).await.unwrap();
-        started.elapsed()
     }
 }
 
@@ -127,11 +135,18 @@ impl Drop for TestNode {
     }
 }
 
-/// Connects a client to the node at this address. After a disconnect, the client retries quickly.
+/// Connects a client to the node at this address. After a disconnect, the client retries quickly. It waits for a slow
+/// node as long as the test does.
 ///
 /// # Panics
 /// When the client cannot connect.
 pub async fn client_of(address: SocketAddr) -> Client {
-    let builder = Client::builder().address(address.to_string());
+    let builder = Client::builder().address(address.to_string()).connect_timeout(DEADLINE);
     builder.backoff(Duration::from_millis(1), Duration::from_millis(50)).connect().await.unwrap()
+}
+
+/// The options of a subscription that does not leave a slow node. So a reconnect shows that its connection has broken.
+#[must_use]
+pub fn patient(pattern: &'static str) -> SubscribeOptions {
+    SubscribeOptions { silence_timeout: DEADLINE, ..SubscribeOptions::new([pattern]) }
 }

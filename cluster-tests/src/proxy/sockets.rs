@@ -84,7 +84,8 @@ mod tests {
         let listener = TcpListener::bind("127.1.0.9:0").unwrap();
         let address = listener.local_addr().unwrap();
         assert!(is_listening(address));
-        drop(listener);
+        // A drop is not enough: a child of another test holds a copy of the socket until its `exec`.
+        socket2::SockRef::from(&listener).shutdown(std::net::Shutdown::Both).unwrap();
         assert!(!is_listening(address));
     }
 }

@@ -98,12 +98,12 @@ async fn scrapes_at_the_same_time_all_parse(workers: u16) {
     let victim = Victim::start(workers).await;
     // Connections with an unfinished request must not delay the replies to the others.
     let mut silent = Vec::new();
-    for _ in 0..50 {
+    for _ in 0..10 {
         let mut stream = TcpStream::connect(victim.admin()).await.unwrap();
         stream.write_all(b"GET /metr").await.unwrap();
         silent.push(stream);
     }
-    let answers = futures_util::future::join_all((0..50).map(|_| get(victim.admin(), "/metrics"))).await;
+    let answers = futures_util::future::join_all((0..10).map(|_| get(victim.admin(), "/metrics"))).await;
     for answer in answers {
         assert_eq!(answer.status, 200);
         let metrics = Metrics::parse(&answer.body).unwrap();

@@ -76,8 +76,8 @@ async fn many_streams_of_one_connection_are_served(workers: u16) {
 
 async fn connections_that_come_and_go_leave_nothing(workers: u16) {
     let victim = Victim::start(workers).await;
-    for _ in 0..10 {
-        let connections = join_all((0..20).map(|_| victim.connect())).await;
+    for _ in 0..20 {
+        let connections = join_all((0..10).map(|_| victim.connect())).await;
         let opened = connections.into_iter().map(async |mut connection| {
             let mut call = connection.call("Subscribe").await;
             let open = Open { patterns: vec!["*".into()], ..Open::default() };

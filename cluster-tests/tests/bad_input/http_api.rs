@@ -145,14 +145,17 @@ async fn only_allowed_web_pages_reach_the_node(workers: u16) {
 }
 
 #[cfg(target_os = "linux")]
-fn assert_kernel_holds_little(victim: &Victim) {
+async fn assert_kernel_holds_little(victim: &Victim) {
+    let address = format!("{:08X}:{:04X}", u32::from_ne_bytes([127, 0, 0, 1]), victim.address().port());
     // Each line has the local address in its second column, and the length of the send queue in its fifth.
-    let (sockets, port) =
-        (std::fs::read_to_string("/proc/net/tcp").unwrap(), format!(":{:04X}", victim.address().port()));
-    let sockets = sockets.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-    let unsent =
-        sockets.filter(|it| it[1].ends_with(&port)).map(|it| u64::from_str_radix(&it[4][..8], 16).unwrap()).max();
-    assert!(unsent.is_some_and(|bytes| 0 < bytes && bytes < 512 << 10), "the kernel holds {unsent:?} bytes");
+    let unsent = async || {
+        let sockets = std::fs::read_to_string("/proc/net/tcp").unwrap();
+        let sockets = sockets.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+        sockets.filter(|it| it[1] == address).map(|it| u64::from_str_radix(&it[4][..8], 16).unwrap()).max()
+    };
+    // The file can omit a socket while other tests open and close theirs.
+    let bytes = broky_cluster_tests::wait::until("the socket is listed", unsent, |bytes| *bytes > Some(0)).await;
+    assert!(bytes < Some(512 << 10), "the kernel holds {bytes:?} bytes");
 }
 
 async fn reader_that_never_reads_harms_nobody(workers: u16) {
@@ -164,7 +167,7 @@ async fn reader_that_never_reads_harms_nobody(workers: u16) {
         assert_eq!(call(victim.address(), "POST /v1/push/k", "", vec![b'x'; 1 << 19]).await.status, 200);
     }
     #[cfg(target_os = "linux")]
-    assert_kernel_holds_little(&victim);
+    assert_kernel_holds_little(&victim).await;
     let (mut delivered, mut missed) = (0, 0);
     while delivered + missed < pushed as u64 {
         let event = stalled.next_news().await;

@@ -117,16 +117,20 @@ async fn heads_are_handled_as_the_standards_say() {
 
 #[tokio::test]
 async fn full_node_refuses_new_clients_and_serves_the_others() {
+    let _room = crate::victim::room_for_many_connections().await;
     let node = TestNode::start_with(4, |config| config.connection_bytes = Some(4 << 20));
     let client = node.client().await;
+    // Long patterns take memory, so that few connections fill the node.
+    let long: String = (0..4).map(|number| format!("&pattern={number:01000}")).collect();
+    let target = format!("/v1/subscribe?pattern=k{long}");
     let mut streams = Vec::new();
     loop {
-        let mut stream = EventStream::open(node.address(), "/v1/subscribe?pattern=k", "").await.unwrap();
+        let mut stream = EventStream::open(node.address(), &target, "").await.unwrap();
         if stream.next_news().await["code"] == "OVERLOADED" {
             break;
         }
         streams.push(stream);
-        assert!(streams.len() < 450, "the node has no limit");
+        assert!(streams.len() < 100, "the node has no limit");
     }
     assert_eq!(call(node.address(), "POST /v1/push/k", "", "").await.status, 429);
     let refused = broky_client::Client::builder().address(node.address().to_string()).connect().await.unwrap_err();

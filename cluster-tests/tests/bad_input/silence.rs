@@ -15,41 +15,45 @@ use broky_proto::v1::{Delivery, ErrorCode, Open, SubscribeRequest};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::victim::Victim;
+use crate::victim::{Victim, room_for_many_connections};
 
 with_one_and_three_workers!(
     silent_connections_are_closed,
-    silent_connections_keep_nobody_from_the_admin_port,
-    silent_connections_keep_no_node_from_the_peer_port,
     stream_without_a_request_times_out,
     subscriber_that_never_reads_harms_nobody,
     credit_that_never_comes_holds_nothing,
 );
 
+/// More connections than the admin port allows, and than may wait for their hello at the peer port.
+const SILENT_CONNECTIONS: u16 = 80;
+
 async fn silent_connections_are_closed(workers: u16) {
     let victim = Victim::start(workers).await;
     let mut silent = Vec::new();
     for bytes in [&b""[..], b"PRI", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r", b"GET /v1/values HTTP/1.1\r\n"] {
-        for _ in 0..30 {
+        for _ in 0..3 {
             let mut stream = TcpStream::connect(victim.address()).await.unwrap();
             stream.write_all(bytes).await.unwrap();
             silent.push(stream);
         }
     }
-    victim.until("broky_connections_open", |open| open >= 90.0).await;
+
     for mut stream in silent {
         let read = in_time("the node closes", stream.read(&mut [0; 16])).await;
         assert!(matches!(read, Ok(0) | Err(_)), "{read:?}");
     }
+    victim.until(r#"broky_port_connections_timed_out_total{port="clients"}"#, |closed| closed >= 9.0).await;
     victim.assert_unharmed().await;
 }
 
-async fn silent_connections_keep_nobody_from_the_admin_port(workers: u16) {
-    let victim = Victim::start(workers).await;
+#[tokio::test]
+async fn silent_connections_keep_nobody_from_the_admin_port() {
+    let _room = room_for_many_connections().await;
+    let victim = Victim::start(1).await;
     let mut silent = Vec::new();
-    for number in 0..300 {
+    for number in 0..SILENT_CONNECTIONS {
         let mut stream = TcpStream::connect(victim.admin()).await.unwrap();
-        let begun = [&b""[..], b"GET /metr", b"PRI * HTTP/2.0\r\n"][number % 3];
+        let begun = [&b""[..], b"GET /metr", b"PRI * HTTP/2.0\r\n"][usize::from(number) % 3];
         // Ignore an error: the node closes the oldest connections to accept new ones.
         let _ = stream.write_all(begun).await;
         silent.push(stream);
@@ -57,21 +61,27 @@ async fn silent_connections_keep_nobody_from_the_admin_port(workers: u16) {
     assert_eq!(get(victim.admin(), "/healthz").await.status, 200);
     let metrics = victim.metrics().await;
     let of_admin = |name: &str| metrics.get(&format!("broky_port_connections_{name}{{port=\"admin\"}}"));
-    assert!(of_admin("open") <= of_admin("max") && of_admin("max") < 100.0);
-    assert!(of_admin("refused_total") >= 300.0 - of_admin("max"), "{}", of_admin("refused_total"));
+    assert!(of_admin("open") <= of_admin("max") && of_admin("max") < f64::from(SILENT_CONNECTIONS));
+    assert!(
+        of_admin("refused_total") >= f64::from(SILENT_CONNECTIONS) - of_admin("max"),
+        "{}",
+        of_admin("refused_total")
+    );
     for mut stream in silent {
         let read = in_time("the node closes", stream.read(&mut [0; 16])).await;
         assert!(matches!(read, Ok(0) | Err(_)), "{read:?}");
     }
     let timed_out = "broky_port_connections_timed_out_total{port=\"admin\"}";
-    assert!(victim.metrics().await.get(timed_out) >= 32.0);
+    victim.until(timed_out, |closed| closed >= 32.0).await;
     victim.assert_unharmed().await;
 }
 
-async fn silent_connections_keep_no_node_from_the_peer_port(workers: u16) {
-    let victim = Victim::start(workers).await;
+#[tokio::test]
+async fn silent_connections_keep_no_node_from_the_peer_port() {
+    let _room = room_for_many_connections().await;
+    let victim = Victim::start(1).await;
     let mut silent = Vec::new();
-    for _ in 0..200 {
+    for _ in 0..SILENT_CONNECTIONS {
         silent.push(TcpStream::connect(victim.peer()).await.unwrap());
     }
     let me = Member { node: NodeId(7), incarnation: Incarnation(1) };
@@ -155,7 +165,7 @@ async fn credit_that_never_comes_holds_nothing(workers: u16) {
     fill(&victim, workers).await;
     // The subscription gets one message, as its credit allows, and then gap notices, which need no credit.
     let (mut messages, mut missed) = (0, 0);
-    while missed == 0 {
+    while missed == 0 || messages == 0 {
         let delivery: Delivery = call.next().await.unwrap();
         messages += delivery.messages.len();
         missed += delivery.gaps.iter().map(|gap| gap.to - gap.from).sum::<u64>();

@@ -6,9 +6,10 @@ use broky_client::{Client, Message, SubscribeOptions, Subscription};
 use broky_cluster_tests::grpc::{Call, Connection, End};
 use broky_cluster_tests::ledger::Ledger;
 use broky_cluster_tests::metrics::Metrics;
-use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::node::{TestNode, patient};
 use broky_cluster_tests::wire::{Wire, framed};
 use broky_proto::v1::{OutcomeKind, PushRequest, PushResponse};
+use tokio::sync::{Mutex, MutexGuard};
 
 /// A node with a correct client that subscribes before the test starts.
 pub(crate) struct Victim {
@@ -24,7 +25,7 @@ impl Victim {
 
     pub(crate) async fn of(node: TestNode) -> Self {
         let client = node.client().await;
-        let subscription = client.subscribe(SubscribeOptions::new(["good.*"])).await.unwrap();
+        let subscription = client.subscribe(patient("good.*")).await.unwrap();
         Self { node, client, subscription }
     }
 
@@ -82,6 +83,14 @@ impl Victim {
         self.node.until_nothing_is_left().await;
         self.node.stop().await;
     }
+}
+
+/// Waits until no other test has many connections, and keeps other such tests waiting while the result lives.
+///
+/// Both ends of each connection count towards the limit of open files of this process, which can be 1,024.
+pub(crate) async fn room_for_many_connections() -> MutexGuard<'static, ()> {
+    static ROOM: Mutex<()> = Mutex::const_new(());
+    ROOM.lock().await
 }
 
 /// Pushes these bytes as one request in its own call.

@@ -2,7 +2,7 @@
 
 use broky_client::{Client, Message, Start, SubscribeOptions};
 use broky_cluster_tests::node::TestNode;
-use broky_cluster_tests::wait::in_time;
+use broky_cluster_tests::wait::{in_time, until};
 
 const MEMORY_BYTES: usize = 96 << 20;
 const PAYLOAD_BYTES: usize = 8_000;
@@ -28,21 +28,31 @@ async fn one_key_fills_three_quarters_of_the_memory_with_31_workers() {
     let client = node.client().await;
     // Other keys fill the memory first, so the key must take it from all shards.
     let others = (0..PAYLOADS).map(|at| Message::new(format!("other.{at}"), vec![0; PAYLOAD_BYTES]));
-    let own = (0..PAYLOADS).map(|_| Message::new("k", vec![0; PAYLOAD_BYTES]));
-    assert_eq!(push(&client, others).await + push(&client, own).await, 2 * PAYLOADS);
-    push(&client, [Message::new("k", "")].into_iter()).await;
-
-    let mut subscription = client.subscribe(SubscribeOptions::new(["k"]).start(Start::Earliest)).await.unwrap();
-    let mut kept = Vec::new();
-    while kept.last() != Some(&0) {
-        let batch = in_time("the kept messages", subscription.next_batch()).await.unwrap().unwrap();
-        kept.extend(batch.messages().map(|message| message.payload().len()));
-    }
-    let kept_bytes: usize = kept.iter().sum();
-    assert!((MEMORY_BYTES / 4 * 3..MEMORY_BYTES).contains(&kept_bytes), "{kept_bytes} bytes");
-    assert!(node.metrics().await.get("broky_memory_used_bytes") as usize <= MEMORY_BYTES);
+    assert_eq!(push(&client, others).await, PAYLOADS);
+    // While another shard waits for a core, the key's shard evicts its own messages. So the scheduler decides how many
+    // pushes the key needs. The tests of `shard` check that number.
+    let mut pushed = 0;
+    let push_more = async || {
+        pushed += push(&client, (0..PAYLOADS / 8).map(|_| Message::new("k", vec![0; PAYLOAD_BYTES]))).await;
+        pushed - evicted(&client).await
+    };
+    let kept = until("the key has three quarters", push_more, |kept| *kept >= PAYLOADS / 4 * 3).await;
+    assert!(kept < PAYLOADS, "{kept} messages");
+    node.until("broky_memory_used_bytes", |bytes| bytes as usize <= MEMORY_BYTES).await;
     client.close().await;
     node.stop().await;
+}
+
+/// The number of evicted messages with the key `k`: the offset of the oldest kept one.
+async fn evicted(client: &Client) -> usize {
+    let options = SubscribeOptions::new(["k"]).start(Start::Earliest).credit(1);
+    let mut subscription = client.subscribe(options).await.unwrap();
+    loop {
+        let batch = in_time("the oldest message", subscription.next_batch()).await.unwrap().unwrap();
+        if let Some(oldest) = batch.messages().next() {
+            return oldest.offset().0 as usize;
+        }
+    }
 }
 
 #[tokio::test]

@@ -20,14 +20,14 @@ with_one_and_three_workers!(
 
 async fn topology_tells_where_messages_go(workers: u16) {
     let node = TestNode::start_with(workers, |config| {
-        config.advertise = Some("example.org:7400".to_owned());
+        config.advertise = Some("localhost:1".to_owned());
         config.vbuckets = VBucketCount::new(64).unwrap();
     });
     let client = node.client().await;
     let topology = client.topology().await.unwrap();
     assert_eq!(topology.vbuckets(), 64);
     assert_eq!(topology.nodes.len(), 1);
-    assert_eq!((topology.nodes[0].name.as_str(), topology.nodes[0].address.as_str()), ("test", "example.org:7400"));
+    assert_eq!((topology.nodes[0].name.as_str(), topology.nodes[0].address.as_str()), ("test", "localhost:1"));
     let receipt = client.push(&[Message::new("k", "x").key_partition("p")]).await.unwrap();
     let position = receipt[0].as_ref().unwrap().position.unwrap();
     assert_eq!(position.vbucket, topology.vbucket_of(b"p", b"k"));

@@ -4,6 +4,7 @@ use broky_client::{Message, SubscribeOptions};
 use broky_cluster_tests::grpc::{Call, Connection};
 use broky_cluster_tests::ledger::Ledger;
 use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::wait::in_time;
 use broky_cluster_tests::with_one_and_three_workers;
 use broky_proto::v1::subscribe_request::Request;
 use broky_proto::v1::{Delivery, Open, SubscribeRequest};
@@ -27,16 +28,19 @@ async fn open(node: &TestNode, credit: u64) -> (Connection, Call) {
     (connection, call)
 }
 
-/// Counts messages until two heartbeats arrive in a row. By then, the node has sent everything that the credit allows.
-async fn messages_sent(call: &mut Call) -> usize {
+/// Asserts that exactly `count` messages arrive. Two heartbeats after them show that the node sends no more.
+async fn assert_sent(call: &mut Call, count: usize) {
     let (mut messages, mut heartbeats) = (0, 0);
-    while heartbeats < 2 {
-        let delivery: Delivery = call.next().await.unwrap();
-        assert!(delivery.gaps.is_empty());
-        messages += delivery.messages.len();
-        heartbeats = if delivery.heartbeat.is_some() { heartbeats + 1 } else { 0 };
-    }
-    messages
+    let reading = async {
+        while heartbeats < 2 {
+            let delivery: Delivery = call.next().await.unwrap();
+            assert!(delivery.gaps.is_empty());
+            messages += delivery.messages.len();
+            heartbeats = if delivery.heartbeat.is_some() && messages >= count { heartbeats + 1 } else { 0 };
+        }
+    };
+    in_time("the allowed messages", reading).await;
+    assert_eq!(messages, count);
 }
 
 async fn push(node: &TestNode, count: usize) {
@@ -50,12 +54,12 @@ async fn no_more_is_sent_than_was_allowed(workers: u16) {
     let node = TestNode::start(workers);
     let (connection, mut call) = open(&node, 3).await;
     push(&node, 100).await;
-    assert_eq!(messages_sent(&mut call).await, 3);
+    assert_sent(&mut call, 3).await;
     call.send_message(&request(Request::Credit(10)));
     call.send_message(&request(Request::Credit(1)));
-    assert_eq!(messages_sent(&mut call).await, 11);
+    assert_sent(&mut call, 11).await;
     call.send_message(&request(Request::Credit(1000)));
-    assert_eq!(messages_sent(&mut call).await, 86);
+    assert_sent(&mut call, 86).await;
     drop((call, connection));
     node.until_nothing_is_left().await;
     node.stop().await;
@@ -79,7 +83,7 @@ async fn credit_without_end_does_not_overflow(workers: u16) {
     call.send_message(&request(Request::Credit(u64::MAX)));
     call.send_message(&request(Request::Credit(1)));
     push(&node, 10).await;
-    assert_eq!(messages_sent(&mut call).await, 10);
+    assert_sent(&mut call, 10).await;
     drop((call, connection));
     node.until_nothing_is_left().await;
     node.stop().await;

@@ -2,7 +2,7 @@
 
 use broky_client::{Client, Message, SubscribeOptions, Subscription};
 use broky_cluster_tests::ledger::Ledger;
-use broky_cluster_tests::node::{TestNode, client_of};
+use broky_cluster_tests::node::{TestNode, client_of, patient};
 use broky_cluster_tests::relay::Relay;
 use broky_cluster_tests::with_one_and_three_workers;
 use futures_util::future::join_all;
@@ -68,7 +68,7 @@ async fn ten_subscribers_get_what_ten_publishers_push_once_and_in_order(workers:
     let client = node.client().await;
     // Different patterns that all match every key of this test.
     let patterns = ["*", "key.*", "k*", "*.?", "???.*"];
-    let options = (0..SUBSCRIBERS).map(|number| SubscribeOptions::new([patterns[number % patterns.len()]]));
+    let options = (0..SUBSCRIBERS).map(|number| patient(patterns[number % patterns.len()]));
     let subscriptions = join_all(options.map(|options| client.subscribe(options))).await;
     let readers = subscriptions.into_iter().map(|subscription| tokio::spawn(read(subscription.unwrap())));
     let readers: Vec<_> = readers.collect();

@@ -14,7 +14,7 @@ with_one_and_three_workers!(
 );
 
 async fn producer_goes_on_with_the_new_node(workers: u16) {
-    let node = TestNode::start(workers);
+    let node = TestNode::start_on_own_port(workers);
     let relay = Relay::start(node.address()).await;
     let client = client_of(relay.address()).await;
     let producer = client.producer().unwrap();
@@ -47,7 +47,7 @@ async fn producer_goes_on_with_the_new_node(workers: u16) {
 }
 
 async fn subscriber_is_refused_by_the_new_node_and_may_restart(workers: u16) {
-    let node = TestNode::start(workers);
+    let node = TestNode::start_on_own_port(workers);
     let relay = Relay::start(node.address()).await;
     let client = client_of(relay.address()).await;
     let mut subscription = client.subscribe(SubscribeOptions::new(["*"])).await.unwrap();

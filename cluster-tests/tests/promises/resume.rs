@@ -173,7 +173,11 @@ async fn position_ahead_of_the_cluster_is_refused(workers: u16) {
 }
 
 async fn evicted_messages_are_told_exactly(workers: u16) {
-    let node = TestNode::start_with(workers, |config| config.memory_bytes = (16 << 20) * usize::from(workers));
+    let node = TestNode::start_with(workers, |config| {
+        config.memory_bytes = (16 << 20) * usize::from(workers);
+        // An event could evict a message that the subscription has already read.
+        config.publishes_events = false;
+    });
     let client = node.client().await;
     push(&client, 0..100).await;
     let (_, token) = read(&client, all().start(Start::Earliest), 100).await;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use broky_client::{Client, GapReason, Message, OnSlow, SubscribeError, SubscribeOptions, Subscription};
 use broky_cluster_tests::ledger::Ledger;
-use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::node::{TestNode, patient};
 use broky_cluster_tests::wait::in_time;
 use broky_cluster_tests::with_one_and_three_workers;
 
@@ -86,29 +86,21 @@ async fn stopped_subscriber_accounts_for_everything_and_harms_nobody(workers: u1
 
 async fn subscriber_that_asked_not_to_skip_is_disconnected_with_the_reason(workers: u16) {
     let node = small_node(workers);
-    let (client, narrow) = (node.client().await, narrow_client(&node).await);
-    let options = SubscribeOptions::new(["*"]).on_slow(OnSlow::Disconnect);
-    let (mut stopped, mut pushed, mut ledger, mut reasons);
+    let client = node.client().await;
+    let options = patient("*").on_slow(OnSlow::Disconnect);
+    // The credit stops the subscription. A full connection would hold evicted blocks, and the node may close such a
+    // connection before the client gets the reason.
+    let mut stopped = client.subscribe(options.clone().credit(1)).await.unwrap();
+    let pushed = push_much(&client, workers, None).await;
+    let mut ledger = Ledger::new();
+    let mut reasons = Vec::new();
     let error = loop {
-        stopped = narrow.subscribe(options.clone()).await.unwrap();
-        pushed = push_much(&client, workers, None).await;
-        (ledger, reasons) = (Ledger::new(), Vec::new());
-        // On a busy machine, the node may close the connection before the client gets the error. The client then
-        // reconnects and gets notices of evicted messages. So try again.
-        let is_told = loop {
-            match in_time("the end", stopped.next_batch()).await.unwrap() {
-                Ok(batch) => {
-                    reasons.extend(batch.gaps().map(|gap| gap.reason));
-                    ledger.add(&batch);
-                }
-                Err(error) => break Some(error),
+        match in_time("the end", stopped.next_batch()).await.unwrap() {
+            Ok(batch) => {
+                reasons.extend(batch.gaps().map(|gap| gap.reason));
+                ledger.add(&batch);
             }
-            if stopped.stats().reconnects > 0 {
-                break None;
-            }
-        };
-        if let Some(error) = is_told {
-            break error;
+            Err(error) => break error,
         }
     };
     assert!(matches!(&error, SubscribeError::SlowSubscriber(words) if words.contains("slower")), "{error:?}");
@@ -120,7 +112,6 @@ async fn subscriber_that_asked_not_to_skip_is_disconnected_with_the_reason(worke
     ledger.read(&mut again, pushed).await;
     drop((again, stopped));
     client.close().await;
-    narrow.close().await;
     node.until_nothing_is_left().await;
     node.stop().await;
 }
@@ -148,7 +139,7 @@ async fn late_reader_of_many_tiny_deliveries_keeps_its_connection(workers: u16) 
     let node = TestNode::start(workers);
     let client = node.client().await;
     let lone = Client::builder().address(node.address().to_string()).streams_per_connection(1);
-    let mut late = lone.connect().await.unwrap().subscribe(SubscribeOptions::new(["*"])).await.unwrap();
+    let mut late = lone.connect().await.unwrap().subscribe(patient("*")).await.unwrap();
     const MESSAGES: u64 = 10_000;
     for _ in 0..MESSAGES {
         // Push one message at a time, so that each one is a separate delivery.

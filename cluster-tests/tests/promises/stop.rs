@@ -1,11 +1,11 @@
 //! A node that stops notifies all clients, and stops quickly.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use broky_client::{ConnectError, Message, SubscribeError, SubscribeOptions};
 use broky_cluster_tests::grpc::Connection;
 use broky_cluster_tests::node::TestNode;
-use broky_cluster_tests::wait::in_time;
+use broky_cluster_tests::wait::{DEADLINE, in_time};
 use broky_cluster_tests::with_one_and_three_workers;
 use broky_proto::v1::subscribe_request::Request;
 use broky_proto::v1::{
@@ -17,28 +17,17 @@ with_one_and_three_workers!(
     every_open_call_is_told,
     single_push_that_has_begun_is_served,
     stopped_node_takes_no_connections,
-    node_without_clients_stops_at_once
+    node_without_clients_stops_at_once,
+    silent_connection_does_not_delay_the_stop,
 );
 
+/// A node that waits for its open calls longer than the test does. So the test fails if the stop needs that timeout.
+fn patient_node(workers: u16) -> TestNode {
+    TestNode::start_with(workers, |config| config.stop_timeout = 10 * DEADLINE)
+}
+
 async fn every_open_call_is_told(workers: u16) {
-    let took = median(async || stop_with_open_calls(workers).await).await;
-    assert!(took < Duration::from_secs(2), "the stop waited for a timeout: {took:?}");
-}
-
-/// The median duration of five attempts. A single attempt can be too slow on a busy machine.
-async fn median(attempt: impl AsyncFn() -> Duration) -> Duration {
-    let mut durations = Vec::new();
-    for _ in 0..5 {
-        durations.push(attempt().await);
-    }
-    durations.sort();
-    durations[2]
-}
-
-/// Stops a node with open calls of all kinds, and checks that each one is notified. Returns the duration of the stop.
-async fn stop_with_open_calls(workers: u16) -> Duration {
-    let node = TestNode::start(workers);
-    let _silent = std::net::TcpStream::connect(node.address()).unwrap();
+    let node = patient_node(workers);
     let mut connections = Vec::new();
     let mut calls = Vec::new();
     for _ in 0..workers {
@@ -69,11 +58,11 @@ async fn stop_with_open_calls(workers: u16) -> Duration {
     for connection in connections {
         connection.closed().await.unwrap();
     }
-    in_time("the node stops", stopping).await.unwrap()
+    in_time("the node stops", stopping).await.unwrap();
 }
 
 async fn single_push_that_has_begun_is_served(workers: u16) {
-    let node = TestNode::start(workers);
+    let node = patient_node(workers);
     let mut connection = Connection::open(node.address()).await;
     let mut push = connection.call("Push").await;
     // The answer on a later call shows that the node has seen the first one. Its end shows that the stop has begun.
@@ -92,7 +81,7 @@ async fn single_push_that_has_begun_is_served(workers: u16) {
 }
 
 async fn stopped_node_takes_no_connections(workers: u16) {
-    let node = TestNode::start(workers);
+    let node = TestNode::start_on_own_port(workers);
     let (address, client) = (node.address(), node.client().await);
     let mut subscription = client.subscribe(SubscribeOptions::new(["*"])).await.unwrap();
     client.push(&[Message::new("k", "x")]).await.unwrap();
@@ -109,6 +98,16 @@ async fn stopped_node_takes_no_connections(workers: u16) {
 }
 
 async fn node_without_clients_stops_at_once(workers: u16) {
-    let took = median(async || TestNode::start(workers).stop().await).await;
-    assert!(took < Duration::from_secs(1), "the stop waited for a timeout: {took:?}");
+    patient_node(workers).stop().await;
+}
+
+async fn silent_connection_does_not_delay_the_stop(workers: u16) {
+    /// After this time, the node closes a silent connection anyway.
+    const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+    let node = patient_node(workers);
+    let connected = Instant::now();
+    let _silent = std::net::TcpStream::connect(node.address()).unwrap();
+    node.until(r#"broky_port_connections_open{port="clients"}"#, |open| open == 1.0).await;
+    node.stop().await;
+    assert!(connected.elapsed() < FIRST_REQUEST_TIMEOUT, "the stop waited for the connection");
 }

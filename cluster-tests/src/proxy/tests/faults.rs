@@ -11,7 +11,7 @@ use crate::wait::in_time;
 
 #[tokio::test]
 async fn one_way_cut_holds_bytes_and_heal_releases_them_in_order() {
-    let stand = Stand::new(20).await;
+    let stand = Stand::new().await;
     let (mut client, mut node) = stand.connect().await;
     stand.proxy.cut(LINK.0, LINK.1);
     write(&mut client, &pattern(1_000)).await;
@@ -28,7 +28,7 @@ async fn one_way_cut_holds_bytes_and_heal_releases_them_in_order() {
 
 #[tokio::test]
 async fn end_does_not_come_through_a_cut() {
-    let stand = Stand::new(21).await;
+    let stand = Stand::new().await;
     let (mut client, mut node) = stand.connect().await;
     stand.proxy.cut(LINK.0, LINK.1);
     write(&mut client, b"last").await;
@@ -43,7 +43,7 @@ async fn end_does_not_come_through_a_cut() {
 
 #[tokio::test]
 async fn connection_dialled_during_a_cut_arrives_after_the_cut() {
-    let stand = Stand::new(22).await;
+    let stand = Stand::new().await;
     stand.proxy.cut(LINK.0, LINK.1);
     let mut client = TcpStream::connect(stand.address()).await.unwrap();
     write(&mut client, b"hello").await;
@@ -59,7 +59,7 @@ async fn connection_dialled_during_a_cut_arrives_after_the_cut() {
 
 #[tokio::test]
 async fn isolated_node_is_cut_off_from_nodes_only() {
-    let stand = Stand::new(23).await;
+    let stand = Stand::new().await;
     let is_cut = |(from, to)| stand.proxy.faults(from, to) == Faults::cut();
     stand.proxy.isolate(0);
     assert!(is_cut(PEERS) && is_cut((PEERS.1, PEERS.0)) && !is_cut(LINK) && !is_cut(BACK));
@@ -70,7 +70,7 @@ async fn isolated_node_is_cut_off_from_nodes_only() {
 #[tokio::test]
 async fn order_is_kept_under_delay_jitter_and_stalls() {
     const LEN: usize = 20_000;
-    let stand = Stand::new(25).await;
+    let stand = Stand::new().await;
     let (mut client, mut node) = stand.connect().await;
     let (delay, jitter) = (Duration::from_millis(10), Duration::from_millis(10));
     stand.set(Faults { delay, jitter, stall: 0.02, ..Faults::default() });
@@ -88,7 +88,7 @@ async fn order_is_kept_under_delay_jitter_and_stalls() {
 
 #[tokio::test]
 async fn delay_is_waited_for() {
-    let stand = Stand::new(26).await;
+    let stand = Stand::new().await;
     let (mut client, mut node) = stand.connect().await;
     stand.set(Faults::delayed(Duration::from_millis(60), Duration::ZERO));
     let begun = Instant::now();
@@ -99,7 +99,7 @@ async fn delay_is_waited_for() {
 
 #[tokio::test]
 async fn stalled_chunk_is_held() {
-    let stand = Stand::new(27).await;
+    let stand = Stand::new().await;
     let (mut client, mut node) = stand.connect().await;
     stand.set(Faults { stall: 1.0, ..Faults::default() });
     let begun = Instant::now();

@@ -1,7 +1,8 @@
 //! Tests that a connection through the proxy behaves like a direct connection, if there are no faults.
 
 use std::io::ErrorKind;
-use std::process::{Command, Stdio};
+use std::os::fd::OwnedFd;
+use std::process::{Child, Command, Stdio};
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
@@ -15,7 +16,7 @@ async fn error_of(stream: &mut TcpStream) -> Option<ErrorKind> {
 
 #[tokio::test]
 async fn bytes_go_both_ways() {
-    let stand = Stand::new(0).await;
+    let stand = Stand::new().await;
     let (mut client, mut node) = stand.connect().await;
     write(&mut client, b"there").await;
     assert_eq!(read(&mut node, 5).await, b"there");
@@ -29,7 +30,7 @@ async fn bytes_go_both_ways() {
 #[tokio::test]
 async fn sender_waits_for_a_receiver_that_does_not_read() {
     const MUCH: usize = 64 << 20;
-    let stand = Stand::new(1).await;
+    let stand = Stand::new().await;
     let (mut client, mut node) = stand.connect().await;
     let sending = tokio::spawn(async move {
         client.write_all(&pattern(MUCH)).await.unwrap();
@@ -55,7 +56,7 @@ async fn sender_waits_for_a_receiver_that_does_not_read() {
 
 #[tokio::test]
 async fn end_of_one_direction_leaves_the_other() {
-    let stand = Stand::new(2).await;
+    let stand = Stand::new().await;
     let (mut client, mut node) = stand.connect().await;
     write(&mut client, b"last").await;
     client.shutdown().await.unwrap();
@@ -72,7 +73,7 @@ async fn end_of_one_direction_leaves_the_other() {
 
 #[tokio::test]
 async fn reset_is_a_reset_at_the_other_end() {
-    let stand = Stand::new(3).await;
+    let stand = Stand::new().await;
     let (client, mut node) = stand.connect().await;
     client.set_zero_linger().unwrap();
     drop(client);
@@ -85,7 +86,7 @@ async fn reset_is_a_reset_at_the_other_end() {
 
 #[tokio::test]
 async fn sender_is_reset_when_the_receiver_is_gone() {
-    let stand = Stand::new(4).await;
+    let stand = Stand::new().await;
     let (mut client, node) = stand.connect().await;
     drop(node);
     assert_eq!(error_of(&mut client).await, Some(ErrorKind::UnexpectedEof));
@@ -95,7 +96,7 @@ async fn sender_is_reset_when_the_receiver_is_gone() {
 
 #[tokio::test]
 async fn node_that_is_down_refuses() {
-    let stand = Stand::new(5).await;
+    let stand = Stand::new().await;
     let (mut client, _node) = stand.connect().await;
     stand.proxy.set_down(0);
     let refused = TcpStream::connect(stand.address()).await.unwrap_err();
@@ -107,9 +108,9 @@ async fn node_that_is_down_refuses() {
 
 #[tokio::test]
 async fn node_that_does_not_listen_yet_refuses() {
-    let mut stand = Stand::new(6).await;
+    let mut stand = Stand::new().await;
     stand.proxy.set_down(0);
-    stand.listener = None;
+    stand.stop_listening();
     stand.proxy.set_up(0, NOBODY).unwrap();
     let refused = TcpStream::connect(stand.address()).await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
@@ -120,8 +121,8 @@ async fn node_that_does_not_listen_yet_refuses() {
 
 #[tokio::test]
 async fn node_that_listens_no_more_resets() {
-    let mut stand = Stand::new(7).await;
-    stand.listener = None;
+    let mut stand = Stand::new().await;
+    stand.stop_listening();
     let mut client = TcpStream::connect(stand.address()).await.unwrap();
     assert_eq!(error_of(&mut client).await, Some(ErrorKind::ConnectionReset));
     assert_eq!(stand.counts(LINK).connections_refused, 1);
@@ -129,14 +130,9 @@ async fn node_that_listens_no_more_resets() {
 
 #[tokio::test]
 async fn dialler_is_known_by_its_process() {
-    let stand = Stand::new(8).await;
-    // Dial from a separate process, which keeps the connection open until its standard input ends.
-    let script = format!("exec 3<>/dev/tcp/{}/{}; echo hello >&3; read", stand.address().ip(), stand.address().port());
-    let mut command = Command::new("bash");
-    command.args(["-c", &script]).stdin(Stdio::piped());
-    let gate = stand.proxy.clone();
-    let mut child = command.spawn().unwrap();
-    gate.set_up(1, child.id()).unwrap();
+    let stand = Stand::new().await;
+    let mut child = dial_as_child(&stand);
+    stand.proxy.set_up(1, child.id()).unwrap();
     let mut node = stand.accept().await;
     assert_eq!(read(&mut node, 5).await, b"hello");
     assert_eq!(stand.counts(PEERS).connections, 1);
@@ -145,11 +141,19 @@ async fn dialler_is_known_by_its_process() {
     drop(child.stdin.take());
     child.wait().unwrap();
     // The next child process is not registered as a node, so the proxy treats it as a client.
-    gate.set_down(1);
-    let mut child = command.spawn().unwrap();
+    stand.proxy.set_down(1);
+    let mut child = dial_as_child(&stand);
     stand.accept().await;
     assert_eq!((stand.counts(PEERS).connections, stand.counts(LINK).connections), (1, 2));
-    assert_eq!(gate.strangers(), 1);
+    assert_eq!(stand.proxy.strangers(), 1);
     drop(child.stdin.take());
     child.wait().unwrap();
+}
+
+/// Connects, and hands the connection to a new process, which keeps it until its standard input ends. The proxy runs on
+/// the test's thread, so it sees the connection only after this call.
+fn dial_as_child(stand: &Stand) -> Child {
+    let mut stream = std::net::TcpStream::connect(stand.address()).unwrap();
+    std::io::Write::write_all(&mut stream, b"hello").unwrap();
+    Command::new("cat").stdin(Stdio::piped()).stdout(OwnedFd::from(stream)).spawn().unwrap()
 }

@@ -2,10 +2,10 @@
 
 use std::net::SocketAddr;
 
-use broky_node::Ports;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
+use crate::launch::free_address;
 use crate::proxy::{Counts, Faults, Party, Place, Proxy};
 use crate::wait::{in_time, until};
 
@@ -23,19 +23,17 @@ pub(super) struct Stand {
     pub(super) proxy: Proxy,
     /// Addresses of the nodes.
     pub(super) places: [Place; 2],
-    /// The socket on which the first node accepts clients. A test sets it to `None` to stop listening.
+    /// The socket on which the first node accepts clients. `None` after [`Stand::stop_listening`].
     pub(super) listener: Option<TcpListener>,
 }
 
 impl Stand {
     /// Starts the proxy with two running nodes. Only the first node listens for clients.
-    pub(super) async fn new(test: u32) -> Self {
+    pub(super) async fn new() -> Self {
+        crate::turns::take();
         let proxy = Proxy::start(7);
-        // The tests run at the same time, so each test has its own range of ports. Each run of the tests starts at
-        // another port.
-        let mut ports = Ports::new((test * 50).wrapping_add(std::process::id().wrapping_mul(1_009)));
         let mut places = [0, 1].map(|at| {
-            let (client, peer) = (ports.free().unwrap(), ports.free().unwrap());
+            let (client, peer) = (free_address().unwrap(), free_address().unwrap());
             Place { advertised: Proxy::address_of(at), client, peer }
         });
         let listener = TcpListener::bind(places[0].client).await.unwrap();
@@ -45,6 +43,11 @@ impl Stand {
             proxy.set_up(at, NOBODY).unwrap();
         }
         Self { proxy, places, listener: Some(listener) }
+    }
+
+    /// Closes the first node's socket. A drop is not enough: a child of another test holds a copy until its `exec`.
+    pub(super) fn stop_listening(&mut self) {
+        socket2::SockRef::from(&self.listener.take().unwrap()).shutdown(std::net::Shutdown::Both).unwrap();
     }
 
     /// The address at which clients reach the first node.
