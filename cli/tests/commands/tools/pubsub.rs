@@ -98,7 +98,7 @@ fn topic_has_one_publisher_until_it_is_killed() {
     assert!(refused.stderr.contains(&holder), "{}", refused.stderr);
     first.signal(Signal::KILL);
     first.wait();
-    drop(publisher(&node, &["news"]));
+    drop(publisher(&node, &["news", "--wait", "30s"]));
     drop(other_topic);
     node.stop();
 }

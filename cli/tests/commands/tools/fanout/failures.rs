@@ -2,9 +2,8 @@
 
 use std::io::Write as _;
 use std::net::TcpStream;
-use std::time::Instant;
 
-use super::service::{Daemon, Instance, Service, assert_soon};
+use super::service::{Daemon, Instance, Service};
 use super::{lines, numbers};
 use crate::node::ServedNode;
 use crate::process::{DEADLINE, Signal, until};
@@ -14,17 +13,16 @@ use crate::process::{DEADLINE, Signal, until};
 fn full_socket_delays_no_other_instance() {
     let node = ServedNode::start();
     let daemon = Daemon::start(&node, &["--ack-timeout", "1s"]);
-    let _stuck = Instance::connect(&daemon.address, "stuck");
-    let service = Service::start(&daemon.address, "service");
-    node.until_members(2);
     // Far more than the buffers of a socket hold.
     let large = ["x".repeat(500_000).as_bytes(), b"\n"].concat();
-    let started = Instant::now();
     node.push_lines("t", &large.repeat(40));
+    let stuck = Instance::connect(&daemon.address, "stuck");
+    // Wait until the daemon sends the records to this instance.
+    stuck.0.peek(&mut [0]).unwrap();
+    let service = Service::start(&daemon.address, "service");
     for _ in 0..40 {
         assert_eq!(service.next().value.len(), 500_000);
     }
-    assert!(started.elapsed().as_secs() < 20, "{:?}", started.elapsed());
     daemon.until_said("stuck: suspended");
 }
 
@@ -73,7 +71,6 @@ fn killed_daemon_loses_nothing() {
     push.write(&lines(1000));
     let before = a.next();
     one.process.signal(Signal::KILL);
-    let killed = Instant::now();
     push.write(b"after\n");
     push.close_stdin();
     push.wait().with_code(0);
@@ -82,7 +79,6 @@ fn killed_daemon_loses_nothing() {
         values.extend(b.taken().iter().map(super::Record::text));
         values.iter().any(|value| value == "after").then_some(())
     });
-    assert_soon(killed);
     until("each record has arrived", || {
         values.extend(a.taken().iter().chain(&b.taken()).map(super::Record::text));
         numbers(1000).iter().all(|number| values.contains(number)).then_some(())

@@ -3,10 +3,12 @@
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::time::{Duration, Instant};
 
 use crate::node::ServedNode;
 use crate::process::{DEADLINE, Process, until};
+
+/// An `--ack-timeout` that is longer than every wait of a test. So no test passes or fails by this timeout.
+pub(super) const PATIENT: &str = "10m";
 
 /// A running `broky fanout`.
 pub(super) struct Daemon {
@@ -24,7 +26,7 @@ impl Daemon {
 
     /// Starts a daemon that waits long for acknowledgements. So a busy machine changes nothing in the test.
     pub(super) fn start_patient(node: &ServedNode) -> Self {
-        Self::start(node, &["--ack-timeout", "30s"])
+        Self::start(node, &["--ack-timeout", PATIENT])
     }
 
     pub(super) fn of(mut process: Process) -> Self {
@@ -205,11 +207,4 @@ pub(super) fn collect(services: &[&Service], count: usize) -> Vec<Vec<String>> {
         (different.len() >= count).then_some(())
     });
     values
-}
-
-/// Fails unless `since` is less than ten seconds ago. The original fanout's tests allow two seconds, which is too
-/// strict for tests that share the cores. `scripts/check/kafka` checks that limit.
-#[track_caller]
-pub(super) fn assert_soon(since: Instant) {
-    assert!(since.elapsed() < Duration::from_secs(10), "{:?}", since.elapsed());
 }

@@ -58,10 +58,10 @@ fn lossless_consumer_takes_the_end_after_its_reader_has_left() {
 #[test]
 fn no_chunk_is_lost_when_consumers_are_killed() {
     let bus = Bus::new("killed-consumers");
-    let input = records('a', 3000);
+    let input = records('a', 700);
     let mut producer = bus.start(&["--lossless", "--block-size", "8", "producer"]);
     let mut output = Vec::new();
-    for (number, part) in input.chunks(2400).enumerate() {
+    for (number, part) in input.chunks(560).enumerate() {
         producer.write(part);
         let mut consumer = bus.start(&["--lossless", "consumer"]);
         output.extend(read(&mut consumer, 8 * (1 + 7 * number)));

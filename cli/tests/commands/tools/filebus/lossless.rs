@@ -2,12 +2,11 @@
 
 use std::fs;
 use std::os::unix::net::UnixStream;
-use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
 use super::{Bus, RESIDUE, noise, read_line, records, sorted_lines, wait_for_all};
-use crate::process::{Platform, Process, on_each_platform, until};
+use crate::process::{Platform, Process, on_each_platform};
 
 on_each_platform!(twelve_bytes_arrive_with_both_kinds_of_reading);
 
@@ -144,24 +143,29 @@ fn chunks_of_the_bash_mode_are_whole_lines() {
 #[cfg(target_os = "linux")]
 #[test]
 fn stdin_can_be_a_socket_or_a_terminal() {
+    use std::io::Write as _;
+
+    use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
+
     let bus = Bus::new("stdin");
     let (mut ours, theirs) = UnixStream::pair().unwrap();
     let mut socket = bus.command(&["--lossless", "producer", "--blocking-read"]);
     let socket = Process::start_reading(&mut socket, std::os::fd::OwnedFd::from(theirs).into());
-    std::io::Write::write_all(&mut ours, b"from a socket\n").unwrap();
+    ours.write_all(b"from a socket\n").unwrap();
     drop(ours);
     assert_eq!(bus.start(&["--lossless", "consumer"]).wait().with_code(0).stdout, b"from a socket\n");
     socket.wait().with_code(0);
 
-    // `script` runs a command on a new terminal.
-    let mut terminal = Command::new("script");
-    let line = format!("{:?} filebus --filename {:?} --lossless producer", env!("CARGO_BIN_EXE_broky"), bus.file());
-    let mut terminal = Process::start(terminal.args(["-qec", &line, "/dev/null"]));
-    terminal.write(b"typed\n");
+    let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
+    let mut keyboard = fs::File::from(openpt(flags).unwrap());
+    unlockpt(&keyboard).unwrap();
+    let terminal = ioctl_tiocgptpeer(&keyboard, flags).unwrap();
+    let producer = Process::start_reading(&mut bus.command(&["--lossless", "producer"]), terminal.into());
+    keyboard.write_all(b"typed\n").unwrap();
     let mut consumer = bus.start(&["--lossless", "consumer"]);
     assert_eq!(read_line(&mut consumer), "typed\n");
     // Ctrl-D ends the input.
-    terminal.write(b"\x04");
+    keyboard.write_all(b"\x04").unwrap();
     consumer.wait().with_code(0);
-    until("the terminal closes", || (!terminal.is_running()).then_some(()));
+    producer.wait().with_code(0);
 }

@@ -1,67 +1,59 @@
-//! `broky filebus` shares FILE with shell scripts that imitate the original filebus.
+//! `broky filebus` shares FILE with an imitation of the original filebus.
 
-use std::process::Command;
+use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
 
 use super::{Bus, RESIDUE, noise, read_line};
-use crate::process::Process;
+use crate::process::{Process, until};
 
-/// Copies stdin to FILE. Without input, the chunk is empty: this is the end marker.
-const LOSSLESS_PRODUCER: &str = r#"
-while :; do
-    exec 9>"$FILE.lock"
-    flock 9
-    if [ ! -e "$FILE" ]; then
-        dd bs=4096 count=1 iflag=fullblock status=none of="$FILE.__new__"
-        mv "$FILE.__new__" "$FILE"
-        [ -s "$FILE" ] || exit 0
-    fi
-    exec 9>&-
-    sleep 0.01
-done"#;
+/// The steps of the original filebus, on the thread of the test.
+struct Original {
+    file: PathBuf,
+}
 
-/// Copies FILE to stdout, and then removes it.
-const LOSSLESS_CONSUMER: &str = r#"
-while :; do
-    exec 9>"$FILE.lock"
-    flock 9
-    if [ -s "$FILE" ]; then
-        cat "$FILE" && rm "$FILE"
-    elif [ -e "$FILE" ]; then
-        rm "$FILE" && exit 0
-    fi
-    exec 9>&-
-    sleep 0.01
-done"#;
+impl Original {
+    fn on(bus: &Bus) -> Self {
+        Self { file: bus.file() }
+    }
 
-/// Replaces FILE with each line of stdin.
-const LOSSY_PRODUCER: &str = r#"
-while read -r line; do
-    exec 9>"$FILE.lock"
-    flock 9
-    echo "$line" >"$FILE.__new__"
-    mv "$FILE.__new__" "$FILE"
-    exec 9>&-
-done"#;
+    /// Publishes each chunk when FILE is gone. The last chunk is empty: this is the end marker.
+    fn produce_lossless(&self, input: &[u8]) {
+        for chunk in input.chunks(4096).chain([&[][..]]) {
+            until("the last chunk is taken", || self.locked(|| (!self.file.exists()).then(|| self.replace(chunk))));
+        }
+    }
 
-/// Copies each FILE with a new inode number.
-const LOSSY_CONSUMER: &str = r#"
-while :; do
-    inode=$(stat -c %i "$FILE" 2>/dev/null)
-    if [ "$inode" != "$last" ]; then
-        exec 9>"$FILE.lock"
-        flock 9
-        cat "$FILE"
-        exec 9>&-
-        last=$inode
-    fi
-    sleep 0.01
-done"#;
+    /// Reads and removes FILE, until the end marker.
+    fn consume_lossless(&self) -> Vec<u8> {
+        let take = || fs::read(&self.file).ok().inspect(|_| fs::remove_file(&self.file).unwrap());
+        let next = || until("there is a chunk", || self.locked(take));
+        std::iter::repeat_with(next).take_while(|chunk| !chunk.is_empty()).flatten().collect()
+    }
 
-impl Bus {
-    /// Starts a script of this module.
-    fn start_peer(&self, script: &str) -> Process {
-        let mut shell = Command::new("sh");
-        Process::start(shell.args(["-c", script]).env_clear().env("PATH", "/usr/bin:/bin").env("FILE", self.file()))
+    fn produce_lossy(&self, chunk: &str) {
+        self.locked(|| self.replace(chunk.as_bytes()));
+    }
+
+    /// Reads FILE when its inode number differs from `last`.
+    fn consume_lossy(&self, last: &mut Option<u64>) -> String {
+        let changed = || fs::metadata(&self.file).ok().map(|file| file.ino()).filter(|inode| Some(*inode) != *last);
+        *last = Some(until("FILE has another inode", changed));
+        self.locked(|| fs::read_to_string(&self.file).unwrap())
+    }
+
+    fn replace(&self, chunk: &[u8]) {
+        let new = self.file.with_extension("__new__");
+        fs::write(&new, chunk).unwrap();
+        fs::rename(new, &self.file).unwrap();
+    }
+
+    fn locked<T>(&self, step: impl FnOnce() -> T) -> T {
+        let lock = File::create(self.file.with_extension("lock")).unwrap();
+        lock.lock().unwrap();
+        let outcome = step();
+        lock.unlock().unwrap();
+        outcome
     }
 }
 
@@ -70,7 +62,7 @@ fn original_consumer_reads_our_lossless_stream() {
     let bus = Bus::new("peer-consumer");
     let input = noise(50_000);
     let producer = bus.produce(&["--lossless"], &input);
-    assert!(bus.start_peer(LOSSLESS_CONSUMER).wait().with_code(0).stdout == input, "the copy differs");
+    assert!(Original::on(&bus).consume_lossless() == input, "the copy differs");
     producer.wait().with_code(0);
     assert_eq!(bus.names(), RESIDUE);
 }
@@ -80,10 +72,7 @@ fn our_consumers_read_a_lossless_stream_of_the_original() {
     let bus = Bus::new("peer-producer");
     let consumers = [(), (), ()].map(|()| bus.join(&["--lossless", "consumer"]));
     let input = noise(50_000);
-    let mut producer = bus.start_peer(LOSSLESS_PRODUCER);
-    producer.write(&input);
-    producer.close_stdin();
-    producer.wait().with_code(0);
+    Original::on(&bus).produce_lossless(&input);
     let outputs = super::wait_for_all(consumers);
     assert!(outputs.iter().all(|ended| ended.code == Some(0)), "{outputs:?}");
     assert_eq!(outputs.iter().map(|ended| ended.stdout.len()).sum::<usize>(), input.len());
@@ -96,9 +85,9 @@ fn our_consumers_end_when_the_original_takes_the_marker() {
     let bus = Bus::new("peer-marker");
     let ours = [(), ()].map(|()| bus.join(&["--lossless", "consumer"]));
     ours.iter().for_each(Process::stop);
-    let peer = bus.start_peer(LOSSLESS_CONSUMER);
-    bus.produce(&["--lossless"], b"chunk").wait().with_code(0);
-    assert_eq!(peer.wait().with_code(0).stdout, b"chunk");
+    let producer = bus.produce(&["--lossless"], b"chunk");
+    assert_eq!(Original::on(&bus).consume_lossless(), b"chunk");
+    producer.wait().with_code(0);
     for consumer in ours {
         consumer.signal(crate::process::Signal::CONT);
         assert_eq!(consumer.wait().with_code(0).stdout, b"");
@@ -111,10 +100,7 @@ fn producer_of_the_original_does_not_end_the_stream_of_ours() {
     let bus = Bus::new("peer-ends");
     let mut consumer = bus.join(&["--lossless", "consumer"]);
     let mut ours = bus.join(&["--lossless", "producer"]);
-    let mut peer = bus.start_peer(LOSSLESS_PRODUCER);
-    peer.write(b"theirs\n");
-    peer.close_stdin();
-    peer.wait().with_code(0);
+    Original::on(&bus).produce_lossless(b"theirs\n");
     assert_eq!(read_line(&mut consumer), "theirs\n");
     ours.write(b"ours\n");
     ours.close_stdin();
@@ -127,14 +113,14 @@ fn producer_of_the_original_does_not_end_the_stream_of_ours() {
 fn lossy_streams_work_with_the_original_in_both_directions() {
     let bus = Bus::new("peer-lossy");
     let mut ours = bus.join(&["consumer"]);
-    let mut theirs = bus.start_peer(LOSSY_CONSUMER);
-    let mut peer = bus.start_peer(LOSSY_PRODUCER);
+    let theirs = Original::on(&bus);
+    let mut inode = None;
     for line in ["one\n", "two\n"] {
-        peer.write(line.as_bytes());
-        assert_eq!([read_line(&mut ours), read_line(&mut theirs)], [line, line]);
+        theirs.produce_lossy(line);
+        assert_eq!([read_line(&mut ours), theirs.consume_lossy(&mut inode)], [line, line]);
     }
     for line in ["three\n", "four\n"] {
         bus.produce(&[], line.as_bytes()).wait().with_code(0);
-        assert_eq!([read_line(&mut ours), read_line(&mut theirs)], [line, line]);
+        assert_eq!([read_line(&mut ours), theirs.consume_lossy(&mut inode)], [line, line]);
     }
 }

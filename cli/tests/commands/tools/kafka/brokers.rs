@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::mock::{Api, Batch, Kafka, Release};
 use super::target::{Target, terminate, values};
+use crate::process::until;
 
 #[test]
 fn each_release_of_kafka_is_copied() {
@@ -50,8 +51,9 @@ fn many_partitions_share_the_connections_to_a_broker() {
         }
         target.expect_unordered(&values);
     }
-    let open: Vec<_> = kafka.with(|cluster| cluster.brokers.iter().map(|broker| broker.connections.len()).collect());
-    assert!(open.iter().all(|count| *count <= 2), "{open:?}");
+    // A broker notices the end of a connection a little after the source has closed it.
+    let has_few = || kafka.with(|cluster| cluster.brokers.iter().all(|broker| broker.connections.len() <= 2));
+    until("each broker has at most two connections", || has_few().then_some(()));
 }
 
 /// The throttling lasts longer than the 3 s after which the source reports errors.

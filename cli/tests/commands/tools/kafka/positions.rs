@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::mock::Kafka;
 use super::target::{Target, terminate, until_said, values};
-use crate::node::ServedNode;
+use crate::node::{ServedNode, free};
 use crate::process::{Process, Signal, until};
 
 const KEY: &str = "!system/kafka/kafka/t/0";
@@ -28,7 +28,12 @@ fn store(target: &Target, payload: &str, flags: &[String]) {
     Process::start(command.args(flags)).finish(format!("{payload}\n").as_bytes()).with_code(0);
 }
 
-/// Kills the node, and starts an empty one at its address.
+/// Starts a node on a port that no other test gets while the node is dead.
+fn restartable_target() -> Target {
+    Target::start_with(ServedNode::start_with(&["--listen", &free()]), "%p")
+}
+
+/// Kills the node of a [`restartable_target`], and starts an empty one at its address.
 fn lose_everything(target: Target, meanwhile: impl FnOnce()) -> Target {
     let address = target.node.address.clone();
     drop(target);
@@ -60,7 +65,7 @@ fn second_source_takes_over() {
 
 #[test]
 fn waiting_source_continues_at_a_position_that_broky_has_lost() {
-    let (kafka, target) = (Kafka::start(), Target::start());
+    let (kafka, target) = (Kafka::start(), restartable_target());
     let first = target.source(&kafka);
     target.expect_only_new_records(&kafka);
     until_stored(&target, 2);
@@ -75,7 +80,7 @@ fn waiting_source_continues_at_a_position_that_broky_has_lost() {
 
 #[test]
 fn source_that_lost_its_lock_during_a_pause_stores_no_position() {
-    let (kafka, target) = (Kafka::start(), Target::start());
+    let (kafka, target) = (Kafka::start(), restartable_target());
     let paused = target.source(&kafka);
     target.expect_only_new_records(&kafka);
     until_stored(&target, 2);
