@@ -3,7 +3,6 @@
 //! These tests cover flags, output and exit codes. The broker's promises are in `cluster-tests/processes`.
 
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may fail")]
-#![expect(clippy::print_stderr, reason = "the test runner shows it when a test fails")]
 #![cfg_attr(not(target_os = "linux"), allow(dead_code, unused_imports, reason = "helpers of the tests for Linux"))]
 
 mod back_pressure;
