@@ -169,7 +169,9 @@ async fn check_consume(broker: &mut Broker, keys: &[String]) {
     let epoch = next(&mut responses).await.joined.unwrap().epoch;
 
     let job = |key: &String| Message { key_partition: key.clone().into(), key: "job".into(), ..Message::default() };
-    broker.push(PushRequest { messages: keys.iter().map(job).collect(), ..PushRequest::default() }).await.unwrap();
+    let push = PushRequest { messages: keys.iter().map(job).collect(), ..PushRequest::default() };
+    let pushed = broker.push(push).await.unwrap().into_inner();
+    assert_eq!(outcomes(&pushed), vec![(OutcomeKind::Committed, false); keys.len()]);
     let mut jobs = Vec::new();
     while jobs.len() < keys.len() {
         jobs.extend(next(&mut responses).await.messages);
@@ -184,8 +186,7 @@ async fn check_consume(broker: &mut Broker, keys: &[String]) {
 
     let ack = |job: &Message| Settlement { vbucket: job.vbucket, offset: job.offset, ..Settlement::default() };
     let settlements = jobs.iter().map(ack).collect();
-    send(consume_request::Request::Settle(Settle { epoch, settlements, ..Settle::default() }));
-    drop(sender);
+    send(consume_request::Request::Settle(Settle { epoch, settlements, leave: true, ..Settle::default() }));
     while responses.message().await.unwrap().is_some() {}
     until("the jobs are settled", count_jobs, |count| *count == 0).await;
 }

@@ -89,10 +89,12 @@ async fn send(mut requests: mpsc::Receiver<Bytes>, queue: &FrameQueue) {
     queue.close();
 }
 
-/// Passes the responses of the coordinator on to the client. Returns true when the coordinator has ended the call with
-/// an error, and false when the stream has ended without one.
+/// Passes the responses of the coordinator on to the client. Returns true when the coordinator has ended the call, with
+/// or without an error. Returns false when the stream has broken, or when a stopping node has dropped the call.
 async fn receive(mut stream: Outbound, responses: &ResponseSender) -> bool {
+    let mut has_answered = false;
     while let Some(Ok(message)) = stream.next().await {
+        has_answered = true;
         match decode_response(&message) {
             Ok(response) => responses.send(response).await,
             Err(refusal) => {
@@ -101,5 +103,5 @@ async fn receive(mut stream: Outbound, responses: &ResponseSender) -> bool {
             }
         }
     }
-    false
+    has_answered && stream.has_ended_in_order()
 }

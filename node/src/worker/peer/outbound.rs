@@ -107,6 +107,11 @@ impl Outbound {
         self.direct.as_ref().is_some_and(|task| task.0.is_finished())
     }
 
+    /// Whether the peer has ended the stream itself. False after a reset or a broken connection.
+    pub(crate) fn has_ended_in_order(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
     /// The peer's next message; `None` when the stream has ended.
     pub(crate) async fn next(&mut self) -> Option<Result<Bytes, PeerError>> {
         std::future::poll_fn(|cx| poll_message(&mut self.body, &mut self.deframer, cx)).await

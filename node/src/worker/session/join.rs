@@ -91,6 +91,8 @@ async fn read(
     let ended = tokio::select! {
         ended = reading => ended,
         _ = closed => Ok(()),
+        // The coordinator has ended the call. The client's responses end only when this task drops its sender.
+        () = requests.closed() => Ok(()),
     };
     drop(messages);
     let has_expired = session.user.has_expired();
