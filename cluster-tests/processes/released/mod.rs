@@ -1,13 +1,15 @@
 //! Tests with files that released versions wrote. Later versions must open their data directories, and accept their
 //! positions, event ids and tokens.
 //!
-//! `tests/fixtures/released/README.md` says how the files were made.
+//! `cluster-tests/fixtures/released/README.md` says how the files were made.
 
-use std::fs;
+mod state;
+
+use std::fs::{self, File};
 use std::path::PathBuf;
-use std::process::Command;
 
 use broky_cluster_tests::http::EventStream;
+use flate2::read::GzDecoder;
 use serde_json::Value;
 
 use crate::cluster::{Cluster, founders};
@@ -23,9 +25,9 @@ struct Files(PathBuf);
 
 impl Files {
     fn unpack(release: &str, test: &str) -> Self {
-        let archive = format!("{}/tests/fixtures/released/{release}.tar.gz", env!("CARGO_MANIFEST_DIR"));
+        let archive = format!("{}/../cluster-tests/fixtures/released/{release}.tar.gz", env!("CARGO_MANIFEST_DIR"));
         let folder = folder(&format!("released-{release}-{test}"));
-        assert!(Command::new("tar").args(["-xzf", &archive, "-C"]).arg(&folder).status().unwrap().success());
+        tar::Archive::new(GzDecoder::new(File::open(archive).unwrap())).unpack(&folder).unwrap();
         Self(folder)
     }
 
@@ -117,6 +119,11 @@ fn lone_node_of_0_3_0_opens_and_accepts_its_position() {
 }
 
 #[test]
+fn lone_node_of_0_4_0_opens_and_accepts_its_position() {
+    position_is_accepted("0.4.0");
+}
+
+#[test]
 fn lone_node_of_0_3_0_has_its_groups() {
     let files = Files::unpack("0.3.0", "groups");
     let node = files.start_lone();
@@ -159,6 +166,14 @@ fn cluster_of_0_1_0_forms_again() {
 #[test]
 fn cluster_of_0_3_0_forms_again_with_its_groups() {
     let files = Files::unpack("0.3.0", "three");
+    let cluster = files.start_three();
+    assert_same_groups(&cluster.nodes[0], &files.answer("a.groups"));
+    cluster.nodes.into_iter().for_each(ServedNode::stop);
+}
+
+#[test]
+fn cluster_of_0_4_0_forms_again_with_its_groups() {
+    let files = Files::unpack("0.4.0", "three");
     let cluster = files.start_three();
     assert_same_groups(&cluster.nodes[0], &files.answer("a.groups"));
     cluster.nodes.into_iter().for_each(ServedNode::stop);

@@ -1,0 +1,171 @@
+//! Tests with the values, jobs and MQTT sessions that a release has saved at a stop, or written to a backup.
+
+use std::net::SocketAddr;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use broky_cluster_tests::http::call;
+use broky_cluster_tests::mqtt_client::{Hello, MqttClient, packet, text};
+use broky_cluster_tests::wait;
+use serde_json::{Value, json};
+
+use super::Files;
+use crate::cluster::{Cluster, founders};
+use crate::node::ServedNode;
+
+/// The fields of a value or job that a backup keeps.
+const CONTENT: [&str; 8] = ["key", "partition", "payload", "payload_base64", "headers", "priority", "attempt", "error"];
+/// The further fields that a saved file keeps.
+const PLACE: [&str; 5] = ["state", "vbucket", "offset", "time_ms", "ttl_ms"];
+const PUBREL: u8 = 0x62;
+const PINGREQ: [u8; 2] = [0xc0, 0];
+const PINGRESP: [u8; 2] = [0xd0, 0];
+
+#[tokio::test]
+async fn saved_file_of_a_lone_node_of_0_4_0_opens_whole() {
+    saved_files_open_whole("0.4.0", "saved-lone", &["n1"]).await;
+}
+
+#[tokio::test]
+async fn saved_files_of_a_cluster_of_0_4_0_open_whole() {
+    saved_files_open_whole("0.4.0", "saved-three", &["n1", "n2", "n3"]).await;
+}
+
+#[tokio::test]
+async fn backup_of_0_4_0_restores_whole() {
+    let files = Files::unpack("0.4.0", "backup");
+    let written = files.answer("backup");
+    let node = ServedNode::start_with(&["--vbuckets", "16"]);
+    let address = node.address.parse().unwrap();
+    node.run(&["restore", &files.path("shop.backup")]).finish(b"").with_code(0);
+
+    let values = list(address, "/v1/values?pattern=value.*", "", &written["values"]).await;
+    assert_eq!(select(&values, &CONTENT), select(&written["values"], &CONTENT));
+    let jobs = list(address, "/v1/groups/mail/jobs", "/jobs", &written["jobs"]).await;
+    let age_ms = unix_ms() - written["unix_ms"].as_i64().unwrap();
+    assert_eq!(select(&jobs, &CONTENT), select(&written["jobs"], &CONTENT));
+    assert_same_delays(&jobs, &written["jobs"], age_ms);
+    let dead: Vec<_> = jobs.as_array().unwrap().iter().filter(|job| job["state"] == "dead").collect();
+    assert!(dead.len() == 1 && dead[0]["key"] == "mail.dead", "{jobs}");
+    assert_same_options(&node, &written["options"]);
+}
+
+async fn saved_files_open_whole(release: &str, folder: &str, names: &[&str]) {
+    let files = Files::unpack(release, folder);
+    let mut written = files.answer(&format!("{folder}/contents"));
+    // The records of a group have the error only of a dead letter.
+    for job in written["jobs"].as_array_mut().unwrap().iter_mut().filter(|job| job["state"] != "dead") {
+        job["error"] = Value::Null;
+    }
+    let mut specs = founders(names, &[]);
+    for (spec, name) in specs.iter_mut().zip(names) {
+        spec.data_dir = Some(files.path(&format!("{folder}/{name}")).into());
+    }
+    let cluster = Cluster::start_from(&specs, ServedNode::spawn);
+    let node = &cluster.nodes[0];
+    let address = node.address.parse().unwrap();
+
+    let news = node.run(&["sub", "news", "--from", "earliest", "--count", "3"]).finish(b"").with_code(0);
+    assert_eq!(news.stdout, b"one\ntwo\nthree\n");
+    let fields = [&CONTENT[..], &PLACE[..]].concat();
+    let values = list(address, "/v1/values?pattern=value.*", "", &written["values"]).await;
+    assert_eq!(select(&values, &fields), select(&written["values"], &fields));
+    let jobs = list(address, "/v1/groups/mail/jobs", "/jobs", &written["jobs"]).await;
+    assert_eq!(select(&jobs, &fields), select(&written["jobs"], &fields));
+    assert_same_delays(&jobs, &written["jobs"], 0);
+    assert_same_options(node, &written["options"]);
+
+    let ack = format!("POST /v1/groups/mail/ack?receipt={}", written["receipt"].as_str().unwrap());
+    let acked =
+        wait::until("the group answers", async || call(address, &ack, "", "").await, |it| it.status < 500).await;
+    assert_eq!(acked.json(), json!({"count": 1, "stale": []}));
+    assert_sessions_continue(address).await;
+}
+
+/// Waits until the list at `pointer` in the answer is as long as `written`, and returns the list.
+async fn list(address: SocketAddr, path: &str, pointer: &str, written: &Value) -> Value {
+    let look = async || {
+        let answer = call(address, &format!("GET {path}"), "", "").await;
+        let body: Value = serde_json::from_str(&answer.body).unwrap();
+        body.pointer(pointer).cloned().unwrap_or(body)
+    };
+    let len = |list: &Value| list.as_array().map(Vec::len);
+    wait::until(path, look, |list| len(list) == len(written)).await
+}
+
+/// These fields of each item, in the order of the keys.
+fn select<'a>(list: &'a Value, fields: &[&str]) -> Vec<Vec<&'a Value>> {
+    let mut items: Vec<_> = list.as_array().unwrap().iter().collect();
+    items.sort_by_key(|item| item["key"].as_str());
+    items.into_iter().map(|item| fields.iter().map(|field| &item[field]).collect()).collect()
+}
+
+/// The written delays have many days. An hour allows for the duration of the test.
+fn assert_same_delays(jobs: &Value, written: &Value, age_ms: i64) {
+    for (job, old) in select(jobs, &["key", "due_in_ms"]).into_iter().zip(select(written, &["due_in_ms"])) {
+        let expected_ms = old[0].as_i64().map_or(0, |due_in_ms| (due_in_ms - age_ms).max(0));
+        let due_in_ms = job[1].as_i64().unwrap_or(0);
+        assert!(due_in_ms.abs_diff(expected_ms) < 3_600_000, "{} is due in {due_in_ms} ms, not {expected_ms}", job[0]);
+    }
+}
+
+/// Later versions may add options.
+fn assert_same_options(node: &ServedNode, written: &Value) {
+    let options = crate::process::until("the group is listed", || {
+        let report = crate::admin::report(&node.admin, "/groups")?;
+        let is_mail = |group: &&Value| group["name"] == "mail" && group["is_running"] == true;
+        Some(report["groups"].as_array()?.iter().find(is_mail)?["options"].clone())
+    });
+    for (name, value) in written.as_object().unwrap() {
+        assert_eq!(&options[name], value, "{name}");
+    }
+}
+
+/// `add_sessions` in the script `write-state` has left these sessions.
+async fn assert_sessions_continue(address: SocketAddr) {
+    // The node has stored the message with the packet id 7, and must take the resent one for a duplicate.
+    let mut sender = resume(address, "sender").await;
+    sender.send(&packet(0x3c, &[&text("lamp/two"), &[0, 7, 0], b"exactly once"])).await;
+    assert_eq!(sender.next().await.unwrap(), [0x50, 2, 0, 7]);
+    sender.send(&[PUBREL, 2, 0, 7]).await;
+    assert_eq!(sender.next().await.unwrap(), [0x70, 2, 0, 7]);
+    sender.send(&packet(0x34, &[&text("lamp/two"), &[0, 8, 0], b"last"])).await;
+
+    let mut offline = resume(address, "offline").await;
+    expect_publish(&mut offline, 0x32, "once or more").await;
+    expect_publish(&mut offline, 0x34, "exactly once").await;
+    expect_publish(&mut offline, 0x34, "last").await;
+
+    // This client has received both messages. It has not acknowledged the first one, and owes a PUBCOMP for the second.
+    let mut busy = resume(address, "busy").await;
+    expect_publish(&mut busy, 0x3a, "once or more").await;
+    assert_eq!(busy.next().await.unwrap()[0], PUBREL);
+    expect_publish(&mut busy, 0x34, "last").await;
+
+    let mut shared = resume(address, "shared").await;
+    expect_publish(&mut shared, 0x32, "once or more").await;
+    shared.send(&PINGREQ).await;
+    assert_eq!(shared.next().await.unwrap(), PINGRESP);
+}
+
+/// Connects, and expects that the node has the client's session.
+async fn resume(address: SocketAddr, client_id: &str) -> MqttClient {
+    let hello = Hello { client_id, session_expiry_s: 86_400, ..Hello::default() }.encode();
+    let dial = async || {
+        let mut client = MqttClient::dial(address, &hello).await;
+        let connack = client.next().await.unwrap();
+        (connack, client)
+    };
+    // A node answers "unavailable" until it has heard the versions of all nodes.
+    let (connack, client) = wait::until("the node accepts MQTT", dial, |(connack, _)| connack[3] == 0).await;
+    assert_eq!(connack[2], 1, "the session {client_id} is lost");
+    client
+}
+
+async fn expect_publish(client: &mut MqttClient, first: u8, payload: &str) {
+    let got = client.next().await.unwrap();
+    assert!(got[0] == first && got.ends_with(payload.as_bytes()), "not {payload:?}: {}", got.escape_ascii());
+}
+
+fn unix_ms() -> i64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis().try_into().unwrap()
+}
