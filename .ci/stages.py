@@ -53,14 +53,13 @@ def from_readme(start: str) -> str:
 BROKY = "target/ci/broky"
 STATIC = "target/static/relinked/broky"
 WHEEL = "target/ci/wheel"
+FAST_WHEEL = "target/ci/wheel-release"
 OLD = "target/ci/broky-old"
 # In the profile `dev`, the harness would need two cores for the usual rate of 5,000 messages a second.
 CHAOS = "target/debug/chaos --untimed --rate-max 1000"
 SHORT_CHAOS = f"{CHAOS} --binary {BROKY} --minutes 0.25"
 # Clippy checks each crate while it is compiled. A separate `cargo clippy` would check all crates a second time.
 CLIPPY = {"RUSTC_WORKSPACE_WRAPPER": str(ROOT / ".ci/clippy-rustc"), "CARGO_INCREMENTAL": "0"}
-# Without debug information, the tests compile and link faster. A failed test still names its file and line.
-DEBUG = {**CLIPPY, "CARGO_PROFILE_DEV_DEBUG": "0"}
 HOURS = 12 * 60
 
 COMPUTES, WAITS, STRAINS, MEASURES = Load
@@ -82,25 +81,26 @@ TABLE = [
     Stage("build-release", (), COMPUTES, "the optimized program",
           f"cargo build --release --locked; install target/release/broky {BROKY}", locks="release"),
     Stage("clippy", GATE, COMPUTES, "clippy on all Rust code, while it compiles the tests",
-          "cargo build --workspace --all-targets --locked", locks="debug", variables=DEBUG),
+          "cargo build --workspace --all-targets --locked", locks="debug", variables=CLIPPY),
     Stage("build-static", (), WAITS, "links that program statically", "scripts/build-static --relink",
           needs=("build-release",), tools=("linux",), locks="release"),
     Stage("demo", GATE, STRAINS, "the README's demo, and one with four workers",
           f"{from_readme('cargo run --release -- demo')}; {BROKY} demo README.md --workers 4 --lines 500000",
           needs=("build-release",), locks="release"),
-    Stage("build-wheel", (), COMPUTES, "the Python client for manylinux, with clippy", f"scripts/build-wheel --out {WHEEL}",
+    Stage("build-wheel", (), COMPUTES, "the Python client for manylinux, with clippy and without optimization",
+          f"scripts/build-wheel --dev --out {WHEEL}",
           tools=("wheels",), locks="python", variables=CLIPPY),
     Stage("build-old", (), COMPUTES, "the last release, with little optimization",
           f'install "$(scripts/build-released last --dev)" {OLD}', tools=("linux", "history")),
 
     Stage("tests", GATE, STRAINS, "the README's test command", from_readme("cargo test --workspace"),
-          needs=("clippy",), tools=("linux",), locks="debug", variables=DEBUG),
+          needs=("clippy",), tools=("linux",), locks="debug", variables=CLIPPY),
     Stage("root-tests", GATE, WAITS, "the tests that need root, Docker or libfaketime",
           "cargo test --workspace --test commands --test processes -- --ignored --skip ipv6",
-          needs=("clippy",), tools=("linux", "root", "docker", "faketime"), locks="debug", variables=DEBUG),
+          needs=("clippy",), tools=("linux", "root", "docker", "faketime"), locks="debug", variables=CLIPPY),
     Stage("ipv6", GATE, WAITS, "the test that needs IPv6",
           "cargo test --workspace --test commands --test processes -- --ignored ipv6",
-          needs=("clippy",), tools=("linux", "ipv6"), locks="debug", variables=DEBUG),
+          needs=("clippy",), tools=("linux", "ipv6"), locks="debug", variables=CLIPPY),
     Stage("chaos", GATE, STRAINS, "fourteen chaos scenarios of 15 seconds", f"""
           {SHORT_CHAOS} --tls --scenario bounce
           {SHORT_CHAOS} --scenario pause --scenario overlap --scenario total --scenario replace
@@ -117,8 +117,8 @@ TABLE = [
     Stage("queues", GATE, STRAINS, "groups as work queues, on five nodes", f"cluster-tests/checks/queues --binary {BROKY}",
           needs=("build-release",), tools=("linux",)),
     Stage("jobs", GATE, STRAINS, "scheduled jobs, dead letters, workers in Node and Go, planned stops and backups",
-          f"scripts/check/jobs --binary {BROKY} --old {OLD}; cluster-tests/checks/stops --binary {BROKY}",
-          needs=("build-release", "build-old"), tools=("linux", "languages")),
+          f"scripts/check/jobs --binary {BROKY}; cluster-tests/checks/stops --binary {BROKY}",
+          needs=("build-release",), tools=("linux", "languages")),
     Stage("interop", GATE, WAITS, "generated gRPC clients, reflection and promtool", f"scripts/check/interop --binary {BROKY}",
           needs=("build-release",), tools=("linux", "clients", "prometheus")),
     Stage("openapi", GATE, WAITS, "schemathesis with the OpenAPI document; streams in requests and httpx",
@@ -160,9 +160,11 @@ TABLE = [
           f"cluster-tests/checks/upgrade --binary {BROKY} --old {OLD}", needs=("build-release", "build-old")),
     Stage("kafka", GATE, WAITS, "fanout and the Kafka source, with librdkafka's mock cluster",
           f"scripts/check/kafka --binary {BROKY} --old {OLD}", needs=("build-release", "build-old"), tools=("clients",)),
+    Stage("build-fast-wheel", (), COMPUTES, "the optimized Python client", f"scripts/build-wheel --out {FAST_WHEEL}",
+          tools=("wheels",), locks="python", variables=CLIPPY),
     # Nothing keeps this Debian package, so it needs no good compression.
     Stage("build-files", (), COMPUTES, "all files of a release, around the static program",
-          f"scripts/release --binary {STATIC} --out target/ci/files", needs=("build-static", "build-wheel"),
+          f"scripts/release --binary {STATIC} --out target/ci/files", needs=("build-static", "build-fast-wheel"),
           tools=("wheels",), locks="python", variables={**CLIPPY, "DPKG_DEB_COMPRESSOR_LEVEL": "1"}),
     Stage("packages", LONG, WAITS, "installs the wheel, the Debian package and the archive",
           "scripts/check/package target/ci/files", needs=("build-files",), tools=("wheels",)),
@@ -188,15 +190,23 @@ TABLE = [
           tools=("linux",), locks="release"),
     Stage("build-dist", (), COMPUTES, "the static program with link-time optimization", "scripts/build-static",
           tools=("linux",), minutes_max=HOURS),
-    Stage("build-0.2.0", (), COMPUTES, "release 0.2.0", "scripts/build-released 0.2.0",
+    Stage("build-0.2.0", (), COMPUTES, "release 0.2.0, with little optimization", "scripts/build-released 0.2.0 --dev",
           tools=("linux", "history"), locks="released"),
+    Stage("build-0.3.0", (), COMPUTES, "release 0.3.0, with little optimization", "scripts/build-released 0.3.0 --dev",
+          tools=("linux", "history"), locks="released"),
+    Stage("environments", LONG, STRAINS, "the README's test command eight times: as another user, under limits and under load",
+          "cluster-tests/checks/environments", tools=("linux", "root", "history", "network-lab"), minutes_max=HOURS),
+    Stage("upgrade-0.3.0", LONG, STRAINS, "the upgrade from 0.3.0, and the refusal of newer features meanwhile", f"""
+          cluster-tests/checks/upgrade --binary {BROKY} --release 0.3.0 --old target/released/0.3.0/broky-dev
+          scripts/check/jobs --binary {BROKY} --old target/released/0.3.0/broky-dev older""",
+          needs=("build-release", "build-0.3.0")),
     Stage("upgrade-0.2.0", LONG, STRAINS, "the upgrade and the Kafka source's handover, from 0.2.0", f"""
-          cluster-tests/checks/upgrade --binary {BROKY} --release 0.2.0
-          scripts/check/kafka --binary {BROKY} --old target/released/0.2.0/broky check_released""",
+          cluster-tests/checks/upgrade --binary {BROKY} --release 0.2.0 --old target/released/0.2.0/broky-dev
+          scripts/check/kafka --binary {BROKY} --old target/released/0.2.0/broky-dev check_released""",
           needs=("build-release", "build-0.2.0"), tools=("clients",)),
     Stage("release", LONG, STRAINS, "builds and installs the files of a release",
           "scripts/release --binary target/static/release/broky; scripts/check/package target/files",
-          needs=("build-dist", "build-wheel"),
+          needs=("build-dist", "build-fast-wheel"),
           tools=("wheels",), locks="python", variables=CLIPPY),
     Stage("from-git", LONG, STRAINS, "installs both clients from the git URL of HEAD", f"scripts/check/from-git --binary {BROKY}",
           needs=("build-release",), tools=("history",)),
@@ -211,7 +221,7 @@ TABLE = [
           f"cluster-tests/checks/accept --binary {BROKY}; cluster-tests/checks/queues --binary {BROKY} scale",
           needs=("build-release",), tools=("linux",)),
     Stage("bench-scripts", LONG, STRAINS, "one brief run of each benchmark script; its figures count for nothing", f"""
-          python3 -m zipfile --extract {WHEEL}/*.whl target/ci/package; export PYTHONPATH=$PWD/target/ci/package
+          python3 -m zipfile --extract {FAST_WHEEL}/*.whl target/ci/package; export PYTHONPATH=$PWD/target/ci/package
           scripts/bench/groups --binary {BROKY} --old {OLD} --runs 1 --values 10000
           scripts/bench/jobs --binary {BROKY} --quick
           scripts/bench/python --binary {BROKY} --runs 1
@@ -222,12 +232,12 @@ TABLE = [
           scripts/bench/streams --broky {BROKY} --streams 20 --stuck 2
           scripts/bench/compare --broky {BROKY} --quick --rows 1-1-128 --quiet-wait 0 --retries 0 --report-only --out target/ci/compare.json
           scripts/bench/plot target/ci/compare.json --out target/ci/compare.svg""",
-          needs=("build-release", "build-wheel", "build-old"), tools=("linux", "root", "nats", "bench", "bench-peers")),
+          needs=("build-release", "build-fast-wheel", "build-old"), tools=("linux", "root", "nats", "bench", "bench-peers")),
     Stage("crowd", LONG, MEASURES, "10,000 idle groups: their memory, their failover, and their cost for other pushes",
           f"cluster-tests/checks/crowd --binary {BROKY}", needs=("build-release",), tools=("linux",)),
     Stage("networks", LONG, MEASURES, "lost zones, and slow, distant, saturated and cut links, with real TCP",
-          f"cluster-tests/network/networks --binary {BROKY}; cluster-tests/network/links --binary {BROKY} --wheel {WHEEL}/*.whl",
-          needs=("build-release", "build-0.2.0", "build-wheel"), tools=("linux", "root", "network-lab")),
+          f"cluster-tests/network/networks --binary {BROKY}; cluster-tests/network/links --binary {BROKY} --wheel {FAST_WHEEL}/*.whl",
+          needs=("build-release", "build-0.2.0", "build-fast-wheel"), tools=("linux", "root", "network-lab")),
     Stage("kubernetes", LONG, STRAINS, "the Helm chart on a real Kubernetes, under load",
           f"cluster-tests/kubernetes/check --binary {BROKY}", needs=("build-release",), tools=("linux", "root", "kubernetes", "helm")),
     Stage("sim-long", LONG, COMPUTES, "new seeds of the simulator: $SEEDS, or 20,000",

@@ -34,7 +34,7 @@ jobs:
           - name: environments
             stages: environments
           - name: nodes
-            stages: from-git upgrade-0.2.0 accept-long crowd bench-scripts
+            stages: from-git upgrade-0.2.0 upgrade-0.3.0 accept-long crowd bench-scripts
     steps:
       - uses: actions/checkout@v7
         with:
