@@ -52,7 +52,7 @@ fn subscriber_with_a_position_ends_when_its_broker_is_started_anew() {
 }
 
 #[test]
-fn restart_of_five_nodes_is_reported_as_one_loss() {
+fn restart_of_five_nodes_is_not_reported_for_each_vbucket() {
     let data = folder("whole-restart");
     let specs = founders(&["n0", "n1", "n2", "n3", "n4"], &["--vbuckets", "64"]);
     let start =

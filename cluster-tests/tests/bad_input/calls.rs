@@ -100,7 +100,9 @@ async fn other_methods_are_405(workers: u16) {
 async fn odd_but_valid_metadata_does_no_harm(workers: u16) {
     let victim = Victim::start(workers).await;
     let mut connection = victim.connect().await;
-    let odd: [(&str, &[u8]); 4] = [
+    let odd: [(&str, &[u8]); 6] = [
+        ("grpc-timeout", b"-1S"),
+        ("grpc-timeout", b"99999999999999999999H"),
         ("grpc-encoding", b"gzip"),
         ("x-not-utf8", b"\xff\xfe"),
         ("x-bin", b"no base64 at all!"),

@@ -63,20 +63,14 @@ async fn call_works_before_its_deadline() {
 }
 
 #[tokio::test]
-async fn push_with_a_past_or_malformed_deadline_is_not_stored() {
+async fn push_with_a_past_deadline_is_not_stored() {
     let victim = Victim::start(1).await;
     let mut connection = victim.connect().await;
-    let mut push = async |timeout| {
-        let mut call = call_within(&mut connection, "broky.v1.Broker/Push", timeout).await;
-        call.try_send(framed(0, request(&["k"])));
-        call.half_close();
-        call
-    };
-    assert_exceeded(&mut push("0n").await).await;
-    for timeout in ["-1S", "5", "99999999999999999999H"] {
-        push(timeout).await.end().await.assert_refused(ErrorCode::Malformed, "grpc-timeout");
-    }
-    drop(connection);
+    let mut call = call_within(&mut connection, "broky.v1.Broker/Push", "0n").await;
+    call.try_send(framed(0, request(&["k"])));
+    call.half_close();
+    assert_exceeded(&mut call).await;
+    drop((call, connection));
     assert_nothing_stored(&victim).await;
     victim.assert_unharmed().await;
 }
@@ -89,11 +83,8 @@ async fn error_that_quotes_a_long_request_fits_the_limits_of_proxies() {
     let mut reflection = connection.call_path("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo").await;
     // The field 4 is `file_containing_symbol`.
     reflection.send(framed(0, Wire::new().bytes(4, &long)));
-    let deadline = call_within(&mut connection, "broky.v1.Broker/Push", &long).await;
-    for mut call in [reflection, deadline] {
-        let words = call.end().await.words;
-        assert!(words.len() <= 2_048 && words.ends_with("xxx..."), "{words}");
-    }
-    drop(connection);
+    let words = reflection.end().await.words;
+    assert!(words.len() <= 2_048 && words.ends_with("xxx..."), "{words}");
+    drop((reflection, connection));
     victim.assert_unharmed().await;
 }

@@ -200,6 +200,8 @@ impl Worker {
                 }
                 // A push that a former leader has rejected waits for the map with the new leader.
                 ToWorker::Map(map) => self.take_map(map),
+                // A dropped call would end with OK, and its member would not join again.
+                ToWorker::Member(call) => call.responses.end(super::shutting_down()),
                 _ => {}
             }
         }

@@ -12,8 +12,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use broky_net::http2;
-use broky_proto::error::{Refusal, Status};
-use broky_proto::v1::ErrorCode;
+use broky_proto::error::Status;
 use bytes::Bytes;
 use h2::server::SendResponse;
 use http::{HeaderMap, HeaderValue, Request, Response};
@@ -43,13 +42,12 @@ pub(super) struct LimitedBody<B> {
 
 impl Deadline {
     /// The deadline of a request that has just arrived. `None` without the header, and for requests that are not gRPC.
-    pub(super) fn of<B>(request: &Request<B>) -> Result<Option<Self>, Refusal> {
-        let Some(value) = request.headers().get("grpc-timeout").filter(|_| is_grpc(request)) else { return Ok(None) };
-        let timeout = parse(value).ok_or_else(|| {
-            let reason = format!("grpc-timeout must be a number and one of the units H, M, S, m, u, n, not {value:?}");
-            Refusal::new(ErrorCode::Malformed, reason)
-        })?;
-        Ok((timeout <= TIMEOUT_MAX).then(|| Self(Instant::now() + timeout)))
+    ///
+    /// A malformed value sets no deadline either, because earlier releases serve such calls.
+    pub(super) fn of<B>(request: &Request<B>) -> Option<Self> {
+        let value = request.headers().get("grpc-timeout").filter(|_| is_grpc(request))?;
+        let timeout = parse(value)?;
+        (timeout <= TIMEOUT_MAX).then(|| Self(Instant::now() + timeout))
     }
 
     /// Sends the response to a call, until the deadline.
@@ -142,6 +140,6 @@ mod tests {
     fn huge_timeout_sets_no_deadline() {
         let request = Request::post("/").header("content-type", "application/grpc");
         let request = request.header("grpc-timeout", format!("{}H", u64::MAX)).body(()).unwrap();
-        assert!(Deadline::of(&request).unwrap().is_none());
+        assert!(Deadline::of(&request).is_none());
     }
 }

@@ -1,6 +1,6 @@
 //! The HTTP/2 connection of a client. It carries gRPC calls, and requests of the HTTP API.
 
-use std::future::{poll_fn, ready};
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +12,6 @@ use super::heartbeats::Coverage;
 use super::service::ClientService;
 use super::small::SmallFrames;
 use super::standard::StandardServices;
-use super::status::refuse;
 use crate::gateway::http::WebPages;
 use crate::gateway::sniff::Replayed;
 use crate::threads::spawn;
@@ -73,9 +72,8 @@ pub(in crate::gateway) async fn serve(
             });
             let Some((request, responder)) = next.await? else { return Ok::<_, Broken>(()) };
             match Deadline::of(&request) {
-                Ok(None) => spawn(respond(responder, service.call(request))),
-                Ok(Some(deadline)) => spawn(deadline.respond(responder, service.call(request))),
-                Err(refusal) => spawn(respond(responder, ready(refuse(refusal)))),
+                None => spawn(respond(responder, service.call(request))),
+                Some(deadline) => spawn(deadline.respond(responder, service.call(request))),
             };
         }
     };

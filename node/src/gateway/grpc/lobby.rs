@@ -102,9 +102,8 @@ async fn answer(lobby: Arc<Lobby>, request: Request<Incoming>) -> Result<Respons
         let deadline = Deadline::of(&request);
         let response = lobby.standard.clone().call(request.map(StandardBody::new));
         return Ok(match deadline {
-            Ok(None) => response.await,
-            Ok(Some(deadline)) => deadline.limit(response).await.map(StandardBody::new),
-            Err(refusal) => refuse(refusal).map(|_| StandardBody::empty()),
+            None => response.await,
+            Some(deadline) => deadline.limit(response).await.map(StandardBody::new),
         });
     }
     let kind = request.headers().get(header::CONTENT_TYPE);
