@@ -438,20 +438,23 @@ impl Window {
         if self.open.as_ref().is_some_and(|open| open.deadline <= now) {
             self.close_open();
         }
-        self.give_up_while(|batch| batch.deadline <= now, reason)
+        // A held batch must not fail with an older one. Its vbuckets would seem free to move, and overtake the other lane.
+        let held_from = self.held_from.unwrap_or(u64::MAX);
+        self.give_up_while(|number, batch| number < held_from && batch.deadline <= now, reason)
     }
 
     /// Fails all unsettled messages. The broker may still store the messages of unanswered requests.
     pub(crate) fn give_up_all(&mut self, reason: &str) {
         self.close_open();
-        self.give_up_while(|_| true, reason);
+        self.give_up_while(|_, _| true, reason);
     }
 
     /// Fails batches from the oldest on, as long as `is_due` returns true. Returns whether one of the failed batches is
     /// still unanswered on the current stream.
-    fn give_up_while(&mut self, is_due: impl Fn(&Batch) -> bool, reason: &str) -> bool {
+    fn give_up_while(&mut self, is_due: impl Fn(u64, &Batch) -> bool, reason: &str) -> bool {
         let mut is_owed = false;
-        for (number, batch) in (self.front..).zip(&mut self.queue).take_while(|(_, batch)| is_due(batch)) {
+        for (number, batch) in (self.front..).zip(&mut self.queue).take_while(|(number, batch)| is_due(*number, batch))
+        {
             if batch.is_done() {
                 continue;
             }

@@ -81,6 +81,15 @@ struct Lane {
     waits_for: Vec<Mark>,
 }
 
+impl Lane {
+    /// Whether the vbucket with this pin may have unsettled messages here, or in a lane that this lane waits for. The
+    /// second case remains when the application has failed the held batches.
+    fn holds(&self, pin: Pin) -> bool {
+        let may_have_moved_here = pin.mark > self.split_mark && !self.waits_for.is_empty();
+        may_have_moved_here || !self.window.is_settled(pin.mark)
+    }
+}
+
 /// The lanes (streams to nodes) of a producer, and the choice between them.
 #[derive(Debug)]
 pub(crate) struct Router {
@@ -196,7 +205,7 @@ impl Router {
     /// - `destination` is the index of the current leader in `Routes::destinations`, if there is a leader.
     /// - `right` is the lane to that leader, if such a lane exists.
     fn change_lane(&mut self, pin: Pin, destination: Option<usize>, right: Option<Slot>) -> Slot {
-        let pinned = pin.lane.filter(|lane| !self.lane(*lane).window.is_settled(pin.mark));
+        let pinned = pin.lane.filter(|lane| self.lane(*lane).holds(pin));
         let Some(destination) = destination else {
             // The vbucket has no leader in this producer's map. If it has unsettled messages, keep their lane, to
             // preserve the order. Otherwise use any lane: every node forwards messages once it knows the new leader.
@@ -362,7 +371,8 @@ impl Router {
     /// Whether a lane (stream to a node) has no unsettled message, and is not the only lane. Then the lane can be
     /// removed.
     pub(crate) fn is_spare(&self, slot: Slot) -> bool {
-        self.lane(slot).window.is_empty() && self.live().nth(1).is_some()
+        let lane = self.lane(slot);
+        lane.window.is_empty() && lane.waits_for.is_empty() && self.live().nth(1).is_some()
     }
 
     /// Returns the lanes (streams to nodes) that have no driver task. The caller must start a driver for each of them.

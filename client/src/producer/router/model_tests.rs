@@ -360,6 +360,18 @@ fn lane_that_loses_its_target_during_a_drain_sends_again() {
     world.check();
 }
 
+#[test]
+fn timeout_of_a_held_batch_lets_no_message_overtake_the_former_lane() {
+    use Step::{Answer, Connect, Map, Pass, Push, Send, Store};
+    let mut world = World::new();
+    let lanes = [Connect(0, 0), Map, Map, Push(1), Map, Pass(38), Push(2), Connect(1, 0), Send(1), Connect(2, 0)];
+    let changeover = [Store(1, Fate::Fine), Push(1), Pass(462), Push(1), Answer(1), Pass(10_648), Pass(19_352)];
+    let later = [Map, Push(2), Send(0), Send(2), Map, Push(0), Push(1)];
+    lanes.into_iter().chain(changeover).chain(later).for_each(|step| world.step(step));
+    world.settle();
+    world.check();
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(1_000))]
 
