@@ -38,7 +38,7 @@ def main() -> int:
         return 69
     wanted = [STAGES[name] for name in options.stages] or [each for each in STAGES.values() if options.level in each.levels]
     seed = str(options.seed)
-    schedule = Schedule(wanted, {"SEED": seed, "PROPTEST_RNG_SEED": seed, "SINCE": options.since}, bool(options.stages))
+    schedule = Schedule(wanted, {"SEED": seed, "SINCE": options.since}, bool(options.stages))
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda received, _: schedule.interrupt(received))
     begun = time.monotonic()
@@ -59,7 +59,7 @@ def read_options() -> argparse.Namespace:
     parser.add_argument("--since", metavar="COMMIT", default="",
                         help="what --quick compares with; default: HEAD, or its parent when all is committed")
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 31), metavar="N",
-                        help="of property tests, fuzzing, and the long runs of simulator and chaos; default: a new one")
+                        help="of the long stages: property tests, fuzzing, simulator and chaos; default: a new one")
     options = parser.parse_args()
     for name in options.stages:
         if name not in STAGES:
