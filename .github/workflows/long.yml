@@ -31,8 +31,8 @@ jobs:
             stages: macos arm64
           - name: files
             stages: release
-          - name: environments properties
-            stages: environments
+          - name: environments
+            stages: environments properties
           - name: nodes
             stages: from-git upgrade-0.2.0 upgrade-0.3.0 accept-long crowd bench-scripts
     steps:
