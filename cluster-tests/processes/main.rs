@@ -27,6 +27,7 @@ mod released;
 mod restarted;
 mod retained;
 mod same_id;
+mod saved;
 mod secrets;
 mod storage;
 mod tokens;

@@ -251,3 +251,25 @@ fn node_that_was_replaced_while_it_was_away_leaves_its_replacement_alone() {
     ServedNode::spawn(&old).process.wait().with_code(77);
     assert!(replacement.process.is_running());
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+#[ignore = "needs root, to mount a small file system"]
+fn disk_with_room_for_one_saved_file_lasts_through_planned_stops() {
+    let disk = Disk::mount("size=64m");
+    let spec = small_node("a").with(&["--data-dir", &disk.data(), "--save-on-stop", "--memory", "128MiB"]);
+    for round in 0..3 {
+        let node = ServedNode::spawn(&spec);
+        until_ready(&node.admin);
+        let listed = node.run(&["sub", "round.*", "--from", "latest", "--until-end"]).wait().with_code(0);
+        assert_eq!(listed.stdout, b"done\n".repeat(round));
+        node.run(&["push", &format!("round.{round}"), "--retain"]).finish(b"done").with_code(0);
+        node.run(&["push", "noise", "--chunk", "raw"]).finish(&vec![b'x'; 8 << 20]).with_code(0);
+        // From the second round on, only the kept file has room to give.
+        if round > 0 {
+            disk.fill();
+        }
+        node.stop();
+        assert_eq!(files(&disk.data()).iter().filter(|name| name.starts_with("saved")).count(), 1);
+    }
+}

@@ -252,6 +252,12 @@ impl Control {
         self.0.node.boot
     }
 
+    /// The process that this node had before this one. Ask directly after [`registered`](Self::registered).
+    pub fn previous_boot(&self) -> Option<BootId> {
+        let node = self.me()?.node;
+        self.0.groups.joined()?.replicated.with(|machine| machine.state().boot_before(node, self.boot()))
+    }
+
     /// Opens connections to other nodes.
     pub fn dialler(&self) -> Dialler {
         self.0.dialler.clone()

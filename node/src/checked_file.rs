@@ -11,7 +11,7 @@ use std::path::Path;
 
 const VERSION: u32 = 1;
 const START_BYTES: u64 = 16;
-const PREFIX_BYTES: u64 = 12;
+pub(crate) const PREFIX_BYTES: u64 = 12;
 /// No record is longer: 64 MiB. So a damaged length cannot exhaust the memory.
 const RECORD_BYTES_MAX: usize = 64 << 20;
 /// Longer records bypass the buffer.
@@ -30,14 +30,19 @@ pub struct Reader {
     file: BufReader<File>,
     /// Where the next record begins.
     pub position: u64,
+    pub(crate) version: u32,
     record: Vec<u8>,
 }
 
 impl Writer {
     /// Begins an empty file.
     pub fn new(file: File, kind: &[u8; 12]) -> io::Result<Self> {
+        Self::with_version(file, kind, VERSION)
+    }
+
+    pub(crate) fn with_version(file: File, kind: &[u8; 12], version: u32) -> io::Result<Self> {
         let mut file = BufWriter::with_capacity(BUFFER_BYTES, file);
-        file.write_all(&[&kind[..], &VERSION.to_le_bytes()].concat())?;
+        file.write_all(&[&kind[..], &version.to_le_bytes()].concat())?;
         Ok(Self { file, position: START_BYTES })
     }
 
@@ -54,6 +59,17 @@ impl Writer {
         self.write(&[], &[])
     }
 
+    /// Where the next record begins.
+    pub(crate) fn position(&self) -> u64 {
+        self.position
+    }
+
+    /// Waits until the disk has all records so far.
+    pub(crate) fn sync(&mut self) -> io::Result<()> {
+        self.file.flush()?;
+        self.file.get_ref().sync_all()
+    }
+
     /// Waits until the disk has the file. Returns its size.
     pub fn finish(self) -> io::Result<u64> {
         let file = self.file.into_inner()?;
@@ -67,14 +83,21 @@ impl Writer {
 impl Reader {
     /// Opens a file at its first record.
     pub fn open(path: &Path, kind: &[u8; 12]) -> io::Result<Self> {
+        Self::open_up_to(path, kind, VERSION)
+    }
+
+    /// Like [`Reader::open`], for a kind of file whose versions go up to `newest`.
+    pub(crate) fn open_up_to(path: &Path, kind: &[u8; 12], newest: u32) -> io::Result<Self> {
         let mut file = BufReader::with_capacity(BUFFER_BYTES, File::open(path)?);
         let mut start = [[0; 4]; 4];
         file.read_exact(start.as_flattened_mut()).map_err(cut)?;
         let [magic @ .., version] = start;
         match u32::from_le_bytes(version) {
             _ if magic.as_flattened() != kind => Err(io::Error::other("it is another kind of file")),
-            VERSION => Ok(Self { file, position: START_BYTES, record: Vec::new() }),
-            other => Err(io::Error::other(format!("it has version {other}, and this program reads version {VERSION}"))),
+            version if (1..=newest).contains(&version) => {
+                Ok(Self { file, position: START_BYTES, version, record: Vec::new() })
+            }
+            other => Err(io::Error::other(format!("it has version {other}, and this program reads version {newest}"))),
         }
     }
 
@@ -99,6 +122,13 @@ impl Reader {
         self.position += PREFIX_BYTES + len as u64;
         let (head, body) = record.split_at(head_len as usize);
         if checksum(position, head, body) == expected { Ok((len > 0).then_some((head, body))) } else { Err(damaged()) }
+    }
+
+    /// Whether the file ends with an empty record that begins at `position` or later. Moves the reader.
+    pub(crate) fn has_end_mark_from(&mut self, position: u64) -> io::Result<bool> {
+        let last = self.file.get_ref().metadata()?.len().saturating_sub(PREFIX_BYTES);
+        self.seek(last)?;
+        Ok(last >= position && matches!(self.read(), Ok(None)))
     }
 
     /// The bytes after the last record.

@@ -95,6 +95,7 @@ impl Node {
             Control::launch(control, peers, data).await.map_err(StartError::from)
         };
         let control = runtime.block_on(launch)?;
+        config.data_dir.as_deref().into_iter().for_each(Saved::keep_draft);
         saved.iter().for_each(|saved| saved.note_start(control.boot()));
         let client_memory = ClientMemory::new(config.connection_bytes());
         let client_port = Port::clients(client_memory.bytes_max / 4 / SILENT_BYTES);
@@ -188,12 +189,16 @@ impl Node {
     /// Stops the node, and then writes its copies into its data directory. The next start loads them.
     ///
     /// # Errors
-    /// Nothing is saved: the disk is full or fails, or another node could not read the registration of the next process.
+    /// Nothing is saved: the disk fails or lacks room for the values and groups, or another node could not read the
+    /// registration of the next process.
     pub fn stop_and_save(mut self, data_dir: &Path) -> std::io::Result<()> {
+        let map = self.control.map().borrow().clone();
         let shards = self.end_threads();
-        let Some(memory_bytes) = shards.first().map(|shard| shard.config().memory.limit_bytes()) else { return Ok(()) };
+        if shards.is_empty() {
+            return Ok(());
+        }
         self.hub.knows_jobs().check().map_err(|refusal| std::io::Error::other(refusal.reason))?;
-        save(data_dir, &self.control, memory_bytes, shards)
+        save(data_dir, &self.control, &map, shards)
     }
 
     /// Returns no shard when the workers have not started.

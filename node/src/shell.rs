@@ -11,6 +11,7 @@ use broky_net::port::Port;
 use broky_proto::id::Member;
 use broky_proto::v1::TopologyResponse;
 use broky_ring::map::ClusterMap;
+use broky_ring::member::BootId;
 use broky_shard::{Budget, Outbox, Shard, ShardConfig, ShardId};
 use futures_util::future::{FutureExt as _, join_all};
 use tokio::runtime::Runtime;
@@ -25,7 +26,7 @@ use crate::client_memory::ClientMemory;
 use crate::config::{NodeConfig, StartError};
 use crate::gateway::{ClientPort, StandardServices, serve_lobby};
 use crate::limits::CORES;
-use crate::saved::Saved;
+use crate::saved::{Saved, keep_reporting};
 use crate::task::AbortOnDrop;
 use crate::threads::Running;
 use crate::topology::topology;
@@ -92,6 +93,8 @@ impl Shell {
             let mut channels = None;
             let running = async {
                 let Some((opened, _accepting)) = self.start(clients, report, &mut workers).await else { return };
+                let report_kept = |directory| AbortOnDrop(tokio::spawn(keep_reporting(directory, self.control.map())));
+                let _kept = self.config.data_dir.clone().map(report_kept);
                 self.serve(&admin, channels.insert(opened)).await;
             };
             tokio::select! {
@@ -141,10 +144,11 @@ impl Shell {
         let saved = self.saved.take();
         let joining = async {
             let me = self.control.registered().await?;
+            let previous = self.control.previous_boot();
             self.control
                 .align_clock(me, |unix_ns| saved.as_ref().map_or(unix_ns, |saved| saved.cluster_ns_at(unix_ns)))
                 .await;
-            Ok(me)
+            Ok((me, previous))
         };
         let registered = tokio::select! {
             registered = joining => registered,
@@ -152,8 +156,8 @@ impl Shell {
                 match never {}
             }
         };
-        let me = match registered {
-            Ok(me) => me,
+        let (me, previous) = match registered {
+            Ok(registered) => registered,
             Err(end) => {
                 let _ = report.send(Err(StartError::Ended(end)));
                 return None;
@@ -167,7 +171,7 @@ impl Shell {
         let told = watch::Sender::new(topology(&newest, self.config.message_bytes_max));
         let (to_control, from_workers) = mpsc::unbounded_channel();
         self.hub.note_start(&newest, saved.is_some());
-        let shards = self.shards(me, &newest, saved).await;
+        let shards = self.shards(me, previous, &newest, saved).await;
         let started = shards.and_then(|shards| self.start_workers(shards, &newest, &told, &to_control, workers));
         let has_started = started.is_ok();
         let _ = report.send(started);
@@ -241,6 +245,7 @@ impl Shell {
     async fn shards(
         &self,
         me: Member,
+        previous: Option<BootId>,
         map: &Arc<ClusterMap>,
         saved: Option<Saved>,
     ) -> Result<Vec<(Shard, Outbox)>, StartError> {
@@ -262,7 +267,7 @@ impl Shell {
             .map(|shard| (Shard::new(config(shard)), Outbox::default()))
             .collect();
         match saved {
-            Some(saved) => saved.load(map, empty).await,
+            Some(saved) => saved.load(map, previous, empty).await,
             None => Ok(empty),
         }
     }

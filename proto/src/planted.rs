@@ -79,6 +79,8 @@ pub enum Bug {
     SaveCommittedOnly,
     /// The cluster accepts the saved state of an older process than the last one.
     TrustStaleSave,
+    /// A start discards each saved copy that may lack a tail, even the last one.
+    DiscardStaleSave,
     /// An MQTT host sends packets before the records behind them are committed.
     SendUnstored,
     /// An MQTT host stores its positions, but not the messages in its queues.
@@ -96,7 +98,7 @@ pub struct NotInThisBuild;
 
 impl Bug {
     /// Every bug that the simulator can plant.
-    pub const ALL: [Self; 34] = [
+    pub const ALL: [Self; 35] = [
         Self::AckBeforeIsr,
         Self::TruncateByHw,
         Self::ForgetProducers,
@@ -127,6 +129,7 @@ impl Bug {
         Self::IgnoreUncommitted,
         Self::SaveCommittedOnly,
         Self::TrustStaleSave,
+        Self::DiscardStaleSave,
         Self::SendUnstored,
         Self::ForgetQueues,
         Self::ForgetReceived,
@@ -167,6 +170,7 @@ impl Bug {
             Self::IgnoreUncommitted => "ignore-uncommitted",
             Self::SaveCommittedOnly => "save-committed-only",
             Self::TrustStaleSave => "trust-stale-save",
+            Self::DiscardStaleSave => "discard-stale-save",
             Self::SendUnstored => "send-unstored",
             Self::ForgetQueues => "forget-queues",
             Self::ForgetReceived => "forget-received",

@@ -10,6 +10,7 @@
 //! - [`placement`] decides which nodes should hold copies.
 //! - [`ring`] gives the order in which nodes are candidates for a vbucket.
 //! - [`lineage`] keeps offsets unique when a vbucket loses all its copies and starts a new log.
+//! - [`saved`] decides which copies of a saved file a new process loads.
 //! - [`gossip`] decides when nodes compare their maps.
 //! - [`clock`] is the clock that the nodes share for times to live.
 
@@ -25,4 +26,5 @@ pub mod map;
 pub mod member;
 pub mod placement;
 pub mod ring;
+pub mod saved;
 pub mod state;

@@ -68,7 +68,7 @@ pub use post::{Handed, Handling, Post};
 pub use readers::{HomeProgress, ReaderId};
 pub use route::divide::divide;
 pub use route::router::{Part, PartId, Routed, Router, Target, Whole};
-pub use saved::{InvalidRecords, Loader};
+pub use saved::{InvalidRecords, Loaded, Loader, SavedRecord, Survey};
 pub use shard::{Shard, ShardStats};
 pub use store::ValueLimit;
 pub use store::gates::Gate;

@@ -1,13 +1,18 @@
 //! Turns the replicas of a stopped shard into records, and loads them into a new one.
 //!
-//! The records have whole logs. Values and the records of groups would not be enough: nodes stop at different times, so a
-//! group may not have read the last jobs. They also have the uncommitted messages, because a follower learns of a commit late.
+//! A shard has three lists of records, in the order of their worth:
+//!
+//! 1. The *state*: the bounds and producers of each log, and all values. The records of groups and MQTT sessions are values.
+//! 2. The uncommitted blocks, because a follower learns of a commit late.
+//! 3. The *history*: the committed blocks, newest first. Nodes stop at different times, so a group may not have read the last jobs.
+//!
+//! The history may end anywhere. A [`Survey`] finds how far it reaches, and the loader treats all older messages as evicted.
 //!
 //! **Invariant:** a loaded replica has the offsets, epochs, values and producers that its process had at its end. To the other
-//! nodes it is a replica that was paused, so the usual rules decide which log wins. The cluster map says whether the new process
-//! may continue it: see [`Command::Resume`](broky_ring::command::Command::Resume).
+//! nodes it is a replica that was paused, so the usual rules decide which log wins. [`broky_ring::saved`] decides whether it loads.
 
 use std::collections::BTreeMap;
+use std::iter::Sum;
 use std::ops::Range;
 
 use broky_delivery::{Block, BlockSeq, Run};
@@ -15,13 +20,16 @@ use broky_proto::data_v1::ProducerState;
 use broky_proto::id::{Epoch, Lineage, Offset, ProducerId, Sequence, VBucketId};
 use broky_proto::planted::Bug;
 use broky_proto::vbucket_map::VBucketMap;
-use broky_replication::{EpochHistory, LogSummary, Replica};
+use broky_replication::{EpochHistory, Log, LogSummary, Replica};
 use broky_ring::lineage::lineage_base;
 use broky_ring::map::ClusterMap;
+use broky_ring::saved::{Standing, Trust};
 use prost::Message as _;
+use rustc_hash::FxHashMap;
 use thiserror::Error;
 
 use crate::commit::block::{origins_of, part_of};
+use crate::config::ShardId;
 use crate::follower::decode_producer;
 use crate::leader::encode_producer;
 use crate::outbox::Outbox;
@@ -29,15 +37,45 @@ use crate::shard::Shard;
 use crate::store::kept::Kept;
 use crate::store::open_block::{Origin, Sealed};
 
-/// The records are not those that [`Shard::save`] has written. Do not use the shard.
+/// The records are not those that a shard has saved. Do not use the shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 #[error("the saved records do not fit together")]
 pub struct InvalidRecords;
+
+/// One record of a stopped shard. At least one of its two parts has bytes.
+#[derive(Clone, Debug)]
+pub struct SavedRecord<'a> {
+    /// Describes the body.
+    pub head: Vec<u8>,
+    /// Stored messages.
+    pub body: &'a [u8],
+}
+
+/// Finds how far the saved blocks of each vbucket reach back.
+#[derive(Default, Debug)]
+pub struct Survey {
+    /// The lowest offset in the blocks, by the number of the vbucket.
+    oldest: FxHashMap<u64, Offset>,
+}
+
+/// The numbers of the saved replicas, by their [`Standing`].
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct Loaded {
+    /// Loaded with all committed messages.
+    pub complete: usize,
+    /// Loaded outside the ISR.
+    pub stale: usize,
+    /// Not loaded.
+    pub skipped: usize,
+}
 
 /// Loads records into a shard that has had no cluster map yet.
 pub struct Loader<'a> {
     shard: &'a mut Shard,
     map: &'a ClusterMap,
+    trust: Trust,
+    survey: &'a Survey,
+    loaded: Loaded,
     /// For each replica that the shard continues: the offsets that it still lacks.
     missing: VBucketMap<Option<Range<Offset>>>,
 }
@@ -62,6 +100,9 @@ struct Head {
     /// Four numbers for each origin of an uncommitted block: the first message, the count, the producer and the sequence.
     #[prost(uint64, repeated, tag = "7")]
     origins: Vec<u64>,
+    /// The shard of a block.
+    #[prost(uint32, tag = "8")]
+    shard: u32,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -81,51 +122,82 @@ struct SavedLog {
     producers: Vec<ProducerState>,
     #[prost(bool, tag = "7")]
     has_forgotten: bool,
+    /// False while a follower waits for the values below the start of its log. Files of 0.4.0 do not tell.
+    #[prost(bool, tag = "8")]
+    has_values: bool,
 }
 
 impl Shard {
-    /// Passes the head and the body of each record to `write`. At least one of the two has bytes. The shard must send nothing
-    /// afterwards.
-    ///
-    /// # Errors
-    /// The first error of `write`.
-    pub fn save<E>(&mut self, mut write: impl FnMut(&[u8], &[u8]) -> Result<(), E>) -> Result<(), E> {
-        self.flush(&mut Outbox::default());
-        for (id, replica) in self.replicas.iter().filter_map(|(id, replica)| Some((id, replica.as_ref()?))) {
+    /// The records of the logs and the values. Call [`Shard::flush`] first. The shard must send nothing afterwards.
+    pub fn saved_state(&self) -> impl Iterator<Item = SavedRecord<'_>> {
+        self.replicas.iter().filter_map(|(id, replica)| Some((id, replica.as_ref()?))).flat_map(|(id, replica)| {
             let head = Head { vbucket: id.0.into(), ..Head::default() };
             let of_value = head.encode_to_vec();
-            write(&Head { log: Some(SavedLog::of(replica)), ..head }.encode_to_vec(), &[])?;
-            // The blocks have the later values.
-            let mut older = self
-                .delivery
-                .retained()
-                .from(id, Offset::ZERO)
-                .take_while(|(offset, _)| *offset < replica.log().start());
-            older.try_for_each(|(_, stored)| write(&of_value, stored))?;
-        }
-        let feed = self.delivery.feed();
-        let committed = (feed.oldest().0..feed.tail().0).filter_map(|seq| Some((feed.block(BlockSeq(seq))?, &[][..])));
-        let pending = self.pending.iter().map(|sealed| (&sealed.block, &*sealed.origins));
-        for (block, origins) in committed.chain(pending).filter(|(block, _)| block.messages > 0) {
-            let origins = origins
-                .iter()
-                .flat_map(|it| [it.first.into(), it.count.into(), it.producer.0, it.sequence.0])
-                .collect();
-            let runs =
-                block.runs.iter().flat_map(|run| [run.vbucket.0.into(), run.first.0, run.count.into()]).collect();
-            let Block { has_system, has_retained, has_ttl, .. } = *block;
-            write(
-                &Head { runs, origins, has_system, has_retained, has_ttl, ..Head::default() }.encode_to_vec(),
-                block.encoded(),
-            )?;
-        }
-        Ok(())
+            let log = SavedLog { has_values: !self.from_leaders.lacks_values.contains(&id), ..SavedLog::of(replica) };
+            let log = SavedRecord { head: Head { log: Some(log), ..head }.encode_to_vec(), body: &[] };
+            let values = self.delivery.retained().from(id, Offset::ZERO);
+            [log].into_iter().chain(values.map(move |(_, body)| SavedRecord { head: of_value.clone(), body }))
+        })
     }
 
-    /// Begins to load the replicas for which `map` names this process as a holder. Pass this map or a newer one to
-    /// [`Shard::handle_map`] afterwards.
-    pub fn load<'a>(&'a mut self, map: &'a ClusterMap) -> Loader<'a> {
-        Loader { missing: VBucketMap::new(self.config.vbuckets, |_| None), shard: self, map }
+    /// The records of the uncommitted blocks, oldest first.
+    pub fn saved_uncommitted(&self) -> impl Iterator<Item = SavedRecord<'_>> {
+        self.pending.iter().filter_map(|sealed| self.record_of(&sealed.block, &sealed.origins))
+    }
+
+    /// The records of the committed blocks, newest first.
+    pub fn saved_history(&self) -> impl Iterator<Item = SavedRecord<'_>> {
+        let feed = self.delivery.feed();
+        (feed.oldest().0..feed.tail().0).rev().filter_map(|seq| self.record_of(feed.block(BlockSeq(seq))?, &[]))
+    }
+
+    /// Begins to load the replicas that `trust` admits. `survey` has seen all records. Add the state, the history with its oldest
+    /// block first, and the uncommitted blocks. Pass this map or a newer one to [`Shard::handle_map`] afterwards.
+    pub fn load<'a>(&'a mut self, map: &'a ClusterMap, trust: Trust, survey: &'a Survey) -> Loader<'a> {
+        let missing = VBucketMap::new(self.config.vbuckets, |_| None);
+        Loader { shard: self, map, trust, survey, missing, loaded: Loaded::default() }
+    }
+
+    fn record_of<'a>(&self, block: &'a Block, origins: &[Origin]) -> Option<SavedRecord<'a>> {
+        let origins =
+            origins.iter().flat_map(|it| [it.first.into(), it.count.into(), it.producer.0, it.sequence.0]).collect();
+        let runs = block.runs.iter().flat_map(|run| [run.vbucket.0.into(), run.first.0, run.count.into()]).collect();
+        let Block { has_system, has_retained, has_ttl, .. } = *block;
+        let shard = self.config.shard.0.into();
+        let head = Head { runs, origins, has_system, has_retained, has_ttl, shard, ..Head::default() };
+        (block.messages > 0).then(|| SavedRecord { head: head.encode_to_vec(), body: block.encoded() })
+    }
+}
+
+impl Survey {
+    /// Notes the head of a record. For a block, returns the shard that has saved it.
+    ///
+    /// # Errors
+    /// See [`InvalidRecords`].
+    pub fn note(&mut self, head: &[u8]) -> Result<ShardId, InvalidRecords> {
+        let head = Head::decode(head).map_err(|_| InvalidRecords)?;
+        for &[vbucket, first, _] in head.runs.as_chunks().0 {
+            let oldest = self.oldest.entry(vbucket).or_insert(Offset(first));
+            *oldest = Offset(first).min(*oldest);
+        }
+        head.shard.try_into().map(ShardId).map_err(|_| InvalidRecords)
+    }
+
+    /// Where a log starts when it has only the surveyed blocks. The feed can also have blocks of an earlier copy of the vbucket.
+    /// Those are older than all blocks of this log, so they appear only when the log is whole.
+    fn start_of(&self, id: VBucketId, log: &Log) -> Offset {
+        let oldest = self.oldest.get(&id.0.into()).copied().unwrap_or(log.high_watermark());
+        oldest.clamp(log.start(), log.high_watermark())
+    }
+}
+
+impl Sum for Loaded {
+    fn sum<I: Iterator<Item = Self>>(all: I) -> Self {
+        all.fold(Self::default(), |sum, loaded| Self {
+            complete: sum.complete + loaded.complete,
+            stale: sum.stale + loaded.stale,
+            skipped: sum.skipped + loaded.skipped,
+        })
     }
 }
 
@@ -141,21 +213,21 @@ impl Loader<'_> {
         }
         let id = self.vbucket(head.vbucket.into()).ok_or(InvalidRecords)?;
         match head.log {
-            Some(log) => self.add_log(id, log.into_replica().ok_or(InvalidRecords)?, out),
+            Some(log) => self.add_log(id, log, out).ok_or(InvalidRecords)?,
             None if self.missing.at(id).is_some() => self.shard.retain(body, out),
             None => {}
         }
         Ok(())
     }
 
-    /// Returns the number of the loaded replicas.
+    /// Ends the load.
     ///
     /// # Errors
     /// See [`InvalidRecords`].
-    pub fn finish(self, out: &mut Outbox) -> Result<usize, InvalidRecords> {
+    pub fn finish(self, out: &mut Outbox) -> Result<Loaded, InvalidRecords> {
         self.shard.flush(out);
         let is_whole = self.missing.values().flatten().all(Range::is_empty);
-        is_whole.then(|| self.missing.values().flatten().count()).ok_or(InvalidRecords)
+        is_whole.then_some(self.loaded).ok_or(InvalidRecords)
     }
 
     fn vbucket(&self, number: u64) -> Option<VBucketId> {
@@ -163,13 +235,25 @@ impl Loader<'_> {
             .filter(|id| self.missing.get(*id).is_some() && self.shard.config.owns(*id))
     }
 
-    fn add_log(&mut self, id: VBucketId, replica: Replica, out: &mut Outbox) {
-        let me = self.shard.config.me;
+    fn add_log(&mut self, id: VBucketId, saved: SavedLog, out: &mut Outbox) -> Option<()> {
+        let has_values = saved.has_values;
+        let mut replica = saved.into_replica()?;
+        let vbucket = self.map.vbucket(id)?;
+        match self.trust.admit(vbucket, self.shard.config.me, replica.log().lineage(), replica.epoch()) {
+            Some(Standing::Complete) => self.loaded.complete += 1,
+            Some(Standing::Stale) => {
+                self.loaded.stale += 1;
+                if !has_values {
+                    self.shard.from_leaders.await_values(id);
+                }
+            }
+            None => {
+                self.loaded.skipped += 1;
+                return Some(());
+            }
+        }
+        replica.evict(self.survey.start_of(id, replica.log()));
         let log = replica.log();
-        let held = self.map.vbucket(id).filter(|it| it.isr.contains(&me) || it.eligible.contains(&me));
-        let Some(vbucket) = held.filter(|it| it.lineage == log.lineage() && it.epoch >= replica.epoch()) else {
-            return;
-        };
         let base = lineage_base(log.lineage());
         self.shard.delivery.set_view(id, (log.lineage(), vbucket.epoch), base, &mut out.woken_parts);
         if base < log.start() {
@@ -178,6 +262,7 @@ impl Loader<'_> {
         *self.missing.at_mut(id) = Some(log.start()..log.end());
         *self.shard.replicas.at_mut(id) = Some(replica);
         self.shard.count_producers(id);
+        Some(())
     }
 
     fn add_block(&mut self, head: &Head, messages: &[u8], out: &mut Outbox) -> Option<()> {
@@ -241,6 +326,7 @@ impl SavedLog {
             epochs: epochs.starts().iter().flat_map(|(epoch, start)| [epoch.0, start.0]).collect(),
             producers: replica.dedup().snapshot().into_iter().map(encode_producer).collect(),
             has_forgotten: replica.dedup().has_forgotten(),
+            has_values: true,
         }
     }
 

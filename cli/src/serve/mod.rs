@@ -42,6 +42,8 @@ const WORKERS_MAX: u16 = 1024;
 const INSECURE_REMINDER: Duration = Duration::from_secs(60);
 /// With `--stop-with-stdin`: how long the node may take to stop after stdin has ended. Then the process ends itself.
 const ORPHAN_STOP: Duration = Duration::from_secs(10);
+/// How long open calls may delay a save. A stalled reader never ends its call, and the supervisor's grace is running.
+const STOP_BEFORE_SAVE: Duration = Duration::from_millis(250);
 
 /// Runs a node until it gets a stop signal, or ends by itself.
 pub(crate) fn run(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<()> {
@@ -198,6 +200,9 @@ fn config(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<NodeConfig> {
     config.copies = copies;
     config.zone = args.zone.clone();
     config.data_dir = args.data_dir.clone();
+    if args.save_on_stop {
+        config.stop_timeout = STOP_BEFORE_SAVE;
+    }
     config.dead_after = Duration::from_secs(args.dead_after);
     config.group_idle = args.group_idle;
     config.mqtt_listen = args.mqtt_listen;

@@ -65,6 +65,8 @@ impl Slot {
     /// Makes the next turn store the group's changes without the usual interval. Returns whether there are any.
     pub(super) fn hasten_records(&mut self) -> bool {
         let Phase::Running(running) = &mut self.state.phase else { return false };
+        // A saved file can lack the log, but never the records.
+        running.group.backlog.hasten();
         running.group.records.is_awaited = !running.group.is_stored();
         running.group.records.is_awaited
     }

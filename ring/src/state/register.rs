@@ -55,6 +55,12 @@ pub enum RegisterRefusal {
 }
 
 impl ClusterState {
+    /// The process of a node that has registered before the process `boot`. `None` when the cluster remembers none.
+    #[must_use]
+    pub fn boot_before(&self, node: NodeId, boot: BootId) -> Option<BootId> {
+        self.boots.get(&node)?.iter().copied().skip_while(|known| *known != boot).nth(1)
+    }
+
     pub(super) fn register(
         &mut self,
         name: String,

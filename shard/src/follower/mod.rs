@@ -97,7 +97,7 @@ pub(crate) struct FromLeaders {
     /// Vbuckets whose retained values (the last `retain` message of each key) are incomplete at this follower. Its copy
     /// of the log starts after messages that the leader had already evicted. So the leader still has to send their
     /// retained values separately.
-    lacks_values: BTreeSet<VBucketId>,
+    pub(crate) lacks_values: BTreeSet<VBucketId>,
 }
 
 /// Stores the vbuckets that a shard follows. Borrows only the necessary components of [`crate::Shard`].

@@ -125,6 +125,11 @@ impl Metadata {
         }
     }
 
+    /// See [`ClusterState::boot_before`].
+    pub(super) fn boot_before(&self, node: NodeId, boot: BootId) -> Option<BootId> {
+        self.state.boot_before(node, boot)
+    }
+
     /// The boot id of a new process.
     pub(super) fn next_boot(&mut self) -> BootId {
         self.boots += 1;

@@ -1,0 +1,214 @@
+//! Tests of `--save-on-stop` after accidents: a save that is cut short, and files that are stale, old or used.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use broky_cluster_tests::launch::NodeSpec;
+use serde_json::Value;
+
+use crate::admin::until_ready;
+use crate::cluster::{Cluster, founders};
+use crate::folder::folder;
+use crate::node::{ServedNode, serve_after, small_node};
+use crate::process::{Signal, until};
+
+const COUNT: usize = 40;
+
+fn saving(spec: NodeSpec) -> NodeSpec {
+    NodeSpec { data_dir: Some(folder("saved")), workers: Some(2), ..spec }.with(&["--save-on-stop"])
+}
+
+fn three() -> Vec<NodeSpec> {
+    founders(&["a", "b", "c"], &[]).into_iter().map(saving).collect()
+}
+
+fn start(spec: &NodeSpec) -> ServedNode {
+    let node = ServedNode::spawn(spec);
+    until_ready(&node.admin);
+    node
+}
+
+fn file_of(spec: &NodeSpec) -> PathBuf {
+    spec.data_dir.as_ref().unwrap().join("saved.bin")
+}
+
+fn kept_files(spec: &NodeSpec) -> Vec<PathBuf> {
+    let paths = fs::read_dir(spec.data_dir.as_ref().unwrap()).unwrap().map(|entry| entry.unwrap().path());
+    paths.filter(|path| path.extension().is_some_and(|it| it == "kept")).collect()
+}
+
+/// Pushes [`COUNT`] values, and as many delayed jobs.
+fn fill(node: &ServedNode) {
+    node.groups(&["create", "mail", "mail.*"]).with_code(0);
+    let value = |n| format!(r#"{{"key":"price.{n}","payload":"17","retain":true}}"#);
+    let job = |n| format!(r#"{{"key":"mail.{n}","payload":"hello","delay_ms":3600000}}"#);
+    let lines: Vec<_> = (0..COUNT).flat_map(|n| [value(n), job(n)]).collect();
+    node.run(&["push", "--json"]).finish(lines.join("\n").as_bytes()).with_code(0);
+}
+
+/// Pushes messages that are no values or jobs.
+fn add_noise(node: &ServedNode, bytes: usize) {
+    node.run(&["push", "noise", "--chunk", "raw"]).finish(&vec![b'x'; bytes]).with_code(0);
+}
+
+fn values(node: &ServedNode) -> usize {
+    let listed = node.run(&["sub", "price.*", "--from", "latest", "--until-end"]).wait().with_code(0);
+    listed.stdout.iter().filter(|byte| **byte == b'\n').count()
+}
+
+fn until_filled(node: &ServedNode) {
+    until("the values are there", || (values(node) == COUNT).then_some(()));
+    node.until_group("backlog_messages", COUNT);
+}
+
+/// Waits for a line with this text in the log, and returns the file of its command.
+fn file_to_restore(node: &ServedNode, text: &str) -> String {
+    let line = until(text, || node.stderr().lines().find(|line| line.contains(text)).map(str::to_owned));
+    line.split_once("broky restore ").unwrap().1.to_owned()
+}
+
+/// Moves the time of a file's stop 30 days back.
+fn make_old(path: &Path) {
+    let mut bytes = fs::read(path).unwrap();
+    let len = u32::from_le_bytes(bytes[16..20].try_into().unwrap());
+    let head = 28..28 + len as usize;
+    let mut header: Value = serde_json::from_slice(&bytes[head.clone()]).unwrap();
+    for clock in ["unix_ns", "cluster_ns"] {
+        header[clock] = (header[clock].as_i64().unwrap() - 30 * 86_400 * 1_000_000_000).into();
+    }
+    let header = serde_json::to_vec(&header).unwrap();
+    let checksum = crc32fast::hash(&[&16_u64.to_le_bytes()[..], &u64::from(len).to_le_bytes(), &header].concat());
+    bytes[24..28].copy_from_slice(&checksum.to_le_bytes());
+    bytes[head].copy_from_slice(&header);
+    fs::write(path, bytes).unwrap();
+}
+
+/// The first node saves. The others continue without it, and are killed.
+fn leave_only_a_stale_file(specs: &[NodeSpec]) {
+    let mut cluster = Cluster::start_from(specs, ServedNode::spawn);
+    cluster.until_replicated();
+    fill(&cluster.nodes[0]);
+    until_filled(&cluster.nodes[0]);
+    cluster.stop(0);
+    // These keys reach all vbuckets, and commit only when the first node has left the ISRs.
+    let lines: String = (0..200).map(|n| format!("later.{n}\tx\n")).collect();
+    cluster.nodes[0].run(&["push", "--keyed"]).finish(lines.as_bytes()).with_code(0);
+    cluster.nodes.iter().for_each(|node| node.process.stop());
+}
+
+#[test]
+fn stale_file_returns_its_data_when_the_other_nodes_were_killed() {
+    let specs = three();
+    leave_only_a_stale_file(&specs);
+    let cluster = Cluster::start_from(&specs, ServedNode::spawn);
+    until_filled(&cluster.nodes[1]);
+    assert_eq!(kept_files(&specs[0]).len(), 1);
+}
+
+#[test]
+fn stale_file_from_last_month_is_kept_and_not_used() {
+    let specs = three();
+    leave_only_a_stale_file(&specs);
+    make_old(&file_of(&specs[0]));
+    let content = fs::read(file_of(&specs[0])).unwrap();
+    let cluster = Cluster::start_from(&specs, ServedNode::spawn);
+    let kept = file_to_restore(&cluster.nodes[0], "more than an hour old");
+    assert_eq!(values(&cluster.nodes[0]), 0);
+    assert!(fs::read(&kept).unwrap() == content);
+    cluster.nodes[0].run(&["restore", &kept]).wait().with_code(0);
+    until_filled(&cluster.nodes[0]);
+}
+
+#[test]
+fn complete_file_from_last_month_loads() {
+    let spec = saving(small_node("a"));
+    let node = start(&spec);
+    fill(&node);
+    node.stop();
+    make_old(&file_of(&spec));
+    until_filled(&start(&spec));
+}
+
+#[test]
+fn used_file_that_is_copied_back_is_kept_and_not_used() {
+    let spec = saving(small_node("a"));
+    let node = start(&spec);
+    fill(&node);
+    node.stop();
+    drop(start(&spec));
+    fs::copy(&kept_files(&spec)[0], file_of(&spec)).unwrap();
+    let node = start(&spec);
+    file_to_restore(&node, "the node has served since");
+    assert_eq!(values(&node), 0);
+    assert_eq!(kept_files(&spec).len(), 2);
+}
+
+#[test]
+fn loaded_file_outlives_a_crash_and_the_logged_command_restores_it() {
+    let spec = saving(small_node("a"));
+    let node = start(&spec);
+    fill(&node);
+    node.stop();
+    drop(start(&spec));
+    // This process saves an empty node, which must not supersede the file.
+    start(&spec).stop();
+    let node = start(&spec);
+    let kept = file_to_restore(&node, "before a possible loss");
+    assert_eq!(values(&node), 0);
+    node.run(&["restore", &kept]).wait().with_code(0);
+    until_filled(&node);
+}
+
+#[test]
+fn planned_stops_leave_one_file_and_no_warning() {
+    let spec = saving(small_node("a"));
+    let mut node = start(&spec);
+    fill(&node);
+    for _ in 0..2 {
+        node.stop();
+        assert_eq!(kept_files(&spec), [] as [PathBuf; 0]);
+        node = start(&spec);
+        until_filled(&node);
+        assert!(!node.stderr().contains("broky restore"), "{}", node.stderr());
+    }
+}
+
+#[test]
+fn kill_during_the_save_keeps_values_and_jobs() {
+    let spec = saving(small_node("a"));
+    let mut node = start(&spec);
+    fill(&node);
+    until_filled(&node);
+    add_noise(&node, 32 << 20);
+    node.process.signal(Signal::TERM);
+    while !file_of(&spec).exists() && node.process.is_running() {
+        std::thread::yield_now();
+    }
+    drop(node);
+    until_filled(&start(&spec));
+}
+
+#[test]
+fn disk_without_room_for_the_messages_keeps_values_and_the_newest_jobs() {
+    let spec = saving(small_node("a"));
+    // The limit is 16 MiB, in blocks of 512 bytes.
+    let node = ServedNode::start_as(&mut serve_after("ulimit -f 32768", &spec));
+    add_noise(&node, 24 << 20);
+    fill(&node);
+    node.stop();
+    let node = start(&spec);
+    until_filled(&node);
+    assert!(node.stderr().contains("cut short"), "{}", node.stderr());
+}
+
+#[test]
+fn file_of_a_save_that_ended_within_its_core_is_kept() {
+    let spec = saving(small_node("a"));
+    let folder = spec.data_dir.as_ref().unwrap();
+    fs::write(folder.join("saved.part"), b"broky sa").unwrap();
+    let node = start(&spec);
+    until("the node warns", || node.stderr().contains("before it had saved").then_some(()));
+    node.stop();
+    let names = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    assert_eq!(names.filter(|name| name.ends_with(".cut")).count(), 1);
+}

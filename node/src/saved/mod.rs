@@ -1,0 +1,31 @@
+//! Carries the copies of a node over a planned stop, in one file of its data directory.
+//!
+//! - `file` has the layout, and checks and reads a file.
+//! - `stop` writes the file.
+//! - `start` loads it. The cluster decides which copies count: see [`broky_ring::saved`].
+//! - `kept` has the files that no start loads any more.
+//!
+//! **Invariant:** a process renames the file before it serves a client or a node, and a start deletes no file.
+
+mod file;
+mod kept;
+mod start;
+mod stop;
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+
+pub(crate) use self::kept::keep_reporting;
+pub(crate) use self::start::Saved;
+pub(crate) use self::stop::save;
+
+/// The file that the next start loads.
+const FILE: &str = "saved.bin";
+/// The name of that file until its core is on the disk.
+const DRAFT: &str = "saved.part";
+
+/// Waits until the disk has the names in a directory.
+fn sync_names(directory: &Path) -> io::Result<()> {
+    File::open(directory)?.sync_all()
+}

@@ -1,0 +1,171 @@
+//! Loads the saved file at a start.
+//!
+//! A start checks the whole file before the process registers. A process can end between its registration and the moment at which
+//! it serves. So each start notes its boot id in the file [`STARTS`], and the next process inherits from that one.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use broky_ring::map::ClusterMap;
+use broky_ring::member::BootId;
+use broky_ring::saved::{Provenance, Trust};
+use broky_shard::{Loaded, Outbox, Shard};
+use tokio::task::spawn_blocking;
+
+use super::file::{SavedFile, boots_in};
+use super::kept::{CUT, KEPT, keep, restore_command};
+use super::{DRAFT, FILE, sync_names};
+use crate::config::StartError;
+use crate::worker::now_unix_ns;
+
+/// Has the boot id of the process that has saved the file, and those of the later processes that have not served.
+const STARTS: &str = "saved.starts";
+/// A registration names at most this many of the later boot ids.
+const BOOTS_MAX: usize = 1_024;
+
+/// The checked file of a data directory.
+pub(crate) struct Saved {
+    directory: PathBuf,
+    file: Arc<SavedFile>,
+    /// The boot ids in [`STARTS`]. Empty when that file is missing, or belongs to another saved file.
+    starts: Vec<BootId>,
+    age: Duration,
+}
+
+impl Saved {
+    /// Checks the file in a data directory, for a node with this memory. `None` when there is no file.
+    pub(crate) fn find(directory: &Path, memory_bytes: usize) -> Result<Option<Self>, StartError> {
+        let path = directory.join(FILE);
+        let found = path.exists().then(|| Self::check(directory, memory_bytes)).transpose();
+        found.map_err(|source| StartError::Saved { path, source })
+    }
+
+    /// Keeps the file of an interrupted save. Call this when the process holds the lock of the directory.
+    pub(crate) fn keep_draft(directory: &Path) {
+        if directory.join(DRAFT).exists() {
+            let file = keep(directory, DRAFT, CUT).unwrap_or_else(|_| directory.join(DRAFT));
+            tracing::warn!(
+                file = %file.display(),
+                "the last process has ended before it had saved its copies, so this one starts without them"
+            );
+        }
+    }
+
+    /// The processes from which this one may inherit.
+    pub(crate) fn predecessors(&self) -> Vec<BootId> {
+        let later = self.file.later_boots.iter().chain(self.starts.iter().skip(1));
+        later.rev().take(BOOTS_MAX).copied().chain([self.file.header.boot]).collect()
+    }
+
+    /// Call this before the process `boot` registers.
+    pub(crate) fn note_start(&self, boot: BootId) {
+        let first = self.starts.is_empty().then_some(self.file.header.boot.0);
+        let noted = File::options().append(true).create(true).open(self.directory.join(STARTS)).and_then(|mut file| {
+            file.set_len(size_of_val(&*self.starts) as u64)?;
+            first.into_iter().chain([boot.0]).try_for_each(|bytes| file.write_all(&bytes))?;
+            file.sync_data().and_then(|()| sync_names(&self.directory))
+        });
+        if let Err(error) = noted {
+            tracing::warn!(%error, "the saved copies count as used if this process ends before it has loaded them");
+        }
+    }
+
+    /// The cluster clock when the wall clock shows `unix_ns`.
+    pub(crate) fn cluster_ns_at(&self, unix_ns: i64) -> i64 {
+        self.file.header.cluster_ns_at(unix_ns)
+    }
+
+    /// Loads the copies that count into new shards, and renames the file. Start the workers without a further `await`.
+    ///
+    /// `previous` is the process that the node had before this one.
+    pub(crate) async fn load(
+        self,
+        map: &Arc<ClusterMap>,
+        previous: Option<BootId>,
+        shards: Vec<(Shard, Outbox)>,
+    ) -> Result<Vec<(Shard, Outbox)>, StartError> {
+        let started = Instant::now();
+        let failed = |source| StartError::Saved { path: self.file.path.clone(), source };
+        let boots = self.predecessors();
+        let trust =
+            Trust::of(Provenance { cluster: self.file.header.cluster, boots: &boots, age: self.age }, map, previous);
+        let (loaded, shards) = match trust {
+            Trust::Foreign => (Loaded::default(), shards),
+            Trust::Recent | Trust::Old | Trust::Used => load(&self.file, map, trust, shards).await.map_err(failed)?,
+        };
+        let kept = self.retire().map_err(failed)?;
+        if loaded.complete + loaded.stale > 0 {
+            tracing::info!(
+                vbuckets = loaded.complete + loaded.stale,
+                stale = loaded.stale,
+                seconds = started.elapsed().as_secs_f32(),
+                "the node has loaded its saved copies"
+            );
+            if self.file.is_cut {
+                tracing::warn!("the save was cut short, so the oldest messages of the file are evicted");
+            }
+        }
+        let cause = match trust {
+            Trust::Foreign => "are from another cluster",
+            Trust::Recent | Trust::Old | Trust::Used if loaded.skipped == 0 => return Ok(shards),
+            Trust::Recent => "are outdated: their vbuckets have moved to other nodes",
+            Trust::Old => "are outdated: the cluster has continued, and they are more than an hour old",
+            Trust::Used => "are outdated: the node has served since it saved them",
+        };
+        let which = if loaded.complete + loaded.stale > 0 { "some" } else { "the" };
+        tracing::warn!(
+            "{which} saved copies {cause}. The node does not use them; to add their values and jobs: {}",
+            restore_command(&kept)
+        );
+        Ok(shards)
+    }
+
+    fn check(directory: &Path, memory_bytes: usize) -> io::Result<Self> {
+        let file = SavedFile::check(&directory.join(FILE))?;
+        // By default, a backlog may take a quarter of the memory.
+        let needed = file.header.memory_bytes.min(file.header.retained_bytes.saturating_mul(4));
+        if memory_bytes < needed {
+            return Err(io::Error::other(format!(
+                "its values and jobs need a --memory of {}MiB",
+                needed.div_ceil(1 << 20)
+            )));
+        }
+        let mut starts: Vec<_> = boots_in(&fs::read(directory.join(STARTS)).unwrap_or_default()).collect();
+        if starts.first() != Some(&file.header.boot) {
+            starts.clear();
+        }
+        let age = Duration::from_nanos(now_unix_ns().abs_diff(file.header.unix_ns));
+        Ok(Self { directory: directory.to_owned(), file: Arc::new(file), starts, age })
+    }
+
+    /// Returns the new path of the file.
+    fn retire(&self) -> io::Result<PathBuf> {
+        let kept = keep(&self.directory, FILE, KEPT)?;
+        // When an operator copies the file back, the next process must not inherit from this one.
+        match fs::remove_file(self.directory.join(STARTS)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            Ok(()) | Err(_) => sync_names(&self.directory).map(|()| kept),
+        }
+    }
+}
+
+/// Loads all shards at once, each on a thread of its own.
+pub(super) async fn load(
+    file: &Arc<SavedFile>,
+    map: &Arc<ClusterMap>,
+    trust: Trust,
+    shards: Vec<(Shard, Outbox)>,
+) -> io::Result<(Loaded, Vec<(Shard, Outbox)>)> {
+    let start = |(mut shard, mut out): (Shard, Outbox)| {
+        let file = file.clone();
+        let map = map.clone();
+        spawn_blocking(move || file.load(&map, trust, &mut shard, &mut out).map(|loaded| (loaded, (shard, out))))
+    };
+    let loaded = futures_util::future::join_all(shards.into_iter().map(start)).await;
+    let (loaded, shards): (Vec<Loaded>, _) =
+        loaded.into_iter().map(|it| it.map_err(io::Error::other).flatten()).collect::<io::Result<_>>()?;
+    Ok((loaded.into_iter().sum(), shards))
+}

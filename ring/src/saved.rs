@@ -1,0 +1,99 @@
+//! Decides which copies of a saved file a new process loads.
+//!
+//! A *complete* copy always loads: the map names the process as its holder, so the vbucket has committed nothing that the copy
+//! lacks. Any other copy is *stale*. It may be the best one that an accident has left, but old data can harm: finished jobs run
+//! again, and deleted values return. So a stale copy loads only from a recent file that no process has used. It then is an ordinary
+//! replica outside the ISR.
+
+use std::time::Duration;
+
+use broky_proto::id::{ClusterId, Epoch, Lineage, Member, VBucketId};
+use broky_proto::planted::Bug;
+
+use crate::map::{ClusterMap, VBucket};
+use crate::member::BootId;
+
+/// The stale copies of an older file do not load.
+pub const AGE_MAX: Duration = Duration::from_secs(3_600);
+
+/// The facts about a saved file that decide its use.
+#[derive(Clone, Copy, Debug)]
+pub struct Provenance<'a> {
+    /// The cluster of the process that has saved the file.
+    pub cluster: ClusterId,
+    /// That process, and those that have started since without serving.
+    pub boots: &'a [BootId],
+    /// The distance between the wall clock at the stop and at this start, in either direction.
+    pub age: Duration,
+}
+
+/// How far a start trusts a saved file.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Trust {
+    /// Complete and stale copies load.
+    Recent,
+    /// The file is older than [`AGE_MAX`]. Only complete copies load.
+    Old,
+    /// A later process of the node has served, or the cluster has removed the node. So no copy is complete, and none loads.
+    Used,
+    /// The file is from another cluster. No copy loads.
+    Foreign,
+}
+
+/// The standing of a copy that loads.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Standing {
+    /// The copy has all committed messages.
+    Complete,
+    /// The copy may lack a tail.
+    Stale,
+}
+
+impl Trust {
+    /// `previous` is the process that the node had before this one: see
+    /// [`ClusterState::boot_before`](crate::state::ClusterState::boot_before).
+    #[must_use]
+    pub fn of(file: Provenance<'_>, map: &ClusterMap, previous: Option<BootId>) -> Self {
+        if file.cluster != map.cluster() {
+            Self::Foreign
+        } else if !previous.is_some_and(|boot| file.boots.contains(&boot)) {
+            Self::Used
+        } else if file.age > AGE_MAX {
+            Self::Old
+        } else {
+            Self::Recent
+        }
+    }
+
+    /// Whether the process `me` loads a copy with this lineage and this latest epoch. `None` when it does not.
+    #[must_use]
+    pub fn admit(self, vbucket: &VBucket, me: Member, lineage: Lineage, epoch: Epoch) -> Option<Standing> {
+        if self == Self::Foreign || lineage > vbucket.lineage || epoch > vbucket.epoch {
+            return None;
+        }
+        if lineage == vbucket.lineage && is_holder(vbucket, me) {
+            return Some(Standing::Complete);
+        }
+        let loads_stale = self == Self::Recent && !Bug::DiscardStaleSave.is_planted();
+        (loads_stale && vbucket.has_copy_at(me.node)).then_some(Standing::Stale)
+    }
+}
+
+/// The sum of the lineages of all vbuckets. `own` has the lineage of a process's copy, which can be behind the map.
+///
+/// Lineages only grow. So while the map's sum equals that of a file, the cluster has lost no message since the file was written.
+#[must_use]
+pub fn lineage_sum(map: &ClusterMap, own: impl Fn(VBucketId) -> Option<Lineage>) -> u64 {
+    map.vbuckets().map(|(id, vbucket)| own(id).map_or(vbucket.lineage, |own| own.min(vbucket.lineage)).0).sum()
+}
+
+/// Whether the process has copies, and each of them is complete.
+#[must_use]
+pub fn holds_all_its_copies(map: &ClusterMap, me: Member) -> bool {
+    let mut own = map.vbuckets().filter(|(_, vbucket)| vbucket.replicas.contains(&me.node)).peekable();
+    own.peek().is_some() && own.all(|(_, vbucket)| is_holder(vbucket, me))
+}
+
+fn is_holder(vbucket: &VBucket, me: Member) -> bool {
+    vbucket.isr.contains(&me) || vbucket.eligible.contains(&me)
+}
