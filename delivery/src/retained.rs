@@ -160,10 +160,11 @@ impl Retained {
     }
 
     /// The additional memory that the value of a pushed message would need, in bytes. It is zero when the message
-    /// replaces a value of at least the same size.
+    /// replaces a value of at least the same size. The conditions of both do not count, so a renewal of a lock always fits.
     #[must_use]
     pub fn growth(&self, vbucket: VBucketId, message: &[u8], fields: &Fields) -> usize {
-        let ts_cluster = (fields.ttl_ms > 0 || Terms::of(message, fields).is_scheduled()).then_some(0);
+        let terms = Terms::of(message, fields);
+        let ts_cluster = (fields.ttl_ms > 0 || terms.is_scheduled()).then_some(0);
         let Some(old) = self.find(vbucket, &Value::probe(effective_partition(message, fields), fields.key.of(message)))
         else {
             return stored_len_max(message.len() + ts_cluster.map_or(0, |_| TS_CLUSTER_LEN)) + VALUE_OVERHEAD_BYTES;
@@ -171,9 +172,11 @@ impl Retained {
         // `old` includes the broker-assigned fields, so compute the size that the new message will have with them. The
         // zeros are placeholders for fields of fixed size. The size of the epoch varies, but the new epoch is unknown
         // here, so assume that of `old`.
-        let epoch = Epoch(scan_stored(old).map_or(0, |(_, fields)| fields.epoch));
+        let scanned = scan_stored(old);
+        let epoch = Epoch(scanned.map_or(0, |(_, fields)| fields.epoch));
+        let old_condition = scanned.map_or(0, |(message, fields)| condition_len(Terms::of(message, &fields)));
         let stored = Stored { crc32: 0, ts_broker: 0, ts_cluster, epoch, vbucket, offset: Offset::ZERO };
-        stored_len(message.len(), &stored).saturating_sub(old.len())
+        stored_len(message.len() - condition_len(terms), &stored).saturating_sub(old.len() - old_condition)
     }
 
     /// Forgets the values of a vbucket.
@@ -321,6 +324,11 @@ impl Retained {
     }
 }
 
+/// The bytes of the condition in an encoded message: a tag of two bytes, and an offset or a flag.
+fn condition_len(terms: Terms) -> usize {
+    terms.if_offset.map_or(0, |_| 2 + size_of::<Offset>()) + if terms.if_absent { 2 + 1 } else { 0 }
+}
+
 #[cfg(test)]
 mod tests {
     use broky_proto::v1::Message;
@@ -367,6 +375,31 @@ mod tests {
         assert_eq!(offsets(&retained), [2, 3, 4]);
         retained.take(VBUCKET, &stored(1, "p", "a", "2"));
         assert_eq!(offsets(&retained), [2, 3, 4], "an older message changes nothing");
+    }
+
+    #[test]
+    fn only_a_longer_payload_is_growth_whatever_the_conditions() {
+        let conditions = [(None, false), (None, true), (Some(0), false)];
+        let value = |bytes, (if_offset, if_absent)| Message {
+            key: "k".into(),
+            payload: vec![1; bytes].into(),
+            retain: true,
+            if_offset,
+            if_absent,
+            ..Message::default()
+        };
+        for (bytes, old) in (1..200).flat_map(|bytes| conditions.map(|old| (bytes, old))) {
+            let mut retained = Retained::new(VBucketCount::DEFAULT);
+            retained.take(VBUCKET, &stored_at(0, 0, &value(bytes, old)));
+            let growth = |message: Message| {
+                let encoded = message.encode_to_vec();
+                retained.growth(VBUCKET, &encoded, &Fields::scan(&encoded).unwrap())
+            };
+            for new in conditions {
+                assert_eq!(growth(value(bytes, new)), 0, "{bytes} bytes, {old:?}, then {new:?}");
+                assert!(growth(value(bytes + 2, new)) > 0, "{bytes} bytes, {old:?}, then {new:?}");
+            }
+        }
     }
 
     #[test]
