@@ -77,7 +77,7 @@ impl ClientBuilder {
 
     /// Sets the wait between attempts to connect. The wait is random, from zero to a ceiling. The ceiling starts at
     /// `first` and doubles with each failure up to `max`. Default 20 ms and 2 s. Higher values delay reconnects and
-    /// reduce the load on a struggling cluster.
+    /// reduce the load on a struggling cluster. While the client holds a lock, it looks for a node every 25 ms.
     #[must_use]
     pub fn backoff(mut self, first: Duration, max: Duration) -> Self {
         self.backoff = Backoff::new(first, max.max(first));

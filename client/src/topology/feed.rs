@@ -10,7 +10,7 @@
 //! the old one, and its versions are not comparable with the old ones.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -25,6 +25,8 @@ use crate::sync::lock;
 use crate::transport::{Connection, Pool, Responses, within};
 
 const MAP_WAIT: Duration = Duration::from_millis(250);
+/// The longest pause between two searches for a node, while a [`Haste`] exists.
+const HASTY_PAUSE_MAX: Duration = Duration::from_millis(25);
 
 type Latest = Option<Arc<Topology>>;
 
@@ -33,7 +35,12 @@ type Latest = Option<Arc<Topology>>;
 pub(crate) struct Feed {
     latest: watch::Receiver<Latest>,
     state: Mutex<State>,
+    haste: Haste,
 }
+
+/// While a clone of this value exists outside the [`Feed`], the client finds a restarted node at once.
+#[derive(Clone, Default)]
+pub(crate) struct Haste(Arc<()>);
 
 enum State {
     /// The task that receives maps has not started, because the client has not needed the cluster map yet.
@@ -45,7 +52,13 @@ enum State {
 impl Feed {
     pub(crate) fn new(pool: Arc<Pool>, backoff: Backoff) -> Self {
         let (sender, latest) = watch::channel(None);
-        Self { latest, state: Mutex::new(State::Waiting(Follower { pool, backoff, latest: sender })) }
+        let haste = Haste::default();
+        let follower = Follower { pool, backoff, latest: sender, haste: Arc::downgrade(&haste.0) };
+        Self { latest, state: Mutex::new(State::Waiting(follower)), haste }
+    }
+
+    pub(crate) fn haste(&self) -> Haste {
+        self.haste.clone()
     }
 
     /// Starts to receive new maps. Uses the open stream `first` if there is one, and otherwise opens a stream. Later
@@ -90,6 +103,7 @@ struct Follower {
     pool: Arc<Pool>,
     backoff: Backoff,
     latest: watch::Sender<Latest>,
+    haste: Weak<()>,
 }
 
 impl Follower {
@@ -108,7 +122,8 @@ impl Follower {
                 Ok(stream) => next = Some(stream),
                 Err(reason) => {
                     tracing::debug!(reason, "cluster map not followed");
-                    tokio::time::sleep(self.backoff.next_wait(random())).await;
+                    let pause_max = if self.haste.strong_count() > 1 { HASTY_PAUSE_MAX } else { Duration::MAX };
+                    tokio::time::sleep(self.backoff.next_wait(random()).min(pause_max)).await;
                 }
             }
         }

@@ -11,8 +11,8 @@ use broky_proto::v1;
 use broky_proto::vbucket_map::VBucketMap;
 use thiserror::Error;
 
-pub(crate) use self::feed::Feed;
 pub use self::feed::TopologyWatch;
+pub(crate) use self::feed::{Feed, Haste};
 use crate::transport::{CallError, ConnectError};
 
 /// Why the client could not get the cluster map. The call has changed nothing.

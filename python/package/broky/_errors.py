@@ -89,4 +89,4 @@ class LockInUseError(Error):
 
 
 class LockLostError(Error):
-    """The lease ended before the `with` block did. Another holder may have worked at the same time."""
+    """The lock was lost before the `with` block ended. Another holder may have worked at the same time."""

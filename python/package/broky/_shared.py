@@ -190,7 +190,7 @@ class BaseLock:
         self._is_released = True
         releasing = self._native.release()
         if check and is_lost:
-            raise LockLostError("the lease has ended before the block did")
+            raise LockLostError("the lock was lost before the block ended")
         return releasing
 
 

@@ -5,6 +5,10 @@
 //!
 //! The holder counts its lease from before it has sent the value, and the leader from when it has stored it. So the lease ends
 //! at the holder first. Source: Kleppmann, "How to do distributed locking" (2016).
+//!
+//! The value can also vanish before its lease ends. [`signs`] watches for that.
+
+mod signs;
 
 use std::future::IntoFuture;
 use std::pin::Pin;
@@ -14,8 +18,9 @@ use broky_proto::id::Offset;
 use bytes::Bytes;
 use thiserror::Error;
 use tokio::sync::{oneshot, watch};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
+use self::signs::Signs;
 use crate::backoff::{Backoff, random};
 use crate::client::Client;
 use crate::message::Message;
@@ -93,11 +98,17 @@ impl LockBuilder {
         let value = Message::new(self.key.clone(), default_name())
             .ttl_ms(self.lease.as_millis().try_into().unwrap_or(u32::MAX));
         loop {
+            let signs = Signs::new(&self.client, self.key.clone());
             let failure = match self.store(value.clone().if_absent()).await {
                 Ok((offset, until)) if Instant::now() < until => {
                     let (release, released) = oneshot::channel();
                     let (renewed, until) = watch::channel(until);
-                    tokio::spawn(self.hold(value, offset, renewed, released));
+                    tokio::spawn(async move {
+                        tokio::select! {
+                            () = self.hold(value, offset, &signs, renewed, released) => {}
+                            () = signs.watch(&self.client) => {}
+                        }
+                    });
                     return Ok(Lock { fence: offset.0, until, _release: release });
                 }
                 Ok(_) => LockError::Push(PushError::Unknown { reason: "the commit took longer than the lease".into() }),
@@ -114,19 +125,31 @@ impl LockBuilder {
 
     /// Renews the lease until the lock is released or lost.
     async fn hold(
-        self,
+        &self,
         value: Message,
         mut offset: Offset,
+        signs: &Signs,
         renewed: watch::Sender<Instant>,
         mut released: oneshot::Receiver<()>,
     ) {
         let mut until = *renewed.borrow();
-        while timeout_at(until - self.lease * 2 / 3, &mut released).await.is_err() {
+        let mut renew_at = until - self.lease * 2 / 3;
+        loop {
+            tokio::select! {
+                biased;
+                _ = &mut released => break,
+                () = signs.replaced(offset) => return,
+                () = signs.doubt() => {}
+                () = sleep_until(renew_at) => {}
+            }
             match timeout_at(until, self.store(value.clone().if_offset(offset))).await {
                 // A lease that has ended stays so, because the application may have seen its end.
                 _ if until <= Instant::now() => return,
-                Ok(Ok(stored)) => (offset, until) = stored,
-                Ok(Err(error)) if error.is_retryable() => sleep(RETRY_MAX.min(until - Instant::now())).await,
+                Ok(Ok(stored)) => {
+                    (offset, until) = stored;
+                    renew_at = until - self.lease * 2 / 3;
+                }
+                Ok(Err(error)) if error.is_retryable() => renew_at = until.min(Instant::now() + RETRY_MAX),
                 Ok(Err(_)) | Err(_) => return,
             }
             renewed.send_replace(until);
@@ -152,14 +175,16 @@ impl IntoFuture for LockBuilder {
 }
 
 impl Lock {
-    /// A number that is higher for each later holder in this cluster. A holder can be paused right after [`Lock::is_held`]. So
-    /// pass this number with each write, and let the receiver reject numbers below the highest one that it has seen.
+    /// A number that is higher for each later holder. In a later cluster, that depends on the wall clocks.
+    ///
+    /// A holder can be paused right after [`Lock::is_held`]. So pass this number with each write, and let the
+    /// receiver reject numbers below the highest one that it has seen.
     #[must_use]
     pub fn fence(&self) -> u64 {
         self.fence
     }
 
-    /// Whether the lease still runs.
+    /// Whether the lease still runs, and the client knows of no loss of the lock.
     #[must_use]
     pub fn is_held(&self) -> bool {
         self.until.has_changed().is_ok() && Instant::now() < *self.until.borrow()
