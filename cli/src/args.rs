@@ -13,7 +13,7 @@ use crate::bench::args::BenchArgs;
 use crate::cert::args::{CertArgs, TokenArgs};
 use crate::demo::args::DemoArgs;
 use crate::jobs::JobsArgs;
-use crate::lock::LockArgs;
+use crate::lock::{LockArgs, StopOrphansArgs};
 use crate::manual::ManualArgs;
 use crate::operate::args::{DrainArgs, ExplainArgs, ForgetArgs, GroupsArgs, ListArgs, StatusArgs, TopArgs};
 use crate::operate::set::SetArgs;
@@ -112,6 +112,9 @@ pub(crate) enum Command {
     /// Write manual pages and shell completions.
     #[command(hide = true)]
     Manual(ManualArgs),
+    /// Stop the command of a killed `broky lock`.
+    #[command(hide = true)]
+    StopOrphans(StopOrphansArgs),
 }
 
 /// Reads the command line and the environment. When they are wrong, or the user asks for help, prints a text and ends
@@ -192,6 +195,7 @@ fn addresses(command: &mut Command) -> Option<&mut Vec<String>> {
         | Command::Set(_)
         | Command::Cert(_)
         | Command::Token(_)
+        | Command::StopOrphans(_)
         | Command::Manual(_) => None,
     }
 }

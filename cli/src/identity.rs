@@ -17,7 +17,12 @@ use crate::shell::say::say;
 pub(crate) fn prepare(args: &Args) -> anyhow::Result<()> {
     if matches!(
         args.command,
-        Command::Serve(_) | Command::Cert(_) | Command::Token(_) | Command::Demo(_) | Command::Manual(_)
+        Command::Serve(_)
+            | Command::Cert(_)
+            | Command::Token(_)
+            | Command::Demo(_)
+            | Command::Manual(_)
+            | Command::StopOrphans(_)
     ) {
         return Ok(());
     }

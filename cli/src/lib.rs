@@ -51,6 +51,7 @@ fn run(args: Args) -> anyhow::Result<()> {
         Command::Reply(args) => reply::run(&args),
         Command::Jobs(args) => jobs::run(&args),
         Command::Lock(args) => lock::run(&args),
+        Command::StopOrphans(args) => lock::stop_orphans(&args),
         Command::Backup(args) => backup::run(&args),
         Command::Restore(args) => backup::restore::run(&args),
         Command::Status(args) => status::run(&args),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use broky_client::{Lock, LockError};
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal};
 use tokio::time::Instant;
 
 use crate::shell::connect::NodeFlags;
@@ -41,6 +41,18 @@ pub(crate) struct LockArgs {
     pub nodes: NodeFlags,
 }
 
+/// The arguments that the guard passes after the death of `broky lock`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct StopOrphansArgs {
+    /// The variable that all processes of the command have inherited.
+    mark: String,
+    /// The time between SIGTERM and SIGKILL, in milliseconds.
+    grace_ms: u64,
+    /// The id of the command's first process.
+    #[arg(value_parser = clap::value_parser!(i32).range(2..))]
+    first: Option<i32>,
+}
+
 /// Ends with the exit code of the command.
 pub(crate) fn run(args: &LockArgs) -> anyhow::Result<()> {
     if !(100..=86_400_000).contains(&args.lease.as_millis()) {
@@ -61,6 +73,15 @@ pub(crate) fn run(args: &LockArgs) -> anyhow::Result<()> {
     })
 }
 
+/// Stops the command of a killed `broky lock`.
+pub(crate) fn stop_orphans(args: &StopOrphansArgs) -> anyhow::Result<()> {
+    let processes = ProcessTree::left_behind(args.first.and_then(Pid::from_raw), &args.mark);
+    block_on(async {
+        stop(processes, GRACE_MAX.min(Duration::from_millis(args.grace_ms))).await;
+        Ok(())
+    })
+}
+
 async fn take(args: &LockArgs) -> anyhow::Result<Lock> {
     let client = args.nodes.reach().connect().await?;
     let taken = client.lock(args.key.as_bytes().to_vec()).lease(args.lease).wait(args.wait.unwrap_or_default()).await;
@@ -70,12 +91,17 @@ async fn take(args: &LockArgs) -> anyhow::Result<Lock> {
 /// Runs the command. None of its processes is left afterwards.
 async fn supervise(args: &LockArgs, lock: &Lock, signals: &mut Signals<Ending>) -> anyhow::Result<()> {
     let (program, arguments) = args.command.split_first().context("no command")?;
+    // A lock is lost a tenth of its lease before another process can take it.
+    let grace = GRACE_MAX.min(args.lease / 20);
+    // Each lock has a variable of its own, because the command can take another lock.
+    let mark = format!("BROKY_LOCK_{}_{}", std::process::id(), lock.fence());
     let mut command = Command::new(program);
     command
         .args(arguments)
+        .env(&mark, "1")
         .env("BROKY_SERVER", args.nodes.server.join(","))
         .env("BROKY_FENCE", lock.fence().to_string());
-    let mut guard = start_guard()?;
+    let mut guard = start_guard(&mark, grace)?;
     let (mut processes, ended) = ProcessTree::track(|| spawn(&mut command))?;
     let (first, mut ended) = ended.with_context(|| format!("cannot start {}", program.display())).or_exit(FAILED)?;
     // Without its guard, the command still runs.
@@ -93,11 +119,10 @@ async fn supervise(args: &LockArgs, lock: &Lock, signals: &mut Signals<Ending>) 
             },
         }
     };
+    stop(processes, grace).await;
     let _ = writeln!(guard);
-    // A lock is lost a tenth of its lease before another process can take it.
-    stop(processes, GRACE_MAX.min(args.lease / 20)).await;
-    let status =
-        status.ok_or_else(|| fail(UNAVAILABLE, "the lease ended while the command ran, so the command is stopped"))?;
+    let status = status
+        .ok_or_else(|| fail(UNAVAILABLE, "the lock was lost while the command ran, so the command is stopped"))?;
     match status.code().or(status.signal().map(|signal| 128 + signal)).and_then(|code| u8::try_from(code).ok()) {
         Some(0) => Ok(()),
         code => Err(fail(code.unwrap_or(FAILED), format!("the command failed: {status}"))),
@@ -105,10 +130,15 @@ async fn supervise(args: &LockArgs, lock: &Lock, signals: &mut Signals<Ending>) 
 }
 
 /// Starts a process that stops the command when this one is killed. It reads the command's id, and then waits for another line.
-fn start_guard() -> io::Result<PipeWriter> {
+///
+/// The guard is a shell, so it is small, and survives a signal to all processes with the name `broky`.
+fn start_guard(mark: &str, grace: Duration) -> io::Result<PipeWriter> {
+    // When the program has been removed meanwhile, at least the first process gets SIGTERM.
+    let script = r#"read -r id; read -r _ || "$0" stop-orphans "$@" $id || kill $id"#;
+    let program = std::env::current_exe().unwrap_or_else(|_| "broky".into());
     let (reader, writer) = io::pipe()?;
     let mut guard = Command::new("sh");
-    guard.args(["-c", "read -r id && { read -r _ || kill $id; }"]).process_group(0);
+    guard.args(["-c", script]).arg(program).args([mark, &grace.as_millis().to_string()]).process_group(0);
     guard.stdin(reader).stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(|_| writer)
 }
 

@@ -5,6 +5,9 @@
 //!
 //! On Linux, this process adopts the command's orphans, so they stay descendants. Elsewhere, an orphan cannot be found
 //! or signalled. But it inherits the end of a pipe, which shows that it still runs.
+//!
+//! When the process that ran the command is dead, all its orphans belong to init. Another process then finds them by a
+//! *mark*: a variable that they have inherited.
 
 use std::io::{self, PipeReader};
 use std::os::unix::process::ExitStatusExt as _;
@@ -25,13 +28,15 @@ pub(crate) struct ProcessTree {
     inherited: Vec<Pid>,
     /// Without adoption: a pipe whose other end all processes of the command hold.
     orphans: Option<PipeReader>,
+    /// An assignment in the environment of the command's processes, if they are no descendants of this one.
+    mark: Option<String>,
 }
 
 impl ProcessTree {
     /// Tracks the processes that `start` starts, and returns its result.
     pub(crate) fn track<T>(start: impl FnOnce() -> T) -> io::Result<(Self, T)> {
         let adopts = platform().adopt_orphans()?;
-        let mut before = Self { known: Vec::new(), inherited: Vec::new(), orphans: None };
+        let mut before = Self { known: Vec::new(), inherited: Vec::new(), orphans: None, mark: None };
         before.refresh()?;
         let pipe = (!adopts).then(io::pipe).transpose()?;
         if let Some((_, writer)) = &pipe {
@@ -39,7 +44,12 @@ impl ProcessTree {
         }
         let started = start();
         let orphans = pipe.map(|(reader, _)| reader);
-        Ok((Self { known: Vec::new(), inherited: before.known, orphans }, started))
+        Ok((Self { known: Vec::new(), inherited: before.known, orphans, mark: None }, started))
+    }
+
+    /// Tracks the command of a dead process: `first`, the processes whose variable `mark` is 1, and their descendants.
+    pub(crate) fn left_behind(first: Option<Pid>, mark: &str) -> Self {
+        Self { known: Vec::from_iter(first), inherited: Vec::new(), orphans: None, mark: Some(format!("{mark}=1")) }
     }
 
     /// Stops waiting for orphans that no signal can reach.
@@ -57,6 +67,11 @@ impl ProcessTree {
 
     /// Removes the processes that have ended, and adds new descendants.
     pub(crate) fn refresh(&mut self) -> io::Result<()> {
+        if let Some(mark) = &self.mark {
+            let mut marked = platform().processes_with(mark)?;
+            marked.retain(|process| !self.known.contains(process));
+            self.known.extend(marked);
+        }
         let living = platform().living_processes()?;
         for list in [&mut self.known, &mut self.inherited] {
             list.retain(|listed| living.iter().any(|(process, _)| process == listed));

@@ -17,6 +17,7 @@ mod group_changes;
 mod groups;
 mod json;
 mod leaving;
+mod lock;
 mod losses;
 mod notices;
 mod open_files;

@@ -43,6 +43,15 @@ impl Platform for Linux {
         Ok(fs::read_dir("/proc")?.flatten().filter_map(read).collect())
     }
 
+    fn processes_with(&self, assignment: &str) -> io::Result<Vec<Pid>> {
+        let read = |entry: fs::DirEntry| {
+            let process = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
+            let variables = fs::read(entry.path().join("environ")).ok()?;
+            variables.split(|byte| *byte == 0).any(|variable| variable == assignment.as_bytes()).then_some(process)
+        };
+        Ok(fs::read_dir("/proc")?.flatten().filter_map(read).collect())
+    }
+
     fn is_ignored(&self, signal: Signal) -> bool {
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
         let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

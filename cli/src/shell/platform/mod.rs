@@ -5,6 +5,7 @@
 //! | no huge pages | `prctl` | nothing to turn off |
 //! | orphans of a command stay descendants | `prctl` | not possible: init adopts them |
 //! | the list of processes | `/proc` | the program `ps` |
+//! | the variables of other processes | `/proc` | the program `ps` |
 //! | ignored signals | `/proc` | a shell tries to trap the signal |
 //! | changes of a folder | inotify | none: the caller looks periodically |
 //!
@@ -32,6 +33,9 @@ pub(crate) trait Platform {
 
     /// Each process that has not ended, with its parent.
     fn living_processes(&self) -> io::Result<Vec<(Pid, Pid)>>;
+
+    /// The processes that were started with `assignment`, `NAME=VALUE` without spaces, in their environment.
+    fn processes_with(&self, assignment: &str) -> io::Result<Vec<Pid>>;
 
     /// Whether this process ignores the signal. A process inherits this setting from its parent.
     fn is_ignored(&self, signal: Signal) -> bool;

@@ -34,6 +34,17 @@ impl Platform for Posix {
         Ok(living)
     }
 
+    fn processes_with(&self, assignment: &str) -> io::Result<Vec<Pid>> {
+        // Only without a dash does `e` mean the environment on both macOS and Linux.
+        let table = Command::new("/bin/ps").args(["axeww", "-o", "pid=", "-o", "command="]).output()?.stdout;
+        let parse = |line: &str| {
+            let mut words = line.split_whitespace();
+            let process = Pid::from_raw(words.next()?.parse().ok()?)?;
+            words.any(|word| word == assignment).then_some(process)
+        };
+        Ok(String::from_utf8_lossy(&table).lines().filter_map(parse).collect())
+    }
+
     fn is_ignored(&self, signal: Signal) -> bool {
         // A shell cannot trap a signal that was ignored at its start (POSIX, `trap`). So only then does it succeed.
         let number = signal.as_raw();
