@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use broky_client::{Client, SubscribeOptions};
 use broky_node::{Node, NodeConfig};
+use broky_ring::lineage;
 
 use crate::http::get;
 use crate::launch::free_address;
@@ -143,6 +144,17 @@ impl Drop for TestNode {
 pub async fn client_of(address: SocketAddr) -> Client {
     let builder = Client::builder().address(address.to_string()).connect_timeout(DEADLINE);
     builder.backoff(Duration::from_millis(1), Duration::from_millis(50)).connect().await.unwrap()
+}
+
+/// The offset at which the vbuckets of this node's cluster began.
+///
+/// # Panics
+/// When the node does not answer.
+pub async fn first_offset(address: SocketAddr) -> u64 {
+    let client = client_of(address).await;
+    let cluster = client.topology().await.unwrap().cluster_id;
+    client.close().await;
+    lineage::first_offset(cluster, lineage::first_lineage(cluster)).0
 }
 
 /// The options of a subscription that does not leave a slow node. So a reconnect shows that its connection has broken.

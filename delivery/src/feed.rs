@@ -22,6 +22,8 @@ pub struct Feed {
     shard: u16,
     shards: u16,
     vbuckets: VBucketCount,
+    /// See [`DeliveryConfig::first_offset`].
+    pub(crate) first_offset: Offset,
     /// The views of other shards' vbuckets stay empty.
     views: VBucketMap<View>,
     has_others: bool,
@@ -34,9 +36,18 @@ pub struct Feed {
 const LAG_MAX: u64 = 1 << 24;
 
 impl Feed {
-    pub(crate) fn new(&DeliveryConfig { shard, shards, vbuckets, .. }: &DeliveryConfig) -> Self {
+    pub(crate) fn new(&DeliveryConfig { shard, shards, vbuckets, first_offset, .. }: &DeliveryConfig) -> Self {
         let views = VBucketMap::new(vbuckets, |_| View::default());
-        Self { blocks: Blocks::default(), shard, shards, vbuckets, views, has_others: false, shared_cursors: None }
+        Self {
+            blocks: Blocks::default(),
+            shard,
+            shards,
+            vbuckets,
+            first_offset,
+            views,
+            has_others: false,
+            shared_cursors: None,
+        }
     }
 
     /// The part of a vbucket that readers can see.
@@ -262,6 +273,7 @@ mod tests {
         let vbuckets = VBucketCount::new(2).unwrap();
         let mut feed = Feed::new(&DeliveryConfig {
             cluster,
+            first_offset: Offset::ZERO,
             incarnation,
             vbuckets,
             shard: 0,

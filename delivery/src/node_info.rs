@@ -2,7 +2,7 @@
 
 use broky_proto::error::Refusal;
 use broky_proto::frame;
-use broky_proto::id::{ClusterId, Incarnation, MapVersion, VBucketCount};
+use broky_proto::id::{ClusterId, Incarnation, MapVersion, Offset, VBucketCount};
 use broky_proto::v1::{self, ErrorCode};
 use bytes::Bytes;
 
@@ -11,6 +11,8 @@ use bytes::Bytes;
 pub struct DeliveryConfig {
     /// The cluster's id. Confirmations carry it, and resume positions must match it.
     pub cluster: ClusterId,
+    /// The offset at which all vbuckets of the cluster began. No message has had a lower one.
+    pub first_offset: Offset,
     /// The incarnation of this process. Clients receive it in the confirmation of a subscription.
     pub incarnation: Incarnation,
     /// Number of vbuckets in the cluster.

@@ -78,7 +78,9 @@ impl Begin {
             if !feed.carries(vbucket) {
                 continue;
             }
-            let (lineage, offset) = (Lineage(cursor.lineage), Offset(cursor.offset));
+            let lineage = Lineage(cursor.lineage);
+            // A reader without a position names offset 0. It has missed nothing before the cluster's first offset.
+            let offset = Offset(cursor.offset).max(feed.first_offset);
             let view = feed.view(vbucket);
             *from.at_mut(vbucket) = if view.is_relayed() && offset < view.seen().end() {
                 // Another node relays this vbucket, so request the messages since `offset` from its leader.

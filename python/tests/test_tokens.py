@@ -126,7 +126,8 @@ def test_keys_overlap_in_a_rotation_and_a_removed_key_ends_its_streams(shop):
         with old:
             assert old.fp.read().count(b'"message"') == 2
         assert [push(shop, sign(secret))[0] for secret in secrets] == [401, 200]
-        assert [messages.receive(SECONDS).offset for _ in range(3)] == [0, 1, 2]
+        offsets = [messages.receive(SECONDS).offset for _ in range(3)]
+        assert [offset - offsets[0] for offset in offsets] == [0, 1, 2]
 
 
 def test_open_calls_end_with_their_token(shop):

@@ -11,9 +11,15 @@
 //! one more (`Command::ExtendLineage`). That is early enough: at a million messages a second into one vbucket, a
 //! stretch lasts twelve days.
 //!
-//! A lineage has the number of its first stretch: lineage `n` starts at offset `n << 40`. A new vbucket has lineage 0,
-//! with stretch 0 reserved. If it also reserves stretch 1 and then loses all copies, its next lineage is 2. The
+//! A lineage has the number of its first stretch: stretch `n` starts at offset `n << 40`. Take a vbucket of lineage 7,
+//! with stretch 7 reserved. If it also reserves stretch 8 and then loses all copies, its next lineage is 9. The
 //! vbucket's `lineage_end` is the number of its first unreserved stretch.
+//!
+//! Users keep offsets for longer than a cluster lives: as job ids, versions of values, and fences of locks. So a later
+//! cluster must not repeat them either. The cluster id holds the time of the founding, in microseconds. The high bits of
+//! that time are the first lineage. The low 38 bits are the distance of each lineage's first offset from the start of its
+//! stretch. So two clusters differ even when losses have brought both to the same lineage. The id of a cluster that broky
+//! 0.4 or older has founded holds no time, and both numbers are 0.
 //!
 //! **Invariant:** a leader assigns offsets below `lineage_base(lineage_end)` only.
 //!
@@ -21,7 +27,9 @@
 //! lineage. This overflows after 16 million entries. Also, a log of more than 2^40 messages could overlap the next
 //! lineage.
 
-use broky_proto::id::{Lineage, Offset};
+use std::time::Duration;
+
+use broky_proto::id::{ClusterId, Lineage, Offset, Token};
 
 /// A leader reserves offsets in ranges (*stretches*) of 2^40.
 pub const STRETCH_BITS: u32 = 40;
@@ -31,7 +39,41 @@ pub const STRETCH_BITS: u32 = 40;
 /// then stays without a leader.
 pub const LINEAGE_END: Lineage = Lineage(1 << (u64::BITS - STRETCH_BITS));
 
-/// The first offset of a lineage. The log of the previous lineage ends below it.
+/// The low bits of the founding time, which lie within a stretch. They fill at most a quarter of it, so a new lineage needs no
+/// extension soon. The first lineage of new clusters rises every 3.2 days.
+const PHASE_BITS: u32 = 38;
+/// The founding time counts from 1 January 2025. So offsets stay below 2^53, the exact range of JavaScript, for 70 years.
+const TIME_ZERO: Duration = Duration::from_hours(20_089 * 24);
+/// A cluster id consists of 5 random bytes, 7 bytes of time, and the CRC-32 of both.
+const TIME_BITS: u32 = 56;
+const CHECK_BITS: u32 = 32;
+
+/// The id of a cluster that is founded at `unix_time`.
+///
+/// A clock before 2025 was never set, and may show the same time at each start. The id then gets a random time of
+/// lineage 0.
+#[must_use]
+pub fn dated_cluster_id(random: [u8; 16], unix_time: Duration) -> ClusterId {
+    let random = u128::from_be_bytes(random);
+    let micros = unix_time.checked_sub(TIME_ZERO).map_or(random % (1 << PHASE_BITS), |time| time.as_micros());
+    let content = (random >> (TIME_BITS + CHECK_BITS) << TIME_BITS) | micros.min((1 << TIME_BITS) - 1);
+    ClusterId(with_check(content).to_be_bytes())
+}
+
+/// The lineage with which the vbuckets of a cluster begin. Each later lineage follows a loss.
+#[must_use]
+pub fn first_lineage(cluster: ClusterId) -> Lineage {
+    Lineage(founding_micros(cluster) >> PHASE_BITS)
+}
+
+/// The offset of the first message of a lineage.
+#[must_use]
+pub fn first_offset(cluster: ClusterId, lineage: Lineage) -> Offset {
+    Offset(lineage_base(lineage).0.saturating_add(founding_micros(cluster) % (1 << PHASE_BITS)))
+}
+
+/// The start of a lineage's first stretch. The log of the previous lineage ends below it, and the lineage's own log
+/// begins at [`first_offset`].
 ///
 /// For [`LINEAGE_END`] and higher numbers, the result is `u64::MAX`.
 #[must_use]
@@ -49,9 +91,59 @@ pub fn extension_due(reserved: Lineage, log_end: Offset) -> Option<Lineage> {
     (left <= 1 << (STRETCH_BITS - 1) && reserved < LINEAGE_END).then(|| Lineage(reserved.0 + 1))
 }
 
+/// The time in a cluster id. 0 for an id that is only random.
+fn founding_micros(cluster: ClusterId) -> u64 {
+    let id = u128::from_be_bytes(cluster.0);
+    let content = id >> CHECK_BITS;
+    u64::try_from(content % (1 << TIME_BITS)).ok().filter(|_| with_check(content) == id).unwrap_or(0)
+}
+
+fn with_check(content: u128) -> u128 {
+    (content << CHECK_BITS) | u128::from(Token::of(&content.to_be_bytes(), &[]).0)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn founded_after(time: Duration) -> ClusterId {
+        dated_cluster_id([0xa7; 16], TIME_ZERO + time)
+    }
+
+    fn start_of(cluster: ClusterId) -> u64 {
+        first_offset(cluster, first_lineage(cluster)).0
+    }
+
+    #[test]
+    fn later_cluster_begins_at_least_one_offset_higher_for_each_microsecond() {
+        for micros in [0, 1, (1 << PHASE_BITS) - 1, 1 << PHASE_BITS, 63_000_000_000_000] {
+            let earlier = start_of(founded_after(Duration::from_micros(micros)));
+            assert!(start_of(founded_after(Duration::from_micros(micros + 1_000))) >= earlier + 1_000, "{micros}");
+        }
+        assert!(start_of(founded_after(Duration::from_hours(70 * 366 * 24))) < 1 << 53);
+        assert!(first_lineage(dated_cluster_id([0xff; 16], Duration::MAX)).0 < LINEAGE_END.0 / 2);
+    }
+
+    #[test]
+    fn clusters_differ_in_the_same_later_lineage() {
+        let [one, other] = [5, 6].map(|seconds| first_offset(founded_after(Duration::from_secs(seconds)), Lineage(9)));
+        assert_eq!(other.since(one), 1_000_000);
+        assert_eq!(extension_due(Lineage(10), other), None);
+    }
+
+    #[test]
+    fn clusters_with_an_unset_clock_differ() {
+        let [one, other] = [[1; 16], [2; 16]].map(|random| start_of(dated_cluster_id(random, Duration::ZERO)));
+        assert!(one.abs_diff(other) > 1 << 30);
+    }
+
+    #[test]
+    fn cluster_with_a_random_id_begins_at_zero() {
+        for byte in 0..=u8::MAX {
+            assert_eq!(start_of(ClusterId([byte; 16])), 0);
+            assert_eq!(first_offset(ClusterId([byte; 16]), Lineage(3)), Offset(3 << 40));
+        }
+    }
 
     #[test]
     fn first_lineage_starts_at_zero_and_each_above_the_one_before() {

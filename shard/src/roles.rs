@@ -6,7 +6,7 @@
 use broky_proto::id::{Member, NodeId, Numbered, Offset, VBucketId};
 use broky_proto::planted::Bug;
 use broky_replication::{Replica, Role};
-use broky_ring::lineage::lineage_base;
+use broky_ring::lineage::{first_offset, lineage_base};
 use broky_ring::map::ClusterMap;
 
 use crate::cluster_view::Assignment;
@@ -78,7 +78,7 @@ impl Shard {
         // Tests can enable a deliberate bug here, to prove that the simulator detects it. With the bug, a log that
         // restarts after the loss of all copies reuses offsets from 0.
         let is_reset = Bug::ResetOffsetAfterLoss.is_planted();
-        let base = if is_reset { Offset::ZERO } else { lineage_base(assignment.lineage) };
+        let base = if is_reset { Offset::ZERO } else { first_offset(self.config.cluster, assignment.lineage) };
         let (lineage, epoch) = (assignment.lineage, assignment.epoch);
         match self.replica(id).map(|replica| replica.log().lineage()) {
             Some(known) if known == lineage => {

@@ -21,7 +21,7 @@ use broky_proto::id::{Epoch, Lineage, Offset, ProducerId, Sequence, VBucketId};
 use broky_proto::planted::Bug;
 use broky_proto::vbucket_map::VBucketMap;
 use broky_replication::{EpochHistory, Log, LogSummary, Replica};
-use broky_ring::lineage::lineage_base;
+use broky_ring::lineage::first_offset;
 use broky_ring::map::ClusterMap;
 use broky_ring::saved::{Standing, Trust};
 use prost::Message as _;
@@ -254,7 +254,7 @@ impl Loader<'_> {
         }
         replica.evict(self.survey.start_of(id, replica.log()));
         let log = replica.log();
-        let base = lineage_base(log.lineage());
+        let base = first_offset(self.shard.config.cluster, log.lineage());
         self.shard.delivery.set_view(id, (log.lineage(), vbucket.epoch), base, &mut out.woken_parts);
         if base < log.start() {
             self.shard.delivery.skip_to(id, log.start(), &mut out.woken_parts);

@@ -8,6 +8,7 @@ use broky_proto::id::{MapVersion, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_proto::vbucket_map::VBucketMap;
 use broky_replication::{Replica, Role};
+use broky_ring::lineage::{first_lineage, first_offset};
 
 use crate::cluster_view::ClusterView;
 use crate::commit::pending::Pending;
@@ -101,6 +102,7 @@ impl Shard {
         let vbuckets = config.vbuckets;
         let delivery = Delivery::new(DeliveryConfig {
             cluster: config.cluster,
+            first_offset: first_offset(config.cluster, first_lineage(config.cluster)),
             incarnation: config.me.incarnation,
             vbuckets,
             shard: config.shard.0,

@@ -36,6 +36,7 @@ fn every_field_is_written() {
     assert!(ts_broker.as_i64().unwrap() > 1_700_000_000_000_000_000, "{ts_broker}");
     // The time is also there as a string, because jq and JavaScript round such a large number.
     assert_eq!(take("ts_broker_text"), ts_broker.to_string());
+    assert!(take("offset").as_u64().unwrap() < 1 << 53, "jq and JavaScript read an offset exactly");
     assert!(vbucket.as_u64().unwrap() < 1024, "{vbucket}");
     assert!(epoch.as_u64().unwrap() > 0, "{epoch}");
     assert_eq!(uid.as_str().unwrap().len(), 27, "a KSUID in its own alphabet: {uid}");
@@ -51,7 +52,6 @@ fn every_field_is_written() {
             "retain": true,
             "ttl_ms": 3_600_000,
             "crc32": 0x6734_232e_u32,
-            "offset": 0,
             "base64": [],
         })
     );

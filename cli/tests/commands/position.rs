@@ -139,9 +139,9 @@ fn what_was_evicted_meanwhile_is_told() {
     let node = ServedNode::start_with(&["--memory", "16MiB", "--workers", "1"]);
     let file = folder("evicted").join("position");
     let from = file.to_str().unwrap();
-    let first = node.subscribe(&["--from", from, "--count", "1"]);
+    let first = node.subscribe(&["--from", from, "--count", "1", "--format", "%o"]);
     node.push_lines("k", b"first\n");
-    first.wait().with_code(0);
+    let offset: u64 = String::from_utf8(first.wait().with_code(0).stdout).unwrap().trim().parse().unwrap();
     let mut push = node.run(&["push", "k", "--chunk", "raw", "--block-size", "64KiB", "--quiet"]);
     push.write(&vec![0; 32 << 20]);
     push.close_stdin();
@@ -156,7 +156,8 @@ fn what_was_evicted_meanwhile_is_told() {
     });
     let rest = second.read((512 - missed) * (64 << 10) + b"last".len());
     assert!(missed > 0 && rest.ends_with(b"last"));
-    assert!(second.stderr().contains("offsets 1 to ") && second.stderr().contains("evicted"), "{}", second.stderr());
+    let range = format!("offsets {} to ", offset + 1);
+    assert!(second.stderr().contains(&range) && second.stderr().contains("evicted"), "{}", second.stderr());
     second.signal(Signal::TERM);
     second.wait().with_code(0);
     node.stop();

@@ -67,11 +67,14 @@ fn explain_shows_who_gets_a_message() {
         let out = run(&["explain", key, "--admin", &node.admin]).with_code(0).stdout;
         String::from_utf8(out).unwrap()
     };
-    let text = until("the log has both", || Some(explain("log.a")).filter(|text| text.contains("offsets 0 to 1")));
+    let first = node.run(&["sub", "log.a", "--from", "earliest", "--count", "1", "--format", "%o"]).wait();
+    let first: u64 = String::from_utf8(first.with_code(0).stdout).unwrap().trim().parse().unwrap();
+    let both = format!("offsets {first} to {}", first + 1);
+    let text = until("the log has both", || Some(explain("log.a")).filter(|text| text.contains(&both)));
     assert!(text.contains("leader") && text.contains("logs: ") && !text.contains("others"), "{text}");
     assert!(explain("nothing").contains("none matches this key"), "{text}");
     let offset = || json(&["explain", "log.a"], &node.admin)["subscribers"][0]["offset"].take();
-    until("the subscriber has both", || (offset() == 2).then_some(()));
+    until("the subscriber has both", || (offset() == first + 2).then_some(()));
     node.stop();
 }
 

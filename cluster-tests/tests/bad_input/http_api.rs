@@ -1,7 +1,7 @@
 //! Wrong requests to the HTTP API, and foreign web pages.
 
 use broky_cluster_tests::http::{EventStream, call, send};
-use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::node::{TestNode, first_offset};
 use broky_cluster_tests::wait::in_time;
 use broky_cluster_tests::with_one_and_three_workers;
 use tokio::net::TcpStream;
@@ -20,7 +20,8 @@ const SUBSCRIBE: &str = "/v1/subscribe?pattern=k";
 
 /// Asserts that no message with the key `k` is stored.
 pub(crate) async fn assert_nothing_stored(victim: &Victim) {
-    assert_eq!(call(victim.address(), "POST /v1/push/k", "", "").await.json()["offset"], "0");
+    let first = first_offset(victim.address()).await;
+    assert_eq!(call(victim.address(), "POST /v1/push/k", "", "").await.json()["offset"], first.to_string());
 }
 
 async fn wrong_requests_get_their_cause(workers: u16) {

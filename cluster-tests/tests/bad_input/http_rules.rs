@@ -1,7 +1,7 @@
 //! What generic HTTP clients rely on: RFC 9110 and 9112, and statuses that make their retries safe.
 
 use broky_cluster_tests::http::{EventStream, call, send};
-use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::node::{TestNode, first_offset};
 use broky_cluster_tests::wait::{in_time, until};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -49,8 +49,10 @@ async fn half_closed_client_gets_its_answers() {
         assert_eq!(send_and_close(&node, &["POST /v1/push/k"; 2]).await.matches("committed").count(), 2);
     }
     let answers = send_and_close(&node, &["POST /v1/push/k", "GET /v1/subscribe?pattern=k"]).await;
+    let offset = first_offset(node.address()).await + 50;
     assert!(
-        answers.contains("\"offset\":\"50\"") && answers.ends_with("\r\n\r\n11\r\n{\"type\":\"ready\"}\n\r\n"),
+        answers.contains(&format!("\"offset\":\"{offset}\""))
+            && answers.ends_with("\r\n\r\n11\r\n{\"type\":\"ready\"}\n\r\n"),
         "{answers}"
     );
 }
@@ -95,12 +97,13 @@ async fn null_equals_an_absent_field() {
 async fn heads_are_handled_as_the_standards_say() {
     let node = TestNode::start_with(1, |config| config.allowed_hosts = vec!["broky.shop".to_owned()]);
     call(node.address(), "POST /v1/push/k?retain", "", "abc").await;
+    let cached = format!("host: x\r\nif-none-match: \"7\", W/\"{}\"", first_offset(node.address()).await);
     for (line, headers, status, words) in [
         ("HEAD /v1/values/k", "host: x", 200, "content-length: 3"),
         ("HEAD /v1/subscribe?pattern=k", "host: x", 200, "charset=utf-8"),
         ("HEAD /v1/broky.js", "host: x", 200, "text/javascript"),
         ("HEAD /v1/push/k", "host: x", 405, "allow: POST, OPTIONS"),
-        ("GET /v1/values/k", "host: x\r\nif-none-match: \"7\", W/\"0\"", 304, "etag"),
+        ("GET /v1/values/k", &cached, 304, "etag"),
         ("GET /v1/values/k", "host: Broky.Shop:7400", 200, ""),
         ("POST /v1/push/k", "accept: */*", 400, ""),
         ("POST /v1/push/k", "host: x\r\nhost: y", 400, ""),

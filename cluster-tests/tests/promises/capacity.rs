@@ -1,7 +1,7 @@
 //! A node with many workers holds as much as a node with one.
 
 use broky_client::{Client, Message, Start, SubscribeOptions};
-use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::node::{TestNode, first_offset};
 use broky_cluster_tests::wait::{in_time, until};
 
 const MEMORY_BYTES: usize = 96 << 20;
@@ -32,9 +32,10 @@ async fn one_key_fills_three_quarters_of_the_memory_with_31_workers() {
     // While another shard waits for a core, the key's shard evicts its own messages. So the scheduler decides how many
     // pushes the key needs. The tests of `shard` check that number.
     let mut pushed = 0;
+    let first = first_offset(node.address()).await;
     let push_more = async || {
         pushed += push(&client, (0..PAYLOADS / 8).map(|_| Message::new("k", vec![0; PAYLOAD_BYTES]))).await;
-        pushed - evicted(&client).await
+        pushed - evicted(&client, first).await
     };
     let kept = until("the key has three quarters", push_more, |kept| *kept >= PAYLOADS / 4 * 3).await;
     assert!(kept < PAYLOADS, "{kept} messages");
@@ -43,14 +44,14 @@ async fn one_key_fills_three_quarters_of_the_memory_with_31_workers() {
     node.stop().await;
 }
 
-/// The number of evicted messages with the key `k`: the offset of the oldest kept one.
-async fn evicted(client: &Client) -> usize {
+/// The number of evicted messages with the key `k`, whose first message had the offset `first`.
+async fn evicted(client: &Client, first: u64) -> usize {
     let options = SubscribeOptions::new(["k"]).start(Start::Earliest).credit(1);
     let mut subscription = client.subscribe(options).await.unwrap();
     loop {
         let batch = in_time("the oldest message", subscription.next_batch()).await.unwrap().unwrap();
         if let Some(oldest) = batch.messages().next() {
-            return oldest.offset().0 as usize;
+            return (oldest.offset().0 - first) as usize;
         }
     }
 }

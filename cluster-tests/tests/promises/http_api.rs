@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use broky_client::{Message, SubscribeOptions};
 use broky_cluster_tests::http::{EventStream, call};
-use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::node::{TestNode, first_offset};
 use broky_cluster_tests::wait::in_time;
 use broky_cluster_tests::with_one_and_three_workers;
 use broky_ring::member::Copies;
@@ -84,7 +84,7 @@ async fn repeated_push_is_stored_once(workers: u16) {
         let found: Vec<_> = outcomes.iter().map(|outcome| outcome["duplicate"].as_bool().unwrap()).collect();
         assert_eq!(found, duplicates, "{target} {headers}{body}");
     }
-    assert_eq!(push(&node, "k", "").await["offset"], "5");
+    assert_eq!(push(&node, "k", "").await["offset"], (first_offset(node.address()).await + 5).to_string());
 }
 
 async fn each_line_has_its_own_outcome(workers: u16) {
@@ -99,7 +99,8 @@ async fn each_line_has_its_own_outcome(workers: u16) {
         (413, &json!("rejected"), &json!("MESSAGE_TOO_LARGE"))
     );
     let offsets: Vec<_> = outcomes.iter().map(|outcome| outcome["offset"].as_str().unwrap().to_owned()).collect();
-    assert_eq!(offsets, (0..999).map(|offset| offset.to_string()).collect::<Vec<_>>());
+    let first = first_offset(node.address()).await;
+    assert_eq!(offsets, (first..first + 999).map(|offset| offset.to_string()).collect::<Vec<_>>());
 }
 
 async fn stream_continues_at_its_last_id(workers: u16) {

@@ -141,10 +141,10 @@ async fn position_ahead_of_the_cluster_is_refused(workers: u16) {
     push(&client, 0..1).await;
     let (_, token) = read(&client, all().start(Start::Earliest), 1).await;
     let resume = decode_token(token.as_bytes()).unwrap();
-    let behind_all = *resume.cursors.iter().find(|cursor| cursor.offset == 1).unwrap();
+    let behind_all = *resume.cursors.iter().max_by_key(|cursor| cursor.offset).unwrap();
     let vbuckets = client.topology().await.unwrap().vbuckets().into();
     let ahead = [
-        Cursor { offset: 1 << 40, ..behind_all },
+        Cursor { offset: behind_all.offset + (1 << 40), ..behind_all },
         Cursor { offset: u64::MAX, epoch: u64::MAX, ..behind_all },
         Cursor { lineage: u64::MAX, ..behind_all },
         Cursor { vbucket: vbuckets, ..behind_all },
@@ -160,7 +160,7 @@ async fn position_ahead_of_the_cluster_is_refused(workers: u16) {
         // message, because one worker can be behind another. A node with one worker must refuse.
         let resume = Resume {
             cluster_id: resume.cluster_id,
-            cursors: vec![Cursor { offset: 2, ..behind_all }],
+            cursors: vec![Cursor { offset: behind_all.offset + 1, ..behind_all }],
             ..Resume::default()
         };
         let token = ResumeToken::from_bytes(encode_token(&resume)).unwrap();

@@ -7,10 +7,12 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
 use broky_proto::id::ClusterId;
 use broky_proto::peer_v1 as pb;
 use broky_ring::command::{Command, Outcome};
+use broky_ring::lineage::dated_cluster_id;
 use broky_ring::map::MapDiff;
 use broky_ring::member::{Addresses, Zone};
 use broky_ring::state::RegisterRefusal;
@@ -218,7 +220,11 @@ impl Shared {
         if self.groups.promised().is_some() {
             return Ok(());
         }
-        let cluster = ClusterId(random().map_err(GroupError::System)?);
+        let random = random().map_err(GroupError::System)?;
+        let cluster = match others.iter().all(settings::knows_dated_ids) {
+            true => dated_cluster_id(random, UNIX_EPOCH.elapsed().unwrap_or_default()),
+            false => ClusterId(random),
+        };
         let found = Command::Found {
             cluster,
             vbuckets: self.config.vbuckets,

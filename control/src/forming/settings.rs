@@ -12,6 +12,8 @@ use crate::shared::ControlConfig;
 const REPLICAS: &str = "--replicas";
 const MIN_ISR: &str = "--min-isr";
 const VBUCKETS: &str = "--vbuckets";
+/// No flag: a node with this setting derives the first offsets from the cluster id. See [`broky_ring::lineage`].
+const DATED_IDS: &str = "dated ids";
 
 /// This node's values of the settings that must be equal on all founding nodes.
 pub(crate) fn of(config: &ControlConfig) -> Vec<pb::Setting> {
@@ -22,6 +24,7 @@ pub(crate) fn of(config: &ControlConfig) -> Vec<pb::Setting> {
         setting(VBUCKETS, config.vbuckets.get().to_string()),
         setting("--dead-after", config.dead_after.as_secs().to_string()),
         setting("--message-max", config.message_bytes_max.to_string()),
+        setting(DATED_IDS, String::new()),
     ];
     settings.extend(config.expect.map(|expect| setting("--expect", expect.to_string())));
     settings
@@ -36,6 +39,11 @@ pub(crate) fn differences(mine: &[pb::Setting], other: &pb::Process) -> Vec<Stri
         (theirs.value != *value).then(|| format!("{flag} is {value} here and {} at {}", theirs.value, other.name))
     };
     mine.iter().filter_map(differs).collect()
+}
+
+/// Whether a process can found a cluster whose id holds the time. Broky 0.4 would begin its logs at other offsets.
+pub(crate) fn knows_dated_ids(process: &pb::Process) -> bool {
+    process.settings.iter().any(|setting| setting.flag == DATED_IDS)
 }
 
 /// Describes each setting in which the cluster overrides this node's value, for example `--vbuckets 1024 (not 64)`.

@@ -67,6 +67,7 @@ fn key(number: u64) -> String {
 fn filled(values: u64) -> Delivery {
     let mut delivery = Delivery::new(DeliveryConfig {
         cluster: ClusterId([1; 16]),
+        first_offset: Offset::ZERO,
         incarnation: Incarnation(1),
         vbuckets: VBUCKETS,
         shard: 0,

@@ -32,6 +32,7 @@ impl Feed {
     pub(crate) fn new(base: u64) -> Self {
         let mut delivery = Delivery::new(DeliveryConfig {
             cluster: CLUSTER,
+            first_offset: Offset::ZERO,
             incarnation: Incarnation(1),
             vbuckets: VBucketCount::new(1).unwrap(),
             shard: 0,

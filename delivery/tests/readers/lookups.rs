@@ -18,6 +18,7 @@ const VALUES: u64 = 20_000;
 fn prices(key_partition: &'static str) -> Delivery {
     let mut delivery = Delivery::new(DeliveryConfig {
         cluster: CLUSTER,
+        first_offset: Offset::ZERO,
         incarnation: Incarnation(1),
         vbuckets: VBUCKETS,
         shard: 0,

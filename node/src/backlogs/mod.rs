@@ -21,6 +21,7 @@ use broky_proto::error::Refusal;
 use broky_proto::id::Member;
 use broky_proto::time::Timestamp;
 use broky_ring::calm::Calm;
+use broky_ring::lineage::first_lineage;
 use broky_ring::map::ClusterMap;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
@@ -83,7 +84,7 @@ impl Hub {
             self.versions.send_modify(|versions| versions.jobs = Support::All);
         }
         // After a restart of all nodes, none has seen the death of another one.
-        if has_saved || map.vbuckets().any(|(_, vbucket)| vbucket.lineage.0 > 0) {
+        if has_saved || map.vbuckets().any(|(_, vbucket)| vbucket.lineage > first_lineage(map.cluster())) {
             lock(&self.calm).disturb(self.now());
         }
     }

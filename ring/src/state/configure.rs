@@ -12,6 +12,7 @@ use thiserror::Error;
 
 use super::ClusterState;
 use crate::command::Effect;
+use crate::lineage::first_lineage;
 use crate::map::{ClusterMap, VBucket};
 use crate::member::Copies;
 
@@ -50,7 +51,8 @@ impl ClusterState {
             return Err(FoundRefusal::Copies(copies));
         }
         let version = self.version();
-        let empty = VBucket { version, min_isr: 1, lineage_end: Lineage(1), ..VBucket::default() };
+        let lineage = first_lineage(cluster);
+        let empty = VBucket { version, min_isr: 1, lineage, lineage_end: Lineage(lineage.0 + 1), ..VBucket::default() };
         let vbuckets = vec![empty; vbuckets.len()];
         self.map = ClusterMap { cluster, version, copies, vbuckets, shards: Some(shards), ..ClusterMap::default() };
         self.expect = expect;

@@ -4,7 +4,7 @@
 use broky_delivery::{Block, Kind};
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::v1::GapReason;
-use broky_ring::lineage::lineage_base;
+use broky_ring::lineage::first_offset;
 
 use crate::commit::block::{Part, PartBuilder, part_of, stored_of};
 use crate::outbox::Outbox;
@@ -41,10 +41,11 @@ impl Shard {
         let view = self.delivery.feed().view(vbucket);
         let (lineage, seen) = (view.seen().lineage(), view.seen().end());
         let (start, end) = (view.log().start(), view.log().end());
+        let first = first_offset(self.config.cluster, log.lineage());
         if lineage < log.lineage() {
-            self.lose_until(vbucket, lineage_base(log.lineage()), GapReason::Lost, out);
+            self.lose_until(vbucket, first, GapReason::Lost, out);
         }
-        if seen.max(lineage_base(log.lineage())) < start {
+        if seen.max(first) < start {
             self.lose_until(vbucket, start, GapReason::Evicted, out);
         }
         let mut from = self.delivery.feed().view(vbucket).seen().end();

@@ -30,7 +30,7 @@ fn one_instance_gets_every_record() {
     node.push_lines("t", &lines(3));
     let records: Vec<Record> = (0..3).map(|_| service.next()).collect();
     assert_eq!(records.iter().map(Record::text).collect::<Vec<_>>(), numbers(3));
-    assert_eq!(records.iter().map(|record| record.offset).collect::<Vec<_>>(), [0, 1, 2]);
+    assert_eq!(records.iter().map(|record| record.offset - records[0].offset).collect::<Vec<_>>(), [0, 1, 2]);
     assert!(records.iter().all(|record| record.partition == records[0].partition));
     daemon.process.signal(Signal::TERM);
     daemon.process.wait().with_code(0);
