@@ -9,6 +9,7 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use broky_proto::time::Timestamp;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 /// The origin of a time grid with steps of [`HEARTBEAT`]. Periodic tasks wake together at the points of this grid, the
@@ -18,6 +19,13 @@ use tokio::time::{Instant, Sleep, sleep_until};
 /// 64 ms, measured from the start of the runtime. tokio wakes the thread at the start of a timer's slot, and again when
 /// the timer expires. A beat at the start of a slot therefore costs one wake-up instead of two.
 pub static FIRST_BEAT: LazyLock<Instant> = LazyLock::new(Instant::now);
+
+/// Converts a moment for the pure crates. [`FIRST_BEAT`] lies far above zero, because `at` can be earlier.
+pub(crate) fn timestamp(at: Instant) -> Timestamp {
+    const FIRST: Timestamp = Timestamp(1 << 62);
+    let before = Timestamp::default().plus(FIRST_BEAT.saturating_duration_since(at));
+    Timestamp(FIRST.plus(at.saturating_duration_since(*FIRST_BEAT)).0.saturating_sub(before.0))
+}
 
 /// Sleeps for at most `pause`. Rounds the wake-up time down, so that periodic tasks wake together. The rounding depends
 /// on `pause`:
@@ -58,7 +66,7 @@ pub(crate) const PULSE_LATE: Duration = Duration::from_millis(192);
 /// Interval of gossip and of all other periodic tasks, while pulses show that nothing changes.
 pub(crate) const QUIET_CHECK: Duration = Duration::from_secs(60);
 /// A node that is silent for this long counts as dead. That is about four heartbeats.
-pub(crate) const SILENCE: Duration = Duration::from_millis(1000);
+pub(crate) const SILENCE: Duration = broky_ring::majority::contact::SILENCE;
 /// A node whose data keeps arriving counts as dead only after this time without a heartbeat.
 pub(crate) const SILENCE_WITH_DATA: Duration = Duration::from_secs(20);
 /// The raft leader checks for silent members at most once in this interval.

@@ -11,6 +11,7 @@
 //! - [`ring`] gives the order in which nodes are candidates for a vbucket.
 //! - [`lineage`] keeps offsets unique when a vbucket loses all its copies and starts a new log.
 //! - [`saved`] decides which copies of a saved file a new process loads.
+//! - [`majority`] decides how the survivors replace a raft group that has lost its majority.
 //! - [`gossip`] decides when nodes compare their maps.
 //! - [`clock`] is the clock that the nodes share for times to live.
 
@@ -22,6 +23,7 @@ pub mod clock;
 pub mod command;
 pub mod gossip;
 pub mod lineage;
+pub mod majority;
 pub mod map;
 pub mod member;
 pub mod placement;

@@ -4,13 +4,15 @@
 //! were. The process then does not act as the raft leader, and passes no request to raft, whose queue has no limit. It
 //! still sends heartbeats and pulls maps, so its node stays alive and keeps its replicas.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use broky_proto::id::{ClusterId, MapVersion};
+use broky_proto::time::Timestamp;
+use broky_ring::majority::contact::Contacts;
 use broky_ring::member::LogIndex;
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::{Config, EntryPayload, LogIdOptionExt as _, ServerState, SnapshotPolicy};
@@ -23,7 +25,7 @@ use super::network::Network;
 use super::propose::ProposeError;
 use super::store::{Header, LogStore, MachineStore, Replicated, Store, StoreError};
 use super::types::{Answer, GroupId, Machine, Metrics, Peer, Raft, RaftId, Request, Vote};
-use crate::forming::contact::{Contacts, Followed};
+use crate::forming::contact::Followed;
 use crate::liveness::{detector, elections, pulse};
 use crate::peer::patience::Patience;
 use crate::shared::{Shared, lock};
@@ -279,7 +281,7 @@ impl RaftGroup {
     /// age.
     pub(crate) fn note_answer(&self, sent: Instant, quorum_age_ms: u64, map: MapVersion) {
         if let Some(at) = sent.checked_sub(Duration::from_millis(quorum_age_ms)) {
-            lock(&self.contacts).note(at, map);
+            lock(&self.contacts).note(timing::timestamp(at), map);
         }
     }
 
@@ -303,10 +305,17 @@ impl RaftGroup {
     }
 
     /// The latest moment at which this process was certainly up to date with all decisions of the raft group.
-    pub(crate) fn last_contact(&self) -> Option<Instant> {
+    pub(crate) fn last_contact(&self) -> Option<Timestamp> {
         let index = self.log.last().index().unwrap_or_default();
         let LogIndex(known) = self.replicated.with(|machine| machine.index_of(index));
-        lock(&self.contacts).latest(MapVersion(known)).max(lock(&self.followed).by_quorum())
+        lock(&self.contacts).latest(MapVersion(known)).max(lock(&self.followed).by_quorum().map(timing::timestamp))
+    }
+
+    /// The voters with their node names. During a membership change, there are two sets.
+    pub(crate) fn named_voters(&self) -> Vec<BTreeMap<RaftId, String>> {
+        let membership = self.raft.metrics().borrow().membership_config.membership().clone();
+        let named = |id: &RaftId| Some((*id, membership.get_node(id)?.name.clone()));
+        membership.get_joint_config().iter().map(|set| set.iter().filter_map(named).collect()).collect()
     }
 
     pub(crate) fn voters(&self) -> BTreeSet<RaftId> {

@@ -97,10 +97,6 @@ pub(crate) enum Answer {
     Outcome(Outcome),
 }
 
-/// Number of log indices to skip when a new raft group replaces a lost one. The lost group may have committed entries
-/// that no surviving node has. The new group must not reuse the indices of those entries.
-const REFOUNDING_GAP: u64 = 1 << 20;
-
 /// The replicated state: the cluster state, and the raft ids of the registered processes.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 pub(crate) struct Machine {
@@ -125,11 +121,7 @@ impl Machine {
     /// process registers again, under a new raft id. `is_in_doubt` means that `self` may lack decisions of the lost
     /// group.
     pub(crate) fn refounded(&self, is_in_doubt: bool) -> Self {
-        let base = self.state.applied().0 + REFOUNDING_GAP;
-        let mut state = self.state.clone();
-        if is_in_doubt {
-            state.doubt(LogIndex(base));
-        }
+        let (state, LogIndex(base)) = self.state.refounded(is_in_doubt);
         Self { base, state, raft_ids: BTreeMap::new() }
     }
 
@@ -186,6 +178,7 @@ impl Machine {
 #[cfg(test)]
 mod tests {
     use broky_proto::id::{ClusterId, VBucketCount};
+    use broky_ring::majority::REFOUNDING_GAP;
     use broky_ring::member::{Addresses, BootId, Copies, Zone};
 
     use super::*;

@@ -21,14 +21,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use broky_proto::id::NodeId;
+use broky_ring::majority::voter_count;
 use broky_ring::map::{ClusterMap, Liveness};
 
 use super::zones::spread;
 use crate::raft::types::{Membership, Peer, RaftId};
-
-/// How many nodes vote at most. Five voters tolerate two deaths. With more voters, each commit would wait for more
-/// nodes.
-const VOTERS_MAX: usize = 5;
 
 /// The next change to the raft group.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -57,18 +54,6 @@ pub(crate) struct View<'a> {
     pub(crate) overdue: &'a BTreeSet<RaftId>,
     /// False during an upgrade. A restarted node of an older version would wait for a vote that the zones do not allow.
     pub(crate) heeds_zones: bool,
-}
-
-/// How many voters there should be, when `living` nodes can vote. `has_dead` is true when a current voter is dead.
-fn voter_count(living: usize, has_dead: bool) -> usize {
-    match living {
-        // Keep the dead voter, because it may return. That costs nothing: 3 voters need the same majority as 2, and 5
-        // the same as 4.
-        2 | 4 if has_dead => living + 1,
-        0..=3 => living.max(1),
-        4 => 3,
-        _ => VOTERS_MAX,
-    }
 }
 
 /// Whether the raft group is as strong with the new process `me` as it should be. That holds when `me` votes, or when
