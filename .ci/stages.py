@@ -244,8 +244,9 @@ TABLE = [
           needs=("build-release", "build-0.2.0", "build-fast-wheel"), tools=("linux", "root", "network-lab")),
     Stage("kubernetes", LONG, STRAINS, "the Helm chart on a real Kubernetes, under load",
           f"cluster-tests/kubernetes/check --binary {BROKY}", needs=("build-release",), tools=("linux", "root", "kubernetes", "helm")),
-    Stage("sim-long", LONG, COMPUTES, "new seeds of the simulator: $SEEDS, or 20,000",
-          'target/release/sim --from "$SEED" --seeds "${SEEDS:-20000}"', needs=("build-harness",), minutes_max=HOURS),
+    Stage("sim-long", LONG, COMPUTES, "new seeds of the simulator: the table of accidents, and $SEEDS or 20,000 runs", """
+          target/release/sim --from "$SEED" --accidents
+          target/release/sim --from "$SEED" --seeds ${SEEDS:-20000}""", needs=("build-harness",), minutes_max=HOURS),
     Stage("fuzz-long", LONG, COMPUTES, "each fuzz target with the address sanitizer: for $MINUTES, or 10",
           'scripts/check/fuzz --minutes "${MINUTES:-10}"', tools=("linux",), locks="fuzz", minutes_max=HOURS),
     Stage("chaos-long", LONG, MEASURES, "all chaos scenarios with their time limits: for $MINUTES each, or 2",

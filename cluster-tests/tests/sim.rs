@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 use std::{panic, thread};
 
-use broky_cluster_tests::sim::{self, Coverage, GroupCoverage, How, Options};
+use broky_cluster_tests::sim::{self, Accident, Coverage, GroupCoverage, How, Options};
 
 /// Runs `work` for each seed, with one thread per core. Returns the results in any order.
 fn on_all_cores<T: Send>(seeds: Range<u64>, work: impl Fn(u64) -> T + Sync) -> Vec<T> {
@@ -19,9 +20,14 @@ fn on_all_cores<T: Send>(seeds: Range<u64>, work: impl Fn(u64) -> T + Sync) -> V
     })
 }
 
+/// The options of a seed, with a control plane that outlives all nodes.
+fn without_voters(seed: u64) -> Options {
+    Options { voters: 0, power_every_ms: 0, ..Options::of(seed) }
+}
+
 #[test]
 fn new_follower_behind_an_overloaded_link_gets_in_sync_when_the_link_widens() {
-    let outcome = sim::run_once(&Options { seconds: 1, mqtt_clients: 0, ..Options::of(4_900_683) }, How::default());
+    let outcome = sim::run_once(&Options { seconds: 1, mqtt_clients: 0, ..without_voters(4_900_683) }, How::default());
     assert!(outcome.failure.is_none(), "{:?}", outcome.failure);
 }
 
@@ -60,12 +66,7 @@ fn overload(settings: &str) -> Coverage {
 
 #[cfg(test)]
 fn run_without_other_faults(seed: u64, settings: &str) -> Coverage {
-    let mut options = Options::plain(seed);
-    let shown = options.to_string();
-    let names = shown.split(' ').filter_map(|assignment| assignment.split('=').next());
-    for fault in names.filter(|name| name.ends_with("_every_ms") || name.ends_with("_per_mille")) {
-        options.set(&format!("{fault}=0")).unwrap();
-    }
+    let mut options = Options::plain(seed).without_faults();
     settings.split(' ').for_each(|assignment| options.set(assignment).unwrap());
     let report = sim::run(&options, How::default());
     assert_eq!(report.failure, None, "{}", report.options);
@@ -189,7 +190,53 @@ fn mqtt_clients_learn_of_lost_copies() {
 #[test]
 fn retained_value_follows_the_queued_messages_of_a_removed_filter() {
     let light =
-        Options { groups: 0, shop_every_ms: 0, readers: 1, producers: 1, push_every_ms: 500, ..Options::of(31) };
+        Options { groups: 0, shop_every_ms: 0, readers: 1, producers: 1, push_every_ms: 500, ..without_voters(31) };
     let options = Options { payload_bytes: 10, mqtt_clients: 7, mqtt_step_ms: 30, seconds: 5, ..light };
     assert_eq!(sim::run(&options, How::default()).failure, None);
+}
+
+/// Runs the rows of the table of accidents with these names. Returns the sum of their counts.
+#[cfg(test)]
+fn accidents(names: &[&str]) -> Coverage {
+    let rows: Vec<Accident> = Accident::all().into_iter().filter(|row| names.contains(&&*row.to_string())).collect();
+    assert_eq!(rows.len(), names.len(), "a name is not in the table");
+    let coverages = on_all_cores(0..rows.len() as u64, |at| {
+        let row = &rows[usize::try_from(at).unwrap()];
+        let (report, outage) = row.run(&row.options(0), How::default());
+        assert_eq!(report.failure, None, "sim --accidents {row}");
+        assert!(outage <= Duration::from_secs(5), "sim --accidents {row}: {outage:?}");
+        report.coverage
+    });
+    let mut all = Coverage::default();
+    coverages.iter().for_each(|coverage| all.add(coverage));
+    all
+}
+
+#[test]
+fn survivors_of_a_killed_majority_continue_in_their_lineages() {
+    let all = accidents(&["3/memory/killed,killed/in-turn", "3/memory/silent,killed/in-turn"]);
+    assert_eq!((all.refoundings, all.lineages), (2, 0), "{all}");
+}
+
+#[test]
+fn survivors_of_a_silent_majority_continue_in_new_lineages() {
+    let all = accidents(&["3/memory/silent,silent/at-once", "5/memory/silent,silent,silent/in-turn"]);
+    assert!(all.doubts == 2 && all.lineages > 0, "{all}");
+}
+
+#[test]
+fn nodes_that_all_stop_and_save_lose_no_lineage() {
+    let all = accidents(&["1/save/stopped/in-turn", "3/save/stopped,stopped,stopped/in-turn"]);
+    assert!(all.loaded > 0 && all.lineages == 0, "{all}");
+}
+
+#[test]
+fn service_returns_after_tails_late_copies_and_second_accidents() {
+    accidents(&[
+        "3/memory/silent,silent/survivor-killed",
+        "3/memory/killed,silent,silent/at-once",
+        "3/folder/silent/tails",
+        "3/save/killed/better-late",
+        "5/memory/silent,silent,silent/better-late",
+    ]);
 }

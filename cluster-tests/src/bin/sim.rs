@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use broky_cluster_tests::sim::{self, Coverage, Failure, How, Options, Report};
+use broky_cluster_tests::sim::{self, Accident, Coverage, Failure, How, Options, Report};
 use broky_proto::planted::Bug;
 use clap::builder::PossibleValuesParser;
 use clap::{Parser, ValueEnum};
@@ -16,6 +16,9 @@ use clap::{Parser, ValueEnum};
 /// Number of runs per thread between two checks for a failed run. Several threads wait for one another at each check.
 /// A single thread checks after every run.
 const SEEDS_PER_JOB: usize = 16;
+
+/// The table of accidents lists each row with a longer outage.
+const OUTAGE_AIM: Duration = Duration::from_secs(5);
 
 /// Simulates a cluster with faults, one run per seed, and checks every rule after every event.
 #[derive(Debug, Parser)]
@@ -55,6 +58,11 @@ struct Args {
     /// Run no seeds. Count the links, the control traffic and the relayed bytes of clusters with these numbers of nodes.
     #[arg(long, value_name = "NODES,..", value_delimiter = ',', value_parser = clap::value_parser!(u64).range(1..=1000))]
     census: Vec<u64>,
+    /// Run no seeds. Run the rows of the table of accidents whose names begin with NAME, such as 3/memory. With --from,
+    /// the rows get other seeds.
+    #[arg(long, value_name = "NAME", num_args = 0..=1, default_missing_value = "")]
+    #[arg(conflicts_with_all = ["seeds", "twice", "judge", "history", "census"])]
+    accidents: Option<String>,
     /// Number of threads. Default: one per core.
     #[arg(long, value_name = "N")]
     jobs: Option<usize>,
@@ -106,11 +114,14 @@ fn main() -> ExitCode {
         return ExitCode::from(2);
     }
     let jobs = args.jobs.or_else(|| std::thread::available_parallelism().ok().map(usize::from)).unwrap_or(1).max(1);
+    if let Some(name) = &args.accidents {
+        return run_accidents(name, jobs, &args);
+    }
     let begun = Instant::now();
     let mut total = Total::default();
     let seeds: Vec<u64> = (args.from..args.from.saturating_add(args.seeds)).collect();
     for batch in seeds.chunks(if jobs == 1 { 1 } else { jobs * SEEDS_PER_JOB }) {
-        for report in run_all(batch, jobs, &args, &options) {
+        for report in run_all(batch, jobs, |seed| Some(run(&options(*seed).ok()?, &args))).into_iter().flatten() {
             total.add(&report);
             if args.verbose {
                 println!(
@@ -119,7 +130,7 @@ fn main() -> ExitCode {
                 );
             }
             if report.failure.is_some() || args.trace.is_some() {
-                print_report(&report, &args);
+                print_report(&report, &args, &format!("--seeds 1 --from {}", report.options.seed));
             }
         }
         if total.failed > 0 && !args.keep_going {
@@ -130,28 +141,62 @@ fn main() -> ExitCode {
     if total.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Simulates these seeds on `jobs` threads. Returns the reports in the order of the seeds.
-fn run_all(
-    seeds: &[u64],
-    jobs: usize,
-    args: &Args,
-    options: &(impl Fn(u64) -> Result<Options, String> + Sync),
-) -> Vec<Report> {
-    // Runs differ much in length, so each thread takes the next seed when it is free.
+/// Runs the rows of the table of accidents whose names begin with `name`, and prints their outages.
+fn run_accidents(name: &str, jobs: usize, args: &Args) -> ExitCode {
+    let rows: Vec<Accident> = Accident::all().into_iter().filter(|row| row.to_string().starts_with(name)).collect();
+    if rows.is_empty() {
+        eprintln!("sim: no accident begins with {name:?}; a name looks like 3/memory/silent,silent/in-turn");
+        return ExitCode::from(2);
+    }
+    let run = |row: &Accident| {
+        let mut options = row.options(args.from);
+        args.set.iter().try_for_each(|assignment| options.set(assignment)).ok()?;
+        let (report, outage) = row.run(&options, How { words: args.trace.unwrap_or_default(), ..How::default() });
+        Some((row.to_string(), report, outage))
+    };
+    let begun = Instant::now();
+    let mut total = Total::default();
+    let mut outages = Vec::new();
+    for batch in rows.chunks(if jobs == 1 { 1 } else { jobs * SEEDS_PER_JOB }) {
+        for (row, report, outage) in run_all(batch, jobs, run).into_iter().flatten() {
+            total.add(&report);
+            if args.verbose || outage > OUTAGE_AIM {
+                println!("{row}: outage {outage:.1?}, {} new lineages", report.coverage.lineages);
+            }
+            if report.failure.is_some() || args.trace.is_some() {
+                print_report(&report, args, &format!("--accidents {row} --from {}", args.from));
+            }
+            outages.push((outage, row));
+        }
+        if total.failed > 0 && !args.keep_going {
+            break;
+        }
+    }
+    total.report(begun.elapsed());
+    outages.sort_unstable();
+    if let (Some((median, _)), Some((longest, row))) = (outages.get(outages.len() / 2), outages.last()) {
+        println!("outage after the last needed node is back: median {median:.1?}, at most {longest:.1?} in {row}");
+    }
+    if total.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+/// Runs `work` for each item, on `jobs` threads. Returns the results in the order of the items.
+fn run_all<I: Sync, T: Send>(items: &[I], jobs: usize, work: impl Fn(&I) -> T + Sync) -> Vec<T> {
+    // Runs differ much in length, so each thread takes the next item when it is free.
     let next = AtomicUsize::new(0);
-    let mut reports: Vec<Report> = std::thread::scope(|scope| {
-        let work = || {
-            let seeds = std::iter::from_fn(|| seeds.get(next.fetch_add(1, Ordering::Relaxed)));
-            seeds.filter_map(|seed| options(*seed).ok()).map(|options| run(&options, args)).collect::<Vec<_>>()
+    let mut results: Vec<(usize, T)> = std::thread::scope(|scope| {
+        let work_off = || {
+            let indices = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
+            indices.map_while(|at| Some((at, work(items.get(at)?)))).collect::<Vec<_>>()
         };
-        let threads: Vec<_> = (0..jobs).map(|_| scope.spawn(work)).collect();
+        let threads: Vec<_> = (0..jobs).map(|_| scope.spawn(work_off)).collect();
         threads
             .into_iter()
             .flat_map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
             .collect()
     });
-    reports.sort_by_key(|report| report.options.seed);
-    reports
+    results.sort_by_key(|(at, _)| *at);
+    results.into_iter().map(|(_, result)| result).collect()
 }
 
 fn run(options: &Options, args: &Args) -> Report {
@@ -182,7 +227,8 @@ fn run(options: &Options, args: &Args) -> Report {
     report
 }
 
-fn print_report(report: &Report, args: &Args) {
+/// `selection` has the arguments that select this run.
+fn print_report(report: &Report, args: &Args, selection: &str) {
     report.last.iter().for_each(|line| println!("  {line}"));
     println!("{}", report.options);
     if let Some(failure) = &report.failure {
@@ -192,8 +238,7 @@ fn print_report(report: &Report, args: &Args) {
     let judge = args.judge.to_possible_value().filter(|_| args.judge != Judge::Rules);
     let judge = judge.map(|judge| format!(" --judge {}", judge.get_name())).unwrap_or_default();
     let plant = args.plant.iter().map(|bug| format!(" --plant {bug}")).collect::<String>();
-    let seed = report.options.seed;
-    println!("again: cargo run -p cluster-tests --bin sim -- --seeds 1 --from {seed}{judge}{plant}{set}");
+    println!("again: cargo run -p cluster-tests --bin sim -- {selection}{judge}{plant}{set}");
 }
 
 /// Totals over all runs.

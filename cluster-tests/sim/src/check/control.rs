@@ -15,6 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use broky_proto::id::{Lineage, MapVersion, Member, VBucketId};
+use broky_ring::majority::REFOUNDING_GAP;
 
 use super::finding::{Finding, Findings, Origin};
 use super::kind::Kind;
@@ -41,6 +42,12 @@ impl Version {
     /// (KIP-966).
     pub(crate) fn holders(&self) -> impl Iterator<Item = Member> {
         self.meta.isr.iter().chain(&self.meta.eligible).copied()
+    }
+
+    /// Whether this entry ends the lineage of `before` in a re-founded raft group. The survivors of a lost majority may
+    /// not know the holders. Their group skips many indices, counted from an entry that can precede `before`.
+    fn is_doubt_of(&self, before: &Self) -> bool {
+        self.meta.lineage != before.meta.lineage && self.meta.index.0 > before.meta.index.0 + REFOUNDING_GAP / 2
     }
 
     fn words(&self) -> String {
@@ -165,7 +172,9 @@ impl ControlLog {
             if !now.is_empty() {
                 holders = now;
             }
+            let doubted = versions.get(at + 1).filter(|next| next.is_doubt_of(version)).map(|next| next.at);
             let void = last_death(&holders, cluster, lives).map(|death| death.max(version.at));
+            let void = void.into_iter().chain(doubted).min();
             let is_void = void.is_some_and(|void| void <= until);
             if is_void && !was_void {
                 voids.extend(void);

@@ -28,6 +28,10 @@ impl World {
         node.saved.iter_mut().for_each(|saved| saved.boots.push(boot));
         self.say(|| format!("node {at} begins"));
         self.record_spawn(at);
+        if self.network.powerless.remove(&Place::Node(at)) {
+            self.catch_up(|from, to| [from, to].contains(&Place::Node(at)));
+            self.break_raft_links(at);
+        }
         self.node_timer(at, Duration::ZERO, NodeTimer::Register);
     }
 
@@ -43,9 +47,19 @@ impl World {
         self.say(|| format!("node {at} is killed, {member:?}"));
         self.record_exit(at);
         self.hang_up(Place::Node(at));
+        self.raft.end_process(at, self.options.has_folders());
+        self.break_raft_links(at);
         if let Some(member) = member {
             self.note_death(at, member);
         }
+    }
+
+    /// Takes the power from a node's machine. The machine is silent until the node starts again.
+    pub(super) fn cut_power(&mut self, at: usize) {
+        self.say(|| format!("node {at} loses its power"));
+        self.checks.coverage.power_losses += 1;
+        self.network.powerless.insert(Place::Node(at));
+        self.kill_node(at);
     }
 
     pub(super) fn pause_node(&mut self, at: usize) {
@@ -101,7 +115,7 @@ impl World {
     }
 
     /// Schedules a timer of a node's control thread. `wait` is measured by the node's own clock.
-    fn node_timer(&mut self, at: usize, wait: Duration, timer: NodeTimer) {
+    pub(super) fn node_timer(&mut self, at: usize, wait: Duration, timer: NodeTimer) {
         let node = &self.nodes[at];
         self.schedule.after(node.clock.takes(wait), Event::Node(at, node.life, timer));
     }
@@ -112,12 +126,14 @@ impl World {
             (NodeTimer::Register, None) => {
                 self.send_control(at, Message::Register(self.nodes[at].boot));
                 self.node_timer(at, REGISTER, timer);
+                self.keep_ready(at);
             }
             (NodeTimer::Beat, Some(process)) => {
                 // If the node's cluster map is old, the raft leader answers with the changes.
-                let beat = Message::Beat(process.member, process.map.version());
+                let beat = Message::Beat(process.member, process.map.version(), now);
                 self.send_control(at, beat);
                 self.node_timer(at, BEAT, timer);
+                self.keep_ready(at);
             }
             (NodeTimer::Gossip, Some(process)) => {
                 if now >= process.compares_at {
@@ -127,6 +143,7 @@ impl World {
                 self.node_timer(at, TICK, timer);
             }
             (NodeTimer::Round, Some(_)) => self.send_rounds(at),
+            (NodeTimer::Probe, _) => self.probe_voters(at),
             (NodeTimer::Register, Some(_)) | (NodeTimer::Beat | NodeTimer::Gossip | NodeTimer::Round, None) => {}
         }
     }
@@ -191,7 +208,7 @@ impl World {
     /// The control plane handles a message from a node.
     pub(super) fn hear(&mut self, at: usize, life: u64, message: Message) {
         let now = self.now();
-        if !self.network.passes(Place::Node(at), Place::Control) || self.metadata.is_leaderless(now) {
+        if !self.network.passes(Place::Node(at), Place::Control) || !self.can_decide() {
             return;
         }
         match message {
@@ -204,12 +221,16 @@ impl World {
                         self.metadata.register(&name, self.options.zone_of(at), (boot, predecessors), now)
                 {
                     self.record_incarnation(at, member);
+                    self.note_registration(at);
                     let wait = self.network.delay(Place::Control, Place::Node(at));
                     self.schedule.after(wait, Event::Registered(at, life, member));
                 }
             }
-            Message::Beat(member, version) => {
+            Message::Beat(member, version, sent) => {
                 self.metadata.hear(member, version, now);
+                if self.nodes[at].member() == Some(member) && self.metadata.map().is_current(member) {
+                    self.answer_beat(at, sent);
+                }
                 if self.metadata.map().version() > version {
                     self.inform(at, version);
                 }
@@ -231,9 +252,17 @@ impl World {
         self.note_decisions();
     }
 
+    fn can_decide(&self) -> bool {
+        !self.metadata.is_leaderless(self.now()) && self.has_quorum()
+    }
+
     pub(super) fn watch(&mut self) {
         let now = self.now();
-        if self.metadata.watch(now) {
+        self.watch_voters();
+        let decisions = self.metadata.decisions;
+        self.restore_settings();
+        self.metadata.watch(now);
+        if self.metadata.decisions > decisions {
             self.note_decisions();
         }
         self.schedule.after(WATCH, Event::Watch);
@@ -241,7 +270,11 @@ impl World {
 
     /// Checks the newest cluster map. If the map is new, schedules its broadcast to all nodes.
     pub(super) fn note_decisions(&mut self) {
-        if self.look_at_map() && !std::mem::replace(&mut self.metadata.is_broadcast_due, true) {
+        if !self.look_at_map() {
+            return;
+        }
+        self.commit();
+        if !std::mem::replace(&mut self.metadata.is_broadcast_due, true) {
             let wait = Duration::from_micros(self.rngs.control.below(5_000));
             self.schedule.after(wait, Event::Broadcast);
         }
@@ -250,7 +283,7 @@ impl World {
     /// Sends the newest cluster map to every node. In a real cluster, raft replicates the map.
     pub(super) fn broadcast(&mut self) {
         self.metadata.is_broadcast_due = false;
-        if self.metadata.is_leaderless(self.now()) {
+        if !self.can_decide() {
             return;
         }
         for at in 0..self.nodes.len() {
@@ -272,6 +305,7 @@ impl World {
         for _ in 0..self.copies() {
             let wait = self.network.delay(from, to);
             self.schedule.after(wait, Event::News(at, life, diff.clone()));
+            self.send_log(at, wait);
         }
     }
 

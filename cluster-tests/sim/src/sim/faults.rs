@@ -39,6 +39,8 @@ pub(super) enum Fault {
     Step,
     /// One node or all of them stop cleanly, and save their copies.
     Stop,
+    /// Several nodes end at the same moment, mostly by a loss of power.
+    Power,
 }
 
 impl Fault {
@@ -58,6 +60,7 @@ impl Fault {
             Self::Set => "set",
             Self::Step => "step",
             Self::Stop => "stop",
+            Self::Power => "power",
         }
     }
 
@@ -81,6 +84,7 @@ impl Fault {
             Self::Set => 16,
             Self::Step => 17,
             Self::Stop => 18,
+            Self::Power => 19,
         }
     }
 }
@@ -94,11 +98,13 @@ pub(super) struct Nemesis {
     rng: Rng,
     /// Whether the faults are over. Then producers create no new messages.
     pub(super) is_calm: bool,
+    /// Whether the faults are over, and the control plane has yet to undo the operator's changes.
+    has_settings_to_restore: bool,
 }
 
 impl Nemesis {
     pub(super) fn new(seed: u64) -> Self {
-        Self { rng: Rng::stream(seed, "faults"), is_calm: false }
+        Self { rng: Rng::stream(seed, "faults"), is_calm: false, has_settings_to_restore: false }
     }
 }
 
@@ -119,6 +125,7 @@ impl World {
             Fault::Set,
             Fault::Step,
             Fault::Stop,
+            Fault::Power,
         ] {
             self.strike_later(fault);
         }
@@ -140,6 +147,7 @@ impl World {
             Fault::Set => options.set_every_ms,
             Fault::Step => options.step_every_ms,
             Fault::Stop => options.stop_every_ms,
+            Fault::Power => options.power_every_ms,
             Fault::Restart(_) | Fault::Resume(_) | Fault::EndStall(_) | Fault::CutWay(..) | Fault::ClogWay(..) => 0,
         };
         if every > 0 {
@@ -201,12 +209,31 @@ impl World {
                 let until = self.now().plus(wait);
                 self.metadata.lose_leader(until);
             }
+            Fault::Churn | Fault::Set if !self.has_quorum() => {}
             Fault::Churn => self.churn(),
             Fault::Set => self.set_copies(),
             Fault::Step => self.step_clock(node),
             Fault::Stop if self.nemesis.rng.chance(700) => self.stop_and_save(node),
             Fault::Stop => running.into_iter().for_each(|at| self.stop_and_save(at)),
+            Fault::Power => self.black_out(node, &running),
             Fault::Restart(_) | Fault::Resume(_) | Fault::EndStall(_) | Fault::CutWay(..) | Fault::ClogWay(..) => {}
+        }
+    }
+
+    /// Ends the process of `node`, and about half of the other `running` ones.
+    fn black_out(&mut self, node: usize, running: &[usize]) {
+        let silent_per_mille = self.nemesis.rng.pick(&[0, 500, 1_000, 1_000]).unwrap();
+        for at in running.iter().copied() {
+            if at != node && self.nemesis.rng.chance(500) {
+                continue;
+            }
+            if self.nemesis.rng.chance(silent_per_mille) {
+                self.cut_power(at);
+            } else {
+                self.kill_node(at);
+            }
+            let wait = self.lasting(Duration::from_secs(3));
+            self.schedule.after(wait, Event::Mend(Fault::Restart(at)));
         }
     }
 
@@ -337,9 +364,8 @@ impl World {
         self.network.heal();
         let now = self.now();
         self.metadata.lose_leader(now);
-        self.metadata.undrain();
-        // The history checker expects the number of copies with which the run began.
-        self.metadata.restore(self.options.copies());
+        self.nemesis.has_settings_to_restore = true;
+        self.restore_settings();
         for at in 0..self.nodes.len() {
             self.resume_node(at);
             self.workers_of(at).for_each(|worker| self.end_stall(worker));
@@ -349,5 +375,14 @@ impl World {
         }
         self.catch_up(|_, _| true);
         self.note_decisions();
+    }
+
+    /// After the faults, ends all drains and restores the number of copies, as soon as the control plane has a majority.
+    pub(super) fn restore_settings(&mut self) {
+        if self.has_quorum() && std::mem::take(&mut self.nemesis.has_settings_to_restore) {
+            self.metadata.undrain();
+            // The history checker expects the number of copies with which the run began.
+            self.metadata.restore(self.options.copies());
+        }
     }
 }

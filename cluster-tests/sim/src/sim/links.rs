@@ -372,9 +372,14 @@ impl World {
     }
 
     /// Closes all connections of a process that has died, and notifies the opposite side of each, as the kernel would.
+    /// Without power, the frames on their way vanish, and the notices wait until the machine is back.
     pub(super) fn hang_up(&mut self, place: Place) {
         for (id, side) in self.streams.at(place) {
-            let is_reset = self.rngs.nodes.chance(500);
+            let is_silent = self.network.powerless.contains(&place);
+            if is_silent {
+                self.schedule.after(patience(side.other()), Event::Starve(id, side.other()));
+            }
+            let is_reset = is_silent || self.rngs.nodes.chance(500);
             let stream = self.streams.get_mut(id).unwrap();
             if is_reset {
                 stream.end_mut(side.other()).forget_frames();
@@ -407,8 +412,9 @@ impl World {
             let Some(stream) = self.streams.get(id) else { continue };
             let (dialler, listener) = (stream.end(Side::Dialler).place, stream.end(Side::Listener).place);
             if [(dialler, listener), (listener, dialler)].contains(&(from, to)) {
-                self.schedule.after(DIALLER_PATIENCE, Event::Starve(id, Side::Dialler));
-                self.schedule.after(LISTENER_PATIENCE, Event::Starve(id, Side::Listener));
+                for side in [Side::Dialler, Side::Listener] {
+                    self.schedule.after(patience(side), Event::Starve(id, side));
+                }
             }
         }
     }
@@ -504,6 +510,14 @@ impl World {
     pub(super) fn node_of(&self, member: Member) -> Option<usize> {
         let name = &self.metadata.map().node(member.node)?.name;
         self.nodes.iter().position(|node| node.name == *name)
+    }
+}
+
+/// The time after which one side closes a connection that carries nothing.
+fn patience(side: Side) -> Duration {
+    match side {
+        Side::Dialler => DIALLER_PATIENCE,
+        Side::Listener => LISTENER_PATIENCE,
     }
 }
 

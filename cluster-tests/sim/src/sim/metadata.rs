@@ -4,6 +4,7 @@
 //! The simulator does not run raft itself, but gives the same guarantees. The real [`ClusterState`] applies the entries
 //! one after the other, and never takes one back. A node that proposes an entry does not know whether the proposal
 //! arrived. Nodes can learn of decisions late. They can get several decisions at once, or all of them as a snapshot.
+//! The one exception is a lost majority ([`super::refound`]): the control plane then continues from a survivor's state.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU16;
@@ -12,6 +13,7 @@ use std::time::Duration;
 use broky_proto::id::{ClusterId, MapVersion, Member, NodeId, VBucketCount};
 use broky_proto::time::Timestamp;
 use broky_ring::command::{Command, Outcome};
+use broky_ring::majority::contact::SILENCE;
 use broky_ring::map::{ClusterMap, Liveness};
 use broky_ring::member::{Addresses, BootId, Copies, LogIndex, Zone};
 use broky_ring::state::{ClusterState, MoveLimits};
@@ -24,8 +26,6 @@ use crate::history::Meta;
 pub(super) const CLUSTER: ClusterId = ClusterId([5; 16]);
 /// The interval between two heartbeats of a node.
 pub(super) const BEAT: Duration = Duration::from_millis(250);
-/// The control plane fences a process after this time without a heartbeat.
-const SILENCE: Duration = Duration::from_secs(1);
 /// The interval at which the control plane looks for silent processes, and moves copies and leaders between nodes.
 pub(super) const WATCH: Duration = Duration::from_millis(50);
 
@@ -43,6 +43,8 @@ struct Heard {
 /// The simulated control plane.
 pub(super) struct Metadata {
     state: ClusterState,
+    /// The entries of the newest raft group lie above this index.
+    base: LogIndex,
     heard: BTreeMap<Member, Heard>,
     leaderless_until: Timestamp,
     boots: u64,
@@ -61,6 +63,7 @@ impl Metadata {
     pub(super) fn new(options: &Options, is_recorded: bool) -> Self {
         let mut metadata = Self {
             state: ClusterState::new(),
+            base: LogIndex::default(),
             heard: BTreeMap::new(),
             leaderless_until: Timestamp::default(),
             boots: 0,
@@ -82,9 +85,32 @@ impl Metadata {
         self.state.map()
     }
 
+    pub(super) fn state(&self) -> &ClusterState {
+        &self.state
+    }
+
+    /// Continues in a new raft group, from a state that may be older than the newest one.
+    pub(super) fn refound(&mut self, from: &ClusterState, is_in_doubt: bool, now: Timestamp) {
+        (self.state, self.base) = from.refounded(is_in_doubt);
+        if let Err(violation) = self.state.check_invariants() {
+            self.broken.get_or_insert_with(|| format!("{violation:?}"));
+        }
+        if let Some(changes) = &mut self.changes {
+            changes.extend(metas(from.map(), self.state.map()));
+        }
+        self.leaderless_until = now;
+        let members = from.map().nodes().map(|(id, node)| Member { node: id, incarnation: node.incarnation });
+        self.heard = members.map(|member| (member, Heard { last: now, beats: 0, version: MapVersion(0) })).collect();
+    }
+
+    /// Whether the newest map comes from a re-founding in doubt. Its lineages can end while their holders live.
+    pub(super) fn is_in_doubt(&self) -> bool {
+        self.map().version().0 == self.base.0
+    }
+
     pub(super) fn apply(&mut self, command: Command) -> Outcome {
         let before = self.state.clone();
-        let next = LogIndex(self.state.applied().0 + 1);
+        let next = LogIndex(self.state.applied().max(self.base).0 + 1);
         let may_inherit = matches!(command, Command::Resume { .. });
         let outcome = self.state.apply(next, command);
         let sound = self
@@ -147,6 +173,11 @@ impl Metadata {
         self.heard.values_mut().for_each(|heard| heard.last = heard.last.max(until));
     }
 
+    /// Leaves the control plane without a raft leader at least until the time `until`.
+    pub(super) fn delay_leader(&mut self, until: Timestamp) {
+        self.lose_leader(self.leaderless_until.max(until));
+    }
+
     /// Notes a heartbeat of a process. The heartbeat contains the version of the process's cluster map.
     pub(super) fn hear(&mut self, member: Member, version: MapVersion, now: Timestamp) {
         let heard = self.heard.entry(member).or_insert(Heard { last: now, beats: 0, version });
@@ -174,14 +205,13 @@ impl Metadata {
     }
 
     /// Fences silent processes, and unfences processes with new heartbeats. Then takes the next steps to move copies
-    /// and leaders between nodes. Returns whether the control plane decided anything.
-    pub(super) fn watch(&mut self, now: Timestamp) -> bool {
+    /// and leaders between nodes.
+    pub(super) fn watch(&mut self, now: Timestamp) {
         if self.is_leaderless(now) {
-            return false;
+            return;
         }
         let map = self.map().clone();
         self.heard.retain(|member, _| map.is_current(*member));
-        let before = self.decisions;
         for (id, node) in map.nodes() {
             let member = Member { node: id, incarnation: node.incarnation };
             let Some(heard) = self.heard.get(&member).copied() else { continue };
@@ -197,7 +227,6 @@ impl Metadata {
         for command in self.state.next_moves(MoveLimits::default()) {
             self.apply(command);
         }
-        self.decisions > before
     }
 
     /// Takes the next step to remove a node, as an operator would:

@@ -1,7 +1,7 @@
 //! A deterministic simulator: a whole cluster, its clients, its network and all faults, in virtual time.
 //!
 //! The simulator runs the real shards, routers and cluster state, and their frames pass through the real codecs. It
-//! leaves out sockets and raft itself ([`metadata`]). The seed decides the order in which a node's workers run
+//! leaves out sockets and raft itself ([`metadata`], [`raft`]). The seed decides the order in which a node's workers run
 //! ([`inbox`]).
 //!
 //! The same seed always gives the same run, so a seed is enough to repeat a failure. All randomness comes from the
@@ -20,6 +20,7 @@
 
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "what cannot be so ends the run, and is a finding")]
 
+mod accidents;
 #[cfg(test)]
 mod cases;
 mod census;
@@ -39,8 +40,10 @@ mod network;
 mod node;
 mod options;
 mod producer;
+mod raft;
 mod reader;
 mod record;
+mod refound;
 mod rng;
 mod saved;
 mod schedule;
@@ -54,6 +57,7 @@ use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
+pub use self::accidents::Accident;
 pub use self::census::{Census, census};
 pub use self::checks::{Coverage, GroupCoverage};
 pub use self::options::Options;
@@ -127,11 +131,16 @@ pub fn run(options: &Options, how: How) -> Report {
 /// Runs a simulation once.
 #[must_use]
 pub fn run_once(options: &Options, how: How) -> Report {
+    run_script(options, how, |world| world.run_until(world.now().plus(options.faults_for())))
+}
+
+/// Runs a simulation whose first phase is `script`.
+fn run_script(options: &Options, how: How, script: impl FnOnce(&mut World)) -> Report {
     SEED.set(Some(options.seed));
     let mut world = World::new(options, how);
     let begin = world.now();
     // A failed assertion in a shard counts as a broken rule.
-    let rest = catch_unwind(AssertUnwindSafe(|| world.live())).unwrap_or_else(|panic| {
+    let rest = catch_unwind(AssertUnwindSafe(|| world.live(script))).unwrap_or_else(|panic| {
         let words = panic.downcast_ref::<String>().cloned();
         let words = words.or_else(|| panic.downcast_ref::<&str>().map(ToString::to_string)).unwrap_or_default();
         world.fail("assertions", words);
@@ -166,7 +175,7 @@ pub fn current_seed() -> Option<u64> {
 
 impl World {
     /// Runs all phases. Returns the time from the end of the faults until no client or node had work left.
-    fn live(&mut self) -> Duration {
+    fn live(&mut self, script: impl FnOnce(&mut Self)) -> Duration {
         let is_placed = self.place_copies();
         if !is_placed && self.output.failure.is_none() {
             let unrest = self.unrest_of_nodes().unwrap_or_default();
@@ -174,8 +183,7 @@ impl World {
         }
         self.begin_faults();
         self.step_fleet();
-        let until = self.now().plus(self.options.faults_for());
-        self.run_until(until);
+        script(self);
         let healed = self.now();
         if self.output.failure.is_none() {
             self.heal();

@@ -50,6 +50,8 @@ pub(super) struct Network {
     mean: Duration,
     stalls_per_mille: u64,
     cut: BTreeSet<(Place, Place)>,
+    /// The machines without power. No frame reaches or leaves them.
+    pub(super) powerless: BTreeSet<Place>,
     /// The links that a fault slows down, each with its largest additional delay.
     clogged: BTreeMap<(Place, Place), Duration>,
     pub(super) bytes_per_ms: u64,
@@ -66,6 +68,7 @@ impl Network {
             mean: Duration::from_micros(options.delay_mean_us),
             stalls_per_mille: options.stalls_per_mille,
             cut: BTreeSet::new(),
+            powerless: BTreeSet::new(),
             clogged: BTreeMap::new(),
             bytes_per_ms: options.link_bytes_per_ms,
             narrow_nodes: options.narrow_nodes,
@@ -104,7 +107,12 @@ impl Network {
 
     /// Whether frames pass from one party to another.
     pub(super) fn passes(&self, from: Place, to: Place) -> bool {
-        !self.cut.contains(&(from, to))
+        !self.cut.contains(&(from, to)) && !self.powerless.contains(&from) && !self.powerless.contains(&to)
+    }
+
+    /// Whether frames pass in both directions.
+    pub(super) fn connects(&self, one: Place, other: Place) -> bool {
+        self.passes(one, other) && self.passes(other, one)
     }
 
     pub(super) fn cut(&mut self, from: Place, to: Place) {

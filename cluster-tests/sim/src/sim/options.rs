@@ -129,6 +129,12 @@ pub struct Options {
     pub mqtt_queue_bytes: u64,
     /// With 1, the MQTT clients also use a shared subscription.
     pub mqtt_shared: u64,
+    /// With 1, the control plane needs a majority of the nodes that vote. With 0, it outlives all nodes.
+    pub voters: u64,
+    /// With 1, each node keeps its raft log through a restart, as with `--data-dir`. Planned stops imply this.
+    pub folders: u64,
+    /// The mean time between two losses of power, in milliseconds. 0 means never. Each ends one node or several.
+    pub power_every_ms: u64,
 }
 
 impl Options {
@@ -139,7 +145,12 @@ impl Options {
         let mut rng = Rng::stream(seed, "shop options");
         let mut of_mqtt = Rng::stream(seed, "mqtt options");
         let has_mqtt = plain.groups == 0 && of_mqtt.chance(660);
+        let mut of_raft = Rng::stream(seed, "raft options");
+        let has_voters = of_raft.chance(500);
         Self {
+            voters: has_voters.into(),
+            folders: of_raft.chance(200).into(),
+            power_every_ms: if has_voters && of_raft.chance(700) { of_raft.between(3_000, 15_000) } else { 0 },
             // The rule for the cost of groups knows nothing of the traffic of MQTT and the shop.
             mqtt_clients: if has_mqtt { of_mqtt.between(3, 5) } else { 0 },
             mqtt_step_ms: of_mqtt.between(80, 250),
@@ -154,7 +165,7 @@ impl Options {
         }
     }
 
-    /// The options of a seed, without MQTT, the shop and planned stops.
+    /// The options of a seed, without MQTT, the shop, planned stops, voters and losses of power.
     #[must_use]
     pub fn plain(seed: u64) -> Self {
         let mut rng = Rng::stream(seed, "options");
@@ -183,6 +194,9 @@ impl Options {
             mqtt_step_ms: 100,
             mqtt_queue_bytes: 16 << 20,
             mqtt_shared: 0,
+            voters: 0,
+            folders: 0,
+            power_every_ms: 0,
             link_bytes_per_ms: if is_narrow { of_links.between(20, 200) * if is_large { 20 } else { 1 } } else { 0 },
             narrow_nodes: of_links.pick(&[1, nodes]).unwrap(),
             zones: of_links.pick(&[0, 0, 0, 1, 2, 3]).unwrap(),
@@ -238,6 +252,14 @@ impl Options {
         }
     }
 
+    /// These options with no faults, and no load that repeats.
+    #[must_use]
+    pub fn without_faults(mut self) -> Self {
+        let is_rate = |name: &str| name.ends_with("_every_ms") || name.ends_with("_per_mille");
+        self.fields().into_iter().filter(|(name, _)| is_rate(name)).for_each(|(_, value)| *value = 0);
+        self
+    }
+
     /// The duration of the first phase, in which faults occur.
     #[must_use]
     pub fn faults_for(&self) -> Duration {
@@ -249,13 +271,18 @@ impl Options {
         self.groups + self.shop_every_ms + self.mqtt_clients > 0
     }
 
+    /// Whether the nodes have data directories.
+    pub(super) fn has_folders(&self) -> bool {
+        self.folders + self.stop_every_ms > 0
+    }
+
     /// The settings with which the cluster is founded.
     pub(super) fn copies(&self) -> Copies {
         let small = |number: u64| u8::try_from(number).unwrap_or(u8::MAX);
         Copies { replicas: small(self.replicas), min_isr: small(self.min_isr) }
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 54] {
+    fn fields(&mut self) -> [(&'static str, &mut u64); 57] {
         [
             ("nodes", &mut self.nodes),
             ("shards", &mut self.shards),
@@ -311,6 +338,9 @@ impl Options {
             ("mqtt_step_ms", &mut self.mqtt_step_ms),
             ("mqtt_queue_bytes", &mut self.mqtt_queue_bytes),
             ("mqtt_shared", &mut self.mqtt_shared),
+            ("voters", &mut self.voters),
+            ("folders", &mut self.folders),
+            ("power_every_ms", &mut self.power_every_ms),
         ]
     }
 
@@ -353,7 +383,7 @@ mod tests {
         let mut again = Options { seed: 7, ..Options::of(8) };
         options.to_string().split(' ').skip(1).for_each(|assignment| again.set(assignment).unwrap());
         assert_eq!(again, options);
-        assert_eq!(options.to_string().split(' ').count(), 55);
+        assert_eq!(options.to_string().split(' ').count(), 58);
         assert!(again.set("nodes").is_err() && again.set("nodes=x").is_err() && again.set("node=1").is_err());
     }
 }

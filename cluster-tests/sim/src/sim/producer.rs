@@ -8,7 +8,7 @@
 //! and otherwise a rejection. If the message reaches the broker late, the broker must not store it after newer messages
 //! of the producer.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use broky_proto::frame;
@@ -70,6 +70,8 @@ pub(super) struct Producer {
     is_holding: bool,
     /// The earliest moment for the next resend.
     resumes: Timestamp,
+    /// For each vbucket: when the producer sent the latest request that the vbucket has acknowledged.
+    pub(super) served: BTreeMap<VBucketId, Timestamp>,
 }
 
 impl Producer {
@@ -100,6 +102,7 @@ impl World {
             sent,
             is_holding: false,
             resumes: now,
+            served: BTreeMap::new(),
         });
         self.schedule.after(Duration::from_millis(at as u64), Event::Producer(at));
     }
@@ -226,7 +229,7 @@ impl World {
         if this.stream != Some(id) {
             return;
         }
-        let Some(Sent { messages, .. }) = this.sent.pop_front() else {
+        let Some(Sent { messages, at: sent }) = this.sent.pop_front() else {
             return self.fail("outcomes", "an answer to nothing");
         };
         let mut outcomes = vec![None; messages.len()];
@@ -247,7 +250,10 @@ impl World {
                 offset: it.offset + u64::from(index - it.first),
             });
             match outcome {
-                Some((OutcomeKind::Committed, _)) => self.acknowledged(message.id, position),
+                Some((OutcomeKind::Committed, _)) => {
+                    self.producers[at].served.extend(position.map(|position| (position.vbucket, sent)));
+                    self.acknowledged(message.id, position);
+                }
                 Some((OutcomeKind::Rejected, told)) => {
                     self.say(|| {
                         format!("producer {at}: {:?} is rejected, {:?}: {}", message.id, told.code(), told.reason)

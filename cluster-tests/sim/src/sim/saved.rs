@@ -33,6 +33,12 @@ pub(super) struct Saved {
 
 impl World {
     pub(super) fn stop_and_save(&mut self, at: usize) {
+        self.save(at);
+        self.leave(at);
+    }
+
+    /// Saves the copies of a process that is about to end.
+    pub(super) fn save(&mut self, at: usize) {
         if let by @ Some(_) = self.nodes[at].member() {
             let time = self.push_time(WorkerId { node: at, shard: 0 });
             let mut saved = Saved {
@@ -57,7 +63,6 @@ impl World {
             self.say(|| format!("node {at} saves its copies"));
             self.nodes[at].saved = Some(saved);
         }
-        self.leave(at);
     }
 
     /// Call this before a new process handles any event.

@@ -20,6 +20,7 @@ use super::network::{Clock, Network, Place};
 use super::node::{Node, NodeTimer};
 use super::options::Options;
 use super::producer::Producer;
+use super::raft::{Log, Raft};
 use super::reader::Reader;
 use super::record::Recorder;
 use super::rng::Rng;
@@ -53,6 +54,8 @@ pub(super) enum Event {
     Inbox(WorkerId, u64, Sender),
     /// A node gets changes to its cluster map.
     News(usize, u64, Arc<MapDiff>),
+    /// A member of the raft group gets the log up to an entry.
+    Entries(usize, u64, Arc<Log>),
     /// A process learns that the control plane has registered it, and gets its node id and incarnation.
     Registered(usize, u64, Member),
     /// The control plane gets a message from a node.
@@ -84,7 +87,8 @@ pub(super) enum Event {
 #[derive(Clone, Debug)]
 pub(super) enum Message {
     Register(BootId),
-    Beat(Member, broky_proto::id::MapVersion),
+    /// A heartbeat, with its time by the sender's clock.
+    Beat(Member, broky_proto::id::MapVersion, Timestamp),
     Propose(Command),
     Unreachable(Member),
 }
@@ -106,6 +110,7 @@ pub(super) struct World {
     pub(super) network: Network,
     pub(super) streams: Streams,
     pub(super) metadata: Metadata,
+    pub(super) raft: Raft,
     pub(super) nodes: Vec<Node>,
     pub(super) producers: Vec<Producer>,
     pub(super) readers: Vec<Reader>,
@@ -150,6 +155,7 @@ impl World {
             network: Network::new(options),
             streams: Streams::default(),
             metadata: Metadata::new(options, how.is_recorded),
+            raft: Raft::new(seed),
             nodes: Vec::new(),
             producers: Vec::new(),
             readers: Vec::new(),
@@ -253,12 +259,13 @@ impl World {
             Event::News(at, life, diff) if self.is_for(at, life, || Event::News(at, life, diff.clone())) => {
                 self.learn(at, &diff);
             }
+            Event::Entries(at, life, ref log) if self.is_for(at, life, || event.clone()) => self.raft.store(at, log),
             Event::Registered(at, life, member) if self.is_for(at, life, || Event::Registered(at, life, member)) => {
                 self.begin(at, member);
             }
             Event::Group(at, life) if self.is_for_worker(at, life, &event) => self.coordinate(at),
             Event::Broker(at, life) if self.is_for_worker(at, life, &event) => self.turn_broker(at),
-            Event::Node(..) | Event::News(..) | Event::Registered(..) => {}
+            Event::Node(..) | Event::News(..) | Event::Entries(..) | Event::Registered(..) => {}
             Event::Worker(..) | Event::Inbox(..) | Event::Group(..) | Event::Broker(..) => {}
             Event::Told(at, life, message) => self.hear(at, life, message),
             Event::Watch => self.watch(),
@@ -359,6 +366,7 @@ fn facts(event: &Event) -> [u64; 4] {
         Event::News(at, life, diff) => [6, number(*at), *life, diff.version.0],
         Event::Registered(at, life, member) => [7, number(*at), *life, member.incarnation.0],
         Event::Told(at, life, message) => [8, number(*at), *life, message_code(message)],
+        Event::Entries(at, life, log) => [30, number(*at), *life, log.last],
         Event::Watch => [9, 0, 0, 0],
         Event::Broadcast => [10, 0, 0, 0],
         Event::Producer(at) => [11, number(*at), 0, 0],

@@ -70,8 +70,11 @@ pub(super) fn check_holders(world: &World, vbucket: VBucketId) -> Result<(), Bro
 }
 
 /// Checks that the loss of a vbucket's messages was unavoidable. A new lineage may begin only when every process that
-/// held all committed messages is dead.
+/// held all committed messages is dead, or when the control plane has lost its record of these processes.
 pub(super) fn check_excuse(world: &World, change: &Change) -> Result<(), Broken> {
+    if world.metadata.is_in_doubt() {
+        return Ok(());
+    }
     let alive = change.holders.iter().find(|member| lives(world, **member).is_some() || world.is_saved(**member));
     match alive {
         Some(member) => Err(("acked is kept", format!("vbucket {}: lost, and {member} lives", change.vbucket))),

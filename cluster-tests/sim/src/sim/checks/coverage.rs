@@ -24,6 +24,16 @@ pub struct Coverage {
     pub lineages: u64,
     /// Number of processes that died.
     pub deaths: u64,
+    /// Number of times that a machine lost its power.
+    pub power_losses: u64,
+    /// Number of times that survivors replaced a raft group without a majority.
+    pub refoundings: u64,
+    /// Those of `refoundings` in which no survivor knew every decision.
+    pub doubts: u64,
+    /// Those of `refoundings` that lost decisions.
+    pub rollbacks: u64,
+    /// Number of times that all nodes died without folders, and founded a cluster again.
+    pub new_clusters: u64,
     /// Number of faults of any kind.
     pub faults: u64,
     /// Number of times that a single worker stalled.
@@ -105,6 +115,11 @@ impl Coverage {
             (&mut self.elections, other.elections),
             (&mut self.lineages, other.lineages),
             (&mut self.deaths, other.deaths),
+            (&mut self.power_losses, other.power_losses),
+            (&mut self.refoundings, other.refoundings),
+            (&mut self.doubts, other.doubts),
+            (&mut self.rollbacks, other.rollbacks),
+            (&mut self.new_clusters, other.new_clusters),
             (&mut self.faults, other.faults),
             (&mut self.stalls, other.stalls),
             (&mut self.posts, other.posts),
@@ -173,6 +188,9 @@ impl fmt::Display for Coverage {
         let Self { values, unmet, taken, loaded, .. } = self;
         write!(f, "{values} values, {unmet} conditions failed, {taken} jobs taken, {loaded} saved copies loaded; ")?;
         write!(f, "mqtt: {}; ", self.mqtt)?;
+        let Self { power_losses, refoundings, doubts, rollbacks, new_clusters, .. } = self;
+        write!(f, "{power_losses} losses of power, {refoundings} re-foundings ({doubts} in doubt, ")?;
+        write!(f, "{rollbacks} with lost decisions), {new_clusters} new clusters; ")?;
         write!(f, "{faults} faults, {stalls} stalls, {deaths} deaths, {elections} elections, {lineages} lineages lost")
     }
 }

@@ -65,7 +65,8 @@ fn head(options: &Options) -> Run {
     let expect = Expectations {
         unrecorded_messages: false,
         leader_change: false,
-        total_loss: options.total_every_ms > 0 || options.kill_every_ms > 0 || options.churn_every_ms > 0,
+        total_loss: options.total_every_ms + options.kill_every_ms + options.churn_every_ms + options.power_every_ms
+            > 0,
         evictions: may_evict(options),
     };
     Run {

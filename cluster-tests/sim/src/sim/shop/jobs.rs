@@ -99,6 +99,22 @@ impl JobRules {
         None
     }
 
+    /// One state in which no committed job is now.
+    pub(super) fn lacking(&self, now: Timestamp) -> Option<&'static str> {
+        let state = |job: &Job| match &job.withheld {
+            Some((State::Acked, _)) => "finished job",
+            Some((State::Dead, _)) => "dead job",
+            Some((State::Leased, time)) if now < time.end => "running job",
+            Some((State::Leased, _)) | None if now < job.due => "delayed job",
+            Some((State::Leased, _)) | None if job.is_done => "finished job",
+            Some((State::Leased, _)) | None => "waiting job",
+        };
+        let states: Vec<_> = self.jobs.values().filter(|job| job.place.is_some()).map(state).collect();
+        ["finished job", "dead job", "running job", "delayed job", "waiting job"]
+            .into_iter()
+            .find(|it| !states.contains(it))
+    }
+
     pub(super) fn undone(&self) -> Option<Broken> {
         self.jobs
             .values()

@@ -11,6 +11,7 @@ mod writers;
 use std::time::{Duration, Instant};
 
 use broky_proto::id::VBucketId;
+use broky_proto::time::Timestamp;
 use broky_proto::v1::Message;
 
 use self::jobs::JobRules;
@@ -67,6 +68,11 @@ impl Shop {
         self.ends[usize::from(vbucket.0)] = base;
         self.values.lose(vbucket);
         self.jobs = JobRules::default();
+    }
+
+    /// One kind of value or job that the cluster does not hold now.
+    pub(super) fn lacking(&self, now: Timestamp) -> Option<&'static str> {
+        self.values.lacking(now).or_else(|| self.jobs.lacking(now))
     }
 
     /// One reason why the run cannot end yet.

@@ -66,6 +66,13 @@ impl ValueRules {
         self.unmet.clear();
     }
 
+    /// One kind of value that the cluster does not hold now.
+    pub(super) fn lacking(&self, now: Timestamp) -> Option<&'static str> {
+        let ends = || self.present.values().map(|(_, end)| *end);
+        let kinds = [("counter", ends().any(|end| end.is_none())), ("lock", ends().any(|end| end > Some(now)))];
+        kinds.into_iter().find(|(_, exists)| !exists).map(|(kind, _)| kind)
+    }
+
     pub(super) fn unannounced(&self) -> Option<Broken> {
         self.present
             .values()
