@@ -15,6 +15,8 @@
 #
 # The three client ports also serve MQTT. N1_MQTT=1883 publishes n1's on the usual port of MQTT as well. Without that variable,
 # Docker picks a free port, because another broker may have 1883.
+#
+# With BROKY_SAVE_ON_STOP=true in the file .env, `docker-compose stop` and `down` keep all data, and `up -d` loads it.
 
 x-node: &node
   image: ${BROKY_IMAGE:-broky}
@@ -28,7 +30,8 @@ x-node: &node
   # whatever the exit code is. A node that was replaced or removed knows that from its data directory: it ends with 77 at
   # once and leaves its replacement alone. Without BROKY_DATA_DIR it would take the name back.
   restart: unless-stopped
-  stop_grace_period: 30s
+  # Enough to save 14 GiB at 50 MiB/s. Docker waits only until the node has ended.
+  stop_grace_period: 5m
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
@@ -44,6 +47,7 @@ x-environment: &environment
   BROKY_JOIN: n1:7401,n2:7401,n3:7401
   BROKY_EXPECT: "3"
   BROKY_DATA_DIR: /data
+  BROKY_SAVE_ON_STOP: ${BROKY_SAVE_ON_STOP:-}
   BROKY_MEMORY: ${BROKY_MEMORY:-256MiB}
   BROKY_WORKERS: ${BROKY_WORKERS:-}
   BROKY_SHARDS: ${BROKY_SHARDS:-}
@@ -85,7 +89,7 @@ services:
     networks: {default: {aliases: [n3.broky.internal, n3.localhost]}}
     volumes: ["n3:/data"]
 
-# The control log: who is in the cluster, who leads what. Never messages.
+# The control log: who is in the cluster, who leads what. Messages only with BROKY_SAVE_ON_STOP.
 volumes:
   n1:
   n2:

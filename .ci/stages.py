@@ -137,7 +137,7 @@ TABLE = [
           needs=("build-release",), tools=("linux",)),
     Stage("threads", GATE, STRAINS, "a light load runs on one thread, and a heavy one on all",
           f"cluster-tests/checks/threads --binary {BROKY}", needs=("build-release",), tools=("linux",)),
-    Stage("compose", GATE, WAITS, "three containers, one of them killed; then with TLS",
+    Stage("compose", GATE, WAITS, "three containers, one of them killed; with TLS; stopped and started with all data",
           f"scripts/check/compose --binary {STATIC}", needs=("build-static",), tools=("docker",)),
     Stage("chaos-containers", GATE, STRAINS, "chaos with containers that are cut off",
           f"{CHAOS} --containers --binary {STATIC} --minutes 0.3 --scenario partition",

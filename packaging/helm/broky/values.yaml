@@ -40,9 +40,10 @@ mqtt:
   # With TLS, clients expect 8883.
   port: 1883
 
-# A volume for the control log of each node. Messages are on it only with BROKY_SAVE_ON_STOP.
+# A volume for the control log of each node. Messages are on it only with env.BROKY_SAVE_ON_STOP. Scaling keeps the volumes.
 volume:
   enabled: false
+  # With BROKY_SAVE_ON_STOP: at least the memory for messages, and 16Mi more.
   size: 1Gi
   # Empty: the default class.
   storageClass: ""
@@ -71,7 +72,7 @@ openshift: false
 podSecurityContext: {}
 # An existing ServiceAccount. It needs no permissions.
 serviceAccountName: ""
-# With BROKY_SAVE_ON_STOP, a node must write its messages within this time.
+# With BROKY_SAVE_ON_STOP, the chart raises this time, so that a node can write its memory at 50 MiB/s.
 terminationGracePeriodSeconds: 30
 # Empty: spread over hosts and zones where possible. An entry without a labelSelector selects the nodes.
 topologySpreadConstraints: []

@@ -98,6 +98,63 @@ eighth of the limit remains for socket buffers and many connections.
 {{ sub $mebibytes (add 150 (div $mebibytes 8)) }}MiB
 {{- end -}}
 
+{{/* A size in the forms of `--memory`, as whole MiB. The node itself rejects other forms. */}}
+{{- define "broky.mebibytes" -}}
+{{- $text := kindIs "float64" . | ternary (int64 .) . | toString | trim | lower -}}
+{{- $unit := get (dict "k" 1024 "m" 1048576 "g" 1073741824) (regexFind "[kmg]" $text) | default 1 -}}
+{{ div (mul (regexFind "^[0-9]+" $text | atoi) $unit) 1048576 }}
+{{- end -}}
+
+{{/* Not empty when a node takes this value of a variable as "on". */}}
+{{- define "broky.isOn" -}}
+{{- if has (toString . | trim | lower) (list "1" "true" "t" "yes" "y" "on") }}true{{ end -}}
+{{- end -}}
+
+{{/* The most that a node writes at a stop, in MiB. Empty without BROKY_SAVE_ON_STOP. */}}
+{{- define "broky.savedMebibytes" -}}
+{{- if include "broky.isOn" .Values.env.BROKY_SAVE_ON_STOP -}}
+{{ include "broky.mebibytes" (.Values.env.BROKY_MEMORY | default (include "broky.memory" .)) }}
+{{- end -}}
+{{- end -}}
+
+{{/* Describes a volume that cannot hold the saved file and the control log's 16 MiB. Otherwise empty. */}}
+{{- define "broky.smallVolume" -}}
+{{- with include "broky.savedMebibytes" . -}}
+{{- if lt (include "broky.mebibytes" $.Values.volume.size | atoi) (add . 16) -}}
+volume.size is {{ $.Values.volume.size }}, but env.BROKY_SAVE_ON_STOP needs {{ add . 16 }}Mi: raise it, or lower env.BROKY_MEMORY
+{{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{/*
+Fails when the nodes could not save. A StatefulSet cannot change its volumes, so a release that already saves to a small volume
+stays upgradable, and NOTES.txt warns.
+*/}}
+{{- define "broky.checkSaving" -}}
+{{- if and (include "broky.savedMebibytes" .) (not .Values.volume.enabled) -}}
+{{- fail "env.BROKY_SAVE_ON_STOP needs volume.enabled" -}}
+{{- end -}}
+{{- with include "broky.smallVolume" . -}}
+{{- $running := lookup "apps/v1" "StatefulSet" $.Release.Namespace (include "broky.name" $) -}}
+{{- $savesAlready := false -}}
+{{- range dig "spec" "template" "spec" "containers" list $running -}}
+{{- range .env -}}
+{{- $savesAlready = or $savesAlready (and (eq .name "BROKY_SAVE_ON_STOP") (include "broky.isOn" .value)) -}}
+{{- end -}}
+{{- end -}}
+{{- if not $savesAlready }}{{ fail . }}{{ end -}}
+{{- end -}}
+{{- end -}}
+
+{{/* The time for a stop. A node that saves gets at least 10 s, and the time to write its memory at 50 MiB/s. */}}
+{{- define "broky.graceSeconds" -}}
+{{- with include "broky.savedMebibytes" . -}}
+{{ max ($.Values.terminationGracePeriodSeconds | default 30) (add 10 (div . 50)) }}
+{{- else -}}
+{{ .Values.terminationGracePeriodSeconds | default 30 | int }}
+{{- end -}}
+{{- end -}}
+
 {{/* OpenShift assigns ids from a range of the namespace, and rejects a pod that asks for others. */}}
 {{- define "broky.podSecurityContext" -}}
 {{- $context := dict "runAsNonRoot" true "seccompProfile" (dict "type" "RuntimeDefault") -}}

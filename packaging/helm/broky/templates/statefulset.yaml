@@ -1,4 +1,5 @@
 {{- $name := include "broky.name" . }}
+{{- include "broky.checkSaving" . }}
 {{- $tls := include "broky.tlsSecret" . }}
 {{- $scheme := empty $tls | ternary "HTTP" "HTTPS" }}
 # The number of nodes is not in the pod template, so that scaling restarts no pod. A node reads it at its start, as --expect.
@@ -39,9 +40,7 @@ spec:
       {{- with .Values.affinity }}
       affinity: {{- toYaml . | nindent 8 }}
       {{- end }}
-      {{- with .Values.terminationGracePeriodSeconds }}
-      terminationGracePeriodSeconds: {{ int . }}
-      {{- end }}
+      terminationGracePeriodSeconds: {{ include "broky.graceSeconds" . }}
       topologySpreadConstraints:
         {{- range .Values.topologySpreadConstraints }}
         - {{ toYaml . | indent 10 | trim }}
@@ -104,9 +103,9 @@ spec:
         {{- end }}
       {{- end }}
   {{- if .Values.volume.enabled }}
-  # A forgotten node cannot start with its old control log, so a later pod of the same name needs an empty volume.
+  # After scaling to zero, the volumes have the only copies. A pod that was removed and forgotten joins again with its old volume.
   persistentVolumeClaimRetentionPolicy:
-    whenScaled: Delete
+    whenScaled: Retain
     whenDeleted: Delete
   volumeClaimTemplates:
     - metadata:
