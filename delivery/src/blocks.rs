@@ -130,6 +130,13 @@ pub(crate) struct Slot {
     messages_before: u64,
 }
 
+impl Slot {
+    /// The hole of a log, if this entry is its note. Like the other blocks of a replica outside the ISR, it is hidden.
+    pub(crate) fn hole(&self) -> Option<&v1::Gap> {
+        self.gaps.as_deref().filter(|_| self.kind == Kind::Hidden)?.first()
+    }
+}
+
 /// The committed blocks of one shard's vbuckets, oldest first. All readers share them.
 #[derive(Debug, Default)]
 pub(crate) struct Blocks {
@@ -225,17 +232,32 @@ impl Blocks {
 
     /// Adds a gap note. Readers that reach the note receive these gaps.
     pub(crate) fn push_gaps(&mut self, gaps: Box<[v1::Gap]>) {
+        self.push_note(Kind::Relayed, gaps);
+    }
+
+    /// Adds the note for a hole of a log. Only readers of the log's past receive it.
+    pub(crate) fn push_hole(&mut self, hole: v1::Gap) {
+        self.push_note(Kind::Hidden, Box::new([hole]));
+    }
+
+    fn push_note(&mut self, kind: Kind, gaps: Box<[v1::Gap]>) {
         let seq = self.tail();
         self.notes.push_back(seq);
         let (block, messages_before) = (Block::empty(), self.messages_total);
-        self.slots.push_back(Slot { kind: Kind::Relayed, block, matches: None, gaps: Some(gaps), messages_before });
+        self.slots.push_back(Slot { kind, block, matches: None, gaps: Some(gaps), messages_before });
         self.note_stale();
         self.forget_matches(seq);
     }
 
     /// The gaps of all gap notes in this feed. Readers that are behind have not received all of them yet.
     pub(crate) fn gaps(&self) -> impl Iterator<Item = &v1::Gap> {
-        self.notes.iter().filter_map(|seq| self.slot(*seq)?.gaps.as_deref()).flatten()
+        let slots = self.notes.iter().filter_map(|seq| self.slot(*seq)).filter(|slot| slot.hole().is_none());
+        slots.filter_map(|slot| slot.gaps.as_deref()).flatten()
+    }
+
+    /// The holes that this feed has notes for.
+    pub(crate) fn holes(&self) -> impl Iterator<Item = (BlockSeq, &v1::Gap)> {
+        self.notes.iter().filter_map(|seq| Some((*seq, self.slot(*seq)?.hole()?)))
     }
 
     /// Number of messages in block `seq` and all later blocks, without blocks that readers do not see.

@@ -1,5 +1,6 @@
 //! The feed of a shard: its blocks, and the part of each of its vbuckets that readers can see.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use broky_proto::error::Refusal;
@@ -72,6 +73,13 @@ impl Feed {
     pub fn block(&self, seq: BlockSeq) -> Option<&Block> {
         let slot = self.blocks.slot(seq)?;
         (slot.kind != Kind::Relayed).then_some(&slot.block)
+    }
+
+    /// The vbucket and the offsets of the hole whose note is the entry `seq`. The hole may belong to a discarded log.
+    #[must_use]
+    pub fn hole(&self, seq: BlockSeq) -> Option<(VBucketId, Range<Offset>)> {
+        let hole = self.blocks.slot(seq)?.hole()?;
+        Some((vbucket_of(hole), Offset(hole.from)..Offset(hole.to)))
     }
 
     /// The block at which to start searching for `offset` in a vbucket's log. The offset is in this block, or up to
@@ -172,8 +180,8 @@ impl Feed {
         let view = self.view(vbucket);
         let seen = view.seen();
         let start = if view.is_relayed() { seen.end() } else { view.log().start() };
-        if offset < seen.base {
-            // The client's position is in an earlier lineage, whose remaining messages are lost.
+        if offset < seen.base.min(start) {
+            // The client's position is in an earlier lineage, and before the part that the log has kept of it.
             //
             // The check uses the offset, because the lineage that the client names can be outdated. The offset is
             // enough, because each lineage starts at a `base` above all earlier offsets.
@@ -183,7 +191,7 @@ impl Feed {
         // Accept a position slightly beyond the visible messages, unless this is the only node. The client may have
         // read at another node that got the newest messages earlier.
         let ahead_max = if self.has_others { LAG_MAX } else { 0 };
-        if lineage > seen.lineage() || offset > seen.end().plus(ahead_max) {
+        if lineage > seen.lineage() || offset > seen.end().max(seen.base).plus(ahead_max) {
             let reason = format!(
                 "vbucket {vbucket}: position {offset} of lineage {lineage} is ahead of {} of lineage {}",
                 seen.end(),
@@ -222,6 +230,13 @@ impl Feed {
             if !is_history(vbucket) {
                 let start = starts.at_mut(vbucket);
                 *start = (*start).min(Offset(gap.from));
+            }
+        }
+        for (seq, hole) in self.blocks.holes() {
+            let vbucket = vbucket_of(hole);
+            if is_history(vbucket) && seq >= self.view(vbucket).since {
+                let start = starts.at_mut(vbucket);
+                *start = (*start).min(Offset(hole.from));
             }
         }
         Arc::new(starts)

@@ -320,10 +320,16 @@ impl Reader<'_> {
         let resuming = subscription.resuming.as_deref();
         let wants = resuming.map(|resuming| resuming.wants_at(seq));
         let is_history = wants.is_some_and(|wants| wants.is_history);
+        if let Some(hole) = slot.hole() {
+            // Readers that were open at the time got the hole from a relay, or when they returned to the log.
+            let since = resuming?.history_at(seq)?;
+            let is_read = seq >= *since.at(vbucket_of(hole)) && !Bug::SkipGap.is_planted();
+            return Part::of_gaps(gap_for(hole, interest, resuming).filter(|_| is_read).into_iter().collect());
+        }
         if let Some(gaps) = &slot.gaps {
             // This entry of the feed holds gaps instead of messages. Skip it if it was added before the subscription
             // opened. The gaps were meant for the readers of that time. This reader gets older messages from this
-            // node's logs, which have no holes, or directly from the leaders.
+            // node's logs, or directly from the leaders.
             //
             // `SkipGap` is a deliberate bug that tests the simulator: readers skip all such entries.
             if is_history || Bug::SkipGap.is_planted() {

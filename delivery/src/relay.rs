@@ -342,6 +342,10 @@ impl Relay {
             if slot.kind == Kind::Relayed {
                 continue;
             }
+            if let Some(frame) = self.pass_hole(feed, seq) {
+                stats.gaps += 1;
+                return Some(frame);
+            }
             let block = &slot.block;
             let Some(wanted) = self.wanted_runs(block) else { continue };
             looked += block.framed.len();
@@ -365,6 +369,17 @@ impl Relay {
         }
     }
 
+    /// If the entry `seq` is a hole at the relay's position, moves the position past it, and returns its report.
+    fn pass_hole(&mut self, feed: &Feed, seq: BlockSeq) -> Option<Relayed> {
+        let (vbucket, hole) = feed.hole(seq)?;
+        let view = feed.view(vbucket);
+        let watched =
+            self.watched.at_mut(vbucket).as_mut().filter(|it| seq >= view.since && hole.contains(&it.next))?;
+        let gaps = vec![gap(vbucket, Lineage(0), (watched.next, hole.end), GapReason::Lost)];
+        *watched = Watched { next: hole.end, reported: hole.end, ..*watched };
+        Some(Relayed::Watching { vbucket, watch: watched.watch, history: view.history(), next: hole.end, gaps })
+    }
+
     /// If the feed evicted blocks that the relay had not read, moves the relay to the oldest remaining block. Queues a
     /// gap for the offsets that the relay has missed.
     fn overtake(&mut self, feed: &Feed, stats: &mut DeliveryStats) {
@@ -378,7 +393,8 @@ impl Relay {
             let Some(Watched { watch, reported, .. }) = self.watched.at(vbucket).filter(|it| it.next < next) else {
                 continue;
             };
-            let gaps = vec![gap(vbucket, log.lineage(), (reported, next), GapReason::Slow)];
+            let reason = if reported < log.base { GapReason::Lost } else { GapReason::Slow };
+            let gaps = vec![gap(vbucket, log.lineage(), (reported, next), reason)];
             stats.gaps += 1;
             *self.watched.at_mut(vbucket) = Some(Watched { watch, next, reported: next });
             self.control.push_back(Relayed::Watching { vbucket, watch, history: view.history(), next, gaps });

@@ -254,6 +254,20 @@ impl View {
         self.since = since;
     }
 
+    /// Continues the log in a lineage whose first offset is `base`. The log may still end below that offset.
+    pub(crate) fn continue_log_in(&mut self, lineage: Lineage, base: Offset) {
+        self.log.lineage = lineage;
+        self.log.base = base;
+    }
+
+    /// Moves the end of the log past a hole.
+    pub(crate) fn skip_log_to(&mut self, next: Offset) {
+        self.log.skip_to(next);
+        if !self.is_relayed {
+            self.skip_seen_to(next);
+        }
+    }
+
     /// Hides the log's new blocks from readers. Call this when this node's replica is not in sync. The vbucket is then
     /// unreadable until another node relays it.
     ///

@@ -44,6 +44,7 @@ impl ShardView for MappedShard<'_> {
     fn lead(&self, vbucket: VBucketId) -> Option<Lead> {
         let config = self.0.config();
         let led = self.1.vbucket(vbucket).filter(|it| config.owns(vbucket) && it.leader == Some(config.me));
+        let led = led.filter(|_| !self.0.is_recovering(vbucket));
         led.map(|it| Lead { epoch: it.epoch, lineage: it.lineage })
     }
 

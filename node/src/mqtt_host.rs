@@ -34,7 +34,7 @@ impl Node for ShardNode<'_> {
     }
 
     fn lead(&self, vbucket: VBucketId) -> Option<Lead> {
-        let led = self.map.vbucket(vbucket)?;
+        let led = self.map.vbucket(vbucket).filter(|_| !self.shard.is_recovering(vbucket))?;
         let place = Place { member: led.leader?, worker: ShardId::of(vbucket, self.shard.config().shards).0 };
         Some(Lead { place, epoch: led.epoch, lineage: led.lineage })
     }

@@ -89,6 +89,8 @@ pub enum Bug {
     ForgetReceived,
     /// A new MQTT host repeats open wills and publishes under another producer id.
     NewHostProducer,
+    /// A survivor discards its copy when a new lineage begins.
+    DiscardSurvivor,
 }
 
 /// The bug was not planted, because only builds with debug assertions contain the deliberate bugs.
@@ -98,7 +100,7 @@ pub struct NotInThisBuild;
 
 impl Bug {
     /// Every bug that the simulator can plant.
-    pub const ALL: [Self; 35] = [
+    pub const ALL: [Self; 36] = [
         Self::AckBeforeIsr,
         Self::TruncateByHw,
         Self::ForgetProducers,
@@ -134,6 +136,7 @@ impl Bug {
         Self::ForgetQueues,
         Self::ForgetReceived,
         Self::NewHostProducer,
+        Self::DiscardSurvivor,
     ];
 
     /// The name of the bug in `sim --plant NAME`.
@@ -175,6 +178,7 @@ impl Bug {
             Self::ForgetQueues => "forget-queues",
             Self::ForgetReceived => "forget-received",
             Self::NewHostProducer => "new-host-producer",
+            Self::DiscardSurvivor => "discard-survivor",
         }
     }
 

@@ -207,6 +207,14 @@ impl Dedup {
         self.has_forgotten |= self.producers.len() < before;
     }
 
+    /// Records that the messages from offset `from` on now have the offsets from `to` on.
+    pub(crate) fn move_from(&mut self, from: Offset, to: Offset) {
+        self.producers.retain(|known| {
+            known.move_from(from, to);
+            true
+        });
+    }
+
     /// The state of all producers, by id ascending.
     #[must_use]
     pub fn snapshot(&self) -> Vec<ProducerState> {
@@ -337,6 +345,20 @@ impl Producer {
             self.used = self.used.min(log_end);
         }
         !self.runs.is_empty() || !is_cut
+    }
+
+    fn move_from(&mut self, from: Offset, to: Offset) {
+        let moved = |offset: Offset| if offset < from { offset } else { to.plus(offset.since(from)) };
+        let split = |run: &SequenceRun| {
+            let count = from.since(run.offset).min(run.count);
+            let offset = moved(run.offset.plus(count));
+            [
+                SequenceRun { count, ..*run },
+                SequenceRun { first: run.first.plus(count), count: run.count - count, offset },
+            ]
+        };
+        self.runs = self.runs.iter().flat_map(split).filter(|run| run.count > 0).collect();
+        self.used = moved(self.used);
     }
 
     fn find(&self, sequence: Sequence, has_forgotten: bool) -> Verdict {

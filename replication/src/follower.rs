@@ -10,6 +10,8 @@
 //!
 //! Sources: KIP-101 and KIP-279 (Kafka); the log matching property of raft.
 
+use std::ops::Range;
+
 use broky_proto::id::{Epoch, Lineage, Member, Offset};
 use thiserror::Error;
 
@@ -27,7 +29,7 @@ pub struct Following {
 }
 
 /// The summary of a replica's log that a leader compares with its own log.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct LogSummary {
     /// The lineage of the log.
     pub lineage: Lineage,
@@ -37,6 +39,26 @@ pub struct LogSummary {
     pub end: Offset,
     /// The epochs of the log, each with its first offset.
     pub epochs: EpochHistory,
+    /// The first offset that is not committed.
+    pub high_watermark: Offset,
+    /// The holes, ascending.
+    pub holes: Vec<Range<Offset>>,
+    /// The latest epoch in which the replica had its leader's whole log. That epoch need not have messages.
+    pub synced: Epoch,
+    /// Whether the replica lacks retained values that are older than its log.
+    pub lacks_values: bool,
+}
+
+impl LogSummary {
+    /// The offset below which both logs have the same messages and holes. `None` when they have no epoch in common.
+    pub(crate) fn common_end(&self, other: &Self) -> Option<Offset> {
+        let by_epochs = self.epochs.common_end(self.end, &other.epochs, other.end)?;
+        let start = self.start.max(other.start);
+        let is_disputed =
+            |hole: &&Range<Offset>| hole.end > start && self.holes.contains(hole) != other.holes.contains(hole);
+        let disputed = self.holes.iter().chain(&other.holes).filter(is_disputed);
+        Some(disputed.map(|hole| hole.start).fold(by_epochs, Offset::min))
+    }
 }
 
 /// The leader's answer to a [`LogSummary`]: where the follower's log continues.
@@ -52,6 +74,12 @@ pub enum Attachment {
         /// The offset that the leader sends next.
         start: Offset,
     },
+    /// The follower's log does not lead into the leader's lineage. The follower drops its committed messages too, and
+    /// starts where the leader's log starts.
+    Replace {
+        /// The offset that the leader sends next.
+        start: Offset,
+    },
 }
 
 impl Attachment {
@@ -59,7 +87,7 @@ impl Attachment {
     #[must_use]
     pub fn next(self) -> Offset {
         match self {
-            Self::Keep { to: next } | Self::Restart { start: next } => next,
+            Self::Keep { to: next } | Self::Restart { start: next } | Self::Replace { start: next } => next,
         }
     }
 }
@@ -74,15 +102,6 @@ pub enum AttachError {
         asked: Epoch,
         /// The epoch that this replica follows. Zero when it follows none.
         known: Epoch,
-    },
-    /// The follower and the leader disagree on the vbucket's lineage, which changes when all replicas are lost. Wait
-    /// until both nodes have the newest cluster map.
-    #[error("lineage {asked} where {known} is held")]
-    OtherLineage {
-        /// The leader's lineage.
-        asked: Lineage,
-        /// The lineage of this replica.
-        known: Lineage,
     },
     /// The follower's log ends before the offset that the leader sends next. This happens when the follower sends its
     /// [`LogSummary`], and then replaces its log with an empty one. The leader must compare the logs again.

@@ -20,6 +20,8 @@
 use broky_proto::id::{Epoch, IsrVersion, Member, Offset};
 use broky_proto::planted::Bug;
 
+use crate::recovery::Survey;
+
 /// The in-sync replicas, as committed by the control plane.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Isr {
@@ -67,6 +69,8 @@ pub struct Leader {
     /// The end of the offsets that the control plane has reserved for this log, exclusive. If all replicas are lost,
     /// the new log starts after the reserved offsets, so no offset is used twice.
     limit: Offset,
+    /// Set while the leader is recovering: it has not opened its lineage, and stores nothing.
+    survey: Option<Box<Survey>>,
 }
 
 impl Leader {
@@ -78,7 +82,44 @@ impl Leader {
     pub fn new(epoch: Epoch, me: Member, start: Offset, isr: Isr) -> Self {
         assert!(isr.min > 0, "min_isr is at least one");
         assert!(isr.members.contains(&me), "the ISR {:?} lacks its leader {me}", isr.members);
-        Self { epoch, me, start, isr, proposed: None, awaited: Vec::new(), peers: Vec::new(), limit: Offset(u64::MAX) }
+        Self {
+            epoch,
+            me,
+            start,
+            isr,
+            proposed: None,
+            awaited: Vec::new(),
+            peers: Vec::new(),
+            limit: Offset(u64::MAX),
+            survey: None,
+        }
+    }
+
+    /// The reported copies. `None` unless the leader is recovering.
+    #[must_use]
+    pub fn survey(&self) -> Option<&Survey> {
+        self.survey.as_deref()
+    }
+
+    /// Like [`Leader::survey`], to record a copy.
+    pub fn survey_mut(&mut self) -> Option<&mut Survey> {
+        self.survey.as_deref_mut()
+    }
+
+    pub(crate) fn begin_survey(&mut self) {
+        self.survey = Some(Box::default());
+    }
+
+    /// Ends the recovery. The log now ends at `start`.
+    pub(crate) fn end_survey(&mut self, start: Offset) {
+        self.survey = None;
+        self.start = start;
+    }
+
+    /// Whether commits wait for `member`, because it is in the ISR or in the pending proposal.
+    #[must_use]
+    pub fn counts_on(&self, member: Member) -> bool {
+        self.maximal().any(|it| it == member)
     }
 
     /// The epoch this leader was elected for.
@@ -99,11 +140,11 @@ impl Leader {
         &self.isr
     }
 
-    /// Whether the ISR is too small to commit a message.
+    /// Whether no message can commit: the ISR is too small, or the leader is recovering.
     #[inline]
     #[must_use]
     pub fn is_frozen(&self) -> bool {
-        self.isr.members.len() < self.isr.min
+        self.isr.members.len() < self.isr.min || self.survey.is_some()
     }
 
     /// Sets the end of the offsets that the control plane has reserved for the vbucket's log. The leader assigns only

@@ -13,6 +13,7 @@ mod leader;
 mod log;
 mod order;
 mod producer_map;
+mod recovery;
 mod replica;
 
 pub use dedup::{Dedup, ProducerState, SequenceRun, Verdict};
@@ -21,4 +22,5 @@ pub use follower::{AcceptError, AttachError, Attachment, Following, LogSummary};
 pub use leader::{Isr, Leader, Proposal};
 pub use log::Log;
 pub use order::ProducerOrder;
+pub use recovery::Survey;
 pub use replica::{Append, Replica, Role};

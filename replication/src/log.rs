@@ -2,6 +2,11 @@
 //!
 //! `start <= high_watermark <= end`. Messages below `start` are evicted, and those below `high_watermark` are
 //! committed. Messages between `high_watermark` and `end` are stored here, but not yet on every in-sync replica.
+//!
+//! A log that continues an earlier lineage has a *hole* before the new one: offsets without messages. Holes count as
+//! committed, and a log never starts with one.
+
+use std::ops::Range;
 
 use broky_proto::id::{Lineage, Offset};
 
@@ -12,16 +17,17 @@ pub struct Log {
     start: Offset,
     high_watermark: Offset,
     end: Offset,
+    holes: Vec<Range<Offset>>,
 }
 
 impl Log {
     /// An empty log of `lineage`. Its first message gets the offset `base`.
     #[must_use]
     pub fn new(lineage: Lineage, base: Offset) -> Self {
-        Self { lineage, start: base, high_watermark: base, end: base }
+        Self { lineage, start: base, high_watermark: base, end: base, holes: Vec::new() }
     }
 
-    /// The lineage of this log.
+    /// The newest lineage of this log.
     #[must_use]
     pub fn lineage(&self) -> Lineage {
         self.lineage
@@ -43,6 +49,45 @@ impl Log {
     #[must_use]
     pub fn high_watermark(&self) -> Offset {
         self.high_watermark
+    }
+
+    /// The holes, ascending.
+    #[must_use]
+    pub fn holes(&self) -> &[Range<Offset>] {
+        &self.holes
+    }
+
+    /// The hole that contains `offset`, or else the next one.
+    #[inline]
+    #[must_use]
+    pub fn hole_from(&self, offset: Offset) -> Option<Range<Offset>> {
+        self.holes.iter().find(|hole| offset < hole.end).cloned()
+    }
+
+    /// The number of messages, committed or not.
+    #[must_use]
+    pub fn messages(&self) -> u64 {
+        self.end.since(self.start) - self.holes.iter().map(|hole| hole.end.since(hole.start)).sum::<u64>()
+    }
+
+    pub(crate) fn continue_in(&mut self, lineage: Lineage) {
+        self.lineage = lineage;
+    }
+
+    /// Skips the offsets from the end up to `to`.
+    ///
+    /// # Panics
+    /// When the log has uncommitted messages, or ends at or above `to`.
+    pub(crate) fn add_hole(&mut self, to: Offset) {
+        assert!(self.is_committed(), "a hole after the uncommitted offset {}", self.high_watermark);
+        assert!(self.end < to, "a hole from {} to {to}", self.end);
+        if self.start == self.end {
+            self.start = to;
+        } else {
+            self.holes.push(self.end..to);
+        }
+        self.high_watermark = to;
+        self.end = to;
     }
 
     /// Whether every message in the log is committed.
@@ -80,6 +125,10 @@ impl Log {
     pub(crate) fn evict(&mut self, to: Offset) {
         assert!(to <= self.high_watermark, "evicting to {to} above the high watermark {}", self.high_watermark);
         self.start = self.start.max(to);
+        while let Some(hole) = self.holes.first().filter(|hole| hole.start <= self.start) {
+            self.start = self.start.max(hole.end);
+            self.holes.remove(0);
+        }
     }
 
     /// Removes all messages from `to` on.
@@ -98,6 +147,7 @@ impl Log {
     pub(crate) fn skip_to(&mut self, start: Offset) {
         assert!(start >= self.end, "skipping to {start}, before the log's end {}", self.end);
         (self.start, self.high_watermark, self.end) = (start, start, start);
+        self.holes.clear();
     }
 
     /// Checks that the start, the high watermark and the end of the log are in order.

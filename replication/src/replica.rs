@@ -49,6 +49,8 @@ pub struct Replica {
     epochs: EpochHistory,
     dedup: Dedup,
     role: Role,
+    /// See [`LogSummary::synced`].
+    synced: Epoch,
 }
 
 impl Replica {
@@ -60,16 +62,27 @@ impl Replica {
             epochs: EpochHistory::default(),
             dedup: Dedup::default(),
             role: Role::Idle,
+            synced: Epoch::default(),
         }
     }
 
     /// A replica without a role that continues a saved log. `None` when the bounds are out of order.
     #[must_use]
-    pub fn reopen(LogSummary { lineage, start, end, epochs }: LogSummary, high_watermark: Offset) -> Option<Self> {
-        let mut replica = Self { epochs, ..Self::new(lineage, start) };
-        replica.log.extend(end.since(start));
+    pub fn reopen(summary: LogSummary) -> Option<Self> {
+        let LogSummary { lineage, start, end, epochs, high_watermark, holes, synced, lacks_values: _ } = summary;
+        let mut replica = Self { epochs, synced, ..Self::new(lineage, start) };
+        for hole in holes {
+            if hole.is_empty() || hole.start < replica.log.end() {
+                return None;
+            }
+            replica.log.extend(hole.start.since(replica.log.end()));
+            replica.log.commit(hole.start);
+            replica.log.add_hole(hole.end);
+        }
+        let is_ordered = (replica.log.end()..=end).contains(&high_watermark);
+        replica.log.extend(end.since(replica.log.end()));
         replica.log.commit(high_watermark);
-        (start..=end).contains(&high_watermark).then_some(replica)
+        is_ordered.then_some(replica)
     }
 
     /// Becomes the leader of `epoch`. All messages in the log stay, because the previous leader may have committed them
@@ -79,12 +92,74 @@ impl Replica {
     /// When `epoch` is not above every epoch of the log.
     pub fn lead(&mut self, epoch: Epoch, me: Member, isr: Isr) {
         self.epochs.begin(epoch, self.log.end());
+        self.synced = epoch;
         // A deliberate bug that tests the simulator: the new leader forgets the producers, so retries of stored
         // messages look new.
         if Bug::ForgetProducers.is_planted() {
             self.dedup = Dedup::default();
         }
         self.role = Role::Leader(Leader::new(epoch, me, self.log.end(), isr));
+    }
+
+    /// Becomes the leader of `epoch`, in a lineage that this log does not reach. The replica rejects all messages until
+    /// [`Replica::open`].
+    pub fn recover(&mut self, epoch: Epoch, me: Member, isr: Isr) {
+        let mut leader = Leader::new(epoch, me, self.log.end(), isr);
+        leader.begin_survey();
+        self.role = Role::Leader(leader);
+    }
+
+    /// Whether this replica is between [`Replica::recover`] and [`Replica::open`].
+    #[must_use]
+    pub fn is_recovering(&self) -> bool {
+        self.leader().is_some_and(|leader| leader.survey().is_some())
+    }
+
+    /// Commits the messages that another copy knows as committed. Call this before [`Replica::open`].
+    pub fn commit_surveyed(&mut self) {
+        if let Some(survey) = self.leader().and_then(Leader::survey) {
+            self.log.commit(survey.committed(&self.summary()));
+        }
+    }
+
+    /// Continues this log in `lineage`, whose first offset is `base`. A hole follows the committed messages, and the
+    /// uncommitted ones get the offsets from `base` on.
+    ///
+    /// # Panics
+    /// When the replica is not recovering.
+    pub fn open(&mut self, lineage: Lineage, base: Offset) {
+        assert!(self.is_recovering(), "only a recovering leader opens a lineage");
+        let epoch = self.epoch();
+        let committed = self.log.high_watermark();
+        if committed < base {
+            let uncommitted = self.log.end().since(committed);
+            self.log.truncate(committed);
+            self.log.add_hole(base);
+            self.log.extend(uncommitted);
+            self.epochs.truncate(committed);
+            self.epochs.begin(epoch, base);
+            self.dedup.move_from(committed, base);
+        } else {
+            self.epochs.begin(epoch, self.log.end());
+        }
+        self.log.continue_in(lineage);
+        self.synced = epoch;
+        let end = self.log.end();
+        self.leader_mut().into_iter().for_each(|leader| leader.end_survey(end));
+        self.advance_high_watermark();
+    }
+
+    /// Follower only: appends a hole that ends at `to`.
+    ///
+    /// # Panics
+    /// When the log has uncommitted messages, or ends at or above `to`.
+    pub fn add_hole(&mut self, to: Offset) {
+        self.log.add_hole(to);
+    }
+
+    /// Follower only: records that this replica has the whole log of the leader of `epoch`.
+    pub fn note_synced(&mut self, epoch: Epoch) {
+        self.synced = epoch;
     }
 
     /// Becomes a follower of the leader of `epoch`. It accepts no message before [`Replica::attach`].
@@ -100,8 +175,28 @@ impl Replica {
     /// A summary of this log, for the leader to compare with its own.
     #[must_use]
     pub fn summary(&self) -> LogSummary {
-        let (lineage, start, end) = (self.log.lineage(), self.log.start(), self.log.end());
-        LogSummary { lineage, start, end, epochs: self.epochs.clone() }
+        LogSummary {
+            lineage: self.log.lineage(),
+            start: self.log.start(),
+            end: self.log.end(),
+            epochs: self.epochs.clone(),
+            high_watermark: self.log.high_watermark(),
+            holes: self.log.holes().to_vec(),
+            synced: self.synced,
+            lacks_values: false,
+        }
+    }
+
+    /// Like [`Replica::attachment`], for a follower that has no commit in this lineage, whose first offset is `base`.
+    /// Its copy may have another tail than the one that was continued. It stays only if both logs prove a common part.
+    #[must_use]
+    pub fn attachment_across(&self, follower: &LogSummary, base: Offset) -> Attachment {
+        let start = self.log.start();
+        let is_provable = start < base && follower.start < base;
+        match self.summary().common_end(follower) {
+            Some(to) if is_provable && to >= start && to >= follower.high_watermark => Attachment::Keep { to },
+            Some(_) | None => Attachment::Replace { start },
+        }
     }
 
     /// Compares a follower's log with this leader's log. Returns the offset at which the follower must continue to
@@ -137,8 +232,10 @@ impl Replica {
         if following.epoch != epoch {
             return Err(AttachError::OtherEpoch { asked: epoch, known: following.epoch });
         }
-        if self.log.lineage() != lineage {
-            return Err(AttachError::OtherLineage { asked: lineage, known: self.log.lineage() });
+        if let Attachment::Replace { start } = attachment {
+            let role = Role::Follower(Following { is_attached: true, ..*following });
+            *self = Self { role, ..Self::new(lineage, start) };
+            return Ok(());
         }
         let (next, high_watermark) = (attachment.next(), self.log.high_watermark());
         if next < high_watermark {
@@ -149,6 +246,7 @@ impl Replica {
             return Err(AttachError::Short { next, end });
         }
         following.is_attached = true;
+        self.log.continue_in(lineage);
         match attachment {
             Attachment::Keep { to } => {
                 // `TruncateByHw` is a deliberate bug that tests the simulator. The follower's high watermark may be
@@ -162,7 +260,8 @@ impl Replica {
                 self.log.truncate(high_watermark);
                 self.epochs.truncate(high_watermark);
             }
-            Attachment::Restart { start } => {
+            Attachment::Restart { start } | Attachment::Replace { start } => {
+                self.synced = Epoch::default();
                 self.log.truncate(high_watermark);
                 self.log.skip_to(start);
                 self.epochs.clear();
@@ -394,7 +493,7 @@ impl Replica {
     /// When a bound or the epoch is wrong.
     pub fn check_invariants(&self) {
         self.log.check_invariants();
-        if let Role::Leader(leader) = &self.role {
+        if let Some(leader) = self.leader().filter(|leader| leader.survey().is_none()) {
             assert_eq!(self.epochs.latest(), Some(leader.epoch()), "a leader writes under its own epoch");
         }
     }

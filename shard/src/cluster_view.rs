@@ -1,10 +1,13 @@
 //! The part of the cluster map that a shard needs.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use broky_proto::id::{Epoch, IsrVersion, Lineage, MapVersion, Member, NodeId, VBucketCount, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_proto::vbucket_map::VBucketMap;
-use broky_replication::Isr;
-use broky_ring::map::{ClusterMap, VBucket};
+use broky_replication::{Isr, Survey};
+use broky_ring::lineage::first_lineage;
+use broky_ring::map::{ClusterMap, Liveness, Node, VBucket};
 
 /// The state of one vbucket in the cluster map, reduced to the fields that a shard needs.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
@@ -25,6 +28,8 @@ pub(crate) struct Assignment {
     pub(crate) is_whole: bool,
     pub(crate) lineage: Lineage,
     pub(crate) lineage_end: Lineage,
+    /// Whether the vbucket has never lost its complete copies.
+    pub(crate) is_first_lineage: bool,
     /// Nodes that copy the vbucket to become replicas.
     pub(crate) learners: Vec<NodeId>,
     /// The replicas and learners of the vbucket, except this node.
@@ -47,6 +52,7 @@ impl Assignment {
             is_whole: vbucket.isr.len() >= vbucket.replicas.len().max(vbucket.target.0.len()),
             lineage: vbucket.lineage,
             lineage_end: vbucket.lineage_end,
+            is_first_lineage: vbucket.lineage == first_lineage(map.cluster()),
             learners: vbucket.learners.clone(),
             others: all.copied().filter(|node| *node != me.node).collect(),
         }
@@ -55,6 +61,16 @@ impl Assignment {
     pub(crate) fn isr(&self) -> Isr {
         Isr { members: self.isr.clone(), version: self.isr_version, min: self.min_isr }
     }
+}
+
+/// The facts about a node that a recovery needs.
+#[derive(Clone, Copy, Debug)]
+struct Standing {
+    member: Member,
+    liveness: Liveness,
+    is_draining: bool,
+    /// The version of the map in which one of these facts last changed.
+    version: MapVersion,
 }
 
 /// The parts of the newest cluster map that this shard uses.
@@ -71,6 +87,9 @@ pub(crate) struct ClusterView {
     /// The leader, ISR and replicas of each vbucket. Only the entries of vbuckets that this shard owns are up to date.
     assignments: VBucketMap<Assignment>,
     leaders: VBucketMap<Option<Member>>,
+    standings: BTreeMap<NodeId, Standing>,
+    /// The vbuckets whose replica at this shard does not reach into their lineage yet: see [`crate::recovery`].
+    closed: BTreeSet<VBucketId>,
 }
 
 impl ClusterView {
@@ -83,6 +102,8 @@ impl ClusterView {
             wanted_sessions: Vec::new(),
             assignments: VBucketMap::new(vbuckets, |_| Assignment::default()),
             leaders: VBucketMap::new(vbuckets, |_| None),
+            standings: BTreeMap::new(),
+            closed: BTreeSet::new(),
         }
     }
 
@@ -91,6 +112,18 @@ impl ClusterView {
         self.version = map.version();
         self.copies_in_sync = map.vbuckets().map(|(_, vbucket)| vbucket.isr.len()).sum();
         self.members = map.nodes().map(|(node, entry)| Member { node, incarnation: entry.incarnation }).collect();
+        let standing = |(member, (id, node)): (&Member, (NodeId, &Node))| {
+            (
+                id,
+                Standing {
+                    member: *member,
+                    liveness: node.liveness,
+                    is_draining: node.is_draining,
+                    version: node.version,
+                },
+            )
+        };
+        self.standings = self.members.iter().zip(map.nodes()).map(standing).collect();
         for (leader, (_, vbucket)) in self.leaders.values_mut().zip(map.vbuckets()) {
             *leader = vbucket.leader;
         }
@@ -126,10 +159,56 @@ impl ClusterView {
         self.leaders.get(vbucket).copied().flatten()
     }
 
-    /// Whether this node has a replica of the vbucket, and is in its ISR.
+    /// Whether this node has a replica of the vbucket that is in its ISR, and is not closed.
     pub(crate) fn is_in_sync(&self, vbucket: VBucketId) -> bool {
         let assignment = self.assignment(vbucket);
-        assignment.is_held && assignment.isr.contains(&self.me)
+        assignment.is_held && assignment.isr.contains(&self.me) && !self.is_closed(vbucket)
+    }
+
+    pub(crate) fn is_closed(&self, vbucket: VBucketId) -> bool {
+        self.closed.contains(&vbucket)
+    }
+
+    pub(crate) fn closed(&self) -> impl Iterator<Item = VBucketId> {
+        self.closed.iter().copied()
+    }
+
+    /// Returns whether that is a change.
+    pub(crate) fn set_closed(&mut self, vbucket: VBucketId, is_closed: bool) -> bool {
+        if is_closed { self.closed.insert(vbucket) } else { self.closed.remove(&vbucket) }
+    }
+
+    /// The nodes whose copies the recovering leader of a vbucket still has to learn.
+    pub(crate) fn awaited(&self, vbucket: VBucketId, survey: &Survey) -> Vec<NodeId> {
+        let is_missing = |it: &&Standing| it.liveness != Liveness::Alive || survey.copy_of(it.member).is_none();
+        self.surveyed(vbucket).filter(is_missing).map(|it| it.member.node).collect()
+    }
+
+    /// Whether a recovery of the vbucket has to wait for a node that is dead.
+    pub(crate) fn awaits_dead_node(&self, vbucket: VBucketId) -> bool {
+        self.surveyed(vbucket).any(|it| it.liveness != Liveness::Alive)
+    }
+
+    /// The other nodes that may have the best copy of a vbucket. A dead learner has only a part. A node that was evicted
+    /// before the leader's election has an old copy.
+    fn surveyed(&self, vbucket: VBucketId) -> impl Iterator<Item = &Standing> {
+        let assignment = self.assignment(vbucket);
+        let others = assignment.others.iter().filter_map(|node| self.standings.get(node));
+        others.filter(|it| match it.liveness {
+            Liveness::Alive => true,
+            Liveness::Fenced | Liveness::Evicted if assignment.learners.contains(&it.member.node) => false,
+            Liveness::Fenced => true,
+            Liveness::Evicted => it.version.0 > assignment.epoch.0,
+        })
+    }
+
+    /// Whether the cluster would accept this process in the ISR of a vbucket, so that it can take the lead.
+    pub(crate) fn may_lead(&self, vbucket: VBucketId, member: Member) -> bool {
+        let assignment = self.assignment(vbucket);
+        let standing = self.standings.get(&member.node).filter(|it| it.member == member);
+        let is_fit =
+            |it: &Standing| it.liveness == Liveness::Alive && (!it.is_draining || assignment.isr.contains(&member));
+        assignment.others.contains(&member.node) && standing.is_some_and(is_fit)
     }
 
     /// Vbuckets that this shard leads.

@@ -36,7 +36,7 @@
 //! - *Feed*: the committed blocks of one shard, in the order in which readers see them.
 //! - *Interest*: the patterns and key partitions that a subscription asks for.
 //! - *Relay*: a node sends messages to a node with subscribers but without an in-sync copy.
-//! - *Lineage*: one unbroken history of a vbucket. A new one begins when all copies are lost.
+//! - *Lineage*: one unbroken history of a vbucket. A new one begins when no copy is known to be complete.
 
 #![deny(missing_docs)]
 
@@ -51,6 +51,7 @@ mod outbox;
 mod post;
 mod push;
 mod readers;
+mod recovery;
 mod relay;
 mod roles;
 mod route;
@@ -66,6 +67,7 @@ pub use memory::budget::{Budget, GroupUsage, MemoryTooSmall};
 pub use outbox::{Frame, HistoryId, InboundId, Outbox, Proposals, Reply, SessionId, Ticket, UpstreamId, Waits};
 pub use post::{Handed, Handling, Post};
 pub use readers::{HomeProgress, ReaderId};
+pub use recovery::{Recovered, Recovery};
 pub use route::divide::divide;
 pub use route::router::{Part, PartId, Routed, Router, Target, Whole};
 pub use saved::{InvalidRecords, Loaded, Loader, SavedRecord, Survey};

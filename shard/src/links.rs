@@ -6,13 +6,14 @@
 use std::time::Duration;
 
 use broky_proto::data_v1::{Begin, Detached, News, Reading, Values, to_follower, to_leader};
-use broky_proto::id::{Epoch, Member};
+use broky_proto::id::{Epoch, Lineage, Member, Offset};
 use broky_proto::replicate::{PeerError, vbucket as vbucket_of};
 use broky_proto::time::Timestamp;
 
 use crate::follower::{Attached, InboundError, check_vbuckets, detach};
 use crate::leader::{CatchUp, IDLE_AFTER, IDLE_PERIOD, PING_PERIOD, TICK};
 use crate::outbox::{InboundId, Outbox, SessionId};
+use crate::recovery::base_of;
 use crate::shard::Shard;
 
 /// How often this shard reports skipped offsets to the nodes to which it relays messages. It skips the messages that no
@@ -68,6 +69,7 @@ impl Shard {
         match frame {
             to_leader::Frame::Summaries(summaries) => {
                 self.leader().handle_summaries(id, summaries.summaries, out)?;
+                self.open_recovered(out);
                 self.catch_up(id, out);
             }
             to_leader::Frame::Ack(ack) => {
@@ -164,6 +166,7 @@ impl Shard {
                 None
             }
             to_follower::Frame::Ping(ping) => {
+                self.handle_holes(leader, &ping.holes, out)?;
                 self.handle_values(leader, ping.values, out)?;
                 Some(ping.seq)
             }
@@ -183,11 +186,20 @@ impl Shard {
                 // messages first, so that readers get them before the resulting gap.
                 self.deliver_committed(out);
             }
-            let Some(Attached { truncated_from, skipped_to }) = self.follower().attach(vbucket, &entry)? else {
+            let Some(Attached { truncated_from, skipped_to, is_replaced }) = self.follower().attach(vbucket, &entry)?
+            else {
                 detached.vbuckets.push(entry.vbucket);
                 detached.epochs.push(entry.epoch);
                 continue;
             };
+            let lineage = Lineage(entry.lineage);
+            if is_replaced {
+                self.replace_copy(vbucket, lineage, Offset(entry.next), out);
+                continue;
+            }
+            if self.cluster.is_closed(vbucket) {
+                self.delivery.continue_in(vbucket, lineage, base_of(self.config.cluster, lineage));
+            }
             if let Some(from) = truncated_from {
                 self.purge(vbucket, from);
             }
@@ -196,6 +208,7 @@ impl Shard {
                 self.drop_values(vbucket, out);
                 self.from_leaders.await_values(vbucket);
             }
+            self.review_closed(vbucket, out);
         }
         detach(id, detached, out);
         Ok(begin.seq)
@@ -215,6 +228,7 @@ impl Shard {
             self.retain(&messages, out);
             if is_last {
                 self.from_leaders.stop_awaiting_values(vbucket);
+                self.review_closed(vbucket, out);
             }
         }
         Ok(())

@@ -89,6 +89,9 @@ pub struct Outbox {
     /// The shard has stored retained values with a time to live. The caller has to call
     /// [`Shard::expire_values`](crate::Shard::expire_values) when they expire.
     pub has_expiring_values: bool,
+    /// The shard has opened vbuckets after a [recovery](crate::Shard::take_recovered). The caller has to start their groups
+    /// and MQTT hosts, as for a new map.
+    pub has_recovered: bool,
     /// Readers to disconnect: their transport holds memory and makes no progress.
     pub cut: Vec<ReaderId>,
     /// Messages for the node's other workers. The caller takes them with
@@ -132,6 +135,7 @@ impl Outbox {
             woken_parts,
             handed,
             has_expiring_values,
+            has_recovered,
             cut,
             posts,
             has_new_wants,
@@ -152,7 +156,8 @@ impl Outbox {
         let are_leaders_quiet = to_leaders.is_empty() && close_inbound.is_empty();
         let are_relays_quiet = to_upstreams.is_empty() && wake_relays.is_empty() && histories.is_empty();
         let are_links_quiet = are_followers_quiet && are_leaders_quiet && are_relays_quiet;
-        are_clients_quiet && are_shards_quiet && are_links_quiet && link_notices.is_empty() && proposals.is_empty()
+        let are_others_quiet = link_notices.is_empty() && proposals.is_empty() && !has_recovered;
+        are_clients_quiet && are_shards_quiet && are_links_quiet && are_others_quiet
     }
 }
 

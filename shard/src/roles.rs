@@ -3,7 +3,7 @@
 //! The shard always compares the whole map with its own state, and never acts on single events. So a skipped version of
 //! the map does no harm.
 
-use broky_proto::id::{Member, NodeId, Numbered, Offset, VBucketId};
+use broky_proto::id::{Lineage, Member, NodeId, Numbered, Offset, VBucketId};
 use broky_proto::planted::Bug;
 use broky_replication::{Replica, Role};
 use broky_ring::lineage::{first_offset, lineage_base};
@@ -38,6 +38,7 @@ impl Shard {
             }
         }
         self.cluster.update_wanted_sessions();
+        self.open_recovered(out);
         if has_changed {
             self.pending.note_uneven();
             for id in self.leading.session_ids() {
@@ -68,32 +69,36 @@ impl Shard {
             self.hold(id, &assignment, out);
             self.take_role(id, &assignment, early);
         }
+        if former.lineage != assignment.lineage {
+            self.lose_waiters(id);
+        }
         self.leader().restage(id, &former, &assignment);
+        self.cluster.set_closed(id, self.lacks_lineage(id));
         self.show(id, out);
     }
 
-    /// Makes sure that this shard has a replica of the vbucket in the assigned lineage. Replaces a replica of another
-    /// lineage by an empty one.
+    /// Makes sure that this shard has a replica of the vbucket. A replica of an earlier lineage stays, because it may
+    /// have the best copy.
     fn hold(&mut self, id: VBucketId, assignment: &Assignment, out: &mut Outbox) {
-        // Tests can enable a deliberate bug here, to prove that the simulator detects it. With the bug, a log that
-        // restarts after the loss of all copies reuses offsets from 0.
-        let is_reset = Bug::ResetOffsetAfterLoss.is_planted();
-        let base = if is_reset { Offset::ZERO } else { first_offset(self.config.cluster, assignment.lineage) };
-        let (lineage, epoch) = (assignment.lineage, assignment.epoch);
-        match self.replica(id).map(|replica| replica.log().lineage()) {
-            Some(known) if known == lineage => {
-                self.delivery.view_mut(id).set_epoch(epoch);
-                return;
-            }
-            Some(_) => {
-                self.lose_waiters(id);
-                self.purge(id, Offset::ZERO);
-                self.drop_values(id, out);
-                self.delivery.begin_lineage(id, (lineage, epoch), base, &mut out.woken_parts);
-            }
-            None => self.delivery.set_view(id, (lineage, epoch), base, &mut out.woken_parts),
+        let known = self.replica(id).map(|replica| replica.log().lineage());
+        // A deliberate bug that tests the simulator: a survivor discards its copy.
+        let is_discarded = Bug::DiscardSurvivor.is_planted() || Bug::ResetOffsetAfterLoss.is_planted();
+        if known.is_some_and(|known| known == assignment.lineage || known < assignment.lineage && !is_discarded) {
+            self.delivery.view_mut(id).set_epoch(assignment.epoch);
+            return;
         }
-        *self.replicas.at_mut(id) = Some(Replica::new(lineage, base));
+        if known.is_some() {
+            self.cluster.set_closed(id, true);
+            self.show(id, out);
+            self.drop_replica(id, out);
+        }
+        // After a loss, only the leader knows where the log starts. Until then, the empty log is before all others.
+        let (lineage, start) = match assignment.is_first_lineage {
+            true => (assignment.lineage, first_offset(self.config.cluster, assignment.lineage)),
+            false => (Lineage(0), Offset::ZERO),
+        };
+        self.delivery.set_view(id, (lineage, assignment.epoch), start, &mut out.woken_parts);
+        *self.replicas.at_mut(id) = Some(Replica::new(lineage, start));
     }
 
     /// Makes the replica a leader, a follower or idle, as the map says.
@@ -103,6 +108,7 @@ impl Shard {
     fn take_role(&mut self, id: VBucketId, assignment: &Assignment, early: Vec<Numbered>) {
         let me = self.config.me;
         let limit = lineage_base(assignment.lineage_end);
+        let lacks_lineage = self.lacks_lineage(id);
         let Some(replica) = self.replicas.at_mut(id) else { unreachable!("held vbucket {id} has no replica") };
         match (replica.role(), assignment.leader) {
             (Role::Leader(leader), Some(member)) if member == me && leader.epoch() == assignment.epoch => {
@@ -114,7 +120,12 @@ impl Shard {
             }
             (Role::Leader(_) | Role::Follower(_) | Role::Idle, Some(member)) if member == me => {
                 let isr = assignment.isr();
-                replica.lead(assignment.epoch, me, isr);
+                if lacks_lineage {
+                    replica.recover(assignment.epoch, me, isr);
+                } else {
+                    replica.lead(assignment.epoch, me, isr);
+                    self.from_leaders.stop_awaiting_values(id);
+                }
                 if let Some(leader) = replica.leader_mut() {
                     leader.set_limit(limit);
                 }

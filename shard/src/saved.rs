@@ -125,6 +125,12 @@ struct SavedLog {
     /// False while a follower waits for the values below the start of its log. Files of 0.4.0 do not tell.
     #[prost(bool, tag = "8")]
     has_values: bool,
+    /// See [`LogSummary::synced`]. Files of 0.4.0 do not tell.
+    #[prost(uint64, optional, tag = "9")]
+    synced: Option<u64>,
+    /// The first offset of each hole is followed by its end.
+    #[prost(uint64, repeated, tag = "10")]
+    holes: Vec<u64>,
 }
 
 impl Shard {
@@ -133,7 +139,7 @@ impl Shard {
         self.replicas.iter().filter_map(|(id, replica)| Some((id, replica.as_ref()?))).flat_map(|(id, replica)| {
             let head = Head { vbucket: id.0.into(), ..Head::default() };
             let of_value = head.encode_to_vec();
-            let log = SavedLog { has_values: !self.from_leaders.lacks_values.contains(&id), ..SavedLog::of(replica) };
+            let log = SavedLog { has_values: !self.from_leaders.lacks_values(id), ..SavedLog::of(replica) };
             let log = SavedRecord { head: Head { log: Some(log), ..head }.encode_to_vec(), body: &[] };
             let values = self.delivery.retained().from(id, Offset::ZERO);
             [log].into_iter().chain(values.map(move |(_, body)| SavedRecord { head: of_value.clone(), body }))
@@ -237,28 +243,26 @@ impl Loader<'_> {
 
     fn add_log(&mut self, id: VBucketId, saved: SavedLog, out: &mut Outbox) -> Option<()> {
         let has_values = saved.has_values;
+        let is_of_older_release = saved.synced.is_none();
         let mut replica = saved.into_replica()?;
         let vbucket = self.map.vbucket(id)?;
-        match self.trust.admit(vbucket, self.shard.config.me, replica.log().lineage(), replica.epoch()) {
+        let standing = self.trust.admit(vbucket, self.shard.config.me, replica.log().lineage(), replica.epoch());
+        match standing {
             Some(Standing::Complete) => self.loaded.complete += 1,
-            Some(Standing::Stale) => {
-                self.loaded.stale += 1;
-                if !has_values {
-                    self.shard.from_leaders.await_values(id);
-                }
-            }
+            Some(Standing::Stale) => self.loaded.stale += 1,
             None => {
                 self.loaded.skipped += 1;
                 return Some(());
             }
         }
+        if !(has_values || is_of_older_release && standing == Some(Standing::Complete)) {
+            self.shard.from_leaders.await_values(id);
+        }
         replica.evict(self.survey.start_of(id, replica.log()));
         let log = replica.log();
         let base = first_offset(self.shard.config.cluster, log.lineage());
-        self.shard.delivery.set_view(id, (log.lineage(), vbucket.epoch), base, &mut out.woken_parts);
-        if base < log.start() {
-            self.shard.delivery.skip_to(id, log.start(), &mut out.woken_parts);
-        }
+        self.shard.delivery.set_view(id, (log.lineage(), vbucket.epoch), log.start(), &mut out.woken_parts);
+        self.shard.delivery.continue_in(id, log.lineage(), base);
         *self.missing.at_mut(id) = Some(log.start()..log.end());
         *self.shard.replicas.at_mut(id) = Some(replica);
         self.shard.count_producers(id);
@@ -299,13 +303,26 @@ impl Loader<'_> {
         });
         self.shard.pending.note_uneven();
         self.shard.flush(out);
+        wanted.into_iter().for_each(|(id, _)| self.pass_holes(id));
         Some(())
+    }
+
+    /// Appends the holes that follow the loaded messages of a vbucket.
+    fn pass_holes(&mut self, id: VBucketId) {
+        while let Some(missing) = self.missing.at_mut(id)
+            && let Some(hole) = self.shard.log(id).and_then(|log| log.hole_from(missing.start))
+            && hole.start == missing.start
+        {
+            self.shard.delivery.add_hole(id, hole.end);
+            missing.start = hole.end;
+        }
     }
 
     /// The offsets of a run that continue the log of its vbucket.
     fn take_wanted(&mut self, run: &Run) -> Option<Range<Offset>> {
         let missing = self.missing.at_mut(run.vbucket).as_mut().filter(|missing| run.first <= missing.start)?;
-        let wanted = Some(missing.start..run.end().min(missing.end)).filter(|range| !range.is_empty())?;
+        let end = self.shard.log(run.vbucket)?.hole_from(missing.start).map_or(missing.end, |hole| hole.start);
+        let wanted = Some(missing.start..run.end().min(end)).filter(|range| !range.is_empty())?;
         missing.start = wanted.end;
         Some(wanted)
     }
@@ -313,7 +330,7 @@ impl Loader<'_> {
 
 impl SavedLog {
     fn of(replica: &Replica) -> Self {
-        let LogSummary { lineage, start, mut end, mut epochs } = replica.summary();
+        let LogSummary { lineage, start, mut end, mut epochs, holes, synced, .. } = replica.summary();
         if Bug::SaveCommittedOnly.is_planted() {
             end = replica.log().high_watermark();
             epochs.truncate(end);
@@ -327,15 +344,24 @@ impl SavedLog {
             producers: replica.dedup().snapshot().into_iter().map(encode_producer).collect(),
             has_forgotten: replica.dedup().has_forgotten(),
             has_values: true,
+            synced: Some(synced.0),
+            holes: holes.iter().flat_map(|hole| [hole.start.0, hole.end.0]).collect(),
         }
     }
 
     fn into_replica(self) -> Option<Replica> {
         let starts = self.epochs.as_chunks().0.iter().map(|&[epoch, start]| (Epoch(epoch), Offset(start)));
         let epochs = EpochHistory::from_starts(starts.collect())?;
-        let summary =
-            LogSummary { lineage: Lineage(self.lineage), start: Offset(self.start), end: Offset(self.end), epochs };
-        let mut replica = Replica::reopen(summary, Offset(self.high_watermark))?;
+        let mut replica = Replica::reopen(LogSummary {
+            lineage: Lineage(self.lineage),
+            start: Offset(self.start),
+            end: Offset(self.end),
+            epochs,
+            high_watermark: Offset(self.high_watermark),
+            holes: self.holes.as_chunks().0.iter().map(|&[from, to]| Offset(from)..Offset(to)).collect(),
+            synced: Epoch(self.synced.unwrap_or_default()),
+            lacks_values: !self.has_values,
+        })?;
         let producers = self.producers.into_iter().map(decode_producer).collect::<Result<_, _>>().ok()?;
         replica.restore_producers(producers, self.has_forgotten);
         Some(replica)

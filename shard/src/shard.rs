@@ -3,6 +3,8 @@
 //! A shard lends its components to *handlers*: [`Store`], [`Leader`] and [`Follower`]. Each handler borrows only the
 //! components of its subject, and calls no other handler.
 
+use std::collections::BTreeMap;
+
 use broky_delivery::{Delivery, DeliveryConfig, DeliveryStats};
 use broky_proto::id::{MapVersion, VBucketId};
 use broky_proto::time::Timestamp;
@@ -17,6 +19,7 @@ use crate::follower::{Follower, FromLeaders};
 use crate::leader::{Leader, Leading};
 use crate::memory::Memory;
 use crate::readers::{Parts, Readers};
+use crate::recovery::Recovered;
 use crate::relay::upstream::Upstreams;
 use crate::store::Store;
 use crate::store::early::EarlyRejections;
@@ -79,6 +82,7 @@ pub struct Shard {
     pub(crate) from_leaders: FromLeaders,
     pub(crate) upstreams: Upstreams,
     pub(crate) periodic: Periodic,
+    pub(crate) recovered: BTreeMap<VBucketId, Recovered>,
     pub(crate) stats: ShardStats,
 }
 
@@ -128,6 +132,7 @@ impl Shard {
             from_leaders: FromLeaders::default(),
             upstreams: Upstreams::new(vbuckets),
             periodic: Periodic::default(),
+            recovered: BTreeMap::new(),
             stats: ShardStats::default(),
             config,
         }
@@ -163,6 +168,7 @@ impl Shard {
             retained: self.delivery.retained(),
             writers: &self.writers,
             pending: &self.pending,
+            from_leaders: &self.from_leaders,
             replicas: &mut self.replicas,
             leading: &mut self.leading,
         }
@@ -173,7 +179,7 @@ impl Shard {
     pub(crate) fn follower(&mut self) -> Follower<'_> {
         Follower {
             vbuckets: self.config.vbuckets,
-            map_version: self.cluster.version,
+            cluster: &self.cluster,
             replicas: &mut self.replicas,
             pending: &mut self.pending,
             arenas: &mut self.memory.arenas,

@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use broky_proto::id::{Epoch, MapVersion, NodeId, VBucketId};
+use broky_ring::lineage::first_lineage;
 use broky_ring::map::VBucket;
 use broky_ring::state::MoveLimits;
 use openraft::{ChangeMembers, LogIdOptionExt as _};
@@ -213,13 +214,12 @@ impl Steward {
     /// Vbuckets that changed their leader less than [`timing::RETURN`] ago. The steward lets them keep the new leader
     /// for now, unless that leader is draining or must give up its replica.
     fn unsettled(&mut self) -> BTreeSet<VBucketId> {
-        let epochs: Vec<(VBucketId, Epoch)> = self
-            .group
-            .replicated
-            .with(|machine| machine.state().map().vbuckets().map(|(id, vbucket)| (id, vbucket.epoch)).collect());
+        let map = self.group.replicated.map().borrow().clone();
         let mut unsettled = BTreeSet::new();
-        for (id, epoch) in epochs {
-            let known = self.epochs.entry(id).or_insert((epoch, None));
+        for (id, &VBucket { epoch, lineage, .. }) in map.vbuckets() {
+            // After a loss, the vbucket may just have got its leader from an earlier steward, or from a re-founding.
+            let may_recover = lineage != first_lineage(map.cluster());
+            let known = self.epochs.entry(id).or_insert_with(|| (epoch, may_recover.then(Instant::now)));
             if known.0 != epoch {
                 *known = (epoch, Some(Instant::now()));
             }

@@ -11,7 +11,7 @@ use broky_proto::v1::{self, ErrorCode, GapReason};
 use super::Delivery;
 use crate::feed::gap;
 use crate::subscription::SubscriptionId;
-use crate::view::{History, Line, View};
+use crate::view::{History, View};
 
 impl Delivery {
     /// Starts an empty log at offset `base` for this node's replica of a vbucket. Readers see the log once the replica
@@ -110,19 +110,20 @@ impl Delivery {
         });
     }
 
-    /// Starts a vbucket's new lineage at `base`. Readers finish the blocks of the previous lineage. Then they receive a
-    /// gap up to `base`, because the rest of that lineage is lost.
-    pub fn begin_lineage(
-        &mut self,
-        vbucket: VBucketId,
-        (lineage, epoch): (Lineage, Epoch),
-        base: Offset,
-        wake: &mut Vec<SubscriptionId>,
-    ) {
-        self.replace_log(vbucket, Line::new(lineage, base), GapReason::Lost, wake);
+    /// Continues this node's log of a vbucket in a lineage whose first offset is `base`.
+    pub fn continue_in(&mut self, vbucket: VBucketId, lineage: Lineage, base: Offset) {
+        self.feed.view_mut(vbucket).continue_log_in(lineage, base);
+    }
+
+    /// Appends a hole to this node's log of a vbucket. The replica must be out of sync, so that no reader follows it.
+    pub fn add_hole(&mut self, vbucket: VBucketId, to: Offset) {
         let view = self.feed.view_mut(vbucket);
-        if !view.is_relayed() {
-            view.set_epoch(epoch);
+        let start = view.log().start();
+        let from = view.log().end();
+        view.skip_log_to(to);
+        if start < from {
+            // With the lineage 0, a reader keeps the lineage of its cursor, which is the newest one.
+            self.feed.blocks.push_hole(gap(vbucket, Lineage(0), (from, to), GapReason::Lost));
         }
     }
 
@@ -133,15 +134,10 @@ impl Delivery {
         // them and `next`. A later subscription that replays the log would not be notified of the hole: it ignores gaps
         // that were recorded before it opened.
         let log = self.feed.view(vbucket).log().anew_at(next);
-        self.replace_log(vbucket, log, GapReason::Evicted, wake);
-    }
-
-    /// Replaces a vbucket's log. Readers of the previous log receive a gap up to the start of the new one.
-    fn replace_log(&mut self, vbucket: VBucketId, log: Line, reason: GapReason, wake: &mut Vec<SubscriptionId>) {
         self.end_readers_of_history(vbucket, wake);
         let since = self.feed.tail();
         let view = self.feed.view_mut(vbucket);
-        let gap = gap_to(vbucket, view, log.start(), reason);
+        let gap = gap_to(vbucket, view, log.start(), GapReason::Evicted);
         view.replace_log(log, since);
         let is_relayed = view.is_relayed();
         self.feed.blocks.note_stale();

@@ -126,7 +126,7 @@ fn records_vbucket(map: &ClusterMap, me: Member, name: &GroupName) -> RecordsVBu
     RecordsVBucket {
         cluster: map.cluster(),
         lineage: vbucket.map(|it| it.lineage),
-        has_leader: vbucket.is_some_and(|it| it.leader.is_some()),
+        has_leader: vbucket.is_some_and(|it| it.leader.is_some() && !it.is_frozen()),
         is_catching_up: vbucket.is_some_and(|it| it.replicas.contains(&me.node) && !it.isr.contains(&me)),
     }
 }

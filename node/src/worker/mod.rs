@@ -211,6 +211,9 @@ impl Worker {
             for handed in outbox.handed.drain(..) {
                 self.take_handed(handed);
             }
+            if std::mem::take(&mut outbox.has_recovered) {
+                self.handle_recovered();
+            }
         });
         self.resume_ticks();
     }

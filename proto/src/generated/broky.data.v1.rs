@@ -97,6 +97,24 @@ pub struct Summary {
     /// The follower lacks retained values that are older than its log.
     #[prost(bool, tag = "9")]
     pub lacks_values: bool,
+    /// Unset up to version 0.4.0.
+    #[prost(message, optional, tag = "10")]
+    pub copy: ::core::option::Option<Copy>,
+}
+/// The facts that a leader needs to continue a log in a new lineage.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Copy {
+    #[prost(uint64, tag = "1")]
+    pub high_watermark: u64,
+    /// The latest epoch in which the replica had its leader's whole log.
+    #[prost(uint64, tag = "2")]
+    pub synced: u64,
+    /// The first offset of each hole is followed by its end.
+    #[prost(uint64, repeated, tag = "3")]
+    pub holes: ::prost::alloc::vec::Vec<u64>,
+    /// The log does not reach into the lineage of the follower's map yet.
+    #[prost(bool, tag = "4")]
+    pub is_closed: bool,
 }
 /// The offsets at which logs continue. Counts as one block for acknowledgements.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -120,6 +138,9 @@ pub struct BeginVBucket {
     /// The follower has to drop its log.
     #[prost(bool, tag = "5")]
     pub restart: bool,
+    /// With `restart`: the follower drops its committed messages too, and `next` may be below them.
+    #[prost(bool, tag = "6")]
+    pub replace: bool,
 }
 /// A block, or a part of one for a log that is catching up.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -236,6 +257,21 @@ pub struct Ping {
     /// acknowledge it, and reject frames that they do not know.
     #[prost(message, repeated, tag = "2")]
     pub values: ::prost::alloc::vec::Vec<Values>,
+    /// Only for a follower whose `Summary` has a `copy`.
+    #[prost(message, repeated, tag = "3")]
+    pub holes: ::prost::alloc::vec::Vec<Hole>,
+}
+/// Offsets without messages, between two lineages. They continue the follower's log, and commit the messages before them.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Hole {
+    #[prost(uint32, tag = "1")]
+    pub vbucket: u32,
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+    #[prost(uint64, tag = "3")]
+    pub from: u64,
+    #[prost(uint64, tag = "4")]
+    pub to: u64,
 }
 /// Retained values of one vbucket.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -69,6 +69,22 @@ fn assigned_len(stored: &Stored) -> usize {
     5 + 9 + ts_cluster_len + 1 + varint_len(stored.epoch.0) + 1 + varint_len(u64::from(stored.vbucket.0)) + 9
 }
 
+/// Appends a message of another block to `block`, with a new epoch and offset. Appends nothing unless [`append_stored`]
+/// has written the message.
+pub fn append_moved(block: &mut BytesMut, message: &[u8], epoch: Epoch, offset: Offset) {
+    let Some((vbucket, _)) = stored_position(message) else { return };
+    let Ok(fields) = Fields::scan(message) else { return };
+    let position_len = |epoch: u64| 1 + varint_len(epoch) + 1 + varint_len(u64::from(vbucket.0)) + 9;
+    let Some(kept) = message.len().checked_sub(position_len(fields.epoch)).and_then(|len| message.get(..len)) else {
+        return;
+    };
+    put_varint(block, TAG_MESSAGES, (kept.len() + position_len(epoch.0)) as u64);
+    block.extend_from_slice(kept);
+    put_varint(block, TAG_EPOCH, epoch.0);
+    put_varint(block, TAG_VBUCKET, u64::from(vbucket.0));
+    put_fixed(block, TAG_OFFSET, offset.0.to_le_bytes());
+}
+
 /// Appends a client's encoded message to a block, followed by the broker-assigned fields.
 ///
 /// Returns the range of the message in `block`, without its tag and length.

@@ -15,16 +15,20 @@ impl ClusterState {
     /// Repairs this state when later raft entries may have been committed and then lost. `index` must be above all
     /// applied entries.
     ///
-    /// Every vbucket begins a new, empty log (a new lineage). The lost entries may have changed any leader and any ISR,
-    /// so no copy is known to hold all committed messages. Readers get a gap notice for the rest of the old log, and no
-    /// offset is used twice.
+    /// Every vbucket begins a new lineage. The lost entries may have changed any leader and any ISR, so no copy is known
+    /// to hold all committed messages. The shards continue from the best copy, and no offset is used twice.
+    ///
+    /// Drains and moves end, and learners become replicas. Otherwise the best copy could lose its place.
     ///
     /// Every node and vbucket in the map also gets a new version, because other nodes fetch only entries that are newer
     /// than their own map. So they fetch all entries, and overwrite any changes that came from the lost raft entries.
     pub fn doubt(&mut self, index: LogIndex) {
         self.applied = self.applied.max(index);
         let version = self.version();
-        self.map.nodes.values_mut().for_each(|node| node.version = version);
+        for node in self.map.nodes.values_mut() {
+            node.version = version;
+            node.is_draining = false;
+        }
         self.map.version = version;
         self.edit_all(|vbucket| {
             vbucket.lineage_end = Lineage((vbucket.lineage_end.0 + UNKNOWN_LINEAGES).min(LINEAGE_END.0));
@@ -33,6 +37,10 @@ impl ClusterState {
                 // so begin the lineage explicitly. The current lineage looks unused, but a lost raft entry may have
                 // elected a leader that assigned offsets.
                 vbucket.begin_lineage();
+            }
+            vbucket.replicas.append(&mut vbucket.learners);
+            if !vbucket.replicas.is_empty() {
+                vbucket.target.0.clone_from(&vbucket.replicas);
             }
             vbucket.isr.clear();
             vbucket.eligible.clear();

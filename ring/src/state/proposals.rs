@@ -15,6 +15,7 @@ use broky_proto::id::{NodeId, VBucketCount, VBucketId};
 use super::ClusterState;
 use super::election::Tally;
 use crate::command::{BATCH_MAX, Command, Step};
+use crate::lineage::first_lineage;
 use crate::map::VBucket;
 use crate::member::Member;
 use crate::placement::{Candidate, Placement, is_balanced, placement};
@@ -153,7 +154,10 @@ impl ClusterState {
         if let Some(node) = stale {
             return Some(Step::Drop { vbucket: id, node });
         }
-        let may_stay = !self.is_draining(leader.node) && vbucket.target.contains(leader.node);
+        // After a loss, the ISR may have empty replicas, and another replica may have the only copy. A new leader needs
+        // a moment to find that out.
+        let may_recover = is_unsettled && vbucket.lineage != first_lineage(self.map.cluster);
+        let may_stay = may_recover || !self.is_draining(leader.node) && vbucket.target.contains(leader.node);
         if !(is_unsettled && may_stay)
             && let Some(to) = self.better_leader(vbucket, leader, tally)
             && take_one(&mut budget.transfers)
@@ -171,7 +175,7 @@ impl ClusterState {
         let has_it = |node: &NodeId| self.map.alive(*node).is_none_or(|member| vbucket.isr.contains(&member));
         let obsolete = vbucket.replicas.iter().copied().filter(|node| !self.is_substitute(vbucket, *node));
         let mut drops = obsolete.map(|node| Step::Drop { vbucket: id, node });
-        if vbucket.target.0.iter().all(has_it) { drops.find(can) } else { None }
+        if !may_recover && vbucket.target.0.iter().all(has_it) { drops.find(can) } else { None }
     }
 
     /// Whether the vbucket needs the in-sync copy of `node`, because a node of its target is dead. A draining node gives

@@ -4,7 +4,7 @@
 //! leader sends the offset at which the follower continues (`Begin`). The follower truncates its log to that offset. If
 //! the logs have no usable part in common, the follower *restarts* with an empty log at that offset.
 
-use broky_proto::data_v1::{Attach, BeginVBucket, Summaries, Summary, to_leader};
+use broky_proto::data_v1::{Attach, BeginVBucket, Copy as CopyFacts, Summaries, Summary, to_leader};
 use broky_proto::id::{Epoch, Lineage, MapVersion, Offset, VBucketId};
 use broky_proto::replicate::{encode_to_leader, vbucket as vbucket_of};
 use broky_replication::{AttachError, Attachment, Role};
@@ -19,6 +19,8 @@ pub(crate) struct Attached {
     pub(crate) truncated_from: Option<Offset>,
     /// The log has restarted at this offset, and has skipped earlier offsets.
     pub(crate) skipped_to: Option<Offset>,
+    /// The log was replaced by an empty one.
+    pub(crate) is_replaced: bool,
 }
 
 impl Follower<'_> {
@@ -41,7 +43,7 @@ impl Follower<'_> {
         out: &mut Outbox,
     ) -> Result<(), InboundError> {
         check_vbuckets(attach.vbuckets.iter().map(|asked| asked.vbucket), self.vbuckets)?;
-        if MapVersion(attach.map_version) > self.map_version {
+        if MapVersion(attach.map_version) > self.cluster.version {
             self.from_leaders.link_mut(id).waiting = Some(attach);
             return Ok(());
         }
@@ -68,7 +70,13 @@ impl Follower<'_> {
             end: log.end.0,
             epochs: log.epochs.starts().iter().map(|(epoch, _)| epoch.0).collect(),
             epoch_starts: log.epochs.starts().iter().map(|(_, start)| start.0).collect(),
-            lacks_values: self.from_leaders.lacks_values.contains(&vbucket),
+            lacks_values: self.from_leaders.lacks_values(vbucket),
+            copy: Some(CopyFacts {
+                high_watermark: log.high_watermark.0,
+                synced: log.synced.0,
+                holes: log.holes.iter().flat_map(|hole| [hole.start.0, hole.end.0]).collect(),
+                is_closed: self.cluster.is_closed(vbucket),
+            }),
             ..asked
         }
     }
@@ -87,14 +95,21 @@ impl Follower<'_> {
         entry: &BeginVBucket,
     ) -> Result<Option<Attached>, InboundError> {
         let next = Offset(entry.next);
-        let attachment =
-            if entry.restart { Attachment::Restart { start: next } } else { Attachment::Keep { to: next } };
-        let Some(replica) = self.replicas.at_mut(vbucket) else { return Ok(None) };
+        let lineage = Lineage(entry.lineage);
+        let is_current = lineage == self.cluster.assignment(vbucket).lineage;
+        let Some(replica) = self.replicas.at_mut(vbucket).as_mut().filter(|_| is_current) else { return Ok(None) };
         let before = replica.log().clone();
-        let attached = replica.attach(Epoch(entry.epoch), Lineage(entry.lineage), attachment);
+        // A leader of version 0.4.0 only restarts a log of another lineage.
+        let is_replaced = entry.restart && (entry.replace || before.lineage() != lineage);
+        let attachment = match entry.restart {
+            true if is_replaced => Attachment::Replace { start: next },
+            true => Attachment::Restart { start: next },
+            false => Attachment::Keep { to: next },
+        };
+        let attached = replica.attach(Epoch(entry.epoch), lineage, attachment);
         match attached {
             Ok(_) => {}
-            Err(AttachError::OtherEpoch { .. } | AttachError::OtherLineage { .. } | AttachError::Short { .. }) => {
+            Err(AttachError::OtherEpoch { .. } | AttachError::Short { .. }) => {
                 return Ok(None);
             }
             Err(source @ AttachError::Diverged { .. }) => return Err(InboundError::Attach { vbucket, source }),
@@ -104,6 +119,7 @@ impl Follower<'_> {
         Ok(Some(Attached {
             truncated_from: (before.end() > kept).then_some(kept),
             skipped_to: (entry.restart && after.start() > before.high_watermark()).then_some(after.start()),
+            is_replaced,
         }))
     }
 }

@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 use broky_delivery::{ArenaId, Block, Run};
 use broky_proto::data_v1::{Ack, Attach, Committed, Detached, Reading, Replicated, Synced, to_leader};
-use broky_proto::id::{Epoch, MapVersion, Member, Offset, ProducerId, Sequence, VBucketCount, VBucketId};
+use broky_proto::id::{Epoch, Member, Offset, ProducerId, Sequence, VBucketCount, VBucketId};
 use broky_proto::replicate::{PeerError, ReplicatedRun, encode_to_leader, vbucket as vbucket_of};
 use broky_proto::vbucket_map::VBucketMap;
 use broky_proto::wire::{stored_messages, stored_position};
@@ -32,6 +32,7 @@ pub use self::arrivals::Arrivals;
 pub(crate) use self::attach::Attached;
 use self::check::Header;
 pub(crate) use self::check::check_vbuckets;
+use crate::cluster_view::ClusterView;
 use crate::commit::block::{Part, origins_of, part_of};
 use crate::commit::pending::Pending;
 use crate::memory::arena::Arenas;
@@ -103,7 +104,7 @@ pub(crate) struct FromLeaders {
 /// Stores the vbuckets that a shard follows. Borrows only the necessary components of [`crate::Shard`].
 pub(crate) struct Follower<'a> {
     pub(crate) vbuckets: VBucketCount,
-    pub(crate) map_version: MapVersion,
+    pub(crate) cluster: &'a ClusterView,
     pub(crate) replicas: &'a mut VBucketMap<Option<Replica>>,
     pub(crate) pending: &'a mut Pending,
     pub(crate) arenas: &'a mut Arenas,
@@ -139,6 +140,10 @@ impl FromLeaders {
     /// Records that the leader still has to send the older retained values of a vbucket.
     pub(crate) fn await_values(&mut self, vbucket: VBucketId) {
         self.lacks_values.insert(vbucket);
+    }
+
+    pub(crate) fn lacks_values(&self, vbucket: VBucketId) -> bool {
+        self.lacks_values.contains(&vbucket)
     }
 
     /// Records that this follower needs no older retained values of a vbucket any more.
@@ -341,6 +346,7 @@ impl Follower<'_> {
             {
                 replica.restore_producers(states, entry.has_forgotten);
                 replica.commit_to(Offset(entry.high_watermark));
+                replica.note_synced(Epoch(entry.epoch));
             }
             self.count_producers(vbucket);
         }

@@ -17,7 +17,7 @@
 //! current start of the leader's log.
 
 use broky_delivery::{Block, BlockSeq, Feed};
-use broky_proto::data_v1::{ProducerState, Replicated, Synced, SyncedVBucket, to_follower};
+use broky_proto::data_v1::{Hole, Ping, ProducerState, Replicated, Synced, SyncedVBucket, to_follower};
 use broky_proto::frame::PREFIX_LEN;
 use broky_proto::id::{Epoch, Offset, VBucketId};
 use broky_proto::replicate::{ReplicatedRun, encode_block, encode_to_follower};
@@ -29,7 +29,7 @@ use rustc_hash::FxHashMap;
 
 use super::pace::work_of;
 use super::sessions::{CHUNK_BYTES_MAX, Ends, Pass, Session, Stage, Turn};
-use super::{Leader, held, note_origins};
+use super::{FRAME_OVERHEAD, Leader, held, note_origins};
 use crate::commit::block::{PartBuilder, StoredMessage, add_origin, origins_of, stored_of};
 use crate::outbox::{Frame, Outbox, SessionId};
 use crate::store::open_block::Origin;
@@ -200,12 +200,15 @@ impl Leader<'_> {
             self.leading.session_mut(id).pass = None;
             return;
         }
+        if self.feed.hole(pass.at).is_some() {
+            return self.send_holes(id, pass, out);
+        }
         let tail = self.feed.tail();
         let session = self.leading.session_mut(id);
         let mut chunk = Chunk { meta: Replicated { is_committed: true, ..Replicated::default() }, ..Chunk::default() };
         let mut at = pass.at;
         let (mut looked, mut work) = (0, 0);
-        while at < tail && chunk.part.len() < bytes && looked < 4 * CHUNK_BYTES_MAX {
+        while at < tail && chunk.part.len() < bytes && looked < 4 * CHUNK_BYTES_MAX && self.feed.hole(at).is_none() {
             if let Some(block) = self.feed.block(at) {
                 let has_some = collect(session, Turn::InPass, self.replicas, block, &[], &mut chunk);
                 work += if has_some { work_of(block) } else { SKIPPED };
@@ -216,6 +219,29 @@ impl Leader<'_> {
         session.pass = Some(Pass { at });
         session.allowance = session.allowance.saturating_sub(work);
         send(session, id, self.now, chunk, out);
+    }
+
+    /// Sends the follower those of the next holes in the feed at which its logs end.
+    fn send_holes(&mut self, id: SessionId, mut pass: Pass, out: &mut Outbox) {
+        let session = self.leading.session_mut(id);
+        let mut holes = Vec::new();
+        let mut ends = Vec::new();
+        while let Some((vbucket, hole)) = self.feed.hole(pass.at) {
+            pass.at.0 += 1;
+            let Stage::Behind { begun, next, turn: turn @ Turn::InPass } = session.stage(vbucket) else { continue };
+            let replica = held(self.replicas, vbucket);
+            if next == hole.start && replica.log().holes().contains(&hole) {
+                session.set_stage(vbucket, Stage::Behind { begun, next: hole.end, turn });
+                holes.push(Hole { vbucket: vbucket.0.into(), epoch: replica.epoch().0, from: next.0, to: hole.end.0 });
+                ends.push((vbucket, hole.end));
+            }
+        }
+        session.pass = Some(pass);
+        if !holes.is_empty() {
+            let seq = session.send(self.now, FRAME_OVERHEAD * holes.len(), true, Ends::Offsets(ends));
+            let ping = to_follower::Frame::Ping(Ping { seq, holes, ..Ping::default() });
+            out.to_followers.push((id, encode_to_follower(ping).into()));
+        }
     }
 
     /// Ends a follower's catch-up: sends the uncommitted messages and the deduplication state. From then on, the
@@ -297,6 +323,10 @@ fn collect(
             continue;
         }
         let replica = held(replicas, stored.vbucket);
+        // The feed may still have a discarded copy, with messages where the log has a hole.
+        if replica.log().hole_from(next).is_some_and(|hole| hole.contains(&next)) {
+            continue;
+        }
         session.set_stage(stored.vbucket, Stage::Behind { begun, next: next.plus(1), turn });
         for origin in origins_of(origins, &[number]) {
             add_origin(&mut chunk.origins, Origin { first: chunk.part.messages(), ..origin });

@@ -140,7 +140,10 @@ impl Leader<'_> {
     fn keeps_in_sync(&self, session: &Session) -> bool {
         let is_in_isr = |vbucket: VBucketId| self.cluster.assignment(vbucket).isr.contains(&session.member);
         let lacks = |(vbucket, stage): (VBucketId, Stage)| {
-            stage != Stage::Absent && !session.is_synced(vbucket) && is_in_isr(vbucket)
+            stage != Stage::Absent
+                && !session.is_synced(vbucket)
+                && is_in_isr(vbucket)
+                && !self.cluster.is_closed(vbucket)
         };
         session.is_synced_throughout() || !session.stages().any(lacks)
     }
@@ -230,6 +233,9 @@ impl Leader<'_> {
             self.leading.followers.request_round();
             return;
         }
+        if let Some(verdict) = self.verdict(vbucket) {
+            return self.propose_recovery(vbucket, verdict, round, out);
+        }
         let live = |id: &SessionId| self.leading.session(*id).stage(vbucket).is_live();
         let Round { leaving, is_again, .. } = round;
         let may_enter = |member: &Member| !self.leading.followers.is_barred(member.node) && !leaving.contains(member);
@@ -305,6 +311,6 @@ impl Leader<'_> {
     }
 }
 
-fn change(vbucket: VBucketId, proposal: broky_replication::Proposal) -> IsrChange {
+pub(super) fn change(vbucket: VBucketId, proposal: broky_replication::Proposal) -> IsrChange {
     IsrChange { vbucket, epoch: proposal.epoch, expected: proposal.expected, isr: proposal.isr }
 }

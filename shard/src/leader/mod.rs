@@ -5,12 +5,14 @@
 //!
 //! [`Leader`] neither seals nor delivers blocks. When a step needs that, the caller in [`crate::links`] does it.
 
+mod attach;
 mod catch_up;
 mod flow;
 mod followers;
 mod isr;
 mod notice;
 mod pace;
+mod recovery;
 mod sessions;
 mod strain;
 mod values;
@@ -18,18 +20,16 @@ mod values;
 use std::time::Duration;
 
 use broky_delivery::{Block, Feed, Retained};
-use broky_proto::data_v1::{
-    Ack, Attach, AttachVBucket, Begin, BeginVBucket, Detached, Ping, Replicated, Summary, to_follower,
-};
+use broky_proto::data_v1::{Ack, Attach, AttachVBucket, Detached, Ping, Replicated, to_follower};
 use broky_proto::frame::PREFIX_LEN;
-use broky_proto::id::{Epoch, Lineage, Member, NodeId, Offset, VBucketCount, VBucketId};
+use broky_proto::id::{Member, NodeId, VBucketCount, VBucketId};
 use broky_proto::replicate::{
     PeerError, ReplicatedOrigin, ReplicatedRun, encode_block, encode_to_follower, vbucket as vbucket_of,
 };
 use broky_proto::time::Timestamp;
 use broky_proto::vbucket_map::VBucketMap;
 use broky_proto::wire::Push;
-use broky_replication::{Attachment, EpochHistory, LogSummary, Replica};
+use broky_replication::Replica;
 
 pub(crate) use self::catch_up::CatchUp;
 pub(crate) use self::catch_up::encode_producer;
@@ -39,11 +39,13 @@ pub(crate) use self::isr::{IDLE_AFTER, PING_PERIOD};
 pub use self::isr::{IDLE_PERIOD, TICK};
 pub use self::notice::{DepartureReason, LinkNotice};
 use self::pace::Pace;
-use self::sessions::{Ends, Session, Sessions, Stage, Turn};
+pub(crate) use self::recovery::Verdict;
+use self::sessions::{Ends, Session, Sessions, Stage};
 use crate::cluster_view::{Assignment, ClusterView};
 use crate::commit::block::{Part, origins_of, part_of};
 use crate::commit::pending::Pending;
 use crate::config::ShardConfig;
+use crate::follower::FromLeaders;
 use crate::outbox::{Frame, Outbox, SessionId};
 use crate::store::open_block::{Origin, Sealed};
 use crate::store::writers::{SetId, Writers};
@@ -78,6 +80,7 @@ pub(crate) struct Leader<'a> {
     pub(crate) retained: &'a Retained,
     pub(crate) writers: &'a Writers,
     pub(crate) pending: &'a Pending,
+    pub(crate) from_leaders: &'a FromLeaders,
     pub(crate) replicas: &'a mut VBucketMap<Option<Replica>>,
     pub(crate) leading: &'a mut Leading,
 }
@@ -214,7 +217,8 @@ impl Leader<'_> {
         }
         let asked = session
             .stages()
-            .filter(|(vbucket, stage)| *stage == Stage::Asked && !self.is_spared(session.member, *vbucket));
+            .filter(|(vbucket, stage)| *stage == Stage::Asked && !self.is_spared(session.member, *vbucket))
+            .filter(|(vbucket, _)| !self.has_surveyed(session.member, *vbucket));
         let epoch = |vbucket: VBucketId| self.replica(vbucket).map(|replica| replica.epoch().0).unwrap_or_default();
         let vbuckets: Vec<_> =
             asked.map(|(vbucket, _)| AttachVBucket { vbucket: u32::from(vbucket.0), epoch: epoch(vbucket) }).collect();
@@ -276,82 +280,6 @@ impl Leader<'_> {
             }
         }
         Ok(())
-    }
-
-    /// Compares a follower's logs with the leader's, and sends the offsets at which the follower continues.
-    pub(crate) fn handle_summaries(
-        &mut self,
-        id: SessionId,
-        summaries: Vec<Summary>,
-        out: &mut Outbox,
-    ) -> Result<(), PeerError> {
-        let (mut begins, mut lacking) = (Vec::new(), Vec::new());
-        for summary in summaries {
-            let vbucket = vbucket_of(summary.vbucket, self.config.vbuckets)?;
-            let Some(session) = self.leading.sessions.get(&id) else { return Ok(()) };
-            if session.stage(vbucket) != Stage::Asked || summary.is_refused {
-                continue;
-            }
-            let Some(replica) = self.replica(vbucket).filter(|replica| replica.leader().is_some()) else { continue };
-            if replica.epoch().0 != summary.epoch {
-                continue;
-            }
-            let attachment = replica.attachment(&log_summary(&summary)?);
-            begins.push((vbucket, attachment));
-            if summary.lacks_values && matches!(attachment, Attachment::Keep { .. }) {
-                lacking.push((vbucket, Offset(summary.start)));
-            }
-        }
-        self.begin(id, &begins, out);
-        if let Some(session) = self.leading.sessions.get_mut(&id) {
-            session.is_asked = false;
-            lacking.into_iter().for_each(|(vbucket, below)| session.lack_values(vbucket, below));
-        }
-        Ok(())
-    }
-
-    /// Sends a `Begin` frame to a follower. For each vbucket in `begins`, it names the offset at which the follower's
-    /// log continues.
-    fn begin(&mut self, id: SessionId, begins: &[(VBucketId, Attachment)], out: &mut Outbox) {
-        if begins.is_empty() {
-            return;
-        }
-        let entry = |(vbucket, attachment): &(VBucketId, Attachment)| {
-            let replica = held(self.replicas, *vbucket);
-            BeginVBucket {
-                vbucket: u32::from(vbucket.0),
-                epoch: replica.epoch().0,
-                lineage: replica.log().lineage().0,
-                next: attachment.next().0,
-                restart: matches!(attachment, Attachment::Restart { .. }),
-            }
-        };
-        let vbuckets = begins.iter().map(entry).collect();
-        let now = self.now;
-        let session = self.leading.session_mut(id);
-        // `Begin` can truncate the follower's logs. The commit notices in the queue refer to the logs before that
-        // truncation, so send the notices first.
-        send_notice(id, session, out);
-        let offsets = begins.iter().map(|(vbucket, attachment)| (*vbucket, attachment.next())).collect();
-        let seq = session.send(now, FRAME_OVERHEAD, false, Ends::Offsets(offsets));
-        let member = session.member;
-        for (vbucket, attachment) in begins {
-            let stage = Stage::Behind { begun: seq, next: attachment.next(), turn: Turn::Waits };
-            session.set_stage(*vbucket, stage);
-            if let Attachment::Restart { start } = attachment {
-                session.lack_values(*vbucket, *start);
-            }
-        }
-        let frame = to_follower::Frame::Begin(Begin { seq, vbuckets });
-        out.to_followers.push((id, encode_to_follower(frame).into()));
-        // A follower outside the ISR may have discarded its log, and with it messages that it had acknowledged. So
-        // forget its earlier acknowledgements.
-        for (vbucket, _) in begins {
-            let leader = self.replica_mut(*vbucket).and_then(Replica::leader_mut);
-            if let Some(leader) = leader.filter(|leader| !leader.isr().members.contains(&member)) {
-                leader.forget(member);
-            }
-        }
     }
 
     /// Sends a sealed block to the followers of its replica set. A follower that is still catching up in a vbucket gets
@@ -432,7 +360,7 @@ impl Leader<'_> {
         let session = self.leading.session_mut(id);
         let seq = session.send(now, FRAME_OVERHEAD, false, Ends::Nothing);
         out.to_followers
-            .push((id, encode_to_follower(to_follower::Frame::Ping(Ping { seq, values: Vec::new() })).into()));
+            .push((id, encode_to_follower(to_follower::Frame::Ping(Ping { seq, ..Ping::default() })).into()));
     }
 
     fn replica(&self, vbucket: VBucketId) -> Option<&Replica> {
@@ -485,15 +413,4 @@ fn note_origins(meta: &mut Replicated, origins: &[Origin]) {
         let (first, count, producer, sequence) = (origin.first, origin.count, origin.producer, origin.sequence);
         meta.push_origin(ReplicatedOrigin { first, count, producer, sequence });
     }
-}
-
-fn log_summary(summary: &Summary) -> Result<LogSummary, PeerError> {
-    if summary.epochs.len() != summary.epoch_starts.len() {
-        return Err(PeerError::Lengths);
-    }
-    let starts = summary.epochs.iter().zip(&summary.epoch_starts).map(|(epoch, at)| (Epoch(*epoch), Offset(*at)));
-    let epochs = EpochHistory::from_starts(starts.collect());
-    let epochs = epochs.ok_or_else(|| PeerError::Malformed("epochs do not ascend".to_owned()))?;
-    let (start, end) = (Offset(summary.start), Offset(summary.end));
-    Ok(LogSummary { lineage: Lineage(summary.lineage), start, end, epochs })
 }

@@ -45,7 +45,7 @@ impl Leader<'_> {
         }
         if !frames.is_empty() {
             let seq = session.send(now, bytes, true, Ends::Nothing);
-            let ping = to_follower::Frame::Ping(Ping { seq, values: frames });
+            let ping = to_follower::Frame::Ping(Ping { seq, values: frames, ..Ping::default() });
             out.to_followers.push((id, encode_to_follower(ping).into()));
         }
     }

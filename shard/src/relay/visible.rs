@@ -39,18 +39,24 @@ impl Shard {
     fn return_to_log(&mut self, vbucket: VBucketId, out: &mut Outbox) {
         let Some(log) = self.replica(vbucket).map(|replica| replica.log().clone()) else { return };
         let view = self.delivery.feed().view(vbucket);
-        let (lineage, seen) = (view.seen().lineage(), view.seen().end());
+        let seen = view.seen().end();
+        let base = first_offset(self.config.cluster, log.lineage());
         let (start, end) = (view.log().start(), view.log().end());
-        let first = first_offset(self.config.cluster, log.lineage());
-        if lineage < log.lineage() {
-            self.lose_until(vbucket, first, GapReason::Lost, out);
+        if seen < base.min(start) {
+            self.lose_until(vbucket, base.min(start), GapReason::Lost, out);
         }
-        if seen.max(first) < start {
+        if seen.max(base) < start {
             self.lose_until(vbucket, start, GapReason::Evicted, out);
         }
         let mut from = self.delivery.feed().view(vbucket).seen().end();
         while from < end {
-            let Some((block, next)) = self.copy_of(vbucket, from, end) else {
+            let hole = log.hole_from(from).unwrap_or(end..end);
+            if hole.contains(&from) {
+                self.lose_until(vbucket, hole.end, GapReason::Lost, out);
+                from = hole.end;
+                continue;
+            }
+            let Some((block, next)) = self.copy_of(vbucket, from, hole.start) else {
                 // The log lacks these messages: notify the readers of a gap.
                 return self.lose_until(vbucket, end, GapReason::Evicted, out);
             };

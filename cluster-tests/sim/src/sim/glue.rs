@@ -139,6 +139,14 @@ impl World {
             self.reply(at, reply.ticket.waits, reply.outcome);
         }
         out.handed.drain(..).for_each(|handed| self.take_handed(at, handed));
+        if out.has_recovered {
+            let shard = &mut self.worker_mut(at).shard;
+            let leader = shard.config().me;
+            shard.take_recovered().into_iter().for_each(|recovered| self.judge_recovery(leader, recovered));
+            self.look_at(at);
+            self.follow_map_with_groups(at);
+            self.follow_map_with_broker(at);
+        }
         let worker = self.worker_mut(at);
         if worker.shard.needs_flush() && !std::mem::replace(&mut worker.timers.is_flush_due, true) {
             let wait = Duration::from_nanos(self.rngs.nodes.below(100_000));

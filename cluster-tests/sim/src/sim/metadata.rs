@@ -6,11 +6,11 @@
 //! arrived. Nodes can learn of decisions late. They can get several decisions at once, or all of them as a snapshot.
 //! The one exception is a lost majority ([`super::refound`]): the control plane then continues from a survivor's state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
 use std::time::Duration;
 
-use broky_proto::id::{ClusterId, MapVersion, Member, NodeId, VBucketCount};
+use broky_proto::id::{ClusterId, Epoch, Lineage, MapVersion, Member, NodeId, VBucketCount, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_ring::command::{Command, Outcome};
 use broky_ring::majority::contact::SILENCE;
@@ -28,6 +28,9 @@ pub(super) const CLUSTER: ClusterId = ClusterId([5; 16]);
 pub(super) const BEAT: Duration = Duration::from_millis(250);
 /// The interval at which the control plane looks for silent processes, and moves copies and leaders between nodes.
 pub(super) const WATCH: Duration = Duration::from_millis(50);
+/// A real steward leaves each new leader alone for this time. The simulated one does so only after a loss, and so moves
+/// leaders more often.
+const RETURN: Duration = Duration::from_secs(3);
 
 /// The heartbeats of a process.
 #[derive(Clone, Copy, Debug)]
@@ -46,6 +49,8 @@ pub(super) struct Metadata {
     /// The entries of the newest raft group lie above this index.
     base: LogIndex,
     heard: BTreeMap<Member, Heard>,
+    /// When each epoch after a loss was first seen.
+    epochs: BTreeMap<(VBucketId, Epoch), Timestamp>,
     leaderless_until: Timestamp,
     boots: u64,
     /// The number of heartbeats so far.
@@ -65,6 +70,7 @@ impl Metadata {
             state: ClusterState::new(),
             base: LogIndex::default(),
             heard: BTreeMap::new(),
+            epochs: BTreeMap::new(),
             leaderless_until: Timestamp::default(),
             boots: 0,
             beats: 0,
@@ -224,9 +230,17 @@ impl Metadata {
                 Liveness::Alive | Liveness::Fenced | Liveness::Evicted => {}
             }
         }
-        for command in self.state.next_moves(MoveLimits::default()) {
+        let unsettled = self.recovering(now);
+        for command in self.state.next_moves_around(MoveLimits::default(), &unsettled) {
             self.apply(command);
         }
+    }
+
+    /// The vbuckets that have had a loss, and whose epoch is younger than [`RETURN`].
+    fn recovering(&mut self, now: Timestamp) -> BTreeSet<VBucketId> {
+        let lost = self.state.map().vbuckets().filter(|(_, vbucket)| vbucket.lineage > Lineage(0));
+        let mut is_young = |id, epoch| now.since(*self.epochs.entry((id, epoch)).or_insert(now)) < RETURN;
+        lost.filter(|(id, vbucket)| is_young(*id, vbucket.epoch)).map(|(id, _)| id).collect()
     }
 
     /// Takes the next step to remove a node, as an operator would:

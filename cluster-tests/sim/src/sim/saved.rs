@@ -90,7 +90,6 @@ impl World {
     }
 
     /// The log of a vbucket in the saved state of a node. `None` when that state is used, or is old by the node's wall clock now.
-    #[expect(dead_code, reason = "no rule judges the copies of stopped nodes yet")]
     pub(super) fn saved_log(&self, at: usize, vbucket: VBucketId) -> Option<&Log> {
         let saved = self.nodes[at].saved.as_ref().filter(|saved| saved.by.is_some())?;
         saved

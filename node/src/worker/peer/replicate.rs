@@ -218,7 +218,11 @@ impl Peers {
 impl Worker {
     /// Applies a newer cluster map.
     pub(crate) fn take_map(self: &Arc<Self>, map: Arc<ClusterMap>) {
-        self.act(|shard, out| shard.handle_map(&map, out));
+        self.act(|shard, out| {
+            shard.handle_map(&map, out);
+            // This function starts the groups itself, when the worker has the shard's map.
+            out.has_recovered = false;
+        });
         *self.peers.map.borrow_mut() = map.clone();
         self.route(|router, out| router.handle_map(self.peers.now(), &map, out));
         self.prune_forwards();
@@ -227,6 +231,12 @@ impl Worker {
         self.link_followers();
         self.link_upstreams();
         self.peers.links_changed.notify_one();
+    }
+
+    /// Starts the groups and MQTT hosts of the vbuckets that the shard has opened.
+    pub(crate) fn handle_recovered(self: &Arc<Self>) {
+        Groups::of(self).handle_map();
+        Mqtt::of(self).handle_map();
     }
 
     /// Opens the links to the followers that the shard wants to reach, and closes the links to all other followers.

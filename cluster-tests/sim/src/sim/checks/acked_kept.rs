@@ -1,9 +1,10 @@
 //! Invariant I1 (acked is kept): no acknowledged message is lost while an ISR member lives.
 //!
 //! Every ISR member, and every elected leader, must have all acknowledged messages of the vbucket's current log. The
-//! vbucket may give up this log and start an empty one (a new *lineage*) only when all electable replicas are dead.
+//! vbucket may begin a new *lineage* only when all electable replicas are dead.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use broky_proto::id::{Member, VBucketCount, VBucketId};
 
@@ -28,6 +29,11 @@ impl AckedKept {
         self.acked.insert((place.vbucket, place.offset), id);
         let end = &mut self.ends[usize::from(place.vbucket.0)];
         *end = (*end).max(place.offset + 1);
+    }
+
+    /// The acknowledged offsets of a vbucket in a range, ascending.
+    pub(super) fn offsets(&self, vbucket: VBucketId, range: Range<u64>) -> impl DoubleEndedIterator<Item = u64> {
+        self.acked.range((vbucket, range.start)..(vbucket, range.end)).map(|((_, offset), _)| *offset)
     }
 }
 

@@ -2,6 +2,7 @@
 //! have this message.
 
 use broky_proto::id::{Lineage, VBucketCount, VBucketId};
+use broky_ring::lineage::lineage_base;
 
 use super::Broken;
 use crate::sim::worker::WorkerId;
@@ -34,12 +35,14 @@ pub(super) fn look(world: &mut World, at: WorkerId) -> Result<(), Broken> {
 
 fn check_holders(world: &World, at: WorkerId, vbucket: VBucketId, lineage: Lineage, shown: u64) -> Result<(), Broken> {
     let map = world.metadata.map().vbucket(vbucket).unwrap();
-    if map.lineage != lineage {
+    // The messages before the lineage are from the best copy, which the other replicas may lack.
+    if map.lineage != lineage || shown <= lineage_base(lineage).0 {
         return Ok(());
     }
     for member in &map.isr {
         let holder = world.nodes.iter().find(|node| node.member() == Some(*member));
-        let log = holder.and_then(|node| node.process.as_ref()?.log(vbucket));
+        let shard = holder.and_then(|node| Some(node.process.as_ref()?.shard_of(vbucket)));
+        let log = shard.filter(|shard| !shard.is_closed(vbucket)).and_then(|shard| shard.log(vbucket));
         if let Some(log) = log.filter(|log| log.lineage() == lineage && log.end().0 < shown) {
             let words = format!("vbucket {vbucket}: {at} shows up to {shown}, {member} has up to {}", log.end());
             return Err(("only committed is seen", words));

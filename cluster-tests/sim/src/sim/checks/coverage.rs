@@ -34,6 +34,8 @@ pub struct Coverage {
     pub rollbacks: u64,
     /// Number of times that all nodes died without folders, and founded a cluster again.
     pub new_clusters: u64,
+    /// Number of lineages that continue a copy with acknowledged messages.
+    pub continued: u64,
     /// Number of faults of any kind.
     pub faults: u64,
     /// Number of times that a single worker stalled.
@@ -119,6 +121,7 @@ impl Coverage {
             (&mut self.refoundings, other.refoundings),
             (&mut self.doubts, other.doubts),
             (&mut self.rollbacks, other.rollbacks),
+            (&mut self.continued, other.continued),
             (&mut self.new_clusters, other.new_clusters),
             (&mut self.faults, other.faults),
             (&mut self.stalls, other.stalls),
@@ -188,9 +191,9 @@ impl fmt::Display for Coverage {
         let Self { values, unmet, taken, loaded, .. } = self;
         write!(f, "{values} values, {unmet} conditions failed, {taken} jobs taken, {loaded} saved copies loaded; ")?;
         write!(f, "mqtt: {}; ", self.mqtt)?;
-        let Self { power_losses, refoundings, doubts, rollbacks, new_clusters, .. } = self;
+        let Self { power_losses, refoundings, doubts, rollbacks, new_clusters, continued, .. } = self;
         write!(f, "{power_losses} losses of power, {refoundings} re-foundings ({doubts} in doubt, ")?;
-        write!(f, "{rollbacks} with lost decisions), {new_clusters} new clusters; ")?;
+        write!(f, "{rollbacks} with lost decisions), {new_clusters} new clusters, {continued} continued copies; ")?;
         write!(f, "{faults} faults, {stalls} stalls, {deaths} deaths, {elections} elections, {lineages} lineages lost")
     }
 }

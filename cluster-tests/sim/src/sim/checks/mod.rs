@@ -3,11 +3,12 @@
 //! The history checker ([`crate::check`]) tests the same invariants, under the same numbers. That checker sees only the
 //! recorded history of a run, whereas the checks here can read every replica at any moment.
 //!
-//! The checks identify a log position by vbucket and offset alone. That is unambiguous even when a vbucket loses all
-//! its copies and starts a new log (a *lineage*). The new log begins above all offsets that readers got from the old
+//! The checks identify a log position by vbucket and offset alone. That is unambiguous even when a vbucket loses its
+//! complete copies and begins a new *lineage*. That lineage begins above all offsets that readers got from the old
 //! one.
 
 mod acked_kept;
+mod best_kept;
 mod committed_only;
 mod coverage;
 mod groups;
@@ -28,6 +29,7 @@ use super::message::MessageId;
 use super::worker::WorkerId;
 use super::world::World;
 use acked_kept::AckedKept;
+use best_kept::BestKept;
 use committed_only::CommittedOnly;
 use groups::Groups;
 use no_phantom::NoPhantom;
@@ -68,6 +70,7 @@ pub(super) type Broken = (&'static str, String);
 /// The state of all rules.
 pub(super) struct Checks {
     acked_kept: AckedKept,
+    best_kept: BestKept,
     order: Order,
     no_phantom: NoPhantom,
     offsets: Offsets,
@@ -84,6 +87,7 @@ impl Checks {
     pub(super) fn new(vbuckets: VBucketCount) -> Self {
         Self {
             acked_kept: AckedKept::new(vbuckets),
+            best_kept: BestKept::default(),
             order: Order::default(),
             no_phantom: NoPhantom::default(),
             offsets: Offsets::default(),
@@ -189,6 +193,7 @@ impl World {
 
     /// Checks a worker after each event of its shard.
     pub(super) fn look_at(&mut self, at: WorkerId) {
+        self.adopt_recovered(at);
         let sound = replicas_agree::look(self, at)
             .and_then(|()| acked_kept::look(self, at))
             .and_then(|()| committed_only::look(self, at));
@@ -204,8 +209,7 @@ impl World {
                 self.checks.coverage.lineages += 1;
                 let sound = acked_kept::check_excuse(self, change);
                 self.judge(sound);
-                self.checks.offsets.lose(change.vbucket, change.base);
-                self.checks.order.lose(change.vbucket, change.base);
+                self.note_survivors(change.vbucket);
                 self.checks.groups.lose(change.vbucket, change.base);
                 self.shop.lose(change.vbucket, change.base);
                 self.mqtt.fleet.lose(self.schedule.now(), self.vbuckets, change.vbucket);
@@ -215,6 +219,7 @@ impl World {
                 self.judge(sound);
             }
         }
+        self.review_survivors();
         let sound = self.checks.one_leader.note(&map);
         self.judge(sound);
         true
@@ -223,12 +228,14 @@ impl World {
     /// Notes that the control plane registered a process.
     pub(super) fn note_birth(&mut self, at: usize, member: Member) {
         self.checks.replicas_agree.forget(at);
+        self.lose_survivors(at);
         self.say(|| format!("node {at} takes part as {member}"));
     }
 
     /// Notes that a process died.
     pub(super) fn note_death(&mut self, at: usize, member: Member) {
         self.checks.coverage.deaths += 1;
+        self.lose_survivors(at);
         self.say(|| format!("{member} at node {at} is dead"));
     }
 
@@ -236,7 +243,7 @@ impl World {
     pub(super) fn look_at_the_end(&mut self) {
         let sound = self.checks.no_silent_skip.finish(&self.checks.offsets, &self.checks.time_to_live);
         self.judge(sound);
-        let sound = acked_kept::finish(self);
+        let sound = acked_kept::finish(self).and_then(|()| best_kept::finish(self));
         self.judge(sound);
         let missed = self.readers.iter().map(|reader| reader.missed).sum::<u64>();
         self.checks.coverage.missed += missed;

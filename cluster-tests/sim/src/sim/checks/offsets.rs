@@ -1,4 +1,4 @@
-//! Invariant I4 (offsets): no offset holds two messages, and no message has two offsets.
+//! Invariant I4 (offsets): no offset holds two messages, and no message has two offsets in one lineage.
 //!
 //! The simulator learns the vbucket and offset of a message from acknowledgements, from the replicas' committed logs,
 //! and from deliveries. All three sources must show the same message and the same epoch at an offset.
@@ -6,15 +6,16 @@
 use std::collections::BTreeMap;
 
 use broky_proto::id::VBucketId;
+use broky_ring::lineage::STRETCH_BITS;
 
 use super::{Broken, MessageId, Place, Sight};
 
 /// The stored messages, indexed both ways. `placed` maps a vbucket and offset to the message and its epoch. `at` maps a
-/// message to its vbucket and offset.
+/// message and its stretch of offsets to its vbucket and offset.
 #[derive(Default)]
 pub(super) struct Offsets {
     placed: BTreeMap<(VBucketId, u64), (MessageId, u64)>,
-    at: BTreeMap<MessageId, (VBucketId, u64)>,
+    at: BTreeMap<(MessageId, u64), (VBucketId, u64)>,
 }
 
 impl Offsets {
@@ -26,17 +27,11 @@ impl Offsets {
             Some(known) => return Err(("offsets", format!("{id:?} at {place:?}, where {known:?} was"))),
             None => {}
         }
-        if let Some(other) = self.at.insert(id, key) {
+        if let Some(other) = self.at.insert((id, place.offset >> STRETCH_BITS), key) {
             return Err(("offsets", format!("{id:?} at {place:?}, and at {other:?} as well")));
         }
         self.placed.insert(key, (id, place.epoch));
         Ok(true)
-    }
-
-    /// Forgets the offsets of a vbucket's messages below `below`, because these messages are lost. A retry may then
-    /// store such a message at a new offset without violating the invariant.
-    pub(super) fn lose(&mut self, vbucket: VBucketId, below: u64) {
-        self.at.retain(|_, place| place.0 != vbucket || place.1 >= below);
     }
 
     /// The offset of the first message in `[from, to)` that a reader subscribes to. `sight` gives the vbucket and the
@@ -61,6 +56,10 @@ impl Offsets {
     pub(super) fn are_records(&self, vbucket: VBucketId, from: u64, to: u64) -> bool {
         let range = self.placed.range((vbucket, from)..(vbucket, to));
         range.filter(|(_, (id, _))| id.is_record()).count() as u64 == to - from
+    }
+
+    pub(super) fn epoch_at(&self, vbucket: VBucketId, offset: u64) -> Option<u64> {
+        self.placed.get(&(vbucket, offset)).map(|(_, epoch)| *epoch)
     }
 
     pub(super) fn id_at(&self, vbucket: VBucketId, offset: u64) -> Option<MessageId> {

@@ -3,16 +3,18 @@
 use std::collections::BTreeMap;
 
 use broky_proto::id::VBucketId;
+use broky_ring::lineage::STRETCH_BITS;
 
 use super::{Broken, MessageId, Place};
 
-/// For each producer and vbucket: the sequence of the message at each offset.
+/// For each producer, vbucket and stretch of offsets: the sequence of the message at each offset. A new lineage can repeat
+/// messages.
 #[derive(Default)]
-pub(super) struct Order(BTreeMap<(u64, VBucketId), BTreeMap<u64, u64>>);
+pub(super) struct Order(BTreeMap<(u64, VBucketId, u64), BTreeMap<u64, u64>>);
 
 impl Order {
     pub(super) fn note(&mut self, id: MessageId, place: Place) -> Result<(), Broken> {
-        let log = self.0.entry((id.producer, place.vbucket)).or_default();
+        let log = self.0.entry((id.producer, place.vbucket, place.offset >> STRETCH_BITS)).or_default();
         let before = log.range(..place.offset).next_back().map(|(_, sequence)| *sequence);
         let behind = log.range(place.offset..).next().map(|(_, sequence)| *sequence);
         log.insert(place.offset, id.sequence);
@@ -20,11 +22,5 @@ impl Order {
             return Err(("order", format!("{id:?} at {place:?} stands between {before:?} and {behind:?}")));
         }
         Ok(())
-    }
-
-    /// Forgets the messages of a vbucket below an offset. These messages are lost, and a producer may push them again.
-    pub(super) fn lose(&mut self, vbucket: VBucketId, below: u64) {
-        let of_it = self.0.iter_mut().filter(|((_, of), _)| *of == vbucket);
-        of_it.for_each(|(_, log)| *log = log.split_off(&below));
     }
 }

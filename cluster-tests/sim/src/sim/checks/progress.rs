@@ -36,6 +36,9 @@ impl World {
         }
         for (at, node) in self.nodes.iter().enumerate().filter(|(_, node)| node.is_running) {
             let Some(process) = &node.process else { return Some(format!("node {at} does not take part")) };
+            if let Some(id) = self.vbuckets.iter().find(|id| process.shard_of(*id).is_closed(*id)) {
+                return Some(format!("vbucket {id} is closed at node {at}: {:?}", process.shard_of(id).recoveries()));
+            }
             if let Some(known) = process.workers.iter().map(|it| it.map.version()).find(|it| *it != map.version()) {
                 return Some(format!("a worker of node {at} knows map {known}, not {}", map.version()));
             }

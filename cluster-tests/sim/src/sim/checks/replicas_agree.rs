@@ -1,11 +1,12 @@
-//! Invariant I10 (replicas agree): all nodes hold the same committed message at an offset, and no committed offset is
-//! empty.
+//! Invariant I10 (replicas agree): all nodes hold the same committed message at an offset, and no committed offset
+//! outside a hole is empty.
 
 use std::collections::BTreeMap;
 
 use broky_proto::id::{Lineage, Offset, VBucketId};
 use broky_proto::v1;
 use broky_proto::wire::{Fields, stored_messages};
+use broky_ring::lineage::lineage_base;
 use broky_shard::Shard;
 use prost::Message as _;
 
@@ -54,23 +55,27 @@ pub(super) fn look(world: &mut World, worker: WorkerId) -> Result<(), Broken> {
             continue;
         }
         let lineage = log.lineage().0;
+        let holes = log.holes().to_vec();
+        let past_holes =
+            |next| holes.iter().fold(Offset(next), |next, hole| if hole.contains(&next) { hole.end } else { next }).0;
+        let base = lineage_base(log.lineage()).0;
         // Start no lower than the log's first offset. A follower can restart its log at a higher offset, when its
         // leader has evicted the messages in between. Those offsets must not count as missing.
-        let from = seen.max(log.start().0);
+        let from = past_holes(seen.max(log.start().0));
         let held = read(shard, vbucket, lineage, from, end.0);
         world.checks.replicas_agree.0.insert((at, vbucket), end.0);
         world.record_held(
             at,
             (vbucket, Lineage(lineage)),
-            from,
-            held.iter().map(|held| (held.place.epoch, &*held.payload)),
+            from.max(base),
+            held.iter().filter(|held| held.place.offset >= base).map(|held| (held.place.epoch, &*held.payload)),
         );
         let mut next = from;
         for Held { place, key, payload, of_group } in held {
             if place.offset != next {
                 return Err(("replicas agree", format!("node {at} holds {place:?} behind {next}")));
             }
-            next += 1;
+            next = past_holes(next + 1);
             let id = world.checks.no_phantom.read(place, &key, &payload)?;
             world.checks.place(id, place).map_err(|(rule, words)| (rule, format!("node {at}: {words}")))?;
             if let Some(message) = of_group.as_ref().filter(|_| Shop::has_key(&key)) {

@@ -231,6 +231,9 @@ fn look_at(
         Holds::Idle => (replica.epoch(), Role::Idle),
     };
     let base = lineage_base(lineage);
+    // A follower that copies the messages before its lineage has none of the lineage yet.
+    let end = end.max(base);
+    let high_watermark = high_watermark.max(base);
     let anew = Seen { lineage, end: base, high_watermark: base, epoch: Epoch(0), role: Role::Absent };
     let known = known.filter(|known| known.lineage == lineage).unwrap_or(anew);
     if (known.epoch, known.role) != (epoch, role_now) {

@@ -8,6 +8,7 @@ mod values;
 mod workers;
 mod writers;
 
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use broky_proto::id::VBucketId;
@@ -68,6 +69,13 @@ impl Shop {
         self.ends[usize::from(vbucket.0)] = base;
         self.values.lose(vbucket);
         self.jobs = JobRules::default();
+    }
+
+    /// Continues with the values that a recovery has kept of a vbucket. They are from before the `uncommitted` offsets.
+    pub(super) fn adopt(&mut self, vbucket: VBucketId, uncommitted: Range<u64>, values: &[Message]) {
+        self.ends[usize::from(vbucket.0)] = uncommitted.start;
+        self.values.moved.insert(vbucket, uncommitted.end);
+        self.values.adopt(vbucket, values.iter().filter(|it| it.key.starts_with(VALUES.as_bytes())));
     }
 
     /// One kind of value or job that the cluster does not hold now.

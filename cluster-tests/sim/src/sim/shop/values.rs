@@ -7,6 +7,7 @@ use std::time::Duration;
 use broky_proto::id::VBucketId;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::Message;
+use broky_ring::lineage::STRETCH_BITS;
 use bytes::Bytes;
 
 use crate::sim::checks::{Broken, Place};
@@ -18,6 +19,8 @@ pub(super) struct ValueRules {
     present: BTreeMap<Bytes, (Place, Option<Timestamp>)>,
     committed: BTreeMap<i64, VBucketId>,
     unmet: BTreeSet<i64>,
+    /// For each vbucket: the offset after the messages that its latest recovery has moved.
+    pub(super) moved: BTreeMap<VBucketId, u64>,
 }
 
 impl ValueRules {
@@ -32,7 +35,7 @@ impl ValueRules {
         place: Place,
         message: &Message,
     ) -> Result<(), Broken> {
-        let Message { ts_producer: write, if_absent, if_offset, ttl_ms, .. } = *message;
+        let Message { ts_producer: write, if_absent, if_offset, .. } = *message;
         let before = self.present.remove(&message.key);
         let has_expired = before.and_then(|(_, end)| end).is_some_and(|end| end <= horizon);
         if write == 0 {
@@ -41,10 +44,15 @@ impl ValueRules {
                 .ok_or_else(|| ("expiry", format!("{place:?} announces the end of {before:?}")));
         }
         if !message.payload.is_empty() {
-            let end = (ttl_ms > 0).then(|| Timestamp(write.cast_unsigned()).plus(Duration::from_millis(ttl_ms.into())));
-            self.present.insert(message.key.clone(), (place, end));
+            self.present.insert(message.key.clone(), (place, end_of(message)));
         }
-        if if_offset != before.map(|(place, _)| place.offset) && !(if_absent && has_expired) {
+        // A recovery has moved this write and the one before it, so the condition names the old offset.
+        let stretch = |offset: u64| offset >> STRETCH_BITS;
+        let is_moved = if_offset.zip(before).is_some_and(|(named, (before, _))| {
+            stretch(named) < stretch(before.offset)
+                && self.moved.get(&place.vbucket).is_some_and(|end| place.offset < *end)
+        });
+        if if_offset != before.map(|(place, _)| place.offset) && !(if_absent && has_expired) && !is_moved {
             return Err(("conditions", format!("{place:?} expects {if_offset:?}, and replaces {before:?}")));
         }
         if self.committed.insert(write, place.vbucket).is_some() || self.unmet.contains(&write) {
@@ -58,6 +66,15 @@ impl ValueRules {
         self.committed
             .get(&write)
             .map_or(Ok(()), |_| Err(("conditions", format!("write {write} is committed, and rejected"))))
+    }
+
+    pub(super) fn adopt<'a>(&mut self, vbucket: VBucketId, values: impl Iterator<Item = &'a Message>) {
+        self.present.retain(|_, (place, _)| place.vbucket != vbucket);
+        for value in values {
+            let place =
+                Place { vbucket, lineage: value.offset >> STRETCH_BITS, epoch: value.epoch, offset: value.offset };
+            self.present.insert(value.key.clone(), (place, end_of(value)));
+        }
     }
 
     pub(super) fn lose(&mut self, vbucket: VBucketId) {
@@ -79,4 +96,10 @@ impl ValueRules {
             .find(|(_, end)| end.is_some())
             .map(|value| ("expiry", format!("no end of {value:?} is announced")))
     }
+}
+
+/// The earliest end of a value's time to live.
+fn end_of(value: &Message) -> Option<Timestamp> {
+    let ttl = Duration::from_millis(value.ttl_ms.into());
+    (value.ttl_ms > 0).then(|| Timestamp(value.ts_producer.cast_unsigned()).plus(ttl))
 }

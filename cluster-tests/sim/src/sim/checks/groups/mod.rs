@@ -163,6 +163,16 @@ impl Groups {
         Ok(())
     }
 
+    /// Continues with the records among the `values` that a recovery has kept of `vbucket`. They are from before `end`.
+    pub(super) fn adopt(&mut self, vbucket: VBucketId, end: u64, values: &[v1::Message]) {
+        for (group, facts) in self.0.iter_mut().enumerate().filter(|(_, facts)| facts.vbucket == vbucket) {
+            let prefix = format!("{RECORDS}{group}/");
+            let name = |key| std::str::from_utf8(key).ok()?.strip_prefix(&prefix);
+            facts.stored = Stored::of(values.iter().filter_map(|it| Some((name(&it.key)?, &it.payload))));
+            facts.records_end = end;
+        }
+    }
+
     /// Notes that `vbucket` lost all messages below the offset `below`. A group that stored its progress in this
     /// vbucket has lost that progress, so the checker forgets the progress too.
     pub(super) fn lose(&mut self, vbucket: VBucketId, below: u64) {

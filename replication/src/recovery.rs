@@ -1,0 +1,56 @@
+//! Chooses the copy from which a vbucket continues when no copy is known to be complete.
+//!
+//! The cluster then begins a new lineage. Its leader stores nothing until it has compared the copies of all replicas
+//! ([`Survey`]). The replica with the best copy *opens* the lineage ([`crate::Replica::open`]).
+//!
+//! The best copy is the one that raft would elect: the newest epoch wins, and then the longest log. Epochs rise across
+//! lineages, so this also orders the copies of different lineages.
+//!
+//! Source: the unclean recovery of KIP-966 (Kafka).
+
+use broky_proto::id::{Epoch, Member, Offset};
+
+use crate::follower::LogSummary;
+
+/// The copies that the other replicas have reported to a recovering leader in its epoch.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Survey {
+    copies: Vec<(Member, LogSummary)>,
+}
+
+impl Survey {
+    /// Records a copy. It replaces the copy of an earlier process of the node.
+    pub fn note(&mut self, member: Member, copy: LogSummary) {
+        self.copies.retain(|(other, _)| other.node != member.node);
+        self.copies.push((member, copy));
+    }
+
+    /// The copy that a process has reported.
+    #[must_use]
+    pub fn copy_of(&self, member: Member) -> Option<&LogSummary> {
+        self.copies.iter().find(|(other, _)| *other == member).map(|(_, copy)| copy)
+    }
+
+    /// The candidate with the best copy. `None` when no copy is better than `own`.
+    #[must_use]
+    pub fn better_than(&self, own: &LogSummary, is_candidate: impl Fn(Member) -> bool) -> Option<Member> {
+        let better = self.copies.iter().filter(|(member, copy)| is_candidate(*member) && rank(copy) > rank(own));
+        better.max_by_key(|(member, copy)| (rank(copy), *member)).map(|(member, _)| *member)
+    }
+
+    /// The offset below which some replica knows that the messages of `own` are committed.
+    pub(crate) fn committed(&self, own: &LogSummary) -> Offset {
+        let known = |(_, copy): &(Member, LogSummary)| Some(own.common_end(copy)?.min(copy.high_watermark));
+        self.copies.iter().filter_map(known).fold(own.high_watermark, Offset::max)
+    }
+}
+
+/// A copy that lacks its older values wins only over an empty one, because it may lack whole groups.
+fn rank(copy: &LogSummary) -> (bool, Epoch, Offset) {
+    let epoch = copy.synced.max(copy.epochs.latest().unwrap_or_default());
+    (epoch > Epoch::default() && !copy.lacks_values, epoch, copy.end)
+}
+
+#[cfg(test)]
+#[path = "recovery_tests.rs"]
+mod tests;

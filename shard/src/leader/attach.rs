@@ -1,0 +1,152 @@
+//! The leader's side of the handshake that precedes the replication of a vbucket: it compares the follower's log with
+//! its own, and sends the offset at which the follower continues.
+
+use broky_proto::data_v1::{Begin, BeginVBucket, Summary, to_follower};
+use broky_proto::id::{Epoch, Lineage, Member, Offset, VBucketId};
+use broky_proto::replicate::{PeerError, encode_to_follower, vbucket as vbucket_of};
+use broky_replication::{Attachment, EpochHistory, LogSummary, Replica};
+
+use super::sessions::{Ends, Stage, Turn};
+use super::{FRAME_OVERHEAD, Leader, held, send_notice};
+use crate::outbox::{Outbox, SessionId};
+use crate::recovery::base_of;
+
+impl Leader<'_> {
+    /// Compares a follower's logs with the leader's, and sends the offsets at which the follower continues.
+    pub(crate) fn handle_summaries(
+        &mut self,
+        id: SessionId,
+        summaries: Vec<Summary>,
+        out: &mut Outbox,
+    ) -> Result<(), PeerError> {
+        let (mut begins, mut lacking) = (Vec::new(), Vec::new());
+        for summary in summaries {
+            let vbucket = vbucket_of(summary.vbucket, self.config.vbuckets)?;
+            let Some(session) = self.leading.sessions.get(&id) else { return Ok(()) };
+            if session.stage(vbucket) != Stage::Asked || summary.is_refused {
+                continue;
+            }
+            let Some(replica) = self.replica(vbucket).filter(|replica| replica.leader().is_some()) else { continue };
+            if replica.epoch().0 != summary.epoch {
+                continue;
+            }
+            let member = session.member;
+            let log = log_summary(&summary)?;
+            if let Some(survey) = self.replica_mut(vbucket).and_then(Replica::leader_mut).and_then(|it| it.survey_mut())
+            {
+                survey.note(member, log);
+                self.leading.request_round();
+                continue;
+            }
+            let Some(attachment) = self.attachment(vbucket, member, &summary, &log) else {
+                self.expel(vbucket, member, out);
+                continue;
+            };
+            begins.push((vbucket, attachment));
+            if summary.lacks_values && matches!(attachment, Attachment::Keep { .. }) {
+                lacking.push((vbucket, Offset(summary.start)));
+            }
+        }
+        self.begin(id, &begins, out);
+        if let Some(session) = self.leading.sessions.get_mut(&id) {
+            session.is_asked = false;
+            lacking.into_iter().for_each(|(vbucket, below)| session.lack_values(vbucket, below));
+        }
+        Ok(())
+    }
+
+    /// Where a follower's log continues. `None` when the follower must leave the ISR first.
+    fn attachment(
+        &self,
+        vbucket: VBucketId,
+        member: Member,
+        summary: &Summary,
+        log: &LogSummary,
+    ) -> Option<Attachment> {
+        let replica = held(self.replicas, vbucket);
+        if self.cluster.assignment(vbucket).is_first_lineage {
+            return Some(replica.attachment(log));
+        }
+        let base = base_of(self.config.cluster, replica.log().lineage());
+        let is_counted = replica.leader().is_some_and(|leader| leader.counts_on(member));
+        let Some(copy) = &summary.copy else {
+            // A node of version 0.4.0 knows no holes. It gets the values, and the log of this lineage.
+            let restart = Attachment::Restart { start: replica.log().start().max(base) };
+            let attachment = replica.attachment(log);
+            return Some(if attachment.next() > base { attachment } else { restart });
+        };
+        match (copy.is_closed, is_counted) {
+            (true, true) if self.has_older_content(vbucket, replica) => None,
+            (false, true) => Some(replica.attachment(log)),
+            (false, false) if log.high_watermark > base => Some(replica.attachment(log)),
+            (true, _) | (false, false) => Some(replica.attachment_across(log, base)),
+        }
+    }
+
+    /// Sends a `Begin` frame to a follower. For each vbucket in `begins`, it names the offset at which the follower's
+    /// log continues.
+    pub(super) fn begin(&mut self, id: SessionId, begins: &[(VBucketId, Attachment)], out: &mut Outbox) {
+        if begins.is_empty() {
+            return;
+        }
+        let entry = |(vbucket, attachment): &(VBucketId, Attachment)| {
+            let replica = held(self.replicas, *vbucket);
+            BeginVBucket {
+                vbucket: u32::from(vbucket.0),
+                epoch: replica.epoch().0,
+                lineage: replica.log().lineage().0,
+                next: attachment.next().0,
+                restart: !matches!(attachment, Attachment::Keep { .. }),
+                replace: matches!(attachment, Attachment::Replace { .. }),
+            }
+        };
+        let vbuckets = begins.iter().map(entry).collect();
+        let now = self.now;
+        let session = self.leading.session_mut(id);
+        // `Begin` can truncate the follower's logs. The commit notices in the queue refer to the logs before that
+        // truncation, so send the notices first.
+        send_notice(id, session, out);
+        let offsets = begins.iter().map(|(vbucket, attachment)| (*vbucket, attachment.next())).collect();
+        let seq = session.send(now, FRAME_OVERHEAD, false, Ends::Offsets(offsets));
+        let member = session.member;
+        for (vbucket, attachment) in begins {
+            let stage = Stage::Behind { begun: seq, next: attachment.next(), turn: Turn::Waits };
+            session.set_stage(*vbucket, stage);
+            if let Attachment::Restart { start } | Attachment::Replace { start } = attachment {
+                session.lack_values(*vbucket, *start);
+            }
+        }
+        let frame = to_follower::Frame::Begin(Begin { seq, vbuckets });
+        out.to_followers.push((id, encode_to_follower(frame).into()));
+        // A follower outside the ISR may have discarded its log, and with it messages that it had acknowledged. So
+        // forget its earlier acknowledgements.
+        for (vbucket, _) in begins {
+            let leader = self.replica_mut(*vbucket).and_then(Replica::leader_mut);
+            if let Some(leader) = leader.filter(|leader| !leader.isr().members.contains(&member)) {
+                leader.forget(member);
+            }
+        }
+    }
+}
+
+fn log_summary(summary: &Summary) -> Result<LogSummary, PeerError> {
+    if summary.epochs.len() != summary.epoch_starts.len() {
+        return Err(PeerError::Lengths);
+    }
+    let starts = summary.epochs.iter().zip(&summary.epoch_starts).map(|(epoch, at)| (Epoch(*epoch), Offset(*at)));
+    let epochs = EpochHistory::from_starts(starts.collect());
+    let epochs = epochs.ok_or_else(|| PeerError::Malformed("epochs do not ascend".to_owned()))?;
+    let (start, end) = (Offset(summary.start), Offset(summary.end));
+    let copy = summary.copy.clone().unwrap_or_default();
+    let (holes, []) = copy.holes.as_chunks() else { return Err(PeerError::Lengths) };
+    Ok(LogSummary {
+        lineage: Lineage(summary.lineage),
+        start,
+        end,
+        epochs,
+        high_watermark: Offset(copy.high_watermark).max(start),
+        holes: holes.iter().map(|&[from, to]| Offset(from)..Offset(to)).collect(),
+        synced: Epoch(copy.synced),
+        lacks_values: summary.lacks_values,
+    })
+}

@@ -1,0 +1,84 @@
+//! The leader's side of a [recovery](crate::recovery): it waits for all copies, and hands the lead to the best one.
+//!
+//! The handover needs no command of its own, so nodes of all versions can apply it. The leader makes the best replica
+//! the only other member of the ISR, and resigns.
+
+use broky_proto::id::{Member, Offset, VBucketId};
+use broky_replication::{LogSummary, Replica};
+use broky_ring::command::BATCH_MAX;
+
+use super::Leader;
+use super::followers::Round;
+use super::isr::change;
+use crate::outbox::Outbox;
+use crate::recovery::base_of;
+
+/// The next step of a recovering leader.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Verdict {
+    /// A replica has not reported its copy.
+    Wait,
+    /// This replica has a better copy.
+    HandOver(Member),
+    /// The leader has the best copy.
+    Open,
+}
+
+impl Leader<'_> {
+    /// `None` unless this shard is recovering the vbucket.
+    pub(crate) fn verdict(&self, vbucket: VBucketId) -> Option<Verdict> {
+        let replica = self.replica(vbucket)?;
+        let survey = replica.leader()?.survey()?;
+        if !self.cluster.awaited(vbucket, survey).is_empty() {
+            return Some(Verdict::Wait);
+        }
+        let own = LogSummary { lacks_values: self.from_leaders.lacks_values(vbucket), ..replica.summary() };
+        let better = survey.better_than(&own, |member| self.cluster.may_lead(vbucket, member));
+        Some(better.map_or(Verdict::Open, Verdict::HandOver))
+    }
+
+    /// Whether this shard is recovering the vbucket, and knows the copy of `member`.
+    pub(super) fn has_surveyed(&self, member: Member, vbucket: VBucketId) -> bool {
+        let survey = self.replica(vbucket).and_then(Replica::leader).and_then(|leader| leader.survey());
+        survey.is_some_and(|survey| survey.copy_of(member).is_some())
+    }
+
+    /// Proposes the ISR for a verdict, and then the resignation.
+    ///
+    /// A leader that waits for a dead node stays alone in the ISR. So the map shows that the vbucket lacks its copies,
+    /// and the lead stays here.
+    pub(super) fn propose_recovery(&mut self, vbucket: VBucketId, verdict: Verdict, round: &Round, out: &mut Outbox) {
+        let heir = match verdict {
+            Verdict::HandOver(heir) => Some(heir),
+            Verdict::Wait if self.cluster.awaits_dead_node(vbucket) => None,
+            Verdict::Wait | Verdict::Open => return,
+        };
+        let Some(leader) = self.replica_mut(vbucket).and_then(Replica::leader_mut) else { return };
+        let leaves: Vec<Member> = leader.isr().members.iter().copied().filter(|it| Some(*it) != heir).collect();
+        if let Some(proposal) = leader.proposed() {
+            out.proposals.isr_changes.extend(round.is_again.then(|| change(vbucket, proposal)));
+        } else if let Some(proposal) = leader.propose(heir.as_slice(), &leaves) {
+            out.proposals.isr_changes.push(change(vbucket, proposal));
+        } else if heir.is_some() && out.proposals.resign.len() < BATCH_MAX {
+            out.proposals.resign.push((vbucket, leader.epoch()));
+        }
+    }
+
+    /// Whether the vbucket has a message or a value from before its lineage.
+    pub(super) fn has_older_content(&self, vbucket: VBucketId, replica: &Replica) -> bool {
+        let base = base_of(self.config.cluster, replica.log().lineage());
+        let first_value = self.retained.from(vbucket, Offset::ZERO).next();
+        replica.log().start() < base || first_value.is_some_and(|(offset, _)| offset < base)
+    }
+
+    /// Proposes that a closed follower leaves the ISR, even below `min_isr`. It must not count as a complete copy while
+    /// it catches up.
+    pub(super) fn expel(&mut self, vbucket: VBucketId, member: Member, out: &mut Outbox) {
+        if out.proposals.isr_changes.len() < BATCH_MAX
+            && let Some(leader) = self.replica_mut(vbucket).and_then(Replica::leader_mut)
+            && let Some(proposal) = leader.propose(&[], &[member])
+        {
+            out.proposals.isr_changes.push(change(vbucket, proposal));
+        }
+    }
+}

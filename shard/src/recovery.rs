@@ -1,0 +1,227 @@
+//! Continues a vbucket from its best copy, after the cluster map has begun a new lineage.
+//!
+//! The map cannot know what the surviving processes and the saved files hold. So it elects any living replica, and
+//! treats all of them as empty. But each replica keeps its copy, and is *closed* until that copy reaches into the new
+//! lineage. No reader sees a closed replica.
+//!
+//! A closed leader asks all other replicas for their copies, and hands the lead to the best one
+//! (`leader/recovery.rs`). That replica *opens* the lineage:
+//!
+//! - Its committed messages and its values stay at their offsets.
+//! - A *hole* follows, up to the first offset of the lineage. Readers get it as a gap.
+//! - Its uncommitted messages follow the hole, at new offsets. They may be acknowledged, so they must stay. But a lost
+//!   leader may have committed other messages at their old offsets.
+//!
+//! **Invariant:** a lineage commits nothing while its ISR has a closed member that lacks older messages. So an elected
+//! replica that is still closed may start the recovery again.
+
+use broky_delivery::{Block, Run};
+use broky_proto::data_v1::Hole;
+use broky_proto::frame::{PREFIX_LEN, prefix};
+use broky_proto::id::{ClusterId, Epoch, Lineage, Member, NodeId, Offset, VBucketId};
+use broky_proto::planted::Bug;
+use broky_proto::replicate::{PeerError, vbucket as vbucket_of};
+use broky_proto::wire::{append_moved, stored_messages};
+use broky_replication::Replica;
+use broky_ring::lineage::first_offset;
+use bytes::BytesMut;
+
+use crate::commit::block::{Part, origins_of, part_of};
+use crate::follower::{InboundError, check_vbuckets};
+use crate::leader::Verdict;
+use crate::outbox::Outbox;
+use crate::shard::Shard;
+use crate::store::kept::Kept;
+use crate::store::open_block::{Origin, Sealed};
+
+/// A vbucket that this shard leads, but has not opened yet.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Recovery {
+    /// The vbucket.
+    pub vbucket: VBucketId,
+    /// The nodes that have not reported their copies. Empty while the lead moves to a better copy.
+    pub awaited: Vec<NodeId>,
+}
+
+/// The copy with which this shard has opened a lineage. Later messages may be lost.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Recovered {
+    /// The vbucket.
+    pub vbucket: VBucketId,
+    /// The new lineage.
+    pub lineage: Lineage,
+    /// The offset after the copy's last message, before the recovery.
+    pub end: Offset,
+    /// The number of messages in the copy's log.
+    pub messages: u64,
+    /// The number of its retained values, with the records of groups and of MQTT.
+    pub values: usize,
+}
+
+impl Shard {
+    /// Whether this shard leads the vbucket by the map, but has not opened it yet.
+    #[must_use]
+    pub fn is_recovering(&self, vbucket: VBucketId) -> bool {
+        self.replica(vbucket).is_some_and(Replica::is_recovering)
+    }
+
+    /// Whether this shard's replica of the vbucket does not reach into the lineage of its map yet.
+    #[must_use]
+    pub fn is_closed(&self, vbucket: VBucketId) -> bool {
+        self.cluster.is_closed(vbucket)
+    }
+
+    /// The vbuckets that this shard is recovering, ascending.
+    #[must_use]
+    pub fn recoveries(&self) -> Vec<Recovery> {
+        let recovery = |vbucket| {
+            let survey = self.replica(vbucket)?.leader()?.survey()?;
+            Some(Recovery { vbucket, awaited: self.cluster.awaited(vbucket, survey) })
+        };
+        self.cluster.closed().filter_map(recovery).collect()
+    }
+
+    /// The latest recovery of each vbucket since the previous call. [`Outbox::has_recovered`] announces new ones.
+    pub fn take_recovered(&mut self) -> Vec<Recovered> {
+        std::mem::take(&mut self.recovered).into_values().collect()
+    }
+
+    /// Opens each recovering vbucket of which this shard has the best copy.
+    pub(crate) fn open_recovered(&mut self, out: &mut Outbox) {
+        let mut best: Vec<_> = self.cluster.closed().collect();
+        best.retain(|vbucket| self.leader().verdict(*vbucket) == Some(Verdict::Open));
+        if best.is_empty() {
+            return;
+        }
+        self.flush(out);
+        best.into_iter().for_each(|vbucket| self.open(vbucket, out));
+        out.has_recovered = true;
+        self.leading.request_round();
+        for id in self.leading.session_ids() {
+            self.leader().ask(id, out);
+        }
+        self.deliver_committed(out);
+        self.rewatch(out);
+        self.settle_subscriptions(out);
+    }
+
+    fn open(&mut self, vbucket: VBucketId, out: &mut Outbox) {
+        let assignment = self.cluster.assignment(vbucket);
+        let lineage = assignment.lineage;
+        let epoch = assignment.epoch;
+        let base = base_of(self.config.cluster, lineage);
+        self.held_mut(vbucket).commit_surveyed();
+        self.pending.note_uneven();
+        self.deliver_committed(out);
+        let log = self.held_mut(vbucket).log().clone();
+        let values = self.delivery.retained().from(vbucket, Offset::ZERO).count();
+        self.recovered
+            .insert(vbucket, Recovered { vbucket, lineage, end: log.end(), messages: log.messages(), values });
+        self.held_mut(vbucket).open(lineage, base);
+        self.delivery.continue_in(vbucket, lineage, base);
+        if log.high_watermark() < base {
+            self.delivery.add_hole(vbucket, base);
+            self.move_uncommitted(vbucket, log.high_watermark(), (epoch, base));
+        }
+        self.from_leaders.stop_awaiting_values(vbucket);
+        self.review_closed(vbucket, out);
+    }
+
+    /// Gives the pending messages of a vbucket, which begin at `from`, the offsets from `to` on.
+    fn move_uncommitted(&mut self, vbucket: VBucketId, from: Offset, (epoch, to): (Epoch, Offset)) {
+        let moved = |sealed: &mut Sealed| {
+            let Part { block, numbers } = part_of(&sealed.block, |of, _| of == vbucket)?;
+            let first = to.plus(block.runs.first()?.first.since(from));
+            let block = moved_block(block, vbucket, (epoch, first));
+            let unanswered = |origin| Origin { reply: None, ..origin };
+            let origins = origins_of(&sealed.origins, &numbers).into_iter().map(unanswered).collect();
+            let kept = Kept::of(&block);
+            Some(Sealed { block, kept, origins, entries: Vec::new(), waiting: Vec::new(), sent: Vec::new() })
+        };
+        let moved: Vec<Sealed> = self.pending.holding(vbucket).filter_map(moved).collect();
+        self.purge(vbucket, from);
+        moved.into_iter().for_each(|sealed| self.pending.push(sealed));
+        self.pending.note_uneven();
+    }
+
+    /// Appends holes that the leader has sent. A hole also commits the messages before it.
+    pub(crate) fn handle_holes(
+        &mut self,
+        leader: Member,
+        holes: &[Hole],
+        out: &mut Outbox,
+    ) -> Result<(), InboundError> {
+        check_vbuckets(holes.iter().map(|hole| hole.vbucket), self.config.vbuckets)?;
+        for hole in holes {
+            let vbucket = vbucket_of(hole.vbucket, self.config.vbuckets)?;
+            if !self.follower().follows_in(vbucket, leader, Epoch(hole.epoch)) {
+                continue;
+            }
+            let replica = self.held_mut(vbucket);
+            if replica.log().end() != Offset(hole.from) || hole.to <= hole.from {
+                return Err(PeerError::Malformed(format!("the hole does not continue vbucket {vbucket}")).into());
+            }
+            if replica.commit_to(Offset(hole.from)) {
+                self.pending.note_uneven();
+            }
+            self.deliver_committed(out);
+            self.held_mut(vbucket).add_hole(Offset(hole.to));
+            self.delivery.add_hole(vbucket, Offset(hole.to));
+            self.review_closed(vbucket, out);
+        }
+        Ok(())
+    }
+
+    /// Replaces this shard's copy of a vbucket by an empty log that starts at `start`. The replica keeps its role.
+    pub(crate) fn replace_copy(&mut self, vbucket: VBucketId, lineage: Lineage, start: Offset, out: &mut Outbox) {
+        let epoch = self.cluster.assignment(vbucket).epoch;
+        self.cluster.set_closed(vbucket, true);
+        self.show(vbucket, out);
+        self.purge(vbucket, Offset::ZERO);
+        self.drop_values(vbucket, out);
+        self.delivery.set_view(vbucket, (lineage, epoch), start, &mut out.woken_parts);
+        self.delivery.continue_in(vbucket, lineage, base_of(self.config.cluster, lineage));
+        self.count_producers(vbucket);
+        self.from_leaders.await_values(vbucket);
+    }
+
+    /// Notes whether the replica of a vbucket is closed, and shows or hides its log accordingly.
+    pub(crate) fn review_closed(&mut self, vbucket: VBucketId, out: &mut Outbox) {
+        if self.cluster.set_closed(vbucket, self.lacks_lineage(vbucket)) {
+            self.show(vbucket, out);
+        }
+    }
+
+    /// Whether this shard has a replica that does not reach into the lineage of the map.
+    pub(crate) fn lacks_lineage(&self, vbucket: VBucketId) -> bool {
+        let Some(replica) = self.replica(vbucket) else { return false };
+        let assignment = self.cluster.assignment(vbucket);
+        let base = base_of(self.config.cluster, assignment.lineage);
+        let log = replica.log();
+        let is_incomplete = log.end() < base || self.from_leaders.lacks_values(vbucket);
+        let has_begun = assignment.is_first_lineage || log.high_watermark() > base;
+        log.lineage() != assignment.lineage || is_incomplete && !has_begun
+    }
+
+    /// The replica of a vbucket that this shard leads or follows.
+    fn held_mut(&mut self, vbucket: VBucketId) -> &mut Replica {
+        self.replica_mut(vbucket).unwrap_or_else(|| unreachable!("vbucket {vbucket} has a role, but no replica"))
+    }
+}
+
+/// The first offset of a lineage that follows a loss.
+pub(crate) fn base_of(cluster: ClusterId, lineage: Lineage) -> Offset {
+    // A deliberate bug that tests the simulator: a log that restarts after a loss reuses offsets from 0.
+    if Bug::ResetOffsetAfterLoss.is_planted() { Offset::ZERO } else { first_offset(cluster, lineage) }
+}
+
+/// A copy of a block of one vbucket, whose messages have this epoch and the offsets from `first` on.
+fn moved_block(block: Block, vbucket: VBucketId, (epoch, first): (Epoch, Offset)) -> Block {
+    let mut framed = BytesMut::zeroed(PREFIX_LEN);
+    for (number, (_, message)) in (0..).zip(stored_messages(block.encoded()).flatten()) {
+        append_moved(&mut framed, message, epoch, first.plus(number));
+    }
+    let header = prefix(framed.len() - PREFIX_LEN);
+    framed.iter_mut().zip(header).for_each(|(place, byte)| *place = byte);
+    Block { framed: framed.freeze(), runs: [Run { vbucket, first, count: block.messages }].into(), ..block }
+}
