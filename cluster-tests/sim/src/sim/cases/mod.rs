@@ -3,6 +3,7 @@
 //! Each script starts with all copies in sync, and without random faults or messages. The script injects its own
 //! faults, and runs the simulation until a condition holds. The rules of [`super::checks`] hold here too.
 
+mod majority;
 mod workers;
 
 use std::sync::Arc;

@@ -1,0 +1,84 @@
+//! Scripted tests of the loss of power, and of a lost majority.
+
+use std::time::Duration;
+
+use broky_ring::command::Command;
+use broky_ring::majority::contact::SILENCE;
+
+use super::PATIENCE;
+use crate::sim::network::Place;
+use crate::sim::options::Options;
+use crate::sim::world::World;
+
+/// The cluster of [`World::small`], with three nodes that vote.
+fn three_voters(folders: u64) -> World {
+    let options = Options { voters: 1, folders, ..World::small(3).options };
+    let mut world = World::at_rest(&options);
+    world.run_until(world.now().plus(SILENCE));
+    world
+}
+
+fn is_alive(world: &World, at: usize) -> bool {
+    world
+        .metadata
+        .map()
+        .nodes()
+        .any(|(id, node)| node.name == world.nodes[at].name && world.metadata.map().alive(id).is_some())
+}
+
+#[test]
+fn only_missed_heartbeats_reveal_a_loss_of_power() {
+    let mut world = three_voters(0);
+    let [_, follower, _] = world.roles();
+    world.cut_power(follower);
+    world.run_until(world.now().plus(SILENCE / 2));
+    assert!(is_alive(&world, follower));
+    world.until(SILENCE, |world| !is_alive(world, follower));
+}
+
+#[test]
+fn majority_with_folders_decides_again_without_the_third_node() {
+    for folders in [0, 1] {
+        let mut world = three_voters(folders);
+        world.kill_node(0);
+        world.kill_node(1);
+        world.start_node(0);
+        world.run_until(world.now().plus(PATIENCE));
+        assert_eq!(world.nodes[0].member().is_some(), folders == 1);
+        assert_eq!(world.checks.coverage.refoundings, 0);
+    }
+}
+
+#[test]
+fn decision_that_only_dead_nodes_knew_is_lost() {
+    let mut world = three_voters(0);
+    let survivor = world.member(2);
+    world.network.cut(Place::Control, Place::Node(2));
+    world.metadata.apply(Command::Drain { node: survivor.node, force: true });
+    world.note_decisions();
+    [0, 1].into_iter().for_each(|at| world.cut_power(at));
+    world.run_until(world.now().plus(2 * SILENCE));
+    world.network.mend(Place::Control, Place::Node(2));
+    [0, 1].into_iter().for_each(|at| world.start_node(at));
+    world.until(Duration::from_secs(2), |world| world.checks.coverage.doubts == 1);
+    assert!(!world.metadata.map().node(survivor.node).unwrap().is_draining);
+    world.until(PATIENCE, |world| world.unrest_of_nodes().is_none());
+}
+
+#[test]
+fn survivor_that_missed_its_removal_from_the_isr_breaks_no_rule() {
+    let mut world = three_voters(0);
+    let [leader, other, survivor] = world.roles();
+    world.network.cut(Place::Node(leader), Place::Node(survivor));
+    world.push();
+    world.run_until(world.now().plus(Duration::from_millis(800)));
+    world.network.cut(Place::Control, Place::Node(survivor));
+    world.network.cut(Place::Node(other), Place::Node(survivor));
+    world.until(PATIENCE, |world| world.checks.coverage.acked == 1);
+    world.network.mend(Place::Node(other), Place::Node(survivor));
+    [leader, other].into_iter().for_each(|at| world.kill_node(at));
+    world.run_until(world.now().plus(SILENCE));
+    world.heal();
+    world.run_until(world.now().plus(PATIENCE));
+    assert_eq!(world.output.failure, None, "{}", world.checks.coverage);
+}
