@@ -154,6 +154,7 @@ fn assert_accepted(outcome: &Outcome) {
 mod copies;
 mod leaving;
 mod safety;
+mod saved;
 
 #[test]
 fn nothing_is_done_before_the_founding() {
