@@ -48,6 +48,7 @@
 mod backoff;
 mod builder;
 mod client;
+mod copies;
 mod encode;
 mod group;
 mod lock;

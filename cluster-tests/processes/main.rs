@@ -4,6 +4,7 @@
 #![cfg_attr(not(target_os = "linux"), allow(dead_code, unused_imports, reason = "helpers of the tests for Linux"))]
 
 mod admin_port;
+mod backups;
 mod certificates;
 mod clocks;
 mod coordinator;

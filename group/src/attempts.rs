@@ -72,7 +72,7 @@ impl Blame {
     }
 }
 
-/// The ends of nack delays, for messages in the state [`State::Unread`].
+/// The ends of nack delays and leases, for messages in the state [`State::Unread`].
 #[derive(Default)]
 pub(crate) struct Delays(pub(crate) BTreeMap<(VBucketId, Offset), Timestamp>);
 
@@ -81,11 +81,10 @@ impl Delays {
     pub(crate) fn marks(&self, clock: Clock) -> impl Fn(&Message) -> Option<Mark> {
         move |message| {
             let until = match message.state {
-                State::Delayed { until } => Some(until),
+                State::Delayed { until } | State::Leased { until } => Some(until),
                 State::Unread => self.0.get(&(message.vbucket, message.offset)).copied(),
                 State::Queued
                 | State::Scheduled { .. }
-                | State::Leased { .. }
                 | State::Dead
                 | State::Outstanding { .. }
                 | State::DeadLetterDue
@@ -132,7 +131,8 @@ impl Group {
         message.is_inherited = true;
         let due_unix_ns = i64::try_from(mark.due_unix_ms).unwrap_or_default().saturating_mul(NS_PER_MS);
         self.has_found_delays |= due_unix_ns > 0;
-        if let Some(until) = self.own_clock.time_at(due_unix_ns).filter(|_| due_unix_ns > 0) {
+        let ended_lease = (message.lease != 0).then_some(self.own_clock.now);
+        if let Some(until) = self.own_clock.time_at(due_unix_ns).or(ended_lease).filter(|_| due_unix_ns > 0) {
             self.delays.0.insert((message.vbucket, message.offset), until);
         }
     }

@@ -2,8 +2,11 @@
 //!
 //! The monotonic time of a coordinator has no meaning at the next one, and wall clocks differ and jump. So a group has its *own
 //! clock* for the ends of delays in its records. That clock begins at the wall clock, and then advances only by elapsed time. The
-//! group stores its reading, and its time without members ([`Elapsed`]). The next coordinator continues from there. So a failover
-//! can lengthen a duration, but nothing shortens it.
+//! group stores its reading, and its time without members ([`Elapsed`]). The next coordinator continues from there, and adds the
+//! time that the cluster clock has measured since. So delays and leases keep running through a stop of all nodes. A failover can
+//! lengthen a duration a little, but nothing shortens it.
+//!
+//! The time without members does not run meanwhile. Otherwise a long stop would end groups before their members could return.
 //!
 //! Broky 0.3 reads the ends of delays as times of the wall clock. So a group without stored delays returns to the wall clock at
 //! each failover.
@@ -17,6 +20,8 @@ use crate::group::Group;
 
 /// A failover lengthens a duration by at most this part of it, besides the time without a coordinator.
 const LOST_PART: u32 = 16;
+/// The cluster clock of a node lags by at most this time: 1 s.
+const LAG_NS_MAX: i64 = 1_000_000_000;
 
 /// One moment, on the clocks of a node.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -36,12 +41,27 @@ pub struct Elapsed {
     pub unix_ns: i64,
     /// For how long the group has had no members.
     pub idle: Duration,
+    /// The cluster clock at that reading. `None` in a record of broky 0.4.
+    pub cluster_ns: Option<i64>,
+}
+
+impl Elapsed {
+    /// The group's own clock when the cluster clock shows `cluster_ns`.
+    pub(crate) fn unix_ns_at(self, cluster_ns: i64) -> i64 {
+        let passed_ns = self.cluster_ns.map_or(0, |then| cluster_ns.saturating_sub(then).saturating_sub(LAG_NS_MAX));
+        self.unix_ns.saturating_add(passed_ns.max(0))
+    }
 }
 
 impl Clock {
     /// The wall clock at a time. A time before this moment counts as this moment.
     pub(crate) fn unix_ns_at(self, time: Timestamp) -> i64 {
         self.unix_ns.saturating_add(i64::try_from(time.since(self.now).as_nanos()).unwrap_or(i64::MAX))
+    }
+
+    /// The cluster clock at a time that is not before this moment.
+    pub(crate) fn cluster_ns_at(self, time: Timestamp) -> i64 {
+        Self { unix_ns: self.cluster_ns, ..self }.unix_ns_at(time)
     }
 
     /// The time at which the wall clock shows `unix_ns`. `None` when that is in the past.

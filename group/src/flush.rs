@@ -278,8 +278,11 @@ impl Group {
         let has_delays = self.schedule.first_delayed().is_some() || !self.delays.0.is_empty();
         if std::mem::take(&mut self.records.is_clock_dirty) || self.records.is_roster_dirty || has_delays {
             self.records.clock_at = now;
-            out.elapsed =
-                Some(Elapsed { unix_ns: self.own_clock.unix_ns_at(now), idle: self.idle_for(now).unwrap_or_default() });
+            out.elapsed = Some(Elapsed {
+                unix_ns: self.own_clock.unix_ns_at(now),
+                idle: self.idle_for(now).unwrap_or_default(),
+                cluster_ns: Some(self.clock.cluster_ns_at(now)),
+            });
         }
         self.store_backlog(out);
         self.store_progress(out);

@@ -375,9 +375,7 @@ impl Group {
         }
         let to = match (&message.body, message.dead, until) {
             (None, ..) => return self.release_unread(key, until),
-            (Some(_), ..) if message.lease != 0 => {
-                State::Leased { until: self.clock.now.plus(self.options.ack_deadline) }
-            }
+            (Some(_), ..) if message.lease != 0 => State::Leased { until: self.inherited_lease_end(until) },
             (Some(_), ..) if message.is_kept_dead => return self.keep_dead(key),
             (Some(_), Some(_), _) if self.options.dead_letter_key.is_empty() => return self.keep_dead(key),
             (Some(_), Some(_), _) => State::DeadLetterDue,

@@ -1,5 +1,6 @@
 //! Lists, retries and deletes the *jobs* of a group: the messages of its backlog, as users see them.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use broky_proto::id::{Offset, VBucketId};
@@ -27,11 +28,15 @@ impl Message {
 }
 
 impl Group {
-    /// The jobs from a place on, by vbucket and offset.
-    pub(crate) fn jobs_from(&self, (first, offset): (VBucketId, Offset)) -> impl Iterator<Item = Key<Message>> {
+    /// The jobs from a place on, by vbucket and offset. Omits the jobs before the positions in `since`.
+    pub(crate) fn jobs_from(
+        &self,
+        (first, offset): (VBucketId, Offset),
+        since: &BTreeMap<VBucketId, Offset>,
+    ) -> impl Iterator<Item = Key<Message>> {
         let active = self.vbuckets.ids().skip(first.0.into()).filter_map(|id| Some((id, self.vbuckets.active(id)?)));
-        let all = active
-            .flat_map(move |(id, vbucket)| vbucket.unsettled_from(if id == first { offset } else { Offset::ZERO }));
+        let start = move |id| since.get(&id).copied().max((id == first).then_some(offset)).unwrap_or(Offset::ZERO);
+        let all = active.flat_map(move |(id, vbucket)| vbucket.unsettled_from(start(id)));
         all.filter(|key| self.messages[*key].body.is_some())
     }
 

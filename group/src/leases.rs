@@ -28,6 +28,8 @@ pub(crate) const TAKERS: MemberId = MemberId(0);
 pub(crate) const TAKERS_NAME: &str = "HTTP workers";
 /// That member leaves after this time without takers and leases.
 const LINGER: Duration = Duration::from_secs(1);
+/// A new coordinator ends no lease before this time, because the taker could not settle or extend it meanwhile.
+const RETURN_MAX: Duration = Duration::from_secs(5);
 /// The messages for one caller have at most this size, unless there is only one: 1 MiB.
 pub(crate) const PAGE_BYTES: usize = 1 << 20;
 
@@ -148,8 +150,28 @@ impl Group {
         self.messages[key].is_begun = true;
         if matches!(self.messages[key].state, State::Leased { .. }) {
             self.transition(key, State::Leased { until: now.plus(self.options.ack_deadline) });
+            self.mark_urgent(key);
         }
         true
+    }
+
+    /// The end of a lease at a new coordinator. `stored` is its end in the records.
+    pub(crate) fn inherited_lease_end(&self, stored: Option<Timestamp>) -> Timestamp {
+        let whole = self.clock.now.plus(self.options.ack_deadline);
+        stored.unwrap_or(whole).max(self.clock.now.plus(RETURN_MAX)).min(whole)
+    }
+
+    /// Gives each lease a whole deadline. The previous coordinator has run broky 0.4, which stores no extensions.
+    pub(crate) fn renew_leases(&mut self) {
+        let leased: Vec<_> = self.messages.iter().filter(|(_, it)| it.lease != 0).map(|(key, _)| key).collect();
+        for key in leased {
+            let Message { vbucket, offset, state, .. } = self.messages[key];
+            self.delays.0.remove(&(vbucket, offset));
+            if matches!(state, State::Leased { .. }) {
+                self.transition(key, State::Leased { until: self.inherited_lease_end(None) });
+            }
+            self.mark_changed(key);
+        }
     }
 
     /// Leases a message to the next taker. If that taker cannot have it, answers the taker instead.

@@ -68,6 +68,11 @@ impl Message {
         Some((encoded, fields, Terms::of(encoded, &fields)))
     }
 
+    /// Whether the message is a job from a backup.
+    pub(crate) fn is_restored(&self) -> bool {
+        self.terms().is_some_and(|(encoded, _, terms)| terms.restored(encoded).is_some())
+    }
+
     /// Gives a claimed message its priority, if that cannot change the order of its key_partition.
     pub(crate) fn read_priority(&mut self, mode: Mode) {
         if mode != Mode::Exclusive && self.partition.is_none() && !matches!(self.state, State::Queued) {

@@ -76,7 +76,7 @@ impl Group {
         }
         let is_due = matches!(message.state, State::Unread) && self.take_over.is_none();
         self.backlog.enter(&mut self.messages, key);
-        self.note_arrival(cost, stored_at);
+        self.note_arrival(key, cost, stored_at);
         if is_due {
             self.queue_read(key, was_passed);
         }

@@ -57,7 +57,7 @@ pub struct Mark {
     pub failures: u32,
     /// How often a member has died or hung while it held the message among others.
     pub suspicions: u8,
-    /// When the delay of a nack ends, in Unix milliseconds on the group's own clock. 0 without a delay.
+    /// When the delay of a nack or a lease ends, in Unix milliseconds on the group's own clock. Otherwise 0.
     pub due_unix_ms: u64,
     /// Whether the message is a dead letter that stays with its group.
     pub is_dead: bool,

@@ -43,6 +43,7 @@
 mod cluster_view;
 mod commit;
 mod config;
+mod copies;
 mod follower;
 mod leader;
 mod links;

@@ -3,7 +3,10 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use bytes::Bytes;
+
 use crate::shell::connect::NodeFlags;
+use crate::sub::bytes;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct BackupArgs {
@@ -15,8 +18,23 @@ pub(crate) struct BackupArgs {
     /// Save this group; may be given more than once.
     #[arg(long, value_name = "G")]
     pub group: Vec<String>,
+    /// Replace the file also when it is from before a loss of data, and much larger. It is kept as FILE.before-loss-N.
+    #[arg(long)]
+    pub replace: bool,
     #[command(flatten)]
     pub nodes: NodeFlags,
+}
+
+impl BackupArgs {
+    /// Whether the backup has all values and groups.
+    pub(super) fn is_all(&self) -> bool {
+        self.pattern.is_empty() && self.group.is_empty()
+    }
+
+    /// The patterns of the values in the backup.
+    pub(super) fn patterns(&self) -> Vec<Bytes> {
+        if self.is_all() { vec!["*".into()] } else { bytes(&self.pattern) }
+    }
 }
 
 #[derive(Debug, clap::Args)]

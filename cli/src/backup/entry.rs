@@ -1,14 +1,17 @@
-//! The entries of a backup: all values, and then each group followed by its jobs.
+//! The entries of a backup: values, groups and jobs, and a summary at the end. A group precedes its jobs, and the last entry
+//! of a value counts.
 //!
 //! An entry is one record of a checked file. Its head is JSON, and its body is a message of the client protocol. Times are
 //! Unix milliseconds, so delays and times to live keep running while the file rests.
 
-use std::io;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{fmt, io};
 
-use broky_client::{Job, JobState, MessageView};
+use broky_client::JobState;
+use broky_delivery::Pattern;
 use broky_node::checked_file::{Reader, Writer};
-use broky_proto::v1::{GroupDefinition, Message, Restored};
+use broky_proto::v1::{self, Cursor, GroupDefinition, Job, Message, Restored};
+use bytes::Bytes;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 
@@ -18,6 +21,34 @@ pub(super) enum Entry {
     Value(Times, Message),
     Group(String, GroupDefinition),
     Job(Times, Message, Restored),
+    /// A backup of broky 0.4 has none.
+    Summary(Summary),
+}
+
+/// The contents of a backup.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct Summary {
+    pub(super) source: Option<Source>,
+    pub(super) values: usize,
+    pub(super) groups: usize,
+    pub(super) jobs: usize,
+    /// The reasons why the backup is partial. Empty for a complete one.
+    pub(super) lacks: Vec<String>,
+}
+
+/// Identifies the data of a cluster. It changes when a vbucket may have lost messages.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Source {
+    cluster: Vec<u8>,
+    /// By vbucket.
+    lineages: Vec<u64>,
+}
+
+/// The messages that a group reads.
+#[derive(Default)]
+pub(super) struct Selection {
+    pub(super) patterns: Vec<Pattern>,
+    key_partitions: Vec<Bytes>,
 }
 
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
@@ -35,42 +66,44 @@ enum Head {
     Value(Times),
     Group(String),
     Job(Times),
+    Summary(Summary),
 }
 
 impl Entry {
-    pub(super) fn of_value(view: &MessageView<'_>) -> io::Result<Self> {
-        let stored = Message::decode(view.encoded())?;
-        let expires =
-            (stored.ttl_ms > 0).then(|| (stored.ts_broker / 1_000_000).unsigned_abs() + u64::from(stored.ttl_ms));
+    pub(super) fn of_value(stored: Message) -> Self {
+        let times =
+            Times { expires: (stored.ttl_ms > 0).then(|| after(&stored, stored.ttl_ms.into())), ..Times::default() };
         let message =
             Message { retain: true, if_absent: true, announce_expiry: stored.announce_expiry, ..content(stored) };
-        Ok(Self::Value(Times { expires, ..Times::default() }, message))
+        Self::Value(times, message)
     }
 
-    pub(super) fn of_job(group: &str, job: &Job) -> io::Result<Self> {
-        let stored = Message::decode(job.message.view().encoded())?;
-        let state = Restored {
-            group: group.to_owned(),
-            origin: origin(&stored),
-            attempts: job.attempt,
-            failures: job.failures,
-            is_dead: job.state == JobState::Dead,
-            error: job.error.clone(),
-            delay_ms: 0,
-        };
-        let until = job.due_in.map(|rest| unix_ms(rest) + 1);
+    /// The durations of `job` count from now.
+    pub(super) fn of_job(group: &str, stored: Message, job: Job) -> Self {
+        let end = |rest_ms: u64| (rest_ms > 0).then(|| unix_ms(Duration::from_millis(rest_ms)));
+        let until = end(job.due_in_ms).map(|until| until + 1);
         let times = Times {
-            expires: job.expires_in.map(unix_ms),
+            expires: end(job.ttl_left_ms.into()),
             due: until.filter(|_| job.is_scheduled),
             retry: until.filter(|_| !job.is_scheduled),
         };
-        Ok(Self::Job(times, content(stored), state))
+        let state = Restored {
+            group: group.to_owned(),
+            origin: origin(&stored),
+            attempts: job.attempts,
+            failures: job.failures,
+            is_dead: job.state() == v1::JobState::Dead,
+            error: job.error,
+            ..Restored::default()
+        };
+        Self::Job(times, content(stored), state)
     }
 
     pub(super) fn write(self, writer: &mut Writer) -> io::Result<()> {
         let (head, body) = match self {
             Self::Value(times, message) => (Head::Value(times), message.encode_to_vec()),
             Self::Group(name, definition) => (Head::Group(name), definition.encode_to_vec()),
+            Self::Summary(summary) => (Head::Summary(summary), Vec::new()),
             Self::Job(times, message, state) => {
                 (Head::Job(times), Message { restored: state.encode_to_vec().into(), ..message }.encode_to_vec())
             }
@@ -84,6 +117,7 @@ impl Entry {
         Ok(Some(match serde_json::from_slice(head)? {
             Head::Value(times) => Self::Value(times, Message::decode(body)?),
             Head::Group(name) => Self::Group(name, GroupDefinition::decode(body)?),
+            Head::Summary(summary) => Self::Summary(summary),
             Head::Job(times) => {
                 let message = Message::decode(body)?;
                 let state = Restored::decode(&*message.restored)?;
@@ -107,6 +141,88 @@ impl Times {
         let ttl_ms = short(self.expires).max(message.announce_expiry.into());
         (is_alive || message.announce_expiry).then(|| Message { ttl_ms, delay_ms: rest(self.due), restored, ..message })
     }
+}
+
+impl fmt::Display for Summary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} values, {} groups and {} jobs", self.values, self.groups, self.jobs)
+    }
+}
+
+impl Source {
+    /// `cursors` ascend by vbucket.
+    pub(super) fn of(cluster: &[u8], cursors: &[Cursor]) -> Self {
+        Self { cluster: cluster.to_vec(), lineages: cursors.iter().map(|cursor| cursor.lineage).collect() }
+    }
+}
+
+impl Selection {
+    pub(super) fn of(definition: &GroupDefinition) -> anyhow::Result<Self> {
+        let patterns = definition.patterns.iter().map(|text| Pattern::parse(text)).collect::<Result<_, _>>()?;
+        Ok(Self { patterns, key_partitions: definition.key_partitions.clone() })
+    }
+
+    pub(super) fn has(&self, message: &Message) -> bool {
+        self.patterns.iter().any(|pattern| pattern.matches(&message.key))
+            && (self.key_partitions.is_empty() || self.key_partitions.contains(&identity(message).0))
+    }
+}
+
+/// The key_partition and the key, which together identify a value.
+pub(super) fn identity(Message { key, key_partition, .. }: &Message) -> (Bytes, Bytes) {
+    (if key_partition.is_empty() { key } else { key_partition }.clone(), key.clone())
+}
+
+/// A job of a list, in the form of the protocol.
+pub(super) fn listed_job(job: &broky_client::Job) -> io::Result<Job> {
+    let ms = |rest: Option<Duration>| rest.map_or(0, |rest| rest.as_millis());
+    Ok(Job {
+        message: Some(Message::decode(job.message.view().encoded())?),
+        state: state_of(job.state == JobState::Dead),
+        attempts: job.attempt,
+        failures: job.failures,
+        error: job.error.clone(),
+        due_in_ms: ms(job.due_in).try_into().unwrap_or(u64::MAX),
+        is_scheduled: job.is_scheduled,
+        ttl_left_ms: ms(job.expires_in).try_into().unwrap_or(u32::MAX),
+        ..Job::default()
+    })
+}
+
+/// The job that a message of the log becomes in a group. `None` when the group skips the message.
+pub(super) fn unread_job(group: &str, stored: Message) -> Option<Job> {
+    let state = Restored::decode(&*stored.restored).unwrap_or_default();
+    if !stored.restored.is_empty() && state.group != group {
+        return None;
+    }
+    let rest = |end: u64| end.saturating_sub(unix_ms(Duration::ZERO));
+    let scheduled_ms = match (stored.due_ms, stored.delay_ms) {
+        (0, 0) => 0,
+        (0, delay_ms) => rest(after(&stored, delay_ms)),
+        (due_ms, _) => rest(due_ms),
+    };
+    let retry_ms = if state.delay_ms > 0 { rest(after(&stored, state.delay_ms.into())) } else { 0 };
+    let ttl_left_ms = if stored.ttl_ms > 0 { rest(after(&stored, stored.ttl_ms.into())).max(1) } else { 0 };
+    Some(Job {
+        message: Some(stored),
+        state: state_of(state.is_dead),
+        attempts: state.attempts,
+        failures: state.failures,
+        error: state.error,
+        due_in_ms: scheduled_ms.max(retry_ms),
+        is_scheduled: scheduled_ms > 0,
+        ttl_left_ms: ttl_left_ms.try_into().unwrap_or(u32::MAX),
+        ..Job::default()
+    })
+}
+
+fn state_of(is_dead: bool) -> i32 {
+    i32::from(if is_dead { v1::JobState::Dead } else { v1::JobState::Waiting })
+}
+
+/// The end of a duration that has begun when the leader stored a message.
+fn after(stored: &Message, duration_ms: u64) -> u64 {
+    (stored.ts_broker / 1_000_000).unsigned_abs().saturating_add(duration_ms)
 }
 
 /// Identifies a job in its first cluster, and after each restore.

@@ -7,16 +7,16 @@ use std::io;
 use std::path::Path;
 
 use anyhow::Context as _;
-use broky_client::{GroupDefinition, GroupStart, Producer, ProducerOptions, PushError, Ticket};
-use broky_delivery::Pattern;
+use broky_client::{ErrorCode, GroupChangeError, GroupStart, JobPage, Producer, ProducerOptions, PushError, Ticket};
 use broky_node::checked_file::Reader;
-use broky_proto::v1::{self, Message};
+use broky_proto::v1::{GroupDefinition, Message, Restored};
 use bytes::Bytes;
 use prost::Message as _;
 
 use super::args::RestoreArgs;
-use super::entry::{Entry, KIND, origin};
-use super::{Cluster, until_signal};
+use super::cluster::{Cluster, is_unavailable};
+use super::entry::{Entry, KIND, Selection, identity, origin};
+use super::until_signal;
 use crate::shell::exit::{BAD_DATA, NO_INPUT, fail};
 use crate::shell::printable::printable;
 use crate::shell::say::say;
@@ -25,11 +25,21 @@ use crate::shell::units::show_bytes;
 /// The room that a job takes in a backlog, besides its pushed size.
 const JOB_OVERHEAD_BYTES: u64 = 200;
 const TICKETS_MAX: usize = 8_192;
+const OPEN_BYTES: usize = 16 << 20;
 /// The command names this many of the values and jobs that it leaves out.
 const NAMED_MAX: u64 = 10;
+/// The option of a group that a smaller node may reject.
+const BACKLOG_MAX: &str = "backlog_max";
 
-/// For each group: the origin of each job, and its room in the backlog.
-type Sizes = HashMap<String, Vec<(u64, u64)>>;
+/// The facts about a whole file.
+#[derive(Default)]
+struct Checked {
+    /// For each group: the origin of each job, and its room in the backlog.
+    sizes: HashMap<String, Vec<(u64, u64)>>,
+    /// For each value: the position in the file after its last entry.
+    last_entries: HashMap<(Bytes, Bytes), u64>,
+    lacks: Vec<String>,
+}
 
 #[derive(Default)]
 struct Counts {
@@ -39,13 +49,13 @@ struct Counts {
     present: u64,
     expired: u64,
     left_out: u64,
+    groups_left_out: u64,
 }
 
-/// The group that gets the next jobs.
+/// A group that gets jobs.
 #[derive(Default)]
 struct Target {
-    patterns: Vec<Pattern>,
-    key_partitions: Vec<Bytes>,
+    selection: Selection,
     /// The origins of the jobs that it has.
     present: HashSet<u64>,
     has_room: bool,
@@ -54,16 +64,19 @@ struct Target {
 struct Restore<'a> {
     cluster: Cluster<'a>,
     producer: Producer,
-    /// The pushes without a known outcome, each with its key and whether it is a value.
-    tickets: VecDeque<(Ticket, Bytes, bool)>,
+    /// The pushes without a known outcome, each with its message.
+    tickets: VecDeque<(Ticket, Message)>,
     counts: &'a mut Counts,
 }
 
 pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
-    let (reader, sizes) = check(&args.file).map_err(|error| {
+    let (reader, checked) = check(&args.file).map_err(|error| {
         let code = if error.raw_os_error().is_some() { NO_INPUT } else { BAD_DATA };
         fail(code, format!("nothing is restored from {}: {error}", args.file.display()))
     })?;
+    if !checked.lacks.is_empty() {
+        say!("broky: the backup is partial: {}", checked.lacks.join("; "));
+    }
     let mut counts = Counts::default();
     let outcome = until_signal(async {
         let cluster = Cluster::connect(&args.nodes).await?;
@@ -73,103 +86,140 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
             ..ProducerOptions::default()
         };
         let producer = cluster.client.producer_with(options)?;
-        Restore { cluster, producer, tickets: VecDeque::new(), counts: &mut counts }.all(reader, sizes).await
+        Restore { cluster, producer, tickets: VecDeque::new(), counts: &mut counts }.all(reader, checked).await
     });
-    let Counts { values, groups, jobs, present, expired, left_out } = counts;
+    let Counts { values, groups, jobs, present, expired, left_out, groups_left_out } = counts;
     say!("restored {values} values, {groups} groups and {jobs} jobs; {present} were there, {expired} have expired");
     outcome.inspect_err(|_| say!("broky: the restore is incomplete, and can be repeated"))?;
     anyhow::ensure!(
-        left_out == 0,
-        "the restore is incomplete, and can be repeated: {left_out} values or jobs are left out"
+        left_out + groups_left_out == 0,
+        "the restore is incomplete, and can be repeated: {left_out} values or jobs are left out, and {groups_left_out} groups"
     );
     Ok(())
 }
 
 /// Reads the whole file, and returns to its first entry.
-fn check(path: &Path) -> io::Result<(Reader, Sizes)> {
+fn check(path: &Path) -> io::Result<(Reader, Checked)> {
     let mut reader = Reader::open(if path == "-" { "/dev/stdin".as_ref() } else { path }, KIND)?;
     let first = reader.position;
-    let mut sizes = Sizes::new();
+    let mut checked = Checked::default();
     while let Some(entry) = Entry::read(&mut reader)? {
-        if let Entry::Job(times, message, state) = entry
-            && let Some(message) = times.apply(message, Some(state.clone()))
-        {
-            sizes
-                .entry(state.group)
-                .or_default()
-                .push((state.origin, message.encoded_len() as u64 + JOB_OVERHEAD_BYTES));
+        match entry {
+            Entry::Value(_, message) => _ = checked.last_entries.insert(identity(&message), reader.position),
+            Entry::Group(..) => {}
+            Entry::Job(times, message, state) => {
+                let bytes = times.apply(message, Some(state.clone())).map(|it| it.encoded_len() as u64);
+                let size = bytes.map(|bytes| (state.origin, bytes + JOB_OVERHEAD_BYTES));
+                checked.sizes.entry(state.group).or_default().extend(size);
+            }
+            Entry::Summary(summary) => checked.lacks = summary.lacks,
         }
     }
     if !reader.rest()?.is_empty() {
         return Err(io::Error::other("further bytes follow its end"));
     }
     reader.seek(first).map_err(|_| io::Error::other("it is a pipe, which cannot be checked before it is used"))?;
-    Ok((reader, sizes))
+    Ok((reader, checked))
 }
 
 impl Restore<'_> {
-    async fn all(mut self, mut reader: Reader, mut sizes: Sizes) -> anyhow::Result<()> {
-        let mut target = Target::default();
+    /// Restores the values first, so that no job runs without them.
+    async fn all(mut self, mut reader: Reader, checked: Checked) -> anyhow::Result<()> {
+        let Checked { mut sizes, last_entries, .. } = checked;
+        let first = reader.position;
+        while let Some(entry) = Entry::read(&mut reader)? {
+            if let Entry::Value(times, message) = entry
+                && !message.payload.is_empty()
+                && last_entries.get(&identity(&message)) == Some(&reader.position)
+            {
+                self.push(times.apply(message, Some(Restored { is_value: true, ..Restored::default() }))).await?;
+            }
+        }
+        drop(last_entries);
+        reader.seek(first)?;
+        let mut targets = HashMap::new();
         while let Some(entry) = Entry::read(&mut reader)? {
             match entry {
-                Entry::Value(times, message) => self.push(times.apply(message, None)).await?,
+                Entry::Value(..) | Entry::Summary(_) => {}
                 Entry::Group(name, definition) => {
-                    // A new group must not read the values as jobs.
                     self.settle(0).await?;
-                    target = self.prepare(&name, &definition).await?;
-                    let missing = sizes
-                        .remove(&name)
-                        .into_iter()
-                        .flatten()
-                        .filter(|(origin, _)| !target.present.contains(origin));
-                    target.has_room = self.has_room(&name, missing.map(|(_, bytes)| bytes).sum()).await?;
+                    let target = self.target(&name, definition, sizes.remove(&name).unwrap_or_default()).await?;
+                    targets.insert(name, target);
                 }
-                Entry::Job(_, _, state) if target.present.contains(&state.origin) => self.counts.present += 1,
-                Entry::Job(..) if !target.has_room => self.counts.left_out += 1,
-                Entry::Job(_, message, state) if !target.reads(&message) => self
-                    .counts
-                    .leave_out(&message.key, format_args!("add a pattern for it to the group {}", state.group)),
-                Entry::Job(times, message, state) => self.push(times.apply(message, Some(state))).await?,
+                Entry::Job(times, message, state) => match targets.get(&state.group) {
+                    Some(target) if target.present.contains(&state.origin) => self.counts.present += 1,
+                    None | Some(Target { has_room: false, .. }) => self.counts.left_out += 1,
+                    Some(target) if !target.selection.has(&message) => self
+                        .counts
+                        .leave_out(&message.key, format_args!("add a pattern for it to the group {}", state.group)),
+                    Some(_) => self.push(times.apply(message, Some(state))).await?,
+                },
             }
         }
         self.settle(0).await
     }
 
+    /// Prepares a group for jobs with these origins and sizes. A group that the cluster rejects has no room.
+    async fn target(&mut self, name: &str, saved: GroupDefinition, sizes: Vec<(u64, u64)>) -> anyhow::Result<Target> {
+        let target = match self.prepare(name, saved).await {
+            Err(error) if !is_unavailable(&error) => {
+                say!("broky: the group {name} is left out: {error:#}");
+                self.counts.groups_left_out += 1;
+                return Ok(Target::default());
+            }
+            target => target?,
+        };
+        let missing = sizes.into_iter().filter(|(origin, _)| !target.present.contains(origin));
+        Ok(Target { has_room: self.has_room(name, missing.map(|(_, bytes)| bytes).sum()).await?, ..target })
+    }
+
     /// Creates a group, or reads the jobs of the existing one.
-    async fn prepare(&mut self, name: &str, saved: &v1::GroupDefinition) -> anyhow::Result<Target> {
-        let mut next = self.cluster.first_page(name, |page| !page.has_unread).await?;
+    async fn prepare(&mut self, name: &str, saved: GroupDefinition) -> anyhow::Result<Target> {
+        let jobs = self.cluster.client.jobs(name);
+        let mut next = self.cluster.first_page(&jobs, |page| !page.has_unread).await?;
         let Some(first) = &next else {
-            let create = async || {
-                let group = self
-                    .cluster
-                    .client
-                    .create_group(name, saved.patterns.clone())
-                    .key_partitions(saved.key_partitions.clone());
-                Ok(saved
-                    .options
-                    .iter()
-                    .fold(group, |group, (option, value)| group.option(option, value))
-                    .start(GroupStart::Live)
-                    .await?)
-            };
-            let created = self.cluster.nodes.reach().retry(create).await?;
+            let selection = Selection::of(&saved)?;
+            self.create(name, saved).await?;
             self.counts.groups += 1;
-            return Target::of(&created.definition);
+            return Ok(Target { selection, ..Target::default() });
         };
         self.counts.present += 1;
-        let mut target = Target::of(&first.definition)?;
+        let patterns = first.definition.patterns.clone();
+        let key_partitions = first.definition.key_partitions.clone();
+        let selection = Selection::of(&GroupDefinition { patterns, key_partitions, ..saved })?;
+        let mut target = Target { selection, ..Target::default() };
         while let Some(page) = next {
             for job in &page.jobs {
                 target.present.insert(origin(&Message::decode(job.message.view().encoded())?));
             }
-            next = self.cluster.page_after(name, &page).await?;
+            next = self.cluster.page_after(&jobs, &page).await?;
         }
         Ok(target)
     }
 
+    async fn create(&self, name: &str, mut saved: GroupDefinition) -> anyhow::Result<()> {
+        let create = async || {
+            loop {
+                let group = self.cluster.client.create_group(name, saved.patterns.clone());
+                let group = group.key_partitions(saved.key_partitions.clone());
+                let group = saved.options.iter().fold(group, |group, (option, value)| group.option(option, value));
+                match group.start(GroupStart::Live).await {
+                    Err(GroupChangeError::LimitExceeded(reason))
+                        if reason.contains(BACKLOG_MAX) && saved.options.remove(BACKLOG_MAX).is_some() =>
+                    {
+                        say!("broky: the group {name} gets the default --backlog-max: {reason}");
+                    }
+                    created => return Ok(created.map(drop)?),
+                }
+            }
+        };
+        self.cluster.nodes.reach().retry(create).await
+    }
+
     async fn has_room(&self, name: &str, needed: u64) -> anyhow::Result<bool> {
-        let free =
-            self.cluster.first_page(name, |page| page.free_bytes >= needed).await?.map_or(0, |page| page.free_bytes);
+        let room = |page: &JobPage| page.restore_bytes.max(page.free_bytes);
+        let page = self.cluster.first_page(&self.cluster.client.jobs(name), |page| room(page) >= needed).await?;
+        let free = page.as_ref().map_or(0, room);
         if free < needed {
             say!(
                 "broky: the backlog of {name} lacks room for {}: raise its --backlog-max, or the nodes' --memory",
@@ -184,42 +234,42 @@ impl Restore<'_> {
             self.counts.expired += 1;
             return Ok(());
         };
-        let key = Bytes::copy_from_slice(&message.key);
-        let is_value = message.retain;
-        self.tickets.push_back((self.producer.push(broky_client::Message::from(message)).await?, key, is_value));
-        self.settle(TICKETS_MAX).await
+        // Open pushes of values keep their payloads.
+        let open = if message.retain { TICKETS_MAX.min(OPEN_BYTES / (message.payload.len() + 1)) } else { TICKETS_MAX };
+        self.send(message).await?;
+        self.settle(open).await
+    }
+
+    async fn send(&mut self, mut message: Message) -> anyhow::Result<()> {
+        let ticket = self.producer.push(broky_client::Message::from(message.clone())).await?;
+        // Only a value may be sent again.
+        if !message.retain {
+            message.payload = Bytes::new();
+        }
+        self.tickets.push_back((ticket, message));
+        Ok(())
     }
 
     /// Waits until at most `open` pushes have no outcome.
     async fn settle(&mut self, open: usize) -> anyhow::Result<()> {
-        for (ticket, key, is_value) in self.tickets.drain(..self.tickets.len().saturating_sub(open)) {
+        while self.tickets.len() > open
+            && let Some((ticket, message)) = self.tickets.pop_front()
+        {
             match ticket.await {
-                Ok(_) if is_value => self.counts.values += 1,
+                Ok(_) if message.retain => self.counts.values += 1,
                 Ok(_) => self.counts.jobs += 1,
                 Err(error) if error.is_condition_failed() => self.counts.present += 1,
-                Err(error @ PushError::Rejected { retry: false, .. }) => self.counts.leave_out(&key, error),
-                Err(error) => return Err(error).with_context(|| format!("the key {}", printable(&key))),
+                // Broky 0.4 takes the mark of a value for that of a job, and demands the permission for all groups.
+                Err(PushError::Rejected { code: ErrorCode::Denied, .. })
+                    if message.retain && !message.restored.is_empty() =>
+                {
+                    self.send(Message { restored: Bytes::new(), ..message }).await?;
+                }
+                Err(error @ PushError::Rejected { retry: false, .. }) => self.counts.leave_out(&message.key, error),
+                Err(error) => return Err(error).with_context(|| format!("the key {}", printable(&message.key))),
             }
         }
         Ok(())
-    }
-}
-
-impl Target {
-    fn of(definition: &GroupDefinition) -> anyhow::Result<Self> {
-        let patterns = definition.patterns.iter().map(|text| Pattern::parse(text)).collect::<Result<_, _>>()?;
-        Ok(Self {
-            patterns,
-            key_partitions: definition.key_partitions.clone(),
-            present: HashSet::new(),
-            has_room: false,
-        })
-    }
-
-    fn reads(&self, Message { key, key_partition, .. }: &Message) -> bool {
-        let partition = if key_partition.is_empty() { key } else { key_partition };
-        self.patterns.iter().any(|pattern| pattern.matches(key))
-            && (self.key_partitions.is_empty() || self.key_partitions.contains(partition))
     }
 }
 
@@ -229,5 +279,34 @@ impl Counts {
         if self.left_out <= NAMED_MAX {
             say!("broky: {} is left out: {reason}", printable(key));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{self, File};
+
+    use broky_proto::v1::Job;
+
+    use super::super::draft::Draft;
+    use super::super::entry::Source;
+    use super::*;
+
+    #[test]
+    fn backup_that_is_cut_at_any_byte_is_rejected() {
+        let path = std::env::temp_dir().join(format!("broky-cut-backup-{}", std::process::id()));
+        let message = Message { key: "k".into(), payload: "1".into(), ..Message::default() };
+        let mut draft = Draft::new(File::create(&path).unwrap()).unwrap();
+        draft.add_value(message.clone()).unwrap();
+        draft.add_group("g", GroupDefinition::default()).unwrap();
+        draft.add_job("g", Job { message: Some(message), ..Job::default() }).unwrap();
+        draft.finish(Source::of(&[1; 16], &[])).unwrap();
+        let whole = fs::read(&path).unwrap();
+        for len in 0..=whole.len() {
+            fs::write(&path, &whole[..len]).unwrap();
+            let error = check(&path).err().map(|error| error.to_string());
+            assert_eq!(error.as_deref(), (len < whole.len()).then_some("it is truncated"), "{len}");
+        }
+        fs::remove_file(path).unwrap();
     }
 }

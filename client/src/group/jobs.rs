@@ -88,6 +88,12 @@ pub struct JobPage {
     pub free_bytes: u64,
     /// Whether further jobs may wait in the log, because the backlog is full or a vbucket is not available.
     pub has_unread: bool,
+    /// After [`Jobs::since`]: the group had read all its jobs below these positions. Empty at older nodes.
+    #[doc(hidden)]
+    pub positions: Vec<v1::Cursor>,
+    /// The room for jobs from a backup. 0 at older nodes.
+    #[doc(hidden)]
+    pub restore_bytes: u64,
 }
 
 impl Client {
@@ -124,6 +130,14 @@ impl Jobs {
         self
     }
 
+    /// Omits the jobs before these positions, and requests [`JobPage::positions`].
+    #[doc(hidden)]
+    pub fn since(mut self, positions: Vec<v1::Cursor>) -> Self {
+        self.request.since = positions;
+        self.request.want_positions = true;
+        self
+    }
+
     /// Lists up to `max` jobs, from 1 to 10,000, without taking them. A page also ends after about 1 MiB. `from` is
     /// [`JobPage::next`] of the previous page.
     ///
@@ -131,11 +145,12 @@ impl Jobs {
     /// See [`GroupChangeError`].
     pub async fn page(&self, from: Option<JobId>, max: u32) -> Result<JobPage, GroupChangeError> {
         let request = JobsRequest { from: from.map(JobId::place), max, ..self.request.clone() };
-        let (JobsResponse { jobs, next, free_bytes, has_unread, .. }, definition) =
+        let (JobsResponse { jobs, next, free_bytes, has_unread, positions, restore_bytes, .. }, definition) =
             self.ask(JobsAction::List, request).await?;
         let jobs = jobs.into_iter().map(Job::decode).collect::<Option<_>>().ok_or_else(invalid)?;
         let next = next.map(|it| it.vbucket.try_into().map(|vbucket| JobId(VBucketId(vbucket), Offset(it.offset))));
-        Ok(JobPage { jobs, next: next.transpose().map_err(|_| invalid())?, definition, free_bytes, has_unread })
+        let next = next.transpose().map_err(|_| invalid())?;
+        Ok(JobPage { jobs, next, definition, free_bytes, has_unread, positions, restore_bytes })
     }
 
     /// Lets the selected dead or delayed jobs run now, and returns their number. A dead job gets all its attempts again. After a

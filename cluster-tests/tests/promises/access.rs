@@ -95,6 +95,12 @@ pub(crate) async fn attempt(connection: &mut Connection, method: &str, token: Op
             call.try_send(broky_proto::frame::encode(&v1::ConsumeRequest { request: Some(join) }));
             call.next::<v1::ConsumeResponse>().await.map_or_else(|end| verdict(&end), |_| Verdict::Allowed)
         }
+        "Copies" => {
+            let part = v1::CopiesPart::Values.into();
+            call.try_send(broky_proto::frame::encode(&v1::CopiesRequest { part, patterns, ..Default::default() }));
+            call.half_close();
+            call.next::<v1::CopiesResponse>().await.map_or_else(|end| verdict(&end), |_| Verdict::Allowed)
+        }
         "Topology" => {
             call.try_send(broky_proto::frame::encode(&v1::TopologyRequest {}));
             call.half_close();

@@ -70,11 +70,19 @@ async fn each_node_serves_every_call() {
         in_time("Push", check_push(broker, &keys)).await;
         in_time("PushStream", check_push_stream(broker, &keys, node.address().port().into())).await;
         in_time("Consume", check_consume(broker, &keys)).await;
+        in_time("Copies", check_copies(broker)).await;
         in_time("Heartbeats", check_heartbeats(broker)).await;
         in_time("Responders", check_responders(broker)).await;
         in_time("the errors", check_errors(broker)).await;
         assert_eq!(*calls.0.lock().unwrap(), BTreeSet::from_iter(methods()), "add a check for each new call");
     }
+}
+
+async fn check_copies(broker: &mut Broker) {
+    let summary = broker.copies(broky_proto::v1::CopiesRequest::default()).await.unwrap().into_inner();
+    assert!(!summary.ends.is_empty(), "{summary:?}");
+    let beyond = broky_proto::v1::CopiesRequest { shard: summary.shards, ..Default::default() };
+    assert!(broker.copies(beyond).await.unwrap_err().message().contains("`shard` is below"));
 }
 
 /// The nodes found their cluster together, so no vbucket moves during the test.

@@ -4,6 +4,9 @@
 //! falls below the backlog's size costs no message by itself. With `reject`, the group drops nothing: the coordinator lets
 //! the nodes admit only [`Group::free_bytes`]. Messages that were already under way may exceed the limit by a margin.
 //!
+//! A job from a backup is larger than its original. So such jobs may exceed the limit by a margin, and a full backlog fits
+//! into a group with the same options.
+//!
 //! *History* is the messages from before the group's creation or last seek. The coordinator reads it faster than any member
 //! works. So while it reads history, it pauses at the limit, and drops nothing.
 
@@ -13,11 +16,14 @@ use broky_proto::limits::BACKLOG_OVERHEAD_BYTES;
 use broky_proto::time::Timestamp;
 
 use crate::group::{Group, MESSAGE_BYTES_HELD_MAX, MESSAGES_HELD_MAX};
-use crate::message::State;
+use crate::message::{Message, State};
 use crate::options::WhenFull;
+use crate::pool::Key;
 
 /// With `reject`, the coordinator stops reading when this many bytes, plus half the limit, have arrived beyond the limit.
 const MARGIN_BYTES: usize = 4 << 20;
+/// Jobs from a backup may exceed a limit by a quarter of it. They may double a limit of up to this size.
+const RESTORE_MARGIN_BYTES: usize = 1 << 20;
 /// After this time without history, the group has read all of it.
 const HISTORY_SILENCE: Duration = Duration::from_secs(1);
 /// `Timeline::started_at` of a group that has read its history. Records of broky 0.2 have 0.
@@ -120,6 +126,16 @@ impl Group {
         if self.wants_more() { self.backlog_bytes_max().saturating_sub(self.backlog_bytes()) } else { 0 }
     }
 
+    /// Like [`Group::free_bytes`], for jobs from a backup.
+    pub(crate) fn restore_bytes(&self) -> usize {
+        if self.wants_more() { self.restore_bytes_max().saturating_sub(self.backlog_bytes()) } else { 0 }
+    }
+
+    fn restore_bytes_max(&self) -> usize {
+        let limit = self.backlog_bytes_max();
+        limit.saturating_add((limit / 4).max(limit.min(RESTORE_MARGIN_BYTES)))
+    }
+
     /// The memory of the positions and of the unconfirmed gaps.
     #[must_use]
     pub fn position_bytes(&self) -> usize {
@@ -192,7 +208,7 @@ impl Group {
     }
 
     /// Records that a message of this cost has entered the backlog.
-    pub(crate) fn note_arrival(&mut self, cost: usize, stored_at: i64) {
+    pub(crate) fn note_arrival(&mut self, key: Key<Message>, cost: usize, stored_at: i64) {
         let limit = self.backlog_bytes_max();
         if stored_at < self.timeline.started_at {
             // A group that drops nothing need not be careful about the end of its history.
@@ -201,7 +217,8 @@ impl Group {
             self.fill.silent_since = None;
         } else if self.fill.history_bytes > 0 {
             self.fill.history_bytes = self.fill.history_bytes.saturating_sub(cost);
-        } else {
+        } else if self.backlog_bytes() > limit {
+            let limit = if self.messages[key].is_restored() { self.restore_bytes_max() } else { limit };
             self.fill.excess_bytes += self.backlog_bytes().saturating_sub(limit).min(cost);
         }
     }

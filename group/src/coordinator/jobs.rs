@@ -22,6 +22,7 @@ use super::member::nack_of;
 use super::receipt::Receipts;
 use super::request::{check_access, of_options};
 use super::seats::definition;
+use super::source::cursors_of;
 use super::store::Batch;
 use crate::group::Group;
 use crate::leases::{Lease, PAGE_BYTES, TAKERS, TakerId};
@@ -92,7 +93,10 @@ impl JobCalls {
                     receipts.iter().map(|(lease, receipt)| settle(cx.now(), group, *lease, receipt).into()).collect();
                 self.commit(cx, group, call, JobsResponse { results, ..JobsResponse::default() });
             }
-            Task::Scan(scan) => self.scans.push_back((call, scan, JobsResponse::default(), 0)),
+            Task::Scan(scan) => {
+                let positions = if scan.wants_positions { cursors_of(group) } else { Vec::new() };
+                self.scans.push_back((call, scan, JobsResponse { positions, ..JobsResponse::default() }, 0));
+            }
         }
         Ok(())
     }
@@ -113,7 +117,9 @@ impl JobCalls {
         if !visit(group, &mut scan, &mut response, &mut bytes) {
             self.scans.push_back((call, scan, response, bytes));
         } else if let Visit::List { .. } = scan.visit {
-            let jobs = Some(JobsResponse { free_bytes: group.free_bytes() as u64, has_unread, ..response });
+            let free_bytes = group.free_bytes() as u64;
+            let restore_bytes = group.restore_bytes() as u64;
+            let jobs = Some(JobsResponse { free_bytes, restore_bytes, has_unread, ..response });
             respond(
                 cx,
                 call,
@@ -237,7 +243,8 @@ fn settle(now: Timestamp, group: &mut Group, lease: Lease, receipt: &Receipt) ->
 
 /// Visits the next jobs. Returns whether the response is complete.
 fn visit(group: &mut Group, scan: &mut Scan, response: &mut JobsResponse, bytes: &mut usize) -> bool {
-    let keys: Vec<_> = group.jobs_from(scan.next).take(if scan.is_single { 1 } else { VISITS_MAX }).collect();
+    let keys: Vec<_> =
+        group.jobs_from(scan.next, &scan.since).take(if scan.is_single { 1 } else { VISITS_MAX }).collect();
     for key in keys.iter().copied() {
         let message = &group.messages[key];
         let Message { vbucket, offset, .. } = *message;

@@ -1,11 +1,12 @@
 //! Validates a `JobsRequest`. An invalid request changes nothing, also when only one of its receipts is invalid.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use broky_proto::error::Refusal;
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::limits::{JOBS_MAX, TAKE_WAIT_MS_MAX};
-use broky_proto::v1::{ErrorCode, JobState, JobsAction, JobsRequest, Receipt, Rights, SettleKind};
+use broky_proto::v1::{Cursor, ErrorCode, JobState, JobsAction, JobsRequest, Receipt, Rights, SettleKind};
 
 use super::Host;
 use super::member::place;
@@ -35,6 +36,9 @@ pub(super) struct Scan {
     pub(super) next: (VBucketId, Offset),
     /// Whether only the job at `next` is selected.
     pub(super) is_single: bool,
+    /// The pass omits the jobs before these positions.
+    pub(super) since: BTreeMap<VBucketId, Offset>,
+    pub(super) wants_positions: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -63,7 +67,10 @@ impl Task {
         }
         let scan = |visit| {
             let next = job.or(from).as_ref().map_or((VBucketId(0), Offset::ZERO), place);
-            Ok(Self::Scan(Scan { visit, state, next, is_single: job.is_some() }))
+            let position = |it: &Cursor| Some((VBucketId(it.vbucket.try_into().ok()?), Offset(it.offset)));
+            let since = request.since.iter().filter_map(position).collect();
+            let wants_positions = request.want_positions;
+            Ok(Self::Scan(Scan { visit, state, next, is_single: job.is_some(), since, wants_positions }))
         };
         match action {
             JobsAction::Unspecified => Err("the request has no known action".to_owned()),

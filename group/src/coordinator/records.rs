@@ -22,21 +22,23 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use broky_proto::error::Refusal;
-use broky_proto::id::{Token, VBucketCount, VBucketId};
+use broky_proto::id::{Epoch, Token, VBucketCount, VBucketId};
 use broky_proto::v1::{ErrorCode, Message, PushRequest};
 use broky_proto::wire::{Fields, stored_messages};
 use bytes::Bytes;
 use prost::Message as _;
 
 use super::context::Site;
+use super::deliveries::expires_at;
 use super::positions::{PROGRESS, Positions};
 use super::request::refusal;
 use super::{Patterns, ShardView, Value};
 use crate::backlog::{BacklogRecord, CHUNK_PREFIX, STATES_PREFIX};
-use crate::clock::Elapsed;
+use crate::clock::{Clock, Elapsed};
+use crate::group::Group;
 use crate::options::{GroupName, Options};
 use crate::outbox::Outbox;
-use crate::record::{Progress, Roster, malformed};
+use crate::record::{Progress, RecordError, Roster, malformed};
 
 /// Consumer groups store their state as retained values, under keys with this prefix.
 pub(super) const PREFIX: &str = "!system/group/";
@@ -58,6 +60,8 @@ struct ClockRecord {
     unix_ns: i64,
     #[prost(uint64, tag = "3")]
     idle_ms: u64,
+    #[prost(sfixed64, optional, tag = "4")]
+    cluster_ns: Option<i64>,
 }
 
 /// The stored state of a group.
@@ -71,7 +75,7 @@ pub(super) struct Records {
 }
 
 /// The key_partition of a group's records.
-fn key_partition(group: &GroupName) -> String {
+pub(super) fn key_partition(group: &GroupName) -> String {
     [PREFIX, group.as_str()].concat()
 }
 
@@ -99,7 +103,7 @@ fn record(group: &GroupName, name: &str, payload: Bytes) -> Message {
 }
 
 /// The payload of a retained value, as a slice of it.
-fn payload_of(stored: &Bytes) -> Option<Bytes> {
+pub(super) fn payload_of(stored: &Bytes) -> Option<Bytes> {
     let (_, message) = stored_messages(stored).next()?.ok()?;
     let fields = Fields::scan(message).ok()?;
     Some(stored.slice_ref(fields.payload.of(message)))
@@ -116,9 +120,9 @@ pub(super) fn take_requests(
     let named = |BacklogRecord { name, payload }| record(group, &name, payload);
     let mark = std::mem::take(&mut out.has_cursors).then(|| ("cursors".to_owned(), Bytes::new()));
     let marked = |record| Message { headers: mark.iter().cloned().collect(), ..named(record) };
-    let of_clock = |Elapsed { unix_ns, idle }| {
+    let of_clock = |Elapsed { unix_ns, idle, cluster_ns }| {
         let idle_ms = idle.as_millis().try_into().unwrap_or(u64::MAX);
-        record(group, CLOCK, ClockRecord { unix_ns, idle_ms }.encode_to_vec().into())
+        record(group, CLOCK, ClockRecord { unix_ns, idle_ms, cluster_ns }.encode_to_vec().into())
     };
     let messages = (out.elapsed.take().map(of_clock).into_iter())
         .chain(out.saved.drain(..).map(named))
@@ -157,9 +161,9 @@ impl Records {
             if name == ROSTER {
                 roster = Some(Roster::decode(payload).map_err(unreadable)?);
             } else if name == CLOCK {
-                let ClockRecord { unix_ns, idle_ms } =
+                let ClockRecord { unix_ns, idle_ms, cluster_ns } =
                     ClockRecord::decode(&payload[..]).map_err(malformed).map_err(unreadable)?;
-                elapsed = Some(Elapsed { unix_ns, idle: Duration::from_millis(idle_ms) });
+                elapsed = Some(Elapsed { unix_ns, idle: Duration::from_millis(idle_ms), cluster_ns });
             } else if name.starts_with(PROGRESS) {
                 positions.decode(record, &mut progress).map_err(unreadable)?;
             } else if name.starts_with(CHUNK_PREFIX) || name.starts_with(STATES_PREFIX) {
@@ -174,6 +178,19 @@ impl Records {
             progress,
             backlog,
         }))
+    }
+
+    /// Continues the group at the time `now`.
+    pub(super) fn into_group(self, now: Clock, epoch: Epoch) -> Result<(Group, Positions), RecordError> {
+        let Self { roster, positions, progress, backlog, elapsed } = self;
+        let own = Clock { unix_ns: elapsed.map_or(now.unix_ns, |it| it.unix_ns_at(now.cluster_ns)), ..now };
+        let mut group = Group::take_over(own, epoch, roster, progress, &backlog)?;
+        group.continue_clocks(now, elapsed.unwrap_or_default().idle);
+        if elapsed.is_none_or(|it| it.cluster_ns.is_none()) {
+            group.renew_leases();
+        }
+        group.restore_expiries(expires_at);
+        Ok((group, positions))
     }
 }
 

@@ -152,15 +152,8 @@ impl Source {
     }
 
     fn resume(&mut self, cx: &mut Context<'_>, group: &Group) {
-        let cursor = |(vbucket, lineage, offset): (VBucketId, Lineage, Offset)| v1::Cursor {
-            vbucket: u32::from(vbucket.0),
-            lineage: lineage.0,
-            offset: offset.0,
-            epoch: 0,
-        };
         let cluster_id = cx.host.shard().cluster().0.to_vec().into();
-        let resume =
-            v1::Resume { cluster_id, cursors: group.positions().map(cursor).collect(), ..v1::Resume::default() };
+        let resume = v1::Resume { cluster_id, cursors: cursors_of(group), ..v1::Resume::default() };
         self.open(cx, group.options(), start::Start::Resume(resume));
         self.permit = Permit::Opening { until: cx.now().plus(CATCH_UP_MAX) };
     }
@@ -179,4 +172,15 @@ impl Source {
         let reopen_at = cx.now().plus(REOPEN_PERIOD);
         *self = Self { id: Some(id), is_reading: true, behind, reopen_at, ..Self::default() };
     }
+}
+
+/// The positions from which a group reads on.
+pub(super) fn cursors_of(group: &Group) -> Vec<v1::Cursor> {
+    let cursor = |(vbucket, lineage, offset): (VBucketId, Lineage, Offset)| v1::Cursor {
+        vbucket: u32::from(vbucket.0),
+        lineage: lineage.0,
+        offset: offset.0,
+        epoch: 0,
+    };
+    group.positions().map(cursor).collect()
 }

@@ -11,14 +11,12 @@ use bytes::Bytes;
 
 use super::action::{Action, Note, PushId};
 use super::context::{Context, Site};
-use super::deliveries::expires_at;
 use super::positions::Positions;
 use super::records::{ENDED, Records, records_of, removal_of};
 use super::request::Waiting;
 use super::running::Running;
 use super::{Host, Step};
 use crate::backlog::BacklogRecord;
-use crate::clock::Clock;
 use crate::group::Group;
 use crate::options::{Options, Start};
 
@@ -106,13 +104,9 @@ impl Loading {
 }
 
 fn resume(cx: &Context<'_>, records: Records) -> Result<Box<Running>, Refusal> {
-    let Records { roster, positions, progress, backlog, elapsed } = records;
-    let clock = Clock { unix_ns: elapsed.map_or(cx.clock.unix_ns, |it| it.unix_ns), ..cx.clock };
-    let mut group = Group::take_over(clock, cx.site.epoch, roster, progress, &backlog).map_err(|error| {
+    let (group, positions) = records.into_group(cx.clock, cx.site.epoch).map_err(|error| {
         cx.refusal(ErrorCode::Unspecified, format!("its backlog cannot be read, so the group cannot continue: {error}"))
     })?;
-    group.continue_clocks(cx.clock, elapsed.unwrap_or_default().idle);
-    group.restore_expiries(expires_at);
     Ok(Box::new(Running::new(group, positions)))
 }
 

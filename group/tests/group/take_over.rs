@@ -123,3 +123,23 @@ fn roster_drops_an_awaited_member_that_leaves() {
     coordinator.wait(STORE_INTERVAL);
     assert_eq!(coordinator.store.roster.members, [(A, "member-1".to_owned())]);
 }
+
+#[test]
+fn lease_keeps_its_end_at_the_next_coordinator() {
+    let seconds = std::time::Duration::from_secs;
+    // The lease ends at 120 s, because the taker extends it at 20 s.
+    for (failover_s, end_s) in [(60, 120), (500, 505)] {
+        let mut coordinator = Coordinator::new(&[("ack_deadline_ms", "100000")]);
+        coordinator.group.take(coordinator.now, broky_group::TakerId(1), 1);
+        let lease = coordinator.push(0).taken[0].leases[0];
+        coordinator.save();
+        coordinator.wait(seconds(20) - coordinator.now.since(broky_proto::time::Timestamp(1)));
+        assert!(coordinator.group.extend_lease(coordinator.now, lease));
+        coordinator.flush();
+        coordinator.now = coordinator.now.plus(seconds(failover_s - 20));
+        coordinator.fail_over();
+        coordinator.join(A, 1, 1).unwrap();
+        assert_eq!(coordinator.wait(seconds(end_s - failover_s - 1)).assignments.len(), 0);
+        assert_eq!(coordinator.wait(seconds(2)).assignments.len(), 1);
+    }
+}

@@ -10,7 +10,7 @@ use broky_group::{Deletion, First, GroupName, GroupReport, NodeRoom, Options};
 use broky_net::port::Permit;
 use broky_proto::error::Refusal;
 use broky_proto::id::{Lineage, Offset, ProducerId, VBucketId};
-use broky_proto::v1::ConsumeResponse;
+use broky_proto::v1::{ConsumeResponse, CopiesResponse};
 use broky_ring::map::ClusterMap;
 use broky_shard::{DepartureReason, Gate, Post, ShardStats};
 use bytes::Bytes;
@@ -19,6 +19,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::mqtt::Mqtt;
 use super::progress::{PartReports, Question};
 use super::search::{Search, Searched};
+use super::session::CopiesAsked;
 use super::slice::TimeSlice;
 use super::{Gateway, Groups, Lag, Latencies, MemberCall, ReaderReport, Sought, Worker};
 use crate::threads::spawn;
@@ -54,6 +55,8 @@ pub(crate) enum ToWorker {
     Logs(oneshot::Sender<Vec<HeldLog>>),
     /// Find the newest messages of a pattern in the vbuckets that this worker leads.
     Search(Search, oneshot::Sender<Searched>),
+    /// Read a page of this worker's copies.
+    Copies(CopiesAsked, oneshot::Sender<Result<CopiesResponse, Refusal>>),
     /// Report all subscribers, or only those that get messages with this key and key_partition.
     Readers(Option<(Bytes, Bytes)>, oneshot::Sender<Vec<ReaderReport>>),
     /// Report the consumer groups that this worker coordinates. With `is_running`, omit the groups that are not
@@ -172,6 +175,7 @@ impl Worker {
                     let _ = answer.send((shard.stats(), shard.delivery_stats()));
                 }
                 ToWorker::Logs(answer) => drop(answer.send(self.logs())),
+                ToWorker::Copies(asked, answer) => drop(answer.send(self.copies(asked))),
                 ToWorker::Search(search, answer) => reply(answer, self.clone().search(search)),
                 ToWorker::Readers(asked, answer) => reply(answer, self.clone().report_readers(asked)),
                 ToWorker::Groups { is_running, answer } => reply(answer, Groups::of(self).report(is_running)),

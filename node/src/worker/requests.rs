@@ -13,7 +13,7 @@ use broky_proto::error::Refusal;
 use broky_proto::id::Epoch;
 use broky_proto::id::UserId;
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
-use broky_proto::v1::{ErrorCode, PushResponse};
+use broky_proto::v1::{ErrorCode, PushResponse, Restored};
 use broky_proto::wire::{Push, scan_push};
 use broky_shard::{
     Collector, Handed, Handling, Part, PartOutcome, Routed, Router, Target, Ticket, ValueLimit, Waits, Whole,
@@ -145,7 +145,8 @@ impl Worker {
         let unix_ns = now_unix_ns();
         push.check_terms(request, |message, fields, terms| {
             supported.clone()?;
-            match terms.restored(message).filter(|restored| !user.may_join(&restored.group)) {
+            let is_value = |it: &Restored| it.is_value && it.group.is_empty() && fields.retain;
+            match terms.restored(message).filter(|it| !is_value(it) && !user.may_join(&it.group)) {
                 Some(_) => Err(Refusal::new(
                     ErrorCode::Denied,
                     format!("{} may not restore the jobs of this group", user.name),

@@ -47,7 +47,7 @@ pub struct Message {
     /// payload, and the header `broky-reason: expired`.
     #[prost(bool, tag = "21")]
     pub announce_expiry: bool,
-    /// An encoded `Restored`, for a job from a backup.
+    /// An encoded `Restored`, for a job or a value from a backup.
     #[prost(bytes = "bytes", tag = "22")]
     pub restored: ::prost::bytes::Bytes,
     /// CRC-32 (IEEE) of key_partition, key and payload, concatenated.
@@ -86,6 +86,9 @@ pub struct Restored {
     /// The rest of the wait after a failure.
     #[prost(uint32, tag = "7")]
     pub delay_ms: u32,
+    /// Without a group, and with `retain`: the message is a value, and all groups skip it. That needs no permission for a group.
+    #[prost(bool, tag = "8")]
+    pub is_value: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PushRequest {
@@ -513,6 +516,11 @@ pub struct JobsRequest {
     /// `JobsResponse.next` of the previous page.
     #[prost(message, optional, tag = "10")]
     pub from: ::core::option::Option<MessagePlace>,
+    /// For a list: omit the jobs before these positions, and request `JobsResponse.positions`. Older nodes ignore both fields.
+    #[prost(message, repeated, tag = "16")]
+    pub since: ::prost::alloc::vec::Vec<Cursor>,
+    #[prost(bool, tag = "17")]
+    pub want_positions: bool,
     /// Nodes set this field, and ignore the value of a client.
     #[prost(message, optional, tag = "11")]
     pub rights: ::core::option::Option<Rights>,
@@ -581,6 +589,12 @@ pub struct JobsResponse {
     pub free_bytes: u64,
     #[prost(bool, tag = "7")]
     pub has_unread: bool,
+    /// Before it made this list, the group had read all its jobs below these positions.
+    #[prost(message, repeated, tag = "16")]
+    pub positions: ::prost::alloc::vec::Vec<Cursor>,
+    /// After a list: the room for jobs from a backup, which may exceed the backlog's limit. Older nodes send 0.
+    #[prost(uint64, tag = "17")]
+    pub restore_bytes: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GroupDefinition {
@@ -715,6 +729,49 @@ pub struct Joined {
     /// Whether the coordinator knows postponing, and dead letters without a key.
     #[prost(bool, tag = "5")]
     pub knows_jobs: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CopiesRequest {
+    /// Below `CopiesResponse.shards`. A shard has the vbuckets with this remainder.
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    #[prost(enumeration = "CopiesPart", tag = "2")]
+    pub part: i32,
+    /// As in `Open`. The user needs the permission to subscribe to them.
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub patterns: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    #[prost(string, tag = "4")]
+    pub group: ::prost::alloc::string::String,
+    /// `CopiesResponse.next` of the previous page.
+    #[prost(message, optional, tag = "5")]
+    pub from: ::core::option::Option<MessagePlace>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CopiesResponse {
+    /// About 1 MiB of messages, encoded as a `Delivery` with only `messages`.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub messages: ::prost::bytes::Bytes,
+    /// The start of the next page. Missing on the last one. A page can be empty.
+    #[prost(message, optional, tag = "2")]
+    pub next: ::core::option::Option<MessagePlace>,
+    /// The end of each copy that has had messages.
+    #[prost(message, repeated, tag = "3")]
+    pub ends: ::prost::alloc::vec::Vec<Cursor>,
+    /// As `from` of COPIES_PART_MESSAGES, it skips the messages that the retained values reflect.
+    #[prost(message, optional, tag = "4")]
+    pub log_end: ::core::option::Option<MessagePlace>,
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub cluster_id: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "6")]
+    pub node_incarnation: u64,
+    #[prost(uint32, tag = "7")]
+    pub shards: u32,
+    #[prost(uint32, tag = "8")]
+    pub vbuckets: u32,
+    /// The clock that measures times to live and delays, in nanoseconds.
+    #[prost(sfixed64, tag = "9")]
+    pub cluster_ns: i64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TopologyRequest {}
@@ -1214,6 +1271,42 @@ impl SettleKind {
         }
     }
 }
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum CopiesPart {
+    /// Only `CopiesResponse.ends` and `CopiesResponse.log_end`.
+    Summary = 0,
+    /// The retained values that match `patterns`.
+    Values = 1,
+    /// The messages of the logs that match `patterns`, in the order of each vbucket.
+    Messages = 2,
+    /// The records of `group`. The user needs the permissions of a member.
+    Records = 3,
+}
+impl CopiesPart {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Summary => "COPIES_PART_SUMMARY",
+            Self::Values => "COPIES_PART_VALUES",
+            Self::Messages => "COPIES_PART_MESSAGES",
+            Self::Records => "COPIES_PART_RECORDS",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "COPIES_PART_SUMMARY" => Some(Self::Summary),
+            "COPIES_PART_VALUES" => Some(Self::Values),
+            "COPIES_PART_MESSAGES" => Some(Self::Messages),
+            "COPIES_PART_RECORDS" => Some(Self::Records),
+            _ => None,
+        }
+    }
+}
 /// Generated client implementations.
 #[cfg(feature = "tonic")]
 pub mod broker_client {
@@ -1397,6 +1490,26 @@ pub mod broker_client {
             let mut req = request.into_streaming_request();
             req.extensions_mut().insert(GrpcMethod::new("broky.v1.Broker", "Consume"));
             self.inner.streaming(req, path, codec).await
+        }
+        /// Reads the copies of the called node, also while it has no majority. They can be old, and can have messages that were never
+        /// committed. `broky backup` uses this call when the cluster does not serve.
+        pub async fn copies(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CopiesRequest>,
+        ) -> std::result::Result<tonic::Response<super::CopiesResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/broky.v1.Broker/Copies");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("broky.v1.Broker", "Copies"));
+            self.inner.unary(req, path, codec).await
         }
         /// Sends the current cluster map, then each newer one.
         pub async fn topology(

@@ -127,7 +127,8 @@ impl Store<'_> {
         if let Some(gate) = gates.clone().find(|gate| bytes > gate.message_bytes_max()) {
             return Err((ErrorCode::MessageTooLarge, gate.too_large.clone()));
         }
-        if let Some(gate) = gates.clone().find(|gate| !gate.is_open()) {
+        // Jobs from a backup may exceed the limit. `broky restore` has asked the group for its room.
+        if let Some(gate) = gates.clone().find(|gate| restored.is_none() && !gate.is_open()) {
             return Err((ErrorCode::BacklogFull, gate.full.clone()));
         }
         charges.gate_bytes = gates.next().map(|_| bytes);

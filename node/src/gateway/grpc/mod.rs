@@ -7,6 +7,7 @@
 mod ask;
 mod body;
 mod consume;
+mod copies;
 mod deadline;
 mod heartbeats;
 mod http2;

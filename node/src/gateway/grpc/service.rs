@@ -13,6 +13,7 @@ use http_body_util::Either;
 use super::ask::{responders, upgraded};
 use super::body::ServerBody;
 use super::consume::Consume;
+use super::copies::copies;
 use super::heartbeats::Coverage;
 use super::push::{PushStream, push};
 use super::small::SmallFrames;
@@ -70,6 +71,9 @@ impl ClientService {
                     let _waiting = covered.map(|covered| covered.pushes.clone());
                     push(session, request).await.map_or_else(refuse, respond)
                 });
+            }
+            "/broky.v1.Broker/Copies" => {
+                return Box::pin(async { copies(session, request).await.map_or_else(refuse, respond) });
             }
             "/broky.v1.Broker/Upgraded" => {
                 return Box::pin(async { upgraded(session, request).await.map_or_else(refuse, respond) });

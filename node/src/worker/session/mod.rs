@@ -8,6 +8,7 @@
 //! | [`Session::push`], [`Session::push_one`] | push permissions, the user's rate limit, the bounds of requests in flight |
 //! | [`Session::subscribe`] | subscribe permissions, the size of requests, the time limits for the start |
 //! | [`Session::join`], [`Session::jobs`] | permissions for the patterns, the group and its dead letters, the bounds of the call's queues |
+//! | [`Session::copies`] | subscribe permissions, the permissions for the group, the size of a page |
 //! | [`Session::mqtt`] | permissions for each packet, the user's rate limit, the bounds of the crate `mqtt` |
 //! | [`Session::arrival`] | the bounds of partly received requests; a gateway must report what it buffers |
 //!
@@ -20,6 +21,7 @@
 
 mod arrival;
 mod ask;
+mod copies;
 mod end;
 mod join;
 mod mqtt;
@@ -38,6 +40,7 @@ use futures_util::Stream;
 use tokio::sync::watch;
 
 pub(crate) use self::arrival::Arrival;
+pub(crate) use self::copies::CopiesAsked;
 pub(crate) use self::end::CallEnd;
 pub(crate) use self::join::Membership;
 pub(crate) use self::mqtt::MqttCall;

@@ -1,0 +1,100 @@
+//! Gives a finished backup its name, without destroying the last copy of lost data.
+//!
+//! After a loss, a periodic backup is complete and nearly empty. So each backup names its cluster and lineages. When those of
+//! the earlier file differ, that file stays: under its name if it is much larger, and otherwise under another one.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use broky_node::checked_file::Reader;
+
+use super::entry::{Entry, KIND, Summary};
+use super::written;
+use crate::shell::say::say;
+
+/// The fate of the earlier file.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Earlier {
+    Replaced,
+    /// The file gets a second name before it is replaced.
+    Archived,
+    /// The new backup gets another name.
+    Stays,
+}
+
+/// Renames the backup `draft` to `path`. With `is_forced`, an earlier file never stays under that name.
+pub(super) fn replace(draft: &Path, path: &Path, new: &Summary, is_forced: bool) -> anyhow::Result<()> {
+    let old = match summary_of(path) {
+        Ok(old) => old,
+        Err(error) if error.raw_os_error().is_some() && error.kind() != io::ErrorKind::NotFound => {
+            return written(Err(io::Error::other(format!("{} cannot be read: {error}", path.display()))));
+        }
+        // There is no earlier file, or no restore would accept it.
+        Err(_) => return written(rename(draft, path)),
+    };
+    match fate(&old, new, is_forced) {
+        Earlier::Replaced => {}
+        Earlier::Archived => {
+            let archive = written(archive(path))?;
+            say!("broky: the earlier backup may have data that the cluster has lost; it is now {}", archive.display());
+        }
+        Earlier::Stays => {
+            let other = with_suffix(path, "after-loss");
+            written(rename(draft, &other))?;
+            anyhow::bail!(
+                "{} is not replaced: it has {old}, from before a loss or from another cluster. The new backup is {}. \
+                 Restore the earlier one, or use --replace",
+                path.display(),
+                other.display()
+            );
+        }
+    }
+    written(rename(draft, path))
+}
+
+pub(super) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(format!(".{suffix}"));
+    name.into()
+}
+
+fn fate(old: &Summary, new: &Summary, is_forced: bool) -> Earlier {
+    let is_much_larger = old.values + old.jobs > 2 * (new.values + new.jobs);
+    match &old.source {
+        _ if old.values + old.groups == 0 || old.source == new.source => Earlier::Replaced,
+        Some(_) if is_much_larger && !is_forced => Earlier::Stays,
+        // A backup of broky 0.4 has no source, so only its size can show a loss.
+        None if old.values <= 2 * new.values && old.jobs <= 2 * new.jobs => Earlier::Replaced,
+        Some(_) | None => Earlier::Archived,
+    }
+}
+
+/// Checks a backup, and returns its summary. Counts the entries of a backup without one.
+fn summary_of(path: &Path) -> io::Result<Summary> {
+    let mut reader = Reader::open(path, KIND)?;
+    let mut summary = Summary::default();
+    while let Some(entry) = Entry::read(&mut reader)? {
+        match entry {
+            Entry::Value(..) => summary.values += 1,
+            Entry::Group(..) => summary.groups += 1,
+            Entry::Job(..) => summary.jobs += 1,
+            Entry::Summary(written) => summary = written,
+        }
+    }
+    Ok(summary)
+}
+
+/// Gives a file a further name that no other file has. Moves the file on a file system without links.
+fn archive(path: &Path) -> io::Result<PathBuf> {
+    let mut names = (1_u64..).map(|number| with_suffix(path, &format!("before-loss-{number}")));
+    let name = names.find(|name| !name.exists()).ok_or(io::ErrorKind::AlreadyExists)?;
+    fs::hard_link(path, &name).or_else(|_| fs::rename(path, &name)).map(|()| name)
+}
+
+fn rename(from: &Path, to: &Path) -> io::Result<()> {
+    fs::rename(from, to)?;
+    // Not every folder can be opened or synchronized, and the file itself is on the disk.
+    let _ = File::open(to.with_file_name(".")).and_then(|folder| folder.sync_all());
+    Ok(())
+}

@@ -1,0 +1,97 @@
+//! Finds the jobs of a group that has no coordinator, in a node's copies of its records and of the logs.
+//!
+//! The steps are those of a new coordinator, but nothing is delivered or stored. The records can be older than the last
+//! acknowledgements, so some of the jobs may be done.
+
+use std::collections::BTreeMap;
+
+use broky_proto::error::Refusal;
+use broky_proto::id::{Epoch, Offset, Token, VBucketCount, VBucketId};
+use broky_proto::v1::{ErrorCode, GroupDefinition, Job};
+use broky_proto::wire::{Fields, Terms, stored_messages};
+use bytes::Bytes;
+
+use super::ShardView;
+use super::records::{ROSTER, Records, key_partition, payload_of, vbucket_of};
+use super::request::refusal;
+use super::seats::definition;
+use crate::backlog::BacklogRecord;
+use crate::clock::Clock;
+use crate::group::Group;
+use crate::options::{GroupName, Options};
+use crate::read::Incoming;
+use crate::record::Roster;
+
+/// A group as its records and the logs show it.
+pub struct Remains {
+    name: GroupName,
+    group: Group,
+}
+
+impl Remains {
+    /// The text with which the keys of a group's records begin.
+    #[must_use]
+    pub fn key_prefix(name: &GroupName) -> String {
+        format!("{}/", key_partition(name))
+    }
+
+    /// The options in a shard's copy of a group's records.
+    #[must_use]
+    pub fn options(shard: &dyn ShardView, name: &GroupName) -> Option<Options> {
+        let key = Self::key_prefix(name) + ROSTER;
+        let stored = shard.value(vbucket_of(name, shard.vbuckets()), key_partition(name).into(), key.into())?;
+        Some(Roster::decode(&payload_of(stored)?).ok()?.options)
+    }
+
+    /// Loads a group from its records. `None` when these have no roster.
+    ///
+    /// # Errors
+    /// A record is invalid.
+    pub fn load(
+        name: GroupName,
+        vbuckets: VBucketCount,
+        clock: Clock,
+        records: &[BacklogRecord],
+    ) -> Result<Option<Self>, Refusal> {
+        let Some(mut records) = Records::decode(&name, vbuckets, records)? else { return Ok(None) };
+        records.roster.members.clear();
+        let (group, _) = records
+            .into_group(clock, Epoch(0))
+            .map_err(|error| refusal(ErrorCode::Unspecified, &name, format!("its backlog cannot be read: {error}")))?;
+        Ok(Some(Self { name, group }))
+    }
+
+    /// The group's patterns and options.
+    #[must_use]
+    pub fn definition(&self) -> GroupDefinition {
+        definition(&self.group)
+    }
+
+    /// Takes the next message of a log that matches the group's patterns. `stored` includes the protobuf tag and length.
+    pub fn handle_message(&mut self, stored: &[u8]) {
+        let Some(Ok((_, message))) = stored_messages(stored).next() else { return };
+        let Ok(fields) = Fields::scan(message) else { return };
+        let Ok(vbucket) = fields.vbucket.try_into().map(VBucketId) else { return };
+        let offset = Offset(fields.offset);
+        if self.group.vbuckets.position(vbucket).is_none_or(|(_, next)| offset < next)
+            || Terms::of(message, &fields).restored(message).is_some_and(|it| it.group != self.name.as_str())
+        {
+            return;
+        }
+        self.group.handle_message(Incoming {
+            vbucket,
+            offset,
+            token: Token::of(fields.key_partition.of(message), fields.key.of(message)),
+            stored_at: fields.ts_broker,
+            has_terms: fields.has_terms,
+            body: Bytes::copy_from_slice(stored),
+        });
+        fields.expires_at().into_iter().for_each(|cluster_ns| self.group.set_expiry(vbucket, offset, cluster_ns));
+    }
+
+    /// The jobs by vbucket and offset. Their durations count from the time in [`Remains::load`].
+    pub fn jobs(&self) -> impl Iterator<Item = Job> {
+        let keys: Vec<_> = self.group.jobs_from((VBucketId(0), Offset::ZERO), &BTreeMap::new()).collect();
+        keys.into_iter().map(|key| self.group.describe(key))
+    }
+}

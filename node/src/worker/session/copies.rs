@@ -1,0 +1,91 @@
+//! The call `Copies`, which reads this node's own copies. It asks no other node, so it works without a majority.
+
+use std::sync::Arc;
+
+use broky_delivery::{InterestKey, Pattern};
+use broky_group::{GroupName, Remains, group_name, vbucket_of};
+use broky_proto::error::Refusal;
+use broky_proto::v1::{CopiesPart, CopiesRequest, CopiesResponse, ErrorCode, Join, MessagePlace};
+use tokio::sync::oneshot;
+
+use super::Session;
+use crate::access::User;
+use crate::group_host::MappedShard;
+use crate::worker::{ToWorker, Worker, shutting_down};
+
+/// A valid request for a page of a shard's copies.
+pub(crate) struct CopiesAsked {
+    part: Part,
+    from: MessagePlace,
+}
+
+enum Part {
+    Summary,
+    Values(Vec<Pattern>),
+    Messages(Vec<Pattern>),
+    /// The worker checks the user's permissions against the stored options.
+    Records(GroupName, Arc<User>),
+}
+
+impl Session {
+    /// Reads a page of this node's copies.
+    pub(crate) async fn copies(&self, request: CopiesRequest) -> Result<CopiesResponse, Refusal> {
+        self.check_token()?;
+        let malformed = |reason: String| Refusal::new(ErrorCode::Malformed, reason);
+        let access = &self.worker.clients.access;
+        let patterns = || {
+            InterestKey::parse(&request.patterns, &[])?;
+            access.check_patterns(&self.user, &request.patterns)?;
+            Ok::<_, Refusal>(request.patterns.iter().filter_map(|text| Pattern::parse(text).ok()).collect())
+        };
+        let part = match CopiesPart::try_from(request.part) {
+            Err(_) => return Err(malformed(format!("the part {} is unknown", request.part))),
+            Ok(CopiesPart::Summary) => Part::Summary,
+            Ok(CopiesPart::Values) => Part::Values(patterns()?),
+            Ok(CopiesPart::Messages) => Part::Messages(patterns()?),
+            Ok(CopiesPart::Records) => {
+                let name = group_name(&request.group)?;
+                access.check_join(&self.user, &Join { group: request.group.clone(), ..Join::default() })?;
+                Part::Records(name, self.user.clone())
+            }
+        };
+        let shards = self.worker.shard.read().config().shards;
+        let inbox = self.worker.inboxes.get(request.shard as usize).filter(|_| request.shard < u32::from(shards));
+        let inbox = inbox.ok_or_else(|| malformed(format!("`shard` is below {shards}, not {}", request.shard)))?;
+        let (answer, answered) = oneshot::channel();
+        // A worker that has stopped drops the sender.
+        let _ = inbox.send(ToWorker::Copies(CopiesAsked { part, from: request.from.unwrap_or_default() }, answer));
+        answered.await.map_err(|_| shutting_down())?
+    }
+}
+
+impl Worker {
+    /// Reads a page of the copies in this worker's shard.
+    pub(in crate::worker) fn copies(&self, CopiesAsked { part, from }: CopiesAsked) -> Result<CopiesResponse, Refusal> {
+        let shard = self.shard.read();
+        let config = shard.config();
+        let matches = |patterns: &[Pattern], key: &[u8]| patterns.iter().any(|pattern| pattern.matches(key));
+        let page = match part {
+            Part::Summary => shard.summarize_copies(),
+            Part::Values(patterns) => shard.copied_values(config.vbuckets.iter(), from, |key| matches(&patterns, key)),
+            Part::Messages(patterns) => shard.copied_messages(from, |key| matches(&patterns, key)),
+            Part::Records(name, user) => match Remains::options(&MappedShard(&shard, &self.peers.map()), &name) {
+                None => CopiesResponse::default(),
+                Some(options) => {
+                    self.clients.access.check_patterns(&user, options.patterns())?;
+                    let prefix = Remains::key_prefix(&name);
+                    let vbucket = std::iter::once(vbucket_of(&name, config.vbuckets));
+                    shard.copied_values(vbucket, from, |key| key.starts_with(prefix.as_bytes()))
+                }
+            },
+        };
+        Ok(CopiesResponse {
+            cluster_id: config.cluster.0.to_vec().into(),
+            node_incarnation: config.me.incarnation.0,
+            shards: config.shards.into(),
+            vbuckets: config.vbuckets.get().into(),
+            cluster_ns: self.cluster_time.now_ns(),
+            ..page
+        })
+    }
+}

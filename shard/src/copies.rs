@@ -1,0 +1,90 @@
+//! Reads a shard's copies in pages, for a backup of a cluster that does not serve.
+//!
+//! The pages ignore the cluster map, and the role of each replica. They include uncommitted messages, because a follower learns
+//! of a commit late. A page ends after a fixed amount of work, so that the worker's other tasks continue.
+
+use broky_delivery::BlockSeq;
+use broky_proto::id::{Offset, VBucketId};
+use broky_proto::v1::{CopiesResponse, Cursor, MessagePlace};
+use broky_proto::wire::{Fields, stored_messages};
+
+use crate::commit::block::stored_of;
+use crate::shard::Shard;
+
+/// A page ends when it has examined this many bytes: 1 MiB.
+const PAGE_BYTES: usize = 1 << 20;
+
+impl Shard {
+    /// The ends of the copies that have messages or values.
+    #[must_use]
+    pub fn summarize_copies(&self) -> CopiesResponse {
+        let end = |id: VBucketId| {
+            let has_values = self.delivery.retained().from(id, Offset::ZERO).next().is_some();
+            let log = self.log(id).filter(|log| has_values || log.messages() > 0)?;
+            Some(Cursor { vbucket: id.0.into(), lineage: log.lineage().0, epoch: 0, offset: log.end().0 })
+        };
+        CopiesResponse {
+            ends: self.config.vbuckets.iter().filter_map(end).collect(),
+            log_end: Some(MessagePlace { vbucket: 0, offset: self.delivery.feed().tail().0 }),
+            ..CopiesResponse::default()
+        }
+    }
+
+    /// A page of the retained values in these ascending vbuckets. `wants` selects their keys.
+    pub fn copied_values(
+        &self,
+        vbuckets: impl Iterator<Item = VBucketId>,
+        from: MessagePlace,
+        wants: impl Fn(&[u8]) -> bool,
+    ) -> CopiesResponse {
+        let mut messages = Vec::new();
+        let mut bytes = 0;
+        for id in vbuckets.filter(|id| u32::from(id.0) >= from.vbucket) {
+            let first = if u32::from(id.0) == from.vbucket { Offset(from.offset) } else { Offset::ZERO };
+            for (offset, stored) in self.delivery.retained().from(id, first) {
+                if bytes >= PAGE_BYTES {
+                    return page(messages, Some(MessagePlace { vbucket: id.0.into(), offset: offset.0 }));
+                }
+                bytes += stored.len();
+                if key_of(stored).is_some_and(&wants) {
+                    messages.extend_from_slice(stored);
+                }
+            }
+        }
+        page(messages, None)
+    }
+
+    /// A page of the messages in the logs. The offset of `from` is the number of a block; the uncommitted blocks follow the feed.
+    pub fn copied_messages(&self, from: MessagePlace, wants: impl Fn(&[u8]) -> bool) -> CopiesResponse {
+        let feed = self.delivery.feed();
+        let first = from.offset.max(feed.oldest().0);
+        let committed = (first..feed.tail().0).filter_map(|seq| Some((seq, feed.block(BlockSeq(seq))?)));
+        let pending = (feed.tail().0..).zip(self.pending.iter().map(|sealed| &sealed.block));
+        let mut messages = Vec::new();
+        let mut bytes = 0;
+        for (seq, block) in committed.chain(pending.filter(|(seq, _)| *seq >= first)) {
+            if bytes >= PAGE_BYTES {
+                return page(messages, Some(MessagePlace { vbucket: 0, offset: seq }));
+            }
+            bytes += block.encoded().len();
+            for stored in stored_of(block.encoded()) {
+                // The feed can hold blocks of a discarded copy.
+                let is_held =
+                    self.log(stored.vbucket).is_some_and(|it| (it.start()..it.end()).contains(&stored.offset));
+                if is_held && key_of(stored.bytes).is_some_and(&wants) {
+                    messages.extend_from_slice(stored.bytes);
+                }
+            }
+        }
+        page(messages, None)
+    }
+}
+
+fn page(messages: Vec<u8>, next: Option<MessagePlace>) -> CopiesResponse {
+    CopiesResponse { messages: messages.into(), next, ..CopiesResponse::default() }
+}
+
+fn key_of(stored: &[u8]) -> Option<&[u8]> {
+    let (_, message) = stored_messages(stored).next()?.ok()?;
+    Some(Fields::scan(message).ok()?.key.of(message))
+}
