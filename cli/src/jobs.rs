@@ -54,6 +54,9 @@ pub(crate) struct JobsArgs {
     /// Print all selected jobs in full, each as a line of JSON.
     #[arg(long)]
     json: bool,
+    /// Accept an answer that may miss the newest jobs, also from a node that is cut off.
+    #[arg(long)]
+    stale: bool,
     #[command(flatten)]
     pub nodes: NodeFlags,
 }
@@ -74,6 +77,7 @@ pub(crate) fn run(args: &JobsArgs) -> anyhow::Result<()> {
         let client = args.nodes.reach().connect().await?;
         let jobs = args.state.into_iter().fold(client.jobs(&args.group), Jobs::state);
         let jobs = args.id.into_iter().fold(jobs, Jobs::only);
+        let jobs = if args.stale { jobs.stale() } else { jobs };
         if args.retry || args.delete { change(args, &jobs).await } else { list(args, &jobs).await }
     })
 }

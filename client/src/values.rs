@@ -1,18 +1,23 @@
 //! Reads and writes single retained values, as compare-and-set needs it.
 
+use std::sync::Arc;
+
+use broky_proto::error::Status;
 use broky_proto::exact_pattern;
-use broky_proto::id::Offset;
+use broky_proto::id::{Offset, Token};
+use broky_proto::v1::ValueRequest;
 use bytes::Bytes;
 
 use crate::client::Client;
 use crate::message::Message;
 use crate::producer::{OnBacklogFull, ProducerOptions, PushError};
+use crate::stream::{OpenError, ask};
 use crate::subscription::{Received, SubscribeError, SubscribeOptions};
-use crate::transport::{CallError, ConnectError};
+use crate::transport::{CallError, ConnectError, Method};
 
 impl Client {
-    /// The retained value of a key without a key_partition. Any in-sync copy may answer, so the value can be a moment old. A write
-    /// with its offset then fails.
+    /// The retained value of a key without a key_partition. The read sees every write that was acknowledged before it began. It
+    /// fails when no leader can confirm that: see [`Client::stale_value`].
     ///
     /// ```no_run
     /// # async fn example(client: broky_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -49,10 +54,43 @@ impl Client {
         key: impl Into<Bytes>,
         key_partition: impl Into<Bytes>,
     ) -> Result<Option<Received>, SubscribeError> {
+        if self.shared.is_closed() {
+            return Err(SubscribeError::Connect(ConnectError::Closed));
+        }
+        let request = ValueRequest { key_partition: key_partition.into(), key: key.into() };
+        let token = Token::of(&request.key_partition, &request.key);
+        let map = self.shared.feed.subscribe();
+        let leader = move || -> Option<Arc<str>> {
+            let map = map.borrow();
+            let map = map.as_ref()?;
+            let (leader, _) = map.leader(map.vbucket_count().vbucket_of(token))?;
+            (!leader.address.is_empty()).then(|| leader.address.as_str().into())
+        };
+        // prost decodes `Bytes` as field 1 of a message. So the value in the `ValueResponse` keeps its encoding.
+        match ask::<Bytes>(&self.shared, Method::Value, &request, leader).await {
+            Ok(value) => (!value.is_empty()).then(|| checked(value)).transpose(),
+            // The node or the leader has an older version.
+            Err(OpenError::Refused(CallError::Refused { status, .. })) if status == Status::Unimplemented as u16 => {
+                self.stale_value(request.key, request.key_partition).await
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Like [`Client::value_in`], but accepts a value that may be old. Any in-sync copy answers, also at a node that is cut off
+    /// from the cluster. An empty key_partition stands for the key.
+    ///
+    /// # Errors
+    /// See [`SubscribeError`].
+    pub async fn stale_value(
+        &self,
+        key: impl Into<Bytes>,
+        key_partition: impl Into<Bytes>,
+    ) -> Result<Option<Received>, SubscribeError> {
         let key = key.into();
         let options = SubscribeOptions::new([exact_pattern(&key)]);
         let partition = Some(key_partition.into()).filter(|it| !it.is_empty()).unwrap_or(key);
-        let mut values = self.subscription(options.key_partitions([partition])).all_values().await?;
+        let mut values = self.subscription(options.key_partitions([partition])).all_values().stale().await?;
         let limit = self.shared.pool.connect_timeout();
         loop {
             let batch = match tokio::time::timeout(limit, values.next_batch()).await {
@@ -92,4 +130,23 @@ impl Client {
             .map(|it| it.offset)
             .ok_or_else(|| PushError::Unknown { reason: "the value is stored, but its offset is not known".into() })
     }
+}
+
+/// Decodes a value, and verifies its checksum.
+fn checked(encoded: Bytes) -> Result<Received, SubscribeError> {
+    let invalid = || SubscribeError::InvalidDelivery("the value is no message".to_owned());
+    let value = Received::decode(encoded, true).ok_or_else(invalid)?;
+    let view = value.view();
+    let mut hasher = crc32fast::Hasher::new();
+    [view.key_partition(), view.key(), view.payload()].into_iter().for_each(|part| hasher.update(part));
+    let actual = hasher.finalize();
+    if actual != view.crc32() {
+        return Err(SubscribeError::Corrupted {
+            vbucket: view.vbucket(),
+            offset: view.offset(),
+            expected: view.crc32(),
+            actual,
+        });
+    }
+    Ok(value)
 }

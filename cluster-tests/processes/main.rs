@@ -23,6 +23,7 @@ mod messages;
 #[cfg(target_os = "linux")]
 mod names;
 mod procedures;
+mod reads;
 mod ready;
 mod released;
 mod restarted;

@@ -11,6 +11,7 @@
 //! or is a method of [`Delivery`].
 
 mod changes;
+mod current;
 mod expiry;
 mod open;
 mod progress;

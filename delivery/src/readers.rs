@@ -1,8 +1,9 @@
 //! The subscriptions of one shard.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use broky_proto::error::Refusal;
+use broky_proto::id::{Offset, VBucketId};
 use slab::Slab;
 
 use crate::blocks::BlockSeq;
@@ -25,6 +26,8 @@ pub(crate) struct Readers {
     /// Subscriptions that cannot start yet, because a vbucket that may hold matching messages is not readable. Also
     /// those whose interest a relaying leader has not confirmed yet.
     pub(crate) waiting: BTreeSet<(InterestId, SubscriptionId)>,
+    /// The waiting subscriptions that begin only when readers see these vbuckets up to these offsets.
+    pub(crate) behind: BTreeMap<SubscriptionId, Vec<(VBucketId, Offset)>>,
 }
 
 impl Readers {
@@ -39,6 +42,7 @@ impl Readers {
 
     pub(crate) fn remove(&mut self, id: SubscriptionId) -> Option<Subscription> {
         self.waiting.remove(&(self.get(id)?.interest, id));
+        self.behind.remove(&id);
         Some(self.table.remove(id.index()).1)
     }
 

@@ -62,9 +62,9 @@ pub use catalog::{Catalog, Definition, RecordsVBucket};
 pub use change::{Seek, UpdateError};
 pub use clock::{Clock, Elapsed};
 pub use coordinator::{
-    Action, CallId, Coordinator, Deletion, First, GroupReport, Host, Lead, MemberReport, NO_SUCH_GROUP, Note, Patterns,
-    Push, PushId, Remains, Settings, ShardView, SourceId, Starts, Step, UPGRADED_WAIT, Value, farewell, group_name,
-    has_stored_reader, not_upgraded, stored_definitions, vbucket_of,
+    Action, CallId, Coordinator, Deletion, Ends, First, GroupReport, Host, Lead, MemberReport, NO_SUCH_GROUP, Note,
+    Patterns, Push, PushId, Remains, Settings, ShardView, SourceId, Starts, Step, UPGRADED_WAIT, Value, farewell,
+    group_name, has_stored_reader, not_upgraded, stored_definitions, vbucket_of,
 };
 pub use flush::{CURSORS_WAIT, STORE_INTERVAL};
 pub use group::{Group, MESSAGE_BYTES_HELD_MAX, MESSAGES_HELD_MAX, Stats};

@@ -38,6 +38,8 @@ pub enum ForwardError {
 }
 
 const TAG_MESSAGES: u8 = 1 << 3 | 2;
+/// No leader has this epoch. So a node that does not know reads rejects their messages, and stores nothing.
+const NO_EPOCH: u64 = u64::MAX;
 
 /// Encodes the messages that go to one leader, with a gRPC prefix. `push` lists only these messages.
 /// `request` holds the bytes of the client's whole request. `part` is an id that the leader repeats in its answer.
@@ -62,8 +64,10 @@ pub fn encode(part: u64, request: &[u8], push: &Push) -> Bytes {
     }
     let _ = options.encode(&mut encoded);
     let indices = push.entries.iter().map(|entry| entry.index).collect();
-    let epochs = push.epochs.iter().map(|epoch| epoch.0).collect();
-    crate::frame::encode(&Forward { part, push: encoded.freeze(), indices, epochs, user: push.user.0 })
+    let mut epochs: Vec<u64> = push.epochs.iter().map(|epoch| epoch.0).collect();
+    let read_epochs =
+        if push.is_read { std::mem::replace(&mut epochs, vec![NO_EPOCH; push.entries.len()]) } else { Vec::new() };
+    crate::frame::encode(&Forward { part, push: encoded.freeze(), indices, epochs, user: push.user.0, read_epochs })
 }
 
 /// Decodes a frame from [`encode`]. Returns three values:
@@ -84,13 +88,15 @@ pub fn decode(bytes: Bytes) -> Result<(u64, Bytes, Push), ForwardError> {
     if !forward.indices.is_sorted_by(|one, next| one < next) {
         return Err(ForwardError::Indices);
     }
-    if ![0, push.entries.len()].contains(&forward.epochs.len()) {
+    push.is_read = !forward.read_epochs.is_empty();
+    let epochs = if push.is_read { forward.read_epochs } else { forward.epochs };
+    if ![0, push.entries.len()].contains(&epochs.len()) {
         return Err(ForwardError::Indices);
     }
     for (entry, index) in push.entries.iter_mut().zip(&forward.indices) {
         entry.index = *index;
     }
-    push.epochs = forward.epochs.into_iter().map(Epoch).collect();
+    push.epochs = epochs.into_iter().map(Epoch).collect();
     push.user = UserId(forward.user);
     Ok((forward.part, forward.push, push))
 }
@@ -115,6 +121,15 @@ mod tests {
     fn forwarded_push_keeps_its_user() {
         let framed = encode(1, &[], &Push { user: UserId(9), ..Push::default() });
         assert_eq!(decode(framed.slice(crate::frame::PREFIX_LEN..)).unwrap().2.user, UserId(9));
+    }
+
+    #[test]
+    fn node_that_does_not_know_reads_gets_an_epoch_that_it_cannot_lead() {
+        let (request, mut read) = crate::read::value(Bytes::new(), "k".into()).unwrap();
+        read.epochs = vec![Epoch(3)];
+        let frame = encode(1, &request, &read).slice(crate::frame::PREFIX_LEN..);
+        assert_eq!(Forward::decode(frame.clone()).unwrap().epochs, [u64::MAX]);
+        assert_eq!(decode(frame).unwrap().2, read);
     }
 
     proptest! {

@@ -6,6 +6,7 @@
 //! - [`wire`] reads and extends encoded messages in place.
 //! - [`frame`] implements gRPC's length-prefixed framing.
 //! - [`error`] holds the stable error codes.
+//! - [`read`] builds the requests with which a node reads at the leaders.
 //! - [`request`] names the headers of requests and replies.
 //! - [`units`] parses sizes.
 //! - [`peer`] is the greeting between nodes; [`replicate`], [`forward`] and [`relay`] are their data frames.
@@ -21,6 +22,7 @@ pub mod id;
 pub mod limits;
 pub mod peer;
 pub mod planted;
+pub mod read;
 pub mod relay;
 pub mod replicate;
 pub mod request;

@@ -75,6 +75,10 @@ pub enum Bug {
     ForgetDead,
     /// A leader compares a condition only with committed values.
     IgnoreUncommitted,
+    /// A node reads values from its own copy, without waiting for the writes that the leader has acknowledged.
+    ReadOwnCopy,
+    /// A leader answers reads without asking its followers whether it still leads.
+    ReadUnconfirmed,
     /// A node that stops saves only the messages that it knows as committed.
     SaveCommittedOnly,
     /// The cluster accepts the saved state of an older process than the last one.
@@ -100,7 +104,7 @@ pub struct NotInThisBuild;
 
 impl Bug {
     /// Every bug that the simulator can plant.
-    pub const ALL: [Self; 36] = [
+    pub const ALL: [Self; 38] = [
         Self::AckBeforeIsr,
         Self::TruncateByHw,
         Self::ForgetProducers,
@@ -129,6 +133,8 @@ impl Bug {
         Self::ForgetLeases,
         Self::ForgetDead,
         Self::IgnoreUncommitted,
+        Self::ReadOwnCopy,
+        Self::ReadUnconfirmed,
         Self::SaveCommittedOnly,
         Self::TrustStaleSave,
         Self::DiscardStaleSave,
@@ -171,6 +177,8 @@ impl Bug {
             Self::ForgetLeases => "forget-leases",
             Self::ForgetDead => "forget-dead",
             Self::IgnoreUncommitted => "ignore-uncommitted",
+            Self::ReadOwnCopy => "read-own-copy",
+            Self::ReadUnconfirmed => "read-unconfirmed",
             Self::SaveCommittedOnly => "save-committed-only",
             Self::TrustStaleSave => "trust-stale-save",
             Self::DiscardStaleSave => "discard-stale-save",

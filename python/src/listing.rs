@@ -17,6 +17,8 @@ pub(crate) fn select(mut jobs: Jobs, options: &Bound<'_, PyDict>) -> PyResult<Jo
         jobs = match option.name.as_str() {
             "state" => jobs.state(option.choice(&states)?),
             "id" => jobs.only(job_id(option.text()?)?),
+            "stale" if option.flag()? => jobs.stale(),
+            "stale" => jobs,
             _ => return Err(option.unexpected()),
         };
     }

@@ -46,6 +46,7 @@ struct Settings {
     options: SubscribeOptions,
     name: Option<String>,
     is_latest: bool,
+    is_stale: bool,
     until: Option<Until>,
     follows_new_clusters: bool,
 }
@@ -144,7 +145,7 @@ impl Subscription {
 impl Settings {
     fn read(patterns: &Bound<'_, PyAny>, stated: &Bound<'_, PyDict>) -> PyResult<Self> {
         let options = SubscribeOptions::new(data_list("patterns", patterns)?);
-        let mut settings = Self { options, name: None, is_latest: false, until: None, follows_new_clusters: false };
+        let mut settings = Self { options, name: None, is_latest: false, is_stale: false, until: None, follows_new_clusters: false };
         for option in keywords(stated)? {
             let is_word = option.value.is_instance_of::<PyString>();
             match option.name.as_str() {
@@ -166,6 +167,7 @@ impl Settings {
                 "credit" => settings.options.credit = option.number()?,
                 "silence_timeout" => settings.options.silence_timeout = option.duration()?,
                 "name" => settings.name = Some(option.text()?),
+                "stale" => settings.is_stale = option.flag()?,
                 "follow_new_clusters" => settings.follows_new_clusters = option.flag()?,
                 _ => return Err(option.unexpected()),
             }
@@ -181,6 +183,9 @@ impl Settings {
         if self.is_latest {
             opener = opener.latest();
         }
+        if self.is_stale {
+            opener = opener.stale();
+        }
         opener = match self.until {
             Some(Until::Now) => opener.until_now().await?,
             Some(Until::Token(end)) => opener.until(end),
@@ -195,8 +200,9 @@ impl Settings {
 }
 
 /// The retained values that match `options`, ordered by key and partition key.
-pub(crate) async fn values(client: &broky_client::Client, options: SubscribeOptions) -> Result<Vec<Received>, Failure> {
-    let mut subscription = client.subscription(options).all_values().await?;
+pub(crate) async fn values(client: &broky_client::Client, options: SubscribeOptions, is_stale: bool) -> Result<Vec<Received>, Failure> {
+    let opener = client.subscription(options).all_values();
+    let mut subscription = if is_stale { opener.stale() } else { opener }.await?;
     let (mut values, mut reconnects) = (BTreeMap::new(), 0);
     loop {
         let next = tokio::time::timeout(VALUES_SILENCE_MAX, subscription.next_batch()).await;

@@ -115,6 +115,15 @@ def test_retained_values_come_before_live_messages(client):
     assert [(message.text, message.is_retained) for message in (next(prices), next(prices))] == [("2", True), ("5", False)]
 
 
+def test_reads_accept_stale(client):
+    client.create_group("work", "jobs")
+    client.set_value("price.tea", "2")
+    assert client.value("price.tea", stale=True).text == "2"
+    assert [value.text for value in client.values("price.*", stale=True)] == ["2"]
+    assert [value.text for value in client.subscribe("price.*", start="latest", until="now", stale=True)] == ["2"]
+    assert list(client.jobs("work", stale=True)) == []
+
+
 def test_message_expires(client):
     client.push("key", "brief", ttl=0.0001)
     client.push("key", "lasting")

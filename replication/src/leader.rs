@@ -240,7 +240,7 @@ impl Leader {
 
     /// The maximal ISR: the committed ISR, and the members that a pending proposal adds. The high watermark waits for
     /// all of them.
-    fn maximal(&self) -> impl Iterator<Item = Member> {
+    pub fn maximal(&self) -> impl Iterator<Item = Member> {
         let joining = self.proposed.iter().flatten().filter(|member| !self.isr.members.contains(member));
         self.isr.members.iter().chain(joining).copied()
     }

@@ -23,6 +23,7 @@
 //! - `commit` holds the sealed blocks until they are committed.
 //! - `leader` sends blocks to followers, brings followers up to date, and proposes ISR changes (handler `Leader`).
 //! - `follower` stores the blocks that leaders send (handler `Follower`).
+//! - `read` answers reads at the leader, after its followers have confirmed the lead.
 //! - `relay` serves subscribers whose node has no in-sync copy of a vbucket.
 //! - `readers` merges the parts that a subscription has at several shards.
 //! - `post` connects the workers of one node.
@@ -51,6 +52,7 @@ mod memory;
 mod outbox;
 mod post;
 mod push;
+mod read;
 mod readers;
 mod recovery;
 mod relay;

@@ -77,6 +77,8 @@ impl Shard {
                     self.held.handle_ack();
                     self.deliver_committed(out);
                 }
+                self.reads.confirmations.handle_ack(id, &ack);
+                self.serve_reads(out);
                 self.release_held(out);
                 self.catch_up(id, out);
             }
@@ -326,7 +328,11 @@ impl Shard {
     /// - This shard has sent messages to a follower since the last tick.
     /// - This shard relays to another node.
     /// - A subscription waits for a vbucket that this node cannot serve yet.
+    /// - A read waits for its confirmation.
     fn has_traffic(&self) -> bool {
-        self.leading.has_sent_messages() || self.delivery.has_relays() || self.upstreams.lacks_vbuckets
+        self.leading.has_sent_messages()
+            || !self.reads.is_empty()
+            || self.delivery.has_relays()
+            || self.upstreams.lacks_vbuckets
     }
 }

@@ -36,7 +36,12 @@ impl Shard {
     ///
     /// While a link to a follower is full, the request may wait. When the shard [has followers](Shard::has_followers),
     /// call [`Shard::handle_time`] first, because the shard measures its links.
+    ///
+    /// The shard answers a [read](Push::is_read) instead of storing it.
     pub fn push(&mut self, now: PushTime, request: &Bytes, push: &Push, ticket: Ticket, out: &mut Outbox) {
+        if push.is_read {
+            return self.read(now, request, push, ticket, out);
+        }
         let is_blocked = self.leading.full_links().any(|link| self.leading.carries(link, push, self.config.vbuckets));
         if self.held.admit(push, is_blocked) {
             return self.push_with(ValueLimit::Enforced, now, request, push, ticket, out);
@@ -196,6 +201,8 @@ impl Shard {
         self.replies.take_done(&mut out.replies);
         self.publish_usage();
         self.leader().send_notices(out);
+        self.serve_reads(out);
+        self.delivery.begin_current(&mut out.woken_parts);
     }
 
     fn next_committed(&mut self) -> Option<Sealed> {

@@ -18,6 +18,7 @@ use crate::config::ShardConfig;
 use crate::follower::{Follower, FromLeaders};
 use crate::leader::{Leader, Leading};
 use crate::memory::Memory;
+use crate::read::Reads;
 use crate::readers::{Parts, Readers};
 use crate::recovery::Recovered;
 use crate::relay::upstream::Upstreams;
@@ -73,6 +74,7 @@ pub struct Shard {
     pub(crate) writers: Writers,
     pub(crate) pending: Pending,
     pub(crate) replies: Replies,
+    pub(crate) reads: Reads,
     pub(crate) memory: Memory,
     pub(crate) leading: Leading,
     pub(crate) held: Held,
@@ -123,6 +125,7 @@ impl Shard {
             writers: Writers::new(vbuckets),
             pending: Pending::default(),
             replies: Replies::default(),
+            reads: Reads::default(),
             memory: Memory::new(&config),
             leading: Leading::default(),
             held: Held::default(),
@@ -222,11 +225,11 @@ impl Shard {
         &self.config
     }
 
-    /// Whether the caller must call [`Shard::flush`]. True when producers have pushed messages, or leaders have sent
-    /// frames, since the last flush.
+    /// Whether the caller must call [`Shard::flush`]. True when producers have pushed messages, reads have arrived,
+    /// or leaders have sent frames, since the last flush.
     #[must_use]
     pub fn needs_flush(&self) -> bool {
-        self.from_leaders.is_turn_due() || !self.writers.is_empty()
+        self.from_leaders.is_turn_due() || !self.writers.is_empty() || self.reads.has_new()
     }
 
     /// Counters of this shard since its start.

@@ -39,6 +39,9 @@ pub(crate) struct SubArgs {
     /// End after the last message that is committed when the command starts. If there is none, end at once.
     #[arg(long)]
     pub until_end: bool,
+    /// With --from latest and --until-end: accept values that may be old, also from a node that is cut off.
+    #[arg(long, requires = "until_end")]
+    pub stale: bool,
     /// Format of a message: `lines`, `payload`, `json`, or a text with fields: %k key, %p payload, %P
     /// key_partition, %h headers, %t time, %v vbucket, %o offset, %a attempt, %% percent sign;
     /// \n, \t, \0 and \\ as usual.

@@ -76,6 +76,7 @@ async fn subscribe(args: &SubArgs) -> anyhow::Result<()> {
     let opened = open(args, async |client| {
         let opener = opener(args, client, &options);
         let opener = if is_latest { opener.latest() } else { opener };
+        let opener = if args.stale { opener.stale() } else { opener };
         if args.until_end { opener.until_now().await?.await } else { opener.await }
     });
     let (client, mut subscription) = opened.await?;

@@ -118,6 +118,13 @@ impl Client {
 }
 
 impl Jobs {
+    /// Accepts an answer that may miss the newest jobs. Without this, a call sees every job whose push was acknowledged before
+    /// the call began, and fails when a leader cannot confirm that.
+    pub fn stale(mut self) -> Self {
+        self.request.stale = true;
+        self
+    }
+
     /// Selects only the jobs in this state.
     pub fn state(mut self, state: JobState) -> Self {
         self.request.set_state(state.parts().0);

@@ -66,6 +66,7 @@ pub struct Subscription {
     until: Option<ResumeToken>,
     /// How the subscription requests the retained values, while it awaits them.
     latest: broky_proto::v1::Latest,
+    freshness: opener::Freshness,
     intake: Intake,
     state: State,
     /// The partly consumed batch. The `Stream` implementation yields its gaps and messages one by one.
@@ -136,7 +137,7 @@ struct Left {
 
 impl Subscription {
     async fn open(opener: Opener) -> Result<Self, SubscribeError> {
-        let Opener { shared, options, name, until, latest } = opener;
+        let Opener { shared, options, name, until, latest, freshness } = opener;
         options.check()?;
         let narrowed = options.key_partitions.iter().map(|name| Token::of(name, b"")).collect();
         let cursors = Cursors::new(options.is_complete(), narrowed);
@@ -150,6 +151,7 @@ impl Subscription {
             name,
             until,
             latest: latest.unwrap_or_default(),
+            freshness,
             intake: Intake::new(cursors, latest.is_some()),
             state: State::Ended,
             left: None,

@@ -30,11 +30,21 @@ pub struct Opener {
     pub(super) until: Option<ResumeToken>,
     /// `None` unless the subscription starts with the retained values.
     pub(super) latest: Option<v1::Latest>,
+    pub(super) freshness: Freshness,
+}
+
+/// Whether a node must have all acknowledged messages before it begins a subscription.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Freshness {
+    /// Only for [`Opener::all_values`].
+    ByStart,
+    Current,
+    Stale,
 }
 
 impl Opener {
     pub(crate) fn new(shared: Arc<Shared>, options: SubscribeOptions) -> Self {
-        Self { shared, options, name: default_name(), until: None, latest: None }
+        Self { shared, options, name: default_name(), until: None, latest: None, freshness: Freshness::ByStart }
     }
 
     /// Sets the name that `broky subscribers` shows to operators. Default: `program@host`. The name has no other
@@ -64,10 +74,20 @@ impl Opener {
     /// Like [`Opener::latest`], for a program that reads only up to `Batch::has_latest`. Every key comes before that
     /// end, also when its value is replaced meanwhile. Such a key can come more than once.
     ///
+    /// The values include every write that was acknowledged before the subscription was opened. A node that cannot confirm
+    /// that refuses the subscription: see [`Opener::stale`].
+    ///
     /// A node of version 0.2.0 treats this like `latest`. During an upgrade, a newer node can wait without end for the
     /// values of such a leader, so set a timeout.
     pub fn all_values(mut self) -> Self {
         self.latest = Some(v1::Latest { all_keys: true });
+        self
+    }
+
+    /// Accepts values that may be old, for [`Opener::all_values`] and [`Opener::until_now`]. Any in-sync copy then answers,
+    /// also at a node that is cut off from the cluster.
+    pub fn stale(mut self) -> Self {
+        self.freshness = Freshness::Stale;
         self
     }
 
@@ -80,11 +100,13 @@ impl Opener {
 
     /// Makes the subscription end at the current high watermark of each vbucket. It then delivers only messages that
     /// are already committed. If none of them matches, the subscription ends without a message.
+    ///
+    /// After [`Opener::latest`], that includes every write that was acknowledged before this call, unless [`Opener::stale`] is set.
     pub async fn until_now(self) -> Result<Self, SubscribeError> {
         let options = self.options.clone().start(Start::Live).credit(1);
-        let live =
-            Self { shared: Arc::clone(&self.shared), options, name: self.name.clone(), until: None, latest: None }
-                .await?;
+        let is_current = self.latest.is_some() && self.freshness != Freshness::Stale;
+        let freshness = if is_current { Freshness::Current } else { Freshness::Stale };
+        let live = Self { freshness, ..Self::new(Arc::clone(&self.shared), options).name(self.name.clone()) }.await?;
         let end = live.resume_token();
         Ok(Self { until: end, ..self })
     }

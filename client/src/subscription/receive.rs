@@ -7,6 +7,7 @@ use broky_proto::frame::encode;
 use broky_proto::v1::{self, ErrorCode};
 use bytes::Bytes;
 
+use super::opener::Freshness;
 use super::progress::Taken;
 use super::{Batch, Left, OnSlow, Start, State, SubscribeError, Subscription, Upstream};
 use crate::stream::{Call, Opened, Opening};
@@ -60,7 +61,9 @@ impl Subscription {
             false => self.intake.cursors.start(self.options.start.to_proto()),
         };
         let until = self.until.as_ref().map(|until| until.resume.cursors.clone()).unwrap_or_default();
-        let open = v1::Open { name: self.name.clone(), until, ..self.options.to_open(start) };
+        let current = self.freshness == Freshness::Current;
+        let stale = self.freshness == Freshness::Stale;
+        let open = v1::Open { name: self.name.clone(), until, current, stale, ..self.options.to_open(start) };
         let open = encode(&v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Open(open)) });
         Opening {
             shared: Arc::clone(&self.shared),

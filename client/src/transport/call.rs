@@ -27,6 +27,7 @@ pub(crate) enum Method {
     Heartbeats,
     Upgraded,
     Responders,
+    Value,
 }
 
 impl Method {
@@ -41,6 +42,7 @@ impl Method {
             Self::Heartbeats => "Heartbeats",
             Self::Upgraded => "Upgraded",
             Self::Responders => "Responders",
+            Self::Value => "Value",
         }
     }
 

@@ -31,7 +31,7 @@ async fn every_call_ends_at_its_deadline() {
     let victim = Victim::start(1).await;
     let mut connection = victim.connect().await;
     let mut calls = Vec::new();
-    for method in ["Push", "PushStream", "Consume", "Topology", "Upgraded", "Responders"] {
+    for method in ["Push", "PushStream", "Consume", "Topology", "Upgraded", "Responders", "Value"] {
         calls.push(call_within(&mut connection, &format!("broky.v1.Broker/{method}"), "100m").await);
     }
     let mut subscription = call_within(&mut connection, "broky.v1.Broker/Subscribe", "100m").await;

@@ -114,6 +114,11 @@ pub(crate) async fn attempt(connection: &mut Connection, method: &str, token: Op
             call.half_close();
             call.next::<v1::RespondersResponse>().await.map_or_else(|end| verdict(&end), |_| Verdict::Allowed)
         }
+        "Value" => {
+            call.try_send(broky_proto::frame::encode(&v1::ValueRequest { key: "orders".into(), ..Default::default() }));
+            call.half_close();
+            call.next::<v1::ValueResponse>().await.map_or_else(|end| verdict(&end), |_| Verdict::Allowed)
+        }
         "Heartbeats" => match call.next::<v1::ConnectionHeartbeat>().await {
             // The call lacks its header, which the node checks after the identity.
             Err(end) if end.code == ErrorCode::Malformed => Verdict::Allowed,

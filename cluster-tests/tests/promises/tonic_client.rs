@@ -15,7 +15,7 @@ use broky_proto::v1::broker_client::BrokerClient;
 use broky_proto::v1::{
     ConsumeRequest, ConsumeResponse, Delivery, ErrorCode, GroupAction, HeartbeatsRequest, JobsAction, JobsRequest,
     Message, Open, OutcomeKind, PushRequest, PushResponse, RespondersRequest, Settle, Settlement, SubscribeRequest,
-    TopologyRequest, TopologyResponse, UpgradedRequest, consume_request, subscribe_request,
+    TopologyRequest, TopologyResponse, UpgradedRequest, ValueRequest, consume_request, subscribe_request,
 };
 use futures_util::{Stream, stream};
 use tokio::sync::mpsc;
@@ -71,6 +71,7 @@ async fn each_node_serves_every_call() {
         in_time("PushStream", check_push_stream(broker, &keys, node.address().port().into())).await;
         in_time("Consume", check_consume(broker, &keys)).await;
         in_time("Copies", check_copies(broker)).await;
+        in_time("Value", check_value(broker, &keys)).await;
         in_time("Heartbeats", check_heartbeats(broker)).await;
         in_time("Responders", check_responders(broker)).await;
         in_time("the errors", check_errors(broker)).await;
@@ -213,6 +214,22 @@ async fn check_heartbeats(broker: &mut Broker) {
     while !next(&mut heartbeats).await.hears_cluster {}
     let second = broker.heartbeats(marked(HeartbeatsRequest {})).await;
     assert_refused(second, Code::InvalidArgument, ErrorCode::LimitExceeded);
+}
+
+/// Any node reads a value at its leader.
+async fn check_value(broker: &mut Broker, keys: &[String]) {
+    for key in keys {
+        let request = ValueRequest { key_partition: key.clone().into(), key: "value".into() };
+        for payload in ["set", ""] {
+            let ValueRequest { key_partition, key } = request.clone();
+            let message = Message { key_partition, key, payload: payload.into(), retain: true, ..Message::default() };
+            broker.push(PushRequest { messages: vec![message], ..PushRequest::default() }).await.unwrap();
+            let value = broker.value(request.clone()).await.unwrap().into_inner().value;
+            assert_eq!(value.map(|it| it.payload), (!payload.is_empty()).then(|| payload.into()));
+        }
+    }
+    let long_key = ValueRequest { key: vec![b'k'; 5_000].into(), ..ValueRequest::default() };
+    assert_refused(broker.value(long_key).await, Code::InvalidArgument, ErrorCode::LimitExceeded);
 }
 
 async fn check_responders(broker: &mut Broker) {

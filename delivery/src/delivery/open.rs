@@ -28,15 +28,25 @@ impl Delivery {
     /// If the subscription has to wait, this call returns `Ok` without checking the start position. If that position
     /// later proves invalid, [`Delivery::poll`] returns the refusal.
     pub fn open(&mut self, open: &v1::Open) -> Result<SubscriptionId, Refusal> {
+        self.open_behind(open, Vec::new())
+    }
+
+    /// Opens a subscription that also waits until readers see the offsets `unseen`.
+    pub(super) fn open_behind(
+        &mut self,
+        open: &v1::Open,
+        unseen: Vec<(VBucketId, Offset)>,
+    ) -> Result<SubscriptionId, Refusal> {
         at_most("subscriptions of this node", self.readers.len() + 1, SUBSCRIPTIONS_MAX)?;
         let key = InterestKey::of(open)?;
         let id = self.insert(key, open, true);
         let subscription = self.readers.at_mut(id);
         let interest = self.interests.at(subscription.interest);
-        if !Readiness::new(&self.feed).is_enough_for(interest, &self.feed) {
+        if !unseen.is_empty() || !Readiness::new(&self.feed).is_enough_for(interest, &self.feed) {
             subscription.opening = Some(Box::new(open.clone()));
             let interest = subscription.interest;
             self.readers.waiting.insert((interest, id));
+            self.readers.behind.extend((!unseen.is_empty()).then_some((id, unseen)));
         } else if let Err(refusal) = self.begin(id, open) {
             self.close(id);
             return Err(refusal);
@@ -123,8 +133,10 @@ impl Delivery {
             return;
         }
         let readiness = Readiness::new(&self.feed);
-        let is_ready =
-            |(interest, _): &(InterestId, _)| readiness.is_enough_for(self.interests.at(*interest), &self.feed);
+        let behind = &self.readers.behind;
+        let is_ready = |(interest, id): &(InterestId, _)| {
+            !behind.contains_key(id) && readiness.is_enough_for(self.interests.at(*interest), &self.feed)
+        };
         for (_, id) in self.readers.waiting.extract_if(range, is_ready).collect::<Vec<_>>() {
             let Some(open) = self.readers.get_mut(id).and_then(|subscription| subscription.opening.take()) else {
                 unreachable!("{id:?} waits without a request to open it");

@@ -1,7 +1,7 @@
 //! The actions that a coordinator requests from its driver, and the ids with which the driver answers.
 
 use broky_proto::error::Refusal;
-use broky_proto::id::Epoch;
+use broky_proto::id::{Epoch, VBucketId};
 use broky_proto::v1::Open;
 use bytes::Bytes;
 
@@ -54,6 +54,10 @@ pub enum Action {
     Push(PushId, Push, Bytes),
     /// Ask the leaders where their logs start, and pass the answer to `handle_starts`.
     AskStarts(CallId),
+    /// Ask the leaders of these vbuckets where the acknowledged messages end, and pass the answer to `handle_ends`.
+    AskEnds(CallId, Vec<VBucketId>),
+    /// Let this subscription send its cursors when it has caught up.
+    AskCursors(SourceId),
     /// Send the [`Demands`](crate::Demands) to the other nodes soon.
     RequestRound,
     /// Count this memory of all the coordinator's groups in the node's budget.

@@ -20,6 +20,8 @@ pub(super) struct JobsAsked {
     pub(super) task: Task,
     pub(super) stated: Stated,
     pub(super) rights: Option<Rights>,
+    /// Whether the call may miss messages that were acknowledged before it.
+    pub(super) is_stale: bool,
 }
 
 pub(super) enum Task {
@@ -52,8 +54,14 @@ impl JobsAsked {
     pub(super) fn parse(group: &GroupName, mut request: JobsRequest, host: &dyn Host) -> Result<Self, Refusal> {
         let (stated, _) = stated(group, host.patterns(), &request.options, &request.patterns, &[])?;
         let rights = request.rights.take();
+        let is_stale = request.stale;
         let task = Task::parse(request, Receipts::of(host.shard().cluster(), group));
-        Ok(Self { task: task.map_err(|reason| refusal(ErrorCode::Malformed, group, reason))?, stated, rights })
+        Ok(Self {
+            task: task.map_err(|reason| refusal(ErrorCode::Malformed, group, reason))?,
+            stated,
+            rights,
+            is_stale,
+        })
     }
 }
 

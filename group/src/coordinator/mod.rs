@@ -16,6 +16,7 @@ mod action;
 mod admission;
 mod change;
 mod context;
+mod current;
 mod dead_letters;
 mod delete;
 mod deliveries;
@@ -54,6 +55,7 @@ use self::admission::{Admission, Need};
 pub use self::change::Starts;
 pub use self::context::UPGRADED_WAIT;
 use self::context::{Context, Site};
+pub use self::current::Ends;
 pub use self::delete::Deletion;
 pub use self::host::{Host, Lead, Patterns, ShardView, Step, Value};
 use self::keeper::Keeper;
@@ -202,6 +204,17 @@ impl Coordinator {
     /// Handles the answer to [`Action::AskStarts`]. `None` says that a vbucket has no leader that answers.
     pub fn handle_starts(&mut self, host: &mut dyn Host, call: CallId, starts: Option<Starts>, out: &mut Vec<Action>) {
         self.input(host, call.0.slot, out, |slot, cx| slot.handle_starts(cx, call, starts));
+    }
+
+    /// Handles the answer to [`Action::AskEnds`], or the reason why a leader has not confirmed it.
+    pub fn handle_ends(
+        &mut self,
+        host: &mut dyn Host,
+        call: CallId,
+        ends: Result<Ends, Refusal>,
+        out: &mut Vec<Action>,
+    ) {
+        self.input(host, call.0.slot, out, |slot, cx| slot.handle_ends(cx, call, ends));
     }
 
     /// Begins to delete a group with its records. [`Action::Deleted`] reports the result.

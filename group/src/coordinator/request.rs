@@ -11,6 +11,7 @@ use prost::Message as _;
 
 use super::action::CallId;
 use super::context::Context;
+use super::current::Currency;
 use super::jobs_request::JobsAsked;
 use super::records::PREFIX;
 use super::room::check_backlog_max;
@@ -50,6 +51,7 @@ pub(super) struct Waiting {
     pub(super) call: CallId,
     pub(super) since: Timestamp,
     pub(super) asked: Asked,
+    pub(super) currency: Currency,
 }
 
 /// A valid change of a group.

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use super::action::{Action, CallId, PushId, SourceId};
 use super::change::{Changes, Starts};
 use super::context::{Context, Site};
+use super::current::{Currency, Ends};
 use super::delete::{Deleting, Deletion, Removal};
 use super::request::{Asked, Waiting};
 use super::running::Running;
@@ -94,7 +95,7 @@ impl State {
             return Err(Refusal::new(ErrorCode::NotReady, format!("group {} is being deleted", cx.site.name)));
         }
         let call = CallId(cx.next_id());
-        self.waiting.push(Waiting { call, since: cx.now(), asked });
+        self.waiting.push(Waiting { call, since: cx.now(), asked, currency: Currency::Unasked });
         Ok(call)
     }
 
@@ -143,6 +144,12 @@ impl State {
     pub(super) fn handle_starts(&mut self, cx: &mut Context<'_>, call: CallId, starts: Option<Starts>) {
         if let Phase::Running(running) = &mut self.phase {
             self.changes.handle_starts(cx, running, call, starts);
+        }
+    }
+
+    pub(super) fn handle_ends(&mut self, cx: &Context<'_>, call: CallId, ends: Result<Ends, Refusal>) {
+        if let Some(waiting) = self.waiting.iter_mut().find(|waiting| waiting.call == call) {
+            waiting.currency.handle_ends(cx.now(), ends);
         }
     }
 
@@ -205,10 +212,14 @@ impl State {
 
 /// One turn of a running group. Returns the time of the next one.
 fn run(cx: &mut Context<'_>, running: &mut Running, waiting: &mut Vec<Waiting>, changes: &mut Changes) -> Timestamp {
-    for Waiting { call, since, asked } in std::mem::take(waiting) {
+    for Waiting { call, since, asked, mut currency } in std::mem::take(waiting) {
         let allowed = asked.check_versions(cx, since, running.group.options());
-        let Some(allowed) = allowed.filter(|_| !running.delays(&asked, cx.now().since(since))) else {
-            waiting.push(Waiting { call, since, asked });
+        let allowed = match allowed.filter(|_| !running.delays(&asked, cx.now().since(since))) {
+            Some(Ok(())) => currency.check(cx, running, call, &asked),
+            refused_or_delayed => refused_or_delayed,
+        };
+        let Some(allowed) = allowed else {
+            waiting.push(Waiting { call, since, asked, currency });
             continue;
         };
         let served = allowed.and_then(|()| match asked {

@@ -114,7 +114,7 @@ fn resume(cx: &Context<'_>, records: Records) -> Result<Box<Running>, Refusal> {
 /// the calls before it that cannot.
 fn first_definition(cx: &mut Context<'_>, waiting: &mut Vec<Waiting>) -> Option<(Options, bool)> {
     let mut found = None;
-    waiting.retain(|Waiting { call, since, asked }| {
+    waiting.retain(|Waiting { call, since, asked, .. }| {
         let defined = if found.is_none() { asked.define(cx, *since) } else { None };
         match defined {
             None => {}

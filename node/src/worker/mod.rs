@@ -124,8 +124,11 @@ impl Worker {
         if self.shard.read().has_followers() {
             self.shard.write().handle_time(self.peers.now());
         }
-        let cluster_ns =
-            if push.has_ttl || push.has_retained || push.has_terms { self.cluster_time.now_ns() } else { 0 };
+        let cluster_ns = if push.has_ttl || push.has_retained || push.has_terms || push.is_read {
+            self.cluster_time.now_ns()
+        } else {
+            0
+        };
         PushTime { unix_ns: now_unix_ns(), cluster_ns }
     }
 

@@ -4,14 +4,14 @@
 //! messages among their leaders: this shard, or the same shard of another node. When a former leader rejects messages,
 //! the router resends them to the new leader.
 
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use atomic_refcell::{AtomicRef, AtomicRefCell};
 use broky_proto::error::Refusal;
-use broky_proto::id::Epoch;
-use broky_proto::id::UserId;
+use broky_proto::id::{Epoch, Offset, UserId, VBucketId};
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use broky_proto::v1::{ErrorCode, PushResponse, Restored};
 use broky_proto::wire::{Push, scan_push};
@@ -77,7 +77,8 @@ impl Pushes {
     /// Registers a request, and adds its size to [`Pushes::bytes`]. The request's outcome, or [`Pushes::release`],
     /// subtracts the size again.
     fn begin(&self, push: &Push, bytes: usize) -> usize {
-        let (collector, begun) = (Collector::new(push), self.timer.begin());
+        let collector = Collector::new(push);
+        let begun = if push.is_read { None } else { self.timer.begin() };
         // If all its messages are already rejected, the request is complete. Do not count its bytes, because no outcome
         // will arrive to subtract them again.
         let bytes = if collector.is_complete() { 0 } else { bytes };
@@ -171,6 +172,20 @@ impl Worker {
     pub(super) fn push_checked(self: &Arc<Self>, user: UserId, request: Bytes) -> Result<PushTicket, Refusal> {
         let push = Push { user, ..scan(&request, MESSAGE_BYTES_HARD_MAX)? };
         Ok(self.push_scanned(request, push))
+    }
+
+    /// Passes a request of [`broky_proto::read`] to the leaders, and waits for their answers.
+    pub(super) async fn read(self: &Arc<Self>, (request, read): (Bytes, Push)) -> Result<PartOutcome, Refusal> {
+        let mut ticket = self.push_scanned(request, read);
+        let collector = tokio::time::timeout(READ_TIMEOUT, poll_fn(|cx| ticket.poll_collector(cx))).await;
+        let reason = "no leader answers the read, so this node may be cut off; `stale` allows an old answer";
+        collector.map(Collector::into_part).map_err(|_| Refusal::new(ErrorCode::NotReady, reason))
+    }
+
+    /// Asks the leaders of these vbuckets where the acknowledged messages end.
+    pub(super) async fn ends(self: &Arc<Self>, vbuckets: &[VBucketId]) -> Result<Vec<(VBucketId, Offset)>, Refusal> {
+        let request = broky_proto::read::ends(self.shard.read().config().vbuckets, vbuckets);
+        self.read(request).await?.into_ends()
     }
 
     fn push_scanned(self: &Arc<Self>, request: Bytes, push: Push) -> PushTicket {
@@ -286,6 +301,9 @@ impl Worker {
 /// The shortest pause between two attempts to resend messages.
 const REROUTE_MIN: Duration = Duration::from_millis(1);
 
+/// A read outlasts a failover. It ends before a client's own limit of 5 s, so that the client learns the reason.
+const READ_TIMEOUT: Duration = Duration::from_secs(4);
+
 /// A handle with which the caller waits for the outcome of one push. If the handle is dropped early, the outcome is
 /// discarded.
 pub(crate) struct PushTicket {
@@ -297,6 +315,10 @@ pub(crate) struct PushTicket {
 impl PushTicket {
     /// Returns the outcome when it is complete. After that, every call returns `Pending`.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<PushResponse> {
+        self.poll_collector(cx).map(Collector::into_response)
+    }
+
+    fn poll_collector(&mut self, cx: &mut Context<'_>) -> Poll<Collector> {
         let mut requests = self.requests.borrow_mut();
         let Some(request) = requests.get_mut(self.key).filter(|_| !self.is_done) else { return Poll::Pending };
         if !request.collector.is_complete() {
@@ -304,7 +326,7 @@ impl PushTicket {
             return Poll::Pending;
         }
         self.is_done = true;
-        Poll::Ready(requests.remove(self.key).collector.into_response())
+        Poll::Ready(requests.remove(self.key).collector)
     }
 }
 

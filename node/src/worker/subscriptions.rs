@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use broky_delivery as delivery;
+use broky_group::Ends;
 use broky_proto::error::Refusal;
 use broky_proto::v1::{Open, Progress};
 use broky_shard::ReaderId;
@@ -16,11 +17,13 @@ type Next = Option<Result<Bytes, Refusal>>;
 
 impl Worker {
     /// Opens a subscription. `agent` is the client's `user-agent` header. It becomes the subscriber's name if `open`
-    /// has no name. `connection` is `None` for the subscription of a consumer group.
+    /// has no name. `connection` is `None` for the subscription of a consumer group. A client's subscription begins when this
+    /// node has reached `ends`.
     pub(crate) fn open_subscription(
         self: &Arc<Self>,
         connection: Option<ConnectionId>,
         mut open: Open,
+        ends: Ends,
         agent: &str,
     ) -> Result<ReaderId, Refusal> {
         if connection.is_some() && self.clients.stop.is_stopping() {
@@ -28,7 +31,7 @@ impl Worker {
         }
         let name = std::mem::take(&mut open.name);
         let id = self.act(|shard, out| match connection {
-            Some(_) => shard.open_subscription(open, out),
+            Some(_) => shard.open_subscription_after(open, ends, out),
             None => shard.open_group_source(open, out),
         })?;
         self.readers.open(id, connection, if name.is_empty() { agent } else { &name });

@@ -295,6 +295,10 @@ pub struct Ack {
     /// The bytes that the follower's process has received from all leaders. 0 in most acknowledgements.
     #[prost(uint64, tag = "2")]
     pub received_bytes: u64,
+    /// The version of the follower's cluster map. It shows the leader whether the follower can know a newer leader. Older nodes
+    /// send 0.
+    #[prost(uint64, tag = "3")]
+    pub map_version: u64,
 }
 /// Messages that the receiver has to store.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -314,6 +318,10 @@ pub struct Forward {
     /// Identifies the user that pushes retained values, so that the receiver can apply the user's limit. 0 for none.
     #[prost(fixed64, tag = "5")]
     pub user: u64,
+    /// If not empty, the messages are reads, and these are their leader epochs. `epochs` then has numbers that no leader
+    /// reaches, so that an older node rejects the messages instead of storing them.
+    #[prost(uint64, repeated, tag = "6")]
+    pub read_epochs: ::prost::alloc::vec::Vec<u64>,
 }
 /// Their outcomes: all are stored as required, except for the exceptions.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -342,6 +350,9 @@ pub struct ForwardException {
     /// With ERROR_CODE_BACKLOG_FULL, an empty reason repeats the previous reason with this code.
     #[prost(string, tag = "4")]
     pub reason: ::prost::alloc::string::String,
+    /// The retained value that a read has found, encoded as an entry of `Delivery.messages`.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub value: ::prost::bytes::Bytes,
 }
 /// The same fields as broky.v1.Position.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -219,6 +219,13 @@ pub struct Open {
     /// cursor are not read.
     #[prost(message, repeated, tag = "8")]
     pub until: ::prost::alloc::vec::Vec<Cursor>,
+    /// The subscription begins only when the node has every message that was acknowledged before this request. A node that
+    /// cannot confirm that refuses the subscription. `Latest.all_keys` implies this flag. Older nodes ignore it.
+    #[prost(bool, tag = "9")]
+    pub current: bool,
+    /// Turns `current` off. The node then answers from any in-sync copy, also when it is cut off.
+    #[prost(bool, tag = "10")]
+    pub stale: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Start {
@@ -381,6 +388,20 @@ pub struct RespondersResponse {
     #[prost(bool, tag = "1")]
     pub are_absent: bool,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ValueRequest {
+    /// As in `Message`. The user needs the permission to subscribe to the key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key_partition: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ValueResponse {
+    /// Missing when the key has no value.
+    #[prost(message, optional, tag = "1")]
+    pub value: ::core::option::Option<Message>,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ConsumeRequest {
     #[prost(oneof = "consume_request::Request", tags = "1, 2, 3, 4, 5")]
@@ -524,6 +545,10 @@ pub struct JobsRequest {
     /// Nodes set this field, and ignore the value of a client.
     #[prost(message, optional, tag = "11")]
     pub rights: ::core::option::Option<Rights>,
+    /// Without this flag, the group first reads every message that was acknowledged before this request. That applies to a list,
+    /// a retry, a deletion, and a take that neither waits nor finds a job. With the flag, the call can miss such messages.
+    #[prost(bool, tag = "12")]
+    pub stale: bool,
 }
 /// The settlement of a taken job.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1606,6 +1631,26 @@ pub mod broker_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("broky.v1.Broker", "Responders"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Reads one retained value at its leader. The read sees every write that was acknowledged before the call. It fails with
+        /// UNIMPLEMENTED when this node or the leader has an older version: then subscribe with `Latest.all_keys`.
+        pub async fn value(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ValueRequest>,
+        ) -> std::result::Result<tonic::Response<super::ValueResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/broky.v1.Broker/Value");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("broky.v1.Broker", "Value"));
             self.inner.unary(req, path, codec).await
         }
     }

@@ -77,6 +77,8 @@ pub struct Push {
     pub has_conditions: bool,
     /// The user that pushes the retained values of the request. The scan leaves it zero, and the receiving node sets it.
     pub user: UserId,
+    /// Whether the messages only name keys to read, and must not be stored. The scan leaves it false: see [`crate::read`].
+    pub is_read: bool,
 }
 
 /// Scans an encoded `PushRequest`. When a message is malformed, longer than `message_bytes_max`, or has too long a key,

@@ -94,13 +94,19 @@ class Client(BaseClient):
         refuse_async("on_gap", on_gap)
         return Subscription(checked_on_gap(on_gap), self._native.subscribe(patterns, named(options)).wait())
 
-    def values(self, patterns: DataList, *, partitions: DataList | None = None) -> list[Message]:
-        """Returns the retained values of the matching keys, ordered by key. Raises `SubscribeError` after 15 s of silence."""
-        return self._native.values(patterns, partitions).wait()
+    def values(self, patterns: DataList, *, partitions: DataList | None = None, stale: bool = False) -> list[Message]:
+        """Returns the retained values of the matching keys, ordered by key. Raises `SubscribeError` after 15 s of silence.
 
-    def value(self, key: Data, *, partition: Data | None = None) -> Message | None:
-        """Returns the retained value of one key. It can be a moment old; a write with its `offset` then fails."""
-        return self._native.value(key, partition).wait()
+        They include every acknowledged write. With `stale`, they may be old, and a node that is cut off answers too.
+        """
+        return self._native.values(patterns, partitions, stale).wait()
+
+    def value(self, key: Data, *, partition: Data | None = None, stale: bool = False) -> Message | None:
+        """Returns the retained value of one key.
+
+        The read sees every acknowledged write. With `stale`, the value may be old, and a node that is cut off answers too.
+        """
+        return self._native.value(key, partition, stale).wait()
 
     def set_value(self, key: Data, payload: Data, **options: Unpack[ValueOptions]) -> int:
         """Stores a retained value, and returns its offset. An empty payload removes the value."""

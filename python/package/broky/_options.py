@@ -87,6 +87,8 @@ class JobSelection(TypedDict, total=False):
     state: Literal["waiting", "delayed", "running", "dead"] | None
     id: str | None
     """One job: the `id` of its `JobInfo`."""
+    stale: bool | None
+    """Accepts an answer that may miss the newest jobs, also from a node that is cut off."""
 
 
 class ProducerOptions(TypedDict, total=False):
@@ -126,6 +128,8 @@ class SubscribeOptions(TypedDict, total=False):
     """Receive only messages with these partition keys."""
     on_slow: Literal["drop_oldest", "disconnect"] | None
     """When the node evicts unread messages: report a gap (the default), or end with a `SubscribeError`."""
+    stale: bool | None
+    """With `start="latest"` and `until="now"`: accept values that may be old, also from a node that is cut off."""
     follow_new_clusters: bool | None
     """When a new cluster replaces the old one, report gaps and continue. Default: end with a `SubscribeError`."""
     credit: int | None

@@ -83,13 +83,19 @@ class Client(shared.BaseClient):
         """Prepares a subscription. It opens at `await`, `async with` or `async for`, and gets the messages after that."""
         return Subscription(on_gap, lambda: self._native.subscribe(patterns, shared.named(options)))
 
-    async def values(self, patterns: DataList, *, partitions: DataList | None = None) -> list[Message]:
-        """Returns the retained values of the matching keys, ordered by key. Raises `SubscribeError` after 15 s of silence."""
-        return await wait(self._native.values(patterns, partitions))
+    async def values(self, patterns: DataList, *, partitions: DataList | None = None, stale: bool = False) -> list[Message]:
+        """Returns the retained values of the matching keys, ordered by key. Raises `SubscribeError` after 15 s of silence.
 
-    async def value(self, key: Data, *, partition: Data | None = None) -> Message | None:
-        """Returns the retained value of one key. It can be a moment old; a write with its `offset` then fails."""
-        return await wait(self._native.value(key, partition))
+        They include every acknowledged write. With `stale`, they may be old, and a node that is cut off answers too.
+        """
+        return await wait(self._native.values(patterns, partitions, stale))
+
+    async def value(self, key: Data, *, partition: Data | None = None, stale: bool = False) -> Message | None:
+        """Returns the retained value of one key.
+
+        The read sees every acknowledged write. With `stale`, the value may be old, and a node that is cut off answers too.
+        """
+        return await wait(self._native.value(key, partition, stale))
 
     async def set_value(self, key: Data, payload: Data, **options: Unpack[opt.ValueOptions]) -> int:
         """Stores a retained value, and returns its offset. An empty payload removes the value."""

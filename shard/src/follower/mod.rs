@@ -191,8 +191,9 @@ impl Follower<'_> {
         for (id, link) in &mut self.from_leaders.links {
             if link.taken > link.acknowledged || link.report.is_some() {
                 link.acknowledged = link.taken;
+                let received_bytes = link.report.take().unwrap_or(0);
                 let ack =
-                    to_leader::Frame::Ack(Ack { seq: link.taken, received_bytes: link.report.take().unwrap_or(0) });
+                    to_leader::Frame::Ack(Ack { seq: link.taken, received_bytes, map_version: self.map_version.0 });
                 out.to_leaders.push((*id, encode_to_leader(ack).into()));
             }
         }

@@ -7,6 +7,7 @@
 
 mod attach;
 mod catch_up;
+mod confirm;
 mod flow;
 mod followers;
 mod isr;
@@ -240,7 +241,7 @@ impl Leader<'_> {
     /// Handles the acknowledgement of all frames up to `ack.seq`. Returns whether a high watermark has advanced.
     pub(crate) fn handle_ack(&mut self, id: SessionId, ack: Ack) -> Result<bool, PeerError> {
         let Some(session) = self.leading.sessions.get_mut(&id) else { return Ok(false) };
-        let Ack { seq, received_bytes } = ack;
+        let Ack { seq, received_bytes, .. } = ack;
         if received_bytes > 0 {
             session.strain.note_report(self.now, received_bytes);
             if session.is_full() {

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use broky_delivery::{Framed, HEARTBEAT_SLOTS, InterestKey, Poll, Range, SubscriptionId};
 use broky_proto::error::Refusal;
 use broky_proto::frame;
-use broky_proto::id::VBucketId;
+use broky_proto::id::{Offset, VBucketId};
 use broky_proto::v1::{ErrorCode, Open};
 use slab::Slab;
 
@@ -49,7 +49,8 @@ impl ReaderId {
 /// The reader of a subscription, and its request.
 #[derive(Debug)]
 pub(crate) enum Opening {
-    Client(Open),
+    /// A client. Its subscription begins when readers see these vbuckets up to these offsets.
+    Client(Open, Vec<(VBucketId, Offset)>),
     /// A consumer group. It gets expired messages too, because it must settle them.
     Group(Open),
     /// Another node, which fetches these older messages for one of its subscribers. It removes expired messages itself.
@@ -60,7 +61,7 @@ impl Opening {
     /// The credit with which the subscription begins. `None` when the reader sets no limit.
     fn credit(&self) -> Option<u64> {
         match self {
-            Self::Client(open) | Self::Group(open) => (open.credit > 0).then_some(open.credit),
+            Self::Client(open, _) | Self::Group(open) => (open.credit > 0).then_some(open.credit),
             Self::History(..) => None,
         }
     }
@@ -160,8 +161,22 @@ impl Shard {
     /// See [`broky_delivery::Delivery::open`]. When another shard rejects the start position,
     /// [`Shard::poll_subscription`] returns the refusal.
     pub fn open_subscription(&mut self, open: Open, out: &mut Outbox) -> Result<ReaderId, Refusal> {
+        self.open_subscription_after(open, Vec::new(), out)
+    }
+
+    /// Like [`Shard::open_subscription`], but the subscription begins only when this node has reached `ends`. These come from
+    /// [`PartOutcome::into_ends`](crate::PartOutcome::into_ends).
+    ///
+    /// # Errors
+    /// See [`Shard::open_subscription`].
+    pub fn open_subscription_after(
+        &mut self,
+        open: Open,
+        ends: Vec<(VBucketId, Offset)>,
+        out: &mut Outbox,
+    ) -> Result<ReaderId, Refusal> {
         let vbuckets = InterestKey::of(&open)?.vbuckets(self.config.vbuckets);
-        self.open_reader(Opening::Client(open), vbuckets, out)
+        self.open_reader(Opening::Client(open, ends), vbuckets, out)
     }
 
     /// Like [`Shard::open_subscription`], for a consumer group. Its frames include expired messages. It gets no

@@ -117,11 +117,11 @@ impl Shard {
         out: &mut Outbox,
     ) -> Result<SubscriptionId, Refusal> {
         let id = match opening {
-            Opening::Client(open) => self.delivery.open(open)?,
+            Opening::Client(open, ends) => self.delivery.open_after(open, ends)?,
             Opening::Group(open) => self.delivery.open_source(open)?,
             Opening::History(key, ranges) => self.delivery.open_part(key.clone(), ranges)?,
         };
-        let (has_credit, drops_expired) = (opening.credit().is_some(), matches!(opening, Opening::Client(_)));
+        let (has_credit, drops_expired) = (opening.credit().is_some(), matches!(opening, Opening::Client(..)));
         let Parts { table, by_owner, .. } = &mut self.parts;
         table.resize_with(table.len().max(id.index() + 1), || None);
         if let Some(place) = table.get_mut(id.index()) {

@@ -379,6 +379,7 @@ impl Shard {
             }
             to_relay::Frame::Passed(passed) => self.take_passed(id, passed, out)?,
         }
+        self.delivery.begin_current(&mut out.woken_parts);
         Ok(())
     }
 

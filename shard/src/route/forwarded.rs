@@ -4,6 +4,7 @@
 
 use broky_proto::data_v1::{ForwardException, ForwardPosition, Forwarded};
 use broky_proto::v1::{ErrorCode, OutcomeKind, Position};
+use bytes::Bytes;
 
 use super::router::PartId;
 use crate::store::outcome::{Exception, ExceptionKind, PartOutcome};
@@ -17,14 +18,17 @@ impl PartOutcome {
         self.exceptions.sort_unstable_by_key(|exception| exception.index);
         let mut full = Reason::Fixed("");
         let exception = |Exception { index, kind }| {
+            let value = if let ExceptionKind::Found(value) = &kind { value.clone() } else { Bytes::new() };
             let (kind, code, reason) = match kind {
-                ExceptionKind::Duplicate => (OutcomeKind::Committed, ErrorCode::Unspecified, Reason::Fixed("")),
+                ExceptionKind::Duplicate | ExceptionKind::Found(_) => {
+                    (OutcomeKind::Committed, ErrorCode::Unspecified, Reason::Fixed(""))
+                }
                 ExceptionKind::Rejected { code, reason } => (OutcomeKind::Rejected, code, reason),
                 ExceptionKind::Unknown { code, reason } => (OutcomeKind::Unknown, code, reason),
             };
             let is_repeated = code == ErrorCode::BacklogFull && std::mem::replace(&mut full, reason.clone()) == reason;
             let reason = if is_repeated { String::new() } else { reason.to_string() };
-            ForwardException { index, kind: kind.into(), code: code.into(), reason }
+            ForwardException { index, kind: kind.into(), code: code.into(), reason, value }
         };
         let position = |it: Position| ForwardPosition {
             first: it.first,
@@ -58,7 +62,8 @@ impl PartOutcome {
                 (false, false) => it.reason.into(),
             };
             let kind = match OutcomeKind::try_from(it.kind).unwrap_or_default() {
-                OutcomeKind::Committed => ExceptionKind::Duplicate,
+                OutcomeKind::Committed if it.value.is_empty() => ExceptionKind::Duplicate,
+                OutcomeKind::Committed => ExceptionKind::Found(it.value),
                 OutcomeKind::Rejected => ExceptionKind::Rejected { code, reason },
                 OutcomeKind::Unknown | OutcomeKind::Unspecified => ExceptionKind::Unknown { code, reason },
             };

@@ -17,7 +17,8 @@
 //! the retry arrives ([`super::order`]).
 //!
 //! If a message has no producer id, a leader cannot recognise a duplicate of it. If such a message may have been
-//! stored, the router does not resend it, and reports the outcome `unknown`.
+//! stored, the router does not resend it, and reports the outcome `unknown`. A [read](Push::is_read) changes nothing,
+//! so the router always resends it.
 //!
 //! A lone node leads every vbucket. Its router passes each request on undivided ([`Whole`]), and does not track or
 //! resend it. No leader change can affect such a request, even when a second node joins. That node must copy a vbucket
@@ -40,6 +41,7 @@ use bytes::Bytes;
 use super::order::ProducerOrders;
 use super::targets::Groups;
 use crate::outbox::{Reply, Ticket};
+use crate::read::mark_older_leader;
 use crate::store::outcome::{Exception, ExceptionKind, PartOutcome, exception};
 
 /// How long the router keeps resending a message that has a producer id. An attempt that is unanswered at the deadline
@@ -223,9 +225,12 @@ impl Router {
 
     /// Handles the answer of a shard or node. If that target rejected messages because it does not lead their vbucket,
     /// the router resends them.
-    pub fn handle_outcome(&mut self, now: Timestamp, id: PartId, outcome: PartOutcome, out: &mut Routed) {
+    pub fn handle_outcome(&mut self, now: Timestamp, id: PartId, mut outcome: PartOutcome, out: &mut Routed) {
         let Some((_, batch)) = self.unanswered.remove(&id) else { return };
         self.answered(&batch);
+        if batch.push.is_read {
+            mark_older_leader(&mut outcome);
+        }
         let (misdirected, mut rest): (Vec<Exception>, Vec<Exception>) =
             outcome.exceptions.into_iter().partition(|exception| is_misdirected(&exception.kind));
         if batch.is_in_doubt {
@@ -263,7 +268,7 @@ impl Router {
         for id in self.unanswered_at(member) {
             let Some((_, mut batch)) = self.unanswered.remove(&id) else { continue };
             self.answered(&batch);
-            let is_sent = !unsent.contains(&id);
+            let is_sent = !unsent.contains(&id) && !batch.push.is_read;
             if is_sent && batch.push.producer == ProducerId(0) {
                 out.outcomes.push(end(&batch, true, "the link to the vbucket's leader broke"));
                 continue;
@@ -384,7 +389,7 @@ impl Router {
         let mut entries = batch.push.entries.iter();
         for Exception { index, kind } in exceptions {
             let is_retryable = match kind {
-                ExceptionKind::Duplicate => false,
+                ExceptionKind::Duplicate | ExceptionKind::Found(_) => false,
                 ExceptionKind::Rejected { code, .. } | ExceptionKind::Unknown { code, .. } => code.is_retryable(),
             };
             let Some(entry) = entries.find(|entry| entry.index == *index).filter(|_| is_retryable) else { continue };

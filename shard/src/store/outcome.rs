@@ -9,6 +9,7 @@ use broky_proto::error::{CONDITION_FAILED, CONDITION_FAILED_REASON};
 use broky_proto::v1::{self, ErrorCode, OutcomeKind};
 use broky_proto::wire::{Push, Rejected};
 use broky_replication::Append;
+use bytes::Bytes;
 
 use super::reason::Reason;
 
@@ -23,6 +24,8 @@ const REASON_OMITTED: &str = "too many reasons to list";
 pub enum ExceptionKind {
     /// An earlier attempt stored the message, so it was not stored again. To the producer it counts as committed.
     Duplicate,
+    /// The message is a read, and has found this retained value, with its protobuf tag and length.
+    Found(Bytes),
     /// The message is certainly not stored.
     Rejected {
         /// The reason, as a stable code for programs.
@@ -178,7 +181,7 @@ fn push_committed(outcomes: &mut Vec<v1::Outcome>, first: u32, end: u32) {
 
 fn push_exception(outcomes: &mut Vec<v1::Outcome>, Exception { index, kind }: Exception, reasons_bytes: &mut usize) {
     let (outcome, code, reason) = match &kind {
-        ExceptionKind::Duplicate => (OutcomeKind::Committed, ErrorCode::Unspecified, ""),
+        ExceptionKind::Duplicate | ExceptionKind::Found(_) => (OutcomeKind::Committed, ErrorCode::Unspecified, ""),
         ExceptionKind::Rejected { code, reason } => (OutcomeKind::Rejected, *code, &**reason),
         ExceptionKind::Unknown { code, reason } => (OutcomeKind::Unknown, *code, &**reason),
     };

@@ -79,7 +79,9 @@ fn rejected(shard: &mut Shard, request: &v1::PushRequest) -> ErrorCode {
     let outcomes = push(shard, request);
     match outcomes[0].exceptions[0].kind {
         ExceptionKind::Rejected { code, .. } => code,
-        ExceptionKind::Duplicate | ExceptionKind::Unknown { .. } => panic!("not rejected: {outcomes:?}"),
+        ExceptionKind::Duplicate | ExceptionKind::Found(_) | ExceptionKind::Unknown { .. } => {
+            panic!("not rejected: {outcomes:?}")
+        }
     }
 }
 
@@ -211,7 +213,7 @@ fn forward(shard: &mut Shard, epoch: Epoch, producer_id: u64, sequence: u64) -> 
     let exceptions = out.replies.into_iter().flat_map(|reply| reply.outcome.exceptions);
     exceptions.map(|exception| exception.kind).find_map(|kind| match kind {
         ExceptionKind::Rejected { code, .. } | ExceptionKind::Unknown { code, .. } => Some(code),
-        ExceptionKind::Duplicate => None,
+        ExceptionKind::Duplicate | ExceptionKind::Found(_) => None,
     })
 }
 

@@ -102,3 +102,24 @@ fn router_of_a_lone_node_divides_requests_only_behind_unsettled_messages() {
     push(&mut router, 3, &mut out);
     assert_eq!((sent(&mut out), out.whole.is_some()), (Vec::new(), true));
 }
+
+#[test]
+fn read_is_resent_after_a_broken_link_but_not_to_a_leader_of_an_older_version() {
+    let vbuckets = VBucketCount::new(1).unwrap();
+    let mut cluster = Cluster::new(vbuckets, 2, 1);
+    let [me, leader] = ["me", "leader"].map(|name| cluster.register(name));
+    cluster.place(0, vbuckets.iter(), &[leader.node]);
+    let mut router = Router::new(me, vbuckets);
+    let mut out = Routed::default();
+    router.handle_map(NOW, cluster.map(), &mut out);
+    let (request, read) = broky_proto::read::value(Bytes::new(), "k".into()).unwrap();
+    router.push(|| NOW, ticket_of(0), request, read, &mut out);
+    router.handle_link_down(NOW, leader, &[], &mut out);
+    router.handle_timeout(NOW.plus(Duration::from_secs(1)), &mut out);
+    assert_eq!(sent(&mut out), [(0, Target::Node(leader)); 2]);
+
+    reject(&mut router, 2, &mut out);
+    let outcome = out.outcomes.pop().unwrap().outcome;
+    assert_eq!(outcome.clone().into_value().unwrap_err().code, ErrorCode::Unimplemented);
+    assert_eq!(outcome.into_ends().unwrap(), []);
+}

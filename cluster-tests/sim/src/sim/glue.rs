@@ -332,7 +332,13 @@ impl World {
         if let Some(writer) = self.writer_of(at, number) {
             return self.take_write_outcome(writer, outcome);
         }
+        if let Some(read) = self.read_of(at, number) {
+            return self.take_read_outcome(read, outcome);
+        }
         let worker = self.worker_mut(at);
+        if worker.groups.reads_ends.contains_key(&number) {
+            return self.take_group_ends(at, number, outcome);
+        }
         if worker.mqtt.as_ref().is_some_and(|driver| driver.pushes.contains_key(&number)) {
             return self.take_broker_outcome(at, number, outcome);
         }

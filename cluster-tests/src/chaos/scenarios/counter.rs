@@ -1,12 +1,12 @@
 //! Clients count up one value by compare-and-set, while its leader is killed, paused and cut off. Afterwards the outcomes of
-//! their writes are compared with the log.
+//! their writes are compared with the log. No read may find a lower count than a call that has ended before it.
 
 use std::collections::HashSet;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed, Ordering::SeqCst};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use broky_client::{Client, Message, PushError, Start, SubscribeError, SubscribeOptions};
+use broky_client::{Client, Message, PushError, Received, Start, SubscribeError, SubscribeOptions};
 
 use tokio::task::JoinSet;
 
@@ -22,7 +22,7 @@ const KEY: &str = "!system/counter";
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "counter",
-    about: "16 clients count up one value by compare-and-set while its leader fails; no update is lost or applied twice",
+    about: "16 clients count up one value by compare-and-set while its leader fails; no update is lost or applied twice, and no read is old",
     setup: |setup| {
         setup.cluster.nodes = 5;
         setup.group.members = 2;
@@ -37,11 +37,31 @@ pub(super) const SCENARIO: Scenario = Scenario {
 /// A payload, and whether its outcome was a commit. The payload has the count, the client and its attempt.
 type Write = (String, bool);
 
+/// The rule that reads are linearizable.
+#[derive(Default)]
+struct Reads {
+    /// The highest count that a finished read or write has shown.
+    floor: AtomicU64,
+    old: Mutex<Violations>,
+}
+
+impl Reads {
+    /// Checks the count that a read has found. `floor` is from before the read.
+    fn check(&self, floor: u64, count: u64) {
+        self.floor.fetch_max(count, SeqCst);
+        if count < floor {
+            let mut old = self.old.lock().unwrap_or_else(PoisonError::into_inner);
+            old.add(|| format!("a read finds the count {count} after {floor}"));
+        }
+    }
+}
+
 async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
     let is_over = Arc::new(AtomicBool::new(false));
+    let reads = Arc::new(Reads::default());
     let mut clients = JoinSet::new();
     for number in 0..CLIENTS {
-        clients.spawn(count(connect(arena.cluster.addresses()).await?, number, is_over.clone()));
+        clients.spawn(count(connect(arena.cluster.addresses()).await?, number, is_over.clone(), reads.clone()));
     }
     let mut turn = 0;
     while arena.goes_on()? {
@@ -69,19 +89,25 @@ async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
         (20..writes.len()).contains(&stored),
     );
     arena.verdict.never("lost or double update", &check(&log, &writes));
+    arena.verdict.never("old read", &reads.old.lock().unwrap_or_else(PoisonError::into_inner));
     Ok(())
 }
 
 /// Returns the writes with a known outcome.
-async fn count(client: Client, number: usize, is_over: Arc<AtomicBool>) -> Vec<Write> {
+async fn count(client: Client, number: usize, is_over: Arc<AtomicBool>, reads: Arc<Reads>) -> Vec<Write> {
     let mut writes = Vec::new();
     for attempt in (0_u64..).take_while(|_| !is_over.load(Relaxed)) {
         tokio::time::sleep(Duration::from_millis(10)).await;
-        let Ok(old) = client.value_in(KEY, RECORDS).await else { continue };
-        let payload = format!(
-            "{} {number} {attempt}",
-            old.as_ref().map_or(0, |it| count_of(&String::from_utf8_lossy(it.payload()))) + 1
-        );
+        let floor = reads.floor.load(SeqCst);
+        let found = if number.is_multiple_of(4) {
+            value_by_pattern(&client).await
+        } else {
+            client.value_in(KEY, RECORDS).await.ok()
+        };
+        let Some(old) = found else { continue };
+        let count = old.as_ref().map_or(0, |it| count_of(&String::from_utf8_lossy(it.payload())));
+        reads.check(floor, count);
+        let payload = format!("{} {number} {attempt}", count + 1);
         let message = Message::new(KEY, payload.clone()).key_partition(RECORDS);
         match client
             .set_value(match old {
@@ -91,10 +117,27 @@ async fn count(client: Client, number: usize, is_over: Arc<AtomicBool>) -> Vec<W
             .await
         {
             Err(PushError::Unknown { .. }) => {}
-            outcome => writes.push((payload, outcome.is_ok())),
+            Err(_) => writes.push((payload, false)),
+            Ok(_) => {
+                reads.floor.fetch_max(count + 1, SeqCst);
+                writes.push((payload, true));
+            }
         }
     }
     writes
+}
+
+/// Reads the counter as a program reads several values. `None` when the read fails.
+async fn value_by_pattern(client: &Client) -> Option<Option<Received>> {
+    let mut values =
+        client.subscription(SubscribeOptions::new([KEY]).key_partitions([RECORDS])).all_values().await.ok()?;
+    loop {
+        let batch = tokio::time::timeout(Duration::from_secs(5), values.next_batch()).await.ok()??.ok()?;
+        let value = batch.messages().rposition(|it| it.is_retained()).and_then(|at| batch.received(at));
+        if value.is_some() || batch.has_latest() {
+            return Some(value);
+        }
+    }
 }
 
 async fn read_log(client: Client) -> Result<Vec<String>, SubscribeError> {
@@ -134,6 +177,13 @@ fn count_of(payload: &str) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn read_below_an_earlier_count_is_old() {
+        let reads = Reads::default();
+        [1, 3, 3, 2].into_iter().for_each(|count| reads.check(reads.floor.load(SeqCst), count));
+        assert_eq!(reads.old.lock().unwrap().count, 1);
+    }
 
     #[test]
     fn check_finds_lost_overwritten_repeated_and_rejected_updates() {

@@ -38,7 +38,7 @@ export async function showJobs(query, done = "") {
   for (const part of ["jobs", "jobs-actions", "jobs-next"]) $(part).replaceChildren();
   say("Loading");
   try {
-    const { jobs, next } = await get(`${path}?${new URLSearchParams({ state, max: LIMIT, ...(from && { from }) })}`, PATIENCE_MS);
+    const { jobs, next } = await get(`${path}?${new URLSearchParams({ state, max: LIMIT, stale: true, ...(from && { from }) })}`, PATIENCE_MS);
     if (request !== requests) return;
     say(`${done}${some(jobs.length, `${state} job`)}${next || from ? " on this page" : ""}.`);
     if (jobs.length) $("jobs-actions").append(...buttons());

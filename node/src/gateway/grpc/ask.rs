@@ -1,4 +1,4 @@
-//! Serves the calls `Upgraded` and `Responders`.
+//! Serves the calls `Upgraded`, `Responders` and `Value`.
 
 use broky_net::http2::Received;
 use broky_proto::error::Refusal;
@@ -22,6 +22,12 @@ pub(super) async fn upgraded(session: Session, request: Request<Received>) -> Re
 pub(super) async fn responders(session: Session, request: Request<Received>) -> Result<ServerBody, Refusal> {
     let are_absent = session.lacks_responders(read(&session, request).await?).await?;
     Ok(answer(&RespondersResponse { are_absent }))
+}
+
+pub(super) async fn value(session: Session, request: Request<Received>) -> Result<ServerBody, Refusal> {
+    let response = session.value(read(&session, request).await?).await?;
+    let framed = [&frame::prefix(response.len())[..], &response].concat();
+    Ok(ServerBody::Unary(Some(session.charged(framed.into())?), Some(ok_trailers())))
 }
 
 async fn read<M: Message + Default>(session: &Session, request: Request<Received>) -> Result<M, Refusal> {

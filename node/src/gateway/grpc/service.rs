@@ -10,7 +10,7 @@ use broky_proto::HEARTBEATS_HEADER;
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::Either;
 
-use super::ask::{responders, upgraded};
+use super::ask::{responders, upgraded, value};
 use super::body::ServerBody;
 use super::consume::Consume;
 use super::copies::copies;
@@ -80,6 +80,9 @@ impl ClientService {
             }
             "/broky.v1.Broker/Responders" => {
                 return Box::pin(async { responders(session, request).await.map_or_else(refuse, respond) });
+            }
+            "/broky.v1.Broker/Value" => {
+                return Box::pin(async { value(session, request).await.map_or_else(refuse, respond) });
             }
             "/broky.v1.Broker/PushStream" => {
                 let covered = covered.as_ref().map(Arc::downgrade).unwrap_or_default();

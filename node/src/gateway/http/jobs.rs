@@ -149,28 +149,30 @@ fn take(group: String, mut query: Query) -> Result<JobsRequest, Failure> {
         max: query.number("max")?.unwrap_or(1),
         wait_ms: query.number("wait_ms")?.unwrap_or(WAIT_MS_DEFAULT),
         patterns: query.all("pattern"),
+        stale: query.switch("stale")?,
         ..JobsRequest::default()
     };
     for (name, _) in Options::default().values() {
         request.options.extend(query.text(name)?.map(|value| (name.to_owned(), value)));
     }
-    query.finish("max, wait_ms, pattern, and the options of a group").map(|()| request)
+    query.finish("max, wait_ms, pattern, stale, and the options of a group").map(|()| request)
 }
 
 fn selection(group: String, action: JobsAction, mut query: Query) -> Result<JobsRequest, Failure> {
     let mut request =
         JobsRequest { group, action: action.into(), job: place(&mut query, "id")?, ..JobsRequest::default() };
+    request.stale = query.switch("stale")?;
     if let Some(wanted) = query.text("state")? {
         let found = STATES.iter().find(|(_, name)| *name == wanted);
         request
             .set_state(found.ok_or_else(|| Failure::malformed("state must be waiting, delayed, running or dead"))?.0);
     }
     if action != JobsAction::List {
-        return query.finish("state and id").map(|()| request);
+        return query.finish("state, id and stale").map(|()| request);
     }
     request.max = query.number("max")?.unwrap_or(PAGE_DEFAULT);
     request.from = place(&mut query, "from")?;
-    query.finish("state, id, max and from").map(|()| request)
+    query.finish("state, id, max, from and stale").map(|()| request)
 }
 
 fn place(query: &mut Query, name: &str) -> Result<Option<MessagePlace>, Failure> {

@@ -14,6 +14,7 @@ use broky_proto::wire::Part;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
+use prost::Message as _;
 
 use super::answer::{Failure, HttpBody, JSON};
 use super::deliveries::{Deliveries, Item, open_of};
@@ -30,8 +31,8 @@ pub(super) async fn values(
     headers: &HeaderMap,
 ) -> Result<Response<HttpBody>, Failure> {
     let start = v1::Start { start: Some(Start::Latest(v1::Latest { all_keys: true })) };
-    let open = v1::Open { start: Some(start), ..open_of(&mut query, headers)? };
-    query.finish("pattern and partition")?;
+    let open = v1::Open { start: Some(start), stale: query.switch("stale")?, ..open_of(&mut query, headers)? };
+    query.finish("pattern, partition and stale")?;
     let (deliveries, _) = Deliveries::open(session, open).await?;
     let mut values = Values {
         deliveries: Some(deliveries),
@@ -52,12 +53,48 @@ pub(super) async fn value(
     headers: &HeaderMap,
 ) -> Result<Response<HttpBody>, Failure> {
     let partition = query.one("partition")?.filter(|it| !it.is_empty()).unwrap_or_else(|| key.clone());
-    query.finish("partition")?;
+    let is_stale = query.switch("stale")?;
+    query.finish("partition and stale")?;
+    let request = v1::ValueRequest { key_partition: partition, key };
+    let found = match is_stale {
+        true => value_of_copy(session, request).await?,
+        false => match session.value(request.clone()).await {
+            Ok(response) => decode(response)?,
+            Err(Refusal { code: ErrorCode::Unimplemented, .. }) => value_of_copy(session, request).await?,
+            Err(refusal) => return Err(refusal.into()),
+        },
+    };
+    let Some(value) = found else {
+        let failure = Failure::new(ErrorCode::Unspecified, "the key has no value in this partition");
+        return Err(Failure { code: "NO_VALUE", ..failure.with_status(StatusCode::NOT_FOUND) });
+    };
+    let tag = etag(value.offset);
+    let (status, payload) = match has_tag(headers, &tag.1) {
+        true => (StatusCode::NOT_MODIFIED, Bytes::new()),
+        false => (StatusCode::OK, session.charged(Bytes::copy_from_slice(&value.payload))?),
+    };
+    let mut response = HttpBody::Whole(payload).respond(status, "application/octet-stream");
+    response.headers_mut().extend([tag]);
+    Ok(response)
+}
+
+fn decode(response: Bytes) -> Result<Option<v1::Message>, Refusal> {
+    let invalid =
+        |error| Refusal::new(ErrorCode::Unspecified, format!("the leader has sent an invalid value: {error}"));
+    Ok(v1::ValueResponse::decode(response).map_err(invalid)?.value)
+}
+
+/// Reads a value from any in-sync copy, so it can be old.
+async fn value_of_copy(
+    session: &Session,
+    v1::ValueRequest { key_partition, key }: v1::ValueRequest,
+) -> Result<Option<v1::Message>, Refusal> {
     let start = Some(v1::Start { start: Some(Start::Latest(v1::Latest { all_keys: true })) });
     let open = v1::Open {
         patterns: vec![pattern_of(&key)],
-        key_partitions: vec![partition],
+        key_partitions: vec![key_partition],
         start,
+        stale: true,
         name: "HTTP value".to_owned(),
         ..v1::Open::default()
     };
@@ -66,25 +103,13 @@ pub(super) async fn value(
     while idle_heartbeats <= IDLE_HEARTBEATS_MAX {
         match poll_fn(|cx| deliveries.poll_item(cx)).await? {
             Item::Message(Part::Retained, value) if value.key != key => {}
-            Item::Message(Part::Retained, value) => {
-                let tag = etag(value.offset);
-                let (status, payload) = match has_tag(headers, &tag.1) {
-                    true => (StatusCode::NOT_MODIFIED, Bytes::new()),
-                    false => (StatusCode::OK, Bytes::copy_from_slice(&value.payload)),
-                };
-                let mut response = HttpBody::Whole(payload).respond(status, "application/octet-stream");
-                response.headers_mut().extend([tag]);
-                return Ok(response);
-            }
-            Item::Rest(rest) if rest.has_latest => {
-                let failure = Failure::new(ErrorCode::Unspecified, "the key has no value in this partition");
-                return Err(Failure { code: "NO_VALUE", ..failure.with_status(StatusCode::NOT_FOUND) });
-            }
+            Item::Message(Part::Retained, value) => return Ok(Some(value)),
+            Item::Rest(rest) if rest.has_latest => return Ok(None),
             Item::Rest(rest) => idle_heartbeats += u8::from(rest.heartbeat.is_some()),
             Item::Gaps(_) | Item::Message(Part::Messages, _) => {}
         }
     }
-    Err(unavailable().into())
+    Err(unavailable())
 }
 
 /// A pattern that matches the key. A key can be longer than a pattern, which then has only its beginning.

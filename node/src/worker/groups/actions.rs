@@ -3,6 +3,7 @@
 use std::future::poll_fn;
 
 use broky_group::{Action, CallId, GroupName, Note, Push, PushId};
+use broky_proto::id::VBucketId;
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use broky_shard::ValueLimit;
 use bytes::Bytes;
@@ -63,6 +64,11 @@ impl Driver {
             }
             Action::Push(id, content, request) => self.push(id, content, request),
             Action::AskStarts(id) => drop(spawn(self.clone().ask_starts(id))),
+            Action::AskEnds(id, vbuckets) => drop(spawn(self.clone().ask_ends(id, vbuckets))),
+            Action::AskCursors(id) => {
+                let reader = groups.sources.borrow().get(&id).map(|source| source.reader);
+                reader.into_iter().for_each(|reader| self.0.act(|shard, out| shard.ask_cursors(reader, out)));
+            }
             Action::RequestRound => self.0.hub.request_round(),
             Action::CountHeap { bytes } => self.0.act_quickly(|shard, out| shard.set_group_bytes(bytes, out)),
             Action::SaveDefinition(name) => self.0.hub.definitions.note_changed(&name),
@@ -101,6 +107,11 @@ impl Driver {
         self.0.hub.send(Errand::Starts(answer));
         let starts = answered.await.ok().flatten();
         self.tell(|coordinator, host, out| coordinator.handle_starts(host, id, starts, out));
+    }
+
+    async fn ask_ends(self, id: CallId, vbuckets: Vec<VBucketId>) {
+        let ends = self.0.ends(&vbuckets).await;
+        self.tell(|coordinator, host, out| coordinator.handle_ends(host, id, ends, out));
     }
 
     fn report_note(&self, name: GroupName, note: Note) {

@@ -33,7 +33,7 @@ impl Wake for Enqueue {
 
 impl Driver {
     pub(super) fn open(&self, id: SourceId, open: Open) {
-        match self.0.open_subscription(None, open, "") {
+        match self.0.open_subscription(None, open, Vec::new(), "") {
             Ok(reader) => {
                 let waker = Arc::new(Enqueue(id, self.0.groups.ready.clone())).into();
                 self.0.groups.sources.borrow_mut().insert(id, Source { reader, waker });

@@ -71,7 +71,7 @@ impl Driver {
     }
 
     fn open(&self, ticket: Ticket, open: Open) {
-        match self.0.open_subscription(None, open, "") {
+        match self.0.open_subscription(None, open, Vec::new(), "") {
             Ok(reader) => {
                 let served = Served::start(|is_asked| self.clone().keep_reading(ticket, reader, is_asked));
                 self.0.mqtt.sources.borrow_mut().insert(ticket, (reader, served));

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | [`Session::push`], [`Session::push_one`] | push permissions, the user's rate limit, the bounds of requests in flight |
 //! | [`Session::subscribe`] | subscribe permissions, the size of requests, the time limits for the start |
+//! | [`Session::value`] | subscribe permissions, the size of the key, the time limit of a read |
 //! | [`Session::join`], [`Session::jobs`] | permissions for the patterns, the group and its dead letters, the bounds of the call's queues |
 //! | [`Session::copies`] | subscribe permissions, the permissions for the group, the size of a page |
 //! | [`Session::mqtt`] | permissions for each packet, the user's rate limit, the bounds of the crate `mqtt` |
@@ -27,6 +28,7 @@ mod join;
 mod mqtt;
 mod pace;
 mod push;
+mod read;
 mod subscribe;
 #[cfg(test)]
 mod tests;

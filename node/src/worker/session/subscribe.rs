@@ -1,18 +1,19 @@
 //! The subscription of one call.
 
-use std::future::Future as _;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use broky_delivery::InterestKey;
+use broky_group::Ends;
 use broky_proto::error::Refusal;
 use broky_proto::limits::SUBSCRIBE_REQUEST_BYTES_MAX;
 use broky_proto::v1::subscribe_request::Request;
 use broky_proto::v1::{ErrorCode, Open, SubscribeRequest};
 use broky_shard::ReaderId;
 use bytes::Bytes;
-use futures_util::StreamExt as _;
+use futures_util::{FutureExt as _, StreamExt as _};
 use prost::Message as _;
 use tokio::time::Sleep;
 
@@ -60,6 +61,8 @@ pub(crate) struct SubscribeCall<R> {
 enum State {
     /// Waits for the first request.
     Opening(Pin<Box<Sleep>>),
+    /// Waits until the leaders have said where the acknowledged messages end. Reads no further request meanwhile.
+    Asking(Pin<Box<dyn Future<Output = Result<Subscription, Refusal>> + Send + Sync>>),
     Open(Subscription),
 }
 
@@ -79,14 +82,29 @@ impl Session {
         }
     }
 
-    fn open(&self, open: Open, agent: &str) -> Result<Subscription, Refusal> {
+    /// Checks the first request. Returns the next state of its call.
+    fn open(&self, open: Open, agent: &str) -> Result<State, Refusal> {
         self.worker.clients.access.check_patterns(&self.user, &open.patterns)?;
         let filters = open.patterns.iter().chain(&open.key_partitions).map(|it| FILTER_BYTES + 4 * it.len());
         let shards = usize::from(self.worker.shard.read().config().shards);
         let charge =
             self.worker.clients.memory.charge(Purpose::Reader, shards * (PART_BYTES + filters.sum::<usize>()))?;
+        let Some(vbuckets) = open.current_vbuckets(self.worker.shard.read().config().vbuckets) else {
+            return self.open_after(open, Vec::new(), agent, charge).map(State::Open);
+        };
+        InterestKey::of(&open)?;
+        let session = self.clone();
+        let agent = agent.to_owned();
+        let opening = async move {
+            let ends = session.worker.ends(&vbuckets).await?;
+            session.open_after(open, ends, &agent, charge)
+        };
+        Ok(State::Asking(Box::pin(opening.fuse())))
+    }
+
+    fn open_after(&self, open: Open, ends: Ends, agent: &str, charge: Charge) -> Result<Subscription, Refusal> {
         let prefix = common_prefix(&open.patterns);
-        let id = self.worker.open_subscription(Some(self.connection), open, agent)?;
+        let id = self.worker.open_subscription(Some(self.connection), open, ends, agent)?;
         Ok(Subscription {
             worker: self.worker.clone(),
             id,
@@ -119,6 +137,11 @@ impl<R: Requests> SubscribeCall<R> {
                 subscription.may_return = refusal.code.is_retryable();
                 refusal
             }),
+            State::Asking(opening) => {
+                let subscription = ready!(opening.as_mut().poll(cx))?;
+                self.enter(State::Open(subscription));
+                self.poll_next(cx)
+            }
             State::Opening(deadline) => {
                 ready!(deadline.as_mut().poll(cx));
                 let reason = format!("no subscription was opened within {} s", OPEN_TIMEOUT.as_secs());
@@ -127,10 +150,19 @@ impl<R: Requests> SubscribeCall<R> {
         }
     }
 
+    fn enter(&mut self, state: State) {
+        if let State::Open(subscription) = &state
+            && self.omits_idle_heartbeats
+        {
+            subscription.worker.shard.write().omit_idle_heartbeats(subscription.id);
+        }
+        self.state = state;
+    }
+
     /// Reads and handles the requests of the client.
     fn read(&mut self, cx: &mut Context<'_>) -> Result<(), Refusal> {
         for _ in 0..TURN_REQUESTS_MAX {
-            if self.is_half_closed {
+            if self.is_half_closed || matches!(self.state, State::Asking(_)) {
                 return Ok(());
             }
             let Poll::Ready(message) = self.requests.poll_next_unpin(cx) else { return Ok(()) };
@@ -138,7 +170,7 @@ impl<R: Requests> SubscribeCall<R> {
                 self.is_half_closed = true;
                 return match self.state {
                     State::Opening(_) => Err(violation("the stream ended without opening a subscription")),
-                    State::Open(_) => Ok(()),
+                    State::Asking(_) | State::Open(_) => Ok(()),
                 };
             };
             if message.len() > SUBSCRIBE_REQUEST_BYTES_MAX {
@@ -156,11 +188,7 @@ impl<R: Requests> SubscribeCall<R> {
     fn handle(&mut self, request: SubscribeRequest) -> Result<(), Refusal> {
         match (&mut self.state, request.request) {
             (State::Opening(_), Some(Request::Open(open))) => {
-                let subscription = self.session.open(open, &self.agent)?;
-                if self.omits_idle_heartbeats {
-                    subscription.worker.shard.write().omit_idle_heartbeats(subscription.id);
-                }
-                self.state = State::Open(subscription);
+                self.enter(self.session.open(open, &self.agent)?);
                 Ok(())
             }
             (State::Open(subscription), Some(Request::Credit(credit))) => {
@@ -176,6 +204,7 @@ impl<R: Requests> SubscribeCall<R> {
             }
             (State::Open(_), Some(Request::Open(_))) => Err(violation("the subscription is open already")),
             (State::Open(_), None) => Err(violation("a request holds nothing")),
+            (State::Asking(_), _) => unreachable!("a call reads no request while it asks the leaders"),
         }
     }
 }

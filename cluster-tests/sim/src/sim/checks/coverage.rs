@@ -62,6 +62,8 @@ pub struct Coverage {
     pub values: u64,
     /// Number of writes whose condition has failed.
     pub unmet: u64,
+    /// Number of keys that reads of values have answered.
+    pub reads: u64,
     /// Number of jobs that takers got.
     pub taken: u64,
     /// Number of copies that processes loaded after a planned stop.
@@ -134,6 +136,7 @@ impl Coverage {
             (&mut self.gaps, other.gaps),
             (&mut self.values, other.values),
             (&mut self.unmet, other.unmet),
+            (&mut self.reads, other.reads),
             (&mut self.taken, other.taken),
             (&mut self.loaded, other.loaded),
             (&mut self.expired, other.expired),
@@ -188,8 +191,11 @@ impl fmt::Display for Coverage {
         write!(f, "{gaps_received} of {gaps_sent} gap notices received, {take_overs} coordinators replaced, ")?;
         write!(f, "{restored} saved messages restored, {dropped} dropped, {rejected} rejected, {changes} changes, ")?;
         write!(f, "{returned} returned, {pauses} pauses noticed, {idle_ends} ended without members; ")?;
-        let Self { values, unmet, taken, loaded, .. } = self;
-        write!(f, "{values} values, {unmet} conditions failed, {taken} jobs taken, {loaded} saved copies loaded; ")?;
+        let Self { values, unmet, reads, taken, loaded, .. } = self;
+        write!(
+            f,
+            "{values} values, {unmet} conditions failed, {reads} reads, {taken} jobs taken, {loaded} saved copies loaded; "
+        )?;
         write!(f, "mqtt: {}; ", self.mqtt)?;
         let Self { power_losses, refoundings, doubts, rollbacks, new_clusters, continued, .. } = self;
         write!(f, "{power_losses} losses of power, {refoundings} re-foundings ({doubts} in doubt, ")?;

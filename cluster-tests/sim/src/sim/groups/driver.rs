@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use broky_delivery::Poll;
-use broky_group::{Action, CallId, Coordinator, Host, PushId, Settings, SourceId};
+use broky_group::{Action, CallId, Coordinator, Ends, Host, PushId, Settings, SourceId};
 use broky_node::group_host::MappedShard;
 use broky_proto::error::Refusal;
 use broky_proto::time::Timestamp;
@@ -41,6 +41,10 @@ pub(in crate::sim) struct Driver {
     pub(super) pushes: BTreeMap<usize, (PushId, Collector)>,
     /// The outcomes for the next turn.
     pub(super) pushed: Vec<(PushId, PushResponse)>,
+    /// The questions for ends that wait for the leaders, by request number.
+    pub(in crate::sim) reads_ends: BTreeMap<usize, (CallId, Collector)>,
+    /// Their answers, for the next turn.
+    pub(super) ends: Vec<(CallId, Result<Ends, Refusal>)>,
     /// The model of each group that runs here, or has run here.
     views: BTreeMap<usize, View>,
     /// When the driver runs next.
@@ -63,6 +67,8 @@ impl Driver {
             sources: BTreeMap::new(),
             pushes: BTreeMap::new(),
             pushed: Vec::new(),
+            reads_ends: BTreeMap::new(),
+            ends: Vec::new(),
             views: BTreeMap::new(),
             turn_at: None,
             resumed_at: Timestamp::default(),
@@ -109,6 +115,9 @@ impl World {
         let wanted: Vec<_> = driver.sources.iter().filter(|(_, it)| it.is_wanted).map(|(id, _)| *id).collect();
         for (id, response) in std::mem::take(&mut driver.pushed) {
             self.tell(at, |coordinator, host, out| coordinator.handle_pushed(host, id, Ok(response), out));
+        }
+        for (call, ends) in std::mem::take(&mut self.worker_mut(at).groups.ends) {
+            self.tell(at, |coordinator, host, out| coordinator.handle_ends(host, call, ends, out));
         }
         wanted.into_iter().for_each(|id| self.read_source(at, id));
         self.tell(at, Coordinator::handle_timeout);
@@ -199,6 +208,12 @@ impl World {
             Action::AskStarts(call) => {
                 let starts = self.starts_at_leaders();
                 self.tell(at, |coordinator, host, out| coordinator.handle_starts(host, call, starts, out));
+            }
+            Action::AskEnds(call, vbuckets) => self.ask_ends_for_group(at, call, &vbuckets),
+            Action::AskCursors(id) => {
+                if let Some(&Source { reader, .. }) = driver.sources.get(&id) {
+                    self.act(at, |shard, out, _| shard.ask_cursors(reader, out));
+                }
             }
             Action::RequestRound => self.request_round(at.node),
             Action::CountHeap { bytes } => self.act(at, |shard, out, _| shard.set_group_bytes(bytes, out)),

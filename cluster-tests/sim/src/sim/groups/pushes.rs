@@ -1,8 +1,9 @@
-//! Carries out the pushes of a coordinator: the records of its groups, and dead letters.
+//! Carries out the pushes of a coordinator: the records of its groups, and dead letters. Its reads take the same path.
 
 use std::time::Duration;
 
-use broky_group::{Push, PushId};
+use broky_group::{CallId, Push, PushId};
+use broky_proto::id::VBucketId;
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use broky_proto::v1::PushRequest;
 use broky_proto::wire::scan_push;
@@ -34,6 +35,24 @@ impl World {
             shard.handle_time(now);
             shard.push_with(limit, time, &request, &scanned, ticket, out);
         });
+    }
+
+    pub(super) fn ask_ends_for_group(&mut self, at: WorkerId, call: CallId, vbuckets: &[VBucketId]) {
+        let (request, read) = broky_proto::read::ends(self.vbuckets, vbuckets);
+        let worker = self.worker_mut(at);
+        let number = usize::try_from(worker.next()).unwrap();
+        worker.groups.reads_ends.insert(number, (call, Collector::new(&read)));
+        self.hand_out(at, request, read, (Waits::Request(number), Handling::Route));
+    }
+
+    /// Adds an outcome to a coordinator's read. When all outcomes are known, the next turn passes them on.
+    pub(in crate::sim) fn take_group_ends(&mut self, at: WorkerId, number: usize, outcome: PartOutcome) {
+        let driver = &mut self.worker_mut(at).groups;
+        if driver.reads_ends.get_mut(&number).unwrap().1.take(outcome) {
+            let (call, collector) = driver.reads_ends.remove(&number).unwrap();
+            driver.ends.push((call, collector.into_part().into_ends()));
+            self.give_turn(at, Duration::ZERO);
+        }
     }
 
     /// Adds an outcome to a coordinator's push. When all outcomes are known, the next turn passes them on.

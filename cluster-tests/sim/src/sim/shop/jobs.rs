@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::time::Timestamp;
-use broky_proto::v1::{MessagePlace, SettleKind};
+use broky_proto::v1::{JobsResponse, MessagePlace, SettleKind};
 
 use crate::sim::checks::{Broken, Place};
 
@@ -113,6 +113,20 @@ impl JobRules {
         ["finished job", "dead job", "running job", "delayed job", "waiting job"]
             .into_iter()
             .find(|it| !states.contains(it))
+    }
+
+    /// The place of a job that no worker has acknowledged, and that the group has not lost.
+    pub(super) fn place_of_open(&self, id: i64) -> Option<MessagePlace> {
+        let place = self.jobs.get(&id).filter(|job| !job.is_done)?.place?;
+        Some(MessagePlace { vbucket: place.vbucket.0.into(), offset: place.offset })
+    }
+
+    /// Checks a list that was requested after the acknowledgement of a job's push.
+    pub(super) fn check_listed(&self, id: i64, list: &JobsResponse) -> Result<(), Broken> {
+        let missing = self.place_of_open(id).filter(|_| list.jobs.is_empty() && !list.has_unread);
+        missing.map_or(Ok(()), |place| {
+            Err(("a list has each acknowledged job", format!("job {id} at {place:?} is missing")))
+        })
     }
 
     pub(super) fn undone(&self) -> Option<Broken> {

@@ -1,9 +1,11 @@
-//! An application beside the producers and readers. It uses delays, priorities, leases, dead letters, conditions and expiry
-//! events, and judges them only by its own responses and by the committed logs.
+//! An application beside the producers and readers. It uses delays, priorities, leases, dead letters, conditions, reads and
+//! expiry events, and judges them only by its own responses and by the committed logs.
 //!
 //! Its calls reach a worker of any node directly. It gives them up after a short time, and repeats them elsewhere.
 
 mod jobs;
+mod linearizable;
+mod readers;
 mod values;
 mod workers;
 mod writers;
@@ -16,6 +18,8 @@ use broky_proto::time::Timestamp;
 use broky_proto::v1::Message;
 
 use self::jobs::JobRules;
+use self::linearizable::ReadRules;
+use self::readers::Read;
 use self::values::ValueRules;
 use self::workers::Workers;
 use self::writers::Writer;
@@ -37,6 +41,8 @@ pub(super) struct Shop {
     pub(super) workers: Workers,
     pub(super) jobs: JobRules,
     values: ValueRules,
+    reads: Vec<Read>,
+    linearizable: ReadRules,
     /// For each vbucket: the offset after the last message that the rules have seen.
     ends: Vec<u64>,
     /// Stands for the virtual time 0.
@@ -55,6 +61,8 @@ impl Shop {
             rng,
             jobs: JobRules::default(),
             values: ValueRules::default(),
+            reads: Vec::new(),
+            linearizable: ReadRules::default(),
             ends: vec![0; usize::try_from(options.vbuckets).unwrap()],
             zero: Instant::now(),
         }
@@ -67,6 +75,7 @@ impl Shop {
     /// Notes that a vbucket has lost all its copies, and continues at the offset `base`.
     pub(super) fn lose(&mut self, vbucket: VBucketId, base: u64) {
         self.ends[usize::from(vbucket.0)] = base;
+        self.linearizable.lose(vbucket, base);
         self.values.lose(vbucket);
         self.jobs = JobRules::default();
     }
@@ -103,6 +112,7 @@ impl World {
         self.schedule.after(wait, Event::Shop);
         (0..self.shop.writers.len()).for_each(|writer| self.step_writer(writer));
         self.step_workers();
+        self.step_reads();
     }
 
     /// Checks a committed message of the shop.
@@ -116,6 +126,7 @@ impl World {
             self.shop.jobs.note_committed(message.ts_producer, place);
             return Ok(());
         }
+        self.shop.linearizable.note_committed(place, message);
         self.checks.coverage.values += 1;
         self.shop.values.check_committed(self.checks.time_to_live.horizon(), place, message)
     }

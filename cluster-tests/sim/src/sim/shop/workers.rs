@@ -47,6 +47,8 @@ enum Purpose {
     Take,
     Settle(Vec<(i64, SettleKind)>),
     Retry,
+    /// Lists the job with this id.
+    List(i64),
     Member(usize),
 }
 
@@ -108,7 +110,7 @@ impl Shop {
                 patterns,
                 options,
                 max: self.rng.pick(&[1, 5]).unwrap(),
-                wait_ms: 300,
+                wait_ms: self.rng.pick(&[0, 300, 300, 300]).unwrap(),
                 ..request(JobsAction::Take)
             },
             Purpose::Take,
@@ -145,6 +147,15 @@ impl World {
         }
     }
 
+    /// Sometimes lists a job whose push has just been acknowledged.
+    pub(super) fn look_for_job(&mut self, id: i64) {
+        let Some(job) = self.shop.jobs.place_of_open(id).filter(|_| self.shop.rng.chance(300)) else { return };
+        let Join { group, rights, .. } = self.shop.workers.definition.clone();
+        let action = JobsAction::List.into();
+        let request = JobsRequest { group, rights, action, max: 1, job: Some(job), ..JobsRequest::default() };
+        self.call(Request::Jobs(request), Purpose::List(id));
+    }
+
     fn call(&mut self, request: Request, purpose: Purpose) {
         let group = GroupName::new(&self.shop.workers.definition.group).unwrap();
         let Some(to) = self.target(vbucket_of(&group, self.vbuckets)) else { return };
@@ -176,6 +187,10 @@ impl World {
             }
             Purpose::Take => self.shop.jobs.has_group = true,
             Purpose::Retry => {}
+            Purpose::List(id) => {
+                let sound = self.shop.jobs.check_listed(id, &response);
+                return self.judge(sound);
+            }
         }
         for job in response.jobs {
             let id = job.message.unwrap().ts_producer;

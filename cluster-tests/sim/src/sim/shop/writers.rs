@@ -110,11 +110,18 @@ impl World {
         let this = &mut self.shop.writers[writer];
         let Some(attempt) = this.attempt.take_if(|it| it.collector.take(outcome)) else { return };
         let outcome = attempt.collector.into_response().outcomes.remove(0);
-        let write = this.request.messages[0].ts_producer;
+        let message = this.request.messages[0].clone();
+        let write = message.ts_producer;
         if outcome.kind() == OutcomeKind::Committed || !outcome.retry {
             this.request.messages.clear();
         }
         self.say(|| format!("write {write} at {}: {outcome:?}", attempt.to.0));
+        if outcome.kind() == OutcomeKind::Committed && message.retain {
+            self.shop.linearizable.note_acknowledged(&message);
+            self.begin_read();
+        } else if outcome.kind() == OutcomeKind::Committed {
+            self.look_for_job(write);
+        }
         if outcome.cause == "CONDITION_FAILED" {
             self.checks.coverage.unmet += 1;
             let sound = self.shop.values.check_unmet(write);

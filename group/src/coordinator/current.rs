@@ -1,0 +1,106 @@
+//! Delays a call on jobs until the group has read every message that was acknowledged before the call.
+//!
+//! The coordinator asks the leaders where the acknowledged messages end. Then it waits until the group's positions have
+//! reached these offsets. Messages of other keys move the positions only rarely, so the coordinator requests cursors meanwhile.
+//!
+//! The question always includes the vbucket with the group's records. So a deposed coordinator answers no such call.
+
+use std::time::Duration;
+
+use broky_proto::error::Refusal;
+use broky_proto::id::{Offset, VBucketId};
+use broky_proto::time::Timestamp;
+use broky_proto::v1::ErrorCode;
+
+use super::action::{Action, CallId};
+use super::context::Context;
+use super::jobs_request::{JobsAsked, Task};
+use super::request::Asked;
+use super::running::Running;
+use crate::group::Group;
+
+/// For some vbuckets: the offset below which all acknowledged messages lie.
+pub type Ends = Vec<(VBucketId, Offset)>;
+
+/// The call fails when the group has not reached the ends after this time.
+const CATCH_UP_MAX: Duration = Duration::from_secs(4);
+
+/// How far a waiting call is from seeing all acknowledged messages.
+pub(super) enum Currency {
+    Unasked,
+    Asked,
+    Refused(Refusal),
+    /// `ends` has the offsets that the group has not reached since the answer.
+    Behind {
+        ends: Ends,
+        answered_at: Timestamp,
+        cursors_at: Timestamp,
+    },
+}
+
+impl Currency {
+    /// Handles the answer to [`Action::AskEnds`].
+    pub(super) fn handle_ends(&mut self, now: Timestamp, ends: Result<Ends, Refusal>) {
+        *self = ends.map_or_else(Self::Refused, |ends| Self::Behind { ends, answered_at: now, cursors_at: now });
+    }
+
+    /// Whether the coordinator may serve the call. `None` while the call must wait.
+    pub(super) fn check(
+        &mut self,
+        cx: &mut Context<'_>,
+        running: &Running,
+        call: CallId,
+        asked: &Asked,
+    ) -> Option<Result<(), Refusal>> {
+        let group = &running.group;
+        let jobs = match asked {
+            Asked::Jobs(jobs) if can_miss_jobs(jobs, group) => jobs,
+            Asked::Jobs(_) | Asked::Join(_) | Asked::Change(_) => return Some(Ok(())),
+        };
+        match self {
+            Self::Unasked => {
+                cx.out.push(Action::AskEnds(call, vbuckets_of(jobs, group, cx.site.vbucket)));
+                *self = Self::Asked;
+            }
+            Self::Asked => {}
+            Self::Refused(refusal) => return Some(Err(cx.refusal(refusal.code, refusal.reason.clone()))),
+            Self::Behind { ends, answered_at, cursors_at } => {
+                ends.retain(|(vbucket, end)| group.vbuckets.position(*vbucket).is_some_and(|(_, next)| next < *end));
+                // A group with a full backlog reads no further. A list reports that with `has_unread`.
+                if ends.is_empty() || !group.wants_more() {
+                    return Some(Ok(()));
+                }
+                let waited = cx.now().since(*answered_at);
+                if waited >= CATCH_UP_MAX {
+                    let reason = "the group has not read all acknowledged messages yet; `stale` allows an old answer";
+                    return Some(Err(cx.refusal(ErrorCode::NotReady, reason)));
+                }
+                if *cursors_at <= cx.now() {
+                    *cursors_at = cx.next_poll().plus(waited / 2);
+                    cx.out.extend(running.source.id().map(Action::AskCursors));
+                }
+            }
+        }
+        None
+    }
+}
+
+/// Whether the answer can depend on unread messages. A take that waits gets them when they arrive.
+fn can_miss_jobs(jobs: &JobsAsked, group: &Group) -> bool {
+    match &jobs.task {
+        Task::Scan(_) => !jobs.is_stale,
+        Task::Take { wait, .. } => !jobs.is_stale && wait.is_zero() && group.schedule.first_queued().is_none(),
+        Task::Settle(_) => false,
+    }
+}
+
+/// The vbuckets that can hold jobs of a call, and the vbucket with the group's records.
+fn vbuckets_of(jobs: &JobsAsked, group: &Group, of_records: VBucketId) -> Vec<VBucketId> {
+    let is_wanted = |vbucket: &VBucketId| match &jobs.task {
+        Task::Scan(scan) if scan.is_single => *vbucket == scan.next.0,
+        Task::Scan(scan) => *vbucket >= scan.next.0,
+        Task::Take { .. } | Task::Settle(_) => true,
+    };
+    let read = group.positions().map(|(vbucket, ..)| vbucket);
+    read.filter(|vbucket| is_wanted(vbucket) && *vbucket != of_records).chain([of_records]).collect()
+}

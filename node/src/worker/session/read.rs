@@ -1,0 +1,46 @@
+//! The reads that see every acknowledged write. They go to the leaders, and the crate `shard` explains them.
+
+use broky_proto::error::Refusal;
+use broky_proto::v1::ValueRequest;
+use broky_proto::{exact_pattern, read};
+use bytes::Bytes;
+
+use super::Session;
+use crate::client_memory::{Charge, Purpose};
+
+/// The charge of a call covers a response up to this size.
+const UNCHARGED_BYTES_MAX: usize = 1 << 10;
+
+/// A response that counts towards the memory of clients until its transport has sent it.
+struct Charged {
+    bytes: Bytes,
+    _charge: Charge,
+}
+
+impl AsRef<[u8]> for Charged {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Session {
+    /// Reads the retained value of one key. Returns an encoded `ValueResponse`.
+    ///
+    /// # Errors
+    /// With the code `Unimplemented`, the leader has an older version. The caller can then subscribe to the value.
+    pub(crate) async fn value(&self, ValueRequest { key_partition, key }: ValueRequest) -> Result<Bytes, Refusal> {
+        let request = read::value(key_partition, key.clone())?;
+        self.worker.clients.access.check_patterns(&self.user, &[exact_pattern(&key)])?;
+        self.check_token()?;
+        Ok(self.worker.read(request).await?.into_value()?.unwrap_or_default())
+    }
+
+    /// Counts a large response towards the memory of clients, because a slow client can keep it for long.
+    pub(crate) fn charged(&self, bytes: Bytes) -> Result<Bytes, Refusal> {
+        if bytes.len() <= UNCHARGED_BYTES_MAX {
+            return Ok(bytes);
+        }
+        let charge = self.worker.clients.memory.charge(Purpose::Reader, bytes.len())?;
+        Ok(Bytes::from_owner(Charged { bytes, _charge: charge }))
+    }
+}
