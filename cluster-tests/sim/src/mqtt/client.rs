@@ -262,7 +262,8 @@ impl Client {
         cx.checker.coverage.count(Count::Connections);
         *phase = Phase::Connected;
         let lost_at = self.lost_at.take();
-        if lost_at.is_some_and(|at| *dialled_at <= at || is_present && self.has_strays) {
+        // A recovery can keep any earlier state of the session, so the client cannot tell which messages are due.
+        if lost_at.is_some_and(|at| *dialled_at <= at || is_present && !*clean_start) {
             cx.close(wire.socket);
             self.end_connection(cx);
             self.take_new_id(cx);
