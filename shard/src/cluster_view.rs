@@ -173,9 +173,12 @@ impl ClusterView {
         self.closed.iter().copied()
     }
 
-    /// Returns whether that is a change.
-    pub(crate) fn set_closed(&mut self, vbucket: VBucketId, is_closed: bool) -> bool {
-        if is_closed { self.closed.insert(vbucket) } else { self.closed.remove(&vbucket) }
+    pub(crate) fn set_closed(&mut self, vbucket: VBucketId, is_closed: bool) {
+        if is_closed {
+            self.closed.insert(vbucket);
+        } else {
+            self.closed.remove(&vbucket);
+        }
     }
 
     /// The nodes whose copies the recovering leader of a vbucket still has to learn.

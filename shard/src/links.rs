@@ -169,7 +169,11 @@ impl Shard {
             }
             to_follower::Frame::Ping(ping) => {
                 self.handle_holes(leader, &ping.holes, out)?;
+                let has_content = !ping.holes.is_empty() || !ping.values.is_empty();
                 self.handle_values(leader, ping.values, out)?;
+                if has_content {
+                    self.review_closed(out);
+                }
                 Some(ping.seq)
             }
         };
@@ -210,9 +214,9 @@ impl Shard {
                 self.drop_values(vbucket, out);
                 self.from_leaders.await_values(vbucket);
             }
-            self.review_closed(vbucket, out);
         }
         detach(id, detached, out);
+        self.review_closed(out);
         Ok(begin.seq)
     }
 
@@ -230,7 +234,6 @@ impl Shard {
             self.retain(&messages, out);
             if is_last {
                 self.from_leaders.stop_awaiting_values(vbucket);
-                self.review_closed(vbucket, out);
             }
         }
         Ok(())

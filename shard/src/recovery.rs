@@ -95,14 +95,13 @@ impl Shard {
         }
         self.flush(out);
         best.into_iter().for_each(|vbucket| self.open(vbucket, out));
+        self.review_closed(out);
         out.has_recovered = true;
         self.leading.request_round();
         for id in self.leading.session_ids() {
             self.leader().ask(id, out);
         }
         self.deliver_committed(out);
-        self.rewatch(out);
-        self.settle_subscriptions(out);
     }
 
     fn open(&mut self, vbucket: VBucketId, out: &mut Outbox) {
@@ -124,7 +123,6 @@ impl Shard {
             self.move_uncommitted(vbucket, log.high_watermark(), (epoch, base));
         }
         self.from_leaders.stop_awaiting_values(vbucket);
-        self.review_closed(vbucket, out);
     }
 
     /// Gives the pending messages of a vbucket, which begin at `from`, the offsets from `to` on.
@@ -167,7 +165,6 @@ impl Shard {
             self.deliver_committed(out);
             self.held_mut(vbucket).add_hole(Offset(hole.to));
             self.delivery.add_hole(vbucket, Offset(hole.to));
-            self.review_closed(vbucket, out);
         }
         Ok(())
     }
@@ -185,11 +182,18 @@ impl Shard {
         self.from_leaders.await_values(vbucket);
     }
 
-    /// Notes whether the replica of a vbucket is closed, and shows or hides its log accordingly.
-    pub(crate) fn review_closed(&mut self, vbucket: VBucketId, out: &mut Outbox) {
-        if self.cluster.set_closed(vbucket, self.lacks_lineage(vbucket)) {
+    /// Notes which replicas are no longer closed, and lets readers see those that are in sync.
+    pub(crate) fn review_closed(&mut self, out: &mut Outbox) {
+        let opened: Vec<_> = self.cluster.closed().filter(|vbucket| !self.lacks_lineage(*vbucket)).collect();
+        if opened.is_empty() {
+            return;
+        }
+        for vbucket in opened {
+            self.cluster.set_closed(vbucket, false);
             self.show(vbucket, out);
         }
+        self.rewatch(out);
+        self.settle_subscriptions(out);
     }
 
     /// Whether this shard has a replica that does not reach into the lineage of the map.
