@@ -7,7 +7,7 @@
 //!
 //! Messages are kept only in memory. So they are lost when the nodes of all holders have restarted or were removed from
 //! the cluster. The vbucket then begins a new log (a *lineage*), above all offsets of the old one. The live replicas
-//! form its first ISR: all are empty, and hence in sync.
+//! form its first ISR. Their shards then look for the best copy that is left of the old log.
 //!
 //! **Invariant:** a vbucket has a leader whenever a process that may lead it is alive.
 

@@ -193,7 +193,7 @@ impl Follower<'_> {
                 link.acknowledged = link.taken;
                 let received_bytes = link.report.take().unwrap_or(0);
                 let ack =
-                    to_leader::Frame::Ack(Ack { seq: link.taken, received_bytes, map_version: self.map_version.0 });
+                    to_leader::Frame::Ack(Ack { seq: link.taken, received_bytes, map_version: self.cluster.version.0 });
                 out.to_leaders.push((*id, encode_to_leader(ack).into()));
             }
         }
