@@ -50,7 +50,7 @@ impl<'a> Cluster<'a> {
 
     /// The positions after all messages that were acknowledged before this call.
     pub(super) async fn ends(&self, options: &SubscribeOptions) -> anyhow::Result<Resume> {
-        let open = async || Ok(self.client.subscription(options.clone().credit(1)).await?);
+        let open = async || Ok(self.client.subscription(options.clone().credit(1)).current().await?);
         positions(self.nodes.reach().retry(open).await?.resume_token())
     }
 

@@ -132,7 +132,9 @@ impl Rounds<'_> {
         if known.is_some_and(|listed| !listed.has_positions) {
             return Ok(());
         }
-        let jobs = self.cluster.client.jobs(&name).since(known.map(|it| it.positions.clone()).unwrap_or_default());
+        // A list may miss the newest jobs, because they are after its positions.
+        let jobs =
+            self.cluster.client.jobs(&name).stale().since(known.map(|it| it.positions.clone()).unwrap_or_default());
         let is_good = |page: &JobPage| !page.has_unread || !page.positions.is_empty();
         let Some(first) = self.cluster.first_page(&jobs, is_good).await? else {
             return if self.args.is_all() { Ok(()) } else { Err(no_group(&name)) };

@@ -91,6 +91,13 @@ impl Opener {
         self
     }
 
+    /// Lets the subscription begin only when the node has every message that was acknowledged before.
+    #[doc(hidden)]
+    pub fn current(mut self) -> Self {
+        self.freshness = Freshness::Current;
+        self
+    }
+
     /// Makes the subscription end after the last message before the position `end`. The token may come from any
     /// subscription. If the token has no position for a vbucket, the subscription skips that vbucket.
     pub fn until(mut self, end: ResumeToken) -> Self {
