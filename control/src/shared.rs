@@ -86,6 +86,8 @@ pub(crate) struct Shared {
     pub(super) peers: Arc<PeerStats>,
     /// The latest measurement of the disk. `None` without a data directory.
     pub(super) disk: Mutex<Option<DiskStatus>>,
+    /// The names of the voters that do not answer, while the others are no majority.
+    pub(super) awaited_voters: Mutex<Vec<String>>,
     /// The callback that answers a peer's request for information about this node.
     pub(super) reporter: OnceLock<Reporter>,
 }
@@ -118,6 +120,7 @@ impl Shared {
             clocks: Clocks::default(),
             peers: Arc::default(),
             disk: Mutex::default(),
+            awaited_voters: Mutex::default(),
             reporter: OnceLock::new(),
         }
     }

@@ -11,7 +11,8 @@ use broky_control::Control;
 use broky_net::tls::NodeTls;
 
 use crate::admin::ask;
-use crate::worker::{Inbox, ToWorker};
+use crate::admin::report::outlook::list;
+use crate::worker::{Inbox, Recovery, ToWorker};
 
 /// The parts of the node on which its readiness depends.
 #[derive(Debug)]
@@ -30,21 +31,31 @@ impl Readiness {
 
     /// The reason why this node is not ready. `None` when it is ready.
     pub(crate) async fn obstacle(&self) -> Option<String> {
-        for inbox in self.inboxes.get().into_iter().flatten() {
-            if !self.is_stopping() && ask(inbox, ToWorker::Counts).await.is_none() {
+        let mut recoveries = Vec::new();
+        for inbox in self.inboxes.get().into_iter().flatten().take_while(|_| !self.is_stopping()) {
+            let Some(recovery) = ask(inbox, ToWorker::Recovery).await else {
                 return Some("a worker does not answer".to_owned());
-            }
+            };
+            recoveries.push(recovery);
         }
-        self.obstacle_besides_workers()
+        self.obstacle_besides_workers(&Recovery::sum(recoveries))
     }
 
     /// Does the same as [`Readiness::obstacle`], for a caller that has just had an answer from each worker.
-    pub(crate) fn obstacle_besides_workers(&self) -> Option<String> {
+    pub(crate) fn obstacle_besides_workers(&self, recovery: &Recovery) -> Option<String> {
         if self.is_stopping() {
             return Some("this node is stopping".to_owned());
         }
         if self.tls.as_ref().is_some_and(|tls| tls.has_expired()) {
             return Some("the certificate of this node has expired: renew it".to_owned());
+        }
+        // A recovering node may have the last copies, so a rolling restart must not continue.
+        if recovery.vbuckets > 0 {
+            let mut reason = format!("{} vbuckets seek their best copy", recovery.vbuckets);
+            if !recovery.awaited.is_empty() {
+                reason += &format!(", and wait for {}", list(&recovery.awaited, "and"));
+            }
+            return Some(reason);
         }
         self.control.not_ready().or_else(|| self.inboxes.get().is_none().then(|| "starting".to_owned()))
     }

@@ -126,6 +126,9 @@ fn show(overview: &Overview, before: Option<&Overview>, width: usize) -> String 
     let mut text = String::new();
     let leader = printable(raft.leader.as_deref().unwrap_or("none"));
     let _ = writeln!(text, "broky, as {} sees it; raft leader: {leader}", printable(&overview.node));
+    if let Some(outlook) = overview.outlook.as_ref().filter(|outlook| outlook.state != "well") {
+        text += &super::status::show_outlook(outlook);
+    }
     if !is_current {
         let _ = writeln!(text, "no raft leader is heard: what follows was true before");
     }

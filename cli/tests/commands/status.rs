@@ -84,6 +84,43 @@ fn status_shows_who_is_dead_and_what_lacks_copies() {
 }
 
 #[test]
+fn status_after_one_death_says_that_nothing_is_lost_and_what_to_do() {
+    let mut cluster = Cluster::start(&["a", "b", "c"]);
+    until_says(&cluster, &["state          well", "next failure   a crash of any one node would lose nothing"]);
+    cluster.kill(2);
+    let lines = [
+        "state          degraded: c is dead; all vbuckets take pushes",
+        "data           nothing is lost\n",
+        "next failure   a crash of a or b would stop pushes, but lose nothing",
+        "to do          start c again",
+    ];
+    until_says(&cluster, &lines);
+    cluster.kill(1);
+    until_says(
+        &cluster,
+        &["the majority is lost: the cluster waits for b and c", "to do          start b and c again"],
+    );
+}
+
+#[test]
+fn status_names_the_dead_node_with_the_only_complete_copies() {
+    let mut cluster = Cluster::start_with(&["a", "b", "c"], &["--replicas", "1", "--min-isr", "1"]);
+    until_says(&cluster, &["next failure   a crash of a, b or c can lose data"]);
+    cluster.kill(2);
+    until_says(
+        &cluster,
+        &["state          waiting", "wait for the complete copies of c\n", "`broky forget c` ends the wait"],
+    );
+}
+
+fn until_says(cluster: &Cluster, parts: &[&str]) {
+    until(&format!("the status has {parts:?}"), || {
+        let text = String::from_utf8(run(&["status", "--admin", cluster.admin(0)]).with_code(0).stdout).unwrap();
+        parts.iter().all(|part| text.contains(part)).then_some(())
+    });
+}
+
+#[test]
 fn status_names_the_node_with_another_access_file() {
     let file = folder("status").join("access.toml");
     std::fs::write(&file, "[anonymous]\npush = [\"*\"]\n").unwrap();

@@ -15,20 +15,20 @@ use super::founding::Plan;
 use crate::ids::log_id;
 use crate::raft::group::RaftGroup;
 use crate::raft::types::{LogId, RaftId};
-use crate::shared::Shared;
+use crate::shared::{Shared, lock};
 use crate::timing;
 
 type Answer = majority::Answer<RaftId, Option<LogId>>;
 
 /// Founds a new raft group when the current one has lost its majority for good. Runs until the node stops.
 pub(crate) async fn keep_ready(shared: Arc<Shared>) {
-    let (mut leaderless, mut awaited): (Option<Instant>, _) = (None, Vec::new());
+    let mut leaderless: Option<Instant> = None;
     while !shared.node.has_ended() {
         shared.quiet.rest(timing::HEARTBEAT).await;
         let group = shared.groups.joined().filter(|group| group.is_seeded() && group.living_leader().is_none());
         let Some(group) = group.filter(|_| shared.groups.promised().is_none()) else {
             leaderless = None;
-            awaited.clear();
+            lock(&shared.awaited_voters).clear();
             continue;
         };
         let since = *leaderless.get_or_insert_with(Instant::now);
@@ -49,12 +49,13 @@ pub(crate) async fn keep_ready(shared: Arc<Shared>) {
                 shared.groups.leave(group.id).await;
             }
             Verdict::Await(unaccounted) => {
-                if awaited != unaccounted {
+                let mut awaited = lock(&shared.awaited_voters);
+                if *awaited != unaccounted {
                     tracing::warn!(
                         ?unaccounted,
                         "the raft group has lost its majority; nothing can be decided before these return"
                     );
-                    awaited = unaccounted;
+                    *awaited = unaccounted;
                 }
             }
             Verdict::Found { others, is_in_doubt } => {

@@ -49,6 +49,9 @@ pub struct ClusterStatus {
     /// The nodes and zones whose loss alone would stop pushes. Older releases omit this field.
     #[serde(default)]
     pub risks: Option<Vec<Risk>>,
+    /// The names of the voters that do not answer, while the others are no majority.
+    #[serde(default)]
+    pub awaited_voters: Vec<String>,
     /// The reason why this node is not ready. `None` when it is ready.
     pub waiting_for: Option<String>,
 }
@@ -157,6 +160,7 @@ impl Control {
             nodes: self.nodes(&map, is_current),
             risks: Some(risks(&map, &raft.voters)),
             raft,
+            awaited_voters: if is_current { Vec::new() } else { lock(&self.0.awaited_voters).clone() },
             waiting_for: self.not_ready(),
         }
     }

@@ -51,8 +51,29 @@ pub struct Status {
     pub access_hash: Option<String>,
     /// When the node's certificate expires, in seconds since the Unix epoch. `None` without TLS.
     pub certificate_expires: Option<u64>,
+    /// The state of the cluster in words. `None` for a node of version 0.4.0 or older.
+    pub outlook: Option<Outlook>,
     /// The node's view of its cluster.
     pub cluster: ClusterStatus,
+}
+
+/// The state of the cluster in words. Programs can rely on `state` and `awaited`. The sentences may change.
+#[derive(Clone, Default, Serialize, Deserialize, Debug)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Outlook {
+    /// `well`, `degraded`, `waiting`, `recovering`, `recovered`, `no-majority` or `starting`. Releases may add states.
+    pub state: String,
+    /// The names of the nodes that the cluster waits for.
+    pub awaited: Vec<String>,
+    /// The cause of the state.
+    pub summary: String,
+    /// Whether data is lost.
+    pub data: String,
+    /// The effect of one more failure.
+    pub next_failure: String,
+    /// The next step for the operator.
+    pub action: String,
 }
 
 /// How long a node keeps messages, and how full the limited parts of its memory are.
@@ -127,6 +148,8 @@ pub struct Overview {
     pub time: f64,
     /// The node's view of its cluster.
     pub cluster: ClusterStatus,
+    /// The state of the cluster in words. `None` for a node of version 0.4.0 or older.
+    pub outlook: Option<Outlook>,
     /// For each vbucket: the index of its leader in `nodes`.
     #[serde(default)]
     pub leaders: Vec<Option<usize>>,

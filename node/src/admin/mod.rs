@@ -31,7 +31,7 @@ use crate::client_memory::ClientMemory;
 use crate::config::NodeConfig;
 use crate::ready::Readiness;
 use crate::task::AbortOnDrop;
-use crate::worker::{Inbox, ToWorker};
+use crate::worker::{Inbox, Recovery, ToWorker};
 
 /// How long the admin server waits for a worker's answer.
 const STATS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -69,9 +69,9 @@ impl Admin {
         self.config.tls.as_ref().filter(|_| !self.config.admin_listen.ip().is_loopback())
     }
 
-    /// The cluster as this node sees it, with the readiness of the whole node.
-    fn cluster(&self) -> ClusterStatus {
-        ClusterStatus { waiting_for: self.readiness.obstacle_besides_workers(), ..self.control.status() }
+    /// The cluster as this node sees it, with the readiness of the whole node. `recovery` is that of this node.
+    fn cluster(&self, recovery: &Recovery) -> ClusterStatus {
+        ClusterStatus { waiting_for: self.readiness.obstacle_besides_workers(recovery), ..self.control.status() }
     }
 
     /// Checks that the client is an admin user. `certificate` is the name in the client's certificate, and `headers`

@@ -21,7 +21,7 @@ use percent_encoding::percent_decode_str;
 use serde::Serialize;
 
 use super::{Admin, copies, foreign, groups, json, messages, metrics, page};
-use crate::worker::{ToWorker, WorkerStats};
+use crate::worker::{Recovery, ToWorker, WorkerStats};
 
 type Node = State<Arc<Admin>>;
 
@@ -169,7 +169,8 @@ async fn overview(State(admin): Node, RawQuery(query): RawQuery) -> Answer {
 async fn status(State(admin): Node) -> Answer {
     let Some(workers) = admin.ask_workers(ToWorker::Stats).await else { return unresponsive() };
     let sum = |of: fn(&WorkerStats) -> u64| workers.iter().map(of).sum::<u64>();
-    let cluster = admin.cluster();
+    let cluster = admin.cluster(&Recovery::sum(workers.iter().map(|worker| worker.recovery.clone())));
+    let outlook = admin.outlook(&cluster).await;
     let status = json::Status {
         name: admin.name.clone(),
         cluster_id: cluster.cluster_id.clone(),
@@ -189,6 +190,7 @@ async fn status(State(admin): Node) -> Answer {
         memory_max_bytes: admin.config.memory_bytes as u64,
         storage: Some(admin.storage(&workers)),
         disk: admin.control.disk(),
+        outlook: Some(outlook),
         cluster,
     };
     Answer::json(&status)

@@ -21,7 +21,7 @@ use super::progress::{PartReports, Question};
 use super::search::{Search, Searched};
 use super::session::CopiesAsked;
 use super::slice::TimeSlice;
-use super::{Gateway, Groups, Lag, Latencies, MemberCall, ReaderReport, Sought, Worker};
+use super::{Gateway, Groups, Lag, Latencies, MemberCall, ReaderReport, Recovery, Sought, Worker};
 use crate::threads::spawn;
 
 /// A worker's inbox. It is unbounded, but its senders limit their requests in flight: a worker stops reading push
@@ -51,6 +51,8 @@ pub(crate) enum ToWorker {
     Stats(oneshot::Sender<WorkerStats>),
     /// Report only the counters that need no scan of the vbuckets or readers.
     Counts(oneshot::Sender<(ShardStats, DeliveryStats)>),
+    /// Report the running and the finished recoveries.
+    Recovery(oneshot::Sender<Recovery>),
     /// Report the logs that this worker holds.
     Logs(oneshot::Sender<Vec<HeldLog>>),
     /// Find the newest messages of a pattern in the vbuckets that this worker leads.
@@ -101,7 +103,7 @@ pub(crate) struct HeldLog {
 }
 
 /// The counters of a worker.
-#[derive(Clone, Copy, Default, Debug)]
+#[derive(Clone, Default, Debug)]
 pub(crate) struct WorkerStats {
     /// The counters of the shard.
     pub shard: ShardStats,
@@ -145,6 +147,8 @@ pub(crate) struct WorkerStats {
     pub retained_max_bytes: usize,
     /// The memory of this shard's groups: their records, and the heap of their coordinators.
     pub group_bytes: usize,
+    /// The running and the finished recoveries.
+    pub recovery: Recovery,
     /// The counters of MQTT.
     pub mqtt: broky_mqtt::Stats,
 }
@@ -174,6 +178,7 @@ impl Worker {
                     let shard = self.shard.read();
                     let _ = answer.send((shard.stats(), shard.delivery_stats()));
                 }
+                ToWorker::Recovery(answer) => drop(answer.send(self.recovery())),
                 ToWorker::Logs(answer) => drop(answer.send(self.logs())),
                 ToWorker::Copies(asked, answer) => drop(answer.send(self.copies(asked))),
                 ToWorker::Search(search, answer) => reply(answer, self.clone().search(search)),
@@ -223,6 +228,7 @@ impl Worker {
 
     async fn stats(self: Arc<Self>) -> WorkerStats {
         let lag = self.lag().await;
+        let recovery = self.recovery();
         let shard = self.shard.read();
         WorkerStats {
             shard: shard.stats(),
@@ -246,6 +252,7 @@ impl Worker {
             retained_bytes: shard.delivery().retained().value_bytes(),
             retained_max_bytes: shard.config().memory.retained_bytes_max(),
             group_bytes: shard.group_bytes(),
+            recovery,
             mqtt: self.mqtt.broker().stats(),
         }
     }

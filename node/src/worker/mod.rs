@@ -25,6 +25,7 @@ mod peer;
 mod progress;
 mod publish;
 mod readers;
+mod recovery;
 mod request_bytes;
 mod requests;
 mod responders;
@@ -54,6 +55,7 @@ pub(crate) use latency::Latencies;
 pub(crate) use life::{Ended, Start, WorkerConfig, run};
 pub(crate) use progress::Lag;
 pub use progress::ReaderReport;
+pub(crate) use recovery::{Recovered, Recovery};
 pub(crate) use request_bytes::InTransit;
 pub(crate) use responders::Sought;
 pub(crate) use search::Search;
@@ -64,6 +66,7 @@ use self::peer::forward::Forwards;
 use self::peer::relays::Relays;
 use self::peer::replicate::Peers;
 use crate::backlogs::Hub;
+use crate::threads::Cell;
 use connection::{Clients, ConnectionId};
 use groups::{Groups, ResponseReceiver};
 use mqtt::Mqtt;
@@ -86,6 +89,8 @@ struct Worker {
     groups: Groups,
     mqtt: Mqtt,
     departed: Departed,
+    /// The sums of the recoveries that the shard has reported as finished.
+    recovered: Cell<Recovered>,
     hub: Arc<Hub>,
     cluster_time: Arc<ClusterTime>,
     /// Wakes [`Worker::keep_expiring`].
@@ -109,6 +114,7 @@ impl Worker {
             groups: Groups::new(config),
             mqtt: Mqtt::new(config),
             departed: Departed::default(),
+            recovered: Cell::new(Recovered::default()),
             hub: config.hub.clone(),
             cluster_time: config.cluster_time.clone(),
             has_expiring_values: Notify::new(),

@@ -12,6 +12,7 @@ use serde_json::{Value, to_value};
 
 use self::gather::gather;
 use self::show::show;
+pub(super) use self::show::show_outlook;
 pub(super) use self::state::state;
 use super::admin::{encode, get, probe, show_status};
 use super::args::StatusArgs;

@@ -2,7 +2,7 @@
 
 use std::io::{Result, Write};
 
-use broky_node::json::{ClusterStatus, NodeStatus, Status, Storage};
+use broky_node::json::{ClusterStatus, NodeStatus, Outlook, Status, Storage};
 use chrono::{DateTime, Utc};
 
 use super::gather::Facts;
@@ -16,6 +16,9 @@ use crate::shell::units::{show_bytes, show_count};
 const NO_ACCESS: &str = "none";
 
 pub(super) fn show(out: &mut impl Write, status: &Status, facts: &[Facts]) -> Result<()> {
+    if let Some(outlook) = &status.outlook {
+        writeln!(out, "{}", show_outlook(outlook))?;
+    }
     let shards = if status.shards > 0 { format!(", {} shard(s)", status.shards) } else { String::new() };
     writeln!(
         out,
@@ -56,6 +59,14 @@ pub(super) fn show(out: &mut impl Write, status: &Status, facts: &[Facts]) -> Re
     show_cluster(out, &status.cluster)?;
     writeln!(out)?;
     show_nodes(out, &status.cluster.nodes, facts)
+}
+
+/// Four lines: the state, the loss of data, the effect of one more failure, and the cure.
+pub(crate) fn show_outlook(outlook: &Outlook) -> String {
+    let Outlook { state, summary, data, next_failure, action, .. } = outlook;
+    let state = format!("{state}: {summary}");
+    let lines = [("state", &state), ("data", data), ("next failure", next_failure), ("to do", action)];
+    lines.map(|(label, text)| format!("{label:15}{}\n", printable(text))).concat()
 }
 
 fn show_storage(out: &mut impl Write, storage: Storage) -> Result<()> {

@@ -22,10 +22,11 @@ use super::report::mqtt::mqtt_stats;
 use crate::admin::json::GroupReport;
 use crate::log::dropped_log_lines;
 use crate::platform;
-use crate::worker::{Lag, Latencies, WorkerStats};
+use crate::worker::{Lag, Latencies, Recovered, Recovery, WorkerStats};
 
 /// All metrics of this node, in Prometheus' text format. `groups` are the consumer groups that it coordinates.
 pub(super) fn render(admin: &Admin, workers: &[WorkerStats], groups: Vec<GroupReport>) -> String {
+    let recovery = Recovery::sum(workers.iter().map(|worker| worker.recovery.clone()));
     let text = scrape(|| {
         record_worker_counters(workers);
         record_worker_gauges(workers);
@@ -34,7 +35,8 @@ pub(super) fn render(admin: &Admin, workers: &[WorkerStats], groups: Vec<GroupRe
         record_storage(admin.storage(workers));
         record_disk(admin.control.disk().unwrap_or_default());
         record_ports(admin);
-        record_cluster(&admin.cluster());
+        record_cluster(&admin.cluster(&recovery));
+        record_recovered(recovery.finished);
         record_process(admin);
         record_groups(groups);
     });
@@ -315,6 +317,15 @@ fn record_cluster(cluster: &ClusterStatus) {
         labelled(Kind::Gauge, "broky_cluster_vbuckets", ("fault", fault), *count as u64).help(
             "Vbuckets by fault, as this node knows it. leaderless and frozen take no messages; under_replicated \
              lack an in-sync copy; moving are being copied.",
+        );
+    }
+}
+
+fn record_recovered(recovered: Recovered) {
+    for (kept, count) in [("copy", recovered.vbuckets), ("nothing", recovered.empty_vbuckets)] {
+        labelled(Kind::Counter, "broky_recovered_vbuckets_total", ("kept", kept), count).help(
+            "Vbuckets that had no complete copy, and that this node continued from the best one, or empty. Rising: \
+             messages may be missing, and broky status says what is left.",
         );
     }
 }

@@ -36,7 +36,7 @@ function say(text, kind) {
 const isFull = (disk) => disk && (disk.is_stalled || (disk.size_bytes > 0 && disk.free_bytes < 2 ** 20));
 
 /** Says what an operator should know first. */
-function judge({ cluster, nodes, groups, groups_omitted: omitted }) {
+function judge({ cluster, outlook, nodes, groups, groups_omitted: omitted }) {
   const names = (list) => list.map(({ name }) => name).sort(byName).join(", ");
   const inState = (...states) => cluster.nodes.filter((node) => states.includes(node.liveness));
   const faults = [];
@@ -44,11 +44,11 @@ function judge({ cluster, nodes, groups, groups_omitted: omitted }) {
   if (troubled.length > NAMED_MAX) faults.push(`${troubled.length} groups need attention`);
   else if (troubled.length > 1) faults.push(`groups ${names(troubled)} need attention`);
   else if (troubled.length) faults.push(`group ${names(troubled)} needs attention`);
-  if (!cluster.is_current) faults.push("no raft leader: the state of other nodes is unknown");
-  if (inState("fenced", "evicted").length) faults.push(`dead: ${names(inState("fenced", "evicted"))}`);
-  if (cluster.leaderless) faults.push(`${cluster.leaderless} vbuckets without a leader`);
-  if (cluster.frozen) faults.push(`${cluster.frozen} vbuckets take no messages`);
-  if (cluster.under_replicated) faults.push(`${cluster.under_replicated} vbuckets lack replicas`);
+  // Behind a load balancer, the overview can come from an older node, which reports no `outlook`.
+  const isTroubled = outlook ? outlook.state !== "well" : !cluster.is_current || cluster.under_replicated > 0;
+  if (isTroubled) faults.push(outlook?.summary ?? "copies or nodes are missing");
+  $("outlook").hidden = !(outlook && isTroubled);
+  for (const field of ["data", "next_failure", "action"]) fill($(`outlook-${field}`), outlook?.[field] ?? "");
   const full = nodes.filter(({ report }) => isFull(report?.disk));
   if (full.length) faults.push(`free some space on the disk of ${names(full)}`);
   const silent = inState("alive").filter(({ name }) => nodes.some((node) => node.name === name && !node.answers));

@@ -66,6 +66,9 @@ pub(crate) enum Kind {
     GroupEnded { group: String, jobs: u64 },
     /// The node removes a follower from the ISR of vbuckets that it leads.
     FollowerLeft { follower: String, reason: String, vbuckets: usize },
+    /// Vbuckets that the node leads had no complete copy. `vbuckets` continue from their best copy, with these messages
+    /// and values. `empty_vbuckets` had no copy at all.
+    Recovered { vbuckets: u64, empty_vbuckets: u64, messages: u64, values: u64 },
 }
 
 impl Kind {
@@ -81,6 +84,7 @@ impl Kind {
             Self::SubscriberMissed { .. } => "subscriber-missed",
             Self::GroupEnded { .. } => "group-ended",
             Self::FollowerLeft { .. } => "follower-left",
+            Self::Recovered { .. } => "recovered",
         }
     }
 }
@@ -94,7 +98,13 @@ impl Event {
     /// Whether every node derives this event from the cluster map. If not, only the node where the event happened knows
     /// it.
     pub(crate) fn is_of_cluster(&self) -> bool {
-        !matches!(self.kind, Kind::SubscriberMissed { .. } | Kind::GroupEnded { .. } | Kind::FollowerLeft { .. })
+        !matches!(
+            self.kind,
+            Kind::SubscriberMissed { .. }
+                | Kind::GroupEnded { .. }
+                | Kind::FollowerLeft { .. }
+                | Kind::Recovered { .. }
+        )
     }
 
     /// Whether a node of version 0.2.0 can read this event in the report of another node.

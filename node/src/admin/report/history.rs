@@ -39,11 +39,13 @@ impl History {
     }
 }
 
-/// Records the message counts, and publishes an event for each subscriber that has missed messages. Never returns.
+/// Records the message counts, and publishes an event for each subscriber that has missed messages, and for each recovery.
+/// Never returns.
 pub(crate) async fn keep_history(admin: Arc<Admin>) {
     let (mut gaps, mut missed) = (0, Missed::new());
     loop {
         rest(EVERY).await;
+        admin.announce_recovered().await;
         let workers = admin.ask_workers(ToWorker::Counts).await;
         let Some(workers) = workers.filter(|workers| !workers.is_empty()) else { continue };
         let pushed = workers.iter().map(|(shard, _)| shard.pushed_messages).sum();

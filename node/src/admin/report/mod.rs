@@ -11,6 +11,8 @@ mod history;
 mod lag;
 pub(crate) mod messages;
 pub(crate) mod mqtt;
+pub(crate) mod outlook;
+mod recovery;
 mod responders;
 
 use std::collections::VecDeque;
@@ -19,6 +21,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use broky_group::{GroupName, Round};
 use broky_proto::id::{Member, Token, VBucketId};
+use broky_ring::map::Node;
 use bytes::Bytes;
 pub(crate) use history::{History, keep_history};
 use serde::de::DeserializeOwned;
@@ -27,6 +30,7 @@ use tokio::task::JoinSet;
 
 use self::events::Event;
 use self::messages::Wanted;
+use self::recovery::Announcements;
 use super::Admin;
 use super::json::{
     Explained, Log, MqttSessions, NodeAnswer, NodeOverview, OnNode, Overview, Replica, Storage, Subscribers,
@@ -50,6 +54,8 @@ pub(crate) enum Question {
     DeleteGroup(String),
     /// Renew the allowances for the asking node's groups, and report the room for backlogs.
     Round(Round),
+    /// The running and the recent recoveries of the vbuckets that the node leads.
+    Recovery,
     /// The first offsets of the node's logs.
     Starts,
     /// The lineage and the offsets of the node's logs.
@@ -85,6 +91,7 @@ pub(crate) struct Journal {
     cluster: Mutex<VecDeque<Event>>,
     /// Events that only this node knows: a subscriber missed messages, or a group ended.
     own: Mutex<VecDeque<Event>>,
+    recoveries: Mutex<Announcements>,
 }
 
 impl Journal {
@@ -125,6 +132,7 @@ impl Admin {
             Question::DeleteGroup(name) => encode(&self.delete_own_group(GroupName::new(&name).ok()?).await),
             Question::Round(round) => encode(&self.answer_round(round).await?),
             Question::Responders(sought, asked) => encode(&self.time_without_responder(sought, &asked).await?),
+            Question::Recovery => encode(&self.own_recovery().await?),
             Question::Starts => encode(&self.own_starts().await?),
             Question::Logs => encode(&self.own_logs().await?),
             Question::Messages(wanted) => encode(&self.own_messages(wanted).await?),
@@ -218,22 +226,33 @@ impl Admin {
     /// Asks every registered node, including this one. Returns the name of each node with its answer, or with `None`
     /// when it did not answer in time.
     async fn ask_all<T: DeserializeOwned>(self: &Arc<Self>, question: &Question) -> Vec<(String, Option<T>)> {
+        self.ask_some(question, |_| true, ANSWER_WITHIN).await
+    }
+
+    /// Does the same as [`Admin::ask_all`] for some nodes, and with another time limit.
+    async fn ask_some<T: DeserializeOwned>(
+        self: &Arc<Self>,
+        question: &Question,
+        is_asked: fn(&Node) -> bool,
+        limit: Duration,
+    ) -> Vec<(String, Option<T>)> {
         let map = self.control.map().borrow().clone();
+        let nodes: Vec<&Node> = map.nodes().map(|(_, node)| node).filter(|node| is_asked(node)).collect();
         let mut asked = JoinSet::new();
-        for (at, (_, node)) in map.nodes().enumerate() {
+        for (at, node) in nodes.iter().enumerate() {
             let (admin, question) = (self.clone(), question.clone());
             let (is_me, address) = (node.name == self.name, node.addresses.peer.clone());
             asked.spawn(async move {
                 let answer = async {
                     if is_me { admin.report(question).await } else { admin.ask_peer(&address, &question).await }
                 };
-                (at, tokio::time::timeout(ANSWER_WITHIN, answer).await.ok().flatten())
+                (at, tokio::time::timeout(limit, answer).await.ok().flatten())
             });
         }
         let mut answers = asked.join_all().await;
         answers.sort_by_key(|(at, _)| *at);
         let parse = |answer: Bytes| serde_json::from_slice(&answer).ok();
-        map.nodes().zip(answers).map(|((_, node), (_, answer))| (node.name.clone(), answer.and_then(parse))).collect()
+        nodes.iter().zip(answers).map(|(node, (_, answer))| (node.name.clone(), answer.and_then(parse))).collect()
     }
 
     /// The subscribers of all nodes, with the largest lag first, and the names of the nodes that did not answer.
@@ -246,11 +265,15 @@ impl Admin {
 
     /// The overview of the whole cluster, as the status page and `broky top` show it.
     pub(crate) async fn overview(self: &Arc<Self>) -> Overview {
-        let cluster = self.cluster();
+        let judged = async {
+            let cluster = self.cluster(&self.own_recovery().await.unwrap_or_default());
+            (self.outlook(&cluster).await, cluster)
+        };
         let map = self.control.map().borrow().clone();
         let mut events = Journal::events(&self.journal.cluster);
         let (mut nodes, mut slowest) = (Vec::new(), Vec::new());
-        let (reports, groups) = tokio::join!(self.ask_all::<NodeOverview>(&Question::Overview), self.all_groups());
+        let ((outlook, cluster), reports, groups) =
+            tokio::join!(judged, self.ask_all::<NodeOverview>(&Question::Overview), self.all_groups());
         let mut mqtt = MqttSessions::default();
         for (name, mut report) in reports {
             mqtt.merge(&name, report.as_mut().and_then(|report| report.mqtt.take()), SLOWEST_MAX);
@@ -269,6 +292,7 @@ impl Admin {
             node: self.name.clone(),
             time: unix_seconds(),
             cluster,
+            outlook: Some(outlook),
             leaders: leaders(&map),
             missing_copies: map.missing_copies().collect(),
             groups: None,

@@ -1,0 +1,175 @@
+//! Answers an operator's questions: what has happened, is anything lost, what would the next failure do, and what helps.
+//!
+//! `broky status`, `broky top` and the status page show these sentences, and `docs/recovery.md` explains each state.
+
+use std::collections::BTreeSet;
+
+use broky_control::ClusterStatus;
+use broky_proto::id::NodeId;
+use broky_ring::map::{ClusterMap, Liveness, VBucket};
+
+use crate::admin::json::Outlook;
+use crate::worker::{Recovered, Recovery};
+
+type Names = BTreeSet<String>;
+
+const NOTHING_LOST: &str = "nothing is lost";
+
+/// Describes the most serious state that applies.
+pub(super) fn judge(map: &ClusterMap, cluster: &ClusterStatus, recovery: &Recovery) -> Outlook {
+    if !cluster.is_current || cluster.vbuckets == 0 {
+        return without_leader(cluster);
+    }
+    let dead: Names =
+        map.nodes().filter(|(_, node)| node.liveness != Liveness::Alive).map(|(_, node)| node.name.clone()).collect();
+    let mut outlook = if cluster.leaderless > 0 {
+        waiting_for_copy(map, cluster.leaderless)
+    } else if recovery.vbuckets > 0 {
+        recovering(recovery, &dead)
+    } else if !dead.is_empty() || cluster.under_replicated > 0 {
+        degraded(cluster, &dead)
+    } else if !recovery.finished.is_empty() {
+        let summary = "the cluster has recovered, and all copies are in sync";
+        outlook(
+            "recovered",
+            summary,
+            NOTHING_LOST,
+            "push the newest messages again, or restore a backup, if you need them",
+        )
+    } else {
+        outlook("well", "all copies are in sync", NOTHING_LOST, "nothing")
+    };
+    if !recovery.finished.is_empty() {
+        outlook.data = kept(recovery.finished);
+    }
+    outlook.next_failure = next_failure(map, cluster);
+    outlook
+}
+
+fn outlook(state: &str, summary: impl Into<String>, data: &str, action: impl Into<String>) -> Outlook {
+    Outlook {
+        state: state.to_owned(),
+        summary: summary.into(),
+        data: data.to_owned(),
+        action: action.into(),
+        ..Outlook::default()
+    }
+}
+
+fn without_leader(cluster: &ClusterStatus) -> Outlook {
+    let unknown = "unknown until the cluster answers";
+    let awaited: Names = cluster.awaited_voters.iter().cloned().collect();
+    let names = list(&awaited, "and");
+    let mut outlook = if !awaited.is_empty() {
+        let summary = format!("the majority is lost: the cluster waits for {names}");
+        let action =
+            format!("start {names} again, or repair the network. If a machine is gone, reuse its --name on another");
+        outlook("no-majority", summary, "this node keeps its copies, and they may be the last ones", action)
+    } else if cluster.vbuckets == 0 {
+        outlook("starting", "this node is in no cluster yet", unknown, "start the other nodes, and check --join")
+    } else {
+        let action = "wait for the election. If it takes more than a few seconds, check the network and the disks";
+        outlook("no-majority", "this node hears no raft leader", unknown, action)
+    };
+    outlook.next_failure =
+        if cluster.vbuckets == 0 { unknown } else { "a restart of this node can lose data" }.to_owned();
+    outlook.awaited = Vec::from_iter(awaited);
+    outlook
+}
+
+fn waiting_for_copy(map: &ClusterMap, vbuckets: usize) -> Outlook {
+    let leaderless = map.vbuckets().map(|(_, vbucket)| vbucket).filter(|vbucket| vbucket.leader.is_none());
+    // Without a holder, each replica can begin the new lineage.
+    let awaited = |vbucket: &VBucket| if vbucket.has_holders() { holders(vbucket) } else { vbucket.replicas.clone() };
+    let awaited: Names = leaderless.flat_map(awaited).map(|node| map.name_of(node).to_owned()).collect();
+    let names = list(&awaited, "and");
+    let summary = format!("{vbuckets} vbuckets take no pushes: they wait for the complete copies of {names}");
+    let data = "nothing is lost if the awaited nodes still run, or have saved their copies";
+    Outlook {
+        awaited: Vec::from_iter(awaited.clone()),
+        ..outlook("waiting", summary, data, return_or_forget(&awaited))
+    }
+}
+
+fn recovering(recovery: &Recovery, dead: &Names) -> Outlook {
+    let mut summary =
+        format!("{} vbuckets take no pushes: they have no complete copy, and seek the best one", recovery.vbuckets);
+    if !recovery.awaited.is_empty() {
+        summary += &format!(". They wait for {}", list(&recovery.awaited, "and"));
+    }
+    let missing = &recovery.awaited & dead;
+    let action = if missing.is_empty() { "wait".to_owned() } else { return_or_forget(&missing) };
+    let outlook = outlook("recovering", summary, "the best copy is kept; the newest messages may be missing", action);
+    Outlook { awaited: Vec::from_iter(recovery.awaited.clone()), ..outlook }
+}
+
+fn degraded(cluster: &ClusterStatus, dead: &Names) -> Outlook {
+    let names = list(dead, "and");
+    let cause = match dead.len() {
+        0 => format!("{} vbuckets are copying to regain a replica", cluster.under_replicated),
+        1 => format!("{names} is dead"),
+        _ => format!("{names} are dead"),
+    };
+    let effect = match cluster.frozen {
+        0 => "all vbuckets take pushes".to_owned(),
+        frozen => format!("{frozen} vbuckets take no pushes until more copies are in sync"),
+    };
+    let action = match dead.first() {
+        None => "wait, and stop no node meanwhile".to_owned(),
+        Some(name) => format!("start {names} again. If a node is gone for good, remove it: `broky forget {name}`"),
+    };
+    outlook("degraded", format!("{cause}; {effect}"), NOTHING_LOST, action)
+}
+
+fn return_or_forget(nodes: &Names) -> String {
+    let names = list(nodes, "and");
+    let first = nodes.first().map_or("NODE", String::as_str);
+    format!(
+        "start {names} again, or repair the network. `broky forget {first}` ends the wait, and gives up that node's copies"
+    )
+}
+
+fn kept(Recovered { vbuckets, empty_vbuckets, messages, values }: Recovered) -> String {
+    let continued = format!(
+        "{vbuckets} vbuckets continue from their best copy, with {messages} messages and {values} values; \
+         the newest messages may be missing"
+    );
+    let emptied = format!("{empty_vbuckets} vbuckets had no copy left, and start empty");
+    match (vbuckets, empty_vbuckets) {
+        (_, 0) => continued,
+        (0, _) => emptied,
+        _ => format!("{continued}; {emptied}"),
+    }
+}
+
+fn next_failure(map: &ClusterMap, cluster: &ClusterStatus) -> String {
+    let only_holder = |vbucket| {
+        let mut living = holders(vbucket).into_iter().filter(|node| map.alive(*node).is_some());
+        living.next().filter(|_| living.next().is_none())
+    };
+    let only: Names =
+        map.vbuckets().filter_map(|(_, it)| only_holder(it)).map(|node| map.name_of(node).to_owned()).collect();
+    let risks = cluster.risks.iter().flatten().filter(|risk| risk.kind == "node");
+    let needed: Names = risks.map(|risk| risk.name.clone()).collect();
+    if !only.is_empty() {
+        format!("a crash of {} can lose data: no other living node has a complete copy", list(&only, "or"))
+    } else if !needed.is_empty() {
+        format!("a crash of {} would stop pushes, but lose nothing", list(&needed, "or"))
+    } else {
+        "a crash of any one node would lose nothing, and stop no further pushes".to_owned()
+    }
+}
+
+/// The nodes whose process has all committed messages of the vbucket.
+fn holders(vbucket: &VBucket) -> Vec<NodeId> {
+    vbucket.isr.iter().chain(&vbucket.eligible).map(|member| member.node).collect()
+}
+
+/// For example `a, b and c`.
+pub(crate) fn list<'a>(names: impl IntoIterator<Item = &'a String>, conjunction: &str) -> String {
+    let names: Vec<&str> = names.into_iter().map(String::as_str).collect();
+    match names.as_slice() {
+        [] | [_] => names.concat(),
+        [first @ .., last] => format!("{} {conjunction} {last}", first.join(", ")),
+    }
+}
