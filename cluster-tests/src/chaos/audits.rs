@@ -128,6 +128,7 @@ fn note(node: &str, at: Nanos, diff: MapDiff, journal: &Journal) {
                 epoch: vb.epoch,
                 isr_version: vb.isr_version,
                 leader: vb.leader,
+                replicas: vb.replicas,
                 isr: vb.isr,
                 eligible: vb.eligible,
                 min_isr: vb.min_isr,

@@ -117,6 +117,13 @@ impl ControlLog {
             .collect()
     }
 
+    /// The times at which a vbucket began a new lineage, in all clusters of the run.
+    pub(crate) fn lineage_changes(&self, vbucket: VBucketId) -> impl Iterator<Item = Nanos> {
+        let of_vbucket = self.vbuckets().filter(move |(_, other, _)| *other == vbucket);
+        let pairs = of_vbucket.flat_map(|(_, _, versions)| versions.iter().zip(versions.iter().skip(1)));
+        pairs.filter(|(before, after)| before.meta.lineage != after.meta.lineage).map(|(_, after)| after.at)
+    }
+
     /// Whether any vbucket changed its leader.
     pub(crate) fn has_leader_change(&self) -> bool {
         self.by_vbucket.values().any(|versions| {
@@ -246,6 +253,7 @@ mod tests {
             epoch: Epoch(index),
             isr_version: IsrVersion(index),
             leader: members(isr).first().copied(),
+            replicas: Vec::new(),
             isr: members(isr),
             eligible: members(eligible),
             min_isr: 2,

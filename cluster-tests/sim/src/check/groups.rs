@@ -62,6 +62,8 @@ pub enum Repeat {
     NodeDied,
     /// An operator moved the group's position back.
     Seek,
+    /// The records of the group continued from a copy that may have lacked the settlement.
+    Recovery,
     /// No record explains the repetition.
     Unexplained,
 }
@@ -78,6 +80,7 @@ impl Repeat {
             Self::NewCoordinator => "new coordinator",
             Self::NodeDied => "connection lost with a node",
             Self::Seek => "seek",
+            Self::Recovery => "recovery",
             Self::Unexplained => "no reason",
         }
     }
@@ -191,6 +194,7 @@ impl Judge<'_> {
     fn is_allowed(&self, repeat: Repeat) -> bool {
         match repeat {
             Repeat::Returned | Repeat::MemberDied | Repeat::MemberLeft | Repeat::Deadline | Repeat::Seek => true,
+            Repeat::Recovery => true,
             Repeat::NewCoordinator | Repeat::NodeDied => self.group.has_lost_members,
             Repeat::Unexplained => false,
         }
@@ -206,6 +210,10 @@ impl Judge<'_> {
         let is_between = |seek: &Seek| seek.begun <= again.at && before.at <= seek.confirmed.plus(QUEUED_WITHIN);
         if self.facts.groups.seeks_of(self.group).iter().any(|seek| seek.since.is_some() && is_between(seek)) {
             return Repeat::Seek;
+        }
+        let mut recoveries = self.facts.control.lineage_changes(self.facts.vbuckets.vbucket_of(self.group.records));
+        if recoveries.any(|at| before.at <= at.plus(QUEUED_WITHIN) && at <= again.at) {
+            return Repeat::Recovery;
         }
         let settled = settled.map(|settled| settled.at);
         // Whether the stored progress of the group may still show the message as unsettled at the time `at`. The

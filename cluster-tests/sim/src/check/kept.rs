@@ -13,17 +13,15 @@
 //! - The log now begins above the message's offset, or a newly founded cluster took the place of the message's cluster.
 //!
 //! **Is the loss allowed?** An eviction is allowed if the run's header says so. A loss is also allowed (*excused*) if,
-//! at some moment after the push, every replica with all committed messages was dead ([`ControlLog::voids`]). The
-//! recorded ISR changes identify these replicas. Without these records, a loss is excused only if all of these are
-//! true:
+//! at some moment after the push, every replica with the message was dead ([`super::survivors`]). The recorded ISR
+//! changes identify these replicas. Without these records, a loss is excused only if all of these are true:
 //! - The run's header allows the loss of all replicas.
 //! - The vbucket started again with an empty log, in a new lineage or a new cluster.
 //! - Every reader that continued in the new log got a gap notice.
 //!
 //! A vbucket must not start a new lineage while a process with all its committed messages lives. That is a violation
-//! even if no message is lost.
-//!
-//! [`ControlLog::voids`]: super::control::ControlLog::voids
+//! even if no message is lost. The exception is a re-founded raft group, which may not know the holders. Their messages
+//! must survive all the same.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,6 +34,7 @@ use super::filter::is_of_system;
 use super::finding::{Finding, Findings, Origin};
 use super::kind::Kind;
 use super::names::ClusterNo;
+use super::survivors::Survivors;
 use super::told::{FinalSpan, Told, ToldOf};
 use super::vbucket::Log;
 use crate::history::Nanos;
@@ -87,7 +86,7 @@ pub(super) fn judge_log(log: &Log<'_>, told: &Told, facts: &Facts, coverage: &mu
     let nothing = ToldOf::default();
     for (cluster, entries) in log.clusters() {
         let told = told.by_cluster.get(&cluster).unwrap_or(&nothing);
-        let mut judge = Judge::new(log, cluster, entries, told, facts);
+        let judge = Judge::new(log, cluster, entries, told, facts);
         judge.judge(coverage, findings);
     }
     judge_unplaced(log, facts, coverage, findings);
@@ -103,19 +102,25 @@ struct Judge<'a> {
     facts: &'a Facts,
     /// The newest lineage that any client has recorded.
     newest: Lineage,
-    /// Caches `ControlLog::voids` for each lineage: the times at which the last process with all committed messages
-    /// died.
-    voids: BTreeMap<Lineage, Vec<Nanos>>,
+    survivors: Survivors<'a>,
 }
 
 impl<'a> Judge<'a> {
     fn new(log: &'a Log<'a>, cluster: ClusterNo, entries: &'a [Entry], told: &'a ToldOf, facts: &'a Facts) -> Self {
         let newest = entries.iter().filter_map(|entry| entry.place).map(|place| place.lineage).max();
         let newest = newest.max(told.lineages.map(|(_, newest)| newest)).unwrap_or_default();
-        Self { log, cluster, entries, told, facts, newest, voids: BTreeMap::new() }
+        Self {
+            log,
+            cluster,
+            entries,
+            told,
+            facts,
+            newest,
+            survivors: Survivors::new(facts, cluster, log.vbucket, entries),
+        }
     }
 
-    fn judge(&mut self, coverage: &mut Coverage, findings: &mut Findings) {
+    fn judge(&self, coverage: &mut Coverage, findings: &mut Findings) {
         let mut lost = Vec::new();
         for entry in self.entries {
             let Some(place) = entry.place.filter(|_| entry.is_acked() && entry.is_first) else { continue };
@@ -145,7 +150,7 @@ impl<'a> Judge<'a> {
         !is_over && !is_trimmed && !is_of_system(&self.facts.keys, entry)
     }
 
-    fn fate(&mut self, entry: &Entry, place: &Place) -> Fate {
+    fn fate(&self, entry: &Entry, place: &Place) -> Fate {
         // A dump lists the messages in one node's log. If a dump from after the faults lists the message, the message
         // survived, even if no reader got it.
         let is_dumped = place.dumped.is_some_and(|dumped| dumped.since >= self.facts.healed());
@@ -157,7 +162,7 @@ impl<'a> Judge<'a> {
         if self.is_excused(entry, place.lineage) {
             return Fate::Excused;
         }
-        let is_trimmed = place.lineage == self.newest && self.facts.run.expect.evictions && self.is_trimmed(place);
+        let is_trimmed = self.facts.run.expect.evictions && self.is_trimmed(place);
         if is_trimmed { Fate::Trimmed } else { Fate::Lost(sign) }
     }
 
@@ -216,20 +221,19 @@ impl<'a> Judge<'a> {
         }
     }
 
-    fn is_excused(&mut self, entry: &Entry, lineage: Lineage) -> bool {
-        let (facts, cluster, vbucket) = (self.facts, self.cluster, self.log.vbucket);
+    fn is_excused(&self, entry: &Entry, lineage: Lineage) -> bool {
+        let facts = self.facts;
         if facts.control.is_empty() {
-            let is_over = lineage < self.newest || facts.is_replaced(cluster);
+            let is_over = lineage < self.newest || facts.is_replaced(self.cluster);
             return facts.run.expect.total_loss && is_over && !self.told.is_change_untold;
         }
-        let voids = self.voids.entry(lineage);
-        let voids = voids.or_insert_with(|| facts.control.voids(cluster, vbucket, lineage, &facts.lives));
-        voids.iter().any(|void| entry.invoked.is_some_and(|invoked| invoked <= *void))
+        let times = entry.invoked.zip(entry.settled);
+        times.is_some_and(|(invoked, acked)| self.survivors.have_all_died(lineage, invoked, acked))
     }
 
     /// Computes the lowest and highest sequence number of the acknowledged messages that survived, per lineage and
     /// producer ([`Spans`]).
-    fn kept_spans(&mut self) -> Spans {
+    fn kept_spans(&self) -> Spans {
         let mut spans = Spans::new();
         for entry in self.entries {
             let Some(place) = entry.place.filter(|_| entry.is_acked() && entry.is_first) else { continue };
@@ -301,7 +305,8 @@ fn judge_unplaced(log: &Log<'_>, facts: &Facts, coverage: &mut Coverage, finding
     let lineages = facts.control.lineages(log.vbucket);
     let voids =
         lineages.into_iter().flat_map(|(cluster, it)| facts.control.voids(cluster, log.vbucket, it, &facts.lives));
-    let last_void = voids.max();
+    // A recovery may lose its survivor too, and these messages have no lineage in which to follow them.
+    let last_void = voids.chain(facts.control.lineage_changes(log.vbucket)).max();
     for entry in unplaced.into_iter().filter(|entry| last_void.is_none() || entry.invoked > last_void) {
         if !facts.finals.iter().any(|done| entry.settled <= Some(done.subscribed)) {
             coverage.expect(false);

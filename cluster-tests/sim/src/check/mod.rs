@@ -63,6 +63,7 @@ mod report;
 mod sessions;
 mod signalled;
 mod spool;
+mod survivors;
 mod told;
 mod vbucket;
 mod walk;

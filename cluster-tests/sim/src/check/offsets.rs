@@ -30,7 +30,8 @@ use crate::history::Nanos;
 /// Reports a message with two offsets.
 ///
 /// One offset per lineage is no violation. When a vbucket loses all replicas, its new lineage starts without
-/// deduplication state. So the broker may store a retried message again.
+/// deduplication state. So the broker may store a retried message again. A recovery also appends the messages that its
+/// copy did not know as committed again.
 pub(super) fn judge_duplicate(message: &Message<'_>, findings: &mut Findings) {
     if message.is_plain() {
         return;
@@ -148,7 +149,7 @@ pub(super) fn judge_holes(log: &Log<'_>, told: &Told, findings: &mut Findings) -
     // message, the counts below cannot prove a hole.
     let is_plain = log.entries.iter().any(|entry| entry.is_plain);
     let count: u64 = unknown.values().map(Ranges::len).sum();
-    let unplaced = log.unplaced() + retried(log);
+    let unplaced = log.unplaced() + retried(log) + carried(log);
     if is_plain || count <= unplaced {
         return false;
     }
@@ -191,6 +192,16 @@ fn retried(log: &Log<'_>) -> u64 {
         earlier * entries.iter().filter(is_older).count() as u64
     });
     later.sum()
+}
+
+/// The maximum number of offsets that can hold unrecorded later copies of messages. A recovery may append any message
+/// of an earlier lineage again. The final read records that copy, unless it is gone by then.
+fn carried(log: &Log<'_>) -> u64 {
+    let lineage = |entry: &Entry| entry.place.map(|place| (place.cluster, place.lineage));
+    let lineages = log.entries.chunk_by(|one, other| lineage(one) == lineage(other));
+    let newest_first = lineages.filter(|entries| entries.iter().any(|entry| entry.place.is_some())).rev();
+    let gone = |entries: &[Entry]| entries.iter().filter(|entry| !entry.is_final).count() as u64;
+    (0..).zip(newest_first).map(|(later, entries)| later * gone(entries)).sum()
 }
 
 /// The offsets that are missing between consecutive `entries` of the same lineage. For entries at 3 and 7, these are 4,

@@ -8,7 +8,7 @@
 //! exits use the operating system's process id instead. [`IncarnationStart`] has both, so the checker can tell when a
 //! `Member` died.
 
-use broky_proto::id::{Epoch, IsrVersion, Lineage, MapVersion, Member, Offset, VBucketId};
+use broky_proto::id::{Epoch, IsrVersion, Lineage, MapVersion, Member, NodeId, Offset, VBucketId};
 use serde::{Deserialize, Serialize};
 
 use super::unit::{Hash64, Pid};
@@ -46,6 +46,9 @@ pub struct Meta {
     pub isr_version: IsrVersion,
     /// The leader, if there is one.
     pub leader: Option<Member>,
+    /// The nodes that hold a copy, in sync or not. Empty if not recorded.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replicas: Vec<NodeId>,
     /// The ISR. Its members hold all committed messages.
     pub isr: Vec<Member>,
     /// Members that left the ISR and can still be elected (KIP-966). The ISR has been below `min_isr` ever since they
@@ -54,7 +57,7 @@ pub struct Meta {
     pub eligible: Vec<Member>,
     /// The number of copies that must be in sync before a message is committed.
     pub min_isr: u8,
-    /// Identifies the vbucket's log. When all replicas are lost, an empty log with a higher lineage begins.
+    /// Identifies the vbucket's log. When no complete copy is left, a higher lineage begins.
     pub lineage: Lineage,
 }
 

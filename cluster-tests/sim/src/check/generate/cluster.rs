@@ -113,6 +113,7 @@ impl<S: FnMut(Process, &Record<'_>) -> Result<(), HistoryError>> World<'_, S> {
                 epoch: log.epoch,
                 isr_version: IsrVersion(index),
                 leader,
+                replicas: Vec::new(),
                 isr,
                 eligible: Vec::new(),
                 min_isr: 2,

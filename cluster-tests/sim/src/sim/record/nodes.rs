@@ -60,6 +60,7 @@ pub(in crate::sim) fn metas(before: &ClusterMap, after: &ClusterMap) -> Vec<Meta
         epoch: now.epoch,
         isr_version: now.isr_version,
         leader: now.leader,
+        replicas: now.replicas.clone(),
         isr: now.isr.clone(),
         eligible: now.eligible.clone(),
         min_isr: now.min_isr,
