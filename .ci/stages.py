@@ -101,11 +101,11 @@ TABLE = [
     Stage("ipv6", GATE, WAITS, "the test that needs IPv6",
           "cargo test --workspace --test commands --test processes -- --ignored ipv6",
           needs=("clippy",), tools=("linux", "ipv6"), locks="debug", variables=CLIPPY),
-    Stage("chaos", GATE, STRAINS, "fourteen chaos scenarios of 15 seconds", f"""
+    Stage("chaos", GATE, STRAINS, "fifteen chaos scenarios of 15 seconds", f"""
           {SHORT_CHAOS} --tls --scenario bounce
           {SHORT_CHAOS} --scenario pause --scenario overlap --scenario total --scenario replace
           {SHORT_CHAOS} --scenario backlog --scenario changes --scenario counter --scenario mqtt
-          {SHORT_CHAOS} --scenario zone --scenario saturated --scenario cut-link
+          {SHORT_CHAOS} --scenario zone --scenario saturated --scenario cut-link --scenario power
           {SHORT_CHAOS} --workers 1,4,16 --scenario churn
           {SHORT_CHAOS} --workers 1 --scenario partition""", needs=("clippy", "build-release"), tools=("linux",)),
     Stage("accept", GATE, STRAINS, "the promises of one node, with 1 GiB", f"cluster-tests/checks/accept --quick --binary {BROKY}",

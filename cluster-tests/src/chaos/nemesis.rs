@@ -142,6 +142,36 @@ impl Arena {
         Ok(())
     }
 
+    /// Cuts the power of these nodes' machines. Their processes are suspended, so their ports neither answer nor refuse.
+    ///
+    /// # Errors
+    /// When there is no such node.
+    pub fn cut_power(&mut self, nodes: &[usize]) -> Result<(), HarnessError> {
+        for at in nodes {
+            let node = self.cluster.node(*at)?;
+            let Some(pid) = node.pid() else { continue };
+            let node = node.name.clone();
+            self.log.begin("power", node.clone());
+            self.cluster.pause(*at)?;
+            self.log.journal.note(Event::Stop(Stop { node, pid: Pid(pid) }));
+        }
+        Ok(())
+    }
+
+    /// Ends [`Arena::cut_power`] for one node: kills its suspended process, and starts a new one.
+    ///
+    /// # Errors
+    /// When the process cannot be started.
+    pub fn restore_power(&mut self, at: usize) -> Result<(), HarnessError> {
+        let node = self.cluster.node(at)?;
+        let name = node.name.clone();
+        let pid = node.pid();
+        self.cluster.kill_together(&[at])?;
+        pid.iter().for_each(|pid| self.log.exited(&name, *pid, Some(SIGKILL)));
+        self.log.end("power", name);
+        self.start(at)
+    }
+
     /// Starts a new node, which joins the cluster. Returns the index of the node.
     ///
     /// # Errors

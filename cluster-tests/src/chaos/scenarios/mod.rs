@@ -22,6 +22,7 @@ mod one_way;
 mod overlap;
 mod partition;
 mod pause;
+mod power;
 mod quorum;
 mod replace;
 mod rolling;
@@ -50,6 +51,7 @@ pub const SCENARIOS: &[Scenario] = &[
     overlap::SCENARIO,
     total::SCENARIO,
     total::IN_MEMORY,
+    power::SCENARIO,
     stale::SCENARIO,
     quorum::SCENARIO,
     quorum::ON_DISK,

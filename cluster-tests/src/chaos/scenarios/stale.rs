@@ -1,5 +1,6 @@
 //! A node is paused while the other nodes continue without it, and then the other nodes die. The paused node resumes
-//! with outdated messages and an outdated cluster map. The cluster must adopt neither.
+//! with outdated messages and an outdated cluster map. The cluster must keep these messages, and report the rest as
+//! lost.
 
 use std::time::Duration;
 
