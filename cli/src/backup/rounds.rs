@@ -132,9 +132,7 @@ impl Rounds<'_> {
         if known.is_some_and(|listed| !listed.has_positions) {
             return Ok(());
         }
-        // A list may miss the newest jobs, because they are after its positions.
-        let jobs =
-            self.cluster.client.jobs(&name).stale().since(known.map(|it| it.positions.clone()).unwrap_or_default());
+        let jobs = self.cluster.client.jobs(&name).since(known.map(|it| it.positions.clone()).unwrap_or_default());
         let is_good = |page: &JobPage| !page.has_unread || !page.positions.is_empty();
         let Some(first) = self.cluster.first_page(&jobs, is_good).await? else {
             return if self.args.is_all() { Ok(()) } else { Err(no_group(&name)) };
@@ -149,6 +147,8 @@ impl Rounds<'_> {
             false => (self.cluster.ends(&reads).await?.cursors, self.cluster.first_page(&jobs, is_good).await?),
         };
         positions.sort_unstable_by_key(|cursor| cursor.vbucket);
+        // The further pages may miss the newest jobs, because these are after the positions.
+        let jobs = jobs.stale();
         while let Some(page) = next {
             if !is_good(&page) {
                 self.draft.lacks.insert(format!("further jobs of {name} may wait in the log"));
