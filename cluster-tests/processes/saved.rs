@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use broky_cluster_tests::launch::NodeSpec;
 use serde_json::Value;
@@ -199,6 +200,39 @@ fn disk_without_room_for_the_messages_keeps_values_and_the_newest_jobs() {
     let node = start(&spec);
     until_filled(&node);
     assert!(node.stderr().contains("cut short"), "{}", node.stderr());
+}
+
+#[test]
+fn stalled_reader_does_not_delay_the_save() {
+    /// Without `--save-on-stop`, the node waits this long for the reader.
+    const STOP_TIMEOUT: Duration = Duration::from_secs(3);
+    let is_quick = |_| {
+        let spec = saving(small_node("a"));
+        let node = start(&spec);
+        let reader = node.subscribe(&["noise"]);
+        reader.stop();
+        add_noise(&node, 8 << 20);
+        let stopped = Instant::now();
+        node.process.signal(Signal::TERM);
+        until("the core is saved", || file_of(&spec).exists().then_some(()));
+        stopped.elapsed() < STOP_TIMEOUT
+    };
+    // A busy machine can make one attempt slow.
+    assert!((0..5).any(is_quick));
+}
+
+#[test]
+fn jobs_that_a_group_has_just_read_are_in_the_core() {
+    let spec = saving(small_node("a"));
+    let node = start(&spec);
+    fill(&node);
+    node.until_group("backlog_messages", COUNT);
+    node.process.signal(Signal::TERM);
+    let log = node.process.wait().with_code(0).stderr;
+    let (_, size) = log.split_once("groups and sessions bytes=").unwrap();
+    let core_bytes = size.split_whitespace().next().unwrap().parse().unwrap();
+    fs::File::options().write(true).open(file_of(&spec)).unwrap().set_len(core_bytes).unwrap();
+    until_filled(&start(&spec));
 }
 
 #[test]

@@ -51,9 +51,12 @@ impl Node {
     /// # Panics
     /// When called within a tokio runtime, because a node starts its own runtime.
     pub fn start(config: NodeConfig) -> Result<Self, StartError> {
-        let mut node = Self::begin(config)?;
-        match node.started.take().map(oneshot::Receiver::blocking_recv) {
-            Some(Ok(started)) => started.map(|()| node),
+        Self::begin(config)?.until_started()
+    }
+
+    pub(crate) fn until_started(mut self) -> Result<Self, StartError> {
+        match self.started.take().map(oneshot::Receiver::blocking_recv) {
+            Some(Ok(started)) => started.map(|()| self),
             Some(Err(_)) | None => Err(StartError::Stopped),
         }
     }
@@ -67,10 +70,14 @@ impl Node {
     /// # Panics
     /// When called within a tokio runtime, because a node starts its own runtime.
     pub fn begin(config: NodeConfig) -> Result<Self, StartError> {
-        let system = |what| move |source| StartError::System { what, source };
         budget(&config, config.shards())?;
         let saved =
             config.data_dir.as_deref().map_or(Ok(None), |directory| Saved::find(directory, config.memory_bytes))?;
+        Self::begin_with(config, saved)
+    }
+
+    pub(crate) fn begin_with(config: NodeConfig, saved: Option<Saved>) -> Result<Self, StartError> {
+        let system = |what| move |source| StartError::System { what, source };
         let clients = listen(config.listen, "clients (--listen)")?;
         let second_listener = config.mqtt_listen.map(|it| listen(it, "clients (--mqtt-listen)")).transpose()?;
         let peers = listen(config.peer_listen, "other nodes (--peer-listen)")?;
@@ -247,6 +254,7 @@ fn control_config(
         shards: config.shards(),
         data_dir: config.data_dir.clone(),
         predecessors: saved.map(Saved::predecessors).unwrap_or_default(),
+        ancestor: saved.and_then(Saved::ancestor),
         dead_after: config.dead_after,
         tls: config.tls.clone(),
         audit,

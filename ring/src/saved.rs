@@ -27,6 +27,18 @@ pub struct Provenance<'a> {
     pub age: Duration,
 }
 
+/// The cluster of a saved file, as a temporary cluster continues it: see
+/// [`ClusterState::follow`](crate::state::ClusterState::follow).
+#[derive(Clone, Copy, Debug)]
+pub struct Ancestor {
+    /// The id of both clusters.
+    pub cluster: ClusterId,
+    /// The highest lineage in the file.
+    pub lineage: Lineage,
+    /// The highest epoch in the file.
+    pub epoch: Epoch,
+}
+
 /// How far a start trusts a saved file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Trust {

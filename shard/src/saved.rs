@@ -56,6 +56,8 @@ pub struct SavedRecord<'a> {
 pub struct Survey {
     /// The lowest offset in the blocks, by the number of the vbucket.
     oldest: FxHashMap<u64, Offset>,
+    newest: (Lineage, Epoch),
+    vbuckets_min: u32,
 }
 
 /// The numbers of the saved replicas, by their [`Standing`].
@@ -182,11 +184,28 @@ impl Survey {
     /// See [`InvalidRecords`].
     pub fn note(&mut self, head: &[u8]) -> Result<ShardId, InvalidRecords> {
         let head = Head::decode(head).map_err(|_| InvalidRecords)?;
+        if let Some(log) = &head.log {
+            let epoch = log.epochs.iter().step_by(2).max().copied().unwrap_or_default();
+            self.newest = (self.newest.0.max(Lineage(log.lineage)), self.newest.1.max(Epoch(epoch)));
+            self.vbuckets_min = self.vbuckets_min.max(head.vbucket.saturating_add(1));
+        }
         for &[vbucket, first, _] in head.runs.as_chunks().0 {
             let oldest = self.oldest.entry(vbucket).or_insert(Offset(first));
             *oldest = Offset(first).min(*oldest);
         }
         head.shard.try_into().map(ShardId).map_err(|_| InvalidRecords)
+    }
+
+    /// The highest lineage and the highest epoch of all logs.
+    #[must_use]
+    pub fn newest(&self) -> (Lineage, Epoch) {
+        self.newest
+    }
+
+    /// The cluster has had at least this many vbuckets.
+    #[must_use]
+    pub fn vbuckets_min(&self) -> u32 {
+        self.vbuckets_min
     }
 
     /// Where a log starts when it has only the surveyed blocks. The feed can also have blocks of an earlier copy of the vbucket.

@@ -11,6 +11,7 @@ mod entry;
 mod replace;
 pub(crate) mod restore;
 mod rounds;
+mod saved_file;
 mod survivors;
 
 use std::fs::{self, File, OpenOptions};

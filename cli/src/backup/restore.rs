@@ -70,6 +70,9 @@ struct Restore<'a> {
 }
 
 pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
+    if broky_node::is_saved_file(&args.file) {
+        return super::saved_file::run(args);
+    }
     let (reader, checked) = check(&args.file).map_err(|error| {
         let code = if error.raw_os_error().is_some() { NO_INPUT } else { BAD_DATA };
         fail(code, format!("nothing is restored from {}: {error}", args.file.display()))

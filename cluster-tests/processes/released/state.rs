@@ -31,6 +31,20 @@ async fn saved_files_of_a_cluster_of_0_4_0_open_whole() {
 }
 
 #[tokio::test]
+async fn restore_accepts_a_saved_file_of_0_4_0() {
+    let files = Files::unpack("0.4.0", "saved-three");
+    let written = files.answer("saved-three/contents");
+    let node = ServedNode::start();
+    let address = node.address.parse().unwrap();
+    node.run(&["restore", &files.path("saved-three/n2/saved.bin")]).finish(b"").with_code(0);
+
+    let values = list(address, "/v1/values?pattern=value.*", "", &written["values"]).await;
+    assert_eq!(select(&values, &CONTENT), select(&written["values"], &CONTENT));
+    let jobs = list(address, "/v1/groups/mail/jobs", "/jobs", &written["jobs"]).await;
+    assert_eq!(select(&jobs, &["key", "payload"]), select(&written["jobs"], &["key", "payload"]));
+}
+
+#[tokio::test]
 async fn backup_of_0_4_0_restores_whole() {
     let files = Files::unpack("0.4.0", "backup");
     let written = files.answer("backup");

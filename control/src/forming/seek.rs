@@ -225,6 +225,7 @@ impl Shared {
             true => dated_cluster_id(random, UNIX_EPOCH.elapsed().unwrap_or_default()),
             false => ClusterId(random),
         };
+        let cluster = self.config.ancestor.map_or(cluster, |ancestor| ancestor.cluster);
         let found = Command::Found {
             cluster,
             vbuckets: self.config.vbuckets,
@@ -236,6 +237,7 @@ impl Shared {
             self.node.end(End::Refused("the number of copies is out of range".to_owned()));
             return Ok(());
         };
+        let seed = self.config.ancestor.into_iter().fold(seed, Machine::following);
         self.found(Plan { cluster, seed, others, previous: None }).await
     }
 

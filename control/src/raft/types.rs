@@ -7,6 +7,7 @@ use std::io::Cursor;
 use broky_proto::id::{Incarnation, NodeId};
 use broky_ring::command::{Command, Outcome};
 use broky_ring::member::LogIndex;
+use broky_ring::saved::Ancestor;
 use broky_ring::state::ClusterState;
 use serde::{Deserialize, Serialize};
 
@@ -123,6 +124,13 @@ impl Machine {
     pub(crate) fn refounded(&self, is_in_doubt: bool) -> Self {
         let (state, LogIndex(base)) = self.state.refounded(is_in_doubt);
         Self { base, state, raft_ids: BTreeMap::new() }
+    }
+
+    /// Raises a new cluster above the lineages and epochs of an earlier one.
+    pub(crate) fn following(mut self, ancestor: Ancestor) -> Self {
+        self.base = ancestor.epoch.0.saturating_add(REFOUNDING_GAP);
+        self.state.follow(LogIndex(self.base), ancestor.lineage);
+        self
     }
 
     /// Converts a raft log index to the index that the cluster state uses.

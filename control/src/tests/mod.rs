@@ -82,6 +82,7 @@ fn lone_config(name: &str) -> ControlConfig {
         shards: NonZeroU16::MIN,
         data_dir: None,
         predecessors: Vec::new(),
+        ancestor: None,
         dead_after: DEAD_AFTER,
         tls: None,
         audit: None,

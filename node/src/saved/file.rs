@@ -7,7 +7,7 @@
 //! Version 1 has one section for each shard, which must be whole. Boot ids follow it.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 use broky_proto::id::ClusterId;
@@ -181,6 +181,12 @@ impl SavedFile {
             places.ok_or_else(|| io::Error::other("it has a block of an unknown shard"))?.history.push(position);
         }
     }
+}
+
+/// Whether the file is of this kind, in any version.
+pub(super) fn has_magic(path: &Path) -> bool {
+    let mut start = [0; MAGIC.len()];
+    File::open(path).and_then(|mut file| file.read_exact(&mut start)).is_ok() && start == *MAGIC
 }
 
 /// The whole boot ids in these bytes.

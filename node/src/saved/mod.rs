@@ -4,6 +4,7 @@
 //! - `stop` writes the file.
 //! - `start` loads it. The cluster decides which copies count: see [`broky_ring::saved`].
 //! - `kept` has the files that no start loads any more.
+//! - `view` serves such a file for `broky restore`.
 //!
 //! **Invariant:** a process renames the file before it serves a client or a node, and a start deletes no file.
 
@@ -11,6 +12,9 @@ mod file;
 mod kept;
 mod start;
 mod stop;
+#[cfg(test)]
+mod tests;
+mod view;
 
 use std::fs::File;
 use std::io;
@@ -19,6 +23,7 @@ use std::path::Path;
 pub(crate) use self::kept::keep_reporting;
 pub(crate) use self::start::Saved;
 pub(crate) use self::stop::save;
+pub use self::view::{is_saved_file, serve_saved_file};
 
 /// The file that the next start loads.
 const FILE: &str = "saved.bin";

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use broky_ring::map::ClusterMap;
 use broky_ring::member::BootId;
-use broky_ring::saved::{Provenance, Trust};
+use broky_ring::saved::{Ancestor, Provenance, Trust};
 use broky_shard::{Loaded, Outbox, Shard};
 use tokio::task::spawn_blocking;
 
@@ -26,9 +26,10 @@ const STARTS: &str = "saved.starts";
 /// A registration names at most this many of the later boot ids.
 const BOOTS_MAX: usize = 1_024;
 
-/// The checked file of a data directory.
+/// A checked file that the node loads at its start.
 pub(crate) struct Saved {
-    directory: PathBuf,
+    /// The data directory. `None` for a temporary node, which only reads the file.
+    directory: Option<PathBuf>,
     file: Arc<SavedFile>,
     /// The boot ids in [`STARTS`]. Empty when that file is missing, or belongs to another saved file.
     starts: Vec<BootId>,
@@ -41,6 +42,17 @@ impl Saved {
         let path = directory.join(FILE);
         let found = path.exists().then(|| Self::check(directory, memory_bytes)).transpose();
         found.map_err(|source| StartError::Saved { path, source })
+    }
+
+    /// For a temporary node, which loads all copies of any file.
+    pub(super) fn view(file: SavedFile) -> Self {
+        Self { directory: None, file: Arc::new(file), starts: Vec::new(), age: Duration::ZERO }
+    }
+
+    /// The cluster that a temporary node continues. `None` for other nodes.
+    pub(crate) fn ancestor(&self) -> Option<Ancestor> {
+        let (lineage, epoch) = self.file.survey.newest();
+        self.directory.is_none().then_some(Ancestor { cluster: self.file.header.cluster, lineage, epoch })
     }
 
     /// Keeps the file of an interrupted save. Call this when the process holds the lock of the directory.
@@ -62,11 +74,12 @@ impl Saved {
 
     /// Call this before the process `boot` registers.
     pub(crate) fn note_start(&self, boot: BootId) {
+        let Some(directory) = &self.directory else { return };
         let first = self.starts.is_empty().then_some(self.file.header.boot.0);
-        let noted = File::options().append(true).create(true).open(self.directory.join(STARTS)).and_then(|mut file| {
+        let noted = File::options().append(true).create(true).open(directory.join(STARTS)).and_then(|mut file| {
             file.set_len(size_of_val(&*self.starts) as u64)?;
             first.into_iter().chain([boot.0]).try_for_each(|bytes| file.write_all(&bytes))?;
-            file.sync_data().and_then(|()| sync_names(&self.directory))
+            file.sync_data().and_then(|()| sync_names(directory))
         });
         if let Err(error) = noted {
             tracing::warn!(%error, "the saved copies count as used if this process ends before it has loaded them");
@@ -89,6 +102,9 @@ impl Saved {
     ) -> Result<Vec<(Shard, Outbox)>, StartError> {
         let started = Instant::now();
         let failed = |source| StartError::Saved { path: self.file.path.clone(), source };
+        let Some(directory) = &self.directory else {
+            return load(&self.file, map, Trust::Recent, shards).await.map(|(_, shards)| shards).map_err(failed);
+        };
         let boots = self.predecessors();
         let trust =
             Trust::of(Provenance { cluster: self.file.header.cluster, boots: &boots, age: self.age }, map, previous);
@@ -96,7 +112,7 @@ impl Saved {
             Trust::Foreign => (Loaded::default(), shards),
             Trust::Recent | Trust::Old | Trust::Used => load(&self.file, map, trust, shards).await.map_err(failed)?,
         };
-        let kept = self.retire().map_err(failed)?;
+        let kept = retire(directory).map_err(failed)?;
         if loaded.complete + loaded.stale > 0 {
             tracing::info!(
                 vbuckets = loaded.complete + loaded.stale,
@@ -138,22 +154,22 @@ impl Saved {
             starts.clear();
         }
         let age = Duration::from_nanos(now_unix_ns().abs_diff(file.header.unix_ns));
-        Ok(Self { directory: directory.to_owned(), file: Arc::new(file), starts, age })
+        Ok(Self { directory: Some(directory.to_owned()), file: Arc::new(file), starts, age })
     }
+}
 
-    /// Returns the new path of the file.
-    fn retire(&self) -> io::Result<PathBuf> {
-        let kept = keep(&self.directory, FILE, KEPT)?;
-        // When an operator copies the file back, the next process must not inherit from this one.
-        match fs::remove_file(self.directory.join(STARTS)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            Ok(()) | Err(_) => sync_names(&self.directory).map(|()| kept),
-        }
+/// Makes sure that no later start loads the file. Returns its new path.
+fn retire(directory: &Path) -> io::Result<PathBuf> {
+    let kept = keep(directory, FILE, KEPT)?;
+    // When an operator copies the file back, the next process must not inherit from this one.
+    match fs::remove_file(directory.join(STARTS)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        Ok(()) | Err(_) => sync_names(directory).map(|()| kept),
     }
 }
 
 /// Loads all shards at once, each on a thread of its own.
-pub(super) async fn load(
+async fn load(
     file: &Arc<SavedFile>,
     map: &Arc<ClusterMap>,
     trust: Trust,

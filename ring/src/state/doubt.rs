@@ -47,4 +47,13 @@ impl ClusterState {
             vbucket.leader = None;
         });
     }
+
+    /// Makes a newly founded cluster continue an earlier one that had reached `lineage`, as after a loss. `index` must be above
+    /// the epochs of that cluster.
+    pub fn follow(&mut self, index: LogIndex, lineage: Lineage) {
+        // A saved file shows only some vbuckets. The others may have had more losses, and groups have positions in them.
+        let end = Lineage(lineage.0.saturating_add(UNKNOWN_LINEAGES * UNKNOWN_LINEAGES).min(LINEAGE_END.0));
+        self.edit_all(|vbucket| vbucket.lineage_end = vbucket.lineage_end.max(end));
+        self.doubt(index);
+    }
 }

@@ -20,5 +20,6 @@ mod pair;
 mod reader;
 mod room;
 mod router;
+mod saved;
 mod steps;
 mod world;

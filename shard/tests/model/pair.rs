@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use broky_delivery::RelayId;
-use broky_proto::data_v1::{News, to_relay};
+use broky_proto::data_v1::{News, to_follower, to_relay};
 use broky_proto::id::{Member, VBucketCount};
 use broky_proto::relay::{decode_to_owner, decode_to_relay};
 use broky_proto::replicate::{decode_to_follower, decode_to_leader};
@@ -11,8 +11,10 @@ use broky_proto::time::Timestamp;
 use broky_proto::v1::{self, ErrorCode};
 use broky_proto::wire::{Push, scan_push};
 use broky_ring::command::{Command, Step};
+use broky_ring::saved::Trust;
 use broky_shard::{
-    Budget, Collector, Frame, InboundId, Outbox, SessionId, Shard, ShardConfig, ShardId, TICK, UpstreamId, ValueLimit,
+    Budget, Collector, Frame, InboundId, Outbox, SessionId, Shard, ShardConfig, ShardId, Survey, TICK, UpstreamId,
+    ValueLimit,
 };
 use bytes::Bytes;
 use prost::Message as _;
@@ -25,6 +27,8 @@ pub(crate) struct Pair {
     pub(crate) other: Shard,
     /// Whether the leader reports no news, like a node of version 0.2.0.
     pub(crate) is_old: bool,
+    /// Whether the other node misses the values that the leader sends apart from the log.
+    pub(crate) loses_values: bool,
     cluster: Cluster,
     members: [Member; 2],
     relay: RelayId,
@@ -51,17 +55,60 @@ impl Pair {
         });
         let relay = leader.open_relay();
         other.handle_upstream_open(UpstreamId(0), members[0], &mut outs[1]);
-        Self { leader, other, is_old: false, cluster, members, relay, outs, now: Timestamp::default() }
+        Self {
+            leader,
+            other,
+            is_old: false,
+            loses_values: false,
+            cluster,
+            members,
+            relay,
+            outs,
+            now: Timestamp::default(),
+        }
     }
 
     /// Makes the other node a learner of all vbuckets, and waits until it is in sync.
     pub(crate) fn add_follower(&mut self) {
+        self.add_learner();
+        self.until_in_sync();
+    }
+
+    /// Makes the other node a learner of all vbuckets, and links it to the leader.
+    pub(crate) fn add_learner(&mut self) {
         let (vbuckets, [leader, other]) = (self.leader.config().vbuckets, self.members);
         self.cluster.place(0, vbuckets.iter(), &[leader.node, other.node]);
         let steps = vbuckets.iter().map(|vbucket| Step::AddLearner { vbucket, node: other.node }).collect();
         self.apply(Command::Move { steps });
         self.other.handle_inbound_open(InboundId(0), leader, &mut self.outs[1]);
         self.leader.handle_session_open(self.now, SessionId(0), other, &mut self.outs[0]);
+    }
+
+    /// Replaces the other node's shard with one that has loaded its records, and links that one to the leader.
+    pub(crate) fn reload_other(&mut self) {
+        let [leader, other] = self.members;
+        let history: Vec<_> = self.other.saved_history().collect();
+        let blocks = history.into_iter().rev().chain(self.other.saved_uncommitted());
+        let records: Vec<_> = self.other.saved_state().chain(blocks).collect();
+        let mut survey = Survey::default();
+        records.iter().try_for_each(|record| survey.note(&record.head).map(drop)).unwrap();
+        let memory = Budget::new(self.other.config().memory.limit_bytes(), 1).unwrap();
+        let mut shard = Shard::new(ShardConfig { memory, ..self.other.config().clone() });
+        self.outs = Default::default();
+        let mut loader = shard.load(self.cluster.map(), Trust::Recent, &survey);
+        records.iter().for_each(|record| loader.add(&record.head, record.body, &mut self.outs[1]).unwrap());
+        loader.finish(&mut self.outs[1]).unwrap();
+        self.other = shard;
+        self.other.handle_map(self.cluster.map(), &mut self.outs[1]);
+        self.other.handle_upstream_open(UpstreamId(0), leader, &mut self.outs[1]);
+        self.other.handle_inbound_open(InboundId(0), leader, &mut self.outs[1]);
+        self.leader.handle_session_closed(self.now, SessionId(0), false);
+        self.leader.handle_session_open(self.now, SessionId(0), other, &mut self.outs[0]);
+    }
+
+    /// Waits until the other node is in all ISRs.
+    pub(crate) fn until_in_sync(&mut self) {
+        let [leader, other] = self.members;
         for _ in 0..1_000 {
             self.tick();
             let changes = std::mem::take(&mut self.outs[0].proposals.isr_changes);
@@ -129,7 +176,10 @@ impl Pair {
                 self.other.handle_to_relay(UpstreamId(0), frame, at_other).unwrap();
             }
             for (_, frame) in std::mem::take(&mut at_leader.to_followers) {
-                let frame = decode_to_follower(body(&frame)).unwrap();
+                let mut frame = decode_to_follower(body(&frame)).unwrap();
+                if let (true, to_follower::Frame::Ping(ping)) = (self.loses_values, &mut frame) {
+                    ping.values.clear();
+                }
                 self.other.handle_to_follower(self.now, InboundId(0), frame, at_other).unwrap();
                 self.other.flush(at_other);
             }

@@ -1,0 +1,62 @@
+//! Serves any saved file from a temporary lone node, so that a client can read its values and jobs.
+//!
+//! The node founds a cluster with the id of the file's cluster, and with higher lineages and epochs. So each copy in the file is the
+//! best one that a loss has left, and the usual recovery continues from it. The file stays unchanged.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::num::NonZeroU16;
+use std::path::Path;
+use std::time::Duration;
+
+use broky_proto::id::VBucketCount;
+use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
+
+use super::file::{SavedFile, has_magic};
+use super::start::Saved;
+use crate::config::{NodeConfig, StartError};
+use crate::node::Node;
+
+/// No group of the file may end because it has been without members: 100 years.
+const GROUP_IDLE: Duration = Duration::from_hours(100 * 365 * 24);
+
+/// Whether a regular file begins as the files of `--save-on-stop` do.
+#[must_use]
+pub fn is_saved_file(path: &Path) -> bool {
+    path.is_file() && has_magic(path)
+}
+
+/// Starts a node with the contents of a saved file, on free loopback ports.
+///
+/// # Errors
+/// [`StartError::Saved`] when the file is damaged, newer, or cut within its core.
+///
+/// # Panics
+/// When called within a tokio runtime, because a node starts its own runtime.
+pub fn serve_saved_file(path: &Path) -> Result<Node, StartError> {
+    let failed = |source| StartError::Saved { path: path.to_owned(), source };
+    let file = SavedFile::check(path).map_err(failed)?;
+    let config = config_for(&file).ok_or_else(|| failed(io::Error::other("its header is invalid")))?;
+    Node::begin_with(config, Some(Saved::view(file)))?.until_started()
+}
+
+fn config_for(file: &SavedFile) -> Option<NodeConfig> {
+    let any_port = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+    let shards = NonZeroU16::new(file.header.sections.try_into().ok()?)?;
+    // The copies of a node are spread over the whole ring, so the highest one is in its upper half.
+    let vbuckets = file.header.vbuckets.unwrap_or(file.survey.vbuckets_min().next_power_of_two());
+    Some(NodeConfig {
+        listen: any_port,
+        peer_listen: any_port,
+        admin_listen: any_port,
+        memory_bytes: file.header.memory_bytes,
+        message_bytes_max: MESSAGE_BYTES_HARD_MAX,
+        vbuckets: VBucketCount::new(vbuckets)?,
+        workers: Some(shards),
+        shards: Some(shards),
+        stop_timeout: Duration::ZERO,
+        group_idle: GROUP_IDLE,
+        publishes_events: false,
+        ..NodeConfig::new("saved")
+    })
+}
