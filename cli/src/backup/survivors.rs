@@ -90,7 +90,7 @@ pub(super) async fn read(
 
 type Loaded = (String, Selection, Remains);
 
-/// Divides the groups into runs whose patterns fit into one request.
+/// Divides the groups into runs. The patterns of a run fit into one request.
 fn within_patterns_max() -> impl FnMut(&Loaded, &Loaded) -> bool {
     let mut count = 0;
     move |(_, last, _), (_, next, _)| {
@@ -171,7 +171,7 @@ impl<'a> Survivors<'a> {
         let request = CopiesRequest { shard, part, group: name.to_owned(), from, patterns: Vec::new() };
         let cluster_ns = self.pages(node, request, note).await?;
         let records: Vec<_> = records.into_iter().map(|(name, payload)| BacklogRecord { name, payload }).collect();
-        // The cluster clock stands in for the node's wall clock, which only corrects due times by a moment.
+        // The cluster clock replaces the node's wall clock, which only corrects due times by a moment.
         let clock = Clock { unix_ns: cluster_ns, cluster_ns, ..Clock::default() };
         Remains::load(group, vbuckets, clock, &records).map_err(|refusal| anyhow::anyhow!(refusal.reason))
     }
