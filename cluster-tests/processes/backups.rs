@@ -310,7 +310,7 @@ async fn group_with_too_high_a_limit_restores_with_the_default() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_of_the_only_survivor_is_partial_and_has_its_data() {
-    let mut cluster = Cluster::start(&["a", "b", "c"]);
+    let cluster = Cluster::start(&["a", "b", "c"]);
     cluster.until_replicated();
     let client = fill(&cluster.nodes[0], MANY).await;
     let held = add_jobs_in_each_state(&client).await;
@@ -320,10 +320,10 @@ async fn backup_of_the_only_survivor_is_partial_and_has_its_data() {
     // Only the logs have the newest jobs, and the survivor may not know of their commit.
     push(&client, reminders(20).chain(prices(MANY + 20).skip(MANY))).await;
     cluster.nodes[1..].iter().for_each(|node| node.process.stop());
-    cluster.nodes.truncate(1);
     drop(held);
 
-    let said = run(&cluster.nodes[0], "backup", &file, &["--timeout", "3"]).with_code(1).stderr;
+    let silent = format!("{},{}", cluster.nodes[1].address, cluster.nodes[2].address);
+    let said = run(&cluster.nodes[0], "backup", &file, &["--timeout", "4", "--server", &silent]).with_code(1).stderr;
     assert!(said.contains("shop.partial is partial") && said.contains("1 of 3 nodes"), "{said}");
     assert_eq!(fs::read(&file).unwrap(), complete);
     let target = start(&small_node("z"));

@@ -1,16 +1,19 @@
 //! The calls with which a backup and a restore read a cluster. Each retries until the command's timeout.
 
 use std::collections::BTreeSet;
+use std::future::ready;
 use std::time::Duration;
 
 use broky_client::{Client, GroupChangeError, JobId, JobPage, Jobs, MessageView, ResumeToken, Start, SubscribeOptions};
 use broky_proto::resume::{decode_token, encode_token};
 use broky_proto::v1::Resume;
 use bytes::Bytes;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::jobs::PAGE_JOBS;
-use crate::shell::connect::{NodeFlags, Refusal};
+use crate::shell::connect::{NodeFlags, Refusal, connect};
 use crate::shell::exit::{Failure, UNAVAILABLE, fail};
 use crate::shell::say::say;
 
@@ -18,6 +21,8 @@ use crate::shell::say::say;
 pub(super) const ROSTERS: &str = "!system/group/*/roster";
 /// How long a group may need to read the newest jobs, or to get its room.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
+/// After this time without a connection, the command tries all addresses at once.
+const SINGLES_AFTER: Duration = Duration::from_secs(1);
 
 /// Reads the contents of a cluster.
 pub(super) struct Cluster<'a> {
@@ -45,7 +50,18 @@ pub(super) fn group_of(key: &[u8]) -> Option<String> {
 
 impl<'a> Cluster<'a> {
     pub(super) async fn connect(nodes: &'a NodeFlags) -> anyhow::Result<Self> {
-        Ok(Self { client: nodes.reach().connect().await?, nodes })
+        // A machine without power is silent, and could use up the timeout before the client tries a survivor.
+        let singles = async {
+            tokio::time::sleep(SINGLES_AFTER).await;
+            let each: FuturesUnordered<_> = nodes.server.iter().map(|address| connect([address])).collect();
+            each.filter_map(|client| ready(client.ok())).next().await
+        };
+        let client = tokio::select! {
+            biased;
+            client = nodes.reach().connect() => client?,
+            Some(client) = singles, if nodes.server.len() > 1 => client,
+        };
+        Ok(Self { client, nodes })
     }
 
     /// The positions after all messages that were acknowledged before this call.
