@@ -120,6 +120,11 @@ pub(super) fn finish(world: &World) -> Result<(), Broken> {
         let processes = world.nodes.iter().filter_map(|node| node.process.as_ref());
         let shards: Vec<_> =
             processes.filter(|it| known.isr.contains(&it.member)).map(|it| it.shard_of(vbucket)).collect();
+        // A follower takes the values from a committed block only at its next flush.
+        let has_delivered = |shard: &&Shard| {
+            shard.log(vbucket).is_some_and(|log| log.end() == shard.delivery().feed().view(vbucket).log().end())
+        };
+        let shards: Vec<_> = shards.into_iter().filter(has_delivered).collect();
         let start = shards.iter().filter_map(|shard| shard.log(vbucket)).map(|log| log.start()).max();
         let content = |shard: &Shard| {
             let holes = shard.log(vbucket).unwrap().holes().iter().filter(|hole| Some(hole.start) > start).cloned();

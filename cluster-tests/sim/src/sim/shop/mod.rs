@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use broky_proto::id::VBucketId;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::Message;
+use broky_ring::lineage::STRETCH_BITS;
 
 use self::jobs::JobRules;
 use self::linearizable::ReadRules;
@@ -84,7 +85,13 @@ impl Shop {
     pub(super) fn adopt(&mut self, vbucket: VBucketId, uncommitted: Range<u64>, values: &[Message]) {
         self.ends[usize::from(vbucket.0)] = uncommitted.start;
         self.values.moved.insert(vbucket, uncommitted.end);
-        self.values.adopt(vbucket, values.iter().filter(|it| it.key.starts_with(VALUES.as_bytes())));
+        self.values.forget_present(vbucket);
+        for value in values.iter().filter(|it| it.key.starts_with(VALUES.as_bytes())) {
+            let place =
+                Place { vbucket, lineage: value.offset >> STRETCH_BITS, epoch: value.epoch, offset: value.offset };
+            self.values.adopt(place, value);
+            self.linearizable.note_committed(place, value);
+        }
     }
 
     /// One kind of value or job that the cluster does not hold now.

@@ -68,17 +68,16 @@ impl ValueRules {
             .map_or(Ok(()), |_| Err(("conditions", format!("write {write} is committed, and rejected"))))
     }
 
-    pub(super) fn adopt<'a>(&mut self, vbucket: VBucketId, values: impl Iterator<Item = &'a Message>) {
+    pub(super) fn adopt(&mut self, place: Place, value: &Message) {
+        self.present.insert(value.key.clone(), (place, end_of(value)));
+    }
+
+    pub(super) fn forget_present(&mut self, vbucket: VBucketId) {
         self.present.retain(|_, (place, _)| place.vbucket != vbucket);
-        for value in values {
-            let place =
-                Place { vbucket, lineage: value.offset >> STRETCH_BITS, epoch: value.epoch, offset: value.offset };
-            self.present.insert(value.key.clone(), (place, end_of(value)));
-        }
     }
 
     pub(super) fn lose(&mut self, vbucket: VBucketId) {
-        self.present.retain(|_, (place, _)| place.vbucket != vbucket);
+        self.forget_present(vbucket);
         self.committed.retain(|_, of| *of != vbucket);
         self.unmet.clear();
     }
