@@ -6,6 +6,7 @@ use std::io::Cursor;
 
 use broky_proto::id::{Incarnation, NodeId};
 use broky_ring::command::{Command, Outcome};
+use broky_ring::majority::REFOUNDING_GAP;
 use broky_ring::member::LogIndex;
 use broky_ring::saved::Ancestor;
 use broky_ring::state::ClusterState;
@@ -186,7 +187,6 @@ impl Machine {
 #[cfg(test)]
 mod tests {
     use broky_proto::id::{ClusterId, VBucketCount};
-    use broky_ring::majority::REFOUNDING_GAP;
     use broky_ring::member::{Addresses, BootId, Copies, Zone};
 
     use super::*;
