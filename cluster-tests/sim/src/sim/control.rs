@@ -273,7 +273,7 @@ impl World {
         if !self.look_at_map() {
             return;
         }
-        self.commit();
+        self.commit_state();
         if !std::mem::replace(&mut self.metadata.is_broadcast_due, true) {
             let wait = Duration::from_micros(self.rngs.control.below(5_000));
             self.schedule.after(wait, Event::Broadcast);

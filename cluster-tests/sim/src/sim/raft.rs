@@ -168,7 +168,7 @@ impl World {
     }
 
     /// Appends the newest state to the log.
-    pub(super) fn commit(&mut self) {
+    pub(super) fn commit_state(&mut self) {
         if self.options.voters > 0 {
             self.commit_with(self.raft.log.voters.clone());
         }
