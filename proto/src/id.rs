@@ -192,7 +192,7 @@ impl VBucketCount {
     }
 }
 
-/// The cluster's 128-bit id, chosen at random when the cluster is founded. Every handshake between nodes and every
+/// The cluster's 128-bit id: the time of its founding, and random bytes. Every handshake between nodes and every
 /// resume token contains it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct ClusterId(pub [u8; 16]);

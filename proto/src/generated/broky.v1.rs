@@ -61,7 +61,7 @@ pub struct Message {
     pub epoch: u64,
     #[prost(uint32, tag = "14")]
     pub vbucket: u32,
-    /// Position in the vbucket's log. Offsets have no holes, and within a lineage an offset never gets other content.
+    /// Position in the vbucket's log. Only a loss leaves a hole, and within a lineage an offset never gets other content.
     #[prost(fixed64, tag = "15")]
     pub offset: u64,
 }
