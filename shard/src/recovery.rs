@@ -50,6 +50,8 @@ pub struct Recovered {
     pub vbucket: VBucketId,
     /// The new lineage.
     pub lineage: Lineage,
+    /// False when no replica had a copy. The copy of a vbucket without messages counts as one.
+    pub has_copy: bool,
     /// The offset after the copy's last message, before the recovery.
     pub end: Offset,
     /// The number of messages in the copy's log.
@@ -114,8 +116,9 @@ impl Shard {
         self.deliver_committed(out);
         let log = self.held_mut(vbucket).log().clone();
         let values = self.delivery.retained().from(vbucket, Offset::ZERO).count();
-        self.recovered
-            .insert(vbucket, Recovered { vbucket, lineage, end: log.end(), messages: log.messages(), values });
+        let has_copy = log.end() > Offset::ZERO || self.held_mut(vbucket).summary().synced > Epoch::default();
+        let recovered = Recovered { vbucket, lineage, has_copy, end: log.end(), messages: log.messages(), values };
+        self.recovered.insert(vbucket, recovered);
         self.held_mut(vbucket).open(lineage, base);
         self.delivery.continue_in(vbucket, lineage, base);
         if log.high_watermark() < base {

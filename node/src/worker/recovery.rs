@@ -65,6 +65,18 @@ impl Recovered {
 
 impl Worker {
     pub(super) fn recovery(&self) -> Recovery {
-        Recovery { finished: self.recovered.get(), ..Recovery::default() }
+        let mut finished = self.recovered.get();
+        for recovered in self.shard.write().take_recovered() {
+            finished.vbuckets += u64::from(recovered.has_copy);
+            finished.empty_vbuckets += u64::from(!recovered.has_copy);
+            finished.messages += recovered.messages;
+            finished.values += recovered.values as u64;
+        }
+        self.recovered.set(finished);
+        let running = self.shard.read().recoveries();
+        let map = self.peers.map();
+        let awaited: BTreeSet<_> = running.iter().flat_map(|recovery| &recovery.awaited).collect();
+        let awaited = awaited.into_iter().map(|node| map.name_of(*node).to_owned()).collect();
+        Recovery { vbuckets: running.len(), awaited, finished }
     }
 }
