@@ -81,6 +81,13 @@ pub const fn lineage_base(lineage: Lineage) -> Offset {
     if lineage.0 < LINEAGE_END.0 { Offset(lineage.0 << STRETCH_BITS) } else { Offset(u64::MAX) }
 }
 
+/// The lineage that names `offset` in a log that has continued in `newest`. An older lineage that has outgrown its first
+/// stretch is named by the stretch.
+#[must_use]
+pub fn lineage_at(offset: Offset, newest: Lineage) -> Lineage {
+    newest.min(Lineage(offset.0 >> STRETCH_BITS))
+}
+
 /// Decides whether a leader must reserve more offsets. So far, it may assign offsets below `lineage_base(reserved)`.
 ///
 /// When `log_end` is within 2^39 offsets of this limit, returns `reserved + 1`, to propose as `end` in
@@ -105,6 +112,12 @@ fn with_check(content: u128) -> u128 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn offset_from_before_a_recovery_keeps_its_lineage() {
+        let at = |stretch| lineage_at(lineage_base(Lineage(stretch)).plus(5), Lineage(9));
+        assert_eq!([at(7), at(9), at(10)], [Lineage(7), Lineage(9), Lineage(9)]);
+    }
 
     fn founded_after(time: Duration) -> ClusterId {
         dated_cluster_id([0xa7; 16], TIME_ZERO + time)

@@ -11,6 +11,7 @@ use broky_proto::v1::{self, Acks, ErrorCode};
 use broky_proto::vbucket_map::VBucketMap;
 use broky_proto::wire::{self, Push, stored_len_max};
 use broky_replication::{Append, Replica};
+use broky_ring::lineage::lineage_at;
 
 use super::admit::Charges;
 use super::conditions::Conditions;
@@ -376,7 +377,7 @@ fn note_positions(
         first,
         count,
         vbucket: u32::from(vbucket.0),
-        lineage: replica.log().lineage().0,
+        lineage: lineage_at(offset, replica.log().lineage()).0,
         epoch,
         offset: offset.0,
     });
