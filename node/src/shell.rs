@@ -164,8 +164,10 @@ impl Shell {
             }
         };
         let mut map = self.control.map();
+        // A temporary node has founded its cluster, and can load a copy only when the vbucket is placed.
+        let is_returning = saved.as_ref().is_some_and(|saved| saved.ancestor().is_none());
         let is_placed =
-            |map: &Arc<ClusterMap>| saved.is_some() || map.vbuckets().all(|(_, vbucket)| vbucket.leader.is_some());
+            |map: &Arc<ClusterMap>| is_returning || map.vbuckets().all(|(_, vbucket)| vbucket.leader.is_some());
         let _ = tokio::time::timeout(PLACEMENT_TIMEOUT, map.wait_for(is_placed)).await;
         let newest = map.borrow_and_update().clone();
         let told = watch::Sender::new(topology(&newest, self.config.message_bytes_max));

@@ -103,7 +103,11 @@ impl Saved {
         let started = Instant::now();
         let failed = |source| StartError::Saved { path: self.file.path.clone(), source };
         let Some(directory) = &self.directory else {
-            return load(&self.file, map, Trust::Recent, shards).await.map(|(_, shards)| shards).map_err(failed);
+            let (loaded, shards) = load(&self.file, map, Trust::Recent, shards).await.map_err(failed)?;
+            if loaded.skipped > 0 {
+                return Err(failed(io::Error::other(format!("{} of its vbuckets did not load", loaded.skipped))));
+            }
+            return Ok(shards);
         };
         let boots = self.predecessors();
         let trust =
