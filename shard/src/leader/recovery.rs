@@ -45,12 +45,12 @@ impl Leader<'_> {
 
     /// Proposes the ISR for a verdict, and then the resignation.
     ///
-    /// A leader that waits for a dead node stays alone in the ISR. So the map shows that the vbucket lacks its copies,
-    /// and the lead stays here.
+    /// A leader that waits for a dead or slow node stays alone in the ISR. So the map shows that the vbucket lacks its
+    /// copies, the lead stays here, and the steward drops no copy.
     pub(super) fn propose_recovery(&mut self, vbucket: VBucketId, verdict: Verdict, round: &Round, out: &mut Outbox) {
         let heir = match verdict {
             Verdict::HandOver(heir) => Some(heir),
-            Verdict::Wait if self.cluster.awaits_dead_node(vbucket) => None,
+            Verdict::Wait if round.is_again || self.cluster.awaits_dead_node(vbucket) => None,
             Verdict::Wait | Verdict::Open => return,
         };
         let Some(leader) = self.replica_mut(vbucket).and_then(Replica::leader_mut) else { return };

@@ -86,3 +86,18 @@ fn survivor_that_missed_its_removal_from_the_isr_breaks_no_rule() {
     world.run_until(world.now().plus(PATIENCE));
     assert_eq!(world.output.failure, None, "{}", world.checks.coverage);
 }
+
+#[test]
+fn leader_that_waits_for_a_living_replica_stays_alone_in_the_isr() {
+    let mut world = three_voters(0);
+    [0, 1].into_iter().for_each(|at| world.cut_power(at));
+    world.run_until(world.now().plus(2 * SILENCE));
+    [0, 1].into_iter().for_each(|at| world.start_node(at));
+    world.until(Duration::from_secs(2), |world| world.checks.coverage.doubts == 1);
+    for (one, other) in [(0, 1), (0, 2), (1, 2)] {
+        world.network.cut(Place::Node(one), Place::Node(other));
+    }
+    let have = |world: &World, members| world.metadata.map().vbuckets().all(|(_, it)| it.isr.len() == members);
+    assert!(have(&world, 3));
+    world.until(Duration::from_millis(2_500), |world| have(world, 1));
+}
