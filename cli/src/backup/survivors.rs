@@ -14,6 +14,7 @@ use broky_proto::limits::PATTERNS_MAX;
 use broky_proto::v1::{CopiesPart, CopiesRequest, CopiesResponse, Cursor, Message, MessagePlace};
 use broky_proto::wire::stored_messages;
 use bytes::Bytes;
+use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use prost::Message as _;
 use tokio::time::timeout;
@@ -105,7 +106,9 @@ impl<'a> Survivors<'a> {
     /// Asks the given nodes, and those in their cluster map. Also returns the number of nodes in that map.
     async fn find(cluster: &'a Cluster<'_>) -> (Self, usize) {
         let client = &cluster.client;
-        let map = timeout(ANSWER_TIMEOUT, client.topology()).await.ok().and_then(Result::ok);
+        // The client has a map already. A new request could go to a silent node.
+        let known = async { client.watch_topology().ok()?.next().await };
+        let map = timeout(ANSWER_TIMEOUT, known).await.ok().flatten();
         let members = map.map(|map| map.nodes.clone()).unwrap_or_default();
         let mut addresses = cluster.nodes.server.clone();
         addresses
