@@ -14,7 +14,6 @@ use broky_proto::limits::PATTERNS_MAX;
 use broky_proto::v1::{CopiesPart, CopiesRequest, CopiesResponse, Cursor, Message, MessagePlace};
 use broky_proto::wire::stored_messages;
 use bytes::Bytes;
-use futures_util::StreamExt as _;
 use futures_util::future::join_all;
 use prost::Message as _;
 use tokio::time::timeout;
