@@ -116,7 +116,8 @@ impl Shard {
         self.deliver_committed(out);
         let log = self.held_mut(vbucket).log().clone();
         let values = self.delivery.retained().from(vbucket, Offset::ZERO).count();
-        let has_copy = log.end() > Offset::ZERO || self.held_mut(vbucket).summary().synced > Epoch::default();
+        let summary = self.held_mut(vbucket).summary();
+        let has_copy = summary.synced > Epoch::default() || summary.epochs.latest().is_some();
         let recovered = Recovered { vbucket, lineage, has_copy, end: log.end(), messages: log.messages(), values };
         self.recovered.insert(vbucket, recovered);
         self.held_mut(vbucket).open(lineage, base);
