@@ -229,6 +229,7 @@ TABLE = [
           scripts/bench/groups --binary {BROKY} --old {OLD} --runs 1 --values 10000
           scripts/bench/jobs --binary {BROKY} --quick
           scripts/bench/python --binary {BROKY} --runs 1
+          scripts/bench/reads --binary {BROKY} --calls 500
           scripts/bench/kcat --binary {BROKY} --topic bench --fill 10000 --runs 1
           scripts/bench/logins --binary {BROKY} --runs 1
           scripts/bench/moves --broky {BROKY} --report-only
