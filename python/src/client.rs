@@ -120,7 +120,12 @@ impl Client {
         Subscription::open(self.connection()?, patterns, options)
     }
 
-    fn values(&self, patterns: &Bound<'_, PyAny>, partitions: Option<&Bound<'_, PyAny>>, stale: &Bound<'_, PyAny>) -> PyResult<Operation> {
+    fn values(
+        &self,
+        patterns: &Bound<'_, PyAny>,
+        partitions: Option<&Bound<'_, PyAny>>,
+        stale: &Bound<'_, PyAny>,
+    ) -> PyResult<Operation> {
         let is_stale = Keyword::new("stale", stale).flag()?;
         let options = selection(patterns, partitions)?;
         self.spawn(|connection| async move { subscription::values(&connection.client, options, is_stale).await })
@@ -175,13 +180,22 @@ impl Client {
         self.spawn(|_| async move { Ok(if delete { jobs.delete().await? } else { jobs.retry().await? }) })
     }
 
-    fn value(&self, key: &Bound<'_, PyAny>, partition: Option<&Bound<'_, PyAny>>, stale: &Bound<'_, PyAny>) -> PyResult<Operation> {
+    fn value(
+        &self,
+        key: &Bound<'_, PyAny>,
+        partition: Option<&Bound<'_, PyAny>>,
+        stale: &Bound<'_, PyAny>,
+    ) -> PyResult<Operation> {
         let is_stale = Keyword::new("stale", stale).flag()?;
         let key = owned_data("key", key)?;
         let partition = partition.map(|it| owned_data("partition", it)).transpose()?.unwrap_or_default();
         self.spawn(|connection| async move {
             let client = &connection.client;
-            Ok(if is_stale { client.stale_value(key, partition).await? } else { client.value_in(key, partition).await? })
+            Ok(if is_stale {
+                client.stale_value(key, partition).await?
+            } else {
+                client.value_in(key, partition).await?
+            })
         })
     }
 

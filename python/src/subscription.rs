@@ -145,7 +145,8 @@ impl Subscription {
 impl Settings {
     fn read(patterns: &Bound<'_, PyAny>, stated: &Bound<'_, PyDict>) -> PyResult<Self> {
         let options = SubscribeOptions::new(data_list("patterns", patterns)?);
-        let mut settings = Self { options, name: None, is_latest: false, is_stale: false, until: None, follows_new_clusters: false };
+        let mut settings =
+            Self { options, name: None, is_latest: false, is_stale: false, until: None, follows_new_clusters: false };
         for option in keywords(stated)? {
             let is_word = option.value.is_instance_of::<PyString>();
             match option.name.as_str() {
@@ -200,7 +201,11 @@ impl Settings {
 }
 
 /// The retained values that match `options`, ordered by key and partition key.
-pub(crate) async fn values(client: &broky_client::Client, options: SubscribeOptions, is_stale: bool) -> Result<Vec<Received>, Failure> {
+pub(crate) async fn values(
+    client: &broky_client::Client,
+    options: SubscribeOptions,
+    is_stale: bool,
+) -> Result<Vec<Received>, Failure> {
     let opener = client.subscription(options).all_values();
     let mut subscription = if is_stale { opener.stale() } else { opener }.await?;
     let (mut values, mut reconnects) = (BTreeMap::new(), 0);
