@@ -98,6 +98,11 @@ impl Client {
             }
             return;
         };
+        // A connection can outlive a recovery. Only the next one tells the client about its session.
+        if cx.is_calm && self.lost_at.is_some() && *phase == Phase::Connected {
+            cx.close(wire.socket);
+            return self.end_connection(cx);
+        }
         let mut is_busy = false;
         if let Some(session) = self.session.as_mut().filter(|_| *phase == Phase::Connected) {
             if cx.is_calm || cx.rng.chance(300) {
