@@ -127,8 +127,12 @@ impl Group {
         message.is_kept_dead = mark.is_dead && !Bug::ForgetDead.is_planted();
         message.is_released = mark.is_released;
         message.is_revived = mark.is_revived;
-        message.lease = if Bug::ForgetLeases.is_planted() { 0 } else { mark.lease };
         message.is_inherited = true;
+        if mark.lease != 0 && Bug::ForgetLeases.is_planted() {
+            message.lease = 0;
+            return;
+        }
+        message.lease = mark.lease;
         let due_unix_ns = i64::try_from(mark.due_unix_ms).unwrap_or_default().saturating_mul(NS_PER_MS);
         self.has_found_delays |= due_unix_ns > 0;
         let ended_lease = (message.lease != 0).then_some(self.own_clock.now);
