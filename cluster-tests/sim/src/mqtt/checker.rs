@@ -212,7 +212,8 @@ impl Checker {
         for message in &mut self.messages {
             let topic = message.flow.topic.text(self.root);
             message.is_lost |= vbuckets.vbucket_of(Token::of(b"", topic.as_bytes())) == vbucket;
-            message.may_repeat |= message.is_lost;
+            // A recovered host pushes its open wills and messages again, as a new producer.
+            message.may_repeat = true;
         }
         let is_kept = |id: MessageId| self.messages[id.0].host.is_none_or(|host| host.vbucket(vbuckets) != vbucket);
         self.sessions.values_mut().for_each(|session| session.owed.retain(|(_, id), _| is_kept(*id)));
