@@ -52,6 +52,11 @@ fn notice_of_an_ended_group_survives_a_jump_of_the_wall_clock() {
 }
 
 #[test]
+fn member_that_comes_and_goes_during_an_idle_end_keeps_the_group() {
+    assert_eq!(sim::run(&Options::of(59_003_652), How::default()).failure, None);
+}
+
+#[test]
 fn cursor_behind_expired_history_keeps_its_lineage() {
     assert_eq!(sim::run(&Options { groups: 2, ..Options::plain(53_000_948) }, How::default()).failure, None);
 }
