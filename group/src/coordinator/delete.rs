@@ -47,7 +47,7 @@ pub(super) struct Deleting {
     call: CallId,
     /// Whether the coordinator itself deletes the group, for lack of members.
     is_idle: bool,
-    /// The group's time without members at the beginning. A member that comes and goes during the wait resets that time.
+    /// The time without members that the group will have at `until`. A member that comes and goes during the wait shortens it.
     idle_for: Option<Duration>,
     batch: Batch,
     pub(super) until: Timestamp,
@@ -104,7 +104,8 @@ impl Coordinator {
 
 impl Deleting {
     pub(super) fn new(now: Timestamp, call: CallId, is_idle: bool, group: &Group) -> Self {
-        Self { call, is_idle, idle_for: group.idle_for(now), batch: Batch::next_of(group), until: now.plus(WAIT_MAX) }
+        let until = now.plus(WAIT_MAX);
+        Self { call, is_idle, idle_for: group.idle_for(until), batch: Batch::next_of(group), until }
     }
 
     pub(super) fn is_due(&self, now: Timestamp, group: &Group) -> bool {
@@ -119,7 +120,7 @@ impl Deleting {
             Deletion::InUse { members }
         } else if !self.batch.is_stored(group) {
             Deletion::not_stored()
-        } else if group.timeline().idle_since == 0 || self.is_idle && group.idle_for(cx.now()) < self.idle_for {
+        } else if group.timeline().idle_since == 0 || group.idle_for(self.until) < self.idle_for {
             Deletion::awaits_members()
         } else {
             running.share.close_gates(cx);
