@@ -16,7 +16,7 @@ use crate::group::{self, Member};
 use crate::listing::{PAGE_JOBS, job_id, select};
 use crate::lock::Lock;
 use crate::message::{Message, Outgoing, outgoing};
-use crate::operation::{EXITING, Operation};
+use crate::operation::Operation;
 use crate::options::{Keyword, keywords};
 use crate::producer::Producer;
 use crate::runtime::{Guarded, Runtime};
@@ -83,7 +83,6 @@ pub(crate) fn connect(
 /// `None` if this process has no clients.
 #[pyfunction]
 pub(crate) fn finish(seconds: f64) -> Option<Operation> {
-    EXITING.get_or_init(|| (std::process::id(), std::thread::current().id()));
     let runtime = Runtime::running()?;
     Some(Operation::spawn(runtime, async move {
         runtime.connections.live().iter().for_each(|connection| connection.close_in_background());

@@ -11,6 +11,7 @@
 
 mod client;
 mod convert;
+mod exit;
 mod failure;
 mod group;
 mod job;
@@ -33,6 +34,8 @@ mod topology;
 mod _native {
     #[pymodule_export]
     use crate::client::{Client, connect, finish};
+    #[pymodule_export]
+    use crate::exit::{close_gate, forget_threads};
     #[pymodule_export]
     use crate::group::Member;
     #[pymodule_export]

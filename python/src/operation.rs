@@ -8,9 +8,9 @@ use std::future::poll_fn;
 use std::io::{PipeReader, PipeWriter, Read as _, Write as _};
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
-use std::thread::{Thread, ThreadId};
+use std::thread::Thread;
 use std::time::Duration;
 
 use pyo3::intern;
@@ -20,14 +20,12 @@ use pyo3::types::PyDict;
 use tokio::task::AbortHandle;
 
 use crate::convert::ToPython;
+use crate::exit::without_gil;
 use crate::failure::Failure;
 use crate::runtime::{Guarded, Runtime, lock};
 
 /// A blocked thread checks for signals this often. Python runs signal handlers only when a thread asks for it.
 const SIGNAL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// The thread that runs the interpreter's exit, once that has begun.
-pub(crate) static EXITING: OnceLock<(u32, ThreadId)> = OnceLock::new();
 
 /// Creates the Python value of a result. It runs on the Python thread, when no lock is held.
 type Conversion = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>;
@@ -117,7 +115,7 @@ impl Operation {
             if let Poll::Ready(convert) = this.get().step(&waker)? {
                 return convert(py);
             }
-            py.detach(|| thread.sleep(is_daemon));
+            without_gil(py, || thread.sleep(is_daemon));
             py.check_signals().inspect_err(|_| this.get().cancel())?;
         }
     }
@@ -190,7 +188,7 @@ impl Wakeups {
 
     /// Waits without the GIL for woken tasks, and takes their ids. After [`Wakeups::interrupt`], it can return none.
     fn wait(&self, py: Python<'_>) -> PyResult<Vec<u64>> {
-        py.detach(|| self.take())
+        without_gil(py, || self.take())
     }
 
     /// Lets one call of [`Wakeups::wait`] return without ids.
@@ -228,10 +226,7 @@ impl ThreadWaker {
         if !is_daemon {
             std::thread::park_timeout(SIGNAL_INTERVAL);
         }
-        // During its exit, Python ends another thread that asks for the GIL, and that crashes inside this library.
-        let is_left_behind =
-            || EXITING.get().is_some_and(|(process, it)| *it != self.0.id() && *process == std::process::id());
-        while !self.1.swap(false, Ordering::Acquire) && (is_daemon || is_left_behind()) {
+        while !self.1.swap(false, Ordering::Acquire) && is_daemon {
             std::thread::park();
         }
     }

@@ -266,3 +266,27 @@ def test_exit_leaves_a_daemon_thread_in_its_push(script):
         slow = SlowEnd()
     """)
     assert program.finish()[0] == 0
+
+
+@pytest.mark.parametrize("call", ["broky.connect(address, connect_timeout=1)", "asyncio.run(with_relay())"])
+def test_exit_leaves_a_daemon_thread_whose_call_ends_during_the_finalization(script, call):
+    program = script(f"""
+        import socket, threading
+
+        class SlowEnd:
+            def __del__(self, sleep=time.sleep):
+                sleep(1.5)
+
+        async def with_relay():
+            def unsupported(*_):
+                raise NotImplementedError
+            asyncio.get_running_loop().add_reader = unsupported
+            await broky.aio.connect(address, connect_timeout=1)
+
+        silent = socket.create_server(("127.0.0.1", 0))
+        address = f"127.0.0.1:{{silent.getsockname()[1]}}"
+        threading.Thread(target=lambda: {call}, daemon=True).start()
+        connection = silent.accept()
+        sys.slow = SlowEnd()
+    """)
+    assert program.finish()[0] == 0

@@ -42,6 +42,21 @@ class _LogForwarder:
                     log.log(level, "%s", text)
 
 
+class _Exit:
+    """The exit handler. Python drops it after all handlers have run, and before it finalizes."""
+
+    has_run = False
+
+    def __call__(self) -> None:
+        self.has_run = True
+        _finish()
+
+    def __del__(self) -> None:
+        # The child of a fork may drop its handlers without an exit.
+        if self.has_run:
+            _native.close_gate()
+
+
 _forwarder: _LogForwarder | None = None
 
 
@@ -62,7 +77,8 @@ def install_hooks() -> None:
     if not getattr(sys, "_is_gil_enabled", lambda: True)():
         raise ImportError("broky needs the GIL: start Python without PYTHON_GIL=0 and -X gil=0")
     _platform.after_fork(_close_inherited)
-    atexit.register(_finish)
+    _platform.after_fork(_native.forget_threads)
+    atexit.register(_Exit())
 
 
 def _close_inherited() -> None:
