@@ -45,10 +45,20 @@ impl Survey {
     }
 }
 
-/// A copy that lacks its older values wins only over an empty one, because it may lack whole groups.
+impl LogSummary {
+    /// False for an empty copy. False also for a copy that lacks its older values, because it may lack whole groups.
+    #[must_use]
+    pub fn is_usable(&self) -> bool {
+        self.newest_epoch() > Epoch::default() && !self.lacks_values
+    }
+
+    fn newest_epoch(&self) -> Epoch {
+        self.synced.max(self.epochs.latest().unwrap_or_default())
+    }
+}
+
 fn rank(copy: &LogSummary) -> (bool, Epoch, Offset) {
-    let epoch = copy.synced.max(copy.epochs.latest().unwrap_or_default());
-    (epoch > Epoch::default() && !copy.lacks_values, epoch, copy.end)
+    (copy.is_usable(), copy.newest_epoch(), copy.end)
 }
 
 #[cfg(test)]

@@ -69,8 +69,6 @@ struct Standing {
     member: Member,
     liveness: Liveness,
     is_draining: bool,
-    /// The version of the map in which one of these facts last changed.
-    version: MapVersion,
 }
 
 /// The parts of the newest cluster map that this shard uses.
@@ -90,6 +88,8 @@ pub(crate) struct ClusterView {
     standings: BTreeMap<NodeId, Standing>,
     /// The vbuckets whose replica at this shard does not reach into their lineage yet: see [`crate::recovery`].
     closed: BTreeSet<VBucketId>,
+    /// The vbuckets whose replica has carried older content into their lineage, while other holders may still be closed.
+    carried: BTreeSet<VBucketId>,
 }
 
 impl ClusterView {
@@ -104,6 +104,7 @@ impl ClusterView {
             leaders: VBucketMap::new(vbuckets, |_| None),
             standings: BTreeMap::new(),
             closed: BTreeSet::new(),
+            carried: BTreeSet::new(),
         }
     }
 
@@ -113,15 +114,7 @@ impl ClusterView {
         self.copies_in_sync = map.vbuckets().map(|(_, vbucket)| vbucket.isr.len()).sum();
         self.members = map.nodes().map(|(node, entry)| Member { node, incarnation: entry.incarnation }).collect();
         let standing = |(member, (id, node)): (&Member, (NodeId, &Node))| {
-            (
-                id,
-                Standing {
-                    member: *member,
-                    liveness: node.liveness,
-                    is_draining: node.is_draining,
-                    version: node.version,
-                },
-            )
+            (id, Standing { member: *member, liveness: node.liveness, is_draining: node.is_draining })
         };
         self.standings = self.members.iter().zip(map.nodes()).map(standing).collect();
         for (leader, (_, vbucket)) in self.leaders.values_mut().zip(map.vbuckets()) {
@@ -144,6 +137,10 @@ impl ClusterView {
 
     /// Sets the assignment of a vbucket, and returns the former one.
     pub(crate) fn assign(&mut self, vbucket: VBucketId, assignment: Assignment) -> Assignment {
+        // Closed followers leave the ISR, and return with the content.
+        if assignment.is_whole && assignment.isr != self.assignment(vbucket).isr {
+            self.carried.remove(&vbucket);
+        }
         std::mem::replace(self.assignments.at_mut(vbucket), assignment)
     }
 
@@ -181,6 +178,16 @@ impl ClusterView {
         }
     }
 
+    /// Notes that this shard's replica has carried older content into the lineage of a vbucket.
+    pub(crate) fn note_carried(&mut self, vbucket: VBucketId) {
+        self.carried.insert(vbucket);
+    }
+
+    /// Whether another holder of the vbucket may still lack the content that this shard has carried into its lineage.
+    pub(crate) fn is_carrying(&self, vbucket: VBucketId) -> bool {
+        self.carried.contains(&vbucket) && !self.assignment(vbucket).others.is_empty()
+    }
+
     /// The nodes whose copies the recovering leader of a vbucket still has to learn.
     pub(crate) fn awaited(&self, vbucket: VBucketId, survey: &Survey) -> Vec<NodeId> {
         let is_missing = |it: &&Standing| it.liveness != Liveness::Alive || survey.copy_of(it.member).is_none();
@@ -192,26 +199,22 @@ impl ClusterView {
         self.surveyed(vbucket).any(|it| it.liveness != Liveness::Alive)
     }
 
-    /// The other nodes that may have the best copy of a vbucket. A dead learner has only a part. A node that was evicted
-    /// before the leader's election has an old copy.
+    /// The other nodes that may have the best copy of a vbucket. A dead learner has only a part.
     fn surveyed(&self, vbucket: VBucketId) -> impl Iterator<Item = &Standing> {
         let assignment = self.assignment(vbucket);
         let others = assignment.others.iter().filter_map(|node| self.standings.get(node));
-        others.filter(|it| match it.liveness {
-            Liveness::Alive => true,
-            Liveness::Fenced | Liveness::Evicted if assignment.learners.contains(&it.member.node) => false,
-            Liveness::Fenced => true,
-            Liveness::Evicted => it.version.0 > assignment.epoch.0,
-        })
+        others.filter(|it| it.liveness == Liveness::Alive || !assignment.learners.contains(&it.member.node))
     }
 
-    /// Whether the cluster would accept this process in the ISR of a vbucket, so that it can take the lead.
-    pub(crate) fn may_lead(&self, vbucket: VBucketId, member: Member) -> bool {
-        let assignment = self.assignment(vbucket);
-        let standing = self.standings.get(&member.node).filter(|it| it.member == member);
-        let is_fit =
-            |it: &Standing| it.liveness == Liveness::Alive && (!it.is_draining || assignment.isr.contains(&member));
-        assignment.others.contains(&member.node) && standing.is_some_and(is_fit)
+    /// Whether this process is alive, and has a copy of the vbucket by the map.
+    pub(crate) fn is_candidate(&self, vbucket: VBucketId, member: Member) -> bool {
+        self.surveyed(vbucket).any(|it| it.member == member && it.liveness == Liveness::Alive)
+    }
+
+    /// Whether a drain keeps this process out of the ISR of a vbucket.
+    pub(crate) fn is_drained_from(&self, vbucket: VBucketId, member: Member) -> bool {
+        let is_draining = self.standings.get(&member.node).is_some_and(|it| it.is_draining);
+        is_draining && !self.assignment(vbucket).isr.contains(&member)
     }
 
     /// Vbuckets that this shard leads.

@@ -1,7 +1,9 @@
 //! Actions that a shard requests, because it does no I/O itself. Its caller carries them out after each call.
 
+use std::collections::BTreeSet;
+
 use broky_delivery::{RelayId, SubscriptionId};
-use broky_proto::id::{Epoch, Lineage, Member, VBucketId};
+use broky_proto::id::{Epoch, Lineage, Member, NodeId, VBucketId};
 use broky_ring::command::IsrChange;
 use bytes::Bytes;
 
@@ -172,12 +174,14 @@ pub struct Proposals {
     /// Requests to reserve more offsets in the cluster state. A leader may assign only reserved offsets
     /// ([`broky_ring::lineage`]). A request `(vbucket, leader_epoch, Lineage(n))` reserves the offsets below `n << 40`.
     pub extend: Vec<(VBucketId, Epoch, Lineage)>,
+    /// Draining nodes that have the best copy of a vbucket. They can take its lead only after the drain has ended.
+    pub undrain: BTreeSet<NodeId>,
 }
 
 impl Proposals {
     fn is_empty(&self) -> bool {
-        let Self { isr_changes, resign, extend } = self;
-        isr_changes.is_empty() && resign.is_empty() && extend.is_empty()
+        let Self { isr_changes, resign, extend, undrain } = self;
+        isr_changes.is_empty() && resign.is_empty() && extend.is_empty() && undrain.is_empty()
     }
 }
 

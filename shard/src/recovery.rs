@@ -73,6 +73,17 @@ impl Shard {
         self.cluster.is_closed(vbucket)
     }
 
+    /// The newest lineage of this shard's replica that no other copy can open again. `None` without a replica.
+    ///
+    /// Until a lineage has committed a message, or all replicas are in sync, a second accident can open it with less content.
+    #[must_use]
+    pub fn final_lineage(&self, vbucket: VBucketId) -> Option<Lineage> {
+        let log = self.log(vbucket)?;
+        let has_begun = log.high_watermark() > base_of(self.config.cluster, log.lineage());
+        let is_final = has_begun || !self.cluster.is_carrying(vbucket);
+        Some(Lineage(log.lineage().0.saturating_sub(u64::from(!is_final))))
+    }
+
     /// The vbuckets that this shard is recovering, ascending.
     #[must_use]
     pub fn recoveries(&self) -> Vec<Recovery> {
@@ -194,6 +205,9 @@ impl Shard {
         }
         for vbucket in opened {
             self.cluster.set_closed(vbucket, false);
+            if self.leader().has_older_content(vbucket) {
+                self.cluster.note_carried(vbucket);
+            }
             self.show(vbucket, out);
         }
         self.rewatch(out);

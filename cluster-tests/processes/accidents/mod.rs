@@ -98,6 +98,21 @@ async fn late_copy_is_kept_through_a_second_accident_during_the_recovery() {
     load.check(site.node(0)).await;
 }
 
+#[tokio::test]
+async fn last_copy_is_kept_although_its_node_was_given_up() {
+    let mut site = Site::start(3, Disk::ControlLog, &["--dead-after", "1"]);
+    let load = Load::store(site.node(0)).await;
+    site.silence(&[2]);
+    until("c is given up", || {
+        let status = report(&site.node(0).admin, "/status")?;
+        status["cluster"]["nodes"].as_array()?.iter().any(|node| node["liveness"] == "evicted").then_some(())
+    });
+    leave_the_last_copy_at_silent_c(&mut site);
+    site.wake(2);
+    site.until_ready();
+    load.check(site.node(0)).await;
+}
+
 #[test]
 fn forgetting_the_awaited_node_ends_a_recovery_and_the_status_names_the_loss() {
     let mut site = Site::start(3, Disk::ControlLog, &[]);

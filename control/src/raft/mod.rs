@@ -7,3 +7,4 @@ pub(crate) mod propose;
 pub(crate) mod runtime;
 pub(crate) mod store;
 pub(crate) mod types;
+mod write;

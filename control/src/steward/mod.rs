@@ -194,6 +194,7 @@ impl Steward {
         let mut unsettled = self.unsettled();
         unsettled.extend(self.awaiting_copies());
         let limits = MoveLimits { may_regroup, ..MoveLimits::for_vbuckets(self.epochs.len()) };
+        let _planning = self.group.planning.lock().await;
         let moves = self.group.replicated.with(|machine| machine.state().next_moves_around(limits, &unsettled));
         for command in moves {
             self.group.write(Request::Command(command)).await?;

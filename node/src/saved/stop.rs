@@ -42,7 +42,7 @@ pub(crate) fn save(directory: &Path, control: &Control, map: &ClusterMap, mut sh
         unix_ns: now_unix_ns(),
         memory_bytes: config.memory.limit_bytes(),
         retained_bytes: shards.iter().map(|shard| shard.delivery().retained().bytes()).sum(),
-        lineages: lineage_sum(map, |id| shards.iter().find_map(|shard| Some(shard.log(id)?.lineage()))),
+        lineages: lineage_sum(map, |id| shards.iter().find_map(|shard| shard.final_lineage(id))),
         vbuckets: Some(config.vbuckets.get().into()),
     };
     let newest = control.map().borrow().clone();

@@ -14,8 +14,8 @@
 //! runs it, and the command carries the result.
 //!
 //! One file per concern: `configure`, `register`, `liveness`, `membership`, `isr`, `lead`, `reassign`, `moves`.
-//! `election` elects leaders, `proposals` plans moves, `doubt` handles lost raft entries, and `invariants` checks the
-//! state.
+//! `election` elects leaders, `proposals` plans moves, `prepare` precedes a loss, `doubt` handles lost raft entries,
+//! and `invariants` checks the state.
 
 mod configure;
 mod doubt;
@@ -26,6 +26,7 @@ mod lead;
 mod liveness;
 mod membership;
 mod moves;
+mod prepare;
 mod proposals;
 mod reassign;
 mod register;

@@ -156,7 +156,8 @@ impl ClusterState {
         }
         // After a loss, the ISR may have empty replicas, and another replica may have the only copy. A new leader needs
         // a moment to find that out.
-        let may_recover = is_unsettled && vbucket.lineage != first_lineage(self.map.cluster);
+        let has_had_loss = vbucket.lineage != first_lineage(self.map.cluster);
+        let may_recover = is_unsettled && has_had_loss;
         let may_stay = may_recover || !self.is_draining(leader.node) && vbucket.target.contains(leader.node);
         if !(is_unsettled && may_stay)
             && let Some(to) = self.better_leader(vbucket, leader, tally)
@@ -175,7 +176,9 @@ impl ClusterState {
         let has_it = |node: &NodeId| self.map.alive(*node).is_none_or(|member| vbucket.isr.contains(&member));
         let obsolete = vbucket.replicas.iter().copied().filter(|node| !self.is_substitute(vbucket, *node));
         let mut drops = obsolete.map(|node| Step::Drop { vbucket: id, node });
-        if !may_recover && vbucket.target.0.iter().all(has_it) { drops.find(can) } else { None }
+        // A leader that waits for the copy of a dead node stays alone in the ISR.
+        let may_wait = has_had_loss && vbucket.isr.len() == 1 && vbucket.target.0.len() > 1;
+        if !may_recover && !may_wait && vbucket.target.0.iter().all(has_it) { drops.find(can) } else { None }
     }
 
     /// Whether the vbucket needs the in-sync copy of `node`, because a node of its target is dead. A draining node gives

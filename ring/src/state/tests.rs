@@ -153,6 +153,7 @@ fn assert_accepted(outcome: &Outcome) {
 
 mod copies;
 mod leaving;
+mod prepare;
 mod safety;
 mod saved;
 

@@ -42,6 +42,10 @@ impl Leader<'_> {
                 self.expel(vbucket, member, out);
                 continue;
             };
+            if !matches!(attachment, Attachment::Keep { .. }) && log.is_usable() && self.needs_spare(member, vbucket) {
+                self.leading.session_mut(id).spares.insert(vbucket);
+                continue;
+            }
             begins.push((vbucket, attachment));
             if summary.lacks_values && matches!(attachment, Attachment::Keep { .. }) {
                 lacking.push((vbucket, Offset(summary.start)));
@@ -76,7 +80,7 @@ impl Leader<'_> {
             return Some(if attachment.next() > base { attachment } else { restart });
         };
         match (copy.is_closed, is_counted) {
-            (true, true) if self.has_older_content(vbucket, replica) => None,
+            (true, true) if self.has_older_content(vbucket) => None,
             (false, true) => Some(replica.attachment(log)),
             (false, false) if log.high_watermark > base => Some(replica.attachment(log)),
             (true, _) | (false, false) => Some(replica.attachment_across(log, base)),

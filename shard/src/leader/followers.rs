@@ -99,6 +99,7 @@ impl Followers {
     pub(crate) fn handle_map(&mut self, now: Timestamp, members: &[Member], barred: Vec<NodeId>) {
         if self.barred.iter().any(|node| !barred.contains(node)) {
             self.returned_at = now;
+            self.request_round();
         }
         self.barred = barred;
         self.absent.retain(|member, _| members.contains(member));

@@ -10,6 +10,7 @@ use broky_ring::command::BATCH_MAX;
 use super::Leader;
 use super::followers::Round;
 use super::isr::change;
+use super::sessions::{Session, Stage};
 use crate::outbox::Outbox;
 use crate::recovery::base_of;
 
@@ -33,7 +34,7 @@ impl Leader<'_> {
             return Some(Verdict::Wait);
         }
         let own = LogSummary { lacks_values: self.from_leaders.lacks_values(vbucket), ..replica.summary() };
-        let better = survey.better_than(&own, |member| self.cluster.may_lead(vbucket, member));
+        let better = survey.better_than(&own, |member| self.cluster.is_candidate(vbucket, member));
         Some(better.map_or(Verdict::Open, Verdict::HandOver))
     }
 
@@ -49,6 +50,10 @@ impl Leader<'_> {
     /// copies, the lead stays here, and the steward drops no copy.
     pub(super) fn propose_recovery(&mut self, vbucket: VBucketId, verdict: Verdict, round: &Round, out: &mut Outbox) {
         let heir = match verdict {
+            Verdict::HandOver(heir) if self.cluster.is_drained_from(vbucket, heir) => {
+                out.proposals.undrain.extend(round.is_again.then_some(heir.node));
+                None
+            }
             Verdict::HandOver(heir) => Some(heir),
             Verdict::Wait if round.is_again || self.cluster.awaits_dead_node(vbucket) => None,
             Verdict::Wait | Verdict::Open => return,
@@ -65,10 +70,28 @@ impl Leader<'_> {
     }
 
     /// Whether the vbucket has a message or a value from before its lineage.
-    pub(super) fn has_older_content(&self, vbucket: VBucketId, replica: &Replica) -> bool {
+    pub(crate) fn has_older_content(&self, vbucket: VBucketId) -> bool {
+        let Some(replica) = self.replica(vbucket) else { return false };
         let base = base_of(self.config.cluster, replica.log().lineage());
         let first_value = self.retained.from(vbucket, Offset::ZERO).next();
         replica.log().start() < base || first_value.is_some_and(|(offset, _)| offset < base)
+    }
+
+    /// Whether a follower must keep its older copy for now, in case this process dies before any other one has the best copy.
+    ///
+    /// One follower always goes ahead. The wait ends with the first commit, because a follower may never catch up under load.
+    pub(super) fn needs_spare(&self, member: Member, vbucket: VBucketId) -> bool {
+        let Some(replica) = self.replica(vbucket).filter(|_| self.cluster.is_carrying(vbucket)) else { return false };
+        let has_begun = replica.log().high_watermark() > base_of(self.config.cluster, replica.log().lineage());
+        let mut others = self.leading.sessions.values().filter(|it| it.member != member);
+        let isr = &self.cluster.assignment(vbucket).isr;
+        let is_copied = others.clone().any(|it| it.stage(vbucket).is_live() && isr.contains(&it.member));
+        let goes_ahead = |it: &Session| {
+            it.stage(vbucket) != Stage::Absent
+                && !it.spares.contains(&vbucket)
+                && !self.leading.followers.is_barred(it.member.node)
+        };
+        !has_begun && !is_copied && others.any(goes_ahead)
     }
 
     /// Proposes that a closed follower leaves the ISR, even below `min_isr`. It must not count as a complete copy while

@@ -12,7 +12,7 @@
 //! truncate the follower's log, so the follower may no longer hold those messages. They must not advance the high
 //! watermark.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use broky_delivery::{BlockSeq, Run};
@@ -227,6 +227,8 @@ pub(crate) struct Session {
     pub(crate) has_joiners: bool,
     /// Vbuckets with retained values that the follower lacks or has not acknowledged.
     values: BTreeMap<VBucketId, OlderValues>,
+    /// Vbuckets that stay [`Stage::Asked`], so that the follower keeps its older copy during a recovery.
+    pub(super) spares: BTreeSet<VBucketId>,
 }
 
 impl Session {
@@ -254,6 +256,7 @@ impl Session {
             allowance: 0,
             has_joiners: false,
             values: BTreeMap::new(),
+            spares: BTreeSet::new(),
         }
     }
 
@@ -262,6 +265,7 @@ impl Session {
     }
 
     pub(crate) fn set_stage(&mut self, vbucket: VBucketId, stage: Stage) {
+        self.spares.remove(&vbucket);
         let is_unsettled = |stage: Stage| matches!(stage, Stage::Asked | Stage::Behind { .. });
         match stage {
             Stage::Live { synced, .. } => self.synced = self.synced.max(synced),

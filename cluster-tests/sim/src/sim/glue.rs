@@ -191,7 +191,7 @@ impl World {
         closed.into_iter().for_each(|(id, side)| self.close(id, side, false));
     }
 
-    fn propose(&mut self, at: WorkerId, Proposals { isr_changes, resign, extend }: Proposals) {
+    fn propose(&mut self, at: WorkerId, Proposals { isr_changes, resign, extend, undrain }: Proposals) {
         let leader = self.worker(at).shard.config().me;
         if !isr_changes.is_empty() {
             self.send_control(at.node, Message::Propose(Command::AlterIsr { leader, changes: isr_changes }));
@@ -201,6 +201,9 @@ impl World {
         }
         for (vbucket, epoch, end) in extend {
             self.send_control(at.node, Message::Propose(Command::ExtendLineage { leader, vbucket, epoch, end }));
+        }
+        for node in undrain {
+            self.send_control(at.node, Message::Propose(Command::Undrain { node }));
         }
     }
 

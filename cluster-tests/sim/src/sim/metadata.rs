@@ -115,6 +115,9 @@ impl Metadata {
     }
 
     pub(super) fn apply(&mut self, command: Command) -> Outcome {
+        for step in self.state.preparation(&command) {
+            self.apply(step);
+        }
         let before = self.state.clone();
         let next = LogIndex(self.state.applied().max(self.base).0 + 1);
         let may_inherit = matches!(command, Command::Resume { .. });

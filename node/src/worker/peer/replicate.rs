@@ -212,6 +212,9 @@ impl Peers {
         for (vbucket, epoch, end) in outbox.proposals.extend.drain(..) {
             propose(Command::ExtendLineage { leader, vbucket, epoch, end });
         }
+        for node in std::mem::take(&mut outbox.proposals.undrain) {
+            propose(Command::Undrain { node });
+        }
     }
 }
 

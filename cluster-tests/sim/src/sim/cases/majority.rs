@@ -66,28 +66,6 @@ fn decision_that_only_dead_nodes_knew_is_lost() {
 }
 
 #[test]
-fn survivor_that_missed_its_removal_from_the_isr_breaks_no_rule() {
-    let mut world = three_voters(0);
-    let [leader, other, survivor] = world.roles();
-    world.push();
-    world.until(PATIENCE, |world| world.checks.coverage.acked == 1);
-    let committed = world.ends(leader).1;
-    world.network.cut(Place::Node(leader), Place::Node(survivor));
-    world.push();
-    world.run_until(world.now().plus(Duration::from_millis(800)));
-    world.network.cut(Place::Control, Place::Node(survivor));
-    world.network.cut(Place::Node(other), Place::Node(survivor));
-    world.until(PATIENCE, |world| world.ends(leader).1 > committed);
-    world.network.mend(Place::Node(other), Place::Node(survivor));
-    [leader, other].into_iter().for_each(|at| world.kill_node(at));
-    world.run_until(world.now().plus(SILENCE));
-    world.heal();
-    world.push();
-    world.run_until(world.now().plus(PATIENCE));
-    assert_eq!(world.output.failure, None, "{}", world.checks.coverage);
-}
-
-#[test]
 fn leader_that_waits_for_a_living_replica_stays_alone_in_the_isr() {
     let mut world = three_voters(0);
     [0, 1].into_iter().for_each(|at| world.cut_power(at));

@@ -4,6 +4,7 @@
 //! faults, and runs the simulation until a condition holds. The rules of [`super::checks`] hold here too.
 
 mod majority;
+mod recovery;
 mod workers;
 
 use std::sync::Arc;

@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 use broky_proto::id::{Epoch, Lineage, Member, NodeId, Offset, VBucketId};
 use broky_proto::wire::{Fields, stored_messages};
 use broky_ring::lineage::first_offset;
-use broky_ring::map::Liveness;
 use broky_shard::{Recovered, Shard};
 use prost::Message as _;
 
 use super::Broken;
+use super::one_leader::Change;
 use crate::sim::metadata::CLUSTER;
 use crate::sim::worker::WorkerId;
 use crate::sim::world::World;
@@ -31,9 +31,12 @@ pub(super) struct BestKept {
 
 impl World {
     /// Notes the copies of a vbucket that has just begun a new lineage.
-    pub(super) fn note_survivors(&mut self, vbucket: VBucketId) {
+    pub(super) fn note_survivors(&mut self, Change { vbucket, replicas, .. }: &Change) {
+        let (vbucket, map) = (*vbucket, self.metadata.map());
+        // A re-founding can undo the entry that made a node a replica.
+        let replicas = if self.metadata.is_in_doubt() { &map.vbucket(vbucket).unwrap().replicas } else { replicas };
         for (at, node) in self.nodes.iter().enumerate() {
-            let Some((id, _)) = self.metadata.map().nodes().find(|(_, known)| known.name == node.name) else {
+            let Some((id, _)) = map.nodes().find(|(id, known)| known.name == node.name && replicas.contains(id)) else {
                 continue;
             };
             let replica = node.process.as_ref().and_then(|process| process.shard_of(vbucket).replica(vbucket));
@@ -52,13 +55,10 @@ impl World {
         }
     }
 
-    /// Forgets the copies that the cluster has given up, or that cannot lead: those of evicted and draining nodes.
+    /// Forgets the copies that an operator has given up with their node.
     pub(super) fn review_survivors(&mut self) {
         let map = self.metadata.map();
-        self.checks.best_kept.copies.retain(|(vbucket, _), (id, _)| {
-            let is_fit = map.node(*id).is_some_and(|node| node.liveness != Liveness::Evicted && !node.is_draining);
-            is_fit && map.vbucket(*vbucket).unwrap().replicas.contains(id)
-        });
+        self.checks.best_kept.copies.retain(|_, (id, _)| map.node(*id).is_some());
     }
 
     /// Forgets the copies of a node whose process has ended or begun, unless a file has them.

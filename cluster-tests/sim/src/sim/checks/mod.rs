@@ -209,7 +209,7 @@ impl World {
                 self.checks.coverage.lineages += 1;
                 let sound = acked_kept::check_excuse(self, change);
                 self.judge(sound);
-                self.note_survivors(change.vbucket);
+                self.note_survivors(change);
                 self.checks.groups.lose(change.vbucket, change.base);
                 self.shop.lose(change.vbucket, change.base);
                 self.mqtt.fleet.lose(self.schedule.now(), self.vbuckets, change.vbucket);

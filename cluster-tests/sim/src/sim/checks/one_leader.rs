@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use broky_proto::id::{Epoch, Lineage, MapVersion, Member, VBucketId};
+use broky_proto::id::{Epoch, Lineage, MapVersion, Member, NodeId, VBucketId};
 use broky_ring::lineage::lineage_base;
 use broky_ring::map::ClusterMap;
 
@@ -15,6 +15,8 @@ pub(super) struct Change {
     /// The processes that held all committed messages before the change: the ISR and the eligible leader replicas
     /// (KIP-966).
     pub(super) holders: Vec<Member>,
+    /// The replicas before the change.
+    pub(super) replicas: Vec<NodeId>,
     pub(super) is_new_leader: bool,
     pub(super) is_new_lineage: bool,
     /// The offset at which the vbucket's current lineage begins.
@@ -27,6 +29,7 @@ struct Known {
     lineage: Lineage,
     leader: Option<Member>,
     holders: Vec<Member>,
+    replicas: Vec<NodeId>,
 }
 
 /// The leaders and epochs of all cluster maps so far.
@@ -49,11 +52,12 @@ impl OneLeader {
         self.known.resize_with(map.vbuckets().count(), Known::default);
         let changes = map.vbuckets().zip(&mut self.known).map(|((vbucket, now), known)| {
             let holders = now.isr.iter().chain(&now.eligible).copied().collect();
-            let now_known = Known { lineage: now.lineage, leader: now.leader, holders };
+            let now_known = Known { lineage: now.lineage, leader: now.leader, holders, replicas: now.replicas.clone() };
             let before = std::mem::replace(known, now_known);
             Change {
                 vbucket,
                 holders: before.holders,
+                replicas: before.replicas,
                 is_new_leader: now.leader.is_some() && now.leader != before.leader,
                 is_new_lineage: now.lineage > before.lineage,
                 base: lineage_base(now.lineage).0,

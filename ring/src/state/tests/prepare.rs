@@ -1,0 +1,88 @@
+//! Tests of the commands that precede a new lineage.
+
+use super::*;
+
+fn restart(name: &str) -> Command {
+    register(name, BootId([9; 16]), "")
+}
+
+/// Applies a command as the raft leader does.
+fn apply_prepared(cluster: &mut Cluster, command: Command) {
+    for step in cluster.state.preparation(&command) {
+        cluster.apply(step);
+    }
+    cluster.apply(command);
+}
+
+/// Three nodes. Node 3 is dead and out of sync, and node 2 is the only holder.
+fn with_last_holder() -> Cluster {
+    let mut cluster = Cluster::three(1);
+    cluster.fence(3);
+    cluster.register("a");
+    cluster
+}
+
+fn plan(cluster: &mut Cluster) {
+    for command in cluster.state.next_moves(MoveLimits::default()) {
+        cluster.apply(command);
+    }
+}
+
+#[test]
+fn command_needs_no_preparation_without_a_loss_or_without_a_move() {
+    let mut cluster = with_last_holder();
+    assert_eq!(cluster.state.preparation(&restart("b")), []);
+    cluster.apply(Command::Evict { member: cluster.member(3) });
+    plan(&mut cluster);
+    assert_eq!(cluster.state.preparation(&restart("a")), []);
+}
+
+#[test]
+fn evicted_replica_stays_and_is_dead() {
+    for last in [restart("b"), Command::Forget { node: NodeId(2) }] {
+        let mut cluster = with_last_holder();
+        cluster.apply(Command::Evict { member: cluster.member(3) });
+        plan(&mut cluster);
+        cluster.fence(2);
+        assert!(!cluster.vb().target.contains(NodeId(3)));
+        apply_prepared(&mut cluster, last);
+        assert!(cluster.vb().lineage > Lineage(0));
+        assert!(cluster.vb().replicas.contains(&NodeId(3)));
+        assert_eq!(cluster.state.map().node(NodeId(3)).unwrap().liveness, Liveness::Fenced);
+    }
+}
+
+#[test]
+fn draining_replica_stays_and_may_lead() {
+    let mut cluster = with_last_holder();
+    cluster.unfence(3);
+    cluster.apply(Command::Drain { node: NodeId(3), force: true });
+    plan(&mut cluster);
+    assert!(!cluster.vb().target.contains(NodeId(3)));
+    apply_prepared(&mut cluster, restart("b"));
+    assert!(cluster.vb().lineage > Lineage(0));
+    assert!(cluster.vb().isr.contains(&cluster.member(3)));
+}
+
+#[test]
+fn replica_stays_beside_the_learner_that_was_to_replace_it() {
+    let mut cluster = with_last_holder();
+    cluster.register("d");
+    (0..2).for_each(|_| plan(&mut cluster));
+    assert_eq!((&cluster.vb().learners, cluster.vb().target.contains(NodeId(3))), (&vec![NodeId(4)], false));
+    apply_prepared(&mut cluster, restart("b"));
+    assert_eq!(cluster.vb().replicas.iter().map(|node| node.0).collect::<BTreeSet<_>>(), BTreeSet::from([1, 2, 3, 4]));
+}
+
+#[test]
+fn no_replica_is_dropped_while_a_lone_leader_waits_for_dead_targets() {
+    let mut cluster = with_last_holder();
+    cluster.register("d");
+    (0..2).for_each(|_| plan(&mut cluster));
+    apply_prepared(&mut cluster, restart("b"));
+    [1, 2].into_iter().for_each(|node| cluster.fence(node));
+    cluster.apply(Command::Evict { member: cluster.member(3) });
+    (0..8).for_each(|_| plan(&mut cluster));
+    assert_eq!(cluster.vb().isr, [cluster.member(4)]);
+    assert_eq!((cluster.vb().replicas.len(), cluster.vb().target.0.len()), (4, 3));
+}
