@@ -138,7 +138,8 @@ impl ClusterView {
     /// Sets the assignment of a vbucket, and returns the former one.
     pub(crate) fn assign(&mut self, vbucket: VBucketId, assignment: Assignment) -> Assignment {
         // Closed followers leave the ISR, and return with the content.
-        if assignment.is_whole && assignment.isr != self.assignment(vbucket).isr {
+        let is_new_isr = assignment.isr_version != self.assignment(vbucket).isr_version;
+        if is_new_isr && assignment.is_whole && assignment.learners.is_empty() {
             self.carried.remove(&vbucket);
         }
         std::mem::replace(self.assignments.at_mut(vbucket), assignment)

@@ -80,7 +80,7 @@ impl Shard {
     pub fn final_lineage(&self, vbucket: VBucketId) -> Option<Lineage> {
         let log = self.log(vbucket)?;
         let has_begun = log.high_watermark() > base_of(self.config.cluster, log.lineage());
-        let is_final = has_begun || !self.cluster.is_carrying(vbucket);
+        let is_final = has_begun || !self.cluster.is_carrying(vbucket) && !self.is_closed(vbucket);
         Some(Lineage(log.lineage().0.saturating_sub(u64::from(!is_final))))
     }
 

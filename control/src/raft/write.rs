@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use broky_ring::command::Command;
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::{LogIdOptionExt as _, ServerState};
 use tokio::sync::MutexGuard;
@@ -28,8 +29,15 @@ impl RaftGroup {
         }
         let limit = self.patience.limit_for_all(timing::COMMIT);
         let _planning = tokio::time::timeout(limit, self.begin_planning()).await.or(Err(ProposeError::NoLeader))??;
-        for step in self.replicated.with(|machine| machine.state().preparation(command)) {
+        let preparation = || self.replicated.with(|machine| machine.state().preparation(command));
+        let steps = preparation();
+        let is_prepared = steps.is_empty();
+        for step in steps {
             self.append(Request::Command(step)).await.or(Err(ProposeError::NoLeader))?;
+        }
+        // An eviction or a drain can come between the steps. The proposer then retries.
+        if !is_prepared && preparation().iter().any(|step| matches!(step, Command::Reassign { .. })) {
+            return Err(ProposeError::NoLeader);
         }
         self.append(request).await
     }
@@ -84,7 +92,6 @@ mod tests {
     use std::sync::Arc;
 
     use broky_proto::id::{ClusterId, NodeId};
-    use broky_ring::command::Command;
     use openraft::error::{InstallSnapshotError, RPCError, Unreachable};
     use openraft::network::RPCOption;
     use openraft::raft::{

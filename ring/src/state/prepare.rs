@@ -36,7 +36,8 @@ impl ClusterState {
             if lost.lineage == vbucket.lineage {
                 continue;
             }
-            let replicas: Vec<NodeId> = vbucket.replicas.iter().copied().filter(is_left).collect();
+            let replicas: Vec<NodeId> =
+                vbucket.replicas.iter().copied().filter(is_left).take(REPLICAS_MAX.into()).collect();
             kept.extend(replicas.iter().copied().filter(|node| self.is_draining(*node)));
             if !replicas.iter().all(|node| vbucket.target.contains(*node)) {
                 kept.extend(&replicas);
@@ -52,10 +53,10 @@ impl ClusterState {
         undrains.chain(returns).chain(reassigns).chain(fences).collect()
     }
 
-    /// A target of `replicas`, and of the learners that the vbucket still wants.
+    /// A target of `replicas`, and of the living nodes that the vbucket wants. Those can lead while all replicas are dead.
     fn target_with(&self, vbucket: &VBucket, mut replicas: Vec<NodeId>) -> Placement {
-        let is_wanted = |node: &&NodeId| vbucket.target.contains(**node) && self.map.alive(**node).is_some();
-        replicas.extend(vbucket.learners.iter().filter(is_wanted).filter(|node| !self.is_draining(**node)));
+        let missing = vbucket.target.0.iter().filter(|node| !vbucket.replicas.contains(node));
+        replicas.extend(missing.filter(|node| self.map.alive(**node).is_some() && !self.is_draining(**node)));
         replicas.truncate(REPLICAS_MAX.into());
         Placement(replicas)
     }

@@ -177,7 +177,8 @@ impl ClusterState {
         let obsolete = vbucket.replicas.iter().copied().filter(|node| !self.is_substitute(vbucket, *node));
         let mut drops = obsolete.map(|node| Step::Drop { vbucket: id, node });
         // A leader that waits for the copy of a dead node stays alone in the ISR.
-        let may_wait = has_had_loss && vbucket.isr.len() == 1 && vbucket.target.0.len() > 1;
+        let has_dead = vbucket.replicas.iter().any(|node| self.map.alive(*node).is_none());
+        let may_wait = has_had_loss && vbucket.isr.len() == 1 && has_dead;
         if !may_recover && !may_wait && vbucket.target.0.iter().all(has_it) { drops.find(can) } else { None }
     }
 

@@ -86,3 +86,33 @@ fn no_replica_is_dropped_while_a_lone_leader_waits_for_dead_targets() {
     assert_eq!(cluster.vb().isr, [cluster.member(4)]);
     assert_eq!((cluster.vb().replicas.len(), cluster.vb().target.0.len()), (4, 3));
 }
+
+#[test]
+fn last_replica_stays_when_the_others_are_forgotten_and_it_is_evicted_again() {
+    let mut cluster = with_last_holder();
+    [1, 2].into_iter().for_each(|node| cluster.fence(node));
+    for name in ["d", "e", "f"] {
+        cluster.register(name);
+    }
+    for node in 1..=3 {
+        cluster.apply(Command::Evict { member: cluster.member(node) });
+    }
+    plan(&mut cluster);
+    [1, 2].into_iter().for_each(|node| apply_prepared(&mut cluster, Command::Forget { node: NodeId(node) }));
+    cluster.apply(Command::Evict { member: cluster.member(3) });
+    assert_eq!(cluster.vb().isr.len(), 3);
+    // The leader finds that it must wait.
+    cluster.alter(&[cluster.leader()]).unwrap();
+    (0..8).for_each(|_| plan(&mut cluster));
+    assert!(cluster.vb().replicas.contains(&NodeId(3)));
+}
+
+#[test]
+fn drain_of_an_awaited_node_drops_no_copy() {
+    let mut cluster = Cluster::of(&["a", "b"], 1, Copies { replicas: 2, min_isr: 1 });
+    cluster.fence(2);
+    cluster.register("a");
+    cluster.apply(Command::Drain { node: NodeId(2), force: true });
+    (0..8).for_each(|_| plan(&mut cluster));
+    assert_eq!((cluster.vb().replicas.len(), cluster.vb().target.0.len()), (2, 1));
+}
