@@ -57,6 +57,11 @@ fn member_that_comes_and_goes_during_an_idle_end_keeps_the_group() {
 }
 
 #[test]
+fn long_catch_up_on_a_narrow_link_counts_as_progress() {
+    assert_eq!(sim::run(&Options::of(59_201_857), How::default()).failure, None);
+}
+
+#[test]
 fn cursor_behind_expired_history_keeps_its_lineage() {
     assert_eq!(sim::run(&Options { groups: 2, ..Options::plain(53_000_948) }, How::default()).failure, None);
 }

@@ -106,7 +106,10 @@ impl World {
             _ if !is_there => {}
             Item::Welcome => self.welcome(id),
             Item::Refused => self.refused(id),
-            Item::Part(bytes) => self.count_arrival(id, side, (bytes, 0)),
+            Item::Part(bytes) => {
+                self.network.parts += 1;
+                self.count_arrival(id, side, (bytes, 0));
+            }
             Item::Frame(bytes) => {
                 self.count_arrival(id, side, (0, bytes.len()));
                 self.take(id, side, bytes);

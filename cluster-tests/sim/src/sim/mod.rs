@@ -235,10 +235,12 @@ impl World {
     }
 
     /// The number of acknowledged messages, the number of messages that readers received or missed, and the number of
-    /// messages that members of groups processed. If no number grows, clients make no progress.
-    fn progress(&self) -> (u64, u64, u64) {
+    /// messages that members of groups processed. If no number grows, clients make no progress. The last number grows
+    /// while a follower catches up on a narrow link, which can take minutes.
+    fn progress(&self) -> (u64, u64, u64, u64) {
         let read = self.readers.iter().map(|reader| reader.received + reader.missed).sum::<u64>();
         let read = read + self.checks.coverage.mqtt.received();
-        (self.checks.coverage.acked, read, self.checks.coverage.groups.processed + self.checks.coverage.taken)
+        let processed = self.checks.coverage.groups.processed + self.checks.coverage.taken;
+        (self.checks.coverage.acked, read, processed, self.network.parts)
     }
 }

@@ -56,6 +56,8 @@ pub(super) struct Network {
     clogged: BTreeMap<(Place, Place), Duration>,
     pub(super) bytes_per_ms: u64,
     narrow_nodes: u64,
+    /// The number of parts of large frames that have crossed narrow links.
+    pub(super) parts: u64,
     /// For each narrow link: when the queue of each connection is empty.
     queues: BTreeMap<(Place, Place), BTreeMap<StreamId, Timestamp>>,
 }
@@ -72,6 +74,7 @@ impl Network {
             clogged: BTreeMap::new(),
             bytes_per_ms: options.link_bytes_per_ms,
             narrow_nodes: options.narrow_nodes,
+            parts: 0,
             queues: BTreeMap::new(),
         }
     }
