@@ -176,8 +176,9 @@ impl Metadata {
     }
 
     /// Leaves the control plane without a raft leader until the time `until`. The heartbeat timeouts of all processes
-    /// restart at that time.
+    /// restart at that time. So does the wait after a loss, because the next steward knows no epoch's age.
     pub(super) fn lose_leader(&mut self, until: Timestamp) {
+        self.epochs.clear();
         self.leaderless_until = until;
         self.heard.values_mut().for_each(|heard| heard.last = heard.last.max(until));
     }
