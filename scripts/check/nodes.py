@@ -228,6 +228,7 @@ class Server:
         self.command = list(command)
         self.probe = probe
         self.files_max: int | None = None  # the soft and the hard limit of open files
+        self.wrapper: list[str] = []  # a program that runs the command in its own process
         self.is_wanted = False  # whether the process should run
         self.process: subprocess.Popen[bytes]
         owner.servers.append(self)
@@ -236,7 +237,7 @@ class Server:
         limit = ["/bin/sh", "-c", f'ulimit -n {self.files_max} && exec "$@"', "sh"] if self.files_max else []
         with self.log.open("ab") as log:
             options = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log, **options}
-            self.process = CHILDREN.start([*limit, *self.command], **options)
+            self.process = CHILDREN.start([*limit, *self.wrapper, *self.command], **options)
         self.is_wanted = True
 
     def check(self) -> None:
