@@ -88,7 +88,7 @@ pub(crate) struct ClusterView {
     standings: BTreeMap<NodeId, Standing>,
     /// The vbuckets whose replica at this shard does not reach into their lineage yet: see [`crate::recovery`].
     closed: BTreeSet<VBucketId>,
-    /// The vbuckets whose replica has carried older content into their lineage, while other holders may still be closed.
+    /// The vbuckets whose replica is open and has content of an earlier lineage, while other replicas may still be closed.
     carried: BTreeSet<VBucketId>,
 }
 

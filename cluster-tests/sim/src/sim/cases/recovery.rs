@@ -1,4 +1,4 @@
-//! Scripted tests of recoveries whose best copy is about to leave its vbucket. The rule "best copy is kept" judges them.
+//! Scripted tests of recoveries whose best copy is about to leave its vbucket. The rule "best copy is kept" checks them.
 
 use broky_proto::id::Lineage;
 use broky_ring::command::Command;
