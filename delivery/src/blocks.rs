@@ -7,45 +7,15 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+pub use broky_proto::block::{BlockSeq, Run};
 use broky_proto::frame::PREFIX_LEN;
-use broky_proto::id::{Offset, Token, VBucketId};
+use broky_proto::id::Token;
 use broky_proto::v1;
 use bytes::Bytes;
 
 use crate::chunked::Chunked;
 use crate::matching::{Matches, scan_stored};
 use crate::view::Kind;
-
-/// The sequence number of a block in its feed. Each new block gets the next number.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
-pub struct BlockSeq(pub u64);
-
-impl BlockSeq {
-    pub(crate) fn next(self) -> Self {
-        Self(self.0 + 1)
-    }
-}
-
-/// A range of consecutive offsets of one vbucket in a block. If another node relayed the block, the range also covers
-/// messages that the sender left out, because no reader here wants them.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Run {
-    /// The vbucket.
-    pub vbucket: VBucketId,
-    /// Number of offsets.
-    pub count: u32,
-    /// The first offset.
-    pub first: Offset,
-}
-
-impl Run {
-    /// The offset after the last one of this range.
-    #[inline]
-    #[must_use]
-    pub fn end(&self) -> Offset {
-        self.first.plus(u64::from(self.count))
-    }
-}
 
 /// The position of one message in its block. All positions are distances in bytes from the block's first byte, gRPC
 /// prefix included.

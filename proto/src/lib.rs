@@ -2,7 +2,7 @@
 //!
 //! - [`v1`] holds the generated messages of the client protocol. With the feature `tonic`, `v1::broker_client` holds
 //!   the generated tonic client. `examples/tonic_client.rs` uses it.
-//! - [`id`] holds ids, positions and sizes.
+//! - [`id`] holds ids, positions and sizes; [`block`] holds those of blocks.
 //! - [`wire`] reads and extends encoded messages in place.
 //! - [`frame`] implements gRPC's length-prefixed framing.
 //! - [`error`] holds the stable error codes.
@@ -15,6 +15,7 @@
 //!
 //! After a change to a `.proto` file, run `scripts/generate-proto` and commit `src/generated`.
 
+pub mod block;
 pub mod error;
 pub mod forward;
 pub mod frame;

@@ -3,6 +3,8 @@
 //!
 //! A replica decides *whether* a message is stored, at *which offset*, and *when* it is committed. It sees offsets
 //! only, not the bytes of messages: the shard keeps these in blocks.
+//!
+//! The module [`link`] decides about the links to followers: their windows, their time-outs, and which followers lag.
 
 #![deny(missing_docs)]
 
@@ -10,6 +12,7 @@ mod dedup;
 mod epoch;
 mod follower;
 mod leader;
+pub mod link;
 mod log;
 mod order;
 mod producer_map;

@@ -9,9 +9,10 @@ use broky_proto::data_v1::{Begin, Detached, News, Reading, Values, to_follower, 
 use broky_proto::id::{Epoch, Lineage, Member, Offset};
 use broky_proto::replicate::{PeerError, vbucket as vbucket_of};
 use broky_proto::time::Timestamp;
+use broky_replication::link::PING_PERIOD;
 
 use crate::follower::{Attached, InboundError, check_vbuckets, detach};
-use crate::leader::{CatchUp, IDLE_AFTER, IDLE_PERIOD, PING_PERIOD, TICK};
+use crate::leader::{CatchUp, IDLE_AFTER, IDLE_PERIOD, TICK};
 use crate::outbox::{InboundId, Outbox, SessionId};
 use crate::recovery::base_of;
 use crate::shard::Shard;

@@ -4,9 +4,9 @@
 use broky_proto::data_v1::{Begin, BeginVBucket, Summary, to_follower};
 use broky_proto::id::{Epoch, Lineage, Member, Offset, VBucketId};
 use broky_proto::replicate::{PeerError, encode_to_follower, vbucket as vbucket_of};
+use broky_replication::link::{Ends, Stage, Turn};
 use broky_replication::{Attachment, EpochHistory, LogSummary, Replica};
 
-use super::sessions::{Ends, Stage, Turn};
 use super::{FRAME_OVERHEAD, Leader, held, send_notice};
 use crate::outbox::{Outbox, SessionId};
 use crate::recovery::base_of;

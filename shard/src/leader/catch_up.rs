@@ -23,12 +23,12 @@ use broky_proto::id::{Epoch, Offset, VBucketId};
 use broky_proto::replicate::{ReplicatedRun, encode_block, encode_to_follower};
 use broky_proto::time::Timestamp;
 use broky_proto::vbucket_map::VBucketMap;
+use broky_replication::link::{CHUNK_BYTES_MAX, Ends, Pass, Session, Stage, Turn};
 use broky_replication::{Attachment, Replica};
 use prost::Message as _;
 use rustc_hash::FxHashMap;
 
 use super::pace::work_of;
-use super::sessions::{CHUNK_BYTES_MAX, Ends, Pass, Session, Stage, Turn};
 use super::{FRAME_OVERHEAD, Leader, held, note_origins};
 use crate::commit::block::{PartBuilder, StoredMessage, add_origin, origins_of, stored_of};
 use crate::outbox::{Frame, Outbox, SessionId};

@@ -1,6 +1,6 @@
 //! Decides when a leader proposes that a follower leaves or joins an ISR.
 //!
-//! [`followers`](super::followers) finds the followers that must leave. [`broky_replication::Leader::may_join`] checks
+//! [`Followers`](broky_replication::link::Followers) finds the followers that must leave. [`broky_replication::Leader::may_join`] checks
 //! the offsets of one that wants to join.
 //!
 //! **Leaving.** A follower is out of sync, for all vbuckets on its link, in each of these cases:
@@ -11,7 +11,7 @@
 //!   no grace period either.
 //! - It is in an ISR, but has been disconnected or behind for a second, without progress.
 //!
-//! A follower that is [too slow](super::strain) is *suspended*. It leaves each ISR that can spare it, and gets no data
+//! A follower that is [too slow](broky_replication::link::Strain) is *suspended*. It leaves each ISR that can spare it, and gets no data
 //! of these vbuckets for a while.
 //!
 //! **Joining.** A follower must hold all committed messages, and all messages that the leader had at the start of its
@@ -35,16 +35,13 @@ use std::time::Duration;
 use broky_proto::id::{Member, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_replication::Replica;
+use broky_replication::link::{PING_PERIOD, PROPOSE_AGAIN, Round, Session, Stage};
 use broky_ring::command::{BATCH_MAX, IsrChange};
 use broky_ring::lineage::extension_due;
 
-use super::followers::{PROPOSE_AGAIN, Round};
-use super::sessions::{Session, Stage};
 use super::{DepartureReason, Leader, LinkNotice, held};
 use crate::outbox::{Outbox, SessionId};
 
-/// When the leader has sent no frame for this long, it pings the follower.
-pub(crate) const PING_PERIOD: Duration = Duration::from_millis(750);
 /// A shard is *idle* when it has had no work on its links for this long, except pings.
 pub(crate) const IDLE_AFTER: Duration = Duration::from_secs(2);
 /// The pause between the pings of an idle shard. It can be long, because a broken link delays no message while the

@@ -8,16 +8,13 @@
 mod attach;
 mod catch_up;
 mod confirm;
-mod flow;
-mod followers;
 mod isr;
-mod notice;
 mod pace;
 mod recovery;
-mod sessions;
 mod strain;
 mod values;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use broky_delivery::{Block, Feed, Retained};
@@ -31,17 +28,15 @@ use broky_proto::time::Timestamp;
 use broky_proto::vbucket_map::VBucketMap;
 use broky_proto::wire::Push;
 use broky_replication::Replica;
+pub use broky_replication::link::{DepartureReason, LAG_MAX, LinkNotice};
+use broky_replication::link::{Ends, Followers, Session, Stage};
 
 pub(crate) use self::catch_up::CatchUp;
 pub(crate) use self::catch_up::encode_producer;
-use self::followers::Followers;
-pub use self::followers::LAG_MAX;
-pub(crate) use self::isr::{IDLE_AFTER, PING_PERIOD};
+pub(crate) use self::isr::IDLE_AFTER;
 pub use self::isr::{IDLE_PERIOD, TICK};
-pub use self::notice::{DepartureReason, LinkNotice};
 use self::pace::Pace;
 pub(crate) use self::recovery::Verdict;
-use self::sessions::{Ends, Session, Sessions, Stage};
 use crate::cluster_view::{Assignment, ClusterView};
 use crate::commit::block::{Part, origins_of, part_of};
 use crate::commit::pending::Pending;
@@ -61,7 +56,7 @@ pub const NOTICE_DELAY: Duration = Duration::from_millis(2);
 #[derive(Default, Debug)]
 pub(crate) struct Leading {
     /// Links to followers.
-    sessions: Sessions,
+    sessions: BTreeMap<SessionId, Session>,
     /// The leader's state about each follower. This state remains when the link to the follower closes.
     followers: Followers,
     pace: Pace,

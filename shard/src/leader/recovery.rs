@@ -4,13 +4,12 @@
 //! the only other member of the ISR, and resigns.
 
 use broky_proto::id::{Member, Offset, VBucketId};
+use broky_replication::link::{Round, Session, Stage};
 use broky_replication::{LogSummary, Replica};
 use broky_ring::command::BATCH_MAX;
 
 use super::Leader;
-use super::followers::Round;
 use super::isr::change;
-use super::sessions::{Session, Stage};
 use crate::outbox::Outbox;
 use crate::recovery::base_of;
 

@@ -7,8 +7,8 @@
 
 use broky_proto::data_v1::{Ping, Values, to_follower};
 use broky_proto::replicate::encode_to_follower;
+use broky_replication::link::{Ends, Lacking};
 
-use super::sessions::{Ends, Lacking};
 use super::{Leader, held};
 use crate::outbox::{Outbox, SessionId};
 

@@ -2,7 +2,7 @@
 //!
 //! Each acknowledgement shows that some bytes needed some time. The *window* is the amount that the link would
 //! acknowledge within a *target* time. So the window follows the product of rate and round trip, and the link's queue stays
-//! short. Pushes beyond the window wait at the leader ([`crate::store::held`]), where small ones can overtake them.
+//! short. Pushes beyond the window wait at the leader, where small ones can overtake them.
 //!
 //! The hard case is other traffic that keeps the link's queue full. A fixed target would then starve replication. So
 //! the target includes the delay of frames that had almost no frame of this link before them.
@@ -60,6 +60,7 @@ pub(super) struct Flow {
 
 impl Flow {
     pub(super) fn new(now: Timestamp, window_bytes_max: usize) -> Self {
+        assert!(window_bytes_max >= WINDOW_BYTES_MIN, "a window of at most {window_bytes_max} bytes is too small");
         Self {
             window_bytes: scale(FIRST_RATE, QUEUEING, Duration::from_secs(1)),
             window_bytes_max,

@@ -1,6 +1,6 @@
 //! Decides which followers are out of sync, and when the shard proposes ISR changes to the control plane.
 //!
-//! A follower is in sync or out of sync as a whole, for all vbuckets on its link. [`super::isr`] has the rules.
+//! A follower is in sync or out of sync as a whole, for all vbuckets on its link. `shard/src/leader/isr.rs` has the rules.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,12 +9,13 @@ use broky_proto::id::{Member, NodeId};
 use broky_proto::time::Timestamp;
 
 use super::DepartureReason;
-use super::isr::PING_PERIOD;
 
+/// When the leader has sent no frame for this long, it pings the follower.
+pub const PING_PERIOD: Duration = Duration::from_millis(750);
 /// A follower that shows no progress for this long is out of sync. On a slow link it has more time.
 pub const LAG_MAX: Duration = Duration::from_secs(1);
 /// Delay before the leader again proposes ISR changes that the control plane has not decided.
-pub(crate) const PROPOSE_AGAIN: Duration = Duration::from_secs(1);
+pub const PROPOSE_AGAIN: Duration = Duration::from_secs(1);
 /// Minimum time between two proposals that add followers to an ISR. Each accepted proposal sends a new cluster map to
 /// every node. With this pause, one proposal adds all followers that catch up at nearly the same time.
 const JOIN_PACE: Duration = Duration::from_millis(250);
@@ -48,18 +49,18 @@ struct Suspension {
 
 /// One round of ISR changes that the shard proposes to the control plane.
 #[derive(Debug)]
-pub(crate) struct Round {
+pub struct Round {
     /// Followers that are out of sync.
-    pub(crate) leaving: Vec<Member>,
+    pub leaving: Vec<Member>,
     /// Whether to repeat proposals that the control plane has not decided.
-    pub(crate) is_again: bool,
+    pub is_again: bool,
     /// Whether to propose that followers join an ISR.
-    pub(crate) may_join: bool,
+    pub may_join: bool,
 }
 
 /// The leader's state about its followers. It outlives the links to them.
 #[derive(Debug, Default)]
-pub(crate) struct Followers {
+pub struct Followers {
     /// Followers that are disconnected or still catching up.
     absent: BTreeMap<Member, Absent>,
     /// The latest suspension of each follower that had one.
@@ -83,7 +84,7 @@ impl Followers {
     ///
     /// In that case, restarts the timeouts of the followers that seem disconnected or behind. They may have answered
     /// during the stall, and the leader has not read the answers yet.
-    pub(crate) fn handle_tick(&mut self, now: Timestamp, due: Timestamp) -> bool {
+    pub fn handle_tick(&mut self, now: Timestamp, due: Timestamp) -> bool {
         // Also treat a long time since the previous tick as a stall. An idle shard plans its ticks far apart, so such a
         // tick is not late. But the leader has not checked its followers meanwhile, so that time must not count towards
         // their timeouts.
@@ -96,7 +97,7 @@ impl Followers {
     }
 
     /// Applies a new cluster map. `members` has its processes, and `barred` the nodes that may not enter an ISR.
-    pub(crate) fn handle_map(&mut self, now: Timestamp, members: &[Member], barred: Vec<NodeId>) {
+    pub fn handle_map(&mut self, now: Timestamp, members: &[Member], barred: Vec<NodeId>) {
         if self.barred.iter().any(|node| !barred.contains(node)) {
             self.returned_at = now;
             self.request_round();
@@ -107,7 +108,7 @@ impl Followers {
     }
 
     /// Notes that a link to a follower has opened.
-    pub(crate) fn note_link(&mut self, now: Timestamp, member: Member) {
+    pub fn note_link(&mut self, now: Timestamp, member: Member) {
         if let Some(absent) = self.absent.get_mut(&member) {
             absent.is_refused = false;
             absent.links = absent.links.saturating_add(1);
@@ -117,68 +118,70 @@ impl Followers {
 
     /// Restarts the timeout of an absent follower, but only on its first link. Otherwise a follower that keeps
     /// reconnecting would never time out.
-    pub(crate) fn note_progress(&mut self, now: Timestamp, member: Member) {
+    pub fn note_progress(&mut self, now: Timestamp, member: Member) {
         if let Some(absent) = self.absent.get_mut(&member).filter(|absent| absent.links <= 1) {
             absent.since = now;
         }
     }
 
-    /// Marks a follower as [`Absent`]: it has no link, or has not caught up on its link. After [`LAG_MAX`], it is out
+    /// Marks a follower as absent: it has no link, or has not caught up on its link. After [`LAG_MAX`], it is out
     /// of sync. If it refuses connections (`is_refused`), it is out of sync at once.
-    pub(crate) fn note_absent(&mut self, now: Timestamp, member: Member, is_refused: bool) {
+    pub fn note_absent(&mut self, now: Timestamp, member: Member, is_refused: bool) {
         let absent = self.absent.entry(member).or_insert(Absent { since: now, is_refused, closed_for: None, links: 0 });
         absent.is_refused |= is_refused;
     }
 
     /// Notes that the leader closed a link because the follower does not keep up. The follower stays out of sync until
     /// a new link has brought it up to date.
-    pub(crate) fn note_lagging(&mut self, now: Timestamp, member: Member, reason: DepartureReason) {
+    pub fn note_lagging(&mut self, now: Timestamp, member: Member, reason: DepartureReason) {
         self.absent.insert(member, Absent { since: now, is_refused: false, closed_for: Some(reason), links: 0 });
     }
 
     /// Why the leader has closed the link of a follower that is out of sync.
-    pub(crate) fn closed_for(&self, member: Member) -> Option<DepartureReason> {
+    pub fn closed_for(&self, member: Member) -> Option<DepartureReason> {
         self.absent.get(&member)?.closed_for
     }
 
     /// Whether the follower was out of sync in the latest [`Round`].
-    pub(crate) fn is_leaving(&self, member: Member) -> bool {
+    pub fn is_leaving(&self, member: Member) -> bool {
         self.leaving.contains(&member)
     }
 
-    /// Begins a [`Suspension`], unless one is running.
-    pub(crate) fn suspend(&mut self, now: Timestamp, member: Member) {
+    /// Begins a suspension, unless one is running.
+    pub fn suspend(&mut self, now: Timestamp, member: Member) {
         if self.is_suspended(now, member) {
             return;
         }
         let recent = self.suspensions.get(&member).filter(|latest| now.since(latest.until) < SUSPENSION_MAX);
         let length = recent.map_or(SUSPENSION_MIN, |latest| (2 * latest.length).min(SUSPENSION_MAX));
+        assert!(length >= SUSPENSION_MIN, "a suspension of {length:?} is too short");
         self.suspensions.insert(member, Suspension { until: now.plus(length), length });
         self.request_round();
     }
 
-    pub(crate) fn is_suspended(&self, now: Timestamp, member: Member) -> bool {
+    /// Whether a follower must stay outside the ISRs, because it was too slow.
+    pub fn is_suspended(&self, now: Timestamp, member: Member) -> bool {
         self.suspensions.get(&member).is_some_and(|latest| now < latest.until)
     }
 
-    /// Notes that a follower has a link and is in sync, so that it is no longer [`Absent`].
-    pub(crate) fn note_in_sync(&mut self, member: Member) {
+    /// Notes that a follower has a link and is in sync, so that it is no longer absent.
+    pub fn note_in_sync(&mut self, member: Member) {
         self.absent.remove(&member);
     }
 
-    /// Whether no follower is [`Absent`], and no [`Round`] of ISR proposals is due.
-    pub(crate) fn is_calm(&self) -> bool {
+    /// Whether no follower is absent, and no [`Round`] of ISR proposals is due.
+    pub fn is_calm(&self) -> bool {
         self.absent.is_empty() && !self.is_due
     }
 
     /// Requests a [`Round`] of ISR proposals at the next tick.
-    pub(crate) fn request_round(&mut self) {
+    pub fn request_round(&mut self) {
         self.is_due = true;
     }
 
     /// Begins a round of ISR proposals, if one is due. `has_joiners` is true when followers may be ready to join an
     /// ISR.
-    pub(crate) fn begin_round(&mut self, now: Timestamp, has_joiners: bool) -> Option<Round> {
+    pub fn begin_round(&mut self, now: Timestamp, has_joiners: bool) -> Option<Round> {
         let out_of_sync =
             |absent: &Absent| absent.is_refused || absent.closed_for.is_some() || now.since(absent.since) >= LAG_MAX;
         let leaving: Vec<Member> =
@@ -197,19 +200,19 @@ impl Followers {
         Some(Round { leaving, is_again, may_join })
     }
 
-    /// Starts the pause of [`JOIN_PACE`] between proposals that add followers to an ISR. Call this when the current
+    /// Starts the pause of `JOIN_PACE` between proposals that add followers to an ISR. Call this when the current
     /// [`Round`] may make such a proposal.
-    pub(crate) fn note_joiners(&mut self, now: Timestamp) {
+    pub fn note_joiners(&mut self, now: Timestamp) {
         self.joined_at = now;
     }
 
     /// Whether a node may not enter an ISR.
-    pub(crate) fn is_barred(&self, node: NodeId) -> bool {
+    pub fn is_barred(&self, node: NodeId) -> bool {
         self.barred.contains(&node)
     }
 
     /// The last time that any barred (dead or draining) node became eligible for ISRs again.
-    pub(crate) fn returned_at(&self) -> Timestamp {
+    pub fn returned_at(&self) -> Timestamp {
         self.returned_at
     }
 }

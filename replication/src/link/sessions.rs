@@ -15,21 +15,20 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use broky_delivery::{BlockSeq, Run};
+use broky_proto::block::{BlockSeq, Run};
 use broky_proto::data_v1::Committed;
 use broky_proto::id::{Member, Offset, VBucketCount, VBucketId};
 use broky_proto::time::Timestamp;
 
 use super::flow::{Flow, STALL_MAX, Sample};
 use super::strain::Strain;
-use crate::outbox::SessionId;
 
 /// The usual size of a frame with data that a follower lacks from the past: 256 KiB.
-pub(super) const CHUNK_BYTES_MAX: usize = 256 << 10;
+pub const CHUNK_BYTES_MAX: usize = 256 << 10;
 
 /// The stage of a vbucket's replication on a link to a follower.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Stage {
+pub enum Stage {
     /// The follower holds no copy of the vbucket, or this shard does not lead the vbucket.
     Absent,
     /// The leader asks, or will ask, where the follower's log ends.
@@ -40,6 +39,7 @@ pub(crate) enum Stage {
         begun: u64,
         /// The offset that the leader sends next.
         next: Offset,
+        /// How soon the leader sends them.
         turn: Turn,
     },
     /// The follower gets every block when it is sealed.
@@ -53,8 +53,8 @@ pub(crate) enum Stage {
 
 /// How soon the leader sends the messages that a follower lacks in a vbucket.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Turn {
-    /// The vbucket waits for the leader's next scan of the committed blocks ([`super::catch_up`]).
+pub enum Turn {
+    /// The vbucket waits for the leader's next scan of the committed blocks.
     Waits,
     /// The leader sends the missing messages in its current scan of the committed blocks.
     InPass,
@@ -73,15 +73,17 @@ impl Stage {
 
     /// Whether the vbucket is [`Stage::Live`], and its latest catch-up began after frame `seq`. If so, the follower may
     /// have got the messages of that frame again in a later frame.
-    pub(crate) fn is_newer_than(self, seq: u64) -> bool {
+    pub fn is_newer_than(self, seq: u64) -> bool {
         matches!(self, Self::Live { begun, .. } if begun > seq)
     }
 
-    pub(crate) fn is_behind(self) -> bool {
+    /// Whether the leader still sends missing messages.
+    pub fn is_behind(self) -> bool {
         matches!(self, Self::Behind { .. })
     }
 
-    pub(crate) fn is_live(self) -> bool {
+    /// Whether the follower gets every sealed block.
+    pub fn is_live(self) -> bool {
         matches!(self, Self::Live { .. })
     }
 }
@@ -89,9 +91,12 @@ impl Stage {
 /// The follower's log end offsets after it has stored a frame. When the frame is acknowledged, the leader records these
 /// offsets as the follower's progress.
 #[derive(Clone, Debug)]
-pub(crate) enum Ends {
+pub enum Ends {
+    /// The frame changes no log.
     Nothing,
+    /// The logs end after these runs.
     Runs(Arc<[Run]>),
+    /// The logs end at these offsets.
     Offsets(Vec<(VBucketId, Offset)>),
 }
 
@@ -126,6 +131,7 @@ struct InFlight {
 
 impl InFlight {
     fn push(&mut self, frame: SentFrame) {
+        assert!(self.frames.back().is_none_or(|last| last.seq + 1 == frame.seq), "frame {} skips a number", frame.seq);
         self.bytes += frame.bytes;
         self.catch_up_bytes += if frame.is_catch_up { frame.bytes } else { 0 };
         self.frames.push_back(frame);
@@ -136,6 +142,8 @@ impl InFlight {
         let frame = self.frames.pop_front_if(|frame| frame.seq <= seq)?;
         self.bytes -= frame.bytes;
         self.catch_up_bytes -= if frame.is_catch_up { frame.bytes } else { 0 };
+        assert!(self.catch_up_bytes <= self.bytes, "{} of {} bytes catch up", self.catch_up_bytes, self.bytes);
+        assert!(self.bytes == 0 || !self.frames.is_empty(), "{} bytes are in flight without a frame", self.bytes);
         Some(frame)
     }
 }
@@ -143,9 +151,11 @@ impl InFlight {
 /// The retained values that the leader must still send separately: those at the offsets `[next, below)`. The follower's
 /// log starts at `below`, so no replicated block contains these values.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Lacking {
-    pub(crate) next: Offset,
-    pub(crate) below: Offset,
+pub struct Lacking {
+    /// The lowest offset that the leader has not sent.
+    pub next: Offset,
+    /// The start of the follower's log.
+    pub below: Offset,
 }
 
 /// How far the leader has sent a vbucket's retained values to a follower.
@@ -157,27 +167,30 @@ enum OlderValues {
 }
 
 /// The progress of a *pass*, in which the leader reads the committed blocks and sends the messages that the follower
-/// lacks. `at` is the next block.
+/// lacks.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Pass {
-    pub(crate) at: BlockSeq,
+pub struct Pass {
+    /// The next block to read.
+    pub at: BlockSeq,
 }
 
-/// The commits that the leader has not yet reported to the follower. `seqs` has the numbers of fully committed frames.
-/// `highs` has new high watermarks of individual vbuckets.
+/// The commits that the leader has not yet reported to the follower.
 #[derive(Debug, Default)]
-pub(crate) struct Notices {
-    pub(crate) seqs: Vec<u64>,
-    pub(crate) highs: Vec<(VBucketId, Offset)>,
+pub struct Notices {
+    /// The numbers of fully committed frames.
+    pub seqs: Vec<u64>,
+    /// New high watermarks of single vbuckets.
+    pub highs: Vec<(VBucketId, Offset)>,
 }
 
 impl Notices {
-    pub(crate) fn is_empty(&self) -> bool {
+    /// Whether the follower knows all commits.
+    pub fn is_empty(&self) -> bool {
         self.seqs.is_empty() && self.highs.is_empty()
     }
 
     /// Moves the unreported commits into one message for the follower. `None` if there are none.
-    pub(crate) fn take(&mut self) -> Option<Committed> {
+    pub fn take(&mut self) -> Option<Committed> {
         if self.is_empty() {
             return None;
         }
@@ -192,8 +205,9 @@ impl Notices {
 
 /// One link to a follower.
 #[derive(Debug)]
-pub(crate) struct Session {
-    pub(crate) member: Member,
+pub struct Session {
+    /// The follower's process.
+    pub member: Member,
     stages: Vec<Stage>,
     /// Number of vbuckets that the follower replicates on this link, but has not caught up with.
     unsettled: usize,
@@ -207,32 +221,37 @@ pub(crate) struct Session {
     /// When the follower last showed progress.
     heard_at: Timestamp,
     /// When bytes of the follower's process last arrived on any replication link of this node.
-    pub(super) node_heard_at: Timestamp,
-    pub(super) flow: Flow,
-    pub(super) strain: Strain,
+    pub node_heard_at: Timestamp,
+    flow: Flow,
+    /// The load of the link in the current period.
+    pub strain: Strain,
     /// Whether the follower has yet to answer a request for its log ends.
-    pub(crate) is_asked: bool,
-    pub(crate) last_sent: Timestamp,
+    pub is_asked: bool,
+    /// When the leader last sent a numbered frame.
+    pub last_sent: Timestamp,
     /// Whether, since the last tick, the leader has sent a frame that changes the follower's logs.
-    pub(crate) has_sent_messages: bool,
-    pub(crate) notices: Notices,
+    pub has_sent_messages: bool,
+    /// The commits to report with the next frame.
+    pub notices: Notices,
     /// Whether the follower's node has subscribers. If so, the leader sends commit notices at once, because the
     /// follower delivers only committed messages.
-    pub(crate) is_read: bool,
-    pub(crate) pass: Option<Pass>,
+    pub is_read: bool,
+    /// The running catch-up.
+    pub pass: Option<Pass>,
     /// The bytes of catch-up work that this link may still do until the next tick. This limits the rate of catch-up.
     /// Each block that the leader scans for missing messages reduces the value.
-    pub(crate) allowance: usize,
+    pub allowance: usize,
     /// Whether the follower may be ready to join the ISR of some vbuckets.
-    pub(crate) has_joiners: bool,
+    pub has_joiners: bool,
     /// Vbuckets with retained values that the follower lacks or has not acknowledged.
     values: BTreeMap<VBucketId, OlderValues>,
     /// Vbuckets that stay [`Stage::Asked`], so that the follower keeps its older copy during a recovery.
-    pub(super) spares: BTreeSet<VBucketId>,
+    pub spares: BTreeSet<VBucketId>,
 }
 
 impl Session {
-    pub(crate) fn new(member: Member, vbuckets: VBucketCount, now: Timestamp, window_bytes_max: usize) -> Self {
+    /// A link on which no vbucket is replicated yet.
+    pub fn new(member: Member, vbuckets: VBucketCount, now: Timestamp, window_bytes_max: usize) -> Self {
         Self {
             member,
             stages: vec![Stage::Absent; vbuckets.len()],
@@ -260,11 +279,15 @@ impl Session {
         }
     }
 
-    pub(crate) fn stage(&self, vbucket: VBucketId) -> Stage {
+    /// The stage of a vbucket on this link.
+    pub fn stage(&self, vbucket: VBucketId) -> Stage {
         self.stages.get(usize::from(vbucket.0)).copied().unwrap_or(Stage::Absent)
     }
 
-    pub(crate) fn set_stage(&mut self, vbucket: VBucketId, stage: Stage) {
+    /// Moves a vbucket to another stage.
+    pub fn set_stage(&mut self, vbucket: VBucketId, stage: Stage) {
+        let begun = stage.begun().unwrap_or(0);
+        assert!(begun <= self.next_seq, "vbucket {vbucket} begins at frame {begun}, after frame {}", self.next_seq);
         self.spares.remove(&vbucket);
         let is_unsettled = |stage: Stage| matches!(stage, Stage::Asked | Stage::Behind { .. });
         match stage {
@@ -283,19 +306,19 @@ impl Session {
 
     /// Whether the follower has acknowledged a vbucket's deduplication state and all its retained values. Without the
     /// deduplication state, the follower would store retries twice after becoming the leader.
-    pub(crate) fn is_synced(&self, vbucket: VBucketId) -> bool {
+    pub fn is_synced(&self, vbucket: VBucketId) -> bool {
         matches!(self.stage(vbucket), Stage::Live { synced, .. } if synced <= self.acknowledged)
             && !self.values.contains_key(&vbucket)
     }
 
     /// Notes that the leader must send the follower each retained value of the vbucket with an offset less than
     /// `below`.
-    pub(crate) fn lack_values(&mut self, vbucket: VBucketId, below: Offset) {
+    pub fn lack_values(&mut self, vbucket: VBucketId, below: Offset) {
         self.values.insert(vbucket, OlderValues::Lacking(Lacking { next: Offset::ZERO, below }));
     }
 
     /// The retained values that the leader has to send.
-    pub(crate) fn lacking(&self) -> impl Iterator<Item = (VBucketId, Lacking)> {
+    pub fn lacking(&self) -> impl Iterator<Item = (VBucketId, Lacking)> {
         self.values.iter().filter_map(|(vbucket, values)| match values {
             OlderValues::Lacking(lacking) => Some((*vbucket, *lacking)),
             OlderValues::Sent(_) => None,
@@ -304,7 +327,7 @@ impl Session {
 
     /// Records that the leader's next frame carries retained values of a vbucket. `next` is the offset of the first
     /// value that did not fit, or `None` if the frame carries the last value.
-    pub(crate) fn note_values(&mut self, vbucket: VBucketId, next: Option<Offset>) {
+    pub fn note_values(&mut self, vbucket: VBucketId, next: Option<Offset>) {
         let seq = self.next_seq;
         self.values.entry(vbucket).and_modify(|values| match (next, &mut *values) {
             (Some(next), OlderValues::Lacking(lacking)) => lacking.next = next,
@@ -314,17 +337,17 @@ impl Session {
 
     /// Whether the follower has caught up in all vbuckets on this link. It must also have acknowledged each vbucket's
     /// deduplication state and retained values.
-    pub(crate) fn is_synced_throughout(&self) -> bool {
+    pub fn is_synced_throughout(&self) -> bool {
         self.is_settled() && self.synced <= self.acknowledged && self.values.is_empty()
     }
 
     /// Restarts the time-out of all unacknowledged frames.
-    pub(crate) fn restart_timeouts(&mut self, now: Timestamp) {
+    pub fn restart_timeouts(&mut self, now: Timestamp) {
         self.heard_at = now;
     }
 
     /// Whether a frame is unacknowledged, and the follower has shown no progress for too long.
-    pub(crate) fn is_silent(&self, now: Timestamp) -> bool {
+    pub fn is_silent(&self, now: Timestamp) -> bool {
         let is_heard = now.since(self.node_heard_at) < self.flow.silence_max();
         let limit = match is_heard {
             // No commit waits for these frames.
@@ -336,31 +359,33 @@ impl Session {
     }
 
     /// Whether frames are in flight that the follower needs before a vbucket can reach its next stage.
-    pub(crate) fn is_attaching(&self) -> bool {
+    pub fn is_attaching(&self) -> bool {
         self.acknowledged < self.staged.max(self.synced)
     }
 
     /// Whether new blocks fill the window.
     #[inline]
-    pub(crate) fn is_full(&self) -> bool {
+    pub fn is_full(&self) -> bool {
         self.in_flight_bytes() >= self.flow.window_bytes()
     }
 
-    pub(crate) fn next_seq(&self) -> u64 {
+    /// The number that the next frame gets.
+    pub fn next_seq(&self) -> u64 {
         self.next_seq
     }
 
     /// Whether the follower has caught up in all vbuckets on this link, and so gets each new block.
-    pub(crate) fn is_settled(&self) -> bool {
+    pub fn is_settled(&self) -> bool {
         self.unsettled == 0
     }
 
-    pub(crate) fn stages(&self) -> impl Iterator<Item = (VBucketId, Stage)> {
+    /// The stage of each vbucket, ascending.
+    pub fn stages(&self) -> impl Iterator<Item = (VBucketId, Stage)> {
         (0..=u16::MAX).map(VBucketId).zip(self.stages.iter().copied())
     }
 
     /// Gives a frame its number, and records that the leader sent it.
-    pub(crate) fn send(&mut self, now: Timestamp, bytes: usize, is_catch_up: bool, ends: Ends) -> u64 {
+    pub fn send(&mut self, now: Timestamp, bytes: usize, is_catch_up: bool, ends: Ends) -> u64 {
         let seq = self.next_seq;
         self.next_seq += 1;
         self.has_sent_messages |= !matches!(ends, Ends::Nothing);
@@ -380,7 +405,7 @@ impl Session {
     /// offset that the follower's log has reached.
     ///
     /// Returns false when the follower breaks the protocol: the leader never sent a frame with the number `seq`.
-    pub(crate) fn handle_ack(&mut self, now: Timestamp, seq: u64, mut holds: impl FnMut(VBucketId, Offset)) -> bool {
+    pub fn handle_ack(&mut self, now: Timestamp, seq: u64, mut holds: impl FnMut(VBucketId, Offset)) -> bool {
         if seq >= self.next_seq {
             return false;
         }
@@ -406,26 +431,25 @@ impl Session {
                 }
             });
         }
+        let in_flight = self.in_flight.frames.len() as u64;
+        assert_eq!(self.acknowledged + in_flight + 1, self.next_seq, "a frame is neither acknowledged nor in flight");
         true
     }
 
     /// When the oldest unacknowledged frame was sent.
-    pub(crate) fn waits_since(&self) -> Option<Timestamp> {
+    pub fn waits_since(&self) -> Option<Timestamp> {
         self.in_flight.frames.front().map(|frame| frame.sent_at)
     }
 
     /// The unacknowledged bytes, without the data for catching up.
     #[inline]
-    pub(crate) fn in_flight_bytes(&self) -> usize {
+    pub fn in_flight_bytes(&self) -> usize {
         self.in_flight.bytes - self.in_flight.catch_up_bytes
     }
 
     /// The size for the next frame with data that the follower lacks from the past. `None` while such data fills the window.
-    pub(crate) fn catch_up_room(&self) -> Option<usize> {
+    pub fn catch_up_room(&self) -> Option<usize> {
         let bytes_max = self.flow.catch_up_bytes_max();
         (self.in_flight.catch_up_bytes < bytes_max).then(|| bytes_max.min(CHUNK_BYTES_MAX))
     }
 }
-
-/// All links to followers.
-pub(crate) type Sessions = BTreeMap<SessionId, Session>;
