@@ -1,6 +1,6 @@
-//! Connections of broky, below every protocol: TLS, HTTP/2, token files, and the limits of a node's ports.
+//! Connections of broky, below every protocol: TLS, HTTP/2, the plain framing, token files, and the limits of a node's ports.
 //!
-//! Clients need only [`tls::ClientTls`], [`tls::Stream`], [`http2`] and [`token`]. The parts for nodes require the
+//! Clients need only [`tls::ClientTls`], [`tls::Stream`], [`http2`], [`plain`] and [`token`]. The parts for nodes require the
 //! Cargo feature `node`.
 
 #![deny(missing_docs)]
@@ -10,6 +10,7 @@ pub mod handshakes;
 pub mod http2;
 #[cfg(feature = "node")]
 pub mod log_limit;
+pub mod plain;
 mod platform;
 #[cfg(all(feature = "node", unix))]
 pub mod port;

@@ -10,26 +10,35 @@ use h2::{Reason, RecvStream, SendStream};
 use http_body::{Body, Frame};
 use tokio::time::Instant;
 
-use super::Traffic;
+use super::{Broken, Traffic};
+use crate::plain::Inflow;
 
-/// A body that the peer sends. Reading a chunk returns its part of the window, so a reader that stops also stops the
+/// A body that the peer sends, in either framing. Reading a chunk returns its part of the window, so a reader that stops also stops the
 /// peer.
 #[derive(Debug)]
 pub struct Received {
-    stream: RecvStream,
+    source: Source,
     traffic: Traffic,
     /// The start of the current measurement of the rate, and the bytes read since then.
     measured: (Instant, u64),
 }
 
+#[derive(Debug)]
+enum Source {
+    Http2(RecvStream),
+    Plain(Inflow),
+}
+
 impl Received {
     pub(super) fn new(stream: RecvStream, traffic: Traffic) -> Self {
-        Self { stream, traffic, measured: (Instant::now(), 0) }
+        Self { source: Source::Http2(stream), traffic, measured: (Instant::now(), 0) }
+    }
+
+    pub(crate) fn plain(inflow: Inflow, traffic: Traffic) -> Self {
+        Self { source: Source::Plain(inflow), traffic, measured: (Instant::now(), 0) }
     }
 
     fn note_read(&mut self, bytes: usize) {
-        // This fails only when the stream has ended, and then needs no window.
-        let _ = self.stream.flow_control().release_capacity(bytes);
         let (since, total) = &mut self.measured;
         *total += bytes as u64;
         // One window may have waited in memory. Two windows need at least one round trip.
@@ -43,20 +52,38 @@ impl Received {
 
 impl Body for Received {
     type Data = Bytes;
-    type Error = h2::Error;
+    type Error = Broken;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
-        let next = match ready!(self.stream.poll_data(cx)) {
-            Some(data) => Some(data.inspect(|chunk| self.note_read(chunk.len())).map(Frame::data)),
-            None => ready!(self.stream.poll_trailers(cx)).transpose().map(|trailers| trailers.map(Frame::trailers)),
-        };
-        // With this reset, a peer ends a stream early without a fault (RFC 9113, section 8.1).
-        Poll::Ready(next.filter(|next| !next.as_ref().is_err_and(|error| error.reason() == Some(Reason::NO_ERROR))))
+    #[inline]
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Broken>>> {
+        let next = ready!(match &mut self.source {
+            Source::Http2(stream) => poll_http2(stream, cx).map_err(Broken::Http2),
+            Source::Plain(inflow) => inflow.poll_frame(cx),
+        });
+        if let Some(chunk) = next.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref()) {
+            self.note_read(chunk.len());
+        }
+        Poll::Ready(next)
     }
 
     fn is_end_stream(&self) -> bool {
-        self.stream.is_end_stream()
+        match &self.source {
+            Source::Http2(stream) => stream.is_end_stream(),
+            Source::Plain(inflow) => inflow.is_end_stream(),
+        }
     }
+}
+
+fn poll_http2(stream: &mut RecvStream, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
+    let next = match ready!(stream.poll_data(cx)) {
+        // The release fails only when the stream has ended, and then needs no window.
+        Some(data) => {
+            Some(data.inspect(|chunk| drop(stream.flow_control().release_capacity(chunk.len()))).map(Frame::data))
+        }
+        None => ready!(stream.poll_trailers(cx)).transpose().map(|trailers| trailers.map(Frame::trailers)),
+    };
+    // With this reset, a peer ends a stream early without a fault (RFC 9113, section 8.1).
+    Poll::Ready(next.filter(|next| !next.as_ref().is_err_and(|error| error.reason() == Some(Reason::NO_ERROR))))
 }
 
 /// A piece of a body that [`send_body`] can send.

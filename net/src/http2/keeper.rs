@@ -9,6 +9,7 @@ use thiserror::Error;
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::{Traffic, Window};
+use crate::plain::Fault;
 
 /// When a connection pings a silent peer, and when it gives up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -19,7 +20,7 @@ pub struct KeepAlive {
     pub timeout: Duration,
 }
 
-/// Why a connection has ended. The peer may have received any of the sent data. Open another connection.
+/// Why a connection or one of its streams has ended. The peer may have received any of the sent data. Open another connection.
 #[derive(Debug, Error)]
 pub enum Broken {
     /// No byte has arrived for this long, in spite of a ping.
@@ -28,14 +29,45 @@ pub enum Broken {
     /// The socket has failed, or one side has broken the protocol.
     #[error(transparent)]
     Http2(#[from] h2::Error),
+    /// The socket of a plain connection has failed.
+    #[error(transparent)]
+    Io(std::io::Error),
+    /// The peer has broken the plain framing.
+    #[error(transparent)]
+    Plain(#[from] Fault),
+    /// The peer says that this side has broken the plain framing.
+    #[error("the peer reports: {0}")]
+    Reported(String),
+    /// A stream of a plain connection was reset, or its connection has ended, for this reason.
+    #[error("{0}")]
+    Stream(String),
+}
+
+/// The pings of one framing.
+pub(crate) trait Pings {
+    fn send(&mut self);
+
+    /// Whether the peer has answered the latest ping. If not, its answer wakes the task.
+    fn has_pong(&mut self, cx: &mut Context<'_>) -> bool;
+}
+
+impl Pings for PingPong {
+    fn send(&mut self) {
+        // This fails only when the connection has ended, which the connection reports itself.
+        let _ = self.send_ping(Ping::opaque());
+    }
+
+    fn has_pong(&mut self, cx: &mut Context<'_>) -> bool {
+        matches!(self.poll_pong(cx), Poll::Ready(Ok(_)))
+    }
 }
 
 #[derive(Debug)]
-pub(super) struct Keeper {
-    pub(super) keep_alive: KeepAlive,
-    pub(super) traffic: Traffic,
+pub(crate) struct Keeper<P = PingPong> {
+    pub(crate) keep_alive: KeepAlive,
+    pub(crate) traffic: Traffic,
     window: Window,
-    pings: PingPong,
+    pub(crate) pings: P,
     /// When the unanswered ping was sent. h2 allows only one.
     pinged_at: Option<Instant>,
     /// The shortest time in which the peer has answered a ping.
@@ -43,8 +75,8 @@ pub(super) struct Keeper {
     timer: Pin<Box<Sleep>>,
 }
 
-impl Keeper {
-    pub(super) fn new(pings: Option<PingPong>, traffic: Traffic, window: Window, keep_alive: KeepAlive) -> Self {
+impl<P: Pings> Keeper<P> {
+    pub(crate) fn new(pings: Option<P>, traffic: Traffic, window: Window, keep_alive: KeepAlive) -> Self {
         let Some(pings) = pings else { unreachable!("a new connection has its pings") };
         let timer = Box::pin(sleep(keep_alive.interval));
         let mut keeper = Self { keep_alive, traffic, window, pings, pinged_at: None, round_trip: None, timer };
@@ -56,13 +88,13 @@ impl Keeper {
     }
 
     /// Call this after each poll of the connection. `announce` must send a new window to the peer.
-    pub(super) fn poll(
+    pub(crate) fn poll(
         &mut self,
         cx: &mut Context<'_>,
         announce: impl FnOnce(u32) -> Result<(), h2::Error>,
     ) -> Poll<Broken> {
         if let Some(pinged_at) = self.pinged_at
-            && let Poll::Ready(Ok(_)) = self.pings.poll_pong(cx)
+            && self.pings.has_pong(cx)
         {
             self.pinged_at = None;
             self.round_trip = Some(pinged_at.elapsed().min(self.round_trip.unwrap_or(Duration::MAX)));
@@ -101,8 +133,7 @@ impl Keeper {
 
     fn ping(&mut self) {
         if self.pinged_at.is_none() {
-            // This fails only when the connection has ended, which the connection reports itself.
-            let _ = self.pings.send_ping(Ping::opaque());
+            self.pings.send();
             self.pinged_at = Some(Instant::now());
         }
     }

@@ -21,6 +21,7 @@ mod window;
 pub use self::body::{Chunk, Received, send_body};
 pub use self::client::{Caller, connect};
 pub use self::keeper::{Broken, KeepAlive};
+pub(crate) use self::keeper::{Keeper, Pings};
 #[cfg(feature = "node")]
 pub use self::server::{Call, Server, respond};
 pub use self::traffic::Traffic;

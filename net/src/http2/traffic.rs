@@ -41,7 +41,7 @@ pub(super) struct Metered<S> {
 }
 
 impl Traffic {
-    pub(super) fn new(window_bytes: u32) -> Self {
+    pub(crate) fn new(window_bytes: u32) -> Self {
         Self(Arc::new(Counters {
             opened_at: Instant::now(),
             heard_ns: AtomicU64::new(0),
@@ -63,11 +63,17 @@ impl Traffic {
         self.0.received_bytes.load(Relaxed)
     }
 
+    pub(crate) fn note_received(&self, bytes: usize) {
+        let counters = &self.0;
+        counters.received_bytes.fetch_add(bytes as u64, Relaxed);
+        counters.heard_ns.store(counters.opened_at.elapsed().as_nanos().try_into().unwrap_or(u64::MAX), Relaxed);
+    }
+
     pub(super) fn meter<S>(&self, stream: S) -> Metered<S> {
         Metered { stream, traffic: self.clone(), ahead: Vec::new() }
     }
 
-    pub(super) fn window_bytes(&self) -> u32 {
+    pub(crate) fn window_bytes(&self) -> u32 {
         self.0.window_bytes.load(Relaxed)
     }
 
@@ -104,9 +110,7 @@ impl<S: AsyncRead + Unpin> Metered<S> {
         if out.filled().len() == before {
             return Poll::Ready(Ok(()));
         }
-        let counters = &self.traffic.0;
-        counters.received_bytes.fetch_add((out.filled().len() - before) as u64, Relaxed);
-        counters.heard_ns.store(counters.opened_at.elapsed().as_nanos().try_into().unwrap_or(u64::MAX), Relaxed);
+        self.traffic.note_received(out.filled().len() - before);
         Poll::Ready(Ok(()))
     }
 }

@@ -52,7 +52,9 @@ impl Window {
         if self.budget.is_some() { self.bytes.max(GROWN_BYTES_MAX) } else { self.bytes }
     }
 
-    pub(super) fn bytes(&self) -> u32 {
+    /// The present size.
+    #[must_use]
+    pub fn bytes(&self) -> u32 {
         self.bytes
     }
 
