@@ -19,6 +19,7 @@ mod inbox;
 mod latency;
 mod life;
 mod logins;
+mod maps;
 mod mqtt;
 mod own_shard;
 mod peer;
@@ -46,7 +47,7 @@ use broky_proto::wire::Push;
 use broky_shard::{Outbox, Shard, ShardId};
 use tokio::sync::Notify;
 
-pub(crate) use self::peer::replicate::FromWorker;
+pub(crate) use self::peer::peers::FromWorker;
 pub(crate) use connection::{Connection, Gateway};
 pub use excerpt::{Excerpt, FoundMessage};
 pub(crate) use groups::MemberCall;
@@ -63,8 +64,9 @@ pub(crate) use session::{Arrival, CallEnd, Membership, MqttCall, PushCall, Sessi
 pub(crate) use stop::{StopWatch, shutting_down};
 
 use self::peer::forward::Forwards;
+use self::peer::peers::Peers;
 use self::peer::relays::Relays;
-use self::peer::replicate::Peers;
+use self::peer::replicate::Replication;
 use crate::backlogs::Hub;
 use crate::threads::Cell;
 use connection::{Clients, ConnectionId};
@@ -84,6 +86,7 @@ struct Worker {
     pushes: Pushes,
     readers: Readers,
     peers: Peers,
+    replication: Replication,
     forwards: Forwards,
     relays: Relays,
     groups: Groups,
@@ -109,6 +112,7 @@ impl Worker {
             pushes: Pushes::new(config),
             readers: Readers::default(),
             peers,
+            replication: Replication::default(),
             forwards: Forwards::default(),
             relays: Relays::default(),
             groups: Groups::new(config),
@@ -203,6 +207,7 @@ impl Worker {
         self.shard.take_actions(|outbox| {
             self.send_posts(outbox);
             self.readers.wake(outbox.wake.drain(..));
+            self.replication.dispatch(outbox);
             self.peers.dispatch(outbox);
             self.dispatch_relays(outbox);
             if std::mem::take(&mut outbox.has_new_wants) {

@@ -6,7 +6,7 @@ use broky_group::{Clock, Demands, GroupName, Host, Options, Patterns, ShardView,
 use crate::backlogs::Hub;
 use crate::group_host::{MappedShard, NodePatterns};
 use crate::worker::now_unix_ns;
-use crate::worker::peer::replicate::Peers;
+use crate::worker::peer::peers::Peers;
 
 pub(super) struct WorkerHost<'a> {
     pub(super) shard: &'a MappedShard<'a>,

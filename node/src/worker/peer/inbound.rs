@@ -3,6 +3,7 @@
 use std::future::{poll_fn, ready};
 use std::sync::Arc;
 
+use broky_control::DataConnection;
 use broky_net::http2::{Broken, Received, Server, Window, respond};
 use broky_net::tls::Stream;
 use broky_proto::data_v1::Forwarded;
@@ -45,8 +46,22 @@ enum Upload {
     Pushes(FrameQueue),
 }
 
+impl Worker {
+    /// Serves a connection that another node has opened to this worker, for example to replicate blocks or forward
+    /// pushes.
+    pub(crate) fn serve_peer(self: &Arc<Self>, connection: DataConnection) {
+        let DataConnection { stream, hello, permit } = connection;
+        let (Some(leader), Ok(stream)) = (hello.from, stream.attach()) else { return };
+        let served = serve(self.clone(), leader, stream);
+        spawn(async move {
+            served.await;
+            drop(permit);
+        });
+    }
+}
+
 /// Serves another process' connection until it ends.
-pub(crate) async fn serve(worker: Arc<Worker>, from: Member, stream: Stream) {
+async fn serve(worker: Arc<Worker>, from: Member, stream: Stream) {
     let service = DataService { worker, from, upload: None, arrivals: Arrivals::default() };
     if let Err(error) = service.run(stream).await {
         tracing::debug!(%from, %error, "a peer's connection broke");

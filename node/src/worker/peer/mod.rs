@@ -16,16 +16,17 @@ mod keep_alive;
 pub(crate) mod links;
 mod notices;
 mod outbound;
+pub(crate) mod peers;
 pub(crate) mod relay_bodies;
 pub(crate) mod relays;
 pub(crate) mod replicate;
+mod ticks;
 
 use broky_net::http2::{Window, WindowBudget};
 
 pub(crate) use consume::{decode_response, encode_request};
 pub(crate) use frames::FrameQueue;
 use frames::Frames;
-pub(crate) use inbound::serve;
 pub(crate) use outbound::Outbound;
 
 /// The purpose of a stream.

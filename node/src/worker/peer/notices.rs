@@ -7,7 +7,7 @@ use broky_net::log_limit::LogLimit;
 use broky_ring::map::ClusterMap;
 use broky_shard::{DepartureReason, LinkNotice};
 
-use super::replicate::FromWorker;
+use super::peers::FromWorker;
 
 #[derive(Default)]
 pub(crate) struct Notices {

@@ -1,0 +1,32 @@
+//! Passes each cluster map to the components of a worker.
+
+use std::sync::Arc;
+
+use broky_ring::map::ClusterMap;
+
+use super::{Groups, Mqtt, Worker};
+
+impl Worker {
+    /// Applies a newer cluster map.
+    pub(crate) fn take_map(self: &Arc<Self>, map: Arc<ClusterMap>) {
+        self.act(|shard, out| {
+            shard.handle_map(&map, out);
+            // This function starts the groups itself, when the worker has the shard's map.
+            out.has_recovered = false;
+        });
+        self.peers.set_map(map.clone());
+        self.route(|router, out| router.handle_map(self.peers.now(), &map, out));
+        self.prune_forwards();
+        Groups::of(self).handle_map();
+        Mqtt::of(self).handle_map();
+        self.link_followers();
+        self.link_upstreams();
+        self.peers.links_changed.notify_one();
+    }
+
+    /// Starts the groups and MQTT hosts of the vbuckets that the shard has opened.
+    pub(crate) fn handle_recovered(self: &Arc<Self>) {
+        Groups::of(self).handle_map();
+        Mqtt::of(self).handle_map();
+    }
+}
