@@ -27,6 +27,7 @@ impl Default for ClientBuilder {
             stream_window_bytes: None,
             streams_per_connection: None,
             keep_alive: KeepAlive { interval: Duration::from_secs(10), timeout: Duration::from_secs(5) },
+            is_grpc_only: std::env::var_os(GRPC_ONLY).is_some_and(|value| !value.is_empty() && value != "0"),
             zone: None,
             tls: None,
             token: None,
@@ -36,6 +37,8 @@ impl Default for ClientBuilder {
     }
 }
 
+/// The variable with the default of [`ClientBuilder::grpc_only`].
+const GRPC_ONLY: &str = "BROKY_GRPC_ONLY";
 /// The default flow-control window of HTTP/2, and the smallest one that the client allows. A smaller window would only
 /// slow subscriptions down.
 const STREAM_WINDOW_BYTES_MIN: u32 = 65_535;
@@ -84,7 +87,7 @@ impl ClientBuilder {
         self
     }
 
-    /// Sets the HTTP/2 flow-control window of one stream: the number of bytes that a node may send before the
+    /// Sets the flow-control window of one stream: the number of bytes that a node may send before the
     /// subscription reads them. At least 65,535 bytes. With a higher value, slow subscriptions take more memory. By
     /// default, the window is 2 MiB, and grows up to 16 MiB on a fast and distant link.
     ///
@@ -110,6 +113,16 @@ impl ClientBuilder {
     #[must_use]
     pub fn keep_alive(mut self, interval: Duration, timeout: Duration) -> Self {
         self.settings.keep_alive = KeepAlive { interval: interval.min(TIMEOUT_MAX), timeout: timeout.min(TIMEOUT_MAX) };
+        self
+    }
+
+    /// With true, the client speaks only gRPC. By default it offers broky's plain framing, which is faster for small
+    /// messages. It falls back to gRPC by itself, behind a proxy and with a node before 0.5.0.
+    ///
+    /// The variable `BROKY_GRPC_ONLY=1` makes true the default, also for the Python package and the commands.
+    #[must_use]
+    pub fn grpc_only(mut self, is_grpc_only: bool) -> Self {
+        self.settings.is_grpc_only = is_grpc_only;
         self
     }
 

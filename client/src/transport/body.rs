@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use http_body::{Body, Frame};
@@ -21,14 +21,30 @@ pub(crate) enum RequestBody {
     Stream(Box<dyn Outgoing>),
 }
 
-/// A stream of requests as an HTTP body.
-pub(super) struct Requests(pub(super) Box<dyn Outgoing>);
+/// The requests of a call as an HTTP body. `None` after a single request.
+pub(super) struct Requests(Option<RequestBody>);
+
+impl Requests {
+    pub(super) fn of(body: RequestBody) -> Self {
+        Self(Some(body))
+    }
+}
 
 impl Body for Requests {
     type Data = Bytes;
     type Error = Infallible;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        self.get_mut().0.poll_next(cx).map(|chunk| chunk.map(|chunk| Ok(Frame::data(chunk))))
+        let body = &mut self.get_mut().0;
+        let next = match body {
+            Some(RequestBody::Stream(requests)) => ready!(requests.poll_next(cx)),
+            Some(RequestBody::Once(request)) => {
+                let request = std::mem::take(request);
+                *body = None;
+                Some(request)
+            }
+            None => None,
+        };
+        Poll::Ready(next.map(|chunk| Ok(Frame::data(chunk))))
     }
 }

@@ -1,16 +1,15 @@
-//! One HTTP/2 connection to one node.
+//! One connection to one node, in the plain framing or in HTTP/2.
 
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use broky_net::http2::{Caller, KeepAlive, Window, WindowBudget, connect, send_body};
+use broky_net::http2::{Broken, KeepAlive, Window, WindowBudget};
 use broky_net::tls::{Alert, ClientTls, Stream};
 use broky_proto::HEARTBEATS_HEADER;
 use broky_proto::frame::encode;
 use broky_proto::v1::HeartbeatsRequest;
-use bytes::Bytes;
 use http::HeaderValue;
 use http::header::AUTHORIZATION;
 use thiserror::Error;
@@ -18,17 +17,15 @@ use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-use super::body::{RequestBody, Requests};
+use super::body::RequestBody;
 use super::call::{Method, Responses};
+use super::framing::Caller;
 use super::kept::{Lease, STREAMS_MAX, Streams};
 use super::life::Life;
 use super::status::CallError;
 use super::token::{Bearer, Token};
 use crate::backoff::random;
 
-/// Largest DATA frame that the client accepts. A whole delivery fits into one frame, so the client need not copy its
-/// parts together.
-const FRAME_BYTES_MAX: u32 = 1 << 20;
 /// Largest gRPC message that the client accepts from a node. Deliveries and cluster maps are far smaller.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// The window of a stream, until it grows.
@@ -131,6 +128,8 @@ pub(crate) struct Settings {
     /// With `None`, the number grows with the number of connections.
     pub(crate) streams_per_connection: Option<usize>,
     pub(crate) keep_alive: KeepAlive,
+    /// Whether the client never offers the plain framing.
+    pub(crate) is_grpc_only: bool,
     /// The zone in which the client prefers to read.
     pub(crate) zone: Option<String>,
 }
@@ -140,7 +139,7 @@ pub(crate) struct Settings {
 #[derive(Clone)]
 pub(crate) struct Connection {
     address: Arc<str>,
-    caller: Caller<Bytes>,
+    caller: Caller,
     is_encrypted: bool,
     /// The token for all calls on this connection. A node closes a connection when a token of its calls is removed.
     /// The client then opens the streams again, on a connection with the present token.
@@ -156,7 +155,7 @@ pub(crate) struct Connection {
 impl Settings {
     /// The window of each stream, and that of the connection. The latter must be at least the sum of the former.
     /// Otherwise unread streams could fill it, and block the other streams.
-    fn windows(&self) -> (Window, u32) {
+    pub(super) fn windows(&self) -> (Window, u32) {
         // The heartbeats are one more stream.
         let streams = u32::try_from(self.streams_per_connection.unwrap_or(STREAMS_MAX) + 1).unwrap_or(u32::MAX);
         let window = match self.stream_window_bytes {
@@ -194,21 +193,9 @@ impl Connection {
             None => Stream::Plain(socket),
         };
         let is_encrypted = stream.is_encrypted();
-        let (window, connection_window_bytes) = settings.windows();
         let alert = Alert::default();
-        let mut builder = h2::client::Builder::new();
-        builder.initial_connection_window_size(connection_window_bytes).max_frame_size(FRAME_BYTES_MAX);
-        // h2 counts each late frame of a cancelled call as an error, and would close the connection after 1,024 of them.
-        builder.max_local_error_reset_streams(None);
-        let (caller, running) = connect(builder, alert.watch(stream), window, settings.keep_alive)
-            .await
-            .map_err(|error| alert.text().unwrap_or_else(|| error.to_string()))?;
-        let peer = Arc::clone(address);
-        tokio::spawn(async move {
-            if let Err(error) = running.await {
-                tracing::debug!(peer = &*peer, %error, "connection ended");
-            }
-        });
+        let caller = Caller::begin(address, alert.watch(stream), settings).await;
+        let caller = caller.map_err(|error| alert.text().unwrap_or_else(|| error.to_string()))?;
         let connection = Self {
             address: Arc::clone(address),
             life: Arc::new(Life::new(caller.traffic().clone())),
@@ -290,20 +277,14 @@ impl Connection {
         lease: Option<Lease>,
     ) -> impl Future<Output = Result<Responses, CallError>> + Send + use<> {
         let alert = self.alert.clone();
-        let broken = move |error: h2::Error| CallError::Connection(alert.text().unwrap_or_else(|| error.to_string()));
+        let broken = move |error: Broken| CallError::Connection(alert.text().unwrap_or_else(|| error.to_string()));
         let mut sending = JoinSet::new();
         let response = method.request(&self.address, self.is_encrypted).and_then(|mut request| {
             request.headers_mut().insert(HEARTBEATS_HEADER, self.id.clone());
             if let Some(bearer) = &self.bearer {
                 request.headers_mut().insert(AUTHORIZATION, bearer.header());
             }
-            let (response, mut stream) = self.caller.call(request).map_err(&broken)?;
-            match body {
-                // The response reports a broken stream.
-                RequestBody::Once(request) => drop(stream.send_data(request, true)),
-                RequestBody::Stream(requests) => drop(sending.spawn(send_body(Requests(requests), stream))),
-            }
-            Ok(response)
+            self.caller.call(request, body, &mut sending).map_err(&broken)
         });
         let life = Arc::clone(&self.life);
         let bearer = self.bearer.clone();

@@ -1,10 +1,11 @@
-//! HTTP/2 connections and gRPC calls on them, built on [`broky_net::http2`].
+//! Connections and the calls on them. A connection uses [`broky_net::plain`] when its node accepts that, and otherwise gRPC on
+//! [`broky_net::http2`].
 //!
 //! A gRPC library decodes every message and copies every body. Here a request body is a series of `Bytes` that already
 //! carry gRPC's prefix ([`RequestBody`]). A response body is split into messages in place ([`Responses`]). So batches
 //! and deliveries pass through without a copy.
 //!
-//! This code relies on the following behaviour, as found in the sources of h2 0.4.20:
+//! With HTTP/2, this code relies on the following behaviour, as found in the sources of h2 0.4.20:
 //! - h2 takes each chunk of a request body whole, and sends it as the windows allow.
 //! - h2 sends a chunk as DATA frames of at most the *peer's* `SETTINGS_MAX_FRAME_SIZE`. It returns received frames one
 //!   by one. So the frame size that the client announces decides whether a delivery arrives in one piece.
@@ -19,6 +20,7 @@ mod addresses;
 mod body;
 mod call;
 mod connection;
+mod framing;
 mod kept;
 mod life;
 mod pool;

@@ -299,6 +299,8 @@ mod tests {
                 interval: Duration::from_secs(60),
                 timeout: Duration::from_secs(60),
             },
+            // The listeners of these tests never answer an offer.
+            is_grpc_only: true,
             zone: None,
         };
         Pool::new(Vec::new(), settings)

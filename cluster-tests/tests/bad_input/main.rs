@@ -17,6 +17,7 @@ mod messages;
 mod metadata;
 mod mqtt;
 mod opening;
+mod plain;
 mod resume;
 mod silence;
 mod small_frames;

@@ -10,6 +10,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use broky_mqtt::codec::{CONNECT, Reason, refusal, version_of};
+use broky_net::plain::{OFFER_BYTES, is_start_of_offer};
 use broky_net::tls::{NodeTls, Stream, begins_with_tls};
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
@@ -56,7 +57,7 @@ fn http1_answer(has_tls: bool) -> String {
 /// The protocol of a connection.
 #[derive(Debug)]
 pub(crate) enum Sniffed {
-    /// The connection uses HTTP/2. Reading the stream returns the preface again, because the HTTP/2 server expects it.
+    /// The connection begins as HTTP/2, and may offer the plain framing. Reading the stream returns its first bytes again.
     Http2(Replayed),
     /// The connection begins like an HTTP/1 request. Reading the stream returns its first bytes again.
     Http1(Replayed),
@@ -93,7 +94,7 @@ async fn begin(socket: TcpStream, tls: Option<&NodeTls>, has_begun_tls: bool) ->
         },
         None => Stream::Plain(socket),
     };
-    let mut read = Vec::with_capacity(PREFACE.len());
+    let mut read = Vec::with_capacity(OFFER_BYTES);
     match read_preface(&mut stream, &mut read).await {
         Ok(true) if tls.is_some() && !has_begun_tls => {
             if stream.write_all(EMPTY_SETTINGS).await.is_ok() {
@@ -102,7 +103,7 @@ async fn begin(socket: TcpStream, tls: Option<&NodeTls>, has_begun_tls: bool) ->
             }
             Sniffed::Refused(io::Error::other("the client does not use TLS"))
         }
-        Ok(true) => Sniffed::Http2(Replayed::new(stream, Bytes::from_static(PREFACE))),
+        Ok(true) => Sniffed::Http2(Replayed::new(stream, read.into())),
         // The unencrypted answer lets the client detect that this port has no TLS.
         Ok(false) if has_begun_tls && tls.is_none() => {
             dismiss(&mut stream, http1_answer(false).as_bytes()).await;
@@ -143,17 +144,15 @@ pub(super) async fn dismiss(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), 
     let _ = tokio::time::timeout(DISMISS_TIMEOUT, dismissed).await;
 }
 
+/// Also reads an offer of the plain framing, if its start arrives with the preface. Some clients send only the preface, and wait.
 async fn read_preface(stream: &mut Stream, read: &mut Vec<u8>) -> io::Result<bool> {
-    while read.len() < PREFACE.len() {
-        let mut limited = (&mut *stream).take((PREFACE.len() - read.len()) as u64);
+    while read.len() < OFFER_BYTES && read.len() != PREFACE.len() && is_start_of_offer(read) {
+        let mut limited = (&mut *stream).take((OFFER_BYTES - read.len()) as u64);
         if limited.read_buf(read).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        if !PREFACE.starts_with(read) {
-            return Ok(false);
-        }
     }
-    Ok(true)
+    Ok(read.starts_with(PREFACE))
 }
 
 fn is_mqtt(read: &[u8]) -> bool {
@@ -204,6 +203,11 @@ impl Replayed {
     /// do that itself, because the HTTP/2 library owns the stream.
     pub(crate) fn member_flag(&self) -> Arc<AtomicBool> {
         self.has_new_member.clone()
+    }
+
+    /// Whether the first bytes offer the plain framing.
+    pub(crate) fn offers_plain(&self) -> bool {
+        self.unread.len() == OFFER_BYTES && is_start_of_offer(&self.unread)
     }
 
     pub(crate) fn is_encrypted(&self) -> bool {

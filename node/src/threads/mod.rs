@@ -11,6 +11,7 @@ mod cell;
 mod socket;
 mod spin;
 mod tasks;
+mod writes;
 
 use std::future::poll_fn;
 use std::io;
@@ -33,6 +34,7 @@ use self::tasks::Tasks;
 #[cfg(test)]
 pub(crate) use self::tasks::enter_worker;
 pub(crate) use self::tasks::{OwnedTask, Task, spawn};
+pub(crate) use self::writes::{Urgency, flush_soon};
 use crate::limits::CORES;
 use crate::platform::cores_without_quota;
 
@@ -44,7 +46,7 @@ const TURNS_PER_POLL_MAX: u32 = 31;
 thread_local! {
     /// The number of this thread. `None` on threads without workers.
     static THREAD: std::cell::Cell<Option<usize>> = const { std::cell::Cell::new(None) };
-    /// The reads and writes of sockets in this turn.
+    /// The reads and writes of sockets since the previous turn.
     static TURN: std::cell::Cell<Work> = const { std::cell::Cell::new(Work { time: Duration::ZERO, transfers: 0, bytes: 0 }) };
 }
 
@@ -150,7 +152,7 @@ impl Carried {
             let begun = Instant::now();
             let must_yield = self.tasks.turn();
             let now = Instant::now();
-            work = work.plus(Work { time: now - begun, ..TURN.take() });
+            work = work.plus(TURN.take()).plus(Work { time: now - begun, ..Work::default() });
             if now - reported >= REPORT_INTERVAL {
                 reported = now;
                 self.pool.report(now, thread, std::mem::take(&mut work));
@@ -222,6 +224,7 @@ impl Thread {
             .on_thread_park(move || idle.handle_idle())
             .on_thread_unpark(move || woken.handle_wake_up())
             .build()?;
+        runtime.spawn(writes::keep_writing());
         runtime.spawn(async move { awake.keep_awake().await });
         let (runs, ended) = oneshot::channel();
         let thread = Self { runtime: runtime.handle().clone(), spin, _runs: runs };

@@ -2,23 +2,17 @@
 
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::time::Duration;
 
-use broky_net::http2::{Broken, KeepAlive, Server, Window, respond};
-use broky_net::port::Permit;
+use broky_net::http2::{Broken, Server, Traffic, Window, respond};
 
+use super::connection::KEEP_ALIVE;
 use super::deadline::Deadline;
-use super::heartbeats::Coverage;
 use super::service::ClientService;
 use super::small::SmallFrames;
-use super::standard::StandardServices;
-use crate::gateway::http::WebPages;
 use crate::gateway::sniff::Replayed;
 use crate::threads::spawn;
-use crate::worker::Connection;
+use crate::worker::StopWatch;
 
-/// How many bytes a client may send on one stream before the node reads them. It grows for a fast and distant client.
-const STREAM_WINDOW_BYTES: u32 = 512 << 10;
 /// How many bytes a client may send on all streams of a connection together before the node reads them. This is much
 /// more than one stream may send. So a stream that the node does not read leaves room for the other streams.
 ///
@@ -34,57 +28,30 @@ const STREAMS_MAX: u32 = 1024;
 const HEADER_BYTES_MAX: u32 = 16 << 10;
 /// When this many bytes of a stream wait for the socket, the transport does not poll the stream for more.
 const SEND_BUFFER_BYTES: usize = 256 << 10;
-/// The time-out is long enough for a subscriber that is briefly suspended, for example by a debugger or a closed laptop lid.
-const KEEP_ALIVE: KeepAlive = KeepAlive { interval: Duration::from_secs(20), timeout: Duration::from_secs(40) };
 const RESETS_PENDING_MAX: usize = 20;
 const RESETS_OF_OURS_MAX: usize = 256;
 
 /// Serves the calls of a connection until the connection ends.
-pub(in crate::gateway) async fn serve(
-    connection: Connection,
+pub(super) async fn serve(
     stream: Replayed,
-    mut permit: Permit,
-    standard: StandardServices,
-    pages: Arc<WebPages>,
-) {
-    let revoked = permit.revoked();
-    let served = async {
-        let stop = connection.stop_watch();
-        let member_flag = stream.member_flag();
-        let window = Window::growing(STREAM_WINDOW_BYTES, connection.window_budget());
-        let mut server = Server::begin(settings(), stream, window, KEEP_ALIVE).await?;
-        let service = Arc::new(ClientService {
-            connection: Arc::new(connection),
-            permit,
-            small: SmallFrames::default(),
-            standard,
-            pages,
-            traffic: server.traffic().clone(),
-            coverage: Coverage::default(),
-            member_flag,
+    window: Window,
+    stop: StopWatch,
+    service: impl FnOnce(&Traffic, SmallFrames) -> Arc<ClientService>,
+) -> Result<(), Broken> {
+    let mut server = Server::begin(settings(), stream, window, KEEP_ALIVE).await?;
+    let service = service(server.traffic(), SmallFrames::of_http2());
+    loop {
+        let next = poll_fn(|cx| {
+            if stop.poll(cx).is_ready() {
+                server.shut_down();
+            }
+            server.poll_call(cx)
         });
-        loop {
-            let next = poll_fn(|cx| {
-                if stop.poll(cx).is_ready() {
-                    server.shut_down();
-                }
-                server.poll_call(cx)
-            });
-            let Some((request, responder)) = next.await? else { return Ok::<_, Broken>(()) };
-            match Deadline::of(&request) {
-                None => spawn(respond(responder, service.call(request))),
-                Some(deadline) => spawn(deadline.respond(responder, service.call(request))),
-            };
-        }
-    };
-    let ended = tokio::select! {
-        ended = served => ended,
-        // The port is at its limit of connections, and the client has made no call. So this connection closes in
-        // favour of a new connection.
-        () = revoked => return,
-    };
-    if let Err(error) = ended {
-        tracing::debug!(%error, "a connection broke");
+        let Some((request, responder)) = next.await? else { return Ok(()) };
+        match Deadline::of(&request) {
+            None => spawn(respond(responder, service.call(request))),
+            Some(deadline) => spawn(deadline.respond(responder, service.call(request))),
+        };
     }
 }
 

@@ -3,15 +3,19 @@
 //! `Push`, `PushStream`, `Subscribe`, `Consume` and `Topology` are served as raw HTTP bodies of framed messages. So the
 //! node scans a pushed batch in the buffer where the batch arrived. A delivery sends the bytes of the block without a
 //! copy.
+//!
+//! broky's own clients make the same calls in the plain framing ([`plain`]). Only the connection differs.
 
 mod ask;
 mod body;
+mod connection;
 mod consume;
 mod copies;
 mod deadline;
 mod heartbeats;
 mod http2;
 mod lobby;
+mod plain;
 mod push;
 mod read;
 mod service;
@@ -21,6 +25,6 @@ mod status;
 mod subscribe;
 mod topology;
 
-pub(super) use self::http2::serve;
+pub(super) use self::connection::serve;
 pub(crate) use self::lobby::serve_lobby;
 pub(crate) use self::standard::StandardServices;

@@ -30,20 +30,31 @@ const FILLED_BYTES: usize = 255;
 /// The value is half of the lowest penalty at which h2 closes a connection.
 const ALLOWANCE_BYTES: usize = 12_800;
 
-/// Pads the small frames of one connection, after the connection has used up [`ALLOWANCE_BYTES`].
+/// Pads the small frames of one connection, after the connection has used up [`ALLOWANCE_BYTES`]. The default pads nothing,
+/// as the plain framing needs.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SmallFrames {
-    counted_bytes: Arc<Cell<usize>>,
+    counted_bytes: Option<Arc<Cell<usize>>>,
 }
 
 impl SmallFrames {
+    pub(crate) fn of_http2() -> Self {
+        Self { counted_bytes: Some(Arc::default()) }
+    }
+
+    /// Whether the connection has a cost for each small frame.
+    pub(crate) fn are_costly(&self) -> bool {
+        self.counted_bytes.is_some()
+    }
+
     /// Returns the frame to send. That is `frame`, padded when necessary. `frame` must hold whole gRPC messages.
     #[inline]
     pub(crate) fn fill_up(&self, frame: Bytes) -> Bytes {
+        let Some(counted_bytes) = &self.counted_bytes else { return frame };
         let missing = FILLED_BYTES.saturating_sub(frame.len());
-        let counted = self.counted_bytes.get() + missing;
+        let counted = counted_bytes.get() + missing;
         if missing == 0 || counted <= ALLOWANCE_BYTES {
-            self.counted_bytes.set(counted);
+            counted_bytes.set(counted);
             return frame;
         }
         frame::fill_up(frame, FILLED_BYTES)
@@ -58,7 +69,7 @@ mod tests {
 
     #[test]
     fn small_frames_are_padded_after_the_allowance() {
-        let frames = SmallFrames::default();
+        let frames = SmallFrames::of_http2();
         let heartbeat =
             frame::encode(&Delivery { heartbeat: Some(Heartbeat { map_version: 3 }), ..Delivery::default() });
         let counted = |frame: Bytes| 256_usize.saturating_sub(frame.len());
@@ -69,7 +80,7 @@ mod tests {
 
     #[test]
     fn long_frames_are_not_copied() {
-        let frames = SmallFrames { counted_bytes: Arc::new(Cell::new(ALLOWANCE_BYTES)) };
+        let frames = SmallFrames { counted_bytes: Some(Arc::new(Cell::new(ALLOWANCE_BYTES))) };
         let frame = Bytes::from(vec![0; FILLED_BYTES]);
         assert_eq!(frames.fill_up(frame.clone()).as_ptr(), frame.as_ptr());
     }

@@ -44,6 +44,9 @@ impl Subscribe {
     }
 
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Refusal>>> {
+        if !self.small.are_costly() {
+            return self.call.poll_next(cx);
+        }
         let first = match std::mem::replace(&mut self.ahead, Poll::Pending) {
             Poll::Ready(first) => first,
             Poll::Pending => ready!(self.call.poll_next(cx)),
