@@ -174,7 +174,7 @@ impl Gate for Shared {
         let map = self.node.map();
         let is_possible = match (hello.purpose, hello.to) {
             (Purpose::Control | Purpose::Data, None) => true,
-            (Purpose::Control | Purpose::Data | Purpose::Pulse, to) => to == self.node.me(),
+            (Purpose::Control | Purpose::Data | Purpose::Pulse | Purpose::Shared, to) => to == self.node.me(),
             (Purpose::Detour, to) => to.is_some_and(|to| map.is_current(to)),
         };
         if !is_possible {

@@ -30,7 +30,7 @@ use crate::saved::{Saved, keep_reporting};
 use crate::task::AbortOnDrop;
 use crate::threads::Running;
 use crate::topology::topology;
-use crate::worker::{Ended, FromWorker, InTransit, Inbox, Start, ToWorker, WorkerConfig};
+use crate::worker::{Ended, FromWorker, InTransit, Inbox, SharedLinks, Start, ToWorker, WorkerConfig};
 
 /// How long a starting node waits for every vbucket to get a leader. After that time, the node serves clients anyway,
 /// because some vbuckets may stay leaderless until more nodes have started.
@@ -290,6 +290,7 @@ impl Shell {
         let (senders, receivers): (Vec<_>, Vec<_>) = shards.iter().map(|_| mpsc::unbounded_channel()).unzip();
         let inboxes = self.inboxes.get_or_init(|| senders);
         let serving = Arc::new(AtomicUsize::new(inboxes.len()));
+        let shared_links = SharedLinks::default();
         let config = |shard: &Shard| WorkerConfig {
             shard: shard.config().clone(),
             serving: serving.clone(),
@@ -305,6 +306,7 @@ impl Shell {
             mqtt_queue_bytes_max: self.config.mqtt_queue_bytes_max,
             mqtt_session_max: self.config.mqtt_session_max,
             dialler: self.control.dialler(),
+            shared_links: shared_links.clone(),
             cluster_time: self.control.cluster_time(),
             access: self.config.access.clone(),
             hub: self.hub.clone(),

@@ -38,6 +38,9 @@ pub enum Purpose {
     /// The connection carries the raft leader's one-byte heartbeats. They replace the gRPC heartbeats while the cluster
     /// is stable. The connection does not use HTTP/2.
     Pulse,
+    /// The small replication frames of all shards, in both directions and in the plain framing. A node dials it only after
+    /// the peer has announced it on a replication stream, so an older node never gets this purpose.
+    Shared,
 }
 
 /// The first message of the dialing node.
@@ -193,6 +196,7 @@ impl Purpose {
             Self::Data => 2,
             Self::Detour => 3,
             Self::Pulse => 4,
+            Self::Shared => 5,
         }
     }
 
@@ -202,6 +206,7 @@ impl Purpose {
             2 => Ok(Self::Data),
             3 => Ok(Self::Detour),
             4 => Ok(Self::Pulse),
+            5 => Ok(Self::Shared),
             code => Err(PeerError::Code(code)),
         }
     }

@@ -55,6 +55,12 @@ impl Shard {
         self.leading.note_heard(at, member);
     }
 
+    /// The bytes that the follower on this link has not acknowledged, with those in the outbox.
+    #[must_use]
+    pub fn unacknowledged_bytes(&self, id: SessionId) -> usize {
+        self.leading.unacknowledged_bytes(id)
+    }
+
     /// Handles a frame from a follower.
     ///
     /// # Errors

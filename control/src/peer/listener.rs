@@ -131,7 +131,7 @@ pub(crate) async fn accept_peers<G, S>(
             local.into_iter().for_each(|local| gate.note_local(local));
             match hello.purpose {
                 Purpose::Control => serve(stream, hello, service).await,
-                Purpose::Data => hand_on(stream, hello, permit, &data),
+                Purpose::Data | Purpose::Shared => hand_on(stream, hello, permit, &data),
                 Purpose::Pulse => gate.answer_pulses(stream).await,
                 Purpose::Detour => {
                     let place = hello.to.and_then(|to| gate.place_of(to));

@@ -26,8 +26,7 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
 use self::balance::{Balance, Load, PERIOD};
-pub(crate) use self::cell::Cell;
-use self::cell::lock;
+pub(crate) use self::cell::{Cell, lock};
 pub(crate) use self::socket::Movable;
 use self::spin::Spin;
 use self::tasks::Tasks;
@@ -46,6 +45,8 @@ const TURNS_PER_POLL_MAX: u32 = 31;
 thread_local! {
     /// The number of this thread. `None` on threads without workers.
     static THREAD: std::cell::Cell<Option<usize>> = const { std::cell::Cell::new(None) };
+    /// The number of threads that the workers used at the start of this turn.
+    static IN_USE: std::cell::Cell<usize> = const { std::cell::Cell::new(1) };
     /// The reads and writes of sockets since the previous turn.
     static TURN: std::cell::Cell<Work> = const { std::cell::Cell::new(Work { time: Duration::ZERO, transfers: 0, bytes: 0 }) };
 }
@@ -126,6 +127,11 @@ pub(crate) fn run<T: Send + 'static>(
     Ok(Running { threads: handles, results: results.collect() })
 }
 
+/// Whether all workers run on the caller's thread.
+pub(crate) fn is_only_thread() -> bool {
+    IN_USE.get() == 1
+}
+
 impl<T> Running<T> {
     /// Blocks until all workers have ended, and their remaining tasks are dropped.
     pub(crate) fn join(self) -> impl Iterator<Item = T> {
@@ -149,6 +155,7 @@ impl Carried {
             if THREAD.get() != Some(thread) {
                 return self.move_on();
             }
+            IN_USE.set(threads_in_use);
             let begun = Instant::now();
             let must_yield = self.tasks.turn();
             let now = Instant::now();

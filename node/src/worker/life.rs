@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::inbox::{Inbox, ToWorker};
 use super::mqtt::Mqtt;
-use super::{FromWorker, Gateway, Groups, InTransit, Worker};
+use super::{FromWorker, Gateway, Groups, InTransit, SharedLinks, Worker};
 use crate::access::Access;
 use crate::backlogs::Hub;
 use crate::client_memory::ClientMemory;
@@ -47,6 +47,8 @@ pub(crate) struct WorkerConfig {
     pub mqtt_session_max: Duration,
     /// Opens connections to other nodes.
     pub dialler: Dialler,
+    /// The connections to other nodes that all workers share.
+    pub shared_links: SharedLinks,
     /// The clock that measures times to live.
     pub cluster_time: Arc<ClusterTime>,
     /// The users and their permissions.

@@ -48,6 +48,7 @@ use broky_shard::{Outbox, Shard, ShardId};
 use tokio::sync::Notify;
 
 pub(crate) use self::peer::peers::FromWorker;
+pub(crate) use self::peer::shared::SharedLinks;
 pub(crate) use connection::{Connection, Gateway};
 pub use excerpt::{Excerpt, FoundMessage};
 pub(crate) use groups::MemberCall;
@@ -207,7 +208,7 @@ impl Worker {
         self.shard.take_actions(|outbox| {
             self.send_posts(outbox);
             self.readers.wake(outbox.wake.drain(..));
-            self.replication.dispatch(outbox);
+            self.replication.dispatch(&self.shard.read(), outbox);
             self.peers.dispatch(outbox);
             self.dispatch_relays(outbox);
             if std::mem::take(&mut outbox.has_new_wants) {

@@ -54,6 +54,7 @@ pub(super) fn found(state: &mut ClusterState, access: Access) -> Arc<Worker> {
         group_idle: Duration::MAX,
         mqtt_queue_bytes_max: 1 << 20,
         mqtt_session_max: Duration::MAX,
+        shared_links: super::SharedLinks::default(),
         dialler: broky_control::Dialler::default(),
         cluster_time: Arc::default(),
         access: Arc::new(access),

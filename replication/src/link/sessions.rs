@@ -441,6 +441,12 @@ impl Session {
         self.in_flight.frames.front().map(|frame| frame.sent_at)
     }
 
+    /// All unacknowledged bytes.
+    #[inline]
+    pub fn unacknowledged_bytes(&self) -> usize {
+        self.in_flight.bytes
+    }
+
     /// The unacknowledged bytes, without the data for catching up.
     #[inline]
     pub fn in_flight_bytes(&self) -> usize {

@@ -97,6 +97,10 @@ impl Leading {
         !self.sessions.is_empty()
     }
 
+    pub(crate) fn unacknowledged_bytes(&self, id: SessionId) -> usize {
+        self.sessions.get(&id).map_or(0, Session::unacknowledged_bytes)
+    }
+
     pub(crate) fn note_heard(&mut self, at: Timestamp, member: Member) {
         self.sessions.values_mut().filter(|session| session.member == member).for_each(|it| it.node_heard_at = at);
     }

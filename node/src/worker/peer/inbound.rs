@@ -10,6 +10,7 @@ use broky_proto::data_v1::Forwarded;
 use broky_proto::forward::FORWARD_BYTES_MAX;
 use broky_proto::frame::{self, Deframer};
 use broky_proto::id::Member;
+use broky_proto::peer::Purpose;
 use broky_proto::replicate::FRAME_BYTES_MAX as MESSAGE_BYTES_MAX;
 use broky_shard::{Arrivals, InboundId, TICK};
 use http::header::CONTENT_TYPE;
@@ -20,8 +21,10 @@ use super::consume::MemberBody;
 use super::forward::ForwardLink;
 use super::keep_alive::SERVED;
 use super::outbound::poll_message;
+use super::paths::{self, Receiver};
 use super::relay_bodies::{HistoryBody, RelayBody};
-use super::{FRAME_BYTES_MAX, FrameQueue, Frames, Method, SERIAL, STREAM_WINDOW_BYTES};
+use super::shared::ShareId;
+use super::{FRAME_BYTES_MAX, FrameQueue, Frames, Method, SERIAL, SHARE, STREAM_WINDOW_BYTES};
 use crate::threads::{Movable, spawn};
 use crate::worker::Worker;
 use crate::worker::{Groups, Mqtt};
@@ -52,9 +55,12 @@ impl Worker {
     pub(crate) fn serve_peer(self: &Arc<Self>, connection: DataConnection) {
         let DataConnection { stream, hello, permit } = connection;
         let (Some(leader), Ok(stream)) = (hello.from, stream.attach()) else { return };
-        let served = serve(self.clone(), leader, stream);
+        let worker = self.clone();
         spawn(async move {
-            served.await;
+            match hello.purpose == Purpose::Shared {
+                true => worker.accept_shared(leader, stream).await,
+                false => serve(worker, leader, stream).await,
+            }
             drop(permit);
         });
     }
@@ -112,12 +118,18 @@ impl DataService {
         let mut response = Response::new(queue.frames());
         let worker = self.worker.clone();
         let serial = request.headers().get(SERIAL).and_then(|serial| serial.to_str().ok()?.parse().ok());
+        let share = request.headers().get(SHARE).and_then(|number| number.to_str().ok()?.parse().ok());
         let body = request.into_body();
         match method {
             Some(Method::Replicate) => {
-                let (id, ended) = worker.open_inbound(self.from, queue.clone());
+                let share = share.and_then(|number| worker.share(self.from, ShareId(number)));
+                if let Some(share) = &share {
+                    response.headers_mut().insert(SHARE, share.id.0.into());
+                }
+                let (sender, receiver) = paths::open(queue.clone(), share);
+                let (id, ended) = worker.open_inbound(self.from, sender);
                 self.upload = Some(Upload::Blocks(id));
-                spawn(follow(worker, self.from, (id, ended), body, queue));
+                spawn(follow(worker, self.from, (id, ended), (body, receiver), queue));
             }
             Some(Method::Forward) => {
                 let link = ForwardLink { from: self.from, serial: serial.unwrap_or_default() };
@@ -150,12 +162,14 @@ async fn follow(
     worker: Arc<Worker>,
     leader: Member,
     (id, ended): (InboundId, oneshot::Receiver<()>),
-    mut body: Received,
+    (mut body, mut receiver): (Received, Receiver),
     queue: FrameQueue,
 ) {
     let mut deframer = Deframer::new(MESSAGE_BYTES_MAX);
     let taking = async {
-        while let Some(message) = poll_fn(|cx| poll_message(&mut body, &mut deframer, cx)).await {
+        while let Some(message) =
+            poll_fn(|cx| receiver.poll_next(cx, |cx| poll_message(&mut body, &mut deframer, cx))).await
+        {
             worker.take_from_leader(id, message.map_err(|error| error.to_string())?)?;
         }
         Ok::<(), String>(())

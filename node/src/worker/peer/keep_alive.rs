@@ -15,7 +15,7 @@ const DIALLED: KeepAlive = KeepAlive { interval: Duration::from_secs(1), timeout
 /// silence, their sender has most likely given up on them already.
 pub(super) const SERVED: KeepAlive = KeepAlive { interval: Duration::from_secs(2), timeout: Duration::from_secs(3) };
 /// Serves only to close abandoned connections, and lets an idle node sleep.
-const RARE: KeepAlive = KeepAlive { interval: Duration::from_secs(30), timeout: Duration::from_secs(30) };
+pub(super) const RARE: KeepAlive = KeepAlive { interval: Duration::from_secs(30), timeout: Duration::from_secs(30) };
 /// Serves the same purpose. The pings also keep a detour open, which ends after 30 s without a byte in one direction.
 const SENDING: KeepAlive = KeepAlive { interval: Duration::from_secs(10), timeout: Duration::from_secs(50) };
 

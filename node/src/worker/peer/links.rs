@@ -12,8 +12,8 @@ use super::{FrameQueue, Method, Outbound};
 use crate::threads::{Task, spawn};
 use crate::worker::Worker;
 
-const BACKOFF_MIN: Duration = Duration::from_millis(20);
-const BACKOFF_MAX: Duration = Duration::from_millis(500);
+pub(super) const BACKOFF_MIN: Duration = Duration::from_millis(20);
+pub(super) const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
 /// One task for each peer process that the shard needs a link to. The task opens the link, and reopens it after a
 /// break.
@@ -47,7 +47,8 @@ impl Worker {
         let mut backoff = BACKOFF_MIN;
         loop {
             let queue = FrameQueue::default();
-            let Some(opened) = self.peers.open(member, method, &queue).await else { return };
+            let share = (method == Method::Replicate).then(|| self.next_share_id(member));
+            let Some(opened) = self.peers.open_with(member, self.id(), method, share, &queue).await else { return };
             match opened {
                 Ok(stream) => {
                     backoff = BACKOFF_MIN;

@@ -6,6 +6,8 @@
 //! process that leads their vbuckets, and receives the outcomes. On further connections a node reads the deliveries
 //! that it relays to its own clients.
 //!
+//! Under a light load, the replication frames of all shards take one further connection, in the plain framing ([`shared`]).
+//!
 //! This module only moves frames. The shard interprets them.
 
 mod consume;
@@ -16,10 +18,12 @@ mod keep_alive;
 pub(crate) mod links;
 mod notices;
 mod outbound;
+mod paths;
 pub(crate) mod peers;
 pub(crate) mod relay_bodies;
 pub(crate) mod relays;
 pub(crate) mod replicate;
+pub(crate) mod shared;
 mod ticks;
 
 use broky_net::http2::{Window, WindowBudget};
@@ -73,6 +77,9 @@ impl Method {
 /// The HTTP header with a stream's serial number. Each stream that a worker opens gets a higher number than the
 /// previous one. So the receiver can identify the newest stream, even when streams arrive out of order.
 const SERIAL: &str = "broky-serial";
+
+/// The header with the number of a replication stream on the shared connection. A follower that can share repeats it.
+const SHARE: &str = "broky-share";
 
 /// The largest HTTP/2 frame. When a gRPC message fits into one frame, the receiver need not reassemble the message.
 const FRAME_BYTES_MAX: u32 = 4 << 20;

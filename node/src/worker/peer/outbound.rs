@@ -14,7 +14,8 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Request, StatusCode};
 use http_body::Body as _;
 
-use super::{FRAME_BYTES_MAX, FrameQueue, Method, SERIAL, STREAM_WINDOW_BYTES};
+use super::shared::ShareId;
+use super::{FRAME_BYTES_MAX, FrameQueue, Method, SERIAL, SHARE, STREAM_WINDOW_BYTES};
 use crate::threads::{Movable, OwnedTask, spawn};
 
 /// The pause between two attempts to reach a process directly, while a stream uses a detour.
@@ -24,6 +25,8 @@ const DIRECT_PAUSE: Duration = Duration::from_secs(2);
 /// outgoing frames.
 pub(crate) struct Outbound {
     pub(super) traffic: Traffic,
+    /// The stream's number on the shared connection, if the peer has accepted it.
+    pub(super) share: Option<ShareId>,
     body: Received,
     deframer: Deframer,
     /// For a stream through a third node: the task that ends when the process answers directly.
@@ -39,6 +42,8 @@ pub(super) struct Route {
     pub(super) hello: Hello,
     /// The addresses of the nodes that may carry the connection, when the process does not answer directly.
     pub(super) vias: Vec<String>,
+    /// The number that a replication stream offers for the shared connection.
+    pub(super) share: Option<ShareId>,
     /// The time for each of two steps, unless the process is known to be slow: the connection, and the response.
     pub(super) timeout: Duration,
 }
@@ -65,11 +70,14 @@ impl Route {
                 tracing::debug!(%error, "a data link ended");
             }
         }));
-        let request = Request::post(format!("http://{}{}", self.address, method.path()))
+        let mut request = Request::post(format!("http://{}{}", self.address, method.path()))
             .header(CONTENT_TYPE, HeaderValue::from_static("application/grpc"))
             .header(SERIAL, HeaderValue::from(serial))
             .body(())
             .map_err(broken)?;
+        if let Some(ShareId(number)) = self.share {
+            request.headers_mut().insert(SHARE, number.into());
+        }
         let (response, requests) = caller.call(request).map_err(broken)?;
         let sending = OwnedTask(spawn(send_body(queue.frames(), requests)));
         let limit = self.dialler.limit(&self.address, self.timeout);
@@ -80,6 +88,7 @@ impl Route {
         }
         Ok(Outbound {
             traffic: caller.traffic().clone(),
+            share: self.share.filter(|_| response.headers().contains_key(SHARE)),
             body: response.into_body(),
             deframer: Deframer::new(MESSAGE_BYTES_MAX),
             direct: (way == Way::Detour).then(|| OwnedTask(spawn(self.until_direct()))),
@@ -114,7 +123,11 @@ impl Outbound {
 
     /// The peer's next message; `None` when the stream has ended.
     pub(crate) async fn next(&mut self) -> Option<Result<Bytes, PeerError>> {
-        std::future::poll_fn(|cx| poll_message(&mut self.body, &mut self.deframer, cx)).await
+        std::future::poll_fn(|cx| self.poll_next(cx)).await
+    }
+
+    pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, PeerError>>> {
+        poll_message(&mut self.body, &mut self.deframer, cx)
     }
 }
 
@@ -169,6 +182,7 @@ mod tests {
             address: listener.local_addr().unwrap().to_string(),
             hello: Hello { purpose: Purpose::Data, shard: 0, cluster: None, from: member, to: member },
             vias: Vec::new(),
+            share: None,
             timeout: Duration::from_secs(60),
         };
         tokio::task::spawn_local(async move {

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use atomic_refcell::AtomicRefCell;
 use broky_control::{DialError, Dialler, NoAnswer};
 use broky_net::http2::WindowBudget;
+use broky_net::tls::Stream;
 use broky_proto::id::Member;
 use broky_proto::peer::{Hello, Purpose};
 use broky_proto::time::Timestamp;
@@ -16,6 +17,7 @@ use tokio::sync::{Notify, mpsc};
 
 use super::notices::Notices;
 use super::outbound::Route;
+use super::shared::{ShareId, SharedLinks};
 use super::{FrameQueue, Method, Outbound};
 use crate::threads::Cell;
 use crate::worker::WorkerConfig;
@@ -39,7 +41,7 @@ const VIAS_MAX: usize = 3;
 /// The cluster map of a worker, and its links to other nodes.
 pub(crate) struct Peers {
     started: Instant,
-    me: Member,
+    pub(super) me: Member,
     /// The template for the first message on each connection that this worker opens. [`Peers::open_at`] sets the target
     /// process and shard.
     hello: Hello,
@@ -53,6 +55,7 @@ pub(crate) struct Peers {
     /// Wakes `Worker::keep_noticing` when the high watermark has moved.
     pub(super) has_late_notices: Notify,
     pub(super) dialler: Dialler,
+    pub(super) shared: SharedLinks,
     pub(crate) windows: WindowBudget,
     pub(crate) notices: Notices,
 }
@@ -68,6 +71,7 @@ impl Peers {
             map: AtomicRefCell::default(),
             to_control: config.to_control.clone(),
             dialler: config.dialler.clone(),
+            shared: config.shared_links.clone(),
             windows: config.in_transit.windows.clone(),
             notices: Notices::default(),
             // Ids start at 1, because 0 is a placeholder. An outgoing stream sends its id in the `broky-serial` header,
@@ -113,16 +117,46 @@ impl Peers {
         method: Method,
         queue: &FrameQueue,
     ) -> Option<Result<Outbound, DialError>> {
-        let map = self.map();
-        let address = &map.node(member.node).filter(|node| node.incarnation == member.incarnation)?.addresses.peer;
+        self.open_with(member, shard, method, None, queue).await
+    }
+
+    /// Like [`Peers::open_at`], and offers this number for the stream on the shared connection.
+    pub(super) async fn open_with(
+        &self,
+        member: Member,
+        shard: ShardId,
+        method: Method,
+        share: Option<ShareId>,
+        queue: &FrameQueue,
+    ) -> Option<Result<Outbound, DialError>> {
+        let address = self.address_of(member)?;
         let hello = Hello { to: Some(member), shard: shard.0, ..self.hello };
         let serial = self.next_id();
         // Only a direct link may keep a follower in sync. Otherwise each commit would depend on a third node.
         let vias = if method == Method::Replicate { Vec::new() } else { self.vias(member, serial) };
-        let route =
-            Route { dialler: self.dialler.clone(), address: address.clone(), hello, vias, timeout: DIAL_TIMEOUT };
+        let route = Route {
+            dialler: self.dialler.clone(),
+            address: address.clone(),
+            hello,
+            vias,
+            share,
+            timeout: DIAL_TIMEOUT,
+        };
         let opened = route.open(method, serial, method.window(&self.windows), queue).await;
         Some(opened.inspect_err(|error| tracing::debug!(%member, %address, %error, "a node cannot be reached")))
+    }
+
+    /// Dials the shared connection to `member`.
+    pub(super) async fn dial_shared(&self, member: Member) -> Option<Stream> {
+        let hello = Hello { purpose: Purpose::Shared, to: Some(member), ..self.hello };
+        let greeted = self.dialler.greet_around(&self.address_of(member)?, &hello, &[], DIAL_TIMEOUT).await;
+        greeted.ok().map(|(stream, _)| stream)
+    }
+
+    /// `None` when the cluster map no longer lists the process.
+    fn address_of(&self, member: Member) -> Option<String> {
+        let map = self.map();
+        Some(map.node(member.node).filter(|node| node.incarnation == member.incarnation)?.addresses.peer.clone())
     }
 
     /// The addresses of some living nodes that can carry a connection to `member`. Another `turn` selects other nodes.

@@ -1,22 +1,24 @@
 //! The replication streams of a worker: to its followers, and from its leaders.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::sync::Arc;
 
 use atomic_refcell::AtomicRefCell;
 use broky_proto::id::Member;
 use broky_proto::replicate::{decode_to_follower, decode_to_leader};
-use broky_shard::{InboundId, Outbox, SessionId};
+use broky_shard::{InboundId, Outbox, SessionId, Shard};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use super::links::Links;
+use super::paths::{self, Sender};
 use super::{FrameQueue, Method, Outbound};
 use crate::worker::{OnDrop, Worker};
 
 /// One open replication stream, to a follower or from a leader.
 struct Stream {
-    queue: FrameQueue,
+    sender: Sender,
     /// The task that reads the stream ends when this sender is dropped.
     _ended: oneshot::Sender<()>,
 }
@@ -32,15 +34,15 @@ pub(crate) struct Replication {
 
 impl Replication {
     /// Carries out the actions of the shard that concern followers and leaders.
-    pub(crate) fn dispatch(&self, outbox: &mut Outbox) {
+    pub(crate) fn dispatch(&self, shard: &Shard, outbox: &mut Outbox) {
         for (id, frame) in outbox.to_followers.drain(..) {
-            if let Some(stream) = self.sessions.borrow().get(&id) {
-                stream.queue.push(frame);
+            if let Some(stream) = self.sessions.borrow_mut().get_mut(&id) {
+                stream.sender.send_to_follower(frame, shard.unacknowledged_bytes(id));
             }
         }
         for (id, frame) in outbox.to_leaders.drain(..) {
-            if let Some(stream) = self.inbound.borrow().get(&id) {
-                stream.queue.push(frame);
+            if let Some(stream) = self.inbound.borrow_mut().get_mut(&id) {
+                stream.sender.send_to_leader(frame);
             }
         }
         for id in outbox.close_sessions.drain(..) {
@@ -65,8 +67,9 @@ impl Worker {
     async fn lead(self: &Arc<Self>, member: Member, mut stream: Outbound, queue: FrameQueue) {
         let id = SessionId(self.peers.next_id());
         let _link = self.peers.dialler.data_links.add(member, stream.traffic.clone());
+        let (sender, mut receiver) = paths::open(queue, stream.share.and_then(|id| self.share(member, id)));
         let (ended, mut is_ended) = oneshot::channel();
-        self.replication.sessions.borrow_mut().insert(id, Stream { queue, _ended: ended });
+        self.replication.sessions.borrow_mut().insert(id, Stream { sender, _ended: ended });
         let guard = OnDrop(|| {
             self.replication.sessions.borrow_mut().remove(&id);
             self.shard.write().handle_session_closed(self.peers.now(), id, false);
@@ -79,7 +82,7 @@ impl Worker {
             let message = tokio::select! {
                 biased;
                 _ = &mut is_ended => break false,
-                message = stream.next() => message,
+                message = poll_fn(|cx| receiver.poll_next(cx, |cx| stream.poll_next(cx))) => message,
             };
             let Some(message) = message else { break true };
             let now = self.peers.now();
@@ -100,14 +103,10 @@ impl Worker {
     }
 
     /// Registers a replication stream from a leader. The returned channel completes when the shard closes the stream.
-    pub(crate) fn open_inbound(
-        self: &Arc<Self>,
-        leader: Member,
-        queue: FrameQueue,
-    ) -> (InboundId, oneshot::Receiver<()>) {
+    pub(super) fn open_inbound(self: &Arc<Self>, leader: Member, sender: Sender) -> (InboundId, oneshot::Receiver<()>) {
         let id = InboundId(self.peers.next_id());
         let (ended, is_ended) = oneshot::channel();
-        self.replication.inbound.borrow_mut().insert(id, Stream { queue, _ended: ended });
+        self.replication.inbound.borrow_mut().insert(id, Stream { sender, _ended: ended });
         self.act(|shard, out| shard.handle_inbound_open(id, leader, out));
         self.peers.links_changed.notify_one();
         (id, is_ended)
