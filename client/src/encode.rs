@@ -33,10 +33,11 @@ const TAG_PRODUCER_ID: u8 = 3 << 3 | FIXED64;
 const TAG_SEQUENCE: u8 = 4 << 3 | VARINT;
 const TAG_WANT_POSITIONS: u8 = 5 << 3 | VARINT;
 const TAG_PRODUCER_EPOCH: u8 = 6 << 3 | FIXED32;
+const TAG_SILENT: u8 = 7 << 3 | VARINT;
 
 /// Maximum number of bytes that [`append_options`] writes. The sum adds up these fields, each with its tag: acks,
-/// producer id, sequence, `want_positions` and producer epoch.
-pub(crate) const OPTIONS_BYTES_MAX: usize = 2 + 9 + 11 + 2 + 5;
+/// producer id, sequence, `want_positions`, `silent` and producer epoch.
+pub(crate) const OPTIONS_BYTES_MAX: usize = 2 + 9 + 11 + 2 + 2 + 5;
 
 /// A message and its encoded length.
 #[derive(Clone, Copy)]
@@ -145,6 +146,7 @@ pub(crate) struct Options {
     pub(crate) producer: ProducerId,
     pub(crate) sequence: Sequence,
     pub(crate) want_positions: bool,
+    pub(crate) is_silent: bool,
     pub(crate) epoch: ProducerEpoch,
 }
 
@@ -159,7 +161,7 @@ pub(crate) fn finish_request(mut buffer: Vec<u8>, options: Options) -> Bytes {
     buffer.into()
 }
 
-/// Appends the options: fields 2 to 6 of a `PushRequest`.
+/// Appends the options: fields 2 to 7 of a `PushRequest`.
 fn append_options(out: &mut Vec<u8>, options: Options) {
     if options.acks != Acks::Committed {
         out.extend_from_slice(&[TAG_ACKS, options.acks as u8]);
@@ -172,6 +174,9 @@ fn append_options(out: &mut Vec<u8>, options: Options) {
     }
     if options.want_positions {
         out.extend_from_slice(&[TAG_WANT_POSITIONS, 1]);
+    }
+    if options.is_silent {
+        out.extend_from_slice(&[TAG_SILENT, 1]);
     }
     // The epoch is the last field and has a fixed length, so that a retry can replace the epoch in place.
     if options.epoch.0 != 0 {
@@ -186,6 +191,12 @@ pub(crate) fn set_epoch(request: &mut [u8], epoch: ProducerEpoch) {
     if let Some(last) = request.last_chunk_mut() {
         *last = epoch.0.to_le_bytes();
     }
+}
+
+/// Clears `silent` in an encoded request that has this flag, and an epoch after it.
+pub(crate) fn clear_silent(request: &mut [u8]) {
+    let [.., TAG_SILENT, flag, TAG_PRODUCER_EPOCH, _, _, _, _] = request else { panic!("the request is not silent") };
+    *flag = 0;
 }
 
 /// Encoded size of a bytes field with a tag of one byte. Zero for an empty value, because protobuf omits such a field.
@@ -306,10 +317,11 @@ mod tests {
                 producer: ProducerId(producer_id),
                 sequence: Sequence(sequence),
                 want_positions,
+                is_silent: sequence % 2 == 1,
                 epoch: ProducerEpoch(producer_epoch),
             });
             prop_assert!(out.len() - before <= OPTIONS_BYTES_MAX);
-            let mut expected = v1::PushRequest { messages, acks, producer_id, sequence, want_positions, producer_epoch };
+            let mut expected = v1::PushRequest { messages, acks, producer_id, sequence, want_positions, producer_epoch, silent: sequence % 2 == 1 };
             prop_assert_eq!(&v1::PushRequest::decode(&out[..]).unwrap(), &expected);
             if producer_epoch != 0 {
                 set_epoch(&mut out, ProducerEpoch(later));

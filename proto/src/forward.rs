@@ -52,6 +52,7 @@ pub fn encode(part: u64, request: &[u8], push: &Push) -> Bytes {
         want_positions: push.want_positions,
         producer_epoch: push.producer_epoch.0,
         messages: Vec::new(),
+        silent: false,
     };
     let bytes: usize = push.entries.iter().map(|entry| entry.message.len as usize + 6).sum();
     let mut encoded = BytesMut::with_capacity(bytes + options.encoded_len());
@@ -143,6 +144,7 @@ mod tests {
                 want_positions: true,
                 acks: Acks::Leader.into(),
                 producer_epoch: 90,
+                silent: false,
             };
             let request = request.encode_to_vec();
             let mut push = scan_push(&request, usize::MAX).unwrap();

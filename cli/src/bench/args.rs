@@ -96,6 +96,10 @@ pub(crate) struct BenchArgs {
     #[arg(long)]
     pub key_per_publisher: bool,
 
+    /// Let the broker confirm each publish at once. Without it, NATS core confirms none, and broky several at a time.
+    #[arg(long)]
+    pub confirm: bool,
+
     /// Measure for this long.
     #[arg(long, value_name = "S", default_value = "5", value_parser = parse_seconds)]
     pub seconds: Duration,

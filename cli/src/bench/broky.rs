@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use broky_client::{
-    Client, MessageRef, Producer, ProducerOptions, SubscribeOptions, Subscription, Topology, TopologyNode,
+    Client, MessageRef, Producer, ProducerOptions, SubscribeOptions, Subscription, Ticket, Topology, TopologyNode,
 };
 
 use self::members::Members;
@@ -100,7 +100,8 @@ impl Target for Broky {
         let producer = Arc::new(client.producer_with(options)?);
         tokio::spawn(report_back_pressure(Arc::downgrade(&producer)));
         let payload = vec![b'.'; self.plan.size];
-        Ok(Publisher { producer, payload, subject: Subject::new(self.plan.keys), _client: client })
+        let subject = Subject::new(self.plan.keys);
+        Ok(Publisher { producer, payload, subject, confirms: self.plan.confirms, _ticket: None, _client: client })
     }
 
     async fn subscribers(&self, count: usize) -> Result<Vec<Subscriber>> {
@@ -169,6 +170,9 @@ pub(crate) struct Publisher {
     producer: Arc<Producer>,
     payload: Vec<u8>,
     subject: Subject,
+    confirms: bool,
+    /// While a ticket exists, the producer asks for a prompt answer.
+    _ticket: Option<Ticket>,
     _client: Client,
 }
 
@@ -178,7 +182,10 @@ impl Publish for Publisher {
             stamp.write_to(&mut self.payload);
             let message = MessageRef::new(self.subject.of(stamp.key), &self.payload);
             // Do not await each message's outcome. `finish` returns an error if any push has failed.
-            self.producer.push_detached(message).await?;
+            match self.confirms {
+                true => self._ticket = Some(self.producer.push(message).await?),
+                false => self.producer.push_detached(message).await?,
+            }
         }
         Ok(())
     }

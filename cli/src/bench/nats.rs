@@ -53,7 +53,8 @@ impl Target for Nats {
     }
 
     async fn publisher(&self) -> Result<Publisher> {
-        let (stream, _) = connect(&self.address, b"").await?;
+        let verbose: &[u8] = if self.plan.confirms { b"CONNECT {\"verbose\":true}\r\n" } else { b"" };
+        let (stream, _) = connect(&self.address, verbose).await?;
         let frame = Frame::new(self.plan.size, self.plan.keys, None);
         Ok(Publisher { stream, frame, buffer: Vec::new() })
     }

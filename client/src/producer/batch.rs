@@ -13,7 +13,7 @@ use super::error::PushError;
 use super::numbering::Numbering;
 use super::options::ProducerOptions;
 use super::ticket::{Outcomes, Settled};
-use crate::encode::{Encoder, OPTIONS_BYTES_MAX, Options, finish_request, set_epoch};
+use crate::encode::{Encoder, OPTIONS_BYTES_MAX, Options, clear_silent, finish_request, set_epoch};
 
 /// Maximum number of buffers that the producer keeps for later batches.
 const SPARE_MAX: usize = 8;
@@ -63,6 +63,8 @@ pub(crate) struct Batch {
     /// Whether a request has contained only a part of the batch. From then on, each request begins at the first message
     /// without an outcome, so that no failed message is resent.
     is_split: bool,
+    /// Whether the first request is silent. A retry never is.
+    is_silent: bool,
     /// Messages without an outcome.
     pub(super) unsettled: u32,
     /// Bytes that the batch counts against `ProducerOptions::in_flight_bytes_max`.
@@ -88,6 +90,7 @@ impl Batch {
             messages: 0,
             part: 0..0,
             is_split: false,
+            is_silent: false,
             unsettled: 0,
             charge: 0,
             deadline,
@@ -112,6 +115,15 @@ impl Batch {
         index
     }
 
+    /// Makes the first request silent. It then stays unsettled for long, so it returns its large buffer at once.
+    pub(super) fn silence(&mut self, spare: &mut Spare, batch_bytes_max: usize) {
+        let Body::Open(buffer) = &mut self.body else { panic!("a retry is never silent") };
+        let mut small = Vec::with_capacity(buffer.len() + OPTIONS_BYTES_MAX);
+        small.extend_from_slice(buffer);
+        spare.give(std::mem::replace(buffer, small), batch_bytes_max);
+        self.is_silent = true;
+    }
+
     pub(super) fn was_sent(&self) -> bool {
         !matches!(self.body, Body::Open(_))
     }
@@ -130,7 +142,8 @@ impl Batch {
     ) -> Bytes {
         let sequence = *self.sequence.get_or_insert_with(|| numbering.take(self.messages));
         let ProducerOptions { acks, want_positions, .. } = *options;
-        let options = Options { acks, producer: numbering.producer(), sequence, want_positions, epoch };
+        let is_silent = self.is_silent && !self.was_sent();
+        let options = Options { acks, producer: numbering.producer(), sequence, want_positions, is_silent, epoch };
         let first = if self.is_split || messages_max.is_some() { self.outcomes.first_unsettled() } else { 0 };
         self.part = first..first.saturating_add(messages_max.unwrap_or(u32::MAX)).min(self.messages);
         let whole = self.whole_request(options);
@@ -160,6 +173,9 @@ impl Batch {
                 // previous attempt, work on a copy, so that the previous attempt keeps its epoch.
                 let mut again = framed.try_into_mut().unwrap_or_else(|framed| BytesMut::from(&framed[..]));
                 set_epoch(&mut again, options.epoch);
+                if self.is_silent {
+                    clear_silent(&mut again);
+                }
                 again.freeze()
             }
             Body::Gone => panic!("a settled batch is not sent"),
@@ -209,6 +225,7 @@ impl Batch {
             return 0;
         }
         match std::mem::replace(&mut self.body, Body::Gone) {
+            Body::Framed(_) if self.is_silent => {}
             Body::Open(buffer) => spare.give(buffer, batch_bytes_max),
             // Reuse the buffer unless the transport still holds a reference to it, which can happen after a broken
             // stream.

@@ -241,9 +241,10 @@ impl Outgoing for LaneBody {
         let was_awaiting = state.router.window(self.slot).is_awaiting();
         if let Some(request) = state.router.next_request(self.slot) {
             if !was_awaiting {
+                let is_timed = !state.router.window(self.slot).is_silent();
                 let port = state.port(self.slot);
                 port.heard = Instant::now();
-                port.is_timed = true;
+                port.is_timed = is_timed;
             }
             return Poll::Ready(Some(request));
         }

@@ -19,7 +19,7 @@ use super::error::PushError;
 use super::lane::LaneHandle;
 use super::options::ProducerOptions;
 use super::patience::Patience;
-use super::router::{Router, Slot};
+use super::router::{Mark, Router, Slot};
 use super::throttle::OnBacklogFull;
 use super::ticket::Outcomes;
 use crate::backoff::random;
@@ -170,17 +170,23 @@ impl Lanes {
 
     /// Waits until every message that was pushed before the call has an outcome.
     pub(super) async fn flush(&self) -> FlushSummary {
-        let (mut marks, wakers) = {
-            let mut state = self.lock();
-            (state.router.send_open(), state.unpark_all())
-        };
-        wakers.into_iter().for_each(Waker::wake);
+        let mut marks = self.hurry();
         self.wait_for(|state| {
             marks.retain(|mark| !state.router.is_settled(mark));
             marks.is_empty()
         })
         .await;
         self.summary()
+    }
+
+    /// Sends the open batches, and asks for the kept answers. Returns the end of each lane.
+    pub(super) fn hurry(&self) -> Vec<Mark> {
+        let (marks, wakers) = {
+            let mut state = self.lock();
+            (state.router.send_open(), state.unpark_all())
+        };
+        wakers.into_iter().for_each(Waker::wake);
+        marks
     }
 
     /// Takes no more messages. The producer still sends the messages that were already pushed.

@@ -6,7 +6,7 @@
 //! 1. [`Producer::push`] locks the producer's shared state, [`lanes::Lanes`].
 //! 2. The [`router::Router`] picks the lane to the leader of the message's vbucket.
 //! 3. The lane's queue of batches, the [`window::Window`], encodes the message into its open batch.
-//! 4. When the HTTP/2 connection can send, it takes the next batch from the window.
+//! 4. When the connection can send, it takes the next batch from the window.
 //! 5. The lane's background task, the [`driver::Driver`], passes the node's answer to the window, which settles the
 //!    message.
 //!
@@ -23,12 +23,14 @@ mod numbering;
 mod options;
 mod patience;
 mod router;
+pub(crate) mod silent;
 mod throttle;
 mod ticket;
 pub(crate) mod unary;
 mod window;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 pub use self::answer::FlushSummary;
 pub use self::error::PushError;
@@ -96,6 +98,9 @@ impl Producer {
     /// Pushes a message like [`Producer::push`], but saves the cost of a ticket. The message's outcome shows only in
     /// the totals of [`FlushSummary`].
     ///
+    /// Under a light load, the node confirms several such messages at once, so [`Producer::summary`] can count them 100 ms
+    /// late. That delays neither their delivery, nor a retry, nor [`Producer::flush`].
+    ///
     /// # Errors
     /// The same errors as [`Producer::push`].
     #[inline]
@@ -126,6 +131,23 @@ impl Producer {
     /// See [`PushError`].
     pub async fn send(&self, message: impl AsMessage) -> Result<Receipt, PushError> {
         self.push(message).await?.await
+    }
+
+    /// Like [`Producer::send`], for a caller that needs a success only after `patience`. A failure arrives at once.
+    pub(crate) async fn send_unhurried(
+        &self,
+        message: impl AsMessage,
+        patience: Duration,
+    ) -> Result<Receipt, PushError> {
+        let mut ticket = match self.append(&message, Ticket::unhurried) {
+            Ok((ticket, false)) => ticket,
+            appended => self.finish(&message, appended, Ticket::unhurried).await?,
+        };
+        if let Ok(outcome) = tokio::time::timeout(patience, &mut ticket).await {
+            return outcome;
+        }
+        self.lanes.hurry();
+        ticket.await
     }
 
     /// Waits until every message pushed before the call has an outcome. That takes at most the delivery timeout, unless

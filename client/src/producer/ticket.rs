@@ -62,9 +62,17 @@ struct Inner {
     wakers: Vec<Waker>,
     /// Number of wake-ups. When this number has changed, a ticket knows that its index in `wakers` is no longer valid.
     wakes: u32,
+    /// The number of tickets that need no prompt outcome.
+    unhurried: usize,
 }
 
 impl Outcomes {
+    /// Whether a ticket needs its outcome promptly. The batch itself has the one other reference.
+    pub(crate) fn is_awaited(self: &Arc<Self>) -> bool {
+        let tickets = Arc::strong_count(self) - 1;
+        tickets > 0 && tickets > lock(&self.0).unhurried
+    }
+
     /// Settles every message that has no outcome.
     pub(crate) fn settle_rest(&self, outcome: Settled) {
         lock(&self.0).all = Some(outcome);
@@ -160,6 +168,12 @@ impl Ticket {
     pub(crate) fn new(outcomes: &Arc<Outcomes>, index: u32) -> Self {
         // `u32::MAX` means that the ticket has not added a waker.
         Self { outcomes: Arc::clone(outcomes), index, waiting_at: u32::MAX, waiting_since: u32::MAX }
+    }
+
+    /// A ticket that does not keep its message from being a silent push.
+    pub(crate) fn unhurried(outcomes: &Arc<Outcomes>, index: u32) -> Self {
+        lock(&outcomes.0).unhurried += 1;
+        Self::new(outcomes, index)
     }
 
     /// The outcome, if it is already known.

@@ -90,7 +90,7 @@ fn request(numbers: Option<PushNumbers>, messages: &[impl AsMessage]) -> Result<
         None => (ProducerId(0), ProducerEpoch(0), Sequence(0)),
     };
     let (acks, want_positions) = (Acks::Committed, true);
-    Ok(finish_request(buffer, Options { acks, producer, sequence, want_positions, epoch }))
+    Ok(finish_request(buffer, Options { acks, producer, sequence, want_positions, is_silent: false, epoch }))
 }
 
 /// Converts the error of a failed call into the outcome of all its messages.

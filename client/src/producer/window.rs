@@ -29,6 +29,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use broky_proto::frame::PREFIX_LEN;
 use broky_proto::id::{ProducerEpoch, Token};
 use broky_proto::limits::BATCH_MESSAGES_MAX;
 use broky_proto::v1::{ErrorCode, PushResponse};
@@ -40,6 +41,7 @@ use super::batch::{Batch, Spare};
 use super::error::PushError;
 use super::numbering::Numbering;
 use super::options::ProducerOptions;
+use super::silent::Silent;
 use super::throttle::{OnBacklogFull, Throttle};
 use super::ticket::Outcomes;
 use crate::encode::Encoder;
@@ -51,6 +53,8 @@ const NEAR: Duration = Duration::from_millis(2);
 const DISTANT_REQUESTS_MAX: usize = 128;
 /// After more rewinds without a settled batch, the progress of a request does not count. Or slow retries would never end.
 const PATIENT_REWINDS_MAX: u32 = 4;
+/// The number in `Window::awaiting` of an empty request, which only releases the answers to silent ones.
+const NO_BATCH: u64 = u64::MAX;
 
 /// Whether the window may send requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -105,6 +109,7 @@ pub(crate) struct Window {
     held_from: Option<u64>,
     /// Numbers of the batches sent on this stream and not answered, in the order they were sent.
     awaiting: VecDeque<u64>,
+    silent: Silent,
     /// Whether the node rejected messages with `SHUTTING_DOWN`. The retry then goes to another node.
     is_leave_wanted: bool,
     /// The latest rejection that names a real cause, such as `NOT_ENOUGH_REPLICAS`. The node rejects the vbucket's
@@ -156,6 +161,7 @@ impl Window {
             next: 0,
             held_from: None,
             awaiting: VecDeque::new(),
+            silent: Silent::default(),
             is_leave_wanted: false,
             cause: None,
             throttle: Throttle::default(),
@@ -201,11 +207,13 @@ impl Window {
     /// batch after it, for [`Window::is_settled`].
     pub(crate) fn send_open(&mut self) -> u64 {
         self.is_urgent = self.open.is_some();
+        self.silent.is_hurried = self.next < self.mark() || self.silent.is_last();
         self.mark()
     }
 
     /// Closes the open batch, so that later messages go into later batches. Returns the number of the next batch.
     pub(crate) fn split(&mut self) -> u64 {
+        self.send_open();
         self.close_open();
         self.end()
     }
@@ -266,6 +274,22 @@ impl Window {
     /// Whether [`Window::next_request`] returns a request.
     #[inline]
     pub(crate) fn has_request(&self) -> bool {
+        self.has_batch() || self.needs_answers()
+    }
+
+    /// Whether the node may keep the answer to the latest request.
+    pub(crate) fn is_silent(&self) -> bool {
+        self.silent.is_last()
+    }
+
+    /// Whether the window waits for answers that the node may keep.
+    #[inline]
+    fn needs_answers(&self) -> bool {
+        self.silent.is_last() && (self.silent.is_hurried || self.phase != Phase::Sending || self.epoch.must_raise)
+    }
+
+    #[inline]
+    fn has_batch(&self) -> bool {
         match self.phase {
             Phase::Disconnected | Phase::Holding | Phase::Draining => false,
             Phase::Probing | Phase::Sending if self.held_from.is_some_and(|held| self.next >= held) => false,
@@ -278,8 +302,11 @@ impl Window {
     /// Returns the next request to send, with its gRPC prefix. Send the requests in the order in which this method
     /// returns them.
     pub(crate) fn next_request(&mut self, numbering: &mut Numbering) -> Option<Bytes> {
-        if !self.has_request() {
-            return None;
+        if !self.has_batch() {
+            return self.needs_answers().then(|| {
+                self.note_sent(NO_BATCH, false, 0);
+                Bytes::from_static(&[0; PREFIX_LEN])
+            });
         }
         if self.next == self.end() {
             self.close_open();
@@ -287,11 +314,23 @@ impl Window {
         let at = self.place(self.next)?;
         let epoch = self.epoch.for_next_request(numbering);
         let messages_max = self.throttle.messages_max().filter(|_| self.phase == Phase::Probing);
-        let request = self.queue.get_mut(at)?.request(epoch, numbering, &self.options, messages_max);
-        self.awaiting.push_back(self.next);
+        let batch = self.queue.get_mut(at)?;
+        let is_silent = self.phase == Phase::Sending && !batch.was_sent() && self.silent.allows(batch, &self.options);
+        if is_silent {
+            batch.silence(&mut self.memory.spare, self.options.batch_bytes_max);
+        }
+        let request = batch.request(epoch, numbering, &self.options, messages_max);
+        let messages = batch.messages;
         self.next += 1;
+        self.note_sent(self.next - 1, is_silent, messages);
         self.skip_settled();
         Some(request)
+    }
+
+    fn note_sent(&mut self, number: u64, is_silent: bool, messages: u32) {
+        self.awaiting.push_back(number);
+        self.silent.handle_request(is_silent, messages);
+        self.silent.is_hurried &= self.next < self.mark();
     }
 
     /// Handles a new stream: the window starts to send.
@@ -335,6 +374,7 @@ impl Window {
                 batch.is_in_doubt = true;
             }
         }
+        self.silent.handle_disconnect();
         self.phase = Phase::Disconnected;
         self.throttle.handle_disconnect();
         self.rewind();
@@ -362,11 +402,18 @@ impl Window {
         self.phase == Phase::Draining && self.awaiting.is_empty()
     }
 
-    /// Handles the node's next response, which belongs to the oldest unanswered request.
+    /// Handles the node's next response, which belongs to the oldest unanswered request, and to those that it repeats for.
     ///
     /// # Errors
-    /// When the response's outcomes do not cover the messages of that request. Then the window does not change.
+    /// When the response's outcomes do not cover the messages of such a request. Then that request stays unanswered.
     pub(crate) fn handle_response(&mut self, response: PushResponse) -> Result<Next, Violation> {
+        for _ in 0..response.repeats {
+            self.handle_answer(response.clone())?;
+        }
+        self.handle_answer(response)
+    }
+
+    fn handle_answer(&mut self, response: PushResponse) -> Result<Next, Violation> {
         let number = *self.awaiting.front().ok_or(Violation("no request is unanswered"))?;
         let (mut wants_retry, mut is_done) = (false, true);
         // A batch that has already failed, for example by a timeout, has left the queue. Ignore a late answer to it.
@@ -380,6 +427,7 @@ impl Window {
             self.memory.release_if_done(batch, self.options.batch_bytes_max);
         }
         self.awaiting.pop_front();
+        self.silent.handle_answer();
         self.drop_settled();
         if wants_retry {
             self.phase = Phase::Holding;
@@ -509,7 +557,7 @@ impl Window {
     }
 
     fn is_open_due(&self) -> bool {
-        self.open.is_some() && (self.is_urgent || self.awaiting.len() < self.unanswered_requests_max)
+        self.open.is_some() && (self.is_urgent || self.silent.prompt_requests() < self.unanswered_requests_max)
     }
 
     fn close_open(&mut self) {

@@ -38,8 +38,9 @@ impl Window {
             self.end()
         );
         assert!(self.queue.front().is_none_or(|batch| !batch.is_done()), "the front is not done");
-        assert!(self.awaiting.iter().is_sorted(), "awaiting ascends: {:?}", self.awaiting);
-        assert!(self.awaiting.back().is_none_or(|last| *last < self.next), "what awaits an answer was sent");
+        let mut batches = self.awaiting.iter().filter(|number| **number != NO_BATCH);
+        assert!(batches.clone().is_sorted(), "awaiting ascends: {:?}", self.awaiting);
+        assert!(batches.next_back().is_none_or(|last| *last < self.next), "what awaits an answer was sent");
         assert!(self.phase != Phase::Disconnected || self.awaiting.is_empty(), "answers without a stream");
         assert!(self.open.as_ref().is_none_or(|open| open.messages > 0), "an open batch holds something");
     }
@@ -144,7 +145,7 @@ impl Model {
             Outcome { first: index, count: 1, kind, duplicate, ..Outcome::default() }
         });
         let outcomes = outcomes.collect();
-        PushResponse { outcomes, positions: Vec::new() }
+        PushResponse { outcomes, ..PushResponse::default() }
     }
 
     /// Rejects every message of a request.
@@ -160,7 +161,7 @@ impl Model {
             rejected(index, ErrorCode::Overloaded)
         });
         let outcomes = outcomes.collect();
-        PushResponse { outcomes, positions: Vec::new() }
+        PushResponse { outcomes, ..PushResponse::default() }
     }
 }
 
@@ -194,6 +195,8 @@ struct World {
     /// Requests of broken streams that are still on their way to the broker.
     strays: Vec<VecDeque<PushRequest>>,
     answers: VecDeque<PushResponse>,
+    /// The answers to silent requests. Unlike a node, the model has no timer that releases them.
+    kept: Vec<PushResponse>,
     tickets: Vec<Ticket>,
     now: Instant,
     is_connected: bool,
@@ -205,7 +208,6 @@ impl World {
     fn new() -> Self {
         let options = ProducerOptions {
             batch_bytes_max: BATCH_BYTES_MAX,
-            in_flight_bytes_max: IN_FLIGHT_BYTES_MAX,
             delivery_timeout: Duration::from_secs(30),
             ..ProducerOptions::default()
         };
@@ -216,6 +218,7 @@ impl World {
             requests: VecDeque::new(),
             strays: Vec::new(),
             answers: VecDeque::new(),
+            kept: Vec::new(),
             tickets: Vec::new(),
             now: Instant::now(),
             is_connected: false,
@@ -237,6 +240,7 @@ impl World {
             Step::Choose(choice) => self.choice = choice,
             Step::Overload => {
                 let request = self.requests.pop_front();
+                self.answers.extend(request.iter().flat_map(|_| std::mem::take(&mut self.kept)));
                 self.answers.extend(request.map(|request| self.model.refuse(&request)));
             }
             Step::StoreUnknown => self.store(0, true),
@@ -265,7 +269,8 @@ impl World {
         let message = Encoder::new(MessageRef::new(&key, &number));
         if self.window.charge() + message.field_len() <= IN_FLIGHT_BYTES_MAX {
             let now = self.now;
-            self.tickets.push(self.window.append(&message, || now, Ticket::new).0);
+            let ticket = if vbucket == 0 { Ticket::new } else { Ticket::unhurried };
+            self.tickets.push(self.window.append(&message, || now, ticket).0);
         }
     }
 
@@ -277,12 +282,16 @@ impl World {
     fn store(&mut self, refuse: u8, is_unknown: bool) {
         let Some(request) = self.requests.pop_front() else { return };
         let mut response = self.model.store(&request, refuse);
-        if is_unknown {
+        if is_unknown && !request.messages.is_empty() {
             let kind = OutcomeKind::Unknown.into();
             let count = u32::try_from(request.messages.len()).unwrap();
             response.outcomes = vec![Outcome { first: 0, count, kind, retry: true, ..Outcome::default() }];
         }
-        self.answers.push_back(response);
+        let is_stored = response.outcomes.iter().all(|outcome| outcome.kind() == OutcomeKind::Committed);
+        self.kept.push(response);
+        if !request.silent || !is_stored {
+            self.answers.extend(self.kept.drain(..));
+        }
     }
 
     fn answer(&mut self) {
@@ -304,6 +313,7 @@ impl World {
         }
         self.strays.push(std::mem::take(&mut self.requests));
         self.answers.clear();
+        self.kept.clear();
         self.window.handle_disconnect();
         self.is_connected = false;
         self.wants_retry = false;

@@ -55,7 +55,7 @@ impl Bench {
     }
 
     fn answer(&mut self, outcomes: Vec<Outcome>) -> Next {
-        let next = self.window.handle_response(PushResponse { outcomes, positions: Vec::new() }).unwrap();
+        let next = self.window.handle_response(PushResponse { outcomes, ..PushResponse::default() }).unwrap();
         self.window.check_invariants();
         next
     }
@@ -361,7 +361,7 @@ fn answer_that_does_not_fit_changes_nothing() {
     let mut bench = Bench::new(eager());
     ["a", "b"].iter().for_each(|payload| bench.push(payload));
     let refuse = |window: &mut Window, outcomes| {
-        window.handle_response(PushResponse { outcomes, positions: Vec::new() }).unwrap_err()
+        window.handle_response(PushResponse { outcomes, ..PushResponse::default() }).unwrap_err()
     };
     refuse(&mut bench.window, vec![]);
     bench.send_all();
@@ -413,3 +413,6 @@ fn buffers_are_used_again() {
 mod epochs;
 #[path = "window_moves_tests.rs"]
 mod moves;
+
+#[path = "window_silent_tests.rs"]
+mod silent_tests;

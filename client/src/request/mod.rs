@@ -29,13 +29,16 @@ pub(crate) use self::reply::reply;
 use crate::backoff::{Backoff, random};
 use crate::client::Client;
 use crate::message::Message;
-use crate::producer::{OnBacklogFull, Producer, ProducerOptions, PushError};
+use crate::producer::{OnBacklogFull, Producer, ProducerOptions, PushError, silent};
 use crate::stream::ask;
 use crate::subscription::{Received, SubscribeError};
 use crate::transport::{CallError, Method};
 
 /// The longest timeout of a request. The timeout becomes the message's `ttl_ms`, which has only 32 bits.
 const TIMEOUT_MAX: Duration = Duration::from_millis(u32::MAX as u64);
+
+/// A reply makes the confirmation of its request needless. Without a reply, the client asks for it after this time.
+const CONFIRMATION_AFTER: Duration = Duration::from_millis(10);
 
 /// The wait for a full backlog doubles from `RETRY_FIRST` to `RETRY_MAX`.
 const RETRY_FIRST: Duration = Duration::from_millis(4);
@@ -116,7 +119,7 @@ impl Request {
             .ttl_ms(ttl_ms(timeout));
         let producer = requests.producer(&client).map_err(RequestError::Push)?;
         let mut has_no_responder = pin!(lacks_responders(&client, message.keys(), Instant::now()));
-        let mut push = pin!(push_until(producer, message, deadline));
+        let mut push = pin!(push_until(producer, message, deadline, timeout >= silent::TIMEOUT_MIN));
         let mut is_late = pin!(sleep_until(deadline));
         let mut pushed = None;
         loop {
@@ -168,10 +171,19 @@ async fn lacks_responders(client: &Client, keys: (Bytes, Bytes), begun: Instant)
 
 /// Pushes a request. While the backlog of a group is full, retries until shortly before `deadline`, so that the caller
 /// gets the rejection and no unknown outcome.
-async fn push_until(producer: &Producer, mut message: Message, deadline: Instant) -> Result<(), PushError> {
+async fn push_until(
+    producer: &Producer,
+    mut message: Message,
+    deadline: Instant,
+    is_patient: bool,
+) -> Result<(), PushError> {
     let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
     loop {
-        match producer.send(&message).await {
+        let outcome = match is_patient {
+            true => producer.send_unhurried(&message, CONFIRMATION_AFTER).await,
+            false => producer.send(&message).await,
+        };
+        match outcome {
             Err(error) if error.is_backlog_full() && Instant::now() + 2 * RETRY_MAX < deadline => {}
             outcome => return outcome.map(drop),
         }

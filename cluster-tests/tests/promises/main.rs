@@ -21,6 +21,7 @@ mod locks;
 mod order;
 mod restart;
 mod resume;
+mod silent;
 mod slow;
 mod stop;
 mod tonic_client;

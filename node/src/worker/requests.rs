@@ -191,11 +191,12 @@ impl Worker {
     fn push_scanned(self: &Arc<Self>, request: Bytes, push: Push) -> PushTicket {
         let pushes = &self.pushes;
         let handling = if pushes.bytes.may_wait(request.len()) { Handling::Route } else { Handling::Refuse };
+        let is_silent = push.is_silent;
         let key = pushes.begin(&push, if handling == Handling::Route { request.len() } else { 0 });
         if self.hand_out(request, push, (Waits::Request(key), handling)) {
             pushes.release(key);
         }
-        PushTicket { requests: pushes.requests.clone(), key, is_done: false }
+        PushTicket { requests: pushes.requests.clone(), key, is_done: false, is_silent }
     }
 
     /// Stores messages that the node itself creates, such as group records. This worker's shard must lead their
@@ -213,7 +214,7 @@ impl Worker {
         let now = self.push_time(&push);
         self.act_quickly(|shard, out| shard.push_with(value_limit, now, &request, &push, ticket, out));
         self.pushes.release(key);
-        Ok(PushTicket { requests: self.pushes.requests.clone(), key, is_done: false })
+        Ok(PushTicket { requests: self.pushes.requests.clone(), key, is_done: false, is_silent: false })
     }
 
     /// Runs an operation on the router, and carries out the actions that it requests. Returns whether the router has
@@ -310,6 +311,8 @@ pub(crate) struct PushTicket {
     requests: Arc<AtomicRefCell<Slab<Request>>>,
     key: usize,
     is_done: bool,
+    /// Whether the client does not wait for the answer.
+    pub(super) is_silent: bool,
 }
 
 impl PushTicket {

@@ -112,6 +112,11 @@ pub struct PushRequest {
     /// outcome, and leaves none out. As soon as a message of an epoch has arrived, no message of a lower epoch is stored.
     #[prost(fixed32, tag = "6")]
     pub producer_epoch: u32,
+    /// On `PushStream`: the client does not wait for the response. When all messages are stored, the node keeps the response
+    /// for up to 100 ms, and answers several such requests at once: see `PushResponse.repeats`. A failure, or any request
+    /// without this flag, ends the wait. That request may be empty. Nodes before 0.5.0 answer at once.
+    #[prost(bool, tag = "7")]
+    pub silent: bool,
 }
 /// The outcome of consecutive messages of one request.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -163,6 +168,9 @@ pub struct PushResponse {
     pub outcomes: ::prost::alloc::vec::Vec<Outcome>,
     #[prost(message, repeated, tag = "2")]
     pub positions: ::prost::alloc::vec::Vec<Position>,
+    /// This many further requests have the same response, and get none of their own. All of them were `silent`.
+    #[prost(uint32, tag = "3")]
+    pub repeats: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SubscribeRequest {

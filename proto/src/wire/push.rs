@@ -65,6 +65,8 @@ pub struct Push {
     pub sequence: Sequence,
     /// Whether the answer contains the positions of the messages.
     pub want_positions: bool,
+    /// Whether the client does not wait for the answer.
+    pub is_silent: bool,
     /// The producer's epoch.
     pub producer_epoch: ProducerEpoch,
     /// Whether any message of the request has `retain`.
@@ -187,6 +189,10 @@ impl Push {
             6 => {
                 expect_type(field, wire_type, FIXED32)?;
                 self.producer_epoch = ProducerEpoch(reader.fixed32()?);
+            }
+            7 => {
+                expect_type(field, wire_type, VARINT)?;
+                self.is_silent = reader.varint()? != 0;
             }
             _ => reader.skip(field, wire_type)?,
         }

@@ -149,7 +149,7 @@ impl Collector {
             [only] if only.kind() == OutcomeKind::Committed => self.positions,
             _ => committed_positions(&outcomes, &self.positions),
         };
-        v1::PushResponse { outcomes, positions }
+        v1::PushResponse { outcomes, positions, repeats: 0 }
     }
 }
 

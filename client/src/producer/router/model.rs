@@ -107,7 +107,7 @@ impl Stream {
             let outcome = store_one(self, vbuckets, is_up, message, name, fate);
             Outcome { first: index, count: 1, ..outcome }
         });
-        PushResponse { outcomes: answers.collect(), positions: Vec::new() }
+        PushResponse { outcomes: answers.collect(), ..PushResponse::default() }
     }
 }
 

@@ -75,7 +75,7 @@ impl Bench {
         for request in requests {
             let count = u32::try_from(request.messages.len()).unwrap();
             let outcome = Outcome { count, kind: OutcomeKind::Committed.into(), ..Outcome::default() };
-            let response = PushResponse { outcomes: vec![outcome], positions: Vec::new() };
+            let response = PushResponse { outcomes: vec![outcome], ..PushResponse::default() };
             self.router.act(slot, |window| window.handle_response(response)).unwrap();
             self.router.settle_changeover();
             self.router.check_invariants();
@@ -124,7 +124,7 @@ fn fallback_addresses_are_the_leaders_of_the_oldest_unsettled_messages() {
     let run = |first, count, kind: OutcomeKind| Outcome { first, count, kind: kind.into(), ..Outcome::default() };
     let refused = |first, count| Outcome { retry: true, ..run(first, count, OutcomeKind::Rejected) };
     let outcomes = vec![refused(0, 2), run(2, 1, OutcomeKind::Committed), refused(3, 1)];
-    let response = PushResponse { outcomes, positions: Vec::new() };
+    let response = PushResponse { outcomes, ..PushResponse::default() };
     bench.router.act(slot, |window| window.handle_response(response)).unwrap();
     assert_eq!([0, 1].map(|turn| out(&bench, turn).unwrap()), ["c", "c"]);
 }

@@ -62,11 +62,11 @@ fn handle(state: &mut State, request: &Bytes, fault: PushFault, node: usize) -> 
         })),
         PushFault::StoreAndAnswerUnknown => {
             store(state, &push, request, |_| None);
-            Reply::Answer(PushResponse { outcomes: vec![unknown(push.messages())], positions: Vec::new() })
+            Reply::Answer(PushResponse { outcomes: vec![unknown(push.messages())], ..PushResponse::default() })
         }
         PushFault::Ignore => Reply::Nothing,
         PushFault::AnswerTooMuch => {
-            Reply::Answer(PushResponse { outcomes: vec![unknown(push.messages() + 1)], positions: Vec::new() })
+            Reply::Answer(PushResponse { outcomes: vec![unknown(push.messages() + 1)], ..PushResponse::default() })
         }
         PushFault::EndStream(code) => Reply::End(code),
     }

@@ -183,6 +183,7 @@ impl World {
                 sequence: first,
                 want_positions: true,
                 producer_epoch: this.epoch,
+                silent: false,
             };
             this.sent.push_back(Sent { messages, at: now });
             let stream = this.stream.unwrap();

@@ -302,7 +302,7 @@ impl Outcomes {
 
     /// Writes the line of the next message. `None` after the last one.
     fn write(&mut self, json: &mut Json) -> Option<()> {
-        let (PushResponse { outcomes, positions }, index) = (&self.response, self.next);
+        let (PushResponse { outcomes, positions, .. }, index) = (&self.response, self.next);
         let outcome = outcomes.get(outcomes.partition_point(|it| it.first + it.count <= index))?;
         self.next += 1;
         let name = match outcome.kind() {

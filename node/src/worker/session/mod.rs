@@ -29,6 +29,7 @@ mod mqtt;
 mod pace;
 mod push;
 mod read;
+mod silent;
 mod subscribe;
 #[cfg(test)]
 mod tests;

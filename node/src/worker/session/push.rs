@@ -9,6 +9,7 @@ use broky_proto::id::ProducerId;
 use broky_proto::v1::PushResponse;
 
 use super::pace::Paced;
+use super::silent::Kept;
 use super::{Requests, Session};
 use crate::worker::requests::PushTicket;
 use crate::worker::{CallEnd, ToWorker};
@@ -28,6 +29,7 @@ pub(crate) struct PushCall<R> {
     /// The requests without a response, oldest first. Each has its size in bytes.
     in_flight: VecDeque<(PushTicket, usize)>,
     in_flight_bytes: usize,
+    kept: Kept,
     /// The status with which the call will end, once all requests in flight are answered. `None` while the node still
     /// accepts requests on this stream.
     end: Option<Result<(), Refusal>>,
@@ -42,6 +44,7 @@ impl Session {
             requests: Paced::new(requests, &self.user),
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
+            kept: Kept::default(),
             end: None,
         }
     }
@@ -85,8 +88,12 @@ impl<R: Requests> PushCall<R> {
         while let Some((ticket, bytes)) = self.in_flight.front_mut() {
             let Poll::Ready(response) = ticket.poll(cx) else { break };
             self.in_flight_bytes -= *bytes;
+            self.kept.take(response, ticket.is_silent, &mut respond);
             self.in_flight.pop_front();
-            respond(response);
+        }
+        match self.end {
+            None => self.kept.poll(cx, &mut respond),
+            Some(_) => self.kept.release(&mut respond),
         }
         if !had_room && self.has_room() {
             cx.waker().wake_by_ref();

@@ -58,6 +58,7 @@ fn request() -> impl Strategy<Value = v1::PushRequest> {
             sequence,
             want_positions,
             producer_epoch,
+            silent: producer_epoch % 2 == 1,
         },
     )
 }

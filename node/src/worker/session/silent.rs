@@ -1,0 +1,51 @@
+//! Keeps the responses to silent pushes, so that several of them need one write.
+
+use std::pin::Pin;
+use std::task::Context;
+use std::time::Duration;
+
+use broky_proto::v1::{OutcomeKind, PushResponse};
+use tokio::time::{Instant, Sleep, sleep_until};
+
+/// The longest wait of a response. It is well below the times after which a client suspects its node.
+const WAIT_MAX: Duration = Duration::from_millis(100);
+
+/// The one response that a push stream keeps. It stands for a series of equal ones.
+#[derive(Default)]
+pub(super) struct Kept {
+    response: Option<PushResponse>,
+    /// Expires when `response` is due.
+    timer: Option<Pin<Box<Sleep>>>,
+}
+
+impl Kept {
+    /// Takes the response to the next request. Passes the responses that cannot wait to `respond`, in order.
+    #[inline]
+    pub(super) fn take(&mut self, response: PushResponse, is_silent: bool, respond: &mut impl FnMut(PushResponse)) {
+        let is_stored = || response.outcomes.iter().all(|outcome| outcome.kind() == OutcomeKind::Committed);
+        if !is_silent || !response.positions.is_empty() || !is_stored() {
+            self.release(respond);
+            return respond(response);
+        }
+        if let Some(kept) = self.response.as_mut().filter(|kept| kept.outcomes == response.outcomes) {
+            kept.repeats += 1;
+            return;
+        }
+        self.release(respond);
+        self.response = Some(response);
+        let due = Instant::now() + WAIT_MAX;
+        self.timer.get_or_insert_with(|| Box::pin(sleep_until(due))).as_mut().reset(due);
+    }
+
+    /// Releases the response when it is due. Otherwise that moment wakes the task.
+    #[inline]
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>, respond: &mut impl FnMut(PushResponse)) {
+        if self.response.is_some() && self.timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
+            self.release(respond);
+        }
+    }
+
+    pub(super) fn release(&mut self, respond: &mut impl FnMut(PushResponse)) {
+        self.response.take().into_iter().for_each(respond);
+    }
+}
