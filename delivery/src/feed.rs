@@ -1,5 +1,6 @@
 //! The feed of a shard: its blocks, and the part of each of its vbuckets that readers can see.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -11,6 +12,7 @@ use bytes::Bytes;
 
 use crate::blocks::{Block, BlockSeq, Blocks};
 use crate::interest::Interest;
+use crate::live::{LiveStart, Stretch};
 use crate::matching::Matches;
 use crate::node_info::DeliveryConfig;
 use crate::subscription::Resuming;
@@ -27,6 +29,8 @@ pub struct Feed {
     pub(crate) first_offset: Offset,
     /// The views of other shards' vbuckets stay empty.
     views: VBucketMap<View>,
+    /// Each change of a view must notify it.
+    live: LiveStart,
     has_others: bool,
     /// The framed cursors of all vbuckets, and the tail at that time. The sources of one step of a round share them.
     pub(crate) shared_cursors: Option<(BlockSeq, Bytes)>,
@@ -46,6 +50,7 @@ impl Feed {
             vbuckets,
             first_offset,
             views,
+            live: LiveStart::new(vbuckets),
             has_others: false,
             shared_cursors: None,
         }
@@ -105,7 +110,14 @@ impl Feed {
     }
 
     pub(crate) fn view_mut(&mut self, vbucket: VBucketId) -> &mut View {
+        self.live.note_change(vbucket);
         self.views.at_mut(vbucket)
+    }
+
+    /// The start of a live subscription to all vbuckets of this feed.
+    pub(crate) fn live_start(&mut self) -> &[Stretch] {
+        let Self { views, live, shard, shards, .. } = self;
+        live.refresh(|vbucket| views.get(vbucket).filter(|_| vbucket.0 % *shards == *shard))
     }
 
     /// Whether this feed carries a vbucket.
@@ -137,6 +149,7 @@ impl Feed {
     pub(crate) fn push(&mut self, kind: Kind, block: Block, matches: Matches) {
         let target = &mut self.blocks;
         for run in block.runs.iter() {
+            self.live.note_change(run.vbucket);
             self.views.at_mut(run.vbucket).append(kind, run, target.tail(), target.stretch);
         }
         target.push(kind, block, matches);
@@ -148,6 +161,7 @@ impl Feed {
         let oldest = source.oldest();
         let (kind, block) = source.pop()?;
         for run in block.runs.iter() {
+            self.live.note_change(run.vbucket);
             self.views.at_mut(run.vbucket).evict(run, oldest);
         }
         Some((kind, block))
@@ -156,8 +170,10 @@ impl Feed {
     /// Returns a cursor (the next offset to read) for each vbucket that can hold messages for an interest. `at`
     /// computes the offset of the cursor.
     pub(crate) fn cursors(&self, interest: &Interest, at: impl Fn(VBucketId, &View) -> Offset) -> Vec<v1::Cursor> {
-        let wanted = self.views().filter(|(vbucket, _)| interest.may_want_vbucket(*vbucket));
-        wanted.map(|(vbucket, view)| view.cursor(vbucket, at(vbucket, view))).collect()
+        let cursor = |(vbucket, view): (VBucketId, &View)| view.cursor(vbucket, at(vbucket, view));
+        let Some(vbuckets) = &interest.vbuckets else { return self.views().map(cursor).collect() };
+        let wanted: BTreeSet<_> = vbuckets.iter().copied().filter(|vbucket| self.carries(*vbucket)).collect();
+        wanted.into_iter().map(|vbucket| cursor((vbucket, self.view(vbucket)))).collect()
     }
 
     /// Checks a vbucket number that a client sent.

@@ -20,6 +20,7 @@ mod fill;
 pub mod index;
 mod interest;
 mod latest;
+mod live;
 mod matching;
 mod news;
 mod node_info;

@@ -6,6 +6,8 @@ use broky_proto::id::{ClusterId, Incarnation, MapVersion, Offset, VBucketCount};
 use broky_proto::v1::{self, ErrorCode};
 use bytes::Bytes;
 
+use crate::live::Stretch;
+
 /// Settings of a [`crate::Delivery`], fixed at its start.
 #[derive(Clone, Debug)]
 pub struct DeliveryConfig {
@@ -57,6 +59,18 @@ impl NodeInfo {
             knows_latest: true,
         });
         frame::encode(&v1::Delivery { gaps, cursors, confirmed, ..v1::Delivery::default() })
+    }
+
+    /// The confirmation of a live subscription to all vbuckets. Only here, `confirmed` comes before the cursors. That lets the
+    /// subscription's home join the parts without decoding them.
+    pub(crate) fn live_confirmation(&self, stretches: &[Stretch]) -> Bytes {
+        let confirmed = self.confirmation(Vec::new(), Vec::new()).slice(frame::PREFIX_LEN..);
+        let len = confirmed.len() + stretches.iter().map(|stretch| stretch.cursors.len()).sum::<usize>();
+        let mut framed = Vec::with_capacity(frame::PREFIX_LEN + len);
+        framed.extend_from_slice(&frame::prefix(len));
+        framed.extend_from_slice(&confirmed);
+        stretches.iter().for_each(|stretch| framed.extend_from_slice(&stretch.cursors));
+        framed.into()
     }
 
     /// Checks that a resume position is from this cluster.

@@ -148,11 +148,17 @@ pub(crate) struct Readiness {
 }
 
 impl Readiness {
-    pub(crate) fn new(feed: &Feed) -> Self {
+    pub(crate) fn new(feed: &mut Feed) -> Self {
+        let stretches = feed.live_start();
         Self {
-            is_complete: feed.views().all(|(_, view)| view.is_ready() && view.is_whole()),
-            has_relayed: feed.views().any(|(_, view)| view.is_relayed()),
+            is_complete: stretches.iter().all(|stretch| stretch.is_complete),
+            has_relayed: stretches.iter().any(|stretch| stretch.has_relayed),
         }
+    }
+
+    /// Like [`Readiness::new`], for one interest. A narrowed one needs no summary.
+    pub(crate) fn of(interest: &Interest, feed: &mut Feed) -> Self {
+        if interest.vbuckets.is_some() { Self { is_complete: false, has_relayed: true } } else { Self::new(feed) }
     }
 
     /// Whether this shard can serve each of its vbuckets that may hold messages for `interest`.

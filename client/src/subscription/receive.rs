@@ -6,12 +6,14 @@ use std::task::{Context, Poll};
 use broky_proto::frame::encode;
 use broky_proto::v1::{self, ErrorCode};
 use bytes::Bytes;
+use tokio::sync::watch;
 
 use super::opener::Freshness;
 use super::progress::Taken;
 use super::{Batch, Left, OnSlow, Start, State, SubscribeError, Subscription, Upstream};
 use crate::stream::{Call, Opened, Opening};
 use crate::timeout::TIMEOUT_MAX;
+use crate::topology::Topology;
 use crate::transport::{CallError, Method, RequestBody};
 
 /// The call that opens a subscription's stream.
@@ -19,6 +21,8 @@ struct Subscribe {
     upstream: Arc<Upstream>,
     /// The first request, encoded once for all attempts. With its cursors, it is large.
     open: Bytes,
+    /// For a subscription that reads at its leader: the cluster map, and the one key_partition.
+    leader_of: Option<(watch::Receiver<Option<Arc<Topology>>>, Bytes)>,
 }
 
 impl Call for Subscribe {
@@ -31,7 +35,11 @@ impl Call for Subscribe {
     }
 
     fn wanted(&self) -> Option<Arc<str>> {
-        None
+        let (map, key_partition) = self.leader_of.as_ref()?;
+        // A lone node is the leader anyway, and the application may know it by a better address.
+        let map = map.borrow().clone().filter(|map| map.nodes.len() > 1)?;
+        let (leader, _) = map.leader(map.vbucket_of(key_partition, b""))?;
+        Some(leader.address.as_str().into()).filter(|address: &Arc<str>| !address.is_empty())
     }
 }
 
@@ -43,7 +51,7 @@ impl Subscription {
         {
             self.intake.cursors.restore(&token.resume).map_err(|error| SubscribeError::Options(error.to_string()))?;
         }
-        if self.shared.pool.has_zone() {
+        if self.shared.pool.has_zone() || self.partition_at_leader().is_some() {
             self.shared.feed.first_map().await;
         }
         let opened = self.opening().open_first().await?;
@@ -51,6 +59,13 @@ impl Subscription {
         let first = self.left.take().and_then(|left| self.hold_loss(left.batch));
         self.left = first.map(|batch| Left { batch, gap: 0, message: 0 });
         Ok(())
+    }
+
+    /// The key_partition of a subscription that has only one. Its leader delivers one hop sooner than any other node. A zone
+    /// and `stale` both ask for another choice.
+    fn partition_at_leader(&self) -> Option<&Bytes> {
+        let [key_partition] = self.options.key_partitions.as_slice() else { return None };
+        (!self.shared.pool.has_zone() && self.freshness != Freshness::Stale).then_some(key_partition)
     }
 
     fn opening(&self) -> Opening<Subscribe> {
@@ -65,9 +80,10 @@ impl Subscription {
         let stale = self.freshness == Freshness::Stale;
         let open = v1::Open { name: self.name.clone(), until, current, stale, ..self.options.to_open(start) };
         let open = encode(&v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Open(open)) });
+        let leader_of = self.partition_at_leader().map(|partition| (self.shared.feed.subscribe(), partition.clone()));
         Opening {
             shared: Arc::clone(&self.shared),
-            call: Subscribe { upstream: Arc::clone(&self.upstream), open },
+            call: Subscribe { upstream: Arc::clone(&self.upstream), open, leader_of },
             silence_timeout: self.options.silence_timeout.min(TIMEOUT_MAX),
             backoff: self.reconnects.backoff,
             last_failure: self.reconnects.last_failure.clone(),

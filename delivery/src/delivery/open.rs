@@ -42,7 +42,7 @@ impl Delivery {
         let id = self.insert(key, open, true);
         let subscription = self.readers.at_mut(id);
         let interest = self.interests.at(subscription.interest);
-        if !unseen.is_empty() || !Readiness::new(&self.feed).is_enough_for(interest, &self.feed) {
+        if !unseen.is_empty() || !Readiness::of(interest, &mut self.feed).is_enough_for(interest, &self.feed) {
             subscription.opening = Some(Box::new(open.clone()));
             let interest = subscription.interest;
             self.readers.waiting.insert((interest, id));
@@ -132,7 +132,7 @@ impl Delivery {
         if self.readers.waiting.is_empty() {
             return;
         }
-        let readiness = Readiness::new(&self.feed);
+        let readiness = Readiness::new(&mut self.feed);
         let behind = &self.readers.behind;
         let is_ready = |(interest, id): &(InterestId, _)| {
             !behind.contains_key(id) && readiness.is_enough_for(self.interests.at(*interest), &self.feed)
@@ -158,6 +158,10 @@ impl Delivery {
 
     fn begin(&mut self, id: SubscriptionId, open: &v1::Open) -> Result<(), Refusal> {
         let start = open.start.as_ref().and_then(|start| start.start.as_ref());
+        if matches!(start, None | Some(Start::Live(_))) && open.until.is_empty() {
+            self.begin_live(id);
+            return Ok(());
+        }
         let mut begin = match start {
             None | Some(Start::Live(_)) => Begin::live(&self.feed),
             Some(Start::Earliest(_)) => Begin::earliest(&self.feed),
@@ -208,6 +212,16 @@ impl Delivery {
         }
         self.start(id, next, resuming, confirmation);
         Ok(())
+    }
+
+    /// Begins the most common subscription without work for each vbucket.
+    fn begin_live(&mut self, id: SubscriptionId) {
+        let interest = self.interests.at(self.readers.at_mut(id).interest);
+        let confirmation = match interest.vbuckets {
+            Some(_) => self.info.confirmation(Vec::new(), self.feed.cursors(interest, |_, view| view.seen().end())),
+            None => self.info.live_confirmation(self.feed.live_start()),
+        };
+        self.start(id, self.feed.tail(), None, Some(confirmation));
     }
 
     /// Sets the start position of a subscription. If the position is at the end of the feed, the reader waits there for

@@ -19,6 +19,7 @@ use broky_proto::v1::{self, ErrorCode};
 use bytes::Bytes;
 use prost::Message as _;
 
+use super::confirmation::join_live;
 use super::{Demand, FromPart, HomeProgress, Load, Opening, ReaderId, ToPart, memory_pressure};
 use crate::config::ShardId;
 use crate::post::{Item, Posts};
@@ -204,8 +205,12 @@ impl Merge {
         if let [source @ Source { own: Some(_), .. }] = self.sources.as_mut_slice() {
             return source.milestone.take();
         }
+        let parts: Vec<_> = self.sources.iter_mut().filter_map(|source| source.milestone.take()).collect();
+        if let Some(joined) = join_live(&parts, version) {
+            return Some(joined);
+        }
         let mut whole = v1::Delivery::default();
-        for frame in self.sources.iter_mut().filter_map(|source| source.milestone.take()) {
+        for frame in parts {
             // A deliberate bug that tests the simulator: the gaps of the earlier parts are dropped.
             if Bug::GapsOfOnePart.is_planted() {
                 whole.gaps.clear();

@@ -10,6 +10,7 @@
 //! **Invariant:** the frames of one part reach the transport in order, and none is dropped unless the subscription
 //! ends. Each vbucket belongs to one part. So the order and the gaps of a vbucket are those that its shard decided.
 
+mod confirmation;
 mod merge;
 mod parts;
 mod rounds;

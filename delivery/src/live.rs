@@ -1,0 +1,57 @@
+//! The facts with which a live subscription to all vbuckets begins: the end of each vbucket, and whether it is readable.
+//!
+//! They are kept for *stretches* of vbuckets, with the cursors already encoded. A change of a vbucket discards its stretch.
+//! So an opening works only on the stretches that have changed since the previous one.
+
+use broky_proto::id::{VBucketCount, VBucketId};
+use broky_proto::v1;
+use prost::Message as _;
+
+use crate::view::View;
+
+const STRETCH_VBUCKETS: u16 = 32;
+
+#[derive(Debug)]
+pub(crate) struct LiveStart(Box<[Stretch]>);
+
+#[derive(Default, Debug)]
+pub(crate) struct Stretch {
+    is_current: bool,
+    /// The cursors, as fields of a `Delivery`.
+    pub(crate) cursors: Vec<u8>,
+    /// Whether readers can see each vbucket, without a missing message.
+    pub(crate) is_complete: bool,
+    pub(crate) has_relayed: bool,
+}
+
+impl LiveStart {
+    pub(crate) fn new(vbuckets: VBucketCount) -> Self {
+        Self((0..vbuckets.get().div_ceil(STRETCH_VBUCKETS)).map(|_| Stretch::default()).collect())
+    }
+
+    #[inline]
+    pub(crate) fn note_change(&mut self, vbucket: VBucketId) {
+        if let Some(stretch) = self.0.get_mut(usize::from(vbucket.0 / STRETCH_VBUCKETS)) {
+            stretch.is_current = false;
+        }
+    }
+
+    /// All stretches, ascending. `view_of` returns `None` for a vbucket that the feed does not carry.
+    pub(crate) fn refresh<'a>(&mut self, view_of: impl Fn(VBucketId) -> Option<&'a View>) -> &[Stretch] {
+        for (first, stretch) in (0..=u16::MAX).step_by(STRETCH_VBUCKETS.into()).zip(&mut self.0) {
+            if stretch.is_current {
+                continue;
+            }
+            let vbuckets = (first..=first + (STRETCH_VBUCKETS - 1)).map(VBucketId);
+            let views = vbuckets.filter_map(|vbucket| Some((vbucket, view_of(vbucket)?)));
+            let cursors = views.clone().map(|(vbucket, view)| view.cursor(vbucket, view.seen().end())).collect();
+            *stretch = Stretch {
+                is_current: true,
+                cursors: v1::Delivery { cursors, ..v1::Delivery::default() }.encode_to_vec(),
+                is_complete: views.clone().all(|(_, view)| view.is_ready() && view.is_whole()),
+                has_relayed: views.clone().any(|(_, view)| view.is_relayed()),
+            };
+        }
+        &self.0
+    }
+}
