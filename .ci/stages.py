@@ -231,6 +231,7 @@ TABLE = [
           scripts/bench/python --binary {BROKY} --runs 1
           scripts/bench/reads --binary {BROKY} --calls 500
           scripts/bench/counts --broky {BROKY} --shapes 3x1 --works alone --seconds 1
+          scripts/bench/failover --broky {BROKY} --runs 1
           scripts/bench/kcat --binary {BROKY} --topic bench --fill 10000 --runs 1
           scripts/bench/logins --binary {BROKY} --runs 1
           scripts/bench/moves --broky {BROKY} --report-only
@@ -238,7 +239,8 @@ TABLE = [
           scripts/bench/streams --broky {BROKY} --streams 20 --stuck 2
           scripts/bench/compare --broky {BROKY} --quick --rows 1-1-128 --quiet-wait 0 --retries 0 --report-only --out target/ci/compare.json
           scripts/bench/plot target/ci/compare.json --out target/ci/compare.svg""",
-          needs=("build-release", "build-fast-wheel", "build-old"), tools=("linux", "root", "nats", "bench", "bench-peers", "valgrind")),
+          needs=("build-release", "build-fast-wheel", "build-old"),
+          tools=("linux", "root", "nats", "valkey", "bench", "bench-peers", "valgrind")),
     Stage("crowd", LONG, MEASURES, "10,000 idle groups: their memory, their failover, and their cost for other pushes",
           f"cluster-tests/checks/crowd --binary {BROKY}", needs=("build-release",), tools=("linux",)),
     Stage("networks", LONG, MEASURES, "lost zones, and slow, distant, saturated and cut links, with real TCP",
