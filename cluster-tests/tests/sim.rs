@@ -32,6 +32,13 @@ fn new_follower_behind_an_overloaded_link_gets_in_sync_when_the_link_widens() {
 }
 
 #[test]
+fn frames_that_overtake_others_on_the_second_path_keep_their_order() {
+    let outcome = sim::run_once(&Options { nodes: 3, replicas: 3, zones: 0, ..Options::plain(1) }, How::default());
+    assert_eq!(outcome.failure, None);
+    assert!(outcome.coverage.overtaking > 0);
+}
+
+#[test]
 fn one_seed_is_one_run() {
     let hashes = on_all_cores(0..10, |seed| {
         let [one, other] = [(); 2].map(|()| sim::run_once(&Options::of(seed), How::default()));

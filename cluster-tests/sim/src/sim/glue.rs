@@ -185,7 +185,7 @@ impl World {
             self.give_turn(at, Duration::ZERO);
         }
         for (side, (id, frame)) in down.into_iter().chain(up).chain(asks) {
-            self.send(id, side, Item::Frame(joined(&frame)));
+            self.send_frame(id, side, joined(&frame));
         }
         cut.into_iter().for_each(|id| self.close(id, Side::Listener, true));
         closed.into_iter().for_each(|(id, side)| self.close(id, side, false));

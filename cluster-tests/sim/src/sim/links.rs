@@ -8,6 +8,7 @@ use broky_proto::id::Member;
 use broky_proto::relay::decode_history;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::Open;
+use broky_replication::link::Path;
 use broky_shard::{HistoryId, InboundId, SessionId, UpstreamId};
 use prost::Message as _;
 
@@ -62,6 +63,9 @@ impl World {
                 }
                 put(self.network.enqueue(now, way, id, frame.len() % PART_BYTES), item);
             }
+            Item::Shared(frame) if self.network.is_narrow(way) => {
+                put(self.network.enqueue(now, way, id, frame.len()), item)
+            }
             _ => put(now, item),
         }
     }
@@ -112,7 +116,11 @@ impl World {
             }
             Item::Frame(bytes) => {
                 self.count_arrival(id, side, (0, bytes.len()));
-                self.take(id, side, bytes);
+                self.take_from_path(id, side, Path::Own, bytes);
+            }
+            Item::Shared(bytes) => {
+                self.count_arrival(id, side, (0, 0));
+                self.take_from_path(id, side, Path::Shared, bytes);
             }
             Item::Room => self.make_room(id),
             Item::Done => self.finish_history(id),
@@ -527,6 +535,7 @@ fn patience(side: Side) -> Duration {
 fn show(item: &Item) -> String {
     match item {
         Item::Frame(bytes) => format!("a frame of {} bytes", bytes.len()),
+        Item::Shared(bytes) => format!("a shared frame of {} bytes", bytes.len()),
         other => format!("{other:?}"),
     }
 }

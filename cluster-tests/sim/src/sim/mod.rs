@@ -39,6 +39,7 @@ mod mqtt;
 mod network;
 mod node;
 mod options;
+mod paths;
 mod producer;
 mod raft;
 mod reader;

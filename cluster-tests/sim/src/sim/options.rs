@@ -135,6 +135,8 @@ pub struct Options {
     pub folders: u64,
     /// The mean time between two losses of power, in milliseconds. 0 means never. Each ends one node or several.
     pub power_every_ms: u64,
+    /// With 1, small replication frames take a second path, as on the connection that two nodes share.
+    pub shared_links: u64,
 }
 
 impl Options {
@@ -197,6 +199,7 @@ impl Options {
             voters: 0,
             folders: 0,
             power_every_ms: 0,
+            shared_links: 1,
             link_bytes_per_ms: if is_narrow { of_links.between(20, 200) * if is_large { 20 } else { 1 } } else { 0 },
             narrow_nodes: of_links.pick(&[1, nodes]).unwrap(),
             zones: of_links.pick(&[0, 0, 0, 1, 2, 3]).unwrap(),
@@ -282,7 +285,7 @@ impl Options {
         Copies { replicas: small(self.replicas), min_isr: small(self.min_isr) }
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 57] {
+    fn fields(&mut self) -> [(&'static str, &mut u64); 58] {
         [
             ("nodes", &mut self.nodes),
             ("shards", &mut self.shards),
@@ -341,6 +344,7 @@ impl Options {
             ("voters", &mut self.voters),
             ("folders", &mut self.folders),
             ("power_every_ms", &mut self.power_every_ms),
+            ("shared_links", &mut self.shared_links),
         ]
     }
 

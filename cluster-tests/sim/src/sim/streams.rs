@@ -15,6 +15,7 @@ use bytes::Bytes;
 
 use super::mqtt::Channel;
 use super::network::Place;
+use super::paths::Paths;
 use super::worker::WorkerId;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -47,6 +48,8 @@ pub(super) enum Item {
     /// process.
     Refused,
     Frame(Bytes),
+    /// A replication frame on the connection that the links of two nodes share.
+    Shared(Bytes),
     /// This many bytes of the next frame have crossed a narrow link.
     Part(usize),
     /// The side that opened the connection took a frame, so the other side may send another frame.
@@ -123,6 +126,9 @@ pub(super) struct End {
     pub(super) is_open: bool,
     /// The items in flight to this side, with their arrival times.
     inbox: VecDeque<(Timestamp, Item)>,
+    /// The same for [`Item::Shared`], which has an order of its own.
+    shared_inbox: VecDeque<(Timestamp, Item)>,
+    pub(super) paths: Paths,
     /// The bytes of the complete frames that this side has received.
     pub(super) received_bytes: u64,
     pub(super) arrivals: Arrivals,
@@ -189,6 +195,8 @@ impl End {
             life,
             is_open: true,
             inbox: VecDeque::new(),
+            shared_inbox: VecDeque::new(),
+            paths: Paths::default(),
             received_bytes: 0,
             arrivals: Arrivals::default(),
         }
@@ -197,24 +205,26 @@ impl End {
     /// Queues an item for this side behind all earlier items. The item arrives at `at` or later. Returns the arrival
     /// time.
     pub(super) fn put(&mut self, at: Timestamp, item: Item) -> Timestamp {
-        let at = self.inbox.back().map_or(at, |(last, _)| at.max(*last));
-        self.inbox.push_back((at, item));
+        let inbox = if matches!(item, Item::Shared(_)) { &mut self.shared_inbox } else { &mut self.inbox };
+        let at = inbox.back().map_or(at, |(last, _)| at.max(*last));
+        inbox.push_back((at, item));
         at
     }
 
     /// Removes and returns the next item, if it has arrived.
     pub(super) fn take(&mut self, now: Timestamp) -> Option<Item> {
-        let is_there = self.inbox.front().is_some_and(|(at, _)| *at <= now);
-        is_there.then(|| self.inbox.pop_front()).flatten().map(|(_, item)| item)
+        let mut inboxes = [&mut self.shared_inbox, &mut self.inbox].into_iter();
+        inboxes.find_map(|inbox| inbox.pop_front_if(|(at, _)| *at <= now)).map(|(_, item)| item)
     }
 
     /// Whether the next item has arrived.
     pub(super) fn has_arrived(&self, now: Timestamp) -> bool {
-        self.inbox.front().is_some_and(|(at, _)| *at <= now)
+        self.inbox.front().into_iter().chain(self.shared_inbox.front()).any(|(at, _)| *at <= now)
     }
 
     /// Drops all frames in flight to this side, after a reset.
     pub(super) fn forget_frames(&mut self) {
+        self.shared_inbox.clear();
         self.inbox.retain(|(_, item)| !matches!(item, Item::Frame(_) | Item::Part(_) | Item::Room | Item::Done));
     }
 }

@@ -22,6 +22,8 @@ pub struct Coverage {
     /// Number of times that a vbucket started a new, empty log (a lineage), because every node that held its messages
     /// died.
     pub lineages: u64,
+    /// Number of replication frames that arrived before an earlier one on the other path.
+    pub overtaking: u64,
     /// Number of processes that died.
     pub deaths: u64,
     /// Number of times that a machine lost its power.
@@ -118,6 +120,7 @@ impl Coverage {
             (&mut self.shown, other.shown),
             (&mut self.elections, other.elections),
             (&mut self.lineages, other.lineages),
+            (&mut self.overtaking, other.overtaking),
             (&mut self.deaths, other.deaths),
             (&mut self.power_losses, other.power_losses),
             (&mut self.refoundings, other.refoundings),
@@ -196,7 +199,7 @@ impl fmt::Display for Coverage {
             f,
             "{values} values, {unmet} conditions failed, {reads} reads, {taken} jobs taken, {loaded} saved copies loaded; "
         )?;
-        write!(f, "mqtt: {}; ", self.mqtt)?;
+        write!(f, "mqtt: {}; {} frames overtook others; ", self.mqtt, self.overtaking)?;
         let Self { power_losses, refoundings, doubts, rollbacks, new_clusters, continued, .. } = self;
         write!(f, "{power_losses} losses of power, {refoundings} re-foundings ({doubts} in doubt, ")?;
         write!(f, "{rollbacks} with lost decisions), {new_clusters} new clusters, {continued} continued copies; ")?;
