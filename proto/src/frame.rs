@@ -50,8 +50,8 @@ pub fn encode(message: &impl prost::Message) -> Bytes {
     let len = message.encoded_len();
     let mut out = Vec::with_capacity(PREFIX_LEN + len);
     out.put_slice(&prefix(len));
-    // Encoding fails only when the buffer has no room, and this buffer has enough.
-    let _ = message.encode(&mut out);
+    // `encode` would compute the length again.
+    message.encode_raw(&mut out);
     out.into()
 }
 
@@ -71,15 +71,17 @@ pub fn encode_head(outer: u8, meta: &impl prost::Message, inner: u8, len: usize)
     let meta_len = meta.encoded_len();
     let inner_len = meta_len + 1 + prost::length_delimiter_len(len) + len;
     let outer_len = 1 + prost::length_delimiter_len(inner_len) + inner_len;
-    let mut out = BytesMut::with_capacity(PREFIX_LEN + outer_len - len);
+    // prost writes single bytes, which costs a call each with `BytesMut`.
+    let mut out = Vec::with_capacity(PREFIX_LEN + outer_len - len);
     out.put_slice(&prefix(outer_len));
     out.put_u8(outer);
     // Encoding fails only when the buffer has no room, and this buffer has enough.
     let _ = prost::encode_length_delimiter(inner_len, &mut out);
-    let _ = meta.encode(&mut out);
+    // `encode` would compute the length again.
+    meta.encode_raw(&mut out);
     out.put_u8(inner);
     let _ = prost::encode_length_delimiter(len, &mut out);
-    out.freeze()
+    out.into()
 }
 
 /// Merges several encoded messages into one. For example, two `Delivery` messages with the entries `[a, b]` and `[c]`
@@ -170,10 +172,16 @@ impl Deframer {
     ///
     /// # Errors
     /// See [`FrameError`]. The deframer cannot be used after an error.
+    #[inline]
     pub fn next_message(&mut self) -> Result<Option<Bytes>, FrameError> {
-        if self.partial.is_empty() {
-            return self.next_in_chunk();
+        match (self.partial.is_empty(), self.chunk.is_empty()) {
+            (true, true) => Ok(None),
+            (true, false) => self.next_in_chunk(),
+            (false, _) => self.next_in_partial(),
         }
+    }
+
+    fn next_in_partial(&mut self) -> Result<Option<Bytes>, FrameError> {
         let Some(len) = self.message_len(&self.partial)? else { return Ok(None) };
         let whole = PREFIX_LEN + len;
         if self.partial.len() < whole {

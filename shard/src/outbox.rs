@@ -128,9 +128,15 @@ pub struct Outbox {
 
 impl Outbox {
     /// Whether there is nothing to carry out.
+    #[inline]
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        // The pattern has no `..`, so the compiler reports a field that this function omits.
+        !self.has_local_actions() && !self.has_link_actions()
+    }
+
+    #[inline]
+    fn has_local_actions(&self) -> bool {
+        // The pattern has no `..`, so the compiler reports a field that neither function checks.
         let Self {
             replies,
             wake,
@@ -141,25 +147,32 @@ impl Outbox {
             cut,
             posts,
             has_new_wants,
-            to_followers,
-            has_late_notices,
-            to_leaders,
-            close_sessions,
-            close_inbound,
-            link_notices,
-            proposals,
-            to_upstreams,
-            wake_relays,
-            histories,
+            to_followers: _,
+            has_late_notices: _,
+            to_leaders: _,
+            close_sessions: _,
+            close_inbound: _,
+            link_notices: _,
+            proposals: _,
+            to_upstreams: _,
+            wake_relays: _,
+            histories: _,
         } = self;
         let are_clients_quiet = replies.is_empty() && wake.is_empty() && woken_parts.is_empty() && cut.is_empty();
         let are_shards_quiet = posts.is_empty() && handed.is_empty() && !has_new_wants && !has_expiring_values;
-        let are_followers_quiet = to_followers.is_empty() && !has_late_notices && close_sessions.is_empty();
-        let are_leaders_quiet = to_leaders.is_empty() && close_inbound.is_empty();
-        let are_relays_quiet = to_upstreams.is_empty() && wake_relays.is_empty() && histories.is_empty();
-        let are_links_quiet = are_followers_quiet && are_leaders_quiet && are_relays_quiet;
-        let are_others_quiet = link_notices.is_empty() && proposals.is_empty() && !has_recovered;
-        are_clients_quiet && are_shards_quiet && are_links_quiet && are_others_quiet
+        !are_clients_quiet || !are_shards_quiet || *has_recovered
+    }
+
+    /// Whether an action concerns other nodes or the control plane.
+    #[inline]
+    #[must_use]
+    pub fn has_link_actions(&self) -> bool {
+        let are_followers_quiet =
+            self.to_followers.is_empty() && !self.has_late_notices && self.close_sessions.is_empty();
+        let are_leaders_quiet = self.to_leaders.is_empty() && self.close_inbound.is_empty();
+        let are_relays_quiet = self.to_upstreams.is_empty() && self.wake_relays.is_empty() && self.histories.is_empty();
+        let are_others_quiet = self.link_notices.is_empty() && self.proposals.is_empty();
+        !(are_followers_quiet && are_leaders_quiet && are_relays_quiet && are_others_quiet)
     }
 }
 

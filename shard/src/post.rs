@@ -112,6 +112,9 @@ impl Shard {
     /// `cluster_ns` reads the cluster clock.
     pub fn take_posts(&mut self, cluster_ns: &dyn Fn() -> i64, out: &mut Outbox) -> Vec<(ShardId, Post)> {
         self.serve_woken_parts(cluster_ns, out);
+        if out.replies.is_empty() && out.posts.is_empty() {
+            return Vec::new();
+        }
         let from = self.config.shard;
         // Replies come last, so that a worker's readers can see a message before its producer gets the answer.
         for reply in out.replies.extract_if(.., |reply| reply.ticket.home != from) {

@@ -26,7 +26,7 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
 use self::balance::{Balance, Load, PERIOD};
-pub(crate) use self::cell::{Cell, lock};
+pub(crate) use self::cell::{Cell, Flag, lock};
 pub(crate) use self::socket::Movable;
 use self::spin::Spin;
 use self::tasks::Tasks;
@@ -148,7 +148,7 @@ impl Carried {
 
     async fn run(mut self) {
         let mut work = Work::default();
-        let mut reported = Instant::now();
+        let mut report_due = Instant::now() + REPORT_INTERVAL;
         while !self.main.is_finished() {
             poll_fn(|cx| self.tasks.poll_ready(cx)).await;
             let (thread, threads_in_use) = self.pool.place(self.number);
@@ -160,8 +160,8 @@ impl Carried {
             let must_yield = self.tasks.turn();
             let now = Instant::now();
             work = work.plus(TURN.take()).plus(Work { time: now - begun, ..Work::default() });
-            if now - reported >= REPORT_INTERVAL {
-                reported = now;
+            if now >= report_due {
+                report_due = now + REPORT_INTERVAL;
                 self.pool.report(now, thread, std::mem::take(&mut work));
             }
             if threads_in_use <= self.pool.pollers_max {

@@ -207,10 +207,14 @@ impl Worker {
     fn dispatch(self: &Arc<Self>) {
         self.shard.take_actions(|outbox| {
             self.send_posts(outbox);
-            self.readers.wake(outbox.wake.drain(..));
-            self.replication.dispatch(&self.shard.read(), outbox);
-            self.peers.dispatch(outbox);
-            self.dispatch_relays(outbox);
+            if !outbox.wake.is_empty() {
+                self.readers.wake(outbox.wake.drain(..));
+            }
+            if outbox.has_link_actions() {
+                self.replication.dispatch(&self.shard.read(), outbox);
+                self.peers.dispatch(outbox);
+                self.dispatch_relays(outbox);
+            }
             if std::mem::take(&mut outbox.has_new_wants) {
                 self.readers.opened.notify_one();
                 self.look_after_upstreams();
@@ -230,6 +234,7 @@ impl Worker {
                 self.handle_recovered();
             }
         });
+        self.resume_histories();
         self.resume_ticks();
     }
 

@@ -4,20 +4,32 @@ use atomic_refcell::{AtomicRef, AtomicRefCell, AtomicRefMut};
 use broky_shard::{Outbox, Shard};
 use tokio::sync::Notify;
 
-use crate::threads::Cell;
+use crate::threads::Flag;
 
 pub(super) struct OwnShard {
     shard: AtomicRefCell<Shard>,
     /// Actions that the shard has requested since the last [`OwnShard::take_actions`].
-    outbox: AtomicRefCell<Outbox>,
-    is_flush_due: Cell<bool>,
+    outbox: AtomicRefCell<Outboxes>,
+    is_flush_due: Flag,
     flush_due: Notify,
+}
+
+/// An outbox is large, so it changes hands in a box, and is used again.
+struct Outboxes {
+    current: Box<Outbox>,
+    /// Empty outboxes. Carrying out an action can cause further ones, and each level needs its own outbox.
+    #[expect(clippy::vec_box, reason = "only the boxes move")]
+    spare: Vec<Box<Outbox>>,
 }
 
 impl OwnShard {
     pub(super) fn new(shard: Shard, out: Outbox) -> Self {
-        let (shard, outbox) = (AtomicRefCell::new(shard), AtomicRefCell::new(out));
-        Self { shard, outbox, is_flush_due: Cell::new(false), flush_due: Notify::new() }
+        Self {
+            shard: AtomicRefCell::new(shard),
+            outbox: AtomicRefCell::new(Outboxes { current: Box::new(out), spare: Vec::new() }),
+            is_flush_due: Flag::default(),
+            flush_due: Notify::new(),
+        }
     }
 
     /// Takes the shard of a worker that has ended.
@@ -37,23 +49,27 @@ impl OwnShard {
 
     /// Runs `change` on the shard. Actions that the shard requests stay in the outbox until [`OwnShard::take_actions`].
     pub(super) fn change<T>(&self, change: impl FnOnce(&mut Shard, &mut Outbox) -> T) -> T {
-        change(&mut self.shard.borrow_mut(), &mut self.outbox.borrow_mut())
+        change(&mut self.shard.borrow_mut(), &mut self.outbox.borrow_mut().current)
     }
 
-    /// Passes the shard's outbox to `carry_out`, which must execute and remove all actions in it.
+    /// Passes the shard's outbox to `carry_out`, which must execute and remove all actions in it. Skips an empty outbox.
     pub(super) fn take_actions(&self, carry_out: impl FnOnce(&mut Outbox)) {
-        let mut outbox = std::mem::take(&mut *self.outbox.borrow_mut());
-        carry_out(&mut outbox);
-        // Reuse the memory of the emptied lists, unless the shard has requested new actions in the meantime.
-        let mut current = self.outbox.borrow_mut();
-        if current.is_empty() {
-            *current = outbox;
+        let mut outboxes = self.outbox.borrow_mut();
+        if outboxes.current.is_empty() {
+            return;
         }
+        let empty = outboxes.spare.pop().unwrap_or_default();
+        let mut outbox = std::mem::replace(&mut outboxes.current, empty);
+        drop(outboxes);
+        carry_out(&mut outbox);
+        debug_assert!(outbox.is_empty(), "{outbox:?} was not carried out");
+        self.outbox.borrow_mut().spare.push(outbox);
     }
 
     /// Schedules a flush of the open blocks. It runs after the tasks that are ready now.
     pub(super) fn request_flush(&self) {
-        if self.read().needs_flush() && !self.is_flush_due.replace(true) {
+        if !self.is_flush_due.get() && self.read().needs_flush() {
+            self.is_flush_due.set(true);
             self.flush_due.notify_one();
         }
     }

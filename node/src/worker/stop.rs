@@ -8,7 +8,7 @@ use broky_proto::error::Refusal;
 use broky_proto::v1::ErrorCode;
 use slab::Slab;
 
-use crate::threads::Cell;
+use crate::threads::Flag;
 
 /// The refusal that ends a call because the node stops.
 pub(crate) fn shutting_down() -> Refusal {
@@ -18,7 +18,7 @@ pub(crate) fn shutting_down() -> Refusal {
 /// Whether the worker is stopping, and the wakers of the tasks that wait for the stop.
 #[derive(Default)]
 pub(super) struct Stop {
-    is_stopping: Cell<bool>,
+    is_stopping: Flag,
     waiting: AtomicRefCell<Slab<Option<Waker>>>,
 }
 

@@ -19,7 +19,7 @@ use super::notices::Notices;
 use super::outbound::Route;
 use super::shared::{ShareId, SharedLinks};
 use super::{FrameQueue, Method, Outbound};
-use crate::threads::Cell;
+use crate::threads::{Cell, Flag};
 use crate::worker::WorkerConfig;
 
 /// A request of a worker to the control thread.
@@ -51,7 +51,7 @@ pub(crate) struct Peers {
     /// Wakes `Worker::keep_ticking` when a link has opened or closed, or when the shard may want other links.
     pub(crate) links_changed: Notify,
     /// Whether `Worker::keep_ticking` sleeps longer than usual, because the shard is idle.
-    pub(crate) is_idle: Cell<bool>,
+    pub(crate) is_idle: Flag,
     /// Wakes `Worker::keep_noticing` when the high watermark has moved.
     pub(super) has_late_notices: Notify,
     pub(super) dialler: Dialler,
@@ -78,7 +78,7 @@ impl Peers {
             // and the receiver uses 0 when this header is missing.
             next_id: Cell::new(1),
             links_changed: Notify::new(),
-            is_idle: Cell::new(false),
+            is_idle: Flag::default(),
             has_late_notices: Notify::new(),
         }
     }

@@ -115,7 +115,6 @@ impl Worker {
         for (name, member, request) in outbox.histories.drain(..) {
             spawn(self.clone().fetch_history(name, member, request));
         }
-        self.resume_histories();
     }
 
     /// Lets the fetches of older messages check whether their subscribers have read a delivery, or have closed.
