@@ -10,11 +10,14 @@ The brokers do not promise the same. No publisher waits for a confirmation befor
 
 | broker         | confirms a publish | delivers a message                  | the generator uses |
 | copier         | no                 | at once; copier-3 to 3 subscribers  | bare payloads      |
-| NATS core      | no                 | at once, and stores nothing         | prepared frames    |
+| NATS core      | only as `nats-ok`  | at once, and stores nothing         | prepared frames    |
 | Valkey pub/sub | yes                | at once, and stores nothing         | bare RESP          |
 | Valkey stream  | yes                | from one copy in memory, on request | bare RESP          |
 | JetStream      | yes                | when two of three copies have it    | prepared frames    |
-| broky          | yes                | when all copies have it             | the Rust client    |
+| broky          | yes: see below     | when all copies have it             | the Rust client    |
+
+Like is compared with like. Beside NATS core, broky's pushes are silent: it confirms several at a time, up to 100 ms later. Beside
+`nats-ok` and JetStream, it confirms each push at once. The spread is the range of the ratios of single turns.
 
 Each nats-server has eight threads. Valkey has its default of one, and saves nothing. The copier has one thread and does not
 poll, so a broker that polls can beat its latency.
@@ -64,6 +67,7 @@ class Side:
 
 
 AT_LEADER = "--read-from leader"
+CONFIRM = "--confirm"
 SIDES = (
     Side("copier", "copier"),
     Side("valkey", "valkey"),
@@ -71,10 +75,12 @@ SIDES = (
     Side("nats", "nats-1x8", has_requests=True),
     Side("broky-1x1", "broky-1x1", has_requests=True),
     Side("broky-1x7", "broky-1x7", has_requests=True),
+    Side("nats-ok", "nats-1x8", CONFIRM, "nats-ok"),
+    Side("broky-1x7-ok", "broky-1x7", CONFIRM, "nats-ok"),
     Side("copier-3", "copier", "--subscribers 3", "jetstream"),
     Side("jetstream", "jetstream-3x8", AT_LEADER, "jetstream"),
-    Side("broky-3x1", "broky-3x1", AT_LEADER, "jetstream", has_requests=True),
-    Side("broky-3x7", "broky-3x7", AT_LEADER, "jetstream", has_requests=True),
+    Side("broky-3x1", "broky-3x1", f"{AT_LEADER} {CONFIRM}", "jetstream", has_requests=True),
+    Side("broky-3x7", "broky-3x7", f"{AT_LEADER} {CONFIRM}", "jetstream", has_requests=True),
 )
 
 
@@ -104,14 +110,15 @@ def clients(count: int, mode: str = "one-in-flight") -> str:
 STEADY = "--mode open-loop --pacing sleep --publishers 100 --keys 1000 --rate"
 # Light works come first, so that no heavy work leaves its traces in them.
 ALL = (
-    Work("single-1", "one in flight", clients(1), "p50", {"broky-1x7": 0.9, "broky-3x7": 0.4}),
+    Work("single-1", "one in flight", clients(1), "p50", {"broky-1x7": 0.7, "broky-3x7": 0.4}),
     Work("request-1", "one request in flight", clients(1, "request"), "p50"),
     # A producer connects to a leader at its first message for it, which takes a while at 20 messages a second.
-    Work("steady-2000", "100 producers, 2,000/s", f"{STEADY} 2000", "cpu_us", warmup=0.8),
-    Work("steady-10000", "100 producers, 10,000/s", f"{STEADY} 10000", "cpu_us", {"broky-1x7": 0.7, "broky-3x7": 0.35}, 0.3),
+    Work("steady-2000", "100 producers, 2,000/s", f"{STEADY} 2000", "p50", warmup=0.8),
+    Work("steady-5000", "100 producers, 5,000/s", f"{STEADY} 5000", "p50", warmup=0.5),
+    Work("steady-10000", "100 producers, 10,000/s", f"{STEADY} 10000", "p50", {"broky-1x7": 0.8, "broky-3x7": 0.5}, 0.3),
     Work("single-16", "16 clients", clients(16), "rate"),
-    Work("request-16", "16 clients with requests", clients(16, "request"), "rate"),
-    Work("single-256", "256 clients", clients(256), "rate", {"broky-1x7": 1.5, "broky-3x7": 3}),
+    Work("request-16", "16 clients with requests", clients(16, "request"), "rate", {"broky-1x7": 1.1}),
+    Work("single-256", "256 clients", clients(256), "rate", {"broky-1x7": 1.6, "broky-1x7-ok": 1.2, "broky-3x7": 2}),
     Work("single-2000", "2,000 clients", clients(2000), "rate"),
 )
 
@@ -244,6 +251,8 @@ def judge(work: Work, side: Side, reports: dict[tuple[str, str], list[Report]], 
     medians = medians_of(runs)
     theirs = medians_of(reports[work.name, reference]) if reference != side.name else {}
     ratios = {name: medians[name] / theirs[name] for name in RATIOS if medians and theirs}
+    pairs = zip(runs, reports[work.name, reference]) if ratios else ()
+    turns = [own["figures"][work.metric] / other["figures"][work.metric] for own, other in pairs]
     aim = work.aims.get(side.name)
     if errors and side.name.startswith("broky"):
         verdict = "FAIL"
@@ -257,12 +266,12 @@ def judge(work: Work, side: Side, reports: dict[tuple[str, str], list[Report]], 
         "name": work.name, "label": work.label, "broker": side.name, "version": runs[0]["broker_version"] if runs else None,
         "reference": reference, "metric": work.metric, "medians": medians, "reference_medians": theirs, "ratios": ratios,
         "aim": aim, "verdict": verdict, "rough": any(report["other_cores"] > ROUGH_CORES for report in runs),
-        "errors": errors, "runs": runs,
+        "spread": [min(turns), max(turns)] if turns else None, "errors": errors, "runs": runs,
     }
 
 
 HEAD = ("work", "broker", "rate", "p50", "p99", "CPU", "wake-ups", "system calls", "generator", "reference",
-        *(f"{name} ratio" for name in RATIOS.values()), "aim", "result")
+        *(f"{name} ratio" for name in RATIOS.values()), "spread", "aim", "result")
 
 
 def figure_cells(figures: dict[str, float]) -> list[str]:
@@ -279,6 +288,7 @@ def cells(result: Result) -> tuple[str, ...]:
     return (
         result["label"], result["broker"], *figure_cells(result["medians"]), result["reference"] if ratios else "",
         *(f"{ratios[name]:.2f}x" if ratios else "" for name in RATIOS),
+        "{:.2f} to {:.2f}".format(*result["spread"]) if result["spread"] else "",
         f"{RATIOS[metric]} {'>=' if metric == 'rate' else '<='} {result['aim']:g}x" if result["aim"] else "",
         " ".join([OUTCOMES[result["verdict"]], *sorted(notes), "(machine busy)" if result["rough"] else ""]).strip(),
     )
