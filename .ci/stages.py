@@ -95,6 +95,9 @@ TABLE = [
 
     Stage("tests", GATE, STRAINS, "the README's test command", from_readme("cargo test --workspace"),
           needs=("clippy",), tools=("linux",), locks="debug", variables=CLIPPY),
+    Stage("tests-grpc", GATE, STRAINS, "the promises' tests again, with gRPC instead of the plain framing",
+          "BROKY_GRPC_ONLY=1 cargo test --workspace --test promises",
+          needs=("clippy",), tools=("linux",), locks="debug", variables=CLIPPY),
     Stage("root-tests", GATE, WAITS, "the tests that need root, Docker or libfaketime",
           "cargo test --workspace --test commands --test processes -- --ignored --skip ipv6",
           needs=("clippy",), tools=("linux", "root", "docker", "faketime"), locks="debug", variables=CLIPPY),
@@ -103,7 +106,8 @@ TABLE = [
           needs=("clippy",), tools=("linux", "ipv6"), locks="debug", variables=CLIPPY),
     Stage("chaos", GATE, STRAINS, "fifteen chaos scenarios of 15 seconds", f"""
           {SHORT_CHAOS} --tls --scenario bounce
-          {SHORT_CHAOS} --scenario pause --scenario overlap --scenario total --scenario replace
+          BROKY_GRPC_ONLY=1 {SHORT_CHAOS} --scenario pause --scenario replace
+          {SHORT_CHAOS} --scenario overlap --scenario total
           {SHORT_CHAOS} --scenario backlog --scenario changes --scenario counter --scenario mqtt
           {SHORT_CHAOS} --scenario zone --scenario saturated --scenario cut-link --scenario power
           {SHORT_CHAOS} --workers 1,4,16 --scenario churn
