@@ -108,7 +108,12 @@ impl LaneHandle {
     /// Stops sending on this stream, so that the stream can move to another node. Returns whether every request is
     /// answered.
     pub(super) fn handle_drain(&self) -> bool {
-        self.lanes.lock().router.act(self.slot, |window| window.handle_drain())
+        let (is_drained, waker) = {
+            let mut state = self.lanes.lock();
+            (state.router.act(self.slot, |window| window.handle_drain()), state.unpark(self.slot))
+        };
+        wake(waker);
+        is_drained
     }
 
     pub(super) fn handle_response(&self, response: PushResponse) -> Result<Next, Violation> {

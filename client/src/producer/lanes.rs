@@ -119,6 +119,7 @@ impl Lanes {
             return Err(PushError::Closed);
         }
         if !state.router.has_room(message.field_len()) {
+            self.ask_for_room(state);
             return Err(PushError::WouldBlock);
         }
         let (slot, handle, is_closed) = state.router.append(message, Instant::now, handle);
@@ -135,6 +136,15 @@ impl Lanes {
             self.wake_for(slot, state, is_driver_asleep);
         }
         Ok((handle, is_closed))
+    }
+
+    /// A large message may wait until all others are settled, so the nodes must not keep their answers.
+    #[cold]
+    fn ask_for_room(&self, state: MutexGuard<'_, State>) {
+        if state.router.live().any(|slot| state.router.window(slot).is_silent()) {
+            drop(state);
+            self.hurry();
+        }
     }
 
     /// After a push, wakes the lane's request body and its driver task, if they have work. For a new lane, wakes the

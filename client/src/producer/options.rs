@@ -22,7 +22,8 @@ pub struct ProducerOptions {
     pub in_flight_bytes_max: usize,
     /// When this many requests to a node are unanswered, a batch for that node waits until it is full or an answer
     /// arrives. Default 1, at least 1. A higher value makes batches under load smaller, which costs client and node
-    /// more CPU per message. Single messages without a ticket do not count. A distant node gets about one request for each millisecond of its round trip, up to 128.
+    /// more CPU per message. Single messages without a ticket do not count. A distant node gets about one request for
+    /// each millisecond of its round trip, up to 128.
     pub unanswered_requests_max: usize,
     /// How long the producer retries a message before it reports the push as failed. Default 30 s, at least 1 ms. With
     /// a higher value, pushes survive longer outages, but errors are reported later. Progress restarts this

@@ -17,7 +17,7 @@ use super::options::ProducerOptions;
 const SERIES_MAX: u32 = 31;
 /// With a shorter time-out, a late answer could count as a failure.
 pub(crate) const TIMEOUT_MIN: Duration = Duration::from_secs(1);
-/// A silent request has at most this share of `in_flight_bytes_max`, so that no push waits for a kept answer.
+/// A silent request has at most this share of `in_flight_bytes_max`, so that kept answers rarely delay a push.
 const SHARES: usize = 1_024;
 
 /// The silent requests of one stream.

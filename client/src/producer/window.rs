@@ -402,7 +402,8 @@ impl Window {
         self.phase == Phase::Draining && self.awaiting.is_empty()
     }
 
-    /// Handles the node's next response, which belongs to the oldest unanswered request, and to those that it repeats for.
+    /// Handles the node's next response, which belongs to the oldest unanswered request.
+    /// With `repeats`, it also belongs to that many further requests.
     ///
     /// # Errors
     /// When the response's outcomes do not cover the messages of such a request. Then that request stays unanswered.

@@ -6,14 +6,12 @@ use std::task::{Context, Poll};
 use broky_proto::frame::encode;
 use broky_proto::v1::{self, ErrorCode};
 use bytes::Bytes;
-use tokio::sync::watch;
 
 use super::opener::Freshness;
 use super::progress::Taken;
 use super::{Batch, Left, OnSlow, Start, State, SubscribeError, Subscription, Upstream};
 use crate::stream::{Call, Opened, Opening};
 use crate::timeout::TIMEOUT_MAX;
-use crate::topology::Topology;
 use crate::transport::{CallError, Method, RequestBody};
 
 /// The call that opens a subscription's stream.
@@ -21,8 +19,8 @@ struct Subscribe {
     upstream: Arc<Upstream>,
     /// The first request, encoded once for all attempts. With its cursors, it is large.
     open: Bytes,
-    /// For a subscription that reads at its leader: the cluster map, and the one key_partition.
-    leader_of: Option<(watch::Receiver<Option<Arc<Topology>>>, Bytes)>,
+    /// The node to prefer.
+    leader: Option<Arc<str>>,
 }
 
 impl Call for Subscribe {
@@ -35,11 +33,7 @@ impl Call for Subscribe {
     }
 
     fn wanted(&self) -> Option<Arc<str>> {
-        let (map, key_partition) = self.leader_of.as_ref()?;
-        // A lone node is the leader anyway, and the application may know it by a better address.
-        let map = map.borrow().clone().filter(|map| map.nodes.len() > 1)?;
-        let (leader, _) = map.leader(map.vbucket_of(key_partition, b""))?;
-        Some(leader.address.as_str().into()).filter(|address: &Arc<str>| !address.is_empty())
+        self.leader.clone()
     }
 }
 
@@ -53,6 +47,9 @@ impl Subscription {
         }
         if self.shared.pool.has_zone() || self.partition_at_leader().is_some() {
             self.shared.feed.first_map().await;
+        }
+        if let Some(leader) = self.leader() {
+            self.shared.pool.reach(&leader).await;
         }
         let opened = self.opening().open_first().await?;
         self.handle_opened(opened)?;
@@ -68,6 +65,15 @@ impl Subscription {
         (!self.shared.pool.has_zone() && self.freshness != Freshness::Stale).then_some(key_partition)
     }
 
+    /// The address of the leader of that key_partition.
+    fn leader(&self) -> Option<Arc<str>> {
+        let key_partition = self.partition_at_leader()?;
+        // A lone node is the leader anyway, and the application may know it by a better address.
+        let map = self.shared.feed.subscribe().borrow().clone().filter(|map| map.nodes.len() > 1)?;
+        let (leader, _) = map.leader(map.vbucket_of(key_partition, b""))?;
+        Some(leader.address.as_str().into())
+    }
+
     fn opening(&self) -> Opening<Subscribe> {
         let start = match self.intake.awaits_latest {
             // The subscription starts with the retained values, and has not received all of them. Until it has, there
@@ -80,10 +86,10 @@ impl Subscription {
         let stale = self.freshness == Freshness::Stale;
         let open = v1::Open { name: self.name.clone(), until, current, stale, ..self.options.to_open(start) };
         let open = encode(&v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Open(open)) });
-        let leader_of = self.partition_at_leader().map(|partition| (self.shared.feed.subscribe(), partition.clone()));
+        let leader = self.leader().filter(|leader| self.shared.pool.is_connected(leader));
         Opening {
             shared: Arc::clone(&self.shared),
-            call: Subscribe { upstream: Arc::clone(&self.upstream), open, leader_of },
+            call: Subscribe { upstream: Arc::clone(&self.upstream), open, leader },
             silence_timeout: self.options.silence_timeout.min(TIMEOUT_MAX),
             backoff: self.reconnects.backoff,
             last_failure: self.reconnects.last_failure.clone(),

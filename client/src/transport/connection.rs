@@ -16,6 +16,7 @@ use thiserror::Error;
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use super::body::RequestBody;
 use super::call::{Method, Responses};
@@ -26,6 +27,8 @@ use super::status::CallError;
 use super::token::{Bearer, Token};
 use crate::backoff::random;
 
+/// How long a client waits for the answer to its offer of the plain framing, beyond the delay of the link.
+const OFFER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Largest gRPC message that the client accepts from a node. Deliveries and cluster maps are far smaller.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// The window of a stream, until it grows.
@@ -185,22 +188,27 @@ impl Connection {
         bearer: Option<Bearer>,
         streams: Arc<Streams>,
     ) -> Result<Self, String> {
-        let socket = TcpStream::connect(&**address).await.map_err(|error| error.to_string())?;
-        ON_SOCKET.get().into_iter().for_each(|note| note(&socket));
-        socket.set_nodelay(true).map_err(|error| error.to_string())?;
-        let stream = match &settings.tls {
-            Some(tls) => tls.connect(address, socket).await.map_err(|error| format!("TLS: {error}"))?,
-            None => Stream::Plain(socket),
+        let begun = Instant::now();
+        let mut alert = Alert::default();
+        let stream = alert.watch(open_socket(address, settings).await?);
+        let patience = OFFER_TIMEOUT + 4 * begun.elapsed();
+        let caller = match settings.is_grpc_only {
+            true => Caller::begin_http2(address, stream, settings).await,
+            false => match tokio::time::timeout(patience, Caller::offer_plain(address, stream, settings)).await {
+                Ok(caller) => caller,
+                // gRPC needs no answer to begin. So the calls notice a paused node, by their own time-outs.
+                Err(_) => {
+                    alert = Alert::default();
+                    Caller::begin_http2(address, alert.watch(open_socket(address, settings).await?), settings).await
+                }
+            },
         };
-        let is_encrypted = stream.is_encrypted();
-        let alert = Alert::default();
-        let caller = Caller::begin(address, alert.watch(stream), settings).await;
         let caller = caller.map_err(|error| alert.text().unwrap_or_else(|| error.to_string()))?;
         let connection = Self {
             address: Arc::clone(address),
             life: Arc::new(Life::new(caller.traffic().clone())),
             caller,
-            is_encrypted,
+            is_encrypted: settings.tls.is_some(),
             bearer,
             alert,
             id: random().into(),
@@ -297,6 +305,16 @@ impl Connection {
             }
             Ok(responses)
         }
+    }
+}
+
+async fn open_socket(address: &str, settings: &Settings) -> Result<Stream, String> {
+    let socket = TcpStream::connect(address).await.map_err(|error| error.to_string())?;
+    ON_SOCKET.get().into_iter().for_each(|note| note(&socket));
+    socket.set_nodelay(true).map_err(|error| error.to_string())?;
+    match &settings.tls {
+        Some(tls) => tls.connect(address, socket).await.map_err(|error| format!("TLS: {error}")),
+        None => Ok(Stream::Plain(socket)),
     }
 }
 

@@ -28,14 +28,11 @@ pub(super) enum Caller {
 
 impl Caller {
     /// Agrees on the framing with the other side, and starts the task of the connection.
-    pub(super) async fn begin(
+    pub(super) async fn offer_plain(
         address: &Arc<str>,
         stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
         settings: &Settings,
     ) -> Result<Self, Broken> {
-        if settings.is_grpc_only {
-            return Self::begin_http2(address, stream, settings).await;
-        }
         let (window, _) = settings.windows();
         match plain::offer(stream, window.bytes()).await.map_err(Broken::Io)? {
             Agreed::Plain(stream, peer_window) => {
@@ -47,7 +44,8 @@ impl Caller {
         }
     }
 
-    async fn begin_http2(
+    /// Starts the task of a connection in HTTP/2.
+    pub(super) async fn begin_http2(
         address: &Arc<str>,
         stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
         settings: &Settings,

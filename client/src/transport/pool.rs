@@ -36,6 +36,8 @@ pub(crate) struct Pool {
     kept: Mutex<Kept>,
     /// Warns that no node has the zone of the client.
     unknown_zone: Once,
+    /// When [`Pool::reach`] has last run out of time.
+    unreached_at: Mutex<Option<Instant>>,
     /// Wakes tasks when any address fails. Each woken task then checks whether its own address has failed.
     failed: Notify,
     /// Announces the address of a node that is late with its answer to a push.
@@ -44,6 +46,9 @@ pub(crate) struct Pool {
 
 /// How long an attempt to connect runs before the client also tries the next address.
 const STAGGER: Duration = Duration::from_millis(250);
+/// How long [`Pool::reach`] tries, and how long it rests after that time has not sufficed.
+const REACH_TIME: Duration = Duration::from_millis(50);
+const REACH_PAUSE: Duration = Duration::from_secs(30);
 /// Capacity of the channel `Pool::silent`, which announces nodes that are late to answer a push. Each receiver watches
 /// one node. A receiver that falls further behind loses announcements. One of them may have named its node, so it
 /// treats that node as late.
@@ -76,6 +81,7 @@ impl Pool {
             settings,
             kept: Mutex::default(),
             unknown_zone: Once::new(),
+            unreached_at: Mutex::default(),
             failed: Notify::new(),
             silent: broadcast::Sender::new(SILENCES_MAX),
         }
@@ -133,6 +139,23 @@ impl Pool {
         Ok((connection, lease))
     }
 
+    /// Opens a shared connection to a node that is only preferable, if that is quick. Behind a load balancer, the addresses
+    /// of the nodes may drop all packets.
+    pub(crate) async fn reach(&self, address: &str) {
+        let is_resting = lock(&self.unreached_at).is_some_and(|at| at.elapsed() < REACH_PAUSE);
+        if is_resting || self.is_connected(address) || !self.is_trusted(address) {
+            return;
+        }
+        if tokio::time::timeout(REACH_TIME, self.connection(Dialing::Shared, Some(address), None)).await.is_err() {
+            *lock(&self.unreached_at) = Some(Instant::now());
+        }
+    }
+
+    /// Whether a shared connection to this address is open.
+    pub(crate) fn is_connected(&self, address: &str) -> bool {
+        lock(&self.kept).open_at(address).is_some()
+    }
+
     /// Whether the client names a zone.
     pub(crate) fn has_zone(&self) -> bool {
         self.settings.zone.is_some()
@@ -176,9 +199,8 @@ impl Pool {
     /// Returns every address like [`order`](Self::order), but addresses with a shared connection come first.
     pub(crate) fn order_shared(&self, avoid: Option<&str>) -> Vec<Arc<str>> {
         let addresses = self.order(None, avoid);
-        let is_connected = |address: &str| lock(&self.kept).open_at(address).is_some();
         let is_preferred =
-            |address: &Arc<str>| avoid != Some(&**address) && self.is_trusted(address) && is_connected(address);
+            |address: &Arc<str>| avoid != Some(&**address) && self.is_trusted(address) && self.is_connected(address);
         let (mut ordered, others): (Vec<_>, Vec<_>) = addresses.into_iter().partition(is_preferred);
         ordered.extend(others);
         ordered
@@ -335,6 +357,26 @@ mod tests {
         let connecting = pool.connection(Dialing::Shared, None, Some(&service));
         let (connection, _) = tokio::time::timeout(Duration::from_secs(20), connecting).await.unwrap().ok().unwrap();
         assert_eq!(*connection.address(), service);
+    }
+
+    #[tokio::test]
+    async fn preferable_node_that_never_answers_costs_one_short_wait() {
+        let node = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address: Arc<str> = node.local_addr().unwrap().to_string().into();
+        let pool = Pool::new(vec![address.clone()], Settings { is_grpc_only: false, ..empty_pool().settings });
+        pool.reach(&address).await;
+        assert!(!pool.is_connected(&address));
+        let again = std::pin::pin!(pool.reach(&address));
+        assert!(again.poll(&mut std::task::Context::from_waker(std::task::Waker::noop())).is_ready());
+    }
+
+    #[tokio::test]
+    async fn unanswered_offer_does_not_use_up_the_connect_timeout() {
+        let node = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let connect_timeout = Duration::from_secs(3600);
+        let pool = Pool::new(Vec::new(), Settings { is_grpc_only: false, connect_timeout, ..empty_pool().settings });
+        let address = node.local_addr().unwrap().to_string().into();
+        assert!(tokio::time::timeout(Duration::from_secs(20), pool.dial(&address)).await.unwrap().is_ok());
     }
 
     #[tokio::test]
