@@ -95,6 +95,13 @@ impl Wire {
         lock(&self.0).flush();
     }
 
+    /// Ends the connection, because it has stalled.
+    pub fn abandon(&self) {
+        let state = &mut *lock(&self.0);
+        state.fail(Broken::Io(io::ErrorKind::TimedOut.into()));
+        wake(&state.link);
+    }
+
     /// Queues a frame of a stream whose previous frame ends at `last`. Returns false if the stream must wait: for room, or for
     /// the end of a broken connection.
     pub(super) fn offer(&self, last: &mut Position, kind: Kind, stream: u32, payload: &Bytes) -> bool {

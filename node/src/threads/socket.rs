@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::{THREAD, TURN, Work};
 
-/// One task must do both the reads and the writes.
+/// Reads and writes must use the waker of one task.
 #[derive(Debug)]
 pub(crate) struct Movable {
     /// `None` after a move has failed.

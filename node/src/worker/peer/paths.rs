@@ -33,6 +33,8 @@ pub(super) struct Sender {
     /// `None` until the stream is bound.
     wire: Option<Arc<Wire>>,
     choice: PathChoice,
+    /// The path of the latest frame.
+    path: Path,
 }
 
 /// Receives the frames of a stream in their order.
@@ -46,7 +48,7 @@ type Next = Poll<Option<Result<Bytes, PeerError>>>;
 /// The two directions of a stream whose own path sends from the queue `own`.
 pub(super) fn open(own: FrameQueue, share: Option<Share>) -> (Sender, Receiver) {
     let sharing = share.map(|share| Arc::new(Sharing { share, is_peer_there: false.into() }));
-    let sender = Sender { own, sharing: sharing.clone(), wire: None, choice: PathChoice::default() };
+    let sender = Sender { own, sharing: sharing.clone(), wire: None, choice: PathChoice::default(), path: Path::Own };
     (sender, Receiver { sharing, merge: PathMerge::default() })
 }
 
@@ -64,6 +66,12 @@ impl Sender {
         self.send(frame, 0, may_share);
     }
 
+    /// Call this when the follower has not answered in time. The shared connection may be the cause, and each other stream
+    /// would otherwise find that out by a time-out of its own.
+    pub(super) fn handle_timeout(&self) {
+        self.wire.iter().filter(|_| self.path == Path::Shared).for_each(|wire| wire.abandon());
+    }
+
     fn bind(&mut self, is_leader: bool) -> bool {
         if self.wire.is_none() {
             self.wire = self.sharing.as_ref().and_then(|sharing| sharing.share.bind(is_leader));
@@ -76,6 +84,7 @@ impl Sender {
         let (left, path) = self.choice.choose(in_flight_bytes, may_share);
         left.into_iter().for_each(|left| self.send_on(left, EMPTY.into()));
         self.send_on(path, frame);
+        self.path = path;
     }
 
     fn send_on(&self, path: Path, frame: Frame) {

@@ -46,7 +46,7 @@ impl Replication {
             }
         }
         for id in outbox.close_sessions.drain(..) {
-            self.sessions.borrow_mut().remove(&id);
+            self.sessions.borrow_mut().remove(&id).into_iter().for_each(|stream| stream.sender.handle_timeout());
         }
         for (id, reason) in outbox.close_inbound.drain(..) {
             tracing::debug!(reason, "a leader's link is closed");

@@ -10,7 +10,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 /// The longest wait of a response. It is well below the times after which a client suspects its node.
 const WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// The one response that a push stream keeps. It stands for a series of equal ones.
+/// The one response that a push stream keeps. It answers a series of requests with equal outcomes.
 #[derive(Default)]
 pub(super) struct Kept {
     response: Option<PushResponse>,
