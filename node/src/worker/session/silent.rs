@@ -27,7 +27,7 @@ impl Kept {
             self.release(respond);
             return respond(response);
         }
-        if let Some(kept) = self.response.as_mut().filter(|kept| kept.outcomes == response.outcomes) {
+        if let Some(kept) = self.response.as_mut().filter(|kept| runs(kept).eq(runs(&response))) {
             kept.repeats += 1;
             return;
         }
@@ -48,4 +48,9 @@ impl Kept {
     pub(super) fn release(&mut self, respond: &mut impl FnMut(PushResponse)) {
         self.response.take().into_iter().for_each(respond);
     }
+}
+
+/// The fields in which the outcomes of stored messages can differ.
+fn runs(response: &PushResponse) -> impl Iterator<Item = (u32, bool)> {
+    response.outcomes.iter().map(|outcome| (outcome.count, outcome.duplicate))
 }
