@@ -59,9 +59,12 @@ fn node_whose_log_nobody_reads_answers_serves_and_stops() {
     let spec = small_node("a");
     let node = ServedNode::of(&spec, Process::start_unread(serve(&spec).env("BROKY_LOG", "trace")));
     until("the node is ready", || get(&node.admin, "/readyz").contains(" 200 ").then_some(()));
-    // Each push causes log lines. Once the pipe and the node's queue of lines are full, the node drops lines.
+    // Each push over HTTP/2 causes log lines. Once the pipe and the node's queue of lines are full, the node drops lines.
     until("the log is stuck", || {
-        node.push_lines("k", &b"line\n".repeat(1000));
+        let mut push = Process::start(node.command(&["push", "k", "--quiet"]).env("BROKY_GRPC_ONLY", "1"));
+        push.write(&b"line\n".repeat(1000));
+        push.close_stdin();
+        push.wait().with_code(0);
         dropped_lines(&node).filter(|lines| *lines > 0)
     });
     assert!(get(&node.admin, "/healthz").contains(" 200 "));
