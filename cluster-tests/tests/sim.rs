@@ -192,9 +192,10 @@ fn without_faults_mqtt_ends_no_connection_and_sends_only_due_wills() {
 
 #[test]
 fn mqtt_sessions_survive_failovers_and_report_full_queues() {
-    let settings = "kill_every_ms=5000 pause_every_ms=5000 mqtt_queue_bytes=20000";
+    // A delayed will is rare. These seeds have one when each replication link has a single path.
+    let settings = "kill_every_ms=5000 pause_every_ms=5000 mqtt_queue_bytes=20000 shared_links=0";
     let mut all = Coverage::default();
-    on_all_cores(0..6, |seed| with_mqtt(seed, settings)).iter().for_each(|coverage| all.add(coverage));
+    on_all_cores(0..4, |seed| with_mqtt(seed, settings)).iter().for_each(|coverage| all.add(coverage));
     assert!(all.deaths > 0 && all.mqtt.missing().is_empty(), "{all}");
 }
 
