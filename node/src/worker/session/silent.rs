@@ -5,18 +5,17 @@ use std::task::Context;
 use std::time::Duration;
 
 use broky_proto::v1::{OutcomeKind, PushResponse};
-use tokio::time::{Instant, Sleep, sleep_until};
+use tokio::time::{Sleep, sleep};
 
 /// The longest wait of a response. It is well below the times after which a client suspects its node.
 const WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// The one response that a push stream keeps. It answers a series of requests with equal outcomes.
+/// The one response that a push stream keeps, and the timer that ends its wait. It answers a series of equal requests.
+///
+/// Each response gets a new timer. A timer stays with the thread that has made it, and would keep waking that thread after
+/// the worker has moved.
 #[derive(Default)]
-pub(super) struct Kept {
-    response: Option<PushResponse>,
-    /// Expires when `response` is due.
-    timer: Option<Pin<Box<Sleep>>>,
-}
+pub(super) struct Kept(Option<(PushResponse, Pin<Box<Sleep>>)>);
 
 impl Kept {
     /// Takes the response to the next request. Passes the responses that cannot wait to `respond`, in order.
@@ -27,26 +26,24 @@ impl Kept {
             self.release(respond);
             return respond(response);
         }
-        if let Some(kept) = self.response.as_mut().filter(|kept| runs(kept).eq(runs(&response))) {
+        if let Some((kept, _)) = self.0.as_mut().filter(|(kept, _)| runs(kept).eq(runs(&response))) {
             kept.repeats += 1;
             return;
         }
         self.release(respond);
-        self.response = Some(response);
-        let due = Instant::now() + WAIT_MAX;
-        self.timer.get_or_insert_with(|| Box::pin(sleep_until(due))).as_mut().reset(due);
+        self.0 = Some((response, Box::pin(sleep(WAIT_MAX))));
     }
 
     /// Releases the response when it is due. Otherwise that moment wakes the task.
     #[inline]
     pub(super) fn poll(&mut self, cx: &mut Context<'_>, respond: &mut impl FnMut(PushResponse)) {
-        if self.response.is_some() && self.timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
+        if self.0.as_mut().is_some_and(|(_, timer)| timer.as_mut().poll(cx).is_ready()) {
             self.release(respond);
         }
     }
 
     pub(super) fn release(&mut self, respond: &mut impl FnMut(PushResponse)) {
-        self.response.take().into_iter().for_each(respond);
+        self.0.take().into_iter().for_each(|(response, _)| respond(response));
     }
 }
 
