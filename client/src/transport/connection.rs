@@ -191,6 +191,7 @@ impl Connection {
         let begun = Instant::now();
         let mut alert = Alert::default();
         let stream = alert.watch(open_socket(address, settings).await?);
+        streams.answer_due.get_or_init(|| Instant::now() + 2 * begun.elapsed());
         let patience = (OFFER_TIMEOUT + 4 * begun.elapsed()).min(settings.connect_timeout / 2);
         let caller = match settings.is_grpc_only {
             true => Caller::begin_http2(address, stream, settings).await,

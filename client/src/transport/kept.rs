@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use tokio::sync::{OnceCell, oneshot};
+use tokio::time::Instant;
 
 use super::connection::{Connection, Settings};
 
@@ -38,6 +39,8 @@ pub(super) struct Streams {
     leases: AtomicUsize,
     /// Number of open streams that carry the cluster map. These streams carry little data, so they need no room.
     map_leases: AtomicUsize,
+    /// Set when the socket is open: the time by which a working node answers the offer of the plain framing.
+    pub(super) answer_due: OnceLock<Instant>,
     /// Dropping this ends the connection's heartbeats, so that the connection closes.
     pub(super) heartbeats: OnceLock<oneshot::Sender<()>>,
 }
@@ -119,6 +122,10 @@ impl Dial {
         // The future of a TLS handshake is large, and most streams only wait.
         let dial = || Box::pin(Connection::dial(&self.address, settings, Arc::clone(&self.streams)));
         self.outcome.get_or_init(dial).await.clone()
+    }
+
+    pub(super) fn answer_due(&self) -> Option<Instant> {
+        self.streams.answer_due.get().copied()
     }
 
     fn open(&self) -> Option<&Connection> {

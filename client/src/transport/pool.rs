@@ -112,13 +112,20 @@ impl Pool {
         // `avoid` must not wait until the other attempts have timed out. It can be a load balancer, and the only address
         // that works while DNS still has the old addresses of restarted nodes.
         let addresses = self.order(wanted, avoid);
+        let latest = Mutex::new(None);
         let attempt = |address: Arc<str>| {
             let (dial, lease) = match dialing {
                 Dialing::Dedicated => Kept::default().reserve(&self.settings, &address),
                 Dialing::Shared => lock(&self.kept).reserve(&self.settings, &address),
             };
             let settings = self.settings.clone();
+            // The offer takes a further round trip. That must not let a near node overtake the distant one that is wanted.
+            let earlier = lock(&latest).replace(Arc::clone(&dial));
+            let begins = earlier.and_then(|earlier| earlier.answer_due()).filter(|due| *due > Instant::now());
             async move {
+                if let Some(begins) = begins {
+                    tokio::time::sleep_until(begins).await;
+                }
                 match dial.connection(&settings).await {
                     Ok(connection) => Ok((connection, lease)),
                     Err(error) => Err(Attempt { address: address.to_string(), error }),
