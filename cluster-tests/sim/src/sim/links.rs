@@ -70,14 +70,16 @@ impl World {
         }
     }
 
-    /// Lets a follower report that bytes arrive. `part` has the bytes of an incomplete frame, and `frame` those of a whole one.
-    fn count_arrival(&mut self, id: StreamId, side: Side, (part, frame): (usize, usize)) {
+    /// Lets a follower report that bytes arrive. `bytes` has those of an incomplete frame and those of a whole one. It is
+    /// `None` for a frame of the shared connection, whose bytes the link does not count.
+    fn count_arrival(&mut self, id: StreamId, side: Side, bytes: Option<(usize, usize)>) {
         let Some(stream) = self.streams.get(id).filter(|_| side == Side::Listener) else { return };
         let (&Kind::Replicate { inbound, .. }, Some(at)) = (&stream.kind, stream.end(side).worker) else { return };
         let now = self.clock(at);
         if let Some(leader) = stream.end(Side::Dialler).worker.and_then(|from| self.nodes[from.node].member()) {
             self.workers_of(at.node).for_each(|worker| self.worker_mut(worker).shard.note_heard(now, leader));
         }
+        let Some((part, frame)) = bytes else { return };
         let end = self.streams.get_mut(id).unwrap().end_mut(side);
         end.received_bytes += frame as u64;
         if let Some(bytes) = end.arrivals.handle_bytes(now, end.received_bytes + part as u64) {
@@ -112,14 +114,14 @@ impl World {
             Item::Refused => self.refused(id),
             Item::Part(bytes) => {
                 self.network.parts += 1;
-                self.count_arrival(id, side, (bytes, 0));
+                self.count_arrival(id, side, Some((bytes, 0)));
             }
             Item::Frame(bytes) => {
-                self.count_arrival(id, side, (0, bytes.len()));
+                self.count_arrival(id, side, Some((0, bytes.len())));
                 self.take_from_path(id, side, Path::Own, bytes);
             }
             Item::Shared(bytes) => {
-                self.count_arrival(id, side, (0, 0));
+                self.count_arrival(id, side, None);
                 self.take_from_path(id, side, Path::Shared, bytes);
             }
             Item::Room => self.make_room(id),
