@@ -92,7 +92,8 @@ pub enum Command {
         node: NodeId,
     },
     /// A leader changes the ISRs of its vbuckets. When a learner, a node that builds a new copy, enters the ISR, it
-    /// becomes a regular replica.
+    /// becomes a regular replica. A change that repeats the current ISR ends a recovery: see
+    /// [`ClusterMap::needs_release`](crate::map::ClusterMap::needs_release).
     AlterIsr {
         /// The leader that proposes the changes.
         leader: Member,

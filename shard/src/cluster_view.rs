@@ -30,6 +30,8 @@ pub(crate) struct Assignment {
     pub(crate) lineage_end: Lineage,
     /// Whether the vbucket has never lost its complete copies.
     pub(crate) is_first_lineage: bool,
+    /// See [`ClusterMap::needs_release`].
+    pub(crate) needs_release: bool,
     /// Nodes that copy the vbucket to become replicas.
     pub(crate) learners: Vec<NodeId>,
     /// The replicas and learners of the vbucket, except this node.
@@ -53,6 +55,7 @@ impl Assignment {
             lineage: vbucket.lineage,
             lineage_end: vbucket.lineage_end,
             is_first_lineage: vbucket.lineage == first_lineage(map.cluster()),
+            needs_release: map.needs_release(vbucket),
             learners: vbucket.learners.clone(),
             others: all.copied().filter(|node| *node != me.node).collect(),
         }

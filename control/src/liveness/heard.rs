@@ -1,10 +1,10 @@
 //! The heartbeats that the raft leader has received. They show which members of the cluster are silent, which have
 //! returned, and which are dead for so long that their replicas must be rebuilt.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use broky_proto::id::Member;
+use broky_proto::id::{Member, NodeId};
 use broky_ring::map::{ClusterMap, Liveness};
 use tokio::time::Instant;
 
@@ -15,7 +15,8 @@ use crate::timing;
 ///
 /// - 1: subscribers miss no message when their node gives up a replica, so placement may regroup a cluster.
 /// - 2: a node gets ready without a vote when the zones allow only three voters.
-pub(crate) const REVISION: u32 = 2;
+/// - 3: after a loss, a vbucket's leader releases the copies that may be dropped.
+pub(crate) const REVISION: u32 = 3;
 
 /// For each member, when the raft leader last heard it.
 #[derive(Debug, Default)]
@@ -34,8 +35,8 @@ struct Life {
     beats: u32,
     /// When this process saw that the member was fenced. `None` while the member counts as alive.
     fenced: Option<Instant>,
-    /// The [`REVISION`] of the member. 0 until a heartbeat reports it.
-    revision: u32,
+    /// The [`REVISION`] of the member. `None` until a heartbeat reports it.
+    revision: Option<u32>,
 }
 
 /// How many heartbeats a fenced member must send before the leader declares it alive again.
@@ -43,7 +44,7 @@ const BEATS_TO_RETURN: u32 = 2;
 
 impl Life {
     fn new(heard: Instant) -> Self {
-        Self { heard, beat: None, data: None, beats: 0, fenced: None, revision: 0 }
+        Self { heard, beat: None, data: None, beats: 0, fenced: None, revision: None }
     }
 }
 
@@ -61,20 +62,27 @@ impl Heard {
     }
 
     pub(crate) fn note_revision(&mut self, member: Member, revision: u32) {
-        self.0.entry(member).and_modify(|life| life.revision = revision);
+        self.0.entry(member).and_modify(|life| life.revision = Some(revision));
     }
 
     /// Whether every living node except `me` has reported [`REVISION`] 1, or a later one.
     pub(crate) fn may_regroup(&self, map: &ClusterMap, me: Option<Member>) -> bool {
         let mut others = map.nodes().filter_map(|(id, _)| map.alive(id)).filter(|member| Some(*member) != me);
-        others.all(|member| self.0.get(&member).is_some_and(|life| life.revision >= 1))
+        others.all(|member| self.0.get(&member).is_some_and(|life| life.revision >= Some(1)))
     }
 
     /// Whether a living node has reported [`REVISION`] 1. Nodes that a new raft leader has not heard yet
     /// do not count, or each election would change the voters.
     pub(crate) fn expects_five_voters(&self, map: &ClusterMap, me: Option<Member>) -> bool {
         let mut others = self.0.iter().filter(|(member, _)| map.is_alive(**member) && Some(**member) != me);
-        others.any(|(_, life)| life.revision == 1)
+        others.any(|(_, life)| life.revision == Some(1))
+    }
+
+    /// The nodes whose current processes have reported a [`REVISION`] below 3. A node that is not heard yet does not count,
+    /// or a new raft leader could drop a copy that a recovery needs.
+    pub(crate) fn without_releases(&self, map: &ClusterMap) -> BTreeSet<NodeId> {
+        let older = self.0.iter().filter(|(_, life)| life.revision.is_some_and(|revision| revision < 3));
+        older.filter(|(member, _)| map.is_current(**member)).map(|(member, _)| member.node).collect()
     }
 
     /// Backdates the start of a member's heartbeat timeout to `since`, so that it expires sooner. If the member has
@@ -217,6 +225,16 @@ mod tests {
         assert!(!heard.may_regroup(map, me));
         heard.note_revision(cluster.member("old"), REVISION);
         assert!(heard.may_regroup(map, me));
+    }
+
+    #[tokio::test]
+    async fn node_counts_as_older_only_after_it_has_reported_so() {
+        let cluster = Cluster::new(Copies::DEFAULT, &["unheard", "new", "old"]);
+        let mut heard = Heard::default();
+        heard.follow(cluster.map(), Instant::now());
+        heard.note_revision(cluster.member("new"), REVISION);
+        heard.note_revision(cluster.member("old"), 2);
+        assert_eq!(heard.without_releases(cluster.map()), [cluster.member("old").node].into());
     }
 
     #[tokio::test]

@@ -64,14 +64,23 @@ struct Steward {
     /// node, or when a newer process takes its node name. The steward removes such an id from the raft group at once.
     /// An id that was never seen registered gets some time to register.
     registered: BTreeSet<RaftId>,
-    /// The map version at which the steward last found nothing to move. The steward looks for moves again when the map
-    /// is newer, or when the last node of an older version has been upgraded ([`Steward::situation`]).
-    settled: Option<(MapVersion, bool)>,
+    /// The situation in which the steward last found nothing to move. The steward looks for moves again in another one.
+    settled: Option<Situation>,
     /// The epoch of each vbucket, and when the steward noticed the change to this epoch. The time is `None` until the
     /// steward sees a change.
     epochs: BTreeMap<VBucketId, (Epoch, Option<Instant>)>,
     /// When the steward last saw each living node with a replica outside the ISR.
     behind: BTreeMap<NodeId, Instant>,
+}
+
+/// The facts on which the moves depend.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Situation {
+    version: MapVersion,
+    /// Whether all nodes allow a regrouping.
+    may_regroup: bool,
+    /// The number of vbuckets that keep their copies until their leaders release them. A release changes no map.
+    unreleased: usize,
 }
 
 /// The raft leader's next step to bring the cluster into its desired state.
@@ -100,8 +109,8 @@ impl Steward {
     /// Sleeps until the steward's next round. A steward without work sleeps longer while the cluster is stable (quiet
     /// mode).
     async fn rest(&mut self) {
-        let is_done =
-            !self.group.is_leader() || self.settled == Some(self.situation()) && matches!(self.next_step(), Next::Move);
+        let is_settled = self.settled.is_some_and(|settled| settled.unreleased == 0 && settled == self.situation());
+        let is_done = !self.group.is_leader() || is_settled && matches!(self.next_step(), Next::Move);
         if is_done {
             self.shared.quiet.rest(timing::HEARTBEAT).await;
         } else {
@@ -187,7 +196,7 @@ impl Steward {
 
     /// Proposes the next moves of replicas and vbucket leaders. Returns whether the map has changed.
     async fn move_on(&mut self) -> Result<bool, ProposeError> {
-        let situation @ (version, may_regroup) = self.situation();
+        let situation @ Situation { version, may_regroup, .. } = self.situation();
         if self.settled == Some(situation) {
             return Ok(false);
         }
@@ -195,7 +204,8 @@ impl Steward {
         unsettled.extend(self.awaiting_copies());
         let limits = MoveLimits { may_regroup, ..MoveLimits::for_vbuckets(self.epochs.len()) };
         let _planning = self.group.planning.lock().await;
-        let moves = self.group.replicated.with(|machine| machine.state().next_moves_around(limits, &unsettled));
+        let older = self.without_releases();
+        let moves = self.group.replicated.with(|machine| machine.state().next_moves_around(limits, &unsettled, &older));
         for command in moves {
             self.group.write(Request::Command(command)).await?;
             // Pause between moves. Every node has to process each change of the map, so a burst of changes would delay
@@ -249,10 +259,17 @@ impl Steward {
         map.vbuckets().filter(|(_, vbucket)| waits(vbucket)).map(|(id, _)| id).collect()
     }
 
-    /// The facts on which the moves depend: the map's version, and whether all nodes allow a regrouping.
-    fn situation(&self) -> (MapVersion, bool) {
+    fn situation(&self) -> Situation {
         let map = self.group.replicated.map().borrow().clone();
-        (self.version(), self.shared.evidence.heard().may_regroup(&map, self.shared.node.me()))
+        let may_regroup = self.shared.evidence.heard().may_regroup(&map, self.shared.node.me());
+        let older = self.without_releases();
+        let unreleased = self.group.replicated.with(|machine| machine.state().unreleased(&older).len());
+        Situation { version: self.version(), may_regroup, unreleased }
+    }
+
+    fn without_releases(&self) -> BTreeSet<NodeId> {
+        let map = self.group.replicated.map().borrow().clone();
+        self.shared.evidence.heard().without_releases(&map)
     }
 
     fn version(&self) -> MapVersion {

@@ -112,7 +112,12 @@ impl ClusterState {
     ) -> Result<IsrVersion, IsrRefusal> {
         let id = change.vbucket;
         match self.check_isr(leader, change) {
-            Ok(isr) => self.edit(id, tally, |vbucket| vbucket.set_isr(isr)),
+            Ok(isr) => {
+                if let Some(vbucket) = self.map.vbucket(id).filter(|vbucket| vbucket.isr == isr) {
+                    self.releases.note(id, vbucket.lineage);
+                }
+                self.edit(id, tally, |vbucket| vbucket.set_isr(isr))
+            }
             Err(refusal) => {
                 if refusal.uses_up_version() {
                     let version = IsrVersion(self.applied.0);

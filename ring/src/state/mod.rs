@@ -14,8 +14,8 @@
 //! runs it, and the command carries the result.
 //!
 //! One file per concern: `configure`, `register`, `liveness`, `membership`, `isr`, `lead`, `reassign`, `moves`.
-//! `election` elects leaders, `proposals` plans moves, `prepare` precedes a loss, `doubt` handles lost raft entries,
-//! and `invariants` checks the state.
+//! `election` elects leaders, `proposals` plans moves, `prepare` precedes a loss, `release` follows one, `doubt` handles
+//! lost raft entries, and `invariants` checks the state.
 
 mod configure;
 mod doubt;
@@ -30,6 +30,7 @@ mod prepare;
 mod proposals;
 mod reassign;
 mod register;
+mod release;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -52,6 +53,7 @@ pub use reassign::ReassignRefusal;
 pub use register::{NAME_BYTES_MAX, NODES_MAX, RegisterRefusal, Registration};
 
 use election::Tally;
+use release::Releases;
 
 /// The state of the cluster after all raft entries up to the index `applied`.
 #[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
@@ -64,6 +66,8 @@ pub struct ClusterState {
     last_node: NodeId,
     /// By node: the boot ids of its latest processes, the current one first.
     boots: BTreeMap<NodeId, VecDeque<BootId>>,
+    #[serde(skip)]
+    releases: Releases,
 }
 
 /// A command lists too many vbuckets for one raft entry. Nothing changed; split the batch into several commands.

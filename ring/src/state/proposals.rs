@@ -55,7 +55,7 @@ impl ClusterState {
     /// reached that placement, or when `limits` allows no further step. Call this again after the commands are applied.
     #[must_use]
     pub fn next_moves(&self, limits: MoveLimits) -> Vec<Command> {
-        self.next_moves_around(limits, &BTreeSet::new())
+        self.next_moves_around(limits, &BTreeSet::new(), &BTreeSet::new())
     }
 
     /// As [`Self::next_moves`], but vbuckets in `unsettled` keep their leader, unless that leader is draining or must
@@ -64,13 +64,20 @@ impl ClusterState {
     /// This prevents a loop. A preferred leader resigns when it cannot reach its followers, but it stays in the ISR
     /// until its successor removes it. In that time, rebalancing would give it the leadership back, and it would resign
     /// again. No push would ever commit.
+    ///
+    /// `older` is as in [`Self::unreleased`].
     #[must_use]
-    pub fn next_moves_around(&self, limits: MoveLimits, unsettled: &BTreeSet<VBucketId>) -> Vec<Command> {
+    pub fn next_moves_around(
+        &self,
+        limits: MoveLimits,
+        unsettled: &BTreeSet<VBucketId>,
+        older: &BTreeSet<NodeId>,
+    ) -> Vec<Command> {
         let targets = self.next_targets(limits.may_regroup);
         if !targets.is_empty() {
             return targets.chunks(BATCH_MAX).map(|targets| Command::Reassign { targets: targets.to_vec() }).collect();
         }
-        let steps = self.next_steps(limits, unsettled);
+        let steps = self.next_steps(limits, unsettled, &self.unreleased(older));
         if steps.is_empty() { Vec::new() } else { vec![Command::Move { steps }] }
     }
 
@@ -121,14 +128,23 @@ impl ClusterState {
         candidates
     }
 
-    fn next_steps(&self, limits: MoveLimits, unsettled: &BTreeSet<VBucketId>) -> Vec<Step> {
+    fn next_steps(
+        &self,
+        limits: MoveLimits,
+        unsettled: &BTreeSet<VBucketId>,
+        unreleased: &BTreeSet<VBucketId>,
+    ) -> Vec<Step> {
         let mut budget = self.budget(limits);
         let tally = Tally::of(self);
         let mut vbuckets: Vec<(VBucketId, &VBucket)> = self.map.vbuckets().collect();
         vbuckets.sort_by_key(|(_, vbucket)| vbucket.isr.len());
         vbuckets
             .into_iter()
-            .filter_map(|(id, vbucket)| self.next_step((id, unsettled.contains(&id)), vbucket, &tally, &mut budget))
+            .filter_map(|(id, vbucket)| {
+                let step = self.next_step((id, unsettled.contains(&id)), vbucket, &tally, &mut budget)?;
+                let drops_replica = matches!(step, Step::Drop { node, .. } if vbucket.replicas.contains(&node));
+                (!drops_replica || !unreleased.contains(&id)).then_some(step)
+            })
             .take(BATCH_MAX)
             .collect()
     }
@@ -154,8 +170,7 @@ impl ClusterState {
         if let Some(node) = stale {
             return Some(Step::Drop { vbucket: id, node });
         }
-        // After a loss, the ISR may have empty replicas, and another replica may have the only copy. A new leader needs
-        // a moment to find that out.
+        // After a loss, the lead moves to the best copy, which may be no target. It needs a moment to open the lineage.
         let has_had_loss = vbucket.lineage != first_lineage(self.map.cluster);
         let may_recover = is_unsettled && has_had_loss;
         let may_stay = may_recover || !self.is_draining(leader.node) && vbucket.target.contains(leader.node);
@@ -176,10 +191,7 @@ impl ClusterState {
         let has_it = |node: &NodeId| self.map.alive(*node).is_none_or(|member| vbucket.isr.contains(&member));
         let obsolete = vbucket.replicas.iter().copied().filter(|node| !self.is_substitute(vbucket, *node));
         let mut drops = obsolete.map(|node| Step::Drop { vbucket: id, node });
-        // A leader that waits for the copy of a dead node stays alone in the ISR.
-        let has_dead = vbucket.replicas.iter().any(|node| self.map.alive(*node).is_none());
-        let may_wait = has_had_loss && vbucket.isr.len() == 1 && has_dead;
-        if !may_recover && !may_wait && vbucket.target.0.iter().all(has_it) { drops.find(can) } else { None }
+        if vbucket.target.0.iter().all(has_it) { drops.find(can) } else { None }
     }
 
     /// Whether the vbucket needs the in-sync copy of `node`, because a node of its target is dead. A draining node gives

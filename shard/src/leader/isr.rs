@@ -192,6 +192,7 @@ impl Leader<'_> {
         for vbucket in led {
             self.propose_one(vbucket, round, &sessions, &mut findings, out);
         }
+        self.release_copies(out);
         // Advance the high watermarks only after the ISR proposals are made. A follower may join the ISR only if it
         // holds all committed messages. An earlier advance could commit messages that a joining follower lacks. Once
         // the follower is in a proposal, the high watermark waits for it.

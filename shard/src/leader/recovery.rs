@@ -3,15 +3,20 @@
 //! The handover needs no command of its own, so nodes of all versions can apply it. The leader makes the best replica
 //! the only other member of the ISR, and resigns.
 
+use std::time::Duration;
+
 use broky_proto::id::{Member, Offset, VBucketId};
-use broky_replication::link::{Round, Session, Stage};
+use broky_replication::link::{PROPOSE_AGAIN, Round, Session, Stage};
 use broky_replication::{LogSummary, Replica};
-use broky_ring::command::BATCH_MAX;
+use broky_ring::command::{BATCH_MAX, IsrChange};
 
 use super::Leader;
 use super::isr::change;
 use crate::outbox::Outbox;
 use crate::recovery::base_of;
+
+/// The longest pause between two releases of the same copy. A release can get lost, and a restarted raft leader forgets it.
+const RELEASE_PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// The next step of a recovering leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -46,7 +51,7 @@ impl Leader<'_> {
     /// Proposes the ISR for a verdict, and then the resignation.
     ///
     /// A leader that waits for a dead or slow node stays alone in the ISR. So the map shows that the vbucket lacks its
-    /// copies, the lead stays here, and the steward drops no copy.
+    /// copies, and the lead stays here.
     pub(super) fn propose_recovery(&mut self, vbucket: VBucketId, verdict: Verdict, round: &Round, out: &mut Outbox) {
         let heir = match verdict {
             Verdict::HandOver(heir) if self.cluster.is_drained_from(vbucket, heir) => {
@@ -66,6 +71,39 @@ impl Leader<'_> {
         } else if heir.is_some() && out.proposals.resign.len() < BATCH_MAX {
             out.proposals.resign.push((vbucket, leader.epoch()));
         }
+    }
+
+    /// Allows the steward to drop the copies that are no target, in each vbucket whose recovery is over.
+    ///
+    /// A copy can stay for other reasons, so the pause between releases grows while the map is unchanged.
+    pub(super) fn release_copies(&mut self, out: &mut Outbox) {
+        let pause = self.now.since(self.leading.released_at);
+        if pause < PROPOSE_AGAIN {
+            return;
+        }
+        let recovered: Vec<_> =
+            self.cluster.led().filter(|(vbucket, it)| it.needs_release && self.is_recovered(*vbucket)).collect();
+        if !recovered.iter().any(|(_, it)| pause >= RELEASE_PAUSE_MAX.min(self.now.since(it.since) / 2)) {
+            return;
+        }
+        self.leading.released_at = self.now;
+        let room = BATCH_MAX.saturating_sub(out.proposals.isr_changes.len());
+        for (vbucket, it) in recovered.into_iter().take(room) {
+            let same = IsrChange { vbucket, epoch: it.epoch, expected: it.isr_version, isr: it.isr.clone() };
+            out.proposals.isr_changes.push(same);
+        }
+    }
+
+    /// Whether each process that can be elected has the copy with which the lineage was opened.
+    fn is_recovered(&self, vbucket: VBucketId) -> bool {
+        let Some(replica) = self.replica(vbucket).filter(|_| !self.cluster.is_closed(vbucket)) else { return false };
+        let assignment = self.cluster.assignment(vbucket);
+        let has_begun = replica.log().high_watermark() > base_of(self.config.cluster, assignment.lineage);
+        let has_copy = |member: &Member| {
+            Some(*member) == assignment.leader
+                || self.leading.sessions.values().any(|it| it.member == *member && it.is_synced(vbucket))
+        };
+        has_begun || assignment.isr.iter().chain(&assignment.eligible).all(has_copy)
     }
 
     /// Whether the vbucket has a message or a value from before its lineage.

@@ -235,7 +235,7 @@ impl Metadata {
             }
         }
         let unsettled = self.recovering(now);
-        for command in self.state.next_moves_around(MoveLimits::default(), &unsettled) {
+        for command in self.state.next_moves_around(MoveLimits::default(), &unsettled, &BTreeSet::new()) {
             self.apply(command);
         }
     }

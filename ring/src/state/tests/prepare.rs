@@ -116,3 +116,45 @@ fn drain_of_an_awaited_node_drops_no_copy() {
     (0..8).for_each(|_| plan(&mut cluster));
     assert_eq!((cluster.vb().replicas.len(), cluster.vb().target.0.len()), (2, 1));
 }
+
+/// Node 1 has restarted and leads a new lineage alone. Node 2 lives, has the only copy, and is draining.
+fn with_awaited_copy() -> Cluster {
+    let mut cluster = Cluster::of(&["a", "b"], 1, Copies { replicas: 2, min_isr: 1 });
+    cluster.fence(2);
+    cluster.register("a");
+    cluster.unfence(2);
+    cluster.apply(Command::Drain { node: NodeId(2), force: true });
+    (0..8).for_each(|_| plan(&mut cluster));
+    cluster
+}
+
+#[test]
+fn copy_of_a_living_node_is_dropped_only_after_the_leader_has_released_it() {
+    let mut cluster = with_awaited_copy();
+    assert_eq!((cluster.vb().replicas.len(), cluster.vb().target.0.len()), (2, 1));
+    let map = cluster.state.map().clone();
+    cluster.alter(&[cluster.leader()]).unwrap();
+    assert_eq!(cluster.state.map(), &map, "nodes of older versions reach the same map");
+    plan(&mut cluster);
+    assert_eq!(cluster.vb().replicas, [NodeId(1)]);
+}
+
+#[test]
+fn release_ends_with_its_lineage() {
+    let mut cluster = with_awaited_copy();
+    cluster.alter(&[cluster.leader()]).unwrap();
+    cluster.fence(2);
+    apply_prepared(&mut cluster, restart("a"));
+    cluster.unfence(2);
+    cluster.apply(Command::Drain { node: NodeId(2), force: true });
+    (0..8).for_each(|_| plan(&mut cluster));
+    assert_eq!((cluster.vb().replicas.len(), cluster.vb().target.0.len()), (2, 1));
+}
+
+#[test]
+fn leader_of_an_older_version_needs_no_release() {
+    let cluster = with_awaited_copy();
+    let moves = |older| cluster.state.next_moves_around(MoveLimits::default(), &BTreeSet::new(), &[older].into());
+    assert_eq!(moves(NodeId(2)), []);
+    assert_eq!(moves(NodeId(1)), [Command::Move { steps: vec![Step::Drop { vbucket: VB, node: NodeId(2) }] }]);
+}

@@ -5,6 +5,7 @@ use broky_ring::command::Command;
 use broky_ring::majority::contact::SILENCE;
 
 use super::{PATIENCE, VBUCKET};
+use crate::sim::network::Place;
 use crate::sim::options::Options;
 use crate::sim::world::World;
 
@@ -73,6 +74,29 @@ fn drain_that_begins_during_the_recovery_gives_up_no_copy() {
     world.note_decisions();
     world.run_until(world.now().plus(5 * SILENCE));
     world.until_continued_by(paused);
+}
+
+#[test]
+fn drain_gives_up_no_copy_that_the_recovering_leader_cannot_reach() {
+    let mut world = World::at_rest(&Options { replicas: 2, min_isr: 1, ..World::small(2).options });
+    let (restarted, survivor) = (0, 1);
+    world.push();
+    world.until(PATIENCE, |world| world.ends(survivor) == (1, 1));
+    world.pause_node(survivor);
+    world.until(PATIENCE, |world| world.vbucket().isr.len() == 1);
+    world.restart_all_but(survivor);
+    world.network.cut(Place::Node(survivor), Place::Node(restarted));
+    world.resume_node(survivor);
+    world.until(PATIENCE, |world| world.metadata.map().is_alive(world.member(survivor)));
+    world.metadata.apply(Command::Drain { node: world.member(survivor).node, force: true });
+    world.note_decisions();
+    world.run_until(world.now().plus(5 * SILENCE));
+    assert_eq!((world.vbucket().replicas.len(), world.vbucket().target.0.len()), (2, 1));
+    world.network.mend(Place::Node(survivor), Place::Node(restarted));
+    world.until(2 * PATIENCE, |world| world.checks.coverage.continued == 1);
+    world.metadata.apply(Command::Drain { node: world.member(survivor).node, force: true });
+    world.note_decisions();
+    world.until(2 * PATIENCE, |world| world.vbucket().replicas == [world.member(restarted).node]);
 }
 
 #[test]
