@@ -25,35 +25,55 @@
 
 #![deny(missing_docs)]
 
+#[path = "jobs/attempts.rs"]
 mod attempts;
+#[path = "jobs/backlog.rs"]
 mod backlog;
 mod catalog;
+#[path = "group/change.rs"]
 mod change;
 mod clock;
 mod coordinator;
+#[path = "jobs/expiry.rs"]
 mod expiry;
+#[path = "progress/batches.rs"]
 mod flush;
+#[path = "progress/gaps.rs"]
 mod gaps;
 mod group;
+#[path = "jobs/status.rs"]
 mod jobs;
+#[path = "handlers/membership.rs"]
 mod join;
+#[path = "members/takers.rs"]
 mod leases;
 mod members;
+#[path = "jobs/job.rs"]
 mod message;
 mod options;
 mod outbox;
+#[path = "jobs/parked.rs"]
 mod parked;
+#[path = "jobs/partitions.rs"]
 mod partitions;
 mod pool;
+#[path = "progress/postponed.rs"]
 mod postponed;
+#[path = "jobs/priority.rs"]
 mod priority;
+#[path = "handlers/reading.rs"]
 mod read;
+#[path = "jobs/recalls.rs"]
 mod recall;
 mod record;
 mod rounds;
+#[path = "handlers/settlements.rs"]
 mod settle;
+#[path = "handlers/take_over.rs"]
 mod take_over;
+#[path = "progress/vbucket.rs"]
 mod vbucket;
+#[path = "progress/vbuckets.rs"]
 mod vbuckets;
 
 pub use attempts::Pause;

@@ -454,5 +454,4 @@ pub(crate) fn check_version(version: u32) -> Result<(), RecordError> {
 }
 
 #[cfg(test)]
-#[path = "record_tests.rs"]
 mod tests;

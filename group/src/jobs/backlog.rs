@@ -14,9 +14,13 @@
 //!
 //! [`limit`] decides what happens when the backlog is full, and [`restore`] loads it at a new coordinator.
 
+#[path = "../progress/chunks.rs"]
 mod chunks;
+#[path = "../progress/codec.rs"]
 mod codec;
+#[path = "../limit.rs"]
 mod limit;
+#[path = "../progress/restore.rs"]
 mod restore;
 
 use std::time::Duration;
