@@ -1,25 +1,9 @@
-//! The clocks of a group.
-//!
-//! The monotonic time of a coordinator has no meaning at the next one, and wall clocks differ and jump. So a group has its *own
-//! clock* for the ends of delays in its records. That clock begins at the wall clock, and then advances only by elapsed time. The
-//! group stores its reading, and its time without members ([`Elapsed`]). The next coordinator continues from there, and adds the
-//! time that the cluster clock has measured since. So delays and leases keep running through a stop of all nodes. A failover can
-//! lengthen a duration a little, but nothing shortens it.
-//!
-//! The time without members does not run meanwhile. Otherwise a long stop would end groups before their members could return.
-//!
-//! Broky 0.3 reads the ends of delays as times of the wall clock. So a group without stored delays returns to the wall clock at
-//! each failover.
+//! Readings of the clocks, and pauses of the coordinator. `progress/clocks.rs` explains the times that a group stores.
 
 use std::time::Duration;
 
-use broky_proto::planted::Bug;
 use broky_proto::time::Timestamp;
 
-use crate::group::Group;
-
-/// A failover lengthens a duration by at most this part of it, besides the time without a coordinator.
-const LOST_PART: u32 = 16;
 /// The cluster clock of a node lags by at most this time: 1 s.
 const LAG_NS_MAX: i64 = 1_000_000_000;
 
@@ -45,6 +29,15 @@ pub struct Elapsed {
     pub cluster_ns: Option<i64>,
 }
 
+/// A time in which the coordinator did not run.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Pause {
+    /// Deadlines move by this time, but not beyond a whole new deadline.
+    pub length: Duration,
+    /// No deadline expires within this time after the pause, unless the group's whole deadline is shorter.
+    pub catch_up: Duration,
+}
+
 impl Elapsed {
     /// The group's own clock when the cluster clock shows `cluster_ns`.
     pub(crate) fn unix_ns_at(self, cluster_ns: i64) -> i64 {
@@ -64,6 +57,11 @@ impl Clock {
         Self { unix_ns: self.cluster_ns, ..self }.unix_ns_at(time)
     }
 
+    /// The time until the cluster clock shows `cluster_ns`.
+    pub(crate) fn time_until(self, cluster_ns: i64) -> Duration {
+        Duration::from_nanos(cluster_ns.saturating_sub(self.cluster_ns).try_into().unwrap_or(0))
+    }
+
     /// The time at which the wall clock shows `unix_ns`. `None` when that is in the past.
     pub(crate) fn time_at(self, unix_ns: i64) -> Option<Timestamp> {
         let ahead_ns = u64::try_from(unix_ns.saturating_sub(self.unix_ns)).ok()?;
@@ -71,35 +69,9 @@ impl Clock {
     }
 }
 
-impl Group {
-    /// For how long the group has had no members. `None` while it has members, or has not begun to store their leave.
-    #[must_use]
-    pub fn idle_for(&self, now: Timestamp) -> Option<Duration> {
-        if Bug::IdleByWallClock.is_planted() && self.timeline.idle_since != 0 {
-            return Some(Duration::from_nanos((self.clock.unix_ns - self.timeline.idle_since).try_into().unwrap_or(0)));
-        }
-        self.idle.map(|(at, before)| before.saturating_add(now.since(at)))
-    }
-
-    /// Follows [`Group::take_over`]. `idle` is the stored time without members.
-    pub(crate) fn continue_clocks(&mut self, wall: Clock, idle: Duration) {
-        self.clock = wall;
-        self.idle = (self.timeline.idle_since != 0).then_some((wall.now, idle));
-        if !self.has_found_delays {
-            self.own_clock = wall;
-        }
-    }
-
-    /// When [`Group::refresh_clock`] has work for a group without members and messages.
-    pub(crate) fn idle_refresh_at(&self, idle_max: Duration) -> Timestamp {
-        self.records.clock_at.plus(idle_max / LOST_PART)
-    }
-
-    /// Makes the next flush store the group's own clock, if a delay or the wait for `idle_max` needs a newer reading.
-    pub(crate) fn refresh_clock(&mut self, now: Timestamp, idle_max: Duration) {
-        let delay = self.schedule.first_delayed().map(|(until, ..)| until.since(now));
-        let shortest = delay.into_iter().chain(self.idle_for(now).map(|_| idle_max)).min();
-        let age = now.since(self.records.clock_at);
-        self.records.is_clock_dirty |= shortest.is_some_and(|duration| age >= duration / LOST_PART);
+impl Pause {
+    /// The new end of a wait that would end at `end`, and takes `whole` from its start.
+    pub(crate) fn postpone(self, now: Timestamp, end: Timestamp, whole: Duration) -> Timestamp {
+        end.plus(self.length).max(now.plus(self.catch_up)).min(now.plus(whole)).max(end)
     }
 }

@@ -22,82 +22,60 @@
 //! report the messages that they hold, and keep them. The group redelivers a message if its member died, or rejoined
 //! later than [`REJOIN_MAX`]. It can also redeliver a message whose settlement was not stored yet. At most
 //! [`STORE_INTERVAL`] and one commit pass between a settlement and its record.
+//!
+//! **Components.** Each module imports only those in earlier rows. A test checks this order (`tests/group/layers.rs`).
+//!
+//! | module | subject |
+//! |---|---|
+//! | `pool`, `clock`, `options`, `stats` | containers and plain values |
+//! | `members` | members and takers, their credit and turns |
+//! | `record`, `outbox` | stored records, and the actions for the coordinator |
+//! | `jobs` | the unsettled messages; `jobs/life.rs` has their states, transitions and exits |
+//! | `limit` | the limit of the backlog |
+//! | `progress` | positions, saved jobs, gaps, and batches of records |
+//! | `handlers` | steps that need several components |
+//! | `group` | [`Group`], which owns the components |
+//! | `catalog`, `rounds`, `coordinator` | the groups of a node and of a worker |
 
 #![deny(missing_docs)]
 
-#[path = "jobs/attempts.rs"]
-mod attempts;
-#[path = "jobs/backlog.rs"]
-mod backlog;
 mod catalog;
-#[path = "group/change.rs"]
-mod change;
 mod clock;
 mod coordinator;
-#[path = "jobs/expiry.rs"]
-mod expiry;
-#[path = "progress/batches.rs"]
-mod flush;
-#[path = "progress/gaps.rs"]
-mod gaps;
 mod group;
-#[path = "jobs/status.rs"]
+mod handlers;
 mod jobs;
-#[path = "handlers/membership.rs"]
-mod join;
-#[path = "members/takers.rs"]
-mod leases;
+mod limit;
 mod members;
-#[path = "jobs/job.rs"]
-mod message;
 mod options;
 mod outbox;
-#[path = "jobs/parked.rs"]
-mod parked;
-#[path = "jobs/partitions.rs"]
-mod partitions;
 mod pool;
-#[path = "progress/postponed.rs"]
-mod postponed;
-#[path = "jobs/priority.rs"]
-mod priority;
-#[path = "handlers/reading.rs"]
-mod read;
-#[path = "jobs/recalls.rs"]
-mod recall;
+mod progress;
 mod record;
 mod rounds;
-#[path = "handlers/settlements.rs"]
-mod settle;
-#[path = "handlers/take_over.rs"]
-mod take_over;
-#[path = "progress/vbucket.rs"]
-mod vbucket;
-#[path = "progress/vbuckets.rs"]
-mod vbuckets;
+mod stats;
 
-pub use attempts::Pause;
-pub use backlog::{BacklogRecord, CHUNK_PREFIX, Room, SAVE_PERIOD, STATES_PREFIX, SavedMessage, Stop, saved_messages};
 pub use catalog::{Catalog, Definition, RecordsVBucket};
-pub use change::{Seek, UpdateError};
-pub use clock::{Clock, Elapsed};
+pub use clock::{Clock, Elapsed, Pause};
 pub use coordinator::{
     Action, CallId, Coordinator, Deletion, Ends, First, GroupReport, Host, Lead, MemberReport, NO_SUCH_GROUP, Note,
     Patterns, Push, PushId, Remains, Settings, ShardView, SourceId, Starts, Step, UPGRADED_WAIT, Value, farewell,
     group_name, has_stored_reader, not_upgraded, stored_definitions, vbucket_of,
 };
-pub use flush::{CURSORS_WAIT, STORE_INTERVAL};
-pub use group::{Group, MESSAGE_BYTES_HELD_MAX, MESSAGES_HELD_MAX, Stats};
-pub use join::{Held, Join, JoinError};
-pub use leases::{Lease, TakerId};
-pub use members::{MEMBER_OUTSTANDING_MAX, MEMBERS_MAX, MemberId, MemberStatus, WEIGHT_MAX};
-pub use message::DeadReason;
+pub use group::{Group, Seek, UpdateError};
+pub use jobs::{Incoming, Nack, SAVE_PERIOD};
+pub use limit::{MESSAGE_BYTES_HELD_MAX, MESSAGES_HELD_MAX, Room, Stop};
+pub use members::{
+    Held, Join, JoinError, Lease, MEMBER_OUTSTANDING_MAX, MEMBERS_MAX, MemberId, MemberStatus, REJOIN_MAX, Session,
+    Taken, TakerId, WEIGHT_MAX,
+};
 pub use options::{
     BACKLOG_BYTES_MIN, GROUP_NAME_BYTES_MAX, GroupName, Mode, NameError, OptionError, Options, Start, Stated, WhenFull,
 };
-pub use outbox::{Assignment, DeadLetter, Gap, Outbox, Taken};
-pub use read::Incoming;
-pub use record::{Mark, Progress, RecordError, Roster, TABLE_VERSION, Timeline, UNSETTLED_MAX, UnsettledRun};
+pub use outbox::{Assignment, DeadLetter, DeadReason, Outbox};
+pub use progress::{CHUNK_PREFIX, CURSORS_WAIT, STATES_PREFIX, STORE_INTERVAL, SavedMessage, saved_messages};
+pub use record::{
+    BacklogRecord, Gap, Mark, Progress, RecordError, Roster, TABLE_VERSION, Timeline, UNSETTLED_MAX, UnsettledRun,
+};
 pub use rounds::{Answer, Demands, Gate, Grant, LEASE, Leases, NodeRoom, Round, Support, Versions};
-pub use settle::{Nack, Session};
-pub use take_over::REJOIN_MAX;
+pub use stats::Stats;

@@ -122,7 +122,7 @@ pub struct Options {
     /// The limit of the backlog, in bytes. 0 leaves the limit to the coordinator's node.
     pub(crate) backlog_bytes_max: usize,
     pub(crate) when_full: WhenFull,
-    /// The wait after the first failure. Zero for none: see [`crate::attempts`].
+    /// The wait after the first failure. Zero for none: see `jobs/attempts.rs`.
     pub(crate) backoff: Duration,
     pub(crate) backoff_max: Duration,
     /// The group ends after this time without members, and that is no loss. It is the longest time that a member has stated.

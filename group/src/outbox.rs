@@ -3,12 +3,9 @@
 use broky_proto::id::{Offset, VBucketId};
 use bytes::Bytes;
 
-use crate::backlog::BacklogRecord;
 use crate::clock::Elapsed;
-use crate::leases::{Lease, TakerId};
-use crate::members::MemberId;
-use crate::message::DeadReason;
-use crate::record::{Progress, Roster};
+use crate::members::{MemberId, Taken};
+use crate::record::{BacklogRecord, Gap, Progress, Roster};
 
 /// Actions that a group requests from its coordinator. The coordinator carries them out, empties the lists, and reuses
 /// the outbox.
@@ -53,15 +50,6 @@ impl Outbox {
     }
 }
 
-/// The jobs of one taker.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Taken {
-    /// The taker, which waits no longer.
-    pub taker: TakerId,
-    /// At least one.
-    pub leases: Vec<Lease>,
-}
-
 /// One delivery of a message to a member.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Assignment {
@@ -96,27 +84,11 @@ pub struct DeadLetter {
     pub body: Bytes,
 }
 
-/// Messages of one vbucket that the group lost before a member settled them.
+/// Why a message became a dead letter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Gap {
-    /// The first lost offset.
-    pub from: Offset,
-    /// The offset after the last lost message. Not every message in `from..to` need be lost: members may have received
-    /// some of them.
-    pub to: Offset,
-    /// The number of lost messages. For messages that the group could not read in time, it is the number of their
-    /// offsets, which includes messages that do not match the group's patterns. A value of
-    /// [`COUNTED_GAP_MAX`](broky_proto::limits::COUNTED_GAP_MAX) or more means that the number is unknown.
-    pub messages: u64,
-}
-
-impl Gap {
-    /// Joins two gaps of a vbucket into one gap that covers both.
-    pub(crate) fn join(self, other: Self) -> Self {
-        Self {
-            from: self.from.min(other.from),
-            to: self.to.max(other.to),
-            messages: self.messages.saturating_add(other.messages),
-        }
-    }
+pub enum DeadReason {
+    /// Members have failed to process the message `max_attempts` times.
+    Attempts,
+    /// A member rejected the message.
+    Rejected,
 }

@@ -1,6 +1,8 @@
 //! Entries with stable keys, and linked lists that run through them. An entry has two pairs of links, so it can be in two
 //! lists at a time. Moving an entry to another list takes constant time, and allocates no memory.
 
+use std::cmp::Ordering;
+use std::fmt;
 use std::marker::PhantomData;
 use std::num::NonZeroU32;
 use std::ops::{Index, IndexMut};
@@ -31,7 +33,32 @@ impl<T> PartialEq for Key<T> {
     }
 }
 
+impl<T> Eq for Key<T> {}
+
+impl<T> PartialOrd for Key<T> {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl<T> Ord for Key<T> {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.number.cmp(&other.number)
+    }
+}
+
+impl<T> fmt::Debug for Key<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.index().fmt(f)
+    }
+}
+
 impl<T> Key<T> {
+    /// Hides or restores the type of the entry, so that a component can keep a key into a higher one.
+    pub(crate) fn cast<U>(self) -> Key<U> {
+        Key { number: self.number, of: PhantomData }
+    }
+
     fn new(index: usize) -> Self {
         let Some(number) = u32::try_from(index + 1).ok().and_then(NonZeroU32::new) else {
             unreachable!("the limits of a group allow no {index} entries")
@@ -129,6 +156,46 @@ impl<T> Index<Key<T>> for Pool<T> {
 impl<T> IndexMut<Key<T>> for Pool<T> {
     fn index_mut(&mut self, key: Key<T>) -> &mut T {
         &mut self.node_mut(key).value
+    }
+}
+
+/// One value for each entry of another component's [`Pool`]. A new entry with the key of a removed one gets its value.
+pub(crate) struct SideTable<T, V> {
+    values: Vec<V>,
+    of: PhantomData<fn() -> T>,
+}
+
+impl<T, V> Default for SideTable<T, V> {
+    fn default() -> Self {
+        Self { values: Vec::new(), of: PhantomData }
+    }
+}
+
+impl<T, V: Default> SideTable<T, V> {
+    /// Adds the default value for a key, unless the key has a value.
+    pub(crate) fn grow_to(&mut self, key: Key<T>) {
+        self.values.resize_with(self.values.len().max(key.index() + 1), V::default);
+    }
+
+    /// The values in the order of [`Pool::iter`], also those of removed entries.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (Key<T>, &V)> {
+        self.values.iter().enumerate().map(|(index, value)| (Key::new(index), value))
+    }
+}
+
+#[expect(clippy::indexing_slicing, reason = "the table grows with each new entry, so a missing value is a bug")]
+impl<T, V> Index<Key<T>> for SideTable<T, V> {
+    type Output = V;
+
+    fn index(&self, key: Key<T>) -> &V {
+        &self.values[key.index()]
+    }
+}
+
+#[expect(clippy::indexing_slicing, reason = "the table grows with each new entry, so a missing value is a bug")]
+impl<T, V> IndexMut<Key<T>> for SideTable<T, V> {
+    fn index_mut(&mut self, key: Key<T>) -> &mut V {
+        &mut self.values[key.index()]
     }
 }
 

@@ -16,9 +16,9 @@ use super::action::{Action, CallId};
 use super::context::Context;
 use super::seats::Seats;
 use super::{Step, member};
-use crate::attempts::Pause;
+use crate::clock::Pause;
 use crate::group::Group;
-use crate::take_over::REJOIN_MAX;
+use crate::members::REJOIN_MAX;
 
 /// The ended calls whose members are absent. Such a call keeps its seat, and the driver drops its responses.
 #[derive(Default)]

@@ -23,8 +23,7 @@ use super::running::Running;
 use super::seats::definition;
 use super::source::Source;
 use super::store::Batch;
-use crate::change::Seek;
-use crate::group::Group;
+use crate::group::{Group, Seek};
 use crate::options::{Options, Start};
 
 /// A change fails when it takes longer.

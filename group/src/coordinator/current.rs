@@ -65,7 +65,7 @@ impl Currency {
             Self::Asked => {}
             Self::Refused(refusal) => return Some(Err(cx.refusal(refusal.code, refusal.reason.clone()))),
             Self::Behind { ends, answered_at, cursors_at } => {
-                ends.retain(|(vbucket, end)| group.vbuckets.position(*vbucket).is_some_and(|(_, next)| next < *end));
+                ends.retain(|(vbucket, end)| group.progress().position(*vbucket).is_some_and(|(_, next)| next < *end));
                 // A group with a full backlog reads no further. A list reports that with `has_unread`.
                 if ends.is_empty() || !group.wants_more() {
                     return Some(Ok(()));
@@ -89,7 +89,7 @@ impl Currency {
 fn can_miss_jobs(jobs: &JobsAsked, group: &Group) -> bool {
     match &jobs.task {
         Task::Scan(_) => !jobs.is_stale,
-        Task::Take { wait, .. } => !jobs.is_stale && wait.is_zero() && group.schedule.first_queued().is_none(),
+        Task::Take { wait, .. } => !jobs.is_stale && wait.is_zero() && group.jobs().first_queued().is_none(),
         Task::Settle(_) => false,
     }
 }

@@ -21,8 +21,7 @@ use super::action::{Push, PushId};
 use super::context::Context;
 use super::store::{Backoff, Batch, check_committed};
 use crate::group::Group;
-use crate::message::DeadReason;
-use crate::outbox::DeadLetter;
+use crate::outbox::{DeadLetter, DeadReason};
 
 /// One push has at most this many dead letters.
 const BATCH_MESSAGES: usize = 256;

@@ -126,7 +126,7 @@ impl Deleting {
             running.share.close_gates(cx);
             cx.observe(Step::Ended, group);
             let removal = Removal::new(cx.host, cx.site, self.call, self.is_idle.then(|| group.stats().messages_held));
-            return Some(Removal { has_gaps: !group.gaps.is_empty(), ..removal });
+            return Some(Removal { has_gaps: group.progress().has_gaps(), ..removal });
         };
         cx.out.push(Action::Deleted(self.call, refused));
         None

@@ -14,9 +14,10 @@ use prost::Message as _;
 use super::Step;
 use super::context::Context;
 use crate::group::Group;
-use crate::outbox::{Assignment, Gap};
-use crate::read::Incoming;
-use crate::vbuckets::Set;
+use crate::jobs::Incoming;
+use crate::outbox::Assignment;
+use crate::progress::Set;
+use crate::record::Gap;
 
 /// The messages of a group are copied into shared buffers of at most this size; a longer message has its own buffer. An
 /// unacknowledged message keeps its whole buffer in memory, so the buffers are small.

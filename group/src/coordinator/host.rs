@@ -7,18 +7,14 @@ use broky_proto::id::{ClusterId, Epoch, Lineage, MapVersion, Offset, VBucketCoun
 use broky_proto::v1::{Rights, SettleKind};
 use bytes::Bytes;
 
-use crate::attempts::Pause;
-use crate::backlog::BacklogRecord;
-use crate::change::Seek;
-use crate::clock::Clock;
-use crate::group::Group;
-use crate::join::Held;
-use crate::members::MemberId;
+use crate::clock::{Clock, Pause};
+use crate::group::{Group, Seek};
+use crate::jobs::Incoming;
+use crate::members::{Held, MemberId, Session};
 use crate::options::{GroupName, Options};
 use crate::outbox::{DeadLetter, Outbox};
-use crate::read::Incoming;
+use crate::record::BacklogRecord;
 use crate::rounds::{Demands, NodeRoom, Support};
-use crate::settle::Session;
 
 /// The node of a coordinator.
 pub trait Host {

@@ -25,11 +25,11 @@ use super::seats::definition;
 use super::source::cursors_of;
 use super::store::Batch;
 use crate::group::Group;
-use crate::leases::{Lease, PAGE_BYTES, TAKERS, TakerId};
-use crate::message::Message;
+use crate::jobs::Nack;
+use crate::members::{Lease, PAGE_BYTES, Session, TAKERS, Taken, TakerId};
 use crate::options::Mode;
-use crate::outbox::{Gap, Outbox, Taken};
-use crate::settle::{Nack, Session};
+use crate::outbox::Outbox;
+use crate::record::Gap;
 
 /// The most takers that wait at one group, and the most passes over its jobs.
 const TAKERS_MAX: usize = 16_384;
@@ -145,7 +145,7 @@ impl JobCalls {
             self.remove_taker(call);
             let receipts = Receipts::of(cx.host.shard().cluster(), &cx.site.name);
             let job = |lease: &Lease| {
-                let job = group.describe(group.find_unsettled(lease.vbucket, lease.offset)?);
+                let job = group.describe(group.progress().find_unsettled(lease.vbucket, lease.offset)?);
                 Some(Job { receipt: receipts.write(*lease), member: String::new(), ..job })
             };
             let response = JobsResponse { jobs: leases.iter().filter_map(job).collect(), ..JobsResponse::default() };
@@ -188,7 +188,7 @@ impl JobCalls {
     }
 
     fn commit(&mut self, cx: &Context<'_>, group: &mut Group, call: CallId, response: JobsResponse) {
-        group.records.is_awaited = true;
+        group.await_batch();
         let until = cx.now().plus(COMMIT_TIMEOUT);
         self.uncommitted.push_back(Uncommitted {
             call,
@@ -208,8 +208,8 @@ impl JobCalls {
         is_take: bool,
     ) {
         for (vbucket, gap) in if is_take { std::mem::take(&mut self.gaps) } else { BTreeMap::new() } {
-            response.gaps.push(encode_gap(vbucket, group.vbuckets.position(vbucket).unwrap_or_default().0, gap));
-            group.confirm_gap(Session { member: TAKERS, epoch: group.epoch }, vbucket, gap.from..gap.to);
+            response.gaps.push(encode_gap(vbucket, group.progress().position(vbucket).unwrap_or_default().0, gap));
+            group.confirm_gap(Session { member: TAKERS, epoch: group.epoch() }, vbucket, gap.from..gap.to);
         }
         respond(cx, call, &ConsumeResponse { jobs: Some(response), ..ConsumeResponse::default() });
     }
@@ -246,10 +246,11 @@ fn visit(group: &mut Group, scan: &mut Scan, response: &mut JobsResponse, bytes:
     let keys: Vec<_> =
         group.jobs_from(scan.next, &scan.since).take(if scan.is_single { 1 } else { VISITS_MAX }).collect();
     for key in keys.iter().copied() {
-        let message = &group.messages[key];
-        let Message { vbucket, offset, .. } = *message;
+        let message = &group.jobs()[key];
+        let vbucket = message.vbucket;
+        let offset = message.offset;
         let is_named = std::mem::replace(&mut scan.next, (vbucket, offset.plus(1))) == (vbucket, offset);
-        if scan.is_single && !is_named || ![JobState::Unspecified, message.job_state()].contains(&scan.state) {
+        if scan.is_single && !is_named || ![JobState::Unspecified, message.state.shown()].contains(&scan.state) {
             continue;
         }
         *bytes += message.page_bytes();

@@ -12,7 +12,7 @@ use super::Host;
 use super::member::place;
 use super::receipt::Receipts;
 use super::request::{refusal, stated};
-use crate::leases::Lease;
+use crate::members::Lease;
 use crate::options::{GroupName, Stated};
 
 /// A valid request.

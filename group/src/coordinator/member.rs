@@ -19,9 +19,9 @@ use super::context::Context;
 use super::request::{Joining, check_access, decode, of_join};
 use super::seats::{Seats, definition};
 use crate::group::Group;
-use crate::members::MemberId;
+use crate::jobs::Nack;
+use crate::members::{MemberId, Session};
 use crate::options::Stated;
-use crate::settle::{Nack, Session};
 
 /// No coordinator has this epoch. With it, a stopping node leaves for its members.
 const NODE_STOPS: u64 = 0;

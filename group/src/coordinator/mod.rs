@@ -70,7 +70,7 @@ use self::running::Running;
 use self::slot::Slot;
 pub use self::start::NO_SUCH_GROUP;
 use crate::clock::Clock;
-use crate::group::{MESSAGE_BYTES_HELD_MAX, MESSAGES_HELD_MAX};
+use crate::limit::{MESSAGE_BYTES_HELD_MAX, MESSAGES_HELD_MAX};
 use crate::options::GroupName;
 
 /// The limits of a coordinator's groups.
@@ -290,7 +290,7 @@ impl Coordinator {
         assert_eq!(self.slots.len(), self.by_name.len(), "each slot has a name");
         assert_eq!(self.slots.values().map(|slot| slot.heap_bytes).sum::<usize>(), self.heap.bytes, "the heap");
         let groups = self.slots.values().filter_map(Slot::running).map(|running| &running.group);
-        groups.filter(|group| group.messages.len() <= messages_max).for_each(|group| group.check_invariants());
+        groups.filter(|group| group.jobs().len() <= messages_max).for_each(|group| group.check_invariants());
     }
 
     /// Passes an input to a slot, and makes its turn due. `None` when the slot has ended.

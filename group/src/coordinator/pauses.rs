@@ -12,7 +12,7 @@ use broky_proto::time::Timestamp;
 use super::Step;
 use super::absences::Absences;
 use super::context::Context;
-use crate::attempts::Pause;
+use crate::clock::Pause;
 use crate::group::Group;
 
 /// A timer that is later than this shows a pause.

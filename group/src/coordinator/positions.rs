@@ -11,10 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use broky_proto::id::VBucketId;
 
-use crate::backlog::BacklogRecord;
 use crate::group::Group;
 use crate::outbox::Outbox;
-use crate::record::{Progress, RecordError};
+use crate::record::{BacklogRecord, Progress, RecordError};
 
 /// The names of all records with positions begin with this text.
 pub(super) const PROGRESS: &str = "progress/";
@@ -56,7 +55,7 @@ impl Positions {
         let uses_table = out.has_cursors && (knows_tables || self.has_table);
         let changed_pages: BTreeSet<u16> = changed.iter().map(|(id, _)| page_of(*id)).collect();
         let mut changed = changed.into_iter().peekable();
-        let ids = group.vbuckets.ids().filter(|id| uses_table || changed_pages.contains(&page_of(*id)));
+        let ids = group.progress().vbucket_ids().filter(|id| uses_table || changed_pages.contains(&page_of(*id)));
         let progress = |id| changed.next_if(|(of, _)| *of == id).or_else(|| Some((id, group.stored_progress(id)?)));
         let all: Vec<_> = ids.filter_map(progress).collect();
         let (mut records, mut removals) = (Vec::new(), Vec::new());

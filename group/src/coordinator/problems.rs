@@ -7,9 +7,10 @@ use broky_proto::time::Timestamp;
 
 use super::action::Note;
 use super::context::Context;
-use crate::backlog::Stop;
-use crate::group::{Group, Stats};
+use crate::group::Group;
+use crate::limit::Stop;
 use crate::options::WhenFull;
+use crate::stats::Stats;
 
 /// A loss counts as a problem for this long.
 const LOSS_SHOWN: Duration = Duration::from_secs(60);
@@ -112,8 +113,8 @@ impl Problems {
     fn text(problem: Problem, group: &Group, facts: &Facts<'_>) -> String {
         let (limit, wanted) = (group.backlog_bytes_max(), facts.backlog_bytes_max);
         let cure = match group.members().next() {
-            _ if 2 * group.parked.dead > group.messages.len() => "most jobs are dead letters: retry or delete them",
-            _ if 2 * group.parked.len() > group.messages.len() => "most jobs are not due yet: raise backlog_max",
+            _ if 2 * group.jobs().dead_len() > group.jobs().len() => "most jobs are dead letters: retry or delete them",
+            _ if 2 * group.jobs().parked_len() > group.jobs().len() => "most jobs are not due yet: raise backlog_max",
             Some(_) => "add members, or raise backlog_max",
             None => "no member runs: start one, raise backlog_max, or delete the group",
         };

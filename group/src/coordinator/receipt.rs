@@ -3,8 +3,7 @@
 
 use broky_proto::id::{ClusterId, Offset, Token, VBucketId};
 
-use crate::leases::Lease;
-use crate::members::mix;
+use crate::members::{Lease, mix};
 use crate::options::GroupName;
 
 /// Writes and reads the receipts of one group.

@@ -33,12 +33,12 @@ use super::deliveries::expires_at;
 use super::positions::{PROGRESS, Positions};
 use super::request::refusal;
 use super::{Patterns, ShardView, Value};
-use crate::backlog::{BacklogRecord, CHUNK_PREFIX, STATES_PREFIX};
 use crate::clock::{Clock, Elapsed};
 use crate::group::Group;
 use crate::options::{GroupName, Options};
 use crate::outbox::Outbox;
-use crate::record::{Progress, RecordError, Roster, malformed};
+use crate::progress::{CHUNK_PREFIX, STATES_PREFIX};
+use crate::record::{BacklogRecord, Progress, RecordError, Roster, malformed};
 
 /// Consumer groups store their state as retained values, under keys with this prefix.
 pub(super) const PREFIX: &str = "!system/group/";

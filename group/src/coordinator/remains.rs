@@ -15,12 +15,11 @@ use super::ShardView;
 use super::records::{ROSTER, Records, key_partition, payload_of, vbucket_of};
 use super::request::refusal;
 use super::seats::definition;
-use crate::backlog::BacklogRecord;
 use crate::clock::Clock;
 use crate::group::Group;
+use crate::jobs::Incoming;
 use crate::options::{GroupName, Options};
-use crate::read::Incoming;
-use crate::record::Roster;
+use crate::record::{BacklogRecord, Roster};
 
 /// A group as its records and the logs show it.
 pub struct Remains {
@@ -73,7 +72,7 @@ impl Remains {
         let Ok(fields) = Fields::scan(message) else { return };
         let Ok(vbucket) = fields.vbucket.try_into().map(VBucketId) else { return };
         let offset = Offset(fields.offset);
-        if self.group.vbuckets.position(vbucket).is_none_or(|(_, next)| offset < next)
+        if self.group.progress().position(vbucket).is_none_or(|(_, next)| offset < next)
             || Terms::of(message, &fields).restored(message).is_some_and(|it| it.group != self.name.as_str())
         {
             return;

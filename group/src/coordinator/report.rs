@@ -10,11 +10,10 @@ use super::records::{Records, StoredRoster, led_rosters, records_of};
 use super::running::Running;
 use super::slot::Slot;
 use super::{Coordinator, ShardView};
-use crate::group::Stats;
-use crate::leases::TAKERS;
-use crate::members::MemberStatus;
+use crate::members::{MemberStatus, TAKERS};
 use crate::options::Options;
 use crate::record::Roster;
+use crate::stats::Stats;
 
 /// How many patterns of a group a report shows at most.
 const PATTERNS_SHOWN: usize = 16;
@@ -151,19 +150,20 @@ fn report(
     unread_messages: u64,
 ) -> GroupReport {
     let stats: Stats = group.stats();
-    let leased = group.leases.load.messages;
+    let leased = group.jobs().leased().jobs;
     let members =
         group.members().map(|it| if it.id == TAKERS { MemberStatus { outstanding: leased, ..it } } else { it });
     let members: Vec<_> = members.map(MemberReport::from).collect();
-    let outstanding_messages = group.schedule.outstanding.messages + leased;
-    let waiting_messages = stats.messages_held.saturating_sub(outstanding_messages + group.parked.len()) as u64;
+    let outstanding_messages = group.jobs().outstanding().jobs + leased;
+    let waiting_messages = stats.messages_held.saturating_sub(outstanding_messages + group.jobs().parked_len()) as u64;
     GroupReport {
         is_running: true,
         backlog_messages: stats.messages_held as u64,
         backlog_bytes: group.backlog_bytes() as u64,
         backlog_max_bytes: group.backlog_bytes_max() as u64,
         oldest_seconds: group
-            .waiting_since_unix_ns()
+            .jobs()
+            .waiting_since_unix_ns(group.membership())
             .map_or(0.0, |at| now_unix_ns.saturating_sub(at).max(0) as f64 / 1e9),
         delayed_messages: stats.messages_delayed as u64,
         scheduled_messages: stats.messages_scheduled as u64,

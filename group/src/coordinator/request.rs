@@ -16,8 +16,7 @@ use super::jobs_request::JobsAsked;
 use super::records::PREFIX;
 use super::room::check_backlog_max;
 use super::{Host, NO_SUCH_GROUP, Patterns};
-use crate::join::{Held, Join, JoinError};
-use crate::members::{MemberId, WEIGHT_MAX};
+use crate::members::{Held, Join, JoinError, MemberId, WEIGHT_MAX};
 use crate::options::{GroupName, NameError, OptionError, Options, Stated, WhenFull};
 
 /// The limit for the total size of a group's patterns and key_partitions. It is low, because the group stores them

@@ -6,8 +6,8 @@ use broky_proto::v1::ErrorCode;
 use super::Settings;
 use super::action::Action;
 use super::context::Context;
-use crate::backlog::Room;
 use crate::group::Group;
+use crate::limit::Room;
 use crate::options::{Options, WhenFull};
 use crate::rounds::Rejects;
 
@@ -54,7 +54,7 @@ impl Heap {
 
 /// The memory of a group besides its records, as the node's budget counts it.
 pub(super) fn heap_bytes(settings: &Settings, group: &Group) -> usize {
-    let work = if group.messages.len() > 0 { WORK_BYTES } else { 0 };
+    let work = if group.jobs().is_empty() { 0 } else { WORK_BYTES };
     settings.group_bytes + group.position_bytes() + work + group.heap_bytes()
 }
 

@@ -25,11 +25,11 @@ use super::room::{Share, backlog_bytes_max};
 use super::seats::Seats;
 use super::source::Source;
 use super::store::{Batch, Store};
-use crate::backlog::BacklogRecord;
 use crate::group::Group;
+use crate::members::REJOIN_MAX;
 use crate::options::Mode;
 use crate::outbox::Outbox;
-use crate::take_over::REJOIN_MAX;
+use crate::record::BacklogRecord;
 
 /// The longest interval between heartbeats to the members.
 const HEARTBEAT_PERIOD: Duration = Duration::from_millis(900);
@@ -100,13 +100,13 @@ impl Running {
     /// Receipts and passes over the jobs wait too, until a new coordinator knows their states.
     pub(super) fn delays(&self, asked: &Asked, waited: Duration) -> bool {
         if let Asked::Jobs(JobsAsked { task: Task::Scan(_), .. }) = asked {
-            return self.group.take_over.is_some()
+            return self.group.membership().is_awaiting()
                 || !self.source.has_read_history() && self.group.wants_more() && waited < READ_WAIT;
         }
         if let Asked::Jobs(JobsAsked { task: Task::Settle(receipts), .. }) = asked {
             return waited < REJOIN_MAX + READ_WAIT && receipts.iter().any(|(lease, _)| self.group.is_unread(*lease));
         }
-        let is_new = matches!(asked, Asked::Join(joining) if self.group.members.find(joining.join.id).is_none());
+        let is_new = matches!(asked, Asked::Join(joining) if self.group.membership().find(joining.join.id).is_none());
         is_new && self.group.options().mode == Mode::Exclusive && !self.absences.is_empty()
     }
 
@@ -166,7 +166,7 @@ impl Running {
         ];
         self.share.report(cx, &self.group, self.source.has_begun());
         let may_sleep = has_ticked && self.is_unused() && self.is_settled();
-        let sleep_end = may_sleep.then(|| self.group.idle_refresh_at(cx.settings.idle_max));
+        let sleep_end = may_sleep.then(|| self.group.progress().idle_refresh_at(cx.settings.idle_max));
         let tick_at = sleep_end.unwrap_or_default().max(self.heartbeat_at);
         self.pauses.end_turn(now, timers.into_iter().flatten().fold(tick_at, Timestamp::min), &self.group)
     }
@@ -189,11 +189,11 @@ impl Running {
     }
 
     fn has_members(&self) -> bool {
-        !self.seats.is_empty() || self.group.leases.member.is_some()
+        !self.seats.is_empty() || self.group.membership().takers_member().is_some()
     }
 
     fn is_unused(&self) -> bool {
-        !self.has_members() && self.group.is_stored() && self.group.messages.len() == 0
+        !self.has_members() && self.group.is_stored() && self.group.jobs().is_empty()
     }
 
     /// Whether the group has nothing to watch or report until its next input.
@@ -213,7 +213,7 @@ impl Running {
     fn tick(&mut self, cx: &mut Context<'_>, may_save: bool) {
         self.heartbeat_at = Timestamp(cx.now().plus(HEARTBEAT_PERIOD).0 / HEARTBEAT_GRID_NS * HEARTBEAT_GRID_NS);
         self.group.shrink();
-        if self.group.messages.len() == 0 {
+        if self.group.jobs().is_empty() {
             self.out = Outbox::default();
         }
         self.group.refresh_clock(cx.now(), cx.settings.idle_max);

@@ -103,7 +103,7 @@ impl Seats {
             seat.next.push(message);
         }
         for (id, vbucket, gap) in out.gaps.drain(..) {
-            let lineage = group.vbuckets.position(vbucket).unwrap_or_default().0;
+            let lineage = group.progress().position(vbucket).unwrap_or_default().0;
             self.seat(id).next.push_gap(vbucket, lineage, gap);
         }
         let filled = self.by_member.values_mut().filter(|seat| !seat.next.is_empty());

@@ -67,9 +67,7 @@ impl Slot {
     pub(super) fn hasten_records(&mut self) -> bool {
         let Phase::Running(running) = &mut self.state.phase else { return false };
         // A saved file can lack the log, but never the records.
-        running.group.backlog.hasten();
-        running.group.records.is_awaited = !running.group.is_stored();
-        running.group.records.is_awaited
+        running.group.store_now()
     }
 
     pub(super) fn grant_permit(&mut self) {

@@ -12,7 +12,7 @@ use super::context::Context;
 use super::deliveries::Taken;
 use crate::group::Group;
 use crate::options::{Options, Start};
-use crate::vbuckets::Set;
+use crate::progress::Set;
 
 /// The minimum time between two attempts to open the subscription.
 const REOPEN_PERIOD: Duration = Duration::from_millis(100);

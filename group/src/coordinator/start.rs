@@ -16,9 +16,9 @@ use super::records::{ENDED, Records, records_of, removal_of};
 use super::request::Waiting;
 use super::running::Running;
 use super::{Host, Step};
-use crate::backlog::BacklogRecord;
 use crate::group::Group;
 use crate::options::{Options, Start};
+use crate::record::BacklogRecord;
 
 /// The reason of the refusal for a group that does not exist.
 pub const NO_SUCH_GROUP: &str = "no group has this name";

@@ -1,195 +1,214 @@
-//! Handles the acks and nacks of a group's members. Only the member that holds a message can ack or nack it. The group
-//! ignores the acks and nacks of other members, and counts them in its statistics.
+//! Handles the acks, nacks and extensions of members and takers, and the members' answers to recalls.
+//!
+//! Only the holder of a job can ack or nack it. The group ignores the acks and nacks of other members, and counts them
+//! in its statistics.
 
-use std::time::Duration;
-
-use broky_proto::id::{Epoch, Offset, VBucketId};
+use broky_proto::id::{Offset, VBucketId};
 use broky_proto::time::Timestamp;
 
-use crate::attempts::Blame;
-use crate::group::Group;
-use crate::members::{Member, MemberId, Presence};
-use crate::message::{DeadReason, Message};
+use super::Lifecycle;
+use crate::jobs::{Exit, Job, Nack, Transition};
+use crate::members::{Lease, Member, Session};
 use crate::pool::Key;
-use crate::vbucket::Known;
+use crate::progress::Known;
 
-/// Identifies the sender of an ack or a nack. Both are called *settlements*.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Session {
-    /// The member that sends the settlement.
-    pub member: MemberId,
-    /// The epoch of the coordinator that the member joined ([`Group::epoch`]). The group ignores an ack or nack with
-    /// another epoch, such as one that the member sent before a failover.
-    pub epoch: Epoch,
+/// Removes a job that the member `from` holds, because the member has acknowledged it or has seen it expire.
+#[inline]
+pub(crate) fn settle(life: &mut Lifecycle<'_>, now: Timestamp, from: Session, job: (VBucketId, Offset), exit: Exit) {
+    if let Some(key) = note_settlement(life, now, from, job) {
+        life.remove(key, exit);
+    }
 }
 
-/// A negative acknowledgement. It tells the group how to handle a message that the member could not process.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Nack {
-    /// The group redelivers the message after its back-off.
-    Now,
-    /// The group redelivers the message after a delay.
-    After(Duration),
-    /// Like [`Nack::After`], but the message has not failed, and its delivery does not count.
-    Postpone(Duration),
-    /// The message becomes a dead letter.
-    DeadLetter,
+/// Acknowledges a member's jobs in a vbucket, up to and including `last`. `scratch` is empty before and after the call.
+pub(crate) fn ack_to(
+    life: &mut Lifecycle<'_>,
+    now: Timestamp,
+    from: Session,
+    (vbucket, last): (VBucketId, Offset),
+    scratch: &mut Vec<Key<Job>>,
+) {
+    let Some(member) = life.members.sender(from, life.stats) else { return };
+    if matches!(life.progress.find(vbucket, last), Known::Ahead) {
+        life.stats.unknown_acks += 1;
+        return;
+    }
+    scratch.extend(life.progress.jobs_up_to(vbucket, last).filter(|key| life.jobs[*key].holder() == Some(member)));
+    if scratch.is_empty() {
+        life.stats.duplicate_acks += 1;
+    }
+    mark_active(life, member);
+    for key in scratch.drain(..) {
+        life.jobs.note_work(now, key);
+        life.remove(key, Exit::Acked);
+    }
 }
 
-impl Group {
-    /// Settles one message, because the member has processed it.
-    pub fn ack(&mut self, now: Timestamp, from: Session, vbucket: VBucketId, offset: Offset) {
-        if let Some(key) = self.worked_on(now, from, vbucket, offset) {
-            self.stats.acks += 1;
-            self.settle(key);
-        }
-    }
-
-    /// Settles all messages of a vbucket that the member holds, up to and including the offset `last`. When the group
-    /// has not read the log up to `last`, the call has no effect.
-    pub fn ack_to(&mut self, now: Timestamp, from: Session, vbucket: VBucketId, last: Offset) {
-        let Some(member) = self.sender(from) else { return };
-        if matches!(self.vbuckets.find(vbucket, last), Known::Ahead) {
-            self.stats.unknown_acks += 1;
-            return;
-        }
-        let mut acked = std::mem::take(&mut self.scratch);
-        let unsettled = self.vbuckets.active(vbucket).into_iter().flat_map(|active| active.unsettled_to(last));
-        acked.extend(unsettled.filter(|key| self.messages[*key].holder() == Some(member)));
-        if acked.is_empty() {
-            self.stats.duplicate_acks += 1;
-        }
-        self.hear(member);
-        for key in acked.drain(..) {
-            self.note_work(now, key);
-            self.stats.acks += 1;
-            self.settle(key);
-        }
-        self.scratch = acked;
-    }
-
-    /// Handles a member's negative acknowledgement. `nack` says whether the message is redelivered or becomes a dead
-    /// letter. `error` is the member's reason, or empty.
-    pub fn nack(
-        &mut self,
-        now: Timestamp,
-        from: Session,
-        (vbucket, offset): (VBucketId, Offset),
-        nack: Nack,
-        error: &str,
-    ) {
-        let held = self.worked_on(now, from, vbucket, offset);
-        if let Some(member) = self.members.find(from.member).filter(|_| self.is_ordered() && nack != Nack::DeadLetter) {
-            self.announce_taken(member, vbucket, offset);
-            held.into_iter().for_each(|key| self.note_failed(member, key));
-        }
+pub(crate) fn nack(
+    life: &mut Lifecycle<'_>,
+    now: Timestamp,
+    from: Session,
+    (vbucket, offset): (VBucketId, Offset),
+    nack: Nack,
+    error: &str,
+) {
+    let held = note_settlement(life, now, from, (vbucket, offset));
+    if life.jobs.is_ordered()
+        && nack != Nack::DeadLetter
+        && let Some(member) = life.members.find(from.member)
+    {
+        life.jobs.send_recall(&life.members[member], vbucket, offset);
         if let Some(key) = held {
-            self.take_back(now, key, nack, error);
+            life.jobs.note_failed(&life.members[member], key);
         }
     }
-
-    /// Applies the negative acknowledgement of a member or taker that holds the message.
-    pub(crate) fn take_back(&mut self, now: Timestamp, key: Key<Message>, nack: Nack, error: &str) {
-        let message = &mut self.messages[key];
-        let (blame, delay) = match nack {
-            Nack::Now => (Blame::Certain, message.backoff(&self.options)),
-            Nack::After(delay) => (Blame::Certain, delay),
-            Nack::Postpone(delay) => {
-                message.attempts = message.attempts.saturating_sub(1);
-                (Blame::None, delay)
-            }
-            Nack::DeadLetter => {
-                message.dead = Some(DeadReason::Rejected);
-                (Blame::Certain, Duration::ZERO)
-            }
-        };
-        if !error.is_empty() {
-            self.parked.set_error(message, error);
-        }
-        if blame == Blame::Certain {
-            // The member has survived the message, so it is no suspect.
-            message.suspicions = 0;
-        }
-        self.fail(key, blame, (!delay.is_zero()).then(|| now.plus(delay)));
+    if let Some(key) = held {
+        let transition = life.jobs.note_nack(now, key, nack, error, life.options);
+        life.apply(key, transition);
     }
+}
 
-    /// Restarts the ack deadline of a message, if the member `from` holds the message. The deadlines of the member's
-    /// later messages begin anew too.
-    pub fn extend(&mut self, now: Timestamp, from: Session, vbucket: VBucketId, offset: Offset) {
-        if let Some(key) = self.worked_on(now, from, vbucket, offset) {
-            self.messages[key].is_begun = true;
-        }
-        self.note_busy(from, vbucket, offset);
+pub(crate) fn extend(life: &mut Lifecycle<'_>, now: Timestamp, from: Session, job: (VBucketId, Offset)) {
+    if let Some(key) = note_settlement(life, now, from, job) {
+        life.jobs.mark_begun(key);
+    } else if let Some(member) = life.members.find_session(from) {
+        // All jobs of the member may wait behind this one.
+        life.members.start_hanging(member, job);
     }
+}
 
-    /// Like [`Group::held`], and records the member's progress. A member can still work through messages that the group has
-    /// taken back. Its present messages wait behind those, so their deadlines begin anew.
-    pub(crate) fn worked_on(
-        &mut self,
-        now: Timestamp,
-        from: Session,
-        vbucket: VBucketId,
-        offset: Offset,
-    ) -> Option<Key<Message>> {
-        let held = self.held(from, vbucket, offset);
-        let member = self.members.find(from.member).filter(|_| from.epoch == self.epoch)?;
-        self.members.all[member].hangs_on.take_if(|place| *place == (vbucket, offset));
-        if let Some(key) = held.or(self.members.all[member].held.first()) {
-            self.note_work(now, key);
-        }
-        held
+/// Takes a recalled job back. Returns false if the group has not asked for it.
+pub(crate) fn handle_returned(life: &mut Lifecycle<'_>, from: Session, (vbucket, offset): (VBucketId, Offset)) -> bool {
+    let Some(member) = life.members.find_session(from) else { return false };
+    let Some(key) = find_held(life, member, (vbucket, offset)).filter(|key| life.jobs[*key].is_recalled()) else {
+        return false;
+    };
+    life.apply(key, Transition::Return { until: None });
+    if let Some(key) = life.progress.find_unsettled(vbucket, offset) {
+        life.jobs.handle_returned(key);
     }
+    true
+}
 
-    /// Returns the message if the member `from` holds it. Otherwise returns `None`, and counts the ack in `stats` as
-    /// duplicate, late, unknown or foreign.
-    fn held(&mut self, from: Session, vbucket: VBucketId, offset: Offset) -> Option<Key<Message>> {
-        let member = self.sender(from)?;
-        let key = match self.vbuckets.find(vbucket, offset) {
-            Known::Unsettled(key) => key,
-            Known::Settled => {
-                self.stats.duplicate_acks += 1;
-                // Even a duplicate ack shows that the member does not hang, so mark the member as active. After a
-                // missed ack deadline, other members may have settled all its messages. Duplicate acks are then its
-                // only sign of life.
-                self.hear(member);
-                return None;
-            }
-            Known::Ahead => {
-                self.stats.unknown_acks += 1;
-                return None;
-            }
-        };
-        let message = &self.messages[key];
-        if message.holder() == Some(member) {
-            self.hear(member);
-            return Some(key);
-        }
-        if message.last_holder == Some(from.member) {
-            self.stats.late_acks += 1;
-            self.hear(member);
-        } else if message.attempts == 0 {
-            self.stats.unknown_acks += 1;
-        } else {
-            self.stats.foreign_acks += 1;
-            self.hear(member);
-        }
-        None
+pub(crate) fn handle_kept(life: &mut Lifecycle<'_>, from: Session, job: (VBucketId, Offset)) {
+    let Some(member) = life.members.find_session(from) else { return };
+    match find_held(life, member, job) {
+        Some(key) if life.jobs[key].is_recalled() => life.jobs.handle_kept(key, life.members),
+        Some(_) => {}
+        // All jobs of the member may wait behind this one.
+        None => _ = life.members.start_hanging(member, job),
     }
+}
 
-    pub(crate) fn sender(&mut self, from: Session) -> Option<Key<Member>> {
-        if from.epoch != self.epoch {
-            self.stats.late_acks += 1;
+/// Returns whether the job of the lease is settled now.
+pub(crate) fn ack_lease(life: &mut Lifecycle<'_>, lease: Lease) -> bool {
+    let key = match life.progress.find(lease.vbucket, lease.offset) {
+        Known::Unsettled(key) => key,
+        Known::Settled => {
+            life.stats.duplicate_acks += 1;
+            return true;
+        }
+        Known::Ahead => return false,
+    };
+    // After a seek, the job has had no delivery.
+    let is_late = life.jobs[key].attempts > 0 && life.jobs[key].state.allows_exit(Exit::AckedLate);
+    if !is_late && find_leased(life, lease).is_none() {
+        return false;
+    }
+    life.progress.mark_urgent(&life.jobs[key]);
+    life.remove(key, if is_late { Exit::AckedLate } else { Exit::Acked });
+    true
+}
+
+/// Returns false when the lease has ended.
+pub(crate) fn nack_lease(life: &mut Lifecycle<'_>, now: Timestamp, lease: Lease, nack: Nack, error: &str) -> bool {
+    let Some(key) = find_leased(life, lease) else { return false };
+    life.progress.mark_urgent(&life.jobs[key]);
+    let transition = life.jobs.note_nack(now, key, nack, error, life.options);
+    life.apply(key, transition);
+    true
+}
+
+/// Returns false when the lease has ended.
+pub(crate) fn extend_lease(life: &mut Lifecycle<'_>, now: Timestamp, lease: Lease) -> bool {
+    let Some(key) = find_leased(life, lease) else { return false };
+    life.jobs.mark_begun(key);
+    let renewal = Transition::RenewLease { until: now.plus(life.options.ack_deadline) };
+    if life.jobs[key].state.allows(renewal) {
+        life.apply(key, renewal);
+        life.progress.mark_urgent(&life.jobs[key]);
+    }
+    true
+}
+
+/// The job of a lease that has not ended. Counts other leases as late.
+pub(super) fn find_leased(life: &mut Lifecycle<'_>, Lease { vbucket, offset, number }: Lease) -> Option<Key<Job>> {
+    let key =
+        life.progress.find_unsettled(vbucket, offset).filter(|key| number != 0 && life.jobs[*key].lease == number);
+    life.stats.late_acks += u64::from(key.is_none());
+    key
+}
+
+/// Records the progress that a settlement shows, and returns the job if the sender holds it. A member can still work
+/// through jobs that the group has taken back. Its present jobs wait behind those, so their deadlines begin anew.
+fn note_settlement(
+    life: &mut Lifecycle<'_>,
+    now: Timestamp,
+    from: Session,
+    job: (VBucketId, Offset),
+) -> Option<Key<Job>> {
+    let member = life.members.sender(from, life.stats)?;
+    let held = check_holder(life, member, job);
+    life.members.end_hanging(member, job);
+    if let Some(key) = held.or_else(|| life.jobs.first_held_by(member)) {
+        life.jobs.note_work(now, key);
+    }
+    held
+}
+
+/// Returns the job if the member holds it. Otherwise counts the settlement as duplicate, late, unknown or foreign.
+fn check_holder(
+    life: &mut Lifecycle<'_>,
+    member: Key<Member>,
+    (vbucket, offset): (VBucketId, Offset),
+) -> Option<Key<Job>> {
+    let key = match life.progress.find(vbucket, offset) {
+        Known::Unsettled(key) => key,
+        Known::Settled => {
+            life.stats.duplicate_acks += 1;
+            // Even a duplicate ack shows that the member does not hang. After a missed ack deadline, other members may
+            // have settled all its jobs. Duplicate acks are then its only sign of life.
+            mark_active(life, member);
             return None;
         }
-        let member = self.members.find(from.member);
-        self.stats.foreign_acks += u64::from(member.is_none());
-        member
-    }
-
-    /// Marks a member as active, because its ack or nack shows that it does not hang.
-    fn hear(&mut self, member: Key<Member>) {
-        if !self.members.all[member].is_draining && self.members.set_presence(member, Presence::Active) {
-            self.partitions.handle_joined(member, &mut self.members);
+        Known::Ahead => {
+            life.stats.unknown_acks += 1;
+            return None;
         }
+    };
+    let job = &life.jobs[key];
+    if job.holder() == Some(member) {
+        mark_active(life, member);
+        return Some(key);
+    }
+    if job.last_holder == Some(life.members[member].id) {
+        life.stats.late_acks += 1;
+        mark_active(life, member);
+    } else if job.attempts == 0 {
+        life.stats.unknown_acks += 1;
+    } else {
+        life.stats.foreign_acks += 1;
+        mark_active(life, member);
+    }
+    None
+}
+
+fn find_held(life: &Lifecycle<'_>, member: Key<Member>, (vbucket, offset): (VBucketId, Offset)) -> Option<Key<Job>> {
+    life.progress.find_unsettled(vbucket, offset).filter(|key| life.jobs[*key].holder() == Some(member))
+}
+
+fn mark_active(life: &mut Lifecycle<'_>, member: Key<Member>) {
+    if life.members.mark_active(member) {
+        life.jobs.move_partitions_to(member, life.members);
     }
 }

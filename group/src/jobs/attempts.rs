@@ -1,107 +1,81 @@
-//! Decides when a member is late with a message, and which failures count towards `max_attempts`.
+//! Decides when a member is late with a job, and which failures count towards `max_attempts`.
 //!
-//! **Deadlines.** A member can hold many messages, and process them one after another. So the deadline of a message runs
-//! from its delivery, or from the member's last settlement or extension of an earlier message, whichever is later. The
+//! **Deadlines.** A member can hold many jobs, and process them one after another. So the deadline of a job runs
+//! from its delivery, or from the member's last settlement or extension of an earlier job, whichever is later. The
 //! deadlines in a member's list ascend, and only the first one needs a timer.
 //!
-//! **Blame.** A failure counts only when the member has certainly begun the message. When a member dies or hangs with
-//! several messages, any of them can be the cause. Each becomes a *suspect*, and uses no attempt. After [`SUSPICIONS_MAX`]
-//! such events, a member gets the message alone, so that its next failure is certain. One event is not enough: most deaths
-//! have other causes, and members work more slowly on single messages.
+//! **Blame.** A failure counts only when the member has certainly begun the job. When a member dies or hangs with
+//! several jobs, any of them can be the cause. Each becomes a *suspect*, and uses no attempt. After [`SUSPICIONS_MAX`]
+//! such events, a member gets the job alone, so that its next failure is certain. One event is not enough: most deaths
+//! have other causes, and members work more slowly on single jobs.
 //!
-//! **Back-off.** The first failure of a message may be an accident, so by default the group redelivers it at once. After each
-//! further nack without a delay, the message waits twice as long as before. Jitter shortens each wait by up to a quarter,
-//! so that messages which have failed together do not return together. Such messages also take turns with new ones.
+//! **Back-off.** The first failure of a job may be an accident, so by default the group redelivers it at once. After
+//! each further nack without a delay, the job waits twice as long as before. Jitter shortens each wait by up to a
+//! quarter, so that jobs which have failed together do not return together. Such jobs also take turns with new ones.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use broky_proto::id::{Offset, VBucketId};
 use broky_proto::planted::Bug;
 use broky_proto::time::Timestamp;
 
-use crate::clock::Clock;
-use crate::group::Group;
-use crate::members::{Member, Presence, mix};
-use crate::message::{Message, State};
+use super::{Job, Jobs, State, Transition};
+use crate::clock::Pause;
+use crate::members::{Member, Members, mix};
 use crate::options::Options;
+use crate::outbox::DeadReason;
 use crate::pool::Key;
-use crate::record::Mark;
-use crate::take_over::REJOIN_MAX;
 
-/// In a group with `max_attempts`, a message with this many suspicions is delivered alone.
+/// In a group with `max_attempts`, a job with this many suspicions is delivered alone.
 const SUSPICIONS_MAX: u8 = 2;
 /// The wait after the second failure, in a group without `backoff_ms`.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
-
-/// Operators learn of a message with this many failures.
+/// Operators learn of a job with this many failures.
 const FAILURES_REPORTED: u32 = 5;
-const NS_PER_MS: i64 = 1_000_000;
 
-/// Whether a message has caused the failure of its delivery.
+/// A negative acknowledgement. It tells the group how to handle a message that the member could not process.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Nack {
+    /// The group redelivers the message after its back-off.
+    Now,
+    /// The group redelivers the message after a delay.
+    After(Duration),
+    /// Like [`Nack::After`], but the message has not failed, and its delivery does not count.
+    Postpone(Duration),
+    /// The message becomes a dead letter.
+    DeadLetter,
+}
+
+/// Whether a job has caused the failure of its delivery.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Blame {
-    /// The member has not begun the message.
+    /// The member has not begun the job.
     None,
-    /// The message is one of several that may have caused the failure.
+    /// The job is one of several that may have caused the failure.
     Suspect,
-    /// The member has begun the message, and has not finished it.
+    /// The member has begun the job, and has not finished it.
     Certain,
 }
 
-/// A time in which the coordinator did not run.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Pause {
-    /// Deadlines move by this time, but not beyond a whole new deadline.
-    pub length: Duration,
-    /// No deadline expires within this time after the pause, unless the group's whole deadline is shorter.
-    pub catch_up: Duration,
-}
-
-impl Pause {
-    /// The new end of a wait that would end at `end`, and takes `whole` from its start.
-    pub(crate) fn postpone(self, now: Timestamp, end: Timestamp, whole: Duration) -> Timestamp {
-        end.plus(self.length).max(now.plus(self.catch_up)).min(now.plus(whole)).max(end)
-    }
-}
-
 impl Blame {
-    /// The blame of each message when a member fails with this many messages that it may have begun.
-    pub(crate) fn among(messages: usize) -> Self {
-        if messages == 1 || Bug::BlameAll.is_planted() { Self::Certain } else { Self::Suspect }
+    /// The blame of each job when a member fails with this many jobs that it may have begun.
+    pub(crate) fn among(jobs: usize) -> Self {
+        if jobs == 1 || Bug::BlameAll.is_planted() { Self::Certain } else { Self::Suspect }
     }
 }
 
-/// The ends of nack delays and leases, for messages in the state [`State::Unread`].
-#[derive(Default)]
-pub(crate) struct Delays(pub(crate) BTreeMap<(VBucketId, Offset), Timestamp>);
-
-impl Delays {
-    /// A function that returns the mark of a message, if the message has one.
-    pub(crate) fn marks(&self, clock: Clock) -> impl Fn(&Message) -> Option<Mark> {
-        move |message| {
-            let until = match message.state {
-                State::Delayed { until } | State::Leased { until } => Some(until),
-                State::Unread => self.0.get(&(message.vbucket, message.offset)).copied(),
-                State::Queued
-                | State::Scheduled { .. }
-                | State::Dead
-                | State::Outstanding { .. }
-                | State::DeadLetterDue
-                | State::DeadLetterSent
-                | State::Settled => None,
-            };
-            let due_unix_ms = until.map_or(0, |until| (clock.unix_ns_at(until) / NS_PER_MS + 1).unsigned_abs());
-            let Message { failures, suspicions, is_kept_dead: is_dead, is_released, is_revived, lease, .. } = *message;
-            let mark = Mark { failures, suspicions, due_unix_ms, is_dead, is_released, is_revived, lease };
-            (mark != Mark::default()).then_some(mark)
-        }
+impl Job {
+    /// Whether a member must get this job alone, in a group with this `max_attempts`.
+    pub(crate) fn is_suspect(&self, max_attempts: u32) -> bool {
+        self.suspicions >= SUSPICIONS_MAX && max_attempts > 0
     }
-}
 
-impl Message {
-    /// How long the message waits after its next failure.
-    pub(crate) fn backoff(&self, options: &Options) -> Duration {
+    /// Whether the job may fail again before it becomes a dead letter.
+    pub(super) fn has_attempts_left(&self, max_attempts: u32) -> bool {
+        max_attempts == 0 || self.failures < max_attempts
+    }
+
+    /// How long the job waits after its next failure.
+    fn backoff(&self, options: &Options) -> Duration {
         let (first, doublings) = match options.backoff.is_zero() {
             true if self.failures == 0 => return Duration::ZERO,
             true => (BACKOFF_MIN, self.failures - 1),
@@ -112,140 +86,146 @@ impl Message {
             mix(mix(self.offset.0) ^ u64::from(self.vbucket.0) << 32 ^ u64::from(self.failures)).to_le_bytes();
         wait - wait * u32::from(jitter) / 1_024
     }
-
-    /// Whether a member must get this message alone, in a group with this `max_attempts`.
-    pub(crate) fn is_suspect(&self, max_attempts: u32) -> bool {
-        self.suspicions >= SUSPICIONS_MAX && max_attempts > 0
-    }
 }
 
-impl Group {
-    /// Applies the stored mark of a message at a new coordinator.
-    pub(crate) fn restore_mark(&mut self, key: Key<Message>, mark: Mark) {
-        let message = &mut self.messages[key];
-        (message.failures, message.suspicions) = (mark.failures, mark.suspicions);
-        message.is_kept_dead = mark.is_dead && !Bug::ForgetDead.is_planted();
-        message.is_released = mark.is_released;
-        message.is_revived = mark.is_revived;
-        message.is_inherited = true;
-        if mark.lease != 0 && Bug::ForgetLeases.is_planted() {
-            message.lease = 0;
-            return;
+impl Jobs {
+    /// Notes the negative acknowledgement of the member or taker that holds a job. Returns the transition that must
+    /// follow.
+    pub(crate) fn note_nack(
+        &mut self,
+        now: Timestamp,
+        key: Key<Job>,
+        nack: Nack,
+        error: &str,
+        options: &Options,
+    ) -> Transition {
+        if !error.is_empty() {
+            self.set_error(key, error);
         }
-        message.lease = mark.lease;
-        let due_unix_ns = i64::try_from(mark.due_unix_ms).unwrap_or_default().saturating_mul(NS_PER_MS);
-        self.has_found_delays |= due_unix_ns > 0;
-        let ended_lease = (message.lease != 0).then_some(self.own_clock.now);
-        if let Some(until) = self.own_clock.time_at(due_unix_ns).or(ended_lease).filter(|_| due_unix_ns > 0) {
-            self.delays.0.insert((message.vbucket, message.offset), until);
-        }
+        let end_of = |delay: Duration| (!delay.is_zero()).then(|| now.plus(delay));
+        let job = &mut self.all[key];
+        let until = match nack {
+            Nack::Now => end_of(job.backoff(options)),
+            Nack::After(delay) => end_of(delay),
+            Nack::Postpone(delay) => return Transition::Return { until: end_of(delay) },
+            Nack::DeadLetter => {
+                job.dead = Some(DeadReason::Rejected);
+                None
+            }
+        };
+        // The member has survived the job, so the job is no suspect.
+        job.suspicions = 0;
+        Transition::Fail { blame: Blame::Certain, until }
     }
 
-    /// Takes a message back from the member that holds it. The group redelivers the message at the time `until`, or at
-    /// once if `until` is `None`.
-    pub(crate) fn fail(&mut self, key: Key<Message>, blame: Blame, until: Option<Timestamp>) {
-        self.ensure_partition(key);
-        let message = &mut self.messages[key];
-        match blame {
-            Blame::None => {}
-            Blame::Suspect => message.suspicions = message.suspicions.saturating_add(1),
-            Blame::Certain => message.failures = message.failures.saturating_add(1),
-        }
-        if message.failures >= FAILURES_REPORTED {
-            self.failing = Some((message.vbucket, message.offset));
-        }
-        message.is_begun = false;
-        message.lease = 0;
-        message.last_holder = message.holder().map(|holder| self.members.all[holder].id);
-        if !std::mem::replace(&mut message.is_retry, true)
-            && let Some(partition) = message.partition
-        {
-            self.partitions.handle_failed(partition);
-        }
-        self.mark_changed(key);
-        self.release(key, until);
+    /// Notes that the holder has evidently begun to process a job.
+    pub(crate) fn mark_begun(&mut self, key: Key<Job>) {
+        self.all[key].is_begun = true;
     }
 
-    /// Records that the holder has worked on a message until `now`. The deadlines of this message and the holder's later
-    /// ones begin anew.
-    pub(crate) fn note_work(&mut self, now: Timestamp, key: Key<Message>) {
-        let State::Outstanding { holder, since } = &mut self.messages[key].state else { return };
+    /// Records that the holder has worked on a job until `now`. The deadlines of this job and the holder's later ones
+    /// begin anew.
+    pub(crate) fn note_work(&mut self, now: Timestamp, key: Key<Job>) {
+        let State::Outstanding { holder, since } = &mut self.all[key].state else { return };
         *since = now.max(*since);
         let holder = *holder;
-        if let Some(overtaken) = self.members.all[holder].held.previous(&self.messages, key) {
-            self.messages[overtaken].is_begun = true;
+        if let Some(overtaken) = self.held_list(holder).previous(&self.all, key) {
+            self.mark_begun(overtaken);
         }
+    }
+
+    /// The earliest deadline of a member's jobs. `None` when it holds none.
+    pub(crate) fn deadline_of(&self, member: Key<Member>, ack_deadline: Duration) -> Option<Timestamp> {
+        let job = &self.all[self.first_held_by(member)?];
+        let State::Outstanding { since, .. } = job.state else {
+            unreachable!("a member lists job {}, which is {:?}", job.offset, job.state)
+        };
+        Some(since.plus(ack_deadline))
+    }
+
+    /// The first job of a member, if it is past its deadline.
+    pub(crate) fn first_late(&self, now: Timestamp, member: Key<Member>, ack_deadline: Duration) -> Option<Key<Job>> {
+        let deadline = self.deadline_of(member, ack_deadline)?;
+        self.first_held_by(member).filter(|_| deadline <= now)
+    }
+
+    /// The earliest deadline of all jobs that members and takers hold.
+    pub(crate) fn first_deadline(&self, members: &Members, ack_deadline: Duration) -> Option<Timestamp> {
+        let lease = self.first_leased().map(|(until, _)| members.lease_deadline(until));
+        members.iter().filter_map(|(member, _)| self.deadline_of(member, ack_deadline)).chain(lease).min()
     }
 
     /// Gives the members the time back in which the coordinator did not run.
-    pub fn postpone_deadlines(&mut self, now: Timestamp, pause: Pause) {
-        let whole = self.options.ack_deadline;
-        self.leases.excused_until = pause.postpone(now, now, whole).max(self.leases.excused_until);
-        for (_, member) in self.members.all.iter_mut() {
-            member.credit_deadline = member.credit_deadline.map(|end| pause.postpone(now, end, whole));
-            let Some(first) = member.held.first() else { continue };
-            if let State::Outstanding { since, .. } = &mut self.messages[first].state {
-                let end = since.plus(whole);
-                *since = since.plus(pause.postpone(now, end, whole).since(end));
-            }
-        }
-        if let Some(take_over) = &mut self.take_over {
-            take_over.until = pause.postpone(now, take_over.until, REJOIN_MAX);
-        }
-    }
-
-    /// The earliest deadline of all members' messages.
-    pub(crate) fn first_deadline(&self) -> Option<Timestamp> {
-        self.members
-            .all
-            .iter()
-            .filter_map(|(_, member)| self.deadline_of(member))
-            .chain(self.leases.first_deadline())
-            .min()
-    }
-
-    /// The earliest deadline of a member's messages.
-    pub(crate) fn deadline_of(&self, member: &Member) -> Option<Timestamp> {
-        let State::Outstanding { since, .. } = self.messages[member.held.first()?].state else {
-            unreachable!("member {:?} lists a message that it does not hold", member.id)
-        };
-        Some(since.plus(self.options.ack_deadline))
-    }
-
-    /// Takes back the messages that are past their deadline, and marks their members as silent.
-    pub(crate) fn take_back_late(&mut self, now: Timestamp) {
-        let is_late = |group: &Self, member: &Member| group.deadline_of(member).is_some_and(|deadline| deadline <= now);
-        let late = self.members.all.iter().filter(|(_, member)| is_late(self, member));
-        for member in late.map(|(key, _)| key).collect::<Vec<_>>() {
-            let blame = Blame::among(self.members.all[member].outstanding);
-            while let Some(key) = self.members.all[member].held.first()
-                && is_late(self, &self.members.all[member])
+    pub(crate) fn postpone_deadlines(
+        &mut self,
+        now: Timestamp,
+        pause: Pause,
+        members: &Members,
+        ack_deadline: Duration,
+    ) {
+        for (member, _) in members.iter() {
+            if let Some(first) = self.first_held_by(member)
+                && let State::Outstanding { since, .. } = &mut self.all[first].state
             {
-                let Message { vbucket, offset, is_begun, .. } = self.messages[key];
-                self.note_failed(member, key);
-                self.announce_taken(member, vbucket, offset);
-                // A member that still hangs on one message has begun no other one.
-                let is_cause = *self.members.all[member].hangs_on.get_or_insert((vbucket, offset)) == (vbucket, offset);
-                let blame = if is_cause { blame } else { Blame::Suspect };
-                self.fail(key, if is_begun { Blame::Certain } else { blame }, None);
-            }
-            if self.members.set_presence(member, Presence::Silent) {
-                self.partitions.handle_left(member, &mut self.members);
+                let end = since.plus(ack_deadline);
+                *since = since.plus(pause.postpone(now, end, ack_deadline).since(end));
             }
         }
     }
 
-    /// A message that keeps failing, in a group that would retry it for ever.
-    pub(crate) fn failing(&self) -> Option<&Message> {
-        let (vbucket, offset) = self.failing.filter(|_| self.options.max_attempts == 0)?;
-        Some(&self.messages[self.find_unsettled(vbucket, offset)?])
-            .filter(|it| it.failures >= FAILURES_REPORTED && !it.is_kept_dead)
+    /// The blame of each of a member's jobs if the member dies now.
+    pub(crate) fn blame_at_death(&self, member: Key<Member>, members: &Members) -> Blame {
+        let Member { outstanding, hangs_on, .. } = members[member];
+        let first = self.first_held_by(member).map(|key| (self.all[key].vbucket, self.all[key].offset));
+        Blame::among(outstanding + usize::from(hangs_on.is_some() && hangs_on != first))
     }
 
-    /// Whether a member holds a suspect, or the next message is one.
-    pub(crate) fn is_isolating(&self) -> bool {
-        let is_suspect = |key| self.messages[key].is_suspect(self.options.max_attempts);
-        let mut members = self.members.all.iter();
-        members.any(|(_, member)| member.is_isolated || self.schedule.first_queued().is_some_and(is_suspect))
+    /// Whether the death of a member would make its job a dead letter.
+    pub(crate) fn is_on_last_attempt(&self, member: Key<Member>, members: &Members, max_attempts: u32) -> bool {
+        let is_last = |key| (1..=self.all[key].failures.saturating_add(1)).contains(&max_attempts);
+        self.blame_at_death(member, members) == Blame::Certain && self.first_held_by(member).is_some_and(is_last)
+    }
+
+    /// A job that keeps failing, in a group that would retry it for ever.
+    pub(crate) fn failing(&self, max_attempts: u32) -> Option<&Job> {
+        let job = &self.all[self.failing?];
+        (max_attempts == 0 && job.failures >= FAILURES_REPORTED && !job.is_kept_dead).then_some(job)
+    }
+
+    /// Whether a member holds a suspect, or the next job is one.
+    pub(crate) fn is_isolating(&self, members: &Members, max_attempts: u32) -> bool {
+        let is_suspect_next = self.first_queued().is_some_and(|key| self.all[key].is_suspect(max_attempts));
+        members.iter().any(|(_, member)| member.is_isolated || is_suspect_next)
+    }
+
+    #[inline]
+    pub(super) fn count_delivery(&mut self, key: Key<Job>) {
+        let job = &mut self.all[key];
+        job.attempts = job.attempts.saturating_add(1);
+        job.is_revived = false;
+        job.is_inherited = false;
+        self.prefers_fresh = job.failures > 1;
+    }
+
+    /// Records the end of a delivery that has not settled the job. Call this while the job still has its holder.
+    pub(super) fn count_failure(&mut self, key: Key<Job>, blame: Blame, members: &Members) {
+        self.ensure_partition(key, members);
+        let job = &mut self.all[key];
+        match blame {
+            Blame::None => {}
+            Blame::Suspect => job.suspicions = job.suspicions.saturating_add(1),
+            Blame::Certain => job.failures = job.failures.saturating_add(1),
+        }
+        if job.failures >= FAILURES_REPORTED {
+            self.failing = Some(key);
+        }
+        job.is_begun = false;
+        job.lease = 0;
+        job.last_holder = job.holder().map(|holder| members[holder].id);
+        if !std::mem::replace(&mut job.is_retry, true)
+            && let Some(partition) = job.partition
+        {
+            self.partitions.handle_failed(partition);
+        }
     }
 }

@@ -1,105 +1,89 @@
-//! Removes the messages that are past their time to live. An expired message takes no room in the backlog, and no member
-//! gets it. A member skips or returns the messages that expire before its application begins them.
+//! Finds the jobs that are past their time to live. An expired job takes no room in the backlog, and no member gets it.
+//! A member skips or returns the jobs that expire before its application begins them.
 
 use std::collections::BTreeSet;
 
 use broky_proto::id::{Offset, VBucketId};
-use broky_proto::time::Timestamp;
 
-use crate::group::Group;
-use crate::message::{Message, State};
+use super::lists::{ByTime, first_of};
+use super::{Job, Jobs, State};
+use crate::members::Members;
 use crate::pool::Key;
-use crate::settle::Session;
 
 #[derive(Default)]
-pub(crate) struct Expiries {
-    /// The messages with a time to live, by its end on the cluster clock.
-    pending: BTreeSet<(i64, VBucketId, Offset)>,
-    /// The expired messages that a member may still claim from a new coordinator.
-    unclaimed: BTreeSet<(VBucketId, Offset)>,
+pub(super) struct Expiries {
+    /// The jobs with a time to live, by its end on the cluster clock.
+    pending: ByTime<i64>,
+    /// The expired jobs that a member may still claim from a new coordinator.
+    unclaimed: BTreeSet<(VBucketId, Offset, Key<Job>)>,
 }
 
 impl Expiries {
-    pub(crate) fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         self.pending.len() + self.unclaimed.len()
     }
 
-    /// Makes the next flush recall a claimed message that has expired.
-    pub(crate) fn handle_claimed(&mut self, message: &Message) {
-        if self.unclaimed.remove(&(message.vbucket, message.offset)) {
-            self.pending.insert((message.expires_at, message.vbucket, message.offset));
+    /// Makes the next flush recall a claimed job that has expired.
+    pub(super) fn handle_claimed(&mut self, key: Key<Job>, job: &Job) {
+        if self.unclaimed.remove(&(job.vbucket, job.offset, key)) {
+            self.pending.insert((job.expires_at, job.vbucket, job.offset, key));
         }
     }
 
-    pub(crate) fn remove(&mut self, message: &Message) {
-        if message.expires_at != i64::MAX {
-            self.pending.remove(&(message.expires_at, message.vbucket, message.offset));
-            self.unclaimed.remove(&(message.vbucket, message.offset));
+    pub(super) fn remove(&mut self, key: Key<Job>, job: &Job) {
+        if job.expires_at != i64::MAX {
+            self.pending.remove(&(job.expires_at, job.vbucket, job.offset, key));
+            self.unclaimed.remove(&(job.vbucket, job.offset, key));
         }
     }
 }
 
-impl Group {
-    /// Sets when a message expires, on the cluster clock. Call this after [`Group::handle_message`].
-    pub fn set_expiry(&mut self, vbucket: VBucketId, offset: Offset, cluster_ns: i64) {
-        if let Some(key) = self.find_unsettled(vbucket, offset) {
-            self.expiries.remove(&self.messages[key]);
-            self.messages[key].expires_at = cluster_ns;
-            self.expiries.pending.insert((cluster_ns, vbucket, offset));
-        }
+impl Jobs {
+    /// Sets when a job expires, on the cluster clock.
+    pub(crate) fn set_expiry(&mut self, key: Key<Job>, cluster_ns: i64) {
+        let job = &mut self.all[key];
+        self.expiries.remove(key, job);
+        job.expires_at = cluster_ns;
+        self.expiries.pending.insert((cluster_ns, job.vbucket, job.offset, key));
     }
 
-    /// Sets the expiry of the saved messages at a new coordinator. `expires_at` reads it from a message's body.
-    pub fn restore_expiries(&mut self, expires_at: impl Fn(&[u8]) -> Option<i64>) {
-        for (_, message) in self.messages.iter_mut() {
-            if let Some(cluster_ns) = message.body.as_deref().and_then(&expires_at) {
-                message.expires_at = cluster_ns;
-                self.expiries.pending.insert((cluster_ns, message.vbucket, message.offset));
+    /// Sets the expiry of the saved jobs at a new coordinator. `expires_at` reads it from a job's body.
+    pub(crate) fn restore_expiries(&mut self, expires_at: impl Fn(&[u8]) -> Option<i64>) {
+        for (key, job) in self.all.iter_mut() {
+            if let Some(cluster_ns) = job.body.as_deref().and_then(&expires_at) {
+                self.expiries.remove(key, job);
+                job.expires_at = cluster_ns;
+                self.expiries.pending.insert((cluster_ns, job.vbucket, job.offset, key));
             }
         }
     }
 
-    /// Settles a message that has expired while it waited inside its member.
-    pub fn handle_expired(&mut self, now: Timestamp, from: Session, vbucket: VBucketId, offset: Offset) {
-        if let Some(key) = self.worked_on(now, from, vbucket, offset) {
-            self.expire(key);
-        }
-    }
-
-    /// Whether any message has a time to live.
-    #[must_use]
-    pub fn has_expiries(&self) -> bool {
+    pub(crate) fn has_expiries(&self) -> bool {
         !self.expiries.pending.is_empty()
     }
 
-    /// Settles the waiting messages that have expired. [`Group::release`] settles the others when they would begin to wait.
-    pub(crate) fn drop_expired(&mut self) {
-        while let Some(&(_, vbucket, offset)) =
-            self.expiries.pending.first().filter(|(at, ..)| *at < self.clock.cluster_ns)
-        {
+    /// Returns the next expired job that can leave at once. The other expired jobs leave when they are released.
+    pub(crate) fn next_expired(&mut self, cluster_ns: i64, members: &Members) -> Option<Key<Job>> {
+        while let Some((_, key)) = first_of(&self.expiries.pending).filter(|(at, _)| *at < cluster_ns) {
             self.expiries.pending.pop_first();
-            let Some(key) = self.find_unsettled(vbucket, offset) else { continue };
-            match self.messages[key].state {
-                State::Queued | State::Delayed { .. } | State::Scheduled { .. } | State::Dead => self.expire(key),
-                State::Outstanding { .. } => self.recall_from_holder(key),
-                State::Unread => _ = self.expiries.unclaimed.insert((vbucket, offset)),
-                State::Leased { .. } | State::DeadLetterDue | State::DeadLetterSent | State::Settled => {}
+            let Job { vbucket, offset, state, .. } = self.all[key];
+            match state {
+                State::Scheduled { .. } | State::Queued | State::Delayed { .. } | State::Dead => return Some(key),
+                State::Outstanding { .. } => self.recall_from_holder(key, members),
+                State::Unread => _ = self.expiries.unclaimed.insert((vbucket, offset, key)),
+                State::Leased { .. } | State::DeadLetterDue | State::DeadLetterSent => {}
             }
         }
+        None
     }
 
-    /// Settles the expired messages that wait for a claim, so that a full backlog drops no other message in their place.
-    pub(crate) fn drop_unclaimed(&mut self) {
-        for (vbucket, offset) in std::mem::take(&mut self.expiries.unclaimed) {
-            let waits = |key: &Key<Message>| matches!(self.messages[*key].state, State::Unread);
-            if let Some(key) = self.find_unsettled(vbucket, offset).filter(waits) {
-                self.expire(key);
+    /// Returns the next expired job that waits for a claim, and ends that wait.
+    pub(crate) fn next_expired_unclaimed(&mut self) -> Option<Key<Job>> {
+        while let Some((_, _, key)) = self.expiries.unclaimed.pop_first() {
+            if matches!(self.all[key].state, State::Unread) {
+                return Some(key);
             }
         }
-    }
-
-    pub(crate) fn expire(&mut self, key: Key<Message>) {
-        self.stats.expired += 1;
-        self.settle(key);
+        None
     }
 }

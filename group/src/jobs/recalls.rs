@@ -1,15 +1,18 @@
-//! Takes messages back that wait inside a member. With credit, a member receives messages long before its application
-//! *begins* them, and only the member knows which ones it has begun. So the group *recalls* messages. The member returns
-//! those that still wait, and keeps the others. A returned message has not failed, and its delivery does not count.
+//! Takes jobs back that wait inside a member. With credit, a member receives jobs long before its application
+//! *begins* them, and only the member knows which ones it has begun. So the group *recalls* jobs. The member returns
+//! those that still wait, and keeps the others. A returned job has not failed, and its delivery does not count.
 //!
-//! **Order.** When a message fails in an ordered group, the group recalls the later messages of its key_partition. It delivers
-//! nothing of the key_partition until the member has answered. The member holds these messages back from its nack on. The
-//! group answers each nack with a recall of the failed message itself, and that ends the member's wait.
+//! **Order.** When a job fails in an ordered group, the group recalls the later jobs of its key_partition. It delivers
+//! nothing of the key_partition until the member has answered. The member holds these jobs back from its nack on. The
+//! group answers each nack with a recall of the failed job itself, and that ends the member's wait.
 //!
-//! **Fairness.** When a member is idle, the group recalls a part of the messages that have waited for [`WAIT_MAX`] inside a busy
-//! member. Fast jobs never wait so long, and cost no recall.
+//! **Fairness.** When a member is idle, the group recalls a part of the jobs that have waited for [`WAIT_MAX`] inside a
+//! busy member. Fast jobs never wait so long, and cost no recall.
 //!
-//! The group also recalls messages that it has taken back, so that no member begins a message that another one has.
+//! **Priority.** When an urgent job is behind slow work, the group recalls the less urgent jobs that the member has not
+//! begun.
+//!
+//! The group also recalls jobs that it has taken back, so that no member begins a job that another one has.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,214 +21,227 @@ use broky_proto::id::{Offset, Token, VBucketId};
 use broky_proto::planted::Bug;
 use broky_proto::time::Timestamp;
 
-use crate::attempts::Blame;
-use crate::group::Group;
-use crate::join::Held;
-use crate::members::{MEMBER_OUTSTANDING_MAX, Member, MemberId};
-use crate::message::{Message, State};
-use crate::options::Mode;
+use super::{Job, Jobs, State};
+use crate::members::{Member, MemberId, Members};
 use crate::outbox::Outbox;
-use crate::pool::Key;
-use crate::settle::Session;
-use crate::vbucket::Known;
+use crate::pool::{Key, SideTable};
 
-/// A message may wait this long inside a member while another member is idle.
-pub(crate) const WAIT_MAX: Duration = Duration::from_millis(100);
+/// A job may wait this long inside a member while another member is idle.
+const WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// The state of the recall of a message.
+/// The state of the recall of a job.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Recall {
+pub(super) enum Recall {
     None,
     /// The group waits for the holder's answer.
     Asked,
-    /// The holder has begun the message.
+    /// The holder has begun the job.
     Kept,
-    /// The message waits for the member that holds the fewest.
+    /// The job waits for the member that holds the fewest.
     Returned,
 }
 
 #[derive(Default)]
-pub(crate) struct Recalls {
+pub(super) struct Recalls {
     unsent: Vec<(MemberId, VBucketId, Offset)>,
-    /// The messages that have failed at each member since the last flush, in an ordered group.
+    /// For each member: the number of jobs whose recall it has not answered.
+    unanswered: SideTable<Member, usize>,
+    /// The jobs that have failed at each member since the last flush, in an ordered group.
     failed: BTreeMap<MemberId, BTreeSet<(Token, Offset)>>,
-    /// When a message will have waited too long beside an idle member.
-    pub(crate) due_at: Option<Timestamp>,
-    /// When to look for urgent messages behind slow work. `None` until a message has a priority.
-    pub(crate) way_at: Option<Timestamp>,
+    /// When a job will have waited too long beside an idle member.
+    fairness_at: Option<Timestamp>,
+    /// When to look for urgent jobs behind slow work. `None` until a job has a priority.
+    priority_at: Option<Timestamp>,
 }
 
-impl Group {
-    /// Notes that a member answers recalls. Call this after each of its joins, with the messages that it has claimed.
-    pub fn allow_recalls(&mut self, id: MemberId, claimed: &[Held]) {
-        let Some(member) = self.members.find(id) else { return };
-        self.members.all[member].takes_recalls = true;
-        // A member lists its unsettled messages last. The earlier entries are settlements that it repeats.
-        for held in claimed.iter().rev().take(MEMBER_OUTSTANDING_MAX) {
-            let key = self.held_by(member, held.vbucket, held.offset);
-            if key.is_none_or(|key| self.messages[key].recall == Recall::Asked) {
-                self.recalls.unsent.push((id, held.vbucket, held.offset));
-            }
+impl Recalls {
+    pub(super) fn add_member(&mut self, member: Key<Member>) {
+        self.unanswered.grow_to(member);
+    }
+
+    /// Call this when a job has a priority.
+    pub(super) fn watch_priorities(&mut self) {
+        self.priority_at.get_or_insert_default();
+    }
+}
+
+impl Job {
+    /// Whether the group waits for the holder's answer to a recall.
+    pub(crate) fn is_recalled(&self) -> bool {
+        self.recall == Recall::Asked
+    }
+
+    /// Whether the holder may not have begun the job.
+    fn may_wait(&self) -> bool {
+        self.recall == Recall::None && !self.is_begun
+    }
+}
+
+impl Jobs {
+    /// Recalls a job, if its member answers recalls.
+    pub(crate) fn recall_from_holder(&mut self, key: Key<Job>, members: &Members) {
+        let Some(holder) = self.all[key].holder().filter(|holder| members[*holder].takes_recalls) else { return };
+        self.ensure_partition(key, members);
+        let job = &mut self.all[key];
+        if job.recall != Recall::None {
+            return;
+        }
+        job.recall = Recall::Asked;
+        self.recalls.unanswered[holder] += 1;
+        self.recalls.unsent.push((members[holder].id, job.vbucket, job.offset));
+        if let Some(partition) = job.partition {
+            self.partitions.suspend(partition);
         }
     }
 
-    /// Takes a recalled message back, which the member has not begun. Returns false if the group has not asked for it.
-    pub fn handle_returned(&mut self, from: Session, vbucket: VBucketId, offset: Offset) -> bool {
-        let Some(key) = self.asked(from, vbucket, offset) else { return false };
-        self.messages[key].attempts -= 1;
-        self.fail(key, Blame::None, None);
-        if self.find_unsettled(vbucket, offset).is_some_and(|key| matches!(self.messages[key].state, State::Queued)) {
-            self.messages[key].recall = Recall::Returned;
-        }
-        true
-    }
-
-    /// Leaves a recalled message with its member, which has begun it.
-    pub fn handle_kept(&mut self, from: Session, vbucket: VBucketId, offset: Offset) {
-        if let Some(key) = self.asked(from, vbucket, offset) {
-            self.end_recall(key, Recall::Kept);
-            if let Some(partition) = self.messages[key].partition {
-                self.partitions.place(partition, &mut self.members, false);
-            }
-        }
-        self.note_busy(from, vbucket, offset);
-    }
-
-    /// Notes that a member works on a message. If the member does not hold that message, all its own messages may wait behind it.
-    pub(crate) fn note_busy(&mut self, from: Session, vbucket: VBucketId, offset: Offset) {
-        if let Some(member) = self.members.find(from.member).filter(|_| from.epoch == self.epoch)
-            && self.held_by(member, vbucket, offset).is_none()
-        {
-            self.members.all[member].hangs_on.get_or_insert((vbucket, offset));
+    /// Sends a recall without a change of the job, if the member answers recalls. This tells a member that it does not
+    /// hold the job any more, or repeats a recall.
+    pub(crate) fn send_recall(&mut self, member: &Member, vbucket: VBucketId, offset: Offset) {
+        if member.takes_recalls {
+            self.recalls.unsent.push((member.id, vbucket, offset));
         }
     }
 
-    /// Recalls a message, if its member answers recalls.
-    pub(crate) fn recall_from_holder(&mut self, key: Key<Message>) {
-        if let Some(member) = self.messages[key].holder().filter(|member| self.members.all[*member].takes_recalls) {
-            self.ensure_partition(key);
-            self.recall(member, key);
+    /// Notes that a job which its member still holds has failed.
+    pub(crate) fn note_failed(&mut self, member: &Member, key: Key<Job>) {
+        if member.takes_recalls && self.is_ordered() {
+            let job = &self.all[key];
+            self.recalls.failed.entry(member.id).or_default().insert((job.token, job.offset));
         }
     }
 
-    /// Whether the group keeps the messages of each key_partition in order.
-    pub(crate) fn is_ordered(&self) -> bool {
-        self.options.mode != Mode::RoundRobin
-    }
-
-    /// Tells a member that it does not hold this message any more.
-    pub(crate) fn announce_taken(&mut self, member: Key<Member>, vbucket: VBucketId, offset: Offset) {
-        let Member { id, takes_recalls, .. } = self.members.all[member];
-        self.recalls.unsent.extend(takes_recalls.then_some((id, vbucket, offset)));
-    }
-
-    /// Notes that a message which its member still holds has failed.
-    pub(crate) fn note_failed(&mut self, member: Key<Member>, key: Key<Message>) {
-        let Member { id, takes_recalls, .. } = self.members.all[member];
-        if takes_recalls && self.is_ordered() {
-            self.recalls.failed.entry(id).or_default().insert((self.messages[key].token, self.messages[key].offset));
+    /// Call this after a member has returned a recalled job. If the job is queued, it goes to the member that holds the
+    /// fewest.
+    pub(crate) fn handle_returned(&mut self, key: Key<Job>) {
+        if matches!(self.all[key].state, State::Queued) {
+            self.all[key].recall = Recall::Returned;
         }
     }
 
-    /// Recalls the messages that follow failed ones. Call this before the assignments. One pass serves all failures of a member.
-    pub(crate) fn recall_successors(&mut self) {
+    /// Leaves a recalled job with its member, which has begun it.
+    pub(crate) fn handle_kept(&mut self, key: Key<Job>, members: &Members) {
+        self.end_recall(key, Recall::Kept);
+        if let Some(partition) = self.all[key].partition {
+            self.partitions.place(partition, members, false);
+        }
+    }
+
+    /// Recalls the jobs that follow failed ones. Call this before the deliveries. One pass serves all failures of a
+    /// member.
+    pub(crate) fn recall_successors(&mut self, members: &Members) {
         for (id, failed) in std::mem::take(&mut self.recalls.failed) {
-            if let Some(member) = self.members.find(id).filter(|key| self.members.all[*key].takes_recalls) {
-                self.recall_after(member, &failed);
+            let Some(member) = members.find(id) else { continue };
+            let is_later =
+                |job: &Job| failed.range((job.token, Offset::ZERO)..(job.token, job.offset)).next().is_some();
+            let later: Vec<_> = self.held_by(member).filter(|key| is_later(&self.all[*key])).collect();
+            for key in later {
+                self.recall_from_holder(key, members);
             }
         }
     }
 
-    fn recall_after(&mut self, member: Key<Member>, failed: &BTreeSet<(Token, Offset)>) {
-        let is_later = |it: &Message| failed.range((it.token, Offset::ZERO)..(it.token, it.offset)).next().is_some();
-        let held = self.members.all[member].held.iter(&self.messages);
-        for key in held.filter(|key| is_later(&self.messages[*key])).collect::<Vec<_>>() {
-            self.ensure_partition(key);
-            self.recall(member, key);
+    /// Recalls the jobs that keep urgent ones waiting. Call this before the deliveries.
+    pub(crate) fn recall_for_priority(&mut self, now: Timestamp, members: &Members) {
+        if self.recalls.priority_at.is_none_or(|at| now < at) {
+            return;
         }
+        let is_slow = |key| self.waiting_since(key, members).is_some_and(|since| now.since(since) >= WAIT_MAX);
+        let slow: Vec<_> = members.iter().map(|(key, _)| key).filter(|key| is_slow(*key)).collect();
+        for member in slow {
+            self.recall_less_urgent(member, members);
+        }
+        self.recalls.priority_at = Some(now.plus(WAIT_MAX));
     }
 
-    /// Recalls messages for the idle members, and passes all recalls to `out`. Call this after the assignments.
-    pub(crate) fn flush_recalls(&mut self, now: Timestamp, out: &mut Outbox) {
-        self.recalls.due_at = None;
-        // Queued messages feed an idle member, unless the busy members hold all that the group may hand out.
-        let lacks_work = self.schedule.first_queued().is_none() || !self.may_assign();
-        if !self.is_ordered() && self.take_over.is_none() && lacks_work && !Bug::KeepWaiting.is_planted() {
-            self.share_waiting(now);
+    /// Recalls jobs for the idle members, and passes all recalls to `out`. Call this after the deliveries.
+    /// `may_deliver` says whether the group's limits allow another delivery.
+    pub(crate) fn flush_recalls(&mut self, now: Timestamp, members: &Members, may_deliver: bool, out: &mut Outbox) {
+        self.recalls.fairness_at = None;
+        // Queued jobs feed an idle member, unless the busy members hold all that the group may hand out.
+        let lacks_work = self.first_queued().is_none() || !may_deliver;
+        if !self.is_ordered() && !members.is_awaiting() && lacks_work && !Bug::KeepWaiting.is_planted() {
+            self.recall_for_fairness(now, members);
         }
-        let is_connected = |id| self.members.find(id).is_some_and(|key| self.members.all[key].takes_recalls);
+        let is_connected = |id| members.find(id).is_some_and(|key| members[key].takes_recalls);
         out.recalls.extend(self.recalls.unsent.drain(..).filter(|(id, ..)| is_connected(*id)));
     }
 
-    /// Sets the state of a message's recall. If the group has waited for an answer, it does so no longer.
-    pub(crate) fn end_recall(&mut self, key: Key<Message>, to: Recall) {
-        let message = &mut self.messages[key];
-        if std::mem::replace(&mut message.recall, to) == Recall::Asked
-            && let Some(holder) = message.holder()
+    /// When a flush must look for jobs to recall.
+    pub(crate) fn next_recall(&self, members: &Members) -> Option<Timestamp> {
+        let priority_at = self.recalls.priority_at.filter(|_| self.outstanding().jobs > 1 && !members.is_awaiting());
+        self.recalls.fairness_at.into_iter().chain(priority_at).min()
+    }
+
+    /// Sets the state of a job's recall. If the group has waited for an answer, it does so no longer.
+    pub(super) fn end_recall(&mut self, key: Key<Job>, to: Recall) {
+        let job = &mut self.all[key];
+        if std::mem::replace(&mut job.recall, to) == Recall::Asked
+            && let Some(holder) = job.holder()
         {
-            self.members.all[holder].recalled -= 1;
-            message.partition.into_iter().for_each(|partition| self.partitions.resume(partition));
+            self.recalls.unanswered[holder] -= 1;
+            if let Some(partition) = job.partition {
+                self.partitions.resume(partition);
+            }
         }
     }
 
-    fn share_waiting(&mut self, now: Timestamp) {
-        let busy = self.members.all.iter().filter_map(|(key, member)| Some((key, self.waiting_since(member)?)));
+    pub(super) fn check_recalls(&self, members: &Members) {
+        for (key, member) in members.iter() {
+            let recalled = self.held_by(key).filter(|key| self.all[*key].is_recalled());
+            assert_eq!(recalled.count(), self.recalls.unanswered[key], "recalls of {:?}", member.id);
+        }
+    }
+
+    fn recall_less_urgent(&mut self, member: Key<Member>, members: &Members) {
+        let priority_of =
+            |key: Key<Job>| self.partitions.priority_of(self.all[key].token).unwrap_or(self.all[key].priority);
+        let waiting = self.held_by(member).skip(1).filter(|key| self.all[*key].may_wait());
+        let waiting: Vec<_> = waiting.map(|key| (key, priority_of(key))).collect();
+        let next = self.first_queued().map(priority_of).max(self.partitions.first_priority(member));
+        let priorities: Vec<_> = waiting.iter().map(|(_, priority)| *priority).chain(next).collect();
+        let overtaken = priorities.iter().zip(priorities.iter().skip(1)).filter(|(earlier, later)| earlier < later);
+        let Some(urgent) = overtaken.map(|(_, later)| *later).max() else { return };
+        for (key, _) in waiting.into_iter().filter(|(_, priority)| *priority < urgent) {
+            self.recall_from_holder(key, members);
+        }
+    }
+
+    fn recall_for_fairness(&mut self, now: Timestamp, members: &Members) {
+        let busy = members.iter().filter_map(|(key, _)| Some((key, self.waiting_since(key, members)?)));
         let Some((member, since)) = busy.min_by_key(|(_, since)| *since) else { return };
-        let Some((idle, credit)) = self.members.idle_peers() else { return };
+        let Some((idle, credit)) = members.idle_peers() else { return };
         if now.since(since) < WAIT_MAX {
-            self.recalls.due_at = Some(since.plus(WAIT_MAX));
+            self.recalls.fairness_at = Some(since.plus(WAIT_MAX));
             return;
         }
-        let held = &self.members.all[member].held;
-        let load = self.members.all[member].load();
+        let held = self.held_list(member);
+        let load = members[member].load();
         let count = (load - load.div_ceil(idle + 1)).min(credit);
-        let newest = std::iter::successors(held.last(), |key| held.previous(&self.messages, *key));
-        // A member reads the recalls of a response before its messages. So it must have a message before it can return it.
+        let newest = std::iter::successors(held.last(), |key| held.previous(&self.all, *key));
+        // A member reads the recalls of a response before its jobs. So it must have a job before it can return it.
         let is_unsent =
-            |key: &Key<Message>| matches!(self.messages[*key].state, State::Outstanding { since, .. } if since == now);
+            |key: &Key<Job>| matches!(self.all[*key].state, State::Outstanding { since, .. } if since == now);
         let sent = newest.take(load - 1).skip_while(is_unsent);
-        let mut keys: Vec<_> = sent.take(count).take_while(|key| may_wait(&self.messages[*key])).collect();
-        keys.reverse();
-        keys.into_iter().for_each(|key| self.recall(member, key));
-        // This member may never answer, and another one may have waiting messages too.
-        self.recalls.due_at = Some(now.plus(WAIT_MAX));
-    }
-
-    /// Since when the second message of a member waits. `None` when the member has no message to return.
-    pub(crate) fn waiting_since(&self, member: &Member) -> Option<Timestamp> {
-        let may_return = member.takes_recalls && member.recalled == 0 && may_wait(&self.messages[member.held.last()?]);
-        let first = member.held.first().filter(|_| may_return)?;
-        let second = if member.hangs_on.is_some() { first } else { member.held.next(&self.messages, first)? };
-        if let State::Outstanding { since, .. } = self.messages[second].state { Some(since) } else { None }
-    }
-
-    fn recall(&mut self, member: Key<Member>, key: Key<Message>) {
-        let message = &mut self.messages[key];
-        if message.recall != Recall::None {
-            return;
+        let keys: Vec<_> = sent.take(count).take_while(|key| self.all[*key].may_wait()).collect();
+        for key in keys.into_iter().rev() {
+            self.recall_from_holder(key, members);
         }
-        message.recall = Recall::Asked;
-        self.members.all[member].recalled += 1;
-        self.recalls.unsent.push((self.members.all[member].id, message.vbucket, message.offset));
-        message.partition.into_iter().for_each(|partition| self.partitions.suspend(partition, &mut self.members));
+        // This member may never answer, and another one may have waiting jobs too.
+        self.recalls.fairness_at = Some(now.plus(WAIT_MAX));
     }
 
-    /// The message of an answer, if the group waits for that answer.
-    fn asked(&self, from: Session, vbucket: VBucketId, offset: Offset) -> Option<Key<Message>> {
-        let member = self.members.find(from.member).filter(|_| from.epoch == self.epoch)?;
-        self.held_by(member, vbucket, offset).filter(|key| self.messages[*key].recall == Recall::Asked)
+    /// Since when the second job of a member waits. `None` when the member has no job to return.
+    fn waiting_since(&self, key: Key<Member>, members: &Members) -> Option<Timestamp> {
+        let member = &members[key];
+        if !member.takes_recalls || self.recalls.unanswered[key] > 0 {
+            return None;
+        }
+        let held = self.held_list(key);
+        if !self.all[held.last()?].may_wait() {
+            return None;
+        }
+        let first = held.first()?;
+        let second = if member.hangs_on.is_some() { first } else { held.next(&self.all, first)? };
+        if let State::Outstanding { since, .. } = self.all[second].state { Some(since) } else { None }
     }
-
-    fn held_by(&self, member: Key<Member>, vbucket: VBucketId, offset: Offset) -> Option<Key<Message>> {
-        self.find_unsettled(vbucket, offset).filter(|key| self.messages[*key].holder() == Some(member))
-    }
-
-    pub(crate) fn find_unsettled(&self, vbucket: VBucketId, offset: Offset) -> Option<Key<Message>> {
-        if let Known::Unsettled(key) = self.vbuckets.find(vbucket, offset) { Some(key) } else { None }
-    }
-}
-
-/// Whether the holder may not have begun a message.
-pub(crate) fn may_wait(message: &Message) -> bool {
-    message.recall == Recall::None && !message.is_begun
 }

@@ -1,36 +1,36 @@
 //! The chunks of a backlog, as the coordinator tracks them.
 //!
-//! A chunk has two records. `jobs/N` holds up to 1,024 messages, and never changes. `states/N` is small, and says which of
-//! them are settled and which have failed. The group removes both when all messages of the chunk are settled.
+//! A chunk has two records. `jobs/N` holds up to 1,024 jobs, and never changes. `states/N` is small, and says which of
+//! them are settled and which have failed. The group removes both when all jobs of the chunk are settled.
 //!
-//! A few unsettled messages could keep many chunks in memory. So when the chunks are much larger than their unsettled
-//! messages, the group copies the messages of the emptiest chunks into a new one.
+//! A few unsettled jobs could keep many chunks in memory. So when the chunks are much larger than their unsettled
+//! jobs, the group copies the jobs of the emptiest chunks into a new one.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use super::codec::{BacklogRecord, States};
-use super::{Load, Place};
-use crate::message::Message;
+use super::codec::States;
+use crate::clock::Clock;
+use crate::jobs::{Job, Jobs, Load};
 use crate::pool::{Key, Pool};
-use crate::record::Mark;
+use crate::record::BacklogRecord;
 
-/// The most messages in a chunk.
+/// The most jobs in a chunk.
 pub(super) const MESSAGES_MAX: usize = 1_024;
-/// The messages of a chunk have at most this size, unless there is only one: 256 KiB.
+/// The jobs of a chunk have at most this size, unless there is only one: 256 KiB.
 const BYTES_MAX: usize = 256 << 10;
 /// The memory of a chunk's two records at a node, besides their payloads.
 const OVERHEAD_BYTES: usize = 768;
-/// About this many bytes of a chunk describe one message.
+/// About this many bytes of a chunk describe one job.
 const HEAD_BYTES: usize = 24;
 /// One batch of records has about this many bytes of states: 512 KiB. The other states follow with the next batch.
 const STATES_BYTES_MAX: usize = 512 << 10;
 
-pub(crate) struct Chunk {
+pub(super) struct Chunk {
     number: u64,
-    /// For each message of the record: its key while it is unsettled.
-    messages: Vec<Option<Key<Message>>>,
+    /// For each job of the record: its key while it is unsettled.
+    jobs: Vec<Option<Key<Job>>>,
     unsettled: Load,
     /// The memory of the chunk's records, without `states_bytes`.
     stored_bytes: usize,
@@ -52,7 +52,7 @@ pub(super) struct Chunks {
     dirty: VecDeque<Key<Chunk>>,
     /// Records that correct the stored chunks after a failover. They come first in the next batch.
     pub(super) repairs: Vec<BacklogRecord>,
-    /// The sum of [`Chunk::stored_bytes`] over the chunks with unsettled messages.
+    /// The sum of [`Chunk::stored_bytes`] over the chunks with unsettled jobs.
     stored_bytes: usize,
     /// The sum of [`Chunk::states_bytes`]. A compaction does not shrink the states.
     states_bytes: usize,
@@ -61,22 +61,22 @@ pub(super) struct Chunks {
 }
 
 impl Chunk {
-    /// Whether a message of `bytes` fits into a chunk that has this load.
+    /// Whether a job of `bytes` fits into a chunk that has this load.
     pub(super) fn has_room(load: Load, bytes: usize) -> bool {
-        load.messages == 0 || load.messages < MESSAGES_MAX && load.bytes + bytes <= BYTES_MAX
+        load.jobs == 0 || load.jobs < MESSAGES_MAX && load.bytes + bytes <= BYTES_MAX
     }
 
-    /// The size of the unsettled messages in a chunk.
+    /// The size of the unsettled jobs in a chunk.
     fn needed_bytes(&self) -> usize {
-        self.unsettled.bytes + self.unsettled.messages * HEAD_BYTES
+        self.unsettled.bytes + self.unsettled.jobs * HEAD_BYTES
     }
 
-    fn states(&self, messages: &Pool<Message>, mark: impl Fn(&Message) -> Option<Mark>) -> States {
+    fn states(&self, jobs: &Jobs, own_clock: Clock) -> States {
         let mut states = States::default();
-        for (index, key) in self.messages.iter().enumerate() {
-            match key.map(|key| &messages[key]) {
+        for (index, key) in self.jobs.iter().enumerate() {
+            match *key {
                 None => states.settle(index),
-                Some(message) => states.add(index, message, mark(message)),
+                Some(key) => states.add(index, &jobs[key], jobs.mark(key, own_clock)),
             }
         }
         states
@@ -114,23 +114,23 @@ impl Chunks {
         self.by_number.get(&number).copied()
     }
 
-    /// The unsettled message at an index of a chunk.
-    pub(super) fn message(&self, chunk: Key<Chunk>, index: u16) -> Option<Key<Message>> {
-        self.all[chunk].messages.get(usize::from(index)).copied().flatten()
+    /// The unsettled job at an index of a chunk.
+    pub(super) fn job(&self, chunk: Key<Chunk>, index: u16) -> Option<Key<Job>> {
+        self.all[chunk].jobs.get(usize::from(index)).copied().flatten()
     }
 
-    /// Adds a chunk whose record has `payload_bytes`, and sets the place of its unsettled messages. It must have some.
+    /// Adds a chunk whose record has `payload_bytes`, and notes it in its unsettled jobs. It must have some.
     pub(super) fn insert(
         &mut self,
         number: u64,
-        keys: Vec<Option<Key<Message>>>,
+        keys: Vec<Option<Key<Job>>>,
         payload_bytes: usize,
-        messages: &mut Pool<Message>,
+        jobs: &mut Jobs,
     ) -> Key<Chunk> {
         let stored_bytes = payload_bytes + OVERHEAD_BYTES;
         let new = Chunk {
             number,
-            messages: keys,
+            jobs: keys,
             unsettled: Load::default(),
             stored_bytes,
             states_bytes: 0,
@@ -139,43 +139,42 @@ impl Chunks {
         };
         let key = self.all.insert(new);
         let chunk = &mut self.all[key];
-        for (message, index) in chunk.messages.iter().zip(0..).filter_map(|(message, index)| Some(((*message)?, index)))
-        {
-            messages[message].place = Place::Saved { chunk: key, index };
-            chunk.unsettled.add(&messages[message]);
+        for (job, index) in chunk.jobs.iter().zip(0..).filter_map(|(job, index)| Some(((*job)?, index))) {
+            jobs.set_chunk(job, key.cast(), index);
+            chunk.unsettled.add(&jobs[job]);
         }
-        assert!(chunk.unsettled.messages > 0, "chunk {number} has no unsettled message");
+        assert!(chunk.unsettled.jobs > 0, "chunk {number} has no unsettled job");
         self.stored_bytes += stored_bytes;
         self.needed_bytes += chunk.needed_bytes();
         self.by_number.insert(number, key);
         key
     }
 
-    /// Adds a new chunk with these messages, and puts its records into `out`.
+    /// Adds a new chunk with these jobs, and puts its records into `out`.
     pub(super) fn create(
         &mut self,
-        keys: &[Key<Message>],
+        keys: &[Key<Job>],
         payload: Bytes,
-        messages: &mut Pool<Message>,
-        mark: impl Fn(&Message) -> Option<Mark>,
+        jobs: &mut Jobs,
+        own_clock: Clock,
         out: &mut Vec<BacklogRecord>,
     ) {
         let number = self.next_number;
         self.next_number += 1;
-        let chunk = self.insert(number, keys.iter().copied().map(Some).collect(), payload.len(), messages);
-        let states = self.all[chunk].states(messages, mark);
+        let chunk = self.insert(number, keys.iter().copied().map(Some).collect(), payload.len(), jobs);
+        let states = self.all[chunk].states(jobs, own_clock);
         out.push(BacklogRecord::chunk(number, payload));
         out.extend((states != States::default()).then(|| self.encode_states(chunk, &states)));
     }
 
-    /// Removes a message with a body of `bytes` from a chunk.
+    /// Removes a job with a body of `bytes` from a chunk.
     pub(super) fn release(&mut self, key: Key<Chunk>, index: u16, bytes: usize) {
         let chunk = &mut self.all[key];
-        let message = chunk.messages.get_mut(usize::from(index)).and_then(Option::take);
-        assert!(message.is_some(), "chunk {} has a message at {index}", chunk.number);
-        chunk.unsettled = Load { messages: chunk.unsettled.messages - 1, bytes: chunk.unsettled.bytes - bytes };
+        let job = chunk.jobs.get_mut(usize::from(index)).and_then(Option::take);
+        assert!(job.is_some(), "chunk {} has a job at {index}", chunk.number);
+        chunk.unsettled = Load { jobs: chunk.unsettled.jobs - 1, bytes: chunk.unsettled.bytes - bytes };
         self.needed_bytes -= bytes + HEAD_BYTES;
-        if chunk.unsettled.messages == 0 {
+        if chunk.unsettled.jobs == 0 {
             self.stored_bytes -= chunk.stored_bytes;
         }
         self.mark_dirty(key);
@@ -191,25 +190,25 @@ impl Chunks {
         self.all[key].is_urgent = true;
     }
 
-    /// When the chunks waste much memory, empties the emptiest ones. Returns their messages, which fit into one chunk. The
-    /// caller must save these messages in the same batch of records.
-    pub(super) fn take_sparse(&mut self) -> Vec<Key<Message>> {
+    /// When the chunks waste much memory, empties the emptiest ones. Returns their jobs, which fit into one chunk. The
+    /// caller must save these jobs in the same batch of records.
+    pub(super) fn take_sparse(&mut self) -> Vec<Key<Job>> {
         if self.stored_bytes <= self.needed_bytes + self.needed_bytes / 4 + 2 * BYTES_MAX {
             return Vec::new();
         }
         // The unsettled share of a chunk, in percent.
         let share = |chunk: &Chunk| chunk.needed_bytes() * 100 / chunk.stored_bytes;
-        let used = self.all.iter().filter(|(_, chunk)| chunk.unsettled.messages > 0 && share(chunk) < 80);
+        let used = self.all.iter().filter(|(_, chunk)| chunk.unsettled.jobs > 0 && share(chunk) < 80);
         let mut sparse: Vec<_> = used.map(|(key, chunk)| (share(chunk), key)).collect();
         sparse.sort_by_key(|(share, _)| *share);
         let (mut keys, mut bytes) = (Vec::new(), 0);
         for (_, key) in sparse {
             let chunk = &mut self.all[key];
             bytes += chunk.unsettled.bytes;
-            if !keys.is_empty() && (keys.len() + chunk.unsettled.messages > MESSAGES_MAX || bytes > BYTES_MAX) {
+            if !keys.is_empty() && (keys.len() + chunk.unsettled.jobs > MESSAGES_MAX || bytes > BYTES_MAX) {
                 break;
             }
-            keys.extend(chunk.messages.iter_mut().filter_map(Option::take));
+            keys.extend(chunk.jobs.iter_mut().filter_map(Option::take));
             self.needed_bytes -= chunk.needed_bytes();
             self.stored_bytes -= chunk.stored_bytes;
             chunk.unsettled = Load::default();
@@ -218,24 +217,19 @@ impl Chunks {
         keys
     }
 
-    /// Puts the outdated states into `out`, and the removals of the chunks without unsettled messages.
-    pub(super) fn store_states(
-        &mut self,
-        messages: &Pool<Message>,
-        mark: impl Fn(&Message) -> Option<Mark>,
-        out: &mut Vec<BacklogRecord>,
-    ) {
+    /// Puts the outdated states into `out`, and the removals of the chunks without unsettled jobs.
+    pub(super) fn store_states(&mut self, jobs: &Jobs, own_clock: Clock, out: &mut Vec<BacklogRecord>) {
         let mut bytes = 0;
         for key in std::mem::take(&mut self.dirty) {
             let chunk = &mut self.all[key];
-            if chunk.unsettled.messages == 0 {
+            if chunk.unsettled.jobs == 0 {
                 let Chunk { number, states_bytes, .. } = self.all.remove(key);
                 self.states_bytes -= states_bytes;
                 self.by_number.remove(&number);
                 out.extend(BacklogRecord::removals(number));
             } else if std::mem::take(&mut chunk.is_urgent) || bytes < STATES_BYTES_MAX {
                 chunk.is_dirty = false;
-                let states = chunk.states(messages, &mark);
+                let states = chunk.states(jobs, own_clock);
                 let record = self.encode_states(key, &states);
                 bytes += record.payload.len();
                 out.push(record);

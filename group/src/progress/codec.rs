@@ -9,8 +9,8 @@ use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 
 use super::chunks::MESSAGES_MAX;
-use crate::message::Message;
-use crate::record::{Mark, RecordError, VERSION, check_version, malformed};
+use crate::jobs::Job;
+use crate::record::{BacklogRecord, Mark, RecordError, VERSION, check_version, malformed};
 
 /// The name of a record with saved messages is this prefix and the number of its chunk.
 pub const CHUNK_PREFIX: &str = "jobs/";
@@ -18,15 +18,6 @@ pub const CHUNK_PREFIX: &str = "jobs/";
 pub const STATES_PREFIX: &str = "states/";
 /// A record must fit into one push. A chunk omits a longer body, so a failover reports that message as lost.
 const BODY_BYTES_MAX: usize = BATCH_BYTES_MAX - 1_024 - 512;
-
-/// One record of a backlog.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct BacklogRecord {
-    /// The record's name within its group, such as `jobs/7`.
-    pub name: String,
-    /// The content. An empty payload removes the record.
-    pub payload: Bytes,
-}
 
 /// A message in a chunk.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -58,8 +49,8 @@ pub(super) struct States {
 struct ChunkRecord {
     #[prost(uint32, tag = "1")]
     version: u32,
-    /// Five numbers for each message: vbucket, offset, token, time and length. The time is the difference to that of the
-    /// previous message, modulo 2^64.
+    /// Five numbers for each message: vbucket, offset, token, time and length. The time is the difference to that of
+    /// the previous message, modulo 2^64.
     #[prost(uint64, repeated, tag = "2")]
     heads: Vec<u64>,
     #[prost(bytes = "bytes", tag = "3")]
@@ -152,10 +143,10 @@ impl States {
     }
 
     /// Records the deliveries and the mark of an unsettled message.
-    pub(super) fn add(&mut self, index: usize, message: &Message, mark: Option<Mark>) {
-        if message.attempts > 0 || mark.is_some() {
-            self.tried.insert(index, (message.attempts, mark.unwrap_or_default()));
-            self.errors.extend(message.error.clone().map(|error| (index as u64, error)));
+    pub(super) fn add(&mut self, index: usize, job: &Job, mark: Option<Mark>) {
+        if job.attempts > 0 || mark.is_some() {
+            self.tried.insert(index, (job.attempts, mark.unwrap_or_default()));
+            self.errors.extend(job.error.clone().map(|error| (index as u64, error)));
         }
     }
 
@@ -169,14 +160,14 @@ impl States {
     }
 }
 
-pub(super) fn encode_chunk<'a>(messages: impl Iterator<Item = &'a Message> + Clone) -> Bytes {
+pub(super) fn encode_chunk<'a>(jobs: impl Iterator<Item = &'a Job> + Clone) -> Bytes {
     let (mut heads, mut previous) = (Vec::new(), 0);
-    let mut bodies = BytesMut::with_capacity(messages.clone().map(Message::body_len).sum());
-    for message in messages {
-        let body = message.body.as_deref().filter(|body| body.len() <= BODY_BYTES_MAX).unwrap_or_default();
-        let time = message.stored_at.wrapping_sub(std::mem::replace(&mut previous, message.stored_at));
-        let (vbucket, token) = (message.vbucket.0.into(), message.token.0.into());
-        heads.extend([vbucket, message.offset.0, token, time.cast_unsigned(), body.len() as u64]);
+    let mut bodies = BytesMut::with_capacity(jobs.clone().map(Job::body_len).sum());
+    for job in jobs {
+        let body = job.body.as_deref().filter(|body| body.len() <= BODY_BYTES_MAX).unwrap_or_default();
+        let time = job.stored_at.wrapping_sub(std::mem::replace(&mut previous, job.stored_at));
+        let (vbucket, token) = (job.vbucket.0.into(), job.token.0.into());
+        heads.extend([vbucket, job.offset.0, token, time.cast_unsigned(), body.len() as u64]);
         bodies.extend_from_slice(body);
     }
     ChunkRecord { version: VERSION, heads, bodies: bodies.freeze() }.encode_to_vec().into()

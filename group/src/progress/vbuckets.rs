@@ -1,15 +1,15 @@
 //! The state of a group in all its vbuckets.
 //!
 //! A group has a position in up to 1,024 vbuckets, but work in only a few of them. A vbucket without work *rests*: the
-//! group keeps only its lineage and its read position, in a few bytes. A message or a gap makes the vbucket *active*, with
-//! a whole [`VBucket`]. So the size of a group follows its work.
+//! group keeps only its lineage and its read position, in a few bytes. A message or a gap makes the vbucket *active*,
+//! with a whole [`VBucket`]. So the size of a group follows its work.
 
 use broky_proto::id::{Lineage, Offset, VBucketId};
 
-use crate::vbucket::{Known, VBucket};
+use super::vbucket::{Known, VBucket};
 
 #[derive(Default)]
-pub(crate) struct VBuckets {
+pub(super) struct VBuckets {
     /// By vbucket id. Empty while all vbuckets rest.
     active: Vec<Option<Box<VBucket>>>,
     active_count: usize,
@@ -35,13 +35,13 @@ struct Column {
 
 impl VBuckets {
     /// The state of a vbucket, unless the vbucket rests or is unknown.
-    pub(crate) fn active(&self, id: VBucketId) -> Option<&VBucket> {
+    pub(super) fn active(&self, id: VBucketId) -> Option<&VBucket> {
         self.active.get(usize::from(id.0))?.as_deref()
     }
 
     /// The state of a vbucket. The vbucket becomes active.
     #[inline]
-    pub(crate) fn at(&mut self, id: VBucketId) -> &mut VBucket {
+    pub(super) fn at(&mut self, id: VBucketId) -> &mut VBucket {
         if self.active(id).is_none() {
             self.activate(id);
         }
@@ -50,16 +50,16 @@ impl VBuckets {
     }
 
     /// The lineage of a vbucket, and the next offset to read.
-    pub(crate) fn position(&self, id: VBucketId) -> Option<(Lineage, Offset)> {
+    pub(super) fn position(&self, id: VBucketId) -> Option<(Lineage, Offset)> {
         self.active(id).map(|vbucket| (vbucket.lineage, vbucket.next)).or_else(|| self.resting(id))
     }
 
     /// The position of a vbucket that rests.
-    pub(crate) fn resting(&self, id: VBucketId) -> Option<(Lineage, Offset)> {
+    pub(super) fn resting(&self, id: VBucketId) -> Option<(Lineage, Offset)> {
         self.resting.contains(id).then(|| (Lineage(self.lineages.get(id)), Offset(self.nexts.get(id))))
     }
 
-    pub(crate) fn find(&self, id: VBucketId, offset: Offset) -> Known {
+    pub(super) fn find(&self, id: VBucketId, offset: Offset) -> Known {
         match self.active(id) {
             Some(vbucket) => vbucket.find(offset),
             None if self.resting(id).is_some_and(|(_, next)| offset < next) => Known::Settled,
@@ -68,23 +68,23 @@ impl VBuckets {
     }
 
     /// All ids up to the highest known vbucket. Some of them can be unknown.
-    pub(crate) fn ids(&self) -> impl Iterator<Item = VBucketId> + use<> {
+    pub(super) fn ids(&self) -> impl Iterator<Item = VBucketId> + use<> {
         (0..=u16::MAX).take(self.active.len().max(self.resting.0.len() * 64)).map(VBucketId)
     }
 
-    pub(crate) fn all_active(&self) -> impl Iterator<Item = &VBucket> {
+    pub(super) fn all_active(&self) -> impl Iterator<Item = &VBucket> {
         self.active.iter().flatten().map(Box::as_ref)
     }
 
     /// Sets the stored position of a vbucket that is not active.
-    pub(crate) fn rest_at(&mut self, id: VBucketId, lineage: Lineage, next: Offset) {
+    pub(super) fn rest_at(&mut self, id: VBucketId, lineage: Lineage, next: Offset) {
         self.resting.insert(id);
         self.lineages.set(id, lineage.0);
         self.nexts.set(id, next.0);
     }
 
     /// Advances a vbucket that is not active.
-    pub(crate) fn move_to(&mut self, id: VBucketId, lineage: Lineage, offset: Offset) {
+    pub(super) fn move_to(&mut self, id: VBucketId, lineage: Lineage, offset: Offset) {
         let before = self.resting(id);
         let next = before.map_or(offset, |(_, next)| next.max(offset));
         if before != Some((lineage, next)) {
@@ -93,18 +93,18 @@ impl VBuckets {
         }
     }
 
-    pub(crate) fn has_moved(&self) -> bool {
+    pub(super) fn has_moved(&self) -> bool {
         !self.moved.0.is_empty()
     }
 
     /// The vbuckets that [`VBuckets::move_to`] has changed since the previous call.
-    pub(crate) fn take_moved(&mut self) -> impl Iterator<Item = VBucketId> + use<> {
+    pub(super) fn take_moved(&mut self) -> impl Iterator<Item = VBucketId> + use<> {
         let moved = std::mem::take(&mut self.moved);
         (0..=u16::MAX).take(moved.0.len() * 64).map(VBucketId).filter(move |id| moved.contains(*id))
     }
 
     /// Lets the vbuckets without work rest.
-    pub(crate) fn shrink(&mut self) {
+    pub(super) fn shrink(&mut self) {
         let mut active = std::mem::take(&mut self.active);
         for (id, place) in (0..=u16::MAX).map(VBucketId).zip(&mut active) {
             if let Some(vbucket) = place.take_if(|vbucket| vbucket.may_rest()) {
@@ -120,7 +120,7 @@ impl VBuckets {
     }
 
     /// The memory of the positions, without that of unsettled messages.
-    pub(crate) fn heap_bytes(&self) -> usize {
+    pub(super) fn heap_bytes(&self) -> usize {
         let active = self.active.len() * size_of::<usize>() + self.active_count * size_of::<VBucket>();
         active + self.lineages.bytes.len() + self.nexts.bytes.len()
     }

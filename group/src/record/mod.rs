@@ -1,18 +1,19 @@
-//! The records that a group stores: its [`Progress`] in each vbucket, and its [`Roster`]. [`crate::backlog`] has the
+//! The records that a group stores: its [`Progress`] in each vbucket, and its [`Roster`]. [`crate::progress`] has the
 //! records with saved messages.
 //!
 //! Both are encoded in protobuf, so that a later version can add fields. The version number in a record rises when an
 //! older version of broky would misread the record. A [`Progress`] without unsettled messages takes about 10 bytes.
 //! Each run of unsettled messages adds about 3 bytes.
 
+mod roster;
+
 use broky_proto::id::{Lineage, Offset, Token, VBucketId};
 use bytes::Bytes;
 use prost::Message as _;
 use thiserror::Error;
 
-use crate::members::{MEMBERS_MAX, MemberId};
-use crate::options::{OptionError, Options, WhenFull};
-use crate::outbox::Gap;
+pub use self::roster::{Roster, Timeline};
+use crate::options::OptionError;
 
 /// The version of the records that broky 0.2 reads correctly.
 const FIRST_VERSION: u32 = 1;
@@ -69,23 +70,6 @@ pub struct Mark {
     pub lease: u32,
 }
 
-/// The changes of a group. Times are in Unix nanoseconds, and 0 in a record of broky 0.2.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub struct Timeline {
-    /// The number of updates.
-    pub updates: u64,
-    /// The number of seeks.
-    pub seeks: u64,
-    /// When the group was created, or the time of the last seek. Older messages are its *history*. 1 once it has read them.
-    pub started_at: i64,
-    /// The group skips the messages that were stored before this time. 0 once it has read its history.
-    pub skips_before: i64,
-    /// Since when the group has no members. Only broky 0.3 ends a group by this time. 0 while it has members.
-    pub idle_since: i64,
-    /// Whether the writer of the roster has stored the group's own clock too. Broky 0.3 uses the wall clock instead.
-    pub has_own_clock: bool,
-}
-
 /// Unsettled messages with contiguous offsets and the same number of deliveries.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct UnsettledRun {
@@ -97,15 +81,27 @@ pub struct UnsettledRun {
     pub attempts: u32,
 }
 
-/// The options of a group, and its members. After a failover, the next coordinator waits for these members to rejoin.
-#[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct Roster {
-    /// The group's options.
-    pub options: Options,
-    /// The id and name of each member.
-    pub members: Vec<(MemberId, String)>,
-    /// The changes of the group.
-    pub timeline: Timeline,
+/// Messages of one vbucket that the group lost before a member settled them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Gap {
+    /// The first lost offset.
+    pub from: Offset,
+    /// The offset after the last lost message. Not every message in `from..to` need be lost: members may have received
+    /// some of them.
+    pub to: Offset,
+    /// The number of lost messages. For messages that the group could not read in time, it is the number of their
+    /// offsets, which includes messages that do not match the group's patterns. A value of
+    /// [`COUNTED_GAP_MAX`](broky_proto::limits::COUNTED_GAP_MAX) or more means that the number is unknown.
+    pub messages: u64,
+}
+
+/// One record of a backlog.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct BacklogRecord {
+    /// The record's name within its group, such as `jobs/7`.
+    pub name: String,
+    /// The content. An empty payload removes the record.
+    pub payload: Bytes,
 }
 
 /// Why stored bytes are not a valid record. After this error, the caller must not start the consumer group. Without its
@@ -181,41 +177,6 @@ struct TableRecord {
     ends: Vec<i64>,
 }
 
-#[derive(Clone, PartialEq, prost::Message)]
-struct RosterRecord {
-    #[prost(uint32, tag = "1")]
-    version: u32,
-    /// The options that broky 0.2 knows: each name is followed by its value. That version refuses other names here.
-    #[prost(string, repeated, tag = "2")]
-    options: Vec<String>,
-    #[prost(fixed64, repeated, tag = "3")]
-    members: Vec<u64>,
-    #[prost(string, repeated, tag = "4")]
-    names: Vec<String>,
-    #[prost(bytes = "bytes", repeated, tag = "5")]
-    patterns: Vec<Bytes>,
-    #[prost(bytes = "bytes", repeated, tag = "6")]
-    key_partitions: Vec<Bytes>,
-    /// The other options, in the form of `options`.
-    #[prost(string, repeated, tag = "7")]
-    later_options: Vec<String>,
-    #[prost(uint64, tag = "8")]
-    updates: u64,
-    #[prost(uint64, tag = "9")]
-    seeks: u64,
-    #[prost(sfixed64, tag = "10")]
-    started_at: i64,
-    #[prost(sfixed64, tag = "11")]
-    skips_before: i64,
-    #[prost(sfixed64, tag = "12")]
-    idle_since: i64,
-    #[prost(bool, tag = "13")]
-    has_own_clock: bool,
-}
-
-/// The number of options in [`RosterRecord::options`].
-const FIRST_OPTIONS: usize = 5;
-
 impl Mark {
     /// The second number has the suspicions in its lowest byte, then the flags, and then the lease. Broky 0.3 knows only the
     /// suspicions, so the other fields stay 0 until all nodes are upgraded.
@@ -235,6 +196,22 @@ impl Mark {
             is_released: flags & 2 != 0,
             is_revived: flags & 4 != 0,
             lease: u32::from_le_bytes(lease),
+        }
+    }
+}
+
+impl Gap {
+    /// The gap of one lost message.
+    pub(crate) fn of_one(offset: Offset) -> Self {
+        Self { from: offset, to: offset.plus(1), messages: 1 }
+    }
+
+    /// Joins two gaps of a vbucket into one gap that covers both.
+    pub(crate) fn join(self, other: Self) -> Self {
+        Self {
+            from: self.from.min(other.from),
+            to: self.to.max(other.to),
+            messages: self.messages.saturating_add(other.messages),
         }
     }
 }
@@ -396,53 +373,6 @@ fn decode_runs(runs: &[[u64; 3]], end: u64) -> Option<Vec<UnsettledRun>> {
         Some(UnsettledRun { first: Offset(first), count: *count, attempts: u32::try_from(*attempts).ok()? })
     };
     runs.iter().map(decode).collect()
-}
-
-impl Roster {
-    /// Encodes the options and members as a record.
-    #[must_use]
-    pub fn encode(&self) -> Vec<u8> {
-        let values = self.options.portable_values();
-        let mut options: Vec<_> = values.flat_map(|(name, value)| [name.to_owned(), value]).collect();
-        let later_options = options.split_off(2 * FIRST_OPTIONS);
-        let (members, names) = self.members.iter().map(|(id, name)| (id.0, name.clone())).unzip();
-        let Options { patterns, key_partitions, when_full, .. } = self.options.clone();
-        let Timeline { updates, seeks, started_at, skips_before, idle_since, has_own_clock } = self.timeline;
-        let record = RosterRecord {
-            version: if when_full == WhenFull::Reject || seeks > 0 { VERSION } else { FIRST_VERSION },
-            options,
-            members,
-            names,
-            patterns,
-            key_partitions,
-            later_options,
-            updates,
-            seeks,
-            started_at,
-            skips_before,
-            idle_since,
-            has_own_clock,
-        };
-        record.encode_to_vec()
-    }
-
-    /// Decodes a record.
-    ///
-    /// # Errors
-    /// See [`RecordError`].
-    pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
-        let record = RosterRecord::decode(bytes).map_err(malformed)?;
-        check_version(record.version)?;
-        if record.members.len() != record.names.len() || record.members.len() > MEMBERS_MAX {
-            return Err(RecordError::Members);
-        }
-        let options = [&record.options, &record.later_options].into_iter().flat_map(|list| list.as_chunks::<2>().0);
-        let options = Options::parse(options.map(|[name, value]| (name.as_str(), value.as_str())))?;
-        let options = options.reading(record.patterns, record.key_partitions);
-        let RosterRecord { updates, seeks, started_at, skips_before, idle_since, has_own_clock, .. } = record;
-        let timeline = Timeline { updates, seeks, started_at, skips_before, idle_since, has_own_clock };
-        Ok(Self { options, members: record.members.into_iter().map(MemberId).zip(record.names).collect(), timeline })
-    }
 }
 
 pub(crate) fn malformed(error: prost::DecodeError) -> RecordError {

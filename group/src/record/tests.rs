@@ -2,7 +2,10 @@
 
 use proptest::prelude::*;
 
+use super::roster::RosterRecord;
 use super::*;
+use crate::members::MemberId;
+use crate::options::Options;
 
 fn progress() -> impl Strategy<Value = Progress> {
     let runs = prop::collection::vec((0_u64..1 << 40, 1_u64..1_000, any::<u32>()), 0..20);
@@ -76,7 +79,9 @@ fn roster_round_trips() {
 #[test]
 fn records_of_a_later_version_are_refused() {
     let progress = ProgressRecord { version: 3, ..ProgressRecord::default() }.encode_to_vec();
-    let roster = RosterRecord { version: 3, ..RosterRecord::default() }.encode_to_vec();
+    let mut roster = RosterRecord::default();
+    roster.version = 3;
+    let roster = roster.encode_to_vec();
     assert_eq!(Progress::decode(&progress), Err(RecordError::Version(3)));
     assert_eq!(Roster::decode(&roster), Err(RecordError::Version(3)));
 }

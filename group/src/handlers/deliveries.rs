@@ -1,0 +1,115 @@
+//! Hands the waiting jobs to members and takers, and the dead letters to the coordinator.
+
+use broky_proto::time::Timestamp;
+
+use super::Lifecycle;
+use super::settlements::find_leased;
+use crate::jobs::{Job, Transition};
+use crate::limit::Limit;
+use crate::members::{Lease, Member, Taken, mix};
+use crate::options::Mode;
+use crate::outbox::{Assignment, DeadLetter, DeadReason, Outbox};
+use crate::pool::Key;
+
+/// Delivers jobs until the members have no credit, or the group has no job or reaches a limit.
+pub(crate) fn deliver(life: &mut Lifecycle<'_>, limit: &Limit, now: Timestamp, out: &mut Outbox) {
+    life.members.begin_deliveries(now);
+    while limit.may_deliver(life.jobs, life.options)
+        && let Some((key, member)) = next_delivery(life, now)
+    {
+        if life.members.takers_member() == Some(member) {
+            lease(life, now, key, member, out);
+        } else {
+            assign(life, now, key, member, out);
+        }
+    }
+    if life.options.mode == Mode::KeyAffinity {
+        life.members.await_credit(now.plus(life.options.ack_deadline));
+    }
+    answer_takers(life, now, out);
+}
+
+/// Asks the coordinator to push the new dead letters.
+pub(crate) fn send_dead_letters(life: &mut Lifecycle<'_>, out: &mut Outbox) {
+    while let Some(key) = life.jobs.first_dead_letter_due() {
+        let job = &life.jobs[key];
+        out.dead_letters.push(DeadLetter {
+            vbucket: job.vbucket,
+            offset: job.offset,
+            attempts: job.attempts,
+            reason: job.dead.unwrap_or(DeadReason::Attempts),
+            error: job.error.as_deref().cloned().unwrap_or_default(),
+            body: job.body.clone().unwrap_or_default(),
+        });
+        life.apply(key, Transition::SendDeadLetter);
+    }
+}
+
+fn next_delivery(life: &mut Lifecycle<'_>, now: Timestamp) -> Option<(Key<Job>, Key<Member>)> {
+    life.jobs.next_delivery(now, life.members, life.options.max_attempts, |id, last| life.progress.jobs_up_to(id, last))
+}
+
+fn assign(life: &mut Lifecycle<'_>, now: Timestamp, key: Key<Job>, holder: Key<Member>, out: &mut Outbox) {
+    count_delivery(life, now, key, holder);
+    life.apply(key, Transition::Deliver { holder, now });
+    let job = &life.jobs[key];
+    if job.is_suspect(life.options.max_attempts) {
+        life.members.isolate(holder);
+    }
+    out.assignments.push(Assignment {
+        member: life.members[holder].id,
+        vbucket: job.vbucket,
+        offset: job.offset,
+        attempt: job.attempts,
+        is_retried: job.is_released,
+        body: job.body.clone().unwrap_or_default(),
+    });
+}
+
+/// Leases a job to the next taker. If that taker cannot have it, answers the taker instead.
+fn lease(life: &mut Lifecycle<'_>, now: Timestamp, key: Key<Job>, member: Key<Member>, out: &mut Outbox) {
+    let Job { vbucket, offset, .. } = life.jobs[key];
+    let page_bytes = life.jobs[key].page_bytes();
+    let is_suspect = life.jobs[key].is_suspect(life.options.max_attempts);
+    if let Some(taken) = life.members.pop_full_taker(page_bytes, is_suspect) {
+        return answer(life, taken, out);
+    }
+    count_delivery(life, now, key, member);
+    let [a, b, c, ..] = mix(mix(life.members.epoch().0) ^ life.stats.deliveries).to_le_bytes();
+    let number = u32::from_le_bytes([a, b, c, 1]);
+    life.apply(key, Transition::Lease { number, until: now.plus(life.options.ack_deadline) });
+    if let Some(taken) = life.members.add_lease(Lease { vbucket, offset, number }, page_bytes, is_suspect) {
+        answer(life, taken, out);
+    }
+}
+
+#[inline]
+fn count_delivery(life: &mut Lifecycle<'_>, now: Timestamp, key: Key<Job>, member: Key<Member>) {
+    life.stats.deliveries += 1;
+    life.stats.redeliveries += u64::from(life.jobs[key].attempts > 0);
+    life.members.handle_delivered(now, member);
+}
+
+/// Answers the takers that have a lease.
+fn answer_takers(life: &mut Lifecycle<'_>, now: Timestamp, out: &mut Outbox) {
+    if life.members.takers_member().is_none() {
+        return;
+    }
+    while let Some(taken) = life.members.pop_served_taker() {
+        answer(life, taken, out);
+    }
+    if life.members.has_waiting_takers() || life.jobs.leased().jobs > 0 {
+        life.members.mark_takers_used(now);
+        life.progress.restart_idle(now);
+    }
+}
+
+fn answer(life: &mut Lifecycle<'_>, taken: Taken, out: &mut Outbox) {
+    if let [only] = *taken.leases
+        && let Some(key) = find_leased(life, only)
+    {
+        life.jobs.mark_begun(key);
+    }
+    life.progress.set_awaited(true);
+    out.taken.push(taken);
+}

@@ -1,0 +1,139 @@
+//! Carries out the transitions and exits of jobs, with their effects on the stored progress and the counters.
+//!
+//! `jobs/life.rs` decides which ones are possible, and where they lead.
+
+use crate::clock::Clock;
+use crate::jobs::{Exit, Job, Jobs, State, Transition};
+use crate::members::Members;
+use crate::options::Options;
+use crate::pool::Key;
+use crate::progress::ProgressStore;
+use crate::record::Gap;
+use crate::stats::Stats;
+
+/// The components that a change of a job's state can affect.
+pub(crate) struct Lifecycle<'a> {
+    pub(super) jobs: &'a mut Jobs,
+    pub(super) members: &'a mut Members,
+    pub(super) progress: &'a mut ProgressStore,
+    pub(super) stats: &'a mut Stats,
+    pub(super) options: &'a Options,
+    pub(super) clock: &'a Clock,
+}
+
+impl<'a> Lifecycle<'a> {
+    pub(crate) fn new(
+        jobs: &'a mut Jobs,
+        members: &'a mut Members,
+        progress: &'a mut ProgressStore,
+        stats: &'a mut Stats,
+        options: &'a Options,
+        clock: &'a Clock,
+    ) -> Self {
+        Self { jobs, members, progress, stats, options, clock }
+    }
+
+    /// Makes a transition. The job can leave the group instead, so `key` may be invalid afterwards.
+    #[inline]
+    pub(crate) fn apply(&mut self, key: Key<Job>, transition: Transition) {
+        self.mark_for_storing(key, transition);
+        let was_dead = self.jobs[key].is_kept_dead;
+        let state = match self.jobs.apply(key, transition, self.members, self.options, self.clock) {
+            Ok(state) => state,
+            Err(exit) => return self.remove(key, exit),
+        };
+        match state {
+            State::Unread => {
+                if let Some(exit) = self.progress.exit_without_body(&self.jobs[key]) {
+                    self.remove(key, exit);
+                }
+            }
+            State::Outstanding { .. } | State::Leased { .. } => self.progress.handle_delivered(&self.jobs[key]),
+            State::Dead if !was_dead => {
+                self.stats.dead_letters += 1;
+                self.progress.mark_changed(&self.jobs[key]);
+            }
+            State::Scheduled { .. }
+            | State::Queued
+            | State::Delayed { .. }
+            | State::Dead
+            | State::DeadLetterDue
+            | State::DeadLetterSent => {}
+        }
+    }
+
+    /// Removes a job from the group.
+    pub(crate) fn remove(&mut self, key: Key<Job>, exit: Exit) {
+        let job = self.jobs.remove(key, exit, self.members);
+        self.progress.handle_settled(&job);
+        match exit {
+            Exit::Acked | Exit::AckedLate => self.stats.acks += 1,
+            Exit::DeadLetterCommitted => self.stats.dead_letters += 1,
+            Exit::Expired => self.stats.expired += 1,
+            Exit::Dropped => {
+                self.stats.dropped += 1;
+                self.progress.note_gap(job.vbucket, Gap::of_one(job.offset), self.stats);
+            }
+            Exit::Lost => self.progress.note_gap(job.vbucket, Gap::of_one(job.offset), self.stats),
+            Exit::Forgotten => self.progress.forget(&job),
+            Exit::Deleted | Exit::Seek => {}
+        }
+    }
+
+    /// Lets an unread job of the backlog begin to wait. `was_passed` says whether a member may have received it before.
+    #[inline]
+    pub(super) fn admit(&mut self, key: Key<Job>, was_passed: bool) {
+        if self.jobs[key].body.is_none() {
+            return self.remove(key, Exit::Lost);
+        }
+        if let Some(due_ns) = self.jobs.apply_terms(key, self.clock) {
+            return self.apply(key, Transition::Schedule { due_ns });
+        }
+        self.jobs.promote_predecessors(key, self.members, |id, end| self.progress.jobs_before(id, end));
+        self.apply(key, Transition::Read { was_passed });
+    }
+
+    /// Lets a dead or delayed job run now. Returns false for any other job.
+    pub(crate) fn retry(&mut self, key: Key<Job>) -> bool {
+        let is_allowed = self.jobs[key].state.allows(Transition::Retry);
+        if is_allowed {
+            self.apply(key, Transition::Retry);
+        }
+        is_allowed
+    }
+
+    /// Deletes a job. Returns false when the job runs.
+    pub(crate) fn delete(&mut self, key: Key<Job>) -> bool {
+        let is_allowed = self.jobs[key].state.allows_exit(Exit::Deleted);
+        if is_allowed {
+            self.mark_for_operator(key);
+            self.remove(key, Exit::Deleted);
+        }
+        is_allowed
+    }
+
+    /// Decides which batch of records has the result of a transition.
+    #[inline]
+    fn mark_for_storing(&mut self, key: Key<Job>, transition: Transition) {
+        let job = &self.jobs[key];
+        match transition {
+            Transition::Fail { .. } | Transition::Return { .. } => self.progress.mark_changed(job),
+            Transition::Lease { .. } | Transition::SendDeadLetter => self.progress.mark_urgent(job),
+            Transition::Deliver { .. } if job.is_revived => self.progress.mark_urgent(job),
+            Transition::Retry => self.mark_for_operator(key),
+            // The caller marks a renewed lease, because only a taker's extension is urgent.
+            Transition::RenewLease { .. } => {}
+            Transition::Read { .. }
+            | Transition::Schedule { .. }
+            | Transition::Deliver { .. }
+            | Transition::Claim { .. }
+            | Transition::Due => {}
+        }
+    }
+
+    /// Makes the next batch of records store an operator's change of a job, also if no member has received the job.
+    fn mark_for_operator(&mut self, key: Key<Job>) {
+        self.progress.handle_delivered(&self.jobs[key]);
+        self.progress.mark_urgent(&self.jobs[key]);
+    }
+}

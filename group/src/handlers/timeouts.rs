@@ -1,0 +1,70 @@
+//! Handles the deadlines and delays that have expired.
+
+use broky_proto::time::Timestamp;
+
+use super::{Lifecycle, membership, take_over};
+use crate::jobs::{Blame, Job, Transition};
+use crate::members::{Member, TAKERS};
+use crate::pool::Key;
+
+/// One turn queues at most this many due jobs, so that a million of them do not stall the worker.
+const DUE_MAX: usize = 4_096;
+
+pub(crate) fn handle_timeout(life: &mut Lifecycle<'_>, now: Timestamp) {
+    if life.members.rejoin_deadline().is_some_and(|deadline| deadline <= now) {
+        take_over::finish(life);
+    }
+    let is_late = |member: &Key<Member>| life.jobs.first_late(now, *member, life.options.ack_deadline).is_some();
+    let late: Vec<_> = life.members.iter().map(|(member, _)| member).filter(is_late).collect();
+    for member in late {
+        take_back_late(life, now, member);
+    }
+    end_leases(life, now);
+    for _ in 0..DUE_MAX {
+        let Some((key, transition)) = life.jobs.next_due(*life.clock) else { break };
+        life.apply(key, transition);
+    }
+    while let Some(member) = life.members.time_out_credit(now) {
+        life.jobs.move_partitions_from(member, life.members);
+    }
+    while let Some((_, key)) = life.jobs.first_delayed().filter(|(until, _)| *until <= now) {
+        life.apply(key, Transition::Due);
+    }
+}
+
+/// Takes back a member's jobs that are past their deadline, and marks the member as silent.
+fn take_back_late(life: &mut Lifecycle<'_>, now: Timestamp, member: Key<Member>) {
+    let shared_blame = Blame::among(life.members[member].outstanding);
+    while let Some(key) = life.jobs.first_late(now, member, life.options.ack_deadline) {
+        let Job { vbucket, offset, is_begun, .. } = life.jobs[key];
+        life.jobs.note_failed(&life.members[member], key);
+        life.jobs.send_recall(&life.members[member], vbucket, offset);
+        // A member that still hangs on one job has begun no other one.
+        let may_be_cause = life.members.start_hanging(member, (vbucket, offset));
+        let blame = if is_begun {
+            Blame::Certain
+        } else if may_be_cause {
+            shared_blame
+        } else {
+            Blame::Suspect
+        };
+        life.apply(key, Transition::Fail { blame, until: None });
+    }
+    if life.members.mark_silent(member) {
+        life.jobs.move_partitions_from(member, life.members);
+    }
+}
+
+/// Takes back the jobs whose lease has reached its deadline. Removes the takers' member when it is no longer needed.
+fn end_leases(life: &mut Lifecycle<'_>, now: Timestamp) {
+    while let Some((until, key)) = life.jobs.first_leased()
+        && life.members.lease_deadline(until) <= now
+    {
+        let blame = if life.jobs[key].is_begun { Blame::Certain } else { Blame::Suspect };
+        life.apply(key, Transition::Fail { blame, until: None });
+    }
+    if life.jobs.leased().jobs == 0 && life.members.are_takers_gone(now) {
+        membership::disconnect(life, TAKERS);
+        life.members.forget_takers();
+    }
+}

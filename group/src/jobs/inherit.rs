@@ -1,0 +1,121 @@
+//! Carries the states of jobs to the next coordinator.
+//!
+//! A job's *mark* is the part of its state that the group stores. The records do not say which member holds a job, so a
+//! rejoining member *claims* its jobs.
+
+use std::collections::BTreeMap;
+
+use broky_proto::id::{Offset, Token};
+use broky_proto::planted::Bug;
+
+use super::{Incoming, Job, Jobs, State};
+use crate::clock::Clock;
+use crate::members::{Held, Member};
+use crate::options::Mode;
+use crate::pool::Key;
+use crate::record::Mark;
+
+const NS_PER_MS: i64 = 1_000_000;
+
+impl Jobs {
+    /// The mark of a job, if it has one. `own_clock` is the group's own clock.
+    pub(crate) fn mark(&self, key: Key<Job>, own_clock: Clock) -> Option<Mark> {
+        let job = &self.all[key];
+        let until = match job.state {
+            State::Delayed { until } | State::Leased { until } => Some(until),
+            State::Unread => self.unread_delay(key),
+            State::Scheduled { .. }
+            | State::Queued
+            | State::Outstanding { .. }
+            | State::Dead
+            | State::DeadLetterDue
+            | State::DeadLetterSent => None,
+        };
+        let due_unix_ms = until.map_or(0, |until| (own_clock.unix_ns_at(until) / NS_PER_MS + 1).unsigned_abs());
+        let Job { failures, suspicions, is_kept_dead: is_dead, is_released, is_revived, lease, .. } = *job;
+        let mark = Mark { failures, suspicions, due_unix_ms, is_dead, is_released, is_revived, lease };
+        (mark != Mark::default()).then_some(mark)
+    }
+
+    /// Applies the stored mark of a job at a new coordinator. Returns whether the mark has the end of a delay or lease.
+    pub(crate) fn restore_mark(&mut self, key: Key<Job>, mark: Mark, own_clock: Clock) -> bool {
+        let job = &mut self.all[key];
+        job.failures = mark.failures;
+        job.suspicions = mark.suspicions;
+        job.is_kept_dead = mark.is_dead && !Bug::ForgetDead.is_planted();
+        job.is_released = mark.is_released;
+        job.is_revived = mark.is_revived;
+        job.is_inherited = true;
+        if mark.lease != 0 && Bug::ForgetLeases.is_planted() {
+            job.lease = 0;
+            return false;
+        }
+        job.lease = mark.lease;
+        let due_unix_ns = i64::try_from(mark.due_unix_ms).unwrap_or_default().saturating_mul(NS_PER_MS);
+        if due_unix_ns == 0 {
+            return false;
+        }
+        let ended_lease = (job.lease != 0).then_some(own_clock.now);
+        if let Some(until) = own_clock.time_at(due_unix_ns).or(ended_lease) {
+            self.set_unread_delay(key, until);
+        }
+        true
+    }
+
+    /// Adds a saved job at a new coordinator. The body is empty when only a member had it.
+    pub(crate) fn insert_saved(&mut self, saved: Incoming, attempts: u32, error: &str) -> Key<Job> {
+        let Incoming { vbucket, offset, token, stored_at, has_terms, body } = saved;
+        let body = Some(body).filter(|body| !body.is_empty());
+        let key = self.all.insert(Job { token, stored_at, has_terms, body, ..Job::new(vbucket, offset, attempts) });
+        self.set_error(key, error);
+        key
+    }
+
+    /// Whether a member may claim a job of this key_partition. With key affinity, no other member may hold one.
+    pub(crate) fn may_claim(&self, token: Token, member: Key<Member>) -> bool {
+        self.mode != Mode::KeyAffinity || self.partitions.may_hold(token, member)
+    }
+
+    /// Notes a member's claim. If this returns true, [`Transition::Claim`](super::Transition::Claim) must follow.
+    /// Otherwise the claim is outdated, and the job has not changed.
+    pub(crate) fn accept_claim(&mut self, key: Key<Job>, held: Held, max_attempts: u32) -> bool {
+        let Held { offset, token, attempt, .. } = held;
+        let is_delayed = self.unread_delay(key).is_some();
+        let job = &mut self.all[key];
+        if job.is_kept_dead || job.lease != 0 {
+            return false;
+        }
+        // The previous coordinator has stored the last failure, and so may have pushed the dead letter.
+        if !job.has_attempts_left(max_attempts) {
+            return false;
+        }
+        // The member may only repeat a settlement from before an operator's retry.
+        if job.is_revived || job.is_released && attempt < job.attempts {
+            return false;
+        }
+        // A member repeats its delayed nacks at a new coordinator. When the first nack is stored, the two count as one.
+        if attempt <= job.attempts && is_delayed {
+            job.failures = job.failures.saturating_sub(1);
+        }
+        job.attempts = job.attempts.max(attempt).max(1);
+        job.is_inherited = true;
+        job.read_priority(self.mode);
+        if job.body.is_none() {
+            job.token = token;
+        }
+        if self.mode == Mode::KeyAffinity {
+            if job.partition.is_none() {
+                job.partition = Some(self.partitions.add_job(token, job, self.mode));
+            }
+            let last = self.claimed.entry(token).or_insert(offset);
+            *last = offset.max(*last);
+        }
+        self.expiries.handle_claimed(key, job);
+        true
+    }
+
+    /// Ends the claims. With key affinity, returns the highest claimed offset of each key_partition.
+    pub(crate) fn end_claims(&mut self) -> BTreeMap<Token, Offset> {
+        std::mem::take(&mut self.claimed)
+    }
+}

@@ -1,0 +1,231 @@
+//! The jobs of a group, listed by their state.
+//!
+//! **Invariant:** each job is in the list or count of its state, and in no other. Only [`Jobs::set_state`] changes
+//! them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use broky_proto::id::{Offset, VBucketId};
+use broky_proto::time::Timestamp;
+
+use super::queue::{ByPriority, Queue};
+use super::recalls::Recall;
+use super::{Job, Jobs, Load, State};
+use crate::members::{Member, Members};
+use crate::pool::{Key, List, SideTable};
+
+/// Jobs by a time. Jobs with the same time are in the order of their vbuckets and offsets.
+pub(super) type ByTime<T> = BTreeSet<(T, VBucketId, Offset, Key<Job>)>;
+
+#[derive(Default)]
+pub(super) struct StateLists {
+    /// The ends of the nack delays and leases of unread jobs.
+    unread_delays: BTreeMap<Key<Job>, Timestamp>,
+    /// By due time on the cluster clock.
+    scheduled: ByTime<i64>,
+    /// The queued jobs without a [`Job::partition`]. Each other one is in the queue of its key_partition.
+    queued: ByPriority<Queue>,
+    /// The jobs that each member holds, in the order of their delivery.
+    outstanding: SideTable<Member, List<Job>>,
+    outstanding_load: Load,
+    /// By the end of the lease.
+    leased: ByTime<Timestamp>,
+    leased_load: Load,
+    /// By the time of the redelivery.
+    delayed: ByTime<Timestamp>,
+    dead: usize,
+    dead_letters_due: List<Job>,
+    dead_letters_sent: Load,
+}
+
+impl StateLists {
+    pub(super) fn add_member(&mut self, member: Key<Member>) {
+        self.outstanding.grow_to(member);
+    }
+
+    /// Counts the body of a job that a member has claimed before the coordinator read it.
+    pub(super) fn add_outstanding_body(&mut self, job: &Job) {
+        self.outstanding_load.bytes += job.body_len();
+    }
+}
+
+impl Jobs {
+    /// Changes the state of a job, and updates all lists and counters that depend on the state. The rules for a change
+    /// are in [`super::life`].
+    pub(super) fn set_state(&mut self, key: Key<Job>, to: State, members: &mut Members) {
+        self.end_recall(key, Recall::None);
+        let from = std::mem::replace(&mut self.all[key].state, to);
+        self.remove_from_list(key, from, members);
+        self.add_to_list(key, to, members);
+        if let Some(partition) = self.all[key].partition {
+            self.partitions.handle_transition(partition, from, to, members);
+        }
+    }
+
+    #[inline]
+    fn remove_from_list(&mut self, key: Key<Job>, state: State, members: &mut Members) {
+        let Job { vbucket, offset, partition, priority, .. } = self.all[key];
+        let lists = &mut self.lists;
+        match state {
+            State::Unread if lists.unread_delays.is_empty() => {}
+            State::Unread => _ = lists.unread_delays.remove(&key),
+            State::Scheduled { due_ns } => _ = lists.scheduled.remove(&(due_ns, vbucket, offset, key)),
+            State::Queued => match partition {
+                Some(partition) => self.partitions.queue(partition).remove(&mut self.all, key),
+                None => lists.queued.at(priority).remove(&mut self.all, key),
+            },
+            State::Outstanding { holder, since } => {
+                let held = &mut lists.outstanding[holder];
+                // The deadline of the holder's next job runs from `since` at the earliest.
+                if let Some(next) = held.next(&self.all, key)
+                    && let State::Outstanding { since: next_since, .. } = &mut self.all[next].state
+                {
+                    *next_since = since.max(*next_since);
+                }
+                held.remove(&mut self.all, key);
+                lists.outstanding_load.subtract(&self.all[key]);
+                members.remove_outstanding(holder);
+            }
+            State::Leased { until } => {
+                lists.leased.remove(&(until, vbucket, offset, key));
+                lists.leased_load.subtract(&self.all[key]);
+            }
+            State::Delayed { until } => _ = lists.delayed.remove(&(until, vbucket, offset, key)),
+            State::Dead => lists.dead -= 1,
+            State::DeadLetterDue => lists.dead_letters_due.remove(&mut self.all, key),
+            State::DeadLetterSent => lists.dead_letters_sent.subtract(&self.all[key]),
+        }
+    }
+
+    #[inline]
+    fn add_to_list(&mut self, key: Key<Job>, state: State, members: &mut Members) {
+        let Job { vbucket, offset, partition, priority, .. } = self.all[key];
+        let lists = &mut self.lists;
+        match state {
+            State::Unread => {}
+            State::Scheduled { due_ns } => _ = lists.scheduled.insert((due_ns, vbucket, offset, key)),
+            State::Queued => match partition {
+                Some(partition) => self.partitions.queue(partition).push_in_order(&mut self.all, key),
+                None => lists.queued.at(priority).push(&mut self.all, key),
+            },
+            State::Outstanding { holder, .. } => {
+                lists.outstanding[holder].push_back(&mut self.all, key);
+                lists.outstanding_load.add(&self.all[key]);
+                members.add_outstanding(holder);
+            }
+            State::Leased { until } => {
+                lists.leased.insert((until, vbucket, offset, key));
+                lists.leased_load.add(&self.all[key]);
+            }
+            State::Delayed { until } => _ = lists.delayed.insert((until, vbucket, offset, key)),
+            State::Dead => lists.dead += 1,
+            State::DeadLetterDue => lists.dead_letters_due.push_back(&mut self.all, key),
+            State::DeadLetterSent => lists.dead_letters_sent.add(&self.all[key]),
+        }
+    }
+
+    /// The end of the nack delay or lease of an unread job.
+    pub(super) fn unread_delay(&self, key: Key<Job>) -> Option<Timestamp> {
+        self.lists.unread_delays.get(&key).copied()
+    }
+
+    pub(super) fn set_unread_delay(&mut self, key: Key<Job>, until: Timestamp) {
+        self.lists.unread_delays.insert(key, until);
+    }
+
+    /// Forgets the stored end of the lease of an unread job.
+    pub(crate) fn clear_unread_delay(&mut self, key: Key<Job>) {
+        self.lists.unread_delays.remove(&key);
+    }
+
+    /// Whether a delayed or an unread job waits for a time.
+    pub(crate) fn has_delays(&self) -> bool {
+        !self.lists.delayed.is_empty() || !self.lists.unread_delays.is_empty()
+    }
+
+    pub(super) fn first_scheduled(&self) -> Option<(i64, Key<Job>)> {
+        first_of(&self.lists.scheduled)
+    }
+
+    /// The next job of the common queue, which any member can get.
+    pub(crate) fn first_queued(&self) -> Option<Key<Job>> {
+        self.lists.queued.find(Queue::first)
+    }
+
+    pub(super) fn common_queue(&self) -> &ByPriority<Queue> {
+        &self.lists.queued
+    }
+
+    /// The jobs that a member holds, in the order of their delivery.
+    pub(crate) fn held_by(&self, member: Key<Member>) -> impl Iterator<Item = Key<Job>> {
+        self.held_list(member).iter(&self.all)
+    }
+
+    pub(crate) fn first_held_by(&self, member: Key<Member>) -> Option<Key<Job>> {
+        self.held_list(member).first()
+    }
+
+    pub(super) fn held_list(&self, member: Key<Member>) -> &List<Job> {
+        &self.lists.outstanding[member]
+    }
+
+    pub(crate) fn first_leased(&self) -> Option<(Timestamp, Key<Job>)> {
+        first_of(&self.lists.leased)
+    }
+
+    pub(crate) fn first_delayed(&self) -> Option<(Timestamp, Key<Job>)> {
+        first_of(&self.lists.delayed)
+    }
+
+    pub(crate) fn first_dead_letter_due(&self) -> Option<Key<Job>> {
+        self.lists.dead_letters_due.first()
+    }
+
+    pub(crate) fn scheduled_len(&self) -> usize {
+        self.lists.scheduled.len()
+    }
+
+    pub(crate) fn delayed_len(&self) -> usize {
+        self.lists.delayed.len()
+    }
+
+    pub(crate) fn dead_len(&self) -> usize {
+        self.lists.dead
+    }
+
+    pub(crate) fn parked_len(&self) -> usize {
+        self.scheduled_len() + self.dead_len()
+    }
+
+    /// The jobs that members hold.
+    pub(crate) fn outstanding(&self) -> Load {
+        self.lists.outstanding_load
+    }
+
+    /// The jobs that takers hold.
+    pub(crate) fn leased(&self) -> Load {
+        self.lists.leased_load
+    }
+
+    /// The jobs that members and takers hold, and the dead letters that wait for their commit.
+    pub(crate) fn in_flight(&self) -> Load {
+        self.outstanding().plus(self.leased()).plus(self.lists.dead_letters_sent)
+    }
+
+    pub(super) fn check_lists(&self, members: &Members) {
+        let mut outstanding = Load::default();
+        for (key, member) in members.iter() {
+            assert_eq!(self.held_by(key).count(), member.outstanding, "jobs of {:?}", member.id);
+            self.held_by(key).for_each(|key| outstanding.add(&self.all[key]));
+        }
+        assert_eq!(outstanding, self.outstanding(), "each held job is counted");
+        let count = |is_so: fn(State) -> bool| self.all.iter().filter(|(_, job)| is_so(job.state)).count();
+        assert_eq!(count(State::is_parked), self.parked_len(), "each parked job is counted");
+        let leased = count(|state| matches!(state, State::Leased { .. }));
+        assert_eq!(leased, self.lists.leased.len(), "each lease has a deadline");
+    }
+}
+
+pub(super) fn first_of<T: Copy + Ord>(jobs: &ByTime<T>) -> Option<(T, Key<Job>)> {
+    jobs.first().map(|(time, _, _, key)| (*time, *key))
+}

@@ -1,0 +1,175 @@
+//! The *jobs* of a group: its unsettled messages, each with its state. Start to read at [`life`].
+//!
+//! [`Jobs`] decides the state of each job, the order of deliveries, and the recalls. It stores nothing, and finds no
+//! job by its offset: [`crate::progress`] does both. Other components can read a [`Job`], but only this one can change
+//! it.
+//!
+//! | file | subject |
+//! |---|---|
+//! | [`life`] | states, transitions and exits |
+//! | [`job`] | the data of one job |
+//! | [`lists`] | the jobs by their state |
+//! | [`backlog`] | the jobs in the order of their arrival, saved or not |
+//! | [`order`], [`partitions`], [`queue`] | the order of deliveries |
+//! | [`attempts`] | deadlines, failures and back-off |
+//! | [`recalls`] | jobs that wait inside a member |
+//! | [`parked`], [`expiry`] | scheduled jobs, dead letters that stay, and times to live |
+//! | [`inherit`] | the states of jobs across a failover |
+//! | [`status`] | reports for users |
+
+mod attempts;
+mod backlog;
+mod expiry;
+mod inherit;
+mod job;
+mod life;
+mod lists;
+mod order;
+mod parked;
+mod partitions;
+mod queue;
+mod recalls;
+mod status;
+
+use std::collections::BTreeMap;
+use std::ops::Index;
+
+use broky_proto::id::{Offset, Token, VBucketId};
+use broky_proto::limits::ERROR_BYTES_MAX;
+
+pub(crate) use self::attempts::Blame;
+pub use self::attempts::Nack;
+use self::backlog::Backlog;
+pub use self::backlog::SAVE_PERIOD;
+pub(crate) use self::backlog::Storage;
+use self::expiry::Expiries;
+pub use self::job::Incoming;
+pub(crate) use self::job::{Job, Load};
+pub(crate) use self::life::{Exit, State, Transition};
+use self::lists::StateLists;
+use self::partitions::Partitions;
+use self::recalls::Recalls;
+use crate::members::{Member, Members};
+use crate::options::Mode;
+use crate::pool::{Key, Pool};
+
+/// The memory of a key_partition with unsettled messages, in the mode `key_affinity`.
+const PARTITION_BYTES: usize = 128;
+/// The memory of the entry for a scheduled job or a time to live, and that of an error besides its text.
+const ENTRY_BYTES: usize = 48;
+
+/// All jobs of one group.
+#[derive(Default)]
+pub(crate) struct Jobs {
+    all: Pool<Job>,
+    /// The mode for which the jobs are sorted into queues.
+    mode: Mode,
+    lists: StateLists,
+    backlog: Backlog,
+    partitions: Partitions,
+    expiries: Expiries,
+    recalls: Recalls,
+    /// With key affinity, while members rejoin: the highest claimed offset of each key_partition.
+    claimed: BTreeMap<Token, Offset>,
+    /// Whether the latest delivery was of a job that keeps failing. A new job is next then.
+    prefers_fresh: bool,
+    /// The latest job that has failed often: see [`Jobs::failing`].
+    failing: Option<Key<Job>>,
+    /// The memory of the errors of all jobs.
+    error_bytes: usize,
+}
+
+impl Index<Key<Job>> for Jobs {
+    type Output = Job;
+
+    fn index(&self, key: Key<Job>) -> &Job {
+        &self.all[key]
+    }
+}
+
+impl Jobs {
+    pub(crate) fn new(mode: Mode) -> Self {
+        Self { mode, ..Self::default() }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.all.len()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (Key<Job>, &Job)> {
+        self.all.iter()
+    }
+
+    /// Adds a job of which the coordinator knows only the offset and the number of deliveries.
+    pub(crate) fn insert(&mut self, vbucket: VBucketId, offset: Offset, attempts: u32) -> Key<Job> {
+        self.all.insert(Job::new(vbucket, offset, attempts))
+    }
+
+    /// Gives a job the message that the coordinator has read, and adds the job to the backlog.
+    #[inline]
+    pub(crate) fn handle_read(&mut self, key: Key<Job>, incoming: Incoming) {
+        let job = &mut self.all[key];
+        job.token = incoming.token;
+        job.stored_at = incoming.stored_at;
+        job.has_terms = incoming.has_terms;
+        job.body = Some(incoming.body);
+        if job.holder().is_some() {
+            self.lists.add_outstanding_body(job);
+            if job.has_terms {
+                job.read_priority(self.mode);
+            }
+        }
+        self.enter_backlog(key);
+    }
+
+    /// Prepares the lists of a member. Call this after each join.
+    pub(crate) fn add_member(&mut self, member: Key<Member>) {
+        self.lists.add_member(member);
+        self.recalls.add_member(member);
+        self.partitions.add_member(member);
+    }
+
+    /// The memory of the jobs, besides the bodies of saved ones.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        self.backlog_bytes() - self.saved().bytes
+            + self.partitions.len() * PARTITION_BYTES
+            + (self.expiries.len() + self.scheduled_len()) * ENTRY_BYTES
+            + self.error_bytes
+    }
+
+    /// Frees unused memory after most jobs have left.
+    pub(crate) fn trim(&mut self) {
+        self.all.trim();
+        self.partitions.trim();
+    }
+
+    /// Frees all memory if there is no job.
+    pub(crate) fn shrink(&mut self) {
+        self.all.shrink();
+        self.partitions.shrink();
+    }
+
+    /// Asserts that the lists and counters agree with the jobs. Visits every job.
+    pub(crate) fn check_invariants(&self, members: &Members) {
+        self.check_lists(members);
+        self.check_recalls(members);
+        self.check_backlog();
+        self.partitions.check_invariants();
+    }
+
+    /// Replaces the error of a job. An empty text removes it.
+    #[inline]
+    fn set_error(&mut self, key: Key<Job>, error: &str) {
+        let job = &mut self.all[key];
+        self.error_bytes -= job.error.take().map_or(0, |old| old.len() + ENTRY_BYTES);
+        if !error.is_empty() {
+            let (kept, _) = error.split_at(error.floor_char_boundary(ERROR_BYTES_MAX));
+            self.error_bytes += kept.len() + ENTRY_BYTES;
+            job.error = Some(kept.to_owned().into());
+        }
+    }
+}

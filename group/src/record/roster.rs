@@ -1,0 +1,118 @@
+//! The record with the options and the members of a group.
+
+use bytes::Bytes;
+use prost::Message as _;
+
+use super::{FIRST_VERSION, RecordError, VERSION, check_version, malformed};
+use crate::members::{MEMBERS_MAX, MemberId};
+use crate::options::{Options, WhenFull};
+
+/// The number of options in [`RosterRecord::options`].
+const FIRST_OPTIONS: usize = 5;
+
+/// The options of a group, and its members. After a failover, the next coordinator waits for these members to rejoin.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Roster {
+    /// The group's options.
+    pub options: Options,
+    /// The id and name of each member.
+    pub members: Vec<(MemberId, String)>,
+    /// The changes of the group.
+    pub timeline: Timeline,
+}
+
+/// The changes of a group. Times are in Unix nanoseconds, and 0 in a record of broky 0.2.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct Timeline {
+    /// The number of updates.
+    pub updates: u64,
+    /// The number of seeks.
+    pub seeks: u64,
+    /// When the group was created, or the time of the last seek. Older messages are its *history*. 1 once it has read them.
+    pub started_at: i64,
+    /// The group skips the messages that were stored before this time. 0 once it has read its history.
+    pub skips_before: i64,
+    /// Since when the group has no members. Only broky 0.3 ends a group by this time. 0 while it has members.
+    pub idle_since: i64,
+    /// Whether the writer of the roster has stored the group's own clock too. Broky 0.3 uses the wall clock instead.
+    pub has_own_clock: bool,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+pub(super) struct RosterRecord {
+    #[prost(uint32, tag = "1")]
+    pub(super) version: u32,
+    /// The options that broky 0.2 knows: each name is followed by its value. That version refuses other names here.
+    #[prost(string, repeated, tag = "2")]
+    options: Vec<String>,
+    #[prost(fixed64, repeated, tag = "3")]
+    members: Vec<u64>,
+    #[prost(string, repeated, tag = "4")]
+    names: Vec<String>,
+    #[prost(bytes = "bytes", repeated, tag = "5")]
+    patterns: Vec<Bytes>,
+    #[prost(bytes = "bytes", repeated, tag = "6")]
+    key_partitions: Vec<Bytes>,
+    /// The other options, in the form of `options`.
+    #[prost(string, repeated, tag = "7")]
+    later_options: Vec<String>,
+    #[prost(uint64, tag = "8")]
+    updates: u64,
+    #[prost(uint64, tag = "9")]
+    seeks: u64,
+    #[prost(sfixed64, tag = "10")]
+    started_at: i64,
+    #[prost(sfixed64, tag = "11")]
+    skips_before: i64,
+    #[prost(sfixed64, tag = "12")]
+    idle_since: i64,
+    #[prost(bool, tag = "13")]
+    has_own_clock: bool,
+}
+
+impl Roster {
+    /// Encodes the options and members as a record.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let values = self.options.portable_values();
+        let mut options: Vec<_> = values.flat_map(|(name, value)| [name.to_owned(), value]).collect();
+        let later_options = options.split_off(2 * FIRST_OPTIONS);
+        let (members, names) = self.members.iter().map(|(id, name)| (id.0, name.clone())).unzip();
+        let Options { patterns, key_partitions, when_full, .. } = self.options.clone();
+        let Timeline { updates, seeks, started_at, skips_before, idle_since, has_own_clock } = self.timeline;
+        let record = RosterRecord {
+            version: if when_full == WhenFull::Reject || seeks > 0 { VERSION } else { FIRST_VERSION },
+            options,
+            members,
+            names,
+            patterns,
+            key_partitions,
+            later_options,
+            updates,
+            seeks,
+            started_at,
+            skips_before,
+            idle_since,
+            has_own_clock,
+        };
+        record.encode_to_vec()
+    }
+
+    /// Decodes a record.
+    ///
+    /// # Errors
+    /// See [`RecordError`].
+    pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
+        let record = RosterRecord::decode(bytes).map_err(malformed)?;
+        check_version(record.version)?;
+        if record.members.len() != record.names.len() || record.members.len() > MEMBERS_MAX {
+            return Err(RecordError::Members);
+        }
+        let options = [&record.options, &record.later_options].into_iter().flat_map(|list| list.as_chunks::<2>().0);
+        let options = Options::parse(options.map(|[name, value]| (name.as_str(), value.as_str())))?;
+        let options = options.reading(record.patterns, record.key_partitions);
+        let RosterRecord { updates, seeks, started_at, skips_before, idle_since, has_own_clock, .. } = record;
+        let timeline = Timeline { updates, seeks, started_at, skips_before, idle_since, has_own_clock };
+        Ok(Self { options, members: record.members.into_iter().map(MemberId).zip(record.names).collect(), timeline })
+    }
+}
