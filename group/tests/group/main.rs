@@ -8,6 +8,7 @@ mod bad_input;
 mod changes;
 mod coordinator;
 mod gaps;
+mod layers;
 mod limit;
 mod model;
 mod recalls;
