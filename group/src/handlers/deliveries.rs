@@ -83,7 +83,7 @@ fn lease(life: &mut Lifecycle<'_>, now: Timestamp, key: Key<Job>, member: Key<Me
     }
 }
 
-#[inline]
+#[inline(always)]
 fn count_delivery(life: &mut Lifecycle<'_>, now: Timestamp, key: Key<Job>, member: Key<Member>) {
     life.stats.deliveries += 1;
     life.stats.redeliveries += u64::from(life.jobs[key].attempts > 0);

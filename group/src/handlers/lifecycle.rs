@@ -34,7 +34,8 @@ impl<'a> Lifecycle<'a> {
     }
 
     /// Makes a transition. The job can leave the group instead, so `key` may be invalid afterwards.
-    #[inline]
+    // Most callers pass a constant transition, so inlining removes the matches.
+    #[inline(always)]
     pub(crate) fn apply(&mut self, key: Key<Job>, transition: Transition) {
         self.mark_for_storing(key, transition);
         let was_dead = self.jobs[key].is_kept_dead;
@@ -64,32 +65,37 @@ impl<'a> Lifecycle<'a> {
 
     /// Removes a job from the group.
     pub(crate) fn remove(&mut self, key: Key<Job>, exit: Exit) {
-        let job = self.jobs.remove(key, exit, self.members);
-        self.progress.handle_settled(&job);
+        let job = &self.jobs[key];
+        let Job { vbucket, offset, .. } = *job;
+        self.progress.handle_settled(job);
+        self.jobs.remove(key, exit, self.members);
         match exit {
             Exit::Acked | Exit::AckedLate => self.stats.acks += 1,
             Exit::DeadLetterCommitted => self.stats.dead_letters += 1,
             Exit::Expired => self.stats.expired += 1,
             Exit::Dropped => {
                 self.stats.dropped += 1;
-                self.progress.note_gap(job.vbucket, Gap::of_one(job.offset), self.stats);
+                self.progress.note_gap(vbucket, Gap::of_one(offset), self.stats);
             }
-            Exit::Lost => self.progress.note_gap(job.vbucket, Gap::of_one(job.offset), self.stats),
-            Exit::Forgotten => self.progress.forget(&job),
+            Exit::Lost => self.progress.note_gap(vbucket, Gap::of_one(offset), self.stats),
+            Exit::Forgotten => self.progress.forget(vbucket, offset),
             Exit::Deleted | Exit::Seek => {}
         }
     }
 
     /// Lets an unread job of the backlog begin to wait. `was_passed` says whether a member may have received it before.
-    #[inline]
+    #[inline(always)]
     pub(super) fn admit(&mut self, key: Key<Job>, was_passed: bool) {
-        if self.jobs[key].body.is_none() {
+        let job = &self.jobs[key];
+        if job.body.is_none() {
             return self.remove(key, Exit::Lost);
         }
-        if let Some(due_ns) = self.jobs.apply_terms(key, self.clock) {
-            return self.apply(key, Transition::Schedule { due_ns });
+        if job.has_terms {
+            if let Some(due_ns) = self.jobs.apply_terms(key, *self.clock) {
+                return self.apply(key, Transition::Schedule { due_ns });
+            }
+            self.jobs.promote_predecessors(key, self.members, |id, end| self.progress.jobs_before(id, end));
         }
-        self.jobs.promote_predecessors(key, self.members, |id, end| self.progress.jobs_before(id, end));
         self.apply(key, Transition::Read { was_passed });
     }
 
@@ -113,7 +119,7 @@ impl<'a> Lifecycle<'a> {
     }
 
     /// Decides which batch of records has the result of a transition.
-    #[inline]
+    #[inline(always)]
     fn mark_for_storing(&mut self, key: Key<Job>, transition: Transition) {
         let job = &self.jobs[key];
         match transition {

@@ -43,6 +43,7 @@ pub(super) struct Backlog {
 
 impl Jobs {
     /// Adds a job that the coordinator has read, or has passed in a gap.
+    #[inline]
     pub(crate) fn enter_backlog(&mut self, key: Key<Job>) {
         let backlog = &mut self.backlog;
         self.all[key].storage = Storage::Unsaved { period: backlog.period };

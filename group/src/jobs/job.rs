@@ -70,7 +70,7 @@ pub(crate) struct Job {
     /// The reason that a member has given for the latest failure.
     pub(crate) error: Option<Arc<String>>,
     /// Whether the body may have terms.
-    pub(super) has_terms: bool,
+    pub(crate) has_terms: bool,
     /// Whether the delay and the restored state in these terms no longer apply.
     pub(crate) is_released: bool,
     /// Whether an operator has retried the job since its last delivery.

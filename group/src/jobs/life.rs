@@ -189,7 +189,7 @@ impl Jobs {
     ///
     /// # Errors
     /// The job must leave instead. The caller must then call [`Jobs::remove`].
-    #[inline]
+    #[inline(always)]
     pub(crate) fn apply(
         &mut self,
         key: Key<Job>,
@@ -243,9 +243,9 @@ impl Jobs {
         Ok(to)
     }
 
-    /// Removes a job from the group, and returns it. The caller must update the stored progress.
+    /// Removes a job from the group. The caller must update the stored progress.
     #[inline]
-    pub(crate) fn remove(&mut self, key: Key<Job>, exit: Exit, members: &mut Members) -> Job {
+    pub(crate) fn remove(&mut self, key: Key<Job>, exit: Exit, members: &mut Members) {
         let from = self.all[key].state;
         debug_assert!(from.allows_exit(exit), "job {} is {from:?}, and cannot leave as {exit:?}", self.all[key].offset);
         // An unread job is in no list of a state.
@@ -253,15 +253,16 @@ impl Jobs {
         self.leave_backlog(key);
         self.set_error(key, "");
         self.failing.take_if(|failing| *failing == key);
-        let job = self.all.remove(key);
-        self.expiries.remove(key, &job);
+        let job = &self.all[key];
+        self.expiries.remove(key, job);
         if let Some(partition) = job.partition {
-            self.partitions.remove_job(partition, &job, members);
+            self.partitions.remove_job(partition, job, members);
         }
-        job
+        self.all.remove(key);
     }
 
     /// Puts a job that no member or taker of this coordinator keeps into its next state.
+    #[inline(always)]
     fn release(
         &mut self,
         key: Key<Job>,
@@ -288,6 +289,7 @@ impl Jobs {
 
 impl Job {
     /// The state of a released job, or its exit. `until` is the end of its delay, or of its inherited lease.
+    #[inline]
     fn state_after_release(&self, until: Option<Timestamp>, options: &Options, clock: &Clock) -> Result<State, Exit> {
         if self.body.is_none() {
             return Ok(State::Unread);

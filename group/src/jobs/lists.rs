@@ -12,7 +12,7 @@ use super::queue::{ByPriority, Queue};
 use super::recalls::Recall;
 use super::{Job, Jobs, Load, State};
 use crate::members::{Member, Members};
-use crate::pool::{Key, List, SideTable};
+use crate::pool::{Key, List, Pool, SideTable};
 
 /// Jobs by a time. Jobs with the same time are in the order of their vbuckets and offsets.
 pub(super) type ByTime<T> = BTreeSet<(T, VBucketId, Offset, Key<Job>)>;
@@ -53,26 +53,29 @@ impl Jobs {
     /// Changes the state of a job, and updates all lists and counters that depend on the state. The rules for a change
     /// are in [`super::life`].
     pub(super) fn set_state(&mut self, key: Key<Job>, to: State, members: &mut Members) {
-        self.end_recall(key, Recall::None);
-        let from = std::mem::replace(&mut self.all[key].state, to);
+        if self.all[key].recall != Recall::None {
+            self.end_recall(key, Recall::None);
+        }
+        let job = &mut self.all[key];
+        let from = std::mem::replace(&mut job.state, to);
+        let partition = job.partition;
         self.remove_from_list(key, from, members);
         self.add_to_list(key, to, members);
-        if let Some(partition) = self.all[key].partition {
+        if let Some(partition) = partition {
             self.partitions.handle_transition(partition, from, to, members);
         }
     }
 
     #[inline]
     fn remove_from_list(&mut self, key: Key<Job>, state: State, members: &mut Members) {
-        let Job { vbucket, offset, partition, priority, .. } = self.all[key];
         let lists = &mut self.lists;
         match state {
             State::Unread if lists.unread_delays.is_empty() => {}
             State::Unread => _ = lists.unread_delays.remove(&key),
-            State::Scheduled { due_ns } => _ = lists.scheduled.remove(&(due_ns, vbucket, offset, key)),
-            State::Queued => match partition {
+            State::Scheduled { due_ns } => _ = lists.scheduled.remove(&entry(due_ns, key, &self.all)),
+            State::Queued => match self.all[key].partition {
                 Some(partition) => self.partitions.queue(partition).remove(&mut self.all, key),
-                None => lists.queued.at(priority).remove(&mut self.all, key),
+                None => lists.queued.at(self.all[key].priority).remove(&mut self.all, key),
             },
             State::Outstanding { holder, since } => {
                 let held = &mut lists.outstanding[holder];
@@ -87,10 +90,10 @@ impl Jobs {
                 members.remove_outstanding(holder);
             }
             State::Leased { until } => {
-                lists.leased.remove(&(until, vbucket, offset, key));
+                lists.leased.remove(&entry(until, key, &self.all));
                 lists.leased_load.subtract(&self.all[key]);
             }
-            State::Delayed { until } => _ = lists.delayed.remove(&(until, vbucket, offset, key)),
+            State::Delayed { until } => _ = lists.delayed.remove(&entry(until, key, &self.all)),
             State::Dead => lists.dead -= 1,
             State::DeadLetterDue => lists.dead_letters_due.remove(&mut self.all, key),
             State::DeadLetterSent => lists.dead_letters_sent.subtract(&self.all[key]),
@@ -99,14 +102,13 @@ impl Jobs {
 
     #[inline]
     fn add_to_list(&mut self, key: Key<Job>, state: State, members: &mut Members) {
-        let Job { vbucket, offset, partition, priority, .. } = self.all[key];
         let lists = &mut self.lists;
         match state {
             State::Unread => {}
-            State::Scheduled { due_ns } => _ = lists.scheduled.insert((due_ns, vbucket, offset, key)),
-            State::Queued => match partition {
+            State::Scheduled { due_ns } => _ = lists.scheduled.insert(entry(due_ns, key, &self.all)),
+            State::Queued => match self.all[key].partition {
                 Some(partition) => self.partitions.queue(partition).push_in_order(&mut self.all, key),
-                None => lists.queued.at(priority).push(&mut self.all, key),
+                None => lists.queued.at(self.all[key].priority).push(&mut self.all, key),
             },
             State::Outstanding { holder, .. } => {
                 lists.outstanding[holder].push_back(&mut self.all, key);
@@ -114,10 +116,10 @@ impl Jobs {
                 members.add_outstanding(holder);
             }
             State::Leased { until } => {
-                lists.leased.insert((until, vbucket, offset, key));
+                lists.leased.insert(entry(until, key, &self.all));
                 lists.leased_load.add(&self.all[key]);
             }
-            State::Delayed { until } => _ = lists.delayed.insert((until, vbucket, offset, key)),
+            State::Delayed { until } => _ = lists.delayed.insert(entry(until, key, &self.all)),
             State::Dead => lists.dead += 1,
             State::DeadLetterDue => lists.dead_letters_due.push_back(&mut self.all, key),
             State::DeadLetterSent => lists.dead_letters_sent.add(&self.all[key]),
@@ -224,6 +226,11 @@ impl Jobs {
         let leased = count(|state| matches!(state, State::Leased { .. }));
         assert_eq!(leased, self.lists.leased.len(), "each lease has a deadline");
     }
+}
+
+/// The entry of a job in a [`ByTime`].
+fn entry<T>(time: T, key: Key<Job>, jobs: &Pool<Job>) -> (T, VBucketId, Offset, Key<Job>) {
+    (time, jobs[key].vbucket, jobs[key].offset, key)
 }
 
 pub(super) fn first_of<T: Copy + Ord>(jobs: &ByTime<T>) -> Option<(T, Key<Job>)> {

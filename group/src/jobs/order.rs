@@ -72,7 +72,6 @@ impl Jobs {
     /// Call this before an urgent job enters a queue. In an exclusive group, it moves the earlier jobs of the
     /// key_partition out of the common queue. `jobs_before` lists the jobs of a vbucket before an offset, the latest
     /// first.
-    #[inline]
     pub(crate) fn promote_predecessors<I: Iterator<Item = Key<Job>>>(
         &mut self,
         key: Key<Job>,

@@ -23,10 +23,35 @@ const CLOCK_ERROR_NS_MAX: i64 = 1_000_000_000;
 impl Jobs {
     /// Applies the terms of a job that the coordinator has read. Returns the job's due time, if the job must be
     /// scheduled.
-    #[inline]
-    pub(crate) fn apply_terms(&mut self, key: Key<Job>, clock: &Clock) -> Option<i64> {
-        let job = &self.all[key];
-        if job.has_terms && job.partition.is_none() { self.read_terms(key, *clock) } else { None }
+    #[cold]
+    pub(crate) fn apply_terms(&mut self, key: Key<Job>, clock: Clock) -> Option<i64> {
+        let job = &mut self.all[key];
+        // A claimed job with a key_partition must keep its priority.
+        if job.partition.is_some() {
+            return None;
+        }
+        let (encoded, fields, terms) = job.terms()?;
+        let restored = terms.restored(encoded);
+        job.priority = terms.priority;
+        job.is_unordered = terms.is_scheduled();
+        if terms.priority > 0 {
+            self.recalls.watch_priorities();
+        }
+        if job.is_released || job.attempts > 0 {
+            return None;
+        }
+        let mut due_ns = fields.ts_cluster.saturating_add(terms.delay_ns(fields.ts_broker));
+        if Bug::DueByWallClock.is_planted() {
+            due_ns = job.due_unix_ns() - clock.unix_ns + clock.cluster_ns;
+        }
+        due_ns = job.confirm_due(due_ns, clock);
+        if terms.is_scheduled() && clock.cluster_ns < due_ns {
+            return Some(due_ns);
+        }
+        if let Some(restored) = restored.filter(|it| it.attempts > 0 || it.is_dead || it.delay_ms > 0) {
+            self.apply_restored(clock.now, key, &restored);
+        }
+        None
     }
 
     /// When the next scheduled job is due.
@@ -67,33 +92,6 @@ impl Jobs {
         job.failures = 0;
         job.suspicions = 0;
         self.enter_partition_if_needed(key);
-    }
-
-    #[cold]
-    fn read_terms(&mut self, key: Key<Job>, clock: Clock) -> Option<i64> {
-        let job = &mut self.all[key];
-        let (encoded, fields, terms) = job.terms()?;
-        let restored = terms.restored(encoded);
-        job.priority = terms.priority;
-        job.is_unordered = terms.is_scheduled();
-        if terms.priority > 0 {
-            self.recalls.watch_priorities();
-        }
-        if job.is_released || job.attempts > 0 {
-            return None;
-        }
-        let mut due_ns = fields.ts_cluster.saturating_add(terms.delay_ns(fields.ts_broker));
-        if Bug::DueByWallClock.is_planted() {
-            due_ns = job.due_unix_ns() - clock.unix_ns + clock.cluster_ns;
-        }
-        due_ns = job.confirm_due(due_ns, clock);
-        if terms.is_scheduled() && clock.cluster_ns < due_ns {
-            return Some(due_ns);
-        }
-        if let Some(restored) = restored.filter(|it| it.attempts > 0 || it.is_dead || it.delay_ms > 0) {
-            self.apply_restored(clock.now, key, &restored);
-        }
-        None
     }
 
     /// Gives a job from a backup the state that it had there.

@@ -145,7 +145,7 @@ impl Jobs {
         if self.recalls.priority_at.is_none_or(|at| now < at) {
             return;
         }
-        let is_slow = |key| self.waiting_since(key, members).is_some_and(|since| now.since(since) >= WAIT_MAX);
+        let is_slow = |key| self.waiting_since(key, &members[key]).is_some_and(|since| now.since(since) >= WAIT_MAX);
         let slow: Vec<_> = members.iter().map(|(key, _)| key).filter(|key| is_slow(*key)).collect();
         for member in slow {
             self.recall_less_urgent(member, members);
@@ -207,7 +207,7 @@ impl Jobs {
     }
 
     fn recall_for_fairness(&mut self, now: Timestamp, members: &Members) {
-        let busy = members.iter().filter_map(|(key, _)| Some((key, self.waiting_since(key, members)?)));
+        let busy = members.iter().filter_map(|(key, member)| Some((key, self.waiting_since(key, member)?)));
         let Some((member, since)) = busy.min_by_key(|(_, since)| *since) else { return };
         let Some((idle, credit)) = members.idle_peers() else { return };
         if now.since(since) < WAIT_MAX {
@@ -231,8 +231,7 @@ impl Jobs {
     }
 
     /// Since when the second job of a member waits. `None` when the member has no job to return.
-    fn waiting_since(&self, key: Key<Member>, members: &Members) -> Option<Timestamp> {
-        let member = &members[key];
+    fn waiting_since(&self, key: Key<Member>, member: &Member) -> Option<Timestamp> {
         if !member.takes_recalls || self.recalls.unanswered[key] > 0 {
             return None;
         }

@@ -141,7 +141,7 @@ impl ProgressStore {
         self.vbuckets.active(job.vbucket).is_some_and(|vbucket| vbucket.was_passed(job.offset))
     }
 
-    /// Handles a job that has left the group. The next stored record no longer lists the job.
+    /// Handles a job that leaves the group. The next stored record no longer lists the job.
     #[inline]
     pub(crate) fn handle_settled(&mut self, job: &Job) {
         self.mark_changed(job);

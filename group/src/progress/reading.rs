@@ -135,8 +135,8 @@ impl ProgressStore {
     }
 
     /// Lets the coordinator read the message of a settled job as a new one.
-    pub(crate) fn forget(&mut self, job: &Job) {
-        self.vbuckets.at(job.vbucket).forget(job.offset);
+    pub(crate) fn forget(&mut self, id: VBucketId, offset: Offset) {
+        self.vbuckets.at(id).forget(offset);
     }
 
     /// Sets the read positions. The jobs from these positions on must have left. The group skips older messages than

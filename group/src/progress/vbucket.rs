@@ -93,6 +93,7 @@ impl VBucket {
     }
 
     /// Like [`VBucket::find`], but a postponed message that the coordinator must still read counts as [`Known::Ahead`].
+    #[inline]
     pub(super) fn find_unread(&self, token: Token, offset: Offset) -> Known {
         let known = self.find(offset);
         let is_postponed = matches!(known, Known::Settled) && offset >= self.next && self.is_postponed(token, offset);
@@ -113,7 +114,8 @@ impl VBucket {
     /// Moves the read position forward.
     pub(super) fn move_to(&mut self, next: Offset) {
         self.next = self.next.max(next);
-        if self.next >= self.recorded {
+        // Clearing an empty map is not free, and this runs for each message.
+        if !self.postponed.is_empty() && self.next >= self.recorded {
             self.postponed.clear();
         }
     }
