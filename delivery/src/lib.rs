@@ -46,7 +46,7 @@ pub use node_info::DeliveryConfig;
 pub use pattern::{Pattern, PatternError, is_system_key};
 pub use poll::{Content, Framed, JOINED_BYTES_MAX, Poll, SMALL_BYTES};
 pub use readers::HEARTBEAT_SLOTS;
-pub use records::{is_record, is_record_key};
+pub use records::is_record;
 pub use relay::{RelayHandler, RelayId, Relayed};
 pub use retained::Retained;
 pub use selector::Selector;

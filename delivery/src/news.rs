@@ -14,12 +14,12 @@
 use std::collections::BTreeSet;
 
 use broky_proto::planted::Bug;
+use broky_proto::system::{answers_round, is_progress};
 use broky_proto::wire::Fields;
 
 use crate::blocks::Block;
 use crate::matching::pieces_of;
 use crate::readers::{HEARTBEAT_SLOTS, Readers};
-use crate::records::{answers_round, is_progress};
 use crate::subscription::SubscriptionId;
 
 /// After a round, news waits for this many heartbeat slots per source. So little traffic costs one record in two seconds,
@@ -39,7 +39,8 @@ pub(crate) fn turnover_bytes(block: &Block) -> usize {
     if !block.has_system {
         return block.framed.len() + block.overhead_bytes();
     }
-    let is_answer = |message| Fields::scan(message).is_ok_and(|fields| answers_round(message, &fields));
+    let is_answer =
+        |message| Fields::scan(message).is_ok_and(|fields| answers_round(fields.key.of(message), fields.headers > 0));
     let bytes: usize =
         pieces_of(block).filter(|(_, message)| !is_answer(message)).map(|(_, message)| message.len()).sum();
     if bytes == 0 { 0 } else { bytes + block.overhead_bytes() }

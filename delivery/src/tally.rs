@@ -8,9 +8,10 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
 use broky_proto::id::UserId;
+use broky_proto::system::group_of_jobs;
 use broky_proto::wire::Fields;
 
-use crate::records::{group_of_jobs, is_record};
+use crate::records::is_record;
 
 /// A user's limit for retained values at one node. The shards of the node share it.
 ///

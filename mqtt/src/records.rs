@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use broky_proto::id::{Offset, Token, UserId, VBucketCount, VBucketId};
+use broky_proto::system::{MQTT_RECORDS, PROGRESS};
 use broky_proto::wire::Fields;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -21,7 +22,6 @@ use crate::front::ConnectionId;
 use crate::message::{Blob, Pushed};
 use crate::table::{serialize, stable_hash};
 
-pub(crate) const PREFIX: &str = "!system/mqtt/";
 const VERSION: u8 = 1;
 /// The number is fixed, because each client id must keep its host.
 const HOSTS: u8 = 64;
@@ -197,7 +197,7 @@ impl HostId {
     }
 
     pub(crate) fn key_partition(self) -> String {
-        format!("{PREFIX}{self}")
+        format!("{MQTT_RECORDS}{self}")
     }
 
     /// The vbucket with the host's records. The host runs at its leader.
@@ -222,8 +222,7 @@ impl Kind {
             Self::Message => "message",
             Self::Push => "push",
             Self::Losses => "losses",
-            // Records with this name cause no round of cursors.
-            Self::Head => "progress",
+            Self::Head => PROGRESS.trim_end_matches('/'),
             Self::Client => "client",
             Self::Filter => "filter",
             Self::Sent => "sent",

@@ -8,6 +8,7 @@
 //! - [`error`] holds the stable error codes.
 //! - [`read`] builds the requests with which a node reads at the leaders.
 //! - [`request`] names the headers of requests and replies.
+//! - [`system`] names the keys that broky itself uses.
 //! - [`units`] parses sizes.
 //! - [`peer`] is the greeting between nodes; [`replicate`], [`forward`] and [`relay`] are their data frames.
 //!
@@ -28,6 +29,7 @@ pub mod relay;
 pub mod replicate;
 pub mod request;
 pub mod resume;
+pub mod system;
 pub mod time;
 pub mod units;
 pub mod vbucket_map;
@@ -60,7 +62,7 @@ pub mod peer_v1 {
 
 /// Prefix of the keys of the broker's own messages. Only a pattern that starts with this literal text matches them. So
 /// a subscriber to `*` receives only messages of clients.
-pub const SYSTEM_PREFIX: &[u8] = b"!system";
+pub const SYSTEM_PREFIX: &[u8] = system::PREFIX.as_bytes();
 
 /// The header that says why a node has pushed a message: a dead letter, or the removal of an expired value.
 pub const REASON_HEADER: &str = "broky-reason";

@@ -5,7 +5,7 @@
 
 /// The key of an inbox is this text, followed by a random number. Patterns such as `*` match no key that begins with
 /// `!system`, so replies do not reach other subscriptions and groups.
-pub const INBOX_PREFIX: &str = "!system/inbox/";
+pub const INBOX_PREFIX: &str = crate::system::INBOXES;
 /// The header of a request that names the inbox.
 pub const REPLY_TO: &str = "broky-reply-to";
 /// The header with the id of a request. The reply carries the same id.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use broky_client::{Client, GroupChangeError, JobId, JobPage, Jobs, MessageView, ResumeToken, Start, SubscribeOptions};
 use broky_proto::resume::{decode_token, encode_token};
+use broky_proto::system::{GROUP_RECORDS, ROSTER};
 use broky_proto::v1::Resume;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
@@ -17,8 +18,6 @@ use crate::shell::connect::{NodeFlags, Refusal, connect};
 use crate::shell::exit::{Failure, UNAVAILABLE, fail};
 use crate::shell::say::say;
 
-/// Matches one record of each group.
-pub(super) const ROSTERS: &str = "!system/group/*/roster";
 /// How long a group may need to read the newest jobs, or to get its room.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 /// After this time without a connection, the command tries all addresses at once.
@@ -41,6 +40,11 @@ pub(super) enum Replay {
 /// Whether the cluster has not answered in time.
 pub(super) fn is_unavailable(error: &anyhow::Error) -> bool {
     error.downcast_ref::<Failure>().is_some_and(|failure| failure.code == UNAVAILABLE)
+}
+
+/// The pattern that matches one record of each group.
+pub(super) fn rosters() -> Bytes {
+    format!("{GROUP_RECORDS}*/{ROSTER}").into()
 }
 
 /// The name of the group that has a record with this key.
@@ -122,7 +126,7 @@ impl<'a> Cluster<'a> {
             names.extend(group_of(roster.key()));
             Ok(())
         };
-        let listed = self.values(&[ROSTERS.into()], note).await;
+        let listed = self.values(&[rosters()], note).await;
         if listed.as_ref().is_err_and(|error| !is_unavailable(error)) {
             say!("broky: the groups cannot be listed; name them with --group");
         }

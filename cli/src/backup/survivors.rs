@@ -19,7 +19,7 @@ use prost::Message as _;
 use tokio::time::timeout;
 
 use super::args::BackupArgs;
-use super::cluster::{Cluster, ROSTERS, group_of};
+use super::cluster::{Cluster, group_of, rosters};
 use super::draft::Draft;
 use super::entry::{Selection, Source};
 use crate::shell::say::say;
@@ -57,7 +57,7 @@ pub(super) async fn read(
             names.extend(group_of(&roster.key));
             Ok(())
         };
-        survivors.values(&[ROSTERS.into()], note).await?;
+        survivors.values(&[rosters()], note).await?;
     }
     let mut groups = Vec::new();
     for name in names {

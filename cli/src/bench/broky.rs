@@ -14,6 +14,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use broky_client::{
     Client, MessageRef, Producer, ProducerOptions, SubscribeOptions, Subscription, Ticket, Topology, TopologyNode,
 };
+use broky_proto::system::group_partition;
 
 use self::members::Members;
 use self::request::{Requester, Responder};
@@ -69,7 +70,7 @@ impl Broky {
         let (source, _) = leader(b"", Subject::new(self.plan.keys).of(0)).context("the first key has no leader")?;
         let names = (0..NAMES_MAX).map(|number| format!("bench-{}-{number}", std::process::id()));
         let mut fitting = names.filter(|name| {
-            let coordinator = leader(format!("!system/group/{name}").as_bytes(), b"");
+            let coordinator = leader(group_partition(name).as_bytes(), b"");
             coordinator.is_some_and(|(node, _)| self.plan.read_from.fits(node.address == source.address))
         });
         fitting.next().with_context(|| format!("no group has its coordinator at the {}", name_of(self.plan.read_from)))

@@ -8,6 +8,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use broky_proto::system::group_partition;
 use broky_proto::v1;
 use tokio::sync::watch;
 
@@ -17,8 +18,6 @@ use crate::stream::{Call, OpenStream, Opening};
 use crate::topology::Topology;
 use crate::transport::{CallError, Method, RequestBody};
 
-/// The key_partition of the records that store a group's progress: this text, followed by the group's name.
-const RECORDS: &str = "!system/group/";
 /// When a member leaves, it waits at most this long until the node has received the member's last settlements.
 const LEAVE_WAIT: Duration = Duration::from_secs(1);
 
@@ -48,7 +47,7 @@ impl Call for Consume {
 /// The address of a group's coordinator, which leads the vbucket with the group's records. The client prefers this node,
 /// because any other node must forward the call.
 pub(super) fn coordinator(map: &Topology, group: &str) -> Option<Arc<str>> {
-    let records = format!("{RECORDS}{group}");
+    let records = group_partition(group);
     let (leader, _) = map.leader(map.vbucket_of(records.as_bytes(), b""))?;
     Some(leader.address.as_str().into()).filter(|address: &Arc<str>| !address.is_empty())
 }

@@ -8,4 +8,5 @@
 mod files;
 mod fixtures;
 mod properties;
+mod sources;
 mod unusable;

@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use broky_proto::error::Refusal;
 use broky_proto::id::Offset;
+use broky_proto::system::ROSTER;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{ErrorCode, PushResponse};
 use serde::{Deserialize, Serialize};
 
 use super::action::{Action, CallId, Note, Push, PushId};
 use super::context::{Context, Site};
-use super::records::{ROSTER, Records, records_of, removal_of};
+use super::records::{Records, records_of, removal_of};
 use super::running::Running;
 use super::slot::Slot;
 use super::store::{Batch, check_committed};

@@ -10,14 +10,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use broky_proto::id::VBucketId;
+use broky_proto::system::{PROGRESS, PROGRESS_TABLE as TABLE};
 
 use crate::group::Group;
 use crate::outbox::Outbox;
 use crate::record::{BacklogRecord, Progress, RecordError};
 
 /// The names of all records with positions begin with this text.
-pub(super) const PROGRESS: &str = "progress/";
-const TABLE: &str = "progress/table";
 /// Under load, most positions change between two batches. With one record per vbucket, each batch would have far more
 /// messages, and each record has a memory overhead.
 const PAGE_VBUCKETS: u16 = 32;

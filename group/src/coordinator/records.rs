@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use broky_proto::error::Refusal;
 use broky_proto::id::{Epoch, Token, VBucketCount, VBucketId};
+use broky_proto::system::{GROUP_RECORDS, GROUP_ROUND_HEADER, PROGRESS, PROGRESS_CLOCK, ROSTER, group_partition};
 use broky_proto::v1::{ErrorCode, Message, PushRequest};
 use broky_proto::wire::{Fields, stored_messages};
 use bytes::Bytes;
@@ -30,7 +31,7 @@ use prost::Message as _;
 
 use super::context::Site;
 use super::deliveries::expires_at;
-use super::positions::{PROGRESS, Positions};
+use super::positions::Positions;
 use super::request::refusal;
 use super::{Patterns, ShardView, Value};
 use crate::clock::{Clock, Elapsed};
@@ -40,10 +41,6 @@ use crate::outbox::Outbox;
 use crate::progress::{CHUNK_PREFIX, STATES_PREFIX};
 use crate::record::{BacklogRecord, Progress, RecordError, Roster, malformed};
 
-/// Consumer groups store their state as retained values, under keys with this prefix.
-pub(super) const PREFIX: &str = "!system/group/";
-pub(super) const ROSTER: &str = "roster";
-const CLOCK: &str = "progress/clock";
 /// This record has no time to live, because a jump of the wall clock would end that.
 pub(super) const ENDED: &str = "ended";
 
@@ -76,7 +73,7 @@ pub(super) struct Records {
 
 /// The key_partition of a group's records.
 pub(super) fn key_partition(group: &GroupName) -> String {
-    [PREFIX, group.as_str()].concat()
+    group_partition(group.as_str())
 }
 
 /// The vbucket with the records of a group.
@@ -118,11 +115,11 @@ pub(super) fn take_requests(
     out: &mut Outbox,
 ) -> Vec<Bytes> {
     let named = |BacklogRecord { name, payload }| record(group, &name, payload);
-    let mark = std::mem::take(&mut out.has_cursors).then(|| ("cursors".to_owned(), Bytes::new()));
+    let mark = std::mem::take(&mut out.has_cursors).then(|| (GROUP_ROUND_HEADER.to_owned(), Bytes::new()));
     let marked = |record| Message { headers: mark.iter().cloned().collect(), ..named(record) };
     let of_clock = |Elapsed { unix_ns, idle, cluster_ns }| {
         let idle_ms = idle.as_millis().try_into().unwrap_or(u64::MAX);
-        record(group, CLOCK, ClockRecord { unix_ns, idle_ms, cluster_ns }.encode_to_vec().into())
+        record(group, PROGRESS_CLOCK, ClockRecord { unix_ns, idle_ms, cluster_ns }.encode_to_vec().into())
     };
     let messages = (out.elapsed.take().map(of_clock).into_iter())
         .chain(out.saved.drain(..).map(named))
@@ -160,7 +157,7 @@ impl Records {
             };
             if name == ROSTER {
                 roster = Some(Roster::decode(payload).map_err(unreadable)?);
-            } else if name == CLOCK {
+            } else if name == PROGRESS_CLOCK {
                 let ClockRecord { unix_ns, idle_ms, cluster_ns } =
                     ClockRecord::decode(&payload[..]).map_err(malformed).map_err(unreadable)?;
                 elapsed = Some(Elapsed { unix_ns, idle: Duration::from_millis(idle_ms), cluster_ns });
@@ -240,9 +237,10 @@ pub fn has_stored_reader(shard: &dyn ShardView, rules: &dyn Patterns, key: &[u8]
 }
 
 fn rosters(shard: &dyn ShardView, vbucket: VBucketId) -> impl Iterator<Item = StoredRoster> {
-    shard.values(vbucket, PREFIX.as_bytes()).filter_map(|Value { key_partition, key, stored }| {
+    shard.values(vbucket, GROUP_RECORDS.as_bytes()).filter_map(|Value { key_partition, key, stored }| {
         key.strip_prefix(key_partition)?.strip_prefix(b"/").filter(|name| *name == ROSTER.as_bytes())?;
-        let group = GroupName::new(std::str::from_utf8(key_partition.strip_prefix(PREFIX.as_bytes())?).ok()?).ok()?;
+        let group =
+            GroupName::new(std::str::from_utf8(key_partition.strip_prefix(GROUP_RECORDS.as_bytes())?).ok()?).ok()?;
         payload_of(stored).map(|payload| StoredRoster { group, payload })
     })
 }

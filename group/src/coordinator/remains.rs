@@ -7,12 +7,13 @@ use std::collections::BTreeMap;
 
 use broky_proto::error::Refusal;
 use broky_proto::id::{Epoch, Offset, Token, VBucketCount, VBucketId};
+use broky_proto::system::ROSTER;
 use broky_proto::v1::{ErrorCode, GroupDefinition, Job};
 use broky_proto::wire::{Fields, Terms, stored_messages};
 use bytes::Bytes;
 
 use super::ShardView;
-use super::records::{ROSTER, Records, key_partition, payload_of, vbucket_of};
+use super::records::{Records, key_partition, payload_of, vbucket_of};
 use super::request::refusal;
 use super::seats::definition;
 use crate::clock::Clock;

@@ -3,6 +3,7 @@
 use broky_proto::error::Refusal;
 use broky_proto::id::{Offset, Token, VBucketId};
 use broky_proto::limits::{KEY_PARTITIONS_MAX, NAME_BYTES_MAX, PATTERNS_MAX};
+use broky_proto::system::GROUP_RECORDS;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::consume_request::Request;
 use broky_proto::v1::{self, ConsumeRequest, ErrorCode, GroupAction, GroupChange, JobsRequest, Rights};
@@ -13,7 +14,6 @@ use super::action::CallId;
 use super::context::Context;
 use super::current::Currency;
 use super::jobs_request::JobsAsked;
-use super::records::PREFIX;
 use super::room::check_backlog_max;
 use super::{Host, NO_SUCH_GROUP, Patterns};
 use crate::members::{Held, Join, JoinError, MemberId, WEIGHT_MAX};
@@ -360,7 +360,7 @@ fn interest(
         return refuse(ErrorCode::LimitExceeded, format!("{count} {noun}; the limit is {max}"));
     }
     let (patterns, key_partitions) = rules.canonical(patterns, key_partitions)?;
-    if let Some(pattern) = patterns.iter().find(|pattern| rules.may_match_below(pattern, PREFIX.as_bytes())) {
+    if let Some(pattern) = patterns.iter().find(|pattern| rules.may_match_below(pattern, GROUP_RECORDS.as_bytes())) {
         let text = String::from_utf8_lossy(pattern);
         let reason = format!("pattern {text:?} matches the records of groups, and reading a record causes the next");
         return refuse(ErrorCode::BadPattern, reason);
@@ -369,11 +369,12 @@ fn interest(
 }
 
 /// Rejects a dead letter key that matches the group's own patterns: the group would read its dead letters again for
-/// ever. Also rejects the keys under which groups store their state ([`PREFIX`]).
+/// ever. Also rejects the keys under which groups store their state ([`GROUP_RECORDS`]).
 fn check_dead_letter_key(cx: &Context<'_>, key: &str, patterns: &[Bytes]) -> Result<(), Refusal> {
     let group = &cx.site.name;
-    if key.starts_with(PREFIX) {
-        let reason = format!("group option `dead_letter_key` cannot begin with {PREFIX:?}: these keys are reserved");
+    if key.starts_with(GROUP_RECORDS) {
+        let reason =
+            format!("group option `dead_letter_key` cannot begin with {GROUP_RECORDS:?}: these keys are reserved");
         return Err(refusal(ErrorCode::Malformed, group, reason));
     }
     let matches = |pattern: &&Bytes| cx.host.patterns().matches(pattern, key.as_bytes());

@@ -13,7 +13,7 @@ use crate::jobs::Job;
 use crate::record::{BacklogRecord, Mark, RecordError, VERSION, check_version, malformed};
 
 /// The name of a record with saved messages is this prefix and the number of its chunk.
-pub const CHUNK_PREFIX: &str = "jobs/";
+pub const CHUNK_PREFIX: &str = broky_proto::system::JOBS;
 /// The name of a record with the states of saved messages is this prefix and the number of their chunk.
 pub const STATES_PREFIX: &str = "states/";
 /// A record must fit into one push. A chunk omits a longer body, so a failover reports that message as lost.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use broky_proto::error::Refusal;
 use broky_proto::id::{Epoch, VBucketId};
+use broky_proto::system::MQTT_ROUND_HEADER;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{self, OutcomeKind, PushRequest, PushResponse};
 use bytes::{Bytes, BytesMut};
@@ -94,7 +95,7 @@ impl Journal {
         let partition = self.host.key_partition();
         let mut message =
             v1::Message { key_partition: partition.clone().into(), retain: true, ..v1::Message::default() };
-        message.headers.extend(answers_round.then(|| ("round".to_owned(), Bytes::new())));
+        message.headers.extend(answers_round.then(|| (MQTT_ROUND_HEADER.to_owned(), Bytes::new())));
         let mut keys = BytesMut::with_capacity(1 << 10);
         let mut request = (Vec::new(), 0);
         for ((kind, number), payload) in changes.take() {

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use broky_proto::SYSTEM_PREFIX;
+use broky_proto::{SYSTEM_PREFIX, system};
 use bytes::Bytes;
 
 use crate::topic::patterns;
@@ -52,7 +52,7 @@ fn widen(filter: &str, mask: u16) -> String {
         LEVELS_MAX => "#",
         _ if level == "#" || mask >> at & 1 == 0 => level,
         // A pattern matches system keys only if it begins like them.
-        0 if level.as_bytes().starts_with(SYSTEM_PREFIX) => "!system+",
+        0 if level.as_bytes().starts_with(SYSTEM_PREFIX) => system::ANY_LEVEL,
         _ => "+",
     });
     levels.collect::<Vec<_>>().join("/")

@@ -22,6 +22,7 @@ use std::sync::Arc;
 
 use broky_proto::error::Refusal;
 use broky_proto::id::{Offset, Token};
+use broky_proto::system::MQTT_RECORDS;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{Gap, SettleKind};
 use broky_proto::wire::Fields;
@@ -38,7 +39,7 @@ use crate::codec::{Header, Options, Reply};
 use crate::driver::{Context, MESSAGE_BYTES_MAX, Rights, Ticket};
 use crate::link::{Ack, Address, Change, Down, Terms};
 use crate::message::Message;
-use crate::records::{Changes, ClientName, HostId, Kind, Lane, Number, PREFIX};
+use crate::records::{Changes, ClientName, HostId, Kind, Lane, Number};
 use crate::report::{Loss, SessionReport};
 use crate::table::{Key, Table, Timers, earliest};
 use crate::topic::{has_wildcard, is_read};
@@ -406,7 +407,7 @@ impl Common {
 /// Copies a message out of its block. `None` for a key that is no topic. The records of hosts are none, because each would
 /// cause a further one.
 fn copy(cx: &mut Context<'_>, stored: &[u8], fields: &Fields) -> Option<Message> {
-    let is_record = fields.key.of(stored).starts_with(PREFIX.as_bytes());
+    let is_record = fields.key.of(stored).starts_with(MQTT_RECORDS.as_bytes());
     let message = if is_record { None } else { Message::new(Bytes::copy_from_slice(stored), fields) };
     cx.out.stats.skipped_messages += u64::from(message.is_none());
     message

@@ -5,12 +5,13 @@
 //! the set of places that a matching key can have reached. So `!system/group/*/roster` matches no jobs.
 
 use broky_delivery::is_system_key;
+use broky_proto::system::{GROUP_RECORDS, JOBS, MQTT_RECORDS};
 
 use super::permission::literal_prefix;
 
-/// The form of the keys. [`NAME`] stands for one or more bytes other than `/`, and [`NUMBER`] for one or more digits.
-const FORMS: [&[u8]; 2] = [b"!system/group/@/jobs/#", b"!system/mqtt/#/@/#"];
+/// In a form, this stands for one or more bytes other than `/`.
 const NAME: u8 = b'@';
+/// In a form, this stands for one or more digits.
 const NUMBER: u8 = b'#';
 
 /// Bit `n` is set when a key can have filled the first `n` places of a form.
@@ -18,7 +19,11 @@ type Reached = u32;
 
 /// Whether a subscription with this pattern can receive saved jobs.
 pub(super) fn can_match_jobs(pattern: &[u8]) -> bool {
-    is_system_key(&literal_prefix(pattern).0) && FORMS.iter().any(|form| can_match(form, pattern))
+    is_system_key(&literal_prefix(pattern).0) && forms().iter().any(|form| can_match(form.as_bytes(), pattern))
+}
+
+fn forms() -> [String; 2] {
+    [format!("{GROUP_RECORDS}@/{JOBS}#"), format!("{MQTT_RECORDS}#/@/#")]
 }
 
 fn can_match(form: &[u8], pattern: &[u8]) -> bool {

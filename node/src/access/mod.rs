@@ -26,6 +26,7 @@ use std::time::Duration;
 use broky_delivery::Quota;
 use broky_net::log_limit::LogLimit;
 use broky_proto::error::Refusal;
+use broky_proto::system;
 use broky_proto::v1::{ErrorCode, Join, Rights};
 use bytes::Bytes;
 use http::{HeaderMap, header};
@@ -315,8 +316,10 @@ pub(crate) fn check_rights(rights: &Rights, patterns: &[Bytes], dead_letter_key:
 
 fn may_not_subscribe(user: &str, pattern: &[u8]) -> String {
     let cure = match jobs::can_match_jobs(pattern) {
-        true => ": it can match the saved jobs of groups, so it needs subscribe = [\"*\", \"!system/*\"]",
-        false => "",
+        true => {
+            format!(": it can match the saved jobs of groups, so it needs subscribe = [\"*\", \"{}*\"]", system::ROOT)
+        }
+        false => String::new(),
     };
     format!("{user} may not subscribe to {:?}{cure}", pattern.escape_ascii().to_string())
 }

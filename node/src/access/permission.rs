@@ -1,7 +1,8 @@
 //! Permissions for message keys and consumer group names. Each entry is an exact value, or a prefix followed by `*`.
 
-use broky_delivery::{is_record_key, is_system_key};
+use broky_delivery::is_system_key;
 use broky_proto::SYSTEM_PREFIX;
+use broky_proto::system::{self, is_record_key};
 
 use super::jobs::can_match_jobs;
 
@@ -33,7 +34,7 @@ impl Permission {
         let parsed = entries.iter().map(entry).collect::<Result<_, _>>().map(Self)?;
         // Treat a list with both `*` and `!system/*` as the permission for all keys. `*` covers the ordinary keys, and
         // `!system/*` covers the broker's own keys.
-        let is_all = parsed.has_prefix(b"") && parsed.has_prefix(b"!system/");
+        let is_all = parsed.has_prefix(b"") && parsed.has_prefix(system::ROOT.as_bytes());
         Ok(if is_all { Self::all() } else { parsed })
     }
 

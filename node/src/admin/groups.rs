@@ -7,6 +7,7 @@ use axum::extract::{Path, RawQuery, Request, State};
 use axum::response::Response;
 use broky_group::{Deletion, First, NO_SUCH_GROUP, group_name};
 use broky_proto::error::{Refusal, Status};
+use broky_proto::system;
 use broky_proto::v1::{self, ErrorCode, GroupAction, JobsAction, JobsRequest, Rights};
 use http::StatusCode;
 
@@ -125,7 +126,7 @@ async fn jobs(admin: &Admin, request: Result<JobsRequest, String>, rights: Right
 
 /// Only admins reach these routes.
 fn all_rights() -> Rights {
-    let all = vec!["*".to_owned(), "!system*".to_owned()];
+    let all = vec!["*".to_owned(), system::ALL.to_owned()];
     Rights { subscribe: all.clone(), push: all }
 }
 

@@ -16,6 +16,7 @@ use broky_delivery::effective_partition;
 use broky_proto::error::CONDITION_FAILED_REASON;
 use broky_proto::id::{Numbered, Offset, ProducerEpoch, ProducerId, VBucketId};
 use broky_proto::planted::Bug;
+use broky_proto::system;
 use broky_proto::v1::{ErrorCode, Message, PushRequest};
 use broky_proto::wire::{Entry, Fields, Terms, stored_messages};
 use broky_replication::{Append, Verdict};
@@ -25,7 +26,6 @@ use super::open_block::Waiter;
 use super::outcome::{Exception, ExceptionKind, exception};
 use super::{Store, Storing};
 
-const BARRIER_KEY: &[u8] = b"!system/barrier";
 /// Any irregular number, so that ids which people choose are no shadows of each other.
 const SHADOW_MASK: u64 = 0x6b1d_53c9_e07a_f48d;
 
@@ -171,8 +171,11 @@ fn shadow_of(message: Numbered) -> Numbered {
 fn barrier(key_partition: &[u8], shadow: Option<Numbered>) -> PushRequest {
     // An empty key_partition would stand for the barrier's key. These four bytes have the same CRC-32 as no bytes.
     let key_partition = if key_partition.is_empty() { b"\x9d\x0a\xd9\x6d" } else { key_partition };
-    let message =
-        Message { key_partition: Bytes::copy_from_slice(key_partition), key: BARRIER_KEY.into(), ..Message::default() };
+    let message = Message {
+        key_partition: Bytes::copy_from_slice(key_partition),
+        key: system::BARRIER.into(),
+        ..Message::default()
+    };
     let (producer_id, sequence) = shadow.map_or((0, 0), |it| (it.producer.0, it.sequence.0));
     PushRequest { messages: vec![message], producer_id, sequence, ..PushRequest::default() }
 }

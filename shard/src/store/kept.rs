@@ -2,7 +2,8 @@
 
 use std::iter::Sum;
 
-use broky_delivery::{Block, is_record, is_record_key};
+use broky_delivery::{Block, is_record};
+use broky_proto::system::is_record_key;
 use broky_proto::wire::{Fields, stored_messages};
 
 /// The bytes of a block that may stay in memory after its eviction. Both figures can be too high.

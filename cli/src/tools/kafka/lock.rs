@@ -10,14 +10,13 @@
 use std::time::Duration;
 
 use broky_client::{Client, GroupError, GroupMember, GroupMode};
+use broky_proto::system::KAFKA_LOCK;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::attempts::Attempts;
 use super::store::Topic;
 
-/// A placeholder key, to which no program pushes. The group needs no messages, but must subscribe to some key.
-const NO_KEY: &str = "!system/kafka-lock";
 /// How long a lease lasts without a renewal.
 const LEASE: Duration = Duration::from_secs(3);
 const RENEW_EVERY: Duration = Duration::from_millis(500);
@@ -49,7 +48,7 @@ impl Lock {
     /// # Errors
     /// `GroupError::Mismatch` when another source has the lock.
     pub(super) async fn take(broky: &Client, topic: &Topic) -> Result<Self, GroupError> {
-        let member = broky.group(topic.lock_name(), [NO_KEY]).mode(GroupMode::Exclusive).credit(1).await?;
+        let member = broky.group(topic.lock_name(), [KAFKA_LOCK]).mode(GroupMode::Exclusive).credit(1).await?;
         Ok(Self {
             member,
             lease: watch::Sender::new(Instant::now() + LEASE),

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use broky_client::{Client, Message, PushError, SubscribeError, SubscribeOptions};
+use broky_proto::system::KAFKA_POSITIONS;
 
 use super::lock::Lease;
 use super::position::Position;
@@ -14,8 +15,6 @@ use crate::tools::group_name;
 
 /// How often a running source stores an unchanged value again, because broky may have lost it.
 pub(super) const REPAIR_EVERY: Duration = Duration::from_secs(5);
-/// All stored positions have message keys with this prefix. Patterns such as `*` do not match them.
-const PREFIX: &str = "!system/kafka";
 /// The key suffix of a marker, which records that the copying of a topic has begun. The tool stores it after saving the
 /// start position of every existing partition. Partitions that appear later are copied from their earliest offset,
 /// regardless of `--from`.
@@ -65,7 +64,7 @@ impl Topic {
     }
 
     fn key(&self, end: &str) -> String {
-        format!("{PREFIX}/{}/{}/{end}", self.source, self.name)
+        format!("{KAFKA_POSITIONS}/{}/{}/{end}", self.source, self.name)
     }
 }
 

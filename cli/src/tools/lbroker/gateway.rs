@@ -19,6 +19,7 @@ use broky_client::{
     Batch, MessageRef, OnBacklogFull, Producer, ProducerOptions, PushError, Start, SubscribeError, SubscribeOptions,
     Subscription,
 };
+use broky_proto::system;
 
 use super::args::ServerArgs;
 use super::backlog::{Backlog, Published};
@@ -32,7 +33,7 @@ use crate::shell::say::say;
 /// topics.
 const KEY_PARTITION: &[u8] = b"lbroker";
 /// Together, these broky patterns match every message key. `*` alone skips `!system` keys.
-const ALL_KEYS: [&str; 2] = ["*", "!system*"];
+const ALL_KEYS: [&str; 2] = ["*", system::ALL];
 /// Memory that a message takes in a node besides its topic and its value, in bytes.
 const MESSAGE_OVERHEAD_BYTES: usize = 64;
 /// How often to check the connection to the cluster.

@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use broky_proto::system::LBROKER_METRICS;
 use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -13,7 +14,6 @@ use tokio::task::JoinSet;
 
 use super::args::TestClientArgs;
 use super::client::Client;
-use super::metrics::METRICS_PREFIX;
 use super::msgpack::{Cursor, Stop};
 use crate::shell::exit::{UNAVAILABLE, fail};
 use crate::shell::printable::printable;
@@ -136,7 +136,7 @@ pub(super) async fn log_metrics(address: &str) -> anyhow::Result<()> {
     let mut signals = Signals::of_command()?;
     let unavailable = |error: std::io::Error| fail(UNAVAILABLE, format!("no connection to {address}: {error}"));
     let mut client = Client::connect(address).await.map_err(unavailable)?;
-    client.sender().subscribe(&format!("{METRICS_PREFIX}*")).await.map_err(unavailable)?;
+    client.sender().subscribe(&format!("{LBROKER_METRICS}*")).await.map_err(unavailable)?;
     loop {
         tokio::select! {
             message = client.recv() => {

@@ -3,10 +3,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use broky_proto::system::LBROKER_METRICS;
 use rmp::encode;
-
-/// The topics of the metrics begin with this text.
-pub(super) const METRICS_PREFIX: &str = "!system/metrics/";
 
 /// The gateway's counters for the current metrics interval.
 #[derive(Clone, Copy, Default, Debug)]
@@ -63,7 +61,7 @@ impl Report {
                 Metric::PerSecond(rate) => encode::write_f64(&mut value, rate).is_ok(),
             };
             debug_assert!(is_written, "writing to a vector cannot fail");
-            (format!("{METRICS_PREFIX}{name}"), value)
+            (format!("{LBROKER_METRICS}{name}"), value)
         })
     }
 

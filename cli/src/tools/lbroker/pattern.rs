@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-const SYSTEM_PREFIX: &str = "!system";
+use broky_proto::system::PREFIX as SYSTEM_PREFIX;
 
 /// Whether a topic or pattern begins with `!system`. A `!system` topic matches only `!system` patterns.
 pub(super) fn is_system(topic: &str) -> bool {

@@ -11,6 +11,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use broky_client::{Client, GroupError, GroupEvent, GroupMember, GroupMode};
+use broky_proto::system::PUBMSG_LOCK;
 use tokio::time::Instant;
 
 use crate::shell::connect::{Reach, Refusal};
@@ -18,9 +19,6 @@ use crate::shell::exit::{FAILED, fail};
 use crate::shell::say::say;
 use crate::tools::group_name;
 
-/// The subscription pattern of the consumer group that serves as a topic's lock. No program pushes to this key, so the
-/// group receives nothing. The key is under `!system/inbox/`, because every user may subscribe there.
-const NOTHING: &str = "!system/inbox/pubmsg";
 /// The first and the longest pause between two attempts to take the lock. The pause doubles after each attempt.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
 
@@ -72,7 +70,7 @@ async fn join(reach: Reach<'_>, client: &Client, group: &str, wait: Duration) ->
     let until = Instant::now() + wait;
     let (mut pause, pause_max) = PAUSES;
     loop {
-        let attempt = async || match client.group(group, [NOTHING]).mode(GroupMode::Exclusive).name(&name).await {
+        let attempt = async || match client.group(group, [PUBMSG_LOCK]).mode(GroupMode::Exclusive).name(&name).await {
             Ok(member) => Ok(Ok(member)),
             Err(GroupError::Mismatch(reason)) => Ok(Err(reason)),
             Err(error) => Err(Refusal::from(error)),

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use broky_proto::id::{Epoch, Member, Token};
+use broky_proto::system::EVENTS;
 use broky_proto::v1::{Message, PushRequest};
 use broky_ring::map::{ClusterMap, Liveness};
 use prost::Message as _;
@@ -21,10 +22,8 @@ use super::unix_seconds;
 use crate::admin::Admin;
 use crate::worker::ToWorker;
 
-/// The key of an event's message is this prefix and the event's kind, for example `!system/events/node-died`.
-const KEY_PREFIX: &str = "!system/events/";
 /// All events have this key_partition. So they go to one vbucket, which keeps them in order.
-const KEY_PARTITION: &[u8] = b"!system/events";
+const KEY_PARTITION: &[u8] = EVENTS.as_bytes();
 /// The journal merges the leader changes of this time. The status page joins events that are up to 10 s apart, so it
 /// shows a longer move as one line too.
 const MOVE_SECONDS: f64 = 8.0;
@@ -137,7 +136,7 @@ impl Event {
         let mut hasher = DefaultHasher::new();
         self.id.hash(&mut hasher);
         let message = Message {
-            key: format!("{KEY_PREFIX}{}", self.kind.name()).into(),
+            key: format!("{EVENTS}/{}", self.kind.name()).into(),
             key_partition: KEY_PARTITION.into(),
             payload: serde_json::to_vec(self).unwrap_or_default().into(),
             ..Message::default()

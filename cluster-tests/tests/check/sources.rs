@@ -1,0 +1,50 @@
+//! Rules for the source text of the product.
+
+use std::path::{Path, PathBuf};
+
+const CRATES: [&str; 13] = [
+    "proto",
+    "net",
+    "ring",
+    "replication",
+    "delivery",
+    "group",
+    "mqtt",
+    "shard",
+    "control",
+    "node",
+    "client",
+    "cli",
+    "python",
+];
+
+/// The Rust files below a folder, without those of tests.
+fn product_files(folder: &Path) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    for entry in std::fs::read_dir(folder).unwrap() {
+        let path = entry.unwrap().path();
+        if path.file_stem().unwrap().to_string_lossy().ends_with("tests") {
+            continue;
+        }
+        if path.is_dir() {
+            files.extend(product_files(&path));
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            files.push(path);
+        }
+    }
+    files
+}
+
+fn spells_system_key(file: &Path) -> bool {
+    let text = std::fs::read_to_string(file).unwrap();
+    let product = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+    product.lines().any(|line| !line.trim_start().starts_with("//") && line.contains("!system"))
+}
+
+#[test]
+fn system_keys_are_spelled_in_one_file() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
+    let files = CRATES.iter().flat_map(|name| product_files(&root.join(name).join("src")));
+    let spelling: Vec<PathBuf> = files.filter(|file| spells_system_key(file)).collect();
+    assert_eq!(spelling, [root.join("proto/src/system.rs")]);
+}
