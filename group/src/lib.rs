@@ -58,9 +58,9 @@ mod stats;
 pub use catalog::{Catalog, Definition, RecordsVBucket};
 pub use clock::{Clock, Elapsed, Pause};
 pub use coordinator::{
-    Action, CallId, Coordinator, Deletion, Ends, First, GroupReport, Host, Lead, MemberReport, NO_SUCH_GROUP, Note,
-    Patterns, Push, PushId, Remains, Settings, ShardView, SourceId, Starts, Step, UPGRADED_WAIT, Value, farewell,
-    group_name, has_stored_reader, not_upgraded, stored_definitions, vbucket_of,
+    Action, CallId, Coordinator, Deletion, Ends, First, GroupReport, Host, MemberReport, NO_SUCH_GROUP, Note, Patterns,
+    Remains, Settings, Starts, Step, Ticket, UPGRADED_WAIT, farewell, group_name, has_stored_reader, not_upgraded,
+    stored_definitions, vbucket_of,
 };
 pub use group::{Group, Seek, UpdateError};
 pub use jobs::{Incoming, Nack, SAVE_PERIOD};
@@ -77,5 +77,5 @@ pub use progress::{CHUNK_PREFIX, CURSORS_WAIT, STATES_PREFIX, STORE_INTERVAL, Sa
 pub use record::{
     BacklogRecord, Gap, Mark, Progress, RecordError, Roster, TABLE_VERSION, Timeline, UNSETTLED_MAX, UnsettledRun,
 };
-pub use rounds::{Answer, Demands, Gate, Grant, LEASE, Leases, NodeRoom, Round, Support, Versions};
+pub use rounds::{Answer, Demands, Gate, Grant, LEASE, Leases, Round, Support, Versions};
 pub use stats::Stats;

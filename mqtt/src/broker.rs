@@ -115,7 +115,7 @@ impl Broker {
         });
     }
 
-    /// The outcome of an [`Action::Push`].
+    /// The outcome of a [`broky_records::Action::Push`].
     pub fn handle_pushed(&mut self, node: &dyn Node, ticket: Ticket, response: &Result<PushResponse, Refusal>) {
         self.input(node, |parts, cx| match ticket.host {
             None => parts.front.handle_pushed(cx, ticket, response),

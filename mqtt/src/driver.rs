@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use broky_proto::id::{ClusterId, Epoch, Lineage, Member, Offset, UserId, VBucketCount, VBucketId};
+use broky_proto::id::{ClusterId, Member, UserId, VBucketCount};
 use broky_proto::time::Timestamp;
-use broky_proto::v1::Open;
+use broky_records::{ShardView, WorkerAddress};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -25,7 +25,7 @@ pub struct Settings {
     /// The cluster's number of vbuckets.
     pub vbuckets: VBucketCount,
     /// This worker.
-    pub me: Place,
+    pub me: WorkerAddress,
     /// The number of workers of this node.
     pub workers: usize,
     /// The longest packet of a client. Values above 2 MiB count as 2 MiB.
@@ -34,35 +34,6 @@ pub struct Settings {
     pub queue_bytes_max: usize,
     /// The longest life of a session without a connection.
     pub session_expiry_max: Duration,
-}
-
-/// A worker of a process.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub struct Place {
-    /// The process.
-    pub member: Member,
-    /// The number of the worker, which is also that of its shard.
-    pub worker: u16,
-}
-
-/// The leadership of a vbucket.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Lead {
-    /// The leader.
-    pub place: Place,
-    /// The leader epoch.
-    pub epoch: Epoch,
-    /// The history of the log.
-    pub lineage: Lineage,
-}
-
-/// The memory that the sessions and the consumer groups of a node share.
-#[derive(Clone, Copy, Debug)]
-pub struct Room {
-    /// The limit.
-    pub share_bytes: usize,
-    /// Their records and their heap.
-    pub used_bytes: usize,
 }
 
 /// A user's permissions for reading, as in the access file.
@@ -79,16 +50,10 @@ pub trait Node {
     fn now(&self) -> Timestamp;
     /// The cluster clock.
     fn cluster_ns(&self) -> i64;
-    /// `None` while a vbucket has no leader.
-    fn lead(&self, vbucket: VBucketId) -> Option<Lead>;
+    /// The worker's shard.
+    fn shard(&self) -> &dyn ShardView;
     /// False for a process that is unknown, fenced or replaced.
     fn is_alive(&self, member: Member) -> bool;
-    /// The offset after the last message of a vbucket that this worker leads, committed or not.
-    fn log_end(&self, vbucket: VBucketId) -> Offset;
-    /// The encoded retained values with this key_partition. `None` until all messages below `end` are readable.
-    fn values(&self, vbucket: VBucketId, key_partition: &[u8], end: Offset) -> Option<Vec<Bytes>>;
-    /// The node's memory for sessions.
-    fn room(&self) -> Room;
     /// A user with these rights, and no others.
     fn user(&self, rights: &Rights) -> Box<dyn User>;
 }
@@ -122,30 +87,13 @@ pub struct Ticket {
     pub(crate) session: Option<SessionKey>,
 }
 
-/// The way of a push.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Route {
-    /// To the leaders. Permissions and sizes are checked. The user's limit for retained values applies.
-    Leaders(UserId),
-    /// To this worker's shard, which must lead the vbucket in this epoch. No limit for values applies.
-    InEpoch(Epoch),
-}
-
 /// A request to the driver. The methods in these descriptions are those of [`Broker`](crate::Broker).
 #[derive(Debug)]
 pub enum Action {
     /// Offer the connection's unread bytes again, and call `write`.
     Wake(ConnectionId),
-    /// Push this encoded `PushRequest`, and call `handle_pushed`.
-    Push(Ticket, Route, Bytes),
-    /// Open a subscription like that of a group. Pass a failure to `handle_delivery`.
-    Open(Ticket, Box<Open>),
-    /// Pass the subscription's next frame or its end to `handle_delivery`.
-    Read(Ticket),
-    /// Let the subscription send its cursors when it has caught up.
-    AskCursors(Ticket),
-    /// Close the subscription, if it is open.
-    Close(Ticket),
+    /// Push records or publishes, use a subscription, or count memory.
+    Records(broky_records::Action<Ticket>),
     /// Open a `Consume` call to the coordinator of this group. Pass each response and the end to `handle_response`.
     Call(Ticket, String),
     /// Send this encoded `ConsumeRequest`.
@@ -153,15 +101,19 @@ pub enum Action {
     /// End the call after its requests, if it is open.
     EndCall(Ticket),
     /// Open a link to this worker, which calls `accept_link`. Both ends call `handle_frame` and `handle_link_end`.
-    Dial(LinkId, Place),
+    Dial(LinkId, WorkerAddress),
     /// Call `next_frame` whenever the link has room, until it returns `None`.
     Flush(LinkId),
     /// Close the link.
     EndLink(LinkId),
-    /// Count this much memory of the broker in the node's [`Room`].
-    CountHeap(usize),
     /// Log this.
     Note(Note),
+}
+
+impl From<broky_records::Action<Ticket>> for Action {
+    fn from(action: broky_records::Action<Ticket>) -> Self {
+        Self::Records(action)
+    }
 }
 
 /// The state that all parts of a broker share.
@@ -186,8 +138,8 @@ pub(crate) struct Context<'a> {
 }
 
 impl Context<'_> {
-    pub(crate) fn act(&mut self, action: Action) {
-        self.out.actions.push(action);
+    pub(crate) fn act(&mut self, action: impl Into<Action>) {
+        self.out.actions.push(action.into());
     }
 
     pub(crate) fn note(&mut self, note: Note) {

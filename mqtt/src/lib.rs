@@ -29,7 +29,7 @@ mod topic;
 mod unreleased;
 
 pub use broker::Broker;
-pub use driver::{Action, Lead, Node, Place, Rights, Room, Route, Settings, Ticket, User};
+pub use driver::{Action, Node, Rights, Settings, Ticket, User};
 pub use front::{ConnectionId, Input, Output};
 pub use link::LinkId;
 

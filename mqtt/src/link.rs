@@ -7,11 +7,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use broky_proto::frame::{PREFIX_LEN, prefix};
+use broky_records::{Lead, WorkerAddress};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{Header, Options, PacketId, Reason, Reply, Step, Version};
-use crate::driver::{Action, Lead, Outbox, Place, Rights};
+use crate::driver::{Action, Outbox, Rights};
 use crate::front::ConnectionId;
 use crate::message::{Blob, Message, Pushed};
 use crate::records::{ClientName, HostId, Origin, Will};
@@ -158,7 +159,7 @@ enum Encoded {
 #[derive(Default)]
 pub(crate) struct Links {
     table: Table<'l', Link>,
-    dialled: BTreeMap<Place, LinkId>,
+    dialled: BTreeMap<WorkerAddress, LinkId>,
 }
 
 struct Link {
@@ -169,7 +170,7 @@ struct Link {
 }
 
 impl Outbox {
-    pub(crate) fn link_to(&mut self, place: Place) -> LinkId {
+    pub(crate) fn link_to(&mut self, place: WorkerAddress) -> LinkId {
         *self.links.dialled.entry(place).or_insert_with(|| {
             let id = self.links.table.insert(|_| Link { is_open: false, queue: VecDeque::new(), queued_bytes: 0 });
             self.actions.push(Action::Dial(id, place));
@@ -216,7 +217,7 @@ impl Links {
         self.table.find(id).is_some_and(|link| link.queued_bytes > QUEUED_BYTES_MAX)
     }
 
-    pub(crate) fn dialled(&self) -> impl Iterator<Item = (Place, LinkId)> {
+    pub(crate) fn dialled(&self) -> impl Iterator<Item = (WorkerAddress, LinkId)> {
         self.dialled.iter().map(|(place, id)| (*place, *id))
     }
 

@@ -13,10 +13,11 @@ use broky_proto::error::Refusal;
 use broky_proto::id::{Token, UserId, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{ErrorCode, Outcome, OutcomeKind, PushRequest, PushResponse};
+use broky_records::{Action, Route, WorkerAddress};
 use prost::Message as _;
 
 use crate::codec::Reason;
-use crate::driver::{Action, Context, Place, Route, Ticket};
+use crate::driver::{Context, Ticket};
 use crate::message::{Pushed, put_field};
 use crate::records::HostId;
 use crate::table::Timers;
@@ -74,7 +75,7 @@ struct Entry<O> {
 /// Vbuckets with equal values can share a request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Way {
-    leader: Option<Place>,
+    leader: Option<WorkerAddress>,
     user: u64,
     /// The vbucket, if its first message has a sequence already.
     alone: Option<VBucketId>,
@@ -151,7 +152,7 @@ impl<O> Producer<O> {
                 continue;
             };
             if let Some(first) = lane.queue.front() {
-                let leader = cx.node.lead(vbucket).map(|lead| lead.place);
+                let leader = cx.node.shard().leader(vbucket).map(|lead| lead.leader);
                 ways.push((Way { leader, user: first.message.user, alone: first.sequence.map(|_| vbucket) }, vbucket));
             } else if lane.retry_at.is_none() {
                 self.lanes.remove(&vbucket);

@@ -9,15 +9,15 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use broky_proto::id::{Offset, Token, UserId, VBucketCount, VBucketId};
+use broky_proto::id::{Offset, UserId, VBucketCount, VBucketId};
 use broky_proto::system::{MQTT_RECORDS, PROGRESS};
-use broky_proto::wire::Fields;
+use broky_records::Partition;
+use broky_records::WorkerAddress;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{Header, Options, PacketId, QoS};
-use crate::driver::Place;
 use crate::front::ConnectionId;
 use crate::message::{Blob, Pushed};
 use crate::table::{serialize, stable_hash};
@@ -67,7 +67,7 @@ pub(crate) struct ClientName {
 /// Identifies a connection in the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Origin {
-    pub(crate) place: Place,
+    pub(crate) place: WorkerAddress,
     pub(crate) connection: ConnectionId,
 }
 
@@ -196,14 +196,14 @@ impl HostId {
         Self(stable_hash(name).to_le_bytes()[0] % HOSTS)
     }
 
-    pub(crate) fn key_partition(self) -> String {
-        format!("{MQTT_RECORDS}{self}")
+    pub(crate) fn partition(self) -> Partition {
+        Partition::new(format!("{MQTT_RECORDS}{self}"))
     }
 
     /// The vbucket with the host's records. The host runs at its leader.
     #[must_use]
     pub fn vbucket(self, vbuckets: VBucketCount) -> VBucketId {
-        vbuckets.vbucket_of(Token::of(self.key_partition().as_bytes(), b""))
+        self.partition().vbucket(vbuckets)
     }
 }
 
@@ -312,16 +312,15 @@ impl Changes {
 }
 
 impl Found {
-    pub(crate) fn new(values: Vec<Bytes>) -> Self {
+    pub(crate) fn new<'a>(records: impl Iterator<Item = (&'a [u8], Bytes)>) -> Self {
         let mut found = Self::default();
-        for value in values {
-            let Ok(fields) = Fields::scan(&value) else { unreachable!("a stored message is invalid") };
-            let key = String::from_utf8_lossy(fields.key.of(&value));
+        for (name, payload) in records {
+            let key = String::from_utf8_lossy(name);
             let mut levels = key.rsplit('/');
             let number = levels.next().and_then(|number| number.parse().ok()).map(Number);
             let kind = levels.next().and_then(|name| Kind::ALL.into_iter().find(|kind| kind.name() == name));
             match kind.zip(number) {
-                Some(name) => drop(found.records.insert(name, value.slice_ref(fields.payload.of(&value)))),
+                Some(name) => drop(found.records.insert(name, payload)),
                 None => found.unreadable.push(key.into_owned()),
             }
         }

@@ -6,8 +6,9 @@
 use std::time::Duration;
 
 use broky_proto::time::Timestamp;
+use broky_records::{Action, NodeRoom};
 
-use crate::driver::{Action, Context, Room};
+use crate::driver::Context;
 use crate::hub::Hub;
 
 /// The node learns of the heap in steps of this size.
@@ -61,7 +62,7 @@ impl Allowance {
             self.counted_bytes = usage.total();
             cx.act(Action::CountHeap(self.counted_bytes));
         }
-        let Room { share_bytes, used_bytes } = cx.node.room();
+        let NodeRoom { share_bytes, used_bytes, .. } = cx.node.shard().room();
         let floor = share_bytes / 8 / cx.settings.workers;
         let has_its_part = usage.fixed_bytes > share_bytes / 2 / cx.settings.workers;
         cx.out.is_full = has_its_part && used_bytes > share_bytes / 4 * 3

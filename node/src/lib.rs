@@ -31,6 +31,7 @@ pub mod platform;
 mod ports;
 mod ready;
 mod saved;
+pub mod shard_view;
 mod shell;
 mod task;
 mod threads;

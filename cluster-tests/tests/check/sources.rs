@@ -2,12 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
-const CRATES: [&str; 13] = [
+const CRATES: [&str; 14] = [
     "proto",
     "net",
     "ring",
     "replication",
     "delivery",
+    "records",
     "group",
     "mqtt",
     "shard",

@@ -1,8 +1,7 @@
 //! The actions that a coordinator requests from its driver, and the ids with which the driver answers.
 
 use broky_proto::error::Refusal;
-use broky_proto::id::{Epoch, VBucketId};
-use broky_proto::v1::Open;
+use broky_proto::id::VBucketId;
 use bytes::Bytes;
 
 use super::Deletion;
@@ -14,22 +13,14 @@ pub(super) struct SlotKey(pub(super) u64);
 
 /// Identifies a call, a subscription or a push, and the slot that it belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) struct Id {
+pub struct Ticket {
     pub(super) slot: SlotKey,
     pub(super) serial: u64,
 }
 
 /// Identifies the call of a member, a change, or a deletion.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct CallId(pub(super) Id);
-
-/// Identifies a *source*: a subscription with which a group reads.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct SourceId(pub(super) Id);
-
-/// Identifies a push of records or dead letters.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct PushId(pub(super) Id);
+pub struct CallId(pub(super) Ticket);
 
 /// An effect of a coordinator. The driver carries out the actions in their order.
 #[derive(Clone, PartialEq, Debug)]
@@ -44,46 +35,18 @@ pub enum Action {
     End(CallId, Option<Refusal>),
     /// Report the result of a deletion.
     Deleted(CallId, Deletion),
-    /// Open a subscription whose deliveries include expired messages.
-    Open(SourceId, Box<Open>),
-    /// Pass the next delivery of this subscription to `handle_delivery`.
-    Read(SourceId),
-    /// Close a subscription.
-    Close(SourceId),
-    /// Push this encoded `PushRequest`, and pass its outcome to `handle_pushed`.
-    Push(PushId, Push, Bytes),
+    /// Push records or dead letters, use a subscription, or count memory.
+    Records(broky_records::Action<Ticket>),
     /// Ask the leaders where their logs start, and pass the answer to `handle_starts`.
     AskStarts(CallId),
     /// Ask the leaders of these vbuckets where the acknowledged messages end, and pass the answer to `handle_ends`.
     AskEnds(CallId, Vec<VBucketId>),
-    /// Let this subscription send its cursors when it has caught up.
-    AskCursors(SourceId),
     /// Send the [`Demands`](crate::Demands) to the other nodes soon.
     RequestRound,
-    /// Count this memory of all the coordinator's groups in the node's budget.
-    CountHeap {
-        /// Replaces the previous number.
-        bytes: usize,
-    },
     /// The roster of this group is stored or removed. Update the node's own copy of the definition.
     SaveDefinition(GroupName),
     /// Report this event of a group to operators.
     Note(GroupName, Note),
-}
-
-/// The content of a push.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Push {
-    /// Records for the worker's own shard, which must reject them in another epoch. Do not forward them to a new leader.
-    Records {
-        /// The epoch of the group's coordinator.
-        epoch: Epoch,
-        /// Whether the memory limit for records applies. It does only for a new group. An existing group that could not
-        /// store its progress would restart from outdated positions.
-        is_limited: bool,
-    },
-    /// Dead letters, which go to their leaders like the messages of a client.
-    DeadLetters,
 }
 
 /// An event of a group that operators may want to know.

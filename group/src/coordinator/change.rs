@@ -14,7 +14,7 @@ use broky_proto::v1::{ConsumeResponse, ErrorCode};
 use bytes::Bytes;
 
 use super::Step;
-use super::action::{Action, CallId, Note, SourceId};
+use super::action::{Action, CallId, Note, Ticket};
 use super::context::Context;
 use super::deliveries::start_positions;
 use super::request::{Change, Kind, check_access, check_author, define, of_options};
@@ -117,7 +117,7 @@ impl Changes {
         &mut self,
         cx: &mut Context<'_>,
         running: &mut Running,
-        id: SourceId,
+        id: Ticket,
         delivery: Result<Bytes, Refusal>,
     ) {
         let found = self.0.iter_mut().find_map(|(call, (_, awaited))| match awaited {

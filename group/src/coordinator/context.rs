@@ -6,9 +6,9 @@ use broky_proto::error::Refusal;
 use broky_proto::id::{Epoch, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::ErrorCode;
-use bytes::Bytes;
+use broky_records::Writer;
 
-use super::action::{Action, Id, Note, Push, PushId};
+use super::action::{Action, Note, Ticket};
 use super::request::refusal;
 use super::{Host, Settings, Step};
 use crate::clock::Clock;
@@ -28,7 +28,7 @@ pub(super) struct Site {
     pub(super) vbucket: VBucketId,
     /// The epoch in which this worker leads `vbucket`.
     pub(super) epoch: Epoch,
-    pub(super) last_id: Id,
+    pub(super) last_id: Ticket,
 }
 
 pub(super) struct Context<'a> {
@@ -49,7 +49,7 @@ impl Context<'_> {
         self.now().plus(POLL_PERIOD)
     }
 
-    pub(super) fn next_id(&mut self) -> Id {
+    pub(super) fn next_id(&mut self) -> Ticket {
         self.site.last_id.serial += 1;
         self.site.last_id
     }
@@ -70,10 +70,15 @@ impl Context<'_> {
         self.host.observe(&self.site.name, step, group);
     }
 
-    pub(super) fn push(&mut self, content: Push, request: Bytes) -> PushId {
-        let id = PushId(self.next_id());
-        self.out.push(Action::Push(id, content, request));
-        id
+    pub(super) fn act(&mut self, action: broky_records::Action<Ticket>) {
+        self.out.push(Action::Records(action));
+    }
+
+    /// Pushes the next request of a writer, if one is due.
+    pub(super) fn write(&mut self, writer: &mut Writer<Ticket>, is_limited: bool) {
+        if let Some(push) = writer.next_push(self.now(), is_limited, || self.next_id()) {
+            self.act(push);
+        }
     }
 
     /// Whether all nodes are upgraded, for a request that has arrived at `since`. `None` while the nodes have time to answer.

@@ -77,7 +77,7 @@ impl Currency {
                 }
                 if *cursors_at <= cx.now() {
                     *cursors_at = cx.next_poll().plus(waited / 2);
-                    cx.out.extend(running.source.id().map(Action::AskCursors));
+                    running.source.ask_cursors(cx);
                 }
             }
         }

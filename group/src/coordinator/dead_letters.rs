@@ -8,18 +8,20 @@ use std::collections::VecDeque;
 
 use broky_proto::REASON_HEADER;
 use broky_proto::error::Refusal;
+use broky_proto::id::UserId;
 use broky_proto::planted::Bug;
 use broky_proto::request::ERROR;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{Message, OutcomeKind, PushRequest, PushResponse};
 use broky_proto::wire::stored_messages;
+use broky_records::{Action, Backoff, Route, check_committed};
 use bytes::Bytes;
 use prost::Message as _;
 
 use super::Step;
-use super::action::{Push, PushId};
+use super::action::Ticket;
 use super::context::Context;
-use super::store::{Backoff, Batch, check_committed};
+use super::store::{Batch, backoff};
 use crate::group::Group;
 use crate::outbox::{DeadLetter, DeadReason};
 
@@ -29,18 +31,21 @@ const BATCH_MESSAGES: usize = 256;
 const BATCH_BYTES: usize = 1 << 20;
 
 /// The dead letters of a group that are not committed. One push is under way at a time.
-#[derive(Default)]
 pub(super) struct DeadLetters {
     /// The dead letters that wait for the commit of a batch of records.
     unstored: VecDeque<(Batch, DeadLetter)>,
     waiting: VecDeque<DeadLetter>,
-    pushed: Option<(PushId, Vec<DeadLetter>)>,
+    pushed: Option<(Ticket, Vec<DeadLetter>)>,
     backoff: Backoff,
     /// Why the latest dead letters are not committed.
     pub(super) failure: Option<String>,
 }
 
 impl DeadLetters {
+    pub(super) fn new() -> Self {
+        Self { unstored: VecDeque::new(), waiting: VecDeque::new(), pushed: None, backoff: backoff(), failure: None }
+    }
+
     pub(super) fn add(&mut self, batch: Batch, letters: &mut Vec<DeadLetter>) {
         self.unstored.extend(letters.drain(..).map(|letter| (batch, letter)));
     }
@@ -63,7 +68,9 @@ impl DeadLetters {
         letters.iter().for_each(|letter| cx.observe(Step::DeadLetterPushed(letter), group));
         let messages = letters.iter().map(|letter| message(letter, &key)).collect();
         let request = PushRequest { messages, ..PushRequest::default() }.encode_to_vec();
-        self.pushed = Some((cx.push(Push::DeadLetters, request.into()), letters));
+        let id = cx.next_id();
+        cx.act(Action::Push(id, Route::Leaders(UserId::default()), request.into()));
+        self.pushed = Some((id, letters));
         None
     }
 
@@ -72,7 +79,7 @@ impl DeadLetters {
         &mut self,
         cx: &mut Context<'_>,
         group: &mut Group,
-        id: PushId,
+        id: Ticket,
         outcome: &Result<PushResponse, Refusal>,
     ) {
         let Some((_, mut letters)) = self.pushed.take_if(|(push, _)| *push == id) else { return };
@@ -86,7 +93,7 @@ impl DeadLetters {
         }
         self.failure = check_committed(outcome).err().map(|refusal| refusal.to_string());
         if letters.is_empty() {
-            self.backoff = Backoff::default();
+            self.backoff.reset();
         } else {
             self.backoff.fail(cx.now());
             // Behind the others, whose leaders may be available.

@@ -3,18 +3,18 @@
 use std::time::Duration;
 
 use broky_proto::error::Refusal;
-use broky_proto::id::Offset;
 use broky_proto::system::ROSTER;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{ErrorCode, PushResponse};
+use broky_records::{Loader, Writer};
 use serde::{Deserialize, Serialize};
 
-use super::action::{Action, CallId, Note, Push, PushId};
+use super::action::{Action, CallId, Note, Ticket};
 use super::context::{Context, Site};
 use super::records::{Records, records_of, removal_of};
 use super::running::Running;
 use super::slot::Slot;
-use super::store::{Batch, check_committed};
+use super::store::{Batch, backoff};
 use super::{Coordinator, Host, Step};
 use crate::group::Group;
 use crate::options::GroupName;
@@ -63,9 +63,10 @@ pub(super) struct Removal {
     has_gaps: bool,
     /// Whether the group is about to start, and then finds out whether its stored members still live.
     may_start: bool,
-    log_end: Offset,
+    loader: Loader,
     until: Timestamp,
-    push: Option<PushId>,
+    /// Has the removal, once the records are known. A removal that fails is not repeated.
+    writer: Option<Writer<Ticket>>,
     result: Option<Deletion>,
 }
 
@@ -140,32 +141,31 @@ impl Deleting {
 
 impl Removal {
     fn new(host: &dyn Host, site: &Site, call: CallId, idle_jobs: Option<usize>) -> Self {
-        let log_end = host.shard().log_end(site.vbucket);
+        let loader = Loader::new(host.shard(), site.vbucket);
         let until = host.clock().now.plus(WAIT_MAX);
-        Self { call, idle_jobs, has_gaps: false, may_start: false, log_end, until, push: None, result: None }
+        Self { call, idle_jobs, has_gaps: false, may_start: false, loader, until, writer: None, result: None }
     }
 
     pub(super) fn is_pushed(&self) -> bool {
-        self.push.is_some()
+        self.writer.is_some()
     }
 
-    pub(super) fn handle_pushed(&mut self, id: PushId, outcome: &Result<PushResponse, Refusal>) {
-        if self.push == Some(id) {
-            self.result =
-                Some(check_committed(outcome).map_or_else(|it| Deletion::failed(it.reason), |()| Deletion::Deleted));
+    pub(super) fn handle_pushed(&mut self, now: Timestamp, id: Ticket, outcome: &Result<PushResponse, Refusal>) {
+        if let Some(committed) = self.writer.as_mut().and_then(|writer| writer.handle_pushed(now, id, outcome)) {
+            self.result = Some(committed.map_or_else(|it| Deletion::failed(it.reason), |()| Deletion::Deleted));
         }
     }
 
     /// Returns the time of the next turn, or an error when the slot must end.
     pub(super) fn turn(&mut self, cx: &mut Context<'_>) -> Result<Timestamp, Refusal> {
-        if self.push.is_none() {
-            if cx.host.shard().readable_end(cx.site.vbucket) >= self.log_end {
+        if !self.is_pushed() {
+            if self.loader.is_ready(cx.host.shard()) {
                 self.result = self.push_removal(cx).err();
             } else if cx.now() < self.until {
                 return Ok(cx.next_poll());
             }
         }
-        if self.push.is_some() && self.result.is_none() {
+        if self.is_pushed() && self.result.is_none() {
             return Ok(cx.now().plus(WAIT_MAX));
         }
         Err(cx.refusal(ErrorCode::NotReady, "the group was deleted"))
@@ -196,8 +196,9 @@ impl Removal {
         let has_chunks = found.iter().any(|record| record.chunk_number().is_some());
         let is_loss = self.idle_jobs.is_some_and(|jobs| jobs > 0 || has_chunks || self.has_gaps);
         let names: Vec<_> = found.into_iter().map(|record| record.name).collect();
-        let content = Push::Records { epoch: cx.site.epoch, is_limited: false };
-        self.push = Some(cx.push(content, removal_of(&cx.site.name, &names, is_loss)));
+        let writer = self.writer.insert(Writer::new(cx.site.epoch, backoff()));
+        writer.add(removal_of(&cx.site.name, &names, is_loss), usize::MAX);
+        cx.write(writer, false);
         Ok(())
     }
 }

@@ -3,11 +3,12 @@
 use std::collections::BTreeMap;
 
 use broky_proto::error::Refusal;
-use broky_proto::frame::{Deframer, PREFIX_LEN, prefix};
+use broky_proto::frame::{PREFIX_LEN, prefix};
 use broky_proto::id::{Lineage, Offset, Token, VBucketId};
 use broky_proto::limits::{BACKLOG_OVERHEAD_BYTES, COUNTED_GAP_MAX, DELIVERY_BYTES_MAX};
-use broky_proto::v1::{self, ConsumeResponse, Delivery, ErrorCode, GapReason};
-use broky_proto::wire::{Fields, Terms, scan_delivery, stored_messages};
+use broky_proto::v1::{self, ConsumeResponse, Delivery, GapReason};
+use broky_proto::wire::{Fields, Terms, stored_messages};
+use broky_records::scan_frame;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::Message as _;
 
@@ -37,7 +38,6 @@ struct Found {
 }
 
 /// The content of a delivery.
-#[derive(Default)]
 pub(super) struct Taken {
     /// The size of the messages, as a backlog counts it.
     pub(super) bytes: usize,
@@ -52,44 +52,35 @@ pub(super) struct Taken {
 /// # Errors
 /// The delivery is invalid, which is a bug of this node.
 pub(super) fn take_delivery(cx: &mut Context<'_>, group: &mut Group, framed: Bytes) -> Result<Taken, Refusal> {
-    let invalid = |error: String| Refusal::new(ErrorCode::Unspecified, format!("an invalid delivery: {error}"));
-    let mut deframer = Deframer::new(usize::MAX);
-    deframer.push(framed);
-    let mut taken = Taken::default();
-    while let Some(delivery) = deframer.next_message().map_err(|error| invalid(error.to_string()))? {
-        let mut messages = Vec::new();
-        let rest = scan_delivery(&delivery, |span, message, fields, _| {
-            if fields.has_terms
-                && Terms::of(message, &fields).restored(message).is_some_and(|it| it.group != cx.site.name.as_str())
-            {
-                return;
-            }
-            let len = span.len as usize;
-            messages.push(Found {
-                vbucket: vbucket(fields.vbucket),
-                offset: Offset(fields.offset),
-                token: Token::of(fields.key_partition.of(message), fields.key.of(message)),
-                stored_at: fields.ts_broker,
-                expires_at: fields.expires_at(),
-                has_terms: fields.has_terms,
-                start: span.start as usize - prost::length_delimiter_len(len) - 1,
-                end: span.start as usize + len,
-            });
+    let mut messages = Vec::new();
+    let rest: Delivery = scan_frame(&framed, |range, message, fields| {
+        if fields.has_terms
+            && Terms::of(message, &fields).restored(message).is_some_and(|it| it.group != cx.site.name.as_str())
+        {
+            return;
+        }
+        messages.push(Found {
+            vbucket: vbucket(fields.vbucket),
+            offset: Offset(fields.offset),
+            token: Token::of(fields.key_partition.of(message), fields.key.of(message)),
+            stored_at: fields.ts_broker,
+            expires_at: fields.expires_at(),
+            has_terms: fields.has_terms,
+            start: range.start,
+            end: range.end,
         });
-        let rest = rest.map_err(|error| invalid(error.to_string()))?;
-        let rest = Delivery::decode(rest.as_slice()).map_err(|error| invalid(error.to_string()))?;
-        for gap in rest.gaps {
-            group.handle_gap(vbucket(gap.vbucket), Offset(gap.from), Offset(gap.to));
-            cx.observe(Step::Gap(vbucket(gap.vbucket), Offset(gap.from)..Offset(gap.to)), group);
-        }
-        taken.is_at_end = rest.heartbeat.is_some();
-        taken.bytes += messages.iter().map(|found| found.end - found.start + BACKLOG_OVERHEAD_BYTES).sum::<usize>();
-        take_messages(cx, group, &delivery, &messages);
-        for cursor in rest.cursors {
-            taken.cursors.insert(vbucket(cursor.vbucket));
-            group.handle_cursor(vbucket(cursor.vbucket), Lineage(cursor.lineage), Offset(cursor.offset));
-            cx.observe(Step::Cursor(vbucket(cursor.vbucket), Offset(cursor.offset)), group);
-        }
+    })?;
+    for gap in rest.gaps {
+        group.handle_gap(vbucket(gap.vbucket), Offset(gap.from), Offset(gap.to));
+        cx.observe(Step::Gap(vbucket(gap.vbucket), Offset(gap.from)..Offset(gap.to)), group);
+    }
+    let bytes = messages.iter().map(|found| found.end - found.start + BACKLOG_OVERHEAD_BYTES).sum();
+    let mut taken = Taken { bytes, cursors: Set::default(), is_at_end: rest.heartbeat.is_some() };
+    take_messages(cx, group, &framed, &messages);
+    for cursor in rest.cursors {
+        taken.cursors.insert(vbucket(cursor.vbucket));
+        group.handle_cursor(vbucket(cursor.vbucket), Lineage(cursor.lineage), Offset(cursor.offset));
+        cx.observe(Step::Cursor(vbucket(cursor.vbucket), Offset(cursor.offset)), group);
     }
     Ok(taken)
 }
@@ -99,9 +90,7 @@ pub(super) fn take_delivery(cx: &mut Context<'_>, group: &mut Group, framed: Byt
 /// # Errors
 /// The delivery is invalid, which is a bug of this node.
 pub(super) fn start_positions(framed: &[u8]) -> Result<BTreeMap<VBucketId, (Lineage, Offset)>, Refusal> {
-    let delivery = Delivery::decode(framed.get(PREFIX_LEN..).unwrap_or_default());
-    let delivery =
-        delivery.map_err(|error| Refusal::new(ErrorCode::Unspecified, format!("an invalid delivery: {error}")))?;
+    let delivery: Delivery = scan_frame(framed, |_, _, _| {})?;
     let position = |cursor: v1::Cursor| (vbucket(cursor.vbucket), (Lineage(cursor.lineage), Offset(cursor.offset)));
     Ok(delivery.cursors.into_iter().map(position).collect())
 }

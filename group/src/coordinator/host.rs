@@ -3,8 +3,9 @@
 use std::ops::Range;
 
 use broky_proto::error::Refusal;
-use broky_proto::id::{ClusterId, Epoch, Lineage, MapVersion, Offset, VBucketCount, VBucketId};
+use broky_proto::id::{Offset, VBucketId};
 use broky_proto::v1::{Rights, SettleKind};
+use broky_records::ShardView;
 use bytes::Bytes;
 
 use crate::clock::{Clock, Pause};
@@ -14,7 +15,7 @@ use crate::members::{Held, MemberId, Session};
 use crate::options::{GroupName, Options};
 use crate::outbox::{DeadLetter, Outbox};
 use crate::record::BacklogRecord;
-use crate::rounds::{Demands, NodeRoom, Support};
+use crate::rounds::{Demands, Support};
 
 /// The node of a coordinator.
 pub trait Host {
@@ -40,28 +41,6 @@ pub trait Host {
     fn observe(&mut self, _name: &GroupName, _step: Step<'_>, _group: &Group) {}
 }
 
-/// The state of a worker's shard, by the worker's cluster map.
-pub trait ShardView {
-    /// The id of the cluster.
-    fn cluster(&self) -> ClusterId;
-    /// The cluster's number of vbuckets.
-    fn vbuckets(&self) -> VBucketCount;
-    /// The version of the map.
-    fn map_version(&self) -> MapVersion;
-    /// `None` when this shard does not lead the vbucket.
-    fn lead(&self, vbucket: VBucketId) -> Option<Lead>;
-    /// The offset after the last message of a vbucket, committed or not.
-    fn log_end(&self, vbucket: VBucketId) -> Offset;
-    /// The offset after the last message that readers and [`ShardView::values`] see.
-    fn readable_end(&self, vbucket: VBucketId) -> Offset;
-    /// The retained values of a vbucket whose key_partition begins with `prefix`.
-    fn values<'a>(&'a self, vbucket: VBucketId, prefix: &'a [u8]) -> Box<dyn Iterator<Item = Value<'a>> + 'a>;
-    /// One retained value, in the form of [`Value::stored`].
-    fn value(&self, vbucket: VBucketId, key_partition: Bytes, key: Bytes) -> Option<&Bytes>;
-    /// The node's memory for groups.
-    fn room(&self) -> NodeRoom;
-}
-
 /// The rules of patterns and permissions.
 pub trait Patterns {
     /// Returns patterns and key_partitions sorted, without duplicates, and in canonical form.
@@ -78,25 +57,6 @@ pub trait Patterns {
     /// # Errors
     /// The text names the first missing right.
     fn check_rights(&self, rights: &Rights, patterns: &[Bytes], dead_letter_key: &str) -> Result<(), String>;
-}
-
-/// The state of a vbucket that a shard leads.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Lead {
-    /// The leader epoch.
-    pub epoch: Epoch,
-    /// The history of the log.
-    pub lineage: Lineage,
-}
-
-/// A retained value.
-#[derive(Clone, Copy, Debug)]
-#[expect(missing_docs, reason = "named as in a message")]
-pub struct Value<'a> {
-    pub key_partition: &'a [u8],
-    pub key: &'a [u8],
-    /// The encoded message, with its protobuf tag and length.
-    pub stored: &'a Bytes,
 }
 
 /// A call that a coordinator has made on a [`Group`], for [`Host::observe`].

@@ -14,7 +14,7 @@ use broky_proto::v1::{
     ConsumeResponse, ErrorCode, Job, JobState, JobsResponse, MessagePlace, Receipt, ReceiptResult, SettleKind,
 };
 
-use super::action::{Action, CallId, Id};
+use super::action::{Action, CallId, Ticket};
 use super::context::Context;
 use super::deliveries::encode_gap;
 use super::jobs_request::{JobsAsked, Scan, Task, Visit};
@@ -141,7 +141,7 @@ impl JobCalls {
         let now = cx.now();
         self.gaps.extend(out.gaps.extract_if(.., |(id, ..)| *id == TAKERS).map(|(_, vbucket, gap)| (vbucket, gap)));
         for Taken { taker, leases } in out.taken.drain(..) {
-            let call = CallId(Id { serial: taker.0, ..cx.site.last_id });
+            let call = CallId(Ticket { serial: taker.0, ..cx.site.last_id });
             self.remove_taker(call);
             let receipts = Receipts::of(cx.host.shard().cluster(), &cx.site.name);
             let job = |lease: &Lease| {

@@ -47,17 +47,18 @@ use std::time::Duration;
 use broky_proto::error::Refusal;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{ErrorCode, PushResponse};
+use broky_records::{Lead, ShardView};
 use bytes::Bytes;
 
-pub use self::action::{Action, CallId, Note, Push, PushId, SourceId};
-use self::action::{Id, SlotKey};
+use self::action::SlotKey;
+pub use self::action::{Action, CallId, Note, Ticket};
 use self::admission::{Admission, Need};
 pub use self::change::Starts;
 pub use self::context::UPGRADED_WAIT;
 use self::context::{Context, Site};
 pub use self::current::Ends;
 pub use self::delete::Deletion;
-pub use self::host::{Host, Lead, Patterns, ShardView, Step, Value};
+pub use self::host::{Host, Patterns, Step};
 use self::keeper::Keeper;
 pub use self::member::farewell;
 pub use self::records::{has_stored_reader, stored_definitions, vbucket_of};
@@ -178,27 +179,26 @@ impl Coordinator {
         });
     }
 
-    /// Handles the answer to [`Action::Read`]: a framed `Delivery`, or the reason why the subscription has ended. Also takes
-    /// the refusal of an [`Action::Open`].
+    /// Handles the answer to [`broky_records::Action::Read`]: a framed `Delivery`, or the reason why the subscription has ended.
     pub fn handle_delivery(
         &mut self,
         host: &mut dyn Host,
-        source: SourceId,
+        source: Ticket,
         delivery: Result<Bytes, Refusal>,
         out: &mut Vec<Action>,
     ) {
-        self.input(host, source.0.slot, out, |slot, cx| slot.handle_delivery(cx, source, delivery));
+        self.input(host, source.slot, out, |slot, cx| slot.handle_delivery(cx, source, delivery));
     }
 
-    /// Handles the outcome of an [`Action::Push`].
+    /// Handles the outcome of a [`broky_records::Action::Push`].
     pub fn handle_pushed(
         &mut self,
         host: &mut dyn Host,
-        push: PushId,
+        push: Ticket,
         outcome: Result<PushResponse, Refusal>,
         out: &mut Vec<Action>,
     ) {
-        self.input(host, push.0.slot, out, |slot, cx| slot.handle_pushed(cx, push, &outcome));
+        self.input(host, push.slot, out, |slot, cx| slot.handle_pushed(cx, push, &outcome));
     }
 
     /// Handles the answer to [`Action::AskStarts`]. `None` says that a vbucket has no leader that answers.
@@ -375,7 +375,7 @@ impl Coordinator {
         let not_leader = || format!("this node does not lead vbucket {vbucket}, which has the group's records");
         let Lead { epoch, .. } = shard.lead(vbucket).ok_or_else(not_leader)?;
         self.next_key.0 += 1;
-        Ok(Site { name: name.clone(), vbucket, epoch, last_id: Id { slot: self.next_key, serial: 0 } })
+        Ok(Site { name: name.clone(), vbucket, epoch, last_id: Ticket { slot: self.next_key, serial: 0 } })
     }
 
     fn insert(&mut self, slot: Slot) -> SlotKey {

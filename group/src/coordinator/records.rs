@@ -22,18 +22,17 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use broky_proto::error::Refusal;
-use broky_proto::id::{Epoch, Token, VBucketCount, VBucketId};
+use broky_proto::id::{Epoch, VBucketCount, VBucketId};
 use broky_proto::system::{GROUP_RECORDS, GROUP_ROUND_HEADER, PROGRESS, PROGRESS_CLOCK, ROSTER, group_partition};
-use broky_proto::v1::{ErrorCode, Message, PushRequest};
-use broky_proto::wire::{Fields, stored_messages};
+use broky_proto::v1::{ErrorCode, Message};
+use broky_records::{Partition, ShardView};
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::context::Site;
+use super::Patterns;
 use super::deliveries::expires_at;
 use super::positions::Positions;
 use super::request::refusal;
-use super::{Patterns, ShardView, Value};
 use crate::clock::{Clock, Elapsed};
 use crate::group::Group;
 use crate::options::{GroupName, Options};
@@ -71,73 +70,48 @@ pub(super) struct Records {
     pub(super) elapsed: Option<Elapsed>,
 }
 
-/// The key_partition of a group's records.
-pub(super) fn key_partition(group: &GroupName) -> String {
-    group_partition(group.as_str())
+pub(super) fn partition_of(group: &GroupName) -> Partition {
+    Partition::new(group_partition(group.as_str()))
 }
 
 /// The vbucket with the records of a group.
 #[must_use]
 pub fn vbucket_of(group: &GroupName, vbuckets: VBucketCount) -> VBucketId {
-    vbuckets.vbucket_of(Token::of(key_partition(group).as_bytes(), &[]))
+    partition_of(group).vbucket(vbuckets)
 }
 
-/// An encoded `PushRequest` that removes the records with these names. The roster goes first, because a group without it
-/// does not exist. With `is_loss`, the request also stores the record `ended`.
-pub(super) fn removal_of(group: &GroupName, names: &[String], is_loss: bool) -> Bytes {
+/// The messages that remove the records with these names. The roster goes first, because a group without it does not exist.
+/// With `is_loss`, they also store the record `ended`.
+pub(super) fn removal_of(group: &GroupName, names: &[String], is_loss: bool) -> Vec<Message> {
+    let mut partition = partition_of(group);
     let (roster, others): (Vec<_>, Vec<_>) = names.iter().partition(|name| *name == ROSTER);
     let removed = roster.into_iter().chain(others).filter(|name| !is_loss || *name != ENDED);
-    let ended = is_loss.then(|| record(group, ENDED, Bytes::from_static(b"1")));
-    let messages = ended.into_iter().chain(removed.map(|name| record(group, name, Bytes::new()))).collect();
-    PushRequest { messages, ..PushRequest::default() }.encode_to_vec().into()
+    let ended = is_loss.then(|| partition.record(ENDED, Bytes::from_static(b"1")));
+    ended.into_iter().chain(removed.map(|name| partition.record(name, Bytes::new()))).collect()
 }
 
-/// The message that stores the record `name`. An empty payload removes the record.
-fn record(group: &GroupName, name: &str, payload: Bytes) -> Message {
-    let partition = key_partition(group);
-    let key = format!("{partition}/{name}").into();
-    Message { key_partition: partition.into(), key, payload, retain: true, ..Message::default() }
-}
-
-/// The payload of a retained value, as a slice of it.
-pub(super) fn payload_of(stored: &Bytes) -> Option<Bytes> {
-    let (_, message) = stored_messages(stored).next()?.ok()?;
-    let fields = Fields::scan(message).ok()?;
-    Some(stored.slice_ref(fields.payload.of(message)))
-}
-
-/// Removes the records from `out`, and returns encoded `PushRequest`s that store them and the records `positions`. Each
-/// request must be committed before the next one is pushed. It has at most `bytes_max`, unless it has only one record.
-pub(super) fn take_requests(
-    group: &GroupName,
-    positions: Vec<BacklogRecord>,
-    bytes_max: usize,
-    out: &mut Outbox,
-) -> Vec<Bytes> {
-    let named = |BacklogRecord { name, payload }| record(group, &name, payload);
-    let mark = std::mem::take(&mut out.has_cursors).then(|| (GROUP_ROUND_HEADER.to_owned(), Bytes::new()));
-    let marked = |record| Message { headers: mark.iter().cloned().collect(), ..named(record) };
-    let of_clock = |Elapsed { unix_ns, idle, cluster_ns }| {
+/// Removes the records from `out`, and returns the messages that store them and the records `positions`, in the order of
+/// their commits.
+pub(super) fn take_records(group: &GroupName, positions: Vec<BacklogRecord>, out: &mut Outbox) -> Vec<Message> {
+    let mut partition = partition_of(group);
+    let mut messages = Vec::new();
+    if let Some(Elapsed { unix_ns, idle, cluster_ns }) = out.elapsed.take() {
         let idle_ms = idle.as_millis().try_into().unwrap_or(u64::MAX);
-        record(group, PROGRESS_CLOCK, ClockRecord { unix_ns, idle_ms, cluster_ns }.encode_to_vec().into())
-    };
-    let messages = (out.elapsed.take().map(of_clock).into_iter())
-        .chain(out.saved.drain(..).map(named))
-        .chain(positions.into_iter().map(marked))
-        .chain(out.roster.take().map(|roster| record(group, ROSTER, roster.encode().into())))
-        .chain(out.settled.drain(..).map(named));
-    let (mut requests, mut bytes) = (Vec::<PushRequest>::new(), 0);
-    for message in messages {
-        bytes += message.encoded_len();
-        match requests.last_mut().filter(|_| bytes <= bytes_max) {
-            Some(request) => request.messages.push(message),
-            None => {
-                bytes = message.encoded_len();
-                requests.push(PushRequest { messages: vec![message], ..PushRequest::default() });
-            }
-        }
+        let clock = ClockRecord { unix_ns, idle_ms, cluster_ns };
+        messages.push(partition.record(PROGRESS_CLOCK, clock.encode_to_vec().into()));
     }
-    requests.into_iter().map(|request| request.encode_to_vec().into()).collect()
+    messages.extend(out.saved.drain(..).map(|saved| partition.record(saved.name, saved.payload)));
+    let answers_round = std::mem::take(&mut out.has_cursors);
+    for BacklogRecord { name, payload } in positions {
+        let mut message = partition.record(name, payload);
+        if answers_round {
+            message.headers.insert(GROUP_ROUND_HEADER.to_owned(), Bytes::new());
+        }
+        messages.push(message);
+    }
+    messages.extend(out.roster.take().map(|roster| partition.record(ROSTER, roster.encode().into())));
+    messages.extend(out.settled.drain(..).map(|settled| partition.record(settled.name, settled.payload)));
+    messages
 }
 
 impl Records {
@@ -193,19 +167,15 @@ impl Records {
 
 /// All records of a group. The payloads are slices of the node's retained values.
 pub(super) fn records_of(shard: &dyn ShardView, group: &GroupName) -> Vec<BacklogRecord> {
-    let own = key_partition(group);
-    let record = |Value { key_partition, key, stored }| {
-        let name = key.strip_prefix(key_partition)?.strip_prefix(b"/")?;
-        Some(BacklogRecord { name: std::str::from_utf8(name).ok()?.to_owned(), payload: payload_of(stored)? })
+    let record = |(name, payload): (&[u8], Bytes)| {
+        Some(BacklogRecord { name: std::str::from_utf8(name).ok()?.to_owned(), payload })
     };
-    let values = shard.values(vbucket_of(group, shard.vbuckets()), own.as_bytes());
-    values.filter(|value| value.key_partition == own.as_bytes()).filter_map(record).collect()
+    partition_of(group).read_all(shard).filter_map(record).collect()
 }
 
 /// The committed record with this name.
-pub(super) fn stored_record(shard: &dyn ShardView, site: &Site, name: String) -> Option<BacklogRecord> {
-    let Message { key_partition, key, .. } = record(&site.name, &name, Bytes::new());
-    let payload = payload_of(shard.value(site.vbucket, key_partition, key)?)?;
+pub(super) fn stored_record(shard: &dyn ShardView, group: &GroupName, name: String) -> Option<BacklogRecord> {
+    let payload = partition_of(group).read(shard, &name)?;
     Some(BacklogRecord { name, payload })
 }
 
@@ -237,11 +207,12 @@ pub fn has_stored_reader(shard: &dyn ShardView, rules: &dyn Patterns, key: &[u8]
 }
 
 fn rosters(shard: &dyn ShardView, vbucket: VBucketId) -> impl Iterator<Item = StoredRoster> {
-    shard.values(vbucket, GROUP_RECORDS.as_bytes()).filter_map(|Value { key_partition, key, stored }| {
-        key.strip_prefix(key_partition)?.strip_prefix(b"/").filter(|name| *name == ROSTER.as_bytes())?;
+    shard.values(vbucket, GROUP_RECORDS.as_bytes()).filter_map(|value| {
+        value.name().filter(|name| *name == ROSTER.as_bytes())?;
         let group =
-            GroupName::new(std::str::from_utf8(key_partition.strip_prefix(GROUP_RECORDS.as_bytes())?).ok()?).ok()?;
-        payload_of(stored).map(|payload| StoredRoster { group, payload })
+            GroupName::new(std::str::from_utf8(value.key_partition.strip_prefix(GROUP_RECORDS.as_bytes())?).ok()?)
+                .ok()?;
+        value.payload().map(|payload| StoredRoster { group, payload })
     })
 }
 
@@ -249,16 +220,21 @@ fn rosters(shard: &dyn ShardView, vbucket: VBucketId) -> impl Iterator<Item = St
 mod tests {
     use super::*;
 
+    fn record(name: &str) -> BacklogRecord {
+        BacklogRecord { name: name.to_owned(), payload: "1".into() }
+    }
+
     #[test]
-    fn request_has_the_positions_and_then_the_roster() {
-        let positions = vec![BacklogRecord { name: "progress/31".to_owned(), payload: "1".into() }];
-        let mut out = Outbox { roster: Some(Roster::default()), ..Outbox::default() };
+    fn batch_has_saved_jobs_positions_the_roster_and_then_settled_jobs() {
+        let saved = vec![record("jobs/1")];
+        let settled = vec![record("jobs/0")];
+        let mut out = Outbox { saved, roster: Some(Roster::default()), settled, ..Outbox::default() };
         let group = GroupName::new("g").unwrap();
-        let request = PushRequest::decode(take_requests(&group, positions, 1 << 20, &mut out).remove(0)).unwrap();
-        let keys: Vec<_> = request.messages.iter().map(|message| message.key.clone()).collect();
-        assert_eq!(keys, ["!system/group/g/progress/31", "!system/group/g/roster"]);
-        assert!(request.messages.iter().all(|message| message.retain && message.key_partition == "!system/group/g"));
-        assert!(take_requests(&group, Vec::new(), 1 << 20, &mut out).is_empty());
+        let messages = take_records(&group, vec![record("progress/31")], &mut out);
+        let keys: Vec<_> = messages.iter().map(|message| message.key.clone()).collect();
+        assert_eq!(keys, ["jobs/1", "progress/31", "roster", "jobs/0"].map(|name| format!("!system/group/g/{name}")));
+        assert!(messages.iter().all(|message| message.retain && message.key_partition == "!system/group/g"));
+        assert!(take_records(&group, Vec::new(), &mut out).is_empty());
     }
 
     #[test]
@@ -266,24 +242,8 @@ mod tests {
         let mut out = Outbox { has_cursors: true, ..Outbox::default() };
         for expected in [[1, 0], [0, 0]] {
             out.roster = Some(Roster::default());
-            let positions = vec![BacklogRecord { name: "progress/0".to_owned(), payload: "1".into() }];
-            let request = take_requests(&GroupName::new("g").unwrap(), positions, 1 << 20, &mut out).remove(0);
-            let messages = PushRequest::decode(request).unwrap().messages;
+            let messages = take_records(&GroupName::new("g").unwrap(), vec![record("progress/0")], &mut out);
             assert_eq!(messages.iter().map(|message| message.headers.len()).collect::<Vec<_>>(), expected);
         }
-    }
-
-    #[test]
-    fn large_batch_becomes_several_requests_in_order() {
-        let record = |name: &str, bytes| BacklogRecord { name: name.to_owned(), payload: vec![1; bytes].into() };
-        let (saved, settled) = (vec![record("jobs/1", 600_000), record("jobs/2", 2 << 20)], vec![record("jobs/0", 0)]);
-        let mut out = Outbox { saved, roster: Some(Roster::default()), settled, ..Outbox::default() };
-        let requests = take_requests(&GroupName::new("g").unwrap(), Vec::new(), 1 << 20, &mut out);
-        let names = |request: Bytes| {
-            let messages = PushRequest::decode(request).unwrap().messages;
-            messages.into_iter().map(|message| message.key.slice("!system/group/g/".len()..)).collect::<Vec<_>>()
-        };
-        let requests: Vec<_> = requests.into_iter().map(names).collect();
-        assert_eq!(requests, [vec!["jobs/1"], vec!["jobs/2"], vec!["roster", "jobs/0"]]);
     }
 }

@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 
 use broky_proto::error::Refusal;
 use broky_proto::id::{Epoch, Offset, Token, VBucketCount, VBucketId};
-use broky_proto::system::ROSTER;
+use broky_proto::system::{ROSTER, group_partition};
 use broky_proto::v1::{ErrorCode, GroupDefinition, Job};
 use broky_proto::wire::{Fields, Terms, stored_messages};
 use bytes::Bytes;
 
 use super::ShardView;
-use super::records::{Records, key_partition, payload_of, vbucket_of};
+use super::records::{Records, partition_of};
 use super::request::refusal;
 use super::seats::definition;
 use crate::clock::Clock;
@@ -32,15 +32,13 @@ impl Remains {
     /// The text with which the keys of a group's records begin.
     #[must_use]
     pub fn key_prefix(name: &GroupName) -> String {
-        format!("{}/", key_partition(name))
+        format!("{}/", group_partition(name.as_str()))
     }
 
     /// The options in a shard's copy of a group's records.
     #[must_use]
     pub fn options(shard: &dyn ShardView, name: &GroupName) -> Option<Options> {
-        let key = Self::key_prefix(name) + ROSTER;
-        let stored = shard.value(vbucket_of(name, shard.vbuckets()), key_partition(name).into(), key.into())?;
-        Some(Roster::decode(&payload_of(stored)?).ok()?.options)
+        Some(Roster::decode(&partition_of(name).read(shard, ROSTER)?).ok()?.options)
     }
 
     /// Loads a group from its records. `None` when these have no roster.

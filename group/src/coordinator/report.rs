@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::action::SourceId;
+use super::action::Ticket;
 use super::problems::is_rejecting;
 use super::records::{Records, StoredRoster, led_rosters, records_of};
 use super::running::Running;
@@ -102,7 +102,7 @@ impl Coordinator {
     }
 
     /// Reports the running groups. `unread_messages` counts the messages that a subscription has not delivered yet.
-    pub fn report_running(&self, now_unix_ns: i64, unread_messages: impl Fn(SourceId) -> u64) -> Vec<GroupReport> {
+    pub fn report_running(&self, now_unix_ns: i64, unread_messages: impl Fn(Ticket) -> u64) -> Vec<GroupReport> {
         let report = |slot: &Slot| {
             let running = slot.running()?;
             let unread_messages = running.source.id().map_or(0, &unread_messages);

@@ -2,6 +2,7 @@
 
 use broky_proto::error::Refusal;
 use broky_proto::v1::ErrorCode;
+use broky_records::Action::CountHeap;
 
 use super::Settings;
 use super::action::Action;
@@ -9,7 +10,7 @@ use super::context::Context;
 use crate::group::Group;
 use crate::limit::Room;
 use crate::options::{Options, WhenFull};
-use crate::rounds::Rejects;
+use crate::rounds::{Rejects, limit_for};
 
 /// The node's budget learns of the memory of a coordinator's groups in steps of this size.
 const STEP_BYTES: usize = 16 << 10;
@@ -47,7 +48,7 @@ impl Heap {
         let slack = STEP_BYTES.min(needed);
         if !(needed..=needed + slack).contains(&self.counted_bytes) {
             self.counted_bytes = needed;
-            out.push(Action::CountHeap { bytes: needed });
+            out.push(Action::Records(CountHeap(needed)));
         }
     }
 }
@@ -97,7 +98,7 @@ impl Share {
         let mut node = cx.host.shard().room();
         node.backlogs += usize::from(group.record_bytes() == 0);
         // The node's budget does not count the latest arrivals yet. With them, each would raise its own limit.
-        let here = node.limit_for(group.backlog_bytes().saturating_sub(self.arrived_bytes), has_members);
+        let here = limit_for(&node, group.backlog_bytes().saturating_sub(self.arrived_bytes), has_members);
         let elsewhere =
             self.updates.and_then(|_| cx.with_demands(|all, site| all.limit_bytes(&site.name, has_members)));
         Room {
@@ -166,13 +167,13 @@ mod tests {
         let mut out = Vec::new();
         let mut groups = [0; 1_024];
         groups.iter_mut().for_each(|group| heap.replace(group, 1_024, &mut out));
-        assert!(matches!(out.last(), Some(Action::CountHeap { bytes: 0x10_0000 })));
+        assert!(matches!(out.last(), Some(Action::Records(CountHeap(0x10_0000)))));
         assert_eq!(out.len(), 64);
         for bytes in [2_000, 1_024].repeat(100) {
             heap.replace(&mut groups[0], bytes, &mut out);
         }
         assert_eq!(out.len(), 65);
         groups.iter_mut().for_each(|group| heap.replace(group, 0, &mut out));
-        assert!(matches!(out.last(), Some(Action::CountHeap { bytes: 0 })));
+        assert!(matches!(out.last(), Some(Action::Records(CountHeap(0)))));
     }
 }

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use broky_proto::error::Refusal;
 use broky_proto::time::Timestamp;
-use broky_proto::v1::PushResponse;
+use broky_proto::v1::{Message, PushResponse};
 use bytes::Bytes;
 
 use super::Step;
 use super::absences::Absences;
-use super::action::{CallId, Note, PushId};
+use super::action::{CallId, Note, Ticket};
 use super::admission::Need;
 use super::context::Context;
 use super::dead_letters::DeadLetters;
@@ -56,14 +56,14 @@ pub(super) struct Running {
 impl Running {
     pub(super) fn new(group: Group, positions: Positions) -> Self {
         Self {
+            store: Store::new(group.epoch(), positions),
             group,
             seats: Seats::default(),
             jobs: JobCalls::default(),
             source: Source::default(),
-            store: Store::new(positions),
             share: Share::default(),
             problems: Problems::default(),
-            dead_letters: DeadLetters::default(),
+            dead_letters: DeadLetters::new(),
             pauses: Pauses::default(),
             absences: Absences::default(),
             out: Outbox::default(),
@@ -86,7 +86,7 @@ impl Running {
         Ok(())
     }
 
-    pub(super) fn handle_pushed(&mut self, cx: &mut Context<'_>, id: PushId, outcome: &Result<PushResponse, Refusal>) {
+    pub(super) fn handle_pushed(&mut self, cx: &mut Context<'_>, id: Ticket, outcome: &Result<PushResponse, Refusal>) {
         self.dead_letters.handle_pushed(cx, &mut self.group, id, outcome);
         if let Err(refusal) = self.store.handle_pushed(cx, &mut self.group, id, outcome)
             && self.store.is_first_failure()
@@ -124,8 +124,8 @@ impl Running {
         self.absences.handle_call_end(cx, (&mut self.group, &mut self.seats), call, refusal, is_excused);
     }
 
-    /// Begins to store the first records of a new group, after the request `removal`. Then removes the record `last`.
-    pub(super) fn store_start(&mut self, cx: &mut Context<'_>, removal: Option<Bytes>, last: Option<String>) {
+    /// Begins to store the first records of a new group, after the request with `removal`. Then removes the record `last`.
+    pub(super) fn store_start(&mut self, cx: &mut Context<'_>, removal: Vec<Message>, last: Option<String>) {
         self.flush(cx);
         self.out.settled.extend(last.map(|name| BacklogRecord { name, payload: Bytes::new() }));
         self.store.add(cx, &self.group, removal, &mut self.out);
@@ -151,7 +151,7 @@ impl Running {
         let batch = Batch::next_of(&self.group);
         self.flush(cx);
         if self.out.has_records() {
-            self.store.add(cx, &self.group, None, &mut self.out);
+            self.store.add(cx, &self.group, Vec::new(), &mut self.out);
         }
         let jobs_at = self.jobs.turn(cx, &mut self.group, batch, &mut self.out);
         self.seats.respond(cx, &self.group, &mut self.out);

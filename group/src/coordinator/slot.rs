@@ -8,7 +8,7 @@ use broky_proto::time::Timestamp;
 use broky_proto::v1::{ErrorCode, PushResponse};
 use bytes::Bytes;
 
-use super::action::{Action, CallId, PushId, SourceId};
+use super::action::{Action, CallId, Ticket};
 use super::change::{Changes, Starts};
 use super::context::{Context, Site};
 use super::current::{Currency, Ends};
@@ -121,7 +121,7 @@ impl State {
         }
     }
 
-    pub(super) fn handle_delivery(&mut self, cx: &mut Context<'_>, id: SourceId, delivery: Result<Bytes, Refusal>) {
+    pub(super) fn handle_delivery(&mut self, cx: &mut Context<'_>, id: Ticket, delivery: Result<Bytes, Refusal>) {
         match &mut self.phase {
             Phase::Creating(running, creation) => creation.handle_delivery(cx, running, delivery),
             Phase::Running(running) if running.source.id() == Some(id) => running.handle_delivery(cx, delivery),
@@ -130,11 +130,11 @@ impl State {
         }
     }
 
-    pub(super) fn handle_pushed(&mut self, cx: &mut Context<'_>, id: PushId, outcome: &Result<PushResponse, Refusal>) {
+    pub(super) fn handle_pushed(&mut self, cx: &mut Context<'_>, id: Ticket, outcome: &Result<PushResponse, Refusal>) {
         match &mut self.phase {
             Phase::Creating(running, creation) => creation.handle_pushed(cx, running, id, outcome),
             Phase::Running(running) => running.handle_pushed(cx, id, outcome),
-            Phase::Removing(removal) => removal.handle_pushed(id, outcome),
+            Phase::Removing(removal) => removal.handle_pushed(cx.now(), id, outcome),
             Phase::Loading(_) => {}
         }
     }

@@ -5,8 +5,9 @@ use std::time::Duration;
 use broky_proto::id::{Lineage, Offset, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{self, Earliest, Live, Open, start};
+use broky_records::Action;
 
-use super::action::{Action, SourceId};
+use super::action::Ticket;
 use super::admission::Need;
 use super::context::Context;
 use super::deliveries::Taken;
@@ -22,7 +23,7 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(super) struct Source {
     /// `None` while the group has no subscription.
-    id: Option<SourceId>,
+    id: Option<Ticket>,
     /// Whether an [`Action::Read`] waits for its delivery.
     is_reading: bool,
     /// Whether the first delivery has confirmed the subscription.
@@ -53,7 +54,7 @@ enum Permit {
 }
 
 impl Source {
-    pub(super) fn id(&self) -> Option<SourceId> {
+    pub(super) fn id(&self) -> Option<Ticket> {
         self.id
     }
 
@@ -116,8 +117,16 @@ impl Source {
         };
     }
 
+    pub(super) fn ask_cursors(&self, cx: &mut Context<'_>) {
+        if let Some(id) = self.id {
+            cx.act(Action::AskCursors(id));
+        }
+    }
+
     pub(super) fn close(&mut self, cx: &mut Context<'_>) {
-        cx.out.extend(self.id.map(Action::Close));
+        if let Some(id) = self.id {
+            cx.act(Action::Close(id));
+        }
         *self = Self { reopen_at: self.reopen_at, ..Self::default() };
     }
 
@@ -144,7 +153,7 @@ impl Source {
             None => self.permit = Permit::Wanted,
             Some(id) if !self.is_reading && group.wants_more() => {
                 self.is_reading = true;
-                cx.out.push(Action::Read(id));
+                cx.act(Action::Read(id));
             }
             Some(_) => {}
         }
@@ -167,8 +176,9 @@ impl Source {
             name: format!("group {}", cx.site.name),
             ..Open::default()
         };
-        let id = SourceId(cx.next_id());
-        cx.out.extend([Action::Open(id, Box::new(open)), Action::Read(id)]);
+        let id = cx.next_id();
+        cx.act(Action::Open(id, Box::new(open)));
+        cx.act(Action::Read(id));
         let reopen_at = cx.now().plus(REOPEN_PERIOD);
         *self = Self { id: Some(id), is_reading: true, behind, reopen_at, ..Self::default() };
     }

@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use broky_proto::error::Refusal;
-use broky_proto::id::Offset;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{ErrorCode, PushResponse};
+use broky_records::Loader;
 use bytes::Bytes;
 
-use super::action::{Action, Note, PushId};
+use super::action::{Action, Note, Ticket};
 use super::context::{Context, Site};
 use super::positions::Positions;
 use super::records::{ENDED, Records, records_of, removal_of};
@@ -26,11 +26,8 @@ pub const NO_SUCH_GROUP: &str = "no group has this name";
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Waits until the records of a group are readable.
-///
-/// A new leader may not know yet that the former leader's last messages are committed, so it still hides them from readers.
-/// Without this wait, it could miss the group's newest records, and load an outdated state.
 pub(super) struct Loading {
-    log_end: Offset,
+    loader: Loader,
     until: Timestamp,
 }
 
@@ -52,7 +49,7 @@ pub(super) struct Creation {
 
 impl Loading {
     pub(super) fn new(host: &dyn Host, site: &Site) -> Self {
-        Self { log_end: host.shard().log_end(site.vbucket), until: host.clock().now.plus(START_TIMEOUT) }
+        Self { loader: Loader::new(host.shard(), site.vbucket), until: host.clock().now.plus(START_TIMEOUT) }
     }
 
     /// Starts the group. `None` while it must wait.
@@ -61,7 +58,7 @@ impl Loading {
     /// The records are invalid, the group does not exist and no call creates it, or the time is up.
     pub(super) fn turn(&self, cx: &mut Context<'_>, waiting: &mut Vec<Waiting>) -> Result<Option<Started>, Refusal> {
         check_time(cx, self.until)?;
-        if cx.host.shard().readable_end(cx.site.vbucket) < self.log_end {
+        if !self.loader.is_ready(cx.host.shard()) {
             return Ok(None);
         }
         let found = records_of(cx.host.shard(), &cx.site.name);
@@ -146,18 +143,14 @@ impl Creation {
         if self.reports_loss || ended.is_some() {
             running.group.report_lost_position();
         }
-        running.store_start(
-            cx,
-            (!self.remains.is_empty()).then(|| removal_of(&cx.site.name, &self.remains, false)),
-            ended,
-        );
+        running.store_start(cx, removal_of(&cx.site.name, &self.remains, false), ended);
     }
 
     pub(super) fn handle_pushed(
         &mut self,
         cx: &mut Context<'_>,
         running: &mut Running,
-        id: PushId,
+        id: Ticket,
         outcome: &Result<PushResponse, Refusal>,
     ) {
         self.result = match running.store.handle_pushed(cx, &mut running.group, id, outcome) {

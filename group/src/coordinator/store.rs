@@ -1,32 +1,19 @@
-//! Pushes the records of a group, one request at a time. A request that fails is repeated, which is safe because a record
-//! only replaces the earlier value of its key.
+//! Stores the batches of a group's records, and tells the group when a batch is committed.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use broky_proto::error::Refusal;
+use broky_proto::id::Epoch;
 use broky_proto::time::Timestamp;
-use broky_proto::v1::{OutcomeKind, PushResponse};
-use bytes::Bytes;
+use broky_proto::v1::{Message, PushResponse};
+use broky_records::{Backoff, Writer};
 
-use super::action::{Push, PushId};
+use super::action::Ticket;
 use super::context::Context;
 use super::positions::Positions;
-use super::records::{stored_record, take_requests};
+use super::records::{stored_record, take_records};
 use crate::group::Group;
 use crate::outbox::Outbox;
-
-/// The shortest and the longest pause between two attempts to push records or dead letters.
-const BACKOFF_MIN: Duration = Duration::from_millis(20);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
-
-/// The pauses between the attempts of a push.
-#[derive(Default)]
-pub(super) struct Backoff {
-    /// The pause after the latest failure. Zero after a success.
-    pause: Duration,
-    retry_at: Timestamp,
-}
 
 /// The batch of records that has the present state of a group.
 #[derive(Clone, Copy)]
@@ -34,25 +21,14 @@ pub(super) struct Batch(u64);
 
 pub(super) struct Store {
     positions: Positions,
-    /// The requests of the present batch that are not committed.
-    requests: VecDeque<Bytes>,
-    /// The push of the first request, while it waits for its outcome.
-    push: Option<PushId>,
+    writer: Writer<Ticket>,
     /// The names of the batch's records with newly saved messages.
     chunks: Vec<String>,
-    backoff: Backoff,
 }
 
-impl Backoff {
-    pub(super) fn fail(&mut self, now: Timestamp) {
-        self.pause = (self.pause * 2).clamp(BACKOFF_MIN, BACKOFF_MAX);
-        self.retry_at = now.plus(self.pause);
-    }
-
-    /// The end of the pause. `None` when it is over.
-    pub(super) fn until(&self, now: Timestamp) -> Option<Timestamp> {
-        Some(self.retry_at).filter(|at| now < *at)
-    }
+/// The pauses between two attempts to push records or dead letters. They grow, because thousands of groups can fail at once.
+pub(super) fn backoff() -> Backoff {
+    Backoff::new(Duration::from_millis(20), Duration::from_secs(1))
 }
 
 impl Batch {
@@ -71,36 +47,32 @@ impl Batch {
 }
 
 impl Store {
-    pub(super) fn new(positions: Positions) -> Self {
-        Self { positions, requests: VecDeque::new(), push: None, chunks: Vec::new(), backoff: Backoff::default() }
+    pub(super) fn new(epoch: Epoch, positions: Positions) -> Self {
+        Self { positions, writer: Writer::new(epoch, backoff()), chunks: Vec::new() }
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.requests.is_empty()
+        self.writer.is_idle()
     }
 
     /// Whether the present batch has failed exactly once.
     pub(super) fn is_first_failure(&self) -> bool {
-        self.backoff.pause == BACKOFF_MIN
+        self.writer.is_first_failure()
     }
 
-    /// Takes a batch of records out of `out`, which `group` has just filled. The request `first` precedes them.
-    pub(super) fn add(&mut self, cx: &Context<'_>, group: &Group, first: Option<Bytes>, out: &mut Outbox) {
+    /// Takes a batch of records out of `out`, which `group` has just filled. One request with the records `first` precedes them.
+    pub(super) fn add(&mut self, cx: &Context<'_>, group: &Group, first: Vec<Message>, out: &mut Outbox) {
         assert!(self.is_idle(), "group {} stores one batch at a time", cx.site.name);
         self.chunks.extend(out.saved.iter().filter(|it| it.chunk_number().is_some()).map(|it| it.name.clone()));
-        self.requests.extend(first);
+        self.writer.add(first, usize::MAX);
         let positions = self.positions.take_records(group, cx.host.knows_tables(), out);
-        self.requests.extend(take_requests(&cx.site.name, positions, cx.settings.request_bytes_max, out));
+        self.writer.add(take_records(&cx.site.name, positions, out), cx.settings.request_bytes_max);
     }
 
     /// Pushes the next request. Returns the time of the next attempt, if a pause delays it.
     pub(super) fn turn(&mut self, cx: &mut Context<'_>, is_limited: bool) -> Option<Timestamp> {
-        let request = self.requests.front().filter(|_| self.push.is_none())?;
-        let pause = self.backoff.until(cx.now());
-        if pause.is_none() {
-            self.push = Some(cx.push(Push::Records { epoch: cx.site.epoch, is_limited }, request.clone()));
-        }
-        pause
+        cx.write(&mut self.writer, is_limited);
+        self.writer.next_timeout(cx.now())
     }
 
     /// Handles the outcome of a push, if it is one of records. Tells the group when its whole batch is committed.
@@ -111,27 +83,16 @@ impl Store {
         &mut self,
         cx: &Context<'_>,
         group: &mut Group,
-        id: PushId,
+        id: Ticket,
         outcome: &Result<PushResponse, Refusal>,
     ) -> Result<(), Refusal> {
-        if self.push.take_if(|push| *push == id).is_none() {
-            return Ok(());
-        }
-        check_committed(outcome).inspect_err(|_| self.backoff.fail(cx.now()))?;
-        self.requests.pop_front();
+        let Some(committed) = self.writer.handle_pushed(cx.now(), id, outcome) else { return Ok(()) };
+        committed?;
         if self.is_idle() {
-            self.backoff = Backoff::default();
-            let stored = self.chunks.drain(..).filter_map(|name| stored_record(cx.host.shard(), cx.site, name));
+            let stored = self.chunks.drain(..).filter_map(|name| stored_record(cx.host.shard(), &cx.site.name, name));
             stored.for_each(|record| group.share_record(&record));
             group.handle_stored();
         }
         Ok(())
     }
-}
-
-/// Fails with the reason why the first message of a push is not committed.
-pub(super) fn check_committed(outcome: &Result<PushResponse, Refusal>) -> Result<(), Refusal> {
-    let response = outcome.as_ref().map_err(Refusal::clone)?;
-    let failed = response.outcomes.iter().find(|outcome| outcome.kind() != OutcomeKind::Committed);
-    failed.map_or(Ok(()), |outcome| Err(Refusal::new(outcome.code(), outcome.reason.clone())))
 }

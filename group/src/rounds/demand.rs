@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use broky_proto::id::{Epoch, NodeId, VBucketId};
 use broky_proto::time::Timestamp;
+use broky_records::NodeRoom;
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 
 use super::{Answer, Grant, LEASE, Round};
 use crate::options::{BACKLOG_BYTES_MIN, GroupName};
@@ -25,19 +25,6 @@ const DEBT_HALF_LIFE: Duration = Duration::from_millis(500);
 const STEP_BYTES: usize = 1 << 20;
 /// When the nodes lack room, a group with members may still hold this many bytes, to pass bursts on.
 const WORKING_BYTES: usize = 1 << 20;
-
-/// The memory that a node has for groups.
-#[derive(Clone, Copy, Serialize, Deserialize, Debug)]
-pub struct NodeRoom {
-    /// The node's `--memory`.
-    pub memory_bytes: usize,
-    /// The share of groups.
-    pub share_bytes: usize,
-    /// The memory that groups use now.
-    pub used_bytes: usize,
-    /// The number of groups with saved messages.
-    pub backlogs: usize,
-}
 
 /// The pushes that a group with `reject` limits.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -74,14 +61,12 @@ pub struct Demands {
     closed: BTreeMap<GroupName, (Epoch, Option<Timestamp>)>,
 }
 
-impl NodeRoom {
-    /// The size to which a backlog of `backlog_bytes` may grow at this node.
-    pub(crate) fn limit_for(&self, backlog_bytes: usize, has_members: bool) -> usize {
-        let part = self.share_bytes / self.backlogs.max(1);
-        let least = part.min(if has_members { WORKING_BYTES } else { BACKLOG_BYTES_MIN });
-        let up_to = |total: usize| backlog_bytes + total.saturating_sub(self.used_bytes);
-        up_to(self.share_bytes).max(up_to(self.memory_bytes / 20 * 9).min(part)).max(least)
-    }
+/// The size to which a backlog of `backlog_bytes` may grow at a node.
+pub(crate) fn limit_for(room: &NodeRoom, backlog_bytes: usize, has_members: bool) -> usize {
+    let part = room.share_bytes / room.backlogs.max(1);
+    let least = part.min(if has_members { WORKING_BYTES } else { BACKLOG_BYTES_MIN });
+    let up_to = |total: usize| backlog_bytes + total.saturating_sub(room.used_bytes);
+    up_to(room.share_bytes).max(up_to(room.memory_bytes / 20 * 9).min(part)).max(least)
 }
 
 impl Demand {
@@ -190,7 +175,7 @@ impl Demands {
 
     /// The size to which a backlog may grow, as its replicas have reported. `None` before the first answer.
     pub(crate) fn limit_bytes(&self, name: &GroupName, has_members: bool) -> Option<usize> {
-        self.open.get(name)?.rooms.values().map(|(room, bytes)| room.limit_for(*bytes, has_members)).min()
+        self.open.get(name)?.rooms.values().map(|(room, bytes)| limit_for(room, *bytes, has_members)).min()
     }
 }
 
@@ -206,20 +191,20 @@ mod tests {
 
     #[test]
     fn backlog_grows_into_the_free_share() {
-        assert_eq!(room(70, 4).limit_for(40 * MIB, false), 70 * MIB);
+        assert_eq!(limit_for(&room(70, 4), 40 * MIB, false), 70 * MIB);
     }
 
     #[test]
     fn only_small_backlogs_grow_when_the_share_is_used_up() {
-        assert_eq!(room(100, 4).limit_for(70 * MIB, false), 70 * MIB);
-        assert_eq!(room(100, 4).limit_for(MIB, false), 25 * MIB);
-        assert_eq!(room(130, 4).limit_for(MIB, false), 6 * MIB);
+        assert_eq!(limit_for(&room(100, 4), 70 * MIB, false), 70 * MIB);
+        assert_eq!(limit_for(&room(100, 4), MIB, false), 25 * MIB);
+        assert_eq!(limit_for(&room(130, 4), MIB, false), 6 * MIB);
     }
 
     #[test]
     fn empty_backlog_keeps_working_room_at_a_full_node() {
-        assert_eq!(room(150, 4).limit_for(0, true), WORKING_BYTES);
-        assert_eq!(room(150, 4).limit_for(0, false), BACKLOG_BYTES_MIN);
+        assert_eq!(limit_for(&room(150, 4), 0, true), WORKING_BYTES);
+        assert_eq!(limit_for(&room(150, 4), 0, false), BACKLOG_BYTES_MIN);
     }
 
     #[test]

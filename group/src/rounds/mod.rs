@@ -10,10 +10,12 @@ mod versions;
 
 use std::collections::BTreeMap;
 
+use broky_records::NodeRoom;
 use serde::{Deserialize, Serialize};
 
+pub use self::demand::Demands;
 pub(crate) use self::demand::Rejects;
-pub use self::demand::{Demands, NodeRoom};
+pub(crate) use self::demand::limit_for;
 pub use self::leases::{Gate, LEASE, Leases};
 pub use self::versions::{Support, Versions};
 

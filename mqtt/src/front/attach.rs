@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use broky_proto::time::Timestamp;
+use broky_records::Lead;
 
 use super::Common;
 use super::connection::{Connection, Outgoing};
 use crate::codec::{Fault, Reason, Reply, Step};
-use crate::driver::{Context, Lead};
+use crate::driver::Context;
 use crate::link::{Address, Attach, Down, Item, LinkId, Request, Seat, Signal, Up};
 use crate::producer::Failure;
 use crate::records::{Number, Origin};
@@ -76,7 +77,9 @@ impl Connection {
             Attachment::Detached { retry_at, .. } if cx.now < retry_at => return Some(retry_at),
             Attachment::Detached { until, .. } => {
                 // The next map brings the connection here again.
-                let Some(lead) = cx.node.lead(self.host.vbucket(cx.settings.vbuckets)) else { return Some(until) };
+                let Some(lead) = cx.node.shard().leader(self.host.vbucket(cx.settings.vbuckets)) else {
+                    return Some(until);
+                };
                 self.ask(cx, lead, until);
             }
             Attachment::Attached(way) => {
@@ -92,7 +95,7 @@ impl Connection {
 
     fn ask(&mut self, cx: &mut Context<'_>, lead: Lead, until: Timestamp) {
         let way =
-            Way { link: cx.out.link_to(lead.place), lead, seat: Seat { connection: self.id, serial: cx.serial() } };
+            Way { link: cx.out.link_to(lead.leader), lead, seat: Seat { connection: self.id, serial: cx.serial() } };
         self.attachment = Attachment::Asking { way, until };
         let attach = Attach {
             name: (*self.name).clone(),

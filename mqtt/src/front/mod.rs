@@ -182,7 +182,7 @@ impl Front {
         for connection in self.connections.values_mut() {
             let lead = *leads
                 .entry(connection.host)
-                .or_insert_with_key(|host| cx.node.lead(host.vbucket(cx.settings.vbuckets)));
+                .or_insert_with_key(|host| cx.node.shard().leader(host.vbucket(cx.settings.vbuckets)));
             match connection.attachment.way() {
                 Some(way) if Some(way.lead) == lead => {}
                 // A link that opens later still carries the attachment.

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use broky_proto::id::Offset;
 use broky_proto::time::Timestamp;
+use broky_records::{Lead, Loader};
 
 use super::Host;
-use crate::driver::{Context, Lead};
+use crate::driver::Context;
 use crate::hub::Hub;
 use crate::link::{Address, Down, LinkId, Signal, Up};
 use crate::records::{Found, HostId};
@@ -26,8 +26,7 @@ pub(crate) struct Hosts {
 
 struct Slot {
     lead: Lead,
-    /// A new leader may not know yet that the records below this offset are committed. The host starts after that.
-    log_end: Offset,
+    loader: Loader,
     host: Option<Box<Host>>,
     timer: Option<Timestamp>,
     usage: Usage,
@@ -37,12 +36,12 @@ impl Hosts {
     pub(crate) fn handle_map(&mut self, cx: &mut Context<'_>) {
         for id in HostId::all() {
             let vbucket = id.vbucket(cx.settings.vbuckets);
-            let lead = cx.node.lead(vbucket).filter(|lead| lead.place == cx.settings.me);
+            let lead = cx.node.shard().lead(vbucket);
             if lead != self.slots.get(&id).map(|slot| slot.lead) {
                 self.stop(cx, id);
                 let slot = |lead| Slot {
                     lead,
-                    log_end: cx.node.log_end(vbucket),
+                    loader: Loader::new(cx.node.shard(), vbucket),
                     host: None,
                     timer: None,
                     usage: Usage::default(),
@@ -89,10 +88,9 @@ impl Hosts {
         self.due.extend(self.timers.take_due(cx.now));
         while let Some(id) = self.due.pop_first() {
             let Some(slot) = self.slots.get_mut(&id) else { continue };
-            if slot.host.is_none() {
-                let values =
-                    cx.node.values(id.vbucket(cx.settings.vbuckets), id.key_partition().as_bytes(), slot.log_end);
-                slot.host = values.map(|values| Box::new(Host::load(cx, id, slot.lead, Found::new(values))));
+            if slot.host.is_none() && slot.loader.is_ready(cx.node.shard()) {
+                let found = Found::new(id.partition().read_all(cx.node.shard()));
+                slot.host = Some(Box::new(Host::load(cx, id, slot.lead, found)));
             }
             let mut next = Some(cx.now.plus(LOAD_PAUSE));
             if let Some(host) = &mut slot.host {

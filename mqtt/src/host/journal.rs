@@ -1,26 +1,24 @@
-//! Pushes the batches of a host, one request at a time. The requests have a producer id, so the shard stores no record after
-//! one that it has rejected. They name the leader epoch, so a deposed host commits nothing.
+//! Stores the batches of a host, and decides when a batch needs a head with the host's positions.
 
-use std::collections::VecDeque;
-use std::fmt::Write as _;
 use std::time::Duration;
 
 use broky_proto::error::Refusal;
-use broky_proto::id::{Epoch, VBucketId};
+use broky_proto::id::{ProducerId, VBucketId};
 use broky_proto::system::MQTT_ROUND_HEADER;
 use broky_proto::time::Timestamp;
-use broky_proto::v1::{self, OutcomeKind, PushRequest, PushResponse};
-use bytes::{Bytes, BytesMut};
-use prost::Message as _;
+use broky_proto::v1::PushResponse;
+use broky_records::{Backoff, Lead, Writer};
+use bytes::Bytes;
 
-use crate::driver::{Action, Context, Lead, Route, Ticket};
+use crate::driver::{Context, Ticket};
 use crate::hub::Hub;
 use crate::records::{Changes, Head, HostId, Kind, Number};
 use crate::report::Note;
 use crate::table::{earliest, stable_hash};
 
-/// A request takes no further record after this many bytes.
-const REQUEST_BYTES: usize = 256 << 10;
+/// A request has at most this many bytes, unless it has only one record.
+const REQUEST_BYTES_MAX: usize = 256 << 10;
+/// The pause does not grow, because clients wait for each batch, and there are only 64 hosts.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// The cursors of a round come from all shards within this time, and then need one record.
 const CURSORS_PAUSE: Duration = Duration::from_millis(20);
@@ -29,13 +27,7 @@ const MOVED_MAX: usize = 128;
 
 pub(super) struct Journal {
     host: HostId,
-    epoch: Epoch,
-    /// The fields of the next request, besides its messages.
-    numbering: PushRequest,
-    /// The encoded messages of each uncommitted request, and their count.
-    requests: VecDeque<(Vec<u8>, u64)>,
-    ticket: Option<Ticket>,
-    retry_at: Option<Timestamp>,
+    writer: Writer<Ticket>,
     cursors_at: Option<Timestamp>,
     /// The next number and the producer epoch in the latest head.
     pub(super) head: (Number, u32),
@@ -43,22 +35,14 @@ pub(super) struct Journal {
 
 impl Journal {
     pub(super) fn new(cx: &mut Context<'_>, host: HostId, lead: Lead, head: (Number, u32)) -> Self {
-        let numbering =
-            PushRequest { producer_id: stable_hash(&(host, lead, cx.serial())), sequence: 1, ..PushRequest::default() };
-        Self {
-            host,
-            epoch: lead.epoch,
-            numbering,
-            requests: VecDeque::new(),
-            ticket: None,
-            retry_at: None,
-            cursors_at: None,
-            head,
-        }
+        // A batch may end after any record, but must have no hole. So the records are numbered.
+        let producer = ProducerId(stable_hash(&(host, lead, cx.serial())));
+        let writer = Writer::new(lead.epoch, Backoff::new(RETRY_PAUSE, RETRY_PAUSE)).numbered(producer);
+        Self { host, writer, cursors_at: None, head }
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.requests.is_empty()
+        self.writer.is_idle()
     }
 
     /// Begins a batch with the changes of a hub, if it has any.
@@ -92,38 +76,25 @@ impl Journal {
         if changes.is_empty() {
             return;
         }
-        let partition = self.host.key_partition();
-        let mut message =
-            v1::Message { key_partition: partition.clone().into(), retain: true, ..v1::Message::default() };
-        message.headers.extend(answers_round.then(|| (MQTT_ROUND_HEADER.to_owned(), Bytes::new())));
-        let mut keys = BytesMut::with_capacity(1 << 10);
-        let mut request = (Vec::new(), 0);
-        for ((kind, number), payload) in changes.take() {
-            if request.0.len() >= REQUEST_BYTES {
-                self.requests.push_back(std::mem::take(&mut request));
+        let mut partition = self.host.partition();
+        let records = changes.take().into_iter().map(|((kind, number), payload)| {
+            let mut record = partition.record(format_args!("{}/{}", kind.name(), number.0), payload.into());
+            if answers_round {
+                record.headers.insert(MQTT_ROUND_HEADER.to_owned(), Bytes::new());
             }
-            // The buffer grows, so this cannot fail.
-            let _ = write!(keys, "{partition}/{}/{}", kind.name(), number.0);
-            message.key = keys.split().freeze();
-            message.payload = payload.into();
-            prost::encoding::message::encode(1, &message, &mut request.0);
-            request.1 += 1;
-        }
-        self.requests.push_back(request);
+            record
+        });
+        self.writer.add(records, REQUEST_BYTES_MAX);
     }
 
     pub(super) fn turn(&mut self, cx: &mut Context<'_>) {
-        self.retry_at.take_if(|at| *at <= cx.now);
-        if let Some((messages, _)) = self.requests.front().filter(|_| self.ticket.is_none() && self.retry_at.is_none())
-        {
-            let ticket = *self.ticket.insert(cx.ticket(Some(self.host), None));
-            let request = [messages.as_slice(), &self.numbering.encode_to_vec()].concat();
-            cx.act(Action::Push(ticket, Route::InEpoch(self.epoch), request.into()));
+        if let Some(push) = self.writer.next_push(cx.now, false, || cx.ticket(Some(self.host), None)) {
+            cx.act(push);
         }
     }
 
-    pub(super) fn next_timeout(&self) -> Option<Timestamp> {
-        earliest([self.retry_at, self.cursors_at.filter(|_| self.is_idle())])
+    pub(super) fn next_timeout(&self, now: Timestamp) -> Option<Timestamp> {
+        earliest([self.writer.next_timeout(now), self.cursors_at.filter(|_| self.is_idle())])
     }
 
     /// Ignores the tickets of others.
@@ -133,17 +104,8 @@ impl Journal {
         ticket: Ticket,
         response: &Result<PushResponse, Refusal>,
     ) {
-        if self.ticket.take_if(|own| *own == ticket).is_none() {
-            return;
-        }
-        let failed = response.iter().flat_map(|it| &it.outcomes).find(|it| it.kind() != OutcomeKind::Committed);
-        match failed.map(|it| Refusal::new(it.code(), it.reason.clone())).or_else(|| response.as_ref().err().cloned()) {
-            None => self.numbering.sequence += self.requests.pop_front().map_or(0, |(_, count)| count),
-            Some(refusal) => {
-                self.numbering.producer_epoch = self.numbering.producer_epoch.saturating_add(1);
-                self.retry_at = Some(cx.now.plus(RETRY_PAUSE));
-                cx.note(Note::Retries(refusal));
-            }
+        if let Some(Err(refusal)) = self.writer.handle_pushed(cx.now, ticket, response) {
+            cx.note(Note::Retries(refusal));
         }
     }
 }

@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 
 use broky_proto::planted::Bug;
+use broky_records::Lead;
 
 use super::clients::{ABSENCE_MAX, Clients};
 use super::journal::Journal;
 use super::promises::{EPOCHS_SKIPPED, Promises};
 use super::{Held, Host};
 use crate::codec::PacketId;
-use crate::driver::{Context, Lead};
+use crate::driver::Context;
 use crate::hub::Hub;
 use crate::records::{Cause, Client, Found, Head, HostId, Kind, Number, Promised};
 use crate::report::Note;

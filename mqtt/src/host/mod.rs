@@ -13,6 +13,7 @@ use broky_proto::error::Refusal;
 use broky_proto::planted::Bug;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::PushResponse;
+use broky_records::Lead;
 
 pub(crate) use self::clients::ABSENCE_MAX;
 use self::clients::Clients;
@@ -20,7 +21,7 @@ pub(crate) use self::hosts::Hosts;
 use self::journal::Journal;
 use self::promises::Promises;
 use crate::codec::Reply;
-use crate::driver::{Context, Lead, Ticket};
+use crate::driver::{Context, Ticket};
 use crate::hub::Hub;
 use crate::link::{Address, Down, Request, Signal, Up};
 use crate::records::{Number, Promised};
@@ -97,7 +98,7 @@ impl Host {
         earliest([
             self.clients.timers.next(),
             self.hub.next_timeout(),
-            self.journal.next_timeout(),
+            self.journal.next_timeout(cx.now),
             self.promises.producer.next_timeout(),
         ])
     }

@@ -7,10 +7,11 @@ use std::collections::BTreeMap;
 
 use broky_proto::id::VBucketId;
 use broky_proto::planted::Bug;
+use broky_records::Lead;
 
 use super::Host;
 use crate::codec::{PacketId, Reason, Reply, Step};
-use crate::driver::{Context, Lead};
+use crate::driver::Context;
 use crate::link::{Address, Signal};
 use crate::message::Pushed;
 use crate::producer::{Failure, Producer};

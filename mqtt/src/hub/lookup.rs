@@ -9,12 +9,13 @@ use std::time::Duration;
 use broky_proto::error::Refusal;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{Delivery, Latest, start::Start};
+use broky_records::Action;
 use bytes::Bytes;
 
 use super::Common;
 use super::session::MqttSession;
 use super::source::{RETRY_PAUSE, Scanned, open, scan};
-use crate::driver::{Action, Context, Ticket};
+use crate::driver::{Context, Ticket};
 use crate::records::{Kind, Number};
 use crate::report::Note;
 use crate::topic::{has_wildcard, patterns};
@@ -199,5 +200,6 @@ impl MqttSession {
 }
 
 fn has_place(cx: &Context<'_>) -> bool {
-    cx.out.long_lookups < (cx.node.room().share_bytes / LONG_BYTES).clamp(1, LONG_MAX).div_ceil(cx.settings.workers)
+    cx.out.long_lookups
+        < (cx.node.shard().room().share_bytes / LONG_BYTES).clamp(1, LONG_MAX).div_ceil(cx.settings.workers)
 }

@@ -8,15 +8,15 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use broky_proto::error::Refusal;
-use broky_proto::frame::PREFIX_LEN;
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::time::Timestamp;
-use broky_proto::v1::{self, Cursor, Delivery, ErrorCode, Gap, Open, start::Start};
-use broky_proto::wire::{Fields, scan_delivery};
+use broky_proto::v1::{self, Cursor, Delivery, Gap, Open, start::Start};
+use broky_proto::wire::Fields;
+use broky_records::{Action, scan_frame};
 use bytes::Bytes;
 
 use super::cover::Cover;
-use crate::driver::{Action, Context, Ticket};
+use crate::driver::{Context, Ticket};
 use crate::records::HostId;
 use crate::report::Note;
 use crate::table::earliest;
@@ -63,11 +63,10 @@ pub(super) struct Scanned<'a, T> {
 }
 
 pub(super) fn scan<T: prost::Message + Default>(frame: &Result<Bytes, Refusal>) -> Result<Scanned<'_, T>, Refusal> {
-    let encoded = frame.as_ref().map_err(Refusal::clone)?.get(PREFIX_LEN..).unwrap_or_default();
     let mut messages = Vec::new();
-    let rest = scan_delivery(encoded, |_, message, fields, _| messages.push((message, fields)));
-    let rest = rest.ok().and_then(|rest| T::decode(&*rest).ok());
-    Ok(Scanned { messages, rest: rest.ok_or_else(|| Refusal::new(ErrorCode::Malformed, "a frame cannot be read"))? })
+    let rest =
+        scan_frame(frame.as_ref().map_err(Refusal::clone)?, |_, message, fields| messages.push((message, fields)))?;
+    Ok(Scanned { messages, rest })
 }
 
 pub(super) fn open(patterns: Vec<Bytes>, start: Start) -> Box<Open> {
@@ -108,7 +107,9 @@ impl Source {
             scan(frame).map_err(|refusal| self.handle_failure(cx, ticket, refusal)).ok()?;
         if let Some(successor) = self.successor.as_mut().filter(|it| it.ticket == ticket) {
             successor.start = Some((cursors, cx.now.plus(HANDOVER_MAX)));
-            cx.out.actions.extend(self.present.map(Action::AskCursors));
+            if let Some(present) = self.present {
+                cx.act(Action::AskCursors(present));
+            }
             return None;
         }
         self.present.filter(|present| *present == ticket)?;
@@ -188,7 +189,7 @@ impl Source {
 
     pub(super) fn close(&mut self, cx: &mut Context<'_>) {
         let tickets = self.present.take().into_iter().chain(self.successor.take().map(|it| it.ticket));
-        cx.out.actions.extend(tickets.map(Action::Close));
+        tickets.for_each(|ticket| cx.act(Action::Close(ticket)));
     }
 }
 

@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use broky_mqtt::codec::{Fault, Version, decode, decode_connect, refusal};
-use broky_mqtt::{Action, Broker, ConnectionId, LinkId, Note, Route, Settings};
-use broky_proto::id::{ClusterId, VBucketCount};
+use broky_mqtt::{Action, Broker, ConnectionId, LinkId, Note, Settings};
+use broky_records::Action::{AskCursors, Close, CountHeap, Open, Push, Read};
+use broky_records::{Route, ShardView as _};
 
 use self::node::{Anyone, ME, Stub};
 
@@ -104,10 +105,10 @@ impl World {
     /// `records` is a `PushRequest` with the records that the hosts find.
     pub(crate) fn new(records: &[u8]) -> Self {
         let mut node = Stub::default();
-        node.push(Route::InEpoch(node.epoch), records);
+        node.push(Route::InEpoch { epoch: node.epoch, is_limited: false }, records);
         let mut broker = Broker::new(Settings {
-            cluster: ClusterId([0; 16]),
-            vbuckets: VBucketCount::new(1).unwrap(),
+            cluster: node.cluster(),
+            vbuckets: node.vbuckets(),
             me: ME,
             workers: 1,
             packet_bytes_max: PACKET_BYTES_MAX,
@@ -142,13 +143,13 @@ impl World {
     fn act(&mut self, action: Action) {
         let Self { broker, node, links, .. } = self;
         match action {
-            Action::Push(ticket, route, request) => {
+            Action::Records(Push(ticket, route, request)) => {
                 let response = node.push(route, &request);
                 broker.handle_pushed(node, ticket, &Ok(response));
             }
-            Action::Open(ticket, open) => node.open(ticket, *open),
-            Action::Read(ticket) => node.read(ticket),
-            Action::Close(ticket) => node.close(ticket),
+            Action::Records(Open(ticket, open)) => node.open(ticket, *open),
+            Action::Records(Read(ticket)) => node.read(ticket),
+            Action::Records(Close(ticket)) => node.close(ticket),
             Action::Dial(near, _) => {
                 let far = broker.accept_link();
                 links.extend([(near, far), (far, near)]);
@@ -161,7 +162,7 @@ impl World {
             Action::EndLink(link) => broker.handle_link_end(node, links[&link]),
             Action::Call(..) | Action::Request(..) | Action::EndCall(_) => {}
             Action::Note(note) => self.notes.push(note),
-            Action::Wake(_) | Action::AskCursors(_) | Action::CountHeap(_) => {}
+            Action::Wake(_) | Action::Records(AskCursors(_) | CountHeap(_)) => {}
         }
     }
 }

@@ -2,16 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use broky_mqtt::{Lead, Node, Place, Rights, Room, Route, Ticket, User};
+use broky_mqtt::{Node, Rights, Ticket, User};
 use broky_proto::frame::prefix;
-use broky_proto::id::{Epoch, Incarnation, Lineage, Member, NodeId, Offset, UserId, VBucketId};
+use broky_proto::id::{
+    ClusterId, Epoch, Incarnation, Lineage, MapVersion, Member, NodeId, Offset, UserId, VBucketCount, VBucketId,
+};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{Cursor, Delivery, Open, Outcome, OutcomeKind, PushResponse, start::Start};
 use broky_proto::wire::{Fields, Stored, append_stored, delimited_fields};
+use broky_records::{Lead, NodeRoom, Route, ShardView, Value, WorkerAddress};
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 
-pub(super) const ME: Place = Place { member: Member { node: NodeId(1), incarnation: Incarnation(1) }, worker: 0 };
+pub(super) const ME: WorkerAddress =
+    WorkerAddress { member: Member { node: NodeId(1), incarnation: Incarnation(1) }, worker: 0 };
 
 #[derive(Default)]
 pub(crate) struct Stub {
@@ -110,28 +114,59 @@ impl Node for Stub {
         self.now.since(Timestamp(0)).as_nanos().try_into().unwrap()
     }
 
-    fn lead(&self, _: VBucketId) -> Option<Lead> {
-        Some(Lead { place: ME, epoch: self.epoch, lineage: Lineage(1) })
+    fn shard(&self) -> &dyn ShardView {
+        self
     }
 
     fn is_alive(&self, _: Member) -> bool {
         true
     }
 
+    fn user(&self, _: &Rights) -> Box<dyn User> {
+        Box::new(Anyone)
+    }
+}
+
+impl ShardView for Stub {
+    fn cluster(&self) -> ClusterId {
+        ClusterId([0; 16])
+    }
+
+    fn vbuckets(&self) -> VBucketCount {
+        VBucketCount::new(1).unwrap()
+    }
+
+    fn map_version(&self) -> MapVersion {
+        MapVersion(self.epoch.0)
+    }
+
+    fn me(&self) -> WorkerAddress {
+        ME
+    }
+
+    fn leader(&self, _: VBucketId) -> Option<Lead> {
+        Some(Lead { leader: ME, epoch: self.epoch, lineage: Lineage(1) })
+    }
+
     fn log_end(&self, _: VBucketId) -> Offset {
         Offset(self.log.len() as u64)
     }
 
-    fn values(&self, _: VBucketId, key_partition: &[u8], _: Offset) -> Option<Vec<Bytes>> {
-        self.values_of(key_partition).map(|field| Some(field.slice_ref(delimited_fields(field).next()?.1))).collect()
+    fn readable_end(&self, vbucket: VBucketId) -> Offset {
+        self.log_end(vbucket)
     }
 
-    fn room(&self) -> Room {
-        Room { share_bytes: 64 << 10, used_bytes: self.used_bytes }
+    fn values<'a>(&'a self, _: VBucketId, key_partition: &'a [u8]) -> Box<dyn Iterator<Item = Value<'a>> + 'a> {
+        let values = self.values.get(key_partition).into_iter().flatten();
+        Box::new(values.map(move |(key, stored)| Value { key_partition, key, stored }))
     }
 
-    fn user(&self, _: &Rights) -> Box<dyn User> {
-        Box::new(Anyone)
+    fn value(&self, _: VBucketId, key_partition: Bytes, key: Bytes) -> Option<&Bytes> {
+        self.values.get(&key_partition[..])?.get(&key[..])
+    }
+
+    fn room(&self) -> NodeRoom {
+        NodeRoom { memory_bytes: 256 << 10, share_bytes: 64 << 10, used_bytes: self.used_bytes, backlogs: 0 }
     }
 }
 

@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use broky_control::DataConnection;
 use broky_delivery::DeliveryStats;
-use broky_group::{Deletion, First, GroupName, GroupReport, NodeRoom, Options};
+use broky_group::{Deletion, First, GroupName, GroupReport, Options};
 use broky_net::port::Permit;
 use broky_proto::error::Refusal;
 use broky_proto::id::{Lineage, Offset, ProducerId, VBucketId};
 use broky_proto::v1::{ConsumeResponse, CopiesResponse};
+use broky_records::NodeRoom;
 use broky_ring::map::ClusterMap;
 use broky_shard::{DepartureReason, Gate, Post, ShardStats};
 use bytes::Bytes;

@@ -26,6 +26,7 @@ mod peer;
 mod progress;
 mod publish;
 mod readers;
+mod records;
 mod recovery;
 mod request_bytes;
 mod requests;

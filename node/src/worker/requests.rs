@@ -118,7 +118,8 @@ impl Worker {
     /// # Errors
     /// When the request as a whole is invalid. Nothing was stored then.
     pub(crate) fn push(self: &Arc<Self>, request: Bytes) -> Result<PushTicket, Refusal> {
-        self.push_up_to(request, self.pushes.message_bytes_max)
+        let push = scan(&request, self.pushes.message_bytes_max)?;
+        Ok(self.push_scanned(request, push))
     }
 
     /// Does the same as [`Worker::push`] for a user. Rejects the messages that the user may not push.
@@ -156,16 +157,6 @@ impl Worker {
             }
         });
         Ok(())
-    }
-
-    /// Does the same as [`Worker::push`], with another limit for the size of a message.
-    pub(super) fn push_up_to(
-        self: &Arc<Self>,
-        request: Bytes,
-        message_bytes_max: usize,
-    ) -> Result<PushTicket, Refusal> {
-        let push = scan(&request, message_bytes_max)?;
-        Ok(self.push_scanned(request, push))
     }
 
     /// Pushes messages whose sizes and permissions the caller has checked. The user's limit for retained values applies.

@@ -13,7 +13,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::Worker;
-use crate::group_host::{MappedShard, NodePatterns};
+use crate::group_host::NodePatterns;
+use crate::shard_view::MappedShard;
 
 const DEPARTED_MAX: usize = 256;
 const PREFIX_BYTES_MAX: usize = 64;

@@ -156,9 +156,12 @@ impl World {
 
     /// Carries out the actions that wake readers, send frames and close connections.
     fn use_connections(&mut self, at: WorkerId, out: &mut Outbox) {
-        out.wake.iter().chain(&out.cut).for_each(|reader| self.wake_broker(at, *reader));
+        let records = &self.worker(at).records;
+        let tickets = out.wake.iter().chain(&out.cut).filter_map(|reader| records.ticket_of(*reader));
+        let (of_groups, of_mqtt): (Vec<_>, Vec<_>) =
+            tickets.partition(|it| matches!(it, super::records::Ticket::Group(_)));
+        of_mqtt.into_iter().for_each(|ticket| self.wake_owner(at, ticket));
         let worker = self.worker_mut(at);
-        let wakes_group = worker.groups.reads(out.wake.iter().chain(&out.cut));
         let connections = &worker.connections;
         let stream_of = |id| connections.subscriptions.get(&id).copied();
         let woken = out.wake.drain(..).filter_map(stream_of).collect::<Vec<_>>();
@@ -181,9 +184,7 @@ impl World {
         for id in woken.into_iter().chain(relays) {
             self.schedule.after(Duration::ZERO, Event::Pump(id));
         }
-        if wakes_group {
-            self.give_turn(at, Duration::ZERO);
-        }
+        of_groups.into_iter().for_each(|ticket| self.wake_owner(at, ticket));
         for (side, (id, frame)) in down.into_iter().chain(up).chain(asks) {
             self.send_frame(id, side, joined(&frame));
         }
@@ -342,11 +343,8 @@ impl World {
         if worker.groups.reads_ends.contains_key(&number) {
             return self.take_group_ends(at, number, outcome);
         }
-        if worker.mqtt.as_ref().is_some_and(|driver| driver.pushes.contains_key(&number)) {
-            return self.take_broker_outcome(at, number, outcome);
-        }
-        if worker.groups.has_pushed(number) {
-            return self.take_group_outcome(at, number, outcome);
+        if worker.records.has_pushed(number) {
+            return self.take_owner_outcome(at, number, outcome);
         }
         let Some((stream, responses)) = worker.requests.handle_outcome(number, outcome) else { return };
         responses.into_iter().for_each(|response| self.send(stream, Side::Dialler, Item::Frame(response)));

@@ -44,6 +44,7 @@ mod producer;
 mod raft;
 mod reader;
 mod record;
+mod records;
 mod refound;
 mod rng;
 mod saved;

@@ -98,6 +98,7 @@ pub(super) struct Worker {
     pub(super) connections: Connections,
     pub(super) forwarding: Forwarding,
     pub(super) requests: Requests,
+    pub(super) records: super::records::RecordsDriver,
     pub(super) groups: Driver,
     pub(super) mqtt: Option<super::mqtt::Driver>,
     /// The counter for the ids of links and requests.
@@ -158,6 +159,7 @@ impl Worker {
             connections: Connections::default(),
             forwarding: Forwarding::default(),
             requests: Requests::default(),
+            records: super::records::RecordsDriver::default(),
             groups: Driver::new(settings),
             mqtt: None,
             // It skips 0, because a real node reserves 0 for streams without an id.

@@ -1,11 +1,11 @@
 //! Carries out the actions of a coordinator. A task waits for each answer, and passes it back.
 
-use std::future::poll_fn;
+use std::sync::Arc;
 
-use broky_group::{Action, CallId, GroupName, Note, Push, PushId};
+use broky_group::{Action, CallId, GroupName, Note, Ticket};
+use broky_proto::error::Refusal;
 use broky_proto::id::VBucketId;
-use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
-use broky_shard::ValueLimit;
+use broky_proto::v1::PushResponse;
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 
@@ -13,6 +13,8 @@ use super::Driver;
 use super::call::ResponseSender;
 use crate::backlogs::Errand;
 use crate::threads::{OwnedTask, spawn};
+use crate::worker::Worker;
+use crate::worker::records::{Owner, RecordsDriver};
 
 /// A call at the coordinator. Dropping it ends the call.
 pub(super) struct Call {
@@ -25,6 +27,36 @@ pub(super) struct Call {
 impl Call {
     pub(super) fn new(requests: mpsc::Receiver<Bytes>, responses: ResponseSender) -> Self {
         Self { responses, requests: Some(requests), listener: None }
+    }
+}
+
+impl Owner for Driver {
+    type Ticket = Ticket;
+    /// The tasks of members and other connections run before a group gets its next delivery.
+    const READ_BYTES_MAX: usize = 0;
+
+    fn worker(&self) -> &Arc<Worker> {
+        &self.0
+    }
+
+    fn driver(&self) -> &RecordsDriver<Ticket> {
+        &self.0.groups.records
+    }
+
+    fn handle_pushed(&self, ticket: Ticket, outcome: Result<PushResponse, Refusal>) {
+        self.tell(|coordinator, host, out| coordinator.handle_pushed(host, ticket, outcome, out));
+    }
+
+    fn handle_delivery(&self, ticket: Ticket, frame: Result<Bytes, Refusal>) {
+        // The turn follows at once, so that the messages reach the members without a further wake-up.
+        self.tell(|coordinator, host, out| {
+            coordinator.handle_delivery(host, ticket, frame, out);
+            coordinator.handle_timeout(host, out);
+        });
+    }
+
+    fn count_heap(&self, bytes: usize) {
+        self.0.act_quickly(|shard, out| shard.set_group_bytes(bytes, out));
     }
 }
 
@@ -56,21 +88,10 @@ impl Driver {
             }
             // The send fails only when the asking task has timed out.
             Action::Deleted(id, result) => drop(groups.deletions.borrow_mut().remove(&id).map(|it| it.send(result))),
-            Action::Open(id, open) => self.open(id, *open),
-            Action::Read(id) => groups.sources.borrow().get(&id).into_iter().for_each(|it| it.waker.wake_by_ref()),
-            Action::Close(id) => {
-                let closed = groups.sources.borrow_mut().remove(&id);
-                closed.into_iter().for_each(|source| self.0.close_subscription(source.reader));
-            }
-            Action::Push(id, content, request) => self.push(id, content, request),
+            Action::Records(action) => groups.records.carry_out(self, action),
             Action::AskStarts(id) => drop(spawn(self.clone().ask_starts(id))),
             Action::AskEnds(id, vbuckets) => drop(spawn(self.clone().ask_ends(id, vbuckets))),
-            Action::AskCursors(id) => {
-                let reader = groups.sources.borrow().get(&id).map(|source| source.reader);
-                reader.into_iter().for_each(|reader| self.0.act(|shard, out| shard.ask_cursors(reader, out)));
-            }
             Action::RequestRound => self.0.hub.request_round(),
-            Action::CountHeap { bytes } => self.0.act_quickly(|shard, out| shard.set_group_bytes(bytes, out)),
             Action::SaveDefinition(name) => self.0.hub.definitions.note_changed(&name),
             Action::Note(name, note) => self.report_note(name, note),
         }
@@ -81,25 +102,6 @@ impl Driver {
             self.tell(|coordinator, host, out| coordinator.handle_request(host, id, request, out));
         }
         self.tell(|coordinator, host, out| coordinator.handle_call_end(host, id, out));
-    }
-
-    fn push(&self, id: PushId, content: Push, request: Bytes) {
-        let ticket = match content {
-            Push::Records { epoch, is_limited } => self.0.push_in_epoch(
-                request,
-                epoch,
-                if is_limited { ValueLimit::Enforced } else { ValueLimit::Ignored },
-            ),
-            Push::DeadLetters => self.0.push_up_to(request, MESSAGE_BYTES_HARD_MAX),
-        };
-        let driver = self.clone();
-        spawn(async move {
-            let outcome = match ticket {
-                Ok(mut ticket) => Ok(poll_fn(|cx| ticket.poll(cx)).await),
-                Err(refusal) => Err(refusal),
-            };
-            driver.tell(|coordinator, host, out| coordinator.handle_pushed(host, id, outcome, out));
-        });
     }
 
     async fn ask_starts(self, id: CallId) {

@@ -1,10 +1,12 @@
 //! Answers the questions of a coordinator about its node.
 
 use broky_control::ClusterTime;
-use broky_group::{Clock, Demands, GroupName, Host, Options, Patterns, ShardView, Support};
+use broky_group::{Clock, Demands, GroupName, Host, Options, Patterns, Support};
+use broky_records::ShardView;
 
 use crate::backlogs::Hub;
-use crate::group_host::{MappedShard, NodePatterns};
+use crate::group_host::NodePatterns;
+use crate::shard_view::MappedShard;
 use crate::worker::now_unix_ns;
 use crate::worker::peer::peers::Peers;
 

@@ -10,7 +10,6 @@ mod ask;
 mod call;
 mod host;
 mod route;
-mod sources;
 #[cfg(test)]
 mod tests;
 
@@ -19,31 +18,27 @@ use std::sync::Arc;
 
 use atomic_refcell::AtomicRefCell;
 use broky_group::{
-    Action, CallId, Coordinator, Deletion, GroupName, GroupReport, Host, NodeRoom, Options, Settings, ShardView as _,
-    SourceId, stored_definitions,
+    Action, CallId, Coordinator, Deletion, GroupName, GroupReport, Host, Options, Settings, Ticket, stored_definitions,
 };
 use broky_proto::id::Lineage;
 use broky_proto::time::Timestamp;
+use broky_records::{NodeRoom, ShardView as _};
 pub(crate) use call::{MemberCall, ResponseReceiver};
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{Notify, oneshot};
 
 use self::actions::Call;
 use self::host::WorkerHost;
-use self::sources::Source;
+use super::records::RecordsDriver;
 use super::{Worker, WorkerConfig, now_unix_ns, shutting_down};
-use crate::threads::{Cell, OwnedTask, spawn};
-
-use crate::group_host::MappedShard;
+use crate::shard_view::MappedShard;
+use crate::threads::{Cell, spawn};
 
 /// The coordinator of a worker, with its calls and subscriptions.
 pub(super) struct Groups {
     coordinator: AtomicRefCell<Coordinator>,
 
     calls: AtomicRefCell<BTreeMap<CallId, Call>>,
-    sources: AtomicRefCell<BTreeMap<SourceId, Source>>,
-    /// The queue of the sources to poll, and its other end until [`Driver::run`] takes that.
-    ready: mpsc::UnboundedSender<SourceId>,
-    unread: Cell<Option<mpsc::UnboundedReceiver<SourceId>>>,
+    records: RecordsDriver<Ticket>,
     deletions: AtomicRefCell<BTreeMap<CallId, oneshot::Sender<Deletion>>>,
     /// An empty list, whose memory the next input reuses.
     spare: Cell<Vec<Action>>,
@@ -61,14 +56,11 @@ impl Groups {
     pub(super) fn new(config: &WorkerConfig) -> Self {
         let memory = &config.shard.memory;
         let settings = Settings::new(memory.limit_bytes(), memory.share_bytes(), config.group_idle);
-        let (ready, unread) = mpsc::unbounded_channel();
         Self {
             coordinator: AtomicRefCell::new(Coordinator::new(settings)),
 
             calls: AtomicRefCell::default(),
-            sources: AtomicRefCell::default(),
-            ready,
-            unread: Cell::new(Some(unread)),
+            records: RecordsDriver::new(),
             deletions: AtomicRefCell::default(),
             spare: Cell::default(),
             timeout: Cell::default(),
@@ -85,7 +77,7 @@ impl Driver {
     /// Reads the groups' subscriptions, and fires the coordinator's timeouts. Never returns.
     pub(super) async fn run(self) {
         let groups = &self.0.groups;
-        let _reading = groups.unread.take().map(|ready| OwnedTask(spawn(self.clone().keep_reading(ready))));
+        let _reading = groups.records.start(self.clone());
         loop {
             groups.timeout.set(None);
             self.tell(Coordinator::handle_timeout);
@@ -133,7 +125,7 @@ impl Driver {
         let groups = &self.0.groups;
         let has_groups = groups.coordinator.borrow().has_groups();
         let unread = if has_groups { self.0.unread_messages().await } else { BTreeMap::new() };
-        let unread = |id| groups.sources.borrow().get(&id).and_then(|it| unread.get(&it.reader)).copied().unwrap_or(0);
+        let unread = |id| groups.records.reader(id).and_then(|reader| unread.get(&reader)).copied().unwrap_or(0);
         let coordinator = groups.coordinator.borrow();
         let mut reports = coordinator.report_running(now_unix_ns(), unread);
         if !is_running {

@@ -4,41 +4,51 @@ use std::future::poll_fn;
 use std::sync::Arc;
 
 use broky_group::group_name;
-use broky_mqtt::{Action, Route, Ticket};
+use broky_mqtt::{Action, Ticket};
 use broky_proto::error::Refusal;
-use broky_proto::v1::{ErrorCode, Open};
-use broky_shard::{ReaderId, ValueLimit};
+use broky_proto::v1::{ErrorCode, PushResponse};
 use bytes::Bytes;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::mpsc;
 
-use super::{Driver, Served, notes};
+use super::{Driver, notes};
 use crate::threads::spawn;
-use crate::worker::Groups;
+use crate::worker::records::{Owner, RecordsDriver};
+use crate::worker::{Groups, Worker};
 
-/// After this many bytes from a subscription, the broker and the connections get their turns.
-const READ_BYTES_MAX: usize = 1 << 20;
+impl Owner for Driver {
+    type Ticket = Ticket;
+    /// The deliveries up to this size share one turn of the broker, and so one batch of records.
+    const READ_BYTES_MAX: usize = 1 << 20;
+
+    fn worker(&self) -> &Arc<Worker> {
+        &self.0
+    }
+
+    fn driver(&self) -> &RecordsDriver<Ticket> {
+        &self.0.mqtt.records
+    }
+
+    fn handle_pushed(&self, ticket: Ticket, outcome: Result<PushResponse, Refusal>) {
+        self.tell(|broker, node| broker.handle_pushed(node, ticket, &outcome));
+    }
+
+    fn handle_delivery(&self, ticket: Ticket, frame: Result<Bytes, Refusal>) {
+        self.tell(|broker, node| broker.handle_delivery(node, ticket, &frame));
+    }
+
+    fn count_heap(&self, bytes: usize) {
+        self.0.act_quickly(|shard, out| shard.set_session_bytes(bytes, out));
+    }
+}
 
 impl Driver {
     pub(super) fn carry_out(&self, action: Action) {
-        let worker = &self.0;
-        let mqtt = &worker.mqtt;
+        let mqtt = &self.0.mqtt;
         match action {
             Action::Wake(id) => {
                 mqtt.wakers.borrow().get(id.index()).into_iter().flatten().for_each(|it| it.wake_by_ref())
             }
-            Action::Push(ticket, route, request) => self.push(ticket, route, request),
-            Action::Open(ticket, open) => self.open(ticket, *open),
-            Action::Read(ticket) => {
-                mqtt.sources.borrow().get(&ticket).into_iter().for_each(|(_, it)| it.is_asked.notify_one())
-            }
-            Action::AskCursors(ticket) => {
-                let reader = mqtt.sources.borrow().get(&ticket).map(|(reader, _)| *reader);
-                reader.into_iter().for_each(|reader| worker.act(|shard, out| shard.ask_cursors(reader, out)));
-            }
-            Action::Close(ticket) => {
-                let closed = mqtt.sources.borrow_mut().remove(&ticket);
-                closed.into_iter().for_each(|(reader, _)| worker.close_subscription(reader));
-            }
+            Action::Records(action) => mqtt.records.carry_out(self, action),
             Action::Call(ticket, group) => {
                 let (sender, requests) = mpsc::unbounded_channel();
                 mqtt.calls.borrow_mut().insert(ticket, sender);
@@ -50,47 +60,7 @@ impl Driver {
             Action::Dial(link, place) => self.dial(link, place),
             Action::Flush(link) => mqtt.links.borrow().get(&link).into_iter().for_each(|it| it.is_asked.notify_one()),
             Action::EndLink(link) => drop(mqtt.links.borrow_mut().remove(&link)),
-            Action::CountHeap(bytes) => worker.act_quickly(|shard, out| shard.set_session_bytes(bytes, out)),
             Action::Note(note) => notes::log(note),
-        }
-    }
-
-    fn push(&self, ticket: Ticket, route: Route, request: Bytes) {
-        let pushed = match route {
-            Route::Leaders(user) => self.0.push_checked(user, request),
-            Route::InEpoch(epoch) => self.0.push_in_epoch(request, epoch, ValueLimit::Ignored),
-        };
-        let driver = self.clone();
-        spawn(async move {
-            let response = match pushed {
-                Ok(mut pushed) => Ok(poll_fn(|cx| pushed.poll(cx)).await),
-                Err(refusal) => Err(refusal),
-            };
-            driver.tell(|broker, node| broker.handle_pushed(node, ticket, &response));
-        });
-    }
-
-    fn open(&self, ticket: Ticket, open: Open) {
-        match self.0.open_subscription(None, open, Vec::new(), "") {
-            Ok(reader) => {
-                let served = Served::start(|is_asked| self.clone().keep_reading(ticket, reader, is_asked));
-                self.0.mqtt.sources.borrow_mut().insert(ticket, (reader, served));
-            }
-            Err(refusal) => self.tell_only(|broker, node| broker.handle_delivery(node, ticket, &Err(refusal))),
-        }
-    }
-
-    async fn keep_reading(self, ticket: Ticket, reader: ReaderId, is_asked: Arc<Notify>) {
-        let mut bytes = 0;
-        loop {
-            is_asked.notified().await;
-            let frame = poll_fn(|cx| self.0.poll_subscription(reader, cx)).await.unwrap_or_else(|| Err(ended()));
-            bytes += frame.as_ref().map_or(0, Bytes::len);
-            self.tell(move |broker, node| broker.handle_delivery(node, ticket, &frame));
-            if bytes >= READ_BYTES_MAX {
-                bytes = 0;
-                tokio::task::yield_now().await;
-            }
         }
     }
 

@@ -4,7 +4,8 @@
 use std::future::poll_fn;
 use std::sync::Arc;
 
-use broky_mqtt::{LinkId, Place};
+use broky_mqtt::LinkId;
+use broky_records::WorkerAddress;
 use broky_shard::ShardId;
 use bytes::Bytes;
 use tokio::sync::Notify;
@@ -18,7 +19,7 @@ use crate::worker::{Groups, MemberCall, ToWorker};
 const WAITING_BYTES_MAX: usize = 256 << 10;
 
 impl Driver {
-    pub(super) fn dial(&self, link: LinkId, place: Place) {
+    pub(super) fn dial(&self, link: LinkId, place: WorkerAddress) {
         let served = Served::start(|is_asked| self.clone().serve_dialled(link, place, is_asked));
         self.0.mqtt.links.borrow_mut().insert(link, served);
     }
@@ -29,7 +30,7 @@ impl Driver {
         self.0.mqtt.links.borrow_mut().insert(link, served);
     }
 
-    async fn serve_dialled(self, link: LinkId, place: Place, is_asked: Arc<Notify>) {
+    async fn serve_dialled(self, link: LinkId, place: WorkerAddress, is_asked: Arc<Notify>) {
         let (call, requests, mut responses) = Groups::of(&self.0).new_call();
         let is_here = place.member == self.0.shard.read().config().me;
         let _relay = match self.0.inboxes.get(usize::from(place.worker)).filter(|_| is_here) {

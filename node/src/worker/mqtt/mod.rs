@@ -13,14 +13,17 @@ use std::task::Waker;
 use std::time::Duration;
 
 use atomic_refcell::{AtomicRef, AtomicRefCell};
-use broky_mqtt::{Broker, ConnectionId, LinkId, Node, Place, SessionReport, Settings, Ticket};
-use broky_shard::{ReaderId, ShardConfig};
+use broky_mqtt::{Broker, ConnectionId, LinkId, Node, SessionReport, Settings, Ticket};
+use broky_records::WorkerAddress;
+use broky_shard::ShardConfig;
 use bytes::Bytes;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 
+use super::records::RecordsDriver;
 use super::{Worker, WorkerConfig};
 use crate::mqtt_host::ShardNode;
+use crate::shard_view::MappedShard;
 use crate::threads::OwnedTask;
 
 /// The broker of a worker, with its connections, subscriptions, calls and links.
@@ -29,7 +32,7 @@ pub(super) struct Mqtt {
     has_work: Notify,
     /// By the index of the connection.
     wakers: AtomicRefCell<Vec<Option<Waker>>>,
-    sources: AtomicRefCell<BTreeMap<Ticket, (ReaderId, Served)>>,
+    records: RecordsDriver<Ticket>,
     /// The credit of a member bounds its requests.
     calls: AtomicRefCell<BTreeMap<Ticket, mpsc::UnboundedSender<Bytes>>>,
     links: AtomicRefCell<BTreeMap<LinkId, Served>>,
@@ -51,7 +54,7 @@ impl Mqtt {
         let broker = Broker::new(Settings {
             cluster,
             vbuckets,
-            me: Place { member: me, worker: shard.0 },
+            me: WorkerAddress { member: me, worker: shard.0 },
             workers: config.inboxes.len(),
             packet_bytes_max: config.message_bytes_max,
             queue_bytes_max: config.mqtt_queue_bytes_max,
@@ -61,7 +64,7 @@ impl Mqtt {
             broker: broker.into(),
             has_work: Notify::new(),
             wakers: AtomicRefCell::default(),
-            sources: AtomicRefCell::default(),
+            records: RecordsDriver::new(),
             calls: AtomicRefCell::default(),
             links: AtomicRefCell::default(),
         }
@@ -99,6 +102,7 @@ impl Driver {
     /// Gives the broker its turns. Each follows the tasks that were ready before it. Never returns.
     pub(super) async fn run(self) {
         let mqtt = &self.0.mqtt;
+        let _reading = mqtt.records.start(self.clone());
         let mut timer = pin!(tokio::time::sleep(Duration::ZERO));
         let mut armed = None;
         loop {
@@ -132,12 +136,10 @@ impl Driver {
     pub(super) fn tell_only<T>(&self, input: impl FnOnce(&mut Broker, &dyn Node) -> T) -> T {
         let Worker { mqtt, peers, shard, cluster_time, .. } = &*self.0;
         let mut broker = mqtt.broker.borrow_mut();
-        let node = ShardNode {
-            shard: &shard.read(),
-            map: &peers.borrowed_map(),
-            now: peers.now(),
-            cluster_ns: &|| cluster_time.now_ns(),
-        };
+        let shard = shard.read();
+        let map = peers.borrowed_map();
+        let node =
+            ShardNode { shard: MappedShard(&shard, &map), now: peers.now(), cluster_ns: &|| cluster_time.now_ns() };
         let result = input(&mut broker, &node);
         if broker.has_work() {
             mqtt.has_work.notify_one();

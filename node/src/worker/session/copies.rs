@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 
 use super::Session;
 use crate::access::User;
-use crate::group_host::MappedShard;
+use crate::shard_view::MappedShard;
 use crate::worker::{ToWorker, Worker, shutting_down};
 
 /// A valid request for a page of a shard's copies.

@@ -4,17 +4,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use broky_delivery::Poll;
-use broky_group::{Action, CallId, Coordinator, Ends, Host, PushId, Settings, SourceId};
-use broky_node::group_host::MappedShard;
+use broky_group::{Action, CallId, Coordinator, Ends, Host, Settings};
+use broky_node::shard_view::MappedShard;
 use broky_proto::error::Refusal;
 use broky_proto::time::Timestamp;
-use broky_proto::v1::{ErrorCode, Open, PushResponse};
-use broky_shard::{Collector, ReaderId};
+use broky_proto::v1::PushResponse;
+use broky_shard::{Collector, Shard};
 
 use super::host::SimHost;
 use super::observer::Observer;
 use crate::sim::checks::View;
+use crate::sim::records::Ticket;
 use crate::sim::streams::StreamId;
 use crate::sim::worker::WorkerId;
 use crate::sim::world::{Event, World};
@@ -31,16 +31,13 @@ const MESSAGE_OVERHEAD_BYTES: u64 = 1_000;
 /// The shortest time between two turns of a driver.
 const TURN_MIN: Duration = Duration::from_micros(10);
 
-/// The coordinator of a worker, with its calls, subscriptions and pushes.
+/// The coordinator of a worker, with its calls.
 pub(in crate::sim) struct Driver {
     coordinator: Coordinator,
     /// The connections of the members' calls. An operator's call has none.
     pub(super) calls: BTreeMap<CallId, StreamId>,
-    sources: BTreeMap<SourceId, Source>,
-    /// The pushes that wait for their outcome, by request number.
-    pub(super) pushes: BTreeMap<usize, (PushId, Collector)>,
-    /// The outcomes for the next turn.
-    pub(super) pushed: Vec<(PushId, PushResponse)>,
+    /// The outcomes of pushes, for the next turn.
+    pub(in crate::sim) pushed: Vec<(broky_group::Ticket, PushResponse)>,
     /// The questions for ends that wait for the leaders, by request number.
     pub(in crate::sim) reads_ends: BTreeMap<usize, (CallId, Collector)>,
     /// Their answers, for the next turn.
@@ -53,19 +50,11 @@ pub(in crate::sim) struct Driver {
     resumed_at: Timestamp,
 }
 
-struct Source {
-    reader: ReaderId,
-    /// Whether the coordinator waits for a delivery.
-    is_wanted: bool,
-}
-
 impl Driver {
     pub(in crate::sim) fn new(settings: Settings) -> Self {
         Self {
             coordinator: Coordinator::new(settings),
             calls: BTreeMap::new(),
-            sources: BTreeMap::new(),
-            pushes: BTreeMap::new(),
             pushed: Vec::new(),
             reads_ends: BTreeMap::new(),
             ends: Vec::new(),
@@ -73,16 +62,6 @@ impl Driver {
             turn_at: None,
             resumed_at: Timestamp::default(),
         }
-    }
-
-    /// Whether a group reads with one of these subscriptions.
-    pub(in crate::sim) fn reads<'a>(&self, mut readers: impl Iterator<Item = &'a ReaderId>) -> bool {
-        readers.any(|reader| self.sources.values().any(|source| source.reader == *reader))
-    }
-
-    /// Whether the push request with this number comes from the coordinator, and not from a client.
-    pub(in crate::sim) fn has_pushed(&self, number: usize) -> bool {
-        self.pushes.contains_key(&number)
     }
 }
 
@@ -112,14 +91,16 @@ impl World {
         if now.since(due) >= PAUSE_MIN {
             driver.resumed_at = now;
         }
-        let wanted: Vec<_> = driver.sources.iter().filter(|(_, it)| it.is_wanted).map(|(id, _)| *id).collect();
-        for (id, response) in std::mem::take(&mut driver.pushed) {
+        let pushed = std::mem::take(&mut driver.pushed);
+        let mut wanted = self.worker(at).records.wanted();
+        wanted.retain(|ticket| matches!(ticket, Ticket::Group(_)));
+        for (id, response) in pushed {
             self.tell(at, |coordinator, host, out| coordinator.handle_pushed(host, id, Ok(response), out));
         }
         for (call, ends) in std::mem::take(&mut self.worker_mut(at).groups.ends) {
             self.tell(at, |coordinator, host, out| coordinator.handle_ends(host, call, ends, out));
         }
-        wanted.into_iter().for_each(|id| self.read_source(at, id));
+        wanted.into_iter().for_each(|ticket| self.read_for_owner(at, ticket));
         self.tell(at, Coordinator::handle_timeout);
         if self.output.is_ruled {
             self.worker(at).groups.coordinator.check_invariants(CHECKED_MAX);
@@ -194,54 +175,16 @@ impl World {
                 driver.calls.remove(&call).into_iter().for_each(|id| self.pass_to_member(at, id, None));
                 refusal.into_iter().for_each(|refusal| self.say(|| format!("{at} ends a call: {refusal}")));
             }
-            Action::Open(id, open) => self.open_source(at, id, *open),
-            Action::Read(id) => {
-                driver.sources.entry(id).and_modify(|source| source.is_wanted = true);
-                self.give_turn(at, Duration::ZERO);
-            }
-            Action::Close(id) => {
-                if let Some(Source { reader, .. }) = driver.sources.remove(&id) {
-                    self.act(at, |shard, out, _| shard.close_subscription(reader, out));
-                }
-            }
-            Action::Push(id, content, request) => self.push_for_group(at, id, content, request),
+            Action::Records(action) => self.carry_out_for_records(at, action, Ticket::Group, Shard::set_group_bytes),
             Action::AskStarts(call) => {
                 let starts = self.starts_at_leaders();
                 self.tell(at, |coordinator, host, out| coordinator.handle_starts(host, call, starts, out));
             }
             Action::AskEnds(call, vbuckets) => self.ask_ends_for_group(at, call, &vbuckets),
-            Action::AskCursors(id) => {
-                if let Some(&Source { reader, .. }) = driver.sources.get(&id) {
-                    self.act(at, |shard, out, _| shard.ask_cursors(reader, out));
-                }
-            }
             Action::RequestRound => self.request_round(at.node),
-            Action::CountHeap { bytes } => self.act(at, |shard, out, _| shard.set_group_bytes(bytes, out)),
             Action::Note(name, note) => self.say(|| format!("group {name} at {at}: {note:?}")),
             // A simulated member sends nothing until it has joined, and a simulated node has no data directory.
             Action::Listen(_) | Action::Deleted(..) | Action::SaveDefinition(_) => {}
         }
-    }
-
-    fn open_source(&mut self, at: WorkerId, id: SourceId, open: Open) {
-        match self.act(at, |shard, out, _| shard.open_group_source(open, out)) {
-            Ok(reader) => drop(self.worker_mut(at).groups.sources.insert(id, Source { reader, is_wanted: false })),
-            Err(refusal) => {
-                self.tell(at, |coordinator, host, out| coordinator.handle_delivery(host, id, Err(refusal), out))
-            }
-        }
-    }
-
-    fn read_source(&mut self, at: WorkerId, id: SourceId) {
-        let Some(&Source { reader, .. }) = self.worker(at).groups.sources.get(&id) else { return };
-        let delivery = match self.poll_subscription(at, reader) {
-            Poll::Frame(frame) => Ok(frame),
-            Poll::Pending => return,
-            Poll::Yield => return self.give_turn(at, Duration::ZERO),
-            Poll::Done => Err(Refusal::new(ErrorCode::Unspecified, "the subscription has ended")),
-            Poll::Ended(refusal) => Err(refusal),
-        };
-        self.worker_mut(at).groups.sources.entry(id).and_modify(|source| source.is_wanted = false);
-        self.tell(at, |coordinator, host, out| coordinator.handle_delivery(host, id, delivery, out));
     }
 }

@@ -1,8 +1,10 @@
 //! Answers the questions of a coordinator about its simulated node. All nodes have the same version, and none has a data
 //! directory.
 
-use broky_group::{Clock, Demands, Group, GroupName, Host, Options, Patterns, ShardView, Step, Support};
-use broky_node::group_host::{MappedShard, NodePatterns};
+use broky_group::{Clock, Demands, Group, GroupName, Host, Options, Patterns, Step, Support};
+use broky_node::group_host::NodePatterns;
+use broky_node::shard_view::MappedShard;
+use broky_records::ShardView;
 
 use super::observer::Observer;
 

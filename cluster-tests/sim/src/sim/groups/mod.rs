@@ -12,10 +12,10 @@
 mod calls;
 mod changes;
 mod driver;
+mod ends;
 mod host;
 mod member;
 mod observer;
-mod pushes;
 mod rounds;
 
 use std::time::{Duration, Instant};

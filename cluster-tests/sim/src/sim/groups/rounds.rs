@@ -4,8 +4,10 @@
 
 use std::time::Duration;
 
-use broky_group::{Answer, Demands, Leases, Round, ShardView as _};
-use broky_node::group_host::{MappedShard, SharedGate, holds_copy};
+use broky_group::{Answer, Demands, Leases, Round};
+use broky_node::group_host::{SharedGate, holds_copy};
+use broky_node::shard_view::MappedShard;
+use broky_records::ShardView as _;
 
 use crate::sim::node::NodeTimer;
 use crate::sim::worker::WorkerId;

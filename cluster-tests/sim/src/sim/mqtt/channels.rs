@@ -2,10 +2,11 @@
 
 use broky_group::{GroupName, vbucket_of};
 use broky_mqtt::codec::decode_connect;
-use broky_mqtt::{ConnectionId, LinkId, Place, Rights, Ticket, User};
+use broky_mqtt::{ConnectionId, LinkId, Rights, Ticket, User};
 use broky_proto::error::Refusal;
 use broky_proto::id::{Member, UserId};
 use broky_proto::v1::ErrorCode;
+use broky_records::WorkerAddress;
 use bytes::Bytes;
 
 use crate::mqtt::{SocketId, USER};
@@ -35,7 +36,7 @@ pub(super) struct Socket {
 struct Unrestricted;
 
 impl World {
-    pub(super) fn dial_host(&mut self, at: WorkerId, link: LinkId, Place { member, worker }: Place) {
+    pub(super) fn dial_host(&mut self, at: WorkerId, link: LinkId, WorkerAddress { member, worker }: WorkerAddress) {
         let Some(node) = self.node_of(member) else {
             return self.tell_broker(at, |broker, node| broker.handle_link_end(node, link));
         };
