@@ -2,22 +2,16 @@
 
 use std::path::{Path, PathBuf};
 
-const CRATES: [&str; 14] = [
-    "proto",
-    "net",
-    "ring",
-    "replication",
-    "delivery",
-    "records",
-    "group",
-    "mqtt",
-    "shard",
-    "control",
-    "node",
-    "client",
-    "cli",
-    "python",
-];
+fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
+}
+
+/// The folders of the workspace's crates, without those inside another one.
+fn crates() -> Vec<String> {
+    let manifest = std::fs::read_to_string(root().join("Cargo.toml")).unwrap();
+    let members = manifest.lines().find(|line| line.starts_with("members = ")).unwrap();
+    members.split('"').skip(1).step_by(2).filter(|name| !name.contains('/')).map(str::to_owned).collect()
+}
 
 /// The Rust files below a folder, without those of tests.
 fn product_files(folder: &Path) -> Vec<PathBuf> {
@@ -44,8 +38,18 @@ fn spells_system_key(file: &Path) -> bool {
 
 #[test]
 fn system_keys_are_spelled_in_one_file() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let files = CRATES.iter().flat_map(|name| product_files(&root.join(name).join("src")));
+    let product = crates().into_iter().filter(|name| name != "cluster-tests").chain(["python".to_owned()]);
+    let files = product.flat_map(|name| product_files(&root().join(name).join("src")));
     let spelling: Vec<PathBuf> = files.filter(|file| spells_system_key(file)).collect();
-    assert_eq!(spelling, [root.join("proto/src/system.rs")]);
+    assert_eq!(spelling, [root().join("proto/src/system.rs")]);
+}
+
+#[test]
+fn context_of_the_image_has_every_crate() {
+    let ignored = std::fs::read_to_string(root().join(".dockerignore")).unwrap();
+    let crates = crates();
+    assert!(crates.len() > 1);
+    for name in crates {
+        assert!(ignored.lines().any(|line| line == format!("!{name}")), ".dockerignore lacks the line !{name}");
+    }
 }
