@@ -1,5 +1,7 @@
 //! Tests of the producer epoch and the sequences in resent requests.
 
+use bytes::Bytes;
+
 use super::*;
 
 #[test]

@@ -1,14 +1,20 @@
+mod epochs;
+mod moves;
+mod silent;
+
 use std::time::Duration;
 
 use broky_proto::frame::PREFIX_LEN;
 use broky_proto::id::ProducerId;
-use broky_proto::v1::{ErrorCode, Outcome, OutcomeKind, PushRequest};
+use broky_proto::v1::{ErrorCode, Outcome, OutcomeKind, PushRequest, PushResponse};
 use prost::Message as _;
 
 use super::*;
 use crate::message::{AsMessage as _, Message};
+use crate::producer::numbering::Numbering;
 use crate::producer::ticket::Receipt;
 use crate::producer::{PushError, Ticket};
+use crate::transport::CallError;
 
 const COMMITTED: Result<Receipt, PushError> = Ok(Receipt { position: None, duplicate: false });
 
@@ -408,11 +414,3 @@ fn buffers_are_used_again() {
     }
     assert_eq!(places.len(), 1);
 }
-
-#[path = "window_epoch_tests.rs"]
-mod epochs;
-#[path = "window_moves_tests.rs"]
-mod moves;
-
-#[path = "window_silent_tests.rs"]
-mod silent_tests;

@@ -13,14 +13,15 @@ use std::time::Duration;
 
 use broky_proto::frame::PREFIX_LEN;
 use broky_proto::id::{Numbered, Offset, ProducerEpoch, ProducerId, Sequence};
-use broky_proto::v1::{self, ErrorCode, Outcome, OutcomeKind, PushRequest};
+use broky_proto::v1::{self, ErrorCode, Outcome, OutcomeKind, PushRequest, PushResponse};
 use broky_replication::{Dedup, Verdict};
 use proptest::prelude::*;
 use prost::Message as _;
 
 use super::*;
 use crate::message::MessageRef;
-use crate::producer::{PushError, Ticket};
+use crate::producer::numbering::Numbering;
+use crate::producer::{OnBacklogFull, PushError, Ticket};
 
 impl Window {
     /// Bytes of unsettled messages.
