@@ -3,7 +3,7 @@
 //!
 //! A producer divides its messages into *lanes*, by the node that leads their vbucket (see [`super::router`]). That
 //! node is the lane's *target*. Each lane has one driver. The lane decides which messages to send and resend. The
-//! driver decides when to open and close streams.
+//! driver opens and closes streams, and [`Retries`] decides on its pauses.
 //!
 //! The driver is always in one of three functions: `connect` without a stream, `serve` with one, and `pause` before a
 //! retry or a reconnect. While messages wait for their outcome, all three check the timeouts regularly
@@ -29,23 +29,13 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, Sleep};
 
 use super::lane::{LaneHandle, Tick};
+use super::retries::{Retries, Retry};
 use super::window::Next;
 use crate::backoff::{Backoff, random};
 use crate::transport::{CallError, Connection, Dialing, Lease, Method, Pool, RequestBody, Responses};
 
 /// How long the node may take to end a stream that the client has ended.
 const END_WAIT: Duration = Duration::from_secs(1);
-/// After a stream breaks, the driver waits before it probes the lane's leader in order to move back there. Each broken
-/// stream doubles the wait, from `RETURN_FIRST` to `RETURN_MAX`. Otherwise the driver would keep returning to a node
-/// that answers probes but fails pushes.
-const RETURN_FIRST: Duration = Duration::from_millis(500);
-const RETURN_MAX: Duration = Duration::from_secs(30);
-/// When a stream has lasted this long, the driver resets its probe backoff to `RETURN_FIRST`.
-const STREAM_OF_USE: Duration = Duration::from_secs(10);
-/// The wait after a rejection for a full backlog doubles from `THROTTLE_FIRST` to `THROTTLE_MAX`, until the node admits a
-/// message.
-const THROTTLE_FIRST: Duration = Duration::from_millis(2);
-const THROTTLE_MAX: Duration = Duration::from_millis(100);
 /// Minimum and maximum of the interval between two timeout checks.
 const TICK_MIN: Duration = Duration::from_millis(1);
 const TICK_MAX: Duration = Duration::from_millis(250);
@@ -54,9 +44,7 @@ const TICK_MAX: Duration = Duration::from_millis(250);
 pub(super) struct Driver {
     lane: LaneHandle,
     pool: Arc<Pool>,
-    backoff: Backoff,
-    /// The wait for a full backlog, and the number of the lane's settled messages at the latest such wait.
-    throttle: (Backoff, u64),
+    retries: Retries,
     tick: Duration,
     sleep: Pin<Box<Sleep>>,
     is_ticking: bool,
@@ -67,17 +55,6 @@ pub(super) struct Driver {
     /// The connection that a successful `probe` has opened. The driver switches to this connection once every sent
     /// request is answered.
     found: Option<Connection>,
-    /// The earliest time for the next `probe`. Each lost stream postpones this time.
-    return_at: Instant,
-    return_backoff: Backoff,
-    /// Number of streams that broke or that the driver abandoned. When the unsettled messages have several leaders, the
-    /// driver uses this number to try these leaders in turn.
-    lost: usize,
-    /// When the current series of retryable rejections began. `None` outside such a series. If the series lasts longer
-    /// than `silence_timeout`, the driver tries another node.
-    refused_since: Option<Instant>,
-    /// Whether the latest answer asked for a retry.
-    was_refused: bool,
     /// Whether the latest timeout check found an unanswered request and a silent node ([`Tick::Silent`]).
     is_silent: bool,
 }
@@ -110,21 +87,15 @@ impl Driver {
     /// eighth of this period, clamped to `TICK_MIN..=TICK_MAX`.
     pub(super) fn new(lane: LaneHandle, pool: Arc<Pool>, backoff: Backoff, patience: Duration) -> Self {
         Self {
+            retries: Retries::new(backoff, lane.lanes.silence_timeout),
             lane,
             pool,
-            backoff,
-            throttle: (Backoff::new(THROTTLE_FIRST, THROTTLE_MAX), 0),
             tick: (patience / 8).clamp(TICK_MIN, TICK_MAX),
             sleep: Box::pin(tokio::time::sleep(Duration::ZERO)),
             is_ticking: false,
             connected: None,
             probe: None,
             found: None,
-            return_at: Instant::now(),
-            return_backoff: Backoff::new(RETURN_FIRST, RETURN_MAX),
-            lost: 0,
-            refused_since: None,
-            was_refused: false,
             is_silent: false,
         }
     }
@@ -154,8 +125,6 @@ impl Driver {
                 }
                 Stop::Elsewhere => {
                     self.lane.handle_disconnect("another node leads what waits".to_owned());
-                    self.lost += 1;
-                    self.return_at = Instant::now() + self.return_backoff.next_wait(u64::MAX);
                     avoid = Some(Arc::clone(connection.address()));
                     continue;
                 }
@@ -177,13 +146,9 @@ impl Driver {
             };
             tracing::debug!(peer = &**connection.address(), reason, "push stream lost");
             self.lane.handle_disconnect(reason);
-            self.lost += 1;
             connection.suspect();
             self.pool.handle_failure(connection.address());
-            if since.elapsed() > STREAM_OF_USE {
-                self.return_backoff.reset();
-            }
-            self.return_at = Instant::now() + self.return_backoff.next_wait(u64::MAX);
+            self.retries.handle_lost_stream(Instant::now(), since.elapsed());
             avoid = Some(Arc::clone(connection.address()));
             if self.pause().await.is_err() {
                 return;
@@ -202,7 +167,7 @@ impl Driver {
                 let lease = found.lease();
                 return Some((found, lease));
             }
-            let way_out = avoid.and_then(|avoid| self.lane.way_out(avoid, self.lost));
+            let way_out = avoid.and_then(|avoid| self.lane.way_out(avoid, self.retries.turn()));
             let target = way_out.or_else(|| self.lane.target());
             match self.attend(pool.connection(Dialing::Dedicated, target.as_deref(), avoid)).await {
                 Ok(Ok(found)) => return Some(found),
@@ -244,40 +209,11 @@ impl Driver {
         let message = self.attend(responses.next()).await?.ok_or_else(CallError::ended)?;
         let response = PushResponse::decode(message?).map_err(CallError::invalid)?;
         match self.lane.handle_response(response).map_err(CallError::invalid)? {
-            Next::Continue => {
-                self.backoff.reset();
-                self.refused_since = None;
-                self.was_refused = false;
-            }
-            Next::Wait => {
-                // Leave this node only after the second rejection in a row. A single rejection may only mean that the
-                // leader has just changed.
-                let connected = self.connected.as_deref().unwrap_or_default();
-                if std::mem::replace(&mut self.was_refused, true) && self.lane.way_out(connected, self.lost).is_some() {
-                    self.was_refused = false;
-                    return Err(Stop::Elsewhere);
-                }
-                // A node that keeps rejecting messages for `silence_timeout` may be cut off from the other nodes. Try
-                // another node.
-                let since = *self.refused_since.get_or_insert_with(Instant::now);
-                if since.elapsed() > self.lane.lanes.silence_timeout {
-                    self.refused_since = None;
-                    return Err(Stop::Leave(format!("refused for {:?}", since.elapsed())));
-                }
-                self.pause().await?;
-                if !self.lane.handle_retry() {
-                    // Nothing is left to resend, so end the series of rejections here. Normally the answer to a
-                    // successful resend does that. Otherwise a single rejection much later would continue the old
-                    // series, and the driver would leave the node.
-                    self.refused_since = None;
-                    self.was_refused = false;
-                }
-            }
+            Next::Continue => self.retries.handle_answer(),
+            Next::Wait => self.retry().await?,
             Next::Throttled => {
-                // Another node would give the same answer, so this rejection is no reason to leave.
-                (self.refused_since, self.was_refused) = (None, false);
-                self.backoff.reset();
-                self.wait_for_backlog().await?;
+                let wait = self.retries.handle_backlog_full(self.lane.summary(), random());
+                self.attend(tokio::time::sleep(wait)).await?;
                 self.lane.handle_retry();
             }
             Next::Leave => return Err(Stop::Leave("the node is shutting down".to_owned())),
@@ -286,21 +222,24 @@ impl Driver {
         Ok(())
     }
 
-    /// Waits until a full backlog may have room.
-    async fn wait_for_backlog(&mut self) -> Result<(), Stop> {
-        let (backoff, settled_before) = &mut self.throttle;
-        let settled = self.lane.settled_messages();
-        if std::mem::replace(settled_before, settled) != settled {
-            backoff.reset();
+    /// After a rejection, pauses and resends on the same stream, or leaves the stream.
+    async fn retry(&mut self) -> Result<(), Stop> {
+        let connected = self.connected.as_deref().unwrap_or_default();
+        let turn = self.retries.turn();
+        match self.retries.handle_rejection(Instant::now(), || self.lane.way_out(connected, turn).is_some()) {
+            Retry::Here => self.pause().await?,
+            Retry::AtLeader => return Err(Stop::Elsewhere),
+            Retry::Leave(refused_for) => return Err(Stop::Leave(format!("refused for {refused_for:?}"))),
         }
-        // The highest bit makes the wait at least half of the backoff's ceiling.
-        let wait = backoff.next_wait(random() | 1 << 63);
-        self.attend(tokio::time::sleep(wait)).await
+        if !self.lane.handle_retry() {
+            self.retries.end_rejections();
+        }
+        Ok(())
     }
 
     /// Waits before the next attempt. A newer cluster map ends the wait early.
     async fn pause(&mut self) -> Result<(), Stop> {
-        let wait = self.backoff.next_wait(random());
+        let wait = self.retries.next_pause(random());
         let lanes = Arc::clone(&self.lane.lanes);
         self.attend(tokio::time::timeout(wait, lanes.map_changed.notified())).await.map(drop)
     }
@@ -351,7 +290,7 @@ impl Driver {
         if self.found.is_some() {
             return if self.lane.handle_drain() { Err(Stop::Move) } else { Ok(()) };
         }
-        if self.probe.is_none() && Instant::now() >= self.return_at && self.pool.is_trusted(&target) {
+        if self.probe.is_none() && self.retries.may_return(Instant::now()) && self.pool.is_trusted(&target) {
             let pool = Arc::clone(&self.pool);
             self.probe =
                 Some(tokio::spawn(async move { pool.probe(&target).await.ok().map(|(connection, _)| connection) }));

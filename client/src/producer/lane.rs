@@ -11,7 +11,7 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::answer::Violation;
+use super::answer::{FlushSummary, Violation};
 use super::lanes::{Lanes, NOT_REACHED};
 use super::router::Slot;
 use super::window::Next;
@@ -152,10 +152,9 @@ impl LaneHandle {
         Ok(next)
     }
 
-    /// The number of this lane's messages that have an outcome.
-    pub(super) fn settled_messages(&self) -> u64 {
-        let summary = self.lanes.lock().router.window(self.slot).summary();
-        summary.committed + summary.rejected + summary.unknown
+    /// The number of this lane's messages with each outcome.
+    pub(super) fn summary(&self) -> FlushSummary {
+        self.lanes.lock().router.window(self.slot).summary()
     }
 
     /// Call this when the wait before a retry is over. Returns whether there is a message to resend.

@@ -22,6 +22,7 @@ mod lanes;
 mod numbering;
 mod options;
 mod patience;
+mod retries;
 mod router;
 pub(crate) mod silent;
 mod throttle;
