@@ -7,14 +7,15 @@ use std::time::Duration;
 
 /// Counts consecutive failures, and computes the wait before the next attempt from their number.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Backoff {
+pub struct Backoff {
     first: Duration,
     max: Duration,
     failures: u32,
 }
 
 impl Backoff {
-    pub(crate) fn new(first: Duration, max: Duration) -> Self {
+    /// The ceiling of the wait begins at `first`, and grows up to `max`.
+    pub fn new(first: Duration, max: Duration) -> Self {
         Self { first, max, failures: 0 }
     }
 

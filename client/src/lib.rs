@@ -80,6 +80,8 @@ pub use group::{
 };
 pub use lock::{Lock, LockBuilder, LockError};
 pub use message::{AsMessage, Message, MessageRef};
+#[doc(hidden)]
+pub use producer::pure as pure_producer;
 pub use producer::{
     FlushSummary, OnBacklogFull, Position, Producer, ProducerOptions, PushError, PushNumbers, Receipt, Ticket,
 };

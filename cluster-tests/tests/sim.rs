@@ -140,6 +140,7 @@ fn everything_that_can_happen_does_and_breaks_no_rule() {
             .all(|count| count > 0),
         "{all}"
     );
+    assert!(all.forwarded > pushed / 5, "{all}");
     assert!(all.expired > 0 && all.groups.expired > 0, "{all}");
     let GroupCoverage { processed, redelivered, dead_letters, restored, dropped, rejected, changes, .. } = all.groups;
     let GroupCoverage { returned, pauses, idle_ends, .. } = all.groups;
@@ -192,10 +193,10 @@ fn without_faults_mqtt_ends_no_connection_and_sends_only_due_wills() {
 
 #[test]
 fn mqtt_sessions_survive_failovers_and_report_full_queues() {
-    // A delayed will is rare. These seeds have one when each replication link has a single path.
-    let settings = "kill_every_ms=5000 pause_every_ms=5000 mqtt_queue_bytes=20000 shared_links=0";
+    // A delayed will is rare. Three of these seeds have one.
+    let settings = "kill_every_ms=5000 pause_every_ms=5000 mqtt_queue_bytes=20000";
     let mut all = Coverage::default();
-    on_all_cores(0..4, |seed| with_mqtt(seed, settings)).iter().for_each(|coverage| all.add(coverage));
+    on_all_cores(12..16, |seed| with_mqtt(seed, settings)).iter().for_each(|coverage| all.add(coverage));
     assert!(all.deaths > 0 && all.mqtt.missing().is_empty(), "{all}");
 }
 

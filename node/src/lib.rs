@@ -49,3 +49,4 @@ pub use log::count_dropped_log_lines;
 pub use node::Node;
 pub use ports::Ports;
 pub use saved::{is_saved_file, serve_saved_file};
+pub use topology::topology;

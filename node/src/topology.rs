@@ -7,7 +7,8 @@ use broky_proto::v1::{TopologyNode, TopologyResponse};
 use broky_ring::map::{ClusterMap, VBucket};
 
 /// Converts the cluster map into the response that clients get.
-pub(crate) fn topology(map: &ClusterMap, message_bytes_max: usize) -> TopologyResponse {
+#[must_use]
+pub fn topology(map: &ClusterMap, message_bytes_max: usize) -> TopologyResponse {
     let MapVersion(map_version) = map.version();
     // The response encodes a leader as its index in `nodes` plus one. 0 means that the vbucket has no leader.
     let number = |index: Option<usize>| index.and_then(|index| u32::try_from(index + 1).ok()).unwrap_or(0);

@@ -27,7 +27,7 @@ pub struct FlushSummary {
 /// An answer that breaks the protocol. The client must close the stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("invalid push response: {0}")]
-pub(crate) struct Violation(pub(super) &'static str);
+pub struct Violation(pub(super) &'static str);
 
 /// The next step that an answer requires: resend the batch, or move to another node.
 #[derive(Default)]

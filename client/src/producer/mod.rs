@@ -22,6 +22,7 @@ mod lanes;
 mod numbering;
 mod options;
 mod patience;
+pub mod pure;
 mod retries;
 mod router;
 pub(crate) mod silent;

@@ -10,8 +10,9 @@ const DESERTED: Duration = Duration::from_millis(250);
 const UNLISTED: Duration = Duration::from_millis(1_500);
 const FACTOR_MAX: u32 = 16;
 
+/// The recent answers and timeouts of one lane's streams.
 #[derive(Default, Debug)]
-pub(super) struct Patience {
+pub struct Patience {
     /// The address of the latest stream.
     address: Option<Arc<str>>,
     /// Whether a cluster map has named that address as a leader during the stream.
@@ -24,18 +25,20 @@ pub(super) struct Patience {
 }
 
 impl Patience {
-    pub(super) fn handle_connect(&mut self, address: &Arc<str>, leads: Option<bool>) {
+    /// Handles a new stream. `leads` is as in [`Patience::limit`].
+    pub fn handle_connect(&mut self, address: &Arc<str>, leads: Option<bool>) {
         let timeouts = if self.address.as_ref() == Some(address) { self.timeouts } else { 0 };
         *self =
             Self { address: Some(Arc::clone(address)), has_led: leads == Some(true), timeouts, slowest: self.slowest };
     }
 
-    pub(super) fn handle_timeout(&mut self) {
+    /// Handles a stream that has exceeded its limit.
+    pub fn handle_timeout(&mut self) {
         self.timeouts = (self.timeouts + 1).min(FACTOR_MAX.ilog2());
     }
 
     /// Handles an answer for which the lane has waited for `took`. `was_alone` is true when no other request was before it.
-    pub(super) fn handle_answer(&mut self, took: Duration, was_alone: bool) {
+    pub fn handle_answer(&mut self, took: Duration, was_alone: bool) {
         self.slowest = took.max(self.slowest * 3 / 4);
         if was_alone && took < DESERTED {
             self.timeouts = 0;
@@ -43,7 +46,7 @@ impl Patience {
     }
 
     /// `leads` is whether the stream's address leads a vbucket. It is `None` when no cluster map tells.
-    pub(super) fn limit(&mut self, leads: Option<bool>, silence_timeout: Duration) -> Duration {
+    pub fn limit(&mut self, leads: Option<bool>, silence_timeout: Duration) -> Duration {
         self.has_led |= leads == Some(true);
         match leads {
             Some(false) if self.has_led => DESERTED.min(silence_timeout),

@@ -26,7 +26,7 @@ const THROTTLE_MAX: Duration = Duration::from_millis(100);
 
 /// The next step of a lane after a retryable rejection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Retry {
+pub enum Retry {
     /// Wait for [`Retries::next_pause`], and resend on the same stream.
     Here,
     /// Connect to a leader of the rejected messages at once.
@@ -37,7 +37,7 @@ pub(crate) enum Retry {
 
 /// The recent failures of one lane.
 #[derive(Debug)]
-pub(crate) struct Retries {
+pub struct Retries {
     silence_timeout: Duration,
     backoff: Backoff,
     /// The wait for a full backlog.
@@ -57,7 +57,7 @@ pub(crate) struct Retries {
 
 impl Retries {
     /// `backoff` gives the pauses before a resend or a reconnect.
-    pub(crate) fn new(backoff: Backoff, silence_timeout: Duration) -> Self {
+    pub fn new(backoff: Backoff, silence_timeout: Duration) -> Self {
         Self {
             silence_timeout,
             backoff,
@@ -72,14 +72,14 @@ impl Retries {
     }
 
     /// Handles an answer after which the lane needs no pause.
-    pub(crate) fn handle_answer(&mut self) {
+    pub fn handle_answer(&mut self) {
         self.backoff.reset();
         self.end_rejections();
     }
 
     /// Handles an answer that asks for a retry. `has_other_leader` tells whether another node leads some of the rejected
     /// messages.
-    pub(crate) fn handle_rejection(&mut self, now: Instant, has_other_leader: impl FnOnce() -> bool) -> Retry {
+    pub fn handle_rejection(&mut self, now: Instant, has_other_leader: impl FnOnce() -> bool) -> Retry {
         if std::mem::replace(&mut self.was_refused, true) && has_other_leader() {
             self.was_refused = false;
             self.postpone_return(now);
@@ -95,14 +95,14 @@ impl Retries {
 
     /// Ends the series of rejections. Call this when nothing is left to resend after a pause, because then no answer
     /// ends the series. Otherwise a single rejection much later would continue it, and the lane would leave the node.
-    pub(crate) fn end_rejections(&mut self) {
+    pub fn end_rejections(&mut self) {
         self.refused_since = None;
         self.was_refused = false;
     }
 
     /// Handles a rejection for a full backlog, and returns the wait before the resend. `summary` counts the lane's
     /// outcomes, and `random` is the jitter.
-    pub(crate) fn handle_backlog_full(&mut self, summary: FlushSummary, random: u64) -> Duration {
+    pub fn handle_backlog_full(&mut self, summary: FlushSummary, random: u64) -> Duration {
         // Another node would give the same answer, so this rejection is no reason to leave.
         self.handle_answer();
         let settled = summary.committed + summary.rejected + summary.unknown;
@@ -114,7 +114,7 @@ impl Retries {
     }
 
     /// Handles a stream that broke, or that the lane abandoned, after it had `lasted` this long.
-    pub(crate) fn handle_lost_stream(&mut self, now: Instant, lasted: Duration) {
+    pub fn handle_lost_stream(&mut self, now: Instant, lasted: Duration) {
         if lasted > STREAM_OF_USE {
             self.return_backoff.reset();
         }
@@ -122,17 +122,17 @@ impl Retries {
     }
 
     /// Counts a failure, and returns the pause before the next resend or reconnect. `random` is the jitter.
-    pub(crate) fn next_pause(&mut self, random: u64) -> Duration {
+    pub fn next_pause(&mut self, random: u64) -> Duration {
         self.backoff.next_wait(random)
     }
 
     /// Grows with each lost stream. When the unsettled messages have several leaders, this number selects one in turn.
-    pub(crate) fn turn(&self) -> usize {
+    pub fn turn(&self) -> usize {
         self.lost
     }
 
     /// Whether a lane that another node serves may probe its leader.
-    pub(crate) fn may_return(&self, now: Instant) -> bool {
+    pub fn may_return(&self, now: Instant) -> bool {
         self.return_at.is_none_or(|return_at| now >= return_at)
     }
 

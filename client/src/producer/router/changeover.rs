@@ -52,7 +52,7 @@ impl Router {
     /// - Every lane sends normally: none is disconnected, retrying, or moving to another node.
     ///
     /// A changeover closes the open batches, so the lanes may have requests to send after this call.
-    pub(crate) fn handle_timeout(&mut self, now: Instant) {
+    pub fn handle_timeout(&mut self, now: Instant) {
         if self.changeover.is_running || self.changeover.due.is_none_or(|due| due > now) {
             return;
         }
@@ -97,7 +97,7 @@ impl Router {
     /// Releases the batches that lanes hold back after taking over vbuckets from other lanes. A lane may send these
     /// batches once the other lanes have settled the earlier messages of those vbuckets. Returns whether any lane was
     /// released.
-    pub(crate) fn settle_changeover(&mut self) -> bool {
+    pub fn settle_changeover(&mut self) -> bool {
         if !self.changeover.is_running {
             return false;
         }

@@ -37,8 +37,8 @@ use crate::encode::Encoder;
 use crate::topology::Topology;
 
 /// Index of a lane (stream to a node). A new lane may get the index of a removed lane.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Slot(u16);
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Slot(u16);
 
 impl Slot {
     pub(super) const FIRST: Self = Self(0);
@@ -92,7 +92,7 @@ impl Lane {
 
 /// The lanes (streams to nodes) of a producer, and the choice between them.
 #[derive(Debug)]
-pub(crate) struct Router {
+pub struct Router {
     options: ProducerOptions,
     numbering: Numbering,
     /// All lanes, indexed by [`Slot`]. A removed lane keeps its entry until a new lane replaces it.
@@ -116,7 +116,8 @@ pub(crate) struct Router {
 }
 
 impl Router {
-    pub(crate) fn new(options: ProducerOptions, producer: ProducerId) -> Self {
+    /// Creates a router with one lane, which may connect to any node.
+    pub fn new(options: ProducerOptions, producer: ProducerId) -> Self {
         let mut router = Self {
             options,
             numbering: Numbering::new(producer),
@@ -216,7 +217,7 @@ impl Router {
     }
 
     /// Applies a newer cluster map.
-    pub(crate) fn handle_map(&mut self, map: &Topology, now: Instant) {
+    pub fn handle_map(&mut self, map: &Topology, now: Instant) {
         if self.routes.is_none() {
             if map.addresses().len() <= 1 {
                 return;
@@ -249,7 +250,7 @@ impl Router {
     }
 
     /// Records that a lane now has a stream to the node at this address.
-    pub(crate) fn handle_connect(&mut self, slot: Slot, address: &Arc<str>) {
+    pub fn handle_connect(&mut self, slot: Slot, address: &Arc<str>) {
         let lane = self.lane_mut(slot);
         lane.connected = Some(Arc::clone(address));
         lane.window.handle_connect();
@@ -278,7 +279,7 @@ impl Router {
 
     /// Calls `act` with the window of a lane. If `act` settles messages, subtracts their size from the producer's bytes
     /// in flight.
-    pub(crate) fn act<T>(&mut self, slot: Slot, act: impl FnOnce(&mut Window) -> T) -> T {
+    pub fn act<T>(&mut self, slot: Slot, act: impl FnOnce(&mut Window) -> T) -> T {
         let window = &mut self.lane_mut(slot).window;
         let done = act(window);
         self.charge -= self.lane_mut(slot).window.take_released();
@@ -286,18 +287,18 @@ impl Router {
     }
 
     /// The next request to send on the stream of a lane, with its gRPC prefix.
-    pub(crate) fn next_request(&mut self, slot: Slot) -> Option<Bytes> {
+    pub fn next_request(&mut self, slot: Slot) -> Option<Bytes> {
         self.lanes.get_mut(slot.at())?.window.next_request(&mut self.numbering)
     }
 
     /// The window of a lane: its unsettled messages.
     #[inline]
-    pub(crate) fn window(&self, slot: Slot) -> &Window {
+    pub fn window(&self, slot: Slot) -> &Window {
         &self.lane(slot).window
     }
 
     /// The address of the node that a lane should connect to. `None` allows any node.
-    pub(crate) fn target(&self, slot: Slot) -> Option<Arc<str>> {
+    pub fn target(&self, slot: Slot) -> Option<Arc<str>> {
         let destinations = &self.routes.as_ref()?.destinations;
         let leads = |address: &&Arc<str>| destinations.iter().any(|destination| destination.address == **address);
         let lane = self.lane(slot);
@@ -309,7 +310,7 @@ impl Router {
 
     /// Picks another node for a lane after its stream to the address `avoid` has failed. The candidates are the leaders
     /// of the vbuckets that have unsettled messages in the lane's oldest batch. `turn` selects one, round robin.
-    pub(crate) fn way_out(&self, slot: Slot, avoid: &str, turn: usize) -> Option<Arc<str>> {
+    pub fn way_out(&self, slot: Slot, avoid: &str, turn: usize) -> Option<Arc<str>> {
         let routes = self.routes.as_ref()?;
         let tokens = self.lane(slot).window.oldest_tokens();
         let destinations = tokens.into_iter().filter_map(|token| routes.destinations.get(routes.destination(token)?));
@@ -322,7 +323,7 @@ impl Router {
     }
 
     /// Whether a lane is connected to the address of a leader. `None` without a stream, or without known leaders.
-    pub(crate) fn is_at_leader(&self, slot: Slot) -> Option<bool> {
+    pub fn is_at_leader(&self, slot: Slot) -> Option<bool> {
         let routes = self.routes.as_ref().filter(|routes| !routes.destinations.is_empty())?;
         let connected = self.lane(slot).connected.as_ref()?;
         Some(routes.destinations.iter().any(|destination| destination.address == *connected))
@@ -345,7 +346,8 @@ impl Router {
         !lane.is_live || lane.serial != mark.serial || lane.window.is_settled(mark.mark)
     }
 
-    pub(crate) fn summary(&self) -> FlushSummary {
+    /// The number of messages with each outcome, in all lanes that the producer has had.
+    pub fn summary(&self) -> FlushSummary {
         let mut summary = self.settled;
         self.lanes.iter().filter(|lane| lane.is_live).for_each(|lane| summary.merge(&lane.window.summary()));
         summary
@@ -363,20 +365,20 @@ impl Router {
 
     /// Whether a lane (stream to a node) has nothing left to send and gets no more messages.
     #[inline]
-    pub(crate) fn is_over(&self, slot: Slot) -> bool {
+    pub fn is_over(&self, slot: Slot) -> bool {
         let lane = self.lane(slot);
         (self.is_closing || lane.is_leaving) && lane.window.is_empty()
     }
 
     /// Whether a lane (stream to a node) has no unsettled message, and is not the only lane. Then the lane can be
     /// removed.
-    pub(crate) fn is_spare(&self, slot: Slot) -> bool {
+    pub fn is_spare(&self, slot: Slot) -> bool {
         let lane = self.lane(slot);
         lane.window.is_empty() && lane.waits_for.is_empty() && self.live().nth(1).is_some()
     }
 
     /// Returns the lanes (streams to nodes) that have no driver task. The caller must start a driver for each of them.
-    pub(crate) fn take_unattended(&mut self) -> Vec<Slot> {
+    pub fn take_unattended(&mut self) -> Vec<Slot> {
         std::mem::take(&mut self.unattended)
     }
 
@@ -393,7 +395,7 @@ impl Router {
     ///
     /// # Panics
     /// When the lane has an unsettled message.
-    pub(crate) fn remove(&mut self, slot: Slot) {
+    pub fn remove(&mut self, slot: Slot) {
         let options = self.options.clone();
         let lane = self.lane_mut(slot);
         assert!(lane.window.is_empty(), "a lane ends empty");
@@ -426,8 +428,7 @@ impl Router {
     }
 
     /// Asserts the invariants that hold between two calls.
-    #[cfg(test)]
-    pub(crate) fn check_invariants(&self) {
+    pub fn check_invariants(&self) {
         self.lanes.iter().for_each(|lane| lane.window.check_invariants());
         let charge: usize = self.lanes.iter().map(|lane| lane.window.charge()).sum();
         assert_eq!(self.charge, charge, "bytes of unsettled messages");

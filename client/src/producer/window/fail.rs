@@ -29,7 +29,7 @@ impl Window {
     }
 
     /// Applies the application's choice after [`super::Next::Throttled`].
-    pub(crate) fn handle_backlog_full(&mut self, choice: OnBacklogFull) {
+    pub fn handle_backlog_full(&mut self, choice: OnBacklogFull) {
         let Some(rejection) = self.back_pressure().cloned() else { return };
         match choice {
             OnBacklogFull::Wait => {}
@@ -50,7 +50,7 @@ impl Window {
 
     /// Fails batches that are past the delivery timeout, with `reason` as the error text. Returns true when one of them
     /// is still unanswered on the current stream. The caller must then close the stream.
-    pub(crate) fn handle_timeout(&mut self, now: Instant, reason: &str) -> bool {
+    pub fn handle_timeout(&mut self, now: Instant, reason: &str) -> bool {
         if self.held_from.is_some_and(|held| self.front >= held) {
             // All messages wait for another lane, which measures its own progress.
             self.throttle.be_patient();

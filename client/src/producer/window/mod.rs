@@ -37,7 +37,7 @@ use broky_proto::id::{ProducerEpoch, Token};
 use broky_proto::limits::BATCH_MESSAGES_MAX;
 use tokio::time::Instant;
 
-pub(crate) use self::stream::Next;
+pub use self::stream::Next;
 use super::answer::FlushSummary;
 use super::batch::{Batch, Spare};
 use super::error::PushError;
@@ -68,7 +68,7 @@ enum Phase {
 
 /// The unsettled messages of one lane (stream to a node).
 #[derive(Debug)]
-pub(crate) struct Window {
+pub struct Window {
     options: ProducerOptions,
     phase: Phase,
     epoch: EpochState,
@@ -213,7 +213,7 @@ impl Window {
     }
 
     /// Producer epoch of the latest sent request.
-    pub(crate) fn epoch(&self) -> ProducerEpoch {
+    pub fn epoch(&self) -> ProducerEpoch {
         self.epoch.latest
     }
 
@@ -236,7 +236,7 @@ impl Window {
     }
 
     /// Whether every message has an outcome.
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.queue.is_empty() && self.open.is_none()
     }
 
@@ -245,7 +245,8 @@ impl Window {
         !self.awaiting.is_empty()
     }
 
-    pub(crate) fn summary(&self) -> FlushSummary {
+    /// The number of this window's messages with each outcome.
+    pub fn summary(&self) -> FlushSummary {
         self.summary
     }
 
@@ -253,6 +254,28 @@ impl Window {
     /// The router uses the tokens to find the leaders of these messages.
     pub(crate) fn oldest_tokens(&self) -> Vec<Token> {
         self.queue.front().map(Batch::unsettled_tokens).unwrap_or_default()
+    }
+
+    /// Bytes of unsettled messages.
+    pub(crate) fn charge(&self) -> usize {
+        self.queue.iter().chain(&self.open).map(|batch| batch.charge).sum()
+    }
+
+    /// Asserts the invariants that hold between two calls.
+    pub(crate) fn check_invariants(&self) {
+        assert!(
+            self.next >= self.front && self.next <= self.end(),
+            "{} <= {} <= {}",
+            self.front,
+            self.next,
+            self.end()
+        );
+        assert!(self.queue.front().is_none_or(|batch| !batch.is_done()), "the front is not done");
+        let mut batches = self.awaiting.iter().filter(|number| **number != NO_BATCH);
+        assert!(batches.clone().is_sorted(), "awaiting ascends: {:?}", self.awaiting);
+        assert!(batches.next_back().is_none_or(|last| *last < self.next), "what awaits an answer was sent");
+        assert!(self.phase != Phase::Disconnected || self.awaiting.is_empty(), "answers without a stream");
+        assert!(self.open.as_ref().is_none_or(|open| open.messages > 0), "an open batch holds something");
     }
 
     /// Number that the next closed batch gets.

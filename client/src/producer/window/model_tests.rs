@@ -23,30 +23,6 @@ use crate::message::MessageRef;
 use crate::producer::numbering::Numbering;
 use crate::producer::{OnBacklogFull, PushError, Ticket};
 
-impl Window {
-    /// Bytes of unsettled messages.
-    pub(crate) fn charge(&self) -> usize {
-        self.queue.iter().chain(&self.open).map(|batch| batch.charge).sum()
-    }
-
-    /// Asserts the invariants that hold between two calls.
-    pub(crate) fn check_invariants(&self) {
-        assert!(
-            self.next >= self.front && self.next <= self.end(),
-            "{} <= {} <= {}",
-            self.front,
-            self.next,
-            self.end()
-        );
-        assert!(self.queue.front().is_none_or(|batch| !batch.is_done()), "the front is not done");
-        let mut batches = self.awaiting.iter().filter(|number| **number != NO_BATCH);
-        assert!(batches.clone().is_sorted(), "awaiting ascends: {:?}", self.awaiting);
-        assert!(batches.next_back().is_none_or(|last| *last < self.next), "what awaits an answer was sent");
-        assert!(self.phase != Phase::Disconnected || self.awaiting.is_empty(), "answers without a stream");
-        assert!(self.open.as_ref().is_none_or(|open| open.messages > 0), "an open batch holds something");
-    }
-}
-
 /// A batch of this size holds about ninety messages. So the test also covers long runs of rejected messages.
 const BATCH_BYTES_MAX: usize = 1_200;
 const IN_FLIGHT_BYTES_MAX: usize = 8_000;

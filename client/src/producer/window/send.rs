@@ -78,7 +78,7 @@ impl Window {
     }
 
     /// Records the time in which the node has answered a request that had no other request before it.
-    pub(crate) fn note_round_trip(&mut self, took: Duration) {
+    pub fn note_round_trip(&mut self, took: Duration) {
         // The first answer of a stream may be slow for other reasons. With more requests in flight, no later answer
         // would correct that.
         let Some(before) = self.round_trip.replace(took) else { return self.set_distance(Duration::ZERO) };

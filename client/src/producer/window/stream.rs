@@ -7,7 +7,7 @@ use crate::producer::answer::{Violation, apply, check_coverage};
 
 /// The next step of the stream's background task, after an answer of the node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Next {
+pub enum Next {
     /// Wait for the next answer.
     Continue,
     /// Wait before the retry, then call [`Window::handle_retry`].
@@ -30,7 +30,7 @@ impl Window {
 
     /// Handles a broken stream. The nodes may have stored the unanswered batches. The window resends them on the next
     /// stream.
-    pub(crate) fn handle_disconnect(&mut self) {
+    pub fn handle_disconnect(&mut self) {
         while let Some(number) = self.awaiting.pop_front() {
             if let Some(batch) = self.place(number).and_then(|at| self.queue.get_mut(at)) {
                 batch.is_in_doubt = true;
@@ -43,7 +43,7 @@ impl Window {
     }
 
     /// Handles the end of the wait before a retry: the window resends from the oldest unsettled batch on.
-    pub(crate) fn handle_retry(&mut self) {
+    pub fn handle_retry(&mut self) {
         if self.phase == Phase::Holding {
             // If nothing is left to resend, return to normal sending at once. That happens when the rejected messages
             // have timed out, or when an earlier attempt had already settled them.
@@ -57,7 +57,7 @@ impl Window {
     ///
     /// Retries take priority. During a retry, this call does nothing and returns false. An answer that asks for a retry
     /// cancels the drain.
-    pub(crate) fn handle_drain(&mut self) -> bool {
+    pub fn handle_drain(&mut self) -> bool {
         if self.phase == Phase::Sending {
             self.phase = Phase::Draining;
         }
@@ -69,7 +69,7 @@ impl Window {
     ///
     /// # Errors
     /// When the response's outcomes do not cover the messages of such a request. Then that request stays unanswered.
-    pub(crate) fn handle_response(&mut self, response: PushResponse) -> Result<Next, Violation> {
+    pub fn handle_response(&mut self, response: PushResponse) -> Result<Next, Violation> {
         for _ in 0..response.repeats {
             self.handle_answer(response.clone())?;
         }

@@ -87,6 +87,7 @@ fn options(nodes: u64) -> Options {
         replicas: 3,
         min_isr: 2,
         producers: 1,
+        indirect_per_mille: 0,
         readers: 0,
         groups: 0,
         batch_max: 64,

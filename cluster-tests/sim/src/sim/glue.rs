@@ -274,6 +274,7 @@ impl World {
     }
 
     fn forward(&mut self, at: WorkerId, member: Member, PartId(part): PartId, request: &Bytes, push: &Push) {
+        self.count_forwarded(push);
         let frame = forward::encode(part, request, push);
         let id = match self.worker_mut(at).forwarding.outgoing.get(&member).copied() {
             Some(id) => id,

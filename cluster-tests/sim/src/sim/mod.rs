@@ -1,7 +1,7 @@
 //! A deterministic simulator: a whole cluster, its clients, its network and all faults, in virtual time.
 //!
-//! The simulator runs the real shards, routers and cluster state, and their frames pass through the real codecs. It
-//! leaves out sockets and raft itself ([`metadata`], [`raft`]). The seed decides the order in which a node's workers run
+//! The simulator runs the real shards, routers, producers and cluster state, and their frames pass through the real codecs.
+//! It leaves out sockets and raft itself ([`metadata`], [`raft`]). The seed decides the order in which a node's workers run
 //! ([`inbox`]).
 //!
 //! The same seed always gives the same run, so a seed is enough to repeat a failure. All randomness comes from the

@@ -36,6 +36,8 @@ pub struct Options {
     pub seconds: u64,
     /// The number of producers.
     pub producers: u64,
+    /// The probability that a producer has an old cluster map or none, or reaches only a load balancer, in thousandths.
+    pub indirect_per_mille: u64,
     /// The number of subscribers at the beginning.
     pub readers: u64,
     /// The mean time between two batches of a producer, in milliseconds.
@@ -200,6 +202,7 @@ impl Options {
             folders: 0,
             power_every_ms: 0,
             shared_links: 1,
+            indirect_per_mille: 600,
             link_bytes_per_ms: if is_narrow { of_links.between(20, 200) * if is_large { 20 } else { 1 } } else { 0 },
             narrow_nodes: of_links.pick(&[1, nodes]).unwrap(),
             zones: of_links.pick(&[0, 0, 0, 1, 2, 3]).unwrap(),
@@ -285,7 +288,7 @@ impl Options {
         Copies { replicas: small(self.replicas), min_isr: small(self.min_isr) }
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 58] {
+    fn fields(&mut self) -> [(&'static str, &mut u64); 59] {
         [
             ("nodes", &mut self.nodes),
             ("shards", &mut self.shards),
@@ -298,6 +301,7 @@ impl Options {
             ("min_isr", &mut self.min_isr),
             ("seconds", &mut self.seconds),
             ("producers", &mut self.producers),
+            ("indirect_per_mille", &mut self.indirect_per_mille),
             ("readers", &mut self.readers),
             ("push_every_ms", &mut self.push_every_ms),
             ("batch_max", &mut self.batch_max),
@@ -387,7 +391,7 @@ mod tests {
         let mut again = Options { seed: 7, ..Options::of(8) };
         options.to_string().split(' ').skip(1).for_each(|assignment| again.set(assignment).unwrap());
         assert_eq!(again, options);
-        assert_eq!(options.to_string().split(' ').count(), 59);
+        assert_eq!(options.to_string().split(' ').count(), 60);
         assert!(again.set("nodes").is_err() && again.set("nodes=x").is_err() && again.set("node=1").is_err());
     }
 }

@@ -25,7 +25,7 @@ use super::{How, KEPT, Report, run_script};
 const SETTINGS: &str = "voters=1 replicas=3 vbuckets=4 shards=1 spare_workers=0 inbox_delay_us=50 delay_min_us=200 \
     delay_mean_us=500 drift_ppm=0 link_bytes_per_ms=0 zones=0 groups=0 idle_groups=0 unsaved_max=0 backlog_messages=0 \
     ttl_ms=0 producers=1 readers=1 window=8 push_every_ms=50 batch_max=4 payload_bytes=10 shop_every_ms=50 \
-    mqtt_clients=3 mqtt_step_ms=100 mqtt_shared=1";
+    mqtt_clients=3 mqtt_step_ms=100 mqtt_shared=1 indirect_per_mille=600";
 /// The time until the first victim returns. It is long enough for the survivors to notice a silent death.
 const ABSENCE: Duration = Duration::from_millis(2_500);
 /// The time between two steps of a script, such as two returns.

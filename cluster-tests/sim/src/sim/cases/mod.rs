@@ -60,6 +60,7 @@ impl World {
             drift_ppm,
             idle_groups: 0,
             move_every_ms: 0,
+            indirect_per_mille: 0,
             ..options
         })
     }
@@ -76,6 +77,7 @@ impl World {
     }
 
     fn push(&mut self) {
+        self.fetch_map(0);
         self.add_message(0);
         self.push_on(0);
     }
@@ -154,6 +156,8 @@ fn follower_with_readers_gets_commit_notices_at_once() {
 fn push_is_acknowledged_when_the_leader_changes_before_the_commit() {
     let mut world = World::small(3);
     let [before, next, third] = world.roles();
+    // The leader sends no block before its followers have reported how far their logs go.
+    world.run_until(world.now().plus(TICK));
     world.push();
     world.until(PATIENCE, |world| world.ends(before).0 == 1);
     // Both followers store the message, but their acknowledgements do not arrive.
@@ -161,10 +165,12 @@ fn push_is_acknowledged_when_the_leader_changes_before_the_commit() {
     world.until(PATIENCE, |world| world.ends(next).0 == 1 && world.ends(third).0 == 1);
     let step = Step::TransferLeadership { vbucket: VBUCKET, to: world.member(next).node };
     world.decide(Command::Move { steps: vec![step] }, before);
+    // The new leader must get the map and commit before the steward returns the lead.
+    world.note_decisions();
     assert_eq!(world.checks.coverage.acked, 0);
     [next, third].into_iter().for_each(|at| world.mend(Fault::CutWay(Place::Node(at), Place::Node(before))));
     world.until(PATIENCE, |world| world.checks.coverage.acked == 1);
-    assert_eq!(world.producers[0].epoch, 1, "the producer pushed the message again");
+    assert_eq!(world.producers[0].epoch(), 1, "the producer pushed the message again");
 }
 
 #[test]

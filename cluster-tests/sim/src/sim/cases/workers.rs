@@ -9,7 +9,6 @@ use super::{PATIENCE, VBUCKET};
 use crate::sim::faults::Fault;
 use crate::sim::network::Place;
 use crate::sim::options::Options;
-use crate::sim::streams::{Kind, Side};
 use crate::sim::worker::WorkerId;
 use crate::sim::world::World;
 
@@ -57,16 +56,6 @@ fn reader_at_another_worker_misses_nothing_when_the_copy_leaves_the_isr() {
     let reader = world.add_reader_at(WorkerId { node: follower, shard: 1 });
     let has_all = |world: &mut World| world.readers[reader].received == world.checks.coverage.acked;
     world.commit();
-    // The producer must not depend on the link that the script cuts.
-    while let Some((stream, _)) = world
-        .streams
-        .at(Place::Node(follower))
-        .into_iter()
-        .find(|(id, _)| matches!(world.streams.get(*id).unwrap().kind, Kind::Push { .. }))
-    {
-        world.close(stream, Side::Dialler, true);
-        world.commit();
-    }
     world.until(PATIENCE, has_all);
     world.commit_without(follower);
     world.commit();
@@ -122,6 +111,7 @@ fn slow_workers_do_not_push_a_node_out_of_the_isr() {
         vbuckets,
         producers,
         batch_max,
+        indirect_per_mille: 1_000,
         ..options
     });
     (world.options.payload_bytes, world.options.push_every_ms) = (PAYLOAD_BYTES as u64, 5);

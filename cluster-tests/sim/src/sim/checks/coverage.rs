@@ -15,6 +15,8 @@ pub struct Coverage {
     pub rejected: u64,
     /// Number of messages with an unknown outcome.
     pub unknown: u64,
+    /// Number of times that a node forwarded a producer's message to another node.
+    pub forwarded: u64,
     /// Number of messages that readers got.
     pub shown: u64,
     /// Number of times that a vbucket got another leader.
@@ -117,6 +119,7 @@ impl Coverage {
             (&mut self.acked, other.acked),
             (&mut self.rejected, other.rejected),
             (&mut self.unknown, other.unknown),
+            (&mut self.forwarded, other.forwarded),
             (&mut self.shown, other.shown),
             (&mut self.elections, other.elections),
             (&mut self.lineages, other.lineages),
@@ -179,7 +182,8 @@ impl fmt::Display for Coverage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { pushed, acked, rejected, unknown, shown, elections, lineages, deaths, faults, .. } = self;
         let Self { stalls, posts, relayed, histories, gaps, .. } = self;
-        write!(f, "{pushed} messages pushed, {acked} acked, {rejected} rejected, {unknown} unknown; {shown} shown, ")?;
+        write!(f, "{pushed} messages pushed, {acked} acked, {rejected} rejected, {unknown} unknown, ")?;
+        write!(f, "{} forwarded; {shown} shown, ", self.forwarded)?;
         write!(
             f,
             "{posts} posts between shards, {relayed} frames relayed, {histories} histories fetched, {gaps} gaps; "

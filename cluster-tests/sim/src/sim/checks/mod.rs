@@ -107,16 +107,6 @@ impl Checks {
         self.coverage.pushed += 1;
     }
 
-    /// Notes that a producer no longer retries a message. `is_in_doubt` means that an earlier attempt may have stored
-    /// the message.
-    pub(super) fn note_end(&mut self, id: MessageId, is_in_doubt: bool) {
-        let count = if is_in_doubt { &mut self.coverage.unknown } else { &mut self.coverage.rejected };
-        *count += 1;
-        if !is_in_doubt {
-            self.no_phantom.note_rejected(id);
-        }
-    }
-
     /// Records that an acknowledgement, a replica or a reader reported message `id` at `place`. Checks this position
     /// against the rules.
     fn place(&mut self, id: MessageId, place: Place) -> Result<(), Broken> {
@@ -178,11 +168,31 @@ impl World {
         self.record_acknowledged(id, place);
         // When a retry arrives very late, the broker has forgotten where it stored the first attempt. The
         // acknowledgement then has no position.
-        let Some(place) = place else { return };
+        let Some(place) = place else {
+            if self.checks.offsets.place_of(id).is_none() {
+                self.fail("acked is kept", format!("{id:?} is acknowledged, and no replica has committed it"));
+            }
+            return;
+        };
         let sound = self.checks.place(id, place);
         self.checks.acked_kept.note(id, place);
         let sound = sound.and_then(|()| acked_kept::check_holders(self, place.vbucket));
         self.judge(sound);
+    }
+
+    /// Notes and checks a message that its producer no longer retries. `is_in_doubt` means that an attempt may have
+    /// stored the message.
+    pub(super) fn given_up(&mut self, id: MessageId, is_in_doubt: bool) {
+        self.record_given_up(id, is_in_doubt);
+        if is_in_doubt {
+            self.checks.coverage.unknown += 1;
+            return;
+        }
+        self.checks.coverage.rejected += 1;
+        self.checks.no_phantom.note_rejected(id);
+        if let Some((vbucket, offset)) = self.checks.offsets.place_of(id) {
+            self.fail("no phantom", format!("{id:?} is rejected, and is at {offset} of vbucket {vbucket}"));
+        }
     }
 
     pub(super) fn judge(&mut self, sound: Result<(), Broken>) {

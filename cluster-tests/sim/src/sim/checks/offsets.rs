@@ -58,6 +58,11 @@ impl Offsets {
         range.filter(|(_, (id, _))| id.is_record()).count() as u64 == to - from
     }
 
+    /// The vbucket and the first offset of a stored message.
+    pub(super) fn place_of(&self, id: MessageId) -> Option<(VBucketId, u64)> {
+        self.at.range((id, 0)..=(id, u64::MAX)).next().map(|(_, place)| *place)
+    }
+
     pub(super) fn epoch_at(&self, vbucket: VBucketId, offset: u64) -> Option<u64> {
         self.placed.get(&(vbucket, offset)).map(|(_, epoch)| *epoch)
     }

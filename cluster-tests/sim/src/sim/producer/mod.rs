@@ -1,0 +1,220 @@
+//! The producers. Each one simulates an application around the client library's real [`Router`], which decides on
+//! batches, sequences, epochs, resends and routes.
+//!
+//! The application pushes messages, and passes the outcome of each ticket to the rules. [`driver`] takes the place of the
+//! library's background tasks.
+//!
+//! A producer with a current cluster map sends almost every message straight to its leader. So that nodes also divide
+//! and forward requests, some producers lack such a map, or cannot choose their node ([`Reach`]).
+
+mod driver;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use broky_client::pure_producer::{Instant, Router, Slot};
+use broky_client::{FlushSummary, Message, OnBacklogFull, ProducerOptions, Ticket};
+use broky_proto::id::{MapVersion, ProducerId, VBucketId};
+use broky_proto::time::Timestamp;
+use broky_proto::wire::Push;
+
+use self::driver::Lane;
+use super::checks::Place;
+use super::message::{KEYS_PER_VBUCKET, MessageId, key_of};
+use super::options::Options;
+use super::rng::Rng;
+use super::world::{Event, World};
+
+/// Maximum number of messages without an outcome. A producer that has reached this number creates no new messages.
+const OPEN_MAX: usize = 64;
+/// An encoded message is at most this much larger than its padding.
+const OVERHEAD_BYTES: u64 = 32;
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The shortest time between two checks of a producer's timeouts.
+const TICK: Duration = Duration::from_millis(100);
+/// The mean time between two maps of a producer with [`Reach::OldMap`].
+const OLD_MAP_PERIOD: Duration = Duration::from_secs(3);
+
+/// How a producer finds the nodes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Reach {
+    /// It follows the cluster map, and connects to the leaders.
+    Direct,
+    /// It gets a new map only every few seconds, so it keeps sending to former leaders.
+    OldMap,
+    /// It gets no map, so one stream carries the messages of all vbuckets.
+    NoMap,
+    /// It follows the map, but reaches only a load balancer, which passes each connection to any node.
+    Balancer,
+}
+
+pub(super) struct Producer {
+    router: Router,
+    /// The streams and timers of the router's lanes.
+    lanes: BTreeMap<Slot, Lane>,
+    reach: Reach,
+    on_backlog_full: OnBacklogFull,
+    rng: Rng,
+    /// The `Instant` that represents the virtual time 0. The client library uses only differences between `Instant`s.
+    zero: Instant,
+    /// The version of the router's cluster map.
+    map_version: MapVersion,
+    /// The earliest time at which the producer asks for a newer map.
+    map_due: Timestamp,
+    /// The earliest time for the next check of the timeouts.
+    tick_due: Timestamp,
+    /// The id of the latest message. Its sequence counts the pushes; the router assigns the sequences of the protocol.
+    latest: MessageId,
+    /// The messages without an outcome, in the order of their pushes.
+    open: VecDeque<(MessageId, Ticket)>,
+    /// For each vbucket: when the producer sent the latest request that the vbucket has acknowledged.
+    pub(super) served: BTreeMap<VBucketId, Timestamp>,
+}
+
+impl Producer {
+    fn new(id: ProducerId, options: &Options) -> Self {
+        let mut rng = Rng::stream(options.seed, &format!("producer {}", id.0));
+        let indirect = rng.pick(&[Reach::OldMap, Reach::NoMap, Reach::NoMap, Reach::Balancer]).unwrap();
+        let reach = if rng.chance(options.indirect_per_mille) { indirect } else { Reach::Direct };
+        let choices = [OnBacklogFull::Wait, OnBacklogFull::WaitForever, OnBacklogFull::FailAll, OnBacklogFull::FailOne];
+        let of_client = ProducerOptions {
+            batch_bytes_max: usize::try_from(options.batch_max * (options.payload_bytes + OVERHEAD_BYTES)).unwrap(),
+            unanswered_requests_max: rng.pick(&[1, 4]).unwrap(),
+            delivery_timeout: Duration::from_secs(rng.pick(&[2, 12]).unwrap()),
+            silence_timeout: SILENCE_TIMEOUT,
+            want_positions: true,
+            ..ProducerOptions::default()
+        };
+        Self {
+            router: Router::new(of_client, id),
+            lanes: BTreeMap::new(),
+            reach,
+            on_backlog_full: rng.pick(&choices).unwrap(),
+            rng,
+            zero: Instant::now(),
+            map_version: MapVersion(0),
+            map_due: Timestamp::default(),
+            tick_due: Timestamp::default(),
+            latest: MessageId { producer: id.0, sequence: 0 },
+            open: VecDeque::new(),
+            served: BTreeMap::new(),
+        }
+    }
+
+    /// Whether every message has an outcome.
+    pub(super) fn is_done(&self) -> bool {
+        self.open.is_empty()
+    }
+
+    /// The highest producer epoch of the lanes.
+    #[cfg(test)]
+    pub(super) fn epoch(&self) -> u32 {
+        self.lanes.keys().map(|slot| self.router.window(*slot).epoch().0).max().unwrap()
+    }
+
+    fn instant(&self, now: Timestamp) -> Instant {
+        self.zero + Duration::from_nanos(now.0)
+    }
+}
+
+impl World {
+    pub(super) fn add_producer(&mut self) {
+        let at = self.producers.len();
+        self.producers.push(Producer::new(ProducerId(at as u64 + 1), &self.options));
+        self.schedule.after(Duration::from_millis(at as u64), Event::Producer(at));
+    }
+
+    /// Runs a producer's periodic step. The producer updates its map, checks its timeouts, and pushes new messages.
+    pub(super) fn produce(&mut self, at: usize) {
+        let every = Duration::from_millis(self.options.push_every_ms);
+        let wait = self.rngs.clients.around(every);
+        self.schedule.after(wait.max(Duration::from_micros(100)), Event::Producer(at));
+        self.fetch_map(at);
+        let now = self.now();
+        if now >= self.producers[at].tick_due {
+            self.producers[at].tick_due = now.plus(TICK);
+            self.check_lanes(at);
+            self.take_outcomes(at);
+        }
+        if !self.nemesis.is_calm && self.producers[at].open.len() < OPEN_MAX {
+            for _ in 0..=self.rngs.clients.below(self.options.batch_max) {
+                self.add_message(at);
+            }
+        }
+        self.push_on(at);
+    }
+
+    /// Passes the cluster map of a random node to a producer, if that map is newer than the producer's.
+    pub(super) fn fetch_map(&mut self, at: usize) {
+        let now = self.now();
+        let this = &mut self.producers[at];
+        if this.reach == Reach::NoMap || now < this.map_due {
+            return;
+        }
+        let node = &self.nodes[usize::try_from(this.rng.below(self.nodes.len() as u64)).unwrap()];
+        let Some(process) = node.process.as_ref().filter(|_| node.is_at_work()) else { return };
+        if process.map.version() <= this.map_version {
+            return;
+        }
+        this.map_version = process.map.version();
+        if this.reach == Reach::OldMap {
+            this.map_due = now.plus(this.rng.around(OLD_MAP_PERIOD));
+        }
+        let mut map = broky_node::topology(&process.map, 0);
+        // Simulated nodes register without addresses.
+        map.nodes.iter_mut().for_each(|node| node.address.clone_from(&node.name));
+        this.handle_map(now, map);
+    }
+
+    /// Pushes a message to a random vbucket. [`World::push_on`] sends it.
+    pub(super) fn add_message(&mut self, at: usize) {
+        let all: Vec<VBucketId> = self.vbuckets.iter().collect();
+        let vbucket = self.rngs.clients.pick(&all).unwrap();
+        let which = self.rngs.clients.below(KEYS_PER_VBUCKET);
+        let now = self.now();
+        let this = &mut self.producers[at];
+        this.latest.sequence += 1;
+        let id = this.latest;
+        let key = key_of(id.tag(), self.vbuckets, vbucket, which);
+        let payload = id.payload(usize::try_from(self.options.payload_bytes).unwrap());
+        let ttl_ms = if id.sequence.is_multiple_of(4) { u32::try_from(self.options.ttl_ms).unwrap() } else { 0 };
+        let ticket = this.router.push(&Message::new(key.clone(), payload).ttl_ms(ttl_ms), this.instant(now));
+        this.open.push_back((id, ticket));
+        self.record_push(id, &key);
+        self.checks.note_pushed(id, vbucket);
+    }
+
+    /// Counts the messages that a node forwards, if they are from one of these producers.
+    pub(super) fn count_forwarded(&mut self, push: &Push) {
+        if (1..=self.producers.len() as u64).contains(&push.producer.0) {
+            self.checks.coverage.forwarded += push.entries.len() as u64;
+        }
+    }
+
+    /// Passes the new outcomes of a producer's tickets to the rules.
+    fn take_outcomes(&mut self, at: usize) {
+        for (id, ticket) in std::mem::take(&mut self.producers[at].open) {
+            match ticket.outcome() {
+                None => self.producers[at].open.push_back((id, ticket)),
+                Some(Ok(receipt)) => self.acknowledged(id, receipt.position.map(place_of)),
+                Some(Err(error)) => {
+                    self.say(|| format!("producer {at}: {id:?} fails: {error}"));
+                    self.given_up(id, error.is_unknown());
+                }
+            }
+        }
+        let this = &self.producers[at];
+        this.router.check_invariants();
+        let FlushSummary { committed, rejected, unknown, .. } = this.router.summary();
+        let counted = committed + rejected + unknown;
+        let settled = this.latest.sequence - this.open.len() as u64;
+        if counted != settled {
+            self.fail("outcomes", format!("producer {at} counts {counted} outcomes for {settled} settled messages"));
+        }
+    }
+}
+
+fn place_of(position: broky_client::Position) -> Place {
+    let broky_client::Position { vbucket, lineage, epoch, offset } = position;
+    Place { vbucket, lineage: lineage.0, epoch: epoch.0, offset: offset.0 }
+}
