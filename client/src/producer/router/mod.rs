@@ -497,9 +497,3 @@ impl Router {
 
 #[cfg(test)]
 mod tests;
-
-#[cfg(test)]
-mod model;
-
-#[cfg(test)]
-mod model_tests;

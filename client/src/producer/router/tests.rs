@@ -330,6 +330,29 @@ fn busy_vbucket_changes_over_and_does_not_overtake_itself() {
 }
 
 #[test]
+fn timeout_of_an_older_batch_lets_no_message_overtake_the_former_lane() {
+    let mut bench = Bench::new();
+    bench.map("aabb");
+    let old = bench.push(1);
+    let new = bench.push(2);
+    bench.connect(Slot::FIRST, "c");
+    bench.connect(old, "a");
+    bench.connect(new, "b");
+    bench.map("abbb");
+    assert_eq!(bench.push(1), old);
+    bench.pass(Duration::from_millis(500));
+    assert_eq!(bench.push(1), new);
+    let late = bench.now + ProducerOptions::default().delivery_timeout;
+    bench.router.act(new, |window| window.handle_timeout(late, "the test"));
+    assert_eq!(bench.router.summary().rejected, 1, "the held batch stays");
+    assert_eq!(bench.push(1), new);
+    assert_eq!(bench.send(new), []);
+    bench.settle(old);
+    (0..2).for_each(|_| bench.settle(new));
+    assert_eq!(bench.router.summary().committed, 4);
+}
+
+#[test]
 fn changeover_waits_until_every_lane_sends_normally() {
     let mut bench = Bench::new();
     bench.map("aabb");
