@@ -95,6 +95,8 @@ pub enum Bug {
     NewHostProducer,
     /// A survivor discards its copy when a new lineage begins.
     DiscardSurvivor,
+    /// After a leader change, a producer sends to the new leader while earlier messages of the vbucket wait in the old lane.
+    OvertakeOldLane,
 }
 
 /// The bug was not planted, because only builds with debug assertions contain the deliberate bugs.
@@ -104,7 +106,7 @@ pub struct NotInThisBuild;
 
 impl Bug {
     /// Every bug that the simulator can plant.
-    pub const ALL: [Self; 38] = [
+    pub const ALL: [Self; 39] = [
         Self::AckBeforeIsr,
         Self::TruncateByHw,
         Self::ForgetProducers,
@@ -143,6 +145,7 @@ impl Bug {
         Self::ForgetReceived,
         Self::NewHostProducer,
         Self::DiscardSurvivor,
+        Self::OvertakeOldLane,
     ];
 
     /// The name of the bug in `sim --plant NAME`.
@@ -187,6 +190,7 @@ impl Bug {
             Self::ForgetReceived => "forget-received",
             Self::NewHostProducer => "new-host-producer",
             Self::DiscardSurvivor => "discard-survivor",
+            Self::OvertakeOldLane => "overtake-old-lane",
         }
     }
 

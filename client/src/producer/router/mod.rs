@@ -23,6 +23,7 @@ mod routes;
 use std::sync::Arc;
 
 use broky_proto::id::{ProducerEpoch, ProducerId, Token, VBucketId};
+use broky_proto::planted::Bug;
 use bytes::Bytes;
 use tokio::time::Instant;
 
@@ -206,7 +207,7 @@ impl Router {
     /// - `destination` is the index of the current leader in `Routes::destinations`, if there is a leader.
     /// - `right` is the lane to that leader, if such a lane exists.
     fn change_lane(&mut self, pin: Pin, destination: Option<usize>, right: Option<Slot>) -> Slot {
-        let pinned = pin.lane.filter(|lane| self.lane(*lane).holds(pin));
+        let pinned = pin.lane.filter(|lane| self.lane(*lane).holds(pin) && !Bug::OvertakeOldLane.is_planted());
         let Some(destination) = destination else {
             // The vbucket has no leader in this producer's map. If it has unsettled messages, keep their lane, to
             // preserve the order. Otherwise use any lane: every node forwards messages once it knows the new leader.
