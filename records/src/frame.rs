@@ -17,7 +17,7 @@ pub fn scan_frame<'a, T: prost::Message + Default>(
     frame: &'a [u8],
     mut on_message: impl FnMut(Range<usize>, &'a [u8], Fields),
 ) -> Result<T, Refusal> {
-    let invalid = |error: String| Refusal::new(ErrorCode::Malformed, format!("a frame cannot be read: {error}"));
+    let invalid = |error: String| Refusal::new(ErrorCode::Unspecified, format!("a frame cannot be read: {error}"));
     let rest = scan_delivery(frame.get(PREFIX_LEN..).unwrap_or_default(), |span, message, fields, _| {
         let start = PREFIX_LEN + span.start as usize;
         let header_len = 1 + prost::length_delimiter_len(message.len());
@@ -55,6 +55,6 @@ mod tests {
     fn truncated_frame_is_refused() {
         let frame = encode(&delivery(vec![Message { payload: "abc".into(), ..Message::default() }]));
         let scanned = scan_frame::<Delivery>(&frame[..frame.len() - 1], |_, _, _| {});
-        assert_eq!(scanned.unwrap_err().code, ErrorCode::Malformed);
+        assert_eq!(scanned.unwrap_err().code, ErrorCode::Unspecified);
     }
 }

@@ -111,7 +111,7 @@ impl<Ticket: Copy + Ord + Send + Sync + 'static> RecordsDriver<Ticket> {
         let frame = match reader.map(|reader| worker.poll_subscription(reader, &Context::from_waker(&waker))) {
             Ok(Poll::Pending) => return None,
             Ok(Poll::Ready(Some(frame))) => frame,
-            Ok(Poll::Ready(None)) => Err(Refusal::new(ErrorCode::NotReady, "the subscription has ended")),
+            Ok(Poll::Ready(None)) => Err(Refusal::new(ErrorCode::Unspecified, "the subscription has ended")),
             Err(refusal) => Err(refusal),
         };
         self.subscriptions.borrow_mut().get_mut(&ticket)?.is_wanted = false;

@@ -110,7 +110,7 @@ impl World {
             Ok(Poll::Frame(frame)) => Ok(frame),
             Ok(Poll::Pending) => return,
             Ok(Poll::Yield) => return self.wake_owner(at, ticket),
-            Ok(Poll::Done) => Err(Refusal::new(ErrorCode::NotReady, "the subscription has ended")),
+            Ok(Poll::Done) => Err(Refusal::new(ErrorCode::Unspecified, "the subscription has ended")),
             Ok(Poll::Ended(refusal)) | Err(refusal) => Err(refusal),
         };
         self.worker_mut(at).records.set_wanted(ticket, false);
