@@ -103,7 +103,16 @@ impl ClusterState {
             .zip(before)
             .filter(|((_, after), before)| after != before)
             .map(|(new, _)| new)
+            .filter(|(id, target)| !self.would_abandon_copy(*id, target))
             .collect()
+    }
+
+    /// Whether a new target would remove a replica that may have the best copy. A vbucket whose new lineage has no leader
+    /// yet takes its target as its replicas at once. So it keeps its target until a replica returns, or all are forgotten.
+    fn would_abandon_copy(&self, id: VBucketId, target: &Placement) -> bool {
+        let Some(vbucket) = self.map.vbucket(id) else { return false };
+        let awaits_leader = vbucket.lineage != first_lineage(self.map.cluster) && !vbucket.has_holders();
+        awaits_leader && !vbucket.replicas.iter().all(|node| target.contains(*node))
     }
 
     /// The nodes over which placement spreads the copies.
@@ -191,7 +200,8 @@ impl ClusterState {
         let has_it = |node: &NodeId| self.map.alive(*node).is_none_or(|member| vbucket.isr.contains(&member));
         let obsolete = vbucket.replicas.iter().copied().filter(|node| !self.is_substitute(vbucket, *node));
         let mut drops = obsolete.map(|node| Step::Drop { vbucket: id, node });
-        if vbucket.target.0.iter().all(has_it) { drops.find(can) } else { None }
+        // An older leader releases nothing, and may die before a newer one takes over the recovery.
+        if !may_recover && vbucket.target.0.iter().all(has_it) { drops.find(can) } else { None }
     }
 
     /// Whether the vbucket needs the in-sync copy of `node`, because a node of its target is dead. A draining node gives

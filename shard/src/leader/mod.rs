@@ -65,8 +65,8 @@ pub(crate) struct Leading {
     /// When the shard last checked whether the vbuckets that it leads need more offsets. A leader reserves offsets in
     /// the cluster state before it assigns them to messages.
     extended_at: Timestamp,
-    /// When this shard last released copies after a recovery.
-    released_at: Timestamp,
+    /// The led vbuckets with copies that the steward may drop only after a release.
+    releases: BTreeMap<VBucketId, recovery::Release>,
 }
 
 /// Replicates the vbuckets that a shard leads. Borrows only the necessary components of [`crate::Shard`].

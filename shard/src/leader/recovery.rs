@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-use broky_proto::id::{Member, Offset, VBucketId};
+use broky_proto::id::{Epoch, Member, Offset, VBucketId};
+use broky_proto::time::Timestamp;
 use broky_replication::link::{PROPOSE_AGAIN, Round, Session, Stage};
 use broky_replication::{LogSummary, Replica};
 use broky_ring::command::{BATCH_MAX, IsrChange};
@@ -17,6 +18,14 @@ use crate::recovery::base_of;
 
 /// The longest pause between two releases of the same copy. A release can get lost, and a restarted raft leader forgets it.
 const RELEASE_PAUSE_MAX: Duration = Duration::from_secs(30);
+
+/// When a leader next releases the copies of a vbucket, and its pause after that.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Release {
+    epoch: Epoch,
+    next_at: Timestamp,
+    pause: Duration,
+}
 
 /// The next step of a recovering leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -75,22 +84,24 @@ impl Leader<'_> {
 
     /// Allows the steward to drop the copies that are no target, in each vbucket whose recovery is over.
     ///
-    /// A copy can stay for other reasons, so the pause between releases grows while the map is unchanged.
+    /// A copy can stay for other reasons, so the pauses between the releases of a vbucket grow.
     pub(super) fn release_copies(&mut self, out: &mut Outbox) {
-        let pause = self.now.since(self.leading.released_at);
-        if pause < PROPOSE_AGAIN {
-            return;
-        }
-        let recovered: Vec<_> =
-            self.cluster.led().filter(|(vbucket, it)| it.needs_release && self.is_recovered(*vbucket)).collect();
-        if !recovered.iter().any(|(_, it)| pause >= RELEASE_PAUSE_MAX.min(self.now.since(it.since) / 2)) {
-            return;
-        }
-        self.leading.released_at = self.now;
-        let room = BATCH_MAX.saturating_sub(out.proposals.isr_changes.len());
-        for (vbucket, it) in recovered.into_iter().take(room) {
-            let same = IsrChange { vbucket, epoch: it.epoch, expected: it.isr_version, isr: it.isr.clone() };
-            out.proposals.isr_changes.push(same);
+        let mut earlier = std::mem::take(&mut self.leading.releases);
+        for (vbucket, assignment) in self.cluster.led().filter(|(_, assignment)| assignment.needs_release) {
+            let epoch = assignment.epoch;
+            let first = Release { epoch, next_at: self.now, pause: PROPOSE_AGAIN };
+            let mut release = earlier.remove(&vbucket).filter(|release| release.epoch == epoch).unwrap_or(first);
+            // A pending proposal would make the ISR version outdated.
+            let is_proposing =
+                self.replica(vbucket).and_then(Replica::leader).is_some_and(|it| it.proposed().is_some());
+            let has_room = out.proposals.isr_changes.len() < BATCH_MAX;
+            if release.next_at <= self.now && has_room && !is_proposing && self.is_recovered(vbucket) {
+                let isr = assignment.isr.clone();
+                out.proposals.isr_changes.push(IsrChange { vbucket, epoch, expected: assignment.isr_version, isr });
+                release.next_at = self.now.plus(release.pause);
+                release.pause = RELEASE_PAUSE_MAX.min(2 * release.pause);
+            }
+            self.leading.releases.insert(vbucket, release);
         }
     }
 

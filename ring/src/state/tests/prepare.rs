@@ -158,3 +158,25 @@ fn leader_of_an_older_version_needs_no_release() {
     assert_eq!(moves(NodeId(2)), []);
     assert_eq!(moves(NodeId(1)), [Command::Move { steps: vec![Step::Drop { vbucket: VB, node: NodeId(2) }] }]);
 }
+
+#[test]
+fn older_leader_keeps_all_copies_just_after_its_election() {
+    let cluster = with_awaited_copy();
+    assert_eq!(cluster.state.next_moves_around(MoveLimits::default(), &[VB].into(), &[NodeId(1)].into()), []);
+}
+
+#[test]
+fn new_nodes_do_not_replace_the_last_replica_of_a_lineage_without_a_leader() {
+    let mut cluster = Cluster::of(&["a", "b"], 1, Copies { replicas: 2, min_isr: 1 });
+    [2, 1].into_iter().for_each(|node| cluster.fence(node));
+    apply_prepared(&mut cluster, Command::Forget { node: NodeId(1) });
+    assert!(cluster.vb().lineage > Lineage(0));
+    for name in ["d", "e"] {
+        cluster.register(name);
+    }
+    (0..8).for_each(|_| plan(&mut cluster));
+    assert!(cluster.vb().replicas.contains(&NodeId(2)));
+    cluster.apply(Command::Forget { node: NodeId(2) });
+    cluster.converge();
+    assert_eq!(cluster.vb().isr.len(), 2);
+}
