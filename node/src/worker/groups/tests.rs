@@ -92,7 +92,7 @@ async fn deletion_removes_all_records_of_a_group_without_members() {
         assert_eq!(delete(&driver).await, Deletion::Deleted);
         let records = driver.look(|shard| (0..16).map(|at| shard.values(VBucketId(at), b"").count()).sum::<usize>());
         assert_eq!((records, driver.clone().report(false).await.len()), (0, 0));
-        assert!(driver.0.groups.sources.borrow().is_empty());
+        assert_eq!(driver.0.shard.read().delivery().subscriptions(), 0);
         assert_eq!(delete(&driver).await, Deletion::Unknown);
     })
     .await;
