@@ -1,6 +1,7 @@
 //! Random commands in random order, valid, stale or malformed. No command panics, and every invariant holds after every
 //! entry. A rejected command changes nothing, and the same commands give the same state.
 
+use std::collections::BTreeSet;
 use std::num::NonZeroU16;
 
 use broky_proto::id::{
@@ -182,18 +183,19 @@ fn founded(expect: u16) -> ClusterState {
     state
 }
 
-/// Runs until no command is left to propose. Each leader proposes an ISR of all live copies that should stay, and the
-/// controller proposes moves.
+/// Runs until no command is left to propose. Each leader proposes an ISR of all live copies that should stay, and
+/// releases the others. The controller proposes moves.
 fn converge(state: &mut ClusterState) {
     for _ in 0..300 {
         let mut todo = state.next_moves(MoveLimits::default());
+        let unreleased = state.unreleased(&BTreeSet::new());
         for (id, vb) in state.map().vbuckets() {
             let Some(leader) = vb.leader else { continue };
             let stays = |m: &Member| vb.isr.contains(m) || !state.map().node(m.node).unwrap().is_draining;
             let copies = vb.replicas.iter().chain(&vb.learners).filter_map(|node| state.map().alive(*node));
             let mut isr: Vec<Member> = copies.filter(stays).collect();
             isr.sort();
-            if isr != vb.isr {
+            if isr != vb.isr || unreleased.contains(&id) {
                 let change = IsrChange { vbucket: id, epoch: vb.epoch, expected: vb.isr_version, isr };
                 todo.push(Command::AlterIsr { leader, changes: vec![change] });
             }
