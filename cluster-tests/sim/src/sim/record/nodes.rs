@@ -6,7 +6,7 @@ use std::hash::Hasher as _;
 use broky_proto::id::{Epoch, Lineage, Member, Offset, VBucketId};
 use broky_replication::{EpochHistory, Replica, Role as Holds};
 use broky_ring::lineage::lineage_base;
-use broky_ring::map::ClusterMap;
+use broky_ring::map::{ClusterMap, VBucket};
 use broky_shard::{ExceptionKind, PartOutcome};
 use rustc_hash::FxHasher;
 
@@ -141,9 +141,11 @@ impl World {
         let (Some(recorder), Some(process)) = (&mut self.output.recorder, &self.nodes[at].process) else { return };
         let mut events = Vec::new();
         for vbucket in self.vbuckets.iter() {
-            let known = recorder.nodes.seen.get(&(at, vbucket)).copied();
+            let mut known = recorder.nodes.seen.get(&(at, vbucket)).copied();
             match process.shard_of(vbucket).replica(vbucket) {
                 Some(replica) => {
+                    let replaced = known.take_if(|known| has_replaced_copy(process, vbucket, replica, *known));
+                    events.extend(replaced.map(|known| role(process.member, vbucket, known.epoch, Role::Absent)));
                     let seen = look_at(process, vbucket, replica, known, &mut events);
                     recorder.nodes.seen.insert((at, vbucket), seen);
                 }
@@ -210,6 +212,18 @@ fn chain_hash(member: Member, vbucket: VBucketId, lineage: Lineage, chain: Chain
 
 fn role(member: Member, vbucket: VBucketId, epoch: Epoch, role: Role) -> Event<'static> {
     Event::RoleChange(RoleChange { cluster: CLUSTER.to_owned(), member, vbucket, epoch, role })
+}
+
+/// Whether a follower has replaced its copy by an empty one. After a loss, a follower outside the ISR does so when it has reported
+/// no commit of the new lineage. The first commits can arrive between that report and the leader's answer.
+fn has_replaced_copy(process: &Process, vbucket: VBucketId, replica: &Replica, known: Seen) -> bool {
+    let log = replica.log();
+    let is_holder = |it: &VBucket| it.isr.contains(&process.member) || it.eligible.contains(&process.member);
+    known.lineage == log.lineage()
+        && log.lineage() > Lineage(0)
+        && log.start() == log.end()
+        && log.end().max(lineage_base(log.lineage())) < known.high_watermark
+        && !process.map.vbucket(vbucket).is_some_and(is_holder)
 }
 
 /// Compares a replica with its recorded state `known`, and adds an event for each change.
