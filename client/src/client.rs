@@ -9,6 +9,7 @@ use prost::Message as _;
 
 use crate::backoff::Backoff;
 use crate::builder::ClientBuilder;
+use crate::group::Orders;
 use crate::group::{GroupBuilder, GroupChangeBuilder, GroupChangeError, GroupChanged, GroupSeek, Session};
 use crate::message::{AsMessage, Message};
 use crate::producer::{Lanes, Producer, ProducerOptions, PushError, PushNumbers, Receipt, unary};
@@ -40,6 +41,7 @@ pub(crate) struct Shared {
     pub(crate) confirm_limit: ConfirmLimit,
     is_closed: AtomicBool,
     pub(crate) upgraded: Upgraded,
+    pub(crate) orders: Orders,
     pub(crate) feed: Arc<Feed>,
     producers: Mutex<Vec<Weak<Lanes>>>,
     upstreams: Mutex<Vec<Weak<Upstream>>>,
@@ -55,6 +57,7 @@ impl Client {
             confirm_limit: ConfirmLimit::default(),
             is_closed: AtomicBool::new(false),
             upgraded: Upgraded::default(),
+            orders: Orders::default(),
             producers: Mutex::default(),
             upstreams: Mutex::default(),
             members: Mutex::default(),
@@ -215,6 +218,29 @@ impl Client {
         patterns: impl IntoIterator<Item = impl Into<Bytes>>,
     ) -> GroupChangeBuilder {
         GroupChangeBuilder::new(Arc::clone(&self.shared), name.into(), GroupAction::Create).patterns(patterns)
+    }
+
+    /// Like [`Client::create_group`], with the defaults of a job queue. Its only pattern is its name, and it rejects jobs when it is
+    /// full. It retries a job after 1 s, and doubles that wait up to an hour. After 20 attempts, about eight hours, the job is a dead
+    /// letter.
+    pub fn create_queue(&self, name: impl Into<String>) -> GroupChangeBuilder {
+        GroupChangeBuilder::new(Arc::clone(&self.shared), name.into(), GroupAction::Create).queue()
+    }
+
+    /// Whether it is certain that no group reads the messages with this key. An empty `key_partition` stands for the key.
+    #[doc(hidden)]
+    pub async fn lacks_group(&self, key: Bytes, key_partition: Bytes) -> bool {
+        let request = broky_proto::v1::RespondersRequest { key, key_partition, age_ms: 0, groups_only: true };
+        let asked = crate::stream::ask(&self.shared, crate::transport::Method::Responders, &request, || None);
+        matches!(Box::pin(asked).await, Ok(broky_proto::v1::RespondersResponse { are_absent: true }))
+    }
+
+    /// Deletes a group without members. Returns the number of jobs that it had, or `None` when no group has this name.
+    ///
+    /// # Errors
+    /// See [`GroupChangeError`]. `Mismatch` names the members that still run.
+    pub async fn delete_group(&self, name: impl Into<String>) -> Result<Option<u64>, GroupChangeError> {
+        GroupChangeBuilder::new(Arc::clone(&self.shared), name.into(), GroupAction::Delete).delete().await
     }
 
     /// Prepares an update of a group's options or patterns. Await the returned builder to apply it. The group keeps its

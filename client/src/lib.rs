@@ -8,6 +8,8 @@
 //! - Subscribe: [`Client::subscribe`] returns a [`Subscription`], a `Stream` of [`Event`]s.
 //!   [`Subscription::next_batch`] is faster. After a reconnect the subscription resumes at its position. Messages that
 //!   the cluster no longer holds are reported as a [`Gap`].
+//! - Run jobs: [`Client::enqueue`] gives a job to a queue, with a name or a schedule. [`Client::work`] runs a handler for the
+//!   jobs of a queue.
 //! - Share work: [`Client::group`] joins a consumer group. A [`GroupMember`] receives a share of the messages, and
 //!   settles each of them. [`Client::create_group`], [`Client::update_group`] and [`Client::seek_group`] manage groups.
 //!   [`Client::jobs`] lists, retries and deletes their jobs.
@@ -74,9 +76,10 @@ pub use client::Client;
 #[doc(hidden)]
 pub use group::membership;
 pub use group::{
-    GroupBuilder, GroupChangeBuilder, GroupChangeError, GroupChanged, GroupDefinition, GroupError, GroupEvent,
-    GroupMember, GroupMessage, GroupMode, GroupSeek, GroupStart, InvalidJobId, Job, JobId, JobPage, JobState, Jobs,
-    WhenFull,
+    Cancellation, Enqueue, EnqueueError, EnqueueOutcome, Enqueued, GroupBuilder, GroupChangeBuilder, GroupChangeError,
+    GroupChanged, GroupDefinition, GroupError, GroupEvent, GroupMember, GroupMessage, GroupMode, GroupSeek, GroupStart,
+    HandlerError, InvalidJobId, Job, JobCounts, JobId, JobPage, JobState, Jobs, Schedule, Taken, TakenJob, Task,
+    Verdict, WhenFull, Work,
 };
 pub use lock::{Lock, LockBuilder, LockError};
 pub use message::{AsMessage, Message, MessageRef};

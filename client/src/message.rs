@@ -265,6 +265,6 @@ impl<M: AsMessage + ?Sized> AsMessage for &M {
     }
 }
 
-fn millis_up(time: Duration) -> u64 {
+pub(crate) fn millis_up(time: Duration) -> u64 {
     time.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX)
 }

@@ -28,6 +28,7 @@
 //! | module | subject |
 //! |---|---|
 //! | `pool`, `clock`, `options`, `stats` | containers and plain values |
+//! | `schedule`, `pace` | the due times of jobs that repeat; the rate of a group |
 //! | `members` | members and takers, their credit and turns |
 //! | `record`, `outbox` | stored records, and the actions for the coordinator |
 //! | `jobs` | the unsettled messages; `jobs/life.rs` has their states, transitions and exits |
@@ -49,10 +50,12 @@ mod limit;
 mod members;
 mod options;
 mod outbox;
+mod pace;
 mod pool;
 mod progress;
 mod record;
 mod rounds;
+mod schedule;
 mod stats;
 
 pub use catalog::{Catalog, Definition, RecordsVBucket};
@@ -62,7 +65,7 @@ pub use coordinator::{
     Remains, Settings, Starts, Step, Ticket, UPGRADED_WAIT, farewell, group_name, has_stored_reader, not_upgraded,
     stored_definitions, vbucket_of,
 };
-pub use group::{Group, Seek, UpdateError};
+pub use group::{Glance, Group, Seek, UpdateError};
 pub use jobs::{Incoming, Nack, SAVE_PERIOD};
 pub use limit::{MESSAGE_BYTES_HELD_MAX, MESSAGES_HELD_MAX, Room, Stop};
 pub use members::{

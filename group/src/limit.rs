@@ -1,9 +1,9 @@
 //! Keeps a backlog within its limit.
 //!
-//! With `drop_oldest`, a new message beyond the limit displaces as many bytes of the oldest waiting messages. A limit
-//! that falls below the backlog's size costs no message by itself. With `reject`, the group drops nothing: the
-//! coordinator lets the nodes admit only [`Limit::free_bytes`]. Messages that were already under way may exceed the
-//! limit by a margin.
+//! With `drop_oldest`, a new message beyond the limit displaces as many bytes of dead letters and waiting messages. Only a
+//! scheduled job can displace a scheduled one. A limit that falls below the backlog's size costs no message by itself. With
+//! `reject`, the group drops nothing: the coordinator lets the nodes admit only [`Limit::free_bytes`]. Messages that were
+//! already under way may exceed the limit by a margin.
 //!
 //! A job from a backup is larger than its original. So such jobs may exceed the limit by a margin, and a full backlog
 //! fits into a group with the same options.
@@ -16,7 +16,7 @@ use std::time::Duration;
 use broky_proto::limits::BACKLOG_OVERHEAD_BYTES;
 use broky_proto::time::Timestamp;
 
-use crate::jobs::{Job, Jobs};
+use crate::jobs::{Job, Jobs, Kind};
 use crate::members::Members;
 use crate::options::{Options, WhenFull};
 use crate::pool::Key;
@@ -39,6 +39,8 @@ const HISTORY_SILENCE: Duration = Duration::from_secs(1);
 pub struct Room {
     /// The backlog's limit in bytes, unless the option `backlog_max` is lower.
     pub backlog_bytes: usize,
+    /// Whether that limit is lower than usual, because the nodes lack room.
+    pub is_short: bool,
     /// The group assigns no more messages while its members hold this many bytes.
     pub outstanding_bytes: usize,
     /// When this many messages are unsaved, the group saves them at once. At most [`MESSAGES_HELD_MAX`].
@@ -60,12 +62,23 @@ pub enum Stop {
     Suspect,
 }
 
+/// The bytes that a full backlog must drop.
+pub(crate) struct Excess {
+    pub(crate) bytes: usize,
+    /// Scheduled jobs may give up at most this many of them.
+    pub(crate) scheduled_bytes: usize,
+    /// Whether other groups are the cause: see [`Room::is_short`].
+    pub(crate) is_short: bool,
+}
+
 /// Decides whether a group may read and deliver, and how many bytes it must save or drop.
 #[derive(Default)]
 pub(crate) struct Limit {
     room: Room,
     /// The bytes that have arrived beyond the limit, and have displaced nothing yet.
     excess_bytes: usize,
+    /// The part of them that has arrived in scheduled jobs.
+    scheduled_excess_bytes: usize,
     /// The group counts as reading history until this many bytes of newer messages have arrived in a row. Shards finish
     /// their history at different times.
     history_bytes: usize,
@@ -76,7 +89,7 @@ pub(crate) struct Limit {
 impl Default for Room {
     fn default() -> Self {
         let (backlog_bytes, outstanding_bytes) = (usize::MAX, MESSAGE_BYTES_HELD_MAX);
-        Self { backlog_bytes, outstanding_bytes, unsaved_messages: MESSAGES_HELD_MAX, may_save: true }
+        Self { backlog_bytes, is_short: false, outstanding_bytes, unsaved_messages: MESSAGES_HELD_MAX, may_save: true }
     }
 }
 
@@ -167,7 +180,11 @@ impl Limit {
             self.history_bytes = self.history_bytes.saturating_sub(cost());
         } else if jobs.backlog_bytes() > limit {
             let limit = if jobs[key].is_restored() { self.restore_bytes_max(options) } else { limit };
-            self.excess_bytes += jobs.backlog_bytes().saturating_sub(limit).min(cost());
+            let excess_bytes = jobs.backlog_bytes().saturating_sub(limit).min(cost());
+            self.excess_bytes += excess_bytes;
+            if jobs[key].kind() == Some(Kind::Scheduled) {
+                self.scheduled_excess_bytes += excess_bytes;
+            }
         }
     }
 
@@ -176,16 +193,22 @@ impl Limit {
         self.excess_bytes > 0
     }
 
-    /// The size to which the group must now shrink its backlog, for the jobs that have arrived beyond the limit. `None`
-    /// when the group must drop nothing.
-    pub(crate) fn take_target_bytes(&mut self, jobs: &Jobs, options: &Options) -> Option<usize> {
-        let size = jobs.backlog_bytes();
-        self.excess_bytes = self.excess_bytes.min(size.saturating_sub(self.bytes_max(options)));
+    /// The bytes that the group must now drop, for the jobs that have arrived beyond the limit. `None` when it must drop
+    /// nothing.
+    pub(crate) fn take_excess(&mut self, jobs: &Jobs, options: &Options) -> Option<Excess> {
+        self.excess_bytes = self.excess_bytes.min(jobs.backlog_bytes().saturating_sub(self.bytes_max(options)));
+        let scheduled_bytes = std::mem::take(&mut self.scheduled_excess_bytes);
         if options.when_full == WhenFull::Reject {
             return None;
         }
-        let target = size - std::mem::take(&mut self.excess_bytes);
-        self.room.may_save.then_some(target)
+        let bytes = std::mem::take(&mut self.excess_bytes);
+        (self.room.may_save && bytes > 0).then_some(Excess { bytes, scheduled_bytes, is_short: self.room.is_short })
+    }
+
+    /// The bytes of enqueued jobs for which the backlog has room.
+    pub(crate) fn enqueue_bytes(&self, jobs: &Jobs, options: &Options, is_restored: bool) -> usize {
+        let limit = if is_restored { self.restore_bytes_max(options) } else { self.bytes_max(options) };
+        limit.saturating_sub(jobs.backlog_bytes())
     }
 
     /// Ends the reading of history when the coordinator has read none for [`HISTORY_SILENCE`], although it could.

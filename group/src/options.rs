@@ -20,6 +20,7 @@ const DEADLINE_MS_MAX: u64 = 24 * 60 * 60 * 1_000;
 const BACKOFF_MAX_DEFAULT: Duration = Duration::from_secs(30);
 /// Broky 0.3 knows this many options, and refuses other names.
 const RELEASED_OPTIONS: usize = 7;
+const NO_RATE: &str = "none";
 /// An error shows at most this many bytes of the patterns or key_partitions.
 const SHOWN_BYTES_MAX: usize = 200;
 
@@ -97,6 +98,29 @@ pub enum WhenFull {
     Reject,
 }
 
+/// The most deliveries of a group in a second, in millionths.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Rate(u64);
+
+impl Rate {
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the range is checked")]
+    fn parse(text: &str) -> Option<Self> {
+        let per_second = text.parse::<f64>().ok().filter(|it| *it == 0.0 || (1e-5..=1e6).contains(it))?;
+        Some(Self(f64::round(per_second * 1e6) as u64))
+    }
+
+    /// The time between two deliveries. `None` for the rate 0, which pauses the group.
+    pub(crate) fn interval(self) -> Option<Duration> {
+        (self.0 > 0).then(|| Duration::from_nanos(1_000_000_000_000_000_u64.div_ceil(self.0)))
+    }
+}
+
+impl fmt::Display for Rate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.0 as f64 / 1e6)
+    }
+}
+
 /// The options that a member or an operator has stated. The default states nothing.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Stated {
@@ -105,6 +129,8 @@ pub struct Stated {
     /// Empty when the patterns and key_partitions are not stated.
     patterns: Vec<Bytes>,
     key_partitions: Vec<Bytes>,
+    /// Whether a new group begins with [`Options::of_queue`].
+    pub(crate) is_queue: bool,
 }
 
 /// The options of a group. [`Options::parse`] lists their names and values.
@@ -127,6 +153,7 @@ pub struct Options {
     pub(crate) backoff_max: Duration,
     /// The group ends after this time without members, and that is no loss. It is the longest time that a member has stated.
     pub(crate) idle: Option<Duration>,
+    pub(crate) rate: Option<Rate>,
     pub(crate) patterns: Vec<Bytes>,
     pub(crate) key_partitions: Vec<Bytes>,
 }
@@ -172,6 +199,7 @@ impl Default for Options {
             backoff: Duration::ZERO,
             backoff_max: BACKOFF_MAX_DEFAULT,
             idle: None,
+            rate: None,
             patterns: Vec::new(),
             key_partitions: Vec::new(),
         }
@@ -193,11 +221,24 @@ impl Options {
     /// | `backoff_ms` | 0 to 86,400,000 | 0 |
     /// | `backoff_max_ms` | 0 to 86,400,000 | 30,000 |
     /// | `idle_ms` | at least 1,000; it can only grow | the node's time |
+    /// | `rate` | deliveries a second: 0.00001 to 1,000,000; 0 pauses the group | `none` |
     ///
     /// # Errors
     /// See [`OptionError`].
     pub fn parse<'a>(values: impl IntoIterator<Item = (&'a str, &'a str)>) -> Result<Self, OptionError> {
         Self::default().with(&Stated::parse(values)?)
+    }
+
+    /// The defaults of a *queue*. It drops no job, and retries a job for about eight hours.
+    pub(crate) fn of_queue(name: &GroupName) -> Self {
+        Self {
+            when_full: WhenFull::Reject,
+            max_attempts: 20,
+            backoff: Duration::from_secs(1),
+            backoff_max: Duration::from_secs(3_600),
+            patterns: vec![name.0.clone().into()],
+            ..Self::default()
+        }
     }
 
     /// These options, with the stated ones in their place.
@@ -237,7 +278,7 @@ impl Options {
 
     /// The name and value of each option in which the members must agree.
     #[must_use]
-    pub fn values(&self) -> [(&'static str, String); 9] {
+    pub fn values(&self) -> [(&'static str, String); 10] {
         let mode = match self.mode {
             Mode::RoundRobin => "round_robin",
             Mode::KeyAffinity => "key_affinity",
@@ -261,21 +302,28 @@ impl Options {
             ("when_full", when_full.to_owned()),
             ("backoff_ms", self.backoff.as_millis().to_string()),
             ("backoff_max_ms", self.backoff_max.as_millis().to_string()),
+            ("rate", self.rate.map_or_else(|| NO_RATE.to_owned(), |rate| rate.to_string())),
         ]
     }
 
-    /// Like [`Options::values`], for records and members. Omits the back-off while it has its defaults, so that older nodes
-    /// can run the group.
+    /// Like [`Options::values`], for records and members. Omits the back-off and the rate while they have their
+    /// defaults, so that older nodes can run the group.
     pub(crate) fn portable_values(&self) -> impl Iterator<Item = (&'static str, String)> {
         self.values()
             .into_iter()
-            .take(if self.has_own_backoff() { usize::MAX } else { RELEASED_OPTIONS })
+            .take(if self.has_own_backoff() { RELEASED_OPTIONS + 2 } else { RELEASED_OPTIONS })
+            .chain(self.rate.map(|rate| ("rate", rate.to_string())))
             .chain(self.idle.map(|idle| ("idle_ms", idle.as_millis().to_string())))
     }
 
     /// Whether broky 0.3 would refuse these options.
     pub(crate) fn needs_jobs(&self) -> bool {
         self.has_own_backoff() || self.idle.is_some() || self.max_attempts > 0 && self.dead_letter_key.is_empty()
+    }
+
+    /// Whether the rate is 0.
+    pub(crate) fn is_paused(&self) -> bool {
+        self.rate == Some(Rate(0))
     }
 
     fn has_own_backoff(&self) -> bool {
@@ -306,12 +354,15 @@ impl Options {
         self.when_full
     }
 
-    /// Checks that the stated options are the same as these. Ignores `start`.
+    /// Checks that the stated options are the same as these. Ignores `start`, and the rate of a paused group.
     ///
     /// # Errors
     /// [`OptionError::Differs`] for the first difference.
     pub fn check_same(&self, stated: &Stated) -> Result<(), OptionError> {
-        let member = Self { start: self.start, ..self.with(stated)? };
+        let mut member = Self { start: self.start, ..self.with(stated)? };
+        if self.is_paused() {
+            member.rate = self.rate;
+        }
         let mut pairs = self.values().into_iter().zip(member.values());
         if let Some(((option, group), (_, member))) = pairs.find(|(group, member)| group != member) {
             return Err(OptionError::Differs { option, group, member });
@@ -381,6 +432,11 @@ impl Options {
                 let ms = ms.ok_or_else(|| error("idle_ms", "a number of milliseconds from 1000 on"))?;
                 self.idle = self.idle.max(Some(Duration::from_millis(ms)));
             }
+            "rate" if value == NO_RATE => self.rate = None,
+            "rate" => {
+                let expected = "a number of deliveries a second from 0.00001 to 1000000, 0 for a pause, or none";
+                self.rate = Some(Rate::parse(value).ok_or_else(|| error("rate", expected))?);
+            }
             unknown => return Err(OptionError::Unknown(unknown.to_owned())),
         }
         Ok(())
@@ -404,6 +460,11 @@ impl Stated {
         Self { patterns, key_partitions, ..self }
     }
 
+    /// Whether an option or the patterns are stated.
+    pub(crate) fn has_any(&self) -> bool {
+        self.has_patterns() || !self.values.is_empty()
+    }
+
     /// Whether the patterns are stated.
     #[must_use]
     pub fn has_patterns(&self) -> bool {
@@ -414,7 +475,7 @@ impl Stated {
 impl From<Options> for Stated {
     fn from(options: Options) -> Self {
         let values = options.values().into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
-        Self { values, patterns: options.patterns, key_partitions: options.key_partitions }
+        Self { values, patterns: options.patterns, key_partitions: options.key_partitions, is_queue: false }
     }
 }
 

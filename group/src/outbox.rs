@@ -16,6 +16,8 @@ pub struct Outbox {
     pub recalls: Vec<(MemberId, VBucketId, Offset)>,
     /// Messages to send to members, in this order.
     pub assignments: Vec<Assignment>,
+    /// Whether the members must get the recalls and the assignments only when the next batch of records is committed.
+    pub is_fenced: bool,
     /// Answers for takers. Send them when the next batch of records is committed.
     pub taken: Vec<Taken>,
     /// Messages to push to the dead letter key, once the next batch of records is committed. Retry each push until the message is committed, then call

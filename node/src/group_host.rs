@@ -50,7 +50,7 @@ impl broky_group::Gate for SharedGate {
     fn new(grant: &Grant) -> Option<Self> {
         let list = |list: &[Vec<u8>]| list.iter().cloned().map(Bytes::from).collect::<Vec<_>>();
         let interest = InterestKey::parse(&list(&grant.patterns), &list(&grant.key_partitions)).ok()?;
-        Some(Self(Arc::new(Gate::new(grant.group.clone(), interest, grant.message_bytes_max))))
+        Some(Self(Arc::new(Gate::new(grant.group.clone(), interest, grant.message_bytes_max).with_cure(&grant.cure))))
     }
 
     fn grant(&self, bytes: u64) -> u64 {

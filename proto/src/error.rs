@@ -15,6 +15,9 @@ pub const TOKEN_EXPIRED: &str = "TOKEN_EXPIRED";
 /// The reason of such a call. It must not change either.
 pub const TOKEN_EXPIRED_REASON: &str = "the token has expired";
 
+/// The end of the reason when a call needs a group that does not exist. It must not change either.
+pub const NO_SUCH_GROUP: &str = "no group has this name";
+
 /// The gRPC status codes that broky uses, by number.
 ///
 /// Source: <https://grpc.io/docs/guides/status-codes/>.

@@ -7,6 +7,7 @@
 //! - [`frame`] implements gRPC's length-prefixed framing.
 //! - [`error`] holds the stable error codes.
 //! - [`read`] builds the requests with which a node reads at the leaders.
+//! - [`job`] names the place and the headers of enqueued jobs.
 //! - [`request`] names the headers of requests and replies.
 //! - [`system`] names the keys that broky itself uses.
 //! - [`units`] parses sizes.
@@ -21,6 +22,7 @@ pub mod error;
 pub mod forward;
 pub mod frame;
 pub mod id;
+pub mod job;
 pub mod limits;
 pub mod peer;
 pub mod planted;

@@ -97,6 +97,14 @@ pub enum Bug {
     DiscardSurvivor,
     /// After a leader change, a producer sends to the new leader while earlier messages of the vbucket wait in the old lane.
     OvertakeOldLane,
+    /// When other groups fill a node, the limit of a backlog follows its size downwards, and new jobs displace scheduled ones.
+    ErodeBacklog,
+    /// A seek drops scheduled jobs and dead letters like waiting jobs.
+    SeekDropsParked,
+    /// A full backlog drops its oldest jobs, whatever their state.
+    DropByAge,
+    /// A coordinator sends a named job to a member before it has stored the delivery.
+    UnfencedDelivery,
 }
 
 /// The bug was not planted, because only builds with debug assertions contain the deliberate bugs.
@@ -106,7 +114,7 @@ pub struct NotInThisBuild;
 
 impl Bug {
     /// Every bug that the simulator can plant.
-    pub const ALL: [Self; 39] = [
+    pub const ALL: [Self; 43] = [
         Self::AckBeforeIsr,
         Self::TruncateByHw,
         Self::ForgetProducers,
@@ -146,6 +154,10 @@ impl Bug {
         Self::NewHostProducer,
         Self::DiscardSurvivor,
         Self::OvertakeOldLane,
+        Self::ErodeBacklog,
+        Self::SeekDropsParked,
+        Self::DropByAge,
+        Self::UnfencedDelivery,
     ];
 
     /// The name of the bug in `sim --plant NAME`.
@@ -191,6 +203,10 @@ impl Bug {
             Self::NewHostProducer => "new-host-producer",
             Self::DiscardSurvivor => "discard-survivor",
             Self::OvertakeOldLane => "overtake-old-lane",
+            Self::ErodeBacklog => "erode-backlog",
+            Self::SeekDropsParked => "seek-drops-parked",
+            Self::DropByAge => "drop-by-age",
+            Self::UnfencedDelivery => "unfenced-delivery",
         }
     }
 

@@ -22,7 +22,7 @@ use crate::timeout::TIMEOUT_MAX;
 use crate::transport::ConnectError;
 
 /// The maximum number of messages that a group lets one member hold.
-const CREDIT_MAX: u64 = 16_384;
+pub(super) const CREDIT_MAX: u64 = 16_384;
 
 /// The settings for joining a consumer group. `Client::group` creates this builder. Await it to join.
 ///
@@ -38,6 +38,7 @@ const CREDIT_MAX: u64 = 16_384;
 /// # Ok(())
 /// # }
 /// ```
+#[derive(Clone)]
 #[must_use = "the client joins when this value is awaited"]
 pub struct GroupBuilder {
     shared: Arc<Shared>,
@@ -49,7 +50,7 @@ impl GroupBuilder {
     pub(crate) fn new(shared: Arc<Shared>, group: String, patterns: Vec<Bytes>) -> Self {
         // The protocol does not allow 0 as a member's id.
         let member_id = random().max(1);
-        let name = default_name();
+        let name = default_name().replacen('@', &format!("[{}]@", std::process::id()), 1);
         let join =
             v1::Join { group, patterns, member_id, name, credit: 256, confirms_gaps: true, ..v1::Join::default() };
         Self { shared, join, silence_timeout: Duration::from_secs(3) }
@@ -71,7 +72,13 @@ impl GroupBuilder {
         self
     }
 
-    /// Sets the member's name, for people. Default: `program@host`.
+    /// Creates the group as a *queue*, if it does not exist: see [`Client::create_queue`](crate::Client::create_queue).
+    pub fn queue(mut self) -> Self {
+        self.join.is_queue = true;
+        self
+    }
+
+    /// Sets the member's name, for people. Default: `program[pid]@host`.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.join.name = name.into();
         self
@@ -82,6 +89,11 @@ impl GroupBuilder {
     pub fn silence_timeout(mut self, timeout: Duration) -> Self {
         self.silence_timeout = timeout.min(TIMEOUT_MAX);
         self
+    }
+
+    /// How long the client waits for a node.
+    pub(super) fn patience(&self) -> Duration {
+        self.shared.pool.connect_timeout()
     }
 
     async fn join(self) -> Result<GroupMember, GroupError> {

@@ -9,7 +9,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use broky_proto::v1::{self, ConsumeRequest, ErrorCode, GroupAction, consume_request::Request};
+use broky_proto::error::NO_SUCH_GROUP;
+use broky_proto::frame::encode;
+use broky_proto::v1::{self, ConsumeRequest, ErrorCode, GroupAction, JobsAction, consume_request::Request};
 use bytes::Bytes;
 
 use thiserror::Error;
@@ -18,8 +20,9 @@ use super::definition::GroupDefinition;
 use super::driver::coordinator;
 use super::options::{GroupMode, GroupStart, WhenFull, option_setters};
 use crate::client::Shared;
-use crate::stream::{OpenError, ask};
+use crate::stream::{OpenError, ask_encoded};
 
+use crate::topology::Topology;
 use crate::transport::{CallError, ConnectError, Method};
 
 /// Where a group continues after `Client::seek_group`.
@@ -27,7 +30,7 @@ use crate::transport::{CallError, ConnectError, Method};
 pub enum GroupSeek {
     /// The group continues with the oldest messages in its backlog and in the nodes' memory, including settled ones.
     Earliest,
-    /// The group drops its backlog, and continues with new messages.
+    /// The group drops its waiting messages, and continues with new ones. Each seek keeps the scheduled jobs and the dead letters.
     Live,
     /// The group continues with the messages that were stored at this time or later.
     Since(SystemTime),
@@ -43,6 +46,8 @@ pub struct GroupChanged {
     pub definition: GroupDefinition,
     /// A remark for people, such as that a seek reaches beyond the oldest message. Usually empty.
     pub note: String,
+    /// The number of waiting jobs that a seek has dropped.
+    pub dropped: u64,
 }
 
 /// Why a group was not created or changed. After every error but `Unconfirmed` and `InvalidResponse`, the last attempt
@@ -104,6 +109,11 @@ impl From<OpenError> for GroupChangeError {
                 ErrorCode::LimitExceeded => Self::LimitExceeded(message),
                 // An older node does not know this first request.
                 ErrorCode::Unimplemented | ErrorCode::ProtocolViolation => Self::Unsupported(message),
+                ErrorCode::Malformed
+                    if message.ends_with("has no known action") || message.ends_with("unknown group option `rate`") =>
+                {
+                    Self::Unsupported(format!("this needs version 0.5.0 at all nodes: {message}"))
+                }
                 code => Self::Refused { code, reason: message },
             },
             OpenError::Refused(error) => Self::InvalidResponse(error.to_string()),
@@ -150,7 +160,24 @@ impl GroupChangeBuilder {
         let Self { shared, change } = self;
         let response = ask_coordinator(&shared, change.group.clone(), Request::Change(change)).await?;
         let missing = || GroupChangeError::InvalidResponse("no definition of the group".to_owned());
-        Ok(GroupChanged { definition: response.definition.ok_or_else(missing)?.into(), note: response.note })
+        Ok(GroupChanged {
+            definition: response.definition.ok_or_else(missing)?.into(),
+            note: response.note,
+            dropped: response.dropped,
+        })
+    }
+
+    pub(crate) fn queue(mut self) -> Self {
+        self.change.is_queue = true;
+        self
+    }
+
+    pub(crate) async fn delete(self) -> Result<Option<u64>, GroupChangeError> {
+        match ask_coordinator(&self.shared, self.change.group.clone(), Request::Change(self.change)).await {
+            Ok(response) => Ok(Some(response.dropped)),
+            Err(GroupChangeError::Mismatch(reason)) if reason.ends_with(NO_SUCH_GROUP) => Ok(None),
+            Err(error) => Err(error),
+        }
     }
 }
 
@@ -172,7 +199,24 @@ pub(super) async fn ask_coordinator(
     if shared.is_closed() {
         return Err(GroupChangeError::Connect(ConnectError::Closed));
     }
-    let map = shared.feed.subscribe();
-    let wanted = move || coordinator(map.borrow().as_ref()?, &group);
-    Ok(ask(shared, Method::Consume, &ConsumeRequest { request: Some(request) }, wanted).await?)
+    // The end of the requests would tell the coordinator that a taker has gone.
+    let stays_open = matches!(&request, Request::Jobs(jobs) if jobs.action() == JobsAction::Take);
+    let request = encode(&ConsumeRequest { request: Some(request) });
+    let mut map = shared.feed.subscribe();
+    loop {
+        let seen = map.clone();
+        let name = group.clone();
+        let wanted = move || coordinator(seen.borrow().as_ref()?, &name);
+        let first = wanted();
+        // A paused coordinator does not end the call.
+        let has_moved = |map: &Option<Arc<Topology>>| {
+            first.is_some()
+                && map.as_ref().and_then(|map| coordinator(map, &group)).is_some_and(|now| Some(now) != first)
+        };
+        tokio::select! {
+            biased;
+            response = ask_encoded(shared, Method::Consume, request.clone(), stays_open, wanted) => return Ok(response?),
+            true = async { map.wait_for(has_moved).await.is_ok() } => {}
+        }
+    }
 }

@@ -11,8 +11,14 @@ const ACK_DEADLINE: Duration = Duration::from_secs(30);
 /// The options that every node knows.
 const BASIC_OPTIONS: [&str; 5] = ["mode", "start", "ack_deadline_ms", "max_attempts", "dead_letter_key"];
 /// The options that older nodes refuse, with their defaults.
-const LATER_OPTIONS: [(&str, &str); 4] =
-    [("backoff_ms", "0"), ("backoff_max_ms", "30000"), ("backlog_max", "0"), ("when_full", "drop_oldest")];
+const LATER_OPTIONS: [(&str, &str); 6] = [
+    ("rate", "none"),
+    ("idle_ms", ""),
+    ("backoff_ms", "0"),
+    ("backoff_max_ms", "30000"),
+    ("backlog_max", "0"),
+    ("when_full", "drop_oldest"),
+];
 
 /// The patterns and options of a consumer group.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]

@@ -13,6 +13,7 @@ use thiserror::Error;
 
 use super::change::{GroupChangeError, ask_coordinator};
 use super::definition::GroupDefinition;
+use super::enqueue::Schedule;
 use crate::client::{Client, Shared};
 use crate::subscription::Received;
 
@@ -20,7 +21,7 @@ use crate::subscription::Received;
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Jobs {
-    shared: Arc<Shared>,
+    pub(super) shared: Arc<Shared>,
     request: JobsRequest,
 }
 
@@ -36,6 +37,8 @@ pub enum JobState {
     Running,
     /// The job is a dead letter.
     Dead,
+    /// The job is done, and its window still holds its name. Only [`Jobs::get`] returns this state.
+    Done,
 }
 
 /// Identifies a job. Its text is `VBUCKET:OFFSET`.
@@ -72,6 +75,16 @@ pub struct Job {
     pub expires_in: Option<Duration>,
     /// The name of the member that has the job, or empty.
     pub member: String,
+    /// The name of an enqueued job, while it is the latest job with this name.
+    pub name: Option<String>,
+    /// The schedule of which this job is the next or the present run.
+    pub schedule: Option<Schedule>,
+    /// The rest of the name's window.
+    pub window_left: Option<Duration>,
+    /// Whether the job is from `Client::enqueue`, and not from a push.
+    pub is_enqueued: bool,
+    /// Whether the job is replaced or cancelled, and only waits for its worker.
+    pub is_replaced: bool,
 }
 
 /// Some jobs, ordered by their ids.
@@ -94,6 +107,9 @@ pub struct JobPage {
     /// The room for jobs from a backup. 0 at older nodes.
     #[doc(hidden)]
     pub restore_bytes: u64,
+    /// No job that is enqueued after this page has a lower offset.
+    #[doc(hidden)]
+    pub enqueued_end: u64,
 }
 
 impl Client {
@@ -151,13 +167,25 @@ impl Jobs {
     /// # Errors
     /// See [`GroupChangeError`].
     pub async fn page(&self, from: Option<JobId>, max: u32) -> Result<JobPage, GroupChangeError> {
+        self.list(JobsAction::List, from, max).await
+    }
+
+    /// For a backup: the jobs that were enqueued from this id on, done or not. See `JOBS_ACTION_TRAIL`.
+    #[doc(hidden)]
+    pub async fn trail(&self, from: JobId) -> Result<JobPage, GroupChangeError> {
+        self.list(JobsAction::Trail, Some(from), 0).await
+    }
+
+    async fn list(&self, action: JobsAction, from: Option<JobId>, max: u32) -> Result<JobPage, GroupChangeError> {
         let request = JobsRequest { from: from.map(JobId::place), max, ..self.request.clone() };
-        let (JobsResponse { jobs, next, free_bytes, has_unread, positions, restore_bytes, .. }, definition) =
-            self.ask(JobsAction::List, request).await?;
+        let (
+            JobsResponse { jobs, next, free_bytes, has_unread, positions, restore_bytes, enqueued_end, .. },
+            definition,
+        ) = self.ask(action, request).await?;
         let jobs = jobs.into_iter().map(Job::decode).collect::<Option<_>>().ok_or_else(invalid)?;
         let next = next.map(|it| it.vbucket.try_into().map(|vbucket| JobId(VBucketId(vbucket), Offset(it.offset))));
         let next = next.transpose().map_err(|_| invalid())?;
-        Ok(JobPage { jobs, next, definition, free_bytes, has_unread, positions, restore_bytes })
+        Ok(JobPage { jobs, next, definition, free_bytes, has_unread, positions, restore_bytes, enqueued_end })
     }
 
     /// Lets the selected dead or delayed jobs run now, and returns their number. A dead job gets all its attempts again. After a
@@ -169,7 +197,7 @@ impl Jobs {
         Ok(self.ask(JobsAction::Retry, self.request.clone()).await?.0.count)
     }
 
-    /// Deletes the selected jobs, except running ones, and returns their number.
+    /// Deletes the selected jobs, except those that a worker has begun, and returns their number.
     ///
     /// # Errors
     /// As for [`Jobs::retry`].
@@ -177,7 +205,12 @@ impl Jobs {
         Ok(self.ask(JobsAction::Delete, self.request.clone()).await?.0.count)
     }
 
-    async fn ask(
+    /// A request without the selection.
+    pub(super) fn of_group(&self) -> JobsRequest {
+        JobsRequest { group: self.request.group.clone(), stale: self.request.stale, ..JobsRequest::default() }
+    }
+
+    pub(super) async fn ask(
         &self,
         action: JobsAction,
         mut request: JobsRequest,
@@ -189,7 +222,7 @@ impl Jobs {
 }
 
 impl JobState {
-    /// All states that this version knows.
+    /// The states that a list can have.
     pub const ALL: &[Self] = &[Self::Waiting, Self::Delayed, Self::Running, Self::Dead];
 
     /// The name in lower case, such as `dead`.
@@ -204,6 +237,7 @@ impl JobState {
             Self::Delayed => (v1::JobState::Delayed, "delayed"),
             Self::Running => (v1::JobState::Running, "running"),
             Self::Dead => (v1::JobState::Dead, "dead"),
+            Self::Done => (v1::JobState::Done, "done"),
         }
     }
 }
@@ -238,8 +272,8 @@ impl FromStr for JobId {
 }
 
 impl Job {
-    fn decode(job: v1::Job) -> Option<Self> {
-        let state = *JobState::ALL.iter().find(|state| state.parts().0 == job.state())?;
+    pub(super) fn decode(job: v1::Job) -> Option<Self> {
+        let state = *JobState::ALL.iter().chain([&JobState::Done]).find(|state| state.parts().0 == job.state())?;
         let encoded = job.message?.encode_to_vec();
         let span = Span { start: 0, len: encoded.len().try_into().ok()? };
         let fields = Fields::scan(&encoded).ok().filter(|fields| fields.checksum(&encoded) == fields.crc32)?;
@@ -256,10 +290,15 @@ impl Job {
             is_scheduled: job.is_scheduled,
             expires_in: time(job.ttl_left_ms.into()),
             member: job.member,
+            name: Some(job.name).filter(|name| !name.is_empty()),
+            schedule: job.schedule.map(Schedule::from),
+            window_left: time(job.window_left_ms.into()),
+            is_enqueued: job.is_enqueued,
+            is_replaced: job.is_replaced,
         })
     }
 }
 
-fn invalid() -> GroupChangeError {
+pub(super) fn invalid() -> GroupChangeError {
     GroupChangeError::InvalidResponse("the jobs are missing or damaged".to_owned())
 }

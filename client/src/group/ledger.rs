@@ -264,6 +264,11 @@ impl Ledger {
         (reported, self.credit_left)
     }
 
+    /// Sets the number of messages that the member may hold. Credit that it has granted remains.
+    pub(super) fn set_credit(&mut self, credit_max: u64) {
+        self.credit_max = credit_max;
+    }
+
     /// The number of messages that the member holds.
     pub(super) fn held(&self) -> usize {
         self.held.len()

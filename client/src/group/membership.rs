@@ -185,6 +185,10 @@ impl Membership {
         self.is_draining && self.epoch.is_some() && self.ledger.held() == self.messages.len()
     }
 
+    pub(super) fn set_credit(&mut self, credit: u64) {
+        self.ledger.set_credit(credit);
+    }
+
     /// Asks the coordinator to restart the ack deadline of a message.
     pub fn extend(&mut self, delivery: Delivery) {
         self.ledger.extend(delivery);

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use broky_proto::id::{Epoch, Offset, VBucketId};
 use broky_proto::limits::ERROR_BYTES_MAX;
@@ -83,6 +83,18 @@ impl GroupMessage {
     #[must_use]
     pub fn attempt(&self) -> u32 {
         self.delivered.attempt
+    }
+
+    /// The name with which the job was enqueued.
+    #[must_use]
+    pub fn name(&self) -> Option<&str> {
+        super::enqueue::name_of(&self.view())
+    }
+
+    /// For a run of a schedule: its due time. Each run has another one.
+    #[must_use]
+    pub fn due(&self) -> Option<SystemTime> {
+        super::enqueue::due_of(&self.view())
     }
 
     /// The epoch of the coordinator that delivered the message. It rises each time that the group gets another

@@ -9,22 +9,28 @@
 //! - [`session`] connects the application, the messages and the stream.
 //! - [`driver`] is the background task that receives messages, and joins again after a break.
 //!
-//! [`change`] creates and changes groups without joining them.
+//! [`work`] runs a handler on such a member. The other calls need no membership: [`change`] creates and changes groups,
+//! [`enqueue`] and [`orders`] add jobs, and [`jobs`], [`named`] and [`take`] act on them.
 
 mod builder;
 mod change;
 mod definition;
 mod driver;
+mod enqueue;
 mod error;
 mod failures;
 mod jobs;
 mod ledger;
 pub mod membership;
 mod message;
+mod named;
 mod options;
+mod orders;
 mod recent;
 mod response;
 mod session;
+mod take;
+mod work;
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -38,11 +44,16 @@ pub use self::builder::GroupBuilder;
 pub use self::change::{GroupChangeBuilder, GroupChangeError, GroupChanged, GroupSeek};
 pub use self::definition::GroupDefinition;
 use self::driver::Connection;
+pub use self::enqueue::{Enqueue, EnqueueError, EnqueueOutcome, Enqueued, Schedule};
 pub use self::error::GroupError;
 pub use self::jobs::{InvalidJobId, Job, JobId, JobPage, JobState, Jobs};
 pub use self::message::GroupMessage;
+pub use self::named::{Cancellation, JobCounts};
 pub use self::options::{GroupMode, GroupStart, WhenFull};
+pub(crate) use self::orders::Orders;
 pub(crate) use self::session::Session;
+pub use self::take::{Taken, TakenJob};
+pub use self::work::{HandlerError, Task, Verdict, Work};
 use crate::stream::LastFailure;
 use crate::subscription::{Gap, Loss, Outage};
 
@@ -110,6 +121,18 @@ impl GroupMember {
         let session = Arc::clone(&self.session);
         session.drain();
         async move { session.finished().await }
+    }
+
+    /// Changes the number of messages that this member can hold without settling them, from 1 to 16,384. A higher credit applies at
+    /// once. After a lower one, the group may still send the messages that the member has allowed before.
+    pub fn set_credit(&self, messages: u64) {
+        self.session.set_credit(messages.clamp(1, builder::CREDIT_MAX));
+    }
+
+    /// Whether the group limits its deliveries a second.
+    #[must_use]
+    pub fn has_rate(&self) -> bool {
+        self.session.with_definition(|definition| definition.options.contains_key("rate"))
     }
 
     /// The group's present patterns and options. With a node of version 0.2.0, only those that this member has stated.

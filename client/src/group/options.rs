@@ -110,6 +110,17 @@ macro_rules! option_setters {
             self.option("backoff_max_ms", longest.as_millis().to_string())
         }
 
+        /// Limits the whole group to this many deliveries a second, evenly spaced. 0 pauses the group, and `f64::INFINITY`
+        /// removes the limit. Default: no limit. It needs version 0.5.0 at all nodes.
+        pub fn rate(self, per_second: f64) -> Self {
+            self.option("rate", if per_second == f64::INFINITY { "none".to_owned() } else { per_second.to_string() })
+        }
+
+        /// Makes the group temporary: it ends with its messages after this time without members, at least a second.
+        pub fn idle(self, idle: Duration) -> Self {
+            self.option("idle_ms", idle.as_millis().to_string())
+        }
+
         /// Sets an option by its name in [`GroupDefinition::options`](crate::GroupDefinition::options).
         pub fn option(mut self, name: &str, value: impl Into<String>) -> Self {
             self.$request.options.insert(name.to_owned(), value.into());

@@ -131,6 +131,10 @@ impl Session {
         self.change(Membership::drain);
     }
 
+    pub(super) fn set_credit(&self, credit: u64) {
+        self.change(|membership| membership.set_credit(credit));
+    }
+
     pub(super) fn extend(&self, delivery: Delivery) {
         self.change(|membership| membership.extend(delivery));
     }

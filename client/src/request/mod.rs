@@ -158,7 +158,7 @@ async fn lacks_responders(client: &Client, keys: (Bytes, Bytes), begun: Instant)
     }
     let asked = Instant::now();
     let (key, key_partition) = keys.clone();
-    let request = RespondersRequest { key, key_partition, age_ms: ttl_ms(asked - begun) };
+    let request = RespondersRequest { key, key_partition, age_ms: ttl_ms(asked - begun), groups_only: false };
     if let Ok(RespondersResponse { are_absent: true }) =
         Box::pin(ask(&client.shared, Method::Responders, &request, || None)).await
     {

@@ -1,6 +1,7 @@
 //! A call with one request and one response. When it breaks, the client repeats it until the connect timeout.
 
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use broky_proto::frame::encode;
@@ -9,7 +10,7 @@ use prost::Message;
 
 use super::{Call, LastFailure, OpenError, Opening};
 use crate::client::Shared;
-use crate::transport::{CallError, Method, RequestBody};
+use crate::transport::{CallError, Method, Outgoing, RequestBody};
 
 /// When a node does not answer for this long, the client tries another node.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -17,8 +18,12 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 struct Question<W> {
     method: Method,
     request: Bytes,
+    stays_open: bool,
     wanted: W,
 }
+
+/// A request body that does not end after its only request.
+struct Lasting(Option<Bytes>);
 
 /// Makes the call. `wanted` returns the address of the best node, if there is one.
 pub(crate) async fn ask<R: Message + Default>(
@@ -27,7 +32,18 @@ pub(crate) async fn ask<R: Message + Default>(
     request: &impl Message,
     wanted: impl Fn() -> Option<Arc<str>> + Send + Sync + 'static,
 ) -> Result<R, OpenError> {
-    let call = Question { method, request: encode(request), wanted };
+    ask_encoded(shared, method, encode(request), false, wanted).await
+}
+
+/// Like [`ask`], for a request with its gRPC prefix. With `stays_open`, the requests end only with the call.
+pub(crate) async fn ask_encoded<R: Message + Default>(
+    shared: &Arc<Shared>,
+    method: Method,
+    request: Bytes,
+    stays_open: bool,
+    wanted: impl Fn() -> Option<Arc<str>> + Send + Sync + 'static,
+) -> Result<R, OpenError> {
+    let call = Question { method, request, stays_open, wanted };
     let opening = Opening {
         shared: Arc::clone(shared),
         call,
@@ -44,10 +60,17 @@ impl<W: Fn() -> Option<Arc<str>> + Send + Sync + 'static> Call for Question<W> {
     }
 
     fn begin(&self) -> RequestBody {
-        RequestBody::Once(self.request.clone())
+        let request = self.request.clone();
+        if self.stays_open { RequestBody::Stream(Box::new(Lasting(Some(request)))) } else { RequestBody::Once(request) }
     }
 
     fn wanted(&self) -> Option<Arc<str>> {
         (self.wanted)()
+    }
+}
+
+impl Outgoing for Lasting {
+    fn poll_next(&mut self, _: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        self.0.take().map_or(Poll::Pending, |request| Poll::Ready(Some(request)))
     }
 }

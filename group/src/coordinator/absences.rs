@@ -1,11 +1,8 @@
 //! Handles a call that ends although its member has not announced its leave.
 //!
-//! The member has died, or has given up a silent connection. The coordinator cannot tell which, so it normally redelivers the
-//! member's messages at once. In two cases, the member is first *absent* for a while: it gets no messages, and keeps those
-//! that it holds if it joins again in time.
-//!
-//! - The coordinator itself has just been paused. Most members are then alive, and still at work.
-//! - A death would make a dead letter. The member may have acknowledged the message behind a paused node.
+//! The member has died, or its call was cut: by a proxy, by a replaced token, by the stop of a node, or by the member itself after
+//! a silence. The coordinator cannot tell which. So a member that holds messages is first *absent* for a while: it gets no more, and
+//! keeps those that it holds if it joins again in time.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +23,7 @@ pub(super) struct Absences(BTreeMap<CallId, Absence>);
 
 struct Absence {
     until: Timestamp,
-    /// Whether a pause of the coordinator explains the end of the call.
+    /// Whether a pause of the coordinator, or the stop of a node, explains the end of the call.
     is_excused: bool,
 }
 
@@ -40,8 +37,7 @@ impl Absences {
         is_excused: bool,
     ) {
         let Some(id) = seats.member_of(call).filter(|_| !self.contains(call)) else { return };
-        let is_awaited = is_excused || group.is_on_last_attempt(id);
-        if !is_awaited || group.deadline_for(id).is_none() {
+        if group.deadline_for(id).is_none() {
             return member::lose(cx, group, seats, call, refusal);
         }
         group.withdraw_credit(id);

@@ -10,7 +10,7 @@ use broky_proto::error::Refusal;
 use broky_proto::frame;
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::time::Timestamp;
-use broky_proto::v1::{ConsumeResponse, ErrorCode};
+use broky_proto::v1::{ConsumeResponse, ErrorCode, JobCounts};
 use bytes::Bytes;
 
 use super::Step;
@@ -53,13 +53,13 @@ enum Awaited {
     /// A seek into the past waits for the starts of the leaders' logs. This node does not know where a relayed vbucket starts.
     /// With a lower position, the group would drop saved messages that it cannot read again.
     Starts(Seek),
-    /// The group has changed. `note` is a text for the client.
-    Commit { batch: Batch, note: String },
+    /// The group has changed, and has dropped this many jobs. `note` is a text for the client.
+    Commit { batch: Batch, note: String, dropped: u64 },
 }
 
 impl Awaited {
     fn commit_of(group: &Group) -> Self {
-        Self::Commit { batch: Batch::next_of(group), note: String::new() }
+        Self::Commit { batch: Batch::next_of(group), note: String::new(), dropped: 0 }
     }
 }
 
@@ -88,6 +88,7 @@ impl Changes {
                 }
                 update(cx, running, options)?;
             }
+            Kind::Delete => unreachable!("the slot deletes a group"),
             Kind::Seek { keeps_from } => {
                 let mut source = Source::default();
                 let start = if keeps_from.is_some() { Start::Earliest } else { Start::Live };
@@ -164,8 +165,9 @@ impl Changes {
         for (call, (_, awaited)) in self.0.extract_if(.., |_, (until, awaited)| *until <= now || is_committed(awaited))
         {
             match awaited {
-                Awaited::Commit { batch, note } if batch.is_stored(group) => {
-                    let response = ConsumeResponse { definition: Some(definition(group)), note, ..Default::default() };
+                Awaited::Commit { batch, note, dropped } if batch.is_stored(group) => {
+                    let response =
+                        ConsumeResponse { definition: Some(definition(group)), note, dropped, ..Default::default() };
                     cx.save_definition();
                     cx.out.extend([Action::Respond(call, frame::encode(&response)), Action::End(call, None)]);
                 }
@@ -226,6 +228,7 @@ fn update(cx: &mut Context<'_>, running: &mut Running, options: Options) -> Resu
         return Ok(());
     }
     let has_new_patterns = options.patterns() != before.patterns();
+    running.group.set_clock(cx.clock);
     running.group.update(options).map_err(|error| cx.refusal(ErrorCode::GroupMismatch, error.to_string()))?;
     cx.observe(Step::Updated, &running.group);
     cx.note(Note::Updated);
@@ -242,14 +245,21 @@ fn seek(cx: &mut Context<'_>, running: &mut Running, target: &Seek, oldest_in_lo
     let oldest = running.group.stats().oldest_stored_at.into_iter().chain(oldest_in_logs).min();
     running.seats.end(cx, &cx.refusal(ErrorCode::NotReady, "the group has a new position; join again"));
     running.group.set_clock(cx.clock);
-    running.group.seek(target.clone());
+    let dropped = running.group.seek(target.clone());
     cx.observe(Step::Sought(target), &running.group);
     cx.note(Note::Sought);
     running.source.reopen(cx);
     let beyond = oldest.filter(|oldest| target.keeps_from.is_some_and(|from| 0 < from && from < *oldest));
-    let note = beyond.map_or_else(String::new, |oldest| {
+    let mut notes = Vec::from_iter(beyond.map(|oldest| {
         let seconds = cx.clock.unix_ns.saturating_sub(oldest) / 1_000_000_000;
         format!("the oldest message in memory is {seconds} s old, so the group continues there")
-    });
-    Awaited::Commit { batch: Batch::next_of(&running.group), note }
+    }));
+    if dropped > 0 {
+        notes.push(format!("the seek has dropped {dropped} waiting jobs"));
+    }
+    let JobCounts { scheduled, dead, .. } = running.group.counts();
+    if scheduled + dead > 0 {
+        notes.push(format!("{scheduled} scheduled jobs and {dead} dead letters stay"));
+    }
+    Awaited::Commit { batch: Batch::next_of(&running.group), note: notes.join("; "), dropped }
 }

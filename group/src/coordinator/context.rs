@@ -98,6 +98,14 @@ impl Context<'_> {
             .then(|| self.check_jobs())
     }
 
+    /// Checks that all nodes know enqueued jobs and rates, for a request that has arrived at `since`. `None` while the nodes have
+    /// time to answer.
+    pub(super) fn await_queues(&self, since: Timestamp) -> Option<Result<(), Refusal>> {
+        let support = self.host.knows_queues();
+        let checked = || support.check_version("0.5.0").map_err(|it| self.refusal(it.code, it.reason));
+        (support != Support::Unknown || self.now().since(since) >= UPGRADED_WAIT).then(checked)
+    }
+
     pub(super) fn with_demands<T: Default>(&mut self, mut change: impl FnMut(&mut Demands, &Site) -> T) -> T {
         let mut result = T::default();
         self.host.change_demands(&mut |demands| result = change(demands, self.site));

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use broky_proto::error::Refusal;
+use broky_proto::frame;
 use broky_proto::system::ROSTER;
 use broky_proto::time::Timestamp;
-use broky_proto::v1::{ErrorCode, PushResponse};
+use broky_proto::v1::{ConsumeResponse, ErrorCode, PushResponse};
 use broky_records::{Loader, Writer};
 use serde::{Deserialize, Serialize};
 
@@ -15,7 +16,7 @@ use super::records::{Records, records_of, removal_of};
 use super::running::Running;
 use super::slot::Slot;
 use super::store::{Batch, backoff};
-use super::{Coordinator, Host, Step};
+use super::{Coordinator, Host, NO_SUCH_GROUP, Step};
 use crate::group::Group;
 use crate::options::GroupName;
 
@@ -43,11 +44,23 @@ pub enum Deletion {
     },
 }
 
+/// The cause of a deletion.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Asker {
+    /// An operator, through the admin port.
+    Operator,
+    /// A client, which gets the result as the response of its call.
+    Client,
+    /// The coordinator itself, because the group has had no members for [`Settings::idle_max`](super::Settings::idle_max).
+    Idle,
+    /// The coordinator itself, because a temporary group has had no members for its own time.
+    Temporary,
+}
+
 /// The first step: waits until the state of a running group is committed. So its records precede their removal in the log.
 pub(super) struct Deleting {
     call: CallId,
-    /// Whether the coordinator itself deletes the group, for lack of members.
-    is_idle: bool,
+    asker: Asker,
     /// The time without members that the group will have at `until`. A member that comes and goes during the wait shortens it.
     idle_for: Option<Duration>,
     batch: Batch,
@@ -57,12 +70,15 @@ pub(super) struct Deleting {
 /// The second step: removes the records of a group that does not run.
 pub(super) struct Removal {
     call: CallId,
-    /// For a deletion for lack of members: the size of the backlog.
-    idle_jobs: Option<usize>,
+    asker: Asker,
+    /// The size of the backlog.
+    jobs: usize,
     /// Whether the group has gaps that no member has confirmed.
     has_gaps: bool,
     /// Whether the group is about to start, and then finds out whether its stored members still live.
     may_start: bool,
+    /// Whether the group did not run, so that its jobs are unknown.
+    has_rested: bool,
     loader: Loader,
     until: Timestamp,
     /// Has the removal, once the records are known. A removal that fails is not repeated.
@@ -84,30 +100,53 @@ impl Deletion {
     }
 }
 
+impl Asker {
+    fn answer(self, cx: &mut Context<'_>, call: CallId, result: Deletion, jobs: usize) {
+        if self != Self::Client {
+            return cx.out.push(Action::Deleted(call, result));
+        }
+        let refusal = match result {
+            Deletion::Deleted => {
+                let response = ConsumeResponse { dropped: jobs as u64, ..ConsumeResponse::default() };
+                cx.out.push(Action::Respond(call, frame::encode(&response)));
+                None
+            }
+            Deletion::Unknown => Some(cx.refusal(ErrorCode::GroupMismatch, NO_SUCH_GROUP)),
+            Deletion::InUse { members } => Some(cx.refusal(
+                ErrorCode::GroupMismatch,
+                format!("the group has members; stop them first: {}", members.join(", ")),
+            )),
+            Deletion::Failed { reason } => Some(cx.refusal(ErrorCode::NotReady, reason)),
+        };
+        cx.out.push(Action::End(call, refusal));
+    }
+}
+
 impl Coordinator {
     pub(super) fn begin_deletion(
         &mut self,
         host: &mut dyn Host,
         name: &GroupName,
-        is_idle: bool,
+        asker: Asker,
         out: &mut Vec<Action>,
     ) -> Result<CallId, Deletion> {
         if let Some(key) = self.by_name.get(name).copied() {
-            let call = self.input(host, key, out, |slot, cx| slot.delete(cx, is_idle));
+            let call = self.input(host, key, out, |slot, cx| slot.delete(cx, asker));
             return call.unwrap_or_else(|| unreachable!("group {name} has a slot"));
         }
         let site = self.site_of(host.shard(), name).map_err(Deletion::failed)?;
         let call = CallId(site.last_id);
-        let removal = Removal { may_start: !self.is_full(), ..Removal::new(host, &site, call, is_idle.then_some(0)) };
+        let removal =
+            Removal { may_start: !self.is_full(), has_rested: true, ..Removal::new(host, &site, call, asker) };
         self.insert(Slot::removing(removal, site));
         Ok(call)
     }
 }
 
 impl Deleting {
-    pub(super) fn new(now: Timestamp, call: CallId, is_idle: bool, group: &Group) -> Self {
+    pub(super) fn new(now: Timestamp, call: CallId, asker: Asker, group: &Group) -> Self {
         let until = now.plus(WAIT_MAX);
-        Self { call, is_idle, idle_for: group.idle_for(until), batch: Batch::next_of(group), until }
+        Self { call, asker, idle_for: group.idle_for(until), batch: Batch::next_of(group), until }
     }
 
     pub(super) fn is_due(&self, now: Timestamp, group: &Group) -> bool {
@@ -124,26 +163,43 @@ impl Deleting {
             Deletion::not_stored()
         } else if group.timeline().idle_since == 0 || group.idle_for(self.until) < self.idle_for {
             Deletion::awaits_members()
+        } else if self.asker == Asker::Idle && group.has_promised_jobs() {
+            Deletion::failed("the group has got a job that must stay")
         } else {
             running.share.close_gates(cx);
             cx.observe(Step::Ended, group);
-            let removal = Removal::new(cx.host, cx.site, self.call, self.is_idle.then(|| group.stats().messages_held));
-            return Some(Removal { has_gaps: group.progress().has_gaps(), ..removal });
+            let removal = Removal::new(cx.host, cx.site, self.call, self.asker);
+            return Some(Removal {
+                has_gaps: group.progress().has_gaps(),
+                jobs: group.stats().messages_held,
+                ..removal
+            });
         };
-        cx.out.push(Action::Deleted(self.call, refused));
+        self.asker.answer(cx, self.call, refused, 0);
         None
     }
 
     pub(super) fn abandon(self, cx: &mut Context<'_>) {
-        cx.out.push(Action::Deleted(self.call, Deletion::not_stored()));
+        self.asker.answer(cx, self.call, Deletion::not_stored(), 0);
     }
 }
 
 impl Removal {
-    fn new(host: &dyn Host, site: &Site, call: CallId, idle_jobs: Option<usize>) -> Self {
+    fn new(host: &dyn Host, site: &Site, call: CallId, asker: Asker) -> Self {
         let loader = Loader::new(host.shard(), site.vbucket);
         let until = host.clock().now.plus(WAIT_MAX);
-        Self { call, idle_jobs, has_gaps: false, may_start: false, loader, until, writer: None, result: None }
+        Self {
+            call,
+            asker,
+            jobs: 0,
+            has_gaps: false,
+            may_start: false,
+            has_rested: false,
+            loader,
+            until,
+            writer: None,
+            result: None,
+        }
     }
 
     pub(super) fn is_pushed(&self) -> bool {
@@ -177,9 +233,11 @@ impl Removal {
             self.result.unwrap_or_else(|| Deletion::failed("the records of the group cannot be read at present"));
         if result == Deletion::Deleted {
             cx.save_definition();
-            self.idle_jobs.into_iter().for_each(|jobs| cx.note(Note::EndedIdle { jobs }));
+            if self.asker == Asker::Idle {
+                cx.note(Note::EndedIdle { jobs: self.jobs });
+            }
         }
-        cx.out.push(Action::Deleted(self.call, result));
+        self.asker.answer(cx, self.call, result, self.jobs);
     }
 
     fn push_removal(&mut self, cx: &mut Context<'_>) -> Result<(), Deletion> {
@@ -194,7 +252,10 @@ impl Removal {
         }
         // An operator who deletes a group sees the size of its backlog. The end of an idle group may have no witness.
         let has_chunks = found.iter().any(|record| record.chunk_number().is_some());
-        let is_loss = self.idle_jobs.is_some_and(|jobs| jobs > 0 || has_chunks || self.has_gaps);
+        if self.asker == Asker::Idle && has_chunks && self.has_rested {
+            return Err(Deletion::failed("the group does not run, and may have jobs that must stay"));
+        }
+        let is_loss = self.asker == Asker::Idle && (self.jobs > 0 || self.has_gaps);
         let names: Vec<_> = found.into_iter().map(|record| record.name).collect();
         let writer = self.writer.insert(Writer::new(cx.site.epoch, backoff()));
         writer.add(removal_of(&cx.site.name, &names, is_loss), usize::MAX);

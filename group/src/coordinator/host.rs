@@ -31,6 +31,8 @@ pub trait Host {
     fn knows_tables(&self) -> bool;
     /// Whether the nodes know leases, and dead letters that stay.
     fn knows_jobs(&self) -> Support;
+    /// Whether the nodes know enqueued jobs, and rates.
+    fn knows_queues(&self) -> Support;
     /// The groups that the node has a definition of, and whose records are lost.
     fn lost_groups(&self) -> Vec<GroupName>;
     /// The options of one of the [`Host::lost_groups`].

@@ -1,4 +1,4 @@
-//! Serves the calls that take, settle, list, retry or delete jobs.
+//! Serves the calls on jobs. [`super::orders`] has the rules for those that enqueue and cancel.
 //!
 //! **Invariant:** a caller learns of a lease or a change only after its commit. So the next coordinator honours each
 //! receipt, and a deposed coordinator hands out nothing. Such a batch of records does not wait for the usual interval.
@@ -19,11 +19,13 @@ use super::context::Context;
 use super::deliveries::encode_gap;
 use super::jobs_request::{JobsAsked, Scan, Task, Visit};
 use super::member::nack_of;
+use super::orders::{Cancellations, RECALL_WAIT};
 use super::receipt::Receipts;
 use super::request::{check_access, of_options};
 use super::seats::definition;
 use super::source::cursors_of;
 use super::store::Batch;
+use super::trail::Trail;
 use crate::group::Group;
 use crate::jobs::Nack;
 use crate::members::{Lease, PAGE_BYTES, Session, TAKERS, Taken, TakerId};
@@ -46,6 +48,10 @@ pub(super) struct JobCalls {
     wait_ends: BTreeSet<(Timestamp, CallId)>,
     /// Each pass with its response so far, and the size of that response.
     scans: VecDeque<(CallId, Scan, JobsResponse, usize)>,
+    /// The deletions that wait for the answers to their recalls, each with the end of its wait.
+    recalling: Vec<(CallId, Scan, JobsResponse, Timestamp)>,
+    cancellations: Cancellations,
+    pub(super) trail: Trail,
     /// In the order of their batches.
     uncommitted: VecDeque<Uncommitted>,
     /// The gap notices for the next taker.
@@ -68,7 +74,9 @@ impl JobCalls {
         call: CallId,
         asked: JobsAsked,
     ) -> Result<(), Refusal> {
-        check_access(cx, asked.rights.as_ref(), group.options())?;
+        if !matches!(asked.task, Task::Order(_)) || asked.stated.has_any() {
+            check_access(cx, asked.rights.as_ref(), group.options())?;
+        }
         group.options().check_same(&asked.stated).map_err(|error| of_options(&cx.site.name, &error))?;
         match asked.task {
             Task::Take { .. } if group.options().mode == Mode::Exclusive => {
@@ -79,7 +87,7 @@ impl JobCalls {
             Task::Take { .. } if self.takers.len() >= TAKERS_MAX => {
                 return Err(cx.refusal(ErrorCode::Overloaded, format!("{TAKERS_MAX} callers wait for a job already")));
             }
-            Task::Scan(_) if self.scans.len() >= SCANS_MAX => {
+            Task::Scan(_) if self.scans.len() + self.recalling.len() >= SCANS_MAX => {
                 return Err(cx.refusal(ErrorCode::Overloaded, format!("{SCANS_MAX} callers search the jobs already")));
             }
             Task::Take { max, wait } => {
@@ -93,7 +101,32 @@ impl JobCalls {
                     receipts.iter().map(|(lease, receipt)| settle(cx.now(), group, *lease, receipt).into()).collect();
                 self.commit(cx, group, call, JobsResponse { results, ..JobsResponse::default() });
             }
+            Task::Order(order) => {
+                let parts = (&mut *group, &mut self.trail, &mut self.cancellations);
+                if let Some(outcomes) = order.apply(cx, parts, call, asked.rights.as_ref())? {
+                    self.commit(cx, group, call, JobsResponse { outcomes, ..JobsResponse::default() });
+                }
+            }
+            Task::Get(name) => {
+                let jobs = group.named_job(&name).into_iter().collect();
+                self.commit(cx, group, call, JobsResponse { jobs, ..JobsResponse::default() });
+            }
+            Task::Count => {
+                let jobs = Some(JobsResponse { counts: Some(group.counts()), ..JobsResponse::default() });
+                respond(
+                    cx,
+                    call,
+                    &ConsumeResponse { jobs, definition: Some(definition(group)), ..ConsumeResponse::default() },
+                );
+            }
+            Task::Trail(from) => {
+                let page = self.trail.page(cx.now(), group, from);
+                self.commit(cx, group, call, page);
+            }
             Task::Scan(scan) => {
+                if scan.wants_positions {
+                    self.trail.keep(cx.now(), group);
+                }
                 let positions = if scan.wants_positions { cursors_of(group) } else { Vec::new() };
                 self.scans.push_back((call, scan, JobsResponse { positions, ..JobsResponse::default() }, 0));
             }
@@ -111,6 +144,26 @@ impl JobCalls {
         }
     }
 
+    /// Finishes the cancellations and deletions whose recalls are answered. Call this before the group's flush, which would
+    /// deliver the returned jobs again.
+    pub(super) fn follow_recalls(&mut self, cx: &Context<'_>, group: &mut Group) {
+        for (call, result) in self.cancellations.finish(cx.now(), group) {
+            self.commit(cx, group, call, JobsResponse { outcomes: vec![result], ..JobsResponse::default() });
+        }
+        for (_, scan, response, _) in &mut self.recalling {
+            delete_returned(group, scan, response);
+        }
+        for (_, scan, response, _) in &mut self.scans {
+            delete_returned(group, scan, response);
+        }
+        let is_over = |(_, scan, _, until): &mut (CallId, Scan, JobsResponse, Timestamp)| {
+            scan.recalled.is_empty() || *until <= cx.now()
+        };
+        for (call, _, response, _) in self.recalling.extract_if(.., is_over).collect::<Vec<_>>() {
+            self.commit(cx, group, call, response);
+        }
+    }
+
     /// Continues one pass over the jobs. Call this before the group's flush.
     pub(super) fn scan(&mut self, cx: &mut Context<'_>, group: &mut Group, has_unread: bool) {
         let Some((call, mut scan, mut response, mut bytes)) = self.scans.pop_front() else { return };
@@ -119,14 +172,17 @@ impl JobCalls {
         } else if let Visit::List { .. } = scan.visit {
             let free_bytes = group.free_bytes() as u64;
             let restore_bytes = group.restore_bytes() as u64;
-            let jobs = Some(JobsResponse { free_bytes, restore_bytes, has_unread, ..response });
+            let enqueued_end = group.progress().enqueued_end().0;
+            let jobs = Some(JobsResponse { free_bytes, restore_bytes, has_unread, enqueued_end, ..response });
             respond(
                 cx,
                 call,
                 &ConsumeResponse { jobs, definition: Some(definition(group)), ..ConsumeResponse::default() },
             );
-        } else {
+        } else if scan.recalled.is_empty() {
             self.commit(cx, group, call, response);
+        } else {
+            self.recalling.push((call, scan, response, cx.now().plus(RECALL_WAIT)));
         }
     }
 
@@ -167,6 +223,8 @@ impl JobCalls {
             self.wait_ends.first().map(|(end, _)| *end),
             self.uncommitted.front().map(|it| it.until),
             self.scans.front().map(|_| now),
+            self.recalling.first().map(|(.., until)| *until),
+            self.cancellations.next_timeout(),
         ];
         times.into_iter().flatten().min()
     }
@@ -181,9 +239,10 @@ impl JobCalls {
     }
 
     pub(super) fn end(&mut self, cx: &mut Context<'_>, refusal: &Refusal) {
-        let Self { takers, scans, uncommitted, .. } = std::mem::take(self);
+        let Self { takers, scans, uncommitted, recalling, cancellations, .. } = std::mem::take(self);
         let calls =
             takers.into_keys().chain(scans.iter().map(|(call, ..)| *call)).chain(uncommitted.iter().map(|it| it.call));
+        let calls = calls.chain(recalling.iter().map(|(call, ..)| *call)).chain(cancellations.calls());
         cx.out.extend(calls.map(|call| Action::End(call, Some(refusal.clone()))));
     }
 
@@ -241,6 +300,19 @@ fn settle(now: Timestamp, group: &mut Group, lease: Lease, receipt: &Receipt) ->
     if is_applied { ReceiptResult::Ok } else { ReceiptResult::Stale }
 }
 
+/// Deletes the recalled jobs that their members have returned, and forgets those that the members have begun.
+fn delete_returned(group: &mut Group, scan: &mut Scan, response: &mut JobsResponse) {
+    scan.recalled.retain(|&(vbucket, offset)| {
+        let is_open = group.is_recalled(vbucket, offset);
+        let is_waiting = group
+            .progress()
+            .find_unsettled(vbucket, offset)
+            .is_some_and(|key| group.jobs()[key].state.shown() == JobState::Waiting);
+        response.count += u64::from(is_waiting && group.delete_job(vbucket, offset));
+        is_open
+    });
+}
+
 /// Visits the next jobs. Returns whether the response is complete.
 fn visit(group: &mut Group, scan: &mut Scan, response: &mut JobsResponse, bytes: &mut usize) -> bool {
     let keys: Vec<_> =
@@ -250,7 +322,21 @@ fn visit(group: &mut Group, scan: &mut Scan, response: &mut JobsResponse, bytes:
         let vbucket = message.vbucket;
         let offset = message.offset;
         let is_named = std::mem::replace(&mut scan.next, (vbucket, offset.plus(1))) == (vbucket, offset);
-        if scan.is_single && !is_named || ![JobState::Unspecified, message.state.shown()].contains(&scan.state) {
+        let state = message.state.shown();
+        // Only a backup knows the entries that keep a window.
+        let is_hidden = state == JobState::Done && !(scan.wants_positions && matches!(scan.visit, Visit::List { .. }));
+        if scan.is_single && !is_named || is_hidden {
+            continue;
+        }
+        // A member holds jobs long before it begins them.
+        if scan.visit == Visit::Delete
+            && message.holder().is_some()
+            && matches!(scan.state, JobState::Unspecified | JobState::Waiting)
+        {
+            scan.recalled.extend(group.recall_job(key).then_some((vbucket, offset)));
+            continue;
+        }
+        if ![JobState::Unspecified, state].contains(&scan.state) {
             continue;
         }
         *bytes += message.page_bytes();

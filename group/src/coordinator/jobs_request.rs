@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use broky_proto::error::Refusal;
 use broky_proto::id::{Offset, VBucketId};
+use broky_proto::job::{CRON_JOBS_MAX, NAME_BYTES_MAX, NEW_JOBS_MAX};
 use broky_proto::limits::{JOBS_MAX, TAKE_WAIT_MS_MAX};
 use broky_proto::v1::{Cursor, ErrorCode, JobState, JobsAction, JobsRequest, Receipt, Rights, SettleKind};
 
 use super::Host;
 use super::member::place;
+use super::orders::{Kind, Order};
 use super::receipt::Receipts;
 use super::request::{refusal, stated};
 use crate::members::Lease;
@@ -25,9 +27,18 @@ pub(super) struct JobsAsked {
 }
 
 pub(super) enum Task {
-    Take { max: u32, wait: Duration },
+    Take {
+        max: u32,
+        wait: Duration,
+    },
     Settle(Vec<(Lease, Receipt)>),
     Scan(Scan),
+    Order(Order),
+    /// Finds the latest job with this name.
+    Get(String),
+    Count,
+    /// Lists the trail from this offset on.
+    Trail(Offset),
 }
 
 /// A pass over the jobs, which can take several turns.
@@ -41,6 +52,8 @@ pub(super) struct Scan {
     /// The pass omits the jobs before these positions.
     pub(super) since: BTreeMap<VBucketId, Offset>,
     pub(super) wants_positions: bool,
+    /// The jobs that a deletion has recalled from their members.
+    pub(super) recalled: Vec<(VBucketId, Offset)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -52,7 +65,8 @@ pub(super) enum Visit {
 
 impl JobsAsked {
     pub(super) fn parse(group: &GroupName, mut request: JobsRequest, host: &dyn Host) -> Result<Self, Refusal> {
-        let (stated, _) = stated(group, host.patterns(), &request.options, &request.patterns, &[])?;
+        let (mut stated, _) = stated(group, host.patterns(), &request.options, &request.patterns, &[])?;
+        stated.is_queue = request.is_queue;
         let rights = request.rights.take();
         let is_stale = request.stale;
         let task = Task::parse(request, Receipts::of(host.shard().cluster(), group));
@@ -70,15 +84,25 @@ impl Task {
         let JobsRequest { max, wait_ms, job, from, .. } = request;
         let action = request.action();
         let state = JobState::try_from(request.state).map_err(|_| "the state is unknown")?;
-        if action != JobsAction::Take && !(request.patterns.is_empty() && request.options.is_empty()) {
-            return Err("only a take has patterns and options".to_owned());
+        let has_definition = request.is_queue || !request.patterns.is_empty() || !request.options.is_empty();
+        if has_definition && !matches!(action, JobsAction::Take | JobsAction::Enqueue) {
+            return Err("only a take and an enqueue have patterns and options".to_owned());
         }
+        let order = |kind| Ok(Self::Order(Order { kind, caller: request.caller_id, sequence: request.sequence }));
         let scan = |visit| {
             let next = job.or(from).as_ref().map_or((VBucketId(0), Offset::ZERO), place);
             let position = |it: &Cursor| Some((VBucketId(it.vbucket.try_into().ok()?), Offset(it.offset)));
             let since = request.since.iter().filter_map(position).collect();
             let wants_positions = request.want_positions;
-            Ok(Self::Scan(Scan { visit, state, next, is_single: job.is_some(), since, wants_positions }))
+            Ok(Self::Scan(Scan {
+                visit,
+                state,
+                next,
+                is_single: job.is_some(),
+                since,
+                wants_positions,
+                recalled: Vec::new(),
+            }))
         };
         match action {
             JobsAction::Unspecified => Err("the request has no known action".to_owned()),
@@ -101,6 +125,20 @@ impl Task {
                 .map(|it| settlement(it, receipts))
                 .collect::<Result<_, _>>()
                 .map(Self::Settle),
+            JobsAction::Enqueue if !(1..=NEW_JOBS_MAX).contains(&request.new_jobs.len()) => {
+                Err(format!("give 1 to {NEW_JOBS_MAX} jobs, not {}", request.new_jobs.len()))
+            }
+            JobsAction::Enqueue if request.new_jobs.iter().filter(|job| job.has_cron()).count() > CRON_JOBS_MAX => {
+                Err(format!("give at most {CRON_JOBS_MAX} cron expressions in one request"))
+            }
+            JobsAction::Enqueue => order(Kind::Enqueue(request.new_jobs)),
+            JobsAction::Cancel | JobsAction::Get if !(1..=NAME_BYTES_MAX).contains(&request.name.len()) => {
+                Err(format!("the name of a job has 1 to {NAME_BYTES_MAX} bytes, not {}", request.name.len()))
+            }
+            JobsAction::Cancel => order(Kind::Cancel(request.name)),
+            JobsAction::Get => Ok(Self::Get(request.name)),
+            JobsAction::Count => Ok(Self::Count),
+            JobsAction::Trail => Ok(Self::Trail(Offset(from.map_or(0, |from| from.offset)))),
             JobsAction::List => scan(Visit::List { max: max as usize }),
             JobsAction::Retry | JobsAction::Delete if state == JobState::Unspecified && job.is_none() => {
                 Err("name one job, or a state".to_owned())
@@ -112,6 +150,11 @@ impl Task {
             JobsAction::Retry => scan(Visit::Retry),
             JobsAction::Delete => scan(Visit::Delete),
         }
+    }
+
+    /// Whether the task stores records that broky 0.4 cannot read.
+    pub(super) fn needs_queues(&self) -> bool {
+        matches!(self, Self::Order(_))
     }
 }
 

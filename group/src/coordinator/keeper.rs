@@ -6,6 +6,7 @@ use std::time::Duration;
 use broky_proto::time::Timestamp;
 
 use super::action::Action;
+use super::delete::Asker;
 use super::records::led_rosters;
 use super::slot::Slot;
 use super::{Coordinator, Host};
@@ -89,9 +90,12 @@ impl Coordinator {
             if let Some((max, idle)) = own_max.zip(idle) {
                 self.keeper.look_at(clock.now.plus(max.saturating_sub(idle).max(OWN_IDLE_PAUSE)));
             }
-            if idle.is_some_and(|idle| idle >= own_max.unwrap_or(self.settings.idle_max)) {
+            let running = self.find(&roster.group).and_then(Slot::running);
+            let must_stay = || own_max.is_none() && running.is_some_and(|running| running.group.has_promised_jobs());
+            if idle.is_some_and(|idle| idle >= own_max.unwrap_or(self.settings.idle_max)) && !must_stay() {
+                let asker = if own_max.is_some() { Asker::Temporary } else { Asker::Idle };
                 // After a failure, the next look tries again.
-                let _ = self.begin_deletion(host, &roster.group, own_max.is_none(), out);
+                let _ = self.begin_deletion(host, &roster.group, asker, out);
             }
         }
     }

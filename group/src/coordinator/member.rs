@@ -1,6 +1,5 @@
 //! Serves the requests of a group's member: its join, its settlements, its credit, and the end of its call.
 
-use std::ops::ControlFlow;
 use std::time::Duration;
 
 use broky_proto::error::Refusal;
@@ -25,6 +24,15 @@ use crate::options::Stated;
 
 /// No coordinator has this epoch. With it, a stopping node leaves for its members.
 const NODE_STOPS: u64 = 0;
+
+/// The state of a member after one of its requests.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum After {
+    Stays,
+    HasLeft,
+    /// The node that serves the member stops. The member may return through another one.
+    NodeStops,
+}
 
 /// The last request of a member whose node stops or fails, encoded.
 #[must_use]
@@ -72,13 +80,19 @@ pub(super) fn join(
 
 /// Applies one request of a member. Ignores a replaced call, whose late requests would change the credit and settle the
 /// messages of the new one.
-pub(super) fn handle_request(cx: &mut Context<'_>, group: &mut Group, seats: &mut Seats, call: CallId, request: Bytes) {
-    let Some(id) = seats.member_of(call) else { return };
+pub(super) fn handle_request(
+    cx: &mut Context<'_>,
+    group: &mut Group,
+    seats: &mut Seats,
+    call: CallId,
+    request: Bytes,
+) -> After {
+    let Some(id) = seats.member_of(call) else { return After::HasLeft };
     let handled = decode(request).and_then(|request| match request {
         Some(Request::Settle(settlements)) => settle(cx, group, id, settlements),
         Some(Request::Credit(credit)) => {
             group.grant(id, credit);
-            Ok(ControlFlow::Continue(()))
+            Ok(After::Stays)
         }
         Some(Request::Join(_) | Request::Change(_) | Request::Jobs(_)) => {
             Err(violation(cx, "the member has joined already"))
@@ -86,10 +100,11 @@ pub(super) fn handle_request(cx: &mut Context<'_>, group: &mut Group, seats: &mu
         None => Err(violation(cx, "a request holds nothing")),
     });
     match handled {
-        Ok(ControlFlow::Continue(())) => {}
-        Ok(ControlFlow::Break(())) => seats.remove(cx, id, None),
+        Ok(after @ (After::Stays | After::NodeStops)) => return after,
+        Ok(After::HasLeft) => seats.remove(cx, id, None),
         Err(refusal) => lose(cx, group, seats, call, Some(refusal)),
     }
+    After::HasLeft
 }
 
 /// Removes a member that has not said that it leaves.
@@ -100,8 +115,7 @@ pub(super) fn lose(cx: &mut Context<'_>, group: &mut Group, seats: &mut Seats, c
     cx.observe(Step::Left(id, None), group);
 }
 
-/// Returns `Break` when the member has left.
-fn settle(cx: &mut Context<'_>, group: &mut Group, id: MemberId, settle: Settle) -> Result<ControlFlow<()>, Refusal> {
+fn settle(cx: &mut Context<'_>, group: &mut Group, id: MemberId, settle: Settle) -> Result<After, Refusal> {
     let from = Session { member: id, epoch: Epoch(settle.epoch) };
     for gap in settle.gaps {
         let Ok(vbucket) = u16::try_from(gap.vbucket).map(VBucketId) else { continue };
@@ -149,14 +163,14 @@ fn settle(cx: &mut Context<'_>, group: &mut Group, id: MemberId, settle: Settle)
         group.drain(id);
     }
     if !settle.leave {
-        return Ok(ControlFlow::Continue(()));
+        return Ok(After::Stays);
     }
-    match settle.epoch {
-        NODE_STOPS => group.disconnect(id),
-        _ => group.leave_unstarted(id, &returned),
+    if settle.epoch == NODE_STOPS {
+        return Ok(After::NodeStops);
     }
+    group.leave_unstarted(id, &returned);
     cx.observe(Step::Left(id, Some(&returned)), group);
-    Ok(ControlFlow::Break(()))
+    Ok(After::HasLeft)
 }
 
 /// `None` for a settlement that does not return its message.

@@ -25,6 +25,7 @@ mod jobs;
 mod jobs_request;
 mod keeper;
 mod member;
+mod orders;
 mod pauses;
 mod positions;
 mod problems;
@@ -40,11 +41,14 @@ mod slot;
 mod source;
 mod start;
 mod store;
+mod trail;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+pub use broky_proto::error::NO_SUCH_GROUP;
 use broky_proto::error::Refusal;
+use broky_proto::limits::MESSAGE_BYTES_MAX;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{ErrorCode, PushResponse};
 use broky_records::{Lead, ShardView};
@@ -57,6 +61,7 @@ pub use self::change::Starts;
 pub use self::context::UPGRADED_WAIT;
 use self::context::{Context, Site};
 pub use self::current::Ends;
+use self::delete::Asker;
 pub use self::delete::Deletion;
 pub use self::host::{Host, Patterns, Step};
 use self::keeper::Keeper;
@@ -69,7 +74,7 @@ pub use self::request::{First, group_name, not_upgraded};
 use self::room::Heap;
 use self::running::Running;
 use self::slot::Slot;
-pub use self::start::NO_SUCH_GROUP;
+
 use crate::clock::Clock;
 use crate::limit::{MESSAGE_BYTES_HELD_MAX, MESSAGES_HELD_MAX};
 use crate::options::GroupName;
@@ -87,6 +92,8 @@ pub struct Settings {
     pub unsaved_messages_max: usize,
     /// One push of records has at most this many bytes, unless it has only one record.
     pub request_bytes_max: usize,
+    /// The largest message that a caller may enqueue.
+    pub message_bytes_max: usize,
     /// The memory of a running group without positions and messages.
     pub group_bytes: usize,
     /// The most groups that run at the coordinator. The limit for records stops new groups earlier, so this one matters after a
@@ -124,6 +131,7 @@ impl Settings {
             outstanding_bytes_max: MESSAGE_BYTES_HELD_MAX.min(shard_bytes / 4),
             unsaved_messages_max: MESSAGES_HELD_MAX,
             request_bytes_max: 1 << 20,
+            message_bytes_max: MESSAGE_BYTES_MAX,
             group_bytes: room::group_bytes(shards),
             groups_max: room::groups_max(shards, shard_bytes),
             catching_up_max: 256,
@@ -222,7 +230,7 @@ impl Coordinator {
     /// # Errors
     /// The result is known at once.
     pub fn delete(&mut self, host: &mut dyn Host, name: &GroupName, out: &mut Vec<Action>) -> Result<CallId, Deletion> {
-        self.begin_deletion(host, name, false, out)
+        self.begin_deletion(host, name, Asker::Operator, out)
     }
 
     /// Ends each group that this worker no longer coordinates: its vbucket has another leader, or another epoch. The next
@@ -321,7 +329,9 @@ impl Coordinator {
         {
             self.keeper.look_at(clock.now.plus(left.max(keeper::OWN_IDLE_PAUSE)));
         }
-        let heap_bytes = slot.running().map_or(0, |running| room::heap_bytes(&self.settings, &running.group));
+        let heap_bytes = slot
+            .running()
+            .map_or(0, |running| room::heap_bytes(&self.settings, &running.group) + running.jobs.trail.heap_bytes());
         self.heap.replace(&mut slot.heap_bytes, heap_bytes, out);
     }
 

@@ -5,8 +5,10 @@ use std::time::Duration;
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::time::Timestamp;
 
+use super::Settings;
 use super::action::Note;
 use super::context::Context;
+use super::room::backlog_bytes_max;
 use crate::group::Group;
 use crate::limit::Stop;
 use crate::options::WhenFull;
@@ -29,6 +31,7 @@ enum Problem {
     DeadLetters,
     Failing,
     Hanging,
+    Abandoned,
     Stopped(Stop),
 }
 
@@ -54,11 +57,39 @@ pub(super) struct Problems {
     stats: Stats,
     dropped_at: Option<Timestamp>,
     oversized_at: Option<Timestamp>,
+    /// While the group rejects pushes: the cause and the cure. Otherwise empty.
+    pub(super) cure: &'static str,
 }
 
 /// Whether the nodes reject pushes for this group. Members free some room all the time, so the backlog need not be quite full.
 pub(super) fn is_rejecting(group: &Group) -> bool {
     group.options().when_full() == WhenFull::Reject && is_full(group)
+}
+
+/// Why a backlog is full, and how to make room. `is_stalled` says that the group has settled nothing for a while.
+pub(super) fn why_full(settings: &Settings, group: &Group, is_stalled: bool) -> &'static str {
+    let jobs = group.jobs();
+    let is_most = |count: usize| 2 * count > jobs.len();
+    if is_most(jobs.dead_len()) {
+        "most jobs are dead letters: retry or delete them"
+    } else if group.backlog_bytes_max() < backlog_bytes_max(settings, group.options()) / 2 {
+        "other groups use the memory of the nodes: raise --memory, or delete unused groups"
+    } else if is_most(jobs.memos_len()) {
+        "most of it keeps the names of finished jobs: shorten their window, or raise backlog_max"
+    } else if is_most(jobs.scheduled_len() + jobs.delayed_len()) {
+        "most jobs are not due yet: raise backlog_max"
+    } else if group.options().is_paused() {
+        "the group is paused: raise its rate"
+    } else if group.members().next().is_none() {
+        "no member runs: start one, raise backlog_max, or delete the group"
+    } else if group.options().rate.is_some() {
+        "the group has a rate: raise that, or backlog_max"
+    } else if is_stalled && jobs.in_flight().jobs > 0 {
+        "the members finish no job; one that pushes to this group before its ack waits for itself: ack first, push to \
+             another group, or raise backlog_max"
+    } else {
+        "add members, or raise backlog_max"
+    }
 }
 
 fn is_full(group: &Group) -> bool {
@@ -81,6 +112,11 @@ impl Problems {
         let before = std::mem::replace(&mut self.stats, group.stats());
         self.dropped_at = (self.stats.dropped > before.dropped).then_some(now).or(self.dropped_at);
         self.oversized_at = (self.stats.oversized > before.oversized).then_some(now).or(self.oversized_at);
+        let is_stalled = self.stats.acks + self.stats.dead_letters == before.acks + before.dead_letters;
+        let cure = why_full(cx.settings, group, is_stalled);
+        self.cure = if is_rejecting(group) { cure } else { "" };
+        let is_overdue =
+            group.options().idle.is_none() && group.idle_for(now).is_some_and(|idle| idle >= cx.settings.idle_max);
         let is_recent = |at: Option<Timestamp>| at.is_some_and(|at| now.since(at) < LOSS_SHOWN);
         let conditions = [
             (is_rejecting(group), Problem::Rejecting),
@@ -95,13 +131,14 @@ impl Problems {
             (facts.dead_letter_failure.is_some(), Problem::DeadLetters),
             (group.failing().is_some(), Problem::Failing),
             (hanging(group).is_some(), Problem::Hanging),
+            (is_overdue && group.has_promised_jobs(), Problem::Abandoned),
         ];
         let found = conditions.into_iter().filter_map(|(applies, problem)| applies.then_some(problem));
         let earlier = std::mem::replace(&mut self.found, found.chain(group.stop().map(Problem::Stopped)).collect());
         self.logged.retain(|(_, at)| now.since(*at) < LOG_PERIOD);
         self.shown.clear();
         for problem in self.found.iter().copied().filter(|problem| earlier.contains(problem)) {
-            let text = Self::text(problem, group, facts);
+            let text = Self::text(problem, group, facts, cure);
             if !self.logged.iter().any(|(logged, _)| *logged == problem) {
                 cx.note(Note::Problem(text.clone()));
                 self.logged.push((problem, now));
@@ -110,14 +147,8 @@ impl Problems {
         }
     }
 
-    fn text(problem: Problem, group: &Group, facts: &Facts<'_>) -> String {
+    fn text(problem: Problem, group: &Group, facts: &Facts<'_>, cure: &str) -> String {
         let (limit, wanted) = (group.backlog_bytes_max(), facts.backlog_bytes_max);
-        let cure = match group.members().next() {
-            _ if 2 * group.jobs().dead_len() > group.jobs().len() => "most jobs are dead letters: retry or delete them",
-            _ if 2 * group.jobs().parked_len() > group.jobs().len() => "most jobs are not due yet: raise backlog_max",
-            Some(_) => "add members, or raise backlog_max",
-            None => "no member runs: start one, raise backlog_max, or delete the group",
-        };
         match problem {
             Problem::Rejecting => format!("the backlog is full, so the nodes reject matching pushes; {cure}"),
             Problem::Dropping => format!("the backlog was full, so the group has dropped its oldest messages; {cure}"),
@@ -156,6 +187,8 @@ impl Problems {
                      since; restart it if it hangs, or raise ack_deadline_ms for long work"
                 )
             }
+Problem::Abandoned => "the group has had no member for --group-idle, and stays only for its scheduled and enqueued jobs; start a \
+                 worker, or delete the group".to_owned(),
             Problem::Stopped(Stop::Backlog) => {
                 format!("the backlog is full, and further messages wait in the log until it evicts them; {cure}")
             }

@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use broky_proto::error::Refusal;
 use broky_proto::id::{Epoch, VBucketCount, VBucketId};
+use broky_proto::job::ENQUEUED;
 use broky_proto::system::{GROUP_RECORDS, GROUP_ROUND_HEADER, PROGRESS, PROGRESS_CLOCK, ROSTER, group_partition};
 use broky_proto::v1::{ErrorCode, Message};
 use broky_records::{Partition, ShardView};
@@ -141,7 +142,7 @@ impl Records {
                 backlog.push(record.clone());
             }
         }
-        progress.split_off(&VBucketId(vbuckets.get()));
+        progress.retain(|id, progress| id.0 < vbuckets.get() || progress.is_enqueued && *id == ENQUEUED);
         Ok(roster.map(|roster| Self {
             elapsed: elapsed.filter(|_| roster.timeline.has_own_clock),
             roster,

@@ -3,8 +3,6 @@
 //! The steps are those of a new coordinator, but nothing is delivered or stored. The records can be older than the last
 //! acknowledgements, so some of the jobs may be done.
 
-use std::collections::BTreeMap;
-
 use broky_proto::error::Refusal;
 use broky_proto::id::{Epoch, Offset, Token, VBucketCount, VBucketId};
 use broky_proto::system::{ROSTER, group_partition};
@@ -89,7 +87,6 @@ impl Remains {
 
     /// The jobs by vbucket and offset. Their durations count from the time in [`Remains::load`].
     pub fn jobs(&self) -> impl Iterator<Item = Job> {
-        let keys: Vec<_> = self.group.jobs_from((VBucketId(0), Offset::ZERO), &BTreeMap::new()).collect();
-        keys.into_iter().map(|key| self.group.describe(key))
+        self.group.list().into_iter()
     }
 }

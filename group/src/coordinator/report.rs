@@ -82,6 +82,9 @@ pub struct GroupReport {
 /// A member of a consumer group, for operators.
 #[derive(Clone, Serialize, Deserialize, Debug)]
 pub struct MemberReport {
+    /// Six hexadecimal digits of the member's id. They tell members with equal names apart. Empty from an older node.
+    #[serde(default)]
+    pub id: String,
     /// The name that the client gave, or else its `user-agent`.
     pub name: String,
     /// The member's share of the messages, relative to the other members.
@@ -155,7 +158,9 @@ fn report(
         group.members().map(|it| if it.id == TAKERS { MemberStatus { outstanding: leased, ..it } } else { it });
     let members: Vec<_> = members.map(MemberReport::from).collect();
     let outstanding_messages = group.jobs().outstanding().jobs + leased;
-    let waiting_messages = stats.messages_held.saturating_sub(outstanding_messages + group.jobs().parked_len()) as u64;
+    let waiting_messages =
+        stats.messages_held.saturating_sub(outstanding_messages + stats.messages_scheduled + stats.messages_dead)
+            as u64;
     GroupReport {
         is_running: true,
         backlog_messages: stats.messages_held as u64,
@@ -196,7 +201,7 @@ fn ignored_acks(stats: &Stats) -> BTreeMap<String, u64> {
 
 impl From<MemberStatus> for MemberReport {
     fn from(member: MemberStatus) -> Self {
-        let MemberStatus { name, weight, credit, outstanding: outstanding_messages, is_silent, .. } = member;
-        Self { name, weight, credit, outstanding_messages, is_silent }
+        let MemberStatus { id, name, weight, credit, outstanding: outstanding_messages, is_silent, .. } = member;
+        Self { id: format!("{:06x}", id.0 & 0xff_ffff), name, weight, credit, outstanding_messages, is_silent }
     }
 }

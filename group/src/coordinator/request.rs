@@ -2,11 +2,13 @@
 
 use broky_proto::error::Refusal;
 use broky_proto::id::{Offset, Token, VBucketId};
+use broky_proto::job::{ENQUEUED, NEW_JOBS_MAX};
 use broky_proto::limits::{KEY_PARTITIONS_MAX, NAME_BYTES_MAX, PATTERNS_MAX};
 use broky_proto::system::GROUP_RECORDS;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::consume_request::Request;
 use broky_proto::v1::{self, ConsumeRequest, ErrorCode, GroupAction, GroupChange, JobsRequest, Rights};
+use broky_proto::wire::delimited_fields;
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -26,6 +28,9 @@ const INTEREST_BYTES_MAX: usize = 64 << 10;
 const REASON_BYTES_MAX: usize = 2_000;
 /// The time of a seek may be this far in the future, because clocks differ: one second.
 const CLOCK_TOLERANCE_NS: i64 = 1_000_000_000;
+/// The numbers of `ConsumeRequest.jobs` and `JobsRequest.new_jobs`.
+const JOBS_FIELD: u32 = 5;
+const NEW_JOBS_FIELD: u32 = 18;
 
 /// The first request of a `Consume` call.
 #[derive(Clone, PartialEq, Debug)]
@@ -64,6 +69,7 @@ pub(super) struct Change {
 pub(super) enum Kind {
     Create,
     Update,
+    Delete,
     /// See [`Seek::keeps_from`](crate::Seek::keeps_from).
     Seek {
         keeps_from: Option<i64>,
@@ -100,6 +106,13 @@ impl First {
 }
 
 pub(super) fn decode(request: Bytes) -> Result<Option<Request>, Refusal> {
+    // An empty job takes a hundred times more memory than bytes.
+    let jobs = delimited_fields(&request)
+        .filter(|(field, _)| *field == JOBS_FIELD)
+        .flat_map(|(_, jobs)| delimited_fields(jobs));
+    if jobs.filter(|(field, _)| *field == NEW_JOBS_FIELD).nth(NEW_JOBS_MAX).is_some() {
+        return Err(Refusal::new(ErrorCode::Malformed, format!("give at most {NEW_JOBS_MAX} jobs in one request")));
+    }
     let request = ConsumeRequest::decode(request);
     request.map(|request| request.request).map_err(|error| Refusal::new(ErrorCode::Malformed, error.to_string()))
 }
@@ -134,7 +147,13 @@ impl Asked {
     ) -> Option<Result<(), Refusal>> {
         let joining = match self {
             Self::Join(joining) => joining,
+            Self::Change(change)
+                if options.with(&change.stated).is_ok_and(|new| new.rate.is_some() && new.rate != options.rate) =>
+            {
+                return cx.await_queues(since);
+            }
             Self::Change(change) => return change.check_versions(cx, since),
+            Self::Jobs(jobs) if jobs.task.needs_queues() => return cx.await_queues(since),
             Self::Jobs(_) => return cx.await_jobs(since),
         };
         let same = options.check_same(&joining.interest);
@@ -150,7 +169,7 @@ impl Asked {
         let (stated, rights) = match self {
             Self::Join(joining) => (&joining.join.options, &joining.rights),
             Self::Jobs(jobs) => match cx.await_jobs(since)? {
-                Ok(()) if jobs.stated.has_patterns() => (&jobs.stated, &jobs.rights),
+                Ok(()) if jobs.stated.has_patterns() || jobs.stated.is_queue => (&jobs.stated, &jobs.rights),
                 Ok(()) => return Some(Err(cx.refusal(ErrorCode::GroupMismatch, NO_SUCH_GROUP))),
                 Err(refusal) => return Some(Err(refusal)),
             },
@@ -160,10 +179,14 @@ impl Asked {
                 Err(refusal) => return Some(Err(refusal)),
             },
         };
-        let options = define(cx, &Options::default(), stated).and_then(|options| {
+        let defaults = if stated.is_queue { Options::of_queue(&cx.site.name) } else { Options::default() };
+        let options = define(cx, &defaults, stated).and_then(|options| {
             check_author(cx, rights.as_ref(), &options)?;
             check_backlog_max(cx, &options).map(|()| options)
         });
+        if options.as_ref().is_ok_and(|options| options.rate.is_some()) {
+            return Some(cx.await_queues(since)?.and(options));
+        }
         if options.as_ref().is_ok_and(Options::needs_jobs) {
             return Some(cx.await_jobs(since)?.and(options));
         }
@@ -178,15 +201,18 @@ impl Asked {
 
 impl Change {
     fn parse(group: &GroupName, change: GroupChange, host: &dyn Host) -> Result<Self, Refusal> {
-        let (stated, _) = stated(group, host.patterns(), &change.options, &change.patterns, &change.key_partitions)?;
+        let (mut stated, _) =
+            stated(group, host.patterns(), &change.options, &change.patterns, &change.key_partitions)?;
+        stated.is_queue = change.is_queue;
         let refuse = |code, reason: &str| Err(refusal(code, group, reason.to_owned()));
         let kind = match change.action() {
             GroupAction::Unspecified => return refuse(ErrorCode::Malformed, "the change has no known action"),
             GroupAction::Create => Kind::Create,
             GroupAction::Update => Kind::Update,
             _ if stated != Stated::default() => {
-                return refuse(ErrorCode::Malformed, "a seek has neither patterns nor options");
+                return refuse(ErrorCode::Malformed, "a seek or a deletion has neither patterns nor options");
             }
+            GroupAction::Delete => Kind::Delete,
             GroupAction::SeekLive => Kind::Seek { keeps_from: None },
             GroupAction::SeekEarliest => Kind::Seek { keeps_from: Some(0) },
             GroupAction::SeekTime if change.time > host.clock().unix_ns.saturating_add(CLOCK_TOLERANCE_NS) => {
@@ -232,7 +258,10 @@ impl Joining {
         if !(1..=WEIGHT_MAX).contains(&weight) {
             return Err(of_join(group, &JoinError::Weight(weight)));
         }
-        let (options, interest) = stated(group, host.patterns(), &join.options, &join.patterns, &join.key_partitions)?;
+        let (mut options, interest) =
+            stated(group, host.patterns(), &join.options, &join.patterns, &join.key_partitions)?;
+        // A member that returns states the whole definition of its group.
+        options.is_queue = join.is_queue && !join.is_rejoin;
         let (rejoin, rights) = (join.is_rejoin.then_some(join.seeks), join.rights);
         let takes_recalls = join.takes_recalls;
         let end = join.name.floor_char_boundary(NAME_BYTES_MAX);
@@ -390,7 +419,7 @@ fn check_dead_letter_key(cx: &Context<'_>, key: &str, patterns: &[Bytes]) -> Res
 }
 
 fn held_message(held: &v1::HeldMessage, vbuckets: u16) -> Option<Held> {
-    let vbucket = u16::try_from(held.vbucket).ok().filter(|vbucket| *vbucket < vbuckets)?;
+    let vbucket = u16::try_from(held.vbucket).ok().filter(|vbucket| *vbucket < vbuckets || *vbucket == ENQUEUED.0)?;
     let (offset, token) = (Offset(held.offset), Token(held.token));
     Some(Held { vbucket: VBucketId(vbucket), offset, token, attempt: held.attempt })
 }

@@ -1,6 +1,7 @@
 //! The room of a running group: sets its limits from the memory of the nodes, and reports its demand to them.
 
 use broky_proto::error::Refusal;
+use broky_proto::planted::Bug;
 use broky_proto::v1::ErrorCode;
 use broky_records::Action::CountHeap;
 
@@ -10,7 +11,7 @@ use super::context::Context;
 use crate::group::Group;
 use crate::limit::Room;
 use crate::options::{Options, WhenFull};
-use crate::rounds::{Rejects, limit_for};
+use crate::rounds::{Rejects, limit_for, working_bytes};
 
 /// The node's budget learns of the memory of a coordinator's groups in steps of this size.
 const STEP_BYTES: usize = 16 << 10;
@@ -30,6 +31,10 @@ pub(super) struct Share {
     updates: Option<u64>,
     /// The bytes that the group has read since the last report.
     pub(super) arrived_bytes: usize,
+    /// The latest limit that the memory of the nodes has allowed. `None` before the first one.
+    allowed_bytes: Option<usize>,
+    /// The advice that the demand has for rejected producers.
+    cure: &'static str,
 }
 
 /// The memory of all groups of a coordinator, besides their records.
@@ -94,25 +99,34 @@ impl Share {
     }
 
     /// The present limits of a group.
-    pub(super) fn room(&self, cx: &mut Context<'_>, group: &Group, has_members: bool) -> Room {
+    pub(super) fn room(&mut self, cx: &mut Context<'_>, group: &Group, has_members: bool) -> Room {
         let mut node = cx.host.shard().room();
         node.backlogs += usize::from(group.record_bytes() == 0);
         // The node's budget does not count the latest arrivals yet. With them, each would raise its own limit.
         let here = limit_for(&node, group.backlog_bytes().saturating_sub(self.arrived_bytes), has_members);
         let elsewhere =
             self.updates.and_then(|_| cx.with_demands(|all, site| all.limit_bytes(&site.name, has_members)));
+        let wanted = backlog_bytes_max(cx.settings, group.options());
+        let mut allowed = wanted.min(here).min(elsewhere.unwrap_or(usize::MAX));
+        // At a full node, the limit would follow the backlog downwards with each finished job, and the next arrival would find no
+        // room. So a group keeps a little of the room that it has had, and only growth meets the limit.
+        if !Bug::ErodeBacklog.is_planted() {
+            let before = self.allowed_bytes.unwrap_or(if group.record_bytes() > 0 { wanted } else { 0 });
+            allowed = allowed.max(before.min(group.backlog_bytes() + working_bytes(&node)).min(wanted));
+        }
+        self.allowed_bytes = Some(allowed);
         Room {
-            backlog_bytes: backlog_bytes_max(cx.settings, group.options())
-                .min(here)
-                .min(elsewhere.unwrap_or(usize::MAX)),
+            backlog_bytes: allowed,
+            is_short: allowed < wanted,
             outstanding_bytes: cx.settings.outstanding_bytes_max,
             unsaved_messages: cx.settings.unsaved_messages_max,
             may_save: cx.host.is_upgraded() || group.record_bytes() > 0,
         }
     }
 
-    /// Reports the state of a group after a flush. `is_reading` says whether its subscription is open.
-    pub(super) fn report(&mut self, cx: &mut Context<'_>, group: &Group, is_reading: bool) {
+    /// Reports the state of a group after a flush. `is_reading` says whether its subscription is open. `cure` is
+    /// the advice for rejected producers.
+    pub(super) fn report(&mut self, cx: &mut Context<'_>, group: &Group, is_reading: bool, cure: &'static str) {
         let options = group.options();
         let rejects = options.when_full() == WhenFull::Reject;
         let has_demand = rejects || group.record_bytes() > 0;
@@ -121,6 +135,7 @@ impl Share {
             return;
         }
         let before = self.updates.replace(group.timeline().updates);
+        let has_new_cure = std::mem::replace(&mut self.cure, cure) != cure;
         let message_bytes_max = backlog_bytes_max(cx.settings, options);
         let is_due = cx.with_demands(|all, site| {
             if before.is_none() {
@@ -132,8 +147,10 @@ impl Share {
                 patterns: options.patterns().to_vec(),
                 key_partitions: options.key_partitions().to_vec(),
                 message_bytes_max,
+                cure,
             };
-            let has_changed = before != self.updates && all.set_rejects(&site.name, rejects.then(limited));
+            let has_changed =
+                (before != self.updates || has_new_cure) && all.set_rejects(&site.name, rejects.then(limited));
             before.is_none() || has_moved || has_changed
         });
         cx.out.extend(is_due.then_some(Action::RequestRound));

@@ -16,16 +16,18 @@ use super::dead_letters::DeadLetters;
 use super::deliveries::take_delivery;
 use super::jobs::JobCalls;
 use super::jobs_request::{JobsAsked, Task};
-use super::member;
+use super::member::{self, After};
+use super::orders::{Kind, Order};
 use super::pauses::Pauses;
 use super::positions::Positions;
 use super::problems::{Facts, Problems};
-use super::request::Asked;
+use super::request::{self, Asked, Change};
 use super::room::{Share, backlog_bytes_max};
 use super::seats::Seats;
 use super::source::Source;
 use super::store::{Batch, Store};
 use crate::group::Group;
+use crate::limit::Room;
 use crate::members::REJOIN_MAX;
 use crate::options::Mode;
 use crate::outbox::Outbox;
@@ -97,9 +99,17 @@ impl Running {
 
     /// Whether a join must wait until the absent member of an exclusive group has returned or left. It may be that member's restart.
     ///
-    /// Receipts and passes over the jobs wait too, until a new coordinator knows their states.
+    /// Receipts, seeks and other calls on jobs wait too, until a new coordinator knows their states.
     pub(super) fn delays(&self, asked: &Asked, waited: Duration) -> bool {
-        if let Asked::Jobs(JobsAsked { task: Task::Scan(_), .. }) = asked {
+        if let Asked::Jobs(JobsAsked {
+            task: Task::Get(_) | Task::Order(Order { kind: Kind::Cancel(_), .. }), ..
+        }) = asked
+        {
+            return self.group.membership().is_awaiting();
+        }
+        if let Asked::Jobs(JobsAsked { task: Task::Scan(_) | Task::Count, .. })
+        | Asked::Change(Change { kind: request::Kind::Seek { .. }, .. }) = asked
+        {
             return self.group.membership().is_awaiting()
                 || !self.source.has_read_history() && self.group.wants_more() && waited < READ_WAIT;
         }
@@ -111,9 +121,20 @@ impl Running {
     }
 
     pub(super) fn handle_request(&mut self, cx: &mut Context<'_>, call: CallId, request: Bytes) {
-        if !self.absences.contains(call) {
-            member::handle_request(cx, &mut self.group, &mut self.seats, call, request);
+        if !self.absences.contains(call)
+            && member::handle_request(cx, &mut self.group, &mut self.seats, call, request) == After::NodeStops
+        {
+            self.absences.handle_call_end(cx, (&mut self.group, &mut self.seats), call, None, true);
         }
+    }
+
+    /// Gives the group the present time and its present limits. Returns these limits.
+    pub(super) fn refresh(&mut self, cx: &mut Context<'_>) -> Room {
+        let has_members = self.has_members();
+        let room = self.share.room(cx, &self.group, has_members);
+        self.group.set_room(room);
+        self.group.set_clock(cx.clock);
+        room
     }
 
     /// Handles a call that has ended without a leave.
@@ -136,9 +157,8 @@ impl Running {
     pub(super) fn turn(&mut self, cx: &mut Context<'_>) -> Timestamp {
         let now = cx.now();
         self.pauses.notice(cx, &mut self.group, &mut self.absences);
-        let room = self.share.room(cx, &self.group, self.has_members());
-        self.group.set_room(room);
-        self.group.set_clock(cx.clock);
+        let room = self.refresh(cx);
+        self.seats.excuse_wait(cx, &mut self.group);
         let has_ticked = self.heartbeat_at <= now;
         if has_ticked {
             self.tick(cx, room.may_save);
@@ -147,6 +167,7 @@ impl Running {
         self.group.handle_timeout(now);
         cx.observe(Step::TimedOut, &self.group);
         let has_unread = !self.source.has_read_history() || !self.group.wants_more();
+        self.jobs.follow_recalls(cx, &mut self.group);
         self.jobs.scan(cx, &mut self.group, has_unread);
         let batch = Batch::next_of(&self.group);
         self.flush(cx);
@@ -154,7 +175,7 @@ impl Running {
             self.store.add(cx, &self.group, Vec::new(), &mut self.out);
         }
         let jobs_at = self.jobs.turn(cx, &mut self.group, batch, &mut self.out);
-        self.seats.respond(cx, &self.group, &mut self.out);
+        self.seats.respond(cx, &self.group, batch, &mut self.out);
         self.dead_letters.add(batch, &mut self.out.dead_letters);
         let timers = [
             jobs_at,
@@ -164,7 +185,7 @@ impl Running {
             self.absences.next_timeout(),
             self.group.next_timeout(),
         ];
-        self.share.report(cx, &self.group, self.source.has_begun());
+        self.share.report(cx, &self.group, self.source.has_begun(), self.problems.cure);
         let may_sleep = has_ticked && self.is_unused() && self.is_settled();
         let sleep_end = may_sleep.then(|| self.group.progress().idle_refresh_at(cx.settings.idle_max));
         let tick_at = sleep_end.unwrap_or_default().max(self.heartbeat_at);
@@ -198,7 +219,10 @@ impl Running {
 
     /// Whether the group has nothing to watch or report until its next input.
     fn is_settled(&self) -> bool {
-        self.source.has_caught_up() && self.problems.is_empty() && !self.share.has_demand()
+        self.source.has_caught_up()
+            && self.problems.is_empty()
+            && !self.share.has_demand()
+            && !self.jobs.trail.is_kept()
     }
 
     fn flush(&mut self, cx: &mut Context<'_>) {
@@ -213,6 +237,7 @@ impl Running {
     fn tick(&mut self, cx: &mut Context<'_>, may_save: bool) {
         self.heartbeat_at = Timestamp(cx.now().plus(HEARTBEAT_PERIOD).0 / HEARTBEAT_GRID_NS * HEARTBEAT_GRID_NS);
         self.group.shrink();
+        self.jobs.trail.expire(cx.now());
         if self.group.jobs().is_empty() {
             self.out = Outbox::default();
         }

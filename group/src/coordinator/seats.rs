@@ -1,9 +1,11 @@
 //! The calls of a group's members at the coordinator, and the responses to them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use broky_proto::error::Refusal;
 use broky_proto::frame;
+use broky_proto::time::Timestamp;
 use broky_proto::v1::{ConsumeResponse, ErrorCode, GroupDefinition, Heartbeat, Rights};
 
 use super::Step;
@@ -11,6 +13,8 @@ use super::action::{Action, CallId};
 use super::context::Context;
 use super::deliveries::Response;
 use super::request::check_access;
+use super::store::Batch;
+use crate::clock::Pause;
 use crate::group::Group;
 use crate::members::MemberId;
 use crate::outbox::Outbox;
@@ -20,6 +24,16 @@ use crate::outbox::Outbox;
 pub(super) struct Seats {
     by_member: BTreeMap<MemberId, Seat>,
     by_call: BTreeMap<CallId, MemberId>,
+    /// The responses that wait for a commit, and those behind them.
+    fenced: VecDeque<Fenced>,
+}
+
+/// The responses of one flush.
+struct Fenced {
+    /// `None` when they only keep their order.
+    batch: Option<Batch>,
+    since: Timestamp,
+    responses: Vec<Action>,
 }
 
 struct Seat {
@@ -81,15 +95,42 @@ impl Seats {
         };
         for (id, refusal) in self.by_member.iter().filter_map(check).collect::<Vec<_>>() {
             self.remove(cx, id, Some(refusal));
-            group.leave_unstarted(id, &[]);
+            group.dismiss(id);
             cx.observe(Step::Left(id, Some(&[])), group);
         }
         let framed = frame::encode(&ConsumeResponse { definition: Some(definition(group)), ..Default::default() });
         cx.out.extend(self.by_call.keys().map(|call| Action::Respond(*call, framed.clone())));
     }
 
-    /// Sends the recalls, the assigned messages and the gaps to the members.
-    pub(super) fn respond(&mut self, cx: &mut Context<'_>, group: &Group, out: &mut Outbox) {
+    /// Sends the recalls, the assigned messages and the gaps to the members. If the flush is fenced, they wait for the commit of
+    /// `batch`.
+    pub(super) fn respond(&mut self, cx: &mut Context<'_>, group: &Group, batch: Batch, out: &mut Outbox) {
+        while let Some(Fenced { responses, .. }) =
+            self.fenced.pop_front_if(|it| it.batch.is_none_or(|batch| batch.is_committed(group)))
+        {
+            let is_open =
+                |action: &Action| matches!(action, Action::Respond(call, _) if self.by_call.contains_key(call));
+            cx.out.extend(responses.into_iter().filter(is_open));
+        }
+        let first = cx.out.len();
+        self.encode(cx, group, out);
+        let batch = std::mem::take(&mut out.is_fenced).then_some(batch);
+        if first < cx.out.len() && (batch.is_some() || !self.fenced.is_empty()) {
+            self.fenced.push_back(Fenced { batch, since: cx.now(), responses: cx.out.split_off(first) });
+        }
+    }
+
+    /// Restarts the deadlines while a slow commit keeps jobs from their members.
+    pub(super) fn excuse_wait(&self, cx: &mut Context<'_>, group: &mut Group) {
+        let deadline = group.options().ack_deadline;
+        if self.fenced.front().is_some_and(|it| cx.now().since(it.since) >= deadline / 8) {
+            let pause = Pause { length: Duration::ZERO, catch_up: deadline };
+            group.postpone_deadlines(cx.now(), pause);
+            cx.observe(Step::Paused(pause), group);
+        }
+    }
+
+    fn encode(&mut self, cx: &mut Context<'_>, group: &Group, out: &mut Outbox) {
         if out.assignments.is_empty() && out.gaps.is_empty() && out.recalls.is_empty() {
             return;
         }

@@ -12,8 +12,8 @@ use super::action::{Action, CallId, Ticket};
 use super::change::{Changes, Starts};
 use super::context::{Context, Site};
 use super::current::{Currency, Ends};
-use super::delete::{Deleting, Deletion, Removal};
-use super::request::{Asked, Waiting};
+use super::delete::{Asker, Deleting, Deletion, Removal};
+use super::request::{Asked, Kind, Waiting, check_access};
 use super::running::Running;
 use super::start::{Creation, Loading, Started};
 use super::{Host, ShardView, member};
@@ -97,12 +97,12 @@ impl State {
         Ok(call)
     }
 
-    pub(super) fn delete(&mut self, cx: &mut Context<'_>, is_idle: bool) -> Result<CallId, Deletion> {
+    pub(super) fn delete(&mut self, cx: &mut Context<'_>, asker: Asker) -> Result<CallId, Deletion> {
         let (Phase::Running(running), None) = (&self.phase, &self.deleting) else {
             return Err(Deletion::failed("the group is starting, or is being deleted already"));
         };
         let call = CallId(cx.next_id());
-        self.deleting = Some(Deleting::new(cx.now(), call, is_idle, &running.group));
+        self.deleting = Some(Deleting::new(cx.now(), call, asker, &running.group));
         Ok(call)
     }
 
@@ -167,7 +167,7 @@ impl State {
                 None => self.take_created(cx),
             },
             Phase::Running(running) => {
-                let next = run(cx, running, &mut self.waiting, &mut self.changes);
+                let next = run(cx, running, &mut self.waiting, &mut self.changes, &mut self.deleting);
                 let Some(deleting) = self.deleting.take_if(|deleting| deleting.is_due(cx.now(), &running.group)) else {
                     return Ok(self.deleting.as_ref().map_or(next, |deleting| next.min(deleting.until)));
                 };
@@ -209,7 +209,16 @@ impl State {
 }
 
 /// One turn of a running group. Returns the time of the next one.
-fn run(cx: &mut Context<'_>, running: &mut Running, waiting: &mut Vec<Waiting>, changes: &mut Changes) -> Timestamp {
+fn run(
+    cx: &mut Context<'_>,
+    running: &mut Running,
+    waiting: &mut Vec<Waiting>,
+    changes: &mut Changes,
+    deleting: &mut Option<Deleting>,
+) -> Timestamp {
+    if !waiting.is_empty() {
+        running.refresh(cx);
+    }
     for Waiting { call, since, asked, mut currency } in std::mem::take(waiting) {
         let allowed = asked.check_versions(cx, since, running.group.options());
         let allowed = match allowed.filter(|_| !running.delays(&asked, cx.now().since(since))) {
@@ -222,6 +231,14 @@ fn run(cx: &mut Context<'_>, running: &mut Running, waiting: &mut Vec<Waiting>, 
         };
         let served = allowed.and_then(|()| match asked {
             Asked::Join(joining) => member::join(cx, &mut running.group, &mut running.seats, call, joining),
+            Asked::Change(change) if change.kind == Kind::Delete => {
+                check_access(cx, change.rights.as_ref(), running.group.options())?;
+                if deleting.is_some() {
+                    return Err(cx.refusal(ErrorCode::NotReady, "the group is being deleted already"));
+                }
+                *deleting = Some(Deleting::new(cx.now(), call, Asker::Client, &running.group));
+                Ok(())
+            }
             Asked::Change(change) => changes.begin(cx, running, call, since, change),
             Asked::Jobs(jobs) => running.jobs.begin(cx, &mut running.group, call, jobs),
         });

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use broky_proto::error::Refusal;
+use broky_proto::error::{NO_SUCH_GROUP, Refusal};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{ErrorCode, PushResponse};
 use broky_records::Loader;
@@ -20,8 +20,6 @@ use crate::group::Group;
 use crate::options::{Options, Start};
 use crate::record::BacklogRecord;
 
-/// The reason of the refusal for a group that does not exist.
-pub const NO_SUCH_GROUP: &str = "no group has this name";
 /// The timeout for starting a group.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 

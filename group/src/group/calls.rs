@@ -62,6 +62,11 @@ impl Group {
         membership::leave_unstarted(&mut self.life(), id, begun);
     }
 
+    /// Removes a member whose call the coordinator ends. Its messages use no attempt.
+    pub(crate) fn dismiss(&mut self, id: MemberId) {
+        membership::dismiss(&mut self.life(), id);
+    }
+
     /// Settles one message, because the member has processed it.
     pub fn ack(&mut self, now: Timestamp, from: Session, vbucket: VBucketId, offset: Offset) {
         settlements::settle(&mut self.life(), now, from, (vbucket, offset), Exit::Acked);

@@ -6,7 +6,7 @@ use broky_proto::id::{Lineage, Offset, VBucketId};
 use thiserror::Error;
 
 use super::Group;
-use crate::handlers::removals;
+use crate::handlers::{membership, removals};
 use crate::members::TAKERS_NAME;
 use crate::options::Options;
 
@@ -34,8 +34,8 @@ pub enum UpdateError {
 pub struct Seek {
     /// For each vbucket that the group reads: its lineage, and the offset at which the group continues to read.
     pub positions: BTreeMap<VBucketId, (Lineage, Offset)>,
-    /// The group drops and skips the messages that were stored before this time, in Unix nanoseconds. `None` drops the
-    /// whole backlog, and skips nothing.
+    /// The group drops and skips the waiting messages from before this time, in Unix nanoseconds. `None` drops all waiting
+    /// messages, and skips nothing.
     pub keeps_from: Option<i64>,
 }
 
@@ -54,25 +54,32 @@ impl Group {
         if options.mode != self.options.mode {
             self.jobs.change_mode(options.mode, &mut self.members, |id, end| self.progress.jobs_before(id, end));
         }
+        if options.rate != self.options.rate {
+            self.pace.handle_update(self.clock.now, options.rate);
+        }
+        if options.is_paused() {
+            membership::recall_all(&self.members, &mut self.jobs);
+        }
         self.options = options;
         self.progress.handle_update();
         Ok(())
     }
 
     /// Moves the group's position. The backlog keeps the messages before the new positions that `keeps_from` allows.
-    /// The group reads the later ones again.
+    /// The group reads the later ones again. Scheduled jobs and dead letters stay. Returns the number of dropped jobs.
     ///
     /// The caller must end the members' calls, and open its subscription again at [`Group::positions`]. The group waits
     /// for its members as after a failover, so that an exclusive group keeps its member.
-    pub fn seek(&mut self, Seek { positions, keeps_from }: Seek) {
+    pub fn seek(&mut self, Seek { positions, keeps_from }: Seek) -> u64 {
         let roster: Vec<_> = self.members.roster().map(|(id, name)| (id, name.clone())).collect();
         for (id, _) in &roster {
-            self.leave_unstarted(*id, &[]);
+            self.dismiss(*id);
         }
-        removals::remove_for_seek(&mut self.life(), &positions, keeps_from);
+        let dropped = removals::remove_for_seek(&mut self.life(), &positions, keeps_from);
         self.progress.seek(self.clock.unix_ns, positions, keeps_from);
         self.limit.handle_seek();
         self.members.await_rejoins(self.clock.now, roster);
+        dropped
     }
 
     /// Lets a dead or delayed job run now. Returns false for any other job.

@@ -1,11 +1,12 @@
 //! A consumer group, composed of its components.
 //!
 //! [`Group`] owns the components, and lends them to [`crate::handlers`]. This file has the group's cycle: reading,
-//! timeouts, the flush, and commits. [`calls`] has the calls of members and takers, [`change`] those of operators, and
-//! [`status`] the queries.
+//! timeouts, the flush, and commits. [`calls`] has the calls of members and takers, [`queue`] those that enqueue and cancel,
+//! [`change`] those of operators, and [`status`] the queries.
 
 mod calls;
 mod change;
+mod queue;
 mod status;
 
 use std::time::Duration;
@@ -14,13 +15,15 @@ use broky_proto::id::{Epoch, Lineage, Offset, VBucketId};
 use broky_proto::time::Timestamp;
 
 pub use self::change::{Seek, UpdateError};
+pub use self::status::Glance;
 use crate::clock::{Clock, Pause};
-use crate::handlers::{Lifecycle, deliveries, reading, removals, take_over, timeouts};
+use crate::handlers::{Lifecycle, deliveries, names, reading, removals, take_over, timeouts};
 use crate::jobs::{Exit, Incoming, Job, Jobs};
 use crate::limit::{Limit, Room};
 use crate::members::Members;
 use crate::options::Options;
 use crate::outbox::Outbox;
+use crate::pace::Pace;
 use crate::pool::Key;
 use crate::progress::ProgressStore;
 use crate::record::{BacklogRecord, Progress, RecordError, Roster};
@@ -31,6 +34,7 @@ pub struct Group {
     members: Members,
     jobs: Jobs,
     limit: Limit,
+    pace: Pace,
     progress: ProgressStore,
     options: Options,
     /// The latest reading of the node's clocks.
@@ -56,6 +60,7 @@ impl Group {
             members: Members::new(epoch),
             jobs: Jobs::new(options.mode),
             limit: Limit::default(),
+            pace: Pace::default(),
             progress: ProgressStore::new(clock),
             options,
             clock,
@@ -83,7 +88,9 @@ impl Group {
         let mut group = Self::new(clock, epoch, roster.options);
         group.progress =
             ProgressStore::restore(clock, roster.timeline, progress, backlog, &mut group.jobs, &mut group.stats)?;
+        group.pace = Pace::inherited(clock.now, group.options.rate);
         group.members.await_rejoins(clock.now, roster.members);
+        names::restore(&mut group.life());
         if !group.members.is_awaiting() {
             take_over::finish(&mut group.life());
         }
@@ -159,11 +166,14 @@ impl Group {
     /// after each batch of events, such as new messages or acks, and after [`Group::handle_timeout`].
     pub fn flush(&mut self, now: Timestamp, out: &mut Outbox) {
         removals::remove_expired(&mut self.life());
+        let (mut life, limit) = self.life_and_limit();
+        names::continue_schedules(&mut life, limit);
         self.jobs.recall_successors(&self.members);
         if !self.members.is_awaiting() {
             self.jobs.recall_for_priority(now, &self.members);
-            let (mut life, limit) = self.life_and_limit();
-            deliveries::deliver(&mut life, limit, now, out);
+            let Self { members, jobs, limit, pace, progress, options, clock, stats, .. } = self;
+            let mut life = Lifecycle::new(jobs, members, progress, stats, options, clock);
+            deliveries::deliver(&mut life, limit, pace, now, out);
             deliveries::send_dead_letters(&mut life, out);
         }
         let may_deliver = self.limit.may_deliver(&self.jobs, &self.options);
@@ -189,6 +199,7 @@ impl Group {
     pub fn next_timeout(&self) -> Option<Timestamp> {
         let times = [
             self.members.next_timeout(),
+            self.pace.next_timeout().filter(|_| !self.members.is_awaiting()),
             self.first_deadline(),
             self.jobs.first_delayed().map(|(until, _)| until),
             self.jobs.first_due(self.clock),

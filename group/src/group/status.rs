@@ -8,7 +8,8 @@ use broky_proto::time::Timestamp;
 use broky_proto::v1;
 
 use super::Group;
-use crate::jobs::{Job, Jobs, State};
+use crate::handlers::enqueue;
+use crate::jobs::{Job, Jobs, Naming, State, Storage};
 use crate::limit::Stop;
 use crate::members::{Lease, MemberId, MemberStatus, Members};
 use crate::options::Options;
@@ -16,6 +17,27 @@ use crate::pool::Key;
 use crate::progress::ProgressStore;
 use crate::record::{Progress, Timeline};
 use crate::stats::Stats;
+
+/// The state of a job, without its content.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Glance {
+    /// The vbucket of the job's id.
+    pub vbucket: VBucketId,
+    /// The offset of the job's id.
+    pub offset: Offset,
+    /// The state that users see. A dead letter is dead also while it is unread.
+    pub state: v1::JobState,
+    /// The member that holds the job.
+    pub holder: Option<MemberId>,
+    /// Whether the coordinator has the message.
+    pub has_body: bool,
+    /// Whether the job waits for its message, or for the claims of members.
+    pub is_unread: bool,
+    /// Whether the job has lost its name while a worker may have it.
+    pub is_replaced: bool,
+    /// Whether a chunk has the job. That chunk may still wait for its commit.
+    pub is_saved: bool,
+}
 
 impl Group {
     pub(crate) fn jobs(&self) -> &Jobs {
@@ -170,8 +192,29 @@ impl Group {
         since: &BTreeMap<VBucketId, Offset>,
     ) -> impl Iterator<Item = Key<Job>> {
         let start = move |id| since.get(&id).copied().max((id == first).then_some(offset)).unwrap_or(Offset::ZERO);
-        let ids = self.progress.vbucket_ids().skip(first.0.into());
-        ids.flat_map(move |id| self.progress.jobs_from(id, start(id))).filter(|key| self.jobs[*key].body.is_some())
+        let ids = self.progress.vbucket_ids().filter(move |id| *id >= first);
+        ids.flat_map(move |id| self.progress.jobs_from(id, start(id)))
+            .filter(|key| self.jobs[*key].body.is_some() && !enqueue::is_answer(&self.jobs[*key]))
+    }
+
+    /// All jobs, as a backup lists them.
+    pub fn list(&self) -> Vec<v1::Job> {
+        self.jobs_from((VBucketId(0), Offset::ZERO), &BTreeMap::new()).map(|key| self.describe(key)).collect()
+    }
+
+    /// All jobs, in the order of their ids. This decodes no message, so the simulator can call it after each step.
+    pub fn glances(&self) -> impl Iterator<Item = Glance> {
+        let keys = self.progress.vbucket_ids().flat_map(|id| self.progress.jobs_from(id, Offset::ZERO));
+        keys.map(|key| &self.jobs[key]).filter(|job| !matches!(job.state, State::Memo)).map(|job| Glance {
+            vbucket: job.vbucket,
+            offset: job.offset,
+            state: if job.is_kept_dead { v1::JobState::Dead } else { job.state.shown() },
+            holder: job.holder().map(|member| self.members[member].id),
+            has_body: job.body.is_some(),
+            is_unread: matches!(job.state, State::Unread),
+            is_replaced: job.naming == Naming::Replaced,
+            is_saved: matches!(job.storage, Storage::Saved { .. }),
+        })
     }
 
     pub(crate) fn describe(&self, key: Key<Job>) -> v1::Job {
@@ -197,12 +240,6 @@ impl Group {
     /// The first deadline of a member's jobs. `None` when it holds none.
     pub(crate) fn deadline_for(&self, id: MemberId) -> Option<Timestamp> {
         self.jobs.deadline_of(self.members.find(id)?, self.options.ack_deadline)
-    }
-
-    /// Whether the death of a member would make its job a dead letter.
-    pub(crate) fn is_on_last_attempt(&self, id: MemberId) -> bool {
-        let member = self.members.find(id);
-        member.is_some_and(|member| self.jobs.is_on_last_attempt(member, &self.members, self.options.max_attempts))
     }
 
     /// Asserts that the group's counters agree with the messages that it holds. Meant for tests, because it visits

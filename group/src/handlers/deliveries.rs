@@ -1,5 +1,6 @@
 //! Hands the waiting jobs to members and takers, and the dead letters to the coordinator.
 
+use broky_proto::planted::Bug;
 use broky_proto::time::Timestamp;
 
 use super::Lifecycle;
@@ -9,19 +10,37 @@ use crate::limit::Limit;
 use crate::members::{Lease, Member, Taken, mix};
 use crate::options::Mode;
 use crate::outbox::{Assignment, DeadLetter, DeadReason, Outbox};
+use crate::pace::Pace;
 use crate::pool::Key;
 
-/// Delivers jobs until the members have no credit, or the group has no job or reaches a limit.
-pub(crate) fn deliver(life: &mut Lifecycle<'_>, limit: &Limit, now: Timestamp, out: &mut Outbox) {
+/// Delivers jobs until the members have no credit, or the group has no job or reaches a limit or its rate.
+pub(crate) fn deliver(life: &mut Lifecycle<'_>, limit: &Limit, pace: &mut Pace, now: Timestamp, out: &mut Outbox) {
     life.members.begin_deliveries(now);
-    while limit.may_deliver(life.jobs, life.options)
+    let (requested, committed) = life.progress.batches();
+    let allowance = pace.allowance(now, life.options.rate, committed);
+    let before = life.stats.deliveries;
+    let mut is_fenced = false;
+    while life.stats.deliveries - before < u64::from(allowance)
+        && limit.may_deliver(life.jobs, life.options)
         && let Some((key, member)) = next_delivery(life, now)
     {
+        // The job may not be committed yet, and a deposed coordinator does not know whether it is cancelled.
+        is_fenced |= life.jobs[key].is_enqueued && !Bug::UnfencedDelivery.is_planted();
         if life.members.takers_member() == Some(member) {
             lease(life, now, key, member, out);
         } else {
             assign(life, now, key, member, out);
         }
+    }
+    if let Some(rate) = life.options.rate
+        && life.stats.deliveries > before
+    {
+        pace.charge(u32::try_from(life.stats.deliveries - before).unwrap_or(allowance), rate, requested + 1);
+        is_fenced = true;
+    }
+    if is_fenced {
+        life.progress.set_awaited(true);
+        out.is_fenced = true;
     }
     if life.options.mode == Mode::KeyAffinity {
         life.members.await_credit(now.plus(life.options.ack_deadline));

@@ -2,8 +2,9 @@
 //!
 //! `jobs/life.rs` decides which ones are possible, and where they lead.
 
+use super::{enqueue, names};
 use crate::clock::Clock;
-use crate::jobs::{Exit, Job, Jobs, State, Transition};
+use crate::jobs::{Exit, Job, Jobs, Naming, State, Transition};
 use crate::members::Members;
 use crate::options::Options;
 use crate::pool::Key;
@@ -58,6 +59,39 @@ impl<'a> Lifecycle<'a> {
             | State::Queued
             | State::Delayed { .. }
             | State::Dead
+            | State::Memo
+            | State::DeadLetterDue
+            | State::DeadLetterSent => {}
+        }
+        if !matches!(state, State::Unread) && self.jobs[key].naming == Naming::Holder {
+            self.follow_holder(key, transition, state);
+        }
+    }
+
+    /// Handles the transition of a job that holds a name.
+    fn follow_holder(&mut self, key: Key<Job>, transition: Transition, state: State) {
+        let job = &self.jobs[key];
+        match state {
+            State::Outstanding { .. } | State::Leased { .. } => {
+                if matches!(transition, Transition::Deliver { .. } | Transition::Lease { .. }) {
+                    // A cancellation must know of each delivery, also at the next coordinator.
+                    self.progress.mark_urgent(job);
+                    self.jobs.note_begun(key, self.clock.cluster_ns);
+                }
+            }
+            State::Delayed { until } if matches!(transition, Transition::Fail { .. }) => {
+                names::skip_retry(self, key, until)
+            }
+            State::Dead if job.label().has_schedule => {
+                self.progress.mark_urgent(job);
+                self.jobs.note_dead_run(job.offset, self.progress.batches().0 + 1);
+            }
+            State::Unread
+            | State::Scheduled { .. }
+            | State::Queued
+            | State::Delayed { .. }
+            | State::Dead
+            | State::Memo
             | State::DeadLetterDue
             | State::DeadLetterSent => {}
         }
@@ -66,20 +100,29 @@ impl<'a> Lifecycle<'a> {
     /// Removes a job from the group.
     pub(crate) fn remove(&mut self, key: Key<Job>, exit: Exit) {
         let job = &self.jobs[key];
-        let Job { vbucket, offset, .. } = *job;
+        let Job { vbucket, offset, naming, state, .. } = *job;
+        let mut successor = None;
+        if naming != Naming::None {
+            // Otherwise the states of a later job with this name could commit first.
+            self.progress.mark_urgent(job);
+            successor = (naming == Naming::Holder).then(|| names::successor(self, key, exit)).flatten();
+        }
         self.progress.handle_settled(job);
         self.jobs.remove(key, exit, self.members);
         match exit {
             Exit::Acked | Exit::AckedLate => self.stats.acks += 1,
             Exit::DeadLetterCommitted => self.stats.dead_letters += 1,
-            Exit::Expired => self.stats.expired += 1,
+            Exit::Expired => self.stats.expired += u64::from(!matches!(state, State::Memo)),
             Exit::Dropped => {
                 self.stats.dropped += 1;
                 self.progress.note_gap(vbucket, Gap::of_one(offset), self.stats);
             }
             Exit::Lost => self.progress.note_gap(vbucket, Gap::of_one(offset), self.stats),
             Exit::Forgotten => self.progress.forget(vbucket, offset),
-            Exit::Deleted | Exit::Seek => {}
+            Exit::Deleted | Exit::Replaced | Exit::Seek => {}
+        }
+        if let Some(successor) = successor {
+            enqueue::insert(self, successor);
         }
     }
 
@@ -89,6 +132,9 @@ impl<'a> Lifecycle<'a> {
         let job = &self.jobs[key];
         if job.body.is_none() {
             return self.remove(key, Exit::Lost);
+        }
+        if job.naming == Naming::Replaced && job.attempts == 0 && !job.is_kept_dead {
+            return self.remove(key, Exit::Replaced);
         }
         if job.has_terms {
             if let Some(due_ns) = self.jobs.apply_terms(key, *self.clock) {
@@ -133,7 +179,8 @@ impl<'a> Lifecycle<'a> {
             | Transition::Schedule { .. }
             | Transition::Deliver { .. }
             | Transition::Claim { .. }
-            | Transition::Due => {}
+            | Transition::Due
+            | Transition::Remember => {}
         }
     }
 

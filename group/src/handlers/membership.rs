@@ -6,7 +6,7 @@ use broky_proto::id::{Offset, VBucketId};
 use broky_proto::time::Timestamp;
 
 use super::{Lifecycle, take_over};
-use crate::jobs::{Blame, Job, Jobs, Transition};
+use crate::jobs::{Blame, Job, Jobs, Naming, Transition};
 use crate::members::{Held, Join, MEMBER_OUTSTANDING_MAX, Member, MemberId, Members, TAKERS, TakerId};
 use crate::pool::Key;
 use crate::progress::ProgressStore;
@@ -51,6 +51,10 @@ pub(crate) fn allow_recalls(
         if job.is_none_or(|job| job.holder() != Some(member) || job.is_recalled()) {
             jobs.send_recall(&members[member], held.vbucket, held.offset);
         }
+    }
+    let replaced: Vec<_> = jobs.held_by(member).filter(|key| jobs[*key].naming == Naming::Replaced).collect();
+    for key in replaced {
+        jobs.recall_from_holder(key, members);
     }
 }
 
@@ -100,6 +104,14 @@ pub(crate) fn leave(life: &mut Lifecycle<'_>, id: MemberId) {
     remove_member(life, id, |_| Transition::Fail { blame, until: None });
 }
 
+/// Recalls all jobs that members have not begun.
+pub(crate) fn recall_all(members: &Members, jobs: &mut Jobs) {
+    let held: Vec<_> = members.iter().flat_map(|(member, _)| jobs.held_by(member)).collect();
+    for key in held {
+        jobs.recall_from_holder(key, members);
+    }
+}
+
 /// Removes a member that has not failed.
 pub(crate) fn disconnect(life: &mut Lifecycle<'_>, id: MemberId) {
     remove_member(life, id, |_| Transition::Fail { blame: Blame::None, until: None });
@@ -114,6 +126,18 @@ pub(crate) fn leave_unstarted(life: &mut Lifecycle<'_>, id: MemberId, begun: &[(
             Transition::Fail { blame, until: None }
         } else {
             Transition::Return { until: None }
+        }
+    });
+}
+
+/// Removes a member that has not asked for that. The deliveries of its jobs do not count, except those of named jobs: the member
+/// may still begin them, and a cancellation must know that.
+pub(crate) fn dismiss(life: &mut Lifecycle<'_>, id: MemberId) {
+    remove_member(life, id, |job| {
+        if job.naming == Naming::None {
+            Transition::Return { until: None }
+        } else {
+            Transition::Fail { blame: Blame::None, until: None }
         }
     });
 }

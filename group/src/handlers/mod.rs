@@ -4,8 +4,10 @@
 //! [`Lifecycle`] carries out the transitions and exits of jobs. The other handlers translate their inputs into these.
 
 pub(crate) mod deliveries;
+pub(crate) mod enqueue;
 mod lifecycle;
 pub(crate) mod membership;
+pub(crate) mod names;
 pub(crate) mod reading;
 pub(crate) mod removals;
 pub(crate) mod settlements;

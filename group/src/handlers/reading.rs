@@ -3,7 +3,7 @@
 use broky_proto::id::{Lineage, Offset, VBucketId};
 
 use super::Lifecycle;
-use crate::jobs::{Exit, Incoming, Job, State};
+use crate::jobs::{Exit, Incoming, Job, State, Storage};
 use crate::limit::Limit;
 use crate::pool::Key;
 use crate::progress::Known;
@@ -18,6 +18,10 @@ pub(crate) fn handle_message(life: &mut Lifecycle<'_>, limit: &mut Limit, incomi
     let key = match life.progress.find_incoming(&incoming) {
         None => return,
         Some(Known::Settled) => return skip_to(life, id, offset.plus(1)),
+        // A seek has kept the job.
+        Some(Known::Unsettled(key)) if !matches!(life.jobs[key].storage, Storage::Log) => {
+            return skip_to(life, id, offset.plus(1));
+        }
         Some(Known::Unsettled(key)) => key,
         Some(Known::Ahead) if Limit::is_oversized(&incoming.body, life.options) => {
             life.stats.received += 1;
@@ -55,6 +59,9 @@ pub(crate) fn handle_cursor(life: &mut Lifecycle<'_>, id: VBucketId, lineage: Li
 /// Advances the vbucket's read position to `end`. If this skips a job, the job is lost, unless a member holds it.
 fn skip_to(life: &mut Lifecycle<'_>, id: VBucketId, end: Offset) {
     while let Some(key) = life.progress.pass_expected(id, end) {
+        if !matches!(life.jobs[key].storage, Storage::Log) {
+            continue;
+        }
         life.jobs.enter_backlog(key);
         if is_unclaimed(life, key) {
             life.remove(key, Exit::Lost);

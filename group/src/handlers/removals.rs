@@ -4,10 +4,12 @@
 use std::collections::BTreeMap;
 
 use broky_proto::id::{Lineage, Offset, VBucketId};
+use broky_proto::planted::Bug;
 
 use super::Lifecycle;
-use crate::jobs::{Exit, Job, Storage};
+use crate::jobs::{Exit, Job, Kind, Storage};
 use crate::limit::Limit;
+use crate::pool::Key;
 
 /// Removes the waiting jobs that are past their time to live.
 pub(crate) fn remove_expired(life: &mut Lifecycle<'_>) {
@@ -16,7 +18,7 @@ pub(crate) fn remove_expired(life: &mut Lifecycle<'_>) {
     }
 }
 
-/// Drops the oldest waiting jobs for those that have arrived beyond the limit.
+/// Drops jobs for those that have arrived beyond the limit.
 pub(crate) fn enforce_limit(life: &mut Lifecycle<'_>, limit: &mut Limit) {
     // Expired jobs no longer wait for a claim, so that a full backlog drops no other job in their place.
     while limit.has_excess()
@@ -24,31 +26,69 @@ pub(crate) fn enforce_limit(life: &mut Lifecycle<'_>, limit: &mut Limit) {
     {
         life.remove(key, Exit::Expired);
     }
-    let Some(target_bytes) = limit.take_target_bytes(life.jobs, life.options) else { return };
-    let mut next = life.jobs.first_arrival();
-    while let Some(key) = next
-        && life.jobs.backlog_bytes() > target_bytes
-    {
-        next = life.jobs.next_arrival(key);
-        if life.jobs[key].state.allows_exit(Exit::Dropped) {
-            life.remove(key, Exit::Dropped);
+    let Some(excess) = limit.take_excess(life.jobs, life.options) else { return };
+    let target_bytes = life.jobs.backlog_bytes() - excess.bytes;
+    let over = |life: &Lifecycle<'_>| life.jobs.backlog_bytes().saturating_sub(target_bytes);
+    if Bug::DropByAge.is_planted() || Bug::ErodeBacklog.is_planted() && excess.is_short {
+        while over(life) > 0
+            && let Some(oldest) = {
+                life.jobs
+                    .arrivals()
+                    .find(|key| life.jobs[*key].state.allows_exit(Exit::Dropped) && !life.jobs[*key].is_enqueued)
+            }
+        {
+            life.remove(oldest, Exit::Dropped);
         }
     }
+    let dead = life.jobs.dead_victims(over(life));
+    drop_all(life, dead);
+    let waiting = life.jobs.oldest_victims(Kind::Immediate, over(life));
+    drop_all(life, waiting);
+    let bytes = over(life).min(excess.scheduled_bytes);
+    // When other groups have taken the room, the jobs that this group has accepted before must not pay for that.
+    let scheduled = if excess.is_short {
+        life.jobs.newest_victims(Kind::Scheduled, bytes)
+    } else {
+        life.jobs.oldest_victims(Kind::Scheduled, bytes)
+    };
+    drop_all(life, scheduled);
 }
 
-/// Removes all jobs but those of the backlog that precede the new positions, and were stored at or after `keeps_from`.
+/// Removes the waiting jobs that were due before `keeps_from`, and those that the group reads again from the new positions.
+/// Returns the number of the former. Scheduled and postponed jobs, dead letters and schedules stay.
 pub(crate) fn remove_for_seek(
     life: &mut Lifecycle<'_>,
     positions: &BTreeMap<VBucketId, (Lineage, Offset)>,
     keeps_from: Option<i64>,
-) {
-    let stays = |job: &Job| {
-        let is_before = positions.get(&job.vbucket).is_some_and(|(_, next)| job.offset < *next);
-        let is_read = !matches!(job.storage, Storage::Log);
-        is_before && is_read && keeps_from.is_some_and(|from| job.stored_at >= from)
-    };
-    let leaving: Vec<_> = life.jobs.iter().filter(|(_, job)| !stays(job)).map(|(key, _)| key).collect();
-    for key in leaving {
-        life.remove(key, Exit::Seek);
+) -> u64 {
+    let mut dropped = 0;
+    let keys: Vec<_> = life.jobs.iter().map(|(key, _)| key).collect();
+    for key in keys {
+        let job = &life.jobs[key];
+        let is_known = !matches!(job.storage, Storage::Log);
+        let is_before = job.is_enqueued || positions.get(&job.vbucket).is_some_and(|(_, next)| job.offset < *next);
+        let is_wanted = keeps_from.is_some_and(|from| job.due_unix_ns() >= from);
+        let is_read_again = !is_before && keeps_from.is_some_and(|from| job.stored_at >= from);
+        let is_parked = life.jobs.is_parked(key, *life.clock)
+            && !(Bug::SeekDropsParked.is_planted() && job.state.allows_exit(Exit::Seek));
+        // A seek to the end is the way past a job that keeps failing.
+        let is_delayed = life.jobs.is_delayed(key) && (keeps_from.is_some() || job.failures == 0);
+        if is_known && (is_parked || job.label().has_schedule || (is_wanted || is_delayed) && !is_read_again) {
+            if !is_before {
+                life.progress.mark_changed(job);
+                life.progress.save_all();
+                life.jobs.mark_kept(key);
+            }
+        } else {
+            dropped += u64::from(is_known && !is_read_again);
+            life.remove(key, Exit::Seek);
+        }
+    }
+    dropped
+}
+
+fn drop_all(life: &mut Lifecycle<'_>, victims: Vec<Key<Job>>) {
+    for key in victims {
+        life.remove(key, Exit::Dropped);
     }
 }

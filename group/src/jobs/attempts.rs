@@ -180,12 +180,6 @@ impl Jobs {
         Blame::among(outstanding + usize::from(hangs_on.is_some() && hangs_on != first))
     }
 
-    /// Whether the death of a member would make its job a dead letter.
-    pub(crate) fn is_on_last_attempt(&self, member: Key<Member>, members: &Members, max_attempts: u32) -> bool {
-        let is_last = |key| (1..=self.all[key].failures.saturating_add(1)).contains(&max_attempts);
-        self.blame_at_death(member, members) == Blame::Certain && self.first_held_by(member).is_some_and(is_last)
-    }
-
     /// A job that keeps failing, in a group that would retry it for ever.
     pub(crate) fn failing(&self, max_attempts: u32) -> Option<&Job> {
         let job = &self.all[self.failing?];

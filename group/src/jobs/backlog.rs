@@ -68,11 +68,16 @@ impl Jobs {
         if backlog.first_unsaved == Some(key) {
             backlog.first_unsaved = backlog.arrivals.next(&self.all, key);
         }
+        self.passed.handle_left(key, || backlog.arrivals.previous(&self.all, key));
         backlog.arrivals.remove(&mut self.all, key);
     }
 
     pub(crate) fn arrivals(&self) -> impl Iterator<Item = Key<Job>> {
         self.backlog.arrivals.iter(&self.all)
+    }
+
+    pub(super) fn arrivals_backwards(&self) -> impl Iterator<Item = Key<Job>> {
+        std::iter::successors(self.backlog.arrivals.last(), |key| self.backlog.arrivals.previous(&self.all, *key))
     }
 
     pub(crate) fn first_arrival(&self) -> Option<Key<Job>> {

@@ -68,7 +68,9 @@ impl Jobs {
             self.expiries.pending.pop_first();
             let Job { vbucket, offset, state, .. } = self.all[key];
             match state {
-                State::Scheduled { .. } | State::Queued | State::Delayed { .. } | State::Dead => return Some(key),
+                State::Scheduled { .. } | State::Queued | State::Delayed { .. } | State::Dead | State::Memo => {
+                    return Some(key);
+                }
                 State::Outstanding { .. } => self.recall_from_holder(key, members),
                 State::Unread => _ = self.expiries.unclaimed.insert((vbucket, offset, key)),
                 State::Leased { .. } | State::DeadLetterDue | State::DeadLetterSent => {}

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use broky_proto::id::{Offset, Token};
 use broky_proto::planted::Bug;
 
-use super::{Incoming, Job, Jobs, State};
+use super::{Incoming, Job, Jobs, Naming, State};
 use crate::clock::Clock;
 use crate::members::{Held, Member};
 use crate::options::Mode;
@@ -28,12 +28,25 @@ impl Jobs {
             | State::Queued
             | State::Outstanding { .. }
             | State::Dead
+            | State::Memo
             | State::DeadLetterDue
             | State::DeadLetterSent => None,
         };
         let due_unix_ms = until.map_or(0, |until| (own_clock.unix_ns_at(until) / NS_PER_MS + 1).unsigned_abs());
         let Job { failures, suspicions, is_kept_dead: is_dead, is_released, is_revived, lease, .. } = *job;
-        let mark = Mark { failures, suspicions, due_unix_ms, is_dead, is_released, is_revived, lease };
+        let is_replaced = job.naming == Naming::Replaced;
+        let has_lost_name = job.naming == Naming::Former;
+        let mark = Mark {
+            failures,
+            suspicions,
+            due_unix_ms,
+            is_dead,
+            is_released,
+            is_revived,
+            is_replaced,
+            has_lost_name,
+            lease,
+        };
         (mark != Mark::default()).then_some(mark)
     }
 
@@ -45,6 +58,11 @@ impl Jobs {
         job.is_kept_dead = mark.is_dead && !Bug::ForgetDead.is_planted();
         job.is_released = mark.is_released;
         job.is_revived = mark.is_revived;
+        if mark.is_replaced {
+            job.naming = Naming::Replaced;
+        } else if mark.has_lost_name {
+            job.naming = Naming::Former;
+        }
         job.is_inherited = true;
         if mark.lease != 0 && Bug::ForgetLeases.is_planted() {
             job.lease = 0;

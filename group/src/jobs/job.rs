@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::partitions::Partition;
 use super::recalls::Recall;
-use super::{State, Storage};
+use super::{Naming, State, Storage};
 use crate::members::{Member, MemberId};
 use crate::options::Mode;
 use crate::outbox::DeadReason;
@@ -77,6 +77,9 @@ pub(crate) struct Job {
     pub(crate) is_revived: bool,
     /// Whether the job has no fixed place in the order of its key_partition, because it is scheduled or was dead.
     pub(super) is_unordered: bool,
+    /// Whether a caller has given the job to this group alone. Such a job is in no log.
+    pub(crate) is_enqueued: bool,
+    pub(crate) naming: Naming,
     /// It does not change while the job is in a queue or has a `partition`.
     pub(super) priority: u8,
     /// The number of the present lease. 0 without one.
@@ -120,6 +123,8 @@ impl Job {
             is_released: false,
             is_revived: false,
             is_unordered: false,
+            is_enqueued: false,
+            naming: Naming::None,
             priority: 0,
             lease: 0,
             partition: None,
@@ -131,8 +136,18 @@ impl Job {
         self.body.as_ref().map_or(0, Bytes::len)
     }
 
+    /// The size of the job, as the limit of a backlog counts it.
+    pub(crate) fn cost(&self) -> usize {
+        self.body_len() + BACKLOG_OVERHEAD_BYTES
+    }
+
     pub(crate) fn holder(&self) -> Option<Key<Member>> {
         if let State::Outstanding { holder, .. } = self.state { Some(holder) } else { None }
+    }
+
+    /// Whether the job's time to live has ended.
+    pub(crate) fn is_expired(&self, cluster_ns: i64) -> bool {
+        self.expires_at < cluster_ns
     }
 
     /// The size of the job in a response, as [`PAGE_BYTES`](crate::members::PAGE_BYTES) counts it.

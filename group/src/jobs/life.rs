@@ -4,13 +4,14 @@
 //!
 //! | state | transitions ([`State::allows`]) | exits ([`State::allows_exit`]) |
 //! |---|---|---|
-//! | `Unread` | `Read`, `Schedule`, `Claim`, `Fail`, `Return` | `Acked`, `Expired`, `Dropped`, `Deleted`, `Seek`, `Lost`, `Forgotten` |
-//! | `Scheduled` | `Due`, `Retry`, `Schedule` | `Expired`, `Dropped`, `Deleted`, `Seek` |
-//! | `Queued` | `Deliver`, `Claim`, `Lease` | `AckedLate`, `Expired`, `Dropped`, `Deleted`, `Seek` |
-//! | `Outstanding` | `Fail`, `Return` | `Acked`, `Expired` |
-//! | `Leased` | `Fail`, `Return`, `RenewLease` | `Acked`, `Expired`, `Seek` |
-//! | `Delayed` | `Due`, `Retry` | `AckedLate`, `Expired`, `Dropped`, `Deleted`, `Seek` |
-//! | `Dead` | `Retry` | `AckedLate`, `Expired`, `Dropped`, `Deleted`, `Seek` |
+//! | `Unread` | `Read`, `Schedule`, `Claim`, `Fail`, `Return`, `Remember` | `Acked`, `Expired`, `Dropped`, `Deleted`, `Replaced`, `Seek`, `Lost`, `Forgotten` |
+//! | `Scheduled` | `Due`, `Retry`, `Schedule` | `Expired`, `Dropped`, `Deleted`, `Replaced` |
+//! | `Queued` | `Deliver`, `Claim`, `Lease` | `AckedLate`, `Expired`, `Dropped`, `Deleted`, `Replaced`, `Seek` |
+//! | `Outstanding` | `Fail`, `Return` | `Acked`, `Expired`, `Replaced` |
+//! | `Leased` | `Fail`, `Return`, `RenewLease` | `Acked`, `Expired`, `Replaced`, `Seek` |
+//! | `Delayed` | `Due`, `Retry` | `AckedLate`, `Expired`, `Dropped`, `Deleted`, `Replaced`, `Seek` |
+//! | `Dead` | `Retry` | `AckedLate`, `Expired`, `Dropped`, `Deleted` |
+//! | `Memo` | | `Expired`, `Replaced` |
 //! | `DeadLetterDue` | `SendDeadLetter` | `Seek` |
 //! | `DeadLetterSent` | | `DeadLetterCommitted`, `Seek` |
 //!
@@ -22,10 +23,11 @@
 
 use std::time::Duration;
 
+use broky_proto::planted::Bug;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::JobState;
 
-use super::{Blame, Job, Jobs};
+use super::{Blame, Job, Jobs, Naming};
 use crate::clock::Clock;
 use crate::members::{Member, Members};
 use crate::options::Options;
@@ -53,6 +55,8 @@ pub(crate) enum State {
     Delayed { until: Timestamp },
     /// The job is a dead letter that stays with its group.
     Dead,
+    /// The entry is no job, and only holds a name: see [`super::names`].
+    Memo,
     /// The job has become a dead letter. The next flush asks the coordinator to push it.
     DeadLetterDue,
     /// The coordinator is pushing the dead letter. The group waits until the dead letter is committed.
@@ -86,6 +90,8 @@ pub(crate) enum Transition {
     Retry,
     /// The group asks the coordinator to push the dead letter.
     SendDeadLetter,
+    /// The entry turns out to be a memo.
+    Remember,
 }
 
 /// A way in which a job leaves its group. The job is then *settled*.
@@ -99,10 +105,12 @@ pub(crate) enum Exit {
     DeadLetterCommitted,
     /// The job is past its time to live. A held job expires only when its holder gives it back: see [`super::expiry`].
     Expired,
-    /// The backlog is full. The group reports a gap.
+    /// The backlog is full: see [`super::victims`]. The group reports a gap.
     Dropped,
     /// An operator has deleted the job.
     Deleted,
+    /// A later job has taken the name, or a caller has cancelled the job. A held job leaves only when its holder gives it back.
+    Replaced,
     /// An operator has moved the group's position. The group reads the message again if it is after the new position.
     Seek,
     /// The coordinator lacks the job's body, and has read past its offset. The group reports a gap.
@@ -115,11 +123,16 @@ pub(crate) enum Exit {
 impl State {
     /// Whether a job in this state can make a transition.
     pub(crate) fn allows(self, transition: Transition) -> bool {
-        use Transition::{Claim, Deliver, Due, Fail, Lease, Read, RenewLease, Retry, Return, Schedule, SendDeadLetter};
+        use Transition::{
+            Claim, Deliver, Due, Fail, Lease, Read, Remember, RenewLease, Retry, Return, Schedule, SendDeadLetter,
+        };
         match self {
             // An unread job can have a lease from the previous coordinator, so a taker can settle it.
             Self::Unread => {
-                matches!(transition, Read { .. } | Schedule { .. } | Claim { .. } | Fail { .. } | Return { .. })
+                matches!(
+                    transition,
+                    Read { .. } | Schedule { .. } | Claim { .. } | Fail { .. } | Return { .. } | Remember
+                )
             }
             Self::Scheduled { .. } => matches!(transition, Due | Retry | Schedule { .. }),
             Self::Queued => matches!(transition, Deliver { .. } | Claim { .. } | Lease { .. }),
@@ -128,22 +141,23 @@ impl State {
             Self::Delayed { .. } => matches!(transition, Due | Retry),
             Self::Dead => matches!(transition, Retry),
             Self::DeadLetterDue => matches!(transition, SendDeadLetter),
-            Self::DeadLetterSent => false,
+            Self::DeadLetterSent | Self::Memo => false,
         }
     }
 
     /// Whether a job in this state can leave its group in this way.
     pub(crate) fn allows_exit(self, exit: Exit) -> bool {
-        use Exit::{Acked, AckedLate, DeadLetterCommitted, Deleted, Dropped, Expired, Forgotten, Lost, Seek};
+        use Exit::{Acked, AckedLate, DeadLetterCommitted, Deleted, Dropped, Expired, Forgotten, Lost, Replaced, Seek};
         match self {
-            Self::Unread => matches!(exit, Acked | Expired | Dropped | Deleted | Seek | Lost | Forgotten),
-            Self::Scheduled { .. } => matches!(exit, Expired | Dropped | Deleted | Seek),
-            Self::Queued => matches!(exit, AckedLate | Expired | Dropped | Deleted | Seek),
+            Self::Unread => matches!(exit, Acked | Expired | Dropped | Deleted | Replaced | Seek | Lost | Forgotten),
+            Self::Scheduled { .. } => matches!(exit, Expired | Dropped | Deleted | Replaced) || is_planted_seek(exit),
+            Self::Queued => matches!(exit, AckedLate | Expired | Dropped | Deleted | Replaced | Seek),
             // A seek first removes the members.
-            Self::Outstanding { .. } => matches!(exit, Acked | Expired),
-            Self::Leased { .. } => matches!(exit, Acked | Expired | Seek),
-            Self::Delayed { .. } => matches!(exit, AckedLate | Expired | Dropped | Deleted | Seek),
-            Self::Dead => matches!(exit, AckedLate | Expired | Dropped | Deleted | Seek),
+            Self::Outstanding { .. } => matches!(exit, Acked | Expired | Replaced),
+            Self::Leased { .. } => matches!(exit, Acked | Expired | Replaced | Seek),
+            Self::Delayed { .. } => matches!(exit, AckedLate | Expired | Dropped | Deleted | Replaced | Seek),
+            Self::Dead => matches!(exit, AckedLate | Expired | Dropped | Deleted) || is_planted_seek(exit),
+            Self::Memo => matches!(exit, Expired | Replaced),
             Self::DeadLetterDue => matches!(exit, Seek),
             Self::DeadLetterSent => matches!(exit, DeadLetterCommitted | Seek),
         }
@@ -158,13 +172,14 @@ impl State {
                 JobState::Running
             }
             Self::Dead => JobState::Dead,
+            Self::Memo => JobState::Done,
         }
     }
 
     /// Whether the job is no lag, and belongs to no key_partition: see [`super::parked`].
     pub(super) fn is_parked(self) -> bool {
         match self {
-            Self::Scheduled { .. } | Self::Dead => true,
+            Self::Scheduled { .. } | Self::Dead | Self::Memo => true,
             Self::Unread
             | Self::Queued
             | Self::Outstanding { .. }
@@ -179,7 +194,12 @@ impl State {
     pub(super) fn suspends_partition(self) -> bool {
         match self {
             Self::Leased { .. } | Self::Delayed { .. } | Self::DeadLetterDue | Self::DeadLetterSent => true,
-            Self::Unread | Self::Scheduled { .. } | Self::Queued | Self::Outstanding { .. } | Self::Dead => false,
+            Self::Unread
+            | Self::Scheduled { .. }
+            | Self::Queued
+            | Self::Outstanding { .. }
+            | Self::Dead
+            | Self::Memo => false,
         }
     }
 }
@@ -238,6 +258,7 @@ impl Jobs {
                 return self.release(key, None, members, options, clock);
             }
             Transition::SendDeadLetter => State::DeadLetterSent,
+            Transition::Remember => State::Memo,
         };
         self.set_state(key, to, members);
         Ok(to)
@@ -251,6 +272,9 @@ impl Jobs {
         // An unread job is in no list of a state.
         self.set_state(key, State::Unread, members);
         self.leave_backlog(key);
+        if self.all[key].naming != Naming::None {
+            self.handle_named_exit(key, exit);
+        }
         self.set_error(key, "");
         self.failing.take_if(|failing| *failing == key);
         let job = &self.all[key];
@@ -307,8 +331,15 @@ impl Job {
         if stays_dead {
             return Ok(State::Dead);
         }
+        if self.naming == Naming::Replaced {
+            return Err(Exit::Replaced);
+        }
         Ok(until.map_or(State::Queued, |until| State::Delayed { until }))
     }
+}
+
+fn is_planted_seek(exit: Exit) -> bool {
+    matches!(exit, Exit::Seek) && Bug::SeekDropsParked.is_planted()
 }
 
 /// The end of a lease at a new coordinator. `stored` is its end in the records.

@@ -34,6 +34,9 @@ pub(super) struct StateLists {
     /// By the time of the redelivery.
     delayed: ByTime<Timestamp>,
     dead: usize,
+    /// The dead letters that are not enqueued jobs, in the order of their deaths.
+    pushed_dead: List<Job>,
+    memos: usize,
     dead_letters_due: List<Job>,
     dead_letters_sent: Load,
 }
@@ -94,7 +97,13 @@ impl Jobs {
                 lists.leased_load.subtract(&self.all[key]);
             }
             State::Delayed { until } => _ = lists.delayed.remove(&entry(until, key, &self.all)),
-            State::Dead => lists.dead -= 1,
+            State::Dead => {
+                lists.dead -= 1;
+                if !self.all[key].is_enqueued {
+                    lists.pushed_dead.remove(&mut self.all, key);
+                }
+            }
+            State::Memo => lists.memos -= 1,
             State::DeadLetterDue => lists.dead_letters_due.remove(&mut self.all, key),
             State::DeadLetterSent => lists.dead_letters_sent.subtract(&self.all[key]),
         }
@@ -120,7 +129,13 @@ impl Jobs {
                 lists.leased_load.add(&self.all[key]);
             }
             State::Delayed { until } => _ = lists.delayed.insert(entry(until, key, &self.all)),
-            State::Dead => lists.dead += 1,
+            State::Dead => {
+                lists.dead += 1;
+                if !self.all[key].is_enqueued {
+                    lists.pushed_dead.push_back(&mut self.all, key);
+                }
+            }
+            State::Memo => lists.memos += 1,
             State::DeadLetterDue => lists.dead_letters_due.push_back(&mut self.all, key),
             State::DeadLetterSent => lists.dead_letters_sent.add(&self.all[key]),
         }
@@ -195,8 +210,16 @@ impl Jobs {
         self.lists.dead
     }
 
+    pub(super) fn pushed_dead(&self) -> impl Iterator<Item = Key<Job>> {
+        self.lists.pushed_dead.iter(&self.all)
+    }
+
+    pub(crate) fn memos_len(&self) -> usize {
+        self.lists.memos
+    }
+
     pub(crate) fn parked_len(&self) -> usize {
-        self.scheduled_len() + self.dead_len()
+        self.scheduled_len() + self.dead_len() + self.memos_len()
     }
 
     /// The jobs that members hold.

@@ -14,22 +14,27 @@
 //! | [`attempts`] | deadlines, failures and back-off |
 //! | [`recalls`] | jobs that wait inside a member |
 //! | [`parked`], [`expiry`] | scheduled jobs, dead letters that stay, and times to live |
+//! | [`draft`], [`names`] | enqueued jobs, and their names |
+//! | [`victims`] | the jobs that a full backlog drops |
 //! | [`inherit`] | the states of jobs across a failover |
 //! | [`status`] | reports for users |
 
 mod attempts;
 mod backlog;
+mod draft;
 mod expiry;
 mod inherit;
 mod job;
 mod life;
 mod lists;
+mod names;
 mod order;
 mod parked;
 mod partitions;
 mod queue;
 mod recalls;
 mod status;
+mod victims;
 
 use std::collections::BTreeMap;
 use std::ops::Index;
@@ -42,13 +47,18 @@ pub use self::attempts::Nack;
 use self::backlog::Backlog;
 pub use self::backlog::SAVE_PERIOD;
 pub(crate) use self::backlog::Storage;
+pub(crate) use self::draft::Draft;
 use self::expiry::Expiries;
 pub use self::job::Incoming;
 pub(crate) use self::job::{Job, Load};
 pub(crate) use self::life::{Exit, State, Transition};
 use self::lists::StateLists;
+use self::names::Names;
+pub(crate) use self::names::{CALLER_PREFIX, Naming};
 use self::partitions::Partitions;
 use self::recalls::Recalls;
+pub(crate) use self::victims::Kind;
+use self::victims::Passed;
 use crate::members::{Member, Members};
 use crate::options::Mode;
 use crate::pool::{Key, Pool};
@@ -69,6 +79,8 @@ pub(crate) struct Jobs {
     partitions: Partitions,
     expiries: Expiries,
     recalls: Recalls,
+    names: Names,
+    passed: Passed,
     /// With key affinity, while members rejoin: the highest claimed offset of each key_partition.
     claimed: BTreeMap<Token, Offset>,
     /// Whether the latest delivery was of a job that keeps failing. A new job is next then.
@@ -109,6 +121,11 @@ impl Jobs {
         self.all.insert(Job::new(vbucket, offset, attempts))
     }
 
+    /// Notes that a job is no message of a log.
+    pub(crate) fn mark_enqueued(&mut self, key: Key<Job>) {
+        self.all[key].is_enqueued = true;
+    }
+
     /// Gives a job the message that the coordinator has read, and adds the job to the backlog.
     #[inline]
     pub(crate) fn handle_read(&mut self, key: Key<Job>, incoming: Incoming) {
@@ -139,6 +156,7 @@ impl Jobs {
             + self.partitions.len() * PARTITION_BYTES
             + (self.expiries.len() + self.scheduled_len()) * ENTRY_BYTES
             + self.error_bytes
+            + self.names.heap_bytes()
     }
 
     /// Frees unused memory after most jobs have left.
@@ -158,12 +176,13 @@ impl Jobs {
         self.check_lists(members);
         self.check_recalls(members);
         self.check_backlog();
+        self.check_names();
         self.partitions.check_invariants();
     }
 
     /// Replaces the error of a job. An empty text removes it.
     #[inline]
-    fn set_error(&mut self, key: Key<Job>, error: &str) {
+    pub(crate) fn set_error(&mut self, key: Key<Job>, error: &str) {
         let job = &mut self.all[key];
         self.error_bytes -= job.error.take().map_or(0, |old| old.len() + ENTRY_BYTES);
         if !error.is_empty() {

@@ -11,8 +11,9 @@ use std::time::Duration;
 use broky_proto::planted::Bug;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::Restored;
+use broky_proto::wire::{Fields, Terms};
 
-use super::{Job, Jobs, Storage, Transition};
+use super::{Job, Jobs, Naming, State, Storage, Transition};
 use crate::clock::Clock;
 use crate::members::Members;
 use crate::pool::Key;
@@ -73,11 +74,38 @@ impl Jobs {
         let job = &mut self.all[key];
         job.dead = None;
         job.is_kept_dead = true;
+        if job.naming == Naming::Replaced {
+            job.naming = Naming::Former;
+        }
         // Only a chunk can store the error.
         if job.error.is_some() && matches!(job.storage, Storage::Unsaved { .. }) {
             self.save_soon();
         }
         self.leave_partition(key, members);
+    }
+
+    /// Whether a job is parked, or will be when the coordinator has admitted it.
+    pub(crate) fn is_parked(&self, key: Key<Job>, clock: Clock) -> bool {
+        let job = &self.all[key];
+        if !matches!(job.state, State::Unread) {
+            return job.state.is_parked();
+        }
+        let is_ahead = |(_, fields, terms): (_, Fields, Terms)| {
+            terms.is_scheduled()
+                && clock.cluster_ns < fields.ts_cluster.saturating_add(terms.delay_ns(fields.ts_broker))
+        };
+        job.is_kept_dead || !job.is_released && job.terms().is_some_and(is_ahead)
+    }
+
+    /// Whether a job waits for the end of a postponement, or for its retry.
+    pub(crate) fn is_delayed(&self, key: Key<Job>) -> bool {
+        matches!(self.all[key].state, State::Delayed { .. })
+            || self.all[key].lease == 0 && self.unread_delay(key).is_some()
+    }
+
+    /// Gives a job that stays through a seek a stored mark, unless its terms show that it may stay.
+    pub(crate) fn mark_kept(&mut self, key: Key<Job>) {
+        self.all[key].is_released |= self.is_delayed(key);
     }
 
     /// If a job is parked, prepares it to queue like a new one.
@@ -110,7 +138,7 @@ impl Jobs {
 
 impl Job {
     /// When the message was stored or became due, in Unix nanoseconds.
-    pub(super) fn due_unix_ns(&self) -> i64 {
+    pub(crate) fn due_unix_ns(&self) -> i64 {
         self.stored_at.saturating_add(self.terms().map_or(0, |(.., terms)| terms.delay_ns(self.stored_at)))
     }
 

@@ -54,22 +54,25 @@ impl Queue {
 
     /// Adds a job to the queue of one key_partition. Jobs to redeliver come first. Both lists are sorted by offset,
     /// except for new jobs that are unordered.
-    /// All jobs of the queue must come from one vbucket.
+    /// Pushed and enqueued jobs have different vbuckets, and each kind keeps its own order.
     pub(super) fn push_in_order(&mut self, jobs: &mut Pool<Job>, key: Key<Job>) {
         if jobs[key].is_unordered && !jobs[key].is_retry {
             return self.push(jobs, key);
         }
         let list = self.list_of(&jobs[key]);
-        let offset = jobs[key].offset;
-        let first = list.first().filter(|first| jobs[*first].offset > offset);
+        let Job { vbucket, offset, is_retry, is_inherited, .. } = jobs[key];
+        let is_later = |other: &Key<Job>| jobs[*other].vbucket == vbucket && jobs[*other].offset > offset;
+        let first = list.first().filter(is_later);
         if first.is_some() {
             return list.insert_before(jobs, first, key);
         }
-        // Search from the end, because jobs mostly arrive and fail in the order of their offsets.
-        let (mut next, mut previous) = (None, list.last());
-        while let Some(later) = previous.filter(|previous| jobs[*previous].offset > offset) {
-            (next, previous) = (Some(later), list.previous(jobs, later));
-        }
+        // Search from the end, because jobs mostly arrive and fail in the order of their offsets. A new job has no later one.
+        let is_passed =
+            |other: &Key<Job>| is_later(other) || jobs[*other].vbucket != vbucket && (is_retry || is_inherited);
+        let next = std::iter::successors(list.last(), |later| list.previous(jobs, *later))
+            .take_while(is_passed)
+            .filter(is_later)
+            .last();
         list.insert_before(jobs, next, key);
     }
 

@@ -7,7 +7,7 @@ use broky_proto::wire::stored_messages;
 use bytes::Bytes;
 use prost::Message as _;
 
-use super::{Job, Jobs, State};
+use super::{Job, Jobs, Naming, State};
 use crate::clock::Clock;
 use crate::members::{Members, TAKERS_NAME};
 use crate::pool::Key;
@@ -27,10 +27,19 @@ impl Jobs {
             attempts: job.attempts,
             failures: job.failures,
             error: job.error.as_deref().cloned().unwrap_or_default(),
+            is_enqueued: job.is_enqueued,
+            is_replaced: job.naming == Naming::Replaced,
             ..v1::Job::default()
         };
         if job.expires_at != i64::MAX {
             shown.ttl_left_ms = ms(clock.time_until(job.expires_at)).try_into().unwrap_or(u32::MAX);
+        }
+        if job.naming == Naming::Holder {
+            let label = job.label();
+            shown.name = String::from_utf8_lossy(label.name.unwrap_or_default()).into_owned();
+            shown.schedule = label.has_schedule.then(|| job.run()?.job.schedule).flatten();
+            shown.window_left_ms =
+                if label.is_memo { shown.ttl_left_ms } else { job.window_left_ms(label.window_ms, clock) };
         }
         match job.state {
             State::Scheduled { due_ns } => {
@@ -40,7 +49,12 @@ impl Jobs {
             State::Delayed { until } => shown.due_in_ms = ms(until.since(clock.now)),
             State::Outstanding { holder, .. } => shown.member.clone_from(&members[holder].name),
             State::Leased { .. } => TAKERS_NAME.clone_into(&mut shown.member),
-            State::Unread | State::Queued | State::Dead | State::DeadLetterDue | State::DeadLetterSent => {}
+            State::Unread
+            | State::Queued
+            | State::Dead
+            | State::Memo
+            | State::DeadLetterDue
+            | State::DeadLetterSent => {}
         }
         shown
     }
@@ -49,7 +63,7 @@ impl Jobs {
     pub(crate) fn stats(&self, counters: Stats) -> Stats {
         let oldest = self.arrivals().map(|key| &self.all[key]).find(|job| job.body.is_some());
         Stats {
-            messages_held: self.len(),
+            messages_held: self.len() - self.memos_len(),
             messages_delayed: self.delayed_len(),
             messages_scheduled: self.scheduled_len(),
             messages_dead: self.dead_len(),

@@ -15,6 +15,7 @@ use broky_proto::time::Timestamp;
 use super::ProgressStore;
 use super::chunks::Chunk;
 use super::codec::{encode_chunk, saved_messages};
+use super::vbucket::VBucket;
 use crate::clock::Clock;
 use crate::jobs::{Job, Jobs, Load, Storage};
 use crate::limit::Limit;
@@ -60,6 +61,11 @@ impl ProgressStore {
 
     pub(crate) fn mark_roster_dirty(&mut self) {
         self.is_roster_dirty = true;
+    }
+
+    /// Makes the next batch save all jobs, whatever their age and size.
+    pub(crate) fn save_all(&mut self) {
+        self.saves_all = true;
     }
 
     /// Sets whether a caller waits for the next batch. That batch is then due at once, even without a change.
@@ -174,9 +180,15 @@ impl ProgressStore {
     fn store_chunks(&mut self, jobs: &mut Jobs, limit: &Limit, out: &mut Outbox) {
         out.saved.append(&mut self.chunks.repairs);
         let takes_young = limit.has_too_many_unsaved(jobs);
+        let saves_all = std::mem::take(&mut self.saves_all) && limit.may_save();
         let mut bytes = 0;
-        while limit.may_save() && bytes < BATCH_BYTES {
-            let keys = self.take_unsaved(jobs, takes_young);
+        loop {
+            // No log has an enqueued job, so each batch saves all of them.
+            let must_save = saves_all || self.vbuckets.enqueued().is_some_and(VBucket::has_unsaved);
+            if !must_save && (!limit.may_save() || bytes >= BATCH_BYTES) {
+                break;
+            }
+            let keys = self.take_unsaved(jobs, takes_young || must_save);
             if keys.is_empty() {
                 break;
             }
@@ -204,7 +216,7 @@ impl ProgressStore {
             jobs.count_as_saved(key);
             let job = &jobs[key];
             load.add(job);
-            self.vbuckets.at(job.vbucket).saved_end = job.offset.plus(1);
+            self.vbuckets.at(job.vbucket).handle_saved(job.offset);
             self.mark_dirty(job.vbucket);
             keys.push(key);
         }
@@ -229,6 +241,7 @@ impl ProgressStore {
         }
         let mut dirty = std::mem::take(&mut self.dirty);
         for id in dirty.drain(..) {
+            self.vbuckets.at(id).pass_saved(jobs);
             let Some(progress) = self.stored_progress(id, jobs) else {
                 unreachable!("vbucket {id} is dirty, and unknown")
             };

@@ -29,6 +29,7 @@ mod vbuckets;
 use std::time::Duration;
 
 use broky_proto::id::{Lineage, Offset, VBucketId};
+use broky_proto::job::ENQUEUED;
 use broky_proto::time::Timestamp;
 
 pub use self::batches::{CURSORS_WAIT, STORE_INTERVAL};
@@ -80,6 +81,10 @@ pub(crate) struct ProgressStore {
     next_at: Timestamp,
     /// The number of batches so far.
     batches: u64,
+    /// Whether this coordinator has enqueued a job.
+    has_enqueued: bool,
+    /// Whether the next batch must save all jobs.
+    saves_all: bool,
 }
 
 impl ProgressStore {
@@ -104,7 +109,18 @@ impl ProgressStore {
     }
 
     pub(crate) fn positions(&self) -> impl Iterator<Item = (VBucketId, Lineage, Offset)> {
-        self.vbucket_ids().filter_map(|id| self.position(id).map(|(lineage, next)| (id, lineage, next)))
+        let logs = self.vbucket_ids().filter(|id| self.is_log(*id));
+        logs.filter_map(|id| self.position(id).map(|(lineage, next)| (id, lineage, next)))
+    }
+
+    /// Whether an id is that of a vbucket, and not that of the enqueued jobs.
+    pub(crate) fn is_log(&self, id: VBucketId) -> bool {
+        id != ENQUEUED || self.vbuckets.enqueued().is_none()
+    }
+
+    /// The enqueued jobs and the memos, the oldest first.
+    pub(crate) fn enqueued(&self) -> impl Iterator<Item = Key<Job>> {
+        self.vbuckets.enqueued().into_iter().flat_map(|vbucket| vbucket.unsettled_from(Offset::ZERO))
     }
 
     pub(crate) fn find(&self, id: VBucketId, offset: Offset) -> Known {
@@ -120,7 +136,7 @@ impl ProgressStore {
         self.vbuckets.active(id).into_iter().flat_map(move |vbucket| vbucket.unsettled_to(last))
     }
 
-    /// The jobs that the group has read in a vbucket, from an offset on.
+    /// The jobs of a vbucket from an offset on.
     pub(crate) fn jobs_from(&self, id: VBucketId, from: Offset) -> impl Iterator<Item = Key<Job>> {
         self.vbuckets.active(id).into_iter().flat_map(move |vbucket| vbucket.unsettled_from(from))
     }

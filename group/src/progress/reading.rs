@@ -6,8 +6,10 @@
 use std::collections::BTreeMap;
 
 use broky_proto::id::{Lineage, Offset, Token, VBucketId};
+use broky_proto::job::ENQUEUED;
 
 use super::{Known, ProgressStore};
+use crate::clock::Clock;
 use crate::jobs::{Exit, Incoming, Job, Jobs};
 use crate::limit::MESSAGES_HELD_MAX;
 use crate::members::Held;
@@ -52,6 +54,25 @@ impl ProgressStore {
         was_passed
     }
 
+    /// The offset of the next enqueued job.
+    ///
+    /// A coordinator begins at the cluster clock in microseconds. So the id of a job from a deleted group, from lost records or
+    /// from another cluster matches no later job.
+    pub(crate) fn next_enqueued(&mut self, clock: Clock) -> Offset {
+        let vbucket = self.vbuckets.open_enqueued();
+        if !std::mem::replace(&mut self.has_enqueued, true) {
+            vbucket.move_to(Offset((clock.cluster_ns / 1_000).max(1).unsigned_abs()));
+        }
+        let next = vbucket.next;
+        self.mark_dirty(ENQUEUED);
+        next
+    }
+
+    /// No later enqueued job has a lower offset than this one.
+    pub(crate) fn enqueued_end(&self) -> Offset {
+        self.vbuckets.enqueued().map_or(Offset::ZERO, |it| it.next)
+    }
+
     /// Moves a read position past the next expected job below `end`, and returns that job.
     pub(crate) fn pass_expected(&mut self, id: VBucketId, end: Offset) -> Option<Key<Job>> {
         while let Some((offset, job)) = self.vbuckets.at(id).pop_expected(end) {
@@ -91,7 +112,10 @@ impl ProgressStore {
     pub(crate) fn handle_cursor(&mut self, id: VBucketId, lineage: Lineage) {
         let vbucket = self.vbuckets.at(id);
         let has_new_lineage = std::mem::replace(&mut vbucket.lineage, lineage) != lineage;
-        if has_new_lineage || vbucket.stored_end.is_none_or(|end| end < vbucket.next) && !vbucket.has_unsaved() {
+        if has_new_lineage
+            || vbucket.stored_end.is_none_or(|end| end < vbucket.next)
+                && (!vbucket.has_unsaved() || vbucket.kept_end > Offset::ZERO)
+        {
             self.mark_dirty(id);
         }
     }
@@ -108,6 +132,10 @@ impl ProgressStore {
     /// would exceed [`MESSAGES_HELD_MAX`] unsaved jobs.
     pub(crate) fn find_claimed(&mut self, held: Held, jobs: &mut Jobs) -> Option<Key<Job>> {
         let Held { vbucket: id, offset, token, .. } = held;
+        // A member gets an enqueued job only after its commit.
+        if id == ENQUEUED && (!self.is_log(id) || self.position(id).is_none()) {
+            return self.find_unsettled(id, offset);
+        }
         let vbucket = self.vbuckets.at(id);
         match vbucket.find_unread(token, offset) {
             Known::Unsettled(key) => Some(key),
@@ -139,8 +167,7 @@ impl ProgressStore {
         self.vbuckets.at(id).forget(offset);
     }
 
-    /// Sets the read positions. The jobs from these positions on must have left. The group skips older messages than
-    /// `skips_before`.
+    /// Sets the read positions. The group skips older messages than `skips_before`.
     pub(crate) fn seek(
         &mut self,
         now_unix_ns: i64,

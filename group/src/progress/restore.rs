@@ -7,13 +7,14 @@
 use std::collections::BTreeMap;
 
 use broky_proto::id::VBucketId;
+use broky_proto::wire::{Fields, Terms, stored_messages};
 
 use super::codec::{SavedMessage, States, saved_messages};
 use super::{Known, ProgressStore};
 use crate::clock::Clock;
 use crate::jobs::{Incoming, Job, Jobs};
 use crate::pool::Key;
-use crate::record::{BacklogRecord, Progress, RecordError, Timeline, UnsettledRun};
+use crate::record::{BacklogRecord, Mark, Progress, RecordError, Timeline, UnsettledRun};
 use crate::stats::Stats;
 
 /// A stored chunk.
@@ -56,7 +57,11 @@ impl ProgressStore {
         if progress.is_plain() {
             return self.vbuckets.rest_at(id, progress.lineage, progress.end);
         }
+        if progress.is_enqueued {
+            self.vbuckets.open_enqueued();
+        }
         let vbucket = self.vbuckets.at(id);
+        vbucket.kept_end = progress.kept_end;
         vbucket.lineage = progress.lineage;
         vbucket.next = progress.floor();
         vbucket.recorded = progress.end;
@@ -104,7 +109,10 @@ impl ProgressStore {
     }
 
     fn restore_jobs(&mut self, mut entries: Vec<Entry>, found: &mut [Found], jobs: &mut Jobs) {
-        entries.retain(|Entry { saved, .. }| self.position(saved.vbucket).is_some_and(|(_, next)| saved.offset < next));
+        entries.retain(|Entry { saved, chunk, index }| {
+            let mark = || found.get(*chunk).map(|found| found.states.tried(*index).1).unwrap_or_default();
+            self.position(saved.vbucket).is_some_and(|(_, next)| saved.offset < next) || self.is_kept(saved, mark)
+        });
         // Of two copies, keep the older one. The states of the newer one may be missing.
         let number = |chunk: usize| found.get(chunk).map(|found| found.number);
         entries.sort_unstable_by_key(|Entry { saved, chunk, .. }| (saved.vbucket, saved.offset, number(*chunk)));
@@ -120,7 +128,13 @@ impl ProgressStore {
             if let Some(slot) = keys.get_mut(index) {
                 *slot = Some(key);
             }
-            self.vbuckets.at(vbucket).restore(offset, key);
+            if !self.is_log(vbucket) {
+                jobs.mark_enqueued(key);
+            }
+            match self.vbuckets.at(vbucket) {
+                state if offset < state.next => state.restore(offset, key),
+                state => state.expect(offset, key),
+            }
             self.has_found_delays |= jobs.restore_mark(key, mark, self.own_clock);
             let time = previous.filter(|(id, _)| *id == vbucket).map_or(stored_at, |(_, time)| stored_at.max(time));
             previous = Some((vbucket, time));
@@ -130,6 +144,20 @@ impl ProgressStore {
         for (_, key) in by_age {
             jobs.enter_backlog_saved(key);
         }
+    }
+
+    /// Whether a seek has kept a saved message that is not below the read position.
+    fn is_kept(&self, saved: &SavedMessage, mark: impl Fn() -> Mark) -> bool {
+        let Some(vbucket) = self.vbuckets.active(saved.vbucket).filter(|it| saved.offset < it.kept_end) else {
+            return false;
+        };
+        let has_delay = || {
+            let (_, message) = stored_messages(&saved.body).next()?.ok()?;
+            Some(Terms::of(message, &Fields::scan(message).ok()?).is_scheduled())
+        };
+        // The progress lists a message only while it is not saved.
+        let is_listed = matches!(vbucket.find(saved.offset), Known::Unsettled(_));
+        !is_listed && (saved.offset < vbucket.recorded || mark() != Mark::default() || has_delay() == Some(true))
     }
 
     fn restore_chunk(&mut self, Found { number, payload_bytes, mut states, keys }: Found, jobs: &mut Jobs) {

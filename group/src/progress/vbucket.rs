@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 use broky_proto::id::{Lineage, Offset, Token};
 
 use crate::clock::Clock;
-use crate::jobs::{Job, Jobs};
+use crate::jobs::{Job, Jobs, Storage};
 use crate::pool::Key;
 use crate::record::{Gap, Progress, UnsettledRun};
 
@@ -48,6 +48,11 @@ pub(super) struct VBucket {
     pub(super) claimed: Offset,
     /// The unsettled messages below this offset are saved in the backlog's records, so the progress omits them.
     pub(super) saved_end: Offset,
+    /// After a seek: the jobs that it has kept lie below this offset. They are saved, but can follow unsaved ones. Zero once the
+    /// stored progress has passed them.
+    pub(super) kept_end: Offset,
+    /// Whether these are the enqueued jobs, which are in no log.
+    pub(super) is_enqueued: bool,
     /// Whether the group's progress in this vbucket has changed since the last progress record.
     pub(super) is_dirty: bool,
     /// [`Progress::end`] of the last progress record that the group submitted for storage. `None` before the first one.
@@ -71,10 +76,14 @@ impl VBucket {
         Self { lineage, next, delivered: next, stored_end: Some(next), ..Self::default() }
     }
 
+    pub(super) fn of_enqueued() -> Self {
+        Self { is_enqueued: true, ..Self::default() }
+    }
+
     /// Whether [`VBucket::at`] can restore this state.
     pub(super) fn may_rest(&self) -> bool {
         let is_stored = !self.is_dirty && self.stored_end == Some(self.next);
-        let is_read = !self.is_rereading() && self.postponed.is_empty();
+        let is_read = !self.is_rereading() && self.postponed.is_empty() && self.kept_end == Offset::ZERO;
         is_stored && is_read && self.unsettled() == 0 && self.delivered.max(self.claimed) <= self.next
     }
 
@@ -120,17 +129,40 @@ impl VBucket {
         }
     }
 
-    /// Sets the read position after a seek. All unsettled messages from `next` on must be removed before.
+    /// Sets the read position after a seek. The group expects the unsettled messages from `next` on, and does not read them again.
     pub(super) fn restart(&mut self, lineage: Lineage, next: Offset) {
-        let index = self.index_from(next);
-        self.settled -= self.read.len() - index;
-        self.read.truncate(index);
+        let mut unsettled: BTreeMap<_, _> = self.entries_from(0).filter(|(_, job)| job.is_some()).collect();
+        self.expected = unsettled.split_off(&next);
+        self.read = unsettled.into_iter().collect();
+        self.settled = 0;
+        if let Some((last, _)) = self.expected.last_key_value() {
+            self.kept_end = self.kept_end.max(last.plus(1));
+        }
         (self.lineage, self.next, self.recorded) = (lineage, next, next);
         for end in [&mut self.delivered, &mut self.claimed, &mut self.saved_end] {
             *end = next.min(*end);
         }
         self.postponed.clear();
-        self.expected.clear();
+    }
+
+    /// Notes that a message is saved, and so are all unsettled messages before it.
+    pub(super) fn handle_saved(&mut self, offset: Offset) {
+        if self.kept_end == Offset::ZERO {
+            self.saved_end = offset.plus(1);
+        }
+    }
+
+    /// Does the work of [`VBucket::handle_saved`] while a seek has kept jobs. Call this before [`VBucket::progress`] is stored.
+    pub(super) fn pass_saved(&mut self, jobs: &Jobs) {
+        if self.kept_end == Offset::ZERO {
+            return;
+        }
+        let later = self.read.range(self.index_from(self.saved_end)..);
+        let first_unsaved = later.copied().find(|(_, key)| key.is_some_and(|key| !is_saved(&jobs[key])));
+        self.saved_end = first_unsaved.map_or(self.next, |(offset, _)| offset);
+        if self.kept_end <= self.saved_end {
+            self.kept_end = Offset::ZERO;
+        }
     }
 
     /// Adds a saved message at a new coordinator. Offsets must ascend, and be below the read position.
@@ -214,9 +246,10 @@ impl VBucket {
         self.entries_from(0).take_while(move |(offset, _)| *offset <= last).filter_map(|(_, job)| job)
     }
 
-    /// The unsettled messages that the group has read, from an offset on.
+    /// The unsettled messages from an offset on.
     pub(super) fn unsettled_from(&self, from: Offset) -> impl Iterator<Item = Key<Job>> {
-        self.read.range(self.index_from(from)..).filter_map(|(_, job)| *job)
+        let read = self.read.range(self.index_from(from)..).filter_map(|(_, job)| *job);
+        read.chain(self.expected.range(from..).filter_map(|(_, job)| *job))
     }
 
     /// The unsettled messages that the group has read before an offset, the latest first.
@@ -256,6 +289,9 @@ impl VBucket {
             if job.offset >= end {
                 break;
             }
+            if is_saved(job) {
+                continue;
+            }
             if job.attempts == 0 && job.offset >= self.delivered {
                 end = job.offset;
                 break;
@@ -270,7 +306,19 @@ impl VBucket {
         let first = postponed.iter().map(|(_, from)| *from).min().unwrap_or(end);
         let settled = self.expected.range(first..end.max(first)).filter(|(_, job)| job.is_none());
         let settled = settled.map(|(offset, _)| *offset).collect();
-        Progress { lineage: self.lineage, end, unsettled, marks, postponed, settled, gap, needs_backlog: false }
+        let Self { lineage, kept_end, is_enqueued, .. } = *self;
+        Progress {
+            lineage,
+            end,
+            unsettled,
+            marks,
+            postponed,
+            settled,
+            gap,
+            needs_backlog: false,
+            kept_end,
+            is_enqueued,
+        }
     }
 
     /// The postponed key_partitions, each with the first offset that the group must still read.
@@ -311,4 +359,8 @@ impl VBucket {
             self.read.shrink_to(KEPT_ENTRIES.max(2 * self.read.len()));
         }
     }
+}
+
+fn is_saved(job: &Job) -> bool {
+    matches!(job.storage, Storage::Saved { .. })
 }

@@ -5,6 +5,7 @@
 //! with a whole [`VBucket`]. So the size of a group follows its work.
 
 use broky_proto::id::{Lineage, Offset, VBucketId};
+use broky_proto::job::ENQUEUED;
 
 use super::vbucket::{Known, VBucket};
 
@@ -13,6 +14,8 @@ pub(super) struct VBuckets {
     /// By vbucket id. Empty while all vbuckets rest.
     active: Vec<Option<Box<VBucket>>>,
     active_count: usize,
+    /// The enqueued jobs, from the first one on. They have the id [`ENQUEUED`], and never rest.
+    enqueued: Option<Box<VBucket>>,
     resting: Set,
     /// The positions of the resting vbuckets.
     lineages: Column,
@@ -36,7 +39,20 @@ struct Column {
 impl VBuckets {
     /// The state of a vbucket, unless the vbucket rests or is unknown.
     pub(super) fn active(&self, id: VBucketId) -> Option<&VBucket> {
-        self.active.get(usize::from(id.0))?.as_deref()
+        match self.active.get(usize::from(id.0)) {
+            Some(active) => active.as_deref(),
+            None => self.enqueued.as_deref().filter(|_| id == ENQUEUED),
+        }
+    }
+
+    /// The state of the enqueued jobs. `None` until the group has had one.
+    pub(super) fn enqueued(&self) -> Option<&VBucket> {
+        self.enqueued.as_deref()
+    }
+
+    /// Lets the group have enqueued jobs. The cluster must have no vbucket with their id.
+    pub(super) fn open_enqueued(&mut self) -> &mut VBucket {
+        self.enqueued.get_or_insert_with(|| Box::new(VBucket::of_enqueued()))
     }
 
     /// The state of a vbucket. The vbucket becomes active.
@@ -45,7 +61,7 @@ impl VBuckets {
         if self.active(id).is_none() {
             self.activate(id);
         }
-        let active = self.active.get_mut(usize::from(id.0)).and_then(Option::as_deref_mut);
+        let active = self.active.get_mut(usize::from(id.0)).unwrap_or(&mut self.enqueued).as_deref_mut();
         active.unwrap_or_else(|| unreachable!("vbucket {id} is active"))
     }
 
@@ -67,13 +83,14 @@ impl VBuckets {
         }
     }
 
-    /// All ids up to the highest known vbucket. Some of them can be unknown.
+    /// All ids up to the highest known vbucket, and that of the enqueued jobs. Some of them can be unknown.
     pub(super) fn ids(&self) -> impl Iterator<Item = VBucketId> + use<> {
-        (0..=u16::MAX).take(self.active.len().max(self.resting.0.len() * 64)).map(VBucketId)
+        let logs = (0..=u16::MAX).take(self.active.len().max(self.resting.0.len() * 64)).map(VBucketId);
+        logs.chain(self.enqueued.is_some().then_some(ENQUEUED))
     }
 
     pub(super) fn all_active(&self) -> impl Iterator<Item = &VBucket> {
-        self.active.iter().flatten().map(Box::as_ref)
+        self.active.iter().flatten().chain(&self.enqueued).map(Box::as_ref)
     }
 
     /// Sets the stored position of a vbucket that is not active.

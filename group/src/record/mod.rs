@@ -23,6 +23,8 @@ pub(crate) const VERSION: u32 = 2;
 pub const TABLE_VERSION: u32 = 3;
 /// A node that reports this version knows the terms of messages, leases, and dead letters that stay.
 pub(crate) const JOBS_VERSION: u32 = 4;
+/// The version of the progress of enqueued jobs. A node that reports it knows these jobs, and rates. Broky 0.5 is the first.
+pub(crate) const QUEUES_VERSION: u32 = 5;
 /// The maximum number of unsettled messages in one record. A running group never reaches this limit. It prevents a
 /// damaged record from exhausting the memory.
 pub const UNSETTLED_MAX: u64 = 1 << 20;
@@ -49,6 +51,10 @@ pub struct Progress {
     pub gap: Option<Gap>,
     /// Whether the group has saved messages. A version of broky that does not know them must not use this record.
     pub needs_backlog: bool,
+    /// After a seek: below this offset, saved jobs that wait on purpose count although they are not below [`Progress::floor`].
+    pub kept_end: Offset,
+    /// Whether this is the progress of the enqueued jobs, and not of a log.
+    pub is_enqueued: bool,
 }
 
 /// The failures and the delay of a message.
@@ -66,6 +72,10 @@ pub struct Mark {
     pub is_released: bool,
     /// Whether an operator has retried the message since its last delivery.
     pub is_revived: bool,
+    /// Whether the message is replaced or cancelled, and only waits for its worker.
+    pub is_replaced: bool,
+    /// Whether the message is or was a dead letter whose name another job has taken.
+    pub has_lost_name: bool,
     /// The number of a taker's lease. 0 without one.
     pub lease: u32,
 }
@@ -112,7 +122,7 @@ pub enum RecordError {
     #[error("malformed group record: {0}")]
     Malformed(String),
     /// A later version of broky wrote the record.
-    #[error("group record of version {0}; this node knows the versions up to {TABLE_VERSION}")]
+    #[error("group record of version {0}; this node knows the versions up to {QUEUES_VERSION}")]
     Version(u32),
     /// The record contains impossible offsets, or too many unsettled messages.
     #[error("group record with impossible offsets")]
@@ -156,6 +166,8 @@ struct ProgressRecord {
     /// Four numbers for each of [`Progress::marks`]: the offset, and the fields of the mark.
     #[prost(uint64, repeated, tag = "9")]
     marks: Vec<u64>,
+    #[prost(uint64, tag = "10")]
+    kept_end: u64,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -181,7 +193,11 @@ impl Mark {
     /// The second number has the suspicions in its lowest byte, then the flags, and then the lease. Broky 0.3 knows only the
     /// suspicions, so the other fields stay 0 until all nodes are upgraded.
     pub(crate) fn to_numbers(self) -> [u64; 3] {
-        let flags = u8::from(self.is_dead) | u8::from(self.is_released) << 1 | u8::from(self.is_revived) << 2;
+        let flags = u8::from(self.is_dead)
+            | u8::from(self.is_released) << 1
+            | u8::from(self.is_revived) << 2
+            | u8::from(self.is_replaced) << 3
+            | u8::from(self.has_lost_name) << 4;
         let [a, b, c, d] = self.lease.to_le_bytes();
         [self.failures.into(), u64::from_le_bytes([self.suspicions, flags, a, b, c, d, 0, 0]), self.due_unix_ms]
     }
@@ -195,6 +211,8 @@ impl Mark {
             is_dead: flags & 1 != 0,
             is_released: flags & 2 != 0,
             is_revived: flags & 4 != 0,
+            is_replaced: flags & 8 != 0,
+            has_lost_name: flags & 16 != 0,
             lease: u32::from_le_bytes(lease),
         }
     }
@@ -234,8 +252,20 @@ impl Progress {
 
     /// Whether the lineage and the end say everything about the position.
     pub(crate) fn is_plain(&self) -> bool {
-        let Self { lineage: _, end: _, unsettled, marks, postponed, settled, gap, needs_backlog: _ } = self;
-        unsettled.is_empty() && marks.is_empty() && postponed.is_empty() && settled.is_empty() && gap.is_none()
+        let Self {
+            lineage: _,
+            end: _,
+            unsettled,
+            marks,
+            postponed,
+            settled,
+            gap,
+            needs_backlog: _,
+            kept_end,
+            is_enqueued,
+        } = self;
+        let has_lists = !(unsettled.is_empty() && marks.is_empty() && postponed.is_empty() && settled.is_empty());
+        !has_lists && gap.is_none() && *kept_end == Offset::ZERO && !is_enqueued
     }
 
     /// Encodes only the lineages and the ends of ascending vbuckets, in one to three bytes for each.
@@ -310,8 +340,25 @@ impl Progress {
         let settled = previous.zip(&self.settled).map(|(previous, offset)| offset.since(*previous)).collect();
         let (lineage, end) = (self.lineage.0, self.end.0);
         let marks = self.marks.iter().flat_map(|(offset, mark)| [offset.0].into_iter().chain(mark.to_numbers()));
-        let version = if self.needs_backlog { VERSION } else { FIRST_VERSION };
-        ProgressRecord { version, lineage, end, unsettled, gap, postponed, settled, vbucket: 0, marks: marks.collect() }
+        let version = if self.is_enqueued {
+            QUEUES_VERSION
+        } else if self.needs_backlog {
+            VERSION
+        } else {
+            FIRST_VERSION
+        };
+        ProgressRecord {
+            version,
+            lineage,
+            end,
+            unsettled,
+            gap,
+            postponed,
+            settled,
+            vbucket: 0,
+            marks: marks.collect(),
+            kept_end: self.kept_end.0,
+        }
     }
 
     /// Decodes a record.
@@ -336,7 +383,10 @@ impl Progress {
     }
 
     fn of_record(record: ProgressRecord) -> Result<Self, RecordError> {
-        check_version(record.version)?;
+        let is_enqueued = record.version == QUEUES_VERSION;
+        if !is_enqueued {
+            check_version(record.version)?;
+        }
         let (runs, rest) = record.unsettled.as_chunks::<3>();
         let unsettled = decode_runs(runs, record.end).filter(|_| rest.is_empty()).ok_or(RecordError::Offsets)?;
         let (postponed, rest) = record.postponed.as_chunks::<2>();
@@ -358,7 +408,18 @@ impl Progress {
         let (marks, []) = record.marks.as_chunks::<4>() else { return Err(RecordError::Offsets) };
         let marks = marks.iter().map(|[offset, mark @ ..]| (Offset(*offset), Mark::of_numbers(*mark))).collect();
         let needs_backlog = record.version > FIRST_VERSION;
-        Ok(Self { lineage, end, unsettled, marks, postponed, settled, gap, needs_backlog })
+        Ok(Self {
+            lineage,
+            end,
+            unsettled,
+            marks,
+            postponed,
+            settled,
+            gap,
+            needs_backlog,
+            kept_end: Offset(record.kept_end),
+            is_enqueued,
+        })
     }
 }
 

@@ -12,12 +12,36 @@ fn progress() -> impl Strategy<Value = Progress> {
     let gap = prop::option::of((0_u64..100, 100_u64..=u64::MAX, any::<u64>()));
     let postponed = prop::collection::vec((any::<u32>().prop_map(Token), any::<u64>().prop_map(Offset)), 0..5);
     let settled = prop::collection::btree_set(any::<u64>(), 0..5);
-    let mark = |(offset, failures, suspicions, due_unix_ms, is_dead, is_released, is_revived, lease)| {
-        (Offset(offset), Mark { failures, suspicions, due_unix_ms, is_dead, is_released, is_revived, lease })
+    let mark = |(
+        offset,
+        failures,
+        suspicions,
+        due_unix_ms,
+        is_dead,
+        is_released,
+        is_revived,
+        lease,
+        (is_replaced, has_lost_name),
+    )| {
+        (
+            Offset(offset),
+            Mark {
+                failures,
+                suspicions,
+                due_unix_ms,
+                is_dead,
+                is_released,
+                is_revived,
+                is_replaced,
+                has_lost_name,
+                lease,
+            },
+        )
     };
-    let marks = prop::collection::vec(any::<(u64, u32, u8, u64, bool, bool, bool, u32)>().prop_map(mark), 0..5);
-    (any::<(u64, bool)>(), runs, 0_u64..1_000, postponed, settled, gap, marks).prop_map(
-        |((lineage, needs_backlog), runs, behind, postponed, settled, gap, marks)| {
+    let marks =
+        prop::collection::vec(any::<(u64, u32, u8, u64, bool, bool, bool, u32, (bool, bool))>().prop_map(mark), 0..5);
+    (any::<(u64, bool, u64, bool)>(), runs, 0_u64..1_000, postponed, settled, gap, marks).prop_map(
+        |((lineage, has_chunks, kept_end, is_enqueued), runs, behind, postponed, settled, gap, marks)| {
             let mut end = Offset::ZERO;
             let run = |(distance, count, attempts)| {
                 let run = UnsettledRun { first: end.plus(distance), count, attempts };
@@ -28,7 +52,19 @@ fn progress() -> impl Strategy<Value = Progress> {
             let settled = settled.into_iter().map(Offset).collect();
             let gap = gap.map(|(from, to, messages)| Gap { from: Offset(from), to: Offset(to), messages });
             let (lineage, end) = (Lineage(lineage), end.plus(behind));
-            Progress { lineage, end, unsettled, marks, postponed, settled, gap, needs_backlog }
+            let needs_backlog = has_chunks || is_enqueued;
+            Progress {
+                lineage,
+                end,
+                unsettled,
+                marks,
+                postponed,
+                settled,
+                gap,
+                needs_backlog,
+                kept_end: Offset(kept_end),
+                is_enqueued,
+            }
         },
     )
 }

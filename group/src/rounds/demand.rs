@@ -33,6 +33,8 @@ pub(crate) struct Rejects {
     pub(crate) key_partitions: Vec<Bytes>,
     /// The size of a message that would exceed the backlog's limit alone.
     pub(crate) message_bytes_max: usize,
+    /// The cause of a full backlog and its cure. Empty while the backlog has room.
+    pub(crate) cure: &'static str,
 }
 
 struct Demand {
@@ -69,6 +71,11 @@ pub(crate) fn limit_for(room: &NodeRoom, backlog_bytes: usize, has_members: bool
     up_to(room.share_bytes).max(up_to(room.memory_bytes / 20 * 9).min(part)).max(least)
 }
 
+/// The free room that a backlog keeps when other groups fill a node. All backlogs together keep an eighth of the share at most.
+pub(crate) fn working_bytes(room: &NodeRoom) -> usize {
+    (room.share_bytes / 8 / room.backlogs.max(1)).min(WORKING_BYTES)
+}
+
 impl Demand {
     /// The allowance for one of `nodes` nodes.
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the conversion saturates")]
@@ -93,7 +100,7 @@ impl Demands {
         let mut has_debt = false;
         let grant = |(name, demand): (&GroupName, &mut Demand)| {
             let bytes = demand.allowance(now, nodes);
-            let Rejects { patterns, key_partitions, message_bytes_max } = demand.rejects.as_ref()?;
+            let Rejects { patterns, key_partitions, message_bytes_max, cure } = demand.rejects.as_ref()?;
             has_debt |= demand.free_bytes > 0 && demand.debt_bytes > demand.free_bytes as f64 / 2.0;
             let [patterns, key_partitions] = [patterns, key_partitions].map(|list| list.iter().map(|it| it.to_vec()));
             Some(Grant {
@@ -102,6 +109,7 @@ impl Demands {
                 patterns: patterns.collect(),
                 key_partitions: key_partitions.collect(),
                 message_bytes_max: *message_bytes_max,
+                cure: (*cure).to_owned(),
                 bytes,
             })
         };
@@ -213,14 +221,20 @@ mod tests {
         demands.open(&name, VBucketId(0), Epoch(1));
         demands.set_rejects(
             &name,
-            Some(Rejects { patterns: Vec::new(), key_partitions: Vec::new(), message_bytes_max: 1 }),
+            Some(Rejects { patterns: Vec::new(), key_partitions: Vec::new(), message_bytes_max: 1, cure: "" }),
         );
         demands.update(&name, 0, 900, 0);
         let allowance = |demands: &mut Demands, now| demands.round(now, 3).0.grants[0].bytes;
         assert_eq!(allowance(&mut demands, now), 300);
         demands.handle_answer(
             NodeId(1),
-            &Answer { knows_jobs: true, admitted: [("g".into(), 600)].into(), room: room(0, 0), records_version: 0 },
+            &Answer {
+                knows_jobs: true,
+                knows_queues: true,
+                admitted: [("g".into(), 600)].into(),
+                room: room(0, 0),
+                records_version: 0,
+            },
             |_, _| false,
         );
         assert_eq!(allowance(&mut demands, now), 100);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use broky_proto::time::Timestamp;
 
 use super::{Answer, Grant, NodeRoom, Round};
-use crate::record::JOBS_VERSION;
+use crate::record::QUEUES_VERSION;
 
 /// A gate ends after this time without a round.
 pub const LEASE: Duration = Duration::from_secs(30);
@@ -37,8 +37,8 @@ struct Lease<G> {
 
 impl Grant {
     fn has_same_gate(&self, other: &Self) -> bool {
-        (&self.patterns, &self.key_partitions, self.message_bytes_max)
-            == (&other.patterns, &other.key_partitions, other.message_bytes_max)
+        (&self.patterns, &self.key_partitions, self.message_bytes_max, &self.cure)
+            == (&other.patterns, &other.key_partitions, other.message_bytes_max, &other.cure)
     }
 }
 
@@ -68,7 +68,7 @@ impl<G: Gate> Leases<G> {
             admitted.insert(grant.group.clone(), gate.grant(grant.bytes));
             self.leases.insert(grant.group.clone(), Lease { gate, grant, until: now.plus(LEASE) });
         }
-        Answer { admitted, room, records_version: JOBS_VERSION, knows_jobs: false }
+        Answer { admitted, room, records_version: QUEUES_VERSION, knows_jobs: false, knows_queues: false }
     }
 
     /// When the first lease ends.
@@ -108,7 +108,15 @@ mod tests {
 
     fn round(epoch: u64, pattern: &str) -> Round {
         let (group, patterns) = ("g".to_owned(), vec![pattern.into()]);
-        let grant = Grant { group, epoch, patterns, key_partitions: Vec::new(), message_bytes_max: 9, bytes: 1 };
+        let grant = Grant {
+            group,
+            epoch,
+            patterns,
+            key_partitions: Vec::new(),
+            message_bytes_max: 9,
+            cure: String::new(),
+            bytes: 1,
+        };
         Round { grants: vec![grant], closed: Vec::new() }
     }
 

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::demand::Demands;
 pub(crate) use self::demand::Rejects;
-pub(crate) use self::demand::limit_for;
+pub(crate) use self::demand::{limit_for, working_bytes};
 pub use self::leases::{Gate, LEASE, Leases};
 pub use self::versions::{Support, Versions};
 
@@ -40,6 +40,9 @@ pub struct Grant {
     pub key_partitions: Vec<Vec<u8>>,
     /// The size of a message that would exceed the backlog's limit alone.
     pub message_bytes_max: usize,
+    /// The cause of a full backlog and its cure, for rejected producers. May be empty.
+    #[serde(default)]
+    pub cure: String,
     /// The new allowance.
     bytes: u64,
 }
@@ -57,4 +60,7 @@ pub struct Answer {
     /// Whether the node has found [`Support::All`].
     #[serde(default)]
     pub knows_jobs: bool,
+    /// The same for enqueued jobs and rates.
+    #[serde(default)]
+    pub knows_queues: bool,
 }

@@ -6,7 +6,7 @@ use broky_proto::error::Refusal;
 use broky_proto::v1::ErrorCode;
 
 use super::Answer;
-use crate::record::{JOBS_VERSION, TABLE_VERSION};
+use crate::record::{JOBS_VERSION, QUEUES_VERSION, TABLE_VERSION};
 
 /// The kinds of records that the cluster reads. No flag becomes false again, because such records may exist by then.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -17,6 +17,8 @@ pub struct Versions {
     pub knows_tables: bool,
     /// Whether the nodes know the terms of messages, requests for jobs, and saved states.
     pub jobs: Support,
+    /// Whether the nodes know enqueued jobs, and rates.
+    pub queues: Support,
 }
 
 /// Whether the nodes know a feature.
@@ -32,30 +34,46 @@ pub enum Support {
 }
 
 impl Support {
-    /// Checks that a request may use the feature.
+    /// Checks that a request may use a feature of broky 0.4.
     ///
     /// # Errors
     /// A node may be too old for it.
     pub fn check(self) -> Result<(), Refusal> {
+        self.check_version("0.4.0")
+    }
+
+    pub(crate) fn check_version(self, version: &str) -> Result<(), Refusal> {
         let (code, cause) = match self {
             Self::All => return Ok(()),
             Self::Partial => (ErrorCode::Unimplemented, "a node has an older version"),
             Self::Unknown => (ErrorCode::NotReady, "a node has an older version, or does not answer"),
         };
-        Err(Refusal::new(code, format!("this needs version 0.4.0 at all nodes, but {cause}")))
+        Err(Refusal::new(code, format!("this needs version {version} at all nodes, but {cause}")))
+    }
+
+    /// Applies the answers for a feature with this version of records. `is_sure` says whether a node has found `All`.
+    fn handle_answers(
+        &mut self,
+        living: &[Option<&Answer>],
+        dead: &[Option<&Answer>],
+        version: u32,
+        is_sure: fn(&Answer) -> bool,
+    ) {
+        let mut answers = living.iter().chain(dead).flatten();
+        // A dead process may only be paused.
+        if answers.clone().any(|answer| answer.records_version < version) {
+            *self = Self::Partial;
+        } else if !living.is_empty() && living.iter().all(Option::is_some) || answers.any(|answer| is_sure(answer)) {
+            *self = Self::All;
+        }
     }
 }
 
 impl Versions {
     /// Applies the first answer of each living and each dead node's process, as far as it has answered.
     pub fn handle_answers(&mut self, living: &[Option<&Answer>], dead: &[Option<&Answer>]) {
-        let mut answers = living.iter().chain(dead).flatten();
-        // A dead process may only be paused.
-        if answers.clone().any(|answer| answer.records_version < JOBS_VERSION) {
-            self.jobs = Support::Partial;
-        } else if !living.is_empty() && living.iter().all(Option::is_some) || answers.any(|answer| answer.knows_jobs) {
-            self.jobs = Support::All;
-        }
+        self.jobs.handle_answers(living, dead, JOBS_VERSION, |answer| answer.knows_jobs);
+        self.queues.handle_answers(living, dead, QUEUES_VERSION, |answer| answer.knows_queues);
         let current = living.iter().flatten().filter(|answer| answer.records_version >= TABLE_VERSION);
         self.knows_backlogs |= !living.is_empty() && living.iter().all(Option::is_some);
         self.knows_tables |= !living.is_empty() && current.count() == living.len() + dead.len();
@@ -75,6 +93,7 @@ mod tests {
             room,
             records_version,
             knows_jobs: false,
+            knows_queues: false,
         });
         let mut versions = Versions::default();
         for (living, knows_backlogs, knows_tables) in [
@@ -93,8 +112,9 @@ mod tests {
     #[test]
     fn jobs_wait_for_each_older_process_but_for_no_unknown_dead_one() {
         let room = NodeRoom { memory_bytes: 0, share_bytes: 0, used_bytes: 0, backlogs: 0 };
-        let answers = [(0, false), (JOBS_VERSION, false), (JOBS_VERSION, true)]
-            .map(|(records_version, knows_jobs)| Answer { admitted: [].into(), room, records_version, knows_jobs });
+        let answers = [(0, false), (JOBS_VERSION, false), (JOBS_VERSION, true)].map(|(records_version, knows_jobs)| {
+            Answer { admitted: [].into(), room, records_version, knows_jobs, knows_queues: false }
+        });
         let [old, new, sure] = answers.each_ref().map(Some);
         for (living, dead, expected) in [
             ([new, None], None, Support::Unknown),

@@ -4,11 +4,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The modules, from the lowest to the highest. A module may import only earlier ones.
-const LAYERS: [&str; 15] = [
+const LAYERS: [&str; 17] = [
     "pool",
     "clock",
     "options",
     "stats",
+    "schedule",
+    "pace",
     "members",
     "record",
     "outbox",

@@ -11,6 +11,7 @@ mod gaps;
 mod layers;
 mod limit;
 mod model;
+mod parked;
 mod recalls;
 mod records;
 mod scheduled;

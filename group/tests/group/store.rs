@@ -72,6 +72,7 @@ impl Store {
 
     /// The unsettled messages that the next coordinator finds in the chunks.
     pub(crate) fn saved(&self) -> BTreeMap<Place, SavedMessage> {
+        let listed = self.listed();
         let mut all = BTreeMap::new();
         for (name, payload) in &self.backlog {
             let Some(number) = name.strip_prefix(CHUNK_PREFIX) else { continue };
@@ -79,7 +80,9 @@ impl Store {
             let States { settled } = States::decode(states).unwrap();
             for (index, saved) in saved_messages(payload).unwrap().into_iter().enumerate() {
                 let is_settled = settled.get(index / 8).is_some_and(|bits| bits >> (index % 8) & 1 == 1);
-                if !is_settled && self.progress.get(&saved.vbucket).is_some_and(|it| saved.offset < it.floor()) {
+                let is_kept = || !listed.contains(&(saved.vbucket, saved.offset));
+                let counts = |it: &Progress| saved.offset < it.floor() || saved.offset < it.kept_end && is_kept();
+                if !is_settled && self.progress.get(&saved.vbucket).is_some_and(counts) {
                     all.insert((saved.vbucket, saved.offset), saved);
                 }
             }

@@ -143,9 +143,10 @@ impl World {
             self.group.handle_gap(vbucket, Offset(read), Offset(start));
         }
         for place in (read..end).map(|offset| (vbucket, Offset(offset))) {
+            let is_kept = self.known.kept.contains(&place);
             let is_open = !self.known.settled.contains(&place);
             let may_be_claimed = self.known.awaited.is_some() && self.known.listed.contains(&place);
-            let is_known = self.known.listed.contains(&place) || self.holdings.contains_key(&place);
+            let is_known = is_kept || self.known.listed.contains(&place) || self.holdings.contains_key(&place);
             let (token, stored_at) = self.message(place);
             if place.1.0 >= start {
                 if let Some(token) = token {
@@ -164,6 +165,8 @@ impl World {
                 } else {
                     self.known.settled.insert(place);
                 }
+            } else if is_kept {
+                continue;
             } else if is_open && (may_be_claimed || self.holdings.contains_key(&place)) {
                 self.known.unreadable.insert(place);
             } else if is_open {
@@ -309,6 +312,16 @@ impl World {
         for place in self.places().collect::<Vec<_>>() {
             let is_wanted = keeps_from.is_some_and(|from| self.message(place).1 >= from);
             let is_ahead = place.1 >= positions[&place.0].1;
+            // A message that waits for its retry stays, unless the group reads it again.
+            let may_stay = keeps_from.is_some() && !(is_ahead && is_wanted) && self.known.kept.contains(&place);
+            let stays = self.group.is_unsettled(place.0, place.1);
+            let has_attempts = self.option("max_attempts") == "0"
+                || self.failures.get(&place) < Some(&self.option("max_attempts").parse().unwrap());
+            let is_delayed = has_attempts && self.known.delays.get(&place) > Some(&self.now);
+            assert!(stays || !may_stay || !is_delayed, "the seek drops {place:?}");
+            if may_stay && stays && self.failures.get(&place) > Some(&0) {
+                continue;
+            }
             if is_ahead || !is_wanted || !self.known.kept.contains(&place) {
                 self.settle(place);
                 self.dead_letters.retain(|dead| *dead != place);

@@ -38,15 +38,20 @@ pub(super) async fn delete(State(admin): Node, Path(name): Path<String>) -> Answ
         Err(refusal) => return refused(refusal),
     };
     let groups = admin.all_groups().await.groups;
-    let jobs = groups
-        .iter()
-        .find(|it| it.report.name == name.as_str())
-        .and_then(|it| Some(it.report.lag_messages? + it.report.scheduled_messages + it.report.dead_messages));
+    let report = groups.iter().map(|it| &it.report).find(|it| it.name == name.as_str());
+    let jobs = report.and_then(|it| {
+        let waiting = it.lag_messages?.saturating_sub(it.delayed_messages);
+        Some([waiting, it.scheduled_messages + it.delayed_messages, it.dead_messages])
+    });
     match (admin.delete_group(name).await, jobs.unwrap_or_default()) {
-        (Deletion::Deleted, 0) => Answer::text(StatusCode::OK, "deleted"),
-        (Deletion::Deleted, jobs) => {
-            Answer::text(StatusCode::OK, format_args!("deleted, with a backlog of {jobs} messages"))
-        }
+        (Deletion::Deleted, [0, 0, 0]) => Answer::text(StatusCode::OK, "deleted"),
+        (Deletion::Deleted, [waiting, scheduled, dead]) => Answer::text(
+            StatusCode::OK,
+            format_args!(
+                "deleted, with a backlog of {} messages: it drops {waiting} waiting, {scheduled} scheduled and {dead} dead jobs",
+                waiting + scheduled + dead
+            ),
+        ),
         (Deletion::Unknown, _) => Answer::text(StatusCode::NOT_FOUND, NO_SUCH_GROUP),
         (Deletion::InUse { members }, _) => {
             Answer::text(StatusCode::CONFLICT, format_args!("the group has members: {}", members.join(", ")))
@@ -58,7 +63,7 @@ pub(super) async fn delete(State(admin): Node, Path(name): Path<String>) -> Answ
 /// Passes a change to the group's coordinator. Without `action`, the change is a seek.
 async fn change(admin: &Admin, group: String, action: Option<GroupAction>, body: &[u8]) -> Result<Answer, Refusal> {
     let malformed = |reason: String| Refusal::new(ErrorCode::Malformed, reason);
-    let GroupChange { patterns, key_partitions, options, to } = serde_json::from_slice(body)
+    let GroupChange { patterns, key_partitions, options, to, queue } = serde_json::from_slice(body)
         .map_err(|error| malformed(format!("the body is no change of a group: {error}")))?;
     #[expect(clippy::cast_possible_truncation, reason = "the conversion saturates")]
     let (action, time) = match (action, to) {
@@ -75,15 +80,17 @@ async fn change(admin: &Admin, group: String, action: Option<GroupAction>, body:
         options: options.into_iter().collect(),
         action: action.into(),
         time,
+        is_queue: queue,
         rights: Some(all_rights()),
     };
     let response = admin.ask_group(First::Change(change)).await?;
     let definition = response.definition.unwrap_or_default();
     let patterns = definition.patterns.iter().map(|pattern| String::from_utf8_lossy(pattern).into_owned()).collect();
-    Ok(Answer::json(&GroupChanged { patterns, options: definition.options.into_iter().collect(), note: response.note }))
+    let options = definition.options.into_iter().collect();
+    Ok(Answer::json(&GroupChanged { patterns, options, note: response.note, dropped: response.dropped }))
 }
 
-/// Lists jobs for a caller who may subscribe to the group's patterns.
+/// Lists jobs, or finds one by its name, for a caller who may subscribe to the group's patterns.
 pub(super) async fn list_jobs(
     State(admin): Node,
     Path(name): Path<String>,

@@ -303,6 +303,9 @@ pub struct GroupChange {
     pub options: std::collections::BTreeMap<String, String>,
     /// The target of a seek.
     pub to: Option<SeekTarget>,
+    /// Whether a new group has the defaults of a queue. Older nodes reject this field.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub queue: bool,
 }
 
 /// Where a group continues after a seek.
@@ -327,4 +330,6 @@ pub struct GroupChanged {
     pub options: std::collections::BTreeMap<String, String>,
     /// A remark for people. Usually empty.
     pub note: String,
+    /// The number of waiting jobs that a seek has dropped.
+    pub dropped: u64,
 }

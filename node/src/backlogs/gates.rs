@@ -14,6 +14,7 @@ impl Admin {
         let room = ask(self.inboxes.get()?.first()?, ToWorker::GroupRoom).await?;
         let mut answer = lock(&self.hub.leases).handle_round(self.hub.now(), round, room);
         answer.knows_jobs = self.hub.knows_jobs() == broky_group::Support::All;
+        answer.knows_queues = self.hub.knows_queues() == broky_group::Support::All;
         publish(self);
         Some(answer)
     }

@@ -83,6 +83,9 @@ impl Hub {
         if has_saved || map.nodes().count() == 1 {
             self.versions.send_modify(|versions| versions.jobs = Support::All);
         }
+        if map.nodes().count() == 1 {
+            self.versions.send_modify(|versions| versions.queues = Support::All);
+        }
         // After a restart of all nodes, none has seen the death of another one.
         if has_saved || map.vbuckets().any(|(_, vbucket)| vbucket.lineage > first_lineage(map.cluster())) {
             lock(&self.calm).disturb(self.now());
@@ -96,6 +99,10 @@ impl Hub {
 
     pub(crate) fn knows_jobs(&self) -> Support {
         self.versions.borrow().jobs
+    }
+
+    pub(crate) fn knows_queues(&self) -> Support {
+        self.versions.borrow().queues
     }
 
     /// Checks [`Hub::knows_jobs`], and gives the other nodes some time to answer.

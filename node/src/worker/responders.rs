@@ -28,6 +28,9 @@ pub(crate) struct Sought {
     pub(crate) key_partition: Vec<u8>,
     /// Whether to search the records of groups too. That takes long, and finds only groups that do not run.
     pub(crate) in_records: bool,
+    /// Whether subscriptions do not count.
+    #[serde(default)]
+    pub(crate) groups_only: bool,
 }
 
 /// The latest ended subscriptions. Each has the time until which it counts, and the text with which all its keys begin.
@@ -61,10 +64,16 @@ pub(super) fn common_prefix(patterns: &[Bytes]) -> Box<[u8]> {
 
 impl Worker {
     /// For how long this worker has had no responder. Zero while it has one.
-    pub(super) fn time_without_responder(&self, Sought { key, key_partition, in_records }: &Sought) -> Duration {
+    pub(super) fn time_without_responder(
+        &self,
+        Sought { key, key_partition, in_records, groups_only }: &Sought,
+    ) -> Duration {
         let shard = self.shard.read();
         let is_stored =
             || has_stored_reader(&MappedShard(&shard, &self.peers.map()), &NodePatterns, key, key_partition);
+        if *groups_only {
+            return if *in_records && is_stored() { Duration::ZERO } else { Duration::MAX };
+        }
         if shard.delivery().is_wanted(key, key_partition) || *in_records && is_stored() {
             return Duration::ZERO;
         }

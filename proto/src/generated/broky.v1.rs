@@ -389,6 +389,9 @@ pub struct RespondersRequest {
     /// The time since its push began. A subscription that has ended in this time may still reply.
     #[prost(uint32, tag = "3")]
     pub age_ms: u32,
+    /// Only groups count. Older nodes ignore this field.
+    #[prost(bool, tag = "4")]
+    pub groups_only: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RespondersResponse {
@@ -481,6 +484,10 @@ pub struct Join {
     /// Whether the member answers `ConsumeResponse.recalled`. If not, messages stay with it until it settles them or is late.
     #[prost(bool, tag = "14")]
     pub takes_recalls: bool,
+    /// If the group does not exist, it is created as a *queue*: its only pattern is its name, it rejects jobs when it is full, and
+    /// it retries a job 19 times within about eight hours. Stated patterns and options replace these. Older nodes ignore this field.
+    #[prost(bool, tag = "15")]
+    pub is_queue: bool,
 }
 /// The permissions of a user, as in the access file. The coordinator compares them with the group's definition.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -512,11 +519,14 @@ pub struct GroupChange {
     /// Nodes set this field, and ignore the value of a client.
     #[prost(message, optional, tag = "7")]
     pub rights: ::core::option::Option<Rights>,
+    /// As in `Join`.
+    #[prost(bool, tag = "8")]
+    pub is_queue: bool,
 }
 /// A job is an unsettled message of a group. The response to a change comes when the change is committed.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct JobsRequest {
-    /// As in `Join`. Only a take has patterns and options, and can create the group.
+    /// As in `Join`. Only a take and an enqueue have patterns, options or `is_queue`, and can create the group.
     #[prost(string, tag = "1")]
     pub group: ::prost::alloc::string::String,
     #[prost(bytes = "bytes", repeated, tag = "2")]
@@ -557,6 +567,89 @@ pub struct JobsRequest {
     /// a retry, a deletion, and a take that neither waits nor finds a job. With the flag, the call can miss such messages.
     #[prost(bool, tag = "12")]
     pub stale: bool,
+    /// 1 to 1,024, of which at most 8 have a cron expression.
+    #[prost(message, repeated, tag = "18")]
+    pub new_jobs: ::prost::alloc::vec::Vec<NewJob>,
+    /// The name of the job to get or cancel.
+    #[prost(string, tag = "19")]
+    pub name: ::prost::alloc::string::String,
+    /// Makes the retry of an enqueue or a cancellation safe for two minutes: a repeated request gets the first response. A caller
+    /// draws a random id, has one open request at a time, and raises `sequence` for each new one. 0: a retry is a new request.
+    #[prost(fixed64, tag = "20")]
+    pub caller_id: u64,
+    #[prost(uint64, tag = "21")]
+    pub sequence: u64,
+    #[prost(bool, tag = "22")]
+    pub is_queue: bool,
+}
+/// A job to enqueue. It never enters the log, so no subscription and no other group gets it. Its vbucket is 32767.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NewJob {
+    /// The default key is the name of the group. `retain` and the conditions are not allowed. The group sets the headers
+    /// `broky-name`, `broky-window-ms`, `broky-every-ms`, `broky-cron`, `broky-zone`, `broky-due-ms` and `broky-done` itself.
+    #[prost(message, optional, tag = "1")]
+    pub message: ::core::option::Option<Message>,
+    /// 1 to 256 bytes. While a job with this name is neither done nor dead, the new job is ignored.
+    #[prost(string, optional, tag = "2")]
+    pub name: ::core::option::Option<::prost::alloc::string::String>,
+    /// Replaces that job instead. If a worker has begun it, it continues, but is not retried.
+    #[prost(bool, tag = "3")]
+    pub replace: bool,
+    /// The name stays in use for this time from now, even after the job is done.
+    #[prost(uint32, tag = "4")]
+    pub window_ms: u32,
+    /// Repeats the job. It replaces a job of the same name, unless that has the same schedule and content. A delay or due time of
+    /// the message sets the first run.
+    #[prost(message, optional, tag = "5")]
+    pub schedule: ::core::option::Option<Schedule>,
+    /// For a restore: only the window is left of the job.
+    #[prost(bool, tag = "6")]
+    pub is_done: bool,
+}
+/// Either an interval, or a cron expression.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Schedule {
+    /// Elapsed time, from 100 ms to 366 days.
+    #[prost(uint64, tag = "1")]
+    pub every_ms: u64,
+    /// Five fields, or six with the seconds first.
+    #[prost(string, tag = "2")]
+    pub cron: ::prost::alloc::string::String,
+    /// For `cron`: a name of the IANA database, such as Europe/Berlin. Default: UTC.
+    #[prost(string, tag = "3")]
+    pub zone: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobResult {
+    #[prost(enumeration = "JobOutcome", tag = "1")]
+    pub outcome: i32,
+    /// The offset of the job in vbucket 32767: the new job, the one that holds the name, or the cancelled one. Otherwise 0.
+    #[prost(fixed64, tag = "2")]
+    pub offset: u64,
+    #[prost(enumeration = "ErrorCode", tag = "3")]
+    pub code: i32,
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct JobCounts {
+    /// The jobs in each `JobState`. Scheduled jobs are those in JOB_STATE_DELAYED.
+    #[prost(uint64, tag = "1")]
+    pub waiting: u64,
+    #[prost(uint64, tag = "2")]
+    pub scheduled: u64,
+    #[prost(uint64, tag = "3")]
+    pub running: u64,
+    #[prost(uint64, tag = "4")]
+    pub dead: u64,
+    /// All callers that take jobs count as one member.
+    #[prost(uint32, tag = "5")]
+    pub members: u32,
+    /// The size of the backlog, and its present limit.
+    #[prost(uint64, tag = "6")]
+    pub backlog_bytes: u64,
+    #[prost(uint64, tag = "7")]
+    pub backlog_max_bytes: u64,
 }
 /// The settlement of a taken job.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -600,6 +693,20 @@ pub struct Job {
     /// Only after a take.
     #[prost(string, tag = "10")]
     pub receipt: ::prost::alloc::string::String,
+    /// Whether the job is from JOBS_ACTION_ENQUEUE.
+    #[prost(bool, tag = "11")]
+    pub is_enqueued: bool,
+    /// The name, while the job is the latest one with this name.
+    #[prost(string, tag = "12")]
+    pub name: ::prost::alloc::string::String,
+    /// With `name`: the schedule, and the rest of the window.
+    #[prost(message, optional, tag = "13")]
+    pub schedule: ::core::option::Option<Schedule>,
+    #[prost(uint32, tag = "14")]
+    pub window_left_ms: u32,
+    /// Whether a running job is replaced or cancelled, and so is not retried.
+    #[prost(bool, tag = "15")]
+    pub is_replaced: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct JobsResponse {
@@ -628,6 +735,14 @@ pub struct JobsResponse {
     /// After a list: the room for jobs from a backup, which may exceed the backlog's limit. Older nodes send 0.
     #[prost(uint64, tag = "17")]
     pub restore_bytes: u64,
+    /// One for each new job, or one for a cancellation.
+    #[prost(message, repeated, tag = "18")]
+    pub outcomes: ::prost::alloc::vec::Vec<JobResult>,
+    #[prost(message, optional, tag = "19")]
+    pub counts: ::core::option::Option<JobCounts>,
+    /// With `positions`: the offset of the next enqueued job is at least this one.
+    #[prost(fixed64, tag = "20")]
+    pub enqueued_end: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GroupDefinition {
@@ -743,6 +858,9 @@ pub struct ConsumeResponse {
     /// The indexes of the `messages` that an operator has retried. Earlier nacks and dead letters do not apply to them.
     #[prost(uint32, repeated, tag = "12")]
     pub retried: ::prost::alloc::vec::Vec<u32>,
+    /// In the response to a seek or a deletion: the number of jobs that it has dropped.
+    #[prost(uint64, tag = "13")]
+    pub dropped: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Joined {
@@ -1115,10 +1233,12 @@ pub enum GroupAction {
     Update = 2,
     /// Continues with the oldest messages in the backlog and in the nodes' memory.
     SeekEarliest = 3,
-    /// Drops the backlog, and continues with new messages.
+    /// Drops the waiting jobs, and continues with new messages. Each seek keeps scheduled and postponed jobs, and dead letters.
     SeekLive = 4,
     /// Continues with the messages that were stored at `GroupChange.time` or later.
     SeekTime = 5,
+    /// Deletes a group without members, and its jobs.
+    Delete = 6,
 }
 impl GroupAction {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1133,6 +1253,7 @@ impl GroupAction {
             Self::SeekEarliest => "GROUP_ACTION_SEEK_EARLIEST",
             Self::SeekLive => "GROUP_ACTION_SEEK_LIVE",
             Self::SeekTime => "GROUP_ACTION_SEEK_TIME",
+            Self::Delete => "GROUP_ACTION_DELETE",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1144,6 +1265,7 @@ impl GroupAction {
             "GROUP_ACTION_SEEK_EARLIEST" => Some(Self::SeekEarliest),
             "GROUP_ACTION_SEEK_LIVE" => Some(Self::SeekLive),
             "GROUP_ACTION_SEEK_TIME" => Some(Self::SeekTime),
+            "GROUP_ACTION_DELETE" => Some(Self::Delete),
             _ => None,
         }
     }
@@ -1161,8 +1283,21 @@ pub enum JobsAction {
     List = 3,
     /// Lets the selected dead and delayed jobs run now. A dead job gets all its attempts again.
     Retry = 4,
-    /// Deletes the selected jobs, except running ones.
+    /// Deletes the selected jobs, except those that a worker has begun.
     Delete = 5,
+    /// Adds `new_jobs` to this group alone, in their order. Each gets one of `JobsResponse.outcomes`. The user needs the permission
+    /// to push to all patterns of the group, or to a key that one of them matches.
+    Enqueue = 6,
+    /// Cancels the job with `name`, ends its schedule, and frees the name. The response has one outcome. The user needs the
+    /// permission to enqueue that job.
+    Cancel = 7,
+    /// Returns the latest job with `name`, or none.
+    Get = 8,
+    /// Returns `JobsResponse.counts`.
+    Count = 9,
+    /// For backups: lists the jobs that were enqueued at or after `from`, done or not. The group remembers them for a minute
+    /// after a list with `want_positions`. With `has_unread`, it has forgotten some.
+    Trail = 10,
 }
 impl JobsAction {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1177,6 +1312,11 @@ impl JobsAction {
             Self::List => "JOBS_ACTION_LIST",
             Self::Retry => "JOBS_ACTION_RETRY",
             Self::Delete => "JOBS_ACTION_DELETE",
+            Self::Enqueue => "JOBS_ACTION_ENQUEUE",
+            Self::Cancel => "JOBS_ACTION_CANCEL",
+            Self::Get => "JOBS_ACTION_GET",
+            Self::Count => "JOBS_ACTION_COUNT",
+            Self::Trail => "JOBS_ACTION_TRAIL",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1188,6 +1328,11 @@ impl JobsAction {
             "JOBS_ACTION_LIST" => Some(Self::List),
             "JOBS_ACTION_RETRY" => Some(Self::Retry),
             "JOBS_ACTION_DELETE" => Some(Self::Delete),
+            "JOBS_ACTION_ENQUEUE" => Some(Self::Enqueue),
+            "JOBS_ACTION_CANCEL" => Some(Self::Cancel),
+            "JOBS_ACTION_GET" => Some(Self::Get),
+            "JOBS_ACTION_COUNT" => Some(Self::Count),
+            "JOBS_ACTION_TRAIL" => Some(Self::Trail),
             _ => None,
         }
     }
@@ -1201,6 +1346,9 @@ pub enum JobState {
     Delayed = 2,
     Running = 3,
     Dead = 4,
+    /// The job is done, and its window still holds the name. It has no payload. Only JOBS_ACTION_GET, and a list with
+    /// `want_positions`, return this state.
+    Done = 5,
 }
 impl JobState {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1214,6 +1362,7 @@ impl JobState {
             Self::Delayed => "JOB_STATE_DELAYED",
             Self::Running => "JOB_STATE_RUNNING",
             Self::Dead => "JOB_STATE_DEAD",
+            Self::Done => "JOB_STATE_DONE",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1224,6 +1373,62 @@ impl JobState {
             "JOB_STATE_DELAYED" => Some(Self::Delayed),
             "JOB_STATE_RUNNING" => Some(Self::Running),
             "JOB_STATE_DEAD" => Some(Self::Dead),
+            "JOB_STATE_DONE" => Some(Self::Done),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum JobOutcome {
+    Unspecified = 0,
+    /// The group has the new job.
+    Added = 1,
+    /// The name is in use. The group has not changed.
+    Ignored = 2,
+    /// The group has the new job, instead of an earlier one with this name.
+    Replaced = 3,
+    /// The group has not changed. See `JobResult.code`.
+    Rejected = 4,
+    /// The job is removed. No worker has it, and none will begin it.
+    Cancelled = 5,
+    /// The job is removed, but a worker has had it before: it has failed, or its worker was lost and may still run it.
+    Stopped = 6,
+    /// A worker has begun the job, or does not answer. The job is not retried.
+    Running = 7,
+    /// No job with this name waits or runs.
+    Missing = 8,
+}
+impl JobOutcome {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "JOB_OUTCOME_UNSPECIFIED",
+            Self::Added => "JOB_OUTCOME_ADDED",
+            Self::Ignored => "JOB_OUTCOME_IGNORED",
+            Self::Replaced => "JOB_OUTCOME_REPLACED",
+            Self::Rejected => "JOB_OUTCOME_REJECTED",
+            Self::Cancelled => "JOB_OUTCOME_CANCELLED",
+            Self::Stopped => "JOB_OUTCOME_STOPPED",
+            Self::Running => "JOB_OUTCOME_RUNNING",
+            Self::Missing => "JOB_OUTCOME_MISSING",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "JOB_OUTCOME_UNSPECIFIED" => Some(Self::Unspecified),
+            "JOB_OUTCOME_ADDED" => Some(Self::Added),
+            "JOB_OUTCOME_IGNORED" => Some(Self::Ignored),
+            "JOB_OUTCOME_REPLACED" => Some(Self::Replaced),
+            "JOB_OUTCOME_REJECTED" => Some(Self::Rejected),
+            "JOB_OUTCOME_CANCELLED" => Some(Self::Cancelled),
+            "JOB_OUTCOME_STOPPED" => Some(Self::Stopped),
+            "JOB_OUTCOME_RUNNING" => Some(Self::Running),
+            "JOB_OUTCOME_MISSING" => Some(Self::Missing),
             _ => None,
         }
     }

@@ -43,6 +43,15 @@ impl Gate {
         Self { group, interest, message_bytes_max, full, too_large, allowance_bytes, charged_bytes }
     }
 
+    /// Replaces the general advice for a rejected producer, unless `cure` is empty.
+    #[must_use]
+    pub fn with_cure(self, cure: &str) -> Self {
+        if cure.is_empty() {
+            return self;
+        }
+        Self { full: format!("the backlog of group {} is full; {cure}", self.group).into(), ..self }
+    }
+
     /// Replaces the allowance. Returns the bytes that were charged since the previous grant.
     pub fn grant(&self, bytes: u64) -> u64 {
         // In this order, a concurrent charge is in the result, or reduces the new allowance, or both.

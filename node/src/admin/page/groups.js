@@ -16,11 +16,16 @@ let samples = new Map();
 
 export const groupLink = (name) => `#/groups/${encodeURIComponent(name)}`;
 
+/** The jobs that wait for a worker. The lag also has those in their back-off, which count as scheduled. */
+export const waiting = ({ lag_messages: lag, delayed_messages: delayed }) => lag && Math.max(0, lag - delayed);
+const scheduled = (group) => group.scheduled_messages + group.delayed_messages;
+
 /** Takes a sample of each group, and forgets all other groups. */
 export function sampleGroups(groups, time) {
-  const extended = ({ name, node, lag_messages: lag, received_messages: received, acked_messages: acked }) => {
+  const extended = (group) => {
+    const { name, node, received_messages: received, acked_messages: acked } = group;
     const known = (samples.get(name) ?? []).filter((sample) => time - sample.time < SPAN_SECONDS);
-    const sample = { time, node, lag, received, acked };
+    const sample = { time, node, lag: waiting(group), received, acked };
     // The counters begin at 0 when a group starts at a node.
     const older = known.slice(-RATE_SAMPLES).find((it) => it.node === node && it.received <= received && it.acked <= acked);
     if (older && time > older.time) {
@@ -45,6 +50,17 @@ const oldest = (group) => group.backlog_messages && group.backlog_max_bytes ? ag
 const dead = (group) => group.options.dead_letter_key ? group.dead_letters : group.dead_messages;
 const members = (group) => badIf(!group.members.length && group.lag_messages > 0, group.members.length);
 
+/** The mark of a group that is paused or has a rate. Empty for other groups. */
+function marks({ options: { rate = "none" } }) {
+  return rate === "none" ? [] : [make("span", { class: "tag mark" }, rate === "0" ? "paused" : `at most ${rate}/s`)];
+}
+
+/** A member's name. When another member has the same one, its id follows. */
+function memberName({ name, id }, all) {
+  const isShared = id && all.filter((other) => other.name === name).length > 1;
+  return make("span", {}, make("bdi", {}, name || "?"), ...(isShared ? [make("span", { class: "tag mark" }, id)] : []));
+}
+
 function backlog({ backlog_bytes: used, backlog_max_bytes: max }) {
   if (!max) return "?";
   const meter = make("progress", { max, value: used, class: used > 0.8 * max ? "bad" : "", "aria-hidden": true });
@@ -52,17 +68,18 @@ function backlog({ backlog_bytes: used, backlog_max_bytes: max }) {
 }
 
 export function showGroups({ groups, groups_omitted: omitted, groups_silent: silent }) {
-  const name = (group) => make("div", {}, make("a", { href: groupLink(group.name) }, group.name),
+  const name = (group) => make("div", {}, make("a", { href: groupLink(group.name) }, group.name), ...marks(group),
     ...troubles(group).map((text) => make("p", { class: "bad remark" }, text)));
   fillTable($("groups"), [
     ["Group", name, "name"],
-    ["Waiting", (group) => exact(group.lag_messages)],
-    ["Held", (group) => exact(group.outstanding_messages)],
+    ["Waiting", (group) => exact(waiting(group))],
+    ["Running", (group) => exact(group.outstanding_messages)],
+    ["Scheduled", (group) => exact(scheduled(group))],
     ["Oldest job", oldest],
     ["Members", members],
     ["In/s", (group) => rate(group, "arriving")],
     ["Acked/s", (group) => rate(group, "leaving")],
-    ["Dead letters", (group) => badIf(dead(group), exact(dead(group)))],
+    ["Dead", (group) => badIf(dead(group), exact(dead(group)))],
     ["Lost", (group) => badIf(group.lost_messages, exact(group.lost_messages))],
     ["Backlog", backlog],
   ], groups.toSorted((one, other) => byName(one.name, other.name)), "There are no groups");
@@ -74,27 +91,27 @@ export function showGroups({ groups, groups_omitted: omitted, groups_silent: sil
 
 /** Shows one group. `group` is undefined when no node has reported it. */
 export function showGroup(name, group, { time, groups_silent: silent }) {
-  fill($("group-title"), `Group ${name}`);
+  fill($("group-title"), `Group ${name}`, ...(group ? marks(group) : []));
   document.querySelectorAll(".of-group").forEach((part) => { part.hidden = !group; });
   const unknown = silent.length ? `No node reports this group. ${silent.join(", ")} did not answer.` : "No group has this name.";
   fill($("group-problems"), ...(group ? troubles(group) : [unknown]).map((text) => make("li", { class: "bad" }, text)));
   if (!group) return;
   const jobs = (state, number) => make("a", { href: jobsLink(name, state) }, exact(number));
   fillPairs($("group-figures"), [
-    ["Waiting", jobs("waiting", group.lag_messages)], ["Held by members", jobs("running", group.outstanding_messages)],
-    ["Delayed by a nack", jobs("delayed", group.delayed_messages)],
-    ["Scheduled", jobs("delayed", group.scheduled_messages)],
+    ["Waiting", jobs("waiting", waiting(group))], ["Running", jobs("running", group.outstanding_messages)],
+    ["Scheduled", jobs("scheduled", scheduled(group))],
     ["Dead", jobs("dead", group.dead_messages)], ["Oldest job", oldest(group)], ["Members", members(group)],
     ["Backlog", backlog(group)],
   ]);
+  fill($("group-find"), make("a", { href: jobsLink(name, "waiting") }, "Find a job by its name"));
   const line = (label, field) =>
     [label, samples.get(name).filter((it) => Number.isFinite(it[field])).map((it) => [it.time, it[field]])];
   showChart("group-lag", time, [line("waiting", "lag")]);
   showChart("group-rates", time, [line("in", "arriving"), line("acked", "leaving")]);
   fillTable($("members"), [
-    ["Member", (member) => member.name || "?", "name"],
+    ["Member", (member) => memberName(member, group.members), "name"],
     ["State", ({ is_silent }) => make("span", { class: is_silent ? "bad" : "good" }, is_silent ? "silent" : "active")],
-    ["Held", (member) => exact(member.outstanding_messages)],
+    ["Running", (member) => exact(member.outstanding_messages)],
     ["Credit", (member) => exact(member.credit)],
     ["Weight", (member) => member.weight],
   ], group.members, "No member runs");

@@ -1,29 +1,41 @@
-// Shows a page of a group's jobs, and retries or deletes them.
+// Shows a page of a group's jobs, or the job with a name, and retries or deletes them.
 import { get } from "./api.js";
 import { $, fill, make } from "./dom.js";
 import { age, clock, some } from "./format.js";
 
 const PATIENCE_MS = 15000, LIMIT = 50, PAYLOAD_SHOWN = 4096;
 /** What an operator can do with the jobs in each state. */
-const ACTIONS = new Map([["waiting", ["Delete"]], ["delayed", ["Retry", "Delete"]], ["running", []], ["dead", ["Retry", "Delete"]]]);
+const ACTIONS = new Map([["waiting", ["Delete"]], ["running", []], ["scheduled", ["Retry", "Delete"]], ["dead", ["Retry", "Delete"]]]);
 
 /** The number of the latest request. The answer to an earlier one is dropped. */
 let requests = 0;
+
+/** The node, and older links, call a scheduled job `delayed`. */
+const shown = (state) => state === "delayed" ? "scheduled" : state;
+const sent = (state) => state === "scheduled" ? "delayed" : state;
+
+$("jobs-search").addEventListener("submit", (event) => {
+  event.preventDefault();
+  const query = new URLSearchParams({ group: $("jobs-search").dataset.group, name: $("job-name").value });
+  if (location.hash === `#/jobs?${query}`) showJobs(query);
+  else location.hash = `#/jobs?${query}`;
+});
 
 export const jobsLink = (group, state, from) => `#/jobs?${new URLSearchParams({ group, state, ...(from && { from }) })}`;
 
 /** Shows the page that a link describes. `done` is the result of an action. */
 export async function showJobs(query, done = "") {
-  const { group = "", state = "waiting", from } = Object.fromEntries(query);
+  const { group = "", state: linked = "waiting", from, name } = Object.fromEntries(query);
+  const state = shown(linked);
   const path = `groups/${encodeURIComponent(group)}/jobs`;
   const request = ++requests;
-  const buttons = (id) => ACTIONS.get(state).map((action) => {
+  const buttons = (state, id) => (ACTIONS.get(state) ?? []).map((action) => {
     const button = make("button", { type: "button" }, id ? action : `${action} all`);
     button.addEventListener("click", async () => {
       const isHarmless = id && action === "Retry";
       if (!isHarmless && !confirm(`${action} ${id ? `the job ${id}` : `all ${state} jobs`} of ${group}?`)) return;
       try {
-        const selection = new URLSearchParams({ state, ...(id && { id }) });
+        const selection = new URLSearchParams({ state: sent(state), ...(id && { id }) });
         const { count } = await get(`${path}/${action.toLowerCase()}?${selection}`, PATIENCE_MS, "POST");
         if (request === requests) showJobs(query, `${action === "Retry" ? "Retried" : "Deleted"} ${some(count, "job")}. `);
       } catch (error) {
@@ -33,16 +45,20 @@ export async function showJobs(query, done = "") {
     return button;
   });
   fill($("jobs-title"), "Jobs of ", make("a", { href: `#/groups/${encodeURIComponent(group)}` }, group));
-  const tab = (other) => make("a", { href: jobsLink(group, other), "aria-current": other === state }, other);
+  const tab = (other) => make("a", { href: jobsLink(group, other), "aria-current": !name && other === state }, other);
   fill($("jobs-states"), ...[...ACTIONS.keys()].map(tab));
+  $("jobs-search").dataset.group = group;
+  $("job-name").value = name ?? "";
   for (const part of ["jobs", "jobs-actions", "jobs-next"]) $(part).replaceChildren();
   say("Loading");
   try {
-    const { jobs, next } = await get(`${path}?${new URLSearchParams({ state, max: LIMIT, stale: true, ...(from && { from }) })}`, PATIENCE_MS);
+    const selection = name ? { name } : { state: sent(state), max: LIMIT, ...(from && { from }) };
+    const { jobs, next } = await get(`${path}?${new URLSearchParams({ ...selection, stale: true })}`, PATIENCE_MS);
     if (request !== requests) return;
-    say(`${done}${some(jobs.length, `${state} job`)}${next || from ? " on this page" : ""}.`);
-    if (jobs.length) $("jobs-actions").append(...buttons());
-    $("jobs").append(...jobs.map((job) => describe(job, buttons(job.id))));
+    if (name) say(done + (jobs.length ? `The job is ${shown(jobs[0].state)}.` : "No job has this name."));
+    else say(`${done}${some(jobs.length, `${state} job`)}${next || from ? " on this page" : ""}.`);
+    if (jobs.length && !name) $("jobs-actions").append(...buttons(state));
+    $("jobs").append(...jobs.map((job) => describe(job, buttons(shown(job.state), job.id))));
     if (next) fill($("jobs-next"), make("a", { href: jobsLink(group, state, next) }, "Next page"));
   } catch (error) {
     if (request === requests) say(error.message, true);
@@ -58,10 +74,13 @@ function describe(job, buttons) {
   const at = new Date(job.time_ms);
   const payload = job.payload ?? `base64 ${job.payload_base64}`;
   const facts = [
+    job.name && `name ${job.name}`,
     `id ${job.id}`,
     some(job.attempt, "attempt"),
     job.priority && `priority ${job.priority}`,
     job.due_in_ms && `due in ${age(job.due_in_ms / 1000)}`,
+    job.schedule && (job.schedule.cron ? `cron ${job.schedule.cron} (${job.schedule.zone})` : `every ${age(job.schedule.every_ms / 1000)}`),
+    job.window_left_ms && `name in use for ${age(job.window_left_ms / 1000)}`,
     job.member && `at ${job.member}`,
   ];
   return make("li", {},

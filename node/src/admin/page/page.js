@@ -1,13 +1,13 @@
 // Fetches /overview each second, and shows the view that the URL's fragment names:
 // `#/` for the cluster, `#/groups/NAME` for one group, `#/messages?pattern=P&from=F` for messages.
-// `#/jobs?group=NAME&state=S&from=ID` shows a page of jobs.
+// `#/jobs?group=NAME&state=S&from=ID` shows a page of jobs, and `#/jobs?group=NAME&name=N` the job with a name.
 
 import { Denied, get, onLogin } from "./api.js";
 import { showCluster } from "./cluster.js";
 import { $, fill } from "./dom.js";
 import { showEvents } from "./events.js";
 import { age, byName, some } from "./format.js";
-import { sampleGroups, showGroup, showGroups, troubles } from "./groups.js";
+import { sampleGroups, showGroup, showGroups, troubles, waiting } from "./groups.js";
 import { showJobs } from "./jobs.js";
 import { showMessages } from "./messages.js";
 
@@ -53,9 +53,9 @@ function judge({ cluster, outlook, nodes, groups, groups_omitted: omitted }) {
   if (full.length) faults.push(`free some space on the disk of ${names(full)}`);
   const silent = inState("alive").filter(({ name }) => nodes.some((node) => node.name === name && !node.answers));
   if (silent.length) faults.push(`no report from ${names(silent)}`);
-  const waiting = groups.reduce((sum, group) => sum + (group.lag_messages ?? 0), 0);
+  const sum = groups.reduce((sum, group) => sum + (waiting(group) ?? 0), 0);
   const well = cluster.nodes.length === 1 ? "The node is well" : `All ${cluster.nodes.length} nodes are well`;
-  const jobs = waiting ? `; groups have ${omitted ? "at least " : ""}${some(waiting, "waiting job")}` : "";
+  const jobs = sum ? `; groups have ${omitted ? "at least " : ""}${some(sum, "waiting job")}` : "";
   say(faults.length ? faults.join("; ") : well + jobs, faults.length ? "bad" : "good");
 }
 
@@ -118,7 +118,7 @@ async function run() {
 $("pause").addEventListener("click", () => {
   paused = !paused;
   $("pause").setAttribute("aria-pressed", paused);
-  $("pause").textContent = paused ? "Continue" : "Pause";
+  $("pause").textContent = paused ? "Unfreeze page" : "Freeze page";
 });
 $("groups").addEventListener("click", ({ target }) => {
   if (!target.closest("a") && getSelection().isCollapsed) target.closest("tr")?.querySelector("a")?.click();

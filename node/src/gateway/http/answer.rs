@@ -3,7 +3,7 @@
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use broky_proto::error::{Refusal, Status};
+use broky_proto::error::{NO_SUCH_GROUP, Refusal, Status};
 use broky_proto::v1::ErrorCode;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _};
@@ -17,6 +17,9 @@ pub(super) const CHUNK_BYTES: usize = 16 << 10;
 
 pub(super) const JSON: &str = "application/json";
 pub(super) const JSON_LINES: &str = "application/x-ndjson; charset=utf-8";
+
+/// The cause of a failure whose group does not exist.
+pub(super) const NO_SUCH_GROUP_CAUSE: &str = "NO_SUCH_GROUP";
 
 /// The body of a response.
 pub(crate) enum HttpBody {
@@ -90,6 +93,8 @@ impl Failure {
         let (status, retry) = (status_of(code), code.is_retryable());
         let reason = reason.into();
         let cause = Some(code.cause(&reason)).filter(|cause| *cause != code.name());
+        let lacks_group = code == ErrorCode::GroupMismatch && reason.ends_with(NO_SUCH_GROUP);
+        let cause = cause.or(lacks_group.then_some(NO_SUCH_GROUP_CAUSE));
         Self { status, code: code.name(), cause, reason, retry, allowed: None }
     }
 

@@ -1,18 +1,21 @@
-//! The routes below `/v1/groups/NAME/`: they take, settle, list, retry and delete jobs.
+//! The routes below `/v1/groups/NAME/`: they take, settle, list, retry and delete jobs. [`queue`] has the others.
 
-use broky_group::Options;
+use broky_proto::job::DUE_MS;
 use broky_proto::limits::{ERROR_BYTES_MAX, JOBS_MAX};
 use broky_proto::v1::{
-    ErrorCode, Job, JobState, JobsAction, JobsRequest, JobsResponse, MessagePlace, Receipt, ReceiptResult, SettleKind,
+    ErrorCode, GroupAction, Job, JobState, JobsAction, JobsRequest, JobsResponse, MessagePlace, Receipt, ReceiptResult,
+    SettleKind,
 };
 use bytes::Bytes;
 use futures_util::stream;
+use http::request::Parts;
 use http::{Method, Response, StatusCode};
 
 use super::answer::{Failure, HttpBody, JSON};
 use super::http1::HalfClosed;
 use super::json::Json;
 use super::query::Query;
+use super::queue;
 use super::read::{RequestBody, read_body};
 use crate::worker::Session;
 
@@ -20,9 +23,11 @@ use crate::worker::Session;
 const WAIT_MS_DEFAULT: u32 = 20_000;
 const PAGE_DEFAULT: u32 = 100;
 const RECEIPT_BYTES_MAX: usize = 64;
-const STATES: [(JobState, &str); 4] = [
+/// The names of the states in a selection. An answer has the first name of a state.
+const STATES: [(JobState, &str); 5] = [
     (JobState::Waiting, "waiting"),
     (JobState::Delayed, "delayed"),
+    (JobState::Delayed, "scheduled"),
     (JobState::Running, "running"),
     (JobState::Dead, "dead"),
 ];
@@ -33,6 +38,10 @@ pub(super) enum Verb {
     Take,
     Settle(SettleKind),
     Select(JobsAction),
+    Enqueue,
+    Cancel,
+    Count,
+    Change(GroupAction),
 }
 
 impl Verb {
@@ -47,12 +56,18 @@ impl Verb {
             "jobs" => Self::Select(JobsAction::List),
             "jobs/retry" => Self::Select(JobsAction::Retry),
             "jobs/delete" => Self::Select(JobsAction::Delete),
+            "enqueue" => Self::Enqueue,
+            "cancel" => Self::Cancel,
+            "counts" => Self::Count,
+            "create" => Self::Change(GroupAction::Create),
+            "update" => Self::Change(GroupAction::Update),
+            "delete" => Self::Change(GroupAction::Delete),
             _ => return None,
         })
     }
 
     pub(super) fn method(self) -> Method {
-        if matches!(self, Self::Select(JobsAction::List)) { Method::GET } else { Method::POST }
+        if matches!(self, Self::Select(JobsAction::List) | Self::Count) { Method::GET } else { Method::POST }
     }
 }
 
@@ -61,9 +76,12 @@ pub(super) async fn serve(
     group: String,
     verb: Verb,
     query: Query,
+    head: &Parts,
     body: RequestBody,
-    half_closed: Option<HalfClosed>,
 ) -> Result<Response<HttpBody>, Failure> {
+    if let Verb::Enqueue = verb {
+        return queue::enqueue(&session, group, query, &head.headers, body).await;
+    }
     let body = read_body(&session, body, ErrorCode::BatchTooLarge).await?;
     let request = match verb {
         Verb::Settle(kind) => return settle(&session, group, receipts(kind, query, &body)?).await,
@@ -72,10 +90,14 @@ pub(super) async fn serve(
         }
         Verb::Take => take(group, query)?,
         Verb::Select(action) => selection(group, action, query)?,
+        Verb::Cancel => return queue::cancel(&session, group, query, &head.headers).await,
+        Verb::Count => return queue::counts(&session, group, query).await,
+        Verb::Change(action) => return queue::change(&session, group, action, query).await,
+        Verb::Enqueue => unreachable!("an enqueue was answered"),
     };
     let action = request.action();
     // A client that has closed its side may be gone, and would keep a job until the deadline.
-    let half_closed = half_closed.filter(|_| request.wait_ms > 0);
+    let half_closed = head.extensions.get::<HalfClosed>().cloned().filter(|_| request.wait_ms > 0);
     let response = tokio::select! {
         biased;
         response = session.jobs(request) => response?,
@@ -105,10 +127,17 @@ pub(crate) fn chunks(
     let mut end = Some("]}\n");
     match action {
         JobsAction::Take => json.gaps(&gaps).raw(",\"jobs\":["),
-        JobsAction::List => {
+        JobsAction::List | JobsAction::Get => {
             json.field("next", &next.map(|it| format!("{}:{}", it.vbucket, it.offset))).raw(",\"jobs\":[")
         }
-        JobsAction::Retry | JobsAction::Delete | JobsAction::Settle | JobsAction::Unspecified => {
+        JobsAction::Enqueue
+        | JobsAction::Cancel
+        | JobsAction::Count
+        | JobsAction::Trail
+        | JobsAction::Retry
+        | JobsAction::Delete
+        | JobsAction::Settle
+        | JobsAction::Unspecified => {
             end = Some("}\n");
             json.field("count", &count)
         }
@@ -129,9 +158,11 @@ fn write_job(json: &mut Json, mut job: Job) {
     let message = job.message.take().unwrap_or_default();
     json.field("id", &format!("{}:{}", message.vbucket, message.offset)).field("attempt", &job.attempts);
     if job.receipt.is_empty() {
-        json.field("state", &STATES.iter().find(|(state, _)| *state == job.state()).map(|(_, name)| name));
+        let mut states = STATES.into_iter().chain([(JobState::Done, "done")]);
+        json.field("state", &states.find(|(state, _)| *state == job.state()).map(|(_, name)| name));
     }
-    for (name, text) in [("receipt", &job.receipt), ("error", &job.error), ("member", &job.member)] {
+    for (name, text) in [("name", &job.name), ("receipt", &job.receipt), ("error", &job.error), ("member", &job.member)]
+    {
         if !text.is_empty() {
             json.field(name, text);
         }
@@ -139,23 +170,37 @@ fn write_job(json: &mut Json, mut job: Job) {
     if job.due_in_ms > 0 {
         json.field("due_in_ms", &job.due_in_ms);
     }
+    if job.window_left_ms > 0 {
+        json.field("window_left_ms", &job.window_left_ms);
+    }
+    match &job.schedule {
+        None => {}
+        Some(it) if it.cron.is_empty() => _ = json.field("schedule", &serde_json::json!({ "every_ms": it.every_ms })),
+        Some(it) => {
+            let zone = if it.zone.is_empty() { "UTC" } else { &it.zone };
+            json.field("schedule", &serde_json::json!({ "cron": it.cron, "zone": zone }));
+        }
+    }
+    let due = message.headers.get(DUE_MS).filter(|_| job.is_enqueued);
+    if let Some(due_ms) = due.and_then(|text| str::from_utf8(text).ok()?.parse::<u64>().ok()) {
+        json.field("due_ms", &due_ms);
+    }
     json.message(message, "");
 }
 
 fn take(group: String, mut query: Query) -> Result<JobsRequest, Failure> {
-    let mut request = JobsRequest {
+    let request = JobsRequest {
         group,
         action: JobsAction::Take.into(),
+        is_queue: query.switch("queue")?,
+        options: queue::options(&mut query)?,
         max: query.number("max")?.unwrap_or(1),
         wait_ms: query.number("wait_ms")?.unwrap_or(WAIT_MS_DEFAULT),
         patterns: query.all("pattern"),
         stale: query.switch("stale")?,
         ..JobsRequest::default()
     };
-    for (name, _) in Options::default().values() {
-        request.options.extend(query.text(name)?.map(|value| (name.to_owned(), value)));
-    }
-    query.finish("max, wait_ms, pattern, stale, and the options of a group").map(|()| request)
+    query.finish("max, wait_ms, queue, pattern, stale, and the options of a group").map(|()| request)
 }
 
 fn selection(group: String, action: JobsAction, mut query: Query) -> Result<JobsRequest, Failure> {
@@ -164,15 +209,24 @@ fn selection(group: String, action: JobsAction, mut query: Query) -> Result<Jobs
     request.stale = query.switch("stale")?;
     if let Some(wanted) = query.text("state")? {
         let found = STATES.iter().find(|(_, name)| *name == wanted);
-        request
-            .set_state(found.ok_or_else(|| Failure::malformed("state must be waiting, delayed, running or dead"))?.0);
+        request.set_state(
+            found.ok_or_else(|| Failure::malformed("state must be waiting, running, scheduled, delayed or dead"))?.0,
+        );
     }
     if action != JobsAction::List {
         return query.finish("state, id and stale").map(|()| request);
     }
     request.max = query.number("max")?.unwrap_or(PAGE_DEFAULT);
     request.from = place(&mut query, "from")?;
-    query.finish("state, id, max, from and stale").map(|()| request)
+    let name = queue::name(&mut query)?;
+    query.finish("state, id, name, max, from and stale")?;
+    match name {
+        None => Ok(request),
+        Some(_) if request.state != 0 || request.job.or(request.from).is_some() => {
+            Err(Failure::malformed("give either name, or state, id and from"))
+        }
+        Some(name) => Ok(JobsRequest { action: JobsAction::Get.into(), name, ..request }),
+    }
 }
 
 fn place(query: &mut Query, name: &str) -> Result<Option<MessagePlace>, Failure> {

@@ -19,6 +19,7 @@ mod pages;
 mod position;
 mod push;
 mod query;
+mod queue;
 mod read;
 mod request;
 mod upgrade;
@@ -169,9 +170,7 @@ async fn call(
         Route::Values => values::values(&session, query, &head.headers).await,
         Route::Request(key) => request::request(session, key, query, &head.headers, body).await,
         Route::Value(key) => values::value(&session, key, query, &head.headers).await,
-        Route::Jobs(group, verb) => {
-            jobs::serve(session, group, verb, query, body, head.extensions.get().cloned()).await
-        }
+        Route::Jobs(group, verb) => jobs::serve(session, group, verb, query, &head, body).await,
         Route::Subscribe => unreachable!("a subscription was answered"),
     }
 }
@@ -232,7 +231,8 @@ fn not_found(path: &str) -> Failure {
         return failure.with_status(StatusCode::HTTP_VERSION_NOT_SUPPORTED);
     }
     let reason = "this port serves gRPC, /v1/push, /v1/push/KEY, /v1/subscribe, /v1/values, /v1/values/KEY, /v1/request/KEY, \
-                  and /v1/groups/NAME/ with take, ack, nack, postpone, dead-letter, extend, jobs, jobs/retry or jobs/delete; \
+                  and /v1/groups/NAME/ with enqueue, cancel, take, ack, nack, postpone, dead-letter, extend, counts, jobs, \
+                  jobs/retry, jobs/delete, create, update or delete; \
                   openapi.json beside them describes them; metrics and status are on the admin port";
     Failure::new(ErrorCode::Unimplemented, reason).with_status(StatusCode::NOT_FOUND)
 }

@@ -146,7 +146,7 @@ fn add_conditions(message: &mut Message, headers: &HeaderMap) -> Result<(), Fail
 }
 
 /// The W3C trace context of a request. Empty without a `traceparent` of the right form.
-fn trace_of(headers: &HeaderMap) -> Vec<(String, Bytes)> {
+pub(super) fn trace_of(headers: &HeaderMap) -> Vec<(String, Bytes)> {
     let [parent, _] = TRACE_HEADERS;
     let is_valid =
         |it: &HeaderValue| it.as_bytes().split(|byte| *byte == b'-').map(<[u8]>::len).take(4).eq([2, 32, 16, 2]);
@@ -223,7 +223,7 @@ fn explain_blocked(outcomes: &mut [Outcome]) {
 }
 
 impl Repeats {
-    fn of(query: &mut Query, headers: &HeaderMap) -> Result<Self, Failure> {
+    pub(super) fn of(query: &mut Query, headers: &HeaderMap) -> Result<Self, Failure> {
         let key = headers.get("idempotency-key").filter(|key| !key.is_empty());
         match (query.number("producer")?, query.number("sequence")?, key) {
             (None, None, None) => Ok(Self::Unrecognised),
@@ -248,7 +248,7 @@ impl Repeats {
 /// both use the key "1" would lose each other's messages.
 ///
 /// All nodes must compute the same id, also during an upgrade.
-fn producer_of(key: &[u8], messages: &[Message]) -> u64 {
+pub(super) fn producer_of(key: &[u8], messages: &[Message]) -> u64 {
     let mut content = Vec::new();
     let mut add = |field: &[u8]| {
         content.extend_from_slice(&(field.len() as u64).to_le_bytes());

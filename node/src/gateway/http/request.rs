@@ -69,8 +69,12 @@ async fn exchange(
     let open = v1::Open { patterns, key_partitions, name: "HTTP request".to_owned(), ..v1::Open::default() };
     let (mut inbox, _) = Deliveries::open(session, open).await?;
     message.headers.extend([(REPLY_TO.to_owned(), key), (CORRELATION_ID.to_owned(), Bytes::from("1"))]);
-    let asked =
-        v1::RespondersRequest { key: message.key.clone(), key_partition: message.key_partition.clone(), age_ms: 0 };
+    let asked = v1::RespondersRequest {
+        key: message.key.clone(),
+        key_partition: message.key_partition.clone(),
+        age_ms: 0,
+        groups_only: false,
+    };
     let begun = Instant::now();
     let messages = move |payload| Ok(vec![v1::Message { payload, ..message }]);
     let response = push(session, headers, (body, ErrorCode::MessageTooLarge), messages, Repeats::Unrecognised).await?;

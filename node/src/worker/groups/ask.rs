@@ -7,8 +7,9 @@ use broky_group::{First, GroupName, group_name, not_upgraded, vbucket_of};
 use broky_proto::error::Refusal;
 use broky_proto::frame::PREFIX_LEN;
 use broky_proto::v1::consume_request::Request;
-use broky_proto::v1::{ConsumeRequest, ConsumeResponse, ErrorCode, JobsRequest};
+use broky_proto::v1::{ConsumeRequest, ConsumeResponse, ErrorCode, JobsAction, JobsRequest};
 use prost::Message as _;
+use ring::rand::{SystemRandom, generate};
 
 use super::Driver;
 
@@ -17,6 +18,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A request for jobs looks for a coordinator for this long, with these pauses.
 const FAILOVER_MAX: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
+/// A worker keeps at most this many callers for later requests.
+const CALLERS_MAX: usize = 16_384;
 
 impl Driver {
     /// Passes a change or a request for jobs to the group's coordinator, and returns its response.
@@ -25,12 +28,30 @@ impl Driver {
             First::Change(change) => {
                 self.exchange(&group_name(&change.group)?, Request::Change(change), Duration::ZERO).await
             }
+            First::Jobs(jobs)
+                if jobs.caller_id == 0 && matches!(jobs.action(), JobsAction::Enqueue | JobsAction::Cancel) =>
+            {
+                self.ask_as_caller(jobs).await
+            }
             First::Jobs(jobs) => self.ask_jobs(jobs).await,
             First::Join(_) => unreachable!("a member needs a stream"),
         }
     }
 
-    /// Repeats the request while the coordinator changes. That is safe for all its actions.
+    /// Gives a request a caller's id, so that it takes effect once. A group keeps a response for each id, so the ids are reused.
+    async fn ask_as_caller(&self, request: JobsRequest) -> Result<ConsumeResponse, Refusal> {
+        let idle = self.0.groups.callers.borrow_mut().pop();
+        let (caller_id, previous) = idle.map_or_else(new_caller, Ok)?;
+        let sequence = previous + 1;
+        let response = self.ask_jobs(JobsRequest { caller_id, sequence, ..request }).await;
+        let mut callers = self.0.groups.callers.borrow_mut();
+        if callers.len() < CALLERS_MAX {
+            callers.push((caller_id, sequence));
+        }
+        response
+    }
+
+    /// Repeats the request while the coordinator changes. That is safe, if an enqueue or a cancellation has a caller's id.
     async fn ask_jobs(&self, request: JobsRequest) -> Result<ConsumeResponse, Refusal> {
         let name = group_name(&request.group)?;
         self.0.hub.await_jobs().await?;
@@ -72,8 +93,22 @@ impl Driver {
         };
         let framed = response.ok_or_else(unknown)?.map_err(|error| match error.code {
             ErrorCode::ProtocolViolation => not_upgraded(name),
+            // Broky 0.4 takes a newer action or option for a mistake.
+            ErrorCode::Malformed
+                if ["has no known action", "unknown group option `rate`"]
+                    .iter()
+                    .any(|it| error.reason.ends_with(it)) =>
+            {
+                not_upgraded(name)
+            }
             _ => error,
         })?;
         ConsumeResponse::decode(framed.slice(PREFIX_LEN..)).map_err(|_| unknown())
     }
+}
+
+fn new_caller() -> Result<(u64, u64), Refusal> {
+    let random = generate(&SystemRandom::new());
+    let random = random.map_err(|_| Refusal::new(ErrorCode::Unspecified, "the system has no random numbers"))?;
+    Ok((u64::from_le_bytes(random.expose()).max(1), 0))
 }

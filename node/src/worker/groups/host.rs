@@ -42,6 +42,10 @@ impl Host for WorkerHost<'_> {
         self.hub.knows_jobs()
     }
 
+    fn knows_queues(&self) -> Support {
+        self.hub.knows_queues()
+    }
+
     fn lost_groups(&self) -> Vec<GroupName> {
         // A worker without a shard can start no group, and its search would keep the other workers from the definitions.
         let config = self.shard.0.config();

@@ -40,6 +40,8 @@ pub(super) struct Groups {
     calls: AtomicRefCell<BTreeMap<CallId, Call>>,
     records: RecordsDriver<Ticket>,
     deletions: AtomicRefCell<BTreeMap<CallId, oneshot::Sender<Deletion>>>,
+    /// The ids and latest sequences of this worker's callers that have no open request: see [`ask`].
+    callers: AtomicRefCell<Vec<(u64, u64)>>,
     /// An empty list, whose memory the next input reuses.
     spare: Cell<Vec<Action>>,
     /// The timeout for which [`Driver::run`] waits. `None` while it does not wait.
@@ -55,13 +57,17 @@ pub(super) struct Driver(Arc<Worker>);
 impl Groups {
     pub(super) fn new(config: &WorkerConfig) -> Self {
         let memory = &config.shard.memory;
-        let settings = Settings::new(memory.limit_bytes(), memory.share_bytes(), config.group_idle);
+        let settings = Settings {
+            message_bytes_max: config.message_bytes_max,
+            ..Settings::new(memory.limit_bytes(), memory.share_bytes(), config.group_idle)
+        };
         Self {
             coordinator: AtomicRefCell::new(Coordinator::new(settings)),
 
             calls: AtomicRefCell::default(),
             records: RecordsDriver::new(),
             deletions: AtomicRefCell::default(),
+            callers: AtomicRefCell::default(),
             spare: Cell::default(),
             timeout: Cell::default(),
             hastened: Notify::new(),

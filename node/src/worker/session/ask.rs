@@ -7,7 +7,10 @@ use std::time::{Duration, Instant};
 use broky_group::{First, group_name};
 use broky_proto::error::Refusal;
 use broky_proto::limits::KEY_BYTES_MAX;
-use broky_proto::v1::{ErrorCode, JobsRequest, JobsResponse, Join, RespondersRequest};
+use broky_proto::v1::{
+    ConsumeResponse, ErrorCode, GroupChange, JobsAction, JobsRequest, JobsResponse, Join, NewJob, RespondersRequest,
+};
+use prost::Message as _;
 
 use super::Session;
 use crate::worker::Sought;
@@ -17,14 +20,22 @@ use crate::worker::groups::Groups;
 const JITTER: Duration = Duration::from_millis(20);
 
 impl Session {
-    /// Takes, settles, lists, retries or deletes jobs. Dropping the future ends a take.
+    /// Makes a call on the jobs of a group. Dropping the future ends a take.
     pub(crate) async fn jobs(&self, request: JobsRequest) -> Result<JobsResponse, Refusal> {
-        let request = First::Jobs(self.authorize(request)?);
+        Ok(self.ask_group(First::Jobs(self.admit(request).await?)).await?.jobs.unwrap_or_default())
+    }
+
+    /// Creates, updates or deletes a group.
+    pub(crate) async fn change(&self, change: GroupChange) -> Result<ConsumeResponse, Refusal> {
+        self.ask_group(First::Change(self.admit_change(change)?)).await
+    }
+
+    async fn ask_group(&self, request: First) -> Result<ConsumeResponse, Refusal> {
         self.check_token()?;
         let mut end = self.call_end();
         tokio::select! {
             biased;
-            response = Groups::of(&self.worker).ask(request) => Ok(response?.jobs.unwrap_or_default()),
+            response = Groups::of(&self.worker).ask(request) => response,
             refusal = poll_fn(|cx| end.check(cx).map_or_else(Poll::Ready, |()| Poll::Pending)) => Err(refusal),
         }
     }
@@ -36,7 +47,7 @@ impl Session {
 
     /// Whether a request certainly has no responder.
     pub(crate) async fn lacks_responders(&self, request: RespondersRequest) -> Result<bool, Refusal> {
-        let RespondersRequest { key, key_partition, age_ms } = request;
+        let RespondersRequest { key, key_partition, age_ms, groups_only } = request;
         if key.len().max(key_partition.len()) > KEY_BYTES_MAX {
             return Err(Refusal::new(
                 ErrorCode::LimitExceeded,
@@ -53,14 +64,37 @@ impl Session {
         let Some(begun) = Instant::now().checked_sub(Duration::from_millis(age_ms.into()) + JITTER) else {
             return Ok(false);
         };
-        let sought = Sought { key: key.into(), key_partition: key_partition.into(), in_records: false };
+        let sought = Sought { key: key.into(), key_partition: key_partition.into(), in_records: false, groups_only };
         let is_here = self.worker.time_without_responder(&sought) <= begun.elapsed();
         Ok(!is_here && self.worker.hub.lacks_responders(sought, begun).await)
     }
 
     /// Checks the permission for the group, and adds the user's rights for the coordinator.
-    pub(super) fn authorize(&self, request: JobsRequest) -> Result<JobsRequest, Refusal> {
+    pub(super) fn admit_change(&self, change: GroupChange) -> Result<GroupChange, Refusal> {
+        group_name(&change.group)?;
+        let GroupChange { group, patterns, options, .. } = change.clone();
+        self.worker.clients.access.check_join(&self.user, &Join { group, patterns, options, ..Join::default() })?;
+        Ok(GroupChange { rights: Some(self.user.rights()), ..change })
+    }
+
+    /// Checks the permission for the group, and adds the user's rights for the coordinator. Waits for the user's rate limit.
+    pub(super) async fn admit(&self, mut request: JobsRequest) -> Result<JobsRequest, Refusal> {
         group_name(&request.group)?;
+        if let Some(meter) = self.user.meter.as_ref().filter(|meter| meter.has_rate() && !request.new_jobs.is_empty()) {
+            tokio::time::sleep(meter.note_pushed(Instant::now(), 0)).await;
+            meter.note_pushed(Instant::now(), request.encoded_len());
+        }
+        // A producer needs only the permission to push, which the coordinator checks. It can then create no group.
+        let is_restored = |job: &NewJob| job.is_done || job.message.as_ref().is_some_and(|it| !it.restored.is_empty());
+        let is_order = matches!(request.action(), JobsAction::Enqueue | JobsAction::Cancel);
+        if is_order
+            && request.patterns.is_empty()
+            && request.options.is_empty()
+            && !request.new_jobs.iter().any(is_restored)
+        {
+            request.is_queue &= self.user.may_join(&request.group);
+            return Ok(JobsRequest { rights: Some(self.user.rights()), ..request });
+        }
         let JobsRequest { group, patterns, options, .. } = &request;
         let join =
             Join { group: group.clone(), patterns: patterns.clone(), options: options.clone(), ..Join::default() };

@@ -9,7 +9,7 @@ use broky_group::{First, farewell, group_name};
 use broky_proto::error::Refusal;
 use broky_proto::limits::SUBSCRIBE_REQUEST_BYTES_MAX;
 use broky_proto::v1::consume_request::Request;
-use broky_proto::v1::{ConsumeRequest, ErrorCode, GroupChange, Join};
+use broky_proto::v1::{ConsumeRequest, ErrorCode, Join};
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _};
 use prost::Message as _;
@@ -132,16 +132,11 @@ async fn join(
             (group, Request::Join(Join { name, rights, ..join }))
         }
         First::Jobs(jobs) => {
-            let jobs = session.authorize(jobs)?;
+            let jobs = session.admit(jobs).await?;
             worker.hub.await_jobs().await?;
             (group_name(&jobs.group)?, Request::Jobs(jobs))
         }
-        First::Change(change) => {
-            let group = group_name(&change.group)?;
-            let GroupChange { group: name, patterns, options, .. } = change.clone();
-            access.check_join(user, &Join { group: name, patterns, options, ..Join::default() })?;
-            (group, Request::Change(GroupChange { rights, ..change }))
-        }
+        First::Change(change) => (group_name(&change.group)?, Request::Change(session.admit_change(change)?)),
     };
     let first = ConsumeRequest { request: Some(request) }.encode_to_vec().into();
     // Queue the join request for the coordinator. No task reads the channel yet, but the send cannot block, because the

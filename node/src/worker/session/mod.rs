@@ -8,7 +8,7 @@
 //! | [`Session::push`], [`Session::push_one`] | push permissions, the user's rate limit, the bounds of requests in flight |
 //! | [`Session::subscribe`] | subscribe permissions, the size of requests, the time limits for the start |
 //! | [`Session::value`] | subscribe permissions, the size of the key, the time limit of a read |
-//! | [`Session::join`], [`Session::jobs`] | permissions for the patterns, the group and its dead letters, the bounds of the call's queues |
+//! | [`Session::join`], [`Session::jobs`], [`Session::change`] | permissions for the patterns, the group and its dead letters, the bounds of the call's queues |
 //! | [`Session::copies`] | subscribe permissions, the permissions for the group, the size of a page |
 //! | [`Session::mqtt`] | permissions for each packet, the user's rate limit, the bounds of the crate `mqtt` |
 //! | [`Session::arrival`] | the bounds of partly received requests; a gateway must report what it buffers |

@@ -1,0 +1,367 @@
+//! Enqueued jobs through failovers that cut a batch of records after each of its records.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use broky_proto::id::Epoch;
+use broky_proto::time::Timestamp;
+use broky_proto::v1::{JobState, Message, NewJob, Schedule};
+
+use super::*;
+use crate::clock::Clock;
+use crate::jobs::Nack;
+use crate::members::{Join, MemberId, REJOIN_MAX, Session};
+use crate::options::{Options, Stated};
+use crate::outbox::Outbox;
+use crate::record::{BacklogRecord, Progress, Roster};
+
+const MEMBER: MemberId = MemberId(1);
+const SECOND: Duration = Duration::from_secs(1);
+
+/// A group with its committed records.
+struct Stored {
+    group: Group,
+    now: Timestamp,
+    roster: Roster,
+    progress: BTreeMap<VBucketId, Progress>,
+    backlog: BTreeMap<String, bytes::Bytes>,
+}
+
+impl Stored {
+    fn new(options: &[(&str, &str)]) -> Self {
+        let now = Timestamp(1_000_000_000);
+        let group = Group::new(clock(now), Epoch(1), Options::parse(options.iter().copied()).unwrap());
+        let mut stored =
+            Self { group, now, roster: Roster::default(), progress: BTreeMap::new(), backlog: BTreeMap::new() };
+        stored.commit();
+        stored
+    }
+
+    fn enqueue(&mut self, job: NewJob) -> JobOutcome {
+        let draft = Draft::parse(job, clock(self.now)).unwrap();
+        self.group.enqueue(draft).map_or(JobOutcome::Rejected, |(outcome, _)| outcome)
+    }
+
+    fn join(&mut self, credit: u64) {
+        let join = Join {
+            id: MEMBER,
+            name: String::new(),
+            weight: 1,
+            credit,
+            options: Stated::default(),
+            held: Vec::new(),
+            confirms_gaps: true,
+        };
+        self.group.join(self.now, join).unwrap();
+        self.group.allow_recalls(MEMBER, &[]);
+    }
+
+    fn session(&self) -> Session {
+        Session { member: MEMBER, epoch: self.group.epoch() }
+    }
+
+    fn ack(&mut self, offset: Offset) {
+        self.group.ack(self.now, self.session(), ENQUEUED, offset);
+    }
+
+    fn nack(&mut self, offset: Offset, nack: Nack) {
+        self.group.nack(self.now, self.session(), (ENQUEUED, offset), nack, "failed");
+    }
+
+    /// Commits the first `records` of the next batch. Returns the delivered jobs, and whether the batch was whole.
+    fn commit_part(&mut self, records: usize) -> (Vec<Offset>, bool) {
+        let mut out = Outbox::default();
+        self.group.await_batch();
+        self.group.flush(self.now, &mut out);
+        self.group.check_invariants();
+        assert!(out.assignments.is_empty() || out.is_fenced);
+        let mut left = records;
+        let mut is_whole = true;
+        let mut fits = || {
+            is_whole &= left > 0;
+            left = left.saturating_sub(1);
+            is_whole
+        };
+        self.backlog.extend(out.saved.into_iter().filter(|_| fits()).map(|it| (it.name, it.payload)));
+        self.progress.extend(out.progress.into_iter().filter(|_| fits()));
+        if let Some(roster) = out.roster.filter(|_| fits()) {
+            self.roster = roster;
+        }
+        self.backlog.extend(out.settled.into_iter().filter(|_| fits()).map(|it| (it.name, it.payload)));
+        self.backlog.retain(|_, payload| !payload.is_empty());
+        self.group.handle_stored();
+        (out.assignments.iter().map(|it| it.offset).collect(), is_whole)
+    }
+
+    fn commit(&mut self) -> Vec<Offset> {
+        self.commit_part(usize::MAX).0
+    }
+
+    fn wait(&mut self, time: Duration) -> Vec<Offset> {
+        self.now = self.now.plus(time);
+        self.group.set_clock(clock(self.now));
+        self.group.handle_timeout(self.now);
+        self.commit()
+    }
+
+    /// Starts the next coordinator, to which no member returns.
+    fn fail_over(&mut self) {
+        let records: Vec<_> =
+            self.backlog.clone().into_iter().map(|(name, payload)| BacklogRecord { name, payload }).collect();
+        let epoch = Epoch(self.group.epoch().0 + 1);
+        self.group =
+            Group::take_over(clock(self.now), epoch, self.roster.clone(), self.progress.clone(), &records).unwrap();
+        if self.group.membership().is_awaiting() {
+            self.wait(REJOIN_MAX);
+        }
+    }
+
+    fn jobs(&self) -> Vec<(String, JobState)> {
+        let shown =
+            |job: v1::Job| (String::from_utf8_lossy(&job.message.as_ref().unwrap().payload).into_owned(), job.state());
+        self.group.list().into_iter().map(shown).collect()
+    }
+
+    /// The due time of the next run, in milliseconds after the start of the test.
+    fn due_ms(&self) -> i64 {
+        let message = self.group.named_job("a").unwrap().message.unwrap();
+        let due_ms: i64 = std::str::from_utf8(&message.headers[broky_proto::job::DUE_MS]).unwrap().parse().unwrap();
+        due_ms - clock(Timestamp(1_000_000_000)).unix_ns / 1_000_000
+    }
+}
+
+fn clock(now: Timestamp) -> Clock {
+    let unix_ns = 1_700_000_000_000_000_000 + i64::try_from(now.0).unwrap();
+    Clock { now, unix_ns, cluster_ns: unix_ns }
+}
+
+fn named(payload: &'static str) -> NewJob {
+    NewJob {
+        message: Some(Message { key: "k".into(), payload: payload.into(), ..Message::default() }),
+        name: Some("a".into()),
+        ..NewJob::default()
+    }
+}
+
+fn every_ten_seconds(payload: &'static str) -> NewJob {
+    NewJob { schedule: Some(Schedule { every_ms: 10_000, ..Schedule::default() }), ..named(payload) }
+}
+
+fn one(payload: &str, state: JobState) -> Vec<(String, JobState)> {
+    vec![(payload.to_owned(), state)]
+}
+
+/// Runs `check` at a new coordinator, for each cut of the batch that follows `prepare`.
+fn at_each_cut(options: &[(&str, &str)], prepare: impl Fn(&mut Stored), check: impl Fn(&mut Stored, bool)) {
+    for records in 0.. {
+        let mut stored = Stored::new(options);
+        prepare(&mut stored);
+        let (_, is_whole) = stored.commit_part(records);
+        // The second coordinator sees the repairs of the first.
+        for _ in 0..2 {
+            stored.fail_over();
+            stored.commit();
+        }
+        check(&mut stored, is_whole);
+        if is_whole {
+            assert!(records > 1, "the batch has several records");
+            return;
+        }
+    }
+}
+
+#[test]
+fn replacement_and_its_answer_commit_together() {
+    let prepare = |stored: &mut Stored| {
+        stored.enqueue(named("old"));
+        stored.commit();
+        assert_eq!(stored.enqueue(NewJob { replace: true, ..named("new") }), JobOutcome::Replaced);
+        stored.group.remember(7, &Answer { sequence: 1, ..Answer::default() });
+    };
+    at_each_cut(&[], prepare, |stored, is_whole| {
+        let is_answered = stored.group.answer_for(7).is_some();
+        assert!(is_answered || !is_whole);
+        assert_eq!(stored.jobs(), one(if is_answered { "new" } else { "old" }, JobState::Waiting));
+    });
+}
+
+#[test]
+fn cancellation_and_its_answer_commit_together() {
+    let prepare = |stored: &mut Stored| {
+        stored.enqueue(named("old"));
+        stored.commit();
+        stored.enqueue(NewJob { replace: true, ..named("never saved") });
+        let (offset, outcome) = stored.group.cancel("a").unwrap();
+        assert_eq!(outcome, JobOutcome::Cancelled);
+        stored
+            .group
+            .remember(7, &Answer { sequence: 1, freed: "a".into(), freed_offset: offset.0, ..Answer::default() });
+    };
+    at_each_cut(&[], prepare, |stored, _| assert_eq!(stored.jobs().is_empty(), stored.group.answer_for(7).is_some()));
+}
+
+#[test]
+fn job_that_a_lost_member_may_run_is_not_reported_as_cancelled() {
+    let mut stored = Stored::new(&[]);
+    stored.join(1);
+    stored.enqueue(named("a"));
+    assert_eq!(stored.commit().len(), 1);
+    stored.fail_over();
+    assert_eq!(stored.group.cancel("a").unwrap().1, JobOutcome::Stopped);
+    assert_eq!(stored.jobs(), []);
+}
+
+#[test]
+fn cancellation_of_a_held_job_depends_on_the_answer_of_its_member() {
+    for (is_returned, expected) in [(true, JobOutcome::Cancelled), (false, JobOutcome::Running)] {
+        let mut stored = Stored::new(&[]);
+        stored.join(2);
+        stored.enqueue(named("a"));
+        let offset = stored.commit()[0];
+        assert_eq!(stored.group.cancel("a"), Some((offset, JobOutcome::Running)));
+        if is_returned {
+            assert!(stored.group.handle_returned(stored.session(), ENQUEUED, offset));
+        } else {
+            stored.group.handle_kept(stored.session(), ENQUEUED, offset);
+        }
+        assert_eq!(stored.group.finish_cancel(offset), expected);
+        stored.nack(offset, Nack::Now);
+        assert_eq!(stored.commit(), []);
+        assert_eq!(stored.jobs(), []);
+    }
+}
+
+#[test]
+fn replaced_job_of_a_lost_member_does_not_wait_beside_its_replacement() {
+    let prepare = |stored: &mut Stored| {
+        stored.join(1);
+        stored.enqueue(named("old"));
+        stored.commit();
+        stored.enqueue(NewJob { replace: true, ..named("new") });
+    };
+    at_each_cut(&[], prepare, |stored, is_whole| {
+        let jobs = stored.jobs();
+        assert!(
+            jobs == one("new", JobState::Waiting) || !is_whole && jobs == one("old", JobState::Waiting),
+            "{jobs:?}"
+        );
+    });
+}
+
+#[test]
+fn window_outlasts_its_job_at_each_cut() {
+    let prepare = |stored: &mut Stored| {
+        stored.join(1);
+        stored.enqueue(NewJob { window_ms: 60_000, ..named("first") });
+        let offset = stored.commit()[0];
+        stored.ack(offset);
+    };
+    at_each_cut(&[], prepare, |stored, _| assert_eq!(stored.enqueue(named("second")), JobOutcome::Ignored));
+}
+
+#[test]
+fn name_is_free_after_its_window() {
+    let mut stored = Stored::new(&[]);
+    stored.join(1);
+    stored.enqueue(NewJob { window_ms: 5_000, ..named("first") });
+    let offset = stored.commit()[0];
+    stored.ack(offset);
+    stored.wait(4 * SECOND);
+    assert_eq!(stored.jobs(), one("", JobState::Done));
+    stored.wait(2 * SECOND);
+    assert_eq!(stored.group.backlog_bytes(), 0);
+    assert_eq!(stored.enqueue(named("second")), JobOutcome::Added);
+}
+
+#[test]
+fn schedule_has_one_job_at_each_cut_after_a_run() {
+    let prepare = |stored: &mut Stored| {
+        stored.join(1);
+        stored.enqueue(every_ten_seconds("run"));
+        let offset = stored.wait(10 * SECOND)[0];
+        stored.ack(offset);
+    };
+    at_each_cut(&[], prepare, |stored, is_whole| {
+        let found = (stored.jobs(), stored.due_ms());
+        assert!(
+            found == (one("run", JobState::Delayed), 20_000)
+                || !is_whole && found == (one("run", JobState::Waiting), 10_000),
+            "{found:?}"
+        );
+    });
+}
+
+#[test]
+fn dead_run_stays_and_its_schedule_continues_at_each_cut() {
+    let prepare = |stored: &mut Stored| {
+        stored.join(1);
+        stored.enqueue(every_ten_seconds("run"));
+        let offset = stored.wait(10 * SECOND)[0];
+        stored.nack(offset, Nack::DeadLetter);
+        stored.commit();
+    };
+    at_each_cut(&[], prepare, |stored, _| {
+        assert_eq!(stored.jobs(), [one("run", JobState::Dead), one("run", JobState::Delayed)].concat());
+        assert_eq!(stored.due_ms(), 20_000);
+    });
+}
+
+#[test]
+fn dead_runs_stay_within_the_limit() {
+    let mut stored = Stored::new(&[("backlog_max", "65536")]);
+    stored.join(1_000);
+    stored.enqueue(every_ten_seconds("run"));
+    for _ in 0..400 {
+        let offset = stored.wait(10 * SECOND)[0];
+        stored.nack(offset, Nack::DeadLetter);
+        stored.commit();
+        stored.commit();
+    }
+    assert!(stored.group.backlog_bytes() <= 65_536);
+    assert!(stored.group.counts().dead > 100);
+}
+
+#[test]
+fn missed_runs_collapse_and_a_late_retry_gives_way() {
+    let mut stored = Stored::new(&[]);
+    stored.enqueue(every_ten_seconds("run"));
+    stored.wait(95 * SECOND);
+    assert_eq!(stored.enqueue(every_ten_seconds("run")), JobOutcome::Ignored);
+    stored.join(9);
+    let offset = stored.commit()[0];
+    stored.nack(offset, Nack::After(60 * SECOND));
+    assert_eq!((stored.jobs(), stored.due_ms()), (one("run", JobState::Delayed), 100_000));
+    assert_eq!(stored.enqueue(every_ten_seconds("other")), JobOutcome::Replaced);
+    assert_eq!((stored.jobs(), stored.due_ms()), (one("other", JobState::Delayed), 100_000));
+}
+
+#[test]
+fn full_backlog_rejects_new_jobs_but_takes_a_replacement() {
+    let mut stored = Stored::new(&[("backlog_max", "65536")]);
+    stored.enqueue(named("old"));
+    let added = (0..).take_while(|_| stored.enqueue(NewJob { name: None, ..named("x") }) == JobOutcome::Added).count();
+    assert_eq!(stored.enqueue(NewJob { replace: true, ..named("new") }), JobOutcome::Replaced);
+    stored.commit();
+    assert_eq!(stored.jobs().len(), added + 1);
+    assert!(stored.group.backlog_bytes() <= 65_536);
+}
+
+#[test]
+fn rate_spaces_the_deliveries_also_across_a_failover() {
+    let mut stored = Stored::new(&[("rate", "10")]);
+    for _ in 0..100 {
+        stored.enqueue(NewJob { name: None, ..named("x") });
+    }
+    stored.join(100);
+    let mut times = Vec::new();
+    for step in 0..2_000 {
+        if step == 1_005 {
+            stored.roster.members.clear();
+            stored.fail_over();
+            stored.join(100);
+        }
+        times.extend(stored.wait(Duration::from_millis(1)).iter().map(|_| step));
+    }
+    assert!(times.is_sorted_by(|earlier, later| later - earlier >= 100), "{times:?}");
+    assert_eq!(times.len(), 20, "{times:?}");
+}
