@@ -1,4 +1,4 @@
-"""A FastAPI service that accepts orders, and bills them in a group worker.
+"""A FastAPI service that accepts orders, and bills them in a worker.
 
     uvicorn service:app --workers 2
 
@@ -7,9 +7,9 @@ Any process can accept an order, and any other can bill it. The invoices are ret
 
 import asyncio
 import contextlib
-import logging
 import uuid
 from collections.abc import AsyncIterator
+from functools import partial
 
 import broky
 from fastapi import FastAPI, HTTPException, Request
@@ -17,8 +17,6 @@ from pydantic import BaseModel
 
 PRICES = {"chair": 40, "table": 120}
 INVOICE_SECONDS = 24 * 3600
-
-log = logging.getLogger("billing")
 
 
 class Order(BaseModel):
@@ -40,37 +38,20 @@ async def bill(client: broky.aio.Client, job: broky.Job) -> None:
     """Stores the invoice of an order. A job can arrive twice; the second invoice then replaces the equal first one."""
     order = Order.model_validate_json(job.payload)
     invoice = Invoice(customer=order.customer, total=PRICES[order.item] * order.count)
-    key = f"invoices.{job.headers['order'].decode()}"
-    await client.push(key, invoice.model_dump_json(), retain=True, ttl=INVOICE_SECONDS)
-
-
-async def work(client: broky.aio.Client) -> None:
-    """Bills orders until the task is cancelled. After three failures, an order goes to the key `failed.orders`."""
-    while True:
-        try:
-            async with client.group("billing", "orders.new", max_attempts=3, dead_letter_key="failed.orders") as jobs:
-                async for job in jobs:
-                    try:
-                        async with job:
-                            await bill(client, job)
-                    except Exception:
-                        log.exception("attempt %d failed", job.attempt)
-        except broky.Error:
-            # The client survives the death of a node by itself. This is a loss of jobs, or of the whole cluster.
-            log.exception("joining the group again")
-            await asyncio.sleep(1)
+    await client.set_value(f"invoices.{job.name}", invoice.model_dump_json(), ttl=INVOICE_SECONDS)
 
 
 @contextlib.asynccontextmanager
 async def lifespan(_: FastAPI) -> AsyncIterator[dict[str, broky.aio.Client]]:
     """Connects in each process of the server, and runs the worker beside the requests."""
     async with broky.aio.connect() as client:
-        # From now on, the group collects orders, also while no worker runs.
-        await client.create_group("billing", "orders.new", max_attempts=3, dead_letter_key="failed.orders")
-        worker = asyncio.create_task(work(client))
+        # From now on, the queue collects orders. After three failures, an order goes to the key `failed.orders`.
+        await client.create_queue("billing", max_attempts=3, dead_letter_key="failed.orders")
+        stop = asyncio.Event()  # the server handles the signals
+        worker = asyncio.create_task(client.work("billing", partial(bill, client), concurrency=8, stop=stop))
         yield {"broky": client}
-        worker.cancel()
-        await asyncio.wait([worker])
+        stop.set()
+        await worker
 
 
 app = FastAPI(lifespan=lifespan)
@@ -82,8 +63,8 @@ async def accept(order: Order, request: Request) -> dict[str, str]:
     client: broky.aio.Client = request.state.broky
     number = str(uuid.uuid4())
     try:
-        await client.push("orders.new", order.model_dump_json(), partition=order.customer, headers={"order": number})
-    except broky.PushError as error:
+        await client.enqueue("billing", order.model_dump_json(), name=number)
+    except broky.EnqueueError as error:
         raise HTTPException(503, str(error)) from error
     return {"order": number}
 

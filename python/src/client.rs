@@ -9,6 +9,7 @@ use broky_client::{ClientBuilder, ClientTls, PushNumbers, TokenFile};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
+use tokio::sync::watch;
 
 use crate::convert::{data_list, duration, owned_data, to_python_as_is, wrong_type};
 use crate::failure::Failure;
@@ -19,10 +20,14 @@ use crate::message::{Message, Outgoing, outgoing};
 use crate::operation::Operation;
 use crate::options::{Keyword, keywords};
 use crate::producer::Producer;
+use crate::queue::Queue;
 use crate::runtime::{Guarded, Runtime};
 use crate::subscription::{self, Subscription, selection};
 use crate::tokens::{self, TokenRequests};
 use crate::topology::{Topology, TopologyWatch};
+
+/// A close waits at most this long for the settlements of taken jobs. Other threads may keep adding some.
+const SETTLING_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// A client of the Rust client library.
 #[pyclass(frozen, module = "broky._native")]
@@ -33,6 +38,8 @@ pub(crate) struct Connection {
     pub(crate) runtime: &'static Runtime,
     pub(crate) client: broky_client::Client,
     tokens: Weak<tokens::Open>,
+    /// Each open settlement of a taken job holds a receiver of this channel.
+    pub(crate) settling: watch::Sender<()>,
 }
 
 /// The paths of the CA's certificate, and of the client's certificate and key.
@@ -73,7 +80,7 @@ pub(crate) fn connect(
             builder = builder.tls(tls.map_err(Failure::config)?);
         }
         let client = if is_lazy { builder.connect_lazily()? } else { builder.connect().await? };
-        let connection = Arc::new(Connection { runtime, client, tokens });
+        let connection = Arc::new(Connection { runtime, client, tokens, settling: watch::Sender::new(()) });
         runtime.connections.add(&connection);
         Ok(Client(Guarded::new(runtime, connection)))
     }))
@@ -179,6 +186,10 @@ impl Client {
         self.spawn(|_| async move { Ok(if delete { jobs.delete().await? } else { jobs.retry().await? }) })
     }
 
+    fn queue(&self, name: &Bound<'_, PyAny>) -> PyResult<Queue> {
+        Ok(Queue { name: group_name(name)?, connection: Guarded::new(self.0.runtime, self.connection()?) })
+    }
+
     fn value(
         &self,
         key: &Bound<'_, PyAny>,
@@ -251,7 +262,7 @@ impl Client {
     fn close(&self) -> PyResult<Operation> {
         let connection = self.connection()?;
         Ok(Operation::closing(self.0.runtime, async move {
-            connection.client.close().await;
+            connection.close().await;
             connection.tokens.upgrade().inspect(|tokens| tokens.close());
         }))
     }
@@ -274,8 +285,16 @@ impl Client {
 
 impl Connection {
     fn close_in_background(&self) {
+        self.runtime.spawn_closing(self.close());
+    }
+
+    fn close(&self) -> impl Future<Output = ()> + use<> {
         let client = self.client.clone();
-        self.runtime.spawn_closing(async move { client.close().await });
+        let settling = self.settling.clone();
+        async move {
+            let _ = tokio::time::timeout(SETTLING_WAIT_MAX, settling.closed()).await;
+            client.close().await;
+        }
     }
 }
 

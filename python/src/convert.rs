@@ -108,7 +108,7 @@ impl ToPython for GroupChanged {
     }
 }
 
-/// Creates the named tuple with this name.
+/// Calls the class or function with this name in `broky._types`.
 pub(crate) fn record<'py>(py: Python<'py>, name: &str, fields: impl PyCallArgs<'py>) -> PyResult<Py<PyAny>> {
     static TYPES: PyOnceLock<Py<PyModule>> = PyOnceLock::new();
     let types = TYPES.get_or_try_init(py, || py.import("broky._types").map(Bound::unbind))?;

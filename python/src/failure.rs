@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use broky_client::{
-    ConnectError, ErrorCode, GroupChangeError, GroupError, LockError, Loss, PushError, ReplyError, RequestError,
-    SubscribeError, TopologyError,
+    ConnectError, EnqueueError, ErrorCode, GroupChangeError, GroupError, LockError, Loss, PushError, ReplyError,
+    RequestError, SubscribeError, TopologyError,
 };
 use pyo3::prelude::*;
 
@@ -145,6 +145,24 @@ impl From<GroupChangeError> for Failure {
             _ => ErrorCode::Unspecified,
         };
         Self::new("GroupError", &error, code, error.is_retryable())
+    }
+}
+
+impl From<EnqueueError> for Failure {
+    fn from(error: EnqueueError) -> Self {
+        let (class, code, is_retryable) = match &error {
+            EnqueueError::NoQueue(_) => ("NoQueueError", ErrorCode::GroupMismatch, false),
+            EnqueueError::Full(_) => ("QueueFullError", ErrorCode::BacklogFull, true),
+            EnqueueError::Rejected { code, .. } => ("EnqueueRejectedError", *code, false),
+            EnqueueError::Unconfirmed(GroupChangeError::Connect(ConnectError::Closed)) => {
+                return Self::closed("client");
+            }
+            EnqueueError::Unconfirmed(cause) => {
+                return Self { class: "EnqueueUnknownError", ..Self::from(cause.clone()) };
+            }
+            _ => ("EnqueueUnknownError", ErrorCode::Unspecified, false),
+        };
+        Self::new(class, error, code, is_retryable)
     }
 }
 

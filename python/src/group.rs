@@ -8,10 +8,10 @@ use broky_client::{
     WhenFull,
 };
 use pyo3::prelude::*;
-use pyo3::types::{PyDateTime, PyDict, PyString};
+use pyo3::types::{PyBool, PyDateTime, PyDict, PyString};
 
 use crate::client::Connection;
-use crate::convert::{ToPython as _, timeout, to_python_as_is};
+use crate::convert::{ToPython as _, timeout, to_python_as_is, wrong_type};
 use crate::failure::Failure;
 use crate::job::{Jobs, Taken};
 use crate::operation::Operation;
@@ -20,7 +20,7 @@ use crate::runtime::{Guarded, lock};
 use crate::source::Source;
 
 /// Running jobs are extended at least this often, because an update of the group can shorten the ack deadline.
-const EXTEND_INTERVAL_MAX: Duration = Duration::from_secs(1);
+pub(crate) const EXTEND_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// A member of the Rust client.
 #[pyclass(frozen, module = "broky._native")]
@@ -30,6 +30,8 @@ pub(crate) struct Member(Guarded<Arc<Membership>>);
 pub(crate) struct Membership {
     pub(crate) jobs: Mutex<Jobs>,
     source: Source<GroupMember>,
+    /// Whether each job is kept alive from the moment at which Python takes it.
+    pub(crate) keeps_alive: bool,
     pub(crate) connection: Arc<Connection>,
 }
 
@@ -54,6 +56,8 @@ macro_rules! with_group_option {
             "backoff" => $builder.backoff($option.duration()?),
             "backoff_max" => $builder.backoff_max($option.duration()?),
             "backlog_max" => $builder.backlog_max($option.number()?),
+            "rate" => $builder.rate(rate(&$option)?),
+            "idle" => $builder.idle($option.duration()?),
             "when_full" => $builder
                 .when_full($option.choice(&[("drop_oldest", WhenFull::DropOldest), ("reject", WhenFull::Reject)])?),
             _ => return Err($option.unexpected()),
@@ -67,8 +71,13 @@ impl Member {
         mut builder: broky_client::GroupBuilder,
         options: &Bound<'_, PyDict>,
     ) -> PyResult<Operation> {
+        let mut keeps_alive = false;
         for option in keywords(options)? {
             builder = match option.name.as_str() {
+                "keep_alive" => {
+                    keeps_alive = option.flag()?;
+                    builder
+                }
                 "credit" => builder.credit(option.number()?),
                 "weight" => builder.weight(option.number()?),
                 "name" => builder.name(option.text()?),
@@ -79,7 +88,7 @@ impl Member {
         let runtime = connection.runtime;
         Ok(Operation::spawn(runtime, async move {
             let source = Source::new("group member", builder.await?);
-            let membership = Arc::new(Membership { jobs: Mutex::default(), source, connection });
+            let membership = Arc::new(Membership { jobs: Mutex::default(), source, keeps_alive, connection });
             tokio::spawn(extend_running_jobs(Arc::downgrade(&membership)));
             Ok(Self(Guarded::new(runtime, membership)))
         }))
@@ -117,6 +126,16 @@ impl Member {
 
     fn drain(&self) -> PyResult<()> {
         Ok(self.read(GroupMember::drain).map(drop)?)
+    }
+
+    fn set_credit(&self, credit: &Bound<'_, PyAny>) -> PyResult<()> {
+        let option = Keyword::new("credit", credit);
+        let credit = Some(option.number()?).filter(|it| *it > 0).ok_or_else(|| option.invalid("must be at least 1"))?;
+        Ok(self.read(|member| member.set_credit(credit)).map(drop)?)
+    }
+
+    fn has_rate(&self) -> PyResult<bool> {
+        Ok(self.read(GroupMember::has_rate)? == Some(true))
     }
 
     fn definition(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
@@ -165,6 +184,16 @@ pub(crate) fn seek_target(to: &Bound<'_, PyAny>) -> PyResult<GroupSeek> {
     option.duration().map(GroupSeek::Ago)
 }
 
+/// Reads the option `rate`. Infinity means no limit.
+fn rate(option: &Keyword<'_>) -> PyResult<f64> {
+    match option.value.extract::<f64>() {
+        Ok(rate) if rate.is_nan() || rate < 0.0 => Err(option.invalid(&format!("must be zero or more, not {rate}"))),
+        Ok(rate) if !option.value.is_instance_of::<PyBool>() => Ok(rate),
+        Err(_) if option.text().is_ok_and(|text| text == "none") => Ok(f64::INFINITY),
+        Ok(_) | Err(_) => Err(wrong_type("rate", "a number of jobs a second, or \"none\"", &option.value)),
+    }
+}
+
 fn job(membership: &Arc<Membership>, event: Result<GroupEvent, GroupError>) -> Result<Taken, Failure> {
     match event? {
         GroupEvent::Message(message) => Ok(Taken::new(membership, message)),
@@ -174,7 +203,7 @@ fn job(membership: &Arc<Membership>, event: Result<GroupEvent, GroupError>) -> R
     }
 }
 
-/// Extends the deadlines of the jobs in `with` blocks, until the membership ends. This task needs no GIL, so it also
+/// Extends the deadlines of the jobs that are kept alive, until the membership ends. This task needs no GIL, so it also
 /// runs while a handler blocks the interpreter.
 async fn extend_running_jobs(membership: Weak<Membership>) {
     while let Some(definition) = membership.upgrade().as_deref().and_then(extend_once) {

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use broky_client::{GroupMessage, Received};
+use broky_client::{GroupMessage, JobId, Received};
 use pyo3::exceptions::asyncio::CancelledError;
 use pyo3::exceptions::{PyBaseException, PyKeyboardInterrupt, PySystemExit, PyValueError};
 use pyo3::prelude::*;
@@ -12,8 +12,9 @@ use slab::Slab;
 use crate::convert::{ToPython, duration};
 use crate::failure::Failure;
 use crate::group::Membership;
+use crate::lease::Lease;
 use crate::message::Message;
-use crate::runtime::{Guarded, lock};
+use crate::runtime::{Guarded, Runtime, lock};
 
 /// A message of a consumer group. Settle it with `with job:`, `async with job:`, or one of the methods.
 ///
@@ -26,15 +27,21 @@ pub(crate) struct Job {
     /// The number of deliveries of this message to members of the group, this one included.
     #[pyo3(get)]
     attempt: u32,
-    /// The epoch of the coordinator that delivered the message. It rises with each new coordinator.
+    /// The epoch of the coordinator that delivered the message. It rises with each new coordinator. 0 after `take`.
     #[pyo3(get)]
     coordinator_epoch: u64,
     /// `None` once the job is settled.
     claim: Guarded<Mutex<Option<Claim>>>,
 }
 
-/// A job that is not a Python object yet.
-pub(crate) struct Taken(Received, Job);
+/// A job that is not a Python object yet. If a cancellation drops it, it uses no attempt.
+pub(crate) struct Taken {
+    received: Received,
+    attempt: u32,
+    coordinator_epoch: u64,
+    runtime: &'static Runtime,
+    claim: Claim,
+}
 
 /// The unsettled messages that Python has taken from a member. The member's credit limits their number.
 #[derive(Default)]
@@ -42,20 +49,25 @@ pub(crate) struct Jobs(Slab<Held>);
 
 struct Held {
     message: GroupMessage,
-    /// Whether a `with` block processes the message.
+    /// Whether the background thread extends the deadline.
     is_running: bool,
 }
 
-/// The right to settle an entry of [`Jobs`]. Dropping it settles the message in the way that `settle` says.
+/// The right to settle a job. Dropping it settles the job in the way that `settle` says.
 struct Claim {
-    membership: Arc<Membership>,
-    key: usize,
+    holder: Holder,
     settle: Settle,
     error: String,
 }
 
+enum Holder {
+    /// A membership, and the job's key in its [`Jobs`].
+    Member(Arc<Membership>, usize),
+    Taker(Box<Lease>),
+}
+
 #[derive(Clone, Copy, PartialEq)]
-enum Settle {
+pub(crate) enum Settle {
     Ack,
     Nack(std::time::Duration),
     Postpone(std::time::Duration),
@@ -67,6 +79,13 @@ const NACK: Settle = Settle::Nack(std::time::Duration::ZERO);
 
 #[pymethods]
 impl Job {
+    /// The id in lists of jobs, and in the result of an enqueue.
+    #[getter]
+    fn id(this: &Bound<'_, Self>) -> String {
+        let message = &this.as_super().get().0;
+        JobId::new(message.vbucket(), message.offset()).to_string()
+    }
+
     /// Reports that the job is done. The group does not deliver it again.
     fn ack(&self) -> PyResult<()> {
         Ok(self.settle(Settle::Ack, None)?)
@@ -93,13 +112,18 @@ impl Job {
         Ok(self.settle(Settle::DeadLetter, error)?)
     }
 
-    /// Restarts the ack deadline. A `with` block does this by itself.
+    /// Restarts the ack deadline, once.
     fn extend(&self) -> PyResult<()> {
-        Ok(self.change(|held| held.message.extend())?)
+        Ok(self.change(Holder::extend)?)
+    }
+
+    /// Lets the client extend the ack deadline until the job is settled, as a `with` block does. That needs no GIL.
+    fn keep_alive(&self) -> PyResult<()> {
+        Ok(self.change(Holder::keep_alive)?)
     }
 
     fn __enter__(this: Bound<'_, Self>) -> PyResult<Bound<'_, Self>> {
-        this.get().change(|held| held.is_running = true)?;
+        this.get().keep_alive()?;
         Ok(this)
     }
 
@@ -142,36 +166,66 @@ impl Job {
             if let Some(mut claim) = lock(claim).take() {
                 claim.settle = settle;
                 claim.error = error;
-                if settle != RELEASE && claim.membership.has_ended() {
+                if settle != RELEASE && matches!(&claim.holder, Holder::Member(membership, _) if membership.has_ended())
+                {
                     tracing::warn!("a job is settled after its member has closed, so it runs again; use drain()");
                 }
             }
         })
     }
 
-    /// Changes the message's entry, unless the job is settled.
-    fn change(&self, change: impl FnOnce(&mut Held)) -> Result<(), Failure> {
+    /// Does nothing if the job is settled.
+    fn change(&self, change: impl FnOnce(&mut Holder)) -> Result<(), Failure> {
         self.claim.with(|claim| {
-            if let Some(claim) = &*lock(claim) {
-                lock(&claim.membership.jobs).0.get_mut(claim.key).map(change);
+            if let Some(claim) = &mut *lock(claim) {
+                change(&mut claim.holder);
             }
         })
+    }
+}
+
+impl Holder {
+    fn extend(&mut self) {
+        match self {
+            Self::Member(membership, key) => lock(&membership.jobs).held(*key).message.extend(),
+            Self::Taker(lease) => lease.extend(),
+        }
+    }
+
+    fn keep_alive(&mut self) {
+        match self {
+            Self::Member(membership, key) => lock(&membership.jobs).held(*key).is_running = true,
+            Self::Taker(lease) => lease.keep_alive(),
+        }
     }
 }
 
 impl Taken {
     pub(crate) fn new(membership: &Arc<Membership>, message: GroupMessage) -> Self {
         let (received, attempt, epoch) = (message.received().clone(), message.attempt(), message.coordinator_epoch());
-        let key = lock(&membership.jobs).0.insert(Held { message, is_running: false });
-        let claim = Claim { membership: Arc::clone(membership), key, settle: NACK, error: String::new() };
-        let claim = Guarded::new(membership.connection.runtime, Mutex::new(Some(claim)));
-        Self(received, Job { attempt, coordinator_epoch: epoch.0, claim })
+        let key = lock(&membership.jobs).0.insert(Held { message, is_running: membership.keeps_alive });
+        let claim = Claim::new(Holder::Member(Arc::clone(membership), key));
+        Self { received, attempt, coordinator_epoch: epoch.0, runtime: membership.connection.runtime, claim }
+    }
+
+    pub(crate) fn leased(lease: Lease) -> Self {
+        let job = lease.taken.job();
+        Self {
+            received: job.message.clone(),
+            attempt: job.attempt,
+            coordinator_epoch: 0,
+            runtime: lease.connection.runtime,
+            claim: Claim::new(Holder::Taker(Box::new(lease))),
+        }
     }
 }
 
 impl ToPython for Taken {
     fn to_python(self, py: Python<'_>) -> PyResult<Py<PyAny>> {
-        Ok(Py::new(py, PyClassInitializer::from(Message(self.0)).add_subclass(self.1))?.into_any())
+        let Self { received, attempt, coordinator_epoch, runtime, mut claim } = self;
+        claim.settle = NACK;
+        let job = Job { attempt, coordinator_epoch, claim: Guarded::new(runtime, Mutex::new(Some(claim))) };
+        Ok(Py::new(py, PyClassInitializer::from(Message(received)).add_subclass(job))?.into_any())
     }
 }
 
@@ -179,11 +233,24 @@ impl Jobs {
     pub(crate) fn extend_running(&self) {
         self.0.iter().filter(|(_, held)| held.is_running).for_each(|(_, held)| held.message.extend());
     }
+
+    fn held(&mut self, key: usize) -> &mut Held {
+        self.0.get_mut(key).unwrap_or_else(|| unreachable!("only the drop of its claim removes job {key}"))
+    }
+}
+
+impl Claim {
+    fn new(holder: Holder) -> Self {
+        Self { holder, settle: RELEASE, error: String::new() }
+    }
 }
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        let message = lock(&self.membership.jobs).0.remove(self.key).message;
+        let message = match &mut self.holder {
+            Holder::Member(membership, key) => lock(&membership.jobs).0.remove(*key).message,
+            Holder::Taker(lease) => return lease.settle(self.settle, std::mem::take(&mut self.error)),
+        };
         match self.settle {
             Settle::Ack => message.ack(),
             Settle::Nack(delay) => message.with_error(&self.error).nack_after(delay),

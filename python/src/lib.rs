@@ -15,6 +15,7 @@ mod exit;
 mod failure;
 mod group;
 mod job;
+mod lease;
 mod listing;
 mod lock;
 mod logs;
@@ -22,6 +23,7 @@ mod message;
 mod operation;
 mod options;
 mod producer;
+mod queue;
 mod runtime;
 mod sockets;
 mod source;
@@ -50,6 +52,8 @@ mod _native {
     use crate::operation::{Operation, Wakeups};
     #[pymodule_export]
     use crate::producer::{Producer, Ticket};
+    #[pymodule_export]
+    use crate::queue::Queue;
     #[pymodule_export]
     use crate::runtime::{claim, provoke_panic};
     #[pymodule_export]

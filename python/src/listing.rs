@@ -12,7 +12,8 @@ use crate::options::keywords;
 pub(crate) const PAGE_JOBS: u32 = 1_000;
 
 pub(crate) fn select(mut jobs: Jobs, options: &Bound<'_, PyDict>) -> PyResult<Jobs> {
-    let states: Vec<_> = JobState::ALL.iter().map(|state| (state.name(), *state)).collect();
+    let mut states: Vec<_> = JobState::ALL.iter().map(|state| (state.name(), *state)).collect();
+    states.push(("scheduled", JobState::Delayed));
     for option in keywords(options)? {
         jobs = match option.name.as_str() {
             "state" => jobs.state(option.choice(&states)?),

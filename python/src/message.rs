@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use broky_client::{Offset, Received};
+use broky_proto::job::{DUE_MS, ENQUEUED, NAME};
 use pyo3::IntoPyObjectExt as _;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyMapping, PyString};
 
-use crate::convert::{ToPython, owned_data, text, wrong_type};
+use crate::convert::{ToPython, owned_data, record, text, wrong_type};
 use crate::options::{Keyword, keywords};
 
 /// A received message. It can be copied and pickled. For tests, it takes the arguments of `Client.push`.
@@ -154,10 +155,31 @@ impl Message {
         self.0.view().reply_to().is_some()
     }
 
+    /// The name with which the job was enqueued, if it has one.
+    #[getter]
+    fn name(&self) -> Option<String> {
+        self.label(NAME)
+    }
+
+    /// For a run of a schedule: its due time, as a `datetime` in UTC. Each run has another one.
+    #[getter]
+    fn due(&self, py: Python<'_>) -> PyResult<Option<Py<PyAny>>> {
+        let millis = self.label(DUE_MS).and_then(|millis| millis.parse::<i64>().ok());
+        millis.map(|millis| record(py, "utc_time", (millis,))).transpose()
+    }
+
     fn __repr__(this: &Bound<'_, Self>) -> PyResult<String> {
         let (class, message) = (this.get_type().name()?, &this.get().0);
         let (key, bytes) = (text(this.py(), message.key())?.repr()?, message.payload().len());
         Ok(format!("<broky.{class} {key}, {bytes} bytes, vbucket {}, offset {}>", message.vbucket(), message.offset()))
+    }
+}
+
+impl Message {
+    /// A header that the group has set. A pushed message has none, whatever its producer has sent.
+    fn label(&self, header: &str) -> Option<String> {
+        let headers = (self.0.vbucket() == ENQUEUED).then(|| self.0.view().headers())?;
+        String::from_utf8(headers.get(header)?.to_vec()).ok()
     }
 }
 

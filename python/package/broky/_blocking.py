@@ -24,9 +24,9 @@ from ._options import (
     ValueOptions,
 )
 from ._process import log
+from ._queues import QueueCalls
 from ._settings import Settings
 from ._shared import (
-    BaseClient,
     BaseLock,
     BaseMember,
     BaseProducer,
@@ -61,7 +61,7 @@ def connect(servers: str | Iterable[str] | None = None, **options: Unpack[Connec
     return Client(settings.connect().wait(), settings)
 
 
-class Client(BaseClient):
+class Client(QueueCalls):
     """A client of a cluster. `connect` creates it. One client is enough for a process."""
 
     def push(self, key: Data, payload: Data, **options: Unpack[MessageOptions]) -> Receipt:
@@ -125,7 +125,7 @@ class Client(BaseClient):
         patterns or options differ from the group's.
         """
         refuse_async("on_gap", on_gap)
-        return Member(checked_on_gap(on_gap), self._native.group(group, patterns, named(options)).wait())
+        return Member(checked_on_gap(on_gap), self._native.group(group, patterns, named(options, is_member=True)).wait())
 
     def create_group(self, group: str, patterns: DataList, **options: Unpack[GroupOptions]) -> GroupChange:
         """Creates a group, which collects jobs before its first member joins. Repeating the call changes nothing."""
@@ -147,11 +147,11 @@ class Client(BaseClient):
             yield from page
 
     def retry_jobs(self, group: str, **selection: Unpack[JobSelection]) -> int:
-        """Lets the selected dead or delayed jobs run now, and returns their number. Dead ones get all attempts again."""
+        """Lets the selected dead or scheduled jobs run now, and returns their number. Dead ones get all attempts again."""
         return self._native.change_jobs(group, selection, delete=False).wait()
 
     def delete_jobs(self, group: str, **selection: Unpack[JobSelection]) -> int:
-        """Deletes the selected jobs, except running ones, and returns their number."""
+        """Deletes the selected jobs, except those that a worker has begun, and returns their number."""
         return self._native.change_jobs(group, selection, delete=True).wait()
 
     def request(self, key: Data, payload: Data, *, timeout: Seconds = 10, **options: Unpack[RequestOptions]) -> Message:

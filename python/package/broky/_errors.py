@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ._types import Gap
+from ._types import Enqueued, Gap
 
 
 class Error(Exception):
@@ -56,6 +56,29 @@ class SubscribeError(Error):
 
 class GroupError(Error):
     """A group refused a member or a change, or a membership has ended. Other members get the unsettled jobs."""
+
+
+class EnqueueError(PushError):
+    """A job is not enqueued, or its outcome is unknown."""
+
+    outcomes: list[Enqueued | Error] | None = None
+    """After `enqueue_many`: the result or the error of each job."""
+
+
+class EnqueueRejectedError(EnqueueError, PushRejectedError):
+    """The group certainly does not have the job. The text has the reason."""
+
+
+class NoQueueError(EnqueueRejectedError, GroupError):
+    """No group has this name. Start a worker, call `create_queue`, or pass `create=True`."""
+
+
+class QueueFullError(EnqueueRejectedError):
+    """The backlog of the group is full. The text names the cause and the cure."""
+
+
+class EnqueueUnknownError(EnqueueError, PushUnknownError):
+    """No node has confirmed the job in time, so the group may have it. A retry is safe if it has a name and a window."""
 
 
 class GapError(Error):

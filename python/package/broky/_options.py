@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from datetime import datetime, timedelta
+from datetime import datetime, timedelta, tzinfo
 from typing import Literal, TypedDict, Union
 
 Data = Union[str, bytes, bytearray, memoryview]
@@ -81,10 +81,44 @@ class MessageOptions(ValueOptions, total=False):
     """The same until this time."""
 
 
+class EnqueueOptions(RequestOptions, total=False):
+    """Options of an enqueued job."""
+
+    name: str | None
+    """1 to 256 bytes. While a job with this name is neither done nor dead, the group ignores a second one."""
+    replace: bool | None
+    """Replace the job with this name instead."""
+    window: Seconds | None
+    """Keep the name in use for this time from now, also when the job is done sooner. At most 49 days."""
+    every: Seconds | None
+    """Repeat the named job after each interval: 0.1 seconds to 366 days."""
+    cron: str | None
+    """Repeat the named job at the times of a cron expression, such as "30 2 * * *"."""
+    zone: str | tzinfo | None
+    """The time zone of `cron`: a name such as "Europe/Berlin", or a `ZoneInfo`. Default: UTC."""
+    delay: Seconds | None
+    """Run the job, or the first run of its schedule, after this time. At most 366 days."""
+    due: datetime | None
+    """The same at this time."""
+    ttl: Seconds | None
+    """After this time from now, the job is not begun any more. Default: no limit."""
+    key: Data | None
+    """The key that the worker sees. Default: the name of the queue."""
+    key_partition: Data | None
+    """Another name for `partition`."""
+    create: bool | None
+    """Create the queue if it does not exist, as `create_queue` does. Default: raise `NoQueueError`."""
+
+
+NewJob = Union[Data, "tuple[Data, EnqueueOptions]"]
+"""A payload, or a payload with its own options."""
+
+
 class JobSelection(TypedDict, total=False):
     """Selects jobs of a group."""
 
-    state: Literal["waiting", "delayed", "running", "dead"] | None
+    state: Literal["waiting", "scheduled", "delayed", "running", "dead"] | None
+    """The words "scheduled" and "delayed" select the same jobs."""
     id: str | None
     """One job: the `id` of its `JobInfo`."""
     stale: bool | None
@@ -141,7 +175,10 @@ class SubscribeOptions(TypedDict, total=False):
 
 
 class GroupOptions(TypedDict, total=False):
-    """Options of a group. An existing group keeps those that a call does not state."""
+    """Options of a group. An existing group keeps those that a call does not state.
+
+    A queue has other defaults: `max_attempts=20`, `backoff=1`, `backoff_max=3600` and `when_full="reject"`.
+    """
 
     mode: Literal["round_robin", "key_affinity", "exclusive"] | None
     """Members take turns (the default), one member gets all jobs of a partition key, or the group has one member."""
@@ -162,17 +199,28 @@ class GroupOptions(TypedDict, total=False):
     backlog_max: int | None
     """The limit for unsettled jobs, in bytes. Default: a quarter of the nodes' `--memory`."""
     when_full: Literal["drop_oldest", "reject"] | None
-    """At `backlog_max`: lose the oldest jobs and report a gap (the default), or slow the producers down."""
+    """At `backlog_max`: drop pushed jobs and report a gap (the default), or slow the producers down."""
+    rate: float | Literal["none"] | None
+    """The most deliveries a second, for all members together. 0 pauses the group, and "none" removes the limit."""
+    idle: Seconds | None
+    """Makes the group temporary: it ends with its jobs after this time without members, at least a second."""
 
 
-class MemberOptions(GroupOptions, total=False):
-    """Options of a member, and of the group that it may create."""
+class WorkOptions(GroupOptions, total=False):
+    """Options of a worker, and of the group that it may create."""
 
-    credit: int | None
-    """The number of unsettled jobs that the member may hold. Default 256. Use 1 for long jobs."""
     weight: int | None
     """The member's share of the jobs, relative to other members. Default 1."""
     silence_timeout: Seconds | None
     """After this time without a heartbeat, the client tries another node. Default 3."""
     name: str | None
-    """The name in `broky groups`. Default: script@host."""
+    """The name in `broky groups`. Default: script[pid]@host."""
+
+
+class MemberOptions(WorkOptions, total=False):
+    """Options of a member, and of the group that it may create."""
+
+    credit: int | None
+    """The number of unsettled jobs that the member may hold. Default 256. Use 1 for long jobs."""
+    keep_alive: bool | None
+    """Extend the deadline of each job from `receive` until it is settled, also outside a `with` block."""

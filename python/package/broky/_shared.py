@@ -32,7 +32,7 @@ class BaseClient:
         self._adopt(native)
 
     def drain(self) -> None:
-        """Drains the members that `serve` runs, so that it returns after the running request. A signal handler can call this."""
+        """Lets each `serve` and `work` of this client return after its running jobs. A signal handler can call this."""
         self._is_draining = True
         for member in list(self._serving) if self._process == os.getpid() else ():
             member.drain()
@@ -162,6 +162,13 @@ class BaseMember(BaseReader[_native.Job]):
         """
         self._native.drain()
 
+    def set_credit(self, credit: int) -> None:
+        """Changes the number of unsettled jobs that the member may hold, up to 16,384.
+
+        After a lower credit, the group may still send the jobs that the member has allowed before.
+        """
+        self._native.set_credit(credit)
+
 
 class BaseLock:
     """The state of a lock."""
@@ -194,13 +201,14 @@ class BaseLock:
         return releasing
 
 
-def named(options: Mapping[str, object]) -> dict[str, object]:
+def named(options: Mapping[str, object], *, is_member: bool = False) -> dict[str, object]:
     """The options with a default for `name`. The Rust client's default would name the interpreter."""
     if options.get("name") is not None:
         return dict(options)
     script = os.path.basename(sys.argv[0]) if sys.argv else ""
+    process = f"[{os.getpid()}]" if is_member else ""
     # A file name can have surrogates, which UTF-8 cannot encode.
-    return {**options, "name": f"{script or 'python'}@{socket.gethostname()}".encode(errors="replace").decode()}
+    return {**options, "name": f"{script or 'python'}{process}@{socket.gethostname()}".encode(errors="replace").decode()}
 
 
 def checked_on_gap(on_gap: OnGap | None) -> OnGap | None:

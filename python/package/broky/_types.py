@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from datetime import datetime, timedelta, timezone
+from enum import Enum
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 if TYPE_CHECKING:
@@ -98,11 +100,62 @@ class GroupChange(NamedTuple):
     note: str
 
 
-class JobInfo(NamedTuple):
-    """A job in the list of `Client.jobs`."""
+class Enqueued(NamedTuple):
+    """The result of an enqueue. The group has committed it."""
 
     id: str
-    state: Literal["waiting", "delayed", "running", "dead"]
+    """The new job. After "ignored": the job that has the name."""
+    outcome: Literal["added", "ignored", "replaced"]
+
+
+class Cancellation(str, Enum):
+    """The result of `Client.cancel`. Only `CANCELLED` is true. In each case the name is free, and its schedule has ended."""
+
+    CANCELLED = "cancelled"
+    """The job is removed. No worker has begun it, and none will."""
+    STOPPED = "stopped"
+    """The job is removed, but a worker has had it before: it has failed, or its worker was lost and may still run it."""
+    RUNNING = "running"
+    """A worker has begun the job, or does not answer. The job is not retried."""
+    MISSING = "missing"
+    """No job with this name waits or runs."""
+
+    def __bool__(self) -> bool:
+        return self is Cancellation.CANCELLED
+
+    def __str__(self) -> str:
+        return self.value
+
+
+class JobCounts(NamedTuple):
+    """The number of a group's jobs in each state, and the size of its backlog."""
+
+    waiting: int
+    scheduled: int
+    """The jobs that are not due yet, are postponed, or wait for a retry."""
+    running: int
+    """The jobs that workers have, begun or not."""
+    dead: int
+    members: int
+    """All callers of `take` count as one."""
+    backlog_bytes: int
+    backlog_max_bytes: int
+
+
+class Schedule(NamedTuple):
+    """The times at which a job repeats: an interval in seconds, or a cron expression. The zone `None` is UTC."""
+
+    every: float | None
+    cron: str | None
+    zone: str | None
+
+
+class JobInfo(NamedTuple):
+    """A job from `Client.jobs` or `Client.job`."""
+
+    id: str
+    state: Literal["waiting", "delayed", "running", "dead", "done"]
+    """A scheduled job is "delayed". Only `Client.job` returns "done", within the window of the name."""
     message: Message
     attempt: int
     """The number of deliveries so far."""
@@ -112,6 +165,25 @@ class JobInfo(NamedTuple):
     """The rest of the delay, in seconds."""
     member: str
 
+    # These are no fields, because programs may unpack the tuple.
+    @property
+    def name(self) -> str | None:
+        """The name with which the job was enqueued."""
+        return self.message.name
+
+    @property
+    def due(self) -> datetime | None:
+        """For a run of a schedule: its due time."""
+        return self.message.due
+
+    @property
+    def schedule(self) -> Schedule | None:
+        """The schedule of which this job is a run."""
+        if self.due is None:
+            return None
+        every_ms, cron, zone = (self.message.headers.get(f"broky-{it}", b"").decode() for it in ("every-ms", "cron", "zone"))
+        return Schedule(int(every_ms) / 1000 if every_ms else None, cron or None, zone or None)
+
 
 class NodeInfo(NamedTuple):
     """A node in the cluster map. A restarted node has another incarnation."""
@@ -120,3 +192,8 @@ class NodeInfo(NamedTuple):
     address: str
     zone: str
     incarnation: int
+
+
+def utc_time(unix_ms: int) -> datetime:
+    """The time of a header."""
+    return datetime(1970, 1, 1, tzinfo=timezone.utc) + timedelta(milliseconds=unix_ms)

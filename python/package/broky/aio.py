@@ -24,6 +24,7 @@ from ._loop import wait
 from ._native import Job, Message, Outgoing, Ticket, Topology
 from ._options import Data, DataList, Seconds
 from ._process import log
+from ._queues import AsyncQueueCalls
 from ._settings import Settings
 from ._shared import Item_co, OnGap
 from ._types import GroupChange, JobInfo, PushNumbers, Receipt, Summary
@@ -60,7 +61,7 @@ class Connecting:
         await self._client.__aexit__(kind)
 
 
-class Client(shared.BaseClient):
+class Client(AsyncQueueCalls):
     """A client of a cluster. `connect` creates it. One client is enough for a process."""
 
     async def push(self, key: Data, payload: Data, **options: Unpack[opt.MessageOptions]) -> Receipt:
@@ -109,7 +110,7 @@ class Client(shared.BaseClient):
         self, group: str, patterns: DataList = (), *, on_gap: OnGap | None = None, **options: Unpack[opt.MemberOptions]
     ) -> Member:
         """Prepares a member of a consumer group. It joins at `await`, `async with` or `async for`."""
-        return Member(on_gap, lambda: self._native.group(group, patterns, shared.named(options)))
+        return Member(on_gap, lambda: self._native.group(group, patterns, shared.named(options, is_member=True)))
 
     async def create_group(self, group: str, patterns: DataList, **options: Unpack[opt.GroupOptions]) -> GroupChange:
         """Creates a group, which collects jobs before its first member joins. Repeating the call changes nothing."""
@@ -134,11 +135,11 @@ class Client(shared.BaseClient):
                 yield job
 
     async def retry_jobs(self, group: str, **selection: Unpack[opt.JobSelection]) -> int:
-        """Lets the selected dead or delayed jobs run now, and returns their number. Dead ones get all attempts again."""
+        """Lets the selected dead or scheduled jobs run now, and returns their number. Dead ones get all attempts again."""
         return await wait(self._native.change_jobs(group, selection, delete=False))
 
     async def delete_jobs(self, group: str, **selection: Unpack[opt.JobSelection]) -> int:
-        """Deletes the selected jobs, except running ones, and returns their number."""
+        """Deletes the selected jobs, except those that a worker has begun, and returns their number."""
         return await wait(self._native.change_jobs(group, selection, delete=True))
 
     async def request(
