@@ -1,7 +1,7 @@
 """How the web server and the worker store orders.
 
-Each step of an order is a retained value with the key `order.CUSTOMER.ORDER.STEP`. The customer's page shows all steps. Three
-of them are also jobs for the worker. So one push both records a step and schedules the next one.
+Each step of an order is a retained value with the key `order.CUSTOMER.NUMBER.STEP`, which the customer's page shows. The work is
+in jobs with the names `TASK.CUSTOMER.NUMBER`.
 """
 
 from __future__ import annotations
@@ -12,15 +12,9 @@ from datetime import timedelta
 
 import broky
 
-GROUP = "orders"
+QUEUE = "orders"
 ATTEMPTS = 3
-LIFETIME = timedelta(days=1)
-
-
-def create_group(client: broky.Client) -> None:
-    """From now on, jobs wait for a worker. Repeating the call changes nothing."""
-    patterns = ["order.*.placed", "order.*.paid", "order.*.ready"]
-    client.create_group(GROUP, patterns, start="earliest", max_attempts=ATTEMPTS, backoff=1, when_full="reject")
+SHOWN_FOR = timedelta(days=1)
 
 
 @dataclass(frozen=True)
@@ -29,15 +23,23 @@ class Order:
     customer: str
     number: str
 
-    def record(self, step: str, text: str, *, delay: float | None = None) -> None:
-        """Stores a step once, also when a job runs twice. The page gets it at once, and the worker after the delay."""
+    def start(self, task: str, item: str, *, delay: float | None = None) -> None:
+        """Enqueues a task. When the job before it runs twice, the name and the window make the queue ignore the second call."""
+        self.client.enqueue(QUEUE, item, name=self.job_name(task), window=timedelta(minutes=10), delay=delay)
+
+    def cancel(self, task: str) -> None:
+        self.client.cancel(QUEUE, self.job_name(task))
+
+    def show(self, step: str, text: str) -> None:
+        """Adds a step to the page. A repeated step keeps its first time."""
         with contextlib.suppress(broky.ConditionFailedError):
-            self.client.push(
-                self.key(step), text, partition=self.customer, retain=True, if_absent=True, ttl=LIFETIME, delay=delay
-            )
+            self.client.set_value(self.key(step), text, partition=self.customer, if_absent=True, ttl=SHOWN_FOR)
 
     def has(self, step: str) -> bool:
         return self.client.value(self.key(step), partition=self.customer) is not None
 
     def key(self, step: str) -> str:
         return f"order.{self.customer}.{self.number}.{step}"
+
+    def job_name(self, task: str) -> str:
+        return f"{task}.{self.customer}.{self.number}"

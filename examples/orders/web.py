@@ -19,7 +19,7 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import broky
-from orders import Order
+from orders import ATTEMPTS, QUEUE, Order
 
 TOKEN_SECONDS = 60  # the page renews its token
 
@@ -43,7 +43,8 @@ class Handler(SimpleHTTPRequestHandler):
             self.answer(HTTPStatus.OK, customer=customer, token=sign(customer))
         elif found := re.fullmatch(r"/order/(chair|lamp|piano)", self.path):
             order = Order(self.client, customer, secrets.token_hex(4))
-            order.record("placed", found[1])
+            order.show("placed", found[1])
+            order.start("charge", found[1])
             self.answer(HTTPStatus.CREATED, number=order.number)
         elif found := re.fullmatch(r"/collect/([0-9a-f]{8})", self.path):
             self.collect(Order(self.client, customer, found[1]))
@@ -52,7 +53,8 @@ class Handler(SimpleHTTPRequestHandler):
 
     def collect(self, order: Order) -> None:
         if order.has("ready"):
-            order.record("collected", "Collected")
+            order.cancel("remind")
+            order.show("collected", "Collected")
             self.answer(HTTPStatus.OK)
         else:
             self.answer(HTTPStatus.CONFLICT, error="this order is not ready")
@@ -81,4 +83,5 @@ def encode(data: bytes) -> str:
 
 if __name__ == "__main__":
     Handler.client = broky.connect()
+    Handler.client.create_queue(QUEUE, max_attempts=ATTEMPTS)  # orders can arrive before the worker
     ThreadingHTTPServer(("127.0.0.1", int(sys.argv[1])), partial(Handler, directory="public")).serve_forever()

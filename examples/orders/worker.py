@@ -1,10 +1,10 @@
 """Charges and packs orders, and reminds customers to collect them. Several workers can run at the same time."""
 
-import signal
-import sys
+import logging
+from functools import partial
 
 import broky
-from orders import ATTEMPTS, GROUP, Order, create_group
+from orders import ATTEMPTS, QUEUE, Order
 
 PACKING_SECONDS = 2
 REMINDER_SECONDS = 8
@@ -14,34 +14,25 @@ class PaymentError(Exception):
     """The bank has not confirmed a payment."""
 
 
-def main() -> None:
-    with broky.connect() as client:
-        create_group(client)
-        member = client.group(GROUP, on_gap=lambda gap: print(f"worker: jobs are missing ({gap.reason})", flush=True))
-        signal.signal(signal.SIGTERM, lambda *_: member.drain())
-        for job in member:
-            try:
-                with job:  # acks the job; after an exception, the group retries it
-                    work(client, job)
-            except PaymentError as error:
-                print(f"worker: {job.key}, attempt {job.attempt}: {error}", flush=True)
-
-
-def work(client: broky.Client, job: broky.Job) -> None:
-    _, customer, number, step = job.key.split(".")
+def handle(client: broky.Client, job: broky.Job) -> None:
+    task, customer, number = str(job.name).split(".")
     order = Order(client, customer, number)
-    if step == "placed":
+    if task == "charge":
         try:
             charge(job.text, job.attempt)
         except PaymentError as error:
             outcome = f"retry-{job.attempt}" if job.attempt < ATTEMPTS else "failed"
-            order.record(outcome, f"Payment attempt {job.attempt} of {ATTEMPTS}: {error}")
-            raise
-        order.record("paid", "Paid", delay=PACKING_SECONDS)
-    elif step == "paid":
-        order.record("ready", "Ready to collect", delay=REMINDER_SECONDS)
-    elif not order.has("collected"):
-        order.record("reminded", "Reminder: your order is waiting")
+            order.show(outcome, f"Payment attempt {job.attempt} of {ATTEMPTS}: {error}")
+            job.nack(error=error)  # like any exception in this function, but without a traceback in the log
+            return
+        order.show("paid", "Paid")
+        order.start("pack", job.text, delay=PACKING_SECONDS)
+    elif task == "pack":
+        # The reminder exists before the customer can collect the order, which cancels it.
+        order.start("remind", job.text, delay=REMINDER_SECONDS)
+        order.show("ready", "Ready to collect")
+    else:
+        order.show("reminded", f"Reminder: your {job.text} is waiting")
 
 
 def charge(item: str, attempt: int) -> None:
@@ -53,7 +44,6 @@ def charge(item: str, attempt: int) -> None:
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except broky.Error as error:  # for example, all nodes have died; run.py restarts the worker
-        sys.exit(f"worker: {error}")
+    logging.basicConfig(format="worker: %(message)s")
+    with broky.connect(lazy=True) as shop:
+        shop.work(QUEUE, partial(handle, shop), concurrency=4, max_attempts=ATTEMPTS)
