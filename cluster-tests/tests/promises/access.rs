@@ -132,7 +132,9 @@ pub(crate) async fn attempt(connection: &mut Connection, method: &str, token: Op
 async fn routes(node: &TestNode) -> Vec<String> {
     let answer = call(node.address(), "GET /v1/", "", "").await;
     let words = answer.body.split([' ', ',', ';']).filter(|word| word.starts_with("/v1/"));
-    words.chain(["/v1/subscribe?token", "/v1/groups/NAME/jobs"]).map(str::to_owned).collect()
+    let verbs = ["jobs", "enqueue", "cancel", "counts", "create", "update", "delete"];
+    let routes = words.chain(["/v1/subscribe?token"]).map(str::to_owned);
+    routes.chain(verbs.map(|verb| format!("/v1/groups/NAME/{verb}"))).collect()
 }
 
 /// Makes an HTTP request that uses the key `orders`.
@@ -152,6 +154,19 @@ async fn attempt_route(node: &TestNode, route: &str, token: Option<&str>) -> Ver
         }
         "/v1/groups/NAME/" => Some(call(address, "POST /v1/groups/billing/take?wait_ms=0", &header, "").await),
         "/v1/groups/NAME/jobs" => Some(call(address, "GET /v1/groups/billing/jobs", &header, "").await),
+        "/v1/groups/NAME/enqueue" => Some(call(address, "POST /v1/groups/billing/enqueue", &header, "").await),
+        "/v1/groups/NAME/cancel" => {
+            call(address, "POST /v1/groups/billing/enqueue?name=n", "authorization: Bearer ops\r\n", "").await;
+            Some(call(address, "POST /v1/groups/billing/cancel?name=n", &header, "").await)
+        }
+        "/v1/groups/NAME/counts" => Some(call(address, "GET /v1/groups/billing/counts", &header, "").await),
+        "/v1/groups/NAME/create" => {
+            Some(call(address, "POST /v1/groups/billing/create?pattern=orders", &header, "").await)
+        }
+        "/v1/groups/NAME/update" => Some(call(address, "POST /v1/groups/billing/update?rate=9", &header, "").await),
+        // The group can still have members, and then stays. After its deletion, it is missing.
+        "/v1/groups/NAME/delete" => Some(call(address, "POST /v1/groups/billing/delete", &header, "").await)
+            .filter(|it| ![404, 409].contains(&it.status)),
         "/v1/request/KEY" => Some(call(address, "POST /v1/request/orders?timeout_ms=1500", &header, "").await),
         "/v1/subscribe" => subscribe("", &header).await,
         "/v1/subscribe?token" => subscribe(&query, "").await,
