@@ -12,6 +12,7 @@ use crate::backup::args::{BackupArgs, RestoreArgs};
 use crate::bench::args::BenchArgs;
 use crate::cert::args::{CertArgs, TokenArgs};
 use crate::demo::args::DemoArgs;
+use crate::enqueue::args::EnqueueArgs;
 use crate::jobs::JobsArgs;
 use crate::lock::{LockArgs, StopOrphansArgs};
 use crate::manual::ManualArgs;
@@ -24,6 +25,7 @@ use crate::serve::args::ServeArgs;
 use crate::shell::settings::{path, tidy};
 use crate::sub::args::SubArgs;
 use crate::tools::args::{Tool, command_of};
+use crate::work::args::WorkArgs;
 
 /// A clustered, in-memory push/subscribe broker. It copies each message before a subscriber sees it.
 #[derive(Debug, Parser)]
@@ -75,7 +77,11 @@ pub(crate) enum Command {
     Request(RequestArgs),
     /// Run a command for each request, and reply with its output.
     Reply(ReplyArgs),
-    /// List the jobs of a group without taking them, or retry or delete them.
+    /// Give jobs to one group, with an optional name, window or schedule.
+    Enqueue(EnqueueArgs),
+    /// Run a command for each job of a queue.
+    Work(WorkArgs),
+    /// List, count or find the jobs of a group without taking them, or retry, delete or cancel them.
     Jobs(JobsArgs),
     /// Run a command while holding a lock.
     Lock(LockArgs),
@@ -179,6 +185,8 @@ fn addresses(command: &mut Command) -> Option<&mut Vec<String>> {
         Command::Request(args) => Some(&mut args.server),
         Command::Reply(args) => Some(&mut args.server),
         Command::Jobs(JobsArgs { nodes, .. })
+        | Command::Enqueue(EnqueueArgs { nodes, .. })
+        | Command::Work(WorkArgs { nodes, .. })
         | Command::Lock(LockArgs { nodes, .. })
         | Command::Backup(BackupArgs { nodes, .. })
         | Command::Restore(RestoreArgs { nodes, .. }) => Some(&mut nodes.server),

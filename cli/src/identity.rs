@@ -71,6 +71,8 @@ fn is_for_admin_port(command: &Command) -> bool {
             | Command::Sub(_)
             | Command::Request(_)
             | Command::Reply(_)
+            | Command::Enqueue(_)
+            | Command::Work(_)
             | Command::Jobs(_)
             | Command::Lock(_)
             | Command::Backup(_)

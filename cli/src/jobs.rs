@@ -1,14 +1,16 @@
-//! `broky jobs`: lists, retries or deletes the jobs of a group.
+//! `broky jobs`: lists, counts, finds, retries, deletes or cancels the jobs of a group.
 
 use std::time::Duration;
 
-use broky_client::{Job, JobId, JobState, Jobs};
-use clap::builder::{PossibleValuesParser, TypedValueParser as _};
+use broky_client::{Cancellation, Job, JobCounts, JobId, JobState, Jobs, Schedule};
+use broky_proto::job::DUE_MS;
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser as _};
 use serde::Serialize;
 
+use crate::enqueue::args::parse_name;
 use crate::operate::table::{Align, Column, table};
 use crate::shell::connect::NodeFlags;
-use crate::shell::exit::{FAILED, IO_ERROR, OrExit as _, fail};
+use crate::shell::exit::{FAILED, IO_ERROR, OrExit as _, UNAVAILABLE, fail};
 use crate::shell::printable::printable;
 use crate::shell::runtime::block_on;
 use crate::shell::say::say;
@@ -19,11 +21,13 @@ use crate::sub::format::Json;
 const ROWS_MAX: u32 = 100;
 const CELL_MAX: usize = 48;
 pub(crate) const PAGE_JOBS: u32 = 10_000;
-const COLUMNS: [Column<Job>; 8] = [
+const COLUMNS: [Column<Job>; 10] = [
     ("id", Align::Left, |job| job.id.to_string()),
-    ("state", Align::Left, |job| job.state.name().to_owned()),
+    ("state", Align::Left, |job| show_state(job.state).to_owned()),
     ("attempt", Align::Right, |job| job.attempt.to_string()),
     ("due in", Align::Right, |job| job.due_in.map_or_else(|| "-".to_owned(), show_time)),
+    ("name", Align::Left, |job| cell(job.name.as_deref().unwrap_or_default().as_bytes())),
+    ("schedule", Align::Left, |job| job.schedule.as_ref().map_or_else(|| "-".to_owned(), show_schedule)),
     ("member", Align::Left, |job| cell(job.member.as_bytes())),
     ("key", Align::Left, |job| cell(job.message.key())),
     ("payload", Align::Left, |job| cell(job.message.payload())),
@@ -37,15 +41,25 @@ pub(crate) struct JobsArgs {
     /// The name of the group.
     group: String,
     /// Only the jobs in this state.
-    #[arg(long, value_parser = PossibleValuesParser::new(JobState::ALL.iter().map(|it| it.name())).try_map(state_of))]
+    #[arg(long, value_parser = PossibleValuesParser::new(JobState::ALL.iter().map(state_value)).try_map(state_of))]
     state: Option<JobState>,
     /// Only this job.
     #[arg(long, value_name = "VBUCKET:OFFSET")]
     id: Option<JobId>,
-    /// Let the selected dead or delayed jobs run now. A dead job gets all its attempts again.
+    /// Only the latest job with this name. Within its window, a finished job has the state `done`. Exit code 1 if there is none.
+    #[arg(long, value_parser = parse_name, conflicts_with_all = ["selection", "change", "from"])]
+    name: Option<String>,
+    /// Cancel the job with --name, end its schedule, and free the name. Prints `cancelled`, or `stopped` for a job that a worker
+    /// has had before. With `running` or `missing`, the exit code is 1.
+    #[arg(long, requires = "name", conflicts_with_all = ["selection", "change", "from", "counts"])]
+    cancel: bool,
+    /// Print the number of jobs in each state.
+    #[arg(long, conflicts_with_all = ["selection", "change", "from", "name"])]
+    counts: bool,
+    /// Let the selected dead or scheduled jobs run now. A dead job gets all its attempts again.
     #[arg(long)]
     retry: bool,
-    /// Delete the selected jobs, except running ones.
+    /// Delete the selected jobs, except those that a worker has begun.
     #[arg(long)]
     delete: bool,
     /// Begin the list with this job.
@@ -68,6 +82,15 @@ struct JobJson<'a> {
     error: &'a str,
     member: &'a str,
     due_in_ms: u128,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    name: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    schedule: Option<serde_json::Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    window_left_ms: Option<u128>,
+    /// The due time of a run of a schedule.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    due_ms: Option<u64>,
     #[serde(flatten)]
     message: Json<'a>,
 }
@@ -78,8 +101,53 @@ pub(crate) fn run(args: &JobsArgs) -> anyhow::Result<()> {
         let jobs = args.state.into_iter().fold(client.jobs(&args.group), Jobs::state);
         let jobs = args.id.into_iter().fold(jobs, Jobs::only);
         let jobs = if args.stale { jobs.stale() } else { jobs };
-        if args.retry || args.delete { change(args, &jobs).await } else { list(args, &jobs).await }
+        match &args.name {
+            Some(name) if args.cancel => cancel(args, &jobs, name).await,
+            Some(name) => find(args, &jobs, name).await,
+            None if args.counts => count(args, &jobs).await,
+            None if args.retry || args.delete => change(args, &jobs).await,
+            None => list(args, &jobs).await,
+        }
     })
+}
+
+async fn cancel(args: &JobsArgs, jobs: &Jobs, name: &str) -> anyhow::Result<()> {
+    // A second call would be another cancellation, and would report the job as missing.
+    let cancelled = jobs.cancel(name).await;
+    let outcome = cancelled.map_err(|error| fail(if error.is_retryable() { UNAVAILABLE } else { FAILED }, error))?;
+    let word = outcome.name();
+    print(&if args.json { format!("{{\"outcome\":\"{word}\"}}\n") } else { format!("{word}\n") }).or_exit(IO_ERROR)?;
+    match outcome {
+        Cancellation::Running => Err(fail(FAILED, "a worker has begun the job; it continues, but is not retried")),
+        Cancellation::Missing => Err(fail(FAILED, format!("no job called {name:?} waits or runs"))),
+        _ => Ok(()),
+    }
+}
+
+async fn find(args: &JobsArgs, jobs: &Jobs, name: &str) -> anyhow::Result<()> {
+    let job = args.nodes.reach().retry(async || Ok(jobs.get(name).await?)).await?;
+    let job = job.ok_or_else(|| fail(FAILED, format!("no job is called {name:?}")))?;
+    print(&if args.json { json_line(&job)? } else { show_jobs(&[job]) }).or_exit(IO_ERROR)
+}
+
+async fn count(args: &JobsArgs, jobs: &Jobs) -> anyhow::Result<()> {
+    let counts = args.nodes.reach().retry(async || Ok(jobs.counts().await?)).await?;
+    if args.json {
+        let JobCounts { waiting, running, scheduled, dead, members, backlog_bytes, backlog_max_bytes, .. } = counts;
+        let json = serde_json::json!({
+            "waiting": waiting, "running": running, "scheduled": scheduled, "dead": dead, "members": members,
+            "backlog_bytes": backlog_bytes, "backlog_max_bytes": backlog_max_bytes,
+        });
+        return print(&format!("{json}\n")).or_exit(IO_ERROR);
+    }
+    let columns: [Column<JobCounts>; 5] = [
+        ("waiting", Align::Right, |counts| counts.waiting.to_string()),
+        ("running", Align::Right, |counts| counts.running.to_string()),
+        ("scheduled", Align::Right, |counts| counts.scheduled.to_string()),
+        ("dead", Align::Right, |counts| counts.dead.to_string()),
+        ("members", Align::Right, |counts| counts.members.to_string()),
+    ];
+    print(&table(&columns, &[counts], usize::MAX)).or_exit(IO_ERROR)
 }
 
 async fn change(args: &JobsArgs, jobs: &Jobs) -> anyhow::Result<()> {
@@ -103,11 +171,8 @@ async fn list(args: &JobsArgs, jobs: &Jobs) -> anyhow::Result<()> {
             .reach()
             .retry(async || Ok(jobs.page(from, if args.json { PAGE_JOBS } else { ROWS_MAX }).await?))
             .await?;
-        let text = if args.json {
-            page.jobs.iter().map(json_line).collect::<Result<_, _>>()?
-        } else {
-            table(&COLUMNS, &page.jobs, usize::MAX)
-        };
+        let text =
+            if args.json { page.jobs.iter().map(json_line).collect::<Result<_, _>>()? } else { show_jobs(&page.jobs) };
         print(&text).or_exit(IO_ERROR)?;
         from = page.next;
         match from {
@@ -121,19 +186,67 @@ async fn list(args: &JobsArgs, jobs: &Jobs) -> anyhow::Result<()> {
 }
 
 fn json_line(job: &Job) -> serde_json::Result<String> {
+    let due = job.is_enqueued.then(|| job.message.view().headers().remove(DUE_MS)).flatten();
     let json = JobJson {
         id: job.id.to_string(),
         state: job.state.name(),
         error: &job.error,
         member: &job.member,
         due_in_ms: job.due_in.unwrap_or_default().as_millis(),
+        name: job.name.as_deref(),
+        schedule: job.schedule.as_ref().map(schedule_json),
+        window_left_ms: job.window_left.map(|rest| rest.as_millis()),
+        due_ms: due.and_then(|text| str::from_utf8(&text).ok()?.parse().ok()),
         message: Json::new(&job.message.view(), Some(job.attempt)),
     };
     serde_json::to_string(&json).map(|line| line + "\n")
 }
 
+fn schedule_json(schedule: &Schedule) -> serde_json::Value {
+    match schedule {
+        Schedule::Every(interval) => serde_json::json!({ "every_ms": interval.as_millis() }),
+        Schedule::Cron { expression, zone } => serde_json::json!({ "cron": expression, "zone": or_utc(zone) }),
+        _ => serde_json::Value::Null,
+    }
+}
+
+/// A state for `--state`, which also takes the name that JSON has.
+fn state_value(state: &JobState) -> PossibleValue {
+    PossibleValue::new(show_state(*state)).aliases((show_state(*state) != state.name()).then_some(state.name()))
+}
+
 fn state_of(name: String) -> Result<JobState, &'static str> {
-    JobState::ALL.iter().copied().find(|state| state.name() == name).ok_or("no such state")
+    JobState::ALL
+        .iter()
+        .copied()
+        .find(|state| [state.name(), show_state(*state)].contains(&&*name))
+        .ok_or("no such state")
+}
+
+/// The table of jobs. It has the columns for names and schedules only when a job needs them.
+fn show_jobs(jobs: &[Job]) -> String {
+    let is_needed = |(heading, ..): &Column<Job>| match *heading {
+        "name" => jobs.iter().any(|job| job.name.is_some()),
+        "schedule" => jobs.iter().any(|job| job.schedule.is_some()),
+        _ => true,
+    };
+    table(&COLUMNS.into_iter().filter(is_needed).collect::<Vec<_>>(), jobs, usize::MAX)
+}
+
+fn show_state(state: JobState) -> &'static str {
+    if state == JobState::Delayed { "scheduled" } else { state.name() }
+}
+
+fn show_schedule(schedule: &Schedule) -> String {
+    match schedule {
+        Schedule::Every(interval) => format!("every {}", humantime::format_duration(*interval)),
+        Schedule::Cron { expression, zone } => cell(format!("{expression} {}", or_utc(zone)).as_bytes()),
+        _ => "?".to_owned(),
+    }
+}
+
+fn or_utc(zone: &str) -> &str {
+    if zone.is_empty() { "UTC" } else { zone }
 }
 
 fn show_time(time: Duration) -> String {

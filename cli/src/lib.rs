@@ -5,6 +5,7 @@ mod backup;
 mod bench;
 mod cert;
 mod demo;
+mod enqueue;
 mod identity;
 mod jobs;
 mod lock;
@@ -17,6 +18,7 @@ mod serve;
 mod shell;
 mod sub;
 mod tools;
+mod work;
 
 use crate::args::{Args, Command};
 use crate::operate::{explain, groups, nodes, set, status, subscribers, top};
@@ -37,9 +39,9 @@ pub fn main() -> std::process::ExitCode {
 fn run(args: Args) -> anyhow::Result<()> {
     identity::prepare(&args)?;
     // With huge pages of 2 MiB, an idle node takes twice the memory, and a busy node needs more CPU time per delivery.
-    // For allocations before this call, mimalloc's Cargo feature `no_thp` avoids them. `reply` and `lock` keep them, because
-    // the programs that they start would inherit the setting.
-    if !matches!(args.command, Command::Reply(_) | Command::Lock(_)) {
+    // For allocations before this call, mimalloc's Cargo feature `no_thp` avoids them. `reply`, `work` and `lock` keep them,
+    // because the programs that they start would inherit the setting.
+    if !matches!(args.command, Command::Reply(_) | Command::Work(_) | Command::Lock(_)) {
         platform().disable_huge_pages();
     }
     match args.command {
@@ -49,6 +51,8 @@ fn run(args: Args) -> anyhow::Result<()> {
         Command::Sub(args) => sub::run(&args),
         Command::Request(args) => request::run(&args),
         Command::Reply(args) => reply::run(&args),
+        Command::Enqueue(args) => enqueue::run(&args),
+        Command::Work(args) => work::run(&args),
         Command::Jobs(args) => jobs::run(&args),
         Command::Lock(args) => lock::run(&args),
         Command::StopOrphans(args) => lock::stop_orphans(&args),

@@ -8,7 +8,7 @@ use broky_node::json::SeekTarget;
 use clap::Subcommand;
 
 use super::group_changes::parse_target;
-use crate::shell::group_flags::{BacklogFlags, DeliveryFlags};
+use crate::shell::group_flags::{BacklogFlags, DeliveryFlags, PaceFlags};
 use crate::shell::units::{parse_host_port, parse_seconds};
 
 #[derive(Debug, clap::Args)]
@@ -47,7 +47,8 @@ pub(crate) enum GroupsAction {
         /// The group's name.
         #[arg(value_name = "GROUP")]
         name: String,
-        /// Where to continue: `earliest`, `live` (drops the backlog), an age (`10m`) or a time (`2026-12-18T10:30`).
+        /// Where to continue: `earliest`, `live` (drops the waiting jobs), an age (`10m`) or a time (`2026-12-18T10:30`).
+        /// Scheduled jobs and dead letters stay.
         #[arg(long, value_name = "TARGET", value_parser = parse_target)]
         to: SeekTarget,
     },
@@ -64,8 +65,12 @@ pub(crate) struct CreateArgs {
     /// The group's name.
     pub group: String,
     /// Keys to match: `*` is any run of bytes, `?` is one byte, `\` escapes.
-    #[arg(required = true)]
+    #[arg(required_unless_present = "queue")]
     pub pattern: Vec<String>,
+    /// Use the defaults of a job queue: its name is its pattern, it rejects jobs when it is full, and it makes 20 attempts in
+    /// about eight hours.
+    #[arg(long)]
+    pub queue: bool,
     /// Read only messages with this key_partition; may be given more than once.
     #[arg(long, value_name = "KP")]
     pub partition: Vec<String>,
@@ -76,6 +81,8 @@ pub(crate) struct CreateArgs {
     pub delivery: DeliveryFlags,
     #[command(flatten)]
     pub backlog: BacklogFlags,
+    #[command(flatten)]
+    pub pace: PaceFlags,
 }
 
 #[derive(Debug, clap::Args)]
@@ -92,6 +99,8 @@ pub(crate) struct UpdateArgs {
     pub delivery: DeliveryFlags,
     #[command(flatten)]
     pub backlog: BacklogFlags,
+    #[command(flatten)]
+    pub pace: PaceFlags,
 }
 
 #[derive(Debug, clap::Args)]

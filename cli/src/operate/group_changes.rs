@@ -17,14 +17,17 @@ use crate::sub::time::parse_moment;
 pub(super) fn create(args: &ListArgs, create: &CreateArgs) -> anyhow::Result<()> {
     let mut options = create.delivery.options();
     options.extend(create.backlog.options());
+    options.extend(create.pace.options());
     options.extend(create.from.clone().map(|start| ("start".to_owned(), start)));
     let (patterns, key_partitions) = (create.pattern.clone(), create.partition.clone());
-    apply(args, &create.group, ("create", "created"), &GroupChange { patterns, key_partitions, options, to: None })
+    let change = GroupChange { patterns, key_partitions, options, to: None, queue: create.queue };
+    apply(args, &create.group, ("create", "created"), &change)
 }
 
 pub(super) fn update(args: &ListArgs, update: &UpdateArgs) -> anyhow::Result<()> {
     let mut options = update.delivery.options();
     options.extend(update.backlog.options());
+    options.extend(update.pace.options());
     options.extend(update.round_robin.then(|| ("mode".to_owned(), "round_robin".to_owned())));
     if options.is_empty() && update.pattern.is_empty() {
         return Err(fail(USAGE, "name an option to change, such as --ack-deadline 5m or --pattern 'job.*'"));
@@ -55,6 +58,9 @@ fn apply(args: &ListArgs, name: &str, (action, done): (&str, &str), change: &Gro
             FAILED,
             format!("{name} is not {done}: the node is too old for `groups {action}`; upgrade it"),
         ));
+    }
+    if change.queue && answer.body.contains("unknown field `queue`") {
+        return Err(fail(FAILED, format!("{name} is not {done}: the node is too old for --queue; upgrade it")));
     }
     let body = accepted(answer, name, done)?;
     let changed: GroupChanged = serde_json::from_str(&body).context("the node's answer is no group")?;

@@ -9,7 +9,7 @@ use broky_node::json::{GroupReport, Groups, MemberReport, OnNode};
 use super::admin::get;
 use super::args::{GroupsAction, GroupsArgs, ListArgs};
 use super::group_changes::{create, delete, seek, update};
-use super::table::{Align, Column, table};
+use super::table::{Align, Column, or_unknown, table};
 use crate::shell::exit::{FAILED, IO_ERROR, OrExit as _, UNAVAILABLE, fail};
 use crate::shell::printable::printable;
 use crate::shell::say::say;
@@ -18,11 +18,12 @@ use crate::shell::units::show_bytes;
 
 type Group = OnNode<GroupReport>;
 
-const COLUMNS: [Column<Group>; 13] = [
+const COLUMNS: [Column<Group>; 14] = [
     ("group", Align::Left, |group| group.report.name.clone()),
     ("node", Align::Left, |group| group.node.clone()),
-    ("lag", Align::Right, show_lag),
-    ("held", Align::Right, |group| group.report.outstanding_messages.to_string()),
+    ("waiting", Align::Right, |group| show_waiting(&group.report)),
+    ("running", Align::Right, |group| group.report.outstanding_messages.to_string()),
+    ("scheduled", Align::Right, |group| show_scheduled(&group.report)),
     ("acked", Align::Right, |group| group.report.acked_messages.to_string()),
     ("again", Align::Right, |group| group.report.redelivered_messages.to_string()),
     ("dead", Align::Right, show_dead),
@@ -34,12 +35,13 @@ const COLUMNS: [Column<Group>; 13] = [
     ("oldest", Align::Right, |group| if_known(group, show_oldest)),
 ];
 
-const MEMBER_COLUMNS: [Column<MemberReport>; 5] = [
+const MEMBER_COLUMNS: [Column<MemberReport>; 6] = [
     ("member", Align::Left, |member| member.name.clone()),
     ("weight", Align::Right, |member| member.weight.to_string()),
     ("credit", Align::Right, |member| member.credit.to_string()),
-    ("held", Align::Right, |member| member.outstanding_messages.to_string()),
+    ("running", Align::Right, |member| member.outstanding_messages.to_string()),
     ("state", Align::Left, |member| String::from(if member.is_silent { "silent" } else { "active" })),
+    ("id", Align::Left, |member| member.id.clone()),
 ];
 
 /// Lists the consumer groups, or shows or changes one.
@@ -62,6 +64,9 @@ fn list(args: &ListArgs) -> anyhow::Result<()> {
     let answer = parse(&body)?;
     print(&table(&COLUMNS, &answer.groups, usize::MAX)).or_exit(IO_ERROR)?;
     for OnNode { report: group, .. } in &answer.groups {
+        if group.options.get("rate").is_some_and(|rate| rate == "0") {
+            say!("broky: {} is paused", group.name);
+        }
         group.problems.iter().for_each(|problem| say!("broky: {}: {problem}", group.name));
     }
     if !answer.silent.is_empty() {
@@ -101,8 +106,13 @@ fn show_dead(OnNode { report: group, .. }: &Group) -> String {
     if has_key { group.dead_letters } else { group.dead_messages }.to_string()
 }
 
-fn show_lag(OnNode { report: group, .. }: &Group) -> String {
-    group.lag_messages.map_or_else(|| "?".to_owned(), |lag| lag.to_string())
+/// The jobs that wait for a worker. The lag also has those in their back-off, which count as scheduled.
+pub(super) fn show_waiting(group: &GroupReport) -> String {
+    or_unknown(group.lag_messages.map(|lag| lag.saturating_sub(group.delayed_messages)), |jobs| jobs.to_string())
+}
+
+pub(super) fn show_scheduled(group: &GroupReport) -> String {
+    (group.scheduled_messages + group.delayed_messages).to_string()
 }
 
 /// Formats a figure of the backlog. An older node reports none, and has no limit.
@@ -125,10 +135,8 @@ fn show_oldest(group: &GroupReport) -> String {
 
 fn show_backlog(group: &GroupReport) -> String {
     let (bytes, limit) = (show_bytes(group.backlog_bytes), show_bytes(group.backlog_max_bytes));
-    let (messages, delayed, oldest) = (group.backlog_messages, group.delayed_messages, show_oldest(group));
     let rejecting = if group.is_rejecting { "  (full: pushes are rejected)" } else { "" };
-    let parked = format!("scheduled={}  dead={}", group.scheduled_messages, group.dead_messages);
-    format!("{bytes} of {limit}  messages={messages}  delayed={delayed}  oldest={oldest}  {parked}{rejecting}")
+    format!("{bytes} of {limit}  messages={}  oldest={}{rejecting}", group.backlog_messages, show_oldest(group))
 }
 
 pub(super) fn show_options(options: &BTreeMap<String, String>) -> String {
@@ -142,9 +150,13 @@ fn describe(whole: &Group) -> String {
         let pairs: Vec<_> = pairs.map(|(name, value)| printable(format!("{name}={value}"))).collect();
         pairs.join("  ")
     };
+    let jobs = [
+        ("waiting", show_waiting(group)),
+        ("running", group.outstanding_messages.to_string()),
+        ("scheduled", show_scheduled(group)),
+        ("dead", group.dead_messages.to_string()),
+    ];
     let counts = [
-        ("lag", show_lag(whole)),
-        ("held", group.outstanding_messages.to_string()),
         ("acked", group.acked_messages.to_string()),
         ("again", group.redelivered_messages.to_string()),
         ("dead", group.dead_letters.to_string()),
@@ -153,12 +165,13 @@ fn describe(whole: &Group) -> String {
     ];
     let problems: Vec<_> = group.problems.iter().map(|text| format!("problem       {}\n", printable(text))).collect();
     format!(
-        "group {} at node {}\npatterns      {}\noptions       {}\nmessages      {}\nignored acks  {}\n\
+        "group {} at node {}\npatterns      {}\noptions       {}\njobs          {}\nmessages      {}\nignored acks  {}\n\
          backlog       {}\n{}\n{}",
         printable(&group.name),
         printable(node),
         printable(group.patterns.join(" ")),
         show_options(&group.options),
+        pairs(&mut jobs.into_iter()),
         pairs(&mut counts.into_iter()),
         pairs(&mut group.ignored_acks.iter().map(|(name, count)| (name.as_str(), count.to_string()))),
         if_known(whole, show_backlog),

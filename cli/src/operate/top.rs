@@ -10,6 +10,7 @@ use rustix::termios::tcgetwinsize;
 
 use super::admin::get_within;
 use super::args::TopArgs;
+use super::groups::{show_scheduled, show_waiting};
 use super::status::state;
 use super::subscribers::{SHORT_COLUMNS, show_age};
 use super::table::{Align, Column, name_order, or_unknown, table};
@@ -159,15 +160,16 @@ fn groups_of(overview: &Overview) -> impl Iterator<Item = &GroupReport> {
 
 /// Formats the first groups and their problems, with an empty line after them. Empty when there are no groups.
 fn show_groups(overview: &Overview, before: Option<&Overview>, width: usize) -> String {
-    let columns: [Column<GroupRow<'_>>; 8] = [
+    let columns: [Column<GroupRow<'_>>; 9] = [
         ("group", Align::Left, |row| printable(&row.group.name).chars().take(20).collect()),
-        ("lag", Align::Right, |row| or_unknown(row.group.lag_messages, |lag| lag.to_string())),
+        ("waiting", Align::Right, |row| show_waiting(row.group)),
         ("oldest", Align::Right, |row| show_oldest(row.group)),
         ("members", Align::Right, |row| row.group.members.len().to_string()),
         ("in/s", Align::Right, |row| rate(Some(row.group), row.before, |group| group.received_messages)),
         ("acked/s", Align::Right, |row| rate(Some(row.group), row.before, |group| group.acked_messages)),
         ("dead", Align::Right, |row| show_count(row.group.dead_letters)),
         ("backlog", Align::Right, |row| show_bytes(row.group.backlog_bytes)),
+        ("scheduled", Align::Right, |row| show_scheduled(row.group)),
     ];
     let rows = groups_of(overview).take(GROUPS_SHOWN).map(|group| {
         let then = |before| groups_of(before).find(|then| then.name == group.name);

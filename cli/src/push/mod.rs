@@ -5,8 +5,9 @@ mod failed;
 mod keyed;
 mod outcomes;
 mod pace;
-mod source;
-mod terms;
+pub(crate) mod source;
+pub(crate) mod terms;
+mod unread;
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal as _};
@@ -29,6 +30,7 @@ use self::outcomes::Outcomes;
 use self::pace::Pace;
 use self::source::{Content, Input, Lines};
 use self::terms::{WithTerms, is_other_layout, message_of_line};
+use self::unread::Unread;
 use crate::shell::connect::Reach;
 use crate::shell::exit::{FAILED, INTERRUPTED, IO_ERROR, NO_INPUT, OrExit as _, UNAVAILABLE, USAGE, fail};
 use crate::shell::runtime::block_on;
@@ -74,11 +76,11 @@ async fn push(args: &PushArgs) -> anyhow::Result<()> {
         producer.on_backlog_full(OnBacklogFull::WaitForever);
     }
     let failed = args.failed.as_deref().map(|path| FailedFile::create(path, args.chunk)).transpose()?;
-    let input = Input::open(args, message_bytes_max);
+    let input = Input::open(args.chunk, args.block_size, args.exact, message_bytes_max);
     let mut input = input.context("cannot read stdin").or_exit(NO_INPUT)?;
     let progress = progress(args, input.bytes);
     let outcomes = Outcomes::new(&producer, args.timeout(), args.quiet, failed);
-    let mut pusher = Pusher::new(args, &producer, &outcomes, message_bytes_max);
+    let mut pusher = Pusher::new(args, &client, &producer, &outcomes, message_bytes_max);
     let started = Instant::now();
     let mut signals = Signals::of_command()?;
     let end = tokio::select! {
@@ -107,11 +109,12 @@ async fn push(args: &PushArgs) -> anyhow::Result<()> {
     if !matches!(end, End::Input) {
         save_unpushed(args, &mut pusher, &mut input).await;
     }
+    let mut unread = pusher.unread;
     let (unreachable, has_given_up) = (outcomes.unreachable(), outcomes.has_backlog_failures());
     outcomes.finish(unknown, matches!(end, End::Input) || input.is_whole_file())?;
     match settled {
         Settled::All(_) => {
-            producer.close().await;
+            tokio::join!(producer.close(), unread.finish());
         }
         Settled::Interrupted => return Err(fail(INTERRUPTED, "interrupted")),
         // Do not close the producer. `close` would wait for the unanswered messages, which the command has already
@@ -224,10 +227,17 @@ struct Pusher<'a> {
     skipped: u64,
     /// The message that waits for room in the producer.
     offered: Option<Bytes>,
+    unread: Unread,
 }
 
 impl<'a> Pusher<'a> {
-    fn new(args: &'a PushArgs, producer: &'a Producer, outcomes: &'a Outcomes<'a>, message_bytes_max: usize) -> Self {
+    fn new(
+        args: &'a PushArgs,
+        client: &Client,
+        producer: &'a Producer,
+        outcomes: &'a Outcomes<'a>,
+        message_bytes_max: usize,
+    ) -> Self {
         let bytes = |text: &'a Option<OsString>| text.as_ref().map(|text| text.as_bytes());
         let headers = args.header.iter().map(|(name, value)| (name.clone(), value.clone().into()));
         Self {
@@ -251,6 +261,7 @@ impl<'a> Pusher<'a> {
             pushed: 0,
             skipped: 0,
             offered: None,
+            unread: Unread::start(client.clone()),
         }
     }
 
@@ -317,6 +328,7 @@ impl<'a> Pusher<'a> {
                 &self.terms,
             )
         };
+        self.unread.check(&message);
         // A signal can cancel this function at an `await` below. Keep the message in `offered`, so that [`Self::leave`]
         // can then count it as not pushed.
         self.offered = Some(bytes.clone());

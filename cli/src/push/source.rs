@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::{Buf as _, Bytes, BytesMut};
 use tokio::sync::mpsc;
 
-use super::args::{Chunk, PushArgs};
+use super::args::Chunk;
 use crate::shell::stdin::{Stdin, read_on_thread};
 use crate::shell::text::Text;
 
@@ -22,14 +22,14 @@ const READ_AHEAD: usize = 4;
 
 /// Content from stdin: a chunk with lines, or one message.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Content {
+pub(crate) enum Content {
     Bytes(Bytes),
     /// The size of a message that exceeds the limit. Its bytes were not kept in memory.
     TooLong(u64),
 }
 
 /// Receives chunks of stdin from a separate thread that reads them.
-pub(super) struct Input {
+pub(crate) struct Input {
     chunks: mpsc::Receiver<io::Result<Content>>,
     /// The size of stdin, if stdin is a file.
     pub(super) bytes: Option<u64>,
@@ -44,9 +44,8 @@ impl Input {
     ///
     /// # Errors
     /// When stdin cannot be read.
-    pub(super) fn open(args: &PushArgs, bytes_max: usize) -> io::Result<Self> {
+    pub(crate) fn open(chunk: Chunk, block_size: usize, exact: bool, bytes_max: usize) -> io::Result<Self> {
         let (stdin, running) = Stdin::open()?;
-        let PushArgs { chunk, block_size, exact, .. } = *args;
         let bytes = stdin.file_bytes()?;
         let mut is_first = true;
         let mut read = move |text: &mut Text<Stdin>| match chunk {
@@ -77,7 +76,7 @@ impl Input {
     }
 
     /// The next chunk of stdin. `None` at the end of the input.
-    pub(super) async fn next(&mut self) -> Option<io::Result<Content>> {
+    pub(crate) async fn next(&mut self) -> Option<io::Result<Content>> {
         self.chunks.recv().await
     }
 
@@ -139,7 +138,7 @@ impl Collected {
 }
 
 /// Splits chunks into lines, without their line ends.
-pub(super) struct Lines {
+pub(crate) struct Lines {
     chunk: Bytes,
     /// The beginning of a line that continues in the next chunk.
     partial: Collected,
@@ -148,16 +147,16 @@ pub(super) struct Lines {
 }
 
 impl Lines {
-    pub(super) fn new(bytes_max: usize) -> Self {
+    pub(crate) fn new(bytes_max: usize) -> Self {
         Self { chunk: Bytes::new(), partial: Collected::default(), bytes_max }
     }
 
-    pub(super) fn add(&mut self, chunk: Bytes) {
+    pub(crate) fn add(&mut self, chunk: Bytes) {
         debug_assert!(self.chunk.is_empty(), "the chunk before has been read");
         self.chunk = chunk;
     }
 
-    pub(super) fn next(&mut self) -> Option<Content> {
+    pub(crate) fn next(&mut self) -> Option<Content> {
         let Some(end) = memchr::memchr(b'\n', &self.chunk) else {
             self.partial.add(&std::mem::take(&mut self.chunk), self.bytes_max);
             return None;
@@ -172,7 +171,7 @@ impl Lines {
     }
 
     /// Returns the bytes after the last line end of the input, if there are any.
-    pub(super) fn rest(&mut self) -> Option<Content> {
+    pub(crate) fn rest(&mut self) -> Option<Content> {
         (self.partial.bytes > 0).then(|| self.partial.take())
     }
 }

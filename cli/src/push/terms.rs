@@ -70,7 +70,7 @@ pub(super) fn message_of_line(line: &[u8]) -> Option<Result<Message, String>> {
 }
 
 /// Returns Unix milliseconds.
-fn parse_due(text: &str) -> Result<u64, &'static str> {
+pub(crate) fn parse_due(text: &str) -> Result<u64, &'static str> {
     let unix_ns = parse_moment(text).filter(|_| parse_time(text).is_err());
     unix_ns
         .map(|it| it.max(1).unsigned_abs().div_ceil(1_000_000))

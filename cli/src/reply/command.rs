@@ -1,4 +1,4 @@
-//! Runs the command of `broky reply` for one request.
+//! Runs the command of `broky reply` for one request. `broky work` prepares its commands in the same way.
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -30,17 +30,8 @@ impl Job {
     /// # Errors
     /// When the command cannot be started, fails, or writes more than any node accepts. The error is a text for the requester.
     pub(super) fn run(self) -> Result<Vec<u8>, String> {
-        let Some((program, arguments)) = self.command.split_first() else { return Err("no command".to_owned()) };
-        let mut command = Command::new(program);
-        command.args(arguments).env("BROKY_SERVER", self.servers).env("BROKY_KEY", OsString::from_vec(self.key));
-        for (name, value) in self.headers.iter().filter(|(_, value)| !value.contains(&0)) {
-            let prefix = if TRACE_HEADERS.contains(&name.as_str()) { "" } else { "BROKY_HEADER_" };
-            let name = name.to_ascii_uppercase().replace(|c: char| !c.is_ascii_alphanumeric(), "_");
-            command.env(format!("{prefix}{name}"), OsString::from_vec(value.to_vec()));
-        }
-        // Start the command in its own process group, so that Ctrl-C reaches only broky, and the command can finish its
-        // request.
-        let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).process_group(0).spawn();
+        let command = prepare(&self.command, &self.servers, &self.key, &self.headers);
+        let child = command.ok_or("no command")?.stdout(Stdio::piped()).spawn();
         let mut child = child.map_err(|error| format!("the command cannot be started: {error}"))?;
         let (stdin, stdout) = (child.stdin.take(), child.stdout.take());
         let mut output = Vec::new();
@@ -62,4 +53,24 @@ impl Job {
             Err(error) => Err(format!("the command's output cannot be read: {error}")),
         }
     }
+}
+
+/// The command for a message, with the message's variables and a pipe as its stdin. `None` without `words`.
+pub(crate) fn prepare(
+    words: &[OsString],
+    servers: &str,
+    key: &[u8],
+    headers: &HashMap<String, Bytes>,
+) -> Option<Command> {
+    let (program, arguments) = words.split_first()?;
+    let mut command = Command::new(program);
+    command.args(arguments).env("BROKY_SERVER", servers).env("BROKY_KEY", OsString::from_vec(key.to_vec()));
+    for (name, value) in headers.iter().filter(|(_, value)| !value.contains(&0)) {
+        let prefix = if TRACE_HEADERS.contains(&name.as_str()) { "" } else { "BROKY_HEADER_" };
+        let name = name.to_ascii_uppercase().replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+        command.env(format!("{prefix}{name}"), OsString::from_vec(value.to_vec()));
+    }
+    // Start the command in its own process group, so that Ctrl-C reaches only broky, and the command can finish.
+    command.stdin(Stdio::piped()).process_group(0);
+    Some(command)
 }

@@ -6,7 +6,7 @@
 
 pub(crate) mod args;
 mod backlog;
-mod command;
+pub(crate) mod command;
 
 use std::pin::pin;
 use std::time::Duration;

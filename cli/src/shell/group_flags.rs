@@ -1,4 +1,4 @@
-//! The flags for the options of a consumer group. `sub`, `reply`, `groups create` and `groups update` share them.
+//! The flags for the options of a consumer group. `sub`, `reply`, `work`, `groups create` and `groups update` share them.
 //!
 //! The flags have no defaults, because a command states only the options that the user gave. Each command that uses
 //! them has an argument with the id `group`.
@@ -52,6 +52,18 @@ pub(crate) struct BacklogFlags {
     pub when_full: Option<Full>,
 }
 
+/// How fast a group delivers, and how long it lasts.
+#[derive(Debug, clap::Args)]
+pub(crate) struct PaceFlags {
+    /// The most deliveries of the whole group in a second, such as `10` or `0.5`. 0 pauses the group. Default of a new
+    /// group: `none`, no limit.
+    #[arg(long, value_name = "N", value_parser = parse_rate)]
+    pub rate: Option<String>,
+    /// Make the group temporary: it ends with its jobs after this time without members. An update can only raise it.
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    pub idle: Option<Duration>,
+}
+
 /// What happens when the backlog of a group is full.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub(crate) enum Full {
@@ -96,6 +108,18 @@ impl BacklogFlags {
         });
         given([("backlog_max", self.backlog_max.map(|bytes| bytes.to_string())), ("when_full", when_full)])
     }
+}
+
+impl PaceFlags {
+    /// The names and values of the given options.
+    pub(crate) fn options(&self) -> BTreeMap<String, String> {
+        given([("rate", self.rate.clone()), ("idle_ms", self.idle.map(|idle| idle.as_millis().to_string()))])
+    }
+}
+
+fn parse_rate(text: &str) -> Result<String, &'static str> {
+    let is_valid = text == "none" || text.parse::<f64>().is_ok_and(|rate| rate.is_finite() && rate >= 0.0);
+    is_valid.then(|| text.to_owned()).ok_or("use a number of deliveries a second, 0 for a pause, or none")
 }
 
 fn given<const N: usize>(options: [(&str, Option<String>); N]) -> BTreeMap<String, String> {

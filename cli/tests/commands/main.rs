@@ -10,6 +10,7 @@ mod blocked;
 mod closed_readers;
 mod demo;
 mod ends;
+mod enqueue;
 mod fields;
 mod first;
 mod foreign_text;
@@ -38,5 +39,6 @@ mod then;
 mod tools;
 mod unreachable;
 mod views;
+mod work;
 
 use broky_cluster_tests::program::{admin, balancer, cluster, folder, lines, node, process, tls};

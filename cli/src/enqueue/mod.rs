@@ -1,0 +1,212 @@
+//! `broky enqueue`: gives one job, or each line of stdin, to a group.
+//!
+//! Many jobs are under way at a time. The first failure or signal ends the reading of stdin. The command then still waits for
+//! the jobs that it has sent, so that it can name each line that the group lacks.
+
+pub(crate) mod args;
+
+use std::collections::VecDeque;
+use std::future::IntoFuture;
+use std::io::{self, IsTerminal as _};
+use std::os::unix::ffi::OsStrExt as _;
+
+use anyhow::Context as _;
+use broky_client::{Client, Enqueue, EnqueueError, Enqueued, ErrorCode};
+use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
+use bytes::Bytes;
+
+use self::args::EnqueueArgs;
+use crate::push::args::Chunk;
+use crate::push::source::{Content, Input, Lines};
+use crate::shell::connect::builder;
+use crate::shell::exit::{FAILED, INTERRUPTED, IO_ERROR, NO_INPUT, OrExit as _, UNAVAILABLE, fail};
+use crate::shell::runtime::block_on;
+use crate::shell::say::say;
+use crate::shell::signals::Signals;
+use crate::shell::stdio::print;
+
+/// The most jobs without an outcome, and their size.
+const OPEN_MAX: usize = 4_096;
+const OPEN_BYTES_MAX: usize = 16 << 20;
+/// The command names this many runs of failed lines.
+const RUNS_MAX: usize = 10;
+
+/// The contents of the jobs.
+struct Source {
+    /// `None` when the job is an argument, and at the end of stdin.
+    input: Option<Input>,
+    /// `None` for one job.
+    lines: Option<Lines>,
+    given: Option<Bytes>,
+}
+
+#[derive(Default)]
+struct Outcomes {
+    /// The jobs without an outcome, in the order of stdin, each with its size.
+    open: VecDeque<(<Enqueue as IntoFuture>::IntoFuture, usize)>,
+    open_bytes: usize,
+    added: u64,
+    rejected: u64,
+    unknown: u64,
+    /// The first and the last line of each run of failures.
+    failed: Vec<(u64, u64)>,
+    /// The first failure. After it, the command reads no more input.
+    error: Option<anyhow::Error>,
+}
+
+pub(crate) fn run(args: &EnqueueArgs) -> anyhow::Result<()> {
+    block_on(async {
+        let builder = builder(&args.nodes.server).connect_timeout(args.nodes.timeout);
+        let client = args.nodes.reach().retry(async || Ok(builder.clone().connect().await?)).await?;
+        let mut outcomes = Outcomes::default();
+        let ended = enqueue_all(args, &client, &mut outcomes).await;
+        if !args.is_single() {
+            outcomes.report(args, ended.is_err());
+        }
+        ended.and(outcomes.error.map_or(Ok(()), Err))
+    })
+}
+
+async fn enqueue_all(args: &EnqueueArgs, client: &Client, outcomes: &mut Outcomes) -> anyhow::Result<()> {
+    let mut source = Source::open(args).context("cannot read stdin").or_exit(NO_INPUT)?;
+    let mut signals = Signals::of_command()?;
+    let mut has_input = true;
+    let mut is_interrupted = false;
+    loop {
+        let is_reading = has_input && outcomes.error.is_none();
+        if !is_reading && outcomes.open.is_empty() {
+            return Ok(());
+        }
+        tokio::select! {
+            // Ctrl-C also ends the program that writes to stdin. Take the signal first, so that a cut line is no job.
+            biased;
+            _ = signals.next() => {
+                if std::mem::replace(&mut is_interrupted, true) {
+                    return Err(fail(INTERRUPTED, "interrupted"));
+                }
+                outcomes.error.get_or_insert_with(|| fail(INTERRUPTED, "interrupted"));
+            }
+            Some(result) = outcomes.next(), if !outcomes.open.is_empty() => outcomes.note(args, result)?,
+            content = source.next(), if is_reading && outcomes.has_room() => match content {
+                Ok(Some(content)) => outcomes.send(args, client, content),
+                Ok(None) => has_input = false,
+                Err(error) => outcomes.error = Some(fail(IO_ERROR, format!("cannot read stdin: {error}"))),
+            },
+        }
+    }
+}
+
+impl Source {
+    fn open(args: &EnqueueArgs) -> io::Result<Self> {
+        if let Some(payload) = &args.payload {
+            return Ok(Self { input: None, lines: None, given: Some(Bytes::copy_from_slice(payload.as_bytes())) });
+        }
+        if io::stdin().is_terminal() && !args.quiet {
+            say!("broky: reading from stdin; end it with Ctrl-D");
+        }
+        let lines = (!args.is_single()).then(|| Lines::new(MESSAGE_BYTES_HARD_MAX));
+        let chunk = if lines.is_some() { Chunk::Lines } else { Chunk::Whole };
+        Ok(Self { input: Some(Input::open(chunk, usize::MAX, false, MESSAGE_BYTES_HARD_MAX)?), lines, given: None })
+    }
+
+    /// `None` at the end. Cancelling the call loses nothing.
+    async fn next(&mut self) -> io::Result<Option<Content>> {
+        while let Some(input) = &mut self.input {
+            if let Some(line) = self.lines.as_mut().and_then(Lines::next) {
+                return Ok(Some(line));
+            }
+            match (input.next().await.transpose()?, &mut self.lines) {
+                (Some(Content::Bytes(chunk)), Some(lines)) => lines.add(chunk),
+                (Some(content), _) => return Ok(Some(content)),
+                (None, _) => self.input = None,
+            }
+        }
+        Ok(self.given.take().map(Content::Bytes).or_else(|| self.lines.as_mut()?.rest()))
+    }
+}
+
+impl Outcomes {
+    fn has_room(&self) -> bool {
+        self.open.len() < OPEN_MAX && self.open_bytes < OPEN_BYTES_MAX
+    }
+
+    fn send(&mut self, args: &EnqueueArgs, client: &Client, content: Content) {
+        match content {
+            Content::Bytes(payload) => {
+                let bytes = payload.len();
+                let job = client.enqueue_job(&args.group, args.job(payload));
+                self.open.push_back((if args.create { job.create() } else { job }.into_future(), bytes));
+                self.open_bytes += bytes;
+            }
+            Content::TooLong(bytes) => {
+                let reason = format!("the job has {bytes} bytes, which is more than any node accepts");
+                let error = EnqueueError::Rejected { code: ErrorCode::MessageTooLarge, reason };
+                self.open.push_back((Box::pin(std::future::ready(Err(error))), 0));
+            }
+        }
+    }
+
+    /// The outcome of the first open job. Cancelling the call loses nothing.
+    async fn next(&mut self) -> Option<Result<Enqueued, EnqueueError>> {
+        let result = (&mut self.open.front_mut()?.0).await;
+        self.open_bytes -= self.open.pop_front()?.1;
+        Some(result)
+    }
+
+    fn note(&mut self, args: &EnqueueArgs, result: Result<Enqueued, EnqueueError>) -> anyhow::Result<()> {
+        let line = self.added + self.rejected + self.unknown + 1;
+        let is_unknown = matches!(result, Err(EnqueueError::Unconfirmed(_)));
+        let text = match result {
+            Ok(Enqueued { id, outcome, .. }) => {
+                self.added += 1;
+                match (args.json, args.is_single() && !args.quiet) {
+                    (true, _) => format!("{{\"outcome\":\"{}\",\"id\":\"{id}\"}}\n", outcome.name()),
+                    (false, true) => format!("{} {id}\n", outcome.name()),
+                    (false, false) => return Ok(()),
+                }
+            }
+            Err(error) => {
+                *if is_unknown { &mut self.unknown } else { &mut self.rejected } += 1;
+                match self.failed.last_mut().filter(|(_, last)| *last + 1 == line) {
+                    Some((_, last)) => *last = line,
+                    None => self.failed.push((line, line)),
+                }
+                self.error.get_or_insert_with(|| explain(error));
+                if !args.json {
+                    return Ok(());
+                }
+                format!("{{\"outcome\":\"{}\"}}\n", if is_unknown { "unknown" } else { "rejected" })
+            }
+        };
+        print(&text).or_exit(IO_ERROR)
+    }
+
+    fn report(&self, args: &EnqueueArgs, is_cut: bool) {
+        let Self { added, rejected, .. } = self;
+        let unknown = self.unknown + self.open.len() as u64;
+        if !args.quiet {
+            say!("{added} added, {rejected} rejected, {unknown} unknown");
+        }
+        if !self.failed.is_empty() {
+            let run = |(first, last): &(u64, u64)| {
+                if first == last { first.to_string() } else { format!("{first} to {last}") }
+            };
+            let runs: Vec<_> = self.failed.iter().take(RUNS_MAX).map(run).collect();
+            let more = if self.failed.len() > RUNS_MAX { ", and more; --json lists all" } else { "" };
+            say!("broky: these lines have failed: {}{more}", runs.join(", "));
+        }
+        if is_cut || self.error.is_some() {
+            say!("broky: no line after line {} was sent", added + rejected + unknown);
+        }
+    }
+}
+
+fn explain(error: EnqueueError) -> anyhow::Error {
+    match error {
+        EnqueueError::NoQueue(reason) => fail(FAILED, format!("{reason}; start a worker first, or add --create")),
+        EnqueueError::Unconfirmed(error) => {
+            fail(UNAVAILABLE, format!("the group may or may not have the job: {error}"))
+        }
+        error => fail(FAILED, error),
+    }
+}

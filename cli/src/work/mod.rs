@@ -1,0 +1,176 @@
+//! `broky work`: runs a command for each job of a queue.
+//!
+//! The client's worker joins the group, extends the deadlines and settles the jobs. The first signal lets the running commands
+//! finish. The second one kills them, and their jobs return to the group without using an attempt.
+
+pub(crate) mod args;
+mod command;
+
+use std::ffi::OsString;
+use std::io::{self, ErrorKind};
+use std::pin::pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use broky_client::{Client, HandlerError, Task, Verdict};
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::sync::watch;
+
+use self::args::WorkArgs;
+use crate::shell::connect::Reach;
+use crate::shell::exit::{FAILED, OrExit as _, USAGE, fail};
+use crate::shell::runtime::block_on;
+use crate::shell::say::say;
+use crate::shell::signals::{Ending, Signals};
+use crate::sub::bytes;
+
+/// After the second signal, the command waits this long until the group has the returned jobs.
+const RETURN_WAIT: Duration = Duration::from_secs(2);
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Phase {
+    Working,
+    /// The worker takes no new job.
+    Draining,
+    /// The worker kills its commands.
+    Killing,
+}
+
+/// The state that the jobs share.
+struct Worker {
+    command: Vec<OsString>,
+    servers: String,
+    phase: watch::Sender<Phase>,
+    running: AtomicUsize,
+    /// Why the command cannot be started for any job.
+    fault: OnceLock<io::Error>,
+}
+
+/// Writes the client's warnings, such as failed and lost jobs, to stderr.
+struct Warnings;
+
+pub(crate) fn run(args: &WorkArgs) -> anyhow::Result<()> {
+    if let Some(program) = args.command.first().filter(|program| !command::is_runnable(program)) {
+        return Err(fail(USAGE, format!("cannot start {}: no executable file has this name", program.display())));
+    }
+    let format = tracing_subscriber::fmt().with_writer(|| Warnings).with_max_level(tracing::Level::WARN);
+    format.without_time().with_level(false).with_target(false).with_ansi(false).init();
+    block_on(async {
+        let mut signals = Signals::of_command()?;
+        let client = tokio::select! {
+            client = open(args) => client?,
+            ending = signals.next() => return ending.outcome(),
+        };
+        work(args, &client, &mut signals).await
+    })
+}
+
+/// Connects, and creates the queue. So an absent cluster or a wrong option ends the command, and a later outage does not.
+async fn open(args: &WorkArgs) -> anyhow::Result<Client> {
+    let create = async |client: &Client| {
+        let queue = client.create_queue(&args.group).patterns(bytes(&args.pattern));
+        Ok(args.options().into_iter().fold(queue, |queue, (name, value)| queue.option(&name, value)).await?)
+    };
+    let (client, queue) = Reach { is_quiet: args.quiet, ..args.nodes.reach() }.open(create).await?;
+    if !args.quiet {
+        let is_paused = queue.definition.options.get("rate").is_some_and(|rate| rate == "0");
+        let remark = if is_paused { "; the group is paused" } else { "" };
+        say!("broky: working on {}, {} at a time{remark}", args.group, args.concurrency);
+    }
+    Ok(client)
+}
+
+async fn work(args: &WorkArgs, client: &Client, signals: &mut Signals<Ending>) -> anyhow::Result<()> {
+    let worker = Arc::new(Worker {
+        command: args.command.clone(),
+        servers: args.nodes.server.join(","),
+        phase: watch::Sender::new(Phase::Working),
+        running: AtomicUsize::new(0),
+        fault: OnceLock::new(),
+    });
+    let group = client.group(&args.group, bytes(&args.pattern));
+    let group = args.options().into_iter().fold(group, |group, (name, value)| group.option(&name, value));
+    let shared = Arc::clone(&worker);
+    let mut phase = worker.phase.subscribe();
+    let stop = async move { drop(phase.wait_for(|phase| *phase != Phase::Working).await) };
+    let work = group.work(args.concurrency.into(), move |task| Arc::clone(&shared).handle(task));
+    let mut work = pin!(work.until(stop).into_future());
+    let first = tokio::select! {
+        ended = &mut work => return ended.or_exit(FAILED).and_then(|()| worker.outcome()),
+        ending = signals.next() => ending,
+    };
+    worker.drain();
+    let running = worker.running.load(Ordering::Relaxed);
+    if running > 0 && !args.quiet {
+        say!("broky: waiting for {running} running commands; interrupt once more to end at once");
+    }
+    let second = tokio::select! {
+        ended = &mut work => return ended.or_exit(FAILED).and_then(|()| first.outcome()),
+        ending = signals.next() => ending,
+    };
+    worker.phase.send_replace(Phase::Killing);
+    let _ = tokio::time::timeout(RETURN_WAIT, work).await;
+    second.outcome()
+}
+
+impl Worker {
+    async fn handle(self: Arc<Self>, task: Task) -> Result<(), HandlerError> {
+        let returned = || Err(Verdict::Postpone(Duration::ZERO).into());
+        let child = match command::start(&self.command, &self.servers, &task) {
+            Ok(child) => child,
+            Err(error) if is_lasting(&error) => {
+                self.fault.get_or_init(|| error);
+                self.drain();
+                return returned();
+            }
+            Err(error) => return Err(format!("the command cannot be started: {error}").into()),
+        };
+        let processes = Pid::from_child(&child);
+        let payload = task.message().payload_bytes();
+        let mut phase = self.phase.subscribe();
+        self.running.fetch_add(1, Ordering::Relaxed);
+        let ended = tokio::select! {
+            biased;
+            ended = tokio::task::spawn_blocking(move || command::finish(child, payload)) => Some(ended),
+            _ = phase.wait_for(|phase| *phase == Phase::Killing) => None,
+        };
+        self.running.fetch_sub(1, Ordering::Relaxed);
+        let Some(ended) = ended else {
+            // A failure means that the processes have just ended.
+            let _ = kill_process_group(processes, Signal::KILL);
+            return returned();
+        };
+        Ok(ended??)
+    }
+
+    fn drain(&self) {
+        self.phase.send_modify(|phase| {
+            if *phase == Phase::Working {
+                *phase = Phase::Draining;
+            }
+        });
+    }
+
+    fn outcome(&self) -> anyhow::Result<()> {
+        self.fault.get().map_or(Ok(()), |error| Err(fail(FAILED, format!("the command cannot be started: {error}"))))
+    }
+}
+
+impl io::Write for Warnings {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        say!("broky: {}", String::from_utf8_lossy(line.trim_ascii()));
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Whether the command would fail to start in the same way for every job.
+fn is_lasting(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied)
+        || Errno::from_io_error(error) == Some(Errno::NOEXEC)
+}
