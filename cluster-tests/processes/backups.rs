@@ -21,26 +21,26 @@ use crate::jobs::next;
 use crate::node::{ServedNode, small_node};
 use crate::process::{Ended, Process, command_after};
 
-const DAY: Duration = Duration::from_secs(86_400);
+pub(crate) const DAY: Duration = Duration::from_secs(86_400);
 const CHAINS: usize = 20;
 /// With [`reminders`], more than two pages of jobs, and far more than a pipe holds.
-const MANY: usize = 600;
+pub(crate) const MANY: usize = 600;
 
-fn start(spec: &NodeSpec) -> ServedNode {
+pub(crate) fn start(spec: &NodeSpec) -> ServedNode {
     let node = ServedNode::spawn(spec);
     until_ready(&node.admin);
     node
 }
 
-fn with_folder() -> NodeSpec {
+pub(crate) fn with_folder() -> NodeSpec {
     NodeSpec { data_dir: Some(folder("data")), ..small_node("a") }
 }
 
-fn new_file() -> PathBuf {
+pub(crate) fn new_file() -> PathBuf {
     folder("backup").join("shop")
 }
 
-fn run(node: &ServedNode, command: &str, file: &Path, flags: &[&str]) -> Ended {
+pub(crate) fn run(node: &ServedNode, command: &str, file: &Path, flags: &[&str]) -> Ended {
     block_in_place(|| node.run(&[&[command, file.to_str().unwrap()], flags].concat()).finish(b""))
 }
 
@@ -53,7 +53,7 @@ fn restored_copy(source: &ServedNode, spec: &NodeSpec) -> ServedNode {
     target
 }
 
-async fn connect(node: &ServedNode) -> Client {
+pub(crate) async fn connect(node: &ServedNode) -> Client {
     Client::connect([node.address.as_str()]).await.unwrap()
 }
 
@@ -76,7 +76,7 @@ fn prices(count: usize) -> impl Iterator<Item = Message> {
     (0..count).map(|number| Message::new(format!("price.{number}"), "17").retain(true))
 }
 
-async fn fill(node: &ServedNode, count: usize) -> Client {
+pub(crate) async fn fill(node: &ServedNode, count: usize) -> Client {
     let client = connect(node).await;
     client.create_group("mail", ["mail.*"]).await.unwrap();
     push(&client, reminders(count).chain(prices(count))).await;
@@ -84,7 +84,7 @@ async fn fill(node: &ServedNode, count: usize) -> Client {
     client
 }
 
-async fn jobs(client: &Client, group: &str) -> Vec<Job> {
+pub(crate) async fn jobs(client: &Client, group: &str) -> Vec<Job> {
     let mut all = Vec::new();
     let mut from = None;
     loop {
@@ -108,7 +108,7 @@ async fn count_values(node: &ServedNode, pattern: &str) -> usize {
 }
 
 /// The chain and the step of a chained job.
-fn link(payload: &[u8]) -> (usize, u32) {
+pub(crate) fn link(payload: &[u8]) -> (usize, u32) {
     let (chain, step) = std::str::from_utf8(payload).unwrap().split_once(' ').unwrap();
     (chain.parse().unwrap(), step.parse().unwrap())
 }

@@ -12,6 +12,7 @@ mod coordinator;
 mod copies;
 mod crowds;
 mod elsewhere;
+mod enqueued_backups;
 mod events;
 mod expiry;
 mod group_end;
@@ -24,6 +25,7 @@ mod messages;
 #[cfg(target_os = "linux")]
 mod names;
 mod procedures;
+mod queues;
 mod reads;
 mod ready;
 mod released;

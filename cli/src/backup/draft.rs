@@ -5,7 +5,7 @@ use std::fs::File;
 use std::hash::BuildHasher as _;
 
 use broky_node::checked_file::Writer;
-use broky_proto::v1::{GroupDefinition, Job, Message};
+use broky_proto::v1::{GroupDefinition, Job, JobState, Message};
 
 use super::entry::{Entry, KIND, Source, Summary, identity};
 use super::written;
@@ -16,6 +16,8 @@ pub(super) struct Draft {
     values: HashSet<u64>,
     /// The vbuckets and offsets of each group's jobs.
     groups: HashMap<String, HashSet<(u32, u64)>>,
+    /// The number of jobs. The window of a finished job is none.
+    jobs: usize,
     /// The reasons why the backup is partial.
     pub(super) lacks: BTreeSet<String>,
 }
@@ -23,7 +25,7 @@ pub(super) struct Draft {
 impl Draft {
     pub(super) fn new(file: File) -> anyhow::Result<Self> {
         let writer = written(Writer::new(file, KIND))?;
-        Ok(Self { writer, values: HashSet::new(), groups: HashMap::new(), lacks: BTreeSet::new() })
+        Ok(Self { writer, values: HashSet::new(), groups: HashMap::new(), jobs: 0, lacks: BTreeSet::new() })
     }
 
     /// Adds a stored message with `retain`. Without a payload, it removes the value.
@@ -46,13 +48,14 @@ impl Draft {
         written(Entry::Group(name.to_owned(), GroupDefinition { seeks: 0, ..definition }).write(&mut self.writer))
     }
 
-    /// Adds a job of a group from [`Draft::add_group`], unless the backup has the job.
+    /// Adds a job of a group from [`Draft::add_group`], unless the backup has the job, or the job is replaced or cancelled.
     pub(super) fn add_job(&mut self, group: &str, mut job: Job) -> anyhow::Result<()> {
         let Some(known) = self.groups.get_mut(group) else { unreachable!("the backup lacks the group {group}") };
-        match job.message.take().filter(|stored| known.insert((stored.vbucket, stored.offset))) {
-            Some(stored) => written(Entry::of_job(group, stored, job).write(&mut self.writer)),
-            None => Ok(()),
-        }
+        let stored =
+            job.message.take().filter(|stored| !job.is_replaced && known.insert((stored.vbucket, stored.offset)));
+        let Some(stored) = stored else { return Ok(()) };
+        self.jobs += usize::from(job.state() != JobState::Done);
+        written(Entry::of_job(group, stored, job).write(&mut self.writer))
     }
 
     /// Ends the file, and waits until the disk has it.
@@ -61,7 +64,7 @@ impl Draft {
             source: Some(source),
             values: self.values.len(),
             groups: self.groups.len(),
-            jobs: self.groups.values().map(HashSet::len).sum(),
+            jobs: self.jobs,
             lacks: self.lacks.into_iter().collect(),
         };
         written(Entry::Summary(summary.clone()).write(&mut self.writer))?;

@@ -1,5 +1,5 @@
 //! The entries of a backup: values, groups and jobs, and a summary at the end. A group precedes its jobs, and the last entry
-//! of a value counts.
+//! of a value or of a job's name counts. Enqueued jobs have a kind of their own, so that broky 0.4 rejects only a file with such jobs.
 //!
 //! An entry is one record of a checked file. Its head is JSON, and its body is a message of the client protocol. Times are
 //! Unix milliseconds, so delays and times to live keep running while the file rests.
@@ -7,10 +7,11 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{fmt, io};
 
-use broky_client::JobState;
+use broky_client::{JobState, Schedule};
 use broky_delivery::Pattern;
 use broky_node::checked_file::{Reader, Writer};
-use broky_proto::v1::{self, Cursor, GroupDefinition, Job, Message, Restored};
+use broky_proto::job::{DUE_MS, HEADERS};
+use broky_proto::v1::{self, Cursor, GroupDefinition, Job, Message, NewJob, Restored};
 use bytes::Bytes;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
@@ -21,6 +22,8 @@ pub(super) enum Entry {
     Value(Times, Message),
     Group(String, GroupDefinition),
     Job(Times, Message, Restored),
+    /// An enqueued job, or the window of a finished one.
+    Enqueued(Times, NewJob, Restored),
     /// A backup of broky 0.4 has none.
     Summary(Summary),
 }
@@ -58,6 +61,9 @@ pub(super) struct Times {
     due: Option<u64>,
     /// The end of the wait after a failure.
     retry: Option<u64>,
+    /// The end of the window of a name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    window: Option<u64>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -66,6 +72,7 @@ enum Head {
     Value(Times),
     Group(String),
     Job(Times),
+    Enqueued(Times),
     Summary(Summary),
 }
 
@@ -86,6 +93,7 @@ impl Entry {
             expires: end(job.ttl_left_ms.into()),
             due: until.filter(|_| job.is_scheduled),
             retry: until.filter(|_| !job.is_scheduled),
+            window: end(job.window_left_ms.into()),
         };
         let state = Restored {
             group: group.to_owned(),
@@ -93,10 +101,24 @@ impl Entry {
             attempts: job.attempts,
             failures: job.failures,
             is_dead: job.state() == v1::JobState::Dead,
-            error: job.error,
+            error: job.error.clone(),
             ..Restored::default()
         };
-        Self::Job(times, content(stored), state)
+        if !job.is_enqueued {
+            return Self::Job(times, content(stored), state);
+        }
+        let mut message = content(stored);
+        let due = message.headers.get(DUE_MS).filter(|_| job.schedule.is_some());
+        message.due_ms = due.and_then(|text| str::from_utf8(text).ok()?.parse().ok()).unwrap_or(0);
+        message.headers.retain(|name, _| !HEADERS.contains(&name.as_str()));
+        let new = NewJob {
+            message: Some(message),
+            is_done: job.state() == v1::JobState::Done,
+            name: Some(job.name).filter(|name| !name.is_empty()),
+            schedule: job.schedule,
+            ..NewJob::default()
+        };
+        Self::Enqueued(times, new, state)
     }
 
     pub(super) fn write(self, writer: &mut Writer) -> io::Result<()> {
@@ -106,6 +128,10 @@ impl Entry {
             Self::Summary(summary) => (Head::Summary(summary), Vec::new()),
             Self::Job(times, message, state) => {
                 (Head::Job(times), Message { restored: state.encode_to_vec().into(), ..message }.encode_to_vec())
+            }
+            Self::Enqueued(times, mut job, state) => {
+                job.message.get_or_insert_default().restored = state.encode_to_vec().into();
+                (Head::Enqueued(times), job.encode_to_vec())
             }
         };
         writer.write(&serde_json::to_vec(&head)?, &body)
@@ -118,6 +144,11 @@ impl Entry {
             Head::Value(times) => Self::Value(times, Message::decode(body)?),
             Head::Group(name) => Self::Group(name, GroupDefinition::decode(body)?),
             Head::Summary(summary) => Self::Summary(summary),
+            Head::Enqueued(times) => {
+                let mut job = NewJob::decode(body)?;
+                let state = Restored::decode(&*job.message.get_or_insert_default().restored)?;
+                Self::Enqueued(times, job, state)
+            }
             Head::Job(times) => {
                 let message = Message::decode(body)?;
                 let state = Restored::decode(&*message.restored)?;
@@ -140,6 +171,18 @@ impl Times {
         // Subscribers must still learn that the value has ended.
         let ttl_ms = short(self.expires).max(message.announce_expiry.into());
         (is_alive || message.announce_expiry).then(|| Message { ttl_ms, delay_ms: rest(self.due), restored, ..message })
+    }
+
+    /// The job to enqueue now. `None` when the job and its window have both ended.
+    pub(super) fn apply_enqueued(self, mut job: NewJob, state: Restored) -> Option<NewJob> {
+        let window_ms = self.window.filter(|_| job.name.is_some()).unwrap_or(0).saturating_sub(unix_ms(Duration::ZERO));
+        let window_ms = window_ms.try_into().unwrap_or(u32::MAX);
+        // The run of a schedule has its due time in its message.
+        let times = Self { due: self.due.filter(|_| job.schedule.is_none()), ..self };
+        match job.message.take().filter(|_| !job.is_done).and_then(|message| times.apply(message, Some(state))) {
+            Some(message) => Some(NewJob { message: Some(message), window_ms, ..job }),
+            None => (window_ms > 0).then_some(NewJob { window_ms, is_done: true, ..job }),
+        }
     }
 }
 
@@ -178,13 +221,22 @@ pub(super) fn listed_job(job: &broky_client::Job) -> io::Result<Job> {
     let ms = |rest: Option<Duration>| rest.map_or(0, |rest| rest.as_millis());
     Ok(Job {
         message: Some(Message::decode(job.message.view().encoded())?),
-        state: state_of(job.state == JobState::Dead),
+        state: if job.state == JobState::Done {
+            v1::JobState::Done.into()
+        } else {
+            state_of(job.state == JobState::Dead)
+        },
         attempts: job.attempt,
         failures: job.failures,
         error: job.error.clone(),
         due_in_ms: ms(job.due_in).try_into().unwrap_or(u64::MAX),
         is_scheduled: job.is_scheduled,
         ttl_left_ms: ms(job.expires_in).try_into().unwrap_or(u32::MAX),
+        is_enqueued: job.is_enqueued,
+        is_replaced: job.is_replaced,
+        name: job.name.clone().unwrap_or_default(),
+        schedule: job.schedule.clone().map(schedule_of).transpose()?,
+        window_left_ms: ms(job.window_left).try_into().unwrap_or(u32::MAX),
         ..Job::default()
     })
 }
@@ -214,6 +266,17 @@ pub(super) fn unread_job(group: &str, stored: Message) -> Option<Job> {
         ttl_left_ms: ttl_left_ms.try_into().unwrap_or(u32::MAX),
         ..Job::default()
     })
+}
+
+fn schedule_of(schedule: Schedule) -> io::Result<v1::Schedule> {
+    match schedule {
+        Schedule::Every(interval) => Ok(v1::Schedule {
+            every_ms: interval.as_millis().try_into().unwrap_or(u64::MAX),
+            ..v1::Schedule::default()
+        }),
+        Schedule::Cron { expression, zone } => Ok(v1::Schedule { every_ms: 0, cron: expression, zone }),
+        other => Err(io::Error::other(format!("a backup cannot hold the schedule {other:?}"))),
+    }
 }
 
 fn state_of(is_dead: bool) -> i32 {

@@ -7,6 +7,7 @@
 pub(crate) mod args;
 mod cluster;
 mod draft;
+mod enqueued;
 mod entry;
 mod replace;
 pub(crate) mod restore;

@@ -78,7 +78,7 @@ fn summary_of(path: &Path) -> io::Result<Summary> {
         match entry {
             Entry::Value(..) => summary.values += 1,
             Entry::Group(..) => summary.groups += 1,
-            Entry::Job(..) => summary.jobs += 1,
+            Entry::Job(..) | Entry::Enqueued(..) => summary.jobs += 1,
             Entry::Summary(written) => summary = written,
         }
     }

@@ -1,4 +1,4 @@
-//! `broky restore`: pushes the contents of a backup.
+//! `broky restore`: pushes and enqueues the contents of a backup.
 //!
 //! **Invariant:** a restore replaces nothing. It skips the values, groups and jobs that exist, so it can be repeated.
 
@@ -7,17 +7,21 @@ use std::io;
 use std::path::Path;
 
 use anyhow::Context as _;
-use broky_client::{ErrorCode, GroupChangeError, GroupStart, JobPage, Producer, ProducerOptions, PushError, Ticket};
+use broky_client::{
+    EnqueueError, EnqueueOutcome, ErrorCode, GroupChangeError, GroupStart, JobPage, Producer, ProducerOptions,
+    PushError, Ticket,
+};
 use broky_node::checked_file::Reader;
-use broky_proto::v1::{GroupDefinition, Message, Restored};
+use broky_proto::v1::{GroupDefinition, Message, NewJob, Restored};
 use bytes::Bytes;
 use prost::Message as _;
 
 use super::args::RestoreArgs;
 use super::cluster::{Cluster, is_unavailable};
-use super::entry::{Entry, KIND, Selection, identity, origin};
+use super::enqueued::{Pipeline, jobs_of};
+use super::entry::{Entry, KIND, Selection, Times, identity, origin};
 use super::until_signal;
-use crate::shell::exit::{BAD_DATA, NO_INPUT, fail};
+use crate::shell::exit::{BAD_DATA, NO_INPUT, UNAVAILABLE, fail};
 use crate::shell::printable::printable;
 use crate::shell::say::say;
 use crate::shell::units::show_bytes;
@@ -36,9 +40,19 @@ const BACKLOG_MAX: &str = "backlog_max";
 struct Checked {
     /// For each group: the origin of each job, and its room in the backlog.
     sizes: HashMap<String, Vec<(u64, u64)>>,
+    /// For each group: the last entry of each name.
+    names: HashMap<String, HashMap<String, Named>>,
     /// For each value: the position in the file after its last entry.
     last_entries: HashMap<(Bytes, Bytes), u64>,
     lacks: Vec<String>,
+}
+
+/// The last entry of a job's name.
+#[derive(Clone, Copy)]
+struct Named {
+    origin: u64,
+    /// The job's room in the backlog.
+    bytes: u64,
 }
 
 #[derive(Default)]
@@ -58,6 +72,10 @@ struct Target {
     selection: Selection,
     /// The origins of the jobs that it has.
     present: HashSet<u64>,
+    /// The names of these jobs.
+    names_in_use: HashSet<String>,
+    /// The names in the backup.
+    names: HashMap<String, Named>,
     has_room: bool,
 }
 
@@ -66,6 +84,7 @@ struct Restore<'a> {
     producer: Producer,
     /// The pushes without a known outcome, each with its message.
     tickets: VecDeque<(Ticket, Message)>,
+    enqueued: Pipeline,
     counts: &'a mut Counts,
 }
 
@@ -89,7 +108,10 @@ pub(crate) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
             ..ProducerOptions::default()
         };
         let producer = cluster.client.producer_with(options)?;
-        Restore { cluster, producer, tickets: VecDeque::new(), counts: &mut counts }.all(reader, checked).await
+        let enqueued = Pipeline::default();
+        Restore { cluster, producer, tickets: VecDeque::new(), enqueued, counts: &mut counts }
+            .all(reader, checked)
+            .await
     });
     let Counts { values, groups, jobs, present, expired, left_out, groups_left_out } = counts;
     say!("restored {values} values, {groups} groups and {jobs} jobs; {present} were there, {expired} have expired");
@@ -115,6 +137,7 @@ fn check(path: &Path) -> io::Result<(Reader, Checked)> {
                 let size = bytes.map(|bytes| (state.origin, bytes + JOB_OVERHEAD_BYTES));
                 checked.sizes.entry(state.group).or_default().extend(size);
             }
+            Entry::Enqueued(times, job, state) => checked.add_enqueued(times, job, state),
             Entry::Summary(summary) => checked.lacks = summary.lacks,
         }
     }
@@ -125,10 +148,26 @@ fn check(path: &Path) -> io::Result<(Reader, Checked)> {
     Ok((reader, checked))
 }
 
+impl Checked {
+    fn add_enqueued(&mut self, times: Times, job: NewJob, state: Restored) {
+        let Restored { group, origin, is_dead, .. } = state.clone();
+        let name = job.name.clone();
+        // A window that does not fit is left out alone.
+        let bytes = times.apply_enqueued(job, state).filter(|job| !job.is_done);
+        let bytes = bytes.map_or(0, |job| job.encoded_len() as u64 + JOB_OVERHEAD_BYTES);
+        if is_dead || name.is_none() {
+            self.sizes.entry(group.clone()).or_default().push((origin, bytes));
+        }
+        if let Some(name) = name {
+            self.names.entry(group).or_default().insert(name, Named { origin, bytes: if is_dead { 0 } else { bytes } });
+        }
+    }
+}
+
 impl Restore<'_> {
     /// Restores the values first, so that no job runs without them.
     async fn all(mut self, mut reader: Reader, checked: Checked) -> anyhow::Result<()> {
-        let Checked { mut sizes, last_entries, .. } = checked;
+        let Checked { mut sizes, mut names, last_entries, .. } = checked;
         let first = reader.position;
         while let Some(entry) = Entry::read(&mut reader)? {
             if let Entry::Value(times, message) = entry
@@ -145,10 +184,15 @@ impl Restore<'_> {
             match entry {
                 Entry::Value(..) | Entry::Summary(_) => {}
                 Entry::Group(name, definition) => {
-                    self.settle(0).await?;
-                    let target = self.target(&name, definition, sizes.remove(&name).unwrap_or_default()).await?;
+                    self.settle_all().await?;
+                    let sizes = sizes.remove(&name).unwrap_or_default();
+                    let target = self.target(&name, definition, sizes, names.remove(&name).unwrap_or_default()).await?;
                     targets.insert(name, target);
                 }
+                Entry::Enqueued(times, job, state) => match targets.get(&state.group) {
+                    Some(target) => self.enqueue(target, times, job, state).await?,
+                    None => self.counts.left_out += 1,
+                },
                 Entry::Job(times, message, state) => match targets.get(&state.group) {
                     Some(target) if target.present.contains(&state.origin) => self.counts.present += 1,
                     None | Some(Target { has_room: false, .. }) => self.counts.left_out += 1,
@@ -159,21 +203,29 @@ impl Restore<'_> {
                 },
             }
         }
-        self.settle(0).await
+        self.settle_all().await
     }
 
     /// Prepares a group for jobs with these origins and sizes. A group that the cluster rejects has no room.
-    async fn target(&mut self, name: &str, saved: GroupDefinition, sizes: Vec<(u64, u64)>) -> anyhow::Result<Target> {
+    async fn target(
+        &mut self,
+        name: &str,
+        saved: GroupDefinition,
+        sizes: Vec<(u64, u64)>,
+        names: HashMap<String, Named>,
+    ) -> anyhow::Result<Target> {
         let target = match self.prepare(name, saved).await {
             Err(error) if !is_unavailable(&error) => {
                 say!("broky: the group {name} is left out: {error:#}");
                 self.counts.groups_left_out += 1;
-                return Ok(Target::default());
+                return Ok(Target { names, ..Target::default() });
             }
             target => target?,
         };
-        let missing = sizes.into_iter().filter(|(origin, _)| !target.present.contains(origin));
-        Ok(Target { has_room: self.has_room(name, missing.map(|(_, bytes)| bytes).sum()).await?, ..target })
+        let free = names.iter().filter(|(name, _)| !target.names_in_use.contains(*name));
+        let sizes = sizes.into_iter().chain(free.map(|(_, named)| (named.origin, named.bytes)));
+        let needed = sizes.filter(|(origin, _)| !target.present.contains(origin)).map(|(_, bytes)| bytes).sum();
+        Ok(Target { has_room: self.has_room(name, needed).await?, names, ..target })
     }
 
     /// Creates a group, or reads the jobs of the existing one.
@@ -194,6 +246,7 @@ impl Restore<'_> {
         while let Some(page) = next {
             for job in &page.jobs {
                 target.present.insert(origin(&Message::decode(job.message.view().encoded())?));
+                target.names_in_use.extend(job.name.clone());
             }
             next = self.cluster.page_after(&jobs, &page).await?;
         }
@@ -230,6 +283,44 @@ impl Restore<'_> {
             );
         }
         Ok(free >= needed)
+    }
+
+    async fn enqueue(&mut self, target: &Target, times: Times, job: NewJob, state: Restored) -> anyhow::Result<()> {
+        let last = job.name.as_ref().and_then(|name| target.names.get(name));
+        let is_last = last.is_none_or(|last| last.origin == state.origin);
+        let is_counted = u64::from(!job.is_done && (is_last || state.is_dead));
+        if target.present.contains(&state.origin) {
+            self.counts.present += is_counted;
+        } else if !target.has_room {
+            self.counts.left_out += is_counted;
+        } else {
+            let group = state.group.clone();
+            let jobs = jobs_of(times, job, state, is_last);
+            self.counts.expired += is_counted * u64::from(jobs.iter().all(|job| job.is_done));
+            jobs.into_iter().for_each(|job| self.enqueued.send(&self.cluster.client, &group, job));
+        }
+        while self.enqueued.is_full() {
+            self.settle_enqueued().await?;
+        }
+        Ok(())
+    }
+
+    /// Waits for the outcome of one enqueued job. Returns false when none is open.
+    async fn settle_enqueued(&mut self) -> anyhow::Result<bool> {
+        let Some((sent, outcome)) = self.enqueued.next().await else { return Ok(false) };
+        match outcome {
+            Ok(_) if sent.is_done => {}
+            Ok(job) if job.outcome == EnqueueOutcome::Ignored => self.counts.present += 1,
+            Ok(_) => self.counts.jobs += 1,
+            Err(EnqueueError::Unconfirmed(error)) => return Err(fail(UNAVAILABLE, error)),
+            Err(error) => self.counts.leave_out(sent.label.as_bytes(), error),
+        }
+        Ok(true)
+    }
+
+    async fn settle_all(&mut self) -> anyhow::Result<()> {
+        while self.settle_enqueued().await? {}
+        self.settle(0).await
     }
 
     async fn push(&mut self, message: Option<Message>) -> anyhow::Result<()> {

@@ -3,7 +3,8 @@
 //! A list of jobs takes time. Meanwhile a job can push its successor or store a value, and end before the list reaches it. So the
 //! backup works in *rounds*, like the live migration of a virtual machine. Each round lists the jobs that the groups have read
 //! since the previous one, and then reads the changes of the values. When the rounds no longer get shorter, the backup takes
-//! all later jobs from the logs, done or not.
+//! all later jobs from the logs, done or not. Enqueued jobs are in no log. It takes these from the *trail* that each coordinator
+//! keeps during a backup. When a trail is incomplete, for example after a failover, further rounds follow.
 //!
 //! **Invariant:** when the backup lacks a job because it is done, it reflects each push that was acknowledged before that job.
 //! The price is repeats: a chain of jobs can appear once per round.
@@ -11,7 +12,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
-use broky_client::{GroupDefinition, JobPage, MessageView, SubscribeOptions};
+use broky_client::{GroupDefinition, JobId, JobPage, MessageView, Offset, SubscribeOptions};
+use broky_proto::job::ENQUEUED;
 use broky_proto::v1::{self, Cursor, Message, Resume};
 use bytes::Bytes;
 use prost::Message as _;
@@ -23,6 +25,8 @@ use super::entry::{Source, identity, listed_job, unread_job};
 
 /// A round that takes less time is the last one. So is a round that takes more than half as long as the previous one.
 const QUICK_ROUND: Duration = Duration::from_millis(200);
+/// The backup reads the trails at most this many times.
+const TRAILS_MAX: usize = 5;
 
 struct Rounds<'a> {
     cluster: &'a Cluster<'a>,
@@ -38,6 +42,8 @@ struct Listed {
     positions: Vec<Cursor>,
     /// Whether the coordinator reports its positions. Broky 0.4 does not, so its groups are listed only once.
     has_positions: bool,
+    /// The same as `positions`, for enqueued jobs.
+    enqueued_end: u64,
 }
 
 /// Writes the values and groups that `args` selects.
@@ -75,28 +81,68 @@ async fn probe(cluster: &Cluster<'_>, args: &BackupArgs) -> anyhow::Result<Subsc
 impl Rounds<'_> {
     async fn run(&mut self) -> anyhow::Result<()> {
         let mut values_at = self.all_values().await?;
-        let mut previous = Duration::MAX;
-        loop {
-            let begun = Instant::now();
-            let names: BTreeSet<_> = match self.args.is_all() {
-                true => self.cluster.groups().await?,
-                false => self.args.group.iter().cloned().collect(),
-            };
-            for name in names {
-                self.list(name).await?;
-            }
-            if let Some(from) = values_at {
-                values_at = self.changed_values(&from).await?;
-            }
-            let time = begun.elapsed();
-            if time < QUICK_ROUND || time > std::mem::replace(&mut previous, time) / 2 {
+        let mut lacking = Vec::new();
+        for _ in 0..TRAILS_MAX {
+            let names = self.rounds(&mut values_at).await?;
+            lacking = self.trails().await?;
+            // A job can create the queue of its successor.
+            if lacking.is_empty() && self.names().await?.is_subset(&names) {
                 break;
             }
+        }
+        for name in lacking {
+            self.draft.lacks.insert(format!("jobs that {name} has got during the backup may be missing"));
         }
         for (name, listed) in std::mem::take(&mut self.listed) {
             self.later_jobs(&name, listed).await?;
         }
         Ok(())
+    }
+
+    /// Makes rounds until they no longer get shorter. Returns the names of the groups in the last one.
+    async fn rounds(&mut self, values_at: &mut Option<Resume>) -> anyhow::Result<BTreeSet<String>> {
+        let mut previous = Duration::MAX;
+        loop {
+            let begun = Instant::now();
+            let names = self.names().await?;
+            for name in &names {
+                self.list(name.clone()).await?;
+            }
+            if let Some(from) = values_at.take() {
+                *values_at = self.changed_values(&from).await?;
+            }
+            let time = begun.elapsed();
+            if time < QUICK_ROUND || time > std::mem::replace(&mut previous, time) / 2 {
+                return Ok(names);
+            }
+        }
+    }
+
+    async fn names(&self) -> anyhow::Result<BTreeSet<String>> {
+        if self.args.is_all() { self.cluster.groups().await } else { Ok(self.args.group.iter().cloned().collect()) }
+    }
+
+    /// Takes the jobs that were enqueued after the last round. Returns the groups that have forgotten some of them.
+    async fn trails(&mut self) -> anyhow::Result<Vec<String>> {
+        let mut lacking = Vec::new();
+        for (name, listed) in self.listed.iter().filter(|(_, listed)| listed.has_positions) {
+            let jobs = self.cluster.client.jobs(name).stale();
+            let mut from = Some(JobId::new(ENQUEUED, Offset(listed.enqueued_end)));
+            // A busy group would always have another page.
+            let mut end = u64::MAX;
+            while let Some(id) = from
+                && let Some(page) = self.cluster.trail(&jobs, id).await?
+            {
+                if page.has_unread {
+                    lacking.push(name.clone());
+                    break;
+                }
+                end = end.min(page.enqueued_end);
+                page.jobs.iter().try_for_each(|job| self.draft.add_job(name, fresh_job(name, listed_job(job)?)))?;
+                from = page.next.filter(|_| page.jobs.last().is_some_and(|job| job.message.offset().0 < end));
+            }
+        }
+        Ok(lacking)
     }
 
     /// Returns the positions after the values. `None` for a backup without values.
@@ -132,7 +178,14 @@ impl Rounds<'_> {
         if known.is_some_and(|listed| !listed.has_positions) {
             return Ok(());
         }
-        let jobs = self.cluster.client.jobs(&name).since(known.map(|it| it.positions.clone()).unwrap_or_default());
+        let mut enqueued_end = known.map_or(0, |listed| listed.enqueued_end);
+        let mut since = known.map(|it| it.positions.clone()).unwrap_or_default();
+        since.extend((enqueued_end > 0).then(|| Cursor {
+            vbucket: ENQUEUED.0.into(),
+            offset: enqueued_end,
+            ..Cursor::default()
+        }));
+        let jobs = self.cluster.client.jobs(&name).since(since);
         let is_good = |page: &JobPage| !page.has_unread || !page.positions.is_empty();
         let Some(first) = self.cluster.first_page(&jobs, is_good).await? else {
             return if self.args.is_all() { Ok(()) } else { Err(no_group(&name)) };
@@ -158,9 +211,10 @@ impl Rounds<'_> {
             for job in page.jobs.iter().filter(|job| !has_positions || is_below(&positions, &job.message.view())) {
                 self.draft.add_job(&name, listed_job(job)?)?;
             }
+            enqueued_end = page.enqueued_end;
             next = self.cluster.page_after(&jobs, &page).await?;
         }
-        self.listed.insert(name, Listed { reads, positions, has_positions });
+        self.listed.insert(name, Listed { reads, positions, has_positions, enqueued_end });
         Ok(())
     }
 
@@ -179,6 +233,14 @@ impl Rounds<'_> {
             self.draft.lacks.insert(format!("the log has evicted messages that may be jobs of {name}"));
         }
         Ok(())
+    }
+}
+
+/// Completes a job of a trail. A coordinator that still waits for its members has not applied the job's delay yet.
+fn fresh_job(group: &str, job: v1::Job) -> v1::Job {
+    match job.message.clone().filter(|_| job.due_in_ms == 0).and_then(|stored| unread_job(group, stored)) {
+        Some(v1::Job { due_in_ms, is_scheduled, .. }) => v1::Job { due_in_ms, is_scheduled, ..job },
+        None => job,
     }
 }
 

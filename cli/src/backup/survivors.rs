@@ -22,6 +22,7 @@ use super::args::BackupArgs;
 use super::cluster::{Cluster, group_of, rosters};
 use super::draft::Draft;
 use super::entry::{Selection, Source};
+use crate::shell::connect::builder;
 use crate::shell::say::say;
 
 /// The wait for a node that may be dead.
@@ -29,13 +30,14 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A node that has answered.
 struct Survivor {
+    /// A client that knows only this address. The command's own client would turn to a silent node after the failed rounds.
+    client: Client,
     address: String,
     /// The summary of each shard.
     shards: Vec<CopiesResponse>,
 }
 
-struct Survivors<'a> {
-    client: &'a Client,
+struct Survivors {
     nodes: Vec<Survivor>,
     /// For each vbucket with messages: the index of the node with its longest copy, and the end of that copy.
     best: BTreeMap<u32, (usize, Cursor)>,
@@ -101,9 +103,9 @@ fn within_patterns_max() -> impl FnMut(&Loaded, &Loaded) -> bool {
     }
 }
 
-impl<'a> Survivors<'a> {
+impl Survivors {
     /// Asks the given nodes, and those in their cluster map. Also returns the number of nodes in that map.
-    async fn find(cluster: &'a Cluster<'_>) -> (Self, usize) {
+    async fn find(cluster: &Cluster<'_>) -> (Self, usize) {
         let client = &cluster.client;
         // The client has a map already. A new request could go to a silent node.
         let known = async { client.watch_topology().ok()?.next().await };
@@ -113,13 +115,8 @@ impl<'a> Survivors<'a> {
         addresses
             .extend(members.iter().map(|node| node.address.clone()).filter(|it| !cluster.nodes.server.contains(it)));
         let mut nodes = Vec::<Survivor>::new();
-        for answer in join_all(addresses.iter().map(|it| timeout(ANSWER_TIMEOUT, Survivor::ask(client, it)))).await {
-            let Ok(Some(mut node)) = answer else { continue };
-            // Another node answers in place of a dead one.
-            let named = members.iter().find(|member| member.incarnation.0 == node.incarnation());
-            if let Some(member) = named.filter(|_| members.iter().any(|it| it.address == node.address)) {
-                node.address.clone_from(&member.address);
-            }
+        for answer in join_all(addresses.iter().map(|it| timeout(ANSWER_TIMEOUT, Survivor::ask(it)))).await {
+            let Ok(Some(node)) = answer else { continue };
             if nodes.first().is_some_and(|first| first.cluster_id() != node.cluster_id()) {
                 say!("broky: {} is left out, because it is in another cluster", node.address);
             } else if nodes.iter().all(|known| known.incarnation() != node.incarnation()) {
@@ -134,7 +131,7 @@ impl<'a> Survivors<'a> {
                 }
             }
         }
-        (Self { client, nodes, best }, members.len())
+        (Self { nodes, best }, members.len())
     }
 
     /// Visits the values, and then their uncommitted changes.
@@ -216,7 +213,7 @@ impl<'a> Survivors<'a> {
     ) -> anyhow::Result<i64> {
         let node = self.nodes.get(index).context("the node is unknown")?;
         loop {
-            let page = self.client.copies(&node.address, &request).await?;
+            let page = node.client.copies(&node.address, &request).await?;
             anyhow::ensure!(page.node_incarnation == node.incarnation(), "the node at {} has ended", node.address);
             let mut start = 0;
             for entry in stored_messages(&page.messages) {
@@ -238,8 +235,9 @@ impl<'a> Survivors<'a> {
 
 impl Survivor {
     /// `None` when no node answers for this address, or when different nodes do.
-    async fn ask(client: &Client, address: &str) -> Option<Self> {
-        let mut node = Self { address: address.to_owned(), shards: Vec::new() };
+    async fn ask(address: &str) -> Option<Self> {
+        let client = builder([address]).connect_timeout(ANSWER_TIMEOUT / 2).connect_lazily().ok()?;
+        let mut node = Self { client: client.clone(), address: address.to_owned(), shards: Vec::new() };
         for shard in 0.. {
             let summary = client.copies(address, &CopiesRequest { shard, ..CopiesRequest::default() }).await.ok()?;
             let is_last = shard + 1 >= summary.shards;
