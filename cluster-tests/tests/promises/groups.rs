@@ -114,12 +114,14 @@ async fn gap_notice_is_resent_until_a_member_confirms_it(workers: u16) {
     }
     let mut a = member(2).await;
     let gap = a.gaps().await.remove(0);
-    a.leave().await;
+    // Without `leave`, the group would keep the notice for this member for 3 s.
+    a.send(Request::Settle(Settle { epoch: a.epoch, leave: true, ..Settle::default() }));
+    a.end().await;
     let mut b = member(3).await;
     let gaps = b.gaps().await;
     assert!(gaps.contains(&gap), "{gap:?} is not in {gaps:?}");
-    b.send(Request::Settle(Settle { epoch: b.epoch, gaps, ..Settle::default() }));
-    b.leave().await;
+    b.send(Request::Settle(Settle { epoch: b.epoch, gaps, leave: true, ..Settle::default() }));
+    b.end().await;
     let mut c = member(4).await;
     assert!(!c.gaps().await.contains(&gap), "the group resends the confirmed {gap:?}");
     c.leave().await;
