@@ -75,6 +75,16 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_name = "N", requires = "members", default_value_t = 1_024, value_parser = clap::value_parser!(u16).range(1..=16_384))]
     pub credit: u16,
 
+    /// With --members: enqueue jobs, each with a name of its own, instead of pushing messages.
+    #[arg(long, requires = "members", conflicts_with_all = ["jetstream", "valkey", "mqtt", "copier"])]
+    pub enqueue: bool,
+
+    /// With --members: measure a queue with this many jobs, which are all due after --seconds. Prints the times to add
+    /// and to deliver them, and the times of single calls.
+    #[arg(long, value_name = "N", requires = "members", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(conflicts_with_all = ["jetstream", "valkey", "mqtt", "copier", "mode", "messages", "publishers"])]
+    pub scheduled: Option<u64>,
+
     /// With --members: the kind of JetStream's consumer.
     #[arg(long, value_enum, requires_all = ["members", "jetstream"], default_value_t = Consumer::Pull)]
     pub consumer: Consumer,

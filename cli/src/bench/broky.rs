@@ -3,6 +3,7 @@
 //! The client sends each message to its vbucket's leader. `--read-from` decides which node subscribers read from. The
 //! keys and the pattern are the same as in the NATS benchmark. With several keys, the pattern has a wildcard.
 
+mod jobs;
 mod members;
 mod request;
 
@@ -16,6 +17,8 @@ use broky_client::{
 };
 use broky_proto::system::group_partition;
 
+use self::jobs::Enqueuer;
+pub(crate) use self::jobs::measure_scheduled;
 use self::members::Members;
 use self::request::{Requester, Responder};
 use super::args::{ReadFrom, name_of};
@@ -94,6 +97,9 @@ impl Target for Broky {
 
     async fn publisher(&self) -> Result<Publisher> {
         let client = self.connect(&self.plan.addresses, 1).await?;
+        if self.plan.enqueues {
+            return Ok(Publisher::Enqueuer(Enqueuer::new(client, self.group_name().await?, self.plan.size)));
+        }
         let mut options = ProducerOptions { message_bytes_max: usize::MAX, ..ProducerOptions::default() };
         if let Some(bytes) = self.plan.asked_batch_bytes {
             options.batch_bytes_max = bytes;
@@ -102,7 +108,8 @@ impl Target for Broky {
         tokio::spawn(report_back_pressure(Arc::downgrade(&producer)));
         let payload = vec![b'.'; self.plan.size];
         let subject = Subject::new(self.plan.keys);
-        Ok(Publisher { producer, payload, subject, confirms: self.plan.confirms, _ticket: None, _client: client })
+        let confirms = self.plan.confirms;
+        Ok(Publisher::Pusher(Pusher { producer, payload, subject, confirms, _ticket: None, _client: client }))
     }
 
     async fn subscribers(&self, count: usize) -> Result<Vec<Subscriber>> {
@@ -166,8 +173,30 @@ async fn report_back_pressure(producer: Weak<Producer>) {
     }
 }
 
+/// Pushes messages, or with `--enqueue` enqueues jobs.
+pub(crate) enum Publisher {
+    Pusher(Pusher),
+    Enqueuer(Enqueuer),
+}
+
+impl Publish for Publisher {
+    async fn publish(&mut self, outgoing: &mut Outgoing<'_>) -> Result<()> {
+        match self {
+            Self::Pusher(pusher) => pusher.publish(outgoing).await,
+            Self::Enqueuer(enqueuer) => enqueuer.publish(outgoing).await,
+        }
+    }
+
+    async fn finish(&mut self) -> Result<()> {
+        match self {
+            Self::Pusher(pusher) => pusher.finish().await,
+            Self::Enqueuer(enqueuer) => enqueuer.finish().await,
+        }
+    }
+}
+
 /// A producer with its own connection.
-pub(crate) struct Publisher {
+pub(crate) struct Pusher {
     producer: Arc<Producer>,
     payload: Vec<u8>,
     subject: Subject,
@@ -177,7 +206,7 @@ pub(crate) struct Publisher {
     _client: Client,
 }
 
-impl Publish for Publisher {
+impl Publish for Pusher {
     async fn publish(&mut self, outgoing: &mut Outgoing<'_>) -> Result<()> {
         while let Some(stamp) = outgoing.take() {
             stamp.write_to(&mut self.payload);

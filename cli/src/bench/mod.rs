@@ -11,7 +11,7 @@
 //! - Requests: like one message in flight, but a responder sends each message back to its publisher.
 //!
 //! With `--members`, the subscriber is a consumer group: each message reaches one of the members, which acknowledges
-//! it.
+//! it. `--scheduled` is a measurement of its own, for broky alone: see `broky/jobs.rs`.
 //!
 //! Publishers never run ahead of the slowest subscriber by more than a [`window`]. Some brokers drop messages for slow
 //! subscribers. Without the window, the benchmark would measure them while they lose messages.
@@ -63,6 +63,9 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
         return copier::serve(address);
     }
     let plan = Plan::new(args)?;
+    if let Some(count) = args.scheduled {
+        return broky::measure_scheduled(plan, count, args.json);
+    }
     let machine = machine::Machine::probe();
     let work = match plan.broker {
         Broker::Broky => worker::work::<broky::Broky>,

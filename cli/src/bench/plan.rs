@@ -85,6 +85,8 @@ pub(crate) struct Plan {
     pub(crate) keys: usize,
     pub(crate) has_key_per_publisher: bool,
     pub(crate) confirms: bool,
+    /// Whether publishers enqueue named jobs, and push no messages.
+    pub(crate) enqueues: bool,
     pub(crate) prints_marks: bool,
     pub(crate) length: Length,
     pub(crate) warmup: Duration,
@@ -161,6 +163,7 @@ impl Plan {
             keys: usize::from(args.keys),
             has_key_per_publisher: args.key_per_publisher,
             confirms: args.confirm,
+            enqueues: args.enqueue,
             prints_marks: args.marks,
             length: args.messages.map_or(Length::Time(args.seconds), Length::Messages),
             warmup: args.warmup,

@@ -52,6 +52,7 @@ struct Parameters {
     members: Option<u16>,
     /// Number of messages that each member can hold without an acknowledgement.
     credit: Option<u16>,
+    enqueue: bool,
     subscribers_per_connection: usize,
     size: usize,
     keys: usize,
@@ -80,6 +81,7 @@ impl Parameters {
             subscribers: plan.subscribers,
             members: plan.group.map(|group| group.members),
             credit: plan.group.map(|group| group.credit),
+            enqueue: plan.enqueues,
             subscribers_per_connection: plan.subscribers_per_connection,
             size: plan.size,
             keys: plan.keys,
