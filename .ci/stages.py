@@ -104,11 +104,12 @@ TABLE = [
     Stage("ipv6", GATE, WAITS, "the test that needs IPv6",
           "cargo test --workspace --test commands --test processes -- --ignored ipv6",
           needs=("clippy",), tools=("linux", "ipv6"), locks="debug", variables=CLIPPY),
-    Stage("chaos", GATE, STRAINS, "fifteen chaos scenarios of 15 seconds", f"""
+    Stage("chaos", GATE, STRAINS, "sixteen chaos scenarios of 15 seconds", f"""
           {SHORT_CHAOS} --tls --scenario bounce
           BROKY_GRPC_ONLY=1 {SHORT_CHAOS} --scenario pause --scenario replace
           {SHORT_CHAOS} --scenario overlap --scenario total
           {SHORT_CHAOS} --scenario backlog --scenario changes --scenario counter --scenario mqtt
+          {SHORT_CHAOS} --workers 4 --scenario names
           {SHORT_CHAOS} --scenario zone --scenario saturated --scenario cut-link --scenario power
           {SHORT_CHAOS} --workers 1,4,16 --scenario churn
           {SHORT_CHAOS} --workers 1 --scenario partition""", needs=("clippy", "build-release"), tools=("linux",)),
@@ -231,7 +232,7 @@ TABLE = [
     Stage("bench-scripts", LONG, STRAINS, "one brief run of each benchmark script; its figures count for nothing", f"""
           python3 -m zipfile --extract {FAST_WHEEL}/*.whl target/ci/package; export PYTHONPATH=$PWD/target/ci/package
           scripts/bench/groups --binary {BROKY} --old {OLD} --runs 1 --values 10000
-          scripts/bench/jobs --binary {BROKY} --quick
+          scripts/bench/jobs --binary {BROKY} --old {OLD} --quick
           scripts/bench/python --binary {BROKY} --runs 1
           scripts/bench/reads --binary {BROKY} --calls 500
           scripts/bench/counts --broky {BROKY} --shapes 3x1 --works alone --seconds 1

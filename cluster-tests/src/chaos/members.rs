@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use broky_client::{Client, GroupError, GroupEvent, GroupMember, GroupMessage, GroupStart};
 use broky_proto::id::{Lineage, Token, VBucketCount};
+use broky_proto::system::group_partition;
 use broky_ring::lineage::STRETCH_BITS;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -346,9 +347,14 @@ impl Arena {
     /// # Errors
     /// When no node answers.
     pub async fn coordinator(&mut self) -> Result<usize, HarnessError> {
+        self.coordinator_of(GROUP).await
+    }
+
+    /// Like [`Arena::coordinator`], for any group.
+    pub(super) async fn coordinator_of(&mut self, group: &str) -> Result<usize, HarnessError> {
         let map = self.map().await?;
         let vbucket = VBucketCount::new(self.setup.cluster.vbuckets)
-            .map(|all| all.vbucket_of(Token::of(RECORDS.as_bytes(), b"")));
+            .map(|all| all.vbucket_of(Token::of(group_partition(group).as_bytes(), b"")));
         let leader = vbucket.and_then(|vbucket| map.vbucket(vbucket)?.leader);
         let name = leader.and_then(|leader| map.node(leader.node)).map(|node| node.name.clone());
         let known = self.cluster.running().find(|(_, node)| Some(&node.name) == name.as_ref()).map(|(at, _)| at);

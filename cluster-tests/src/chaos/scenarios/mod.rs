@@ -18,6 +18,7 @@ mod last_replica;
 mod late_add;
 mod memory;
 mod mqtt;
+mod names;
 mod one_way;
 mod overlap;
 mod partition;
@@ -66,6 +67,7 @@ pub const SCENARIOS: &[Scenario] = &[
     backlog::SCENARIO,
     changes::SCENARIO,
     counter::SCENARIO,
+    names::SCENARIO,
     mqtt::SCENARIO,
     jitter::SCENARIO,
     slow::SCENARIO,
