@@ -9,10 +9,12 @@
 //! fits into a group with the same options.
 //!
 //! *History* is the messages from before the group's creation or last seek. The coordinator reads it faster than any
-//! member works. So while it reads history, it pauses at the limit, and drops nothing.
+//! member works. So while it reads history, it pauses at the limit, and drops nothing. But no member makes room in a backlog of
+//! parked jobs alone. With `drop_oldest`, such a backlog drops the dead letters beyond its limit, and reads on within the margin.
 
 use std::time::Duration;
 
+use broky_proto::id::{Offset, VBucketId};
 use broky_proto::limits::BACKLOG_OVERHEAD_BYTES;
 use broky_proto::time::Timestamp;
 
@@ -67,6 +69,8 @@ pub(crate) struct Excess {
     pub(crate) bytes: usize,
     /// Scheduled jobs may give up at most this many of them.
     pub(crate) scheduled_bytes: usize,
+    /// The scheduled jobs that have arrived beyond the limit.
+    pub(crate) scheduled_arrivals: Vec<(VBucketId, Offset)>,
     /// Whether other groups are the cause: see [`Room::is_short`].
     pub(crate) is_short: bool,
 }
@@ -79,6 +83,8 @@ pub(crate) struct Limit {
     excess_bytes: usize,
     /// The part of them that has arrived in scheduled jobs.
     scheduled_excess_bytes: usize,
+    /// Those jobs.
+    scheduled_arrivals: Vec<(VBucketId, Offset)>,
     /// The group counts as reading history until this many bytes of newer messages have arrived in a row. Shards finish
     /// their history at different times.
     history_bytes: usize,
@@ -184,6 +190,7 @@ impl Limit {
             self.excess_bytes += excess_bytes;
             if jobs[key].kind() == Some(Kind::Scheduled) {
                 self.scheduled_excess_bytes += excess_bytes;
+                self.scheduled_arrivals.push((jobs[key].vbucket, jobs[key].offset));
             }
         }
     }
@@ -196,13 +203,16 @@ impl Limit {
     /// The bytes that the group must now drop, for the jobs that have arrived beyond the limit. `None` when it must drop
     /// nothing.
     pub(crate) fn take_excess(&mut self, jobs: &Jobs, options: &Options) -> Option<Excess> {
-        self.excess_bytes = self.excess_bytes.min(jobs.backlog_bytes().saturating_sub(self.bytes_max(options)));
+        let over_bytes = jobs.backlog_bytes().saturating_sub(self.bytes_max(options));
+        self.excess_bytes = if self.is_clogged(jobs, options) { over_bytes } else { self.excess_bytes.min(over_bytes) };
+        let scheduled_arrivals = std::mem::take(&mut self.scheduled_arrivals);
         let scheduled_bytes = std::mem::take(&mut self.scheduled_excess_bytes);
         if options.when_full == WhenFull::Reject {
             return None;
         }
         let bytes = std::mem::take(&mut self.excess_bytes);
-        (self.room.may_save && bytes > 0).then_some(Excess { bytes, scheduled_bytes, is_short: self.room.is_short })
+        let is_short = self.room.is_short;
+        (self.room.may_save && bytes > 0).then_some(Excess { bytes, scheduled_bytes, scheduled_arrivals, is_short })
     }
 
     /// The bytes of enqueued jobs for which the backlog has room.
@@ -234,6 +244,12 @@ impl Limit {
     fn is_paused(&self, jobs: &Jobs, options: &Options) -> bool {
         let limit = self.bytes_max(options);
         let has_margin = options.when_full == WhenFull::DropOldest || self.excess_bytes < limit / 2 + MARGIN_BYTES;
-        jobs.backlog_bytes() >= limit && (self.history_bytes > 0 || !self.room.may_save || !has_margin)
+        let may_pass = || self.is_clogged(jobs, options) && jobs.backlog_bytes() < self.restore_bytes_max(options);
+        jobs.backlog_bytes() >= limit && (self.history_bytes > 0 && !may_pass() || !self.room.may_save || !has_margin)
+    }
+
+    /// Whether a group that may drop jobs reads history, and has none that a member could take.
+    fn is_clogged(&self, jobs: &Jobs, options: &Options) -> bool {
+        self.history_bytes > 0 && options.when_full == WhenFull::DropOldest && jobs.backlog().jobs == jobs.parked_len()
     }
 }

@@ -47,7 +47,8 @@ pub(crate) fn enforce_limit(life: &mut Lifecycle<'_>, limit: &mut Limit) {
     let bytes = over(life).min(excess.scheduled_bytes);
     // When other groups have taken the room, the jobs that this group has accepted before must not pay for that.
     let scheduled = if excess.is_short {
-        life.jobs.newest_victims(Kind::Scheduled, bytes)
+        let newest = excess.scheduled_arrivals.iter().rev();
+        life.jobs.victims(newest.filter_map(|(id, offset)| life.progress.find_unsettled(*id, *offset)), None, bytes)
     } else {
         life.jobs.oldest_victims(Kind::Scheduled, bytes)
     };

@@ -76,10 +76,6 @@ impl Jobs {
         self.backlog.arrivals.iter(&self.all)
     }
 
-    pub(super) fn arrivals_backwards(&self) -> impl Iterator<Item = Key<Job>> {
-        std::iter::successors(self.backlog.arrivals.last(), |key| self.backlog.arrivals.previous(&self.all, *key))
-    }
-
     pub(crate) fn first_arrival(&self) -> Option<Key<Job>> {
         self.backlog.arrivals.first()
     }

@@ -63,17 +63,18 @@ impl Jobs {
         self.victims(std::iter::successors(next, |key| self.next_arrival(*key)), Some(kind), bytes)
     }
 
-    /// Like [`Jobs::oldest_victims`], from the newest job backwards.
-    pub(crate) fn newest_victims(&self, kind: Kind, bytes: usize) -> Vec<Key<Job>> {
-        self.victims(self.arrivals_backwards(), Some(kind), bytes)
-    }
-
     /// The oldest dead letters that the group can drop, until they have `bytes`.
     pub(crate) fn dead_victims(&self, bytes: usize) -> Vec<Key<Job>> {
         self.victims(self.pushed_dead(), None, bytes)
     }
 
-    fn victims(&self, mut keys: impl Iterator<Item = Key<Job>>, kind: Option<Kind>, mut bytes: usize) -> Vec<Key<Job>> {
+    /// The first of these jobs that the group can drop, until they have `bytes`. `None` allows each kind.
+    pub(crate) fn victims(
+        &self,
+        mut keys: impl Iterator<Item = Key<Job>>,
+        kind: Option<Kind>,
+        mut bytes: usize,
+    ) -> Vec<Key<Job>> {
         let mut victims = Vec::new();
         while bytes > 0
             && let Some(key) = keys.next()
