@@ -22,7 +22,7 @@ fn on_all_cores<T: Send>(seeds: Range<u64>, work: impl Fn(u64) -> T + Sync) -> V
 
 /// The options of a seed, with a control plane that outlives all nodes.
 fn without_voters(seed: u64) -> Options {
-    Options { voters: 0, power_every_ms: 0, ..Options::of(seed) }
+    Options { voters: 0, power_every_ms: 0, ..Options::without_desk(seed) }
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn member_that_comes_and_goes_during_an_idle_end_keeps_the_group() {
 
 #[test]
 fn long_catch_up_on_a_narrow_link_counts_as_progress() {
-    assert_eq!(sim::run(&Options::of(59_201_857), How::default()).failure, None);
+    assert_eq!(sim::run(&Options::without_desk(59_201_857), How::default()).failure, None);
 }
 
 #[test]
@@ -147,6 +147,19 @@ fn everything_that_can_happen_does_and_breaks_no_rule() {
     let counts =
         [processed, redelivered, dead_letters, restored, dropped, rejected, changes, returned, pauses, idle_ends];
     assert!(counts.into_iter().all(|count| count > 0), "{all}");
+}
+
+#[test]
+fn jobs_leave_only_for_allowed_reasons_and_every_case_occurs() {
+    let coverages = on_all_cores(0..12, |seed| {
+        let plain = Options { nodes: 3, replicas: 3, kill_every_ms: 4_000, total_every_ms: 0, ..Options::plain(seed) };
+        let report = sim::run(&plain.with_desk(), How::default());
+        assert_eq!(report.failure, None, "{}", report.options);
+        report.coverage
+    });
+    let mut all = Coverage::default();
+    coverages.iter().for_each(|coverage| all.add(coverage));
+    assert_eq!(all.desk.missing(), [""; 0], "{}", all.desk);
 }
 
 #[cfg(test)]

@@ -27,6 +27,7 @@ mod census;
 mod checks;
 mod clocks;
 mod control;
+mod desk;
 mod faults;
 mod frames;
 mod glue;
@@ -62,6 +63,7 @@ use std::time::Duration;
 pub use self::accidents::Accident;
 pub use self::census::{Census, census};
 pub use self::checks::{Coverage, GroupCoverage};
+pub use self::desk::DeskCoverage;
 pub use self::options::Options;
 pub use self::record::{judge, write};
 pub use self::rng::Rng;
@@ -242,7 +244,7 @@ impl World {
     fn progress(&self) -> (u64, u64, u64, u64) {
         let read = self.readers.iter().map(|reader| reader.received + reader.missed).sum::<u64>();
         let read = read + self.checks.coverage.mqtt.received();
-        let processed = self.checks.coverage.groups.processed + self.checks.coverage.taken;
+        let processed = self.checks.coverage.groups.processed + self.checks.coverage.taken + self.desk.begun;
         (self.checks.coverage.acked, read, processed, self.network.parts)
     }
 }

@@ -123,6 +123,8 @@ pub struct Options {
     pub stop_every_ms: u64,
     /// The mean time between two steps of the shop, in milliseconds. With 0, the run has none.
     pub shop_every_ms: u64,
+    /// The mean time between two steps of the desk, in milliseconds. A run has none with 0, or with other groups, the shop or MQTT.
+    pub desk_every_ms: u64,
     /// The number of MQTT clients. With 0, the workers have no MQTT brokers.
     pub mqtt_clients: u64,
     /// The mean time between two steps of each MQTT client, in milliseconds. A client publishes at about every eighth step.
@@ -145,6 +147,13 @@ impl Options {
     /// Derives random options from a seed.
     #[must_use]
     pub fn of(seed: u64) -> Self {
+        let options = Self::without_desk(seed);
+        if Rng::stream(seed, "desk options").chance(200) { options.with_desk() } else { options }
+    }
+
+    /// The options of a seed that does not run the desk.
+    #[must_use]
+    pub fn without_desk(seed: u64) -> Self {
         let plain = Self::plain(seed);
         let mut rng = Rng::stream(seed, "shop options");
         let mut of_mqtt = Rng::stream(seed, "mqtt options");
@@ -169,7 +178,30 @@ impl Options {
         }
     }
 
-    /// The options of a seed, without MQTT, the shop, planned stops, voters and losses of power.
+    /// These options with the desk in place of the groups, the shop and MQTT, and with little other load.
+    #[must_use]
+    pub fn with_desk(self) -> Self {
+        let mut rng = Rng::stream(self.seed, "desk load");
+        Self {
+            desk_every_ms: rng.between(40, 80),
+            groups: 0,
+            shop_every_ms: 0,
+            mqtt_clients: 0,
+            group_idle_ms: rng.pick(&[1_000, 3_000, 7 * 86_400_000]).unwrap(),
+            // Groups compete for memory only at the nodes that have their copies.
+            nodes: self.nodes.min(4),
+            shards: self.shards.min(2),
+            producers: 1,
+            readers: 1,
+            push_every_ms: self.push_every_ms.max(100),
+            payload_bytes: self.payload_bytes.min(100),
+            link_bytes_per_ms: self.link_bytes_per_ms * 20,
+            seconds: self.seconds.min(20),
+            ..self
+        }
+    }
+
+    /// The options of a seed, without MQTT, the shop, the desk, planned stops, voters and losses of power.
     #[must_use]
     pub fn plain(seed: u64) -> Self {
         let mut rng = Rng::stream(seed, "options");
@@ -194,6 +226,7 @@ impl Options {
             seed,
             stop_every_ms: 0,
             shop_every_ms: 0,
+            desk_every_ms: 0,
             mqtt_clients: 0,
             mqtt_step_ms: 100,
             mqtt_queue_bytes: 16 << 20,
@@ -274,7 +307,12 @@ impl Options {
 
     /// Whether the workers coordinate groups, and push records.
     pub(super) fn has_records(&self) -> bool {
-        self.groups + self.shop_every_ms + self.mqtt_clients > 0
+        self.groups + self.shop_every_ms + self.mqtt_clients + self.desk_every_ms > 0
+    }
+
+    /// Whether the desk runs. The rules of the other owners of records do not allow for its lack of memory.
+    pub(super) fn has_desk(&self) -> bool {
+        self.desk_every_ms > 0 && self.groups + self.shop_every_ms + self.mqtt_clients == 0
     }
 
     /// Whether the nodes have data directories.
@@ -288,7 +326,7 @@ impl Options {
         Copies { replicas: small(self.replicas), min_isr: small(self.min_isr) }
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 59] {
+    fn fields(&mut self) -> [(&'static str, &mut u64); 60] {
         [
             ("nodes", &mut self.nodes),
             ("shards", &mut self.shards),
@@ -341,6 +379,7 @@ impl Options {
             ("zones", &mut self.zones),
             ("stop_every_ms", &mut self.stop_every_ms),
             ("shop_every_ms", &mut self.shop_every_ms),
+            ("desk_every_ms", &mut self.desk_every_ms),
             ("mqtt_clients", &mut self.mqtt_clients),
             ("mqtt_step_ms", &mut self.mqtt_step_ms),
             ("mqtt_queue_bytes", &mut self.mqtt_queue_bytes),
@@ -391,7 +430,7 @@ mod tests {
         let mut again = Options { seed: 7, ..Options::of(8) };
         options.to_string().split(' ').skip(1).for_each(|assignment| again.set(assignment).unwrap());
         assert_eq!(again, options);
-        assert_eq!(options.to_string().split(' ').count(), 60);
+        assert_eq!(options.to_string().split(' ').count(), 61);
         assert!(again.set("nodes").is_err() && again.set("nodes=x").is_err() && again.set("node=1").is_err());
     }
 }

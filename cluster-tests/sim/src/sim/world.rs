@@ -11,6 +11,7 @@ use broky_ring::member::BootId;
 
 use super::How;
 use super::checks::Checks;
+use super::desk::Desk;
 use super::faults::{Fault, Nemesis};
 use super::groups::Groups;
 use super::inbox::Sender;
@@ -75,6 +76,7 @@ pub(super) enum Event {
     /// A member of a consumer group runs its periodic step.
     Member(usize),
     Shop,
+    Desk,
     /// A worker drives its MQTT broker.
     Broker(WorkerId, u64),
     /// The MQTT clients run their periodic step.
@@ -116,6 +118,7 @@ pub(super) struct World {
     pub(super) readers: Vec<Reader>,
     pub(super) groups: Groups,
     pub(super) shop: Shop,
+    pub(super) desk: Desk,
     pub(super) mqtt: Mqtt,
     pub(super) nemesis: Nemesis,
     pub(super) checks: Checks,
@@ -161,6 +164,7 @@ impl World {
             readers: Vec::new(),
             groups: Groups::new(seed),
             shop: Shop::new(options),
+            desk: Desk::new(options),
             mqtt: Mqtt::new(options, how),
             nemesis: Nemesis::new(seed),
             checks: Checks::new(vbuckets),
@@ -175,6 +179,7 @@ impl World {
         }
         world.add_groups();
         world.step_shop();
+        world.step_desk();
         world.schedule.after(WATCH, Event::Watch);
         world
     }
@@ -275,6 +280,7 @@ impl World {
             Event::Reader(at) => self.read(at),
             Event::Member(at) => self.take_part(at),
             Event::Shop => self.step_shop(),
+            Event::Desk => self.step_desk(),
             Event::Fleet => self.step_fleet(),
             Event::Operator(group) => self.change_group(group),
             Event::Fault(fault) => self.strike(fault),
@@ -376,6 +382,7 @@ fn facts(event: &Event) -> [u64; 4] {
         Event::Mend(fault) => [14, fault.code(), 0, 0],
         Event::Group(at, life) => [16, at.code(), *life, 0],
         Event::Shop => [22, 0, 0, 0],
+        Event::Desk => [25, 0, 0, 0],
         Event::Broker(at, life) => [23, at.code(), *life, 0],
         Event::Fleet => [24, 0, 0, 0],
         Event::Operator(group) => [21, number(*group), 0, 0],

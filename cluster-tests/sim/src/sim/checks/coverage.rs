@@ -3,6 +3,7 @@
 use std::fmt;
 
 use crate::mqtt::MqttCoverage;
+use crate::sim::desk::DeskCoverage;
 
 /// Counts of the events in a run.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -74,6 +75,8 @@ pub struct Coverage {
     pub loaded: u64,
     /// Counts of the events of consumer groups.
     pub groups: GroupCoverage,
+    /// Counts of the events of the desk.
+    pub desk: DeskCoverage,
     /// Counts of the events of MQTT clients.
     pub mqtt: MqttCoverage,
 }
@@ -152,6 +155,7 @@ impl Coverage {
         // of 2^40. So a single gap can span about 2^40 offsets.
         self.missed = self.missed.saturating_add(other.missed);
         self.groups.add(&other.groups);
+        self.desk.add(&other.desk);
         self.mqtt.add(&other.mqtt);
     }
 }
@@ -203,6 +207,7 @@ impl fmt::Display for Coverage {
             f,
             "{values} values, {unmet} conditions failed, {reads} reads, {taken} jobs taken, {loaded} saved copies loaded; "
         )?;
+        write!(f, "desk: {}; ", self.desk)?;
         write!(f, "mqtt: {}; {} frames overtook others; ", self.mqtt, self.overtaking)?;
         let Self { power_losses, refoundings, doubts, rollbacks, new_clusters, continued, .. } = self;
         write!(f, "{power_losses} losses of power, {refoundings} re-foundings ({doubts} in doubt, ")?;

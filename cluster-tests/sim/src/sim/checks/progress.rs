@@ -19,6 +19,7 @@ impl World {
             .map(|words| ("progress", words))
             .or_else(unsettled)
             .or_else(|| self.shop.unrest())
+            .or_else(|| self.unrest_of_desk())
             .or_else(|| self.unrest_of_mqtt())
     }
 

@@ -11,6 +11,7 @@ use broky_shard::Shard;
 use prost::Message as _;
 
 use super::{Broken, Checks, Place};
+use crate::sim::desk::Desk;
 use crate::sim::message::{DEAD_LETTERS, RECORDS};
 use crate::sim::shop::Shop;
 use crate::sim::worker::WorkerId;
@@ -32,7 +33,7 @@ struct Held {
     place: Place,
     key: Vec<u8>,
     payload: Vec<u8>,
-    /// The whole message, if a group's coordinator or the shop pushed it. `None` for a producer's message.
+    /// The whole message, if a group's coordinator, the shop or the desk pushed it. `None` for a producer's message.
     of_group: Option<v1::Message>,
 }
 
@@ -80,6 +81,8 @@ pub(super) fn look(world: &mut World, worker: WorkerId) -> Result<(), Broken> {
             world.checks.place(id, place).map_err(|(rule, words)| (rule, format!("node {at}: {words}")))?;
             if let Some(message) = of_group.as_ref().filter(|_| Shop::has_key(&key)) {
                 world.see_in_shop(place, message)?;
+            } else if let Some(message) = of_group.as_ref().filter(|_| Desk::has_key(&key)) {
+                world.desk.note_committed(vbucket, message);
             } else if let Some(message) = of_group {
                 let Checks { groups, offsets, .. } = &mut world.checks;
                 groups.see(offsets, place, &message)?;
@@ -109,7 +112,8 @@ fn read(shard: &Shard, vbucket: VBucketId, lineage: u64, from: u64, to: u64) -> 
                     let place = Place { vbucket, lineage, epoch: fields.epoch, offset: fields.offset };
                     let key = fields.key.of(message).to_vec();
                     let is_of_group = key.starts_with(RECORDS.as_bytes()) || key.starts_with(DEAD_LETTERS.as_bytes());
-                    let of_group = (is_of_group || Shop::has_key(&key)).then(|| v1::Message::decode(message).unwrap());
+                    let is_judged = is_of_group || Shop::has_key(&key) || Desk::has_key(&key);
+                    let of_group = is_judged.then(|| v1::Message::decode(message).unwrap());
                     held.push(Held { place, key, payload: fields.payload.of(message).to_vec(), of_group });
                 }
             }

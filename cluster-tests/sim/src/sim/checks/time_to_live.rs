@@ -13,6 +13,7 @@ use broky_proto::time::Timestamp;
 use broky_proto::wire::{Fields, Push, stored_messages};
 
 use super::{Broken, Checks, MessageId};
+use crate::sim::desk::Desk;
 use crate::sim::shop::Shop;
 
 const RULE: &str = "time to live";
@@ -48,12 +49,11 @@ impl TimeToLive {
 
     /// Notes that a shard gets these messages to store.
     pub(in crate::sim) fn note_offered(&mut self, request: &[u8], push: &Push) {
-        for entry in push
-            .entries
-            .iter()
-            .filter(|entry| entry.is_timed && !Shop::has_key(entry.key.of(entry.message.of(request))))
-        {
+        for entry in push.entries.iter().filter(|entry| entry.is_timed) {
             let message = entry.message.of(request);
+            if Shop::has_key(entry.key.of(message)) || Desk::has_key(entry.key.of(message)) {
+                continue;
+            }
             let fields = Fields::scan(message).unwrap();
             let end = self.now.plus(Duration::from_millis(fields.ttl_ms.into()));
             self.ends.entry(MessageId::of(fields.payload.of(message)).unwrap()).or_insert((end, end)).1 = end;

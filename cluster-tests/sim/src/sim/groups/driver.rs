@@ -10,10 +10,12 @@ use broky_proto::error::Refusal;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::PushResponse;
 use broky_shard::{Collector, Shard};
+use bytes::Bytes;
 
-use super::host::SimHost;
+use super::host::{SimHost, SimShard};
 use super::observer::Observer;
 use crate::sim::checks::View;
+use crate::sim::desk::Scene;
 use crate::sim::records::Ticket;
 use crate::sim::streams::StreamId;
 use crate::sim::worker::WorkerId;
@@ -121,7 +123,8 @@ impl World {
         // The first processes store pages, as in a cluster with an older node, unless the seed is even.
         let knows_tables = self.nodes[at.node].life > 1
             || self.options.seed.is_multiple_of(2)
-            || self.options.shop_every_ms + self.options.mqtt_clients > 0;
+            || self.options.shop_every_ms + self.options.mqtt_clients > 0
+            || self.options.has_desk();
         let traffic_bytes = self.checks.coverage.acked * (self.options.payload_bytes + MESSAGE_OVERHEAD_BYTES);
         let process = self.nodes[at.node].process.as_mut().unwrap();
         let worker = &mut process.workers[usize::from(at.shard)];
@@ -132,6 +135,7 @@ impl World {
         let observer = Observer {
             has_just_resumed,
             shop: &mut self.shop,
+            desk: &mut self.desk,
             traffic_bytes,
             at,
             now: clock.now,
@@ -144,7 +148,7 @@ impl World {
             trace,
             broken: Ok(()),
         };
-        let shard = MappedShard(&worker.shard, &worker.map);
+        let shard = SimShard { real: MappedShard(&worker.shard, &worker.map), is_small: self.options.has_desk() };
         let mut host = SimHost { clock, knows_tables, shard, demands: &mut process.rounds_of_groups.demands, observer };
         let mut out = Vec::new();
         let result = input(coordinator, &mut host, &mut out);
@@ -157,10 +161,28 @@ impl World {
         result
     }
 
+    /// Passes a response to the desk. `None` ends the call.
+    fn pass_to_desk(&mut self, at: WorkerId, call: CallId, frame: Option<Bytes>) {
+        let mut scene = Scene {
+            at,
+            time: self.now(),
+            node_time: self.clock(at),
+            horizon: self.checks.time_to_live.horizon(),
+            map: self.metadata.map(),
+            coverage: &mut self.checks.coverage.desk,
+        };
+        let sound = self.desk.hear(&mut scene, (at, self.nodes[at.node].life), call, frame);
+        self.judge(sound);
+    }
+
     fn carry_out_for_group(&mut self, at: WorkerId, action: Action) {
+        let has_desk = self.options.has_desk();
         let of_shop = (self.options.shop_every_ms > 0).then(|| (at, self.nodes[at.node].life));
         let driver = &mut self.nodes[at.node].process.as_mut().unwrap().workers[usize::from(at.shard)].groups;
         match action {
+            Action::Respond(call, frame) | Action::Heartbeat(call, frame) if has_desk => {
+                self.pass_to_desk(at, call, Some(frame))
+            }
             Action::Respond(call, frame) | Action::Heartbeat(call, frame) => {
                 self.shop.workers.heard.extend(of_shop.map(|to| (to, call, Some(frame.clone()))));
                 driver
@@ -173,6 +195,9 @@ impl World {
             Action::End(call, refusal) => {
                 self.shop.workers.heard.extend(of_shop.map(|to| (to, call, None)));
                 driver.calls.remove(&call).into_iter().for_each(|id| self.pass_to_member(at, id, None));
+                if has_desk {
+                    self.pass_to_desk(at, call, None);
+                }
                 refusal.into_iter().for_each(|refusal| self.say(|| format!("{at} ends a call: {refusal}")));
             }
             Action::Records(action) => self.carry_out_for_records(at, action, Ticket::Group, Shard::set_group_bytes),

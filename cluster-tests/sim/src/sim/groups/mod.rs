@@ -31,6 +31,7 @@ pub(super) use self::calls::Call;
 pub(super) use self::driver::Driver;
 use self::member::Member;
 pub(super) use self::rounds::Rounds;
+use super::desk;
 use super::message::DEAD_LETTERS;
 use super::rng::Rng;
 use super::world::{Event, World};
@@ -134,6 +135,9 @@ impl World {
 
     /// The settings of the coordinators of a new process.
     pub(super) fn group_settings(&mut self) -> Settings {
+        if self.options.has_desk() {
+            return self.desk_settings();
+        }
         let limit = |value: u64| usize::try_from(value).ok().filter(|value| *value > 0).unwrap_or(usize::MAX);
         let message_bytes = self.options.payload_bytes + 50 + BACKLOG_OVERHEAD_BYTES as u64;
         let memory_bytes = Budget::SHARD_BYTES_MIN * usize::from(self.shards());
@@ -151,6 +155,16 @@ impl World {
             // With small requests, failovers find each part of a batch.
             request_bytes_max: self.groups.rng.pick(&[1, 200, real.request_bytes_max]).unwrap(),
             catching_up_max: self.groups.rng.pick(&[1, 2, real.catching_up_max]).unwrap(),
+            ..real
+        }
+    }
+
+    fn desk_settings(&mut self) -> Settings {
+        let real =
+            Settings::new(desk::MEMORY_BYTES, desk::MEMORY_BYTES, Duration::from_millis(self.options.group_idle_ms));
+        Settings {
+            unsaved_messages_max: self.groups.rng.pick(&[8, real.unsaved_messages_max]).unwrap(),
+            request_bytes_max: self.groups.rng.pick(&[1, real.request_bytes_max]).unwrap(),
             ..real
         }
     }

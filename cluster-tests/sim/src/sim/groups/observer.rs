@@ -9,6 +9,7 @@ use broky_ring::map::ClusterMap;
 
 use super::Spec;
 use crate::sim::checks::{Broken, Checks, Stored, View};
+use crate::sim::desk::{Desk, Scene};
 use crate::sim::shop::Shop;
 use crate::sim::trace::Trace;
 use crate::sim::worker::WorkerId;
@@ -28,6 +29,7 @@ pub(super) struct Observer<'a> {
     pub(super) views: &'a mut BTreeMap<usize, View>,
     pub(super) checks: &'a mut Checks,
     pub(super) shop: &'a mut Shop,
+    pub(super) desk: &'a mut Desk,
     pub(super) specs: &'a mut [Spec],
     /// The newest map of the control plane.
     pub(super) map: &'a ClusterMap,
@@ -49,6 +51,9 @@ impl Observer<'_> {
         ) {
             self.trace.say(self.time, || format!("group {name} at {}: {step:?}", self.at));
         }
+        if Desk::has_key(name.as_str().as_bytes()) {
+            return self.observe_for_desk(name, &step, group);
+        }
         let Some(number) = self.specs.iter().position(|spec| spec.name == *name) else {
             if let Step::Gap(vbucket, range) = step
                 && !name.to_string().starts_with(crate::mqtt::SHARE)
@@ -60,6 +65,20 @@ impl Observer<'_> {
         let sound = self.follow(number, step, group).map_err(|(rule, words)| (rule, format!("group {name}: {words}")));
         if self.broken.is_ok() {
             self.broken = sound;
+        }
+    }
+
+    fn observe_for_desk(&mut self, name: &GroupName, step: &Step<'_>, group: &Group) {
+        let mut scene = Scene {
+            at: self.at,
+            time: self.time,
+            node_time: self.now,
+            horizon: self.checks.time_to_live.horizon(),
+            map: self.map,
+            coverage: &mut self.checks.coverage.desk,
+        };
+        if self.broken.is_ok() {
+            self.broken = self.desk.observe(&mut scene, name, step, group);
         }
     }
 
@@ -143,7 +162,7 @@ impl Observer<'_> {
             Step::Sought(seek) => {
                 coverage.changes += 1;
                 self.specs[number].has_sought = true;
-                facts.note_seek(number, view, self.now, seek);
+                facts.note_seek(number, view, self.now, seek, group);
             }
         }
         Ok(())
@@ -159,7 +178,7 @@ impl Observer<'_> {
         if found.roster.is_some() {
             self.checks.coverage.groups.take_overs += 1;
             self.checks.coverage.groups.restored += found.saved().count() as u64;
-            view.take_over(self.now, &found);
+            view.take_over(self.now, &found, group);
         } else if records.iter().any(|record| record.name == "ended") {
             view.follow_loss();
         }

@@ -9,6 +9,7 @@ use broky_node::group_host::{SharedGate, holds_copy};
 use broky_node::shard_view::MappedShard;
 use broky_records::ShardView as _;
 
+use super::host::SimShard;
 use crate::sim::node::NodeTimer;
 use crate::sim::worker::WorkerId;
 use crate::sim::world::{Event, World};
@@ -54,7 +55,8 @@ impl World {
 
     fn answer_round(&mut self, node: usize, round: Round) -> Answer {
         let first = WorkerId { node, shard: 0 };
-        let room = MappedShard(&self.worker(first).shard, &self.worker(first).map).room();
+        let real = MappedShard(&self.worker(first).shard, &self.worker(first).map);
+        let room = SimShard { real, is_small: self.options.has_desk() }.room();
         let now = self.clock(first);
         let answer = self.rounds(node).leases.handle_round(now, round, room);
         self.publish_gates(node);

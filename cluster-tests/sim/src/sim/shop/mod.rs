@@ -51,7 +51,7 @@ pub(super) struct Shop {
 }
 
 /// A worker, and the number of its process.
-type Target = (WorkerId, u64);
+pub(super) type Target = (WorkerId, u64);
 
 impl Shop {
     pub(super) fn new(options: &Options) -> Self {
@@ -139,7 +139,7 @@ impl World {
     }
 
     /// The worker for a vbucket, mostly at its leader. `None` when that worker does not run.
-    fn target(&mut self, vbucket: VBucketId) -> Option<Target> {
+    pub(super) fn target(&mut self, vbucket: VBucketId) -> Option<Target> {
         let leader = self.metadata.map().vbucket(vbucket).and_then(|it| self.node_of(it.leader?));
         let any = usize::try_from(self.shop.rng.below(self.nodes.len() as u64)).unwrap();
         let node = leader.filter(|_| self.shop.rng.chance(700)).unwrap_or(any);
@@ -147,7 +147,7 @@ impl World {
             .filter(|target| self.answers(*target))
     }
 
-    fn answers(&self, (at, life): Target) -> bool {
+    pub(super) fn answers(&self, (at, life): Target) -> bool {
         let node = &self.nodes[at.node];
         node.life == life && node.process.is_some() && !self.is_held_up(at)
     }

@@ -18,7 +18,7 @@ pub(super) fn check(position: &Position, assigned: &Assignment) -> Result<(), Br
     let known = position.open.range(..position.delivered.max(offset.0));
     let same = known.filter(|(other, message)| **other != offset.0 && message.token == Some(token));
     for (other, message) in same {
-        let is_earlier = *other < offset.0;
+        let is_earlier = *other < offset.0 && !position.open[&offset.0].is_ahead;
         let problem = match &message.holder {
             Some(holder) if holder != member => format!("{holder:?} holds"),
             None if is_earlier && message.is_read() => "no member holds".to_owned(),

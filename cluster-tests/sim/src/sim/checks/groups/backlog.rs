@@ -33,7 +33,9 @@ impl Groups {
         if held == open {
             return Ok(0);
         }
-        let read = view.positions.values().flat_map(|position| position.open.range(..position.next));
+        let read = view.positions.values().flat_map(|position| {
+            position.open.iter().filter(|(offset, message)| **offset < position.next || message.is_read())
+        });
         let bytes: usize = read.map(|(_, message)| message.bytes + BACKLOG_OVERHEAD_BYTES).sum();
         let is_full = view.rules.drops && bytes > group.backlog_bytes_max();
         let mut dropped = 0;

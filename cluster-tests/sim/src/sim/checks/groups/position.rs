@@ -20,6 +20,8 @@ pub(super) struct Message {
     pub(super) has_failed: bool,
     /// Whether the coordinator is pushing the dead letter of the message.
     pub(super) is_dying: bool,
+    /// Whether a seek has kept the message ahead of the read position. It does not wait for the earlier ones that come again.
+    pub(super) is_ahead: bool,
 }
 
 /// The coordinator's position in a vbucket, and the unsettled messages there.

@@ -77,7 +77,7 @@ fn check_released(facts: &mut Facts, name: &str, saved: Saved) -> Result<(), Bro
 }
 
 /// Whether `progress` lists the message at `offset` as unsettled.
-fn is_listed(progress: &Progress, offset: u64) -> bool {
+pub(super) fn is_listed(progress: &Progress, offset: u64) -> bool {
     // Use a binary search: a record can list thousands of sorted offset ranges, and the caller checks every offset.
     let behind = progress.unsettled.partition_point(|run| run.first.0 <= offset);
     progress.unsettled[..behind].last().is_some_and(|run| offset < run.first.0 + run.count)

@@ -7,6 +7,8 @@ use broky_proto::id::{Token, VBucketId};
 use bytes::Bytes;
 use prost::Message as _;
 
+use super::records::is_listed;
+
 /// The newest value of each record of a group.
 #[derive(Clone, PartialEq, Default, Debug)]
 pub(in crate::sim) struct Stored {
@@ -97,14 +99,24 @@ impl Stored {
         unsettled.filter(|saved| self.is_passed(saved.vbucket, saved.offset))
     }
 
+    /// The messages in the chunks that a seek may have kept, although the log has them after the progress.
+    pub(super) fn perhaps_kept(&self) -> impl Iterator<Item = Saved> {
+        let unsettled = self.chunks.keys().flat_map(|number| self.unsettled_in(*number));
+        unsettled.filter(|saved| {
+            self.progress.get(&saved.vbucket).is_some_and(|it| (it.end.0..it.kept_end.0).contains(&saved.offset))
+        })
+    }
+
     /// The number of a chunk that has a record.
     pub(super) fn first_chunk(&self) -> Option<u64> {
         self.chunks.keys().chain(self.states.keys()).next().copied()
     }
 
-    /// Whether the next coordinator starts to read the log after this offset.
+    /// Whether the next coordinator starts to read the log after this offset, or passes it as one that a seek has kept.
     fn is_passed(&self, vbucket: VBucketId, offset: u64) -> bool {
-        self.progress.get(&vbucket).is_some_and(|progress| offset < progress.floor().0)
+        let is_kept =
+            |progress: &Progress| offset < progress.kept_end.min(progress.end).0 && !is_listed(progress, offset);
+        self.progress.get(&vbucket).is_some_and(|progress| offset < progress.floor().0 || is_kept(progress))
     }
 
     fn unsettled_in(&self, number: u64) -> impl Iterator<Item = Saved> {

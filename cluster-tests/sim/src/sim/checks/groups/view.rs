@@ -103,7 +103,7 @@ impl View {
     }
 
     /// Starts the view of a new coordinator from the records that the previous coordinator stored.
-    pub(in crate::sim) fn take_over(&mut self, now: Timestamp, stored: &Stored) {
+    pub(in crate::sim) fn take_over(&mut self, now: Timestamp, stored: &Stored, group: &Group) {
         let position = |progress: &Progress| {
             let listed = progress.unsettled.iter().flat_map(|run| run.first.0..run.first.0 + run.count);
             Position {
@@ -116,8 +116,11 @@ impl View {
             }
         };
         self.positions = stored.progress.iter().map(|(vbucket, progress)| (*vbucket, position(progress))).collect();
-        for Saved { vbucket, offset, token, stored_at, bytes } in stored.saved() {
-            let message = Message { token: (bytes > 0).then_some(token), bytes, stored_at, ..Message::default() };
+        let kept = stored.perhaps_kept().filter(|saved| group.is_unsettled(saved.vbucket, Offset(saved.offset)));
+        for Saved { vbucket, offset, token, stored_at, bytes } in stored.saved().chain(kept) {
+            let is_ahead = offset >= self.position(vbucket).next;
+            let message =
+                Message { token: (bytes > 0).then_some(token), bytes, stored_at, is_ahead, ..Message::default() };
             self.position(vbucket).open.insert(offset, message);
         }
         let roster = stored.roster.as_ref().unwrap();
