@@ -114,6 +114,10 @@ impl From<OpenError> for GroupChangeError {
                 {
                     Self::Unsupported(format!("this needs version 0.5.0 at all nodes: {message}"))
                 }
+                // The client never enqueues no job. An older node removes the jobs from a request that it forwards.
+                ErrorCode::Malformed if message.ends_with(" jobs, not 0") => {
+                    Self::Unsupported("this needs version 0.5.0 at all nodes".to_owned())
+                }
                 code => Self::Refused { code, reason: message },
             },
             OpenError::Refused(error) => Self::InvalidResponse(error.to_string()),
