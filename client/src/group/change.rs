@@ -30,7 +30,7 @@ use crate::transport::{CallError, ConnectError, Method};
 pub enum GroupSeek {
     /// The group continues with the oldest messages in its backlog and in the nodes' memory, including settled ones.
     Earliest,
-    /// The group drops its waiting messages, and continues with new ones. Each seek keeps the scheduled jobs and the dead letters.
+    /// The group drops its waiting messages, and continues with new ones. Each seek keeps scheduled jobs and dead letters.
     Live,
     /// The group continues with the messages that were stored at this time or later.
     Since(SystemTime),
@@ -113,10 +113,6 @@ impl From<OpenError> for GroupChangeError {
                     if message.ends_with("has no known action") || message.ends_with("unknown group option `rate`") =>
                 {
                     Self::Unsupported(format!("this needs version 0.5.0 at all nodes: {message}"))
-                }
-                // The client never enqueues no job. An older node removes the jobs from a request that it forwards.
-                ErrorCode::Malformed if message.ends_with(" jobs, not 0") => {
-                    Self::Unsupported("this needs version 0.5.0 at all nodes".to_owned())
                 }
                 code => Self::Refused { code, reason: message },
             },

@@ -62,7 +62,7 @@ pub enum EnqueueOutcome {
 #[non_exhaustive]
 pub enum EnqueueError {
     /// No group has this name. Start a worker, create the queue, or use [`Enqueue::create`].
-    #[error("{0}; start a worker first, or let the call create the queue")]
+    #[error("{0}; start a worker first, or create the queue")]
     NoQueue(String),
     /// The backlog of the group is full. The text names the cause and the cure. Retry later.
     #[error("{0}")]
@@ -184,7 +184,7 @@ impl Enqueue {
         self
     }
 
-    /// Creates the queue if it does not exist, as [`Client::create_queue`] does. That needs the permissions of a worker.
+    /// Creates the queue if it does not exist, as [`Client::create_queue`] does. That needs the permissions to push and to work.
     pub fn create(mut self) -> Self {
         self.creates = true;
         self

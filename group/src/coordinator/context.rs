@@ -102,7 +102,7 @@ impl Context<'_> {
     /// time to answer.
     pub(super) fn await_queues(&self, since: Timestamp) -> Option<Result<(), Refusal>> {
         let support = self.host.knows_queues();
-        let checked = || support.check_version("0.5.0").map_err(|it| self.refusal(it.code, it.reason));
+        let checked = || support.check_queues().map_err(|it| self.refusal(it.code, it.reason));
         (support != Support::Unknown || self.now().since(since) >= UPGRADED_WAIT).then(checked)
     }
 

@@ -16,6 +16,7 @@ use super::receipt::Receipts;
 use super::request::{refusal, stated};
 use crate::members::Lease;
 use crate::options::{GroupName, Stated};
+use crate::rounds::Support;
 
 /// A valid request.
 pub(super) struct JobsAsked {
@@ -69,6 +70,14 @@ impl JobsAsked {
         stated.is_queue = request.is_queue;
         let rights = request.rights.take();
         let is_stale = request.stale;
+        // An older node removes the jobs and the name from a request that it forwards.
+        if matches!(request.action(), JobsAction::Enqueue | JobsAction::Cancel | JobsAction::Get)
+            && request.new_jobs.is_empty()
+            && request.name.is_empty()
+            && host.knows_queues() == Support::Partial
+        {
+            Support::Partial.check_queues().map_err(|it| refusal(it.code, group, it.reason))?;
+        }
         let task = Task::parse(request, Receipts::of(host.shard().cluster(), group));
         Ok(Self {
             task: task.map_err(|reason| refusal(ErrorCode::Malformed, group, reason))?,

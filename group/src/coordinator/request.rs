@@ -168,11 +168,13 @@ impl Asked {
     pub(super) fn define(&self, cx: &Context<'_>, since: Timestamp) -> Option<Result<Options, Refusal>> {
         let (stated, rights) = match self {
             Self::Join(joining) => (&joining.join.options, &joining.rights),
-            Self::Jobs(jobs) => match cx.await_jobs(since)? {
-                Ok(()) if jobs.stated.has_patterns() || jobs.stated.is_queue => (&jobs.stated, &jobs.rights),
-                Ok(()) => return Some(Err(cx.refusal(ErrorCode::GroupMismatch, NO_SUCH_GROUP))),
-                Err(refusal) => return Some(Err(refusal)),
-            },
+            Self::Jobs(jobs) => {
+                match if jobs.task.needs_queues() { cx.await_queues(since)? } else { cx.await_jobs(since)? } {
+                    Ok(()) if jobs.stated.has_patterns() || jobs.stated.is_queue => (&jobs.stated, &jobs.rights),
+                    Ok(()) => return Some(Err(cx.refusal(ErrorCode::GroupMismatch, NO_SUCH_GROUP))),
+                    Err(refusal) => return Some(Err(refusal)),
+                }
+            }
             Self::Change(change) => match change.check_versions(cx, since)? {
                 Ok(()) if change.kind == Kind::Create => (&change.stated, &change.rights),
                 Ok(()) => return Some(Err(cx.refusal(ErrorCode::GroupMismatch, NO_SUCH_GROUP))),

@@ -63,6 +63,7 @@ pub(crate) fn enqueue(life: &mut Lifecycle<'_>, limit: &Limit, mut draft: Draft)
 /// Adds a job or a memo without any check. It takes its name from the present holder.
 pub(super) fn insert(life: &mut Lifecycle<'_>, mut draft: Draft) -> Offset {
     let name = draft.name.take();
+    let has_only_name = !draft.has_window && draft.due.is_none();
     let offset = life.progress.next_enqueued(*life.clock);
     let (incoming, expires_at) = draft.into_message(offset, life.members.epoch(), *life.clock);
     let key = life.jobs.insert(ENQUEUED, offset, 0);
@@ -74,6 +75,9 @@ pub(super) fn insert(life: &mut Lifecycle<'_>, mut draft: Draft) -> Offset {
     }
     if let Some(name) = name {
         names::pass_name(life, key, &name);
+        if has_only_name {
+            life.jobs.mark_only_name(key);
+        }
     }
     if expires_at.is_some() && life.jobs[key].label().is_memo {
         life.apply(key, Transition::Remember);

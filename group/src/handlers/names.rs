@@ -74,6 +74,9 @@ pub(crate) fn cancel(life: &mut Lifecycle<'_>, name: &str) -> Option<(Offset, Jo
 /// The job or memo that follows a holder which leaves in this way.
 pub(super) fn successor(life: &Lifecycle<'_>, key: Key<Job>, exit: Exit) -> Option<Draft> {
     let job = &life.jobs[key];
+    if job.has_only_name {
+        return None;
+    }
     let label = job.label();
     match exit {
         Exit::Acked | Exit::AckedLate | Exit::DeadLetterCommitted | Exit::Expired if label.has_schedule => {

@@ -34,6 +34,7 @@ pub(crate) struct Draft {
     encoded: Vec<u8>,
     pub(crate) name: Option<Bytes>,
     pub(crate) replaces: bool,
+    pub(crate) has_window: bool,
     /// Whether the job is from a backup.
     pub(crate) is_restored: bool,
     /// For a job with a schedule: the time of its run.
@@ -92,7 +93,14 @@ impl Draft {
             }
         }
         let is_restored = !message.restored.is_empty();
-        Ok(Self { encoded, name: name.map(Bytes::from), replaces: replace, is_restored, due })
+        Ok(Self {
+            encoded,
+            name: name.map(Bytes::from),
+            replaces: replace,
+            has_window: window_ms > 0,
+            is_restored,
+            due,
+        })
     }
 
     /// An entry that keeps a name in use for some time, and that no member gets: see [`super::names`]. The key
@@ -104,7 +112,7 @@ impl Draft {
         append_header(&mut encoded, job::NAME, &name);
         append_header(&mut encoded, job::DONE, b"1");
         uint32::encode(TTL_FIELD, &ttl_ms.max(1), &mut encoded);
-        Self { encoded, name: Some(name), replaces: false, is_restored: false, due: None }
+        Self { encoded, name: Some(name), replaces: false, has_window: false, is_restored: false, due: None }
     }
 
     /// The size of the job, as the limit of a backlog counts it.

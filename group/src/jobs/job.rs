@@ -80,6 +80,8 @@ pub(crate) struct Job {
     /// Whether a caller has given the job to this group alone. Such a job is in no log.
     pub(crate) is_enqueued: bool,
     pub(crate) naming: Naming,
+    /// Whether the job is known to have neither a window nor a schedule. That saves a look at its headers.
+    pub(crate) has_only_name: bool,
     /// It does not change while the job is in a queue or has a `partition`.
     pub(super) priority: u8,
     /// The number of the present lease. 0 without one.
@@ -125,6 +127,7 @@ impl Job {
             is_unordered: false,
             is_enqueued: false,
             naming: Naming::None,
+            has_only_name: false,
             priority: 0,
             lease: 0,
             partition: None,

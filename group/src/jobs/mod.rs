@@ -162,6 +162,7 @@ impl Jobs {
     /// Frees unused memory after most jobs have left.
     pub(crate) fn trim(&mut self) {
         self.all.trim();
+        self.names.trim();
         self.partitions.trim();
     }
 

@@ -10,12 +10,15 @@ use std::collections::{BTreeMap, VecDeque};
 
 use broky_proto::id::Offset;
 use broky_proto::v1::JobOutcome;
+use foldhash::HashMap;
 
 use super::{Exit, Job, Jobs};
 use crate::pool::Key;
 
 /// The memory of an entry of the index, besides its name.
 const ENTRY_BYTES: usize = 64;
+/// The index keeps the memory for this many entries.
+const KEPT_ENTRIES: usize = 256;
 /// The name of a caller's memo begins with this byte. The name of a job is UTF-8, and cannot.
 pub(crate) const CALLER_PREFIX: u8 = 0xff;
 
@@ -33,7 +36,8 @@ pub(crate) enum Naming {
 
 #[derive(Default)]
 pub(super) struct Names {
-    holders: BTreeMap<Box<[u8]>, Key<Job>>,
+    /// Users choose the names, so the hash has a random seed. No decision depends on the order of the entries.
+    holders: HashMap<Box<[u8]>, Key<Job>>,
     bytes: usize,
     /// The size of the callers' memos, as the limit of a backlog counts it.
     answer_bytes: usize,
@@ -46,6 +50,13 @@ pub(super) struct Names {
 }
 
 impl Names {
+    /// Frees unused memory after most names have become free.
+    pub(super) fn trim(&mut self) {
+        if self.holders.capacity() > KEPT_ENTRIES && self.holders.len() < self.holders.capacity() / 64 {
+            self.holders.shrink_to(KEPT_ENTRIES);
+        }
+    }
+
     pub(super) fn heap_bytes(&self) -> usize {
         self.bytes
     }
@@ -77,6 +88,10 @@ impl Jobs {
         }
         let earlier = self.names.holders.insert(name.into(), key);
         assert!(earlier.is_none(), "job {} takes a name that is in use", self.all[key].offset);
+    }
+
+    pub(crate) fn mark_only_name(&mut self, key: Key<Job>) {
+        self.all[key].has_only_name = true;
     }
 
     /// Changes the naming of a job. If it holds a name, that name becomes free.

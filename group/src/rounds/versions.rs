@@ -42,7 +42,12 @@ impl Support {
         self.check_version("0.4.0")
     }
 
-    pub(crate) fn check_version(self, version: &str) -> Result<(), Refusal> {
+    /// Like [`Support::check`], for enqueued jobs and rates.
+    pub(crate) fn check_queues(self) -> Result<(), Refusal> {
+        self.check_version("0.5.0")
+    }
+
+    fn check_version(self, version: &str) -> Result<(), Refusal> {
         let (code, cause) = match self {
             Self::All => return Ok(()),
             Self::Partial => (ErrorCode::Unimplemented, "a node has an older version"),

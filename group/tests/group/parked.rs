@@ -104,6 +104,19 @@ fn new_jobs_bear_the_pressure_of_other_groups() {
 }
 
 #[test]
+fn new_job_that_is_due_and_delivered_at_once_displaces_no_reminder() {
+    let mut logged = Logged::new(&[]);
+    let accepted: Vec<_> = (0..20).map(|_| logged.push(DAY_MS)).collect();
+    logged.coordinator.join(A, 1, 1).unwrap();
+    logged.coordinator.flush();
+    let backlog_bytes = logged.coordinator.group.backlog_bytes();
+    logged.coordinator.group.set_room(Room { backlog_bytes, is_short: true, ..Room::default() });
+    let due = logged.push(1);
+    assert_eq!(offsets(&logged.coordinator.wait(SECOND)), [due]);
+    assert_eq!(logged.in_state(JobState::Delayed), accepted);
+}
+
+#[test]
 fn seek_keeps_the_jobs_that_wait_on_purpose_through_a_failover_at_any_point_of_the_replay() {
     for read in 0..=7 {
         let mut logged = Logged::new(&[]);
