@@ -17,6 +17,7 @@ use std::collections::hash_map::Entry;
 use std::time::{Duration, Instant};
 
 use broky_proto::id::{Offset, Token, VBucketId};
+use broky_proto::job::ENQUEUED;
 use broky_proto::v1::{HeldMessage, MessagePlace, SettleKind, Settlement};
 use rustc_hash::{FxHashMap, FxHashSet};
 
@@ -187,9 +188,11 @@ impl Ledger {
         releases.for_each(|release| release.set_kind(SettleKind::Nack));
     }
 
-    /// Forgets all held messages. Sends no settlement for them.
-    pub(super) fn forget_all(&mut self) {
-        self.held.clear();
+    /// Gives up all held messages, without a failure. Only enqueued jobs get a settlement: their group must know that they have
+    /// begun, for the outcome of a cancellation.
+    pub(super) fn release_all(&mut self) {
+        self.held.retain(|id, _| id.vbucket == ENQUEUED);
+        self.return_all(Decision::Postpone(Duration::ZERO));
     }
 
     /// Forgets a delivery that never reached the application. Sends no settlement for it.
@@ -201,12 +204,16 @@ impl Ledger {
 
     /// Returns all held messages to the group.
     pub(super) fn nack_all(&mut self) {
+        self.return_all(NACK);
+    }
+
+    fn return_all(&mut self, decision: Decision) {
         let current = self.held.drain().filter(|(_, held)| !held.is_outdated);
         let mut ids: Vec<_> = current.map(|(id, held)| (held.delivery, id)).collect();
         // The group redelivers messages in the order of the nacks. So nack the messages in the order in which the
         // member received them.
         ids.sort_unstable_by_key(|(delivery, _)| *delivery);
-        self.unsent.extend(ids.into_iter().map(|(_, id)| settlement(id, NACK)));
+        self.unsent.extend(ids.into_iter().map(|(_, id)| settlement(id, decision)));
     }
 
     /// Asks the coordinator, in the next request, to restart the ack deadline of a message.

@@ -208,7 +208,7 @@ impl Membership {
     /// Like [`Membership::prepare_leave`], without a nack for any message.
     pub(super) fn prepare_release(&mut self) {
         self.prepare_leave();
-        self.ledger.forget_all();
+        self.ledger.release_all();
     }
 
     /// Ends the membership. Returns the waiting messages, which the caller can free without a lock.

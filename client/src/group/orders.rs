@@ -26,23 +26,28 @@ const REQUEST_BYTES_MAX: usize = 1 << 20;
 const RETRY_MAX: Duration = Duration::from_secs(RETRY_SAFE.as_secs() / 2);
 
 type Outcome = Result<JobResult, GroupChangeError>;
-/// The name of a queue, and whether the request may create it.
-type LaneKey = (String, bool);
-type Lane = VecDeque<(NewJob, oneshot::Sender<Outcome>)>;
+type Lane = VecDeque<Waiting>;
+
+struct Waiting {
+    job: NewJob,
+    /// Whether the request may create the queue.
+    creates: bool,
+    answer: oneshot::Sender<Outcome>,
+}
 
 #[derive(Default)]
 pub(crate) struct Orders {
     /// The callers without an open request: their ids, and their latest sequences.
     callers: Mutex<Vec<(u64, u64)>>,
     /// A lane exists while its task runs. Each of its jobs has a future, which bounds its length.
-    lanes: Mutex<FxHashMap<LaneKey, Lane>>,
+    lanes: Mutex<FxHashMap<String, Lane>>,
 }
 
 /// The task of a lane. If its runtime stops, the drop fails the waiting jobs.
 struct Sender {
     shared: Arc<Shared>,
-    /// `None` once the lane has ended.
-    key: Option<LaneKey>,
+    /// The name of the queue. `None` once the lane has ended.
+    key: Option<String>,
 }
 
 /// Queues a job at once. A job whose future is dropped before its request begins is not sent.
@@ -53,14 +58,14 @@ pub(super) fn enqueue(
     job: NewJob,
 ) -> impl Future<Output = Outcome> + use<> {
     let (answer, answered) = oneshot::channel();
-    let key = (queue, creates);
+    let waiting = Waiting { job, creates, answer };
     let mut lanes = lock(&shared.orders.lanes);
-    if let Some(lane) = lanes.get_mut(&key) {
-        lane.push_back((job, answer));
+    if let Some(lane) = lanes.get_mut(&queue) {
+        lane.push_back(waiting);
     } else {
-        lanes.insert(key.clone(), [(job, answer)].into());
+        lanes.insert(queue.clone(), [waiting].into());
         drop(lanes);
-        tokio::spawn(Sender { shared: Arc::clone(shared), key: Some(key) }.run());
+        tokio::spawn(Sender { shared: Arc::clone(shared), key: Some(queue) }.run());
     }
     async { answered.await.unwrap_or(Err(GroupChangeError::Connect(ConnectError::Closed))) }
 }
@@ -93,7 +98,7 @@ impl Sender {
                 Err(error) => {
                     // The jobs behind an unanswered request would each wait for a whole timeout too.
                     let behind = if error.is_retryable() { self.end() } else { Lane::new() };
-                    for answer in answers.into_iter().chain(behind.into_iter().map(|(_, answer)| answer)) {
+                    for answer in answers.into_iter().chain(behind.into_iter().map(|waiting| waiting.answer)) {
                         let _ = answer.send(Err(error.clone()));
                     }
                 }
@@ -106,29 +111,27 @@ impl Sender {
         let mut lanes = lock(&self.shared.orders.lanes);
         let key = self.key.as_ref()?;
         let lane = lanes.get_mut(key)?;
-        let mut request = JobsRequest {
-            group: key.0.clone(),
-            action: JobsAction::Enqueue.into(),
-            is_queue: key.1,
-            ..JobsRequest::default()
-        };
+        let mut request =
+            JobsRequest { group: key.clone(), action: JobsAction::Enqueue.into(), ..JobsRequest::default() };
         let mut answers = Vec::new();
         let mut bytes = 0;
         let mut crons = 0;
         while answers.len() < NEW_JOBS_MAX
-            && let Some((job, answer)) = lane.pop_front()
+            && let Some(next) = lane.pop_front()
         {
-            if answer.is_closed() {
+            if next.answer.is_closed() {
                 continue;
             }
-            bytes += job.encoded_len();
-            crons += usize::from(job.has_cron());
-            if bytes > REQUEST_BYTES_MAX && !answers.is_empty() || crons > CRON_JOBS_MAX {
-                lane.push_front((job, answer));
+            bytes += next.job.encoded_len();
+            crons += usize::from(next.job.has_cron());
+            let is_full = bytes > REQUEST_BYTES_MAX || crons > CRON_JOBS_MAX;
+            if !answers.is_empty() && (is_full || next.creates != request.is_queue) {
+                lane.push_front(next);
                 break;
             }
-            request.new_jobs.push(job);
-            answers.push(answer);
+            request.is_queue = next.creates;
+            request.new_jobs.push(next.job);
+            answers.push(next.answer);
         }
         if answers.is_empty() {
             lanes.remove(key);

@@ -212,6 +212,41 @@ fn job_that_a_lost_member_may_run_is_not_reported_as_cancelled() {
 }
 
 #[test]
+fn postponed_job_has_begun_also_after_a_failover() {
+    for fails_over in [false, true] {
+        let mut stored = Stored::new(&[]);
+        stored.join(1);
+        stored.enqueue(named("a"));
+        let offset = stored.commit()[0];
+        stored.nack(offset, Nack::Postpone(60 * SECOND));
+        stored.commit();
+        if fails_over {
+            stored.fail_over();
+        }
+        assert_eq!(stored.group.cancel("a").unwrap().1, JobOutcome::Stopped);
+    }
+}
+
+#[test]
+fn dead_letter_keeps_its_name_only_from_a_restored_dead_letter() {
+    let restored = |is_dead| {
+        let state = v1::Restored { is_dead, attempts: 1, ..v1::Restored::default() };
+        let mut job = named("restored");
+        job.message.as_mut().unwrap().restored = prost::Message::encode_to_vec(&state).into();
+        job
+    };
+    let mut stored = Stored::new(&[]);
+    stored.join(1);
+    stored.enqueue(named("dead"));
+    let offset = stored.commit()[0];
+    stored.nack(offset, Nack::DeadLetter);
+    stored.commit();
+    assert_eq!(stored.enqueue(restored(true)), JobOutcome::Ignored);
+    assert_eq!(stored.enqueue(restored(false)), JobOutcome::Added);
+    assert_eq!(stored.enqueue(restored(false)), JobOutcome::Ignored);
+}
+
+#[test]
 fn cancellation_of_a_held_job_depends_on_the_answer_of_its_member() {
     for (is_returned, expected) in [(true, JobOutcome::Cancelled), (false, JobOutcome::Running)] {
         let mut stored = Stored::new(&[]);

@@ -114,10 +114,7 @@ pub(crate) fn is_answer(job: &Job) -> bool {
 
 /// Whether the holder of a name makes the group ignore a new job. A new job with the holder's schedule gets its due time.
 fn keeps_name(life: &Lifecycle<'_>, holder: &Job, draft: &mut Draft) -> bool {
-    if draft.is_restored {
-        return true;
-    }
-    if draft.due.is_some() {
+    if draft.due.is_some() && !draft.is_restored {
         let Some((run, new)) = holder.run().filter(|_| names::is_live(holder)).zip(draft.to_request()) else {
             return false;
         };
@@ -137,7 +134,9 @@ fn keeps_name(life: &Lifecycle<'_>, holder: &Job, draft: &mut Draft) -> bool {
         }
         holder.window_left_ms(holder.label().window_ms, *life.clock) > 0
     };
-    !draft.replaces && (names::is_live(holder) || has_window())
+    // A repeated restore must not add a dead letter again.
+    let is_same_state = draft.is_dead && holder.is_kept_dead;
+    (draft.is_restored || !draft.replaces) && (names::is_live(holder) || has_window() || is_same_state)
 }
 
 fn caller_name(caller: u64) -> [u8; 9] {

@@ -18,7 +18,7 @@ use std::time::Duration;
 use broky_proto::planted::Bug;
 use broky_proto::time::Timestamp;
 
-use super::{Job, Jobs, State, Transition};
+use super::{Job, Jobs, Naming, State, Transition};
 use crate::clock::Pause;
 use crate::members::{Member, Members, mix};
 use crate::options::Options;
@@ -107,7 +107,10 @@ impl Jobs {
         let until = match nack {
             Nack::Now => end_of(job.backoff(options)),
             Nack::After(delay) => end_of(delay),
-            Nack::Postpone(delay) => return Transition::Return { until: end_of(delay) },
+            Nack::Postpone(delay) => {
+                job.was_postponed = job.naming != Naming::None;
+                return Transition::Return { until: end_of(delay) };
+            }
             Nack::DeadLetter => {
                 job.dead = Some(DeadReason::Rejected);
                 None

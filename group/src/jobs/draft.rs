@@ -37,6 +37,8 @@ pub(crate) struct Draft {
     pub(crate) has_window: bool,
     /// Whether the job is from a backup.
     pub(crate) is_restored: bool,
+    /// Whether the job is a dead letter from a backup.
+    pub(crate) is_dead: bool,
     /// For a job with a schedule: the time of its run.
     pub(crate) due: Option<Due>,
 }
@@ -99,6 +101,7 @@ impl Draft {
             replaces: replace,
             has_window: window_ms > 0,
             is_restored,
+            is_dead: is_restored && v1::Restored::decode(&*message.restored).is_ok_and(|state| state.is_dead),
             due,
         })
     }
@@ -112,7 +115,15 @@ impl Draft {
         append_header(&mut encoded, job::NAME, &name);
         append_header(&mut encoded, job::DONE, b"1");
         uint32::encode(TTL_FIELD, &ttl_ms.max(1), &mut encoded);
-        Self { encoded, name: Some(name), replaces: false, has_window: false, is_restored: false, due: None }
+        Self {
+            encoded,
+            name: Some(name),
+            replaces: false,
+            has_window: false,
+            is_restored: false,
+            is_dead: false,
+            due: None,
+        }
     }
 
     /// The size of the job, as the limit of a backlog counts it.

@@ -33,7 +33,8 @@ impl Jobs {
             | State::DeadLetterSent => None,
         };
         let due_unix_ms = until.map_or(0, |until| (own_clock.unix_ns_at(until) / NS_PER_MS + 1).unsigned_abs());
-        let Job { failures, suspicions, is_kept_dead: is_dead, is_released, is_revived, lease, .. } = *job;
+        let Job { failures, suspicions, is_kept_dead: is_dead, is_released, is_revived, was_postponed, lease, .. } =
+            *job;
         let is_replaced = job.naming == Naming::Replaced;
         let has_lost_name = job.naming == Naming::Former;
         let mark = Mark {
@@ -45,6 +46,7 @@ impl Jobs {
             is_revived,
             is_replaced,
             has_lost_name,
+            was_postponed,
             lease,
         };
         (mark != Mark::default()).then_some(mark)
@@ -58,6 +60,7 @@ impl Jobs {
         job.is_kept_dead = mark.is_dead && !Bug::ForgetDead.is_planted();
         job.is_released = mark.is_released;
         job.is_revived = mark.is_revived;
+        job.was_postponed = mark.was_postponed;
         if mark.is_replaced {
             job.naming = Naming::Replaced;
         } else if mark.has_lost_name {

@@ -82,6 +82,8 @@ pub(crate) struct Job {
     pub(crate) naming: Naming,
     /// Whether the job is known to have neither a window nor a schedule. That saves a look at its headers.
     pub(crate) has_only_name: bool,
+    /// Whether a worker has postponed this named job. The attempts do not count that delivery.
+    pub(crate) was_postponed: bool,
     /// It does not change while the job is in a queue or has a `partition`.
     pub(super) priority: u8,
     /// The number of the present lease. 0 without one.
@@ -128,6 +130,7 @@ impl Job {
             is_enqueued: false,
             naming: Naming::None,
             has_only_name: false,
+            was_postponed: false,
             priority: 0,
             lease: 0,
             partition: None,

@@ -65,7 +65,7 @@ impl Names {
 impl Job {
     /// The outcome of a cancellation that removes this job.
     pub(crate) fn outcome_of_cancel(&self) -> JobOutcome {
-        if self.attempts == 0 { JobOutcome::Cancelled } else { JobOutcome::Stopped }
+        if self.attempts == 0 && !self.was_postponed { JobOutcome::Cancelled } else { JobOutcome::Stopped }
     }
 }
 

@@ -76,6 +76,8 @@ pub struct Mark {
     pub is_replaced: bool,
     /// Whether the message is or was a dead letter whose name another job has taken.
     pub has_lost_name: bool,
+    /// Whether a worker has postponed the message, which has a name.
+    pub was_postponed: bool,
     /// The number of a taker's lease. 0 without one.
     pub lease: u32,
 }
@@ -197,7 +199,8 @@ impl Mark {
             | u8::from(self.is_released) << 1
             | u8::from(self.is_revived) << 2
             | u8::from(self.is_replaced) << 3
-            | u8::from(self.has_lost_name) << 4;
+            | u8::from(self.has_lost_name) << 4
+            | u8::from(self.was_postponed) << 5;
         let [a, b, c, d] = self.lease.to_le_bytes();
         [self.failures.into(), u64::from_le_bytes([self.suspicions, flags, a, b, c, d, 0, 0]), self.due_unix_ms]
     }
@@ -213,6 +216,7 @@ impl Mark {
             is_revived: flags & 4 != 0,
             is_replaced: flags & 8 != 0,
             has_lost_name: flags & 16 != 0,
+            was_postponed: flags & 32 != 0,
             lease: u32::from_le_bytes(lease),
         }
     }

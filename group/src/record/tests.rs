@@ -21,7 +21,7 @@ fn progress() -> impl Strategy<Value = Progress> {
         is_released,
         is_revived,
         lease,
-        (is_replaced, has_lost_name),
+        (is_replaced, has_lost_name, was_postponed),
     )| {
         (
             Offset(offset),
@@ -34,12 +34,15 @@ fn progress() -> impl Strategy<Value = Progress> {
                 is_revived,
                 is_replaced,
                 has_lost_name,
+                was_postponed,
                 lease,
             },
         )
     };
-    let marks =
-        prop::collection::vec(any::<(u64, u32, u8, u64, bool, bool, bool, u32, (bool, bool))>().prop_map(mark), 0..5);
+    let marks = prop::collection::vec(
+        any::<(u64, u32, u8, u64, bool, bool, bool, u32, (bool, bool, bool))>().prop_map(mark),
+        0..5,
+    );
     (any::<(u64, bool, u64, bool)>(), runs, 0_u64..1_000, postponed, settled, gap, marks).prop_map(
         |((lineage, has_chunks, kept_end, is_enqueued), runs, behind, postponed, settled, gap, marks)| {
             let mut end = Offset::ZERO;

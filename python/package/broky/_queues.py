@@ -23,8 +23,8 @@ class QueueCalls(BaseClient):
     def enqueue(self, queue: str, payload: Data, **options: Unpack[EnqueueOptions]) -> Enqueued:
         """Gives a job to one group, and waits until the group has committed it. No subscription gets it.
 
-        The client retries for `connect_timeout`, and the job is stored once. Raises `NoQueueError`, `QueueFullError`,
-        another `EnqueueRejectedError`, or `EnqueueUnknownError`.
+        The client retries for `connect_timeout`, at most 60 s, and the job is stored once. Raises `NoQueueError`,
+        `QueueFullError`, another `EnqueueRejectedError`, or `EnqueueUnknownError`.
         """
         return self._native.queue(queue).enqueue(payload, options).wait()
 
