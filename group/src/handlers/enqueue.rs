@@ -54,7 +54,8 @@ pub(crate) fn enqueue(life: &mut Lifecycle<'_>, limit: &Limit, mut draft: Draft)
     // A job can always replace one of its own size. The costs of drafts are a little higher than those of jobs.
     let is_within_limit = life.jobs.backlog_bytes() <= limit.bytes_max(life.options);
     let slack_bytes = if freed_bytes > 0 && is_within_limit { 32 } else { 0 };
-    if draft.cost() > limit.enqueue_bytes(life.jobs, life.options, draft.is_restored) + freed_bytes + slack_bytes {
+    let added_bytes = draft.cost().saturating_sub(freed_bytes + slack_bytes);
+    if added_bytes > limit.enqueue_bytes(life.jobs, life.options, draft.is_restored) {
         return Err(Full);
     }
     Ok((outcome, insert(life, draft)))

@@ -21,6 +21,8 @@ use crate::clock::Clock;
 use crate::schedule::{Due, Schedule};
 
 const NS_PER_MS: i64 = 1_000_000;
+/// The most bytes that the delay and the due time add to the run of a schedule.
+const DUE_BYTES_MAX: usize = 40;
 /// The numbers of fields of a `Message`.
 const KEY_FIELD: u32 = 2;
 const PAYLOAD_FIELD: u32 = 3;
@@ -128,7 +130,8 @@ impl Draft {
 
     /// The size of the job, as the limit of a backlog counts it.
     pub(crate) fn cost(&self) -> usize {
-        stored_len_max(self.encoded.len()) + BACKLOG_OVERHEAD_BYTES
+        let due_bytes = if self.due.is_some() { DUE_BYTES_MAX } else { 0 };
+        stored_len_max(self.encoded.len() + due_bytes) + BACKLOG_OVERHEAD_BYTES
     }
 
     /// The request that this draft is made of, in the form of [`Run::job`].
