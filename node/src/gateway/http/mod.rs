@@ -170,7 +170,8 @@ async fn call(
         Route::Values => values::values(&session, query, &head.headers).await,
         Route::Request(key) => request::request(session, key, query, &head.headers, body).await,
         Route::Value(key) => values::value(&session, key, query, &head.headers).await,
-        Route::Jobs(group, verb) => jobs::serve(session, group, verb, query, &head, body).await,
+        // This future is by far the largest. Without the box, each request of any route would allocate its size.
+        Route::Jobs(group, verb) => Box::pin(jobs::serve(session, group, verb, query, &head, body)).await,
         Route::Subscribe => unreachable!("a subscription was answered"),
     }
 }
