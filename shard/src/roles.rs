@@ -133,12 +133,15 @@ impl Shard {
                 replica.advance_high_watermark();
                 self.lose_waiters(id);
             }
-            (Role::Follower(following), Some(leader))
-                if following.epoch == assignment.epoch && following.leader == leader => {}
             (Role::Leader(_) | Role::Follower(_) | Role::Idle, Some(leader)) => {
-                replica.follow(assignment.epoch, leader);
-                // If this node was the leader until now, pushes may still wait for their commit:
-                // - Outside the ISR, the node answers them with `unknown` now.
+                let is_following =
+                    matches!(replica.role(), Role::Follower(it) if it.epoch == assignment.epoch && it.leader == leader);
+                if !is_following {
+                    replica.follow(assignment.epoch, leader);
+                }
+                // If this node was a leader, pushes may still wait for their commit:
+                // - Outside the ISR, the node answers them with `unknown` now. It can leave the ISR with a later map
+                //   than the one that names the new leader, and may never hear from that leader.
                 // - In the ISR, the node lets them wait, because the new leader most likely commits their messages. If
                 //   the new leader lacks the messages, this node later truncates its log and answers `unknown` then.
                 if !assignment.isr.contains(&me) {
@@ -173,7 +176,7 @@ impl Shard {
                 }
             }
             for waiter in &sealed.waiting {
-                if let Some(index) = waiter.duplicate {
+                if let Some((index, _)) = waiter.duplicate {
                     replies.lose(waiter.reply, index, 1);
                 }
             }

@@ -282,7 +282,7 @@ impl Shard {
         self.memory.arenas.pinned_bytes()
     }
 
-    /// Panics when the state of the shard is inconsistent. Takes O(vbuckets).
+    /// Panics when the state of the shard is inconsistent. Takes O(vbuckets + uncommitted runs).
     pub fn check_invariants(&self) {
         for (vbucket, replica) in self.replicas.iter() {
             let Some(replica) = replica else { continue };
@@ -298,6 +298,14 @@ impl Shard {
                 log.start()
             );
             assert!(end <= log.high_watermark(), "readers of vbucket {vbucket} see committed messages only");
+        }
+        // Outside the ISR, nothing bounds the wait for a commit.
+        for sealed in self.pending.iter() {
+            for vbucket in sealed.block.runs.iter().map(|run| run.vbucket) {
+                let is_awaited = sealed.waiting.iter().any(|it| it.duplicate.is_none_or(|(_, own)| own == vbucket));
+                let is_in_isr = self.cluster.assignment(vbucket).isr.contains(&self.config.me);
+                assert!(is_in_isr || !is_awaited, "a push waits for vbucket {vbucket} at a node outside its ISR");
+            }
         }
     }
 }

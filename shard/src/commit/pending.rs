@@ -147,7 +147,8 @@ impl Pending {
 }
 
 /// Splits a block into `(taken, rest)`. `taken` has the messages for which `takes` returns true. An empty part is
-/// `None`. Replies that waited for the block now wait for `rest`, or for `taken` if there is no rest.
+/// `None`. Replies that waited for the block now wait for `rest`, or for `taken` if there is no rest. A retry waits
+/// only for its own vbucket, because this node may never learn of the commit of the others.
 fn split(sealed: Sealed, takes: impl Fn(VBucketId, Offset) -> bool) -> (Option<Sealed>, Option<Sealed>) {
     let Sealed { block, entries: _, kept: _, origins, waiting, sent } = sealed;
     let taken = part_of(&block, &takes);
@@ -165,6 +166,11 @@ fn split(sealed: Sealed, takes: impl Fn(VBucketId, Offset) -> bool) -> (Option<S
     };
     match rest {
         None => (taken.map(|part| Sealed { sent, ..sealed(part, waiting) }), None),
-        Some(rest) => (taken.map(|part| sealed(part, Vec::new())), Some(sealed(rest, waiting))),
+        Some(rest) => {
+            let is_in_rest = |vbucket| rest.block.runs.iter().any(|run| run.vbucket == vbucket);
+            let needs_rest = |waiter: &Waiter| waiter.duplicate.is_none_or(|(_, vbucket)| is_in_rest(vbucket));
+            let (for_rest, for_taken): (Vec<_>, Vec<_>) = waiting.into_iter().partition(needs_rest);
+            (taken.map(|part| sealed(part, for_taken)), Some(sealed(rest, for_rest)))
+        }
     }
 }

@@ -157,7 +157,8 @@ impl Store<'_> {
             self.stats.rejected_messages += 1;
             storing.outcome.exceptions.push(Exception { index, kind: kind.clone() });
             if let Some(reply) = storing.reply {
-                self.wait_for_last_of(vbucket, self.writers.set_of(vbucket), Waiter { reply, duplicate: Some(index) });
+                let waiter = Waiter { reply, duplicate: Some((index, vbucket)) };
+                self.wait_for_last_of(vbucket, self.writers.set_of(vbucket), waiter);
             }
         }
         storing.outcome.exceptions.sort_unstable_by_key(|exception| exception.index);

@@ -55,10 +55,10 @@ pub(crate) struct Waiter {
     pub(crate) reply: ReplyKey,
     /// The reason why the reply waits for this block:
     /// - `None`: the block holds messages of the request. [`Origin::index`] identifies them.
-    /// - `Some(index)`: the request's message at `index` is a retry of an already stored message, which may be
-    ///   uncommitted. That message is in this block or an earlier one, so it is committed once this block is.
-    ///   A failed condition waits in the same way.
-    pub(crate) duplicate: Option<u32>,
+    /// - `Some((index, vbucket))`: the request's message at `index` is a retry of an already stored message, which may
+    ///   be uncommitted. That message is in this block or an earlier one, so it is committed once this block's messages
+    ///   of `vbucket` are. A failed condition waits in the same way.
+    pub(crate) duplicate: Option<(u32, VBucketId)>,
 }
 
 /// A sealed block, until it is committed.

@@ -230,7 +230,7 @@ impl Store<'_> {
                 let is_committed = replica.log().is_committed();
                 self.stats.duplicate_messages += 1;
                 if let Some(key) = storing.reply.filter(|_| !is_committed) {
-                    self.wait_for_last_of(vbucket, set, Waiter { reply: key, duplicate: Some(entry.index) });
+                    self.wait_for_last_of(vbucket, set, Waiter { reply: key, duplicate: Some((entry.index, vbucket)) });
                 }
             }
             Append::OutOfSequence

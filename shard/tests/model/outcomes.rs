@@ -7,7 +7,7 @@ use broky_proto::id::{ClusterId, Epoch, Member, NodeId, VBucketCount, VBucketId}
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{self, ErrorCode};
 use broky_proto::wire::{Push, scan_push};
-use broky_ring::command::Command;
+use broky_ring::command::{Command, IsrChange, Step};
 use broky_shard::{Budget, ExceptionKind, Outbox, PartOutcome, Shard, ShardConfig, ShardId, divide};
 use bytes::Bytes;
 use prost::Message as _;
@@ -90,6 +90,61 @@ fn retry_of_an_uncommitted_push_is_not_answered_as_committed() {
     let mut shard = leading(1, 1);
     assert_eq!(push(&mut shard, &request(0, 1, 10)), []);
     assert_eq!(push(&mut shard, &request(0, 1, 10)), []);
+}
+
+/// The former leader has no link to the new one, so only the cluster map can end the wait.
+#[test]
+fn former_leader_answers_unknown_when_it_leaves_the_isr_later() {
+    let vbuckets = VBucketCount::new(VBUCKETS).unwrap();
+    let vbucket = VBucketId(0);
+    let mut cluster = Cluster::new(vbuckets, 3, 2);
+    let [me, successor, third] = ["former", "successor", "third"].map(|name| cluster.register(name));
+    cluster.place(0, vbuckets.iter(), &[me.node, successor.node, third.node]);
+    let mut shard = lone_shard(me, vbuckets);
+    let mut out = Outbox::default();
+    shard.handle_map(cluster.map(), &mut out);
+    assert_eq!(push(&mut shard, &request(0, 1, 10)), []);
+
+    cluster.apply(Command::Move { steps: vec![Step::TransferLeadership { vbucket, to: successor.node }] });
+    shard.handle_map(cluster.map(), &mut out);
+    assert_eq!((shard.followed(), shard.waiting()), (1, 1), "in the ISR, the push waits for the new leader");
+
+    let (_, state) = cluster.map().vbuckets().next().unwrap();
+    let change = IsrChange { vbucket, epoch: state.epoch, expected: state.isr_version, isr: vec![successor, third] };
+    cluster.apply(Command::AlterIsr { leader: successor, changes: vec![change] });
+    shard.handle_map(cluster.map(), &mut out);
+    let kinds: Vec<_> = out.replies.iter().flat_map(|reply| &reply.outcome.exceptions).map(|it| &it.kind).collect();
+    assert!(matches!(kinds[..], [ExceptionKind::Unknown { code: ErrorCode::NotLeader, .. }]), "{kinds:?}");
+    assert_eq!(shard.waiting(), 0);
+}
+
+#[test]
+fn retry_does_not_wait_for_another_vbucket_of_its_block() {
+    let vbuckets = VBucketCount::new(VBUCKETS).unwrap();
+    let mut cluster = Cluster::new(vbuckets, 2, 1);
+    let [me, other] = ["me", "other"].map(|name| cluster.register(name));
+    cluster.place(0, vbuckets.iter(), &[me.node, other.node]);
+    let mut shard = lone_shard(me, vbuckets);
+    shard.handle_map(cluster.map(), &mut Outbox::default());
+    let mut both = request(0, 1, 10);
+    both.messages.extend(request(1, 2, 10).messages);
+    assert_eq!(push(&mut shard, &both), []);
+    let lead_alone = |cluster: &mut Cluster, leader, vbucket| {
+        let state = cluster.map().vbucket(vbucket).unwrap();
+        let change = IsrChange { vbucket, epoch: state.epoch, expected: state.isr_version, isr: vec![leader] };
+        cluster.apply(Command::AlterIsr { leader, changes: vec![change] });
+    };
+
+    cluster.apply(Command::Move { steps: vec![Step::TransferLeadership { vbucket: VBucketId(1), to: other.node }] });
+    lead_alone(&mut cluster, other, VBucketId(1));
+    shard.handle_map(cluster.map(), &mut Outbox::default());
+    assert_eq!(push(&mut shard, &request(0, 1, 10)), []);
+
+    lead_alone(&mut cluster, me, VBucketId(0));
+    let mut out = Outbox::default();
+    shard.handle_map(cluster.map(), &mut out);
+    let kinds: Vec<_> = out.replies.iter().flat_map(|reply| &reply.outcome.exceptions).map(|it| &it.kind).collect();
+    assert!(matches!(kinds[..], [ExceptionKind::Duplicate]), "{kinds:?}");
 }
 
 #[test]
