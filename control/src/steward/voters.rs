@@ -13,7 +13,8 @@
 //! When the living nodes have three zones or more, [`zones`](super::zones) chooses among them instead.
 //!
 //! A draining node does not vote. If it leads the raft group, another voter has to take over the lead first
-//! ([`View::successors`]) before the voters change.
+//! ([`View::successors`]) before the voters change. When only two other nodes live and a further one is dead, the
+//! draining node votes until its copies have moved. Two voters would not survive another death.
 //!
 //! [`View::next_change`] returns one change at a time, and computes it from the current state. So it makes no
 //! difference which changes an earlier leader has finished.
@@ -131,7 +132,7 @@ impl View<'_> {
         // The founders of the raft group vote before they are registered. Count them as living nodes until they
         // register.
         let pending = current.iter().filter(|id| self.fitness(**id) == Fitness::Pending).count();
-        let goal = voter_count(fit + pending, has(Fitness::Dead));
+        let goal = voter_count(fit + pending, has(Fitness::Dead) || fit == 2 && self.drain_awaits_dead_node());
         let ready = |id: &RaftId| self.fitness(*id) == Fitness::Fit && self.caught_up.contains(id);
         let mut candidates: Vec<RaftId> = current.iter().copied().collect();
         candidates.extend(self.wanted.keys().copied().filter(|id| !current.contains(id) && ready(id)));
@@ -150,6 +151,13 @@ impl View<'_> {
             voters.insert(self.me);
         }
         voters
+    }
+
+    /// Whether a draining voter still has copies, while another node is dead. That node may return and take the vote.
+    fn drain_awaits_dead_node(&self) -> bool {
+        let has_copies = |id| self.map.vbuckets().any(|(_, vbucket)| vbucket.has_copy_at(self.node(id)));
+        self.wanted.keys().any(|id| self.fitness(*id) == Fitness::Dead)
+            && self.membership.voter_ids().any(|id| self.fitness(id) == Fitness::Leaving && has_copies(id))
     }
 
     fn node(&self, id: RaftId) -> NodeId {

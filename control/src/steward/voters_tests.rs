@@ -1,6 +1,7 @@
 use broky_proto::id::{ClusterId, VBucketCount};
 use broky_ring::command::Command;
 use broky_ring::member::{Addresses, BootId, Copies, Zone};
+use broky_ring::state::MoveLimits;
 
 use super::*;
 use crate::raft::types::{Machine, Request};
@@ -158,6 +159,21 @@ fn drained_node_does_not_vote() {
     world.drain(3);
     assert_eq!(world.successors(), ids(&[]));
     assert_eq!(world.next(&[1, 2, 3], &[]), Some(Change::Vote(ids(&[1, 2]))));
+}
+
+#[test]
+fn draining_node_stays_the_third_voter_while_its_replacement_is_dead() {
+    let mut world = World::new(&[1, 2, 3, 4], &[1, 2, 3], &[4]);
+    for _ in 0..100 {
+        let moves = world.machine.state().next_moves_around(MoveLimits::default(), &[].into(), &[].into());
+        moves.into_iter().for_each(|command| world.apply(Request::Command(command)));
+    }
+    let member = world.machine.state().map().alive(NodeId(4)).unwrap();
+    world.fence(4);
+    world.drain(3);
+    assert_eq!(world.next(&[1, 2, 3], &[]), None);
+    world.apply(Request::Command(Command::Unfence { member }));
+    assert_eq!(world.next(&[1, 2, 3, 4], &[]), Some(Change::Vote(ids(&[1, 2, 4]))));
 }
 
 #[test]
