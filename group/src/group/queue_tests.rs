@@ -327,6 +327,24 @@ fn schedule_has_one_job_at_each_cut_after_a_run() {
 }
 
 #[test]
+fn run_that_a_stopping_member_returns_takes_place_with_the_new_content() {
+    for is_begun in [false, true] {
+        let mut stored = Stored::new(&[]);
+        stored.join(1);
+        stored.enqueue(every_ten_seconds("old"));
+        let offset = stored.wait(10 * SECOND)[0];
+        assert_eq!(stored.enqueue(every_ten_seconds("new")), JobOutcome::Replaced);
+        stored.commit();
+        let begun = if is_begun { vec![(ENQUEUED, offset)] } else { Vec::new() };
+        stored.group.leave_unstarted(MEMBER, &begun);
+        stored.wait(SECOND);
+        let expected =
+            if is_begun { (one("new", JobState::Delayed), 20_000) } else { (one("new", JobState::Waiting), 10_000) };
+        assert_eq!((stored.jobs(), stored.due_ms()), expected);
+    }
+}
+
+#[test]
 fn dead_run_stays_and_its_schedule_continues_at_each_cut() {
     let prepare = |stored: &mut Stored| {
         stored.join(1);

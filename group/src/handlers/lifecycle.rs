@@ -105,7 +105,11 @@ impl<'a> Lifecycle<'a> {
         if naming != Naming::None {
             // Otherwise the states of a later job with this name could commit first.
             self.progress.mark_urgent(job);
-            successor = (naming == Naming::Holder).then(|| names::successor(self, key, exit)).flatten();
+            successor = match naming {
+                Naming::Holder => names::successor(self, key, exit),
+                Naming::Replaced => names::returned_run(self, key, exit),
+                Naming::None | Naming::Former => None,
+            };
         }
         self.progress.handle_settled(job);
         self.jobs.remove(key, exit, self.members);

@@ -98,6 +98,23 @@ pub(super) fn successor(life: &Lifecycle<'_>, key: Key<Job>, exit: Exit) -> Opti
     }
 }
 
+/// The job that takes the due time of a replaced run which no member has begun. It has the schedule's new content.
+pub(super) fn returned_run(life: &Lifecycle<'_>, key: Key<Job>, exit: Exit) -> Option<Draft> {
+    let job = &life.jobs[key];
+    if !matches!(exit, Exit::Replaced) || job.outcome_of_cancel() != JobOutcome::Cancelled {
+        return None;
+    }
+    let returned = job.run()?;
+    let holder = &life.jobs[life.jobs.holder_of(job.label().name?)?];
+    let next = holder.run().filter(|_| matches!(holder.state, State::Scheduled { .. }))?;
+    if next.job.schedule != returned.job.schedule || next.due.cluster_ns <= returned.due.cluster_ns {
+        return None;
+    }
+    let mut draft = Draft::parse(next.job, *life.clock).ok()?;
+    draft.due = Some(returned.due);
+    Some(draft)
+}
+
 /// Replaces a failed run by the next one, if that is due before the retry at `until`.
 pub(super) fn skip_retry(life: &mut Lifecycle<'_>, key: Key<Job>, until: Timestamp) {
     let retry_ns = life.clock.cluster_ns_at(until);
