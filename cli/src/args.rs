@@ -95,6 +95,8 @@ pub(crate) enum Command {
     Subscribers(ListArgs),
     /// List the consumer groups with their members and backlog, or show, create, update, seek or delete one.
     Groups(GroupsArgs),
+    /// List MQTT sessions, or show, disconnect or delete some.
+    Mqtt(crate::operate::mqtt::MqttArgs),
     /// Show groups, nodes, rates, moves and the slowest subscribers, once a second.
     Top(TopArgs),
     /// Show the vbucket of a key, its replicas, and the groups and subscribers that match.
@@ -196,6 +198,7 @@ fn addresses(command: &mut Command) -> Option<&mut Vec<String>> {
         | Command::Status(_)
         | Command::Subscribers(_)
         | Command::Groups(_)
+        | Command::Mqtt(_)
         | Command::Top(_)
         | Command::Explain(_)
         | Command::Drain(_)

@@ -21,7 +21,7 @@ mod tools;
 mod work;
 
 use crate::args::{Args, Command};
-use crate::operate::{explain, groups, nodes, set, status, subscribers, top};
+use crate::operate::{explain, groups, mqtt, nodes, set, status, subscribers, top};
 use crate::shell::platform::platform;
 use crate::shell::{exit, say};
 pub use crate::tools::lbroker;
@@ -61,6 +61,7 @@ fn run(args: Args) -> anyhow::Result<()> {
         Command::Status(args) => status::run(&args),
         Command::Subscribers(args) => subscribers::run(&args),
         Command::Groups(args) => groups::run(&args),
+        Command::Mqtt(args) => mqtt::run(&args),
         Command::Top(args) => top::run(&args),
         Command::Explain(args) => explain::run(&args),
         Command::Drain(args) => nodes::drain(&args),

@@ -1,4 +1,4 @@
-//! The program of the README: subscribes, pushes one message, and prints it.
+//! The README quotes this program. It subscribes, pushes one message, and prints it.
 
 #![expect(clippy::print_stdout, reason = "an example writes to its terminal")]
 

@@ -73,6 +73,11 @@ fn cursor_behind_expired_history_keeps_its_lineage() {
     assert_eq!(sim::run(&Options { groups: 2, ..Options::plain(53_000_948) }, How::default()).failure, None);
 }
 
+#[test]
+fn uncommitted_ack_may_win_after_a_coordinator_that_has_committed_nothing() {
+    assert_eq!(sim::run(&Options::of(66_100_086), How::default()).failure, None);
+}
+
 /// Three nodes without faults, whose producers push more than their narrow links carry. `settings` changes options.
 #[cfg(test)]
 fn overload(settings: &str) -> Coverage {
@@ -192,7 +197,7 @@ fn late_attempt_of_a_rejected_write_fails_at_the_next_leader() {
 #[cfg(test)]
 fn with_mqtt(seed: u64, settings: &str) -> Coverage {
     let usual = "nodes=3 replicas=3 min_isr=2 shards=2 groups=0 readers=1 producers=1 push_every_ms=500 payload_bytes=10 \
-                 link_bytes_per_ms=0 seconds=15 mqtt_clients=6 mqtt_step_ms=50 mqtt_shared=1";
+                 link_bytes_per_ms=0 seconds=15 mqtt_clients=6 mqtt_step_ms=50 mqtt_shared=1 mqtt_varied=0 mqtt_room_bytes=0";
     run_without_other_faults(seed, &format!("{usual} {settings}"))
 }
 
@@ -210,7 +215,20 @@ fn mqtt_sessions_survive_failovers_and_report_full_queues() {
     let settings = "kill_every_ms=5000 pause_every_ms=5000 mqtt_queue_bytes=20000";
     let mut all = Coverage::default();
     on_all_cores(12..16, |seed| with_mqtt(seed, settings)).iter().for_each(|coverage| all.add(coverage));
-    assert!(all.deaths > 0 && all.mqtt.missing().is_empty(), "{all}");
+    assert!(all.deaths > 0 && all.mqtt.missing() == OF_VARIED_MQTT, "{all}");
+}
+
+#[cfg(test)]
+const OF_VARIED_MQTT: [&str; 4] = ["expired sessions", "expired messages", "lost permissions", "losses by full memory"];
+
+#[test]
+fn mqtt_keeps_its_rules_with_expiry_permissions_and_full_memory() {
+    let mut all = Coverage::default();
+    // A session expires in the first seed, and one loses a permission in the second. Full nodes refuse most sessions.
+    for (seed, room_bytes) in [(0, 0), (4, 0), (1, 60_000)] {
+        all.add(&with_mqtt(seed, &format!("mqtt_clients=9 mqtt_varied=1 mqtt_room_bytes={room_bytes}")));
+    }
+    assert!(OF_VARIED_MQTT.iter().all(|name| !all.mqtt.missing().contains(name)), "{all}");
 }
 
 #[test]
@@ -223,6 +241,7 @@ fn mqtt_clients_learn_of_lost_copies() {
 fn retained_value_follows_the_queued_messages_of_a_removed_filter() {
     let light =
         Options { groups: 0, shop_every_ms: 0, readers: 1, producers: 1, push_every_ms: 500, ..without_voters(31) };
+    let light = Options { mqtt_varied: 0, mqtt_room_bytes: 0, ..light };
     let options = Options { payload_bytes: 10, mqtt_clients: 7, mqtt_step_ms: 30, seconds: 5, ..light };
     assert_eq!(sim::run(&options, How::default()).failure, None);
 }

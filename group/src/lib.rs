@@ -57,6 +57,7 @@ mod record;
 mod rounds;
 mod schedule;
 mod stats;
+mod subscriptions;
 
 pub use catalog::{Catalog, Definition, RecordsVBucket};
 pub use clock::{Clock, Elapsed, Pause};
@@ -82,3 +83,4 @@ pub use record::{
 };
 pub use rounds::{Answer, Demands, Gate, Grant, LEASE, Leases, Round, Support, Versions};
 pub use stats::Stats;
+pub use subscriptions::Subscriptions;

@@ -460,6 +460,11 @@ impl Stated {
         Self { patterns, key_partitions, ..self }
     }
 
+    /// The stated `idle_ms`.
+    pub(crate) fn idle(&self) -> Option<Duration> {
+        Options::default().with(self).ok()?.idle
+    }
+
     /// Whether an option or the patterns are stated.
     pub(crate) fn has_any(&self) -> bool {
         self.has_patterns() || !self.values.is_empty()

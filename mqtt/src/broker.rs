@@ -1,6 +1,7 @@
 //! The MQTT broker of one worker: routes each input to the front or to a host.
 
 use std::collections::BinaryHeap;
+use std::time::Duration;
 
 use broky_proto::error::Refusal;
 use broky_proto::time::Timestamp;
@@ -13,12 +14,14 @@ use crate::front::{ConnectionId, Front, Input, Output};
 use crate::host::Hosts;
 use crate::hub::Hub;
 use crate::link::{Address, Item, LinkId, decode_frame};
-use crate::records::HostId;
-use crate::report::{Note, SessionReport, Stats};
+use crate::records::{HostId, HostVBuckets};
+use crate::report::{Note, Remedy, Selection, SessionReport, Stats};
 use crate::room::{Allowance, Usage};
 use crate::table::earliest;
 
 const PACKET_BYTES_MAX: usize = 2 << 20;
+/// A worker without connections and references closes its links after this time, because their pings keep nodes awake.
+const LINKS_IDLE: Duration = Duration::from_secs(10);
 
 /// The MQTT broker of one worker.
 ///
@@ -28,6 +31,7 @@ pub struct Broker {
     settings: Settings,
     out: Outbox,
     parts: Parts,
+    close_links_at: Option<Timestamp>,
 }
 
 struct Parts {
@@ -42,7 +46,9 @@ impl Broker {
     pub fn new(settings: Settings) -> Self {
         let parts = Parts { front: Front::new(&settings), hosts: Hosts::default(), allowance: Allowance::default() };
         let settings = Settings { packet_bytes_max: settings.packet_bytes_max.min(PACKET_BYTES_MAX), ..settings };
-        Self { settings, out: Outbox::default(), parts }
+        let mut out = Outbox::default();
+        out.vbuckets = HostVBuckets::new(settings.vbuckets);
+        Self { settings, out, parts, close_links_at: None }
     }
 
     /// The actions that the driver has not taken out yet, in order.
@@ -133,6 +139,9 @@ impl Broker {
     /// A `ConsumeResponse` with its gRPC prefix, or the end of its call.
     pub fn handle_response(&mut self, node: &dyn Node, ticket: Ticket, frame: &Result<Bytes, Refusal>) {
         self.input(node, |parts, cx| {
+            if ticket.session.is_none() {
+                return cx.act(Action::EndCall(ticket));
+            }
             parts.hub(ticket.host).into_iter().for_each(|it| it.handle_response(cx, ticket, frame))
         });
     }
@@ -149,7 +158,9 @@ impl Broker {
 
     /// A frame from the other end of a link. An invalid one ends the link.
     pub fn handle_frame(&mut self, node: &dyn Node, link: LinkId, frame: &[u8]) {
-        let Some(items) = self.out.links.is_open(link).and_then(|_| decode_frame(frame)) else {
+        let Some(items) =
+            self.out.links.is_open(link).and_then(|_| decode_frame(node.now(), frame, &mut self.out.cache))
+        else {
             return self.handle_link_end(node, link);
         };
         self.input(node, |parts, cx| {
@@ -158,6 +169,8 @@ impl Broker {
                     Item::Greeting => cx.out.handle_greeting(link),
                     Item::Up(host, seat, up) => parts.hosts.handle_up(cx, host, Address { link: Some(link), seat }, up),
                     Item::Down(seat, down) => parts.front.handle_down(cx, seat, down),
+                    Item::ToStore(channel, request) => parts.hosts.handle_to_store(cx, link, channel, request),
+                    Item::ToHolder(channel, answer) => parts.hosts.handle_to_holder(cx, link, channel, answer),
                 }
             }
         });
@@ -174,6 +187,17 @@ impl Broker {
         });
     }
 
+    /// The node has reloaded its access file.
+    pub fn handle_users(&mut self, node: &dyn Node) {
+        self.input(node, |parts, cx| parts.hosts.handle_users(cx));
+    }
+
+    /// Disconnects or deletes the selected sessions of this worker's hosts, also clean ones. Returns their number.
+    pub fn end_sessions(&mut self, node: &dyn Node, selection: &Selection, remedy: Remedy) -> usize {
+        self.parts.front.common.has_work = true;
+        self.with(node, |parts, cx| parts.hosts.end_sessions(cx, selection, remedy))
+    }
+
     /// Whether an input has left work for [`Broker::turn`].
     #[must_use]
     pub fn has_work(&self) -> bool {
@@ -185,17 +209,39 @@ impl Broker {
         self.with(node, |parts, cx| {
             parts.front.turn(cx);
             parts.hosts.turn(cx);
-            let excess_bytes = parts.allowance.review(cx, parts.usage());
+            cx.out.cache.turn(cx.now);
+            let excess_bytes = parts.allowance.review(cx, parts.usage(), parts.front.common.hub.common.fixed_bytes);
             if excess_bytes > 0 {
                 parts.shed(cx, excess_bytes);
             }
         });
+        self.close_idle_links(node);
+    }
+
+    fn close_idle_links(&mut self, node: &dyn Node) {
+        if self.has_connections() || self.out.links.dialled().next().is_none() {
+            self.close_links_at = None;
+            return;
+        }
+        let now = node.now();
+        if self.close_links_at.take_if(|at| *at <= now).is_some() && self.stats().body_references == 0 {
+            let dialled: Vec<_> = self.out.links.dialled().collect();
+            return dialled.into_iter().for_each(|(_, link)| self.handle_link_end(node, link));
+        }
+        self.close_links_at.get_or_insert(now.plus(LINKS_IDLE));
     }
 
     /// `None` for a broker without clients.
     #[must_use]
     pub fn next_timeout(&self) -> Option<Timestamp> {
-        earliest([self.parts.front.next_timeout(), self.parts.hosts.next_timeout(), self.parts.allowance.next_at])
+        let Parts { front, hosts, allowance } = &self.parts;
+        earliest([
+            front.next_timeout(),
+            hosts.next_timeout(),
+            allowance.next_at,
+            self.out.cache.clear_at,
+            self.close_links_at,
+        ])
     }
 
     /// Whether a connection is open, or still has pushes or requests without an answer.
@@ -207,13 +253,27 @@ impl Broker {
     /// The counters.
     #[must_use]
     pub fn stats(&self) -> Stats {
-        let persistent_sessions = self.parts.hosts.hubs().map(|hub| hub.queues().len()).sum();
-        Stats { persistent_sessions, heap_bytes: self.parts.usage().total(), ..self.out.stats }
+        let heap_bytes = self.parts.usage().heap_bytes() + self.out.cache.bytes;
+        let mut stats = Stats { heap_bytes, ..self.out.stats };
+        self.parts.hosts.running().for_each(|host| stats += host.stats());
+        stats
     }
 
-    /// The clean sessions of this worker's connections, and the persistent sessions of its hosts.
-    pub fn sessions(&self) -> impl Iterator<Item = SessionReport> {
-        self.parts.hubs().flat_map(Hub::reports)
+    /// The counters for [`Figures`](crate::Figures). Unlike [`Broker::stats`], this visits no host.
+    #[must_use]
+    pub fn traffic(&self) -> [u64; 3] {
+        let Stats { connections, received_messages, sent_messages, .. } = self.out.stats;
+        [connections as u64, received_messages, sent_messages]
+    }
+
+    /// The selected clean sessions of this worker's connections, and persistent sessions of its hosts.
+    #[must_use]
+    pub fn sessions(&self, cluster_ns: i64, selection: &Selection) -> Vec<SessionReport> {
+        let mut reports: Vec<_> = self.parts.front.common.hub.reports(selection).collect();
+        for host in self.parts.hosts.running() {
+            reports.extend(host.reports(&self.settings, cluster_ns, selection));
+        }
+        reports
     }
 
     /// Visits every queued message.
@@ -244,7 +304,7 @@ impl Parts {
     }
 
     fn hubs(&self) -> impl Iterator<Item = &Hub> {
-        self.hosts.hubs().chain([&self.front.common.hub])
+        self.hosts.running().map(|host| &host.hub).chain([&self.front.common.hub])
     }
 
     fn usage(&self) -> Usage {
@@ -267,7 +327,7 @@ impl Parts {
             && let Some(hub) = self.hub(host)
         {
             let before = hub.queue_bytes();
-            longest.push((hub.shed(cx, key), host, key));
+            longest.extend(hub.shed(cx, key).map(|bytes| (bytes, host, key)));
             excess_bytes = excess_bytes.saturating_sub(before - hub.queue_bytes());
         }
     }

@@ -4,21 +4,23 @@ use std::time::Duration;
 
 use broky_proto::id::{ClusterId, Member, UserId, VBucketCount};
 use broky_proto::time::Timestamp;
-use broky_records::{ShardView, WorkerAddress};
+use broky_records::{Lead, ShardView, WorkerAddress};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::bodies::Cache;
 use crate::front::ConnectionId;
 use crate::hub::SessionKey;
 use crate::link::{LinkId, Links};
-use crate::records::HostId;
+use crate::order::OrderFilter;
+use crate::records::{HostId, HostVBuckets};
 use crate::report::{Note, Stats};
 
 /// A message must fit into one record and one frame, together with its receivers.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 3 << 20;
 
 /// The settings of one worker.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Settings {
     /// The id of the cluster.
     pub cluster: ClusterId,
@@ -34,6 +36,8 @@ pub struct Settings {
     pub queue_bytes_max: usize,
     /// The longest life of a session without a connection.
     pub session_expiry_max: Duration,
+    /// The topics that share key_partitions.
+    pub order: Vec<OrderFilter>,
 }
 
 /// A user's permissions for reading, as in the access file.
@@ -56,6 +60,28 @@ pub trait Node {
     fn is_alive(&self, member: Member) -> bool;
     /// A user with these rights, and no others.
     fn user(&self, rights: &Rights) -> Box<dyn User>;
+    /// The facts that the worker shares with other threads.
+    fn cluster(&self) -> &dyn Cluster;
+}
+
+/// The facts of a whole node and its cluster.
+pub trait Cluster {
+    /// Whether all nodes know stored bodies. It never becomes false again while the process lives.
+    fn knows_bodies(&self) -> bool;
+    /// The figures under `$SYS/broker/`.
+    fn figures(&self) -> Figures;
+    /// How long ago a reload has removed a user. The id is the [subject](User::subject), if the user has one.
+    fn removed_for(&self, user: (UserId, &str)) -> Option<Duration>;
+}
+
+/// The figures of all workers of a node.
+#[derive(Clone, Copy, Default, Debug)]
+#[expect(missing_docs, reason = "as in `Stats`")]
+pub struct Figures {
+    pub uptime: Duration,
+    pub connections: u64,
+    pub received_messages: u64,
+    pub sent_messages: u64,
 }
 
 /// The user of a connection.
@@ -72,6 +98,26 @@ pub trait User: Send + Sync {
     fn may_subscribe(&self, pattern: &[u8]) -> bool;
     /// Whether the user may join a group.
     fn may_join(&self, group: &str) -> bool;
+    /// Whether the user has rules for topics. Such a user may subscribe to wide filters, and gets only the allowed topics.
+    fn has_topic_rules(&self) -> bool {
+        false
+    }
+    /// Whether these rules allow some topics of a filter.
+    fn may_read_some(&self, _filter: &str) -> bool {
+        false
+    }
+    /// Whether these rules allow all topics of a filter.
+    fn may_read_all(&self, _filter: &str) -> bool {
+        false
+    }
+    /// Whether the present access file lets the user push to a key. [`User::may_push`] has the answer from the login.
+    fn may_still_push(&self, key: &[u8]) -> bool {
+        self.may_push(key)
+    }
+    /// Whether a denied publish is dropped, where it would otherwise end the connection.
+    fn drops_denied(&self) -> bool {
+        false
+    }
     /// The permissions for [`Node::user`].
     fn rights(&self) -> Rights;
     /// Counts a request for which the user lacked the permission.
@@ -122,8 +168,13 @@ pub(crate) struct Outbox {
     pub(crate) actions: Vec<Action>,
     pub(crate) links: Links,
     pub(crate) stats: Stats,
-    /// Whether the node has no memory for further sessions and filters.
+    pub(crate) cache: Cache,
+    pub(crate) vbuckets: HostVBuckets,
+    /// Whether the node has no memory for further persistent sessions.
     pub(crate) is_full: bool,
+    /// Whether it has none for further filters: of persistent sessions, and of clean ones.
+    pub(crate) refuses_hosted_filters: bool,
+    pub(crate) refuses_clean_filters: bool,
     /// The open lookups of retained values that have gone beyond their first page.
     pub(crate) long_lookups: usize,
     serial: u64,
@@ -144,6 +195,11 @@ impl Context<'_> {
 
     pub(crate) fn note(&mut self, note: Note) {
         self.act(Action::Note(note));
+    }
+
+    /// Where a host runs, by the worker's map.
+    pub(crate) fn lead_of(&self, host: HostId) -> Option<Lead> {
+        self.node.shard().leader(self.out.vbuckets.of(host))
     }
 
     pub(crate) fn serial(&mut self) -> u64 {

@@ -5,6 +5,7 @@
 //! | `front` | the worker of a connection | packets, keep-alive, aliases, publishes |
 //! | `hub` | each worker, for clean sessions; each host | one reader for many sessions; their filters, queues and packet ids |
 //! | `host` | the leader of `!system/mqtt/N` | client ids, wills, and the records of persistent sessions |
+//! | `bodies` | each host | one stored copy of a large message for all hosts |
 //!
 //! **Invariant:** a host sends nothing before the records behind it are committed. So its successor keeps all its promises.
 //!
@@ -12,6 +13,7 @@
 
 #![deny(missing_docs)]
 
+mod bodies;
 mod broker;
 pub mod codec;
 mod driver;
@@ -20,6 +22,7 @@ mod host;
 mod hub;
 mod link;
 mod message;
+mod order;
 mod producer;
 mod records;
 mod report;
@@ -29,9 +32,9 @@ mod topic;
 mod unreleased;
 
 pub use broker::Broker;
-pub use driver::{Action, Node, Rights, Settings, Ticket, User};
+pub use driver::{Action, Cluster, Figures, Node, Rights, Settings, Ticket, User};
 pub use front::{ConnectionId, Input, Output};
 pub use link::LinkId;
-
+pub use order::OrderFilter;
 pub use records::HostId;
-pub use report::{Loss, Note, SessionReport, Stats};
+pub use report::{Loss, Note, Remedy, Selection, SessionReport, Stats};

@@ -1,4 +1,4 @@
-//! The protocol between fronts and hosts. One link joins a pair of workers, and a message crosses it once per frame.
+//! The protocol between fronts and hosts, and between [holders and stores](crate::bodies). One link joins a pair of workers, and a message crosses it once per frame.
 //!
 //! A front *attaches* each connection to its host, and again when the link breaks or the host moves. It then repeats its
 //! unanswered requests, so each request is idempotent. Frames are in postcard's format: add only variants, at the end.
@@ -7,10 +7,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use broky_proto::frame::{PREFIX_LEN, prefix};
+use broky_proto::time::Timestamp;
 use broky_records::{Lead, WorkerAddress};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::bodies::{Cache, Channel, SINGLE_BYTES_MAX, ToHolder, ToStore};
 use crate::codec::{Header, Options, PacketId, Reason, Reply, Step, Version};
 use crate::driver::{Action, Outbox, Rights};
 use crate::front::ConnectionId;
@@ -22,6 +24,8 @@ use crate::table::{Key, Table, serialize, trim};
 const FRAME_BYTES: usize = 64 << 10;
 /// Further messages wait in the queues of their sessions.
 const QUEUED_BYTES_MAX: usize = 8 << 20;
+/// More items than the first audit of all stores and holders has.
+const CROWDED_ITEMS: usize = 8_192;
 
 /// Identifies one end of a link.
 pub type LinkId = Key<'l'>;
@@ -144,6 +148,8 @@ pub(crate) enum Item {
     Down(Seat, Down),
     /// The accepting end begins with this. The dialling end sends nothing before it, so a failed dial has had no effect.
     Greeting,
+    ToStore(Channel, ToStore),
+    ToHolder(Channel, ToHolder),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -154,6 +160,8 @@ enum Encoded {
     Message(Blob),
     /// The last field counts the messages of the frame.
     Publish(Seat, u64, Header, usize),
+    ToStore(Channel, ToStore),
+    ToHolder(Channel, ToHolder),
 }
 
 #[derive(Default)]
@@ -217,6 +225,10 @@ impl Links {
         self.table.find(id).is_some_and(|link| link.queued_bytes > QUEUED_BYTES_MAX)
     }
 
+    pub(crate) fn is_crowded(&mut self, id: LinkId) -> bool {
+        self.table.find(id).is_some_and(|link| link.queue.len() > CROWDED_ITEMS)
+    }
+
     pub(crate) fn dialled(&self) -> impl Iterator<Item = (WorkerAddress, LinkId)> {
         self.dialled.iter().map(|(place, id)| (*place, *id))
     }
@@ -241,6 +253,8 @@ impl Links {
             }
             let encoded = match queue.pop_front()? {
                 Item::Greeting => Encoded::Greeting,
+                Item::ToStore(channel, request) => Encoded::ToStore(channel, request),
+                Item::ToHolder(channel, answer) => Encoded::ToHolder(channel, answer),
                 Item::Up(host, seat, up) => Encoded::Up(host, seat, up),
                 Item::Down(seat, Down::Signal(signal)) => Encoded::Signal(seat, signal),
                 Item::Down(seat, Down::Publish(number, header, message)) => {
@@ -266,8 +280,8 @@ impl Links {
     }
 }
 
-/// `None` for an invalid frame.
-pub(crate) fn decode_frame(frame: &[u8]) -> Option<Vec<Item>> {
+/// `None` for an invalid frame. Connections that get a large message in different frames share it through the cache.
+pub(crate) fn decode_frame(now: Timestamp, frame: &[u8], cache: &mut Cache) -> Option<Vec<Item>> {
     let (_, mut rest) = frame.split_first_chunk().filter(|(head, rest)| **head == prefix(rest.len()))?;
     let mut messages = Vec::new();
     let mut items = Vec::new();
@@ -278,7 +292,13 @@ pub(crate) fn decode_frame(frame: &[u8]) -> Option<Vec<Item>> {
             Encoded::Greeting => items.push(Item::Greeting),
             Encoded::Up(host, seat, up) => items.push(Item::Up(host, seat, up)),
             Encoded::Signal(seat, signal) => items.push(Item::Down(seat, Down::Signal(signal))),
-            Encoded::Message(stored) => messages.push(Arc::new(Message::parse(stored.0)?)),
+            Encoded::ToStore(channel, request) => items.push(Item::ToStore(channel, request)),
+            Encoded::ToHolder(channel, answer) => items.push(Item::ToHolder(channel, answer)),
+            Encoded::Message(stored) => {
+                let message = Message::parse(stored.0)?;
+                let is_large = message.stored.len() > SINGLE_BYTES_MAX;
+                messages.push(if is_large { cache.share(now, message) } else { Arc::new(message) });
+            }
             Encoded::Publish(seat, number, header, at) => {
                 items.push(Item::Down(seat, Down::Publish(number, header, messages.get(at)?.clone())));
             }

@@ -9,9 +9,13 @@ use bytes::{BufMut, Bytes};
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use crate::bodies::{BodyId, Reference, Stub};
 use crate::codec::{Publish, QoS, property, put_binary, text_of};
+use crate::order::{OrderFilter, partition_of};
+use crate::records::{HostId, Recorded};
 use crate::topic::{GAPS, topic_of};
 
+const KEY_PARTITION: u32 = 1;
 const KEY: u32 = 2;
 const PAYLOAD: u32 = 3;
 const HEADER: u32 = 6;
@@ -43,7 +47,7 @@ pub(crate) struct Pushed {
     pub(crate) encoded: Blob,
 }
 
-/// A stored message with a valid topic. All its receivers at a worker share this copy.
+/// A stored message with a valid topic. All its receivers at a hub share this copy. A *stub* has only the topic in `stored`.
 #[derive(Debug)]
 pub(crate) struct Message {
     pub(crate) stored: Bytes,
@@ -57,13 +61,20 @@ pub(crate) struct Message {
     /// On the cluster clock.
     pub(crate) expires_ns: Option<i64>,
     pub(crate) place: (VBucketId, Offset),
+    checksum: u32,
+    /// For a stub: the store of the body, and the cost of the whole message.
+    absent: Option<(HostId, usize)>,
 }
 
 impl Pushed {
     /// `topic` has its alias resolved.
-    pub(crate) fn new(publish: &Publish<'_>, topic: &str, publisher: u64, user: UserId) -> Self {
+    pub(crate) fn new(publish: &Publish<'_>, topic: &str, publisher: u64, user: UserId, order: &[OrderFilter]) -> Self {
         let Publish { properties, payload, .. } = publish;
         let mut out = Vec::with_capacity(field_bytes(topic.len()) + field_bytes(payload.len()) + 12);
+        let partition = if publish.retain { String::new() } else { partition_of(order, topic) };
+        if !partition.is_empty() {
+            put_field(KEY_PARTITION, partition.as_bytes(), &mut out);
+        }
         put_field(KEY, topic.as_bytes(), &mut out);
         put_field(PAYLOAD, payload, &mut out);
         for (id, name) in HEADERS {
@@ -87,7 +98,14 @@ impl Pushed {
         origin[1..].copy_from_slice(&publisher.to_le_bytes());
         put_field(ORIGIN, &origin, &mut out);
         let user = if publish.retain { user.0 } else { 0 };
-        Self { token: Token::of(b"", topic.as_bytes()), user, encoded: Blob(out.into()) }
+        Self { token: Token::of(partition.as_bytes(), topic.as_bytes()), user, encoded: Blob(out.into()) }
+    }
+
+    /// The same message without `retain`. The last occurrence of a field counts.
+    pub(crate) fn unretained(&self) -> Self {
+        let mut out = self.encoded.0.to_vec();
+        prost::encoding::bool::encode(RETAIN, &false, &mut out);
+        Self { token: self.token, user: 0, encoded: Blob(out.into()) }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -104,9 +122,7 @@ impl Message {
 
     pub(crate) fn new(stored: Bytes, fields: &Fields) -> Option<Self> {
         let topic = topic_of(fields.key.of(&stored))?;
-        let origin = delimited_fields(&stored).find(|(field, _)| *field == ORIGIN);
-        let origin = origin.and_then(|(_, bytes)| bytes.first_chunk::<9>().copied());
-        let [flags, publisher @ ..] = origin.unwrap_or([QoS::ExactlyOnce as u8, 0, 0, 0, 0, 0, 0, 0, 0]);
+        let [flags, publisher @ ..] = origin_of(&stored);
         let mut properties = Vec::new();
         if flags & HAS_FORMAT != 0 {
             properties.extend([property::FORMAT, u8::from(flags & IS_TEXT != 0)]);
@@ -124,16 +140,71 @@ impl Message {
             publisher: u64::from_le_bytes(publisher),
             expires_ns: fields.expires_at(),
             place: (VBucketId(fields.vbucket.try_into().ok()?), Offset(fields.offset)),
+            checksum: fields.crc32,
+            absent: None,
             stored,
         })
     }
 
-    /// A message of the broker on [`GAPS`].
-    pub(crate) fn notice(text: &str) -> Self {
+    pub(crate) fn of_stub(Stub { reference, topic, bytes, retain, expires_ns }: Stub) -> Self {
+        let Reference { store, id: BodyId { vbucket, offset, checksum } } = reference;
+        Self {
+            topic: Span { start: 0, len: topic.0.len().try_into().unwrap_or(0) },
+            stored: topic.0,
+            payload: Span::default(),
+            properties: Box::default(),
+            qos: QoS::ExactlyOnce,
+            retain,
+            publisher: 0,
+            expires_ns,
+            place: (vbucket, offset),
+            checksum,
+            absent: Some((store, bytes)),
+        }
+    }
+
+    /// A message of the broker itself.
+    pub(crate) fn own(topic: &str, text: &str) -> Self {
         let mut out = Vec::new();
-        put_field(KEY, GAPS.as_bytes(), &mut out);
+        put_field(KEY, topic.as_bytes(), &mut out);
         put_field(PAYLOAD, text.as_bytes(), &mut out);
-        Self::parse(out.into()).unwrap_or_else(|| unreachable!("{GAPS} is a valid topic"))
+        Self::parse(out.into()).unwrap_or_else(|| unreachable!("{topic} is a valid topic"))
+    }
+
+    /// The QoS with which a stored message was published.
+    pub(crate) fn qos_of(stored: &[u8]) -> QoS {
+        QoS::of(origin_of(stored)[0]).unwrap_or(QoS::ExactlyOnce)
+    }
+
+    pub(crate) fn id(&self) -> BodyId {
+        BodyId { vbucket: self.place.0, offset: self.place.1, checksum: self.checksum }
+    }
+
+    /// `None` unless this is a stub.
+    pub(crate) fn reference(&self) -> Option<Reference> {
+        self.absent.map(|(store, _)| Reference { store, id: self.id() })
+    }
+
+    pub(crate) fn stub(&self, store: HostId) -> Stub {
+        Stub {
+            reference: Reference { store, id: self.id() },
+            topic: Blob(Bytes::copy_from_slice(self.topic())),
+            bytes: self.cost(),
+            retain: self.retain,
+            expires_ns: self.expires_ns,
+        }
+    }
+
+    pub(crate) fn recorded(&self) -> Recorded {
+        match self.absent {
+            Some((store, _)) => Recorded::Stub(self.stub(store)),
+            None => Recorded::Whole(Blob(self.stored.clone())),
+        }
+    }
+
+    /// Whether this is the broker's notice of a loss. Other clients can push to that key too, but their messages have a checksum.
+    pub(crate) fn is_notice(&self) -> bool {
+        self.topic() == GAPS.as_bytes() && self.id() == BodyId::MIN
     }
 
     pub(crate) fn topic(&self) -> &[u8] {
@@ -144,10 +215,21 @@ impl Message {
         self.payload.of(&self.stored)
     }
 
-    /// The memory of this copy, with its entry in a hub.
+    /// The size of the message in a queue or a window: the memory of a whole copy, with its entry in a hub.
     pub(crate) fn cost(&self) -> usize {
-        self.stored.len() + self.properties.len() + 192
+        self.absent.map_or_else(|| self.heap_bytes(), |(_, bytes)| bytes)
     }
+
+    /// The memory of this value, with its entries in a hub and a holder.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        self.stored.len() + self.properties.len() + if self.absent.is_some() { 288 } else { 192 }
+    }
+}
+
+fn origin_of(stored: &[u8]) -> [u8; 9] {
+    let origin = delimited_fields(stored).find(|(field, _)| *field == ORIGIN);
+    let origin = origin.and_then(|(_, bytes)| bytes.first_chunk().copied());
+    origin.unwrap_or([QoS::ExactlyOnce as u8, 0, 0, 0, 0, 0, 0, 0, 0])
 }
 
 /// Omits the headers that MQTT cannot carry, because a client would close its connection for them.

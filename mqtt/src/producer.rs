@@ -32,6 +32,8 @@ const PARKED_BYTES_MAX: usize = 1 << 20;
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Failure {
     Rejected(Reason),
+    /// The message has `retain`, and the retained values are full.
+    ValuesFull,
     Unknown,
 }
 
@@ -300,6 +302,9 @@ impl<O> Entry<O> {
         self.may_be_stored = (self.may_be_stored || outcome.kind() == OutcomeKind::Unknown) && !is_full;
         if (outcome.retry || outcome.code().is_retryable()) && (now < self.deadline || is_host && !is_full) {
             return None;
+        }
+        if outcome.code() == ErrorCode::RetainedFull {
+            return Some(Err(Failure::ValuesFull));
         }
         let reason = if is_full || outcome.code() == ErrorCode::Overloaded {
             Reason::QUOTA_EXCEEDED

@@ -11,12 +11,12 @@ use std::fmt;
 
 use broky_proto::id::{Offset, UserId, VBucketCount, VBucketId};
 use broky_proto::system::{MQTT_RECORDS, PROGRESS};
-use broky_records::Partition;
-use broky_records::WorkerAddress;
+use broky_records::{Partition, ShardView, WorkerAddress};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::bodies::{BodyId, Reference, Stub};
 use crate::codec::{Header, Options, PacketId, QoS};
 use crate::front::ConnectionId;
 use crate::message::{Blob, Pushed};
@@ -33,6 +33,10 @@ const SMALL_BYTES: usize = 1 << 10;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct HostId(u8);
 
+/// The vbucket of each host.
+#[derive(Default)]
+pub(crate) struct HostVBuckets(Vec<VBucketId>);
+
 /// Identifies a client, a filter, a message or a push at its hub. Later ones have higher numbers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug, Serialize, Deserialize)]
 pub(crate) struct Number(pub(crate) u64);
@@ -41,6 +45,10 @@ pub(crate) struct Number(pub(crate) u64);
 pub(crate) enum Kind {
     /// [`Queued`] messages. The record has the number of the first one.
     Message,
+    /// The same with [`Stub`]s. Broky 0.4 does not know this kind, nor `Body` and `Rights`.
+    Stubs,
+    /// A [`BodyId`], and the bytes of its message.
+    Body,
     /// A [`Promised`] push.
     Push,
     /// The unreported losses of a client, each with its count. They precede the positions that skip the messages.
@@ -49,6 +57,8 @@ pub(crate) enum Kind {
     Head,
     /// A [`Client`].
     Client,
+    /// The [`Rights`](crate::Rights) of a client whose user has rules for topics.
+    Rights,
     /// A [`Filter`].
     Filter,
     /// The deliveries that a client was [`Sent`].
@@ -108,10 +118,18 @@ pub(crate) struct Filter {
 
 /// Messages with consecutive numbers. They have the same receivers, so an absent client keeps no messages of others alive.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Queued {
-    pub(crate) messages: Vec<Blob>,
+pub(crate) struct Queued<T> {
+    pub(crate) messages: Vec<T>,
     pub(crate) lane: Lane,
     pub(crate) receivers: Vec<(Number, Header)>,
+}
+
+/// A message in a record. All messages of a record have the same variant, which its kind names.
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+pub(crate) enum Recorded {
+    Whole(Blob),
+    Stub(Stub),
 }
 
 /// The two queues of a session.
@@ -167,9 +185,11 @@ pub(crate) struct Changes {
     /// An empty payload removes a record.
     records: BTreeMap<(Kind, Number), Vec<u8>>,
     /// The newest record of messages, which can still grow.
-    run: Option<(Number, Queued)>,
+    run: Option<(Kind, Number, Queued<Recorded>)>,
     /// For each record of messages, also of earlier batches: how many of them the hub still needs.
-    needed: BTreeMap<Number, usize>,
+    needed: BTreeMap<Number, (Kind, usize)>,
+    /// The references that no record needs after this batch.
+    pub(crate) released: Vec<Reference>,
     pub(crate) bytes: usize,
 }
 
@@ -196,6 +216,21 @@ impl HostId {
         Self(stable_hash(name).to_le_bytes()[0] % HOSTS)
     }
 
+    /// The usual store of a body.
+    pub(crate) fn of_body(id: BodyId) -> Self {
+        Self(stable_hash(&id).to_le_bytes()[0] % HOSTS)
+    }
+
+    /// The first host follows the last one.
+    pub(crate) fn next(self) -> Self {
+        Self(self.0.wrapping_add(1) % HOSTS)
+    }
+
+    /// This host in a set of hosts.
+    pub(crate) fn bit(self) -> u64 {
+        1 << (self.0 % HOSTS)
+    }
+
     pub(crate) fn partition(self) -> Partition {
         Partition::new(format!("{MQTT_RECORDS}{self}"))
     }
@@ -207,6 +242,16 @@ impl HostId {
     }
 }
 
+impl HostVBuckets {
+    pub(crate) fn new(vbuckets: VBucketCount) -> Self {
+        Self(HostId::all().map(|host| host.vbucket(vbuckets)).collect())
+    }
+
+    pub(crate) fn of(&self, host: HostId) -> VBucketId {
+        *self.0.get(usize::from(host.0 % HOSTS)).unwrap_or_else(|| unreachable!("the broker has no vbuckets"))
+    }
+}
+
 impl fmt::Display for HostId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
@@ -214,16 +259,30 @@ impl fmt::Display for HostId {
 }
 
 impl Kind {
-    const ALL: [Self; 8] =
-        [Self::Message, Self::Push, Self::Losses, Self::Head, Self::Client, Self::Filter, Self::Sent, Self::Received];
+    const ALL: [Self; 11] = [
+        Self::Message,
+        Self::Stubs,
+        Self::Body,
+        Self::Push,
+        Self::Losses,
+        Self::Head,
+        Self::Client,
+        Self::Rights,
+        Self::Filter,
+        Self::Sent,
+        Self::Received,
+    ];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Message => "message",
+            Self::Stubs => "stubs",
+            Self::Body => "body",
             Self::Push => "push",
             Self::Losses => "losses",
             Self::Head => PROGRESS.trim_end_matches('/'),
             Self::Client => "client",
+            Self::Rights => "rights",
             Self::Filter => "filter",
             Self::Sent => "sent",
             Self::Received => "received",
@@ -233,7 +292,15 @@ impl Kind {
 
 impl Changes {
     pub(crate) fn new(host: Option<HostId>) -> Self {
-        Self { host, next: Number(0), records: BTreeMap::new(), run: None, needed: BTreeMap::new(), bytes: 0 }
+        Self {
+            host,
+            next: Number(0),
+            records: BTreeMap::new(),
+            run: None,
+            needed: BTreeMap::new(),
+            released: Vec::new(),
+            bytes: 0,
+        }
     }
 
     pub(crate) fn number(&mut self) -> Number {
@@ -258,42 +325,53 @@ impl Changes {
     }
 
     /// Stores a message until [`Changes::remove_message`].
-    pub(crate) fn put_message(&mut self, number: Number, message: Blob, lane: Lane, receivers: Vec<(Number, Header)>) {
-        let continues = |(first, run): &(Number, Queued)| {
-            first.0 + run.messages.len() as u64 == number.0 && run.lane == lane && run.receivers == receivers
+    pub(crate) fn put_message(
+        &mut self,
+        number: Number,
+        message: Recorded,
+        lane: Lane,
+        receivers: Vec<(Number, Header)>,
+    ) {
+        let (kind, is_large) = match &message {
+            Recorded::Whole(stored) => (Kind::Message, stored.0.len() > SMALL_BYTES),
+            Recorded::Stub(_) => (Kind::Stubs, false),
         };
-        let is_large = message.0.len() > SMALL_BYTES;
+        let continues = |(of_run, first, run): &(Kind, Number, Queued<Recorded>)| {
+            first.0 + run.messages.len() as u64 == number.0
+                && (*of_run, run.lane) == (kind, lane)
+                && run.receivers == receivers
+        };
         if is_large || !self.run.as_ref().is_some_and(continues) {
             self.end_run();
         }
-        let (first, run) = self.run.get_or_insert((number, Queued { messages: Vec::new(), lane, receivers }));
+        let (_, first, run) = self.run.get_or_insert((kind, number, Queued { messages: Vec::new(), lane, receivers }));
         run.messages.push(message);
-        *self.needed.entry(*first).or_default() += 1;
+        self.needed.entry(*first).or_insert((kind, 0)).1 += 1;
         if is_large || run.messages.len() == RUN_MAX {
             self.end_run();
         }
     }
 
     /// Keeps a record of an earlier host, of whose messages the hub needs `count`.
-    pub(crate) fn adopt_messages(&mut self, first: Number, count: usize) {
-        if count == 0 { self.remove(Kind::Message, first) } else { _ = self.needed.insert(first, count) }
+    pub(crate) fn adopt_messages(&mut self, kind: Kind, first: Number, count: usize) {
+        if count == 0 { self.remove(kind, first) } else { _ = self.needed.insert(first, (kind, count)) }
     }
 
     pub(crate) fn remove_message(&mut self, number: Number) {
-        let Some((&first, count)) = self.needed.range_mut(..=number).next_back() else {
+        let Some((&first, &mut (kind, ref mut count))) = self.needed.range_mut(..=number).next_back() else {
             unreachable!("message {number:?} has no record")
         };
         *count -= 1;
         if *count == 0 {
             self.needed.remove(&first);
-            self.run.take_if(|(open, _)| *open == first);
-            self.remove(Kind::Message, first);
+            self.run.take_if(|(_, open, _)| *open == first);
+            self.remove(kind, first);
         }
     }
 
     fn end_run(&mut self) {
-        if let Some((first, run)) = self.run.take() {
-            self.put(Kind::Message, first, &run);
+        if let Some((kind, first, run)) = self.run.take() {
+            self.put(kind, first, &run);
         }
     }
 
@@ -347,4 +425,11 @@ impl Found {
             changes.remove(kind, number);
         }
     }
+}
+
+/// The bytes in a committed record of the kind [`Kind::Body`], without a copy.
+pub(crate) fn read_body(shard: &dyn ShardView, host: HostId, number: Number) -> Option<Blob> {
+    let payload = host.partition().read(shard, &format!("{}/{}", Kind::Body.name(), number.0))?;
+    let (_, bytes): (BodyId, &[u8]) = postcard::from_bytes(payload.strip_prefix(&[VERSION])?).ok()?;
+    Some(Blob(payload.slice_ref(bytes)))
 }

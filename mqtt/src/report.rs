@@ -1,12 +1,13 @@
 //! The facts that a broker reports to operators.
 
 use std::ops::AddAssign;
+use std::time::Duration;
 
 use broky_proto::error::Refusal;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{Fault, Reason};
-use crate::records::HostId;
+use crate::records::{ClientName, HostId};
 
 /// Why a session does not get messages.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -36,6 +37,8 @@ pub enum Note {
     SameId(String),
     /// The will of this client id was rejected.
     WillRejected(String, Reason),
+    /// The will of this client id is published without `retain`, because the retained values are full.
+    WillNotRetained(String),
     /// A record of a host cannot be read, and is ignored.
     Unreadable(HostId, String),
     /// A subscription, a call or a push of records has failed, and is retried.
@@ -63,6 +66,12 @@ pub struct Stats {
     pub faults: u64,
     /// The wills that were stored.
     pub wills: u64,
+    /// The wills that lost their `retain`.
+    pub unretained_wills: u64,
+    /// The large messages that this worker's hosts store for all hosts.
+    pub stored_bodies: usize,
+    /// The references of this worker's hosts to such messages.
+    pub body_references: usize,
 }
 
 /// The state of one session.
@@ -86,6 +95,47 @@ pub struct SessionReport {
     pub bytes: usize,
     /// The lost messages of which the client has had no notice.
     pub unreported_losses: u64,
+    /// For how long the session has had no connection.
+    #[serde(default)]
+    pub offline_seconds: Option<u64>,
+    /// In how many seconds it ends without one.
+    #[serde(default)]
+    pub expires_in_seconds: Option<u64>,
+    /// The first filters, if the [`Selection`] has a whole client id.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub filter_texts: Vec<String>,
+}
+
+/// The sessions that an operator means. The default has all.
+#[derive(Clone, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
+pub struct Selection {
+    /// The whole client id.
+    pub client: Option<String>,
+    /// The beginning of the client id.
+    pub prefix: Option<String>,
+    /// The name of the user.
+    pub user: Option<String>,
+    /// The least time without a connection.
+    pub offline_seconds: Option<u64>,
+}
+
+/// An operator's action on sessions.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Remedy {
+    /// Ends the connection, with its will. A persistent session stays.
+    Disconnect,
+    /// Also ends the session, with its filters and its queue.
+    Delete,
+}
+
+impl Selection {
+    pub(crate) fn has(&self, name: &ClientName, offline: Option<Duration>) -> bool {
+        self.client.as_ref().is_none_or(|id| **id == *name.id)
+            && self.prefix.as_ref().is_none_or(|prefix| name.id.starts_with(prefix))
+            && self.user.as_ref().is_none_or(|user| **user == *name.user)
+            && self.offline_seconds <= offline.map(|time| time.as_secs())
+    }
 }
 
 impl Loss {
@@ -118,5 +168,8 @@ impl AddAssign for Stats {
         self.lost_messages.iter_mut().zip(more.lost_messages).for_each(|(own, more)| *own = own.saturating_add(more));
         self.faults += more.faults;
         self.wills += more.wills;
+        self.unretained_wills += more.unretained_wills;
+        self.stored_bodies += more.stored_bodies;
+        self.body_references += more.body_references;
     }
 }

@@ -1,7 +1,8 @@
 //! Topics and filters, and the patterns of broky that *cover* a filter: they match at least its topics.
 
-use broky_proto::SYSTEM_PREFIX;
 use broky_proto::limits::{KEY_BYTES_MAX, PATTERN_BYTES_MAX};
+use broky_proto::topic::{self, is_filter};
+pub(crate) use broky_proto::topic::{has_wildcard, is_hidden};
 use bytes::Bytes;
 
 use crate::codec::{Fault, Options, QoS, Reason, text_of};
@@ -11,6 +12,10 @@ use crate::table::stable_hash;
 /// The topic on which a session learns of its losses.
 pub(crate) const GAPS: &str = "$broky/gaps";
 const SHARED: &str = "$share/";
+/// The figures of a node are below this topic.
+pub(crate) const SYS: &str = "$SYS/";
+/// A bridge of mosquitto reports its state below this topic.
+pub(crate) const BRIDGE_STATES: &str = "$SYS/broker/connection/";
 
 pub(crate) fn check_topic(topic: &str) -> Result<(), Fault> {
     Reason::PROTOCOL_ERROR.unless(!topic.is_empty(), "the topic is empty")?;
@@ -25,19 +30,8 @@ pub(crate) fn topic_of(key: &[u8]) -> Option<&str> {
 
 pub(crate) fn check_filter(filter: &str) -> Result<(), Fault> {
     let (name, filter) = split_shared(filter).unwrap_or(("-", filter));
-    let head = if filter == "#" { "" } else { filter.strip_suffix("/#").unwrap_or(filter) };
-    let has_valid_levels = head.split('/').all(|level| level == "+" || !has_wildcard(level));
-    let is_valid = has_valid_levels && !filter.is_empty() && !name.is_empty() && !has_wildcard(name);
+    let is_valid = is_filter(filter) && !name.is_empty() && !has_wildcard(name);
     Reason::MALFORMED.unless(is_valid, "a filter is empty, or has a misplaced wildcard")
-}
-
-pub(crate) fn has_wildcard(text: &str) -> bool {
-    text.bytes().any(|byte| matches!(byte, b'+' | b'#'))
-}
-
-/// Whether a filter that begins with a wildcard omits this topic.
-pub(crate) fn is_hidden(topic: &[u8]) -> bool {
-    topic.starts_with(b"$") || topic.starts_with(SYSTEM_PREFIX)
 }
 
 /// The name and the filter of a shared subscription.
@@ -57,18 +51,8 @@ pub(crate) fn group_of(name: &str, filter: &str) -> String {
 }
 
 pub(crate) fn matches(filter: &str, options: &Options, topic: &[u8]) -> bool {
-    if filter.starts_with(['+', '#']) && is_hidden(topic) {
-        return false;
-    }
-    let mut levels = topic.split(|byte| *byte == b'/');
-    for wanted in filter.split('/') {
-        match (wanted, levels.next()) {
-            ("#", level) => return level.is_some() || !options.skips_parent,
-            (_, Some(level)) if wanted == "+" || wanted.as_bytes() == level => {}
-            _ => return false,
-        }
-    }
-    levels.next().is_none()
+    let is_parent = || filter.strip_suffix("/#").is_some_and(|parent| topic::matches(parent, topic));
+    topic::matches(filter, topic) && !(options.skips_parent && is_parent())
 }
 
 /// The patterns that cover a filter. `a/#` has a second one, for `a`.
@@ -93,7 +77,13 @@ fn pattern(filter: &str) -> Bytes {
 }
 
 pub(crate) fn may_publish(user: &dyn User, topic: &str) -> bool {
-    !["$SYS/", SHARED, "$broky/"].iter().any(|prefix| topic.starts_with(prefix)) && user.may_push(topic.as_bytes())
+    let is_reserved = [SYS, SHARED, "$broky/"].iter().any(|prefix| topic.starts_with(prefix));
+    (!is_reserved || topic.starts_with(BRIDGE_STATES)) && user.may_push(topic.as_bytes())
+}
+
+/// Whether the user may get the messages of a topic.
+pub(crate) fn may_read(user: &dyn User, topic: &[u8]) -> bool {
+    user.may_subscribe(&broky_proto::exact_pattern(topic))
 }
 
 /// The options with which a user gets a filter.
@@ -103,10 +93,15 @@ pub(crate) fn grant(user: &dyn User, filter: &str, options: Options) -> Result<O
     }
     let may_read_all = |filter| patterns(filter).all(|pattern| user.may_subscribe(&pattern));
     match split_shared(filter) {
-        Some((name, filter)) if may_read_all(filter) && user.may_join(&group_of(name, filter)) => {
+        // The name of the group has the hash of the filter, so the member gets no other topics.
+        Some((name, filter))
+            if user.may_read_all(filter) || may_read_all(filter) && user.may_join(&group_of(name, filter)) =>
+        {
             Ok(Options { qos: options.qos.min(QoS::AtLeastOnce), ..options })
         }
-        None if filter == GAPS || may_read_all(filter) => Ok(Options { skips_parent: false, ..options }),
+        None if filter == GAPS || may_read_all(filter) || user.may_read_some(filter) => {
+            Ok(Options { skips_parent: false, ..options })
+        }
         None if user.may_subscribe(&pattern(filter)) => Ok(Options { skips_parent: true, ..options }),
         Some(_) | None => Err(Reason::NOT_AUTHORIZED),
     }

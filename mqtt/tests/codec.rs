@@ -323,7 +323,7 @@ fn invalid_connects_get_their_reason_codes() {
 #[test]
 fn refusal_has_the_version_of_the_client() {
     let cases: [(_, &[u8]); _] = [
-        (packet(0x10, &[b"\0\x06MQIsdp\x03\x02\0\0\0\0"]), b"\x20\x02\0\x01"),
+        (packet(0x10, &[b"\0\x06MQIsdp\x02\x02\0\0\0\0"]), b"\x20\x02\0\x01"),
         (connect(V3, 0, b"", b"\0\0"), b"\x20\x02\0\x02"),
         (connect(V3, 3, b"", b"\0\0"), b""),
         (connect(V5, 2, b"", &text(&[b'i'; 257])), b"\x20\x03\0\x85\0"),

@@ -107,6 +107,26 @@ fn new_host_resends_only_the_unacknowledged_messages_of_a_record() {
     assert!(received.ends_with(&expected), "{received:02x?}");
 }
 
+#[test]
+fn hosts_share_one_body_through_a_failover_until_the_last_acknowledgement() {
+    let of = |client: u8, bytes: &[u8]| [&[client, bytes.len().try_into().unwrap()], bytes].concat();
+    let connect = |client: u8| of(client, &[&PERSISTENT[..14], &[b'a' + client]].concat());
+    let mut world = World::new(b"");
+    for client in 1..4 {
+        run(&mut world, &[connect(client), of(client, b"\x82\x06\0\x01\0\x01t\x01"), vec![4 + client, 0]].concat());
+    }
+    let publish = [&b"\x32\xfc\x07\0\x01t\0\x01"[..], &[7; 1_015]].concat();
+    // The pause empties the cache, so the hosts of the next epoch must fetch the body.
+    run(&mut world, &[&*sends(&[CLEAN, &publish]), &[8, 3, 12, 0, 8, 1]].concat());
+    assert!(world.broker.stats().body_references > 1);
+    for client in 1..4 {
+        assert_eq!(world.broker.stats().stored_bodies, 1);
+        run(&mut world, &[connect(client), vec![8, 1], of(client, b"\x40\x02\0\x01"), vec![8, 1]].concat());
+    }
+    assert_eq!(world.broker.stats().stored_bodies, 0);
+    assert!(end(world)[1..].iter().all(|received| received.ends_with(&publish)));
+}
+
 /// The file must never change. Its client has subscribed to `t`, and has published `one` with QoS 2 and `two` with QoS 1. It
 /// has answered nothing, and its connection has broken with a will.
 #[test]

@@ -97,6 +97,9 @@ pub struct NodeConfig {
     pub mqtt_queue_bytes_max: usize,
     /// The longest life of an MQTT session without a connection. Default: 7 days. Abandoned sessions hold memory for this long.
     pub mqtt_session_max: Duration,
+    /// The MQTT topics that share key_partitions. Default: none but those of Sparkplug. All topics of one key_partition
+    /// use one worker.
+    pub mqtt_order: Vec<broky_mqtt::OrderFilter>,
     /// Whether this node publishes cluster events as messages, with keys that begin with `!system/events/`. Default:
     /// yes.
     pub publishes_events: bool,
@@ -150,6 +153,7 @@ impl NodeConfig {
             mqtt_listen: None,
             mqtt_queue_bytes_max: 16 << 20,
             mqtt_session_max: Duration::from_secs(7 * 86_400),
+            mqtt_order: Vec::new(),
             publishes_events: true,
             tls: None,
             access: Arc::new(Access::open()),

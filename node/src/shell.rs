@@ -291,6 +291,7 @@ impl Shell {
         let inboxes = self.inboxes.get_or_init(|| senders);
         let serving = Arc::new(AtomicUsize::new(inboxes.len()));
         let shared_links = SharedLinks::default();
+        let mqtt_traffic = Arc::new(crate::worker::MqttTraffic::new(inboxes.len()));
         let config = |shard: &Shard| WorkerConfig {
             shard: shard.config().clone(),
             serving: serving.clone(),
@@ -305,6 +306,8 @@ impl Shell {
             group_idle: self.config.group_idle,
             mqtt_queue_bytes_max: self.config.mqtt_queue_bytes_max,
             mqtt_session_max: self.config.mqtt_session_max,
+            mqtt_order: self.config.mqtt_order.clone(),
+            mqtt_traffic: mqtt_traffic.clone(),
             dialler: self.control.dialler(),
             shared_links: shared_links.clone(),
             cluster_time: self.control.cluster_time(),

@@ -33,6 +33,7 @@ pub mod request;
 pub mod resume;
 pub mod system;
 pub mod time;
+pub mod topic;
 pub mod units;
 pub mod vbucket_map;
 pub mod wire;

@@ -93,6 +93,8 @@ pub enum Bug {
     ForgetReceived,
     /// A new MQTT host repeats open wills and publishes under another producer id.
     NewHostProducer,
+    /// A new MQTT host removes a stored body before all other hosts have said whether they need it.
+    ForgetHolders,
     /// A survivor discards its copy when a new lineage begins.
     DiscardSurvivor,
     /// After a leader change, a producer sends to the new leader while earlier messages of the vbucket wait in the old lane.
@@ -114,7 +116,7 @@ pub struct NotInThisBuild;
 
 impl Bug {
     /// Every bug that the simulator can plant.
-    pub const ALL: [Self; 43] = [
+    pub const ALL: [Self; 44] = [
         Self::AckBeforeIsr,
         Self::TruncateByHw,
         Self::ForgetProducers,
@@ -152,6 +154,7 @@ impl Bug {
         Self::ForgetQueues,
         Self::ForgetReceived,
         Self::NewHostProducer,
+        Self::ForgetHolders,
         Self::DiscardSurvivor,
         Self::OvertakeOldLane,
         Self::ErodeBacklog,
@@ -201,6 +204,7 @@ impl Bug {
             Self::ForgetQueues => "forget-queues",
             Self::ForgetReceived => "forget-received",
             Self::NewHostProducer => "new-host-producer",
+            Self::ForgetHolders => "forget-holders",
             Self::DiscardSurvivor => "discard-survivor",
             Self::OvertakeOldLane => "overtake-old-lane",
             Self::ErodeBacklog => "erode-backlog",

@@ -80,7 +80,7 @@ def test_bad_tokens_get_their_cause_from_both_protocols(shop):
              (sign(exp=-1e300), "has expired"), (sign(nbf=time.time() + 60), "not valid yet"), (sign(None, "none"), "unsigned"),
              (sign().rpartition(".")[0] + ".", "signature"), (sign("x" * 32), "signature"), (sign(algorithm="HS512"), "algorithm"),
              (sign(RSA, "RS256"), "algorithm"), (sign(aud="mail"), "audience"), (sign(aud=None), "claim aud"),
-             (sign(iss="mail"), "issuer"), (sign(iss=None), "claim iss"), (sign(note="x" * 8000), "8192 bytes"),
+             (sign(iss="mail"), "issuer"), (sign(iss=None), "claim iss"), (sign(note="x" * 11000), "14336 bytes"),
              *((sign(sub=subject), "claim sub") for subject in ("*", "ann.1", "a/b", "a\0", "!system", "", None))]
     for token, cause in cases:
         status, answer = push(shop, token)

@@ -53,15 +53,22 @@ def check_shared(cluster: Cluster) -> None:
     # The group's ack deadline would return the jobs after 30 s.
     wait_for("the members get the jobs of the one that has left", lambda: work() >= JOBS, 20)
     [name] = [group["name"] for group in nodes[0].report("/groups")["groups"]]
-    cluster.wait_for_group(name, "the group has all acknowledgements", acked_messages=JOBS + 1)
+    cluster.wait_for_group(name, "the group has all acknowledgements", acked_messages=JOBS)
     work()
     equal(sorted(job for jobs in done.values() for job in jobs), list(range(JOBS)), "the jobs")
     assert all(done.values()), "a member got no job"
+    # The second member's session lasts for one second.
+    assert seconds_until_group_ends(cluster, members) >= 1, "the group has ended before its last subscription"
+    clean = connect(nodes[1]).subscribe("$share/team/jobs/+")
+    assert seconds_until_group_ends(cluster, [clean]) >= IDLE_SECONDS, "the group has ended before its idle time"
+
+
+def seconds_until_group_ends(cluster: Cluster, members: list[Client]) -> float:
     left_at = time.monotonic()
     for member in members:
         member.disconnect()
-    cluster.wait_for("the idle group ends", lambda: not nodes[0].report("/groups")["groups"])
-    assert time.monotonic() - left_at >= IDLE_SECONDS, "the group has ended before its idle time"
+    cluster.wait_for("the idle group ends", lambda: not cluster.nodes[0].report("/groups")["groups"])
+    return time.monotonic() - left_at
 
 
 def check_values(cluster: Cluster) -> None:

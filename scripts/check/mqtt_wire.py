@@ -18,6 +18,7 @@ WINDOW = 256  # the node's Receive Maximum
 GAPS = "$broky/gaps"
 # The first bytes of packets.
 CONNECT, CONNACK, PUBLISH, PUBACK, PUBREC, PUBREL, PUBCOMP = 0x10, 0x20, 0x30, 0x40, 0x50, 0x62, 0x70
+UNSUBSCRIBE, UNSUBACK = 0xA2, 0xB0
 SUBSCRIBE, SUBACK, PINGREQ, PINGRESP, DISCONNECT = 0x82, 0x90, 0xC0, 0xD0, 0xE0
 
 
@@ -30,6 +31,7 @@ class Reason(IntEnum):
     SHUTTING_DOWN = 0x8B
     TAKEN_OVER = 0x8E
     QUOTA_EXCEEDED = 0x97
+    ADMINISTRATIVE_ACTION = 0x98
     MAXIMUM_CONNECT_TIME = 0xA0
 
 
@@ -84,13 +86,16 @@ def after_properties(body: bytes, at: int) -> bytes:
     return body[properties.stop:]
 
 
-def connect_packet(client_id: str | bytes = "", *, expiry: int = 0, password: str = "", will: str = "",
-                   receive_max: int = WINDOW, packet_max: int = 1 << 28) -> bytes:
+def connect_packet(client_id: str | bytes = "", *, expiry: int = 0, name: str = "", password: str = "", will: str = "",
+                   will_delay: int = 0, retains_will: bool = False, keep_alive: int = 0, receive_max: int = WINDOW,
+                   packet_max: int = 1 << 28) -> bytes:
     """With an expiry, the client resumes its session. `will` is the topic of a will with QoS 1."""
-    flags = (0 if expiry else 2) | (0x0C if will else 0) | (0x40 if password else 0)
+    flags = (0 if expiry else 2) | (0x0C if will else 0) | retains_will << 5 | (0x40 if password else 0) | (0x80 if name else 0)
     properties = b"\x11" + expiry.to_bytes(4, "big") + b"\x21" + short(receive_max) + b"\x27" + packet_max.to_bytes(4, "big")
-    body = field("MQTT") + bytes([5, flags]) + short(0) + sized(properties) + field(client_id)
-    return packet(CONNECT, body + (b"\0" + field(will) + field("gone") if will else b"") + (field(password) if password else b""))
+    body = field("MQTT") + bytes([5, flags]) + short(keep_alive) + sized(properties) + field(client_id)
+    if will:
+        body += sized(b"\x18" + will_delay.to_bytes(4, "big")) + field(will) + field("gone")
+    return packet(CONNECT, body + b"".join(field(text) for text in (name, password) if text))
 
 
 def publish_packet(topic: str | bytes, payload: bytes = b"", *, qos: int = 1, packet_id: int = 1, retain: bool = False,
@@ -100,6 +105,10 @@ def publish_packet(topic: str | bytes, payload: bytes = b"", *, qos: int = 1, pa
 
 def subscribe_packet(*filters: str | bytes, qos: int = 1) -> bytes:
     return packet(SUBSCRIBE, short(1) + b"\0" + b"".join(field(each) + bytes([qos]) for each in filters))
+
+
+def unsubscribe_packet(*filters: str) -> bytes:
+    return packet(UNSUBSCRIBE, short(1) + b"\0" + b"".join(map(field, filters)))
 
 
 class Client:

@@ -7,6 +7,7 @@ pub(crate) mod args;
 pub(crate) mod explain;
 mod group_changes;
 pub(crate) mod groups;
+pub(crate) mod mqtt;
 pub(crate) mod nodes;
 pub(crate) mod set;
 pub(crate) mod status;

@@ -83,6 +83,9 @@ pub(crate) struct ServeArgs {
     /// End an MQTT session after at most this time without a connection.
     #[arg(long, env = "BROKY_MQTT_SESSION_MAX", value_name = "TIME", default_value = "7d", value_parser = TIME)]
     pub mqtt_session_max: Duration,
+    /// Keep the order of MQTT messages across the topics below a filter, such as `plant/+/#`. Separate several with commas.
+    #[arg(long, env = "BROKY_MQTT_ORDER", value_name = "FILTER", value_delimiter = ',')]
+    pub mqtt_order: Vec<broky_node::OrderFilter>,
     /// Memory for messages. When it is full, the node evicts the oldest messages. At least 16MiB for each shard.
     /// Default: 512MiB, or less when the machine or the container has too little.
     #[arg(long, env = "BROKY_MEMORY", value_name = "SIZE", value_parser = SIZE)]

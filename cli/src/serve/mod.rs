@@ -50,10 +50,10 @@ pub(crate) fn run(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<()> {
     open_files::raise_limit();
     let mut config = config(args, tls)?;
     config.tls = node_tls(args, tls, &config.name)?;
+    logging::start(args.log.as_deref());
     if let Some(file) = &args.access {
         config.access = Arc::new(Access::new(file.clone()).context("--access").or_exit(CONFIG)?);
     }
-    logging::start(args.log.as_deref());
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let is_exposed = |(_, address): &(_, SocketAddr)| config.tls.is_none() && !address.ip().is_loopback();
     let exposed: Vec<_> = listeners(args).filter(is_exposed).collect();
@@ -208,6 +208,7 @@ fn config(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<NodeConfig> {
     config.mqtt_listen = args.mqtt_listen;
     config.mqtt_queue_bytes_max = args.mqtt_queue_max;
     config.mqtt_session_max = args.mqtt_session_max;
+    config.mqtt_order = args.mqtt_order.clone();
     config.memory_bytes = args.memory.or(limit.map(MemoryLimit::default_for_messages)).unwrap_or(config.memory_bytes);
     config.message_bytes_max = args.message_max;
     config.vbuckets = vbuckets.unwrap_or(VBucketCount::DEFAULT);

@@ -38,6 +38,11 @@ fn command_stops_when_its_lock_is_removed() {
 
 /// A zombie does not run. It remains where init reaps no orphans, as in some containers.
 fn is_running(process: &str) -> bool {
+    // A small Linux system has no `ps`.
+    if cfg!(target_os = "linux") {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", process.trim()));
+        return status.is_ok_and(|status| !status.contains("State:\tZ"));
+    }
     let state = std::process::Command::new("ps").args(["-o", "state=", "-p", process.trim()]).output().unwrap().stdout;
     state.trim_ascii().first().is_some_and(|state| *state != b'Z')
 }

@@ -118,7 +118,7 @@ async fn invalid_first_packet_is_refused(workers: u16) {
         ("a long id", Hello { client_id: &"x".repeat(257), ..hello }.encode(), refused(BAD_CLIENT_ID)),
         ("a reserved will", Hello { will: Some("$broky/gaps"), ..hello }.encode(), refused(NOT_AUTHORIZED)),
         ("a length of 1 MiB", [b"\x10\x80\x80\x40", &hello.encode()[2..]].concat(), refused(TOO_LARGE)),
-        ("MQTT 3.1", packet(CONNECT, &[&text("MQIsdp"), b"\x03\x02\0\0", &text("old")]), vec![CONNACK, 2, 0, 1]),
+        ("MQTT 2", packet(CONNECT, &[&text("MQIsdp"), b"\x02\x02\0\0", &text("old")]), vec![CONNACK, 2, 0, 1]),
         // MQTT 3.1.1 has no DISCONNECT from the server.
         ("a fault in MQTT 3.1.1", [version_3, vec![0, 0]].concat(), vec![CONNACK, 2, 0, 0]),
         ("a SUBSCRIBE", subscribe("a"), Vec::new()),

@@ -53,7 +53,12 @@ pub(super) struct Taken {
 /// The delivery is invalid, which is a bug of this node.
 pub(super) fn take_delivery(cx: &mut Context<'_>, group: &mut Group, framed: Bytes) -> Result<Taken, Refusal> {
     let mut messages = Vec::new();
+    let mut skipped = BTreeMap::new();
     let rest: Delivery = scan_frame(&framed, |range, message, fields| {
+        if group.skips(fields.key.of(message)) {
+            skipped.insert(vbucket(fields.vbucket), Offset(fields.offset));
+            return;
+        }
         if fields.has_terms
             && Terms::of(message, &fields).restored(message).is_some_and(|it| it.group != cx.site.name.as_str())
         {
@@ -77,6 +82,7 @@ pub(super) fn take_delivery(cx: &mut Context<'_>, group: &mut Group, framed: Byt
     let bytes = messages.iter().map(|found| found.end - found.start + BACKLOG_OVERHEAD_BYTES).sum();
     let mut taken = Taken { bytes, cursors: Set::default(), is_at_end: rest.heartbeat.is_some() };
     take_messages(cx, group, &framed, &messages);
+    skipped.into_iter().for_each(|(vbucket, offset)| group.pass(vbucket, offset));
     for cursor in rest.cursors {
         taken.cursors.insert(vbucket(cursor.vbucket));
         group.handle_cursor(vbucket(cursor.vbucket), Lineage(cursor.lineage), Offset(cursor.offset));

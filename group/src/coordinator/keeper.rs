@@ -86,7 +86,7 @@ impl Coordinator {
                     Some(clock.now.since(since))
                 }
             };
-            let own_max = self.find(&roster.group).and_then(|slot| slot.running()?.group.options().idle);
+            let own_max = self.find(&roster.group).and_then(|slot| slot.running()?.group.own_idle_max());
             if let Some((max, idle)) = own_max.zip(idle) {
                 self.keeper.look_at(clock.now.plus(max.saturating_sub(idle).max(OWN_IDLE_PAUSE)));
             }

@@ -17,6 +17,7 @@ use super::action::{Action, CallId};
 use super::context::Context;
 use super::request::{Joining, check_access, decode, of_join};
 use super::seats::{Seats, definition};
+use super::store::Batch;
 use crate::group::Group;
 use crate::jobs::Nack;
 use crate::members::{MemberId, Session};
@@ -41,13 +42,24 @@ pub fn farewell() -> Bytes {
     ConsumeRequest { request: Some(Request::Settle(settle)) }.encode_to_vec().into()
 }
 
+/// Applies the shared subscription of a join. Returns whether the join must wait until that is stored. Otherwise a failover
+/// could end the group while the session is offline.
+pub(super) fn subscribe(group: &mut Group, joining: &mut Joining, creates_group: bool) -> bool {
+    let Some(subscription) = &joining.subscription else { return false };
+    if let Some(batch) = joining.subscribed_in {
+        return !batch.is_stored(group);
+    }
+    joining.subscribed_in = Some(Batch::next_of(group));
+    group.subscribe(subscription, &joining.join.options, creates_group)
+}
+
 /// Adds a member, and sends it the `Joined` response.
 pub(super) fn join(
     cx: &mut Context<'_>,
     group: &mut Group,
     seats: &mut Seats,
     call: CallId,
-    Joining { mut join, rejoin, rights, takes_recalls, .. }: Joining,
+    Joining { mut join, rejoin, rights, takes_recalls, subscription, .. }: Joining,
 ) -> Result<(), Refusal> {
     check_access(cx, rights.as_ref(), group.options())?;
     let id = join.id;
@@ -58,6 +70,9 @@ pub(super) fn join(
     }
     let held = join.held.clone();
     group.join(cx.now(), join).map_err(|error| of_join(&cx.site.name, &error))?;
+    if subscription.is_none() {
+        group.note_other_member();
+    }
     if takes_recalls {
         group.allow_recalls(id, &held);
     }

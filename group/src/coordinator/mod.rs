@@ -325,7 +325,7 @@ impl Coordinator {
         self.timers.insert((next, key));
         self.admission.note(key, slot.running().map_or(Need::None, Running::need));
         if let Some(left) =
-            slot.running().and_then(|it| Some(it.group.options().idle?.saturating_sub(it.group.idle_for(clock.now)?)))
+            slot.running().and_then(|it| Some(it.group.own_idle_max()?.saturating_sub(it.group.idle_for(clock.now)?)))
         {
             self.keeper.look_at(clock.now.plus(left.max(keeper::OWN_IDLE_PAUSE)));
         }

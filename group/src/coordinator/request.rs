@@ -17,6 +17,7 @@ use super::context::Context;
 use super::current::Currency;
 use super::jobs_request::JobsAsked;
 use super::room::check_backlog_max;
+use super::store::Batch;
 use super::{Host, NO_SUCH_GROUP, Patterns};
 use crate::members::{Held, Join, JoinError, MemberId, WEIGHT_MAX};
 use crate::options::{GroupName, NameError, OptionError, Options, Stated, WhenFull};
@@ -86,6 +87,9 @@ pub(super) struct Joining {
     pub(super) rejoin: Option<u64>,
     /// The permissions of the member's user. A node of broky 0.2 sends none.
     pub(super) rights: Option<Rights>,
+    pub(super) subscription: Option<v1::SharedSubscription>,
+    /// The batch that stores the subscription, once the group has applied it.
+    pub(super) subscribed_in: Option<Batch>,
 }
 
 impl First {
@@ -253,7 +257,7 @@ impl Joining {
         if join.member_id == 0 {
             return refuse(ErrorCode::Malformed, "`member_id` is 0; draw a random number".to_owned());
         }
-        if join.credit == 0 {
+        if join.credit == 0 && join.subscription.as_ref().is_none_or(|it| !it.has_ended) {
             return refuse(ErrorCode::Malformed, "`credit` is 0; a member needs at least 1".to_owned());
         }
         let weight = join.weight.unwrap_or(1);
@@ -266,6 +270,7 @@ impl Joining {
         options.is_queue = join.is_queue && !join.is_rejoin;
         let (rejoin, rights) = (join.is_rejoin.then_some(join.seeks), join.rights);
         let takes_recalls = join.takes_recalls;
+        let subscription = join.subscription;
         let end = join.name.floor_char_boundary(NAME_BYTES_MAX);
         let join = Join {
             id: MemberId(join.member_id),
@@ -276,7 +281,7 @@ impl Joining {
             held: join.held.iter().filter_map(|held| held_message(held, vbuckets)).collect(),
             confirms_gaps: join.confirms_gaps,
         };
-        Ok(Self { join, interest, takes_recalls, rejoin, rights })
+        Ok(Self { join, interest, takes_recalls, rejoin, rights, subscription, subscribed_in: None })
     }
 }
 

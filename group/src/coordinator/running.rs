@@ -48,6 +48,8 @@ pub(super) struct Running {
     pub(super) store: Store,
     pub(super) share: Share,
     pub(super) problems: Problems,
+    /// Whether this coordinator has created the group without a predecessor, and has served no call yet.
+    pub(super) is_new: bool,
     dead_letters: DeadLetters,
     pauses: Pauses,
     absences: Absences,
@@ -65,6 +67,7 @@ impl Running {
             source: Source::default(),
             share: Share::default(),
             problems: Problems::default(),
+            is_new: false,
             dead_letters: DeadLetters::new(),
             pauses: Pauses::default(),
             absences: Absences::default(),

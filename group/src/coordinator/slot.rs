@@ -219,7 +219,19 @@ fn run(
     if !waiting.is_empty() {
         running.refresh(cx);
     }
-    for Waiting { call, since, asked, mut currency } in std::mem::take(waiting) {
+    let mut is_new = std::mem::take(&mut running.is_new);
+    for Waiting { call, since, mut asked, mut currency } in std::mem::take(waiting) {
+        let creates_group = std::mem::take(&mut is_new);
+        if let Asked::Join(joining) = &mut asked {
+            if member::subscribe(&mut running.group, joining, creates_group) {
+                waiting.push(Waiting { call, since, asked, currency });
+                continue;
+            }
+            if joining.subscription.as_ref().is_some_and(|it| it.has_ended) {
+                cx.out.push(Action::End(call, None));
+                continue;
+            }
+        }
         let allowed = asked.check_versions(cx, since, running.group.options());
         let allowed = match allowed.filter(|_| !running.delays(&asked, cx.now().since(since))) {
             Some(Ok(())) => currency.check(cx, running, call, &asked),

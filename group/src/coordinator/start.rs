@@ -140,6 +140,8 @@ impl Creation {
         let ended = self.remains.extract_if(.., |name| name == ENDED).last();
         if self.reports_loss || ended.is_some() {
             running.group.report_lost_position();
+        } else {
+            running.is_new = true;
         }
         running.store_start(cx, removal_of(&cx.site.name, &self.remains, false), ended);
     }

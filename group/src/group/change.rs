@@ -9,6 +9,7 @@ use super::Group;
 use crate::handlers::{membership, removals};
 use crate::members::TAKERS_NAME;
 use crate::options::Options;
+use crate::subscriptions::Subscriptions;
 
 /// Why a group rejects an update. The group has not changed.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
@@ -50,6 +51,10 @@ impl Group {
         if options.patterns != self.options.patterns {
             // The next coordinator would not find these messages in the log with the new patterns.
             self.jobs.save_soon();
+            self.subscriptions = Subscriptions::default();
+        }
+        if options.idle != self.options.idle {
+            self.subscriptions.give_up();
         }
         if options.mode != self.options.mode {
             self.jobs.change_mode(options.mode, &mut self.members, |id, end| self.progress.jobs_before(id, end));

@@ -7,6 +7,7 @@
 mod calls;
 mod change;
 mod queue;
+mod shared;
 mod status;
 
 use std::time::Duration;
@@ -28,6 +29,7 @@ use crate::pool::Key;
 use crate::progress::ProgressStore;
 use crate::record::{BacklogRecord, Progress, RecordError, Roster};
 use crate::stats::Stats;
+use crate::subscriptions::Subscriptions;
 
 /// One consumer group. The [crate documentation](crate) describes how to run a group.
 pub struct Group {
@@ -37,6 +39,7 @@ pub struct Group {
     pace: Pace,
     progress: ProgressStore,
     options: Options,
+    subscriptions: Subscriptions,
     /// The latest reading of the node's clocks.
     clock: Clock,
     stats: Stats,
@@ -63,6 +66,7 @@ impl Group {
             pace: Pace::default(),
             progress: ProgressStore::new(clock),
             options,
+            subscriptions: Subscriptions::default(),
             clock,
             stats: Stats::default(),
             scratch: Vec::new(),
@@ -86,6 +90,7 @@ impl Group {
         backlog: &[BacklogRecord],
     ) -> Result<Self, RecordError> {
         let mut group = Self::new(clock, epoch, roster.options);
+        group.subscriptions = roster.subscriptions;
         group.progress =
             ProgressStore::restore(clock, roster.timeline, progress, backlog, &mut group.jobs, &mut group.stats)?;
         group.pace = Pace::inherited(clock.now, group.options.rate);
@@ -188,6 +193,7 @@ impl Group {
         self.progress.watch_cursors(now);
         if self.progress.next_batch(&self.jobs, &self.limit).is_some_and(|due| due <= now) {
             self.progress.begin_batch(now, self.clock, &self.jobs, &self.members, &self.options, out);
+            out.roster.iter_mut().for_each(|roster| roster.subscriptions.clone_from(&self.subscriptions));
             self.progress.finish_batch(now, &mut self.jobs, &self.limit, out);
             self.jobs.trim();
         }

@@ -136,7 +136,8 @@ impl ProgressStore {
             } else if self.timeline.idle_since == 0 {
                 self.timeline.idle_since = clock.unix_ns_at(now);
             }
-            out.roster = Some(Roster { options: options.clone(), members, timeline: self.timeline });
+            out.roster =
+                Some(Roster { options: options.clone(), members, timeline: self.timeline, ..Roster::default() });
         }
     }
 

@@ -6,6 +6,7 @@ use prost::Message as _;
 use super::{FIRST_VERSION, RecordError, VERSION, check_version, malformed};
 use crate::members::{MEMBERS_MAX, MemberId};
 use crate::options::{Options, WhenFull};
+use crate::subscriptions::Subscriptions;
 
 /// The number of options in [`RosterRecord::options`].
 const FIRST_OPTIONS: usize = 5;
@@ -19,6 +20,8 @@ pub struct Roster {
     pub members: Vec<(MemberId, String)>,
     /// The changes of the group.
     pub timeline: Timeline,
+    /// The shared subscriptions of MQTT sessions. Broky 0.4 drops them.
+    pub subscriptions: Subscriptions,
 }
 
 /// The changes of a group. Times are in Unix nanoseconds, and 0 in a record of broky 0.2.
@@ -68,6 +71,8 @@ pub(super) struct RosterRecord {
     idle_since: i64,
     #[prost(bool, tag = "13")]
     has_own_clock: bool,
+    #[prost(message, optional, tag = "14")]
+    subscriptions: Option<Subscriptions>,
 }
 
 impl Roster {
@@ -94,6 +99,7 @@ impl Roster {
             skips_before,
             idle_since,
             has_own_clock,
+            subscriptions: Some(self.subscriptions.clone()).filter(|it| *it != Subscriptions::default()),
         };
         record.encode_to_vec()
     }
@@ -113,6 +119,7 @@ impl Roster {
         let options = options.reading(record.patterns, record.key_partitions);
         let RosterRecord { updates, seeks, started_at, skips_before, idle_since, has_own_clock, .. } = record;
         let timeline = Timeline { updates, seeks, started_at, skips_before, idle_since, has_own_clock };
-        Ok(Self { options, members: record.members.into_iter().map(MemberId).zip(record.names).collect(), timeline })
+        let members = record.members.into_iter().map(MemberId).zip(record.names).collect();
+        Ok(Self { options, members, timeline, subscriptions: record.subscriptions.unwrap_or_default() })
     }
 }

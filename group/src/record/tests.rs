@@ -111,7 +111,7 @@ fn roster_round_trips() {
     let members = vec![(MemberId(u64::MAX), "a".to_owned()), (MemberId(0), String::new())];
     let timeline =
         Timeline { updates: 1, seeks: 2, started_at: 3, skips_before: -4, idle_since: i64::MAX, has_own_clock: true };
-    let roster = Roster { options, members, timeline };
+    let roster = Roster { options, members, timeline, ..Roster::default() };
     assert_eq!(Roster::decode(&roster.encode()), Ok(roster));
 }
 

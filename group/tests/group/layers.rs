@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The modules, from the lowest to the highest. A module may import only earlier ones.
-const LAYERS: [&str; 17] = [
+const LAYERS: [&str; 18] = [
     "pool",
     "clock",
     "options",
@@ -12,6 +12,7 @@ const LAYERS: [&str; 17] = [
     "schedule",
     "pace",
     "members",
+    "subscriptions",
     "record",
     "outbox",
     "jobs",

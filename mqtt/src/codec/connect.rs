@@ -13,11 +13,14 @@ const CONNECT_BYTES_MAX: usize = 192 << 10;
 #[expect(missing_docs, reason = "named as in the specification")]
 pub struct Connect<'a> {
     pub version: Version,
+    /// Whether the client is a bridge of mosquitto, by the highest bit of its level.
+    pub is_bridge: bool,
     pub client_id: &'a str,
     pub clean_start: bool,
     pub keep_alive_s: u16,
     pub properties: Properties<'a>,
     pub will: Option<Publish<'a>>,
+    pub user_name: Option<&'a str>,
     pub password: Option<&'a [u8]>,
 }
 
@@ -42,10 +45,13 @@ pub fn version_of(input: &[u8]) -> Version {
 }
 
 fn connect(mut body: Reader<'_>) -> Result<Connect<'_>, Fault> {
-    let version = match (body.text()?, body.byte()?) {
-        ("MQTT", 4) => Version::V3,
+    let name = body.text()?;
+    let level = body.byte()?;
+    let version = match (name, level) {
+        ("MQIsdp", 3 | 0x83) => Version::V31,
+        ("MQTT", 4 | 0x84) => Version::V3,
         ("MQTT", 5) => Version::V5,
-        ("MQTT" | "MQIsdp", _) => return Err(Reason::UNSUPPORTED_VERSION.because("the version is not 3.1.1 or 5")),
+        ("MQTT" | "MQIsdp", _) => return Err(Reason::UNSUPPORTED_VERSION.because("the version is not 3.1, 3.1.1 or 5")),
         _ => return Err(Reason::MALFORMED.because("the name of the protocol is not MQTT")),
     };
     let flags = body.byte()?;
@@ -59,7 +65,7 @@ fn connect(mut body: Reader<'_>) -> Result<Connect<'_>, Fault> {
     let properties = body.properties(version, &allowed)?;
     let client_id = body.text()?;
     let will = has_will.then(|| will(&mut body, version, flags)).transpose()?;
-    has_name.then(|| body.text()).transpose()?;
+    let user_name = has_name.then(|| body.text()).transpose()?;
     let password = has_password.then(|| body.binary()).transpose()?;
     body.end()?;
     Reason::BAD_AUTHENTICATION_METHOD.unless(!properties.has(AUTH_METHOD), "broky has no enhanced authentication")?;
@@ -67,7 +73,8 @@ fn connect(mut body: Reader<'_>) -> Result<Connect<'_>, Fault> {
     Reason::BAD_CLIENT_ID.unless(client_id.len() <= CLIENT_ID_BYTES_MAX, "the client id has more than 256 bytes")?;
     let has_id = !client_id.is_empty() || clean_start || version == Version::V5;
     Reason::BAD_CLIENT_ID.unless(has_id, "a persistent session has no client id")?;
-    Ok(Connect { version, client_id, clean_start, keep_alive_s, properties, will, password })
+    let is_bridge = level & 0x80 != 0;
+    Ok(Connect { version, is_bridge, client_id, clean_start, keep_alive_s, properties, will, user_name, password })
 }
 
 fn will<'a>(body: &mut Reader<'a>, version: Version, flags: u8) -> Result<Publish<'a>, Fault> {

@@ -11,6 +11,8 @@ use crate::topic::{check_filter, check_topic, split_shared};
 /// The packet is invalid, or has more than `bytes_max`. Its first five bytes suffice to find the latter.
 pub fn decode(input: &[u8], version: Version, bytes_max: usize) -> Result<Option<(Packet<'_>, usize)>, Fault> {
     let Some(Frame { first, mut body, bytes }) = frame(input, bytes_max)? else { return Ok(None) };
+    // In MQTT 3.1, a repeated PUBREL, SUBSCRIBE or UNSUBSCRIBE has the flag DUP.
+    let first = if version == Version::V31 && matches!(first, 0x6a | 0x8a | 0xaa) { first & !8 } else { first };
     let packet = match first {
         0x30..=0x3f => Packet::Publish(publish(first, &mut body, version)?),
         0x40 => step(Step::Ack, &mut body, version)?,

@@ -28,6 +28,8 @@ pub enum Version {
     V3,
     /// MQTT 5.
     V5,
+    /// MQTT 3.1. Only a front tells it from 3.1.1, so no link carries this value.
+    V31,
 }
 
 /// The quality of service.
@@ -136,6 +138,7 @@ impl Reason {
     pub const BAD_ALIAS: Self = Self(0x94);
     pub const TOO_LARGE: Self = Self(0x95);
     pub const QUOTA_EXCEEDED: Self = Self(0x97);
+    pub const ADMINISTRATIVE_ACTION: Self = Self(0x98);
     pub const MAXIMUM_CONNECT_TIME: Self = Self(0xa0);
 }
 

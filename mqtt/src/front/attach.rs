@@ -7,7 +7,7 @@ use broky_records::Lead;
 
 use super::Common;
 use super::connection::{Connection, Outgoing};
-use crate::codec::{Fault, Reason, Reply, Step};
+use crate::codec::{Fault, Reason, Reply, Step, Version};
 use crate::driver::Context;
 use crate::link::{Address, Attach, Down, Item, LinkId, Request, Seat, Signal, Up};
 use crate::producer::Failure;
@@ -177,11 +177,15 @@ impl Connection {
         worker.due.push(self.id);
         self.requests.iter().for_each(|(serial, request)| self.send_up(cx, Up::Request(*serial, request.clone())));
         let Some(mut greeting) = self.greeting.take().filter(|_| self.ending.is_none()) else { return };
-        greeting.1.is_present = is_present;
+        // In MQTT 3.1, this flag is reserved.
+        greeting.1.is_present = is_present && self.version != Version::V31;
         self.heard_at = cx.now;
         self.reply(cx, Reply::Accepted(Box::new(greeting.1)));
         if !is_hosted {
             let key = *self.session.insert(worker.hub.open(Number::default(), self.name.clone()));
+            if self.user.has_topic_rules() {
+                worker.hub.check_rights(cx, key, &self.user.rights());
+            }
             worker.hub.attach(key, Address { link: None, seat: way.seat }, self.terms, 0);
         }
     }
@@ -212,6 +216,7 @@ pub(super) fn fault_of(reason: Reason) -> Fault {
         Reason::TAKEN_OVER | Reason::BUSY => "another connection has the same client id",
         Reason::QUOTA_EXCEEDED => "sessions and groups fill their third of --memory",
         Reason::RECEIVE_MAX_EXCEEDED => "too many publishes wait for their PUBREL",
+        Reason::ADMINISTRATIVE_ACTION => "an operator has ended the connection, or removed its user",
         Reason::PROTOCOL_ERROR => "the packets of a delivery are out of order",
         _ => "the node with the client's session was out of reach",
     })

@@ -18,6 +18,7 @@ use crate::message::{Message, Pushed};
 use crate::records::{ClientName, HostId, Will};
 use crate::report::Note;
 use crate::table::{earliest, stable_hash, trim};
+use crate::topic::BRIDGE_STATES;
 use crate::unreleased::Unreleased;
 
 /// One write takes no further packet after this many bytes.
@@ -36,6 +37,10 @@ pub(super) struct Connection {
     pub(super) host: HostId,
     pub(super) user: Box<dyn User>,
     pub(super) terms: Terms,
+    /// Unlike `terms`, this tells MQTT 3.1 from 3.1.1.
+    pub(super) version: Version,
+    pub(super) is_bridge: bool,
+    will_topic: Option<Box<str>>,
     /// `Some` until the host has accepted the connection. The opening is `None` when it must not be repeated.
     pub(super) greeting: Option<Box<(Option<Opening>, Accepted)>>,
     /// `Some` once the connection takes no more packets.
@@ -95,17 +100,17 @@ impl Connection {
             user_id: user.subject().unwrap_or(user_id).0,
         };
         let publisher = stable_hash(&name);
-        let is_lasting = *version == Version::V3 && !connect.clean_start;
+        let is_lasting = *version != Version::V5 && !connect.clean_start;
         let wanted_expiry_s =
             if is_lasting { u32::MAX } else { properties.number(property::SESSION_EXPIRY).unwrap_or(0) };
         let terms = Terms {
-            version: *version,
+            version: if *version == Version::V5 { Version::V5 } else { Version::V3 },
             receive_max: properties.number(property::RECEIVE_MAX).unwrap_or(u32::MAX).min(RECEIVE_MAX.into()),
             packet_bytes_max: properties.number(property::PACKET_MAX).unwrap_or(u32::MAX),
             session_expiry_s: limit_expiry(cx.settings, wanted_expiry_s),
         };
         let will = connect.will.as_ref().map(|will| Will {
-            message: Pushed::new(will, will.topic, publisher, user_id),
+            message: Pushed::new(will, will.topic, publisher, user_id, &cx.settings.order),
             delay_s: will.properties.number(property::WILL_DELAY).unwrap_or(0),
         });
         let accepted = Accepted {
@@ -123,6 +128,9 @@ impl Connection {
             publisher,
             user,
             terms,
+            version: *version,
+            is_bridge: connect.is_bridge,
+            will_topic: connect.will.as_ref().map(|will| will.topic.into()),
             greeting: Some(Box::new((Some(Opening { clean_start: connect.clean_start, will }), accepted))),
             ending: None,
             drops_will: false,
@@ -146,6 +154,21 @@ impl Connection {
             partial_bytes: 0,
             timer: None,
         }
+    }
+
+    /// Call this before the connection is attached.
+    pub(super) fn forget_will(&mut self) {
+        self.will_topic = None;
+        self.greeting.iter_mut().flat_map(|greeting| &mut greeting.0).for_each(|opening| opening.will = None);
+    }
+
+    pub(super) fn note_denied(&self, topic: &str) {
+        self.user.note_denied(&format!("push to {topic:?}"));
+    }
+
+    /// Whether a denied publish is dropped. A bridge reports its state without being asked, and needs no permission to connect.
+    pub(super) fn drops_denied(&self, topic: &str) -> bool {
+        topic.starts_with(BRIDGE_STATES) || self.user.drops_denied()
     }
 
     pub(super) fn send(&mut self, cx: &mut Context<'_>, outgoing: Outgoing) {
@@ -226,7 +249,9 @@ impl Connection {
         cx.note(Note::Closed(self.name.id.to_string(), fault));
         // CONNACK and DISCONNECT have different sets of codes.
         let reply = match (self.greeting.is_some(), fault.reason) {
-            (true, Reason::TAKEN_OVER | Reason::SHUTTING_DOWN) => Reply::Refused(Reason::UNAVAILABLE),
+            (true, Reason::TAKEN_OVER | Reason::SHUTTING_DOWN | Reason::ADMINISTRATIVE_ACTION) => {
+                Reply::Refused(Reason::UNAVAILABLE)
+            }
             (true, Reason::MAXIMUM_CONNECT_TIME) => Reply::Refused(Reason::BAD_PASSWORD),
             (true, reason) => Reply::Refused(reason),
             (false, Reason::UNAVAILABLE) => Reply::Disconnect(Reason::BUSY),
@@ -240,8 +265,9 @@ impl Connection {
     pub(super) fn end(&mut self, cx: &mut Context<'_>, worker: &mut Common, ending: Ending) {
         if self.ending.is_none() {
             // A client without a CONNACK has no will.
-            self.ending =
-                Some(Ending { drops_will: ending.drops_will || self.drops_will || self.greeting.is_some(), ..ending });
+            let drops_will = ending.drops_will || self.drops_will || self.greeting.is_some();
+            let is_denied = || self.will_topic.as_ref().is_some_and(|it| !self.user.may_still_push(it.as_bytes()));
+            self.ending = Some(Ending { drops_will: drops_will || is_denied(), ..ending });
             self.session.take().into_iter().for_each(|key| worker.hub.remove(cx, key));
             worker.due.push(self.id);
             cx.act(Action::Wake(self.id));
@@ -280,6 +306,6 @@ impl Connection {
     }
 }
 
-pub(super) fn limit_expiry(settings: &Settings, seconds: u32) -> u32 {
+pub(crate) fn limit_expiry(settings: &Settings, seconds: u32) -> u32 {
     seconds.min(settings.session_expiry_max.as_secs().try_into().unwrap_or(u32::MAX))
 }

@@ -12,7 +12,7 @@ use crate::link::{Ack, Change, Ending, Request};
 use crate::message::Pushed;
 use crate::producer::Failure;
 use crate::table::trim;
-use crate::topic::{grant, may_publish};
+use crate::topic::{grant, may_publish, split_shared};
 
 /// The limits for the unanswered packets of one connection.
 const SLOTS_MAX: usize = 512;
@@ -34,6 +34,8 @@ pub(super) struct Slot {
     qos: QoS,
     id: PacketId,
     bytes: usize,
+    /// Whether the publish is denied, and that must not end the connection.
+    is_dropped: bool,
     result: Option<Result<(), Failure>>,
 }
 
@@ -59,7 +61,7 @@ impl Connection {
     /// Returns whether the next packet must wait.
     fn read(&mut self, cx: &mut Context<'_>, worker: &mut Common, rest: &mut &[u8]) -> Result<bool, Fault> {
         while self.greeting.is_none() && self.ending.is_none() {
-            let Some((packet, bytes)) = decode(rest, self.terms.version, cx.settings.packet_bytes_max)? else {
+            let Some((packet, bytes)) = decode(rest, self.version, cx.settings.packet_bytes_max)? else {
                 return Ok(false);
             };
             if !self.has_room(worker, &packet, bytes) {
@@ -137,9 +139,11 @@ impl Connection {
     }
 
     fn grant(&self, filter: &str, options: Options) -> Result<(String, Options), Reason> {
-        let granted = grant(&*self.user, filter, options);
+        // A bridge must not get its own messages back, and passes retained ones on as such.
+        let of_bridge = Options { no_local: split_shared(filter).is_none(), retain_as_published: true, ..options };
+        let granted = grant(&*self.user, filter, if self.is_bridge { of_bridge } else { options });
         if granted == Err(Reason::NOT_AUTHORIZED) {
-            self.user.note_denied("subscribe");
+            self.user.note_denied(&format!("subscribe to {filter:?}"));
             // Programs from MQTT 3.1.1, such as the suites of Paho, know only this code for a refused filter.
             return Err(Reason::UNSPECIFIED);
         }
@@ -179,7 +183,11 @@ impl Connection {
             topic = self.aliases.get(&alias).ok_or(Reason::PROTOCOL_ERROR.because("the topic alias is unknown"))?;
         }
         let is_allowed = may_publish(&*self.user, topic);
-        let message = Pushed::new(publish, topic, self.publisher, self.user.identity().0);
+        if !is_allowed {
+            self.note_denied(topic);
+        }
+        let is_dropped = !is_allowed && self.drops_denied(topic);
+        let message = Pushed::new(publish, topic, self.publisher, self.user.identity().0, &cx.settings.order);
         Reason::TOO_LARGE.unless(message.len() < MESSAGE_BYTES_MAX, "a message with its headers is too large")?;
         let is_exact = publish.qos == QoS::ExactlyOnce;
         let is_repeat = is_exact && self.unreleased.ids().contains(&publish.id);
@@ -193,10 +201,7 @@ impl Connection {
         cx.out.stats.received_messages += 1;
         self.publish_bytes += bytes;
         worker.publish_bytes += bytes;
-        self.slots.push_back(Slot { serial, qos: publish.qos, id: publish.id, bytes, result: None });
-        if !is_allowed && !self.user.may_push(topic.as_bytes()) {
-            self.user.note_denied("push");
-        }
+        self.slots.push_back(Slot { serial, qos: publish.qos, id: publish.id, bytes, is_dropped, result: None });
         if is_exact && self.session.is_none() {
             self.request(cx, serial, Request::Publish(publish.id, is_allowed.then_some(message)));
         } else if is_repeat {
@@ -221,17 +226,19 @@ impl Connection {
         let is_first = self.slots.front().is_some_and(|slot| slot.serial == serial);
         let at = if is_first { Ok(0) } else { self.slots.binary_search_by_key(&serial, |slot| slot.serial) };
         at.ok().and_then(|at| self.slots.get_mut(at)).into_iter().for_each(|slot| slot.result = Some(result));
-        while let Some(&Slot { qos, id, bytes, result: Some(result), .. }) = self.slots.front() {
+        while let Some(&Slot { qos, id, bytes, is_dropped, result: Some(result), .. }) = self.slots.front() {
             self.slots.pop_front();
             self.publish_bytes -= bytes;
             worker.publish_bytes -= bytes;
             let step = if qos == QoS::ExactlyOnce { Step::Rec } else { Step::Ack };
+            let has_code = qos > QoS::AtMostOnce && self.terms.version == Version::V5;
             match result {
                 Ok(()) if qos == QoS::AtMostOnce => {}
                 Ok(()) => self.reply(cx, Reply::Step(step, id, Reason::SUCCESS)),
-                Err(Failure::Rejected(reason)) if qos > QoS::AtMostOnce && self.terms.version == Version::V5 => {
+                Err(_) if is_dropped && qos == QoS::AtMostOnce => {}
+                Err(failure @ (Failure::Rejected(_) | Failure::ValuesFull)) if has_code || is_dropped => {
                     self.unreleased.remove(&mut worker.hub, id);
-                    self.reply(cx, Reply::Step(step, id, reason));
+                    self.reply(cx, Reply::Step(step, id, failure.fault().reason));
                 }
                 Err(failure) => {
                     self.abandon_pushes(worker);
@@ -246,7 +253,7 @@ impl Connection {
 }
 
 impl Failure {
-    fn fault(self) -> Fault {
+    pub(crate) fn fault(self) -> Fault {
         match self {
             Self::Rejected(reason @ Reason::NOT_AUTHORIZED) => {
                 reason.because("the topic is reserved, or the user may not publish to it")
@@ -254,6 +261,7 @@ impl Failure {
             Self::Rejected(reason @ Reason::QUOTA_EXCEEDED) => {
                 reason.because("a backlog or the retained values are full")
             }
+            Self::ValuesFull => Reason::QUOTA_EXCEEDED.because("the retained values are full"),
             Self::Rejected(reason) => reason.because("the cluster has rejected a publish"),
             Self::Unknown => Reason::UNSPECIFIED.because("the outcome of a publish is unknown"),
         }

@@ -7,7 +7,6 @@ mod connection;
 mod input;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use broky_proto::error::Refusal;
 use broky_proto::time::Timestamp;
@@ -15,6 +14,7 @@ use broky_proto::v1::PushResponse;
 use bytes::Bytes;
 
 use self::connection::Connection;
+pub(crate) use self::connection::limit_expiry;
 use crate::codec::{Connect, Fault, Reason};
 use crate::driver::{Action, Context, Settings, Ticket, User};
 use crate::hub::Hub;
@@ -26,8 +26,6 @@ use crate::topic::may_publish;
 
 /// The unanswered publishes of all connections of a worker.
 const PUBLISH_BYTES_MAX: usize = 2 << 20;
-/// A worker without connections closes its links after this time, because their pings keep nodes awake.
-const LINKS_IDLE: Duration = Duration::from_secs(10);
 
 /// Identifies a connection at its worker.
 pub type ConnectionId = Key<'c'>;
@@ -56,7 +54,6 @@ pub(crate) struct Front {
     /// In boxes, because the table grows by doubling.
     connections: Table<'c', Box<Connection>>,
     pub(crate) common: Common,
-    idle_at: Option<Timestamp>,
 }
 
 /// The parts of a front that its connections use.
@@ -87,7 +84,7 @@ impl Front {
             due: Vec::new(),
             waiting: BTreeSet::new(),
         };
-        Self { connections: Table::default(), common, idle_at: None }
+        Self { connections: Table::default(), common }
     }
 
     pub(crate) fn connect(
@@ -99,13 +96,17 @@ impl Front {
     ) -> ConnectionId {
         let id = self.connections.insert(|id| Box::new(Connection::new(cx, id, connect, user, random)));
         cx.out.stats.connections += 1;
-        self.idle_at = None;
         self.common.due.push(id);
         if let Some(will) = &connect.will {
-            let user = &*self.connections[id].user;
-            if !may_publish(user, will.topic) {
-                user.note_denied("push");
-                self.fail(cx, id, Reason::NOT_AUTHORIZED.because("the user may not publish to the topic of the will"));
+            let connection = &mut self.connections[id];
+            if !may_publish(&*connection.user, will.topic) {
+                connection.note_denied(will.topic);
+                if connection.drops_denied(will.topic) {
+                    connection.forget_will();
+                } else {
+                    let fault = Reason::NOT_AUTHORIZED.because("the user may not publish to the topic of the will");
+                    self.fail(cx, id, fault);
+                }
             } else if will.payload.len() > cx.settings.packet_bytes_max {
                 self.fail(cx, id, Reason::TOO_LARGE.because("the will is larger than --message-max"));
             }
@@ -214,7 +215,6 @@ impl Front {
                 worker.publish_bytes -= ended.publish_bytes;
                 ended.unreleased.end(&mut worker.hub);
                 worker.hub.common.fixed_bytes -= ended.aliases.values().map(|topic| topic.len()).sum::<usize>();
-                self.idle_at = (self.connections.values().len() == 0).then(|| cx.now.plus(LINKS_IDLE));
             }
         }
         worker.hub.turn(cx);
@@ -223,12 +223,6 @@ impl Front {
         worker.producer.turn(cx);
         if worker.publish_bytes < PUBLISH_BYTES_MAX {
             cx.out.actions.extend(std::mem::take(&mut worker.waiting).into_iter().map(Action::Wake));
-        }
-        if self.idle_at.take_if(|at| *at <= cx.now).is_some() {
-            for (_, link) in cx.out.links.dialled().collect::<Vec<_>>() {
-                cx.out.links.remove(link);
-                cx.act(Action::EndLink(link));
-            }
         }
     }
 
@@ -242,7 +236,7 @@ impl Front {
 
     pub(crate) fn next_timeout(&self) -> Option<Timestamp> {
         let worker = &self.common;
-        earliest([worker.timers.next(), worker.hub.next_timeout(), worker.producer.next_timeout(), self.idle_at])
+        earliest([worker.timers.next(), worker.hub.next_timeout(), worker.producer.next_timeout()])
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -10,10 +10,13 @@ use std::time::Duration;
 use broky_proto::time::Timestamp;
 
 use super::Host;
+use super::operator::{REMOVAL_GRACE, removed_for};
 use crate::codec::{PacketId, Reason, Version};
-use crate::driver::Context;
+use crate::driver::{Context, Settings};
+use crate::front::limit_expiry;
 use crate::hub::SessionKey;
 use crate::link::{Address, Attach, Down, Ending, LinkId, Opening, Signal};
+use crate::message::Pushed;
 use crate::records::{self, Cause, ClientName, Kind, Number};
 use crate::report::Note;
 use crate::table::{Timers, earliest};
@@ -34,8 +37,8 @@ pub(super) struct Clients {
     pub(super) by_name: BTreeMap<Arc<ClientName>, Number>,
     pub(super) seats: BTreeMap<Address, Number>,
     arrivals: BTreeMap<ClientName, Arrival>,
-    /// The clients whose will is being pushed.
-    pub(super) open_wills: BTreeSet<ClientName>,
+    /// The wills that are being pushed.
+    pub(super) open_wills: BTreeMap<ClientName, Pushed>,
     /// The clients whose `unreleased` is not in a batch yet.
     pub(super) receiving: BTreeSet<Number>,
     pub(super) timers: Timers<Number>,
@@ -51,8 +54,10 @@ pub(super) struct Client {
     address: Option<Address>,
     /// When the connection counts as closed.
     pub(super) absent_at: Option<Timestamp>,
-    /// When the connection must end for an arrival.
-    end_at: Option<Timestamp>,
+    /// When and why the connection must end.
+    pub(super) end: Option<(Timestamp, Reason)>,
+    /// Whether an operator has ended the connection. It may have had no seat then.
+    pub(super) is_dismissed: bool,
     connected_at: Timestamp,
     /// The quick takeovers that have led to this connection.
     takeovers: u32,
@@ -65,6 +70,18 @@ struct Arrival {
     attach: Box<Attach>,
     opening: Opening,
     takeovers: u32,
+}
+
+impl Client {
+    /// `None` for a connected client.
+    pub(super) fn offline_for(&self, cluster_ns: i64) -> Option<Duration> {
+        Some(Duration::from_nanos(cluster_ns.saturating_sub(self.record.closed_ns?).max(0).unsigned_abs()))
+    }
+
+    /// The limit of the node also applies to the sessions from before its start.
+    pub(super) fn expiry(&self, settings: &Settings) -> Duration {
+        Duration::from_secs(limit_expiry(settings, self.record.session_expiry_s).into())
+    }
 }
 
 impl Clients {
@@ -90,7 +107,7 @@ impl Host {
         // The limits of connections bound the other clients, so a full node still serves them.
         let is_large = opening.will.as_ref().is_some_and(|will| will.message.len() > CLIENT_BYTES);
         let is_new = known.is_none_or(|number| self.clients.at(number).session.is_none());
-        if cx.out.is_full && (is_new && attach.terms.session_expiry_s > 0 || is_large) {
+        if cx.out.is_full && is_new && attach.terms.session_expiry_s > 0 || cx.out.refuses_hosted_filters && is_large {
             return self.signal(address, Signal::Closed(Reason::QUOTA_EXCEEDED));
         }
         let takeovers = connected.map_or(0, |number| self.begin_takeover(cx, number));
@@ -111,7 +128,8 @@ impl Host {
         if takeovers > DUEL_TAKEOVERS {
             cx.note(Note::SameId(client.record.name.id.to_string()));
         }
-        client.end_at = Some(if takeovers > DUEL_TAKEOVERS { client.connected_at.plus(DUEL_PAUSE) } else { cx.now });
+        let at = if takeovers > DUEL_TAKEOVERS { client.connected_at.plus(DUEL_PAUSE) } else { cx.now };
+        client.end = Some((at, Reason::TAKEN_OVER));
         takeovers
     }
 
@@ -126,7 +144,7 @@ impl Host {
             self.send_will(cx, number);
             self.remove(cx, number);
         }
-        if self.clients.open_wills.contains(name) {
+        if self.clients.open_wills.contains_key(name) {
             return;
         }
         let Some(Arrival { address, attach, opening, takeovers }) = self.clients.arrivals.remove(name) else { return };
@@ -167,7 +185,8 @@ impl Host {
             version: Version::V5,
             address: None,
             absent_at: None,
-            end_at: None,
+            end: None,
+            is_dismissed: false,
             connected_at: Timestamp::default(),
             takeovers: 0,
             timer: None,
@@ -188,7 +207,8 @@ impl Host {
         client.address = Some(address);
         client.version = attach.terms.version;
         client.absent_at = client.absent_at.filter(|_| is_wanted);
-        client.end_at = is_wanted.then_some(cx.now);
+        let reason = if is_wanted { Reason::TAKEN_OVER } else { Reason::ADMINISTRATIVE_ACTION };
+        client.end = (is_wanted || client.is_dismissed).then_some((cx.now, reason));
         let session = client.session;
         let is_present = client.record.was_present;
         self.signal(address, Signal::Attached { is_present, is_hosted: session.is_some() });
@@ -241,11 +261,14 @@ impl Host {
         }
         let client = self.clients.at(number);
         client.absent_at = None;
-        client.end_at = None;
+        client.end = None;
+        client.is_dismissed = false;
         client.record.closed_ns = Some(cx.node.cluster_ns());
         client.record.will.take_if(|_| ending.drops_will);
         if let Some(key) = client.session {
-            client.record.session_expiry_s = ending.session_expiry_s.unwrap_or(client.record.session_expiry_s);
+            // A DISCONNECT cannot revive a deleted session.
+            let expiry_s = &mut client.record.session_expiry_s;
+            *expiry_s = ending.session_expiry_s.filter(|_| *expiry_s > 0).unwrap_or(*expiry_s);
             self.hub.disconnect(cx, key);
         }
         let name = client.record.name.clone();
@@ -260,15 +283,19 @@ impl Host {
         if client.absent_at.is_some_and(|at| at <= cx.now) {
             return self.close(cx, number, Ending::default());
         }
-        if client.end_at.take_if(|at| *at <= cx.now).is_some() {
+        if let Some((_, reason)) = client.end.take_if(|(at, _)| *at <= cx.now) {
             client.absent_at.get_or_insert(cx.now.plus(ABSENCE_MAX));
-            self.hub.common.out.extend(client.address.map(|it| (it, Down::Signal(Signal::End(Reason::TAKEN_OVER)))));
+            self.hub.common.out.extend(client.address.map(|it| (it, Down::Signal(Signal::End(reason)))));
         }
-        let mut next = earliest([client.absent_at, client.end_at]);
-        if let Some(closed_ns) = client.record.closed_ns {
-            let passed = Duration::from_nanos(cx.node.cluster_ns().saturating_sub(closed_ns).max(0).unsigned_abs());
+        let mut next = earliest([client.absent_at, client.end.map(|(at, _)| at)]);
+        if client.record.closed_ns.is_some()
+            && let Some(passed) = client.offline_for(cx.node.cluster_ns())
+        {
             let left = |seconds: u32| Duration::from_secs(seconds.into()).saturating_sub(passed);
-            let expiry = left(client.record.session_expiry_s);
+            let mut expiry = client.expiry(cx.settings).saturating_sub(passed);
+            if let Some(removed) = removed_for(cx, &client.record.name) {
+                expiry = expiry.min(REMOVAL_GRACE.saturating_sub(removed));
+            }
             let mut will = client.record.will.as_ref().map(|will| left(will.delay_s).min(expiry));
             if will.take_if(|left| left.is_zero()).is_some() {
                 self.send_will(cx, number);
@@ -286,8 +313,11 @@ impl Host {
         let record = &mut self.clients.at(number).record;
         let Some(will) = record.will.take() else { return };
         let name = record.name.clone();
-        self.promises.add(cx, &mut self.hub.common.changes, will.message, Cause::Will(name.clone(), record.origin));
-        self.clients.open_wills.insert(name);
+        if removed_for(cx, &name).is_none() {
+            let cause = Cause::Will(name.clone(), record.origin);
+            self.promises.add(cx, &mut self.hub.common.changes, will.message.clone(), cause);
+            self.clients.open_wills.insert(name, will.message);
+        }
         self.store_client(number);
     }
 

@@ -7,10 +7,11 @@ use broky_proto::time::Timestamp;
 use broky_records::{Lead, Loader};
 
 use super::Host;
+use crate::bodies::{self, Channel, ToHolder, ToStore};
 use crate::driver::Context;
-use crate::hub::Hub;
 use crate::link::{Address, Down, LinkId, Signal, Up};
 use crate::records::{Found, HostId};
+use crate::report::{Remedy, Selection};
 use crate::room::Usage;
 use crate::table::Timers;
 
@@ -48,7 +49,11 @@ impl Hosts {
                 };
                 self.slots.extend(lead.map(|lead| (id, slot(lead))));
             }
-            self.find(id).into_iter().for_each(|host| host.handle_map(cx));
+            if let Some(host) = self.find(id) {
+                host.handle_map(cx);
+                host.holder().handle_map(cx);
+                host.store.handle_map(cx);
+            }
         }
     }
 
@@ -66,8 +71,8 @@ impl Hosts {
         slot.host.as_deref_mut()
     }
 
-    pub(crate) fn hubs(&self) -> impl Iterator<Item = &Hub> {
-        self.slots.values().filter_map(|slot| Some(&slot.host.as_ref()?.hub))
+    pub(crate) fn running(&self) -> impl Iterator<Item = &Host> {
+        self.slots.values().filter_map(|slot| slot.host.as_deref())
     }
 
     pub(crate) fn handle_up(&mut self, cx: &mut Context<'_>, id: HostId, address: Address, up: Up) {
@@ -78,10 +83,40 @@ impl Hosts {
         }
     }
 
-    pub(crate) fn handle_link_end(&mut self, cx: &mut Context<'_>, link: LinkId) {
-        for id in HostId::all() {
-            self.find(id).into_iter().for_each(|host| host.handle_link_end(cx, link));
+    pub(crate) fn handle_to_store(&mut self, cx: &mut Context<'_>, link: LinkId, channel: Channel, request: ToStore) {
+        match self.find(channel.store) {
+            Some(host) => host.store.handle_request(cx, &mut host.hub.common.changes, (link, channel), request),
+            None if matches!(request, ToStore::Open { .. }) => bodies::refuse(cx, link, channel),
+            None => {}
         }
+    }
+
+    pub(crate) fn handle_to_holder(&mut self, cx: &mut Context<'_>, link: LinkId, channel: Channel, answer: ToHolder) {
+        if let Some(host) = self.find(channel.holder) {
+            host.holder().handle_answer(cx, link, channel, answer);
+        }
+    }
+
+    pub(crate) fn handle_link_end(&mut self, cx: &mut Context<'_>, link: LinkId) {
+        self.for_each(|host| {
+            host.handle_link_end(cx, link);
+            host.holder().handle_link_end(cx, link);
+            host.store.handle_link_end(cx.now, link);
+        });
+    }
+
+    pub(crate) fn handle_users(&mut self, cx: &mut Context<'_>) {
+        self.for_each(|host| host.handle_users(cx));
+    }
+
+    pub(crate) fn end_sessions(&mut self, cx: &mut Context<'_>, selection: &Selection, remedy: Remedy) -> usize {
+        let mut count = 0;
+        self.for_each(|host| count += host.end_sessions(cx, selection, remedy));
+        count
+    }
+
+    fn for_each(&mut self, mut step: impl FnMut(&mut Host)) {
+        HostId::all().for_each(|id| self.find(id).into_iter().for_each(&mut step));
     }
 
     pub(crate) fn turn(&mut self, cx: &mut Context<'_>) {
@@ -95,7 +130,8 @@ impl Hosts {
             let mut next = Some(cx.now.plus(LOAD_PAUSE));
             if let Some(host) = &mut slot.host {
                 next = host.turn(cx);
-                self.usage.replace(&mut slot.usage, Usage::of(&host.hub, host.promises.producer.bytes));
+                let other_bytes = host.promises.producer.bytes + host.store.heap_bytes();
+                self.usage.replace(&mut slot.usage, Usage::of(&host.hub, other_bytes));
             }
             self.timers.set(id, &mut slot.timer, next);
         }

@@ -74,6 +74,7 @@ impl Journal {
     /// With `answers_round`, the records get a header, and so do not count towards the next round of cursors.
     pub(super) fn add(&mut self, changes: &mut Changes, answers_round: bool) {
         if changes.is_empty() {
+            changes.bytes = 0;
             return;
         }
         let mut partition = self.host.partition();
@@ -97,15 +98,19 @@ impl Journal {
         earliest([self.writer.next_timeout(now), self.cursors_at.filter(|_| self.is_idle())])
     }
 
-    /// Ignores the tickets of others.
+    /// Ignores the tickets of others. After an error, the journal repeats the request.
     pub(super) fn handle_pushed(
         &mut self,
         cx: &mut Context<'_>,
         ticket: Ticket,
         response: &Result<PushResponse, Refusal>,
-    ) {
-        if let Some(Err(refusal)) = self.writer.handle_pushed(cx.now, ticket, response) {
-            cx.note(Note::Retries(refusal));
+    ) -> Result<(), ()> {
+        match self.writer.handle_pushed(cx.now, ticket, response) {
+            Some(Err(refusal)) => {
+                cx.note(Note::Retries(refusal));
+                Err(())
+            }
+            Some(Ok(_)) | None => Ok(()),
         }
     }
 }

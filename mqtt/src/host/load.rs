@@ -9,6 +9,7 @@ use super::clients::{ABSENCE_MAX, Clients};
 use super::journal::Journal;
 use super::promises::{EPOCHS_SKIPPED, Promises};
 use super::{Held, Host};
+use crate::bodies::{Holder, Store};
 use crate::codec::PacketId;
 use crate::driver::Context;
 use crate::hub::Hub;
@@ -18,6 +19,7 @@ use crate::report::Note;
 impl Host {
     pub(super) fn load(cx: &mut Context<'_>, id: HostId, lead: Lead, mut found: Found) -> Self {
         let mut hub = Hub::new(Some(id));
+        hub.common.holder = Some(Holder::new(id, lead.epoch));
         let mut stored_epoch = 0;
         for (number, head) in found.take::<Head>(Kind::Head) {
             hub.positions().moved = (number > Number(0)).then(BTreeSet::new);
@@ -34,9 +36,10 @@ impl Host {
         found.discard_uncovered(&mut hub.common.changes);
         journal.add(&mut hub.common.changes, false);
         let promises = Promises::new(id, lead, epoch);
-        let mut host = Self { lead, hub, clients: Clients::default(), promises, journal, held: Held::default() };
+        let store = Store::load(cx.now, (id, lead), &mut found, &mut hub.common.changes);
+        let mut host = Self { lead, hub, clients: Clients::default(), promises, journal, store, held: Held::default() };
         host.load_clients(cx, &mut found);
-        host.hub.restore(&mut found);
+        host.hub.restore(cx, &mut found);
         for (number, promised) in found.take(Kind::Push) {
             // The new epoch must be stored before its first use.
             host.journal.head.1 = stored_epoch;
@@ -79,7 +82,7 @@ impl Host {
                 }
             }
             Cause::Will(name, origin) => {
-                self.clients.open_wills.insert(name.clone());
+                self.clients.open_wills.insert(name.clone(), promised.message.clone());
                 let known = self.clients.by_name.get(name).copied();
                 if let Some(number) = known.filter(|number| self.clients.at(*number).record.origin == *origin) {
                     let record = &mut self.clients.at(number).record;

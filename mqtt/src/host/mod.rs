@@ -7,12 +7,13 @@ mod clients;
 mod hosts;
 mod journal;
 mod load;
+mod operator;
 mod promises;
 
 use broky_proto::error::Refusal;
 use broky_proto::planted::Bug;
 use broky_proto::time::Timestamp;
-use broky_proto::v1::PushResponse;
+use broky_proto::v1::{Join, PushResponse};
 use broky_records::Lead;
 
 pub(crate) use self::clients::ABSENCE_MAX;
@@ -20,11 +21,13 @@ use self::clients::Clients;
 pub(crate) use self::hosts::Hosts;
 use self::journal::Journal;
 use self::promises::Promises;
+use crate::bodies::{Holder, Reference, Store};
 use crate::codec::Reply;
 use crate::driver::{Context, Ticket};
-use crate::hub::Hub;
+use crate::hub::{Hub, call_once};
 use crate::link::{Address, Down, Request, Signal, Up};
 use crate::records::{Number, Promised};
+use crate::report::Stats;
 use crate::table::earliest;
 
 pub(crate) struct Host {
@@ -33,6 +36,7 @@ pub(crate) struct Host {
     clients: Clients,
     promises: Promises,
     journal: Journal,
+    store: Store,
     held: Held,
 }
 
@@ -41,6 +45,8 @@ pub(crate) struct Host {
 struct Held {
     out: Vec<(Address, Down)>,
     pushes: Vec<(Number, Promised)>,
+    released: Vec<Reference>,
+    endings: Vec<Join>,
 }
 
 impl Host {
@@ -71,7 +77,9 @@ impl Host {
         ticket: Ticket,
         response: &Result<PushResponse, Refusal>,
     ) {
-        self.journal.handle_pushed(cx, ticket, response);
+        if self.journal.handle_pushed(cx, ticket, response).is_err() {
+            self.store.handle_failure(cx, &mut self.hub.common.changes);
+        }
         for (owner, result) in self.promises.producer.handle_pushed(cx, ticket, response) {
             self.handle_outcome(cx, owner, result);
         }
@@ -85,9 +93,13 @@ impl Host {
             self.release(cx);
             self.store_received();
             self.journal.begin(cx, &mut self.hub, self.promises.producer.epoch);
+            self.store.handle_batch(self.hub.common.changes.next);
+            self.holder().handle_batch();
             self.held = Held {
                 out: std::mem::take(&mut self.hub.common.out),
                 pushes: std::mem::take(&mut self.promises.unstored),
+                released: std::mem::take(&mut self.hub.common.changes.released),
+                endings: std::mem::take(&mut self.hub.common.endings),
             };
             if self.journal.is_idle() || Bug::SendUnstored.is_planted() {
                 self.release(cx);
@@ -95,7 +107,10 @@ impl Host {
         }
         self.journal.turn(cx);
         self.promises.producer.turn(cx);
+        self.holder().turn(cx);
+        self.store.turn(cx);
         earliest([
+            self.store.audit_at,
             self.clients.timers.next(),
             self.hub.next_timeout(),
             self.journal.next_timeout(cx.now),
@@ -104,10 +119,26 @@ impl Host {
     }
 
     fn release(&mut self, cx: &mut Context<'_>) {
-        let Held { out, pushes } = std::mem::take(&mut self.held);
+        let Held { out, pushes, released, endings } = std::mem::take(&mut self.held);
+        endings.into_iter().for_each(|join| call_once(cx, self.hub.common.changes.host, join));
+        self.store.handle_commit(cx);
+        released.into_iter().for_each(|reference| self.holder().release(cx, reference));
         out.into_iter().for_each(|(address, down)| cx.out.send_down(address, down));
         for (number, Promised { message, sequence, cause }) in pushes {
             self.promises.producer.push(cx, (number, cause), message, Some(sequence));
+        }
+    }
+
+    fn holder(&mut self) -> &mut Holder {
+        self.hub.common.holder.as_mut().unwrap_or_else(|| unreachable!("the hub of a host has no holder"))
+    }
+
+    pub(crate) fn stats(&self) -> Stats {
+        Stats {
+            persistent_sessions: self.hub.queues().len(),
+            stored_bodies: self.store.len(),
+            body_references: self.hub.common.holder.as_ref().map_or(0, Holder::len),
+            ..Stats::default()
         }
     }
 

@@ -15,7 +15,7 @@ use crate::driver::Context;
 use crate::link::{Address, Signal};
 use crate::message::Pushed;
 use crate::producer::{Failure, Producer};
-use crate::records::{Cause, Changes, ClientName, HostId, Kind, Number, Promised};
+use crate::records::{Cause, Changes, ClientName, HostId, Kind, Number, Origin, Promised};
 use crate::report::Note;
 use crate::table::stable_hash;
 
@@ -98,12 +98,11 @@ impl Host {
         result: Result<(), Failure>,
     ) {
         self.hub.common.changes.remove(Kind::Push, push);
-        let reason = match result {
-            Ok(()) => Reason::SUCCESS,
-            Err(Failure::Rejected(reason)) => reason,
-            Err(Failure::Unknown) => Reason::UNSPECIFIED,
-        };
+        let reason = result.err().map_or(Reason::SUCCESS, |failure| failure.fault().reason);
         let (number, id) = match cause {
+            Cause::Will(name, origin) if matches!(result, Err(Failure::ValuesFull)) => {
+                return self.repeat_will_unretained(cx, name, origin);
+            }
             Cause::Will(name, _) => return self.handle_will_outcome(cx, &name, reason),
             Cause::Publish(number, id) => (number, id),
         };
@@ -115,6 +114,15 @@ impl Host {
         for asker in client.pushing.remove(&id).into_iter().flatten() {
             self.answer(asker, Some(Reply::Step(Step::Rec, id, reason)));
         }
+    }
+
+    /// Live subscribers must still learn that the client is gone (3.1.2-8).
+    fn repeat_will_unretained(&mut self, cx: &mut Context<'_>, name: ClientName, origin: Origin) {
+        // After a cut batch, both pushes of a will can be open, and the other one has ended.
+        let Some(message) = self.clients.open_wills.get(&name).map(Pushed::unretained) else { return };
+        cx.out.stats.unretained_wills += 1;
+        cx.note(Note::WillNotRetained(name.id.to_string()));
+        self.promises.add(cx, &mut self.hub.common.changes, message, Cause::Will(name, origin));
     }
 
     fn handle_will_outcome(&mut self, cx: &mut Context<'_>, name: &ClientName, reason: Reason) {

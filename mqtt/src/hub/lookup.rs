@@ -156,6 +156,7 @@ impl MqttSession {
             Some(Lookup::Open(_) | Lookup::Waiting | Lookup::Paused(_) | Lookup::Parked) | None => return,
         };
         self.wake(hub);
+        self.filters.waits_until.take_if(|_| frame.is_ok());
         let scanned: Scanned<'_, Delivery> = match scan(frame) {
             Ok(scanned) => scanned,
             Err(refusal) => {

@@ -6,9 +6,12 @@
 //! **Invariant:** each message that a session needs is in its queue, lies after the hub's positions, or counts as its loss.
 
 mod cover;
+mod figures;
 mod filters;
+mod large;
 mod lookup;
 mod queue;
+mod rights;
 mod send;
 mod session;
 mod shared;
@@ -24,7 +27,7 @@ use broky_proto::error::Refusal;
 use broky_proto::id::{Offset, Token};
 use broky_proto::system::MQTT_RECORDS;
 use broky_proto::time::Timestamp;
-use broky_proto::v1::{Gap, SettleKind};
+use broky_proto::v1::{Gap, Join, SettleKind};
 use broky_proto::wire::Fields;
 use bytes::Bytes;
 
@@ -33,14 +36,17 @@ use self::queue::{Entry, Keeper, Pool};
 use self::send::Attachment;
 pub(crate) use self::send::WINDOW_BYTES;
 use self::session::MqttSession;
+pub(crate) use self::shared::call_once;
 use self::source::{Positions, Scanned, Source};
 use self::tree::Tree;
+use crate::bodies::{BodyId, Holder};
 use crate::codec::{Header, Options, Reply};
 use crate::driver::{Context, MESSAGE_BYTES_MAX, Rights, Ticket};
 use crate::link::{Ack, Address, Change, Down, Terms};
 use crate::message::Message;
+use crate::order::partition_of;
 use crate::records::{Changes, ClientName, HostId, Kind, Lane, Number};
-use crate::report::{Loss, SessionReport};
+use crate::report::{Loss, Selection, SessionReport};
 use crate::table::{Key, Table, Timers, earliest};
 use crate::topic::{has_wildcard, is_read};
 
@@ -64,6 +70,8 @@ pub(crate) struct Hub {
     /// The matches since the last turn, and the frame that waits for the next one. The positions skip its handled messages.
     matches: usize,
     unfinished: Option<(Ticket, Result<Bytes, Refusal>)>,
+    /// How often the sessions that wait for bodies were woken.
+    wakes: usize,
 }
 
 /// The parts of a hub that its sessions use.
@@ -71,8 +79,12 @@ pub(crate) struct Common {
     pub(crate) changes: Changes,
     /// For the fronts. A host holds them back until `changes` are committed.
     pub(crate) out: Vec<(Address, Down)>,
+    /// The calls that end shared subscriptions. A host holds them back too.
+    pub(crate) endings: Vec<Join>,
     /// The memory of sessions and filters.
     pub(crate) fixed_bytes: usize,
+    /// `None` at the hub of a worker, which keeps whole messages.
+    pub(crate) holder: Option<Holder>,
     pool: Pool,
     tree: Tree,
     source: Source,
@@ -86,6 +98,8 @@ pub(crate) struct Common {
     /// The sessions whose lookup waits for its start, and those whose lookup reads its first page.
     asking: VecDeque<SessionKey>,
     busy: BTreeSet<SessionKey>,
+    /// The sessions whose next message waits for its body.
+    fetching: BTreeSet<SessionKey>,
 }
 
 impl Hub {
@@ -93,7 +107,9 @@ impl Hub {
         let common = Common {
             changes: Changes::new(host),
             out: Vec::new(),
+            endings: Vec::new(),
             fixed_bytes: 0,
+            holder: None,
             pool: Pool::default(),
             tree: Tree::new(),
             source: Source::default(),
@@ -104,6 +120,7 @@ impl Hub {
             changing: BTreeSet::new(),
             asking: VecDeque::new(),
             busy: BTreeSet::new(),
+            fetching: BTreeSet::new(),
         };
         Self {
             sessions: Table::default(),
@@ -112,6 +129,7 @@ impl Hub {
             receivers: Vec::new(),
             matches: 0,
             unfinished: None,
+            wakes: 0,
         }
     }
 
@@ -131,6 +149,7 @@ impl Hub {
         session.attachment = Some(Attachment { address, terms, received, unwritten_bytes: 0, has_noticed: false });
         session.filters.texts().for_each(|text| session.members.add(text));
         session.ask_for_values(&mut self.common);
+        session.figures_at = None;
         session.wake(&mut self.common);
     }
 
@@ -139,9 +158,11 @@ impl Hub {
         session.attachment = None;
         session.filters.changes.clear();
         session.filters.is_applied = false;
+        session.filters.waits_until = None;
         session.members.leave(cx, |_| true);
         session.close_lookup(cx, &mut self.common);
         self.common.changing.remove(&key);
+        self.common.fetching.remove(&key);
         self.common.timers.set(key, &mut session.timer, None);
     }
 
@@ -162,8 +183,13 @@ impl Hub {
         self.discard(key, |_, _| true);
         let mut session = self.sessions.remove(key);
         while let Some(text) = session.filters.all.last().map(|(_, filter)| filter.text.clone()) {
-            session.unsubscribe(cx, &mut self.common, &text);
+            // The group of a clean session outlasts a quick reconnect.
+            match self.common.changes.host {
+                Some(_) => session.unsubscribe(cx, &mut self.common, &text),
+                None => session.remove_filter(cx, &mut self.common, &text),
+            };
         }
+        session.set_topic_rules(&mut self.common, None);
         self.common.fixed_bytes -= SESSION_BYTES;
         self.common.changes.remove(Kind::Sent, session.number);
         self.common.changes.remove(Kind::Losses, session.number);
@@ -217,20 +243,27 @@ impl Hub {
     pub(crate) fn handle_delivery(&mut self, cx: &mut Context<'_>, ticket: Ticket, frame: &Result<Bytes, Refusal>) {
         if let Some(key) = ticket.session {
             self.sessions.find(key).into_iter().for_each(|it| it.handle_values(cx, &mut self.common, ticket, frame));
-        } else if let Some(Scanned { messages, rest: (gaps, cursors) }) =
-            self.common.source.handle_frame(cx, ticket, frame)
-        {
+        } else {
+            self.read_frame(cx, ticket, frame, true);
+        }
+    }
+
+    /// Queues the messages of the hub's own subscription, or leaves the frame in `unfinished`.
+    fn read_frame(&mut self, cx: &mut Context<'_>, ticket: Ticket, frame: &Result<Bytes, Refusal>, is_new: bool) {
+        if let Some(Scanned { messages, rest: (gaps, cursors) }) = self.common.source.handle_frame(cx, ticket, frame) {
             if !gaps.is_empty() {
                 self.report_gaps(cx, &gaps);
             }
+            if is_new {
+                self.offer_large(cx, &messages);
+            }
             for (stored, fields) in &messages {
-                if self.matches >= TURN_MATCHES_MAX {
+                if self.matches >= TURN_MATCHES_MAX || self.common.waits_for_store() {
                     self.unfinished = Some((ticket, frame.clone()));
                     return;
                 }
                 if self.positions().advance(fields.vbucket, Offset(fields.offset).plus(1)) {
                     self.fan_out(cx, stored, fields);
-                    self.matches += self.matched.len();
                 }
             }
             self.common.source.end_frame(&cursors);
@@ -242,12 +275,16 @@ impl Hub {
     }
 
     fn report_gaps(&mut self, cx: &mut Context<'_>, gaps: &[Gap]) {
-        let vbuckets = cx.settings.vbuckets;
-        let vbucket = |text: &str| {
-            (!has_wildcard(text)).then(|| u32::from(vbuckets.vbucket_of(Token::of(b"", text.as_bytes())).0))
+        let settings = cx.settings;
+        let vbuckets = settings.vbuckets;
+        // The retained messages of a topic can have another key_partition than its other ones.
+        let vbuckets_of = |text: &str| {
+            let vbucket = |partition: &str| vbuckets.vbucket_of(Token::of(partition.as_bytes(), text.as_bytes())).0;
+            ["", &partition_of(&settings.order, text)].map(|it| (!has_wildcard(text)).then(|| vbucket(it).into()))
         };
         for session in self.sessions.values_mut() {
-            let read: Option<BTreeSet<_>> = session.filters.texts().filter(|text| is_read(text)).map(vbucket).collect();
+            let texts = session.filters.texts().filter(|text| is_read(text));
+            let read: Option<BTreeSet<u32>> = texts.flat_map(vbuckets_of).collect();
             for gap in gaps.iter().filter(|gap| read.as_ref().is_none_or(|read| read.contains(&gap.vbucket))) {
                 session.lose_range(cx, &mut self.common, gap);
             }
@@ -255,9 +292,19 @@ impl Hub {
     }
 
     fn fan_out(&mut self, cx: &mut Context<'_>, stored: &[u8], fields: &Fields) {
-        let Self { sessions, common: hub, matched, receivers, .. } = self;
+        let Self { sessions, common: hub, matched, receivers, matches, .. } = self;
         hub.tree.find(fields.key.of(stored), matched);
-        let Some(message) = matched.first().and_then(|_| copy(cx, stored, fields)).map(Arc::new) else { return };
+        *matches += matched.len();
+        matched.retain(|(key, _)| sessions[*key].may_read(fields.key.of(stored)));
+        if matched.is_empty() {
+            return;
+        }
+        let shared = hub.holder.as_mut().zip(BodyId::of(fields)).and_then(|(holder, id)| holder.take_kept(id));
+        let Some((message, stub)) =
+            shared.or_else(|| copy(cx, stored, fields).map(Arc::new).map(|it| (it.clone(), it)))
+        else {
+            return;
+        };
         let mut by_session = matched.chunk_by(|one, other| one.0 == other.0).peekable();
         let mut bytes = 0;
         while let Some(filters @ [(key, _), ..]) = by_session.next() {
@@ -276,7 +323,7 @@ impl Hub {
             if bytes >= RECEIVER_BYTES_MAX || bytes > 0 && by_session.peek().is_none() {
                 bytes = 0;
                 let numbered = receivers.iter().map(|(key, header)| (sessions[*key].number, header));
-                let pooled = hub.keep(message.clone(), Lane::Live, numbered);
+                let pooled = hub.keep(stub.clone(), Lane::Live, numbered);
                 receivers.drain(..).for_each(|(key, header)| sessions[key].enqueue(cx, hub, pooled, header));
             }
         }
@@ -288,9 +335,11 @@ impl Hub {
         }
         self.matches = 0;
         if let Some((ticket, frame)) = self.unfinished.take_if(|_| self.common.may_read()) {
-            self.handle_delivery(cx, ticket, &frame);
+            self.read_frame(cx, ticket, &frame, false);
         }
+        self.begin_serving_large();
         self.serve_sessions(cx);
+        self.common.holder.iter_mut().for_each(Holder::end_turn);
     }
 
     /// The part of a turn that reads no message.
@@ -304,9 +353,13 @@ impl Hub {
         loop {
             if let Some(key) = hub.ready.pop() {
                 let Some(session) = self.sessions.find(key) else { continue };
-                session.apply_changes(cx, hub);
-                let next =
-                    earliest([session.send(cx, hub), session.continue_lookup(cx, hub), session.serve_groups(cx, hub)]);
+                let next = earliest([
+                    session.apply_changes(cx, hub),
+                    session.send(cx, hub),
+                    session.send_figures(cx, hub),
+                    session.continue_lookup(cx, hub),
+                    session.serve_groups(cx, hub),
+                ]);
                 hub.timers.set(key, &mut session.timer, next);
                 session.is_ready = false;
             } else if hub.busy.len() < lookup::BUSY_MAX
@@ -336,15 +389,27 @@ impl Hub {
 
     pub(crate) fn next_timeout(&self) -> Option<Timestamp> {
         let at_once = self.unfinished.as_ref().filter(|_| self.common.may_read()).map(|_| Timestamp(0));
-        earliest([at_once, self.common.timers.next(), self.common.source.next_timeout(), self.common.tidy_at])
+        let Common { holder, timers, source, tidy_at, .. } = &self.common;
+        earliest([
+            at_once,
+            holder.as_ref().and_then(Holder::next_timeout),
+            timers.next(),
+            source.next_timeout(),
+            *tidy_at,
+        ])
     }
 
     pub(crate) fn positions(&mut self) -> &mut Positions {
         &mut self.common.source.positions
     }
 
+    /// The weight of the queues, with the stored bodies that they need.
     pub(crate) fn queue_bytes(&self) -> usize {
         self.common.pool.bytes
+    }
+
+    pub(crate) fn body_bytes(&self) -> usize {
+        self.common.pool.body_bytes
     }
 
     /// The size of each session's messages.
@@ -360,14 +425,22 @@ impl Hub {
         }
     }
 
-    /// Drops a message of a session, and returns the size of its remaining ones.
-    pub(crate) fn shed(&mut self, cx: &mut Context<'_>, key: SessionKey) -> usize {
-        self.sessions[key].shed(cx, &mut self.common);
-        self.sessions[key].bytes()
+    /// Drops a message of a session, and returns the size of its remaining ones. `None` when it has only notices.
+    pub(crate) fn shed(&mut self, cx: &mut Context<'_>, key: SessionKey) -> Option<usize> {
+        let session = &mut self.sessions[key];
+        let before = session.bytes();
+        session.shed(cx, &mut self.common);
+        Some(session.bytes()).filter(|bytes| *bytes < before)
     }
 
-    pub(crate) fn reports(&self) -> impl Iterator<Item = SessionReport> {
-        self.sessions.values().map(|session| session.report(self.common.changes.host.is_some()))
+    /// The selected sessions, for a hub whose sessions are all connected.
+    pub(crate) fn reports(&self, selection: &Selection) -> impl Iterator<Item = SessionReport> {
+        let selected = self.sessions.values().filter(|session| selection.has(&session.name, None));
+        selected.map(|session| self.report(session.key, selection))
+    }
+
+    pub(crate) fn report(&self, key: SessionKey, selection: &Selection) -> SessionReport {
+        self.sessions[key].report(self.common.changes.host.is_some(), selection.client.is_some())
     }
 
     pub(crate) fn check_invariants(&self) {
@@ -394,7 +467,7 @@ impl Common {
     }
 
     fn may_read(&self) -> bool {
-        self.changes.bytes < UNSTORED_BYTES_MAX
+        self.changes.bytes < UNSTORED_BYTES_MAX && !self.waits_for_store()
     }
 
     fn touch(&mut self, key: SessionKey, kind: Kind) {

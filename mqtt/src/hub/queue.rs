@@ -17,8 +17,9 @@ const SEARCH_PAUSE_NS: i64 = 1_000_000_000;
 #[derive(Default)]
 pub(super) struct Pool {
     messages: Table<'m', Pooled>,
-    /// The memory of all messages and entries.
+    /// The weight of all messages and entries, and its part that stored bodies make up.
     pub(super) bytes: usize,
+    pub(super) body_bytes: usize,
 }
 
 pub(super) struct Pooled {
@@ -54,7 +55,8 @@ pub(super) struct Queue {
 impl Pool {
     /// The caller must make at least one entry.
     pub(super) fn insert(&mut self, message: Arc<Message>, number: Number, keeper: Keeper) -> Key<'m'> {
-        self.bytes += message.cost();
+        self.bytes += message.heap_bytes() + body_bytes(&message);
+        self.body_bytes += body_bytes(&message);
         self.messages.insert(|_| Pooled { message, number, keeper, entries: 0 })
     }
 
@@ -78,7 +80,9 @@ impl Pool {
         self.messages[key].entries -= 1;
         if self.messages[key].entries == 0 {
             let Pooled { message, number, keeper, .. } = self.messages.remove(key);
-            self.bytes -= message.cost();
+            self.bytes -= message.heap_bytes() + body_bytes(&message);
+            self.body_bytes -= body_bytes(&message);
+            changes.released.extend(message.reference());
             if keeper == Keeper::Record {
                 changes.remove_message(number);
             }
@@ -88,6 +92,10 @@ impl Pool {
     pub(super) fn entries(&self) -> usize {
         self.messages.values().map(|pooled| pooled.entries).sum()
     }
+}
+
+fn body_bytes(message: &Message) -> usize {
+    message.reference().map_or(0, |_| message.cost())
 }
 
 impl Queue {
@@ -101,6 +109,12 @@ impl Queue {
 
     pub(super) fn pop(&mut self, pool: &Pool) -> Option<Entry> {
         let entry = self.entries.pop_front()?;
+        self.bytes -= pool.cost(&entry);
+        Some(entry)
+    }
+
+    pub(super) fn pop_first(&mut self, pool: &Pool, is_meant: impl Fn(&Entry) -> bool) -> Option<Entry> {
+        let entry = self.entries.remove(self.entries.iter().position(is_meant)?)?;
         self.bytes -= pool.cost(&entry);
         Some(entry)
     }

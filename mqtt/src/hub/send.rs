@@ -10,8 +10,9 @@ use broky_proto::time::Timestamp;
 use broky_proto::v1::SettleKind;
 
 use super::Common;
-use super::queue::{Entry, Keeper};
+use super::queue::Keeper;
 use super::session::MqttSession;
+use crate::bodies::Lookup;
 use crate::codec::{Header, PacketId, QoS, Reason, Reply, Step};
 use crate::driver::Context;
 use crate::link::{Ack, Address, Down, Signal, Terms};
@@ -26,6 +27,8 @@ pub(crate) const WINDOW_BYTES: usize = 256 << 10;
 /// The cost of the messages that wait for one client's acknowledgement.
 const FLIGHT_BYTES_MAX: usize = 4 << 20;
 const FULL_LINK_PAUSE: Duration = Duration::from_millis(20);
+/// Full memory drops no notice. So further ones wait while a client has not acknowledged this many.
+const NOTICES_MAX: usize = 4;
 
 #[derive(Clone, Copy)]
 pub(super) struct Attachment {
@@ -70,70 +73,97 @@ impl MqttSession {
         self.flights.len() < to.terms.receive_max as usize && self.flight_bytes < FLIGHT_BYTES_MAX
     }
 
-    /// Returns false when the client's window is full.
+    /// Returns false when the client's window is full, or a body must come first.
     fn resend(&mut self, cx: &mut Context<'_>, hub: &mut Common, to: &mut Attachment) -> bool {
         let at = self.flights.partition_point(|(flight, _)| flight.delivery <= to.received);
-        let Some((flight, entry)) = self.flights.get_mut(at) else { unreachable!("no flight is unsent") };
-        if let Some(entry) = entry.take_if(|entry| !to.takes(hub, entry)) {
-            self.flight_bytes -= hub.pool.cost(&entry);
-            self.drop_entry(cx, hub, entry, Loss::TooLarge);
+        let Some((flight, slot)) = self.flights.get_mut(at) else { unreachable!("no flight is unsent") };
+        if let Some(entry) = slot {
+            if at >= to.terms.receive_max as usize {
+                return false;
+            }
+            let loss = match hub.look_up(cx, entry) {
+                Lookup::Here(message) if to.takes(&entry.header, &message) => {
+                    to.publish(hub, &entry.header, message, Some(flight), true);
+                    return true;
+                }
+                Lookup::Here(_) => Loss::TooLarge,
+                Lookup::Lost => Loss::CopiesLost,
+                Lookup::AtStore => {
+                    self.fetch_bodies(cx, hub, to.received);
+                    return false;
+                }
+            };
+            self.flight_bytes -= hub.pool.cost(entry);
+            slot.take().into_iter().for_each(|entry| self.drop_entry(cx, hub, entry, loss));
             return true;
         }
         if std::mem::take(&mut flight.is_shed) && !flight.is_released {
             self.lose(cx, hub, Loss::MemoryFull, 1);
             return true;
         }
-        match entry {
-            Some(_) if at >= to.terms.receive_max as usize => return false,
-            Some(entry) => to.publish(hub, entry, Some(flight), true),
+        if flight.qos == QoS::ExactlyOnce {
             // The client may hold the packet id of a lost message, and would ignore the next message with it.
-            None if flight.qos == QoS::ExactlyOnce => {
-                flight.is_released = true;
-                to.received = flight.delivery;
-                hub.out.push((to.address, Down::Signal(Signal::Release(flight.delivery, flight.id))));
-                hub.touch(self.key, Kind::Sent);
-            }
-            None => {
-                self.flights.remove(at);
-                hub.touch(self.key, Kind::Sent);
-            }
+            flight.is_released = true;
+            to.received = flight.delivery;
+            hub.out.push((to.address, Down::Signal(Signal::Release(flight.delivery, flight.id))));
+        } else {
+            self.flights.remove(at);
         }
+        hub.touch(self.key, Kind::Sent);
         true
     }
 
     /// Returns false when nothing can leave the queues.
     fn send_next(&mut self, cx: &mut Context<'_>, hub: &mut Common, to: &mut Attachment) -> bool {
         let has_room = self.has_flight_room(to);
-        if !self.losses.is_empty() && has_room && self.values.bytes == 0 && (!to.has_noticed || self.live.bytes == 0) {
+        let has_turn = has_room && self.values.bytes == 0 && (!to.has_noticed || self.live.bytes == 0);
+        if !self.losses.is_empty() && has_turn && self.open_notices(hub) < NOTICES_MAX {
             to.has_noticed = true;
             self.enqueue_notice(hub);
         }
         // Live messages wait for a lookup, because a retained value must not follow a newer message (4.6.0-5).
         let lane = if self.values.bytes > 0 || self.lookup.is_some() { Lane::Values } else { Lane::Live };
-        let queue = self.lane(lane);
-        let may_send = queue.entries().front().is_some_and(|entry| has_room || !entry.header.is_acknowledged());
-        let Some(entry) = may_send.then(|| queue.pop(&hub.pool)).flatten() else { return false };
-        to.has_noticed &= lane == Lane::Values;
-        let pooled = hub.pool.of(&entry);
+        let queue = if lane == Lane::Live { &self.live } else { &self.values };
+        let Some(first) = queue.entries().front().filter(|entry| has_room || !entry.header.is_acknowledged()) else {
+            return false;
+        };
+        let pooled = hub.pool.of(first);
         let is_returned = matches!(pooled.keeper, Keeper::Group(call) if !self.members.has(call));
         let is_expired = pooled.message.expires_ns.is_some_and(|at| at < cx.node.cluster_ns());
-        let fits = to.takes(hub, &entry);
-        // A notice that is too large must not cause the next one.
-        if is_returned || is_expired || !fits && pooled.message.topic() == GAPS.as_bytes() {
-            self.release(hub, entry, SettleKind::Ack);
-        } else if !fits {
-            self.drop_entry(cx, hub, entry, Loss::TooLarge);
-        } else if entry.header.is_acknowledged() {
-            let flight = self.next_flight(entry.header.qos);
-            to.publish(hub, &entry, Some(&flight), false);
-            self.flight_bytes += hub.pool.cost(&entry);
-            self.flights.push_back((flight, Some(entry)));
-            hub.touch(self.key, Kind::Sent);
-        } else {
-            to.publish(hub, &entry, None, false);
-            self.release(hub, entry, SettleKind::Ack);
+        let found = match (!is_returned && !is_expired).then(|| hub.look_up(cx, first)) {
+            None => Err(None),
+            Some(Lookup::Here(message)) if to.takes(&first.header, &message) => Ok(message),
+            // A notice that is too large must not cause the next one.
+            Some(Lookup::Here(message)) => Err((message.topic() != GAPS.as_bytes()).then_some(Loss::TooLarge)),
+            Some(Lookup::Lost) => Err(Some(Loss::CopiesLost)),
+            Some(Lookup::AtStore) => {
+                self.fetch_bodies(cx, hub, to.received);
+                return false;
+            }
+        };
+        let Some(entry) = self.lane(lane).pop(&hub.pool) else { unreachable!("the lane had a first entry") };
+        to.has_noticed &= lane == Lane::Values;
+        match found {
+            Ok(message) if entry.header.is_acknowledged() => {
+                let flight = self.next_flight(entry.header.qos);
+                to.publish(hub, &entry.header, message, Some(&flight), false);
+                self.flight_bytes += hub.pool.cost(&entry);
+                self.flights.push_back((flight, Some(entry)));
+                hub.touch(self.key, Kind::Sent);
+            }
+            Ok(message) => {
+                to.publish(hub, &entry.header, message, None, false);
+                self.release(hub, entry, SettleKind::Ack);
+            }
+            Err(Some(loss)) => self.drop_entry(cx, hub, entry, loss),
+            Err(None) => self.release(hub, entry, SettleKind::Ack),
         }
         true
+    }
+
+    fn open_notices(&self, hub: &Common) -> usize {
+        let entries = self.flights.iter().filter_map(|(_, entry)| entry.as_ref());
+        entries.filter(|entry| hub.pool.of(entry).message.is_notice()).count()
     }
 
     fn next_flight(&mut self, qos: QoS) -> Flight {
@@ -153,7 +183,7 @@ impl MqttSession {
         };
         for (loss, count) in std::mem::take(&mut self.losses) {
             let count = if loss == Loss::CopiesLost { "null".to_owned() } else { count.to_string() };
-            let notice = Message::notice(&format!(r#"{{"reason":"{}","count":{count}}}"#, loss.name()));
+            let notice = Message::own(GAPS, &format!(r#"{{"reason":"{}","count":{count}}}"#, loss.name()));
             if let Some(header) = Header::merge(&notice, Lane::Values, [&options].into_iter()) {
                 self.enqueue_value(hub, Arc::new(notice), header);
             }
@@ -196,17 +226,22 @@ impl MqttSession {
 }
 
 impl Attachment {
-    fn takes(&self, hub: &Common, entry: &Entry) -> bool {
+    pub(super) fn takes(&self, header: &Header, message: &Message) -> bool {
         let Terms { packet_bytes_max: max, version, .. } = self.terms;
-        max == u32::MAX || entry.header.packet_bytes(&hub.pool.of(entry).message, version) <= max as usize
+        max == u32::MAX || header.packet_bytes(message, version) <= max as usize
     }
 
-    fn publish(&mut self, hub: &mut Common, entry: &Entry, flight: Option<&Flight>, is_repeat: bool) {
-        let message = hub.pool.of(entry).message.clone();
+    pub(super) fn publish(
+        &mut self,
+        hub: &mut Common,
+        header: &Header,
+        message: Arc<Message>,
+        flight: Option<&Flight>,
+        is_repeat: bool,
+    ) {
         let (delivery, id) = flight.map_or((0, PacketId(0)), |flight| (flight.delivery, flight.id));
         self.received = self.received.max(delivery);
         self.unwritten_bytes += message.cost();
-        hub.out
-            .push((self.address, Down::Publish(delivery, Header { id, is_repeat, ..entry.header.clone() }, message)));
+        hub.out.push((self.address, Down::Publish(delivery, Header { id, is_repeat, ..header.clone() }, message)));
     }
 }

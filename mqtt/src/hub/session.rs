@@ -11,6 +11,7 @@ use broky_proto::v1::{Gap, SettleKind};
 use super::filters::Filters;
 use super::lookup::Lookup;
 use super::queue::{Entry, Keeper, Queue};
+use super::rights::TopicRules;
 use super::send::Attachment;
 use super::shared::Members;
 use super::values::Progress;
@@ -18,10 +19,14 @@ use super::{Common, SessionKey};
 use crate::codec::{Header, PacketId};
 use crate::driver::Context;
 use crate::link::{Down, Signal};
-use crate::message::{Blob, Message};
+use crate::message::Message;
 use crate::records::{ClientName, Flight, Kind, Lane, Number};
 use crate::report::{Loss, Note, SessionReport};
 use crate::table::{Key, stable_hash};
+
+/// A report has at most this many filters, each cut to this length.
+const SHOWN_FILTERS_MAX: usize = 100;
+const SHOWN_BYTES_MAX: usize = 256;
 
 pub(super) struct MqttSession {
     pub(super) key: SessionKey,
@@ -33,6 +38,11 @@ pub(super) struct MqttSession {
     /// `None` also while the front of a connected session looks for the host.
     pub(super) attachment: Option<Attachment>,
     pub(super) filters: Filters,
+    /// A hash of the rights with which this hub has checked the session.
+    pub(super) rights_hash: u64,
+    pub(super) topic_rules: Option<Box<TopicRules>>,
+    /// When the figures under `$SYS/` are due again.
+    pub(super) figures_at: Option<Timestamp>,
     pub(super) lookup: Option<Lookup>,
     pub(super) looked_up: Option<Box<Progress>>,
     pub(super) members: Members,
@@ -60,6 +70,9 @@ impl MqttSession {
             is_connected: true,
             attachment: None,
             filters: Filters::default(),
+            rights_hash: 0,
+            topic_rules: None,
+            figures_at: None,
             lookup: None,
             looked_up: None,
             members: Members::default(),
@@ -127,16 +140,19 @@ impl MqttSession {
         self.values.push(&hub.pool, entry);
     }
 
-    /// Drops the oldest message that waits, or else the copies of those in flight.
+    /// Drops the oldest message that waits, or else the copies of those in flight. Notices stay, because they have the counts.
     pub(super) fn shed(&mut self, cx: &mut Context<'_>, hub: &mut Common) {
-        match self.live.pop(&hub.pool).or_else(|| self.values.pop(&hub.pool)) {
-            Some(oldest) => self.drop_entry(cx, hub, oldest, Loss::MemoryFull),
-            None => {
-                for (flight, entry) in &mut self.flights {
-                    flight.is_shed |= entry.as_ref().is_some_and(|it| hub.pool.of(it).keeper == Keeper::Record);
-                }
-                self.extract(hub, |_, _| true).into_iter().for_each(|it| self.release(hub, it, SettleKind::Postpone));
+        let is_spare = |hub: &Common, entry: &Entry| !hub.pool.of(entry).message.is_notice();
+        if let Some(oldest) = self.live.pop(&hub.pool) {
+            self.drop_entry(cx, hub, oldest, Loss::MemoryFull);
+        } else if let Some(oldest) = self.values.pop_first(&hub.pool, |entry| is_spare(hub, entry)) {
+            self.drop_entry(cx, hub, oldest, Loss::MemoryFull);
+        } else {
+            for (flight, entry) in &mut self.flights {
+                flight.is_shed |=
+                    entry.as_ref().is_some_and(|it| is_spare(hub, it) && hub.pool.of(it).keeper == Keeper::Record);
             }
+            self.extract(hub, is_spare).into_iter().for_each(|it| self.release(hub, it, SettleKind::Postpone));
         }
         self.live.trim();
         self.wake(hub);
@@ -190,7 +206,8 @@ impl MqttSession {
         self.wake(hub);
     }
 
-    pub(super) fn report(&self, is_persistent: bool) -> SessionReport {
+    pub(super) fn report(&self, is_persistent: bool, lists_filters: bool) -> SessionReport {
+        let shown = self.filters.texts().take(if lists_filters { SHOWN_FILTERS_MAX } else { 0 });
         SessionReport {
             client_id: self.name.id.to_string(),
             user: self.name.user.to_string(),
@@ -201,6 +218,9 @@ impl MqttSession {
             in_flight_messages: self.flights.len(),
             bytes: self.bytes(),
             unreported_losses: self.losses.values().fold(0, |sum, count| sum.saturating_add(*count)),
+            offline_seconds: None,
+            expires_in_seconds: None,
+            filter_texts: shown.map(|text| text.split_at(text.floor_char_boundary(SHOWN_BYTES_MAX)).0.into()).collect(),
         }
     }
 }
@@ -214,6 +234,7 @@ impl Common {
         receivers: impl Iterator<Item = (Number, &'a Header)>,
     ) -> Key<'m'> {
         let number = self.changes.number();
+        self.hold(&message);
         let receivers =
             receivers.filter(|(_, header)| header.is_acknowledged()).map(|(client, header)| (client, header.clone()));
         let receivers: Vec<_> = if self.changes.host.is_some() { receivers.collect() } else { Vec::new() };
@@ -222,7 +243,16 @@ impl Common {
             self.changes.bytes += self.changes.host.map_or(0, |_| message.cost());
             return self.pool.insert(message, number, Keeper::None);
         }
-        self.changes.put_message(number, Blob(message.stored.clone()), lane, receivers);
+        // The body of a stub waits for the batch if a session sends it.
+        self.changes.bytes += message.reference().map_or(0, |_| message.cost());
+        self.changes.put_message(number, message.recorded(), lane, receivers);
         self.pool.insert(message, number, Keeper::Record)
+    }
+
+    /// Call this for each message that enters the pool of a host.
+    pub(super) fn hold(&mut self, message: &Message) {
+        if let Some((holder, reference)) = self.holder.as_mut().zip(message.reference()) {
+            holder.hold(reference);
+        }
     }
 }

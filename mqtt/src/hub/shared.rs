@@ -1,7 +1,7 @@
 //! Shared subscriptions. While a session is attached, it is a member of one consumer group for each of them.
 //!
 //! The group keeps the messages, so a host makes no records of them. When a member leaves, the group gives its unsettled
-//! messages to another one.
+//! messages to another one. Each join names its subscription, so the group ends with the last of them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use broky_proto::error::Refusal;
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::consume_request::Request;
-use broky_proto::v1::{ConsumeRequest, ConsumeResponse, Join, Settle, SettleKind, Settlement};
+use broky_proto::v1::{ConsumeRequest, ConsumeResponse, Join, Settle, SettleKind, Settlement, SharedSubscription};
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -22,8 +22,7 @@ use super::{Common, copy};
 use crate::codec::Header;
 use crate::driver::{Action, Context, MESSAGE_BYTES_MAX, Ticket};
 use crate::host::ABSENCE_MAX;
-use crate::link::Terms;
-use crate::records::Lane;
+use crate::records::{HostId, Lane, Number};
 use crate::report::{Loss, Note};
 use crate::table::stable_hash;
 use crate::topic::{group_of, matches, patterns, split_shared};
@@ -110,8 +109,12 @@ impl MqttSession {
         for member in &mut self.members.0 {
             if member.call.is_none() && member.due <= cx.now {
                 let call = *member.call.insert(cx.ticket(hub.changes.host, Some(self.key)));
-                let member_id = stable_hash(&(self.publisher, &member.filter));
-                let join = Join { member_id, name: self.name.id.to_string(), ..member.join(terms) };
+                let Some((serial, _)) = self.filters.find(&member.filter) else {
+                    unreachable!("a member has no filter")
+                };
+                let join = join_of(self.publisher, &member.filter, *serial, terms.session_expiry_s);
+                let credit = terms.receive_max.min(CREDIT_MAX).into();
+                let join = Join { name: self.name.id.to_string(), credit, ..join };
                 cx.act(Action::Call(call, join.group.clone()));
                 send(cx, call, Request::Join(join));
             }
@@ -127,14 +130,24 @@ impl MqttSession {
 
     /// Lets the groups last for a longer session expiry. Only a join can tell them, so a further member joins and leaves.
     pub(super) fn prolong_groups(&self, cx: &mut Context<'_>, hub: &Common, session_expiry_s: u32) {
-        let Some(to) = self.attachment.filter(|it| it.terms.session_expiry_s < session_expiry_s) else { return };
-        for member in &self.members.0 {
-            let call = cx.ticket(hub.changes.host, None);
+        if self.attachment.is_none_or(|it| it.terms.session_expiry_s >= session_expiry_s) {
+            return;
+        }
+        for (serial, filter) in self.filters.all.iter().filter(|(_, it)| split_shared(&it.text).is_some()) {
             let member_id = stable_hash(&(self.publisher, session_expiry_s));
-            let join = Join { member_id, credit: 1, ..member.join(Terms { session_expiry_s, ..to.terms }) };
-            cx.act(Action::Call(call, join.group.clone()));
-            send(cx, call, Request::Join(join));
-            cx.act(Action::EndCall(call));
+            let join = join_of(self.publisher, &filter.text, *serial, session_expiry_s);
+            call_once(cx, hub.changes.host, Join { member_id, ..join });
+        }
+    }
+
+    /// Tells the group of a removed filter, if it is shared. When this call is lost, the group lasts for the session's expiry.
+    pub(super) fn end_subscription(&self, cx: &mut Context<'_>, hub: &mut Common, text: &str, serial: Number) {
+        if split_shared(text).is_some() {
+            let mut join = join_of(self.publisher, text, serial, 0);
+            join.subscription.iter_mut().for_each(|it| it.has_ended = true);
+            // Without patterns, the call creates no group. Without credit, an older coordinator refuses it.
+            let join = Join { patterns: Vec::new(), credit: 0, ..join };
+            if hub.changes.host.is_some() { hub.endings.push(join) } else { call_once(cx, None, join) }
         }
     }
 
@@ -185,20 +198,6 @@ impl MqttSession {
 }
 
 impl Member {
-    fn join(&self, terms: Terms) -> Join {
-        let Some((name, filter)) = split_shared(&self.filter) else { unreachable!("{} is not shared", self.filter) };
-        // After a broken link, the member leaves at once, but the expiry of its session begins later.
-        let expiry = Duration::from_secs(terms.session_expiry_s.into());
-        let idle_ms = if expiry.is_zero() { CLEAN_IDLE } else { expiry + ABSENCE_MAX }.as_millis();
-        Join {
-            group: group_of(name, filter),
-            patterns: patterns(filter).collect(),
-            options: [("idle_ms".to_owned(), idle_ms.to_string())].into(),
-            credit: terms.receive_max.min(CREDIT_MAX).into(),
-            ..Join::default()
-        }
-    }
-
     fn flush(&mut self, cx: &mut Context<'_>) {
         let Some((call, epoch)) = self.call.zip(self.epoch) else { return };
         let mut settlements = std::mem::take(&mut self.settled);
@@ -214,6 +213,38 @@ impl Member {
             send(cx, call, Request::Credit(credit));
         }
     }
+}
+
+/// The join for a shared filter of the client with the hash `publisher`.
+fn join_of(publisher: u64, text: &str, serial: Number, session_expiry_s: u32) -> Join {
+    let Some((name, filter)) = split_shared(text) else { unreachable!("{text} is not shared") };
+    // After a broken link, the member leaves at once, but the expiry of its session begins later.
+    let expiry = Duration::from_secs(session_expiry_s.into());
+    let idle_ms = if expiry.is_zero() { CLEAN_IDLE } else { expiry + ABSENCE_MAX }.as_millis();
+    let id = stable_hash(&(publisher, text));
+    let subscription = SharedSubscription {
+        id,
+        serial: serial.0,
+        filter: filter.to_owned(),
+        is_persistent: !expiry.is_zero(),
+        has_ended: false,
+    };
+    Join {
+        group: group_of(name, filter),
+        patterns: patterns(filter).collect(),
+        options: [("idle_ms".to_owned(), idle_ms.to_string())].into(),
+        member_id: id,
+        credit: 1,
+        subscription: Some(subscription),
+        ..Join::default()
+    }
+}
+
+/// The broker ends this call at its first response.
+pub(crate) fn call_once(cx: &mut Context<'_>, host: Option<HostId>, join: Join) {
+    let call = cx.ticket(host, None);
+    cx.act(Action::Call(call, join.group.clone()));
+    send(cx, call, Request::Join(join));
 }
 
 fn settlement((vbucket, offset): (VBucketId, Offset), kind: SettleKind) -> Settlement {

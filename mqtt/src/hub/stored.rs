@@ -6,7 +6,10 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 
 use super::queue::{Keeper, Queue};
+use super::rights::TopicRules;
 use super::{Hub, SessionKey};
+use crate::bodies::Stub;
+use crate::driver::{Context, Rights};
 use crate::message::{Blob, Message};
 use crate::records::{Filter, Found, Kind, Lane, Number, Queued, Sent};
 use crate::topic::is_read;
@@ -39,7 +42,7 @@ impl Hub {
     }
 
     /// Fills the sessions that the host has opened for its clients. Removes the records that none of them needs.
-    pub(crate) fn restore(&mut self, found: &mut Found) {
+    pub(crate) fn restore(&mut self, cx: &Context<'_>, found: &mut Found) {
         let keys: BTreeMap<_, _> = self.sessions.values().map(|session| (session.number, session.key)).collect();
         for (number, filter) in found.take::<Filter>(Kind::Filter) {
             let Some(key) = keys.get(&filter.client) else {
@@ -52,6 +55,9 @@ impl Hub {
             self.sessions[*key].insert_filter(&mut self.common, number, filter);
         }
         self.common.source.restore();
+        for (key, rights) in self.take_owned::<Rights>(found, Kind::Rights, &keys) {
+            self.sessions[key].set_topic_rules(&mut self.common, TopicRules::of(cx, &rights));
+        }
         for (key, losses) in self.take_owned(found, Kind::Losses, &keys) {
             self.sessions[key].losses = losses;
         }
@@ -62,11 +68,20 @@ impl Hub {
             session.id = sent.id;
             session.flights = sent.flights.iter().map(|(flight, _)| (*flight, None)).collect();
         }
-        for (first, queued) in found.take::<Queued>(Kind::Message) {
-            let numbered = (first.0..).map(Number).zip(&queued.messages);
-            let count = numbered.filter_map(|it| self.restore_message(it, &queued, &keys, &sent)).count();
-            self.common.changes.adopt_messages(first, count);
+        let whole = parsed(found, Kind::Message, |stored: Blob| Message::parse(stored.0));
+        let mut stubs = parsed(found, Kind::Stubs, |stub: Stub| Some(Message::of_stub(stub))).peekable();
+        let mut restore = |(kind, first, mut queued): (Kind, Number, Queued<Option<Message>>)| {
+            let numbered = (first.0..).map(Number).zip(std::mem::take(&mut queued.messages));
+            let needed = numbered.filter_map(|(number, it)| self.restore_message((number, it?), &queued, &keys, &sent));
+            let count = needed.count();
+            self.common.changes.adopt_messages(kind, first, count);
+        };
+        // The queues need the order of the numbers.
+        for record in whole {
+            std::iter::from_fn(|| stubs.next_if(|(_, first, _)| *first < record.1)).for_each(&mut restore);
+            restore(record);
         }
+        stubs.for_each(restore);
     }
 
     fn take_owned<T: DeserializeOwned>(
@@ -88,12 +103,12 @@ impl Hub {
     /// `None` when no session needs the message.
     fn restore_message(
         &mut self,
-        (number, stored): (Number, &Blob),
-        queued: &Queued,
+        (number, message): (Number, Message),
+        queued: &Queued<Option<Message>>,
         keys: &BTreeMap<Number, SessionKey>,
         sent: &BTreeMap<SessionKey, Sent>,
     ) -> Option<()> {
-        let message = Arc::new(Message::parse(stored.0.clone())?);
+        let message = Arc::new(message);
         let pool = &mut self.common.pool;
         let mut pooled = None;
         let nothing = Sent::default();
@@ -115,6 +130,17 @@ impl Hub {
                 session.flight_bytes += pool.cost(entry);
             }
         }
-        pooled.map(drop)
+        pooled.map(|_| self.common.hold(&message))
     }
+}
+
+/// The records of messages of one kind, by rising numbers.
+fn parsed<T: DeserializeOwned>(
+    found: &mut Found,
+    kind: Kind,
+    parse: fn(T) -> Option<Message>,
+) -> impl Iterator<Item = (Kind, Number, Queued<Option<Message>>)> + use<T> {
+    found.take(kind).into_iter().map(move |(first, Queued { messages, lane, receivers })| {
+        (kind, first, Queued { messages: messages.into_iter().map(parse).collect(), lane, receivers })
+    })
 }

@@ -36,7 +36,9 @@ impl Tree {
         self.levels[self.root].children.is_empty()
     }
 
-    pub(super) fn insert(&mut self, filter: &str, session: SessionKey, options: Options) {
+    /// Returns the number of new levels.
+    pub(super) fn insert(&mut self, filter: &str, session: SessionKey, options: Options) -> usize {
+        let before = self.levels.values().len();
         let mut at = self.root;
         for name in filter.split('/').map(str::as_bytes) {
             at = self.levels[at].children.get(name).copied().unwrap_or_else(|| {
@@ -46,9 +48,12 @@ impl Tree {
             });
         }
         self.levels[at].sessions.insert(session, options);
+        self.levels.values().len() - before
     }
 
-    pub(super) fn remove(&mut self, filter: &str, session: SessionKey) {
+    /// Returns the number of removed levels.
+    pub(super) fn remove(&mut self, filter: &str, session: SessionKey) -> usize {
+        let before = self.levels.values().len();
         let mut at = self.root;
         let mut path = Vec::new();
         for name in filter.split('/').map(str::as_bytes) {
@@ -64,6 +69,7 @@ impl Tree {
             self.levels[parent].set_child(name, None);
             at = parent;
         }
+        before - self.levels.values().len()
     }
 
     /// Replaces `found` with one entry for each matching filter, sorted by session.

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use broky_proto::id::Offset;
 use broky_proto::v1::{Delivery, SettleKind};
 
 use super::lookup::Lookup;
@@ -57,12 +58,16 @@ impl MqttSession {
             .unwrap_or_else(|| Box::new(Progress { filters: numbers.to_vec(), next: BTreeMap::new() }));
         for (stored, fields) in &scanned.messages {
             let next = progress.next.entry(fields.vbucket).or_default();
-            if !(*next..hub.source.positions.of(fields.vbucket).0).contains(&fields.offset) {
+            if fields.offset < *next {
                 continue;
             }
             let matching = filters.iter().filter(|(text, options)| matches(text, options, fields.key.of(stored)));
             let mut matching: Vec<_> = matching.map(|(_, options)| *options).collect();
-            if matching.is_empty() {
+            if matching.is_empty() || !self.may_read(fields.key.of(stored)) {
+                continue;
+            }
+            if hub.source.positions.of(fields.vbucket).0 <= fields.offset {
+                self.filters.coming.insert(fields.vbucket, Offset(fields.offset));
                 continue;
             }
             *next = fields.offset + 1;

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use broky_mqtt::codec::{Fault, Version, decode, decode_connect, refusal};
-use broky_mqtt::{Action, Broker, ConnectionId, LinkId, Note, Settings};
+use broky_mqtt::{Action, Broker, ConnectionId, LinkId, Note, Selection, Settings};
 use broky_records::Action::{AskCursors, Close, CountHeap, Open, Push, Read};
 use broky_records::{Route, ShardView as _};
 
@@ -79,7 +79,7 @@ pub(crate) fn end(mut world: World) -> [Vec<u8>; 4] {
         world.node.now = world.node.now.plus(Duration::from_secs(3_600));
     }
     assert!(!world.broker.has_connections(), "a connection outlives its socket by hours");
-    assert_eq!(world.broker.sessions().next(), None, "a session outlives its expiry");
+    assert_eq!(world.broker.sessions(0, &Selection::default()), [], "a session outlives its expiry");
     assert_eq!(world.broker.stats().heap_bytes, 0, "memory still counts after the last session");
     world.clients.map(|client| client.received)
 }
@@ -114,6 +114,7 @@ impl World {
             packet_bytes_max: PACKET_BYTES_MAX,
             queue_bytes_max: 2 << 10,
             session_expiry_max: Duration::from_secs(200),
+            order: Vec::new(),
         });
         broker.handle_map(&node);
         Self { broker, node, notes: Vec::new(), clients: Default::default(), links: BTreeMap::new(), connects: 0 }

@@ -1,8 +1,9 @@
 //! The log, the retained values and the subscriptions of the stub.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use broky_mqtt::{Node, Rights, Ticket, User};
+use broky_mqtt::{Cluster, Figures, Node, Rights, Ticket, User};
 use broky_proto::frame::prefix;
 use broky_proto::id::{
     ClusterId, Epoch, Incarnation, Lineage, MapVersion, Member, NodeId, Offset, UserId, VBucketCount, VBucketId,
@@ -124,6 +125,24 @@ impl Node for Stub {
 
     fn user(&self, _: &Rights) -> Box<dyn User> {
         Box::new(Anyone)
+    }
+
+    fn cluster(&self) -> &dyn Cluster {
+        self
+    }
+}
+
+impl Cluster for Stub {
+    fn knows_bodies(&self) -> bool {
+        true
+    }
+
+    fn figures(&self) -> Figures {
+        Figures { uptime: self.now.since(Timestamp(0)), ..Figures::default() }
+    }
+
+    fn removed_for(&self, _: (UserId, &str)) -> Option<Duration> {
+        None
     }
 }
 

@@ -1,7 +1,8 @@
 //! Identifies the users behind calls, and checks their permissions.
 //!
 //! The node identifies a user by the name in its client certificate, or by a token in the call's metadata. The *access
-//! file* (`--access`) lists the users and their permissions ([`rules`]). When the file changes, the node reloads it,
+//! file* (`--access`) lists the users and their permissions ([`rules`]). MQTT clients can also have the passwords of
+//! mosquitto ([`devices`]). When the file changes, the node reloads it,
 //! and closes the connections of users whose permissions have changed.
 //!
 //! Files are parsed and signatures are verified on other threads, so neither stalls a worker or the control plane.
@@ -9,23 +10,29 @@
 //! Without a file, a client with a certificate of the cluster's CA may do everything, and so may every client of a port
 //! without TLS.
 
+mod devices;
 mod files;
 mod jobs;
 mod limit;
+mod mosquitto;
 mod mqtt;
 mod permission;
 mod rules;
 mod signed;
+mod template;
+mod topics;
 mod user;
 
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use broky_delivery::Quota;
 use broky_net::log_limit::LogLimit;
 use broky_proto::error::Refusal;
+use broky_proto::id::UserId;
 use broky_proto::system;
 use broky_proto::v1::{ErrorCode, Join, Rights};
 use bytes::Bytes;
@@ -54,6 +61,8 @@ pub enum Credential {
     Token(TokenHash),
     /// The name in a client certificate.
     Certificate(String),
+    /// The name of a device whose password the node has verified.
+    Password(String),
     /// The call has no token and no certificate, and the port uses TLS.
     Nothing,
     /// The call has no token, and the port does not use TLS.
@@ -68,6 +77,10 @@ pub struct Access {
     files: Arc<Mutex<Files>>,
     /// One permit for each signature that the node may verify at the same time. Callers get them in turn.
     verifiers: Arc<Semaphore>,
+    /// The same for passwords.
+    password_verifiers: Arc<Semaphore>,
+    /// The users that this process has known, and when a reload has removed each.
+    removed: RwLock<HashMap<(u64, String), Instant>>,
     rules: RwLock<(u64, Arc<Rules>)>,
     /// The number of rejected calls: without an identity, or with a wrong one.
     refused: AtomicU64,
@@ -113,6 +126,8 @@ impl Access {
             file,
             files: Arc::default(),
             verifiers: Arc::new(Semaphore::new(crate::limits::CORES.div_ceil(4))),
+            password_verifiers: Arc::new(Semaphore::new(crate::limits::CORES.div_ceil(4))),
+            removed: RwLock::default(),
             rules: RwLock::new((0, Arc::new(rules))),
             refused,
             denied,
@@ -166,6 +181,40 @@ impl Access {
         }
     }
 
+    /// The device with this name and password, by the rules that apply when this returns. `None` when no device has both.
+    pub(crate) async fn log_in_device(
+        self: &Arc<Self>,
+        name: &str,
+        password: &[u8],
+    ) -> Result<Option<Arc<User>>, Refusal> {
+        // Only a reload repeats this.
+        while self.rules().has_devices() {
+            let version = self.version();
+            let is_right = self.verify_password(name, password).await?;
+            if !is_right {
+                self.refresh().await;
+            }
+            let found = is_right.then(|| self.rules().identify(&Credential::Password(name.to_owned())));
+            if self.version() == version {
+                return found.transpose().map_err(|reason| self.refuse(reason));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn verify_password(&self, name: &str, password: &[u8]) -> Result<bool, Refusal> {
+        let Some(login) = self.rules().login(name).cloned() else { return Ok(false) };
+        let _turn = login.turn.lock().await;
+        let permit = self.password_verifiers.clone().acquire_owned().await;
+        let expected = login.password.clone();
+        let password = password.to_vec();
+        let verified = spawn_blocking(move || {
+            let _permit = permit;
+            expected.verifies(&password)
+        });
+        verified.await.map_err(|_| crate::worker::shutting_down())
+    }
+
     async fn verify(&self, token: &[u8]) -> Result<Result<User, String>, Refusal> {
         let permit = self.verifiers.clone().acquire_owned().await;
         let rules = self.rules();
@@ -191,6 +240,16 @@ impl Access {
             Some(grant) => self.rules().signers.values().any(|signer| signer.upholds(grant)),
             None => self.rules().identify(credential).is_ok_and(|now| *now == *user),
         }
+    }
+
+    /// How long ago a reload has removed the user of an MQTT session. A user that this process has never known may be new, and
+    /// other nodes may have it already.
+    pub(crate) fn removed_for(&self, (id, name): (UserId, &str)) -> Option<Duration> {
+        let removed = self.removed.read().unwrap_or_else(PoisonError::into_inner);
+        if removed.is_empty() {
+            return None;
+        }
+        [id.0, 0].into_iter().find_map(|id| removed.get(&(id, name.to_owned()))).map(Instant::elapsed)
     }
 
     /// Records that a user had no permission for this many messages or calls.
@@ -293,6 +352,11 @@ impl Access {
     }
 
     fn replace(&self, rules: Rules) {
+        let present = rules.identities();
+        let gone: Vec<_> = self.rules().identities().into_iter().filter(|user| !present.contains(user)).collect();
+        let mut removed = self.removed.write().unwrap_or_else(PoisonError::into_inner);
+        removed.retain(|user, _| !present.contains(user));
+        removed.extend(gone.into_iter().map(|user| (user, Instant::now())));
         let mut current = self.rules.write().unwrap_or_else(PoisonError::into_inner);
         *current = (current.0 + 1, Arc::new(rules));
     }
@@ -304,7 +368,7 @@ impl Access {
 /// # Errors
 /// The text names the first missing right.
 pub(crate) fn check_rights(rights: &Rights, patterns: &[Bytes], dead_letter_key: &str) -> Result<(), String> {
-    let (subscribe, push) = (Permission::parse(&rights.subscribe)?, Permission::parse(&rights.push)?);
+    let (subscribe, push) = (Permission::of_texts(&rights.subscribe)?, Permission::of_texts(&rights.push)?);
     if let Some(pattern) = patterns.iter().find(|pattern| !subscribe.allows_pattern(pattern)) {
         return Err(may_not_subscribe("this user", pattern));
     }
@@ -405,6 +469,46 @@ mod tests {
             access.check_join(&user, &Join { group: "g".into(), options, ..Join::default() }).is_ok()
         };
         assert_eq!([check(""), check("dead")], [true, false]);
+    }
+
+    /// An access file and the files that it names, in a folder of their own.
+    fn folder_with(test: &str, files: &[(&str, &str)]) -> PathBuf {
+        let folder = std::env::temp_dir().join(format!("broky-access-{test}-{}", std::process::id()));
+        std::fs::create_dir_all(&folder).unwrap();
+        files.iter().for_each(|(name, text)| std::fs::write(folder.join(name), text).unwrap());
+        folder
+    }
+
+    #[tokio::test]
+    async fn devices_have_their_passwords_templates_and_rules_until_they_are_removed() {
+        let table =
+            "[devices.fleet]\npassword_file = 'passwd'\nacl_file = 'acl'\ncertificates = true\npush = ['own.{name}']\n";
+        let acl = "user ann\ntopic read dev/+/state\npattern write dev/%u/#\npattern write client/%c\n";
+        let folder =
+            folder_with("devices", &[("access.toml", table), ("passwd", mosquitto::tests::PASSWORDS), ("acl", acl)]);
+        let access = Arc::new(Access::new(folder.join("access.toml")).unwrap());
+        let ann = access.log_in_device("ann", b"secret").await.unwrap().unwrap();
+        assert!(ann.may_push(b"own.ann") && ann.may_push(b"dev/ann/a") && !ann.may_push(b"dev/bob/a"));
+        assert!(
+            ann.subscribe.allows(b"dev/bob/state")
+                && !ann.may_push(b"client/7")
+                && ann.as_client("7").may_push(b"client/7")
+        );
+        for (name, password) in [("ann", "wrong"), ("eve", "secret")] {
+            assert!(access.log_in_device(name, password.as_bytes()).await.unwrap().is_none());
+        }
+        let certified = access.identify(&Credential::Certificate("ann".to_owned())).unwrap();
+        assert!(certified.may_push(b"own.ann") && certified.subject != ann.subject);
+        access.identify(&Credential::Certificate("a.b".to_owned())).unwrap_err();
+
+        let hash = access.file_hash();
+        let without_ann: String = mosquitto::tests::PASSWORDS.lines().filter(|line| !line.starts_with("ann")).collect();
+        std::fs::write(folder.join("passwd"), without_ann).unwrap();
+        access.refresh().await;
+        std::fs::remove_dir_all(folder).unwrap();
+        assert!(!access.is_unchanged(&Credential::Password("ann".to_owned()), &ann) && access.file_hash() != hash);
+        let is_removed = |name| access.removed_for((devices::subject_of(name), name)).is_some();
+        assert_eq!([is_removed("ann"), is_removed("bob"), is_removed("eve")], [true, false, false]);
     }
 
     #[test]

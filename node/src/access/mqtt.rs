@@ -6,20 +6,33 @@ use broky_mqtt::Rights;
 use broky_proto::id::UserId;
 
 use super::permission::Permission;
-use super::{Access, User};
+use super::{Access, Credential, User};
 
 pub(crate) struct MqttUser {
-    pub(crate) user: Arc<User>,
+    user: Arc<User>,
+    /// `None` for a user that is made of [`Rights`], and without an access file.
+    login: Option<Box<Login>>,
     /// Counts the denied requests.
-    pub(crate) access: Option<Arc<Access>>,
+    access: Option<Arc<Access>>,
+}
+
+/// How a connection finds its user in a later access file.
+struct Login {
+    credential: Credential,
+    client_id: Box<str>,
 }
 
 impl MqttUser {
+    pub(crate) fn new(access: Arc<Access>, credential: Credential, user: &Arc<User>, client_id: &str) -> Self {
+        let login = access.can_change().then(|| Box::new(Login { credential, client_id: client_id.into() }));
+        Self { user: user.as_client(client_id), login, access: Some(access) }
+    }
+
     /// An invalid list allows nothing.
     pub(crate) fn with(rights: &Rights) -> Self {
         let [subscribe, groups] =
-            [&rights.subscribe, &rights.groups].map(|it| Permission::parse(it).unwrap_or_default());
-        Self { user: Arc::new(User { subscribe, groups, ..User::default() }), access: None }
+            [&rights.subscribe, &rights.groups].map(|it| Permission::of_texts(it).unwrap_or_default());
+        Self { user: Arc::new(User { subscribe, groups, ..User::default() }), login: None, access: None }
     }
 }
 
@@ -29,7 +42,7 @@ impl broky_mqtt::User for MqttUser {
     }
 
     fn subject(&self) -> Option<UserId> {
-        self.user.grant.map(|grant| grant.subject)
+        self.user.subject
     }
 
     fn may_push(&self, key: &[u8]) -> bool {
@@ -42,6 +55,34 @@ impl broky_mqtt::User for MqttUser {
 
     fn may_join(&self, group: &str) -> bool {
         self.user.may_join(group)
+    }
+
+    fn has_topic_rules(&self) -> bool {
+        self.user.subscribe.has_topic_rules()
+    }
+
+    fn may_read_some(&self, filter: &str) -> bool {
+        self.user.subscribe.may_allow_part(filter)
+    }
+
+    fn may_read_all(&self, filter: &str) -> bool {
+        self.user.subscribe.allows_filter(filter)
+    }
+
+    fn may_still_push(&self, key: &[u8]) -> bool {
+        let Some((access, login)) = self.access.as_ref().zip(self.login.as_ref()) else { return true };
+        if access.removed_for((self.user.subject.unwrap_or(self.user.id), &self.user.name)).is_some() {
+            return false;
+        }
+        // A replaced or signed token finds no user. Its will keeps the permission from the login.
+        match access.rules().identify(&login.credential) {
+            Ok(present) => present.as_client(&login.client_id).may_push(key),
+            Err(_) => matches!(login.credential, Credential::Token(_)),
+        }
+    }
+
+    fn drops_denied(&self) -> bool {
+        self.access.as_ref().is_some_and(|access| access.rules().drops_denied)
     }
 
     fn rights(&self) -> Rights {

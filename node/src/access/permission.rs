@@ -1,8 +1,12 @@
 //! Permissions for message keys and consumer group names. Each entry is an exact value, or a prefix followed by `*`.
+//!
+//! *Rules for topics* add the filters of MQTT: those that allow keys, and those that deny them. A denial always wins, and no rule
+//! allows a key of the broker itself.
 
 use broky_delivery::is_system_key;
 use broky_proto::SYSTEM_PREFIX;
 use broky_proto::system::{self, is_record_key};
+use broky_proto::topic;
 
 use super::jobs::can_match_jobs;
 
@@ -13,14 +17,20 @@ use super::jobs::can_match_jobs;
 /// readers of the request know it.
 const INBOX: &[u8] = broky_proto::request::INBOX_PREFIX.as_bytes();
 
+/// In [`Permission::to_texts`], these texts precede the filters of rules. No entry of a list in the access file begins like this.
+const ALLOWED: &str = "*+";
+const DENIED: &str = "*-";
+
 /// The message keys or consumer group names that a user may use.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Permission(pub(super) Vec<Entry>);
 
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Entry {
     Exact(Vec<u8>),
     Prefix(Vec<u8>),
+    Allowed(String),
+    Denied(String),
 }
 
 impl Permission {
@@ -38,6 +48,22 @@ impl Permission {
         Ok(if is_all { Self::all() } else { parsed })
     }
 
+    /// Reverses [`Permission::to_texts`].
+    pub(crate) fn of_texts(texts: &[String]) -> Result<Self, String> {
+        let mut entries = Vec::new();
+        let mut rules = Vec::new();
+        for text in texts {
+            match (text.strip_prefix(ALLOWED), text.strip_prefix(DENIED)) {
+                (Some(filter), _) => rules.push(Entry::Allowed(filter.to_owned())),
+                (None, Some(filter)) => rules.push(Entry::Denied(filter.to_owned())),
+                (None, None) => entries.push(text.clone()),
+            }
+        }
+        let mut parsed = Self::parse(&entries)?;
+        parsed.0.extend(rules);
+        Ok(parsed)
+    }
+
     /// The permission for all keys and names, including the keys of the broker itself.
     pub(crate) fn all() -> Self {
         Self(vec![Entry::Prefix(Vec::new()), Entry::Prefix(SYSTEM_PREFIX.into())])
@@ -48,6 +74,8 @@ impl Permission {
         let text = |entry: &Entry| match entry {
             Entry::Exact(exact) => String::from_utf8_lossy(exact).into_owned(),
             Entry::Prefix(prefix) => format!("{}*", String::from_utf8_lossy(prefix)),
+            Entry::Allowed(filter) => format!("{ALLOWED}{filter}"),
+            Entry::Denied(filter) => format!("{DENIED}{filter}"),
         };
         self.0.iter().map(text).collect()
     }
@@ -55,7 +83,37 @@ impl Permission {
     /// Whether this permission allows all keys, so that the caller need not check single keys.
     #[inline]
     pub(crate) fn is_all(&self) -> bool {
-        self.has_prefix(b"") && self.has_prefix(SYSTEM_PREFIX)
+        self.has_prefix(b"") && self.has_prefix(SYSTEM_PREFIX) && self.denials().next().is_none()
+    }
+
+    pub(crate) fn has_topic_rules(&self) -> bool {
+        self.0.iter().any(|entry| matches!(entry, Entry::Allowed(_) | Entry::Denied(_)))
+    }
+
+    /// Whether a rule allows all topics of a filter, and none denies any.
+    pub(crate) fn allows_filter(&self, filter: &str) -> bool {
+        let includes = |entry: &Entry| matches!(entry, Entry::Allowed(rule) if topic::includes(rule, filter));
+        !is_system_key(filter.as_bytes())
+            && self.0.iter().any(includes)
+            && !self.denials().any(|rule| topic::overlaps(rule, filter))
+    }
+
+    /// Whether this permission has rules for topics, and may allow some topic of a filter.
+    pub(crate) fn may_allow_part(&self, filter: &str) -> bool {
+        let may_overlap = |entry: &Entry| match entry {
+            Entry::Exact(_) | Entry::Prefix(_) => true,
+            Entry::Allowed(rule) => topic::overlaps(rule, filter),
+            Entry::Denied(_) => false,
+        };
+        self.has_topic_rules()
+            && !is_system_key(filter.as_bytes())
+            && self.0.iter().any(may_overlap)
+            && !self.denials().any(|rule| topic::includes(rule, filter))
+    }
+
+    #[inline]
+    fn denials(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().filter_map(|entry| if let Entry::Denied(filter) = entry { Some(filter.as_str()) } else { None })
     }
 
     #[inline]
@@ -66,10 +124,13 @@ impl Permission {
     /// Whether this permission includes a message key or group name.
     #[inline]
     pub(crate) fn allows(&self, key: &[u8]) -> bool {
-        self.0.iter().any(|entry| match entry {
+        let is_allowed = self.0.iter().any(|entry| match entry {
             Entry::Exact(exact) => exact == key,
             Entry::Prefix(prefix) => covers(prefix, key),
-        })
+            Entry::Allowed(filter) => topic::matches(filter, key) && !is_system_key(key),
+            Entry::Denied(_) => false,
+        });
+        is_allowed && !self.denials().any(|filter| topic::matches(filter, key))
     }
 
     /// Whether this permission allows a push to a key. A forged record would let a group read or deliver any key, so
@@ -91,8 +152,36 @@ impl Permission {
         }
         // Any user may subscribe to one exact reply key. But a wildcard such as `!system/inbox/*` needs a permission,
         // because it also matches the replies to other users.
-        self.0.iter().any(|entry| matches!(entry, Entry::Prefix(prefix) if covers(prefix, &literal)))
+        let has_prefix = self.0.iter().any(|entry| matches!(entry, Entry::Prefix(prefix) if covers(prefix, &literal)));
+        if !self.has_topic_rules() {
+            return has_prefix;
+        }
+        let Some(beginning) = str::from_utf8(&literal).ok().filter(|it| !it.is_empty() && !topic::has_wildcard(it))
+        else {
+            return has_prefix && self.denials().next().is_none();
+        };
+        // The filter matches all keys with this beginning, and more.
+        let filter = beginning.rsplit_once('/').map_or_else(|| "#".to_owned(), |(levels, _)| format!("{levels}/#"));
+        let includes = |entry: &Entry| matches!(entry, Entry::Allowed(rule) if topic::includes(rule, &filter));
+        let is_hidden = is_system_key(&literal) || filter == "#" && topic::is_hidden(&literal);
+        let has_rule = !is_hidden && self.0.iter().any(includes);
+        (has_prefix || has_rule) && !self.denials().any(|rule| may_match_from(rule, beginning))
     }
+}
+
+/// Whether a filter can match a key with this beginning.
+fn may_match_from(filter: &str, beginning: &str) -> bool {
+    let mut wanted = filter.split('/');
+    let mut levels = beginning.split('/').peekable();
+    while let Some(level) = levels.next() {
+        let is_cut = levels.peek().is_none();
+        match wanted.next() {
+            Some("#") => return true,
+            Some(name) if name == "+" || name == level || is_cut && name.starts_with(level) => {}
+            Some(_) | None => return false,
+        }
+    }
+    true
 }
 
 /// Whether a permission for `prefix` includes `key`. A system key is included only if `prefix` itself begins with
@@ -175,6 +264,31 @@ mod tests {
         }
         let all = Permission::all();
         assert!(all.allows_pattern(b"!system/group/*") && all.allows_push(b"!system/group/g/jobs/1"));
+    }
+
+    #[test]
+    fn denial_wins_for_keys_patterns_and_filters() {
+        let texts = ["*+dev/+/state", "*+home/#", "*+#", "*-home/secret/#", "own/*"].map(str::to_owned);
+        for texts in [&texts[..], &[&texts[..2], &texts[3..]].concat()] {
+            let rules = Permission::of_texts(texts).unwrap();
+            assert!(rules.allows(b"dev/7/state") && rules.allows(b"home") && rules.allows(b"own/a"));
+            assert!(!rules.allows(b"home/secret") && !rules.allows(b"!system/events/a") && !rules.allows(b"$SYS/a"));
+            assert!(rules.allows_pattern(b"home/hall/*") && rules.allows_pattern(b"own/*"));
+            for wide in ["*", "home*", "home/*", "home/s*", "home/?ecret/a", "$SYS/*", "!system/*"] {
+                assert!(!rules.allows_pattern(wide.as_bytes()), "{wide}");
+            }
+            assert!(rules.allows_filter("dev/+/state") && !rules.allows_filter("home/+/lamp"));
+            assert!(rules.may_allow_part("#") && !rules.may_allow_part("home/secret/+"));
+        }
+        for allowed in ["orders.*", "*+#"] {
+            let dotted = Permission::of_texts(&[allowed, "*-secret/#"].map(str::to_owned)).unwrap();
+            assert!(
+                dotted.allows_pattern(b"orders.*") && !dotted.allows_pattern(b"se*") && !dotted.allows_pattern(b"$*")
+            );
+        }
+        let denied = Permission::of_texts(&["*", "!system*", "*-a"].map(str::to_owned)).unwrap();
+        assert!(!denied.is_all() && !denied.allows_pattern(b"!system*") && !denied.allows_push(b"a"));
+        assert!(Permission::parse(&["*+a".to_owned()]).is_err());
     }
 
     #[test]

@@ -8,15 +8,18 @@ use std::sync::Arc;
 
 use broky_delivery::Quota;
 use broky_net::tls::sha256;
+use broky_proto::topic::has_wildcard;
 use broky_proto::units::parse_bytes;
 use serde::Deserialize;
 use thiserror::Error;
 
 use super::Credential;
+use super::devices::{self, Devices, Login, subject_of};
 use super::files::Files;
 use super::limit::{Limit, Meter};
 use super::permission::Permission;
 use super::signed::{self, Signer};
+use super::topics::Rule;
 use super::user::{User, id_of};
 
 /// In the access file, the hash of a token begins with this text.
@@ -26,6 +29,8 @@ const HASH_PREFIX: &str = "sha256:";
 const NO_FILE: &str = "none";
 /// [`Rules::file_hash`] shows this many bytes of the access file's SHA-256.
 const FILE_HASH_BYTES: usize = 8;
+/// The log gets at most this many warnings for each read of the files.
+const WARNINGS_MAX: usize = 100;
 
 /// Why a file with permissions cannot be used.
 #[derive(Debug, Error)]
@@ -84,8 +89,8 @@ pub(crate) struct Rules {
     /// The rights that apply without an access file, to clients with a certificate and to clients of a port without
     /// TLS. `None` when there is an access file.
     without_file: Option<Arc<User>>,
-    /// The first part of the access file's SHA-256 in hexadecimal digits, or `none`. `broky status` uses it to find
-    /// nodes with different files.
+    /// The first part of a SHA-256 of the access file and the files that it names, in hexadecimal digits, or `none`.
+    /// `broky status` uses it to find nodes with different files.
     pub(crate) file_hash: String,
     /// Each user with a limit has a [`Meter`], which counts connections and pushed bytes. The key is the name of the
     /// user's TOML table in the access file.
@@ -94,6 +99,10 @@ pub(crate) struct Rules {
     quotas: Vec<(Arc<Quota>, Permission)>,
     /// The tables for signed tokens, by name.
     pub(super) signers: BTreeMap<String, Signer>,
+    /// The tables for devices, by name.
+    devices: BTreeMap<String, Devices>,
+    /// Whether a denied publish of MQTT is dropped, where it would otherwise end the connection.
+    pub(super) drops_denied: bool,
 }
 
 #[derive(Deserialize)]
@@ -104,6 +113,16 @@ struct File {
     anonymous: Option<Entry>,
     #[serde(default)]
     signed: BTreeMap<String, signed::Table>,
+    #[serde(default)]
+    devices: BTreeMap<String, devices::Table>,
+    #[serde(default)]
+    mqtt: Mqtt,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Mqtt {
+    drop_denied: bool,
 }
 
 #[derive(Deserialize)]
@@ -119,9 +138,29 @@ struct Entry {
     #[serde(default)]
     groups: Vec<String>,
     #[serde(default)]
+    read: Vec<String>,
+    #[serde(default)]
+    write: Vec<String>,
+    #[serde(default)]
+    deny: Vec<String>,
+    /// Only for `[anonymous]`.
+    acl_file: Option<PathBuf>,
+    #[serde(default)]
     admin: bool,
     limit: Option<toml::Value>,
     retained_max: Option<toml::Value>,
+}
+
+impl File {
+    /// The entries of all tables that name keys.
+    fn key_entries(&self) -> Vec<String> {
+        let of_users = self.users.values().chain(&self.anonymous);
+        let lists = of_users
+            .map(|it| [&it.push, &it.subscribe, &it.read, &it.write, &it.deny].map(Vec::as_slice))
+            .chain(self.signed.values().map(signed::Table::key_lists))
+            .chain(self.devices.values().map(devices::Table::key_lists));
+        lists.flatten().flatten().cloned().collect()
+    }
 }
 
 impl Entry {
@@ -135,13 +174,17 @@ impl Entry {
     }
 
     /// `table` names the user's section of the access file.
-    fn user(&self, table: &str, name: &str, meter: Option<Arc<Meter>>) -> Result<User, String> {
+    fn user(&self, table: &str, name: &str, meter: Option<Arc<Meter>>, files: &mut Files) -> Result<User, String> {
         let id = id_of(table);
+        if self.admin && !self.deny.is_empty() {
+            return Err("an admin may do everything, so `deny` cannot apply".to_owned());
+        }
         if self.admin {
             return Ok(User { id, meter, ..User::all_powerful(name) });
         }
+        warn_of_wildcards(table, &self.push, &self.subscribe, files);
         let permission = |list: &[String], of: &str| Permission::parse(list).map_err(|error| format!("{of}: {error}"));
-        Ok(User {
+        let mut user = User {
             name: name.to_owned(),
             id,
             push: permission(&self.push, "push")?,
@@ -149,7 +192,25 @@ impl Entry {
             groups: permission(&self.groups, "groups")?,
             meter,
             ..User::default()
-        })
+        };
+        user.add_rules(Rule::of_lists([&self.read, &self.write, &self.deny])?);
+        if let Some(path) = &self.acl_file {
+            let acl = files.read_acl(path)?;
+            user.add_rules(acl.anonymous);
+            user.add_patterns(&acl.patterns, None);
+        }
+        Ok(user)
+    }
+}
+
+/// In `push` and `subscribe`, the wildcards of MQTT are ordinary characters.
+pub(super) fn warn_of_wildcards(table: &str, push: &[String], subscribe: &[String], files: &mut Files) {
+    for (list, name, cure) in [(push, "push", "write"), (subscribe, "subscribe", "read")] {
+        for entry in list.iter().filter(|entry| entry.split('/').any(|level| level.len() == 1 && has_wildcard(level))) {
+            files.warn(format!(
+                "{table}: {name} takes + and # in {entry:?} literally; put an MQTT filter into `{cure}`"
+            ));
+        }
     }
 }
 
@@ -164,8 +225,16 @@ impl Rules {
     /// keeps its [`Meter`] from `earlier`, so that its open connections still count towards the limit.
     pub(super) fn read(path: &Path, earlier: &Self, files: &mut Files) -> Result<Self, AccessError> {
         let text = files.read(path).map_err(|error| AccessError::File { path: path.to_owned(), error })?;
-        Self::build(&text, earlier, files)
-            .map_err(|reason| AccessError::Content { path: path.to_owned(), reason: without_secrets(&reason) })
+        let rules = Self::build(&text, earlier, files)
+            .map_err(|reason| AccessError::Content { path: path.to_owned(), reason: without_secrets(&reason) })?;
+        let warnings = std::mem::take(&mut files.warnings);
+        for warning in warnings.iter().take(WARNINGS_MAX) {
+            tracing::warn!(file = %path.display(), "{}", without_secrets(warning));
+        }
+        if warnings.len() > WARNINGS_MAX {
+            tracing::warn!(file = %path.display(), count = warnings.len() - WARNINGS_MAX, "further warnings are omitted");
+        }
+        Ok(rules)
     }
 
     #[cfg(test)]
@@ -179,19 +248,20 @@ impl Rules {
             return Err("this file has an unknown encoding: save it as UTF-8".to_owned());
         }
         let file: File = toml::from_str(content).map_err(|error| explain(content, &error))?;
-        if file.users.is_empty() && file.anonymous.is_none() && file.signed.is_empty() {
+        if file.users.is_empty() && file.anonymous.is_none() && file.signed.is_empty() && file.devices.is_empty() {
             // Reject a file without users, because it would lock out all clients. A reload can find the file empty
             // while an operator is overwriting it.
             return Err("this file names no user".to_owned());
         }
-        let file_hash =
-            sha256(text.as_bytes()).iter().take(FILE_HASH_BYTES).map(|byte| format!("{byte:02x}")).collect();
-        let mut rules = Self { file_hash, ..Self::default() };
+        let mut rules = Self { drops_denied: file.mqtt.drop_denied, ..Self::default() };
         for (name, entry) in &file.users {
             let table = format!("users.{name}");
             let wrong = |reason: &str| format!("{table}: {reason}");
             let meter = rules.meter(&table, entry, earlier)?;
-            let user = Arc::new(entry.user(&table, name, meter).map_err(|error| wrong(&error))?);
+            if entry.acl_file.is_some() {
+                return Err(wrong("acl_file belongs into a table [devices.NAME], or into [anonymous]"));
+            }
+            let user = Arc::new(entry.user(&table, name, meter, files).map_err(|error| wrong(&error))?);
             rules.add_quota(name, &user, entry.retained_max.as_ref(), earlier).map_err(wrong)?;
             let tokens = entry.tokens().ok_or_else(|| wrong("token is not the hash that `broky token` prints"))?;
             if tokens.is_empty() && entry.certificate.is_none() {
@@ -213,22 +283,79 @@ impl Rules {
                 return Err("anonymous: this table has permissions only, and never admin".to_owned());
             }
             let meter = rules.meter("anonymous", entry, earlier)?;
-            let user = entry.user("anonymous", "a client without an identity", meter);
+            let user = entry.user("anonymous", "a client without an identity", meter, files);
             let user = user.map_err(|error| format!("anonymous: {error}"))?;
             rules
                 .add_quota("[anonymous]", &user, entry.retained_max.as_ref(), earlier)
                 .map_err(|error| format!("anonymous: {error}"))?;
             rules.anonymous = Some(Arc::new(user));
         }
+        let entries = file.key_entries();
+        rules.add_devices(&file, earlier, &entries, files)?;
         for (name, table) in file.signed {
             let wrong = |reason: &str| format!("signed.{name}: {reason}");
-            let signer =
-                Signer::new(&name, &table, earlier.signers.get(&name), files).map_err(|error| wrong(&error))?;
+            let signer = Signer::new(&name, &table, earlier.signers.get(&name), &entries, files)
+                .map_err(|error| wrong(&error))?;
             let all = signer.all_subjects();
             rules.add_quota(&format!("[signed.{name}]"), &all, table.retained_max.as_ref(), earlier).map_err(wrong)?;
             rules.signers.insert(name, signer);
         }
+        let hash = sha256(&[text.as_bytes(), &files.further_hash].concat());
+        rules.file_hash = hash.iter().take(FILE_HASH_BYTES).map(|byte| format!("{byte:02x}")).collect();
         Ok(rules)
+    }
+
+    fn add_devices(
+        &mut self,
+        file: &File,
+        earlier: &Self,
+        entries: &[String],
+        files: &mut Files,
+    ) -> Result<(), String> {
+        for (name, table) in &file.devices {
+            let wrong = |reason: &str| format!("devices.{name}: {reason}");
+            let devices =
+                Devices::new(name, table, earlier.devices.get(name), entries, files).map_err(|error| wrong(&error))?;
+            if table.certificates && self.devices.values().any(|other| other.takes_certificates) {
+                return Err(wrong("another table has certificates = true"));
+            }
+            if let Some(twice) = devices.passwords.keys().find(|device| self.login(device).is_some()) {
+                return Err(wrong(&format!("the password file of another table has {twice:?} too")));
+            }
+            if let Some((line, path)) = devices.acl.anonymous_line.zip(table.acl_file.as_ref())
+                && file.anonymous.as_ref().is_none_or(|it| it.acl_file != table.acl_file)
+            {
+                let cure = "they are for clients without a name, so name this acl_file in [anonymous] too";
+                files.warn(format!(
+                    "acl_file {}: line {line}: the rules before the first user have no effect: {cure}",
+                    path.display()
+                ));
+            }
+            let all = devices.all_subjects();
+            self.add_quota(&format!("[devices.{name}]"), &all, table.retained_max.as_ref(), earlier).map_err(wrong)?;
+            self.devices.insert(name.clone(), devices);
+        }
+        Ok(())
+    }
+
+    pub(super) fn has_devices(&self) -> bool {
+        !self.devices.is_empty()
+    }
+
+    /// The password of a device.
+    pub(super) fn login(&self, name: &str) -> Option<&Arc<Login>> {
+        self.devices.values().find_map(|devices| devices.passwords.get(name))
+    }
+
+    /// The id and the name of each listed user, as its MQTT sessions have them. The holders of signed tokens have the id 0.
+    pub(super) fn identities(&self) -> HashSet<(u64, String)> {
+        let users = self.by_token.values().chain(self.by_certificate.values()).chain(&self.anonymous);
+        let devices = self.devices.values().flat_map(|devices| devices.passwords.keys());
+        users
+            .map(|user| (user.id.0, user.name.clone()))
+            .chain(devices.map(|name| (subject_of(name).0, name.clone())))
+            .chain(self.signers.values().map(|signer| (0, signer.user_name())))
+            .collect()
     }
 
     /// Returns the [`Meter`] that counts a user's connections and pushed bytes, or `None` if the user has no limit.
@@ -255,12 +382,13 @@ impl Rules {
         let Some(value) = max else { return Ok(()) };
         let bytes_max = value.as_str().and_then(|size| parse_bytes(size.trim()).ok());
         let bytes_max = bytes_max.ok_or("retained_max must be a size, such as \"10MiB\"")?;
+        let counted = user.counted_keys();
         let mut known = earlier.quotas.iter();
-        let known = known.find(|(it, keys)| (it.user, it.bytes_max, keys) == (user.id, bytes_max, &user.push));
+        let known = known.find(|(it, keys)| (it.user, it.bytes_max, keys) == (user.id, bytes_max, &counted));
         self.quotas.push(known.cloned().unwrap_or_else(|| {
-            let keys = user.push.clone();
+            let keys = counted.clone();
             let quota = Quota::new(user.id, name.to_owned(), bytes_max, move |key| keys.allows(key));
-            (Arc::new(quota), user.push.clone())
+            (Arc::new(quota), counted)
         }));
         Ok(())
     }
@@ -276,7 +404,18 @@ impl Rules {
             Credential::Token(hash) => {
                 return self.by_token.get(hash).cloned().ok_or_else(|| "no user has this token".to_owned());
             }
-            Credential::Certificate(name) => self.by_certificate.get(name).or(self.without_file.as_ref()),
+            Credential::Password(name) => {
+                let mut tables = self.devices.values();
+                let found = tables.find_map(|it| Some(it.user(name, Some(it.passwords.get(name)?))));
+                return found.unwrap_or_else(|| Err("no user has this name".to_owned())).map(Arc::new);
+            }
+            Credential::Certificate(name) => {
+                let listed = self.by_certificate.get(name);
+                match self.devices.values().find(|devices| devices.takes_certificates) {
+                    Some(devices) if listed.is_none() => return devices.user(name, None).map(Arc::new),
+                    _ => listed.or(self.without_file.as_ref()),
+                }
+            }
             Credential::Nothing => None,
             Credential::Plaintext => self.without_file.as_ref(),
         };

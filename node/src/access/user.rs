@@ -10,18 +10,26 @@ use broky_proto::v1::{ErrorCode, Rights};
 use broky_proto::wire::{Push, Rejected};
 
 use super::limit::{Limit, Meter};
-use super::permission::Permission;
+use super::mosquitto::Password;
+use super::permission::{Entry, Permission};
+use super::topics::{CLIENT, Rule, USER};
 
 /// A user and its permissions.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct User {
     /// The name for logs and errors.
     pub name: String,
     /// Identifies the user to the leaders that apply its limit for retained values. Zero without an access file.
     pub id: UserId,
+    /// Tells the users of one table apart. Each has its own MQTT sessions.
+    pub(super) subject: Option<UserId>,
     pub(super) push: Permission,
     pub(super) subscribe: Permission,
     pub(super) groups: Permission,
+    /// The patterns of an ACL file that need the client id, and so apply only to MQTT.
+    pub(super) client_patterns: Vec<Rule>,
+    /// `None` unless the user has shown a password.
+    pub(super) password: Option<Password>,
     /// Whether the user may use all pages of the admin port.
     pub is_admin: bool,
     /// Counts the user's connections and pushed bytes. `None` when the user has no limit.
@@ -38,14 +46,15 @@ pub(crate) struct Grant {
     pub(crate) expires: Instant,
     /// The hash of the key and of its table's settings. The token is valid while the rules have this hash.
     pub(super) fingerprint: [u8; 32],
-    /// A hash of the table and the claim `sub`.
-    pub(super) subject: UserId,
 }
 
 impl PartialEq for User {
     fn eq(&self, other: &Self) -> bool {
         let permissions = |user: &Self| (user.push.clone(), user.subscribe.clone(), user.groups.clone(), user.is_admin);
-        self.name == other.name && permissions(self) == permissions(other) && self.limit() == other.limit()
+        self.name == other.name
+            && permissions(self) == permissions(other)
+            && self.limit() == other.limit()
+            && (&self.client_patterns, &self.password) == (&other.client_patterns, &other.password)
     }
 }
 
@@ -58,6 +67,39 @@ impl User {
     pub(super) fn all_powerful(name: &str) -> Self {
         let [push, subscribe, groups] = [(); 3].map(|()| Permission::all());
         Self { name: name.to_owned(), push, subscribe, groups, is_admin: true, ..Self::default() }
+    }
+
+    pub(super) fn add_rules(&mut self, rules: impl IntoIterator<Item = Rule>) {
+        rules.into_iter().for_each(|rule| rule.apply(&mut self.push, &mut self.subscribe));
+    }
+
+    /// Adds the patterns of an ACL file. As in mosquitto, those with `%u` do not apply to a client without a name.
+    pub(super) fn add_patterns(&mut self, patterns: &[Rule], name: Option<&str>) {
+        for pattern in patterns.iter().filter(|pattern| name.is_some() || !pattern.filter.contains(USER)) {
+            if pattern.filter.contains(CLIENT) {
+                self.client_patterns.push(pattern.clone());
+            } else {
+                self.add_rules(pattern.filled(name, None));
+            }
+        }
+    }
+
+    /// The keys that count towards the limit of retained values: those that the user may push under any client id.
+    pub(super) fn counted_keys(&self) -> Permission {
+        let mut keys = self.push.clone();
+        self.client_patterns.iter().for_each(|it| it.widest().apply(&mut keys, &mut Permission::default()));
+        keys.0.retain(|entry| !matches!(entry, Entry::Denied(_)));
+        keys
+    }
+
+    /// This user on an MQTT connection with a client id.
+    pub(super) fn as_client(self: &Arc<Self>, client_id: &str) -> Arc<Self> {
+        if self.client_patterns.is_empty() {
+            return self.clone();
+        }
+        let mut user = Self::clone(self);
+        user.add_rules(self.client_patterns.iter().filter_map(|it| it.filled(Some(&self.name), Some(client_id))));
+        Arc::new(user)
     }
 
     fn limit(&self) -> Option<Limit> {

@@ -126,7 +126,7 @@ async fn jobs(admin: &Admin, request: Result<JobsRequest, String>, rights: Right
     };
     let action = request.action();
     admin.ask_group(First::Jobs(request)).await.map_or_else(refused, |response| {
-        let text = chunks(action, response.jobs.unwrap_or_default()).collect::<Vec<_>>().concat();
+        let text = chunks(action, response).collect::<Vec<_>>().concat();
         Answer::Json(String::from_utf8_lossy(text.trim_ascii_end()).into_owned())
     })
 }

@@ -133,9 +133,20 @@ pub struct MqttSessions {
     pub connections: usize,
     /// The number of persistent sessions, with or without a connection.
     pub persistent_sessions: usize,
-    /// At most 1,000 sessions, with the largest queue first.
+    /// The number of sessions that the request selects.
+    pub selected: usize,
+    /// At most 1,000 of them, with the largest queue first.
     pub sessions: Vec<OnNode<SessionReport>>,
     /// The nodes that did not answer, or whose version has no MQTT.
+    pub silent: Vec<String>,
+}
+
+/// `POST /mqtt/sessions/disconnect` and `POST /mqtt/sessions/delete`.
+#[derive(Serialize, Deserialize, Debug)]
+pub struct MqttEnded {
+    /// The number of sessions.
+    pub count: usize,
+    /// The nodes that did not answer, or whose version lacks this request. Their sessions may be unchanged.
     pub silent: Vec<String>,
 }
 

@@ -8,6 +8,7 @@ mod groups;
 pub mod json;
 mod messages;
 mod metrics;
+mod mqtt;
 mod page;
 pub(crate) mod report;
 mod routes;

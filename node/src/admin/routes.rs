@@ -12,6 +12,7 @@ use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use broky_control::{NoVerdict, ProposeError};
+use broky_mqtt::Remedy;
 use broky_proto::id::NodeId;
 use broky_proto::v1::JobsAction;
 use broky_ring::command::{Command, Effect, Outcome};
@@ -20,7 +21,7 @@ use http::{StatusCode, header};
 use percent_encoding::percent_decode_str;
 use serde::Serialize;
 
-use super::{Admin, copies, foreign, groups, json, messages, metrics, page};
+use super::{Admin, copies, foreign, groups, json, messages, metrics, mqtt, page};
 use crate::worker::{Recovery, ToWorker, WorkerStats};
 
 type Node = State<Arc<Admin>>;
@@ -72,7 +73,12 @@ pub(super) fn router(admin: Arc<Admin>) -> Router {
         .route("/overview", get(overview))
         .route("/subscribers", get(async |State(admin): Node| Answer::json(&admin.all_subscribers().await)))
         .route("/groups", get(async |State(admin): Node| Answer::json(&admin.all_groups().await)))
-        .route("/mqtt/sessions", get(async |State(admin): Node| Answer::json(&admin.all_mqtt_sessions().await)))
+        .route("/mqtt/sessions", get(mqtt::list))
+        .route(
+            "/mqtt/sessions/disconnect",
+            post(|it| mqtt::end(Remedy::Disconnect, it)).route_layer(from_own_page.clone()),
+        )
+        .route("/mqtt/sessions/delete", post(|it| mqtt::end(Remedy::Delete, it)).route_layer(from_own_page.clone()))
         .route("/explain", get(explain))
         .route("/nodes/{name}/can-stop", get(can_stop))
         .route("/copies", post(copies::set).route_layer(from_own_page.clone()))

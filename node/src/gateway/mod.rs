@@ -31,10 +31,10 @@ use crate::client_memory::{Charge, Purpose};
 use crate::config::NodeConfig;
 use crate::worker::{Connection, Gateway};
 
-/// Time that a client has to send the HTTP/2 preface, or the head of its first HTTP/1 request.
+/// Time that a client has for the head of its first HTTP/1 request, and for its first bytes at a node in no cluster.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same time with a TLS handshake, for which a small device needs several seconds.
-const TLS_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time that a client has for its TLS handshake and its first bytes. A small device or a modem needs several seconds.
+const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The memory of a connection, as measured: before its first bytes, with HTTP/2, and in addition with TLS.
 pub(crate) const SILENT_BYTES: usize = 2 << 10;
@@ -84,11 +84,10 @@ impl ClientPort {
 impl Gateway for ClientPort {
     async fn serve(self: Arc<Self>, mut connection: Connection, stream: TcpStream, mut permit: Permit) {
         let stop = connection.stop_watch();
-        let limit = if self.tls.is_some() { TLS_TIMEOUT } else { FIRST_REQUEST_TIMEOUT };
         // Each step is in a box, so that a connection holds only the memory of its current step.
         let sniffed = Box::pin(sniff(stream, self.tls.as_deref(), &self.handshakes));
         let sniffed = tokio::select! {
-            sniffed = Box::pin(permit.first_request(limit, sniffed)) => sniffed,
+            sniffed = Box::pin(permit.first_request(FIRST_BYTES_TIMEOUT, sniffed)) => sniffed,
             // A silent connection must not delay the stop, because the node's vbuckets wait for a new leader.
             () = std::future::poll_fn(|cx| stop.poll(cx)) => return,
         };

@@ -31,7 +31,7 @@ const DISMISS_TIMEOUT: Duration = Duration::from_secs(1);
 const HTTP1_UNSENT_BYTES_MAX: u32 = 64 << 10;
 
 /// When such a client takes no byte for this long, it counts as gone. A quiet event stream sends bytes every 15 s.
-const HTTP1_STALL_MAX: Duration = Duration::from_secs(45);
+pub(super) const HTTP1_STALL_MAX: Duration = Duration::from_secs(45);
 /// The same limit for a connection with a member of a group, which gets a heartbeat each second. A member that is gone
 /// delays each job that it gets.
 const MEMBER_STALL_MAX: Duration = Duration::from_secs(10);
@@ -203,6 +203,11 @@ impl Replayed {
     /// do that itself, because the HTTP/2 library owns the stream.
     pub(crate) fn member_flag(&self) -> Arc<AtomicBool> {
         self.has_new_member.clone()
+    }
+
+    /// Sets after which time without progress of a write the connection counts as broken. Zero leaves that to the system.
+    pub(crate) fn limit_stall(&self, limit: Duration) -> io::Result<()> {
+        self.stream.get()?.limit_stall(limit)
     }
 
     /// Whether the first bytes offer the plain framing.

@@ -126,6 +126,7 @@ impl Worker {
             let newest = self.clients.access.version();
             if std::mem::replace(&mut version, newest) != newest {
                 self.clients.cut_changed_users();
+                super::Mqtt::of(&self).tell(broky_mqtt::Broker::handle_users);
                 self.shard.write().set_quotas(self.clients.access.quotas());
             }
         }
@@ -183,13 +184,33 @@ impl Connection {
     pub(crate) async fn session(&self, headers: &HeaderMap) -> Result<Session, Refusal> {
         self.refusal.clone().map_or(Ok(()), Err)?;
         let charge = self.charge(Purpose::Call, CALL_BYTES)?;
-        let clients = &self.worker.clients;
         let credential = self.credential(headers);
         let known = self.state.logins.borrow().find(&credential);
         let user = match known {
             Some(user) => user,
             None => Box::pin(self.log_in(credential, headers)).await?,
         };
+        self.session_of(user, charge)
+    }
+
+    /// Like [`Connection::session`], but first tries the name and the password of a device. Also returns the credential that counts.
+    pub(crate) async fn mqtt_session(
+        &self,
+        login: Option<(&str, &[u8])>,
+        headers: &HeaderMap,
+    ) -> Result<(Session, Credential), Refusal> {
+        if let Some((name, password)) = login.filter(|_| self.refusal.is_none())
+            && let Some(user) = self.worker.clients.access.log_in_device(name, password).await?
+        {
+            let credential = Credential::Password(name.to_owned());
+            self.state.logins.borrow_mut().add(credential.clone(), user.clone())?;
+            return Ok((self.session_of(user, self.charge(Purpose::Call, CALL_BYTES)?)?, credential));
+        }
+        Ok((self.session(headers).await?, self.credential(headers)))
+    }
+
+    fn session_of(&self, user: Arc<User>, charge: Charge) -> Result<Session, Refusal> {
+        let clients = &self.worker.clients;
         // Another connection may have the id by now.
         if !clients.connections.borrow().get(self.id.0).is_some_and(|state| Arc::ptr_eq(state, &self.state)) {
             return Err(Refusal::new(ErrorCode::ShuttingDown, "the connection is closing"));

@@ -44,8 +44,10 @@ pub(crate) enum ToWorker {
     Member(MemberCall),
     /// Serve this link from the MQTT clients of a worker.
     MqttLink(MemberCall),
-    /// Report at most this many MQTT sessions, the largest first.
-    MqttSessions(usize, oneshot::Sender<Vec<broky_mqtt::SessionReport>>),
+    /// Count the selected MQTT sessions, and report at most this many, the largest first.
+    MqttSessions(Arc<broky_mqtt::Selection>, usize, oneshot::Sender<(usize, Vec<broky_mqtt::SessionReport>)>),
+    /// Disconnect or delete the selected MQTT sessions, and report their number.
+    EndMqttSessions(Arc<broky_mqtt::Selection>, broky_mqtt::Remedy, oneshot::Sender<usize>),
     /// Report the parts that another worker's subscriptions have at this worker's shard.
     Parts(Question, oneshot::Sender<PartReports>),
     /// Report the counters of this worker.
@@ -188,7 +190,13 @@ impl Worker {
                 ToWorker::DeleteGroup { group, answer } => Groups::of(self).delete(&group, answer),
                 ToWorker::AskGroup { request, answer } => reply(answer, Groups::of(self).ask(*request)),
                 ToWorker::Responders(sought, answer) => drop(answer.send(self.time_without_responder(&sought))),
-                ToWorker::MqttSessions(max, answer) => drop(answer.send(self.mqtt.sessions(max))),
+                ToWorker::MqttSessions(selection, max, answer) => {
+                    drop(answer.send(Mqtt::of(self).sessions(&selection, max)))
+                }
+                ToWorker::EndMqttSessions(selection, remedy, answer) => {
+                    let _ =
+                        answer.send(Mqtt::of(self).tell(|broker, node| broker.end_sessions(node, &selection, remedy)));
+                }
                 ToWorker::GroupRoom(answer) => drop(answer.send(Groups::of(self).room())),
                 ToWorker::Definitions(answer) => drop(answer.send(Groups::of(self).definitions())),
                 ToWorker::SmallestMemory(bytes) => self.shard.read().set_smallest_memory(bytes),

@@ -45,6 +45,10 @@ pub(crate) struct WorkerConfig {
     /// The limits of an MQTT session.
     pub mqtt_queue_bytes_max: usize,
     pub mqtt_session_max: Duration,
+    /// The topics that share key_partitions.
+    pub mqtt_order: Vec<broky_mqtt::OrderFilter>,
+    /// The MQTT counters of all workers.
+    pub mqtt_traffic: Arc<super::MqttTraffic>,
     /// Opens connections to other nodes.
     pub dialler: Dialler,
     /// The connections to other nodes that all workers share.

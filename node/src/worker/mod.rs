@@ -74,6 +74,7 @@ use crate::threads::Cell;
 use connection::{Clients, ConnectionId};
 use groups::{Groups, ResponseReceiver};
 use mqtt::Mqtt;
+pub(crate) use mqtt::Traffic as MqttTraffic;
 use own_shard::OwnShard;
 use readers::Readers;
 use requests::Pushes;

@@ -54,6 +54,8 @@ pub(super) fn found(state: &mut ClusterState, access: Access) -> Arc<Worker> {
         group_idle: Duration::MAX,
         mqtt_queue_bytes_max: 1 << 20,
         mqtt_session_max: Duration::MAX,
+        mqtt_order: Vec::new(),
+        mqtt_traffic: Arc::new(super::MqttTraffic::new(1)),
         shared_links: super::SharedLinks::default(),
         dialler: broky_control::Dialler::default(),
         cluster_time: Arc::default(),

@@ -488,6 +488,28 @@ pub struct Join {
     /// it retries a job 19 times within about eight hours. Stated patterns and options replace these. Older nodes ignore this field.
     #[prost(bool, tag = "15")]
     pub is_queue: bool,
+    /// Nodes set this field, and ignore the value of a client.
+    #[prost(message, optional, tag = "16")]
+    pub subscription: ::core::option::Option<SharedSubscription>,
+}
+/// The shared subscription of an MQTT session, for which a node joins a group. Older nodes ignore it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SharedSubscription {
+    /// Identifies the session.
+    #[prost(fixed64, tag = "1")]
+    pub id: u64,
+    /// A later SUBSCRIBE of the session has a higher number.
+    #[prost(uint64, tag = "2")]
+    pub serial: u64,
+    /// The group skips the keys that this MQTT filter does not match.
+    #[prost(string, tag = "3")]
+    pub filter: ::prost::alloc::string::String,
+    /// Whether the subscription outlasts the member, for the join's `idle_ms`.
+    #[prost(bool, tag = "4")]
+    pub is_persistent: bool,
+    /// The subscription has ended. The call adds no member, and the group ends with its last subscription.
+    #[prost(bool, tag = "5")]
+    pub has_ended: bool,
 }
 /// The permissions of a user, as in the access file. The coordinator compares them with the group's definition.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

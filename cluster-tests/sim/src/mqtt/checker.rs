@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Index, IndexMut};
+use std::time::Duration;
 
 use broky_mqtt::{HostId, Loss};
 use broky_proto::id::{Token, VBucketCount, VBucketId};
@@ -14,8 +15,13 @@ use broky_proto::time::Timestamp;
 
 use super::coverage::{Count, MqttCoverage};
 use super::packet::Publish;
-use super::topics::{Filter, GAPS, Topic};
+use super::topics::{Filter, GAPS, GUARDED, Topic};
 use super::{Broken, SocketId, require};
+
+/// The life of a message or a session that expires, and the true times after which it may have ended and must have ended.
+pub(super) const BRIEF_S: u32 = 1;
+pub(super) const BRIEF_MIN: Duration = Duration::from_millis(700);
+pub(super) const BRIEF_MAX: Duration = Duration::from_millis(1_500);
 
 /// The text of a message's payload. Later messages have higher numbers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -37,6 +43,9 @@ pub(super) struct Message {
     pub(super) is_due: bool,
     /// Whether the log may have it twice.
     pub(super) may_repeat: bool,
+    /// Whether it expires. Then it is owed to no session.
+    pub(super) is_brief: bool,
+    pub(super) acked_at: Option<Timestamp>,
     /// For a will: its earliest arrival, and the host whose lost copies excuse its absence.
     pub(super) not_before: Option<Timestamp>,
     pub(super) host: Option<HostId>,
@@ -54,6 +63,8 @@ pub(super) struct Checker {
     messages: Vec<Message>,
     /// By the number of the client.
     sessions: BTreeMap<usize, Session>,
+    /// The clients to which [`GUARDED`] is never owed.
+    pub(super) limited: BTreeSet<usize>,
     /// The messages that are owed to the shared subscription. `None` while its group may not exist.
     jobs: Option<BTreeSet<MessageId>>,
     /// The time of the latest loss of all copies of a vbucket.
@@ -98,6 +109,8 @@ impl Checker {
             padding_bytes: 0,
             is_due: false,
             may_repeat: false,
+            is_brief: false,
+            acked_at: None,
             not_before: None,
             host: None,
             is_withheld: false,
@@ -107,7 +120,8 @@ impl Checker {
             self.jobs.iter_mut().for_each(|jobs| _ = jobs.insert(id));
             return id;
         }
-        for session in self.sessions.values_mut().filter(|_| flow.qos > 0) {
+        let is_allowed = |client: &usize| flow.topic != GUARDED || !self.limited.contains(client);
+        for (_, session) in self.sessions.iter_mut().filter(|(client, _)| flow.qos > 0 && is_allowed(client)) {
             let active = session.filters.iter().filter(|(it, state)| **state == State::On && it.matches(flow.topic));
             let filters: Vec<_> = active.map(|(filter, _)| *filter).collect();
             session.owed.extend((!filters.is_empty()).then_some(((flow, id), filters)));
@@ -115,8 +129,34 @@ impl Checker {
         id
     }
 
+    /// Lets a message expire. Call this before it is first sent.
+    pub(super) fn shorten(&mut self, id: MessageId) {
+        self[id].is_brief = true;
+        let flow = self[id].flow;
+        self.sessions.values_mut().for_each(|session| _ = session.owed.remove(&(flow, id)));
+    }
+
+    /// Counts the messages that have expired while a session was offline.
+    pub(super) fn note_resumed(&mut self, client: usize, now: Timestamp, offline_since: Timestamp) {
+        let Some(session) = self.sessions.get(&client) else { return };
+        let is_wanted = |topic| session.filters.iter().any(|(it, state)| *state == State::On && it.matches(topic));
+        let has_expired = |it: &Message| it.acked_at.is_some_and(|at| offline_since < at && now.since(at) > BRIEF_MAX);
+        let has_any = self.messages.iter().any(|it| it.is_brief && has_expired(it) && is_wanted(it.flow.topic));
+        self.coverage.count_if(Count::ExpiredMessages, has_any);
+    }
+
+    /// Checks that a connection gets no message that had expired before it began. A message in flight is exempt (3.3.2-5).
+    pub(super) fn check_fresh(&self, publish: &Publish, dialled_at: Timestamp) -> Result<(), Broken> {
+        let message = publish.text.parse().ok().and_then(|at: usize| self.messages.get(at));
+        let acked_at = message.filter(|it| it.is_brief && !it.may_repeat).and_then(|it| it.acked_at);
+        // After a fault, the cluster clock can lag.
+        let is_stale =
+            !self.has_faults && !publish.is_repeat && acked_at.is_some_and(|at| at.plus(BRIEF_MAX) < dialled_at);
+        require(!is_stale, "mqtt expiry", "the message has expired")
+    }
+
     pub(super) fn packet(&self, id: MessageId) -> Publish {
-        let Message { flow: Flow { topic, qos, .. }, padding_bytes, .. } = self[id];
+        let Message { flow: Flow { topic, qos, .. }, padding_bytes, is_brief, .. } = self[id];
         let retain = matches!(topic, Topic::Value(_));
         Publish {
             topic: topic.text(self.root),
@@ -124,6 +164,7 @@ impl Checker {
             padding_bytes,
             qos,
             retain,
+            expiry_s: is_brief.then_some(BRIEF_S),
             ..Publish::default()
         }
     }
@@ -148,11 +189,12 @@ impl Checker {
         }
     }
 
-    pub(super) fn finish_change(&mut self, client: usize, filter: Filter, is_on: bool, is_persistent: bool) {
+    pub(super) fn finish_change(&mut self, client: usize, filter: Filter, is_on: bool, is_steady: bool) {
         let state = if is_on { State::On } else { State::OffSince(MessageId(self.messages.len())) };
         let before = self.sessions.entry(client).or_default().filters.insert(filter, state);
         let is_fresh = matches!(before, Some(State::ChangingSince(at)) if at > self.lost_at);
-        if filter == Filter::SharedJobs && is_on && is_persistent && is_fresh {
+        // The group ends with its last subscription, and only a steady client keeps its own.
+        if filter == Filter::SharedJobs && is_on && is_steady && is_fresh {
             self.jobs.get_or_insert_default();
         }
     }
@@ -182,6 +224,7 @@ impl Checker {
         require(!message.is_withheld || self.has_faults, "mqtt will", "the will is not due")?;
         self.coverage.count_if(Count::Received, !session.seen.contains_key(&id));
         self.coverage.count_if(Count::Values, publish.retain);
+        self.coverage.count_if(Count::Large, publish.padding_bytes > 0);
         self.coverage.count_if(Count::Wills, message.host.is_some());
         self.coverage.count_if(Count::DelayedWills, message.not_before.is_some());
         if matches!(message.flow.topic, Topic::Job(_)) {
@@ -202,6 +245,8 @@ impl Checker {
     /// `client` is `None` for an abandoned session.
     pub(super) fn note_loss(&mut self, client: Option<usize>, loss: Loss) {
         client.into_iter().for_each(|client| self.sessions.entry(client).or_default().has_losses = true);
+        self.coverage.count_if(Count::Denied, loss == Loss::Denied);
+        self.coverage.count_if(Count::FullMemory, loss == Loss::MemoryFull);
         // A group reports an eviction to only one member, whose session may end before the notice.
         self.jobs.iter_mut().filter(|_| loss == Loss::Evicted).for_each(BTreeSet::clear);
     }
@@ -212,6 +257,8 @@ impl Checker {
         for message in &mut self.messages {
             let topic = message.flow.topic.text(self.root);
             message.is_lost |= vbuckets.vbucket_of(Token::of(b"", topic.as_bytes())) == vbucket;
+            // The body of a large message can be in any vbucket.
+            message.is_lost |= message.padding_bytes > 0;
             // A recovered host pushes its open wills and messages again, as a new producer.
             message.may_repeat = true;
         }

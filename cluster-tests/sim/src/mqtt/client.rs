@@ -9,11 +9,11 @@ use std::time::Duration;
 use broky_mqtt::HostId;
 use broky_proto::time::Timestamp;
 
-use super::checker::{Flow, MessageId};
+use super::checker::{BRIEF_MAX, BRIEF_MIN, BRIEF_S, Flow, MessageId};
 use super::coverage::Count;
 use super::packet::{Connect, Received, Sent};
 use super::session::{Session, Wire};
-use super::topics::Topic;
+use super::topics::{GUARDED, Topic};
 use super::{Broken, Context, Profile, SocketId, USER, require};
 
 /// The clients use only this many hosts, so that sessions share hubs.
@@ -36,8 +36,12 @@ pub(super) struct Client {
     session: Option<Session>,
     connection: Option<Connection>,
     offline_until: Timestamp,
+    /// When the last connection with a CONNACK has ended.
+    offline_since: Timestamp,
     /// The sockets that the client has left open. The broker must close them at the takeover.
     orphans: BTreeSet<SocketId>,
+    /// Whether the last connection has become one.
+    had_orphan: bool,
     has_strays: bool,
     /// When the host has lost all copies, if no CONNACK has come since.
     pub(super) lost_at: Option<Timestamp>,
@@ -53,6 +57,8 @@ struct Connection {
     dialled_at: Timestamp,
     clean_start: bool,
     acks_slowly: bool,
+    /// The topic that this connection may not read.
+    denied_topic: Option<String>,
     will: Option<MessageId>,
 }
 
@@ -66,14 +72,18 @@ enum Phase {
 
 impl Client {
     pub(super) fn new(cx: &mut Context, profile: Profile) -> Self {
+        cx.checker.limited.extend(profile.is_limited.then_some(profile.number));
         let mut ids = std::iter::repeat_with(|| format!("c{}x{:x}", profile.number, cx.rng.next() >> 24));
+        let id = ids.find(|id| Some(HostId::of_client(USER, id)) < HostId::all().nth(HOSTS)).unwrap();
         Self {
             profile,
-            id: ids.find(|id| Some(HostId::of_client(USER, id)) < HostId::all().nth(HOSTS)).unwrap(),
+            id,
             session: None,
             connection: None,
             offline_until: Timestamp::default(),
+            offline_since: cx.now,
             orphans: BTreeSet::new(),
+            had_orphan: false,
             has_strays: false,
             lost_at: None,
             waiting_will: None,
@@ -108,6 +118,7 @@ impl Client {
             if cx.is_calm || cx.rng.chance(300) {
                 wire.send_acks(cx);
             }
+            session.retry_change(cx, wire);
             if cx.chooses(120) {
                 session.publish(cx, wire);
             }
@@ -125,7 +136,7 @@ impl Client {
     }
 
     fn connect(&mut self, cx: &mut Context) {
-        let Profile { is_v5, is_persistent, is_steady, .. } = self.profile;
+        let Profile { is_v5, is_persistent, is_steady, is_brief, is_limited, .. } = self.profile;
         let socket = cx.dial();
         let clean_start = !is_persistent || is_v5 && !is_steady && cx.chooses(150);
         if clean_start {
@@ -133,7 +144,9 @@ impl Client {
             self.waiting_will.iter().for_each(|will| cx.checker[*will].not_before = None);
         }
         let will = cx.chooses(600).then(|| cx.checker.add(Flow { origin: socket, topic: Topic::Will, qos: 2 }));
-        let is_delayed = is_v5 && cx.rng.chance(400);
+        let is_delayed = is_v5 && cx.rng.chance(400) && !is_brief;
+        let denied_topic = (is_limited && cx.rng.chance(500)).then(|| GUARDED.text(cx.checker.root));
+        let expiry_s = if is_brief { BRIEF_S } else { SESSION_EXPIRY_S };
         if let Some(will) = will {
             let will = &mut cx.checker[will];
             will.host = Some(self.host());
@@ -145,13 +158,21 @@ impl Client {
             client_id: self.id.clone(),
             clean_start,
             keep_alive_s: cx.rng.pick(&[0, KEEP_ALIVE_S]).unwrap(),
-            session_expiry_s: if is_persistent { SESSION_EXPIRY_S } else { 0 },
+            session_expiry_s: if is_persistent { expiry_s } else { 0 },
             receive_max,
             will: will.map(|will| cx.checker.packet(will)),
             will_delay_s: if is_delayed { WILL_DELAY_S } else { 0 },
+            user_name: denied_topic.clone(),
         };
-        let mut wire =
-            Wire { socket, is_v5, receive_max, sent_at: cx.now, window: BTreeSet::new(), unsent_acks: VecDeque::new() };
+        let mut wire = Wire {
+            socket,
+            is_v5,
+            receive_max,
+            sent_at: cx.now,
+            window: BTreeSet::new(),
+            unsent_acks: VecDeque::new(),
+            was_refused: false,
+        };
         wire.send(cx, &Sent::Connect(connect));
         self.connection = Some(Connection {
             wire,
@@ -160,6 +181,7 @@ impl Client {
             dialled_at: cx.now,
             clean_start,
             acks_slowly: cx.rng.chance(300),
+            denied_topic,
             will,
         });
     }
@@ -174,6 +196,7 @@ impl Client {
             1 if *phase == Phase::Connected => {
                 cx.checker.coverage.count(Count::Takeovers);
                 self.orphans.insert(wire.socket);
+                self.had_orphan = true;
                 self.end_connection(cx);
             }
             _ => {
@@ -198,9 +221,12 @@ impl Client {
             self.waiting_will = will.not_before.map(|_| id).or(self.waiting_will);
         }
         self.has_strays |= phase == Phase::Connecting;
+        if phase != Phase::Connecting {
+            self.offline_since = cx.now;
+        }
         if !self.profile.is_persistent {
             self.end_session(cx);
-        } else if phase == Phase::Connecting && clean_start {
+        } else if phase == Phase::Connecting && (clean_start || self.profile.is_brief) {
             self.take_new_id(cx);
         }
         let offline_ms = if cx.rng.chance(200) { 2_000 } else { 50 };
@@ -222,7 +248,9 @@ impl Client {
     pub(super) fn handle_end(&mut self, cx: &mut Context, socket: SocketId) -> Result<(), Broken> {
         self.orphans.remove(&socket);
         let Some(connection) = self.connection.as_ref().filter(|it| it.wire.socket == socket) else { return Ok(()) };
-        let has_cause = connection.phase == Phase::Leaving || self.has_strays || cx.checker.has_faults;
+        let may_be_refused = connection.phase == Phase::Connecting && cx.may_be_full;
+        let has_cause =
+            connection.phase == Phase::Leaving || self.has_strays || cx.checker.has_faults || may_be_refused;
         self.end_connection(cx);
         require(has_cause, "mqtt protocol", &format!("{socket:?} ends without a fault"))
     }
@@ -248,16 +276,24 @@ impl Client {
     }
 
     fn handle_packet(&mut self, cx: &mut Context, packet: &Received) -> Result<(), Broken> {
-        let Connection { wire, phase, .. } = self.connection.as_mut().unwrap();
+        let Connection { wire, phase, denied_topic, dialled_at, .. } = self.connection.as_mut().unwrap();
         match (packet, self.session.as_mut().filter(|_| *phase == Phase::Connected)) {
             (Received::Ended(reason), _) => require(!BLAMING.contains(reason), "mqtt protocol", "the client is blamed"),
             (Received::Accepted { is_present }, None) => self.handle_accepted(cx, *is_present),
             (Received::Accepted { .. }, Some(_)) | (_, None) => require(false, "mqtt protocol", "CONNACK is not first"),
-            (Received::Publish(publish), Some(session)) => session.handle_publish(cx, wire, publish),
+            (Received::Publish(publish), Some(session)) => {
+                require(
+                    denied_topic.as_ref() != Some(&publish.topic),
+                    "mqtt denied",
+                    "the user may not read this topic",
+                )?;
+                cx.checker.check_fresh(publish, *dialled_at)?;
+                session.handle_publish(cx, wire, publish)
+            }
             (&Received::Step { step, id, is_error }, Some(session)) => {
                 session.handle_step(cx, wire, (step, id), is_error)
             }
-            (Received::Changed { is_error }, Some(session)) => session.handle_changed(cx, *is_error),
+            (Received::Changed { is_error }, Some(session)) => session.handle_changed(cx, wire, *is_error),
             (Received::Pong, Some(_)) => Ok(()),
         }
     }
@@ -279,13 +315,23 @@ impl Client {
             will.is_withheld = will.not_before > Some(cx.now);
             will.is_due = *clean_start && !self.has_strays;
         }
+        // After a fault, a host can have seen the end of a connection long before the client.
+        let may_expire =
+            self.profile.is_brief && (cx.checker.has_faults || cx.now.since(self.offline_since) > BRIEF_MIN);
+        let is_surely_offline = !cx.checker.has_faults && !self.has_strays && !self.had_orphan;
+        let must_expire =
+            self.profile.is_brief && is_surely_offline && dialled_at.since(self.offline_since) > BRIEF_MAX;
+        require(!(must_expire && is_present), "mqtt expiry", "the session has expired")?;
+        cx.checker.coverage.count_if(Count::ExpiredSessions, may_expire && !is_present && self.session.is_some());
+        self.had_orphan = false;
         if let Some(session) = self.session.as_ref().filter(|_| lost_at.is_none() && is_present) {
+            cx.checker.note_resumed(self.profile.number, cx.now, self.offline_since);
             session.resume(cx, wire);
             return Ok(());
         }
         cx.checker.end_session(self.profile.number);
         let before = self.session.replace(Session::begin(cx, self.profile, wire));
-        require(before.is_none() || lost_at.is_some(), "mqtt session", "the session is lost")?;
+        require(before.is_none() || lost_at.is_some() || may_expire, "mqtt session", "the session is lost")?;
         require(!is_present || self.has_strays && !*clean_start, "mqtt session", "no session can exist")
     }
 }

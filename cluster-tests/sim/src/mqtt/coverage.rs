@@ -18,10 +18,15 @@ pub(super) enum Count {
     Wills,
     DelayedWills,
     Notices,
+    Large,
+    ExpiredSessions,
+    ExpiredMessages,
+    Denied,
+    FullMemory,
 }
 
 /// In the order of [`Count`].
-const NAMES: [&str; 14] = [
+const NAMES: [&str; 19] = [
     "connections",
     "sessions resumed",
     "takeovers",
@@ -36,6 +41,11 @@ const NAMES: [&str; 14] = [
     "wills",
     "delayed wills",
     "notices",
+    "large messages",
+    "expired sessions",
+    "expired messages",
+    "lost permissions",
+    "losses by full memory",
 ];
 
 /// Counts of the events of MQTT clients in a run.

@@ -64,6 +64,10 @@ pub struct FleetSetup {
     pub root: &'static str,
     /// Whether the clients use a shared subscription.
     pub has_jobs: bool,
+    /// Whether the clients have many large messages, and messages and sessions that expire.
+    pub is_varied: bool,
+    /// Whether the nodes deny a connection the topic that its user name is.
+    pub has_permissions: bool,
     /// Whether the fleet describes its steps with [`Action::Say`].
     pub is_traced: bool,
 }
@@ -75,6 +79,10 @@ struct Profile {
     is_persistent: bool,
     /// A steady client keeps its session and its first filters, so the end of the run judges all its messages.
     is_steady: bool,
+    /// Whether its session lasts only a second without a connection.
+    is_brief: bool,
+    /// Whether some of its connections may not read [`topics::GUARDED`].
+    is_limited: bool,
 }
 
 /// The state that all clients share.
@@ -85,13 +93,18 @@ struct Context {
     actions: Vec<Action>,
     last_socket: SocketId,
     has_jobs: bool,
+    is_varied: bool,
+    /// Whether the nodes may refuse sessions and filters.
+    may_be_full: bool,
     is_calm: bool,
     is_traced: bool,
 }
 
 impl Fleet {
     /// Creates clients that are not connected yet.
-    pub fn new(FleetSetup { seed, clients, root, has_jobs, is_traced }: FleetSetup) -> Self {
+    pub fn new(
+        FleetSetup { seed, clients, root, has_jobs, is_varied, has_permissions, is_traced }: FleetSetup,
+    ) -> Self {
         let mut cx = Context {
             now: Timestamp::default(),
             rng: Rng::stream(seed, "mqtt clients"),
@@ -99,12 +112,20 @@ impl Fleet {
             actions: Vec::new(),
             last_socket: SocketId(0),
             has_jobs,
+            is_varied,
+            may_be_full: false,
             is_calm: false,
             is_traced,
         };
         let client = |number| {
             let is_v5 = cx.rng.chance(650);
-            Client::new(&mut cx, Profile { number, is_v5, is_persistent: number % 3 < 2, is_steady: number % 3 == 0 })
+            let is_steady = number % 3 == 0;
+            let is_brief = is_varied && is_v5 && number % 3 == 1 && cx.rng.chance(500);
+            let is_limited = has_permissions && !is_steady && cx.rng.chance(600);
+            Client::new(
+                &mut cx,
+                Profile { number, is_v5, is_persistent: number % 3 < 2, is_steady, is_brief, is_limited },
+            )
         };
         Self { clients: (0..clients).map(client).collect(), cx }
     }
@@ -139,6 +160,11 @@ impl Fleet {
     /// From now on, the cluster may end connections and reject publishes.
     pub fn note_fault(&mut self) {
         self.cx.checker.has_faults = true;
+    }
+
+    /// The nodes may refuse sessions and filters. The clients try again.
+    pub(crate) fn note_full_memory(&mut self) {
+        self.cx.may_be_full = true;
     }
 
     /// Notes that a node has logged a loss of this client's session.

@@ -20,6 +20,8 @@ pub(super) struct Publish {
     pub(super) qos: u8,
     pub(super) retain: bool,
     pub(super) is_repeat: bool,
+    /// Only a sent packet of MQTT 5 has it.
+    pub(super) expiry_s: Option<u32>,
     pub(super) id: u16,
 }
 
@@ -32,6 +34,7 @@ pub(super) struct Connect {
     pub(super) receive_max: u16,
     pub(super) will: Option<Publish>,
     pub(super) will_delay_s: u32,
+    pub(super) user_name: Option<String>,
 }
 
 #[derive(Debug)]
@@ -80,7 +83,12 @@ impl Sent {
                 if publish.qos > 0 {
                     body.put_u16(publish.id);
                 }
-                body.extend(no_properties);
+                if let Some(seconds) = publish.expiry_s {
+                    body.extend([5, 0x02]);
+                    body.put_u32(seconds);
+                } else {
+                    body.extend(no_properties);
+                }
                 body.put_slice(publish.text.as_bytes());
                 body.put_bytes(b' ', publish.padding_bytes);
                 0x30 | u8::from(publish.is_repeat) << 3 | publish.qos << 1 | u8::from(publish.retain)
@@ -118,7 +126,8 @@ impl Connect {
     fn encode(&self, is_v5: bool, body: &mut Vec<u8>) {
         put_text("MQTT", body);
         body.push(4 + u8::from(is_v5));
-        body.push(u8::from(self.clean_start) << 1 | self.will.as_ref().map_or(0, |will| 4 | will.qos << 3));
+        let of_will = self.will.as_ref().map_or(0, |will| 4 | will.qos << 3);
+        body.push(u8::from(self.clean_start) << 1 | of_will | u8::from(self.user_name.is_some()) << 7);
         body.put_u16(self.keep_alive_s);
         if is_v5 {
             body.extend([8, 0x11]);
@@ -127,13 +136,15 @@ impl Connect {
             body.put_u16(self.receive_max);
         }
         put_text(&self.client_id, body);
-        let Some(will) = &self.will else { return };
-        if is_v5 {
-            body.extend([5, 0x18]);
-            body.put_u32(self.will_delay_s);
+        if let Some(will) = &self.will {
+            if is_v5 {
+                body.extend([5, 0x18]);
+                body.put_u32(self.will_delay_s);
+            }
+            put_text(&will.topic, body);
+            put_text(&will.text, body);
         }
-        put_text(&will.topic, body);
-        put_text(&will.text, body);
+        self.user_name.iter().for_each(|name| put_text(name, body));
     }
 }
 
@@ -167,7 +178,7 @@ impl Received {
                 let text = String::from_utf8(payload.trim_ascii_end().to_vec()).ok()?;
                 let padding_bytes = payload.len() - text.len();
                 let [retain, is_repeat] = [1, 8].map(|bit| first & bit != 0);
-                Self::Publish(Publish { topic, text, padding_bytes, qos, retain, is_repeat, id })
+                Self::Publish(Publish { topic, text, padding_bytes, qos, retain, is_repeat, expiry_s: None, id })
             }
             _ => Self::Step {
                 step: [Step::Ack, Step::Rec, Step::Rel, Step::Comp].into_iter().find(|step| *step as u8 == first)?,

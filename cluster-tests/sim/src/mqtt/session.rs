@@ -7,7 +7,7 @@ use broky_proto::time::Timestamp;
 use super::checker::{Flow, MessageId};
 use super::coverage::Count;
 use super::packet::{Publish, Sent, Step};
-use super::topics::{Filter, Topic};
+use super::topics::{Filter, GUARDED, Topic};
 use super::{Action, Broken, Context, Profile, SocketId, require};
 
 const FLIGHTS_MAX: u16 = 8;
@@ -16,6 +16,8 @@ const CHANGE_ID: u16 = 100;
 const PLAIN_TOPICS: u64 = 3;
 /// The broker writes a payload of this size without a copy.
 const LARGE_BYTES: usize = 17 << 10;
+/// A host stores a payload of the first size as a body only for several sessions.
+const VARIED_BYTES: [usize; 4] = [400, 2_000, 2_000, LARGE_BYTES];
 
 /// The state of the protocol that ends with a socket.
 #[derive(Debug)]
@@ -27,6 +29,8 @@ pub(super) struct Wire {
     /// The packet ids of the deliveries whose last acknowledgement is not sent.
     pub(super) window: BTreeSet<u16>,
     pub(super) unsent_acks: VecDeque<(Step, u16)>,
+    /// Whether a node has refused the open change.
+    pub(super) was_refused: bool,
 }
 
 #[derive(Debug)]
@@ -75,7 +79,7 @@ impl Session {
             filters.extend([Filter::AllPlain, Filter::Wills]);
             filters.extend(cx.has_jobs.then_some(Filter::SharedJobs));
         } else {
-            filters.push(any_filter(cx));
+            filters.push(any_filter(cx, profile));
         }
         let mut session =
             Self { profile, origin: wire.socket, flights: Vec::new(), unreleased: BTreeMap::new(), change: None };
@@ -110,13 +114,19 @@ impl Session {
             let Some(id) = (1..=FLIGHTS_MAX).find(|id| self.flights.iter().all(|it| it.0 != *id)) else { return };
             let message = cx.checker.add(Flow { origin: if qos == 0 { wire.socket } else { self.origin }, topic, qos });
             cx.checker[message].padding_bytes = if cx.rng.chance(10) { LARGE_BYTES } else { 0 };
+            if cx.is_varied && cx.rng.chance(300) {
+                cx.checker[message].padding_bytes = cx.rng.pick(&VARIED_BYTES).unwrap();
+            }
+            if cx.is_varied && wire.is_v5 && matches!(topic, Topic::Plain(_)) && cx.rng.chance(150) {
+                cx.checker.shorten(message);
+            }
             self.flights.extend((qos > 0).then_some((id, if qos == 1 { Step::Ack } else { Step::Rec }, message)));
             wire.send(cx, &Sent::Publish(Publish { id, ..cx.checker.packet(message) }));
         }
     }
 
     pub(super) fn change_any_filter(&mut self, cx: &mut Context, wire: &mut Wire) {
-        let filter = any_filter(cx);
+        let filter = any_filter(cx, self.profile);
         let is_kept = self.profile.is_steady && matches!(filter, Filter::AllPlain | Filter::SharedJobs);
         let is_on = is_kept || cx.rng.chance(500);
         if self.change.is_none() {
@@ -140,12 +150,23 @@ impl Session {
         wire.send(cx, &packet);
     }
 
-    pub(super) fn handle_changed(&mut self, cx: &mut Context, is_error: bool) -> Result<(), Broken> {
+    /// Repeats a change that a full node has refused.
+    pub(super) fn retry_change(&mut self, cx: &mut Context, wire: &mut Wire) {
+        if std::mem::take(&mut wire.was_refused) {
+            self.send_change(cx, wire);
+        }
+    }
+
+    pub(super) fn handle_changed(&mut self, cx: &mut Context, wire: &mut Wire, is_error: bool) -> Result<(), Broken> {
+        if is_error && cx.may_be_full && self.change.is_some() {
+            wire.was_refused = true;
+            return Ok(());
+        }
         let Some((filters, is_on)) = self.change.take().filter(|_| !is_error) else {
             return require(false, "mqtt protocol", "a change is refused, or answered twice");
         };
-        let Profile { number, is_persistent, .. } = self.profile;
-        filters.into_iter().for_each(|filter| cx.checker.finish_change(number, filter, is_on, is_persistent));
+        let Profile { number, is_steady, .. } = self.profile;
+        filters.into_iter().for_each(|filter| cx.checker.finish_change(number, filter, is_on, is_steady));
         cx.checker.coverage.count(Count::Changes);
         Ok(())
     }
@@ -187,6 +208,7 @@ impl Session {
             return require(false, "mqtt protocol", "the answer is not for the oldest open publish");
         };
         cx.checker[self.flights[at].2].is_due |= !is_error;
+        cx.checker[self.flights[at].2].acked_at.get_or_insert(cx.now);
         cx.checker.coverage.count_if(Count::Acked, !is_error && step != Step::Comp);
         if step == Step::Rec && !is_error {
             self.flights[at].1 = Step::Comp;
@@ -198,11 +220,13 @@ impl Session {
     }
 }
 
-fn any_filter(cx: &mut Context) -> Filter {
-    match cx.rng.below(6) {
+fn any_filter(cx: &mut Context, profile: Profile) -> Filter {
+    let filter = match cx.rng.below(6) {
         0 | 1 => Filter::Values,
         2 => Filter::AllPlain,
         3 if cx.has_jobs => Filter::SharedJobs,
         _ => Filter::OnePlain(cx.rng.below(PLAIN_TOPICS)),
-    }
+    };
+    // A filter with only the guarded topic would be refused.
+    if profile.is_limited && filter.matches(GUARDED) { Filter::AllPlain } else { filter }
 }

@@ -3,6 +3,8 @@
 pub(super) const GAPS: &str = "$broky/gaps";
 /// The name of the shared subscription. The name of its consumer group begins with it.
 pub(crate) const SHARE: &str = "mqtt";
+/// Some connections may not read this topic.
+pub(super) const GUARDED: Topic = Topic::Plain(2);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Topic {

@@ -133,6 +133,10 @@ pub struct Options {
     pub mqtt_queue_bytes: u64,
     /// With 1, the MQTT clients also use a shared subscription.
     pub mqtt_shared: u64,
+    /// With 1, they also have many large messages, messages and sessions that expire, and changing permissions.
+    pub mqtt_varied: u64,
+    /// A node's memory for sessions until the faults end. 0 for the real one.
+    pub mqtt_room_bytes: u64,
     /// With 1, the control plane needs a majority of the nodes that vote. With 0, it outlives all nodes.
     pub voters: u64,
     /// With 1, each node keeps its raft log through a restart, as with `--data-dir`. Planned stops imply this.
@@ -159,6 +163,8 @@ impl Options {
         let mut of_mqtt = Rng::stream(seed, "mqtt options");
         let has_mqtt = plain.groups == 0 && of_mqtt.chance(660);
         let mut of_raft = Rng::stream(seed, "raft options");
+        let mut of_fleet = Rng::stream(seed, "fleet options");
+        let is_varied = of_fleet.chance(600);
         let has_voters = of_raft.chance(500);
         Self {
             voters: has_voters.into(),
@@ -169,6 +175,8 @@ impl Options {
             mqtt_step_ms: of_mqtt.between(80, 250),
             mqtt_queue_bytes: if of_mqtt.chance(200) { 2_000 } else { plain.mqtt_queue_bytes },
             mqtt_shared: of_mqtt.chance(400).into(),
+            mqtt_varied: is_varied.into(),
+            mqtt_room_bytes: if is_varied && of_fleet.chance(400) { of_fleet.between(40_000, 200_000) } else { 0 },
             shop_every_ms: if plain.groups == 0 && rng.chance(600) { rng.between(20, 100) } else { 0 },
             // With MQTT, a second costs half as much again.
             seconds: if has_mqtt { plain.seconds * 4 / 5 } else { plain.seconds },
@@ -231,6 +239,8 @@ impl Options {
             mqtt_step_ms: 100,
             mqtt_queue_bytes: 16 << 20,
             mqtt_shared: 0,
+            mqtt_varied: 0,
+            mqtt_room_bytes: 0,
             voters: 0,
             folders: 0,
             power_every_ms: 0,
@@ -326,7 +336,7 @@ impl Options {
         Copies { replicas: small(self.replicas), min_isr: small(self.min_isr) }
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 60] {
+    fn fields(&mut self) -> [(&'static str, &mut u64); 62] {
         [
             ("nodes", &mut self.nodes),
             ("shards", &mut self.shards),
@@ -384,6 +394,8 @@ impl Options {
             ("mqtt_step_ms", &mut self.mqtt_step_ms),
             ("mqtt_queue_bytes", &mut self.mqtt_queue_bytes),
             ("mqtt_shared", &mut self.mqtt_shared),
+            ("mqtt_varied", &mut self.mqtt_varied),
+            ("mqtt_room_bytes", &mut self.mqtt_room_bytes),
             ("voters", &mut self.voters),
             ("folders", &mut self.folders),
             ("power_every_ms", &mut self.power_every_ms),
@@ -430,7 +442,7 @@ mod tests {
         let mut again = Options { seed: 7, ..Options::of(8) };
         options.to_string().split(' ').skip(1).for_each(|assignment| again.set(assignment).unwrap());
         assert_eq!(again, options);
-        assert_eq!(options.to_string().split(' ').count(), 61);
+        assert_eq!(options.to_string().split(' ').count(), 63);
         assert!(again.set("nodes").is_err() && again.set("nodes=x").is_err() && again.set("node=1").is_err());
     }
 }

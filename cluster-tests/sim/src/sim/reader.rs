@@ -252,7 +252,8 @@ impl World {
             return Err(("order", format!("vbucket {vbucket}: offset {} after {next}", message.offset)));
         }
         // With times to live, the end of the run checks the skipped offsets.
-        let is_skip = this.tag.is_none() && message.offset > next && self.options.ttl_ms == 0;
+        let has_ttls = self.options.ttl_ms > 0 || self.options.mqtt_clients > 0 && self.options.mqtt_varied > 0;
+        let is_skip = this.tag.is_none() && message.offset > next && !has_ttls;
         if is_skip && !self.checks.are_records(VBucketId(vbucket), next, message.offset) {
             let words = format!("vbucket {vbucket}: offset {} after {next}", message.offset);
             return Err(("no silent skip", words));

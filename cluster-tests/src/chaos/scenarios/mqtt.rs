@@ -68,7 +68,15 @@ async fn inject_faults(arena: &mut Arena) -> Result<(), HarnessError> {
 
 /// Runs the clients until they have come to rest after `calm`. Their windows bound the channels.
 async fn drive(seed: u64, addresses: Vec<String>, mut calm: oneshot::Receiver<()>) -> (MqttCoverage, Violations) {
-    let mut fleet = Fleet::new(FleetSetup { seed, clients: CLIENTS, root: ROOT, has_jobs: true, is_traced: false });
+    let mut fleet = Fleet::new(FleetSetup {
+        seed,
+        clients: CLIENTS,
+        root: ROOT,
+        has_jobs: true,
+        is_varied: true,
+        has_permissions: false,
+        is_traced: false,
+    });
     fleet.note_fault();
     let addresses: Vec<_> = addresses.iter().collect();
     let mut rng = Rng::stream(seed, "mqtt");

@@ -3,7 +3,7 @@
 //! **Invariant:** no error quotes the content of a file.
 
 use broky_net::token::token_in;
-use jsonwebtoken::jwk::{Jwk, PublicKeyUse};
+use jsonwebtoken::jwk::{Jwk, KeyOperations, PublicKeyUse};
 use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind};
 use ring::agreement::{self, ECDH_P256, ECDH_P384, EphemeralPrivateKey, UnparsedPublicKey, agree_ephemeral};
 use serde_json::Value;
@@ -12,8 +12,9 @@ const SECRET_BYTES_MIN: usize = 32;
 const RSA_BYTES_MIN: usize = 256;
 const PEM_BEGIN: &str = "-----BEGIN ";
 
-/// Reads the keys in the text of a file. The second argument is the algorithm that the access file states.
-pub(super) type Format = fn(&str, Option<Algorithm>) -> Result<Vec<Key>, String>;
+/// Reads the keys in the text of a file. The second argument is the algorithm that the access file states. The third
+/// gets a text for each key that is not used.
+pub(super) type Format = fn(&str, Option<Algorithm>, &mut Vec<String>) -> Result<Vec<Key>, String>;
 
 #[derive(Debug)]
 pub(super) struct Key {
@@ -57,7 +58,7 @@ pub(super) fn material(key: &DecodingKey) -> &[u8] {
     }
 }
 
-pub(super) fn secret(text: &str, algorithm: Option<Algorithm>) -> Result<Vec<Key>, String> {
+pub(super) fn secret(text: &str, algorithm: Option<Algorithm>, _: &mut Vec<String>) -> Result<Vec<Key>, String> {
     let secret = token_in(text);
     // With a public key as the secret, any reader of that key could sign.
     if secret.contains(PEM_BEGIN) || secret.contains("\"kty\"") {
@@ -69,7 +70,7 @@ pub(super) fn secret(text: &str, algorithm: Option<Algorithm>) -> Result<Vec<Key
     Ok(vec![Key::new(DecodingKey::from_secret(secret.as_bytes()).map_err(|_| "the file is empty")?, algorithm)?])
 }
 
-pub(super) fn public(text: &str, algorithm: Option<Algorithm>) -> Result<Vec<Key>, String> {
+pub(super) fn public(text: &str, algorithm: Option<Algorithm>, unused: &mut Vec<String>) -> Result<Vec<Key>, String> {
     const INVALID: &str = "this is no whole public key in PEM form";
     if text.contains("PRIVATE KEY-----") {
         return Err("this is a private key: `openssl pkey -pubout` prints its public key".to_owned());
@@ -83,19 +84,68 @@ pub(super) fn public(text: &str, algorithm: Option<Algorithm>) -> Result<Vec<Key
     };
     // The further certificates of a chain belong to CAs, which must not sign tokens.
     let blocks_max = if text.contains("CERTIFICATE-----") { 1 } else { usize::MAX };
-    text.split_once(PEM_BEGIN).ok_or(INVALID)?.1.split(PEM_BEGIN).take(blocks_max).map(key).collect()
+    let blocks = text.split_once(PEM_BEGIN).ok_or(INVALID)?.1.split(PEM_BEGIN);
+    for (number, _) in (1..).zip(blocks.clone()).skip(blocks_max) {
+        unused
+            .push(format!("key {number} is not used, because only the first one counts in a file with a certificate"));
+    }
+    blocks.take(blocks_max).map(key).collect()
 }
 
 /// Skips the keys of other kinds and for other purposes (RFC 7517, section 5).
-pub(super) fn jwks(text: &str, algorithm: Option<Algorithm>) -> Result<Vec<Key>, String> {
+pub(super) fn jwks(text: &str, algorithm: Option<Algorithm>, unused: &mut Vec<String>) -> Result<Vec<Key>, String> {
     let set: Value = serde_json::from_str(text).map_err(|error| format!("this is no whole JSON document: {error}"))?;
-    let key = |value: &Value| {
-        let jwk: Jwk = serde_json::from_value(value.clone()).ok()?;
-        let own = jwk.common.key_algorithm.map(Algorithm::try_from).transpose().ok()?;
-        let key = Key::new(DecodingKey::from_jwk(&jwk).ok()?, own.or(algorithm)).ok()?;
-        let signs = matches!(jwk.common.public_key_use, None | Some(PublicKeyUse::Signature));
-        (signs && algorithm.is_none_or(|it| it == key.algorithm)).then_some(Key { id: jwk.common.key_id, ..key })
-    };
-    let keys: Vec<_> = set.get("keys").and_then(Value::as_array).into_iter().flatten().filter_map(key).collect();
-    if keys.is_empty() { Err("`keys` has no key for signatures with a usable algorithm".to_owned()) } else { Ok(keys) }
+    let mut keys = Vec::new();
+    for (number, value) in (1..).zip(set.get("keys").and_then(Value::as_array).into_iter().flatten()) {
+        match web_key(value, algorithm) {
+            Ok(key) => keys.push(key),
+            Err(reason) => unused.push(format!("key {number} is not used: {reason}")),
+        }
+    }
+    if keys.is_empty() {
+        let first = unused.first().map_or(String::new(), |reason| format!("; {reason}"));
+        return Err(format!("`keys` has no key for signatures with a usable algorithm{first}"));
+    }
+    Ok(keys)
+}
+
+fn web_key(value: &Value, stated: Option<Algorithm>) -> Result<Key, String> {
+    let jwk: Jwk = serde_json::from_value(value.clone()).map_err(|_| "its type or a field is unknown")?;
+    let has_other_use = !matches!(jwk.common.public_key_use, None | Some(PublicKeyUse::Signature));
+    // A secret that signs also verifies.
+    let is_for_signatures = |it: &KeyOperations| matches!(it, KeyOperations::Verify | KeyOperations::Sign);
+    if has_other_use || jwk.common.key_operations.as_ref().is_some_and(|all| !all.iter().any(is_for_signatures)) {
+        return Err("its `use` or `key_ops` is not for signatures".to_owned());
+    }
+    let own = jwk.common.key_algorithm.map(Algorithm::try_from).transpose();
+    let own = own.map_err(|_| "its `alg` is not for signatures, or is unknown")?;
+    if own.zip(stated).is_some_and(|(own, stated)| own != stated) {
+        return Err("its `alg` differs from the table's `algorithm`".to_owned());
+    }
+    let key = Key::new(DecodingKey::from_jwk(&jwk).map_err(|_| "its numbers are invalid")?, own.or(stated))?;
+    Ok(Key { id: jwk.common.key_id, ..key })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn each_key_of_a_set_is_used_or_reported() {
+        let key = |field: &str, value: Value| json!({"kty": "oct", "k": "A".repeat(44), field: value});
+        let keys = [
+            key("use", json!("sig")),
+            key("use", json!("enc")),
+            key("key_ops", json!(["encrypt", "wrapKey"])),
+            key("alg", json!("RSA-OAEP")),
+            key("k", json!("AAAA")),
+            json!({"kty": "new"}),
+        ];
+        let mut unused = Vec::new();
+        assert_eq!(jwks(&json!({"keys": keys}).to_string(), None, &mut unused).unwrap().len(), 1);
+        let numbers: Vec<_> = unused.iter().map(|reason| reason.split(' ').nth(1).unwrap()).collect();
+        assert_eq!(numbers, ["2", "3", "4", "5", "6"], "{unused:?}");
+    }
 }

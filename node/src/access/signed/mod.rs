@@ -1,7 +1,7 @@
 //! Signed tokens (JWT): the credentials that a backend gives to its end users.
 //!
 //! A table `[signed.NAME]` of the access file names the trusted keys, and the permissions of their tokens. A token only
-//! fills in claims ([`template`]). It cannot name a permission, a key file or an algorithm of its own.
+//! fills in claims ([`super::template`]). It cannot name a permission, a key file or an algorithm of its own.
 //!
 //! **Invariant:** no error and no user name quotes a part of a token.
 //!
@@ -9,8 +9,8 @@
 
 mod crypto;
 mod keys;
-mod template;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -21,14 +21,17 @@ use broky_proto::error::TOKEN_EXPIRED_REASON;
 use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, AlgorithmFamily, EncodingKey, Header, Validation};
 use serde::Deserialize;
+use serde_json::Value;
 
 use self::keys::{Format, Key, material};
-use self::template::{Claims, Templates, claim};
 use super::files::Files;
 use super::limit::{Limit, Meters};
+use super::rules::warn_of_wildcards;
+use super::template::{Claims, Lists, Templates, claim, find};
 use super::user::{Grant, User, id_of};
 
-const TOKEN_BYTES_MAX: usize = 8 << 10;
+/// A token must fit into the 16 KiB of headers that HTTP/2 takes, together with the other ones.
+const TOKEN_BYTES_MAX: usize = 14 << 10;
 /// The allowances for wrong clocks: a token is valid for this long after `exp`, and before `nbf`.
 const AFTER_EXPIRY_SECONDS: f64 = 5.0;
 const BEFORE_START_SECONDS: u64 = 30;
@@ -48,6 +51,10 @@ pub(super) struct Table {
     push: Vec<String>,
     subscribe: Vec<String>,
     groups: Vec<String>,
+    read: Vec<String>,
+    write: Vec<String>,
+    deny: Vec<String>,
+    require: BTreeMap<String, Value>,
     limit: Option<toml::Value>,
     pub(super) retained_max: Option<toml::Value>,
 }
@@ -67,6 +74,8 @@ pub(super) struct Signer {
     keys: Vec<(Key, [u8; 32])>,
     audience: Option<String>,
     issuer: Option<String>,
+    /// For some claims: the value that each must have, or a list of such values.
+    required: BTreeMap<String, Value>,
     templates: Templates,
     meters: Option<Arc<Meters>>,
     complaints: Arc<LogLimit>,
@@ -77,7 +86,7 @@ pub(super) fn is_signed(token: &[u8]) -> bool {
     token.split(|byte| *byte == b'.').count() == 3
 }
 
-/// The user of a token, by the first table whose key, audience and issuer fit. This can take milliseconds.
+/// The user of a token, by the first table whose key, audience, issuer and required claims fit. This can take milliseconds.
 pub(super) fn verify<'a>(signers: impl Iterator<Item = &'a Signer>, token: &[u8]) -> Result<User, String> {
     if token.len() > TOKEN_BYTES_MAX {
         return Err(format!("the token has more than {TOKEN_BYTES_MAX} bytes"));
@@ -90,7 +99,10 @@ pub(super) fn verify<'a>(signers: impl Iterator<Item = &'a Signer>, token: &[u8]
             continue;
         }
         match jsonwebtoken::decode(token, &key.key, &signer.validation(key)).map_err(|error| error.into_kind()) {
-            Ok(verified) => return signer.user(&verified.claims, *fingerprint),
+            Ok(verified) => match signer.unmet_claim(&verified.claims) {
+                None => return signer.user(&verified.claims, *fingerprint),
+                Some(name) => mismatch = Some(format!("the token's claim {name} lacks the required value")),
+            },
             Err(ErrorKind::InvalidSignature) => unverified = "no trusted key has made the token's signature",
             Err(error) => mismatch = mismatch.or_else(|| Some(describe(&error))),
         }
@@ -99,14 +111,29 @@ pub(super) fn verify<'a>(signers: impl Iterator<Item = &'a Signer>, token: &[u8]
 }
 
 impl Signer {
-    /// `earlier` is the same table before this reload. With an unchanged limit, its subjects keep their meters.
-    pub(super) fn new(name: &str, table: &Table, earlier: Option<&Self>, files: &mut Files) -> Result<Self, String> {
+    /// `earlier` is the same table before this reload. With an unchanged limit, its subjects keep their meters. `others` are
+    /// as in [`Templates::parse`].
+    pub(super) fn new(
+        name: &str,
+        table: &Table,
+        earlier: Option<&Self>,
+        others: &[String],
+        files: &mut Files,
+    ) -> Result<Self, String> {
         crypto::install();
-        let Table { audience, issuer, push, subscribe, groups, .. } = table;
+        let Table { audience, issuer, push, subscribe, groups, read, write, deny, require, .. } = table;
+        let lists = Lists { push, subscribe, groups, topics: [read, write, deny] };
+        warn_of_wildcards(&format!("signed.{name}"), push, subscribe, files);
+        if let Some((claim, _)) =
+            require.iter().find(|(_, wanted)| items_of(wanted).iter().any(|it| it.is_object() || it.is_array()))
+        {
+            return Err(format!("require: {claim} needs a value or a list; put the name of a nested claim in quotes"));
+        }
         let limit = table.limit.as_ref().map(Limit::parse).transpose()?;
         let known = earlier.and_then(|it| it.meters.clone()).filter(|meters| Some(meters.limit) == limit);
+        let templates = Templates::parse(&lists, others)?;
         let with_fingerprint = |key: Key| {
-            let settings = format!("{:?}", (name, key.algorithm, audience, issuer, push, subscribe, groups, limit));
+            let settings = format!("{:?}", (name, key.algorithm, audience, issuer, &templates, require, limit));
             let fingerprint = sha256(&[settings.as_bytes(), material(&key.key)].concat());
             (key, fingerprint)
         };
@@ -115,7 +142,8 @@ impl Signer {
             keys: table.keys(files)?.into_iter().map(with_fingerprint).collect(),
             audience: audience.clone(),
             issuer: issuer.clone(),
-            templates: Templates::parse([push, subscribe, groups])?,
+            required: require.clone(),
+            templates,
             meters: known.or_else(|| limit.map(|limit| Arc::new(Meters::new(limit)))),
             complaints: Arc::default(),
         })
@@ -124,6 +152,19 @@ impl Signer {
     /// Whether this table still has the key and the settings with which a token was verified.
     pub(super) fn upholds(&self, grant: &Grant) -> bool {
         self.keys.iter().any(|(_, fingerprint)| *fingerprint == grant.fingerprint)
+    }
+
+    /// The name of all users of this table.
+    pub(super) fn user_name(&self) -> String {
+        format!("a user of {}", self.table)
+    }
+
+    /// The first required claim that has none of its values. A claim that is a list must contain one of them.
+    fn unmet_claim(&self, claims: &Claims) -> Option<&str> {
+        let is_met = |name, wanted| {
+            find(claims, name).is_some_and(|it| items_of(it).iter().any(|it| items_of(wanted).contains(it)))
+        };
+        self.required.iter().find(|(name, wanted)| !is_met(name, wanted)).map(|(name, _)| name.as_str())
     }
 
     /// All subjects as one user, for the limit of retained values.
@@ -139,6 +180,9 @@ impl Signer {
         let mut claims = Claims::from_iter([("exp".to_owned(), unix_time().saturating_add(lifetime).as_secs().into())]);
         for (name, value) in [("aud", &self.audience), ("iss", &self.issuer)] {
             claims.extend(value.clone().map(|value| (name.to_owned(), value.into())));
+        }
+        for (name, wanted) in &self.required {
+            claims.extend(items_of(wanted).first().map(|value| (name.clone(), value.clone())));
         }
         claims.extend(stated.iter().cloned().map(|(name, value)| (name, value.into())));
         let key = EncodingKey::from_secret(material(&secret.key));
@@ -172,24 +216,26 @@ impl Signer {
         let subject = claim(claims, "sub")?;
         let [push, subscribe, groups] = self.templates.fill(claims)?;
         Ok(User {
-            name: format!("a user of {}", self.table),
+            name: self.user_name(),
             id: id_of(&self.table),
+            subject: Some(id_of(&format!("{}\0{subject}", self.table))),
             push,
             subscribe,
             groups,
             is_admin: false,
             meter: self.meters.as_ref().map(|meters| meters.of(&subject)),
             complaints: self.complaints.clone(),
-            grant: Some(Grant {
-                expires: Instant::now() + left,
-                fingerprint,
-                subject: id_of(&format!("{}\0{subject}", self.table)),
-            }),
+            grant: Some(Grant { expires: Instant::now() + left, fingerprint }),
+            ..User::default()
         })
     }
 }
 
 impl Table {
+    pub(super) fn key_lists(&self) -> [&[String]; 5] {
+        [&self.push, &self.subscribe, &self.read, &self.write, &self.deny]
+    }
+
     fn keys(&self, files: &mut Files) -> Result<Vec<Key>, String> {
         let fields: [(_, _, Format); 3] = [
             ("secret_file", &self.secret_file, keys::secret),
@@ -206,13 +252,18 @@ impl Table {
             for (path, number) in paths.iter().zip(1..) {
                 // A path that does not exist may be the secret itself.
                 let text = files.read(path).map_err(|error| format!("file {number} of {field}: {error}"))?;
-                keys.extend(
-                    format(&text, self.algorithm).map_err(|error| format!("{field} {}: {error}", path.display()))?,
-                );
+                let place = format!("{field} {}", path.display());
+                let mut unused = Vec::new();
+                keys.extend(format(&text, self.algorithm, &mut unused).map_err(|error| format!("{place}: {error}"))?);
+                unused.iter().for_each(|reason| files.warn(format!("{place}: {reason}")));
             }
         }
         if keys.is_empty() { Err("give secret_file, public_key_file or jwks_file".to_owned()) } else { Ok(keys) }
     }
+}
+
+fn items_of(value: &Value) -> &[Value] {
+    value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice)
 }
 
 fn describe(error: &ErrorKind) -> String {

@@ -179,7 +179,7 @@ fn record_mqtt(stats: &broky_mqtt::Stats) {
     gauge("broky_mqtt_connections_open", stats.connections as u64).help("MQTT connections now.");
     gauge("broky_mqtt_persistent_sessions", stats.persistent_sessions as u64).help(
         "Persistent MQTT sessions that this node hosts. Rising steadily: clients do not reuse their ids; lower \
-         --mqtt-session-max.",
+         --mqtt-session-max, or use `broky mqtt delete`.",
     );
     gauge("broky_mqtt_memory_bytes", stats.heap_bytes as u64).help(
         "Memory of MQTT sessions, their filters and their queues. High: /mqtt/sessions lists the largest queues.",
@@ -198,6 +198,12 @@ fn record_mqtt(stats: &broky_mqtt::Stats) {
     }
     counter("broky_mqtt_connections_failed_total", stats.faults)
         .help("MQTT connections that this node has ended or refused. Rising: read the causes in the log.");
+    gauge("broky_mqtt_stored_bodies", stats.stored_bodies as u64).help(
+        "Large messages that this node stores once for the MQTT sessions of all nodes. High: `broky mqtt` lists the largest queues.",
+    );
+    counter("broky_mqtt_unretained_wills_total", stats.unretained_wills).help(
+        "Wills that were published but not retained, because the retained values are full. Rising: remove values, or raise --memory.",
+    );
     counter("broky_mqtt_wills_total", stats.wills)
         .help("Wills that this node has published. Rising fast: MQTT clients lose their connections.");
 }

@@ -2,7 +2,8 @@
 
 import { SPAN_SECONDS, showChart } from "./chart.js";
 import { $, badIf, fill, fillTable, make, swatch } from "./dom.js";
-import { age, byName, bytes, bytesOf, count, exact, some } from "./format.js";
+import { age, byName, bytesOf, count, some } from "./format.js";
+import { SESSION_COLUMNS } from "./sessions.js";
 
 const COLORS = 8;
 const STATES = { alive: "alive", fenced: "dead", evicted: "dead, replaced", unknown: "unknown" };
@@ -119,18 +120,7 @@ function showSubscribers({ slowest, groups }) {
 function showSessions({ mqtt }) {
   $("mqtt").hidden = !mqtt?.sessions.length;
   if ($("mqtt").hidden) return;
-  fillTable($("sessions"), [
-    ["Client id", (session) => session.client_id, "name"],
-    ["State", (session) => session.is_connected ? "connected" : "offline"],
-    ["Kind", (session) => session.is_persistent ? "persistent" : "clean"],
-    ["Filters", (session) => exact(session.filters)],
-    ["Queued", (session) => exact(session.queued_messages)],
-    ["In flight", (session) => exact(session.in_flight_messages)],
-    ["Memory", (session) => bytes(session.bytes)],
-    ["Unreported losses", (session) => badIf(session.unreported_losses > 0, count(session.unreported_losses))],
-    ["User", (session) => session.user, "text"],
-    ["Node", (session) => session.node, "text"],
-  ], mqtt.sessions);
+  fillTable($("sessions"), SESSION_COLUMNS, mqtt.sessions);
   const totals = `${some(mqtt.connections, "connection")} and ${some(mqtt.persistent_sessions, "persistent session")}`;
   fill($("sessions-note"), mqtt.silent.length ? `${totals}, without those of ${mqtt.silent.join(", ")}` : totals);
 }

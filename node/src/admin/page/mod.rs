@@ -18,7 +18,7 @@ struct File {
 }
 
 /// The path of each file, and the file.
-const FILES: [(&str, File); 12] = [
+const FILES: [(&str, File); 13] = [
     ("/", File { kind: "text/html; charset=utf-8", text: include_str!("page.html") }),
     ("/page.css", File { kind: "text/css; charset=utf-8", text: include_str!("page.css") }),
     ("/page.js", script(include_str!("page.js"))),
@@ -31,6 +31,7 @@ const FILES: [(&str, File); 12] = [
     ("/groups.js", script(include_str!("groups.js"))),
     ("/jobs.js", script(include_str!("jobs.js"))),
     ("/messages.js", script(include_str!("messages.js"))),
+    ("/sessions.js", script(include_str!("sessions.js"))),
 ];
 
 /// The routes of the page's files.

@@ -1,6 +1,7 @@
 // Fetches /overview each second, and shows the view that the URL's fragment names:
 // `#/` for the cluster, `#/groups/NAME` for one group, `#/messages?pattern=P&from=F` for messages.
 // `#/jobs?group=NAME&state=S&from=ID` shows a page of jobs, and `#/jobs?group=NAME&name=N` the job with a name.
+// `#/sessions?prefix=P&user=U&offline_seconds=S` shows MQTT sessions, and `#/sessions?client=ID` those with a client id.
 
 import { Denied, get, onLogin } from "./api.js";
 import { showCluster } from "./cluster.js";
@@ -10,6 +11,7 @@ import { age, byName, some } from "./format.js";
 import { sampleGroups, showGroup, showGroups, troubles, waiting } from "./groups.js";
 import { showJobs } from "./jobs.js";
 import { showMessages } from "./messages.js";
+import { showSessions } from "./sessions.js";
 
 const EVERY_MS = 1000, PATIENCE_MS = 2500;
 /** The verdict names at most this many groups. */
@@ -24,6 +26,7 @@ function route() {
   // Names of groups have no characters that need an encoding.
   if (path.startsWith("/groups/")) return { view: "group", name: path.slice("/groups/".length) };
   if (path === "/jobs") return { view: "jobs", query: new URLSearchParams(query) };
+  if (path === "/sessions") return { view: "sessions", query: new URLSearchParams(query) };
   return path === "/messages" ? { view: "messages", query: new URLSearchParams(query) } : { view: "cluster" };
 }
 
@@ -67,11 +70,12 @@ function show() {
 
 function navigate() {
   const { view, query } = route();
-  for (const other of ["cluster", "group", "jobs", "messages"]) $(`${other}-view`).hidden = other !== view;
+  for (const other of ["cluster", "group", "jobs", "messages", "sessions"]) $(`${other}-view`).hidden = other !== view;
   for (const link of document.querySelectorAll("nav a")) link.setAttribute("aria-current", link.dataset.view === view);
   scrollTo(0, 0);
   if (view === "messages") showMessages(query);
   if (view === "jobs") showJobs(query);
+  if (view === "sessions") showSessions(query);
   show();
 }
 

@@ -20,6 +20,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use broky_group::{GroupName, Round};
+use broky_mqtt::{Remedy, Selection};
 use broky_proto::id::{Member, Token, VBucketId};
 use broky_ring::map::Node;
 use bytes::Bytes;
@@ -38,7 +39,7 @@ use super::json::{
 use crate::topology::leaders;
 use crate::worker::{HeldLog, Lag, ReaderReport, Sought, ToWorker, WorkerStats};
 
-/// A request to one node. Each variant asks for a report about that node, except `DeleteGroup` and `Round`.
+/// A request to one node. Each variant asks for a report about that node, except `DeleteGroup`, `EndMqttSessions` and `Round`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Question {
@@ -50,6 +51,10 @@ pub(crate) enum Question {
     Groups,
     /// The largest MQTT sessions of the node.
     MqttSessions,
+    /// The largest of some MQTT sessions.
+    FindMqttSessions(Selection),
+    /// Disconnect or delete the selected sessions of the node's hosts.
+    EndMqttSessions(Selection, Remedy),
     /// Delete the group of this name, which the node coordinates.
     DeleteGroup(String),
     /// Renew the allowances for the asking node's groups, and report the room for backlogs.
@@ -127,7 +132,14 @@ impl Admin {
             Question::Groups => encode(&self.own_groups(false).await?),
             Question::MqttSessions => {
                 let workers = self.ask_workers(ToWorker::Stats).await?;
-                encode(&self.own_mqtt_sessions(&workers, mqtt::SESSIONS_MAX).await?)
+                encode(&self.own_mqtt_sessions(&workers, Selection::default(), mqtt::SESSIONS_MAX).await?)
+            }
+            Question::FindMqttSessions(selection) => {
+                let workers = self.ask_workers(ToWorker::Stats).await?;
+                encode(&self.own_mqtt_sessions(&workers, selection, mqtt::SESSIONS_MAX).await?)
+            }
+            Question::EndMqttSessions(selection, remedy) => {
+                encode(&self.end_own_mqtt_sessions(selection, remedy).await?)
             }
             Question::DeleteGroup(name) => encode(&self.delete_own_group(GroupName::new(&name).ok()?).await),
             Question::Round(round) => encode(&self.answer_round(round).await?),
@@ -170,7 +182,7 @@ impl Admin {
             lag_messages_max: lag.messages_max,
             lag_seconds_max: lag.seconds_max,
             slowest,
-            mqtt: Some(self.own_mqtt_sessions(&workers, SLOWEST_MAX).await?),
+            mqtt: Some(self.own_mqtt_sessions(&workers, Selection::default(), SLOWEST_MAX).await?),
             history: self.journal.history.lock().unwrap_or_else(PoisonError::into_inner).points(),
             events,
             more_events,

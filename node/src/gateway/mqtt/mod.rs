@@ -15,8 +15,9 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 
 use self::pump::Pump;
 pub(super) use self::websocket::WebSocket;
-use super::sniff::{Replayed, dismiss};
+use super::sniff::{HTTP1_STALL_MAX, Replayed, dismiss};
 use super::{FIRST_REQUEST_TIMEOUT, REFUSAL_TIME, Room};
+use crate::access::Credential;
 use crate::client_memory::Purpose;
 use crate::worker::{Connection, Session};
 
@@ -26,9 +27,15 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const NO_ROOM: Fault = Reason::BUSY.because("the node or the user has no room for another connection");
 
 /// A socket, with or without TLS and WebSocket.
-pub(super) trait Transport: AsyncRead + AsyncWrite + Unpin + Send {}
+pub(super) trait Transport: AsyncRead + AsyncWrite + Unpin + Send {
+    fn socket(&self) -> &Replayed;
+}
 
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Transport for T {}
+impl Transport for Replayed {
+    fn socket(&self) -> &Replayed {
+        self
+    }
+}
 
 /// Whether a client needs TLS or a token, because it may be a foreign web page.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -80,14 +87,19 @@ async fn begin(
     };
     let accepted = async {
         let (connect, bytes) = decode_connect(&unread).map_err(|(_, fault)| fault)?.ok_or(NO_ROOM)?;
-        let session = log_in(connection, &connect, proof).await?;
-        Ok((session.arrival(), session.mqtt(&connect).await?, bytes))
+        // The port can end this wait, so that a flood of wrong passwords keeps no other client out.
+        let logged_in = permit.first_request(CONNECT_TIMEOUT, log_in(connection, &connect, proof)).await;
+        let (session, credential) = logged_in.ok_or(NO_ROOM)??;
+        Ok((session.arrival(), session.mqtt(&connect, credential).await?, bytes, connect.keep_alive_s))
     };
-    let (arrival, call, bytes) = accepted.await.map_err(|fault: Fault| {
+    let (arrival, call, bytes, keep_alive_s) = accepted.await.map_err(|fault: Fault| {
         connection.note_mqtt_fault(fault);
         refusal(version_of(&unread), fault.reason)
     })?;
     permit.note_request();
+    // A device may be out of reach for as long as its keep-alive allows. The call fails only for a broken socket.
+    let silence_max = Duration::from_millis(u64::from(keep_alive_s) * 1_500);
+    let _ = stream.socket().limit_stall(if keep_alive_s == 0 { silence_max } else { silence_max.max(HTTP1_STALL_MAX) });
     unread.advance(bytes);
     Ok(Box::new(Pump::new(call, arrival, unread)))
 }
@@ -107,7 +119,7 @@ async fn read_connect(connection: &Connection, stream: &mut dyn Transport) -> Op
     Some(unread)
 }
 
-async fn log_in(connection: &Connection, connect: &Connect<'_>, proof: Proof) -> Result<Session, Fault> {
+async fn log_in(connection: &Connection, connect: &Connect<'_>, proof: Proof) -> Result<(Session, Credential), Fault> {
     // A password with control characters is no token, but it must not count as a missing one.
     let bearer = |token: &[u8]| {
         HeaderValue::from_bytes(&[b"Bearer ", token].concat()).unwrap_or(HeaderValue::from_static("Bearer ?"))
@@ -117,8 +129,11 @@ async fn log_in(connection: &Connection, connect: &Connect<'_>, proof: Proof) ->
     if proof == Proof::Required && !connection.has_proof(&headers) {
         return Err(Reason::NOT_AUTHORIZED.because("the header Host has no name of this node: see --allow-host"));
     }
-    connection.session(&headers).await.map_err(|refusal| match (refusal.code == ErrorCode::Unauthenticated, token) {
-        (true, Some(_)) => Reason::BAD_PASSWORD.because("the password is no valid token"),
+    let session = connection.mqtt_session(connect.user_name.zip(token), &headers).await;
+    session.map_err(|refusal| match (refusal.code == ErrorCode::Unauthenticated, token) {
+        (true, Some(_)) => {
+            Reason::BAD_PASSWORD.because("the password is neither that of the user name, nor a valid token")
+        }
         (true, None) => {
             Reason::NOT_AUTHORIZED.because("the client has no token as its password, and no known certificate")
         }

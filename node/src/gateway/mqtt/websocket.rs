@@ -50,6 +50,12 @@ impl<'a> WebSocket<'a> {
     }
 }
 
+impl super::Transport for WebSocket<'_> {
+    fn socket(&self) -> &Replayed {
+        &self.socket.stream
+    }
+}
+
 impl AsyncRead for WebSocket<'_> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let Self { protocol, socket, unread } = self.get_mut();

@@ -4,6 +4,7 @@
 mod actions;
 mod links;
 mod notes;
+mod traffic;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -13,13 +14,16 @@ use std::task::Waker;
 use std::time::Duration;
 
 use atomic_refcell::{AtomicRef, AtomicRefCell};
-use broky_mqtt::{Broker, ConnectionId, LinkId, Node, SessionReport, Settings, Ticket};
+use broky_group::Support;
+use broky_mqtt::{Broker, Cluster, ConnectionId, Figures, LinkId, Node, Selection, SessionReport, Settings, Ticket};
+use broky_proto::id::UserId;
 use broky_records::WorkerAddress;
 use broky_shard::ShardConfig;
 use bytes::Bytes;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 
+pub(crate) use self::traffic::Traffic;
 use super::records::RecordsDriver;
 use super::{Worker, WorkerConfig};
 use crate::mqtt_host::ShardNode;
@@ -36,6 +40,7 @@ pub(super) struct Mqtt {
     /// The credit of a member bounds its requests.
     calls: AtomicRefCell<BTreeMap<Ticket, mpsc::UnboundedSender<Bytes>>>,
     links: AtomicRefCell<BTreeMap<LinkId, Served>>,
+    traffic: Arc<Traffic>,
 }
 
 /// A task that works when the broker asks for it.
@@ -59,6 +64,7 @@ impl Mqtt {
             packet_bytes_max: config.message_bytes_max,
             queue_bytes_max: config.mqtt_queue_bytes_max,
             session_expiry_max: config.mqtt_session_max,
+            order: config.mqtt_order.clone(),
         });
         Self {
             broker: broker.into(),
@@ -67,6 +73,7 @@ impl Mqtt {
             records: RecordsDriver::new(),
             calls: AtomicRefCell::default(),
             links: AtomicRefCell::default(),
+            traffic: config.mqtt_traffic.clone(),
         }
     }
 
@@ -76,13 +83,6 @@ impl Mqtt {
 
     pub(super) fn broker(&self) -> AtomicRef<'_, Broker> {
         self.broker.borrow()
-    }
-
-    pub(super) fn sessions(&self, max: usize) -> Vec<SessionReport> {
-        let mut sessions: Vec<_> = self.broker().sessions().collect();
-        sessions.sort_by_key(|session| Reverse(session.bytes));
-        sessions.truncate(max);
-        sessions
     }
 
     /// Sets the task that serves a connection.
@@ -105,7 +105,9 @@ impl Driver {
         let _reading = mqtt.records.start(self.clone());
         let mut timer = pin!(tokio::time::sleep(Duration::ZERO));
         let mut armed = None;
+        let worker = usize::from(self.0.id().0);
         loop {
+            mqtt.traffic.publish(worker, mqtt.broker().traffic());
             self.tell(Broker::turn);
             let next = mqtt.broker().next_timeout();
             if let Some(next) = next.filter(|next| armed.is_none_or(|armed| *next < armed)) {
@@ -118,6 +120,15 @@ impl Driver {
                 () = &mut timer, if armed.is_some() => armed = None,
             }
         }
+    }
+
+    /// The number of the selected sessions, and the `max` largest ones.
+    pub(super) fn sessions(&self, selection: &Selection, max: usize) -> (usize, Vec<SessionReport>) {
+        let mut sessions = self.0.mqtt.broker().sessions(self.0.cluster_time.now_ns(), selection);
+        let count = sessions.len();
+        sessions.sort_by_key(|session| Reverse(session.bytes));
+        sessions.truncate(max);
+        (count, sessions)
     }
 
     pub(super) fn handle_map(&self) {
@@ -138,13 +149,33 @@ impl Driver {
         let mut broker = mqtt.broker.borrow_mut();
         let shard = shard.read();
         let map = peers.borrowed_map();
-        let node =
-            ShardNode { shard: MappedShard(&shard, &map), now: peers.now(), cluster_ns: &|| cluster_time.now_ns() };
+        let node = ShardNode {
+            shard: &MappedShard(&shard, &map),
+            map: &map,
+            cluster: self,
+            now: peers.now(),
+            cluster_ns: &|| cluster_time.now_ns(),
+        };
         let result = input(&mut broker, &node);
         if broker.has_work() {
             mqtt.has_work.notify_one();
         }
         result
+    }
+}
+
+impl Cluster for Driver {
+    /// Queues and stored bodies belong to the same release.
+    fn knows_bodies(&self) -> bool {
+        self.0.hub.knows_queues() == Support::All
+    }
+
+    fn figures(&self) -> Figures {
+        self.0.mqtt.traffic.figures()
+    }
+
+    fn removed_for(&self, user: (UserId, &str)) -> Option<Duration> {
+        self.0.clients.access.removed_for(user)
     }
 }
 

@@ -12,8 +12,13 @@ static FAULTS: LazyLock<LogLimitPerCause> = LazyLock::new(LogLimitPerCause::defa
 static OTHERS: LazyLock<LogLimitPerCause> = LazyLock::new(LogLimitPerCause::default);
 
 /// The ends of connections that need no operator.
-const USUAL: [Reason; 4] =
-    [Reason::SHUTTING_DOWN, Reason::KEEP_ALIVE_TIMEOUT, Reason::TAKEN_OVER, Reason::MAXIMUM_CONNECT_TIME];
+const USUAL: [Reason; 5] = [
+    Reason::ADMINISTRATIVE_ACTION,
+    Reason::SHUTTING_DOWN,
+    Reason::KEEP_ALIVE_TIMEOUT,
+    Reason::TAKEN_OVER,
+    Reason::MAXIMUM_CONNECT_TIME,
+];
 
 pub(super) fn log(note: Note) {
     let now = Instant::now();
@@ -30,6 +35,9 @@ pub(super) fn log(note: Note) {
         Note::WillRejected(client, reason) if OTHERS.is_due(now, "will") => {
             tracing::warn!(client, reason = reason.0, "the will of an MQTT client is rejected");
         }
+        Note::WillNotRetained(client) if OTHERS.is_due(now, "unretained will") => {
+            tracing::warn!(client, "the retained values are full, so the will of an MQTT client is not retained");
+        }
         Note::Unreadable(host, record) if OTHERS.is_due(now, "record") => {
             tracing::error!(%host, record, "a record of MQTT sessions cannot be read, and is ignored");
         }
@@ -40,6 +48,7 @@ pub(super) fn log(note: Note) {
         | Note::Lost(..)
         | Note::SameId(_)
         | Note::WillRejected(..)
+        | Note::WillNotRetained(_)
         | Note::Unreadable(..)
         | Note::Retries(_) => {
             tracing::debug!(?note, "MQTT");

@@ -22,7 +22,12 @@ const JITTER: Duration = Duration::from_millis(20);
 impl Session {
     /// Makes a call on the jobs of a group. Dropping the future ends a take.
     pub(crate) async fn jobs(&self, request: JobsRequest) -> Result<JobsResponse, Refusal> {
-        Ok(self.ask_group(First::Jobs(self.admit(request).await?)).await?.jobs.unwrap_or_default())
+        Ok(self.jobs_with_definition(request).await?.jobs.unwrap_or_default())
+    }
+
+    /// Like [`Session::jobs`], but returns the whole response, which can have the group's definition.
+    pub(crate) async fn jobs_with_definition(&self, request: JobsRequest) -> Result<ConsumeResponse, Refusal> {
+        self.ask_group(First::Jobs(self.admit(request).await?)).await
     }
 
     /// Creates, updates or deletes a group.

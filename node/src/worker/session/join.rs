@@ -129,7 +129,7 @@ async fn join(
             let group = group_name(&join.group)?;
             access.check_join(user, &join)?;
             let name = if join.name.is_empty() { agent.to_owned() } else { join.name };
-            (group, Request::Join(Join { name, rights, ..join }))
+            (group, Request::Join(Join { name, rights, subscription: None, ..join }))
         }
         First::Jobs(jobs) => {
             let jobs = session.admit(jobs).await?;

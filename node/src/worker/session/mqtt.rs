@@ -6,13 +6,13 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 
 use broky_mqtt::codec::{Connect, Fault, Reason};
-use broky_mqtt::{ConnectionId, Input, Output};
+use broky_mqtt::{Cluster as _, ConnectionId, Input, Output, User as _};
 use broky_proto::v1::ErrorCode;
 use ring::rand::{SystemRandom, generate};
 use tokio::time::{Sleep, sleep};
 
 use super::{CallEnd, Session};
-use crate::access::MqttUser;
+use crate::access::{Credential, MqttUser};
 use crate::worker::mqtt::{Driver, Mqtt};
 
 /// Dropping this value ends the connection, as if its socket had broken.
@@ -27,7 +27,7 @@ pub(crate) struct MqttCall {
 
 impl Session {
     /// Begins a connection. The broker wakes the calling task whenever the connection has work.
-    pub(crate) async fn mqtt(self, connect: &Connect<'_>) -> Result<MqttCall, Fault> {
+    pub(crate) async fn mqtt(self, connect: &Connect<'_>, credential: Credential) -> Result<MqttCall, Fault> {
         let upgraded = self.worker.hub.await_jobs().await;
         upgraded.map_err(|_| Reason::UNAVAILABLE.because("a node is older than 0.4.0, or does not answer"))?;
         let random = || generate(&SystemRandom::new()).map(|bytes| u128::from_le_bytes(bytes.expose()));
@@ -35,8 +35,13 @@ impl Session {
             return Err(Reason::UNAVAILABLE.because("the system gives no random numbers"));
         };
         let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
-        let user = MqttUser { user: self.user.clone(), access: Some(self.worker.clients.access.clone()) };
+        let user = MqttUser::new(self.worker.clients.access.clone(), credential, &self.user, connect.client_id);
         let driver = Mqtt::of(&self.worker);
+        // An older host would not check each message.
+        if user.has_topic_rules() && !driver.knows_bodies() {
+            return Err(Reason::UNAVAILABLE
+                .because("rules for topics need 0.5.0 at all nodes, but a node is older or does not answer"));
+        }
         let id = driver.tell(|broker, node| broker.connect(node, connect, Box::new(user), [one, other]));
         self.worker.mqtt.set_waker(id, Some(waker));
         let mut call = MqttCall { end: self.call_end(), session: self, driver, id, pause: None };

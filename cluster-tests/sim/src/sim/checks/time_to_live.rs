@@ -56,7 +56,8 @@ impl TimeToLive {
             }
             let fields = Fields::scan(message).unwrap();
             let end = self.now.plus(Duration::from_millis(fields.ttl_ms.into()));
-            self.ends.entry(MessageId::of(fields.payload.of(message)).unwrap()).or_insert((end, end)).1 = end;
+            let id = MessageId::of_stored(fields.key.of(message), fields.payload.of(message), 0).unwrap();
+            self.ends.entry(id).or_insert((end, end)).1 = end;
         }
     }
 
@@ -83,7 +84,8 @@ impl TimeToLive {
 
     /// Checks a message that a node has withheld. Returns false for a message without a time to live.
     pub(super) fn check_withheld(&self, id: MessageId, horizon: Timestamp) -> Result<bool, Broken> {
-        match self.ends.get(&id) {
+        // The id of an MQTT message has its offset, which is unknown when a shard gets it.
+        match self.ends.get(&if id.is_of_group() { MessageId { sequence: 0, ..id } } else { id }) {
             Some((end, _)) if *end > horizon => {
                 Err((RULE, format!("{id:?} is withheld at least {:?} before it expires", end.since(horizon))))
             }

@@ -205,7 +205,8 @@ impl Judge<'_, '_> {
                 self.view.arrivals.push(job);
             }
             if new.has_body && new.is_saved && old.is_none_or(|old| !old.is_saved) {
-                self.view.saving.push((self.group.batches().0, place));
+                // Until a coordinator has committed a batch, an uncommitted removal of its predecessor can still win.
+                self.view.saving.push((self.group.batches().0.max(1), place));
             }
             if new.is_replaced && old.is_some_and(|old| !old.is_replaced) && !self.is_ordered(&job) {
                 return Err(("exits", format!("no request has replaced {job:?}")));
@@ -275,7 +276,7 @@ impl Judge<'_, '_> {
             },
             Step::Flushed(_) if job.facts.deletion.is_some() => Exit::Deleted,
             _ if self.has_given_way(job) => Exit::NextRun,
-            _ if self.is_ordered(job) => Exit::Replaced,
+            _ if self.is_ordered(job) || self.has_earlier_successor(job) => Exit::Replaced,
             Step::Flushed(_) => Exit::Dropped,
             _ => Exit::Lost,
         }
@@ -289,6 +290,13 @@ impl Judge<'_, '_> {
         let is_next = |other: &Glance| other.offset > job.glance.offset && self.job(other).facts.name == job.facts.name;
         let has_cause = job.stage == Stage::Running || job.stage == Stage::Dead && self.is_full();
         job.facts.run.is_some() && has_cause && self.view.jobs.iter().any(is_next)
+    }
+
+    /// Whether a run with the same content has taken the due time of a run that a member has returned.
+    fn has_earlier_successor(&self, job: &Job) -> bool {
+        let Some((content, due_ms)) = job.facts.run else { return false };
+        let is_earlier = |other: &Glance| self.job(other).facts.run.is_some_and(|it| it.0 == content && it.1 < due_ms);
+        self.view.jobs.iter().filter(|other| other.offset > job.glance.offset).any(is_earlier)
     }
 
     fn is_full(&self) -> bool {

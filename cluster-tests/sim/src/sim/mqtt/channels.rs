@@ -2,14 +2,15 @@
 
 use broky_group::{GroupName, vbucket_of};
 use broky_mqtt::codec::decode_connect;
-use broky_mqtt::{ConnectionId, LinkId, Rights, Ticket, User};
+use broky_mqtt::{ConnectionId, LinkId, Ticket};
 use broky_proto::error::Refusal;
-use broky_proto::id::{Member, UserId};
+use broky_proto::id::Member;
 use broky_proto::v1::ErrorCode;
 use broky_records::WorkerAddress;
 use bytes::Bytes;
 
-use crate::mqtt::{SocketId, USER};
+use super::node::{Reader, rights_of};
+use crate::mqtt::SocketId;
 use crate::sim::groups::Call;
 use crate::sim::inbox::{Sender, ToWorker};
 use crate::sim::streams::{Item, Kind, Party, Side, StreamId};
@@ -32,8 +33,6 @@ pub(super) struct Socket {
     unread: Vec<u8>,
     is_blocked: bool,
 }
-
-struct Unrestricted;
 
 impl World {
     pub(super) fn dial_host(&mut self, at: WorkerId, link: LinkId, WorkerAddress { member, worker }: WorkerAddress) {
@@ -122,7 +121,8 @@ impl World {
             if socket.connection.is_none()
                 && let Some((connect, bytes)) = decode_connect(&socket.unread).unwrap()
             {
-                socket.connection = Some(broker.connect(node, &connect, Box::new(Unrestricted), [id.0.into(); 2]));
+                let user = Box::new(Reader(node.user(&rights_of(connect.user_name))));
+                socket.connection = Some(broker.connect(node, &connect, user, [id.0.into(); 2]));
                 socket.unread.drain(..bytes);
             }
             if let Some(connection) = socket.connection {
@@ -150,27 +150,5 @@ impl World {
                 (false, false) => return,
             }
         }
-    }
-}
-
-impl User for Unrestricted {
-    fn identity(&self) -> (UserId, &str) {
-        USER
-    }
-
-    fn may_push(&self, _: &[u8]) -> bool {
-        true
-    }
-
-    fn may_subscribe(&self, _: &[u8]) -> bool {
-        true
-    }
-
-    fn may_join(&self, _: &str) -> bool {
-        true
-    }
-
-    fn rights(&self) -> Rights {
-        Rights { subscribe: vec!["*".to_owned()], groups: vec!["*".to_owned()] }
     }
 }

@@ -15,6 +15,7 @@ use broky_shard::Shard;
 use bytes::Bytes;
 
 use super::channels::Socket;
+use super::node::{Crowded, Versions};
 use crate::sim::metadata::CLUSTER;
 use crate::sim::records;
 use crate::sim::streams::{Item, Side, StreamId};
@@ -23,6 +24,7 @@ use crate::sim::world::{Event, World};
 
 /// The shortest wait for a turn. Other inputs can arrive meanwhile.
 const TURN_MIN: Duration = Duration::from_micros(20);
+const UPGRADE_TIME: Duration = Duration::from_secs(3);
 
 pub(in crate::sim) struct Driver {
     pub(super) broker: Broker,
@@ -46,6 +48,7 @@ impl World {
             packet_bytes_max: 1 << 20,
             queue_bytes_max: usize::try_from(self.options.mqtt_queue_bytes).unwrap(),
             session_expiry_max: Duration::from_secs(7 * 86_400),
+            order: Vec::new(),
         };
         self.worker_mut(at).mqtt.get_or_insert_with(|| Driver {
             broker: Broker::new(settings),
@@ -69,11 +72,18 @@ impl World {
     ) -> T {
         let now = self.clock(at);
         let cluster_ns = self.cluster_clock(at);
+        // Full memory is a fault like others, and ends with them.
+        let share_bytes =
+            usize::try_from(self.options.mqtt_room_bytes).ok().filter(|it| *it > 0 && !self.nemesis.is_calm);
+        // With some seeds, the first messages are stored as in a cluster with an older node.
+        let knows_bodies =
+            !self.options.seed.is_multiple_of(4) || self.schedule.now().since(Timestamp(0)) > UPGRADE_TIME;
         let node = &mut self.nodes[at.node];
         let worker = &mut node.process.as_mut().unwrap().workers[usize::from(at.shard)];
         let Driver { broker, turn_at, .. } = worker.mqtt.as_mut().unwrap();
-        let shard = MappedShard(&worker.shard, &worker.map);
-        let result = input(broker, &ShardNode { shard, now, cluster_ns: &|| cluster_ns });
+        let shard = &Crowded { shard: MappedShard(&worker.shard, &worker.map), share_bytes };
+        let cluster = &Versions { knows_bodies };
+        let result = input(broker, &ShardNode { shard, map: &worker.map, cluster, now, cluster_ns: &|| cluster_ns });
         let next = if broker.has_work() || !broker.actions().is_empty() { Some(now) } else { broker.next_timeout() };
         let next = next.map(|next| self.schedule.now().plus(node.clock.takes(next.since(now)).max(TURN_MIN)));
         if let Some(next) = next.filter(|next| turn_at.is_none_or(|known| *next < known)) {
@@ -129,7 +139,7 @@ impl World {
                 driver.links.remove(&link).into_iter().for_each(|(id, side)| self.close(id, side, false))
             }
             Action::Note(Note::Lost(client_id, loss)) => self.mqtt.fleet.note_loss(&client_id, loss),
-            Action::Note(note @ (Note::Unreadable(..) | Note::WillRejected(..))) => {
+            Action::Note(note @ (Note::Unreadable(..) | Note::WillRejected(..) | Note::WillNotRetained(_))) => {
                 self.fail("mqtt loss", format!("{at}: {note:?}"))
             }
             Action::Note(Note::Closed(..) | Note::SameId(_) | Note::Retries(_)) => {}

@@ -3,10 +3,12 @@
 
 mod channels;
 mod driver;
+mod node;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use broky_mqtt::{Selection, Stats};
 use broky_proto::time::Timestamp;
 
 pub(super) use self::channels::Channel;
@@ -34,7 +36,19 @@ impl Mqtt {
         let seed = options.seed;
         let clients = usize::try_from(options.mqtt_clients).unwrap();
         let has_jobs = options.mqtt_shared > 0;
-        let mut fleet = Fleet::new(FleetSetup { seed, clients, root: ROOT, has_jobs, is_traced: how.words > 0 });
+        let is_varied = options.mqtt_varied > 0;
+        let mut fleet = Fleet::new(FleetSetup {
+            seed,
+            clients,
+            root: ROOT,
+            has_jobs,
+            is_varied,
+            has_permissions: is_varied,
+            is_traced: how.words > 0,
+        });
+        if options.mqtt_room_bytes > 0 {
+            fleet.note_full_memory();
+        }
         // These options can delay a frame or a map beyond the broker's time limits.
         if options.stalls_per_mille + options.link_bytes_per_ms + options.lost_per_mille > 0 {
             fleet.note_fault();
@@ -57,10 +71,16 @@ impl World {
     /// One reason why the run cannot end yet.
     pub(super) fn unrest_of_mqtt(&self) -> Option<Broken> {
         let workers = self.nodes.iter().flat_map(|node| &node.process).flat_map(|process| &process.workers);
-        let mut sessions = workers.flat_map(|worker| &worker.mqtt).flat_map(|driver| driver.broker.sessions());
+        let brokers = workers.flat_map(|worker| &worker.mqtt).map(|driver| &driver.broker);
         self.mqtt.fleet.unrest().or_else(|| {
-            let busy = sessions.find(|it| it.is_connected && it.queued_messages + it.in_flight_messages > 0)?;
-            Some(("mqtt rest", format!("{busy:?}")))
+            let mut sessions = brokers.clone().flat_map(|broker| broker.sessions(0, &Selection::default()));
+            if let Some(busy) = sessions.find(|it| it.is_connected && it.queued_messages + it.in_flight_messages > 0) {
+                return Some(("mqtt rest", format!("{busy:?}")));
+            }
+            let mut all = Stats::default();
+            brokers.for_each(|broker| all += broker.stats());
+            (all.stored_bodies > all.body_references)
+                .then(|| ("mqtt rest", format!("a body has no reference: {all:?}")))
         })
     }
 

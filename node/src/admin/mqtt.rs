@@ -1,0 +1,50 @@
+//! The routes with which an operator finds, disconnects and deletes MQTT sessions.
+
+use std::sync::Arc;
+
+use axum::extract::{RawQuery, State};
+use broky_mqtt::{Remedy, Selection};
+use http::StatusCode;
+
+use super::Admin;
+use super::routes::{Answer, query_value};
+
+const PARAMETERS: [&str; 4] = ["client", "prefix", "user", "offline_seconds"];
+
+type Asked = (State<Arc<Admin>>, RawQuery);
+
+pub(super) async fn list((State(admin), RawQuery(query)): Asked) -> Answer {
+    match parse(&query.unwrap_or_default()) {
+        Ok(selection) => Answer::json(&admin.all_mqtt_sessions(selection).await),
+        Err(reason) => Answer::text(StatusCode::BAD_REQUEST, reason),
+    }
+}
+
+pub(super) async fn end(remedy: Remedy, (State(admin), RawQuery(query)): Asked) -> Answer {
+    let query = query.unwrap_or_default();
+    // A mistyped parameter must not widen the selection.
+    let is_known = |pair: &str| pair.split_once('=').is_some_and(|(name, _)| PARAMETERS.contains(&name));
+    if !query.split('&').all(is_known) {
+        let reason = format!("select the sessions with at least one of {}, and nothing else", PARAMETERS.join(", "));
+        return Answer::text(StatusCode::BAD_REQUEST, reason);
+    }
+    match parse(&query) {
+        Ok(selection) => Answer::json(&admin.end_all_mqtt_sessions(selection, remedy).await),
+        Err(reason) => Answer::text(StatusCode::BAD_REQUEST, reason),
+    }
+}
+
+fn parse(query: &str) -> Result<Selection, String> {
+    let text = |name: &str| match query_value(query, name).map(String::from_utf8) {
+        None => Ok(None),
+        Some(Ok(text)) if !text.is_empty() => Ok(Some(text)),
+        Some(_) => Err(format!("{name} must be a text in UTF-8, and not empty")),
+    };
+    let seconds = text("offline_seconds")?.map(|text| text.parse()).transpose();
+    Ok(Selection {
+        client: text("client")?,
+        prefix: text("prefix")?,
+        user: text("user")?,
+        offline_seconds: seconds.map_err(|_| "offline_seconds must be a whole number")?,
+    })
+}
