@@ -31,7 +31,7 @@ fn product_files(folder: &Path) -> Vec<PathBuf> {
 }
 
 fn spells_system_key(file: &Path) -> bool {
-    let text = std::fs::read_to_string(file).unwrap();
+    let text = std::fs::read_to_string(file).unwrap().replace("pub(super) mod tests {", "mod tests {");
     let product = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
     product.lines().any(|line| !line.trim_start().starts_with("//") && line.contains("!system"))
 }

@@ -10,6 +10,8 @@ use broky_cluster_tests::wait::in_time;
 use broky_cluster_tests::with_one_and_three_workers;
 use broky_ring::member::Copies;
 use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::TcpStream;
 
 with_one_and_three_workers!(
     pushed_bytes_reach_both_kinds_of_subscriber_unchanged,
@@ -19,6 +21,8 @@ with_one_and_three_workers!(
     stream_that_resumes_too_late_gets_one_exact_gap,
     stream_has_no_id_before_all_values,
     stopping_node_ends_the_stream_with_its_position,
+    quiet_stream_has_the_heartbeats_that_it_asks_for,
+    take_names_the_ack_deadline,
     request_gets_its_reply_or_the_cause,
     routes_also_work_over_http2,
 );
@@ -173,6 +177,30 @@ async fn stopping_node_ends_the_stream_with_its_position(workers: u16) {
     assert_eq!((&end["type"], &end["code"], &end["retry"]), (&json!("end"), &json!("SHUTTING_DOWN"), &json!(true)));
     assert_ne!(stream.last_id, first_id);
     assert_eq!(stream.next().await, None);
+}
+
+async fn quiet_stream_has_the_heartbeats_that_it_asks_for(workers: u16) {
+    let node = TestNode::start(workers);
+    assert_eq!(call(node.address(), &format!("GET {ALL}&heartbeat_ms=999"), "", "").await.status, 400);
+    let mut stream = TcpStream::connect(node.address()).await.unwrap();
+    stream.write_all(format!("GET {ALL}&heartbeat_ms=1000 HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
+    let mut lines = BufReader::new(stream).lines();
+    let two_heartbeats = async {
+        for _ in 0..2 {
+            while lines.next_line().await.unwrap().unwrap() != r#"{"type":"heartbeat"}"# {}
+        }
+    };
+    // Without the parameter, two heartbeats take 27 s.
+    tokio::time::timeout(Duration::from_secs(20), two_heartbeats).await.unwrap();
+}
+
+async fn take_names_the_ack_deadline(workers: u16) {
+    let node = TestNode::start(workers);
+    for line in ["POST /v1/groups/q/create?queue=true&ack_deadline_ms=7000", "POST /v1/groups/q/enqueue"] {
+        assert_eq!(call(node.address(), line, "", "").await.status, 200, "{line}");
+    }
+    let taken = call(node.address(), "POST /v1/groups/q/take", "", "").await.json();
+    assert_eq!(taken["ack_deadline_ms"], 7000, "{taken}");
 }
 
 async fn request_gets_its_reply_or_the_cause(workers: u16) {

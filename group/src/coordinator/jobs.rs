@@ -270,7 +270,9 @@ impl JobCalls {
             response.gaps.push(encode_gap(vbucket, group.progress().position(vbucket).unwrap_or_default().0, gap));
             group.confirm_gap(Session { member: TAKERS, epoch: group.epoch() }, vbucket, gap.from..gap.to);
         }
-        respond(cx, call, &ConsumeResponse { jobs: Some(response), ..ConsumeResponse::default() });
+        // A taker needs the ack deadline to extend its jobs in time.
+        let definition = (is_take && !response.jobs.is_empty()).then(|| definition(group));
+        respond(cx, call, &ConsumeResponse { jobs: Some(response), definition, ..ConsumeResponse::default() });
     }
 
     fn remove_taker(&mut self, call: CallId) -> bool {

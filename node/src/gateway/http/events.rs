@@ -33,8 +33,11 @@ const EVENT_STREAM: &str = "text/event-stream";
 const EVENTS: &str = "text/event-stream; charset=utf-8";
 /// Makes a browser reconnect after one second, instead of three to five.
 const RETRY: &str = "retry: 1000\n";
-/// A quiet stream sends something after this many heartbeats. Proxies close a connection that is silent for a minute.
+/// By default, a quiet stream sends something after this many heartbeats. Proxies close a connection that is silent for
+/// a minute.
 const QUIET_HEARTBEATS_MAX: u8 = 15;
+/// A subscription gets a heartbeat at least this often.
+const HEARTBEAT_MS: u32 = 1000;
 /// Each heartbeat allows this many bytes of ids.
 const ID_BYTES_PER_HEARTBEAT: usize = 512;
 /// This many bytes of messages allow one byte of ids.
@@ -64,8 +67,10 @@ pub(super) async fn subscribe(
         open.name = String::from_utf8_lossy(&name).into_owned();
     }
     let start = start_of(&open, &headers, &mut query)?;
-    query.finish("pattern, partition, from, after, ids, name and token")?;
+    let quiet_heartbeats_max = quiet_heartbeats_of(&mut query)?;
+    query.finish("pattern, partition, from, after, ids, heartbeat_ms, name and token")?;
     let mut writer = Writer::new(format, Position::new(&open), matches!(start, Start::Latest(_)));
+    writer.quiet_heartbeats_max = quiet_heartbeats_max;
     if let Start::Resume(resume) = &start {
         writer.resume(resume);
     }
@@ -114,6 +119,15 @@ fn start_of(open: &v1::Open, headers: &HeaderMap, query: &mut Query) -> Result<S
         }
         None => Ok(from),
     }
+}
+
+/// The number of heartbeats that fit into the parameter `heartbeat_ms`.
+fn quiet_heartbeats_of(query: &mut Query) -> Result<u8, Failure> {
+    let Some(heartbeat_ms) = query.number::<u32>("heartbeat_ms")? else { return Ok(QUIET_HEARTBEATS_MAX) };
+    if heartbeat_ms < HEARTBEAT_MS {
+        return Err(Failure::malformed(format!("heartbeat_ms must be at least {HEARTBEAT_MS}")));
+    }
+    Ok(u8::try_from(heartbeat_ms / HEARTBEAT_MS).unwrap_or(u8::MAX).min(QUIET_HEARTBEATS_MAX))
 }
 
 impl Format {
@@ -180,6 +194,8 @@ struct Writer {
     id_debt_bytes: usize,
     /// Heartbeats since the last event.
     quiet_heartbeats: u8,
+    /// The stream sends a heartbeat of its own after this many.
+    quiet_heartbeats_max: u8,
 }
 
 impl Writer {
@@ -196,6 +212,7 @@ impl Writer {
             has_moved: false,
             id_debt_bytes: 0,
             quiet_heartbeats: 0,
+            quiet_heartbeats_max: QUIET_HEARTBEATS_MAX,
         }
     }
 
@@ -266,7 +283,7 @@ impl Writer {
         if self.has_moved && self.id_debt_bytes == 0 && !self.awaits_values {
             self.event("position", true, |_| ());
         }
-        if self.quiet_heartbeats >= QUIET_HEARTBEATS_MAX {
+        if self.quiet_heartbeats >= self.quiet_heartbeats_max {
             self.quiet_heartbeats = 0;
             self.json.raw(if self.format == Format::Events { ":\n\n" } else { "{\"type\":\"heartbeat\"}\n" });
         }

@@ -3,8 +3,8 @@
 use broky_proto::job::DUE_MS;
 use broky_proto::limits::{ERROR_BYTES_MAX, JOBS_MAX};
 use broky_proto::v1::{
-    ErrorCode, GroupAction, Job, JobState, JobsAction, JobsRequest, JobsResponse, MessagePlace, Receipt, ReceiptResult,
-    SettleKind,
+    ConsumeResponse, ErrorCode, GroupAction, Job, JobState, JobsAction, JobsRequest, JobsResponse, MessagePlace,
+    Receipt, ReceiptResult, SettleKind,
 };
 use bytes::Bytes;
 use futures_util::stream;
@@ -100,8 +100,8 @@ pub(super) async fn serve(
     let half_closed = head.extensions.get::<HalfClosed>().cloned().filter(|_| request.wait_ms > 0);
     let response = tokio::select! {
         biased;
-        response = session.jobs(request) => response?,
-        Some(()) = async { half_closed?.0.wait_for(|it| *it).await.ok().map(drop) } => JobsResponse::default(),
+        response = session.jobs_with_definition(request) => response?,
+        Some(()) = async { half_closed?.0.wait_for(|it| *it).await.ok().map(drop) } => ConsumeResponse::default(),
     };
     let mut chunks = chunks(action, response).peekable();
     let first = chunks.next().unwrap_or_default();
@@ -118,15 +118,20 @@ pub(crate) fn parse_selection(group: String, action: JobsAction, query: &str) ->
 }
 
 /// The JSON of a response.
-pub(crate) fn chunks(
-    action: JobsAction,
-    JobsResponse { jobs, gaps, next, count, .. }: JobsResponse,
-) -> impl Iterator<Item = Bytes> {
+pub(crate) fn chunks(action: JobsAction, response: ConsumeResponse) -> impl Iterator<Item = Bytes> {
+    let JobsResponse { jobs, gaps, next, count, .. } = response.jobs.unwrap_or_default();
     let mut json = Json::default();
     json.raw("{");
     let mut end = Some("]}\n");
     match action {
-        JobsAction::Take => json.gaps(&gaps).raw(",\"jobs\":["),
+        JobsAction::Take => {
+            // An older coordinator sends no definition.
+            let options = response.definition.unwrap_or_default().options;
+            if let Some(deadline_ms) = options.get("ack_deadline_ms").and_then(|text| text.parse::<u64>().ok()) {
+                json.field("ack_deadline_ms", &deadline_ms);
+            }
+            json.gaps(&gaps).raw(",\"jobs\":[")
+        }
         JobsAction::List | JobsAction::Get => {
             json.field("next", &next.map(|it| format!("{}:{}", it.vbucket, it.offset))).raw(",\"jobs\":[")
         }

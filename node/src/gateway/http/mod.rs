@@ -50,7 +50,7 @@ pub(super) const PREFIX: &str = "/v1/";
 
 /// The path, the type and the text of each file. Files need no identity, and no cluster.
 const FILES: [(&str, &str, &str); 2] = [
-    ("/v1/broky.js", "text/javascript; charset=utf-8", include_str!("broky.js")),
+    ("/v1/broky.js", "text/javascript; charset=utf-8", include_str!("../../../../clients/typescript/broky.js")),
     ("/v1/openapi.json", JSON, include_str!("openapi.json")),
 ];
 

@@ -1,0 +1,108 @@
+// These tests cover the cases that only Go has, with a stand-in for a node. scripts/check/clients uses real nodes.
+package broky
+
+import (
+	"context"
+	"errors"
+	"io"
+	"io/fs"
+	"net/http"
+	"net/http/httptest"
+	"path"
+	"strings"
+	"testing"
+	"time"
+)
+
+func clientOf(t *testing.T, node http.HandlerFunc) *Client {
+	server := httptest.NewServer(node)
+	t.Cleanup(server.Close)
+	client, err := New(Options{Servers: []string{server.URL}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return client
+}
+
+// settlementOf runs one job whose handler has this result. It returns the verb and the delay that the node gets.
+func settlementOf(t *testing.T, result error) string {
+	settled := make(chan string, 1)
+	client := clientOf(t, func(w http.ResponseWriter, r *http.Request) {
+		if verb := path.Base(r.URL.Path); verb != "take" {
+			settled <- strings.TrimSpace(verb + " " + r.URL.Query().Get("delay_ms"))
+		}
+		io.WriteString(w, `{"jobs":[{"receipt":"r"}],"ack_deadline_ms":30000}`)
+	})
+	ctx, stop := context.WithCancel(context.Background())
+	defer stop()
+	handler := func(context.Context, *Job) error {
+		stop()
+		return result
+	}
+	if err := client.Work(ctx, "mail", handler, WorkOptions{OnError: func(error, *Job) {}}); err != nil {
+		t.Fatal(err)
+	}
+	return <-settled
+}
+
+func TestErrOfCommittedOutcomeMatchesNothing(t *testing.T) {
+	var committed Outcome
+	if Is(committed.Err, CodeBacklogFull) || errors.Is(committed.Err, context.Canceled) {
+		t.Error("a nil error matches")
+	}
+}
+
+func TestNilPointerAsErrorFailsOnlyItsJob(t *testing.T) {
+	if got := settlementOf(t, (*fs.PathError)(nil)); got != "nack" {
+		t.Errorf("the node gets %q", got)
+	}
+}
+
+func TestVerdictWithHugeDelayGetsTheLongestOne(t *testing.T) {
+	if got := settlementOf(t, Postpone(60*24*time.Hour)); got != "postpone 4294967295" {
+		t.Errorf("the node gets %q", got)
+	}
+}
+
+func TestVerdictWithPastDelayWaitsNoLonger(t *testing.T) {
+	for result, expected := range map[error]string{
+		Postpone(-time.Second): "postpone", RetryAfter(-time.Second, nil): "nack 1", RetryAfter(0, nil): "nack 1",
+	} {
+		if got := settlementOf(t, result); got != expected {
+			t.Errorf("the node gets %q instead of %q", got, expected)
+		}
+	}
+}
+
+func TestNegativeDelayIsNone(t *testing.T) {
+	client := clientOf(t, func(w http.ResponseWriter, r *http.Request) {
+		body, _ := io.ReadAll(r.Body)
+		if request := r.URL.String() + string(body); strings.Contains(request, "delay_ms") {
+			t.Errorf("the node gets %s", request)
+		}
+		w.WriteHeader(http.StatusBadRequest)
+	})
+	client.Enqueue(context.Background(), "mail", nil, JobOptions{Delay: -time.Second})
+	client.Push(context.Background(), Message{Key: "mail", Delay: -time.Second})
+}
+
+func TestValuesOfEarlierSubscriptionAreResetInNewCluster(t *testing.T) {
+	client := clientOf(t, func(w http.ResponseWriter, r *http.Request) {
+		if r.Header.Get("Last-Event-ID") != "" {
+			http.Error(w, `{"code":"FOREIGN_CLUSTER"}`, http.StatusConflict)
+			return
+		}
+		w.Header().Set("Content-Type", "application/x-ndjson")
+		io.WriteString(w, `{"type":"ready"}`+"\n"+`{"type":"latest","id":"new"}`+"\n")
+	})
+	subscription, err := client.Subscribe(context.Background(), SubscribeOptions{Patterns: []string{"*"}, From: Latest, After: "old"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer subscription.Close()
+	first, _ := subscription.Next()
+	second, _ := subscription.Next()
+	if first.Gap == nil || !second.Reset {
+		t.Errorf("the events are %+v and %+v", first, second)
+	}
+}

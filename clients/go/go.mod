@@ -1,0 +1,3 @@
+module broky
+
+go 1.22

@@ -1,0 +1,100 @@
+package broky
+
+import (
+	"context"
+	"net/url"
+	"strings"
+	"time"
+)
+
+// QueueOptions are the options of a new queue. A zero field has its default.
+type QueueOptions struct {
+	// AckDeadline is how long a silent worker keeps a job. Default: 30 s.
+	AckDeadline time.Duration
+	// MaxAttempts is the number of failures before a job becomes a dead letter. Default: 20.
+	MaxAttempts int
+	// Backoff and BackoffMax are the first and the longest wait before a retry. Default: 1 s and 1 h.
+	Backoff, BackoffMax time.Duration
+	// BacklogMax is the size of the queue, in bytes.
+	BacklogMax int64
+	// Rate is the most deliveries a second.
+	Rate float64
+	// KeyAffinity keeps the jobs of each partition in order.
+	KeyAffinity bool
+}
+
+// JobOptions configure [Client.Enqueue].
+type JobOptions struct {
+	// Name identifies the job. While a job has the name, the queue ignores others with it.
+	Name string
+	// Replace replaces the job with this name instead.
+	Replace bool
+	// Window keeps the name in use for this time, also when the job ends sooner.
+	Window time.Duration
+	// Delay or Due make the job wait. A negative Delay is none.
+	Delay time.Duration
+	Due   time.Time
+	// Every or Cron repeat a named job. Zone is the time zone of Cron. Default: UTC.
+	Every      time.Duration
+	Cron, Zone string
+	// Key, Partition, Headers, TTL and Priority are as in a [Message]. The default key is the name of the queue.
+	Key, Partition string
+	Headers        map[string]string
+	TTL            time.Duration
+	Priority       int
+	// Create creates a missing queue.
+	Create bool
+}
+
+// Enqueued is the result of [Client.Enqueue].
+type Enqueued struct {
+	// Outcome is "added", or for a name that is in use "ignored" or "replaced".
+	Outcome string `json:"outcome"`
+	ID      string `json:"id"`
+}
+
+// CreateQueue creates a queue if it is missing. It fails when the queue exists with other values of the stated options.
+func (c *Client) CreateQueue(ctx context.Context, queue string, options QueueOptions) error {
+	q := query{}.set("queue", true).set("ack_deadline_ms", options.AckDeadline).set("max_attempts", options.MaxAttempts)
+	q.set("backoff_ms", options.Backoff).set("backoff_max_ms", options.BackoffMax)
+	q.set("backlog_max", options.BacklogMax).set("rate", options.Rate)
+	if options.KeyAffinity {
+		q.set("mode", "key_affinity")
+	}
+	return c.do(ctx, request{path: pathOf(queue, "create"), query: q})
+}
+
+// Enqueue adds a job to a queue, and waits for its commit. A full queue fails at once, with [CodeBacklogFull].
+func (c *Client) Enqueue(ctx context.Context, queue string, payload []byte, options JobOptions) (Enqueued, error) {
+	q := query{}.set("name", options.Name).set("replace", options.Replace).set("window_ms", options.Window)
+	q.set("delay_ms", max(options.Delay, 0)).set("due_ms", options.Due)
+	q.set("every_ms", options.Every).set("cron", options.Cron).set("zone", options.Zone)
+	q.set("key", options.Key).set("partition", options.Partition).set("ttl_ms", options.TTL).set("priority", options.Priority)
+	q.set("create", options.Create)
+	for name, value := range options.Headers {
+		if strings.Contains(name, "=") {
+			return Enqueued{}, malformed("the name of the header %q must not have =", name)
+		}
+		q["header"] = append(q["header"], name+"="+value)
+	}
+	return c.order(ctx, pathOf(queue, "enqueue"), q, payload)
+}
+
+// Cancel removes the job with this name, and ends its schedule. The outcome is "cancelled", "stopped", "running" or
+// "missing". Only "cancelled" means that no worker has had the job.
+func (c *Client) Cancel(ctx context.Context, queue, name string) (string, error) {
+	result, err := c.order(ctx, pathOf(queue, "cancel"), query{}.set("name", name), nil)
+	return result.Outcome, err
+}
+
+func (c *Client) order(ctx context.Context, path string, q query, body []byte) (Enqueued, error) {
+	var result Enqueued
+	err := c.asProducer(ctx, 1, func(ctx context.Context, p *producer) error {
+		return c.do(ctx, request{path: path, query: p.numbers(q), body: body, accept: into(&result)})
+	})
+	return result, err
+}
+
+func pathOf(queue, verb string) string {
+	return "groups/" + url.PathEscape(queue) + "/" + verb
+}

@@ -1,0 +1,1148 @@
+// The client of broky for TypeScript and JavaScript. It is the npm package, and each node serves it at /v1/broky.js.
+// docs/typescript.md describes it. After a change, run `tsc` in this folder, which writes broky.d.ts.
+//
+// The client uses the HTTP API, so any node answers any request. It only chooses a node, and repeats requests safely.
+// A subscription uses fetch, because EventSource can neither renew a token nor change its server.
+
+const HEARTBEAT_MS = 1000;
+const SILENCE_MS = 3000; // a node that misses three heartbeats counts as frozen
+const OLD_SILENCE_MS = 35_000; // a node before 0.5.0 sends something only every 15 s
+const ATTEMPT_MS = 3000; // the first wait for an answer; it grows when all servers are this slow
+const OPEN_MS = 12_000; // a node confirms or rejects a subscription within 10 s
+const PAUSE_MIN_MS = 200;
+const PAUSE_MAX_MS = 3000;
+const TIMEOUT_MS = 30_000;
+const TIMEOUT_MAX_MS = 100_000; // a queue recognises a repeated request for two minutes
+const POLL_MS = 2000; // short, because a stopping worker waits for its poll, and a frozen node never ends one
+const EXTEND_MAX_MS = 5000; // an update of the group can shorten its ack deadline
+const OLD_DEADLINE_MS = 3000; // a guess, for a node that does not name the ack deadline
+const DELAY_MAX_MS = 2 ** 32 - 1; // of a settlement: 49 days
+const TAKE_MAX = 10_000;
+const PRODUCERS_MAX = 32; // a vbucket remembers 1,024 producers of all clients
+
+/**
+ * A text, which is sent as UTF-8, or bytes.
+ * @typedef {string | Uint8Array} Payload
+ */
+
+/**
+ * A token, or a function that returns a fresh one. The client calls the function again when a node refuses the token.
+ * @typedef {string | (() => string | Promise<string>)} Token
+ */
+
+/**
+ * A message or a value, as the HTTP API has it. Bytes that are not UTF-8 are in the fields that end with `_base64`.
+ * @typedef {object} Message
+ * @property {"message" | "value"} [type] In a subscription: `value` for the retained values at its start.
+ * @property {string} [key]
+ * @property {string} [key_base64]
+ * @property {string} [partition]
+ * @property {string} [partition_base64]
+ * @property {string} [payload] `textOf` and `bytesOf` read both forms.
+ * @property {string} [payload_base64]
+ * @property {Record<string, string>} [headers]
+ * @property {Record<string, string>} [headers_base64]
+ * @property {number} vbucket
+ * @property {string} offset A text, because JavaScript rounds large numbers.
+ * @property {number} time_ms When the leader stored the message, in Unix milliseconds.
+ * @property {boolean} [retain]
+ * @property {number} [ttl_ms]
+ * @property {number} [priority]
+ */
+
+/**
+ * The value of a key. Its offset is its version.
+ * @typedef {Pick<Message, "payload" | "payload_base64" | "offset">} Value
+ */
+
+/**
+ * Messages or jobs are missing.
+ * @typedef {object} Gap
+ * @property {"gap"} type
+ * @property {string} reason `SLOW`, `EVICTED`, `LOST`, `NEW_CLUSTER` (all nodes have lost their data) or `UNSPECIFIED`.
+ * @property {number | null} messages At most so many. Null when unknown.
+ * @property {{ vbucket: number, from: string, to: string }[]} ranges
+ */
+
+/**
+ * The result of pushing one message.
+ * @typedef {object} Outcome
+ * @property {"committed" | "rejected" | "unknown"} outcome
+ * @property {boolean} [duplicate] An earlier attempt has stored the message. Then `vbucket` and `offset` can be missing.
+ * @property {number} [vbucket]
+ * @property {string} [offset]
+ * @property {string} [code]
+ * @property {string} [cause]
+ * @property {string} [reason]
+ * @property {boolean} [retry]
+ */
+
+/**
+ * @typedef {object} ClientOptions
+ * @property {string | URL | (string | URL)[]} [servers] URLs of nodes or proxies; `host:port` means http. Default:
+ *   BROKY_SERVER, the server of this module, or 127.0.0.1:7400.
+ * @property {Token} [token] Default: BROKY_TOKEN.
+ * @property {number} [timeoutMs] How long a call retries: 1 to 100,000. Default: 30,000.
+ */
+
+/**
+ * @typedef {object} PushOptions
+ * @property {string} [partition] Messages of one partition keep their order. Default: the key.
+ * @property {Record<string, string>} [headers]
+ * @property {number} [ttlMs] The time to live.
+ * @property {number} [delayMs] Groups deliver the message after this time.
+ * @property {number} [dueMs] Groups deliver the message at this Unix time.
+ * @property {number} [priority] For groups: 0 (default) to 9. Higher ones go first.
+ */
+
+/**
+ * @typedef {object} ValueOptions
+ * @property {string} [partition] Default: the key.
+ * @property {Record<string, string>} [headers]
+ * @property {number} [ttlMs] The time to live.
+ * @property {boolean} [announceExpiry] Pushes an empty message when the value expires.
+ * @property {boolean} [ifAbsent] Writes only if the key has no value.
+ * @property {string} [ifOffset] Writes only if the value has this offset.
+ */
+
+/**
+ * @typedef {object} JobOptions
+ * @property {string} [name] While a job has this name, the queue ignores others with the name.
+ * @property {boolean} [replace] Replaces the job with this name instead.
+ * @property {number} [windowMs] Keeps the name in use for this time, also when the job ends sooner.
+ * @property {number} [everyMs] Repeats a named job at this interval.
+ * @property {string} [cron] Repeats a named job at these times.
+ * @property {string} [zone] The time zone of `cron`. Default: UTC.
+ * @property {string} [key] Default: the name of the queue.
+ * @property {boolean} [create] Creates a missing queue.
+ */
+
+/**
+ * @typedef {object} QueueOptions
+ * @property {number} [ackDeadlineMs] How long a silent worker keeps a job. Default: 30,000.
+ * @property {number} [maxAttempts] Failures before a job becomes a dead letter. Default: 20.
+ * @property {number} [backoffMs] The wait after the first failure. Default: 1,000.
+ * @property {number} [backoffMaxMs] The longest wait before a retry. Default: an hour.
+ * @property {number} [backlogMax] The size of the queue, in bytes.
+ * @property {number} [rate] The most deliveries a second.
+ * @property {"round_robin" | "key_affinity"} [mode] `key_affinity` keeps the jobs of each partition in order.
+ */
+
+/**
+ * @typedef {object} JobFields
+ * @property {string} id
+ * @property {number} attempt The number of deliveries, with this one and without postponed ones.
+ * @property {string} [name]
+ * @property {number} [due_ms] The due time of a schedule's run.
+ * @property {AbortSignal} signal Aborts when the worker has lost the job, so that another worker can run it.
+ * @property {(delayMs?: number) => void} nack After the handler, the job has failed, and is retried after this delay.
+ *   Default: the backoff of the queue.
+ * @property {(delayMs?: number) => void} postpone After the handler, the job waits for this delay, and uses no attempt.
+ * @property {(error: string) => void} deadLetter After the handler, the job is a dead letter.
+ */
+
+/** @typedef {Message & JobFields} Job */
+
+/**
+ * @typedef {object} WorkOptions
+ * @property {number} [concurrency] The most jobs that run at the same time. Default: 1.
+ * @property {boolean | QueueOptions} [create] Creates a missing queue, also after the cluster has lost it.
+ * @property {AbortSignal} [signal] Stops the worker. It takes no more jobs, and finishes the running ones.
+ * @property {(error: unknown, job?: Job) => unknown} [onError] A handler or a request has failed, and the worker
+ *   continues. Default: `console.error`.
+ * @property {(gap: Gap) => unknown} [onGap] The group has lost jobs. Default: `console.error`.
+ */
+
+/** @typedef {"connecting" | "live" | "closed"} State */
+
+/**
+ * @typedef {object} SubscribeOptions
+ * @property {(message: Message) => unknown} onMessage Gets each message once. The subscription awaits each call.
+ * @property {"live" | "earliest" | "latest"} [from] `latest` begins with the retained values. Default: `live`.
+ * @property {string} [after] Continues at the `id` of an earlier subscription.
+ * @property {string | string[]} [partitions] Only these partitions.
+ * @property {(gap: Gap) => unknown} [onGap] Messages are missing. Default: `console.error`.
+ * @property {() => unknown} [onReset] The stream starts afresh, so forget all values.
+ * @property {(state: State) => unknown} [onState]
+ * @property {(error: Error) => unknown} [onError] The token function has failed, or a node refuses the subscription
+ *   for good.
+ */
+
+/**
+ * @typedef {object} Subscription
+ * @property {State | undefined} state
+ * @property {string | undefined} id For `after`. It can be some seconds behind the last message.
+ * @property {() => void} close
+ */
+
+/** A refusal of a node, or the code `UNREACHABLE` when no node has answered. */
+export class BrokyError extends Error {
+  name = "BrokyError";
+
+  /** @param {{ code?: string, cause?: string, reason?: string, retry?: boolean, outcome?: string }} failure */
+  constructor({ code, cause, reason, retry, outcome }) {
+    super(reason);
+    /** A stable name, such as `DENIED`. Undefined for the error of a proxy. */
+    this.code = code;
+    /** A stable name that is more exact than the code, such as `CONDITION_FAILED`. */
+    this.cause = cause;
+    /** The node's text for people. */
+    this.reason = this.message;
+    /** Whether the same call can succeed later. */
+    this.retry = Boolean(retry);
+    /** Whether the call may have taken effect. A new call can then store its message or job a second time. */
+    this.isUnknown = outcome === "unknown";
+    /**
+     * After a push that a node has answered: the outcome of each message.
+     * @type {Outcome[] | undefined}
+     */
+    this.outcomes = undefined;
+  }
+}
+
+/**
+ * Returns a client. It sends nothing until its first call, and needs no closing.
+ * @param {ClientOptions} [options]
+ */
+export function connect(options) {
+  return new Client(options);
+}
+
+/**
+ * Calls `onMessage` once for each message, or `onGap` for missed ones, until the result's `close()` is called.
+ * Unlike `Client.subscribe`, it returns at once, and waits for a cluster without a limit.
+ * @param {string | string[]} patterns
+ * @param {SubscribeOptions & Pick<ClientOptions, "servers" | "token">} options
+ * @returns {Subscription}
+ */
+export function subscribe(patterns, options) {
+  const { servers = ownServer(), token, ...rest } = options ?? {};
+  return new Stream(new Link(servers, token), patterns, rest);
+}
+
+/**
+ * The payload as a text. Bytes that are not UTF-8 are replaced.
+ * @param {Pick<Message, "payload" | "payload_base64">} message
+ */
+export function textOf(message) {
+  return message.payload ?? new TextDecoder().decode(bytesOf(message));
+}
+
+/**
+ * The payload as bytes.
+ * @param {Pick<Message, "payload" | "payload_base64">} message
+ * @returns {Uint8Array}
+ */
+export function bytesOf({ payload, payload_base64 = "" }) {
+  if (payload !== undefined) return new TextEncoder().encode(payload);
+  return Uint8Array.from(atob(payload_base64), (character) => character.charCodeAt(0));
+}
+
+/** Each call retries at all servers until `timeoutMs`, takes effect once, and fails with a `BrokyError`. */
+export class Client {
+  #link;
+  #producers = new Producers();
+
+  /** @param {ClientOptions} [options] */
+  constructor(options = {}) {
+    const variables = /** @type {any} */ (globalThis).process?.env ?? {};
+    const {
+      servers = variables.BROKY_SERVER ? variables.BROKY_SERVER.split(",") : ownServer(),
+      token = variables.BROKY_TOKEN || undefined,
+      timeoutMs = TIMEOUT_MS,
+      ...unknown
+    } = options;
+    rejectUnknown(unknown);
+    if (!(timeoutMs >= 1 && timeoutMs <= TIMEOUT_MAX_MS)) throw new RangeError(`timeoutMs must be 1 to ${TIMEOUT_MAX_MS}`);
+    if (typeof token !== "function") checkToken(token);
+    this.#link = new Link(servers, token, timeoutMs);
+  }
+
+  /**
+   * Pushes a message, and waits for its commit. Calls that overlap have no order.
+   * @param {string} key
+   * @param {Payload} payload
+   * @param {PushOptions} [options]
+   * @returns {Promise<Outcome>}
+   */
+  async push(key, payload, options) {
+    return (await this.pushMany([{ ...options, key, payload }]))[0];
+  }
+
+  /**
+   * Pushes messages in one request of at most 4 MiB, in their order. When some fail, the error has all `outcomes`.
+   * @param {({ key: string, payload: Payload, retain?: boolean } & PushOptions & ValueOptions)[]} messages
+   * @returns {Promise<Outcome[]>}
+   */
+  async pushMany(messages) {
+    if (messages.length === 0) return [];
+    const body = JSON.stringify(messages.map(lineOf));
+    const count = messages.length;
+    const deadline = this.#link.deadline();
+    /** @type {Outcome[] | undefined} */
+    let outcomes;
+    /** @param {Answer} answer */
+    const accept = (answer) => {
+      const latest = jsonOf(answer);
+      if (!Array.isArray(latest) || latest.length !== count) throw failureOf(answer);
+      outcomes = latest.map((outcome, index) => firmer(outcomes?.[index], outcome));
+      return checkOutcomes(outcomes);
+    };
+    return this.#producers.use(count, async (query, renew) => {
+      try {
+        return await this.#link.request({ path: "push", query, body, deadline }, accept);
+      } catch (error) {
+        // A vbucket would hold later messages back, and wait for the retry of the rejected ones.
+        if (!outcomes?.every((it) => it.cause === "CONDITION_FAILED")) renew();
+        throw error instanceof BrokyError ? Object.assign(error, { outcomes }) : error;
+      }
+    });
+  }
+
+  /**
+   * Subscribes, and waits until a node has confirmed that. From then on, the subscription reconnects without a limit.
+   * @param {string | string[]} patterns
+   * @param {SubscribeOptions} options
+   * @returns {Promise<Subscription>}
+   */
+  subscribe(patterns, options) {
+    return new Promise((resolve, reject) => {
+      new Stream(this.#link, patterns, options, { resolve, reject, deadline: this.#link.deadline() });
+    });
+  }
+
+  /**
+   * Reads the value of a key. It sees every acknowledged write, unless `stale` is set.
+   * @param {string} key
+   * @param {{ partition?: string, stale?: boolean }} [options]
+   * @returns {Promise<Value | null>}
+   */
+  async value(key, options) {
+    if (!key) throw new TypeError("a key must not be empty");
+    return this.#link.request({ method: "GET", path: `values/${segmentOf(key)}`, query: options }, (answer) => {
+      const offset = answer.headers.get("etag")?.match(/\d+/)?.[0];
+      if (answer.status === 200 && offset) return { ...payloadFields(answer.bytes), offset };
+      const failure = failureOf(answer);
+      if (failure.code !== "NO_VALUE") throw failure;
+      return null;
+    });
+  }
+
+  /**
+   * Reads the values of all matching keys. The result is no snapshot.
+   * @param {string | string[]} patterns
+   * @param {{ partition?: string | string[], stale?: boolean }} [options]
+   * @returns {Promise<Message[]>}
+   */
+  async values(patterns, options) {
+    return this.#link.request({ method: "GET", path: "values", query: { ...options, pattern: patterns } }, resultOf);
+  }
+
+  /**
+   * Writes the value of a key. An empty payload removes it. A failed condition has the cause `CONDITION_FAILED`.
+   * @param {string} key
+   * @param {Payload} payload
+   * @param {ValueOptions} [options]
+   * @returns {Promise<Outcome>}
+   */
+  async setValue(key, payload, options) {
+    return (await this.pushMany([{ ...options, key, payload, retain: true }]))[0];
+  }
+
+  /**
+   * Creates a queue if it is missing. Fails when it exists with other values of the stated options.
+   * @param {string} queue
+   * @param {QueueOptions} [options]
+   * @returns {Promise<void>}
+   */
+  async createQueue(queue, options) {
+    await this.#link.request({ path: pathOf(queue, "create"), query: { ...options, queue: true } }, resultOf);
+  }
+
+  /**
+   * Adds a job to a queue, and waits for its commit. A full queue fails at once, with the code `BACKLOG_FULL`.
+   * @param {string} queue
+   * @param {Payload} payload
+   * @param {JobOptions & PushOptions} [options]
+   * @returns {Promise<{ outcome: "added" | "ignored" | "replaced", id: string }>}
+   */
+  async enqueue(queue, payload, { headers = {}, ...options } = {}) {
+    if (Object.keys(headers).some((name) => name.includes("="))) throw new TypeError("a header's name must not have =");
+    const header = Object.entries(headers).map(([name, value]) => `${name}=${value}`);
+    checkPayload(payload);
+    // The copy keeps all attempts equal when the caller reuses its buffer.
+    const body = typeof payload === "string" ? payload : new Uint8Array(payload);
+    return this.#order(pathOf(queue, "enqueue"), { ...options, header }, body);
+  }
+
+  /**
+   * Removes the job with this name, and ends its schedule. Only `cancelled` means that no worker has had the job.
+   * @param {string} queue
+   * @param {string} name
+   * @returns {Promise<"cancelled" | "stopped" | "running" | "missing">}
+   */
+  async cancel(queue, name) {
+    return (await this.#order(pathOf(queue, "cancel"), { name })).outcome;
+  }
+
+  /**
+   * Runs the handler for each job, and extends the job's deadline meanwhile. When the handler returns, the job is done.
+   * When it throws, the job is retried. The worker waits for a cluster that is down.
+   *
+   * The promise settles after the last running job: it resolves after `signal`, and rejects when a retry cannot help.
+   * @param {string} queue
+   * @param {(job: Job) => unknown} handler
+   * @param {WorkOptions} [options]
+   * @returns {Promise<void>}
+   */
+  async work(queue, handler, options = {}) {
+    await new Worker(this.#link, queue, handler, options).run();
+  }
+
+  /**
+   * @param {string} path
+   * @param {Query} query
+   * @param {BodyInit} [body]
+   */
+  #order(path, query, body) {
+    const deadline = this.#link.deadline();
+    return this.#producers.use(1, (numbers) => {
+      return this.#link.request({ path, query: { ...query, ...numbers }, body, deadline }, resultOf);
+    });
+  }
+}
+
+/** Lends producer numbers. A node recognises a repeated request by its producer, which has one request at a time. */
+class Producers {
+  /** @type {{ id?: bigint, sequence: number }[]} */
+  #idle = Array.from({ length: PRODUCERS_MAX }, () => ({ sequence: 1 }));
+  /** @type {((producer: { id?: bigint, sequence: number }) => void)[]} */
+  #waiting = [];
+
+  /**
+   * Reserves `count` sequences for one request. After `renew`, the next request gets a new producer.
+   * @template T
+   * @param {number} count
+   * @param {(numbers: Query, renew: () => void) => Promise<T>} request
+   */
+  async use(count, request) {
+    /** @type {{ id?: bigint, sequence: number }} */
+    const producer = this.#idle.pop() ?? (await new Promise((resolve) => this.#waiting.push(resolve)));
+    try {
+      producer.id ??= crypto.getRandomValues(new BigUint64Array(1))[0] | 1n;
+      return await request({ producer: producer.id, sequence: producer.sequence }, () => (producer.id = undefined));
+    } finally {
+      producer.sequence = producer.id ? producer.sequence + count : 1;
+      const next = this.#waiting.shift();
+      if (next) next(producer);
+      else this.#idle.push(producer);
+    }
+  }
+}
+
+/**
+ * Internal: the parameters of a request, with names in camel case.
+ * @typedef {Record<string, string | string[] | number | bigint | boolean | undefined>} Query
+ */
+
+/**
+ * Internal: a whole response.
+ * @typedef {{ url: string, status: number, headers: Headers, bytes: Uint8Array }} Answer
+ */
+
+/** The servers and the token. All requests go to one server until it fails. */
+class Link {
+  #turn;
+  #token;
+  #timeoutMs;
+  /** @type {string | undefined} */
+  #bearer;
+
+  /**
+   * @param {string | URL | (string | URL)[]} servers
+   * @param {Token | undefined} token
+   */
+  constructor(servers, token, timeoutMs = TIMEOUT_MS) {
+    this.servers = [servers].flat().map(rootOf);
+    if (this.servers.length === 0) throw new TypeError("servers must be URLs, such as https://broky.example");
+    this.#turn = Math.floor(Math.random() * this.servers.length);
+    this.#token = token;
+    this.#timeoutMs = timeoutMs;
+  }
+
+  deadline() {
+    return performance.now() + this.#timeoutMs;
+  }
+
+  turn() {
+    return this.#turn;
+  }
+
+  /**
+   * Continues with the next server, unless another request has done that.
+   * @param {number} turn
+   */
+  leave(turn) {
+    if (this.#turn === turn) this.#turn++;
+  }
+
+  /** The present token, and whether it was fetched for this call. */
+  async credentials() {
+    const isFresh = this.#bearer === undefined;
+    const token = this.#token;
+    const bearer = (this.#bearer ??= checkToken(
+      typeof token === "function" ? ((await within(OPEN_MS, token())) ?? "") : token,
+    ));
+    /** @type {Record<string, string>} */
+    const headers = bearer ? { Authorization: `Bearer ${bearer}` } : {};
+    return { bearer, isFresh, headers };
+  }
+
+  /**
+   * Forgets a refused token. Returns whether a new one can help.
+   * @param {BrokyError} error
+   * @param {{ bearer?: string, isFresh: boolean }} used
+   */
+  renewToken(error, { bearer, isFresh }) {
+    if (error.code !== "UNAUTHENTICATED" || typeof this.#token !== "function") return false;
+    if (this.#bearer === bearer) this.#bearer = undefined;
+    return error.cause === "TOKEN_EXPIRED" || !isFresh;
+  }
+
+  /**
+   * Repeats a request until `accept` returns, a retry cannot help, or the deadline passes. `stop` ends the retries, but
+   * no attempt. `waitMs` is the time that the node may wait on purpose.
+   * @template T
+   * @param {{ method?: string, path: string, query?: Query, body?: BodyInit, waitMs?: number, deadline?: number,
+   *   stop?: AbortSignal }} request
+   * @param {(answer: Answer) => T} accept
+   * @returns {Promise<T>}
+   */
+  async request({ method = "POST", path, query, body, waitMs = 0, deadline = this.deadline(), stop }, accept) {
+    /** @type {BrokyError | undefined} */
+    let failure;
+    let isUnknown = false;
+    for (let failures = 0, timeouts = 0; performance.now() < deadline && !stop?.aborted; failures++) {
+      const used = await this.credentials();
+      const turn = this.#turn;
+      const url = `${this.servers[turn % this.servers.length]}${path}?${searchOf(query)}`;
+      const patienceMs = Math.min(ATTEMPT_MS * 2 ** Math.floor(timeouts / this.servers.length), deadline - performance.now());
+      const signal = AbortSignal.timeout(waitMs + Math.max(1, Math.ceil(patienceMs)));
+      try {
+        const response = await fetch(url, { method, body, headers: used.headers, cache: "no-store", signal });
+        return accept(await answerOf(url, response));
+      } catch (thrown) {
+        const error = thrown instanceof BrokyError ? thrown : unreachable(url, thrown);
+        timeouts += Number(signal.aborted);
+        isUnknown ||= error.isUnknown;
+        failure = moreTelling(failure, error);
+        if (!this.renewToken(error, used)) {
+          if (!error.retry || error.code === "BACKLOG_FULL") break;
+          this.leave(turn);
+        }
+      }
+      // Each server gets its first attempt at once.
+      const pauses = failures + 1 - this.servers.length;
+      if (pauses >= 0) await sleep(Math.min(pauseMs(pauses), deadline - performance.now()), stop);
+    }
+    failure ??= new BrokyError({ code: "UNREACHABLE", reason: "earlier calls of this client still wait for a node", retry: true });
+    // A failed condition is the outcome of all attempts.
+    throw Object.assign(failure, { isUnknown: isUnknown && method !== "GET" && failure.cause !== "CONDITION_FAILED" });
+  }
+}
+
+/** Takes jobs while it has free places, and keeps each job until its handler ends. */
+class Worker {
+  #link;
+  #queue;
+  #handler;
+  #options;
+  /** @type {Set<Promise<void>>} */
+  #running = new Set();
+  #wake = () => {};
+
+  /**
+   * @param {Link} link
+   * @param {string} queue
+   * @param {(job: Job) => unknown} handler
+   * @param {WorkOptions} options
+   */
+  constructor(link, queue, handler, options) {
+    const {
+      concurrency = 1,
+      create = false,
+      signal,
+      onError = (error, job) => console.error(`broky: ${job ? `job ${job.id} of ` : ""}${queue}:`, error),
+      onGap = (gap) => console.error(`broky: ${queue} has lost jobs`, gap),
+      ...unknown
+    } = options;
+    rejectUnknown(unknown);
+    if (typeof handler !== "function") throw new TypeError("the handler must be a function");
+    if (!Number.isInteger(concurrency) || concurrency < 1) throw new RangeError("concurrency must be 1 or more");
+    this.#link = link;
+    this.#queue = pathOf(queue, "");
+    this.#handler = handler;
+    this.#options = { concurrency, create, signal, onError, onGap };
+  }
+
+  async run() {
+    const { concurrency, create, signal, onError } = this.#options;
+    let mustCreate = Boolean(create);
+    while (!signal?.aborted) {
+      if (this.#running.size >= concurrency) {
+        await new Promise((resolve) => (this.#wake = () => resolve(undefined)));
+        continue;
+      }
+      try {
+        if (mustCreate) await this.#create();
+        mustCreate = false;
+        await this.#take(Math.min(concurrency - this.#running.size, TAKE_MAX));
+      } catch (error) {
+        if (signal?.aborted) break;
+        // Any other error comes from the token function.
+        const isFinal = error instanceof BrokyError && !error.retry;
+        if (isFinal && !(create && error.cause === "NO_SUCH_GROUP")) {
+          await Promise.all(this.#running);
+          throw error;
+        }
+        mustCreate ||= isFinal;
+        await guarded(() => onError(error));
+        await sleep(PAUSE_MIN_MS, signal);
+      }
+    }
+    await Promise.all(this.#running);
+  }
+
+  #create() {
+    const { create, signal } = this.#options;
+    const query = { ...(typeof create === "object" ? create : {}), queue: true };
+    return this.#link.request({ path: `${this.#queue}create`, query, stop: signal }, resultOf);
+  }
+
+  /** @param {number} max */
+  async #take(max) {
+    const { signal, onGap } = this.#options;
+    // An aborted poll could lose an answer on its way, whose jobs would then wait for their deadline.
+    const request = { path: `${this.#queue}take`, query: { max, waitMs: POLL_MS }, waitMs: POLL_MS, stop: signal };
+    const { jobs, gaps, ack_deadline_ms = OLD_DEADLINE_MS } = await this.#link.request(request, resultOf);
+    for (const { receipt, ...fields } of jobs) {
+      const running = this.#runJob(fields, receipt, Math.min(ack_deadline_ms / 3, EXTEND_MAX_MS)).finally(() => {
+        this.#running.delete(running);
+        this.#wake();
+      });
+      this.#running.add(running);
+    }
+    if (gaps.length > 0) await guarded(() => onGap({ type: "gap", reason: "UNSPECIFIED", messages: null, ranges: gaps }));
+  }
+
+  /**
+   * @param {Job} fields
+   * @param {string} receipt
+   * @param {number} extendMs
+   */
+  async #runJob(fields, receipt, extendMs) {
+    const { signal, onError } = this.#options;
+    const lost = new AbortController();
+    const ended = new AbortController();
+    /** @type {[verb: string, query?: Query] | undefined} */
+    let verdict = signal?.aborted ? ["postpone"] : undefined;
+    /** @type {Job} */
+    const job = {
+      ...fields,
+      signal: lost.signal,
+      // After a nack with a delay of 0, the queue would use its backoff.
+      nack: (delayMs) => void (verdict ??= ["nack", { delayMs: wholeDelay(delayMs, 1) }]),
+      postpone: (delayMs) => void (verdict ??= ["postpone", { delayMs: wholeDelay(delayMs, 0) }]),
+      deadLetter: (error) => void (verdict ??= ["dead-letter", { error: shortened(error) }]),
+    };
+    this.#extend(job, receipt, extendMs, ended.signal, lost);
+    try {
+      if (!verdict) await this.#handler(job);
+    } catch (error) {
+      verdict ??= ["nack", { error: shortened(error) }];
+      // The report must not delay the settlement.
+      guarded(() => onError(error, job));
+    }
+    ended.abort();
+    const [verb, query] = verdict ?? ["ack"];
+    try {
+      await this.#link.request({ path: this.#queue + verb, query: { ...query, receipt } }, resultOf);
+    } catch (error) {
+      if (!lost.signal.aborted) await guarded(() => onError(error, job));
+    }
+  }
+
+  /**
+   * Extends the deadline of a job until `ended`. When a node refuses that, it aborts `lost`.
+   * @param {Job} job
+   * @param {string} receipt
+   * @param {number} extendMs
+   * @param {AbortSignal} ended
+   * @param {AbortController} lost
+   */
+  async #extend(job, receipt, extendMs, ended, lost) {
+    while (!lost.signal.aborted && (await sleep(extendMs, ended))) {
+      try {
+        await this.#link.request({ path: `${this.#queue}extend`, query: { receipt }, stop: ended }, resultOf);
+      } catch (error) {
+        if (ended.aborted) return;
+        if (error instanceof BrokyError && !error.retry) lost.abort(error);
+        await guarded(() => this.#options.onError(error, job));
+      }
+    }
+  }
+}
+
+/** A subscription. It reads one response after another, and continues each at the last event id. */
+class Stream {
+  /** @type {State | undefined} */
+  state;
+  #link;
+  #query;
+  #handlers;
+  #opener; // the promise of `Client.subscribe`, until a node confirms the subscription
+  #id; // the last event id
+  /** @type {Map<number, bigint>} */
+  #offsets = new Map(); // the last offset of each vbucket, because a new stream repeats the messages since the id
+  #attempt = new AbortController();
+  #failures = 0;
+  #slowOpens = 0;
+
+  /**
+   * @param {Link} link
+   * @param {string | string[]} patterns
+   * @param {Partial<SubscribeOptions>} options
+   * @param {{ resolve: (it: Subscription) => void, reject: (error: unknown) => void, deadline: number }} [opener]
+   */
+  constructor(link, patterns, options, opener) {
+    const {
+      from = "live",
+      after,
+      partitions = [],
+      onMessage,
+      onGap = (gap) => console.error("broky: messages are missing", gap),
+      onReset,
+      onState,
+      onError = report,
+      ...unknown
+    } = options;
+    rejectUnknown(unknown);
+    if (typeof onMessage !== "function") throw new TypeError("onMessage must be a function");
+    this.#link = link;
+    this.#query = { from, ids: true, pattern: [patterns].flat(), partition: [partitions].flat() };
+    this.#handlers = { onMessage, onGap, onReset, onState, onError };
+    this.#opener = opener;
+    this.#id = after;
+    queueMicrotask(() => this.#run());
+  }
+
+  get id() {
+    return this.#id;
+  }
+
+  close() {
+    this.#attempt.abort();
+    this.#enter("closed");
+  }
+
+  async #run() {
+    const { servers } = this.#link;
+    /** @type {BrokyError | undefined} */
+    let failure;
+    for (let turn = this.#link.turn(); this.#enter("connecting"); turn++) {
+      this.#attempt = new AbortController();
+      const url = `${servers[turn % servers.length]}subscribe`;
+      const used = await this.#link
+        .credentials()
+        .catch((error) => (this.#opener ? this.#fail(error) : this.#call("onError", error)));
+      try {
+        if (used) await this.#read(url, used.headers);
+      } catch (error) {
+        failure = moreTelling(failure, error instanceof BrokyError ? error : unreachable(url, error));
+        if (used && error instanceof BrokyError) await this.#recover(error, used);
+      }
+      this.#attempt.abort();
+      if (this.#opener && performance.now() >= this.#opener.deadline) {
+        await this.#fail(Object.assign(failure ?? unreachable(url, "the stream has ended"), { isUnknown: false }));
+      }
+      if (!this.#enter("connecting")) return;
+      await sleep(pauseMs(this.#failures++));
+    }
+  }
+
+  /**
+   * @param {string} url
+   * @param {Record<string, string>} headers
+   */
+  async #read(url, headers) {
+    if (this.#id) headers["Last-Event-ID"] = this.#id;
+    let silenceMs = SILENCE_MS;
+    const response = await this.#open(url, { ...this.#query, heartbeatMs: HEARTBEAT_MS }, headers).catch((error) => {
+      // A node before 0.5.0 rejects the parameter.
+      if (error.code !== "MALFORMED" || !error.message.includes('"heartbeat_ms"')) throw error;
+      silenceMs = OLD_SILENCE_MS;
+      return this.#open(url, this.#query, headers);
+    });
+    if (!response.body || !response.headers.get("content-type")?.startsWith("application/x-ndjson")) {
+      const error = new BrokyError({ reason: `${url} is no broky node`, retry: true });
+      if (!this.#opener) await this.#call("onError", error);
+      throw error;
+    }
+    if (!this.#id) {
+      this.#offsets.clear();
+      await this.#call("onReset");
+    }
+    const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+    for (let rest = "", chunk; !(chunk = await within(silenceMs, reader.read())).done; ) {
+      const lines = chunk.value.split("\n");
+      lines[0] = rest + lines[0];
+      rest = lines.pop() ?? "";
+      // After `close`, the id must not pass messages that no handler has got.
+      for (const line of lines) if (this.state !== "closed") await this.#handle(JSON.parse(line));
+    }
+  }
+
+  /**
+   * @param {string} url
+   * @param {Query} query
+   * @param {Record<string, string>} headers
+   */
+  async #open(url, query, headers) {
+    // A frozen node accepts connections, so the first waits are short.
+    const patienceMs = this.#slowOpens < this.#link.servers.length ? ATTEMPT_MS : OPEN_MS;
+    const leftMs = (this.#opener?.deadline ?? Infinity) - performance.now();
+    const request = fetch(`${url}?${searchOf(query)}`, { headers, cache: "no-store", signal: this.#attempt.signal });
+    const response = await within(Math.max(1, Math.min(patienceMs, leftMs)), request, () => this.#slowOpens++);
+    if (!response.ok) throw failureOf(await within(OPEN_MS, answerOf(url, response)));
+    return response;
+  }
+
+  /** @param {any} event */
+  async #handle(event) {
+    if (event.type === "message") {
+      if (BigInt(event.offset) <= (this.#offsets.get(event.vbucket) ?? -1n)) return;
+      this.#offsets.set(event.vbucket, BigInt(event.offset));
+    }
+    if (event.type === "message" || event.type === "value") await this.#call("onMessage", event);
+    if (event.type === "gap") await this.#call("onGap", event);
+    this.#id = event.id ?? this.#id;
+    if (event.type === "end") throw new BrokyError(event);
+    if (event.type === "gap" && this.#id && this.#query.from === "latest") {
+      // The gap may have changed any value, so read them again.
+      this.#id = undefined;
+      throw new BrokyError({ reason: "the values have changed", retry: true });
+    }
+    if (event.id) {
+      this.#failures = this.#slowOpens = 0;
+      this.#enter("live");
+    }
+    if (event.type === "ready") {
+      this.#opener?.resolve(this);
+      this.#opener = undefined;
+    }
+  }
+
+  /**
+   * @param {BrokyError} error
+   * @param {{ bearer?: string, isFresh: boolean }} used
+   */
+  async #recover(error, used) {
+    // A token that has opened the stream can be old by now.
+    const isFresh = used.isFresh && this.state !== "live";
+    if (this.#link.renewToken(error, { ...used, isFresh })) {
+      if (isFresh && !this.#opener) await this.#call("onError", error);
+    } else if (error.code === "FOREIGN_CLUSTER") {
+      this.#id = undefined;
+      if (this.#query.from === "live") this.#query.from = "earliest";
+      await this.#call("onGap", { type: "gap", reason: "NEW_CLUSTER", messages: null, ranges: [] });
+    } else if (!error.retry) {
+      await this.#fail(error);
+    }
+  }
+
+  /** @param {unknown} error */
+  async #fail(error) {
+    if (this.#opener) this.#opener.reject(error);
+    else await this.#call("onError", error);
+    this.close();
+  }
+
+  /**
+   * Returns false once the subscription is closed.
+   * @param {State} state
+   */
+  #enter(state) {
+    if (this.state !== "closed" && this.state !== state) {
+      this.state = state;
+      this.#call("onState", state);
+    }
+    return this.state !== "closed";
+  }
+
+  /**
+   * @param {"onMessage" | "onGap" | "onReset" | "onState" | "onError"} name
+   * @param {any} [value]
+   */
+  async #call(name, value) {
+    if (this.state !== "closed" || name === "onState") await guarded(() => this.#handlers[name]?.(/** @type {never} */ (value)));
+  }
+}
+
+/** The server of this module, when it was loaded over HTTP. */
+function ownServer() {
+  // Bundlers would take `new URL("..", import.meta.url)` for a file to include.
+  const url = import.meta.url;
+  return /^https?:/.test(url) ? new URL("..", url).href : "127.0.0.1:7400";
+}
+
+/**
+ * The URL below which a server has its routes.
+ * @param {string | URL} server
+ */
+function rootOf(server) {
+  const text = `${server}`.trim().replace(/^[^/]+:\d+$/, "http://$&");
+  const url = new URL(text.replace(/\/?$/, "/v1/"), globalThis.location?.href);
+  if (!/^https?:$/.test(url.protocol)) throw new TypeError("servers must be URLs, such as https://broky.example");
+  return url.href;
+}
+
+/**
+ * @param {string} queue
+ * @param {string} verb
+ */
+function pathOf(queue, verb) {
+  if (typeof queue !== "string" || !queue) throw new TypeError("the name of a queue must be a text");
+  return `groups/${segmentOf(queue)}/${verb}`;
+}
+
+/** @param {string} name */
+function segmentOf(name) {
+  if (name === "." || name === "..") throw new TypeError(`fetch cannot send the name "${name}": it removes it from a URL`);
+  return encodeURIComponent(name);
+}
+
+/**
+ * The delay of a settlement. A time in the past means the shortest delay.
+ * @param {number | undefined} delayMs
+ * @param {number} minMs
+ */
+function wholeDelay(delayMs, minMs) {
+  if (delayMs == null) return undefined;
+  const ms = Math.ceil(delayMs);
+  if (Number.isNaN(ms)) throw new RangeError(`a delay must be a number of milliseconds, not ${delayMs}`);
+  return Math.min(Math.max(minMs, ms), DELAY_MAX_MS);
+}
+
+/**
+ * Options go to the node under their names in snake case, so the node rejects a misspelt one.
+ * @param {string} name
+ */
+function snakeCase(name) {
+  return name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
+}
+
+/** @param {Query} [query] */
+function searchOf(query = {}) {
+  const search = new URLSearchParams();
+  for (const [name, values] of Object.entries(query)) {
+    for (const value of [values ?? []].flat()) search.append(snakeCase(name), `${value}`);
+  }
+  return search;
+}
+
+/** @param {{ payload: Payload }} message */
+function lineOf({ payload, ...fields }) {
+  checkPayload(payload);
+  const entries = Object.entries(fields).map(([name, value]) => {
+    // JSON turns NaN into null, which the node would take for an absent option.
+    if (typeof value === "number" && !Number.isFinite(value)) throw new RangeError(`${name} is ${value}`);
+    return [snakeCase(name), value];
+  });
+  return { ...Object.fromEntries(entries), ...payloadFields(payload) };
+}
+
+/** @param {Payload} payload */
+function payloadFields(payload) {
+  if (typeof payload === "string") return { payload };
+  try {
+    return { payload: new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(payload) };
+  } catch {
+    let binary = "";
+    for (let at = 0; at < payload.length; at += 8192) binary += String.fromCharCode(...payload.subarray(at, at + 8192));
+    return { payload_base64: btoa(binary) };
+  }
+}
+
+/** @param {Payload} payload */
+function checkPayload(payload) {
+  if (typeof payload === "string" || payload instanceof Uint8Array) return;
+  throw new TypeError("a payload must be a string or a Uint8Array: use JSON.stringify for objects");
+}
+
+/** @param {string | undefined} token */
+function checkToken(token) {
+  if (token == null || /^[!-~]+$/.test(token.trim?.() ?? "")) return token?.trim();
+  throw new TypeError("a token must be a text of visible ASCII characters");
+}
+
+/** @param {object} options */
+function rejectUnknown(options) {
+  if (Object.keys(options).length > 0) throw new TypeError(`unknown option ${Object.keys(options)}`);
+}
+
+/**
+ * Of two outcomes of one message, the one to report. A retry can lack the offset or the first reason.
+ * @param {Outcome | undefined} earlier
+ * @param {Outcome} later
+ */
+function firmer(earlier, later) {
+  if (!earlier || earlier.retry) return later;
+  return earlier.outcome !== "committed" && later.outcome === "committed" ? later : earlier;
+}
+
+/**
+ * Throws the failure that decides about a retry, unless all messages are committed.
+ * @param {Outcome[]} outcomes
+ */
+function checkOutcomes(outcomes) {
+  const failed = outcomes.filter((it) => it.outcome !== "committed");
+  if (failed.length === 0) return outcomes;
+  const decisive = failed.find((it) => it.code === "BACKLOG_FULL") ?? failed.find((it) => it.retry) ?? failed[0];
+  throw new BrokyError({ ...decisive, outcome: failed.some((it) => it.outcome === "unknown") ? "unknown" : "rejected" });
+}
+
+/**
+ * @param {string} url
+ * @param {Response} response
+ * @returns {Promise<Answer>}
+ */
+async function answerOf(url, response) {
+  return { url, status: response.status, headers: response.headers, bytes: new Uint8Array(await response.arrayBuffer()) };
+}
+
+/** @param {Answer} answer */
+function jsonOf(answer) {
+  try {
+    return JSON.parse(new TextDecoder().decode(answer.bytes));
+  } catch {
+    return undefined;
+  }
+}
+
+/**
+ * The JSON of a successful answer.
+ * @param {Answer} answer
+ */
+function resultOf(answer) {
+  const result = answer.status === 200 ? jsonOf(answer) : undefined;
+  if (!result) throw failureOf(answer);
+  return result;
+}
+
+/**
+ * The refusal of a node, or of a proxy. An answer with the status 200 is cut off, or comes from another program.
+ * @param {Answer} answer
+ */
+function failureOf(answer) {
+  const { url, status } = answer;
+  const failure = jsonOf(answer);
+  if (typeof failure?.code === "string") return new BrokyError(failure);
+  const isUnknown = status >= 500 || status === 200;
+  return new BrokyError({
+    reason: `${url.split("?")[0]} answers ${status}${status === 200 ? ", but not as a broky node" : ""}`,
+    retry: isUnknown || status === 408 || status === 429,
+    outcome: isUnknown ? "unknown" : "rejected",
+  });
+}
+
+/**
+ * @param {string} url
+ * @param {any} error The exception of fetch. In Node, its cause has the details.
+ */
+function unreachable(url, error) {
+  const cause = error?.cause ?? error;
+  const reason = `${new URL(url).origin} does not answer: ${cause?.message || cause?.code || cause}`;
+  const isUnsent = ["ECONNREFUSED", "ENOTFOUND"].includes(cause?.code);
+  return new BrokyError({ code: "UNREACHABLE", reason, retry: true, outcome: isUnsent ? "rejected" : "unknown" });
+}
+
+/**
+ * The refusal of one node says more than the silence of the next one.
+ * @param {BrokyError | undefined} earlier
+ * @param {BrokyError} later
+ */
+function moreTelling(earlier, later) {
+  return earlier?.retry && earlier.code !== "UNREACHABLE" && later.code === "UNREACHABLE" ? earlier : later;
+}
+
+/**
+ * The text of an error, for a URL. A queue keeps its first 256 bytes.
+ * @param {unknown} error
+ */
+function shortened(error) {
+  try {
+    return String(error).slice(0, 256);
+  } catch {
+    return "the handler has thrown an object without a text";
+  }
+}
+
+/**
+ * The pause is random, so that the clients of a dead node spread over time.
+ * @param {number} failures
+ */
+function pauseMs(failures) {
+  return Math.random() * Math.min(PAUSE_MAX_MS, PAUSE_MIN_MS * 2 ** failures);
+}
+
+/**
+ * Returns false when the signal has ended the wait.
+ * @param {number} ms
+ * @param {AbortSignal} [signal]
+ * @returns {Promise<boolean>}
+ */
+function sleep(ms, signal) {
+  return new Promise((resolve) => {
+    const wake = () => {
+      clearTimeout(timer);
+      signal?.removeEventListener("abort", wake);
+      resolve(!signal?.aborted);
+    };
+    const timer = setTimeout(wake, signal?.aborted ? 0 : Math.max(0, ms));
+    signal?.addEventListener("abort", wake);
+  });
+}
+
+/**
+ * @template T
+ * @param {number} ms
+ * @param {T | Promise<T>} promise
+ * @param {() => void} [onLate]
+ * @returns {Promise<T>}
+ */
+function within(ms, promise, onLate) {
+  return new Promise((resolve, reject) => {
+    const timer = setTimeout(() => {
+      onLate?.();
+      reject(new Error(`no result within ${Math.round(ms)} ms`));
+    }, ms);
+    Promise.resolve(promise).then(resolve, reject).finally(() => clearTimeout(timer));
+  });
+}
+
+/**
+ * Waits for a callback of the program. Its exception does not end the subscription or the worker.
+ * @param {() => unknown} callback
+ */
+async function guarded(callback) {
+  try {
+    await callback();
+  } catch (error) {
+    report(error);
+  }
+}
+
+/** @param {unknown} error */
+function report(error) {
+  (globalThis.reportError ?? console.error)(error);
+}
