@@ -79,6 +79,8 @@ def test_ctrl_c_ends_a_program_whose_node_hangs(broky_node, script, call):
                 print("ready"); input(); ticket = producer.push("key", ""); print("pushed")
                 ticket.result()
         async def with_asyncio():
+            # asyncio.run misses a signal that arrives just before its loop sleeps. With any handler, each signal wakes the loop.
+            asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, print)
             async with broky.aio.connect() as client, client.producer(delivery_timeout=3600) as producer:
                 print("ready"); input(); ticket = await producer.push("key", ""); print("pushed")
                 await ticket
