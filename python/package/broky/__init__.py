@@ -40,6 +40,7 @@ from ._errors import (
     SubscribeError,
 )
 from ._native import Job, Message, Outgoing, Ticket, Topology, token_covers
+from ._poller import Poller
 from ._types import (
     Cancellation,
     Enqueued,
@@ -91,6 +92,7 @@ __all__ = [
     "NodeInfo",
     "Outage",
     "Outgoing",
+    "Poller",
     "Position",
     "Producer",
     "PushError",
