@@ -90,6 +90,8 @@ TABLE = [
     Stage("build-wheel", (), COMPUTES, "the Python client for manylinux, with clippy and without optimization",
           f"scripts/build-wheel --dev --out {WHEEL}",
           tools=("wheels",), locks="python", variables=CLIPPY),
+    Stage("build-go", (), COMPUTES, "the package for Go, and so Go's standard library", "go build -C examples -o /dev/null worker.go",
+          tools=("languages",), variables={"GOCACHE": str(ROOT / "target/go"), "CGO_ENABLED": "0"}),
     Stage("build-old", (), COMPUTES, "the last release, with little optimization",
           f'install "$(scripts/build-released last --dev)" {OLD}', tools=("linux", "history")),
 
@@ -123,7 +125,11 @@ TABLE = [
           needs=("build-release",), tools=("linux",)),
     Stage("jobs", GATE, STRAINS, "scheduled jobs, dead letters, workers in Node and Go, planned stops and backups",
           f"scripts/check/jobs --binary {BROKY}; cluster-tests/checks/stops --binary {BROKY}",
-          needs=("build-release",), tools=("linux", "languages")),
+          needs=("build-release", "build-go"), tools=("linux", "languages")),
+    Stage("clients", GATE, STRAINS, "the packages for TypeScript and Go: kills, frozen nodes and bad input",
+          f"scripts/check/clients --binary {BROKY}", needs=("build-release", "build-go"), tools=("linux", "languages")),
+    Stage("client-packages", GATE, COMPUTES, "tsc, gofmt, go vet and go test for these packages, and for the code in their manual pages",
+          "scripts/check/client-packages", needs=("build-go",), tools=("languages",)),
     Stage("interop", GATE, WAITS, "generated gRPC clients, reflection and promtool", f"scripts/check/interop --binary {BROKY}",
           needs=("build-release",), tools=("linux", "clients", "prometheus")),
     Stage("openapi", GATE, WAITS, "schemathesis with the OpenAPI document; streams in requests and httpx",
@@ -157,7 +163,8 @@ TABLE = [
           needs=("build-release", "build-wheel"), tools=("linux", "curl", "browser")),
     Stage("recipes", GATE, STRAINS, "the tutorial, the recipes and the example application, as they are written",
           f"scripts/check/recipes --binary {BROKY} --wheel {WHEEL}/*.whl",
-          needs=("build-release", "build-wheel"), tools=("linux", "curl", "languages", "browser", "jwt", "mosquitto", "openssl")),
+          needs=("build-release", "build-wheel", "build-go"),
+          tools=("linux", "curl", "languages", "browser", "jwt", "mosquitto", "openssl")),
     Stage("manual", GATE, WAITS, "builds the site; checks all links, and the generated reference",
           f"scripts/manual/build; scripts/manual/reference --binary {BROKY} --check",
           needs=("build-release",), tools=("linux", "mdbook")),
@@ -203,7 +210,7 @@ TABLE = [
     Stage("properties", LONG, STRAINS, "the README's test command with a new seed for the property tests",
           f'PROPTEST_RNG_SEED="$SEED" {from_readme("cargo test --workspace")}',
           needs=("clippy",), tools=("linux",), locks="debug", variables=CLIPPY),
-    Stage("environments", LONG, STRAINS, "the README's test command eight times: as another user, under limits and under load",
+    Stage("environments", LONG, STRAINS, "the README's test command eight times, and its demo: as another user, under limits and load",
           "cluster-tests/checks/environments", tools=("linux", "root", "history", "network-lab"), minutes_max=HOURS),
     Stage("upgrade-0.3.0", LONG, STRAINS, "the upgrade from 0.3.0, and the refusal of newer features meanwhile", f"""
           cluster-tests/checks/upgrade --binary {BROKY} --release 0.3.0 --old target/released/0.3.0/broky-dev
@@ -229,11 +236,16 @@ TABLE = [
     Stage("accept-long", LONG, STRAINS, "the promises of one node with 10 GiB, and backlogs of a million jobs",
           f"cluster-tests/checks/accept --binary {BROKY}; cluster-tests/checks/queues --binary {BROKY} scale",
           needs=("build-release",), tools=("linux",)),
+    Stage("broadcast", LONG, STRAINS, "10 MB for each of 2,000 MQTT sessions, on one node and on three with a kill",
+          f"scripts/check/mqtt --binary {BROKY} --wheel {WHEEL}/*.whl broadcast-1 broadcast-3",
+          needs=("build-release", "build-wheel"), tools=("linux", "mosquitto", "mqtt.js", "paho")),
     Stage("bench-scripts", LONG, STRAINS, "one brief run of each benchmark script; its figures count for nothing", f"""
           python3 -m zipfile --extract {FAST_WHEEL}/*.whl target/ci/package; export PYTHONPATH=$PWD/target/ci/package
           scripts/bench/groups --binary {BROKY} --old {OLD} --runs 1 --values 10000
           scripts/bench/jobs --binary {BROKY} --old {OLD} --quick
           scripts/bench/python --binary {BROKY} --runs 1
+          scripts/bench/tasks --binary {BROKY} --runs 1 --tasks 100
+          scripts/bench/channels --binary {BROKY} --runs 1
           scripts/bench/reads --binary {BROKY} --calls 500
           scripts/bench/counts --broky {BROKY} --shapes 3x1 --works alone --seconds 1
           scripts/bench/failover --broky {BROKY} --runs 1
