@@ -13,7 +13,7 @@
 //!
 //! All records of a group have the key_partition `!system/group/NAME`, so they are in one log, in order. In each push,
 //! the roster comes after the positions. So a coordinator that finds a roster also finds a position for each vbucket
-//! that the group reads.
+//! that the group reads. The exception is a recovery from a copy that lacks its older values.
 //!
 //! Positions that cursors have moved have the header `cursors`. The nodes do not count these records as traffic, or each round
 //! of cursors could cause the next one.
@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use broky_proto::error::Refusal;
-use broky_proto::id::{Epoch, VBucketCount, VBucketId};
+use broky_proto::id::{Epoch, Token, VBucketCount, VBucketId};
 use broky_proto::job::ENQUEUED;
 use broky_proto::system::{GROUP_RECORDS, GROUP_ROUND_HEADER, PROGRESS, PROGRESS_CLOCK, ROSTER, group_partition};
 use broky_proto::v1::{ErrorCode, Message};
@@ -143,13 +143,13 @@ impl Records {
             }
         }
         progress.retain(|id, progress| id.0 < vbuckets.get() || progress.is_enqueued && *id == ENQUEUED);
-        Ok(roster.map(|roster| Self {
-            elapsed: elapsed.filter(|_| roster.timeline.has_own_clock),
-            roster,
-            positions,
-            progress,
-            backlog,
-        }))
+        let Some(roster) = roster else { return Ok(None) };
+        // A lost position restarts at offset 0, so the group gets a gap for the messages that the log no longer has.
+        for id in read_vbuckets(&roster.options, vbuckets) {
+            progress.entry(id).or_default();
+        }
+        let elapsed = elapsed.filter(|_| roster.timeline.has_own_clock);
+        Ok(Some(Self { roster, positions, progress, backlog, elapsed }))
     }
 
     /// Continues the group at the time `now`.
@@ -164,6 +164,14 @@ impl Records {
         group.restore_expiries(expires_at);
         Ok((group, positions))
     }
+}
+
+/// The vbuckets that can have messages for a group.
+fn read_vbuckets(options: &Options, vbuckets: VBucketCount) -> Vec<VBucketId> {
+    if options.key_partitions().is_empty() {
+        return vbuckets.iter().collect();
+    }
+    options.key_partitions().iter().map(|partition| vbuckets.vbucket_of(Token::of(partition, &[]))).collect()
 }
 
 /// All records of a group. The payloads are slices of the node's retained values.
@@ -219,6 +227,8 @@ fn rosters(shard: &dyn ShardView, vbucket: VBucketId) -> impl Iterator<Item = St
 
 #[cfg(test)]
 mod tests {
+    use broky_proto::id::Offset;
+
     use super::*;
 
     fn record(name: &str) -> BacklogRecord {
@@ -236,6 +246,25 @@ mod tests {
         assert_eq!(keys, ["jobs/1", "progress/31", "roster", "jobs/0"].map(|name| format!("!system/group/g/{name}")));
         assert!(messages.iter().all(|message| message.retain && message.key_partition == "!system/group/g"));
         assert!(take_records(&group, Vec::new(), &mut out).is_empty());
+    }
+
+    #[test]
+    fn lost_positions_restart_at_zero_in_the_vbuckets_that_the_group_reads() {
+        let (group, vbuckets) = (GroupName::new("g").unwrap(), VBucketCount::new(64).unwrap());
+        let ends = |options, kept: &[(VBucketId, Progress)]| {
+            let roster = Roster { options, ..Roster::default() }.encode().into();
+            let page = Progress::encode_all(kept.iter().map(|(id, progress)| (*id, progress))).into();
+            let found = [(ROSTER, roster), ("progress/1", page)];
+            let found = found.map(|(name, payload)| BacklogRecord { name: name.to_owned(), payload });
+            let progress = Records::decode(&group, vbuckets, &found).unwrap().unwrap().progress;
+            progress.into_iter().map(|(id, progress)| (id.0, progress.end.0)).collect::<Vec<_>>()
+        };
+        let kept = (VBucketId(40), Progress { end: Offset(7), ..Progress::default() });
+        let expected: Vec<_> = (0..64).map(|id| (id, if id == 40 { 7 } else { 0 })).collect();
+        assert_eq!(ends(Options::default(), &[kept]), expected);
+
+        let narrowed = Options::default().reading(vec!["*".into()], vec!["room".into()]);
+        assert_eq!(ends(narrowed, &[]), [(vbuckets.vbucket_of(Token::of(b"room", b"")).0, 0)]);
     }
 
     #[test]
