@@ -78,6 +78,16 @@ fn uncommitted_ack_may_win_after_a_coordinator_that_has_committed_nothing() {
     assert_eq!(sim::run(&Options::of(66_100_086), How::default()).failure, None);
 }
 
+#[test]
+fn group_whose_recovered_records_lack_the_positions_reports_a_gap() {
+    assert_eq!(sim::run(&Options::of(70_000_103), How::default()).failure, None);
+}
+
+#[test]
+fn job_whose_death_a_failover_undoes_during_a_seek_comes_from_the_log() {
+    assert_eq!(sim::run(&Options::of(70_000_706), How::default()).failure, None);
+}
+
 /// Three nodes without faults, whose producers push more than their narrow links carry. `settings` changes options.
 #[cfg(test)]
 fn overload(settings: &str) -> Coverage {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use broky_group::{Glance, Group, GroupName, Held, MemberId, REJOIN_MAX, Step};
+use broky_group::{Glance, Group, GroupName, Held, MemberId, REJOIN_MAX, Seek, Step};
 use broky_proto::id::Epoch;
 use broky_proto::job::ENQUEUED;
 use broky_proto::time::Timestamp;
@@ -128,6 +128,7 @@ impl Judge<'_, '_> {
             Step::Sought(seek) => {
                 let is_passed = |(id, offset): Place| seek.positions.get(&id).is_some_and(|(_, next)| offset < *next);
                 self.queue.ledger.lose_from_log(|place| is_passed(place) && self.view.find(place).is_none());
+                self.note_rewound(seek);
                 self.count_parked(Case::KeptBySeek);
             }
             Step::Joined(member, _) => {
@@ -179,6 +180,19 @@ impl Judge<'_, '_> {
             }
         }
         Ok(())
+    }
+
+    /// Handles the jobs that a seek has kept for their state, and that the group will pass in the log. A failover before the seek's
+    /// batch is complete can undo that state. The next coordinator then reads the job from the log.
+    fn note_rewound(&mut self, seek: &Seek) {
+        for place @ (id, offset) in self.view.jobs.iter().map(place_of) {
+            let ledger = &mut self.queue.ledger;
+            let is_ahead = seek.positions.get(&id).is_some_and(|(_, next)| offset >= *next);
+            if is_ahead && ledger.owed.get(&place) == Some(&Owed::Records) && !ledger.facts[&place].has_delay {
+                ledger.owed.insert(place, Owed::Log);
+                self.view.saving.push((self.group.batches().0 + 1, place));
+            }
+        }
     }
 
     /// Handles the jobs that are new or have changed.
