@@ -1,6 +1,9 @@
-//! Tests of subscriptions at nodes that have no copy of the requested vbuckets (partitions).
+//! Tests of subscriptions at nodes that lack the requested messages.
 
-use crate::admin::get;
+use broky_client::{Client, Message, Start, SubscribeOptions};
+use broky_cluster_tests::ledger::Ledger;
+
+use crate::admin::{get, until_nodes};
 use crate::cluster::{Cluster, founders};
 use crate::node::ServedNode;
 
@@ -54,4 +57,33 @@ fn every_node_gives_everything_once_and_in_order() {
         let relayed = metrics.lines().find_map(|line| line.strip_prefix("broky_relay_received_messages_total "));
         assert!(relayed.is_some_and(|count| count != "0"), "a node holds all of it: {relayed:?}");
     }
+}
+
+/// The restarted node copies the quiet vbuckets first, and evicts them for the busy one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn subscriber_resumes_at_a_restarted_node_that_has_evicted_recent_messages() {
+    let mut specs = founders(&["a", "b", "c"], &[]);
+    specs[1..].iter_mut().for_each(|spec| spec.memory = Some("256MiB".to_owned()));
+    let mut cluster = Cluster::start_from(&specs, ServedNode::spawn);
+    cluster.until_replicated();
+    let client = Client::connect([cluster.nodes[1].address.as_str()]).await.unwrap();
+    let busy = vec![Message::new("busy", vec![b'x'; 100_000]); 20];
+    for _ in 0..60 {
+        assert!(client.push(&busy).await.unwrap().iter().all(Result::is_ok));
+    }
+    let orders = || SubscribeOptions::new(["order.*"]);
+    let token = client.subscribe(orders()).await.unwrap().resume_token().unwrap();
+    let recent: Vec<_> = (0..100).map(|number| Message::new(format!("order.{number}"), "x")).collect();
+    assert!(client.push(&recent).await.unwrap().iter().all(Result::is_ok));
+
+    cluster.kill(0);
+    until_nodes(cluster.admin(0), &[("a", "fenced"), ("b", "alive"), ("c", "alive")]);
+    let restarted = cluster.join("a");
+    cluster.until_ready();
+    cluster.until_replicated();
+    let client = Client::connect([cluster.nodes[restarted].address.as_str()]).await.unwrap();
+    let mut subscription = client.subscribe(orders().start(Start::Resume(token))).await.unwrap();
+    let mut ledger = Ledger::new();
+    ledger.read(&mut subscription, 100).await;
+    assert_eq!((ledger.messages, ledger.missed), (100, 0));
 }

@@ -180,6 +180,12 @@ impl Delivery {
         self.sources.has_new_copies = !self.sources.is_empty();
     }
 
+    /// Sets whether the node's log still has blocks that the node has copied from leaders. It evicts them in the order of their
+    /// copying, so it can lack recent messages. Readers that resume at evicted offsets then get their history from another replica.
+    pub fn set_recently_copied(&mut self, is_recently_copied: bool) {
+        self.feed.is_recently_copied = is_recently_copied;
+    }
+
     /// The memory of the blocks since the previous result, without the records that answer a round of cursors. `None` while that
     /// is below `bytes_min`.
     pub fn take_turnover(&mut self, bytes_min: usize) -> Option<usize> {

@@ -32,6 +32,8 @@ pub struct Feed {
     /// Each change of a view must notify it.
     live: LiveStart,
     has_others: bool,
+    /// See [`crate::Delivery::set_recently_copied`].
+    pub(crate) is_recently_copied: bool,
     /// The framed cursors of all vbuckets, and the tail at that time. The sources of one step of a round share them.
     pub(crate) shared_cursors: Option<(BlockSeq, Bytes)>,
 }
@@ -52,6 +54,7 @@ impl Feed {
             views,
             live: LiveStart::new(vbuckets),
             has_others: false,
+            is_recently_copied: false,
             shared_cursors: None,
         }
     }
@@ -183,6 +186,13 @@ impl Feed {
             let reason = format!("vbucket {number} does not exist: there are {}", self.vbuckets.get());
             Refusal::new(ErrorCode::PositionAhead, reason)
         })
+    }
+
+    /// Whether this node has evicted an offset that another replica is likely to have.
+    pub(crate) fn is_evicted_early(&self, vbucket: VBucketId, (lineage, offset): (Lineage, Offset)) -> bool {
+        let view = self.view(vbucket);
+        let is_evicted = lineage <= view.seen().lineage() && (view.seen().base..view.log().start()).contains(&offset);
+        is_evicted && self.is_recently_copied && self.has_others
     }
 
     /// Returns the offset at which a resuming reader continues in a vbucket. `lineage` and `offset` identify the first

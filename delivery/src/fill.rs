@@ -1,5 +1,6 @@
 //! Fetches *history* from other nodes: messages that were stored before a subscription opened. This node needs that for
-//! *relayed* vbuckets, of which it has no in-sync copy.
+//! *relayed* vbuckets, of which it has no in-sync copy, and for messages that it has
+//! [evicted early](crate::Delivery::set_recently_copied). For those, another replica takes the part of the leader.
 //!
 //! A leader relays a vbucket from the moment when a client of this node first wants it. A subscription that starts at
 //! an earlier offset reads the older part from the vbucket's leader, in a separate stream. Then it continues in this

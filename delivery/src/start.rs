@@ -82,8 +82,9 @@ impl Begin {
             // A reader without a position names offset 0. It has missed nothing before the cluster's first offset.
             let offset = Offset(cursor.offset).max(feed.first_offset);
             let view = feed.view(vbucket);
-            *from.at_mut(vbucket) = if view.is_relayed() && offset < view.seen().end() {
-                // Another node relays this vbucket, so request the messages since `offset` from its leader.
+            let is_elsewhere = view.is_relayed() || feed.is_evicted_early(vbucket, (lineage, offset));
+            *from.at_mut(vbucket) = if is_elsewhere && offset < view.seen().end() {
+                // The range includes the part that this node's log has, because that part is the next to be evicted.
                 elsewhere
                     .push((vbucket, Range { lineage, from: Some(offset), to: view.seen().end(), is_latest: false }));
                 offset
@@ -93,7 +94,11 @@ impl Begin {
         }
         elsewhere.sort_unstable_by_key(|(vbucket, _)| *vbucket);
         elsewhere.dedup_by_key(|(vbucket, _)| *vbucket);
-        Ok(Self { gaps, elsewhere, ..Self::at(feed, from) })
+        let mut here = from.clone();
+        for (vbucket, range) in &elsewhere {
+            *here.at_mut(*vbucket) = range.to.max(*from.at(*vbucket));
+        }
+        Ok(Self { gaps, from, elsewhere, ..Self::at(feed, here) })
     }
 
     /// Starts the subscription at the offsets `from`. Fetches no older messages from other nodes.

@@ -26,6 +26,7 @@ impl Shard {
         if self.cluster.copies_in_sync > copies_before {
             self.delivery.note_new_copies();
         }
+        self.watch_copies(map);
         let is_barred = |node: &NodeId| map.alive(*node).is_none() || map.node(*node).is_some_and(|it| it.is_draining);
         let barred: Vec<NodeId> = map.nodes().map(|(node, _)| node).filter(is_barred).collect();
         self.leader().handle_map(barred);

@@ -294,6 +294,7 @@ impl Shard {
             self.config.memory.request_round();
         }
         self.follow_rounds(out);
+        self.watch_histories(out);
         let Readers { table, heartbeat_slot, .. } = &mut self.readers;
         *heartbeat_slot = (*heartbeat_slot + 1) % HEARTBEAT_SLOTS;
         for index in (*heartbeat_slot..table.capacity()).step_by(HEARTBEAT_SLOTS) {

@@ -60,6 +60,7 @@ impl Shard {
         if rounds.quarters != before.quarters {
             self.delivery.relays().pass_news(News::Urgent);
             self.wake_relays(out);
+            self.expire_copies();
         }
         self.delivery.step_round(rounds != before, &mut out.woken_parts);
     }

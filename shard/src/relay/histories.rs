@@ -1,28 +1,53 @@
 //! Requests older messages (*history*) from the leaders of vbuckets, for subscriptions at this node that start in the
-//! past. When a request fails, the shard repeats it.
+//! past. When a request fails, the shard repeats it. For its own vbuckets, it asks [another replica](super::copied).
 
 use std::collections::BTreeMap;
 
-use broky_delivery::{Range, SubscriptionId};
+use broky_delivery::{HEARTBEAT_SLOTS, Range, SubscriptionId};
 use broky_proto::data_v1::{History, HistoryRange};
 use broky_proto::error::Refusal;
 use broky_proto::frame;
 use broky_proto::id::{Member, VBucketId};
-use broky_proto::v1::ErrorCode;
+use broky_proto::v1::{self, ErrorCode};
 use bytes::Bytes;
+use prost::Message as _;
 
 use crate::outbox::{HistoryId, Outbox};
 use crate::shard::Shard;
 
 type Ranges = Vec<(VBucketId, Range)>;
 
+/// Another replica has failed when a reader has waited for it for this many heartbeat slots: 4.5 s. A follower may never learn
+/// that the requested messages are committed.
+const WAIT_SLOTS: usize = 5 * HEARTBEAT_SLOTS;
+
 /// Requests to other nodes for *history*: messages from before a subscription opened. `open` has the requests that were
 /// sent. `waiting` has the requests that cannot be sent yet, because their vbuckets have no leader.
 #[derive(Debug, Default)]
 pub(crate) struct Histories {
     next: u64,
-    open: BTreeMap<HistoryId, (SubscriptionId, Vec<VBucketId>)>,
+    open: BTreeMap<HistoryId, Request>,
     waiting: Vec<(SubscriptionId, Ranges)>,
+}
+
+#[derive(Debug)]
+struct Request {
+    id: SubscriptionId,
+    /// Empty when the shard has given up the request, and only waits for the end of its stream.
+    vbuckets: Vec<VBucketId>,
+    member: Member,
+    /// Whether this node's own log can serve the reader instead.
+    has_fallback: bool,
+    is_answered: bool,
+    /// The heartbeat slots for which the reader has waited for the next delivery.
+    waited_slots: usize,
+}
+
+/// The gaps of an encoded delivery. Decoding skips its messages.
+#[derive(prost::Message)]
+struct Gaps {
+    #[prost(message, repeated, tag = "2")]
+    gaps: Vec<v1::Gap>,
 }
 
 impl Shard {
@@ -32,36 +57,38 @@ impl Shard {
         !self.upstreams.histories.open.is_empty() || !self.upstreams.histories.waiting.is_empty()
     }
 
-    /// Requests older messages from the leaders of the vbuckets, for subscriptions that start in the past.
+    /// Requests older messages from other nodes, for subscriptions that start in the past.
     pub(crate) fn ask_for_histories(&mut self, out: &mut Outbox) {
         let mut wanted = std::mem::take(&mut self.upstreams.histories.waiting);
         wanted.append(&mut self.delivery.take_fills());
         for (id, ranges) in wanted {
             let Some(interest) = self.delivery.interest(id) else { continue };
             let (patterns, key_partitions) = interest.to_parts();
-            let mut by_member: BTreeMap<Member, Ranges> = BTreeMap::new();
+            let mut by_member: BTreeMap<(Member, bool), Ranges> = BTreeMap::new();
             let mut waiting = Vec::new();
             for (vbucket, range) in ranges {
-                match self.cluster.leader_of(vbucket) {
-                    Some(leader) if leader == self.config.me => {
-                        // This node now leads the vbucket. End the subscription: when the client opens it again, it
-                        // reads the history from this node's memory.
-                        let reason = format!("vbucket {vbucket} has moved to this node");
+                let has_fallback = !range.is_latest && self.cluster.is_in_sync(vbucket);
+                match if has_fallback { Some(self.choose_replica(vbucket)) } else { self.cluster.leader_of(vbucket) } {
+                    Some(source) if source == self.config.me => {
+                        // End the subscription: when the client opens it again, it reads the history from this node's
+                        // memory.
+                        let reason = format!("no other node can send the history of vbucket {vbucket}");
                         self.delivery.end(id, Refusal::new(ErrorCode::NotReady, reason));
                         out.woken_parts.push(id);
                     }
-                    Some(leader) => by_member.entry(leader).or_default().push((vbucket, range)),
+                    Some(source) => by_member.entry((source, has_fallback)).or_default().push((vbucket, range)),
                     None => waiting.push((vbucket, range)),
                 }
             }
             if !waiting.is_empty() {
                 self.upstreams.histories.waiting.push((id, waiting));
             }
-            for (member, ranges) in by_member {
+            for ((member, has_fallback), ranges) in by_member {
                 self.upstreams.histories.next += 1;
                 let name = HistoryId(self.upstreams.histories.next);
                 let vbuckets = ranges.iter().map(|(vbucket, _)| *vbucket).collect();
-                self.upstreams.histories.open.insert(name, (id, vbuckets));
+                let request = Request { id, vbuckets, member, has_fallback, is_answered: false, waited_slots: 0 };
+                self.upstreams.histories.open.insert(name, request);
                 let ranges = ranges.iter().map(|(vbucket, range)| HistoryRange {
                     vbucket: u32::from(vbucket.0),
                     lineage: range.lineage.0,
@@ -79,16 +106,57 @@ impl Shard {
 
     /// Queues older messages from another node for the subscription that requested them.
     pub fn handle_history(&mut self, name: HistoryId, delivery: Bytes, out: &mut Outbox) {
-        if let Some((id, _)) = self.upstreams.histories.open.get(&name) {
-            self.delivery.handle_fill(*id, delivery, &mut out.woken_parts);
+        let Some(request) = self.upstreams.histories.open.get_mut(&name).filter(|it| !it.vbuckets.is_empty()) else {
+            return;
+        };
+        (request.is_answered, request.waited_slots) = (true, 0);
+        let id = request.id;
+        if request.has_fallback && self.has_more_than(&delivery) {
+            self.give_up_history(name, out);
+        } else {
+            self.delivery.handle_fill(id, delivery, &mut out.woken_parts);
         }
     }
 
     /// Handles the end of a stream of older messages from another node. `is_whole` is false when the stream broke.
     pub fn handle_history_end(&mut self, name: HistoryId, is_whole: bool, out: &mut Outbox) {
-        if let Some((id, vbuckets)) = self.upstreams.histories.open.remove(&name) {
+        let has_failed = |it: &Request| it.has_fallback && !it.is_answered && self.delivery.filling(it.id).is_some();
+        if self.upstreams.histories.open.get(&name).is_some_and(has_failed) {
+            self.give_up_history(name, out);
+        }
+        if let Some(Request { id, vbuckets, .. }) = self.upstreams.histories.open.remove(&name) {
             self.delivery.handle_fill_end(id, vbuckets, is_whole, &mut out.woken_parts);
         }
+    }
+
+    /// Counts a heartbeat slot, and gives up the replicas for which readers have waited too long.
+    pub(crate) fn watch_histories(&mut self, out: &mut Outbox) {
+        self.count_pause();
+        let mut late = Vec::new();
+        for (name, request) in self.upstreams.histories.open.iter_mut().filter(|(_, it)| it.has_fallback) {
+            let is_awaited = self.delivery.filling(request.id).is_some_and(|it| it.backlog(&request.vbuckets) == 0);
+            request.waited_slots = if is_awaited { request.waited_slots + 1 } else { 0 };
+            late.extend((request.waited_slots > WAIT_SLOTS).then_some(*name));
+        }
+        late.into_iter().for_each(|name| self.give_up_history(name, out));
+    }
+
+    /// Whether this node's log has messages that a delivery reports as a gap.
+    fn has_more_than(&self, delivery: &Bytes) -> bool {
+        let is_here = |gap: &v1::Gap| {
+            let view = u16::try_from(gap.vbucket).ok().and_then(|id| self.delivery.feed().find(VBucketId(id)));
+            view.is_some_and(|view| view.log().start().0 < gap.to)
+        };
+        Gaps::decode(delivery.clone()).is_ok_and(|decoded| decoded.gaps.iter().any(is_here))
+    }
+
+    /// Lets the reader request the rest of its history from the next replica.
+    fn give_up_history(&mut self, name: HistoryId, out: &mut Outbox) {
+        let Some(request) = self.upstreams.histories.open.get_mut(&name) else { return };
+        request.has_fallback = false;
+        let (id, member, vbuckets) = (request.id, request.member, std::mem::take(&mut request.vbuckets));
+        self.note_failed_replica(member);
+        self.delivery.handle_fill_end(id, vbuckets, false, &mut out.woken_parts);
     }
 
     /// Whether the request `name` for older messages still waits for the leader to report their start offsets. This
@@ -96,7 +164,9 @@ impl Shard {
     #[must_use]
     pub fn is_history_unheard(&self, name: HistoryId) -> bool {
         let open = self.upstreams.histories.open.get(&name);
-        open.is_some_and(|(id, vbuckets)| self.delivery.filling(*id).is_some_and(|it| it.is_unheard(vbuckets)))
+        open.is_some_and(|Request { id, vbuckets, .. }| {
+            self.delivery.filling(*id).is_some_and(|it| it.is_unheard(vbuckets))
+        })
     }
 
     /// The length of the delivery queue of the subscription for which the request `name` fetches older messages. `None`
@@ -107,7 +177,9 @@ impl Shard {
     /// those offsets, so an earlier stop would leave the queue full for ever.
     #[must_use]
     pub fn history_backlog(&self, name: HistoryId) -> Option<usize> {
-        let (id, vbuckets) = self.upstreams.histories.open.get(&name)?;
-        Some(self.delivery.filling(*id)?.backlog(vbuckets))
+        let request = self.upstreams.histories.open.get(&name).filter(|it| !it.vbuckets.is_empty())?;
+        let backlog = self.delivery.filling(request.id)?.backlog(&request.vbuckets);
+        // Otherwise a slow reader would make a replica look silent.
+        Some(if request.has_fallback && !request.is_answered { 0 } else { backlog })
     }
 }

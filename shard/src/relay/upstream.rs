@@ -27,6 +27,7 @@ use broky_proto::time::Timestamp;
 use broky_proto::v1::Gap;
 use broky_proto::vbucket_map::VBucketMap;
 
+use super::copied::Copied;
 use super::histories::Histories;
 use crate::commit::block::{Part, entries_of, part_of};
 use crate::memory::cost;
@@ -101,6 +102,7 @@ pub(crate) struct Upstreams {
     /// Whether a subscription waits for a vbucket that this node can neither read locally nor from its leader.
     pub(crate) lacks_vbuckets: bool,
     pub(crate) histories: Histories,
+    pub(super) copied: Copied,
 }
 
 impl Upstreams {
@@ -117,6 +119,7 @@ impl Upstreams {
             unrated: VBucketMap::new(vbuckets, |_| 0),
             lacks_vbuckets: false,
             histories: Histories::default(),
+            copied: Copied::default(),
         }
     }
 

@@ -9,6 +9,7 @@
 
 mod across;
 mod cluster;
+mod copied;
 mod cursors;
 mod frames;
 mod gates;
