@@ -25,6 +25,9 @@ pub mod contact;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use broky_proto::id::Epoch;
+
+use crate::map::ClusterMap;
 use crate::member::LogIndex;
 use crate::state::ClusterState;
 
@@ -155,12 +158,23 @@ impl<Id, Last> Answer<Id, Last> {
 }
 
 impl ClusterState {
+    /// Whether this state is in doubt, although a survivor was in contact. `heard` is the founder's newest map.
+    ///
+    /// Gossip can have brought a decision that no log has. And a lost entry can have elected the first leaders, whose offsets
+    /// a second election would use again.
+    #[must_use]
+    pub fn may_be_outdated(&self, heard: &ClusterMap) -> bool {
+        heard.version() > self.map().version() || self.map().vbuckets().any(|(_, vbucket)| vbucket.epoch == Epoch(0))
+    }
+
     /// The initial state of a raft group that replaces a lost one, and the index above which its entries must lie.
     /// `is_in_doubt` means that `self` may lack decisions of the lost group.
     #[must_use]
     pub fn refounded(&self, is_in_doubt: bool) -> (Self, LogIndex) {
         let base = LogIndex(self.applied().0 + REFOUNDING_GAP);
         let mut state = self.clone();
+        // A founder that gets no entry of the new group may be its only survivor, and must skip its indices too.
+        state.skip_to(base);
         if is_in_doubt {
             state.doubt(base);
         }

@@ -78,3 +78,10 @@ fn member_leaves_a_group_that_was_replaced() {
     let answers = [Answer { name: "b".to_owned(), standing: Standing::Elsewhere }];
     assert_eq!(decide("a", survivor(1, 9), &voters(3), &answers), Verdict::Leave);
 }
+
+#[test]
+fn second_refounding_skips_the_indices_of_the_first_without_any_entry() {
+    let (seed, first) = ClusterState::new().refounded(false);
+    let (_, second) = seed.refounded(false);
+    assert_eq!(second.0, first.0 + REFOUNDING_GAP);
+}

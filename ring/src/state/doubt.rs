@@ -23,7 +23,7 @@ impl ClusterState {
     /// Every node and vbucket in the map also gets a new version, because other nodes fetch only entries that are newer
     /// than their own map. So they fetch all entries, and overwrite any changes that came from the lost raft entries.
     pub fn doubt(&mut self, index: LogIndex) {
-        self.applied = self.applied.max(index);
+        self.skip_to(index);
         let version = self.version();
         for node in self.map.nodes.values_mut() {
             node.version = version;

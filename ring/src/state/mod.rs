@@ -97,6 +97,11 @@ impl ClusterState {
         self.applied
     }
 
+    /// Treats all entries up to `index` as applied.
+    pub(crate) fn skip_to(&mut self, index: LogIndex) {
+        self.applied = self.applied.max(index);
+    }
+
     /// Whether the cluster is founded.
     #[must_use]
     pub fn is_founded(&self) -> bool {

@@ -78,6 +78,7 @@ impl World {
             return self.fail("one control plane", format!("{founders:?} found a group, and {voters:?} can decide"));
         }
         let state = self.raft.seats[&at].log.state.clone();
+        let is_in_doubt = is_in_doubt || state.may_be_outdated(self.newest_map(&self.raft.seats[&at]));
         let coverage = &mut self.checks.coverage;
         coverage.refoundings += 1;
         coverage.doubts += u64::from(is_in_doubt);
