@@ -96,7 +96,7 @@ async fn groups_that_wait_for_a_dead_node_do_not_hold_up_another_group() {
     assert!(names.len() > 257, "the groups use up the permits");
     // This group reads only the vbucket of its own records.
     let (healthy, partition) = (&names[0], format!("!system/group/{}", names[0]));
-    cluster.nodes[0].groups(&["delete", healthy]).with_code(0);
+    client.delete_group(healthy).await.unwrap();
     client.create_group(healthy, ["pay"]).key_partitions([partition.clone()]).await.unwrap();
     cluster.kill(2);
     until_nodes(cluster.admin(0), &[("a", "alive"), ("b", "alive"), ("c", "fenced")]);
