@@ -88,6 +88,21 @@ fn job_whose_death_a_failover_undoes_during_a_seek_comes_from_the_log() {
     assert_eq!(sim::run(&Options::of(70_000_706), How::default()).failure, None);
 }
 
+#[test]
+fn founder_without_any_entry_refounds_with_new_epochs() {
+    assert_eq!(sim::run(&Options::of(72_000_976), How::default()).failure, None);
+}
+
+#[test]
+fn judge_sees_a_record_that_is_evicted_in_the_step_of_its_commit() {
+    assert_eq!(sim::run(&Options::of(72_000_503), How::default()).failure, None);
+}
+
+#[test]
+fn survivor_that_lacks_the_first_election_begins_a_new_lineage() {
+    assert_eq!(sim::run(&Options::of(72_001_653), How::default()).failure, None);
+}
+
 /// Three nodes without faults, whose producers push more than their narrow links carry. `settings` changes options.
 #[cfg(test)]
 fn overload(settings: &str) -> Coverage {

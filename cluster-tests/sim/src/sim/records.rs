@@ -9,7 +9,7 @@ use std::time::Duration;
 use broky_delivery::Poll;
 use broky_proto::error::Refusal;
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
-use broky_proto::v1::{ErrorCode, PushRequest};
+use broky_proto::v1::{ErrorCode, Message, PushRequest};
 use broky_proto::wire::scan_push;
 use broky_records::{Action, Route};
 use broky_shard::{Collector, Handling, PartOutcome, ReaderId, ShardId, ValueLimit, Waits};
@@ -32,7 +32,7 @@ pub(super) enum Ticket {
 pub(super) struct RecordsDriver {
     subscriptions: BTreeMap<Ticket, Subscription>,
     /// The pushes that wait for their outcome, by request number.
-    pushes: BTreeMap<usize, (Ticket, Collector)>,
+    pushes: BTreeMap<usize, (Ticket, Collector, Vec<Message>)>,
 }
 
 struct Subscription {
@@ -146,11 +146,13 @@ impl World {
         let mut scanned = scan_push(&request, MESSAGE_BYTES_HARD_MAX).unwrap();
         let worker = self.worker_mut(at);
         let number = usize::try_from(worker.next()).unwrap();
-        worker.records.pushes.insert(number, (ticket, Collector::new(&scanned)));
+        worker.records.pushes.insert(number, (ticket, Collector::new(&scanned), messages));
         let Route::InEpoch { epoch, is_limited } = route else {
             return self.hand_out(at, request, scanned, (Waits::Request(number), Handling::Route));
         };
         scanned.epochs = vec![epoch; scanned.entries.len()];
+        // The judge of groups needs the offsets of their records.
+        scanned.want_positions |= matches!(ticket, Ticket::Group(_));
         let limit = if is_limited { ValueLimit::Enforced } else { ValueLimit::Ignored };
         let time = self.push_time(at);
         let ticket = broky_shard::Ticket { home: ShardId(at.shard), waits: Waits::Request(number) };
@@ -166,7 +168,7 @@ impl World {
         if !pushes.get_mut(&number).unwrap().1.take(outcome) {
             return;
         }
-        let (ticket, collector) = pushes.remove(&number).unwrap();
+        let (ticket, collector, messages) = pushes.remove(&number).unwrap();
         let response = collector.into_response();
         self.say(|| {
             let outcomes: Vec<_> = response.outcomes.iter().map(|it| (it.count, it.kind(), it.code())).collect();
@@ -174,6 +176,8 @@ impl World {
         });
         match ticket {
             Ticket::Group(ticket) => {
+                let sound = self.checks.see_confirmed_records(&messages, &response);
+                self.judge(sound);
                 self.worker_mut(at).groups.pushed.push((ticket, response));
                 self.give_turn(at, Duration::ZERO);
             }

@@ -22,10 +22,11 @@ mod replicas_agree;
 mod time_to_live;
 
 use broky_proto::id::{Member, VBucketCount, VBucketId};
+use broky_proto::v1::{Message, OutcomeKind, Position, PushResponse};
 
 pub use self::coverage::{Coverage, GroupCoverage};
 pub(super) use self::groups::{Stored, View};
-use super::message::MessageId;
+use super::message::{MessageId, RECORDS};
 use super::worker::WorkerId;
 use super::world::World;
 use acked_kept::AckedKept;
@@ -138,6 +139,26 @@ impl Checks {
     /// Notes a message that a group's coordinator pushes: the group's stored state, or a dead letter.
     pub(super) fn note_pushed_for_group(&mut self, key: &[u8], payload: &[u8]) {
         self.no_phantom.note_pushed_for_group(key, payload);
+    }
+
+    /// Checks the records of a group that no log has shown. A full node can evict a block in the step that commits it.
+    pub(super) fn see_confirmed_records(
+        &mut self,
+        messages: &[Message],
+        response: &PushResponse,
+    ) -> Result<(), Broken> {
+        let committed = response.outcomes.iter().filter(|outcome| outcome.kind() == OutcomeKind::Committed);
+        let committed: Vec<u32> = committed.flat_map(|outcome| outcome.first..outcome.first + outcome.count).collect();
+        for &Position { first, count, vbucket, lineage, epoch, offset } in &response.positions {
+            let vbucket = VBucketId(u16::try_from(vbucket).unwrap());
+            for (index, offset) in (first..first + count).zip(offset..) {
+                let message = &messages[index as usize];
+                if committed.contains(&index) && message.key.starts_with(RECORDS.as_bytes()) {
+                    self.groups.see(&self.offsets, Place { vbucket, lineage, epoch, offset }, message)?;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Checks a message that a member of a consumer group got: it must be committed, and have its original payload.
