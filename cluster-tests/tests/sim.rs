@@ -103,6 +103,11 @@ fn survivor_that_lacks_the_first_election_begins_a_new_lineage() {
     assert_eq!(sim::run(&Options::of(72_001_653), How::default()).failure, None);
 }
 
+#[test]
+fn map_from_before_its_registration_does_not_end_a_process() {
+    assert_eq!(sim::run(&Options::of(72_001_828), How::default()).failure, None);
+}
+
 /// Three nodes without faults, whose producers push more than their narrow links carry. `settings` changes options.
 #[cfg(test)]
 fn overload(settings: &str) -> Coverage {

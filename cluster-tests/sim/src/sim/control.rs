@@ -324,6 +324,10 @@ impl World {
             process.rounds.handle_news();
             process.compares_at = now.plus(process.rounds.next_wait());
         }
+        // A real process takes part only when its map has its own registration.
+        if map.version().0 < member.incarnation.0 {
+            return;
+        }
         if !map.is_current(member) {
             return self.leave(at);
         }
