@@ -13,6 +13,7 @@ mod nodes;
 use std::cmp::Reverse;
 use std::hash::Hasher as _;
 use std::path::Path;
+use std::time::Duration;
 
 use broky_proto::time::Timestamp;
 use broky_shard::Budget;
@@ -141,7 +142,9 @@ fn hash_of(bytes: &[u8]) -> Hash64 {
 /// Judges a history with the checker. Returns the most severe finding, or `None` if the run passes.
 #[must_use]
 pub fn judge(history: &[Record<'_>]) -> Option<Failure> {
-    let options = CheckOptions { findings_max: 1, ..CheckOptions::default() };
+    // Behind a narrow link, a reader can need more than the default time for the messages that it has missed.
+    let options =
+        CheckOptions { findings_max: 1, caught_up_within: Duration::from_secs(60), ..CheckOptions::default() };
     let report = match check_records(history, options) {
         Ok(report) => report,
         Err(error) => return Some(Failure { rule: "history", words: error.to_string() }),
