@@ -21,7 +21,7 @@ async fn connect_names_every_address_that_failed() {
 async fn listener_that_never_answers_is_no_node() {
     let mute = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let builder = Client::builder().address(mute.local_addr().unwrap().to_string());
-    let error = in_time(builder.connect_timeout(Duration::from_millis(50)).connect()).await.unwrap_err();
+    let error = in_time(builder.connect_timeout(Duration::from_secs(1)).connect()).await.unwrap_err();
     assert!(error.to_string().contains("no answer within"), "{error}");
 }
 
