@@ -108,6 +108,11 @@ fn map_from_before_its_registration_does_not_end_a_process() {
     assert_eq!(sim::run(&Options::of(72_001_828), How::default()).failure, None);
 }
 
+#[test]
+fn learner_of_an_earlier_group_refounds_above_the_maps_that_it_has_heard() {
+    assert_eq!(sim::run(&Options::of(72_001_659), How::default()).failure, None);
+}
+
 /// Three nodes without faults, whose producers push more than their narrow links carry. `settings` changes options.
 #[cfg(test)]
 fn overload(settings: &str) -> Coverage {

@@ -82,11 +82,12 @@ async fn found(
             "no survivor was in contact when the majority was lost: every vbucket begins a new lineage"
         );
     }
-    let is_outdated = !is_in_doubt && machine.state().may_be_outdated(&shared.node.map());
+    let heard = shared.node.map();
+    let is_outdated = !is_in_doubt && machine.state().may_be_outdated(&heard);
     if is_outdated {
         tracing::warn!("the survivors may lack a decision of the lost majority: every vbucket begins a new lineage");
     }
-    let seed = machine.refounded(is_in_doubt || is_outdated);
+    let seed = machine.refounded(is_in_doubt || is_outdated, heard.version());
     let plan = Plan { cluster: group.cluster, seed, others, previous: Some((group.id, last)) };
     if let Err(error) = shared.found(plan).await {
         tracing::info!(%error, "the raft group was not re-founded yet");

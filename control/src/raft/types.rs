@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::io::Cursor;
 
-use broky_proto::id::{Incarnation, NodeId};
+use broky_proto::id::{Incarnation, MapVersion, NodeId};
 use broky_ring::command::{Command, Outcome};
 use broky_ring::majority::REFOUNDING_GAP;
 use broky_ring::member::LogIndex;
@@ -122,8 +122,8 @@ impl Machine {
     /// The initial state of a raft group that replaces a lost raft group. The new group has no members yet: each
     /// process registers again, under a new raft id. `is_in_doubt` means that `self` may lack decisions of the lost
     /// group.
-    pub(crate) fn refounded(&self, is_in_doubt: bool) -> Self {
-        let (state, LogIndex(base)) = self.state.refounded(is_in_doubt);
+    pub(crate) fn refounded(&self, is_in_doubt: bool, heard: MapVersion) -> Self {
+        let (state, LogIndex(base)) = self.state.refounded(is_in_doubt, heard);
         Self { base, state, raft_ids: BTreeMap::new() }
     }
 
@@ -238,7 +238,7 @@ mod tests {
         let mut machine = founded();
         machine.apply(900, register("a", 1, 10));
         let incarnation = machine.state().map().node(NodeId(1)).unwrap().incarnation;
-        let mut again = machine.refounded(false);
+        let mut again = machine.refounded(false, MapVersion(0));
         again.apply(1, register("a", 2, 11));
         let newer = again.state().map().node(NodeId(1)).unwrap().incarnation;
         assert!(newer.0 > incarnation.0 + REFOUNDING_GAP, "{newer} after {incarnation}");

@@ -25,7 +25,7 @@ pub mod contact;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use broky_proto::id::Epoch;
+use broky_proto::id::{Epoch, MapVersion};
 
 use crate::map::ClusterMap;
 use crate::member::LogIndex;
@@ -168,10 +168,11 @@ impl ClusterState {
     }
 
     /// The initial state of a raft group that replaces a lost one, and the index above which its entries must lie.
-    /// `is_in_doubt` means that `self` may lack decisions of the lost group.
+    /// `is_in_doubt` means that `self` may lack decisions of the lost group. `heard` is the version of the founder's newest
+    /// map, which can come from a later group that is lost too.
     #[must_use]
-    pub fn refounded(&self, is_in_doubt: bool) -> (Self, LogIndex) {
-        let base = LogIndex(self.applied().0 + REFOUNDING_GAP);
+    pub fn refounded(&self, is_in_doubt: bool, heard: MapVersion) -> (Self, LogIndex) {
+        let base = LogIndex(self.applied().0.max(heard.0) + REFOUNDING_GAP);
         let mut state = self.clone();
         // A founder that gets no entry of the new group may be its only survivor, and must skip its indices too.
         state.skip_to(base);

@@ -81,7 +81,7 @@ fn member_leaves_a_group_that_was_replaced() {
 
 #[test]
 fn second_refounding_skips_the_indices_of_the_first_without_any_entry() {
-    let (seed, first) = ClusterState::new().refounded(false);
-    let (_, second) = seed.refounded(false);
+    let (seed, first) = ClusterState::new().refounded(false, MapVersion(0));
+    let (_, second) = seed.refounded(false, MapVersion(0));
     assert_eq!(second.0, first.0 + REFOUNDING_GAP);
 }

@@ -96,8 +96,8 @@ impl Metadata {
     }
 
     /// Continues in a new raft group, from a state that may be older than the newest one.
-    pub(super) fn refound(&mut self, from: &ClusterState, is_in_doubt: bool, now: Timestamp) {
-        (self.state, self.base) = from.refounded(is_in_doubt);
+    pub(super) fn refound(&mut self, from: &ClusterState, is_in_doubt: bool, heard: MapVersion, now: Timestamp) {
+        (self.state, self.base) = from.refounded(is_in_doubt, heard);
         if let Err(violation) = self.state.check_invariants() {
             self.broken.get_or_insert_with(|| format!("{violation:?}"));
         }

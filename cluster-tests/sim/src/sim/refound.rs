@@ -78,7 +78,8 @@ impl World {
             return self.fail("one control plane", format!("{founders:?} found a group, and {voters:?} can decide"));
         }
         let state = self.raft.seats[&at].log.state.clone();
-        let is_in_doubt = is_in_doubt || state.may_be_outdated(self.newest_map(&self.raft.seats[&at]));
+        let heard = self.newest_map(&self.raft.seats[&at]);
+        let (is_in_doubt, heard) = (is_in_doubt || state.may_be_outdated(heard), heard.version());
         let coverage = &mut self.checks.coverage;
         coverage.refoundings += 1;
         coverage.doubts += u64::from(is_in_doubt);
@@ -86,7 +87,7 @@ impl World {
         self.say(|| {
             format!("node {at} re-founds from {} with {founders:?}; doubt: {is_in_doubt}", state.map().version())
         });
-        self.found(&state, founders, is_in_doubt);
+        self.found(&state, founders, is_in_doubt, heard);
     }
 
     /// Founds a cluster when no group has a member, and the expected number of processes have met.
@@ -99,13 +100,13 @@ impl World {
             let is_again = self.raft.log.group > 0;
             self.checks.coverage.new_clusters += u64::from(is_again);
             self.say(|| format!("{founders:?} found a cluster"));
-            self.found(&self.metadata.state().clone(), &founders, is_again);
+            self.found(&self.metadata.state().clone(), &founders, is_again, MapVersion(0));
         }
     }
 
-    fn found(&mut self, state: &ClusterState, founders: &[usize], is_in_doubt: bool) {
+    fn found(&mut self, state: &ClusterState, founders: &[usize], is_in_doubt: bool, heard: MapVersion) {
         let now = self.now();
-        self.metadata.refound(state, is_in_doubt, now);
+        self.metadata.refound(state, is_in_doubt, heard, now);
         self.raft.found(self.metadata.state().clone(), founders);
         self.note_decisions();
     }
