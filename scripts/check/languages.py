@@ -15,36 +15,46 @@ from typing import Any
 
 from nodes import ROOT, Processes, need_tool, wait_for
 
-DRIVERS = Path(__file__).with_name("drivers")
+DRIVERS = ROOT / "scripts/check/drivers"
 GO_VARIABLES = {"GOCACHE": str(ROOT / "target/go"), "GOPROXY": "off", "GOTOOLCHAIN": "local", "CGO_ENABLED": "0"}
+
+
+def attempt(folder: Path, program: str, *arguments: str | Path) -> subprocess.CompletedProcess[str]:
+    """Runs a tool of Node or Go."""
+    path = need_tool(program, {"go": "golang-go", "gofmt": "golang-go", "tsc": "node-typescript", "node": "nodejs"}.get(program))
+    # The tsc of conda-forge finds its files through this variable.
+    variables = {**os.environ, **GO_VARIABLES, "CONDA_PREFIX": str(Path(path).parents[1])}
+    return subprocess.run([path, *arguments], cwd=folder, env=variables, capture_output=True, text=True, check=False)
 
 
 def run(folder: Path, program: str, *arguments: str | Path) -> str:
     """Runs a tool of Node or Go, which must succeed. Returns its stdout."""
-    path = need_tool(program, {"go": "golang-go", "gofmt": "golang-go", "tsc": "node-typescript"}.get(program))
-    # The tsc of conda-forge finds its files through this variable.
-    variables = {**os.environ, **GO_VARIABLES, "CONDA_PREFIX": str(Path(path).parents[1])}
-    done = subprocess.run([path, *arguments], cwd=folder, env=variables, capture_output=True, text=True, check=False)
+    done = attempt(folder, program, *arguments)
     assert done.returncode == 0, f"{program} {' '.join(map(str, arguments))}: {done.stdout}{done.stderr}"
     return done.stdout
 
 
-def install_typescript(folder: Path) -> list[str]:
-    """Makes a project with the packed package. Returns the command of its driver."""
-    folder.mkdir()
-    offline = ("--offline", "--no-audit", "--no-fund", "--no-update-notifier", "--cache", str(folder / "cache"))
-    archive = run(folder, "npm", "pack", *offline, ROOT / "clients/typescript").split()[-1]
-    (folder / "package.json").write_text('{"type": "module"}')
-    run(folder, "npm", "install", *offline, f"./{archive}")
-    return [need_tool("node", "nodejs"), str(shutil.copy(DRIVERS / "driver.mjs", folder))]
+def install_package(project: Path, source: Path) -> None:
+    """Packs the TypeScript package of a checkout or a release, and installs it in an empty folder."""
+    offline = ("--offline", "--no-audit", "--no-fund", "--no-update-notifier", "--cache", str(project / "cache"))
+    archive = run(project, "npm", "pack", *offline, source / "clients/typescript").split()[-1]
+    (project / "package.json").write_text('{"type": "module"}')
+    run(project, "npm", "install", *offline, f"./{archive}")
 
 
-def install_go(folder: Path) -> list[str]:
-    """Makes a module that uses the package. Returns the command of its driver."""
+def install_typescript(folder: Path, source: Path = ROOT) -> list[str]:
+    """Makes a project with the package of a checkout or a release. Returns the command of its driver."""
     folder.mkdir()
-    shutil.copy(DRIVERS / "driver.go", folder)
+    install_package(folder, source)
+    return [need_tool("node", "nodejs"), str(shutil.copy(source / DRIVERS.relative_to(ROOT) / "driver.mjs", folder))]
+
+
+def install_go(folder: Path, source: Path = ROOT) -> list[str]:
+    """Makes a module that uses the package of a checkout or a release. Returns the command of its driver."""
+    folder.mkdir()
+    shutil.copy(source / DRIVERS.relative_to(ROOT) / "driver.go", folder)
     run(folder, "go", "mod", "init", "driver")
-    run(folder, "go", "mod", "edit", "-require=broky@v0.0.0", f"-replace=broky={ROOT / 'clients/go'}")
+    run(folder, "go", "mod", "edit", "-require=broky@v0.0.0", f"-replace=broky={source / 'clients/go'}")
     run(folder, "go", "build", "-ldflags=-s -w", ".")
     return [str(folder / "driver")]
 

@@ -72,6 +72,14 @@ def need_package(package: str, module: str) -> None:
         unavailable(f"the Python package {package} is missing", f"run .ci/run {SCRIPT}")
 
 
+def released_source(version: str) -> Path:
+    """The folder with the source of a release."""
+    done = subprocess.run([ROOT / "scripts/build-released", version, "--source"], stdout=subprocess.PIPE, text=True, check=False)
+    if done.returncode:
+        sys.exit(done.returncode)
+    return ROOT / done.stdout.strip()
+
+
 def new_parser(description: str | None) -> argparse.ArgumentParser:
     """The parser of a check, with `--binary`. From now on, SIGTERM also ends the processes of the check."""
     exit_on_sigterm()
