@@ -3,6 +3,8 @@
 //!
 //! `cluster-tests/fixtures/released/README.md` says how the files were made.
 
+mod bodies;
+mod queues;
 mod state;
 
 use std::fs::{self, File};
@@ -124,6 +126,11 @@ fn lone_node_of_0_4_0_opens_and_accepts_its_position() {
 }
 
 #[test]
+fn lone_node_of_0_5_0_opens_and_accepts_its_position() {
+    position_is_accepted("0.5.0");
+}
+
+#[test]
 fn lone_node_of_0_3_0_has_its_groups() {
     let files = Files::unpack("0.3.0", "groups");
     let node = files.start_lone();
@@ -165,15 +172,21 @@ fn cluster_of_0_1_0_forms_again() {
 
 #[test]
 fn cluster_of_0_3_0_forms_again_with_its_groups() {
-    let files = Files::unpack("0.3.0", "three");
-    let cluster = files.start_three();
-    assert_same_groups(&cluster.nodes[0], &files.answer("a.groups"));
-    cluster.nodes.into_iter().for_each(ServedNode::stop);
+    cluster_forms_again_with_its_groups("0.3.0");
 }
 
 #[test]
 fn cluster_of_0_4_0_forms_again_with_its_groups() {
-    let files = Files::unpack("0.4.0", "three");
+    cluster_forms_again_with_its_groups("0.4.0");
+}
+
+#[test]
+fn cluster_of_0_5_0_forms_again_with_its_groups() {
+    cluster_forms_again_with_its_groups("0.5.0");
+}
+
+fn cluster_forms_again_with_its_groups(release: &str) {
+    let files = Files::unpack(release, "three");
     let cluster = files.start_three();
     assert_same_groups(&cluster.nodes[0], &files.answer("a.groups"));
     cluster.nodes.into_iter().for_each(ServedNode::stop);

@@ -9,13 +9,16 @@ use broky_cluster_tests::wait;
 use serde_json::{Value, json};
 
 use super::Files;
+use super::bodies::assert_bodies_reach_each_session;
+use super::queues::assert_queues_continue;
 use crate::cluster::{Cluster, founders};
 use crate::node::ServedNode;
 
 /// The fields of a value or job that a backup keeps.
-const CONTENT: [&str; 8] = ["key", "partition", "payload", "payload_base64", "headers", "priority", "attempt", "error"];
+pub(super) const CONTENT: [&str; 8] =
+    ["key", "partition", "payload", "payload_base64", "headers", "priority", "attempt", "error"];
 /// The further fields that a saved file keeps.
-const PLACE: [&str; 5] = ["state", "vbucket", "offset", "time_ms", "ttl_ms"];
+pub(super) const PLACE: [&str; 5] = ["state", "vbucket", "offset", "time_ms", "ttl_ms"];
 const PUBREL: u8 = 0x62;
 const PINGREQ: [u8; 2] = [0xc0, 0];
 const PINGRESP: [u8; 2] = [0xd0, 0];
@@ -28,6 +31,16 @@ async fn saved_file_of_a_lone_node_of_0_4_0_opens_whole() {
 #[tokio::test]
 async fn saved_files_of_a_cluster_of_0_4_0_open_whole() {
     saved_files_open_whole("0.4.0", "saved-three", &["n1", "n2", "n3"]).await;
+}
+
+#[tokio::test]
+async fn saved_file_of_a_lone_node_of_0_5_0_opens_whole() {
+    saved_files_open_with_queues_and_bodies("0.5.0", "saved-lone", &["n1"]).await;
+}
+
+#[tokio::test]
+async fn saved_files_of_a_cluster_of_0_5_0_open_whole() {
+    saved_files_open_with_queues_and_bodies("0.5.0", "saved-three", &["n1", "n2", "n3"]).await;
 }
 
 #[tokio::test]
@@ -46,7 +59,16 @@ async fn restore_accepts_a_saved_file_of_0_4_0() {
 
 #[tokio::test]
 async fn backup_of_0_4_0_restores_whole() {
-    let files = Files::unpack("0.4.0", "backup");
+    backup_restores_values_and_pushed_jobs("0.4.0").await;
+}
+
+#[tokio::test]
+async fn backup_of_0_5_0_restores_its_values_and_pushed_jobs() {
+    backup_restores_values_and_pushed_jobs("0.5.0").await;
+}
+
+async fn backup_restores_values_and_pushed_jobs(release: &str) {
+    let files = Files::unpack(release, "backup");
     let written = files.answer("backup");
     let node = ServedNode::start_with(&["--vbuckets", "16"]);
     let address = node.address.parse().unwrap();
@@ -57,18 +79,27 @@ async fn backup_of_0_4_0_restores_whole() {
     let jobs = list(address, "/v1/groups/mail/jobs", "/jobs", &written["jobs"]).await;
     let age_ms = unix_ms() - written["unix_ms"].as_i64().unwrap();
     assert_eq!(select(&jobs, &CONTENT), select(&written["jobs"], &CONTENT));
-    assert_same_delays(&jobs, &written["jobs"], age_ms);
+    assert_same_rest("due_in_ms", &jobs, &written["jobs"], age_ms);
     let dead: Vec<_> = jobs.as_array().unwrap().iter().filter(|job| job["state"] == "dead").collect();
     assert!(dead.len() == 1 && dead[0]["key"] == "mail.dead", "{jobs}");
     assert_same_options(&node, &written["options"]);
 }
 
-async fn saved_files_open_whole(release: &str, folder: &str, names: &[&str]) {
+async fn saved_files_open_with_queues_and_bodies(release: &str, folder: &str, names: &[&str]) {
+    let (cluster, written) = saved_files_open_whole(release, folder, names).await;
+    assert_queues_continue(cluster.nodes[0].address.parse().unwrap(), &written).await;
+    assert_bodies_reach_each_session(&cluster).await;
+}
+
+/// Checks the subjects of 0.4.0. Returns the cluster and its written contents, for the subjects of later releases.
+async fn saved_files_open_whole(release: &str, folder: &str, names: &[&str]) -> (Cluster, Value) {
     let files = Files::unpack(release, folder);
     let mut written = files.answer(&format!("{folder}/contents"));
-    // The records of a group have the error only of a dead letter.
-    for job in written["jobs"].as_array_mut().unwrap().iter_mut().filter(|job| job["state"] != "dead") {
-        job["error"] = Value::Null;
+    // The records of 0.4.0 have the error only of a dead letter.
+    if release == "0.4.0" {
+        for job in written["jobs"].as_array_mut().unwrap().iter_mut().filter(|job| job["state"] != "dead") {
+            job["error"] = Value::Null;
+        }
     }
     let mut specs = founders(names, &[]);
     for (spec, name) in specs.iter_mut().zip(names) {
@@ -85,7 +116,7 @@ async fn saved_files_open_whole(release: &str, folder: &str, names: &[&str]) {
     assert_eq!(select(&values, &fields), select(&written["values"], &fields));
     let jobs = list(address, "/v1/groups/mail/jobs", "/jobs", &written["jobs"]).await;
     assert_eq!(select(&jobs, &fields), select(&written["jobs"], &fields));
-    assert_same_delays(&jobs, &written["jobs"], 0);
+    assert_same_rest("due_in_ms", &jobs, &written["jobs"], 0);
     assert_same_options(node, &written["options"]);
 
     let ack = format!("POST /v1/groups/mail/ack?receipt={}", written["receipt"].as_str().unwrap());
@@ -93,6 +124,7 @@ async fn saved_files_open_whole(release: &str, folder: &str, names: &[&str]) {
         wait::until("the group answers", async || call(address, &ack, "", "").await, |it| it.status < 500).await;
     assert_eq!(acked.json(), json!({"count": 1, "stale": []}));
     assert_sessions_continue(address).await;
+    (cluster, written)
 }
 
 /// Waits until the list at `pointer` in the answer is as long as `written`, and returns the list.
@@ -107,18 +139,18 @@ async fn list(address: SocketAddr, path: &str, pointer: &str, written: &Value) -
 }
 
 /// These fields of each item, in the order of the keys.
-fn select<'a>(list: &'a Value, fields: &[&str]) -> Vec<Vec<&'a Value>> {
+pub(super) fn select<'a>(list: &'a Value, fields: &[&str]) -> Vec<Vec<&'a Value>> {
     let mut items: Vec<_> = list.as_array().unwrap().iter().collect();
     items.sort_by_key(|item| item["key"].as_str());
     items.into_iter().map(|item| fields.iter().map(|field| &item[field]).collect()).collect()
 }
 
-/// The written delays have many days. An hour allows for the duration of the test.
-fn assert_same_delays(jobs: &Value, written: &Value, age_ms: i64) {
-    for (job, old) in select(jobs, &["key", "due_in_ms"]).into_iter().zip(select(written, &["due_in_ms"])) {
-        let expected_ms = old[0].as_i64().map_or(0, |due_in_ms| (due_in_ms - age_ms).max(0));
-        let due_in_ms = job[1].as_i64().unwrap_or(0);
-        assert!(due_in_ms.abs_diff(expected_ms) < 3_600_000, "{} is due in {due_in_ms} ms, not {expected_ms}", job[0]);
+/// Compares a field that counts down. The written times have many days. An hour allows for the duration of the test.
+pub(super) fn assert_same_rest(field: &str, jobs: &Value, written: &Value, age_ms: i64) {
+    for (job, old) in select(jobs, &["key", field]).into_iter().zip(select(written, &[field])) {
+        let expected_ms = old[0].as_i64().map_or(0, |rest_ms| (rest_ms - age_ms).max(0));
+        let rest_ms = job[1].as_i64().unwrap_or(0);
+        assert!(rest_ms.abs_diff(expected_ms) < 3_600_000, "{field} of {} is {rest_ms}, not {expected_ms}", job[0]);
     }
 }
 
@@ -180,6 +212,6 @@ async fn expect_publish(client: &mut MqttClient, first: u8, payload: &str) {
     assert!(got[0] == first && got.ends_with(payload.as_bytes()), "not {payload:?}: {}", got.escape_ascii());
 }
 
-fn unix_ms() -> i64 {
+pub(super) fn unix_ms() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis().try_into().unwrap()
 }
