@@ -4,6 +4,8 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use broky_shell::settings::{path, tidy};
+use broky_tools::{Tool, command_of};
 use clap::error::ContextKind;
 use clap::parser::ValueSource;
 use clap::{Arg, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
@@ -22,9 +24,7 @@ use crate::push::args::PushArgs;
 use crate::reply::args::ReplyArgs;
 use crate::request::args::RequestArgs;
 use crate::serve::args::ServeArgs;
-use crate::shell::settings::{path, tidy};
 use crate::sub::args::SubArgs;
-use crate::tools::args::{Tool, command_of};
 use crate::work::args::WorkArgs;
 
 /// A clustered, in-memory push/subscribe broker. It copies each message before a subscriber sees it.

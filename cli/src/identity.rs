@@ -6,11 +6,11 @@ use anyhow::Context as _;
 use broky_net::tls::{ClientTls, NodeFiles};
 use broky_net::token::{TokenFile, TokenFileError, token_in};
 use broky_node::platform::host_name;
+use broky_shell::connect::{Token, use_tls, use_token};
+use broky_shell::exit::{CONFIG, NO_INPUT, OrExit as _, USAGE, fail};
+use broky_shell::say;
 
 use crate::args::{Args, Command, TlsArgs};
-use crate::shell::connect::{Token, use_tls, use_token};
-use crate::shell::exit::{CONFIG, NO_INPUT, OrExit as _, USAGE, fail};
-use crate::shell::say::say;
 
 /// Loads the certificates and the token for subcommands that act as a client. `serve` loads the node's certificates
 /// separately.

@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use broky_client::{Cancellation, Job, JobCounts, JobId, JobState, Jobs, Schedule};
 use broky_proto::job::DUE_MS;
+use broky_shell::connect::NodeFlags;
+use broky_shell::exit::{FAILED, IO_ERROR, OrExit as _, UNAVAILABLE, fail};
+use broky_shell::printable::printable;
+use broky_shell::runtime::block_on;
+use broky_shell::say;
+use broky_shell::stdio::print;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser as _};
 use serde::Serialize;
 
 use crate::enqueue::args::parse_name;
 use crate::operate::table::{Align, Column, table};
-use crate::shell::connect::NodeFlags;
-use crate::shell::exit::{FAILED, IO_ERROR, OrExit as _, UNAVAILABLE, fail};
-use crate::shell::printable::printable;
-use crate::shell::runtime::block_on;
-use crate::shell::say::say;
-use crate::shell::stdio::print;
 use crate::sub::format::Json;
 
 /// The table shows this many jobs, and this many characters of a text.

@@ -15,16 +15,15 @@ mod push;
 mod reply;
 mod request;
 mod serve;
-mod shell;
 mod sub;
-mod tools;
 mod work;
+
+use broky_shell::platform::platform;
+use broky_shell::{exit, say};
+pub use broky_tools::lbroker;
 
 use crate::args::{Args, Command};
 use crate::operate::{explain, groups, mqtt, nodes, set, status, subscribers, top};
-use crate::shell::platform::platform;
-use crate::shell::{exit, say};
-pub use crate::tools::lbroker;
 
 /// Runs the command that the arguments of this process name, and returns its exit code.
 #[must_use]
@@ -71,6 +70,6 @@ fn run(args: Args) -> anyhow::Result<()> {
         Command::Cert(args) => cert::run(&args),
         Command::Token(args) => cert::print_token(&args),
         Command::Manual(args) => manual::run(&args),
-        Command::Tool(tool) => crate::tools::run(&tool),
+        Command::Tool(tool) => broky_tools::run(&tool),
     }
 }

@@ -9,15 +9,14 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use broky_client::{Lock, LockError};
+use broky_shell::connect::NodeFlags;
+use broky_shell::exit::{FAILED, INTERRUPTED, NOT_IN_TIME, OrExit as _, UNAVAILABLE, USAGE, fail};
+use broky_shell::process_tree::{ProcessTree, spawn};
+use broky_shell::runtime::block_on;
+use broky_shell::signals::{Ending, Signals};
+use broky_shell::units::parse_time;
 use rustix::process::{Pid, Signal};
 use tokio::time::Instant;
-
-use crate::shell::connect::NodeFlags;
-use crate::shell::exit::{FAILED, INTERRUPTED, NOT_IN_TIME, OrExit as _, UNAVAILABLE, USAGE, fail};
-use crate::shell::process_tree::{ProcessTree, spawn};
-use crate::shell::runtime::block_on;
-use crate::shell::signals::{Ending, Signals};
-use crate::shell::units::parse_time;
 
 /// How often to check whether the command's processes have ended.
 const CHECK_EVERY: Duration = Duration::from_millis(10);

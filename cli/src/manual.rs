@@ -5,11 +5,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use broky_shell::exit::{IO_ERROR, OrExit as _};
 use clap::CommandFactory as _;
 use clap_complete::Shell;
 
 use crate::args::Args;
-use crate::shell::exit::{IO_ERROR, OrExit as _};
 
 /// The shells that get completions, each with its completion folder on Debian.
 const SHELLS: [(Shell, &str); 3] = [

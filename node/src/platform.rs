@@ -30,12 +30,6 @@ pub(crate) fn open_files() -> u64 {
     folder.map_or(0, |entries| entries.count() as u64)
 }
 
-/// The most files that macOS lets one process open, whatever its hard limit. On other systems, the hard limit holds.
-#[must_use]
-pub fn open_files_max() -> Option<u64> {
-    if cfg!(target_os = "macos") { first_number(&sysctl("kern.maxfilesperproc")?) } else { None }
-}
-
 /// The first port of the range from which the system picks the ports of outgoing connections.
 pub(crate) fn ephemeral_port_first() -> Option<u16> {
     let range = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").ok();

@@ -3,9 +3,9 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use broky_shell::connect::NodeFlags;
 use bytes::Bytes;
 
-use crate::shell::connect::NodeFlags;
 use crate::sub::bytes;
 
 #[derive(Debug, clap::Args)]

@@ -8,15 +8,15 @@ use broky_client::{Client, GroupChangeError, JobId, JobPage, Jobs, MessageView, 
 use broky_proto::resume::{decode_token, encode_token};
 use broky_proto::system::{GROUP_RECORDS, ROSTER};
 use broky_proto::v1::Resume;
+use broky_shell::connect::{NodeFlags, Refusal, connect};
+use broky_shell::exit::{Failure, UNAVAILABLE, fail};
+use broky_shell::say;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::jobs::PAGE_JOBS;
-use crate::shell::connect::{NodeFlags, Refusal, connect};
-use crate::shell::exit::{Failure, UNAVAILABLE, fail};
-use crate::shell::say::say;
 
 /// How long a group may need to read the newest jobs, or to get its room.
 const SETTLE_TIME: Duration = Duration::from_secs(5);

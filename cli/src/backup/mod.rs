@@ -21,16 +21,16 @@ use std::os::fd::AsFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 
 use anyhow::Context as _;
+use broky_shell::exit::{INTERRUPTED, IO_ERROR, OrExit as _, UNAVAILABLE, USAGE, fail};
+use broky_shell::runtime::block_on;
+use broky_shell::say;
+use broky_shell::signals::Signals;
 
 use self::args::BackupArgs;
 use self::cluster::{Cluster, is_unavailable};
 use self::draft::Draft;
 use self::entry::Summary;
 use self::replace::{replace, with_suffix};
-use crate::shell::exit::{INTERRUPTED, IO_ERROR, OrExit as _, UNAVAILABLE, USAGE, fail};
-use crate::shell::runtime::block_on;
-use crate::shell::say::say;
-use crate::shell::signals::Signals;
 
 pub(crate) fn run(args: &BackupArgs) -> anyhow::Result<()> {
     if args.file.as_os_str() == "-" {

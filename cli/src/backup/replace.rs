@@ -8,10 +8,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use broky_node::checked_file::Reader;
+use broky_shell::say;
 
 use super::entry::{Entry, KIND, Summary};
 use super::written;
-use crate::shell::say::say;
 
 /// The fate of the earlier file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

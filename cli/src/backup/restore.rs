@@ -13,6 +13,10 @@ use broky_client::{
 };
 use broky_node::checked_file::Reader;
 use broky_proto::v1::{GroupDefinition, Message, NewJob, Restored};
+use broky_shell::exit::{BAD_DATA, NO_INPUT, UNAVAILABLE, fail};
+use broky_shell::printable::printable;
+use broky_shell::say;
+use broky_shell::units::show_bytes;
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -21,10 +25,6 @@ use super::cluster::{Cluster, is_unavailable};
 use super::enqueued::{Pipeline, jobs_of};
 use super::entry::{Entry, KIND, Selection, Times, identity, origin};
 use super::until_signal;
-use crate::shell::exit::{BAD_DATA, NO_INPUT, UNAVAILABLE, fail};
-use crate::shell::printable::printable;
-use crate::shell::say::say;
-use crate::shell::units::show_bytes;
 
 /// The room that a job takes in a backlog, besides its pushed size.
 const JOB_OVERHEAD_BYTES: u64 = 200;

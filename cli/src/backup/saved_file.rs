@@ -9,11 +9,11 @@ use std::time::UNIX_EPOCH;
 
 use anyhow::Context as _;
 use broky_node::{StartError, serve_saved_file};
+use broky_shell::connect::NodeFlags;
+use broky_shell::exit::{BAD_DATA, fail};
 
 use super::args::RestoreArgs;
 use super::{restore, written};
-use crate::shell::connect::NodeFlags;
-use crate::shell::exit::{BAD_DATA, fail};
 
 pub(super) fn run(args: &RestoreArgs) -> anyhow::Result<()> {
     let nanos = UNIX_EPOCH.elapsed().unwrap_or_default().subsec_nanos();

@@ -13,6 +13,8 @@ use broky_proto::id::VBucketCount;
 use broky_proto::limits::PATTERNS_MAX;
 use broky_proto::v1::{CopiesPart, CopiesRequest, CopiesResponse, Cursor, Message, MessagePlace};
 use broky_proto::wire::stored_messages;
+use broky_shell::connect::builder;
+use broky_shell::say;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use prost::Message as _;
@@ -22,8 +24,6 @@ use super::args::BackupArgs;
 use super::cluster::{Cluster, group_of, rosters};
 use super::draft::Draft;
 use super::entry::{Selection, Source};
-use crate::shell::connect::builder;
-use crate::shell::say::say;
 
 /// The wait for a node that may be dead.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);

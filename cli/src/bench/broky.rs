@@ -16,6 +16,9 @@ use broky_client::{
     Client, MessageRef, Producer, ProducerOptions, SubscribeOptions, Subscription, Ticket, Topology, TopologyNode,
 };
 use broky_proto::system::group_partition;
+use broky_shell::back_pressure::BackPressure;
+use broky_shell::connect::builder;
+use broky_shell::exit::{OrExit as _, UNAVAILABLE};
 
 use self::jobs::Enqueuer;
 pub(crate) use self::jobs::measure_scheduled;
@@ -26,9 +29,6 @@ use super::plan::{Group, Plan};
 use super::run::{Outgoing, Replies, Sink};
 use super::subject::Subject;
 use super::target::{Publish, Receive, Target};
-use crate::shell::back_pressure::BackPressure;
-use crate::shell::connect::builder;
-use crate::shell::exit::{OrExit as _, UNAVAILABLE};
 
 /// Maximum number of group names that `group_name` tries, to get a coordinator on a node that `--read-from` allows.
 const NAMES_MAX: u32 = 1_000;

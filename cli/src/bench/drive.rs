@@ -10,6 +10,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use broky_shell::stdio::print;
 use hdrhistogram::Histogram;
 
 use super::args::Mode;
@@ -19,7 +20,6 @@ use super::run::{Phase, Sample, Shared, new_latencies};
 use super::units::{narrow, wide};
 use super::window::Window;
 use super::worker::Report;
-use crate::shell::stdio::print;
 
 /// How often the main thread checks the counters of the worker threads.
 const LOOK: Duration = Duration::from_millis(5);

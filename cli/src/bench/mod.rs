@@ -44,11 +44,11 @@ mod wire;
 mod worker;
 
 use anyhow::{Result, bail};
+use broky_shell::open_files;
 
 use self::args::BenchArgs;
 use self::drive::Outcome;
 use self::plan::{Broker, Plan};
-use crate::shell::open_files;
 
 /// Runs the benchmark and prints its result. Blocks until the end, so call it outside of a runtime.
 ///

@@ -1,6 +1,7 @@
 //! Prints the result of a benchmark: a table for people, or JSON for scripts.
 
 use anyhow::Result;
+use broky_shell::printable::printable;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
@@ -11,7 +12,6 @@ use super::limit::Load;
 use super::machine::Machine;
 use super::plan::{Broker, Length, Plan};
 use super::units::{human, nanos};
-use crate::shell::printable::printable;
 
 /// Latencies of the measured messages, in microseconds.
 #[derive(Serialize, Clone, Copy, Debug)]
@@ -192,5 +192,5 @@ impl<'a> Report<'a> {
 pub(crate) fn print(plan: &Plan, machine: &Machine, outcome: &Outcome, as_json: bool) -> Result<()> {
     let report = Report::new(plan, machine, outcome);
     let text = if as_json { serde_json::to_string(&report)? + "\n" } else { report.table() };
-    Ok(crate::shell::stdio::print(&text)?)
+    Ok(broky_shell::stdio::print(&text)?)
 }

@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
+use broky_shell::connect::tls;
+use broky_shell::printable::printable;
 use bytes::BytesMut;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-
-use crate::shell::connect::tls;
-use crate::shell::printable::printable;
 
 /// The same as the connect timeout of broky's client.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);

@@ -4,8 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use broky_net::tls::Subject;
-
-use crate::shell::units::parse_time;
+use broky_shell::units::parse_time;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct CertArgs {

@@ -5,10 +5,10 @@ pub(crate) mod args;
 
 use broky_net::tls::{Subject, TlsError, issue, new_token, sha256};
 use broky_node::Access;
+use broky_shell::exit::{CONFIG, IO_ERROR, OrExit as _, USAGE, fail};
+use broky_shell::stdio::print;
 
 use self::args::{CertArgs, TokenArgs};
-use crate::shell::exit::{CONFIG, IO_ERROR, OrExit as _, USAGE, fail};
-use crate::shell::stdio::print;
 
 /// Makes the certificates, and prints the names of their files.
 pub(crate) fn run(args: &CertArgs) -> anyhow::Result<()> {

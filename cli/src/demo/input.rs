@@ -1,11 +1,11 @@
 //! The messages of the demo: the lines of a file, repeated as often as needed.
 
+use broky_shell::exit::{NO_INPUT, fail};
+use broky_shell::text::read_file;
 use bytes::Bytes;
 use svix_ksuid::{Ksuid, KsuidLike as _};
 
 use super::args::DemoArgs;
-use crate::shell::exit::{NO_INPUT, fail};
-use crate::shell::text::read_file;
 
 /// The lines to push when the user names no file: broky's own `Cargo.lock`, as a text that is always available.
 const OWN: &str = include_str!("../../../Cargo.lock");

@@ -30,6 +30,10 @@ use std::time::Duration;
 
 use broky_client::Client;
 use broky_node::json::Status;
+use broky_shell::exit::{FAILED, INTERRUPTED, fail, is_broken_pipe};
+use broky_shell::runtime::block_on;
+use broky_shell::signals::Signals;
+use broky_shell::units::show_count;
 use tokio::task::JoinHandle;
 
 use self::args::DemoArgs;
@@ -40,10 +44,6 @@ use self::pusher::Pusher;
 use self::readers::Readers;
 use self::report::Report;
 use self::tally::Verdict;
-use crate::shell::exit::{FAILED, INTERRUPTED, fail, is_broken_pipe};
-use crate::shell::runtime::block_on;
-use crate::shell::signals::Signals;
-use crate::shell::units::show_count;
 
 /// A subscription pattern, and a predicate that is true for the keys that the subscriber must receive.
 type Subscriber = (&'static str, fn(&[u8]) -> bool);

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::shell::say::say;
+use broky_shell::say;
 
 #[derive(Clone, Copy)]
 pub(super) struct Narrator {

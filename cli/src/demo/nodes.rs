@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use broky_node::Ports;
+use broky_shell::exit::{CONFIG, FAILED, OrExit as _, fail_with_lines};
 
 use super::watch::is_ready;
-use crate::shell::exit::{CONFIG, FAILED, OrExit as _, fail_with_lines};
 
 /// Memory of each node for messages.
 pub(super) const MEMORY_MIB: usize = 96;

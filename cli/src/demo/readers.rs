@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use broky_client::{Client, SubscribeOptions, Subscription};
+use broky_shell::exit::{FAILED, fail};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::SUBSCRIBERS;
 use super::input::Input;
 use super::tally::{Delivered, Tally};
-use crate::shell::exit::{FAILED, fail};
 
 /// The demo pauses its pushes while a subscriber has more unread bytes than this. A node's memory holds four times as
 /// much, so the node evicts no unread message.

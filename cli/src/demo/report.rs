@@ -3,9 +3,9 @@
 use std::io::Write;
 use std::time::Duration;
 
-use crate::shell::exit::{IO_ERROR, OrExit as _};
-use crate::shell::printable::printable;
-use crate::shell::stdio::Stdout;
+use broky_shell::exit::{IO_ERROR, OrExit as _};
+use broky_shell::printable::printable;
+use broky_shell::stdio::Stdout;
 
 use super::SUBSCRIBERS;
 use super::acks::Interruption;

@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use broky_node::json::{NodeStatus, Status};
+use broky_shell::exit::{FAILED, fail};
 
 use crate::operate::admin::get;
 use crate::operate::status;
-use crate::shell::exit::{FAILED, fail};
 
 /// Time between two requests for the status, while the demo waits for a change.
 const PERIOD: Duration = Duration::from_millis(20);

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use broky_proto::job::NAME_BYTES_MAX;
 use broky_proto::v1::{Message, NewJob, Schedule};
+use broky_shell::connect::NodeFlags;
+use broky_shell::units::parse_time;
 use bytes::Bytes;
 use clap::builder::{OsStringValueParser, TypedValueParser as _};
 
 use crate::push::args::parse_header;
 use crate::push::terms::parse_due;
-use crate::shell::connect::NodeFlags;
-use crate::shell::units::parse_time;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct EnqueueArgs {

@@ -13,17 +13,17 @@ use std::os::unix::ffi::OsStrExt as _;
 use anyhow::Context as _;
 use broky_client::{Client, Enqueue, EnqueueError, Enqueued, ErrorCode};
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
+use broky_shell::connect::builder;
+use broky_shell::exit::{FAILED, INTERRUPTED, IO_ERROR, NO_INPUT, OrExit as _, UNAVAILABLE, fail};
+use broky_shell::runtime::block_on;
+use broky_shell::say;
+use broky_shell::signals::Signals;
+use broky_shell::stdio::print;
 use bytes::Bytes;
 
 use self::args::EnqueueArgs;
 use crate::push::args::Chunk;
 use crate::push::source::{Content, Input, Lines};
-use crate::shell::connect::builder;
-use crate::shell::exit::{FAILED, INTERRUPTED, IO_ERROR, NO_INPUT, OrExit as _, UNAVAILABLE, fail};
-use crate::shell::runtime::block_on;
-use crate::shell::say::say;
-use crate::shell::signals::Signals;
-use crate::shell::stdio::print;
 
 /// The most jobs without an outcome, and their size.
 const OPEN_MAX: usize = 4_096;

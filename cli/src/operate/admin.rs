@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use broky_net::tls::{Alert, ClientTls, Stream, is_without_tls};
+use broky_shell::connect::{tls, token};
+use broky_shell::runtime::block_on;
 use bytes::Bytes;
 use http::{Method, Request, header};
 use http_body_util::{BodyExt as _, Full, Limited};
@@ -13,9 +15,6 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use tokio::net::TcpStream;
-
-use crate::shell::connect::{tls, token};
-use crate::shell::runtime::block_on;
 
 /// Timeout of a request. It must cover the slowest requests: cluster changes such as a drain, which wait for a raft
 /// commit.

@@ -5,11 +5,11 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use broky_node::json::SeekTarget;
+use broky_shell::group_flags::{BacklogFlags, DeliveryFlags, PaceFlags};
+use broky_shell::units::{parse_host_port, parse_seconds};
 use clap::Subcommand;
 
 use super::group_changes::parse_target;
-use crate::shell::group_flags::{BacklogFlags, DeliveryFlags, PaceFlags};
-use crate::shell::units::{parse_host_port, parse_seconds};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ListArgs {

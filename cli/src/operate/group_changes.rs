@@ -4,14 +4,14 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::Context as _;
 use broky_node::json::{GroupChange, GroupChanged, SeekTarget};
+use broky_shell::exit::{FAILED, IO_ERROR, OrExit as _, UNAVAILABLE, USAGE, fail};
+use broky_shell::printable::printable;
+use broky_shell::say;
+use broky_shell::stdio::print;
 
 use super::admin::{Answer, encode, is_unavailable, post, post_json};
 use super::args::{CreateArgs, ListArgs, UpdateArgs};
 use super::groups::show_options;
-use crate::shell::exit::{FAILED, IO_ERROR, OrExit as _, UNAVAILABLE, USAGE, fail};
-use crate::shell::printable::printable;
-use crate::shell::say::say;
-use crate::shell::stdio::print;
 use crate::sub::time::parse_moment;
 
 pub(super) fn create(args: &ListArgs, create: &CreateArgs) -> anyhow::Result<()> {

@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use broky_node::json::{GroupReport, Groups, MemberReport, OnNode};
+use broky_shell::exit::{FAILED, IO_ERROR, OrExit as _, UNAVAILABLE, fail};
+use broky_shell::printable::printable;
+use broky_shell::say;
+use broky_shell::stdio::print;
+use broky_shell::units::show_bytes;
 
 use super::admin::get;
 use super::args::{GroupsAction, GroupsArgs, ListArgs};
 use super::group_changes::{create, delete, seek, update};
 use super::table::{Align, Column, or_unknown, table};
-use crate::shell::exit::{FAILED, IO_ERROR, OrExit as _, UNAVAILABLE, fail};
-use crate::shell::printable::printable;
-use crate::shell::say::say;
-use crate::shell::stdio::print;
-use crate::shell::units::show_bytes;
 
 type Group = OnNode<GroupReport>;
 

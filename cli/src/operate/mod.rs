@@ -1,6 +1,6 @@
 //! The commands for operators: they inspect and change a cluster through the admin port of a node.
 //!
-//! When a command fails, its error carries the exit code ([`crate::shell::exit::Failure`]).
+//! When a command fails, its error carries the exit code ([`broky_shell::exit::Failure`]).
 
 pub(crate) mod admin;
 pub(crate) mod args;

@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use broky_node::json::{MqttEnded, MqttSessions, OnNode, SessionReport};
+use broky_shell::exit::{FAILED, IO_ERROR, OrExit as _, UNAVAILABLE, USAGE, fail};
+use broky_shell::printable::printable;
+use broky_shell::say;
+use broky_shell::stdio::print;
+use broky_shell::units::{parse_time, show_bytes};
 use clap::Subcommand;
 
 use super::admin::{encode, get, post, show_status};
 use super::args::ListArgs;
 use super::subscribers::show_age;
 use super::table::{Align, Column, table};
-use crate::shell::exit::{FAILED, IO_ERROR, OrExit as _, UNAVAILABLE, USAGE, fail};
-use crate::shell::printable::printable;
-use crate::shell::say::say;
-use crate::shell::stdio::print;
-use crate::shell::units::{parse_time, show_bytes};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct MqttArgs {

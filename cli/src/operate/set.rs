@@ -5,12 +5,12 @@ use std::time::Duration;
 use anyhow::Context as _;
 use broky_node::json::ClusterStatus;
 use broky_ring::member::Copies;
+use broky_shell::exit::{FAILED, OrExit as _, UNAVAILABLE, USAGE, fail};
+use broky_shell::say;
+use broky_shell::units::{parse_host_port, parse_seconds};
 
 use super::admin::{is_unavailable, post};
 use super::nodes::{Progress, in_rounds};
-use crate::shell::exit::{FAILED, OrExit as _, UNAVAILABLE, USAGE, fail};
-use crate::shell::say::say;
-use crate::shell::units::{parse_host_port, parse_seconds};
 
 const CONTINUES: &str = "the cluster has the new settings, and continues to move copies";
 

@@ -2,14 +2,14 @@
 
 use anyhow::Context as _;
 use broky_node::json::{OnNode, ReaderReport, Subscribers};
+use broky_shell::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
+use broky_shell::printable::printable;
+use broky_shell::say;
+use broky_shell::stdio::print;
 
 use super::admin::get;
 use super::args::ListArgs;
 use super::table::{Align, Column, table};
-use crate::shell::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
-use crate::shell::printable::printable;
-use crate::shell::say::say;
-use crate::shell::stdio::print;
 
 type Subscriber = OnNode<ReaderReport>;
 

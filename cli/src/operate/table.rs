@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use crate::shell::printable::printable;
+use broky_shell::printable::printable;
 
 /// Alignment of the cells in a column.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -6,6 +6,11 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use broky_node::json::{ClusterStatus, GroupReport, NodeOverview, NodeStatus, Overview};
+use broky_shell::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
+use broky_shell::printable::printable;
+use broky_shell::signals::{Ending, Signals};
+use broky_shell::stdio::print;
+use broky_shell::units::{show_bytes, show_count};
 use rustix::termios::tcgetwinsize;
 
 use super::admin::get_within;
@@ -14,11 +19,6 @@ use super::groups::{show_scheduled, show_waiting};
 use super::status::state;
 use super::subscribers::{SHORT_COLUMNS, show_age};
 use super::table::{Align, Column, name_order, or_unknown, table};
-use crate::shell::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
-use crate::shell::printable::printable;
-use crate::shell::signals::{Ending, Signals};
-use crate::shell::stdio::print;
-use crate::shell::units::{show_bytes, show_count};
 
 /// Timeout of a request. It must exceed the two seconds that the node at `--admin` waits for the other nodes' reports.
 const TIMEOUT: Duration = Duration::from_secs(4);

@@ -5,11 +5,11 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use broky_shell::units::{parse_bytes, parse_seconds, parse_time};
 use clap::ValueEnum;
 use clap::builder::{OsStringValueParser, TypedValueParser as _};
 
 use super::terms::TermFlags;
-use crate::shell::units::{parse_bytes, parse_seconds, parse_time};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct PushArgs {

@@ -7,11 +7,11 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use broky_shell::exit::{IO_ERROR, OrExit as _};
+use broky_shell::say;
 use bytes::Bytes;
 
 use super::args::Chunk;
-use crate::shell::exit::{IO_ERROR, OrExit as _};
-use crate::shell::say::say;
 
 /// The file of failed messages. It has a temporary name until the push ends, so that `push --failed FILE < FILE` does
 /// not overwrite its own input.

@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 
-use crate::shell::text::cells::{split_quoted, trim, unquote};
+use broky_shell::text::cells::{split_quoted, trim, unquote};
 
 /// The delimiters that spreadsheets write. Only with these, quotes have a meaning.
 const TABLE_DELIMITERS: [&[u8]; 3] = [b"\t", b",", b";"];

@@ -19,6 +19,11 @@ use broky_client::{
     AsMessage, Client, ErrorCode, FlushSummary, MessageRef, OnBacklogFull, Producer, ProducerOptions, PushError,
 };
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
+use broky_shell::connect::Reach;
+use broky_shell::exit::{FAILED, INTERRUPTED, IO_ERROR, NO_INPUT, OrExit as _, UNAVAILABLE, USAGE, fail};
+use broky_shell::runtime::block_on;
+use broky_shell::say;
+use broky_shell::signals::{Ending, Signals};
 use bytes::Bytes;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::time::Instant;
@@ -31,11 +36,6 @@ use self::pace::Pace;
 use self::source::{Content, Input, Lines};
 use self::terms::{WithTerms, is_other_layout, message_of_line};
 use self::unread::Unread;
-use crate::shell::connect::Reach;
-use crate::shell::exit::{FAILED, INTERRUPTED, IO_ERROR, NO_INPUT, OrExit as _, UNAVAILABLE, USAGE, fail};
-use crate::shell::runtime::block_on;
-use crate::shell::say::say;
-use crate::shell::signals::{Ending, Signals};
 
 /// When an interrupted push waits longer than this for the outcomes of its messages, the command tells the user.
 const NOTICE_AFTER: Duration = Duration::from_millis(500);

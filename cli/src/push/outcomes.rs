@@ -11,12 +11,12 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use broky_client::{FlushSummary, Producer, PushError, Ticket};
+use broky_shell::back_pressure::BackPressure;
+use broky_shell::say;
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::failed::FailedFile;
-use crate::shell::back_pressure::BackPressure;
-use crate::shell::say::say;
 
 /// Each time this many bytes have been added to the queue `Inner::waiting`, all committed messages are removed from it.
 /// At other times, messages leave only at the front. Without this cleanup, one retried message at the front would keep

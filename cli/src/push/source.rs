@@ -8,12 +8,12 @@ use std::io::{self, PipeWriter};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use broky_shell::stdin::{Stdin, read_on_thread};
+use broky_shell::text::Text;
 use bytes::{Buf as _, Bytes, BytesMut};
 use tokio::sync::mpsc;
 
 use super::args::Chunk;
-use crate::shell::stdin::{Stdin, read_on_thread};
-use crate::shell::text::Text;
 
 /// Maximum number of bytes in one read.
 const READ_BYTES: usize = 256 << 10;

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use broky_client::{AsMessage, Message, MessageRef};
 use broky_proto::v1;
+use broky_shell::units::parse_time;
 use serde::de::IgnoredAny;
 
-use crate::shell::units::parse_time;
 use crate::sub::time::parse_moment;
 
 #[derive(Debug, clap::Args)]

@@ -6,13 +6,12 @@ use std::time::Duration;
 
 use broky_client::{AsMessage, Client};
 use broky_proto::v1::Message;
+use broky_shell::printable::printable;
+use broky_shell::say;
 use bytes::Bytes;
 use prost::Message as _;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
-
-use crate::shell::printable::printable;
-use crate::shell::say::say;
 
 /// The command asks about this many keys, because each question goes to all nodes.
 const KEYS_MAX: usize = 16;

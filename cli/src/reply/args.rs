@@ -3,8 +3,8 @@
 use std::ffi::OsString;
 use std::time::Duration;
 
-use crate::shell::group_flags::BacklogFlags;
-use crate::shell::units::parse_seconds;
+use broky_shell::group_flags::BacklogFlags;
+use broky_shell::units::parse_seconds;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ReplyArgs {

@@ -15,6 +15,12 @@ use broky_client::{
     Client, Event, GroupError, GroupEvent, GroupMember, GroupMessage, Loss, MessageView, Outage, Received, ReplyError,
     SubscribeError, SubscribeOptions, Subscription,
 };
+use broky_shell::connect::Reach;
+use broky_shell::exit::{FAILED, fail};
+use broky_shell::printable::printable;
+use broky_shell::runtime::block_on;
+use broky_shell::say;
+use broky_shell::signals::{Ending, Signals};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::future::LocalBoxFuture;
@@ -24,12 +30,6 @@ use tokio::time::MissedTickBehavior;
 use self::args::ReplyArgs;
 use self::backlog::Backlog;
 use self::command::Job;
-use crate::shell::connect::Reach;
-use crate::shell::exit::{FAILED, fail};
-use crate::shell::printable::printable;
-use crate::shell::runtime::block_on;
-use crate::shell::say::say;
-use crate::shell::signals::{Ending, Signals};
 use crate::sub::{Connected, LOOK_EVERY, Notices, bytes, patterns_of};
 
 /// With `--group`: how often to extend the ack deadline of a request within that deadline, while its command runs.

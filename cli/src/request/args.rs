@@ -3,10 +3,10 @@
 use std::ffi::OsString;
 use std::time::Duration;
 
+use broky_shell::units::parse_seconds;
 use clap::builder::{OsStringValueParser, TypedValueParser as _};
 
 use crate::push::args::parse_header;
-use crate::shell::units::parse_seconds;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct RequestArgs {

@@ -8,15 +8,15 @@ use std::os::unix::ffi::OsStrExt as _;
 use anyhow::Context as _;
 use broky_client::{ErrorCode, Message, PushError, Received, RequestError};
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
+use broky_shell::connect::Reach;
+use broky_shell::exit::{FAILED, IO_ERROR, NO_INPUT, NOT_IN_TIME, OrExit as _, UNAVAILABLE, fail};
+use broky_shell::runtime::block_on;
+use broky_shell::stdio::{Stdout, when_ready};
+use broky_shell::units::show_bytes;
 use rustix::event::PollFlags;
 use tokio::time::Instant;
 
 use self::args::RequestArgs;
-use crate::shell::connect::Reach;
-use crate::shell::exit::{FAILED, IO_ERROR, NO_INPUT, NOT_IN_TIME, OrExit as _, UNAVAILABLE, fail};
-use crate::shell::runtime::block_on;
-use crate::shell::stdio::{Stdout, when_ready};
-use crate::shell::units::show_bytes;
 
 /// Sends the request, and writes the payload of the reply to stdout.
 pub(crate) fn run(args: &RequestArgs) -> anyhow::Result<()> {

@@ -4,10 +4,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use broky_shell::settings::{SWITCH, Setting, TEXT, number, path};
+use broky_shell::units::{parse_bytes, parse_listen, parse_time};
 use clap::ArgAction;
-
-use crate::shell::settings::{SWITCH, Setting, TEXT, number, path};
-use crate::shell::units::{parse_bytes, parse_listen, parse_time};
 
 const ADDR: Setting<SocketAddr> = Setting(parse_listen);
 const SIZE: Setting<usize> = Setting(parse_bytes);

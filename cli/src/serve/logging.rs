@@ -12,6 +12,9 @@ use std::io::IsTerminal as _;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use broky_shell::printable::printable;
+use broky_shell::say;
+use broky_shell::say::LogWriter;
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Metadata, Subscriber, callsite};
@@ -21,9 +24,6 @@ use tracing_subscriber::fmt::format::{DefaultVisitor, FormatFields, Writer};
 use tracing_subscriber::layer::{Context, Filter, Layer as _, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, fmt, registry};
-
-use crate::shell::printable::printable;
-use crate::shell::say::{LogWriter, say};
 
 /// The filter of a node without `--log`. It hides `openraft::replication`, which logs an error for every attempt to
 /// reach a dead node.

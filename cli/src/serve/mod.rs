@@ -17,15 +17,15 @@ use broky_node::{Access, End, LimitSource, MemoryLimit, Node, NodeConfig, StartE
 use broky_proto::id::VBucketCount;
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use broky_ring::member::{Copies, REPLICAS_MAX};
+use broky_shell::exit::{CONFIG, FAILED, Failure, IO_ERROR, NOT_PERMITTED, OrExit as _, fail, fail_with_lines};
+use broky_shell::open_files;
+use broky_shell::signals::{NodeSignal, Signals};
+use broky_shell::units::{parse_advertised, show_bytes};
 use tokio::sync::Notify;
 use tokio::time::Interval;
 
 use self::args::ServeArgs;
 use crate::args::TlsArgs;
-use crate::shell::exit::{CONFIG, FAILED, Failure, IO_ERROR, NOT_PERMITTED, OrExit as _, fail, fail_with_lines};
-use crate::shell::open_files;
-use crate::shell::signals::{NodeSignal, Signals};
-use crate::shell::units::{parse_advertised, show_bytes};
 
 /// The target of this module's log lines. Users see it in the log and select it with `--log`, so it names the command
 /// instead of this crate.

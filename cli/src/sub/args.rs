@@ -4,12 +4,12 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use broky_shell::group_flags::{BacklogFlags, DeliveryFlags};
+use broky_shell::units::{parse_seconds, parse_time};
 use clap::ValueEnum;
 
 use super::placeholders::Template;
 use super::time::parse_moment;
-use crate::shell::group_flags::{BacklogFlags, DeliveryFlags};
-use crate::shell::units::{parse_seconds, parse_time};
 
 /// Words that people try as a start position. They are rejected with a hint, because `--from` would take them for file
 /// names.

@@ -12,6 +12,11 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use broky_client::{Client, GroupBuilder, GroupError, GroupEvent, GroupMember, GroupMessage, GroupStart};
+use broky_shell::connect::Reach;
+use broky_shell::exit::{FAILED, INTERRUPTED, IO_ERROR, OrExit as _, PIPE_CLOSED, USAGE, fail};
+use broky_shell::say;
+use broky_shell::signals::{Ending, Signals};
+use broky_shell::stdout;
 use futures_util::FutureExt as _;
 use tokio::time::MissedTickBehavior;
 
@@ -24,11 +29,6 @@ use super::session::{DRAIN_WAIT, LOOK_EVERY};
 use super::settle::Settlements;
 use super::then::Then;
 use super::{bytes, patterns_of};
-use crate::shell::connect::Reach;
-use crate::shell::exit::{FAILED, INTERRUPTED, IO_ERROR, OrExit as _, PIPE_CLOSED, USAGE, fail};
-use crate::shell::say::say;
-use crate::shell::signals::{Ending, Signals};
-use crate::shell::stdout;
 
 /// The default limit for this member's unacknowledged messages. With a higher limit, messages would wait for a slow
 /// stdout while other members are idle.

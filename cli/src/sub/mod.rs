@@ -22,6 +22,10 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
 use broky_client::{Client, GroupMember, OnSlow, Opener, ResumeToken, Start, SubscribeError, SubscribeOptions};
+use broky_shell::connect::{Reach, Refusal, check_zone, use_zone};
+use broky_shell::exit::{FAILED, fail};
+use broky_shell::runtime::block_on_with;
+use broky_shell::say;
 use bytes::Bytes;
 pub(crate) use notices::{Connected, Notices};
 pub(crate) use session::LOOK_EVERY;
@@ -30,10 +34,6 @@ use self::args::{Begin, SubArgs};
 use self::position::PositionFile;
 use self::recent::Recent;
 use self::session::Session;
-use crate::shell::connect::{Reach, Refusal, check_zone, use_zone};
-use crate::shell::exit::{FAILED, fail};
-use crate::shell::runtime::block_on_with;
-use crate::shell::say::say;
 
 /// Writes messages to stdout until `--count` is reached, the subscription ends, or the user interrupts the command.
 pub(crate) fn run(args: &SubArgs) -> anyhow::Result<()> {

@@ -9,9 +9,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use broky_client::{Client, ConnectError, GroupMember, Outage, SubscribeError, Subscription, Topology, TopologyWatch};
+use broky_shell::say;
 use futures_util::FutureExt as _;
-
-use crate::shell::say::say;
 
 /// Outages shorter than this are not reported, because the subscription continues at its position and loses nothing.
 const OUTAGE_MIN: Duration = Duration::from_secs(1);

@@ -7,7 +7,7 @@
 use std::io;
 use std::time::Duration;
 
-use crate::shell::stdout::Writer;
+use broky_shell::stdout::Writer;
 
 /// The buffer for new messages counts as full from this size on. Its last message may take it beyond this size.
 const CHUNK_BYTES: usize = 256 << 10;

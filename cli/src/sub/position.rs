@@ -6,8 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use broky_client::ResumeToken;
-
-use crate::shell::exit::{IO_ERROR, NO_INPUT, OrExit as _, fail};
+use broky_shell::exit::{IO_ERROR, NO_INPUT, OrExit as _, fail};
 
 /// Maximum number of symbolic links to follow. The kernel has the same limit.
 const LINKS_MAX: usize = 40;

@@ -8,6 +8,10 @@ use std::process::Stdio;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use broky_client::{Client, Event, Received, ResumeToken, SubscribeError, Subscription};
+use broky_shell::exit::{INTERRUPTED, IO_ERROR, OrExit as _, PIPE_CLOSED};
+use broky_shell::say;
+use broky_shell::signals::{Ending, Signals};
+use broky_shell::stdout;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::time::MissedTickBehavior;
 
@@ -20,10 +24,6 @@ use super::output::Output;
 use super::position::PositionFile;
 use super::recent::Recent;
 use super::then::Then;
-use crate::shell::exit::{INTERRUPTED, IO_ERROR, OrExit as _, PIPE_CLOSED};
-use crate::shell::say::say;
-use crate::shell::signals::{Ending, Signals};
-use crate::shell::stdout;
 
 /// How often the position is stored.
 const KEEP_EVERY: Duration = Duration::from_secs(1);

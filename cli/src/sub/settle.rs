@@ -20,13 +20,12 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use broky_client::{GroupMessage, Offset, VBucketId};
+use broky_shell::exit::{FAILED, IO_ERROR, OrExit as _, fail};
+use broky_shell::say;
+use broky_shell::stdin::{Stdin, read_on_thread};
+use broky_shell::text::Text;
+use broky_shell::units::parse_time;
 use tokio::sync::mpsc;
-
-use crate::shell::exit::{FAILED, IO_ERROR, OrExit as _, fail};
-use crate::shell::say::say;
-use crate::shell::stdin::{Stdin, read_on_thread};
-use crate::shell::text::Text;
-use crate::shell::units::parse_time;
 
 /// A longer line on stdin is cut. Only a reason can be so long.
 const LINE_BYTES_MAX: u64 = 1_024;

@@ -10,13 +10,12 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use broky_shell::exit::{FAILED, OrExit as _, fail};
+use broky_shell::process_tree::{ProcessTree, spawn};
+use broky_shell::say;
+use broky_shell::signals::{Ending, Signals};
 use rustix::process::Signal;
 use tokio::sync::oneshot;
-
-use crate::shell::exit::{FAILED, OrExit as _, fail};
-use crate::shell::process_tree::{ProcessTree, spawn};
-use crate::shell::say::say;
-use crate::shell::signals::{Ending, Signals};
 
 /// How often [`Then::stop`] checks whether the command's processes have ended.
 const CHECK_EVERY: Duration = Duration::from_millis(50);

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
-use crate::shell::connect::NodeFlags;
-use crate::shell::group_flags::{BacklogFlags, DeliveryFlags, PaceFlags};
+use broky_shell::connect::NodeFlags;
+use broky_shell::group_flags::{BacklogFlags, DeliveryFlags, PaceFlags};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct WorkArgs {

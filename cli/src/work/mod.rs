@@ -14,16 +14,16 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use broky_client::{Client, HandlerError, Task, Verdict};
+use broky_shell::connect::Reach;
+use broky_shell::exit::{FAILED, OrExit as _, USAGE, fail};
+use broky_shell::runtime::block_on;
+use broky_shell::say;
+use broky_shell::signals::{Ending, Signals};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::sync::watch;
 
 use self::args::WorkArgs;
-use crate::shell::connect::Reach;
-use crate::shell::exit::{FAILED, OrExit as _, USAGE, fail};
-use crate::shell::runtime::block_on;
-use crate::shell::say::say;
-use crate::shell::signals::{Ending, Signals};
 use crate::sub::bytes;
 
 /// After the second signal, the command waits this long until the group has the returned jobs.

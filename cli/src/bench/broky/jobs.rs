@@ -115,7 +115,7 @@ pub(crate) fn measure_scheduled(plan: Plan, count: u64, as_json: bool) -> Result
         report
     })?;
     let text = if as_json { serde_json::to_string(&report)? + "\n" } else { report.table() };
-    Ok(crate::shell::stdio::print(&text)?)
+    Ok(broky_shell::stdio::print(&text)?)
 }
 
 impl Scheduled<'_> {

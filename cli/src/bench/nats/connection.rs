@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Context as _, Result, ensure};
 use broky_net::tls::Stream;
+use broky_shell::connect::tls;
 use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -11,7 +12,6 @@ use tokio::net::TcpStream;
 use super::contains;
 use super::parse::Parser;
 use crate::bench::wire::{expect_start, in_time};
-use crate::shell::connect::tls;
 
 /// Largest answer that this module reads: the server's greeting, or a response of the JetStream API.
 const ANSWER_BYTES_MAX: usize = 64 << 10;

@@ -1,10 +1,10 @@
 //! `broky forget`: removes one node, or all nodes but those of a list.
 
 use broky_node::json::NodeStatus;
+use broky_shell::say;
 
 use super::{Progress, Setback, decide, in_rounds};
 use crate::operate::args::ForgetArgs;
-use crate::shell::say::say;
 
 /// Removes the chosen nodes from the cluster.
 ///

@@ -10,15 +10,16 @@ mod forget;
 use std::time::{Duration, Instant};
 
 use broky_node::json::{ClusterStatus, Status};
+use broky_shell::exit::{FAILED, INTERRUPTED, NO_NODE, NOT_IN_TIME, UNAVAILABLE, fail, fail_with_lines};
+use broky_shell::runtime::block_on;
+use broky_shell::say;
+use broky_shell::say::lines;
+use broky_shell::signals::Signals;
 
 pub(crate) use self::drain::drain;
 pub(crate) use self::forget::forget;
 use super::admin::{Answer, encode, is_unavailable, post, probe, show_status};
 use super::status::NO_STATUS;
-use crate::shell::exit::{FAILED, INTERRUPTED, NO_NODE, NOT_IN_TIME, UNAVAILABLE, fail, fail_with_lines};
-use crate::shell::runtime::block_on;
-use crate::shell::say::{lines, say};
-use crate::shell::signals::Signals;
 
 /// The pause between two rounds.
 const PERIOD: Duration = Duration::from_millis(100);

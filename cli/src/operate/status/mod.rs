@@ -8,6 +8,9 @@ use std::io::Write as _;
 
 use anyhow::Context as _;
 use broky_node::json::Status;
+use broky_shell::exit::{FAILED, IO_ERROR, NO_NODE, OrExit as _, UNAVAILABLE, fail};
+use broky_shell::printable::printable;
+use broky_shell::stdio::{Stdout, print};
 use serde_json::{Value, to_value};
 
 use self::gather::gather;
@@ -16,9 +19,6 @@ pub(super) use self::show::show_outlook;
 pub(super) use self::state::state;
 use super::admin::{encode, get, probe, show_status};
 use super::args::StatusArgs;
-use crate::shell::exit::{FAILED, IO_ERROR, NO_NODE, OrExit as _, UNAVAILABLE, fail};
-use crate::shell::printable::printable;
-use crate::shell::stdio::{Stdout, print};
 
 pub(super) const NO_STATUS: &str = "the node's answer is not a status";
 
