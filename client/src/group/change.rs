@@ -1,8 +1,8 @@
 //! Creates a consumer group, updates its options, or moves its position, without joining the group.
 //!
-//! A change is one call to the group's coordinator. When the call breaks, the client repeats it until the connect
-//! timeout. That is safe, because two equal changes in a row have the effect of the second one alone. At worst, a
-//! repeated seek makes the members process some messages once more.
+//! A change is one call to the group's coordinator. The client waits for its answer while the node is working. When the
+//! call breaks, the client repeats it until the connect timeout. That is safe, because two equal changes in a row have the
+//! effect of the second one alone. At worst, a repeated seek makes the members process some messages once more.
 
 use std::future::IntoFuture;
 use std::pin::Pin;
@@ -20,7 +20,7 @@ use super::definition::GroupDefinition;
 use super::driver::coordinator;
 use super::options::{GroupMode, GroupStart, WhenFull, option_setters};
 use crate::client::Shared;
-use crate::stream::{OpenError, ask_encoded};
+use crate::stream::{Asked, OpenError, ask_encoded};
 
 use crate::topology::Topology;
 use crate::transport::{CallError, ConnectError, Method};
@@ -199,8 +199,11 @@ pub(super) async fn ask_coordinator(
     if shared.is_closed() {
         return Err(GroupChangeError::Connect(ConnectError::Closed));
     }
-    // The end of the requests would tell the coordinator that a taker has gone.
-    let stays_open = matches!(&request, Request::Jobs(jobs) if jobs.action() == JobsAction::Take);
+    let asked = match &request {
+        Request::Jobs(jobs) if jobs.action() == JobsAction::Take => Asked::Take,
+        Request::Change(_) => Asked::Change,
+        _ => Asked::Plain,
+    };
     let request = encode(&ConsumeRequest { request: Some(request) });
     let mut map = shared.feed.subscribe();
     loop {
@@ -215,7 +218,7 @@ pub(super) async fn ask_coordinator(
         };
         tokio::select! {
             biased;
-            response = ask_encoded(shared, Method::Consume, request.clone(), stays_open, wanted) => return Ok(response?),
+            response = ask_encoded(shared, Method::Consume, request.clone(), asked, wanted) => return Ok(response?),
             true = async { map.wait_for(has_moved).await.is_ok() } => {}
         }
     }

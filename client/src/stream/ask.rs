@@ -15,10 +15,21 @@ use crate::transport::{CallError, Method, Outgoing, RequestBody};
 /// When a node does not answer for this long, the client tries another node.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The kind of a request, as far as it changes the call.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Asked {
+    /// The node answers at once.
+    Plain,
+    /// A take. Its requests end only with the call, because their end would tell the coordinator that the taker has gone.
+    Take,
+    /// A change of a group. The coordinator may need longer than [`ANSWER_TIMEOUT`], and has a time limit of its own.
+    Change,
+}
+
 struct Question<W> {
     method: Method,
     request: Bytes,
-    stays_open: bool,
+    asked: Asked,
     wanted: W,
 }
 
@@ -32,18 +43,18 @@ pub(crate) async fn ask<R: Message + Default>(
     request: &impl Message,
     wanted: impl Fn() -> Option<Arc<str>> + Send + Sync + 'static,
 ) -> Result<R, OpenError> {
-    ask_encoded(shared, method, encode(request), false, wanted).await
+    ask_encoded(shared, method, encode(request), Asked::Plain, wanted).await
 }
 
-/// Like [`ask`], for a request with its gRPC prefix. With `stays_open`, the requests end only with the call.
+/// Like [`ask`], for a request with its gRPC prefix.
 pub(crate) async fn ask_encoded<R: Message + Default>(
     shared: &Arc<Shared>,
     method: Method,
     request: Bytes,
-    stays_open: bool,
+    asked: Asked,
     wanted: impl Fn() -> Option<Arc<str>> + Send + Sync + 'static,
 ) -> Result<R, OpenError> {
-    let call = Question { method, request, stays_open, wanted };
+    let call = Question { method, request, asked, wanted };
     let opening = Opening {
         shared: Arc::clone(shared),
         call,
@@ -61,7 +72,14 @@ impl<W: Fn() -> Option<Arc<str>> + Send + Sync + 'static> Call for Question<W> {
 
     fn begin(&self) -> RequestBody {
         let request = self.request.clone();
-        if self.stays_open { RequestBody::Stream(Box::new(Lasting(Some(request)))) } else { RequestBody::Once(request) }
+        match self.asked {
+            Asked::Take => RequestBody::Stream(Box::new(Lasting(Some(request)))),
+            Asked::Plain | Asked::Change => RequestBody::Once(request),
+        }
+    }
+
+    fn is_limited_by_node(&self) -> bool {
+        self.asked == Asked::Change
     }
 
     fn wanted(&self) -> Option<Arc<str>> {

@@ -16,7 +16,7 @@ use broky_proto::v1::ErrorCode;
 use bytes::Bytes;
 use tokio::time::{Instant, Sleep};
 
-pub(crate) use self::ask::{ask, ask_encoded};
+pub(crate) use self::ask::{Asked, ask, ask_encoded};
 pub(crate) use self::limit::ConfirmLimit;
 pub(crate) use self::opening::{Call, LastFailure, OpenError, Opened, Opening};
 use crate::transport::{CallError, Connection, Pool, Responses};

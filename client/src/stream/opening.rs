@@ -24,6 +24,11 @@ pub(crate) trait Call: Send + Sync + 'static {
 
     /// The address of the node to try first. `None` when each node is equally good.
     fn wanted(&self) -> Option<Arc<str>>;
+
+    /// Whether the node ends the call when it takes too long. Then the client waits while the node is working.
+    fn is_limited_by_node(&self) -> bool {
+        false
+    }
 }
 
 /// An open stream and its first response.
@@ -154,7 +159,13 @@ impl<C: Call> Opening<C> {
             }
         };
         let (begun, confirm) = (Instant::now(), &self.shared.confirm_limit);
-        match connection.life().while_moving(confirm.limit(self.silence_timeout), confirmed).await {
+        let limit = confirm.limit(self.silence_timeout);
+        let answered = if self.call.is_limited_by_node() {
+            connection.life().while_working(limit, confirmed).await
+        } else {
+            connection.life().while_moving(limit, confirmed).await
+        };
+        match answered {
             Ok((responses, first)) => {
                 confirm.handle_confirmation(begun.elapsed(), self.silence_timeout);
                 self.shared.pool.handle_answer(connection.address());

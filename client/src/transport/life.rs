@@ -132,7 +132,7 @@ impl Life {
         wait_while(has_moved, limit, call).await
     }
 
-    /// Waits for the outcome of a push, until the node has not been [working](Self::is_working) for `limit`.
+    /// Waits for the outcome of a push or of a change of a group, until the node has not been [working](Self::is_working) for `limit`.
     pub(crate) async fn while_working<T>(
         &self,
         limit: Duration,

@@ -3,11 +3,11 @@
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use broky_client::{ErrorCode, GroupChangeError, GroupMessage, GroupSeek, GroupStart, WhenFull};
+use broky_client::{CallError, Client, ErrorCode, GroupChangeError, GroupMessage, GroupSeek, GroupStart, WhenFull};
 use broky_proto::v1::{self, GroupAction};
 
 use crate::group::{next, numbers, push, start, take, until_settled};
-use crate::support::in_time;
+use crate::support::{Broker, in_time, use_virtual_time};
 
 fn options(pairs: &[(&str, &str)]) -> HashMap<String, String> {
     pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
@@ -28,6 +28,27 @@ async fn change_has_only_the_stated_options() {
     assert_eq!([changes[0].action(), changes[1].action()], [GroupAction::Create, GroupAction::Update]);
     assert_eq!(changes[0].options, options(&[("backlog_max", "1048576"), ("when_full", "reject")]));
     assert_eq!((&changes[1].options, changes[1].patterns.len()), (&options(&[("ack_deadline_ms", "2000")]), 1));
+}
+
+/// Updates a group at a coordinator that needs longer than the client's default time limits.
+async fn update_slowly(has_heartbeats: bool) -> Result<(), GroupChangeError> {
+    use_virtual_time();
+    let broker = Broker::start().await;
+    broker.lock().has_heartbeats = has_heartbeats;
+    broker.lock().change_time = Duration::from_secs(7);
+    let client = Client::connect([broker.address()]).await.unwrap();
+    client.update_group("g").patterns(["b"]).await.map(drop)
+}
+
+#[tokio::test]
+async fn slow_change_succeeds_at_a_node_that_is_working() {
+    assert_eq!(update_slowly(true).await, Ok(()));
+}
+
+#[tokio::test]
+async fn slow_change_times_out_at_a_node_without_a_sign_of_life() {
+    let timed_out = CallError::TimedOut(Duration::from_secs(5));
+    assert_eq!(update_slowly(false).await, Err(GroupChangeError::Unconfirmed(timed_out)));
 }
 
 #[tokio::test]

@@ -341,6 +341,8 @@ async fn serve_change(broker: &Broker, change: v1::GroupChange, answer: Sender) 
     if let Some(code) = refusal {
         return answer.end(code, "as the test asks").await;
     }
+    let change_time = broker.lock().change_time;
+    tokio::time::sleep(change_time).await;
     let v1::GroupChange { patterns, key_partitions, options, .. } = change;
     let definition = Some(v1::GroupDefinition { patterns, key_partitions, options, seeks: 0 });
     answer.send(encode(&ConsumeResponse { definition, note: "a note".to_owned(), ..ConsumeResponse::default() })).await;

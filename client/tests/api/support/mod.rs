@@ -76,6 +76,10 @@ pub(crate) struct State {
     pub(crate) changes: Vec<v1::GroupChange>,
     /// Error codes for the next changes of groups. Each one rejects one request.
     pub(crate) refuse_changes: VecDeque<ErrorCode>,
+    /// How long each change of a group takes.
+    pub(crate) change_time: Duration,
+    /// Whether new connections get heartbeats.
+    pub(crate) has_heartbeats: bool,
     /// The definition that each group reports. `None`, as with an old node, reports none.
     pub(crate) definition: Option<v1::GroupDefinition>,
     /// How often each node was asked for the map.

@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use broky_proto::HEARTBEATS_HEADER;
 use broky_proto::frame::Deframer;
 use broky_proto::v1::{self, ErrorCode};
 use bytes::Bytes;
@@ -50,15 +51,28 @@ async fn call(broker: Broker, request: Request<Incoming>) -> Result<Response<Ans
     broker.gate().await;
     let method = request.uri().path().rsplit('/').next().unwrap().to_owned();
     let requests = Requests { body: request.into_body(), deframer: Deframer::new(8 << 20) };
+    let has_heartbeats = broker.lock().has_heartbeats;
     match method.as_str() {
+        "Heartbeats" if has_heartbeats => drop(tokio::spawn(heartbeats(answer))),
         "PushStream" | "Push" => drop(tokio::spawn(push::serve(broker, requests, answer))),
         "Subscribe" => drop(tokio::spawn(subscribe::serve(broker, requests, answer))),
         "Consume" => drop(tokio::spawn(consume::serve(broker, requests, answer))),
         "Topology" => drop(tokio::spawn(topology(broker, answer))),
         _ => answer.end(ErrorCode::Unimplemented, "no such method").await,
     }
-    let response = Response::builder().header("content-type", "application/grpc");
+    let mut response = Response::builder().header("content-type", "application/grpc");
+    if has_heartbeats {
+        response = response.header(HEARTBEATS_HEADER, "1");
+    }
     Ok(response.body(Answer(receiver)).unwrap())
+}
+
+async fn heartbeats(answer: Sender) {
+    let heartbeat = broky_proto::v1::ConnectionHeartbeat { hears_cluster: true, has_progress: false };
+    while !answer.0.is_closed() {
+        answer.send(broky_proto::frame::encode(&heartbeat)).await;
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    }
 }
 
 async fn topology(broker: Broker, answer: Sender) {
