@@ -53,10 +53,6 @@ fn restored_copy(source: &ServedNode, spec: &NodeSpec) -> ServedNode {
     target
 }
 
-pub(crate) async fn connect(node: &ServedNode) -> Client {
-    Client::connect([node.address.as_str()]).await.unwrap()
-}
-
 async fn push(client: &Client, messages: impl IntoIterator<Item = Message>) {
     let producer = client.producer().unwrap();
     let mut tickets = Vec::new();
@@ -77,7 +73,7 @@ fn prices(count: usize) -> impl Iterator<Item = Message> {
 }
 
 pub(crate) async fn fill(node: &ServedNode, count: usize) -> Client {
-    let client = connect(node).await;
+    let client = node.client().await;
     client.create_group("mail", ["mail.*"]).await.unwrap();
     push(&client, reminders(count).chain(prices(count))).await;
     until_jobs(&client, "mail", count).await;
@@ -184,7 +180,7 @@ async fn backup_under_a_mixed_load_restores_without_a_lost_job_or_value() {
     fs::write(&file, content).unwrap();
     let target = start(&small_node("z"));
     run(&target, "restore", &file, &[]).with_code(0);
-    let client = connect(&target).await;
+    let client = target.client().await;
     until_jobs(&client, "mail", MANY).await;
     assert_jobs_in_each_state(&client).await;
     assert_eq!(count_values(&target, "price.*").await, MANY);
@@ -260,11 +256,11 @@ async fn backup_that_cannot_be_written_keeps_the_earlier_file() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restored_value_is_no_job() {
     let source = start(&small_node("a"));
-    push(&connect(&source).await, prices(3)).await;
+    push(&source.client().await, prices(3)).await;
     let file = new_file();
     run(&source, "backup", &file, &[]).with_code(0);
     let target = start(&small_node("z"));
-    let client = connect(&target).await;
+    let client = target.client().await;
     client.create_group("prices", ["price.*"]).await.unwrap();
     run(&target, "restore", &file, &[]).with_code(0);
     // These messages follow the values in their logs.
@@ -278,7 +274,7 @@ async fn restored_value_is_no_job() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_backlogs_fit_into_equal_settings() {
     let source = start(&small_node("a"));
-    let client = connect(&source).await;
+    let client = source.client().await;
     let mut counts = Vec::new();
     for (name, when_full) in [("dropping", WhenFull::DropOldest), ("rejecting", WhenFull::Reject)] {
         client.create_group(name, [name]).backlog_max(1 << 20).await.unwrap();
@@ -292,7 +288,7 @@ async fn full_backlogs_fit_into_equal_settings() {
     let target = restored_copy(&source, &small_node("z"));
     for (name, count) in counts {
         assert!(count < 6_000, "the backlog is not full");
-        until_jobs(&connect(&target).await, name, count).await;
+        until_jobs(&target.client().await, name, count).await;
     }
 }
 
@@ -303,7 +299,7 @@ async fn group_with_too_high_a_limit_restores_with_the_default() {
     client.create_group("archive", ["mail.*"]).backlog_max(50 << 20).await.unwrap();
     push(&client, reminders(1)).await;
     let target = restored_copy(&source, &small_node("z"));
-    let client = connect(&target).await;
+    let client = target.client().await;
     until_jobs(&client, "archive", 1).await;
     until_jobs(&client, "mail", 11).await;
 }
@@ -329,7 +325,7 @@ async fn backup_of_the_only_survivor_is_partial_and_has_its_data() {
     let target = start(&small_node("z"));
     let said = run(&target, "restore", &file.with_extension("partial"), &[]).with_code(0).stderr;
     assert!(said.contains("the backup is partial"), "{said}");
-    let client = connect(&target).await;
+    let client = target.client().await;
     until_jobs(&client, "mail", MANY + 20).await;
     assert_jobs_in_each_state(&client).await;
     assert_eq!(count_values(&target, "price.*").await, MANY + 20);
@@ -341,7 +337,7 @@ async fn delays_run_through_a_stop() {
     const LEASE: Duration = Duration::from_secs(3_600);
     let spec = with_folder().with(&["--save-on-stop"]);
     let node = start(&spec);
-    let client = connect(&node).await;
+    let client = node.client().await;
     let mut member = client.group("g", ["job"]).ack_deadline(LEASE).await.unwrap();
     push(&client, [Message::new("job", "failed"), Message::new("job", "postponed")]).await;
     next(&mut member).await.nack_after(DAY);
@@ -354,7 +350,7 @@ async fn delays_run_through_a_stop() {
     tokio::time::sleep(STOP).await;
 
     let node = start(&spec);
-    let all = jobs(&connect(&node).await, "g").await;
+    let all = jobs(&node.client().await, "g").await;
     assert_eq!(
         all.iter().map(|job| job.state).collect::<Vec<_>>(),
         [JobState::Delayed, JobState::Delayed, JobState::Running]

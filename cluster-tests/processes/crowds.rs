@@ -1,6 +1,7 @@
 //! Tests of many idle groups: the records that other keys cause, their memory, and their failover.
 
 use broky_client::{Client, Message};
+use broky_cluster_tests::outcomes::assert_all_ok;
 use serde_json::Value;
 
 use crate::admin::{get, report, until_nodes};
@@ -12,7 +13,7 @@ use crate::process::until;
 const FLAGS: [&str; 4] = ["--workers", "4", "--memory", "64MiB"];
 
 async fn with_groups(node: &ServedNode, count: usize) -> Client {
-    let client = Client::connect([node.address.as_str()]).await.unwrap();
+    let client = node.client().await;
     let mut tasks = tokio::task::JoinSet::new();
     for first in 0..8 {
         let client = client.clone();
@@ -27,7 +28,7 @@ async fn with_groups(node: &ServedNode, count: usize) -> Client {
 }
 
 async fn push(client: &Client, messages: impl Iterator<Item = Message>) {
-    assert!(client.push(&messages.collect::<Vec<_>>()).await.unwrap().iter().all(Result::is_ok));
+    assert_all_ok(&client.push(&messages.collect::<Vec<_>>()).await.unwrap());
 }
 
 /// Waits until this many running groups fulfil a condition, and returns their reports.
@@ -101,7 +102,7 @@ async fn groups_that_wait_for_a_dead_node_do_not_hold_up_another_group() {
     cluster.kill(2);
     until_nodes(cluster.admin(0), &[("a", "alive"), ("b", "alive"), ("c", "fenced")]);
     let updates = names[1..].iter().map(|name| client.update_group(name).patterns(["new"]).into_future());
-    assert!(updates.collect::<tokio::task::JoinSet<_>>().join_all().await.iter().all(Result::is_ok));
+    assert_all_ok(&updates.collect::<tokio::task::JoinSet<_>>().join_all().await);
     client.update_group(healthy).patterns(["pay", "refund"]).await.unwrap();
     push(&client, [Message::new("pay", "job").key_partition(partition)].into_iter()).await;
     let group_has = |condition: &dyn Fn(&Value) -> bool| {

@@ -1,7 +1,8 @@
 //! Tests of subscriptions at nodes that lack the requested messages.
 
-use broky_client::{Client, Message, Start, SubscribeOptions};
+use broky_client::{Message, Start, SubscribeOptions};
 use broky_cluster_tests::ledger::Ledger;
+use broky_cluster_tests::outcomes::assert_all_ok;
 
 use crate::admin::{get, until_nodes};
 use crate::cluster::{Cluster, founders};
@@ -66,22 +67,22 @@ async fn subscriber_resumes_at_a_restarted_node_that_has_evicted_recent_messages
     specs[1..].iter_mut().for_each(|spec| spec.memory = Some("256MiB".to_owned()));
     let mut cluster = Cluster::start_from(&specs, ServedNode::spawn);
     cluster.until_replicated();
-    let client = Client::connect([cluster.nodes[1].address.as_str()]).await.unwrap();
+    let client = cluster.nodes[1].client().await;
     let busy = vec![Message::new("busy", vec![b'x'; 100_000]); 20];
     for _ in 0..60 {
-        assert!(client.push(&busy).await.unwrap().iter().all(Result::is_ok));
+        assert_all_ok(&client.push(&busy).await.unwrap());
     }
     let orders = || SubscribeOptions::new(["order.*"]);
     let token = client.subscribe(orders()).await.unwrap().resume_token().unwrap();
     let recent: Vec<_> = (0..100).map(|number| Message::new(format!("order.{number}"), "x")).collect();
-    assert!(client.push(&recent).await.unwrap().iter().all(Result::is_ok));
+    assert_all_ok(&client.push(&recent).await.unwrap());
 
     cluster.kill(0);
     until_nodes(cluster.admin(0), &[("a", "fenced"), ("b", "alive"), ("c", "alive")]);
     let restarted = cluster.join("a");
     cluster.until_ready();
     cluster.until_replicated();
-    let client = Client::connect([cluster.nodes[restarted].address.as_str()]).await.unwrap();
+    let client = cluster.nodes[restarted].client().await;
     let mut subscription = client.subscribe(orders().start(Start::Resume(token))).await.unwrap();
     let mut ledger = Ledger::new();
     ledger.read(&mut subscription, 100).await;

@@ -10,7 +10,7 @@ use broky_cluster_tests::wait;
 use futures_util::future::try_join_all;
 use tokio::task::{JoinSet, block_in_place};
 
-use crate::backups::{DAY, MANY, connect, fill, jobs, link, new_file, run, start, with_folder};
+use crate::backups::{DAY, MANY, fill, jobs, link, new_file, run, start, with_folder};
 use crate::cluster::Cluster;
 use crate::node::small_node;
 
@@ -66,7 +66,7 @@ async fn assert_each_kind(client: &Client, due: &[u8]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn names_windows_schedules_and_the_rate_survive_and_a_second_restore_adds_nothing() {
     let source = start(&small_node("a"));
-    let due = add_each_kind(&connect(&source).await).await;
+    let due = add_each_kind(&source.client().await).await;
     let file = new_file();
     assert!(run(&source, "backup", &file, &[]).with_code(0).stderr.contains("1 groups and 7 jobs"));
     let target = start(&small_node("z"));
@@ -74,31 +74,31 @@ async fn names_windows_schedules_and_the_rate_survive_and_a_second_restore_adds_
         let said = run(node, "restore", &file, &[]).with_code(0).stderr;
         assert!(said.contains(jobs), "{said}");
     }
-    assert_each_kind(&connect(&target).await, &due).await;
+    assert_each_kind(&target.client().await, &due).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn enqueued_jobs_return_from_a_saved_file() {
     let spec = with_folder().with(&["--save-on-stop"]);
     let source = start(&spec);
-    let due = add_each_kind(&connect(&source).await).await;
+    let due = add_each_kind(&source.client().await).await;
     source.stop();
     let target = start(&small_node("z"));
     run(&target, "restore", &spec.data_dir.unwrap().join("saved.bin"), &[]).with_code(0);
-    assert_each_kind(&connect(&target).await, &due).await;
+    assert_each_kind(&target.client().await, &due).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn enqueued_jobs_return_from_the_only_survivor() {
     let cluster = Cluster::start(&["a", "b", "c"]);
     cluster.until_replicated();
-    let due = add_each_kind(&connect(&cluster.nodes[0]).await).await;
+    let due = add_each_kind(&cluster.nodes[0].client().await).await;
     cluster.nodes[1..].iter().for_each(|node| node.process.stop());
     let file = new_file();
     run(&cluster.nodes[0], "backup", &file, &["--timeout", "3"]).with_code(1);
     let target = start(&small_node("z"));
     run(&target, "restore", &file.with_extension("partial"), &[]).with_code(0);
-    assert_each_kind(&connect(&target).await, &due).await;
+    assert_each_kind(&target.client().await, &due).await;
 }
 
 /// Even chains have no names. An odd chain uses one name for all its jobs.
@@ -149,7 +149,7 @@ async fn busy_backup_loses_no_chain_of_enqueued_jobs() {
     fs::write(&file, content).unwrap();
     let target = start(&small_node("z"));
     run(&target, "restore", &file, &[]).with_code(0);
-    let client = connect(&target).await;
+    let client = target.client().await;
     let chained = [jobs(&client, "even").await, jobs(&client, "odd").await].concat();
     let links: Vec<_> = chained.iter().map(|job| link(job.message.payload())).collect();
     for chain in 0..CHAINS {
@@ -173,14 +173,14 @@ async fn name_that_is_twice_in_a_backup_restores_its_last_job() {
     fs::write(&file, content).unwrap();
     let target = start(&small_node("z"));
     run(&target, "restore", &file, &[]).with_code(0);
-    let restored = jobs(&connect(&target).await, "a").await;
+    let restored = jobs(&target.client().await, "a").await;
     assert_eq!(restored.iter().map(|job| job.message.payload()).collect::<Vec<_>>(), [b"latest"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_queue_restores_in_its_order() {
     let source = start(&small_node("a"));
-    let client = connect(&source).await;
+    let client = source.client().await;
     client.create_queue("q").backlog_max(3 << 20).await.unwrap();
     let enqueue = |number: u32| client.enqueue("q", number.to_string()).name(number.to_string()).into_future();
     try_join_all((0..20_000).map(enqueue)).await.unwrap_err();
@@ -194,7 +194,7 @@ async fn full_queue_restores_in_its_order() {
     for _ in 0..2 {
         run(&target, "restore", &file, &[]).with_code(0);
     }
-    let restored = connect(&target).await;
+    let restored = target.client().await;
     assert!(payloads(&restored).await == saved);
 }
 

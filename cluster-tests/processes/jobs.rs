@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use broky_client::{Client, GroupEvent, GroupMember, GroupMessage, GroupMode, Message};
+use broky_cluster_tests::outcomes::assert_all_ok;
 use broky_cluster_tests::wait::in_time;
 use rustix::process::Signal;
 use tokio::task::JoinSet;
@@ -15,12 +16,8 @@ use crate::coordinator::coordinator;
 use crate::node::ServedNode;
 use crate::process::until;
 
-async fn connect(node: &ServedNode) -> Client {
-    Client::connect([node.address.as_str()]).await.unwrap()
-}
-
 async fn push(client: &Client, messages: impl IntoIterator<Item = Message>) {
-    assert!(client.push(&messages.into_iter().collect::<Vec<_>>()).await.unwrap().iter().all(Result::is_ok));
+    assert_all_ok(&client.push(&messages.into_iter().collect::<Vec<_>>()).await.unwrap());
 }
 
 /// Jobs with these numbers, all of one key.
@@ -53,7 +50,7 @@ async fn work(member: &mut GroupMember, count: usize) -> Vec<u32> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nack_keeps_the_order_of_work() {
     let node = ServedNode::start();
-    let client = connect(&node).await;
+    let client = node.client().await;
     for (index, mode) in [GroupMode::KeyAffinity, GroupMode::Exclusive].into_iter().enumerate() {
         let mut member = client.group(format!("g{index}"), ["job"]).mode(mode).await.unwrap();
         for delay in [Duration::ZERO, Duration::from_millis(200)] {
@@ -67,7 +64,7 @@ async fn nack_keeps_the_order_of_work() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failed_key_of_an_exclusive_group_delays_no_other() {
     let node = ServedNode::start();
-    let client = connect(&node).await;
+    let client = node.client().await;
     let mut member = client.group("g", ["job*"]).mode(GroupMode::Exclusive).await.unwrap();
     push(&client, jobs(1..3)).await;
     next(&mut member).await.nack_after(Duration::from_secs(3_600));
@@ -78,7 +75,7 @@ async fn failed_key_of_an_exclusive_group_delays_no_other() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn late_member_does_not_begin_the_jobs_that_another_one_has_got() {
     let node = ServedNode::start();
-    let client = connect(&node).await;
+    let client = node.client().await;
     let join = || client.group("g", ["job"]).mode(GroupMode::KeyAffinity).ack_deadline(Duration::from_secs(1));
     let mut late = join().await.unwrap();
     push(&client, jobs(1..6)).await;
@@ -94,7 +91,7 @@ async fn late_member_does_not_begin_the_jobs_that_another_one_has_got() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn job_that_always_fails_backs_off_and_starves_no_other() {
     let node = ServedNode::start();
-    let client = connect(&node).await;
+    let client = node.client().await;
     let mut member = client.group("g", ["job"]).credit(1).await.unwrap();
     push(&client, jobs(0..21)).await;
     let (begun, mut failures, mut done) = (Instant::now(), 0, 0);
@@ -117,7 +114,7 @@ async fn job_that_always_fails_backs_off_and_starves_no_other() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_members_get_the_jobs_that_wait_in_a_busy_one() {
     let node = ServedNode::start();
-    let client = connect(&node).await;
+    let client = node.client().await;
     let mut busy = client.group("g", ["job"]).await.unwrap();
     push(&client, jobs(0..40)).await;
     let running = next(&mut busy).await;
@@ -137,7 +134,7 @@ async fn idle_members_get_the_jobs_that_wait_in_a_busy_one() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_skips_the_jobs_that_expire_while_they_wait_in_it() {
     let node = ServedNode::start();
-    let client = connect(&node).await;
+    let client = node.client().await;
     let mut member = client.group("g", ["job"]).await.unwrap();
     let life = Duration::from_secs(2);
     push(&client, jobs(0..20).map(|job| job.ttl_ms(2_000)).chain(jobs(20..21))).await;
@@ -155,7 +152,7 @@ async fn member_skips_the_jobs_that_expire_while_they_wait_in_it() {
 /// They also acknowledge each further job. Another member receives a job when its ack is lost with the connection, or when
 /// the pause comes before its holder is in the stored roster.
 async fn ack_during_a_pause(coordinator: &ServedNode, resume_when: impl AsyncFnOnce()) -> (Client, JoinSet<()>) {
-    let client = connect(coordinator).await;
+    let client = coordinator.client().await;
     let mut members = Vec::new();
     for _ in 0..8 {
         let group = client.group("workers", ["job"]).ack_deadline(Duration::from_secs(2));
@@ -218,7 +215,7 @@ async fn deposed_coordinator_pushes_no_dead_letter() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn next_member_learns_that_an_idle_group_has_ended_with_jobs() {
     let node = ServedNode::start_with(&["--group-idle", "2s"]);
-    let client = connect(&node).await;
+    let client = node.client().await;
     let member = client.group("g", ["job"]).await.unwrap();
     push(&client, jobs(0..100)).await;
     node.until_group("backlog_messages", 100);
@@ -231,7 +228,7 @@ async fn next_member_learns_that_an_idle_group_has_ended_with_jobs() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failing_job_and_hung_member_show_with_their_cures() {
     let node = ServedNode::start();
-    let client = connect(&node).await;
+    let client = node.client().await;
     let mut member = client.group("g", ["job"]).await.unwrap();
     let until_shown = |words: &str| {
         until(words, || {

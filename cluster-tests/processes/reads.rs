@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use broky_client::{Client, Message, Opener, SubscribeOptions};
+use broky_client::{Message, Opener, SubscribeOptions};
 use broky_cluster_tests::http::{Answer, call};
 use broky_cluster_tests::wait::in_time;
 
@@ -10,10 +10,6 @@ use crate::cluster::Cluster;
 use crate::node::ServedNode;
 
 const ROUNDS: usize = 30;
-
-async fn connect(node: &ServedNode) -> Client {
-    Client::connect([node.address.as_str()]).await.unwrap()
-}
 
 /// Makes an HTTP call. Repeats it after a refusal, which a busy machine can cause.
 async fn served(node: &ServedNode, line: &str) -> Answer {
@@ -45,7 +41,7 @@ async fn last_value(opener: Opener) -> Vec<u8> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_kind_of_read_sees_the_write_before_it_at_every_node() {
     let cluster = Cluster::start(&["a", "b", "c", "d"]);
-    let client = connect(&cluster.nodes[0]).await;
+    let client = cluster.nodes[0].client().await;
     client.create_group("later", ["job.*"]).await.unwrap();
     for round in 0..ROUNDS {
         let node = &cluster.nodes[round % 4];
@@ -78,7 +74,7 @@ async fn every_kind_of_read_sees_the_write_before_it_at_every_node() {
 async fn cut_off_node_answers_only_reads_that_accept_old_values() {
     let cluster = Cluster::start(&["a", "b", "c"]);
     let alone = &cluster.nodes[0];
-    let client = connect(alone).await;
+    let client = alone.client().await;
     // The node leads some of these keys, and follows others.
     let keys = (0..12).map(|number| format!("k{number}"));
     for key in keys.clone() {

@@ -11,6 +11,7 @@
 //! - [`mqtt_client`] is such a client for MQTT.
 //! - [`relay`] is a TCP forwarder. It gives clients a fixed address while a test replaces the node behind it.
 //! - [`ledger`] records the messages that a subscriber receives.
+//! - [`outcomes`] asserts that many calls have succeeded, and names the first error.
 //! - [`wait`] waits for conditions. Tests never wait for a fixed time.
 //!
 //! The `chaos` binary injects faults into clusters of real processes, and measures how long pushes are interrupted
@@ -43,6 +44,7 @@ pub mod metrics;
 pub mod mqtt_client;
 pub mod node;
 pub mod observer;
+pub mod outcomes;
 pub mod program;
 pub mod proxy;
 pub mod relay;

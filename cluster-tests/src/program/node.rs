@@ -3,10 +3,11 @@
 use std::process::Command;
 
 use crate::launch::{NodeSpec, free_address};
+use broky_client::Client;
 use serde_json::Value;
 
 use super::admin::report;
-use super::process::{Ended, Process, Signal, command, command_after, run, until};
+use super::process::{DEADLINE, Ended, Process, Signal, command, command_after, run, until};
 
 /// Returns an address with a free port. The system never assigns this port to another process by itself.
 pub fn free() -> String {
@@ -99,6 +100,12 @@ impl ServedNode {
     /// Wraps the process of a node whose ports are known.
     pub fn of(spec: &NodeSpec, process: Process) -> Self {
         Self { process, address: spec.client.to_string(), admin: spec.admin.to_string(), peers: spec.peer.to_string() }
+    }
+
+    /// Connects a client to this node. It retries its calls until the tests' deadline, because a busy machine can make a
+    /// node count as dead for a while.
+    pub async fn client(&self) -> Client {
+        Client::builder().address(self.address.as_str()).connect_timeout(DEADLINE).connect().await.unwrap()
     }
 
     /// Starts a `broky` subcommand that connects to this node.

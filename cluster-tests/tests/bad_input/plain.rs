@@ -1,6 +1,7 @@
 //! Clients that break the plain framing. The crate `net` tests each fault; here a whole node must outlive them.
 
 use broky_client::{Client, Message};
+use broky_cluster_tests::outcomes::assert_all_ok;
 use broky_cluster_tests::wait::in_time;
 use broky_cluster_tests::with_one_and_three_workers;
 use broky_net::plain::{Agreed, Kind, offer};
@@ -99,7 +100,7 @@ async fn client_offers_the_framing_unless_it_is_told_not_to(workers: u16) {
         });
         let client = builder.connect().await.unwrap();
         assert_eq!(answer.await.unwrap(), if is_grpc_only { [0] } else { *b"b" });
-        assert!(client.push(&[Message::new("k", "x")]).await.unwrap()[0].is_ok());
+        assert_all_ok(&client.push(&[Message::new("k", "x")]).await.unwrap());
         client.close().await;
         carrying.abort();
     }

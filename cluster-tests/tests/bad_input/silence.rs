@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use broky_client::Message;
 use broky_cluster_tests::http::get;
 use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::outcomes::assert_all_ok;
 use broky_cluster_tests::wait::in_time;
 use broky_cluster_tests::wire::claimed;
 use broky_cluster_tests::with_one_and_three_workers;
@@ -128,7 +129,7 @@ async fn fill(victim: &Victim, workers: u16) {
     let payload = vec![0; 16 << 10];
     for _ in 0..34 * u32::from(workers) {
         let batch: Vec<_> = (0..60).map(|number| Message::new(format!("fill.{number}"), payload.clone())).collect();
-        assert!(client.push(&batch).await.unwrap().iter().all(Result::is_ok));
+        assert_all_ok(&client.push(&batch).await.unwrap());
     }
     client.close().await;
 }

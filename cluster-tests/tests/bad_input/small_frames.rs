@@ -5,6 +5,7 @@
 
 use broky_client::Message;
 use broky_cluster_tests::grpc::Call;
+use broky_cluster_tests::outcomes::assert_all_ok;
 use broky_cluster_tests::wire::framed;
 use broky_cluster_tests::with_one_and_three_workers;
 use broky_proto::v1::subscribe_request::Request;
@@ -35,7 +36,7 @@ async fn push_one_by_one(victim: &Victim) {
     let client = broky_cluster_tests::node::client_of(victim.address()).await;
     for number in 0..MESSAGES {
         let message = Message::new("small", number.to_string()).key_partition("one");
-        assert!(client.push(&[message]).await.unwrap().iter().all(Result::is_ok));
+        assert_all_ok(&client.push(&[message]).await.unwrap());
     }
     client.close().await;
 }

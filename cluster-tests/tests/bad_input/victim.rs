@@ -7,6 +7,7 @@ use broky_cluster_tests::grpc::{Call, Connection, End};
 use broky_cluster_tests::ledger::Ledger;
 use broky_cluster_tests::metrics::Metrics;
 use broky_cluster_tests::node::{TestNode, patient};
+use broky_cluster_tests::outcomes::assert_all_ok;
 use broky_cluster_tests::wire::{Wire, framed};
 use broky_proto::v1::{OutcomeKind, PushRequest, PushResponse};
 use tokio::sync::{Mutex, MutexGuard};
@@ -71,7 +72,7 @@ impl Victim {
         let new = self.node.client().await;
         for client in [&self.client, &new] {
             let messages: Vec<_> = (0..30).map(|number| Message::new(format!("good.{number}"), "x")).collect();
-            assert!(client.push(&messages).await.unwrap().iter().all(Result::is_ok));
+            assert_all_ok(&client.push(&messages).await.unwrap());
         }
         let mut ledger = Ledger::new();
         ledger.read(&mut self.subscription, 60).await;

@@ -8,6 +8,7 @@ use broky_cluster_tests::grpc::{Connection, End};
 use broky_cluster_tests::http::get;
 use broky_cluster_tests::member::{self, Member};
 use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::outcomes::assert_all_ok;
 use broky_cluster_tests::wait::until;
 use broky_cluster_tests::with_one_and_three_workers;
 use broky_proto::v1::consume_request::Request;
@@ -58,7 +59,7 @@ async fn push(client: &Client, key: &str, numbers: std::ops::Range<usize>, bytes
     let message = |number: usize| Message::new(key.to_owned(), "0".repeat(bytes) + &number.to_string());
     let messages: Vec<_> = numbers.map(message).collect();
     for batch in messages.chunks(1 + (1 << 20) / bytes) {
-        assert!(client.push(batch).await.unwrap().iter().all(Result::is_ok));
+        assert_all_ok(&client.push(batch).await.unwrap());
     }
 }
 

@@ -4,6 +4,7 @@ use broky_client::{Message, SubscribeOptions};
 use broky_cluster_tests::grpc::{Call, Connection};
 use broky_cluster_tests::ledger::Ledger;
 use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::outcomes::assert_all_ok;
 use broky_cluster_tests::wait::in_time;
 use broky_cluster_tests::with_one_and_three_workers;
 use broky_proto::v1::subscribe_request::Request;
@@ -46,7 +47,7 @@ async fn assert_sent(call: &mut Call, count: usize) {
 async fn push(node: &TestNode, count: usize) {
     let client = node.client().await;
     let messages: Vec<_> = (0..count).map(|number| Message::new(format!("k{number}"), "x")).collect();
-    assert!(client.push(&messages).await.unwrap().iter().all(Result::is_ok));
+    assert_all_ok(&client.push(&messages).await.unwrap());
     client.close().await;
 }
 

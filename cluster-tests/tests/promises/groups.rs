@@ -7,6 +7,7 @@ use broky_cluster_tests::grpc::Connection;
 use broky_cluster_tests::http::get;
 use broky_cluster_tests::member::{self, Member, Received};
 use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::outcomes::assert_all_ok;
 use broky_cluster_tests::wait::{in_time, until};
 use broky_cluster_tests::with_one_and_three_workers;
 use broky_proto::frame::prefix;
@@ -43,7 +44,7 @@ fn with_options(id: u64, options: &[(&str, &str)]) -> Join {
 async fn push(client: &Client, numbers: std::ops::Range<u32>) {
     let message = |number: u32| Message::new(format!("job.{number}"), number.to_string());
     let messages: Vec<_> = numbers.map(message).collect();
-    assert!(client.push(&messages).await.unwrap().iter().all(Result::is_ok));
+    assert_all_ok(&client.push(&messages).await.unwrap());
 }
 
 fn payloads(received: &[Received]) -> Vec<u32> {
@@ -110,7 +111,7 @@ async fn gap_notice_is_resent_until_a_member_confirms_it(workers: u16) {
     member(1).await.leave().await;
     // Push more than the node's memory holds, so that the node evicts messages that the group has not read.
     for _ in 0..400 {
-        assert!(client.push(&[Message::new("job.1", vec![b'x'; 200_000])]).await.unwrap()[0].is_ok());
+        assert_all_ok(&client.push(&[Message::new("job.1", vec![b'x'; 200_000])]).await.unwrap());
     }
     let mut a = member(2).await;
     let gap = a.gaps().await.remove(0);
@@ -135,7 +136,7 @@ async fn dead_letter_keeps_the_message_and_names_the_reason(workers: u16) {
     let mut observer = client.subscribe(broky_client::SubscribeOptions::new(["dead"])).await.unwrap();
     let mut a = Member::join(node.address(), with_options(1, &options)).await;
     let message = Message::new("job.1", "broken").key_partition("p").header("trace", "x");
-    assert!(client.push(&[message]).await.unwrap()[0].is_ok());
+    assert_all_ok(&client.push(&[message]).await.unwrap());
     for attempt in 1..=2 {
         let received = a.receive(1).await;
         assert_eq!(received[0].attempt, attempt);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use broky_client::{Message, SubscribeOptions};
 use broky_cluster_tests::http::{EventStream, call};
 use broky_cluster_tests::node::{TestNode, first_offset};
+use broky_cluster_tests::outcomes::assert_all_ok;
 use broky_cluster_tests::wait::in_time;
 use broky_cluster_tests::with_one_and_three_workers;
 use broky_ring::member::Copies;
@@ -134,7 +135,7 @@ async fn stream_that_resumes_too_late_gets_one_exact_gap(workers: u16) {
     let pushed = 40 * u64::from(workers);
     for number in 0..pushed {
         let message = Message::new(format!("k{number}"), vec![b'x'; 500_000]);
-        assert!(client.push(&[message]).await.unwrap().iter().all(Result::is_ok));
+        assert_all_ok(&client.push(&[message]).await.unwrap());
     }
     let mut stream = subscribe(&node, ALL, &last_id).await;
     let gap = stream.next_news().await;

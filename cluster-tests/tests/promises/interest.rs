@@ -2,6 +2,7 @@
 
 use broky_client::{Client, Message, SubscribeError, SubscribeOptions};
 use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::outcomes::assert_all_ok;
 use broky_cluster_tests::wait::in_time;
 use broky_cluster_tests::with_one_and_three_workers;
 
@@ -16,7 +17,7 @@ const PUSHED: [(&str, &str); 8] =
 
 async fn push_all(client: &Client) {
     let messages: Vec<_> = PUSHED.iter().map(|(key, part)| Message::new(*key, *key).key_partition(*part)).collect();
-    assert!(client.push(&messages).await.unwrap().iter().all(Result::is_ok));
+    assert_all_ok(&client.push(&messages).await.unwrap());
 }
 
 async fn patterns_and_partitions_select_what_is_delivered(workers: u16) {
@@ -45,7 +46,7 @@ async fn patterns_and_partitions_select_what_is_delivered(workers: u16) {
     for ((patterns, partitions, end, expected), mut subscription) in cases.into_iter().zip(subscriptions) {
         let own_end = format!("end of {patterns:?} {partitions:?}").into_bytes();
         let end = Message::new(end, own_end.clone()).key_partition(partitions.first().copied().unwrap_or_default());
-        assert!(client.push(&[end]).await.unwrap()[0].is_ok());
+        assert_all_ok(&client.push(&[end]).await.unwrap());
         let mut expected: Vec<_> = expected.iter().map(|key| key.as_bytes().to_vec()).collect();
         expected.sort_unstable();
         let (mut got, mut has_ended) = (Vec::new(), false);

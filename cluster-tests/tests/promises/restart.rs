@@ -33,7 +33,7 @@ async fn producer_goes_on_with_the_new_node(workers: u16) {
     });
     relay.cut();
     for ticket in tickets {
-        assert!(in_time("an outcome", ticket).await.is_ok());
+        in_time("an outcome", ticket).await.unwrap();
     }
     let summary = producer.close().await;
     assert_eq!((summary.committed, summary.rejected, summary.unknown), (200, 0, 0));

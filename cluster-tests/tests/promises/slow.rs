@@ -5,6 +5,7 @@ use std::time::Duration;
 use broky_client::{Client, GapReason, Message, OnSlow, SubscribeError, SubscribeOptions, Subscription};
 use broky_cluster_tests::ledger::Ledger;
 use broky_cluster_tests::node::{TestNode, patient};
+use broky_cluster_tests::outcomes::assert_all_ok;
 use broky_cluster_tests::wait::in_time;
 use broky_cluster_tests::with_one_and_three_workers;
 
@@ -46,7 +47,7 @@ async fn push_much(client: &Client, workers: u16, mut reader: Option<(&mut Subsc
             Message::new("k", payload.clone()).key_partition(format!("part-{}", (pushed + number) % PARTITIONS))
         };
         let batch: Vec<_> = (0..BATCH_MESSAGES).map(message).collect();
-        assert!(client.push(&batch).await.unwrap().iter().all(Result::is_ok));
+        assert_all_ok(&client.push(&batch).await.unwrap());
         pushed += BATCH_MESSAGES;
         if let Some((reader, ledger)) = &mut reader {
             ledger.read(reader, pushed).await;

@@ -18,6 +18,7 @@ use broky_client::{Client, GroupError, GroupEvent, GroupMember, GroupMessage, Jo
 use broky_cluster_tests::http::get;
 use broky_cluster_tests::launch::free_address;
 use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::outcomes::assert_all_ok;
 use broky_cluster_tests::turns;
 use broky_cluster_tests::wait::{DEADLINE, in_time, until};
 use broky_node::NodeConfig;
@@ -184,7 +185,7 @@ async fn enqueue_numbers(client: &Client, numbers: std::ops::Range<u32>) {
 
 async fn push(client: &Client, messages: impl IntoIterator<Item = Message>) {
     for batch in Vec::from_iter(messages).chunks(64) {
-        assert!(client.push(batch).await.unwrap().iter().all(Result::is_ok));
+        assert_all_ok(&client.push(batch).await.unwrap());
     }
 }
 
