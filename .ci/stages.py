@@ -55,8 +55,10 @@ STATIC = "target/static/relinked/broky"
 WHEEL = "target/ci/wheel"
 FAST_WHEEL = "target/ci/wheel-release"
 OLD = "target/ci/broky-old"
-# In the profile `dev`, the harness would need two cores for the usual rate of 5,000 messages a second.
-CHAOS = "target/debug/chaos --untimed --rate-max 1000"
+SIM = "target/sim/sim"
+SEED_TESTS = "--profile sim --locked --package cluster-tests --test seeds"
+# In the profile `sim`, the harness would need two cores for the usual rate of 5,000 messages a second.
+CHAOS = "target/sim/chaos --untimed --rate-max 1000"
 SHORT_CHAOS = f"{CHAOS} --binary {BROKY} --minutes 0.25"
 # Clippy checks each crate while it is compiled. A separate `cargo clippy` would check all crates a second time.
 CLIPPY = {"RUSTC_WORKSPACE_WRAPPER": str(ROOT / ".ci/clippy-rustc"), "CARGO_INCREMENTAL": "0"}
@@ -76,6 +78,10 @@ TABLE = [
           "cargo deny --locked check licenses sources bans; cargo deny --locked --manifest-path python/Cargo.toml check"
           " --config deny.toml --allow unmatched-skip --allow unnecessary-skip licenses sources bans",
           tools=("audit",)),
+    # Not in the gate, because a new advisory changes the verdict for the same code.
+    Stage("advisories", LONG, WAITS, "cargo-deny: vulnerable, unmaintained and yanked dependencies", """
+          cargo deny --locked check advisories
+          cargo deny --locked --manifest-path python/Cargo.toml check --config deny.toml advisories""", tools=("advisories",)),
     Stage("chart", GATE, WAITS, "lints and renders the Helm chart", "scripts/check/chart", tools=("helm", "prometheus", "history")),
 
     Stage("build-release", (), COMPUTES, "the optimized program",
@@ -90,6 +96,8 @@ TABLE = [
     Stage("build-wheel", (), COMPUTES, "the Python client for manylinux, with clippy and without optimization",
           f"scripts/build-wheel --dev --out {WHEEL}",
           tools=("wheels",), locks="python", variables=CLIPPY),
+    Stage("build-sim", (), COMPUTES, "the simulator with its tests of large worlds, and the chaos harness",
+          f"cargo build {SEED_TESTS} --bin sim --bin chaos", locks="sim", variables=CLIPPY),
     Stage("build-go", (), COMPUTES, "the package for Go, and so Go's standard library", "go build -C examples -o /dev/null worker.go",
           tools=("languages",), variables={"GOCACHE": str(ROOT / "target/go"), "CGO_ENABLED": "0"}),
     Stage("build-old", (), COMPUTES, "the last release, with little optimization",
@@ -114,7 +122,7 @@ TABLE = [
           {SHORT_CHAOS} --workers 4 --scenario names
           {SHORT_CHAOS} --scenario zone --scenario saturated --scenario cut-link --scenario power
           {SHORT_CHAOS} --workers 1,4,16 --scenario churn
-          {SHORT_CHAOS} --workers 1 --scenario partition""", needs=("clippy", "build-release"), tools=("linux",)),
+          {SHORT_CHAOS} --workers 1 --scenario partition""", needs=("build-sim", "build-release"), tools=("linux",)),
     Stage("accept", GATE, STRAINS, "the promises of one node, with 1 GiB", f"cluster-tests/checks/accept --quick --binary {BROKY}",
           needs=("build-release",), tools=("linux",)),
     Stage("alerts", GATE, WAITS, "each alert fires for its cause, and none in a rolling restart",
@@ -152,7 +160,7 @@ TABLE = [
           f"scripts/check/compose --binary {STATIC}", needs=("build-static",), tools=("docker",)),
     Stage("chaos-containers", GATE, STRAINS, "chaos with containers that are cut off",
           f"{CHAOS} --containers --binary {STATIC} --minutes 0.3 --scenario partition",
-          needs=("clippy", "build-static"), tools=("docker",)),
+          needs=("build-sim", "build-static"), tools=("docker",)),
     Stage("python", GATE, WAITS, "the Python package: mypy, its stubs and its tests",
           f"scripts/check/python --binary {BROKY} --wheel {WHEEL}/*.whl", needs=("build-release", "build-wheel")),
     Stage("mqtt", GATE, STRAINS, "MQTT: real clients, users, failovers and full queues",
@@ -169,7 +177,8 @@ TABLE = [
           f"scripts/manual/build; scripts/manual/reference --binary {BROKY} --check",
           needs=("build-release",), tools=("linux", "mdbook")),
     Stage("upgrade", GATE, STRAINS, "an upgrade from the last release, one node at a time and under load",
-          f"cluster-tests/checks/upgrade --binary {BROKY} --old {OLD}", needs=("build-release", "build-old")),
+          f"cluster-tests/checks/upgrade --binary {BROKY} --old {OLD}",
+          needs=("build-release", "build-old", "build-go"), tools=("linux", "history", "languages")),
     Stage("kafka", GATE, WAITS, "fanout and the Kafka source, with librdkafka's mock cluster",
           f"scripts/check/kafka --binary {BROKY} --old {OLD}", needs=("build-release", "build-old"), tools=("clients",)),
     Stage("build-fast-wheel", (), COMPUTES, "the optimized Python client", f"scripts/build-wheel --out {FAST_WHEEL}",
@@ -188,15 +197,16 @@ TABLE = [
           variables={"CARGO_PROFILE_DEV_DEBUG": "0", "CARGO_INCREMENTAL": "0"}),
     Stage("platforms", LONG, COMPUTES, "clippy for macOS and Windows, with the oldest supported Rust",
           "scripts/check/platforms", tools=("cross",), locks="cross", variables={"CARGO_INCREMENTAL": "0"}),
-    Stage("interface", LONG, COMPUTES, "compares the Rust and Python interfaces with the last release",
+    Stage("interface", LONG, COMPUTES, "compares the interfaces of the four clients with the last release",
           "PATH=$PWD/target/tools/semver/bin:$PATH scripts/check/interface",
-          needs=("build-semver",), tools=("linux", "history", "griffe"), variables={"CARGO_INCREMENTAL": "0"}),
+          needs=("build-semver", "build-go"), tools=("linux", "history", "griffe", "languages"), variables={"CARGO_INCREMENTAL": "0"}),
     Stage("fuzz", GATE, COMPUTES, "20,000 inputs or 20 seconds for each fuzz target",
           "SEED=1 scripts/check/fuzz --dev --seconds 20 --inputs 20000",
           tools=("linux",), locks="fuzz", variables={"CARGO_PROFILE_DEV_DEBUG": "0", "CARGO_INCREMENTAL": "0"}),
-    Stage("sim", GATE, COMPUTES, "200 seeds of the simulator", "target/debug/sim --seeds 200", needs=("clippy",)),
+    Stage("sim", GATE, COMPUTES, "the simulator's tests of large worlds, and 200 seeds", f"cargo test {SEED_TESTS}; {SIM} --seeds 200",
+          needs=("build-sim",), locks="sim", variables=CLIPPY),
     Stage("planted-bugs", GATE, COMPUTES, "the simulator and the checker find each planted bug",
-          "cluster-tests/checks/planted-bugs --binary target/debug/sim", needs=("clippy",)),
+          f"cluster-tests/checks/planted-bugs --binary {SIM}", needs=("build-sim",)),
 
     Stage("build-harness", (), COMPUTES, "the optimized simulator and chaos harness",
           "cargo build --release --locked --package cluster-tests --bin sim --bin chaos",
@@ -205,6 +215,8 @@ TABLE = [
           tools=("linux",), minutes_max=HOURS),
     Stage("build-0.2.0", (), COMPUTES, "release 0.2.0, with little optimization", "scripts/build-released 0.2.0 --dev",
           tools=("linux", "history"), locks="released"),
+    Stage("build-0.4.0", (), COMPUTES, "release 0.4.0, with little optimization", "scripts/build-released 0.4.0 --dev",
+          tools=("linux", "history"), locks="released"),
     Stage("build-0.3.0", (), COMPUTES, "release 0.3.0, with little optimization", "scripts/build-released 0.3.0 --dev",
           tools=("linux", "history"), locks="released"),
     Stage("properties", LONG, STRAINS, "the README's test command with a new seed for the property tests",
@@ -212,6 +224,10 @@ TABLE = [
           needs=("clippy",), tools=("linux",), locks="debug", variables=CLIPPY),
     Stage("environments", LONG, STRAINS, "the README's test command eight times, and its demo: as another user, under limits and load",
           "cluster-tests/checks/environments", tools=("linux", "root", "history", "network-lab"), minutes_max=HOURS),
+    Stage("upgrade-0.4.0", LONG, STRAINS, "the upgrade from 0.4.0, and the packages for TypeScript and Go at its nodes", f"""
+          cluster-tests/checks/upgrade --binary {BROKY} --release 0.4.0 --old target/released/0.4.0/broky-dev
+          scripts/check/clients --binary {BROKY} --old target/released/0.4.0/broky-dev older""",
+          needs=("build-release", "build-0.4.0", "build-go"), tools=("linux", "languages")),
     Stage("upgrade-0.3.0", LONG, STRAINS, "the upgrade from 0.3.0, and the refusal of newer features meanwhile", f"""
           cluster-tests/checks/upgrade --binary {BROKY} --release 0.3.0 --old target/released/0.3.0/broky-dev
           scripts/check/jobs --binary {BROKY} --old target/released/0.3.0/broky-dev older""",

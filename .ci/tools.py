@@ -152,6 +152,14 @@ def docker() -> None:
     require(has_compose, "docker-compose is missing: install it, or Docker's compose plugin")
 
 
+def advisories() -> list[Path]:
+    """cargo-deny, with today's database of RustSec."""
+    folders = provide("audit")
+    has_fetched = succeeds(str(folders[0] / "cargo-deny"), "fetch", "db")
+    require(has_fetched, "`cargo deny fetch db` fails: the database of advisories needs access to the internet")
+    return folders
+
+
 def ipv6() -> None:
     try:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
@@ -196,6 +204,7 @@ TOOLS: dict[str, Callable[[], list[Path] | None]] = {
                      "channels_redis==4.3.0"),
     "griffe": partial(pip, "griffe", "griffe==2.5.0"),
     "audit": partial(conda, "audit", "cargo-deny=0.19.0", "actionlint=1.7.12", "shellcheck=0.11.0"),
+    "advisories": advisories,
     "mdbook": partial(conda, "mdbook", "mdbook=0.5.2"),
     "helm": lambda: conda("helm4", "kubernetes-helm=4") + conda("helm3", "kubernetes-helm=3"),
     # The oldest Rust that broky supports.

@@ -28,7 +28,7 @@ jobs:
         # Stages that need the same build share a job. The stage `runner` checks that no stage is missing here.
         include:
           - name: lint
-            stages: format lint-python runner workflows dependencies chart
+            stages: format lint-python runner workflows dependencies advisories chart
           - name: interfaces
             stages: platforms interface fuzz
           - name: tests

@@ -23,6 +23,8 @@ jobs:
       matrix:
         # Stages that need the same build share a job.
         include:
+          - name: advisories
+            stages: advisories
           - name: simulator
             stages: sim-long
           - name: fuzz
@@ -34,7 +36,7 @@ jobs:
           - name: environments
             stages: environments properties
           - name: nodes
-            stages: from-git upgrade-0.2.0 upgrade-0.3.0 accept-long crowd bench-scripts
+            stages: from-git upgrade-0.2.0 upgrade-0.3.0 upgrade-0.4.0 accept-long crowd bench-scripts
     steps:
       - uses: actions/checkout@v7
         with:

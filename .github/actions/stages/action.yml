@@ -28,6 +28,7 @@ runs:
           ~/.cargo/registry/cache
           target/debug
           target/release
+          target/sim
           target/cross
           target/python/release
           target/python/*-linux-gnu

@@ -239,7 +239,7 @@ fn print_report(report: &Report, args: &Args, selection: &str) {
     let judge = args.judge.to_possible_value().filter(|_| args.judge != Judge::Rules);
     let judge = judge.map(|judge| format!(" --judge {}", judge.get_name())).unwrap_or_default();
     let plant = args.plant.iter().map(|bug| format!(" --plant {bug}")).collect::<String>();
-    println!("again: cargo run -p cluster-tests --bin sim -- {selection}{judge}{plant}{set}");
+    println!("again: cargo run --profile sim -p cluster-tests --bin sim -- {selection}{judge}{plant}{set}");
 }
 
 /// Totals over all runs.
