@@ -203,6 +203,11 @@ TABLE = [
     Stage("fuzz", GATE, COMPUTES, "20,000 inputs or 20 seconds for each fuzz target",
           "SEED=1 scripts/check/fuzz --dev --seconds 20 --inputs 20000",
           tools=("linux",), locks="fuzz", variables={"CARGO_PROFILE_DEV_DEBUG": "0", "CARGO_INCREMENTAL": "0"}),
+    Stage("models", GATE, COMPUTES, "three more rounds of the costly property tests and models", """
+          for round in 2 3 4; do
+              PROPTEST_RNG_SEED=$round cargo test --workspace --test check --test codec --test group --test model --test properties -- \
+                  properties:: panics_a_broker model:: any_history any_commands
+          done""", needs=("clippy",), variables=CLIPPY),
     Stage("sim", GATE, COMPUTES, "the simulator's tests of large worlds, and 200 seeds", f"cargo test {SEED_TESTS}; {SIM} --seeds 200",
           needs=("build-sim",), locks="sim", variables=CLIPPY),
     Stage("planted-bugs", GATE, COMPUTES, "the simulator and the checker find each planted bug",

@@ -152,7 +152,10 @@ fn no_flipped_bit_panics_the_codec() {
 
 #[test]
 fn no_flipped_bit_panics_a_broker() {
-    for script in SEEDS.into_iter().flat_map(flips) {
+    // Each round takes every fourth bit. `PROPTEST_RNG_SEED` selects the round, as for the property tests.
+    #[expect(clippy::disallowed_methods, reason = "the round is the input of this test")]
+    let round: usize = std::env::var("PROPTEST_RNG_SEED").map_or(1, |round| round.parse().unwrap());
+    for script in SEEDS.into_iter().flat_map(flips).skip(round % 4).step_by(4) {
         assert!(std::panic::catch_unwind(|| play(&script)).is_ok(), "{}", script.escape_ascii());
     }
 }

@@ -271,7 +271,7 @@ const CHANGES: [(&str, Change); 9] = [
 ];
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(48))]
+    #![proptest_config(ProptestConfig::with_cases(12))]
 
     #[test]
     fn clean_history_passes(options in options()) {

@@ -13,7 +13,8 @@ use crate::store::{Place, clock};
 use crate::world::{Coverage, VBUCKETS, World};
 
 const STEPS: usize = 2_000;
-const SEEDS: u64 = 100;
+/// The seeds of one round. `PROPTEST_RNG_SEED` selects the round, as for the property tests.
+const SEEDS: u64 = 25;
 const MEMBERS: u64 = 5;
 
 /// SplitMix64, by Sebastiano Vigna.
@@ -160,8 +161,11 @@ fn drain(world: &mut World) {
 }
 
 fn run_all(mode: &'static str, changes: bool) {
-    let runs: Vec<_> = (0..SEEDS).map(|seed| run(seed, mode, changes)).collect();
-    let has = |count: fn(&Coverage) -> usize| runs.iter().map(count).sum::<usize>() > 100;
+    #[expect(clippy::disallowed_methods, reason = "the round is the input of this test")]
+    let round: u64 = std::env::var("PROPTEST_RNG_SEED").map_or(1, |round| round.parse().unwrap());
+    let first = round.wrapping_sub(1).wrapping_mul(SEEDS);
+    let runs: Vec<_> = (0..SEEDS).map(|number| run(first.wrapping_add(number), mode, changes)).collect();
+    let has = |count: fn(&Coverage) -> usize| runs.iter().map(count).sum::<usize>() > 25;
     assert!(has(|run| run.rescued) && has(|run| run.partial_batches) && has(|run| run.dropped), "{runs:?}");
 }
 

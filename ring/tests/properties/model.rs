@@ -326,7 +326,7 @@ impl World {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(500))]
+    #![proptest_config(ProptestConfig::with_cases(125))]
 
     #[test]
     fn holders_hold_everything_committed(

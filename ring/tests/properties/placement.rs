@@ -324,7 +324,7 @@ fn assert_zones_even(placements: &[Placement], nodes: &[Candidate]) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(200))]
+    #![proptest_config(ProptestConfig::with_cases(50))]
 
     /// After any history of joins and leaves, every set is complete, with distinct nodes and even zones. A repeated
     /// call changes nothing.

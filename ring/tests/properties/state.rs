@@ -212,7 +212,7 @@ fn converge(state: &mut ClusterState) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(400))]
+    #![proptest_config(ProptestConfig::with_cases(100))]
 
     #[test]
     fn any_commands_keep_the_invariants(ops in ops(120), expect in 0..4_u16) {

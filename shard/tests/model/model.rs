@@ -29,7 +29,7 @@ fn block_bytes_max() -> impl Strategy<Value = usize> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { max_shrink_iters: 2_000, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { max_shrink_iters: 2_000, ..ProptestConfig::with_cases(64) })]
 
     #[test]
     fn readers_of_one_shard_lose_and_repeat_nothing(
