@@ -501,10 +501,21 @@ class Cluster(Processes):
             return self.run("push", *arguments, stdin=file)
 
     def create_group(self, name: str, pattern: str, **options: str) -> None:
-        """Creates a group without members."""
+        """Creates a group without members. Repeats the call after a 503, which a node answers during a failover."""
         body = json.dumps({"patterns": [pattern], "options": options}).encode()
         url, headers = f"http://{self.admins[0]}/groups/{name}/create", {"content-type": "application/json"}
-        WITHOUT_PROXY.open(urllib.request.Request(url, body, headers), timeout=15).close()
+
+        def is_created() -> bool:
+            try:
+                WITHOUT_PROXY.open(urllib.request.Request(url, body, headers), timeout=20).close()
+            except urllib.error.HTTPError as error:
+                if error.code != 503:
+                    raise
+                print(f"group {name} is not created yet: {error.read().decode().strip()}", flush=True)
+                return False
+            return True
+
+        self.wait_for(f"group {name} is created", is_created)
 
     def group(self, name: str) -> dict[str, Any]:
         """The report of a group. Empty while the group does not run."""
