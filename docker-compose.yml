@@ -16,7 +16,8 @@
 # The three client ports also serve MQTT. N1_MQTT=1883 publishes n1's on the usual port of MQTT as well. Without that variable,
 # Docker picks a free port, because another broker may have 1883.
 #
-# With BROKY_SAVE_ON_STOP=true in the file .env, `docker-compose stop` and `down` keep all data, and `up -d` loads it.
+# A node saves its data to its volume when it stops. So `docker-compose stop`, `down`, and `up -d` with changed settings keep all
+# data. BROKY_SAVE_ON_STOP=false in the file .env turns that off.
 
 x-node: &node
   image: ${BROKY_IMAGE:-broky}
@@ -47,7 +48,7 @@ x-environment: &environment
   BROKY_JOIN: n1:7401,n2:7401,n3:7401
   BROKY_EXPECT: "3"
   BROKY_DATA_DIR: /data
-  BROKY_SAVE_ON_STOP: ${BROKY_SAVE_ON_STOP:-}
+  BROKY_SAVE_ON_STOP: ${BROKY_SAVE_ON_STOP:-true}
   BROKY_MEMORY: ${BROKY_MEMORY:-256MiB}
   BROKY_WORKERS: ${BROKY_WORKERS:-}
   BROKY_SHARDS: ${BROKY_SHARDS:-}
@@ -89,7 +90,7 @@ services:
     networks: {default: {aliases: [n3.broky.internal, n3.localhost]}}
     volumes: ["n3:/data"]
 
-# The control log: who is in the cluster, who leads what. Messages only with BROKY_SAVE_ON_STOP.
+# The control log: who is in the cluster, who leads what. Also the messages of the last planned stop.
 volumes:
   n1:
   n2:

@@ -130,7 +130,10 @@ in
         type = types.attrsOf types.str;
         default = { };
         example = { BROKY_INSECURE = "true"; };
-        description = "Further settings of `broky serve`, as BROKY_* variables.";
+        description = ''
+          Further settings of `broky serve`, as BROKY_* variables. The node saves its data when it stops, unless
+          BROKY_SAVE_ON_STOP is "false".
+        '';
       };
     };
   };
@@ -146,13 +149,16 @@ in
         after = [ "network-online.target" ];
         wants = [ "network-online.target" ];
         startLimitIntervalSec = 0;
-        # When a deployment restarts all nodes together, their messages are lost. Restart one at a time: docs/upgrades.md.
+        # When a deployment restarts all nodes together, the cluster stops serving. Restart one at a time: docs/upgrades.md.
         restartIfChanged = lib.mkDefault false;
         environment = {
           BROKY_NAME = cfg.node.name;
           BROKY_LISTEN = cfg.node.listen;
           BROKY_PEER_LISTEN = cfg.node.peerListen;
           BROKY_DATA_DIR = "%S/broky";
+        } // lib.optionalAttrs ((cfg.node.settings.BROKY_DATA_DIR or null) != "") {
+          # A node without a data directory rejects this setting.
+          BROKY_SAVE_ON_STOP = "true";
         } // lib.optionalAttrs (cfg.node.join != [ ]) {
           BROKY_JOIN = lib.concatStringsSep "," cfg.node.join;
         } // lib.optionalAttrs (cfg.node.expect != null) {
@@ -169,6 +175,8 @@ in
           RestartSec = 1;
           # Another start does not help after these exit codes: usage, replaced or removed node, configuration.
           RestartPreventExitStatus = "2 77 78";
+          # Enough to save 14 GiB at 50 MiB/s.
+          TimeoutStopSec = 300;
           LimitNOFILE = 1048576;
           OOMScoreAdjust = -500;
         };

@@ -40,10 +40,11 @@ mqtt:
   # With TLS, clients expect 8883.
   port: 1883
 
-# A volume for the control log of each node. Messages are on it only with env.BROKY_SAVE_ON_STOP. Scaling keeps the volumes.
+# A volume for each node, with the control log. A stopping node saves its data there, unless env.BROKY_SAVE_ON_STOP is false.
+# Scaling keeps the volumes.
 volume:
   enabled: false
-  # With BROKY_SAVE_ON_STOP: at least the memory for messages, and 16Mi more.
+  # The nodes save only when this is at least the memory for messages, and 16Mi more.
   size: 1Gi
   # Empty: the default class.
   storageClass: ""
@@ -72,7 +73,7 @@ openshift: false
 podSecurityContext: {}
 # An existing ServiceAccount. It needs no permissions.
 serviceAccountName: ""
-# With BROKY_SAVE_ON_STOP, the chart raises this time, so that a node can write its memory at 50 MiB/s.
+# When the nodes save, the chart raises this time, so that a node can write its memory at 50 MiB/s.
 terminationGracePeriodSeconds: 30
 # Empty: spread over hosts and zones where possible. An entry without a labelSelector selects the nodes.
 topologySpreadConstraints: []

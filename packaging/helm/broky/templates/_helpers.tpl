@@ -90,11 +90,7 @@ The memory for messages. A node's own default stays at 512 MiB under any larger 
 eighth of the limit remains for socket buffers and many connections.
 */}}
 {{- define "broky.memory" -}}
-{{- $limit := .Values.resources.limits.memory -}}
-{{- $mebibytes := mul (regexFind "^[0-9]+" $limit) (hasSuffix "Gi" $limit | ternary 1024 1) -}}
-{{- if lt $mebibytes 256 -}}
-{{- fail (printf "resources.limits.memory is %s, but a node needs at least 256Mi" $limit) -}}
-{{- end -}}
+{{- $mebibytes := include "broky.mebibytes" .Values.resources.limits.memory -}}
 {{ sub $mebibytes (add 150 (div $mebibytes 8)) }}MiB
 {{- end -}}
 
@@ -110,31 +106,40 @@ eighth of the limit remains for socket buffers and many connections.
 {{- if has (toString . | trim | lower) (list "1" "true" "t" "yes" "y" "on") }}true{{ end -}}
 {{- end -}}
 
-{{/* The most that a node writes at a stop, in MiB. Empty without BROKY_SAVE_ON_STOP. */}}
+{{/* The most that a node would write at a stop, in MiB. */}}
 {{- define "broky.savedMebibytes" -}}
-{{- if include "broky.isOn" .Values.env.BROKY_SAVE_ON_STOP -}}
 {{ include "broky.mebibytes" (.Values.env.BROKY_MEMORY | default (include "broky.memory" .)) }}
-{{- end -}}
 {{- end -}}
 
 {{/* Describes a volume that cannot hold the saved file and the control log's 16 MiB. Otherwise empty. */}}
 {{- define "broky.smallVolume" -}}
-{{- with include "broky.savedMebibytes" . -}}
-{{- if lt (include "broky.mebibytes" $.Values.volume.size | atoi) (add . 16) -}}
-volume.size is {{ $.Values.volume.size }}, but env.BROKY_SAVE_ON_STOP needs {{ add . 16 }}Mi: raise it, or lower env.BROKY_MEMORY
-{{- end -}}
+{{- $needed := add (include "broky.savedMebibytes" .) 16 -}}
+{{- if and .Values.volume.enabled (lt (include "broky.mebibytes" .Values.volume.size | atoi) $needed) -}}
+volume.size is {{ .Values.volume.size }}, but saving at a stop needs {{ $needed }}Mi: raise it, or lower env.BROKY_MEMORY
 {{- end -}}
 {{- end -}}
 
 {{/*
-Fails when the nodes could not save. A StatefulSet cannot change its volumes, so a release that already saves to a small volume
-stays upgradable, and NOTES.txt warns.
+Not empty when the nodes save at a stop. By default, they do so on a volume that holds all messages. A node that loads a partial file
+does not copy the missing messages back. So with a smaller volume, a rollout would lose messages that it keeps without saving.
+*/}}
+{{- define "broky.saves" -}}
+{{- if hasKey .Values.env "BROKY_SAVE_ON_STOP" -}}
+{{ include "broky.isOn" .Values.env.BROKY_SAVE_ON_STOP }}
+{{- else if and .Values.volume.enabled (not (include "broky.smallVolume" .)) -}}
+true
+{{- end -}}
+{{- end -}}
+
+{{/*
+Fails when `env` asks for saving, and the nodes could not save. A StatefulSet cannot change its volumes, so a release that already
+saves to a small volume stays upgradable, and NOTES.txt warns.
 */}}
 {{- define "broky.checkSaving" -}}
-{{- if and (include "broky.savedMebibytes" .) (not .Values.volume.enabled) -}}
+{{- if and (include "broky.saves" .) (not .Values.volume.enabled) -}}
 {{- fail "env.BROKY_SAVE_ON_STOP needs volume.enabled" -}}
 {{- end -}}
-{{- with include "broky.smallVolume" . -}}
+{{- with and (include "broky.saves" .) (include "broky.smallVolume" .) -}}
 {{- $running := lookup "apps/v1" "StatefulSet" $.Release.Namespace (include "broky.name" $) -}}
 {{- $savesAlready := false -}}
 {{- range dig "spec" "template" "spec" "containers" list $running -}}
@@ -148,8 +153,8 @@ stays upgradable, and NOTES.txt warns.
 
 {{/* The time for a stop. A node that saves gets at least 10 s, and the time to write its memory at 50 MiB/s. */}}
 {{- define "broky.graceSeconds" -}}
-{{- with include "broky.savedMebibytes" . -}}
-{{ max ($.Values.terminationGracePeriodSeconds | default 30) (add 10 (div . 50)) }}
+{{- if include "broky.saves" . -}}
+{{ max (.Values.terminationGracePeriodSeconds | default 30) (add 10 (div (include "broky.savedMebibytes" .) 50)) }}
 {{- else -}}
 {{ .Values.terminationGracePeriodSeconds | default 30 | int }}
 {{- end -}}
@@ -256,8 +261,15 @@ securityContext:
 - name: BROKY_ALLOW_HOST
   value: {{ include "broky.allowedHosts" . | quote }}
 {{- if not (hasKey .Values.env "BROKY_MEMORY") }}
+{{- if lt (include "broky.mebibytes" .Values.resources.limits.memory | atoi) 256 }}
+{{- fail (printf "resources.limits.memory is %s, but a node needs at least 256Mi" .Values.resources.limits.memory) }}
+{{- end }}
 - name: BROKY_MEMORY
   value: {{ include "broky.memory" . }}
+{{- end }}
+{{- if and (include "broky.saves" .) (not (hasKey .Values.env "BROKY_SAVE_ON_STOP")) }}
+- name: BROKY_SAVE_ON_STOP
+  value: "true"
 {{- end }}
 {{- if not (hasKey .Values.env "BROKY_ZONE") }}
 # Kubernetes can copy this label from the host to the pod. Without the label, the variable is empty.

@@ -72,7 +72,7 @@ spec:
             httpGet: {path: /readyz, port: admin, scheme: {{ $scheme }}}
             periodSeconds: 1
             timeoutSeconds: 3
-          # A restart discards the node's messages, so only a minute without an answer causes one.
+          # A node that hangs may not save its messages, so only a minute without an answer causes a restart.
           livenessProbe:
             httpGet: {path: /healthz, port: admin, scheme: {{ $scheme }}}
             periodSeconds: 10
