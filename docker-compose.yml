@@ -45,6 +45,8 @@ x-node: &node
 x-environment: &environment
   BROKY_PEER_LISTEN: 0.0.0.0:7401
   BROKY_ADMIN_LISTEN: 0.0.0.0:7402
+  # Nodes with different cluster names never join each other. An empty variable gives no name.
+  BROKY_CLUSTER: ${BROKY_CLUSTER-broky}
   BROKY_JOIN: n1:7401,n2:7401,n3:7401
   BROKY_EXPECT: "3"
   BROKY_DATA_DIR: /data

@@ -21,6 +21,7 @@ resources:
     memory: 768Mi
 
 # Further settings of `broky serve`, such as `BROKY_SHARDS: 4`. BROKY_ALLOW_HOST adds to the names of the Services.
+# BROKY_CLUSTER replaces the name of the cluster, which is NAMESPACE/STATEFULSET.
 env: {}
 
 # Either value turns TLS on. Without TLS, every pod that reaches the nodes may do everything.

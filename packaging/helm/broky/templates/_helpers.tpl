@@ -260,6 +260,11 @@ securityContext:
 {{ include "broky.wiring" . }}
 - name: BROKY_ALLOW_HOST
   value: {{ include "broky.allowedHosts" . | quote }}
+{{- if not (hasKey .Values.env "BROKY_CLUSTER") }}
+# A pod can get the former address of another release's pod. The name keeps the two clusters apart.
+- name: BROKY_CLUSTER
+  value: {{ printf "%s/%s" .Release.Namespace (include "broky.name" .) | quote }}
+{{- end }}
 {{- if not (hasKey .Values.env "BROKY_MEMORY") }}
 {{- if lt (include "broky.mebibytes" .Values.resources.limits.memory | atoi) 256 }}
 {{- fail (printf "resources.limits.memory is %s, but a node needs at least 256Mi" .Values.resources.limits.memory) }}
