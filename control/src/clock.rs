@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use broky_proto::id::{Incarnation, Member};
 use broky_proto::peer_v1 as pb;
@@ -19,6 +19,7 @@ use tokio::task::JoinSet;
 
 use crate::BoxFuture;
 use crate::Control;
+use crate::host::unix_time;
 use crate::ids::{member, pb_member};
 use crate::shared::{Shared, lock};
 
@@ -191,6 +192,5 @@ pub(crate) async fn keep_comparing(shared: Arc<Shared>) {
 
 /// The wall clock, in Unix nanoseconds.
 fn wall_clock_ns() -> i64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since.as_nanos()).unwrap_or(i64::MAX)
+    i64::try_from(unix_time().as_nanos()).unwrap_or(i64::MAX)
 }

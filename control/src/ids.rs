@@ -6,13 +6,8 @@ use broky_proto::id::{Incarnation, Member, NodeId};
 use broky_proto::peer_v1 as pb;
 use openraft::CommittedLeaderId;
 
+use crate::host::random;
 use crate::raft::types::{GroupId, LogId, RaftId};
-
-pub(super) fn random<const N: usize>() -> io::Result<[u8; N]> {
-    let mut bytes = [0; N];
-    getrandom::fill(&mut bytes).map_err(io::Error::from)?;
-    Ok(bytes)
-}
 
 pub(super) fn random_raft_id() -> io::Result<RaftId> {
     Ok(RaftId(u64::from_be_bytes(random()?)))

@@ -13,6 +13,7 @@
 //! - [`clock`]: the nodes align the clock for times to live, and compare their wall clocks.
 //! - [`peer`]: the peer port, and the connections to other nodes.
 //! - [`report`]: the status, the state of the disk, the audit log and the reports that nodes exchange.
+//! - [`host`]: the services of the operating system, which a simulation replaces.
 //! - [`shared`]: the state of all these tasks, in components.
 //!
 //! The whole control plane runs on a thread of its own, so a busy shard delays no heartbeat.
@@ -27,6 +28,7 @@
 mod clock;
 mod forming;
 mod gossip;
+pub mod host;
 mod ids;
 mod liveness;
 mod local_node;
@@ -42,7 +44,6 @@ mod timing;
 
 use std::fmt;
 use std::path::Path;
-use std::pin::Pin;
 use std::sync::Arc;
 
 use broky_proto::id::Member;
@@ -51,6 +52,7 @@ use broky_proto::peer_v1::control_server::ControlServer;
 use broky_ring::map::ClusterMap;
 use broky_ring::member::BootId;
 pub use clock::ClusterTime;
+pub use host::BoxFuture;
 pub use liveness::data_links::{DataLink, DataLinks};
 pub use liveness::evidence::NoAnswer;
 pub use local_node::End;
@@ -65,10 +67,9 @@ pub use shared::ControlConfig;
 pub use steward::stopping::{NoVerdict, Obstacle, Verdict};
 use thiserror::Error;
 pub use timing::{DEAD_AFTER, FIRST_BEAT, rest};
-use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 
-use self::ids::random;
+use self::host::{Listener, random};
 use self::peer::{Link, accept_peers};
 use self::raft::group::{GroupError, RaftGroup};
 use self::raft::store::{DataDirectory, StoreError};
@@ -80,12 +81,6 @@ use crate::peer::{links, server};
 use crate::raft::{store, types};
 
 type Client = ControlClient<Link>;
-
-/// The result of a public function that reaches raft or a peer.
-///
-/// Rust compiles the body of an `async fn` in the crate that awaits it. Without the box, `node` would compile the whole
-/// control plane a second time, which takes a third of its build.
-pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// A handle to the control plane of this process. Clones are handles to the same control plane. The control plane ends
 /// with the runtime that started it.
@@ -145,7 +140,7 @@ impl Control {
     /// See [`ControlError`].
     pub fn launch(
         config: ControlConfig,
-        listener: TcpListener,
+        listener: Listener,
         data: mpsc::UnboundedSender<DataConnection>,
     ) -> BoxFuture<'static, Result<Self, ControlError>> {
         Box::pin(async move {
@@ -153,7 +148,7 @@ impl Control {
             let directory = config.data_dir.as_deref().map(|path| DataDirectory::take(path, &config.name));
             let directory = directory.transpose().map_err(GroupError::from)?;
             let shared = Arc::new(Shared::new(config, BootId(random()?), directory, suspicions));
-            shared.locations().note_bound(listener.local_addr()?);
+            shared.locations().note_bound(listener.address()?);
             if let Some(directory) = &shared.config.data_dir
                 && let Some(group) = reopen(&shared, directory).await?
             {

@@ -6,6 +6,10 @@ use std::io;
 /// Allocates the blocks for the first `len` bytes of a file, and keeps the length of the file.
 #[cfg(target_os = "linux")]
 pub(crate) fn allocate(file: &File, len: u64) -> io::Result<()> {
+    // A simulation creates thousands of databases in memory, and never fills a disk.
+    if crate::host::simulated(|_| ()).is_some() {
+        return Err(io::ErrorKind::Unsupported.into());
+    }
     Ok(rustix::fs::fallocate(file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, len)?)
 }
 

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use broky_net::tls::{NodeTls, Stream};
+use broky_net::tls::NodeTls;
 use broky_proto::id::{Member, VBucketCount};
 use broky_proto::peer::{Hello, Purpose, Reply};
 use broky_proto::peer_v1 as pb;
@@ -22,6 +22,7 @@ use crate::clock::Clocks;
 use crate::forming::contact::Losses;
 use crate::forming::known_peers::KnownPeers;
 use crate::forming::settings;
+use crate::host::Connection;
 use crate::liveness::evidence::{Evidence, Suspicion};
 use crate::liveness::pulse;
 use crate::liveness::quiet::Quiet;
@@ -194,7 +195,7 @@ impl Gate for Shared {
         }
     }
 
-    async fn answer_pulses(self: Arc<Self>, stream: Stream) {
+    async fn answer_pulses(self: Arc<Self>, stream: Connection) {
         pulse::answer_pulses(self, stream).await;
     }
 

@@ -20,11 +20,15 @@ use tokio::time::{Instant, Sleep, sleep_until};
 /// the timer expires. A beat at the start of a slot therefore costs one wake-up instead of two.
 pub static FIRST_BEAT: LazyLock<Instant> = LazyLock::new(Instant::now);
 
+fn first_beat() -> Instant {
+    crate::host::simulated(|machine| machine.started()).unwrap_or_else(|| *FIRST_BEAT)
+}
+
 /// Converts a moment for the pure crates. [`FIRST_BEAT`] lies far above zero, because `at` can be earlier.
 pub(crate) fn timestamp(at: Instant) -> Timestamp {
     const FIRST: Timestamp = Timestamp(1 << 62);
-    let before = Timestamp::default().plus(FIRST_BEAT.saturating_duration_since(at));
-    Timestamp(FIRST.plus(at.saturating_duration_since(*FIRST_BEAT)).0.saturating_sub(before.0))
+    let before = Timestamp::default().plus(first_beat().saturating_duration_since(at));
+    Timestamp(FIRST.plus(at.saturating_duration_since(first_beat())).0.saturating_sub(before.0))
 }
 
 /// Sleeps for at most `pause`. Rounds the wake-up time down, so that periodic tasks wake together. The rounding depends
@@ -48,7 +52,7 @@ pub(crate) fn until_pulse(end: Instant) -> Sleep {
 
 /// Rounds `at` down to a multiple of `period`, measured from [`FIRST_BEAT`].
 fn round_down(at: Instant, period: Duration) -> Instant {
-    let excess = at.duration_since(*FIRST_BEAT).as_nanos() % period.as_nanos();
+    let excess = at.duration_since(first_beat()).as_nanos() % period.as_nanos();
     at - Duration::from_nanos(u64::try_from(excess).unwrap_or_default())
 }
 

@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Instant;
 
+use broky_control::host::Listener;
 use broky_control::{Audit, Control, ControlConfig, End, FIRST_BEAT};
 use broky_net::port::{Port, bind};
 use broky_ring::member::{Addresses, Zone};
@@ -99,7 +100,7 @@ impl Node {
         let control = control_config(&config, addresses.clone(), audit, saved.as_ref());
         let launch = async {
             let peers = tokio::net::TcpListener::from_std(peers).map_err(system("the peer listener"))?;
-            Control::launch(control, peers, data).await.map_err(StartError::from)
+            Control::launch(control, Listener::Tcp(peers), data).await.map_err(StartError::from)
         };
         let control = runtime.block_on(launch)?;
         config.data_dir.as_deref().into_iter().for_each(Saved::keep_draft);

@@ -31,7 +31,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::waiting::unreachable_address;
-use crate::ids::{group_id, log_id, pb_log_id, random, random_raft_id};
+use crate::host::random;
+use crate::ids::{group_id, log_id, pb_log_id, random_raft_id};
 use crate::peer::links::CallError;
 use crate::raft::group::{GroupError, RaftGroup};
 use crate::raft::groups::Promised;

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::net::lookup_host;
 use tokio::task::JoinSet;
 
+use crate::host::lookup;
 use crate::peer::locations::is_name;
 use crate::shared::Shared;
 
@@ -23,7 +23,7 @@ pub(crate) async fn keep_resolving(shared: Arc<Shared>) {
         names.spawn(async move {
             while shared.node.me().is_none() && !shared.node.has_ended() {
                 // The search for a cluster also dials the name itself, and reports a failed lookup.
-                let sockets: Vec<_> = lookup_host(&name).await.into_iter().flatten().collect();
+                let sockets = lookup(&name).await;
                 if sockets.len() > 1 {
                     shared.known_peers.note_reported(sockets.iter().map(ToString::to_string));
                 }

@@ -7,7 +7,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::UNIX_EPOCH;
 
 use broky_proto::id::ClusterId;
 use broky_proto::peer_v1 as pb;
@@ -21,7 +20,8 @@ use tokio::task::JoinSet;
 use super::founding::{FoundingError, Plan};
 use super::{settings, waiting};
 use crate::End;
-use crate::ids::{group_id, member, random, random_raft_id};
+use crate::host::{random, unix_time};
+use crate::ids::{group_id, member, random_raft_id};
 use crate::peer::links::CallError;
 use crate::raft::group::{GroupError, RaftGroup};
 use crate::raft::types::{Answer, Machine, RaftId, Request};
@@ -222,7 +222,7 @@ impl Shared {
         }
         let random = random().map_err(GroupError::System)?;
         let cluster = match others.iter().all(settings::knows_dated_ids) {
-            true => dated_cluster_id(random, UNIX_EPOCH.elapsed().unwrap_or_default()),
+            true => dated_cluster_id(random, unix_time()),
             false => ClusterId(random),
         };
         let cluster = self.config.ancestor.map_or(cluster, |ancestor| ancestor.cluster);

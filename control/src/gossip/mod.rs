@@ -18,7 +18,7 @@ use broky_ring::gossip::Rounds;
 use broky_ring::map::{ClusterMap, Liveness};
 use tokio::sync::watch;
 
-use super::ids::random;
+use super::host::random;
 use super::shared::Shared;
 
 /// One in this many map comparisons may choose a peer that this node's map lists as dead. That peer may in fact be

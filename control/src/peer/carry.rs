@@ -5,9 +5,9 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use broky_net::tls::Stream;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+
+use crate::host::{Connection, connect};
 
 /// `Hello::shard` of a detour for the data plane. Such detours have their own limit, so they cannot displace the others.
 pub(super) const FOR_DATA: u16 = 1;
@@ -23,13 +23,12 @@ const BUFFER_BYTES: usize = 16 << 10;
 
 /// Connects to `address`, and forwards bytes between that connection and `near`. Ends when a side closes, fails, or is
 /// idle for too long. Increments `count` once the connection to `address` is open.
-pub(super) async fn carry(near: Stream, address: &str, count: &AtomicU64) {
+pub(super) async fn carry(near: Connection, address: &str, count: &AtomicU64) {
     let carried = async {
-        let mut far = tokio::time::timeout(CONNECT, TcpStream::connect(address)).await??;
-        far.set_nodelay(true)?;
+        let far = tokio::time::timeout(CONNECT, connect(address)).await??;
         count.fetch_add(1, Ordering::Relaxed);
         let (near_reads, near_writes) = tokio::io::split(near);
-        let (far_reads, far_writes) = far.split();
+        let (far_reads, far_writes) = tokio::io::split(far.connection);
         tokio::select! {
             carried = pump(near_reads, far_writes) => carried,
             carried = pump(far_reads, near_writes) => carried,

@@ -13,7 +13,6 @@ use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use thiserror::Error;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::body::Body;
@@ -21,7 +20,7 @@ use tonic::body::Body;
 use super::carry::FOR_DATA;
 use super::locations::Locations;
 use super::patience::Patience;
-use crate::BoxFuture;
+use crate::host::{BoxFuture, Connection, Dialled, connect, into_stream};
 use crate::{DataLinks, timing};
 
 /// Interval of the HTTP/2 pings that detect a dead connection. The pings are only a fallback, because requests have
@@ -183,7 +182,7 @@ impl Dialler {
             }
             let mut around = async || loop {
                 if let Ok(Some(stream)) = detours.join_next().await? {
-                    return Some((stream, Way::Detour));
+                    return Some((into_stream(stream).ok()?, Way::Detour));
                 }
             };
             let direct = tokio::select! {
@@ -193,12 +192,12 @@ impl Dialler {
             };
             match direct.unwrap_or(Err(DialError::Silent(limit))) {
                 Err(error @ (DialError::Silent(_) | DialError::Io(_))) => around().await.ok_or(error),
-                answered => Ok((answered?, Way::Direct)),
+                answered => Ok((into_stream(answered?)?, Way::Direct)),
             }
         })
     }
 
-    async fn greet_through(&self, via: &str, detour: &Hello, hello: &Hello) -> Result<Stream, DialError> {
+    async fn greet_through(&self, via: &str, detour: &Hello, hello: &Hello) -> Result<Connection, DialError> {
         // `encrypt` starts a second TLS session, with the peer, inside the session with `via`. So `via` cannot
         // decrypt the bytes that it forwards. Without TLS, `encrypt` does nothing.
         let mut stream = encrypt(self.greet(via, detour).await?, self.tls.as_deref()).await?;
@@ -211,7 +210,7 @@ impl Dialler {
     ///
     /// # Errors
     /// See [`DialError`].
-    pub(crate) async fn greet(&self, address: &str, hello: &Hello) -> Result<Stream, DialError> {
+    pub(crate) async fn greet(&self, address: &str, hello: &Hello) -> Result<Connection, DialError> {
         loop {
             let location = self.locations.of(address);
             tokio::select! {
@@ -223,12 +222,17 @@ impl Dialler {
 
     /// Dials the peer's location. When that fails or takes long, also dials its published address. Only the error of
     /// the published address counts, because the location can be that of an earlier process.
-    async fn greet_either(&self, address: &str, location: Option<&str>, hello: &Hello) -> Result<Stream, DialError> {
+    async fn greet_either(
+        &self,
+        address: &str,
+        location: Option<&str>,
+        hello: &Hello,
+    ) -> Result<Connection, DialError> {
         let Some(location) = location else { return self.greet_at(address, hello).await };
         let mut located = std::pin::pin!(self.greet_at(location, hello));
         let named = async {
-            let socket = TcpStream::connect(address).await?;
-            let is_elsewhere = socket.peer_addr()?.to_string() != location;
+            let socket = connect(address).await?;
+            let is_elsewhere = socket.peer.to_string() != location;
             let stream = self.greet_on(socket, hello).await?;
             // The wanted process has answered at another socket. It is of a version that does not report its socket.
             if is_elsewhere && hello.to.is_some() {
@@ -251,14 +255,13 @@ impl Dialler {
         }
     }
 
-    async fn greet_at(&self, address: &str, hello: &Hello) -> Result<Stream, DialError> {
-        self.greet_on(TcpStream::connect(address).await?, hello).await
+    async fn greet_at(&self, address: &str, hello: &Hello) -> Result<Connection, DialError> {
+        self.greet_on(connect(address).await?, hello).await
     }
 
-    async fn greet_on(&self, socket: TcpStream, hello: &Hello) -> Result<Stream, DialError> {
-        socket.set_nodelay(true)?;
-        self.locations.note_local(socket.local_addr()?);
-        let mut stream = encrypt(Stream::Plain(socket), self.tls.as_deref()).await?;
+    async fn greet_on(&self, socket: Dialled, hello: &Hello) -> Result<Connection, DialError> {
+        self.locations.note_local(socket.local);
+        let mut stream = encrypt(socket.connection, self.tls.as_deref()).await?;
         greet_over(&mut stream, hello).await?;
         Ok(stream)
     }
@@ -286,7 +289,7 @@ impl Dialler {
 }
 
 /// Begins HTTP/2 on a connection on which both sides have exchanged the hello.
-async fn begin(stream: Stream) -> Result<Link, DialError> {
+async fn begin(stream: Connection) -> Result<Link, DialError> {
     let (sender, connection) = http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
         .initial_stream_window_size(WINDOW_BYTES)
@@ -304,16 +307,16 @@ async fn begin(stream: Stream) -> Result<Link, DialError> {
     Ok(Link { sender, closed })
 }
 
-async fn encrypt(stream: Stream, tls: Option<&NodeTls>) -> Result<Stream, DialError> {
+async fn encrypt(stream: Connection, tls: Option<&NodeTls>) -> Result<Connection, DialError> {
     let Some(tls) = tls else { return Ok(stream) };
-    match tls.connect_peer(stream).await {
+    match tls.connect_peer(into_stream(stream)?).await {
         // The peer closed the connection without an answer: its process is ending.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(DialError::Refused),
-        outcome => Ok(outcome?),
+        outcome => Ok(Box::new(outcome?)),
     }
 }
 
-async fn greet_over(stream: &mut Stream, hello: &Hello) -> Result<(), DialError> {
+async fn greet_over(stream: &mut Connection, hello: &Hello) -> Result<(), DialError> {
     stream.write_all(&hello.encode()).await?;
     stream.flush().await?;
     let mut reply = [0; REPLY_BYTES];

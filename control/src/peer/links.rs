@@ -3,7 +3,7 @@
 //! Raft has connections of its own, so that a large map on its way to a peer does not delay a vote. When a peer does
 //! not answer, [`super::detour`] looks for another path.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ use crate::timing;
 pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// The purpose of a connection between control planes. Each purpose has its own connection.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Use {
     /// Raft's requests. No other request delays them.
     Raft,
@@ -35,7 +35,7 @@ pub(crate) enum Use {
 /// The connections to peers: one per address and [`Use`]. The addresses come from the cluster map, from `--join`, and
 /// from other peers.
 #[derive(Debug, Default)]
-pub(crate) struct Links(Mutex<HashMap<(String, Use), Arc<Path>>>);
+pub(crate) struct Links(Mutex<BTreeMap<(String, Use), Arc<Path>>>);
 
 impl Links {
     /// The [`Path`] to an address for one purpose. The first call for an address creates the path.

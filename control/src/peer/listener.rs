@@ -11,19 +11,20 @@ use std::time::Duration;
 use broky_net::port::{Permit, Port};
 use broky_net::tls::{Detached, NodeTls, Stream, begins_with_tls};
 use broky_proto::id::Member;
-use broky_proto::peer::{HELLO_BYTES, Hello, Purpose, Reply};
+use broky_proto::peer::{HELLO_BYTES, Hello, PeerError, Purpose, Reply};
 use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, mpsc};
 use tonic::body::Body;
 use tower_service::Service;
 
 use super::carry::{CARRIED_MAX, FOR_DATA, carry};
+use crate::host::{Connection, Listener, Pipe, into_stream};
 
 /// A peer must send its first message, the hello, within this time.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -88,7 +89,7 @@ pub(crate) trait Gate: Send + Sync + 'static {
     fn admit(&self, hello: &Hello) -> Reply;
 
     /// Answers the raft leader's one-byte heartbeats ([`Purpose::Pulse`]) until the connection ends.
-    fn answer_pulses(self: Arc<Self>, stream: Stream) -> impl Future<Output = ()> + Send;
+    fn answer_pulses(self: Arc<Self>, stream: Connection) -> impl Future<Output = ()> + Send;
 
     /// The address of `member`'s peer port. `None` if this incarnation is not in the cluster map.
     fn place_of(&self, member: Member) -> Option<String>;
@@ -99,7 +100,7 @@ pub(crate) trait Gate: Send + Sync + 'static {
 
 /// Accepts connections of peers for ever. `service` handles the requests on control plane connections.
 pub(crate) async fn accept_peers<G, S>(
-    listener: TcpListener,
+    listener: Listener,
     tls: Option<Arc<NodeTls>>,
     gate: Arc<G>,
     service: S,
@@ -110,41 +111,79 @@ pub(crate) async fn accept_peers<G, S>(
     S: Service<Request<Incoming>, Response = Response<Body>, Error = Infallible> + Clone + Send + Sync + 'static,
     S::Future: Send,
 {
-    let detours = Arc::new([CARRIED_MAX, stats.port.stats().open_max / 8].map(Semaphore::new));
-    loop {
-        let (stream, permit) = stats.port.accept(&listener).await;
-        stats.accepted.fetch_add(1, Ordering::Relaxed);
-        let Some(mut permit) = permit else {
-            stats.bad.fetch_add(1, Ordering::Relaxed);
-            turn_away(stream.as_fd().try_clone_to_owned());
-            continue;
-        };
-        let tls = tls.clone();
-        let (gate, service, data, stats) = (gate.clone(), service.clone(), data.clone(), stats.clone());
-        let detours = detours.clone();
-        tokio::spawn(async move {
-            let local = stream.local_addr();
-            let Some((stream, hello)) = greet(stream, tls.as_deref(), &mut permit, &*gate, &stats).await else {
-                return;
-            };
-            permit.note_request();
-            local.into_iter().for_each(|local| gate.note_local(local));
-            match hello.purpose {
-                Purpose::Control => serve(stream, hello, service).await,
-                Purpose::Data | Purpose::Shared => hand_on(stream, hello, permit, &data),
-                Purpose::Pulse => gate.answer_pulses(stream).await,
-                Purpose::Detour => {
-                    let place = hello.to.and_then(|to| gate.place_of(to));
-                    let [for_control, for_data] = &*detours;
-                    let detours = if hello.shard == FOR_DATA { for_data } else { for_control };
-                    // When the target is unknown or too many detours are open, the connection closes. The node that
-                    // dialled then tries to reach the target through another node.
-                    if let (Some(place), Ok(_turn)) = (place, detours.try_acquire()) {
-                        carry(stream, &place, &stats.carried).await;
+    let detours = [CARRIED_MAX, stats.port.stats().open_max / 8].map(Semaphore::new);
+    let router = Arc::new(Router { gate, service, data, stats, detours });
+    match listener {
+        Listener::Tcp(listener) => loop {
+            let (socket, permit) = router.stats.port.accept(&listener).await;
+            tokio::spawn(router.clone().handle_socket(socket, permit, tls.clone()));
+        },
+        Listener::Simulated(_, mut arrivals) => {
+            while let Some(mut connection) = arrivals.recv().await {
+                let router = router.clone();
+                tokio::spawn(async move {
+                    if let Ok((Ok(hello), Reply::Ok)) = answer_hello(&mut connection, |it| router.gate.admit(it)).await
+                    {
+                        router.route(connection, hello, None).await;
                     }
+                });
+            }
+        }
+    }
+}
+
+/// Passes each accepted connection to the part that serves its purpose.
+struct Router<G, S> {
+    gate: Arc<G>,
+    service: S,
+    data: mpsc::UnboundedSender<DataConnection>,
+    stats: Arc<PeerStats>,
+    /// The room for detours of the control plane, and for those of the data plane.
+    detours: [Semaphore; 2],
+}
+
+impl<G, S> Router<G, S>
+where
+    G: Gate,
+    S: Service<Request<Incoming>, Response = Response<Body>, Error = Infallible> + Clone + Send + Sync + 'static,
+    S::Future: Send,
+{
+    async fn handle_socket(self: Arc<Self>, socket: TcpStream, permit: Option<Permit>, tls: Option<Arc<NodeTls>>) {
+        self.stats.accepted.fetch_add(1, Ordering::Relaxed);
+        let Some(mut permit) = permit else {
+            self.stats.bad.fetch_add(1, Ordering::Relaxed);
+            return turn_away(socket.as_fd().try_clone_to_owned());
+        };
+        let local = socket.local_addr();
+        let Some((stream, hello)) = greet(socket, tls.as_deref(), &mut permit, &*self.gate, &self.stats).await else {
+            return;
+        };
+        permit.note_request();
+        local.into_iter().for_each(|local| self.gate.note_local(local));
+        self.route(Box::new(stream), hello, Some(permit)).await;
+    }
+
+    /// A simulated connection has no permit.
+    async fn route(&self, stream: Connection, hello: Hello, permit: Option<Permit>) {
+        match hello.purpose {
+            Purpose::Control => serve(stream, hello, self.service.clone()).await,
+            Purpose::Data | Purpose::Shared => {
+                if let Some(permit) = permit {
+                    hand_on(stream, hello, permit, &self.data);
                 }
             }
-        });
+            Purpose::Pulse => self.gate.clone().answer_pulses(stream).await,
+            Purpose::Detour => {
+                let place = hello.to.and_then(|to| self.gate.place_of(to));
+                let [for_control, for_data] = &self.detours;
+                let detours = if hello.shard == FOR_DATA { for_data } else { for_control };
+                // When the target is unknown or too many detours are open, the connection closes. The node that
+                // dialled then tries to reach the target through another node.
+                if let (Some(place), Ok(_turn)) = (place, detours.try_acquire()) {
+                    carry(stream, &place, &self.stats.carried).await;
+                }
+            }
+        }
     }
 }
 
@@ -180,16 +219,8 @@ async fn greet(
             Some(tls) => tls.accept_peer(socket).await?,
             None => Stream::Plain(socket),
         };
-        let mut bytes = [0; HELLO_BYTES];
-        stream.read_exact(&mut bytes).await?;
-        let hello = Hello::decode(&bytes);
-        let reply = match hello {
-            Ok(_) if tls.is_some() && !has_begun_tls => Reply::Encrypted,
-            Ok(hello) => gate.admit(&hello),
-            Err(error) => error.into(),
-        };
-        stream.write_all(&reply.encode()).await?;
-        stream.flush().await?;
+        let admit = |hello: &Hello| if tls.is_some() && !has_begun_tls { Reply::Encrypted } else { gate.admit(hello) };
+        let (hello, reply) = answer_hello(&mut stream, admit).await?;
         io::Result::Ok((stream, hello, reply))
     };
     match permit.first_request(HELLO_TIMEOUT, greeting).await {
@@ -219,15 +250,28 @@ async fn greet(
     None
 }
 
-fn hand_on(stream: Stream, hello: Hello, permit: Permit, data: &mpsc::UnboundedSender<DataConnection>) {
-    match stream.detach() {
+async fn answer_hello(
+    stream: &mut impl Pipe,
+    admit: impl FnOnce(&Hello) -> Reply,
+) -> io::Result<(Result<Hello, PeerError>, Reply)> {
+    let mut bytes = [0; HELLO_BYTES];
+    stream.read_exact(&mut bytes).await?;
+    let hello = Hello::decode(&bytes);
+    let reply = hello.map_or_else(Reply::from, |hello| admit(&hello));
+    stream.write_all(&reply.encode()).await?;
+    stream.flush().await?;
+    Ok((hello, reply))
+}
+
+fn hand_on(stream: Connection, hello: Hello, permit: Permit, data: &mpsc::UnboundedSender<DataConnection>) {
+    match into_stream(stream).and_then(Stream::detach) {
         // The send fails when the data plane has not started or has ended. The connection then closes.
         Ok(stream) => drop(data.send(DataConnection { stream, hello, permit })),
         Err(error) => tracing::debug!(%error, "a peer's connection cannot be handed on"),
     }
 }
 
-async fn serve<S>(stream: Stream, hello: Hello, service: S)
+async fn serve<S>(stream: Connection, hello: Hello, service: S)
 where
     S: Service<Request<Incoming>, Response = Response<Body>, Error = Infallible> + Clone + Send + 'static,
     S::Future: Send,

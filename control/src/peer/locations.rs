@@ -9,7 +9,7 @@
 //!
 //! A location only adds a way to reach a peer. When a dial to it fails, the result of dialling the name counts.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 
@@ -35,7 +35,7 @@ pub(crate) fn is_name(address: &str) -> bool {
 #[derive(Debug, Default)]
 pub(crate) struct Locations {
     /// The located processes, by their published address.
-    known: watch::Sender<HashMap<String, pb::Process>>,
+    known: watch::Sender<BTreeMap<String, pb::Process>>,
     /// The boot ids of the processes whose sockets are being checked.
     checking: Mutex<HashSet<Bytes>>,
     /// The address to which the peer port is bound.
@@ -71,7 +71,7 @@ impl Locations {
 
     /// Waits until the location for `address` differs from `location`.
     pub(crate) async fn moved(&self, address: &str, location: Option<&str>) {
-        let differs = |known: &HashMap<String, pb::Process>| known.get(address).map(|it| &*it.socket) != location;
+        let differs = |known: &BTreeMap<String, pb::Process>| known.get(address).map(|it| &*it.socket) != location;
         // This cannot fail, because the sender lives as long as `self`.
         let _ = self.known.subscribe().wait_for(differs).await;
     }

@@ -1,4 +1,4 @@
-//! The async runtime for openraft. It is tokio with two changes.
+//! The async runtime for openraft. It is tokio with three changes.
 //!
 //! openraft's periodic timer fires at the same moments as the *pulses*, the one-byte heartbeats of a stable cluster
 //! ([`crate::liveness::pulse`]). That timer keeps running even while its ticks are disabled. If it fired between the
@@ -6,14 +6,18 @@
 //!
 //! openraft's own timeouts of requests are so long that [`super::network`] always ends a request first. Only there do
 //! the limits follow the peer's delay.
+//!
+//! The election timeout comes from [`crate::host`], so that a simulation can repeat it.
 
 use std::time::Duration;
 
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
+use raft_rand::SeedableRng as _;
+use raft_rand::rngs::StdRng;
 use tokio::time::{Instant, Sleep, Timeout};
 
 use crate::peer::patience::EXTRA_MAX;
-use crate::timing;
+use crate::{host, timing};
 
 #[derive(PartialEq, Eq, Default, Debug)]
 pub(crate) struct RaftRuntime;
@@ -25,7 +29,7 @@ impl AsyncRuntime for RaftRuntime {
     type Instant = Instant;
     type TimeoutError = tokio::time::error::Elapsed;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = Timeout<T>;
-    type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
+    type ThreadLocalRng = StdRng;
     type OneshotSender<T: OptionalSend> = <TokioRuntime as AsyncRuntime>::OneshotSender<T>;
     type OneshotReceiver<T: OptionalSend> = tokio::sync::oneshot::Receiver<T>;
     type OneshotReceiverError = tokio::sync::oneshot::error::RecvError;
@@ -62,7 +66,8 @@ impl AsyncRuntime for RaftRuntime {
     }
 
     fn thread_rng() -> Self::ThreadLocalRng {
-        TokioRuntime::thread_rng()
+        // A process that gets no random numbers has ended before it starts raft.
+        StdRng::from_seed(host::random().unwrap_or_default())
     }
 
     fn oneshot<T: OptionalSend>() -> (Self::OneshotSender<T>, Self::OneshotReceiver<T>) {

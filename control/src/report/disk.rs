@@ -83,7 +83,7 @@ pub(crate) async fn keep_measuring(shared: Arc<Shared>, directory: PathBuf) {
         let group = shared.groups.joined();
         let pause = if group.is_some() { PERIOD } else { timing::HEARTBEAT };
         let path = directory.clone();
-        if let Ok(disk) = tokio::task::spawn_blocking(move || measure(&path, group.as_deref())).await {
+        if let Ok(disk) = crate::host::aside(move || measure(&path, group.as_deref())).await {
             *lock(&shared.disk) = Some(disk);
             log_change(&directory, disk, &mut logged);
         }

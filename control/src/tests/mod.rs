@@ -145,7 +145,8 @@ impl Spec {
         let (data, data_connections) = mpsc::unbounded_channel();
         let listener = bind(self.address).unwrap();
         let control = run(&process, async {
-            Control::launch(self.config.clone(), tokio::net::TcpListener::from_std(listener).unwrap(), data).await
+            let listener = Listener::Tcp(tokio::net::TcpListener::from_std(listener).unwrap());
+            Control::launch(self.config.clone(), listener, data).await
         })?;
         Ok(Instance { spec: self.clone(), control, process, _data: data_connections })
     }

@@ -5,11 +5,11 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broky_net::tls::Stream;
 use openraft::raft::AppendEntriesRequest;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{Offer, receive, send};
+use crate::host::Connection;
 use crate::peer::links::Use;
 use crate::raft::group::RaftGroup;
 use crate::shared::Shared;
@@ -20,7 +20,7 @@ use crate::timing;
 const OFFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves a connection on which the raft leader sends pulses.
-pub(crate) async fn answer_pulses(shared: Arc<Shared>, mut stream: Stream) {
+pub(crate) async fn answer_pulses(shared: Arc<Shared>, mut stream: Connection) {
     let Ok(Ok(offer)) = timeout(OFFER_TIMEOUT, Offer::read(&mut stream)).await else { return };
     let Some(group) = shared.groups.joined().filter(|group| group.id == offer.group) else { return };
     // Enter quiet mode only after the first pulse. The leader sends that pulse when all nodes have confirmed its raft
@@ -54,7 +54,12 @@ pub(crate) async fn answer_pulses(shared: Arc<Shared>, mut stream: Stream) {
 
 /// Confirms to the leader that this process has the raft state in `offer`. Then waits for the next pulse, and returns
 /// the time at which the pulse arrived.
-async fn exchange(shared: &Arc<Shared>, group: &RaftGroup, offer: &Offer, stream: &mut Stream) -> io::Result<Instant> {
+async fn exchange(
+    shared: &Arc<Shared>,
+    group: &RaftGroup,
+    offer: &Offer,
+    stream: &mut Connection,
+) -> io::Result<Instant> {
     if shared.node.has_ended() || group.is_stalled() || !offer.matches(&group.raft.metrics().borrow()) {
         return Err(io::Error::other("this process does not have the leader's state"));
     }

@@ -6,12 +6,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broky_net::tls::Stream;
 use broky_proto::id::Member;
 use broky_proto::peer::{Hello, Purpose};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{Offer, receive, send};
+use crate::host::Connection;
 use crate::peer::links::Use;
 use crate::raft::group::RaftGroup;
 use crate::shared::Shared;
@@ -27,7 +27,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(16);
 struct Follower {
     member: Member,
     address: String,
-    stream: Stream,
+    stream: Connection,
 }
 
 /// Sends pulses whenever this process is the raft leader and the raft log is idle. Never returns.

@@ -22,11 +22,11 @@ mod lead;
 
 use std::io;
 
-use broky_net::tls::Stream;
 use broky_proto::id::MapVersion;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
+use crate::host::Connection;
 use crate::raft::types::{GroupId, LogId, Metrics, Vote};
 pub(crate) use follow::answer_pulses;
 pub(crate) use lead::keep_pulsing;
@@ -59,20 +59,20 @@ impl Offer {
         Ok(bytes)
     }
 
-    async fn read(stream: &mut Stream) -> io::Result<Self> {
+    async fn read(stream: &mut Connection) -> io::Result<Self> {
         let mut bytes = vec![0; usize::from(stream.read_u8().await?)];
         stream.read_exact(&mut bytes).await?;
         postcard::from_bytes(&bytes).map_err(io::Error::other)
     }
 }
 
-async fn send(stream: &mut Stream, bytes: &[u8]) -> io::Result<()> {
+async fn send(stream: &mut Connection, bytes: &[u8]) -> io::Result<()> {
     stream.write_all(bytes).await?;
     stream.flush().await
 }
 
 /// Reads a pulse or an answer. Each is one byte, and both sides take turns.
-async fn receive(stream: &mut Stream) -> io::Result<u8> {
+async fn receive(stream: &mut Connection) -> io::Result<u8> {
     // Use a buffer of two bytes, although only one is expected. A read that does not fill its buffer tells tokio that
     // the socket is empty. That saves a system call at the next read.
     let mut bytes = [0; 2];

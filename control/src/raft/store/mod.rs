@@ -381,8 +381,7 @@ impl Store {
 async fn aside<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, StoreError> {
-    let failed = |error| StoreError::Io { path: PathBuf::new(), source: io::Error::other(error) };
-    tokio::task::spawn_blocking(work).await.map_err(failed)?
+    crate::host::aside(work).await.map_err(|source| StoreError::Io { path: PathBuf::new(), source })?
 }
 
 /// The databases in a directory.

@@ -1,0 +1,93 @@
+//! Runs seeds of the control plane's simulation. `scripts/control-sim` builds it optimized, and so that a seed repeats exactly.
+
+#![expect(clippy::print_stdout, reason = "test tools write to their terminal")]
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+use std::time::Instant;
+
+use broky_control_sim::{Report, cases, run_seed};
+use clap::Parser;
+
+/// Runs the real control plane under seeded accidents in virtual time.
+#[derive(Parser)]
+struct Args {
+    /// The first seed.
+    #[arg(long, default_value_t = 1)]
+    from: u64,
+    /// The number of seeds.
+    #[arg(long, default_value_t = 100)]
+    seeds: u64,
+    /// Run seeds for this many minutes instead.
+    #[arg(long, conflicts_with = "seeds")]
+    minutes: Option<f64>,
+    /// Run a scripted accident instead of random ones.
+    #[arg(long, value_parser = parse_case)]
+    case: Option<cases::Case>,
+    /// Print the accidents and the logs of all processes. `BROKY_LOG` selects more lines.
+    #[arg(long)]
+    verbose: bool,
+    /// Print how often each situation was reached.
+    #[arg(long)]
+    situations: bool,
+}
+
+#[derive(Default)]
+struct Totals {
+    seeds: u64,
+    failures: u64,
+    refoundings: u64,
+    situations: BTreeMap<String, u64>,
+    /// The number of seeds up to the latest new situation.
+    latest_news: u64,
+    digest: u32,
+}
+
+fn main() -> ExitCode {
+    let args = Args::parse();
+    let started = Instant::now();
+    let mut totals = Totals::default();
+    for seed in args.from.. {
+        match args.minutes {
+            Some(minutes) if started.elapsed().as_secs_f64() >= minutes * 60.0 => break,
+            None if totals.seeds >= args.seeds => break,
+            Some(_) | None => {}
+        }
+        let report = args.case.map_or_else(|| run_seed(seed, args.verbose), |case| case.run(seed, args.verbose));
+        if let Some(violation) = &report.violation {
+            println!("FAILED seed {seed}: {violation}");
+        }
+        totals.add(report);
+    }
+    for (situation, count) in totals.situations.iter().filter(|_| args.situations) {
+        println!("{count:>8} {situation}");
+    }
+    let Totals { seeds, failures, refoundings, situations, latest_news, digest } = totals;
+    println!(
+        "{seeds} seeds, {failures} failed, {refoundings} re-foundings in {:.1} s; {} situations, the latest after {latest_news} \
+         seeds; digest {digest:08x}",
+        started.elapsed().as_secs_f64(),
+        situations.len()
+    );
+    if failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+impl Totals {
+    fn add(&mut self, report: Report) {
+        self.seeds += 1;
+        self.failures += u64::from(report.violation.is_some());
+        self.refoundings += report.refoundings;
+        self.digest ^= report.digest;
+        for (situation, count) in report.situations {
+            if !self.situations.contains_key(&situation) {
+                self.latest_news = self.seeds;
+            }
+            *self.situations.entry(situation).or_default() += count;
+        }
+    }
+}
+
+fn parse_case(name: &str) -> Result<cases::Case, String> {
+    let names = || cases::ALL.iter().map(|case| case.name).collect::<Vec<_>>().join(", ");
+    cases::ALL.iter().find(|case| case.name == name).copied().ok_or_else(|| format!("the cases are: {}", names()))
+}

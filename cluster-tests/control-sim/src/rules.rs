@@ -1,0 +1,219 @@
+//! The rules that hold in every run, and the facts by which they are judged.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use broky_control::End;
+use broky_proto::id::{Incarnation, MapVersion, Offset, VBucketId};
+use broky_ring::majority::REFOUNDING_GAP;
+use broky_ring::map::ClusterMap;
+
+use crate::world::{Deployment, World};
+
+/// A promise of the control plane.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Rule {
+    /// A lineage never continues without one of its confirmed writes. So readers get a notice of each loss.
+    ReportsLoss,
+    /// No offset, map version or incarnation is used twice. Offsets grow, unless the run allows a fork.
+    UniqueNumbers,
+    /// Only one cluster, in one generation, serves a deployment. The exceptions are in [`Ledger::may_fork`].
+    OneCluster,
+    /// No process joins the cluster of another deployment.
+    OwnCluster,
+    /// No process panics, and none ends without an act of the operator.
+    KeepsRunning,
+    /// No running process drops the last copy of a confirmed write.
+    KeepsLastCopy,
+    /// The cluster comes back when the operator follows the status.
+    Returns,
+}
+
+/// A broken rule.
+#[derive(Debug)]
+pub struct Violation {
+    /// The rule.
+    pub rule: Rule,
+    text: String,
+    time: Duration,
+}
+
+type Cluster = [u8; 16];
+
+pub(crate) type Outcome = Result<(), Violation>;
+
+/// A confirmed write: its index in [`Ledger::times`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Write(usize);
+
+#[derive(Default)]
+pub(crate) struct Ledger {
+    /// Set by the accidents after which the design allows a fork: an address has changed, an operator's word was false, a
+    /// directory went back, or `--expect` was reached without a survivor. A fork must be reported, and must keep the data.
+    pub(crate) may_fork: bool,
+    pub(crate) refoundings: u64,
+    /// The time of each write.
+    times: Vec<Duration>,
+    /// The latest write of each lineage, by its first offset.
+    lineages: BTreeMap<(Cluster, VBucketId, Offset), (Write, Offset)>,
+    /// The time of each vbucket's latest write.
+    written: BTreeMap<(Cluster, VBucketId), Duration>,
+    maps: BTreeMap<(Cluster, MapVersion), Arc<ClusterMap>>,
+    /// The seat and the start of each registered process, and the time of its registration.
+    members: BTreeMap<(Cluster, Incarnation), (usize, Duration, Duration)>,
+    owners: BTreeMap<Cluster, Deployment>,
+}
+
+impl Violation {
+    pub(crate) fn new(rule: Rule, text: impl Into<String>) -> Self {
+        Self { rule, text: text.into(), time: Duration::ZERO }
+    }
+
+    pub(crate) fn at(self, time: Duration) -> Self {
+        Self { time, ..self }
+    }
+}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} at {:.3} s: {}", self.rule, self.time.as_secs_f64(), self.text)
+    }
+}
+
+pub(crate) fn require(holds: bool, rule: Rule, text: impl FnOnce() -> String) -> Outcome {
+    if holds { Ok(()) } else { Err(Violation::new(rule, text())) }
+}
+
+impl World {
+    /// Judges the ends and the new maps of all processes.
+    pub(crate) fn check_processes(&mut self) -> Outcome {
+        for at in 0..self.seats.len() {
+            let Some(process) = self.process(at).filter(|process| !process.is_paused()) else { continue };
+            let map = process.map();
+            if let Some(end) = process.end() {
+                self.check_end(at, &end)?;
+            } else if process.me().is_some() && !process.copies.map.as_ref().is_some_and(|it| Arc::ptr_eq(it, &map)) {
+                self.check_map(at, map)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check_map(&mut self, at: usize, map: Arc<ClusterMap>) -> Outcome {
+        let now = self.now();
+        let deployment = self.seats[at].deployment;
+        let process = self.seats[at].process.as_mut().unwrap();
+        let label = process.label.clone();
+        let cluster = map.cluster().0;
+        let version = map.version();
+        let owner = *self.ledger.owners.entry(cluster).or_insert(deployment);
+        require(owner == deployment, Rule::OwnCluster, || format!("{label} of {deployment:?} is in {owner:?}"))?;
+        let me = process.me().unwrap();
+        let holder = self.ledger.members.entry((cluster, me.incarnation)).or_insert((at, process.started, now));
+        require((holder.0, holder.1) == (at, process.started), Rule::UniqueNumbers, || {
+            format!("{label} is a second {me}")
+        })?;
+        let before = process.copies.map.replace(map.clone());
+        let previous = before.map_or(version, |before| before.version());
+        require(previous <= version, Rule::UniqueNumbers, || format!("the map of {label} goes back to {version}"))?;
+        let is_refounded = version.0 >= previous.0 + REFOUNDING_GAP / 2;
+        let nearby = (cluster, MapVersion(version.0.saturating_sub(REFOUNDING_GAP / 4)))..=(cluster, version);
+        self.ledger.refoundings += u64::from(is_refounded && self.ledger.maps.range(nearby).next().is_none());
+        let known = self.ledger.maps.entry((cluster, version)).or_insert_with(|| map.clone());
+        require(**known == *map, Rule::UniqueNumbers, || format!("{label} has another map of version {version}"))?;
+        let has_no_place = |id: &VBucketId, _: &mut _| !map.vbucket(*id).unwrap().has_copy_at(me.node);
+        let dropped: Vec<_> = process.copies.logs.extract_if(.., has_no_place).collect();
+        // Within a generation, a copy ends only after a move, or when an operator has given it up.
+        for (_, log) in dropped.iter().filter(|_| is_refounded) {
+            self.check_dropped(at, &log.writes, "has no place in the new generation")?;
+        }
+        Ok(())
+    }
+
+    /// Judges and removes a process that has decided to end.
+    fn check_end(&mut self, at: usize, end: &End) -> Outcome {
+        let seat = &self.seats[at];
+        let process = self.process(at).unwrap();
+        let is_namesake = |other: usize| {
+            let other_seat = &self.seats[other];
+            other != at && other_seat.deployment == seat.deployment && other_seat.config.name == seat.config.name
+        };
+        let is_justified = matches!(end, End::Replaced { .. }) && (0..self.seats.len()).any(is_namesake);
+        require(is_justified, Rule::KeepsRunning, || format!("{} ends: {end}", process.label))?;
+        // The operator has given up the copies by starting the namesake, but not the writes that were confirmed since.
+        let successors = self.ledger.members.values().filter(|(other, ..)| is_namesake(*other));
+        let since = successors.map(|(.., registered)| *registered).max().unwrap_or(Duration::MAX);
+        let writes = process.copies.logs.values().flat_map(|log| &log.writes);
+        let later: Vec<Write> = writes.filter(|write| self.ledger.times[write.0] > since + LAG_MAX).copied().collect();
+        self.kill(at);
+        self.seats[at].is_retired = true;
+        self.reach("a namesake ends a process");
+        self.check_dropped(at, &later, "ends")
+    }
+
+    /// Checks that running processes still have the writes that the process at `at` has dropped.
+    pub(crate) fn check_dropped(&self, at: usize, writes: &[Write], cause: &str) -> Outcome {
+        let logs = || self.processes().flat_map(|it| it.copies.logs.values());
+        let lost = writes.iter().filter(|write| !logs().any(|log| log.writes.contains(write))).count();
+        let name = &self.seats[at].config.name;
+        require(lost == 0, Rule::KeepsLastCopy, || format!("{name} had the last copy of {lost} writes, and {cause}"))
+    }
+
+    /// Judges and records a write at the end of `offsets`, which are those of its lineage. `log` has the earlier writes.
+    pub(crate) fn confirm(
+        &mut self,
+        at: usize,
+        map: &ClusterMap,
+        id: VBucketId,
+        offsets: Range<Offset>,
+        log: &[Write],
+    ) -> Result<Write, Violation> {
+        let cluster = map.cluster().0;
+        let label = &self.process(at).unwrap().label;
+        let lineages = || self.ledger.lineages.range((cluster, id, Offset::ZERO)..=(cluster, id, Offset(u64::MAX)));
+        if let Some((latest, _)) = self.ledger.lineages.get(&(cluster, id, offsets.start)) {
+            let text = || format!("{label} continues the lineage of vbucket {id} without its latest write");
+            require(log.last() == Some(latest), Rule::ReportsLoss, text)?;
+        }
+        let is_used = lineages().any(|((.., base), (_, last))| (*base..=*last).contains(&offsets.end));
+        require(!is_used, Rule::UniqueNumbers, || format!("{label} uses offset {} again", offsets.end))?;
+        if !self.ledger.may_fork {
+            let is_highest = lineages().all(|(_, (_, last))| *last < offsets.end);
+            require(is_highest, Rule::OneCluster, || format!("{label} confirms a write below an earlier one"))?;
+            let others = self.seats.iter().filter(|seat| seat.deployment == self.seats[at].deployment);
+            let mut maps = others.filter_map(|seat| seat.process.as_ref()?.copies.map.as_ref());
+            let text = || format!("{label} confirms a write in a second cluster");
+            require(maps.all(|other| other.cluster().0 == cluster), Rule::OneCluster, text)?;
+        }
+        let write = Write(self.ledger.times.len());
+        let now = self.now();
+        self.ledger.times.push(now);
+        self.ledger.written.insert((cluster, id), now);
+        self.ledger.lineages.insert((cluster, id, offsets.start), (write, offsets.end));
+        Ok(write)
+    }
+
+    /// Whether each node of production has one ready process, all with the same map, and all vbuckets confirm writes.
+    pub(crate) fn is_whole(&self) -> bool {
+        let seats = self.production();
+        let Some(map) = seats.iter().find_map(|at| self.process(*at)).map(crate::process::Process::map) else {
+            return false;
+        };
+        let is_written = |id| self.ledger.written.get(&(map.cluster().0, id)) == Some(&self.now());
+        let is_ready = |at: &usize| {
+            self.process(*at).is_some_and(|process| {
+                let theirs = process.map();
+                (theirs.cluster(), theirs.version()) == (map.cluster(), map.version())
+                    && !process.is_paused()
+                    && process.inside(|control| control.hears_leader() && control.not_ready().is_none())
+            })
+        };
+        map.vbucket_count().is_some() && map.vbuckets().all(|(id, _)| is_written(id)) && seats.iter().all(is_ready)
+    }
+}
+
+/// A replaced process can confirm writes with its former followers until one of them has the new map.
+const LAG_MAX: Duration = Duration::from_secs(2);

@@ -1,0 +1,71 @@
+//! The settings of one run. Most runs are small, and have only a few kinds of accidents.
+
+use std::time::Duration;
+
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom as _;
+use rand::{Rng as _, SeedableRng as _};
+
+use crate::accidents::Accident;
+
+/// The addresses in `--join`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Joins {
+    /// Those of all nodes.
+    All,
+    /// That of the first node, also at that node.
+    Hub,
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Shape {
+    pub(crate) nodes: usize,
+    pub(crate) expect: usize,
+    pub(crate) vbuckets: u32,
+    pub(crate) joins: Joins,
+    pub(crate) has_folders: bool,
+    /// Nodes publish host names, and each process gets a new IP address, as on Kubernetes.
+    pub(crate) has_pods: bool,
+    /// Wall clocks are off by up to years, or were never set.
+    pub(crate) has_wrong_clocks: bool,
+    pub(crate) delay_max: Duration,
+    pub(crate) accidents: Vec<Accident>,
+}
+
+impl Shape {
+    /// A cluster with default settings, and without random accidents.
+    pub(crate) fn plain(nodes: usize) -> Self {
+        Self {
+            nodes,
+            expect: nodes,
+            vbuckets: 2,
+            joins: Joins::All,
+            has_folders: false,
+            has_pods: false,
+            has_wrong_clocks: false,
+            delay_max: Duration::from_millis(3),
+            accidents: Vec::new(),
+        }
+    }
+
+    pub(crate) fn draw(seed: u64) -> Self {
+        let mut rng = SmallRng::seed_from_u64(seed);
+        let nodes = *[2, 3, 3, 3, 3, 4, 5, 5].choose(&mut rng).unwrap();
+        let has_pods = rng.random_ratio(1, 6);
+        let kinds = rng.random_range(1..=4);
+        let mut accidents: Vec<Accident> = (0..kinds).map(|_| *Accident::ALL.choose(&mut rng).unwrap()).collect();
+        accidents.retain(|accident| !has_pods || !accident.needs_machines());
+        accidents.extend([Accident::LoseMajority; 2]);
+        Self {
+            nodes,
+            expect: if rng.random_ratio(1, 5) { nodes / 2 + 1 } else { nodes },
+            vbuckets: if nodes > 3 { 2 } else { 1 },
+            joins: if rng.random_ratio(1, 8) { Joins::Hub } else { Joins::All },
+            has_folders: accidents.contains(&Accident::OldFolder) || rng.random_ratio(1, 4),
+            has_pods,
+            has_wrong_clocks: rng.random_ratio(1, 4),
+            delay_max: Duration::from_millis(*[0, 3, 3, 20].choose(&mut rng).unwrap()),
+            accidents,
+        }
+    }
+}
