@@ -18,7 +18,9 @@ use crate::enqueue::args::EnqueueArgs;
 use crate::jobs::JobsArgs;
 use crate::lock::{LockArgs, StopOrphansArgs};
 use crate::manual::ManualArgs;
-use crate::operate::args::{DrainArgs, ExplainArgs, ForgetArgs, GroupsArgs, ListArgs, StatusArgs, TopArgs};
+use crate::operate::args::{
+    DrainArgs, ExplainArgs, ForgetArgs, GoneArgs, GroupsArgs, ListArgs, ResolveArgs, StatusArgs, TopArgs,
+};
 use crate::operate::set::SetArgs;
 use crate::push::args::PushArgs;
 use crate::reply::args::ReplyArgs;
@@ -105,6 +107,14 @@ pub(crate) enum Command {
     Drain(DrainArgs),
     /// Remove a node that is empty or dead. Messages that only a dead node held are lost.
     Forget(ForgetArgs),
+    /// After a lost majority, say that the machines of some nodes are gone, so that the survivors continue without them.
+    ///
+    /// First make sure that no process of these nodes runs. Otherwise two clusters serve, and the data of one must be given up.
+    Gone(GoneArgs),
+    /// End a split: keep one side, and end the nodes of all others.
+    ///
+    /// Their data is lost, so back it up first. Started again, they join the side that is kept.
+    Resolve(ResolveArgs),
     /// Change the number of copies in a running cluster, and wait until every vbucket has them. Nothing is lost.
     Set(SetArgs),
     /// Measure a broker.
@@ -203,6 +213,8 @@ fn addresses(command: &mut Command) -> Option<&mut Vec<String>> {
         | Command::Explain(_)
         | Command::Drain(_)
         | Command::Forget(_)
+        | Command::Gone(_)
+        | Command::Resolve(_)
         | Command::Set(_)
         | Command::Cert(_)
         | Command::Token(_)

@@ -65,6 +65,8 @@ fn run(args: Args) -> anyhow::Result<()> {
         Command::Explain(args) => explain::run(&args),
         Command::Drain(args) => nodes::drain(&args),
         Command::Forget(args) => nodes::forget(&args),
+        Command::Gone(args) => nodes::gone(&args),
+        Command::Resolve(args) => nodes::resolve(&args),
         Command::Set(args) => set::run(&args),
         Command::Bench(args) => bench::run(&args),
         Command::Cert(args) => cert::run(&args),

@@ -302,15 +302,15 @@ fn accidents(names: &[&str]) -> Coverage {
 }
 
 #[test]
-fn survivors_of_a_killed_majority_continue_in_their_lineages() {
+fn survivors_of_a_killed_majority_report_a_possible_loss() {
     let all = accidents(&["3/memory/killed,killed/in-turn", "3/memory/silent,killed/in-turn"]);
-    assert_eq!((all.refoundings, all.lineages), (2, 0), "{all}");
+    assert!(all.refoundings == 2 && all.lineages > 0, "{all}");
 }
 
 #[test]
 fn survivors_of_a_silent_majority_continue_in_new_lineages() {
     let all = accidents(&["3/memory/silent,silent/at-once", "5/memory/silent,silent,silent/in-turn"]);
-    assert!(all.doubts == 2 && all.lineages > 0, "{all}");
+    assert!(all.refoundings == 2 && all.lineages > 0, "{all}");
 }
 
 #[test]

@@ -101,7 +101,7 @@ impl Shared {
     pub(crate) fn own_clocks(&self) -> Option<pb::Clocks> {
         let Reading { origin, cluster_ns } = self.clocks.read()?;
         Some(pb::Clocks {
-            cluster: self.groups.cluster()?.0.to_vec().into(),
+            cluster: self.node.cluster()?.0.to_vec().into(),
             sender: self.node.me().map(pb_member),
             origin: origin.0,
             cluster_ns,
@@ -111,7 +111,7 @@ impl Shared {
 
     /// Handles the clocks of a peer. Ignores those of another cluster, such as an earlier one at the same addresses.
     pub(crate) fn handle_clocks(&self, clocks: Option<&pb::Clocks>) {
-        let Some(clocks) = clocks.filter(|it| self.groups.cluster().is_some_and(|ours| *it.cluster == ours.0)) else {
+        let Some(clocks) = clocks.filter(|it| self.node.cluster().is_some_and(|ours| *it.cluster == ours.0)) else {
             return;
         };
         let reading = Reading { origin: Incarnation(clocks.origin), cluster_ns: clocks.cluster_ns };

@@ -13,7 +13,7 @@ pub(super) fn random_raft_id() -> io::Result<RaftId> {
     Ok(RaftId(u64::from_be_bytes(random()?)))
 }
 
-pub(super) fn group_id(bytes: &[u8]) -> Option<GroupId> {
+pub(super) fn generation_id(bytes: &[u8]) -> Option<GroupId> {
     bytes.try_into().ok().map(GroupId)
 }
 

@@ -52,6 +52,8 @@ use broky_proto::peer_v1::control_server::ControlServer;
 use broky_ring::map::ClusterMap;
 use broky_ring::member::BootId;
 pub use clock::ClusterTime;
+pub use forming::split::{ResolveError, Side};
+pub use forming::succession::GoneRefusal;
 pub use host::BoxFuture;
 pub use liveness::data_links::{DataLink, DataLinks};
 pub use liveness::evidence::NoAnswer;
@@ -74,7 +76,7 @@ use self::peer::{Link, accept_peers};
 use self::raft::group::{GroupError, RaftGroup};
 use self::raft::store::{DataDirectory, StoreError};
 use self::shared::Shared;
-use crate::forming::{refound, resolve, seek};
+use crate::forming::{join, resolve};
 use crate::liveness::{detector, heartbeat};
 use crate::peer::links::Use;
 use crate::peer::{links, server};
@@ -152,7 +154,9 @@ impl Control {
             if let Some(directory) = &shared.config.data_dir
                 && let Some(group) = reopen(&shared, directory).await?
             {
+                shared.node.enter(&group.replicated.map().borrow());
                 shared.groups.join(group);
+                shared.is_returning.store(true, std::sync::atomic::Ordering::Relaxed);
             }
             let (ahead, newer_peers) = watch::channel(None);
             let server = ControlServer::new(server::Server { shared: shared.clone(), ahead })
@@ -162,10 +166,10 @@ impl Control {
             let tls = shared.config.tls.clone();
             tokio::spawn(accept_peers(listener, tls, shared.clone(), server, data, shared.peers.clone()));
             tokio::spawn(resolve::keep_resolving(shared.clone()));
-            tokio::spawn(seek::keep_seeking(shared.clone()));
+            tokio::spawn(join::keep_registered(shared.clone()));
             tokio::spawn(heartbeat::keep_beating(shared.clone()));
             tokio::spawn(detector::keep_inquiring(shared.clone(), suspected));
-            tokio::spawn(refound::keep_ready(shared.clone()));
+            tokio::spawn(forming::watch::keep_watching(shared.clone()));
             tokio::spawn(gossip::keep_gossiping(shared.clone(), newer_peers));
             tokio::spawn(clock::keep_comparing(shared.clone()));
             if let Some(directory) = &shared.config.data_dir {
@@ -201,7 +205,7 @@ impl Control {
         }
     }
 
-    /// The newest cluster map that this process knows, from raft or from a peer. Its version never decreases.
+    /// The newest cluster map that this process knows, from raft or from a peer. From the registration on, its version never decreases.
     pub fn map(&self) -> watch::Receiver<Arc<ClusterMap>> {
         self.0.node.watch_map()
     }
@@ -218,6 +222,23 @@ impl Control {
         let mut metrics = group.raft.metrics();
         let is_out = |metrics: &types::Metrics| !metrics.membership_config.voter_ids().any(|id| id == metrics.id);
         let _ = tokio::time::timeout(self.0.patience().limit_for_all(timing::CALL), metrics.wait_for(is_out)).await;
+    }
+
+    /// Takes an operator's word that no process of an awaited node runs any more. A survivor then founds the next generation
+    /// without an answer from that node's address.
+    ///
+    /// # Errors
+    /// See [`GoneRefusal`].
+    pub fn note_gone(&self, name: &str) -> Result<(), GoneRefusal> {
+        if self.hears_leader() { Err(GoneRefusal::HasMajority) } else { self.0.succession.note_gone(name) }
+    }
+
+    /// Ends the processes on all sides of a split, except those of the generation `kept`. Returns the names of their nodes.
+    ///
+    /// # Errors
+    /// See [`ResolveError`].
+    pub fn resolve<'a>(&'a self, kept: &'a str) -> BoxFuture<'a, Result<Vec<String>, ResolveError>> {
+        Box::pin(self.0.resolve(kept))
     }
 
     /// Connection counters of the port to which other nodes connect.

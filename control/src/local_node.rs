@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-use broky_proto::id::{Incarnation, MapVersion, Member};
-use broky_proto::peer::Reply;
+use broky_proto::id::{ClusterId, Incarnation, MapVersion, Member};
 use broky_proto::peer_v1 as pb;
+use broky_ring::generation::GenerationId;
 use broky_ring::map::{ClusterMap, DiffError, MapDiff};
 use broky_ring::member::BootId;
 use thiserror::Error;
@@ -45,6 +45,9 @@ pub enum End {
         /// The name of the node.
         name: String,
     },
+    /// An operator has resolved a split in favour of another side. The control log is deleted. Restart the process.
+    #[error("an operator has given up this side of a split: start the node again, with --join to the other side")]
+    Abandoned,
     /// The cluster rejects this node, for example because its name is too long or the cluster is full. Correct the
     /// cause, and start the node again.
     #[error("the cluster refuses this node: {0}")]
@@ -75,7 +78,7 @@ impl End {
     fn is_for_good(&self) -> bool {
         match self {
             Self::Replaced { .. } | Self::Forgotten { .. } | Self::Retired { .. } => true,
-            Self::Lost { .. } | Self::Refused(_) | Self::Storage(_) => false,
+            Self::Lost { .. } | Self::Abandoned | Self::Refused(_) | Self::Storage(_) => false,
         }
     }
 }
@@ -132,6 +135,18 @@ impl LocalNode {
         self.map.subscribe()
     }
 
+    /// The cluster of this process. `None` before it has one.
+    pub(super) fn cluster(&self) -> Option<ClusterId> {
+        let map = self.map.borrow();
+        map.vbucket_count().map(|_| map.cluster())
+    }
+
+    /// The generation of this process. `None` before it has a cluster.
+    pub(super) fn generation(&self) -> Option<GenerationId> {
+        let map = self.map.borrow();
+        map.vbucket_count().map(|_| map.ancestry().id())
+    }
+
     /// Whether this process must end.
     pub(super) fn has_ended(&self) -> bool {
         self.ended.borrow().is_some()
@@ -149,10 +164,17 @@ impl LocalNode {
         Some((Member { node: id, incarnation: node.incarnation }, node.addresses.peer.clone()))
     }
 
-    /// Makes `map` the current map of this process, if `map` is newer than the current one.
+    /// Makes `map` the current map of this process, if it is a newer one of the same generation.
     pub(super) fn publish(&self, map: &Arc<ClusterMap>) {
+        if self.generation() == Some(map.ancestry().id()) {
+            self.enter(map);
+        }
+    }
+
+    /// Like [`publish`](Self::publish), but also moves this process to the generation of `map`.
+    pub(super) fn enter(&self, map: &Arc<ClusterMap>) {
         let is_newer = self.map.send_if_modified(|current| {
-            let is_newer = map.version() > current.version();
+            let is_newer = map.version() > current.version() || map.ancestry().id() != current.ancestry().id();
             if is_newer {
                 *current = map.clone();
             }
@@ -182,20 +204,6 @@ impl LocalNode {
             self.publish(&Arc::new(map));
         }
         Ok(is_news)
-    }
-
-    /// Takes the map of the cluster that registers this process. A process without a cluster pulls the map of any peer that
-    /// reaches it, and that peer may belong to an earlier cluster at the same addresses.
-    pub(super) fn adopt(&self, diff: MapDiff) -> Result<(), DiffError> {
-        match self.merge(diff.clone()) {
-            Err(DiffError::OtherCluster { .. }) if self.me().is_none() => {
-                let mut map = ClusterMap::default();
-                map.merge(diff)?;
-                self.map.send_replace(Arc::new(map));
-                Ok(())
-            }
-            merged => merged.map(drop),
-        }
     }
 
     /// Ends this process if the map shows that a newer process has taken over its node, or that `broky forget` has
@@ -245,17 +253,6 @@ impl LocalNode {
             is_first
         });
     }
-
-    /// Handles a peer's `reply` to the hello, the first message on a connection. Ends this process if the peer reports
-    /// that a newer process has taken over this node, or that the node was removed.
-    pub(super) fn note_reply(&self, reply: Reply) {
-        match reply {
-            Reply::Replaced(by) => self.end(End::Replaced { name: self.name.clone(), by }),
-            Reply::Forgotten => self.end(End::Forgotten { name: self.name.clone() }),
-            Reply::Ok | Reply::OtherCluster | Reply::NotMe | Reply::Version(_) | Reply::Malformed => {}
-            Reply::Busy | Reply::Encrypted => {}
-        }
-    }
 }
 
 /// Looks up in `map` whether `member` is still in the cluster, was replaced by a newer process, or was removed by
@@ -265,28 +262,5 @@ pub(super) fn standing(map: &ClusterMap, member: Member) -> pb::Standing {
         Some(node) if node.incarnation > member.incarnation => pb::Standing::Replaced,
         None if map.version() > MapVersion(member.incarnation.0) => pb::Standing::Forgotten,
         Some(_) | None => pb::Standing::Ok,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use broky_proto::id::{ClusterId, MapVersion};
-    use broky_ring::member::Copies;
-
-    use super::*;
-    use crate::tests::cluster::Cluster;
-
-    #[test]
-    fn map_of_an_earlier_cluster_does_not_end_a_new_process() {
-        let earlier = Cluster::new(Copies::DEFAULT, &["b", "c", "a", "d"]);
-        let founded = Cluster::new(Copies::DEFAULT, &["a"]);
-        let node = LocalNode::new("a".to_owned(), BootId([7; 16]), None, None);
-        node.merge(earlier.map().diff(MapVersion(0))).unwrap();
-        let cluster = ClusterId([2; 16]);
-        node.adopt(MapDiff { cluster, ..founded.map().diff(MapVersion(0)) }).unwrap();
-        node.registered(founded.member("a"));
-        node.check_standing();
-        assert_eq!((node.map().cluster(), node.has_ended()), (cluster, false));
-        node.adopt(earlier.map().diff(MapVersion(0))).unwrap_err();
     }
 }

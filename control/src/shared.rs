@@ -6,6 +6,7 @@
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::path::PathBuf;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -13,15 +14,18 @@ use broky_net::tls::NodeTls;
 use broky_proto::id::{Member, VBucketCount};
 use broky_proto::peer::{Hello, Purpose, Reply};
 use broky_proto::peer_v1 as pb;
+use broky_ring::level::Level;
 use broky_ring::member::{Addresses, BootId, Copies, Zone};
 use tokio::sync::mpsc;
 
 use super::local_node::{LocalNode, standing};
 use super::timing;
 use crate::clock::Clocks;
-use crate::forming::contact::Losses;
 use crate::forming::known_peers::KnownPeers;
+use crate::forming::seek::Search;
 use crate::forming::settings;
+use crate::forming::split::Split;
+use crate::forming::succession::Succession;
 use crate::host::Connection;
 use crate::liveness::evidence::{Evidence, Suspicion};
 use crate::liveness::pulse;
@@ -32,6 +36,7 @@ use crate::peer::patience::Patience;
 use crate::peer::{Dialler, Gate, PeerStats};
 use crate::raft::groups::Groups;
 use crate::raft::store::DataDirectory;
+use crate::raft::types::RaftId;
 use crate::report::audit::Audit;
 use crate::report::disk::DiskStatus;
 use crate::report::exchange::Reporter;
@@ -41,6 +46,10 @@ use crate::report::exchange::Reporter;
 pub struct ControlConfig {
     /// The node's name.
     pub name: String,
+    /// The name of the node's cluster. Empty: the node fits a cluster of any name.
+    pub cluster_name: String,
+    /// The feature level that this process reports. Only a simulation differs from [`Level::CURRENT`].
+    pub level: Level,
     /// The addresses that this node publishes.
     pub addresses: Addresses,
     /// The node's failure domain, for example its rack.
@@ -73,6 +82,13 @@ pub struct ControlConfig {
     pub audit: Option<Audit>,
 }
 
+impl ControlConfig {
+    /// Whether the `--cluster` of both processes allows them to be in one cluster.
+    pub(crate) fn matches_name(&self, other: &pb::Process) -> bool {
+        self.cluster_name.is_empty() || other.cluster_name.is_empty() || self.cluster_name == other.cluster_name
+    }
+}
+
 /// The state that the tasks of the control plane share. If a new method needs only one field, define the method on that
 /// field's type.
 pub(crate) struct Shared {
@@ -83,14 +99,18 @@ pub(crate) struct Shared {
     pub(super) dialler: Dialler,
     pub(super) links: Links,
     pub(super) evidence: Evidence,
-    pub(super) losses: Losses,
+    pub(super) search: Search,
+    pub(super) succession: Succession,
+    pub(super) split: Split,
+    /// The raft id of this process's next raft instance, once it has named one to a raft leader.
+    pub(super) unused_raft_id: Mutex<Option<RaftId>>,
+    /// Set while a process that has found a control log has not looked for its replacement yet.
+    pub(super) is_returning: AtomicBool,
     pub(super) quiet: Quiet,
     pub(super) clocks: Clocks,
     pub(super) peers: Arc<PeerStats>,
     /// The latest measurement of the disk. `None` without a data directory.
     pub(super) disk: Mutex<Option<DiskStatus>>,
-    /// The names of the voters that do not answer, while the others are no majority.
-    pub(super) awaited_voters: Mutex<Vec<String>>,
     /// The callback that answers a peer's request for information about this node.
     pub(super) reporter: OnceLock<Reporter>,
 }
@@ -110,20 +130,24 @@ impl Shared {
         suspicions: mpsc::UnboundedSender<Suspicion>,
     ) -> Self {
         let dialler = Dialler::new(config.tls.clone());
+        let node = LocalNode::new(config.name.clone(), boot, directory, config.audit.clone());
         Self {
-            node: LocalNode::new(config.name.clone(), boot, directory, config.audit.clone()),
+            succession: Succession::new(node.watch_map()),
+            node,
             config,
             groups: Groups::default(),
             known_peers: KnownPeers::new(boot, dialler.patience.clone()),
             dialler,
             links: Links::default(),
             evidence: Evidence::new(suspicions),
-            losses: Losses::default(),
+            search: Search::default(),
+            split: Split::default(),
+            unused_raft_id: Mutex::default(),
+            is_returning: AtomicBool::new(false),
             quiet: Quiet::default(),
             clocks: Clocks::default(),
             peers: Arc::default(),
             disk: Mutex::default(),
-            awaited_voters: Mutex::default(),
             reporter: OnceLock::new(),
         }
     }
@@ -145,12 +169,17 @@ impl Shared {
             name: self.config.name.clone(),
             address: self.config.addresses.peer.clone(),
             settings: settings::of(&self.config),
+            level: self.config.level.0,
+            cluster_name: self.config.cluster_name.clone(),
+            generation: self.node.generation().map(|id| id.0.to_vec()).unwrap_or_default().into(),
         }
     }
 
     /// The first message on a connection to the process `to`. If `to` is `None`, any process may accept the connection.
+    ///
+    /// It names no sender. A receiver of another generation would answer that the sender was replaced, and could not be met.
     pub(super) fn hello(&self, to: Option<Member>) -> Hello {
-        Hello { purpose: Purpose::Control, shard: 0, cluster: self.groups.cluster(), from: self.node.me(), to }
+        Hello { purpose: Purpose::Control, shard: 0, cluster: self.node.cluster(), from: None, to }
     }
 
     /// Whether `member` is the raft leader, and has contacted this process within the last two raft heartbeat
@@ -166,7 +195,7 @@ impl Shared {
 
 impl Gate for Shared {
     fn admit(&self, hello: &Hello) -> Reply {
-        let ours = self.groups.cluster();
+        let ours = self.node.cluster();
         if let (Some(ours), Some(theirs)) = (ours, hello.cluster)
             && ours != theirs
         {

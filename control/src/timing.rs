@@ -9,7 +9,6 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use broky_proto::time::Timestamp;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 /// The origin of a time grid with steps of [`HEARTBEAT`]. Periodic tasks wake together at the points of this grid, the
@@ -22,13 +21,6 @@ pub static FIRST_BEAT: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 fn first_beat() -> Instant {
     crate::host::simulated(|machine| machine.started()).unwrap_or_else(|| *FIRST_BEAT)
-}
-
-/// Converts a moment for the pure crates. [`FIRST_BEAT`] lies far above zero, because `at` can be earlier.
-pub(crate) fn timestamp(at: Instant) -> Timestamp {
-    const FIRST: Timestamp = Timestamp(1 << 62);
-    let before = Timestamp::default().plus(first_beat().saturating_duration_since(at));
-    Timestamp(FIRST.plus(at.saturating_duration_since(first_beat())).0.saturating_sub(before.0))
 }
 
 /// Sleeps for at most `pause`. Rounds the wake-up time down, so that periodic tasks wake together. The rounding depends
@@ -60,17 +52,13 @@ fn round_down(at: Instant, period: Duration) -> Instant {
 pub(crate) const HEARTBEAT: Duration = Duration::from_millis(256);
 /// Interval of the pulses: the one-byte heartbeats of a stable cluster (quiet mode). Like [`HEARTBEAT`], it is a
 /// multiple of 64 ms.
-///
-/// `2 * PULSE` must be well below [`SILENCE`]. A pulse only confirms that the leader received the follower's previous
-/// answer, so the last confirmed contact can be two intervals old. If that age reaches `SILENCE`, a follower that
-/// survives the loss of the majority must assume that its state is outdated.
 pub(crate) const PULSE: Duration = Duration::from_millis(320);
 /// When a pulse or its answer is late by this much, the usual heartbeats resume.
 pub(crate) const PULSE_LATE: Duration = Duration::from_millis(192);
 /// Interval of gossip and of all other periodic tasks, while pulses show that nothing changes.
 pub(crate) const QUIET_CHECK: Duration = Duration::from_secs(60);
 /// A node that is silent for this long counts as dead. That is about four heartbeats.
-pub(crate) const SILENCE: Duration = broky_ring::majority::contact::SILENCE;
+pub(crate) const SILENCE: Duration = broky_ring::majority::SILENCE;
 /// A node whose data keeps arriving counts as dead only after this time without a heartbeat.
 pub(crate) const SILENCE_WITH_DATA: Duration = Duration::from_secs(20);
 /// The raft leader checks for silent members at most once in this interval.
@@ -104,6 +92,8 @@ pub(crate) const MET: Duration = Duration::from_millis(1500);
 /// The founder of a raft group asks each process to promise that it joins no other new group ([`crate::forming::founding`]). The
 /// promise expires after this time, unless the process already has a log entry of the group.
 pub(crate) const PROMISE: Duration = Duration::from_secs(3);
+/// Nodes that could found a cluster wait this long for the silent addresses of `--join`.
+pub(crate) const SILENT_SURVIVOR: Duration = Duration::from_secs(30);
 /// When the raft leader is silent for this long, this process treats the raft group as leaderless.
 pub(crate) const LEADERLESS: Duration = Duration::from_secs(2);
 /// The raft leader removes a member from the raft group if the member does not register as a node within this time.

@@ -64,6 +64,8 @@ pub struct NodeConfig {
     /// The replication factor of each vbucket (default 3), and the minimum number of in-sync replicas for a commit
     /// (default 2). Applies only when this node founds the cluster.
     pub copies: Copies,
+    /// The name of the node's cluster. Nodes with different names never join one another. Default: empty, which fits every name.
+    pub cluster_name: String,
     /// The node's zone: a failure domain, such as a rack. The cluster spreads the replicas of a vbucket over as many
     /// zones as possible. Default: an empty name.
     pub zone: String,
@@ -142,6 +144,7 @@ impl NodeConfig {
             join: Vec::new(),
             expect: None,
             copies: Copies::DEFAULT,
+            cluster_name: String::new(),
             zone: String::new(),
             data_dir: None,
             dead_after: DEAD_AFTER,

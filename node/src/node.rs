@@ -13,6 +13,7 @@ use std::time::Instant;
 use broky_control::host::Listener;
 use broky_control::{Audit, Control, ControlConfig, End, FIRST_BEAT};
 use broky_net::port::{Port, bind};
+use broky_ring::level::Level;
 use broky_ring::member::{Addresses, Zone};
 use broky_shard::Shard;
 use tokio::sync::{mpsc, oneshot};
@@ -245,6 +246,8 @@ fn control_config(
 ) -> ControlConfig {
     ControlConfig {
         name: config.name.clone(),
+        cluster_name: config.cluster_name.clone(),
+        level: Level::CURRENT,
         addresses,
         zone: Zone(config.zone.clone()),
         join: config.join.clone(),

@@ -107,6 +107,18 @@ pub enum Bug {
     DropByAge,
     /// A coordinator sends a named job to a member before it has stored the delivery.
     UnfencedDelivery,
+    /// A re-founding takes the copies of the survivors for complete, and reports no loss.
+    TrustSurvivors,
+    /// The numbers of a new generation depend only on its founder's state.
+    SameNumbers,
+    /// A process under a node's name proves that the node's earlier process has ended, at any address.
+    NameProvesEnd,
+    /// A process with copies follows a generation whose founder has not asked it.
+    FollowUnasked,
+    /// A process joins any cluster that calls it.
+    JoinAnyCaller,
+    /// A member whose control log went back keeps its raft id.
+    KeepRevertedLog,
 }
 
 /// The bug was not planted, because only builds with debug assertions contain the deliberate bugs.
@@ -115,7 +127,17 @@ pub enum Bug {
 pub struct NotInThisBuild;
 
 impl Bug {
-    /// Every bug that the simulator can plant.
+    /// The bugs that the simulation of the control plane can plant: one for each of its rules.
+    pub const OF_CONTROL: [Self; 6] = [
+        Self::TrustSurvivors,
+        Self::SameNumbers,
+        Self::NameProvesEnd,
+        Self::FollowUnasked,
+        Self::JoinAnyCaller,
+        Self::KeepRevertedLog,
+    ];
+
+    /// Every bug that the simulator of the data plane can plant.
     pub const ALL: [Self; 44] = [
         Self::AckBeforeIsr,
         Self::TruncateByHw,
@@ -211,6 +233,12 @@ impl Bug {
             Self::SeekDropsParked => "seek-drops-parked",
             Self::DropByAge => "drop-by-age",
             Self::UnfencedDelivery => "unfenced-delivery",
+            Self::TrustSurvivors => "trust-survivors",
+            Self::SameNumbers => "same-numbers",
+            Self::NameProvesEnd => "name-proves-end",
+            Self::FollowUnasked => "follow-unasked",
+            Self::JoinAnyCaller => "join-any-caller",
+            Self::KeepRevertedLog => "keep-reverted-log",
         }
     }
 

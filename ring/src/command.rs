@@ -10,6 +10,7 @@ use std::num::NonZeroU16;
 use broky_proto::id::{ClusterId, Epoch, IsrVersion, Lineage, NodeId, VBucketCount, VBucketId};
 use serde::{Deserialize, Serialize};
 
+use crate::level::Level;
 use crate::member::{Addresses, BootId, Copies, LogIndex, Member, Zone};
 use crate::placement::Placement;
 use crate::state::{
@@ -151,6 +152,11 @@ pub enum Command {
         /// The process that has saved the copies, and the later ones that have ended before they used them.
         predecessors: Vec<BootId>,
     },
+    /// Raises the cluster's [level](crate::level). All registered processes must have it. Broky 0.5 cannot read this command.
+    Raise {
+        /// The new level. A lower one than the present changes nothing.
+        level: Level,
+    },
 }
 
 impl Command {
@@ -252,7 +258,7 @@ pub enum Outcome {
     Reassign(Result<Vec<Result<Effect, ReassignRefusal>>, BatchRefusal>),
     /// The answer to [`Command::Move`], for each step.
     Move(Result<Vec<Result<Effect, MoveRefusal>>, BatchRefusal>),
-    /// The answer to [`Command::Configure`].
+    /// The answer to [`Command::Configure`] and [`Command::Raise`].
     Configure(Result<Effect, ConfigureRefusal>),
 }
 

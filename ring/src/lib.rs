@@ -12,6 +12,8 @@
 //! - [`lineage`] keeps offsets unique when a vbucket loses all its copies and starts a new log.
 //! - [`saved`] decides which copies of a saved file a new process loads.
 //! - [`majority`] decides how the survivors replace a raft group that has lost its majority.
+//! - [`generation`] decides what a process does when it meets a later or a rival raft group of its cluster.
+//! - [`level`] says which features all nodes know.
 //! - [`gossip`] decides when nodes compare their maps.
 //! - [`clock`] is the clock that the nodes share for times to live.
 
@@ -21,7 +23,9 @@
 pub mod calm;
 pub mod clock;
 pub mod command;
+pub mod generation;
 pub mod gossip;
+pub mod level;
 pub mod lineage;
 pub mod majority;
 pub mod map;

@@ -19,7 +19,8 @@
 //! cluster must not repeat them either. The cluster id holds the time of the founding, in microseconds. The high bits of
 //! that time are the first lineage. The low 38 bits are the distance of each lineage's first offset from the start of its
 //! stretch. So two clusters differ even when losses have brought both to the same lineage. The id of a cluster that broky
-//! 0.4 or older has founded holds no time, and both numbers are 0.
+//! 0.4 or older has founded holds no time, and both numbers are 0. Each later [generation](crate::generation) takes
+//! that distance from its own founding time.
 //!
 //! **Invariant:** a leader assigns offsets below `lineage_base(lineage_end)` only.
 //!
@@ -54,10 +55,21 @@ const CHECK_BITS: u32 = 32;
 /// lineage 0.
 #[must_use]
 pub fn dated_cluster_id(random: [u8; 16], unix_time: Duration) -> ClusterId {
-    let random = u128::from_be_bytes(random);
-    let micros = unix_time.checked_sub(TIME_ZERO).map_or(random % (1 << PHASE_BITS), |time| time.as_micros());
-    let content = (random >> (TIME_BITS + CHECK_BITS) << TIME_BITS) | micros.min((1 << TIME_BITS) - 1);
+    let micros = dated_micros(random, unix_time);
+    let content = (u128::from_be_bytes(random) >> (TIME_BITS + CHECK_BITS) << TIME_BITS) | u128::from(micros);
     ClusterId(with_check(content).to_be_bytes())
+}
+
+/// The time of a founding, as [`dated_cluster_id`] counts it.
+pub(crate) fn dated_micros(random: [u8; 16], unix_time: Duration) -> u64 {
+    let unset = u128::from_be_bytes(random) % (1 << PHASE_BITS);
+    let micros = unix_time.checked_sub(TIME_ZERO).map_or(unset, |time| time.as_micros());
+    u64::try_from(micros).unwrap_or(u64::MAX).min((1 << TIME_BITS) - 1)
+}
+
+/// The two parts of a founding time: a lineage, and the distance from the start of a stretch.
+pub(crate) fn period_and_phase(micros: u64) -> (Lineage, u64) {
+    (Lineage(micros >> PHASE_BITS), micros % (1 << PHASE_BITS))
 }
 
 /// The lineage with which the vbuckets of a cluster begin. Each later lineage follows a loss.
@@ -66,7 +78,8 @@ pub fn first_lineage(cluster: ClusterId) -> Lineage {
     Lineage(founding_micros(cluster) >> PHASE_BITS)
 }
 
-/// The offset of the first message of a lineage.
+/// The offset of the first message of a lineage, in a cluster without a re-founding. For any cluster, see
+/// [`ClusterMap::first_offset`](crate::map::ClusterMap::first_offset).
 #[must_use]
 pub fn first_offset(cluster: ClusterId, lineage: Lineage) -> Offset {
     Offset(lineage_base(lineage).0.saturating_add(founding_micros(cluster) % (1 << PHASE_BITS)))

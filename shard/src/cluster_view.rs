@@ -2,10 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use broky_proto::id::{Epoch, IsrVersion, Lineage, MapVersion, Member, NodeId, VBucketCount, VBucketId};
+use broky_proto::id::{
+    ClusterId, Epoch, IsrVersion, Lineage, MapVersion, Member, NodeId, Offset, VBucketCount, VBucketId,
+};
+use broky_proto::planted::Bug;
 use broky_proto::time::Timestamp;
 use broky_proto::vbucket_map::VBucketMap;
 use broky_replication::{Isr, Survey};
+use broky_ring::generation::Ancestry;
 use broky_ring::lineage::first_lineage;
 use broky_ring::map::{ClusterMap, Liveness, Node, VBucket};
 
@@ -78,6 +82,8 @@ struct Standing {
 #[derive(Debug)]
 pub(crate) struct ClusterView {
     me: Member,
+    cluster: ClusterId,
+    ancestry: Ancestry,
     pub(crate) version: MapVersion,
     /// Current processes of all nodes, ascending.
     pub(crate) members: Vec<Member>,
@@ -96,9 +102,11 @@ pub(crate) struct ClusterView {
 }
 
 impl ClusterView {
-    pub(crate) fn new(me: Member, vbuckets: VBucketCount) -> Self {
+    pub(crate) fn new(me: Member, cluster: ClusterId, vbuckets: VBucketCount) -> Self {
         Self {
             me,
+            cluster,
+            ancestry: Ancestry::default(),
             version: MapVersion(0),
             copies_in_sync: 0,
             members: Vec::new(),
@@ -114,6 +122,7 @@ impl ClusterView {
     /// Updates this view from a newer map: the version, the process of each node, and the leader of each vbucket.
     pub(crate) fn handle_map(&mut self, map: &ClusterMap) {
         self.version = map.version();
+        self.ancestry.clone_from(map.ancestry());
         self.copies_in_sync = map.vbuckets().map(|(_, vbucket)| vbucket.isr.len()).sum();
         self.members = map.nodes().map(|(node, entry)| Member { node, incarnation: entry.incarnation }).collect();
         let standing = |(member, (id, node)): (&Member, (NodeId, &Node))| {
@@ -123,6 +132,17 @@ impl ClusterView {
         for (leader, (_, vbucket)) in self.leaders.values_mut().zip(map.vbuckets()) {
             *leader = vbucket.leader;
         }
+    }
+
+    /// The offset of the first message of a lineage.
+    pub(crate) fn first_offset(&self, lineage: Lineage) -> Offset {
+        self.ancestry.first_offset(self.cluster, lineage)
+    }
+
+    /// The first offset of a lineage that follows a loss.
+    pub(crate) fn base_of(&self, lineage: Lineage) -> Offset {
+        // A deliberate bug that tests the simulator: a log that restarts after a loss reuses offsets from 0.
+        if Bug::ResetOffsetAfterLoss.is_planted() { Offset::ZERO } else { self.first_offset(lineage) }
     }
 
     /// The state of a vbucket in `map`, if it differs from the state that this shard knows.

@@ -14,7 +14,6 @@ use broky_replication::link::PING_PERIOD;
 use crate::follower::{Attached, InboundError, check_vbuckets, detach};
 use crate::leader::{CatchUp, IDLE_AFTER, IDLE_PERIOD, TICK};
 use crate::outbox::{InboundId, Outbox, SessionId};
-use crate::recovery::base_of;
 use crate::shard::Shard;
 
 /// How often this shard reports skipped offsets to the nodes to which it relays messages. It skips the messages that no
@@ -211,7 +210,7 @@ impl Shard {
                 continue;
             }
             if self.cluster.is_closed(vbucket) {
-                self.delivery.continue_in(vbucket, lineage, base_of(self.config.cluster, lineage));
+                self.delivery.continue_in(vbucket, lineage, self.cluster.base_of(lineage));
             }
             if let Some(from) = truncated_from {
                 self.purge(vbucket, from);

@@ -18,12 +18,10 @@
 use broky_delivery::{Block, Run};
 use broky_proto::data_v1::Hole;
 use broky_proto::frame::{PREFIX_LEN, prefix};
-use broky_proto::id::{ClusterId, Epoch, Lineage, Member, NodeId, Offset, VBucketId};
-use broky_proto::planted::Bug;
+use broky_proto::id::{Epoch, Lineage, Member, NodeId, Offset, VBucketId};
 use broky_proto::replicate::{PeerError, vbucket as vbucket_of};
 use broky_proto::wire::{append_moved, stored_messages};
 use broky_replication::Replica;
-use broky_ring::lineage::first_offset;
 use bytes::BytesMut;
 
 use crate::commit::block::{Part, origins_of, part_of};
@@ -79,7 +77,7 @@ impl Shard {
     #[must_use]
     pub fn final_lineage(&self, vbucket: VBucketId) -> Option<Lineage> {
         let log = self.log(vbucket)?;
-        let has_begun = log.high_watermark() > base_of(self.config.cluster, log.lineage());
+        let has_begun = log.high_watermark() > self.cluster.base_of(log.lineage());
         let is_final = has_begun || !self.cluster.is_carrying(vbucket) && !self.is_closed(vbucket);
         Some(Lineage(log.lineage().0.saturating_sub(u64::from(!is_final))))
     }
@@ -121,7 +119,7 @@ impl Shard {
         let assignment = self.cluster.assignment(vbucket);
         let lineage = assignment.lineage;
         let epoch = assignment.epoch;
-        let base = base_of(self.config.cluster, lineage);
+        let base = self.cluster.base_of(lineage);
         self.held_mut(vbucket).commit_surveyed();
         self.pending.note_uneven();
         self.deliver_committed(out);
@@ -192,7 +190,7 @@ impl Shard {
         self.purge(vbucket, Offset::ZERO);
         self.drop_values(vbucket, out);
         self.delivery.set_view(vbucket, (lineage, epoch), start, &mut out.woken_parts);
-        self.delivery.continue_in(vbucket, lineage, base_of(self.config.cluster, lineage));
+        self.delivery.continue_in(vbucket, lineage, self.cluster.base_of(lineage));
         self.count_producers(vbucket);
         self.from_leaders.await_values(vbucket);
     }
@@ -218,7 +216,7 @@ impl Shard {
     pub(crate) fn lacks_lineage(&self, vbucket: VBucketId) -> bool {
         let Some(replica) = self.replica(vbucket) else { return false };
         let assignment = self.cluster.assignment(vbucket);
-        let base = base_of(self.config.cluster, assignment.lineage);
+        let base = self.cluster.base_of(assignment.lineage);
         let log = replica.log();
         let is_incomplete = log.end() < base || self.from_leaders.lacks_values(vbucket);
         let has_begun = assignment.is_first_lineage || log.high_watermark() > base;
@@ -229,12 +227,6 @@ impl Shard {
     fn held_mut(&mut self, vbucket: VBucketId) -> &mut Replica {
         self.replica_mut(vbucket).unwrap_or_else(|| unreachable!("vbucket {vbucket} has a role, but no replica"))
     }
-}
-
-/// The first offset of a lineage that follows a loss.
-pub(crate) fn base_of(cluster: ClusterId, lineage: Lineage) -> Offset {
-    // A deliberate bug that tests the simulator: a log that restarts after a loss reuses offsets from 0.
-    if Bug::ResetOffsetAfterLoss.is_planted() { Offset::ZERO } else { first_offset(cluster, lineage) }
 }
 
 /// A copy of a block of one vbucket, whose messages have this epoch and the offsets from `first` on.

@@ -95,7 +95,7 @@ impl Shard {
         }
         // After a loss, only the leader knows where the log starts. Until then, the empty log is before all others.
         let (lineage, start) = match assignment.is_first_lineage {
-            true => (assignment.lineage, first_offset(self.config.cluster, assignment.lineage)),
+            true => (assignment.lineage, self.cluster.first_offset(assignment.lineage)),
             false => (Lineage(0), Offset::ZERO),
         };
         self.delivery.set_view(id, (lineage, assignment.epoch), start, &mut out.woken_parts);

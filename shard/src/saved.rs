@@ -21,7 +21,6 @@ use broky_proto::id::{Epoch, Lineage, Offset, ProducerId, Sequence, VBucketId};
 use broky_proto::planted::Bug;
 use broky_proto::vbucket_map::VBucketMap;
 use broky_replication::{EpochHistory, Log, LogSummary, Replica};
-use broky_ring::lineage::first_offset;
 use broky_ring::map::ClusterMap;
 use broky_ring::saved::{Standing, Trust};
 use prost::Message as _;
@@ -279,7 +278,7 @@ impl Loader<'_> {
         }
         replica.evict(self.survey.start_of(id, replica.log()));
         let log = replica.log();
-        let base = first_offset(self.shard.config.cluster, log.lineage());
+        let base = self.map.first_offset(log.lineage());
         self.shard.delivery.set_view(id, (log.lineage(), vbucket.epoch), log.start(), &mut out.woken_parts);
         self.shard.delivery.continue_in(id, log.lineage(), base);
         *self.missing.at_mut(id) = Some(log.start()..log.end());

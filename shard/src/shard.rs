@@ -117,7 +117,7 @@ impl Shard {
         });
         Self {
             now: Timestamp::default(),
-            cluster: ClusterView::new(config.me, vbuckets),
+            cluster: ClusterView::new(config.me, config.cluster, vbuckets),
             replicas: VBucketMap::new(vbuckets, |_| None),
             delivery,
             parts: Parts::default(),

@@ -180,6 +180,26 @@ pub(crate) struct ForgetArgs {
     pub admin: String,
 }
 
+#[derive(Debug, clap::Args)]
+pub(crate) struct GoneArgs {
+    /// The nodes that `broky status` awaits, and whose machines are off for good.
+    #[arg(value_name = "NODE", required = true, value_parser = parse_name)]
+    pub nodes: Vec<String>,
+    /// The admin address of a node that has survived: host:port.
+    #[arg(long, env = "BROKY_ADMIN", value_name = "ADDR", default_value = "127.0.0.1:7402", value_parser = parse_host_port)]
+    pub admin: String,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ResolveArgs {
+    /// The generation that continues, as `broky status` names it.
+    #[arg(long, value_name = "GENERATION", value_parser = parse_name)]
+    pub keep: String,
+    /// The admin address of a node on any side: host:port.
+    #[arg(long, env = "BROKY_ADMIN", value_name = "ADDR", default_value = "127.0.0.1:7402", value_parser = parse_host_port)]
+    pub admin: String,
+}
+
 /// An empty name is an error, because it is usually an unset variable of a script.
 fn parse_name(text: &str) -> Result<String, &'static str> {
     Some(text.trim().to_owned()).filter(|name| !name.is_empty()).ok_or("a name is empty")

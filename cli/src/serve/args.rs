@@ -17,6 +17,9 @@ pub(crate) struct ServeArgs {
     /// The node's name. Default: the host's name.
     #[arg(long, env = "BROKY_NAME", value_parser = TEXT)]
     pub name: Option<String>,
+    /// The name of the cluster. Nodes with different names never join one another. Default: none, which fits every name.
+    #[arg(long, env = "BROKY_CLUSTER", value_name = "NAME", default_value = "", hide_default_value = true, value_parser = TEXT)]
+    pub cluster: String,
     /// Where clients connect.
     #[arg(long, env = "BROKY_LISTEN", value_name = "ADDR", default_value = "127.0.0.1:7400", value_parser = ADDR)]
     pub listen: SocketAddr,

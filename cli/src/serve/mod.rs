@@ -17,6 +17,7 @@ use broky_node::{Access, End, LimitSource, MemoryLimit, Node, NodeConfig, StartE
 use broky_proto::id::VBucketCount;
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use broky_ring::member::{Copies, REPLICAS_MAX};
+use broky_ring::state::NAME_BYTES_MAX;
 use broky_shell::exit::{CONFIG, FAILED, Failure, IO_ERROR, NOT_PERMITTED, OrExit as _, fail, fail_with_lines};
 use broky_shell::open_files;
 use broky_shell::signals::{NodeSignal, Signals};
@@ -115,8 +116,8 @@ fn code_of_end(end: &End) -> u8 {
     match end {
         End::Replaced { .. } | End::Forgotten { .. } | End::Retired { .. } | End::Refused(_) => NOT_PERMITTED,
         End::Storage(_) => IO_ERROR,
-        // The cluster has lost this node's registration. A restart fixes that, because the node registers again.
-        End::Lost { .. } => FAILED,
+        // A restart helps, because the node then registers again.
+        End::Lost { .. } | End::Abandoned => FAILED,
     }
 }
 
@@ -198,9 +199,10 @@ fn config(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<NodeConfig> {
     config.join = args.join.clone();
     config.expect = args.expect;
     config.copies = copies;
+    config.cluster_name = args.cluster.clone();
     config.zone = args.zone.clone();
     config.data_dir = args.data_dir.clone();
-    if args.save_on_stop {
+    if args.save_on_stop && args.data_dir.is_some() {
         config.stop_timeout = STOP_BEFORE_SAVE;
     }
     config.dead_after = Duration::from_secs(args.dead_after);
@@ -263,7 +265,12 @@ fn cluster_faults(args: &ServeArgs, copies: Copies) -> Vec<String> {
             faults.push(format!("--join {address:?} is not host:port"));
         }
     }
-    if args.save_on_stop && args.data_dir.is_none() {
+    if args.cluster.len() > NAME_BYTES_MAX {
+        faults.push(format!("--cluster is longer than {NAME_BYTES_MAX} bytes"));
+    }
+    // The compose file and the systemd unit set both variables. An empty one turns their directory off, and so the saving.
+    let is_turned_off = std::env::var_os("BROKY_DATA_DIR").is_some_and(|directory| directory.is_empty());
+    if args.save_on_stop && args.data_dir.is_none() && !is_turned_off {
         faults.push("--save-on-stop needs --data-dir".to_owned());
     }
     if args.dead_after == 0 {

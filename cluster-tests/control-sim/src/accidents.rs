@@ -3,17 +3,18 @@
 use std::path::Path;
 use std::time::Duration;
 
+use broky_ring::level::Level;
 use rand::Rng as _;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 
 use crate::network::Cut;
-use crate::operator::install_elsewhere;
+use crate::operator::{install_elsewhere, say_gone};
 use crate::rules::Outcome;
 use crate::world::{Deployment, World};
 
 const ACCIDENTS: usize = 10;
 /// The log lines that mark the steps of a founding.
-pub(crate) const FOUNDING: [&str; 2] = ["founding", "founded"];
+pub(crate) const FOUNDING: [&str; 3] = ["founding", "founded", "a survivor founds the next generation"];
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Accident {
@@ -42,11 +43,15 @@ pub(crate) enum Accident {
     Growth,
     /// A node of another deployment gets the address of a dead node.
     Staging,
+    /// During a partition, an operator wrongly says that the machines on the other side are gone.
+    FalseWord,
+    /// Nodes restart with a release of a higher feature level, or with the former one.
+    Release,
 }
 
 impl Accident {
     /// All but [`Self::LoseMajority`], which each run has.
-    pub(crate) const ALL: [Self; 14] = [
+    pub(crate) const ALL: [Self; 16] = [
         Self::Restart,
         Self::RestartAll,
         Self::Kill,
@@ -61,6 +66,8 @@ impl Accident {
         Self::MachineLost,
         Self::Growth,
         Self::Staging,
+        Self::FalseWord,
+        Self::Release,
     ];
 
     /// Whether the accident is about the addresses of machines, which pods do not keep.
@@ -135,6 +142,16 @@ fn strike(world: &mut World, accident: Accident) -> Outcome {
             world.start(at)?;
         }
         Accident::Staging if world.until(Duration::from_secs(5), World::is_whole)? => install_staging(world, victim)?,
+        Accident::FalseWord => give_false_word(world, few, most)?,
+        Accident::Release => {
+            let is_upgrade = world.rng.random_ratio(2, 3);
+            for at in if is_upgrade { &seats[..] } else { few } {
+                world.kill(*at);
+                world.seats[*at].config.level = Level(Level::CURRENT.0 + u32::from(is_upgrade));
+                world.start(*at)?;
+                world.until(Duration::from_secs(1), World::is_whole)?;
+            }
+        }
         Accident::Growth | Accident::Staging => {}
     }
     Ok(())
@@ -164,6 +181,15 @@ pub(crate) fn restart(world: &mut World, seats: &[usize]) -> Outcome {
 pub(crate) fn lose(world: &mut World, seats: &[usize]) -> Outcome {
     seats.iter().for_each(|at| world.wipe(*at));
     restart(world, seats)
+}
+
+pub(crate) fn give_false_word(world: &mut World, few: &[usize], most: &[usize]) -> Outcome {
+    let Some(&asked) = few.first() else { return Ok(()) };
+    world.ledger.may_fork = true;
+    world.cut(few, most, Cut::Drop);
+    world.pass(Duration::from_secs(6))?;
+    most.iter().for_each(|at| say_gone(world, asked, &world.seats[*at].config.name.clone()));
+    world.pass(Duration::from_secs(3))
 }
 
 fn disturb_founding(world: &mut World, seats: &[usize]) -> Outcome {

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use crate::Report;
-use crate::accidents::{install_staging, lose, restore_old_folder};
+use crate::accidents::{give_false_word, install_staging, lose, restart, restore_old_folder};
 use crate::network::Cut;
 use crate::operator::{install_elsewhere, restore};
-use crate::rules::Outcome;
+use crate::rules::{Outcome, Rule, require};
 use crate::shape::Shape;
 use crate::world::World;
 
@@ -37,6 +37,11 @@ pub const ALL: &[Case] = &[
         shape: with_folders,
         script: |world| restore_old_folder(world, follower(world), &[], &[]),
     },
+    Case { name: "first-node", shape: three, script: first_node_restarts_alone },
+    Case { name: "false-word", shape: three, script: operator_is_wrong },
+    Case { name: "late-survivor", shape: || Shape { expect: 2, ..three() }, script: survivor_outsleeps_the_wait },
+    Case { name: "lost-machines", shape: three, script: machines_are_lost },
+    Case { name: "founders-die", shape: || Shape::plain(5), script: founders_die },
 ];
 
 impl Case {
@@ -119,4 +124,89 @@ fn founder_does_not_know_the_newest_nodes(world: &mut World) -> Outcome {
     world.cut(&[late], &[0, 1, 2], Cut::Drop);
     lose(world, &[1, 2])?;
     world.pass(seconds(6))
+}
+
+/// The first node has no `--join`, as after growing from one node. It restarts, and founds a second cluster.
+fn first_node_restarts_alone(world: &mut World) -> Outcome {
+    world.ledger.may_fork = true;
+    let join = std::mem::take(&mut world.seats[0].config.join);
+    world.seats[0].config.expect = None;
+    restart(world, &[0])?;
+    world.seats[0].config.join = join;
+    await_split(world)
+}
+
+fn operator_is_wrong(world: &mut World) -> Outcome {
+    give_false_word(world, &[0], &[1, 2])?;
+    world.heal();
+    await_split(world)
+}
+
+fn survivor_outsleeps_the_wait(world: &mut World) -> Outcome {
+    world.ledger.may_fork = true;
+    world.pause(0, seconds(40));
+    lose(world, &[1, 2])?;
+    world.pass(seconds(40))?;
+    await_split(world)
+}
+
+/// Waits until each node reports a split.
+fn await_split(world: &mut World) -> Outcome {
+    let is_reported = world.until(seconds(10), |world| world.processes().all(|it| it.status().split.len() == 2))?;
+    require(is_reported, Rule::OneCluster, || "a node reports no split".to_owned())
+}
+
+fn machines_are_lost(world: &mut World) -> Outcome {
+    for at in [1, 2] {
+        world.network.cut_power(world.seats[at].machine);
+        world.kill(at);
+        world.seats[at].is_retired = true;
+    }
+    Ok(())
+}
+
+/// Three of five founders die when they have promised.
+fn founders_die(world: &mut World) -> Outcome {
+    lose(world, &world.production())?;
+    world.until_logged(seconds(10), &["founding"])?;
+    let moment = Duration::from_millis(rand::Rng::random_range(&mut world.rng, 0..30));
+    world.pass(moment)?;
+    lose(world, &[0, 1, 2])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each case is a test of its own, so that they run side by side.
+    macro_rules! passes {
+        ($($test:ident: $name:literal,)*) => {
+            $(#[test]
+            fn $test() {
+                let violation = ALL.iter().find(|case| case.name == $name).unwrap().run(1, false).violation;
+                assert!(violation.is_none(), "scripts/control-sim --case {} --seeds 1 --verbose: {violation:?}", $name);
+            })*
+
+            #[test]
+            fn each_case_has_a_test() {
+                assert_eq!(ALL.iter().map(|case| case.name).collect::<Vec<_>>(), [$($name),*]);
+            }
+        };
+    }
+
+    passes! {
+        loss_behind_a_firewall_is_reported: "firewall",
+        staging_at_a_reused_address_harms_no_node: "staging",
+        reused_names_found_no_second_cluster: "namesakes",
+        cluster_returns_when_its_founder_was_cut_off: "founder-cut-off",
+        restarted_majority_waits_for_a_silent_survivor: "silent-survivor",
+        two_founders_with_one_ancestor_use_different_numbers: "two-founders",
+        node_that_a_founder_does_not_know_keeps_its_copies: "stale-founder",
+        directory_that_goes_back_harms_no_leader: "old-folder",
+        second_cluster_of_a_first_node_is_a_split: "first-node",
+        false_word_leads_to_a_split_that_keeps_the_data: "false-word",
+        survivor_that_appears_after_the_wait_is_a_split: "late-survivor",
+        survivor_continues_on_the_word_that_machines_are_gone: "lost-machines",
+        promise_ends_when_its_founding_has_no_majority: "founders-die",
+    }
 }

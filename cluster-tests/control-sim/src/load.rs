@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use broky_proto::id::{Epoch, IsrVersion, Member, Offset, VBucketId};
 use broky_ring::command::{Command, IsrChange};
-use broky_ring::lineage::{first_lineage, first_offset};
+use broky_ring::lineage::first_lineage;
 use broky_ring::map::{ClusterMap, VBucket};
 
 use crate::process::Process;
@@ -68,7 +68,7 @@ impl World {
 
     fn lead(&mut self, at: usize, map: &ClusterMap, id: VBucketId, vbucket: &VBucket) -> Outcome {
         let followers = self.followers(at, map, id, vbucket);
-        let base = first_offset(map.cluster(), vbucket.lineage);
+        let base = map.first_offset(vbucket.lineage);
         let mut log = self.copies(at).logs.get(&id).cloned().unwrap_or_default();
         if log.base != Some(base) {
             let has_all = vbucket.replicas.iter().all(|node| followers.keys().any(|member| member.node == *node));

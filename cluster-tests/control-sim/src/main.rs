@@ -7,6 +7,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use broky_control_sim::{Report, cases, run_seed};
+use broky_proto::planted::Bug;
 use clap::Parser;
 
 /// Runs the real control plane under seeded accidents in virtual time.
@@ -24,6 +25,9 @@ struct Args {
     /// Run a scripted accident instead of random ones.
     #[arg(long, value_parser = parse_case)]
     case: Option<cases::Case>,
+    /// Switch on a deliberate bug. The run then ends at its first failure, and succeeds only if there is one.
+    #[arg(long, value_parser = parse_bug)]
+    plant: Option<Bug>,
     /// Print the accidents and the logs of all processes. `BROKY_LOG` selects more lines.
     #[arg(long)]
     verbose: bool,
@@ -45,6 +49,10 @@ struct Totals {
 
 fn main() -> ExitCode {
     let args = Args::parse();
+    if let Some(Err(error)) = args.plant.map(Bug::plant) {
+        println!("{error}");
+        return ExitCode::FAILURE;
+    }
     let started = Instant::now();
     let mut totals = Totals::default();
     for seed in args.from.. {
@@ -58,6 +66,9 @@ fn main() -> ExitCode {
             println!("FAILED seed {seed}: {violation}");
         }
         totals.add(report);
+        if args.plant.is_some() && totals.failures > 0 {
+            break;
+        }
     }
     for (situation, count) in totals.situations.iter().filter(|_| args.situations) {
         println!("{count:>8} {situation}");
@@ -69,7 +80,7 @@ fn main() -> ExitCode {
         started.elapsed().as_secs_f64(),
         situations.len()
     );
-    if failures == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if (failures > 0) == args.plant.is_some() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 impl Totals {
@@ -85,6 +96,11 @@ impl Totals {
             *self.situations.entry(situation).or_default() += count;
         }
     }
+}
+
+fn parse_bug(name: &str) -> Result<Bug, String> {
+    let names = || Bug::OF_CONTROL.map(Bug::name).join(", ");
+    Bug::OF_CONTROL.into_iter().find(|bug| bug.name() == name).ok_or_else(|| format!("the bugs are: {}", names()))
 }
 
 fn parse_case(name: &str) -> Result<cases::Case, String> {

@@ -51,6 +51,8 @@ struct State {
     next_end: u64,
     /// The ends with packets under way.
     sending: BTreeSet<u64>,
+    /// The ends that were dropped in this step, each with whether it had no power. The order of drops varies between runs.
+    closing: BTreeMap<u64, bool>,
 }
 
 struct Dial {
@@ -98,6 +100,7 @@ impl Network {
             ends: BTreeMap::new(),
             next_end: 0,
             sending: BTreeSet::new(),
+            closing: BTreeMap::new(),
         })))
     }
 
@@ -169,6 +172,7 @@ impl Network {
     /// Delivers the packets that are due at `now`.
     pub(crate) fn advance(&self, now: Duration) {
         let mut state = self.state();
+        std::mem::take(&mut state.closing).into_iter().for_each(|(end, is_silent)| state.close(end, is_silent));
         state.now = now;
         for end in state.sending.clone() {
             state.deliver(end);
@@ -243,6 +247,16 @@ impl State {
         self.remove_if_unused(from);
     }
 
+    fn close(&mut self, end: u64, is_silent: bool) {
+        self.end(end).is_closed = true;
+        if is_silent {
+            self.end(end).sent.clear()
+        } else {
+            self.send(end, Vec::new())
+        }
+        self.remove_if_unused(end);
+    }
+
     fn remove_if_unused(&mut self, end: u64) {
         if self.end(end).is_closed && self.end(end ^ 1).is_closed {
             for end in [end, end ^ 1] {
@@ -315,12 +329,7 @@ impl Drop for Socket {
     fn drop(&mut self) {
         let mut state = self.network.state();
         let machine = state.end(self.end).machine;
-        state.end(self.end).is_closed = true;
-        if state.without_power.contains(&machine) {
-            state.end(self.end).sent.clear();
-        } else {
-            state.send(self.end, Vec::new());
-        }
-        state.remove_if_unused(self.end);
+        let is_silent = state.without_power.contains(&machine);
+        state.closing.insert(self.end, is_silent);
     }
 }

@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::rules::{Outcome, Rule, Violation};
+use rand::seq::IndexedRandom as _;
+
+use crate::process::Process;
+use crate::rules::{Outcome, Rule, Violation, require};
 use crate::world::{Deployment, World};
 
 /// The pause between two looks at the status.
@@ -17,6 +20,11 @@ pub(crate) fn restore(world: &mut World) -> Outcome {
         if world.until(LOOK, World::is_whole)? {
             return Ok(());
         }
+        if resolve_split(world)? {
+            continue;
+        }
+        stop_namesakes(world);
+        name_lost_machines(world);
         for name in missing_nodes(world) {
             start_again(world, &name)?;
         }
@@ -26,6 +34,65 @@ pub(crate) fn restore(world: &mut World) -> Outcome {
         format!("{}: {status:?}", world.seats[at].config.name)
     };
     Err(Violation::new(Rule::Returns, world.production().into_iter().map(describe).collect::<Vec<_>>().join("; ")))
+}
+
+/// Keeps the side that decides and has the most nodes, if a status reports a split. Returns whether one does.
+fn resolve_split(world: &mut World) -> Result<bool, Violation> {
+    let reporting = world.production().into_iter().filter_map(|at| Some((at, world.process(at)?.status().split)));
+    let reporting: Vec<_> =
+        reporting.filter(|(at, sides)| !sides.is_empty() && !world.process(*at).unwrap().is_paused()).collect();
+    let Some((at, sides)) = reporting.choose(&mut world.rng) else { return Ok(false) };
+    let has_staging = world.seats.iter().any(|seat| seat.deployment == Deployment::Staging);
+    if has_staging && !world.shape.has_names {
+        // Staging has a node's name and address. The report ends when that node runs elsewhere.
+        return Ok(false);
+    }
+    require(world.ledger.may_fork, Rule::OneCluster, || format!("a split: {sides:?}"))?;
+    let kept = sides.iter().max_by_key(|side| (side.has_leader, side.nodes.len())).unwrap().generation.clone();
+    world.say(&format!("the operator keeps {kept}"));
+    world.reach(format!(
+        "split: {} sides, {} decide",
+        sides.len(),
+        sides.iter().filter(|side| side.has_leader).count()
+    ));
+    world.ledger.abandoned.extend(sides.iter().map(|side| side.generation.clone()).filter(|it| *it != kept));
+    world.process(*at).unwrap().resolve(kept);
+    Ok(true)
+}
+
+/// Stops the older of two processes with one name, when a status says that names must differ.
+fn stop_namesakes(world: &mut World) {
+    let complains = |process: &Process| process.status().waiting_for.is_some_and(|it| it.contains("names must differ"));
+    if !world.processes().any(complains) {
+        return;
+    }
+    for at in world.production() {
+        let name = &world.seats[at].config.name;
+        if world.production().into_iter().any(|other| other > at && world.seats[other].config.name == *name) {
+            world.kill(at);
+            world.seats[at].is_retired = true;
+        }
+    }
+}
+
+/// Says `broky gone` for each awaited node whose process is certainly gone from its address.
+fn name_lost_machines(world: &mut World) {
+    for at in world.production() {
+        let Some(status) = world.process(at).filter(|process| !process.is_paused()).map(Process::status) else {
+            continue;
+        };
+        for name in &status.awaited_voters {
+            let known = status.nodes.iter().find(|node| node.name == *name).map(|node| &node.peer);
+            let mut seats = world.production().into_iter().map(|at| &world.seats[at].config);
+            if !seats.any(|config| config.name == *name && known.is_none_or(|peer| *peer == config.addresses.peer)) {
+                say_gone(world, at, name);
+            }
+        }
+    }
+}
+
+pub(crate) fn say_gone(world: &mut World, at: usize, name: &str) {
+    let _ = world.process(at).map(|process| process.inside(|control| control.note_gone(name)));
 }
 
 /// The nodes that a status asks for.

@@ -98,6 +98,11 @@ impl Process {
         self.runtime.spawn(async move { control.propose(command).await });
     }
 
+    pub(crate) fn resolve(&self, kept: String) {
+        let control = self.control.clone();
+        self.runtime.spawn(async move { control.resolve(&kept).await });
+    }
+
     pub(crate) fn status(&self) -> ClusterStatus {
         self.inside(Control::status)
     }

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use broky_control::End;
 use broky_proto::id::{Incarnation, MapVersion, Offset, VBucketId};
-use broky_ring::majority::REFOUNDING_GAP;
 use broky_ring::map::ClusterMap;
 
 use crate::world::{Deployment, World};
@@ -28,6 +27,8 @@ pub enum Rule {
     KeepsRunning,
     /// No running process drops the last copy of a confirmed write.
     KeepsLastCopy,
+    /// The feature level only rises, and each registered process has it.
+    KeepsLevel,
     /// The cluster comes back when the operator follows the status.
     Returns,
 }
@@ -55,6 +56,8 @@ pub(crate) struct Ledger {
     /// directory went back, or `--expect` was reached without a survivor. A fork must be reported, and must keep the data.
     pub(crate) may_fork: bool,
     pub(crate) refoundings: u64,
+    /// The generations that the operator has backed up and given up.
+    pub(crate) abandoned: Vec<String>,
     /// The time of each write.
     times: Vec<Duration>,
     /// The latest write of each lineage, by its first offset.
@@ -105,6 +108,7 @@ impl World {
     fn check_map(&mut self, at: usize, map: Arc<ClusterMap>) -> Outcome {
         let now = self.now();
         let deployment = self.seats[at].deployment;
+        let level = self.seats[at].config.level;
         let process = self.seats[at].process.as_mut().unwrap();
         let label = process.label.clone();
         let cluster = map.cluster().0;
@@ -117,11 +121,13 @@ impl World {
             format!("{label} is a second {me}")
         })?;
         let before = process.copies.map.replace(map.clone());
+        let is_refounded = before.as_ref().is_some_and(|before| before.ancestry().id() != map.ancestry().id());
+        let has_level = map.level() <= level && before.as_ref().is_none_or(|before| before.level() <= map.level());
+        require(has_level || !map.is_current(me), Rule::KeepsLevel, || {
+            format!("{label} has a map of level {}", map.level())
+        })?;
         let previous = before.map_or(version, |before| before.version());
         require(previous <= version, Rule::UniqueNumbers, || format!("the map of {label} goes back to {version}"))?;
-        let is_refounded = version.0 >= previous.0 + REFOUNDING_GAP / 2;
-        let nearby = (cluster, MapVersion(version.0.saturating_sub(REFOUNDING_GAP / 4)))..=(cluster, version);
-        self.ledger.refoundings += u64::from(is_refounded && self.ledger.maps.range(nearby).next().is_none());
         let known = self.ledger.maps.entry((cluster, version)).or_insert_with(|| map.clone());
         require(**known == *map, Rule::UniqueNumbers, || format!("{label} has another map of version {version}"))?;
         let has_no_place = |id: &VBucketId, _: &mut _| !map.vbucket(*id).unwrap().has_copy_at(me.node);
@@ -141,17 +147,35 @@ impl World {
             let other_seat = &self.seats[other];
             other != at && other_seat.deployment == seat.deployment && other_seat.config.name == seat.config.name
         };
+        if self.is_due_to_restart(at, end) {
+            self.say(&format!("{} ends: {end}", process.label.clone()));
+            self.seats[at].config.level = self.seats.iter().map(|seat| seat.config.level).max().unwrap();
+            self.kill(at);
+            return self.start(at);
+        }
         let is_justified = matches!(end, End::Replaced { .. }) && (0..self.seats.len()).any(is_namesake);
         require(is_justified, Rule::KeepsRunning, || format!("{} ends: {end}", process.label))?;
         // The operator has given up the copies by starting the namesake, but not the writes that were confirmed since.
         let successors = self.ledger.members.values().filter(|(other, ..)| is_namesake(*other));
-        let since = successors.map(|(.., registered)| *registered).max().unwrap_or(Duration::MAX);
+        let since = successors.map(|(.., registered)| *registered).max().unwrap_or(self.now());
         let writes = process.copies.logs.values().flat_map(|log| &log.writes);
         let later: Vec<Write> = writes.filter(|write| self.ledger.times[write.0] > since + LAG_MAX).copied().collect();
         self.kill(at);
         self.seats[at].is_retired = true;
         self.reach("a namesake ends a process");
         self.check_dropped(at, &later, "ends")
+    }
+
+    /// Whether the operator has given up the process's generation, or has started a release that is too old.
+    fn is_due_to_restart(&self, at: usize, end: &End) -> bool {
+        let level = self.seats[at].config.level;
+        match end {
+            End::Abandoned => self.ledger.abandoned.contains(&self.process(at).unwrap().status().generation),
+            End::Refused(_) => self.ledger.maps.values().any(|map| map.level() > level),
+            End::Replaced { .. } | End::Forgotten { .. } | End::Lost { .. } | End::Storage(_) | End::Retired { .. } => {
+                false
+            }
+        }
     }
 
     /// Checks that running processes still have the writes that the process at `at` has dropped.
@@ -209,6 +233,7 @@ impl World {
                 (theirs.cluster(), theirs.version()) == (map.cluster(), map.version())
                     && !process.is_paused()
                     && process.inside(|control| control.hears_leader() && control.not_ready().is_none())
+                    && process.status().split.is_empty()
             })
         };
         map.vbucket_count().is_some() && map.vbuckets().all(|(id, _)| is_written(id)) && seats.iter().all(is_ready)

@@ -24,6 +24,8 @@ pub(crate) struct Shape {
     pub(crate) vbuckets: u32,
     pub(crate) joins: Joins,
     pub(crate) has_folders: bool,
+    /// Each deployment has a `--cluster`.
+    pub(crate) has_names: bool,
     /// Nodes publish host names, and each process gets a new IP address, as on Kubernetes.
     pub(crate) has_pods: bool,
     /// Wall clocks are off by up to years, or were never set.
@@ -41,6 +43,7 @@ impl Shape {
             vbuckets: 2,
             joins: Joins::All,
             has_folders: false,
+            has_names: false,
             has_pods: false,
             has_wrong_clocks: false,
             delay_max: Duration::from_millis(3),
@@ -62,6 +65,7 @@ impl Shape {
             vbuckets: if nodes > 3 { 2 } else { 1 },
             joins: if rng.random_ratio(1, 8) { Joins::Hub } else { Joins::All },
             has_folders: accidents.contains(&Accident::OldFolder) || rng.random_ratio(1, 4),
+            has_names: rng.random(),
             has_pods,
             has_wrong_clocks: rng.random_ratio(1, 4),
             delay_max: Duration::from_millis(*[0, 3, 3, 20].choose(&mut rng).unwrap()),

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use broky_control::{ControlConfig, DEAD_AFTER};
 use broky_proto::id::VBucketCount;
+use broky_ring::level::Level;
 use broky_ring::member::{Addresses, Copies, Zone};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -113,6 +114,8 @@ impl World {
         let peer = if self.shape.has_pods { format!("{name}.pods:7401") } else { machine.address().to_string() };
         let config = ControlConfig {
             name,
+            cluster_name: if self.shape.has_names { format!("{deployment:?}") } else { String::new() },
+            level: Level::CURRENT,
             addresses: Addresses { peer, ..Addresses::default() },
             zone: Zone::default(),
             join: Vec::new(),
@@ -295,6 +298,11 @@ impl World {
         for Line { speaker, message, fields } in &lines {
             self.say(&format!("{speaker:>7}: {message}{fields}"));
             self.reach(format!("log: {message}"));
+            if message.starts_with("a majority was lost") {
+                self.ledger.refoundings += 1;
+                let Shape { nodes, has_folders, .. } = self.shape;
+                self.reach(format!("re-founding: nodes={nodes} folders={has_folders}{fields}"));
+            }
             if message == journal::PANIC {
                 return Err(Violation::new(Rule::KeepsRunning, format!("{speaker} {fields}")));
             }

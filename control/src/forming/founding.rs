@@ -1,54 +1,48 @@
 //! Creates a raft group, and ensures that only one of several competing attempts succeeds.
 //!
-//! Such an attempt is a *founding*, and the process that starts it is the *founder*. The steps are:
+//! Such an attempt is a *founding*, and the process that starts it is the *founder*. It asks all participants, and then
+//! initializes the group. The first elected leader writes the initial cluster state, the *seed*, into the raft log.
 //!
-//! 1. The founder draws a random group id. It asks every other participant to *promise* that it takes part in no other
-//!    founding.
-//! 2. Each process that promises draws a random id for itself as a member of the new group.
-//! 3. When all have promised, the founder initializes the group, with all participants as voters.
-//! 4. The first elected leader writes the initial cluster state, the *seed*, into the raft log.
+//! **For a new cluster**, each participant *promises* to take part in no other founding, and starts its raft instance. Promises
+//! expire, and a founder may be paused after it has collected them. So all participants vote from the first entry, and of two
+//! foundings with the same participants at most one can commit. A promise ends in these cases:
 //!
-//! Promises alone are not enough, because they expire. A founder may collect all promises, and then be paused. When it
-//! continues, the participants may already be in a second founding.
+//! - Its log is empty, and the founder cancels it or it expires.
+//! - So many participants have left that the others are no majority.
+//! - Its process has found a cluster to join.
 //!
-//! That is why all participants are voters from the first log entry: a founding commits nothing without a majority of
-//! them. A process that has accepted an entry of one founding does not take part in another one. So of two foundings
-//! with the same participants, at most one can commit.
-//!
-//! If a founding does not succeed, a participant's own log of the new group decides when its promise ends:
-//!
-//! - If the log is empty, the promise ends when the founder cancels it, or when it expires.
-//! - If the log has an entry, the promise ends only when every other participant has answered that it is not in this
-//!   founding.
+//! **For a new generation**, each survivor *consents*: it leaves the old group, and remembers the new one. The founder is the
+//! only first voter, so the founding needs no further answer. The survivors and the restarted nodes then join as usual. A founder
+//! of 0.5.0 or older asks for promises instead.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use broky_proto::id::ClusterId;
+use broky_proto::id::{ClusterId, MapVersion};
 use broky_proto::peer_v1 as pb;
+use broky_ring::generation::{Ancestry, Founding};
+use broky_ring::majority::Place;
 use thiserror::Error;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::waiting::unreachable_address;
-use crate::host::random;
-use crate::ids::{group_id, log_id, pb_log_id, random_raft_id};
-use crate::peer::links::CallError;
+use crate::ids::{generation_id, log_id, pb_log_id, random_raft_id};
 use crate::raft::group::{GroupError, RaftGroup};
 use crate::raft::groups::Promised;
 use crate::raft::types::{GroupId, LogId, Machine, Peer, RaftId};
 use crate::shared::Shared;
 use crate::timing;
 
-/// The input for creating a raft group: its cluster, its initial state (`seed`), and its participants.
+/// The input for creating a raft group.
 pub(crate) struct Plan {
-    pub(crate) cluster: ClusterId,
+    pub(crate) ancestry: Ancestry,
     pub(crate) seed: Machine,
     /// All participants of the founding except this process.
     pub(crate) others: Vec<pb::Process>,
-    /// The raft group that the new one replaces after a loss of the majority. Holds the old group's id, and the id of
-    /// the last entry in this process's log of that group. `None` for a new cluster.
-    pub(crate) previous: Option<(GroupId, Option<LogId>)>,
+    /// The generation that the new one replaces, with this process's last log entry and map version there. `None` for a new
+    /// cluster.
+    pub(crate) previous: Option<(GroupId, Option<LogId>, MapVersion)>,
 }
 
 /// Why no group was founded. The founder then releases the participants from their promises.
@@ -71,6 +65,8 @@ enum Refusal {
     Promised,
     #[error("in a cluster already")]
     Founded,
+    #[error("its --join or --cluster leads elsewhere")]
+    Stranger,
     #[error("still led")]
     Led,
     #[error("knows more than the founder")]
@@ -85,22 +81,28 @@ impl Shared {
     /// Founds the planned raft group. Returns when raft is initialized. The cluster exists only later, when raft has
     /// applied the initial cluster state (`Plan::seed`).
     pub(crate) async fn found(self: &Arc<Self>, plan: Plan) -> Result<(), FoundingError> {
-        let id = GroupId(random().map_err(GroupError::System)?);
-        let (previous, last) = plan.previous.unzip();
-        let request = pb::PromiseRequest {
+        let id = plan.ancestry.id();
+        let mut request = pb::PromiseRequest {
             group: id.0.to_vec().into(),
-            cluster: plan.cluster.0.to_vec().into(),
+            cluster: plan.seed.state().map().cluster().0.to_vec().into(),
             founder: Some(self.process()),
             seed: postcard::to_stdvec(&plan.seed).map_err(|_| FoundingError::Seed)?.into(),
-            previous: previous.map(|previous| previous.0.to_vec()).unwrap_or_default().into(),
-            last: last.flatten().map(pb_log_id),
-            release: false,
+            ..Default::default()
         };
+        if let Some((previous, last, MapVersion(map_version))) = plan.previous {
+            request.previous = previous.0.to_vec().into();
+            request.last = last.map(pb_log_id);
+            request.map_version = map_version;
+            request.ancestry = postcard::to_stdvec(&plan.ancestry).map_err(|_| FoundingError::Seed)?.into();
+        }
         let founded = self.collect_and_initialize(&plan, id, &request).await;
         if founded.is_err() {
+            self.release(id).await;
+        }
+        // After a consent, a release makes a survivor look for the new generation.
+        if founded.is_err() || plan.previous.is_some() {
             let release = pb::PromiseRequest { seed: bytes::Bytes::new(), release: true, ..request };
             self.ask_promises(&plan.others, &release).await;
-            self.release(id).await;
         }
         founded
     }
@@ -118,6 +120,7 @@ impl Shared {
         for (process, answer) in self.ask_promises(&plan.others, request).await {
             let name = process.name.clone();
             match answer {
+                Some(answer) if answer.granted && plan.previous.is_some() => {}
                 Some(answer) if answer.granted => {
                     voters.insert(RaftId(answer.raft), Peer { name, address: process.address });
                 }
@@ -125,12 +128,10 @@ impl Shared {
                 None => return Err(FoundingError::Refused { name, reason: "no answer".to_owned() }),
             }
         }
-        // At first, all participants are voters. Each takes part in one founding only, so two competing foundings
-        // cannot both get a majority. Later the raft leader reduces the number of voters (`crate::steward`).
         voters.insert(mine, Peer { name: self.config.name.clone(), address: self.config.addresses.peer.clone() });
         let _changing = self.groups.changing.lock().await;
         let group = self.groups.by_id(&id.0).ok_or(FoundingError::Raft("the promise has expired".to_owned()))?;
-        tracing::info!(group = %id, voters = voters.len(), cluster = %plan.cluster, "founding");
+        tracing::info!(group = %id, voters = voters.len(), cluster = %group.cluster, "founding");
         group.raft.initialize(voters).await.map_err(|error| FoundingError::Raft(error.to_string()))
     }
 
@@ -153,57 +154,99 @@ impl Shared {
         asking.join_all().await
     }
 
-    /// Handles a founder's request. The request asks for a promise to take part in a founding, or releases this process
-    /// from its promise.
+    /// Handles a founder's request: for a promise, for a consent, or for the end of one.
     pub(crate) async fn handle_promise(self: &Arc<Self>, request: pb::PromiseRequest) -> pb::PromiseResponse {
         if request.release {
-            if let Some(id) = group_id(&request.group) {
+            if let Some(id) = generation_id(&request.group) {
                 self.release(id).await;
             }
+            self.succession.changed.notify_one();
             return pb::PromiseResponse::default();
         }
+        let founder = request.founder.clone().unwrap_or_default();
         // A founder that its voters cannot reach would lead a cluster in which no other node can register.
-        if let Some(founder) = request.founder.as_ref().filter(|_| request.previous.is_empty())
+        if request.previous.is_empty()
             && let Err(error) = self.try_introduce(&founder.address).await
         {
             let reason = unreachable_address(&format!("node {}", founder.name), &founder.address, &error);
             return pb::PromiseResponse { reason, ..Default::default() };
         }
-        match self.promise(&request).await {
+        let granted = match postcard::from_bytes::<Ancestry>(&request.ancestry) {
+            Ok(ancestry) => self.consent(&request, ancestry.newest()).await.map(|()| RaftId::default()),
+            Err(_) => self.promise(&request).await,
+        };
+        match granted {
             Ok(raft) => pb::PromiseResponse { granted: true, raft: raft.0, reason: String::new() },
             Err(refusal) => pb::PromiseResponse { reason: refusal.to_string(), ..Default::default() },
         }
     }
 
+    /// Leaves the raft group for good, so that it cannot decide beside the new generation.
+    async fn consent(self: &Arc<Self>, request: &pb::PromiseRequest, founding: Founding) -> Result<(), Refusal> {
+        let _changing = self.groups.changing.lock().await;
+        if self.groups.promised().is_some() {
+            return Err(Refusal::Promised);
+        }
+        self.check_founding(request)?;
+        if self.node.map().version() > MapVersion(request.map_version) {
+            return Err(Refusal::Newer);
+        }
+        self.note_consent(request, founding);
+        self.groups.leave().await;
+        Ok(())
+    }
+
+    fn note_consent(&self, request: &pb::PromiseRequest, founding: Founding) {
+        let pb::Process { name, address, .. } = request.founder.clone().unwrap_or_default();
+        tracing::info!(founder = name, generation = %founding.id, "a survivor founds the next generation");
+        self.succession.consent(founding, Place { name, address });
+    }
+
+    /// Checks that this process may take part in a founding.
+    fn check_founding(&self, request: &pb::PromiseRequest) -> Result<(), Refusal> {
+        let Some(generation) = self.node.generation() else {
+            let wanted = ClusterId::from_bytes(&request.cluster).filter(|_| !request.previous.is_empty());
+            let is_named = request.founder.as_ref().is_some_and(|founder| self.config.matches_name(founder));
+            return if is_named && self.search.found_cluster() == wanted { Ok(()) } else { Err(Refusal::Stranger) };
+        };
+        if generation_id(&request.previous) != Some(generation) {
+            return Err(Refusal::Founded);
+        }
+        if self.groups.has_leader() {
+            return Err(Refusal::Led);
+        }
+        let last = self.groups.joined().and_then(|group| group.log.last());
+        if last > request.last.map(log_id) { Err(Refusal::Newer) } else { Ok(()) }
+    }
+
     /// Promises that this process takes part in a founding. Returns the raft id of this process in the new group.
     /// [`Refusal`] lists the reasons against a promise.
     async fn promise(self: &Arc<Self>, request: &pb::PromiseRequest) -> Result<RaftId, Refusal> {
-        let id = group_id(&request.group).ok_or(Refusal::Malformed)?;
+        let id = generation_id(&request.group).ok_or(Refusal::Malformed)?;
         let cluster = ClusterId::from_bytes(&request.cluster).ok_or(Refusal::Malformed)?;
         let seed: Machine = postcard::from_bytes(&request.seed).map_err(|_| Refusal::Malformed)?;
         let _changing = self.groups.changing.lock().await;
         if let Some(Promised { group, .. }) = self.groups.promised() {
             return if group.id == id { Ok(group.raft_id) } else { Err(Refusal::Promised) };
         }
-        if let Some(group) = self.groups.joined() {
-            if group.cluster != cluster || group_id(&request.previous) != Some(group.id) {
-                return Err(Refusal::Founded);
+        self.check_founding(request)?;
+        let ancestry = match postcard::from_bytes(&request.ancestry) {
+            Ok(own_founding) => own_founding,
+            Err(_) if self.node.generation().is_none() => Ancestry::of(id),
+            Err(_) => {
+                let founding = Founding { id, index: seed.state().applied(), ..Founding::default() };
+                self.note_consent(request, founding);
+                self.node.map().ancestry().child(founding)
             }
-            if group.living_leader().is_some() {
-                return Err(Refusal::Led);
-            }
-            if group.log.last() > request.last.map(log_id) {
-                return Err(Refusal::Newer);
-            }
-        }
+        };
         let raft_id = random_raft_id().map_err(GroupError::System)?;
-        let group = match RaftGroup::create(self, cluster, id, raft_id, Some(seed)).await {
+        let group = match RaftGroup::create(self, cluster, &ancestry, raft_id, Some(seed)).await {
             Ok(group) => group,
             Err(error) => {
                 // This process cannot store raft's state, so it cannot join any new raft group. Exit if it is in no
                 // cluster yet. A member of a cluster keeps running, because it may hold the last replica of some
                 // messages.
-                if self.groups.joined().is_none() && self.node.me().is_none() {
+                if self.node.generation().is_none() {
                     self.node.end(crate::End::storage(&error));
                 }
                 return Err(error.into());
@@ -215,7 +258,7 @@ impl Shared {
     }
 
     /// Waits until this process's promise to help create the raft group `id` expires. Then cancels the promise if the
-    /// group's log is empty, or all other participants have left. Repeats this check for as long as the promise exists.
+    /// group's log is empty, or the founding has failed. Repeats this check for as long as the promise exists.
     async fn keep_promise(self: Arc<Self>, id: GroupId) {
         loop {
             let Some(promised) = self.groups.promised().filter(|promised| promised.group.id == id) else {
@@ -229,7 +272,7 @@ impl Shared {
     }
 
     /// Cancels this process's promise to help create the raft group `id`, and deletes the group's database. Once the
-    /// group's log has an entry, this happens only if all other participants have left.
+    /// group's log has an entry, this happens only if the founding has failed.
     async fn release(self: &Arc<Self>, id: GroupId) {
         let _changing = self.groups.changing.lock().await;
         let Some(group) = self.groups.take_promised(|group| group.id == id) else { return };
@@ -246,49 +289,17 @@ impl Shared {
         }
     }
 
-    /// Whether the creation of the raft group `group` has failed permanently. Both conditions must hold:
-    ///
-    /// - Raft has not applied the initial cluster state.
-    /// - Every other participant answers that it is no longer in `group`. Silence is not enough, because a paused
-    ///   participant may continue later.
+    /// Whether the creation of the raft group `group` has failed permanently: raft has not applied the seed, and the voters that
+    /// are left are no majority. A silent participant counts as left in it, because it may continue later.
     async fn is_abandoned(self: &Arc<Self>, group: &Arc<RaftGroup>) -> bool {
-        if group.is_seeded() {
-            return false;
-        }
         let metrics = group.metrics();
-        for (id, peer) in metrics.membership_config.membership().nodes().filter(|(id, _)| **id != group.raft_id) {
-            let address = self.known_peers.latest(&peer.name).map_or(peer.address.clone(), |process| process.address);
-            match self.introduce(&address).await {
-                Some(answer) if *answer.group != group.id.0 || answer.raft != id.0 => {}
-                Some(_) | None => return false,
-            }
+        let membership = metrics.membership_config.membership();
+        let mut voting = 0;
+        for (id, peer) in membership.voter_ids().filter_map(|id| Some((id, membership.get_node(&id)?))) {
+            let is_outside = |answer: pb::MeetResponse| *answer.group != group.id.0 || answer.raft != id.0;
+            let has_left = id != group.raft_id && self.introduce(&peer.address).await.is_some_and(is_outside);
+            voting += usize::from(!has_left);
         }
-        true
-    }
-
-    /// Sends this process's description to the process at `address`, and returns the description of that process.
-    /// `None` when no process answers.
-    pub(crate) async fn introduce(self: &Arc<Self>, address: &str) -> Option<pb::MeetResponse> {
-        self.try_introduce(address).await.ok()
-    }
-
-    /// Like [`introduce`](Self::introduce), but returns the error when the process does not answer.
-    pub(crate) async fn try_introduce(self: &Arc<Self>, address: &str) -> Result<pb::MeetResponse, CallError> {
-        // Describe this process after the dial, which can show it its own socket.
-        let call = |mut client: crate::Client| async move {
-            client.meet(pb::MeetRequest { me: Some(self.process()), known: self.known_peers.recent() }).await
-        };
-        let answer = self.ask(address, timing::CALL, call).await?;
-        if let Some(process) = &answer.me {
-            self.known_peers.meet(process.clone());
-        }
-        // An address of `--join` can belong to a load balancer, which leads the next connection to another node.
-        let is_balanced = answer.me.as_ref().is_some_and(|process| process.address != address);
-        if is_balanced && !answer.has_leader && self.config.join.iter().any(|given| given == address) {
-            self.links.close(address);
-        }
-        self.known_peers.note_known(&answer.known);
-        answer.me.iter().chain(&answer.located).for_each(|process| self.locate(process));
-        Ok(answer)
+        !group.is_seeded() && voting <= membership.voter_ids().count() / 2
     }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use broky_proto::peer_v1 as pb;
+use broky_ring::generation::GenerationId;
 use broky_ring::member::BootId;
 use tokio::time::Instant;
 
@@ -22,7 +23,7 @@ pub(crate) struct KnownPeers {
     me: BootId,
     /// Processes with which this process has exchanged messages, by boot id.
     met: Mutex<BTreeMap<Vec<u8>, Acquaintance>>,
-    /// Addresses of other processes that peers or DNS have reported, with the time of the report.
+    /// Addresses of other processes that peers have reported, with the time of the report.
     reported: Mutex<BTreeMap<String, Instant>>,
     patience: Patience,
 }
@@ -82,11 +83,14 @@ impl KnownPeers {
         lock(&self.met).values().filter(|it| self.is_recent(it.heard)).map(|it| it.process.clone()).collect()
     }
 
-    /// Of the recently contacted processes with the node name `name`, returns the one with the latest contact. Its
+    /// Of the recently contacted processes of this generation and name, returns the one with the latest contact. Its
     /// address can be newer than the one in the cluster map, because a restart can change a node's address.
-    pub(crate) fn latest(&self, name: &str) -> Option<pb::Process> {
+    pub(crate) fn latest(&self, generation: GenerationId, name: &str) -> Option<pb::Process> {
         let met = lock(&self.met);
-        let named = met.values().filter(|it| it.process.name == name && self.is_recent(it.heard));
+        // An older release does not name its generation.
+        let is_member = |process: &pb::Process| *process.generation == generation.0 || process.level == 0;
+        let named =
+            met.values().filter(|it| it.process.name == name && is_member(&it.process) && self.is_recent(it.heard));
         named.max_by_key(|it| it.heard).map(|it| it.process.clone())
     }
 }
@@ -109,7 +113,10 @@ mod tests {
         for (boot, address) in [(2, "old"), (1, "new"), (9, "self")] {
             known_peers.meet(process(boot, address));
         }
-        assert_eq!(known_peers.latest("n1").map(|process| process.address), Some("new".to_owned()));
-        assert_eq!((known_peers.recent().len(), known_peers.latest("n2")), (2, None));
+        assert_eq!(
+            known_peers.latest(GenerationId::default(), "n1").map(|process| process.address),
+            Some("new".to_owned())
+        );
+        assert_eq!((known_peers.recent().len(), known_peers.latest(GenerationId::default(), "n2")), (2, None));
     }
 }

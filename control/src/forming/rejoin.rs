@@ -11,53 +11,45 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use tokio::task::JoinSet;
-
 use crate::End;
-use crate::raft::group::RaftGroup;
+use crate::ids::generation_id;
 use crate::shared::Shared;
 
 impl Shared {
     /// Whether this process may rejoin its cluster after a restart with its data directory.
     ///
-    /// Returns false in two cases:
+    /// Returns false in these cases:
     ///
     /// - Another process runs under the same node name. This call then shuts down the restarted process.
     /// - No member in contact with a raft leader answers. The caller must retry later.
-    pub(crate) async fn may_rejoin(self: &Arc<Self>, group: &RaftGroup) -> bool {
-        if !group.is_reopened.load(Ordering::Relaxed) {
+    pub(super) async fn may_rejoin(self: &Arc<Self>) -> bool {
+        if !self.is_returning.load(Ordering::Relaxed) {
             return true;
         }
-        if !group.is_leader() && !self.pull_led_map(group).await {
+        let is_leader = self.groups.joined().is_some_and(|group| group.is_leader());
+        if !is_leader && !self.pull_led_map().await {
             return false;
         }
         let name = &self.config.name;
         if let Some((current, address)) = self.node.node_called(name)
-            && let Some(found) = self.introduce(&address).await.and_then(|answer| answer.me)
-            && found.name == *name
-            && *found.boot != self.node.boot.0
+            && let Some(answer) = self.introduce(&address).await
+            && answer.me.is_some_and(|found| found.name == *name && *found.boot != self.node.boot.0)
+            && generation_id(&answer.group) == self.node.generation()
         {
             self.node.end(End::Replaced { name: name.clone(), by: current.incarnation });
             return false;
         }
-        group.is_reopened.store(false, Ordering::Relaxed);
+        self.is_returning.store(false, Ordering::Relaxed);
         true
     }
 
     /// Pulls the cluster map from a member that is in contact with a raft leader. Returns false when no such member
     /// answers.
-    pub(crate) async fn pull_led_map(self: &Arc<Self>, group: &RaftGroup) -> bool {
-        let mut asking = JoinSet::new();
-        for address in self.places() {
-            let (shared, cluster) = (self.clone(), group.cluster);
-            asking.spawn(async move {
-                let answer = shared.introduce(&address).await;
-                let is_led = answer.is_some_and(|answer| answer.has_leader && *answer.cluster == cluster.0);
-                is_led && shared.pull_map(&address).await.is_ok()
-            });
-        }
-        while let Some(pulled) = asking.join_next().await {
-            if pulled.unwrap_or(false) {
+    async fn pull_led_map(self: &Arc<Self>) -> bool {
+        let mut meeting = self.meet_all(self.places());
+        while let Some(Ok((address, answer))) = meeting.join_next().await {
+            let is_led = answer.is_ok_and(|it| it.has_leader && generation_id(&it.group) == self.node.generation());
+            if is_led && self.pull_map(&address).await.is_ok() {
                 return true;
             }
         }

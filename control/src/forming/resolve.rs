@@ -12,7 +12,7 @@ use crate::host::lookup;
 use crate::peer::locations::is_name;
 use crate::shared::Shared;
 
-/// The pause between two lookups of a name. It is shorter than [`crate::timing::MET`], after which the results expire.
+/// The pause between two lookups of a name.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// Looks up each name of `--join` again and again, until this process is registered.
@@ -24,11 +24,11 @@ pub(crate) async fn keep_resolving(shared: Arc<Shared>) {
             while shared.node.me().is_none() && !shared.node.has_ended() {
                 // The search for a cluster also dials the name itself, and reports a failed lookup.
                 let sockets = lookup(&name).await;
-                if sockets.len() > 1 {
-                    shared.known_peers.note_reported(sockets.iter().map(ToString::to_string));
-                }
+                let several = sockets.iter().filter(|_| sockets.len() > 1);
+                shared.search.note_resolved(&name, several.map(ToString::to_string).collect());
                 tokio::time::sleep(PAUSE).await;
             }
+            shared.search.note_resolved(&name, Vec::new());
         });
     }
     names.join_all().await;

@@ -82,6 +82,9 @@ impl Shared {
         match answer {
             Ok(answer) => {
                 let process = answer.me.as_ref().filter(|_| is_given)?;
+                if !self.config.matches_name(process) {
+                    return Some(other_name(address, &process.cluster_name));
+                }
                 let is_namesake = process.name == self.config.name && process.boot.as_ref() != self.node.boot.0;
                 is_namesake.then(|| format!("{address} is another node named {:?}: names must differ", process.name))
             }
@@ -97,6 +100,15 @@ impl Shared {
 /// Describes that `node` lives, but cannot be reached at its published address.
 pub(crate) fn unreachable_address(node: &str, address: &str, error: &CallError) -> String {
     format!("{node} publishes {address}, which {} (if it runs, check its --advertise)", describe(error))
+}
+
+/// Describes that the process at `address` has another `--cluster`.
+pub(crate) fn other_name(address: &str, name: &str) -> String {
+    format!("{address} belongs to the cluster {name:?}, and this node has another --cluster")
+}
+
+pub(crate) fn for_raft_leader(address: &str) -> String {
+    format!("a connection from the raft leader to {address}; if it cannot resolve or reach that, change --advertise")
 }
 
 fn describe(error: &CallError) -> String {

@@ -58,6 +58,11 @@ pub(super) async fn keep_gossiping(shared: Arc<Shared>, mut ahead: watch::Receiv
             }
             _ = ahead.changed() => newer = ahead.borrow_and_update().clone(),
         }
+        if shared.node.generation().is_none() {
+            // The search decides whether the caller's cluster is that of this process.
+            shared.known_peers.note_reported(newer.into_iter());
+            continue;
+        }
         comparisons = comparisons.wrapping_add(1);
         let is_wide = comparisons.is_multiple_of(DEAD_EVERY);
         let known = peers(&shared.node.map(), shared.node.me(), &shared.config.join, is_wide);

@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use broky_proto::id::MapVersion;
 use broky_proto::peer_v1 as pb;
+use broky_ring::generation::Ancestry;
+use broky_ring::level::Level;
 use broky_ring::map::{DiffError, MapDiff};
 use thiserror::Error;
 
@@ -21,6 +23,9 @@ pub(crate) enum PullError {
     /// The peer's answer cannot be decoded as changes of a map.
     #[error("the answer cannot be read")]
     Malformed,
+    /// The peer is in another generation, or this process in none. Their versions do not compare.
+    #[error("the map is of another generation")]
+    OtherGeneration,
     /// The peer's changes do not fit the map of this node, for example because the peer is in another cluster.
     #[error(transparent)]
     Diff(#[from] DiffError),
@@ -30,16 +35,45 @@ impl Shared {
     /// Pulls the changes of the map from the peer at `address`, and exchanges clocks with it. Returns whether any changes
     /// were new to this node.
     pub(crate) async fn pull_map(self: &Arc<Self>, address: &str) -> Result<bool, PullError> {
-        let MapVersion(since) = self.node.map().version();
+        let diff = self.fetch_map(address, self.node.map().version()).await?;
+        if self.node.generation() != Some(diff.ancestry.id()) {
+            return Err(PullError::OtherGeneration);
+        }
+        Ok(self.node.merge(diff)?)
+    }
+
+    /// Gets the changes of a peer's map since a version, whatever its generation. An older release names none, and counts as
+    /// one of this process's generation.
+    pub(crate) async fn fetch_map(self: &Arc<Self>, address: &str, since: MapVersion) -> Result<MapDiff, PullError> {
         // Read the clocks after the dial, so that the reading is fresh.
         let call = |mut client: Client| async move {
             let address = self.config.addresses.peer.clone();
-            client.pull_map(pb::PullMapRequest { since, address, clocks: self.own_clocks() }).await
+            client.pull_map(pb::PullMapRequest { since: since.0, address, clocks: self.own_clocks() }).await
         };
         let response =
             self.ask(address, timing::CALL, call).await.map_err(|error| PullError::Call(error.to_string()))?;
         self.handle_clocks(response.clocks.as_ref());
-        let diff: MapDiff = postcard::from_bytes(&response.diff).map_err(|_| PullError::Malformed)?;
-        Ok(self.node.merge(diff)?)
+        let own = || self.node.map().ancestry().clone();
+        decode_map(&response.diff, response.origin.as_ref(), own).ok_or(PullError::Malformed)
     }
+}
+
+/// The facts about a map that its bytes omit.
+pub(crate) fn origin_of(diff: &MapDiff) -> pb::MapOrigin {
+    pb::MapOrigin { ancestry: postcard::to_stdvec(&diff.ancestry).unwrap_or_default().into(), level: diff.level.0 }
+}
+
+/// `assumed` gives the generation when an older release has sent the map.
+pub(crate) fn decode_map(
+    bytes: &[u8],
+    origin: Option<&pb::MapOrigin>,
+    assumed: impl FnOnce() -> Ancestry,
+) -> Option<MapDiff> {
+    let diff = postcard::from_bytes(bytes).ok()?;
+    Some(match origin {
+        Some(origin) => {
+            MapDiff { ancestry: postcard::from_bytes(&origin.ancestry).ok()?, level: Level(origin.level), ..diff }
+        }
+        None => MapDiff { ancestry: assumed(), ..diff },
+    })
 }

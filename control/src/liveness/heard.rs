@@ -5,18 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use broky_proto::id::{Member, NodeId};
+use broky_ring::level::Level;
 use broky_ring::map::{ClusterMap, Liveness};
 use tokio::time::Instant;
 
 use crate::timing;
-
-/// The revision of this version's behaviour, which heartbeats carry. A raft leader uses a feature only when all nodes
-/// have reported its revision.
-///
-/// - 1: subscribers miss no message when their node gives up a replica, so placement may regroup a cluster.
-/// - 2: a node gets ready without a vote when the zones allow only three voters.
-/// - 3: after a loss, a vbucket's leader releases the copies that may be dropped.
-pub(crate) const REVISION: u32 = 3;
 
 /// For each member, when the raft leader last heard it.
 #[derive(Debug, Default)]
@@ -35,8 +28,8 @@ struct Life {
     beats: u32,
     /// When this process saw that the member was fenced. `None` while the member counts as alive.
     fenced: Option<Instant>,
-    /// The [`REVISION`] of the member. `None` until a heartbeat reports it.
-    revision: Option<u32>,
+    /// The feature level of the member. `None` until a heartbeat reports it.
+    level: Option<Level>,
 }
 
 /// How many heartbeats a fenced member must send before the leader declares it alive again.
@@ -44,7 +37,7 @@ const BEATS_TO_RETURN: u32 = 2;
 
 impl Life {
     fn new(heard: Instant) -> Self {
-        Self { heard, beat: None, data: None, beats: 0, fenced: None, revision: None }
+        Self { heard, beat: None, data: None, beats: 0, fenced: None, level: None }
     }
 }
 
@@ -61,27 +54,36 @@ impl Heard {
         self.0.entry(member).and_modify(|life| life.data = life.data.max(Some(at)));
     }
 
-    pub(crate) fn note_revision(&mut self, member: Member, revision: u32) {
-        self.0.entry(member).and_modify(|life| life.revision = Some(revision));
+    pub(crate) fn note_level(&mut self, member: Member, level: Level) {
+        self.0.entry(member).and_modify(|life| life.level = Some(level));
     }
 
-    /// Whether every living node except `me` has reported [`REVISION`] 1, or a later one.
+    /// The lowest level among the current processes of all nodes except `me`, dead ones included. `own` when there is no other
+    /// node, and `None` while one has not reported its level.
+    pub(crate) fn common_level(&self, map: &ClusterMap, me: Member, own: Level) -> Option<Level> {
+        let members = map.nodes().map(|(node, it)| Member { node, incarnation: it.incarnation });
+        members
+            .filter(|member| *member != me)
+            .try_fold(own, |lowest, member| Some(lowest.min(self.0.get(&member)?.level?)))
+    }
+
+    /// Whether every living node except `me` has reported [`Level::REGROUPING`], or a higher level.
     pub(crate) fn may_regroup(&self, map: &ClusterMap, me: Option<Member>) -> bool {
         let mut others = map.nodes().filter_map(|(id, _)| map.alive(id)).filter(|member| Some(*member) != me);
-        others.all(|member| self.0.get(&member).is_some_and(|life| life.revision >= Some(1)))
+        others.all(|member| self.0.get(&member).is_some_and(|life| life.level >= Some(Level::REGROUPING)))
     }
 
-    /// Whether a living node has reported [`REVISION`] 1. Nodes that a new raft leader has not heard yet
+    /// Whether a living node has exactly [`Level::REGROUPING`], and so waits for a vote whatever the zones. Nodes that a new raft leader has not heard yet
     /// do not count, or each election would change the voters.
     pub(crate) fn expects_five_voters(&self, map: &ClusterMap, me: Option<Member>) -> bool {
         let mut others = self.0.iter().filter(|(member, _)| map.is_alive(**member) && Some(**member) != me);
-        others.any(|(_, life)| life.revision == Some(1))
+        others.any(|(_, life)| life.level == Some(Level::REGROUPING))
     }
 
-    /// The nodes whose current processes have reported a [`REVISION`] below 3. A node that is not heard yet does not count,
+    /// The nodes whose current processes have reported a level below [`Level::RELEASES`]. A node that is not heard yet does not count,
     /// or a new raft leader could drop a copy that a recovery needs.
     pub(crate) fn without_releases(&self, map: &ClusterMap) -> BTreeSet<NodeId> {
-        let older = self.0.iter().filter(|(_, life)| life.revision.is_some_and(|revision| revision < 3));
+        let older = self.0.iter().filter(|(_, life)| life.level.is_some_and(|level| level < Level::RELEASES));
         older.filter(|(member, _)| map.is_current(**member)).map(|(member, _)| member.node).collect()
     }
 
@@ -220,10 +222,10 @@ mod tests {
         let cluster = Cluster::new(Copies::DEFAULT, &["me", "new", "old"]);
         let (map, me, mut heard) = (cluster.map(), Some(cluster.member("me")), Heard::default());
         heard.follow(map, Instant::now());
-        heard.note_revision(cluster.member("new"), REVISION);
-        heard.note_revision(cluster.member("old"), 0);
+        heard.note_level(cluster.member("new"), Level::CURRENT);
+        heard.note_level(cluster.member("old"), Level(0));
         assert!(!heard.may_regroup(map, me));
-        heard.note_revision(cluster.member("old"), REVISION);
+        heard.note_level(cluster.member("old"), Level::CURRENT);
         assert!(heard.may_regroup(map, me));
     }
 
@@ -232,8 +234,8 @@ mod tests {
         let cluster = Cluster::new(Copies::DEFAULT, &["unheard", "new", "old"]);
         let mut heard = Heard::default();
         heard.follow(cluster.map(), Instant::now());
-        heard.note_revision(cluster.member("new"), REVISION);
-        heard.note_revision(cluster.member("old"), 2);
+        heard.note_level(cluster.member("new"), Level::CURRENT);
+        heard.note_level(cluster.member("old"), Level(2));
         assert_eq!(heard.without_releases(cluster.map()), [cluster.member("old").node].into());
     }
 

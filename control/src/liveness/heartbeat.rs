@@ -20,7 +20,6 @@ use tokio::time::Instant;
 
 use super::detector::second_opinions;
 use super::evidence::NoAnswer;
-use super::heard::REVISION;
 use crate::ids::pb_member;
 use crate::peer::links::{CallError, Use};
 use crate::raft::group::RaftGroup;
@@ -73,18 +72,12 @@ pub(crate) async fn keep_beating(shared: Arc<Shared>) {
         if was_paused {
             leader.answered = last;
         }
-        if is_broken {
-            tokio::spawn(shared.clone().probe_voters(group.clone()));
-        }
         match beat(&shared, &group, me, &peer).await {
             Ok(()) => {
                 (leader.answered, leader.is_known_gone) = (Instant::now(), false);
                 shared.evidence.forget_lost_leader();
             }
             Err(CallError::Dial(error)) if error.is_gone() => {
-                // The raft leader is dead, so check whether other voters have died too. The `is_broken` case above
-                // starts the same check, but misses a connection that breaks during a heartbeat.
-                tokio::spawn(shared.clone().probe_voters(group.clone()));
                 if !std::mem::replace(&mut leader.is_known_gone, true) {
                     tracing::warn!(node = peer.name, "the raft leader refuses connections");
                 }
@@ -109,14 +102,14 @@ pub(crate) async fn keep_beating(shared: Arc<Shared>) {
 /// If the leader's port refuses connections, or a newer process answers there, the leader is dead. `DialError::is_gone`
 /// is then true for the returned error.
 pub(crate) async fn beat(shared: &Arc<Shared>, group: &RaftGroup, me: Member, leader: &Peer) -> Result<(), CallError> {
-    let sent = Instant::now();
     let MapVersion(map_version) = shared.node.map().version();
     let request = pb::HeartbeatRequest {
         me: Some(pb_member(me)),
         map_version,
         refused: shared.evidence.unreachable(NoAnswer::Refused),
         silent: shared.evidence.unreachable(NoAnswer::Silent),
-        revision: REVISION,
+        level: shared.config.level.0,
+        generation: group.id.0.to_vec().into(),
         heard: shared.dialler.data_links.heard_within(timing::HEARTBEAT).map(pb_member).collect(),
     };
     let call = |mut client: crate::Client| async move { client.heartbeat(request).await };
@@ -127,9 +120,6 @@ pub(crate) async fn beat(shared: &Arc<Shared>, group: &RaftGroup, me: Member, le
         && error.is_gone()
     {
         return Err(error.into());
-    }
-    if let Some(age) = response.quorum_age_ms {
-        group.note_answer(sent, age, MapVersion(response.map_version));
     }
     let may_stay = match response.standing() {
         pb::Standing::Ok | pb::Standing::NotLeader | pb::Standing::Unspecified => true,

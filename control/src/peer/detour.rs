@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use super::links::Use;
 use super::locations::is_name;
-use crate::peer::{DialError, Ending, Link};
+use crate::peer::{Ending, Link};
 use crate::shared::{Shared, lock};
 use crate::timing;
 
@@ -205,10 +205,7 @@ impl Shared {
                 // The peer is gone, so it cannot be reached through other nodes either. The next request dials the
                 // address itself and gets the error.
                 Err(error) if error.is_gone() && !path.has_detour() => return path.close(),
-                Err(error) => {
-                    if let DialError::Reply(reply) = error {
-                        self.node.note_reply(reply);
-                    }
+                Err(_) => {
                     if is_name(address) {
                         self.ask_for_locations(address, round as usize);
                     }
@@ -249,7 +246,7 @@ impl Shared {
         let alive = map.nodes().filter_map(|(id, node)| Some((map.alive(id)?, node.addresses.peer.clone())));
         let others: Vec<String> =
             alive.filter(|(member, _)| ![me, to].contains(member)).map(|(_, address)| address).collect();
-        let detour = Hello { purpose: Purpose::Detour, to: Some(to), ..*hello };
+        let detour = Hello { purpose: Purpose::Detour, from: Some(me), to: Some(to), ..*hello };
         let mut dialling = JoinSet::new();
         let first = (me.node.0 as usize + round as usize * VIAS_MAX).checked_rem(others.len()).unwrap_or_default();
         for via in others.iter().cycle().skip(first).take(others.len().min(VIAS_MAX)) {

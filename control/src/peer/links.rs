@@ -113,9 +113,14 @@ impl Shared {
                 path.take_direct(link.clone());
                 self.watch(address, how, link);
             }
-            Err(DialError::Reply(reply)) => self.node.note_reply(*reply),
             Err(DialError::Silent(_) | DialError::Io(_)) => self.seek_way(address, how),
-            Err(DialError::Refused | DialError::Stranger(_) | DialError::Http(_) | DialError::Tls(_)) => {}
+            Err(
+                DialError::Refused
+                | DialError::Reply(_)
+                | DialError::Stranger(_)
+                | DialError::Http(_)
+                | DialError::Tls(_),
+            ) => {}
         }
         dialled
     }
@@ -141,9 +146,6 @@ impl Shared {
         let node = map.nodes().find(|(_, node)| node.addresses.peer == address);
         if let Some((id, node)) = node {
             let member = Member { node: id, incarnation: node.incarnation };
-            if let Some(group) = self.groups.joined() {
-                tokio::spawn(self.clone().probe_voters(group));
-            }
             self.evidence.suspect(Suspicion { member, how: NoAnswer::Refused, by: self.node.me() });
         }
     }
@@ -202,7 +204,7 @@ impl Shared {
 }
 
 /// Sends a request over `link`, and waits for the answer until the deadline.
-async fn ask_over<A, F>(
+pub(super) async fn ask_over<A, F>(
     link: Link,
     deadline: Duration,
     call: impl FnOnce(ControlClient<Link>) -> F,

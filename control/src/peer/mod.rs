@@ -7,6 +7,7 @@
 mod carry;
 pub(crate) mod detour;
 mod dial;
+mod introduce;
 pub(crate) mod links;
 mod listener;
 pub(crate) mod locations;

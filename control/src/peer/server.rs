@@ -5,22 +5,21 @@ use std::sync::Arc;
 use broky_proto::id::MapVersion;
 use broky_proto::peer_v1 as pb;
 use broky_proto::peer_v1::control_server::Control;
-use broky_ring::command::{Command, Outcome};
+use broky_ring::level::Level;
 use broky_ring::map::MapDiff;
-use broky_ring::member::{Addresses, BootId, Zone};
-use broky_ring::state::RegisterRefusal;
 use openraft::error::RaftError;
 use serde::Serialize;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
-use crate::ids::{member, pb_log_id, pb_member};
+use crate::gossip::pull::origin_of;
+use crate::ids::{generation_id, member};
 use crate::liveness::evidence::{NoAnswer, Suspicion};
 use crate::local_node::standing;
 use crate::peer::DialError;
 use crate::raft::group::RaftGroup;
 use crate::raft::propose::ProposeError;
-use crate::raft::types::{Answer, RaftId, Request as Entry};
+use crate::raft::types::RaftId;
 use crate::shared::Shared;
 
 /// Handles the requests that peers send to the control plane of this node.
@@ -86,6 +85,12 @@ impl Control for Server {
                 }
                 Err(RaftError::Fatal(error)) => return Err(stopped(error)),
             },
+            pb::RaftKind::Reverted => {
+                // The leader closes the connection when it has waited too long, and that would cancel this handler.
+                let shared = self.shared.clone();
+                tokio::spawn(async move { shared.groups.discard(&group).await });
+                bytes::Bytes::new()
+            }
             pb::RaftKind::Unspecified => return Err(Status::invalid_argument("no kind")),
         };
         Ok(Response::new(pb::RaftResponse { refusal: pb::RaftRefusal::None.into(), payload }))
@@ -107,28 +112,37 @@ impl Control for Server {
     }
 
     async fn meet(&self, request: Request<pb::MeetRequest>) -> Answered<pb::MeetResponse> {
-        let request = request.into_inner();
-        if let Some(process) = request.me {
-            self.shared.locate(&process);
-            self.shared.known_peers.meet(process);
-        }
-        self.shared.known_peers.note_known(&request.known);
-        Ok(Response::new(self.shared.introduction()))
+        Ok(Response::new(self.shared.handle_meet(request.into_inner())))
+    }
+
+    async fn foresee(&self, _: Request<pb::ForeseeRequest>) -> Answered<pb::ForeseeResponse> {
+        Ok(Response::new(pb::ForeseeResponse { obstacle: self.shared.obstacle_to_return().await.unwrap_or_default() }))
+    }
+
+    async fn abandon(&self, request: Request<pb::AbandonRequest>) -> Answered<pb::AbandonResponse> {
+        self.shared.handle_abandon(&request.into_inner().generation);
+        Ok(Response::new(pb::AbandonResponse {}))
     }
 
     async fn promise(&self, request: Request<pb::PromiseRequest>) -> Answered<pb::PromiseResponse> {
-        Ok(Response::new(self.shared.handle_promise(request.into_inner()).await))
+        // A broken connection cancels a handler, but must not interrupt a change of this process's raft groups.
+        let shared = self.shared.clone();
+        let handling = tokio::spawn(async move { shared.handle_promise(request.into_inner()).await });
+        handling.await.map(Response::new).map_err(stopped)
     }
 
     async fn join(&self, request: Request<pb::JoinRequest>) -> Answered<pb::JoinResponse> {
-        Ok(Response::new(self.join(request.into_inner()).await))
+        Ok(Response::new(self.shared.handle_join(request.into_inner()).await))
     }
 
     async fn heartbeat(&self, request: Request<pb::HeartbeatRequest>) -> Answered<pb::HeartbeatResponse> {
         let request = request.into_inner();
         let from = member(&request.me.unwrap_or_default());
         let map = self.shared.node.map();
+        // An older release does not name its generation.
+        let is_stranger = generation_id(&request.generation).is_some_and(|id| id != map.ancestry().id());
         let standing = match standing(&map, from) {
+            _ if is_stranger => pb::Standing::NotLeader,
             pb::Standing::Ok if !self.shared.groups.joined().is_some_and(|group| group.is_leader()) => {
                 pb::Standing::NotLeader
             }
@@ -136,7 +150,7 @@ impl Control for Server {
         };
         if standing == pb::Standing::Ok {
             self.shared.evidence.note_heard(from);
-            self.shared.evidence.heard().note_revision(from, request.revision);
+            self.shared.evidence.heard().note_level(from, Level(request.level));
             for heard in &request.heard {
                 self.shared
                     .evidence
@@ -151,8 +165,7 @@ impl Control for Server {
             }
         }
         let MapVersion(map_version) = map.version();
-        let quorum_age_ms = self.shared.groups.joined().and_then(|group| group.quorum_age_ms());
-        Ok(Response::new(pb::HeartbeatResponse { standing: standing.into(), map_version, quorum_age_ms }))
+        Ok(Response::new(pb::HeartbeatResponse { standing: standing.into(), map_version }))
     }
 
     async fn succeed(&self, request: Request<pb::SucceedRequest>) -> Answered<pb::SucceedResponse> {
@@ -169,7 +182,8 @@ impl Control for Server {
             self.ahead.send_replace(Some(request.address));
         }
         let diff: MapDiff = map.diff(since);
-        Ok(Response::new(pb::PullMapResponse { diff: encode(&diff)?, clocks: self.shared.own_clocks() }))
+        let origin = Some(origin_of(&diff));
+        Ok(Response::new(pb::PullMapResponse { diff: encode(&diff)?, clocks: self.shared.own_clocks(), origin }))
     }
 
     async fn report(&self, request: Request<pb::ReportRequest>) -> Answered<pb::ReportResponse> {
@@ -213,90 +227,4 @@ fn is_member(group: &RaftGroup, from: RaftId) -> bool {
     let metrics = group.metrics();
     let membership = metrics.membership_config.membership();
     membership.nodes().next().is_none() || membership.get_node(&from).is_some()
-}
-
-impl Shared {
-    /// The answer to a peer's `Meet` request. It describes this process, its raft group, and the processes that it
-    /// knows.
-    pub(crate) fn introduction(&self) -> pb::MeetResponse {
-        let group = self.groups.joined();
-        let promised = self.groups.promised().map(|promised| promised.group);
-        let cluster = group.as_ref().map(|group| group.cluster.0.to_vec()).unwrap_or_default();
-        let last = group.as_ref().and_then(|group| group.log.last());
-        // Report the raft group to which this process is bound. That is the joined group, if there is one. Otherwise it
-        // is `promised`, a group that this process has agreed to help found. The promise binds only after this process
-        // has stored a log entry of that group.
-        let bound = group.clone().or(promised.filter(|group| group.log.has_entries()));
-        pb::MeetResponse {
-            me: Some(self.process()),
-            known: self.known_peers.recent(),
-            located: self.locations().processes(),
-            cluster: cluster.into(),
-            raft: bound.as_ref().map_or(0, |group| group.raft_id.0),
-            group: bound.map(|group| group.id.0.to_vec()).unwrap_or_default().into(),
-            last: last.map(pb_log_id),
-            knew_every_decision: group.as_ref().is_some_and(|group| self.knew_every_decision(group)),
-            has_leader: group.is_some_and(|group| group.living_leader().is_some()),
-        }
-    }
-}
-
-impl Server {
-    async fn join(&self, request: pb::JoinRequest) -> pb::JoinResponse {
-        if let Some(process) = &request.me {
-            self.shared.locate(process);
-            self.shared.known_peers.meet(process.clone());
-        }
-        let answer = |joining: pb::Joining| pb::JoinResponse { joining: joining.into(), ..Default::default() };
-        let Some(group) = self.shared.groups.joined().filter(|group| group.is_seeded()) else {
-            return answer(pb::Joining::Later);
-        };
-        if !group.is_leader() {
-            return match group.leader().filter(|_| group.living_leader().is_some()) {
-                Some((_, leader)) => pb::JoinResponse { leader: leader.address, ..answer(pb::Joining::Redirect) },
-                None => answer(pb::Joining::Later),
-            };
-        }
-        let Some(entry) = registration(&request) else {
-            return pb::JoinResponse { reason: "malformed".to_owned(), ..answer(pb::Joining::Refused) };
-        };
-        match group.write(entry).await {
-            Ok(Answer::Outcome(Outcome::Register(Ok(registration)))) => {
-                group.steward_due.notify_one();
-                self.shared.evidence.note_heard(registration.member);
-                let map = group.replicated.with(|machine| machine.state().map().diff(MapVersion(0)));
-                pb::JoinResponse {
-                    cluster: group.cluster.0.to_vec().into(),
-                    group: group.id.0.to_vec().into(),
-                    member: Some(pb_member(registration.member)),
-                    map: postcard::to_stdvec(&map).unwrap_or_default().into(),
-                    clocks: self.shared.own_clocks(),
-                    ..answer(pb::Joining::Done)
-                }
-            }
-            Ok(Answer::Outcome(Outcome::Register(Err(RegisterRefusal::Replaced { current })))) => {
-                let reason = current.to_string();
-                pb::JoinResponse { reason, ..answer(pb::Joining::Replaced) }
-            }
-            Ok(Answer::Outcome(Outcome::Register(Err(refusal)))) => {
-                pb::JoinResponse { reason: refusal.to_string(), ..answer(pb::Joining::Refused) }
-            }
-            Ok(Answer::Outcome(_) | Answer::None | Answer::Seeded) | Err(_) => answer(pb::Joining::Later),
-        }
-    }
-}
-
-/// The log entry that registers the process that has sent this join request. `None` when the request is malformed.
-fn registration(request: &pb::JoinRequest) -> Option<Entry> {
-    let process = request.me.as_ref()?;
-    let addresses = request.addresses.clone()?;
-    let boot = |bytes: &bytes::Bytes| bytes.as_ref().try_into().ok().map(BootId);
-    let command = Command::register(
-        process.name.clone(),
-        boot(&process.boot)?,
-        Addresses { client: addresses.client, peer: addresses.peer, admin: addresses.admin },
-        Zone(request.zone.clone()),
-        request.predecessors.iter().map(boot).collect::<Option<_>>()?,
-    );
-    Some(Entry::Register { command, raft: RaftId(request.raft) })
 }

@@ -4,17 +4,15 @@
 //! were. The process then does not act as the raft leader, and passes no request to raft, whose queue has no limit. It
 //! still sends heartbeats and pulls maps, so its node stays alive and keeps its replicas.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use broky_proto::id::{ClusterId, MapVersion};
-use broky_proto::time::Timestamp;
-use broky_ring::majority::contact::Contacts;
-use broky_ring::member::LogIndex;
-use openraft::{Config, EntryPayload, LogIdOptionExt as _, ServerState, SnapshotPolicy};
+use broky_proto::id::{ClusterId, Member};
+use broky_ring::generation::Ancestry;
+use openraft::{Config, ServerState, SnapshotPolicy};
 use thiserror::Error;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
@@ -23,7 +21,6 @@ use tokio::time::Instant;
 use super::network::Network;
 use super::store::{Header, LogStore, MachineStore, Replicated, Store, StoreError};
 use super::types::{GroupId, Machine, Metrics, Peer, Raft, RaftId, Vote};
-use crate::forming::contact::Followed;
 use crate::liveness::{detector, elections, pulse};
 use crate::peer::patience::Patience;
 use crate::shared::{Shared, lock};
@@ -69,29 +66,27 @@ pub(crate) struct RaftGroup {
     led: Mutex<Option<Instant>>,
     /// The leader that has last contacted this process while raft was stalled, and raft's vote at that time.
     unrecorded_leader: Mutex<Option<(RaftId, Vote)>>,
-    followed: Mutex<Followed>,
-    contacts: Mutex<Contacts>,
+    /// When this process, as the raft leader, has sent the latest pulse that all members have answered.
+    followed: Mutex<Option<Instant>>,
     tasks: Mutex<Vec<AbortHandle>>,
     /// Wakes the [`steward`] task, which adds and removes raft members to match the registered nodes.
     pub(crate) steward_due: Notify,
     /// Held from the planning of new targets until they are applied. So the steward cannot undo the preparation for a loss.
     pub(crate) planning: tokio::sync::Mutex<()>,
-    /// Set when this node has restarted with its old data directory. Before it registers, it must then check that no
-    /// replacement runs under its name ([`crate::forming::rejoin`]).
-    pub(crate) is_reopened: AtomicBool,
 }
 
 impl RaftGroup {
-    /// Creates an empty raft database, and starts raft on it as the member `raft_id` of the group `id`.
+    /// Creates an empty raft database, and starts raft on it as the member `raft_id` of a generation.
     pub(crate) async fn create(
         shared: &Arc<Shared>,
         cluster: ClusterId,
-        id: GroupId,
+        ancestry: &Ancestry,
         raft_id: RaftId,
         seed: Option<Machine>,
     ) -> Result<Arc<Self>, GroupError> {
-        let header = Header::new(cluster, id, raft_id, shared.config.name.clone());
+        let header = Header::new(cluster, ancestry.id(), raft_id, shared.config.name.clone());
         let store = Store::create(shared.config.data_dir.as_deref(), &header)?;
+        store.set_ancestry(ancestry)?;
         Self::start(shared, store, header, seed).await
     }
 
@@ -102,8 +97,12 @@ impl RaftGroup {
         if ours != theirs {
             return Err(StoreError::OtherNode { path: path.to_owned(), ours, theirs }.into());
         }
+        LogStore::new(store.clone()).give_up_lead(header.raft)?;
         let group = Self::start(shared, store, header, None).await?;
-        group.is_reopened.store(true, Ordering::Relaxed);
+        if group.voters() == BTreeSet::from([group.raft_id]) {
+            // This fails only when raft has ended.
+            let _ = group.raft.trigger().elect().await;
+        }
         Ok(group)
     }
 
@@ -134,11 +133,9 @@ impl RaftGroup {
             led: Mutex::default(),
             unrecorded_leader: Mutex::default(),
             followed: Mutex::default(),
-            contacts: Mutex::default(),
             tasks: Mutex::default(),
             steward_due: Notify::new(),
             planning: tokio::sync::Mutex::default(),
-            is_reopened: AtomicBool::new(false),
         });
         *lock(&group.tasks) = vec![
             tokio::spawn(steward::keep_in_order(shared.clone(), group.clone())).abort_handle(),
@@ -188,21 +185,15 @@ impl RaftGroup {
         self.replicated.with(Machine::is_seeded)
     }
 
-    /// The cluster state after applying the whole local log, including entries that may be uncommitted.
-    ///
-    /// When the raft group loses its majority, the survivors start a new group from this state. No entry may be left
-    /// out, because the dead members may have committed it without notifying this process.
-    ///
-    /// An entry that was never committed also takes effect in this way. That contradicts no survivor's state, because
-    /// no survivor has applied a different entry at that index.
-    pub(crate) fn newest_state(&self) -> Result<Machine, StoreError> {
-        let (mut machine, applied) = self.replicated.snapshot();
-        for entry in self.log.behind(applied)? {
-            if let EntryPayload::Normal(request) = entry.payload {
-                machine.apply(entry.log_id.index, request);
-            }
-        }
-        Ok(machine)
+    /// Whether the process `me` is registered under this raft id. A process that has just joined may have no cluster state yet.
+    /// Then its member id alone is enough.
+    pub(crate) fn has_registered(&self, me: Option<Member>) -> bool {
+        me.is_some_and(|me| self.replicated.with(|it| !it.is_seeded() || it.raft_id(me.node) == Some(self.raft_id)))
+    }
+
+    /// The file of the database. `None` when the database is in memory.
+    pub(crate) fn path(&self) -> Option<&Path> {
+        self.store.path()
     }
 
     /// Whether raft waits for room on the disk.
@@ -255,7 +246,7 @@ impl RaftGroup {
                 && metrics.millis_since_quorum_ack.is_some_and(|millis| Duration::from_millis(millis) < limit);
             // `is_acked` covers only raft's own messages. A stable cluster sends one-byte heartbeats (pulses) instead,
             // which raft's metrics do not show. So also check `followed`, which records the answers to pulses.
-            is_alone || is_acked || lock(&self.followed).by_quorum().is_some_and(|at| at.elapsed() < limit)
+            is_alone || is_acked || lock(&self.followed).is_some_and(|at| at.elapsed() < limit)
         } else {
             lock(&self.led).is_some_and(|at| at.elapsed() < limit)
         };
@@ -272,49 +263,18 @@ impl RaftGroup {
         lock(&self.led).map(|at| at.elapsed())
     }
 
-    /// Records a contact with the raft leader, which has answered a request that this process sent at `sent`. `map` is
-    /// the version of the leader's cluster map.
-    ///
-    /// The leader last reached a quorum `quorum_age_ms` before it answered. Another leader may have been elected since,
-    /// so the answer says nothing about later decisions. Therefore the recorded time of contact is `sent` minus this
-    /// age.
-    pub(crate) fn note_answer(&self, sent: Instant, quorum_age_ms: u64, map: MapVersion) {
-        if let Some(at) = sent.checked_sub(Duration::from_millis(quorum_age_ms)) {
-            lock(&self.contacts).note(timing::timestamp(at), map);
-        }
-    }
-
-    /// Records that the raft member `by` has accepted this process as its leader, in the term of `vote`. `asked` is the
-    /// send time of the request that the member answered.
-    pub(crate) fn note_followed(&self, vote: Vote, by: RaftId, asked: Instant) {
-        let membership = self.raft.metrics().borrow().membership_config.membership().clone();
-        lock(&self.followed).note(vote, by, asked, self.raft_id, &membership);
-    }
-
     /// Records that all members have answered the pulse (one-byte heartbeat) that this process sent at `asked`.
     pub(crate) fn note_followed_by_all(&self, asked: Instant) {
-        lock(&self.followed).note_all(asked);
+        *lock(&self.followed) = Some(asked);
     }
 
-    /// How long ago this process, the raft leader, was last in contact with a quorum, in milliseconds. `None` when this
-    /// process does not lead.
-    pub(crate) fn quorum_age_ms(&self) -> Option<u64> {
-        let followed = lock(&self.followed).by_quorum().filter(|_| self.is_leader())?;
-        u64::try_from(followed.elapsed().as_millis()).ok()
+    /// The voters. During a membership change, there are two sets.
+    pub(crate) fn voter_sets(&self) -> Vec<BTreeSet<RaftId>> {
+        self.raft.metrics().borrow().membership_config.membership().get_joint_config().clone()
     }
 
-    /// The latest moment at which this process was certainly up to date with all decisions of the raft group.
-    pub(crate) fn last_contact(&self) -> Option<Timestamp> {
-        let index = self.log.last().index().unwrap_or_default();
-        let LogIndex(known) = self.replicated.with(|machine| machine.index_of(index));
-        lock(&self.contacts).latest(MapVersion(known)).max(lock(&self.followed).by_quorum().map(timing::timestamp))
-    }
-
-    /// The voters with their node names. During a membership change, there are two sets.
-    pub(crate) fn named_voters(&self) -> Vec<BTreeMap<RaftId, String>> {
-        let membership = self.raft.metrics().borrow().membership_config.membership().clone();
-        let named = |id: &RaftId| Some((*id, membership.get_node(id)?.name.clone()));
-        membership.get_joint_config().iter().map(|set| set.iter().filter_map(named).collect()).collect()
+    pub(crate) fn members(&self) -> Vec<Peer> {
+        self.raft.metrics().borrow().membership_config.nodes().map(|(_, peer)| peer.clone()).collect()
     }
 
     pub(crate) fn voters(&self) -> BTreeSet<RaftId> {
@@ -348,21 +308,20 @@ async fn follow(shared: Arc<Shared>, group: Arc<RaftGroup>) {
         let newest = map.borrow_and_update().clone();
         if newest.vbucket_count().is_some() {
             shared.groups.adopt(&group).await;
-            shared.node.publish(&newest);
-            shared.check_registration(&group);
+            if shared.groups.is_joined(&group) {
+                shared.node.enter(&newest);
+                shared.groups.delete_left();
+            }
+            if !group.has_registered(shared.node.me()) {
+                shared.groups.search.notify_one();
+            }
         }
         tokio::select! {
             changed = map.changed() => if changed.is_err() { return },
             () = shared.quiet.rest(HEALTH) => {}
         }
-        if shared.node.me().is_some() && !group.is_seeded() {
-            // This process is registered, but raft has not delivered the cluster state to it yet. Raft never will if
-            // `broky forget` has removed the node, or a newer process has taken its name. Pull another node's map, so
-            // that this process notices that and shuts down.
-            shared.pull_led_map(&group).await;
-            if std::mem::replace(&mut has_waited, true) && !group.is_seeded() {
-                shared.node.waiting.repeat();
-            }
+        if shared.node.me().is_some() && !group.is_seeded() && std::mem::replace(&mut has_waited, true) {
+            shared.node.waiting.repeat();
         }
         let running = group.raft.metrics().borrow().running_state.clone();
         if let Err(error @ (openraft::error::Fatal::StorageError(_) | openraft::error::Fatal::Panicked)) = running {

@@ -1,13 +1,13 @@
 //! The raft groups that this process takes part in: the group of its cluster, and a new group that is being founded.
 
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use broky_proto::id::ClusterId;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::group::RaftGroup;
-use super::types::GroupId;
+use super::store;
 use crate::shared::lock;
 use crate::timing;
 
@@ -25,6 +25,8 @@ pub(crate) struct Promised {
 struct Current {
     joined: Option<Arc<RaftGroup>>,
     promised: Option<Promised>,
+    /// The databases of the groups that this process has left.
+    left: Vec<PathBuf>,
 }
 
 #[derive(Default)]
@@ -33,7 +35,7 @@ pub(crate) struct Groups {
     /// Serializes the steps that change the raft groups of this process: promising to take part in a new group,
     /// cancelling the promise, initializing, joining and leaving.
     pub(crate) changing: tokio::sync::Mutex<()>,
-    /// Wakes the search for a cluster ([`crate::forming::seek`]).
+    /// Wakes the task that registers this process.
     pub(crate) search: Notify,
 }
 
@@ -55,9 +57,13 @@ impl Groups {
         current.joined.iter().chain(promised).find(|group| group.id.0 == *id).cloned()
     }
 
-    /// The cluster that this process is in.
-    pub(crate) fn cluster(&self) -> Option<ClusterId> {
-        self.joined().map(|group| group.cluster)
+    pub(crate) fn is_joined(&self, group: &Arc<RaftGroup>) -> bool {
+        self.joined().is_some_and(|joined| Arc::ptr_eq(&joined, group))
+    }
+
+    /// Whether this process is in contact with a raft leader that has a quorum.
+    pub(crate) fn has_leader(&self) -> bool {
+        self.joined().is_some_and(|group| group.living_leader().is_some())
     }
 
     /// Records that this process has promised to help create the raft group `group` (see [`crate::forming::founding`]).
@@ -75,33 +81,56 @@ impl Groups {
 
     /// Makes `group` the raft group of this process's cluster.
     pub(crate) fn join(&self, group: Arc<RaftGroup>) {
-        lock(&self.current).joined = Some(group);
+        let mut current = lock(&self.current);
+        current.left.retain(|path| Some(path.as_path()) != group.path());
+        current.joined = Some(group);
     }
 
-    /// Switches this process to the newly created raft group `group`, and deletes the previous group. Does nothing if
-    /// the process no longer has a [promise](Promised) to help create `group`.
+    /// Switches this process to the newly created raft group `group`, and leaves the previous group. Does nothing if
+    /// the process has no [promise](Promised) to help create `group`.
     pub(crate) async fn adopt(&self, group: &Arc<RaftGroup>) {
-        let old = {
-            let mut current = lock(&self.current);
-            if current.promised.take_if(|promised| promised.group.id == group.id).is_none() {
-                return;
-            }
-            current.joined.replace(group.clone())
-        };
+        if self.promised().is_none_or(|promised| !Arc::ptr_eq(&promised.group, group)) {
+            return;
+        }
+        let _changing = self.changing.lock().await;
+        let Some(group) = self.take_promised(|promised| promised.id == group.id) else { return };
         tracing::info!(cluster = %group.cluster, group = %group.id, "founded");
+        self.leave().await;
+        self.join(group);
         self.search.notify_one();
-        if let Some(old) = old {
-            old.retire().await;
+    }
+
+    /// Stops this process's part in its raft group for good. The database stays until another group has a state, because it
+    /// names the cluster for the next process. The caller holds [`Self::changing`].
+    pub(crate) async fn leave(&self) {
+        let Some(group) = lock(&self.current).joined.take() else { return };
+        lock(&self.current).left.extend(group.path().map(Path::to_owned));
+        group.close().await;
+    }
+
+    /// Deletes the databases of the groups that this process has left.
+    pub(crate) fn delete_left(&self) {
+        std::mem::take(&mut lock(&self.current).left).iter().for_each(|path| store::delete(path));
+    }
+
+    /// Leaves a group whose leader has found that this process's log went back. The process then joins under a new raft id.
+    pub(crate) async fn discard(&self, group: &Arc<RaftGroup>) {
+        let _changing = self.changing.lock().await;
+        if self.is_joined(group) {
+            tracing::warn!(
+                "the data directory lacks entries that this node has confirmed: it joins again, with a new control log"
+            );
+            self.leave().await;
+            self.search.notify_one();
         }
     }
 
-    /// Leaves the raft group `id` after the cluster has replaced it with a new raft group. [`crate::forming::seek`] then finds
-    /// the new group.
-    pub(crate) async fn leave(&self, id: GroupId) {
-        let _changing = self.changing.lock().await;
-        let left = lock(&self.current).joined.take_if(|joined| joined.id == id);
-        if let Some(left) = left {
-            left.retire().await;
+    /// Stops all groups, and deletes their databases. The caller holds [`Self::changing`].
+    pub(crate) async fn delete_all(&self) {
+        if let Some(promised) = self.take_promised(|_| true) {
+            promised.retire().await;
         }
+        self.leave().await;
+        self.delete_left();
     }
 }

@@ -7,4 +7,4 @@ pub(crate) mod propose;
 pub(crate) mod runtime;
 pub(crate) mod store;
 pub(crate) mod types;
-mod write;
+pub(crate) mod write;

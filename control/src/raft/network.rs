@@ -5,19 +5,19 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use broky_proto::peer_v1 as pb;
+use broky_proto::planted::Bug;
 use openraft::error::{InstallSnapshotError, NetworkError, RPCError, RaftError, RemoteError, Unreachable};
 use openraft::network::{Backoff, RPCOption};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse, VoteRequest,
     VoteResponse,
 };
-use openraft::{RaftNetwork, RaftNetworkFactory};
+use openraft::{LogIdOptionExt as _, RaftNetwork, RaftNetworkFactory};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
-use tokio::time::Instant;
 
-use super::types::{GroupId, Peer, RaftId, TypeConfig};
+use super::types::{GroupId, Peer, RaftId, TypeConfig, Vote};
 use crate::peer::DialError;
 use crate::peer::links::{CallError, Use};
 use crate::shared::Shared;
@@ -37,6 +37,8 @@ pub(crate) struct Route {
     from: RaftId,
     to: RaftId,
     peer: Peer,
+    /// Whether the log already says that the member has lost confirmed entries.
+    is_reverted: bool,
 }
 
 /// Why a raft request to another member failed.
@@ -48,6 +50,8 @@ enum Failure {
     Refused(pb::RaftRefusal),
     #[error("the answer cannot be read")]
     Malformed,
+    #[error("the member lacks entries that it has confirmed")]
+    Reverted,
 }
 
 impl Failure {
@@ -55,7 +59,7 @@ impl Failure {
     fn is_lasting(&self) -> bool {
         match self {
             Self::Call(CallError::Status(_) | CallError::Silent(_) | CallError::Dial(DialError::Silent(_))) => false,
-            Self::Call(CallError::Dial(_)) | Self::Refused(_) | Self::Malformed => true,
+            Self::Call(CallError::Dial(_)) | Self::Refused(_) | Self::Malformed | Self::Reverted => true,
         }
     }
 }
@@ -64,7 +68,14 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Route;
 
     async fn new_client(&mut self, target: RaftId, node: &Peer) -> Route {
-        Route { shared: self.shared.clone(), group: self.group, from: self.me, to: target, peer: node.clone() }
+        Route {
+            shared: self.shared.clone(),
+            group: self.group,
+            from: self.me,
+            to: target,
+            peer: node.clone(),
+            is_reverted: false,
+        }
     }
 }
 
@@ -85,8 +96,9 @@ impl Route {
             payload: postcard::to_stdvec(request).map_err(|_| Failure::Malformed)?.into(),
             has_quorum: self.has_quorum(),
         };
+        let address = self.shared.address_of(self.group, &self.peer);
         let call = |mut client: crate::Client| async move { client.raft(request).await };
-        let response = self.shared.ask_for(Use::Raft, &self.address(), usual, call).await?;
+        let response = self.shared.ask_for(Use::Raft, &address, usual, call).await?;
         match response.refusal() {
             pb::RaftRefusal::None => postcard::from_bytes(&response.payload).map_err(|_| Failure::Malformed),
             refusal => Err(Failure::Refused(refusal)),
@@ -99,13 +111,22 @@ impl Route {
         group.is_some_and(|group| group.living_leader() == Some(self.from))
     }
 
-    /// The member's current address, which can differ from `self.peer` after a restart. Prefers the address that the
+    /// The index up to which the member has confirmed the log to this process, as the leader with `vote`.
+    fn confirmed(&self, vote: Vote) -> Option<u64> {
+        let metrics = self.shared.groups.by_id(&self.group.0)?.raft.metrics();
+        let metrics = metrics.borrow();
+        metrics.replication.as_ref().filter(|_| metrics.vote == vote)?.get(&self.to)?.index()
+    }
+}
+
+impl Shared {
+    /// The current address of a raft member, which can differ from `peer` after a restart. Prefers the address that the
     /// member last reported, then the one in the cluster map.
-    fn address(&self) -> String {
-        if let Some(process) = self.shared.known_peers.latest(&self.peer.name) {
+    pub(crate) fn address_of(&self, group: GroupId, peer: &Peer) -> String {
+        if let Some(process) = self.known_peers.latest(group, &peer.name) {
             return process.address;
         }
-        self.shared.node.node_called(&self.peer.name).map_or_else(|| self.peer.address.clone(), |(_, address)| address)
+        self.node.node_called(&peer.name).map_or_else(|| peer.address.clone(), |(_, address)| address)
     }
 }
 
@@ -123,19 +144,22 @@ impl RaftNetwork<TypeConfig> for Route {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<RaftId>, RPCError<RaftId, Peer, RaftError<RaftId>>> {
-        let asked = Instant::now();
-        let sent: Result<AppendEntriesResponse<RaftId>, _> =
-            self.send(pb::RaftKind::Append, &rpc, option.soft_ttl()).await;
-        let does_follow = match &sent {
-            Ok(AppendEntriesResponse::HigherVote(_)) | Err(_) => false,
-            Ok(
-                AppendEntriesResponse::Success
-                | AppendEntriesResponse::PartialSuccess(_)
-                | AppendEntriesResponse::Conflict,
-            ) => true,
-        };
-        if let Some(group) = self.shared.groups.by_id(&self.group.0).filter(|_| does_follow) {
-            group.note_followed(rpc.vote, self.to, asked);
+        let confirmed = self.confirmed(rpc.vote);
+        let mut sent = self.send(pb::RaftKind::Append, &rpc, option.soft_ttl()).await;
+        // openraft panics when a member lacks an entry that it has confirmed. A deliberate bug tests the simulation with that.
+        let lacks_confirmed =
+            matches!(sent, Ok(AppendEntriesResponse::Conflict)) && rpc.prev_log_id.index() <= confirmed;
+        if lacks_confirmed && !Bug::KeepRevertedLog.is_planted() {
+            let told = self.send::<(), ()>(pb::RaftKind::Reverted, &(), option.soft_ttl()).await;
+            if !std::mem::replace(&mut self.is_reverted, true) {
+                let is_told = told.is_ok();
+                tracing::warn!(
+                    node = self.peer.name,
+                    is_told,
+                    "the control log of a node went back: it must join with an empty one"
+                );
+            }
+            sent = Err(Failure::Reverted);
         }
         sent.map_err(|failure| rpc_error(&failure))
     }

@@ -4,12 +4,15 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::io::Cursor;
 
-use broky_proto::id::{Incarnation, MapVersion, NodeId};
+use broky_proto::id::{Incarnation, NodeId};
 use broky_ring::command::{Command, Outcome};
+use broky_ring::generation::Ancestry;
+pub(crate) use broky_ring::generation::GenerationId as GroupId;
+use broky_ring::level::Level;
 use broky_ring::majority::REFOUNDING_GAP;
 use broky_ring::member::LogIndex;
 use broky_ring::saved::Ancestor;
-use broky_ring::state::ClusterState;
+use broky_ring::state::{Bequest, ClusterState};
 use serde::{Deserialize, Serialize};
 
 openraft::declare_raft_types!(
@@ -48,23 +51,6 @@ impl fmt::Display for RaftId {
 impl From<u64> for RaftId {
     fn from(id: u64) -> Self {
         Self(id)
-    }
-}
-
-/// Identifies a raft group. The founding node picks the id at random. A group that replaces a lost raft group gets a
-/// new id.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
-pub(crate) struct GroupId(pub(crate) [u8; 16]);
-
-impl fmt::Display for GroupId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
-    }
-}
-
-impl fmt::Debug for GroupId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
     }
 }
 
@@ -120,11 +106,16 @@ impl Machine {
     }
 
     /// The initial state of a raft group that replaces a lost raft group. The new group has no members yet: each
-    /// process registers again, under a new raft id. `is_in_doubt` means that `self` may lack decisions of the lost
-    /// group.
-    pub(crate) fn refounded(&self, is_in_doubt: bool, heard: MapVersion) -> Self {
-        let (state, LogIndex(base)) = self.state.refounded(is_in_doubt, heard);
-        Self { base, state, raft_ids: BTreeMap::new() }
+    /// process registers again, under a new raft id.
+    pub(crate) fn refounded(&self, bequest: &Bequest<'_>) -> Self {
+        let state = self.state.refounded(bequest);
+        Self { base: state.applied().0, state, raft_ids: BTreeMap::new() }
+    }
+
+    /// Adds the facts that the bytes of a state omit.
+    pub(crate) fn complete(&mut self, ancestry: &Ancestry, level: Level) {
+        self.state.set_ancestry(ancestry);
+        self.state.set_level(level);
     }
 
     /// Raises a new cluster above the lineages and epochs of an earlier one.
@@ -238,7 +229,14 @@ mod tests {
         let mut machine = founded();
         machine.apply(900, register("a", 1, 10));
         let incarnation = machine.state().map().node(NodeId(1)).unwrap().incarnation;
-        let mut again = machine.refounded(false, MapVersion(0));
+        let mut again = machine.refounded(&Bequest {
+            map: machine.state().map(),
+            survivors: &[],
+            consents: &[],
+            level: Level::CURRENT,
+            id: GroupId([2; 16]),
+            unix_time: std::time::Duration::ZERO,
+        });
         again.apply(1, register("a", 2, 11));
         let newer = again.state().map().node(NodeId(1)).unwrap().incarnation;
         assert!(newer.0 > incarnation.0 + REFOUNDING_GAP, "{newer} after {incarnation}");

@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
-use broky_ring::command::Command;
+use broky_proto::id::Member;
+use broky_ring::command::{Command, Outcome};
+use broky_ring::level::Level;
+use broky_ring::map::ClusterMap;
+use broky_ring::state::RegisterRefusal;
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::{LogIdOptionExt as _, ServerState};
 use tokio::sync::MutexGuard;
@@ -10,11 +14,19 @@ use tokio::sync::MutexGuard;
 use super::group::RaftGroup;
 use super::propose::ProposeError;
 use super::store::LogStore;
-use super::types::{Answer, Metrics, Raft, Request};
+use super::types::{Answer, Metrics, Raft, RaftId, Request};
 use crate::timing;
 
 /// A raft leader that hears no quorum appends nothing while this many entries are not applied.
 const UNHEARD_ENTRIES_MAX: u64 = 3;
+
+/// The answer to a registration.
+pub(crate) enum Admission {
+    Registered(Member),
+    Refused(RegisterRefusal),
+    /// The cluster has this higher feature level.
+    TooOld(Level),
+}
 
 impl RaftGroup {
     /// Appends an entry to the log, and waits for the entry's outcome. Only the raft leader can do this.
@@ -27,8 +39,48 @@ impl RaftGroup {
         if !command.may_begin_lineage() {
             return self.append(request).await;
         }
-        let limit = self.patience.limit_for_all(timing::COMMIT);
-        let _planning = tokio::time::timeout(limit, self.begin_planning()).await.or(Err(ProposeError::NoLeader))??;
+        let _planning = self.begin_planning().await?;
+        self.append_prepared(command, request.clone()).await
+    }
+
+    /// Registers a process of this feature level under a raft id.
+    pub(crate) async fn register(
+        &self,
+        command: Command,
+        raft: RaftId,
+        level: Level,
+    ) -> Result<Admission, ProposeError> {
+        let _planning = self.begin_planning().await?;
+        let needed = self.replicated.with(|machine| machine.state().map().level());
+        if level < needed {
+            return Ok(Admission::TooOld(needed));
+        }
+        match self.append_prepared(&command, Request::Register { command: command.clone(), raft }).await? {
+            Answer::Outcome(Outcome::Register(Ok(registration))) => Ok(Admission::Registered(registration.member)),
+            Answer::Outcome(Outcome::Register(Err(refusal))) => Ok(Admission::Refused(refusal)),
+            Answer::Outcome(_) | Answer::None | Answer::Seeded => Err(ProposeError::Unknown),
+        }
+    }
+
+    /// Raises the cluster's level to the one that `common` finds for all nodes of a map. No registration comes in between.
+    /// Returns false when that level is not higher, or when older nodes could not read the entry.
+    pub(crate) async fn raise(&self, common: impl Fn(&ClusterMap) -> Option<Level>) -> Result<bool, ProposeError> {
+        let higher = || {
+            let map = self.replicated.map().borrow().clone();
+            common(&map).filter(|level| *level > map.level() && *level >= Level::GENERATIONS)
+        };
+        if higher().is_none() {
+            return Ok(false);
+        }
+        let _planning = self.begin_planning().await?;
+        let Some(level) = higher() else { return Ok(false) };
+        self.append(Request::Command(Command::Raise { level })).await?;
+        tracing::info!(%level, "all nodes have a new feature level: older ones cannot join any more");
+        Ok(true)
+    }
+
+    /// The caller holds [`Self::planning`].
+    async fn append_prepared(&self, command: &Command, request: Request) -> Result<Answer, ProposeError> {
         let preparation = || self.replicated.with(|machine| machine.state().preparation(command));
         let steps = preparation();
         let is_prepared = steps.is_empty();
@@ -45,11 +97,15 @@ impl RaftGroup {
     /// Takes [`Self::planning`], and waits until the state has the entries so far. A new leader may not have applied them yet.
     async fn begin_planning(&self) -> Result<MutexGuard<'_, ()>, ProposeError> {
         self.check_lead()?;
-        let planning = self.planning.lock().await;
-        let last = self.log.last().index();
-        let is_ready = |it: &Metrics| it.last_applied.index() >= last || it.state != ServerState::Leader;
-        self.raft.metrics().wait_for(is_ready).await.or(Err(ProposeError::NoLeader))?;
-        Ok(planning)
+        let beginning = async {
+            let planning = self.planning.lock().await;
+            let last = self.log.last().index();
+            let is_ready = |it: &Metrics| it.last_applied.index() >= last || it.state != ServerState::Leader;
+            self.raft.metrics().wait_for(is_ready).await.ok()?;
+            Some(planning)
+        };
+        let limit = self.patience.limit_for_all(timing::COMMIT);
+        tokio::time::timeout(limit, beginning).await.ok().flatten().ok_or(ProposeError::NoLeader)
     }
 
     async fn append(&self, request: Request) -> Result<Answer, ProposeError> {
@@ -103,7 +159,7 @@ mod tests {
     use super::*;
     use crate::raft::group::raft_config;
     use crate::raft::store::{Header, MachineStore, Store};
-    use crate::raft::types::{GroupId, Peer, RaftId, TypeConfig, Vote};
+    use crate::raft::types::{GroupId, Peer, TypeConfig, Vote};
 
     const DEADLINE: Duration = Duration::from_secs(30);
 

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 
 use super::risks::{Risk, risks};
 use crate::clock::CLOCK_SKEW_MAX;
+use crate::forming::split::{self, Side};
 use crate::raft::types::{Machine, Membership, RaftId};
 use crate::shared::lock;
 use crate::steward::voters::has_its_vote;
@@ -49,9 +50,18 @@ pub struct ClusterStatus {
     /// The nodes and zones whose loss alone would stop pushes. Older releases omit this field.
     #[serde(default)]
     pub risks: Option<Vec<Risk>>,
-    /// The names of the voters that do not answer, while the others are no majority.
+    /// The names of the nodes whose addresses do not answer, while the other voters are no majority.
     #[serde(default)]
     pub awaited_voters: Vec<String>,
+    /// The name of this node's generation. Empty without a cluster, and for a node of version 0.5.0 or older.
+    #[serde(default)]
+    pub generation: String,
+    /// The sides of a split, this node's included. Empty without a split.
+    #[serde(default)]
+    pub split: Vec<Side>,
+    /// The feature level that all nodes have. 0 while a node is older than 0.6.0.
+    #[serde(default)]
+    pub level: u32,
     /// The reason why this node is not ready. `None` when it is ready.
     pub waiting_for: Option<String>,
 }
@@ -160,14 +170,17 @@ impl Control {
             nodes: self.nodes(&map, is_current),
             risks: Some(risks(&map, &raft.voters)),
             raft,
-            awaited_voters: if is_current { Vec::new() } else { lock(&self.0.awaited_voters).clone() },
+            awaited_voters: if is_current { Vec::new() } else { self.0.succession.awaited() },
+            generation: self.0.node.generation().map(split::name_of).unwrap_or_default(),
+            split: self.0.sides(),
+            level: map.level().0,
             waiting_for: self.not_ready(),
         }
     }
 
     /// Whether this node is in contact with a raft leader that has a quorum.
     pub fn hears_leader(&self) -> bool {
-        self.0.groups.joined().is_some_and(|group| group.living_leader().is_some())
+        self.0.groups.has_leader()
     }
 
     /// The reason why the control plane or the copies of this node are not ready. `None` when they are ready.
@@ -327,7 +340,7 @@ mod tests {
     }
 
     fn publish(control: &Control, cluster: &Cluster) {
-        control.0.node.publish(&Arc::new(cluster.map().clone()));
+        control.0.node.enter(&Arc::new(cluster.map().clone()));
     }
 
     fn lacks_copies(control: &Control) -> Option<String> {

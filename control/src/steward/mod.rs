@@ -1,6 +1,6 @@
 //! The steward: the duties of the raft leader besides replication. It writes the initial cluster state (the *seed*)
 //! into a new raft log. It adds registered processes to the raft group, and removes the others. And it proposes the
-//! next moves of replicas and vbucket leaders.
+//! next moves of replicas and vbucket leaders, and raises the feature level.
 //!
 //! The steward is level-triggered: each round compares the current state with the desired one, and takes one step. So a
 //! lost step, or the unfinished work of an earlier leader, does no harm.
@@ -136,7 +136,7 @@ impl Steward {
                 if self.group.is_leader() { self.move_on().await } else { Ok(false) }
             }
             Next::Change(change) => self.change(change).await.map(|()| true),
-            Next::Move => self.move_on().await,
+            Next::Move => Ok(self.raise_level().await? || self.move_on().await?),
         }
     }
 
@@ -192,6 +192,13 @@ impl Steward {
             }
             Err(_) => Err(ProposeError::Unknown),
         }
+    }
+
+    /// Raises the cluster's feature level when all nodes have a higher one. Returns whether it has.
+    async fn raise_level(&self) -> Result<bool, ProposeError> {
+        // A founder that has not registered yet may have an older release.
+        let Some(me) = self.shared.node.me().filter(|_| self.unregistered.is_empty()) else { return Ok(false) };
+        self.group.raise(|map| self.shared.evidence.heard().common_level(map, me, self.shared.config.level)).await
     }
 
     /// Proposes the next moves of replicas and vbucket leaders. Returns whether the map has changed.

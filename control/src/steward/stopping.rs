@@ -1,9 +1,10 @@
 //! Decides whether a node may stop now. People, scripts and orchestrators all use this answer.
 //!
-//! Stopping a node takes its vote and its replicas away. The node must not stop in three cases:
+//! Stopping a node takes its vote and its replicas away. The node must not stop in four cases:
 //! - The remaining voters would have no majority.
 //! - A vbucket would lose its last replica.
 //! - A vbucket would have too few in-sync replicas to accept pushes.
+//! - Its next process would not find the cluster. A draining node is exempt, because it leaves.
 //!
 //! The map alone is not enough: a node that died a moment ago still counts as alive in the map. So this node first
 //! probes every other node. Nodes that do not answer count as dead.
@@ -14,14 +15,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use broky_proto::id::{Member, NodeId};
-use broky_ring::map::{ClusterMap, VBucket};
+use broky_proto::peer_v1 as pb;
+use broky_ring::map::{ClusterMap, Node, VBucket};
 use broky_ring::member::Copies;
 use thiserror::Error;
 use tokio::task::JoinSet;
 
-use crate::BoxFuture;
-use crate::Control;
 use crate::raft::types::Membership;
+use crate::{BoxFuture, Control, timing};
 
 /// Why a node must not stop now.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -43,6 +44,11 @@ pub enum Obstacle {
     TooFewCopies {
         /// The number of these vbuckets.
         vbuckets: usize,
+    },
+    /// After a restart with the same settings, the node would not find this cluster.
+    NoReturn {
+        /// The cause, as the node describes it.
+        reason: String,
     },
 }
 
@@ -75,6 +81,12 @@ impl fmt::Display for Obstacle {
             Self::Majority { remaining, voters } => {
                 let names = remaining.join(", ");
                 write!(f, "of the {voters} voters of the control plane only {names} would remain: no majority")
+            }
+            Self::NoReturn { reason } => {
+                write!(
+                    f,
+                    "it would not return to this cluster: {reason}. Restart it only with --join to the other nodes"
+                )
             }
             Self::LastCopy { vbuckets } => write!(f, "{vbuckets} vbuckets have their only copy there"),
             Self::TooFewCopies { vbuckets } => {
@@ -182,12 +194,28 @@ impl Control {
                 self.0.pull_map(&leader.address).await.map_err(|_| NoVerdict::NoLeader)?;
             }
             let map = self.0.node.map();
-            let (node, _) = map.nodes().find(|(_, node)| node.name == name).ok_or(NoVerdict::UnknownNode)?;
+            let (node, entry) = map.nodes().find(|(_, node)| node.name == name).ok_or(NoVerdict::UnknownNode)?;
             let present = self.present(&map).await;
             let metrics = group.metrics();
             let membership = metrics.membership_config.membership();
-            Ok(View { map: &map, membership, present: &present }.verdict(node))
+            let mut verdict = View { map: &map, membership, present: &present }.verdict(node);
+            if present.contains(&node) && map.nodes().count() > 1 && !entry.is_draining {
+                verdict
+                    .obstacles
+                    .extend(self.obstacle_to_return(entry).await.map(|reason| Obstacle::NoReturn { reason }));
+            }
+            Ok(verdict)
         })
+    }
+
+    /// Asks a node why it would not find this cluster after a restart. An older release does not tell.
+    async fn obstacle_to_return(&self, node: &Node) -> Option<String> {
+        if node.name == self.0.config.name {
+            return self.0.obstacle_to_return().await;
+        }
+        let call = |mut client: crate::Client| async move { client.foresee(pb::ForeseeRequest {}).await };
+        let answer = self.0.ask(&node.addresses.peer, timing::CALL * 3, call).await.ok()?;
+        Some(answer.obstacle).filter(|obstacle| !obstacle.is_empty())
     }
 
     /// The nodes whose current process answers a probe.

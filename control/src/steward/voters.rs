@@ -108,8 +108,9 @@ impl View<'_> {
         if !(is_settled && voters == self.membership.voter_ids().collect()) {
             return Some(Change::Vote(voters));
         }
+        // A leader that has removed itself makes openraft panic at its next change. So its successor removes it.
         let gone: BTreeSet<_> =
-            present.keys().copied().filter(|id| self.is_gone(*id) && !voters.contains(id)).collect();
+            present.keys().copied().filter(|id| self.is_gone(*id) && !voters.contains(id) && *id != self.me).collect();
         (!gone.is_empty()).then_some(Change::Remove(gone))
     }
 

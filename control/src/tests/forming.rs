@@ -1,5 +1,7 @@
 //! Nodes form exactly one cluster, in whichever way they start.
 
+use broky_ring::level::Level;
+
 use super::*;
 
 #[test]
@@ -205,4 +207,77 @@ fn waiting_node_names_the_reason_for_each_address() {
     ];
     until_waiting(&[node], &expected);
     drop(silent);
+}
+
+#[test]
+fn node_joins_only_a_cluster_whose_name_fits() {
+    let named = |mut spec: Spec, name: &str| {
+        spec.config.cluster_name = name.to_owned();
+        spec
+    };
+    let first = named(Spec::lone("a"), "production");
+    let instances =
+        [first.start(), Spec::joining("b", &first).start(), named(Spec::joining("c", &first), "production").start()];
+    until_formed(&instances);
+    let stranger = [named(Spec::joining("a", &first), "staging").start()];
+    until_waiting(&stranger, &["belongs to the cluster \"production\""]);
+    pass(Duration::from_secs(1));
+    assert_eq!((stranger[0].control().me(), instances[0].ended()), (None, None));
+}
+
+#[test]
+fn node_whose_join_names_only_itself_returns_when_its_cluster_calls() {
+    let mut specs = Spec::many(3);
+    let hub = specs[0].address.to_string();
+    specs.iter_mut().for_each(|spec| spec.config.join = vec![hub.clone()]);
+    let mut instances = start_all(&specs);
+    let cluster = until_formed(&instances);
+    until_settled(&instances);
+    assert_eq!(obstacle_to_return(&instances[1], "n0"), None);
+    drop(instances.remove(0));
+    instances.push(specs[0].start());
+    assert_eq!(until_formed(&instances), cluster);
+}
+
+fn obstacle_to_return(asked: &Instance, name: &str) -> Option<String> {
+    let verdict = until("a verdict", || asked.run(asked.control().may_stop(name)).ok());
+    verdict.obstacles.iter().find(|it| matches!(it, Obstacle::NoReturn { .. })).map(ToString::to_string)
+}
+
+#[test]
+fn node_that_would_not_find_its_cluster_again_may_not_stop() {
+    let first = Spec::lone("a");
+    let second = Spec::joining("b", &first);
+    let mut instances = vec![first.start(), second.start(), Spec::joining("c", &second).start()];
+    until_formed(&instances);
+    until_settled(&instances);
+    for asked in &instances {
+        assert!(obstacle_to_return(asked, "a").unwrap().contains("neither --join nor --data-dir"));
+        assert_eq!(obstacle_to_return(asked, "b"), None);
+    }
+    let node = instances.remove(0).me().node;
+    until("it is forgotten", || {
+        matches!(instances[0].propose(Command::Forget { node }), Ok(Outcome::Node(Ok(_)))).then_some(())
+    });
+    assert!(obstacle_to_return(&instances[1], "b").unwrap().contains("--join names no other node"));
+}
+
+#[test]
+fn level_rises_with_the_last_node_and_then_keeps_lower_ones_out() {
+    let higher = Level(Level::CURRENT.0 + 1);
+    let upgraded =
+        |spec: &Spec| Spec { config: ControlConfig { level: higher, ..spec.config.clone() }, ..spec.clone() };
+    let (specs, mut instances, _) = three();
+    for spec in &specs {
+        pass(Duration::from_secs(1));
+        assert_eq!(instances[0].map().level(), Level::CURRENT);
+        drop(instances.remove(0));
+        instances.push(upgraded(spec).start());
+        until_formed(&instances);
+        until_settled(&instances);
+    }
+    until("the level rises", || instances.iter().all(|instance| instance.map().level() == higher).then_some(()));
+    let older = Spec::joining("n0", &specs[1]).start();
+    assert!(until("it is refused", || older.ended()).to_string().contains("too old"));
+    assert_eq!(instances[0].ended(), None);
 }

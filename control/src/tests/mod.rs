@@ -72,6 +72,8 @@ fn run<T>(process: &Process, future: impl Future<Output = T>) -> T {
 fn lone_config(name: &str) -> ControlConfig {
     ControlConfig {
         name: name.to_owned(),
+        cluster_name: String::new(),
+        level: broky_ring::level::Level::CURRENT,
         addresses: Addresses::default(),
         zone: Zone::default(),
         join: Vec::new(),

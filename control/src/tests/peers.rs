@@ -28,7 +28,7 @@ fn say_on(stream: &mut TcpStream, bytes: &[u8]) -> Reply {
 fn peer_port_rejects_foreign_replaced_and_forgotten_processes() {
     let node = Spec::lone("a").start();
     let cluster = until_formed(std::slice::from_ref(&node));
-    assert_eq!(node.control().0.groups.cluster(), Some(cluster));
+    assert_eq!(node.control().0.node.cluster(), Some(cluster));
     let (address, me) = (node.spec.address, node.me());
     let old = Member { incarnation: Incarnation(me.incarnation.0 - 1), ..me };
     let stranger = Member { node: NodeId(77), incarnation: Incarnation(1) };
@@ -86,7 +86,7 @@ fn detour_leads_to_the_named_process() {
     let hello = |purpose, to| Hello {
         purpose,
         shard: 0,
-        cluster: near.control().0.groups.cluster(),
+        cluster: near.control().0.node.cluster(),
         from: Some(near.me()),
         to,
     };
@@ -104,7 +104,7 @@ fn detour_to_nowhere_ends() {
     let (_, mut instances, _) = three();
     let (from, gone) = (instances[0].me(), instances[2].me());
     instances.truncate(2);
-    let cluster = instances[1].control().0.groups.cluster();
+    let cluster = instances[1].control().0.node.cluster();
     let hello = Hello { purpose: Purpose::Detour, shard: 0, cluster, from: Some(from), to: Some(gone) };
     let mut stream = TcpStream::connect(instances[1].spec.address).unwrap();
     assert_eq!(say_on(&mut stream, &hello.encode()), Reply::Ok);

@@ -10,7 +10,6 @@ fn lost_majority_is_re_founded_by_the_survivor_when_all_are_accounted_for() {
     let (specs, mut instances, leader) = three();
     let cluster = until_formed(&instances);
     let survivor = instances.remove((leader + 1) % 3);
-    until("its leader has answered it", || knows(&survivor).then_some(()));
     let (me, version, lineages) = (survivor.me(), survivor.map().version(), lineages(&survivor));
     let dead: Vec<Spec> = instances.iter().map(|instance| instance.spec.clone()).collect();
     drop(instances);
@@ -22,8 +21,7 @@ fn lost_majority_is_re_founded_by_the_survivor_when_all_are_accounted_for() {
     until_settled(&instances);
     let survivor = &instances[2];
     assert_eq!(survivor.me(), me, "the survivor is what it was");
-    assert_eq!(self::lineages(survivor), lineages, "it knew all that was decided");
-    // The new group begins 2^20 above the survivor's log, and the survivor's map may have been ahead of that log.
+    assert!(self::lineages(survivor).iter().min() > lineages.iter().max(), "readers learn of a possible loss");
     assert!(survivor.map().version().0 > version.0 + (1 << 19), "indices go on above all that were used");
     for other in &instances[..2] {
         assert!(other.me().incarnation > me.incarnation);
@@ -36,34 +34,8 @@ fn lost_majority_is_re_founded_by_the_survivor_when_all_are_accounted_for() {
     assert_eq!(specs.len(), 3);
 }
 
-/// Whether the instance has received an answer from a raft leader.
-fn knows(instance: &Instance) -> bool {
-    instance.inside(|control| control.0.groups.joined().is_some_and(|group| group.last_contact().is_some()))
-}
-
 pub(super) fn lineages(instance: &Instance) -> Vec<Lineage> {
     instance.map().vbuckets().map(|(_, vbucket)| vbucket.lineage).collect()
-}
-
-#[test]
-fn survivor_whose_workers_are_the_first_to_notice_knew_all() {
-    let (_, mut instances, leader) = three();
-    let cluster = until_formed(&instances);
-    until_settled(&instances);
-    let survivor = instances.remove((leader + 1) % 3);
-    until("its leader has answered it", || knows(&survivor).then_some(()));
-    let before = lineages(&survivor);
-    let dead: Vec<Spec> = instances.iter().map(|instance| instance.spec.clone()).collect();
-    let members: Vec<_> = instances.iter().map(Instance::me).collect();
-    drop(instances);
-    // This test runs no workers. Report the dead nodes as a worker does when it cannot reopen its links.
-    for member in members {
-        survivor.inside(|control| control.report_unreachable(member, NoAnswer::Refused));
-    }
-    let mut instances = start_all(&dead);
-    instances.push(survivor);
-    assert_eq!(until_formed(&instances), cluster);
-    assert_eq!(lineages(&instances[2]), before, "it knew all that was decided");
 }
 
 #[test]
@@ -92,29 +64,19 @@ fn two_survivors_of_five_re_found_once() {
     let mut instances = start_all(&specs);
     let cluster = until_formed(&instances);
     until_settled(&instances);
-    let (before, mut is_second) = (lineages(&instances[0]), false);
     // Each round kills three of the five nodes. The raft leader survives the first round, and dies in the second.
     for dead in [1..4, 0..3] {
-        let has_heard = |instance: &Instance| instance.is_raft_leader() || knows(instance);
-        until("everybody has been answered", || instances.iter().all(has_heard).then_some(()));
         let leader = leader(&instances);
         instances.rotate_left(leader);
         let dead: Vec<Spec> = instances.drain(dead).map(|instance| instance.spec.clone()).collect();
         instances.extend(dead.iter().map(Spec::start));
         assert_eq!(until_formed(&instances), cluster);
         until_settled(&instances);
-        // After the first round, some vbucket must keep its lineage, because a survivor holds its replica. The second
-        // round is exempt: both survivors may have restarted in the first round. This test copies no replicas to
-        // restarted nodes, so every lineage may then change.
-        let now = lineages(&instances[0]);
-        let is_kept = now.iter().zip(&before).any(|(now, before)| now == before);
-        assert!(is_kept || is_second, "{before:?} {now:?}");
-        is_second = true;
     }
 }
 
 #[test]
-fn learner_that_slept_through_a_re_founding_follows_the_cluster() {
+fn re_founding_waits_for_a_learner_that_sleeps() {
     let (specs, mut instances, _) = three();
     let late = Spec::joining("late", &specs[0]).start();
     instances.push(late);
@@ -128,7 +90,7 @@ fn learner_that_slept_through_a_re_founding_follows_the_cluster() {
     drop(instances.drain(..2));
     let survivor = instances[0].name().to_owned();
     instances.extend(specs.iter().filter(|spec| spec.config.name != survivor).map(Spec::start));
-    until_formed(&instances);
+    until("it is awaited", || (instances[0].inside(Control::status).awaited_voters == ["late"]).then_some(()));
     instances.push(late);
     until_formed(&instances);
     assert_eq!(instances[3].me(), me);

@@ -1,5 +1,7 @@
 //! Decides which records the groups of a node may store, from the answers of the other nodes.
 //!
+//! These answers serve only clusters with nodes of broky 0.5 or older. A newer kind of record asks the cluster's feature level.
+//!
 //! Any node can become a group's coordinator, so a group may store only records that all nodes read.
 
 use broky_proto::error::Refusal;
@@ -75,6 +77,9 @@ impl Support {
 }
 
 impl Versions {
+    /// The records of a cluster whose feature level is that of broky 0.6 or higher. It refuses older nodes, so it needs no answers.
+    pub const ALL: Self = Self { knows_backlogs: true, knows_tables: true, jobs: Support::All, queues: Support::All };
+
     /// Applies the first answer of each living and each dead node's process, as far as it has answered.
     pub fn handle_answers(&mut self, living: &[Option<&Answer>], dead: &[Option<&Answer>]) {
         self.jobs.handle_answers(living, dead, JOBS_VERSION, |answer| answer.knows_jobs);

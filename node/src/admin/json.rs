@@ -62,7 +62,7 @@ pub struct Status {
 #[serde(default)]
 #[non_exhaustive]
 pub struct Outlook {
-    /// `well`, `degraded`, `waiting`, `recovering`, `recovered`, `no-majority` or `starting`. Releases may add states.
+    /// `well`, `degraded`, `waiting`, `recovering`, `recovered`, `no-majority`, `split` or `starting`. Releases may add states.
     pub state: String,
     /// The names of the nodes that the cluster waits for.
     pub awaited: Vec<String>,

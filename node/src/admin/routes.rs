@@ -11,7 +11,7 @@ use axum::extract::{Path, RawQuery, Request, State};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use broky_control::{NoVerdict, ProposeError};
+use broky_control::{NoVerdict, ProposeError, ResolveError};
 use broky_mqtt::Remedy;
 use broky_proto::id::NodeId;
 use broky_proto::v1::JobsAction;
@@ -96,6 +96,8 @@ pub(super) fn router(admin: Arc<Admin>) -> Router {
             post(|it| groups::change_jobs(JobsAction::Delete, it)).route_layer(from_own_page.clone()),
         )
         .route("/nodes/{name}/drain", post(drain).route_layer(from_own_page.clone()))
+        .route("/nodes/{name}/gone", post(gone).route_layer(from_own_page.clone()))
+        .route("/generations/{name}/keep", post(keep).route_layer(from_own_page.clone()))
         .route("/nodes/{name}/forget", post(forget).route_layer(from_own_page))
         .layer(from_fn(reject_empty_names))
         .layer(from_fn_with_state(Arc::new(foreign::Hosts::new(&admin)), foreign::check_host))
@@ -136,6 +138,26 @@ async fn drain(State(admin): Node, Path(name): Path<String>, RawQuery(query): Ra
 
 async fn forget(State(admin): Node, Path(name): Path<String>) -> Answer {
     propose(&admin, &name, |node| Command::Forget { node }).await
+}
+
+async fn gone(State(admin): Node, Path(name): Path<String>) -> Answer {
+    match admin.control.note_gone(&name) {
+        Ok(()) => Answer::text(StatusCode::OK, format_args!("the cluster no longer waits for the address of {name}")),
+        Err(refusal) => Answer::text(StatusCode::CONFLICT, refusal),
+    }
+}
+
+async fn keep(State(admin): Node, Path(name): Path<String>) -> Answer {
+    match admin.control.resolve(&name).await {
+        Ok(ended) => Answer::text(
+            StatusCode::OK,
+            format_args!("these nodes end, and must be started again: {}", ended.join(", ")),
+        ),
+        Err(error @ (ResolveError::NoSplit | ResolveError::UnknownGeneration)) => {
+            Answer::text(StatusCode::CONFLICT, error)
+        }
+        Err(error @ ResolveError::Unreached(_)) => Answer::text(StatusCode::GATEWAY_TIMEOUT, error),
+    }
 }
 
 fn without_cluster() -> Answer {

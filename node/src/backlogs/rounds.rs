@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use broky_group::Answer;
+use broky_group::{Answer, Versions};
 use broky_proto::id::Member;
+use broky_ring::level::Level;
 use tokio::sync::mpsc;
 
 use crate::admin::Admin;
@@ -48,7 +49,10 @@ pub(super) async fn keep_exchanging(admin: &Arc<Admin>) {
         let dead =
             map.nodes().map(|(node, it)| Member { node, incarnation: it.incarnation }).filter(|it| !map.is_alive(*it));
         let dead: Vec<_> = dead.map(|member| of_dead.get(&member)).collect();
-        admin.hub.versions.send_modify(|versions| versions.handle_answers(&living, &dead));
+        admin.hub.versions.send_modify(|versions| match map.level() >= Level::GENERATIONS {
+            true => *versions = Versions::ALL,
+            false => versions.handle_answers(&living, &dead),
+        });
         let smallest = living.into_iter().flatten().map(|answer| answer.room.memory_bytes).min();
         if let Some((bytes, inbox)) = smallest.zip(admin.inboxes.get().and_then(|all| all.first())) {
             // The send fails only when the node stops.

@@ -68,6 +68,15 @@ pub struct Process {
     /// The IP address and port behind `address`, when that has a host name. Empty: it has none, or the process does not know them.
     #[prost(string, tag = "5")]
     pub socket: ::prost::alloc::string::String,
+    /// The feature level of its release. 0 up to version 0.5.0, which has none of the later fields of this file either.
+    #[prost(uint32, tag = "6")]
+    pub level: u32,
+    /// Its `--cluster`. Empty: it has none.
+    #[prost(string, tag = "7")]
+    pub cluster_name: ::prost::alloc::string::String,
+    /// The id of its generation. Empty: it is in no cluster.
+    #[prost(bytes = "bytes", tag = "8")]
+    pub generation: ::prost::bytes::Bytes,
 }
 /// A setting as its user wrote it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -96,6 +105,22 @@ pub struct MeetRequest {
     /// The processes that it knows.
     #[prost(message, repeated, tag = "2")]
     pub known: ::prost::alloc::vec::Vec<Process>,
+    /// The nodes on all sides of a split that the sender has found.
+    #[prost(message, repeated, tag = "3")]
+    pub split: ::prost::alloc::vec::Vec<Party>,
+}
+/// A node on one side of a split.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Party {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub generation: ::prost::bytes::Bytes,
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "3")]
+    pub addresses: ::core::option::Option<Addresses>,
+    /// Whether that side has a raft leader.
+    #[prost(bool, tag = "4")]
+    pub has_leader: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MeetResponse {
@@ -106,9 +131,10 @@ pub struct MeetResponse {
     /// Its cluster. Empty: it is in none.
     #[prost(bytes = "bytes", tag = "3")]
     pub cluster: ::prost::bytes::Bytes,
-    /// The raft group that it has joined, or whose entries it has accepted. Empty: there is none.
+    /// Its generation, or the founding whose entries it has accepted. Empty: there is none.
     #[prost(bytes = "bytes", tag = "4")]
     pub group: ::prost::bytes::Bytes,
+    /// Its id in that raft group. A process that has left the group has a random one.
     #[prost(uint64, tag = "5")]
     pub raft: u64,
     /// The newest entry of its control log, applied or not. Unset: the log is empty.
@@ -117,12 +143,29 @@ pub struct MeetResponse {
     /// Whether it has contact with a raft leader.
     #[prost(bool, tag = "7")]
     pub has_leader: bool,
-    /// Whether it had contact when its group lost its majority. Then it knows every decision of the group.
-    #[prost(bool, tag = "9")]
-    pub knew_every_decision: bool,
     /// The processes that it has reached at their `socket`.
     #[prost(message, repeated, tag = "11")]
     pub located: ::prost::alloc::vec::Vec<Process>,
+    /// Its generation with the ancestors, postcard.
+    #[prost(bytes = "bytes", tag = "12")]
+    pub ancestry: ::prost::bytes::Bytes,
+    /// The foundings to which it has consented in that generation, postcard.
+    #[prost(bytes = "bytes", tag = "13")]
+    pub consents: ::prost::bytes::Bytes,
+    /// Unset: it is not registered.
+    #[prost(message, optional, tag = "14")]
+    pub member: ::core::option::Option<Member>,
+    #[prost(uint64, tag = "15")]
+    pub map_version: u64,
+    /// The nodes whose machines are gone, as an operator has told it.
+    #[prost(string, repeated, tag = "16")]
+    pub gone: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// It is in no cluster, but has found one to join.
+    #[prost(bool, tag = "17")]
+    pub is_joining: bool,
+    /// The living nodes of its generation. Without a raft leader: only itself.
+    #[prost(message, repeated, tag = "18")]
+    pub side: ::prost::alloc::vec::Vec<Party>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PromiseRequest {
@@ -145,6 +188,12 @@ pub struct PromiseRequest {
     /// Ends the promise, because the founder has given up.
     #[prost(bool, tag = "7")]
     pub release: bool,
+    /// The new generation with its ancestors, postcard. Set when the founder is its only first voter, and asks only for consent.
+    #[prost(bytes = "bytes", tag = "10")]
+    pub ancestry: ::prost::bytes::Bytes,
+    /// The version of the founder's map.
+    #[prost(uint64, tag = "11")]
+    pub map_version: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PromiseResponse {
@@ -176,7 +225,7 @@ pub struct JoinRequest {
     /// The raft id that it wants.
     #[prost(uint64, tag = "4")]
     pub raft: u64,
-    /// Its present group. Empty: it is in none.
+    /// The generation that it wants to join. Up to version 0.5.0: its present group, or empty.
     #[prost(bytes = "bytes", tag = "5")]
     pub group: ::prost::bytes::Bytes,
     /// The boot ids of the earlier processes whose saved copies it has.
@@ -202,6 +251,18 @@ pub struct JoinResponse {
     pub map: ::prost::bytes::Bytes,
     #[prost(message, optional, tag = "8")]
     pub clocks: ::core::option::Option<Clocks>,
+    #[prost(message, optional, tag = "9")]
+    pub origin: ::core::option::Option<MapOrigin>,
+}
+/// The facts about a map that its bytes omit.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MapOrigin {
+    /// Its generation with the ancestors, postcard.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub ancestry: ::prost::bytes::Bytes,
+    /// The cluster's feature level.
+    #[prost(uint32, tag = "2")]
+    pub level: u32,
 }
 /// The clocks of a process at one moment. Absent up to version 0.3.0, and until the process has a cluster clock.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -233,12 +294,14 @@ pub struct HeartbeatRequest {
     /// Peers that do not answer.
     #[prost(message, repeated, tag = "4")]
     pub silent: ::prost::alloc::vec::Vec<Member>,
-    /// The revision of the sender's behaviour: 0 up to version 0.2.0, 1 in 0.3.0, then 2.
+    /// The feature level of the sender's release.
     #[prost(uint32, tag = "5")]
-    pub revision: u32,
+    pub level: u32,
     /// The processes whose bytes have arrived on a replication link within the last 256 ms.
     #[prost(message, repeated, tag = "6")]
     pub heard: ::prost::alloc::vec::Vec<Member>,
+    #[prost(bytes = "bytes", tag = "7")]
+    pub generation: ::prost::bytes::Bytes,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeartbeatResponse {
@@ -246,9 +309,6 @@ pub struct HeartbeatResponse {
     pub standing: i32,
     #[prost(uint64, tag = "2")]
     pub map_version: u64,
-    /// Time since the last contact of the raft leader with a quorum, in milliseconds. Unset when the receiver does not lead.
-    #[prost(uint64, optional, tag = "3")]
-    pub quorum_age_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SucceedRequest {
@@ -280,6 +340,8 @@ pub struct PullMapResponse {
     pub diff: ::prost::bytes::Bytes,
     #[prost(message, optional, tag = "2")]
     pub clocks: ::core::option::Option<Clocks>,
+    #[prost(message, optional, tag = "3")]
+    pub origin: ::core::option::Option<MapOrigin>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProbeRequest {
@@ -305,6 +367,21 @@ pub struct ReportResponse {
     #[prost(bytes = "bytes", tag = "1")]
     pub report: ::prost::bytes::Bytes,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ForeseeRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ForeseeResponse {
+    /// Why it would not find the cluster. Empty: it would.
+    #[prost(string, tag = "1")]
+    pub obstacle: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AbandonRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub generation: ::prost::bytes::Bytes,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AbandonResponse {}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum RaftKind {
@@ -312,6 +389,8 @@ pub enum RaftKind {
     Append = 1,
     Vote = 2,
     Snapshot = 3,
+    /// The receiver lacks entries that it has confirmed. It must join again under a new raft id. Without a payload.
+    Reverted = 4,
 }
 impl RaftKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -324,6 +403,7 @@ impl RaftKind {
             Self::Append => "RAFT_KIND_APPEND",
             Self::Vote => "RAFT_KIND_VOTE",
             Self::Snapshot => "RAFT_KIND_SNAPSHOT",
+            Self::Reverted => "RAFT_KIND_REVERTED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -333,6 +413,7 @@ impl RaftKind {
             "RAFT_KIND_APPEND" => Some(Self::Append),
             "RAFT_KIND_VOTE" => Some(Self::Vote),
             "RAFT_KIND_SNAPSHOT" => Some(Self::Snapshot),
+            "RAFT_KIND_REVERTED" => Some(Self::Reverted),
             _ => None,
         }
     }
@@ -414,7 +495,7 @@ pub enum Joining {
     Done = 1,
     /// Ask `leader`.
     Redirect = 2,
-    /// Ask again later: there is no cluster yet, or it has no raft leader.
+    /// Ask again later: there is no such generation here, or it has no raft leader. Or see `reason`.
     Later = 3,
     /// Refused for good, for this `reason`.
     Refused = 4,
@@ -833,6 +914,56 @@ pub mod control_client {
                 .insert(GrpcMethod::new("broky.peer.v1.Control", "Report"));
             self.inner.unary(req, path, codec).await
         }
+        /// Asks a process whether its node would find this cluster again after a restart. Since 0.6.0.
+        pub async fn foresee(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ForeseeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ForeseeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/broky.peer.v1.Control/Foresee",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("broky.peer.v1.Control", "Foresee"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// An operator has resolved a split against a generation. Its processes delete their control logs, and end. Since 0.6.0.
+        pub async fn abandon(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AbandonRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AbandonResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/broky.peer.v1.Control/Abandon",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("broky.peer.v1.Control", "Abandon"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -901,6 +1032,16 @@ pub mod control_server {
             &self,
             request: tonic::Request<super::ReportRequest>,
         ) -> std::result::Result<tonic::Response<super::ReportResponse>, tonic::Status>;
+        /// Asks a process whether its node would find this cluster again after a restart. Since 0.6.0.
+        async fn foresee(
+            &self,
+            request: tonic::Request<super::ForeseeRequest>,
+        ) -> std::result::Result<tonic::Response<super::ForeseeResponse>, tonic::Status>;
+        /// An operator has resolved a split against a generation. Its processes delete their control logs, and end. Since 0.6.0.
+        async fn abandon(
+            &self,
+            request: tonic::Request<super::AbandonRequest>,
+        ) -> std::result::Result<tonic::Response<super::AbandonResponse>, tonic::Status>;
     }
     #[derive(Debug)]
     pub struct ControlServer<T> {
@@ -1393,6 +1534,92 @@ pub mod control_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReportSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/broky.peer.v1.Control/Foresee" => {
+                    #[allow(non_camel_case_types)]
+                    struct ForeseeSvc<T: Control>(pub Arc<T>);
+                    impl<T: Control> tonic::server::UnaryService<super::ForeseeRequest>
+                    for ForeseeSvc<T> {
+                        type Response = super::ForeseeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ForeseeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::foresee(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ForeseeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/broky.peer.v1.Control/Abandon" => {
+                    #[allow(non_camel_case_types)]
+                    struct AbandonSvc<T: Control>(pub Arc<T>);
+                    impl<T: Control> tonic::server::UnaryService<super::AbandonRequest>
+                    for AbandonSvc<T> {
+                        type Response = super::AbandonResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AbandonRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::abandon(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AbandonSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

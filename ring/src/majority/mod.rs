@@ -1,99 +1,77 @@
 //! Decides how the survivors replace a raft group that has lost its majority for good.
 //!
 //! Without a disk, a process that restarts does not know how it voted before. So it returns under a new raft id, and
-//! the old id never votes again. When most voters die at once, the group can therefore never elect a leader again. But
-//! each surviving member still has a copy of the cluster state. The survivor with the newest log founds a new group
-//! from its copy.
+//! the old id never votes again. When most voters die at once, the group can therefore never elect a leader again. One survivor
+//! then founds a new [generation](crate::generation) from the newest map.
 //!
-//! If the old group could still elect a leader, two groups would control one cluster. To rule that out, the founder
-//! needs an answer for *every* old voter, not only for a majority. Either the voter itself answers, or a newer process
-//! with the same node name answers, which proves that the voter is dead. These processes and all other answering
-//! members join the new group, and thereby leave the old one. A learner that did not answer leaves the old group later,
-//! when it finds the new one.
+//! The old group must not decide any more. So the founder needs an answer from the published address of *every* node in its
+//! map. A survivor there leaves the old group when it is asked. Any other process there proves that the node's process has
+//! ended, because an address has one process at a time. A refusal, a silence or a name proves nothing. For a machine that is
+//! gone, an operator's word replaces the answer.
 //!
-//! Raft log entries that only dead members had stored are lost. Leader epochs and process incarnations derive from raft
-//! log indices, and must stay unique. So the new group skips every index that the old group can have used.
-//!
-//! If no survivor was in contact with a raft leader when the majority was lost, the survivors may lack acknowledged
-//! messages ([`contact`]). In that case every vbucket begins a new lineage at higher offsets
-//! ([`ClusterState::doubt`]).
+//! A survivor cannot tell "they died" from "they went on without me, and then died". So every vbucket begins a new lineage
+//! from its best copy ([`ClusterState::doubt`](crate::state::ClusterState::doubt)), and readers get a notice.
 //!
 //! The types `Id` and `Last` come from the caller's raft: the id of a member, and the id of a log entry.
 
-pub mod contact;
-
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use broky_proto::id::{Epoch, MapVersion};
-
-use crate::map::ClusterMap;
-use crate::member::LogIndex;
-use crate::state::ClusterState;
+use broky_proto::planted::Bug;
 
 /// When the raft group has had no leader for this long, a member begins to look for the other survivors.
 pub const PATIENCE: Duration = Duration::from_millis(500);
 
-/// Number of log indices to skip when a new raft group replaces a lost one. The lost group may have committed entries
-/// that no surviving node has. The new group must not reuse the indices of those entries.
+/// The raft leader fences a process after this time without a heartbeat.
+pub const SILENCE: Duration = Duration::from_secs(1);
+
+/// A new generation skips at least this many log indices. The lost group may have committed entries that no survivor has.
 pub const REFOUNDING_GAP: u64 = 1 << 20;
 
 /// How many nodes vote at most. Five voters tolerate two deaths. With more voters, each commit would wait for more
 /// nodes.
 const VOTERS_MAX: usize = 5;
 
-/// The voters of a raft group, each with its node name. During a membership change, there are two sets.
-pub type Voters<Id> = [BTreeMap<Id, String>];
-
-/// A member of the raft group, as it describes itself.
+/// A process of the generation, as it describes itself.
 #[derive(Clone, Copy, Debug)]
 pub struct Survivor<Id, Last> {
-    /// The id of the process in the raft group.
+    /// The id of the process in the raft group. A process that has left the group has an id that is no voter's.
     pub id: Id,
     /// The newest log entry of the process. Raft would elect the process with the greatest value.
     pub last: Last,
     /// Whether the process is in contact with a leader of the group.
     pub has_leader: bool,
-    /// See [`contact::Losses::knew_every_decision`].
-    pub knew_every_decision: bool,
 }
 
-/// The relation of an answering process to the raft group of the asking process.
-#[derive(Clone, Copy, Debug)]
-pub enum Standing<Id, Last> {
-    /// The process is a member of that group.
-    Member(Survivor<Id, Last>),
-    /// The process is in another raft group of the same cluster, and that group has a leader.
-    Elsewhere,
-    /// Any other process, for example one that has just started.
-    Outside,
+/// A node's name, and its published peer address.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct Place {
+    /// The name.
+    pub name: String,
+    /// The address.
+    pub address: String,
 }
 
-/// The answer of another process to a member without a raft leader.
+/// The answer of a process of this generation, or of one without a cluster.
 #[derive(Clone, Debug)]
 pub struct Answer<Id, Last> {
-    /// The node name of the process.
-    pub name: String,
-    /// The raft group of the process.
-    pub standing: Standing<Id, Last>,
+    /// The name and the address that the process publishes.
+    pub place: Place,
+    /// Whether the process has answered at that address, and not only by another way.
+    pub is_at_place: bool,
+    /// `None` for a process without a cluster.
+    pub survivor: Option<Survivor<Id, Last>>,
 }
 
 /// The next step of a member without a raft leader.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// Wait. The group can still elect a leader, or another survivor founds the new group.
+    /// Wait. The group can still elect a leader, or another survivor founds the new generation.
     Stay,
-    /// Leave the group, because the cluster continues in another one.
-    Leave,
-    /// The majority is lost, but the voters of these nodes may still be alive. Wait until the nodes answer.
+    /// The majority is lost, but the processes of these nodes may still run. Wait until their addresses answer.
     Await(Vec<String>),
-    /// Found a new group from [`ClusterState::refounded`].
-    Found {
-        /// The other voters of the new group, as indices of their answers.
-        others: Vec<usize>,
-        /// Whether the newest state may lack decisions of the lost group.
-        is_in_doubt: bool,
-    },
+    /// Ask all survivors, and found a generation from [`ClusterState::refounded`](crate::state::ClusterState::refounded).
+    Found,
 }
 
 /// How many voters there should be, when `living` nodes can vote. `has_dead` is true when a current voter is dead.
@@ -109,78 +87,35 @@ pub fn voter_count(living: usize, has_dead: bool) -> usize {
     }
 }
 
-/// Decides the next step of the member `me`, which runs under the node name `name` and has no raft leader. `voters`
-/// comes from its own log. `answers` has one entry for each other process that it has reached.
+/// Decides the next step of the survivor `me`, which has no raft leader.
+///
+/// `voters` comes from its own log: two sets during a membership change, and none without a log. `nodes` has the places of its
+/// map, except its own address and the machines that are gone. `answers` has the other processes that it has reached.
 #[must_use]
 pub fn decide<Id: Ord + Copy, Last: Ord + Copy>(
-    name: &str,
     me: Survivor<Id, Last>,
-    voters: &Voters<Id>,
+    voters: &[BTreeSet<Id>],
+    nodes: &BTreeSet<Place>,
     answers: &[Answer<Id, Last>],
 ) -> Verdict {
-    if answers.iter().any(|answer| matches!(answer.standing, Standing::Elsewhere)) {
-        return Verdict::Leave;
-    }
-    let members: Vec<_> = answers.iter().filter_map(Answer::member).collect();
-    let lives = |id: &Id| *id == me.id || members.iter().any(|member| member.id == *id);
-    let has_quorum = voters.iter().all(|set| set.keys().filter(|id| lives(id)).count() > set.len() / 2);
-    if has_quorum || members.iter().any(|member| member.has_leader) {
+    let others: Vec<_> = answers.iter().filter_map(|answer| answer.survivor).collect();
+    let lives = |id: &&Id| **id == me.id || others.iter().any(|other| other.id == **id);
+    let has_quorum = !voters.is_empty() && voters.iter().all(|set| set.iter().filter(lives).count() > set.len() / 2);
+    if has_quorum || others.iter().any(|other| other.has_leader) {
         return Verdict::Stay;
     }
-    let missing: BTreeSet<&String> = voters.iter().flatten().filter(|(id, _)| !lives(id)).map(|(_, it)| it).collect();
-    // A voter is certainly dead when a newer process has the same node name. That process can be this one, or one that
-    // is already a learner of the group.
-    let heir = |voter: &String| answers.iter().position(|answer| answer.name == *voter);
-    let awaited: Vec<String> =
-        missing.iter().copied().filter(|it| *it != name && heir(it).is_none()).cloned().collect();
+    let accounts_for = |answer: &Answer<Id, Last>, node: &Place| {
+        // A deliberate bug that tests the simulation: a process with the node's name proves the node's end.
+        answer.is_at_place && answer.place.address == node.address
+            || Bug::NameProvesEnd.is_planted() && answer.place.name == node.name
+    };
+    let awaited = nodes.iter().filter(|node| !answers.iter().any(|answer| accounts_for(answer, node)));
+    let awaited: BTreeSet<String> = awaited.map(|node| node.name.clone()).collect();
     if !awaited.is_empty() {
-        return Verdict::Await(awaited);
+        return Verdict::Await(awaited.into_iter().collect());
     }
     // Among processes with equal logs, the smallest raft id founds.
-    if members.iter().any(|other| (other.last, me.id) > (me.last, other.id)) {
-        return Verdict::Stay;
-    }
-    let heirs: BTreeSet<usize> = missing.into_iter().filter_map(heir).collect();
-    let others = answers.iter().enumerate().filter(|(at, answer)| answer.member().is_some() || heirs.contains(at));
-    // This process has the newest log of all survivors. So if any survivor had every entry that the old raft group
-    // committed, this process has them all too.
-    let is_in_doubt = !me.knew_every_decision && !members.iter().any(|member| member.knew_every_decision);
-    Verdict::Found { others: others.map(|(at, _)| at).collect(), is_in_doubt }
-}
-
-impl<Id, Last> Answer<Id, Last> {
-    fn member(&self) -> Option<&Survivor<Id, Last>> {
-        match &self.standing {
-            Standing::Member(member) => Some(member),
-            Standing::Elsewhere | Standing::Outside => None,
-        }
-    }
-}
-
-impl ClusterState {
-    /// Whether this state is in doubt, although a survivor was in contact. `heard` is the founder's newest map.
-    ///
-    /// Gossip can have brought a decision that no log has. And a lost entry can have elected the first leaders, whose offsets
-    /// a second election would use again.
-    #[must_use]
-    pub fn may_be_outdated(&self, heard: &ClusterMap) -> bool {
-        heard.version() > self.map().version() || self.map().vbuckets().any(|(_, vbucket)| vbucket.epoch == Epoch(0))
-    }
-
-    /// The initial state of a raft group that replaces a lost one, and the index above which its entries must lie.
-    /// `is_in_doubt` means that `self` may lack decisions of the lost group. `heard` is the version of the founder's newest
-    /// map, which can come from a later group that is lost too.
-    #[must_use]
-    pub fn refounded(&self, is_in_doubt: bool, heard: MapVersion) -> (Self, LogIndex) {
-        let base = LogIndex(self.applied().0.max(heard.0) + REFOUNDING_GAP);
-        let mut state = self.clone();
-        // A founder that gets no entry of the new group may be its only survivor, and must skip its indices too.
-        state.skip_to(base);
-        if is_in_doubt {
-            state.doubt(base);
-        }
-        (state, base)
-    }
+    if others.iter().any(|other| (other.last, me.id) > (me.last, other.id)) { Verdict::Stay } else { Verdict::Found }
 }
 
 #[cfg(test)]

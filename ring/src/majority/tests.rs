@@ -1,87 +1,69 @@
 use super::*;
 
-/// The voters 1, 2, 3 and so on, of the nodes a, b, c and so on.
-fn voters(count: usize) -> [BTreeMap<u8, String>; 1] {
-    [(1..).zip("abcde".chars().map(String::from)).take(count).collect()]
+fn place(name: &str) -> Place {
+    Place { name: name.to_owned(), address: format!("{name}:7401") }
 }
 
 fn survivor(id: u8, last: u8) -> Survivor<u8, u8> {
-    Survivor { id, last, has_leader: false, knew_every_decision: false }
+    Survivor { id, last, has_leader: false }
 }
 
 fn member(name: &str, survivor: Survivor<u8, u8>) -> Answer<u8, u8> {
-    Answer { name: name.to_owned(), standing: Standing::Member(survivor) }
+    Answer { survivor: Some(survivor), ..restarted(name) }
 }
 
 fn restarted(name: &str) -> Answer<u8, u8> {
-    Answer { name: name.to_owned(), standing: Standing::Outside }
+    Answer { place: place(name), is_at_place: true, survivor: None }
 }
 
 fn awaits(names: &[&str]) -> Verdict {
     Verdict::Await(names.iter().map(ToString::to_string).collect())
 }
 
-#[test]
-fn founder_waits_for_every_voter() {
-    let decide = |answers: &[_]| decide("a", survivor(1, 9), &voters(3), answers);
-    assert_eq!(decide(&[]), awaits(&["b", "c"]));
-    assert_eq!(decide(&[restarted("b")]), awaits(&["c"]));
-    let all = [restarted("b"), restarted("stranger"), restarted("c")];
-    assert_eq!(decide(&all), Verdict::Found { others: vec![0, 2], is_in_doubt: true });
+/// The verdict of `me`, whose map also has the nodes b, c and d. Each number in `voters` stands for the voters up to that id.
+fn verdict(me: Survivor<u8, u8>, voters: &[u8], answers: &[Answer<u8, u8>]) -> Verdict {
+    let voters: Vec<_> = voters.iter().map(|count| (1..=*count).collect()).collect();
+    decide(me, &voters, &["b", "c", "d"].map(place).into(), answers)
 }
 
 #[test]
-fn any_newer_process_of_its_node_proves_a_voter_dead() {
-    // The learners 7 and 8 are the new processes of the nodes a and b.
-    let decide = |answers: &[_]| decide("a", survivor(7, 9), &voters(3), answers);
-    assert_eq!(decide(&[member("b", survivor(8, 9))]), awaits(&["c"]));
-    let all = [member("b", survivor(8, 9)), restarted("c")];
-    assert_eq!(decide(&all), Verdict::Found { others: vec![0, 1], is_in_doubt: true });
+fn founder_waits_for_every_node_also_without_a_vote() {
+    let verdict = |answers: &[_]| verdict(survivor(1, 9), &[3], answers);
+    assert_eq!(verdict(&[]), awaits(&["b", "c", "d"]));
+    assert_eq!(verdict(&["b", "c"].map(restarted)), awaits(&["d"]));
+    assert_eq!(verdict(&["b", "stranger", "c", "d"].map(restarted)), Verdict::Found);
+}
+
+#[test]
+fn only_the_address_of_a_node_proves_its_end() {
+    let with = |answer| verdict(survivor(1, 9), &[3], &[restarted("b"), restarted("c"), answer]);
+    let namesake = Place { name: "d".to_owned(), ..place("elsewhere") };
+    assert_eq!(with(Answer { place: namesake, ..restarted("d") }), awaits(&["d"]));
+    assert_eq!(with(Answer { is_at_place: false, ..restarted("d") }), awaits(&["d"]));
+    let stranger = Place { name: "stranger".to_owned(), ..place("d") };
+    assert_eq!(with(Answer { place: stranger, ..restarted("d") }), Verdict::Found);
 }
 
 #[test]
 fn group_that_can_elect_a_leader_is_not_replaced() {
-    let answers = [member("b", survivor(2, 0)), restarted("c")];
-    assert_eq!(decide("a", survivor(1, 9), &voters(3), &answers), Verdict::Stay);
-    let led = member("d", Survivor { has_leader: true, ..survivor(4, 0) });
-    assert_eq!(decide("a", survivor(1, 9), &voters(3), &[restarted("b"), restarted("c"), led]), Verdict::Stay);
+    let with = |answer| verdict(survivor(1, 9), &[3], &[restarted("b"), restarted("c"), answer]);
+    assert_eq!(with(member("d", survivor(2, 0))), Verdict::Stay);
+    assert_eq!(with(member("d", Survivor { has_leader: true, ..survivor(4, 0) })), Verdict::Stay);
 }
 
 #[test]
 fn change_of_the_voters_needs_both_majorities() {
-    let [old] = voters(3);
-    let [new] = voters(5);
-    let answers = [member("b", survivor(2, 0))];
-    assert_eq!(decide("a", survivor(1, 9), &[old, new], &answers), awaits(&["c", "d", "e"]));
+    assert_eq!(verdict(survivor(1, 9), &[3, 5], &[member("b", survivor(2, 0))]), awaits(&["c", "d"]));
 }
 
 #[test]
 fn only_the_newest_log_founds() {
-    let founds = |me: Survivor<u8, u8>, other| {
-        let answers = [member("other", other), restarted("c"), restarted("d"), restarted("e")];
-        decide("me", me, &voters(5), &answers) != Verdict::Stay
-    };
+    let founds = |me, other| verdict(me, &[5], &[member("b", other), restarted("c"), restarted("d")]) == Verdict::Found;
     assert!(founds(survivor(2, 9), survivor(1, 8)) && !founds(survivor(1, 8), survivor(2, 9)));
     assert!(founds(survivor(1, 9), survivor(2, 9)) && !founds(survivor(2, 9), survivor(1, 9)));
 }
 
 #[test]
-fn one_survivor_that_knew_every_decision_removes_the_doubt() {
-    let sure = member("b", Survivor { knew_every_decision: true, ..survivor(2, 8) });
-    let answers = [sure, restarted("c"), restarted("d"), restarted("e")];
-    let verdict = decide("a", survivor(1, 9), &voters(5), &answers);
-    assert_eq!(verdict, Verdict::Found { others: vec![0, 1, 2, 3], is_in_doubt: false });
-}
-
-#[test]
-fn member_leaves_a_group_that_was_replaced() {
-    let answers = [Answer { name: "b".to_owned(), standing: Standing::Elsewhere }];
-    assert_eq!(decide("a", survivor(1, 9), &voters(3), &answers), Verdict::Leave);
-}
-
-#[test]
-fn second_refounding_skips_the_indices_of_the_first_without_any_entry() {
-    let (seed, first) = ClusterState::new().refounded(false, MapVersion(0));
-    let (_, second) = seed.refounded(false, MapVersion(0));
-    assert_eq!(second.0, first.0 + REFOUNDING_GAP);
+fn survivor_without_a_log_founds_when_no_other_has_one() {
+    assert_eq!(verdict(survivor(7, 0), &[], &["b", "c", "d"].map(restarted)), Verdict::Found);
 }

@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::{ClusterMap, Node, VBucket};
+use crate::generation::Ancestry;
+use crate::level::Level;
 use crate::member::Copies;
 
 /// The entries of a map that changed after a version.
@@ -35,6 +37,12 @@ pub struct MapDiff {
     pub nodes: Vec<(NodeId, Node)>,
     /// The vbuckets that changed.
     pub vbuckets: Vec<(VBucketId, VBucket)>,
+    /// The map's generation. The caller checks that it is the receiver's, or continues it.
+    #[serde(skip)]
+    pub ancestry: Ancestry,
+    /// The cluster's level.
+    #[serde(skip)]
+    pub level: Level,
 }
 
 /// Why a difference was not merged. The map did not change.
@@ -71,6 +79,8 @@ impl ClusterMap {
             cluster: self.cluster,
             since,
             version: self.version,
+            ancestry: self.ancestry.clone(),
+            level: self.level,
             copies: self.copies,
             shards: self.shards,
             vbuckets_len: u16::try_from(self.vbuckets.len()).unwrap_or(u16::MAX),
@@ -103,6 +113,8 @@ impl ClusterMap {
         }
         self.cluster = diff.cluster;
         self.version = diff.version;
+        self.ancestry = diff.ancestry;
+        self.level = self.level.max(diff.level);
         self.copies = diff.copies;
         self.shards = diff.shards;
         self.nodes.retain(|id, _| diff.registered.binary_search(id).is_ok());

@@ -14,10 +14,12 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 
 use broky_proto::id::{
-    ClusterId, Epoch, Incarnation, IsrVersion, Lineage, MapVersion, NodeId, VBucketCount, VBucketId,
+    ClusterId, Epoch, Incarnation, IsrVersion, Lineage, MapVersion, NodeId, Offset, VBucketCount, VBucketId,
 };
 use serde::{Deserialize, Serialize};
 
+use crate::generation::Ancestry;
+use crate::level::Level;
 use crate::member::{Addresses, Copies, Member, Zone};
 use crate::placement::Placement;
 
@@ -33,6 +35,11 @@ pub struct ClusterMap {
     pub(crate) shards: Option<NonZeroU16>,
     /// The state of each vbucket, indexed by vbucket id. Empty until the cluster is founded.
     pub(crate) vbuckets: Vec<VBucket>,
+    /// Older nodes decode a map, so these two are stored and sent beside its bytes.
+    #[serde(skip)]
+    pub(crate) ancestry: Ancestry,
+    #[serde(skip)]
+    pub(crate) level: Level,
 }
 
 /// One registered node.
@@ -115,6 +122,24 @@ impl ClusterMap {
     #[must_use]
     pub fn version(&self) -> MapVersion {
         self.version
+    }
+
+    /// The generation that has decided this map, with its ancestors.
+    #[must_use]
+    pub fn ancestry(&self) -> &Ancestry {
+        &self.ancestry
+    }
+
+    /// The level that all present and future processes of the cluster have.
+    #[must_use]
+    pub fn level(&self) -> Level {
+        self.level
+    }
+
+    /// The offset of the first message of a lineage.
+    #[must_use]
+    pub fn first_offset(&self, lineage: Lineage) -> Offset {
+        self.ancestry.first_offset(self.cluster, lineage)
     }
 
     /// The configured number of replicas per vbucket, and the minimum size of the ISR. A cluster with too few nodes

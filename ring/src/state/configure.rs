@@ -1,4 +1,4 @@
-//! Founds the cluster, and changes its number of replicas and its `min_isr`.
+//! Founds the cluster, and changes its number of replicas, its `min_isr` and its level.
 //!
 //! New settings move no copy themselves. Placement computes new targets, and ordinary moves follow. A vbucket gets a
 //! higher `min_isr` as its new copies enter the ISR. But replicas that are out of sync count at once, so a proposer must
@@ -12,6 +12,7 @@ use thiserror::Error;
 
 use super::ClusterState;
 use crate::command::Effect;
+use crate::level::Level;
 use crate::lineage::first_lineage;
 use crate::map::{ClusterMap, VBucket};
 use crate::member::Copies;
@@ -57,6 +58,20 @@ impl ClusterState {
         self.map = ClusterMap { cluster, version, copies, vbuckets, shards: Some(shards), ..ClusterMap::default() };
         self.expect = expect;
         Ok(())
+    }
+
+    /// Tells a decoded state its level, which its bytes omit.
+    pub fn set_level(&mut self, level: Level) {
+        self.map.level = self.map.level.max(level);
+    }
+
+    pub(super) fn raise(&mut self, level: Level) -> Effect {
+        if level <= self.map.level {
+            return Effect::Unchanged;
+        }
+        self.map.level = level;
+        self.map.version = self.version();
+        Effect::Changed
     }
 
     pub(super) fn configure(&mut self, copies: Copies) -> Result<Effect, ConfigureRefusal> {

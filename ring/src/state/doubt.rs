@@ -9,7 +9,7 @@ use crate::member::LogIndex;
 /// After a loss of raft entries, each vbucket skips this many lineage numbers, and with them their ranges of offsets.
 /// The lost entries may have reserved some of these offsets, and no offset may be used twice. The margin is ample: a
 /// vbucket uses one number per 2^40 messages, and one per loss of all its copies.
-const UNKNOWN_LINEAGES: u64 = 64;
+pub(super) const UNKNOWN_LINEAGES: u64 = 64;
 
 impl ClusterState {
     /// Repairs this state when later raft entries may have been committed and then lost. `index` must be above all

@@ -57,6 +57,7 @@ impl ClusterState {
         let forward = all([
             (self.applied >= earlier.applied, "applied entries do not go back"),
             (self.map.version >= earlier.map.version, "map versions do not go back"),
+            (self.map.level >= earlier.map.level, "the level only rises"),
             (self.last_node >= earlier.last_node, "node ids are not given away twice"),
             (!earlier.is_founded() || self.map.cluster == earlier.map.cluster, "a cluster keeps its name"),
         ]);

@@ -14,8 +14,8 @@
 //! runs it, and the command carries the result.
 //!
 //! One file per concern: `configure`, `register`, `liveness`, `membership`, `isr`, `lead`, `reassign`, `moves`.
-//! `election` elects leaders, `proposals` plans moves, `prepare` precedes a loss, `release` follows one, `doubt` handles
-//! lost raft entries, and `invariants` checks the state.
+//! `election` elects leaders, `proposals` plans moves, `prepare` precedes a loss, `release` follows one, `refound` and
+//! `doubt` handle lost raft entries, and `invariants` checks the state.
 
 mod configure;
 mod doubt;
@@ -29,6 +29,7 @@ mod moves;
 mod prepare;
 mod proposals;
 mod reassign;
+mod refound;
 mod register;
 mod release;
 
@@ -50,6 +51,7 @@ pub use membership::NodeRefusal;
 pub use moves::MoveRefusal;
 pub use proposals::MoveLimits;
 pub use reassign::ReassignRefusal;
+pub use refound::Bequest;
 pub use register::{NAME_BYTES_MAX, NODES_MAX, RegisterRefusal, Registration};
 
 use election::Tally;
@@ -98,7 +100,7 @@ impl ClusterState {
     }
 
     /// Treats all entries up to `index` as applied.
-    pub(crate) fn skip_to(&mut self, index: LogIndex) {
+    fn skip_to(&mut self, index: LogIndex) {
         self.applied = self.applied.max(index);
     }
 
@@ -154,6 +156,7 @@ impl ClusterState {
                 Outcome::Move(self.each(steps, |state, tally, step| state.take_step(tally, step)))
             }
             Command::Configure { copies } => Outcome::Configure(self.configure(copies)),
+            Command::Raise { level } => Outcome::Configure(Ok(self.raise(level))),
         }
     }
 

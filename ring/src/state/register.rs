@@ -28,7 +28,7 @@ pub const NAME_BYTES_MAX: usize = 255;
 
 /// How many boot ids the cluster remembers per node. A delayed registration with an older, forgotten boot id looks like
 /// a new process. It then replaces the node's living process, and the node has to copy its data again.
-const BOOTS_MAX: usize = 8;
+pub(super) const BOOTS_MAX: usize = 8;
 
 /// The identity that a registered process keeps until it ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -9,7 +9,6 @@ use broky_replication::{Attachment, EpochHistory, LogSummary, Replica};
 
 use super::{FRAME_OVERHEAD, Leader, held, send_notice};
 use crate::outbox::{Outbox, SessionId};
-use crate::recovery::base_of;
 
 impl Leader<'_> {
     /// Compares a follower's logs with the leader's, and sends the offsets at which the follower continues.
@@ -71,7 +70,7 @@ impl Leader<'_> {
         if self.cluster.assignment(vbucket).is_first_lineage {
             return Some(replica.attachment(log));
         }
-        let base = base_of(self.config.cluster, replica.log().lineage());
+        let base = self.cluster.base_of(replica.log().lineage());
         let is_counted = replica.leader().is_some_and(|leader| leader.counts_on(member));
         let Some(copy) = &summary.copy else {
             // A node of version 0.4.0 knows no holes. It gets the values, and the log of this lineage.

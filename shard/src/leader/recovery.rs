@@ -14,7 +14,6 @@ use broky_ring::command::{BATCH_MAX, IsrChange};
 use super::Leader;
 use super::isr::change;
 use crate::outbox::Outbox;
-use crate::recovery::base_of;
 
 /// The longest pause between two releases of the same copy. A release can get lost, and a restarted raft leader forgets it.
 const RELEASE_PAUSE_MAX: Duration = Duration::from_secs(30);
@@ -109,7 +108,7 @@ impl Leader<'_> {
     fn is_recovered(&self, vbucket: VBucketId) -> bool {
         let Some(replica) = self.replica(vbucket).filter(|_| !self.cluster.is_closed(vbucket)) else { return false };
         let assignment = self.cluster.assignment(vbucket);
-        let has_begun = replica.log().high_watermark() > base_of(self.config.cluster, assignment.lineage);
+        let has_begun = replica.log().high_watermark() > self.cluster.base_of(assignment.lineage);
         let has_copy = |member: &Member| {
             Some(*member) == assignment.leader
                 || self.leading.sessions.values().any(|it| it.member == *member && it.is_synced(vbucket))
@@ -120,7 +119,7 @@ impl Leader<'_> {
     /// Whether the vbucket has a message or a value from before its lineage.
     pub(crate) fn has_older_content(&self, vbucket: VBucketId) -> bool {
         let Some(replica) = self.replica(vbucket) else { return false };
-        let base = base_of(self.config.cluster, replica.log().lineage());
+        let base = self.cluster.base_of(replica.log().lineage());
         let first_value = self.retained.from(vbucket, Offset::ZERO).next();
         replica.log().start() < base || first_value.is_some_and(|(offset, _)| offset < base)
     }
@@ -130,7 +129,7 @@ impl Leader<'_> {
     /// One follower always goes ahead. The wait ends with the first commit, because a follower may never catch up under load.
     pub(super) fn needs_spare(&self, member: Member, vbucket: VBucketId) -> bool {
         let Some(replica) = self.replica(vbucket).filter(|_| self.cluster.is_carrying(vbucket)) else { return false };
-        let has_begun = replica.log().high_watermark() > base_of(self.config.cluster, replica.log().lineage());
+        let has_begun = replica.log().high_watermark() > self.cluster.base_of(replica.log().lineage());
         let mut others = self.leading.sessions.values().filter(|it| it.member != member);
         let isr = &self.cluster.assignment(vbucket).isr;
         let is_copied = others.clone().any(|it| it.stage(vbucket).is_live() && isr.contains(&it.member));

@@ -4,7 +4,6 @@
 use broky_delivery::{Block, Kind};
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::v1::GapReason;
-use broky_ring::lineage::first_offset;
 
 use crate::commit::block::{Part, PartBuilder, part_of, stored_of};
 use crate::outbox::Outbox;
@@ -40,7 +39,7 @@ impl Shard {
         let Some(log) = self.replica(vbucket).map(|replica| replica.log().clone()) else { return };
         let view = self.delivery.feed().view(vbucket);
         let seen = view.seen().end();
-        let base = first_offset(self.config.cluster, log.lineage());
+        let base = self.cluster.first_offset(log.lineage());
         let (start, end) = (view.log().start(), view.log().end());
         if seen < base.min(start) {
             self.lose_until(vbucket, base.min(start), GapReason::Lost, out);

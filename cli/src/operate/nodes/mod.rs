@@ -6,6 +6,7 @@
 
 mod drain;
 mod forget;
+mod generations;
 
 use std::time::{Duration, Instant};
 
@@ -18,6 +19,7 @@ use broky_shell::signals::Signals;
 
 pub(crate) use self::drain::drain;
 pub(crate) use self::forget::forget;
+pub(crate) use self::generations::{gone, resolve};
 use super::admin::{Answer, encode, is_unavailable, post, probe, show_status};
 use super::status::NO_STATUS;
 

@@ -30,7 +30,6 @@ impl World {
         self.record_spawn(at);
         if self.network.powerless.remove(&Place::Node(at)) {
             self.catch_up(|from, to| [from, to].contains(&Place::Node(at)));
-            self.break_raft_links(at);
         }
         self.node_timer(at, Duration::ZERO, NodeTimer::Register);
     }
@@ -48,7 +47,6 @@ impl World {
         self.record_exit(at);
         self.hang_up(Place::Node(at));
         self.raft.end_process(at, self.options.has_folders());
-        self.break_raft_links(at);
         if let Some(member) = member {
             self.note_death(at, member);
         }
@@ -130,7 +128,7 @@ impl World {
             }
             (NodeTimer::Beat, Some(process)) => {
                 // If the node's cluster map is old, the raft leader answers with the changes.
-                let beat = Message::Beat(process.member, process.map.version(), now);
+                let beat = Message::Beat(process.member, process.map.version());
                 self.send_control(at, beat);
                 self.node_timer(at, BEAT, timer);
                 self.keep_ready(at);
@@ -143,7 +141,6 @@ impl World {
                 self.node_timer(at, TICK, timer);
             }
             (NodeTimer::Round, Some(_)) => self.send_rounds(at),
-            (NodeTimer::Probe, _) => self.probe_voters(at),
             (NodeTimer::Register, Some(_)) | (NodeTimer::Beat | NodeTimer::Gossip | NodeTimer::Round, None) => {}
         }
     }
@@ -226,10 +223,10 @@ impl World {
                     self.schedule.after(wait, Event::Registered(at, life, member));
                 }
             }
-            Message::Beat(member, version, sent) => {
+            Message::Beat(member, version) => {
                 self.metadata.hear(member, version, now);
                 if self.nodes[at].member() == Some(member) && self.metadata.map().is_current(member) {
-                    self.answer_beat(at, sent);
+                    self.answer_beat(at);
                 }
                 if self.metadata.map().version() > version {
                     self.inform(at, version);

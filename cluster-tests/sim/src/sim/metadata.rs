@@ -13,10 +13,12 @@ use std::time::Duration;
 use broky_proto::id::{ClusterId, Epoch, Lineage, MapVersion, Member, NodeId, VBucketCount, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_ring::command::{Command, Outcome};
-use broky_ring::majority::contact::SILENCE;
+use broky_ring::generation::GenerationId;
+use broky_ring::level::Level;
+use broky_ring::majority::SILENCE;
 use broky_ring::map::{ClusterMap, Liveness};
 use broky_ring::member::{Addresses, BootId, Copies, LogIndex, Zone};
-use broky_ring::state::{ClusterState, MoveLimits};
+use broky_ring::state::{Bequest, ClusterState, MoveLimits};
 
 use super::options::Options;
 use super::record::metas;
@@ -24,6 +26,8 @@ use crate::history::Meta;
 
 /// The id of the only cluster in a run.
 pub(super) const CLUSTER: ClusterId = ClusterId([5; 16]);
+/// The wall clock at the start of a run, for the numbers of a new generation.
+const START: Duration = Duration::from_secs(1_800_000_000);
 /// The interval between two heartbeats of a node.
 pub(super) const BEAT: Duration = Duration::from_millis(250);
 /// The interval at which the control plane looks for silent processes, and moves copies and leaders between nodes.
@@ -84,6 +88,7 @@ impl Metadata {
         let shards = NonZeroU16::new(u16::try_from(options.shards).unwrap()).unwrap();
         let (cluster, shards, expect) = (CLUSTER, shards, u16::try_from(options.nodes).unwrap_or(1));
         metadata.apply(Command::Found { cluster, vbuckets, shards, copies, expect });
+        metadata.state.set_level(Level::CURRENT);
         metadata
     }
 
@@ -96,20 +101,30 @@ impl Metadata {
     }
 
     /// Continues in a new raft group, from a state that may be older than the newest one.
-    pub(super) fn refound(&mut self, from: &ClusterState, is_in_doubt: bool, heard: MapVersion, now: Timestamp) {
-        (self.state, self.base) = from.refounded(is_in_doubt, heard);
+    pub(super) fn refound(
+        &mut self,
+        from: &ClusterState,
+        heard: &ClusterMap,
+        survivors: &[(Member, BootId)],
+        now: Timestamp,
+    ) {
+        let id = GenerationId(self.next_boot().0);
+        let unix_time = START + now.since(Timestamp::default());
+        self.state =
+            from.refounded(&Bequest { map: heard, survivors, consents: &[], level: Level::CURRENT, id, unix_time });
+        self.base = self.state.applied();
         if let Err(violation) = self.state.check_invariants() {
             self.broken.get_or_insert_with(|| format!("{violation:?}"));
         }
         if let Some(changes) = &mut self.changes {
-            changes.extend(metas(from.map(), self.state.map()));
+            changes.extend(metas(heard, self.state.map()));
         }
         self.leaderless_until = now;
-        let members = from.map().nodes().map(|(id, node)| Member { node: id, incarnation: node.incarnation });
+        let members = heard.nodes().map(|(id, node)| Member { node: id, incarnation: node.incarnation });
         self.heard = members.map(|member| (member, Heard { last: now, beats: 0, version: MapVersion(0) })).collect();
     }
 
-    /// Whether the newest map comes from a re-founding in doubt. Its lineages can end while their holders live.
+    /// Whether the newest map comes from a re-founding. Its lineages can end while their holders live.
     pub(super) fn is_in_doubt(&self) -> bool {
         self.map().version().0 == self.base.0
     }

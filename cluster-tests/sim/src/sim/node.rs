@@ -24,8 +24,6 @@ pub(super) enum NodeTimer {
     Beat,
     Gossip,
     Round,
-    /// A connection to another member of the raft group has broken.
-    Probe,
 }
 
 pub(super) struct Node {

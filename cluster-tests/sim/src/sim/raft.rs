@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broky_proto::time::Timestamp;
-use broky_ring::majority::contact::{Contacts, Losses};
 use broky_ring::majority::voter_count;
 use broky_ring::map::Liveness;
 use broky_ring::state::ClusterState;
@@ -45,8 +44,6 @@ pub(super) struct Log {
 pub(super) struct Seat {
     pub(super) id: RaftId,
     pub(super) log: Arc<Log>,
-    pub(super) contacts: Contacts,
-    pub(super) losses: Losses,
     /// Since when the process has had no raft leader, by its own clock.
     pub(super) leaderless_since: Option<Timestamp>,
 }
@@ -72,7 +69,7 @@ enum Fitness {
 
 impl Seat {
     fn new(id: RaftId, log: Arc<Log>) -> Self {
-        Self { id, log, contacts: Contacts::default(), losses: Losses::default(), leaderless_since: None }
+        Self { id, log, leaderless_since: None }
     }
 }
 
@@ -149,13 +146,12 @@ impl World {
         self.raft.registered.insert(at, self.raft.seats[&at].id);
     }
 
-    /// Answers the heartbeat that a registered process has sent at `sent`, by its own clock.
-    pub(super) fn answer_beat(&mut self, at: usize, sent: Timestamp) {
+    /// Answers the heartbeat of a registered process.
+    pub(super) fn answer_beat(&mut self, at: usize) {
         if self.options.voters == 0 || !self.network.passes(Place::Control, Place::Node(at)) {
             return;
         }
         self.admit(at);
-        self.raft.seats.get_mut(&at).unwrap().contacts.note(sent, self.metadata.map().version());
         let wait = self.network.delay(Place::Control, Place::Node(at));
         self.send_log(at, wait);
     }

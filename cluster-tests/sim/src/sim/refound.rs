@@ -1,53 +1,24 @@
 //! Runs the real decisions about a lost majority ([`broky_ring::majority`]) in each simulated process.
 //!
-//! The new group begins with the state in its founder's log, so the decisions that only dead nodes knew are lost.
+//! The new generation begins with its founder's state and the newest map of the survivors, so the decisions that only dead nodes
+//! knew are lost. A founding is one step here, and a node's name is its address. `cluster-tests/control-sim` runs the real steps.
 //!
 //! When no member of any group is left, real nodes found a cluster with another id. The simulator keeps the id, and
-//! begins a new lineage in every vbucket instead. Both ways, all messages are lost, and readers get a notice.
+//! begins a new generation instead. Both ways, all messages are lost, and readers get a notice.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
-use broky_proto::id::{MapVersion, Member};
-use broky_proto::time::Timestamp;
-use broky_ring::majority::{self, Answer, PATIENCE, Standing, Survivor, Verdict};
+use broky_proto::id::Member;
+use broky_ring::majority::{self, Answer, PATIENCE, Place as NodePlace, Survivor, Verdict};
 use broky_ring::map::ClusterMap;
+use broky_ring::member::BootId;
 use broky_ring::state::ClusterState;
 
 use super::network::Place;
-use super::node::NodeTimer;
 use super::raft::{RaftId, Seat};
 use super::world::World;
 
 impl World {
-    /// Lets the other members notice that their connections to a node have broken. Each then probes the voters.
-    pub(super) fn break_raft_links(&mut self, at: usize) {
-        let others: Vec<usize> = self.raft.seats.keys().copied().filter(|other| *other != at).collect();
-        for other in others {
-            if self.network.passes(Place::Node(at), Place::Node(other)) {
-                let wait = self.network.delay(Place::Node(at), Place::Node(other)) * 3;
-                self.node_timer(other, wait, NodeTimer::Probe);
-            }
-        }
-    }
-
-    /// Records the voters whose port refuses connections, or belongs to another process.
-    pub(super) fn probe_voters(&mut self, at: usize) {
-        let now = self.nodes[at].clock.shows(self.now());
-        let Some(seat) = self.raft.seats.get(&at) else { return };
-        let map = self.newest_map(seat).clone();
-        let contact = last_contact(seat);
-        let gone = |id: &RaftId| {
-            let there = &self.nodes[id.node];
-            let (node, known) = map.nodes().find(|(_, node)| node.name == there.name)?;
-            let member = Member { node, incarnation: known.incarnation };
-            let answers = !there.is_paused && self.network.connects(Place::Node(at), Place::Node(id.node));
-            (id.node != at && answers && there.member() != Some(member)).then_some(member)
-        };
-        let dead: Vec<Member> = seat.log.voters.iter().filter_map(gone).collect();
-        let losses = &mut self.raft.seats.get_mut(&at).unwrap().losses;
-        dead.into_iter().for_each(|member| losses.note(now, member, contact, &map));
-    }
-
     /// The periodic step of a process. Without a raft leader, it asks the other processes, and may found a new group.
     pub(super) fn keep_ready(&mut self, at: usize) {
         let now = self.nodes[at].clock.shows(self.now());
@@ -59,18 +30,34 @@ impl World {
         }
         let seat = &self.raft.seats[&at];
         let met = self.met_by(at);
-        let answers: Vec<_> = met.iter().map(|other| self.answer(*other, seat.log.group)).collect();
-        match majority::decide(&self.nodes[at].name, self.survivor(seat), &self.named_voters(seat), &answers) {
-            // A process that leaves its group joins the newest one with its next heartbeat.
-            Verdict::Stay | Verdict::Await(_) | Verdict::Leave => {}
-            Verdict::Found { others, is_in_doubt } => {
-                let founders: Vec<usize> = others.into_iter().map(|answer| met[answer]).chain([at]).collect();
-                self.refound(at, &founders, is_in_doubt);
-            }
+        let is_in = |other: &usize, group| self.raft.seats.get(other).is_some_and(|it| it.log.group == group);
+        // A process of an earlier group joins the newest one with its next heartbeat.
+        if seat.log.group < self.raft.log.group && met.iter().any(|other| is_in(other, self.raft.log.group)) {
+            return;
+        }
+        let answer = |other: &usize| Answer {
+            place: self.place(*other),
+            is_at_place: true,
+            survivor: is_in(other, seat.log.group).then(|| self.survivor(&self.raft.seats[other])),
+        };
+        let answers: Vec<_> = met.iter().map(answer).collect();
+        let is_known = |other: &usize| {
+            let name = &self.nodes[*other].name;
+            seat.log.voters.iter().any(|id| id.node == *other)
+                || self.newest_map(seat).nodes().any(|(_, it)| it.name == *name)
+        };
+        let nodes: BTreeSet<NodePlace> =
+            (0..self.nodes.len()).filter(|other| *other != at && is_known(other)).map(|it| self.place(it)).collect();
+        if majority::decide(self.survivor(seat), std::slice::from_ref(&seat.log.voters), &nodes, &answers)
+            == Verdict::Found
+        {
+            let founders: Vec<usize> =
+                met.into_iter().filter(|other| self.raft.seats.contains_key(other)).chain([at]).collect();
+            self.refound(at, &founders);
         }
     }
 
-    fn refound(&mut self, at: usize, founders: &[usize], is_in_doubt: bool) {
+    fn refound(&mut self, at: usize, founders: &[usize]) {
         let voters = &self.raft.log.voters;
         let stays =
             |id: &&RaftId| !founders.contains(&id.node) && self.raft.seat(id.node).is_some_and(|it| it.id == **id);
@@ -78,16 +65,16 @@ impl World {
             return self.fail("one control plane", format!("{founders:?} found a group, and {voters:?} can decide"));
         }
         let state = self.raft.seats[&at].log.state.clone();
-        let heard = self.newest_map(&self.raft.seats[&at]);
-        let (is_in_doubt, heard) = (is_in_doubt || state.may_be_outdated(heard), heard.version());
+        let maps = founders.iter().map(|founder| self.newest_map(&self.raft.seats[founder]));
+        let heard = maps.max_by_key(|map| map.version()).unwrap().clone();
         let coverage = &mut self.checks.coverage;
         coverage.refoundings += 1;
-        coverage.doubts += u64::from(is_in_doubt);
-        coverage.rollbacks += u64::from(state.map().version() < self.metadata.map().version());
-        self.say(|| {
-            format!("node {at} re-founds from {} with {founders:?}; doubt: {is_in_doubt}", state.map().version())
-        });
-        self.found(&state, founders, is_in_doubt, heard);
+        coverage.rollbacks += u64::from(heard.version() < self.metadata.map().version());
+        self.say(|| format!("node {at} re-founds from {} with {founders:?}", heard.version()));
+        let identity = |founder: &usize| Some((self.nodes[*founder].member()?, self.nodes[*founder].boot));
+        let survivors: Vec<(Member, BootId)> = founders.iter().filter_map(identity).collect();
+        self.metadata.refound(&state, &heard, &survivors, self.now());
+        self.found(founders);
     }
 
     /// Founds a cluster when no group has a member, and the expected number of processes have met.
@@ -100,13 +87,16 @@ impl World {
             let is_again = self.raft.log.group > 0;
             self.checks.coverage.new_clusters += u64::from(is_again);
             self.say(|| format!("{founders:?} found a cluster"));
-            self.found(&self.metadata.state().clone(), &founders, is_again, MapVersion(0));
+            if is_again {
+                let state: ClusterState = self.metadata.state().clone();
+                self.metadata.refound(&state, state.map(), &[], self.now());
+            }
+            self.found(&founders);
         }
     }
 
-    fn found(&mut self, state: &ClusterState, founders: &[usize], is_in_doubt: bool, heard: MapVersion) {
-        let now = self.now();
-        self.metadata.refound(state, is_in_doubt, heard, now);
+    fn found(&mut self, founders: &[usize]) {
+        self.metadata.lose_leader(self.now());
         self.raft.found(self.metadata.state().clone(), founders);
         self.note_decisions();
     }
@@ -121,33 +111,17 @@ impl World {
         (0..self.nodes.len()).filter(answers).collect()
     }
 
-    fn answer(&self, at: usize, group: u64) -> Answer<RaftId, u64> {
-        let standing = match self.raft.seats.get(&at) {
-            Some(seat) if seat.log.group == group => Standing::Member(self.survivor(seat)),
-            Some(_) if self.has_raft_leader(at) => Standing::Elsewhere,
-            Some(_) | None => Standing::Outside,
-        };
-        Answer { name: self.nodes[at].name.clone(), standing }
+    fn place(&self, at: usize) -> NodePlace {
+        NodePlace { name: self.nodes[at].name.clone(), address: self.nodes[at].name.clone() }
     }
 
     fn survivor(&self, seat: &Seat) -> Survivor<RaftId, u64> {
-        let voters = self.named_voters(seat);
-        let map = self.newest_map(seat);
-        Survivor {
-            id: seat.id,
-            last: seat.log.last,
-            has_leader: self.has_raft_leader(seat.id.node),
-            knew_every_decision: seat.losses.knew_every_decision(&seat.id, &voters, last_contact(seat), map),
-        }
+        Survivor { id: seat.id, last: seat.log.last, has_leader: self.has_raft_leader(seat.id.node) }
     }
 
     fn has_raft_leader(&self, at: usize) -> bool {
         let is_member = self.raft.seat(at).is_some_and(|seat| self.takes_entries(seat.id));
         is_member && self.has_quorum() && !self.metadata.is_leaderless(self.now())
-    }
-
-    fn named_voters(&self, seat: &Seat) -> [BTreeMap<RaftId, String>; 1] {
-        [seat.log.voters.iter().map(|id| (*id, self.nodes[id.node].name.clone())).collect()]
     }
 
     /// The newest map of a member. Gossip can be ahead of the log.
@@ -156,8 +130,4 @@ impl World {
         let heard = self.nodes[seat.id.node].process.as_ref().map(|process| &process.map);
         heard.filter(|map| map.version() > logged.version()).unwrap_or(logged)
     }
-}
-
-fn last_contact(seat: &Seat) -> Option<Timestamp> {
-    seat.contacts.latest(MapVersion(seat.log.state.applied().0))
 }

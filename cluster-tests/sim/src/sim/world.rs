@@ -90,7 +90,7 @@ pub(super) enum Event {
 pub(super) enum Message {
     Register(BootId),
     /// A heartbeat, with its time by the sender's clock.
-    Beat(Member, broky_proto::id::MapVersion, Timestamp),
+    Beat(Member, broky_proto::id::MapVersion),
     Propose(Command),
     Unreachable(Member),
 }

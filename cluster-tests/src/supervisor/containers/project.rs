@@ -127,6 +127,7 @@ fn environment(
         ("BROKY_TARGET", Path::new("prebuilt")),
         ("BROKY_BINARY", binary),
         ("BROKY_MEMORY", Path::new(memory)),
+        ("BROKY_SAVE_ON_STOP", Path::new("false")),
     ];
     let mut all: Vec<_> = fixed.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
     all.push(("BROKY_WORKERS".to_owned(), workers.to_string().into()));

@@ -72,10 +72,7 @@ async fn exchange(
         }
         return Err(io::ErrorKind::TimedOut.into());
     };
-    // Record when the leader certainly still had a quorum: at the start of the previous round of pulses, which all
-    // followers answered. The pulse's byte is the duration of that round in milliseconds. This process answered during
-    // that round, at `answered`. So if the byte is 3, the round started at most 3 ms before `answered`.
-    group.note_answer(answered, u64::from(pulse?), offer.map);
+    pulse?;
     group.note_led();
     Ok(Instant::now())
 }

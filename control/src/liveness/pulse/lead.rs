@@ -85,7 +85,7 @@ async fn pulse(shared: &Arc<Shared>, group: &RaftGroup, offer: Offer) -> io::Res
     let quiet = shared.quiet.begin(&group.raft).ok_or(io::ErrorKind::ResourceBusy)?;
     while !shared.node.has_ended() {
         // The pulse's byte says how long the leader waited for all answers in the previous round, in milliseconds and
-        // rounded up.
+        // rounded up. Followers of 0.5.0 and older rely on it.
         let millis = u8::try_from(sent.elapsed().as_millis() + 1).map_err(|_| io::ErrorKind::TimedOut)?;
         group.note_followed_by_all(sent);
         quiet.note_pulse(sent);
@@ -102,7 +102,7 @@ async fn connect(shared: &Shared) -> io::Result<Vec<Follower>> {
     for (id, node) in shared.node.map().nodes() {
         let (member, address) = (Member { node: id, incarnation: node.incarnation }, node.addresses.peer.clone());
         if shared.node.me() != Some(member) {
-            let hello = Hello { purpose: Purpose::Pulse, ..shared.hello(Some(member)) };
+            let hello = Hello { purpose: Purpose::Pulse, from: shared.node.me(), ..shared.hello(Some(member)) };
             let stream = timeout(timing::DIAL, shared.dialler.greet(&address, &hello)).await?;
             followers.push(Follower { member, address, stream: stream.map_err(io::Error::other)? });
         }

@@ -12,8 +12,7 @@
 //! the last pulse.
 //!
 //! The leader sends a pulse only when all nodes have answered the previous one. So a pulse proves to a follower that
-//! its previous answer reached a leader with a quorum. After the loss of a majority, [`crate::forming::contact`] uses that proof
-//! to decide whether the follower's state is up to date.
+//! its previous answer reached a leader with a quorum.
 //!
 //! Source: the quiescence of raft groups in CockroachDB and TiKV.
 

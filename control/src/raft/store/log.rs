@@ -12,7 +12,7 @@ use redb::{Durability, ReadableTable as _};
 
 use super::machine::has_snapshot_of;
 use super::{LOG, META, Store, StoreError, seal};
-use crate::raft::types::{LogId, StorageError, StorageIoError, TypeConfig, Vote};
+use crate::raft::types::{LogId, RaftId, StorageError, StorageIoError, TypeConfig, Vote};
 
 const VOTE: &str = "vote";
 const COMMITTED: &str = "committed";
@@ -53,8 +53,22 @@ impl LogStore {
     }
 
     /// The entries after `applied`, committed or not.
+    #[cfg(test)]
     pub(crate) fn behind(&self, applied: Option<LogId>) -> Result<Vec<Entry<TypeConfig>>, StoreError> {
         self.store.entries(applied.map_or(0, |id| id.index + 1).., usize::MAX)
+    }
+
+    /// Takes back the leadership in the stored vote of the member `me`. openraft would resume it without an election. But the
+    /// directory may be an old copy, and the member would then write other entries under the ids of its lost ones.
+    pub(crate) fn give_up_lead(&self, me: RaftId) -> Result<(), StoreError> {
+        let vote = self.store.meta::<Vote>(VOTE)?;
+        let Some(vote) = vote.filter(|vote| vote.is_committed() && vote.leader_id.voted_for() == Some(me)) else {
+            return Ok(());
+        };
+        // No sync, because a full disk must not delay the start. The next start repeats this step.
+        let vote = seal(&Vote::new(vote.leader_id.term, me));
+        self.store
+            .commit(Durability::None, |write| Ok(write.open_table(META)?.insert(VOTE, vote.as_slice()).map(drop)?))
     }
 
     /// Reads the whole log once, to find damage. `snapshot` is the id of the last entry that the stored snapshot

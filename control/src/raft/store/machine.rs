@@ -8,6 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use broky_proto::id::MapVersion;
 use broky_ring::command::Command;
+use broky_ring::generation::Ancestry;
+use broky_ring::level::Level;
 use broky_ring::map::ClusterMap;
 use openraft::storage::RaftStateMachine;
 use openraft::{Entry, EntryPayload, LogIdOptionExt as _, RaftSnapshotBuilder};
@@ -27,8 +29,16 @@ const SNAPSHOT: &str = "snapshot";
 #[derive(Clone, Serialize, Deserialize)]
 struct Stored {
     meta: SnapshotMeta,
-    /// The encoded [`Machine`], with its checksum.
+    /// The encoded [`Machine`] and its feature level, with their checksum.
     data: Vec<u8>,
+}
+
+/// Decodes the data of a snapshot. Older releases write no level after the state, and do not read it.
+fn decode(data: &[u8], ancestry: &Ancestry) -> Result<Machine, StoreError> {
+    let (mut machine, level): (Machine, Level) =
+        unseal(SNAPSHOT, data).or_else(|_| unseal(SNAPSHOT, data).map(|machine| (machine, Level::default())))?;
+    machine.complete(ancestry, level);
+    Ok(machine)
 }
 
 /// Whether the stored snapshot contains this entry.
@@ -100,6 +110,7 @@ impl Replicated {
 pub(crate) struct MachineStore {
     store: Store,
     replicated: Arc<Replicated>,
+    ancestry: Ancestry,
     audit: Option<Audit>,
 }
 
@@ -107,16 +118,17 @@ impl MachineStore {
     /// Loads the state from the stored snapshot. With `audit`, writes that state and all later changes to the audit
     /// file.
     pub(crate) fn load(store: Store, audit: Option<Audit>) -> Result<Self, StoreError> {
+        let ancestry = store.ancestry()?;
         let inner = match store.meta::<Stored>(SNAPSHOT)? {
             Some(stored) => Inner {
-                machine: unseal(SNAPSHOT, &stored.data)?,
+                machine: decode(&stored.data, &ancestry)?,
                 applied: stored.meta.last_log_id,
                 membership: stored.meta.last_membership,
             },
             None => Inner::default(),
         };
         audit.iter().for_each(|audit| audit.map(inner.machine.state().map(), MapVersion(0)));
-        Ok(Self { store, replicated: Arc::new(Replicated::new(inner)), audit })
+        Ok(Self { store, replicated: Arc::new(Replicated::new(inner)), ancestry, audit })
     }
 
     pub(crate) fn replicated(&self) -> Arc<Replicated> {
@@ -129,6 +141,9 @@ impl MachineStore {
             Request::Seed(_) | Request::Command(_) | Request::Register { .. } => None,
         });
         let answer = inner.machine.apply(at.index, request);
+        if answer == Answer::Seeded {
+            inner.machine.complete(&self.ancestry, Level::default());
+        }
         if let (Some((audit, changes)), Answer::Outcome(outcome)) = (audited, &answer) {
             audit.isr_changes(changes, outcome);
         }
@@ -205,7 +220,7 @@ impl RaftStateMachine<TypeConfig> for MachineStore {
             StorageIoError::write_snapshot(Some(meta.signature()), error).into()
         };
         let data = snapshot.into_inner();
-        let machine: Machine = unseal(SNAPSHOT, &data).map_err(|error| failed(&error))?;
+        let machine = decode(&data, &self.ancestry).map_err(|error| failed(&error))?;
         self.keep(&Stored { meta: meta.clone(), data }).await.map_err(|error| failed(&error))?;
         let mut inner = self.replicated.lock();
         let before = inner.map_version();
@@ -237,7 +252,7 @@ impl MachineStore {
         let Inner { machine, applied, membership } = self.replicated.lock().clone();
         let snapshot_id = applied.map_or_else(|| "0".to_owned(), |id| format!("{}-{}", id.leader_id, id.index));
         let meta = SnapshotMeta { last_log_id: applied, last_membership: membership, snapshot_id };
-        Stored { meta, data: seal(&machine) }
+        Stored { meta, data: seal(&(&machine, machine.state().map().level())) }
     }
 
     /// Stores a snapshot, unless a newer one is stored. While openraft builds a snapshot in the background, a newer one

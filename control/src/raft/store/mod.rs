@@ -26,7 +26,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use broky_proto::id::ClusterId;
-
+use broky_ring::generation::Ancestry;
 use redb::{Builder, Database, Durability, TableDefinition};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -46,6 +46,7 @@ pub(crate) use suite::Scratch;
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 const HEADER: &str = "header";
+const ANCESTRY: &str = "ancestry";
 
 /// The version of the stored format. Databases of another version are rejected.
 const VERSION: u16 = 1;
@@ -267,14 +268,29 @@ impl Store {
         Ok((store, header))
     }
 
+    /// The generation of the raft group. A database of an older release has only its id.
+    pub(crate) fn ancestry(&self) -> Result<Ancestry, StoreError> {
+        let header: Header = self.meta(HEADER)?.ok_or(StoreError::Value(HEADER))?;
+        Ok(self.meta(ANCESTRY)?.unwrap_or_else(|| Ancestry::of(header.group)))
+    }
+
+    /// Call this before raft starts on a new database.
+    pub(crate) fn set_ancestry(&self, ancestry: &Ancestry) -> Result<(), StoreError> {
+        // The sync of raft's first write also stores this value.
+        self.commit(Durability::None, |write| {
+            Ok(write.open_table(META)?.insert(ANCESTRY, seal(ancestry).as_slice()).map(drop)?)
+        })
+    }
+
+    /// The file of the database. `None` when the database is in memory.
+    pub(crate) fn path(&self) -> Option<&Path> {
+        self.disk.as_deref().map(|disk| disk.path.as_path())
+    }
+
     /// Deletes the file of the database. A database in memory has no file. Other handles keep working until they are
     /// dropped.
     pub(crate) fn delete(&self) {
-        if let Some(OnDisk { path, .. }) = self.disk.as_deref()
-            && let Err(error) = std::fs::remove_file(path)
-        {
-            tracing::warn!(path = %path.display(), %error, "an obsolete control database cannot be deleted");
-        }
+        self.path().into_iter().for_each(delete);
     }
 
     /// Reserves room on the disk for the database, if possible. Returns the number of bytes that the database owns there.
@@ -382,6 +398,13 @@ async fn aside<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, StoreError> {
     crate::host::aside(work).await.map_err(|source| StoreError::Io { path: PathBuf::new(), source })?
+}
+
+/// Deletes the file of a database that no process needs any more.
+pub(crate) fn delete(path: &Path) {
+    if let Err(error) = std::fs::remove_file(path) {
+        tracing::warn!(path = %path.display(), %error, "an obsolete control database cannot be deleted");
+    }
 }
 
 /// The databases in a directory.

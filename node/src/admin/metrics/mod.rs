@@ -290,6 +290,8 @@ fn record_ports(admin: &Admin) {
 fn record_cluster(cluster: &ClusterStatus) {
     gauge("broky_ready", u64::from(cluster.waiting_for.is_none()))
         .help("1 when this node is ready, else 0: /readyz says why.");
+    gauge("broky_split", u64::from(!cluster.split.is_empty()))
+        .help("1 while this node knows of a second cluster that was meant to be its own. Run `broky status`.");
     gauge("broky_raft_has_leader", u64::from(cluster.is_current))
         .help("1 when this node hears a raft leader. 0: a majority of the nodes is gone or cut off.");
     gauge("broky_cluster_replicas_in_sync", cluster.nodes.iter().map(|node| node.in_sync as u64).sum::<u64>()).help(

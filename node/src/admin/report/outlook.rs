@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use broky_control::ClusterStatus;
+use broky_control::{ClusterStatus, Side};
 use broky_proto::id::NodeId;
 use broky_ring::map::{ClusterMap, Liveness, VBucket};
 
@@ -17,6 +17,9 @@ const NOTHING_LOST: &str = "nothing is lost";
 
 /// Describes the most serious state that applies.
 pub(super) fn judge(map: &ClusterMap, cluster: &ClusterStatus, recovery: &Recovery) -> Outlook {
+    if !cluster.split.is_empty() {
+        return split(cluster);
+    }
     if !cluster.is_current || cluster.vbuckets == 0 {
         return without_leader(cluster);
     }
@@ -56,14 +59,36 @@ fn outlook(state: &str, summary: impl Into<String>, data: &str, action: impl Int
     }
 }
 
+fn split(cluster: &ClusterStatus) -> Outlook {
+    let describe = |side: &Side| {
+        let own = if side.generation == cluster.generation { ", this side" } else { "" };
+        let serves = if side.has_leader { "can confirm writes" } else { "has no majority" };
+        format!("generation {} ({}{own}) {serves}", side.generation, side.nodes.join(", "))
+    };
+    let backup = |side: &Side| format!("`broky backup {}.backup --server {}`", side.generation, side.servers.join(","));
+    let sides: Vec<String> = cluster.split.iter().map(describe).collect();
+    let backups: Vec<String> = cluster.split.iter().map(backup).collect();
+    let action = format!(
+        "stop the clients, and back up each side: {}. Then keep one side: `broky resolve --keep GENERATION`",
+        list(&backups, "and")
+    );
+    let data = "each side keeps its copies, but lacks the writes and the locks of the other";
+    Outlook {
+        next_failure: "a restart of any node can lose data".to_owned(),
+        ..outlook("split", format!("the cluster exists twice: {}", sides.join("; ")), data, action)
+    }
+}
+
 fn without_leader(cluster: &ClusterStatus) -> Outlook {
     let unknown = "unknown until the cluster answers";
     let awaited: Names = cluster.awaited_voters.iter().cloned().collect();
     let names = list(&awaited, "and");
     let mut outlook = if !awaited.is_empty() {
         let summary = format!("the majority is lost: the cluster waits for {names}");
-        let action =
-            format!("start {names} again, or repair the network. If a machine is gone, reuse its --name on another");
+        let action = format!(
+            "start {names} again, each at its address, or repair the network. Only if a machine is off for good: `broky gone {}`",
+            awaited.first().map_or("NODE", String::as_str)
+        );
         outlook("no-majority", summary, "this node keeps its copies, and they may be the last ones", action)
     } else if cluster.vbuckets == 0 {
         outlook("starting", "this node is in no cluster yet", unknown, "start the other nodes, and check --join")

@@ -200,13 +200,12 @@ impl<'a> Script<'a> {
             return;
         }
         let counts = self.world.checks.coverage;
-        let killed = ends.iter().filter(|end| **end != End::Silent).count();
         let is_lost = *storage == Storage::Memory && ends.len() > nodes / 2;
         let is_refounded = is_lost && ends.len() < *nodes;
-        let expected = [is_lost && !is_refounded, is_refounded, is_refounded && killed < nodes / 2].map(u64::from);
-        let found = [counts.new_clusters, counts.refoundings, counts.doubts];
+        let expected = [is_lost && !is_refounded, is_refounded].map(u64::from);
+        let found = [counts.new_clusters, counts.refoundings];
         if found != expected {
-            let words = format!("new clusters, re-foundings and doubts are {found:?}, not {expected:?}");
+            let words = format!("new clusters and re-foundings are {found:?}, not {expected:?}");
             self.world.fail("lost majority", words);
         }
     }

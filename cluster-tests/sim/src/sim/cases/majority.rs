@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use broky_ring::command::Command;
-use broky_ring::majority::contact::SILENCE;
+use broky_ring::majority::SILENCE;
 
 use super::PATIENCE;
 use crate::sim::network::Place;
@@ -60,7 +60,7 @@ fn decision_that_only_dead_nodes_knew_is_lost() {
     world.run_until(world.now().plus(2 * SILENCE));
     world.network.mend(Place::Control, Place::Node(2));
     [0, 1].into_iter().for_each(|at| world.start_node(at));
-    world.until(Duration::from_secs(2), |world| world.checks.coverage.doubts == 1);
+    world.until(Duration::from_secs(2), |world| world.checks.coverage.refoundings == 1);
     assert!(!world.metadata.map().node(survivor.node).unwrap().is_draining);
     world.until(PATIENCE, |world| world.unrest_of_nodes().is_none());
 }
@@ -71,7 +71,7 @@ fn leader_that_waits_for_a_living_replica_stays_alone_in_the_isr() {
     [0, 1].into_iter().for_each(|at| world.cut_power(at));
     world.run_until(world.now().plus(2 * SILENCE));
     [0, 1].into_iter().for_each(|at| world.start_node(at));
-    world.until(Duration::from_secs(2), |world| world.checks.coverage.doubts == 1);
+    world.until(Duration::from_secs(2), |world| world.checks.coverage.refoundings == 1);
     for (one, other) in [(0, 1), (0, 2), (1, 2)] {
         world.network.cut(Place::Node(one), Place::Node(other));
     }

@@ -2,7 +2,7 @@
 
 use broky_proto::id::Lineage;
 use broky_ring::command::Command;
-use broky_ring::majority::contact::SILENCE;
+use broky_ring::majority::SILENCE;
 
 use super::{PATIENCE, VBUCKET};
 use crate::sim::network::Place;

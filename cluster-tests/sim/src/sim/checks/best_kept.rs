@@ -8,13 +8,11 @@ use std::collections::BTreeMap;
 
 use broky_proto::id::{Epoch, Lineage, Member, NodeId, Offset, VBucketId};
 use broky_proto::wire::{Fields, stored_messages};
-use broky_ring::lineage::first_offset;
 use broky_shard::{Recovered, Shard};
 use prost::Message as _;
 
 use super::Broken;
 use super::one_leader::Change;
-use crate::sim::metadata::CLUSTER;
 use crate::sim::worker::WorkerId;
 use crate::sim::world::World;
 
@@ -107,7 +105,7 @@ impl World {
                 self.checks.groups.adopt(vbucket, end.0, &values);
                 self.shop.adopt(vbucket, end.0..replica.log().end().0, &values);
             }
-            if end > first_offset(CLUSTER, known.lineage) {
+            if end > self.metadata.map().first_offset(known.lineage) {
                 state.begun.insert(vbucket, known.lineage);
             }
         }

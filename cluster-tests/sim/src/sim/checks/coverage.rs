@@ -33,8 +33,6 @@ pub struct Coverage {
     pub power_losses: u64,
     /// Number of times that survivors replaced a raft group without a majority.
     pub refoundings: u64,
-    /// Those of `refoundings` in which no survivor knew every decision.
-    pub doubts: u64,
     /// Those of `refoundings` that lost decisions.
     pub rollbacks: u64,
     /// Number of times that all nodes died without folders, and founded a cluster again.
@@ -130,7 +128,6 @@ impl Coverage {
             (&mut self.deaths, other.deaths),
             (&mut self.power_losses, other.power_losses),
             (&mut self.refoundings, other.refoundings),
-            (&mut self.doubts, other.doubts),
             (&mut self.rollbacks, other.rollbacks),
             (&mut self.continued, other.continued),
             (&mut self.new_clusters, other.new_clusters),
@@ -209,8 +206,8 @@ impl fmt::Display for Coverage {
         )?;
         write!(f, "desk: {}; ", self.desk)?;
         write!(f, "mqtt: {}; {} frames overtook others; ", self.mqtt, self.overtaking)?;
-        let Self { power_losses, refoundings, doubts, rollbacks, new_clusters, continued, .. } = self;
-        write!(f, "{power_losses} losses of power, {refoundings} re-foundings ({doubts} in doubt, ")?;
+        let Self { power_losses, refoundings, rollbacks, new_clusters, continued, .. } = self;
+        write!(f, "{power_losses} losses of power, {refoundings} re-foundings (")?;
         write!(f, "{rollbacks} with lost decisions), {new_clusters} new clusters, {continued} continued copies; ")?;
         write!(f, "{faults} faults, {stalls} stalls, {deaths} deaths, {elections} elections, {lineages} lineages lost")
     }

@@ -1,0 +1,211 @@
+//! Splits: two generations, or two clusters, that were meant to be one.
+//!
+//! Neither side can know which one an operator wants, so both keep running and keep their copies. A process that finds a rival
+//! tells the nodes of both sides. It repeats that while the rival exists, so a report ends by itself.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use broky_proto::peer_v1 as pb;
+use broky_ring::generation::GenerationId;
+use broky_ring::map::Liveness;
+use broky_ring::member::Addresses;
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::meet::Met;
+use crate::ids::generation_id;
+use crate::shared::{Shared, lock};
+use crate::{Client, End};
+
+/// A node is a party to a split for this long after the latest report. Silent addresses delay a report by two seconds.
+const REPORTED: Duration = Duration::from_secs(6);
+/// A process remembers at most this many parties.
+const PARTIES_MAX: usize = 1024;
+/// The hexadecimal digits of a generation's id that operators see.
+const NAME_DIGITS: usize = 8;
+
+/// One side of a split.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Side {
+    /// The name of its generation.
+    pub generation: String,
+    /// The names of its nodes.
+    pub nodes: Vec<String>,
+    /// Their addresses for clients.
+    pub servers: Vec<String>,
+    /// Whether it has a raft leader, and so can confirm writes.
+    pub has_leader: bool,
+}
+
+/// Why a split was not resolved.
+#[derive(Clone, PartialEq, Eq, Debug, Error)]
+pub enum ResolveError {
+    /// Nothing changed.
+    #[error("this node knows of no split")]
+    NoSplit,
+    /// Nothing changed. Take a name from the status.
+    #[error("no side of the split has this generation")]
+    UnknownGeneration,
+    /// The other losing nodes have ended. Repeat the request, or stop these nodes and delete their control logs.
+    #[error("{} did not answer", .0.join(", "))]
+    Unreached(Vec<String>),
+}
+
+/// The nodes of all sides, by generation and name, with the time of the latest report.
+#[derive(Default)]
+pub(crate) struct Split(Mutex<BTreeMap<(GenerationId, String), (pb::Party, Instant)>>);
+
+/// The name under which operators know a generation.
+pub(crate) fn name_of(generation: GenerationId) -> String {
+    generation.to_string().chars().take(NAME_DIGITS).collect()
+}
+
+impl Shared {
+    /// The nodes that this process knows to be on its side.
+    pub(super) fn side(&self, has_leader: bool) -> Vec<pb::Party> {
+        let Some(generation) = self.node.generation() else { return Vec::new() };
+        let map = self.node.map();
+        let party = |name: &String, Addresses { client, peer, admin }: Addresses| pb::Party {
+            generation: generation.0.to_vec().into(),
+            name: name.clone(),
+            addresses: Some(pb::Addresses { client, peer, admin }),
+            has_leader,
+        };
+        let living = map.nodes().map(|(_, node)| node).filter(|node| has_leader && node.liveness == Liveness::Alive);
+        let others =
+            living.filter(|node| node.name != self.config.name).map(|node| party(&node.name, node.addresses.clone()));
+        others.chain([party(&self.config.name, self.config.addresses.clone())]).collect()
+    }
+
+    /// Tells the nodes of all sides about these rivals.
+    pub(super) async fn report_split(self: &Arc<Self>, rivals: &[Met]) {
+        if rivals.is_empty() {
+            return;
+        }
+        let mut parties = self.side(self.groups.has_leader());
+        for met in rivals {
+            // An older release names no side.
+            let itself = met.is_older().then(|| pb::Party {
+                generation: met.answer.group.clone(),
+                name: met.process.name.clone(),
+                addresses: Some(pb::Addresses { peer: met.process.address.clone(), ..Default::default() }),
+                has_leader: met.answer.has_leader,
+            });
+            for party in met.answer.side.iter().cloned().chain(itself) {
+                if !parties.contains(&party) {
+                    parties.push(party);
+                }
+            }
+        }
+        self.note_split(parties.clone());
+        let tell = |party: &pb::Party| {
+            let shared = self.clone();
+            let address = peer_address(party);
+            let parties = parties.clone();
+            async move { drop(shared.visit(&address, parties).await) }
+        };
+        parties.iter().map(tell).collect::<JoinSet<()>>().join_all().await;
+    }
+
+    /// Records a report, if this process is on one of its sides.
+    pub(super) fn note_split(&self, parties: Vec<pb::Party>) {
+        let own = self.node.generation();
+        if !parties.iter().any(|party| own.is_some() && generation_id(&party.generation) == own) {
+            return;
+        }
+        let was_split = self.is_split();
+        let mut known = lock(&self.split.0);
+        known.retain(|_, (_, at)| at.elapsed() < REPORTED);
+        for party in parties {
+            if let Some(generation) = generation_id(&party.generation).filter(|_| known.len() < PARTIES_MAX) {
+                known.insert((generation, party.name.clone()), (party, Instant::now()));
+            }
+        }
+        drop(known);
+        if !was_split && self.is_split() {
+            tracing::error!(sides = ?self.sides(), "the cluster is split: see `broky status`");
+            self.succession.changed.notify_one();
+        }
+    }
+
+    /// The parties by generation. Empty unless this process is on one of several sides.
+    fn parties(&self) -> BTreeMap<GenerationId, Vec<pb::Party>> {
+        let mut parties: BTreeMap<GenerationId, Vec<pb::Party>> = BTreeMap::new();
+        for ((generation, _), (party, _)) in lock(&self.split.0).iter().filter(|(_, (_, at))| at.elapsed() < REPORTED) {
+            parties.entry(*generation).or_default().push(party.clone());
+        }
+        let is_party = self.node.generation().is_some_and(|own| parties.contains_key(&own));
+        if is_party && parties.len() > 1 { parties } else { BTreeMap::new() }
+    }
+
+    pub(super) fn is_split(&self) -> bool {
+        !self.parties().is_empty()
+    }
+
+    /// The sides of the split that this process knows. Empty without a split.
+    pub(crate) fn sides(&self) -> Vec<Side> {
+        let side = |(generation, parties): (GenerationId, Vec<pb::Party>)| Side {
+            generation: name_of(generation),
+            nodes: parties.iter().map(|party| party.name.clone()).collect(),
+            servers: parties.iter().filter_map(|party| Some(party.addresses.clone()?.client)).collect(),
+            has_leader: parties.iter().any(|party| party.has_leader),
+        };
+        self.parties().into_iter().map(side).collect()
+    }
+
+    /// Ends the processes of all sides except the generation with the name `kept`. Returns the names of their nodes.
+    pub(crate) async fn resolve(self: &Arc<Self>, kept: &str) -> Result<Vec<String>, ResolveError> {
+        let mut parties = self.parties();
+        if parties.is_empty() {
+            return Err(ResolveError::NoSplit);
+        }
+        if parties.extract_if(.., |generation, _| name_of(*generation) == kept).count() != 1 {
+            return Err(ResolveError::UnknownGeneration);
+        }
+        let is_me = |party: &pb::Party| {
+            generation_id(&party.generation) == self.node.generation() && party.name == self.config.name
+        };
+        let losers: Vec<pb::Party> = parties.values().flatten().cloned().collect();
+        let ask = |party: &pb::Party| {
+            let shared = self.clone();
+            let party = party.clone();
+            async move {
+                let request = pb::AbandonRequest { generation: party.generation.clone() };
+                let call = |mut client: Client| async move { client.abandon(request).await };
+                let asked = shared.ask_stranger(&peer_address(&party), call).await;
+                asked.is_err().then_some(party.name)
+            }
+        };
+        let asking: JoinSet<_> = losers.iter().filter(|party| !is_me(party)).map(ask).collect();
+        let unreached: Vec<String> = asking.join_all().await.into_iter().flatten().collect();
+        losers.iter().filter(|party| is_me(party)).for_each(|party| self.handle_abandon(&party.generation));
+        if !unreached.is_empty() {
+            return Err(ResolveError::Unreached(unreached));
+        }
+        lock(&self.split.0).clear();
+        Ok(losers.into_iter().map(|party| party.name).collect())
+    }
+
+    /// Ends this process without its control log, if it is in this generation. The answer to the request leaves first.
+    pub(crate) fn handle_abandon(self: &Arc<Self>, generation: &[u8]) {
+        if generation_id(generation).is_none_or(|generation| self.node.generation() != Some(generation)) {
+            return;
+        }
+        let shared = self.clone();
+        tokio::spawn(async move {
+            tokio::time::sleep(crate::timing::HEARTBEAT).await;
+            let _changing = shared.groups.changing.lock().await;
+            shared.groups.delete_all().await;
+            shared.node.end(End::Abandoned);
+        });
+    }
+}
+
+fn peer_address(party: &pb::Party) -> String {
+    party.addresses.as_ref().map(|addresses| addresses.peer.clone()).unwrap_or_default()
+}

@@ -1,0 +1,242 @@
+//! Watches for the end of this process's generation, and for rivals of it.
+//!
+//! A process without a raft leader meets all processes that it knows. It follows a later generation if
+//! [`broky_ring::generation`] allows that, and founds one if [`broky_ring::majority`] says so. A process with a leader meets only
+//! those that are no living nodes of its map, because a rival would be among them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use broky_proto::id::MapVersion;
+use broky_proto::peer::Reply;
+use broky_ring::generation::Relation;
+use broky_ring::level::Level;
+use broky_ring::majority::{self, Answer, PATIENCE, Place, Verdict};
+use broky_ring::map::{ClusterMap, Liveness};
+use broky_ring::member::BootId;
+use broky_ring::state::Bequest;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::founding::{FoundingError, Plan};
+use super::meet::Met;
+use crate::host::{random, unix_time};
+use crate::ids::member;
+use crate::peer::DialError;
+use crate::peer::links::CallError;
+use crate::raft::group::GroupError;
+use crate::raft::types::{GroupId, Machine};
+use crate::shared::Shared;
+use crate::timing;
+
+/// The pause between two searches for a rival, while the raft group has a leader.
+const SEARCH: Duration = Duration::from_secs(1);
+
+/// Runs until the node stops.
+pub(crate) async fn keep_watching(shared: Arc<Shared>) {
+    let mut leaderless: Option<Instant> = None;
+    let mut searched = Instant::now();
+    while !shared.node.has_ended() {
+        tokio::select! {
+            () = shared.quiet.rest(timing::HEARTBEAT) => {}
+            () = timing::rest(SEARCH), if shared.is_split() => {}
+            () = shared.succession.changed.notified() => {}
+        }
+        if shared.node.generation().is_none() {
+            continue;
+        }
+        if shared.groups.has_leader() {
+            leaderless = None;
+            shared.succession.end_wait();
+            if searched.elapsed() >= SEARCH {
+                searched = Instant::now();
+                shared.look_around(false).await;
+            }
+        } else if shared.groups.joined().is_none() || leaderless.get_or_insert_with(Instant::now).elapsed() >= PATIENCE
+        {
+            shared.look_around(true).await;
+        }
+    }
+}
+
+impl Shared {
+    async fn look_around(self: &Arc<Self>, is_leaderless: bool) {
+        let generation = self.node.generation();
+        let mut meeting = self.meet_around(is_leaderless);
+        let mut usable = Vec::new();
+        let mut rivals = Vec::new();
+        while let Some(Ok(met)) = meeting.join_next().await {
+            let Some(met) = met.filter(|met| *met.process.boot != self.node.boot.0) else { continue };
+            let own = self.own_description();
+            let relation = own.standpoint().zip(met.standpoint());
+            match relation.map(|((ours, own), (theirs, other))| (ours == theirs).then(|| own.relation_to(&other))) {
+                None | Some(Some(Relation::Same)) => usable.push(met),
+                Some(Some(Relation::Follow)) => return self.follow(&met).await,
+                Some(Some(Relation::Split)) => rivals.push(met),
+                Some(None) if self.is_twin(&met) => rivals.push(met),
+                Some(Some(Relation::Followed) | None) => {}
+            }
+        }
+        if self.node.generation() != generation {
+            return;
+        }
+        self.report_split(&rivals).await;
+        if is_leaderless && self.groups.promised().is_none() && !self.groups.has_leader() {
+            self.succeed_if_due(usable).await;
+        }
+    }
+
+    fn meet_around(self: &Arc<Self>, is_leaderless: bool) -> JoinSet<Option<Met>> {
+        let map = self.node.map();
+        let is_living = |address: &String| {
+            map.nodes().any(|(_, node)| node.addresses.peer == *address && node.liveness == Liveness::Alive)
+        };
+        let addresses: BTreeSet<String> = match is_leaderless {
+            true => self.places().into_iter().chain(self.nodes().into_iter().map(|node| node.address)).collect(),
+            false => {
+                let nodes = map.nodes().map(|(_, node)| node.addresses.peer.clone());
+                nodes.chain(self.config.join.iter().cloned()).filter(|address| !is_living(address)).collect()
+            }
+        };
+        let meet = |address: String| {
+            let shared = self.clone();
+            async move {
+                let introduced = if is_leaderless { Some(shared.try_introduce(&address).await) } else { None };
+                let answer = match introduced {
+                    None | Some(Err(CallError::Dial(DialError::Reply(Reply::OtherCluster)))) => {
+                        shared.visit(&address, Vec::new()).await
+                    }
+                    Some(answer) => answer,
+                };
+                Some(Met::new(address, answer.ok()?))
+            }
+        };
+        addresses.into_iter().map(meet).collect()
+    }
+
+    fn own_description(&self) -> Met {
+        Met::new(self.config.addresses.peer.clone(), self.introduction())
+    }
+
+    /// The places of all other processes that may have copies or votes of this generation.
+    fn nodes(&self) -> BTreeSet<Place> {
+        let map = self.node.map();
+        let mut nodes: BTreeSet<Place> = map
+            .nodes()
+            .map(|(_, node)| Place { name: node.name.clone(), address: node.addresses.peer.clone() })
+            .collect();
+        let members = self.groups.joined().into_iter().flat_map(|group| group.members());
+        let unregistered = members.filter(|peer| self.node.node_called(&peer.name).is_none());
+        nodes.extend(unregistered.map(|peer| Place { name: peer.name, address: peer.address }));
+        nodes.extend(self.succession.founders());
+        nodes.retain(|node| node.address != self.config.addresses.peer);
+        nodes
+    }
+
+    /// Whether a process of another cluster has the name and the address of a node of this one. It was then meant to be that node.
+    fn is_twin(&self, met: &Met) -> bool {
+        let known = self.node.node_called(&met.process.name);
+        self.config.matches_name(&met.process)
+            && met.is_at_published_address()
+            && known.is_some_and(|(_, address)| address == met.address)
+    }
+
+    /// Leaves this process's generation for that of `met`. [`super::join`] then registers the process there.
+    async fn follow(self: &Arc<Self>, met: &Met) {
+        let Some((_, ancestry)) = &met.generation else { return };
+        let Ok(mut diff) = self.fetch_map(&met.address, MapVersion(0)).await else { return };
+        if met.is_older() {
+            diff.ancestry = self.node.map().ancestry().child(ancestry.newest());
+        }
+        let mut map = ClusterMap::default();
+        if diff.ancestry.id() != ancestry.id() || map.merge(diff).is_err() {
+            return;
+        }
+        let _changing = self.groups.changing.lock().await;
+        let own = self.own_description();
+        let relation = own.standpoint().zip(met.standpoint()).map(|((_, own), (_, other))| own.relation_to(&other));
+        if relation != Some(Relation::Follow) {
+            return;
+        }
+        tracing::info!(generation = %ancestry.id(), "the cluster continues in another generation");
+        if let Some(promised) = self.groups.take_promised(|group| group.id != ancestry.id()) {
+            promised.retire().await;
+        }
+        self.groups.leave().await;
+        self.node.enter(&Arc::new(map));
+        self.groups.search.notify_one();
+    }
+
+    /// Founds the next generation, if the majority is lost and this process is the one to do that. `usable` has the answers of
+    /// this generation, and of processes without a cluster.
+    async fn succeed_if_due(self: &Arc<Self>, usable: Vec<Met>) {
+        let own = self.own_description();
+        // A process that has stored entries of the first founding votes, although it has no cluster yet.
+        let survivor = |met: &Met| (met.answer.group == own.answer.group).then(|| met.survivor());
+        let answer = |met: &Met| Answer {
+            place: Place { name: met.process.name.clone(), address: met.process.address.clone() },
+            is_at_place: met.is_at_published_address(),
+            survivor: survivor(met).filter(|_| met.generation.is_some() || self.groups.joined().is_some()),
+        };
+        let answers: Vec<_> = usable.iter().map(answer).collect();
+        // One process may answer at several addresses.
+        let survivors: BTreeMap<_, &Met> =
+            usable.iter().filter(|met| met.generation.is_some()).map(|met| (&met.process.boot, met)).collect();
+        let survivors: Vec<&Met> = survivors.into_values().collect();
+        if let Some(ahead) = survivors.iter().find(|met| met.answer.map_version > own.answer.map_version) {
+            // The newer map may have more nodes.
+            return drop(self.pull_map(&ahead.address).await);
+        }
+        let mut nodes = self.nodes();
+        nodes.retain(|node| !survivors.iter().chain([&&own]).any(|met| met.answer.gone.contains(&node.name)));
+        let voters = self.groups.joined().map(|group| group.voter_sets()).unwrap_or_default();
+        match majority::decide(own.survivor(), &voters, &nodes, &answers) {
+            Verdict::Stay => drop(self.succession.set_awaited(&[])),
+            Verdict::Await(unaccounted) => {
+                if self.succession.set_awaited(&unaccounted) {
+                    tracing::warn!(
+                        ?unaccounted,
+                        "the raft group has lost its majority; nothing can be decided before these return"
+                    );
+                }
+            }
+            Verdict::Found => {
+                let level = usable.iter().map(|met| Level(met.process.level)).fold(self.config.level, Level::min);
+                if let Err(error) = self.found_generation(&own, &survivors, level).await {
+                    tracing::info!(%error, "the raft group was not re-founded yet");
+                }
+            }
+        }
+    }
+
+    async fn found_generation(self: &Arc<Self>, own: &Met, others: &[&Met], level: Level) -> Result<(), FoundingError> {
+        let all = || others.iter().copied().chain([own]);
+        let identity =
+            |met: &Met| Some((member(met.answer.member.as_ref()?), BootId((*met.process.boot).try_into().ok()?)));
+        let map = self.node.map();
+        let bequest = Bequest {
+            map: &map,
+            survivors: &all().filter_map(identity).collect::<Vec<_>>(),
+            consents: &all().flat_map(|met| met.consents.clone()).collect::<Vec<_>>(),
+            level,
+            id: GroupId(random().map_err(GroupError::System)?),
+            unix_time: unix_time(),
+        };
+        let applied = self.groups.joined().map(|group| group.replicated.with(Machine::clone));
+        let seed = applied.unwrap_or_default().refounded(&bequest);
+        let plan = Plan {
+            ancestry: seed.state().map().ancestry().clone(),
+            seed,
+            others: others.iter().map(|met| met.process.clone()).collect(),
+            previous: Some((map.ancestry().id(), own.survivor().last, map.version())),
+        };
+        self.found(plan).await?;
+        tracing::warn!(
+            survivors = others.len() + 1,
+            has_log = own.answer.last.is_some(),
+            "a majority was lost: every vbucket continues from its best copy, in a new generation"
+        );
+        Ok(())
+    }
+}

@@ -1,0 +1,30 @@
+//! The feature level: one number that says which commands, frames and records all nodes of a cluster know.
+//!
+//! Each release has a level. When all registered nodes have reported a level, the raft leader raises the cluster to it
+//! ([`Command::Raise`](crate::command::Command::Raise)). From then on, it registers no process of a lower level. So code that
+//! writes anything new asks only [`ClusterMap::level`](crate::map::ClusterMap::level), and never has to ask again.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// The level of a release, or of a cluster. A cluster has the level 0 while a node is below [`Level::GENERATIONS`].
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug, Serialize, Deserialize)]
+pub struct Level(pub u32);
+
+impl Level {
+    /// 0.3.0: subscribers miss no message when their node gives up a replica, so placement may regroup a cluster.
+    pub const REGROUPING: Self = Self(1);
+    /// 0.5.0: after a loss, a vbucket's leader releases the copies that may be dropped.
+    pub const RELEASES: Self = Self(3);
+    /// 0.6.0: nodes know this level, and the [generations](crate::generation) of a cluster.
+    pub const GENERATIONS: Self = Self(4);
+    /// The level of this program.
+    pub const CURRENT: Self = Self::GENERATIONS;
+}
+
+impl fmt::Display for Level {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
