@@ -16,9 +16,8 @@ use thiserror::Error;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::forming::waiting::Waiting;
-use crate::raft::store::DataDirectory;
-use crate::report::audit::Audit;
+use crate::audit::Audit;
+use crate::waiting::Waiting;
 
 /// Why this process must not continue as a member of the cluster.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
@@ -83,12 +82,14 @@ impl End {
     }
 }
 
+/// Marks the data directory with a reason, so that no process of this node starts there again.
+pub(crate) type Mark = Box<dyn Fn(&str) + Send + Sync>;
+
 pub(super) struct LocalNode {
     name: String,
     /// A random id that identifies this process, also before the cluster has registered it.
     pub(super) boot: BootId,
-    /// The data directory, if this process uses one.
-    directory: Option<DataDirectory>,
+    mark: Option<Mark>,
     audit: Option<Audit>,
     me: watch::Sender<Option<Member>>,
     map: watch::Sender<Arc<ClusterMap>>,
@@ -102,11 +103,11 @@ pub(super) struct LocalNode {
 }
 
 impl LocalNode {
-    pub(super) fn new(name: String, boot: BootId, directory: Option<DataDirectory>, audit: Option<Audit>) -> Self {
+    pub(super) fn new(name: String, boot: BootId, mark: Option<Mark>, audit: Option<Audit>) -> Self {
         Self {
             name,
             boot,
-            directory,
+            mark,
             audit,
             me: watch::Sender::default(),
             map: watch::Sender::default(),
@@ -240,9 +241,9 @@ impl LocalNode {
         // exits, and a supervisor may restart it at once.
         if end.is_for_good()
             && self.ended.borrow().is_none()
-            && let Some(directory) = &self.directory
+            && let Some(mark) = &self.mark
         {
-            directory.mark(&self.name, &end.to_string());
+            mark(&end.to_string());
         }
         self.ended.send_if_modified(|ended| {
             let is_first = ended.is_none();

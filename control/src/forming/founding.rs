@@ -26,12 +26,13 @@ use thiserror::Error;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::Forming;
 use super::waiting::unreachable_address;
-use crate::ids::{generation_id, log_id, pb_log_id, random_raft_id};
+use crate::ids::generation_id;
 use crate::raft::group::{GroupError, RaftGroup};
 use crate::raft::groups::Promised;
+use crate::raft::ids::{log_id, pb_log_id, random_raft_id};
 use crate::raft::types::{GroupId, LogId, Machine, Peer, RaftId};
-use crate::shared::Shared;
 use crate::timing;
 
 /// The input for creating a raft group.
@@ -77,7 +78,7 @@ enum Refusal {
     Group(#[from] GroupError),
 }
 
-impl Shared {
+impl Forming {
     /// Founds the planned raft group. Returns when raft is initialized. The cluster exists only later, when raft has
     /// applied the initial cluster state (`Plan::seed`).
     pub(crate) async fn found(self: &Arc<Self>, plan: Plan) -> Result<(), FoundingError> {
@@ -85,7 +86,7 @@ impl Shared {
         let mut request = pb::PromiseRequest {
             group: id.0.to_vec().into(),
             cluster: plan.seed.state().map().cluster().0.to_vec().into(),
-            founder: Some(self.process()),
+            founder: Some(self.peers.process()),
             seed: postcard::to_stdvec(&plan.seed).map_err(|_| FoundingError::Seed)?.into(),
             ..Default::default()
         };
@@ -144,10 +145,10 @@ impl Shared {
     ) -> Vec<(pb::Process, Option<pb::PromiseResponse>)> {
         let mut asking = JoinSet::new();
         for process in others.iter().cloned() {
-            let (shared, request) = (self.clone(), request.clone());
+            let (forming, request) = (self.clone(), request.clone());
             asking.spawn(async move {
-                let call = |mut client: crate::Client| async move { client.promise(request).await };
-                let answer = shared.ask(&process.address, timing::CALL * 2, call).await.ok();
+                let call = |mut client: crate::peer::Client| async move { client.promise(request).await };
+                let answer = forming.peers.ask(&process.address, timing::CALL * 2, call).await.ok();
                 (process, answer)
             });
         }
@@ -166,7 +167,7 @@ impl Shared {
         let founder = request.founder.clone().unwrap_or_default();
         // A founder that its voters cannot reach would lead a cluster in which no other node can register.
         if request.previous.is_empty()
-            && let Err(error) = self.try_introduce(&founder.address).await
+            && let Err(error) = self.peers.try_introduce(&founder.address).await
         {
             let reason = unreachable_address(&format!("node {}", founder.name), &founder.address, &error);
             return pb::PromiseResponse { reason, ..Default::default() };
@@ -240,14 +241,14 @@ impl Shared {
             }
         };
         let raft_id = random_raft_id().map_err(GroupError::System)?;
-        let group = match RaftGroup::create(self, cluster, &ancestry, raft_id, Some(seed)).await {
+        let group = match RaftGroup::create(&self.groups, cluster, &ancestry, raft_id, Some(seed)).await {
             Ok(group) => group,
             Err(error) => {
                 // This process cannot store raft's state, so it cannot join any new raft group. Exit if it is in no
                 // cluster yet. A member of a cluster keeps running, because it may hold the last replica of some
                 // messages.
                 if self.node.generation().is_none() {
-                    self.node.end(crate::End::storage(&error));
+                    self.node.end(crate::local_node::End::storage(&error));
                 }
                 return Err(error.into());
             }
@@ -283,9 +284,9 @@ impl Shared {
             group.retire().await;
             return;
         }
-        match group.resume(self).await {
+        match group.resume(&self.groups).await {
             Ok(group) => self.groups.promise(group),
-            Err(error) => self.node.end(crate::End::storage(&error)),
+            Err(error) => self.node.end(crate::local_node::End::storage(&error)),
         }
     }
 
@@ -297,7 +298,7 @@ impl Shared {
         let mut voting = 0;
         for (id, peer) in membership.voter_ids().filter_map(|id| Some((id, membership.get_node(&id)?))) {
             let is_outside = |answer: pb::MeetResponse| *answer.group != group.id.0 || answer.raft != id.0;
-            let has_left = id != group.raft_id && self.introduce(&peer.address).await.is_some_and(is_outside);
+            let has_left = id != group.raft_id && self.peers.introduce(&peer.address).await.is_some_and(is_outside);
             voting += usize::from(!has_left);
         }
         !group.is_seeded() && voting <= membership.voter_ids().count() / 2

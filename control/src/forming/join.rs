@@ -15,17 +15,21 @@ use broky_ring::map::ClusterMap;
 use broky_ring::member::{Addresses, BootId, Zone};
 use broky_ring::state::RegisterRefusal;
 
+use super::Forming;
 use super::meet::Met;
+use super::waiting;
 use super::waiting::unreachable_address;
-use super::{settings, waiting};
 use crate::gossip::pull::{decode_map, origin_of};
-use crate::ids::{generation_id, member, pb_member, random_raft_id};
+use crate::ids::{generation_id, member, pb_member};
+use crate::local_node::End;
 use crate::peer::links::CallError;
 use crate::raft::group::{GroupError, RaftGroup};
+use crate::raft::ids::random_raft_id;
 use crate::raft::types::{GroupId, RaftId};
 use crate::raft::write::Admission;
-use crate::shared::{Shared, lock};
-use crate::{End, timing};
+use crate::settings;
+use crate::sync::lock;
+use crate::timing;
 
 /// A registered process waits this long before it checks again whether it is still registered.
 const SETTLED: Duration = Duration::from_secs(1);
@@ -33,27 +37,25 @@ const SETTLED: Duration = Duration::from_secs(1);
 const ADDRESSES_MAX: usize = 64;
 
 /// Keeps this process registered in a cluster, until it has to end.
-pub(crate) async fn keep_registered(shared: Arc<Shared>) {
-    while !shared.node.has_ended() {
-        let is_settled = shared.groups.joined().is_some_and(|group| group.has_registered(shared.node.me()));
-        match (shared.groups.joined(), shared.node.generation()) {
+pub(crate) async fn keep_registered(forming: Arc<Forming>) {
+    while !forming.node.has_ended() {
+        let is_settled = forming.groups.joined().is_some_and(|group| group.has_registered(forming.node.me()));
+        match (forming.groups.joined(), forming.node.generation()) {
             (Some(_), _) if is_settled => {}
-            (Some(group), _) => shared.register(&group).await,
-            (None, Some(generation)) => shared.find_group(generation).await,
-            (None, None) => shared.look().await,
+            (Some(group), _) => forming.register(&group).await,
+            (None, Some(generation)) => forming.find_group(generation).await,
+            (None, None) => forming.look().await,
         }
-        let known = shared.known_addresses();
-        shared.links.forget_unknown(&known);
-        shared.locations().forget_unknown(&known);
+        forming.peers.forget_unknown(&forming.known_addresses());
         tokio::select! {
-            () = shared.groups.search.notified() => {}
-            () = shared.quiet.rest(SETTLED), if is_settled => {}
+            () = forming.groups.search.notified() => {}
+            () = forming.groups.quiet.rest(SETTLED), if is_settled => {}
             () = timing::rest(timing::MEET), if !is_settled => {}
         }
     }
 }
 
-impl Shared {
+impl Forming {
     /// Registers this process in the cluster of its raft group.
     async fn register(self: &Arc<Self>, group: &Arc<RaftGroup>) {
         if group.living_leader().is_none() {
@@ -67,7 +69,7 @@ impl Shared {
             return self.handle_joining(answer, group.id, group.raft_id).await;
         }
         match group.leader().filter(|_| group.living_leader().is_some()) {
-            Some((_, leader)) => self.join_at(&self.address_of(group.id, &leader), group.id).await,
+            Some((_, leader)) => self.join_at(&self.groups.address_of(group.id, &leader), group.id).await,
             // The group may have removed this member, and then sends it nothing.
             None => self.find_group(group.id).await,
         }
@@ -90,9 +92,9 @@ impl Shared {
     fn known_addresses(&self) -> BTreeSet<String> {
         let map = self.node.map();
         let known = map.nodes().map(|(_, node)| node.addresses.peer.clone());
-        let met = self.known_peers.recent().into_iter().map(|process| process.address);
+        let met = self.peers.known().recent().into_iter().map(|process| process.address);
         let given = self.search.given(&self.config.join);
-        given.into_iter().chain(known).chain(met).chain(self.known_peers.reported()).collect()
+        given.into_iter().chain(known).chain(met).chain(self.peers.known().reported()).collect()
     }
 
     /// Addresses of processes that may know a cluster.
@@ -135,7 +137,7 @@ impl Shared {
         let Addresses { client, peer, admin } = self.config.addresses.clone();
         let Zone(zone) = self.config.zone.clone();
         pb::JoinRequest {
-            me: Some(self.process()),
+            me: Some(self.peers.process()),
             addresses: Some(pb::Addresses { client, peer, admin }),
             zone,
             raft: raft.0,
@@ -151,8 +153,8 @@ impl Shared {
         raft: RaftId,
     ) -> Result<pb::JoinResponse, CallError> {
         let request = self.join_request(id, raft);
-        let call = |mut client: crate::Client| async move { client.join(request).await };
-        self.ask(address, timing::COMMIT + timing::CALL, call).await
+        let call = |mut client: crate::peer::Client| async move { client.join(request).await };
+        self.peers.ask(address, timing::COMMIT + timing::CALL, call).await
     }
 
     async fn handle_joining(self: &Arc<Self>, answer: pb::JoinResponse, generation: GroupId, raft: RaftId) {
@@ -190,7 +192,7 @@ impl Shared {
             self.succession.clear();
         }
         self.node.enter(&Arc::new(map));
-        self.handle_clocks(answer.clocks.as_ref());
+        self.gossip.handle_clocks(answer.clocks.as_ref());
         let overruled = settings::overruled(&self.config, &self.node.map());
         if !overruled.is_empty() {
             tracing::info!(settings = overruled.join(", "), "the settings of the cluster apply");
@@ -210,7 +212,7 @@ impl Shared {
                 if let Some(other) = other {
                     other.retire().await;
                 }
-                RaftGroup::create(self, map.cluster(), map.ancestry(), raft, None).await?
+                RaftGroup::create(&self.groups, map.cluster(), map.ancestry(), raft, None).await?
             }
         };
         *lock(&self.unused_raft_id) = None;
@@ -243,24 +245,25 @@ impl Shared {
                 waiting::other_name(&self.config.addresses.peer, &self.config.cluster_name),
             );
         }
-        self.locate(process);
-        self.known_peers.meet(process.clone());
+        self.peers.locate(process);
+        self.peers.known().meet(process.clone());
         let is_wanted = |group: &Arc<RaftGroup>| request.group.is_empty() || *request.group == group.id.0;
         let Some(group) = self.groups.joined().filter(|group| group.is_seeded() && is_wanted(group)) else {
             return answer(pb::Joining::Later);
         };
         if !group.is_leader() {
             return match group.leader().filter(|_| group.living_leader().is_some()) {
-                Some((_, leader)) => {
-                    pb::JoinResponse { leader: self.address_of(group.id, &leader), ..answer(pb::Joining::Redirect) }
-                }
+                Some((_, leader)) => pb::JoinResponse {
+                    leader: self.groups.address_of(group.id, &leader),
+                    ..answer(pb::Joining::Redirect)
+                },
                 None => answer(pb::Joining::Later),
             };
         }
         match group.register(command, RaftId(request.raft), Level(process.level)).await {
             Ok(Admission::Registered(member)) => {
                 group.steward_due.notify_one();
-                self.evidence.note_heard(member);
+                self.monitor.evidence().note_heard(member);
                 let map = group.replicated.with(|machine| machine.state().map().diff(MapVersion(0)));
                 pb::JoinResponse {
                     cluster: group.cluster.0.to_vec().into(),
@@ -268,7 +271,7 @@ impl Shared {
                     member: Some(pb_member(member)),
                     map: postcard::to_stdvec(&map).unwrap_or_default().into(),
                     origin: Some(origin_of(&map)),
-                    clocks: self.own_clocks(),
+                    clocks: self.gossip.own_clocks(),
                     ..answer(pb::Joining::Done)
                 }
             }

@@ -9,10 +9,11 @@ use broky_ring::level::Level;
 use broky_ring::majority::Survivor;
 use tokio::task::JoinSet;
 
-use crate::ids::{generation_id, log_id, pb_log_id, pb_member};
+use super::Forming;
+use crate::ids::{generation_id, pb_member};
 use crate::peer::links::CallError;
+use crate::raft::ids::{log_id, pb_log_id};
 use crate::raft::types::{LogId, RaftId};
-use crate::shared::Shared;
 
 /// A decoded answer to `Meet`.
 pub(super) struct Met {
@@ -63,13 +64,13 @@ impl Met {
     }
 }
 
-impl Shared {
+impl Forming {
     /// Handles a peer's `Meet` request.
     pub(crate) fn handle_meet(self: &Arc<Self>, request: pb::MeetRequest) -> pb::MeetResponse {
         if let Some(process) = request.me.filter(|process| self.config.matches_name(process)) {
-            self.locate(&process);
-            self.known_peers.meet(process);
-            self.known_peers.note_known(&request.known);
+            self.peers.locate(&process);
+            self.peers.known().meet(process);
+            self.peers.known().note_known(&request.known);
             self.note_split(request.split);
         }
         self.introduction()
@@ -89,9 +90,9 @@ impl Shared {
         let MapVersion(map_version) = map.version();
         let has_leader = self.groups.has_leader();
         pb::MeetResponse {
-            me: Some(self.process()),
-            known: self.known_peers.recent(),
-            located: self.locations().processes(),
+            me: Some(self.peers.process()),
+            known: self.peers.known().recent(),
+            located: self.peers.locations().processes(),
             cluster: self.node.cluster().map(|cluster| cluster.0.to_vec()).unwrap_or_default().into(),
             group: generation.or(bound.map(|group| group.id)).map(|id| id.0.to_vec()).unwrap_or_default().into(),
             raft,
@@ -113,9 +114,9 @@ impl Shared {
         addresses: impl IntoIterator<Item = String>,
     ) -> JoinSet<(String, Result<pb::MeetResponse, CallError>)> {
         let meet = |address: String| {
-            let shared = self.clone();
+            let forming = self.clone();
             async move {
-                let answer = shared.try_introduce(&address).await;
+                let answer = forming.peers.try_introduce(&address).await;
                 (address, answer)
             }
         };

@@ -6,15 +6,74 @@
 //! - [`founding`]: the promises that precede a raft group.
 //! - [`meet`]: the description that processes exchange for all of this.
 
-pub(crate) mod founding;
+mod founding;
 pub(crate) mod join;
-pub(crate) mod known_peers;
-pub(crate) mod meet;
+mod meet;
 mod rejoin;
 pub(crate) mod resolve;
-pub(crate) mod seek;
-pub(crate) mod settings;
+mod seek;
 pub(crate) mod split;
 pub(crate) mod succession;
-pub(crate) mod waiting;
+mod waiting;
 pub(crate) mod watch;
+
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
+
+use self::seek::Search;
+use self::split::Split;
+use self::succession::Succession;
+use crate::config::ControlConfig;
+use crate::gossip::Gossip;
+use crate::liveness::Monitor;
+use crate::local_node::LocalNode;
+use crate::peer::Peers;
+use crate::raft::groups::Groups;
+use crate::raft::types::RaftId;
+
+/// This process's way into a cluster, and from one generation to the next.
+pub(crate) struct Forming {
+    config: Arc<ControlConfig>,
+    node: Arc<LocalNode>,
+    peers: Arc<Peers>,
+    groups: Arc<Groups>,
+    gossip: Arc<Gossip>,
+    monitor: Arc<Monitor>,
+    search: Search,
+    succession: Succession,
+    split: Split,
+    /// The raft id of this process's next raft instance, once it has named one to a raft leader.
+    unused_raft_id: Mutex<Option<RaftId>>,
+    /// Set while a process that has found a control log has not looked for its replacement yet.
+    is_returning: AtomicBool,
+}
+
+impl Forming {
+    /// Call this after `groups` has opened the data directory.
+    pub(crate) fn new(
+        config: Arc<ControlConfig>,
+        node: Arc<LocalNode>,
+        peers: Arc<Peers>,
+        groups: Arc<Groups>,
+        gossip: Arc<Gossip>,
+        monitor: Arc<Monitor>,
+    ) -> Self {
+        Self {
+            search: Search::default(),
+            succession: Succession::new(node.watch_map()),
+            split: Split::default(),
+            unused_raft_id: Mutex::default(),
+            is_returning: AtomicBool::new(groups.joined().is_some()),
+            config,
+            node,
+            peers,
+            groups,
+            gossip,
+            monitor,
+        }
+    }
+
+    pub(crate) fn succession(&self) -> &Succession {
+        &self.succession
+    }
+}

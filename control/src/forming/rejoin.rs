@@ -11,11 +11,11 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::End;
+use super::Forming;
 use crate::ids::generation_id;
-use crate::shared::Shared;
+use crate::local_node::End;
 
-impl Shared {
+impl Forming {
     /// Whether this process may rejoin its cluster after a restart with its data directory.
     ///
     /// Returns false in these cases:
@@ -32,7 +32,7 @@ impl Shared {
         }
         let name = &self.config.name;
         if let Some((current, address)) = self.node.node_called(name)
-            && let Some(answer) = self.introduce(&address).await
+            && let Some(answer) = self.peers.introduce(&address).await
             && answer.me.is_some_and(|found| found.name == *name && *found.boot != self.node.boot.0)
             && generation_id(&answer.group) == self.node.generation()
         {
@@ -49,7 +49,7 @@ impl Shared {
         let mut meeting = self.meet_all(self.places());
         while let Some(Ok((address, answer))) = meeting.join_next().await {
             let is_led = answer.is_ok_and(|it| it.has_leader && generation_id(&it.group) == self.node.generation());
-            if is_led && self.pull_map(&address).await.is_ok() {
+            if is_led && self.gossip.pull_map(&address).await.is_ok() {
                 return true;
             }
         }

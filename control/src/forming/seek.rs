@@ -20,16 +20,17 @@ use broky_ring::lineage::dated_cluster_id;
 use broky_ring::map::ClusterMap;
 use tokio::time::Instant;
 
+use super::Forming;
 use super::founding::{FoundingError, Plan};
 use super::meet::Met;
-use super::settings;
-use crate::End;
 use crate::host::{lookup, random, unix_time};
+use crate::local_node::End;
 use crate::peer::DialError;
 use crate::peer::links::CallError;
 use crate::raft::group::GroupError;
 use crate::raft::types::{GroupId, Machine};
-use crate::shared::{Shared, lock};
+use crate::settings;
+use crate::sync::lock;
 use crate::timing;
 
 /// A process looks at the map of a cluster that calls it at most once in this time.
@@ -85,7 +86,7 @@ impl Search {
     }
 }
 
-impl Shared {
+impl Forming {
     /// One round of the search: joins a cluster, founds one, or records why this process waits.
     pub(super) async fn look(self: &Arc<Self>) {
         if self.config.join.is_empty() {
@@ -158,7 +159,7 @@ impl Shared {
             return false;
         }
         let mut map = ClusterMap::default();
-        let Ok(diff) = self.fetch_map(&met.address, MapVersion(0)).await else { return false };
+        let Ok(diff) = self.gossip.fetch_map(&met.address, MapVersion(0)).await else { return false };
         let is_invited = map.merge(diff).is_ok() && self.belongs_to(&map, &met.process.cluster_name);
         if !is_invited {
             lock(&self.search.strangers).insert(cluster, Instant::now());
@@ -171,7 +172,7 @@ impl Shared {
     /// The map must have this node at this address. A cluster that has only lost the address could have that too. So `--join`
     /// must name another node of the map, or no other process at all. Or both must have the same `--cluster`.
     fn belongs_to(&self, map: &ClusterMap, cluster_name: &str) -> bool {
-        let crate::ControlConfig { name, addresses, join, .. } = &self.config;
+        let crate::config::ControlConfig { name, addresses, join, .. } = &*self.config;
         let others = || map.nodes().map(|(_, node)| &node.addresses.peer).filter(|peer| **peer != addresses.peer);
         map.nodes().any(|(_, node)| node.name == *name && node.addresses.peer == addresses.peer)
             && (others().any(|peer| join.contains(peer))
@@ -179,9 +180,19 @@ impl Shared {
                 || !cluster_name.is_empty() && cluster_name == self.config.cluster_name)
     }
 
+    /// Asks the node at `address` for its [obstacle](Self::obstacle_to_return). An older release does not tell.
+    pub(crate) async fn ask_obstacle_to_return(self: &Arc<Self>, address: &str) -> Option<String> {
+        if address == self.config.addresses.peer {
+            return self.obstacle_to_return().await;
+        }
+        let call = |mut client: crate::peer::Client| async move { client.foresee(pb::ForeseeRequest {}).await };
+        let answer = self.peers.ask(address, timing::CALL * 3, call).await.ok()?;
+        Some(answer.obstacle).filter(|obstacle| !obstacle.is_empty())
+    }
+
     /// Why a restart of this node, with the same settings, would not lead back to its cluster. `None` if it would.
     pub(crate) async fn obstacle_to_return(self: &Arc<Self>) -> Option<String> {
-        let crate::ControlConfig { join, data_dir, expect, cluster_name, .. } = &self.config;
+        let crate::config::ControlConfig { join, data_dir, expect, cluster_name, .. } = &*self.config;
         if data_dir.is_some() {
             return None;
         }

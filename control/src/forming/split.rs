@@ -16,10 +16,12 @@ use thiserror::Error;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::Forming;
 use super::meet::Met;
 use crate::ids::generation_id;
-use crate::shared::{Shared, lock};
-use crate::{Client, End};
+use crate::local_node::End;
+use crate::peer::Client;
+use crate::sync::lock;
 
 /// A node is a party to a split for this long after the latest report. Silent addresses delay a report by two seconds.
 const REPORTED: Duration = Duration::from_secs(6);
@@ -65,7 +67,7 @@ pub(crate) fn name_of(generation: GenerationId) -> String {
     generation.to_string().chars().take(NAME_DIGITS).collect()
 }
 
-impl Shared {
+impl Forming {
     /// The nodes that this process knows to be on its side.
     pub(super) fn side(&self, has_leader: bool) -> Vec<pb::Party> {
         let Some(generation) = self.node.generation() else { return Vec::new() };
@@ -104,10 +106,10 @@ impl Shared {
         }
         self.note_split(parties.clone());
         let tell = |party: &pb::Party| {
-            let shared = self.clone();
+            let forming = self.clone();
             let address = peer_address(party);
             let parties = parties.clone();
-            async move { drop(shared.visit(&address, parties).await) }
+            async move { drop(forming.peers.visit(&address, parties).await) }
         };
         parties.iter().map(tell).collect::<JoinSet<()>>().join_all().await;
     }
@@ -172,12 +174,12 @@ impl Shared {
         };
         let losers: Vec<pb::Party> = parties.values().flatten().cloned().collect();
         let ask = |party: &pb::Party| {
-            let shared = self.clone();
+            let forming = self.clone();
             let party = party.clone();
             async move {
                 let request = pb::AbandonRequest { generation: party.generation.clone() };
                 let call = |mut client: Client| async move { client.abandon(request).await };
-                let asked = shared.ask_stranger(&peer_address(&party), call).await;
+                let asked = forming.peers.ask_stranger(&peer_address(&party), call).await;
                 asked.is_err().then_some(party.name)
             }
         };
@@ -196,12 +198,12 @@ impl Shared {
         if generation_id(generation).is_none_or(|generation| self.node.generation() != Some(generation)) {
             return;
         }
-        let shared = self.clone();
+        let forming = self.clone();
         tokio::spawn(async move {
             tokio::time::sleep(crate::timing::HEARTBEAT).await;
-            let _changing = shared.groups.changing.lock().await;
-            shared.groups.delete_all().await;
-            shared.node.end(End::Abandoned);
+            let _changing = forming.groups.changing.lock().await;
+            forming.groups.delete_all().await;
+            forming.node.end(End::Abandoned);
         });
     }
 }

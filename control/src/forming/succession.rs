@@ -10,7 +10,7 @@ use broky_ring::map::ClusterMap;
 use thiserror::Error;
 use tokio::sync::{Notify, watch};
 
-use crate::shared::lock;
+use crate::sync::lock;
 
 /// A process remembers this many consents. A founder that fails asks again, for another generation.
 const CONSENTS_MAX: usize = 16;

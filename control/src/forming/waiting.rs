@@ -1,80 +1,15 @@
-//! The reason why a process is not in a cluster yet, as text for the log, `/readyz` and `broky status`.
+//! The texts with which a waiting process explains its unusable addresses.
 //!
-//! The text lists each unusable address and says why it is unusable. So users notice a mistyped `--join`, and a node that
-//! publishes an address which the others cannot reach.
-
-use std::sync::Mutex;
-use std::time::Duration;
+//! So users notice a mistyped `--join`, and a node that publishes an address which the others cannot reach.
 
 use broky_proto::peer::{PeerError, Reply};
 use broky_proto::peer_v1 as pb;
-use tokio::time::Instant;
 
+use super::Forming;
 use crate::peer::DialError;
 use crate::peer::links::CallError;
-use crate::shared::{Shared, lock};
 
-/// The shortest time between two log lines that say why this process is in no cluster yet. When nodes start together,
-/// the reason changes with each node that answers, and the log should not show every step.
-const LOG_EVERY: Duration = Duration::from_secs(1);
-
-/// The current reason why this process is in no cluster yet.
-#[derive(Default)]
-pub(crate) struct Waiting(Mutex<Reason>);
-
-impl Waiting {
-    /// Sets the reason why this process is in no cluster yet. Callers repeat this call, so that the reason stays
-    /// current.
-    pub(crate) fn set(&self, reason: impl Into<String>) {
-        let reason = reason.into();
-        if lock(&self.0).set(reason.clone(), Instant::now()) {
-            tracing::info!(reason, "waiting");
-        }
-    }
-
-    /// Sets a reason that usually ends within milliseconds. The log shows it only after [`repeat`](Self::repeat).
-    pub(crate) fn set_silently(&self, reason: String) {
-        lock(&self.0).text = reason;
-    }
-
-    /// Logs the current reason, unless the log already has it.
-    pub(crate) fn repeat(&self) {
-        self.set(self.reason());
-    }
-
-    pub(crate) fn reason(&self) -> String {
-        lock(&self.0).text.clone()
-    }
-}
-
-#[derive(Debug)]
-struct Reason {
-    text: String,
-    logged: Option<(String, Instant)>,
-}
-
-impl Default for Reason {
-    fn default() -> Self {
-        Self { text: "starting".to_owned(), logged: None }
-    }
-}
-
-impl Reason {
-    /// Sets the reason. Returns whether the caller should log the reason.
-    fn set(&mut self, text: String, now: Instant) -> bool {
-        self.text = text;
-        let is_news = self
-            .logged
-            .as_ref()
-            .is_none_or(|(logged, at)| *logged != self.text && now.duration_since(*at) >= LOG_EVERY);
-        if is_news {
-            self.logged = Some((self.text.clone(), now));
-        }
-        is_news
-    }
-}
-
-impl Shared {
+impl Forming {
     /// Describes why an address is unusable: the call failed, or another process there has this node's name. `None` if
     /// the address is usable, or if neither `--join` nor a living process names it.
     pub(crate) fn fault_of(&self, address: &str, answer: &Result<pb::MeetResponse, CallError>) -> Option<String> {
@@ -90,7 +25,7 @@ impl Shared {
             }
             Err(error) if is_given => Some(format!("{address} {}", describe(error))),
             Err(error) => {
-                let process = self.known_peers.recent().into_iter().find(|process| process.address == address)?;
+                let process = self.peers.known().recent().into_iter().find(|process| process.address == address)?;
                 Some(unreachable_address(&format!("node {}", process.name), address, error))
             }
         }
@@ -126,20 +61,5 @@ fn describe(error: &CallError) -> String {
         CallError::Dial(DialError::Tls(error)) => format!("accepts no TLS connection from this node: {error}"),
         CallError::Dial(error) => format!("cannot be reached: {error}"),
         CallError::Status(status) => format!("refuses the call: {}", status.message()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn reason_is_logged_once_and_not_while_it_flickers() {
-        let (mut waiting, start) = (Reason::default(), Instant::now());
-        assert!(waiting.set("a".to_owned(), start));
-        assert!(!waiting.set("b".to_owned(), start + LOG_EVERY / 2));
-        assert_eq!(waiting.text, "b");
-        assert!(!waiting.set("a".to_owned(), start + LOG_EVERY * 2), "it is what was logged last");
-        assert!(waiting.set("b".to_owned(), start + LOG_EVERY * 2));
     }
 }

@@ -19,6 +19,7 @@ use broky_ring::state::Bequest;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::Forming;
 use super::founding::{FoundingError, Plan};
 use super::meet::Met;
 use crate::host::{random, unix_time};
@@ -27,40 +28,39 @@ use crate::peer::DialError;
 use crate::peer::links::CallError;
 use crate::raft::group::GroupError;
 use crate::raft::types::{GroupId, Machine};
-use crate::shared::Shared;
 use crate::timing;
 
 /// The pause between two searches for a rival, while the raft group has a leader.
 const SEARCH: Duration = Duration::from_secs(1);
 
 /// Runs until the node stops.
-pub(crate) async fn keep_watching(shared: Arc<Shared>) {
+pub(crate) async fn keep_watching(forming: Arc<Forming>) {
     let mut leaderless: Option<Instant> = None;
     let mut searched = Instant::now();
-    while !shared.node.has_ended() {
+    while !forming.node.has_ended() {
         tokio::select! {
-            () = shared.quiet.rest(timing::HEARTBEAT) => {}
-            () = timing::rest(SEARCH), if shared.is_split() => {}
-            () = shared.succession.changed.notified() => {}
+            () = forming.groups.quiet.rest(timing::HEARTBEAT) => {}
+            () = timing::rest(SEARCH), if forming.is_split() => {}
+            () = forming.succession.changed.notified() => {}
         }
-        if shared.node.generation().is_none() {
+        if forming.node.generation().is_none() {
             continue;
         }
-        if shared.groups.has_leader() {
+        if forming.groups.has_leader() {
             leaderless = None;
-            shared.succession.end_wait();
+            forming.succession.end_wait();
             if searched.elapsed() >= SEARCH {
                 searched = Instant::now();
-                shared.look_around(false).await;
+                forming.look_around(false).await;
             }
-        } else if shared.groups.joined().is_none() || leaderless.get_or_insert_with(Instant::now).elapsed() >= PATIENCE
+        } else if forming.groups.joined().is_none() || leaderless.get_or_insert_with(Instant::now).elapsed() >= PATIENCE
         {
-            shared.look_around(true).await;
+            forming.look_around(true).await;
         }
     }
 }
 
-impl Shared {
+impl Forming {
     async fn look_around(self: &Arc<Self>, is_leaderless: bool) {
         let generation = self.node.generation();
         let mut meeting = self.meet_around(is_leaderless);
@@ -100,12 +100,12 @@ impl Shared {
             }
         };
         let meet = |address: String| {
-            let shared = self.clone();
+            let forming = self.clone();
             async move {
-                let introduced = if is_leaderless { Some(shared.try_introduce(&address).await) } else { None };
+                let introduced = if is_leaderless { Some(forming.peers.try_introduce(&address).await) } else { None };
                 let answer = match introduced {
                     None | Some(Err(CallError::Dial(DialError::Reply(Reply::OtherCluster)))) => {
-                        shared.visit(&address, Vec::new()).await
+                        forming.peers.visit(&address, Vec::new()).await
                     }
                     Some(answer) => answer,
                 };
@@ -145,7 +145,7 @@ impl Shared {
     /// Leaves this process's generation for that of `met`. [`super::join`] then registers the process there.
     async fn follow(self: &Arc<Self>, met: &Met) {
         let Some((_, ancestry)) = &met.generation else { return };
-        let Ok(mut diff) = self.fetch_map(&met.address, MapVersion(0)).await else { return };
+        let Ok(mut diff) = self.gossip.fetch_map(&met.address, MapVersion(0)).await else { return };
         if met.is_older() {
             diff.ancestry = self.node.map().ancestry().child(ancestry.newest());
         }
@@ -186,7 +186,7 @@ impl Shared {
         let survivors: Vec<&Met> = survivors.into_values().collect();
         if let Some(ahead) = survivors.iter().find(|met| met.answer.map_version > own.answer.map_version) {
             // The newer map may have more nodes.
-            return drop(self.pull_map(&ahead.address).await);
+            return drop(self.gossip.pull_map(&ahead.address).await);
         }
         let mut nodes = self.nodes();
         nodes.retain(|node| !survivors.iter().chain([&&own]).any(|met| met.answer.gone.contains(&node.name)));

@@ -7,6 +7,7 @@
 //! The version of a map only grows, and a node ignores changes that are not newer than its own map. So changes can
 //! arrive late, twice, or in any order.
 
+pub(crate) mod clock;
 pub(crate) mod pull;
 
 use std::collections::BTreeSet;
@@ -18,12 +19,36 @@ use broky_ring::gossip::Rounds;
 use broky_ring::map::{ClusterMap, Liveness};
 use tokio::sync::watch;
 
-use super::host::random;
-use super::shared::Shared;
+use self::clock::Clocks;
+use crate::config::ControlConfig;
+use crate::host::random;
+use crate::local_node::LocalNode;
+use crate::peer::Peers;
+use crate::raft::groups::Groups;
 
 /// One in this many map comparisons may choose a peer that this node's map lists as dead. That peer may in fact be
 /// alive, because the map may be outdated.
 const DEAD_EVERY: u32 = 4;
+
+/// The exchange of maps and clocks with other nodes.
+pub(crate) struct Gossip {
+    config: Arc<ControlConfig>,
+    node: Arc<LocalNode>,
+    peers: Arc<Peers>,
+    groups: Arc<Groups>,
+    clocks: Clocks,
+}
+
+impl Gossip {
+    pub(crate) fn new(
+        config: Arc<ControlConfig>,
+        node: Arc<LocalNode>,
+        peers: Arc<Peers>,
+        groups: Arc<Groups>,
+    ) -> Self {
+        Self { config, node, peers, groups, clocks: Clocks::default() }
+    }
+}
 
 /// The addresses of the peers with which this node may compare its cluster map: the live peers, and with `is_wide` also
 /// the dead ones.
@@ -40,37 +65,37 @@ fn peers(map: &ClusterMap, me: Option<Member>, join: &[String], is_wide: bool) -
 
 /// Compares this node's map with those of its peers, until this process has to end. `ahead` gets the address of each
 /// peer that has shown a newer map.
-pub(super) async fn keep_gossiping(shared: Arc<Shared>, mut ahead: watch::Receiver<Option<String>>) {
+pub(super) async fn keep_gossiping(gossip: Arc<Gossip>, mut ahead: watch::Receiver<Option<String>>) {
     let seed = random().map(u64::from_be_bytes).unwrap_or_default();
     // Two rotations choose the next peer. `rounds` goes through the live nodes, and `wide_rounds` through all nodes,
     // including dead ones. They are separate, so that dead nodes do not disturb the rotation of the live ones.
     let (mut rounds, mut wide_rounds) = (Rounds::new(seed), Rounds::new(!seed));
     let mut comparisons = 0_u32;
-    let mut map = shared.node.watch_map();
-    while !shared.node.has_ended() {
+    let mut map = gossip.node.watch_map();
+    while !gossip.node.has_ended() {
         let mut newer = None;
         tokio::select! {
-            () = shared.quiet.rest(rounds.next_wait()) => {}
-            // This cannot fail, because the sender lives as long as `shared`.
+            () = gossip.groups.quiet.rest(rounds.next_wait()) => {}
+            // This cannot fail, because the sender lives as long as `gossip`.
             _ = map.changed() => {
                 rounds.handle_news();
                 continue;
             }
             _ = ahead.changed() => newer = ahead.borrow_and_update().clone(),
         }
-        if shared.node.generation().is_none() {
+        if gossip.node.generation().is_none() {
             // The search decides whether the caller's cluster is that of this process.
-            shared.known_peers.note_reported(newer.into_iter());
+            gossip.peers.known().note_reported(newer.into_iter());
             continue;
         }
         comparisons = comparisons.wrapping_add(1);
         let is_wide = comparisons.is_multiple_of(DEAD_EVERY);
-        let known = peers(&shared.node.map(), shared.node.me(), &shared.config.join, is_wide);
+        let known = peers(&gossip.node.map(), gossip.node.me(), &gossip.config.join, is_wide);
         let rounds = if is_wide { &mut wide_rounds } else { &mut rounds };
         let Some(peer) = newer.or_else(|| rounds.next_peer(&known)) else { continue };
-        shared.peers.comparisons.fetch_add(1, Ordering::Relaxed);
-        match shared.pull_map(&peer).await {
-            Ok(true) => drop(shared.peers.newer_maps.fetch_add(1, Ordering::Relaxed)),
+        gossip.peers.stats().comparisons.fetch_add(1, Ordering::Relaxed);
+        match gossip.pull_map(&peer).await {
+            Ok(true) => drop(gossip.peers.stats().newer_maps.fetch_add(1, Ordering::Relaxed)),
             Ok(false) => {}
             Err(error) => tracing::debug!(peer, %error, "maps were not compared"),
         }

@@ -10,8 +10,8 @@ use broky_ring::level::Level;
 use broky_ring::map::{DiffError, MapDiff};
 use thiserror::Error;
 
-use crate::Client;
-use crate::shared::Shared;
+use super::Gossip;
+use crate::peer::Client;
 use crate::timing;
 
 /// Why the map could not be pulled.
@@ -31,7 +31,7 @@ pub(crate) enum PullError {
     Diff(#[from] DiffError),
 }
 
-impl Shared {
+impl Gossip {
     /// Pulls the changes of the map from the peer at `address`, and exchanges clocks with it. Returns whether any changes
     /// were new to this node.
     pub(crate) async fn pull_map(self: &Arc<Self>, address: &str) -> Result<bool, PullError> {
@@ -51,7 +51,7 @@ impl Shared {
             client.pull_map(pb::PullMapRequest { since: since.0, address, clocks: self.own_clocks() }).await
         };
         let response =
-            self.ask(address, timing::CALL, call).await.map_err(|error| PullError::Call(error.to_string()))?;
+            self.peers.ask(address, timing::CALL, call).await.map_err(|error| PullError::Call(error.to_string()))?;
         self.handle_clocks(response.clocks.as_ref());
         let own = || self.node.map().ancestry().clone();
         decode_map(&response.diff, response.origin.as_ref(), own).ok_or(PullError::Malformed)

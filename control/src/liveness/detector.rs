@@ -26,10 +26,10 @@ use tokio::time::Instant;
 
 use super::evidence::{NoAnswer, Suspicion};
 use crate::ids::pb_member;
+use crate::liveness::Monitor;
 use crate::peer::DialError;
 use crate::raft::group::RaftGroup;
 use crate::raft::types::Request;
-use crate::shared::Shared;
 use crate::timing;
 
 /// How many suspected nodes the raft leader checks at the same time. At this limit, the raft leader ignores further
@@ -37,27 +37,27 @@ use crate::timing;
 const INQUIRIES_MAX: usize = 64;
 
 /// Looks for dead nodes while this process is the raft leader and there are other nodes. Never returns.
-pub(crate) async fn keep_watch(shared: Arc<Shared>, group: Arc<RaftGroup>) {
+pub(crate) async fn keep_watch(monitor: Arc<Monitor>, group: Arc<RaftGroup>) {
     let (mut metrics, mut maps) = (group.raft.server_metrics(), group.replicated.map());
     let (mut last, mut was_leader) = (Instant::now(), false);
     loop {
         let map = maps.borrow_and_update().clone();
-        let me = shared.node.me().filter(|_| group.is_leader() && map.nodes().count() > 1);
+        let me = monitor.node.me().filter(|_| group.is_leader() && map.nodes().count() > 1);
         let Some(me) = me else {
             was_leader = false;
             tokio::select! {
                 _ = metrics.changed() => {}
                 _ = maps.changed() => {}
-                () = shared.quiet.rest(timing::SILENCE) => {}
+                () = monitor.groups.quiet.rest(timing::SILENCE) => {}
             }
             last = Instant::now();
             continue;
         };
         let now = Instant::now();
-        let was_paused = shared.quiet.elapsed(last) > timing::PAUSED;
-        let lost = shared.evidence.take_lost_leader();
+        let was_paused = monitor.groups.quiet.elapsed(last) > timing::PAUSED;
+        let lost = monitor.evidence.take_lost_leader();
         {
-            let mut heard = shared.evidence.heard();
+            let mut heard = monitor.evidence.heard();
             heard.follow(&map, now);
             // Record a heartbeat for the raft leader itself, which sends none. The map may list the leader as dead, by
             // mistake or from before its election. Without heartbeats, it would never be declared alive again.
@@ -72,22 +72,22 @@ pub(crate) async fn keep_watch(shared: Arc<Shared>, group: Arc<RaftGroup>) {
             }
         }
         if !was_leader {
-            shared.evidence.suspect_refusers();
+            monitor.evidence.suspect_refusers();
         }
         was_leader = true;
-        watch_once(&shared, &group, &map, me, now).await;
+        watch_once(&monitor, &group, &map, me, now).await;
         // Take this time after the checks. Otherwise the next round would mistake long checks for a pause of this
         // process.
         last = Instant::now();
-        let next = shared.evidence.heard().next_look(me, last);
-        shared.quiet.rest(next - last).await;
+        let next = monitor.evidence.heard().next_look(me, last);
+        monitor.groups.quiet.rest(next - last).await;
     }
 }
 
-async fn watch_once(shared: &Arc<Shared>, group: &Arc<RaftGroup>, map: &ClusterMap, me: Member, now: Instant) {
+async fn watch_once(monitor: &Arc<Monitor>, group: &Arc<RaftGroup>, map: &ClusterMap, me: Member, now: Instant) {
     let silent_at = |now| {
-        let mut heard = shared.evidence.heard();
-        shared.dialler.data_links.heard().into_iter().for_each(|(member, at)| heard.note_data(member, at));
+        let mut heard = monitor.evidence.heard();
+        monitor.peers.dialler().data_links.heard().into_iter().for_each(|(member, at)| heard.note_data(member, at));
         heard.silent(map, me, now)
     };
     let silent = silent_at(now);
@@ -100,8 +100,8 @@ async fn watch_once(shared: &Arc<Shared>, group: &Arc<RaftGroup>, map: &ClusterM
         }
     }
     let (returned, lost) = {
-        let heard = shared.evidence.heard();
-        (heard.returned(now), heard.lost(map, shared.config.dead_after, now))
+        let heard = monitor.evidence.heard();
+        (heard.returned(now), heard.lost(map, monitor.config.dead_after, now))
     };
     for member in returned {
         tracing::info!(node = map.name_of(member.node), "the node is alive again");
@@ -128,9 +128,13 @@ async fn decide(group: &RaftGroup, command: Command) {
     }
 }
 
-/// Checks the members that `suspicions` reports as possibly dead, while this process is the raft leader. Each member
-/// has at most one check at a time. Ends when the channel closes.
-pub(crate) async fn keep_inquiring(shared: Arc<Shared>, mut suspicions: mpsc::UnboundedReceiver<Suspicion>) {
+/// Checks the members that `suspicions` reports as possibly dead, and those whose connections have `broken`, while this
+/// process is the raft leader. Each member has at most one check at a time. Ends when a channel closes.
+pub(crate) async fn keep_inquiring(
+    monitor: Arc<Monitor>,
+    mut suspicions: mpsc::UnboundedReceiver<Suspicion>,
+    mut broken: mpsc::UnboundedReceiver<Member>,
+) {
     let mut inquiries: JoinSet<Member> = JoinSet::new();
     let mut under_way = BTreeSet::new();
     loop {
@@ -142,19 +146,20 @@ pub(crate) async fn keep_inquiring(shared: Arc<Shared>, mut suspicions: mpsc::Un
                 continue;
             }
             suspicion = suspicions.recv() => suspicion,
+            member = broken.recv() => member.map(|member| Suspicion { member, how: NoAnswer::Refused, by: monitor.node.me() }),
         };
         let Some(Suspicion { member, how, by }) = suspicion else { return };
-        let Some(group) = shared.groups.joined().filter(|group| group.is_leader()) else { continue };
+        let Some(group) = monitor.groups.joined().filter(|group| group.is_leader()) else { continue };
         let is_new =
-            shared.node.map().is_alive(member) && shared.node.me() != Some(member) && !under_way.contains(&member);
+            monitor.node.map().is_alive(member) && monitor.node.me() != Some(member) && !under_way.contains(&member);
         // The raft leader detects missed heartbeats itself, so it only checks reports of refused connections.
         if how == NoAnswer::Refused && is_new && under_way.len() < INQUIRIES_MAX {
             under_way.insert(member);
-            let shared = shared.clone();
+            let monitor = monitor.clone();
             inquiries.spawn(async move {
-                if is_gone(&shared, member, by).await {
+                if is_gone(&monitor, member, by).await {
                     tracing::warn!(
-                        node = shared.node.map().name_of(member.node),
+                        node = monitor.node.map().name_of(member.node),
                         "the node is dead: it refuses connections"
                     );
                     decide(&group, Command::Fence { member }).await;
@@ -169,17 +174,17 @@ pub(crate) async fn keep_inquiring(shared: Arc<Shared>, mut suspicions: mpsc::Un
 ///
 /// A refused connection proves it only when a second node is also refused. If the reporter `by` is another node, its
 /// report is that confirmation. If there is no live node to ask, no confirmation is needed.
-async fn is_gone(shared: &Arc<Shared>, member: Member, by: Option<Member>) -> bool {
-    let map = shared.node.map();
+async fn is_gone(monitor: &Arc<Monitor>, member: Member, by: Option<Member>) -> bool {
+    let map = monitor.node.map();
     let Some(node) = map.node(member.node) else { return false };
     let address = node.addresses.peer.clone();
-    match shared.probe(member, &address).await {
+    match monitor.peers.probe(member, &address).await {
         Err(DialError::Refused) => {}
         // Another process answers at the address of `member`, so `member` is dead.
         Err(error) if error.is_gone() => return true,
         Ok(()) | Err(_) => return false,
     }
-    let me = shared.node.me();
+    let me = monitor.node.me();
     if by.is_some() && by != me {
         return true;
     }
@@ -188,25 +193,25 @@ async fn is_gone(shared: &Arc<Shared>, member: Member, by: Option<Member>) -> bo
         .filter_map(|(id, node)| Some((map.alive(id)?, node.addresses.peer.clone())))
         .filter(|(other, _)| Some(*other) != me && *other != member)
         .collect();
-    let verdicts = second_opinions(shared, member, &address, others).await;
+    let verdicts = second_opinions(monitor, member, &address, others).await;
     verdicts.is_empty() || verdicts.into_iter().any(|reach| reach == Some(pb::Reach::Refused))
 }
 
 /// Asks each process in `others` to dial `member`. Returns their answers in any order, with `None` for a process that
 /// does not answer.
 pub(crate) async fn second_opinions(
-    shared: &Arc<Shared>,
+    monitor: &Arc<Monitor>,
     member: Member,
     address: &str,
     others: Vec<(Member, String)>,
 ) -> Vec<Option<pb::Reach>> {
     let mut asking = JoinSet::new();
     for (_, other) in others {
-        let shared = shared.clone();
+        let monitor = monitor.clone();
         let request = pb::ProbeRequest { member: Some(pb_member(member)), address: address.to_owned() };
         asking.spawn(async move {
-            let call = |mut client: crate::Client| async move { client.probe(request).await };
-            shared.ask(&other, timing::PROBE * 2, call).await.ok().map(|response| response.reach())
+            let call = |mut client: crate::peer::Client| async move { client.probe(request).await };
+            monitor.peers.ask(&other, timing::PROBE * 2, call).await.ok().map(|response| response.reach())
         });
     }
     asking.join_all().await

@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::liveness::Monitor;
 use crate::raft::group::RaftGroup;
 use crate::raft::types::Vote;
-use crate::shared::Shared;
 use crate::timing;
 
 /// A voter with an outdated log waits this many times longer than the others. A candidate with a low term can need two
@@ -27,19 +27,19 @@ const TERMS_MAX: u32 = 4;
 const STABLE: Duration = Duration::from_secs(20);
 
 /// Decides again and again whether raft may begin an election by its own timeout. Never returns.
-pub(crate) async fn keep_pacing(shared: Arc<Shared>, group: Arc<RaftGroup>) {
+pub(crate) async fn keep_pacing(monitor: Arc<Monitor>, group: Arc<RaftGroup>) {
     let mut metrics = group.raft.server_metrics();
     let (mut vote, mut voted, mut terms) = (metrics.borrow().vote, Instant::now(), 1);
     let mut was_stalled = false;
     loop {
         tokio::select! {
             Ok(()) = metrics.changed() => {}
-            () = shared.quiet.rest(timing::HEARTBEAT) => {}
+            () = monitor.groups.quiet.rest(timing::HEARTBEAT) => {}
         }
         // The ticks of raft's timer would pile up while raft waits for room on the disk.
         let is_stalled = group.is_stalled();
         if std::mem::replace(&mut was_stalled, is_stalled) || is_stalled {
-            group.raft.runtime_config().tick(!is_stalled && !shared.quiet.is_on());
+            group.raft.runtime_config().tick(!is_stalled && !monitor.groups.quiet.is_on());
         }
         let newest = metrics.borrow_and_update().vote;
         if newest != vote {

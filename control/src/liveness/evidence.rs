@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::heard::Heard;
 use crate::ids::pb_member;
-use crate::shared::lock;
+use crate::sync::lock;
 
 /// After this process fails to reach a peer, its heartbeats report that failure to the raft leader for this long.
 const REPORT: Duration = Duration::from_secs(1);

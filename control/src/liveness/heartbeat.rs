@@ -21,10 +21,10 @@ use tokio::time::Instant;
 use super::detector::second_opinions;
 use super::evidence::NoAnswer;
 use crate::ids::pb_member;
-use crate::peer::links::{CallError, Use};
+use crate::liveness::Monitor;
+use crate::peer::links::CallError;
 use crate::raft::group::RaftGroup;
 use crate::raft::types::{Peer, RaftId};
-use crate::shared::Shared;
 use crate::timing;
 
 /// How many elections a voter begins at most to replace one lost raft leader. After that, raft begins new elections by
@@ -41,26 +41,25 @@ struct Seen {
 }
 
 /// Sends heartbeats to the raft leader until this process has to end.
-pub(crate) async fn keep_beating(shared: Arc<Shared>) {
+pub(crate) async fn keep_beating(monitor: Arc<Monitor>) {
     let mut seen: Option<Seen> = None;
     let mut last = Instant::now();
-    while !shared.node.has_ended() {
-        let mut link = match (&seen, shared.groups.joined().and_then(|group| group.leader())) {
+    while !monitor.node.has_ended() {
+        let mut link = match (&seen, monitor.groups.joined().and_then(|group| group.leader())) {
             // Watch the connection to the leader, so that the wait below ends when it breaks. If none is open, do not
             // dial. That can take a second, and `was_paused` below would mistake the delay for a pause of this process.
-            (Some(seen), Some((raft, peer))) if seen.raft == raft => {
-                shared.links.path(&peer.address, Use::Other).link().map(|link| link.ending())
-            }
+            (Some(seen), Some((raft, peer))) if seen.raft == raft => monitor.peers.ending(&peer.address),
             _ => None,
         };
         let is_broken = tokio::select! {
-            () = shared.quiet.rest(timing::HEARTBEAT) => false,
-            () = shared.evidence.heartbeat_due.notified() => false,
+            () = monitor.groups.quiet.rest(timing::HEARTBEAT) => false,
+            () = monitor.evidence.heartbeat_due.notified() => false,
+            () = monitor.peers.detour_found() => false,
             () = async { match &mut link { Some(link) => link.reached().await, None => std::future::pending().await } } => true,
         };
-        let was_paused = shared.quiet.elapsed(last) > timing::PAUSED + timing::HEARTBEAT;
+        let was_paused = monitor.groups.quiet.elapsed(last) > timing::PAUSED + timing::HEARTBEAT;
         last = Instant::now();
-        let (Some(group), Some(me)) = (shared.groups.joined(), shared.node.me()) else { continue };
+        let (Some(group), Some(me)) = (monitor.groups.joined(), monitor.node.me()) else { continue };
         let Some((raft, peer)) = group.leader().filter(|_| !group.is_leader()) else {
             seen = None;
             continue;
@@ -72,24 +71,24 @@ pub(crate) async fn keep_beating(shared: Arc<Shared>) {
         if was_paused {
             leader.answered = last;
         }
-        match beat(&shared, &group, me, &peer).await {
+        match beat(&monitor, &group, me, &peer).await {
             Ok(()) => {
                 (leader.answered, leader.is_known_gone) = (Instant::now(), false);
-                shared.evidence.forget_lost_leader();
+                monitor.evidence.forget_lost_leader();
             }
             Err(CallError::Dial(error)) if error.is_gone() => {
                 if !std::mem::replace(&mut leader.is_known_gone, true) {
                     tracing::warn!(node = peer.name, "the raft leader refuses connections");
                 }
-                replace_leader(&shared, &group, raft, &peer, NoAnswer::Refused, last).await;
+                replace_leader(&monitor, &group, raft, &peer, NoAnswer::Refused, last).await;
             }
             Err(error) => {
                 tracing::debug!(%error, is_broken, "the raft leader did not take a heartbeat");
                 let silent = leader.answered.elapsed().min(group.leaderless().unwrap_or_default());
-                if silent > shared.patience().limit(&peer.address, timing::SILENCE) {
+                if silent > monitor.peers.patience().limit(&peer.address, timing::SILENCE) {
                     let now = Instant::now();
                     leader.answered = now;
-                    replace_leader(&shared, &group, raft, &peer, NoAnswer::Silent, now - silent).await;
+                    replace_leader(&monitor, &group, raft, &peer, NoAnswer::Silent, now - silent).await;
                 }
             }
         }
@@ -101,22 +100,27 @@ pub(crate) async fn keep_beating(shared: Arc<Shared>) {
 ///
 /// If the leader's port refuses connections, or a newer process answers there, the leader is dead. `DialError::is_gone`
 /// is then true for the returned error.
-pub(crate) async fn beat(shared: &Arc<Shared>, group: &RaftGroup, me: Member, leader: &Peer) -> Result<(), CallError> {
-    let MapVersion(map_version) = shared.node.map().version();
+pub(crate) async fn beat(
+    monitor: &Arc<Monitor>,
+    group: &RaftGroup,
+    me: Member,
+    leader: &Peer,
+) -> Result<(), CallError> {
+    let MapVersion(map_version) = monitor.node.map().version();
     let request = pb::HeartbeatRequest {
         me: Some(pb_member(me)),
         map_version,
-        refused: shared.evidence.unreachable(NoAnswer::Refused),
-        silent: shared.evidence.unreachable(NoAnswer::Silent),
-        level: shared.config.level.0,
+        refused: monitor.evidence.unreachable(NoAnswer::Refused),
+        silent: monitor.evidence.unreachable(NoAnswer::Silent),
+        level: monitor.config.level.0,
         generation: group.id.0.to_vec().into(),
-        heard: shared.dialler.data_links.heard_within(timing::HEARTBEAT).map(pb_member).collect(),
+        heard: monitor.peers.dialler().data_links.heard_within(timing::HEARTBEAT).map(pb_member).collect(),
     };
-    let call = |mut client: crate::Client| async move { client.heartbeat(request).await };
-    let response = shared.ask(&leader.address, timing::HEARTBEAT, call).await?;
+    let call = |mut client: crate::peer::Client| async move { client.heartbeat(request).await };
+    let response = monitor.peers.ask(&leader.address, timing::HEARTBEAT, call).await?;
     if response.standing() == pb::Standing::NotLeader
-        && let Some((member, address)) = shared.node.node_called(&leader.name)
-        && let Err(error) = shared.probe(member, &address).await
+        && let Some((member, address)) = monitor.node.node_called(&leader.name)
+        && let Err(error) = monitor.peers.probe(member, &address).await
         && error.is_gone()
     {
         return Err(error.into());
@@ -131,7 +135,7 @@ pub(crate) async fn beat(shared: &Arc<Shared>, group: &RaftGroup, me: Member, le
     // - The leader reports that this node was removed, or that a newer process has taken its name. This process shuts
     //   down when it sees that in a map, but raft no longer sends it any.
     if (response.map_version > map_version || !may_stay)
-        && let Err(error) = shared.pull_map(&leader.address).await
+        && let Err(error) = monitor.gossip.pull_map(&leader.address).await
     {
         tracing::debug!(%error, "the map could not be pulled from the raft leader");
     }
@@ -141,30 +145,32 @@ pub(crate) async fn beat(shared: &Arc<Shared>, group: &RaftGroup, me: Member, le
 /// Begins elections to replace the raft leader `old`, if a majority of the voters confirms that `old` is gone or
 /// silent. `since` is the time at which `old` fell silent.
 async fn replace_leader(
-    shared: &Arc<Shared>,
+    monitor: &Arc<Monitor>,
     group: &Arc<RaftGroup>,
     old: RaftId,
     peer: &Peer,
     how: NoAnswer,
     since: Instant,
 ) {
-    let Some((member, _)) = shared.node.node_called(&peer.name) else { return };
-    if how == NoAnswer::Silent && shared.dialler.data_links.heard_within(timing::SILENCE / 4).any(|it| it == member) {
+    let Some((member, _)) = monitor.node.node_called(&peer.name) else { return };
+    if how == NoAnswer::Silent
+        && monitor.peers.dialler().data_links.heard_within(timing::SILENCE / 4).any(|it| it == member)
+    {
         return;
     }
-    shared.evidence.note_unreachable(member, how);
+    monitor.evidence.note_unreachable(member, how);
     let (voters, vote) = (group.voters(), group.metrics().vote);
-    if !voters.contains(&group.raft_id) || !is_agreed(shared, group, &voters, old, member, peer).await {
+    if !voters.contains(&group.raft_id) || !is_agreed(monitor, group, &voters, old, member, peer).await {
         return;
     }
     if how == NoAnswer::Silent {
-        shared.evidence.note_lost_leader(member, since);
+        monitor.evidence.note_lost_leader(member, since);
     }
     let rank = voters.iter().filter(|id| **id != old && **id < group.raft_id).count();
     let rank = u32::try_from(rank).unwrap_or_default();
     let others = u32::try_from(voters.len()).unwrap_or(1);
     tokio::time::sleep(timing::ELECTION_STAGGER * rank).await;
-    if group.leader().is_none_or(|(leader, _)| leader == old) && !shared.node.has_ended() {
+    if group.leader().is_none_or(|(leader, _)| leader == old) && !monitor.node.has_ended() {
         tracing::info!(rank, "the raft leader is gone; an election begins");
         group.campaign(vote, ELECTIONS_MAX, timing::ELECTION_STAGGER * others).await;
     }
@@ -176,7 +182,7 @@ async fn replace_leader(
 /// Without this check, an isolated voter would start election after election, and raise its term each time. When the
 /// network heals, that higher term would force a healthy leader to step down.
 async fn is_agreed(
-    shared: &Arc<Shared>,
+    monitor: &Arc<Monitor>,
     group: &Arc<RaftGroup>,
     voters: &BTreeSet<RaftId>,
     old: RaftId,
@@ -186,9 +192,9 @@ async fn is_agreed(
     let metrics = group.metrics();
     let others = voters.iter().filter(|id| **id != old && **id != group.raft_id).filter_map(|id| {
         let peer = metrics.membership_config.membership().get_node(id)?;
-        shared.node.node_called(&peer.name)
+        monitor.node.node_called(&peer.name)
     });
-    let verdicts = second_opinions(shared, member, &leader.address, others.collect()).await;
+    let verdicts = second_opinions(monitor, member, &leader.address, others.collect()).await;
     let agree = verdicts.iter().filter(|reach| matches!(reach, Some(pb::Reach::Refused | pb::Reach::Silent))).count();
     agree + 1 > voters.len() / 2
 }

@@ -1,10 +1,57 @@
 //! Liveness: heartbeats, and the decision that a process is dead.
 
-pub(crate) mod data_links;
 pub(crate) mod detector;
 pub(crate) mod elections;
 pub(crate) mod evidence;
 pub(crate) mod heard;
 pub(crate) mod heartbeat;
 pub(crate) mod pulse;
-pub(crate) mod quiet;
+
+use std::sync::Arc;
+
+use broky_proto::id::Member;
+
+use self::evidence::Evidence;
+use crate::config::ControlConfig;
+use crate::gossip::Gossip;
+use crate::local_node::LocalNode;
+use crate::peer::Peers;
+use crate::raft::groups::Groups;
+use crate::timing;
+
+/// Collects the signs of life of other processes, and acts on them.
+pub(crate) struct Monitor {
+    config: Arc<ControlConfig>,
+    node: Arc<LocalNode>,
+    peers: Arc<Peers>,
+    groups: Arc<Groups>,
+    gossip: Arc<Gossip>,
+    evidence: Evidence,
+}
+
+impl Monitor {
+    pub(crate) fn new(
+        config: Arc<ControlConfig>,
+        node: Arc<LocalNode>,
+        peers: Arc<Peers>,
+        groups: Arc<Groups>,
+        gossip: Arc<Gossip>,
+        evidence: Evidence,
+    ) -> Self {
+        Self { config, node, peers, groups, gossip, evidence }
+    }
+
+    pub(crate) fn evidence(&self) -> &Evidence {
+        &self.evidence
+    }
+
+    /// Whether `member` is the raft leader, and has contacted this process within the last two raft heartbeat
+    /// intervals.
+    pub(crate) fn hears(&self, member: Member) -> bool {
+        let Some(group) = self.groups.joined() else { return false };
+        let leader = group.leader().and_then(|(_, peer)| self.node.node_called(&peer.name));
+        let limit = self.peers.patience().limit_for_all(timing::RAFT_HEARTBEAT * 2);
+        let is_fresh = group.leaderless().is_some_and(|time| time < limit);
+        is_fresh && leader.is_some_and(|(leader, _)| leader == member)
+    }
+}

@@ -20,10 +20,11 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::Peers;
 use super::links::Use;
 use super::locations::is_name;
 use crate::peer::{Ending, Link};
-use crate::shared::{Shared, lock};
+use crate::sync::lock;
 use crate::timing;
 
 /// How many nodes this process asks at the same time to forward a connection to a silent peer.
@@ -152,16 +153,16 @@ impl Path {
     }
 }
 
-impl Shared {
+impl Peers {
     /// Starts a search for a connection to the member at `address`: directly, or through a third node. Does nothing
     /// when such a search is already running. The member may only be slow, so this also measures its delay.
     pub(crate) fn seek_way(self: &Arc<Self>, address: &str, how: Use) {
         self.measure(address);
         let path = self.links.path(address, how);
         if !path.is_sought.swap(true, Ordering::Relaxed) {
-            let (shared, address) = (self.clone(), address.to_owned());
+            let (peers, address) = (self.clone(), address.to_owned());
             tokio::spawn(async move {
-                shared.find_path(&address, how, &path).await;
+                peers.find_path(&address, how, &path).await;
                 // The search has ended: the peer is reachable directly, is gone, or is no longer needed. None of these
                 // cases needs a detour, so close it if there is one.
                 path.give_up(|found| found.is_detour);
@@ -233,7 +234,7 @@ impl Shared {
             tracing::info!(address, ?how, "reached by a detour");
             self.watch(address, how, &link);
             path.take_detour(link);
-            self.evidence.heartbeat_due.notify_one();
+            self.detour_found.notify_one();
         }
     }
 
@@ -287,7 +288,7 @@ mod tests {
             let _ = stream.read_to_end(&mut Vec::new()).await;
         });
         let hello = Hello { purpose: Purpose::Control, shard: 0, cluster: None, from: None, to: None };
-        crate::Dialler::default().dial(&address, &hello, timing::DIAL).await.unwrap()
+        crate::peer::Dialler::default().dial(&address, &hello, timing::DIAL).await.unwrap()
     }
 
     #[tokio::test]

@@ -18,10 +18,11 @@ use tokio::task::JoinSet;
 use tonic::body::Body;
 
 use super::carry::FOR_DATA;
+use super::data_links::DataLinks;
 use super::locations::Locations;
 use super::patience::Patience;
 use crate::host::{BoxFuture, Connection, Dialled, connect, into_stream};
-use crate::{DataLinks, timing};
+use crate::timing;
 
 /// Interval of the HTTP/2 pings that detect a dead connection. The pings are only a fallback, because requests have
 /// their own, shorter timeouts.

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use broky_proto::peer::Hello;
 use broky_proto::peer_v1 as pb;
 
+use super::Peers;
 use super::links::{CallError, ask_over};
-use crate::shared::Shared;
-use crate::{Client, timing};
+use crate::peer::Client;
+use crate::timing;
 
-impl Shared {
+impl Peers {
     /// Sends this process's description to the process at `address`, and returns the description of that process.
     /// `None` when no process answers.
     pub(crate) async fn introduce(self: &Arc<Self>, address: &str) -> Option<pb::MeetResponse> {

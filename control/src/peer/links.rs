@@ -13,10 +13,10 @@ use http::Uri;
 use thiserror::Error;
 use tonic::{Response, Status};
 
+use super::Peers;
 use super::detour::Path;
-use crate::liveness::evidence::{NoAnswer, Suspicion};
 use crate::peer::{DialError, Link};
-use crate::shared::{Shared, lock};
+use crate::sync::lock;
 use crate::timing;
 
 /// The size limit of a gRPC message between control planes, in bytes. Even the largest cluster map or initial cluster
@@ -76,7 +76,7 @@ pub(crate) enum CallError {
     Silent(Duration),
 }
 
-impl Shared {
+impl Peers {
     /// Returns the open connection to `address`, or dials a new one. If dialling takes long, this also starts a search
     /// for a detour, a connection through a third node.
     pub(crate) async fn link(self: &Arc<Self>, address: &str, how: Use) -> Result<Link, DialError> {
@@ -128,13 +128,13 @@ impl Shared {
     /// Watches `link`, if it is a connection of raft. When it breaks, reports the peer as possibly dead.
     pub(crate) fn watch(self: &Arc<Self>, address: &str, how: Use, link: &Link) {
         if how == Use::Raft {
-            let (shared, path, address) = (self.clone(), self.links.path(address, how), address.to_owned());
+            let (peers, path, address) = (self.clone(), self.links.path(address, how), address.to_owned());
             let mut ending = link.ending();
             tokio::spawn(async move {
                 ending.reached().await;
                 // Suspect the peer only if no newer connection has replaced the one that ended.
                 if path.is_in_use(&ending) {
-                    shared.suspect(&address);
+                    peers.suspect(&address);
                 }
             });
         }
@@ -146,7 +146,8 @@ impl Shared {
         let node = map.nodes().find(|(_, node)| node.addresses.peer == address);
         if let Some((id, node)) = node {
             let member = Member { node: id, incarnation: node.incarnation };
-            self.evidence.suspect(Suspicion { member, how: NoAnswer::Refused, by: self.node.me() });
+            // The send fails only when the node stops.
+            let _ = self.broken.send(member);
         }
     }
 
@@ -229,7 +230,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::tests::lone_shared;
+    use crate::tests::lone_parts;
 
     #[tokio::test]
     async fn address_is_forgotten_when_nothing_names_it_and_no_request_needs_it() {
@@ -243,13 +244,14 @@ mod tests {
 
     #[tokio::test]
     async fn request_deadline_includes_the_time_to_connect() {
-        let shared = Arc::new(lone_shared("n0"));
+        let peers = lone_parts("n0").await.peers;
         // The system accepts connections, but no process answers on them.
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = silent.local_addr().unwrap().to_string();
         let deadline = timing::HEARTBEAT;
-        let call = |mut client: crate::Client| async move { client.heartbeat(pb::HeartbeatRequest::default()).await };
-        let error = shared.ask(&address, deadline, call).await.unwrap_err();
+        let call =
+            |mut client: crate::peer::Client| async move { client.heartbeat(pb::HeartbeatRequest::default()).await };
+        let error = peers.ask(&address, deadline, call).await.unwrap_err();
         assert!(matches!(error, CallError::Dial(DialError::Silent(after)) if after == deadline), "{error}");
     }
 }

@@ -18,7 +18,8 @@ use broky_ring::map::Node;
 use bytes::Bytes;
 use tokio::sync::watch;
 
-use crate::shared::{Shared, lock};
+use super::Peers;
+use crate::sync::lock;
 use crate::timing;
 
 /// How many locations a process keeps at most. It reaches further peers by their names.
@@ -106,7 +107,7 @@ impl Locations {
     }
 }
 
-impl Shared {
+impl Peers {
     /// Checks in the background whether `process` answers at its reported socket. If so, connections use that socket.
     pub(crate) fn locate(self: &Arc<Self>, process: &pb::Process) {
         let is_of_use = !is_name(&process.socket) && is_name(&process.address) && *process.boot != self.node.boot.0;
@@ -115,22 +116,22 @@ impl Shared {
         if !is_of_use || self.node.map().nodes().any(is_taken) || !self.locations().begin_check(process) {
             return;
         }
-        let (shared, process) = (self.clone(), pb::Process { settings: Vec::new(), ..process.clone() });
+        let (peers, process) = (self.clone(), pb::Process { settings: Vec::new(), ..process.clone() });
         tokio::spawn(async move {
-            let found = shared.introduce(&process.socket).await.and_then(|answer| answer.me);
-            shared.links.close(&process.socket);
+            let found = peers.introduce(&process.socket).await.and_then(|answer| answer.me);
+            peers.links.close(&process.socket);
             if found.is_some_and(|found| found.boot == process.boot && found.address == process.address) {
                 tracing::debug!(address = process.address, socket = process.socket, "a node was located");
                 // An open connection can lead to the previous process, whose host has vanished without closing it.
-                shared.links.close(&process.address);
-                shared.locations().known.send_modify(|known| {
+                peers.links.close(&process.address);
+                peers.locations().known.send_modify(|known| {
                     known.insert(process.address.clone(), process.clone());
                 });
             } else {
                 // Peers repeat their reports, so pause before the next check.
                 tokio::time::sleep(timing::CALL).await;
             }
-            lock(&shared.locations().checking).remove(&process.boot);
+            lock(&peers.locations().checking).remove(&process.boot);
         });
     }
 
@@ -142,8 +143,8 @@ impl Shared {
         let others: Vec<_> =
             living.filter(|other| ![address, &self.config.addresses.peer].contains(&&***other)).collect();
         if let Some(other) = round.checked_rem(others.len()).and_then(|at| others.get(at)) {
-            let (shared, other) = (self.clone(), (*other).clone());
-            tokio::spawn(async move { shared.introduce(&other).await });
+            let (peers, other) = (self.clone(), (*other).clone());
+            tokio::spawn(async move { peers.introduce(&other).await });
         }
     }
 }

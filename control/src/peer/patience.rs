@@ -16,7 +16,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::DialError;
-use crate::shared::{Shared, lock};
+use super::Peers;
+use crate::sync::lock;
 use crate::timing;
 
 /// The time limit of a measuring dial. A peer that misses it counts as dead or cut off, unless it was already slow.
@@ -103,14 +104,14 @@ impl Dials {
     }
 }
 
-impl Shared {
+impl Peers {
     /// Measures the delay of the peer at `address` in the background, until the peer is quick or does not answer.
     pub(crate) fn measure(self: &Arc<Self>, address: &str) {
         if self.patience().begin(address) {
-            let (shared, address) = (self.clone(), address.to_owned());
+            let (peers, address) = (self.clone(), address.to_owned());
             tokio::spawn(async move {
-                shared.keep_dialling(&address).await;
-                shared.patience().end(&address);
+                peers.keep_dialling(&address).await;
+                peers.patience().end(&address);
             });
         }
     }

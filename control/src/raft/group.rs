@@ -18,13 +18,13 @@ use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
+use super::groups::Groups;
 use super::network::Network;
 use super::store::{Header, LogStore, MachineStore, Replicated, Store, StoreError};
 use super::types::{GroupId, Machine, Metrics, Peer, Raft, RaftId, Vote};
-use crate::liveness::{detector, elections, pulse};
 use crate::peer::patience::Patience;
-use crate::shared::{Shared, lock};
-use crate::{steward, timing};
+use crate::sync::lock;
+use crate::timing;
 
 /// Raft stores a snapshot after this many new log entries. Then it deletes the log before the snapshot, except the last
 /// [`KEPT_ENTRIES`].
@@ -68,8 +68,9 @@ pub(crate) struct RaftGroup {
     unrecorded_leader: Mutex<Option<(RaftId, Vote)>>,
     /// When this process, as the raft leader, has sent the latest pulse that all members have answered.
     followed: Mutex<Option<Instant>>,
-    tasks: Mutex<Vec<AbortHandle>>,
-    /// Wakes the [`steward`] task, which adds and removes raft members to match the registered nodes.
+    /// The tasks that end with raft. `None` once it has stopped.
+    tasks: Mutex<Option<Vec<AbortHandle>>>,
+    /// Wakes the [`crate::steward`] task, which adds and removes raft members to match the registered nodes.
     pub(crate) steward_due: Notify,
     /// Held from the planning of new targets until they are applied. So the steward cannot undo the preparation for a loss.
     pub(crate) planning: tokio::sync::Mutex<()>,
@@ -78,27 +79,27 @@ pub(crate) struct RaftGroup {
 impl RaftGroup {
     /// Creates an empty raft database, and starts raft on it as the member `raft_id` of a generation.
     pub(crate) async fn create(
-        shared: &Arc<Shared>,
+        groups: &Arc<Groups>,
         cluster: ClusterId,
         ancestry: &Ancestry,
         raft_id: RaftId,
         seed: Option<Machine>,
     ) -> Result<Arc<Self>, GroupError> {
-        let header = Header::new(cluster, ancestry.id(), raft_id, shared.config.name.clone());
-        let store = Store::create(shared.config.data_dir.as_deref(), &header)?;
+        let header = Header::new(cluster, ancestry.id(), raft_id, groups.config.name.clone());
+        let store = Store::create(groups.config.data_dir.as_deref(), &header)?;
         store.set_ancestry(ancestry)?;
-        Self::start(shared, store, header, seed).await
+        Self::start(groups, store, header, seed).await
     }
 
     /// Opens the raft database that this node wrote before its restart, and continues under the stored raft id.
-    pub(crate) async fn reopen(shared: &Arc<Shared>, path: &Path) -> Result<Arc<Self>, GroupError> {
+    pub(crate) async fn reopen(groups: &Arc<Groups>, path: &Path) -> Result<Arc<Self>, GroupError> {
         let (store, header) = Store::open(path)?;
-        let (ours, theirs) = (shared.config.name.clone(), header.name.clone());
+        let (ours, theirs) = (groups.config.name.clone(), header.name.clone());
         if ours != theirs {
             return Err(StoreError::OtherNode { path: path.to_owned(), ours, theirs }.into());
         }
         LogStore::new(store.clone()).give_up_lead(header.raft)?;
-        let group = Self::start(shared, store, header, None).await?;
+        let group = Self::start(groups, store, header, None).await?;
         if group.voters() == BTreeSet::from([group.raft_id]) {
             // This fails only when raft has ended.
             let _ = group.raft.trigger().elect().await;
@@ -107,15 +108,15 @@ impl RaftGroup {
     }
 
     async fn start(
-        shared: &Arc<Shared>,
+        groups: &Arc<Groups>,
         store: Store,
         header: Header,
         seed: Option<Machine>,
     ) -> Result<Arc<Self>, GroupError> {
         let log = LogStore::new(store.clone());
-        let machine = MachineStore::load(store.clone(), shared.config.audit.clone())?;
+        let machine = MachineStore::load(store.clone(), groups.config.audit.clone())?;
         let replicated = machine.replicated();
-        let network = Network { shared: shared.clone(), group: header.group, me: header.raft };
+        let network = Network { groups: groups.clone(), group: header.group, me: header.raft };
         let raft = Raft::new(header.raft, Arc::new(raft_config()), network, log.clone(), machine).await;
         let raft = raft.map_err(|error| GroupError::Raft(error.to_string()))?;
         let group = Arc::new(Self {
@@ -126,25 +127,28 @@ impl RaftGroup {
             replicated,
             log,
             store,
-            patience: shared.patience().clone(),
+            patience: groups.peers.patience().clone(),
             seed,
             is_outrun: AtomicBool::new(false),
             lacks_only_term: AtomicBool::new(false),
             led: Mutex::default(),
             unrecorded_leader: Mutex::default(),
             followed: Mutex::default(),
-            tasks: Mutex::default(),
+            tasks: Mutex::new(Some(Vec::new())),
             steward_due: Notify::new(),
             planning: tokio::sync::Mutex::default(),
         });
-        *lock(&group.tasks) = vec![
-            tokio::spawn(steward::keep_in_order(shared.clone(), group.clone())).abort_handle(),
-            tokio::spawn(detector::keep_watch(shared.clone(), group.clone())).abort_handle(),
-            tokio::spawn(pulse::keep_pulsing(shared.clone(), group.clone())).abort_handle(),
-            tokio::spawn(elections::keep_pacing(shared.clone(), group.clone())).abort_handle(),
-            tokio::spawn(follow(shared.clone(), group.clone())).abort_handle(),
-        ];
+        group.spawn(follow(groups.clone(), group.clone()));
+        // The send fails only when the node stops.
+        let _ = groups.started.send(group.clone());
         Ok(group)
+    }
+
+    /// Runs a task until raft stops.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        if let Some(tasks) = lock(&self.tasks).as_mut() {
+            tasks.push(tokio::spawn(task).abort_handle());
+        }
     }
 
     /// Stops raft for this group permanently, and deletes the group's database.
@@ -162,7 +166,7 @@ impl RaftGroup {
     /// Stops raft for this group. The database stays, so that [`resume`](Self::resume) can continue. While raft is
     /// stalled, this waits for room.
     pub(crate) async fn halt(&self) {
-        for task in lock(&self.tasks).drain(..) {
+        for task in lock(&self.tasks).take().into_iter().flatten() {
             task.abort();
         }
         if let Err(error) = self.raft.shutdown().await {
@@ -171,9 +175,9 @@ impl RaftGroup {
     }
 
     /// Starts raft again from the database, after [`halt`](Self::halt).
-    pub(crate) async fn resume(&self, shared: &Arc<Shared>) -> Result<Arc<Self>, GroupError> {
-        let header = Header::new(self.cluster, self.id, self.raft_id, shared.config.name.clone());
-        Self::start(shared, self.store.clone(), header, self.seed.clone()).await
+    pub(crate) async fn resume(&self, groups: &Arc<Groups>) -> Result<Arc<Self>, GroupError> {
+        let header = Header::new(self.cluster, self.id, self.raft_id, groups.config.name.clone());
+        Self::start(groups, self.store.clone(), header, self.seed.clone()).await
     }
 
     /// A copy of raft's metrics. It is a copy because raft blocks while a caller borrows the metrics.
@@ -302,30 +306,30 @@ pub(super) fn raft_config() -> Config {
 const HEALTH: Duration = Duration::from_millis(512);
 
 /// Whenever raft commits a new cluster map, publishes the map to the rest of the node.
-async fn follow(shared: Arc<Shared>, group: Arc<RaftGroup>) {
+async fn follow(groups: Arc<Groups>, group: Arc<RaftGroup>) {
     let (mut map, mut has_waited) = (group.replicated.map(), false);
     loop {
         let newest = map.borrow_and_update().clone();
         if newest.vbucket_count().is_some() {
-            shared.groups.adopt(&group).await;
-            if shared.groups.is_joined(&group) {
-                shared.node.enter(&newest);
-                shared.groups.delete_left();
+            groups.adopt(&group).await;
+            if groups.is_joined(&group) {
+                groups.node.enter(&newest);
+                groups.delete_left();
             }
-            if !group.has_registered(shared.node.me()) {
-                shared.groups.search.notify_one();
+            if !group.has_registered(groups.node.me()) {
+                groups.search.notify_one();
             }
         }
         tokio::select! {
             changed = map.changed() => if changed.is_err() { return },
-            () = shared.quiet.rest(HEALTH) => {}
+            () = groups.quiet.rest(HEALTH) => {}
         }
-        if shared.node.me().is_some() && !group.is_seeded() && std::mem::replace(&mut has_waited, true) {
-            shared.node.waiting.repeat();
+        if groups.node.me().is_some() && !group.is_seeded() && std::mem::replace(&mut has_waited, true) {
+            groups.node.waiting.repeat();
         }
         let running = group.raft.metrics().borrow().running_state.clone();
         if let Err(error @ (openraft::error::Fatal::StorageError(_) | openraft::error::Fatal::Panicked)) = running {
-            shared.node.end(crate::End::storage(&error));
+            groups.node.end(crate::local_node::End::storage(&error));
             return;
         }
     }

@@ -3,12 +3,17 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use tokio::sync::Notify;
+use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 
-use super::group::RaftGroup;
+use super::group::{GroupError, RaftGroup};
+use super::quiet::Quiet;
 use super::store;
-use crate::shared::lock;
+use super::types::{GroupId, Peer};
+use crate::config::ControlConfig;
+use crate::local_node::LocalNode;
+use crate::peer::Peers;
+use crate::sync::lock;
 use crate::timing;
 
 /// This process's promise to help create the raft group `group`. While the promise holds, the process helps create no
@@ -29,8 +34,13 @@ struct Current {
     left: Vec<PathBuf>,
 }
 
-#[derive(Default)]
 pub(crate) struct Groups {
+    pub(super) config: Arc<ControlConfig>,
+    pub(super) node: Arc<LocalNode>,
+    pub(super) peers: Arc<Peers>,
+    /// Gets each group when its raft instance has started, so that the duties of a member can begin.
+    pub(super) started: mpsc::UnboundedSender<Arc<RaftGroup>>,
+    pub(crate) quiet: Quiet,
     current: Mutex<Current>,
     /// Serializes the steps that change the raft groups of this process: promising to take part in a new group,
     /// cancelling the promise, initializing, joining and leaving.
@@ -40,6 +50,53 @@ pub(crate) struct Groups {
 }
 
 impl Groups {
+    pub(crate) fn new(
+        config: Arc<ControlConfig>,
+        node: Arc<LocalNode>,
+        peers: Arc<Peers>,
+        started: mpsc::UnboundedSender<Arc<RaftGroup>>,
+    ) -> Self {
+        Self {
+            config,
+            node,
+            peers,
+            started,
+            quiet: Quiet::default(),
+            current: Mutex::default(),
+            changing: tokio::sync::Mutex::default(),
+            search: Notify::new(),
+        }
+    }
+
+    /// Opens the raft group that is stored in the data directory, so that this process takes part in it again. If the
+    /// directory holds several groups, this keeps the newest group and deletes the others.
+    pub(crate) async fn reopen(self: &Arc<Self>, directory: &Path) -> Result<(), GroupError> {
+        let mut newest: Option<Arc<RaftGroup>> = None;
+        for path in store::files(directory)? {
+            let group = RaftGroup::reopen(self, &path).await?;
+            let rank =
+                |group: &RaftGroup| group.replicated.with(|machine| (machine.is_seeded(), machine.state().applied()));
+            let (keep, obsolete) = match newest.take() {
+                Some(other) if rank(&other) >= rank(&group) => (other, Some(group)),
+                other => (group, other),
+            };
+            if let Some(obsolete) = obsolete {
+                obsolete.retire().await;
+            }
+            newest = Some(keep);
+        }
+        // Delete a raft group that has not applied the initial cluster state. It is left over from an interrupted attempt
+        // to create or join a cluster, and no other process waits for this raft member.
+        if let Some(unfounded) = newest.take_if(|group| !group.is_seeded()) {
+            unfounded.retire().await;
+        }
+        if let Some(group) = newest {
+            self.node.enter(&group.replicated.map().borrow());
+            self.join(group);
+        }
+        Ok(())
+    }
+
     /// The raft group of this process's cluster. `None` while the process is in no cluster.
     pub(crate) fn joined(&self) -> Option<Arc<RaftGroup>> {
         lock(&self.current).joined.clone()
@@ -64,6 +121,15 @@ impl Groups {
     /// Whether this process is in contact with a raft leader that has a quorum.
     pub(crate) fn has_leader(&self) -> bool {
         self.joined().is_some_and(|group| group.living_leader().is_some())
+    }
+
+    /// The current address of a raft member, which can differ from `peer` after a restart. Prefers the address that the
+    /// member last reported, then the one in the cluster map.
+    pub(crate) fn address_of(&self, group: GroupId, peer: &Peer) -> String {
+        if let Some(process) = self.peers.known().latest(group, &peer.name) {
+            return process.address;
+        }
+        self.node.node_called(&peer.name).map_or_else(|| peer.address.clone(), |(_, address)| address)
     }
 
     /// Records that this process has promised to help create the raft group `group` (see [`crate::forming::founding`]).

@@ -2,8 +2,10 @@
 
 pub(crate) mod group;
 pub(crate) mod groups;
+pub(crate) mod ids;
 pub(crate) mod network;
 pub(crate) mod propose;
+pub(crate) mod quiet;
 pub(crate) mod runtime;
 pub(crate) mod store;
 pub(crate) mod types;

@@ -17,22 +17,22 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
 
+use super::groups::Groups;
 use super::types::{GroupId, Peer, RaftId, TypeConfig, Vote};
 use crate::peer::DialError;
 use crate::peer::links::{CallError, Use};
-use crate::shared::Shared;
 use crate::timing;
 
 /// Creates a [`Route`] to each member of one raft group.
 pub(crate) struct Network {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) groups: Arc<Groups>,
     pub(crate) group: GroupId,
     pub(crate) me: RaftId,
 }
 
 /// Sends raft's requests from this process to one member of a raft group.
 pub(crate) struct Route {
-    shared: Arc<Shared>,
+    groups: Arc<Groups>,
     group: GroupId,
     from: RaftId,
     to: RaftId,
@@ -69,7 +69,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
     async fn new_client(&mut self, target: RaftId, node: &Peer) -> Route {
         Route {
-            shared: self.shared.clone(),
+            groups: self.groups.clone(),
             group: self.group,
             from: self.me,
             to: target,
@@ -96,9 +96,9 @@ impl Route {
             payload: postcard::to_stdvec(request).map_err(|_| Failure::Malformed)?.into(),
             has_quorum: self.has_quorum(),
         };
-        let address = self.shared.address_of(self.group, &self.peer);
-        let call = |mut client: crate::Client| async move { client.raft(request).await };
-        let response = self.shared.ask_for(Use::Raft, &address, usual, call).await?;
+        let address = self.groups.address_of(self.group, &self.peer);
+        let call = |mut client: crate::peer::Client| async move { client.raft(request).await };
+        let response = self.groups.peers.ask_for(Use::Raft, &address, usual, call).await?;
         match response.refusal() {
             pb::RaftRefusal::None => postcard::from_bytes(&response.payload).map_err(|_| Failure::Malformed),
             refusal => Err(Failure::Refused(refusal)),
@@ -107,26 +107,15 @@ impl Route {
 
     /// Whether this process leads the raft group and reaches a majority of the voters.
     fn has_quorum(&self) -> bool {
-        let group = self.shared.groups.by_id(&self.group.0);
+        let group = self.groups.by_id(&self.group.0);
         group.is_some_and(|group| group.living_leader() == Some(self.from))
     }
 
     /// The index up to which the member has confirmed the log to this process, as the leader with `vote`.
     fn confirmed(&self, vote: Vote) -> Option<u64> {
-        let metrics = self.shared.groups.by_id(&self.group.0)?.raft.metrics();
+        let metrics = self.groups.by_id(&self.group.0)?.raft.metrics();
         let metrics = metrics.borrow();
         metrics.replication.as_ref().filter(|_| metrics.vote == vote)?.get(&self.to)?.index()
-    }
-}
-
-impl Shared {
-    /// The current address of a raft member, which can differ from `peer` after a restart. Prefers the address that the
-    /// member last reported, then the one in the cluster map.
-    pub(crate) fn address_of(&self, group: GroupId, peer: &Peer) -> String {
-        if let Some(process) = self.known_peers.latest(group, &peer.name) {
-            return process.address;
-        }
-        self.node.node_called(&peer.name).map_or_else(|| peer.address.clone(), |(_, address)| address)
     }
 }
 
@@ -183,7 +172,7 @@ impl RaftNetwork<TypeConfig> for Route {
         rpc: VoteRequest<RaftId>,
         option: RPCOption,
     ) -> Result<VoteResponse<RaftId>, RPCError<RaftId, Peer, RaftError<RaftId>>> {
-        let group = self.shared.groups.by_id(&self.group.0);
+        let group = self.groups.by_id(&self.group.0);
         group.iter().for_each(|group| group.is_outrun.store(false, Ordering::Relaxed));
         let sent: Result<VoteResponse<RaftId>, _> = self.send(pb::RaftKind::Vote, &rpc, option.soft_ttl()).await;
         if let (Some(group), Ok(response)) = (group, &sent) {

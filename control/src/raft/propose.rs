@@ -1,17 +1,13 @@
 //! Proposals: any node can send an entry for the control log to the raft leader. The leader answers with the outcome.
 
-use std::sync::Arc;
-
 use broky_proto::peer_v1 as pb;
 use broky_ring::command::{Command, Outcome};
 use thiserror::Error;
 use tokio::time::Instant;
 
+use super::groups::Groups;
 use super::types::{Answer, Request};
-use crate::BoxFuture;
-use crate::Control;
 use crate::peer::links::CallError;
-use crate::shared::Shared;
 use crate::timing;
 
 /// Why a proposal returned no outcome.
@@ -27,40 +23,32 @@ pub enum ProposeError {
     Unknown,
 }
 
-impl Control {
-    /// Appends a command to the control log, and returns its outcome. Retries for a few seconds, as long as the command
-    /// was certainly not applied.
-    ///
-    /// # Errors
-    /// See [`ProposeError`].
-    pub fn propose(&self, command: Command) -> BoxFuture<'_, Result<Outcome, ProposeError>> {
-        Box::pin(async move {
-            let deadline = Instant::now() + self.0.patience().limit_for_all(timing::PROPOSE);
-            loop {
-                match self.0.submit(Request::Command(command.clone())).await {
-                    Ok(Answer::Outcome(outcome)) => return Ok(outcome),
-                    // A command never gets these results. `None` is the result of raft's internal entries. `Seeded` is
-                    // the result of the entry with the initial cluster state.
-                    Ok(Answer::None | Answer::Seeded) => return Err(ProposeError::Unknown),
-                    Err(ProposeError::NoLeader) if Instant::now() < deadline => tokio::time::sleep(timing::RETRY).await,
-                    Err(error) => return Err(error),
-                }
+impl Groups {
+    /// See [`Control::propose`](crate::Control::propose).
+    pub(crate) async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
+        let deadline = Instant::now() + self.peers.patience().limit_for_all(timing::PROPOSE);
+        loop {
+            match self.submit(Request::Command(command.clone())).await {
+                Ok(Answer::Outcome(outcome)) => return Ok(outcome),
+                // A command never gets these results. `None` is the result of raft's internal entries. `Seeded` is
+                // the result of the entry with the initial cluster state.
+                Ok(Answer::None | Answer::Seeded) => return Err(ProposeError::Unknown),
+                Err(ProposeError::NoLeader) if Instant::now() < deadline => tokio::time::sleep(timing::RETRY).await,
+                Err(error) => return Err(error),
             }
-        })
+        }
     }
-}
 
-impl Shared {
-    async fn submit(self: &Arc<Self>, request: Request) -> Result<Answer, ProposeError> {
-        let group = self.groups.joined().ok_or(ProposeError::NoLeader)?;
+    async fn submit(&self, request: Request) -> Result<Answer, ProposeError> {
+        let group = self.joined().ok_or(ProposeError::NoLeader)?;
         if group.is_leader() {
             return group.write(request).await;
         }
         let (_, leader) = group.leader().ok_or(ProposeError::NoLeader)?;
         let request = postcard::to_stdvec(&request).map_err(|_| ProposeError::NoLeader)?;
         let request = pb::ProposeRequest { group: group.id.0.to_vec().into(), request: request.into() };
-        let call = |mut client: crate::Client| async move { client.propose(request).await };
-        match self.ask(&leader.address, timing::COMMIT + timing::CALL, call).await {
+        let call = |mut client: crate::peer::Client| async move { client.propose(request).await };
+        match self.peers.ask(&leader.address, timing::COMMIT + timing::CALL, call).await {
             Ok(response) => match response.proposal() {
                 pb::Proposal::Applied => postcard::from_bytes(&response.answer).map_err(|_| ProposeError::Unknown),
                 pb::Proposal::NotLeader => Err(ProposeError::NoLeader),

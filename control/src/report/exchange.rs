@@ -1,17 +1,13 @@
 //! Lets nodes ask one another for reports, for example about their subscribers. This module only carries the bytes. The
 //! crate `node` defines the questions and the reports.
 
-use std::pin::Pin;
-
 use broky_proto::peer_v1 as pb;
 use bytes::Bytes;
 
-use crate::BoxFuture;
-use crate::{Client, Control, timing};
-
-/// Handles a peer's request for a report about this node, such as a list of its subscribers. Takes the encoded request,
-/// and returns the encoded report, if there is one.
-pub type Reporter = Box<dyn Fn(Bytes) -> Pin<Box<dyn Future<Output = Option<Bytes>> + Send>> + Send + Sync>;
+use crate::host::BoxFuture;
+use crate::parts::{Control, Reporter};
+use crate::peer::Client;
+use crate::timing;
 
 impl Control {
     /// Sets the handler that answers when a peer calls [`Control::ask_report`]. Once a handler is set, later calls have
@@ -26,7 +22,7 @@ impl Control {
         Box::pin(async move {
             let request = pb::ReportRequest { question };
             let call = |mut client: Client| async move { client.report(request).await };
-            match self.0.ask(address, timing::CALL, call).await {
+            match self.0.peers.ask(address, timing::CALL, call).await {
                 Ok(answer) => Some(answer.report).filter(|report| !report.is_empty()),
                 Err(error) => {
                     tracing::debug!(address, %error, "a node does not report");

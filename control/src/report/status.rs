@@ -8,12 +8,13 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::risks::{Risk, risks};
-use crate::clock::CLOCK_SKEW_MAX;
 use crate::forming::split::{self, Side};
+use crate::gossip::clock::CLOCK_SKEW_MAX;
+use crate::parts::Control;
 use crate::raft::types::{Machine, Membership, RaftId};
-use crate::shared::lock;
 use crate::steward::voters::has_its_vote;
-use crate::{Control, timing};
+use crate::sync::lock;
+use crate::timing;
 
 /// The cluster as this node sees it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -170,9 +171,9 @@ impl Control {
             nodes: self.nodes(&map, is_current),
             risks: Some(risks(&map, &raft.voters)),
             raft,
-            awaited_voters: if is_current { Vec::new() } else { self.0.succession.awaited() },
+            awaited_voters: if is_current { Vec::new() } else { self.0.forming.succession().awaited() },
             generation: self.0.node.generation().map(split::name_of).unwrap_or_default(),
-            split: self.0.sides(),
+            split: self.0.forming.sides(),
             level: map.level().0,
             waiting_for: self.not_ready(),
         }
@@ -192,7 +193,9 @@ impl Control {
         let Some(me) = self.0.node.me().filter(|_| is_seeded) else { return Some(self.0.node.waiting.reason()) };
         let mut ready_at = lock(&self.0.node.ready_at);
         let Some(group) = self.0.groups.joined().filter(|group| group.living_leader().is_some()) else {
-            if ready_at.is_some_and(|at| at.elapsed() < self.0.patience().limit_for_all(timing::READY_WITHOUT_LEADER)) {
+            if ready_at
+                .is_some_and(|at| at.elapsed() < self.0.peers.patience().limit_for_all(timing::READY_WITHOUT_LEADER))
+            {
                 return self.lacks_copies(me);
             }
             return Some("no raft leader is heard: what this node knows may be out of date".to_owned());
@@ -246,7 +249,7 @@ impl Control {
                 counts.entry(*node).or_default().learning += 1;
             }
         }
-        let skews = self.0.clock_skews();
+        let skews = self.0.gossip.clock_skews();
         let status = |id: NodeId, node: &Node| {
             let Counts { leads, in_sync, learning } = counts.get(&id).copied().unwrap_or_default();
             NodeStatus {
@@ -324,7 +327,7 @@ mod tests {
 
     use super::*;
     use crate::tests::cluster::Cluster;
-    use crate::tests::lone_shared;
+    use crate::tests::lone_parts;
 
     /// Nodes `a` and `b` share eight vbuckets. Each vbucket has one replica.
     fn two_nodes() -> Cluster {
@@ -332,8 +335,8 @@ mod tests {
     }
 
     /// The control plane of a node that has registered and knows the map of the cluster.
-    fn control(name: &str, cluster: &Cluster) -> Control {
-        let control = Control(Arc::new(lone_shared(name)));
+    async fn control(name: &str, cluster: &Cluster) -> Control {
+        let control = Control(Arc::new(lone_parts(name).await));
         control.0.node.registered(cluster.member(name));
         publish(&control, cluster);
         control
@@ -352,13 +355,13 @@ mod tests {
         let mut cluster = two_nodes();
         cluster.register("c");
         cluster.apply(Command::Drain { node: cluster.member("c").node, force: true });
-        assert_eq!(lacks_copies(&control("c", &cluster)), None);
+        assert_eq!(lacks_copies(&control("c", &cluster).await), None);
     }
 
     #[tokio::test]
     async fn node_without_its_copies_is_not_ready() {
         let mut cluster = two_nodes();
-        let control = control("a", &cluster);
+        let control = control("a", &cluster).await;
         assert_eq!(lacks_copies(&control).as_deref(), Some("this node has been given no copies yet"));
         cluster.move_replicas();
         publish(&control, &cluster);
@@ -369,7 +372,7 @@ mod tests {
     async fn node_that_had_its_copies_is_ready_while_it_is_given_more() {
         let mut cluster = two_nodes();
         cluster.move_replicas();
-        let control = control("a", &cluster);
+        let control = control("a", &cluster).await;
         cluster.apply(Command::Drain { node: cluster.member("b").node, force: true });
         cluster.move_replicas();
         publish(&control, &cluster);
@@ -383,7 +386,7 @@ mod tests {
         cluster.move_replicas();
         // A node has no replicas when it is new, or when it restarts after a drain.
         cluster.register("c");
-        let control = control("c", &cluster);
+        let control = control("c", &cluster).await;
         assert_eq!(lacks_copies(&control).as_deref(), Some("this node has been given no copies yet"));
         cluster.move_replicas();
         publish(&control, &cluster);

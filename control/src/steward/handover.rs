@@ -15,9 +15,9 @@ use broky_proto::peer_v1 as pb;
 use openraft::LogIdOptionExt as _;
 use tokio::task::JoinSet;
 
+use super::Duties;
 use crate::raft::group::RaftGroup;
 use crate::raft::types::{Metrics, RaftId};
-use crate::shared::Shared;
 use crate::timing;
 
 /// The pause between two elections that the chosen successor starts during a handover.
@@ -25,7 +25,7 @@ const PERIOD: Duration = Duration::from_millis(100);
 /// The chosen successor starts at most this many elections per request. If all fail, the old leader asks again.
 const ELECTIONS_MAX: u32 = 10;
 
-impl Shared {
+impl Duties {
     /// Hands over the lead of the raft group: asks the other voters to elect a member for which `candidates` is true.
     /// Waits until another process leads, but not much longer than a second.
     pub(crate) async fn resign(self: &Arc<Self>, group: &RaftGroup, candidates: impl Fn(&RaftId) -> bool) {
@@ -43,11 +43,11 @@ impl Shared {
                 leader: group.raft_id.0,
                 successor: successor.0,
             };
-            let (shared, address) = (self.clone(), peer.address.clone());
+            let (duties, address) = (self.clone(), peer.address.clone());
             asking.spawn(async move {
-                let call = |mut client: crate::Client| async move { client.succeed(request).await };
+                let call = |mut client: crate::peer::Client| async move { client.succeed(request).await };
                 // Ignore an error, because the handover can succeed without this voter.
-                let _ = shared.ask(&address, timing::CALL, call).await;
+                let _ = duties.peers.ask(&address, timing::CALL, call).await;
             });
         }
         asking.join_all().await;

@@ -21,20 +21,35 @@ use openraft::{ChangeMembers, LogIdOptionExt as _};
 use tokio::time::Instant;
 
 use self::voters::{Change, View};
-use super::shared::Shared;
-use super::timing;
+use crate::config::ControlConfig;
+use crate::gossip::Gossip;
+use crate::liveness::Monitor;
+use crate::local_node::LocalNode;
+use crate::peer::Peers;
 use crate::raft::group::RaftGroup;
+use crate::raft::groups::Groups;
 use crate::raft::propose::ProposeError;
 use crate::raft::types::{Machine, Metrics, RaftId, Request};
+use crate::timing;
 
 /// A member of the raft group that lacks at most this many log entries counts as caught up.
 const LAG_MAX: u64 = 50;
 
+/// The parts that the steward, a handover and the question whether a node may stop need.
+pub(crate) struct Duties {
+    pub(crate) config: Arc<ControlConfig>,
+    pub(crate) node: Arc<LocalNode>,
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) groups: Arc<Groups>,
+    pub(crate) gossip: Arc<Gossip>,
+    pub(crate) monitor: Arc<Monitor>,
+}
+
 /// Runs the steward whenever this process is the raft leader. Never returns.
-pub(super) async fn keep_in_order(shared: Arc<Shared>, group: Arc<RaftGroup>) {
+pub(super) async fn keep_in_order(duties: Arc<Duties>, group: Arc<RaftGroup>) {
     let mut map = group.replicated.map();
     let mut metrics = group.raft.server_metrics();
-    let mut steward = Steward::new(shared, group.clone());
+    let mut steward = Steward::new(duties, group.clone());
     loop {
         tokio::select! {
             _ = map.changed() => {}
@@ -44,7 +59,7 @@ pub(super) async fn keep_in_order(shared: Arc<Shared>, group: Arc<RaftGroup>) {
             () = steward.rest() => {}
         }
         if !group.is_leader() {
-            steward = Steward::new(steward.shared, steward.group);
+            steward = Steward::new(steward.duties, steward.group);
             continue;
         }
         while steward.step().await.unwrap_or_else(|error| {
@@ -55,7 +70,7 @@ pub(super) async fn keep_in_order(shared: Arc<Shared>, group: Arc<RaftGroup>) {
 }
 
 struct Steward {
-    shared: Arc<Shared>,
+    duties: Arc<Duties>,
     group: Arc<RaftGroup>,
     /// Raft members that belong to no registered process, each with the time when the steward first found it
     /// unregistered.
@@ -94,9 +109,9 @@ enum Next {
 }
 
 impl Steward {
-    fn new(shared: Arc<Shared>, group: Arc<RaftGroup>) -> Self {
+    fn new(duties: Arc<Duties>, group: Arc<RaftGroup>) -> Self {
         Self {
-            shared,
+            duties,
             group,
             unregistered: BTreeMap::new(),
             registered: BTreeSet::new(),
@@ -112,7 +127,7 @@ impl Steward {
         let is_settled = self.settled.is_some_and(|settled| settled.unreleased == 0 && settled == self.situation());
         let is_done = !self.group.is_leader() || is_settled && matches!(self.next_step(), Next::Move);
         if is_done {
-            self.shared.quiet.rest(timing::HEARTBEAT).await;
+            self.duties.groups.quiet.rest(timing::HEARTBEAT).await;
         } else {
             timing::rest(timing::HEARTBEAT).await;
         }
@@ -130,7 +145,7 @@ impl Steward {
         // that no longer fits.
         match self.next_step() {
             Next::Resign(successors) => {
-                self.shared.resign(&self.group, |id| successors.contains(id)).await;
+                self.duties.resign(&self.group, |id| successors.contains(id)).await;
                 // If the handover failed, this node still leads the raft group. So it must propose the moves of
                 // replicas, including the moves that drain this node.
                 if self.group.is_leader() { self.move_on().await } else { Ok(false) }
@@ -165,7 +180,7 @@ impl Steward {
             membership,
             caught_up: &caught_up,
             overdue: &overdue,
-            heeds_zones: !self.shared.evidence.heard().expects_five_voters(&map, self.shared.node.me()),
+            heeds_zones: !self.duties.monitor.evidence().heard().expects_five_voters(&map, self.duties.node.me()),
         };
         let successors = view.successors();
         if !successors.is_empty() {
@@ -197,8 +212,10 @@ impl Steward {
     /// Raises the cluster's feature level when all nodes have a higher one. Returns whether it has.
     async fn raise_level(&self) -> Result<bool, ProposeError> {
         // A founder that has not registered yet may have an older release.
-        let Some(me) = self.shared.node.me().filter(|_| self.unregistered.is_empty()) else { return Ok(false) };
-        self.group.raise(|map| self.shared.evidence.heard().common_level(map, me, self.shared.config.level)).await
+        let Some(me) = self.duties.node.me().filter(|_| self.unregistered.is_empty()) else { return Ok(false) };
+        self.group
+            .raise(|map| self.duties.monitor.evidence().heard().common_level(map, me, self.duties.config.level))
+            .await
     }
 
     /// Proposes the next moves of replicas and vbucket leaders. Returns whether the map has changed.
@@ -268,7 +285,7 @@ impl Steward {
 
     fn situation(&self) -> Situation {
         let map = self.group.replicated.map().borrow().clone();
-        let may_regroup = self.shared.evidence.heard().may_regroup(&map, self.shared.node.me());
+        let may_regroup = self.duties.monitor.evidence().heard().may_regroup(&map, self.duties.node.me());
         let older = self.without_releases();
         let unreleased = self.group.replicated.with(|machine| machine.state().unreleased(&older).len());
         Situation { version: self.version(), may_regroup, unreleased }
@@ -276,7 +293,7 @@ impl Steward {
 
     fn without_releases(&self) -> BTreeSet<NodeId> {
         let map = self.group.replicated.map().borrow().clone();
-        self.shared.evidence.heard().without_releases(&map)
+        self.duties.monitor.evidence().heard().without_releases(&map)
     }
 
     fn version(&self) -> MapVersion {

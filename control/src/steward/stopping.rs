@@ -15,14 +15,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use broky_proto::id::{Member, NodeId};
-use broky_proto::peer_v1 as pb;
-use broky_ring::map::{ClusterMap, Node, VBucket};
+use broky_ring::map::{ClusterMap, VBucket};
 use broky_ring::member::Copies;
 use thiserror::Error;
 use tokio::task::JoinSet;
 
+use super::Duties;
 use crate::raft::types::Membership;
-use crate::{BoxFuture, Control, timing};
 
 /// Why a node must not stop now.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -180,53 +179,34 @@ impl View<'_> {
     }
 }
 
-impl Control {
-    /// Whether the node of this name may stop now.
-    ///
-    /// # Errors
-    /// See [`NoVerdict`].
-    pub fn may_stop<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Verdict, NoVerdict>> {
-        Box::pin(async move {
-            let group =
-                self.0.groups.joined().filter(|group| group.living_leader().is_some()).ok_or(NoVerdict::NoLeader)?;
-            if !group.is_leader() {
-                let (_, leader) = group.leader().ok_or(NoVerdict::NoLeader)?;
-                self.0.pull_map(&leader.address).await.map_err(|_| NoVerdict::NoLeader)?;
-            }
-            let map = self.0.node.map();
-            let (node, entry) = map.nodes().find(|(_, node)| node.name == name).ok_or(NoVerdict::UnknownNode)?;
-            let present = self.present(&map).await;
-            let metrics = group.metrics();
-            let membership = metrics.membership_config.membership();
-            let mut verdict = View { map: &map, membership, present: &present }.verdict(node);
-            if present.contains(&node) && map.nodes().count() > 1 && !entry.is_draining {
-                verdict
-                    .obstacles
-                    .extend(self.obstacle_to_return(entry).await.map(|reason| Obstacle::NoReturn { reason }));
-            }
-            Ok(verdict)
-        })
-    }
-
-    /// Asks a node why it would not find this cluster after a restart. An older release does not tell.
-    async fn obstacle_to_return(&self, node: &Node) -> Option<String> {
-        if node.name == self.0.config.name {
-            return self.0.obstacle_to_return().await;
+impl Duties {
+    /// Whether the cluster can do without the node of this name for now. Also returns the node's peer address if it runs,
+    /// and is meant to return to other nodes.
+    pub(crate) async fn may_stop(&self, name: &str) -> Result<(Verdict, Option<String>), NoVerdict> {
+        let group = self.groups.joined().filter(|group| group.living_leader().is_some()).ok_or(NoVerdict::NoLeader)?;
+        if !group.is_leader() {
+            let (_, leader) = group.leader().ok_or(NoVerdict::NoLeader)?;
+            self.gossip.pull_map(&leader.address).await.map_err(|_| NoVerdict::NoLeader)?;
         }
-        let call = |mut client: crate::Client| async move { client.foresee(pb::ForeseeRequest {}).await };
-        let answer = self.0.ask(&node.addresses.peer, timing::CALL * 3, call).await.ok()?;
-        Some(answer.obstacle).filter(|obstacle| !obstacle.is_empty())
+        let map = self.node.map();
+        let (node, entry) = map.nodes().find(|(_, node)| node.name == name).ok_or(NoVerdict::UnknownNode)?;
+        let present = self.present(&map).await;
+        let metrics = group.metrics();
+        let membership = metrics.membership_config.membership();
+        let returns = present.contains(&node) && map.nodes().count() > 1 && !entry.is_draining;
+        let verdict = View { map: &map, membership, present: &present }.verdict(node);
+        Ok((verdict, returns.then(|| entry.addresses.peer.clone())))
     }
 
     /// The nodes whose current process answers a probe.
     async fn present(&self, map: &ClusterMap) -> BTreeSet<NodeId> {
-        let me = self.0.node.me();
+        let me = self.node.me();
         let mut present: BTreeSet<NodeId> = me.iter().map(|me| me.node).collect();
         let mut probes = JoinSet::new();
         for (id, node) in map.nodes() {
             let Some(member) = map.alive(id).filter(|member| Some(*member) != me) else { continue };
-            let (shared, address) = (self.0.clone(), node.addresses.peer.clone());
-            probes.spawn(async move { shared.probe(member, &address).await.is_ok().then_some(id) });
+            let (peers, address) = (self.peers.clone(), node.addresses.peer.clone());
+            probes.spawn(async move { peers.probe(member, &address).await.is_ok().then_some(id) });
         }
         present.extend(probes.join_all().await.into_iter().flatten());
         present

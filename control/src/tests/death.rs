@@ -51,9 +51,9 @@ fn process_that_was_started_in_the_raft_leaders_place_is_not_taken_for_it() {
     let mut spec = specs[first].clone();
     spec.config.join = vec![free_address().to_string()];
     let _stranger = spec.start();
-    let is_closed = || shared.links.path(&leader.address, Use::Other).link().is_none();
+    let is_closed = || shared.peers.ending(&leader.address).is_none();
     until("the follower notices the end of its connection", || follower.inside(|_| is_closed()).then_some(()));
-    let beat = crate::liveness::heartbeat::beat(shared, &group, follower.me(), &leader);
+    let beat = crate::liveness::heartbeat::beat(&shared.monitor, &group, follower.me(), &leader);
     let answer = follower.run(beat);
     assert!(matches!(&answer, Err(CallError::Dial(error)) if error.is_gone()), "{answer:?}");
 }
@@ -102,9 +102,10 @@ fn record_of_a_lost_leader_is_deleted_once_a_leader_answers() {
     let long_ago = now() - timing::SILENCE * 2;
     for (at, other) in [(0, 1), (1, 0)] {
         let lost = instances[other].me();
-        instances[at].inside(|control| control.0.evidence.note_lost_leader(lost, long_ago));
+        instances[at].inside(|control| control.0.monitor.evidence().note_lost_leader(lost, long_ago));
     }
-    let knows_nothing = |instance: &Instance| !instance.inside(|control| control.0.evidence.has_lost_leader());
+    let knows_nothing =
+        |instance: &Instance| !instance.inside(|control| control.0.monitor.evidence().has_lost_leader());
     until("the leader has answered", || instances.iter().all(knows_nothing).then_some(()));
     let node = old.me().node;
     // The two surviving members must not be fenced (marked as dead). That would change their entries in the map.

@@ -164,7 +164,7 @@ fn node_that_joins_takes_over_the_settings_of_the_cluster() {
     let instances = [first.start(), late.start()];
     until_formed(&instances);
     assert_eq!(instances[1].map().copies(), Copies::DEFAULT);
-    let overruled = crate::forming::settings::overruled(&late.config, &instances[1].map());
+    let overruled = crate::settings::overruled(&late.config, &instances[1].map());
     assert_eq!(overruled, ["--replicas 3 (not 1)", "--min-isr 2 (not 1)"]);
 }
 

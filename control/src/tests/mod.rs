@@ -12,25 +12,31 @@ mod peers;
 mod quiet;
 mod quorum;
 pub(crate) mod rejoin;
+mod walls;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::path::PathBuf;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use broky_net::port::bind;
-use broky_proto::id::{ClusterId, Incarnation, NodeId, VBucketCount};
+use broky_proto::id::{ClusterId, Incarnation, Member, NodeId, VBucketCount};
 use broky_ring::command::{Command, Outcome};
-use broky_ring::map::Liveness;
+use broky_ring::map::{ClusterMap, Liveness};
 use broky_ring::member::{Addresses, Copies, Zone};
+use tokio::sync::mpsc;
 use tracing_subscriber::EnvFilter;
 
 use self::clock::{Process, now, pass};
 use super::*;
+use crate::host::Listener;
+use crate::parts::Parts;
+use crate::raft::store;
 
 const DEADLINE: Duration = Duration::from_secs(30);
 
@@ -91,9 +97,9 @@ fn lone_config(name: &str) -> ControlConfig {
     }
 }
 
-/// The state of a control plane that is not running.
-pub(super) fn lone_shared(name: &str) -> Shared {
-    Shared::new(lone_config(name), BootId([1; 16]), None, mpsc::unbounded_channel().0)
+/// The parts of a control plane that seeks no cluster.
+pub(super) async fn lone_parts(name: &str) -> Parts {
+    crate::launch::assemble(lone_config(name)).await.unwrap()
 }
 
 /// The configuration of a control plane, and the address of its peer port.

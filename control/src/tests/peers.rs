@@ -83,13 +83,8 @@ fn data_connections_are_handed_on_with_their_hello() {
 fn detour_leads_to_the_named_process() {
     let (_, instances, _) = three();
     let [near, via, far] = &instances[..] else { panic!() };
-    let hello = |purpose, to| Hello {
-        purpose,
-        shard: 0,
-        cluster: near.control().0.node.cluster(),
-        from: Some(near.me()),
-        to,
-    };
+    let hello =
+        |purpose, to| Hello { purpose, shard: 0, cluster: near.control().0.node.cluster(), from: Some(near.me()), to };
     let mut stream = TcpStream::connect(via.spec.address).unwrap();
     let mut say = |hello: Hello| say_on(&mut stream, &hello.encode());
     assert_eq!(say(hello(Purpose::Detour, Some(far.me()))), Reply::Ok);
@@ -123,7 +118,7 @@ fn process_to_which_there_is_no_way_is_silent() {
     drop(nowhere);
     let shared = &instances[0].control().0;
     let others = vec![(instances[1].me(), specs[1].address.to_string())];
-    let opinions = crate::liveness::detector::second_opinions(shared, member, "nowhere", others);
+    let opinions = crate::liveness::detector::second_opinions(&shared.monitor, member, "nowhere", others);
     let opinions = instances[0].run(opinions);
     assert_eq!(opinions, [Some(pb::Reach::Silent)]);
 }
@@ -159,7 +154,7 @@ fn map_is_pulled_from_a_peer_and_never_goes_back() {
     let late = Spec::joining("late", &specs[0]).start();
     until("it is registered", || late.control().me());
     let address = specs[0].address.to_string();
-    let pulled = late.run(late.control().0.pull_map(&address));
+    let pulled = late.run(late.control().0.gossip.pull_map(&address));
     assert!(pulled.is_ok(), "{pulled:?}");
     let version = late.map().version();
     assert_eq!(late.control().0.node.merge(instances[0].map().diff(MapVersion(0))).err(), None);
@@ -184,7 +179,7 @@ fn node_without_a_path_to_the_raft_leader_learns_the_newest_map() {
     let mut spec = Spec::lone("cut-off");
     spec.config.join = vec![free_address().to_string()];
     let cut_off = spec.start();
-    cut_off.control().0.node.publish(&old);
+    cut_off.control().0.node.enter(&old);
     let (vbucket, vb) = old.vbuckets().next().unwrap();
     let to = vb.isr.iter().copied().find(|member| Some(*member) != vb.leader).unwrap();
     let step = Step::TransferLeadership { vbucket, to: to.node };
@@ -205,6 +200,6 @@ fn node_of_another_cluster_is_not_taken_for_a_member() {
     until_formed(std::slice::from_ref(&ours));
     until_formed(std::slice::from_ref(&theirs));
     let address = ours.spec.address.to_string();
-    let pulled = theirs.run(theirs.control().0.pull_map(&address));
+    let pulled = theirs.run(theirs.control().0.gossip.pull_map(&address));
     assert!(pulled.unwrap_err().to_string().contains("OtherCluster"));
 }

@@ -12,7 +12,7 @@ fn group(instance: &Instance) -> Arc<RaftGroup> {
 fn until_quiet_for(instances: &[Instance], time: Duration) {
     let mut since = now();
     until("all nodes are quiet", || {
-        if !instances.iter().all(|instance| instance.control().0.quiet.is_on()) {
+        if !instances.iter().all(|instance| instance.control().0.groups.quiet.is_on()) {
             since = now();
         }
         (now() - since > time).then_some(())
@@ -60,7 +60,8 @@ fn killed_node_is_fenced_and_quiet_mode_ends() {
     for victim in [0, 1] {
         let mut instances = quiet_three();
         let node = instances.remove(victim).me().node;
-        let has_noticed = |it: &Instance| it.liveness(node) == Some(Liveness::Fenced) && !it.control().0.quiet.is_on();
+        let has_noticed =
+            |it: &Instance| it.liveness(node) == Some(Liveness::Fenced) && !it.control().0.groups.quiet.is_on();
         until("the killed node is fenced", || instances.iter().all(has_noticed).then_some(()));
     }
 }

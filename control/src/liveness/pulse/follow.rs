@@ -10,9 +10,9 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{Offer, receive, send};
 use crate::host::Connection;
+use crate::liveness::Monitor;
 use crate::peer::links::Use;
 use crate::raft::group::RaftGroup;
-use crate::shared::Shared;
 use crate::timing;
 
 /// How long a follower waits for the leader's [`Offer`] on a new connection. The timeout is long, because the leader
@@ -20,16 +20,16 @@ use crate::timing;
 const OFFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves a connection on which the raft leader sends pulses.
-pub(crate) async fn answer_pulses(shared: Arc<Shared>, mut stream: Connection) {
+pub(crate) async fn answer_pulses(monitor: Arc<Monitor>, mut stream: Connection) {
     let Ok(Ok(offer)) = timeout(OFFER_TIMEOUT, Offer::read(&mut stream)).await else { return };
-    let Some(group) = shared.groups.joined().filter(|group| group.id == offer.group) else { return };
+    let Some(group) = monitor.groups.joined().filter(|group| group.id == offer.group) else { return };
     // Enter quiet mode only after the first pulse. The leader sends that pulse when all nodes have confirmed its raft
     // state.
-    let Ok(mut received) = exchange(&shared, &group, &offer, &mut stream).await else { return };
-    let Some(quiet) = shared.quiet.begin(&group.raft) else { return };
+    let Ok(mut received) = exchange(&monitor, &group, &offer, &mut stream).await else { return };
+    let Some(quiet) = monitor.groups.quiet.begin(&group.raft) else { return };
     let error = loop {
         quiet.note_pulse(received);
-        match exchange(&shared, &group, &offer, &mut stream).await {
+        match exchange(&monitor, &group, &offer, &mut stream).await {
             Ok(at) => received = at,
             Err(error) => break error,
         }
@@ -55,12 +55,12 @@ pub(crate) async fn answer_pulses(shared: Arc<Shared>, mut stream: Connection) {
 /// Confirms to the leader that this process has the raft state in `offer`. Then waits for the next pulse, and returns
 /// the time at which the pulse arrived.
 async fn exchange(
-    shared: &Arc<Shared>,
+    monitor: &Arc<Monitor>,
     group: &RaftGroup,
     offer: &Offer,
     stream: &mut Connection,
 ) -> io::Result<Instant> {
-    if shared.node.has_ended() || group.is_stalled() || !offer.matches(&group.raft.metrics().borrow()) {
+    if monitor.node.has_ended() || group.is_stalled() || !offer.matches(&group.raft.metrics().borrow()) {
         return Err(io::Error::other("this process does not have the leader's state"));
     }
     let answered = Instant::now();
@@ -68,7 +68,7 @@ async fn exchange(
     let Ok(pulse) = timeout_at(answered + timing::PULSE + timing::PULSE_LATE, receive(stream)).await else {
         // The leader may be alive, with only the direct link broken. So look for a path through a third node at once.
         if let Some((_, leader)) = group.leader() {
-            shared.note_silence(&leader.address, Use::Other);
+            monitor.peers.note_silence(&leader.address, Use::Other);
         }
         return Err(io::ErrorKind::TimedOut.into());
     };

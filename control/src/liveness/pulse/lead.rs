@@ -12,9 +12,9 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{Offer, receive, send};
 use crate::host::Connection;
+use crate::liveness::Monitor;
 use crate::peer::links::Use;
 use crate::raft::group::RaftGroup;
-use crate::shared::Shared;
 use crate::timing;
 
 /// The raft leader begins to send pulses only after its vote, log and cluster map have been unchanged for this long.
@@ -31,12 +31,12 @@ struct Follower {
 }
 
 /// Sends pulses whenever this process is the raft leader and the raft log is idle. Never returns.
-pub(crate) async fn keep_pulsing(shared: Arc<Shared>, group: Arc<RaftGroup>) {
+pub(crate) async fn keep_pulsing(monitor: Arc<Monitor>, group: Arc<RaftGroup>) {
     let mut pause = STABLE;
     loop {
-        let before = offer(&shared, &group);
-        shared.quiet.rest(pause).await;
-        let Some(offer) = offer(&shared, &group).filter(|offer| before == Some(*offer)) else {
+        let before = offer(&monitor, &group);
+        monitor.groups.quiet.rest(pause).await;
+        let Some(offer) = offer(&monitor, &group).filter(|offer| before == Some(*offer)) else {
             pause = STABLE;
             continue;
         };
@@ -47,7 +47,7 @@ pub(crate) async fn keep_pulsing(shared: Arc<Shared>, group: Arc<RaftGroup>) {
             biased;
             _ = metrics.wait_for(|metrics| !offer.matches(metrics)) => STABLE,
             () = group.until_stalled() => STABLE,
-            Err(error) = pulse(&shared, &group, offer) => {
+            Err(error) = pulse(&monitor, &group, offer) => {
                 tracing::debug!(%error, "the raft leader stops its pulses");
                 if begun.elapsed() > PAUSE_MAX { STABLE } else { (pause * 2).min(PAUSE_MAX) }
             }
@@ -59,8 +59,8 @@ pub(crate) async fn keep_pulsing(shared: Arc<Shared>, group: Arc<RaftGroup>) {
 
 /// The state that the raft leader announces before it sends pulses. `None` unless this process is the raft leader, all
 /// nodes are alive, and all have the whole raft log.
-fn offer(shared: &Shared, group: &RaftGroup) -> Option<Offer> {
-    let (metrics, map) = (group.metrics(), shared.node.map());
+fn offer(monitor: &Monitor, group: &RaftGroup) -> Option<Offer> {
+    let (metrics, map) = (group.metrics(), monitor.node.map());
     let offer = Offer { group: group.id, vote: metrics.vote, last: metrics.last_applied?, map: map.version() };
     // Only a raft leader has replication metrics. They show the log end of every raft member.
     let logs = metrics.replication.as_ref()?;
@@ -73,17 +73,17 @@ fn offer(shared: &Shared, group: &RaftGroup) -> Option<Offer> {
     // Do not enter quiet mode if this leader is no longer a voter. It must step down, which raft does on its timer, and
     // quiet mode stops that timer.
     let is_voter = group.voters().contains(&group.raft_id);
-    (is_whole && is_voter && !group.is_stalled() && shared.node.me().is_some() && offer.matches(&metrics))
+    (is_whole && is_voter && !group.is_stalled() && monitor.node.me().is_some() && offer.matches(&metrics))
         .then_some(offer)
 }
 
 /// Connects to all other nodes, and keeps this process in quiet mode until one of them fails to answer a pulse.
-async fn pulse(shared: &Arc<Shared>, group: &RaftGroup, offer: Offer) -> io::Result<Infallible> {
-    let mut followers = connect(shared).await?;
+async fn pulse(monitor: &Arc<Monitor>, group: &RaftGroup, offer: Offer) -> io::Result<Infallible> {
+    let mut followers = connect(monitor).await?;
     let mut sent = Instant::now();
-    exchange(shared, &mut followers, &offer.encode()?, sent).await?;
-    let quiet = shared.quiet.begin(&group.raft).ok_or(io::ErrorKind::ResourceBusy)?;
-    while !shared.node.has_ended() {
+    exchange(monitor, &mut followers, &offer.encode()?, sent).await?;
+    let quiet = monitor.groups.quiet.begin(&group.raft).ok_or(io::ErrorKind::ResourceBusy)?;
+    while !monitor.node.has_ended() {
         // The pulse's byte says how long the leader waited for all answers in the previous round, in milliseconds and
         // rounded up. Followers of 0.5.0 and older rely on it.
         let millis = u8::try_from(sent.elapsed().as_millis() + 1).map_err(|_| io::ErrorKind::TimedOut)?;
@@ -91,19 +91,19 @@ async fn pulse(shared: &Arc<Shared>, group: &RaftGroup, offer: Offer) -> io::Res
         quiet.note_pulse(sent);
         timing::until_pulse(sent + timing::PULSE).await;
         sent = Instant::now();
-        exchange(shared, &mut followers, &[millis], sent).await?;
+        exchange(monitor, &mut followers, &[millis], sent).await?;
     }
     Err(io::Error::other("this process has to end"))
 }
 
 /// Opens a direct connection to each other node.
-async fn connect(shared: &Shared) -> io::Result<Vec<Follower>> {
+async fn connect(monitor: &Monitor) -> io::Result<Vec<Follower>> {
     let mut followers = Vec::new();
-    for (id, node) in shared.node.map().nodes() {
+    for (id, node) in monitor.node.map().nodes() {
         let (member, address) = (Member { node: id, incarnation: node.incarnation }, node.addresses.peer.clone());
-        if shared.node.me() != Some(member) {
-            let hello = Hello { purpose: Purpose::Pulse, from: shared.node.me(), ..shared.hello(Some(member)) };
-            let stream = timeout(timing::DIAL, shared.dialler.greet(&address, &hello)).await?;
+        if monitor.node.me() != Some(member) {
+            let hello = Hello { purpose: Purpose::Pulse, from: monitor.node.me(), ..monitor.peers.hello(Some(member)) };
+            let stream = timeout(timing::DIAL, monitor.peers.dialler().greet(&address, &hello)).await?;
             followers.push(Follower { member, address, stream: stream.map_err(io::Error::other)? });
         }
     }
@@ -111,7 +111,7 @@ async fn connect(shared: &Shared) -> io::Result<Vec<Follower>> {
 }
 
 /// Sends `bytes` to all followers, and waits for all answers. Each answer counts as a heartbeat.
-async fn exchange(shared: &Arc<Shared>, followers: &mut [Follower], bytes: &[u8], now: Instant) -> io::Result<()> {
+async fn exchange(monitor: &Arc<Monitor>, followers: &mut [Follower], bytes: &[u8], now: Instant) -> io::Result<()> {
     // These writes need no timeout. Each follower has answered the previous message, so the socket's buffer is empty
     // and the write does not block.
     for follower in followers.iter_mut() {
@@ -120,13 +120,13 @@ async fn exchange(shared: &Arc<Shared>, followers: &mut [Follower], bytes: &[u8]
     let mut outcome = Ok(());
     for follower in followers {
         match timeout_at(now + timing::PULSE_LATE, receive(&mut follower.stream)).await {
-            Ok(Ok(_)) => shared.evidence.note_heard(follower.member),
+            Ok(Ok(_)) => monitor.evidence.note_heard(follower.member),
             Ok(Err(error)) => return Err(error),
             Err(late) => {
                 // The follower may still be reachable through a third node, so search for such a path. A timed-out
                 // request normally starts this search, but quiet mode sends only pulses.
-                if shared.quiet.is_on() {
-                    shared.note_silence(&follower.address, Use::Raft);
+                if monitor.groups.quiet.is_on() {
+                    monitor.peers.note_silence(&follower.address, Use::Raft);
                 }
                 outcome = Err(late.into());
             }

@@ -5,7 +5,7 @@
 //!
 //! When every node is alive and has the whole log, the raft leader opens a connection without gRPC to each node. The
 //! leader first sends its raft state ([`Offer`]). Then it sends pulses, and each node answers them. Meanwhile all nodes
-//! are in quiet mode ([`super::quiet`]).
+//! are in quiet mode ([`crate::raft::quiet`]).
 //!
 //! **Invariant:** pulses never change the cluster state. A late pulse or answer only ends quiet mode. So does a broken
 //! connection, a new log entry or an election. The usual heartbeats then resume at once, and their timeouts run from

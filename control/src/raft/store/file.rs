@@ -29,7 +29,7 @@ use tokio::sync::watch;
 use super::StoreError;
 use super::directory::ROOM_BYTES;
 use crate::platform::allocate;
-use crate::shared::lock;
+use crate::sync::lock;
 
 /// A database reserves this much of the disk, or twice its length if that is more.
 pub(super) const RESERVE_BYTES: u64 = 16 << 20;

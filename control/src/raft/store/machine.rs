@@ -18,10 +18,10 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use super::{META, Store, StoreError, seal, unseal};
+use crate::audit::Audit;
 use crate::raft::types::{
     Answer, LogId, Machine, Request, Snapshot, SnapshotMeta, StorageError, StorageIoError, StoredMembership, TypeConfig,
 };
-use crate::report::audit::Audit;
 
 const SNAPSHOT: &str = "snapshot";
 

@@ -9,7 +9,7 @@ use std::sync::Mutex;
 
 use redb::StorageBackend;
 
-use crate::shared::lock;
+use crate::sync::lock;
 
 const PAGE_BYTES: usize = 16 << 10;
 

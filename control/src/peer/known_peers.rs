@@ -10,7 +10,7 @@ use broky_ring::member::BootId;
 use tokio::time::Instant;
 
 use crate::peer::patience::Patience;
-use crate::shared::lock;
+use crate::sync::lock;
 use crate::timing;
 
 /// How many other processes a process remembers at most. The same limit applies to the addresses that peers have

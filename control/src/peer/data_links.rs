@@ -11,7 +11,7 @@ use broky_net::http2::Traffic;
 use broky_proto::id::Member;
 use tokio::time::Instant;
 
-use crate::shared::lock;
+use crate::sync::lock;
 
 /// The open replication links of all workers. Clones share them.
 #[derive(Clone, Default, Debug)]

@@ -17,11 +17,11 @@ use broky_ring::map::Liveness;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
-use crate::BoxFuture;
-use crate::Control;
+use super::Gossip;
+use crate::host::BoxFuture;
 use crate::host::unix_time;
 use crate::ids::{member, pb_member};
-use crate::shared::{Shared, lock};
+use crate::sync::lock;
 
 /// The log and `broky status` name a node whose wall clock differs from the others by more than this.
 pub(crate) const CLOCK_SKEW_MAX: Duration = Duration::from_secs(1);
@@ -78,25 +78,21 @@ impl Clocks {
     }
 }
 
-impl Control {
-    /// The cluster clock. It is aligned once [`Control::align_clock`] has returned.
-    pub fn cluster_time(&self) -> Arc<ClusterTime> {
-        self.0.clocks.time.clone()
+impl Gossip {
+    pub(crate) fn cluster_time(&self) -> Arc<ClusterTime> {
+        self.clocks.time.clone()
     }
 
-    /// Adopts the cluster clock of the other nodes, or begins one if they have none. The process `me` must call this
-    /// after its registration, and before it serves clients. `begin` turns the wall clock into the first reading of a new clock.
-    pub async fn align_clock(&self, me: Member, begin: impl FnOnce(i64) -> i64) {
-        if self.0.clocks.read().is_none() {
-            self.0.exchange_clocks().await;
-            self.0.clocks.change(|clock, now| clock.begin(now, me.incarnation, begin(wall_clock_ns())));
+    /// See [`Control::align_clock`](crate::Control::align_clock).
+    pub(crate) async fn align_clock(self: &Arc<Self>, me: Member, begin: impl FnOnce(i64) -> i64) {
+        if self.clocks.read().is_none() {
+            self.exchange_clocks().await;
+            self.clocks.change(|clock, now| clock.begin(now, me.incarnation, begin(wall_clock_ns())));
         }
         // Another process may have begun a clock at the same time. This exchange leaves both with the same one.
-        self.0.exchange_clocks().await;
+        self.exchange_clocks().await;
     }
-}
 
-impl Shared {
     /// The clocks of this process, for a message to a peer. `None` before it has a cluster clock.
     pub(crate) fn own_clocks(&self) -> Option<pb::Clocks> {
         let Reading { origin, cluster_ns } = self.clocks.read()?;
@@ -137,7 +133,7 @@ impl Shared {
         skews(&ahead_ns).into_iter().map(|(member, ns)| (member, seconds(ns))).collect()
     }
 
-    /// The entries of [`Shared::clock_skews`] beyond [`CLOCK_SKEW_MAX`]. A process in `reported` stays in the result down
+    /// The entries of [`Gossip::clock_skews`] beyond [`CLOCK_SKEW_MAX`]. A process in `reported` stays in the result down
     /// to half of that, so that a skew near the limit is reported once.
     fn skewed(&self, reported: &BTreeSet<Member>) -> BTreeMap<Member, f64> {
         let limit = |member: &Member| if reported.contains(member) { CLOCK_SKEW_MAX / 2 } else { CLOCK_SKEW_MAX };
@@ -152,10 +148,10 @@ impl Shared {
             for (_, node) in
                 self.node.map().nodes().filter(|(id, node)| Some(*id) != me && node.liveness == Liveness::Alive)
             {
-                let shared = self.clone();
+                let gossip = self.clone();
                 let peer = node.addresses.peer.clone();
                 asking.spawn(async move {
-                    if let Err(error) = shared.pull_map(&peer).await {
+                    if let Err(error) = gossip.pull_map(&peer).await {
                         tracing::debug!(peer, %error, "clocks were not compared");
                     }
                 });
@@ -166,18 +162,18 @@ impl Shared {
 }
 
 /// Logs one warning for each process whose wall clock begins to differ from the others.
-pub(crate) async fn keep_comparing(shared: Arc<Shared>) {
+pub(crate) async fn keep_comparing(gossip: Arc<Gossip>) {
     let mut reported = BTreeSet::new();
-    while !shared.node.has_ended() {
-        shared.clocks.heard.notified().await;
-        if shared.skewed(&reported).keys().eq(&reported) {
+    while !gossip.node.has_ended() {
+        gossip.clocks.heard.notified().await;
+        if gossip.skewed(&reported).keys().eq(&reported) {
             continue;
         }
         // The known wall clocks of a quiet cluster are minutes old.
         tokio::time::sleep(CONFIRM_AFTER).await;
-        shared.exchange_clocks().await;
-        let skewed = shared.skewed(&reported);
-        let map = shared.node.map();
+        gossip.exchange_clocks().await;
+        let skewed = gossip.skewed(&reported);
+        let map = gossip.node.map();
         for (member, seconds_ahead) in skewed.iter().filter(|(member, _)| !reported.contains(*member)) {
             tracing::warn!(
                 node = map.node(member.node).map(|node| node.name.as_str()),

@@ -1,6 +1,6 @@
 //! Quiet mode: while the raft group has nothing to decide, the periodic tasks of the control plane sleep.
 //!
-//! [`super::pulse`] begins and ends this mode. While it lasts, raft neither sends heartbeats nor begins elections by
+//! [`crate::liveness::pulse`] begins and ends this mode. While it lasts, raft neither sends heartbeats nor begins elections by
 //! timeout. Requests of peers and proposals work as usual.
 
 use std::sync::Mutex;
@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::raft::types::Raft;
-use crate::shared::lock;
+use crate::sync::lock;
 use crate::timing;
 
 /// Whether this process is in quiet mode.

@@ -1,8 +1,10 @@
 //! Handles the control plane's requests from peers.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
-use broky_proto::id::MapVersion;
+use broky_proto::id::{MapVersion, Member};
+use broky_proto::peer::{Hello, Purpose, Reply};
 use broky_proto::peer_v1 as pb;
 use broky_proto::peer_v1::control_server::Control;
 use broky_ring::level::Level;
@@ -13,19 +15,21 @@ use tokio::sync::watch;
 use tonic::{Request, Response, Status};
 
 use crate::gossip::pull::origin_of;
+use crate::host::Connection;
 use crate::ids::{generation_id, member};
 use crate::liveness::evidence::{NoAnswer, Suspicion};
+use crate::liveness::pulse;
 use crate::local_node::standing;
-use crate::peer::DialError;
+use crate::parts::Parts;
+use crate::peer::{DialError, Gate};
 use crate::raft::group::RaftGroup;
 use crate::raft::propose::ProposeError;
 use crate::raft::types::RaftId;
-use crate::shared::Shared;
 
 /// Handles the requests that peers send to the control plane of this node.
 #[derive(Clone)]
 pub(crate) struct Server {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) parts: Arc<Parts>,
     /// When a peer's request shows that the peer has a newer map, the server sends the peer's address here. The gossip
     /// task then pulls the map from that peer.
     pub(crate) ahead: watch::Sender<Option<String>>,
@@ -52,7 +56,7 @@ impl Control for Server {
         let refuse = |refusal: pb::RaftRefusal| {
             Ok(Response::new(pb::RaftResponse { refusal: refusal.into(), payload: bytes::Bytes::new() }))
         };
-        let Some(group) = self.shared.groups.by_id(&request.group) else { return refuse(pb::RaftRefusal::OtherGroup) };
+        let Some(group) = self.parts.groups.by_id(&request.group) else { return refuse(pb::RaftRefusal::OtherGroup) };
         if group.raft_id.0 != request.to {
             return refuse(pb::RaftRefusal::NotMe);
         }
@@ -87,8 +91,8 @@ impl Control for Server {
             },
             pb::RaftKind::Reverted => {
                 // The leader closes the connection when it has waited too long, and that would cancel this handler.
-                let shared = self.shared.clone();
-                tokio::spawn(async move { shared.groups.discard(&group).await });
+                let parts = self.parts.clone();
+                tokio::spawn(async move { parts.groups.discard(&group).await });
                 bytes::Bytes::new()
             }
             pb::RaftKind::Unspecified => return Err(Status::invalid_argument("no kind")),
@@ -98,7 +102,7 @@ impl Control for Server {
 
     async fn propose(&self, request: Request<pb::ProposeRequest>) -> Answered<pb::ProposeResponse> {
         let request = request.into_inner();
-        let group = self.shared.groups.joined().filter(|group| group.id.0 == *request.group && group.is_leader());
+        let group = self.parts.groups.joined().filter(|group| group.id.0 == *request.group && group.is_leader());
         let written = match group {
             Some(group) => group.write(decode(&request.request)?).await,
             None => Err(ProposeError::NoLeader),
@@ -112,55 +116,58 @@ impl Control for Server {
     }
 
     async fn meet(&self, request: Request<pb::MeetRequest>) -> Answered<pb::MeetResponse> {
-        Ok(Response::new(self.shared.handle_meet(request.into_inner())))
+        Ok(Response::new(self.parts.forming.handle_meet(request.into_inner())))
     }
 
     async fn foresee(&self, _: Request<pb::ForeseeRequest>) -> Answered<pb::ForeseeResponse> {
-        Ok(Response::new(pb::ForeseeResponse { obstacle: self.shared.obstacle_to_return().await.unwrap_or_default() }))
+        Ok(Response::new(pb::ForeseeResponse {
+            obstacle: self.parts.forming.obstacle_to_return().await.unwrap_or_default(),
+        }))
     }
 
     async fn abandon(&self, request: Request<pb::AbandonRequest>) -> Answered<pb::AbandonResponse> {
-        self.shared.handle_abandon(&request.into_inner().generation);
+        self.parts.forming.handle_abandon(&request.into_inner().generation);
         Ok(Response::new(pb::AbandonResponse {}))
     }
 
     async fn promise(&self, request: Request<pb::PromiseRequest>) -> Answered<pb::PromiseResponse> {
         // A broken connection cancels a handler, but must not interrupt a change of this process's raft groups.
-        let shared = self.shared.clone();
-        let handling = tokio::spawn(async move { shared.handle_promise(request.into_inner()).await });
+        let parts = self.parts.clone();
+        let handling = tokio::spawn(async move { parts.forming.handle_promise(request.into_inner()).await });
         handling.await.map(Response::new).map_err(stopped)
     }
 
     async fn join(&self, request: Request<pb::JoinRequest>) -> Answered<pb::JoinResponse> {
-        Ok(Response::new(self.shared.handle_join(request.into_inner()).await))
+        Ok(Response::new(self.parts.forming.handle_join(request.into_inner()).await))
     }
 
     async fn heartbeat(&self, request: Request<pb::HeartbeatRequest>) -> Answered<pb::HeartbeatResponse> {
         let request = request.into_inner();
         let from = member(&request.me.unwrap_or_default());
-        let map = self.shared.node.map();
+        let map = self.parts.node.map();
         // An older release does not name its generation.
         let is_stranger = generation_id(&request.generation).is_some_and(|id| id != map.ancestry().id());
         let standing = match standing(&map, from) {
             _ if is_stranger => pb::Standing::NotLeader,
-            pb::Standing::Ok if !self.shared.groups.joined().is_some_and(|group| group.is_leader()) => {
+            pb::Standing::Ok if !self.parts.groups.joined().is_some_and(|group| group.is_leader()) => {
                 pb::Standing::NotLeader
             }
             standing => standing,
         };
         if standing == pb::Standing::Ok {
-            self.shared.evidence.note_heard(from);
-            self.shared.evidence.heard().note_level(from, Level(request.level));
+            self.parts.monitor.evidence().note_heard(from);
+            self.parts.monitor.evidence().heard().note_level(from, Level(request.level));
             for heard in &request.heard {
-                self.shared
-                    .evidence
+                self.parts
+                    .monitor
+                    .evidence()
                     .heard()
                     .note_data(member(heard), tokio::time::Instant::now() - crate::timing::HEARTBEAT);
             }
             let reports = [(request.refused, NoAnswer::Refused), (request.silent, NoAnswer::Silent)];
             for (members, how) in reports {
                 for about in members.iter().map(member).filter(|about| *about != from).take(REPORTS_MAX) {
-                    self.shared.evidence.suspect(Suspicion { member: about, how, by: Some(from) });
+                    self.parts.monitor.evidence().suspect(Suspicion { member: about, how, by: Some(from) });
                 }
             }
         }
@@ -169,25 +176,25 @@ impl Control for Server {
     }
 
     async fn succeed(&self, request: Request<pb::SucceedRequest>) -> Answered<pb::SucceedResponse> {
-        self.shared.succeed(&request.into_inner());
+        self.parts.duties.succeed(&request.into_inner());
         Ok(Response::new(pb::SucceedResponse {}))
     }
 
     async fn pull_map(&self, request: Request<pb::PullMapRequest>) -> Answered<pb::PullMapResponse> {
         let request = request.into_inner();
-        self.shared.handle_clocks(request.clocks.as_ref());
+        self.parts.gossip.handle_clocks(request.clocks.as_ref());
         let since = MapVersion(request.since);
-        let map = self.shared.node.map();
+        let map = self.parts.node.map();
         if since > map.version() && !request.address.is_empty() {
             self.ahead.send_replace(Some(request.address));
         }
         let diff: MapDiff = map.diff(since);
         let origin = Some(origin_of(&diff));
-        Ok(Response::new(pb::PullMapResponse { diff: encode(&diff)?, clocks: self.shared.own_clocks(), origin }))
+        Ok(Response::new(pb::PullMapResponse { diff: encode(&diff)?, clocks: self.parts.gossip.own_clocks(), origin }))
     }
 
     async fn report(&self, request: Request<pb::ReportRequest>) -> Answered<pb::ReportResponse> {
-        let report = match self.shared.reporter.get() {
+        let report = match self.parts.reporter.get() {
             Some(reporter) => reporter(request.into_inner().question).await,
             None => None,
         };
@@ -198,23 +205,69 @@ impl Control for Server {
         let request = request.into_inner();
         let about = member(&request.member.unwrap_or_default());
         // Probe only addresses of the map. Otherwise a peer could use this node as a port scanner.
-        let is_known = self.shared.node.map().nodes().any(|(_, node)| node.addresses.peer == request.address);
+        let is_known = self.parts.node.map().nodes().any(|(_, node)| node.addresses.peer == request.address);
         if !is_known {
             return Err(Status::not_found("no node has this address"));
         }
-        let reach = match self.shared.probe(about, &request.address).await {
+        let reach = match self.parts.peers.probe(about, &request.address).await {
             Ok(()) => pb::Reach::Ok,
             Err(error) if error.is_gone() => pb::Reach::Refused,
             Err(DialError::Silent(_)) => pb::Reach::Silent,
             // An I/O error, such as a missing route or a failed name lookup, may be this node's own fault. So ignore
             // the error if the probed process is the raft leader and has just contacted this node.
-            Err(DialError::Io(_)) if self.shared.hears(about) => pb::Reach::Ok,
+            Err(DialError::Io(_)) if self.parts.monitor.hears(about) => pb::Reach::Ok,
             Err(DialError::Io(_)) => pb::Reach::Silent,
             // All other errors mean that some process answers at the address. That may be the probed process, so report
             // it as reachable.
             Err(_) => pb::Reach::Ok,
         };
         Ok(Response::new(pb::ProbeResponse { reach: reach.into() }))
+    }
+}
+
+impl Gate for Parts {
+    fn admit(&self, hello: &Hello) -> Reply {
+        let ours = self.node.cluster();
+        if let (Some(ours), Some(theirs)) = (ours, hello.cluster)
+            && ours != theirs
+        {
+            return Reply::OtherCluster;
+        }
+        let map = self.node.map();
+        let is_possible = match (hello.purpose, hello.to) {
+            (Purpose::Control | Purpose::Data, None) => true,
+            (Purpose::Control | Purpose::Data | Purpose::Pulse | Purpose::Shared, to) => to == self.node.me(),
+            (Purpose::Detour, to) => to.is_some_and(|to| map.is_current(to)),
+        };
+        if !is_possible {
+            return Reply::NotMe;
+        }
+        let Some(from) = hello.from.filter(|_| ours.is_some()) else {
+            // The sender is not registered, or this node has no cluster yet. Accept only control connections, which
+            // processes need to found or join a cluster.
+            return if hello.purpose == Purpose::Control { Reply::Ok } else { Reply::OtherCluster };
+        };
+        match standing(&map, from) {
+            pb::Standing::Replaced => {
+                Reply::Replaced(map.node(from.node).map(|node| node.incarnation).unwrap_or_default())
+            }
+            pb::Standing::Forgotten => Reply::Forgotten,
+            pb::Standing::Ok | pb::Standing::NotLeader | pb::Standing::Unspecified => Reply::Ok,
+        }
+    }
+
+    async fn answer_pulses(self: Arc<Self>, stream: Connection) {
+        pulse::answer_pulses(self.monitor.clone(), stream).await;
+    }
+
+    fn place_of(&self, member: Member) -> Option<String> {
+        let map = self.node.map();
+        let node = map.node(member.node).filter(|node| node.incarnation == member.incarnation)?;
+        Some(self.peers.locations().of(&node.addresses.peer).unwrap_or_else(|| node.addresses.peer.clone()))
+    }
+
+    fn note_local(&self, local: SocketAddr) {
+        self.peers.locations().note_local(local);
     }
 }
 

@@ -7,7 +7,7 @@
 use broky_proto::peer_v1 as pb;
 use broky_ring::map::ClusterMap;
 
-use crate::shared::ControlConfig;
+use crate::config::ControlConfig;
 
 const REPLICAS: &str = "--replicas";
 const MIN_ISR: &str = "--min-isr";

@@ -5,15 +5,16 @@
 //! has room again.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::raft::group::RaftGroup;
+use crate::raft::groups::Groups;
 use crate::raft::store::ROOM_BYTES;
-use crate::shared::{Shared, lock};
-use crate::{Control, timing};
+use crate::sync::lock;
+use crate::timing;
 
 const PERIOD: Duration = Duration::from_secs(5);
 
@@ -68,23 +69,15 @@ impl Shortage {
     }
 }
 
-impl Control {
-    /// The state of this node's disk, at most a few seconds old. `None` without a data directory.
-    pub fn disk(&self) -> Option<DiskStatus> {
-        let measured = (*lock(&self.0.disk))?;
-        Some(DiskStatus { is_stalled: self.0.groups.joined().is_some_and(|group| group.is_stalled()), ..measured })
-    }
-}
-
 /// Measures the disk of `directory` again and again. Never returns.
-pub(crate) async fn keep_measuring(shared: Arc<Shared>, directory: PathBuf) {
+pub(crate) async fn keep_measuring(groups: Arc<Groups>, directory: PathBuf, latest: Arc<Mutex<Option<DiskStatus>>>) {
     let mut logged = None;
     loop {
-        let group = shared.groups.joined();
+        let group = groups.joined();
         let pause = if group.is_some() { PERIOD } else { timing::HEARTBEAT };
         let path = directory.clone();
         if let Ok(disk) = crate::host::aside(move || measure(&path, group.as_deref())).await {
-            *lock(&shared.disk) = Some(disk);
+            *lock(&latest) = Some(disk);
             log_change(&directory, disk, &mut logged);
         }
         timing::rest(pause).await;

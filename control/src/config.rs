@@ -1,0 +1,62 @@
+//! The configuration of the control plane.
+
+use std::num::NonZeroU16;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use broky_net::tls::NodeTls;
+use broky_proto::id::VBucketCount;
+use broky_proto::peer_v1 as pb;
+use broky_ring::level::Level;
+use broky_ring::member::{Addresses, BootId, Copies, Zone};
+
+use crate::audit::Audit;
+
+/// The configuration of the control plane.
+#[derive(Clone, Debug)]
+pub struct ControlConfig {
+    /// The node's name.
+    pub name: String,
+    /// The name of the node's cluster. Empty: the node fits a cluster of any name.
+    pub cluster_name: String,
+    /// The feature level that this process reports. Only a simulation differs from [`Level::CURRENT`].
+    pub level: Level,
+    /// The addresses that this node publishes.
+    pub addresses: Addresses,
+    /// The node's failure domain, for example its rack.
+    pub zone: Zone,
+    /// Peer addresses at which the node looks for a cluster. When there are none, the node founds a cluster of one at
+    /// once.
+    pub join: Vec<String>,
+    /// How many nodes must have found one another before one of them founds a cluster. With `None`, a node that has
+    /// addresses in `join` never founds a cluster.
+    pub expect: Option<u16>,
+    /// The number of replicas and the minimum ISR, in a cluster that this node founds.
+    pub copies: Copies,
+    /// The number of vbuckets in a cluster that this node founds.
+    pub vbuckets: VBucketCount,
+    /// The size of the largest message that this node accepts, in bytes.
+    pub message_bytes_max: usize,
+    /// The number of shards per node in a cluster that this node founds.
+    pub shards: NonZeroU16,
+    /// The directory of raft's log. `None` when the log is only in memory.
+    pub data_dir: Option<PathBuf>,
+    /// The earlier processes whose saved copies this one has: see [`broky_ring::command::Command::Resume`].
+    pub predecessors: Vec<BootId>,
+    /// For a temporary node that serves a saved file: the cluster that it founds continues this one.
+    pub ancestor: Option<broky_ring::saved::Ancestor>,
+    /// How long a node must be dead before the cluster rebuilds its replicas on other nodes.
+    pub dead_after: Duration,
+    /// The certificate of this node. With `None`, the connections between nodes use no TLS.
+    pub tls: Option<Arc<NodeTls>>,
+    /// Writes the decisions of the control plane to a file, for tests (`--audit`).
+    pub audit: Option<Audit>,
+}
+
+impl ControlConfig {
+    /// Whether the `--cluster` of both processes allows them to be in one cluster.
+    pub(crate) fn matches_name(&self, other: &pb::Process) -> bool {
+        self.cluster_name.is_empty() || other.cluster_name.is_empty() || self.cluster_name == other.cluster_name
+    }
+}
