@@ -15,6 +15,7 @@ mod elsewhere;
 mod enqueued_backups;
 mod events;
 mod expiry;
+mod generations;
 mod group_end;
 mod jobs;
 mod limits;

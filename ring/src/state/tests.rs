@@ -154,6 +154,7 @@ fn assert_accepted(outcome: &Outcome) {
 mod copies;
 mod leaving;
 mod prepare;
+mod refound;
 mod safety;
 mod saved;
 

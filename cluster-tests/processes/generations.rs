@@ -1,0 +1,122 @@
+//! The manual's steps for growing a cluster, for a machine that is gone, and for a split.
+
+use broky_cluster_tests::launch::NodeSpec;
+use serde_json::Value;
+
+use crate::admin::{metric, report, until_nodes, until_ready};
+use crate::cluster::{Cluster, founders};
+use crate::folder::folder;
+use crate::node::{ServedNode, small_node};
+use crate::process::{Ended, Signal, run, until};
+
+fn until_state(node: &ServedNode, state: &str) -> Value {
+    until(&format!("the state is {state}"), || {
+        report(&node.admin, "/status").filter(|it| it["outlook"]["state"] == state)
+    })
+}
+
+fn set(node: &ServedNode, key: &str) {
+    let push = || node.run(&["push", key, "--retain"]).finish(b"x\n");
+    until("the value is committed", || (push().code == Some(0)).then_some(()));
+}
+
+fn keys(node: &ServedNode) -> Vec<String> {
+    let read = || node.run(&["sub", "*", "--from", "latest", "--until-end", "--format", r"%k\n"]).wait();
+    let stdout = until("the values can be read", || Some(read()).filter(|ended| ended.code == Some(0))).stdout;
+    let mut keys: Vec<String> = String::from_utf8(stdout).unwrap().lines().map(str::to_owned).collect();
+    keys.sort();
+    keys
+}
+
+fn operate(node: &ServedNode, args: &[&str]) -> Ended {
+    run(&[args, &["--admin", &node.admin]].concat())
+}
+
+#[test]
+fn cluster_grows_from_one_node_to_three_and_five() {
+    let mut specs: Vec<NodeSpec> = ["a", "b", "c", "d", "e"].map(small_node).into();
+    let peers: Vec<_> = specs.iter().map(|spec| spec.peer).collect();
+    let mut nodes = vec![ServedNode::spawn(&specs[0])];
+    set(&nodes[0], "kept");
+    for size in [3, 5] {
+        specs.iter_mut().for_each(|spec| spec.join = peers[..size].to_vec());
+        nodes.extend(specs[nodes.len()..size].iter().map(ServedNode::spawn));
+        nodes.iter().for_each(|node| until_ready(&node.admin));
+        if size == 3 {
+            let expected = "a must not stop: it would not return to this cluster: it has neither --join nor --data-dir";
+            until("only the flags are in the way", || {
+                operate(&nodes[1], &["status", "--can-stop", "a"]).stderr.contains(expected).then_some(())
+            });
+        }
+        // Each earlier node restarts with the longer list.
+        for at in 0..size - 2 {
+            let name = specs[at].name.as_deref().unwrap();
+            let may_stop = || operate(&nodes[size - 1], &["status", "--can-stop", name]).code == Some(0);
+            until("the node may stop", || (size == 3 || may_stop()).then_some(()));
+            nodes.remove(at).stop();
+            nodes.insert(at, ServedNode::spawn(&specs[at]));
+            until_ready(&nodes[at].admin);
+        }
+    }
+    let status = until_state(&nodes[0], "well");
+    assert_eq!(status["cluster"]["nodes"].as_array().unwrap().len(), 5);
+    assert_eq!(keys(&nodes[4]), ["kept"]);
+}
+
+#[test]
+fn survivor_continues_on_other_machines_only_after_the_operators_word() {
+    let mut cluster = Cluster::start(&["a", "b", "c"]);
+    set(&cluster.nodes[0], "kept");
+    assert!(operate(&cluster.nodes[0], &["gone", "b"]).with_code(1).stderr.contains("has a majority"));
+    cluster.nodes[1..].iter().for_each(|node| node.process.signal(Signal::STOP));
+    cluster.nodes.truncate(1);
+    let elsewhere = ["b", "c"].map(|name| cluster.join(name));
+    let survivor = &cluster.nodes[0];
+    until("the survivor has met both, and still waits for their addresses", || {
+        let has_met = elsewhere.iter().all(|at| cluster.nodes[*at].stderr().contains("has no leader"));
+        let action = until_state(survivor, "no-majority")["outlook"]["action"].take();
+        (has_met && action.as_str()?.contains("`broky gone b`")).then_some(())
+    });
+    assert!(operate(survivor, &["gone", "z"]).with_code(1).stderr.contains("does not wait for this node"));
+    operate(survivor, &["gone", "b", "c"]).with_code(0);
+    cluster.until_ready();
+    until_state(survivor, "recovered");
+    assert_eq!(keys(&cluster.nodes[2]), ["kept"]);
+}
+
+#[test]
+fn both_sides_of_a_split_report_it_and_lose_nothing_when_the_advice_is_followed() {
+    let specs = founders(&["a", "b", "c"], &[]);
+    let mut cluster = Cluster::start_from(&specs, ServedNode::spawn);
+    set(&cluster.nodes[0], "before");
+    // The operator takes two paused nodes for gone.
+    cluster.nodes[1..].iter().for_each(|node| node.process.signal(Signal::STOP));
+    until("the word is taken", || (operate(&cluster.nodes[0], &["gone", "b", "c"]).code == Some(0)).then_some(()));
+    for name in ["b", "c"] {
+        until("it is forgotten", || (operate(&cluster.nodes[0], &["forget", name]).code == Some(0)).then_some(()));
+    }
+    set(&cluster.nodes[0], "minority");
+    cluster.nodes[1..].iter().for_each(|node| node.process.signal(Signal::CONT));
+    let statuses: Vec<Value> = cluster.nodes.iter().map(|node| until_state(node, "split")).collect();
+    set(&cluster.nodes[1], "majority");
+    assert_eq!(metric(cluster.admin(0), "broky_split"), 1.0);
+    assert!(statuses[0]["outlook"]["action"].as_str().unwrap().contains("`broky resolve --keep GENERATION`"));
+
+    let backups = folder("split");
+    let [minority, majority] = ["minority", "majority"].map(|name| backups.join(name).to_str().unwrap().to_owned());
+    cluster.nodes[0].run(&["backup", &minority]).wait().with_code(0);
+    until("a backup", || (cluster.nodes[1].run(&["backup", &majority]).wait().code == Some(0)).then_some(()));
+    let unknown = operate(&cluster.nodes[0], &["resolve", "--keep", "00000000"]).with_code(1);
+    assert!(unknown.stderr.contains("no side of the split has this generation"), "{}", unknown.stderr);
+    let kept = statuses[1]["cluster"]["generation"].as_str().unwrap();
+    operate(&cluster.nodes[0], &["resolve", "--keep", kept]).with_code(0);
+    let ended = cluster.nodes.remove(0).process.wait().with_code(1);
+    assert!(ended.stderr.contains("given up this side of a split"), "{}", ended.stderr);
+
+    cluster.nodes.push(ServedNode::spawn(&specs[0]));
+    until_nodes(specs[0].admin, &[("a", "alive"), ("b", "alive"), ("c", "alive")]);
+    cluster.nodes.iter().for_each(|node| drop(until_state(node, "well")));
+    assert_eq!(keys(&cluster.nodes[2]), ["before", "majority"]);
+    cluster.nodes[2].run(&["restore", &minority]).wait().with_code(0);
+    assert_eq!(keys(&cluster.nodes[2]), ["before", "majority", "minority"]);
+}
