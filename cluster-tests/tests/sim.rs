@@ -97,6 +97,12 @@ fn mqtt_sessions_keep_their_rules_through_failovers() {
 }
 
 #[test]
+fn small_worlds_reach_many_situations() {
+    let all = run_all((0..8).map(Options::small));
+    assert!(all.refoundings > 0 && all.situations.count() > 20, "{:#?}", all.situations.lines());
+}
+
+#[test]
 fn survivor_of_a_lost_majority_founds_the_cluster_again() {
     let name = "3/memory/killed,killed/in-turn";
     let row = Accident::all().into_iter().find(|row| row.to_string() == name).unwrap();

@@ -6,16 +6,20 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use broky_cluster_tests::sim::{self, Accident, Coverage, Failure, How, Options, Report};
 use broky_proto::planted::Bug;
 use clap::builder::PossibleValuesParser;
 use clap::{Parser, ValueEnum};
+use rustix::time::{ClockId, clock_gettime};
 
 /// Number of runs per thread between two checks for a failed run. Several threads wait for one another at each check.
 /// A single thread checks after every run.
 const SEEDS_PER_JOB: usize = 16;
+
+/// A run with at least this many seeds is long. It must reach each required situation.
+const LONG_SEEDS: u64 = 10_000;
 
 /// The table of accidents lists each row with a longer outage.
 const OUTAGE_AIM: Duration = Duration::from_secs(5);
@@ -24,12 +28,24 @@ const OUTAGE_AIM: Duration = Duration::from_secs(5);
 #[derive(Debug, Parser)]
 #[command(name = "sim", max_term_width = 110)]
 struct Args {
-    /// Number of runs.
-    #[arg(long, value_name = "N", default_value_t = 100)]
-    seeds: u64,
-    /// The first seed.
-    #[arg(long, value_name = "S", default_value_t = 0)]
-    from: u64,
+    /// Number of runs. Default: 100, or no limit with --cpu-minutes or --until-nothing-new.
+    #[arg(long, value_name = "N")]
+    seeds: Option<u64>,
+    /// The first seed. Default: 0, or a fresh one with --cpu-minutes or --until-nothing-new.
+    #[arg(long, value_name = "S")]
+    from: Option<u64>,
+    /// End when all threads together have used this much processor time. Fractions are allowed.
+    #[arg(long, value_name = "M")]
+    cpu_minutes: Option<f64>,
+    /// End when the later half of at least 10,000 runs has reached no new situation.
+    #[arg(long)]
+    until_nothing_new: bool,
+    /// The size of the worlds that the seeds stand for.
+    #[arg(long, value_enum, default_value_t = Worlds::Mixed)]
+    worlds: Worlds,
+    /// Print each situation that the runs have reached.
+    #[arg(long)]
+    situations: bool,
     /// Set an option of every run, for example kill_every_ms=0; may be given more than once.
     #[arg(long, value_name = "NAME=NUMBER")]
     set: Vec<String>,
@@ -61,11 +77,48 @@ struct Args {
     /// Run no seeds. Run the rows of the table of accidents whose names begin with NAME, such as 3/memory. With --from,
     /// the rows get other seeds.
     #[arg(long, value_name = "NAME", num_args = 0..=1, default_missing_value = "")]
-    #[arg(conflicts_with_all = ["seeds", "twice", "judge", "history", "census"])]
+    #[arg(conflicts_with_all = ["seeds", "cpu_minutes", "until_nothing_new", "worlds", "situations"])]
+    #[arg(conflicts_with_all = ["twice", "judge", "history", "census"])]
     accidents: Option<String>,
     /// Number of threads. Default: one per core.
     #[arg(long, value_name = "N")]
     jobs: Option<usize>,
+}
+
+impl Args {
+    fn is_open_ended(&self) -> bool {
+        self.cpu_minutes.is_some() || self.until_nothing_new
+    }
+
+    fn seed_count(&self) -> u64 {
+        self.seeds.unwrap_or(if self.is_open_ended() { u64::MAX } else { 100 })
+    }
+
+    /// A fresh seed is the time in microseconds. No run simulates a seed per microsecond, so a later run repeats none.
+    fn first_seed(&self) -> u64 {
+        let micros = || u64::try_from(SystemTime::UNIX_EPOCH.elapsed().ok()?.as_micros()).ok();
+        self.from.or_else(|| micros().filter(|_| self.is_open_ended())).unwrap_or(0)
+    }
+
+    fn options(&self, seed: u64) -> Result<Options, String> {
+        let mut options = match self.worlds {
+            Worlds::Mixed => Options::mixed(seed),
+            Worlds::Small => Options::small(seed),
+            Worlds::Large => Options::of(seed),
+        };
+        self.set.iter().try_for_each(|assignment| options.set(assignment)).map(|()| options)
+    }
+}
+
+/// The worlds that seeds stand for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+enum Worlds {
+    /// A large world for each seed that ends in 9, and small worlds for the others.
+    Mixed,
+    /// One or two vbuckets, a light load, frequent accidents, and a few features.
+    Small,
+    /// Up to 16 vbuckets and 7 shards, a heavy load, and many features.
+    Large,
 }
 
 /// A judge, which decides whether a run passes.
@@ -101,11 +154,7 @@ fn main() -> ExitCode {
         let seed = sim::current_seed().map(|seed| format!("seed {seed}: ")).unwrap_or_default();
         eprintln!("{seed}{panic}");
     }));
-    let options = |seed| {
-        let mut options = Options::of(seed);
-        args.set.iter().try_for_each(|assignment| options.set(assignment)).map(|()| options)
-    };
-    if let Err(words) = options(args.from) {
+    if let Err(words) = args.options(0) {
         eprintln!("sim: {words}");
         return ExitCode::from(2);
     }
@@ -115,14 +164,26 @@ fn main() -> ExitCode {
         return ExitCode::from(2);
     }
     let jobs = args.jobs.or_else(|| std::thread::available_parallelism().ok().map(usize::from)).unwrap_or(1).max(1);
-    if let Some(name) = &args.accidents {
-        return run_accidents(name, jobs, &args);
+    match &args.accidents {
+        Some(name) => run_accidents(name, jobs, &args),
+        None => run_seeds(jobs, &args),
     }
+}
+
+/// Runs seeds until one of the limits in `args` is reached, and prints the totals.
+fn run_seeds(jobs: usize, args: &Args) -> ExitCode {
     let begun = Instant::now();
     let mut total = Total::default();
-    let seeds: Vec<u64> = (args.from..args.from.saturating_add(args.seeds)).collect();
-    for batch in seeds.chunks(if jobs == 1 { 1 } else { jobs * SEEDS_PER_JOB }) {
-        for report in run_all(batch, jobs, |seed| Some(run(&options(*seed).ok()?, &args))).into_iter().flatten() {
+    let first = args.first_seed();
+    if args.is_open_ended() {
+        println!("seeds from {first}");
+    }
+    let worlds = args.worlds.to_possible_value().filter(|_| args.worlds != Worlds::Mixed);
+    let worlds = worlds.map(|worlds| format!(" --worlds {}", worlds.get_name())).unwrap_or_default();
+    let mut seeds = first..first.saturating_add(args.seed_count());
+    while !seeds.is_empty() && !total.is_enough(args) {
+        let batch: Vec<u64> = seeds.by_ref().take(if jobs == 1 { 1 } else { jobs * SEEDS_PER_JOB }).collect();
+        for report in run_all(&batch, jobs, |seed| Some(run(&args.options(*seed).ok()?, args))).into_iter().flatten() {
             total.add(&report);
             if args.verbose {
                 println!(
@@ -131,15 +192,19 @@ fn main() -> ExitCode {
                 );
             }
             if report.failure.is_some() || args.trace.is_some() {
-                print_report(&report, &args, &format!("--seeds 1 --from {}", report.options.seed));
+                print_report(&report, args, &format!("--seeds 1 --from {}{worlds}", report.options.seed));
             }
-        }
-        if total.failed > 0 && !args.keep_going {
-            break;
         }
     }
     total.report(begun.elapsed());
-    if total.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if args.situations {
+        total.coverage.situations.lines().iter().for_each(|line| println!("{line}"));
+    }
+    // Changed options can rule out a situation, and large worlds reach some only rarely.
+    let is_long = total.runs >= LONG_SEEDS && args.set.is_empty() && args.worlds != Worlds::Large;
+    let missing = if is_long { total.coverage.situations.missing() } else { Vec::new() };
+    missing.iter().for_each(|words| println!("FAILED coverage: no run has reached the situation {words:?}"));
+    if total.failed == 0 && missing.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Runs the rows of the table of accidents whose names begin with `name`, and prints their outages.
@@ -149,8 +214,9 @@ fn run_accidents(name: &str, jobs: usize, args: &Args) -> ExitCode {
         eprintln!("sim: no accident begins with {name:?}; a name looks like 3/memory/silent,silent/in-turn");
         return ExitCode::from(2);
     }
+    let variant = args.first_seed();
     let run = |row: &Accident| {
-        let mut options = row.options(args.from);
+        let mut options = row.options(variant);
         args.set.iter().try_for_each(|assignment| options.set(assignment)).ok()?;
         let (report, outage) = row.run(&options, How { words: args.trace.unwrap_or_default(), ..How::default() });
         Some((row.to_string(), report, outage))
@@ -165,7 +231,7 @@ fn run_accidents(name: &str, jobs: usize, args: &Args) -> ExitCode {
                 println!("{row}: outage {outage:.1?}, {} new lineages", report.coverage.lineages);
             }
             if report.failure.is_some() || args.trace.is_some() {
-                print_report(&report, args, &format!("--accidents {row} --from {}", args.from));
+                print_report(&report, args, &format!("--accidents {row} --from {variant}"));
             }
             outages.push((outage, row));
         }
@@ -208,7 +274,7 @@ fn run(options: &Options, args: &Args) -> Report {
     };
     let mut report = sim::run(options, how);
     if let Some(folder) = &args.history {
-        let folder = if args.seeds > 1 { folder.join(options.seed.to_string()) } else { folder.clone() };
+        let folder = if args.seed_count() > 1 { folder.join(options.seed.to_string()) } else { folder.clone() };
         if let Err(error) = sim::write(&report.history, &folder) {
             report.failure.get_or_insert(Failure { rule: "history", words: error.to_string() });
         }
@@ -251,6 +317,8 @@ struct Total {
     passed: Duration,
     rest_max: Duration,
     coverage: Coverage,
+    /// The number of runs up to the last one that has reached a new situation.
+    last_new: u64,
 }
 
 impl Total {
@@ -260,7 +328,18 @@ impl Total {
         self.events += report.events;
         self.passed += report.passed;
         self.rest_max = self.rest_max.max(report.rest);
+        let known = self.coverage.situations;
         self.coverage.add(&report.coverage);
+        if self.coverage.situations != known {
+            self.last_new = self.runs;
+        }
+    }
+
+    /// Whether a failure, the processor time, or the lack of new situations ends the search.
+    fn is_enough(&self, args: &Args) -> bool {
+        self.failed > 0 && !args.keep_going
+            || args.cpu_minutes.is_some_and(|minutes| cpu_time().as_secs_f64() >= minutes * 60.0)
+            || args.until_nothing_new && self.runs >= LONG_SEEDS.max(self.last_new * 2)
     }
 
     fn report(&self, took: Duration) {
@@ -272,7 +351,14 @@ impl Total {
             self.runs, self.failed, self.events
         );
         println!("{}; at rest at most {:.1?} after the last fault", self.coverage, self.rest_max);
+        let situations = self.coverage.situations.count();
+        println!("{situations} situations, the last new one in run {}; {:.1?} of CPU time", self.last_new, cpu_time());
     }
+}
+
+/// The processor time that all threads of this process have used.
+fn cpu_time() -> Duration {
+    clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
 }
 
 /// Prints one line of counts for each size of a cluster.

@@ -124,14 +124,14 @@ impl World {
             (NodeTimer::Register, None) => {
                 self.send_control(at, Message::Register(self.nodes[at].boot));
                 self.node_timer(at, REGISTER, timer);
-                self.keep_ready(at);
+                self.watch_founding(at, Self::keep_ready);
             }
             (NodeTimer::Beat, Some(process)) => {
                 // If the node's cluster map is old, the raft leader answers with the changes.
                 let beat = Message::Beat(process.member, process.map.version());
                 self.send_control(at, beat);
                 self.node_timer(at, BEAT, timer);
-                self.keep_ready(at);
+                self.watch_founding(at, Self::keep_ready);
             }
             (NodeTimer::Gossip, Some(process)) => {
                 if now >= process.compares_at {

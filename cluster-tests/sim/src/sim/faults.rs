@@ -41,6 +41,10 @@ pub(super) enum Fault {
     Stop,
     /// Several nodes end at the same moment, mostly by a loss of power.
     Power,
+    /// Chooses a survivor, which may fall behind until [`Fault::Spare`].
+    Majority,
+    /// Most nodes but this one end at the same moment, and restart soon.
+    Spare(usize),
 }
 
 impl Fault {
@@ -61,6 +65,7 @@ impl Fault {
             Self::Step => "step",
             Self::Stop => "stop",
             Self::Power => "power",
+            Self::Majority | Self::Spare(_) => "majority",
         }
     }
 
@@ -85,6 +90,8 @@ impl Fault {
             Self::Step => 17,
             Self::Stop => 18,
             Self::Power => 19,
+            Self::Majority => 20,
+            Self::Spare(at) => 21 | (at as u64) << 8,
         }
     }
 }
@@ -126,6 +133,7 @@ impl World {
             Fault::Step,
             Fault::Stop,
             Fault::Power,
+            Fault::Majority,
         ] {
             self.strike_later(fault);
         }
@@ -148,6 +156,8 @@ impl World {
             Fault::Step => options.step_every_ms,
             Fault::Stop => options.stop_every_ms,
             Fault::Power => options.power_every_ms,
+            Fault::Majority => options.majority_every_ms,
+            Fault::Spare(_) => 0,
             Fault::Restart(_) | Fault::Resume(_) | Fault::EndStall(_) | Fault::CutWay(..) | Fault::ClogWay(..) => 0,
         };
         if every > 0 {
@@ -216,6 +226,8 @@ impl World {
             Fault::Stop if self.nemesis.rng.chance(700) => self.stop_and_save(node),
             Fault::Stop => running.into_iter().for_each(|at| self.stop_and_save(at)),
             Fault::Power => self.black_out(node, &running),
+            Fault::Majority => self.choose_survivor(node),
+            Fault::Spare(survivor) => self.end_others(survivor, &running),
             Fault::Restart(_) | Fault::Resume(_) | Fault::EndStall(_) | Fault::CutWay(..) | Fault::ClogWay(..) => {}
         }
     }
@@ -227,14 +239,48 @@ impl World {
             if at != node && self.nemesis.rng.chance(500) {
                 continue;
             }
-            if self.nemesis.rng.chance(silent_per_mille) {
-                self.cut_power(at);
-            } else {
-                self.kill_node(at);
-            }
-            let wait = self.lasting(Duration::from_secs(3));
-            self.schedule.after(wait, Event::Mend(Fault::Restart(at)));
+            self.end_for(at, silent_per_mille, Duration::from_secs(3));
         }
+    }
+
+    /// Schedules the end of the other nodes. Until then, the survivor may be cut off from some of them and from the
+    /// control plane.
+    fn choose_survivor(&mut self, survivor: usize) {
+        let wait = self.lasting(Duration::from_secs(1));
+        let cut_per_mille = self.nemesis.rng.pick(&[0, 0, 500, 1_000]).unwrap();
+        let others = (0..self.nodes.len()).filter(|at| *at != survivor).map(Place::Node);
+        for other in others.chain([Place::Control]) {
+            if self.nemesis.rng.chance(cut_per_mille) {
+                self.network.cut(other, Place::Node(survivor));
+                self.watch_starving(other, Place::Node(survivor));
+                self.schedule.after(wait, Event::Mend(Fault::CutWay(other, Place::Node(survivor))));
+            }
+        }
+        self.schedule.after(wait, Event::Fault(Fault::Spare(survivor)));
+    }
+
+    /// Ends most `running` nodes, unless the survivor has lost its own process meanwhile.
+    fn end_others(&mut self, survivor: usize, running: &[usize]) {
+        if self.nodes[survivor].process.is_none() {
+            return;
+        }
+        let silent_per_mille = self.nemesis.rng.pick(&[0, 1_000, 1_000]).unwrap();
+        for at in running.iter().copied().filter(|at| *at != survivor) {
+            if self.nemesis.rng.chance(850) {
+                self.end_for(at, silent_per_mille, Duration::from_millis(300));
+            }
+        }
+    }
+
+    /// Ends the process of a node by a kill or a loss of power, and restarts it after about the time `mean`.
+    fn end_for(&mut self, at: usize, silent_per_mille: u64, mean: Duration) {
+        if self.nemesis.rng.chance(silent_per_mille) {
+            self.cut_power(at);
+        } else {
+            self.kill_node(at);
+        }
+        let wait = self.lasting(mean);
+        self.schedule.after(wait, Event::Mend(Fault::Restart(at)));
     }
 
     fn record_strike(&mut self, fault: Fault, node: usize) {

@@ -51,6 +51,7 @@ mod rng;
 mod saved;
 mod schedule;
 mod shop;
+mod small;
 mod streams;
 mod trace;
 mod worker;
@@ -62,7 +63,7 @@ use std::time::Duration;
 
 pub use self::accidents::Accident;
 pub use self::census::{Census, census};
-pub use self::checks::{Coverage, GroupCoverage};
+pub use self::checks::{Coverage, GroupCoverage, Situations};
 pub use self::desk::DeskCoverage;
 pub use self::options::Options;
 pub use self::record::{judge, write};

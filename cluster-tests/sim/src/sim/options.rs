@@ -143,12 +143,14 @@ pub struct Options {
     pub folders: u64,
     /// The mean time between two losses of power, in milliseconds. 0 means never. Each ends one node or several.
     pub power_every_ms: u64,
+    /// The mean time between two accidents that end most nodes and spare one, in milliseconds. 0 means never.
+    pub majority_every_ms: u64,
     /// With 1, small replication frames take a second path, as on the connection that two nodes share.
     pub shared_links: u64,
 }
 
 impl Options {
-    /// Derives random options from a seed.
+    /// Derives the options of a large world from a seed.
     #[must_use]
     pub fn of(seed: u64) -> Self {
         let options = Self::without_desk(seed);
@@ -244,6 +246,7 @@ impl Options {
             voters: 0,
             folders: 0,
             power_every_ms: 0,
+            majority_every_ms: 0,
             shared_links: 1,
             indirect_per_mille: 600,
             link_bytes_per_ms: if is_narrow { of_links.between(20, 200) * if is_large { 20 } else { 1 } } else { 0 },
@@ -336,7 +339,7 @@ impl Options {
         Copies { replicas: small(self.replicas), min_isr: small(self.min_isr) }
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 62] {
+    fn fields(&mut self) -> [(&'static str, &mut u64); 63] {
         [
             ("nodes", &mut self.nodes),
             ("shards", &mut self.shards),
@@ -399,6 +402,7 @@ impl Options {
             ("voters", &mut self.voters),
             ("folders", &mut self.folders),
             ("power_every_ms", &mut self.power_every_ms),
+            ("majority_every_ms", &mut self.majority_every_ms),
             ("shared_links", &mut self.shared_links),
         ]
     }
@@ -442,7 +446,7 @@ mod tests {
         let mut again = Options { seed: 7, ..Options::of(8) };
         options.to_string().split(' ').skip(1).for_each(|assignment| again.set(assignment).unwrap());
         assert_eq!(again, options);
-        assert_eq!(options.to_string().split(' ').count(), 63);
+        assert_eq!(options.to_string().split(' ').count(), 64);
         assert!(again.set("nodes").is_err() && again.set("nodes=x").is_err() && again.set("node=1").is_err());
     }
 }

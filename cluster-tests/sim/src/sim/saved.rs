@@ -80,9 +80,12 @@ impl World {
             records.iter().for_each(|(head, body)| loader.add(head, body, &mut out).unwrap());
             let loaded = loader.finish(&mut out).unwrap();
             self.checks.coverage.loaded += (loaded.complete + loaded.stale) as u64;
-            effects.push(out);
+            effects.push((out, [loaded.complete, loaded.stale]));
         }
-        self.workers_of(at).zip(effects).for_each(|(worker, out)| self.carry_out(worker, out));
+        for (worker, (out, copies)) in self.workers_of(at).zip(effects) {
+            self.describe_start(trust, copies);
+            self.carry_out(worker, out);
+        }
         self.learn(at, &Arc::new(self.metadata.map().diff(MapVersion(0))));
         for worker in self.workers_of(at) {
             while self.nodes[at].is_running && self.take_from_inbox(worker, Sender::Control) {}

@@ -4,7 +4,7 @@
 //! process, or in a saved file that may load. The copy that opens the lineage must reach as far as each one that
 //! still survives. At the end of a run, all replicas must have the same values and holes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use broky_proto::id::{Epoch, Lineage, Member, NodeId, Offset, VBucketId};
 use broky_proto::wire::{Fields, stored_messages};
@@ -25,6 +25,15 @@ pub(super) struct BestKept {
     adopted: BTreeMap<VBucketId, Epoch>,
     /// For each vbucket: the newest lineage that has committed a message.
     begun: BTreeMap<VBucketId, Lineage>,
+    /// The vbuckets whose new lineage has not committed a message yet.
+    pub(super) recovering: BTreeSet<VBucketId>,
+}
+
+impl BestKept {
+    /// For each surviving copy of a vbucket: the offset after its last acknowledged message, and the index of its node.
+    pub(super) fn reaches(&self, vbucket: VBucketId) -> Vec<(u64, usize)> {
+        self.copies.range((vbucket, 0)..=(vbucket, usize::MAX)).map(|((_, at), (_, reach))| (*reach, *at)).collect()
+    }
 }
 
 impl World {
@@ -51,6 +60,8 @@ impl World {
             let last = acked.rev().filter(is_message).find(holds);
             self.checks.best_kept.copies.extend(last.map(|last| ((vbucket, at), (id, last + 1))));
         }
+        let was_recovering = !self.checks.best_kept.recovering.insert(vbucket);
+        self.describe_loss(vbucket, was_recovering);
     }
 
     /// Forgets the copies that an operator has given up with their node.
@@ -76,6 +87,7 @@ impl World {
         if known.leader != Some(leader) || known.lineage != lineage {
             return;
         }
+        self.describe_recovery(vbucket, leader);
         let copies = self.checks.best_kept.copies.extract_if(.., |(of, _), _| *of == vbucket);
         let Some((reach, at)) = copies.map(|((_, at), (_, reach))| (reach, at)).max() else { return };
         self.checks.coverage.continued += 1;
@@ -107,6 +119,7 @@ impl World {
             }
             if end > self.metadata.map().first_offset(known.lineage) {
                 state.begun.insert(vbucket, known.lineage);
+                state.recovering.remove(&vbucket);
             }
         }
     }

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use super::Situations;
 use crate::mqtt::MqttCoverage;
 use crate::sim::desk::DeskCoverage;
 
@@ -77,6 +78,8 @@ pub struct Coverage {
     pub desk: DeskCoverage,
     /// Counts of the events of MQTT clients.
     pub mqtt: MqttCoverage,
+    /// The distinct accidents and recoveries.
+    pub situations: Situations,
 }
 
 /// Counts of the events of consumer groups in a run.
@@ -154,6 +157,7 @@ impl Coverage {
         self.groups.add(&other.groups);
         self.desk.add(&other.desk);
         self.mqtt.add(&other.mqtt);
+        self.situations.add(&other.situations);
     }
 }
 

@@ -19,6 +19,7 @@ mod one_leader;
 mod order;
 mod progress;
 mod replicas_agree;
+mod situations;
 mod time_to_live;
 
 use broky_proto::id::{Member, VBucketCount, VBucketId};
@@ -26,6 +27,7 @@ use broky_proto::v1::{Message, OutcomeKind, Position, PushResponse};
 
 pub use self::coverage::{Coverage, GroupCoverage};
 pub(super) use self::groups::{Stored, View};
+pub use self::situations::Situations;
 use super::message::{MessageId, RECORDS};
 use super::worker::WorkerId;
 use super::world::World;
@@ -247,6 +249,7 @@ impl World {
                 self.mqtt.fleet.lose(self.schedule.now(), self.vbuckets, change.vbucket);
             } else if change.is_new_leader {
                 self.checks.coverage.elections += 1;
+                self.describe_election(change);
                 let sound = acked_kept::check_holders(self, change.vbucket);
                 self.judge(sound);
             }
@@ -267,6 +270,7 @@ impl World {
     /// Notes that a process died.
     pub(super) fn note_death(&mut self, at: usize, member: Member) {
         self.checks.coverage.deaths += 1;
+        self.describe_death(at, member);
         self.lose_survivors(at);
         self.say(|| format!("{member} at node {at} is dead"));
     }
