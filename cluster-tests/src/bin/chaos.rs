@@ -88,7 +88,7 @@ fn main() -> ExitCode {
     }
     let args = Args::parse();
     if args.list {
-        known(&args).iter().for_each(|scenario| println!("{:<12} {}", scenario.name, scenario.about));
+        known(&args).iter().for_each(|scenario| println!("{:<14} {}", scenario.name, scenario.about));
         return ExitCode::SUCCESS;
     }
     let engine = match check_machine(&args) {

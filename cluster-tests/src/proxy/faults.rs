@@ -40,6 +40,8 @@ pub struct Faults {
     /// When `true`, no bytes, EOFs or resets pass, but connections stay open. The proxy holds the data, and delivers it
     /// when this flag is `false` again.
     pub is_cut: bool,
+    /// When `true`, the proxy resets each connection that the sending party has opened or opens, as a firewall does.
+    pub is_reset: bool,
 }
 
 impl Faults {
@@ -47,6 +49,12 @@ impl Faults {
     #[must_use]
     pub fn cut() -> Self {
         Self { is_cut: true, ..Self::default() }
+    }
+
+    /// Faults that reset all connections.
+    #[must_use]
+    pub fn reset() -> Self {
+        Self { is_reset: true, ..Self::default() }
     }
 
     /// Faults that delay all data by `delay`, plus or minus `jitter`.

@@ -17,8 +17,8 @@ pub struct Counts {
     pub connections: u64,
     /// Number of connections that are open now.
     pub connections_open: u64,
-    /// Number of connections that the proxy reset at once, because no process listened or because there were too many
-    /// connections.
+    /// Number of connections that the proxy reset at once, because no process listened, there were too many
+    /// connections, or the link resets all of them.
     pub connections_refused: u64,
     /// Number of bytes that the proxy has read from the senders.
     pub bytes_taken: u64,
@@ -76,6 +76,11 @@ impl Link {
         // Ignore the result: `wait_for` fails only when the watch channel's sender is dropped, and `self.faults` is
         // that sender.
         let _ = self.watch().wait_for(|faults| !faults.is_cut).await;
+    }
+
+    /// Waits until the link resets its connections.
+    pub(super) async fn until_reset(&self) {
+        let _ = self.watch().wait_for(|faults| faults.is_reset).await;
     }
 
     pub(super) fn count(&self, change: impl FnOnce(&mut Counts)) {

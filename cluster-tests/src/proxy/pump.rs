@@ -67,6 +67,10 @@ enum Stopped {
 impl Connection {
     /// Forwards the connection until it ends.
     pub(super) async fn carry(self, mut dialler: TcpStream) {
+        if self.forth.faults().is_reset {
+            self.forth.count(|counts| counts.connections_refused += 1);
+            return reset(&dialler);
+        }
         // Ignore a failure of `set_nodelay`: the connection still works, only more slowly.
         let _ = dialler.set_nodelay(true);
         let mut target = match self.dial(&dialler).await {
@@ -79,7 +83,11 @@ impl Connection {
             None => return,
         };
         let _ = target.set_nodelay(true);
-        if !self.run(&mut dialler, &mut target).await {
+        let is_closed = tokio::select! {
+            is_closed = self.run(&mut dialler, &mut target) => is_closed,
+            () = self.forth.until_reset() => false,
+        };
+        if !is_closed {
             reset(&dialler);
             reset(&target);
         }

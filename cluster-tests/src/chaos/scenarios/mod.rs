@@ -25,6 +25,7 @@ mod partition;
 mod pause;
 mod power;
 mod quorum;
+mod refound;
 mod replace;
 mod rolling;
 mod saturated;
@@ -56,6 +57,9 @@ pub const SCENARIOS: &[Scenario] = &[
     stale::SCENARIO,
     quorum::SCENARIO,
     quorum::ON_DISK,
+    refound::SCENARIO,
+    refound::OF_FIVE,
+    refound::DIRECT,
     last_replica::SCENARIO,
     late_add::SCENARIO,
     rolling::SCENARIO,

@@ -1,5 +1,7 @@
 //! Two of three nodes die at the same moment, and return later. The surviving node has every acknowledged message.
 //! While it is alone, it must not acknowledge new messages.
+//!
+//! Without `--data-dir`, the survivor re-founds the cluster. So readers may get a gap notice, although no message is lost.
 
 use std::time::{Duration, Instant};
 
@@ -17,17 +19,17 @@ pub(super) const SCENARIO: Scenario = Scenario {
         setup.cluster.is_direct = true;
         setup.plan(&["kill"]);
         setup.expect.leader_change = true;
-        setup.judge = without_gaps;
     },
     run: |arena| Box::pin(run(arena)),
 };
 
 pub(super) const ON_DISK: Scenario = Scenario {
     name: "quorum-disk",
-    about: "the same with --data-dir",
+    about: "the same with --data-dir, and without a gap notice",
     setup: |setup| {
         (SCENARIO.setup)(setup);
         setup.cluster.is_durable = true;
+        setup.judge = without_gaps;
     },
     ..SCENARIO
 };

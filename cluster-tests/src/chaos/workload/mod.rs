@@ -32,7 +32,7 @@ pub(super) const KEYS: usize = 4;
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time limit for the outcomes of all pushes after the end of the load.
 const SETTLE_LIMIT: Duration = Duration::from_secs(35);
-/// Interval at which producers push the messages that are due.
+/// Shortest interval at which producers push the messages that are due.
 const TICK: Duration = Duration::from_millis(2);
 /// Maximum number of overdue messages that a producer pushes in one burst.
 ///
@@ -158,11 +158,13 @@ impl Workload {
     /// The number of acknowledged messages by vbucket. Omits messages that were pushed before `since`.
     pub(super) fn acked(&self, since: Option<Instant>) -> BTreeMap<VBucketId, u64> {
         let mut acked = BTreeMap::new();
-        self.for_each(|attempt| {
-            if Some(attempt.pushed) >= since && attempt.acked.is_some() {
+        for log in &self.logs {
+            let attempts = log.lock();
+            let recent = attempts.iter().rev().take_while(|attempt| Some(attempt.pushed) >= since);
+            for attempt in recent.filter(|attempt| attempt.acked.is_some()) {
                 *acked.entry(attempt.vbucket).or_default() += 1;
             }
-        });
+        }
         acked
     }
 }
@@ -211,7 +213,7 @@ impl Pusher {
     async fn run(mut self, mut gate: watch::Receiver<bool>) {
         // `wait_for` fails when the workload is dropped. Then the producer stops.
         while gate.wait_for(|is_open| *is_open).await.is_ok() {
-            let mut ticks = tokio::time::interval(TICK);
+            let mut ticks = tokio::time::interval(TICK.max(Duration::from_secs_f64(self.rate_per_second.recip())));
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             let begun = Instant::now();
             let mut pushed = 0_u64;

@@ -85,6 +85,20 @@ async fn reset_is_a_reset_at_the_other_end() {
 }
 
 #[tokio::test]
+async fn resetting_link_resets_open_and_new_connections() {
+    let stand = Stand::new().await;
+    let (mut client, mut node) = stand.connect().await;
+    stand.set(crate::proxy::Faults::reset());
+    assert_eq!(error_of(&mut client).await, Some(ErrorKind::ConnectionReset));
+    assert_eq!(error_of(&mut node).await, Some(ErrorKind::ConnectionReset));
+    // The reset can arrive before `connect` returns.
+    let _client = TcpStream::connect(stand.address()).await;
+    stand.until("it is reset", LINK, |counts| counts.connections_refused == 1).await;
+    stand.proxy.heal();
+    stand.connect().await;
+}
+
+#[tokio::test]
 async fn sender_is_reset_when_the_receiver_is_gone() {
     let stand = Stand::new().await;
     let (mut client, node) = stand.connect().await;
