@@ -208,8 +208,16 @@ TABLE = [
               PROPTEST_RNG_SEED=$round cargo test --workspace --test check --test codec --test group --test model --test properties -- \
                   properties:: panics_a_broker model:: any_history any_commands
           done""", needs=("clippy",), variables=CLIPPY),
-    Stage("sim", GATE, COMPUTES, "the simulator's tests of large worlds, and 200 seeds", f"cargo test {SEED_TESTS}; {SIM} --seeds 200",
+    Stage("sim", GATE, COMPUTES, "the simulator's tests of large worlds, 100 large seeds and 1,000 small ones",
+          f"cargo test {SEED_TESTS}; {SIM} --worlds large --seeds 100; {SIM} --worlds small --seeds 1000",
           needs=("build-sim",), locks="sim", variables=CLIPPY),
+    # Without optimization, because scripts/control-sim compiles all its libraries again.
+    Stage("control-sim", GATE, COMPUTES, "the simulation of the control plane finds each of its planted bugs, and five seeds pass", """
+          for pair in trust-survivors:firewall same-numbers:two-founders name-proves-end:namesakes follow-unasked:stale-founder \
+                  join-any-caller:staging keep-reverted-log:old-folder; do
+              target/debug/control-sim --plant "${pair%:*}" --case "${pair#*:}" --seeds 10
+          done
+          target/debug/control-sim --seeds 5""", needs=("clippy",)),
     Stage("planted-bugs", GATE, COMPUTES, "the simulator and the checker find each planted bug",
           f"cluster-tests/checks/planted-bugs --binary {SIM}", needs=("build-sim",)),
 
@@ -289,6 +297,13 @@ TABLE = [
     Stage("sim-long", LONG, COMPUTES, "new seeds of the simulator: the table of accidents, and $SEEDS or 20,000 runs", """
           target/release/sim --from "$SEED" --accidents
           target/release/sim --from "$SEED" --seeds ${SEEDS:-20000}""", needs=("build-harness",), minutes_max=HOURS),
+    Stage("control-sim-long", LONG, COMPUTES, "the control plane's simulation: seeds repeat, find its planted bugs, and pass for $MINUTES, or 30", """
+          digest() { scripts/control-sim --from "$SEED" --seeds 10 | sed 's/.*digest//'; }
+          test "$(digest)" = "$(digest)"
+          for bug in trust-survivors same-numbers name-proves-end follow-unasked join-any-caller keep-reverted-log; do
+              scripts/control-sim --from "$SEED" --plant $bug --seeds 2000
+          done
+          scripts/control-sim --from "$SEED" --cpu-minutes ${MINUTES:-30}""", minutes_max=HOURS),
     Stage("fuzz-long", LONG, COMPUTES, "each fuzz target with the address sanitizer: for $MINUTES, or 10",
           'scripts/check/fuzz --minutes "${MINUTES:-10}"', tools=("linux",), locks="fuzz", minutes_max=HOURS),
     Stage("chaos-long", LONG, MEASURES, "all chaos scenarios with their time limits: for $MINUTES each, or 2",

@@ -32,7 +32,7 @@ jobs:
           - name: interfaces
             stages: platforms interface fuzz
           - name: tests
-            stages: clippy tests tests-grpc root-tests ipv6 models sim planted-bugs
+            stages: clippy tests tests-grpc root-tests ipv6 models sim control-sim planted-bugs
               demo accept starved queues connections threads upgrade chaos chaos-containers compose
               alerts interop openapi page http proxy customers kafka jobs clients client-packages bench-modes
               python mqtt readme recipes manual packages

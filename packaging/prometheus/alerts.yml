@@ -125,6 +125,14 @@ groups:
           summary: "a node hears no raft leader: the cluster cannot replace leaders of vbuckets"
           action: "A majority of the voters is dead or cut off. Start the dead nodes, and check the network between nodes."
 
+      - alert: BrokySplit
+        expr: max by (job) (broky_split) == 1
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "the cluster exists twice: each side lacks the writes and the locks of the other"
+          action: "Restart no node. `broky status` names the sides, and the commands that back them up and keep one."
+
       - alert: BrokyVbucketsUnavailable
         expr: max by (job) (broky_cluster_vbuckets{fault=~"leaderless|frozen"}) > 0
         for: 1m

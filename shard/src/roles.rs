@@ -6,7 +6,7 @@
 use broky_proto::id::{Lineage, Member, NodeId, Numbered, Offset, VBucketId};
 use broky_proto::planted::Bug;
 use broky_replication::{Replica, Role};
-use broky_ring::lineage::{first_offset, lineage_base};
+use broky_ring::lineage::lineage_base;
 use broky_ring::map::ClusterMap;
 
 use crate::cluster_view::Assignment;

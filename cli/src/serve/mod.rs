@@ -17,7 +17,6 @@ use broky_node::{Access, End, LimitSource, MemoryLimit, Node, NodeConfig, StartE
 use broky_proto::id::VBucketCount;
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use broky_ring::member::{Copies, REPLICAS_MAX};
-use broky_ring::state::NAME_BYTES_MAX;
 use broky_shell::exit::{CONFIG, FAILED, Failure, IO_ERROR, NOT_PERMITTED, OrExit as _, fail, fail_with_lines};
 use broky_shell::open_files;
 use broky_shell::signals::{NodeSignal, Signals};

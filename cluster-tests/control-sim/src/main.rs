@@ -4,11 +4,28 @@
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
-use std::time::Instant;
+use std::time::Duration;
 
 use broky_control_sim::{Report, cases, run_seed};
 use broky_proto::planted::Bug;
 use clap::Parser;
+use rustix::time::{ClockId, clock_gettime};
+
+/// A run of this many random seeds fails unless it reaches each of [`REQUIRED`].
+const LONG_SEEDS: u64 = 500;
+/// The beginnings of situations.
+const REQUIRED: [&str; 10] = [
+    "re-founding: nodes=2",
+    "re-founding: nodes=3 folders=true",
+    "re-founding: nodes=5 folders=false survivors=2",
+    "split: 2 sides, 2 decide",
+    "a namesake ends a process",
+    "disturbance 1 after: founding",
+    "log: the cluster continues in another generation",
+    "log: the data directory lacks entries",
+    "log: an operator says that the machine",
+    "log: all nodes have a new feature level",
+];
 
 /// Runs the real control plane under seeded accidents in virtual time.
 #[derive(Parser)]
@@ -19,9 +36,9 @@ struct Args {
     /// The number of seeds.
     #[arg(long, default_value_t = 100)]
     seeds: u64,
-    /// Run seeds for this many minutes instead.
+    /// Run seeds for this many minutes of CPU time instead.
     #[arg(long, conflicts_with = "seeds")]
-    minutes: Option<f64>,
+    cpu_minutes: Option<f64>,
     /// Run a scripted accident instead of random ones.
     #[arg(long, value_parser = parse_case)]
     case: Option<cases::Case>,
@@ -53,11 +70,10 @@ fn main() -> ExitCode {
         println!("{error}");
         return ExitCode::FAILURE;
     }
-    let started = Instant::now();
     let mut totals = Totals::default();
     for seed in args.from.. {
-        match args.minutes {
-            Some(minutes) if started.elapsed().as_secs_f64() >= minutes * 60.0 => break,
+        match args.cpu_minutes {
+            Some(minutes) if cpu_time().as_secs_f64() >= minutes * 60.0 => break,
             None if totals.seeds >= args.seeds => break,
             Some(_) | None => {}
         }
@@ -73,11 +89,18 @@ fn main() -> ExitCode {
     for (situation, count) in totals.situations.iter().filter(|_| args.situations) {
         println!("{count:>8} {situation}");
     }
+    let is_long = totals.seeds >= LONG_SEEDS && args.case.is_none() && args.plant.is_none();
+    for required in REQUIRED.into_iter().filter(|_| is_long) {
+        if !totals.situations.keys().any(|situation| situation.starts_with(required)) {
+            println!("FAILED: no seed has reached the situation {required:?}");
+            totals.failures += 1;
+        }
+    }
     let Totals { seeds, failures, refoundings, situations, latest_news, digest } = totals;
     println!(
-        "{seeds} seeds, {failures} failed, {refoundings} re-foundings in {:.1} s; {} situations, the latest after {latest_news} \
+        "{seeds} seeds, {failures} failed, {refoundings} re-foundings in {:.1} CPU seconds; {} situations, the latest after {latest_news} \
          seeds; digest {digest:08x}",
-        started.elapsed().as_secs_f64(),
+        cpu_time().as_secs_f64(),
         situations.len()
     );
     if (failures > 0) == args.plant.is_some() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
@@ -96,6 +119,10 @@ impl Totals {
             *self.situations.entry(situation).or_default() += count;
         }
     }
+}
+
+fn cpu_time() -> Duration {
+    clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
 }
 
 fn parse_bug(name: &str) -> Result<Bug, String> {

@@ -3,6 +3,7 @@
 
 use super::quorum::lineages;
 use super::*;
+use crate::raft::group::RaftGroup;
 
 fn group(instance: &Instance) -> Arc<RaftGroup> {
     instance.control().0.groups.joined().unwrap()
