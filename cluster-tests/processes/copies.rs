@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::admin::{http, metric, until_nodes};
+use crate::admin::{http, metric, until_gone, until_nodes};
 use crate::cluster::Cluster;
 use crate::folder::folder;
 use crate::node::ServedNode;
@@ -105,6 +105,7 @@ fn settings_outlast_the_loss_of_the_majority_and_overrule_the_flags_of_restarted
     until_replicas(&cluster, 1);
     set(cluster.admin(0), &["--replicas", "3", "--min-isr", "1"]).with_code(0);
     cluster.nodes.truncate(1);
+    until_gone(cluster.admin(0), &["b", "c"]);
     for at in ["b", "c"].map(|name| cluster.join_with(name, &flags)) {
         until("the node has its copies", || {
             let status = cluster.status(at);

@@ -3,7 +3,7 @@
 use broky_cluster_tests::launch::NodeSpec;
 use serde_json::Value;
 
-use crate::admin::{metric, report, until_nodes, until_ready};
+use crate::admin::{metric, report, until_gone, until_nodes, until_ready};
 use crate::cluster::{Cluster, founders};
 use crate::folder::folder;
 use crate::node::{ServedNode, small_node};
@@ -91,7 +91,7 @@ fn both_sides_of_a_split_report_it_and_lose_nothing_when_the_advice_is_followed(
     set(&cluster.nodes[0], "before");
     // The operator takes two paused nodes for gone.
     cluster.nodes[1..].iter().for_each(|node| node.process.signal(Signal::STOP));
-    until("the word is taken", || (operate(&cluster.nodes[0], &["gone", "b", "c"]).code == Some(0)).then_some(()));
+    until_gone(cluster.admin(0), &["b", "c"]);
     for name in ["b", "c"] {
         until("it is forgotten", || (operate(&cluster.nodes[0], &["forget", name]).code == Some(0)).then_some(()));
     }

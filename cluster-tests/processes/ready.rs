@@ -67,10 +67,12 @@ async fn node_stays_ready_for_an_election_and_not_without_a_majority() {
 
 #[test]
 fn next_node_may_stop_as_soon_as_a_restarted_one_is_ready() {
-    let mut cluster = Cluster::start(&["a", "b", "c"]);
-    for (name, next) in [("a", "b"), ("b", "c"), ("c", "a")] {
+    let specs = founders(&["a", "b", "c"], &[]);
+    let mut cluster = Cluster::start_from(&specs, ServedNode::spawn);
+    for (spec, (name, next)) in specs.iter().zip([("a", "b"), ("b", "c"), ("c", "a")]) {
         cluster.stop(0);
-        let at = cluster.join(name);
+        cluster.nodes.push(ServedNode::spawn(spec));
+        let at = cluster.nodes.len() - 1;
         until_ready(cluster.admin(at));
         let status = cluster.status(at);
         assert!(status["cluster"]["raft"]["voters"].as_array().unwrap().contains(&name.into()), "{status}");

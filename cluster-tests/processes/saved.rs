@@ -121,6 +121,31 @@ fn stale_file_from_last_month_is_kept_and_not_used() {
 }
 
 #[test]
+fn files_of_a_later_generation_load_and_restore() {
+    let specs = three();
+    let mut cluster = Cluster::start_from(&specs, ServedNode::spawn);
+    cluster.until_replicated();
+    let first = cluster.status(0)["cluster"]["generation"].take();
+    cluster.nodes.truncate(1);
+    for spec in &specs[1..] {
+        fs::remove_dir_all(spec.data_dir.as_ref().unwrap()).unwrap();
+        cluster.nodes.push(ServedNode::spawn(spec));
+    }
+    cluster.until_ready();
+    cluster.until_replicated();
+    assert_ne!(cluster.status(1)["cluster"]["generation"], first);
+    fill(&cluster.nodes[0]);
+    until_filled(&cluster.nodes[0]);
+    cluster.nodes.iter().for_each(|node| node.process.signal(Signal::TERM));
+    cluster.nodes.into_iter().for_each(|node| drop(node.process.wait().with_code(0)));
+
+    let other = start(&small_node("other"));
+    other.run(&["restore", file_of(&specs[0]).to_str().unwrap()]).wait().with_code(0);
+    until_filled(&other);
+    until_filled(&Cluster::start_from(&specs, ServedNode::spawn).nodes[1]);
+}
+
+#[test]
 fn complete_file_from_last_month_loads() {
     let spec = saving(small_node("a"));
     let node = start(&spec);

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use broky_cluster_tests::launch::NodeSpec;
 
-use crate::admin::{http, metric, report, until_nodes, until_ready};
+use crate::admin::{http, metric, report, until_gone, until_nodes, until_ready};
 use crate::cluster::{Cluster, founders};
 use crate::folder::folder;
 use crate::node::{ServedNode, refused_node, small_node};
@@ -246,6 +246,7 @@ fn node_that_was_replaced_while_it_was_away_leaves_its_replacement_alone() {
     let away = ServedNode::spawn(&old);
     until_ready(old.admin);
     drop(away);
+    until_gone(first.admin, &["b"]);
     let mut replacement = ServedNode::spawn(&joining(&first, "b"));
     until_ready(&replacement.admin);
     ServedNode::spawn(&old).process.wait().with_code(77);

@@ -12,6 +12,7 @@ use crate::config::ControlConfig;
 const REPLICAS: &str = "--replicas";
 const MIN_ISR: &str = "--min-isr";
 const VBUCKETS: &str = "--vbuckets";
+const EXPECT: &str = "--expect";
 /// No flag: a node with this setting derives the first offsets from the cluster id. See [`broky_ring::lineage`].
 const DATED_IDS: &str = "dated ids";
 
@@ -26,7 +27,7 @@ pub(crate) fn of(config: &ControlConfig) -> Vec<pb::Setting> {
         setting("--message-max", config.message_bytes_max.to_string()),
         setting(DATED_IDS, String::new()),
     ];
-    settings.extend(config.expect.map(|expect| setting("--expect", expect.to_string())));
+    settings.extend(config.expect.map(|expect| setting(EXPECT, expect.to_string())));
     settings
 }
 
@@ -39,6 +40,11 @@ pub(crate) fn differences(mine: &[pb::Setting], other: &pb::Process) -> Vec<Stri
         (theirs.value != *value).then(|| format!("{flag} is {value} here and {} at {}", theirs.value, other.name))
     };
     mine.iter().filter_map(differs).collect()
+}
+
+/// Whether a process would found a new cluster. One without `--expect` only takes part.
+pub(crate) fn would_found(process: &pb::Process) -> bool {
+    process.settings.iter().any(|setting| setting.flag == EXPECT)
 }
 
 /// Whether a process can found a cluster whose id holds the time. Broky 0.4 would begin its logs at other offsets.

@@ -54,8 +54,8 @@ pub struct Standpoint<'a> {
     pub ancestry: &'a Ancestry,
     /// The successors of that generation whose founders have asked it.
     pub consents: &'a [Founding],
-    /// Whether it is registered. Otherwise it has only a control log, and no copies.
-    pub is_registered: bool,
+    /// Whether it is registered, or has a saved file. Otherwise it has only a control log.
+    pub has_copies: bool,
     /// Whether it is in contact with a raft leader.
     pub has_leader: bool,
     /// Whether its release is older than [`Level::GENERATIONS`]. It then knows no ancestors, and its founders ask only voters.
@@ -141,7 +141,7 @@ impl Standpoint<'_> {
         }
         // A deliberate bug that tests the simulation: a process with copies follows a generation that has not asked it.
         let is_unasked_enough = other.is_older || Bug::FollowUnasked.is_planted();
-        !self.is_registered || self.is_older || is_unasked_enough && other.has_leader
+        !self.has_copies || self.is_older || is_unasked_enough && other.has_leader
     }
 }
 
@@ -179,7 +179,7 @@ mod tests {
                 all.push(Standpoint {
                     ancestry,
                     consents,
-                    is_registered: bits & 1 != 0,
+                    has_copies: bits & 1 != 0,
                     has_leader: bits & 2 != 0,
                     is_older: false,
                 });
@@ -204,10 +204,7 @@ mod tests {
     fn process_with_copies_follows_exactly_the_descendants_of_its_consent() {
         for_each_pair(|one, other| {
             let is_asked = !one.consents.is_empty() && other.ancestry.contains(founding(2).id);
-            assert!(
-                !one.is_registered || (one.relation_to(other) == Relation::Follow) == is_asked,
-                "{one:?} {other:?}"
-            );
+            assert!(!one.has_copies || (one.relation_to(other) == Relation::Follow) == is_asked, "{one:?} {other:?}");
         });
     }
 

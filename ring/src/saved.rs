@@ -63,12 +63,13 @@ pub enum Standing {
 
 impl Trust {
     /// `previous` is the process that the node had before this one: see
-    /// [`ClusterState::boot_before`](crate::state::ClusterState::boot_before).
+    /// [`ClusterState::boot_before`](crate::state::ClusterState::boot_before). A re-founding gives the default id to a process
+    /// that it knows only from a map.
     #[must_use]
     pub fn of(file: Provenance<'_>, map: &ClusterMap, previous: Option<BootId>) -> Self {
         if file.cluster != map.cluster() {
             Self::Foreign
-        } else if !previous.is_some_and(|boot| file.boots.contains(&boot)) {
+        } else if !previous.is_some_and(|boot| file.boots.contains(&boot) || boot == BootId::default()) {
             Self::Used
         } else if file.age > AGE_MAX {
             Self::Old

@@ -40,6 +40,9 @@ pub const ALL: &[Case] = &[
     Case { name: "first-node", shape: three, script: first_node_restarts_alone },
     Case { name: "false-word", shape: three, script: operator_is_wrong },
     Case { name: "late-survivor", shape: || Shape { expect: 2, ..three() }, script: survivor_outsleeps_the_wait },
+    Case { name: "unnamed-node", shape: || Shape { expect: 3, ..Shape::plain(4) }, script: fourth_node_is_in_no_join },
+    Case { name: "two-seeds", shape: three, script: both_seeds_restart },
+    Case { name: "one-expects", shape: || Shape::plain(5), script: all_restart_and_one_may_found },
     Case { name: "lost-machines", shape: three, script: machines_are_lost },
     Case { name: "founders-die", shape: || Shape::plain(5), script: founders_die },
 ];
@@ -156,6 +159,25 @@ fn await_split(world: &mut World) -> Outcome {
     require(is_reported, Rule::OneCluster, || "a node reports no split".to_owned())
 }
 
+fn fourth_node_is_in_no_join(world: &mut World) -> Outcome {
+    world.seats.iter_mut().for_each(|seat| seat.config.join.truncate(3));
+    world.pause(0, seconds(5));
+    lose(world, &[1, 2, 3])?;
+    world.pass(seconds(5))
+}
+
+fn both_seeds_restart(world: &mut World) -> Outcome {
+    let names = [0, 1].map(|at| format!("seed{at}.example:7401"));
+    names.iter().zip(&world.seats).for_each(|(name, seat)| world.network.set_name(name.clone(), seat.machine));
+    world.seats.iter_mut().for_each(|seat| seat.config.join = names.to_vec());
+    lose(world, &[0, 1])
+}
+
+fn all_restart_and_one_may_found(world: &mut World) -> Outcome {
+    world.seats.iter_mut().skip(1).for_each(|seat| seat.config.expect = None);
+    lose(world, &world.production())
+}
+
 fn machines_are_lost(world: &mut World) -> Outcome {
     for at in [1, 2] {
         world.network.cut_power(world.seats[at].machine);
@@ -206,6 +228,8 @@ mod tests {
         second_cluster_of_a_first_node_is_a_split: "first-node",
         false_word_leads_to_a_split_that_keeps_the_data: "false-word",
         survivor_that_appears_after_the_wait_is_a_split: "late-survivor",
+        node_outside_join_does_not_stand_in_for_a_silent_one: "unnamed-node",
+        seeds_return_when_join_spells_their_addresses_differently: "two-seeds",
         survivor_continues_on_the_word_that_machines_are_gone: "lost-machines",
         promise_ends_when_its_founding_has_no_majority: "founders-die",
     }

@@ -37,6 +37,13 @@ pub fn until_ready(admin: impl ToSocketAddrs) {
     until("the node is ready", || is_ok(&admin, "/readyz").then_some(()));
 }
 
+/// Tells a node that the machines of these nodes are gone, as soon as it waits for them.
+pub fn until_gone(admin: impl ToString, names: &[&str]) {
+    let admin = admin.to_string();
+    let args = [&["gone", "--admin", &admin], names].concat();
+    until("the node takes the word", || (run(&args).code == Some(0)).then_some(()));
+}
+
 /// Waits until a node reports exactly these nodes, each with its liveness. The names must be in alphabetical order.
 pub fn until_nodes(admin: impl ToSocketAddrs, expected: &[(&str, &str)]) {
     until(&format!("the cluster has the nodes {expected:?}"), || {

@@ -43,7 +43,7 @@ impl Met {
         let standpoint = Standpoint {
             ancestry,
             consents: &self.consents,
-            is_registered: self.answer.member.is_some() || self.is_older(),
+            has_copies: self.answer.member.is_some() || self.answer.has_saved_copies || self.is_older(),
             has_leader: self.answer.has_leader,
             is_older: self.is_older(),
         };
@@ -105,6 +105,7 @@ impl Forming {
             gone: self.succession.gone(),
             is_joining: generation.is_none() && self.search.found_cluster().is_some(),
             side: self.side(has_leader),
+            has_saved_copies: !self.config.predecessors.is_empty(),
         }
     }
 

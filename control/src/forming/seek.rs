@@ -43,8 +43,8 @@ pub(crate) struct Search {
     found: Mutex<Option<(ClusterId, Instant)>>,
     /// The addresses behind each name of `--join` that has several.
     resolved: Mutex<BTreeMap<String, Vec<String>>>,
-    /// The addresses of `--join` at which this process itself has answered.
-    own: Mutex<BTreeSet<String>>,
+    /// For each address of `--join` that has answered: the address that the process there publishes.
+    published: Mutex<BTreeMap<String, String>>,
     /// The clusters that have called without a right to this process, with the time of that verdict.
     strangers: Mutex<HashMap<ClusterId, Instant>>,
     /// Since when only silent addresses have delayed a founding.
@@ -56,8 +56,12 @@ pub(crate) struct Search {
 struct Round {
     /// The other processes that have answered, and have no cluster, by their boot ids.
     free: BTreeMap<bytes::Bytes, pb::Process>,
+    /// The boot ids of those that have answered at an address of `--join`.
+    named: BTreeSet<bytes::Bytes>,
     /// Whether one of them is about to join a cluster.
     is_any_joining: bool,
+    /// Whether this process's own cluster has answered.
+    has_cluster: bool,
     /// The addresses of `--join` that neither answer nor refuse.
     silent: BTreeSet<String>,
     /// A text for each unusable address.
@@ -73,6 +77,10 @@ impl Search {
         lock(&self.resolved).insert(name.to_owned(), addresses);
     }
 
+    fn note_published(&self, met: &Met) {
+        lock(&self.published).insert(met.address.clone(), met.process.address.clone());
+    }
+
     /// The addresses of `--join`, and those behind its names.
     pub(super) fn given(&self, join: &[String]) -> BTreeSet<String> {
         join.iter().chain(lock(&self.resolved).values().flatten()).cloned().collect()
@@ -80,9 +88,10 @@ impl Search {
 
     /// The number of other processes that `--join` stands for, at least. Several names can stand for the same ones.
     fn count_others(&self, join: &[String], published: &str) -> usize {
-        let own = lock(&self.own);
-        let count = |addresses: &[String]| addresses.iter().filter(|it| *it != published && !own.contains(*it)).count();
-        lock(&self.resolved).values().map(|behind| count(behind)).fold(count(join), usize::max)
+        let behind = lock(&self.published);
+        let is_own = |address: &String| behind.get(address).unwrap_or(address) == published;
+        let count = |addresses: &[String]| addresses.iter().filter(|it| !is_own(it)).count();
+        lock(&self.resolved).values().map(|resolved| count(resolved)).fold(count(join), usize::max)
     }
 }
 
@@ -112,7 +121,7 @@ impl Forming {
                 return;
             }
         }
-        if self.search.found_cluster().is_none() {
+        if !round.has_cluster && self.search.found_cluster().is_none() {
             round.faults.sort();
             let reason = self.found_if_complete(&mut round).await;
             self.node.waiting.set(std::iter::once(reason).chain(round.faults).collect::<Vec<_>>().join("; "));
@@ -120,21 +129,21 @@ impl Forming {
     }
 
     async fn handle_answer(self: &Arc<Self>, met: Met, given: &BTreeSet<String>, round: &mut Round) {
-        if *met.process.boot == self.node.boot.0 {
-            lock(&self.search.own).extend(given.get(&met.address).cloned());
-            return;
+        if given.contains(&met.address) {
+            self.search.note_published(&met);
         }
-        lock(&self.search.own).remove(&met.address);
-        if !self.config.matches_name(&met.process) {
+        if *met.process.boot == self.node.boot.0 || !self.config.matches_name(&met.process) {
             return;
         }
         let Some((cluster, ancestry)) = &met.generation else {
             round.is_any_joining |= met.answer.is_joining;
+            round.named.extend(given.contains(&met.address).then(|| met.process.boot.clone()));
             round.free.insert(met.process.boot.clone(), met.process);
             return;
         };
         let is_promised = self.groups.by_id(&ancestry.id().0).is_some();
         if given.contains(&met.address) || is_promised || self.is_invited(*cluster, &met).await {
+            round.has_cluster = true;
             *lock(&self.search.found) = Some((*cluster, Instant::now()));
             if !met.answer.has_leader {
                 let address = &met.address;
@@ -175,7 +184,7 @@ impl Forming {
         let crate::config::ControlConfig { name, addresses, join, .. } = &*self.config;
         let others = || map.nodes().map(|(_, node)| &node.addresses.peer).filter(|peer| **peer != addresses.peer);
         map.nodes().any(|(_, node)| node.name == *name && node.addresses.peer == addresses.peer)
-            && (others().any(|peer| join.contains(peer))
+            && (others().any(|peer| join.contains(peer) || lock(&self.search.published).values().any(|it| it == peer))
                 || self.search.count_others(join, &addresses.peer) == 0
                 || !cluster_name.is_empty() && cluster_name == self.config.cluster_name)
     }
@@ -205,9 +214,8 @@ impl Forming {
         }
         for (address, answer) in self.meet_all(addresses).join_all().await {
             let Ok(met) = answer.map(|answer| Met::new(address, answer)) else { continue };
-            if *met.process.boot == self.node.boot.0 {
-                lock(&self.search.own).insert(met.address);
-            } else if met.generation.is_some() {
+            self.search.note_published(&met);
+            if *met.process.boot != self.node.boot.0 && met.generation.is_some() {
                 return None;
             }
         }
@@ -220,7 +228,7 @@ impl Forming {
     /// - At least `--expect` nodes have met, all with different names.
     /// - Their settings are equal.
     /// - No address of `--join` is silent, or the wait for it is over.
-    /// - This process has the smallest boot id.
+    /// - This process has the smallest boot id of those with `--expect`.
     ///
     /// Returns the reason why this process waits.
     async fn found_if_complete(self: &Arc<Self>, round: &mut Round) -> String {
@@ -248,7 +256,7 @@ impl Forming {
             return format!("{} processes have the names {names:?}: names must differ", others.len() + 1);
         }
         if !round.silent.is_empty()
-            && others.len() < self.search.count_others(&self.config.join, &self.config.addresses.peer)
+            && round.named.len() < self.search.count_others(&self.config.join, &self.config.addresses.peer)
         {
             *lock(&self.search.delayed) = Some(delayed);
             if delayed.elapsed() < timing::SILENT_SURVIVOR {
@@ -259,7 +267,8 @@ impl Forming {
                 );
             }
         }
-        if others.iter().all(|process| process.boot.as_ref() > self.node.boot.0.as_slice()) {
+        let mut rivals = others.iter().filter(|process| settings::would_found(process));
+        if rivals.all(|process| process.boot.as_ref() > self.node.boot.0.as_slice()) {
             round.faults.extend(self.found_with(others.clone()).await.err().map(|error| error.to_string()));
         }
         format!("the founding of a cluster by {names:?}")

@@ -33,6 +33,9 @@ use crate::timing;
 /// The pause between two searches for a rival, while the raft group has a leader.
 const SEARCH: Duration = Duration::from_secs(1);
 
+/// Voters that are a quorum elect a leader within this time.
+const ELECTIONS: Duration = Duration::from_secs(20);
+
 /// Runs until the node stops.
 pub(crate) async fn keep_watching(forming: Arc<Forming>) {
     let mut leaderless: Option<Instant> = None;
@@ -51,17 +54,19 @@ pub(crate) async fn keep_watching(forming: Arc<Forming>) {
             forming.succession.end_wait();
             if searched.elapsed() >= SEARCH {
                 searched = Instant::now();
-                forming.look_around(false).await;
+                forming.look_around(None).await;
             }
         } else if forming.groups.joined().is_none() || leaderless.get_or_insert_with(Instant::now).elapsed() >= PATIENCE
         {
-            forming.look_around(true).await;
+            forming.look_around(Some(leaderless.map_or(Duration::ZERO, |since| since.elapsed()))).await;
         }
     }
 }
 
 impl Forming {
-    async fn look_around(self: &Arc<Self>, is_leaderless: bool) {
+    /// `leaderless` is the time without a raft leader, if there is none.
+    async fn look_around(self: &Arc<Self>, leaderless: Option<Duration>) {
+        let is_leaderless = leaderless.is_some();
         let generation = self.node.generation();
         let mut meeting = self.meet_around(is_leaderless);
         let mut usable = Vec::new();
@@ -83,7 +88,7 @@ impl Forming {
         }
         self.report_split(&rivals).await;
         if is_leaderless && self.groups.promised().is_none() && !self.groups.has_leader() {
-            self.succeed_if_due(usable).await;
+            self.succeed_if_due(usable, leaderless > Some(self.peers.patience().limit_for_all(ELECTIONS))).await;
         }
     }
 
@@ -169,8 +174,8 @@ impl Forming {
     }
 
     /// Founds the next generation, if the majority is lost and this process is the one to do that. `usable` has the answers of
-    /// this generation, and of processes without a cluster.
-    async fn succeed_if_due(self: &Arc<Self>, usable: Vec<Met>) {
+    /// this generation, and of processes without a cluster. `is_overdue` means that [`ELECTIONS`] has passed without a leader.
+    async fn succeed_if_due(self: &Arc<Self>, usable: Vec<Met>, is_overdue: bool) {
         let own = self.own_description();
         // A process that has stored entries of the first founding votes, although it has no cluster yet.
         let survivor = |met: &Met| (met.answer.group == own.answer.group).then(|| met.survivor());
@@ -190,8 +195,14 @@ impl Forming {
         }
         let mut nodes = self.nodes();
         nodes.retain(|node| !survivors.iter().chain([&&own]).any(|met| met.answer.gone.contains(&node.name)));
-        let voters = self.groups.joined().map(|group| group.voter_sets()).unwrap_or_default();
-        match majority::decide(own.survivor(), &voters, &nodes, &answers) {
+        let mut voters = self.groups.joined().map(|group| group.voter_sets()).unwrap_or_default();
+        // The log of a learner can show a quorum that the older logs of the voters do not allow.
+        let me = own.survivor();
+        let is_newest = survivors.iter().all(|met| met.survivor().last < me.last);
+        if is_overdue && is_newest && !voters.iter().any(|set| set.contains(&me.id)) {
+            voters.clear();
+        }
+        match majority::decide(me, &voters, &nodes, &answers) {
             Verdict::Stay => drop(self.succession.set_awaited(&[])),
             Verdict::Await(unaccounted) => {
                 if self.succession.set_awaited(&unaccounted) {

@@ -30,18 +30,6 @@ fn quiet_three() -> Vec<Instance> {
     instances
 }
 
-/// Kills and restarts the `others`, and waits until the cluster has formed again. Returns whether all vbuckets have
-/// kept their lineages.
-fn keeps_lineages(survivor: Instance, others: Vec<Instance>) -> bool {
-    let before = lineages(&survivor);
-    let specs: Vec<Spec> = others.iter().map(|instance| instance.spec.clone()).collect();
-    drop(others);
-    let mut instances = start_all(&specs);
-    instances.push(survivor);
-    until_formed(&instances);
-    lineages(&instances[2]) == before
-}
-
 #[test]
 fn decision_after_a_long_quiet_time_causes_no_election_and_no_death() {
     let instances = quiet_three();
@@ -68,21 +56,17 @@ fn killed_node_is_fenced_and_quiet_mode_ends() {
 }
 
 #[test]
-fn survivor_that_got_pulses_keeps_the_lineages() {
-    for survivor in [0, 1] {
-        let mut instances = quiet_three();
-        assert!(keeps_lineages(instances.remove(survivor), instances));
-    }
-}
-
-#[test]
-fn paused_node_is_fenced_and_takes_no_old_pulse_for_contact() {
+fn paused_node_is_fenced_and_refounds_the_cluster_when_the_others_restart() {
     for paused in [0, 1] {
         let mut instances = quiet_three();
         let paused = instances.remove(paused);
-        let node = paused.me().node;
+        let (node, before) = (paused.me().node, lineages(&paused));
         paused.pause(Duration::from_secs(5));
         until("the paused node is fenced", || (instances[0].liveness(node) == Some(Liveness::Fenced)).then_some(()));
-        assert!(!keeps_lineages(paused, instances));
+        let specs: Vec<Spec> = instances.drain(..).map(|instance| instance.spec.clone()).collect();
+        let mut instances = start_all(&specs);
+        instances.push(paused);
+        until_formed(&instances);
+        assert!(lineages(&instances[2]).iter().min() > before.iter().max(), "readers learn of a possible loss");
     }
 }

@@ -166,6 +166,9 @@ pub struct MeetResponse {
     /// The living nodes of its generation. Without a raft leader: only itself.
     #[prost(message, repeated, tag = "18")]
     pub side: ::prost::alloc::vec::Vec<Party>,
+    /// It has found the saved copies of an earlier process.
+    #[prost(bool, tag = "19")]
+    pub has_saved_copies: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PromiseRequest {

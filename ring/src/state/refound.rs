@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use broky_proto::id::Lineage;
+use broky_proto::id::{Lineage, NodeId};
 use broky_proto::planted::Bug;
 
 use super::ClusterState;
@@ -17,6 +17,9 @@ use crate::lineage::{LINEAGE_END, dated_micros, first_lineage, period_and_phase}
 use crate::majority::REFOUNDING_GAP;
 use crate::map::ClusterMap;
 use crate::member::{BootId, LogIndex, Member};
+
+/// A state that is behind the map skips this many node ids.
+const UNKNOWN_NODES: u32 = 64;
 
 /// The facts that a founder has collected.
 #[derive(Clone, Copy, Debug)]
@@ -84,6 +87,8 @@ impl ClusterState {
             }
             self.last_node = self.last_node.max(id);
         }
+        // The map does not show the nodes that have come and gone.
+        self.last_node = NodeId(self.last_node.0.saturating_add(UNKNOWN_NODES));
         self.map.clone_from(map);
         self.skip_to(LogIndex(map.version.0));
     }
