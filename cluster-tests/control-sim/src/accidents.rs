@@ -10,6 +10,7 @@ use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use crate::network::Cut;
 use crate::operator::{install_elsewhere, say_gone};
 use crate::rules::Outcome;
+use crate::shape::Joins;
 use crate::world::{Deployment, World};
 
 const ACCIDENTS: usize = 10;
@@ -256,7 +257,9 @@ pub(crate) fn install_staging(world: &mut World, victim: usize) -> Outcome {
     world.seats[victim].is_retired = true;
     world.update_joins(Deployment::Production);
     let mut machines: Vec<_> = (1..world.shape.nodes).map(|_| world.new_machine()).collect();
-    let place = world.rng.random_range(0..world.shape.nodes);
+    // A hub with the victim's name has the very flags of a restarted hub of production. Only a cluster name tells them apart.
+    let is_alike = world.shape.joins == Joins::Hub && !world.shape.has_names && world.seats[victim].config.name == "n0";
+    let place = world.rng.random_range(usize::from(is_alike)..world.shape.nodes);
     machines.insert(place, world.seats[victim].machine);
     let staging = world.install_all(Deployment::Staging, &machines);
     world.start(staging[place])?;

@@ -156,7 +156,8 @@ impl World {
         let is_justified = matches!(end, End::Replaced { .. }) && (0..self.seats.len()).any(is_namesake);
         require(is_justified, Rule::KeepsRunning, || format!("{} ends: {end}", process.label))?;
         // The operator has given up the copies by starting the namesake, but not the writes that were confirmed since.
-        let successors = self.ledger.members.values().filter(|(other, ..)| is_namesake(*other));
+        let members = self.ledger.members.values();
+        let successors = members.filter(|(other, started, _)| is_namesake(*other) && *started > process.started);
         let since = successors.map(|(.., registered)| *registered).max().unwrap_or(self.now());
         let writes = process.copies.logs.values().flat_map(|log| &log.writes);
         let later: Vec<Write> = writes.filter(|write| self.ledger.times[write.0] > since + LAG_MAX).copied().collect();
