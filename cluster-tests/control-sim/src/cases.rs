@@ -24,6 +24,7 @@ pub const ALL: &[Case] = &[
     Case { name: "firewall", shape: three, script: majority_continues_behind_a_firewall_and_dies },
     Case { name: "staging", shape: three, script: |world| install_staging(world, 2) },
     Case { name: "namesakes", shape: three, script: names_are_reused_during_a_partition },
+    Case { name: "namesakes-meet", shape: three, script: namesakes_reach_the_majority_at_once },
     Case { name: "founder-cut-off", shape: three, script: founder_is_cut_off },
     Case {
         name: "silent-survivor",
@@ -94,6 +95,16 @@ fn names_are_reused_during_a_partition(world: &mut World) -> Outcome {
     world.pass(seconds(4))?;
     namesakes.into_iter().try_for_each(|at| world.start(at))?;
     world.pass(seconds(8))
+}
+
+fn namesakes_reach_the_majority_at_once(world: &mut World) -> Outcome {
+    let lineages = |world: &World| -> Vec<_> {
+        world.process(0).unwrap().map().vbuckets().map(|(_, vbucket)| vbucket.lineage).collect()
+    };
+    let before = lineages(world);
+    names_are_reused_during_a_partition(world)?;
+    restore(world)?;
+    require(lineages(world) == before, Rule::KeepsLastCopy, || "namesakes have replaced all copies".to_owned())
 }
 
 fn founder_is_cut_off(world: &mut World) -> Outcome {

@@ -60,15 +60,15 @@ fn resolve_split(world: &mut World) -> Result<bool, Violation> {
     Ok(true)
 }
 
-/// Stops the older of two processes with one name, when a status says that names must differ.
+/// Stops the older of two processes with one name, when a status says that names must differ, or when it is in no cluster.
 fn stop_namesakes(world: &mut World) {
     let complains = |process: &Process| process.status().waiting_for.is_some_and(|it| it.contains("names must differ"));
-    if !world.processes().any(complains) {
-        return;
-    }
+    let is_asked = world.processes().any(complains);
     for at in world.production() {
         let name = &world.seats[at].config.name;
-        if world.production().into_iter().any(|other| other > at && world.seats[other].config.name == *name) {
+        let is_older =
+            world.production().into_iter().any(|other| other > at && world.seats[other].config.name == *name);
+        if is_older && (is_asked || world.process(at).is_some_and(|process| process.me().is_none())) {
             world.kill(at);
             world.seats[at].is_retired = true;
         }

@@ -28,6 +28,7 @@ use crate::raft::ids::random_raft_id;
 use crate::raft::types::{GroupId, RaftId};
 use crate::raft::write::Admission;
 use crate::settings;
+use crate::steward::voters::has_its_vote;
 use crate::sync::lock;
 use crate::timing;
 
@@ -260,7 +261,8 @@ impl Forming {
                 None => answer(pb::Joining::Later),
             };
         }
-        match group.register(command, RaftId(request.raft), Level(process.level)).await {
+        let reason_to_wait = |command: &Command| needed_namesake(&group, command);
+        match group.register(command, RaftId(request.raft), Level(process.level), reason_to_wait).await {
             Ok(Admission::Registered(member)) => {
                 group.steward_due.notify_one();
                 self.monitor.evidence().note_heard(member);
@@ -284,9 +286,27 @@ impl Forming {
                     format!("its release is too old: the cluster has the feature level {level}. Upgrade this node");
                 because(pb::Joining::Refused, reason)
             }
+            Ok(Admission::Later(reason)) => because(pb::Joining::Later, reason),
             Err(_) => answer(pb::Joining::Later),
         }
     }
+}
+
+/// The reason why a registration may not yet replace the living process of its name: that would cost a last copy, or could cost
+/// the majority while the votes of an earlier change are missing.
+fn needed_namesake(group: &RaftGroup, registration: &Command) -> Option<String> {
+    let metrics = group.metrics();
+    group.replicated.with(|machine| {
+        let (state, peers) = (machine.state(), machine.peers());
+        let namesake = state.living_namesake(registration)?;
+        let has_vote = |id: &RaftId| has_its_vote(*id, state.map(), &peers, metrics.membership_config.membership());
+        let is_needed = state.has_last_copy(namesake) || !peers.keys().all(has_vote);
+        let node = state.map().node(namesake.node).filter(|_| is_needed)?;
+        Some(format!(
+            "other nodes to take over the copies and the vote of {:?} at {}, which this process then replaces",
+            node.name, node.addresses.peer
+        ))
+    })
 }
 
 /// The command that registers the process that has sent this join request. `None` when the request is malformed.

@@ -26,6 +26,8 @@ pub(crate) enum Admission {
     Refused(RegisterRefusal),
     /// The cluster has this higher feature level.
     TooOld(Level),
+    /// The process must ask again, for this reason.
+    Later(String),
 }
 
 impl RaftGroup {
@@ -43,17 +45,22 @@ impl RaftGroup {
         self.append_prepared(command, request.clone()).await
     }
 
-    /// Registers a process of this feature level under a raft id.
+    /// Registers a process of this feature level under a raft id, unless `reason_to_wait` finds one. No other registration comes
+    /// in between.
     pub(crate) async fn register(
         &self,
         command: Command,
         raft: RaftId,
         level: Level,
+        reason_to_wait: impl FnOnce(&Command) -> Option<String>,
     ) -> Result<Admission, ProposeError> {
         let _planning = self.begin_planning().await?;
         let needed = self.replicated.with(|machine| machine.state().map().level());
         if level < needed {
             return Ok(Admission::TooOld(needed));
+        }
+        if let Some(reason) = reason_to_wait(&command) {
+            return Ok(Admission::Later(reason));
         }
         match self.append_prepared(&command, Request::Register { command: command.clone(), raft }).await? {
             Answer::Outcome(Outcome::Register(Ok(registration))) => Ok(Admission::Registered(registration.member)),

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::ClusterState;
+use crate::command::Command;
 use crate::map::{Liveness, Node};
 use crate::member::{Addresses, BootId, Member, Zone};
 
@@ -59,6 +60,27 @@ impl ClusterState {
     #[must_use]
     pub fn boot_before(&self, node: NodeId, boot: BootId) -> Option<BootId> {
         self.boots.get(&node)?.iter().copied().skip_while(|known| *known != boot).nth(1)
+    }
+
+    /// The living process at another address that this registration would replace.
+    #[must_use]
+    pub fn living_namesake(&self, registration: &Command) -> Option<Member> {
+        let (name, boot, addresses, predecessors) = match registration {
+            Command::Register { name, boot, addresses, .. } => (name, boot, addresses, &[][..]),
+            Command::Resume { name, boot, addresses, predecessors, .. } => (name, boot, addresses, &predecessors[..]),
+            _ => return None,
+        };
+        let (id, node) = self.map.nodes().find(|(_, node)| node.name == *name)?;
+        let is_known = self.boots.get(&id)?.iter().any(|known| known == boot || predecessors.contains(known));
+        self.map.alive(id).filter(|_| !is_known && node.addresses.peer != addresses.peer)
+    }
+
+    /// Whether `holder` has the last living complete copy of a vbucket, and another replica can still catch up.
+    #[must_use]
+    pub fn has_last_copy(&self, holder: Member) -> bool {
+        self.map.vbuckets().any(|(_, vbucket)| {
+            vbucket.replicas.len() > 1 && vbucket.isr.iter().filter(|it| self.map.is_alive(**it)).eq([&holder])
+        })
     }
 
     pub(super) fn register(

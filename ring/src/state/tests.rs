@@ -259,6 +259,36 @@ fn late_registration_of_a_dead_process_is_rejected() {
 }
 
 #[test]
+fn only_a_new_process_at_another_address_has_a_living_namesake() {
+    let mut cluster = Cluster::three(4);
+    let (known, new) = (BootId([1; 16]), BootId([2; 16]));
+    cluster.apply(register("a", known, ""));
+    let elsewhere = |boot, predecessors| {
+        let addresses = Addresses { peer: "elsewhere:7401".into(), ..Addresses::default() };
+        Command::register("a".into(), boot, addresses, Zone::default(), predecessors)
+    };
+    assert_eq!(cluster.state.living_namesake(&elsewhere(new, vec![])), Some(cluster.member(1)));
+    for command in [register("a", new, ""), elsewhere(known, vec![]), elsewhere(new, vec![known])] {
+        assert_eq!(cluster.state.living_namesake(&command), None, "{command:?}");
+    }
+    cluster.fence(1);
+    assert_eq!(cluster.state.living_namesake(&elsewhere(new, vec![])), None);
+}
+
+#[test]
+fn copy_is_the_last_one_until_another_replica_has_caught_up() {
+    let mut cluster = Cluster::three(4);
+    cluster.register("a");
+    assert!(!cluster.state.has_last_copy(cluster.member(3)));
+    cluster.register("b");
+    assert!(cluster.state.has_last_copy(cluster.member(3)));
+    cluster.converge();
+    assert!(!cluster.state.has_last_copy(cluster.member(3)));
+    let single = Cluster::of(&["a"], 4, Copies::DEFAULT);
+    assert!(!single.state.has_last_copy(single.member(1)), "no other replica could catch up");
+}
+
+#[test]
 fn node_keeps_its_id_and_gets_a_new_incarnation() {
     let mut cluster = Cluster::three(4);
     let before = cluster.member(2);
