@@ -24,6 +24,7 @@ pub(crate) fn restore(world: &mut World) -> Outcome {
             continue;
         }
         stop_namesakes(world);
+        correct_joins(world)?;
         name_lost_machines(world);
         for name in missing_nodes(world) {
             start_again(world, &name)?;
@@ -73,6 +74,21 @@ fn stop_namesakes(world: &mut World) {
             world.seats[at].is_retired = true;
         }
     }
+}
+
+/// Restarts a node with the addresses of all nodes, when its status says that `--join` lacks one.
+fn correct_joins(world: &mut World) -> Outcome {
+    for at in world.production() {
+        let reason = world.process(at).and_then(|process| process.status().waiting_for);
+        if reason.is_some_and(|it| it.contains("which --join does not name")) {
+            let seats = world.production().into_iter().map(|other| &world.seats[other]);
+            world.seats[at].config.join = seats.map(|seat| seat.config.addresses.peer.clone()).collect();
+            world.reach("the operator corrects --join");
+            world.kill(at);
+            world.start(at)?;
+        }
+    }
+    Ok(())
 }
 
 /// Says `broky gone` for each awaited node whose process is certainly gone from its address.
