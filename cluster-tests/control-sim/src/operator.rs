@@ -76,13 +76,18 @@ fn stop_namesakes(world: &mut World) {
     }
 }
 
-/// Restarts a node with the addresses of all nodes, when its status says that `--join` lacks one.
+/// Restarts a node that is in no cluster with the addresses of all nodes, when its status says that `--join` lacks one, or when
+/// `--join` has only former addresses.
 fn correct_joins(world: &mut World) -> Outcome {
+    let seats = world.production().into_iter().map(|at| &world.seats[at]);
+    let present: Vec<String> = seats.map(|seat| seat.config.addresses.peer.clone()).collect();
     for at in world.production() {
-        let reason = world.process(at).and_then(|process| process.status().waiting_for);
-        if reason.is_some_and(|it| it.contains("which --join does not name")) {
-            let seats = world.production().into_iter().map(|other| &world.seats[other]);
-            world.seats[at].config.join = seats.map(|seat| seat.config.addresses.peer.clone()).collect();
+        let Some(process) = world.process(at).filter(|process| process.me().is_none()) else { continue };
+        let reason = process.status().waiting_for.unwrap_or_default();
+        let is_former = |address: &String| !present.contains(address) && reason.contains(address);
+        let join = &process.join;
+        if reason.contains("which --join does not name") || !join.is_empty() && join.iter().all(is_former) {
+            world.seats[at].config.join.clone_from(&present);
             world.reach("the operator corrects --join");
             world.kill(at);
             world.start(at)?;

@@ -24,6 +24,8 @@ use crate::network::{Machine, Network};
 pub(crate) struct Process {
     pub(crate) label: String,
     pub(crate) machine: Machine,
+    /// The `--join` with which it has started.
+    pub(crate) join: Vec<String>,
     pub(crate) started: Duration,
     pub(crate) paused_until: Duration,
     pub(crate) copies: Copies,
@@ -57,12 +59,23 @@ impl Process {
         let started = runtime.block_on(async { Instant::now() });
         let host = Rc::new(Host { network: network.clone(), machine, rng, wall_clock, started });
         let label = format!("{}@{}", config.name, machine.0);
+        let join = config.join.clone();
         let listener = Listener::Simulated(machine.address(), network.listen(machine));
         let launching = Control::launch(config, listener, tokio::sync::mpsc::unbounded_channel().0);
         journal::set_speaker(&label);
         let control = simulate(host.clone(), || runtime.block_on(launching))?;
         let started = network.now();
-        Ok(Self { label, machine, started, paused_until: started, copies: Copies::default(), control, host, runtime })
+        Ok(Self {
+            label,
+            machine,
+            join,
+            started,
+            paused_until: started,
+            copies: Copies::default(),
+            control,
+            host,
+            runtime,
+        })
     }
 
     /// Runs the tasks until the time `end`. After a pause, the clock first jumps over the missed time.
