@@ -172,7 +172,11 @@ impl World {
         let level = self.seats[at].config.level;
         match end {
             End::Abandoned => self.ledger.abandoned.contains(&self.process(at).unwrap().status().generation),
-            End::Refused(_) => self.ledger.maps.values().any(|map| map.level() > level),
+            // A founder has its level before it has registered.
+            End::Refused(_) => {
+                self.ledger.maps.values().any(|map| map.level() > level)
+                    || self.processes().any(|process| process.map().level() > level)
+            }
             End::Replaced { .. } | End::Forgotten { .. } | End::Lost { .. } | End::Storage(_) | End::Retired { .. } => {
                 false
             }
