@@ -43,6 +43,7 @@ pub const ALL: &[Case] = &[
     Case { name: "late-survivor", shape: || Shape { expect: 2, ..three() }, script: survivor_outsleeps_the_wait },
     Case { name: "unnamed-node", shape: || Shape { expect: 3, ..Shape::plain(4) }, script: fourth_node_is_in_no_join },
     Case { name: "two-seeds", shape: three, script: both_seeds_restart },
+    Case { name: "late-name", shape: three, script: all_restart_while_a_name_is_missing },
     Case { name: "one-expects", shape: || Shape::plain(5), script: all_restart_and_one_may_found },
     Case { name: "lost-machines", shape: three, script: machines_are_lost },
     Case { name: "founders-die", shape: || Shape::plain(5), script: founders_die },
@@ -182,6 +183,15 @@ fn both_seeds_restart(world: &mut World) -> Outcome {
     names.iter().zip(&world.seats).for_each(|(name, seat)| world.network.set_name(name.clone(), seat.machine));
     world.seats.iter_mut().for_each(|seat| seat.config.join = names.to_vec());
     lose(world, &[0, 1])
+}
+
+/// As in the chart: one name leads to any node, and DNS has cached that the name for all nodes is missing.
+fn all_restart_while_a_name_is_missing(world: &mut World) -> Outcome {
+    let names = ["any.example:7401", "all.example:7401"].map(str::to_owned);
+    world.network.set_name(names[0].clone(), world.seats[0].machine);
+    world.seats.iter_mut().for_each(|seat| seat.config.join = names.to_vec());
+    lose(world, &world.production())?;
+    require(world.until(seconds(10), World::is_whole)?, Rule::Returns, || "the nodes wait for the name".to_owned())
 }
 
 fn all_restart_and_one_may_found(world: &mut World) -> Outcome {

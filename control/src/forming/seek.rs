@@ -8,6 +8,7 @@
 //! data, so the founder first waits for it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -36,7 +37,7 @@ use crate::timing;
 /// A process looks at the map of a cluster that calls it at most once in this time.
 const STRANGER: Duration = Duration::from_secs(5);
 
-/// What a process without a cluster remembers between its rounds.
+/// The state that a process without a cluster keeps between its rounds.
 #[derive(Default)]
 pub(crate) struct Search {
     /// The cluster that this process tries to join, and when a node of it has last answered.
@@ -64,6 +65,8 @@ struct Round {
     has_cluster: bool,
     /// The addresses of `--join` that neither answer nor refuse.
     silent: BTreeSet<String>,
+    /// The names of `--join` that lead to no machine.
+    unresolved: BTreeSet<String>,
     /// A text for each unusable address.
     faults: Vec<String>,
 }
@@ -86,7 +89,7 @@ impl Search {
         join.iter().chain(lock(&self.resolved).values().flatten()).cloned().collect()
     }
 
-    /// The number of other processes that `--join` stands for, at least. Several names can stand for the same ones.
+    /// The least number of other processes behind `--join`. Several names can lead to the same ones.
     fn count_others(&self, join: &[String], published: &str) -> usize {
         let behind = lock(&self.published);
         let is_own = |address: &String| behind.get(address).unwrap_or(address) == published;
@@ -112,6 +115,9 @@ impl Forming {
             round.faults.extend(self.fault_of(&address, &answer));
             match answer {
                 Ok(answer) => self.handle_answer(Met::new(address, answer), &given, &mut round).await,
+                Err(CallError::Dial(DialError::Io(_))) if address.parse::<SocketAddr>().is_err() => {
+                    round.unresolved.extend(given.get(&address).cloned());
+                }
                 Err(CallError::Silent(_) | CallError::Dial(DialError::Silent(_) | DialError::Io(_))) => {
                     round.silent.extend(given.get(&address).cloned());
                 }
@@ -255,16 +261,14 @@ impl Forming {
         if names.len() <= others.len() {
             return format!("{} processes have the names {names:?}: names must differ", others.len() + 1);
         }
-        if !round.silent.is_empty()
-            && round.named.len() < self.search.count_others(&self.config.join, &self.config.addresses.peer)
-        {
+        // A name that DNS does not know yet may belong to any process that has answered elsewhere.
+        let answered = if round.silent.is_empty() { others.len() } else { round.named.len() };
+        let silent = &round.silent | &round.unresolved;
+        if !silent.is_empty() && answered < self.search.count_others(&self.config.join, &self.config.addresses.peer) {
             *lock(&self.search.delayed) = Some(delayed);
             if delayed.elapsed() < timing::SILENT_SURVIVOR {
                 let seconds = timing::SILENT_SURVIVOR.as_secs();
-                return format!(
-                    "{:?}, which may have a cluster; after {seconds} s, {names:?} found a new one",
-                    round.silent
-                );
+                return format!("{silent:?}, which may have a cluster; after {seconds} s, {names:?} found a new one");
             }
         }
         let mut rivals = others.iter().filter(|process| settings::would_found(process));

@@ -1,4 +1,4 @@
-//! What a process knows about the end of its generation: the founders that have asked it, the nodes that a founder awaits, and
+//! A process's facts about the end of its generation: the founders that have asked it, the nodes that a founder awaits, and
 //! the operator's word on those. All of it ends when the process is in a working raft group again.
 
 use std::collections::{BTreeSet, VecDeque};

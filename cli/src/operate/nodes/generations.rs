@@ -1,4 +1,4 @@
-//! `broky gone` and `broky resolve`: an operator's word on what the nodes cannot find out.
+//! `broky gone` and `broky resolve`: an operator states facts that the nodes cannot find out.
 
 use broky_shell::exit::{FAILED, OrExit as _, UNAVAILABLE, fail};
 use broky_shell::say;
