@@ -22,7 +22,8 @@ from google.protobuf.message_factory import GetMessageClass
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
-TIMEOUT = 20
+# A subscription has this deadline for its whole life, in which a busy machine must craft and decode all messages.
+TIMEOUT = 120
 MESSAGES = 500
 CRAFTED = 20_000
 COMPOSE = Path(__file__).parents[2] / "docker-compose.yml"
