@@ -98,6 +98,8 @@ fn both_sides_of_a_split_report_it_and_lose_nothing_when_the_advice_is_followed(
     set(&cluster.nodes[0], "minority");
     cluster.nodes[1..].iter().for_each(|node| node.process.signal(Signal::CONT));
     let statuses: Vec<Value> = cluster.nodes.iter().map(|node| until_state(node, "split")).collect();
+    // Until then, the map of b sends clients to the other side.
+    until_nodes(specs[1].admin, &[("a", "fenced"), ("b", "alive"), ("c", "alive")]);
     set(&cluster.nodes[1], "majority");
     assert_eq!(metric(cluster.admin(0), "broky_split"), 1.0);
     assert!(statuses[0]["outlook"]["action"].as_str().unwrap().contains("`broky resolve --keep GENERATION`"));
@@ -119,4 +121,32 @@ fn both_sides_of_a_split_report_it_and_lose_nothing_when_the_advice_is_followed(
     assert_eq!(keys(&cluster.nodes[2]), ["before", "majority"]);
     cluster.nodes[2].run(&["restore", &minority]).wait().with_code(0);
     assert_eq!(keys(&cluster.nodes[2]), ["before", "majority", "minority"]);
+}
+
+#[test]
+fn backup_of_a_side_without_a_majority_has_the_values_of_that_side() {
+    let mut cluster = Cluster::start(&["a", "b", "c"]);
+    cluster.until_replicated();
+    cluster.nodes[0].process.stop();
+    until_nodes(cluster.admin(1), &[("a", "fenced"), ("b", "alive"), ("c", "alive")]);
+    set(&cluster.nodes[1], "earlier");
+    cluster.nodes[2].process.stop();
+    cluster.kill(1);
+    let [a, c] = &cluster.nodes[..] else { unreachable!() };
+    a.process.signal(Signal::CONT);
+    until_gone(&a.admin, &["b", "c"]);
+    for name in ["b", "c"] {
+        until("it is forgotten", || (operate(a, &["forget", name]).code == Some(0)).then_some(()));
+    }
+    set(a, "later");
+    c.process.signal(Signal::CONT);
+    until_state(c, "split");
+
+    let file = folder("side").join("c");
+    let ended = c.run(&["backup", file.to_str().unwrap()]).wait().with_code(1);
+    assert!(ended.stderr.contains("this side of a split has no majority"), "{}", ended.stderr);
+    let target = ServedNode::spawn(&small_node("z"));
+    until_ready(&target.admin);
+    target.run(&["restore", file.with_extension("partial").to_str().unwrap()]).wait().with_code(0);
+    assert_eq!(keys(&target), ["earlier"]);
 }

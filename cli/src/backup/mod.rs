@@ -1,6 +1,7 @@
 //! `broky backup`: writes values, groups and jobs to a file. It reads them as any client does, so it needs no further permission.
 //!
-//! [`rounds`] reads a cluster that serves, and [`survivors`] the nodes of one that does not. [`replace`] names the new file.
+//! [`rounds`] reads a cluster that serves, and [`survivors`] the nodes of one that does not. [`side`] keeps both on one
+//! side of a split. [`replace`] names the new file.
 //!
 //! **Invariant:** only a complete backup ends with exit code 0, and only a complete backup replaces a complete one.
 
@@ -13,6 +14,7 @@ mod replace;
 pub(crate) mod restore;
 mod rounds;
 mod saved_file;
+mod side;
 mod survivors;
 
 use std::fs::{self, File, OpenOptions};
@@ -77,14 +79,21 @@ async fn save(args: &BackupArgs, file: File) -> anyhow::Result<Summary> {
 
 async fn save_from(cluster: &Cluster<'_>, args: &BackupArgs, file: File) -> anyhow::Result<Summary> {
     let mut draft = Draft::new(file)?;
+    let no_copies = || fail(UNAVAILABLE, "no node has sent its copies; see broky status");
+    let first_map = side::known_map(&cluster.client).await;
+    if let Some(side) = side::minority(cluster).await {
+        say!("broky: this side of a split has no majority, so the backup reads the copies of each of its nodes");
+        let source = survivors::read(cluster, Some(side), args, &mut draft).await?.ok_or_else(no_copies)?;
+        return draft.finish(source);
+    }
     let source = match rounds::read(cluster, args, &mut draft).await {
         Err(error) if is_unavailable(&error) => {
             say!("broky: the cluster does not serve ({error:#}), so the backup reads the copies of each node");
-            let read = survivors::read(cluster, args, &mut draft).await?;
-            read.ok_or_else(|| fail(UNAVAILABLE, "no node has sent its copies; see broky status"))?
+            survivors::read(cluster, None, args, &mut draft).await?.ok_or_else(no_copies)?
         }
         read => read?,
     };
+    side::check_kept(cluster, first_map).await?;
     draft.finish(source)
 }
 

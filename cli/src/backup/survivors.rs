@@ -24,6 +24,7 @@ use super::args::BackupArgs;
 use super::cluster::{Cluster, group_of, rosters};
 use super::draft::Draft;
 use super::entry::{Selection, Source};
+use super::side::known_map;
 
 /// The wait for a node that may be dead.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,13 +44,14 @@ struct Survivors {
     best: BTreeMap<u32, (usize, Cursor)>,
 }
 
-/// Writes the values and groups that `args` selects. `None` when no node has sent its copies.
+/// Writes the values and groups that `args` selects, from all nodes or `only` from those at these addresses. `None` when no node has sent its copies.
 pub(super) async fn read(
     cluster: &Cluster<'_>,
+    only: Option<Vec<String>>,
     args: &BackupArgs,
     draft: &mut Draft,
 ) -> anyhow::Result<Option<Source>> {
-    let (survivors, members) = Survivors::find(cluster).await;
+    let (survivors, members) = Survivors::find(cluster, only).await;
     let Some(summary) = survivors.nodes.first().and_then(|node| node.shards.first()) else { return Ok(None) };
     let vbuckets = VBucketCount::new(summary.vbuckets).context("a node has sent an invalid number of vbuckets")?;
     survivors.values(&args.patterns(), |stored| draft.add_value(stored)).await?;
@@ -105,15 +107,12 @@ fn within_patterns_max() -> impl FnMut(&Loaded, &Loaded) -> bool {
 
 impl Survivors {
     /// Asks the given nodes, and those in their cluster map. Also returns the number of nodes in that map.
-    async fn find(cluster: &Cluster<'_>) -> (Self, usize) {
-        let client = &cluster.client;
-        // The client has a map already. A new request could go to a silent node.
-        let known = async { client.watch_topology().ok()?.next().await };
-        let map = timeout(ANSWER_TIMEOUT, known).await.ok().flatten();
-        let members = map.map(|map| map.nodes.clone()).unwrap_or_default();
+    async fn find(cluster: &Cluster<'_>, only: Option<Vec<String>>) -> (Self, usize) {
+        let members = known_map(&cluster.client).await.map(|map| map.nodes.clone()).unwrap_or_default();
         let mut addresses = cluster.nodes.server.clone();
         addresses
             .extend(members.iter().map(|node| node.address.clone()).filter(|it| !cluster.nodes.server.contains(it)));
+        addresses.retain(|address| only.as_ref().is_none_or(|only| only.contains(address)));
         let mut nodes = Vec::<Survivor>::new();
         for answer in join_all(addresses.iter().map(|it| timeout(ANSWER_TIMEOUT, Survivor::ask(it)))).await {
             let Ok(Some(node)) = answer else { continue };
