@@ -2,6 +2,7 @@
 
 use broky_group::Gap;
 use broky_proto::id::VBucketId;
+use broky_proto::limits::COUNTED_GAP_MAX;
 
 use super::Broken;
 use super::position::Position;
@@ -14,7 +15,8 @@ pub(super) fn check(position: &mut Position, vbucket: VBucketId, gap: Gap) -> Re
         None => {}
     }
     let lost = std::mem::take(&mut position.lost);
-    if gap.messages == lost {
+    // A gap that spans lineages has no count: its members learn only that the number is unknown.
+    if gap.messages.min(COUNTED_GAP_MAX) == lost.min(COUNTED_GAP_MAX) {
         return Ok(());
     }
     Err(("gap counts", format!("vbucket {vbucket} lost {lost} messages, and the group reports {gap:?}")))
