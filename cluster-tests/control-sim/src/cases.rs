@@ -241,6 +241,7 @@ mod tests {
         loss_behind_a_firewall_is_reported: "firewall",
         staging_at_a_reused_address_harms_no_node: "staging",
         reused_names_found_no_second_cluster: "namesakes",
+        namesakes_wait_for_the_copies_and_votes_of_the_running_nodes: "namesakes-meet",
         cluster_returns_when_its_founder_was_cut_off: "founder-cut-off",
         restarted_majority_waits_for_a_silent_survivor: "silent-survivor",
         two_founders_with_one_ancestor_use_different_numbers: "two-founders",
@@ -251,6 +252,8 @@ mod tests {
         survivor_that_appears_after_the_wait_is_a_split: "late-survivor",
         node_outside_join_does_not_stand_in_for_a_silent_one: "unnamed-node",
         seeds_return_when_join_spells_their_addresses_differently: "two-seeds",
+        name_that_dns_does_not_know_yet_delays_no_founding: "late-name",
+        only_node_with_expect_founds_the_cluster: "one-expects",
         survivor_continues_on_the_word_that_machines_are_gone: "lost-machines",
         promise_ends_when_its_founding_has_no_majority: "founders-die",
     }
