@@ -44,6 +44,7 @@ pub const LINEAGE_END: Lineage = Lineage(1 << (u64::BITS - STRETCH_BITS));
 /// extension soon. The first lineage of new clusters rises every 3.2 days.
 const PHASE_BITS: u32 = 38;
 /// The founding time counts from 1 January 2025. So offsets stay below 2^53, the exact range of JavaScript, for 70 years.
+/// Each re-founding uses 210 days of that.
 const TIME_ZERO: Duration = Duration::from_hours(20_089 * 24);
 /// A cluster id consists of 5 random bytes, 7 bytes of time, and the CRC-32 of both.
 const TIME_BITS: u32 = 56;

@@ -54,6 +54,9 @@ pub(crate) struct Json<'a> {
     epoch: u64,
     vbucket: u16,
     offset: u64,
+    /// Only for an offset that a float would round, because nodes of 0.5.0 reject this field in a push.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    offset_text: Option<String>,
     base64: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     attempt: Option<u32>,
@@ -98,6 +101,7 @@ impl<'a> Json<'a> {
             epoch: message.epoch().0,
             vbucket: message.vbucket().0,
             offset: message.offset().0,
+            offset_text: (message.offset().0 >= 1 << f64::MANTISSA_DIGITS).then(|| message.offset().0.to_string()),
             base64,
             attempt,
             priority: Some(message.priority()).filter(|it| *it > 0),

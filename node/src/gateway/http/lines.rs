@@ -62,6 +62,8 @@ struct Line<'a> {
     _epoch: Option<IgnoredAny>,
     #[serde(rename = "ts_broker")]
     _ts_broker: Option<IgnoredAny>,
+    #[serde(rename = "offset_text")]
+    _offset_text: Option<IgnoredAny>,
     #[serde(rename = "ts_broker_text")]
     _ts_broker_text: Option<IgnoredAny>,
     #[serde(rename = "attempt")]
