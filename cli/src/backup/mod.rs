@@ -81,15 +81,18 @@ async fn save_from(cluster: &Cluster<'_>, args: &BackupArgs, file: File) -> anyh
     let mut draft = Draft::new(file)?;
     let no_copies = || fail(UNAVAILABLE, "no node has sent its copies; see broky status");
     let first_map = side::known_map(&cluster.client).await;
-    if let Some(side) = side::minority(cluster).await {
-        say!("broky: this side of a split has no majority, so the backup reads the copies of each of its nodes");
+    if let Some(side) = side::incomplete(cluster).await {
+        say!(
+            "broky: this side of a split has no majority or lacks vbuckets, so the backup reads the copies of each of its nodes"
+        );
         let source = survivors::read(cluster, Some(side), args, &mut draft).await?.ok_or_else(no_copies)?;
         return draft.finish(source);
     }
     let source = match rounds::read(cluster, args, &mut draft).await {
         Err(error) if is_unavailable(&error) => {
             say!("broky: the cluster does not serve ({error:#}), so the backup reads the copies of each node");
-            survivors::read(cluster, None, args, &mut draft).await?.ok_or_else(no_copies)?
+            let side = side::of(cluster, first_map.as_deref()).await;
+            survivors::read(cluster, side, args, &mut draft).await?.ok_or_else(no_copies)?
         }
         read => read?,
     };

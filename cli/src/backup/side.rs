@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broky_client::{Client, Topology};
+use broky_proto::id::VBucketId;
 use broky_ring::majority::REFOUNDING_GAP;
 use broky_shell::connect::connect;
 use futures_util::StreamExt as _;
@@ -16,19 +17,33 @@ use super::cluster::Cluster;
 /// The wait for the map of a node that may be dead.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The addresses of the given nodes and their side, when that side has no majority and a node of its map is on another one.
-pub(super) async fn minority(cluster: &Cluster<'_>) -> Option<Vec<String>> {
+/// The addresses of the given nodes and their side, when that side cannot serve alone and a node of its map is on another one.
+pub(super) async fn incomplete(cluster: &Cluster<'_>) -> Option<Vec<String>> {
     let own = known_map(&cluster.client).await?;
+    let can_serve = |side: &[String]| {
+        let is_led = |id| own.leader(VBucketId(id)).is_some_and(|(leader, _)| side.contains(&leader.address));
+        side.len() * 2 > own.nodes.len() && (0..own.vbuckets()).all(is_led)
+    };
+    find(cluster, &own, can_serve).await
+}
+
+/// The addresses of the given nodes and their side, when a node of their map `own` is on another one.
+pub(super) async fn of(cluster: &Cluster<'_>, own: Option<&Topology>) -> Option<Vec<String>> {
+    find(cluster, own?, |_| false).await
+}
+
+/// Returns `None` as soon as the nodes that have answered are enough, so that a silent node causes no wait.
+async fn find(cluster: &Cluster<'_>, own: &Topology, is_enough: impl Fn(&[String]) -> bool) -> Option<Vec<String>> {
     let mut answers: FuturesUnordered<_> =
         own.nodes.iter().map(|node| async move { (&node.address, map_at(&node.address).await) }).collect();
     let (mut side, mut is_split) = (Vec::new(), false);
     while let Some((address, map)) = answers.next().await {
         match map {
-            Some(map) if is_beyond(&map, &own) => is_split = true,
+            Some(map) if is_beyond(&map, own) => is_split = true,
             Some(_) => side.push(address.clone()),
             None => {}
         }
-        if side.len() * 2 > own.nodes.len() {
+        if is_enough(&side) {
             return None;
         }
     }
