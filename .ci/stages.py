@@ -214,7 +214,7 @@ TABLE = [
     # Without optimization, because scripts/control-sim compiles all its libraries again.
     Stage("control-sim", GATE, COMPUTES, "the simulation of the control plane finds each of its planted bugs, and five seeds pass", """
           for pair in trust-survivors:firewall same-numbers:two-founders name-proves-end:namesakes follow-unasked:stale-founder \
-                  join-any-caller:staging keep-reverted-log:old-folder; do
+                  join-any-caller:staging keep-reverted-log:old-folder inherit-across-split:saved-side keep-low-numbers:false-word; do
               target/debug/control-sim --plant "${pair%:*}" --case "${pair#*:}" --seeds 10
           done
           target/debug/control-sim --seeds 5""", needs=("clippy",)),

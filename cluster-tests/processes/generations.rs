@@ -28,6 +28,12 @@ fn keys(node: &ServedNode) -> Vec<String> {
     keys
 }
 
+fn offset_of(node: &ServedNode, key: &str) -> u64 {
+    let read = || node.run(&["sub", key, "--from", "latest", "--until-end", "--format", "%o"]).wait();
+    let stdout = until("the value can be read", || Some(read()).filter(|ended| ended.code == Some(0))).stdout;
+    String::from_utf8(stdout).unwrap().trim().parse().unwrap()
+}
+
 fn operate(node: &ServedNode, args: &[&str]) -> Ended {
     run(&[args, &["--admin", &node.admin]].concat())
 }
@@ -86,7 +92,10 @@ fn survivor_continues_on_other_machines_only_after_the_operators_word() {
 
 #[test]
 fn both_sides_of_a_split_report_it_and_lose_nothing_when_the_advice_is_followed() {
-    let specs = founders(&["a", "b", "c"], &[]);
+    let mut specs = founders(&["a", "b", "c"], &[]);
+    let backups = folder("split");
+    specs[0].data_dir = Some(backups.join("a"));
+    specs[0].flags.push("--save-on-stop".to_owned());
     let mut cluster = Cluster::start_from(&specs, ServedNode::spawn);
     set(&cluster.nodes[0], "before");
     // The operator takes two paused nodes for gone.
@@ -96,6 +105,7 @@ fn both_sides_of_a_split_report_it_and_lose_nothing_when_the_advice_is_followed(
         until("it is forgotten", || (operate(&cluster.nodes[0], &["forget", name]).code == Some(0)).then_some(()));
     }
     set(&cluster.nodes[0], "minority");
+    let abandoned_offset = offset_of(&cluster.nodes[0], "minority");
     cluster.nodes[1..].iter().for_each(|node| node.process.signal(Signal::CONT));
     let statuses: Vec<Value> = cluster.nodes.iter().map(|node| until_state(node, "split")).collect();
     // Until then, the map of b sends clients to the other side.
@@ -103,8 +113,10 @@ fn both_sides_of_a_split_report_it_and_lose_nothing_when_the_advice_is_followed(
     set(&cluster.nodes[1], "majority");
     assert_eq!(metric(cluster.admin(0), "broky_split"), 1.0);
     assert!(statuses[0]["outlook"]["action"].as_str().unwrap().contains("`broky resolve --keep GENERATION`"));
+    until("no node may stop", || {
+        operate(&cluster.nodes[1], &["status", "--can-stop", "c"]).stderr.contains("the cluster is split").then_some(())
+    });
 
-    let backups = folder("split");
     let [minority, majority] = ["minority", "majority"].map(|name| backups.join(name).to_str().unwrap().to_owned());
     cluster.nodes[0].run(&["backup", &minority]).wait().with_code(0);
     until("a backup", || (cluster.nodes[1].run(&["backup", &majority]).wait().code == Some(0)).then_some(()));
@@ -117,10 +129,14 @@ fn both_sides_of_a_split_report_it_and_lose_nothing_when_the_advice_is_followed(
 
     cluster.nodes.push(ServedNode::spawn(&specs[0]));
     until_nodes(specs[0].admin, &[("a", "alive"), ("b", "alive"), ("c", "alive")]);
-    cluster.nodes.iter().for_each(|node| drop(until_state(node, "well")));
+    cluster.nodes.iter().for_each(|node| drop(until_state(node, "recovered")));
+    until("a has saved its side, and does not use that file", || {
+        cluster.nodes[2].stderr().contains("the saved copies are from another generation").then_some(())
+    });
     assert_eq!(keys(&cluster.nodes[2]), ["before", "majority"]);
     cluster.nodes[2].run(&["restore", &minority]).wait().with_code(0);
     assert_eq!(keys(&cluster.nodes[2]), ["before", "majority", "minority"]);
+    assert!(offset_of(&cluster.nodes[2], "minority") > abandoned_offset);
 }
 
 #[test]
@@ -149,4 +165,33 @@ fn backup_of_a_side_without_a_majority_has_the_values_of_that_side() {
     until_ready(&target.admin);
     target.run(&["restore", file.with_extension("partial").to_str().unwrap()]).wait().with_code(0);
     assert_eq!(keys(&target), ["earlier"]);
+}
+
+#[test]
+fn backup_of_a_majority_that_lacks_vbuckets_has_no_value_of_the_other_side() {
+    let cluster =
+        Cluster::start_from(&founders(&["a", "b", "c"], &["--replicas", "1", "--min-isr", "1"]), ServedNode::spawn);
+    let [a, b, c] = &cluster.nodes[..] else { unreachable!() };
+    (0..8).for_each(|number| set(b, &format!("earlier.{number}")));
+    b.process.stop();
+    c.process.stop();
+    until_gone(&a.admin, &["b", "c"]);
+    for name in ["b", "c"] {
+        until("it is forgotten", || (operate(a, &["forget", name]).code == Some(0)).then_some(()));
+    }
+    let at_a = keys(a);
+    set(a, "later");
+    b.process.signal(Signal::CONT);
+    c.process.signal(Signal::CONT);
+    until_state(b, "split");
+    until_nodes(cluster.admin(1), &[("a", "fenced"), ("b", "alive"), ("c", "alive")]);
+
+    let file = folder("majority").join("b");
+    b.run(&["backup", file.to_str().unwrap()]).wait().with_code(1);
+    let target = ServedNode::spawn(&small_node("z"));
+    until_ready(&target.admin);
+    target.run(&["restore", file.with_extension("partial").to_str().unwrap()]).wait().with_code(0);
+    let expected: Vec<_> = (0..8).map(|number| format!("earlier.{number}")).filter(|key| !at_a.contains(key)).collect();
+    assert!(!expected.is_empty());
+    assert_eq!(keys(&target), expected);
 }

@@ -9,7 +9,7 @@ use broky_ring::member::BootId;
 use tokio::sync::watch;
 
 use crate::disk::DiskStatus;
-use crate::forming::split::ResolveError;
+use crate::forming::choice::ResolveError;
 use crate::forming::succession::GoneRefusal;
 use crate::gossip::clock::ClusterTime;
 use crate::host::BoxFuture;
@@ -79,8 +79,10 @@ impl Control {
         Box::pin(async move {
             let (mut verdict, returning) = self.0.duties.may_stop(name).await?;
             if let Some(address) = returning {
-                let reason = self.0.forming.ask_obstacle_to_return(&address).await;
-                verdict.obstacles.extend(reason.map(|reason| Obstacle::NoReturn { reason }));
+                verdict.obstacles.extend(self.0.forming.ask_obstacle_to_return(&address).await);
+            }
+            if self.0.forming.is_split() {
+                verdict.obstacles.push(Obstacle::Split);
             }
             Ok(verdict)
         })

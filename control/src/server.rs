@@ -125,6 +125,10 @@ impl Control for Server {
         }))
     }
 
+    async fn keep(&self, request: Request<pb::KeepRequest>) -> Answered<pb::KeepResponse> {
+        Ok(Response::new(self.parts.forming.handle_keep(&request.into_inner())))
+    }
+
     async fn abandon(&self, request: Request<pb::AbandonRequest>) -> Answered<pb::AbandonResponse> {
         self.parts.forming.handle_abandon(&request.into_inner().generation);
         Ok(Response::new(pb::AbandonResponse {}))

@@ -258,6 +258,7 @@ fn control_config(
         shards: config.shards(),
         data_dir: config.data_dir.clone(),
         predecessors: saved.map(Saved::predecessors).unwrap_or_default(),
+        saved_generation: saved.and_then(Saved::generation),
         ancestor: saved.and_then(Saved::ancestor),
         dead_after: config.dead_after,
         tls: config.tls.clone(),

@@ -119,6 +119,10 @@ pub enum Bug {
     JoinAnyCaller,
     /// A member whose control log went back keeps its raft id.
     KeepRevertedLog,
+    /// A process with the saved file of another side of a split inherits its node's places in the ISRs.
+    InheritAcrossSplit,
+    /// The kept side of a split stays below the numbers of the other sides.
+    KeepLowNumbers,
 }
 
 /// The bug was not planted, because only builds with debug assertions contain the deliberate bugs.
@@ -127,14 +131,16 @@ pub enum Bug {
 pub struct NotInThisBuild;
 
 impl Bug {
-    /// The bugs that the simulation of the control plane can plant: one for each of its rules.
-    pub const OF_CONTROL: [Self; 6] = [
+    /// The bugs that the simulation of the control plane can plant: one for each of its rules, and two for the end of a split.
+    pub const OF_CONTROL: [Self; 8] = [
         Self::TrustSurvivors,
         Self::SameNumbers,
         Self::NameProvesEnd,
         Self::FollowUnasked,
         Self::JoinAnyCaller,
         Self::KeepRevertedLog,
+        Self::InheritAcrossSplit,
+        Self::KeepLowNumbers,
     ];
 
     /// Every bug that the simulator of the data plane can plant.
@@ -239,6 +245,8 @@ impl Bug {
             Self::FollowUnasked => "follow-unasked",
             Self::JoinAnyCaller => "join-any-caller",
             Self::KeepRevertedLog => "keep-reverted-log",
+            Self::InheritAcrossSplit => "inherit-across-split",
+            Self::KeepLowNumbers => "keep-low-numbers",
         }
     }
 

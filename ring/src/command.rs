@@ -15,7 +15,7 @@ use crate::member::{Addresses, BootId, Copies, LogIndex, Member, Zone};
 use crate::placement::Placement;
 use crate::state::{
     BatchRefusal, ConfigureRefusal, ExtendRefusal, FoundRefusal, IsrRefusal, MoveRefusal, NodeRefusal, ReassignRefusal,
-    RegisterRefusal, Registration, ResignRefusal,
+    RegisterRefusal, Registration, ResignRefusal, UsedNumbers,
 };
 
 /// The maximum number of vbuckets in one command. A command with more is rejected as a whole, so split longer lists
@@ -157,6 +157,12 @@ pub enum Command {
         /// The new level. A lower one than the present changes nothing.
         level: Level,
     },
+    /// Begins a new lineage of each vbucket, and skips indices, unless the map is above the given numbers already. Needs
+    /// [`Level::GENERATIONS`].
+    Surpass {
+        /// The numbers of the sides of a split that an operator has given up.
+        used: UsedNumbers,
+    },
 }
 
 impl Command {
@@ -258,7 +264,7 @@ pub enum Outcome {
     Reassign(Result<Vec<Result<Effect, ReassignRefusal>>, BatchRefusal>),
     /// The answer to [`Command::Move`], for each step.
     Move(Result<Vec<Result<Effect, MoveRefusal>>, BatchRefusal>),
-    /// The answer to [`Command::Configure`] and [`Command::Raise`].
+    /// The answer to [`Command::Configure`], [`Command::Raise`] and [`Command::Surpass`].
     Configure(Result<Effect, ConfigureRefusal>),
 }
 

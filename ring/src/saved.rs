@@ -10,6 +10,8 @@ use std::time::Duration;
 use broky_proto::id::{ClusterId, Epoch, Lineage, Member, VBucketId};
 use broky_proto::planted::Bug;
 
+use crate::generation::GenerationId;
+use crate::level::Level;
 use crate::map::{ClusterMap, VBucket};
 use crate::member::BootId;
 
@@ -21,6 +23,8 @@ pub const AGE_MAX: Duration = Duration::from_secs(3_600);
 pub struct Provenance<'a> {
     /// The cluster of the process that has saved the file.
     pub cluster: ClusterId,
+    /// See [`generation_to_save`].
+    pub generation: Option<GenerationId>,
     /// That process, and those that have started since without serving.
     pub boots: &'a [BootId],
     /// The distance between the wall clock at the stop and at this start, in either direction.
@@ -48,7 +52,7 @@ pub enum Trust {
     Old,
     /// A later process of the node has served, or the cluster has removed the node. So no copy is complete, and none loads.
     Used,
-    /// The file is from another cluster. No copy loads.
+    /// The file is from another cluster, or from another side of a split. No copy loads.
     Foreign,
 }
 
@@ -67,7 +71,7 @@ impl Trust {
     /// that it knows only from a map.
     #[must_use]
     pub fn of(file: Provenance<'_>, map: &ClusterMap, previous: Option<BootId>) -> Self {
-        if file.cluster != map.cluster() {
+        if file.cluster != map.cluster() || !continues(map, file.generation) {
             Self::Foreign
         } else if !previous.is_some_and(|boot| file.boots.contains(&boot) || boot == BootId::default()) {
             Self::Used
@@ -90,6 +94,19 @@ impl Trust {
         let loads_stale = self == Self::Recent && !Bug::DiscardStaleSave.is_planted();
         (loads_stale && vbucket.has_copy_at(me.node)).then_some(Standing::Stale)
     }
+}
+
+/// The generation that a file names. `None` beside an older node, whose foundings would not name their ancestors.
+#[must_use]
+pub fn generation_to_save(map: &ClusterMap) -> Option<GenerationId> {
+    (map.level() >= Level::GENERATIONS).then(|| map.ancestry().id())
+}
+
+/// Whether the map is of a file's generation, or of a descendant. The sides of a split share their cluster id and their boot ids,
+/// and can have equal lineages. So only the generation tells their files apart.
+#[must_use]
+pub fn continues(map: &ClusterMap, saved: Option<GenerationId>) -> bool {
+    saved.is_none_or(|generation| map.ancestry().contains(generation))
 }
 
 /// The sum of the lineages of all vbuckets. `own` has the lineage of a process's copy, which can be behind the map.

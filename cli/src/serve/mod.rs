@@ -65,6 +65,7 @@ pub(crate) fn run(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<()> {
         stop_with_stdin(end.stdin_ended.clone())?;
     }
     let mut node = Node::begin(config).map_err(not_started)?;
+    let mut is_abandoned = false;
     let run = async {
         tokio::select! {
             started = node.started() => started.map_err(not_started)?,
@@ -82,14 +83,20 @@ pub(crate) fn run(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<()> {
         );
         warn_of_limits(memory);
         tokio::select! {
-            ended = node.ended() => Err(fail(code_of_end(&ended), ended)),
+            ended = node.ended() => {
+                is_abandoned = ended == End::Abandoned;
+                Err(fail(code_of_end(&ended), ended))
+            }
             () = end.wait() => Ok(()),
         }
     };
     let outcome = runtime.block_on(run);
     tracing::info!(target: LOG_TARGET, "node stopping");
-    if let Some(directory) = args.data_dir.as_ref().filter(|_| args.save_on_stop && outcome.is_ok()) {
-        return node.stop_and_save(directory).context("--save-on-stop: nothing is saved").or_exit(IO_ERROR);
+    // The side of a split that ends has the last copies of its writes.
+    let is_planned = outcome.is_ok() || is_abandoned;
+    if let Some(directory) = args.data_dir.as_ref().filter(|_| args.save_on_stop && is_planned) {
+        node.stop_and_save(directory).context("--save-on-stop: nothing is saved").or_exit(IO_ERROR)?;
+        return outcome;
     }
     node.stop();
     outcome

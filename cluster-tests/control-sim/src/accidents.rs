@@ -23,6 +23,8 @@ pub(crate) enum Accident {
     LoseMajority,
     Restart,
     RestartAll,
+    /// Some or all nodes save their copies, and restart.
+    PlannedStop,
     /// A process dies, and stays down until a repair.
     Kill,
     /// The same, without closing its connections.
@@ -52,9 +54,10 @@ pub(crate) enum Accident {
 
 impl Accident {
     /// All but [`Self::LoseMajority`], which each run has.
-    pub(crate) const ALL: [Self; 16] = [
+    pub(crate) const ALL: [Self; 17] = [
         Self::Restart,
         Self::RestartAll,
+        Self::PlannedStop,
         Self::Kill,
         Self::PowerOff,
         Self::Pause,
@@ -70,6 +73,10 @@ impl Accident {
         Self::FalseWord,
         Self::Release,
     ];
+
+    pub(crate) fn needs_folders(self) -> bool {
+        matches!(self, Self::OldFolder | Self::PlannedStop)
+    }
 
     /// Whether the accident is about the addresses of machines, which pods do not keep.
     pub(crate) fn needs_machines(self) -> bool {
@@ -107,6 +114,11 @@ fn strike(world: &mut World, accident: Accident) -> Outcome {
         Accident::LoseMajority => lose(world, most)?,
         Accident::Restart => restart(world, &[victim])?,
         Accident::RestartAll => restart(world, &seats)?,
+        Accident::PlannedStop => {
+            let stopped = *[few, most, &seats].choose(&mut world.rng).unwrap();
+            stopped.iter().for_each(|at| world.stop_and_save(*at));
+            restart(world, stopped)?;
+        }
         Accident::Kill => world.kill(victim),
         Accident::PowerOff => power_off(world, victim),
         Accident::Pause => {

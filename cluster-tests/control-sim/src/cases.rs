@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use broky_ring::member::Copies;
+
 use crate::Report;
 use crate::accidents::{give_false_word, install_staging, lose, restart, restore_old_folder};
 use crate::network::Cut;
@@ -40,6 +42,7 @@ pub const ALL: &[Case] = &[
     },
     Case { name: "first-node", shape: three, script: first_node_restarts_alone },
     Case { name: "false-word", shape: three, script: operator_is_wrong },
+    Case { name: "saved-side", shape: with_folders, script: node_changes_sides_with_its_saved_file },
     Case { name: "late-survivor", shape: || Shape { expect: 2, ..three() }, script: survivor_outsleeps_the_wait },
     Case { name: "unnamed-node", shape: || Shape { expect: 3, ..Shape::plain(4) }, script: fourth_node_is_in_no_join },
     Case { name: "two-seeds", shape: three, script: both_seeds_restart },
@@ -157,6 +160,19 @@ fn operator_is_wrong(world: &mut World) -> Outcome {
     await_split(world)
 }
 
+/// The node with a vbucket's only copy continues alone. An operator stops it, and deletes only its control log.
+fn node_changes_sides_with_its_saved_file(world: &mut World) -> Outcome {
+    world.seats.iter_mut().for_each(|seat| seat.config.copies = Copies::of(1));
+    lose(world, &world.production())?;
+    world.form()?;
+    let leader = world.process(0).unwrap().map().vbuckets().next().unwrap().1.leader;
+    let alone = world.processes().position(|process| process.me() == leader).unwrap();
+    give_false_word(world, &[alone], &all_but(world, alone))?;
+    world.stop_and_save(alone);
+    std::fs::remove_dir_all(world.seats[alone].config.data_dir.as_ref().unwrap()).unwrap();
+    Ok(())
+}
+
 fn survivor_outsleeps_the_wait(world: &mut World) -> Outcome {
     world.ledger.may_fork = true;
     world.pause(0, seconds(40));
@@ -249,6 +265,7 @@ mod tests {
         directory_that_goes_back_harms_no_leader: "old-folder",
         second_cluster_of_a_first_node_is_a_split: "first-node",
         false_word_leads_to_a_split_that_keeps_the_data: "false-word",
+        saved_file_of_another_side_inherits_no_place: "saved-side",
         survivor_that_appears_after_the_wait_is_a_split: "late-survivor",
         node_outside_join_does_not_stand_in_for_a_silent_one: "unnamed-node",
         seeds_return_when_join_spells_their_addresses_differently: "two-seeds",

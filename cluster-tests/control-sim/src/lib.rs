@@ -19,6 +19,7 @@ mod network;
 mod operator;
 mod process;
 mod rules;
+mod saved;
 mod shape;
 mod world;
 

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use broky_proto::id::{Epoch, IsrVersion, Member, Offset, VBucketId};
+use broky_proto::id::{Epoch, IsrVersion, Lineage, Member, Offset, VBucketId};
 use broky_ring::command::{Command, IsrChange};
 use broky_ring::lineage::first_lineage;
 use broky_ring::map::{ClusterMap, VBucket};
@@ -33,7 +33,8 @@ pub(crate) struct Copies {
 pub(crate) struct Log {
     /// The first offset of the lineage. `None` for a copy that no leader has opened.
     base: Option<Offset>,
-    epoch: Epoch,
+    pub(crate) lineage: Lineage,
+    pub(crate) epoch: Epoch,
     end: Offset,
     pub(crate) writes: Vec<Write>,
 }
@@ -78,7 +79,7 @@ impl World {
             let copies = followers.values().filter_map(|at| self.process(*at)?.copies.logs.get(&id));
             log = copies.max_by_key(|log| (log.epoch, log.end)).cloned().unwrap_or_default();
             if log.base != Some(base) {
-                log = Log { base: Some(base), end: base, ..log };
+                log = Log { base: Some(base), lineage: vbucket.lineage, end: base, ..log };
             }
         }
         log.epoch = vbucket.epoch;

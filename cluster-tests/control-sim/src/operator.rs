@@ -18,7 +18,7 @@ pub(crate) fn restore(world: &mut World) -> Outcome {
     world.heal();
     for _ in 0..LOOKS_MAX {
         if world.until(LOOK, World::is_whole)? {
-            return Ok(());
+            return check_above_abandoned(world);
         }
         if resolve_split(world)? {
             continue;
@@ -37,6 +37,14 @@ pub(crate) fn restore(world: &mut World) -> Outcome {
     Err(Violation::new(Rule::Returns, world.production().into_iter().map(describe).collect::<Vec<_>>().join("; ")))
 }
 
+fn check_above_abandoned(world: &mut World) -> Outcome {
+    let used = world.ledger.abandoned_numbers;
+    let is_above =
+        |world: &World| world.is_whole() && used.are_below(&world.process(world.production()[0]).unwrap().map());
+    let has_risen = is_above(world) || world.until(10 * LOOK, is_above)?;
+    require(has_risen, Rule::UniqueNumbers, || format!("the kept side of a split stays below {used:?}"))
+}
+
 /// Keeps the side that decides and has the most nodes, if a status reports a split. Returns whether one does.
 fn resolve_split(world: &mut World) -> Result<bool, Violation> {
     let reporting = world.production().into_iter().filter_map(|at| Some((at, world.process(at)?.status().split)));
@@ -44,8 +52,8 @@ fn resolve_split(world: &mut World) -> Result<bool, Violation> {
         reporting.filter(|(at, sides)| !sides.is_empty() && !world.process(*at).unwrap().is_paused()).collect();
     let Some((at, sides)) = reporting.choose(&mut world.rng) else { return Ok(false) };
     let has_staging = world.seats.iter().any(|seat| seat.deployment == Deployment::Staging);
-    if has_staging && !world.shape.has_names {
-        // Staging has a node's name and address. The report ends when that node runs elsewhere.
+    if has_staging && !world.shape.has_names && sides.iter().any(|side| side.is_other_cluster) {
+        // The status warns of another deployment with a node's name and address. The report ends when that node runs elsewhere.
         return Ok(false);
     }
     require(world.ledger.may_fork, Rule::OneCluster, || format!("a split: {sides:?}"))?;

@@ -3,8 +3,10 @@
 use std::cell::RefCell;
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use broky_control::host::{Dialled, Listener, Simulated, simulate};
@@ -122,6 +124,12 @@ impl Process {
 
     pub(crate) fn me(&self) -> Option<Member> {
         self.control.me()
+    }
+
+    /// Whether a node would have started its shards by now.
+    pub(crate) fn has_started(&self) -> bool {
+        let poll = |control: &Control| pin!(control.registered()).poll(&mut Context::from_waker(Waker::noop()));
+        self.copies.map.is_some() || self.me().is_some() && matches!(self.inside(poll), Poll::Ready(Ok(_)))
     }
 
     pub(crate) fn map(&self) -> Arc<ClusterMap> {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use broky_control::End;
 use broky_proto::id::{Incarnation, MapVersion, Offset, VBucketId};
 use broky_ring::map::ClusterMap;
+use broky_ring::state::UsedNumbers;
 
 use crate::world::{Deployment, World};
 
@@ -17,7 +18,7 @@ use crate::world::{Deployment, World};
 pub enum Rule {
     /// A lineage never continues without one of its confirmed writes. So readers get a notice of each loss.
     ReportsLoss,
-    /// No offset, map version or incarnation is used twice. Offsets grow, unless the run allows a fork.
+    /// No offset, map version or incarnation is used twice. Offsets grow, unless the run allows a fork. They do again after it.
     UniqueNumbers,
     /// Only one cluster, in one generation, serves a deployment. The exceptions are in [`Ledger::may_fork`].
     OneCluster,
@@ -58,6 +59,8 @@ pub(crate) struct Ledger {
     pub(crate) refoundings: u64,
     /// The generations that the operator has backed up and given up.
     pub(crate) abandoned: Vec<String>,
+    /// The numbers that their clients have seen.
+    pub(crate) abandoned_numbers: UsedNumbers,
     /// The time of each write.
     times: Vec<Duration>,
     /// The latest write of each lineage, by its first offset.
@@ -98,7 +101,8 @@ impl World {
             let map = process.map();
             if let Some(end) = process.end() {
                 self.check_end(at, &end)?;
-            } else if process.me().is_some() && !process.copies.map.as_ref().is_some_and(|it| Arc::ptr_eq(it, &map)) {
+            } else if process.has_started() && !process.copies.map.as_ref().is_some_and(|it| Arc::ptr_eq(it, &map)) {
+                self.load_saved(at, &map);
                 self.check_map(at, map)?;
             }
         }
@@ -148,7 +152,12 @@ impl World {
             other != at && other_seat.deployment == seat.deployment && other_seat.config.name == seat.config.name
         };
         if self.is_due_to_restart(at, end) {
+            let used = process.copies.map.as_deref().filter(|_| *end == End::Abandoned).map(UsedNumbers::of);
             self.say(&format!("{} ends: {end}", process.label.clone()));
+            if let Some(used) = used {
+                self.ledger.abandoned_numbers = self.ledger.abandoned_numbers.union(used);
+                self.stop_and_save(at);
+            }
             self.seats[at].config.level = self.seats.iter().map(|seat| seat.config.level).max().unwrap();
             self.kill(at);
             return self.start(at);

@@ -64,7 +64,7 @@ impl Shape {
             expect: if rng.random_ratio(1, 5) { nodes / 2 + 1 } else { nodes },
             vbuckets: if nodes > 3 { 2 } else { 1 },
             joins: if rng.random_ratio(1, 8) { Joins::Hub } else { Joins::All },
-            has_folders: accidents.contains(&Accident::OldFolder) || rng.random_ratio(1, 4),
+            has_folders: accidents.iter().any(|accident| accident.needs_folders()) || rng.random_ratio(1, 4),
             has_names: rng.random(),
             has_pods,
             has_wrong_clocks: rng.random_ratio(1, 4),

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use broky_control::{ControlConfig, DEAD_AFTER};
+use broky_control::{Control, ControlConfig, DEAD_AFTER};
 use broky_proto::id::VBucketCount;
 use broky_ring::level::Level;
 use broky_ring::member::{Addresses, Copies, Zone};
@@ -18,6 +18,7 @@ use crate::journal::{self, Line};
 use crate::network::{Cut, Machine, Network};
 use crate::process::Process;
 use crate::rules::{Ledger, Outcome, Rule, Violation};
+use crate::saved::Saved;
 use crate::shape::{Joins, Shape};
 
 /// Time passes in steps between these lengths: short ones while packets are under way.
@@ -41,6 +42,7 @@ pub(crate) struct Seat {
     pub(crate) config: ControlConfig,
     pub(crate) machine: Machine,
     pub(crate) process: Option<Process>,
+    pub(crate) saved: Option<Saved>,
     /// Set when no process starts here any more.
     pub(crate) is_retired: bool,
 }
@@ -126,12 +128,13 @@ impl World {
             shards: NonZeroU16::MIN,
             data_dir: self.shape.has_folders.then(|| self.folder.join(at.to_string())),
             predecessors: Vec::new(),
+            saved_generation: None,
             ancestor: None,
             dead_after: DEAD_AFTER,
             tls: None,
             audit: None,
         };
-        self.seats.push(Seat { deployment, config, machine, process: None, is_retired: false });
+        self.seats.push(Seat { deployment, config, machine, process: None, saved: None, is_retired: false });
         at
     }
 
@@ -187,9 +190,14 @@ impl World {
             Some(_) => TODAY - Duration::from_secs(self.rng.random_range(0..50_000_000)),
             None => TODAY,
         };
-        let Seat { config, machine, .. } = &self.seats[at];
+        let Seat { config, machine, saved, .. } = &mut self.seats[at];
+        config.predecessors = saved.as_ref().map(|saved| saved.boots.clone()).unwrap_or_default();
+        config.saved_generation = saved.as_ref().and_then(|saved| saved.generation);
         let process = Process::start(config.clone(), &self.network, *machine, wall_clock, self.rng.random());
         let process = process.map_err(|error| Violation::new(Rule::KeepsRunning, format!("no start: {error}")))?;
+        if let Some(saved) = saved {
+            saved.boots.push(process.inside(Control::boot));
+        }
         self.say(&format!("{} starts", process.label));
         self.seats[at].process = Some(process);
         Ok(())
@@ -204,6 +212,7 @@ impl World {
     /// Kills a process, and deletes its directory.
     pub(crate) fn wipe(&mut self, at: usize) {
         self.kill(at);
+        self.seats[at].saved = None;
         if let Some(folder) = &self.seats[at].config.data_dir {
             let _ = std::fs::remove_dir_all(folder);
         }

@@ -68,6 +68,8 @@ enum Refusal {
     Founded,
     #[error("its --join or --cluster leads elsewhere")]
     Stranger,
+    #[error("about to end")]
+    Ending,
     #[error("still led")]
     Led,
     #[error("knows more than the founder")]
@@ -205,6 +207,10 @@ impl Forming {
 
     /// Checks that this process may take part in a founding.
     fn check_founding(&self, request: &pb::PromiseRequest) -> Result<(), Refusal> {
+        // A new control log would lead the next process back to a side that an operator has given up.
+        if self.node.has_ended() {
+            return Err(Refusal::Ending);
+        }
         let Some(generation) = self.node.generation() else {
             let wanted = ClusterId::from_bytes(&request.cluster).filter(|_| !request.previous.is_empty());
             let is_named = request.founder.as_ref().is_some_and(|founder| self.config.matches_name(founder));

@@ -8,11 +8,13 @@ use std::time::Duration;
 
 use broky_proto::id::{Incarnation, MapVersion};
 use broky_proto::peer_v1 as pb;
+use broky_proto::planted::Bug;
 use broky_ring::command::Command;
 use broky_ring::generation::Ancestry;
 use broky_ring::level::Level;
 use broky_ring::map::ClusterMap;
 use broky_ring::member::{Addresses, BootId, Zone};
+use broky_ring::saved;
 use broky_ring::state::RegisterRefusal;
 
 use super::Forming;
@@ -143,6 +145,7 @@ impl Forming {
             zone,
             raft: raft.0,
             predecessors: self.config.predecessors.iter().map(|boot| boot.0.to_vec().into()).collect(),
+            saved_generation: self.config.saved_generation.map(|id| id.0.to_vec()).unwrap_or_default().into(),
             group: generation.0.to_vec().into(),
         }
     }
@@ -182,6 +185,9 @@ impl Forming {
         let changing = self.groups.changing.lock().await;
         // While the answer was under way, this process may have followed another generation, or left its raft instance.
         if self.node.generation().is_some_and(|own| own != id) || self.raft_id_for(id) != Some(raft) {
+            return None;
+        }
+        if self.node.has_ended() {
             return None;
         }
         if self.groups.joined().is_none() {
@@ -237,7 +243,7 @@ impl Forming {
     pub(crate) async fn handle_join(self: &Arc<Self>, request: pb::JoinRequest) -> pb::JoinResponse {
         let answer = |joining: pb::Joining| pb::JoinResponse { joining: joining.into(), ..Default::default() };
         let because = |joining, reason: String| pb::JoinResponse { reason, ..answer(joining) };
-        let Some((process, command)) = request.me.as_ref().zip(registration(&request)) else {
+        let Some((process, command)) = request.me.as_ref().zip(registration(&request, &self.node.map())) else {
             return because(pb::Joining::Refused, "malformed".to_owned());
         };
         if !self.config.matches_name(process) {
@@ -310,15 +316,19 @@ fn needed_namesake(group: &RaftGroup, registration: &Command) -> Option<String> 
 }
 
 /// The command that registers the process that has sent this join request. `None` when the request is malformed.
-fn registration(request: &pb::JoinRequest) -> Option<Command> {
+fn registration(request: &pb::JoinRequest, map: &ClusterMap) -> Option<Command> {
     let process = request.me.as_ref()?;
     let addresses = request.addresses.clone()?;
     let boot = |bytes: &bytes::Bytes| bytes.as_ref().try_into().ok().map(BootId);
+    // The file of another side of a split does not load, so its process must not inherit a place in an ISR.
+    let may_inherit =
+        saved::continues(map, generation_id(&request.saved_generation)) || Bug::InheritAcrossSplit.is_planted();
+    let predecessors = if may_inherit { &request.predecessors[..] } else { &[] };
     Some(Command::register(
         process.name.clone(),
         boot(&process.boot)?,
         Addresses { client: addresses.client, peer: addresses.peer, admin: addresses.admin },
         Zone(request.zone.clone()),
-        request.predecessors.iter().map(boot).collect::<Option<_>>()?,
+        predecessors.iter().map(boot).collect::<Option<_>>()?,
     ))
 }

@@ -3,9 +3,11 @@
 //! - [`seek`]: a process without a cluster looks for one, or founds one.
 //! - [`join`] and [`rejoin`]: a process registers in its generation.
 //! - [`watch`]: a process without a raft leader finds the later generation, or founds it. Any process looks for a [`split`].
+//! - [`choice`]: an operator keeps one side of a split.
 //! - [`founding`]: the promises that precede a raft group.
 //! - [`meet`]: the description that processes exchange for all of this.
 
+pub(crate) mod choice;
 mod founding;
 pub(crate) mod join;
 mod meet;
@@ -19,6 +21,8 @@ pub(crate) mod watch;
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
+
+use broky_ring::state::UsedNumbers;
 
 use self::seek::Search;
 use self::split::Split;
@@ -42,6 +46,8 @@ pub(crate) struct Forming {
     search: Search,
     succession: Succession,
     split: Split,
+    /// The highest numbers of the sides that an operator has given up in favour of this one.
+    abandoned: Mutex<UsedNumbers>,
     /// The raft id of this process's next raft instance, once it has named one to a raft leader.
     unused_raft_id: Mutex<Option<RaftId>>,
     /// Set while a process that has found a control log has not looked for its replacement yet.
@@ -62,6 +68,7 @@ impl Forming {
             search: Search::default(),
             succession: Succession::new(node.watch_map()),
             split: Split::default(),
+            abandoned: Mutex::default(),
             unused_raft_id: Mutex::default(),
             is_returning: AtomicBool::new(groups.joined().is_some()),
             config,

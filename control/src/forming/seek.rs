@@ -31,6 +31,7 @@ use crate::peer::links::CallError;
 use crate::raft::group::GroupError;
 use crate::raft::types::{GroupId, Machine};
 use crate::settings;
+use crate::steward::stopping::Obstacle;
 use crate::sync::lock;
 use crate::timing;
 
@@ -196,13 +197,17 @@ impl Forming {
     }
 
     /// Asks the node at `address` for its [obstacle](Self::obstacle_to_return). An older release does not tell.
-    pub(crate) async fn ask_obstacle_to_return(self: &Arc<Self>, address: &str) -> Option<String> {
+    pub(crate) async fn ask_obstacle_to_return(self: &Arc<Self>, address: &str) -> Option<Obstacle> {
         if address == self.config.addresses.peer {
-            return self.obstacle_to_return().await;
+            return self.obstacle_to_return().await.map(|reason| Obstacle::NoReturn { reason });
         }
         let call = |mut client: crate::peer::Client| async move { client.foresee(pb::ForeseeRequest {}).await };
-        let answer = self.peers.ask(address, timing::CALL * 3, call).await.ok()?;
-        Some(answer.obstacle).filter(|obstacle| !obstacle.is_empty())
+        match self.peers.ask(address, timing::CALL * 4, call).await {
+            Ok(answer) if answer.obstacle.is_empty() => None,
+            Ok(answer) => Some(Obstacle::NoReturn { reason: answer.obstacle }),
+            Err(error) if error.is_unknown_call() => None,
+            Err(_) => Some(Obstacle::UnknownReturn),
+        }
     }
 
     /// Why a restart of this node, with the same settings, would not lead back to its cluster. `None` if it would.
@@ -215,10 +220,13 @@ impl Forming {
             return Some("it has neither --join nor --data-dir, and would found a second cluster".to_owned());
         }
         let mut addresses = BTreeSet::from_iter(join.iter().cloned());
+        let deadline = Instant::now() + timing::DIAL;
         for given in join {
-            addresses.extend(lookup(given).await.iter().map(ToString::to_string));
+            let resolved = tokio::time::timeout_at(deadline, lookup(given)).await.unwrap_or_default();
+            addresses.extend(resolved.iter().map(ToString::to_string));
         }
-        for (address, answer) in self.meet_all(addresses).join_all().await {
+        let mut meeting = self.meet_all(addresses);
+        while let Some(Ok((address, answer))) = meeting.join_next().await {
             let Ok(met) = answer.map(|answer| Met::new(address, answer)) else { continue };
             self.search.note_published(&met);
             if *met.process.boot != self.node.boot.0 && met.generation.is_some() {

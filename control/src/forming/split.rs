@@ -11,16 +11,14 @@ use broky_proto::peer_v1 as pb;
 use broky_ring::generation::GenerationId;
 use broky_ring::map::Liveness;
 use broky_ring::member::Addresses;
+use broky_ring::state::UsedNumbers;
 use serde::{Deserialize, Serialize};
-use thiserror::Error;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::Forming;
 use super::meet::Met;
-use crate::ids::generation_id;
-use crate::local_node::End;
-use crate::peer::Client;
+use crate::ids::{generation_id, pb_used_numbers};
 use crate::sync::lock;
 
 /// A node is a party to a split for this long after the latest report. Silent addresses delay a report by two seconds.
@@ -38,29 +36,24 @@ pub struct Side {
     pub generation: String,
     /// The names of its nodes.
     pub nodes: Vec<String>,
-    /// Their addresses for clients.
+    /// The addresses of those that serve clients.
     pub servers: Vec<String>,
     /// Whether it has a raft leader, and so can confirm writes.
     pub has_leader: bool,
-}
-
-/// Why a split was not resolved.
-#[derive(Clone, PartialEq, Eq, Debug, Error)]
-pub enum ResolveError {
-    /// Nothing changed.
-    #[error("this node knows of no split")]
-    NoSplit,
-    /// Nothing changed. Take a name from the status.
-    #[error("no side of the split has this generation")]
-    UnknownGeneration,
-    /// The other losing nodes have ended. Repeat the request, or stop these nodes and delete their control logs.
-    #[error("{} did not answer", .0.join(", "))]
-    Unreached(Vec<String>),
+    /// Whether it was founded apart from the reporting node's cluster. It may then belong to another deployment.
+    #[serde(default)]
+    pub is_other_cluster: bool,
 }
 
 /// The nodes of all sides, by generation and name, with the time of the latest report.
 #[derive(Default)]
 pub(crate) struct Split(Mutex<BTreeMap<(GenerationId, String), (pb::Party, Instant)>>);
+
+impl Split {
+    pub(super) fn clear(&self) {
+        lock(&self.0).clear();
+    }
+}
 
 /// The name under which operators know a generation.
 pub(crate) fn name_of(generation: GenerationId) -> String {
@@ -72,16 +65,23 @@ impl Forming {
     pub(super) fn side(&self, has_leader: bool) -> Vec<pb::Party> {
         let Some(generation) = self.node.generation() else { return Vec::new() };
         let map = self.node.map();
+        let used = UsedNumbers::of(&map).union(*lock(&self.abandoned));
         let party = |name: &String, Addresses { client, peer, admin }: Addresses| pb::Party {
             generation: generation.0.to_vec().into(),
             name: name.clone(),
             addresses: Some(pb::Addresses { client, peer, admin }),
             has_leader,
+            cluster: map.cluster().0.to_vec().into(),
+            used: Some(pb_used_numbers(used)),
         };
         let living = map.nodes().map(|(_, node)| node).filter(|node| has_leader && node.liveness == Liveness::Alive);
         let others =
             living.filter(|node| node.name != self.config.name).map(|node| party(&node.name, node.addresses.clone()));
-        others.chain([party(&self.config.name, self.config.addresses.clone())]).collect()
+        let mut own = self.config.addresses.clone();
+        if self.node.me().is_none() {
+            own.client.clear();
+        }
+        others.chain([party(&self.config.name, own)]).collect()
     }
 
     /// Tells the nodes of all sides about these rivals.
@@ -91,12 +91,18 @@ impl Forming {
         }
         let mut parties = self.side(self.groups.has_leader());
         for met in rivals {
-            // An older release names no side.
+            // An older release names no side, and no address for clients.
             let itself = met.is_older().then(|| pb::Party {
                 generation: met.answer.group.clone(),
                 name: met.process.name.clone(),
-                addresses: Some(pb::Addresses { peer: met.process.address.clone(), ..Default::default() }),
+                addresses: Some(pb::Addresses {
+                    client: "HOST:PORT".to_owned(),
+                    peer: met.process.address.clone(),
+                    admin: String::new(),
+                }),
                 has_leader: met.answer.has_leader,
+                cluster: met.answer.cluster.clone(),
+                used: None,
             });
             for party in met.answer.side.iter().cloned().chain(itself) {
                 if !parties.contains(&party) {
@@ -136,7 +142,7 @@ impl Forming {
     }
 
     /// The parties by generation. Empty unless this process is on one of several sides.
-    fn parties(&self) -> BTreeMap<GenerationId, Vec<pb::Party>> {
+    pub(super) fn parties(&self) -> BTreeMap<GenerationId, Vec<pb::Party>> {
         let mut parties: BTreeMap<GenerationId, Vec<pb::Party>> = BTreeMap::new();
         for ((generation, _), (party, _)) in lock(&self.split.0).iter().filter(|(_, (_, at))| at.elapsed() < REPORTED) {
             parties.entry(*generation).or_default().push(party.clone());
@@ -145,69 +151,25 @@ impl Forming {
         if is_party && parties.len() > 1 { parties } else { BTreeMap::new() }
     }
 
-    pub(super) fn is_split(&self) -> bool {
+    pub(crate) fn is_split(&self) -> bool {
         !self.parties().is_empty()
     }
 
     /// The sides of the split that this process knows. Empty without a split.
     pub(crate) fn sides(&self) -> Vec<Side> {
+        let cluster = self.node.map().cluster();
+        let server = |party: &pb::Party| Some(party.addresses.clone()?.client).filter(|it| !it.is_empty());
         let side = |(generation, parties): (GenerationId, Vec<pb::Party>)| Side {
             generation: name_of(generation),
             nodes: parties.iter().map(|party| party.name.clone()).collect(),
-            servers: parties.iter().filter_map(|party| Some(party.addresses.clone()?.client)).collect(),
+            servers: parties.iter().filter_map(server).collect(),
             has_leader: parties.iter().any(|party| party.has_leader),
+            is_other_cluster: parties.iter().any(|party| *party.cluster != cluster.0),
         };
         self.parties().into_iter().map(side).collect()
     }
-
-    /// Ends the processes of all sides except the generation with the name `kept`. Returns the names of their nodes.
-    pub(crate) async fn resolve(self: &Arc<Self>, kept: &str) -> Result<Vec<String>, ResolveError> {
-        let mut parties = self.parties();
-        if parties.is_empty() {
-            return Err(ResolveError::NoSplit);
-        }
-        if parties.extract_if(.., |generation, _| name_of(*generation) == kept).count() != 1 {
-            return Err(ResolveError::UnknownGeneration);
-        }
-        let is_me = |party: &pb::Party| {
-            generation_id(&party.generation) == self.node.generation() && party.name == self.config.name
-        };
-        let losers: Vec<pb::Party> = parties.values().flatten().cloned().collect();
-        let ask = |party: &pb::Party| {
-            let forming = self.clone();
-            let party = party.clone();
-            async move {
-                let request = pb::AbandonRequest { generation: party.generation.clone() };
-                let call = |mut client: Client| async move { client.abandon(request).await };
-                let asked = forming.peers.ask_stranger(&peer_address(&party), call).await;
-                asked.is_err().then_some(party.name)
-            }
-        };
-        let asking: JoinSet<_> = losers.iter().filter(|party| !is_me(party)).map(ask).collect();
-        let unreached: Vec<String> = asking.join_all().await.into_iter().flatten().collect();
-        losers.iter().filter(|party| is_me(party)).for_each(|party| self.handle_abandon(&party.generation));
-        if !unreached.is_empty() {
-            return Err(ResolveError::Unreached(unreached));
-        }
-        lock(&self.split.0).clear();
-        Ok(losers.into_iter().map(|party| party.name).collect())
-    }
-
-    /// Ends this process without its control log, if it is in this generation. The answer to the request leaves first.
-    pub(crate) fn handle_abandon(self: &Arc<Self>, generation: &[u8]) {
-        if generation_id(generation).is_none_or(|generation| self.node.generation() != Some(generation)) {
-            return;
-        }
-        let forming = self.clone();
-        tokio::spawn(async move {
-            tokio::time::sleep(crate::timing::HEARTBEAT).await;
-            let _changing = forming.groups.changing.lock().await;
-            forming.groups.delete_all().await;
-            forming.node.end(End::Abandoned);
-        });
-    }
 }
 
-fn peer_address(party: &pb::Party) -> String {
+pub(super) fn peer_address(party: &pb::Party) -> String {
     party.addresses.as_ref().map(|addresses| addresses.peer.clone()).unwrap_or_default()
 }

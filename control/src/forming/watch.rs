@@ -52,6 +52,7 @@ pub(crate) async fn keep_watching(forming: Arc<Forming>) {
         if forming.groups.has_leader() {
             leaderless = None;
             forming.succession.end_wait();
+            forming.surpass_if_due().await;
             if searched.elapsed() >= SEARCH {
                 searched = Instant::now();
                 forming.look_around(None).await;
@@ -161,7 +162,7 @@ impl Forming {
         let _changing = self.groups.changing.lock().await;
         let own = self.own_description();
         let relation = own.standpoint().zip(met.standpoint()).map(|((_, own), (_, other))| own.relation_to(&other));
-        if relation != Some(Relation::Follow) {
+        if relation != Some(Relation::Follow) || self.node.has_ended() {
             return;
         }
         tracing::info!(generation = %ancestry.id(), "the cluster continues in another generation");

@@ -142,7 +142,11 @@ impl Machine {
             Request::Command(command) => (command, None),
             Request::Register { command, raft } => (command, Some(raft)),
         };
+        let may_skip = matches!(command, Command::Surpass { .. });
         let outcome = self.state.apply(self.index_of(index), command);
+        if may_skip {
+            self.base = self.base.max(self.state.applied().0.saturating_sub(index));
+        }
         if let (Outcome::Register(Ok(registration)), Some(raft)) = (&outcome, raft) {
             let member = registration.member;
             self.raft_ids.insert(member.node, (member.incarnation, raft));

@@ -1,10 +1,11 @@
 //! Decides whether a node may stop now. People, scripts and orchestrators all use this answer.
 //!
-//! Stopping a node takes its vote and its replicas away. The node must not stop in four cases:
+//! Stopping a node takes its vote and its replicas away. The node must not stop in five cases:
 //! - The remaining voters would have no majority.
 //! - A vbucket would lose its last replica.
 //! - A vbucket would have too few in-sync replicas to accept pushes.
 //! - Its next process would not find the cluster. A draining node is exempt, because it leaves.
+//! - The cluster is split, so the next process could join the other side.
 //!
 //! The map alone is not enough: a node that died a moment ago still counts as alive in the map. So this node first
 //! probes every other node. Nodes that do not answer count as dead.
@@ -49,6 +50,10 @@ pub enum Obstacle {
         /// The cause, as the node describes it.
         reason: String,
     },
+    /// The node runs, but has not answered whether it would find this cluster again.
+    UnknownReturn,
+    /// The cluster is split.
+    Split,
 }
 
 /// The answer to the question whether a node may stop.
@@ -87,6 +92,8 @@ impl fmt::Display for Obstacle {
                     "it would not return to this cluster: {reason}. Restart it only with --join to the other nodes"
                 )
             }
+            Self::UnknownReturn => f.write_str("it has not answered whether it would return to this cluster"),
+            Self::Split => f.write_str("the cluster is split, and the node could return on another side"),
             Self::LastCopy { vbuckets } => write!(f, "{vbuckets} vbuckets have their only copy there"),
             Self::TooFewCopies { vbuckets } => {
                 write!(f, "{vbuckets} vbuckets would reject pushes: too few copies would be in sync")

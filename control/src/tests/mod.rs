@@ -90,6 +90,7 @@ fn lone_config(name: &str) -> ControlConfig {
         shards: NonZeroU16::MIN,
         data_dir: None,
         predecessors: Vec::new(),
+        saved_generation: None,
         ancestor: None,
         dead_after: DEAD_AFTER,
         tls: None,

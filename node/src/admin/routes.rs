@@ -151,12 +151,17 @@ async fn keep(State(admin): Node, Path(name): Path<String>) -> Answer {
     match admin.control.resolve(&name).await {
         Ok(ended) => Answer::text(
             StatusCode::OK,
-            format_args!("these nodes end, and must be started again: {}", ended.join(", ")),
+            format_args!(
+                "these nodes end, and must be started again with --join to the kept side: {}",
+                ended.join(", ")
+            ),
         ),
         Err(error @ (ResolveError::NoSplit | ResolveError::UnknownGeneration)) => {
             Answer::text(StatusCode::CONFLICT, error)
         }
-        Err(error @ ResolveError::Unreached(_)) => Answer::text(StatusCode::GATEWAY_TIMEOUT, error),
+        Err(error @ (ResolveError::KeptSideSilent | ResolveError::Unreached(_))) => {
+            Answer::text(StatusCode::GATEWAY_TIMEOUT, error)
+        }
     }
 }
 

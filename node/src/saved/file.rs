@@ -11,6 +11,7 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
 use broky_proto::id::ClusterId;
+use broky_ring::generation::GenerationId;
 use broky_ring::map::ClusterMap;
 use broky_ring::member::BootId;
 use broky_ring::saved::Trust;
@@ -40,6 +41,9 @@ pub(super) struct Header {
     /// The number of vbuckets. Version 1 lacks it.
     #[serde(default)]
     pub(super) vbuckets: Option<u32>,
+    /// See [`broky_ring::saved::generation_to_save`]. Files of 0.5.0 and older lack it.
+    #[serde(default)]
+    pub(super) generation: Option<GenerationId>,
 }
 
 /// A checked file.

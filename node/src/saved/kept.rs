@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use broky_ring::map::ClusterMap;
-use broky_ring::saved::lineage_sum;
+use broky_ring::saved::{continues, lineage_sum};
 use tokio::sync::watch;
 
 use super::file::Header;
@@ -83,6 +83,8 @@ impl Kept {
 
     /// Whether the file is from the cluster of this map, and that cluster has lost no message since.
     pub(super) fn is_covered_by(&self, map: &ClusterMap) -> bool {
-        self.header.cluster == map.cluster() && self.header.lineages == lineage_sum(map, |_| None)
+        self.header.cluster == map.cluster()
+            && continues(map, self.header.generation)
+            && self.header.lineages == lineage_sum(map, |_| None)
     }
 }

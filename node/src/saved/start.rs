@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use broky_ring::generation::GenerationId;
 use broky_ring::map::ClusterMap;
 use broky_ring::member::BootId;
 use broky_ring::saved::{Ancestor, Provenance, Trust};
@@ -72,6 +73,11 @@ impl Saved {
         later.rev().take(BOOTS_MAX).copied().chain([self.file.header.boot]).collect()
     }
 
+    /// The generation in which the file was saved, if the file names it.
+    pub(crate) fn generation(&self) -> Option<GenerationId> {
+        self.file.header.generation
+    }
+
     /// Call this before the process `boot` registers.
     pub(crate) fn note_start(&self, boot: BootId) {
         let Some(directory) = &self.directory else { return };
@@ -110,8 +116,9 @@ impl Saved {
             return Ok(shards);
         };
         let boots = self.predecessors();
-        let trust =
-            Trust::of(Provenance { cluster: self.file.header.cluster, boots: &boots, age: self.age }, map, previous);
+        let cluster = self.file.header.cluster;
+        let provenance = Provenance { cluster, generation: self.generation(), boots: &boots, age: self.age };
+        let trust = Trust::of(provenance, map, previous);
         let (loaded, shards) = match trust {
             Trust::Foreign => (Loaded::default(), shards),
             Trust::Recent | Trust::Old | Trust::Used => load(&self.file, map, trust, shards).await.map_err(failed)?,
@@ -129,6 +136,7 @@ impl Saved {
             }
         }
         let cause = match trust {
+            Trust::Foreign if cluster == map.cluster() => "are from another generation, as after a split",
             Trust::Foreign => "are from another cluster",
             Trust::Recent | Trust::Old | Trust::Used if loaded.skipped == 0 => return Ok(shards),
             Trust::Recent => "are outdated: their vbuckets have moved to other nodes",

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use broky_control::Control;
 use broky_ring::map::ClusterMap;
-use broky_ring::saved::{holds_all_its_copies, lineage_sum};
+use broky_ring::saved::{generation_to_save, holds_all_its_copies, lineage_sum};
 use broky_shard::{Outbox, Shard};
 
 use super::file::{Header, SavedFile, core_bytes, write_core, write_history};
@@ -34,6 +34,7 @@ pub(crate) fn save(directory: &Path, control: &Control, map: &ClusterMap, mut sh
     else {
         return Err(io::Error::other("a worker has failed"));
     };
+    let newest = control.map().borrow().clone();
     let header = Header {
         cluster: config.cluster,
         boot: control.boot(),
@@ -44,8 +45,8 @@ pub(crate) fn save(directory: &Path, control: &Control, map: &ClusterMap, mut sh
         retained_bytes: shards.iter().map(|shard| shard.delivery().retained().bytes()).sum(),
         lineages: lineage_sum(map, |id| shards.iter().find_map(|shard| shard.final_lineage(id))),
         vbuckets: Some(config.vbuckets.get().into()),
+        generation: generation_to_save(&newest),
     };
-    let newest = control.map().borrow().clone();
     let is_complete = holds_all_its_copies(map, config.me) && header.lineages == lineage_sum(&newest, |_| None);
     let mut superseded = Kept::all(directory, &[KEPT, CUT]);
     superseded.retain(|file| is_complete && file.is_covered_by(&newest));

@@ -58,6 +58,7 @@ impl Stopped {
             retained_bytes: 0,
             lineages: 0,
             vbuckets: Some(4),
+            generation: None,
         };
         let path = folder.join("whole");
         let shards = std::slice::from_ref(&old);

@@ -116,11 +116,25 @@ pub struct Party {
     pub generation: ::prost::bytes::Bytes,
     #[prost(string, tag = "2")]
     pub name: ::prost::alloc::string::String,
+    /// The address for clients is empty while the node serves none.
     #[prost(message, optional, tag = "3")]
     pub addresses: ::core::option::Option<Addresses>,
     /// Whether that side has a raft leader.
     #[prost(bool, tag = "4")]
     pub has_leader: bool,
+    #[prost(bytes = "bytes", tag = "5")]
+    pub cluster: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "6")]
+    pub used: ::core::option::Option<UsedNumbers>,
+}
+/// The numbers that clients may have seen on one side of a split.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UsedNumbers {
+    #[prost(uint64, tag = "1")]
+    pub map_version: u64,
+    /// The first lineage whose offsets no vbucket has reserved.
+    #[prost(uint64, tag = "2")]
+    pub lineage_end: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MeetResponse {
@@ -234,6 +248,9 @@ pub struct JoinRequest {
     /// The boot ids of the earlier processes whose saved copies it has.
     #[prost(bytes = "bytes", repeated, tag = "6")]
     pub predecessors: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The generation in which these copies were saved. Empty: the file does not name it.
+    #[prost(bytes = "bytes", tag = "7")]
+    pub saved_generation: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JoinResponse {
@@ -385,6 +402,20 @@ pub struct AbandonRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AbandonResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeepRequest {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub generation: ::prost::bytes::Bytes,
+    /// The highest numbers of the sides that end.
+    #[prost(message, optional, tag = "2")]
+    pub used: ::core::option::Option<UsedNumbers>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeepResponse {
+    /// False: the process is not in that generation.
+    #[prost(bool, tag = "1")]
+    pub is_kept: bool,
+}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum RaftKind {
@@ -967,6 +998,28 @@ pub mod control_client {
                 .insert(GrpcMethod::new("broky.peer.v1.Control", "Abandon"));
             self.inner.unary(req, path, codec).await
         }
+        /// An operator keeps a generation of a split. It continues above the numbers of the other sides. Since 0.6.0.
+        pub async fn keep(
+            &mut self,
+            request: impl tonic::IntoRequest<super::KeepRequest>,
+        ) -> std::result::Result<tonic::Response<super::KeepResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/broky.peer.v1.Control/Keep",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("broky.peer.v1.Control", "Keep"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -1045,6 +1098,11 @@ pub mod control_server {
             &self,
             request: tonic::Request<super::AbandonRequest>,
         ) -> std::result::Result<tonic::Response<super::AbandonResponse>, tonic::Status>;
+        /// An operator keeps a generation of a split. It continues above the numbers of the other sides. Since 0.6.0.
+        async fn keep(
+            &self,
+            request: tonic::Request<super::KeepRequest>,
+        ) -> std::result::Result<tonic::Response<super::KeepResponse>, tonic::Status>;
     }
     #[derive(Debug)]
     pub struct ControlServer<T> {
@@ -1623,6 +1681,49 @@ pub mod control_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AbandonSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/broky.peer.v1.Control/Keep" => {
+                    #[allow(non_camel_case_types)]
+                    struct KeepSvc<T: Control>(pub Arc<T>);
+                    impl<T: Control> tonic::server::UnaryService<super::KeepRequest>
+                    for KeepSvc<T> {
+                        type Response = super::KeepResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::KeepRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::keep(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = KeepSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

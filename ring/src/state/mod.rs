@@ -15,7 +15,7 @@
 //!
 //! One file per concern: `configure`, `register`, `liveness`, `membership`, `isr`, `lead`, `reassign`, `moves`.
 //! `election` elects leaders, `proposals` plans moves, `prepare` precedes a loss, `release` follows one, `refound` and
-//! `doubt` handle lost raft entries, and `invariants` checks the state.
+//! `doubt` handle lost raft entries, `surpass` ends a split, and `invariants` checks the state.
 
 mod configure;
 mod doubt;
@@ -32,6 +32,7 @@ mod reassign;
 mod refound;
 mod register;
 mod release;
+mod surpass;
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -53,6 +54,7 @@ pub use proposals::MoveLimits;
 pub use reassign::ReassignRefusal;
 pub use refound::Bequest;
 pub use register::{NAME_BYTES_MAX, NODES_MAX, RegisterRefusal, Registration};
+pub use surpass::UsedNumbers;
 
 use election::Tally;
 use release::Releases;
@@ -157,6 +159,7 @@ impl ClusterState {
             }
             Command::Configure { copies } => Outcome::Configure(self.configure(copies)),
             Command::Raise { level } => Outcome::Configure(Ok(self.raise(level))),
+            Command::Surpass { used } => Outcome::Configure(Ok(self.surpass(used))),
         }
     }
 

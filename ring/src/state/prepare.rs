@@ -17,7 +17,7 @@ impl Command {
     /// Whether the command can remove the last holder of a vbucket.
     #[must_use]
     pub fn may_begin_lineage(&self) -> bool {
-        matches!(self, Self::Register { .. } | Self::Resume { .. } | Self::Forget { .. })
+        matches!(self, Self::Register { .. } | Self::Resume { .. } | Self::Forget { .. } | Self::Surpass { .. })
     }
 }
 

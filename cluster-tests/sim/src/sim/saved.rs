@@ -105,7 +105,12 @@ impl World {
         let saved = self.nodes[at].saved.as_ref()?;
         let map = self.metadata.map();
         let age = Duration::from_nanos(self.wall_clock(WorkerId { node: at, shard: 0 }).abs_diff(saved.unix_ns));
-        Some(Trust::of(Provenance { cluster: map.cluster(), boots: &saved.boots, age }, map, previous))
+        // Splits, and so the generations of files, are in the simulation of the control plane.
+        Some(Trust::of(
+            Provenance { cluster: map.cluster(), generation: None, boots: &saved.boots, age },
+            map,
+            previous,
+        ))
     }
 
     /// Whether a stopped node of the cluster has the copies of this process.

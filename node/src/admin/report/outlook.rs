@@ -65,18 +65,33 @@ fn split(cluster: &ClusterStatus) -> Outlook {
         let serves = if side.has_leader { "can confirm writes" } else { "has no majority" };
         format!("generation {} ({}{own}) {serves}", side.generation, side.nodes.join(", "))
     };
-    let backup = |side: &Side| format!("`broky backup {}.backup --server {}`", side.generation, side.servers.join(","));
     let sides: Vec<String> = cluster.split.iter().map(describe).collect();
-    let backups: Vec<String> = cluster.split.iter().map(backup).collect();
-    let action = format!(
-        "stop the clients, and back up each side: {}. Then keep one side: `broky resolve --keep GENERATION`",
-        list(&backups, "and")
-    );
+    let action = steps_for_split(&cluster.split);
     let data = "each side keeps its copies, but lacks the writes and the locks of the other";
     Outlook {
         next_failure: "a restart of any node can lose data".to_owned(),
         ..outlook("split", format!("the cluster exists twice: {}", sides.join("; ")), data, action)
     }
+}
+
+fn steps_for_split(sides: &[Side]) -> String {
+    let backup = |side: &Side| match side.servers.is_empty() {
+        true => format!("a copy of the data directory of {}", list(&side.nodes, "and")),
+        false => format!("`broky backup {}.backup --server {}`", side.generation, side.servers.join(",")),
+    };
+    let backups: Vec<String> = sides.iter().map(backup).collect();
+    let steps = format!(
+        "stop the producers, and let subscribers catch up, because a backup has only values and jobs. Back up each side: {}. \
+         Give all nodes a --join to the side that you keep, for their next start. Then: `broky resolve --keep GENERATION`",
+        list(&backups, "and")
+    );
+    if sides.iter().any(|side| side.is_other_cluster) {
+        return format!(
+            "if the sides are different deployments, do not resolve: one has the name and the address of a dead node of the \
+             other, so start that node elsewhere, or forget it. Otherwise {steps}"
+        );
+    }
+    steps
 }
 
 fn without_leader(cluster: &ClusterStatus) -> Outlook {

@@ -16,7 +16,7 @@ fn start(cluster: &mut Cluster, boot: u8, saver: BootId, age: Duration) -> (Trus
         panic!("not registered")
     };
     let map = cluster.state.map();
-    let file = Provenance { cluster: map.cluster(), boots: &[saver], age };
+    let file = Provenance { cluster: map.cluster(), generation: None, boots: &[saver], age };
     let trust = Trust::of(file, map, cluster.state.boot_before(member.node, boot));
     (trust, trust.admit(map.vbucket(VB).unwrap(), member, Lineage(0), Epoch(0)))
 }
@@ -67,6 +67,7 @@ fn file_loads_only_once() {
 fn file_of_another_cluster_does_not_load() {
     let (cluster, member, saver) = running();
     let map = cluster.state.map();
-    let trust = Trust::of(Provenance { cluster: ClusterId([9; 16]), boots: &[saver], age: AGE_MAX }, map, Some(saver));
+    let file = Provenance { cluster: ClusterId([9; 16]), generation: None, boots: &[saver], age: AGE_MAX };
+    let trust = Trust::of(file, map, Some(saver));
     assert_eq!((trust, trust.admit(map.vbucket(VB).unwrap(), member, Lineage(0), Epoch(0))), (Trust::Foreign, None));
 }
