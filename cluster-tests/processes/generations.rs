@@ -1,5 +1,7 @@
 //! The manual's steps for growing a cluster, for a machine that is gone, and for a split.
 
+use std::path::Path;
+
 use broky_cluster_tests::launch::NodeSpec;
 use serde_json::Value;
 
@@ -26,6 +28,14 @@ fn keys(node: &ServedNode) -> Vec<String> {
     let mut keys: Vec<String> = String::from_utf8(stdout).unwrap().lines().map(str::to_owned).collect();
     keys.sort();
     keys
+}
+
+/// The keys in the partial backup that `broky backup FILE` has written.
+fn keys_in_partial(file: &Path) -> Vec<String> {
+    let target = ServedNode::spawn(&small_node("z"));
+    until_ready(&target.admin);
+    target.run(&["restore", file.with_extension("partial").to_str().unwrap()]).wait().with_code(0);
+    keys(&target)
 }
 
 fn offset_of(node: &ServedNode, key: &str) -> u64 {
@@ -126,12 +136,13 @@ fn both_sides_of_a_split_report_it_and_lose_nothing_when_the_advice_is_followed(
     operate(&cluster.nodes[0], &["resolve", "--keep", kept]).with_code(0);
     let ended = cluster.nodes.remove(0).process.wait().with_code(1);
     assert!(ended.stderr.contains("given up this side of a split"), "{}", ended.stderr);
+    assert!(!backups.join("a/saved.bin").exists());
 
     cluster.nodes.push(ServedNode::spawn(&specs[0]));
     until_nodes(specs[0].admin, &[("a", "alive"), ("b", "alive"), ("c", "alive")]);
     cluster.nodes.iter().for_each(|node| drop(until_state(node, "recovered")));
-    until("a has saved its side, and does not use that file", || {
-        cluster.nodes[2].stderr().contains("the saved copies are from another generation").then_some(())
+    until("a names the file with its former side", || {
+        cluster.nodes[2].stderr().contains("a kept file is from before a possible loss").then_some(())
     });
     assert_eq!(keys(&cluster.nodes[2]), ["before", "majority"]);
     cluster.nodes[2].run(&["restore", &minority]).wait().with_code(0);
@@ -161,10 +172,7 @@ fn backup_of_a_side_without_a_majority_has_the_values_of_that_side() {
     let file = folder("side").join("c");
     let ended = c.run(&["backup", file.to_str().unwrap()]).wait().with_code(1);
     assert!(ended.stderr.contains("this side of a split has no majority"), "{}", ended.stderr);
-    let target = ServedNode::spawn(&small_node("z"));
-    until_ready(&target.admin);
-    target.run(&["restore", file.with_extension("partial").to_str().unwrap()]).wait().with_code(0);
-    assert_eq!(keys(&target), ["earlier"]);
+    assert_eq!(keys_in_partial(&file), ["earlier"]);
 }
 
 #[test]
@@ -188,10 +196,31 @@ fn backup_of_a_majority_that_lacks_vbuckets_has_no_value_of_the_other_side() {
 
     let file = folder("majority").join("b");
     b.run(&["backup", file.to_str().unwrap()]).wait().with_code(1);
-    let target = ServedNode::spawn(&small_node("z"));
-    until_ready(&target.admin);
-    target.run(&["restore", file.with_extension("partial").to_str().unwrap()]).wait().with_code(0);
     let expected: Vec<_> = (0..8).map(|number| format!("earlier.{number}")).filter(|key| !at_a.contains(key)).collect();
     assert!(!expected.is_empty());
-    assert_eq!(keys(&target), expected);
+    assert_eq!(keys_in_partial(&file), expected);
+}
+
+#[test]
+fn backup_of_a_recovering_later_side_has_no_value_of_the_earlier_one() {
+    let cluster = Cluster::start(&["a", "b", "c"]);
+    cluster.until_replicated();
+    let [a, b, c] = &cluster.nodes[..] else { unreachable!() };
+    set(a, "shared");
+    cluster.until_replicated();
+    a.process.stop();
+    until_nodes(&b.admin, &[("a", "fenced"), ("b", "alive"), ("c", "alive")]);
+    set(b, "majority");
+    b.process.stop();
+    c.process.stop();
+    a.process.signal(Signal::CONT);
+    until_gone(&a.admin, &["b", "c"]);
+    until_state(a, "recovering");
+    b.process.signal(Signal::CONT);
+    c.process.signal(Signal::CONT);
+    until_state(a, "split");
+
+    let file = folder("later").join("a");
+    a.run(&["backup", file.to_str().unwrap()]).wait().with_code(1);
+    assert_eq!(keys_in_partial(&file), ["shared"]);
 }

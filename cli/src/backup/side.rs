@@ -39,7 +39,7 @@ async fn find(cluster: &Cluster<'_>, own: &Topology, is_enough: impl Fn(&[String
     let (mut side, mut is_split) = (Vec::new(), false);
     while let Some((address, map)) = answers.next().await {
         match map {
-            Some(map) if is_beyond(&map, own) => is_split = true,
+            Some(map) if is_beyond(&map, own) || is_beyond(own, &map) => is_split = true,
             Some(_) => side.push(address.clone()),
             None => {}
         }

@@ -156,7 +156,6 @@ impl World {
             self.say(&format!("{} ends: {end}", process.label.clone()));
             if let Some(used) = used {
                 self.ledger.abandoned_numbers = self.ledger.abandoned_numbers.union(used);
-                self.stop_and_save(at);
             }
             self.seats[at].config.level = self.seats.iter().map(|seat| seat.config.level).max().unwrap();
             self.kill(at);

@@ -5,10 +5,10 @@
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use broky_control::Control;
+use broky_control::{Control, End};
 use broky_ring::map::ClusterMap;
 use broky_ring::saved::{generation_to_save, holds_all_its_copies, lineage_sum};
 use broky_shard::{Outbox, Shard};
@@ -53,11 +53,9 @@ pub(crate) fn save(directory: &Path, control: &Control, map: &ClusterMap, mut sh
 
     let writer = write_draft(directory, &header, &shards, &superseded)?;
     let core_end = writer.position();
-    if directory.join(FILE).exists() {
-        keep(directory, FILE, KEPT)?;
-    }
-    fs::rename(directory.join(DRAFT), directory.join(FILE))?;
-    sync_names(directory)?;
+    // In a recovery, the copies of an abandoned side of a split could win over those of the kept side. So no start loads them.
+    let is_abandoned = *control.ended().borrow() == Some(End::Abandoned);
+    let path = if is_abandoned { keep(directory, DRAFT, KEPT)? } else { name_for_next_start(directory)? };
     tracing::info!(
         bytes = core_end,
         seconds = started.elapsed().as_secs_f32(),
@@ -67,11 +65,21 @@ pub(crate) fn save(directory: &Path, control: &Control, map: &ClusterMap, mut sh
     match write_history(writer, &shards) {
         Ok(bytes) => tracing::info!(bytes, seconds = started.elapsed().as_secs_f32(), "the node has saved its copies"),
         Err(error) => {
-            let bytes = leave_room(&directory.join(FILE), core_end, &error).unwrap_or(core_end);
+            let bytes = leave_room(&path, core_end, &error).unwrap_or(core_end);
             tracing::warn!(%error, bytes, "the node has saved its copies without their oldest messages");
         }
     }
     Ok(())
+}
+
+/// Renames the draft. Returns its new path.
+fn name_for_next_start(directory: &Path) -> io::Result<PathBuf> {
+    let path = directory.join(FILE);
+    if path.exists() {
+        keep(directory, FILE, KEPT)?;
+    }
+    fs::rename(directory.join(DRAFT), &path)?;
+    sync_names(directory).map(|()| path)
 }
 
 /// Writes the core. When the disk is full, the superseded files give way: first their histories, and then their cores.
