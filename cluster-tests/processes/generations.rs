@@ -202,7 +202,7 @@ fn backup_of_a_majority_that_lacks_vbuckets_has_no_value_of_the_other_side() {
 }
 
 #[test]
-fn backup_of_a_recovering_later_side_has_no_value_of_the_earlier_one() {
+fn backup_of_a_later_side_has_no_value_of_the_earlier_one() {
     let cluster = Cluster::start(&["a", "b", "c"]);
     cluster.until_replicated();
     let [a, b, c] = &cluster.nodes[..] else { unreachable!() };
@@ -215,7 +215,8 @@ fn backup_of_a_recovering_later_side_has_no_value_of_the_earlier_one() {
     c.process.stop();
     a.process.signal(Signal::CONT);
     until_gone(&a.admin, &["b", "c"]);
-    until_state(a, "recovering");
+    // The state is `waiting` or `recovering`, by whether a has learned that it was fenced.
+    until_nodes(&a.admin, &[("a", "alive"), ("b", "fenced"), ("c", "fenced")]);
     b.process.signal(Signal::CONT);
     c.process.signal(Signal::CONT);
     until_state(a, "split");
