@@ -210,7 +210,6 @@ fn backup_of_a_later_side_has_no_value_of_the_earlier_one() {
     cluster.until_replicated();
     a.process.stop();
     until_nodes(&b.admin, &[("a", "fenced"), ("b", "alive"), ("c", "alive")]);
-    set(b, "majority");
     b.process.stop();
     c.process.stop();
     a.process.signal(Signal::CONT);
@@ -220,6 +219,9 @@ fn backup_of_a_later_side_has_no_value_of_the_earlier_one() {
     b.process.signal(Signal::CONT);
     c.process.signal(Signal::CONT);
     until_state(a, "split");
+    // Not earlier, because a paused follower finds its leader's last frames in its sockets.
+    until_nodes(&b.admin, &[("a", "fenced"), ("b", "alive"), ("c", "alive")]);
+    set(b, "majority");
 
     let file = folder("later").join("a");
     a.run(&["backup", file.to_str().unwrap()]).wait().with_code(1);
