@@ -43,7 +43,8 @@ pub struct LogSummary {
     pub high_watermark: Offset,
     /// The holes, ascending.
     pub holes: Vec<Range<Offset>>,
-    /// The latest epoch in which the replica had its leader's whole log. That epoch need not have messages.
+    /// The latest epoch in which the replica had its leader's whole log, or has reached the whole ISR as the leader. That epoch
+    /// need not have messages.
     pub synced: Epoch,
     /// Whether the replica lacks retained values that are older than its log.
     pub lacks_values: bool,

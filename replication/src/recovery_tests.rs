@@ -71,6 +71,21 @@ fn synced_copy_without_messages_beats_an_older_log() {
 }
 
 #[test]
+fn short_copy_of_a_later_leader_wins_only_if_that_leader_has_reached_its_isr() {
+    let longer = [copy(&[(9, 13)], 9).summary()];
+    for (has_reached, winner) in [(false, Some(member(1))), (true, None)] {
+        let mut short = copy(&[(9, 9)], 9);
+        short.note_synced(Epoch(9));
+        short.lead(Epoch(11), member(0), Isr { members: vec![member(0), member(2)], version: IsrVersion(1), min: 1 });
+        short.advance_high_watermark();
+        if has_reached {
+            short.handle_ack(member(2), Offset(9));
+        }
+        assert_eq!(better(&recovering(short, &[]).summary(), &longer), winner);
+    }
+}
+
+#[test]
 fn recovering_leader_rejects_messages_and_keeps_their_order() {
     let mut replica = recovering(copy(&[(1, 3)], 3), &[]);
     assert_eq!(replica.append(Some(message(4))), Append::NotEnoughReplicas);

@@ -92,7 +92,6 @@ impl Replica {
     /// When `epoch` is not above every epoch of the log.
     pub fn lead(&mut self, epoch: Epoch, me: Member, isr: Isr) {
         self.epochs.begin(epoch, self.log.end());
-        self.synced = epoch;
         // A deliberate bug that tests the simulator: the new leader forgets the producers, so retries of stored
         // messages look new.
         if Bug::ForgetProducers.is_planted() {
@@ -104,6 +103,7 @@ impl Replica {
     /// Becomes the leader of `epoch`, in a lineage that this log does not reach. The replica rejects all messages until
     /// [`Replica::open`].
     pub fn recover(&mut self, epoch: Epoch, me: Member, isr: Isr) {
+        self.forget_unused_epoch();
         let mut leader = Leader::new(epoch, me, self.log.end(), isr);
         leader.begin_survey();
         self.role = Role::Leader(leader);
@@ -164,12 +164,23 @@ impl Replica {
 
     /// Becomes a follower of the leader of `epoch`. It accepts no message before [`Replica::attach`].
     pub fn follow(&mut self, epoch: Epoch, leader: Member) {
+        self.forget_unused_epoch();
         self.role = Role::Follower(Following { epoch, leader, is_attached: false });
     }
 
     /// Gives up the replica's role. Call this when the leader is unknown, or when this copy is no longer needed.
     pub fn rest(&mut self) {
+        self.forget_unused_epoch();
         self.role = Role::Idle;
+    }
+
+    /// Removes an epoch in which this replica has led, but has neither stored a message nor reached its ISR. The successor may
+    /// commit a longer tail of the epoch before. In a recovery, this copy must not win over one with that tail.
+    fn forget_unused_epoch(&mut self) {
+        // Without an earlier `synced`, only the epoch may show that this copy is usable.
+        if self.synced > Epoch::default() && self.epochs.latest() > Some(self.synced) {
+            self.epochs.truncate(self.log.end());
+        }
     }
 
     /// A summary of this log, for the leader to compare with its own.
@@ -429,7 +440,9 @@ impl Replica {
     #[inline(always)]
     pub fn advance_high_watermark(&mut self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
-        leader.committable(self.log.end()).is_some_and(|to| self.log.commit(to))
+        let Some(to) = leader.committable(self.log.end()) else { return false };
+        self.synced = leader.epoch();
+        self.log.commit(to)
     }
 
     /// Takes a follower's acknowledgement. Returns whether the high watermark moved.

@@ -42,6 +42,7 @@ impl World {
         let (vbucket, map) = (*vbucket, self.metadata.map());
         // A re-founding can undo the entry that made a node a replica.
         let replicas = if self.metadata.is_in_doubt() { &map.vbucket(vbucket).unwrap().replicas } else { replicas };
+        let disputed_below = self.newest_failed_epoch(vbucket);
         for (at, node) in self.nodes.iter().enumerate() {
             let Some((id, _)) = map.nodes().find(|(id, known)| known.name == node.name && replicas.contains(id)) else {
                 continue;
@@ -53,7 +54,7 @@ impl World {
             let holds = |offset: &u64| {
                 let epoch = replica.and_then(|replica| replica.epoch_at(Offset(*offset)));
                 let is_same = epoch.map(|epoch| epoch.0) == self.checks.offsets.epoch_at(vbucket, *offset);
-                *offset < log.high_watermark().0 || is_same
+                *offset < log.high_watermark().0 || is_same && epoch >= disputed_below
             };
             let is_message = |offset: &u64| log.holes().iter().all(|hole| !hole.contains(&Offset(*offset)));
             let acked = self.checks.acked_kept.offsets(vbucket, log.start().0..log.end().0);
@@ -62,6 +63,19 @@ impl World {
         }
         let was_recovering = !self.checks.best_kept.recovering.insert(vbucket);
         self.describe_loss(vbucket, was_recovering);
+    }
+
+    /// The newest epoch of a surviving tail that a later leader has replaced. No survivor can know that this tail has lost
+    /// against an uncommitted one of an older epoch. So the rule does not demand the older tail.
+    fn newest_failed_epoch(&self, vbucket: VBucketId) -> Option<Epoch> {
+        let processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
+        let failed = processes.filter_map(|process| {
+            let replica = process.shard_of(vbucket).replica(vbucket)?;
+            let last = replica.log().end().0.checked_sub(1)?;
+            let committed = self.checks.offsets.epoch_at(vbucket, last)?;
+            replica.epoch_at(Offset(last)).filter(|epoch| epoch.0 > committed)
+        });
+        failed.max()
     }
 
     /// Forgets the copies that an operator has given up with their node.
