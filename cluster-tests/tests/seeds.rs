@@ -72,6 +72,16 @@ fn long_catch_up_on_a_narrow_link_counts_as_progress() {
 }
 
 #[test]
+fn leader_that_has_reached_no_follower_does_not_have_the_best_copy() {
+    assert_eq!(sim::run(&Options::small(85_002_391), How::default()).failure, None);
+}
+
+#[test]
+fn cursor_keeps_its_lineage_at_a_node_whose_relay_lags() {
+    assert_eq!(sim::run_once(&Options::of(83_010_679), How::default()).failure, None);
+}
+
+#[test]
 fn cursor_behind_expired_history_keeps_its_lineage() {
     assert_eq!(sim::run(&Options { groups: 2, ..Options::plain(53_000_948) }, How::default()).failure, None);
 }

@@ -84,6 +84,11 @@ impl Begin {
             let view = feed.view(vbucket);
             let is_elsewhere = view.is_relayed() || feed.is_evicted_early(vbucket, (lineage, offset));
             *from.at_mut(vbucket) = if is_elsewhere && offset < view.seen().end() {
+                // The client has read this history at a node that already knows a recovery. Its cursor must not go back.
+                if lineage > view.seen().lineage() {
+                    let reason = format!("vbucket {vbucket} has not reached lineage {lineage} at this node yet");
+                    return Err(Refusal::new(v1::ErrorCode::NotReady, reason));
+                }
                 // The range includes the part that this node's log has, because that part is the next to be evicted.
                 elsewhere
                     .push((vbucket, Range { lineage, from: Some(offset), to: view.seen().end(), is_latest: false }));
