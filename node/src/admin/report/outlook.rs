@@ -183,12 +183,8 @@ fn kept(Recovered { vbuckets, empty_vbuckets, messages, values }: Recovered) -> 
 }
 
 fn next_failure(map: &ClusterMap, cluster: &ClusterStatus) -> String {
-    let only_holder = |vbucket| {
-        let mut living = holders(vbucket).into_iter().filter(|node| map.alive(*node).is_some());
-        living.next().filter(|_| living.next().is_none())
-    };
-    let only: Names =
-        map.vbuckets().filter_map(|(_, it)| only_holder(it)).map(|node| map.name_of(node).to_owned()).collect();
+    let last = map.vbuckets().flat_map(|(_, vbucket)| last_copies(vbucket, |node| map.alive(*node).is_some()));
+    let only: Names = last.map(|node| map.name_of(node).to_owned()).collect();
     let risks = cluster.risks.iter().flatten().filter(|risk| risk.kind == "node");
     let needed: Names = risks.map(|risk| risk.name.clone()).collect();
     if !only.is_empty() {
@@ -197,6 +193,16 @@ fn next_failure(map: &ClusterMap, cluster: &ClusterStatus) -> String {
         format!("a crash of {} would stop pushes, but lose nothing", list(&needed, "or"))
     } else {
         "a crash of any one node would lose nothing, and stop no further pushes".to_owned()
+    }
+}
+
+/// The living nodes whose crash can lose messages of the vbucket. Without a living holder, any replica may have the best copy.
+fn last_copies(vbucket: &VBucket, is_alive: impl Fn(&NodeId) -> bool) -> Vec<NodeId> {
+    let living: Vec<NodeId> = holders(vbucket).into_iter().filter(&is_alive).collect();
+    match living.len() {
+        0 => vbucket.replicas.iter().copied().filter(is_alive).collect(),
+        1 => living,
+        _ => Vec::new(),
     }
 }
 
@@ -211,5 +217,21 @@ pub(crate) fn list<'a>(names: impl IntoIterator<Item = &'a String>, conjunction:
     match names.as_slice() {
         [] | [_] => names.concat(),
         [first @ .., last] => format!("{} {conjunction} {last}", first.join(", ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use broky_proto::id::{Incarnation, Member};
+
+    use super::*;
+
+    #[test]
+    fn incomplete_copy_is_the_last_one_when_no_holder_lives() {
+        let holders = [2, 3].map(|node| Member { node: NodeId(node), incarnation: Incarnation(1) });
+        let vbucket =
+            VBucket { replicas: [1, 2, 3].map(NodeId).into(), eligible: holders.into(), ..VBucket::default() };
+        let last = [1, 2, 3].map(|living| last_copies(&vbucket, |node| node.0 <= living));
+        assert_eq!(last, [vec![NodeId(1)], vec![NodeId(2)], Vec::new()]);
     }
 }
