@@ -17,12 +17,14 @@ const LOAD: Property = ("load", &["pushes", "groups", "shop", "desk", "mqtt"]);
 const DURING: Property = ("during", &["service", "recovery"]);
 
 /// A long run must reach a situation with all words of each line.
-const REQUIRED: [&str; 22] = [
+///
+/// `log=earlier-group` is not among them. A founding is one step here, and takes each known node along. `control-sim` has the
+/// founder that was left behind.
+const REQUIRED: [&str; 21] = [
     "re-founding nodes=3 survivors=1 log=newest",
     "re-founding nodes=3 survivors=1 log=behind",
     "re-founding nodes=5+ survivors=1",
     "re-founding nodes=5+ survivors=2",
-    "re-founding log=earlier-group",
     "re-founding founder=learner",
     "re-founding map=gossiped",
     "re-founding during=recovery",
