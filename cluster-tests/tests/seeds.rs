@@ -82,6 +82,11 @@ fn cursor_keeps_its_lineage_at_a_node_whose_relay_lags() {
 }
 
 #[test]
+fn group_reports_an_expired_message_as_lost_when_it_has_not_read_it() {
+    assert_eq!(sim::run_once(&Options::of(86_001_639), How::default()).failure, None);
+}
+
+#[test]
 fn cursor_behind_expired_history_keeps_its_lineage() {
     assert_eq!(sim::run(&Options { groups: 2, ..Options::plain(53_000_948) }, How::default()).failure, None);
 }

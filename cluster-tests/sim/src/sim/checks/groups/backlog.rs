@@ -8,13 +8,15 @@ use broky_proto::limits::BACKLOG_OVERHEAD_BYTES;
 use super::{Broken, Groups, View};
 
 impl View {
-    /// The unsettled messages that no member holds, and that the group has removed.
+    /// The unsettled messages that no member holds, and that the group has removed after reading them. Without its body,
+    /// the group cannot know that a message has expired, so it reports a loss.
     pub(in crate::sim) fn missing(&self, group: &Group) -> Vec<(VBucketId, Offset)> {
         if self.positions.values().map(|position| position.open.len()).sum::<usize>() == group.stats().messages_held {
             return Vec::new();
         }
         let waiting = self.positions.iter().flat_map(|(vbucket, position)| {
-            position.open.iter().filter(|(_, it)| it.holder.is_none()).map(|(offset, _)| (*vbucket, Offset(*offset)))
+            let read = position.open.iter().filter(|(_, it)| it.holder.is_none() && it.is_read());
+            read.map(|(offset, _)| (*vbucket, Offset(*offset)))
         });
         waiting.filter(|(vbucket, offset)| !group.is_unsettled(*vbucket, *offset)).collect()
     }
