@@ -38,6 +38,7 @@ use crate::retained::Retained;
 use crate::stats::DeliveryStats;
 use crate::subscription::{Position, SubscriptionId};
 use crate::view::{Kind, View};
+use crate::work::Work;
 
 /// With fewer interests, a shared search of old blocks saves nothing.
 const SHARING_INTERESTS_MIN: usize = 4;
@@ -243,7 +244,12 @@ impl Delivery {
 
     /// Returns the next frame for a subscription, or the reason why there is none.
     pub fn poll(&mut self, id: SubscriptionId) -> Poll<Framed> {
-        if self.skip_unwanted(id) {
+        self.poll_within(id, &mut Work::default())
+    }
+
+    /// Like [`Delivery::poll`], as a part of a step that has done `work`. Adds the work of the poll.
+    pub fn poll_within(&mut self, id: SubscriptionId, work: &mut Work) -> Poll<Framed> {
+        if work.is_enough() && self.has_more_to_search(id) || self.skip_unwanted(id, work) {
             return Poll::Yield;
         }
         let Self { info, feed, interests, readers, fills, retained, stats, .. } = self;
@@ -251,19 +257,30 @@ impl Delivery {
             return Poll::Ended(Refusal::new(ErrorCode::Unspecified, "the subscription is closed"));
         };
         let interest = interests.at_mut(subscription.interest);
-        Reader { id, subscription, interest, feed, retained, info, fills, stats }.poll()
+        Reader { id, subscription, interest, feed, retained, info, fills, stats, work }.poll()
+    }
+
+    /// Whether a poll may have to read blocks or values. A reader that keeps up must not wait for a later step.
+    fn has_more_to_search(&self, id: SubscriptionId) -> bool {
+        self.readers.get(id).is_some_and(|reader| {
+            let is_behind = matches!(reader.position, Position::Behind { next, .. } if next < self.feed.tail());
+            reader.may_send() && (is_behind || reader.filling.is_some())
+        })
     }
 
     /// Moves a consumer group, or another node, that resumes past old blocks that it does not want. Returns whether the search must go on in
     /// the next poll.
-    fn skip_unwanted(&mut self, id: SubscriptionId) -> bool {
+    fn skip_unwanted(&mut self, id: SubscriptionId, work: &mut Work) -> bool {
         let Some(reader) = self.readers.get_mut(id).filter(|it| it.is_source || !it.is_local) else { return false };
         let is_reading = reader.confirmation.is_none() && reader.ended.is_none() && reader.filling.is_none();
         let Position::Behind { next, skip: 0 } = reader.position else { return false };
         if !is_reading || reader.resuming.is_none() || self.interests.len() < SHARING_INTERESTS_MIN {
             return false;
         }
-        let (next, is_incomplete) = self.digests.skip(&self.feed.blocks, &self.interests, reader.interest, next);
+        if reader.search.as_ref().is_some_and(|search| search.seq == next) {
+            return false;
+        }
+        let (next, is_incomplete) = self.digests.skip(&self.feed.blocks, &self.interests, reader.interest, next, work);
         reader.set_behind(next, 0);
         is_incomplete
     }

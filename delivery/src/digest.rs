@@ -14,7 +14,7 @@ use broky_proto::wire::Fields;
 use crate::blocks::{BlockSeq, Blocks};
 use crate::interest::{InterestId, Interests};
 use crate::matching::pieces_of;
-use crate::poll::SCAN_BYTES_MAX;
+use crate::work::Work;
 
 /// The digests list at most this many interests together, in 1 MiB. Beyond that, all are dropped.
 const ENTRIES_MAX: usize = 1 << 18;
@@ -39,7 +39,7 @@ pub(crate) struct Digests {
 }
 
 impl Digests {
-    /// The first block from `next` on that may hold something for an interest, as far as about one [`SCAN_BYTES_MAX`] of
+    /// The first block from `next` on that may hold something for an interest, as far as one step of
     /// searching tells. Also returns whether the search is incomplete.
     pub(crate) fn skip(
         &mut self,
@@ -47,35 +47,41 @@ impl Digests {
         interests: &Interests,
         id: InterestId,
         mut next: BlockSeq,
+        work: &mut Work,
     ) -> (BlockSeq, bool) {
         let interest = interests.at(id);
         let is_matched = |seq| interest.is_since(seq) && blocks.remembers_matches(seq);
-        let mut has_searched = false;
         while blocks.slot(next).is_some_and(|slot| slot.gaps.is_none()) && !is_matched(next) {
+            work.count_entries(1);
             let found = self.all.range(..=next).next_back().map(|(_, digest)| digest);
             let is_valid =
                 |it: &&Digest| next < it.end && (interest.serial <= it.serial || Bug::StaleDigest.is_planted());
             match found.filter(is_valid) {
                 Some(digest) if digest.wanting.binary_search(&id).is_ok() => break,
                 Some(digest) => next = digest.end,
-                None if has_searched => return (next, true),
+                None if work.is_enough() => return (next, true),
                 None => {
-                    self.search(blocks, interests, next);
-                    has_searched = true;
+                    work.add(self.search(blocks, interests, next));
+                    // Use the digest at once: another search may drop it before this reader's next poll.
+                    continue;
                 }
+            }
+            if work.is_enough() {
+                return (next, true);
             }
         }
         (next, false)
     }
 
-    /// Adds the digest of a run that begins at the block `first`.
-    fn search(&mut self, blocks: &Blocks, interests: &Interests, first: BlockSeq) {
+    /// Adds the digest of a run that begins at the block `first`, and takes about one step. Returns its work.
+    fn search(&mut self, blocks: &Blocks, interests: &Interests, first: BlockSeq) -> Work {
         let following = self.all.range(first.next()..).next().map(|(seq, _)| *seq);
         let mut wanting = BTreeSet::from_iter(interests.match_all.iter().copied());
         let mut found = Vec::new();
-        let (mut end, mut bytes) = (first, 0);
+        let mut end = first;
+        let mut work = Work::default();
         while let Some(slot) = blocks.slot(end).filter(|slot| slot.gaps.is_none())
-            && bytes < SCAN_BYTES_MAX
+            && !work.is_enough()
             && Some(end) != following
         {
             for (_, message) in pieces_of(&slot.block) {
@@ -84,7 +90,8 @@ impl Digests {
                 interests.find(fields.key.of(message), false, &mut found);
                 wanting.extend(found.drain(..).filter(|id| interests.at(*id).wants_partition_of(message, &fields)));
             }
-            bytes += slot.block.framed.len();
+            work.count_entries(1);
+            work.count_messages(slot.block.messages);
             end = end.next();
         }
         self.entries += DIGEST_ENTRIES + wanting.len();
@@ -92,5 +99,6 @@ impl Digests {
             *self = Self::default();
         }
         self.all.insert(first, Digest { end, serial: interests.serial, wanting: wanting.into_iter().collect() });
+        work
     }
 }

@@ -18,9 +18,10 @@ use broky_proto::wire::{Fields, stored_messages};
 use crate::blocks::BlockSeq;
 use crate::feed::{Feed, vbucket_of};
 use crate::interest::Interests;
-use crate::poll::wanted_pieces;
 use crate::readers::Readers;
+use crate::search::BlockSearch;
 use crate::subscription::{Position, Subscription, SubscriptionId};
+use crate::work::Work;
 
 /// Prepares the eviction of the feed's oldest block. Marks each reader that would read this block next as overtaken. Then
 /// stores the position of the slowest remaining reader in `behind_floor`, so that evictions before that block can skip
@@ -55,6 +56,7 @@ pub(crate) fn overtake(feed: &mut Feed, readers: &mut Readers, interests: &Inter
             skip_part(Arc::make_mut(&mut from), skip, subscription, feed, interests);
         }
         subscription.position = Position::Overtaken { from };
+        subscription.search = None;
     }
     feed.blocks.behind_floor = floor;
 }
@@ -72,8 +74,11 @@ fn skip_part(
     let Some(slot) = feed.blocks.slot(oldest) else { unreachable!("the feed evicts {oldest:?}, but is empty") };
     let resuming = subscription.resuming.as_deref();
     let wants = resuming.map(|resuming| resuming.wants_at(oldest));
-    let pieces = wanted_pieces(interests.at(subscription.interest), &slot.block, wants);
-    for piece in pieces.iter().take(skip as usize) {
+    let interest = interests.at(subscription.interest);
+    let mut search = BlockSearch::new(oldest);
+    // The eviction cannot wait for a later step.
+    while !search.advance(&slot.block, interest, wants, skip as usize, &mut Work::default()) {}
+    for piece in search.found().iter().take(skip as usize) {
         for (_, message) in stored_messages(piece.of(&slot.block)).flatten() {
             let Ok(fields) = Fields::scan(message) else { continue };
             // Skip a vbucket number that does not exist. The message may come from another node, so the number is not

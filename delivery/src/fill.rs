@@ -228,6 +228,7 @@ impl Reader<'_> {
                     };
                 };
                 let values = latest.read(self.retained, self.interest, allowance);
+                self.work.count_entries(values.cost);
                 if values.is_last {
                     filling.latest = None;
                 }
@@ -243,7 +244,11 @@ impl Reader<'_> {
             }
             match filling.queue.pop_front() {
                 None => return Filled::Waits,
-                Some(Queued::End(vbuckets, true)) => filling.lacking.retain(|vbucket, _| !vbuckets.contains(vbucket)),
+                Some(Queued::End(vbuckets, true)) => {
+                    for vbucket in vbuckets {
+                        filling.lacking.remove(&vbucket);
+                    }
+                }
                 Some(Queued::End(vbuckets, false)) => {
                     let rest = |vbucket: &VBucketId| Some((*vbucket, *filling.lacking.get(vbucket)?));
                     self.fills.push((self.id, vbuckets.iter().filter_map(rest).collect()));
@@ -258,6 +263,7 @@ impl Reader<'_> {
                         true => self.subscription.spend_values(messages),
                         false => self.subscription.spend(messages),
                     }
+                    self.work.count_messages(messages);
                     self.count_gaps(&taken.gaps);
                     return Filled::Frame(Framed::copied(framed, Content::Other, messages));
                 }

@@ -26,6 +26,7 @@ use self::lookup::{Lookup, Next};
 use crate::interest::Interest;
 use crate::matching::scan_stored;
 use crate::retained::{Location, Retained};
+use crate::work::Work;
 
 /// The reader gets retained values in frames of about this size: 64 KiB.
 const FRAME_BYTES: usize = 64 << 10;
@@ -33,8 +34,8 @@ const FRAME_BYTES: usize = 64 << 10;
 const VALUE_COST: usize = 8;
 /// The cost of finding a range of keys in an index.
 const SEEK_COST: usize = 4 * VALUE_COST;
-/// A poll examines at most 4,096 values, and a reader keeps at most 64 KiB of locations.
-const LIMITS: Limits = Limits { work: 4_096 * VALUE_COST, batch_len: 4_096 };
+/// A poll examines at most 128 values, and a reader keeps at most 64 KiB of locations.
+const LIMITS: Limits = Limits { work: Work::STEP_ENTRIES, batch_len: 4_096 };
 /// The protobuf tag of the field `Delivery.retained`. Only this tag distinguishes an encoded retained value from an
 /// entry of `Delivery.messages`.
 pub(crate) const TAG_RETAINED: u8 = 6 << 3 | 2;
@@ -84,6 +85,8 @@ pub(crate) struct Values {
     pub(crate) messages: u32,
     /// Whether these are the last retained values that this search finds for the reader.
     pub(crate) is_last: bool,
+    /// The cost of finding these values, in entries of an index.
+    pub(crate) cost: usize,
 }
 
 impl Latest {
@@ -106,15 +109,16 @@ impl Latest {
             self.method =
                 Lookup::new(retained, interest, &self.below).map(Box::new).map_or(Method::Scan, Method::Lookup);
         }
-        let values = Values { framed: vec![0; PREFIX_LEN], messages: 0, is_last: false };
+        let values = Values { framed: vec![0; PREFIX_LEN], messages: 0, is_last: false, cost: 0 };
         let mut reading = Reading { retained, interest, allowance, limits, values, scratch: Vec::new() };
         while let Some(below) = self.below.get(self.next.vbucket).copied() {
             if self.look_up(&mut reading).is_break() || self.scan(below, &mut reading).is_break() {
-                return reading.values;
+                break;
             }
             self.next = Location { vbucket: VBucketId(self.next.vbucket.0 + 1), offset: Offset::ZERO };
         }
-        Values { is_last: true, ..reading.values }
+        let is_last = self.below.get(self.next.vbucket).is_none();
+        Values { is_last, cost: limits.work - reading.limits.work, ..reading.values }
     }
 
     /// Reads the values that the lookup finds in the current vbucket. Breaks when the poll must end.

@@ -14,19 +14,20 @@ use broky_proto::id::{Offset, VBucketId};
 use broky_proto::planted::Bug;
 use broky_proto::v1::{self, ErrorCode, OnSlow};
 use broky_proto::vbucket_map::VBucketMap;
-use broky_proto::wire::{Fields, stored_messages};
 use bytes::Bytes;
 
-use crate::blocks::{ArenaId, Block, BlockSeq, Slot};
+use crate::blocks::{ArenaId, BlockSeq, Slot};
 use crate::feed::{Feed, vbucket_of};
 use crate::fill::{Filled, Range};
 use crate::interest::Interest;
-use crate::matching::{Piece, frame_pieces, scan_stored};
+use crate::matching::{frame_pieces, scan_stored};
 use crate::node_info::NodeInfo;
 use crate::retained::Retained;
+use crate::search::BlockSearch;
 use crate::stats::DeliveryStats;
-use crate::subscription::{Heartbeats, Position, Resuming, Subscription, SubscriptionId, WantsAt};
+use crate::subscription::{Heartbeats, Position, Resuming, Subscription, SubscriptionId};
 use crate::view::Kind;
+use crate::work::Work;
 
 /// A framed delivery, with the facts that its carrier needs.
 #[derive(Clone, Debug)]
@@ -42,7 +43,7 @@ pub struct Framed {
     /// The block whose memory `bytes` shares, and its arena. `None` when the frame has its own memory.
     pub block: Option<(BlockSeq, ArenaId)>,
     /// Whether a message may have a time to live.
-    pub(crate) may_expire: bool,
+    pub may_expire: bool,
 }
 
 /// The part that a frame plays in its subscription.
@@ -93,8 +94,6 @@ pub enum Poll<F = Bytes> {
     Ended(Refusal),
 }
 
-/// One poll of a reader searches about this many bytes of old blocks: 1 MiB. Then the poll yields to other readers.
-pub(crate) const SCAN_BYTES_MAX: usize = 1 << 20;
 /// For a reader that is behind, deliveries below this size are copied into one frame. Sent separately, each would need
 /// about this many bytes of overhead in the transport. So the copy uses no more memory than it saves.
 pub const SMALL_BYTES: usize = 256;
@@ -112,6 +111,7 @@ pub(crate) struct Reader<'a> {
     /// Requests for history (messages from before a subscription opened). The caller has to send them to other nodes.
     pub(crate) fills: &'a mut Vec<(SubscriptionId, Vec<(VBucketId, Range)>)>,
     pub(crate) stats: &'a mut DeliveryStats,
+    pub(crate) work: &'a mut Work,
 }
 
 impl Reader<'_> {
@@ -120,6 +120,9 @@ impl Reader<'_> {
         self.subscription.transport.is_waiting = matches!(poll, Poll::Pending) && self.subscription.filling.is_none();
         if let Poll::Frame(frame) = &poll {
             self.stats.count_sent(&frame.bytes, frame.messages);
+            if frame.block.is_none() {
+                self.work.count_copy(frame.bytes.len());
+            }
         }
         poll
     }
@@ -200,13 +203,14 @@ impl Reader<'_> {
     }
 
     /// Searches the feed from block `next` on. Stops at a delivery for the reader, at the end of the feed, or after
-    /// [`SCAN_BYTES_MAX`] bytes. `skip` counts the wanted messages of block `next` that the reader has already
+    /// the work of one step. `skip` counts the wanted messages of block `next` that the reader has already
     /// received.
     fn read_on(&mut self, mut next: BlockSeq, mut skip: u32) -> Poll<Framed> {
+        let first = next;
         let tail = self.feed.tail();
-        let mut looked_through = 0;
         loop {
-            if next < tail && looked_through > SCAN_BYTES_MAX {
+            // Each poll enters one block. Otherwise digests could use up all steps of a reader.
+            if first < next && next < tail && self.work.is_enough() {
                 self.subscription.set_behind(next, skip);
                 return Poll::Yield;
             }
@@ -218,25 +222,36 @@ impl Reader<'_> {
             if self.subscription.is_done {
                 return Poll::Done;
             }
-            let Some(part) = self.read_block(next, skip, &mut looked_through) else {
-                (next, skip) = (next.next(), 0);
-                continue;
+            let part = match self.read_block(next, skip) {
+                Read::Part(part) => part,
+                Read::Nothing => {
+                    (next, skip) = (next.next(), 0);
+                    continue;
+                }
+                Read::Paused => {
+                    self.subscription.set_behind(next, skip);
+                    return Poll::Yield;
+                }
             };
             self.count_gaps(&part.gaps);
             let held = self.subscription.transport.holds;
             let frame = self.take((next, skip), part);
             let is_small = frame.bytes.len() < SMALL_BYTES && frame.content == Content::Messages;
-            return Poll::Frame(if is_small { self.join_small(frame, held, &mut looked_through) } else { frame });
+            return Poll::Frame(if is_small { self.join_small(frame, held) } else { frame });
         }
     }
 
     /// Moves the reader's position past the messages in `part`, and returns its frame. `seq` and `skip` are the old
     /// position: a block, and how many messages the reader had already received from that block.
     fn take(&mut self, (seq, skip): (BlockSeq, u32), part: Part) -> Framed {
-        let Part { framed: bytes, messages, rest, is_copy, gaps } = part;
-        match rest {
-            0 => self.subscription.set_behind(seq.next(), 0),
-            _ => self.subscription.set_behind(seq, skip + messages),
+        let Part { framed: bytes, messages, has_rest, is_copy, gaps } = part;
+        if has_rest {
+            let Some(search) = &mut self.subscription.search else { unreachable!("only a search divides {seq:?}") };
+            search.note_sent(messages);
+            self.subscription.set_behind(seq, skip + messages);
+        } else {
+            self.subscription.search = None;
+            self.subscription.set_behind(seq.next(), 0);
         }
         self.subscription.spend(messages);
         if !is_copy {
@@ -259,11 +274,11 @@ impl Reader<'_> {
     ///
     /// `held` is the value of `transport.holds` from before `first` was read. That field names the block that the
     /// transport may keep in memory.
-    fn join_small(&mut self, mut first: Framed, held: Option<BlockSeq>, looked: &mut usize) -> Framed {
+    fn join_small(&mut self, mut first: Framed, held: Option<BlockSeq>) -> Framed {
         let mut len = first.bytes.len();
         let mut parts = Vec::new();
         while len <= JOINED_BYTES_MAX - SMALL_BYTES
-            && let Some(next) = self.read_small(looked)
+            && let Some(next) = self.read_small()
         {
             if parts.is_empty() {
                 parts.push(first.bytes.clone());
@@ -284,30 +299,31 @@ impl Reader<'_> {
 
     /// Returns the reader's next delivery, and moves the reader's position past it. Returns `None` if there is no
     /// delivery, or if it is not small ([`SMALL_BYTES`]).
-    fn read_small(&mut self, looked: &mut usize) -> Option<Framed> {
+    fn read_small(&mut self) -> Option<Framed> {
         let tail = self.feed.tail();
         loop {
             let Position::Behind { next, skip: 0 } = self.subscription.position else { return None };
-            if next >= tail || !self.subscription.may_send() || *looked > SCAN_BYTES_MAX {
+            if next >= tail || !self.subscription.may_send() || self.work.is_enough() {
                 return None;
             }
             self.subscription.stop_resuming(next, self.feed);
             if self.subscription.is_done {
                 return None;
             }
-            match self.read_block(next, 0, looked) {
-                None => self.subscription.set_behind(next.next(), 0),
-                Some(part) if part.framed.len() < SMALL_BYTES && part.gaps.is_empty() => {
+            match self.read_block(next, 0) {
+                Read::Nothing => self.subscription.set_behind(next.next(), 0),
+                Read::Part(part) if part.framed.len() < SMALL_BYTES && part.gaps.is_empty() => {
                     return Some(self.take((next, 0), part));
                 }
-                Some(_) => return None,
+                Read::Part(_) | Read::Paused => return None,
             }
         }
     }
 
-    /// The delivery that the reader receives from block `seq`. `None` if the block holds nothing for the reader. `skip`
-    /// counts the wanted messages of the block that the reader has already received.
-    fn read_block(&mut self, seq: BlockSeq, skip: u32, looked: &mut usize) -> Option<Part> {
+    /// The delivery that the reader receives from block `seq`. `skip` counts the wanted messages of the block
+    /// that the reader has already received.
+    fn read_block(&mut self, seq: BlockSeq, skip: u32) -> Read {
+        self.work.count_entries(1);
         let (subscription, interest) = (&*self.subscription, &*self.interest);
         let source = &mut self.feed.blocks;
         // Use the block's cached matches only if the interest existed when the block was matched. Otherwise they lack
@@ -316,15 +332,15 @@ impl Reader<'_> {
         let is_since = interest.is_since(seq) || Bug::StaleMatches.is_planted();
         let is_matched = is_since && source.remembers_matches(seq);
         let allowance = subscription.allowance();
-        let slot = source.slot_mut(seq)?;
+        let Some(slot) = source.slot_mut(seq) else { return Read::Nothing };
         let resuming = subscription.resuming.as_deref();
         let wants = resuming.map(|resuming| resuming.wants_at(seq));
         let is_history = wants.is_some_and(|wants| wants.is_history);
         if let Some(hole) = slot.hole() {
             // Readers that were open at the time got the hole from a relay, or when they returned to the log.
-            let since = resuming?.history_at(seq)?;
+            let Some(since) = resuming.and_then(|resuming| resuming.history_at(seq)) else { return Read::Nothing };
             let is_read = seq >= *since.at(vbucket_of(hole)) && !Bug::SkipGap.is_planted();
-            return Part::of_gaps(gap_for(hole, interest, resuming).filter(|_| is_read).into_iter().collect());
+            return Read::of_gaps(gap_for(hole, interest, resuming).filter(|_| is_read).into_iter().collect());
         }
         if let Some(gaps) = &slot.gaps {
             // This entry of the feed holds gaps instead of messages. Skip it if it was added before the subscription
@@ -333,42 +349,60 @@ impl Reader<'_> {
             //
             // `SkipGap` is a deliberate bug that tests the simulator: readers skip all such entries.
             if is_history || Bug::SkipGap.is_planted() {
-                return None;
+                return Read::Nothing;
             }
-            return Part::of_gaps(gaps.iter().filter_map(|gap| gap_for(gap, interest, resuming)).collect());
+            return Read::of_gaps(gaps.iter().filter_map(|gap| gap_for(gap, interest, resuming)).collect());
         }
         if slot.kind == (if is_history { Kind::Relayed } else { Kind::Hidden }) {
-            return None;
+            return Read::Nothing;
         }
         let may_be_whole = resuming.is_none() && skip == 0;
         if is_matched && may_be_whole {
-            let matches = slot.matches.as_mut()?;
-            let (at, messages) = matches.find(subscription.interest)?;
+            let Some(matches) = slot.matches.as_mut() else { return Read::Nothing };
+            let Some((at, messages)) = matches.find(subscription.interest) else { return Read::Nothing };
             if u64::from(messages) <= allowance {
                 let is_copy = messages != slot.block.messages;
                 let wanted = matches.wanted(at, &slot.block);
                 source.note_gathered(wanted.gathered_bytes);
-                return Some(Part { framed: wanted.framed, messages, rest: 0, is_copy, gaps: Vec::new() });
+                return Read::Part(Part {
+                    framed: wanted.framed,
+                    messages,
+                    has_rest: false,
+                    is_copy,
+                    gaps: Vec::new(),
+                });
             }
         }
         let is_whole = may_be_whole && interest.is_match_all() && !slot.block.has_system;
         if is_whole && u64::from(slot.block.messages) <= allowance {
             let (framed, messages) = (slot.block.framed.clone(), slot.block.messages);
-            return Some(Part { framed, messages, rest: 0, is_copy: false, gaps: Vec::new() });
+            return Read::Part(Part { framed, messages, has_rest: false, is_copy: false, gaps: Vec::new() });
         }
-        *looked += slot.block.framed.len();
-        let mut pieces = wanted_pieces(interest, &slot.block, wants);
-        pieces.drain(..pieces.len().min(skip as usize));
-        let allowed = usize::try_from(allowance).unwrap_or(usize::MAX).min(pieces.len());
-        let rest = pieces.len() - allowed;
-        pieces.truncate(allowed);
+        self.search_block(seq, skip)
+    }
+
+    /// Like [`Reader::read_block`], by checking each message.
+    fn search_block(&mut self, seq: BlockSeq, skip: u32) -> Read {
+        let Some(Slot { block, .. }) = self.feed.blocks.slot(seq) else { unreachable!("{seq:?} was just read") };
+        let allowed = usize::try_from(self.subscription.allowance()).unwrap_or(usize::MAX);
+        let Subscription { search, resuming, .. } = &mut *self.subscription;
+        search.take_if(|search| search.seq != seq);
+        assert!(skip == 0 || search.is_some(), "{skip} messages of {seq:?} were sent without a search");
+        let search = search.get_or_insert_with(|| BlockSearch::new(seq));
+        let wants = resuming.as_deref().map(|resuming| resuming.wants_at(seq));
+        if !search.advance(block, self.interest, wants, allowed, self.work) {
+            return Read::Paused;
+        }
+        let found = search.found();
+        let pieces = found.get(..allowed).unwrap_or(found);
         if pieces.is_empty() {
-            return None;
+            return Read::Nothing;
         }
         #[expect(clippy::cast_possible_truncation, reason = "a block holds fewer than u32::MAX messages")]
         let messages = pieces.len() as u32;
-        let is_copy = messages != slot.block.messages;
-        Some(Part { framed: frame_pieces(&slot.block, &pieces), messages, rest, is_copy, gaps: Vec::new() })
+        let has_rest = found.len() > allowed;
+        let is_copy = messages != block.messages;
+        Read::Part(Part { framed: frame_pieces(block, pieces), messages, has_rest, is_copy, gaps: Vec::new() })
     }
 
     /// Handles a reader whose next block was evicted: moves the reader to the oldest block, and reports the missed
@@ -397,24 +431,34 @@ impl Reader<'_> {
     }
 }
 
-/// A delivery from one block. `rest` is the number of wanted messages in the block that are still to be sent.
+/// The result of reading one block.
+enum Read {
+    Part(Part),
+    /// The block holds nothing more for the reader.
+    Nothing,
+    /// The step has ended inside the block.
+    Paused,
+}
+
+/// A delivery from one block.
 struct Part {
     framed: Bytes,
     messages: u32,
-    rest: usize,
+    /// Whether the block has more wanted messages.
+    has_rest: bool,
     /// Whether `framed` has its own memory instead of the block's.
     is_copy: bool,
     /// The gaps that `framed` reports instead of messages.
     gaps: Vec<v1::Gap>,
 }
 
-impl Part {
-    fn of_gaps(gaps: Vec<v1::Gap>) -> Option<Self> {
+impl Read {
+    fn of_gaps(gaps: Vec<v1::Gap>) -> Self {
         if gaps.is_empty() {
-            return None;
+            return Self::Nothing;
         }
         let framed = frame::encode(&v1::Delivery { gaps: gaps.clone(), ..v1::Delivery::default() });
-        Some(Self { framed, messages: 0, rest: 0, is_copy: true, gaps })
+        Self::Part(Part { framed, messages: 0, has_rest: false, is_copy: true, gaps })
     }
 }
 
@@ -424,22 +468,4 @@ fn gap_for(gap: &v1::Gap, interest: &Interest, resuming: Option<&Resuming>) -> O
     let from = resuming.map_or(gap.from, |resuming| gap.from.max(resuming.start_of(vbucket).0));
     let to = resuming.map_or(gap.to, |resuming| gap.to.min(resuming.end_of(vbucket).0));
     (from < to && interest.may_want_vbucket(vbucket)).then_some(v1::Gap { from, to, ..*gap })
-}
-
-/// The messages of a block that an interest wants, found by checking each message.
-pub(crate) fn wanted_pieces(interest: &Interest, block: &Block, wants: Option<WantsAt<'_>>) -> Vec<Piece> {
-    let mut pieces = Vec::new();
-    let mut scratch = Vec::new();
-    let mut start = frame::PREFIX_LEN;
-    for (span, message) in stored_messages(block.encoded()).flatten() {
-        let end = frame::PREFIX_LEN + (span.start + span.len) as usize;
-        // Messages are validated when they are pushed, so this does not fail.
-        let Ok(fields) = Fields::scan(message) else { continue };
-        if interest.wants(message, &fields, &mut scratch) && wants.is_none_or(|wants| wants.wants(&fields)) {
-            #[expect(clippy::cast_possible_truncation, reason = "positions inside a block")]
-            pieces.push(Piece { start: start as u32, len: (end - start) as u32 });
-        }
-        start = end;
-    }
-    pieces
 }

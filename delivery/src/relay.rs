@@ -25,9 +25,9 @@ use crate::feed::{Feed, gap};
 use crate::interest::{Interest, InterestId, InterestKey, Interests};
 use crate::matching::{Found, Matches, frame_pieces, pieces_of};
 use crate::news::has_news;
-use crate::poll::SCAN_BYTES_MAX;
 use crate::stats::DeliveryStats;
 use crate::view::{History, Kind};
+use crate::work::Work;
 
 /// Identifies a *relay*: another node that reads messages from this node, for its own subscribers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -334,10 +334,17 @@ impl Relay {
             return Some(control);
         }
         let source = &feed.blocks;
-        let mut looked = 0;
+        let mut work = Work::default();
         loop {
             let seq = self.next;
             let slot = source.slot(seq)?;
+            if work.is_enough() {
+                // Interrupt this long scan, so that other readers do not wait. The frame reports the skipped offsets.
+                let passed = self.pass();
+                return Some(self.report(passed, News::Some));
+            }
+            work.count_entries(1);
+            work.count_runs(slot.block.runs.len());
             self.next = seq.next();
             if slot.kind == Kind::Relayed {
                 continue;
@@ -348,7 +355,7 @@ impl Relay {
             }
             let block = &slot.block;
             let Some(wanted) = self.wanted_runs(block) else { continue };
-            looked += block.framed.len();
+            work.count_messages(block.messages);
             let is_matched = slot.kind == Kind::Log
                 && source.remembers_matches(seq)
                 && self.asked.iter().all(|asked| interests.at(*asked).is_since(seq));
@@ -360,11 +367,6 @@ impl Relay {
                 stats.relayed_bytes += framed.len() as u64;
                 let (has_system, has_ttl) = (block.has_system, block.has_ttl);
                 return Some(Relayed::Block { framed, messages, has_system, has_ttl, spans });
-            }
-            if looked > SCAN_BYTES_MAX {
-                // Interrupt this long scan, so that other readers do not wait. The frame reports the skipped offsets.
-                let passed = self.pass();
-                return Some(self.report(passed, News::Some));
             }
         }
     }

@@ -11,6 +11,10 @@
 //!
 //! Expired values are freed when new values arrive, and when the caller asks for it ([`Retained::expire`]). A value with
 //! `announce_expiry` stays until its leader removes it, so that a new leader knows which announcements are missing.
+//!
+//! The values of a discarded log are *dropped*: readers lose them at once, but [`Retained::free_dropped`] frees them in steps.
+//! Until then they count as memory, and stay in the indexes that span the shard. No two values share a location, so such
+//! an entry never leads to a value of the next log.
 
 mod value;
 
@@ -33,8 +37,10 @@ use crate::tally::{Quota, Tally};
 /// Memory of a retained value in addition to its message: its [`Value`] (64 bytes), the header of its allocation
 /// (32), and three entries in B-trees whose nodes are about half full (120).
 const VALUE_OVERHEAD_BYTES: usize = 240;
-/// [`Retained::expire`] frees at most this many values per call, so that a push never waits long.
-const EXPIRED_MAX: usize = 4_096;
+/// One step frees this many values. Each leaves up to four B-trees.
+const FREED_PER_STEP: usize = 32;
+/// A new value with a time to live frees this many expired ones, so that expiry keeps up with any load.
+const FREED_PER_VALUE: usize = 2;
 
 /// The values of one vbucket.
 #[derive(Default, Debug)]
@@ -66,6 +72,8 @@ pub struct Retained {
     vbuckets: VBucketMap<Option<Box<Values>>>,
     /// Kept apart from `vbuckets`, so that a reader can check all vbuckets without a cache miss for each.
     extents: VBucketMap<Extent>,
+    /// The values of discarded logs. No list is empty.
+    dropped: BTreeMap<VBucketId, Vec<Values>>,
     by_key: BTreeSet<Keyed>,
     /// The values with a time to live, ordered by their expiry on the cluster clock.
     by_expiry: BTreeSet<(i64, VBucketId, Offset)>,
@@ -82,6 +90,7 @@ impl Retained {
         Self {
             vbuckets: VBucketMap::new(vbuckets, |_| None),
             extents: VBucketMap::new(vbuckets, |_| Extent::default()),
+            dropped: BTreeMap::new(),
             by_key: BTreeSet::new(),
             by_expiry: BTreeSet::new(),
             announced: BTreeSet::new(),
@@ -103,9 +112,10 @@ impl Retained {
             None => {}
         }
         if fields.ttl_ms > 0 {
-            self.expire(self.cluster_ns);
+            self.expire_up_to(self.cluster_ns, FREED_PER_VALUE);
         }
         if fields.payload.len > 0 {
+            self.free_dropped_at(vbucket, offset);
             self.tally.add(message, &fields, stored.len() + VALUE_OVERHEAD_BYTES);
             let expiries =
                 if Terms::of(message, &fields).announce_expiry { &mut self.announced } else { &mut self.by_expiry };
@@ -125,10 +135,19 @@ impl Retained {
         extent.end = extent.end.max(Offset(offset.0.saturating_add(1)));
     }
 
-    /// Frees values that expired before `cluster_ns`, at most `EXPIRED_MAX` per call.
+    /// Frees values that expired before `cluster_ns`, for one step.
     pub fn expire(&mut self, cluster_ns: i64) {
+        self.expire_up_to(cluster_ns, FREED_PER_STEP);
+    }
+
+    /// Like [`Retained::expire`], and frees enough further expired values to make room for the bytes of a request.
+    pub fn expire_for(&mut self, cluster_ns: i64, request: &[u8]) {
+        self.expire_up_to(cluster_ns, FREED_PER_STEP + request.len() / VALUE_OVERHEAD_BYTES);
+    }
+
+    fn expire_up_to(&mut self, cluster_ns: i64, values_max: usize) {
         self.cluster_ns = cluster_ns;
-        for _ in 0..EXPIRED_MAX {
+        for _ in 0..values_max {
             let Some(&(_, vbucket, offset)) = self.by_expiry.first().filter(|(at, ..)| *at < cluster_ns) else {
                 return;
             };
@@ -143,9 +162,10 @@ impl Retained {
         self.by_expiry.first().map(|(at, ..)| *at)
     }
 
-    /// The values with `announce_expiry`, ordered by their expiry on the cluster clock.
-    pub fn announced(&self) -> impl Iterator<Item = (i64, VBucketId, Offset)> {
-        self.announced.iter().copied()
+    /// The values with `announce_expiry`, ordered by their expiry on the cluster clock. Starts at the entry `from`, if it is
+    /// given. Includes dropped values.
+    pub fn announced(&self, from: Option<(i64, VBucketId, Offset)>) -> impl Iterator<Item = (i64, VBucketId, Offset)> {
+        self.announced.range((from.map_or(Bound::Unbounded, Bound::Included), Bound::Unbounded)).copied()
     }
 
     /// The fields of the value that has the key and the key_partition of a message.
@@ -179,20 +199,49 @@ impl Retained {
         stored_len(message.len() - condition_len(terms), &stored).saturating_sub(old.len() - old_condition)
     }
 
-    /// Forgets the values of a vbucket.
+    /// Drops the values of a vbucket.
     pub(crate) fn clear(&mut self, vbucket: VBucketId) {
-        let values = self.vbuckets.at_mut(vbucket).take().unwrap_or_default();
-        values.by_offset.into_values().for_each(|value| self.release(vbucket, value));
+        if let Some(values) = self.vbuckets.at_mut(vbucket).take().filter(|values| !values.by_offset.is_empty()) {
+            self.dropped.entry(vbucket).or_default().push(*values);
+        }
         *self.extents.at_mut(vbucket) = Extent::default();
     }
 
+    /// Whether the caller must call [`Retained::free_dropped`].
+    #[must_use]
+    pub fn has_dropped(&self) -> bool {
+        !self.dropped.is_empty()
+    }
+
+    /// Frees values of discarded logs, for one step.
+    pub fn free_dropped(&mut self) {
+        for _ in 0..FREED_PER_STEP {
+            let Some((vbucket, logs)) = self.dropped.first_key_value() else { return };
+            let Some(offset) = logs.iter().find_map(|values| values.by_offset.keys().next()) else {
+                unreachable!("vbucket {vbucket} is listed without dropped values")
+            };
+            self.free_dropped_at(*vbucket, *offset);
+        }
+    }
+
+    fn free_dropped_at(&mut self, vbucket: VBucketId, offset: Offset) {
+        let Some(logs) = self.dropped.get_mut(&vbucket) else { return };
+        let Some(value) = logs.iter_mut().find_map(|values| values.remove(offset)) else { return };
+        logs.retain(|values| !values.by_offset.is_empty());
+        if logs.is_empty() {
+            self.dropped.remove(&vbucket);
+        }
+        self.release(vbucket, value);
+    }
+
     fn remove(&mut self, vbucket: VBucketId, offset: Offset) {
-        if let Some(value) = self.values_mut(vbucket).by_offset.remove(&offset) {
+        if let Some(value) = self.values_mut(vbucket).remove(offset) {
+            self.extents.at_mut(vbucket).values -= 1;
             self.release(vbucket, value);
         }
     }
 
-    /// Cleans up after a value was removed from `by_offset`: removes the value from the other indexes, and subtracts
+    /// Cleans up after a value was removed from its [`Values`]: removes the value from the other indexes, and subtracts
     /// its size from the sums.
     fn release(&mut self, vbucket: VBucketId, value: Arc<Value>) {
         let stored = &value.stored;
@@ -200,15 +249,11 @@ impl Retained {
             unreachable!("`take` kept a value of vbucket {vbucket} that it could not scan")
         };
         self.tally.subtract(message, &fields, stored.len() + VALUE_OVERHEAD_BYTES);
-        if let Some(values) = self.vbuckets.at_mut(vbucket) {
-            values.by_identity.remove(&value);
-        }
         if let Some(at) = fields.expires_at() {
             self.by_expiry.remove(&(at, vbucket, Offset(fields.offset)));
             self.announced.remove(&(at, vbucket, Offset(fields.offset)));
         }
         self.by_key.remove(&Keyed { value, location: Location { vbucket, offset: Offset(fields.offset) } });
-        self.extents.at_mut(vbucket).values -= 1;
     }
 
     fn values_mut(&mut self, vbucket: VBucketId) -> &mut Values {
@@ -315,12 +360,21 @@ impl Retained {
 
     /// Replaces the limits of users. Takes O(values) when a quota is added or removed.
     pub fn set_quotas(&mut self, quotas: Vec<Arc<Quota>>) {
-        let stored = self.vbuckets.values().flatten().flat_map(|values| values.by_offset.values());
+        let current = self.vbuckets.values().filter_map(Option::as_deref);
+        let stored = current.chain(self.dropped.values().flatten()).flat_map(|values| values.by_offset.values());
         let values = stored.map(|value| &value.stored).filter_map(|stored| {
             let (message, fields) = scan_stored(stored).filter(|(message, fields)| !is_record(message, fields))?;
             Some((fields.key.of(message), stored.len() + VALUE_OVERHEAD_BYTES))
         });
         self.tally.set_quotas(quotas, values);
+    }
+}
+
+impl Values {
+    fn remove(&mut self, offset: Offset) -> Option<Arc<Value>> {
+        let value = self.by_offset.remove(&offset)?;
+        self.by_identity.remove(&value);
+        Some(value)
     }
 }
 
@@ -414,7 +468,50 @@ mod tests {
         retained.expire(6_000_000);
         assert_eq!(offsets(&retained), [2, 3, 4]);
         retained.clear(VBUCKET);
+        retained.free_dropped();
         assert_eq!((retained.by_expiry.len(), retained.bytes()), (0, 0));
+    }
+
+    fn add_expiring(retained: &mut Retained, offsets: std::ops::Range<usize>) {
+        for offset in offsets {
+            let message =
+                Message { key: offset.to_string().into(), payload: "1".into(), ttl_ms: 1, ..Message::default() };
+            retained.take(VBUCKET, &stored_at(offset as u64, 0, &message));
+        }
+    }
+
+    #[test]
+    fn step_frees_the_same_number_of_values_at_any_size() {
+        for values in [100, 1_000] {
+            let mut retained = Retained::new(VBucketCount::DEFAULT);
+            add_expiring(&mut retained, 0..values);
+            retained.expire(i64::MAX);
+            assert_eq!(retained.by_key.len(), values - 32);
+            add_expiring(&mut retained, values..values + 1);
+            assert_eq!(retained.by_key.len(), values - 33);
+            retained.clear(VBUCKET);
+            assert_eq!(offsets(&retained), []);
+            retained.free_dropped();
+            assert_eq!(retained.by_key.len(), values - 65);
+        }
+    }
+
+    #[test]
+    fn freeing_of_dropped_values_keeps_the_copies_of_the_next_log() {
+        let mut expected = Retained::new(VBucketCount::DEFAULT);
+        add_expiring(&mut expected, 2..7);
+        let mut retained = Retained::new(VBucketCount::DEFAULT);
+        for offsets in [0..5, 4..9, 2..7] {
+            retained.clear(VBUCKET);
+            add_expiring(&mut retained, offsets);
+        }
+        let quota = Arc::new(Quota::new(Default::default(), String::new(), 0, |_| true));
+        retained.set_quotas(vec![quota.clone()]);
+        retained.free_dropped();
+        assert!(!retained.has_dropped());
+        assert_eq!(retained.by_key, expected.by_key);
+        assert_eq!(retained.by_expiry, expected.by_expiry);
+        assert_eq!([retained.bytes(), quota.used_bytes()], [expected.bytes(); 2]);
     }
 
     #[test]
@@ -436,6 +533,7 @@ mod tests {
         }
         assert_eq!((retained.by_key.len(), retained.extents.at(VBUCKET).values), (1, 1));
         retained.clear(VBUCKET);
+        retained.free_dropped();
         assert_eq!((retained.by_key.len(), retained.extents.at(VBUCKET).end), (0, Offset::ZERO));
     }
 
@@ -472,6 +570,7 @@ mod tests {
         retained.take(VBUCKET, &stored(2, "", "a", ""));
         assert_eq!((offsets(&retained), retained.bytes()), (vec![1], one));
         retained.clear(VBUCKET);
+        retained.free_dropped();
         assert_eq!((offsets(&retained), retained.bytes()), (Vec::new(), 0));
     }
 }

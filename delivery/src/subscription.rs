@@ -13,6 +13,7 @@ use crate::blocks::BlockSeq;
 use crate::feed::Feed;
 use crate::fill::Filling;
 use crate::interest::{Interest, InterestId};
+use crate::search::BlockSearch;
 
 /// Identifies a subscription. The id never refers to another subscription, even after this one has ended.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
@@ -141,6 +142,8 @@ pub(crate) struct Subscription {
     /// Older messages from other nodes, and retained values. The reader gets them before it reads the feed.
     pub(crate) filling: Option<Box<Filling>>,
     pub(crate) position: Position,
+    /// The reader's latest search. It applies only while `position` is at its block.
+    pub(crate) search: Option<BlockSearch>,
     pub(crate) resuming: Option<Box<Resuming>>,
     /// Whether the reader has received all messages up to the end that its client requested.
     pub(crate) is_done: bool,

@@ -1,18 +1,15 @@
 //! Reads a shard's copies in pages, for a backup of a cluster that does not serve.
 //!
 //! The pages ignore the cluster map, and the role of each replica. They include uncommitted messages, because a follower learns
-//! of a commit late. A page ends after a fixed amount of work, so that the worker's other tasks continue.
+//! of a commit late. A page ends after the work of one step, so that the worker's other tasks continue.
 
-use broky_delivery::BlockSeq;
+use broky_delivery::{BlockSeq, Work};
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::v1::{CopiesResponse, Cursor, MessagePlace};
 use broky_proto::wire::{Fields, stored_messages};
 
 use crate::commit::block::stored_of;
 use crate::shard::Shard;
-
-/// A page ends when it has examined this many bytes: 1 MiB.
-const PAGE_BYTES: usize = 1 << 20;
 
 impl Shard {
     /// The ends of the copies that have messages or values.
@@ -38,16 +35,17 @@ impl Shard {
         wants: impl Fn(&[u8]) -> bool,
     ) -> CopiesResponse {
         let mut messages = Vec::new();
-        let mut bytes = 0;
+        let mut work = Work::default();
         for id in vbuckets.filter(|id| u32::from(id.0) >= from.vbucket) {
             let first = if u32::from(id.0) == from.vbucket { Offset(from.offset) } else { Offset::ZERO };
             for (offset, stored) in self.delivery.retained().from(id, first) {
-                if bytes >= PAGE_BYTES {
+                if work.is_enough() {
                     return page(messages, Some(MessagePlace { vbucket: id.0.into(), offset: offset.0 }));
                 }
-                bytes += stored.len();
+                work.count_value();
                 if key_of(stored).is_some_and(&wants) {
                     messages.extend_from_slice(stored);
+                    work.count_copy(stored.len());
                 }
             }
         }
@@ -58,21 +56,24 @@ impl Shard {
     pub fn copied_messages(&self, from: MessagePlace, wants: impl Fn(&[u8]) -> bool) -> CopiesResponse {
         let feed = self.delivery.feed();
         let first = from.offset.max(feed.oldest().0);
-        let committed = (first..feed.tail().0).filter_map(|seq| Some((seq, feed.block(BlockSeq(seq))?)));
-        let pending = (feed.tail().0..).zip(self.pending.iter().map(|sealed| &sealed.block));
+        let committed = (first..feed.tail().0).map(|seq| (seq, feed.block(BlockSeq(seq))));
+        let pending = (feed.tail().0..).zip(self.pending.iter().map(|sealed| Some(&sealed.block)));
         let mut messages = Vec::new();
-        let mut bytes = 0;
+        let mut work = Work::default();
         for (seq, block) in committed.chain(pending.filter(|(seq, _)| *seq >= first)) {
-            if bytes >= PAGE_BYTES {
+            if work.is_enough() {
                 return page(messages, Some(MessagePlace { vbucket: 0, offset: seq }));
             }
-            bytes += block.encoded().len();
+            work.count_entries(1);
+            let Some(block) = block else { continue };
+            work.count_messages(block.messages);
             for stored in stored_of(block.encoded()) {
                 // The feed can hold blocks of a discarded copy.
                 let is_held =
                     self.log(stored.vbucket).is_some_and(|it| (it.start()..it.end()).contains(&stored.offset));
                 if is_held && key_of(stored.bytes).is_some_and(&wants) {
                     messages.extend_from_slice(stored.bytes);
+                    work.count_copy(stored.bytes.len());
                 }
             }
         }

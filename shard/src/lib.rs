@@ -41,6 +41,7 @@
 
 #![deny(missing_docs)]
 
+mod chores;
 mod cluster_view;
 mod commit;
 mod config;

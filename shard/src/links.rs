@@ -108,7 +108,7 @@ impl Shard {
         if !self.leading.is_open(id) {
             return;
         }
-        self.leader().send_values(id, out);
+        self.send_values(id, out);
         if self.leader().has_current(id) {
             self.flush(out);
             self.leader().finish_current(id, out);

@@ -23,6 +23,15 @@ pub struct Post {
     items: Vec<Item>,
 }
 
+impl Post {
+    /// Whether a shard has sent this post to itself, to continue long work. The caller should run urgent work first. Any other
+    /// post may overtake this one.
+    #[must_use]
+    pub fn is_bulk(&self) -> bool {
+        matches!(self.items.as_slice(), [Item::Continue])
+    }
+}
+
 /// The unsent messages for other workers, in order for each receiver.
 #[derive(Debug, Default)]
 pub(crate) struct Posts(Vec<(ShardId, Vec<Item>)>);
@@ -55,6 +64,8 @@ pub(crate) enum Item {
     Trim,
     /// The sender has no shard, so the receiver counts the heap of its sessions.
     SessionBytes(usize),
+    /// The receiver is the sender, and has [chores](crate::chores).
+    Continue,
 }
 
 /// The messages of a request that belong to one shard.
@@ -131,6 +142,7 @@ impl Shard {
                 Item::Reply(reply) => out.replies.push(reply),
                 Item::ToPart(reader, request) => self.handle_to_part(cluster_ns, (from, reader), request, out),
                 Item::FromPart(reader, result) => self.handle_from_part(from, reader, result, out),
+                Item::Continue => self.continue_chores(cluster_ns, out),
                 Item::Trim => self.trim(out),
                 Item::SessionBytes(bytes) => self.count_heap(Heap::Sessions(from), bytes, out),
             }

@@ -91,7 +91,7 @@ impl Shard {
         out: &mut Outbox,
     ) {
         if push.has_retained {
-            self.delivery.retained_mut().expire(now.cluster_ns);
+            self.delivery.retained_mut().expire_for(now.cluster_ns, request);
         }
         if let Err(refusal) = self.make_room_for(push, out) {
             let outcome = self.store().refuse(push, &refusal);

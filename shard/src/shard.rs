@@ -12,6 +12,7 @@ use broky_proto::vbucket_map::VBucketMap;
 use broky_replication::{Replica, Role};
 use broky_ring::lineage::{first_lineage, first_offset};
 
+use crate::chores::Chores;
 use crate::cluster_view::ClusterView;
 use crate::commit::pending::Pending;
 use crate::config::ShardConfig;
@@ -29,6 +30,7 @@ use crate::store::held::Held;
 use crate::store::replies::Replies;
 use crate::store::reserved::Reserved;
 use crate::store::writers::Writers;
+use crate::values::Sweep;
 
 /// Counters of a shard since its start.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -84,6 +86,8 @@ pub struct Shard {
     pub(crate) from_leaders: FromLeaders,
     pub(crate) upstreams: Upstreams,
     pub(crate) periodic: Periodic,
+    pub(crate) chores: Chores,
+    pub(crate) sweep: Sweep,
     pub(crate) recovered: BTreeMap<VBucketId, Recovered>,
     pub(crate) stats: ShardStats,
 }
@@ -135,6 +139,8 @@ impl Shard {
             from_leaders: FromLeaders::default(),
             upstreams: Upstreams::new(vbuckets),
             periodic: Periodic::default(),
+            chores: Chores::default(),
+            sweep: Sweep::default(),
             recovered: BTreeMap::new(),
             stats: ShardStats::default(),
             config,

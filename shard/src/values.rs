@@ -4,7 +4,7 @@
 //! last message of its key in the log. So it is committed once, also when the leader changes.
 
 use broky_proto::REASON_HEADER;
-use broky_proto::id::VBucketId;
+use broky_proto::id::{Offset, VBucketId};
 use broky_proto::time::PushTime;
 use broky_proto::v1::{Acks, Message, PushRequest};
 use broky_proto::wire::{scan_push, stored_messages};
@@ -12,8 +12,9 @@ use broky_replication::Replica;
 use bytes::Bytes;
 use prost::Message as _;
 
+use crate::chores::Chore;
 use crate::commit::block::stored_of;
-use crate::outbox::{Outbox, Ticket, Waits};
+use crate::outbox::{Outbox, SessionId, Ticket, Waits};
 use crate::shard::Shard;
 use crate::store::ValueLimit;
 use crate::store::conditions::scan;
@@ -22,8 +23,19 @@ use crate::store::conditions::scan;
 const ANNOUNCEMENTS_MAX: usize = 1_024;
 /// While only other leaders have announcements to make, the shard looks again after this time: 100 ms.
 const OTHERS_WAIT_NS: i64 = 100_000_000;
-/// The shard stores its own messages in requests of this many, which fit into a block with the longest keys.
-const OWN_MESSAGES_MAX: usize = 32;
+/// One step announces this many values. Their request fits into a block with the longest keys.
+const ANNOUNCED_PER_STEP: usize = 32;
+/// One step examines this many expired values, including those of other leaders.
+const EXAMINED_PER_STEP: usize = 1_024;
+
+/// The progress of one walk through the expired values with `announce_expiry`.
+#[derive(Default, Debug)]
+pub(crate) struct Sweep {
+    /// The entry at which the next step continues. `None` between two walks.
+    next: Option<(i64, VBucketId, Offset)>,
+    /// The number of visited values in vbuckets that this shard leads.
+    found: usize,
+}
 
 impl Shard {
     /// Updates the retained values from a committed block. Only messages with the `retain` flag change a value.
@@ -38,6 +50,8 @@ impl Shard {
 
     /// Frees retained values that have expired, so that other shards can use their memory. Returns when the next value
     /// expires. Both times are on the cluster clock.
+    ///
+    /// One call does one step. If the result is below `cluster_ns`, call this again after the urgent work.
     pub fn expire_values(&mut self, cluster_ns: i64) -> Option<i64> {
         self.delivery.retained_mut().expire(cluster_ns);
         self.publish_usage();
@@ -48,26 +62,62 @@ impl Shard {
     pub(crate) fn drop_values(&mut self, vbucket: VBucketId, out: &mut Outbox) {
         self.from_leaders.stop_awaiting_values(vbucket);
         self.delivery.drop_retained(vbucket, &mut out.woken_parts);
+        if self.delivery.retained().has_dropped() {
+            self.defer_once(Chore::FreeValues, out);
+        }
+    }
+
+    pub(crate) fn free_dropped_values(&mut self, out: &mut Outbox) {
+        self.delivery.retained_mut().free_dropped();
         self.publish_usage();
+        if self.delivery.retained().has_dropped() {
+            self.defer(Chore::FreeValues, out);
+        }
+    }
+
+    /// Sends a follower one frame of the values that it lacks. A chore fills the rest of the link's window.
+    pub(crate) fn send_values(&mut self, id: SessionId, out: &mut Outbox) {
+        if self.leading.is_open(id) && self.leader().send_values(id, out) {
+            self.defer_once(Chore::SendValues(id), out);
+        }
     }
 
     /// Announces the expired values with `announce_expiry` in the vbuckets that this shard leads. Returns when to call this
     /// again, on the cluster clock.
+    ///
+    /// One call does one step. If the result is before `now`, call this again after the urgent work. Otherwise pause, so that
+    /// the announcements can commit.
     pub fn announce_expired(&mut self, now: PushTime, out: &mut Outbox) -> Option<i64> {
+        let sweep = std::mem::take(&mut self.sweep);
         let retained = self.delivery.retained();
-        let (first_ns, ..) = retained.announced().next()?;
+        let (first_ns, ..) = retained.announced(None).next()?;
         let is_led =
             |vbucket| self.replica(vbucket).and_then(Replica::leader).is_some_and(|leader| !leader.is_frozen());
-        let due =
-            retained.announced().take_while(|(at, ..)| *at < now.cluster_ns).filter(|(_, vbucket, _)| is_led(*vbucket));
         let message = |(_, vbucket, offset)| {
-            let (_, stored) = retained.from(vbucket, offset).next()?;
+            // A dropped value is listed, but absent.
+            let (_, stored) = retained.from(vbucket, offset).next().filter(|(found, _)| *found == offset)?;
             Some((vbucket, stored.slice_ref(stored_messages(stored).next()?.ok()?.1)))
         };
-        let due: Vec<(VBucketId, Bytes)> = due.take(ANNOUNCEMENTS_MAX).filter_map(message).collect();
-        if due.is_empty() {
-            return Some(if first_ns < now.cluster_ns { now.cluster_ns + OTHERS_WAIT_NS } else { first_ns });
+        let mut expired = retained.announced(sweep.next).take_while(|(at, ..)| *at < now.cluster_ns);
+        let led = expired.by_ref().take(EXAMINED_PER_STEP).filter(|(_, vbucket, _)| is_led(*vbucket));
+        let due: Vec<(VBucketId, Bytes)> = led.take(ANNOUNCED_PER_STEP).filter_map(message).collect();
+        let found = sweep.found + due.len();
+        let next = expired.next().filter(|_| found < ANNOUNCEMENTS_MAX);
+        drop(expired);
+        // After a failure, the next walk finds the same values.
+        let is_stored = due.is_empty() || self.announce(now, &due, out);
+        if let Some((next_ns, ..)) = next.filter(|_| is_stored) {
+            self.sweep = Sweep { next, found };
+            return Some(next_ns);
         }
+        if found > 0 {
+            return Some(now.cluster_ns);
+        }
+        Some(if first_ns < now.cluster_ns { now.cluster_ns + OTHERS_WAIT_NS } else { first_ns })
+    }
+
+    /// Appends the missing announcements of these values. Returns whether all of them are stored.
+    fn announce(&mut self, now: PushTime, due: &[(VBucketId, Bytes)], out: &mut Outbox) -> bool {
         let newest = self.store().newest(due.iter().map(|(vbucket, message)| (*vbucket, &**message)));
         let announcement = |(_, message): &(_, Bytes)| {
             let fields = scan(message);
@@ -79,14 +129,8 @@ impl Shard {
                 ..Message::default()
             })
         };
-        // After a failure, the next call finds the same values.
-        for due in due.chunks(OWN_MESSAGES_MAX) {
-            let messages: Vec<_> = due.iter().filter_map(announcement).collect();
-            if !messages.is_empty() && !self.push_own(now, PushRequest { messages, ..PushRequest::default() }, out) {
-                break;
-            }
-        }
-        Some(now.cluster_ns)
+        let messages: Vec<_> = due.iter().filter_map(announcement).collect();
+        messages.is_empty() || self.push_own(now, PushRequest { messages, ..PushRequest::default() }, out)
     }
 
     /// Appends messages of the shard itself. Returns whether all of them are stored.

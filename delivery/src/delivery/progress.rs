@@ -44,7 +44,12 @@ impl Delivery {
     /// Time when the oldest message of this shard's logs was stored, in Unix nanoseconds. `None` when they are empty.
     #[must_use]
     pub fn oldest_stored_at(&self) -> Option<i64> {
-        let mut blocks = (self.feed.oldest().0..self.feed.tail().0).map(BlockSeq);
+        let mut first = self.feed.oldest();
+        if self.feed.block(first).is_none() {
+            // Millions of relayed blocks can follow.
+            first = self.feed.views().filter_map(|(id, view)| self.feed.search_from(id, view.log().start())).min()?;
+        }
+        let mut blocks = (first.0..self.feed.tail().0).map(BlockSeq);
         blocks.find(|seq| self.feed.block(*seq).is_some()).and_then(|seq| self.feed.blocks.stored_at(seq))
     }
 

@@ -125,7 +125,8 @@ impl Lookup {
                 return Next::GivenUp;
             }
             let Some((key_partition, pattern)) = self.ranges.get(pass.range, interest) else {
-                let mut batch = std::mem::take(&mut pass.batch).into_sorted_vec();
+                let mut batch = std::mem::take(&mut pass.batch).into_vec();
+                batch.sort_unstable();
                 batch.reverse();
                 self.state = State::Sending { has_more: pass.candidates > batch.len(), batch };
                 continue;

@@ -72,12 +72,12 @@ fn leader_sends_values_beyond_the_position_of_a_reader_of_all_keys() {
 #[test]
 fn long_search_for_values_lets_other_readers_run() {
     let mut feed = Feed::new(0);
-    (0..5_000).for_each(|number| feed.retain(&format!("other.{number}"), "x"));
+    (0..200).for_each(|number| feed.retain(&format!("other.{number}"), "x"));
     feed.retain("wanted", "x");
     let id = feed.open(&["*wanted"], latest(), 0);
     let mut polls = std::iter::repeat_with(|| feed.delivery.poll(id));
     assert!(matches!(polls.find(|poll| !matches!(poll, Poll::Frame(_))), Some(Poll::Yield)));
-    assert_eq!(read(&mut feed, id), [5_000, -1]);
+    assert_eq!(read(&mut feed, id), [200, -1]);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use prost::Message as _;
 use crate::feed::CLUSTER;
 
 const VBUCKETS: VBucketCount = VBucketCount::DEFAULT;
-/// A scan of this many values takes five polls.
+/// A scan of this many values takes 157 polls.
 const VALUES: u64 = 20_000;
 
 /// A shard with the values `price.0`, `price.1` and so on, all with this key_partition.
@@ -84,9 +84,9 @@ fn keys_and_literal_prefixes_among_many_values_take_one_poll() {
     let cases: [(&[&str], usize); 5] = [
         (&["price.7"], 1),
         (&["price.1"], 1),
-        (&["price.77*"], 111),
-        (&["price.77?5"], 10),
-        (&["price.7", "price.77", "price.77*", "price.777?", "price.888*", "volume.*"], 123),
+        (&["price.777*"], 11),
+        (&["price.777*5"], 1),
+        (&["price.7", "price.77", "price.777*", "price.777?", "price.888*", "volume.*"], 24),
     ];
     for (patterns, values) in cases {
         for all_keys in [false, true] {
@@ -104,7 +104,7 @@ fn missing_key_among_many_values_never_yields() {
 fn key_in_a_large_key_partition_takes_one_poll() {
     let mut delivery = prices("metals");
     assert_eq!(open(&mut delivery, &["price.7"], &[], true), Work { values: 1, polls: 1 });
-    assert_eq!(open(&mut delivery, &["price.77*"], &["metals", "oil"], true), Work { values: 111, polls: 1 });
+    assert_eq!(open(&mut delivery, &["price.777*"], &["metals", "oil"], true), Work { values: 11, polls: 1 });
 }
 
 #[test]

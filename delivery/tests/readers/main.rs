@@ -8,3 +8,4 @@ mod joined;
 mod latest;
 mod lookups;
 mod relays;
+mod steps;

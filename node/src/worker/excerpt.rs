@@ -87,8 +87,10 @@ impl Excerpt {
         if let Some(text) = text.filter(|text| text.chars().all(|c| !c.is_control() || c.is_ascii_whitespace())) {
             return Self { text: text.to_owned(), bytes, is_hex: false, is_cut: text.len() < bytes };
         }
-        let pairs: Vec<_> = field.iter().take(text_bytes_max / "00 ".len()).map(|byte| format!("{byte:02x}")).collect();
-        Self { text: pairs.join(" "), bytes, is_hex: true, is_cut: pairs.len() < bytes }
+        let shown = field.get(..text_bytes_max / "00 ".len()).unwrap_or(field);
+        let digit = |value: u8| char::from_digit(value.into(), 16);
+        let pairs = shown.iter().flat_map(|byte| [Some(' '), digit(byte >> 4), digit(byte & 0xf)]);
+        Self { text: pairs.skip(1).flatten().collect(), bytes, is_hex: true, is_cut: shown.len() < bytes }
     }
 }
 

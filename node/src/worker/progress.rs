@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 use super::{ToWorker, Worker, now_unix_ns};
+use crate::threads::give_way;
 
 /// A subscriber, as operators see it.
 #[derive(Clone, Serialize, Deserialize, Debug)]
@@ -75,11 +76,15 @@ impl Lag {
 
 /// How many patterns of a subscription a report shows at most.
 const PATTERNS_SHOWN: usize = 16;
+/// A shard reports this many parts in one step.
+const PARTS_PER_ANSWER: usize = 256;
 
 /// A worker's request for the parts of its subscriptions.
 #[derive(Clone)]
 pub(crate) struct Question {
     home: ShardId,
+    /// The answer begins after this subscription.
+    after: ReaderId,
     /// Whether the answer needs [`Backlog::details`].
     wants_details: bool,
     /// A key and a key_partition. With them, only subscriptions that would receive such a message get details.
@@ -134,7 +139,12 @@ impl Question {
             let (unread_messages, unread_since) = (progress.unread_messages, progress.unread_since);
             Some((reader, Backlog { sent_messages: 0, unread_messages, unread_since, details }))
         };
-        shard.parts_of(self.home).filter_map(report).collect()
+        shard.parts_of(self.home, self.after).filter_map(report).take(self.parts_max()).collect()
+    }
+
+    /// The length of a full answer. A question about a message has one answer, because each one searches all subscriptions.
+    fn parts_max(&self) -> usize {
+        if self.message.is_some() { usize::MAX } else { PARTS_PER_ANSWER }
     }
 }
 
@@ -199,19 +209,30 @@ impl Worker {
     /// Asks all shards for the parts of this worker's subscriptions. Omits the subscriptions of other nodes.
     async fn backlogs(&self, wants_details: bool, message: Option<(Bytes, Bytes)>) -> BTreeMap<ReaderId, Backlog> {
         let (home, shards) = (self.id(), self.shard.read().config().shards);
-        let question = Question { home, wants_details, message };
+        let question = Question { home, after: ReaderId::default(), wants_details, message };
         let mut backlogs = BTreeMap::<ReaderId, Backlog>::new();
         if self.shard.read().subscriptions() == 0 {
             return backlogs;
         }
-        let mut parts = question.answer(&self.shard.read());
-        for (_, inbox) in (0..shards).zip(&self.inboxes).filter(|(shard, _)| *shard != home.0) {
-            let (answer, answered) = oneshot::channel();
-            // Sending and receiving fail only when the node stops.
-            let _ = inbox.send(ToWorker::Parts(question.clone(), answer));
-            parts.extend(answered.await.unwrap_or_default());
+        for (shard, inbox) in (0..shards).zip(&self.inboxes) {
+            let mut next = Some(question.after);
+            while let Some(after) = next {
+                let asked = Question { after, ..question.clone() };
+                let parts = if shard == home.0 {
+                    asked.answer(&self.shard.read())
+                } else {
+                    let (answer, answered) = oneshot::channel();
+                    // Sending and receiving fail only when the node stops.
+                    let _ = inbox.send(ToWorker::Parts(asked, answer));
+                    answered.await.unwrap_or_default()
+                };
+                next = parts.last().map(|(id, _)| *id).filter(|_| parts.len() == question.parts_max());
+                parts.into_iter().for_each(|(id, part)| backlogs.entry(id).or_default().add(part));
+                if next.is_some() {
+                    give_way().await;
+                }
+            }
         }
-        parts.into_iter().for_each(|(id, part)| backlogs.entry(id).or_default().add(part));
         let shard = self.shard.read();
         backlogs.retain(|id, backlog| {
             let Some(own) = shard.home_progress(*id) else { return false };

@@ -12,7 +12,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
-use broky_delivery::{Block, BlockSeq, Pattern};
+use broky_delivery::{BlockSeq, Pattern, Work};
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::wire::{Fields, stored_messages, stored_position};
 use broky_shard::Shard;
@@ -20,11 +20,7 @@ use bytes::Bytes;
 
 use super::Worker;
 use super::excerpt::FoundMessage;
-
-/// A step of a search reads about this many bytes.
-const STEP_BYTES: usize = 256 << 10;
-/// A block or value counts at least as this many bytes of a step, also when the search skips it.
-const ITEM_BYTES: usize = 256;
+use crate::threads::give_way;
 
 /// A request to search one shard.
 #[derive(Clone)]
@@ -57,6 +53,8 @@ struct Searching {
     /// The blocks before this one are not searched yet.
     block: BlockSeq,
     newest: BTreeMap<Rank, FoundMessage>,
+    /// The work of the current step.
+    work: Work,
 }
 
 impl Worker {
@@ -66,7 +64,7 @@ impl Worker {
         let led = searching.open.len();
         while !searching.open.is_empty() && Instant::now() < searching.search.deadline {
             searching.step(&self.shard.read());
-            tokio::task::yield_now().await;
+            give_way().await;
         }
         Searched { vbuckets: led - searching.open.len(), messages: searching.newest.into_values().collect() }
     }
@@ -82,24 +80,24 @@ impl Searching {
             (vbucket, if search.is_for_retained { Offset::ZERO } else { log.start() }..log.end())
         };
         let open = shard.config().vbuckets.iter().filter(is_led).map(offsets).collect();
-        Self { search, cluster_ns, open, block: feed.tail(), newest: BTreeMap::new() }
+        Self { search, cluster_ns, open, block: feed.tail(), newest: BTreeMap::new(), work: Work::default() }
     }
 
     fn step(&mut self, shard: &Shard) {
         self.open.retain(|_, offsets| !offsets.is_empty());
-        let mut bytes = 0;
-        while bytes < STEP_BYTES && !self.open.is_empty() {
-            bytes +=
-                ITEM_BYTES + if self.search.is_for_retained { self.read_value(shard) } else { self.read_block(shard) };
+        self.work = Work::default();
+        while !self.work.is_enough() && !self.open.is_empty() {
+            if self.search.is_for_retained { self.read_value(shard) } else { self.read_block(shard) }
         }
     }
 
-    /// Searches the next retained value. Returns its size.
-    fn read_value(&mut self, shard: &Shard) -> usize {
-        let Some(mut open) = self.open.first_entry() else { return 0 };
+    /// Searches the next retained value.
+    fn read_value(&mut self, shard: &Shard) {
+        self.work.count_value();
+        let Some(mut open) = self.open.first_entry() else { return };
         let Some((offset, stored)) = shard.delivery().retained().from(*open.key(), open.get().start).next() else {
             open.remove();
-            return 0;
+            return;
         };
         open.get_mut().start = offset.plus(1);
         for (_, message) in stored_messages(stored).flatten() {
@@ -107,19 +105,23 @@ impl Searching {
                 self.offer(stored, message, &fields);
             }
         }
-        stored.len()
     }
 
-    /// Searches the next older block. Returns the number of bytes that it has read.
-    fn read_block(&mut self, shard: &Shard) -> usize {
+    /// Searches the next older block.
+    fn read_block(&mut self, shard: &Shard) {
+        self.work.count_entries(1);
         let feed = shard.delivery().feed();
         if self.block <= feed.oldest() {
             self.open.clear();
-            return 0;
+            return;
         }
         self.block = BlockSeq(self.block.0 - 1);
-        let is_wanted = |block: &&Block| block.runs.iter().any(|run| self.open.contains_key(&run.vbucket));
-        let Some(block) = feed.block(self.block).filter(is_wanted) else { return 0 };
+        let Some(block) = feed.block(self.block) else { return };
+        self.work.count_entries(block.runs.len());
+        if !block.runs.iter().any(|run| self.open.contains_key(&run.vbucket)) {
+            return;
+        }
+        self.work.count_messages(block.messages);
         let messages: Vec<_> = stored_messages(block.encoded()).flatten().collect();
         for (_, message) in messages.into_iter().rev() {
             let Some((vbucket, offset)) = stored_position(message) else { continue };
@@ -132,7 +134,6 @@ impl Searching {
                 self.open.remove(&vbucket);
             }
         }
-        block.framed.len()
     }
 
     /// Adds a message to the results if it matches. Returns false when the message is too old for the results. `owner`
@@ -147,6 +148,8 @@ impl Searching {
             && !fields.is_expired(self.cluster_ns)
             && let Some(found) = FoundMessage::of(owner.slice_ref(message))
         {
+            self.work.count_value();
+            self.work.count_copy(found.payload.text.len());
             if is_full {
                 self.newest.pop_first();
             }

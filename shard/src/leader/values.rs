@@ -12,26 +12,32 @@ use broky_replication::link::{Ends, Lacking};
 use super::{Leader, held};
 use crate::outbox::{Outbox, SessionId};
 
+/// A frame has at most this many values, because the follower indexes them in one step.
+const FRAME_VALUES_MAX: usize = 64;
+
 impl Leader<'_> {
-    /// Sends a follower the next retained values that it lacks, in one frame.
-    pub(crate) fn send_values(&mut self, id: SessionId, out: &mut Outbox) {
+    /// Sends a follower the next retained values that it lacks, in one frame. Returns whether another frame can follow
+    /// at once.
+    pub(crate) fn send_values(&mut self, id: SessionId, out: &mut Outbox) -> bool {
         let now = self.now;
         let session = self.leading.session_mut(id);
-        let Some(bytes_max) = session.catch_up_room() else { return };
+        let Some(bytes_max) = session.catch_up_room() else { return false };
         let (mut frames, mut bytes) = (Vec::new(), 0);
+        let mut values = 0;
         let lacking: Vec<_> = session.lacking().collect();
         for (vbucket, Lacking { next, below }) in lacking {
-            if bytes >= bytes_max {
+            if bytes >= bytes_max || values >= FRAME_VALUES_MAX {
                 break;
             }
             let mut messages = Vec::new();
             let mut rest = self.retained.from(vbucket, next).take_while(|(offset, _)| *offset < below);
             let next = loop {
                 let Some((offset, stored)) = rest.next() else { break None };
-                if bytes + messages.len() >= bytes_max {
+                if bytes + messages.len() >= bytes_max || values >= FRAME_VALUES_MAX {
                     break Some(offset);
                 }
                 messages.extend_from_slice(stored);
+                values += 1;
             };
             bytes += messages.len();
             let epoch = held(self.replicas, vbucket).epoch();
@@ -48,5 +54,6 @@ impl Leader<'_> {
             let ping = to_follower::Frame::Ping(Ping { seq, values: frames, ..Ping::default() });
             out.to_followers.push((id, encode_to_follower(ping).into()));
         }
+        session.lacking().next().is_some() && session.catch_up_room().is_some()
     }
 }

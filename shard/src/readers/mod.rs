@@ -17,7 +17,7 @@ mod rounds;
 
 use std::sync::Arc;
 
-use broky_delivery::{Framed, HEARTBEAT_SLOTS, InterestKey, Poll, Range, SubscriptionId};
+use broky_delivery::{Framed, HEARTBEAT_SLOTS, InterestKey, Poll, Range, SubscriptionId, Work};
 use broky_proto::error::Refusal;
 use broky_proto::frame;
 use broky_proto::id::{Offset, VBucketId};
@@ -25,7 +25,7 @@ use broky_proto::v1::{ErrorCode, Open};
 use slab::Slab;
 
 use self::merge::{Merge, Step};
-pub(crate) use self::parts::Parts;
+pub(crate) use self::parts::{Parts, Pull};
 pub(crate) use self::rounds::Rounds;
 use crate::config::ShardId;
 use crate::outbox::Outbox;
@@ -224,7 +224,8 @@ impl Shard {
             return Poll::Ended(Refusal::new(ErrorCode::Unspecified, "the subscription is closed"));
         };
         let version = delivery.map_version();
-        match merge.poll(version, |part, credit| parts.poll(delivery, part, credit, cluster_ns), &mut out.posts) {
+        let poll_own = |part, credit| parts.poll(delivery, part, credit, cluster_ns, &mut Work::default());
+        match merge.poll(version, poll_own, &mut out.posts) {
             Step::Heartbeat => Poll::Frame(delivery.heartbeat()),
             Step::Cursors(cursors) => Poll::Frame(frame::join(&[cursors, delivery.heartbeat()])),
             Step::Poll(poll) => poll,
@@ -343,8 +344,9 @@ impl Shard {
     }
 
     /// This shard's parts of the subscriptions of the worker `home`, each with its id in [`Shard::delivery`].
-    pub fn parts_of(&self, home: ShardId) -> impl Iterator<Item = (ReaderId, SubscriptionId)> {
-        self.parts.of(home)
+    /// They ascend, and begin after the subscription `after`. The default id is below all others.
+    pub fn parts_of(&self, home: ShardId, after: ReaderId) -> impl Iterator<Item = (ReaderId, SubscriptionId)> {
+        self.parts.of(home, after)
     }
 }
 

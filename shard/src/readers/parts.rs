@@ -9,13 +9,17 @@
 //! - The subscription has a credit. Only the home knows how much of it the other parts have spent.
 //! - The posted frames of all parts hold too many copied bytes, which lie outside the memory budget.
 //! - The posted frames of the part lie in many arenas. Each small frame can keep a whole arena in memory.
+//!
+//! After the work of one step, a part continues as a [chore](crate::chores). So a long search needs no round trips to the home.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 
-use broky_delivery::{ArenaId, BlockSeq, Content, Delivery, Framed, Poll, SubscriptionId};
+use broky_delivery::{ArenaId, BlockSeq, Content, Delivery, Framed, Poll, SubscriptionId, Work};
 use broky_proto::error::Refusal;
 
 use super::{Demand, FromPart, Load, Opening, ReaderId, ToPart};
+use crate::chores::Chore;
 use crate::config::ShardId;
 use crate::outbox::Outbox;
 use crate::post::Item;
@@ -26,11 +30,22 @@ use crate::shard::Shard;
 const WINDOW_BYTES: usize = 1 << 20;
 /// The answer to a pull ends after this many bytes: 256 KiB.
 const PULL_BYTES: usize = 256 << 10;
+/// The answer also ends after this many steps, because the other parts wait for the credit.
+const PULL_STEPS_MAX: usize = 16;
 /// A part stops posting when its posted frames lie in this many arenas.
 const ARENAS_MAX: usize = 8;
 
 /// A subscription of a node: its home, and its id there.
 pub(crate) type Owner = (ShardId, ReaderId);
+
+/// The progress of the answer to a pull.
+#[derive(PartialEq, Eq, Default, Debug)]
+pub(crate) struct Pull {
+    /// The rest of the lent credit. `None` if the reader set no limit.
+    credit: Option<u64>,
+    posted: Load,
+    steps: usize,
+}
 
 #[derive(Debug)]
 struct Part {
@@ -40,6 +55,8 @@ struct Part {
     drops_expired: bool,
     /// Whether the part posts nothing before the next pull, because it has announced that it is ready, or has ended.
     is_paused: bool,
+    /// Whether a chore continues the part. Until then, the part ignores wake-ups.
+    is_deferred: bool,
     /// The posted frames that the transport has not taken.
     posted: Load,
     /// The arenas of the frames that the part has posted since `posted` was last empty.
@@ -61,8 +78,9 @@ impl Parts {
         self.table.get_mut(id.index())?.as_mut().filter(|part| part.id == id)
     }
 
-    pub(super) fn of(&self, home: ShardId) -> impl Iterator<Item = (ReaderId, SubscriptionId)> {
-        let parts = self.by_owner.range((home, ReaderId::default())..).take_while(move |((of, _), _)| *of == home);
+    pub(super) fn of(&self, home: ShardId, after: ReaderId) -> impl Iterator<Item = (ReaderId, SubscriptionId)> {
+        let later = self.by_owner.range((Bound::Excluded((home, after)), Bound::Unbounded));
+        let parts = later.take_while(move |((of, _), _)| *of == home);
         parts.map(|((_, reader), part)| (*reader, *part))
     }
 
@@ -73,14 +91,18 @@ impl Parts {
         id: SubscriptionId,
         credit: Option<u64>,
         cluster_ns: &dyn Fn() -> i64,
+        work: &mut Work,
     ) -> Poll<Framed> {
         if let Some(credit) = credit {
             delivery.set_credit(id, credit);
         }
-        let mut poll = delivery.poll(id);
+        let mut poll = delivery.poll_within(id, work);
         if let Poll::Frame(frame) = &mut poll
             && self.get_mut(id).is_some_and(|part| part.drops_expired)
         {
+            if frame.may_expire {
+                work.count_messages(frame.messages);
+            }
             delivery.drop_expired(id, frame, cluster_ns);
         }
         poll
@@ -131,6 +153,7 @@ impl Shard {
                 has_credit,
                 drops_expired,
                 is_paused: false,
+                is_deferred: false,
                 posted: Load::default(),
                 arenas: Vec::new(),
             });
@@ -179,7 +202,9 @@ impl Shard {
                 }
                 self.parts.copied_bytes -= load.copied_bytes;
             }
-            (ToPart::Pull(credit), Some(id)) => self.answer_pull(cluster_ns, id, credit, out),
+            (ToPart::Pull(credit), Some(id)) => {
+                self.answer_pull(cluster_ns, id, Pull { credit, ..Pull::default() }, out)
+            }
             (ToPart::Cursors, Some(id)) => self.ask_part_for_cursors(id, out),
             (ToPart::Close, Some(id)) => self.close_part(id),
             // The shard has refused to open the part.
@@ -200,18 +225,24 @@ impl Shard {
         out.woken_parts = woken;
     }
 
+    pub(crate) fn continue_posting(&mut self, cluster_ns: &dyn Fn() -> i64, id: SubscriptionId, out: &mut Outbox) {
+        let Some(part) = self.parts.get_mut(id) else { return };
+        part.is_deferred = false;
+        self.post_frames(cluster_ns, id, out);
+    }
+
     fn post_frames(&mut self, cluster_ns: &dyn Fn() -> i64, id: SubscriptionId, out: &mut Outbox) {
         let copied_bytes_max = self.config.memory.share_bytes() / 16;
-        while let Some(part) = self.parts.get_mut(id).filter(|part| !part.is_paused && part.posted.bytes < WINDOW_BYTES)
-        {
-            let is_pulled =
-                part.has_credit || part.arenas.len() >= ARENAS_MAX || self.parts.copied_bytes > copied_bytes_max;
-            let poll = if is_pulled { Poll::Yield } else { self.parts.poll(&mut self.delivery, id, None, cluster_ns) };
-            let result = match poll {
+        let may_post = |part: &&mut Part| !part.is_paused && !part.is_deferred && part.posted.bytes < WINDOW_BYTES;
+        let mut work = Work::default();
+        while let Some(part) = self.parts.get_mut(id).filter(may_post) {
+            if part.has_credit || part.arenas.len() >= ARENAS_MAX || self.parts.copied_bytes > copied_bytes_max {
+                return self.parts.post(&mut self.delivery, id, FromPart::Ready, out);
+            }
+            let result = match self.parts.poll(&mut self.delivery, id, None, cluster_ns, &mut work) {
                 Poll::Frame(frame) => FromPart::Frame(frame),
                 Poll::Pending => return,
-                // The way through the home lets the other work of this shard run.
-                Poll::Yield => FromPart::Ready,
+                Poll::Yield => return self.defer_part(id, Chore::PostFrames(id), out),
                 Poll::Done => FromPart::Done,
                 Poll::Ended(refusal) => FromPart::Ended(refusal),
             };
@@ -219,28 +250,35 @@ impl Shard {
         }
     }
 
-    fn answer_pull(
+    pub(crate) fn answer_pull(
         &mut self,
         cluster_ns: &dyn Fn() -> i64,
         id: SubscriptionId,
-        mut credit: Option<u64>,
+        mut pull: Pull,
         out: &mut Outbox,
     ) {
-        let mut load = Load::default();
+        // The subscription can close between two steps.
+        let Some(part) = self.parts.get_mut(id) else { return };
+        part.is_deferred = false;
+        pull.steps += 1;
+        let mut work = Work::default();
         let demand = loop {
-            match self.parts.poll(&mut self.delivery, id, credit, cluster_ns) {
+            match self.parts.poll(&mut self.delivery, id, pull.credit, cluster_ns, &mut work) {
                 Poll::Frame(frame) => {
-                    load.add(&frame);
-                    credit = credit.map(|credit| credit - frame.cost());
+                    pull.posted.add(&frame);
+                    pull.credit = pull.credit.map(|credit| credit - frame.cost());
                     // The home reads no frame behind a milestone until the other parts have answered their pulls.
-                    let is_last = load.bytes >= PULL_BYTES || frame.content == Content::Milestone;
+                    let is_last = pull.posted.bytes >= PULL_BYTES || frame.content == Content::Milestone;
                     self.parts.post(&mut self.delivery, id, FromPart::Frame(frame), out);
                     if is_last || self.parts.get_mut(id).is_some_and(|part| part.arenas.len() >= ARENAS_MAX) {
                         break Demand::Any;
                     }
                 }
-                Poll::Pending if credit == Some(0) && !self.delivery.has_caught_up(id) => break Demand::Credit,
+                Poll::Pending if pull.credit == Some(0) && !self.delivery.has_caught_up(id) => break Demand::Credit,
                 Poll::Pending => break Demand::None,
+                Poll::Yield if pull.steps < PULL_STEPS_MAX => {
+                    return self.defer_part(id, Chore::AnswerPull(id, pull), out);
+                }
                 Poll::Yield => break Demand::Any,
                 Poll::Done => {
                     self.parts.post(&mut self.delivery, id, FromPart::Done, out);
@@ -250,6 +288,12 @@ impl Shard {
             }
         };
         self.parts.post(&mut self.delivery, id, FromPart::Answered(demand), out);
+    }
+
+    fn defer_part(&mut self, id: SubscriptionId, chore: Chore, out: &mut Outbox) {
+        let Some(part) = self.parts.get_mut(id) else { unreachable!("{id:?} is closed") };
+        part.is_deferred = true;
+        self.defer(chore, out);
     }
 
     /// Ends the subscriptions whose transports or queues hold evicted blocks, up to the block `through`.

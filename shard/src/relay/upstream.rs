@@ -93,6 +93,8 @@ pub(crate) struct Upstreams {
     wide: usize,
     /// For each vbucket: the number of interests with a key_partition filter that selects this vbucket.
     narrow: VBucketMap<u32>,
+    /// Grows when the set of wanted vbuckets may have changed. Other openings need no walk through all vbuckets.
+    wanted_changes: u64,
     sources: VBucketMap<Source>,
     /// Per vbucket: the first tick at which readers have waited for it. Readers wait while no node relays the vbucket
     /// and this node has no in-sync copy. `None` while no reader waits.
@@ -113,6 +115,7 @@ impl Upstreams {
             names: BTreeMap::new(),
             next_name: 0,
             wide: 0,
+            wanted_changes: 0,
             narrow: VBucketMap::new(vbuckets, |_| 0),
             sources: VBucketMap::new(vbuckets, |_| Source::None),
             missing_since: VBucketMap::new(vbuckets, |_| None),
@@ -152,10 +155,17 @@ impl Upstreams {
     }
 
     fn count(&mut self, key: &InterestKey, vbuckets: VBucketCount, is_more: bool) {
-        let step = |count: &mut u32| *count = if is_more { *count + 1 } else { *count - 1 };
-        match key.vbuckets(vbuckets) {
-            None => self.wide = if is_more { self.wide + 1 } else { self.wide - 1 },
-            Some(of) => of.into_iter().for_each(|vbucket| step(self.narrow.at_mut(vbucket))),
+        let Some(selected) = key.vbuckets(vbuckets) else {
+            let before = self.wide;
+            self.wide = if is_more { before + 1 } else { before - 1 };
+            self.wanted_changes += u64::from(before == 0 || self.wide == 0);
+            return;
+        };
+        for vbucket in selected {
+            let was_wanted = self.wants(vbucket);
+            let count = self.narrow.at_mut(vbucket);
+            *count = if is_more { *count + 1 } else { *count - 1 };
+            self.wanted_changes += u64::from(self.wants(vbucket) != was_wanted);
         }
     }
 }
@@ -192,6 +202,7 @@ impl Shard {
     /// Handles added and removed interests.
     pub(crate) fn handle_wants(&mut self, wants: Vec<Want>, out: &mut Outbox) {
         let were_here = self.upstreams.is_read();
+        let wanted_before = self.upstreams.wanted_changes;
         for want in wants {
             match want {
                 Want::Begun(id, key) => self.begin_want(id, key, out),
@@ -200,7 +211,9 @@ impl Shard {
         }
         out.has_new_wants = true;
         self.note_readers(were_here, out);
-        self.rewatch(out);
+        if self.upstreams.wanted_changes != wanted_before {
+            self.rewatch(out);
+        }
     }
 
     fn begin_want(&mut self, id: WantId, key: InterestKey, out: &mut Outbox) {

@@ -123,7 +123,7 @@ fn expired_values_make_room_at_another_shard() {
     let mut world = world(2);
     let bytes = fill_values(&mut world, &[0], 5);
     assert_eq!(fill_values(&mut world, &[1], 0), 0);
-    assert_eq!(world.shards[0].expire_values(6_000_000), None);
+    assert!((0..100).any(|_| world.shards[0].expire_values(6_000_000).is_none()));
     assert!(fill_values(&mut world, &[1], 0) >= bytes * 99 / 100);
 }
 
@@ -239,4 +239,28 @@ fn subscription_ends_when_an_unwanted_message_of_another_shard_reaches_its_end()
     commit(&mut world, 1, vec![message(1, "other", 1)]);
     world.heartbeat(1);
     assert!(read(&mut world, id).1);
+}
+
+#[test]
+fn other_shard_searches_in_steps_without_the_home() {
+    for (messages, credit) in [(600, 0), (6_000, 0), (600, 5), (6_000, 5)] {
+        let mut world = world(2);
+        commit(&mut world, 1, vec![message(1, "common", 1); messages]);
+        commit(&mut world, 1, vec![message(1, "rare", 1)]);
+        world.is_lockstep = false;
+        let open = v1::Open { credit, ..open("rare", Start::Earliest(v1::Earliest {})) };
+        let id = world.act(0, |shard, out| shard.open_subscription(open, out)).unwrap();
+        while !world.shards[0].has_begun(id) {
+            world.hear(1, 1);
+            world.hear(0, usize::MAX);
+            read(&mut world, id);
+        }
+        let steps = (1..100).find(|_| {
+            world.hear(1, 1);
+            world.shards[1].delivery_stats().delivered_messages == 1
+        });
+        assert!(steps >= Some(messages / 512), "{steps:?} steps for {messages} messages");
+        world.hear_all();
+        assert_eq!(read(&mut world, id).0[0].messages[0].key, "rare");
+    }
 }

@@ -23,4 +23,5 @@ mod room;
 mod router;
 mod saved;
 mod steps;
+mod values;
 mod world;

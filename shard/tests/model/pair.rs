@@ -11,6 +11,7 @@ use broky_proto::time::Timestamp;
 use broky_proto::v1::{self, ErrorCode};
 use broky_proto::wire::{Push, scan_push};
 use broky_ring::command::{Command, Step};
+use broky_ring::member::Copies;
 use broky_ring::saved::Trust;
 use broky_shard::{
     Budget, Collector, Frame, InboundId, Outbox, SessionId, Shard, ShardConfig, ShardId, Survey, TICK, UpstreamId,
@@ -82,6 +83,16 @@ impl Pair {
         self.apply(Command::Move { steps });
         self.other.handle_inbound_open(InboundId(0), leader, &mut self.outs[1]);
         self.leader.handle_session_open(self.now, SessionId(0), other, &mut self.outs[0]);
+    }
+
+    /// Makes the other node drop all its copies.
+    pub(crate) fn drop_follower(&mut self) {
+        let vbuckets = self.leader.config().vbuckets;
+        let [leader, other] = self.members;
+        self.apply(Command::Configure { copies: Copies { replicas: 1, min_isr: 1 } });
+        self.cluster.place(0, vbuckets.iter(), &[leader.node]);
+        let steps = vbuckets.iter().map(|vbucket| Step::Drop { vbucket, node: other.node }).collect();
+        self.apply(Command::Move { steps });
     }
 
     /// Replaces the other node's shard with one that has loaded its records, and links that one to the leader.

@@ -11,11 +11,17 @@ use tokio::sync::oneshot;
 use super::Session;
 use crate::access::User;
 use crate::shard_view::MappedShard;
-use crate::worker::{ToWorker, Worker, shutting_down};
+use crate::threads::give_way;
+use crate::worker::{Inbox, ToWorker, Worker, shutting_down};
+
+/// A shard reads a small page in each step. A response joins pages up to this size, to save round trips: 1 MiB.
+const RESPONSE_BYTES: usize = 1 << 20;
+/// A response also ends after this many pages, so that the client sees progress while few messages match.
+const RESPONSE_PAGES_MAX: usize = 64;
 
 /// A valid request for a page of a shard's copies.
 pub(crate) struct CopiesAsked {
-    part: Part,
+    part: Arc<Part>,
     from: MessagePlace,
 }
 
@@ -52,11 +58,24 @@ impl Session {
         let shards = self.worker.shard.read().config().shards;
         let inbox = self.worker.inboxes.get(request.shard as usize).filter(|_| request.shard < u32::from(shards));
         let inbox = inbox.ok_or_else(|| malformed(format!("`shard` is below {shards}, not {}", request.shard)))?;
-        let (answer, answered) = oneshot::channel();
-        // A worker that has stopped drops the sender.
-        let _ = inbox.send(ToWorker::Copies(CopiesAsked { part, from: request.from.unwrap_or_default() }, answer));
-        answered.await.map_err(|_| shutting_down())?
+        let part = Arc::new(part);
+        let mut page = ask(inbox, CopiesAsked { part: part.clone(), from: request.from.unwrap_or_default() }).await?;
+        let mut messages = page.messages.to_vec();
+        for _ in 1..RESPONSE_PAGES_MAX {
+            let Some(from) = page.next.filter(|_| messages.len() < RESPONSE_BYTES) else { break };
+            give_way().await;
+            page = ask(inbox, CopiesAsked { part: part.clone(), from }).await?;
+            messages.extend_from_slice(&page.messages);
+        }
+        Ok(CopiesResponse { messages: messages.into(), ..page })
     }
+}
+
+async fn ask(inbox: &Inbox, asked: CopiesAsked) -> Result<CopiesResponse, Refusal> {
+    let (answer, answered) = oneshot::channel();
+    // A worker that has stopped drops the sender.
+    let _ = inbox.send(ToWorker::Copies(asked, answer));
+    answered.await.map_err(|_| shutting_down())?
 }
 
 impl Worker {
@@ -65,16 +84,16 @@ impl Worker {
         let shard = self.shard.read();
         let config = shard.config();
         let matches = |patterns: &[Pattern], key: &[u8]| patterns.iter().any(|pattern| pattern.matches(key));
-        let page = match part {
+        let page = match &*part {
             Part::Summary => shard.summarize_copies(),
-            Part::Values(patterns) => shard.copied_values(config.vbuckets.iter(), from, |key| matches(&patterns, key)),
-            Part::Messages(patterns) => shard.copied_messages(from, |key| matches(&patterns, key)),
-            Part::Records(name, user) => match Remains::options(&MappedShard(&shard, &self.peers.map()), &name) {
+            Part::Values(patterns) => shard.copied_values(config.vbuckets.iter(), from, |key| matches(patterns, key)),
+            Part::Messages(patterns) => shard.copied_messages(from, |key| matches(patterns, key)),
+            Part::Records(name, user) => match Remains::options(&MappedShard(&shard, &self.peers.map()), name) {
                 None => CopiesResponse::default(),
                 Some(options) => {
-                    self.clients.access.check_patterns(&user, options.patterns())?;
-                    let prefix = Remains::key_prefix(&name);
-                    let vbucket = std::iter::once(vbucket_of(&name, config.vbuckets));
+                    self.clients.access.check_patterns(user, options.patterns())?;
+                    let prefix = Remains::key_prefix(name);
+                    let vbucket = std::iter::once(vbucket_of(name, config.vbuckets));
                     shard.copied_values(vbucket, from, |key| key.starts_with(prefix.as_bytes()))
                 }
             },
