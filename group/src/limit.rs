@@ -49,6 +49,9 @@ pub struct Room {
     pub unsaved_messages: usize,
     /// Whether all nodes can read saved messages. If not, the group saves and drops nothing, and pauses at its limits.
     pub may_save: bool,
+    /// A timeout or a flush handles about this many due, expired or inherited jobs. If more remain, the next timeout is due at
+    /// once. At least 1; unlimited by default.
+    pub step_jobs: usize,
 }
 
 /// A limit that keeps a group from reading or delivering.
@@ -95,7 +98,14 @@ pub(crate) struct Limit {
 impl Default for Room {
     fn default() -> Self {
         let (backlog_bytes, outstanding_bytes) = (usize::MAX, MESSAGE_BYTES_HELD_MAX);
-        Self { backlog_bytes, is_short: false, outstanding_bytes, unsaved_messages: MESSAGES_HELD_MAX, may_save: true }
+        Self {
+            backlog_bytes,
+            is_short: false,
+            outstanding_bytes,
+            unsaved_messages: MESSAGES_HELD_MAX,
+            may_save: true,
+            step_jobs: usize::MAX,
+        }
     }
 }
 

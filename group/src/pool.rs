@@ -7,10 +7,7 @@ use std::marker::PhantomData;
 use std::num::NonZeroU32;
 use std::ops::{Index, IndexMut};
 
-use slab::Slab;
-
-/// [`Pool::trim`] keeps the memory for this many entries.
-const KEPT_ENTRIES: usize = 4_096;
+use broky_records::PagedSlab;
 
 /// The key of an entry in a [`Pool`]. It is valid until the entry is removed.
 pub(crate) struct Key<T> {
@@ -83,36 +80,24 @@ struct Links<T> {
 
 /// Stores entries of one type. Each entry has links to previous and next entries, so that a [`List`] can contain it.
 pub(crate) struct Pool<T> {
-    nodes: Slab<Node<T>>,
-    /// The highest number of entries that [`Pool::trim`] has seen since it last freed memory.
-    len_max: usize,
+    nodes: PagedSlab<Node<T>>,
 }
 
 impl<T> Default for Pool<T> {
     fn default() -> Self {
-        Self { nodes: Slab::new(), len_max: 0 }
+        Self { nodes: PagedSlab::default() }
     }
 }
 
 impl<T> Pool<T> {
     pub(crate) fn insert(&mut self, value: T) -> Key<T> {
         let links = [(); 2].map(|()| Links { previous: None, next: None });
-        Key::new(self.nodes.insert(Node { value, links }))
+        Key::new(self.nodes.insert_with(|_| Node { value, links }))
     }
 
     /// Removes an entry. The entry must not be in a list.
     pub(crate) fn remove(&mut self, key: Key<T>) -> T {
         self.nodes.remove(key.index()).value
-    }
-
-    /// Frees unused memory after most entries were removed.
-    pub(crate) fn trim(&mut self) {
-        self.len_max = self.len_max.max(self.len());
-        if self.len() < self.len_max / 64 && self.nodes.capacity() > KEPT_ENTRIES {
-            self.nodes.shrink_to_fit();
-            self.nodes.reserve(KEPT_ENTRIES.saturating_sub(self.len()));
-            self.len_max = self.len();
-        }
     }
 
     /// Frees all memory if the pool is empty.
@@ -134,14 +119,19 @@ impl<T> Pool<T> {
         self.nodes.iter_mut().map(|(index, node)| (Key::new(index), &mut node.value))
     }
 
-    #[expect(clippy::indexing_slicing, reason = "keys are dropped with their entry, so a stale key is a bug")]
-    fn node(&self, key: Key<T>) -> &Node<T> {
-        &self.nodes[key.index()]
+    /// Each item of the result frees one entry.
+    pub(crate) fn into_drops(self) -> impl Iterator<Item = ()> {
+        self.nodes.into_values().map(drop)
     }
 
-    #[expect(clippy::indexing_slicing, reason = "keys are dropped with their entry, so a stale key is a bug")]
+    #[inline]
+    fn node(&self, key: Key<T>) -> &Node<T> {
+        self.nodes.get(key.index()).unwrap_or_else(|| unreachable!("a key has outlived its entry"))
+    }
+
+    #[inline]
     fn node_mut(&mut self, key: Key<T>) -> &mut Node<T> {
-        &mut self.nodes[key.index()]
+        self.nodes.get_mut(key.index()).unwrap_or_else(|| unreachable!("a key has outlived its entry"))
     }
 }
 

@@ -4,8 +4,11 @@ use std::collections::{BTreeSet, VecDeque};
 use std::ops::{Index, IndexMut};
 
 use broky_proto::time::Timestamp;
+use broky_records::PagedSlab;
 use serde::{Deserialize, Serialize};
-use slab::Slab;
+
+/// One turn handles at most this many deadlines of one kind. The others stay due, so the next turn follows at once.
+const DUE_MAX: usize = 64;
 
 /// Identifies an entry of a table, and none of its successors. `KIND` keeps the keys of different tables apart.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -16,7 +19,7 @@ pub struct Key<const KIND: char> {
 
 /// Indexing panics for a removed entry.
 pub(crate) struct Table<const KIND: char, T> {
-    entries: Slab<(Key<KIND>, T)>,
+    entries: PagedSlab<(Key<KIND>, T)>,
     generation: u32,
 }
 
@@ -33,11 +36,16 @@ impl<const KIND: char> Key<KIND> {
 
 impl<const KIND: char, T> Table<KIND, T> {
     pub(crate) fn insert(&mut self, make: impl FnOnce(Key<KIND>) -> T) -> Key<KIND> {
-        let Ok(index) = u32::try_from(self.entries.vacant_key()) else { unreachable!("the memory bounds each table") };
         self.generation = self.generation.wrapping_add(1);
-        let key = Key { index, generation: self.generation };
-        self.entries.insert((key, make(key)));
-        key
+        let key_at = |index| {
+            let Ok(index) = u32::try_from(index) else { unreachable!("the memory bounds each table") };
+            Key { index, generation: self.generation }
+        };
+        key_at(self.entries.insert_with(|index| (key_at(index), make(key_at(index)))))
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.entries.len()
     }
 
     pub(crate) fn find(&mut self, key: Key<KIND>) -> Option<&mut T> {
@@ -47,13 +55,10 @@ impl<const KIND: char, T> Table<KIND, T> {
     pub(crate) fn remove(&mut self, key: Key<KIND>) -> T {
         let (own, value) = self.entries.remove(key.index());
         assert_eq!(own, key, "the entry was removed before");
-        if self.entries.is_empty() && self.entries.capacity() > 4_096 {
-            self.entries = Slab::new();
-        }
         value
     }
 
-    pub(crate) fn values(&self) -> impl ExactSizeIterator<Item = &T> {
+    pub(crate) fn values(&self) -> impl Iterator<Item = &T> {
         self.entries.iter().map(|(_, (_, value))| value)
     }
 
@@ -64,7 +69,7 @@ impl<const KIND: char, T> Table<KIND, T> {
 
 impl<const KIND: char, T> Default for Table<KIND, T> {
     fn default() -> Self {
-        Self { entries: Slab::new(), generation: 0 }
+        Self { entries: PagedSlab::default(), generation: 0 }
     }
 }
 
@@ -97,10 +102,10 @@ impl<K: Ord + Copy> Timers<K> {
         self.0.first().map(|(at, _)| *at)
     }
 
-    /// Removes the due deadlines. The caller must set those of the returned owners again.
+    /// Removes the first due deadlines. The caller must set those of the returned owners again.
     pub(crate) fn take_due(&mut self, now: Timestamp) -> Vec<K> {
         let pop = || self.next().filter(|at| *at <= now).and_then(|_| self.0.pop_first());
-        std::iter::from_fn(pop).map(|(_, owner)| owner).collect()
+        std::iter::from_fn(pop).take(DUE_MAX).map(|(_, owner)| owner).collect()
     }
 }
 
@@ -130,4 +135,21 @@ pub(crate) fn stable_hash(value: &impl Serialize) -> u64 {
 
 pub(crate) fn serialize(value: &impl Serialize, head: Vec<u8>) -> Vec<u8> {
     postcard::to_extend(value, head).unwrap_or_else(|error| unreachable!("plain data has no encoding: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_deadlines_fire_in_steps_and_in_order() {
+        for count in [1_000, 10_000] {
+            let mut timers = Timers::default();
+            (0..count).for_each(|owner| timers.set(owner, &mut None, Some(Timestamp(owner))));
+            let steps: Vec<_> =
+                std::iter::from_fn(|| timers.next().map(|_| timers.take_due(Timestamp(count)))).collect();
+            assert_eq!(steps.iter().map(Vec::len).max(), Some(DUE_MAX));
+            assert!(steps.into_iter().flatten().eq(0..count));
+        }
+    }
 }

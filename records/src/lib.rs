@@ -17,10 +17,12 @@
 
 mod contract;
 mod frame;
+mod paged;
 mod partition;
 mod writer;
 
 pub use contract::{Action, Lead, NodeRoom, Route, ShardView, Value, WorkerAddress};
 pub use frame::scan_frame;
+pub use paged::PagedSlab;
 pub use partition::{Loader, Partition};
 pub use writer::{Backoff, Writer, check_committed};

@@ -36,8 +36,6 @@ use crate::record::Gap;
 /// The most takers that wait at one group, and the most passes over its jobs.
 const TAKERS_MAX: usize = 16_384;
 const SCANS_MAX: usize = 256;
-/// One turn visits at most this many jobs.
-const VISITS_MAX: usize = 8_192;
 /// A call fails when its commit takes longer.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -317,8 +315,8 @@ fn delete_returned(group: &mut Group, scan: &mut Scan, response: &mut JobsRespon
 
 /// Visits the next jobs. Returns whether the response is complete.
 fn visit(group: &mut Group, scan: &mut Scan, response: &mut JobsResponse, bytes: &mut usize) -> bool {
-    let keys: Vec<_> =
-        group.jobs_from(scan.next, &scan.since).take(if scan.is_single { 1 } else { VISITS_MAX }).collect();
+    let visits_max = if scan.is_single { 1 } else { group.jobs().step_visits() };
+    let keys: Vec<_> = group.jobs_from(scan.next, &scan.since).take(visits_max).collect();
     for key in keys.iter().copied() {
         let message = &group.jobs()[key];
         let vbucket = message.vbucket;
@@ -352,5 +350,5 @@ fn visit(group: &mut Group, scan: &mut Scan, response: &mut JobsResponse, bytes:
             Visit::Delete => response.count += u64::from(group.delete_job(vbucket, offset)),
         }
     }
-    keys.len() < VISITS_MAX
+    scan.is_single || keys.len() < visits_max
 }

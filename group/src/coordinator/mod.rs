@@ -76,8 +76,12 @@ use self::running::Running;
 use self::slot::Slot;
 
 use crate::clock::Clock;
+use crate::group::EndedJobs;
 use crate::limit::{MESSAGE_BYTES_HELD_MAX, MESSAGES_HELD_MAX};
 use crate::options::GroupName;
+
+/// One timeout fires at most this many timers, the oldest first. The heartbeats of many groups are due at the same time.
+const TIMERS_MAX: usize = 32;
 
 /// The limits of a coordinator's groups.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -101,6 +105,9 @@ pub struct Settings {
     pub groups_max: usize,
     /// The most groups that read old messages at a time after they have opened their subscriptions. At least one.
     pub catching_up_max: usize,
+    /// One turn loads, queues, expires, lists or frees about this many jobs of a group. At least 1. A higher number makes the
+    /// worker's other clients wait longer.
+    pub step_jobs: usize,
 }
 
 /// The groups that one worker coordinates. The module's documentation says how to drive it.
@@ -116,6 +123,8 @@ pub struct Coordinator {
     keeper: Keeper,
     admission: Admission,
     heap: Heap,
+    /// Each timeout frees a part of these jobs. `heap` still counts them.
+    ended: Vec<EndedJobs>,
     /// Why the coordinator takes no more calls. `None` until its node stops.
     stop: Option<Refusal>,
 }
@@ -135,6 +144,7 @@ impl Settings {
             group_bytes: room::group_bytes(shards),
             groups_max: room::groups_max(shards, shard_bytes),
             catching_up_max: 256,
+            step_jobs: 256,
         }
     }
 }
@@ -153,6 +163,7 @@ impl Coordinator {
             keeper: Keeper::default(),
             admission: Admission::new(settings.catching_up_max),
             heap: Heap::default(),
+            ended: Vec::new(),
             stop: None,
         }
     }
@@ -262,7 +273,8 @@ impl Coordinator {
         if self.stop.is_some() {
             return None;
         }
-        let has_work = !self.changed.is_empty() || self.keeper.has_queue() || self.admission.has_batch();
+        let has_work =
+            !self.changed.is_empty() || self.keeper.has_queue() || self.admission.has_batch() || !self.ended.is_empty();
         has_work
             .then(Timestamp::default)
             .into_iter()
@@ -271,7 +283,7 @@ impl Coordinator {
             .min()
     }
 
-    /// Gives a turn to each group that has had an input, or whose timer has expired.
+    /// Gives a turn to each group that has had an input, and to some whose timers have expired.
     pub fn handle_timeout(&mut self, host: &mut dyn Host, out: &mut Vec<Action>) {
         let clock = host.clock();
         if self.stop.is_none() && self.keeper.next_at <= clock.now {
@@ -280,7 +292,11 @@ impl Coordinator {
         if self.stop.is_none() {
             self.start_queued(host);
         }
-        self.changed.extend(self.timers.iter().take_while(|(at, _)| *at <= clock.now).map(|(_, key)| *key));
+        if let Some(mut freed) = self.ended.pop_if(|ended| ended.free(self.settings.step_jobs)) {
+            self.heap.replace(&mut freed.heap_bytes, 0, out);
+        }
+        self.changed
+            .extend(self.timers.iter().take_while(|(at, _)| *at <= clock.now).take(TIMERS_MAX).map(|(_, key)| *key));
         while let Some(key) = self.changed.pop_first() {
             self.turn(host, clock, key, out);
         }
@@ -296,7 +312,12 @@ impl Coordinator {
     /// When a counter is wrong.
     pub fn check_invariants(&self, messages_max: usize) {
         assert_eq!(self.slots.len(), self.by_name.len(), "each slot has a name");
-        assert_eq!(self.slots.values().map(|slot| slot.heap_bytes).sum::<usize>(), self.heap.bytes, "the heap");
+        let ended = self.ended.iter().map(|ended| ended.heap_bytes);
+        assert_eq!(
+            self.slots.values().map(|slot| slot.heap_bytes).chain(ended).sum::<usize>(),
+            self.heap.bytes,
+            "the heap"
+        );
         let groups = self.slots.values().filter_map(Slot::running).map(|running| &running.group);
         groups.filter(|group| group.jobs().len() <= messages_max).for_each(|group| group.check_invariants());
     }
@@ -318,7 +339,8 @@ impl Coordinator {
         let Some(slot) = self.slots.get_mut(&key) else { return };
         let mut cx = Context { clock, host, settings: &self.settings, site: &mut slot.site, out };
         let next = match slot.state.turn(&mut cx) {
-            Ok(next) => next,
+            // A group that is due again at once follows the other overdue ones.
+            Ok(next) => next.max(clock.now),
             Err(refusal) => return self.end(host, key, &refusal, out),
         };
         self.timers.remove(&(std::mem::replace(&mut slot.turn_at, next), key));
@@ -329,9 +351,7 @@ impl Coordinator {
         {
             self.keeper.look_at(clock.now.plus(left.max(keeper::OWN_IDLE_PAUSE)));
         }
-        let heap_bytes = slot
-            .running()
-            .map_or(0, |running| room::heap_bytes(&self.settings, &running.group) + running.jobs.trail.heap_bytes());
+        let heap_bytes = slot.state.heap_bytes(&self.settings);
         self.heap.replace(&mut slot.heap_bytes, heap_bytes, out);
     }
 
@@ -406,7 +426,9 @@ impl Coordinator {
             // If the deletion has failed, the group must start again.
             self.keeper.hasten();
         }
-        state.end(&mut Context { clock: host.clock(), host, settings: &self.settings, site: &mut site, out }, refusal);
-        self.heap.replace(&mut heap_bytes, 0, out);
+        let mut cx = Context { clock: host.clock(), host, settings: &self.settings, site: &mut site, out };
+        let ended = state.end(&mut cx, refusal);
+        self.heap.replace(&mut heap_bytes, ended.as_ref().map_or(0, |ended| ended.heap_bytes), out);
+        self.ended.extend(ended);
     }
 }

@@ -35,11 +35,11 @@ use super::deliveries::expires_at;
 use super::positions::Positions;
 use super::request::refusal;
 use crate::clock::{Clock, Elapsed};
-use crate::group::Group;
+use crate::group::{Group, GroupLoad};
 use crate::options::{GroupName, Options};
 use crate::outbox::Outbox;
 use crate::progress::{CHUNK_PREFIX, STATES_PREFIX};
-use crate::record::{BacklogRecord, Progress, RecordError, Roster, malformed};
+use crate::record::{BacklogRecord, Progress, Roster, malformed};
 
 /// This record has no time to live, because a jump of the wall clock would end that.
 pub(super) const ENDED: &str = "ended";
@@ -69,6 +69,13 @@ pub(super) struct Records {
     pub(super) backlog: Vec<BacklogRecord>,
     /// `None` when an older version has stored the group.
     pub(super) elapsed: Option<Elapsed>,
+}
+
+/// A stored group that a coordinator continues.
+pub(super) struct Resumption {
+    pub(super) load: GroupLoad,
+    positions: Positions,
+    elapsed: Option<Elapsed>,
 }
 
 pub(super) fn partition_of(group: &GroupName) -> Partition {
@@ -152,17 +159,24 @@ impl Records {
         Ok(Some(Self { roster, positions, progress, backlog, elapsed }))
     }
 
-    /// Continues the group at the time `now`.
-    pub(super) fn into_group(self, now: Clock, epoch: Epoch) -> Result<(Group, Positions), RecordError> {
+    /// Begins to load the group at the time `now`.
+    pub(super) fn resume(self, now: Clock, epoch: Epoch) -> Resumption {
         let Self { roster, positions, progress, backlog, elapsed } = self;
         let own = Clock { unix_ns: elapsed.map_or(now.unix_ns, |it| it.unix_ns_at(now.cluster_ns)), ..now };
-        let mut group = Group::take_over(own, epoch, roster, progress, &backlog)?;
+        Resumption { load: GroupLoad::new(own, epoch, roster, progress, &backlog, expires_at), positions, elapsed }
+    }
+}
+
+impl Resumption {
+    /// Call this after the last step of `load`.
+    pub(super) fn finish(self, now: Clock) -> (Group, Positions) {
+        let Self { load, positions, elapsed } = self;
+        let mut group = load.finish();
         group.continue_clocks(now, elapsed.unwrap_or_default().idle);
         if elapsed.is_none_or(|it| it.cluster_ns.is_none()) {
             group.renew_leases();
         }
-        group.restore_expiries(expires_at);
-        Ok((group, positions))
+        (group, positions)
     }
 }
 

@@ -51,9 +51,12 @@ impl Remains {
     ) -> Result<Option<Self>, Refusal> {
         let Some(mut records) = Records::decode(&name, vbuckets, records)? else { return Ok(None) };
         records.roster.members.clear();
-        let (group, _) = records
-            .into_group(clock, Epoch(0))
+        let mut resumption = records.resume(clock, Epoch(0));
+        resumption
+            .load
+            .step(clock, usize::MAX)
             .map_err(|error| refusal(ErrorCode::Unspecified, &name, format!("its backlog cannot be read: {error}")))?;
+        let (group, _) = resumption.finish(clock);
         Ok(Some(Self { name, group }))
     }
 

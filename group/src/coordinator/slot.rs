@@ -16,7 +16,8 @@ use super::delete::{Asker, Deleting, Deletion, Removal};
 use super::request::{Asked, Kind, Waiting, check_access};
 use super::running::Running;
 use super::start::{Creation, Loading, Started};
-use super::{Host, ShardView, member};
+use super::{Host, Settings, ShardView, member, room};
+use crate::group::EndedJobs;
 
 pub(super) struct Slot {
     pub(super) site: Site,
@@ -34,6 +35,8 @@ pub(super) struct State {
     changes: Changes,
     /// A deletion that waits for the running group's records. No call can begin meanwhile.
     deleting: Option<Deleting>,
+    /// The jobs of a large group that has stopped. The coordinator frees them after the end of the slot.
+    ended: Option<EndedJobs>,
 }
 
 enum Phase {
@@ -55,7 +58,7 @@ impl Slot {
     }
 
     fn new(phase: Phase, site: Site) -> Self {
-        let state = State { phase, waiting: Vec::new(), changes: Changes::default(), deleting: None };
+        let state = State { phase, waiting: Vec::new(), changes: Changes::default(), deleting: None, ended: None };
         Self { site, state, turn_at: Timestamp::default(), heap_bytes: 0 }
     }
 
@@ -84,6 +87,15 @@ impl Slot {
 }
 
 impl State {
+    pub(super) fn heap_bytes(&self, settings: &Settings) -> usize {
+        match &self.phase {
+            Phase::Loading(loading) => loading.heap_bytes(),
+            Phase::Creating(..) => 0,
+            Phase::Running(running) => room::heap_bytes(settings, &running.group) + running.jobs.trail.heap_bytes(),
+            Phase::Removing(_) => self.ended.as_ref().map_or(0, |ended| ended.heap_bytes),
+        }
+    }
+
     pub(super) fn is_removing(&self) -> bool {
         matches!(self.phase, Phase::Removing(_))
     }
@@ -158,7 +170,7 @@ impl State {
     pub(super) fn turn(&mut self, cx: &mut Context<'_>) -> Result<Timestamp, Refusal> {
         self.phase = match &mut self.phase {
             Phase::Loading(loading) => match loading.turn(cx, &mut self.waiting)? {
-                None => return Ok(cx.next_poll()),
+                None => return Ok(loading.next_turn(cx)),
                 Some(Started::Stored(running)) => Phase::Running(running),
                 Some(Started::New(running, creation)) => Phase::Creating(running, creation),
             },
@@ -188,7 +200,7 @@ impl State {
         }
     }
 
-    pub(super) fn end(mut self, cx: &mut Context<'_>, refusal: &Refusal) {
+    pub(super) fn end(mut self, cx: &mut Context<'_>, refusal: &Refusal) -> Option<EndedJobs> {
         self.end_calls(cx, refusal);
         if let Some(deleting) = self.deleting {
             deleting.abandon(cx);
@@ -196,14 +208,16 @@ impl State {
         if let Phase::Removing(removal) = self.phase {
             removal.report(cx);
         }
+        self.ended
     }
 
-    /// Ends the calls and the subscriptions.
+    /// Ends the calls and the subscriptions. The group cannot run afterwards.
     fn end_calls(&mut self, cx: &mut Context<'_>, refusal: &Refusal) {
         cx.out.extend(self.waiting.drain(..).map(|waiting| Action::End(waiting.call, Some(refusal.clone()))));
         self.changes.end(cx, refusal);
         if let Phase::Creating(running, _) | Phase::Running(running) = &mut self.phase {
             running.end(cx, refusal);
+            self.ended = running.group.take_ended_jobs();
         }
     }
 }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use super::action::{Action, Note, Ticket};
 use super::context::{Context, Site};
 use super::positions::Positions;
-use super::records::{ENDED, Records, records_of, removal_of};
+use super::records::{ENDED, Records, Resumption, records_of, removal_of};
 use super::request::Waiting;
 use super::running::Running;
 use super::{Host, Step};
@@ -23,10 +23,12 @@ use crate::record::BacklogRecord;
 /// The timeout for starting a group.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Waits until the records of a group are readable.
+/// Waits until the records of a group are readable, and then loads them in steps.
 pub(super) struct Loading {
     loader: Loader,
     until: Timestamp,
+    /// Between two steps: the incomplete group, and its records.
+    begun: Option<(Box<Resumption>, Vec<BacklogRecord>)>,
 }
 
 pub(super) enum Started {
@@ -47,24 +49,42 @@ pub(super) struct Creation {
 
 impl Loading {
     pub(super) fn new(host: &dyn Host, site: &Site) -> Self {
-        Self { loader: Loader::new(host.shard(), site.vbucket), until: host.clock().now.plus(START_TIMEOUT) }
+        Self {
+            loader: Loader::new(host.shard(), site.vbucket),
+            until: host.clock().now.plus(START_TIMEOUT),
+            begun: None,
+        }
+    }
+
+    pub(super) fn next_turn(&self, cx: &Context<'_>) -> Timestamp {
+        if self.begun.is_some() { cx.now() } else { cx.next_poll() }
+    }
+
+    pub(super) fn heap_bytes(&self) -> usize {
+        self.begun.as_ref().map_or(0, |(resumption, _)| resumption.load.heap_bytes())
     }
 
     /// Starts the group. `None` while it must wait.
     ///
     /// # Errors
     /// The records are invalid, the group does not exist and no call creates it, or the time is up.
-    pub(super) fn turn(&self, cx: &mut Context<'_>, waiting: &mut Vec<Waiting>) -> Result<Option<Started>, Refusal> {
+    pub(super) fn turn(
+        &mut self,
+        cx: &mut Context<'_>,
+        waiting: &mut Vec<Waiting>,
+    ) -> Result<Option<Started>, Refusal> {
+        if let Some((resumption, found)) = self.begun.take() {
+            // A call waits for a limited time until the group has read the log. The load must not use that time up.
+            waiting.iter_mut().for_each(|call| call.since = cx.now());
+            return self.load(cx, resumption, found);
+        }
         check_time(cx, self.until)?;
         if !self.loader.is_ready(cx.host.shard()) {
             return Ok(None);
         }
         let found = records_of(cx.host.shard(), &cx.site.name);
         if let Some(records) = Records::decode(&cx.site.name, cx.host.shard().vbuckets(), &found)? {
-            let running = resume(cx, records)?;
-            cx.observe(Step::Started(&found), &running.group);
-            cx.save_definition();
-            return Ok(Some(Started::Stored(running)));
+            return self.load(cx, Box::new(records.resume(cx.clock, cx.site.epoch)), found);
         }
         // A group that has lost its position must not skip the messages since the loss.
         if let Some(options) = cx.host.lost_options(&cx.site.name) {
@@ -82,6 +102,27 @@ impl Loading {
         Ok(Some(self.create(cx, options, start, false, found)))
     }
 
+    /// Makes one step of a load. `None` when more must follow.
+    fn load(
+        &mut self,
+        cx: &mut Context<'_>,
+        mut resumption: Box<Resumption>,
+        found: Vec<BacklogRecord>,
+    ) -> Result<Option<Started>, Refusal> {
+        let is_complete = resumption.load.step(cx.clock, cx.settings.step_jobs).map_err(|error| {
+            let reason = format!("its backlog cannot be read, so the group cannot continue: {error}");
+            cx.refusal(ErrorCode::Unspecified, reason)
+        })?;
+        if !is_complete {
+            self.begun = Some((resumption, found));
+            return Ok(None);
+        }
+        let (group, positions) = resumption.finish(cx.clock);
+        cx.observe(Step::Started(&found), &group);
+        cx.save_definition();
+        Ok(Some(Started::Stored(Box::new(Running::new(group, positions)))))
+    }
+
     fn create(
         &self,
         cx: &mut Context<'_>,
@@ -96,13 +137,6 @@ impl Loading {
         let remains = found.into_iter().map(|record| record.name).collect();
         Started::New(running, Creation { until: self.until, reports_loss, remains, result: None })
     }
-}
-
-fn resume(cx: &Context<'_>, records: Records) -> Result<Box<Running>, Refusal> {
-    let (group, positions) = records.into_group(cx.clock, cx.site.epoch).map_err(|error| {
-        cx.refusal(ErrorCode::Unspecified, format!("its backlog cannot be read, so the group cannot continue: {error}"))
-    })?;
-    Ok(Box::new(Running::new(group, positions)))
 }
 
 /// The options of the first call that can create the group, and whether that call knows an earlier group of this name. Ends

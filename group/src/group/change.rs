@@ -6,7 +6,7 @@ use broky_proto::id::{Lineage, Offset, VBucketId};
 use thiserror::Error;
 
 use super::Group;
-use crate::handlers::{membership, removals};
+use crate::handlers::{membership, removals, take_over};
 use crate::members::TAKERS_NAME;
 use crate::options::Options;
 use crate::subscriptions::Subscriptions;
@@ -79,6 +79,9 @@ impl Group {
         let roster: Vec<_> = self.members.roster().map(|(id, name)| (id, name.clone())).collect();
         for (id, _) in &roster {
             self.dismiss(*id);
+        }
+        if self.members.is_queueing() {
+            take_over::queue_unclaimed(&mut self.life(), usize::MAX);
         }
         let dropped = removals::remove_for_seek(&mut self.life(), &positions, keeps_from);
         self.progress.seek(self.clock.unix_ns, positions, keeps_from);

@@ -2,10 +2,11 @@
 //!
 //! [`Group`] owns the components, and lends them to [`crate::handlers`]. This file has the group's cycle: reading,
 //! timeouts, the flush, and commits. [`calls`] has the calls of members and takers, [`queue`] those that enqueue and cancel,
-//! [`change`] those of operators, and [`status`] the queries.
+//! [`change`] those of operators, and [`status`] the queries. [`load`] builds and frees a large group in steps.
 
 mod calls;
 mod change;
+mod load;
 mod queue;
 mod shared;
 mod status;
@@ -16,6 +17,7 @@ use broky_proto::id::{Epoch, Lineage, Offset, VBucketId};
 use broky_proto::time::Timestamp;
 
 pub use self::change::{Seek, UpdateError};
+pub(crate) use self::load::{EndedJobs, GroupLoad};
 pub use self::status::Glance;
 use crate::clock::{Clock, Pause};
 use crate::handlers::{Lifecycle, deliveries, names, reading, removals, take_over, timeouts};
@@ -89,17 +91,9 @@ impl Group {
         progress: impl IntoIterator<Item = (VBucketId, Progress)>,
         backlog: &[BacklogRecord],
     ) -> Result<Self, RecordError> {
-        let mut group = Self::new(clock, epoch, roster.options);
-        group.subscriptions = roster.subscriptions;
-        group.progress =
-            ProgressStore::restore(clock, roster.timeline, progress, backlog, &mut group.jobs, &mut group.stats)?;
-        group.pace = Pace::inherited(clock.now, group.options.rate);
-        group.members.await_rejoins(clock.now, roster.members);
-        names::restore(&mut group.life());
-        if !group.members.is_awaiting() {
-            take_over::finish(&mut group.life());
-        }
-        Ok(group)
+        let mut load = GroupLoad::new(clock, epoch, roster, progress, backlog, |_| None);
+        load.step(clock, usize::MAX)?;
+        Ok(load.finish())
     }
 
     /// Follows [`Group::take_over`]. `idle` is the stored time without members.
@@ -111,11 +105,6 @@ impl Group {
     /// Gives each lease a whole deadline. The previous coordinator has run broky 0.4, which stores no extensions.
     pub(crate) fn renew_leases(&mut self) {
         take_over::renew_leases(&mut self.life());
-    }
-
-    /// Sets the expiry of the saved messages at a new coordinator. `expires_at` reads it from a message's body.
-    pub fn restore_expiries(&mut self, expires_at: impl Fn(&[u8]) -> Option<i64>) {
-        self.jobs.restore_expiries(expires_at);
     }
 
     /// Tells a member that the group has lost its position and its backlog, with one gap of unknown length. Call this
@@ -132,6 +121,7 @@ impl Group {
     /// Sets the node's limits for this group. They apply from the next call on.
     pub fn set_room(&mut self, room: Room) {
         self.limit.set_room(room);
+        self.jobs.set_step_jobs(room.step_jobs);
     }
 
     /// Handles the next message of the group's subscription. Ignores offsets that the group has already read.
@@ -170,8 +160,8 @@ impl Group {
     /// Puts all actions that are possible now into `out`: deliveries, dead letters, gap reports and records. Call this
     /// after each batch of events, such as new messages or acks, and after [`Group::handle_timeout`].
     pub fn flush(&mut self, now: Timestamp, out: &mut Outbox) {
-        removals::remove_expired(&mut self.life());
         let (mut life, limit) = self.life_and_limit();
+        removals::remove_expired(&mut life, limit);
         names::continue_schedules(&mut life, limit);
         self.jobs.recall_successors(&self.members);
         if !self.members.is_awaiting() {
@@ -195,15 +185,17 @@ impl Group {
             self.progress.begin_batch(now, self.clock, &self.jobs, &self.members, &self.options, out);
             out.roster.iter_mut().for_each(|roster| roster.subscriptions.clone_from(&self.subscriptions));
             self.progress.finish_batch(now, &mut self.jobs, &self.limit, out);
-            self.jobs.trim();
         }
+        self.jobs.end_step();
     }
 
     /// Returns the time at which to call [`Group::handle_timeout`]. Ask again after each call that changes the group,
     /// such as an ack or a flush.
     #[must_use]
     pub fn next_timeout(&self) -> Option<Timestamp> {
+        let has_work = self.members.is_queueing() || self.jobs.has_expired(self.clock.cluster_ns);
         let times = [
+            has_work.then_some(self.clock.now),
             self.members.next_timeout(),
             self.pace.next_timeout().filter(|_| !self.members.is_awaiting()),
             self.first_deadline(),

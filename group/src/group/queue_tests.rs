@@ -9,7 +9,9 @@ use broky_proto::v1::{JobState, Message, NewJob, Schedule};
 
 use super::*;
 use crate::clock::Clock;
+use crate::group::GroupLoad;
 use crate::jobs::Nack;
+use crate::limit::Room;
 use crate::members::{Join, MemberId, REJOIN_MAX, Session};
 use crate::options::{Options, Stated};
 use crate::outbox::Outbox;
@@ -417,4 +419,121 @@ fn rate_spaces_the_deliveries_also_across_a_failover() {
     }
     assert!(times.is_sorted_by(|earlier, later| later - earlier >= 100), "{times:?}");
     assert_eq!(times.len(), 20, "{times:?}");
+}
+
+const STEP_JOBS: usize = 100;
+/// A usual and a tenfold number of jobs.
+const SIZES: [usize; 2] = [400, 4_000];
+
+impl Stored {
+    /// A group that works in steps, with committed jobs of different names.
+    fn with_many(count: usize, message: &Message) -> Self {
+        let mut stored = Self::new(&[]);
+        stored.group.set_room(Room { step_jobs: STEP_JOBS, ..Room::default() });
+        for number in 0..count {
+            let message = Some(Message { key: "k".into(), ..message.clone() });
+            stored.enqueue(NewJob { message, name: Some(number.to_string()), ..NewJob::default() });
+        }
+        stored.commit();
+        stored
+    }
+
+    /// Fires the timeouts that are due after `time`. Returns the largest change of `count` in one step, and the delivered jobs.
+    fn run_steps(&mut self, time: Duration, count: fn(&Group) -> usize) -> (usize, Vec<Offset>) {
+        self.now = self.now.plus(time);
+        self.group.set_clock(clock(self.now));
+        let mut out = Outbox::default();
+        let mut largest = 0;
+        while self.group.next_timeout().is_some_and(|at| at <= self.now) {
+            let before = count(&self.group);
+            self.group.handle_timeout(self.now);
+            self.group.flush(self.now, &mut out);
+            largest = largest.max(before.abs_diff(count(&self.group)));
+        }
+        self.group.check_invariants();
+        (largest, out.assignments.iter().map(|it| it.offset).collect())
+    }
+
+    /// Starts the next coordinator in steps. Returns the most memory that one step has taken.
+    fn load_in_steps(&mut self) -> usize {
+        let records: Vec<_> =
+            self.backlog.clone().into_iter().map(|(name, payload)| BacklogRecord { name, payload }).collect();
+        let clock = clock(self.now);
+        let mut load = GroupLoad::new(clock, Epoch(2), self.roster.clone(), self.progress.clone(), &records, |_| {
+            Some(i64::MAX - 1)
+        });
+        let mut largest = 0;
+        let mut is_complete = false;
+        while !is_complete {
+            let before = load.heap_bytes();
+            is_complete = load.step(clock, STEP_JOBS).unwrap();
+            largest = largest.max(load.heap_bytes() - before);
+        }
+        self.group = load.finish();
+        self.group.set_room(Room { step_jobs: STEP_JOBS, ..Room::default() });
+        largest
+    }
+}
+
+#[test]
+fn jobs_come_due_in_steps() {
+    for count in SIZES {
+        let mut stored = Stored::with_many(count, &Message { delay_ms: 500, ..Message::default() });
+        assert_eq!(stored.run_steps(SECOND, |group| group.jobs.scheduled_len()).0, STEP_JOBS);
+        assert_eq!(stored.group.counts().waiting, count as u64);
+    }
+}
+
+#[test]
+fn jobs_expire_in_steps_and_reach_no_member() {
+    for count in SIZES {
+        let mut stored = Stored::with_many(count, &Message { ttl_ms: 500, ..Message::default() });
+        stored.enqueue(named("lives"));
+        stored.join(10);
+        let (largest, delivered) = stored.run_steps(SECOND, |group| group.jobs.len());
+        assert_eq!(largest, STEP_JOBS + 1, "the arrival adds a visit");
+        assert_eq!(delivered.len(), 1);
+        assert_eq!(stored.jobs(), one("lives", JobState::Running));
+    }
+}
+
+#[test]
+fn step_of_a_load_takes_at_most_one_chunk() {
+    for count in SIZES {
+        let mut stored = Stored::with_many(count, &Message { delay_ms: 500, ..Message::default() });
+        let before = stored.group.counts();
+        assert!(stored.load_in_steps() <= 1_024 * broky_proto::limits::BACKLOG_OVERHEAD_BYTES);
+        stored.group.check_invariants();
+        assert_eq!(stored.group.counts(), before);
+        assert!(stored.group.named_job(&(count - 1).to_string()).unwrap().ttl_left_ms > 0);
+    }
+}
+
+#[test]
+fn unclaimed_jobs_queue_in_steps_and_keep_their_order() {
+    for count in SIZES {
+        let mut stored = Stored::with_many(count, &Message::default());
+        stored.join(0);
+        stored.commit();
+        stored.load_in_steps();
+        stored.join(u64::MAX);
+        // The pass has paused at this job.
+        stored.group.cancel(&(STEP_JOBS - 1).to_string());
+        stored.enqueue(named("last"));
+        let unread = |group: &Group| group.glances().filter(|job| job.is_unread).count();
+        let (largest, delivered) = stored.run_steps(Duration::ZERO, unread);
+        assert_eq!(largest, STEP_JOBS + 1);
+        assert_eq!(delivered.len(), count);
+        assert!(delivered.is_sorted());
+    }
+}
+
+#[test]
+fn ended_group_frees_its_jobs_in_steps() {
+    for count in SIZES {
+        let mut stored = Stored::with_many(count, &Message { delay_ms: 500, ..Message::default() });
+        let mut ended = stored.group.take_ended_jobs().unwrap();
+        let steps = (0..).take_while(|_| !ended.free(STEP_JOBS)).count();
+        assert_eq!(steps, 3 * count / STEP_JOBS, "each job has an entry, a due time and a name");
+    }
 }

@@ -20,10 +20,15 @@ pub(crate) fn deliver(life: &mut Lifecycle<'_>, limit: &Limit, pace: &mut Pace, 
     let allowance = pace.allowance(now, life.options.rate, committed);
     let before = life.stats.deliveries;
     let mut is_fenced = false;
+    let has_expired = life.jobs.has_expired(life.clock.cluster_ns);
     while life.stats.deliveries - before < u64::from(allowance)
         && limit.may_deliver(life.jobs, life.options)
         && let Some((key, member)) = next_delivery(life, now)
     {
+        // A later step removes this job, and then continues the deliveries.
+        if has_expired && life.jobs[key].is_expired(life.clock.cluster_ns) {
+            break;
+        }
         // The job may not be committed yet, and a deposed coordinator does not know whether it is cancelled.
         is_fenced |= life.jobs[key].is_enqueued && !Bug::UnfencedDelivery.is_planted();
         if life.members.takers_member() == Some(member) {

@@ -144,6 +144,9 @@ impl<'a> Lifecycle<'a> {
             if let Some(due_ns) = self.jobs.apply_terms(key, *self.clock) {
                 return self.apply(key, Transition::Schedule { due_ns });
             }
+            if self.jobs[key].is_released {
+                self.progress.note_state(&self.jobs[key]);
+            }
             self.jobs.promote_predecessors(key, self.members, |id, end| self.progress.jobs_before(id, end));
         }
         self.apply(key, Transition::Read { was_passed });

@@ -25,7 +25,7 @@ pub(crate) fn join(life: &mut Lifecycle<'_>, now: Timestamp, join: &Join) {
     }
     life.jobs.move_partitions_to(member, life.members);
     life.progress.resend_gaps_of(join.id);
-    if life.members.is_awaiting() {
+    if life.members.accepts_claims() {
         for held in &join.held {
             take_over::claim(life, now, member, *held);
         }

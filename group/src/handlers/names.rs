@@ -143,25 +143,19 @@ pub(crate) fn continue_schedules(life: &mut Lifecycle<'_>, limit: &Limit) {
     }
 }
 
-/// Gives the stored jobs their names at a new coordinator.
-pub(crate) fn restore(life: &mut Lifecycle<'_>) {
-    let keys: Vec<_> = life.progress.enqueued().collect();
-    // A job displaces only earlier ones, so the later keys stay valid.
-    for key in keys {
-        let label = life.jobs[key].label();
-        let Some(name) = label.name.filter(|_| life.jobs[key].naming == Naming::None).map(<[u8]>::to_vec) else {
-            continue;
-        };
-        if label.is_memo {
-            life.apply(key, Transition::Remember);
-        }
-        pass_name(life, key, &name);
-        if let Some(answer) = enqueue::answer_in(life.jobs, key)
-            && let Some(cancelled) = life.jobs.holder_of(answer.freed.as_bytes())
-            && life.jobs[cancelled].offset <= Offset(answer.freed_offset)
-        {
-            displace(life, cancelled);
-        }
+/// Gives a stored job its name at a new coordinator. Call this for each enqueued job, the oldest first.
+pub(crate) fn restore(life: &mut Lifecycle<'_>, key: Key<Job>) {
+    let label = life.jobs[key].label();
+    let Some(name) = label.name.filter(|_| life.jobs[key].naming == Naming::None).map(<[u8]>::to_vec) else { return };
+    if label.is_memo {
+        life.apply(key, Transition::Remember);
+    }
+    pass_name(life, key, &name);
+    if let Some(answer) = enqueue::answer_in(life.jobs, key)
+        && let Some(cancelled) = life.jobs.holder_of(answer.freed.as_bytes())
+        && life.jobs[cancelled].offset <= Offset(answer.freed_offset)
+    {
+        displace(life, cancelled);
     }
 }
 

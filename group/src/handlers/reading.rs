@@ -35,7 +35,7 @@ pub(crate) fn handle_message(life: &mut Lifecycle<'_>, limit: &mut Limit, incomi
     let was_passed = life.progress.push(id, offset, token, key);
     life.jobs.handle_read(key, incoming);
     limit.note_arrival(key, life.progress.is_history(stored_at), life.jobs, life.options);
-    if is_unclaimed(life, key) {
+    if is_unclaimed(life, key) && !life.members.is_queueing() {
         life.admit(key, was_passed);
     }
 }
@@ -72,5 +72,5 @@ fn skip_to(life: &mut Lifecycle<'_>, id: VBucketId, end: Offset) {
 
 /// Whether no member has claimed a job that the group has just reached, and none still can.
 fn is_unclaimed(life: &Lifecycle<'_>, key: Key<Job>) -> bool {
-    matches!(life.jobs[key].state, State::Unread) && !life.members.is_awaiting()
+    matches!(life.jobs[key].state, State::Unread) && !life.members.accepts_claims()
 }

@@ -11,10 +11,17 @@ use crate::jobs::{Exit, Job, Kind, Storage};
 use crate::limit::Limit;
 use crate::pool::Key;
 
-/// Removes the waiting jobs that are past their time to live.
-pub(crate) fn remove_expired(life: &mut Lifecycle<'_>) {
-    while let Some(key) = life.jobs.next_expired(life.clock.cluster_ns, life.members) {
-        life.remove(key, Exit::Expired);
+/// Removes waiting jobs that are past their time to live, as many as one step allows. A backlog beyond its limit removes more,
+/// so that it drops no other job in their place.
+pub(crate) fn remove_expired(life: &mut Lifecycle<'_>, limit: &Limit) {
+    let mut left = life.jobs.step_visits();
+    while life.jobs.has_expired(life.clock.cluster_ns)
+        && (left > 0 || life.jobs.backlog_bytes() > limit.bytes_max(life.options))
+    {
+        left = left.saturating_sub(1);
+        if let Some(key) = life.jobs.expire_first(life.members) {
+            life.remove(key, Exit::Expired);
+        }
     }
 }
 

@@ -7,7 +7,7 @@
 use broky_proto::time::Timestamp;
 
 use super::Lifecycle;
-use crate::jobs::{State, Storage, Transition};
+use crate::jobs::{Exit, State, Storage, Transition};
 use crate::members::{Held, Member, MemberId};
 use crate::pool::Key;
 
@@ -34,21 +34,30 @@ pub(super) fn stop_awaiting(life: &mut Lifecycle<'_>, id: MemberId) {
     }
 }
 
-/// Ends the wait for members, and queues the jobs that no member has claimed.
-pub(crate) fn finish(life: &mut Lifecycle<'_>) {
+/// Ends the wait for members, and begins to queue the jobs that no member has claimed.
+pub(super) fn finish(life: &mut Lifecycle<'_>) {
     life.members.stop_awaiting_all();
     life.progress.mark_roster_dirty();
-    let claimed = life.jobs.end_claims();
-    let mut next = life.jobs.first_arrival();
-    while let Some(key) = next {
-        next = life.jobs.next_arrival(key);
+    let lost: Vec<_> =
+        life.jobs.arrivals_without_body().filter(|key| matches!(life.jobs[*key].state, State::Unread)).collect();
+    for key in lost {
+        life.remove(key, Exit::Lost);
+    }
+    queue_unclaimed(life, life.jobs.step_visits());
+}
+
+/// Queues the unclaimed jobs among the next arrivals. Until the last one is queued, new jobs stay unread, and so overtake none.
+pub(crate) fn queue_unclaimed(life: &mut Lifecycle<'_>, visits_max: usize) {
+    life.members.set_queueing(true);
+    for _ in 0..visits_max {
+        let Some(key) = life.jobs.next_to_queue() else { return life.members.set_queueing(false) };
         let job = &life.jobs[key];
         if !matches!(job.state, State::Unread) {
             continue;
         }
         // The stored progress passes saved jobs whether or not a member has received them. So only a claim shows that a
         // member may have received a saved job.
-        let is_claimed = claimed.get(&job.token).is_some_and(|last| job.offset < *last);
+        let is_claimed = life.jobs.precedes_claim(job);
         let is_saved = matches!(job.storage, Storage::Saved { .. });
         let was_passed = is_claimed || !is_saved && life.progress.was_passed(job);
         life.admit(key, was_passed);

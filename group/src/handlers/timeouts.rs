@@ -7,11 +7,12 @@ use crate::jobs::{Blame, Job, Transition};
 use crate::members::{Member, TAKERS};
 use crate::pool::Key;
 
-/// One turn queues at most this many due jobs, so that a million of them do not stall the worker.
-const DUE_MAX: usize = 4_096;
-
+/// Jobs beyond the visits of one step stay overdue, so the next timeout follows at once.
 pub(crate) fn handle_timeout(life: &mut Lifecycle<'_>, now: Timestamp) {
-    if life.members.rejoin_deadline().is_some_and(|deadline| deadline <= now) {
+    let visits_max = life.jobs.step_visits();
+    if life.members.is_queueing() {
+        take_over::queue_unclaimed(life, visits_max);
+    } else if life.members.rejoin_deadline().is_some_and(|deadline| deadline <= now) {
         take_over::finish(life);
     }
     let is_late = |member: &Key<Member>| life.jobs.first_late(now, *member, life.options.ack_deadline).is_some();
@@ -20,14 +21,15 @@ pub(crate) fn handle_timeout(life: &mut Lifecycle<'_>, now: Timestamp) {
         take_back_late(life, now, member);
     }
     end_leases(life, now);
-    for _ in 0..DUE_MAX {
+    for _ in 0..visits_max {
         let Some((key, transition)) = life.jobs.next_due(*life.clock) else { break };
         life.apply(key, transition);
     }
     while let Some(member) = life.members.time_out_credit(now) {
         life.jobs.move_partitions_from(member, life.members);
     }
-    while let Some((_, key)) = life.jobs.first_delayed().filter(|(until, _)| *until <= now) {
+    for _ in 0..visits_max {
+        let Some((_, key)) = life.jobs.first_delayed().filter(|(until, _)| *until <= now) else { break };
         life.apply(key, Transition::Due);
     }
 }
@@ -57,9 +59,9 @@ fn take_back_late(life: &mut Lifecycle<'_>, now: Timestamp, member: Key<Member>)
 
 /// Takes back the jobs whose lease has reached its deadline. Removes the takers' member when it is no longer needed.
 fn end_leases(life: &mut Lifecycle<'_>, now: Timestamp) {
-    while let Some((until, key)) = life.jobs.first_leased()
-        && life.members.lease_deadline(until) <= now
-    {
+    for _ in 0..life.jobs.step_visits() {
+        let ended = life.jobs.first_leased().filter(|(until, _)| life.members.lease_deadline(*until) <= now);
+        let Some((_, key)) = ended else { break };
         let blame = if life.jobs[key].is_begun { Blame::Certain } else { Blame::Suspect };
         life.apply(key, Transition::Fail { blame, until: None });
     }

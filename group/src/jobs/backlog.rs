@@ -6,6 +6,7 @@
 //!
 //! **Invariant:** the group saves jobs in the order of their arrival, so the saved jobs precede the unsaved ones.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use broky_proto::time::Timestamp;
@@ -33,6 +34,8 @@ pub(super) struct Backlog {
     /// The saved jobs, and then the unsaved ones.
     arrivals: List<Job, 1>,
     first_unsaved: Option<Key<Job>>,
+    /// The arrivals whose message only a member may have.
+    without_body: BTreeSet<Key<Job>>,
     unsaved: Load,
     saved: Load,
     /// The number of the current [`SAVE_PERIOD`].
@@ -48,13 +51,21 @@ impl Jobs {
         let backlog = &mut self.backlog;
         self.all[key].storage = Storage::Unsaved { period: backlog.period };
         backlog.unsaved.add(&self.all[key]);
-        backlog.arrivals.push_back(&mut self.all, key);
         backlog.first_unsaved.get_or_insert(key);
+        self.add_arrival(key);
     }
 
     /// Adds a saved job at a new coordinator. The caller must also call [`Jobs::set_chunk`].
     pub(crate) fn enter_backlog_saved(&mut self, key: Key<Job>) {
         self.backlog.saved.add(&self.all[key]);
+        self.add_arrival(key);
+    }
+
+    #[inline]
+    fn add_arrival(&mut self, key: Key<Job>) {
+        if self.all[key].body.is_none() {
+            self.backlog.without_body.insert(key);
+        }
         self.backlog.arrivals.push_back(&mut self.all, key);
     }
 
@@ -68,12 +79,22 @@ impl Jobs {
         if backlog.first_unsaved == Some(key) {
             backlog.first_unsaved = backlog.arrivals.next(&self.all, key);
         }
+        if self.all[key].body.is_none() {
+            backlog.without_body.remove(&key);
+        }
+        if self.queued_to == Some(key) {
+            self.queued_to = backlog.arrivals.previous(&self.all, key);
+        }
         self.passed.handle_left(key, || backlog.arrivals.previous(&self.all, key));
         backlog.arrivals.remove(&mut self.all, key);
     }
 
     pub(crate) fn arrivals(&self) -> impl Iterator<Item = Key<Job>> {
         self.backlog.arrivals.iter(&self.all)
+    }
+
+    pub(crate) fn arrivals_without_body(&self) -> impl Iterator<Item = Key<Job>> {
+        self.backlog.without_body.iter().copied()
     }
 
     pub(crate) fn first_arrival(&self) -> Option<Key<Job>> {

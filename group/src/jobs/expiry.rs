@@ -23,6 +23,10 @@ impl Expiries {
         self.pending.len() + self.unclaimed.len()
     }
 
+    pub(super) fn into_drops(self) -> impl Iterator<Item = ()> {
+        self.pending.into_iter().map(drop).chain(self.unclaimed.into_iter().map(drop))
+    }
+
     /// Makes the next flush recall a claimed job that has expired.
     pub(super) fn handle_claimed(&mut self, key: Key<Job>, job: &Job) {
         if self.unclaimed.remove(&(job.vbucket, job.offset, key)) {
@@ -47,34 +51,25 @@ impl Jobs {
         self.expiries.pending.insert((cluster_ns, job.vbucket, job.offset, key));
     }
 
-    /// Sets the expiry of the saved jobs at a new coordinator. `expires_at` reads it from a job's body.
-    pub(crate) fn restore_expiries(&mut self, expires_at: impl Fn(&[u8]) -> Option<i64>) {
-        for (key, job) in self.all.iter_mut() {
-            if let Some(cluster_ns) = job.body.as_deref().and_then(&expires_at) {
-                self.expiries.remove(key, job);
-                job.expires_at = cluster_ns;
-                self.expiries.pending.insert((cluster_ns, job.vbucket, job.offset, key));
-            }
-        }
-    }
-
     pub(crate) fn has_expiries(&self) -> bool {
         !self.expiries.pending.is_empty()
     }
 
-    /// Returns the next expired job that can leave at once. The other expired jobs leave when they are released.
-    pub(crate) fn next_expired(&mut self, cluster_ns: i64, members: &Members) -> Option<Key<Job>> {
-        while let Some((_, key)) = first_of(&self.expiries.pending).filter(|(at, _)| *at < cluster_ns) {
-            self.expiries.pending.pop_first();
-            let Job { vbucket, offset, state, .. } = self.all[key];
-            match state {
-                State::Scheduled { .. } | State::Queued | State::Delayed { .. } | State::Dead | State::Memo => {
-                    return Some(key);
-                }
-                State::Outstanding { .. } => self.recall_from_holder(key, members),
-                State::Unread => _ = self.expiries.unclaimed.insert((vbucket, offset, key)),
-                State::Leased { .. } | State::DeadLetterDue | State::DeadLetterSent => {}
+    /// Whether a job has expired that [`Jobs::expire_first`] has not handled yet.
+    pub(crate) fn has_expired(&self, cluster_ns: i64) -> bool {
+        first_of(&self.expiries.pending).is_some_and(|(at, _)| at < cluster_ns)
+    }
+
+    /// Handles the job that has expired first, and returns it if it can leave at once. Otherwise it leaves when it is released.
+    pub(crate) fn expire_first(&mut self, members: &Members) -> Option<Key<Job>> {
+        let (_, vbucket, offset, key) = self.expiries.pending.pop_first()?;
+        match self.all[key].state {
+            State::Scheduled { .. } | State::Queued | State::Delayed { .. } | State::Dead | State::Memo => {
+                return Some(key);
             }
+            State::Outstanding { .. } => self.recall_from_holder(key, members),
+            State::Unread => _ = self.expiries.unclaimed.insert((vbucket, offset, key)),
+            State::Leased { .. } | State::DeadLetterDue | State::DeadLetterSent => {}
         }
         None
     }

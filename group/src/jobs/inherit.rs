@@ -3,9 +3,7 @@
 //! A job's *mark* is the part of its state that the group stores. The records do not say which member holds a job, so a
 //! rejoining member *claims* its jobs.
 
-use std::collections::BTreeMap;
-
-use broky_proto::id::{Offset, Token};
+use broky_proto::id::Token;
 use broky_proto::planted::Bug;
 
 use super::{Incoming, Job, Jobs, Naming, State};
@@ -135,8 +133,17 @@ impl Jobs {
         true
     }
 
-    /// Ends the claims. With key affinity, returns the highest claimed offset of each key_partition.
-    pub(crate) fn end_claims(&mut self) -> BTreeMap<Token, Offset> {
-        std::mem::take(&mut self.claimed)
+    /// Whether a member has claimed a later job of this job's key_partition. Only with key affinity.
+    pub(crate) fn precedes_claim(&self, job: &Job) -> bool {
+        self.claimed.get(&job.token).is_some_and(|last| job.offset < *last)
+    }
+
+    /// The next arrival of the pass that follows the claims. `None` ends that pass, and forgets the claims.
+    pub(crate) fn next_to_queue(&mut self) -> Option<Key<Job>> {
+        self.queued_to = self.queued_to.map_or(self.first_arrival(), |key| self.next_arrival(key));
+        if self.queued_to.is_none() {
+            self.claimed.clear();
+        }
+        self.queued_to
     }
 }

@@ -46,6 +46,11 @@ impl StateLists {
         self.outstanding.grow_to(member);
     }
 
+    pub(super) fn into_drops(self) -> impl Iterator<Item = ()> {
+        let timed = self.leased.into_iter().chain(self.delayed).map(drop);
+        timed.chain(self.scheduled.into_iter().map(drop)).chain(self.unread_delays.into_iter().map(drop))
+    }
+
     /// Counts the body of a job that a member has claimed before the coordinator read it.
     pub(super) fn add_outstanding_body(&mut self, job: &Job) {
         self.outstanding_load.bytes += job.body_len();

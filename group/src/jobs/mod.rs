@@ -14,7 +14,7 @@
 //! | [`attempts`] | deadlines, failures and back-off |
 //! | [`recalls`] | jobs that wait inside a member |
 //! | [`parked`], [`expiry`] | scheduled jobs, dead letters that stay, and times to live |
-//! | [`draft`], [`names`] | enqueued jobs, and their names |
+//! | [`draft`], [`names`], [`holders`] | enqueued jobs, and their names |
 //! | [`victims`] | the jobs that a full backlog drops |
 //! | [`inherit`] | the states of jobs across a failover |
 //! | [`status`] | reports for users |
@@ -23,6 +23,7 @@ mod attempts;
 mod backlog;
 mod draft;
 mod expiry;
+mod holders;
 mod inherit;
 mod job;
 mod life;
@@ -83,6 +84,12 @@ pub(crate) struct Jobs {
     passed: Passed,
     /// With key affinity, while members rejoin: the highest claimed offset of each key_partition.
     claimed: BTreeMap<Token, Offset>,
+    /// After the claims: the last arrival that [`Jobs::next_to_queue`] has returned.
+    queued_to: Option<Key<Job>>,
+    /// See [`Room::step_jobs`](crate::Room::step_jobs).
+    step_jobs: usize,
+    /// The number of jobs that have arrived since the last flush.
+    arrived: usize,
     /// Whether the latest delivery was of a job that keeps failing. A new job is next then.
     prefers_fresh: bool,
     /// The latest job that has failed often: see [`Jobs::failing`].
@@ -101,7 +108,7 @@ impl Index<Key<Job>> for Jobs {
 
 impl Jobs {
     pub(crate) fn new(mode: Mode) -> Self {
-        Self { mode, ..Self::default() }
+        Self { mode, step_jobs: usize::MAX, ..Self::default() }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -141,6 +148,7 @@ impl Jobs {
             }
         }
         self.enter_backlog(key);
+        self.arrived += 1;
     }
 
     /// Prepares the lists of a member. Call this after each join.
@@ -159,11 +167,24 @@ impl Jobs {
             + self.names.heap_bytes()
     }
 
-    /// Frees unused memory after most jobs have left.
-    pub(crate) fn trim(&mut self) {
-        self.all.trim();
-        self.names.trim();
-        self.partitions.trim();
+    pub(crate) fn set_step_jobs(&mut self, step_jobs: usize) {
+        self.step_jobs = step_jobs;
+    }
+
+    /// How many jobs one pass may visit in this step. Each arrival adds a visit, so producers cannot outrun a pass.
+    pub(crate) fn step_visits(&self) -> usize {
+        self.step_jobs.saturating_add(self.arrived)
+    }
+
+    pub(crate) fn end_step(&mut self) {
+        self.arrived = 0;
+    }
+
+    /// Each item of the result frees one entry of the tables that grow with the jobs.
+    pub(crate) fn into_drops(self) -> impl Iterator<Item = ()> {
+        let Self { all, lists, partitions, expiries, names, .. } = self;
+        let indexes = lists.into_drops().chain(partitions.into_drops()).chain(expiries.into_drops());
+        all.into_drops().chain(indexes).chain(names.into_drops())
     }
 
     /// Frees all memory if there is no job.

@@ -10,15 +10,13 @@ use std::collections::{BTreeMap, VecDeque};
 
 use broky_proto::id::Offset;
 use broky_proto::v1::JobOutcome;
-use foldhash::HashMap;
 
+use super::holders::Holders;
 use super::{Exit, Job, Jobs};
 use crate::pool::Key;
 
 /// The memory of an entry of the index, besides its name.
 const ENTRY_BYTES: usize = 64;
-/// The index keeps the memory for this many entries.
-const KEPT_ENTRIES: usize = 256;
 /// The name of a caller's memo begins with this byte. The name of a job is UTF-8, and cannot.
 pub(crate) const CALLER_PREFIX: u8 = 0xff;
 
@@ -36,8 +34,7 @@ pub(crate) enum Naming {
 
 #[derive(Default)]
 pub(super) struct Names {
-    /// Users choose the names, so the hash has a random seed. No decision depends on the order of the entries.
-    holders: HashMap<Box<[u8]>, Key<Job>>,
+    holders: Holders,
     bytes: usize,
     /// The size of the callers' memos, as the limit of a backlog counts it.
     answer_bytes: usize,
@@ -50,11 +47,8 @@ pub(super) struct Names {
 }
 
 impl Names {
-    /// Frees unused memory after most names have become free.
-    pub(super) fn trim(&mut self) {
-        if self.holders.capacity() > KEPT_ENTRIES && self.holders.len() < self.holders.capacity() / 64 {
-            self.holders.shrink_to(KEPT_ENTRIES);
-        }
+    pub(super) fn into_drops(self) -> impl Iterator<Item = ()> {
+        self.holders.into_drops()
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
@@ -72,7 +66,7 @@ impl Job {
 impl Jobs {
     /// The job or memo that holds a name.
     pub(crate) fn holder_of(&self, name: &[u8]) -> Option<Key<Job>> {
-        self.names.holders.get(name).copied()
+        self.names.holders.get(name)
     }
 
     pub(crate) fn answer_bytes(&self) -> usize {
@@ -86,7 +80,7 @@ impl Jobs {
         if name.first() == Some(&CALLER_PREFIX) {
             self.names.answer_bytes += self.all[key].cost();
         }
-        let earlier = self.names.holders.insert(name.into(), key);
+        let earlier = self.names.holders.insert(name, key);
         assert!(earlier.is_none(), "job {} takes a name that is in use", self.all[key].offset);
     }
 
@@ -155,8 +149,8 @@ impl Jobs {
     pub(super) fn check_names(&self) {
         let holders = self.all.iter().filter(|(_, job)| job.naming == Naming::Holder);
         assert_eq!(holders.count(), self.names.holders.len(), "each holder is in the index");
-        for (name, key) in &self.names.holders {
-            assert_eq!(self.all[*key].label().name, Some(&**name), "the holder has the name");
+        for (name, key) in self.names.holders.iter() {
+            assert_eq!(self.all[key].label().name, Some(name), "the holder has the name");
         }
     }
 }

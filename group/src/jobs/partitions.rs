@@ -154,9 +154,8 @@ impl Partitions {
         self.all.len()
     }
 
-    /// Frees unused memory.
-    pub(super) fn trim(&mut self) {
-        self.all.trim();
+    pub(super) fn into_drops(self) -> impl Iterator<Item = ()> {
+        self.all.into_drops().chain(self.by_token.into_iter().map(drop))
     }
 
     pub(super) fn shrink(&mut self) {

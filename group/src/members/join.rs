@@ -161,13 +161,25 @@ impl Members {
         self.rejoin_until = now.plus(REJOIN_MAX);
     }
 
-    /// Whether the group waits for members to rejoin. It delivers nothing meanwhile.
+    /// Whether the group waits for members to rejoin, or still queues the unclaimed jobs. It delivers nothing meanwhile.
     pub(crate) fn is_awaiting(&self) -> bool {
+        self.accepts_claims() || self.is_queueing
+    }
+
+    pub(crate) fn accepts_claims(&self) -> bool {
         !self.awaited.is_empty()
     }
 
+    pub(crate) fn is_queueing(&self) -> bool {
+        self.is_queueing
+    }
+
+    pub(crate) fn set_queueing(&mut self, is_queueing: bool) {
+        self.is_queueing = is_queueing;
+    }
+
     pub(crate) fn rejoin_deadline(&self) -> Option<Timestamp> {
-        self.is_awaiting().then_some(self.rejoin_until)
+        self.accepts_claims().then_some(self.rejoin_until)
     }
 
     /// Stops waiting for one member. Returns whether the member was awaited.

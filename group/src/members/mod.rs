@@ -135,6 +135,8 @@ pub(crate) struct Members {
     awaited: Vec<(MemberId, String)>,
     /// When the wait for `awaited` ends.
     rejoin_until: Timestamp,
+    /// Whether that wait is over, and the group has not queued all unclaimed jobs yet.
+    is_queueing: bool,
     takers: Takers,
     /// The number of members in the state [`Presence::Active`].
     active: usize,

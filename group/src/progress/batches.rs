@@ -38,6 +38,7 @@ impl ProgressStore {
     /// Records that the state of a job has changed, so that a later batch stores it.
     #[inline]
     pub(crate) fn mark_changed(&mut self, job: &Job) {
+        self.note_state(job);
         match job.storage {
             Storage::Saved { chunk, .. } => self.chunks.mark_dirty(chunk.cast()),
             Storage::Log | Storage::Unsaved { .. } => self.mark_dirty(job.vbucket),

@@ -31,6 +31,9 @@ pub(super) struct Chunk {
     number: u64,
     /// For each job of the record: its key while it is unsettled.
     jobs: Vec<Option<Key<Job>>>,
+    /// For each job of the record: false when it has neither deliveries nor a mark. Jobs with scattered due times change many
+    /// chunks at a time, so their states must not read all the other jobs.
+    may_have_state: Vec<bool>,
     unsettled: Load,
     /// The memory of the chunk's records, without `states_bytes`.
     stored_bytes: usize,
@@ -73,10 +76,11 @@ impl Chunk {
 
     fn states(&self, jobs: &Jobs, own_clock: Clock) -> States {
         let mut states = States::default();
-        for (index, key) in self.jobs.iter().enumerate() {
+        for (index, (key, may_have_state)) in self.jobs.iter().zip(&self.may_have_state).enumerate() {
             match *key {
                 None => states.settle(index),
-                Some(key) => states.add(index, &jobs[key], jobs.mark(key, own_clock)),
+                Some(key) if *may_have_state => states.add(index, &jobs[key], jobs.mark(key, own_clock)),
+                Some(_) => {}
             }
         }
         states
@@ -130,6 +134,7 @@ impl Chunks {
         let stored_bytes = payload_bytes + OVERHEAD_BYTES;
         let new = Chunk {
             number,
+            may_have_state: keys.iter().map(|key| key.is_some_and(|key| has_state(jobs, key))).collect(),
             jobs: keys,
             unsettled: Load::default(),
             stored_bytes,
@@ -186,6 +191,21 @@ impl Chunks {
         }
     }
 
+    pub(super) fn note_state(&mut self, key: Key<Chunk>, index: u16) {
+        let chunk = &mut self.all[key];
+        let Some(may_have_state) = chunk.may_have_state.get_mut(usize::from(index)) else {
+            unreachable!("chunk {} has no index {index}", chunk.number)
+        };
+        *may_have_state = true;
+    }
+
+    pub(super) fn check_invariants(&self, jobs: &Jobs) {
+        for (key, may_have_state) in self.all.iter().flat_map(|(_, chunk)| chunk.jobs.iter().zip(&chunk.may_have_state))
+        {
+            assert!(*may_have_state || key.is_none_or(|key| !has_state(jobs, key)), "the states omit job {key:?}");
+        }
+    }
+
     pub(super) fn mark_urgent(&mut self, key: Key<Chunk>) {
         self.all[key].is_urgent = true;
     }
@@ -238,4 +258,9 @@ impl Chunks {
             }
         }
     }
+}
+
+fn has_state(jobs: &Jobs, key: Key<Job>) -> bool {
+    // The clock changes only the content of a mark.
+    jobs[key].attempts > 0 || jobs.mark(key, Clock::default()).is_some()
 }

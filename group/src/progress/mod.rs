@@ -8,7 +8,7 @@
 //!
 //! | file | subject |
 //! |---|---|
-//! | [`vbuckets`], [`vbucket`] | the position and the jobs of each vbucket |
+//! | [`vbuckets`], [`vbucket`], [`offsets`] | the position and the jobs of each vbucket |
 //! | [`reading`] | moves the positions |
 //! | [`batches`] | decides when to store, and creates the records |
 //! | [`chunks`], [`codec`] | saved jobs |
@@ -21,6 +21,7 @@ mod chunks;
 mod clocks;
 mod codec;
 mod gaps;
+mod offsets;
 mod reading;
 mod restore;
 mod vbucket;
@@ -36,6 +37,7 @@ pub use self::batches::{CURSORS_WAIT, STORE_INTERVAL};
 use self::chunks::Chunks;
 pub use self::codec::{CHUNK_PREFIX, STATES_PREFIX, SavedMessage, saved_messages};
 use self::gaps::Gaps;
+pub(crate) use self::restore::SavedJobs;
 pub(crate) use self::vbucket::Known;
 use self::vbucket::VBucket;
 pub(crate) use self::vbuckets::Set;
@@ -118,11 +120,6 @@ impl ProgressStore {
         id != ENQUEUED || self.vbuckets.enqueued().is_none()
     }
 
-    /// The enqueued jobs and the memos, the oldest first.
-    pub(crate) fn enqueued(&self) -> impl Iterator<Item = Key<Job>> {
-        self.vbuckets.enqueued().into_iter().flat_map(|vbucket| vbucket.unsettled_from(Offset::ZERO))
-    }
-
     pub(crate) fn find(&self, id: VBucketId, offset: Offset) -> Known {
         self.vbuckets.find(id, offset)
     }
@@ -150,6 +147,15 @@ impl ProgressStore {
     /// delivered.
     pub(crate) fn handle_delivered(&mut self, job: &Job) {
         self.vbuckets.at(job.vbucket).handle_delivered(job.offset);
+        self.note_state(job);
+    }
+
+    /// Notes that a job may have deliveries or a mark. The states of a chunk visit only such jobs.
+    #[inline]
+    pub(crate) fn note_state(&mut self, job: &Job) {
+        if let Storage::Saved { chunk, index } = job.storage {
+            self.chunks.note_state(chunk.cast(), index);
+        }
     }
 
     /// Whether the group has delivered this job, or a later one of its vbucket.
@@ -196,6 +202,7 @@ impl ProgressStore {
     pub(crate) fn check_invariants(&self, jobs: &Jobs) {
         let unsettled: usize = self.vbuckets.all_active().map(VBucket::unsettled).sum();
         assert_eq!(unsettled, jobs.len(), "each job is in its vbucket");
+        self.chunks.check_invariants(jobs);
         for key in jobs.arrivals() {
             if let Storage::Saved { chunk, index } = jobs[key].storage {
                 assert_eq!(self.chunks.job(chunk.cast(), index), Some(key), "the chunk has its job");

@@ -4,10 +4,12 @@
 //! progress does not skip yet, or two chunks can hold the same message. The group ignores these copies, and marks them
 //! as settled before it stores any progress. Otherwise a later coordinator would deliver them again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque, btree_map};
 
-use broky_proto::id::VBucketId;
+use broky_proto::id::{Offset, VBucketId};
+use broky_proto::limits::BACKLOG_OVERHEAD_BYTES;
 use broky_proto::wire::{Fields, Terms, stored_messages};
+use bytes::Bytes;
 
 use super::codec::{SavedMessage, States, saved_messages};
 use super::{Known, ProgressStore};
@@ -16,6 +18,19 @@ use crate::jobs::{Incoming, Job, Jobs};
 use crate::pool::Key;
 use crate::record::{BacklogRecord, Mark, Progress, RecordError, Timeline, UnsettledRun};
 use crate::stats::Stats;
+
+/// The saved jobs that a new coordinator has not added to its backlog yet. They pass the fields in order. Sorted maps take the
+/// place of sorts, because a sort cannot pause.
+#[derive(Default)]
+pub(crate) struct SavedJobs {
+    /// The number, the messages and the states of each chunk that is not decoded yet.
+    encoded: VecDeque<(u64, Bytes, Option<Bytes>)>,
+    entries: BTreeMap<(VBucketId, Offset), Entry>,
+    by_age: BTreeMap<(i64, VBucketId, Offset), Key<Job>>,
+    /// The vbucket and the time of the latest entry of `by_age`.
+    previous: Option<(VBucketId, i64)>,
+    found: VecDeque<Found>,
+}
 
 /// A stored chunk.
 struct Found {
@@ -33,24 +48,117 @@ struct Entry {
     index: usize,
 }
 
+impl SavedJobs {
+    /// The read positions in `progress` must be at their stored floors.
+    pub(crate) fn new(records: &[BacklogRecord], progress: &mut ProgressStore) -> Self {
+        let numbers = records.iter().filter_map(|record| record.chunk_number().or_else(|| record.states_number()));
+        progress.chunks.next_number = numbers.max().map_or(0, |number| number.wrapping_add(1));
+        let states = records.iter().filter_map(|record| Some((record.states_number()?, record.payload.clone())));
+        let mut states: BTreeMap<_, _> = states.collect();
+        let chunks = records.iter().filter_map(|record| Some((record.chunk_number()?, record.payload.clone())));
+        let encoded = chunks.map(|(number, payload)| (number, payload, states.remove(&number))).collect();
+        progress.chunks.repairs.extend(states.into_keys().flat_map(BacklogRecord::removals));
+        Self { encoded, ..Self::default() }
+    }
+
+    /// Handles one job or one chunk, and returns the number of visited jobs. `None` when `jobs` has all of them, as unread.
+    pub(crate) fn advance(
+        &mut self,
+        progress: &mut ProgressStore,
+        jobs: &mut Jobs,
+    ) -> Result<Option<usize>, RecordError> {
+        if let Some((number, payload, states)) = self.encoded.pop_front() {
+            let states = states.map(|payload| States::decode(&payload)).transpose()?.unwrap_or_default();
+            return self.decode_chunk(number, &payload, states, progress).map(Some);
+        }
+        if let Some((_, entry)) = self.entries.pop_first() {
+            self.restore_job(entry, progress, jobs);
+            return Ok(Some(1));
+        }
+        if let Some((_, key)) = self.by_age.pop_first() {
+            jobs.enter_backlog_saved(key);
+            return Ok(Some(1));
+        }
+        let Some(found) = self.found.pop_front() else { return Ok(None) };
+        let visits = found.keys.len();
+        progress.restore_chunk(found, jobs);
+        Ok(Some(visits))
+    }
+
+    pub(crate) fn heap_bytes(&self) -> usize {
+        (self.entries.len() + self.by_age.len()) * BACKLOG_OVERHEAD_BYTES
+    }
+
+    /// Returns the number of messages in the chunk.
+    fn decode_chunk(
+        &mut self,
+        number: u64,
+        payload: &Bytes,
+        states: States,
+        progress: &ProgressStore,
+    ) -> Result<usize, RecordError> {
+        let messages = saved_messages(payload)?;
+        let count = messages.len();
+        for (index, saved) in messages.into_iter().enumerate().filter(|(index, _)| !states.is_settled(*index)) {
+            let is_passed = progress.position(saved.vbucket).is_some_and(|(_, next)| saved.offset < next);
+            if !is_passed && !progress.is_kept(&saved, || states.tried(index).1) {
+                continue;
+            }
+            let entry = Entry { saved, chunk: self.found.len(), index };
+            match self.entries.entry((entry.saved.vbucket, entry.saved.offset)) {
+                btree_map::Entry::Vacant(place) => _ = place.insert(entry),
+                // Of two copies, keep the older one. The states of the newer one may be missing.
+                btree_map::Entry::Occupied(mut other) => {
+                    if self.found.get(other.get().chunk).is_some_and(|found| number < found.number) {
+                        other.insert(entry);
+                    }
+                }
+            }
+        }
+        self.found.push_back(Found { number, payload_bytes: payload.len(), states, keys: vec![None; count] });
+        Ok(count)
+    }
+
+    fn restore_job(&mut self, entry: Entry, progress: &mut ProgressStore, jobs: &mut Jobs) {
+        let Entry { saved: SavedMessage { vbucket, offset, token, stored_at, body }, chunk, index } = entry;
+        let Some(Found { states, keys, .. }) = self.found.get_mut(chunk) else { unreachable!("no chunk {chunk}") };
+        let (attempts, mark) = states.tried(index);
+        let saved = Incoming { vbucket, offset, token, stored_at, has_terms: true, body };
+        let key = jobs.insert_saved(saved, attempts, states.error(index));
+        if let Some(slot) = keys.get_mut(index) {
+            *slot = Some(key);
+        }
+        if !progress.is_log(vbucket) {
+            jobs.mark_enqueued(key);
+        }
+        match progress.vbuckets.at(vbucket) {
+            state if offset < state.next => state.restore(offset, key),
+            state => state.expect(offset, key),
+        }
+        progress.has_found_delays |= jobs.restore_mark(key, mark, progress.own_clock);
+        // The backlog gets the jobs by their age. Clocks can go back, but a vbucket must keep its order.
+        let time = self.previous.filter(|(id, _)| *id == vbucket).map_or(stored_at, |(_, time)| stored_at.max(time));
+        self.previous = Some((vbucket, time));
+        self.by_age.insert((time, vbucket, offset), key);
+    }
+}
+
 impl ProgressStore {
-    /// Continues from a group's last committed records. Adds the jobs in these records to `jobs`, all as unread.
+    /// Continues from a group's last committed positions. Adds the jobs that these list to `jobs`, all as unread.
     pub(crate) fn restore(
         own_clock: Clock,
         timeline: Timeline,
         positions: impl IntoIterator<Item = (VBucketId, Progress)>,
-        backlog: &[BacklogRecord],
         jobs: &mut Jobs,
         stats: &mut Stats,
-    ) -> Result<Self, RecordError> {
+    ) -> Self {
         let started_at = if timeline.started_at == 0 { own_clock.unix_ns } else { timeline.started_at };
         let timeline = Timeline { started_at, has_own_clock: true, ..timeline };
         let mut restored = Self { timeline, ..Self::new(own_clock) };
         for (id, progress) in positions {
             restored.restore_position(id, progress, jobs, stats);
         }
-        restored.restore_backlog(backlog, jobs)?;
-        Ok(restored)
+        restored
     }
 
     fn restore_position(&mut self, id: VBucketId, progress: Progress, jobs: &mut Jobs, stats: &mut Stats) {
@@ -84,65 +192,6 @@ impl ProgressStore {
         }
         if let Some(gap) = progress.gap {
             self.note_gap(id, gap, stats);
-        }
-    }
-
-    /// Adds the unsettled messages of the stored chunks. The read positions must be at the floors of the progress.
-    fn restore_backlog(&mut self, records: &[BacklogRecord], jobs: &mut Jobs) -> Result<(), RecordError> {
-        let numbers = records.iter().filter_map(|record| record.chunk_number().or_else(|| record.states_number()));
-        self.chunks.next_number = numbers.max().map_or(0, |number| number.wrapping_add(1));
-        let states = records.iter().filter_map(|record| Some((record.states_number()?, &record.payload)));
-        let mut states: BTreeMap<_, _> = states.collect();
-        let (mut found, mut entries) = (Vec::new(), Vec::new());
-        for (number, payload) in records.iter().filter_map(|record| Some((record.chunk_number()?, &record.payload))) {
-            let states = states.remove(&number).map(|payload| States::decode(payload)).transpose()?.unwrap_or_default();
-            let (messages, chunk) = (saved_messages(payload)?, found.len());
-            let keys = vec![None; messages.len()];
-            let unsettled = messages.into_iter().enumerate().filter(|(index, _)| !states.is_settled(*index));
-            entries.extend(unsettled.map(|(index, saved)| Entry { saved, chunk, index }));
-            found.push(Found { number, payload_bytes: payload.len(), states, keys });
-        }
-        self.chunks.repairs.extend(states.into_keys().flat_map(BacklogRecord::removals));
-        self.restore_jobs(entries, &mut found, jobs);
-        found.into_iter().for_each(|found| self.restore_chunk(found, jobs));
-        Ok(())
-    }
-
-    fn restore_jobs(&mut self, mut entries: Vec<Entry>, found: &mut [Found], jobs: &mut Jobs) {
-        entries.retain(|Entry { saved, chunk, index }| {
-            let mark = || found.get(*chunk).map(|found| found.states.tried(*index).1).unwrap_or_default();
-            self.position(saved.vbucket).is_some_and(|(_, next)| saved.offset < next) || self.is_kept(saved, mark)
-        });
-        // Of two copies, keep the older one. The states of the newer one may be missing.
-        let number = |chunk: usize| found.get(chunk).map(|found| found.number);
-        entries.sort_unstable_by_key(|Entry { saved, chunk, .. }| (saved.vbucket, saved.offset, number(*chunk)));
-        entries.dedup_by_key(|Entry { saved, .. }| (saved.vbucket, saved.offset));
-        // The backlog gets the jobs by their age. Clocks can go back, but a vbucket must keep its order.
-        let mut by_age = Vec::with_capacity(entries.len());
-        let mut previous = None;
-        for Entry { saved: SavedMessage { vbucket, offset, token, stored_at, body }, chunk, index } in entries {
-            let Some(Found { states, keys, .. }) = found.get_mut(chunk) else { unreachable!("no chunk {chunk}") };
-            let (attempts, mark) = states.tried(index);
-            let saved = Incoming { vbucket, offset, token, stored_at, has_terms: true, body };
-            let key = jobs.insert_saved(saved, attempts, states.error(index));
-            if let Some(slot) = keys.get_mut(index) {
-                *slot = Some(key);
-            }
-            if !self.is_log(vbucket) {
-                jobs.mark_enqueued(key);
-            }
-            match self.vbuckets.at(vbucket) {
-                state if offset < state.next => state.restore(offset, key),
-                state => state.expect(offset, key),
-            }
-            self.has_found_delays |= jobs.restore_mark(key, mark, self.own_clock);
-            let time = previous.filter(|(id, _)| *id == vbucket).map_or(stored_at, |(_, time)| stored_at.max(time));
-            previous = Some((vbucket, time));
-            by_age.push((time, key));
-        }
-        by_age.sort_by_key(|(time, _)| *time);
-        for (_, key) in by_age {
-            jobs.enter_backlog_saved(key);
         }
     }
 

@@ -7,20 +7,15 @@
 //! memory, and recorded only the first dropped offset of their key_partition. A group that finds such a record reads
 //! these messages into its backlog. Until it has read them all, its own records list the rest in the same way.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use broky_proto::id::{Lineage, Offset, Token};
 
+use super::offsets::ByOffset;
 use crate::clock::Clock;
 use crate::jobs::{Job, Jobs, Storage};
 use crate::pool::Key;
 use crate::record::{Gap, Progress, UnsettledRun};
-
-/// [`VBucket::trim`] removes settled entries from the middle of a list only when the list has at least this many
-/// entries.
-const COMPACT_MIN: usize = 64;
-/// [`VBucket::trim`] keeps the memory for this many entries.
-const KEPT_ENTRIES: usize = 256;
 
 /// The state of the message at an offset, as far as the group knows it.
 #[derive(Clone, Copy)]
@@ -59,10 +54,8 @@ pub(super) struct VBucket {
     pub(super) stored_end: Option<Offset>,
     /// The token (hash) of each postponed key_partition, and the offset of its first postponed message.
     pub(super) postponed: BTreeMap<Token, Offset>,
-    /// The jobs that the group has read, by offset. An entry has `None` when its job is settled.
-    read: VecDeque<(Offset, Option<Key<Job>>)>,
-    /// The number of entries in `read` whose job is settled.
-    settled: usize,
+    /// The jobs that the group has read.
+    read: ByOffset,
     /// Messages that the coordinator must still read or reread, but whose state it already knows. The key is the
     /// offset, at or after `next`. The value is the unsettled message, or `None` if the message is settled.
     ///
@@ -88,11 +81,7 @@ impl VBucket {
     }
 
     pub(super) fn find(&self, offset: Offset) -> Known {
-        let found = if offset < self.next {
-            self.index_of(offset).and_then(|index| self.read.get(index)).map(|(_, job)| *job)
-        } else {
-            self.expected.get(&offset).copied()
-        };
+        let found = if offset < self.next { Some(self.read.find(offset)) } else { self.expected.get(&offset).copied() };
         match found {
             Some(Some(key)) => Known::Unsettled(key),
             Some(None) => Known::Settled,
@@ -116,7 +105,7 @@ impl VBucket {
 
     /// Adds the next message that the group reads.
     pub(super) fn push(&mut self, offset: Offset, key: Key<Job>) {
-        self.read.push_back((offset, Some(key)));
+        self.read.push(offset, key);
         self.move_to(offset.plus(1));
     }
 
@@ -131,10 +120,16 @@ impl VBucket {
 
     /// Sets the read position after a seek. The group expects the unsettled messages from `next` on, and does not read them again.
     pub(super) fn restart(&mut self, lineage: Lineage, next: Offset) {
-        let mut unsettled: BTreeMap<_, _> = self.entries_from(0).filter(|(_, job)| job.is_some()).collect();
-        self.expected = unsettled.split_off(&next);
-        self.read = unsettled.into_iter().collect();
-        self.settled = 0;
+        let unsettled: Vec<_> = self.entries_from(Offset::ZERO).collect();
+        self.read = ByOffset::default();
+        self.expected.clear();
+        for (offset, key) in unsettled {
+            if offset < next {
+                self.read.push(offset, key);
+            } else {
+                self.expect(offset, key);
+            }
+        }
         if let Some((last, _)) = self.expected.last_key_value() {
             self.kept_end = self.kept_end.max(last.plus(1));
         }
@@ -157,8 +152,7 @@ impl VBucket {
         if self.kept_end == Offset::ZERO {
             return;
         }
-        let later = self.read.range(self.index_from(self.saved_end)..);
-        let first_unsaved = later.copied().find(|(_, key)| key.is_some_and(|key| !is_saved(&jobs[key])));
+        let first_unsaved = self.read.starting_at(self.saved_end).find(|(_, key)| !is_saved(&jobs[*key]));
         self.saved_end = first_unsaved.map_or(self.next, |(offset, _)| offset);
         if self.kept_end <= self.saved_end {
             self.kept_end = Offset::ZERO;
@@ -167,7 +161,7 @@ impl VBucket {
 
     /// Adds a saved message at a new coordinator. Offsets must ascend, and be below the read position.
     pub(super) fn restore(&mut self, offset: Offset, key: Key<Job>) {
-        self.read.push_back((offset, Some(key)));
+        self.read.push(offset, key);
         self.saved_end = offset.plus(1);
     }
 
@@ -231,48 +225,41 @@ impl VBucket {
     pub(super) fn settle(&mut self, offset: Offset) {
         if offset >= self.next {
             self.expected.insert(offset, None);
-        } else if let Some(index) = self.index_of(offset) {
-            if let Some((_, job)) = self.read.get_mut(index)
-                && job.take().is_some()
-            {
-                self.settled += 1;
-            }
-            self.trim();
+        } else {
+            self.read.remove(offset);
         }
     }
 
     /// The unsettled messages up to and including `last`.
     pub(super) fn unsettled_to(&self, last: Offset) -> impl Iterator<Item = Key<Job>> {
-        self.entries_from(0).take_while(move |(offset, _)| *offset <= last).filter_map(|(_, job)| job)
+        self.entries_from(Offset::ZERO).take_while(move |(offset, _)| *offset <= last).map(|(_, job)| job)
     }
 
     /// The unsettled messages from an offset on.
     pub(super) fn unsettled_from(&self, from: Offset) -> impl Iterator<Item = Key<Job>> {
-        let read = self.read.range(self.index_from(from)..).filter_map(|(_, job)| *job);
+        let read = self.read.starting_at(from).map(|(_, job)| job);
         read.chain(self.expected.range(from..).filter_map(|(_, job)| *job))
     }
 
     /// The unsettled messages that the group has read before an offset, the latest first.
     pub(super) fn unsettled_before(&self, end: Offset) -> impl Iterator<Item = Key<Job>> {
-        self.read.range(..self.index_from(end)).rev().filter_map(|(_, job)| *job)
+        self.read.before(end)
     }
 
-    /// The entries of `read` from an index on, and then those of `expected`.
-    fn entries_from(&self, index: usize) -> impl Iterator<Item = (Offset, Option<Key<Job>>)> {
-        let read = self.read.range(index..).copied();
-        read.chain(self.expected.iter().map(|(offset, job)| (*offset, *job)))
+    /// The jobs of `read` from an offset on, and then all jobs of `expected`.
+    fn entries_from(&self, from: Offset) -> impl Iterator<Item = (Offset, Key<Job>)> {
+        self.read.starting_at(from).chain(self.expected.iter().filter_map(|(offset, job)| Some((*offset, (*job)?))))
     }
 
     /// Whether a message that the group has read is neither settled nor saved. Its settlement or saving stores the
     /// progress.
     pub(super) fn has_unsaved(&self) -> bool {
-        let mut unsaved = self.read.range(self.index_from(self.saved_end)..);
-        unsaved.any(|(_, job)| job.is_some())
+        self.read.starting_at(self.saved_end).next().is_some()
     }
 
     /// The number of unsettled messages.
     pub(super) fn unsettled(&self) -> usize {
-        self.read.len() - self.settled + self.expected.values().flatten().count()
+        self.read.len() + self.expected.values().flatten().count()
     }
 
     /// Creates the progress record to store for this vbucket.
@@ -283,8 +270,7 @@ impl VBucket {
     pub(super) fn progress(&self, jobs: &Jobs, gap: Option<Gap>, own_clock: Clock) -> Progress {
         let mut end = self.next.max(self.recorded);
         let (mut unsettled, mut marks) = (Vec::<UnsettledRun>::new(), Vec::new());
-        let unsaved = self.entries_from(self.index_from(self.saved_end));
-        for key in unsaved.filter_map(|(_, key)| key) {
+        for (_, key) in self.entries_from(self.saved_end) {
             let job = &jobs[key];
             if job.offset >= end {
                 break;
@@ -324,40 +310,6 @@ impl VBucket {
     /// The postponed key_partitions, each with the first offset that the group must still read.
     fn postponed_unread(&self) -> impl Iterator<Item = (Token, Offset)> {
         self.postponed.iter().map(|(token, from)| (*token, self.next.max(*from)))
-    }
-
-    fn index_of(&self, offset: Offset) -> Option<usize> {
-        let (first, _) = *self.read.front()?;
-        if offset < first {
-            return None;
-        }
-        // Fast path: if the entries have consecutive offsets, the index is `offset - first`. That is usual when every
-        // message matches the group's patterns.
-        let guess = usize::try_from(offset.since(first)).unwrap_or(usize::MAX);
-        if self.read.get(guess).is_some_and(|(at, _)| *at == offset) {
-            return Some(guess);
-        }
-        self.read.binary_search_by_key(&offset, |(at, _)| *at).ok()
-    }
-
-    /// The index in `read` of the first entry at or after an offset.
-    fn index_from(&self, from: Offset) -> usize {
-        self.read.partition_point(|(at, _)| *at < from)
-    }
-
-    /// Removes settled entries from the start of `read`. If at least [`COMPACT_MIN`] entries remain, and more than
-    /// half of them are settled, removes all settled entries.
-    fn trim(&mut self) {
-        while self.read.pop_front_if(|(_, job)| job.is_none()).is_some() {
-            self.settled -= 1;
-        }
-        if self.read.len() >= COMPACT_MIN && self.settled > self.read.len() / 2 {
-            self.read.retain(|(_, job)| job.is_some());
-            self.settled = 0;
-        }
-        if self.read.capacity() > KEPT_ENTRIES && self.read.len() < self.read.capacity() / 8 {
-            self.read.shrink_to(KEPT_ENTRIES.max(2 * self.read.len()));
-        }
     }
 }
 

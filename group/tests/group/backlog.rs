@@ -240,7 +240,9 @@ fn expired_messages_leave_a_backlog_without_members() {
     let mut coordinator = Coordinator::new(&[]);
     coordinator.push_many(5, 200);
     coordinator.save();
-    coordinator.group.restore_expiries(|body| [0, 2, 4].contains(&body[0]).then_some(0));
+    for offset in [0, 2, 4] {
+        coordinator.group.set_expiry(VB, Offset(offset), 0);
+    }
     coordinator.save();
     assert_eq!((saved(&coordinator.store), coordinator.group.stats().expired), (vec![1, 3], 3));
 }

@@ -58,7 +58,8 @@ fn run(seed: u64, mode: &'static str, changes: bool) -> Coverage {
     // With large messages, a batch has several chunks, and the group compacts them.
     let body_bytes = rng.pick(&[4, 4, 40_000]);
     let backlog_bytes = rng.pick(&[usize::MAX, 20 * (body_bytes + 160)]);
-    let room = Room { backlog_bytes, unsaved_messages: rng.pick(&[3, 20, usize::MAX]), ..Room::default() };
+    let step_jobs = if seed.is_multiple_of(2) { usize::MAX } else { 2 };
+    let room = Room { backlog_bytes, unsaved_messages: rng.pick(&[3, 20, usize::MAX]), step_jobs, ..Room::default() };
     let mut world = World::new(options, room, body_bytes);
     for _ in 0..STEPS {
         if changes && rng.below(100) == 0 {

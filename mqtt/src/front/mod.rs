@@ -51,7 +51,7 @@ pub struct Output {
 }
 
 pub(crate) struct Front {
-    /// In boxes, because the table grows by doubling.
+    /// In boxes, because the table has spare entries.
     connections: Table<'c', Box<Connection>>,
     pub(crate) common: Common,
 }
@@ -240,7 +240,7 @@ impl Front {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.connections.values().len() == 0
+        self.connections.len() == 0
     }
 }
 

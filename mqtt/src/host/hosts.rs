@@ -16,6 +16,8 @@ use crate::room::Usage;
 use crate::table::Timers;
 
 const LOAD_PAUSE: Duration = Duration::from_millis(20);
+/// When one turn has loaded this many records, further hosts load in the next turn.
+const LOADED_RECORDS_MAX: usize = 256;
 
 #[derive(Default)]
 pub(crate) struct Hosts {
@@ -121,10 +123,15 @@ impl Hosts {
 
     pub(crate) fn turn(&mut self, cx: &mut Context<'_>) {
         self.due.extend(self.timers.take_due(cx.now));
+        let mut loaded_records = 0;
         while let Some(id) = self.due.pop_first() {
             let Some(slot) = self.slots.get_mut(&id) else { continue };
             if slot.host.is_none() && slot.loader.is_ready(cx.node.shard()) {
-                let found = Found::new(id.partition().read_all(cx.node.shard()));
+                if loaded_records >= LOADED_RECORDS_MAX {
+                    self.timers.set(id, &mut slot.timer, Some(cx.now));
+                    continue;
+                }
+                let found = Found::new(id.partition().read_all(cx.node.shard()).inspect(|_| loaded_records += 1));
                 slot.host = Some(Box::new(Host::load(cx, id, slot.lead, found)));
             }
             let mut next = Some(cx.now.plus(LOAD_PAUSE));

@@ -135,7 +135,7 @@ impl Host {
 
     pub(crate) fn stats(&self) -> Stats {
         Stats {
-            persistent_sessions: self.hub.queues().len(),
+            persistent_sessions: self.hub.sessions_len(),
             stored_bodies: self.store.len(),
             body_references: self.hub.common.holder.as_ref().map_or(0, Holder::len),
             ..Stats::default()

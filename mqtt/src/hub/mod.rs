@@ -412,8 +412,12 @@ impl Hub {
         self.common.pool.body_bytes
     }
 
+    pub(crate) fn sessions_len(&self) -> usize {
+        self.sessions.len()
+    }
+
     /// The size of each session's messages.
-    pub(crate) fn queues(&self) -> impl ExactSizeIterator<Item = (usize, SessionKey)> {
+    pub(crate) fn queues(&self) -> impl Iterator<Item = (usize, SessionKey)> {
         self.sessions.values().map(|session| (session.bytes(), session.key))
     }
 

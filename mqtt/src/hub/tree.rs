@@ -38,7 +38,7 @@ impl Tree {
 
     /// Returns the number of new levels.
     pub(super) fn insert(&mut self, filter: &str, session: SessionKey, options: Options) -> usize {
-        let before = self.levels.values().len();
+        let before = self.levels.len();
         let mut at = self.root;
         for name in filter.split('/').map(str::as_bytes) {
             at = self.levels[at].children.get(name).copied().unwrap_or_else(|| {
@@ -48,12 +48,12 @@ impl Tree {
             });
         }
         self.levels[at].sessions.insert(session, options);
-        self.levels.values().len() - before
+        self.levels.len() - before
     }
 
     /// Returns the number of removed levels.
     pub(super) fn remove(&mut self, filter: &str, session: SessionKey) -> usize {
-        let before = self.levels.values().len();
+        let before = self.levels.len();
         let mut at = self.root;
         let mut path = Vec::new();
         for name in filter.split('/').map(str::as_bytes) {
@@ -69,7 +69,7 @@ impl Tree {
             self.levels[parent].set_child(name, None);
             at = parent;
         }
-        before - self.levels.values().len()
+        before - self.levels.len()
     }
 
     /// Replaces `found` with one entry for each matching filter, sorted by session.
@@ -150,7 +150,7 @@ mod tests {
                 let (key, _, filter) = all.remove(0);
                 tree.remove(&filter, key);
             }
-            prop_assert_eq!(tree.levels.values().len(), 1);
+            prop_assert_eq!(tree.levels.len(), 1);
         }
     }
 }
