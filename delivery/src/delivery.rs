@@ -257,6 +257,8 @@ impl Delivery {
             return Poll::Ended(Refusal::new(ErrorCode::Unspecified, "the subscription is closed"));
         };
         let interest = interests.at_mut(subscription.interest);
+        let mut unlimited = Work::unlimited();
+        let work = if subscription.is_near_tail(interest, feed) { &mut unlimited } else { work };
         Reader { id, subscription, interest, feed, retained, info, fills, stats, work }.poll()
     }
 
@@ -264,7 +266,8 @@ impl Delivery {
     fn has_more_to_search(&self, id: SubscriptionId) -> bool {
         self.readers.get(id).is_some_and(|reader| {
             let is_behind = matches!(reader.position, Position::Behind { next, .. } if next < self.feed.tail());
-            reader.may_send() && (is_behind || reader.filling.is_some())
+            let is_near_tail = reader.is_near_tail(self.interests.at(reader.interest), &self.feed);
+            reader.may_send() && !is_near_tail && (is_behind || reader.filling.is_some())
         })
     }
 

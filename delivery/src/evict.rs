@@ -76,8 +76,7 @@ fn skip_part(
     let wants = resuming.map(|resuming| resuming.wants_at(oldest));
     let interest = interests.at(subscription.interest);
     let mut search = BlockSearch::new(oldest);
-    // The eviction cannot wait for a later step.
-    while !search.advance(&slot.block, interest, wants, skip as usize, &mut Work::default()) {}
+    search.advance(&slot.block, interest, wants, skip as usize, &mut Work::unlimited());
     for piece in search.found().iter().take(skip as usize) {
         for (_, message) in stored_messages(piece.of(&slot.block)).flatten() {
             let Ok(fields) = Fields::scan(message) else { continue };

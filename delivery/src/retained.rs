@@ -140,9 +140,9 @@ impl Retained {
         self.expire_up_to(cluster_ns, FREED_PER_STEP);
     }
 
-    /// Like [`Retained::expire`], and frees enough further expired values to make room for the bytes of a request.
-    pub fn expire_for(&mut self, cluster_ns: i64, request: &[u8]) {
-        self.expire_up_to(cluster_ns, FREED_PER_STEP + request.len() / VALUE_OVERHEAD_BYTES);
+    /// Like [`Retained::expire`], and frees enough further expired values to make room for the messages of a request.
+    pub fn expire_for(&mut self, cluster_ns: i64, request: &[u8], messages: usize) {
+        self.expire_up_to(cluster_ns, FREED_PER_STEP + messages + request.len() / VALUE_OVERHEAD_BYTES);
     }
 
     fn expire_up_to(&mut self, cluster_ns: i64, values_max: usize) {
@@ -494,6 +494,14 @@ mod tests {
             retained.free_dropped();
             assert_eq!(retained.by_key.len(), values - 65);
         }
+    }
+
+    #[test]
+    fn expired_values_make_room_for_a_batch_of_small_ones() {
+        let mut retained = Retained::new(VBucketCount::DEFAULT);
+        add_expiring(&mut retained, 0..200);
+        retained.expire_for(i64::MAX, &[0; 200 * 16], 200);
+        assert_eq!(retained.bytes(), 0);
     }
 
     #[test]

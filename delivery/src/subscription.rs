@@ -264,6 +264,14 @@ impl Subscription {
         matches!(self.position, Position::Live { .. })
     }
 
+    /// Whether the reader has only new blocks to read, whose matches the feed remembers. Such a reader never pauses,
+    /// because producers would outrun it. The size of that cache bounds its work.
+    pub(crate) fn is_near_tail(&self, interest: &Interest, feed: &Feed) -> bool {
+        let Position::Behind { next, .. } = self.position else { return false };
+        let is_matched = interest.is_since(next) && feed.blocks.remembers_matches(next);
+        is_matched && self.resuming.is_none() && self.filling.is_none()
+    }
+
     pub(crate) fn set_behind(&mut self, next: BlockSeq, skip: u32) {
         self.position = Position::Behind { next, skip };
     }

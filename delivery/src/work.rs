@@ -13,49 +13,57 @@ const COPIED_BYTES_PER_UNIT: usize = 4;
 
 /// The work that a step has done so far.
 #[derive(Clone, Copy, Default, Debug)]
-pub struct Work(usize);
+pub struct Work {
+    done: usize,
+    is_unlimited: bool,
+}
 
 impl Work {
     /// The number of [entries](Work::count_entries) that fill a step.
     pub(crate) const STEP_ENTRIES: usize = STEP / ENTRY;
 
+    /// For work that cannot wait for a later step, and has a bound of its own.
+    pub(crate) fn unlimited() -> Self {
+        Self { done: 0, is_unlimited: true }
+    }
+
     /// Whether the step must end.
     #[inline]
     #[must_use]
     pub fn is_enough(self) -> bool {
-        self.0 >= STEP
+        self.done >= STEP && !self.is_unlimited
     }
 
     /// Counts messages of a block whose fields the step has read.
     #[inline]
     pub fn count_messages(&mut self, messages: u32) {
-        self.0 += messages as usize * MESSAGE;
+        self.done += messages as usize * MESSAGE;
     }
 
     /// Counts a retained value that the step has read.
     #[inline]
     pub fn count_value(&mut self) {
-        self.0 += VALUE;
+        self.done += VALUE;
     }
 
     /// Counts visited entries of the feed or of an index.
     #[inline]
     pub fn count_entries(&mut self, entries: usize) {
-        self.0 += entries * ENTRY;
+        self.done += entries * ENTRY;
     }
 
     /// Counts the examined offset ranges of a block.
     pub(crate) fn count_runs(&mut self, runs: usize) {
-        self.0 += runs * RUN;
+        self.done += runs * RUN;
     }
 
     /// Counts copied bytes.
     #[inline]
     pub fn count_copy(&mut self, bytes: usize) {
-        self.0 += bytes / COPIED_BYTES_PER_UNIT;
+        self.done += bytes / COPIED_BYTES_PER_UNIT;
     }
 
     pub(crate) fn add(&mut self, other: Self) {
-        self.0 += other.0;
+        self.done += other.done;
     }
 }

@@ -46,17 +46,27 @@ impl Shard {
         self.post_for_chores(out);
     }
 
-    /// Runs one step of the next chore.
+    /// Handles the shard's post to itself.
     pub(crate) fn continue_chores(&mut self, cluster_ns: &dyn Fn() -> i64, out: &mut Outbox) {
         self.chores.is_posted = false;
+        self.step_chores(cluster_ns, out);
+        self.post_for_chores(out);
+    }
+
+    /// Runs one step of the next chore. Returns whether chores remain.
+    ///
+    /// A caller can hold back a [bulk post](crate::Post::is_bulk), and call this until no chore remains. Then the steps do not
+    /// wait in a busy inbox. The caller must still pass that post to the shard.
+    pub fn step_chores(&mut self, cluster_ns: &dyn Fn() -> i64, out: &mut Outbox) -> bool {
         match self.chores.queue.pop_front() {
             Some(Chore::PostFrames(id)) => self.continue_posting(cluster_ns, id, out),
             Some(Chore::AnswerPull(id, pull)) => self.answer_pull(cluster_ns, id, pull, out),
             Some(Chore::SendValues(id)) => self.send_values(id, out),
             Some(Chore::FreeValues) => self.free_dropped_values(out),
-            None => unreachable!("the shard has posted to itself without a chore"),
+            None => {}
         }
-        self.post_for_chores(out);
+        self.settle_subscriptions(out);
+        !self.chores.queue.is_empty()
     }
 
     fn post_for_chores(&mut self, out: &mut Outbox) {

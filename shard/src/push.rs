@@ -91,7 +91,7 @@ impl Shard {
         out: &mut Outbox,
     ) {
         if push.has_retained {
-            self.delivery.retained_mut().expire_for(now.cluster_ns, request);
+            self.delivery.retained_mut().expire_for(now.cluster_ns, request, push.entries.len());
         }
         if let Err(refusal) = self.make_room_for(push, out) {
             let outcome = self.store().refuse(push, &refusal);

@@ -143,9 +143,11 @@ impl Merge {
             Poll::Frame(frame)
         } else if self.sources.iter().all(|source| source.is_done) {
             Poll::Done
-        } else if has_yielded || had_pulled.is_some() && self.pulled.is_none() {
-            // An answer has ended, so the credit is free for the next round.
+        } else if has_yielded {
             Poll::Yield
+        } else if had_pulled.is_some() && self.pulled.is_none() {
+            // An answer has ended, so the credit is free for one more round. A yield would put it behind all long work.
+            return self.poll(version, poll_own, posts);
         } else {
             Poll::Pending
         })

@@ -242,6 +242,43 @@ fn subscription_ends_when_an_unwanted_message_of_another_shard_reaches_its_end()
 }
 
 #[test]
+fn live_batches_of_another_shard_wait_for_no_later_step() {
+    // A time to live, and a credit that ends inside a block, each make the shard read the messages.
+    for (ttl_ms, credit, expected) in [(1_000, 5_000, 2_000), (0, 900, 900)] {
+        let mut world = world(2);
+        let open = v1::Open { credit, ..open("k", Start::Live(v1::Live {})) };
+        let id = world.act(0, |shard, out| shard.open_subscription(open, out)).unwrap();
+        (0..4).for_each(|_| drop(read(&mut world, id)));
+        (0..2).for_each(|_| commit(&mut world, 1, vec![v1::Message { ttl_ms, ..message(1, "k", 1) }; 1_000]));
+        world.is_lockstep = false;
+        read(&mut world, id);
+        world.hear(1, 1);
+        assert_eq!(world.shards[1].delivery_stats().delivered_messages, expected);
+        world.hear_all();
+        let poll = || world.act(0, |shard, out| shard.poll_subscription(&|| 0, id, out));
+        let last = std::iter::repeat_with(poll).find(|poll| !matches!(poll, Poll::Frame(_)));
+        assert!(matches!(last, Some(Poll::Pending)), "{last:?}");
+    }
+}
+
+#[test]
+fn chores_run_while_the_caller_holds_back_their_post() {
+    let mut world = world(2);
+    commit(&mut world, 1, vec![message(1, "common", 1); 2_000]);
+    commit(&mut world, 1, vec![message(1, "rare", 1)]);
+    world.is_lockstep = false;
+    for delivered in 1..=2 {
+        world
+            .act(0, |shard, out| shard.open_subscription(open("rare", Start::Earliest(v1::Earliest {})), out))
+            .unwrap();
+        world.hear(1, 1);
+        while world.act(1, |shard, out| shard.step_chores(&|| 0, out)) {}
+        assert_eq!(world.shards[1].delivery_stats().delivered_messages, delivered);
+        world.hear(1, 1);
+    }
+}
+
+#[test]
 fn other_shard_searches_in_steps_without_the_home() {
     for (messages, credit) in [(600, 0), (6_000, 0), (600, 5), (6_000, 5)] {
         let mut world = world(2);
