@@ -36,6 +36,8 @@ use crate::record::Gap;
 /// The most takers that wait at one group, and the most passes over its jobs.
 const TAKERS_MAX: usize = 16_384;
 const SCANS_MAX: usize = 256;
+/// Deliveries wait for about this many visits of the passes that retry or delete jobs.
+const VISITS_MAX: usize = 8_192;
 /// A call fails when its commit takes longer.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -46,6 +48,8 @@ pub(super) struct JobCalls {
     wait_ends: BTreeSet<(Timestamp, CallId)>,
     /// Each pass with its response so far, and the size of that response.
     scans: VecDeque<(CallId, Scan, JobsResponse, usize)>,
+    /// The visits of `scans` for which the deliveries have waited so far.
+    visits: usize,
     /// The deletions that wait for the answers to their recalls, each with the end of its wait.
     recalling: Vec<(CallId, Scan, JobsResponse, Timestamp)>,
     cancellations: Cancellations,
@@ -182,6 +186,19 @@ impl JobCalls {
         } else {
             self.recalling.push((call, scan, response, cx.now().plus(RECALL_WAIT)));
         }
+        self.defer_deliveries(group);
+    }
+
+    /// Lets the deliveries wait for the passes that change jobs. Otherwise a deletion of a failing job would start its successors
+    /// before it reaches them, and a retry would ignore the priorities of its later jobs.
+    fn defer_deliveries(&mut self, group: &mut Group) {
+        let changes_many = |scan: &Scan| !scan.is_single && matches!(scan.visit, Visit::Retry | Visit::Delete);
+        self.visits = self.visits.saturating_add(group.jobs().step_visits());
+        if self.visits < VISITS_MAX && self.scans.iter().any(|(_, scan, ..)| changes_many(scan)) {
+            group.defer_deliveries();
+        } else {
+            self.visits = 0;
+        }
     }
 
     /// Handles a flush, whose state is in `batch`. Sends the responses that are due, and returns the time of the next turn.
@@ -208,7 +225,10 @@ impl JobCalls {
         while let Some(done) = self.uncommitted.pop_front_if(|it| it.batch.is_committed(group)) {
             self.finish(cx, group, done.call, done.response, !done.leases.is_empty());
         }
-        while let Some(&(_, call)) = self.wait_ends.first().filter(|(end, _)| *end <= now || !self.gaps.is_empty()) {
+        // An empty response says that no job waits.
+        while !group.has_steps_left()
+            && let Some(&(_, call)) = self.wait_ends.first().filter(|(end, _)| *end <= now || !self.gaps.is_empty())
+        {
             self.remove_taker(call);
             group.cancel_take(TakerId(call.0.serial));
             self.finish(cx, group, call, JobsResponse::default(), true);

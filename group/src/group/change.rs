@@ -47,6 +47,10 @@ impl Group {
     /// # Errors
     /// See [`UpdateError`].
     pub fn update(&mut self, options: Options) -> Result<(), UpdateError> {
+        // These changes depend on the states of the jobs, and an unread job does not show its due time or lease yet.
+        if options.mode != self.options.mode || options.dead_letter_key != self.options.dead_letter_key {
+            self.finish_queueing();
+        }
         self.check_update(&options)?;
         if options.patterns != self.options.patterns {
             // The next coordinator would not find these messages in the log with the new patterns.
@@ -80,9 +84,7 @@ impl Group {
         for (id, _) in &roster {
             self.dismiss(*id);
         }
-        if self.members.is_queueing() {
-            take_over::queue_unclaimed(&mut self.life(), usize::MAX);
-        }
+        self.finish_queueing();
         let dropped = removals::remove_for_seek(&mut self.life(), &positions, keeps_from);
         self.progress.seek(self.clock.unix_ns, positions, keeps_from);
         self.limit.handle_seek();
@@ -100,6 +102,12 @@ impl Group {
     pub fn delete_job(&mut self, vbucket: VBucketId, offset: Offset) -> bool {
         let Some(key) = self.progress.find_unsettled(vbucket, offset) else { return false };
         self.life().delete(key)
+    }
+
+    fn finish_queueing(&mut self) {
+        if self.members.is_queueing() {
+            take_over::queue_unclaimed(&mut self.life(), usize::MAX);
+        }
     }
 
     fn check_update(&self, options: &Options) -> Result<(), UpdateError> {

@@ -166,9 +166,12 @@ impl Group {
         self.jobs.recall_successors(&self.members);
         if !self.members.is_awaiting() {
             self.jobs.recall_for_priority(now, &self.members);
+            let is_deferred = self.jobs.defers_deliveries();
             let Self { members, jobs, limit, pace, progress, options, clock, stats, .. } = self;
             let mut life = Lifecycle::new(jobs, members, progress, stats, options, clock);
-            deliveries::deliver(&mut life, limit, pace, now, out);
+            if !is_deferred {
+                deliveries::deliver(&mut life, limit, pace, now, out);
+            }
             deliveries::send_dead_letters(&mut life, out);
         }
         let may_deliver = self.limit.may_deliver(&self.jobs, &self.options);
@@ -193,9 +196,8 @@ impl Group {
     /// such as an ack or a flush.
     #[must_use]
     pub fn next_timeout(&self) -> Option<Timestamp> {
-        let has_work = self.members.is_queueing() || self.jobs.has_expired(self.clock.cluster_ns);
         let times = [
-            has_work.then_some(self.clock.now),
+            self.has_steps_left().then_some(self.clock.now),
             self.members.next_timeout(),
             self.pace.next_timeout().filter(|_| !self.members.is_awaiting()),
             self.first_deadline(),
@@ -207,6 +209,16 @@ impl Group {
             self.progress.gap_deadline(),
         ];
         times.into_iter().flatten().min()
+    }
+
+    /// Whether a job can be waiting that the group delivers only after its next steps. These steps are due at once.
+    pub(crate) fn has_steps_left(&self) -> bool {
+        self.members.is_queueing() || self.jobs.defers_deliveries() || self.jobs.has_expired(self.clock.cluster_ns)
+    }
+
+    /// Stops the deliveries until the next timeout, and makes that timeout due.
+    pub(crate) fn defer_deliveries(&mut self) {
+        self.jobs.set_defers_deliveries(true);
     }
 
     /// Handles all deadlines and delays that have expired:

@@ -537,3 +537,15 @@ fn ended_group_frees_its_jobs_in_steps() {
         assert_eq!(steps, 3 * count / STEP_JOBS, "each job has an entry, a due time and a name");
     }
 }
+
+#[test]
+fn new_mode_keeps_the_due_times_of_jobs_that_are_not_queued_yet() {
+    let mut stored = Stored::with_many(4 * STEP_JOBS, &Message { delay_ms: 600_000, ..Message::default() });
+    stored.join(0);
+    stored.commit();
+    stored.load_in_steps();
+    stored.wait(REJOIN_MAX);
+    stored.group.update(Options::parse([("mode", "key_affinity")]).unwrap()).unwrap();
+    stored.run_steps(Duration::ZERO, |group| group.jobs.len());
+    assert_eq!(stored.group.counts().waiting, 0);
+}

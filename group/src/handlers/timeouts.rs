@@ -32,6 +32,16 @@ pub(crate) fn handle_timeout(life: &mut Lifecycle<'_>, now: Timestamp) {
         let Some((_, key)) = life.jobs.first_delayed().filter(|(until, _)| *until <= now) else { break };
         life.apply(key, Transition::Due);
     }
+    defer_deliveries(life, now);
+}
+
+/// Lets the deliveries wait for the overdue jobs, which can be more urgent than the queued ones. Delays and leases need no
+/// bound, because they follow from deliveries.
+fn defer_deliveries(life: &mut Lifecycle<'_>, now: Timestamp) {
+    let awaits_scheduled = life.jobs.count_due_step(life.jobs.next_due(*life.clock).is_some());
+    let awaits_delayed = life.jobs.first_delayed().is_some_and(|(until, _)| until <= now);
+    let awaits_leased = first_ended_lease(life, now).is_some();
+    life.jobs.set_defers_deliveries(awaits_scheduled || awaits_delayed || awaits_leased);
 }
 
 /// Takes back a member's jobs that are past their deadline, and marks the member as silent.
@@ -60,8 +70,7 @@ fn take_back_late(life: &mut Lifecycle<'_>, now: Timestamp, member: Key<Member>)
 /// Takes back the jobs whose lease has reached its deadline. Removes the takers' member when it is no longer needed.
 fn end_leases(life: &mut Lifecycle<'_>, now: Timestamp) {
     for _ in 0..life.jobs.step_visits() {
-        let ended = life.jobs.first_leased().filter(|(until, _)| life.members.lease_deadline(*until) <= now);
-        let Some((_, key)) = ended else { break };
+        let Some(key) = first_ended_lease(life, now) else { break };
         let blame = if life.jobs[key].is_begun { Blame::Certain } else { Blame::Suspect };
         life.apply(key, Transition::Fail { blame, until: None });
     }
@@ -69,4 +78,8 @@ fn end_leases(life: &mut Lifecycle<'_>, now: Timestamp) {
         membership::disconnect(life, TAKERS);
         life.members.forget_takers();
     }
+}
+
+fn first_ended_lease(life: &Lifecycle<'_>, now: Timestamp) -> Option<Key<Job>> {
+    life.jobs.first_leased().filter(|(until, _)| life.members.lease_deadline(*until) <= now).map(|(_, key)| key)
 }

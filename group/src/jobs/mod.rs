@@ -68,6 +68,8 @@ use crate::pool::{Key, Pool};
 const PARTITION_BYTES: usize = 128;
 /// The memory of the entry for a scheduled job or a time to live, and that of an error besides its text.
 const ENTRY_BYTES: usize = 48;
+/// Deliveries wait for about this many scheduled jobs that are due together. So a million of them leave no member idle for long.
+const DUE_VISITS_MAX: usize = 4_096;
 
 /// All jobs of one group.
 #[derive(Default)]
@@ -90,6 +92,10 @@ pub(crate) struct Jobs {
     step_jobs: usize,
     /// The number of jobs that have arrived since the last flush.
     arrived: usize,
+    /// Whether deliveries wait for the next step, which can change their order. Each timeout decides that anew.
+    defers_deliveries: bool,
+    /// The number of due scheduled jobs for which the deliveries have waited so far.
+    due_visits: usize,
     /// Whether the latest delivery was of a job that keeps failing. A new job is next then.
     prefers_fresh: bool,
     /// The latest job that has failed often: see [`Jobs::failing`].
@@ -174,6 +180,22 @@ impl Jobs {
     /// How many jobs one pass may visit in this step. Each arrival adds a visit, so producers cannot outrun a pass.
     pub(crate) fn step_visits(&self) -> usize {
         self.step_jobs.saturating_add(self.arrived)
+    }
+
+    pub(crate) fn defers_deliveries(&self) -> bool {
+        self.defers_deliveries
+    }
+
+    pub(crate) fn set_defers_deliveries(&mut self, defers_deliveries: bool) {
+        self.defers_deliveries = defers_deliveries;
+    }
+
+    /// Counts a step over the due scheduled jobs. Returns whether deliveries must wait for the next one.
+    pub(crate) fn count_due_step(&mut self, has_more: bool) -> bool {
+        let visits = self.due_visits.saturating_add(self.step_visits());
+        let must_wait = has_more && visits < DUE_VISITS_MAX;
+        self.due_visits = if must_wait { visits } else { 0 };
+        must_wait
     }
 
     pub(crate) fn end_step(&mut self) {

@@ -17,6 +17,7 @@ mod records;
 mod scheduled;
 mod settling;
 mod sharing;
+mod steps;
 mod store;
 mod take_over;
 mod world;

@@ -1,0 +1,311 @@
+//! A whole coordinator with small steps: callers see the same results as with one large step.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use broky_group::{Action, CallId, Clock, Coordinator, Demands, GroupName, Host, Options, Patterns, Settings, Support};
+use broky_proto::error::Refusal;
+use broky_proto::frame::{self, PREFIX_LEN};
+use broky_proto::id::{
+    ClusterId, Epoch, Incarnation, Lineage, MapVersion, Member, NodeId, Offset, VBucketCount, VBucketId,
+};
+use broky_proto::v1::consume_request::Request;
+use broky_proto::v1::{
+    ConsumeRequest, ConsumeResponse, Cursor, Delivery, ErrorCode, Heartbeat, JobState, JobsAction, JobsRequest,
+    JobsResponse, Message, NewJob, PushRequest, PushResponse, Rights,
+};
+use broky_records::{Action as Records, Lead, NodeRoom, ShardView, Value, WorkerAddress};
+use bytes::Bytes;
+use prost::Message as _;
+
+const MEMORY_BYTES: usize = 1 << 30;
+const JOBS: usize = 50;
+const SECOND: Duration = Duration::from_secs(1);
+
+/// A lone node with an empty log.
+#[derive(Default)]
+struct Node {
+    clock: Clock,
+    epoch: u64,
+    /// By key_partition and key.
+    values: BTreeMap<(Bytes, Bytes), Bytes>,
+    demands: Demands,
+}
+
+/// Commits each push at once.
+struct Driver {
+    node: Node,
+    coordinator: Coordinator,
+    out: Vec<Action>,
+    answers: BTreeMap<CallId, Result<JobsResponse, ErrorCode>>,
+    /// Whether the latest subscription has not sent its cursor yet.
+    owes_cursor: bool,
+    heap_bytes: usize,
+}
+
+#[test]
+fn priority_orders_the_jobs_that_are_due_together() {
+    let mut driver = Driver::with_jobs(Message { delay_ms: 500, ..Message::default() });
+    driver.enqueue(1, Message { delay_ms: 500, priority: 9, ..Message::default() });
+    driver.pass(SECOND);
+    assert_eq!(driver.take(1), [9]);
+}
+
+#[test]
+fn deliveries_wait_for_a_limited_number_of_due_jobs() {
+    let delayed = Message { delay_ms: 500, ..Message::default() };
+    let mut driver = Driver::with_jobs(delayed.clone());
+    (0..5).for_each(|_| driver.enqueue(1_000, delayed.clone()));
+    driver.enqueue(1, Message { priority: 9, ..delayed });
+    driver.pass(SECOND);
+    assert_eq!(driver.take(1), [0]);
+}
+
+#[test]
+fn priority_orders_the_jobs_whose_leases_end_together() {
+    let mut driver = Driver::with_jobs(Message::default());
+    driver.enqueue(1, Message { priority: 9, ..Message::default() });
+    assert_eq!(driver.take(100).len(), JOBS + 1);
+    for _ in 0..39 {
+        driver.pass(SECOND / 40);
+        driver.run();
+    }
+    driver.pass(SECOND / 40);
+    assert_eq!(driver.take(1), [9]);
+}
+
+#[test]
+fn take_without_a_wait_finds_the_job_behind_expired_ones() {
+    let mut driver = Driver::with_jobs(Message { ttl_ms: 500, priority: 1, ..Message::default() });
+    driver.enqueue(1, Message::default());
+    driver.pass(SECOND);
+    assert_eq!(driver.take(1), [0]);
+}
+
+#[test]
+fn deletion_lets_none_of_its_jobs_run() {
+    let mut driver = Driver::with_jobs(Message::default());
+    let state = JobState::Waiting.into();
+    let deletion = driver.call(JobsAction::Delete, JobsRequest { state, ..JobsRequest::default() });
+    assert!(driver.take(1).is_empty());
+    assert_eq!(driver.answer(deletion).unwrap().count, JOBS as u64);
+}
+
+#[test]
+fn call_during_a_load_sees_all_jobs() {
+    let mut driver = Driver::with_jobs(Message::default());
+    driver.enqueue(1, Message { priority: 9, ..Message::default() });
+    driver.change_epoch();
+    assert_eq!(driver.take(1), [9]);
+    assert_eq!(driver.take(100).len(), JOBS);
+}
+
+#[test]
+fn new_map_during_a_load_ends_its_calls_and_keeps_the_jobs() {
+    for steps in [1, 20, 50] {
+        let mut driver = Driver::with_jobs(Message::default());
+        driver.change_epoch();
+        let call = driver.call(JobsAction::Count, JobsRequest::default());
+        (0..steps).for_each(|_| driver.step());
+        driver.change_epoch();
+        assert_eq!(driver.answer(call), Err(ErrorCode::NotLeader));
+        assert_eq!(driver.take(100).len(), JOBS);
+    }
+}
+
+#[test]
+fn deleted_group_returns_all_its_memory() {
+    let mut driver = Driver::with_jobs(Message::default());
+    assert!(driver.heap_bytes > 0);
+    driver.coordinator.delete(&mut driver.node, &GroupName::new("q").unwrap(), &mut driver.out).unwrap();
+    driver.run();
+    assert_eq!(driver.heap_bytes, 0);
+    assert!(driver.node.values.is_empty());
+}
+
+impl Driver {
+    fn with_jobs(message: Message) -> Self {
+        let settings = Settings { step_jobs: 4, ..Settings::new(MEMORY_BYTES, MEMORY_BYTES, 3_600 * SECOND) };
+        let mut driver = Self {
+            node: Node { epoch: 1, ..Node::default() },
+            coordinator: Coordinator::new(settings),
+            out: Vec::new(),
+            answers: BTreeMap::new(),
+            owes_cursor: false,
+            heap_bytes: 0,
+        };
+        driver.pass(SECOND);
+        driver.enqueue(JOBS, message);
+        driver
+    }
+
+    fn enqueue(&mut self, count: usize, message: Message) {
+        let new_jobs =
+            vec![NewJob { message: Some(Message { key: "q".into(), ..message }), ..NewJob::default() }; count];
+        let options = [("ack_deadline_ms".to_owned(), "1000".to_owned())].into();
+        let request = JobsRequest { new_jobs, options, patterns: vec!["q".into()], ..JobsRequest::default() };
+        let call = self.call(JobsAction::Enqueue, request);
+        self.answer(call).unwrap();
+    }
+
+    /// Returns the priorities of the taken jobs.
+    fn take(&mut self, max: u32) -> Vec<u32> {
+        let call = self.call(JobsAction::Take, JobsRequest { max, ..JobsRequest::default() });
+        self.answer(call).unwrap().jobs.into_iter().map(|job| job.message.unwrap().priority).collect()
+    }
+
+    fn call(&mut self, action: JobsAction, request: JobsRequest) -> CallId {
+        let request = JobsRequest { group: "q".to_owned(), action: action.into(), stale: true, ..request };
+        let first = ConsumeRequest { request: Some(Request::Jobs(request)) }.encode_to_vec();
+        self.coordinator.open_call(&mut self.node, first.into(), &mut self.out).unwrap()
+    }
+
+    fn answer(&mut self, call: CallId) -> Result<JobsResponse, ErrorCode> {
+        self.run();
+        self.answers.remove(&call).unwrap()
+    }
+
+    fn change_epoch(&mut self) {
+        self.node.epoch += 1;
+        self.coordinator.handle_map(&mut self.node, &mut self.out);
+    }
+
+    fn pass(&mut self, time: Duration) {
+        let now = self.node.clock.now.plus(time);
+        let unix_ns = 1_700_000_000_000_000_000 + i64::try_from(now.0).unwrap();
+        self.node.clock = Clock { now, unix_ns, cluster_ns: unix_ns };
+    }
+
+    fn run(&mut self) {
+        for _ in 0..10_000 {
+            self.step();
+            if self.coordinator.next_timeout().unwrap() > self.node.clock.now {
+                return;
+            }
+        }
+        panic!("the timeout stays due");
+    }
+
+    fn step(&mut self) {
+        self.coordinator.handle_timeout(&mut self.node, &mut self.out);
+        self.coordinator.check_invariants(2 * JOBS);
+        for action in std::mem::take(&mut self.out) {
+            self.carry_out(action);
+        }
+    }
+
+    fn carry_out(&mut self, action: Action) {
+        match action {
+            Action::Respond(call, frame) => {
+                self.answers.insert(call, Ok(ConsumeResponse::decode(&frame[PREFIX_LEN..]).unwrap().jobs.unwrap()));
+            }
+            Action::End(call, Some(refusal)) => _ = self.answers.insert(call, Err(refusal.code)),
+            Action::Records(Records::Push(push, _, request)) => {
+                PushRequest::decode(request).unwrap().messages.into_iter().for_each(|record| self.node.store(record));
+                self.coordinator.handle_pushed(&mut self.node, push, Ok(PushResponse::default()), &mut self.out);
+            }
+            Action::Records(Records::Open(..)) => self.owes_cursor = true,
+            Action::Records(Records::Read(source)) if self.owes_cursor => {
+                self.owes_cursor = false;
+                let cursors = vec![Cursor { lineage: 1, ..Cursor::default() }];
+                let delivery = Delivery { cursors, heartbeat: Some(Heartbeat::default()), ..Delivery::default() };
+                self.coordinator.handle_delivery(&mut self.node, source, Ok(frame::encode(&delivery)), &mut self.out);
+            }
+            Action::Records(Records::CountHeap(bytes)) => self.heap_bytes = bytes,
+            _ => {}
+        }
+    }
+}
+
+impl Node {
+    fn store(&mut self, record: Message) {
+        let name = (record.key_partition.clone(), record.key.clone());
+        if record.payload.is_empty() {
+            self.values.remove(&name);
+        } else {
+            self.values.insert(name, Delivery { messages: vec![record], ..Delivery::default() }.encode_to_vec().into());
+        }
+    }
+}
+
+impl Host for Node {
+    fn clock(&self) -> Clock {
+        self.clock
+    }
+    fn shard(&self) -> &dyn ShardView {
+        self
+    }
+    fn patterns(&self) -> &dyn Patterns {
+        self
+    }
+    fn is_upgraded(&self) -> bool {
+        true
+    }
+    fn knows_tables(&self) -> bool {
+        true
+    }
+    fn knows_jobs(&self) -> Support {
+        Support::All
+    }
+    fn knows_queues(&self) -> Support {
+        Support::All
+    }
+    fn lost_groups(&self) -> Vec<GroupName> {
+        Vec::new()
+    }
+    fn lost_options(&self, _: &GroupName) -> Option<Options> {
+        None
+    }
+    fn change_demands(&mut self, change: &mut dyn FnMut(&mut Demands)) {
+        change(&mut self.demands);
+    }
+}
+
+impl Patterns for Node {
+    fn canonical(&self, patterns: &[Bytes], key_partitions: &[Bytes]) -> Result<(Vec<Bytes>, Vec<Bytes>), Refusal> {
+        Ok((patterns.to_vec(), key_partitions.to_vec()))
+    }
+    fn matches(&self, pattern: &[u8], key: &[u8]) -> bool {
+        pattern == key
+    }
+    fn may_match_below(&self, _: &[u8], _: &[u8]) -> bool {
+        false
+    }
+    fn check_rights(&self, _: &Rights, _: &[Bytes], _: &str) -> Result<(), String> {
+        Ok(())
+    }
+}
+
+impl ShardView for Node {
+    fn cluster(&self) -> ClusterId {
+        ClusterId([1; 16])
+    }
+    fn vbuckets(&self) -> VBucketCount {
+        VBucketCount::new(1).unwrap()
+    }
+    fn map_version(&self) -> MapVersion {
+        MapVersion(self.epoch)
+    }
+    fn me(&self) -> WorkerAddress {
+        WorkerAddress { member: Member { node: NodeId(1), incarnation: Incarnation(1) }, worker: 0 }
+    }
+    fn leader(&self, _: VBucketId) -> Option<Lead> {
+        Some(Lead { leader: self.me(), epoch: Epoch(self.epoch), lineage: Lineage(1) })
+    }
+    fn log_end(&self, _: VBucketId) -> Offset {
+        Offset::ZERO
+    }
+    fn readable_end(&self, _: VBucketId) -> Offset {
+        Offset::ZERO
+    }
+    fn values<'a>(&'a self, _: VBucketId, prefix: &'a [u8]) -> Box<dyn Iterator<Item = Value<'a>> + 'a> {
+        let all = self.values.iter().map(|((key_partition, key), stored)| Value { key_partition, key, stored });
+        Box::new(all.filter(move |value| value.key_partition.starts_with(prefix)))
+    }
+    fn value(&self, _: VBucketId, key_partition: Bytes, key: Bytes) -> Option<&Bytes> {
+        self.values.get(&(key_partition, key))
+    }
+    fn room(&self) -> NodeRoom {
+        NodeRoom { memory_bytes: MEMORY_BYTES, share_bytes: MEMORY_BYTES / 3, used_bytes: 0, backlogs: 0 }
+    }
+}
