@@ -125,6 +125,23 @@ pub(crate) async fn aside<T: Send + 'static>(work: impl FnOnce() -> T + Send + '
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)
 }
 
+/// Calls `step` on a thread of its own, and again after each pause that it returns.
+pub(crate) fn repeat_on_thread(
+    name: &str,
+    mut step: impl FnMut() -> Option<Duration> + Send + 'static,
+) -> io::Result<()> {
+    if simulated(|_| ()).is_some() {
+        tokio::spawn(async move {
+            while let Some(pause) = step() {
+                tokio::time::sleep(pause).await;
+            }
+        });
+        return Ok(());
+    }
+    let thread = std::thread::Builder::new().name(name.to_owned());
+    thread.spawn(move || std::iter::from_fn(step).for_each(std::thread::sleep)).map(drop)
+}
+
 impl Listener {
     pub(crate) fn address(&self) -> io::Result<SocketAddr> {
         match self {

@@ -13,7 +13,7 @@ use crate::forming::{self, Forming};
 use crate::gossip::{self, Gossip};
 use crate::host::{BoxFuture, Listener, random};
 use crate::liveness::evidence::Evidence;
-use crate::liveness::{Monitor, detector, elections, heartbeat, pulse};
+use crate::liveness::{Monitor, detector, elections, heartbeat, pulse, stalls};
 use crate::local_node::{End, LocalNode, Mark};
 use crate::parts::{Control, Parts};
 use crate::peer::{DataConnection, Peers, accept_peers, links};
@@ -39,7 +39,7 @@ pub enum ControlError {
     /// over the node's name.
     #[error(transparent)]
     Ended(End),
-    /// The operating system provides no random numbers, which a process needs for its ids.
+    /// The operating system provides no thread, or no random numbers for the ids of the process.
     #[error(transparent)]
     System(#[from] std::io::Error),
 }
@@ -91,6 +91,7 @@ impl Control {
             tokio::spawn(forming::join::keep_registered(forming.clone()));
             tokio::spawn(forming::watch::keep_watching(forming.clone()));
             tokio::spawn(heartbeat::keep_beating(monitor.clone()));
+            stalls::start(monitor)?;
             tokio::spawn(gossip::keep_gossiping(gossip.clone(), newer_peers));
             tokio::spawn(gossip::clock::keep_comparing(gossip.clone()));
             if let Some(directory) = &config.data_dir {

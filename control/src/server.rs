@@ -125,6 +125,10 @@ impl Control for Server {
         }))
     }
 
+    async fn stalls(&self, _: Request<pb::StallsRequest>) -> Answered<pb::StallsResponse> {
+        Ok(Response::new(self.parts.monitor.stalls().answer()))
+    }
+
     async fn keep(&self, request: Request<pb::KeepRequest>) -> Answered<pb::KeepResponse> {
         Ok(Response::new(self.parts.forming.handle_keep(&request.into_inner())))
     }

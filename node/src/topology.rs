@@ -29,6 +29,7 @@ pub fn topology(map: &ClusterMap, message_bytes_max: usize) -> TopologyResponse 
         epochs: map.vbuckets().map(|(_, vbucket)| vbucket.epoch.0).collect(),
         groups: groups(map),
         message_bytes_max: u32::try_from(message_bytes_max).unwrap_or(u32::MAX),
+        aside: number(map.aside().and_then(|aside| map.nodes().position(|(id, _)| id == aside.node))),
     }
 }
 

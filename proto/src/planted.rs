@@ -107,6 +107,8 @@ pub enum Bug {
     DropByAge,
     /// A coordinator sends a named job to a member before it has stored the delivery.
     UnfencedDelivery,
+    /// A process that is set aside also leaves the ISRs that need it.
+    SpareNeededCopy,
     /// A re-founding takes the copies of the survivors for complete, and reports no loss.
     TrustSurvivors,
     /// The numbers of a new generation depend only on its founder's state.
@@ -144,7 +146,7 @@ impl Bug {
     ];
 
     /// Every bug that the simulator of the data plane can plant.
-    pub const ALL: [Self; 44] = [
+    pub const ALL: [Self; 45] = [
         Self::AckBeforeIsr,
         Self::TruncateByHw,
         Self::ForgetProducers,
@@ -189,6 +191,7 @@ impl Bug {
         Self::SeekDropsParked,
         Self::DropByAge,
         Self::UnfencedDelivery,
+        Self::SpareNeededCopy,
     ];
 
     /// The name of the bug in `sim --plant NAME`.
@@ -239,6 +242,7 @@ impl Bug {
             Self::SeekDropsParked => "seek-drops-parked",
             Self::DropByAge => "drop-by-age",
             Self::UnfencedDelivery => "unfenced-delivery",
+            Self::SpareNeededCopy => "spare-needed-copy",
             Self::TrustSurvivors => "trust-survivors",
             Self::SameNumbers => "same-numbers",
             Self::NameProvesEnd => "name-proves-end",

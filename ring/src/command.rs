@@ -163,6 +163,17 @@ pub enum Command {
         /// The numbers of the sides of a split that an operator has given up.
         used: UsedNumbers,
     },
+    /// Sets a stalling process aside, unless another one is. It leaves each ISR that can spare it, and leads only vbuckets
+    /// without another candidate. Needs [`Level::SETTING_ASIDE`].
+    SetAside {
+        /// The process.
+        member: Member,
+    },
+    /// Ends a [`Command::SetAside`]. The process rejoins its ISRs, and gets its leads back.
+    Reinstate {
+        /// The process.
+        member: Member,
+    },
 }
 
 impl Command {
@@ -252,7 +263,7 @@ pub enum Outcome {
     Found(Result<(), FoundRefusal>),
     /// The answer to [`Command::Register`] and [`Command::Resume`].
     Register(Result<Registration, RegisterRefusal>),
-    /// The answer to [`Command::Fence`], `Unfence`, `Evict`, `Drain`, `Undrain` and `Forget`.
+    /// The answer to [`Command::Fence`], `Unfence`, `Evict`, `Drain`, `Undrain`, `Forget`, `SetAside` and `Reinstate`.
     Node(Result<Effect, NodeRefusal>),
     /// The answer to [`Command::AlterIsr`]: the new ISR version for each change.
     AlterIsr(Result<Vec<Result<IsrVersion, IsrRefusal>>, BatchRefusal>),

@@ -19,8 +19,10 @@ impl Level {
     pub const RELEASES: Self = Self(3);
     /// 0.6.0: nodes know this level, and the [generations](crate::generation) of a cluster.
     pub const GENERATIONS: Self = Self(4);
+    /// 0.6.0: a stalling process can be [set aside](crate::health).
+    pub const SETTING_ASIDE: Self = Self(5);
     /// The level of this program.
-    pub const CURRENT: Self = Self::GENERATIONS;
+    pub const CURRENT: Self = Self::SETTING_ASIDE;
 }
 
 impl fmt::Display for Level {

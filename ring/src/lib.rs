@@ -25,6 +25,7 @@ pub mod clock;
 pub mod command;
 pub mod generation;
 pub mod gossip;
+pub mod health;
 pub mod level;
 pub mod lineage;
 pub mod majority;

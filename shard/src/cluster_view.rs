@@ -25,6 +25,8 @@ pub(crate) struct Assignment {
     pub(crate) isr: Vec<Member>,
     pub(crate) isr_version: IsrVersion,
     pub(crate) min_isr: usize,
+    /// See [`VBucket::isr_to_spare_one`].
+    pub(crate) isr_to_spare_one: Option<usize>,
     /// Former ISR members that can still be elected. They hold all committed messages, because the ISR has been too
     /// small to commit ever since they left it.
     pub(crate) eligible: Vec<Member>,
@@ -54,6 +56,7 @@ impl Assignment {
             isr: vbucket.isr.clone(),
             isr_version: vbucket.isr_version,
             min_isr: usize::from(vbucket.min_isr).max(1),
+            isr_to_spare_one: vbucket.isr_to_spare_one(),
             eligible: vbucket.eligible.clone(),
             is_whole: vbucket.isr.len() >= vbucket.replicas.len().max(vbucket.target.0.len()),
             lineage: vbucket.lineage,
@@ -87,6 +90,8 @@ pub(crate) struct ClusterView {
     pub(crate) version: MapVersion,
     /// Current processes of all nodes, ascending.
     pub(crate) members: Vec<Member>,
+    /// See [`ClusterMap::aside`].
+    pub(crate) aside: Option<Member>,
     /// The followers of the vbuckets that this shard leads, ascending. The shard needs a link to each.
     pub(crate) wanted_sessions: Vec<Member>,
     /// The sum of the sizes of all ISRs.
@@ -110,6 +115,7 @@ impl ClusterView {
             version: MapVersion(0),
             copies_in_sync: 0,
             members: Vec::new(),
+            aside: None,
             wanted_sessions: Vec::new(),
             assignments: VBucketMap::new(vbuckets, |_| Assignment::default()),
             leaders: VBucketMap::new(vbuckets, |_| None),
@@ -122,6 +128,7 @@ impl ClusterView {
     /// Updates this view from a newer map: the version, the process of each node, and the leader of each vbucket.
     pub(crate) fn handle_map(&mut self, map: &ClusterMap) {
         self.version = map.version();
+        self.aside = map.aside();
         self.ancestry.clone_from(map.ancestry());
         self.copies_in_sync = map.vbuckets().map(|(_, vbucket)| vbucket.isr.len()).sum();
         self.members = map.nodes().map(|(node, entry)| Member { node, incarnation: entry.incarnation }).collect();

@@ -22,6 +22,9 @@ impl Shard {
         // Seal the open blocks first: their messages belong to the epochs and replica sets of the old map.
         self.flush(out);
         let copies_before = self.cluster.copies_in_sync;
+        if map.aside() != self.cluster.aside {
+            self.leading.request_round();
+        }
         self.cluster.handle_map(map);
         if self.cluster.copies_in_sync > copies_before {
             self.delivery.note_new_copies();

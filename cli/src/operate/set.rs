@@ -77,7 +77,8 @@ fn remaining(cluster: &ClusterStatus, copies: Copies) -> Option<String> {
     let in_sync: usize = cluster.nodes.iter().map(|node| node.in_sync).sum();
     let dead: Vec<&str> = cluster.nodes.iter().filter(|node| !node.is_alive()).map(|node| &*node.name).collect();
     let dead = if dead.is_empty() { String::new() } else { format!(" (dead: {})", dead.join(", ")) };
-    Some(format!("{in_sync} copies are in sync, {wanted} are wanted{dead}"))
+    let aside = cluster.nodes.iter().find(|node| node.is_aside).map(|node| format!(" (set aside: {})", node.name));
+    Some(format!("{in_sync} copies are in sync, {wanted} are wanted{dead}{}", aside.unwrap_or_default()))
 }
 
 fn summary(cluster: &ClusterStatus, copies: Copies) -> String {

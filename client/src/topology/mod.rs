@@ -55,6 +55,8 @@ pub struct Topology {
     /// the same followers.
     groups: VBucketMap<u32>,
     message_bytes_max: Option<usize>,
+    /// The index in `nodes` of the node that is set aside.
+    aside: Option<usize>,
 }
 
 impl Topology {
@@ -81,7 +83,13 @@ impl Topology {
         let mut groups = response.groups.into_iter();
         let groups = VBucketMap::new(vbuckets, |_| groups.next().unwrap_or_default());
         let map_version = MapVersion(response.map_version);
-        Ok(Self { cluster_id, map_version, nodes, vbuckets, leaders, groups, message_bytes_max })
+        let aside = (response.aside as usize).checked_sub(1);
+        Ok(Self { cluster_id, map_version, nodes, vbuckets, leaders, groups, message_bytes_max, aside })
+    }
+
+    /// The address of the node that is set aside, because it keeps stalling.
+    pub(crate) fn aside(&self) -> Option<&str> {
+        self.nodes.get(self.aside?).map(|node| node.address.as_str())
     }
 
     /// Whether this map replaces `other`. This is true when the map is newer, or when its cluster id differs. Another

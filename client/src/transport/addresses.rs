@@ -24,6 +24,8 @@ const SHUN_MAX: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(super) struct Addresses {
     all: Vec<Known>,
+    /// The address of the node that is set aside.
+    aside: Option<Arc<str>>,
 }
 
 #[derive(Debug)]
@@ -65,7 +67,7 @@ impl Known {
 
 impl Addresses {
     pub(super) fn new(given: Vec<Arc<str>>) -> Self {
-        Self { all: given.into_iter().map(|address| Known::new(address, true)).collect() }
+        Self { all: given.into_iter().map(|address| Known::new(address, true)).collect(), aside: None }
     }
 
     /// Adds the addresses of a new cluster map. Removes addresses of earlier maps that the new map does not list.
@@ -79,8 +81,20 @@ impl Addresses {
         self.all.iter_mut().for_each(|known| known.is_near = near.contains(&&*known.address));
     }
 
+    /// Notes the node that the latest map has set aside. It does not count as near.
+    pub(super) fn set_aside(&mut self, aside: Option<&str>) {
+        self.aside = aside.map(Arc::from);
+        self.all.iter_mut().for_each(|known| known.is_near &= aside != Some(&*known.address));
+    }
+
+    /// Whether another address is worth a try, because it is nearer, or because the node at `address` is set aside.
+    pub(super) fn has_better(&self, address: &str) -> bool {
+        let has_other = self.all.iter().any(|known| *known.address != *address && known.failures == 0);
+        self.has_nearer(address) || self.aside.as_deref() == Some(address) && has_other
+    }
+
     /// Whether `address` is outside the client's zone, while an address inside is worth a try.
-    pub(super) fn has_nearer(&self, address: &str) -> bool {
+    fn has_nearer(&self, address: &str) -> bool {
         self.all.iter().any(Known::is_preferred) && !self.is_near(address)
     }
 
@@ -140,6 +154,7 @@ impl Addresses {
     /// - near addresses without a failure
     /// - addresses that the application gave, or that have answered before
     /// - other addresses
+    /// - the node that is set aside
     /// - addresses that failed recently
     /// - `avoid`
     ///
@@ -154,11 +169,12 @@ impl Addresses {
         let rank = |known: &Known| {
             let is_shunned = known.is_shunned(now);
             if avoid == Some(&*known.address) {
-                return 5;
+                return 6;
             }
             match (is_shunned, known.is_given || known.is_proven) {
-                (true, _) => 4,
+                (true, _) => 5,
                 (false, _) if wanted == Some(&*known.address) => 0,
+                (false, _) if self.aside.as_ref() == Some(&known.address) => 4,
                 (false, _) if known.is_preferred() => 1,
                 (false, true) => 2,
                 (false, false) => 3,
@@ -201,6 +217,19 @@ mod tests {
         let addresses = addresses(&["a:1", "b:1"], &["c:1", "a:1"]);
         assert_eq!(order(&addresses, Some("c:1"), Some("a:1"), now), ["c:1", "b:1", "a:1"]);
         assert_eq!(order(&addresses, None, None, now), ["a:1", "b:1", "c:1"]);
+    }
+
+    #[test]
+    fn node_that_is_aside_is_used_only_when_it_is_wanted_or_the_others_have_failed() {
+        let now = Instant::now();
+        let mut addresses = addresses(&["a:1"], &["b:1"]);
+        addresses.set_aside(Some("a:1"));
+        assert!(addresses.has_better("a:1"));
+        assert_eq!(order(&addresses, None, None, now), ["b:1", "a:1"]);
+        assert_eq!(order(&addresses, Some("a:1"), None, now), ["a:1", "b:1"]);
+        addresses.handle_failure("b:1", now);
+        assert!(!addresses.has_better("a:1"));
+        assert_eq!(order(&addresses, None, None, now), ["a:1", "b:1"]);
     }
 
     #[test]

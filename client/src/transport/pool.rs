@@ -96,7 +96,7 @@ impl Pool {
         avoid: Option<&str>,
     ) -> Result<(Connection, Lease), ConnectError> {
         let fits = |address: &str| {
-            let is_wanted = wanted.map_or_else(|| !lock(&self.addresses).has_nearer(address), |it| it == address);
+            let is_wanted = wanted.map_or_else(|| !lock(&self.addresses).has_better(address), |it| it == address);
             avoid != Some(address) && is_wanted && self.is_trusted(address)
         };
         if lock(&self.kept).is_closed {
@@ -139,8 +139,8 @@ impl Pool {
         };
         let found = first_success(addresses.clone(), attempt, handle_error).await;
         let (connection, lease) = found.ok_or(ConnectError::Unreachable { attempts })?;
-        // The overtaken attempts have ended without a result. Each later call would wait for the near addresses again.
-        if lock(&self.addresses).has_nearer(connection.address()) {
+        // The overtaken attempts have ended without a result. Each later call would wait for the better addresses again.
+        if lock(&self.addresses).has_better(connection.address()) {
             addresses.iter().take_while(|it| *it != connection.address()).for_each(|it| self.handle_failure(it));
         }
         Ok((connection, lease))
@@ -228,7 +228,9 @@ impl Pool {
             self.unknown_zone
                 .call_once(|| tracing::warn!(zone, "no node is in the zone of this client: it reads from any node"));
         }
-        lock(&self.addresses).learn(&map.addresses(), &near);
+        let mut addresses = lock(&self.addresses);
+        addresses.learn(&map.addresses(), &near);
+        addresses.set_aside(map.aside());
     }
 
     /// Whether an address is known and has not failed recently.

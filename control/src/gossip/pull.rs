@@ -11,6 +11,7 @@ use broky_ring::map::{DiffError, MapDiff};
 use thiserror::Error;
 
 use super::Gossip;
+use crate::ids::{member, pb_member};
 use crate::peer::Client;
 use crate::timing;
 
@@ -60,7 +61,11 @@ impl Gossip {
 
 /// The facts about a map that its bytes omit.
 pub(crate) fn origin_of(diff: &MapDiff) -> pb::MapOrigin {
-    pb::MapOrigin { ancestry: postcard::to_stdvec(&diff.ancestry).unwrap_or_default().into(), level: diff.level.0 }
+    pb::MapOrigin {
+        ancestry: postcard::to_stdvec(&diff.ancestry).unwrap_or_default().into(),
+        level: diff.level.0,
+        aside: diff.aside.map(pb_member),
+    }
 }
 
 /// `assumed` gives the generation when an older release has sent the map.
@@ -71,9 +76,12 @@ pub(crate) fn decode_map(
 ) -> Option<MapDiff> {
     let diff = postcard::from_bytes(bytes).ok()?;
     Some(match origin {
-        Some(origin) => {
-            MapDiff { ancestry: postcard::from_bytes(&origin.ancestry).ok()?, level: Level(origin.level), ..diff }
-        }
+        Some(origin) => MapDiff {
+            ancestry: postcard::from_bytes(&origin.ancestry).ok()?,
+            level: Level(origin.level),
+            aside: origin.aside.as_ref().map(member),
+            ..diff
+        },
         None => MapDiff { ancestry: assumed(), ..diff },
     })
 }

@@ -1,4 +1,4 @@
-//! Liveness: heartbeats, and the decision that a process is dead.
+//! Liveness: heartbeats, and the decision that a process is dead or keeps stalling.
 
 pub(crate) mod detector;
 pub(crate) mod elections;
@@ -6,12 +6,14 @@ pub(crate) mod evidence;
 pub(crate) mod heard;
 pub(crate) mod heartbeat;
 pub(crate) mod pulse;
+pub(crate) mod stalls;
 
 use std::sync::Arc;
 
 use broky_proto::id::Member;
 
 use self::evidence::Evidence;
+use self::stalls::Stalls;
 use crate::config::ControlConfig;
 use crate::gossip::Gossip;
 use crate::local_node::LocalNode;
@@ -27,6 +29,7 @@ pub(crate) struct Monitor {
     groups: Arc<Groups>,
     gossip: Arc<Gossip>,
     evidence: Evidence,
+    stalls: Arc<Stalls>,
 }
 
 impl Monitor {
@@ -38,7 +41,11 @@ impl Monitor {
         gossip: Arc<Gossip>,
         evidence: Evidence,
     ) -> Self {
-        Self { config, node, peers, groups, gossip, evidence }
+        Self { config, node, peers, groups, gossip, evidence, stalls: Arc::new(Stalls::new()) }
+    }
+
+    pub(crate) fn stalls(&self) -> &Stalls {
+        &self.stalls
     }
 
     pub(crate) fn evidence(&self) -> &Evidence {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::io::Cursor;
 
-use broky_proto::id::{Incarnation, NodeId};
+use broky_proto::id::{Incarnation, Member, NodeId};
 use broky_ring::command::{Command, Outcome};
 use broky_ring::generation::Ancestry;
 pub(crate) use broky_ring::generation::GenerationId as GroupId;
@@ -113,8 +113,9 @@ impl Machine {
     }
 
     /// Adds the facts that the bytes of a state omit.
-    pub(crate) fn complete(&mut self, ancestry: &Ancestry, level: Level) {
+    pub(crate) fn complete(&mut self, ancestry: &Ancestry, level: Level, aside: Option<Member>) {
         self.state.set_ancestry(ancestry);
+        self.state.restore_aside(aside);
         self.state.set_level(level);
     }
 

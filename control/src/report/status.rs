@@ -91,6 +91,9 @@ pub struct NodeStatus {
     pub liveness: String,
     /// Whether the node is being emptied, so that it can leave the cluster.
     pub is_draining: bool,
+    /// Whether the node is set aside, because it keeps stalling.
+    #[serde(default)]
+    pub is_aside: bool,
     /// The address for clients.
     pub client: String,
     /// The address for other nodes.
@@ -179,6 +182,11 @@ impl Control {
         }
     }
 
+    /// For how long this process has stalled in the last ten seconds.
+    pub fn stalled(&self) -> std::time::Duration {
+        self.0.monitor.stalls().stalled()
+    }
+
     /// Whether this node is in contact with a raft leader that has a quorum.
     pub fn hears_leader(&self) -> bool {
         self.0.groups.has_leader()
@@ -224,6 +232,9 @@ impl Control {
             return None;
         }
         if !map.is_caught_up(me) {
+            if map.aside() == Some(me) {
+                return Some("this node is set aside, because it keeps stalling".to_owned());
+            }
             let lacks = |vb: &VBucket| vb.replicas.contains(&me.node) && !vb.isr.contains(&me);
             let behind = map.vbuckets().filter(|(_, vb)| lacks(vb)).count();
             return Some(format!("{behind} vbuckets are under-replicated because of this node"));
@@ -266,6 +277,7 @@ impl Control {
                 }
                 .to_owned(),
                 is_draining: node.is_draining,
+                is_aside: map.aside().is_some_and(|aside| aside.node == id),
                 client: node.addresses.client.clone(),
                 peer: node.addresses.peer.clone(),
                 admin: node.addresses.admin.clone(),

@@ -1,4 +1,4 @@
-//! Transfers the leadership of the raft group to another voter, when the leader is being drained.
+//! Transfers the leadership of the raft group to another voter, when the leader is being drained or is set aside.
 //!
 //! openraft 0.9 has no operation for this, so the leader asks all other voters at once to begin an election. Asking
 //! only one is not enough: a voter that has recently heard a leader rejects every candidate, until it has been a
@@ -34,7 +34,7 @@ impl Duties {
         let Some(successor) = with_whole_log(&metrics).find(|id| candidates(id)) else {
             return tokio::time::sleep(timing::RETRY).await;
         };
-        tracing::info!("this node is being drained: another one is to lead the raft group");
+        tracing::info!("this node is being drained or is set aside: another one is to lead the raft group");
         let membership = metrics.membership_config.membership();
         let mut asking = JoinSet::new();
         for peer in membership.voter_ids().filter(|id| *id != group.raft_id).filter_map(|id| membership.get_node(&id)) {
@@ -54,7 +54,7 @@ impl Duties {
         group.wait_for_successor(metrics.vote, PERIOD * ELECTIONS_MAX).await;
     }
 
-    /// Starts a raft election at the request of a raft leader that is being drained. If this process is the chosen
+    /// Starts a raft election at the request of a raft leader that resigns. If this process is the chosen
     /// successor, it retries until a new leader is known, up to [`ELECTIONS_MAX`] elections in total.
     pub(crate) fn succeed(&self, request: &pb::SucceedRequest) {
         let (old, successor) = (RaftId(request.leader), RaftId(request.successor));

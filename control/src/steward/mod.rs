@@ -100,7 +100,7 @@ struct Situation {
 
 /// The raft leader's next step to bring the cluster into its desired state.
 enum Next {
-    /// Hand over the lead of the raft group to one of these voters, because this node is being drained.
+    /// Hand over the lead of the raft group to one of these voters, because this node is being drained or is set aside.
     Resign(BTreeSet<RaftId>),
     /// Change the members or the voters of the raft group.
     Change(Change),
@@ -271,7 +271,8 @@ impl Steward {
         let map = self.group.replicated.map().borrow().clone();
         let now = Instant::now();
         for (_, vbucket) in map.vbuckets().filter(|(_, vbucket)| vbucket.leader.is_some()) {
-            let living = vbucket.replicas.iter().filter_map(|node| map.alive(*node));
+            let living =
+                vbucket.replicas.iter().filter_map(|node| map.alive(*node)).filter(|it| Some(*it) != map.aside());
             self.behind.extend(living.filter(|member| !vbucket.isr.contains(member)).map(|member| (member.node, now)));
         }
         self.behind.retain(|_, at| now - *at < timing::RETURN);

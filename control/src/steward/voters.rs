@@ -114,10 +114,11 @@ impl View<'_> {
         (!gone.is_empty()).then_some(Change::Remove(gone))
     }
 
-    /// The voters that can replace this node as the raft leader. Empty unless this node is being drained.
+    /// The voters that can replace this node as the raft leader. Empty unless this node is being drained, or is set aside.
     pub(crate) fn successors(&self) -> BTreeSet<RaftId> {
         let is_successor = |id: &RaftId| *id != self.me && self.fitness(*id) == Fitness::Fit;
-        self.membership.voter_ids().filter(|id| self.is_leaving() && is_successor(id)).collect()
+        let is_aside = self.map.aside().is_some_and(|aside| aside.node == self.node(self.me));
+        self.membership.voter_ids().filter(|id| (self.is_leaving() || is_aside) && is_successor(id)).collect()
     }
 
     /// Whether this node, which leads the raft group, is being drained.

@@ -283,6 +283,9 @@ pub struct MapOrigin {
     /// The cluster's feature level.
     #[prost(uint32, tag = "2")]
     pub level: u32,
+    /// The process that is set aside, if there is one.
+    #[prost(message, optional, tag = "3")]
+    pub aside: ::core::option::Option<Member>,
 }
 /// The clocks of a process at one moment. Absent up to version 0.3.0, and until the process has a cluster clock.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -374,6 +377,14 @@ pub struct ProbeRequest {
 pub struct ProbeResponse {
     #[prost(enumeration = "Reach", tag = "1")]
     pub reach: i32,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StallsRequest {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StallsResponse {
+    /// The sum of the stalls in the last ten seconds.
+    #[prost(uint64, tag = "1")]
+    pub stalled_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReportRequest {
@@ -1020,6 +1031,28 @@ pub mod control_client {
                 .insert(GrpcMethod::new("broky.peer.v1.Control", "Keep"));
             self.inner.unary(req, path, codec).await
         }
+        /// A stalling process asks whether its peers stall too. Since 0.6.0.
+        pub async fn stalls(
+            &mut self,
+            request: impl tonic::IntoRequest<super::StallsRequest>,
+        ) -> std::result::Result<tonic::Response<super::StallsResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/broky.peer.v1.Control/Stalls",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("broky.peer.v1.Control", "Stalls"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -1103,6 +1136,11 @@ pub mod control_server {
             &self,
             request: tonic::Request<super::KeepRequest>,
         ) -> std::result::Result<tonic::Response<super::KeepResponse>, tonic::Status>;
+        /// A stalling process asks whether its peers stall too. Since 0.6.0.
+        async fn stalls(
+            &self,
+            request: tonic::Request<super::StallsRequest>,
+        ) -> std::result::Result<tonic::Response<super::StallsResponse>, tonic::Status>;
     }
     #[derive(Debug)]
     pub struct ControlServer<T> {
@@ -1724,6 +1762,49 @@ pub mod control_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = KeepSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/broky.peer.v1.Control/Stalls" => {
+                    #[allow(non_camel_case_types)]
+                    struct StallsSvc<T: Control>(pub Arc<T>);
+                    impl<T: Control> tonic::server::UnaryService<super::StallsRequest>
+                    for StallsSvc<T> {
+                        type Response = super::StallsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::StallsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Control>::stalls(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = StallsSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

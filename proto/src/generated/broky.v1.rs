@@ -973,6 +973,9 @@ pub struct TopologyResponse {
     /// The longest encoded message that the node accepts, in bytes. 0: not known.
     #[prost(uint32, tag = "8")]
     pub message_bytes_max: u32,
+    /// The node that is set aside, because it keeps stalling: its index in `nodes`, plus one. 0: none. Prefer the other nodes.
+    #[prost(uint32, tag = "9")]
+    pub aside: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TopologyNode {

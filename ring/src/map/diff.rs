@@ -13,7 +13,7 @@ use thiserror::Error;
 use super::{ClusterMap, Node, VBucket};
 use crate::generation::Ancestry;
 use crate::level::Level;
-use crate::member::Copies;
+use crate::member::{Copies, Member};
 
 /// The entries of a map that changed after a version.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -43,6 +43,9 @@ pub struct MapDiff {
     /// The cluster's level.
     #[serde(skip)]
     pub level: Level,
+    /// The process that is set aside.
+    #[serde(skip)]
+    pub aside: Option<Member>,
 }
 
 /// Why a difference was not merged. The map did not change.
@@ -81,6 +84,7 @@ impl ClusterMap {
             version: self.version,
             ancestry: self.ancestry.clone(),
             level: self.level,
+            aside: self.aside,
             copies: self.copies,
             shards: self.shards,
             vbuckets_len: u16::try_from(self.vbuckets.len()).unwrap_or(u16::MAX),
@@ -115,6 +119,7 @@ impl ClusterMap {
         self.version = diff.version;
         self.ancestry = diff.ancestry;
         self.level = self.level.max(diff.level);
+        self.aside = diff.aside;
         self.copies = diff.copies;
         self.shards = diff.shards;
         self.nodes.retain(|id, _| diff.registered.binary_search(id).is_ok());

@@ -35,11 +35,13 @@ pub struct ClusterMap {
     pub(crate) shards: Option<NonZeroU16>,
     /// The state of each vbucket, indexed by vbucket id. Empty until the cluster is founded.
     pub(crate) vbuckets: Vec<VBucket>,
-    /// Older nodes decode a map, so these two are stored and sent beside its bytes.
+    /// Older nodes decode a map, so these three are stored and sent beside its bytes.
     #[serde(skip)]
     pub(crate) ancestry: Ancestry,
     #[serde(skip)]
     pub(crate) level: Level,
+    #[serde(skip)]
+    pub(crate) aside: Option<Member>,
 }
 
 /// One registered node.

@@ -127,14 +127,16 @@ impl ClusterState {
 
     /// Chooses the best leader among `candidates`. The criteria, in order:
     /// 1. The candidate's node is not draining.
-    /// 2. The node is the vbucket's preferred leader.
-    /// 3. The node leads the fewest vbuckets.
-    /// 4. The node comes first in the list of replicas.
+    /// 2. The candidate is not set aside.
+    /// 3. The node is the vbucket's preferred leader.
+    /// 4. The node leads the fewest vbuckets.
+    /// 5. The node comes first in the list of replicas.
     fn best(&self, vbucket: &VBucket, candidates: &[Member], tally: &Tally) -> Option<Member> {
         let rank = |member: &Member| {
             let is_preferred = vbucket.target.leader() == Some(member.node);
             let place = vbucket.replicas.iter().position(|node| *node == member.node);
-            (self.is_draining(member.node), !is_preferred, tally.leads(member.node), place, member.node)
+            let is_aside = self.map.aside() == Some(*member);
+            (self.is_draining(member.node), is_aside, !is_preferred, tally.leads(member.node), place, member.node)
         };
         candidates.iter().copied().min_by_key(rank)
     }

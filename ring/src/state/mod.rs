@@ -13,10 +13,11 @@
 //! the same log, and must reach the same state. The placement algorithm may change freely, because only the proposer
 //! runs it, and the command carries the result.
 //!
-//! One file per concern: `configure`, `register`, `liveness`, `membership`, `isr`, `lead`, `reassign`, `moves`.
+//! One file per concern: `configure`, `register`, `liveness`, `aside`, `membership`, `isr`, `lead`, `reassign`, `moves`.
 //! `election` elects leaders, `proposals` plans moves, `prepare` precedes a loss, `release` follows one, `refound` and
 //! `doubt` handle lost raft entries, `surpass` ends a split, and `invariants` checks the state.
 
+mod aside;
 mod configure;
 mod doubt;
 mod election;
@@ -160,6 +161,8 @@ impl ClusterState {
             Command::Configure { copies } => Outcome::Configure(self.configure(copies)),
             Command::Raise { level } => Outcome::Configure(Ok(self.raise(level))),
             Command::Surpass { used } => Outcome::Configure(Ok(self.surpass(used))),
+            Command::SetAside { member } => Outcome::Node(Ok(self.set_aside(member))),
+            Command::Reinstate { member } => Outcome::Node(Ok(self.reinstate(member))),
         }
     }
 

@@ -214,23 +214,25 @@ impl ClusterState {
     /// The node that should take over from `leader`. `None` when `leader` should stay.
     ///
     /// The first choice is the preferred leader, if it is in sync. Another in-sync replica takes over only if `leader`
-    /// is draining or must give up its copy.
+    /// is draining, is set aside, or must give up its copy.
     fn better_leader(&self, vbucket: &VBucket, leader: Member, tally: &Tally) -> Option<NodeId> {
         let can_lead = |node: &NodeId| {
             let step = Step::TransferLeadership { vbucket: VBucketId::default(), to: *node };
             *node != leader.node && self.check_step(vbucket, step).is_ok()
         };
-        if vbucket.target.leader() == Some(leader.node) {
+        let is_aside = |node: NodeId| self.map.aside().is_some_and(|aside| aside.node == node);
+        if vbucket.target.leader() == Some(leader.node) && !is_aside(leader.node) {
             return None;
         }
-        if let Some(preferred) = vbucket.target.leader().filter(can_lead) {
+        if let Some(preferred) = vbucket.target.leader().filter(|node| can_lead(node) && !is_aside(*node)) {
             return Some(preferred);
         }
         let is_staying = !self.is_draining(leader.node);
-        if is_staying && vbucket.target.contains(leader.node) {
+        if is_staying && vbucket.target.contains(leader.node) && !is_aside(leader.node) {
             return None;
         }
-        let least = |nodes: &[NodeId]| nodes.iter().copied().filter(can_lead).min_by_key(|node| tally.leads(*node));
+        let rank = |node: &NodeId| (is_aside(*node), tally.leads(*node));
+        let least = |nodes: &[NodeId]| nodes.iter().copied().filter(can_lead).min_by_key(rank);
         least(&vbucket.target.0).or_else(|| if is_staying { None } else { least(&vbucket.replicas) })
     }
 }

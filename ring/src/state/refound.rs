@@ -44,6 +44,8 @@ impl ClusterState {
     pub fn refounded(&self, bequest: &Bequest<'_>) -> Self {
         let mut state = self.clone();
         state.catch_up(bequest.map);
+        // The other members get this state as bytes, which omit the field.
+        state.map.aside = None;
         for (member, boot) in bequest.survivors.iter().filter(|(member, _)| bequest.map.is_current(*member)) {
             state
                 .boots

@@ -151,6 +151,7 @@ fn assert_accepted(outcome: &Outcome) {
     }
 }
 
+mod aside;
 mod copies;
 mod leaving;
 mod prepare;

@@ -12,7 +12,7 @@
 //! - It is in an ISR, but has been disconnected or behind for a second, without progress.
 //!
 //! A follower that is [too slow](broky_replication::link::Strain) is *suspended*. It leaves each ISR that can spare it, and gets no data
-//! of these vbuckets for a while.
+//! of these vbuckets for a while. One that is [set aside](super::aside) leaves them too, but keeps copying.
 //!
 //! **Joining.** A follower must hold all committed messages, and all messages that the leader had at the start of its
 //! epoch. It must also hold the deduplication state, so that it can recognise retries if it becomes the leader.
@@ -193,6 +193,7 @@ impl Leader<'_> {
             self.propose_one(vbucket, round, &sessions, &mut findings, out);
         }
         self.release_copies(out);
+        self.review_aside();
         // Advance the high watermarks only after the ISR proposals are made. A follower may join the ISR only if it
         // holds all committed messages. An earlier advance could commit messages that a joining follower lacks. Once
         // the follower is in a proposal, the high watermark waits for it.
@@ -240,6 +241,7 @@ impl Leader<'_> {
         let candidates: Vec<(SessionId, Member)> =
             sessions.iter().copied().filter(|(id, member)| live(id) && may_enter(member)).collect();
         let is_alone = self.is_cut_off(vbucket, leaving);
+        let needless = self.needless_follower(vbucket);
         let high_watermark = held(self.replicas, vbucket).log().high_watermark();
         let Some(leader) = self.replicas.at_mut(vbucket).as_mut().and_then(Replica::leader_mut) else {
             unreachable!("the map names this shard as the leader of vbucket {vbucket}, but its replica does not lead");
@@ -248,6 +250,7 @@ impl Leader<'_> {
         let is_synced = |id: &SessionId| self.leading.session(*id).is_synced(vbucket);
         findings.joining.extend(candidates.iter().filter(is_outside).map(|(id, _)| *id));
         let synced = candidates.iter().filter(is_outside).filter(|(id, _)| is_synced(id)).map(|(_, member)| *member);
+        let synced = synced.filter(|member| Some(*member) != needless);
         let (joins, awaited): (Vec<Member>, Vec<Member>) =
             synced.partition(|member| round.may_join && leader.may_join(*member, high_watermark));
         if leader.wait_for(awaited) {
@@ -261,7 +264,8 @@ impl Leader<'_> {
             return;
         }
         let isr = leader.isr();
-        let mut leaves: Vec<Member> = isr.members.iter().copied().filter(|member| leaving.contains(member)).collect();
+        let must_leave = |member: &Member| leaving.contains(member) || Some(*member) == needless;
+        let mut leaves: Vec<Member> = isr.members.iter().copied().filter(must_leave).collect();
         let left = isr.members.len() + joins.len() - leaves.len();
         if left < isr.min && (!leaves.is_empty() || is_alone) {
             // Offer to give up the lead of at most `BATCH_MAX` vbuckets at a time. The other vbuckets follow after the
@@ -271,8 +275,7 @@ impl Leader<'_> {
             }
             return;
         }
-        let is_slow =
-            |member: &&Member| self.leading.followers.is_suspended(self.now, **member) && !leaving.contains(member);
+        let is_slow = |member: &&Member| self.leading.followers.is_suspended(self.now, **member) && !must_leave(member);
         leaves.extend(isr.members.iter().filter(is_slow).take(left.saturating_sub(isr.min)));
         if let Some(proposal) = leader.propose(&joins, &leaves) {
             leaves.into_iter().for_each(|member| *findings.departures.entry(member).or_default() += 1);

@@ -5,6 +5,7 @@
 //!
 //! [`Leader`] neither seals nor delivers blocks. When a step needs that, the caller in [`crate::links`] does it.
 
+mod aside;
 mod attach;
 mod catch_up;
 mod confirm;
@@ -59,6 +60,8 @@ pub(crate) struct Leading {
     sessions: BTreeMap<SessionId, Session>,
     /// The leader's state about each follower. This state remains when the link to the follower closes.
     followers: Followers,
+    /// The follower that is set aside, while no vbucket of this shard needs it.
+    unawaited: Option<Member>,
     pace: Pace,
     /// The start of the current period of [`strain`]. `None` while no push waits for a link.
     strained_since: Option<Timestamp>,
@@ -107,10 +110,11 @@ impl Leading {
         self.sessions.values_mut().filter(|session| session.member == member).for_each(|it| it.node_heard_at = at);
     }
 
-    /// The links whose window is full.
+    /// The links whose window is full, and for which pushes wait.
     #[inline]
     pub(crate) fn full_links(&self) -> impl Iterator<Item = SessionId> {
-        self.sessions.iter().filter(|(_, session)| session.is_full()).map(|(id, _)| *id)
+        let full = self.sessions.iter().filter(|(_, session)| session.is_full());
+        full.filter(|(_, session)| Some(session.member) != self.unawaited).map(|(id, _)| *id)
     }
 
     /// Whether a message of `push` would go over this open link at once.

@@ -10,6 +10,7 @@ pub(crate) fn may_answer(node: &NodeStatus) -> bool {
 /// The node's state, for the table of `broky status`.
 pub(crate) fn state(node: &NodeStatus) -> &'static str {
     match (node.liveness.as_str(), node.is_draining) {
+        ("alive", false) if node.is_aside => "aside",
         ("alive", false) => "alive",
         ("alive", true) => "draining",
         // The answering node has no contact with a raft leader, so it does not know whether this node is alive.

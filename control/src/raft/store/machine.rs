@@ -6,7 +6,7 @@
 use std::io::Cursor;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use broky_proto::id::MapVersion;
+use broky_proto::id::{MapVersion, Member};
 use broky_ring::command::Command;
 use broky_ring::generation::Ancestry;
 use broky_ring::level::Level;
@@ -29,15 +29,16 @@ const SNAPSHOT: &str = "snapshot";
 #[derive(Clone, Serialize, Deserialize)]
 struct Stored {
     meta: SnapshotMeta,
-    /// The encoded [`Machine`] and its feature level, with their checksum.
+    /// The encoded [`Machine`], its feature level and the process that is set aside, with their checksum.
     data: Vec<u8>,
 }
 
-/// Decodes the data of a snapshot. Older releases write no level after the state, and do not read it.
+/// Decodes the data of a snapshot. Older releases write less after the state, and do not read the rest.
 fn decode(data: &[u8], ancestry: &Ancestry) -> Result<Machine, StoreError> {
-    let (mut machine, level): (Machine, Level) =
-        unseal(SNAPSHOT, data).or_else(|_| unseal(SNAPSHOT, data).map(|machine| (machine, Level::default())))?;
-    machine.complete(ancestry, level);
+    let (mut machine, level, aside): (Machine, Level, Option<Member>) = unseal(SNAPSHOT, data)
+        .or_else(|_| unseal(SNAPSHOT, data).map(|(machine, level)| (machine, level, None)))
+        .or_else(|_| unseal(SNAPSHOT, data).map(|machine| (machine, Level::default(), None)))?;
+    machine.complete(ancestry, level, aside);
     Ok(machine)
 }
 
@@ -142,7 +143,9 @@ impl MachineStore {
         });
         let answer = inner.machine.apply(at.index, request);
         if answer == Answer::Seeded {
-            inner.machine.complete(&self.ancestry, Level::default());
+            // A repeated seed must change nothing.
+            let aside = inner.machine.state().map().aside();
+            inner.machine.complete(&self.ancestry, Level::default(), aside);
         }
         if let (Some((audit, changes)), Answer::Outcome(outcome)) = (audited, &answer) {
             audit.isr_changes(changes, outcome);
@@ -252,7 +255,8 @@ impl MachineStore {
         let Inner { machine, applied, membership } = self.replicated.lock().clone();
         let snapshot_id = applied.map_or_else(|| "0".to_owned(), |id| format!("{}-{}", id.leader_id, id.index));
         let meta = SnapshotMeta { last_log_id: applied, last_membership: membership, snapshot_id };
-        Stored { meta, data: seal(&(&machine, machine.state().map().level())) }
+        let map = machine.state().map();
+        Stored { meta, data: seal(&(&machine, map.level(), map.aside())) }
     }
 
     /// Stores a snapshot, unless a newer one is stored. While openraft builds a snapshot in the background, a newer one

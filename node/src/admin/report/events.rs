@@ -51,6 +51,10 @@ pub(crate) enum Kind {
     NodeDied,
     /// A node that was declared dead is alive again.
     NodeReturned,
+    /// The node keeps stalling, so commits no longer wait for it.
+    NodeSetAside,
+    /// A node that was set aside takes its full part again.
+    NodeReinstated,
     /// An operator drains the node: its replicas are being moved to other nodes.
     NodeDraining,
     /// An operator removed the node from the cluster.
@@ -76,6 +80,8 @@ impl Kind {
             Self::NodeJoined => "node-joined",
             Self::NodeDied => "node-died",
             Self::NodeReturned => "node-returned",
+            Self::NodeSetAside => "node-set-aside",
+            Self::NodeReinstated => "node-reinstated",
             Self::NodeDraining => "node-draining",
             Self::NodeForgotten => "node-forgotten",
             Self::LeaderChanged { .. } => "leader-changed",
@@ -203,6 +209,12 @@ pub(crate) fn between(old: &ClusterMap, new: &ClusterMap) -> Vec<Event> {
         }
         if node.is_draining && !before.is_some_and(|before| before.is_draining) {
             add(Kind::NodeDraining);
+        }
+        let member = Some(Member { node: id, incarnation: node.incarnation });
+        match (old.aside() == member, new.aside() == member) {
+            (false, true) => add(Kind::NodeSetAside),
+            (true, false) if is_alive => add(Kind::NodeReinstated),
+            _ => {}
         }
     }
     for (_, node) in old.nodes().filter(|(id, _)| new.node(*id).is_none()) {

@@ -29,6 +29,8 @@ pub(super) fn judge(map: &ClusterMap, cluster: &ClusterStatus, recovery: &Recove
         waiting_for_copy(map, cluster.leaderless)
     } else if recovery.vbuckets > 0 {
         recovering(recovery, &dead)
+    } else if let Some(aside) = map.aside().filter(|_| dead.is_empty()) {
+        set_aside(cluster, map.name_of(aside.node))
     } else if !dead.is_empty() || cluster.under_replicated > 0 {
         degraded(cluster, &dead)
     } else if !recovery.finished.is_empty() {
@@ -150,15 +152,28 @@ fn degraded(cluster: &ClusterStatus, dead: &Names) -> Outlook {
         1 => format!("{names} is dead"),
         _ => format!("{names} are dead"),
     };
-    let effect = match cluster.frozen {
-        0 => "all vbuckets take pushes".to_owned(),
-        frozen => format!("{frozen} vbuckets take no pushes until more copies are in sync"),
-    };
+    let effect = effect_on_pushes(cluster);
     let action = match dead.first() {
         None => "wait, and stop no node meanwhile".to_owned(),
         Some(name) => format!("start {names} again. If a node is gone for good, remove it: `broky forget {name}`"),
     };
     outlook("degraded", format!("{cause}; {effect}"), NOTHING_LOST, action)
+}
+
+fn set_aside(cluster: &ClusterStatus, name: &str) -> Outlook {
+    let summary = format!("{name} keeps stalling, and is set aside; {}", effect_on_pushes(cluster));
+    let action = format!(
+        "check the CPU limit of {name}, and whether its host swaps. It returns by itself after a calm time, or at once after a \
+         restart. Stop no other node meanwhile"
+    );
+    outlook("degraded", summary, NOTHING_LOST, action)
+}
+
+fn effect_on_pushes(cluster: &ClusterStatus) -> String {
+    match cluster.frozen {
+        0 => "all vbuckets take pushes".to_owned(),
+        frozen => format!("{frozen} vbuckets take no pushes until more copies are in sync"),
+    }
 }
 
 fn return_or_forget(nodes: &Names) -> String {
