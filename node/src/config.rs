@@ -82,6 +82,8 @@ pub struct NodeConfig {
     /// The number of worker threads of this process. Nodes of one cluster may differ. Default: one less than the cores
     /// that the process may use, at least 1 and at most 64.
     pub workers: Option<NonZeroU16>,
+    /// Whether worker threads keep polling for 2 ms after their work. That saves a wake-up, and takes their cores. Default: no.
+    pub busy_polls: bool,
     /// For tests: whether the workers keep moving between threads, whatever the load. Default: no.
     pub always_moves: bool,
     /// How long a stopping node waits for open calls to end. Default: 3 seconds. With a longer time, one slow client
@@ -149,6 +151,7 @@ impl NodeConfig {
             data_dir: None,
             dead_after: DEAD_AFTER,
             workers: None,
+            busy_polls: false,
             always_moves: false,
             stop_timeout: Duration::from_secs(3),
             shards: None,

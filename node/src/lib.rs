@@ -23,6 +23,7 @@ mod gateway;
 pub mod group_host;
 mod hosts;
 mod json_line;
+mod latency;
 mod limits;
 mod log;
 pub mod mqtt_host;

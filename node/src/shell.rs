@@ -318,7 +318,7 @@ impl Shell {
             let gateway = ClientPort::new(&self.config, self.standard.clone(), threads);
             crate::worker::run(Start { config: config(&shard), shard, out, gateway, inbox })
         });
-        let running = crate::threads::run(threads.into(), self.config.always_moves, mains);
+        let running = crate::threads::run(threads.into(), &self.config, mains);
         *workers = Some(running.map_err(|source| StartError::System { what: "a worker thread", source })?);
         Ok(())
     }

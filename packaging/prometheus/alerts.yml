@@ -133,6 +133,14 @@ groups:
           summary: "the cluster exists twice: each side lacks the writes and the locks of the other"
           action: "Restart no node. `broky status` names the sides, and the commands that back them up and keep one."
 
+      - alert: BrokyNodeSetAside
+        expr: max by (job, name) (broky_node_aside) == 1
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "node {{ $labels.name }} keeps stalling, and is set aside: its vbuckets have one in-sync copy less"
+          action: "Check the node's CPU limit, and whether its host swaps. It returns by itself after a calm time."
+
       - alert: BrokyVbucketsUnavailable
         expr: max by (job) (broky_cluster_vbuckets{fault=~"leaderless|frozen"}) > 0
         for: 1m

@@ -199,7 +199,7 @@ fn show_oldest(group: &GroupReport) -> String {
 }
 
 fn show_nodes(overview: &Overview, before: Option<&Overview>, width: usize) -> String {
-    let columns: [Column<Row<'_>>; 8] = [
+    let columns: [Column<Row<'_>>; 10] = [
         ("node", Align::Left, |row| row.node.name.clone()),
         ("state", Align::Left, |row| state(row.node).to_owned()),
         ("leads", Align::Right, |row| row.node.leads.to_string()),
@@ -208,6 +208,8 @@ fn show_nodes(overview: &Overview, before: Option<&Overview>, width: usize) -> S
         ("delivered/s", Align::Right, |row| rate(row.report, row.before, |report| report.delivered_messages)),
         ("memory", Align::Right, |row| or_unknown(row.report.map(|it| it.memory_used_bytes), show_bytes)),
         ("clients", Align::Right, |row| or_unknown(row.report.map(|it| it.connections), |count| count.to_string())),
+        ("p99", Align::Right, |row| show_delay(row.report.and_then(|it| it.latency?.push_p99_seconds))),
+        ("turn", Align::Right, |row| show_delay(row.report.and_then(|it| Some(it.latency?.longest_turn_seconds)))),
     ];
     let rows = overview.cluster.nodes.iter().map(|node| {
         let before = before.and_then(|before| Some((overview.time - before.time, report_of(before, node)?)));
@@ -216,6 +218,16 @@ fn show_nodes(overview: &Overview, before: Option<&Overview>, width: usize) -> S
     let mut rows: Vec<_> = rows.collect();
     rows.sort_by_key(|row| name_order(&row.node.name));
     table(&columns, &rows, width)
+}
+
+/// At most five characters, so that the table of nodes fits 80 columns.
+fn show_delay(seconds: Option<f64>) -> String {
+    match seconds {
+        None => "-".to_owned(),
+        Some(seconds @ ..0.0099) => format!("{:.1}ms", seconds * 1e3),
+        Some(seconds @ ..0.999) => format!("{:.0}ms", seconds * 1e3),
+        Some(seconds) => format!("{seconds:.0}s"),
+    }
 }
 
 /// Formats how fast the counter `of` grows. `before` has the seconds since an earlier report, and that report.

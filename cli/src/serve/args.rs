@@ -105,6 +105,10 @@ pub(crate) struct ServeArgs {
     /// Worker threads of this process. Nodes of one cluster may differ. Default: one less than the number of cores.
     #[arg(long, env = "BROKY_WORKERS", value_name = "COUNT", value_parser = number::<u16>())]
     pub workers: Option<u16>,
+    /// Lower the latency by polling for input instead of sleeping. Takes a whole core from about 1,000 messages a second. Has no
+    /// effect under a CPU limit.
+    #[arg(long, env = "BROKY_BUSY_POLL", value_parser = SWITCH)]
+    pub busy_poll: bool,
     /// Shards of each node. Each stores and replicates a part of the vbuckets on one thread. Fixed when the cluster is
     /// founded. Default: half of the workers, at most 4, or fewer when --memory has less than 16 MiB for each.
     #[arg(long, env = "BROKY_SHARDS", value_name = "COUNT", value_parser = number::<u16>())]

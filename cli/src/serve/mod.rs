@@ -226,6 +226,7 @@ fn config(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<NodeConfig> {
     config.allowed_origins = allowed_origins;
     config.allowed_hosts = allowed_hosts(args).map(str::to_owned).collect();
     config.connection_bytes = args.connection_memory;
+    config.busy_polls = args.busy_poll;
     config.always_moves = args.always_move;
     config.audit = args.audit.clone();
     Ok(config)

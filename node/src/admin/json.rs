@@ -76,6 +76,18 @@ pub struct Outlook {
     pub action: String,
 }
 
+/// The delays at a node in the last 10 to 20 seconds.
+#[derive(Clone, Copy, Default, Serialize, Deserialize, Debug)]
+#[serde(default)]
+pub struct Latency {
+    /// 99 % of the timed pushes had their outcome within this time. `None` without pushes.
+    pub push_p99_seconds: Option<f64>,
+    /// The longest time for which a worker has read no input.
+    pub longest_turn_seconds: f64,
+    /// For how long the process could not run in the last 10 seconds.
+    pub stalled_seconds: f64,
+}
+
 /// How long a node keeps messages, and how full the limited parts of its memory are.
 #[derive(Clone, Copy, Default, Serialize, Deserialize, Debug)]
 #[serde(default)]
@@ -224,6 +236,8 @@ pub struct NodeOverview {
     pub storage: Option<Storage>,
     /// The disk of the data directory. `None` without one, and for a node of version 0.3.0 or older.
     pub disk: Option<DiskStatus>,
+    /// `None` for a node of version 0.5.0 or older.
+    pub latency: Option<Latency>,
     /// Identifies the content of the node's access file; `none` without a file. `None` for a node of version 0.2.0.
     pub access_hash: Option<String>,
     /// The largest number of unread messages that a subscriber has.

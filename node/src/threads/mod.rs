@@ -2,7 +2,7 @@
 //!
 //! A worker is a set of tasks ([`tasks`]) that can move between threads. Under a light load, all workers share one thread,
 //! so a message crosses none, and the other threads sleep. Under a heavy load, they spread over more threads.
-//! [`balance`] decides, and each worker follows before its next *turn*: one run of its ready tasks.
+//! [`balance`] decides, and each worker follows before its next *turn*: a short run of its ready tasks ([`turns`]).
 //!
 //! **Invariant:** a move changes only when work runs. Connections, shards and the order of posts stay with their worker.
 
@@ -11,6 +11,7 @@ mod cell;
 mod socket;
 mod spin;
 mod tasks;
+mod turns;
 mod writes;
 
 use std::future::poll_fn;
@@ -29,11 +30,13 @@ use self::balance::{Balance, Load, PERIOD};
 pub(crate) use self::cell::{Cell, Flag, lock};
 pub(crate) use self::socket::Movable;
 use self::spin::Spin;
-use self::tasks::Tasks;
 #[cfg(test)]
 pub(crate) use self::tasks::enter_worker;
-pub(crate) use self::tasks::{OwnedTask, Task, spawn};
+pub(crate) use self::tasks::{OwnedTask, Task, defer, spawn, turns};
+use self::tasks::{Tasks, Turn};
+pub(crate) use self::turns::{Bulk, TURN_TIME, Turns, give_way};
 pub(crate) use self::writes::{Urgency, flush_soon};
+use crate::config::NodeConfig;
 use crate::limits::CORES;
 use crate::platform::cores_without_quota;
 
@@ -47,6 +50,8 @@ thread_local! {
     static THREAD: std::cell::Cell<Option<usize>> = const { std::cell::Cell::new(None) };
     /// The number of threads that the workers used at the start of this turn.
     static IN_USE: std::cell::Cell<usize> = const { std::cell::Cell::new(1) };
+    /// The length of all turns since this thread has looked for input.
+    static BUSY: std::cell::Cell<Duration> = const { std::cell::Cell::new(Duration::ZERO) };
     /// The reads and writes of sockets since the previous turn.
     static TURN: std::cell::Cell<Work> = const { std::cell::Cell::new(Work { time: Duration::ZERO, transfers: 0, bytes: 0 }) };
 }
@@ -98,13 +103,13 @@ struct Carried {
     pool: Arc<Pool>,
 }
 
-/// Starts `count` threads, and a worker for each future. With `always_moves`, the workers move after each period.
+/// Starts `count` threads, and a worker for each future. `config` says whether they move and poll more than usual.
 pub(crate) fn run<T: Send + 'static>(
     count: usize,
-    always_moves: bool,
+    &NodeConfig { always_moves, busy_polls, .. }: &NodeConfig,
     workers: impl Iterator<Item = impl Future<Output = T> + Send + 'static>,
 ) -> io::Result<Running<T>> {
-    let (threads, handles) = (0..count).map(Thread::start).collect::<io::Result<_>>()?;
+    let (threads, handles) = (0..count).map(|number| Thread::start(number, busy_polls)).collect::<io::Result<_>>()?;
     let period = Period {
         begun: Instant::now(),
         cpu: cpu_time(),
@@ -156,10 +161,9 @@ impl Carried {
                 return self.move_on();
             }
             IN_USE.set(threads_in_use);
-            let begun = Instant::now();
-            let must_yield = self.tasks.turn();
-            let now = Instant::now();
-            work = work.plus(TURN.take()).plus(Work { time: now - begun, ..Work::default() });
+            let Turn { ended: now, length, must_yield } = self.tasks.turn(Instant::now);
+            BUSY.set(BUSY.get() + length);
+            work = work.plus(TURN.take()).plus(Work { time: length, ..Work::default() });
             if now >= report_due {
                 report_due = now + REPORT_INTERVAL;
                 self.pool.report(now, thread, std::mem::take(&mut work));
@@ -167,8 +171,10 @@ impl Carried {
             if threads_in_use <= self.pool.pollers_max {
                 self.pool.thread(thread).spin.note_work();
             }
-            if must_yield {
+            // Workers that post to each other can keep a thread busy with short turns.
+            if must_yield || BUSY.get() >= TURN_TIME {
                 tokio::task::yield_now().await;
+                BUSY.take();
             }
         }
     }
@@ -222,14 +228,17 @@ impl Work {
 }
 
 impl Thread {
-    fn start(number: usize) -> io::Result<(Self, JoinHandle<()>)> {
-        let spin = Arc::new(Spin::default());
+    fn start(number: usize, busy_polls: bool) -> io::Result<(Self, JoinHandle<()>)> {
+        let spin = Arc::new(Spin::new(busy_polls));
         let [idle, woken, awake] = [(); 3].map(|()| spin.clone());
         let runtime = Builder::new_current_thread()
             .enable_all()
             .event_interval(TURNS_PER_POLL_MAX)
             .on_thread_park(move || idle.handle_idle())
-            .on_thread_unpark(move || woken.handle_wake_up())
+            .on_thread_unpark(move || {
+                BUSY.take();
+                woken.handle_wake_up();
+            })
             .build()?;
         runtime.spawn(writes::keep_writing());
         runtime.spawn(async move { awake.keep_awake().await });

@@ -4,7 +4,8 @@
 //! The thread that sends the work pays for the wake-up too.
 //!
 //! A *pause* is a time without work. When four of five recent pauses were shorter than [`PAUSE_MAX`], the thread polls
-//! for input for that long before it sleeps. So a node under a light load does not poll.
+//! for input for that long before it sleeps. So a node under a light load does not poll. With `--busy-poll`, the thread polls after
+//! all work, for [`BUSY_PAUSE_MAX`].
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -16,6 +17,8 @@ use super::Cell;
 
 /// For example, a follower has shorter pauses when a producer sends each push as soon as the previous one is committed.
 const PAUSE_MAX: Duration = Duration::from_micros(100);
+/// At 2,000 messages a second, 98 % of the pauses are shorter. An idle node's timers are much further apart.
+const BUSY_PAUSE_MAX: Duration = Duration::from_millis(2);
 /// After this long, the core has gone to a busy program. A sleeping thread would have got it back sooner.
 const PREEMPTED: Duration = Duration::from_millis(1);
 /// A short pause adds 1 to the confidence, and a long one subtracts this. The thread polls above 0.
@@ -25,6 +28,7 @@ const CONFIDENCE_MAX: i32 = 32;
 /// The state of one thread.
 #[derive(Default)]
 pub(super) struct Spin {
+    is_busy: bool,
     confidence: Cell<i32>,
     has_worked: AtomicBool,
     slept_at: Cell<Option<Instant>>,
@@ -32,6 +36,10 @@ pub(super) struct Spin {
 }
 
 impl Spin {
+    pub(super) fn new(is_busy: bool) -> Self {
+        Self { is_busy, ..Self::default() }
+    }
+
     /// Call this after each turn, if the thread has a core of its own.
     pub(super) fn note_work(&self) {
         self.has_worked.store(true, Relaxed);
@@ -40,7 +48,7 @@ impl Spin {
     /// Call this before the thread sleeps. It may wake a task instead.
     pub(super) fn handle_idle(&self) {
         match self.has_worked.swap(false, Relaxed) {
-            true if self.confidence.get() > 0 => self.is_due.notify_one(),
+            true if self.is_busy || self.confidence.get() > 0 => self.is_due.notify_one(),
             true => self.slept_at.set(Some(Instant::now())),
             false => {}
         }
@@ -54,10 +62,11 @@ impl Spin {
 
     /// Polls whenever [`Spin::handle_idle`] asks for it. Never returns.
     pub(super) async fn keep_awake(&self) {
+        let pause_max = if self.is_busy { BUSY_PAUSE_MAX } else { PAUSE_MAX };
         loop {
             self.is_due.notified().await;
             let since = Instant::now();
-            while !self.has_worked.load(Relaxed) && since.elapsed() < PAUSE_MAX {
+            while !self.has_worked.load(Relaxed) && since.elapsed() < pause_max {
                 // Another thread may need this core, so let it run.
                 std::thread::yield_now();
                 // Let the runtime look for new input without blocking.

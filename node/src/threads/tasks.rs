@@ -1,27 +1,50 @@
 //! The tasks of one worker. Unlike tokio's `LocalSet`, they can move to another thread together.
 //!
-//! **Invariant:** only one task runs at a time, and tasks run in the order of their wake-ups. So the tasks share the
+//! A task that is woken is *urgent*. A task that calls [`defer`] continues when no urgent one is ready. Under a full load, both
+//! kinds get half of the time, so neither starves.
+//!
+//! **Invariant:** only one task runs at a time, and urgent tasks run in the order of their wake-ups. So the tasks share the
 //! worker's state without waiting, and a flush runs after the tasks that were ready before it.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Release};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Context, Poll, Wake, Waker};
+use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
 use slab::Slab;
 use tokio::task::coop::has_budget_remaining;
 
 use super::cell::lock;
+use super::turns::{TURN_TIME, Turns};
 
-/// After this many tasks, the thread looks for input, and runs its other workers.
-const TURN_TASKS_MAX: usize = 128;
+/// After one long urgent turn, deferred tasks go first for at most this long.
+const OWED_MAX: Duration = Duration::from_millis(2);
 
 thread_local! {
     /// The queue of the worker that this thread runs now.
     static CURRENT: RefCell<Option<Arc<Mutex<Queue>>>> = const { RefCell::new(None) };
+    static TURN_END: Cell<Option<Instant>> = const { Cell::new(None) };
+    static POLLED: Cell<Option<Polled>> = const { Cell::new(None) };
+}
+
+/// The task that a thread runs now.
+#[derive(Clone, Copy)]
+struct Polled {
+    /// The address behind its waker.
+    waker: usize,
+    is_deferred: bool,
+}
+
+/// A finished turn.
+pub(super) struct Turn {
+    pub(super) ended: Instant,
+    pub(super) length: Duration,
+    /// Whether the thread must write and look for input before this worker's next turn.
+    pub(super) must_yield: bool,
 }
 
 /// Dropping this value drops all tasks.
@@ -29,6 +52,10 @@ thread_local! {
 pub(super) struct Tasks {
     queue: Arc<Mutex<Queue>>,
     running: Slab<(BoxFuture<'static, ()>, Waker)>,
+    /// Each task is here at most once.
+    deferred: VecDeque<Arc<Header>>,
+    /// By how much urgent tasks have run longer than the deferred ones that wait.
+    owed: Duration,
 }
 
 /// A handle of a task. The task continues without it.
@@ -44,6 +71,9 @@ struct Queue {
     ready: VecDeque<(Arc<Header>, Option<BoxFuture<'static, ()>>)>,
     /// Set while the worker waits for a ready task.
     worker: Option<Waker>,
+    /// Since when `ready` has waited for a turn.
+    ready_since: Option<Instant>,
+    turns: Turns,
     is_closed: bool,
 }
 
@@ -52,6 +82,7 @@ struct Header {
     /// The key in [`Tasks::running`].
     key: OnceLock<usize>,
     is_queued: AtomicBool,
+    is_deferred: AtomicBool,
     is_aborted: AtomicBool,
     is_finished: AtomicBool,
 }
@@ -65,6 +96,24 @@ pub(crate) fn spawn(future: impl Future<Output = ()> + Send + 'static) -> Task {
     start(queue, Box::pin(future))
 }
 
+/// Polls the caller again after the urgent work, or sooner if it is woken. A caller with a waker of its own is only woken.
+pub(crate) fn defer(cx: &Context<'_>) {
+    match POLLED.get().filter(|polled| polled.waker == cx.waker().data().addr()) {
+        Some(polled) => POLLED.set(Some(Polled { is_deferred: true, ..polled })),
+        None => cx.waker().wake_by_ref(),
+    }
+}
+
+/// When the turn of the calling task should end. `None` outside of a task.
+pub(super) fn turn_end() -> Option<Instant> {
+    POLLED.get().and(TURN_END.get())
+}
+
+/// The turns of the calling worker.
+pub(crate) fn turns() -> Turns {
+    CURRENT.with_borrow(|queue| queue.as_ref().map(|queue| lock(queue).turns).unwrap_or_default())
+}
+
 /// Lets a test call [`spawn`]. The tasks run on the test's runtime.
 #[cfg(test)]
 pub(crate) fn enter_worker() {
@@ -73,7 +122,7 @@ pub(crate) fn enter_worker() {
     tokio::spawn(async move {
         loop {
             std::future::poll_fn(|cx| tasks.poll_ready(cx)).await;
-            if tasks.turn() {
+            if tasks.turn(Instant::now).must_yield {
                 tokio::task::yield_now().await;
             }
         }
@@ -88,33 +137,68 @@ impl Tasks {
     /// Ready when a task can run.
     pub(super) fn poll_ready(&mut self, cx: &Context<'_>) -> Poll<()> {
         let mut queue = lock(&self.queue);
-        queue.worker = queue.ready.is_empty().then(|| cx.waker().clone());
+        queue.worker = (queue.ready.is_empty() && self.deferred.is_empty()).then(|| cx.waker().clone());
         if queue.worker.is_some() { Poll::Pending } else { Poll::Ready(()) }
     }
 
-    /// Runs ready tasks. Returns whether the caller must yield before the next turn.
-    pub(super) fn turn(&mut self) -> bool {
+    /// Runs either urgent tasks or deferred ones, until none is left or [`TURN_TIME`] has passed on `clock`.
+    pub(super) fn turn(&mut self, clock: impl Fn() -> Instant) -> Turn {
         let outer = CURRENT.replace(Some(self.queue.clone()));
+        let begun = clock();
+        let end = begun + TURN_TIME;
+        TURN_END.set(Some(end));
+        let is_urgent = self.deferred.is_empty() || self.owed < TURN_TIME && !lock(&self.queue).ready.is_empty();
+        let mut now = begun;
         // The tasks share tokio's budget. Without it, their sockets and channels would only pretend to be empty.
-        let ran = (0..TURN_TASKS_MAX).take_while(|_| has_budget_remaining() && self.run_next()).count();
+        while now < end && has_budget_remaining() && if is_urgent { self.run_urgent() } else { self.run_deferred() } {
+            now = clock();
+        }
         CURRENT.set(outer);
-        ran == TURN_TASKS_MAX || !has_budget_remaining()
+        let length = now - begun;
+        self.owed = match (self.deferred.is_empty(), is_urgent) {
+            (true, _) => Duration::ZERO,
+            (false, true) => OWED_MAX.min(self.owed + length),
+            (false, false) => self.owed.saturating_sub(length),
+        };
+        let mut queue = lock(&self.queue);
+        queue.turns.lengths.add(now, length);
+        if is_urgent && let Some(since) = queue.ready_since {
+            queue.turns.waits.add(now, begun.saturating_duration_since(since));
+            queue.ready_since = (!queue.ready.is_empty()).then_some(now);
+        }
+        Turn { ended: now, length, must_yield: now >= end || !self.deferred.is_empty() || !has_budget_remaining() }
     }
 
-    fn run_next(&mut self) -> bool {
+    fn run_urgent(&mut self) -> bool {
         let Some((task, new)) = lock(&self.queue).ready.pop_front() else { return false };
         if let Some(future) = new {
             task.key.get_or_init(|| self.running.insert((future, task.clone().into())));
         }
-        // Another task may have the key of a finished one.
-        let Some(&key) = task.key.get().filter(|_| !task.is_finished.load(Acquire)) else { return true };
-        let Some((future, waker)) = self.running.get_mut(key) else { unreachable!("the task has not finished") };
         task.is_queued.swap(false, AcqRel);
-        if task.is_aborted.load(Acquire) || future.as_mut().poll(&mut Context::from_waker(waker)).is_ready() {
+        self.run(task);
+        true
+    }
+
+    fn run_deferred(&mut self) -> bool {
+        let Some(task) = self.deferred.pop_front() else { return false };
+        task.is_deferred.store(false, Release);
+        self.run(task);
+        true
+    }
+
+    fn run(&mut self, task: Arc<Header>) {
+        // Another task may have the key of a finished one.
+        let Some(&key) = task.key.get().filter(|_| !task.is_finished.load(Acquire)) else { return };
+        let Some((future, waker)) = self.running.get_mut(key) else { unreachable!("the task has not finished") };
+        POLLED.set(Some(Polled { waker: waker.data().addr(), is_deferred: false }));
+        let is_over = task.is_aborted.load(Acquire) || future.as_mut().poll(&mut Context::from_waker(waker)).is_ready();
+        let is_deferred = POLLED.take().is_some_and(|polled| polled.is_deferred);
+        if is_over {
             task.is_finished.store(true, Release);
             drop(self.running.remove(key));
+        } else if is_deferred && !task.is_deferred.swap(true, AcqRel) {
+            self.deferred.push_back(task);
         }
-        true
     }
 }
 
@@ -164,6 +248,7 @@ fn start(queue: Arc<Mutex<Queue>>, future: BoxFuture<'static, ()>) -> Task {
         queue,
         key: OnceLock::new(),
         is_queued: true.into(),
+        is_deferred: false.into(),
         is_aborted: false.into(),
         is_finished: false.into(),
     });
@@ -175,6 +260,7 @@ fn enqueue(task: &Arc<Header>, new: Option<BoxFuture<'static, ()>>) {
     let mut queue = lock(&task.queue);
     if !queue.is_closed {
         queue.ready.push_back((task.clone(), new));
+        queue.ready_since.get_or_insert_with(Instant::now);
     }
     let worker = queue.worker.take();
     drop(queue);
@@ -187,6 +273,65 @@ mod tests {
 
     use super::*;
 
+    /// Runs a turn on a clock that stands still.
+    fn run_all(tasks: &mut Tasks) {
+        let now = Instant::now();
+        tasks.turn(|| now);
+    }
+
+    /// Runs turns in which each task takes `step`.
+    fn run_turns(tasks: &mut Tasks, count: usize, step: Duration) {
+        let now = Cell::new(Instant::now());
+        for _ in 0..count {
+            tasks.turn(|| now.replace(now.get() + step));
+        }
+    }
+
+    /// Starts a task that notes `name` and calls `then` at each run.
+    fn endless(tasks: &Tasks, runs: &Arc<Mutex<String>>, name: char, then: fn(&Context<'_>)) -> Task {
+        let runs = runs.clone();
+        tasks.spawn(poll_fn(move |cx| {
+            lock(&runs).push(name);
+            then(cx);
+            Poll::Pending
+        }))
+    }
+
+    #[test]
+    fn urgent_task_overtakes_any_number_of_deferred_ones() {
+        let mut tasks = Tasks::default();
+        let runs = Arc::default();
+        let urgent = endless(&tasks, &runs, 'u', |_| ());
+        (0..1_000).for_each(|_| drop(endless(&tasks, &runs, 'd', defer)));
+        run_all(&mut tasks);
+        lock(&runs).clear();
+        run_turns(&mut tasks, 1, TURN_TIME / 2);
+        urgent.0.wake_by_ref();
+        run_turns(&mut tasks, 2, TURN_TIME / 2);
+        assert_eq!(*lock(&runs), "ddudd");
+    }
+
+    #[test]
+    fn deferred_task_gets_half_of_the_time_in_a_flood() {
+        let mut tasks = Tasks::default();
+        let runs = Arc::default();
+        endless(&tasks, &runs, 'd', defer);
+        (0..100).for_each(|_| drop(endless(&tasks, &runs, 'u', |cx| cx.waker().wake_by_ref())));
+        run_turns(&mut tasks, 6, TURN_TIME / 2);
+        assert_eq!(*lock(&runs), "dudduudduudd");
+    }
+
+    #[test]
+    fn deferred_task_that_is_woken_keeps_one_place() {
+        let mut tasks = Tasks::default();
+        let task = endless(&tasks, &Arc::default(), 'd', defer);
+        for _ in 0..3 {
+            task.0.wake_by_ref();
+            run_all(&mut tasks);
+        }
+        assert_eq!(tasks.deferred.len(), 1);
+    }
+
     #[test]
     fn tasks_run_in_the_order_of_their_wake_ups() {
         let mut tasks = Tasks::default();
@@ -198,9 +343,9 @@ mod tests {
                 Poll::Pending
             }))
         });
-        tasks.turn();
+        run_all(&mut tasks);
         [2, 0, 2].into_iter().for_each(|number: usize| handles[number].0.wake_by_ref());
-        std::thread::spawn(move || tasks.turn()).join().unwrap();
+        std::thread::spawn(move || run_all(&mut tasks)).join().unwrap();
         assert_eq!(order.try_iter().collect::<Vec<_>>(), [0, 1, 2, 2, 0]);
     }
 
@@ -208,12 +353,12 @@ mod tests {
     fn late_abort_spares_the_next_task_with_the_same_key() {
         let mut tasks = Tasks::default();
         let [first, second] = [tasks.spawn(async {}), tasks.spawn(pending())];
-        tasks.turn();
+        run_all(&mut tasks);
         first.abort();
-        tasks.turn();
+        run_all(&mut tasks);
         assert_eq!(tasks.running.len(), 1);
         second.abort();
-        tasks.turn();
+        run_all(&mut tasks);
         assert!(second.is_finished() && tasks.running.is_empty());
     }
 
@@ -224,7 +369,7 @@ mod tests {
             cx.waker().wake_by_ref();
             Poll::Pending
         }));
-        assert!(tasks.turn());
+        assert!(tasks.turn(Instant::now).must_yield);
         let queue = Arc::downgrade(&tasks.queue);
         drop(tasks);
         assert_eq!(queue.strong_count(), 0);

@@ -19,7 +19,7 @@ use super::stop::Stop;
 use super::{OnDrop, Session, StopWatch, Worker, WorkerConfig};
 use crate::access::{Access, Credential, User};
 use crate::client_memory::{Charge, ClientMemory, Purpose};
-use crate::threads::{Task, spawn};
+use crate::threads::{Task, give_way, spawn};
 
 /// How often a worker checks whether the node has reloaded the access file.
 const USERS_PERIOD: Duration = Duration::from_secs(1);
@@ -140,6 +140,7 @@ impl Worker {
         let worker = self.clone();
         let task = spawn(async move {
             let _guard = OnDrop(|| drop(worker.clients.connections.borrow_mut().try_remove(id.0)));
+            give_way().await;
             let Ok(stream) = tokio::net::TcpStream::from_std(stream) else { return };
             gateway.serve(connection, stream, permit).await;
         });

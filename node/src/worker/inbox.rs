@@ -22,8 +22,9 @@ use super::progress::{PartReports, Question};
 use super::search::{Search, Searched};
 use super::session::CopiesAsked;
 use super::slice::TimeSlice;
-use super::{Gateway, Groups, Lag, Latencies, MemberCall, ReaderReport, Recovery, Sought, Worker};
-use crate::threads::spawn;
+use super::{Gateway, Groups, Lag, MemberCall, ReaderReport, Recovery, Sought, Worker};
+use crate::latency::Timings;
+use crate::threads::{Turns, give_way, spawn, turns};
 
 /// A worker's inbox. It is unbounded, but its senders limit their requests in flight: a worker stops reading push
 /// streams when too many bytes wait for outcomes.
@@ -139,7 +140,8 @@ pub(crate) struct WorkerStats {
     /// The largest lags of the readers.
     pub lag: Lag,
     /// The times from push requests to their outcomes.
-    pub latencies: Latencies,
+    pub pushes: Timings,
+    pub turns: Turns,
     /// The number of messages above the high watermark, summed over the vbuckets that this worker leads.
     pub uncommitted_messages: u64,
     /// When the oldest message in this shard's logs was stored, in Unix nanoseconds. `None` when the logs are empty.
@@ -167,9 +169,7 @@ impl Worker {
         while let Some(message) = inbox.recv().await {
             match message {
                 ToWorker::Connection { stream, permit } => self.serve(gateway.clone(), stream, permit),
-                ToWorker::Post(post) => {
-                    self.act(|shard, out| shard.handle_post(&|| self.cluster_time.now_ns(), post, out));
-                }
+                ToWorker::Post(post) => self.take_post(post),
                 ToWorker::Map(map) => self.take_map(map),
                 ToWorker::Peer(connection) => self.serve_peer(connection),
                 ToWorker::Member(call) => Groups::of(self).serve(call),
@@ -213,9 +213,7 @@ impl Worker {
     pub(super) async fn keep_serving_calls(self: &Arc<Self>, inbox: &mut mpsc::UnboundedReceiver<ToWorker>) {
         while let Some(message) = inbox.recv().await {
             match message {
-                ToWorker::Post(post) => {
-                    self.act(|shard, out| shard.handle_post(&|| self.cluster_time.now_ns(), post, out))
-                }
+                ToWorker::Post(post) => self.take_post(post),
                 // A push that a former leader has rejected waits for the map with the new leader.
                 ToWorker::Map(map) => self.take_map(map),
                 // A dropped call would end with OK, and its member would not join again.
@@ -223,6 +221,25 @@ impl Worker {
                 _ => {}
             }
         }
+    }
+
+    fn take_post(self: &Arc<Self>, post: Post) {
+        if !post.is_bulk() {
+            return self.pass_to_shard(post);
+        }
+        let worker = self.clone();
+        spawn(async move {
+            give_way().await;
+            // Without the way through the inbox, the chores get their share of a busy worker.
+            while worker.act(|shard, out| shard.step_chores(&|| worker.cluster_time.now_ns(), out)) {
+                give_way().await;
+            }
+            worker.pass_to_shard(post);
+        });
+    }
+
+    fn pass_to_shard(self: &Arc<Self>, post: Post) {
+        self.act(|shard, out| shard.handle_post(&|| self.cluster_time.now_ns(), post, out));
     }
 
     fn logs(&self) -> Vec<HeldLog> {
@@ -255,7 +272,8 @@ impl Worker {
             window_bytes: self.peers.windows.used_bytes(),
             departures: self.peers.notices.departures(),
             lag,
-            latencies: self.pushes.timer.latencies(),
+            pushes: self.pushes.timer.timings(),
+            turns: turns(),
             uncommitted_messages: shard.uncommitted_messages(),
             oldest_stored_at: shard.delivery().oldest_stored_at(),
             retained_bytes: shard.delivery().retained().value_bytes(),

@@ -16,7 +16,6 @@ mod connection;
 mod excerpt;
 mod groups;
 mod inbox;
-mod latency;
 mod life;
 mod logins;
 mod maps;
@@ -54,7 +53,6 @@ pub(crate) use connection::{Connection, Gateway};
 pub use excerpt::{Excerpt, FoundMessage};
 pub(crate) use groups::MemberCall;
 pub(crate) use inbox::{HeldLog, Inbox, ToWorker, WorkerStats};
-pub(crate) use latency::Latencies;
 pub(crate) use life::{Ended, Start, WorkerConfig, run};
 pub(crate) use progress::Lag;
 pub use progress::ReaderReport;
@@ -70,7 +68,7 @@ use self::peer::peers::Peers;
 use self::peer::relays::Relays;
 use self::peer::replicate::Replication;
 use crate::backlogs::Hub;
-use crate::threads::Cell;
+use crate::threads::{Cell, give_way};
 use connection::{Clients, ConnectionId};
 use groups::{Groups, ResponseReceiver};
 use mqtt::Mqtt;
@@ -178,6 +176,10 @@ impl Worker {
                 self.has_expiring_values.notified().await;
                 continue;
             };
+            if next < now {
+                give_way().await;
+                continue;
+            }
             let pause = Duration::from_nanos(next.saturating_sub(now).try_into().unwrap_or_default());
             tokio::time::sleep(pause.clamp(EXPIRY_PAUSE_MIN, EXPIRY_PAUSE_MAX)).await;
         }

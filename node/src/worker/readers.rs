@@ -15,6 +15,7 @@ use tokio::sync::Notify;
 
 use super::progress::Backlog;
 use super::{ConnectionId, now_unix_ns};
+use crate::threads::Flag;
 
 /// The client, node or consumer group that reads a subscription.
 #[derive(Default)]
@@ -45,6 +46,7 @@ pub(super) struct Readers {
     table: AtomicRefCell<Vec<Reader>>,
     /// Notified when a subscription opens.
     pub(super) opened: Notify,
+    is_node_aside: Flag,
 }
 
 impl Readers {
@@ -79,6 +81,23 @@ impl Readers {
             && !reader.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker()))
         {
             reader.waker = Some(cx.waker().clone());
+        }
+    }
+
+    /// Whether a reader has had all frames that were ready.
+    pub(super) fn is_waiting(&self, id: ReaderId) -> bool {
+        self.table.borrow().get(id.index()).is_some_and(|reader| reader.waker.is_some())
+    }
+
+    pub(super) fn is_node_aside(&self) -> bool {
+        self.is_node_aside.get()
+    }
+
+    /// Notes whether this node is set aside. After a change, wakes all readers, because some of them then leave.
+    pub(super) fn note_aside(&self, is_aside: bool) {
+        if self.is_node_aside.get() != is_aside {
+            self.is_node_aside.set(is_aside);
+            self.table.borrow_mut().iter_mut().filter_map(|reader| reader.waker.take()).for_each(Waker::wake);
         }
     }
 

@@ -22,10 +22,10 @@ use bytes::Bytes;
 use slab::Slab;
 use tokio::sync::Notify;
 
-use super::latency::Timer;
 use super::request_bytes::RequestBytes;
 use super::{Worker, WorkerConfig, now_unix_ns};
 use crate::access::User;
+use crate::latency::Timer;
 
 /// A request with messages that have no outcome yet.
 struct Request {
@@ -183,11 +183,12 @@ impl Worker {
         let pushes = &self.pushes;
         let handling = if pushes.bytes.may_wait(request.len()) { Handling::Route } else { Handling::Refuse };
         let is_silent = push.is_silent;
+        let values = if push.has_retained { push.entries.len() } else { 0 };
         let key = pushes.begin(&push, if handling == Handling::Route { request.len() } else { 0 });
         if self.hand_out(request, push, (Waits::Request(key), handling)) {
             pushes.release(key);
         }
-        PushTicket { requests: pushes.requests.clone(), key, is_done: false, is_silent }
+        PushTicket { requests: pushes.requests.clone(), key, is_done: false, is_silent, values }
     }
 
     /// Stores messages that the node itself creates, such as group records. This worker's shard must lead their
@@ -205,7 +206,7 @@ impl Worker {
         let now = self.push_time(&push);
         self.act_quickly(|shard, out| shard.push_with(value_limit, now, &request, &push, ticket, out));
         self.pushes.release(key);
-        Ok(PushTicket { requests: self.pushes.requests.clone(), key, is_done: false, is_silent: false })
+        Ok(PushTicket { requests: self.pushes.requests.clone(), key, is_done: false, is_silent: false, values: 0 })
     }
 
     /// Runs an operation on the router, and carries out the actions that it requests. Returns whether the router has
@@ -304,6 +305,8 @@ pub(crate) struct PushTicket {
     is_done: bool,
     /// Whether the client does not wait for the answer.
     pub(super) is_silent: bool,
+    /// The most retained values that a client's request may have.
+    pub(super) values: usize,
 }
 
 impl PushTicket {

@@ -1,11 +1,14 @@
 //! Keeps a task with a long queue from stalling the other tasks of its worker, such as those of replication.
 //!
-//! tokio interrupts a task after a number of operations, however long they take. A search of old blocks takes milliseconds.
+//! tokio interrupts a task after a number of operations, however long they take. These queues have urgent work, so their tasks
+//! cannot be deferred.
 
 use std::time::{Duration, Instant};
 
+use crate::threads::TURN_TIME;
+
 /// A task runs as long as the other tasks have just run, within these bounds. So a busy worker still gives it half of its time.
-const SLICE_MIN: Duration = Duration::from_millis(2);
+const SLICE_MIN: Duration = TURN_TIME;
 const SLICE_MAX: Duration = Duration::from_millis(20);
 
 /// The time for which a task may work on its queue.

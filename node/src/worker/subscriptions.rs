@@ -11,6 +11,7 @@ use broky_shard::ReaderId;
 use bytes::Bytes;
 
 use super::{ConnectionId, Worker, shutting_down};
+use crate::threads::defer;
 
 /// The next frame of a subscription, or the error that ends it. `None` after the last frame.
 type Next = Option<Result<Bytes, Refusal>>;
@@ -65,7 +66,7 @@ impl Worker {
             delivery::Poll::Done => return Poll::Ready(None),
             delivery::Poll::Ended(refusal) => return Poll::Ready(Some(Err(refusal))),
             delivery::Poll::Pending => self.readers.wait(id, cx),
-            delivery::Poll::Yield => cx.waker().wake_by_ref(),
+            delivery::Poll::Yield => defer(cx),
         }
         Poll::Pending
     }

@@ -17,12 +17,13 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 use self::groups::record_groups;
 use self::record::{Kind, counter, gauge, labelled, seconds};
 use super::Admin;
-use super::json::Storage;
+use super::json::{Latency, Storage};
 use super::report::mqtt::mqtt_stats;
 use crate::admin::json::GroupReport;
+use crate::latency::Latencies;
 use crate::log::dropped_log_lines;
 use crate::platform;
-use crate::worker::{Lag, Latencies, Recovered, Recovery, WorkerStats};
+use crate::worker::{Lag, Recovered, Recovery, WorkerStats};
 
 /// All metrics of this node, in Prometheus' text format. `groups` are the consumer groups that it coordinates.
 pub(super) fn render(admin: &Admin, workers: &[WorkerStats], groups: Vec<GroupReport>) -> String {
@@ -32,6 +33,7 @@ pub(super) fn render(admin: &Admin, workers: &[WorkerStats], groups: Vec<GroupRe
         record_worker_gauges(workers);
         record_links(workers);
         record_mqtt(&mqtt_stats(workers));
+        record_latency(admin.latency(workers));
         record_storage(admin.storage(workers));
         record_disk(admin.control.disk().unwrap_or_default());
         record_ports(admin);
@@ -40,8 +42,12 @@ pub(super) fn render(admin: &Admin, workers: &[WorkerStats], groups: Vec<GroupRe
         record_process(admin);
         record_groups(groups);
     });
-    let latencies = workers.iter().fold(Latencies::default(), |sum, worker| sum.merge(&worker.latencies));
-    text + &render_histogram("broky_push_seconds", PUSH_SECONDS, &latencies)
+    let pushes = workers.iter().map(|worker| worker.pushes.all()).sum();
+    let turns = workers.iter().map(|worker| worker.turns.lengths.all()).sum();
+    let waits = workers.iter().map(|worker| worker.turns.waits.all()).sum();
+    text + &render_histogram("broky_push_seconds", PUSH_SECONDS, &pushes)
+        + &render_histogram("broky_turn_seconds", TURN_SECONDS, &turns)
+        + &render_histogram("broky_turn_wait_seconds", TURN_WAIT_SECONDS, &waits)
 }
 
 /// Renders the metrics that `record` records. Each scrape has its own registry, so the series of an ended group
@@ -71,6 +77,10 @@ fn render_histogram(name: &str, help: &str, latencies: &Latencies) -> String {
 
 const PUSH_SECONDS: &str = "Time from a push request to its outcome, of one request in eight. Rising: look at \
                             broky_replication_uncommitted_messages and at the CPU.";
+const TURN_SECONDS: &str = "Time for which a worker has run without reading new input. Its clients wait as long, which \
+                            broky_push_seconds does not show. Rising: look for large requests, and at the CPU.";
+const TURN_WAIT_SECONDS: &str =
+    "Time for which a worker's urgent tasks have waited for their thread. Rising: look at the CPU.";
 
 /// Counters of an earlier gossip protocol that used datagrams. They stay at 0, so that dashboards that name them still
 /// work.
@@ -286,12 +296,25 @@ fn record_ports(admin: &Admin) {
     }
 }
 
+fn record_latency(latency: Latency) {
+    seconds("broky_turn_longest_seconds", latency.longest_turn_seconds).help(
+        "The longest time in broky_turn_seconds of the last 10 to 20 s. High: look for large requests, and at the CPU.",
+    );
+    seconds("broky_stalled_seconds", latency.stalled_seconds).help(
+        "Time of the last 10 s in which this process could not run. Above 0.3: check its CPU limit, and whether its host swaps.",
+    );
+}
+
 /// Sets the gauges of the cluster state, as this node knows it.
 fn record_cluster(cluster: &ClusterStatus) {
     gauge("broky_ready", u64::from(cluster.waiting_for.is_none()))
         .help("1 when this node is ready, else 0: /readyz says why.");
     gauge("broky_split", u64::from(!cluster.split.is_empty()))
         .help("1 while this node knows of a second cluster that was meant to be its own. Run `broky status`.");
+    for node in &cluster.nodes {
+        labelled(Kind::Gauge, "broky_node_aside", ("name", &node.name), u64::from(node.is_aside && node.is_alive()))
+            .help("1 while the named node is set aside, because it keeps stalling. Check its CPU limit, and whether its host swaps.");
+    }
     gauge("broky_raft_has_leader", u64::from(cluster.is_current))
         .help("1 when this node hears a raft leader. 0: a majority of the nodes is gone or cut off.");
     gauge("broky_cluster_replicas_in_sync", cluster.nodes.iter().map(|node| node.in_sync as u64).sum::<u64>()).help(

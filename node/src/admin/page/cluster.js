@@ -6,7 +6,7 @@ import { age, byName, bytesOf, count, some } from "./format.js";
 import { SESSION_COLUMNS } from "./sessions.js";
 
 const COLORS = 8;
-const STATES = { alive: "alive", fenced: "dead", evicted: "dead, replaced", unknown: "unknown" };
+const STATES = { fenced: "dead", evicted: "dead, replaced", unknown: "unknown" };
 /** The ring has at most this many cells in one circle. */
 const STEPS_MAX = 128;
 
@@ -31,9 +31,11 @@ function showNodes(nodes, colors, overview, before) {
     const [then, seconds] = [reportIn(before, node), overview.time - before?.time];
     return then && seconds > 0 && now[field] >= then[field] ? count((now[field] - then[field]) / seconds) : "";
   });
+  const delay = (field) => reported(({ latency }) => latency?.[field] ? `${(1000 * latency[field]).toFixed(1)} ms` : "");
   const share = (used, limit) => badIf(used > 0.8 * limit, bytesOf(used, limit));
   const state = (node) => {
-    const text = node.is_draining && node.liveness === "alive" ? "draining" : STATES[node.liveness];
+    const duty = node.is_draining ? "draining" : node.is_aside ? "set aside" : "alive";
+    const text = node.liveness === "alive" ? duty : STATES[node.liveness];
     return make("span", { class: text === "alive" ? "good" : "bad" }, text);
   };
   fillTable($("nodes"), [
@@ -43,6 +45,8 @@ function showNodes(nodes, colors, overview, before) {
     ["In sync", (node) => node.in_sync],
     ["Pushed/s", rate("pushed_messages")],
     ["Delivered/s", rate("delivered_messages")],
+    ["Push p99", delay("push_p99_seconds")],
+    ["Longest turn", delay("longest_turn_seconds")],
     ["Clients", reported((report) => report.connections)],
     ["Oldest message", stored((it) => it.oldest_message_seconds === null ? "none" : age(it.oldest_message_seconds))],
     ["Memory", reported((report) => bytesOf(report.memory_used_bytes, report.memory_max_bytes))],

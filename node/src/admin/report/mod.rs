@@ -34,8 +34,9 @@ use self::messages::Wanted;
 use self::recovery::Announcements;
 use super::Admin;
 use super::json::{
-    Explained, Log, MqttSessions, NodeAnswer, NodeOverview, OnNode, Overview, Replica, Storage, Subscribers,
+    Explained, Latency, Log, MqttSessions, NodeAnswer, NodeOverview, OnNode, Overview, Replica, Storage, Subscribers,
 };
+use crate::latency::Latencies;
 use crate::topology::leaders;
 use crate::worker::{HeldLog, Lag, ReaderReport, Sought, ToWorker, WorkerStats};
 
@@ -178,6 +179,7 @@ impl Admin {
             memory_max_bytes: self.config.memory_bytes as u64,
             storage: Some(self.storage(&workers)),
             disk: self.control.disk(),
+            latency: Some(self.latency(&workers)),
             access_hash: Some(self.config.access.file_hash()),
             lag_messages_max: lag.messages_max,
             lag_seconds_max: lag.seconds_max,
@@ -187,6 +189,17 @@ impl Admin {
             events,
             more_events,
         })
+    }
+
+    pub(super) fn latency(&self, workers: &[WorkerStats]) -> Latency {
+        let now = std::time::Instant::now();
+        let pushes: Latencies = workers.iter().map(|worker| worker.pushes.recent(now)).sum();
+        let turns: Latencies = workers.iter().map(|worker| worker.turns.lengths.recent(now)).sum();
+        Latency {
+            push_p99_seconds: pushes.p99().map(|time| time.as_secs_f64()),
+            longest_turn_seconds: turns.longest().as_secs_f64(),
+            stalled_seconds: self.control.stalled().as_secs_f64(),
+        }
     }
 
     /// Adds up the figures of the workers' shards.

@@ -37,6 +37,7 @@ impl Subscribe {
         let agent = user_agent(request.headers());
         let messages = Messages::new(session, request, SUBSCRIBE_REQUEST_BYTES_MAX, ErrorCode::LimitExceeded);
         let mut call = session.subscribe(messages, agent);
+        call.leave_when_aside();
         if waiting.is_some() {
             call.omit_idle_heartbeats();
         }

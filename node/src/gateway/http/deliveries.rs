@@ -52,6 +52,11 @@ pub(super) fn open_of(query: &mut Query, headers: &HeaderMap) -> Result<v1::Open
 }
 
 impl Deliveries {
+    /// For a client that resumes by itself.
+    pub(super) fn leave_when_aside(&mut self) {
+        self.call.leave_when_aside();
+    }
+
     /// Opens a subscription, and waits for its confirmation. The first items are those of the confirming delivery.
     pub(super) async fn open(session: &Session, open: v1::Open) -> Result<(Self, v1::Confirmed), Refusal> {
         let request = v1::SubscribeRequest { request: Some(subscribe_request::Request::Open(open)) };

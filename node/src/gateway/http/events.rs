@@ -75,10 +75,11 @@ pub(super) async fn subscribe(
         writer.resume(resume);
     }
     open.start = Some(v1::Start { start: Some(start) });
-    let (deliveries, confirmed) = match Deliveries::open(&session, open).await {
+    let (mut deliveries, confirmed) = match Deliveries::open(&session, open).await {
         Ok(opened) => opened,
         Err(refusal) => return Ok(refuse(&headers, refusal)),
     };
+    deliveries.leave_when_aside();
     // Without a copy, the stream would keep the whole confirmation with its cursors.
     writer.cluster_id = Bytes::copy_from_slice(&confirmed.cluster_id);
     let content_type = if format == Format::Events { EVENTS } else { JSON_LINES };

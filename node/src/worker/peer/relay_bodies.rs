@@ -12,6 +12,7 @@ use broky_shard::{Frame, ReaderId};
 use bytes::Bytes;
 
 use super::outbound::poll_message;
+use crate::threads::Bulk;
 use crate::worker::Worker;
 
 /// The response body with the deliveries that another node passes on to its clients.
@@ -60,6 +61,7 @@ pub(crate) struct HistoryBody {
     request: Received,
     deframer: Deframer,
     state: State,
+    bulk: Bulk,
 }
 
 /// An empty gRPC message. [`HistoryBody`] sends it after the last delivery, to show that the response is complete.
@@ -67,7 +69,13 @@ const END: [u8; PREFIX_LEN] = [0; PREFIX_LEN];
 
 impl HistoryBody {
     pub(super) fn new(worker: Arc<Worker>, request: Received) -> Self {
-        Self { worker, request, deframer: Deframer::new(TO_OWNER_BYTES_MAX), state: State::Opening }
+        Self {
+            worker,
+            request,
+            deframer: Deframer::new(TO_OWNER_BYTES_MAX),
+            state: State::Opening,
+            bulk: Bulk::default(),
+        }
     }
 
     /// The next frame, or `None` at the end of the response. A complete response ends with the frame [`END`]. An
@@ -87,7 +95,7 @@ impl HistoryBody {
                         }
                     }
                 }
-                State::Open(id) => match ready!(self.worker.poll_subscription(id, cx)) {
+                State::Open(id) => match ready!(self.bulk.poll(cx, || self.worker.poll_subscription(id, cx))) {
                     Some(Ok(frame)) => return Poll::Ready(Some(frame.into())),
                     None => {
                         self.close();

@@ -11,6 +11,7 @@ use broky_proto::v1::PushResponse;
 use super::pace::Paced;
 use super::silent::Kept;
 use super::{Requests, Session};
+use crate::threads::defer;
 use crate::worker::requests::PushTicket;
 use crate::worker::{CallEnd, ToWorker};
 
@@ -20,6 +21,8 @@ pub(super) const IN_FLIGHT_MAX: usize = 1024;
 pub(super) const IN_FLIGHT_BYTES_MAX: usize = 16 << 20;
 /// After this many bytes from one push stream, other streams get their turn: 1 MiB.
 const TURN_BYTES_MAX: usize = 1 << 20;
+/// After this many retained values, the stream is deferred. A value costs as much as dozens of other messages.
+const TURN_VALUES_MAX: usize = 64;
 
 /// A call that pushes requests. It answers them in order.
 pub(crate) struct PushCall<R> {
@@ -113,7 +116,12 @@ impl<R: Requests> PushCall<R> {
     /// last request, or after an error.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Refusal>> {
         let mut taken = 0;
+        let mut values = 0;
         while self.has_room() {
+            if values >= TURN_VALUES_MAX {
+                defer(cx);
+                break;
+            }
             if taken >= TURN_BYTES_MAX {
                 cx.waker().wake_by_ref();
                 break;
@@ -121,7 +129,9 @@ impl<R: Requests> PushCall<R> {
             self.stop.check(cx)?;
             let Some(request) = ready!(self.requests.poll_request(cx)?) else { return Poll::Ready(Ok(())) };
             let bytes = request.len();
-            self.in_flight.push_back((self.session.worker.push_as(&self.session.user, request)?, bytes));
+            let ticket = self.session.worker.push_as(&self.session.user, request)?;
+            values += ticket.values;
+            self.in_flight.push_back((ticket, bytes));
             taken += bytes;
             self.in_flight_bytes += bytes;
         }

@@ -9,6 +9,7 @@ use broky_delivery::InterestKey;
 use broky_group::Ends;
 use broky_proto::error::Refusal;
 use broky_proto::limits::SUBSCRIBE_REQUEST_BYTES_MAX;
+use broky_proto::v1::start::Start;
 use broky_proto::v1::subscribe_request::Request;
 use broky_proto::v1::{ErrorCode, Open, SubscribeRequest};
 use broky_shard::ReaderId;
@@ -20,6 +21,7 @@ use tokio::time::Sleep;
 use super::end::Expiry;
 use super::{Requests, Session};
 use crate::client_memory::{Charge, Purpose};
+use crate::threads::{Bulk, give_way};
 use crate::worker::Worker;
 use crate::worker::responders::common_prefix;
 
@@ -44,6 +46,8 @@ struct Subscription {
     may_return: bool,
     /// Expires when the subscription has waited too long for its start. `None` once it has begun.
     deadline: Option<Pin<Box<Sleep>>>,
+    /// Paces the values or the replay with which it begins. Later frames must keep up with the producers.
+    first_frames: Option<Bulk>,
 }
 
 /// A call that subscribes. It reads the client's requests whenever it is polled for a delivery.
@@ -55,13 +59,16 @@ pub(crate) struct SubscribeCall<R> {
     /// Whether the client has closed its side of the stream. The deliveries continue after that.
     is_half_closed: bool,
     omits_idle_heartbeats: bool,
+    /// Whether the node was set aside at the latest poll. `None` when the client could not resume at another node.
+    was_aside: Option<bool>,
     state: State,
 }
 
 enum State {
     /// Waits for the first request.
     Opening(Pin<Box<Sleep>>),
-    /// Waits until the leaders have said where the acknowledged messages end. Reads no further request meanwhile.
+    /// Waits for the urgent work, and if necessary until the leaders have said where the acknowledged messages end.
+    /// Reads no further request meanwhile.
     Asking(Pin<Box<dyn Future<Output = Result<Subscription, Refusal>> + Send + Sync>>),
     Open(Subscription),
 }
@@ -78,6 +85,7 @@ impl Session {
             agent,
             is_half_closed: false,
             omits_idle_heartbeats: false,
+            was_aside: None,
             state,
         }
     }
@@ -89,13 +97,13 @@ impl Session {
         let shards = usize::from(self.worker.shard.read().config().shards);
         let charge =
             self.worker.clients.memory.charge(Purpose::Reader, shards * (PART_BYTES + filters.sum::<usize>()))?;
-        let Some(vbuckets) = open.current_vbuckets(self.worker.shard.read().config().vbuckets) else {
-            return self.open_after(open, Vec::new(), agent, charge).map(State::Open);
-        };
-        InterestKey::of(&open)?;
+        let current = open.current_vbuckets(self.worker.shard.read().config().vbuckets);
         let session = self.clone();
         let agent = agent.to_owned();
         let opening = async move {
+            give_way().await;
+            let Some(vbuckets) = current else { return session.open_after(open, Vec::new(), &agent, charge) };
+            InterestKey::of(&open)?;
             let ends = session.worker.ends(&vbuckets).await?;
             session.open_after(open, ends, &agent, charge)
         };
@@ -104,6 +112,8 @@ impl Session {
 
     fn open_after(&self, open: Open, ends: Ends, agent: &str, charge: Charge) -> Result<Subscription, Refusal> {
         let prefix = common_prefix(&open.patterns);
+        let start = open.start.as_ref().and_then(|start| start.start.as_ref());
+        let first_frames = matches!(start, Some(Start::Earliest(_) | Start::Latest(_))).then(Bulk::default);
         let id = self.worker.open_subscription(Some(self.connection), open, ends, agent)?;
         Ok(Subscription {
             worker: self.worker.clone(),
@@ -111,6 +121,7 @@ impl Session {
             _charge: charge,
             prefix,
             may_return: false,
+            first_frames,
             deadline: Some(Box::pin(tokio::time::sleep(READY_TIMEOUT))),
         })
     }
@@ -122,14 +133,28 @@ impl<R: Requests> SubscribeCall<R> {
         self.omits_idle_heartbeats = true;
     }
 
+    /// Ends the call when this node is set aside, so that the client resumes at another one. A client that returns may stay.
+    pub(crate) fn leave_when_aside(&mut self) {
+        self.was_aside = Some(self.session.worker.readers.is_node_aside());
+    }
+
+    fn check_aside(&mut self) -> Result<(), Refusal> {
+        let Some(was_aside) = &mut self.was_aside else { return Ok(()) };
+        let is_aside = self.session.worker.readers.is_node_aside();
+        if !std::mem::replace(was_aside, is_aside) && is_aside {
+            return Err(Refusal::new(ErrorCode::NotReady, "this node is set aside, because it keeps stalling"));
+        }
+        Ok(())
+    }
+
     /// The next `Delivery`, encoded and with a gRPC prefix, or the error that ends the call. Poll only when the
     /// transport has room: unread messages stay in the shard's feed, and cost no memory of their own.
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Refusal>>> {
-        if let Err(expired) = self.expiry.check(cx) {
+        if let Err(refusal) = self.expiry.check(cx).and_then(|()| self.check_aside()) {
             if let State::Open(subscription) = &mut self.state {
                 subscription.may_return = true;
             }
-            return Poll::Ready(Some(Err(expired)));
+            return Poll::Ready(Some(Err(refusal)));
         }
         self.read(cx)?;
         match &mut self.state {
@@ -223,7 +248,13 @@ impl Subscription {
                 return Poll::Ready(Some(Err(Refusal::new(ErrorCode::NotReady, reason))));
             }
         }
-        self.worker.poll_subscription(self.id, cx)
+        let poll = || self.worker.poll_subscription(self.id, cx);
+        let Some(bulk) = &mut self.first_frames else { return poll() };
+        let next = bulk.poll(cx, poll);
+        if self.deadline.is_none() && self.worker.readers.is_waiting(self.id) {
+            self.first_frames = None;
+        }
+        next
     }
 }
 

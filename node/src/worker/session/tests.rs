@@ -95,13 +95,27 @@ async fn subscribe_is_bound_by_permissions_and_size() {
         let open = Open { patterns: vec![pattern.to_vec().into()], ..Open::default() };
         let request = SubscribeRequest { request: Some(subscribe_request::Request::Open(open)) };
         let mut call = session.subscribe(stream::iter([Ok(request.encode_to_vec().into())]), String::new());
-        match call.poll_next(&mut Context::from_waker(Waker::noop())) {
+        // The subscription opens in the second poll.
+        (0..2).find_map(|_| match call.poll_next(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(Some(Err(refusal))) => Some(refusal.code),
             Poll::Ready(_) | Poll::Pending => None,
-        }
+        })
     };
     assert_eq!([refusal(b"orders.*"), refusal(b"*")], [None, Some(ErrorCode::Denied)]);
     assert_eq!(refusal(&vec![b'a'; SUBSCRIBE_REQUEST_BYTES_MAX]), Some(ErrorCode::LimitExceeded));
+}
+
+#[tokio::test(flavor = "local")]
+async fn subscription_that_can_move_ends_only_when_its_node_steps_aside() {
+    let session = connect(&worker(), "shop").unwrap();
+    let subscribe = || session.subscribe(stream::pending(), String::new());
+    let [mut moves, stays, mut returned] = [(); 3].map(|()| subscribe());
+    moves.leave_when_aside();
+    session.worker.readers.note_aside(true);
+    returned.leave_when_aside();
+    let mut cx = Context::from_waker(Waker::noop());
+    let polls = [moves, stays, returned].map(|mut call| call.poll_next(&mut cx).map_err(|refusal| refusal.code));
+    assert_eq!(polls, [Poll::Ready(Some(Err(ErrorCode::NotReady))), Poll::Pending, Poll::Pending]);
 }
 
 #[tokio::test(flavor = "local")]

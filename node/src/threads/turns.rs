@@ -1,0 +1,55 @@
+//! The length of a turn, and the calls with which a task lets urgent work go first.
+//!
+//! Small pushes, live deliveries and peers are *urgent*. Searches, openings, expiry and reports are *deferred*: each of their
+//! steps ends with [`defer`] or [`give_way`]. [`super::tasks`] has both queues.
+
+use std::future::poll_fn;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use super::tasks::{defer, turn_end};
+use crate::latency::Timings;
+
+/// After this much work, a thread writes its frames, and looks for input. That costs about a hundredth of this time.
+pub(crate) const TURN_TIME: Duration = Duration::from_micros(100);
+
+/// The turns of one worker.
+#[derive(Clone, Copy, Default, Debug)]
+pub(crate) struct Turns {
+    pub(crate) lengths: Timings,
+    /// The times for which urgent tasks were ready before their turn began.
+    pub(crate) waits: Timings,
+}
+
+/// Ends a stream's series of frames with the turn. The transport would poll it until the socket is full.
+#[derive(Default)]
+pub(crate) struct Bulk {
+    /// The end of the turn that the latest frame has used up.
+    used_up: Option<Instant>,
+}
+
+impl Bulk {
+    /// Calls `poll`, unless its previous frame has used up the turn.
+    pub(crate) fn poll<T>(&mut self, cx: &Context<'_>, poll: impl FnOnce() -> Poll<T>) -> Poll<T> {
+        if self.used_up.is_some() && self.used_up == turn_end() {
+            defer(cx);
+            return Poll::Pending;
+        }
+        let next = poll();
+        self.used_up = turn_end().filter(|end| next.is_ready() && Instant::now() >= *end);
+        next
+    }
+}
+
+/// Continues after the urgent work.
+pub(crate) async fn give_way() {
+    let mut has_paused = false;
+    poll_fn(|cx| {
+        if std::mem::replace(&mut has_paused, true) {
+            return Poll::Ready(());
+        }
+        defer(cx);
+        Poll::Pending
+    })
+    .await;
+}
