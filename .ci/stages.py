@@ -114,12 +114,12 @@ TABLE = [
     Stage("ipv6", GATE, WAITS, "the test that needs IPv6",
           "cargo test --workspace --test commands --test processes -- --ignored ipv6",
           needs=("clippy",), tools=("linux", "ipv6"), locks="debug", variables=CLIPPY),
-    Stage("chaos", GATE, STRAINS, "sixteen chaos scenarios of 15 seconds", f"""
+    Stage("chaos", GATE, STRAINS, "seventeen chaos scenarios of 15 seconds", f"""
           {SHORT_CHAOS} --tls --scenario bounce
           BROKY_GRPC_ONLY=1 {SHORT_CHAOS} --scenario pause --scenario replace
           {SHORT_CHAOS} --scenario overlap --scenario total
           {SHORT_CHAOS} --scenario backlog --scenario changes --scenario counter --scenario mqtt
-          {SHORT_CHAOS} --workers 4 --scenario names
+          {SHORT_CHAOS} --workers 4 --scenario names --scenario sick
           {SHORT_CHAOS} --scenario zone --scenario saturated --scenario cut-link --scenario power
           {SHORT_CHAOS} --workers 1,4,16 --scenario churn
           {SHORT_CHAOS} --workers 1 --scenario partition""", needs=("build-sim", "build-release"), tools=("linux",)),
@@ -208,8 +208,9 @@ TABLE = [
               PROPTEST_RNG_SEED=$round cargo test --workspace --test check --test codec --test group --test model --test properties -- \
                   properties:: panics_a_broker model:: any_history any_commands
           done""", needs=("clippy",), variables=CLIPPY),
-    Stage("sim", GATE, COMPUTES, "the simulator's tests of large worlds, 100 large seeds and 1,000 small ones",
-          f"cargo test {SEED_TESTS}; {SIM} --worlds large --seeds 100; {SIM} --worlds small --seeds 1000",
+    Stage("sim", GATE, COMPUTES, "the simulator's tests of large worlds, 100 large seeds and 1,100 small ones",
+          f"cargo test {SEED_TESTS}; {SIM} --worlds large --seeds 100; {SIM} --worlds small --seeds 1000;"
+          f" {SIM} --worlds small --seeds 100 --set sick_every_ms=4000 --set majority_every_ms=0",
           needs=("build-sim",), locks="sim", variables=CLIPPY),
     # Without optimization, because scripts/control-sim compiles all its libraries again.
     Stage("control-sim", GATE, COMPUTES, "the simulation of the control plane finds each of its planted bugs, and five seeds pass", """
@@ -282,6 +283,7 @@ TABLE = [
           scripts/bench/logins --binary {BROKY} --runs 1
           scripts/bench/moves --broky {BROKY} --report-only
           scripts/bench/mqtt --binary {BROKY} --nats-server nats-server --seconds 0.2 --publishers 2 --subscribers 2 --sessions 20
+          scripts/bench/scenes --binary {BROKY} --quick --brokers copier,broky-7,nats,jetstream,valkey --out target/ci/scenes.json
           scripts/bench/streams --broky {BROKY} --streams 20 --stuck 2
           scripts/bench/compare --broky {BROKY} --quick --rows 1-1-128 --quiet-wait 0 --retries 0 --report-only --out target/ci/compare.json
           scripts/bench/plot target/ci/compare.json --out target/ci/compare.svg""",

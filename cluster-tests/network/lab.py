@@ -56,6 +56,11 @@ class Lab(Processes):
         self.mutex = threading.Lock()  # of a command to the delay line
         self.delay_line: subprocess.Popen[bytes]
 
+    def __exit__(self, failure: type[BaseException] | None, *_: object) -> None:
+        aside = self.were_aside()
+        super().__exit__(failure)
+        assert failure or not aside, f"only the network was bad, but {aside} stepped aside"
+
     def start(self, seconds: float = 60) -> None:
         program = self.folder / "delayline"
         source = Path(__file__).with_name("delayline.c")

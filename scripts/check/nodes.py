@@ -362,6 +362,10 @@ class Processes:
 
         return wait_for(what, is_met, seconds)
 
+    def were_aside(self) -> list[str]:
+        """The nodes that have been set aside at any time."""
+        return [log.stem for log in self.folder.glob("*.log") if b"keeps stalling, and is set aside" in log.read_bytes()]
+
     def free_address(self) -> str:
         self.ports.append(OWN_PORTS.claim())
         return f"127.0.0.1:{self.ports[-1]}"

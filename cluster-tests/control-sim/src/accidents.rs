@@ -30,6 +30,8 @@ pub(crate) enum Accident {
     /// The same, without closing its connections.
     PowerOff,
     Pause,
+    /// A process keeps stalling, long enough to be set aside.
+    Sickness,
     Partition,
     /// A partition whose firewall resets connections.
     Firewall,
@@ -54,13 +56,14 @@ pub(crate) enum Accident {
 
 impl Accident {
     /// All but [`Self::LoseMajority`], which each run has.
-    pub(crate) const ALL: [Self; 17] = [
+    pub(crate) const ALL: [Self; 18] = [
         Self::Restart,
         Self::RestartAll,
         Self::PlannedStop,
         Self::Kill,
         Self::PowerOff,
         Self::Pause,
+        Self::Sickness,
         Self::Partition,
         Self::Firewall,
         Self::OneWayCut,
@@ -125,6 +128,7 @@ fn strike(world: &mut World, accident: Accident) -> Outcome {
             let time = random_time(world, 8_000);
             world.pause(victim, time);
         }
+        Accident::Sickness => keep_stalling(world, victim, 6)?,
         Accident::Partition => world.cut(few, most, Cut::Drop),
         Accident::Firewall => world.cut(few, most, Cut::Reset),
         Accident::OneWayCut if world.rng.random() => world.cut_one_way(few, most, Cut::Drop),
@@ -188,6 +192,14 @@ pub(crate) fn restart(world: &mut World, seats: &[usize]) -> Outcome {
         world.start(*at)?;
     }
     Ok(())
+}
+
+/// Stops a process for 0.5 s of each 0.6 s.
+pub(crate) fn keep_stalling(world: &mut World, at: usize, times: usize) -> Outcome {
+    (0..times).try_for_each(|_| {
+        world.pause(at, Duration::from_millis(500));
+        world.pass(Duration::from_millis(600))
+    })
 }
 
 /// Restarts these processes without their directories.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use broky_ring::member::Copies;
 
 use crate::Report;
-use crate::accidents::{give_false_word, install_staging, lose, restart, restore_old_folder};
+use crate::accidents::{give_false_word, install_staging, keep_stalling, lose, restart, restore_old_folder};
 use crate::network::Cut;
 use crate::operator::{install_elsewhere, restore};
 use crate::rules::{Outcome, Rule, require};
@@ -50,6 +50,7 @@ pub const ALL: &[Case] = &[
     Case { name: "one-expects", shape: || Shape::plain(5), script: all_restart_and_one_may_found },
     Case { name: "lost-machines", shape: three, script: machines_are_lost },
     Case { name: "founders-die", shape: || Shape::plain(5), script: founders_die },
+    Case { name: "sick-leader", shape: three, script: raft_leader_keeps_stalling },
 ];
 
 impl Case {
@@ -91,6 +92,23 @@ fn majority_continues_behind_a_firewall_and_dies(world: &mut World) -> Outcome {
     world.cut(&[alone], &others, Cut::Reset);
     world.pass(seconds(7))?;
     lose(world, &others)
+}
+
+fn raft_leader_keeps_stalling(world: &mut World) -> Outcome {
+    world.pass(seconds(2))?;
+    let healthy = follower(world);
+    let status = |world: &World| world.process(healthy).unwrap().status();
+    let aside = |world: &World| status(world).nodes.into_iter().find(|node| node.is_aside).map(|node| node.name);
+    let name = status(world).raft.leader;
+    let sick = world.seats.iter().position(|seat| Some(&seat.config.name) == name.as_ref()).unwrap();
+    keep_stalling(world, sick, 12)?;
+    let leader = status(world).raft.leader;
+    let has_stepped_aside = aside(world) == name && leader.is_some() && leader != name;
+    require(has_stepped_aside, Rule::Returns, || {
+        format!("{name:?} stalls, but {leader:?} leads, and {:?} is aside", aside(world))
+    })?;
+    let has_returned = world.until(seconds(25), |world| aside(world).is_none())?;
+    require(has_returned, Rule::Returns, || format!("{name:?} stays aside"))
 }
 
 fn names_are_reused_during_a_partition(world: &mut World) -> Outcome {
@@ -273,5 +291,6 @@ mod tests {
         only_node_with_expect_founds_the_cluster: "one-expects",
         survivor_continues_on_the_word_that_machines_are_gone: "lost-machines",
         promise_ends_when_its_founding_has_no_majority: "founders-die",
+        stalling_raft_leader_steps_aside_and_returns: "sick-leader",
     }
 }

@@ -94,7 +94,11 @@ impl World {
         self.say(|| format!("node {at} is {member}"));
         let seed = self.rngs.nodes.below(u64::MAX);
         let spare = u16::try_from(self.rngs.workers.below(self.options.spare_workers + 1)).unwrap();
-        let settings = self.group_settings();
+        let mut settings = self.group_settings();
+        // With small steps, faults hit a group in the middle of its bulk work.
+        if seed.is_multiple_of(3) {
+            settings.step_jobs = 2;
+        }
         self.nodes[at].process = Some(Process::new(member, self.vbuckets, (self.shards(), spare), seed, settings));
         self.align_clock(at);
         self.note_birth(at, member);
@@ -108,6 +112,9 @@ impl World {
                 let wait = self.rngs.nodes.within(Duration::ZERO, period);
                 self.timer(worker, wait, timer);
             }
+        }
+        if self.options.sick_every_ms > 0 {
+            self.sense_stalls(at);
         }
         self.load_saved(at);
     }
@@ -141,7 +148,9 @@ impl World {
                 self.node_timer(at, TICK, timer);
             }
             (NodeTimer::Round, Some(_)) => self.send_rounds(at),
-            (NodeTimer::Register, Some(_)) | (NodeTimer::Beat | NodeTimer::Gossip | NodeTimer::Round, None) => {}
+            (NodeTimer::Stalls, Some(_)) => self.sense_stalls(at),
+            (NodeTimer::Register, Some(_))
+            | (NodeTimer::Beat | NodeTimer::Gossip | NodeTimer::Round | NodeTimer::Stalls, None) => {}
         }
     }
 
@@ -234,7 +243,7 @@ impl World {
             }
             Message::Propose(command) => {
                 self.say(|| format!("decided: {command:?}"));
-                self.metadata.apply(command);
+                self.apply_proposal(command);
             }
             Message::Unreachable(member) => {
                 let is_gone = self.node_of(member).is_none_or(|there| {

@@ -45,6 +45,10 @@ pub(super) enum Fault {
     Majority,
     /// Most nodes but this one end at the same moment, and restart soon.
     Spare(usize),
+    /// One node or several keep stalling for some seconds.
+    Sick,
+    /// One of those stalls.
+    Freeze(usize),
 }
 
 impl Fault {
@@ -66,6 +70,7 @@ impl Fault {
             Self::Stop => "stop",
             Self::Power => "power",
             Self::Majority | Self::Spare(_) => "majority",
+            Self::Sick | Self::Freeze(_) => "sick",
         }
     }
 
@@ -92,6 +97,8 @@ impl Fault {
             Self::Power => 19,
             Self::Majority => 20,
             Self::Spare(at) => 21 | (at as u64) << 8,
+            Self::Sick => 22,
+            Self::Freeze(at) => 23 | (at as u64) << 8,
         }
     }
 }
@@ -134,6 +141,7 @@ impl World {
             Fault::Stop,
             Fault::Power,
             Fault::Majority,
+            Fault::Sick,
         ] {
             self.strike_later(fault);
         }
@@ -157,7 +165,8 @@ impl World {
             Fault::Stop => options.stop_every_ms,
             Fault::Power => options.power_every_ms,
             Fault::Majority => options.majority_every_ms,
-            Fault::Spare(_) => 0,
+            Fault::Sick => options.sick_every_ms,
+            Fault::Spare(_) | Fault::Freeze(_) => 0,
             Fault::Restart(_) | Fault::Resume(_) | Fault::EndStall(_) | Fault::CutWay(..) | Fault::ClogWay(..) => 0,
         };
         if every > 0 {
@@ -228,6 +237,11 @@ impl World {
             Fault::Power => self.black_out(node, &running),
             Fault::Majority => self.choose_survivor(node),
             Fault::Spare(survivor) => self.end_others(survivor, &running),
+            Fault::Sick => {
+                let rng = Rng::stream(self.nemesis.rng.next(), "sickness");
+                self.spread_sickness(rng, node, &running);
+            }
+            Fault::Freeze(at) => self.pause_node(at),
             Fault::Restart(_) | Fault::Resume(_) | Fault::EndStall(_) | Fault::CutWay(..) | Fault::ClogWay(..) => {}
         }
     }

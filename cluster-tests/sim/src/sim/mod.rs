@@ -51,6 +51,7 @@ mod rng;
 mod saved;
 mod schedule;
 mod shop;
+mod sickness;
 mod small;
 mod streams;
 mod trace;

@@ -14,6 +14,7 @@ use super::groups;
 use super::metadata::CLUSTER;
 use super::network::Clock;
 use super::saved::Saved;
+use super::sickness::Stalls;
 use super::worker::Worker;
 use super::world::Event;
 
@@ -24,6 +25,7 @@ pub(super) enum NodeTimer {
     Beat,
     Gossip,
     Round,
+    Stalls,
 }
 
 pub(super) struct Node {
@@ -63,6 +65,7 @@ pub(super) struct Process {
     /// When the node will next compare its cluster map with the map of another node, by the node's own clock.
     pub(super) compares_at: Timestamp,
     pub(super) rounds_of_groups: groups::Rounds,
+    pub(super) stalls: Stalls,
     pub(super) workers: Vec<Worker>,
 }
 
@@ -92,6 +95,7 @@ impl Process {
             rounds: Rounds::new(seed),
             compares_at: Timestamp::default(),
             rounds_of_groups: groups::Rounds::default(),
+            stalls: Stalls::default(),
             workers: (0..shards + spare).map(|shard| Worker::new(config(shard), settings)).collect(),
         }
     }

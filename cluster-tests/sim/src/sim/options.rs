@@ -145,6 +145,8 @@ pub struct Options {
     pub power_every_ms: u64,
     /// The mean time between two accidents that end most nodes and spare one, in milliseconds. 0 means never.
     pub majority_every_ms: u64,
+    /// The mean time between two periods in which nodes keep stalling, in milliseconds. With 0, nodes measure no stalls.
+    pub sick_every_ms: u64,
     /// With 1, small replication frames take a second path, as on the connection that two nodes share.
     pub shared_links: u64,
 }
@@ -247,6 +249,7 @@ impl Options {
             folders: 0,
             power_every_ms: 0,
             majority_every_ms: 0,
+            sick_every_ms: 0,
             shared_links: 1,
             indirect_per_mille: 600,
             link_bytes_per_ms: if is_narrow { of_links.between(20, 200) * if is_large { 20 } else { 1 } } else { 0 },
@@ -339,7 +342,7 @@ impl Options {
         Copies { replicas: small(self.replicas), min_isr: small(self.min_isr) }
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 63] {
+    fn fields(&mut self) -> [(&'static str, &mut u64); 64] {
         [
             ("nodes", &mut self.nodes),
             ("shards", &mut self.shards),
@@ -403,6 +406,7 @@ impl Options {
             ("folders", &mut self.folders),
             ("power_every_ms", &mut self.power_every_ms),
             ("majority_every_ms", &mut self.majority_every_ms),
+            ("sick_every_ms", &mut self.sick_every_ms),
             ("shared_links", &mut self.shared_links),
         ]
     }
@@ -446,7 +450,7 @@ mod tests {
         let mut again = Options { seed: 7, ..Options::of(8) };
         options.to_string().split(' ').skip(1).for_each(|assignment| again.set(assignment).unwrap());
         assert_eq!(again, options);
-        assert_eq!(options.to_string().split(' ').count(), 64);
+        assert_eq!(options.to_string().split(' ').count(), 65);
         assert!(again.set("nodes").is_err() && again.set("nodes=x").is_err() && again.set("node=1").is_err());
     }
 }

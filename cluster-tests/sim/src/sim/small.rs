@@ -48,9 +48,16 @@ const SETTINGS: [Feature; 12] = [
 
 impl Options {
     /// The options of a seed in the default mixture: a large world when the seed ends in 9, and otherwise a small one.
+    /// A quarter of both has stalling nodes.
     #[must_use]
     pub fn mixed(seed: u64) -> Self {
-        if seed % 10 == 9 { Self::of(seed) } else { Self::small(seed) }
+        let options = if seed % 10 == 9 { Self::of(seed) } else { Self::small(seed) };
+        let mut rng = Rng::stream(seed, "sickness options");
+        if !rng.chance(250) {
+            return options;
+        }
+        // A process must live for some seconds before it can be set aside.
+        Self { sick_every_ms: rng.between(2_000, 8_000), majority_every_ms: 4 * options.majority_every_ms, ..options }
     }
 
     /// Derives the options of a small world from a seed.

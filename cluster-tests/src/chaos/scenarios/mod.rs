@@ -29,6 +29,7 @@ mod refound;
 mod replace;
 mod rolling;
 mod saturated;
+mod sick;
 mod slow;
 mod stale;
 mod total;
@@ -44,6 +45,7 @@ pub const SCENARIOS: &[Scenario] = &[
     bounce::SCENARIO,
     between::SCENARIO,
     pause::SCENARIO,
+    sick::SCENARIO,
     choreography::SCENARIO,
     partition::SCENARIO,
     one_way::SCENARIO,

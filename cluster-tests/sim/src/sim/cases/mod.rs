@@ -5,6 +5,7 @@
 
 mod majority;
 mod recovery;
+mod sickness;
 mod workers;
 
 use std::sync::Arc;

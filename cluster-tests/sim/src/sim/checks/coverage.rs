@@ -44,6 +44,8 @@ pub struct Coverage {
     pub faults: u64,
     /// Number of times that a single worker stalled.
     pub stalls: u64,
+    /// Number of times that a process was set aside.
+    pub set_aside: u64,
     /// Number of posts that the shards of a node sent to each other.
     pub posts: u64,
     /// Number of frames that nodes relayed to each other for subscribers.
@@ -136,6 +138,7 @@ impl Coverage {
             (&mut self.new_clusters, other.new_clusters),
             (&mut self.faults, other.faults),
             (&mut self.stalls, other.stalls),
+            (&mut self.set_aside, other.set_aside),
             (&mut self.posts, other.posts),
             (&mut self.relayed, other.relayed),
             (&mut self.histories, other.histories),
@@ -213,6 +216,7 @@ impl fmt::Display for Coverage {
         let Self { power_losses, refoundings, rollbacks, new_clusters, continued, .. } = self;
         write!(f, "{power_losses} losses of power, {refoundings} re-foundings (")?;
         write!(f, "{rollbacks} with lost decisions), {new_clusters} new clusters, {continued} continued copies; ")?;
+        write!(f, "{} nodes set aside; ", self.set_aside)?;
         write!(f, "{faults} faults, {stalls} stalls, {deaths} deaths, {elections} elections, {lineages} lineages lost")
     }
 }
