@@ -122,9 +122,13 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_name = "S", default_value = "1", value_parser = parse_seconds)]
     pub warmup: Duration,
 
-    /// With --mode open-loop: messages per second of all publishers together.
+    /// With --mode open-loop: messages per second of all publishers together, on average.
     #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
     pub rate: u64,
+
+    /// With --mode open-loop: selects the random send times. Runs with the same seed have the same times.
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    pub seed: u64,
 
     /// With --mode open-loop: how a publisher waits until the next message is due.
     #[arg(long, value_enum, default_value_t = Pacing::Spin)]
@@ -168,7 +172,7 @@ pub(crate) enum Mode {
     Throughput,
     /// Latency with one message in flight per publisher: each sends again when all subscribers have its last message.
     OneInFlight,
-    /// Latency at a fixed rate, measured from the time at which each message was due to be sent.
+    /// Latency at --rate with random (Poisson) intervals, measured from the time at which each message was due to be sent.
     OpenLoop,
     /// Round trips of requests, with one in flight per publisher. One responder sends each payload back.
     Request,
@@ -188,8 +192,8 @@ pub(crate) enum Consumer {
 pub(crate) enum Pacing {
     /// Check the clock all the time: exact, and uses a whole core.
     Spin,
-    /// Sleep: leaves the core free, but sends messages in bursts, about one each millisecond. Up to 2 ms of the timer's
-    /// delay do not count as latency.
+    /// Sleep: leaves the core free, but the publisher's wake-up counts as latency. On systems other than Linux, the
+    /// publisher spins for the last 2 ms of each wait.
     Sleep,
 }
 

@@ -8,6 +8,8 @@ use rustix::time::{ClockId, clock_gettime};
 const CPU_FULL: f64 = 0.9;
 /// A run with a fixed rate must send this share of the messages that were due.
 const SENT_MIN: f64 = 0.95;
+/// The number of messages in a run is random. Chance explains a shortfall of up to this many standard deviations.
+const DEVIATIONS_MAX: f64 = 4.0;
 
 /// The work of the generator in the measured time.
 pub(crate) struct Load {
@@ -15,7 +17,7 @@ pub(crate) struct Load {
     pub(crate) cpu: f64,
     /// Whether the publishers use the core while they wait.
     pub(crate) spins: bool,
-    /// With a fixed rate: the number of messages that were due.
+    /// With a fixed rate: the expected number of messages.
     pub(crate) due: Option<f64>,
     pub(crate) sent: f64,
 }
@@ -37,7 +39,7 @@ impl Load {
     }
 
     fn is_behind(&self) -> bool {
-        self.due.is_some_and(|due| self.sent + 1.0 < SENT_MIN * due)
+        self.due.is_some_and(|due| self.sent < SENT_MIN * due && self.sent < due - DEVIATIONS_MAX * due.sqrt())
     }
 }
 
@@ -55,6 +57,13 @@ mod tests {
         let load = |cpu| Load { cpu, spins: false, due: None, sent: 100.0 };
         assert!(load(0.97).warning().unwrap().contains("own thread"));
         assert_eq!(load(0.5).warning(), None);
+    }
+
+    #[test]
+    fn only_a_short_run_can_miss_a_tenth_by_chance() {
+        let load = |due: f64| Load { cpu: 0.1, spins: false, due: Some(due), sent: 0.9 * due };
+        assert!(!load(200.0).is_behind());
+        assert!(load(20_000.0).is_behind());
     }
 
     #[test]

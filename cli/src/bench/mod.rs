@@ -6,7 +6,7 @@
 //!
 //! - Throughput: publishers send as fast as the slowest subscriber allows.
 //! - One message in flight: each publisher waits for the delivery of its own last message, and for no other publisher.
-//! - Open loop: the latency at a fixed rate, from the *intended* send time. So a stall counts for every message that it
+//! - Open loop: the latency at a mean rate, from the *intended* send time. So a stall counts for every message that it
 //!   delays, not only for one.
 //! - Requests: like one message in flight, but a responder sends each message back to its publisher.
 //!
@@ -33,6 +33,7 @@ mod mqtt;
 mod nats;
 mod pace;
 mod plan;
+mod platform;
 mod report;
 mod run;
 mod subject;

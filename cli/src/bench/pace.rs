@@ -1,45 +1,64 @@
 //! Decides when a publisher sends: as soon as possible, or by a schedule that does not depend on the broker.
 //!
-//! With `--mode open-loop`, the intended send time of message `n` is `n / rate` seconds after the start. Its latency
-//! counts from that time. So when the publisher is late or waits for the broker, the delay adds to the latency of every
-//! affected message. Latency from the actual send time would hide exactly these stalls (coordinated omission).
+//! With `--mode open-loop`, each publisher sends at the times of a Poisson process, as many independent users do. Equal
+//! intervals would never let two messages meet, and could stay in step with a timer of the broker.
+//!
+//! The latency of a message counts from its intended send time. So when the publisher is late or waits for the broker,
+//! the delay adds to the latency of every affected message. Latency from the actual send time would hide exactly these
+//! stalls (coordinated omission).
 
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::io;
 use std::time::Duration;
 
 use super::args::{Mode, Pacing};
-
 use super::plan::Plan;
+use super::platform::Timer;
 use super::run::Shared;
-use super::units::wide;
+use super::units::nanos;
 
-const NANOS_PER_SECOND: u128 = 1_000_000_000;
-/// The runtime's timer rounds both a deadline and its wait up to a millisecond. This delay is not the broker's.
-const TIMER_DELAY_MAX_NS: u64 = 2_000_000;
 /// A sleeping publisher notices the end of the run after at most this time.
 const SLEEP_MAX: Duration = Duration::from_millis(50);
 
-/// Intended send times of one publisher's messages, at equal intervals. The publishers take turns, so that they do not
-/// all send at the same moment.
+/// Intended send times of one publisher's messages. The intervals are independent and exponentially distributed.
 #[derive(Clone, Debug)]
 pub(crate) struct Schedule {
-    start_ns: u64,
-    /// Messages per second of all publishers together. This publisher's own rate is `rate / publishers`.
-    rate: u128,
-    publishers: u128,
-    publisher: u128,
+    /// The intended send time of the next message, since the start of the run.
+    next_ns: u64,
+    interval_mean_seconds: f64,
+    /// The source of random numbers. The hasher has fixed keys, so a seed gives the same times in each run.
+    random: DefaultHasher,
 }
 
 impl Schedule {
-    fn intended_ns(&self, index: u64) -> u64 {
-        let position = u128::from(index) * self.publishers + self.publisher;
-        self.start_ns + u64::try_from(position * NANOS_PER_SECOND / self.rate).unwrap_or(u64::MAX / 2)
+    fn new(start_ns: u64, interval_mean_seconds: f64, seed: u64, publisher: u16) -> Self {
+        let mut random = DefaultHasher::new();
+        (seed, publisher).hash(&mut random);
+        let mut schedule = Self { next_ns: start_ns, interval_mean_seconds, random };
+        // Otherwise all publishers would send their first messages together.
+        schedule.take_ns();
+        schedule
     }
 
-    /// Number of messages with an intended send time up to `now_ns`.
-    fn due(&self, now_ns: u64) -> u64 {
-        let elapsed_ns = u128::from(now_ns.saturating_sub(self.start_ns));
-        let positions = elapsed_ns * self.rate / NANOS_PER_SECOND + 1;
-        u64::try_from(positions.saturating_sub(self.publisher).div_ceil(self.publishers)).unwrap_or(u64::MAX)
+    /// Returns the intended send time of the next message, and draws the time of its successor.
+    fn take_ns(&mut self) -> u64 {
+        let intended_ns = self.next_ns;
+        self.random.write_u64(0);
+        // The number is above 0 and at most 1, so its logarithm is finite.
+        let uniform = self.random.finish().max(1) as f64 / u64::MAX as f64;
+        self.next_ns += nanos(Duration::from_secs_f64(uniform.ln().abs() * self.interval_mean_seconds));
+        intended_ns
+    }
+
+    /// Number of unsent messages with an intended send time up to `now_ns`, but at most `messages_max`.
+    fn due(&self, now_ns: u64, messages_max: u64) -> u64 {
+        let mut ahead = self.clone();
+        let mut due = 0;
+        while due < messages_max && ahead.next_ns <= now_ns {
+            ahead.take_ns();
+            due += 1;
+        }
+        due
     }
 }
 
@@ -47,11 +66,7 @@ impl Schedule {
 pub(crate) enum Times<'a> {
     /// All messages have this intended send time, in nanoseconds since the start of the run.
     Now(u64),
-    Schedule {
-        schedule: &'a Schedule,
-        index: u64,
-        woken_ns: u64,
-    },
+    Schedule(&'a mut Schedule),
 }
 
 impl Times<'_> {
@@ -59,11 +74,7 @@ impl Times<'_> {
     pub(crate) fn next_ns(&mut self) -> u64 {
         match self {
             Self::Now(now_ns) => *now_ns,
-            Self::Schedule { schedule, index, woken_ns } => {
-                let intended_ns = schedule.intended_ns(*index);
-                *index += 1;
-                intended_ns.max(*woken_ns)
-            }
+            Self::Schedule(schedule) => schedule.take_ns(),
         }
     }
 }
@@ -71,56 +82,51 @@ impl Times<'_> {
 /// Decides how many messages one publisher sends next.
 pub(crate) struct Pace {
     run_messages: u64,
-    sent: u64,
-    /// The end of the last sleep. The latency of a message that became due during the sleep counts from here.
-    woken_ns: u64,
-    pacing: Pacing,
     schedule: Option<Schedule>,
+    /// `None` when the publisher never sleeps.
+    timer: Option<Timer>,
 }
 
 impl Pace {
     /// Creates the pace of one publisher. With `--mode open-loop`, the publisher follows a [`Schedule`] that starts at
     /// `now_ns`.
-    pub(crate) fn new(plan: &Plan, publisher: u16, now_ns: u64) -> Self {
-        let schedule = (plan.mode == Mode::OpenLoop).then(|| Schedule {
-            start_ns: now_ns,
-            rate: plan.rate.into(),
-            publishers: wide(plan.publishers).into(),
-            publisher: publisher.into(),
-        });
-        Self { run_messages: plan.run_messages, sent: 0, woken_ns: 0, pacing: plan.pacing, schedule }
+    ///
+    /// # Errors
+    /// When the system refuses a timer, for example at the limit of open files.
+    pub(crate) fn new(plan: &Plan, publisher: u16, now_ns: u64) -> io::Result<Self> {
+        let is_scheduled = plan.mode == Mode::OpenLoop;
+        let interval_mean_seconds = plan.publishers as f64 / plan.rate as f64;
+        let schedule = is_scheduled.then(|| Schedule::new(now_ns, interval_mean_seconds, plan.seed, publisher));
+        let timer = (is_scheduled && plan.pacing == Pacing::Sleep).then(Timer::new).transpose()?;
+        Ok(Self { run_messages: plan.run_messages, schedule, timer })
     }
 
     /// Waits until at least one message is due, and returns the number of due messages. Returns zero when the run has
     /// ended meanwhile.
-    pub(crate) async fn due(&mut self, shared: &Shared) -> u64 {
-        let Some(schedule) = &self.schedule else { return self.run_messages };
+    ///
+    /// # Errors
+    /// When the timer fails.
+    pub(crate) async fn due(&self, shared: &Shared) -> io::Result<u64> {
+        let Some(schedule) = &self.schedule else { return Ok(self.run_messages) };
         while !shared.is_closed() {
-            let due = schedule.due(shared.now_ns()).saturating_sub(self.sent);
-            if due > 0 {
-                return due.min(self.run_messages);
+            let now_ns = shared.now_ns();
+            if schedule.next_ns <= now_ns {
+                return Ok(schedule.due(now_ns, self.run_messages));
             }
-            match self.pacing {
+            match &self.timer {
                 // Let the runtime poll its sockets once. Then check the time again.
-                Pacing::Spin => tokio::task::yield_now().await,
-                Pacing::Sleep => {
-                    let due_ns = schedule.intended_ns(self.sent);
-                    tokio::time::sleep(Duration::from_nanos(due_ns.saturating_sub(shared.now_ns())).min(SLEEP_MAX))
-                        .await;
-                    self.woken_ns = shared.now_ns().min(due_ns + TIMER_DELAY_MAX_NS);
-                }
+                None => tokio::task::yield_now().await,
+                Some(timer) => timer.sleep(Duration::from_nanos(schedule.next_ns - now_ns).min(SLEEP_MAX)).await?,
             }
         }
-        0
+        Ok(0)
     }
 
-    /// Records that the publisher now sends this many messages. Returns their intended send times.
-    pub(crate) fn take(&mut self, messages: u64, shared: &Shared) -> Times<'_> {
-        let index = self.sent;
-        self.sent += messages;
-        match &self.schedule {
+    /// The intended send times of the next messages. A message stays due until the publisher takes its time.
+    pub(crate) fn times(&mut self, shared: &Shared) -> Times<'_> {
+        match &mut self.schedule {
             None => Times::Now(shared.now_ns()),
-            Some(schedule) => Times::Schedule { schedule, index, woken_ns: self.woken_ns },
+            Some(schedule) => Times::Schedule(schedule),
         }
     }
 }
@@ -129,26 +135,34 @@ impl Pace {
 mod tests {
     use super::*;
 
-    fn schedule(publisher: u128) -> Schedule {
-        Schedule { start_ns: 1_000, rate: 1_000_000, publishers: 2, publisher }
+    /// 10,000 times, with a mean interval of a millisecond.
+    fn times(seed: u64, publisher: u16) -> Vec<u64> {
+        let mut schedule = Schedule::new(0, 0.001, seed, publisher);
+        (0..10_000).map(|_| schedule.take_ns()).collect()
     }
 
     #[test]
-    fn publishers_share_the_rate_in_turn() {
-        let times = |publisher| (0..3).map(move |index| schedule(publisher).intended_ns(index)).collect::<Vec<_>>();
-        assert_eq!(times(0), [1_000, 3_000, 5_000]);
-        assert_eq!(times(1), [2_000, 4_000, 6_000]);
+    fn intervals_are_exponential() {
+        let times = times(1, 0);
+        for (interval_ns, expected) in [(100_000, 9_048), (1_000_000, 3_679), (3_000_000, 498)] {
+            let longer = times.windows(2).filter(|pair| pair[1] - pair[0] > interval_ns).count();
+            assert!(longer.abs_diff(expected) < 200, "{longer} intervals exceed {interval_ns} ns");
+        }
+    }
+
+    #[test]
+    fn seed_and_publisher_decide_the_times() {
+        assert_eq!(times(1, 0), times(1, 0));
+        assert_ne!(times(1, 0)[0], times(2, 0)[0]);
+        assert_ne!(times(1, 0)[0], times(1, 1)[0]);
     }
 
     #[test]
     fn a_message_is_due_at_its_intended_time_and_not_before() {
-        for publisher in 0..2 {
-            let schedule = schedule(publisher);
-            for index in 0..100 {
-                let intended_ns = schedule.intended_ns(index);
-                assert_eq!(schedule.due(intended_ns), index + 1);
-                assert!(intended_ns == 1_000 || schedule.due(intended_ns - 1) == index);
-            }
+        let schedule = Schedule::new(0, 0.001, 1, 0);
+        for (index, intended_ns) in (0..100).zip(times(1, 0)) {
+            assert_eq!(schedule.due(intended_ns - 1, 50), index.min(50));
+            assert_eq!(schedule.due(intended_ns, 50), (index + 1).min(50));
         }
     }
 }

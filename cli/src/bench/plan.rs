@@ -93,6 +93,8 @@ pub(crate) struct Plan {
     pub(crate) stall: Duration,
     /// Messages per second of all publishers together. Used only with `--mode open-loop`.
     pub(crate) rate: u64,
+    /// Selects the random send times of `--mode open-loop`.
+    pub(crate) seed: u64,
     /// Bytes that a publisher sends before it checks again how many messages it may send.
     pub(crate) batch_bytes: usize,
     /// The value of `--batch`. `None` without the flag: then the broky client decides how much it sends at once.
@@ -169,6 +171,7 @@ impl Plan {
             warmup: args.warmup,
             stall: args.stall,
             rate: args.rate,
+            seed: args.seed,
             batch_bytes,
             asked_batch_bytes: args.batch,
             run_messages,

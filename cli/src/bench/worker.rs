@@ -168,14 +168,14 @@ impl<T: Target> Crew<T> {
 async fn publish<P: Publish>(shared: &Shared, worker: usize, id: u16, publisher: &mut P) -> Result<()> {
     let _ = shared.phase.subscribe().wait_for(|phase| *phase >= Phase::WarmingUp).await;
     let mut numbering = Numbering::new(id, shared.plan.keys, shared.plan.has_key_per_publisher);
-    let mut pace = Pace::new(&shared.plan, id, shared.now_ns());
+    let mut pace = Pace::new(&shared.plan, id, shared.now_ns()).context("creating a timer")?;
     loop {
-        let due = pace.due(shared).await;
+        let due = pace.due(shared).await.context("waiting for a timer")?;
         let granted = shared.window_of(id).reserve(due).await;
         if granted == 0 {
             return publisher.finish().await;
         }
-        let times = pace.take(granted, shared);
+        let times = pace.times(shared);
         publisher.publish(&mut Outgoing { numbering: &mut numbering, times, remaining: granted }).await?;
         shared.count_published(worker, granted);
     }
