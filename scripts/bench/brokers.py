@@ -42,7 +42,7 @@ NATS_CLUSTER = """cluster {{ name: bench, listen: "{peer}", routes: [{routes}] }
 class Broker(Cluster):
     """The servers of a kind of broker. Those of other brokers are in `servers`, but not in `nodes`."""
 
-    def __init__(self, kind: str, tools: Namespace) -> None:
+    def __init__(self, kind: str, tools: Namespace, shape_memory: str = SHAPE_MEMORY) -> None:
         shape = SHAPE.fullmatch(kind)
         name, size = (shape[1], int(shape[2])) if shape else KINDS[kind]
         super().__init__(getattr(tools, "broky", ""), size=size if name == "broky" else 0)
@@ -64,7 +64,7 @@ class Broker(Cluster):
         elif name == "nats":
             self.add_lone_nats(tools.nats_server)
         elif shape:
-            self.configure_broky("--memory", SHAPE_MEMORY, "--workers", shape[3])
+            self.configure_broky("--memory", shape_memory, "--workers", shape[3])
             self.is_formed = lambda: is_at_rest(self.nodes[0].report("/status")["cluster"], size)
         else:
             self.configure_broky("--memory", tools.memory, *ONE_WORKER)

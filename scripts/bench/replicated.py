@@ -136,7 +136,7 @@ class JetStream(System):
     def write(self, link: Link, writer: int, number: int) -> bool:
         head = f"NATS/1.0\r\nNats-Msg-Id: {writer}-{number}\r\n\r\n"
         link.send(f"HPUB {KEY} {link.inbox} {len(head)} {len(head) + PAYLOAD_BYTES}", head + payload_of(writer, number))
-        return "error" not in self.answer(link)
+        return "error" not in jetstream_answer(link)
 
     def read(self, link: Link) -> list[str]:
         end = self.call(link, f"INFO.{KEY}", {})[0]["state"]["last_seq"] + 1
@@ -149,18 +149,11 @@ class JetStream(System):
     def call(self, link: Link, verb: str, *requests: object) -> list[Any]:
         for body in map(json.dumps, requests):
             link.send(f"PUB $JS.API.STREAM.{verb} {link.inbox} {len(body)}", body)
-        answers = [self.answer(link) for _ in requests]
+        answers = [jetstream_answer(link) for _ in requests]
         for answer in answers:
             if "error" in answer and answer["error"].get("err_code") != NO_MESSAGE_FOUND:
                 raise ConnectionError(f"{verb}: {answer['error']}")
         return answers
-
-    def answer(self, link: Link) -> Any:
-        while not (line := link.receive()).startswith(("MSG ", "HMSG ")):
-            if line == "PING":
-                link.send("PONG")
-        body = link.receive(int(line.split()[-1]))
-        return json.loads(body) if line.startswith("MSG ") else {"error": {"description": "no responders"}}
 
 
 class Valkey(System):
@@ -204,7 +197,7 @@ class Valkey(System):
     def write(self, link: Link, writer: int, number: int) -> bool:
         link.send(f"XADD {KEY}-{writer} {number}-0 payload {payload_of(writer, number)}")
         try:
-            self.answer(link)
+            valkey_answer(link)
         except ConnectionError as error:
             if "equal or smaller" not in str(error):  # otherwise, an earlier attempt has stored this id
                 raise
@@ -212,20 +205,29 @@ class Valkey(System):
 
     def read(self, link: Link) -> list[str]:
         link.send(*(f"XRANGE {KEY}-{writer} - +" for writer in range(WRITERS)))
-        return [fields[1] for _ in range(WRITERS) for _, fields in self.answer(link)]
+        return [fields[1] for _ in range(WRITERS) for _, fields in valkey_answer(link)]
 
     def ask(self, address: str, command: str) -> Any:
         with closing(Link(address, READ_SECONDS)) as link:
             link.send(command)
-            return self.answer(link)
+            return valkey_answer(link)
 
-    def answer(self, link: Link) -> Any:
-        line = link.receive()
-        if line.startswith("*"):
-            return [self.answer(link) for _ in range(int(line[1:]))]
-        if line.startswith("$"):
-            return link.receive(int(line[1:]))
-        raise ConnectionError(line)  # such as READONLY, after which a client must ask a Sentinel again
+
+def jetstream_answer(link: Link) -> Any:
+    while not (line := link.receive()).startswith(("MSG ", "HMSG ")):
+        if line == "PING":
+            link.send("PONG")
+    body = link.receive(int(line.split()[-1]))
+    return json.loads(body) if line.startswith("MSG ") else {"error": {"description": "no responders"}}
+
+
+def valkey_answer(link: Link) -> Any:
+    line = link.receive()
+    if line.startswith("*"):
+        return [valkey_answer(link) for _ in range(int(line[1:]))]
+    if line.startswith("$"):
+        return link.receive(int(line[1:]))
+    raise ConnectionError(line)  # such as READONLY, after which a client must ask a Sentinel again
 
 
 def payload_of(writer: int, number: int) -> str:

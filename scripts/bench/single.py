@@ -3,7 +3,7 @@
 Each publisher has its own connections. One subscriber reads all messages, at the leader of the first key.
 
 - With one in flight, each client has its own key, and sends again when the subscriber has its last message.
-- Under a steady load, 100 producers use 1,000 keys in turn, and sleep between their messages.
+- Under a steady load, 100 producers use 1,000 keys in turn, and send at Poisson times. Latency counts from the intended time.
 - A request goes to one responder, which sends the payload back. Request and reply count as one message.
 
 The brokers do not promise the same. No publisher waits for a confirmation before its next message, but each reads them all.
@@ -52,7 +52,7 @@ from tables import OUTCOMES, Result, show
 WARMUP_SECONDS = 0.2  # the generator also waits for the first message of each client with one in flight
 PERF = ("perf", "stat", "--field-separator", ",", "--event", "raw_syscalls:sys_enter")
 PERF_SECONDS = 0.2
-RATIOS = {"rate": "rate", "p50": "p50", "cpu_us": "CPU"}  # the compared figures, with their names
+RATIOS = {"rate": "rate", "p50": "p50", "p99": "p99", "cpu_us": "CPU"}  # the compared figures, with their names
 
 
 @dataclass(frozen=True)
