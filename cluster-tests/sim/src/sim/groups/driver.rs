@@ -87,10 +87,12 @@ impl World {
     /// Passes the waiting outcomes and deliveries to a coordinator, and fires its timeout.
     pub(in crate::sim) fn coordinate(&mut self, at: WorkerId) {
         let now = self.now();
+        let may_keep_stalling = self.options.sick_every_ms > 0;
         let driver = &mut self.worker_mut(at).groups;
         // When `give_turn` moves a turn to an earlier time, the old event stays in the schedule.
         let Some(due) = driver.turn_at.take_if(|turn| *turn <= now) else { return };
-        if now.since(due) >= PAUSE_MIN {
+        // After eight late turns in a row, a coordinator counts as slow, and lets deadlines expire.
+        if now.since(due) >= PAUSE_MIN && !may_keep_stalling {
             driver.resumed_at = now;
         }
         let pushed = std::mem::take(&mut driver.pushed);
