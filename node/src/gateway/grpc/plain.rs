@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use broky_net::http2::{Broken, Traffic, Window};
 use broky_net::plain::{Server, Wire, respond};
+use futures_util::FutureExt as _;
 use http::StatusCode;
 
 use super::connection::KEEP_ALIVE;
@@ -12,7 +13,7 @@ use super::service::ClientService;
 use super::small::SmallFrames;
 use super::status::not_grpc;
 use crate::gateway::sniff::Replayed;
-use crate::threads::{Urgency, flush_soon, spawn};
+use crate::threads::{Urgency, flush_soon, give_way, spawn};
 use crate::worker::StopWatch;
 
 /// Serves the calls of a connection until the connection ends.
@@ -31,11 +32,22 @@ pub(super) async fn serve(
             }
             server.poll_call(cx)
         });
-        let Some((request, responder)) = next.await? else { return Ok(()) };
+        let (request, responder) = match next.await {
+            Ok(Some(call)) => call,
+            end => {
+                // A thousand clients can leave at once, and closing takes as long as opening.
+                give_way().await;
+                return end.map(drop);
+            }
+        };
         let method = request.uri().path().strip_prefix("/broky.v1.Broker/");
         let urgency = if matches!(method, Some("Subscribe" | "Consume")) { Urgency::Delivery } else { Urgency::Answer };
         let flush = move |wire: &Arc<Wire>| flush_soon(urgency, wire);
         match method {
+            Some("Subscribe") => {
+                let response = service.call(request);
+                spawn(respond(responder, give_way().then(|()| response), flush))
+            }
             Some(_) => spawn(respond(responder, service.call(request), flush)),
             None => spawn(respond(responder, ready(not_grpc(StatusCode::NOT_FOUND)), flush)),
         };

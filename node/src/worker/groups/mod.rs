@@ -31,7 +31,7 @@ use self::host::WorkerHost;
 use super::records::RecordsDriver;
 use super::{Worker, WorkerConfig, now_unix_ns, shutting_down};
 use crate::shard_view::MappedShard;
-use crate::threads::{Cell, give_way, spawn};
+use crate::threads::{Cell, spawn};
 
 /// The coordinator of a worker, with its calls and subscriptions.
 pub(super) struct Groups {
@@ -91,7 +91,7 @@ impl Driver {
             groups.timeout.set(next);
             match next.map(|next| next.since(self.0.peers.now())) {
                 None => std::future::pending().await,
-                Some(wait) if wait.is_zero() => give_way().await,
+                Some(wait) if wait.is_zero() => tokio::task::yield_now().await,
                 Some(wait) => drop(tokio::time::timeout(wait, groups.hastened.notified()).await),
             }
         }

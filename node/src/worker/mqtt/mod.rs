@@ -28,7 +28,7 @@ use super::records::RecordsDriver;
 use super::{Worker, WorkerConfig};
 use crate::mqtt_host::ShardNode;
 use crate::shard_view::MappedShard;
-use crate::threads::{OwnedTask, give_way};
+use crate::threads::OwnedTask;
 
 /// The broker of a worker, with its connections, subscriptions, calls and links.
 pub(super) struct Mqtt {
@@ -112,7 +112,7 @@ impl Driver {
             let next = mqtt.broker().next_timeout();
             // The turn has left work for the next one. The timer would delay each such step by a millisecond.
             if next.is_some_and(|next| next <= self.0.peers.now()) {
-                give_way().await;
+                tokio::task::yield_now().await;
                 continue;
             }
             if let Some(next) = next.filter(|next| armed.is_none_or(|armed| *next < armed)) {
