@@ -34,6 +34,7 @@ use self::spin::Spin;
 pub(crate) use self::tasks::enter_worker;
 pub(crate) use self::tasks::{OwnedTask, Task, defer, spawn, turns};
 use self::tasks::{Tasks, Turn};
+use self::turns::requeue;
 pub(crate) use self::turns::{Bulk, TURN_TIME, Turns, give_way};
 pub(crate) use self::writes::{Urgency, flush_soon};
 use crate::config::NodeConfig;
@@ -161,7 +162,7 @@ impl Carried {
                 return self.move_on();
             }
             IN_USE.set(threads_in_use);
-            let Turn { ended: now, length, must_yield } = self.tasks.turn(Instant::now);
+            let Turn { ended: now, length, must_yield, is_interrupted } = self.tasks.turn(Instant::now);
             BUSY.set(BUSY.get() + length);
             work = work.plus(TURN.take()).plus(Work { time: length, ..Work::default() });
             if now >= report_due {
@@ -171,8 +172,12 @@ impl Carried {
             if threads_in_use <= self.pool.pollers_max {
                 self.pool.thread(thread).spin.note_work();
             }
-            // Workers that post to each other can keep a thread busy with short turns.
-            if must_yield || BUSY.get() >= TURN_TIME {
+            if is_interrupted {
+                // Only write, and run the other workers. New input would get between the tasks that pass a message on, so
+                // producers would outrun consumers.
+                requeue().await;
+            } else if must_yield || BUSY.get() >= TURN_TIME {
+                // `BUSY` covers workers that post to each other, and so keep a thread busy with short turns.
                 tokio::task::yield_now().await;
                 BUSY.take();
             }

@@ -43,8 +43,10 @@ struct Polled {
 pub(super) struct Turn {
     pub(super) ended: Instant,
     pub(super) length: Duration,
-    /// Whether the thread must write and look for input before this worker's next turn.
+    /// Whether the thread must do its other work before this worker's next turn.
     pub(super) must_yield: bool,
+    /// Whether only the time has kept further urgent tasks from running.
+    pub(super) is_interrupted: bool,
 }
 
 /// Dropping this value drops all tasks.
@@ -166,7 +168,12 @@ impl Tasks {
             queue.turns.waits.add(now, begun.saturating_duration_since(since));
             queue.ready_since = (!queue.ready.is_empty()).then_some(now);
         }
-        Turn { ended: now, length, must_yield: now >= end || !self.deferred.is_empty() || !has_budget_remaining() }
+        Turn {
+            ended: now,
+            length,
+            must_yield: now >= end || !self.deferred.is_empty() || !has_budget_remaining(),
+            is_interrupted: is_urgent && now >= end && !queue.ready.is_empty() && has_budget_remaining(),
+        }
     }
 
     fn run_urgent(&mut self) -> bool {

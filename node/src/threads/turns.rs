@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use super::tasks::{defer, turn_end};
 use crate::latency::Timings;
 
-/// After this much work, a thread writes its frames, and looks for input. That costs about a hundredth of this time.
+/// After this much work, a thread writes its frames. It also looks for input, unless urgent tasks are still ready.
 pub(crate) const TURN_TIME: Duration = Duration::from_micros(100);
 
 /// The turns of one worker.
@@ -43,12 +43,21 @@ impl Bulk {
 
 /// Continues after the urgent work.
 pub(crate) async fn give_way() {
+    pause(defer).await;
+}
+
+/// Continues after the runtime's other ready tasks. Unlike tokio's `yield_now`, this does not look for input.
+pub(super) async fn requeue() {
+    pause(|cx| cx.waker().wake_by_ref()).await;
+}
+
+async fn pause(schedule: fn(&Context<'_>)) {
     let mut has_paused = false;
     poll_fn(|cx| {
         if std::mem::replace(&mut has_paused, true) {
             return Poll::Ready(());
         }
-        defer(cx);
+        schedule(cx);
         Poll::Pending
     })
     .await;
