@@ -17,7 +17,9 @@ The brokers do not promise the same. No publisher waits for a confirmation befor
 | broky          | yes: see below     | when all copies have it             | the Rust client    |
 
 Like is compared with like. Beside NATS core, broky's pushes are silent: it confirms several at a time, up to 100 ms later. Beside
-`nats-ok` and JetStream, it confirms each push at once. The spread is the range of the ratios of single turns.
+`nats-ok` and JetStream, it confirms each push at once. With one copy, its latency is then compared with the better of `nats-ok`
+and Valkey pub/sub. `broky-1x7-poll` is `broky-1x7-ok` with `--busy-poll`. A ratio is the median of the ratios of single turns, and
+the spread is their range.
 
 Each nats-server has eight threads. Valkey has its default of one, and saves nothing. The copier has one thread and does not
 poll, so a broker that polls can beat its latency.
@@ -39,6 +41,7 @@ import subprocess
 import time
 from argparse import Namespace
 from collections import defaultdict
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, partial
@@ -47,7 +50,7 @@ from subprocess import PIPE
 
 from brokers import Broker
 from runs import ROUGH_CORES, Disturbance, Report, fault, least_disturbed, say, wait_until_quiet
-from tables import OUTCOMES, Result, show
+from tables import OUTCOMES, Result, show, table
 
 WARMUP_SECONDS = 0.2  # the generator also waits for the first message of each client with one in flight
 PERF = ("perf", "stat", "--field-separator", ",", "--event", "raw_syscalls:sys_enter")
@@ -64,6 +67,8 @@ class Side:
     flags: str = ""
     reference: str = "nats"
     has_requests: bool = False
+    rivals: tuple[str, ...] = ()  # for a latency, the fastest of these and `reference` counts
+    node_flags: tuple[str, ...] = ()
 
 
 AT_LEADER = "--read-from leader"
@@ -76,7 +81,8 @@ SIDES = (
     Side("broky-1x1", "broky-1x1", has_requests=True),
     Side("broky-1x7", "broky-1x7", has_requests=True),
     Side("nats-ok", "nats-1x8", CONFIRM, "nats-ok"),
-    Side("broky-1x7-ok", "broky-1x7", CONFIRM, "nats-ok"),
+    Side("broky-1x7-ok", "broky-1x7", CONFIRM, "nats-ok", rivals=("valkey",)),
+    Side("broky-1x7-poll", "broky-1x7", CONFIRM, "nats-ok", rivals=("valkey",), node_flags=("--busy-poll",)),
     Side("copier-3", "copier", "--subscribers 3", "jetstream"),
     Side("jetstream", "jetstream-3x8", AT_LEADER, "jetstream"),
     Side("broky-3x1", "broky-3x1", f"{AT_LEADER} {CONFIRM}", "jetstream", has_requests=True),
@@ -115,11 +121,12 @@ ALL = (
     # A producer connects to a leader at its first message for it, which takes a while at 20 messages a second.
     Work("steady-2000", "100 producers, 2,000/s", f"{STEADY} 2000", "p50", warmup=0.8),
     Work("steady-5000", "100 producers, 5,000/s", f"{STEADY} 5000", "p50", warmup=0.5),
-    Work("steady-10000", "100 producers, 10,000/s", f"{STEADY} 10000", "p50", {"broky-1x7": 0.8, "broky-3x7": 0.5}, 0.3),
+    Work("steady-10000", "100 producers, 10,000/s", f"{STEADY} 10000", "p50",
+         {"broky-1x7": 0.8, "broky-1x7-ok": 0.9, "broky-1x7-poll": 0.65, "broky-3x7": 0.12}, 0.3),
     Work("single-16", "16 clients", clients(16), "rate"),
     Work("request-16", "16 clients with requests", clients(16, "request"), "rate", {"broky-1x7": 1.1}),
     Work("single-256", "256 clients", clients(256), "rate", {"broky-1x7": 1.6, "broky-1x7-ok": 1.2, "broky-3x7": 2}),
-    Work("single-2000", "2,000 clients", clients(2000), "rate"),
+    Work("single-2000", "2,000 clients", clients(2000), "rate", {"broky-1x7": 1.1}),
 )
 
 
@@ -128,8 +135,8 @@ def expand(names: set[str]) -> set[str]:
     return (names - {"single"}) | {work.name for work in ALL if "single" in names}
 
 
-def run(works: list[Work], sides: list[Side], options: Namespace) -> list[Result]:
-    """Measures the sides in turns, and returns a line for each work and side."""
+def run(works: list[Work], sides: list[Side], options: Namespace) -> Iterator[list[Result]]:
+    """Measures the sides in turns. After each start of a broker, yields the lines of all works and sides so far."""
     reports: dict[tuple[str, str], list[Report]] = defaultdict(list)
     errors: dict[tuple[str, str], list[str]] = defaultdict(list)
     for turn in range(options.runs):
@@ -139,23 +146,25 @@ def run(works: list[Work], sides: list[Side], options: Namespace) -> list[Result
                 work = left[0]
                 wait_until_quiet(options.quiet_wait)
                 try:
-                    with Broker(side.kind, options) as broker:
+                    broker = Broker(side.kind, options)
+                    broker.add_flags(*side.node_flags)
+                    with broker:
                         for work in left:
-                            add_run(reports[work.name, side.name], broker, work, side, options)
-                except (AssertionError, OSError, subprocess.TimeoutExpired) as error:
+                            add_run(reports[work.name, side.name], broker, work, side, turn, options)
+                except (AssertionError, OSError, ValueError, subprocess.TimeoutExpired) as error:
                     errors[work.name, side.name].append(str(error))
                     say(f"  {work.label}: {side.name}: {error}")
                 left = left[left.index(work) + 1:]
-    return [judge(work, side, reports, errors[work.name, side.name]) for work in works for side in sides if work.fits(side)]
+                yield [judge(row, each, reports, errors[row.name, each.name]) for row in works for each in sides if row.fits(each)]
 
 
-def add_run(runs: list[Report], broker: Broker, work: Work, side: Side, options: Namespace) -> None:
+def add_run(runs: list[Report], broker: Broker, work: Work, side: Side, turn: int, options: Namespace) -> None:
     """Measures once more. The first run also gets the count of system calls."""
     report = least_disturbed(partial(measure, broker, work, side, options), options)
-    if not runs and has_perf():
+    if not runs and not options.no_perf and has_perf():
         seconds = max(PERF_SECONDS, 3 * report["figures"]["p50"] / 1e6)  # thousands of clients send in waves
         report["figures"] = measure(broker, work, side, options, seconds)["figures"] | report["figures"]
-    runs.append(report)
+    runs.append(report | {"turn": turn})
     say(f"  {work.label}: {side.name} {', '.join(figure_cells(report['figures'])[:4])}")
 
 
@@ -246,13 +255,14 @@ def medians_of(reports: list[Report]) -> dict[str, float]:
 
 def judge(work: Work, side: Side, reports: dict[tuple[str, str], list[Report]], errors: list[str]) -> Result:
     """The medians of one side, and their ratios to those of its reference."""
-    reference = "nats" if work.is_request else side.reference
+    reference = reference_of(work, side, reports)
     runs = reports[work.name, side.name]
     medians = medians_of(runs)
     theirs = medians_of(reports[work.name, reference]) if reference != side.name else {}
-    ratios = {name: medians[name] / theirs[name] for name in RATIOS if medians and theirs}
-    pairs = zip(runs, reports[work.name, reference]) if ratios else ()
-    turns = [own["figures"][work.metric] / other["figures"][work.metric] for own, other in pairs]
+    pairs = [(own["figures"], other["figures"]) for own in runs for other in reports[work.name, reference]
+             if theirs and own["turn"] == other["turn"]]
+    ratios = {name: statistics.median(own[name] / other[name] for own, other in pairs) for name in RATIOS if pairs}
+    turns = [own[work.metric] / other[work.metric] for own, other in pairs]
     aim = work.aims.get(side.name)
     if errors and side.name.startswith("broky"):
         verdict = "FAIL"
@@ -268,6 +278,44 @@ def judge(work: Work, side: Side, reports: dict[tuple[str, str], list[Report]], 
         "aim": aim, "verdict": verdict, "rough": any(report["other_cores"] > ROUGH_CORES for report in runs),
         "spread": [min(turns), max(turns)] if turns else None, "errors": errors, "runs": runs,
     }
+
+
+def reference_of(work: Work, side: Side, reports: dict[tuple[str, str], list[Report]]) -> str:
+    if work.is_request:
+        return "nats"
+    if work.metric == "rate":
+        return side.reference
+    return min((side.reference, *side.rivals), key=lambda name: medians_of(reports[work.name, name]).get(work.metric, float("inf")))
+
+
+# The sides of each table of docs/benchmarks.md.
+SUMMARIES = (
+    ("copier", "nats", "broky-1x1", "broky-1x7"),
+    ("copier", "valkey", "valkey-stream", "nats-ok", "broky-1x7-ok", "broky-1x7-poll"),
+    ("copier-3", "jetstream", "broky-3x1", "broky-3x7"),
+)
+
+
+def summaries(results: list[Result]) -> Iterator[str]:
+    """Short tables, with a line for each work and a column for each side."""
+    for sides in SUMMARIES:
+        lines: dict[str, dict[str, str]] = defaultdict(dict)
+        for result in results:
+            if result["broker"] in sides and result["medians"]:
+                lines[result["label"]][result["broker"]] = summary_cell(result, shows_ratio=result["reference"] in sides)
+        names = [name for name in sides if any(name in line for line in lines.values())]
+        if len(names) > 1:
+            yield table(("work: p50 / p99, or rate", *names),
+                        ((label, *(line.get(name, "") for name in names)) for label, line in lines.items()))
+
+
+def summary_cell(result: Result, shows_ratio: bool) -> str:
+    medians = result["medians"]
+    metric = result["metric"]
+    text = show("delivered", medians["rate"]) if metric == "rate" else f"{medians['p50']:,.0f} / {medians['p99']:,.0f} us"
+    if shows_ratio and result["ratios"] and result["broker"].startswith("broky"):
+        text += "; {:.2f}x ({:.2f} to {:.2f})".format(result["ratios"][metric], *result["spread"])
+    return text + (" FAILED" if result["errors"] else "")
 
 
 HEAD = ("work", "broker", "rate", "p50", "p99", "CPU", "wake-ups", "system calls", "generator", "reference",
