@@ -24,20 +24,20 @@ use crate::subscription::{Position, Subscription, SubscriptionId};
 use crate::work::Work;
 
 /// Prepares the eviction of the feed's oldest block. Marks each reader that would read this block next as overtaken. Then
-/// stores the position of the slowest remaining reader in `behind_floor`, so that evictions before that block can skip
+/// stores a lower bound of the remaining positions in `behind_floor`, so that evictions before that block can skip
 /// this function.
 pub(crate) fn overtake(feed: &mut Feed, readers: &mut Readers, interests: &Interests) {
     let oldest = feed.oldest();
     let mut floor = feed.tail();
     let mut shared: Option<Arc<VBucketMap<Offset>>> = None;
-    for (_, subscription) in readers.iter_mut() {
+    let others_floor = readers.visit_lagging(oldest..feed.tail(), |subscription| {
         let skip = match subscription.position {
             Position::Behind { next, skip } if next <= oldest => skip,
             Position::Behind { next, .. } => {
                 floor = floor.min(next);
-                continue;
+                return;
             }
-            Position::Unset | Position::Live { .. } | Position::Overtaken { .. } => continue,
+            Position::Unset | Position::Live { .. } | Position::Overtaken { .. } => return,
         };
         let resuming = subscription.resuming.as_deref();
         let history = resuming.and_then(|resuming| Some((resuming, resuming.history_at(oldest)?)));
@@ -57,8 +57,8 @@ pub(crate) fn overtake(feed: &mut Feed, readers: &mut Readers, interests: &Inter
         }
         subscription.position = Position::Overtaken { from };
         subscription.search = None;
-    }
-    feed.blocks.behind_floor = floor;
+    });
+    feed.blocks.behind_floor = floor.min(others_floor);
 }
 
 /// The reader has already received `skip` messages of the feed's oldest block. Advances `from` past these messages, so

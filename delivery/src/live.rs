@@ -4,12 +4,13 @@
 //! So an opening works only on the stretches that have changed since the previous one.
 
 use broky_proto::id::{VBucketCount, VBucketId};
-use broky_proto::v1;
 use prost::Message as _;
 
 use crate::view::View;
 
 const STRETCH_VBUCKETS: u16 = 32;
+/// The tag of `Delivery.cursors`.
+const TAG_CURSOR: u8 = 3 << 3 | 2;
 
 #[derive(Debug)]
 pub(crate) struct LiveStart(Box<[Stretch]>);
@@ -43,15 +44,24 @@ impl LiveStart {
                 continue;
             }
             let vbuckets = (first..=first + (STRETCH_VBUCKETS - 1)).map(VBucketId);
-            let views = vbuckets.filter_map(|vbucket| Some((vbucket, view_of(vbucket)?)));
-            let cursors = views.clone().map(|(vbucket, view)| view.cursor(vbucket, view.seen().end())).collect();
-            *stretch = Stretch {
-                is_current: true,
-                cursors: v1::Delivery { cursors, ..v1::Delivery::default() }.encode_to_vec(),
-                is_complete: views.clone().all(|(_, view)| view.is_ready() && view.is_whole()),
-                has_relayed: views.clone().any(|(_, view)| view.is_relayed()),
-            };
+            stretch.renew(vbuckets.filter_map(|vbucket| Some((vbucket, view_of(vbucket)?))));
         }
         &self.0
+    }
+}
+
+impl Stretch {
+    fn renew<'a>(&mut self, views: impl Iterator<Item = (VBucketId, &'a View)>) {
+        self.is_current = true;
+        self.is_complete = true;
+        self.has_relayed = false;
+        self.cursors.clear();
+        for (vbucket, view) in views {
+            self.is_complete &= view.is_ready() && view.is_whole();
+            self.has_relayed |= view.is_relayed();
+            self.cursors.push(TAG_CURSOR);
+            let encoded = view.cursor(vbucket, view.seen().end()).encode_length_delimited(&mut self.cursors);
+            assert!(encoded.is_ok(), "a vector has no room for a cursor");
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! The subscriptions of one shard.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use broky_proto::error::Refusal;
 use broky_proto::id::{Offset, VBucketId};
@@ -8,7 +9,7 @@ use slab::Slab;
 
 use crate::blocks::BlockSeq;
 use crate::interest::InterestId;
-use crate::subscription::{Subscription, SubscriptionId};
+use crate::subscription::{Position, Subscription, SubscriptionId};
 
 /// The subscriptions are divided into this many slots, so that their heartbeats are not all due at once. Each call of
 /// [`crate::Delivery::handle_heartbeat`] triggers the heartbeats of one slot.
@@ -28,6 +29,10 @@ pub(crate) struct Readers {
     pub(crate) waiting: BTreeSet<(InterestId, SubscriptionId)>,
     /// The waiting subscriptions that begin only when readers see these vbuckets up to these offsets.
     pub(crate) behind: BTreeMap<SubscriptionId, Vec<(VBucketId, Offset)>>,
+    /// Includes each reader that can still need a block before `lagging_before`. Evictions visit only these readers.
+    pub(crate) lagging: BTreeSet<SubscriptionId>,
+    /// The feed's tail when `lagging` was collected. A reader that had caught up then never needs an earlier block.
+    lagging_before: BlockSeq,
 }
 
 impl Readers {
@@ -43,6 +48,7 @@ impl Readers {
     pub(crate) fn remove(&mut self, id: SubscriptionId) -> Option<Subscription> {
         self.waiting.remove(&(self.get(id)?.interest, id));
         self.behind.remove(&id);
+        self.lagging.remove(&id);
         Some(self.table.remove(id.index()).1)
     }
 
@@ -67,6 +73,29 @@ impl Readers {
 
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (SubscriptionId, &mut Subscription)> {
         self.table.iter_mut().map(|(index, (generation, subscription))| (id_of(index, *generation), subscription))
+    }
+
+    /// Visits the readers that can need the first of the feed's `blocks`. The others need no block before the returned one.
+    /// Takes O(all readers) only once for each replacement of the whole feed.
+    pub(crate) fn visit_lagging(
+        &mut self,
+        blocks: Range<BlockSeq>,
+        mut visit: impl FnMut(&mut Subscription),
+    ) -> BlockSeq {
+        if blocks.start >= self.lagging_before {
+            self.lagging = self.iter().filter(|(_, reader)| !reader.is_live()).map(|(id, _)| id).collect();
+            self.lagging_before = blocks.end;
+        }
+        self.lagging.retain(|id| {
+            let Some((_, reader)) = self.table.get_mut(id.index()) else { unreachable!("{id:?} is closed") };
+            visit(reader);
+            match reader.position {
+                Position::Behind { next, .. } => next < self.lagging_before,
+                Position::Overtaken { .. } => true,
+                Position::Unset | Position::Live { .. } => false,
+            }
+        });
+        self.lagging_before
     }
 
     /// Wakes the readers in `live`, which were waiting at the end of the feed. They continue at the new block `next`.
@@ -116,4 +145,25 @@ fn id_of(index: usize, generation: u32) -> SubscriptionId {
     #[expect(clippy::cast_possible_truncation, reason = "bounded by SUBSCRIPTIONS_MAX")]
     let index = index as u32;
     SubscriptionId { index, generation }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn evictions_visit_a_reader_only_when_it_can_need_the_block() {
+        for count in [100, 1_000] {
+            let mut readers = Readers::default();
+            let mut open = |position| readers.insert(Subscription { position, ..Subscription::default() });
+            open(Position::Behind { next: BlockSeq(9), skip: 0 });
+            let mut live = (0..count).map(|at| open(Position::Live { at })).collect();
+            for oldest in 0..=10 {
+                let mut visits = 0;
+                readers.visit_lagging(BlockSeq(oldest)..BlockSeq(oldest + 10), |_| visits += 1);
+                assert_eq!(visits, if oldest < 10 { 1 } else { count + 1 });
+                readers.leave_live(std::mem::take(&mut live), BlockSeq(10), &mut Vec::new());
+            }
+        }
+    }
 }

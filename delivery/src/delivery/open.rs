@@ -114,6 +114,11 @@ impl Delivery {
         Ok(id)
     }
 
+    /// Whether readers see each vbucket of this shard in this node's own log. Visits only the vbuckets that have changed.
+    pub fn has_all_logs(&mut self) -> bool {
+        self.feed.live_start().iter().all(|stretch| stretch.is_complete && !stretch.has_relayed)
+    }
+
     /// Starts each waiting subscription if this node can now serve all vbuckets of that subscription.
     pub(super) fn begin_waiting(&mut self, wake: &mut Vec<SubscriptionId>) {
         self.begin_waiting_in(.., wake);
@@ -235,6 +240,7 @@ impl Delivery {
         } else {
             subscription.set_behind(next, 0);
             self.feed.blocks.note_behind(next);
+            self.readers.lagging.insert(id);
         }
     }
 }
