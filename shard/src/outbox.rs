@@ -99,7 +99,7 @@ pub struct Outbox {
     /// Messages for the node's other workers. The caller takes them with
     /// [`Shard::take_posts`](crate::Shard::take_posts).
     pub(crate) posts: Posts,
-    /// The interests of this shard have changed. The caller has to compare its links with
+    /// The vbuckets that subscriptions want have changed. The caller has to compare its links with
     /// [`Shard::wanted_upstreams`](crate::Shard::wanted_upstreams).
     pub has_new_wants: bool,
     /// Frames for followers.

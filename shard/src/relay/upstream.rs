@@ -81,6 +81,13 @@ struct Asked {
     pending: BTreeSet<UpstreamId>,
 }
 
+/// The vbuckets that have got their first interest, or lost their last one. Only these need a review after an opening or closing.
+#[derive(Default, Debug)]
+struct Changed {
+    is_all: bool,
+    vbuckets: Vec<VBucketId>,
+}
+
 /// The vbuckets that other nodes relay to this shard, and the interests of this node's subscriptions.
 #[derive(Debug)]
 pub(crate) struct Upstreams {
@@ -93,8 +100,7 @@ pub(crate) struct Upstreams {
     wide: usize,
     /// For each vbucket: the number of interests with a key_partition filter that selects this vbucket.
     narrow: VBucketMap<u32>,
-    /// Grows when the set of wanted vbuckets may have changed. Other openings need no walk through all vbuckets.
-    wanted_changes: u64,
+    changed: Changed,
     sources: VBucketMap<Source>,
     /// Per vbucket: the first tick at which readers have waited for it. Readers wait while no node relays the vbucket
     /// and this node has no in-sync copy. `None` while no reader waits.
@@ -115,7 +121,7 @@ impl Upstreams {
             names: BTreeMap::new(),
             next_name: 0,
             wide: 0,
-            wanted_changes: 0,
+            changed: Changed::default(),
             narrow: VBucketMap::new(vbuckets, |_| 0),
             sources: VBucketMap::new(vbuckets, |_| Source::None),
             missing_since: VBucketMap::new(vbuckets, |_| None),
@@ -158,14 +164,16 @@ impl Upstreams {
         let Some(selected) = key.vbuckets(vbuckets) else {
             let before = self.wide;
             self.wide = if is_more { before + 1 } else { before - 1 };
-            self.wanted_changes += u64::from(before == 0 || self.wide == 0);
+            self.changed.is_all |= before == 0 || self.wide == 0;
             return;
         };
         for vbucket in selected {
             let was_wanted = self.wants(vbucket);
             let count = self.narrow.at_mut(vbucket);
             *count = if is_more { *count + 1 } else { *count - 1 };
-            self.wanted_changes += u64::from(self.wants(vbucket) != was_wanted);
+            if self.wants(vbucket) != was_wanted {
+                self.changed.vbuckets.push(vbucket);
+            }
         }
     }
 }
@@ -202,18 +210,27 @@ impl Shard {
     /// Handles added and removed interests.
     pub(crate) fn handle_wants(&mut self, wants: Vec<Want>, out: &mut Outbox) {
         let were_here = self.upstreams.is_read();
-        let wanted_before = self.upstreams.wanted_changes;
         for want in wants {
             match want {
                 Want::Begun(id, key) => self.begin_want(id, key, out),
                 Want::Ended(id) => self.end_want(id, out),
             }
         }
-        out.has_new_wants = true;
         self.note_readers(were_here, out);
-        if self.upstreams.wanted_changes != wanted_before {
+        let Changed { is_all, mut vbuckets } = std::mem::take(&mut self.upstreams.changed);
+        out.has_new_wants |= is_all || !vbuckets.is_empty();
+        if is_all && !self.is_read_locally() {
             self.rewatch(out);
+        } else if !vbuckets.is_empty() {
+            vbuckets.retain(|vbucket| self.config.owns(*vbucket));
+            self.rewatch_only(vbuckets, out);
         }
+    }
+
+    /// Whether the shard has readers, and its own logs serve them all vbuckets.
+    fn is_read_locally(&mut self) -> bool {
+        let upstreams = &self.upstreams;
+        upstreams.is_read() && upstreams.is_unused() && !upstreams.lacks_vbuckets && self.delivery.has_all_logs()
     }
 
     fn begin_want(&mut self, id: WantId, key: InterestKey, out: &mut Outbox) {
@@ -236,7 +253,7 @@ impl Shard {
         let known = upstreams.names.remove(&id).and_then(|name| upstreams.asked.remove_entry(&name));
         let Some((name, asked)) = known else { unreachable!("{id:?} has ended without a beginning") };
         upstreams.count(&asked.key, self.config.vbuckets, false);
-        if upstreams.asked.is_empty() {
+        if upstreams.asked.is_empty() && upstreams.lacks_vbuckets {
             // Without interests, `rewatch` may skip all vbuckets. The next subscription must not inherit this wait.
             upstreams.missing_since.values_mut().for_each(|since| *since = None);
         }
@@ -297,10 +314,15 @@ impl Shard {
         if self.upstreams.asked.is_empty() && self.upstreams.links.is_empty() {
             return;
         }
+        self.rewatch_only(self.owned().collect(), out);
+    }
+
+    /// Like [`Shard::rewatch`], for some vbuckets of this shard. It never clears `lacks_vbuckets`; the next tick does.
+    fn rewatch_only(&mut self, vbuckets: Vec<VBucketId>, out: &mut Outbox) {
         let links: BTreeMap<Member, UpstreamId> = self.upstreams.links.iter().map(|(id, it)| (*it, *id)).collect();
         let mut watch: BTreeMap<UpstreamId, Watch> = BTreeMap::new();
         let mut unwatch: BTreeMap<UpstreamId, Unwatch> = BTreeMap::new();
-        for vbucket in self.owned().collect::<Vec<_>>() {
+        for vbucket in vbuckets {
             let wanted = self.wanted_source(vbucket).and_then(|member| links.get(&member).copied());
             let present = self.upstreams.sources.at(vbucket).link();
             let number = u32::from(vbucket.0);

@@ -24,4 +24,5 @@ mod router;
 mod saved;
 mod steps;
 mod values;
+mod wants;
 mod world;
