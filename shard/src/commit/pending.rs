@@ -29,6 +29,8 @@ enum Status {
 #[derive(Debug, Default)]
 pub(crate) struct Pending {
     blocks: VecDeque<Sealed>,
+    /// The sum over `blocks`.
+    kept: Kept,
     is_uneven: bool,
     /// The arena of each block that was split. Splitting copies the messages and drops the original block. The shard
     /// must report each dropped block with `note_gone`, so that the arena can be reused.
@@ -46,7 +48,25 @@ pub(crate) struct Progress {
 
 impl Pending {
     pub(crate) fn push(&mut self, sealed: Sealed) {
-        self.blocks.push_back(sealed);
+        self.insert(self.blocks.len(), sealed);
+    }
+
+    fn insert(&mut self, at: usize, sealed: Sealed) {
+        self.kept.value_bytes += sealed.kept.value_bytes;
+        self.kept.record_bytes += sealed.kept.record_bytes;
+        self.blocks.insert(at, sealed);
+    }
+
+    fn remove(&mut self, at: usize) -> Option<Sealed> {
+        let sealed = self.blocks.remove(at)?;
+        self.kept.value_bytes -= sealed.kept.value_bytes;
+        self.kept.record_bytes -= sealed.kept.record_bytes;
+        Some(sealed)
+    }
+
+    /// The retained values and records in all blocks.
+    pub(crate) fn kept(&self) -> Kept {
+        self.kept
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -81,7 +101,7 @@ impl Pending {
             match self.status(at, &progress) {
                 Status::None => at += 1,
                 Status::Whole => {
-                    let sealed = self.blocks.remove(at);
+                    let sealed = self.remove(at);
                     self.is_uneven &= !self.blocks.is_empty();
                     return sealed;
                 }
@@ -92,11 +112,11 @@ impl Pending {
                     at = 0;
                 }
                 Status::Part => {
-                    let sealed = self.blocks.remove(at)?;
+                    let sealed = self.remove(at)?;
                     self.gone.push(sealed.block.arena);
                     let (committed, rest) = split(sealed, |vbucket, offset| offset < progress(vbucket).committed);
                     if let Some(rest) = rest {
-                        self.blocks.insert(at, rest);
+                        self.insert(at, rest);
                     }
                     if committed.is_some() {
                         return committed;
@@ -128,12 +148,12 @@ impl Pending {
         let is_cut = |run: &Run| run.vbucket == vbucket && run.end() > from;
         for at in (0..self.blocks.len()).rev() {
             if self.blocks.get(at).is_some_and(|sealed| sealed.block.runs.iter().any(is_cut))
-                && let Some(sealed) = self.blocks.remove(at)
+                && let Some(sealed) = self.remove(at)
             {
                 self.gone.push(sealed.block.arena);
                 let (kept, _) = split(sealed, |of, offset| of != vbucket || offset < from);
                 if let Some(kept) = kept {
-                    self.blocks.insert(at, kept);
+                    self.insert(at, kept);
                 }
             }
         }

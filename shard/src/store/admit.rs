@@ -184,7 +184,7 @@ impl Store<'_> {
 
     /// The retained values and records in this shard's uncommitted blocks.
     pub(crate) fn uncommitted(&self) -> Kept {
-        self.pending.iter().map(|sealed| sealed.kept).chain(self.writers.kept()).sum()
+        self.writers.kept().chain([self.pending.kept()]).sum()
     }
 
     /// The memory of retained values at the node, without this shard's uncommitted ones.
