@@ -262,6 +262,7 @@ impl Shard {
     /// Returns false when the node's limit is still exceeded, and no further eviction can free an arena.
     fn free(&mut self, need: Option<usize>, out: &mut Outbox) -> bool {
         self.memory.arenas.reclaim();
+        let first_block = self.delivery.feed().oldest();
         let mut was_full = false;
         let (fits, is_full) = loop {
             self.publish_usage();
@@ -275,10 +276,14 @@ impl Shard {
             // Without a closed arena, eviction would free no memory, and readers would miss the newest messages.
             let (fits, oldest) = (used <= budget.limit_bytes(), arenas.oldest_closed());
             let must_evict = oldest.is_some() && (!fits || budget.is_among_oldest(oldest, others.oldest));
-            if !(self.memory.arenas.release_spare(need) || must_evict && self.evict_oldest(out)) {
+            if !(self.memory.arenas.release_spare(need) || must_evict && self.evict_oldest()) {
                 break (fits, true);
             }
         };
+        // Not for each block: this can visit all subscriptions, and one arena has thousands of small blocks.
+        if self.delivery.feed().oldest() > first_block {
+            self.cut_holders(out);
+        }
         // One request for each new arena is enough, and does not flood a stalled shard.
         if was_full && need.is_some() {
             self.ask_to_trim(is_full, out);
@@ -298,7 +303,7 @@ impl Shard {
         }
     }
 
-    fn evict_oldest(&mut self, out: &mut Outbox) -> bool {
+    fn evict_oldest(&mut self) -> bool {
         let (mut freed, mut arena, mut runs) = (0, ArenaId::default(), None);
         let stats = &mut self.stats;
         let evicted = self.delivery.evict_oldest(|kind, block| {
@@ -324,7 +329,6 @@ impl Shard {
         }
         self.memory.overhead_bytes -= freed;
         self.memory.arenas.note_gone(arena);
-        self.cut_holders(out);
         true
     }
 
