@@ -5,9 +5,10 @@
 
 mod stub;
 
-use broky_mqtt::Note;
+use broky_mqtt::codec::decode_connect;
+use broky_mqtt::{Action, Note};
 
-use self::stub::{World, end, play, run};
+use self::stub::{Anyone, World, end, play, run};
 
 const CLEAN: &[u8] = b"\x10\x0d\0\x04MQTT\x04\x02\0\0\0\x01a";
 const PERSISTENT: &[u8] = b"\x10\x0d\0\x04MQTT\x04\x00\0\0\0\x01a";
@@ -125,6 +126,53 @@ fn hosts_share_one_body_through_a_failover_until_the_last_acknowledgement() {
     }
     assert_eq!(world.broker.stats().stored_bodies, 0);
     assert!(end(world)[1..].iter().all(|received| received.ends_with(&publish)));
+}
+
+/// A world with this many connections, each with a will.
+fn crowd(count: u64) -> World {
+    let mut world = World::new(b"");
+    for number in 0..count {
+        let packet = format!("\x10\x15\0\x04MQTT\x04\x06\0\0\0\x04{number:04}\0\x01t\0\0");
+        let (connect, _) = decode_connect(packet.as_bytes()).unwrap().unwrap();
+        world.broker.connect(&world.node, &connect, Box::new(Anyone), [number.into(); 2]);
+    }
+    run(&mut world, &[8, 0]);
+    world
+}
+
+#[test]
+fn map_checks_each_process_once_for_a_host_and_finds_all_its_clients() {
+    for count in [100, 1_000] {
+        let mut world = crowd(count);
+        world.node.liveness_checks.set(0);
+        world.broker.handle_map(&world.node);
+        assert!(world.node.liveness_checks.get() <= 65, "64 hosts and one link");
+        world.node.is_fenced = true;
+        world.broker.handle_map(&world.node);
+        run(&mut world, &[8, 0]);
+        assert_eq!(world.broker.stats().wills, count);
+    }
+}
+
+#[test]
+fn connections_follow_their_hosts_in_steps() {
+    let [usual, tenfold] = [100, 1_000].map(|count| {
+        let mut world = crowd(count);
+        world.node.epoch.0 += 1;
+        world.broker.handle_map(&world.node);
+        world.broker.turn(&world.node);
+        let link =
+            world.broker.actions().iter().find_map(|it| if let Action::Flush(link) = it { Some(*link) } else { None });
+        world.broker.next_frame(link.unwrap()).unwrap().len()
+    });
+    assert!(tenfold < 2 * usual, "the first turn sends {usual} and {tenfold} bytes");
+}
+
+#[test]
+fn all_connections_survive_the_move_of_their_hosts() {
+    let mut world = crowd(300);
+    run(&mut world, &[12, 0, 8, 1, 8, 10]);
+    assert_eq!((world.broker.stats().faults, world.broker.stats().wills), (0, 0));
 }
 
 /// The file must never change. Its client has subscribed to `t`, and has published `one` with QoS 2 and `two` with QoS 1. It

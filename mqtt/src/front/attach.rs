@@ -76,8 +76,8 @@ impl Connection {
         match self.attachment {
             Attachment::Detached { retry_at, .. } if cx.now < retry_at => return Some(retry_at),
             Attachment::Detached { until, .. } => {
-                // The next map brings the connection here again.
-                let Some(lead) = cx.node.shard().leader(self.host.vbucket(cx.settings.vbuckets)) else {
+                // A map with a lead brings the connection here again.
+                let Some(lead) = worker.watch_lead(cx, self.host) else {
                     return Some(until);
                 };
                 self.ask(cx, lead, until);
@@ -119,7 +119,7 @@ impl Connection {
             Some(until) => Attachment::Detached { retry_at: cx.now.plus(RETRY_PAUSE), until },
             None => Attachment::Detached { retry_at: cx.now, until: cx.now.plus(DETACHED_MAX) },
         };
-        worker.due.push(self.id);
+        self.review_soon(cx, worker);
     }
 
     fn release(&mut self, worker: &mut Common) {

@@ -301,6 +301,12 @@ impl Connection {
         !self.has_socket && self.pushes == 0 && matches!(self.attachment, Attachment::Released)
     }
 
+    /// Requests a review after an event that affects many connections. The timers spread these reviews over several turns.
+    pub(super) fn review_soon(&mut self, cx: &Context<'_>, worker: &mut Common) {
+        let at = earliest([self.timer, Some(cx.now)]);
+        worker.timers.set(self.id, &mut self.timer, at);
+    }
+
     pub(super) fn stuck_at(&self) -> Option<Timestamp> {
         self.blocked_at.map(|at| at.plus(BLOCKED_MAX))
     }

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use broky_proto::error::Refusal;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::PushResponse;
+use broky_records::Lead;
 use bytes::Bytes;
 
 use self::connection::Connection;
@@ -66,6 +67,8 @@ pub(crate) struct Common {
     pub(crate) publish_bytes: usize,
     producer: Producer<(ConnectionId, u64)>,
     timers: Timers<ConnectionId>,
+    /// The leads that connections have found for their hosts. A map that changes none of them needs no visit of a connection.
+    leads: Vec<(HostId, Option<Lead>)>,
     /// The connections that the next turn reviews.
     due: Vec<ConnectionId>,
     /// The connections that wait until `publish_bytes` falls.
@@ -81,6 +84,7 @@ impl Front {
             publish_bytes: 0,
             producer: Producer::new(stable_hash(&("front", settings.me)), None, 0),
             timers: Timers::default(),
+            leads: Vec::new(),
             due: Vec::new(),
             waiting: BTreeSet::new(),
         };
@@ -179,16 +183,18 @@ impl Front {
     }
 
     pub(crate) fn handle_map(&mut self, cx: &mut Context<'_>) {
-        let mut leads = BTreeMap::<HostId, _>::new();
+        let outdated = self.common.leads.extract_if(.., |(host, lead)| cx.lead_of(*host) != *lead);
+        let moved: BTreeMap<_, _> = outdated.map(|(host, _)| (host, cx.lead_of(host))).collect();
+        if moved.is_empty() {
+            return;
+        }
         for connection in self.connections.values_mut() {
-            let lead = *leads
-                .entry(connection.host)
-                .or_insert_with_key(|host| cx.node.shard().leader(host.vbucket(cx.settings.vbuckets)));
+            let Some(lead) = moved.get(&connection.host) else { continue };
             match connection.attachment.way() {
-                Some(way) if Some(way.lead) == lead => {}
+                Some(way) if Some(way.lead) == *lead => {}
                 // A link that opens later still carries the attachment.
                 Some(_) => connection.detach(cx, &mut self.common, true),
-                None => self.common.due.push(connection.id),
+                None => connection.review_soon(cx, &mut self.common),
             }
         }
     }
@@ -245,6 +251,15 @@ impl Front {
 }
 
 impl Common {
+    /// The lead of a host. When a map changes it, the front reviews the host's connections.
+    fn watch_lead(&mut self, cx: &Context<'_>, host: HostId) -> Option<Lead> {
+        let lead = cx.lead_of(host);
+        if !self.leads.contains(&(host, lead)) {
+            self.leads.push((host, lead));
+        }
+        lead
+    }
+
     fn is_full(&self) -> bool {
         self.publish_bytes >= PUBLISH_BYTES_MAX
     }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use broky_proto::id::Member;
 use broky_proto::time::Timestamp;
 
 use super::Host;
@@ -37,6 +38,8 @@ pub(super) struct Clients {
     pub(super) by_name: BTreeMap<Arc<ClientName>, Number>,
     pub(super) seats: BTreeMap<Address, Number>,
     arrivals: BTreeMap<ClientName, Arrival>,
+    /// The processes at which clients have connected. Each stays until a map reports its death.
+    fronts: BTreeSet<Member>,
     /// The wills that are being pushed.
     pub(super) open_wills: BTreeMap<ClientName, Pushed>,
     /// The clients whose `unreleased` is not in a batch yet.
@@ -175,6 +178,7 @@ impl Host {
     }
 
     pub(super) fn insert(&mut self, number: Number, record: records::Client) {
+        self.clients.fronts.insert(record.origin.place.member);
         let name = Arc::new(record.name.clone());
         let client = Client {
             session: record.is_hosted.then(|| self.hub.open(number, name.clone())),
@@ -202,6 +206,7 @@ impl Host {
         }
         self.unseat(cx, number);
         self.clients.seats.insert(address, number);
+        self.clients.fronts.insert(attach.origin.place.member);
         let is_wanted = self.clients.arrivals.contains_key(&attach.name);
         let client = self.clients.at(number);
         client.address = Some(address);
@@ -244,12 +249,19 @@ impl Host {
         }
     }
 
-    /// Closes the connections of dead processes.
-    pub(super) fn handle_map(&mut self, cx: &mut Context<'_>) {
-        let is_dead = |it: &records::Client| it.closed_ns.is_none() && !cx.node.is_alive(it.origin.place.member);
-        let dead: Vec<_> =
-            self.clients.all.iter().filter(|(_, it)| is_dead(&it.record)).map(|(number, _)| *number).collect();
-        dead.into_iter().for_each(|number| self.close(cx, number, Ending::default()));
+    /// Closes the connections of dead processes. The timers spread that over the next turns.
+    pub(super) fn handle_map(&mut self, cx: &Context<'_>) {
+        let Clients { all, fronts, timers, .. } = &mut self.clients;
+        let dead: Vec<_> = fronts.extract_if(.., |member| !cx.node.is_alive(*member)).collect();
+        if dead.is_empty() {
+            return;
+        }
+        for (number, client) in all {
+            if client.record.closed_ns.is_none() && dead.contains(&client.record.origin.place.member) {
+                client.absent_at = Some(cx.now);
+                timers.set(*number, &mut client.timer, client.absent_at);
+            }
+        }
     }
 
     fn close(&mut self, cx: &mut Context<'_>, number: Number, ending: Ending) {

@@ -38,7 +38,7 @@ struct Slot {
 impl Hosts {
     pub(crate) fn handle_map(&mut self, cx: &mut Context<'_>) {
         for id in HostId::all() {
-            let vbucket = id.vbucket(cx.settings.vbuckets);
+            let vbucket = cx.out.vbuckets.of(id);
             let lead = cx.node.shard().lead(vbucket);
             if lead != self.slots.get(&id).map(|slot| slot.lead) {
                 self.stop(cx, id);

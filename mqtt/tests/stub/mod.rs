@@ -12,7 +12,8 @@ use broky_mqtt::{Action, Broker, ConnectionId, LinkId, Note, Selection, Settings
 use broky_records::Action::{AskCursors, Close, CountHeap, Open, Push, Read};
 use broky_records::{Route, ShardView as _};
 
-use self::node::{Anyone, ME, Stub};
+pub(crate) use self::node::Anyone;
+use self::node::{ME, Stub};
 
 pub(crate) const PACKET_BYTES_MAX: usize = 1 << 10;
 const STEPS_MAX: usize = 64;

@@ -1,5 +1,6 @@
 //! The log, the retained values and the subscriptions of the stub.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -22,9 +23,12 @@ pub(super) const ME: WorkerAddress =
 pub(crate) struct Stub {
     /// The memory that other workers and groups use.
     pub(crate) used_bytes: usize,
+    pub(crate) is_fenced: bool,
+    /// The calls of [`Node::is_alive`].
+    pub(crate) liveness_checks: Cell<usize>,
 
     pub(super) now: Timestamp,
-    pub(super) epoch: Epoch,
+    pub(crate) epoch: Epoch,
     /// The messages of clients, as fields of a `Delivery`.
     pub(crate) log: Vec<Bytes>,
     /// The retained values by key_partition and key, in the same form.
@@ -40,7 +44,7 @@ struct Reader {
 }
 
 /// A user with all permissions, except for names that begin with `x`.
-pub(super) struct Anyone;
+pub(crate) struct Anyone;
 
 impl Stub {
     pub(super) fn push(&mut self, route: Route, request: &[u8]) -> PushResponse {
@@ -120,7 +124,8 @@ impl Node for Stub {
     }
 
     fn is_alive(&self, _: Member) -> bool {
-        true
+        self.liveness_checks.set(self.liveness_checks.get() + 1);
+        !self.is_fenced
     }
 
     fn user(&self, _: &Rights) -> Box<dyn User> {
