@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use super::error::ReplyError;
 use crate::client::Client;
-use crate::message::Message;
+use crate::message::MessageRef;
 use crate::subscription::MessageView;
 
 impl MessageView<'_> {
@@ -13,9 +13,8 @@ impl MessageView<'_> {
     /// sends a reply.
     #[must_use]
     pub fn reply_to(&self) -> Option<Bytes> {
-        // Accept only reply keys that begin with `!system/inbox/`. Otherwise a requester could use the responder's
-        // permissions to push to any key.
-        self.headers().remove(REPLY_TO).filter(|key| key.starts_with(INBOX_PREFIX.as_bytes()))
+        let [key] = self.find_headers([REPLY_TO]);
+        key.filter(|key| is_inbox(key)).map(Bytes::copy_from_slice)
     }
 }
 
@@ -25,19 +24,25 @@ pub(crate) async fn reply(
     request: MessageView<'_>,
     answer: Result<Bytes, String>,
 ) -> Result<(), ReplyError> {
-    let mut headers = request.headers();
-    let key = request.reply_to().ok_or(ReplyError::NotARequest)?;
-    let reply = match answer {
-        Ok(payload) => Message::new(key, payload),
-        Err(reason) => Message::new(key, "").header(ERROR, reason),
-    };
+    let [parent_name, state_name] = TRACE_HEADERS;
+    let [key, id, parent, state] = request.find_headers([REPLY_TO, CORRELATION_ID, parent_name, state_name]);
+    let key = key.filter(|key| is_inbox(key)).ok_or(ReplyError::NotARequest)?;
+    let reason = answer.as_ref().err().map(String::as_bytes);
+    let headers: Vec<_> =
+        [(ERROR, reason), (CORRELATION_ID, id.or(Some(b""))), (parent_name, parent), (state_name, state)]
+            .into_iter()
+            .filter_map(|(name, value)| Some((name.to_owned(), Bytes::copy_from_slice(value?))))
+            .collect();
+    let payload = answer.as_deref().unwrap_or_default();
     // The reply gets the request's time to live, which equals the requester's timeout. After that time, the requester
     // no longer waits.
-    let reply =
-        reply.header(CORRELATION_ID, headers.remove(CORRELATION_ID).unwrap_or_default()).ttl_ms(request.ttl_ms());
-    let trace = TRACE_HEADERS.into_iter().filter_map(|name| headers.remove_entry(name));
-    let reply = trace.fold(reply, |reply, (name, value)| reply.header(name, value));
+    let reply = MessageRef { headers: &headers, ttl_ms: request.ttl_ms(), ..MessageRef::new(key, payload) };
     let producer = client.requests.producer(client).map_err(ReplyError::Push)?;
-    producer.send(reply).await.map_err(ReplyError::Push)?;
+    producer.send(&reply).await.map_err(ReplyError::Push)?;
     Ok(())
+}
+
+/// A reply may go only to an inbox. Otherwise a requester could use the responder's permissions to push to any key.
+fn is_inbox(key: &[u8]) -> bool {
+    key.starts_with(INBOX_PREFIX.as_bytes())
 }

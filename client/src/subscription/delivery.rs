@@ -6,7 +6,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 
 use broky_proto::id::{Epoch, Offset, VBucketId};
-use broky_proto::wire::{Fields, Span, Terms};
+use broky_proto::wire::{Fields, Span, Terms, delimited_fields};
 use broky_proto::{REASON_HEADER, v1};
 use bytes::Bytes;
 use prost::Message as _;
@@ -15,6 +15,11 @@ use super::cursors::{Gap, Slot};
 use super::loss::Loss;
 use crate::message::UID_BYTES;
 use crate::sync::lock;
+
+/// The field of a message with its headers, and the two fields of each header.
+const HEADERS_FIELD: u32 = 6;
+const NAME_FIELD: u32 = 1;
+const VALUE_FIELD: u32 = 2;
 
 /// A message of a delivery: its range in the delivery's bytes, and its decoded fields.
 #[derive(Clone, Copy, Debug)]
@@ -174,6 +179,21 @@ impl<'a> MessageView<'a> {
         v1::Message::decode(self.message).map(|message| message.headers).unwrap_or_default()
     }
 
+    /// The values that [`MessageView::headers`] has for these names, without an allocation.
+    pub(crate) fn find_headers<const N: usize>(&self, names: [&str; N]) -> [Option<&'a [u8]>; N] {
+        let mut values = [None; N];
+        for (_, header) in delimited_fields(self.message).filter(|(field, _)| *field == HEADERS_FIELD) {
+            // Protobuf omits an empty field, and lets the last of several win.
+            let part =
+                |wanted| delimited_fields(header).filter(|(field, _)| *field == wanted).last().unwrap_or_default().1;
+            let name = part(NAME_FIELD);
+            if let Some((_, value)) = names.iter().zip(&mut values).find(|(wanted, _)| wanted.as_bytes() == name) {
+                *value = Some(part(VALUE_FIELD));
+            }
+        }
+        values
+    }
+
     /// The `retain` flag, as the producer gave it. With the flag, the message is the retained value of its key until
     /// another message with the flag replaces it.
     #[must_use]
@@ -209,9 +229,7 @@ impl<'a> MessageView<'a> {
     /// Whether this message announces that the value of its key has expired.
     #[must_use]
     pub fn is_expiry(&self) -> bool {
-        self.retain()
-            && self.payload().is_empty()
-            && self.headers().get(REASON_HEADER).is_some_and(|it| it == "expired")
+        self.retain() && self.payload().is_empty() && matches!(self.find_headers([REASON_HEADER]), [Some(b"expired")])
     }
 
     /// The whole message, as the protocol encodes it.
@@ -335,4 +353,20 @@ pub enum Event {
     Message(Received),
     /// Messages of one vbucket that the subscription will not get. `Subscription::loss` combines the gaps of one loss.
     Gap(Gap),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::message::Message;
+
+    #[test]
+    fn found_headers_equal_the_decoded_ones() {
+        let first = Message::new("k", "p").header("twice", "old").header("empty", "").header("", "nameless");
+        let second = Message::default().header("twice", "new");
+        let message = Received::decode([first.encode(), second.encode()].concat().into(), false).unwrap();
+        let names = ["twice", "empty", "", "absent"];
+        let decoded = message.view().headers();
+        assert_eq!(message.view().find_headers(names), names.map(|name| decoded.get(name).map(|value| &value[..])));
+    }
 }
