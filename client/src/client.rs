@@ -100,10 +100,14 @@ impl Client {
     /// # Panics
     /// Outside of a tokio runtime.
     pub fn producer_with(&self, options: ProducerOptions) -> Result<Producer, ConnectError> {
+        self.start_producer(options, Dialing::Dedicated)
+    }
+
+    pub(crate) fn start_producer(&self, options: ProducerOptions, dialing: Dialing) -> Result<Producer, ConnectError> {
         if self.shared.is_closed() {
             return Err(ConnectError::Closed);
         }
-        let producer = Producer::start(options, &self.shared);
+        let producer = Producer::start(options, dialing, &self.shared);
         register(&self.shared.producers, &producer.lanes);
         Ok(producer)
     }

@@ -17,6 +17,9 @@ use crate::encode::{Encoder, OPTIONS_BYTES_MAX, Options, clear_silent, finish_re
 
 /// Maximum number of buffers that the producer keeps for later batches.
 const SPARE_MAX: usize = 8;
+/// A batch whose only message has at most this size gets a buffer of just that size. So a producer under a light load
+/// has no large buffer, although its silent requests stay unsettled for long.
+const SMALL_BYTES_MAX: usize = 4 << 10;
 
 /// A pool of empty buffers. A settled batch returns its buffer, and a new batch reuses it. Reuse saves an allocation,
 /// and the memory is usually still in the CPU cache.
@@ -24,12 +27,9 @@ const SPARE_MAX: usize = 8;
 pub(crate) struct Spare(Vec<Vec<u8>>);
 
 impl Spare {
-    /// Returns a buffer with space for the gRPC prefix, and capacity for a batch of `batch_bytes_max`.
+    /// Returns an empty buffer with capacity for a batch of `batch_bytes_max`.
     fn take(&mut self, batch_bytes_max: usize) -> Vec<u8> {
-        let mut buffer =
-            self.0.pop().unwrap_or_else(|| Vec::with_capacity(PREFIX_LEN + batch_bytes_max + OPTIONS_BYTES_MAX));
-        buffer.extend_from_slice(&[0; PREFIX_LEN]);
-        buffer
+        self.0.pop().unwrap_or_else(|| buffer_for(batch_bytes_max))
     }
 
     fn give(&mut self, mut buffer: Vec<u8>, batch_bytes_max: usize) {
@@ -64,7 +64,7 @@ pub(crate) struct Batch {
     /// without an outcome, so that no failed message is resent.
     is_split: bool,
     /// Whether the first request is silent. A retry never is.
-    is_silent: bool,
+    pub(super) is_silent: bool,
     /// Messages without an outcome.
     pub(super) unsettled: u32,
     /// Bytes that the batch counts against `ProducerOptions::in_flight_bytes_max`.
@@ -83,9 +83,14 @@ pub(crate) struct Batch {
 }
 
 impl Batch {
-    pub(super) fn new(spare: &mut Spare, batch_bytes_max: usize, deadline: Instant) -> Self {
+    /// Creates a batch with room for its first message.
+    #[inline]
+    pub(super) fn new(first: &Encoder<'_>, spare: &mut Spare, batch_bytes_max: usize, deadline: Instant) -> Self {
+        let len = first.field_len();
+        let mut buffer = if len <= SMALL_BYTES_MAX { buffer_for(len) } else { spare.take(batch_bytes_max) };
+        buffer.extend_from_slice(&[0; PREFIX_LEN]);
         Self {
-            body: Body::Open(spare.take(batch_bytes_max)),
+            body: Body::Open(buffer),
             sequence: None,
             messages: 0,
             part: 0..0,
@@ -115,13 +120,18 @@ impl Batch {
         index
     }
 
-    /// Makes the first request silent. It then stays unsettled for long, so it returns its large buffer at once.
-    pub(super) fn silence(&mut self, spare: &mut Spare, batch_bytes_max: usize) {
-        let Body::Open(buffer) = &mut self.body else { panic!("a retry is never silent") };
-        let mut small = Vec::with_capacity(buffer.len() + OPTIONS_BYTES_MAX);
-        small.extend_from_slice(buffer);
-        spare.give(std::mem::replace(buffer, small), batch_bytes_max);
-        self.is_silent = true;
+    /// Whether the batch is one message in a small buffer.
+    #[inline]
+    pub(super) fn is_small(&self) -> bool {
+        self.messages == 1 && self.charge <= SMALL_BYTES_MAX
+    }
+
+    /// Moves a small batch into a buffer with room for further messages.
+    #[cold]
+    pub(super) fn enlarge(&mut self, spare: &mut Spare, batch_bytes_max: usize) {
+        let Body::Open(buffer) = &mut self.body else { panic!("only a batch that was never sent grows") };
+        let small = std::mem::replace(buffer, spare.take(batch_bytes_max));
+        buffer.extend_from_slice(&small);
     }
 
     pub(super) fn was_sent(&self) -> bool {
@@ -154,7 +164,7 @@ impl Batch {
         let messages = whole.get(PREFIX_LEN..).unwrap_or_default();
         let rest = skip_messages(messages, first);
         let bytes = rest.len() - skip_messages(rest, self.part_messages()).len();
-        let mut buffer = Vec::with_capacity(PREFIX_LEN + bytes + OPTIONS_BYTES_MAX);
+        let mut buffer = buffer_for(bytes);
         buffer.extend_from_slice(&[0; PREFIX_LEN]);
         buffer.extend_from_slice(rest.split_at(bytes).0);
         finish_request(buffer, Options { sequence: Sequence(sequence.0 + u64::from(first)), ..options })
@@ -225,7 +235,7 @@ impl Batch {
             return 0;
         }
         match std::mem::replace(&mut self.body, Body::Gone) {
-            Body::Framed(_) if self.is_silent => {}
+            Body::Open(_) | Body::Framed(_) if self.is_small() => {}
             Body::Open(buffer) => spare.give(buffer, batch_bytes_max),
             // Reuse the buffer unless the transport still holds a reference to it, which can happen after a broken
             // stream.
@@ -240,6 +250,11 @@ impl Batch {
         }
         std::mem::take(&mut self.charge)
     }
+}
+
+/// An empty buffer for a request with this many bytes of messages.
+fn buffer_for(bytes: usize) -> Vec<u8> {
+    Vec::with_capacity(PREFIX_LEN + bytes + OPTIONS_BYTES_MAX)
 }
 
 /// Returns the bytes of a request after its first `count` messages.

@@ -44,6 +44,7 @@ const TICK_MAX: Duration = Duration::from_millis(250);
 pub(super) struct Driver {
     lane: LaneHandle,
     pool: Arc<Pool>,
+    dialing: Dialing,
     retries: Retries,
     tick: Duration,
     sleep: Pin<Box<Sleep>>,
@@ -85,11 +86,18 @@ impl From<CallError> for Stop {
 impl Driver {
     /// `patience` is the shorter of the delivery timeout and the silence timeout. The task checks the timeouts every
     /// eighth of this period, clamped to `TICK_MIN..=TICK_MAX`.
-    pub(super) fn new(lane: LaneHandle, pool: Arc<Pool>, backoff: Backoff, patience: Duration) -> Self {
+    pub(super) fn new(
+        lane: LaneHandle,
+        pool: Arc<Pool>,
+        dialing: Dialing,
+        backoff: Backoff,
+        patience: Duration,
+    ) -> Self {
         Self {
             retries: Retries::new(backoff, lane.lanes.silence_timeout),
             lane,
             pool,
+            dialing,
             tick: (patience / 8).clamp(TICK_MIN, TICK_MAX),
             sleep: Box::pin(tokio::time::sleep(Duration::ZERO)),
             is_ticking: false,
@@ -169,7 +177,7 @@ impl Driver {
             }
             let way_out = avoid.and_then(|avoid| self.lane.way_out(avoid, self.retries.turn()));
             let target = way_out.or_else(|| self.lane.target());
-            match self.attend(pool.connection(Dialing::Dedicated, target.as_deref(), avoid)).await {
+            match self.attend(pool.connection(self.dialing, target.as_deref(), avoid)).await {
                 Ok(Ok(found)) => return Some(found),
                 Ok(Err(error)) => self.lane.handle_error(error.to_string()),
                 Err(Stop::Done) => return None,

@@ -7,13 +7,14 @@ use std::time::Duration;
 use super::driver::Driver;
 use super::lanes::Lanes;
 use crate::client::Shared;
+use crate::transport::Dialing;
 
 /// Starts the task that manages a producer's lanes. The task runs until the producer is closed and every message is
 /// settled.
 ///
 /// `patience` is the shorter of the delivery timeout and the silence timeout. It determines how often each lane's
 /// [`Driver`] checks for timeouts.
-pub(super) fn start(lanes: Arc<Lanes>, shared: Arc<Shared>, patience: Duration) {
+pub(super) fn start(lanes: Arc<Lanes>, shared: Arc<Shared>, dialing: Dialing, patience: Duration) {
     let mut maps = shared.feed.subscribe();
     // Apply the current cluster map now, not in the task. The application may push before the task first runs, and that
     // message should already go to its vbucket's leader.
@@ -25,7 +26,7 @@ pub(super) fn start(lanes: Arc<Lanes>, shared: Arc<Shared>, patience: Duration) 
     tokio::spawn(async move {
         loop {
             for lane in lanes.take_unattended() {
-                tokio::spawn(Driver::new(lane, Arc::clone(&shared.pool), shared.backoff, patience).run());
+                tokio::spawn(Driver::new(lane, Arc::clone(&shared.pool), dialing, shared.backoff, patience).run());
             }
             if lanes.is_finished() {
                 return;

@@ -16,7 +16,7 @@ use super::lanes::{Lanes, NOT_REACHED};
 use super::router::Slot;
 use super::window::Next;
 use crate::sync::{store_waker, wake};
-use crate::transport::{CallError, Connection, Outgoing};
+use crate::transport::{CallError, Connection, Outgoing, Sending};
 
 /// The producer removes a lane (stream to a node) that is idle for this long, unless it is the only lane.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -237,6 +237,10 @@ pub(super) struct LaneBody {
 }
 
 impl Outgoing for LaneBody {
+    fn attach(&mut self, sending: Sending) {
+        self.lanes.lock().port(self.slot).sending = sending;
+    }
+
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
         let mut state = self.lanes.lock();
         if state.port(self.slot).stream != self.stream {

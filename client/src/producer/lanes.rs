@@ -2,7 +2,8 @@
 //! them. A *lane* is a stream to one node, with its unsettled messages.
 //!
 //! A push takes the lock once. A lane's HTTP/2 task competes for the lock when it takes a batch to send. A push wakes
-//! that task only if the task is waiting and a batch is ready, so at most once per batch.
+//! that task only if the task is waiting and a batch is ready, so at most once per batch. Under a light load, the push
+//! sends the batch itself ([`super::direct`]).
 //!
 //! [`super::lane`] has the methods that a lane's tasks call.
 
@@ -15,6 +16,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::answer::FlushSummary;
+use super::direct::Direct;
 use super::error::PushError;
 use super::lane::LaneHandle;
 use super::options::ProducerOptions;
@@ -26,7 +28,7 @@ use crate::backoff::random;
 use crate::encode::Encoder;
 use crate::sync::{lock, wake};
 use crate::topology::Topology;
-use crate::transport::Life;
+use crate::transport::{Life, Sending};
 
 /// The error of a lane before its first answer.
 pub(super) const NOT_REACHED: &str = "no node was reached yet";
@@ -62,6 +64,8 @@ pub(super) struct State {
 pub(super) struct Port {
     /// Waker of the task that sends the request body. Only set while the body waits for a request.
     pub(super) parked: Option<Waker>,
+    pub(super) sending: Sending,
+    direct: Direct,
     pub(super) stream: u64,
     /// The start of the node's current silence, for `silence_timeout`. Set to the current time when a stream opens or
     /// an answer arrives. Also set when the lane sends a request while all earlier requests are answered.
@@ -134,6 +138,8 @@ impl Lanes {
         // is answered.
         if is_driver_asleep || is_parked && state.router.window(slot).has_request() {
             self.wake_for(slot, state, is_driver_asleep);
+        } else {
+            state.port(slot).direct.handle_push(false, Instant::now);
         }
         Ok((handle, is_closed))
     }
@@ -147,15 +153,24 @@ impl Lanes {
         }
     }
 
-    /// After a push, wakes the lane's request body and its driver task, if they have work. For a new lane, wakes the
-    /// keeper task, which starts the lane's driver.
+    /// After a push, runs or wakes the lane's request body, and wakes its driver task, if they have work. For a new lane,
+    /// wakes the keeper task, which starts the lane's driver.
     #[inline(never)]
     fn wake_for(&self, slot: Slot, mut state: MutexGuard<'_, State>, is_driver_asleep: bool) {
         let waker = state.unpark(slot);
-        let driver = is_driver_asleep.then(|| Arc::clone(&state.port(slot).driver));
+        let is_lone = waker.is_some() && state.router.window(slot).has_lone_message();
+        let port = state.port(slot);
+        let sending = port.direct.handle_push(is_lone, Instant::now).then(|| port.sending.clone());
+        let driver = is_driver_asleep.then(|| Arc::clone(&port.driver));
         let has_new_lane = state.router.has_unattended();
         drop(state);
-        wake(waker);
+        match (sending, waker) {
+            (Some(sending), Some(waker)) => {
+                sending.run(waker);
+                self.lock().port(slot).direct.handle_write(Instant::now());
+            }
+            (_, waker) => wake(waker),
+        }
         if let Some(driver) = driver {
             driver.notify_one();
         }
@@ -344,6 +359,8 @@ impl Port {
     fn new() -> Self {
         Self {
             parked: None,
+            sending: Sending::default(),
+            direct: Direct::default(),
             stream: 0,
             heard: Instant::now(),
             is_timed: false,

@@ -6,7 +6,8 @@
 //! 1. [`Producer::push`] locks the producer's shared state, [`lanes::Lanes`].
 //! 2. The [`router::Router`] picks the lane to the leader of the message's vbucket.
 //! 3. The lane's queue of batches, the [`window::Window`], encodes the message into its open batch.
-//! 4. When the connection can send, it takes the next batch from the window.
+//! 4. When the connection can send, it takes the next batch from the window. Under a light load, the push does this
+//!    step itself ([`direct`]).
 //! 5. The lane's background task, the [`driver::Driver`], passes the node's answer to the window, which settles the
 //!    message.
 //!
@@ -14,6 +15,7 @@
 
 mod answer;
 mod batch;
+mod direct;
 mod driver;
 mod error;
 mod keeper;
@@ -45,6 +47,7 @@ pub use self::unary::PushNumbers;
 use crate::client::Shared;
 use crate::encode::Encoder;
 use crate::message::AsMessage;
+use crate::transport::Dialing;
 
 /// A pipelined, deduplicated stream of pushes.
 ///
@@ -71,12 +74,12 @@ pub struct Producer {
 
 impl Producer {
     /// Starts the producer's tasks on the current runtime.
-    pub(crate) fn start(options: ProducerOptions, shared: &Arc<Shared>) -> Self {
+    pub(crate) fn start(options: ProducerOptions, dialing: Dialing, shared: &Arc<Shared>) -> Self {
         let options = options.clamped();
         let message_bytes_max = options.message_bytes_max;
         let patience = options.delivery_timeout.min(options.silence_timeout);
         let lanes = Arc::new(Lanes::new(options));
-        keeper::start(Arc::clone(&lanes), Arc::clone(shared), patience);
+        keeper::start(Arc::clone(&lanes), Arc::clone(shared), dialing, patience);
         Self { lanes, message_bytes_max, shared: Arc::clone(shared), runtime: tokio::runtime::Handle::current() }
     }
 

@@ -38,7 +38,7 @@ pub(super) struct Silent {
 impl Silent {
     /// Whether the first request of this batch may be silent.
     pub(super) fn allows(&self, batch: &Batch, options: &ProducerOptions) -> bool {
-        let is_light = batch.messages == 1 && !self.is_loaded && self.series < SERIES_MAX;
+        let is_light = batch.is_small() && !self.is_loaded && self.series < SERIES_MAX;
         let has_room = batch.charge <= options.in_flight_bytes_max / SHARES;
         let has_time = options.delivery_timeout.min(options.silence_timeout) >= TIMEOUT_MIN;
         is_light && has_room && has_time && !self.is_hurried && !options.want_positions && !batch.outcomes.is_awaited()

@@ -9,6 +9,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 
 use broky_proto::request::{CORRELATION_ID, ERROR, INBOX_PREFIX};
+use bytes::Bytes;
 use futures_core::Stream as _;
 use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
@@ -19,12 +20,12 @@ use crate::backoff::random;
 use crate::client::Client;
 use crate::subscription::{Event, Received, SubscribeError, SubscribeOptions, Subscription};
 use crate::sync::lock;
-use crate::transport::ConnectError;
+use crate::transport::{ConnectError, Dialing};
 
 /// The subscription that receives the replies to all requests of one client.
 pub(super) struct Inbox {
     /// The key to which responders push their replies.
-    pub(super) key: String,
+    pub(super) key: Bytes,
     waiting: Arc<Waiting>,
     task: AbortHandle,
 }
@@ -32,11 +33,11 @@ pub(super) struct Inbox {
 impl Inbox {
     /// Subscribes to a new inbox key. Returns once a node has confirmed the subscription.
     pub(super) async fn open(client: &Client) -> Result<Self, SubscribeError> {
-        let key = format!("{INBOX_PREFIX}{:016x}", random());
+        let key = Bytes::from(format!("{INBOX_PREFIX}{:016x}", random()));
         // Restrict the subscription to the one vbucket that receives the replies. Replies have no key_partition, so
         // their key is hashed in its place. A filter with the key as the key_partition therefore selects that vbucket.
         let options = SubscribeOptions::new([key.clone()]).key_partitions([key.clone()]);
-        let mut subscription = client.subscribe(options).await?;
+        let mut subscription = client.subscription(options).dialing(Dialing::Requests).await?;
         subscription.follow_new_clusters();
         let waiting = Arc::new(Waiting::default());
         let task = tokio::spawn(receive(subscription, Arc::clone(&waiting))).abort_handle();
@@ -110,10 +111,10 @@ struct State {
 impl Waiting {
     /// Passes a reply to its request. Ignores replies to unknown requests, and messages that are no replies.
     fn handle_message(&self, message: Received) {
-        let headers = message.view().headers();
-        let id = headers.get(CORRELATION_ID).and_then(|id| std::str::from_utf8(id).ok()?.parse().ok());
+        let [id, reason] = message.view().find_headers([CORRELATION_ID, ERROR]);
+        let id = id.and_then(|id| std::str::from_utf8(id).ok()?.parse().ok());
         let Some(request) = id.and_then(|id: u64| lock(&self.0).requests.remove(&id)) else { return };
-        let reply = match headers.get(ERROR) {
+        let reply = match reason {
             Some(reason) => Err(RequestError::Failed(String::from_utf8_lossy(reason).into_owned())),
             None => Ok(message),
         };

@@ -32,7 +32,7 @@ use crate::message::Message;
 use crate::producer::{OnBacklogFull, Producer, ProducerOptions, PushError, silent};
 use crate::stream::ask;
 use crate::subscription::{Received, SubscribeError};
-use crate::transport::{CallError, Method};
+use crate::transport::{CallError, Dialing, Method};
 
 /// The longest timeout of a request. The timeout becomes the message's `ttl_ms`, which has only 32 bits.
 const TIMEOUT_MAX: Duration = Duration::from_millis(u32::MAX as u64);
@@ -76,7 +76,7 @@ impl Requests {
         }
         // Leave the size check to the nodes. Their limit may be above a producer's default limit.
         let options = ProducerOptions { message_bytes_max: usize::MAX, ..ProducerOptions::default() };
-        let producer = client.producer_with(options).map_err(|_| PushError::Closed)?;
+        let producer = client.start_producer(options, Dialing::Requests).map_err(|_| PushError::Closed)?;
         // All requests and replies share this producer. A request that waited in it for a full backlog would delay the
         // others, and could be stored long after its timeout. So each request waits by itself ([`push_until`]).
         producer.on_backlog_full(OnBacklogFull::FailOne);

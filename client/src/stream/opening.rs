@@ -25,6 +25,11 @@ pub(crate) trait Call: Send + Sync + 'static {
     /// The address of the node to try first. `None` when each node is equally good.
     fn wanted(&self) -> Option<Arc<str>>;
 
+    /// The connections that may carry the stream.
+    fn dialing(&self) -> Dialing {
+        Dialing::Shared
+    }
+
     /// Whether the node ends the call when it takes too long. Then the client waits while the node is working.
     fn is_limited_by_node(&self) -> bool {
         false
@@ -149,7 +154,7 @@ impl<C: Call> Opening<C> {
             return Err(OpenError::Connect(ConnectError::Closed));
         }
         let wanted = self.call.wanted().filter(|wanted| avoid.as_ref() != Some(wanted)).or(untried);
-        let connecting = self.shared.pool.connection(Dialing::Shared, wanted.as_deref(), avoid.as_deref());
+        let connecting = self.shared.pool.connection(self.call.dialing(), wanted.as_deref(), avoid.as_deref());
         let (connection, place) = connecting.await.map_err(OpenError::Connect)?;
         let confirmed = async {
             let mut responses = connection.call(self.call.method(), self.call.begin(), place).await?;

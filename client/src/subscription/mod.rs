@@ -47,6 +47,7 @@ use self::zone::ZoneCheck;
 use crate::backoff::Backoff;
 use crate::client::Shared;
 use crate::stream::{LastFailure, OpenError, OpenStream, Opened};
+use crate::transport::Dialing;
 
 /// All messages that match a set of patterns, from a start position on. Lost messages are reported as gaps.
 ///
@@ -67,6 +68,7 @@ pub struct Subscription {
     /// How the subscription requests the retained values, while it awaits them.
     latest: broky_proto::v1::Latest,
     freshness: opener::Freshness,
+    dialing: Dialing,
     intake: Intake,
     state: State,
     /// The partly consumed batch. The `Stream` implementation yields its gaps and messages one by one.
@@ -137,7 +139,7 @@ struct Left {
 
 impl Subscription {
     async fn open(opener: Opener) -> Result<Self, SubscribeError> {
-        let Opener { shared, options, name, until, latest, freshness } = opener;
+        let Opener { shared, options, name, until, latest, freshness, dialing } = opener;
         options.check()?;
         let narrowed = options.key_partitions.iter().map(|name| Token::of(name, b"")).collect();
         let cursors = Cursors::new(options.is_complete(), narrowed);
@@ -152,6 +154,7 @@ impl Subscription {
             until,
             latest: latest.unwrap_or_default(),
             freshness,
+            dialing,
             intake: Intake::new(cursors, latest.is_some()),
             state: State::Ended,
             left: None,

@@ -11,7 +11,7 @@ use super::error::SubscribeError;
 use super::options::{ResumeToken, SubscribeOptions};
 use super::{Start, Subscription};
 use crate::client::Shared;
-use crate::transport::ConnectError;
+use crate::transport::{ConnectError, Dialing};
 
 /// The builder that `Client::subscription` returns. Await the builder to open the subscription.
 ///
@@ -31,6 +31,7 @@ pub struct Opener {
     /// `None` unless the subscription starts with the retained values.
     pub(super) latest: Option<v1::Latest>,
     pub(super) freshness: Freshness,
+    pub(super) dialing: Dialing,
 }
 
 /// Whether a node must have all acknowledged messages before it begins a subscription.
@@ -44,7 +45,20 @@ pub(super) enum Freshness {
 
 impl Opener {
     pub(crate) fn new(shared: Arc<Shared>, options: SubscribeOptions) -> Self {
-        Self { shared, options, name: default_name(), until: None, latest: None, freshness: Freshness::ByStart }
+        Self {
+            shared,
+            options,
+            name: default_name(),
+            until: None,
+            latest: None,
+            freshness: Freshness::ByStart,
+            dialing: Dialing::Shared,
+        }
+    }
+
+    /// Selects the connections that may carry the subscription.
+    pub(crate) fn dialing(self, dialing: Dialing) -> Self {
+        Self { dialing, ..self }
     }
 
     /// Sets the name that `broky subscribers` shows to operators. Default: `program@host`. The name has no other

@@ -12,7 +12,7 @@ use super::progress::Taken;
 use super::{Batch, Left, OnSlow, Start, State, SubscribeError, Subscription, Upstream};
 use crate::stream::{Call, Opened, Opening};
 use crate::timeout::TIMEOUT_MAX;
-use crate::transport::{CallError, Method, RequestBody};
+use crate::transport::{CallError, Dialing, Method, RequestBody};
 
 /// The call that opens a subscription's stream.
 struct Subscribe {
@@ -21,6 +21,7 @@ struct Subscribe {
     open: Bytes,
     /// The node to prefer.
     leader: Option<Arc<str>>,
+    dialing: Dialing,
 }
 
 impl Call for Subscribe {
@@ -34,6 +35,10 @@ impl Call for Subscribe {
 
     fn wanted(&self) -> Option<Arc<str>> {
         self.leader.clone()
+    }
+
+    fn dialing(&self) -> Dialing {
+        self.dialing
     }
 }
 
@@ -49,7 +54,7 @@ impl Subscription {
             self.shared.feed.first_map().await;
         }
         if let Some(leader) = self.leader() {
-            self.shared.pool.reach(&leader).await;
+            self.shared.pool.reach(self.dialing, &leader).await;
         }
         let opened = self.opening().open_first().await?;
         self.handle_opened(opened)?;
@@ -86,10 +91,10 @@ impl Subscription {
         let stale = self.freshness == Freshness::Stale;
         let open = v1::Open { name: self.name.clone(), until, current, stale, ..self.options.to_open(start) };
         let open = encode(&v1::SubscribeRequest { request: Some(v1::subscribe_request::Request::Open(open)) });
-        let leader = self.leader().filter(|leader| self.shared.pool.is_connected(leader));
+        let leader = self.leader().filter(|leader| self.shared.pool.is_connected(self.dialing, leader));
         Opening {
             shared: Arc::clone(&self.shared),
-            call: Subscribe { upstream: Arc::clone(&self.upstream), open, leader },
+            call: Subscribe { upstream: Arc::clone(&self.upstream), open, leader, dialing: self.dialing },
             silence_timeout: self.options.silence_timeout.min(TIMEOUT_MAX),
             backoff: self.reconnects.backoff,
             last_failure: self.reconnects.last_failure.clone(),

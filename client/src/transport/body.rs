@@ -7,10 +7,15 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use http_body::{Body, Frame};
 
+use super::sending::Sending;
+
 /// A stream of requests. The connection polls this value when the HTTP/2 stream can take another request.
 pub(crate) trait Outgoing: Send + 'static {
     /// The next request, with its gRPC prefix. `None` ends the request stream.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>>;
+
+    /// Gets a handle on the task that polls this value, before the first poll.
+    fn attach(&mut self, _: Sending) {}
 }
 
 /// The request body of a gRPC call.

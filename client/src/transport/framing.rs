@@ -10,8 +10,9 @@ use http::{Request, Response};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinSet;
 
-use super::body::{RequestBody, Requests};
+use super::body::RequestBody;
 use super::connection::Settings;
+use super::sending::Sending;
 
 /// Largest DATA frame that the client accepts. A whole delivery fits into one frame, so the client need not copy its
 /// parts together.
@@ -70,7 +71,7 @@ impl Caller {
         match self {
             Self::Plain(caller) => {
                 let (response, outflow) = caller.call(&request)?;
-                sending.spawn(plain::send_body(Requests::of(body), outflow, |wire| wire.flush()));
+                sending.spawn(Sending::task(body, |body| plain::send_body(body, outflow, |wire| wire.flush())));
                 Ok(Box::pin(response))
             }
             Self::Http2(caller) => {
@@ -78,7 +79,9 @@ impl Caller {
                 match body {
                     // The response reports a broken stream.
                     RequestBody::Once(request) => drop(stream.send_data(request, true)),
-                    body @ RequestBody::Stream(_) => drop(sending.spawn(http2::send_body(Requests::of(body), stream))),
+                    body @ RequestBody::Stream(_) => {
+                        sending.spawn(Sending::task(body, |body| http2::send_body(body, stream)));
+                    }
                 }
                 Ok(Box::pin(async { Ok(response.await?) }))
             }

@@ -25,6 +25,7 @@ mod kept;
 mod life;
 mod pool;
 mod probe;
+mod sending;
 mod status;
 mod token;
 
@@ -36,6 +37,7 @@ pub(crate) use kept::Lease;
 pub(crate) use life::Life;
 pub(crate) use pool::{Dialing, Pool, first_success};
 pub(crate) use probe::ask_topology;
+pub(crate) use sending::Sending;
 pub use status::CallError;
 pub(crate) use status::within;
 pub use token::InvalidToken;

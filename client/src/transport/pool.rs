@@ -5,7 +5,7 @@
 //! for a moment, the client also tries the next address. So it does not wait for the connect timeout of an address that
 //! drops packets.
 
-use std::sync::{Arc, Mutex, Once};
+use std::sync::{Arc, Mutex, MutexGuard, Once};
 use std::time::Duration;
 
 use tokio::sync::{Notify, broadcast};
@@ -27,6 +27,9 @@ pub(crate) enum Dialing {
     Dedicated,
     /// For subscriptions and single calls: several streams share the connection.
     Shared,
+    /// For requests and replies: their producer shares the connection with the inbox, so each message carries TCP's
+    /// acknowledgement of the previous one. The client always reads its inbox, so no slow subscriber endangers this connection.
+    Requests,
 }
 
 /// The known addresses of nodes, and the open connections of a client.
@@ -34,6 +37,7 @@ pub(crate) struct Pool {
     addresses: Mutex<Addresses>,
     settings: Settings,
     kept: Mutex<Kept>,
+    kept_for_requests: Mutex<Kept>,
     /// Warns that no node has the zone of the client.
     unknown_zone: Once,
     /// When [`Pool::reach`] has last run out of time.
@@ -80,6 +84,7 @@ impl Pool {
             addresses: Mutex::new(Addresses::new(addresses)),
             settings,
             kept: Mutex::default(),
+            kept_for_requests: Mutex::default(),
             unknown_zone: Once::new(),
             unreached_at: Mutex::default(),
             failed: Notify::new(),
@@ -104,7 +109,7 @@ impl Pool {
         }
         let open = match dialing {
             Dialing::Dedicated => lock(&self.kept).take_free(fits),
-            Dialing::Shared => lock(&self.kept).share(&self.settings, fits),
+            Dialing::Shared | Dialing::Requests => self.kept_for(dialing).share(&self.settings, fits),
         };
         if let Some(open) = open {
             return Ok(open);
@@ -116,7 +121,7 @@ impl Pool {
         let attempt = |address: Arc<str>| {
             let (dial, lease) = match dialing {
                 Dialing::Dedicated => Kept::default().reserve(&self.settings, &address),
-                Dialing::Shared => lock(&self.kept).reserve(&self.settings, &address),
+                Dialing::Shared | Dialing::Requests => self.kept_for(dialing).reserve(&self.settings, &address),
             };
             let settings = self.settings.clone();
             // The offer takes a further round trip. That must not let a near node overtake the distant one that is wanted.
@@ -148,19 +153,26 @@ impl Pool {
 
     /// Opens a shared connection to a node that is only preferable, if that is quick. Behind a load balancer, the addresses
     /// of the nodes may drop all packets.
-    pub(crate) async fn reach(&self, address: &str) {
+    pub(crate) async fn reach(&self, dialing: Dialing, address: &str) {
         let is_resting = lock(&self.unreached_at).is_some_and(|at| at.elapsed() < REACH_PAUSE);
-        if is_resting || self.is_connected(address) || !self.is_trusted(address) {
+        if is_resting || self.is_connected(dialing, address) || !self.is_trusted(address) {
             return;
         }
-        if tokio::time::timeout(REACH_TIME, self.connection(Dialing::Shared, Some(address), None)).await.is_err() {
+        if tokio::time::timeout(REACH_TIME, self.connection(dialing, Some(address), None)).await.is_err() {
             *lock(&self.unreached_at) = Some(Instant::now());
         }
     }
 
     /// Whether a shared connection to this address is open.
-    pub(crate) fn is_connected(&self, address: &str) -> bool {
-        lock(&self.kept).open_at(address).is_some()
+    pub(crate) fn is_connected(&self, dialing: Dialing, address: &str) -> bool {
+        self.kept_for(dialing).open_at(address).is_some()
+    }
+
+    fn kept_for(&self, dialing: Dialing) -> MutexGuard<'_, Kept> {
+        match dialing {
+            Dialing::Dedicated | Dialing::Shared => lock(&self.kept),
+            Dialing::Requests => lock(&self.kept_for_requests),
+        }
     }
 
     /// Whether the client names a zone.
@@ -186,6 +198,7 @@ impl Pool {
     /// Drops every connection, and keeps no new ones. A connection closes when its last stream ends.
     pub(crate) fn close(&self) {
         lock(&self.kept).close();
+        lock(&self.kept_for_requests).close();
     }
 
     /// Keeps a shared connection for later streams.
@@ -206,8 +219,9 @@ impl Pool {
     /// Returns every address like [`order`](Self::order), but addresses with a shared connection come first.
     pub(crate) fn order_shared(&self, avoid: Option<&str>) -> Vec<Arc<str>> {
         let addresses = self.order(None, avoid);
-        let is_preferred =
-            |address: &Arc<str>| avoid != Some(&**address) && self.is_trusted(address) && self.is_connected(address);
+        let is_preferred = |address: &Arc<str>| {
+            avoid != Some(&**address) && self.is_trusted(address) && self.is_connected(Dialing::Shared, address)
+        };
         let (mut ordered, others): (Vec<_>, Vec<_>) = addresses.into_iter().partition(is_preferred);
         ordered.extend(others);
         ordered
@@ -373,9 +387,9 @@ mod tests {
         let node = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address: Arc<str> = node.local_addr().unwrap().to_string().into();
         let pool = Pool::new(vec![address.clone()], Settings { is_grpc_only: false, ..empty_pool().settings });
-        pool.reach(&address).await;
-        assert!(!pool.is_connected(&address));
-        let again = std::pin::pin!(pool.reach(&address));
+        pool.reach(Dialing::Shared, &address).await;
+        assert!(!pool.is_connected(Dialing::Shared, &address));
+        let again = std::pin::pin!(pool.reach(Dialing::Shared, &address));
         assert!(again.poll(&mut std::task::Context::from_waker(std::task::Waker::noop())).is_ready());
     }
 

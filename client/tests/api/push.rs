@@ -343,3 +343,19 @@ async fn first_sequence_is_one_and_messages_count_on() {
     let sequences: Vec<u64> = arrived.iter().map(|Arrived { sequence, .. }| *sequence).collect();
     assert_eq!(sequences, [1, 2, 3]);
 }
+
+#[tokio::test]
+async fn push_sends_by_itself_only_after_lone_pushes() {
+    let (broker, client) = start().await;
+    let producer = client.producer().unwrap();
+    let mut numbers = 0..;
+    for burst in [1; 8].into_iter().chain([100, 100]) {
+        let push = |number: u32| producer.try_push(Message::new("k", number.to_string())).unwrap();
+        let mut tickets: Vec<Ticket> = numbers.by_ref().take(burst).map(push).collect();
+        in_time(tickets.pop().unwrap()).await.unwrap();
+    }
+    // No other task runs during a burst, so only the push itself can have sent the first message alone.
+    let sizes: Vec<usize> = broker.lock().pushes.arrived.iter().skip(8).map(|request| request.messages).collect();
+    assert_eq!(sizes, [1, 99, 100]);
+    check_order(&broker);
+}

@@ -244,3 +244,15 @@ async fn inbox_ends_with_the_last_handle_of_the_client() {
     drop(client);
     broker.until("the subscription ends", |state| state.subscriptions.ended == state.subscriptions.opens.len()).await;
 }
+
+#[tokio::test]
+async fn requests_and_their_inbox_share_a_connection_without_subscriptions() {
+    use_virtual_time();
+    let broker = Broker::start().await;
+    let client = Client::builder().address(broker.address()).streams_per_connection(3).connect().await.unwrap();
+    ask_in_vain(&client, "one").await;
+    let _unread = [subscribe(&client).await, subscribe(&client).await, subscribe(&client).await];
+    assert_eq!(broker.lock().connections, 2, "the inbox takes no room on the first connection");
+    let _further = subscribe(&client).await;
+    assert_eq!(broker.lock().connections, 3, "no subscription takes the room beside the inbox");
+}

@@ -170,8 +170,16 @@ impl Window {
             is_closed = true;
         }
         let open = self.open.get_or_insert_with(|| {
-            Batch::new(&mut self.memory.spare, self.options.batch_bytes_max, now() + self.options.delivery_timeout)
+            Batch::new(
+                message,
+                &mut self.memory.spare,
+                self.options.batch_bytes_max,
+                now() + self.options.delivery_timeout,
+            )
         });
+        if open.is_small() {
+            open.enlarge(&mut self.memory.spare, self.options.batch_bytes_max);
+        }
         let index = open.append(message);
         let handle = handle(&open.outcomes, index);
         if open.charge >= self.options.batch_bytes_max || open.messages as usize >= BATCH_MESSAGES_MAX {

@@ -7,6 +7,7 @@ use broky_proto::id::ProducerEpoch;
 use bytes::Bytes;
 
 use super::{EpochState, NO_BATCH, Phase, Window};
+use crate::producer::batch::Batch;
 use crate::producer::numbering::Numbering;
 
 /// With a longer round trip, a window sends one more unanswered request for each further millisecond. Otherwise a
@@ -19,6 +20,11 @@ impl Window {
     #[inline]
     pub(crate) fn has_request(&self) -> bool {
         self.has_batch() || self.needs_answers()
+    }
+
+    /// Whether one small message is all that the window has not sent.
+    pub(crate) fn has_lone_message(&self) -> bool {
+        self.next == self.end() && self.open.as_ref().is_some_and(Batch::is_small)
     }
 
     /// Whether the node may keep the answer to the latest request.
@@ -60,9 +66,7 @@ impl Window {
         let messages_max = self.throttle.messages_max().filter(|_| self.phase == Phase::Probing);
         let batch = self.queue.get_mut(at)?;
         let is_silent = self.phase == Phase::Sending && !batch.was_sent() && self.silent.allows(batch, &self.options);
-        if is_silent {
-            batch.silence(&mut self.memory.spare, self.options.batch_bytes_max);
-        }
+        batch.is_silent |= is_silent;
         let request = batch.request(epoch, numbering, &self.options, messages_max);
         let messages = batch.messages;
         self.next += 1;
