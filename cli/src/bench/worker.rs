@@ -8,7 +8,8 @@ use std::sync::mpsc::Sender;
 
 use anyhow::{Context as _, Result};
 use hdrhistogram::Histogram;
-use tokio::task::{LocalSet, spawn_local};
+use tokio::runtime::{Builder, LocalOptions};
+use tokio::task::spawn_local;
 
 use super::args::Mode;
 use super::check::Numbering;
@@ -57,12 +58,13 @@ impl Share {
 /// # Errors
 /// When the runtime cannot be built. Errors of connections go to `reports`.
 pub(crate) fn work<T: Target>(worker: usize, shared: Arc<Shared>, reports: Sender<Report>) -> Result<Histogram<u64>> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().context("starting a runtime")?;
+    // With a `LocalSet`, each wake-up by a task of a client library would cost one more poll of the sockets.
+    let runtime = Builder::new_current_thread().enable_all().build_local(LocalOptions::default());
+    let runtime = runtime.context("starting a runtime")?;
     let latencies: Latencies = Rc::new(RefCell::new(new_latencies()?));
     let crew = Crew { worker, target: T::new(shared.plan.clone()), shared, latencies: latencies.clone(), reports };
-    let tasks = LocalSet::new();
-    runtime.block_on(tasks.run_until(crew.serve()));
-    drop(tasks);
+    runtime.block_on(crew.serve());
+    drop(runtime);
     Ok(latencies.replace(new_latencies()?))
 }
 
