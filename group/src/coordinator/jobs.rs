@@ -36,7 +36,8 @@ use crate::record::Gap;
 /// The most takers that wait at one group, and the most passes over its jobs.
 const TAKERS_MAX: usize = 16_384;
 const SCANS_MAX: usize = 256;
-/// Deliveries wait for about this many visits of the passes that retry or delete jobs.
+/// A pass over this many jobs appears to callers as one step. A list visits them in one turn. A retry or a deletion takes
+/// several turns, while the deliveries and the other passes wait.
 const VISITS_MAX: usize = 8_192;
 /// A call fails when its commit takes longer.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -170,7 +171,11 @@ impl JobCalls {
     pub(super) fn scan(&mut self, cx: &mut Context<'_>, group: &mut Group, has_unread: bool) {
         let Some((call, mut scan, mut response, mut bytes)) = self.scans.pop_front() else { return };
         if !visit(group, &mut scan, &mut response, &mut bytes) {
-            self.scans.push_back((call, scan, response, bytes));
+            if changes_many(&scan) && self.visits.saturating_add(group.jobs().step_visits()) < VISITS_MAX {
+                self.scans.push_front((call, scan, response, bytes));
+            } else {
+                self.scans.push_back((call, scan, response, bytes));
+            }
         } else if let Visit::List { .. } = scan.visit {
             let free_bytes = group.free_bytes() as u64;
             let restore_bytes = group.restore_bytes() as u64;
@@ -192,7 +197,6 @@ impl JobCalls {
     /// Lets the deliveries wait for the passes that change jobs. Otherwise a deletion of a failing job would start its successors
     /// before it reaches them, and a retry would ignore the priorities of its later jobs.
     fn defer_deliveries(&mut self, group: &mut Group) {
-        let changes_many = |scan: &Scan| !scan.is_single && matches!(scan.visit, Visit::Retry | Visit::Delete);
         self.visits = self.visits.saturating_add(group.jobs().step_visits());
         if self.visits < VISITS_MAX && self.scans.iter().any(|(_, scan, ..)| changes_many(scan)) {
             group.defer_deliveries();
@@ -333,9 +337,17 @@ fn delete_returned(group: &mut Group, scan: &mut Scan, response: &mut JobsRespon
     });
 }
 
+fn changes_many(scan: &Scan) -> bool {
+    !scan.is_single && matches!(scan.visit, Visit::Retry | Visit::Delete)
+}
+
 /// Visits the next jobs. Returns whether the response is complete.
 fn visit(group: &mut Group, scan: &mut Scan, response: &mut JobsResponse, bytes: &mut usize) -> bool {
-    let visits_max = if scan.is_single { 1 } else { group.jobs().step_visits() };
+    let visits_max = match scan.visit {
+        Visit::List { .. } | Visit::Retry | Visit::Delete if scan.is_single => 1,
+        Visit::List { .. } => VISITS_MAX,
+        Visit::Retry | Visit::Delete => group.jobs().step_visits(),
+    };
     let keys: Vec<_> = group.jobs_from(scan.next, &scan.since).take(visits_max).collect();
     for key in keys.iter().copied() {
         let message = &group.jobs()[key];

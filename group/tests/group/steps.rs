@@ -92,6 +92,25 @@ fn deletion_lets_none_of_its_jobs_run() {
 }
 
 #[test]
+fn list_is_one_snapshot_of_8192_jobs() {
+    let mut driver = Driver::with_jobs(Message::default());
+    (0..8).for_each(|_| driver.enqueue(1_000, Message { delay_ms: 60_000, ..Message::default() }));
+    driver.enqueue(192 - JOBS, Message { priority: 9, ..Message::default() });
+    let state = JobState::Waiting.into();
+    let list = driver.call(JobsAction::List, JobsRequest { state, max: 1_000, ..JobsRequest::default() });
+    assert_eq!(driver.take(100).len(), 100);
+    assert_eq!(driver.answer(list).unwrap().jobs.len(), 192);
+}
+
+#[test]
+fn list_sees_no_half_of_a_deletion() {
+    let mut driver = Driver::with_jobs(Message::default());
+    driver.call(JobsAction::Delete, JobsRequest { state: JobState::Waiting.into(), ..JobsRequest::default() });
+    let list = driver.call(JobsAction::List, JobsRequest { max: 100, ..JobsRequest::default() });
+    assert_eq!(driver.answer(list).unwrap().jobs.len(), 0);
+}
+
+#[test]
 fn call_during_a_load_sees_all_jobs() {
     let mut driver = Driver::with_jobs(Message::default());
     driver.enqueue(1, Message { priority: 9, ..Message::default() });
