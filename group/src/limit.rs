@@ -210,6 +210,14 @@ impl Limit {
         self.excess_bytes > 0
     }
 
+    /// The size to which the backlog must shrink for the jobs that have arrived beyond the limit.
+    pub(crate) fn bytes_after_drops(&self, jobs: &Jobs, options: &Options) -> usize {
+        match options.when_full {
+            WhenFull::DropOldest => jobs.backlog_bytes().saturating_sub(self.excess_bytes).max(self.bytes_max(options)),
+            WhenFull::Reject => usize::MAX,
+        }
+    }
+
     /// The bytes that the group must now drop, for the jobs that have arrived beyond the limit. `None` when it must drop
     /// nothing.
     pub(crate) fn take_excess(&mut self, jobs: &Jobs, options: &Options) -> Option<Excess> {

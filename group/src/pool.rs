@@ -9,7 +9,7 @@ use std::ops::{Index, IndexMut};
 
 use broky_records::PagedSlab;
 
-/// The key of an entry in a [`Pool`]. It is valid until the entry is removed.
+/// The key of an entry in a [`Pool`] or a [`SmallPool`]. It is valid until the entry is removed.
 pub(crate) struct Key<T> {
     /// The index plus one, so that an `Option<Key>` has four bytes.
     number: NonZeroU32,
@@ -115,8 +115,10 @@ impl<T> Pool<T> {
         self.nodes.iter().map(|(index, node)| (Key::new(index), &node.value))
     }
 
-    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (Key<T>, &mut T)> {
-        self.nodes.iter_mut().map(|(index, node)| (Key::new(index), &mut node.value))
+    /// The entries after `last`, which may be removed. Without `last`, all entries.
+    pub(crate) fn iter_after(&self, last: Option<Key<T>>) -> impl Iterator<Item = (Key<T>, &T)> {
+        let first = last.map_or(0, |key| key.index() + 1);
+        self.nodes.iter_from(first).map(|(index, node)| (Key::new(index), &node.value))
     }
 
     /// Each item of the result frees one entry.
@@ -126,12 +128,12 @@ impl<T> Pool<T> {
 
     #[inline]
     fn node(&self, key: Key<T>) -> &Node<T> {
-        self.nodes.get(key.index()).unwrap_or_else(|| unreachable!("a key has outlived its entry"))
+        self.nodes.get(key.index()).unwrap_or_else(|| stale_key())
     }
 
     #[inline]
     fn node_mut(&mut self, key: Key<T>) -> &mut Node<T> {
-        self.nodes.get_mut(key.index()).unwrap_or_else(|| unreachable!("a key has outlived its entry"))
+        self.nodes.get_mut(key.index()).unwrap_or_else(|| stale_key())
     }
 }
 
@@ -149,7 +151,59 @@ impl<T> IndexMut<Key<T>> for Pool<T> {
     }
 }
 
-/// One value for each entry of another component's [`Pool`]. A new entry with the key of a removed one gets its value.
+/// Stores few entries, without pages and links. So a scan of all entries is cheap enough for each delivery.
+pub(crate) struct SmallPool<T> {
+    entries: Vec<Option<(Key<T>, T)>>,
+}
+
+impl<T> Default for SmallPool<T> {
+    fn default() -> Self {
+        Self { entries: Vec::new() }
+    }
+}
+
+impl<T> SmallPool<T> {
+    pub(crate) fn insert(&mut self, value: T) -> Key<T> {
+        let key = Key::new(self.entries.iter().take_while(|entry| entry.is_some()).count());
+        match self.entries.get_mut(key.index()) {
+            Some(free) => *free = Some((key, value)),
+            None => self.entries.push(Some((key, value))),
+        }
+        key
+    }
+
+    pub(crate) fn remove(&mut self, key: Key<T>) -> T {
+        self.entries.get_mut(key.index()).and_then(Option::take).unwrap_or_else(|| stale_key()).1
+    }
+
+    pub(crate) fn try_index(&self, key: Key<T>) -> Option<&T> {
+        self.entries.get(key.index())?.as_ref().map(|(_, value)| value)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (Key<T>, &T)> {
+        self.entries.iter().flatten().map(|(key, value)| (*key, value))
+    }
+
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = (Key<T>, &mut T)> {
+        self.entries.iter_mut().flatten().map(|(key, value)| (*key, value))
+    }
+}
+
+impl<T> Index<Key<T>> for SmallPool<T> {
+    type Output = T;
+
+    fn index(&self, key: Key<T>) -> &T {
+        self.try_index(key).unwrap_or_else(|| stale_key())
+    }
+}
+
+impl<T> IndexMut<Key<T>> for SmallPool<T> {
+    fn index_mut(&mut self, key: Key<T>) -> &mut T {
+        &mut self.entries.get_mut(key.index()).and_then(Option::as_mut).unwrap_or_else(|| stale_key()).1
+    }
+}
+
+/// One value for each entry of another component's [`SmallPool`]. A new entry with the key of a removed one gets its value.
 pub(crate) struct SideTable<T, V> {
     values: Vec<V>,
     of: PhantomData<fn() -> T>,
@@ -167,7 +221,7 @@ impl<T, V: Default> SideTable<T, V> {
         self.values.resize_with(self.values.len().max(key.index() + 1), V::default);
     }
 
-    /// The values in the order of [`Pool::iter`], also those of removed entries.
+    /// The values in the order of [`SmallPool::iter`], also those of removed entries.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (Key<T>, &V)> {
         self.values.iter().enumerate().map(|(index, value)| (Key::new(index), value))
     }
@@ -260,4 +314,9 @@ impl<T, const LINKS: usize> List<T, LINKS> {
             None => &mut self.last,
         }
     }
+}
+
+#[cold]
+fn stale_key() -> ! {
+    unreachable!("a key has outlived its entry")
 }

@@ -95,8 +95,15 @@ impl<T> PagedSlab<T> {
 
     /// The values, by ascending indexes.
     pub fn iter(&self) -> impl Iterator<Item = (usize, &T)> {
-        let pages = self.pages.iter().enumerate();
-        pages.flat_map(|(number, page)| page.iter().map(move |(at, value)| (number * PAGE_ENTRIES + at, value)))
+        self.iter_from(0)
+    }
+
+    /// Like [`PagedSlab::iter`], from the index `first` on.
+    pub fn iter_from(&self, first: usize) -> impl Iterator<Item = (usize, &T)> {
+        let pages = self.pages.iter().enumerate().skip(first / PAGE_ENTRIES);
+        pages
+            .flat_map(|(number, page)| page.iter().map(move |(at, value)| (number * PAGE_ENTRIES + at, value)))
+            .skip_while(move |(index, _)| *index < first)
     }
 
     /// Like [`PagedSlab::iter`], for changes.

@@ -105,7 +105,7 @@ pub struct Settings {
     pub groups_max: usize,
     /// The most groups that read old messages at a time after they have opened their subscriptions. At least one.
     pub catching_up_max: usize,
-    /// One turn loads, queues, expires, lists or frees about this many jobs of a group. At least 1. A higher number makes the
+    /// One turn loads, queues, expires, moves or frees about this many jobs of a group. At least 1. A higher number makes the
     /// worker's other clients wait longer.
     pub step_jobs: usize,
 }

@@ -205,8 +205,10 @@ impl State {
         if let Some(deleting) = self.deleting {
             deleting.abandon(cx);
         }
-        if let Phase::Removing(removal) = self.phase {
-            removal.report(cx);
+        match self.phase {
+            Phase::Loading(loading) => return loading.abandon(),
+            Phase::Removing(removal) => removal.report(cx),
+            Phase::Creating(..) | Phase::Running(_) => {}
         }
         self.ended
     }

@@ -16,7 +16,7 @@ use super::records::{ENDED, Records, Resumption, records_of, removal_of};
 use super::request::Waiting;
 use super::running::Running;
 use super::{Host, Step};
-use crate::group::Group;
+use crate::group::{EndedJobs, Group};
 use crate::options::{Options, Start};
 use crate::record::BacklogRecord;
 
@@ -62,6 +62,11 @@ impl Loading {
 
     pub(super) fn heap_bytes(&self) -> usize {
         self.begun.as_ref().map_or(0, |(resumption, _)| resumption.load.heap_bytes())
+    }
+
+    /// Ends the load. Returns its jobs, if it has begun.
+    pub(super) fn abandon(self) -> Option<EndedJobs> {
+        self.begun.map(|(resumption, _)| resumption.load.abandon())
     }
 
     /// Starts the group. `None` while it must wait.

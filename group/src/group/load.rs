@@ -86,6 +86,12 @@ impl GroupLoad {
         self.group.heap_bytes() + self.saved.heap_bytes()
     }
 
+    /// Ends the load, and returns the jobs that it has built so far.
+    pub(crate) fn abandon(self) -> EndedJobs {
+        let heap_bytes = self.heap_bytes();
+        EndedJobs { entries: Box::new(self.group.jobs.into_drops().chain(self.saved.into_drops())), heap_bytes }
+    }
+
     /// Handles one job or chunk, or begins the next stage. Returns the number of visited jobs, or `None` at the end.
     fn advance(&mut self) -> Result<Option<usize>, RecordError> {
         let group = &mut self.group;

@@ -213,7 +213,10 @@ impl Group {
 
     /// Whether a job can be waiting that the group delivers only after its next steps. These steps are due at once.
     pub(crate) fn has_steps_left(&self) -> bool {
-        self.members.is_queueing() || self.jobs.defers_deliveries() || self.jobs.has_expired(self.clock.cluster_ns)
+        self.members.is_queueing()
+            || self.jobs.has_moves()
+            || self.jobs.defers_deliveries()
+            || self.jobs.has_expired(self.clock.cluster_ns)
     }
 
     /// Stops the deliveries until the next timeout, and makes that timeout due.

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use broky_proto::id::Epoch;
+use broky_proto::id::{Epoch, Lineage, Token};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{JobState, Message, NewJob, Schedule};
 
 use super::*;
 use crate::clock::Clock;
 use crate::group::GroupLoad;
-use crate::jobs::Nack;
+use crate::jobs::{Incoming, Nack};
 use crate::limit::Room;
 use crate::members::{Join, MemberId, REJOIN_MAX, Session};
 use crate::options::{Options, Stated};
@@ -45,8 +45,12 @@ impl Stored {
     }
 
     fn join(&mut self, credit: u64) {
+        self.join_as(MEMBER, credit);
+    }
+
+    fn join_as(&mut self, id: MemberId, credit: u64) {
         let join = Join {
-            id: MEMBER,
+            id,
             name: String::new(),
             weight: 1,
             credit,
@@ -55,7 +59,7 @@ impl Stored {
             confirms_gaps: true,
         };
         self.group.join(self.now, join).unwrap();
-        self.group.allow_recalls(MEMBER, &[]);
+        self.group.allow_recalls(id, &[]);
     }
 
     fn session(&self) -> Session {
@@ -454,14 +458,31 @@ impl Stored {
         (largest, out.assignments.iter().map(|it| it.offset).collect())
     }
 
-    /// Starts the next coordinator in steps. Returns the most memory that one step has taken.
-    fn load_in_steps(&mut self) -> usize {
+    /// A group with key affinity and one job for each key_partition. The last job is urgent.
+    fn with_partitions(count: usize, step_jobs: usize) -> Self {
+        let mut stored = Self::new(&[("mode", "key_affinity")]);
+        stored.group.set_room(Room { step_jobs, ..Room::default() });
+        for number in 1..=count {
+            let priority = (number == count).into();
+            let message = Some(Message { key: number.to_string().into(), priority, ..Message::default() });
+            stored.enqueue(NewJob { message, ..NewJob::default() });
+        }
+        stored.commit();
+        stored
+    }
+
+    fn begin_load(&self) -> GroupLoad {
         let records: Vec<_> =
             self.backlog.clone().into_iter().map(|(name, payload)| BacklogRecord { name, payload }).collect();
-        let clock = clock(self.now);
-        let mut load = GroupLoad::new(clock, Epoch(2), self.roster.clone(), self.progress.clone(), &records, |_| {
+        GroupLoad::new(clock(self.now), Epoch(2), self.roster.clone(), self.progress.clone(), &records, |_| {
             Some(i64::MAX - 1)
-        });
+        })
+    }
+
+    /// Starts the next coordinator in steps. Returns the most memory that one step has taken.
+    fn load_in_steps(&mut self) -> usize {
+        let clock = clock(self.now);
+        let mut load = self.begin_load();
         let mut largest = 0;
         let mut is_complete = false;
         while !is_complete {
@@ -548,4 +569,74 @@ fn new_mode_keeps_the_due_times_of_jobs_that_are_not_queued_yet() {
     stored.group.update(Options::parse([("mode", "key_affinity")]).unwrap()).unwrap();
     stored.run_steps(Duration::ZERO, |group| group.jobs.len());
     assert_eq!(stored.group.counts().waiting, 0);
+}
+
+#[test]
+fn abandoned_load_frees_its_jobs_in_steps() {
+    for count in SIZES {
+        let stored = Stored::with_many(count, &Message::default());
+        let mut load = stored.begin_load();
+        assert!(!load.step(clock(stored.now), count * 3 / 2).unwrap());
+        let mut ended = load.abandon();
+        assert!((0..).take_while(|_| !ended.free(STEP_JOBS)).count() >= count * 3 / 2 / STEP_JOBS);
+    }
+}
+
+#[test]
+fn overfull_backlog_expires_in_steps_and_drops_no_other_job() {
+    for count in SIZES {
+        let mut stored = Stored::with_many(count, &Message { ttl_ms: 500, ..Message::default() });
+        let job_bytes = stored.group.jobs.backlog_bytes() / count;
+        stored.group.set_room(Room { step_jobs: STEP_JOBS, backlog_bytes: 250 * job_bytes, ..Room::default() });
+        stored.group.handle_cursor(VBucketId(0), Lineage(1), Offset::ZERO);
+        stored.group.handle_message(Incoming {
+            vbucket: VBucketId(0),
+            offset: Offset::ZERO,
+            token: Token(0),
+            stored_at: clock(stored.now.plus(SECOND)).unix_ns,
+            has_terms: false,
+            body: vec![0; 200 * job_bytes].into(),
+        });
+        let (largest, _) = stored.run_steps(SECOND, |group| group.jobs.len());
+        assert!((200..210).contains(&largest), "the arrival displaces {largest} jobs");
+        assert_eq!(stored.group.jobs.len(), 1);
+    }
+}
+
+#[test]
+fn key_partitions_move_in_steps_and_the_urgent_one_first() {
+    for count in SIZES {
+        for has_predecessor in [false, true] {
+            let mut stored = Stored::with_partitions(count, STEP_JOBS);
+            if has_predecessor {
+                stored.join_as(MemberId(2), 0);
+                stored.run_steps(Duration::ZERO, |_| 0);
+            }
+            stored.join(u64::MAX);
+            stored.group.leave(MemberId(2));
+            let (largest, delivered) = stored.run_steps(Duration::ZERO, |group| group.jobs.outstanding().jobs);
+            assert!(largest <= 2 * STEP_JOBS + 1, "the change and the timeout have moved {largest}");
+            assert_eq!(delivered.len(), count);
+            assert_eq!(delivered.first(), delivered.iter().max());
+        }
+    }
+}
+
+#[test]
+fn overlapping_moves_choose_the_same_owners_as_whole_ones() {
+    let owners = |step_jobs| {
+        let mut stored = Stored::with_partitions(1_000, step_jobs);
+        for id in 1..=8 {
+            stored.join_as(MemberId(id + 3), 0);
+            stored.group.leave(MemberId(id));
+            (0..id).for_each(|_| stored.group.handle_timeout(stored.now));
+        }
+        stored.run_steps(Duration::ZERO, |_| 0);
+        (9..=11).for_each(|id| stored.group.grant(MemberId(id), 1_000));
+        let mut out = Outbox::default();
+        stored.group.flush(stored.now, &mut out);
+        assert_eq!(out.assignments.len(), 1_000);
+        out.assignments.iter().map(|it| (it.offset, it.member)).collect::<BTreeMap<_, _>>()
+    };
+    assert_eq!(owners(STEP_JOBS), owners(usize::MAX));
 }

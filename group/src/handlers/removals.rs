@@ -11,13 +11,12 @@ use crate::jobs::{Exit, Job, Kind, Storage};
 use crate::limit::Limit;
 use crate::pool::Key;
 
-/// Removes waiting jobs that are past their time to live, as many as one step allows. A backlog beyond its limit removes more,
-/// so that it drops no other job in their place.
+/// Removes waiting jobs that are past their time to live, as many as one step allows. A backlog beyond its limit also removes
+/// the bytes that the new arrivals displace, so that it drops no other job in their place.
 pub(crate) fn remove_expired(life: &mut Lifecycle<'_>, limit: &Limit) {
     let mut left = life.jobs.step_visits();
-    while life.jobs.has_expired(life.clock.cluster_ns)
-        && (left > 0 || life.jobs.backlog_bytes() > limit.bytes_max(life.options))
-    {
+    let target_bytes = limit.bytes_after_drops(life.jobs, life.options);
+    while life.jobs.has_expired(life.clock.cluster_ns) && (left > 0 || life.jobs.backlog_bytes() > target_bytes) {
         left = left.saturating_sub(1);
         if let Some(key) = life.jobs.expire_first(life.members) {
             life.remove(key, Exit::Expired);
@@ -34,6 +33,10 @@ pub(crate) fn enforce_limit(life: &mut Lifecycle<'_>, limit: &mut Limit) {
         life.remove(key, Exit::Expired);
     }
     let Some(excess) = limit.take_excess(life.jobs, life.options) else { return };
+    // When `remove_expired` leaves expired jobs behind, it has already made room for the arrivals.
+    if life.jobs.has_expired(life.clock.cluster_ns) {
+        return;
+    }
     let target_bytes = life.jobs.backlog_bytes() - excess.bytes;
     let over = |life: &Lifecycle<'_>| life.jobs.backlog_bytes().saturating_sub(target_bytes);
     if Bug::DropByAge.is_planted() || Bug::ErodeBacklog.is_planted() && excess.is_short {

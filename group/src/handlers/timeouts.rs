@@ -15,6 +15,7 @@ pub(crate) fn handle_timeout(life: &mut Lifecycle<'_>, now: Timestamp) {
     } else if life.members.rejoin_deadline().is_some_and(|deadline| deadline <= now) {
         take_over::finish(life);
     }
+    life.jobs.continue_moves(life.members);
     let is_late = |member: &Key<Member>| life.jobs.first_late(now, *member, life.options.ack_deadline).is_some();
     let late: Vec<_> = life.members.iter().map(|(member, _)| member).filter(is_late).collect();
     for member in late {

@@ -221,7 +221,7 @@ impl Jobs {
         self.check_recalls(members);
         self.check_backlog();
         self.check_names();
-        self.partitions.check_invariants();
+        self.partitions.check_invariants(members);
     }
 
     /// Replaces the error of a job. An empty text removes it.

@@ -12,6 +12,7 @@
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::time::Timestamp;
 
+use super::partitions::Move;
 use super::queue::Queue;
 use super::recalls::Recall;
 use super::{Job, Jobs, State};
@@ -61,12 +62,26 @@ impl Jobs {
     /// Moves key_partitions to a member that has become active, if rendezvous hashing prefers it to their present
     /// owner.
     pub(crate) fn move_partitions_to(&mut self, member: Key<Member>, members: &Members) {
-        self.partitions.handle_joined(member, members);
+        self.partitions.begin_move(Move::To(member), members, self.move_visits());
     }
 
     /// Chooses the owner again for the key_partitions of a member that leaves, seems to hang, or has a new weight.
     pub(crate) fn move_partitions_from(&mut self, member: Key<Member>, members: &Members) {
-        self.partitions.handle_left(member, members);
+        self.partitions.begin_move(Move::From(member), members, self.move_visits());
+    }
+
+    /// Makes the next step of the moves of key_partitions.
+    pub(crate) fn continue_moves(&mut self, members: &Members) {
+        self.partitions.continue_move(members, self.move_visits());
+    }
+
+    pub(crate) fn has_moves(&self) -> bool {
+        self.partitions.is_moving()
+    }
+
+    /// An exclusive group needs one step, or the common queue would overtake its failed jobs.
+    fn move_visits(&self) -> usize {
+        if self.mode == Mode::Exclusive { usize::MAX } else { self.step_visits() }
     }
 
     /// Call this before an urgent job enters a queue. In an exclusive group, it moves the earlier jobs of the
@@ -100,6 +115,7 @@ impl Jobs {
         jobs_before: impl Fn(VBucketId, Offset) -> I,
     ) {
         self.mode = mode;
+        self.partitions.cancel_moves();
         let keys: Vec<_> = self.all.iter().map(|(key, _)| key).collect();
         let states: Vec<_> = self.arrivals().map(|key| (key, self.all[key].state)).collect();
         for key in keys {

@@ -15,9 +15,12 @@
 //! An exclusive group delivers in the order of arrival. Its key_partitions get an entry only from a failure on. They
 //! have no share of the credit, and their new jobs follow a redelivery at once.
 //!
+//! After a change of the members, a [`Pass`] moves the waiting key_partitions in steps. Deliveries continue meanwhile,
+//! because order needs only one holder at a time. Key_partitions with a priority move at once, so no job overtakes them.
+//!
 //! Two key_partitions with the same token (hash) count as one. Each keeps its order, but a failure in one blocks both.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use broky_proto::id::Token;
 use broky_proto::planted::Bug;
@@ -38,7 +41,7 @@ pub(super) struct Partition {
     /// Whether new jobs wait for `outstanding_max` and `retries`. False in an exclusive group.
     is_paced: bool,
     /// The member that receives the jobs of this key_partition. The group may change the owner only while the owner
-    /// holds none of these jobs.
+    /// holds none of these jobs. Until a [`Pass`] arrives, the owner can be a member that has left.
     owner: Option<Key<Member>>,
     /// Whether this key_partition is in its owner's [`Partitions::ready`]. That list holds the key_partitions with a
     /// job to deliver.
@@ -80,12 +83,34 @@ impl Partition {
     }
 }
 
+/// Selects the key_partitions whose owner the group chooses again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Move {
+    /// Those without an owner, and those for which rendezvous hashing prefers this member to the owner.
+    To(Key<Member>),
+    /// Those that this member owns.
+    From(Key<Member>),
+}
+
+/// Applies a [`Move`] to all key_partitions.
+struct Pass {
+    change: Move,
+    /// The last visited key_partition.
+    last: Option<Key<Partition>>,
+    /// Whether the same change has happened again. The pass restarts only after its end, so it reaches each key_partition.
+    must_repeat: bool,
+}
+
 #[derive(Default)]
 pub(super) struct Partitions {
     all: Pool<Partition>,
     by_token: BTreeMap<Token, Key<Partition>>,
     /// For each member: its key_partitions that have a job to deliver.
     ready: SideTable<Member, ByPriority<List<Partition>>>,
+    /// The key_partitions with a priority above 0.
+    urgent: BTreeSet<Key<Partition>>,
+    /// The unfinished passes, which take turns. At most two for each key of a member.
+    passes: VecDeque<Pass>,
 }
 
 impl Partitions {
@@ -105,6 +130,7 @@ impl Partitions {
         partition.retries += usize::from(job.is_retry);
         if job.priority > 0 {
             *partition.urgent.entry(job.priority).or_default() += 1;
+            self.urgent.insert(key);
         }
         partition.priority = partition.priority.max(job.priority);
         key
@@ -155,7 +181,7 @@ impl Partitions {
     }
 
     pub(super) fn into_drops(self) -> impl Iterator<Item = ()> {
-        self.all.into_drops().chain(self.by_token.into_iter().map(drop))
+        self.all.into_drops().chain(self.by_token.into_iter().map(drop)).chain(self.urgent.into_iter().map(drop))
     }
 
     pub(super) fn shrink(&mut self) {
@@ -184,7 +210,9 @@ impl Partitions {
         let may_receive = |member: &Member, key: Key<Partition>| {
             members.may_receive(member) && (member.outstanding == 0 || !self.all[key].next().is_some_and(&is_suspect))
         };
-        let (member, key) = self.first_ready().find(|(member, key)| may_receive(&members[*member], *key))?;
+        let (member, key) = self
+            .first_ready()
+            .find(|(member, key)| members.try_index(*member).is_some_and(|it| may_receive(it, *key)))?;
         let ready = self.ready[member].at(self.all[key].listed_priority);
         ready.remove(&mut self.all, key);
         ready.push_back(&mut self.all, key);
@@ -225,6 +253,9 @@ impl Partitions {
             partition.urgent.entry(job.priority).and_modify(|count| *count -= 1);
             partition.urgent.retain(|_, count| *count > 0);
             partition.priority = partition.urgent.keys().last().copied().unwrap_or(0);
+            if partition.priority == 0 {
+                self.urgent.remove(&key);
+            }
         }
         if partition.unsettled > 0 {
             return self.place(key, members, false);
@@ -234,23 +265,45 @@ impl Partitions {
         self.by_token.remove(&partition.token);
     }
 
-    /// Moves key_partitions to a new or returning member, if rendezvous hashing prefers it to their present owner.
-    pub(super) fn handle_joined(&mut self, member: Key<Member>, members: &Members) {
-        self.move_free(members, |partition, members| {
-            partition.owner.is_none_or(|owner| members.outranks(member, owner, partition.token))
-        });
+    /// Moves the urgent key_partitions, and makes the first step of the pass over all.
+    pub(super) fn begin_move(&mut self, change: Move, members: &Members, visits_max: usize) {
+        self.move_free(self.urgent.iter().copied().collect(), change, members);
+        if let Some(pass) = self.passes.iter_mut().find(|pass| pass.change == change) {
+            pass.must_repeat = true;
+        } else {
+            self.passes.push_front(Pass { change, last: None, must_repeat: false });
+            self.continue_move(members, visits_max);
+        }
     }
 
-    /// Chooses the owner again for the key_partitions of `member`. The group calls this when the member leaves or seems
-    /// to hang. It also calls this when the member rejoins, because the member's weight may have changed. A
-    /// key_partition cannot move while the member holds one of its jobs.
-    pub(super) fn handle_left(&mut self, member: Key<Member>, members: &Members) {
-        self.move_free(members, |partition, _| partition.owner == Some(member));
+    /// Makes one step of the next pass.
+    pub(super) fn continue_move(&mut self, members: &Members, visits_max: usize) {
+        let Some(pass) = self.passes.pop_front() else { return };
+        let keys: Vec<_> = self.all.iter_after(pass.last).map(|(key, _)| key).take(visits_max).collect();
+        if keys.len() == visits_max {
+            self.passes.push_back(Pass { last: keys.last().copied(), ..pass });
+        } else if pass.must_repeat {
+            self.passes.push_back(Pass { last: None, must_repeat: false, ..pass });
+        }
+        self.move_free(keys, pass.change, members);
+    }
+
+    /// Call this before all jobs leave their key_partitions.
+    pub(super) fn cancel_moves(&mut self) {
+        self.passes.clear();
+    }
+
+    pub(super) fn is_moving(&self) -> bool {
+        !self.passes.is_empty()
     }
 
     /// Checks that each key_partition with a job to deliver is in its owner's `ready` list.
-    pub(super) fn check_invariants(&self) {
-        for (_, partition) in self.all.iter() {
+    pub(super) fn check_invariants(&self, members: &Members) {
+        for (key, partition) in self.all.iter() {
+            assert_eq!(self.urgent.contains(&key), partition.priority > 0, "partition {} is urgent", partition.token);
+            let has_owner = partition.owner.is_some_and(|owner| members.try_index(owner).is_some());
+            let needs_owner = partition.next().is_some() && members.iter().next().is_some() && !self.is_moving();
+            assert!(has_owner || !needs_owner, "partition {} has no owner", partition.token);
             let is_ready = partition.owner.is_some() && partition.next().is_some();
             assert!(partition.is_ready == is_ready, "partition {} is ready: {is_ready}", partition.token);
             assert!(partition.unsettled > 0, "partition {} is empty", partition.token);
@@ -262,12 +315,18 @@ impl Partitions {
         self.ready.iter().filter_map(|(member, ready)| Some((member, ready.find(List::first)?)))
     }
 
-    /// Chooses the owner again for each key_partition for which `moves` returns true. A key_partition keeps its owner
-    /// while that member holds a job of it.
-    fn move_free(&mut self, members: &Members, moves: impl Fn(&Partition, &Members) -> bool) {
-        let ready = self.all.iter().filter(|(_, partition)| partition.next().is_some());
-        let moving: Vec<_> = ready.filter(|(_, partition)| moves(partition, members)).map(|(key, _)| key).collect();
-        moving.into_iter().for_each(|key| self.place(key, members, true));
+    /// Chooses the owner again for each of `keys` that `change` selects. A key_partition keeps its owner while that
+    /// member holds a job of it.
+    fn move_free(&mut self, keys: Vec<Key<Partition>>, change: Move, members: &Members) {
+        let is_selected = |partition: &Partition| match change {
+            Move::To(member) => partition.owner.is_none_or(|owner| members.outranks(member, owner, partition.token)),
+            Move::From(member) => partition.owner == Some(member),
+        };
+        for key in keys {
+            if self.all[key].next().is_some() && is_selected(&self.all[key]) {
+                self.place(key, members, true);
+            }
+        }
     }
 
     /// Adds a key_partition to its owner's `ready` list if it has a job to deliver. Otherwise removes it from that

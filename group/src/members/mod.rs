@@ -25,7 +25,7 @@ pub use self::takers::{Lease, Taken, TakerId};
 pub(crate) use self::takers::{PAGE_BYTES, TAKERS, TAKERS_NAME};
 pub(crate) use self::turns::mix;
 use crate::clock::Pause;
-use crate::pool::{Key, Pool};
+use crate::pool::{Key, SmallPool};
 use crate::stats::Stats;
 
 /// The maximum number of members in a group.
@@ -127,7 +127,7 @@ pub(crate) struct Members {
     /// The leader epoch of the vbucket that stores the group's progress. The leader of that vbucket is the group's
     /// coordinator, so each new coordinator has a higher epoch.
     epoch: Epoch,
-    all: Pool<Member>,
+    all: SmallPool<Member>,
     by_id: BTreeMap<MemberId, Key<Member>>,
     /// The last [`MEMBERS_MAX`] members that have left.
     former: VecDeque<MemberId>,
@@ -167,6 +167,11 @@ impl Members {
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (Key<Member>, &Member)> {
         self.all.iter()
+    }
+
+    /// The member with a key. `None` when it has left, and no other member has got the key.
+    pub(crate) fn try_index(&self, key: Key<Member>) -> Option<&Member> {
+        self.all.try_index(key)
     }
 
     pub(crate) fn find(&self, id: MemberId) -> Option<Key<Member>> {

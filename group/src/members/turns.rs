@@ -120,8 +120,10 @@ impl Members {
     }
 
     /// Whether rendezvous hashing prefers member `one` to `other` for the `key_partition` with this token (hash).
+    /// A member that has left has the lowest rank.
     pub(crate) fn outranks(&self, one: Key<Member>, other: Key<Member>, token: Token) -> bool {
-        self.all[one].rank(token) > self.all[other].rank(token)
+        let rank = |key| self.try_index(key).map(|member| member.rank(token));
+        rank(one) > rank(other)
     }
 
     /// Records a delivery to a member: takes one credit, and schedules the member's next turn. The higher the weight,

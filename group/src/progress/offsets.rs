@@ -121,6 +121,10 @@ impl Page {
 
     /// The index of the first entry at or after an offset.
     fn index_from(&self, from: Offset) -> usize {
+        // Each range of acknowledgements starts at the first entry.
+        if self.entries.front().is_none_or(|(first, _)| from <= *first) {
+            return 0;
+        }
         self.entries.partition_point(|(at, _)| *at < from)
     }
 }

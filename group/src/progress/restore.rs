@@ -89,6 +89,12 @@ impl SavedJobs {
         (self.entries.len() + self.by_age.len()) * BACKLOG_OVERHEAD_BYTES
     }
 
+    /// Each item of the result frees one job or chunk.
+    pub(crate) fn into_drops(self) -> impl Iterator<Item = ()> {
+        let jobs = self.entries.into_iter().map(drop).chain(self.by_age.into_iter().map(drop));
+        jobs.chain(self.found.into_iter().map(drop))
+    }
+
     /// Returns the number of messages in the chunk.
     fn decode_chunk(
         &mut self,
