@@ -29,6 +29,7 @@ use self::mqtt::Proof;
 use self::sniff::{Replayed, Sniffed, sniff};
 use crate::client_memory::{Charge, Purpose};
 use crate::config::NodeConfig;
+use crate::threads::deferred_while;
 use crate::worker::{Connection, Gateway};
 
 /// Time that a client has for the head of its first HTTP/1 request, and for its first bytes at a node in no cluster.
@@ -85,7 +86,7 @@ impl Gateway for ClientPort {
     async fn serve(self: Arc<Self>, mut connection: Connection, stream: TcpStream, mut permit: Permit) {
         let stop = connection.stop_watch();
         // Each step is in a box, so that a connection holds only the memory of its current step.
-        let sniffed = Box::pin(sniff(stream, self.tls.as_deref(), &self.handshakes));
+        let sniffed = deferred_while(|| true, Box::pin(sniff(stream, self.tls.as_deref(), &self.handshakes)));
         let sniffed = tokio::select! {
             sniffed = Box::pin(permit.first_request(FIRST_BYTES_TIMEOUT, sniffed)) => sniffed,
             // A silent connection must not delay the stop, because the node's vbuckets wait for a new leader.

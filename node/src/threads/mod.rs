@@ -35,7 +35,7 @@ pub(crate) use self::tasks::enter_worker;
 pub(crate) use self::tasks::{OwnedTask, Task, defer, spawn, turns};
 use self::tasks::{Tasks, Turn};
 use self::turns::requeue;
-pub(crate) use self::turns::{Bulk, TURN_TIME, Turns, give_way};
+pub(crate) use self::turns::{Bulk, TURN_TIME, Turns, deferred_while, give_way};
 pub(crate) use self::writes::{Urgency, flush_soon};
 use crate::config::NodeConfig;
 use crate::limits::CORES;
@@ -164,6 +164,7 @@ impl Carried {
             IN_USE.set(threads_in_use);
             let Turn { ended: now, length, must_yield, is_interrupted } = self.tasks.turn(Instant::now);
             BUSY.set(BUSY.get() + length);
+            writes::note_turn(length);
             work = work.plus(TURN.take()).plus(Work { time: length, ..Work::default() });
             if now >= report_due {
                 report_due = now + REPORT_INTERVAL;

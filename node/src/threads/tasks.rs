@@ -36,6 +36,7 @@ thread_local! {
 struct Polled {
     /// The address behind its waker.
     waker: usize,
+    is_urgent: bool,
     is_deferred: bool,
 }
 
@@ -104,6 +105,11 @@ pub(crate) fn defer(cx: &Context<'_>) {
         Some(polled) => POLLED.set(Some(Polled { is_deferred: true, ..polled })),
         None => cx.waker().wake_by_ref(),
     }
+}
+
+/// Whether the caller runs because it was woken. False for a caller with a waker of its own, which [`defer`] cannot delay.
+pub(super) fn runs_urgently(cx: &Context<'_>) -> bool {
+    POLLED.get().is_some_and(|polled| polled.is_urgent && polled.waker == cx.waker().data().addr())
 }
 
 /// When the turn of the calling task should end. `None` outside of a task.
@@ -182,22 +188,22 @@ impl Tasks {
             task.key.get_or_init(|| self.running.insert((future, task.clone().into())));
         }
         task.is_queued.swap(false, AcqRel);
-        self.run(task);
+        self.run(task, true);
         true
     }
 
     fn run_deferred(&mut self) -> bool {
         let Some(task) = self.deferred.pop_front() else { return false };
         task.is_deferred.store(false, Release);
-        self.run(task);
+        self.run(task, false);
         true
     }
 
-    fn run(&mut self, task: Arc<Header>) {
+    fn run(&mut self, task: Arc<Header>, is_urgent: bool) {
         // Another task may have the key of a finished one.
         let Some(&key) = task.key.get().filter(|_| !task.is_finished.load(Acquire)) else { return };
         let Some((future, waker)) = self.running.get_mut(key) else { unreachable!("the task has not finished") };
-        POLLED.set(Some(Polled { waker: waker.data().addr(), is_deferred: false }));
+        POLLED.set(Some(Polled { waker: waker.data().addr(), is_urgent, is_deferred: false }));
         let is_over = task.is_aborted.load(Acquire) || future.as_mut().poll(&mut Context::from_waker(waker)).is_ready();
         let is_deferred = POLLED.take().is_some_and(|polled| polled.is_deferred);
         if is_over {
@@ -326,6 +332,20 @@ mod tests {
         (0..100).for_each(|_| drop(endless(&tasks, &runs, 'u', |cx| cx.waker().wake_by_ref())));
         run_turns(&mut tasks, 6, TURN_TIME / 2);
         assert_eq!(*lock(&runs), "dudduudduudd");
+    }
+
+    #[test]
+    fn wake_up_of_a_crowd_does_not_delay_an_urgent_task() {
+        let mut tasks = Tasks::default();
+        let runs = Arc::<Mutex<String>>::default();
+        for _ in 0..3 {
+            let runs = runs.clone();
+            tasks.spawn(crate::threads::deferred_while(|| true, Box::pin(async move { lock(&runs).push('d') })));
+        }
+        endless(&tasks, &runs, 'u', |_| ());
+        run_all(&mut tasks);
+        run_all(&mut tasks);
+        assert_eq!(*lock(&runs), "uddd");
     }
 
     #[test]

@@ -7,7 +7,9 @@ use std::future::poll_fn;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use super::tasks::{defer, turn_end};
+use futures_util::FutureExt as _;
+
+use super::tasks::{defer, runs_urgently, turn_end};
 use crate::latency::Timings;
 
 /// After this much work, a thread writes its frames. It also looks for input, unless urgent tasks are still ready.
@@ -44,6 +46,21 @@ impl Bulk {
 /// Continues after the urgent work.
 pub(crate) async fn give_way() {
     pause(defer).await;
+    deferred_while(|| true, std::future::ready(())).await;
+}
+
+/// While `is_deferred` holds, each wake-up of `future` waits for the urgent work.
+pub(crate) fn deferred_while<F: Future + Unpin>(
+    is_deferred: impl Fn() -> bool,
+    mut future: F,
+) -> impl Future<Output = F::Output> {
+    poll_fn(move |cx| {
+        if is_deferred() && runs_urgently(cx) {
+            defer(cx);
+            return Poll::Pending;
+        }
+        future.poll_unpin(cx)
+    })
 }
 
 /// Continues after the runtime's other ready tasks. Unlike tokio's `yield_now`, this does not look for input.

@@ -7,11 +7,11 @@ use std::cell::RefCell;
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use broky_net::plain::Wire;
 
-use super::{TURN, Work};
+use super::{TURN, TURN_TIME, Work};
 
 /// The kinds of writes, in their order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -33,6 +33,10 @@ struct Writes {
     /// The waker of [`keep_writing`]. `None` on a thread without that task.
     writer: Option<Waker>,
     is_due: bool,
+    /// Whether a worker has had a turn since the writer last ran.
+    has_turned: bool,
+    /// The length of the turns for which the frames have waited.
+    waited: Duration,
 }
 
 thread_local! {
@@ -41,7 +45,7 @@ thread_local! {
 
 /// Flushes `wire` after the turns of the workers that are ready on this thread.
 pub(crate) fn flush_soon(urgency: Urgency, wire: &Arc<Wire>) {
-    WRITES.with_borrow_mut(|Writes { wires, writer, is_due }| {
+    WRITES.with_borrow_mut(|Writes { wires, writer, is_due, .. }| {
         let (Some(writer), Some(wires)) = (writer, wires.get_mut(urgency as usize)) else { return wire.flush() };
         if !wires.last().is_some_and(|last| Arc::ptr_eq(last, wire)) {
             wires.push(wire.clone());
@@ -52,11 +56,27 @@ pub(crate) fn flush_soon(urgency: Urgency, wire: &Arc<Wire>) {
     });
 }
 
-/// The task that writes for one thread. The runtime runs it after the workers that were ready before it. Never returns.
+/// Call this after each turn.
+pub(super) fn note_turn(length: Duration) {
+    WRITES.with_borrow_mut(|writes| {
+        if writes.is_due {
+            writes.has_turned = true;
+            writes.waited += length;
+        }
+    });
+}
+
+/// The task that writes for one thread. It waits until the workers rest, but only for [`TURN_TIME`] of their work. Never returns.
 pub(super) async fn keep_writing() {
     let mut taken = Wires::default();
     let writing = poll_fn(|cx| {
+        // A turn may have posted to another worker, which then adds frames for the same connections.
+        if WRITES.with_borrow_mut(|writes| std::mem::take(&mut writes.has_turned) && writes.waited < TURN_TIME) {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
         WRITES.with_borrow_mut(|writes| {
+            writes.waited = Duration::ZERO;
             writes.writer.get_or_insert_with(|| cx.waker().clone());
             writes.is_due = false;
             std::mem::swap(&mut writes.wires, &mut taken);

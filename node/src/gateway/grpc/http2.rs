@@ -6,6 +6,7 @@ use std::sync::Arc;
 use broky_net::http2::{Broken, Server, Traffic, Window, respond};
 
 use super::connection::KEEP_ALIVE;
+use super::crowd::{Crowd, SUBSCRIBE};
 use super::deadline::Deadline;
 use super::service::ClientService;
 use super::small::SmallFrames;
@@ -40,6 +41,7 @@ pub(super) async fn serve(
 ) -> Result<(), Broken> {
     let mut server = Server::begin(settings(), stream, window, KEEP_ALIVE).await?;
     let service = service(server.traffic(), SmallFrames::of_http2());
+    let crowd = Crowd::default();
     loop {
         let next = poll_fn(|cx| {
             if stop.poll(cx).is_ready() {
@@ -47,11 +49,18 @@ pub(super) async fn serve(
             }
             server.poll_call(cx)
         });
-        let Some((request, responder)) = next.await? else { return Ok(()) };
-        match Deadline::of(&request) {
-            None => spawn(respond(responder, service.call(request))),
-            Some(deadline) => spawn(deadline.respond(responder, service.call(request))),
+        let (request, responder) = match next.await {
+            Ok(Some(call)) => call,
+            end => {
+                Box::pin(crowd.close(server)).await;
+                return end.map(drop);
+            }
         };
+        match Deadline::of(&request) {
+            None if request.uri().path() == SUBSCRIBE => crowd.spawn(respond(responder, service.call(request))),
+            None => _ = spawn(respond(responder, service.call(request))),
+            Some(deadline) => _ = spawn(deadline.respond(responder, service.call(request))),
+        }
     }
 }
 

@@ -11,6 +11,7 @@ mod body;
 mod connection;
 mod consume;
 mod copies;
+mod crowd;
 mod deadline;
 mod heartbeats;
 mod http2;

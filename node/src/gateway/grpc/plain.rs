@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use broky_net::http2::{Broken, Traffic, Window};
 use broky_net::plain::{Server, Wire, respond};
-use futures_util::FutureExt as _;
 use http::StatusCode;
 
 use super::connection::KEEP_ALIVE;
+use super::crowd::Crowd;
 use super::service::ClientService;
 use super::small::SmallFrames;
 use super::status::not_grpc;
 use crate::gateway::sniff::Replayed;
-use crate::threads::{Urgency, flush_soon, give_way, spawn};
+use crate::threads::{Urgency, deferred_while, flush_soon, spawn};
 use crate::worker::StopWatch;
 
 /// Serves the calls of a connection until the connection ends.
@@ -25,6 +25,8 @@ pub(super) async fn serve(
 ) -> Result<(), Broken> {
     let mut server = Server::begin(stream, window, KEEP_ALIVE).await?;
     let service = service(server.traffic(), SmallFrames::default());
+    let crowd = Crowd::default();
+    let mut is_new = true;
     loop {
         let next = poll_fn(|cx| {
             if stop.poll(cx).is_ready() {
@@ -32,24 +34,21 @@ pub(super) async fn serve(
             }
             server.poll_call(cx)
         });
-        let (request, responder) = match next.await {
+        let (request, responder) = match deferred_while(|| is_new, next).await {
             Ok(Some(call)) => call,
             end => {
-                // A thousand clients can leave at once, and closing takes as long as opening.
-                give_way().await;
+                Box::pin(crowd.close(server)).await;
                 return end.map(drop);
             }
         };
+        is_new = false;
         let method = request.uri().path().strip_prefix("/broky.v1.Broker/");
         let urgency = if matches!(method, Some("Subscribe" | "Consume")) { Urgency::Delivery } else { Urgency::Answer };
         let flush = move |wire: &Arc<Wire>| flush_soon(urgency, wire);
         match method {
-            Some("Subscribe") => {
-                let response = service.call(request);
-                spawn(respond(responder, give_way().then(|()| response), flush))
-            }
-            Some(_) => spawn(respond(responder, service.call(request), flush)),
-            None => spawn(respond(responder, ready(not_grpc(StatusCode::NOT_FOUND)), flush)),
-        };
+            Some("Subscribe") => crowd.spawn(respond(responder, service.call(request), flush)),
+            Some(_) => _ = spawn(respond(responder, service.call(request), flush)),
+            None => _ = spawn(respond(responder, ready(not_grpc(StatusCode::NOT_FOUND)), flush)),
+        }
     }
 }
