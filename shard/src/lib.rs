@@ -73,6 +73,7 @@ pub use post::{Handed, Handling, Post};
 pub use readers::{HomeProgress, ReaderId};
 pub use recovery::{Recovered, Recovery};
 pub use route::divide::divide;
+pub use route::steps::PushSteps;
 pub use route::router::{Part, PartId, Routed, Router, Target, Whole};
 pub use saved::{InvalidRecords, Loaded, Loader, SavedRecord, Survey};
 pub use shard::{Shard, ShardStats};

@@ -36,6 +36,8 @@ pub(crate) enum ToWorker {
     Connection { stream: TcpStream, permit: Permit },
     /// Pass these messages of another worker to this worker's shard.
     Post(Post),
+    /// Drop this sender. Its receiver then knows that this worker has handled the earlier messages.
+    Marker(mpsc::UnboundedSender<()>),
     /// A newer cluster map.
     Map(Arc<ClusterMap>),
     /// Serve a connection that another node has opened to this worker, for example to replicate blocks or forward
@@ -171,6 +173,7 @@ impl Worker {
                 ToWorker::Connection { stream, permit } => self.serve(gateway.clone(), stream, permit),
                 ToWorker::Post(post) => self.take_post(post),
                 ToWorker::Map(map) => self.take_map(map),
+                ToWorker::Marker(marker) => drop(marker),
                 ToWorker::Peer(connection) => self.serve_peer(connection),
                 ToWorker::Member(call) => Groups::of(self).serve(call),
                 ToWorker::MqttLink(call) => Mqtt::of(self).accept(call),

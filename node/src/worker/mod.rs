@@ -12,6 +12,7 @@
 //!
 //! **Invariant:** this module parses no client protocol, and imports no gateway.
 
+mod bulk;
 mod connection;
 mod excerpt;
 mod groups;

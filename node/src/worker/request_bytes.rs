@@ -6,6 +6,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use broky_net::http2::WindowBudget;
 
+use super::bulk::SmallTraffic;
+
 /// The lowest possible limit on the total size of requests. It applies to nodes with little memory.
 const BYTES_MAX_MIN: usize = 32 << 20;
 
@@ -18,13 +20,19 @@ pub(crate) struct InTransit {
     pub(super) waiting: RequestBytes,
     /// The growth of the windows for distant clients and nodes. They may send that much more before this node reads it.
     pub(super) windows: WindowBudget,
+    pub(super) small_traffic: SmallTraffic,
 }
 
 impl InTransit {
     /// Limits each total to a quarter of `memory_bytes`, but allows at least [`BYTES_MAX_MIN`]. Windows may grow by an eighth.
     pub(crate) fn new(memory_bytes: usize) -> Self {
         let new = || RequestBytes { total: Arc::default(), max: (memory_bytes / 4).max(BYTES_MAX_MIN) };
-        Self { incomplete: new(), waiting: new(), windows: WindowBudget::new(memory_bytes / 8) }
+        Self {
+            incomplete: new(),
+            waiting: new(),
+            windows: WindowBudget::new(memory_bytes / 8),
+            small_traffic: SmallTraffic::new(),
+        }
     }
 }
 

@@ -22,6 +22,7 @@ use bytes::Bytes;
 use slab::Slab;
 use tokio::sync::Notify;
 
+use super::bulk::{Intake, SmallTraffic};
 use super::request_bytes::RequestBytes;
 use super::{Worker, WorkerConfig, now_unix_ns};
 use crate::access::User;
@@ -49,6 +50,7 @@ pub(crate) struct Pushes {
     requests: Arc<AtomicRefCell<Slab<Request>>>,
     /// Tracks and limits the total size of the requests that wait for an outcome from other shards or nodes.
     pub(crate) bytes: RequestBytes,
+    pub(super) small_traffic: SmallTraffic,
     pub(super) timer: Timer,
 }
 
@@ -61,6 +63,7 @@ impl Pushes {
             rerouting: Notify::new(),
             requests: Arc::default(),
             bytes: config.in_transit.waiting.clone(),
+            small_traffic: config.in_transit.small_traffic.clone(),
             timer: Timer::default(),
         }
     }
@@ -123,7 +126,12 @@ impl Worker {
     }
 
     /// Does the same as [`Worker::push`] for a user. Rejects the messages that the user may not push.
-    pub(crate) fn push_as(self: &Arc<Self>, user: &User, request: Bytes) -> Result<PushTicket, Refusal> {
+    pub(crate) fn push_as(
+        self: &Arc<Self>,
+        user: &User,
+        request: Bytes,
+        intake: &mut Intake,
+    ) -> Result<PushTicket, Refusal> {
         let mut push = scan(&request, self.pushes.message_bytes_max)?;
         let forbidden = user.reject_forbidden(&request, &mut push);
         self.clients.access.note_denied(user, forbidden, "push");
@@ -133,7 +141,14 @@ impl Worker {
         if push.has_terms {
             self.check_terms(user, &request, &mut push)?;
         }
-        Ok(self.push_scanned(request, push))
+        let bulk = intake.sort(&self.pushes.small_traffic, &request, &push);
+        let Some(guard) = bulk.filter(|_| self.pushes.bytes.may_wait(request.len())) else {
+            return Ok(self.push_scanned(request, push));
+        };
+        let key = self.pushes.begin(&push, request.len());
+        let is_silent = push.is_silent;
+        self.hand_out_bulk(key, request, push, guard);
+        Ok(PushTicket { requests: self.pushes.requests.clone(), key, is_done: false, is_silent })
     }
 
     /// Rejects the messages whose terms an older node would ignore, or that exceed the user's permissions or a limit.
@@ -161,12 +176,14 @@ impl Worker {
 
     /// Pushes messages whose sizes and permissions the caller has checked. The user's limit for retained values applies.
     pub(super) fn push_checked(self: &Arc<Self>, user: UserId, request: Bytes) -> Result<PushTicket, Refusal> {
+        self.pushes.small_traffic.note();
         let push = Push { user, ..scan(&request, MESSAGE_BYTES_HARD_MAX)? };
         Ok(self.push_scanned(request, push))
     }
 
     /// Passes a request of [`broky_proto::read`] to the leaders, and waits for their answers.
     pub(super) async fn read(self: &Arc<Self>, (request, read): (Bytes, Push)) -> Result<PartOutcome, Refusal> {
+        self.pushes.small_traffic.note();
         let mut ticket = self.push_scanned(request, read);
         let collector = tokio::time::timeout(READ_TIMEOUT, poll_fn(|cx| ticket.poll_collector(cx))).await;
         let reason = "no leader answers the read, so this node may be cut off; `stale` allows an old answer";
@@ -183,12 +200,11 @@ impl Worker {
         let pushes = &self.pushes;
         let handling = if pushes.bytes.may_wait(request.len()) { Handling::Route } else { Handling::Refuse };
         let is_silent = push.is_silent;
-        let values = if push.has_retained { push.entries.len() } else { 0 };
         let key = pushes.begin(&push, if handling == Handling::Route { request.len() } else { 0 });
         if self.hand_out(request, push, (Waits::Request(key), handling)) {
             pushes.release(key);
         }
-        PushTicket { requests: pushes.requests.clone(), key, is_done: false, is_silent, values }
+        PushTicket { requests: pushes.requests.clone(), key, is_done: false, is_silent }
     }
 
     /// Stores messages that the node itself creates, such as group records. This worker's shard must lead their
@@ -206,7 +222,7 @@ impl Worker {
         let now = self.push_time(&push);
         self.act_quickly(|shard, out| shard.push_with(value_limit, now, &request, &push, ticket, out));
         self.pushes.release(key);
-        Ok(PushTicket { requests: self.pushes.requests.clone(), key, is_done: false, is_silent: false, values: 0 })
+        Ok(PushTicket { requests: self.pushes.requests.clone(), key, is_done: false, is_silent: false })
     }
 
     /// Runs an operation on the router, and carries out the actions that it requests. Returns whether the router has
@@ -305,8 +321,6 @@ pub(crate) struct PushTicket {
     is_done: bool,
     /// Whether the client does not wait for the answer.
     pub(super) is_silent: bool,
-    /// The most retained values that a client's request may have.
-    pub(super) values: usize,
 }
 
 impl PushTicket {

@@ -4,4 +4,5 @@ pub(crate) mod divide;
 mod forwarded;
 mod order;
 pub(crate) mod router;
+pub(crate) mod steps;
 mod targets;

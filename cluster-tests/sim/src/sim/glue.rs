@@ -11,7 +11,7 @@ use broky_proto::{forward, frame};
 use broky_ring::command::Command;
 use broky_shard::{
     Collector, DepartureReason, Handed, Handling, LinkNotice, NOTICE_DELAY, Outbox, Part, PartId, PartOutcome,
-    Proposals, ReaderId, Routed, Router, Shard, ShardId, TICK, Target, Ticket, Waits, Whole,
+    Proposals, PushSteps, ReaderId, Routed, Router, Shard, ShardId, TICK, Target, Ticket, Waits, Whole,
 };
 use bytes::Bytes;
 
@@ -311,7 +311,12 @@ impl World {
         let worker = self.worker_mut(at);
         let number = usize::try_from(worker.next()).unwrap();
         worker.requests.add(number, stream, Collector::new(&push));
-        self.hand_out(at, request, push, (Waits::Request(number), Handling::Route));
+        // The simulator's requests are small, so it cuts some of them into far smaller steps than a node does.
+        let work_max = if number.is_multiple_of(8) { PushSteps::work_of(&push).div_ceil(3) } else { usize::MAX };
+        let mut steps = PushSteps::new(push);
+        while let Some(step) = steps.take(work_max) {
+            self.hand_out(at, request.clone(), step, (Waits::Request(number), Handling::Route));
+        }
         true
     }
 

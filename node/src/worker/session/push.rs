@@ -11,7 +11,7 @@ use broky_proto::v1::PushResponse;
 use super::pace::Paced;
 use super::silent::Kept;
 use super::{Requests, Session};
-use crate::threads::defer;
+use crate::worker::bulk::Intake;
 use crate::worker::requests::PushTicket;
 use crate::worker::{CallEnd, ToWorker};
 
@@ -21,8 +21,6 @@ pub(super) const IN_FLIGHT_MAX: usize = 1024;
 pub(super) const IN_FLIGHT_BYTES_MAX: usize = 16 << 20;
 /// After this many bytes from one push stream, other streams get their turn: 1 MiB.
 const TURN_BYTES_MAX: usize = 1 << 20;
-/// After this many retained values, the stream is deferred. A value costs as much as dozens of other messages.
-const TURN_VALUES_MAX: usize = 64;
 
 /// A call that pushes requests. It answers them in order.
 pub(crate) struct PushCall<R> {
@@ -32,6 +30,7 @@ pub(crate) struct PushCall<R> {
     /// The requests without a response, oldest first. Each has its size in bytes.
     in_flight: VecDeque<(PushTicket, usize)>,
     in_flight_bytes: usize,
+    intake: Intake,
     kept: Kept,
     /// The status with which the call will end, once all requests in flight are answered. `None` while the node still
     /// accepts requests on this stream.
@@ -47,6 +46,7 @@ impl Session {
             requests: Paced::new(requests, &self.user),
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
+            intake: Intake::default(),
             kept: Kept::default(),
             end: None,
         }
@@ -67,7 +67,7 @@ impl Session {
         let mut requests = Paced::new(requests, &self.user);
         let Some(request) = poll_fn(|cx| requests.poll_request(cx)).await.transpose()? else { return Ok(None) };
         self.check_token()?;
-        let mut ticket = self.worker.push_as(&self.user, request)?;
+        let mut ticket = self.worker.push_as(&self.user, request, &mut Intake::default())?;
         Ok(Some(poll_fn(|cx| ticket.poll(cx)).await))
     }
 }
@@ -116,12 +116,9 @@ impl<R: Requests> PushCall<R> {
     /// last request, or after an error.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Refusal>> {
         let mut taken = 0;
-        let mut values = 0;
+        self.intake.begin_poll();
         while self.has_room() {
-            if values >= TURN_VALUES_MAX {
-                defer(cx);
-                break;
-            }
+            ready!(self.intake.poll_ready(cx));
             if taken >= TURN_BYTES_MAX {
                 cx.waker().wake_by_ref();
                 break;
@@ -129,8 +126,7 @@ impl<R: Requests> PushCall<R> {
             self.stop.check(cx)?;
             let Some(request) = ready!(self.requests.poll_request(cx)?) else { return Poll::Ready(Ok(())) };
             let bytes = request.len();
-            let ticket = self.session.worker.push_as(&self.session.user, request)?;
-            values += ticket.values;
+            let ticket = self.session.worker.push_as(&self.session.user, request, &mut self.intake)?;
             self.in_flight.push_back((ticket, bytes));
             taken += bytes;
             self.in_flight_bytes += bytes;

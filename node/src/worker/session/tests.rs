@@ -88,6 +88,54 @@ async fn push_is_bound_by_permissions() {
     tokio::time::timeout(Duration::from_secs(30), test).await.unwrap();
 }
 
+/// Requests of one producer with so many values each. All have the same key.
+fn values(counts: &[u64]) -> Vec<Result<Bytes, Refusal>> {
+    let value = Message { key: "orders.eu".into(), payload: "1".into(), retain: true, ..Message::default() };
+    let mut sequence = 1;
+    let encode = |count: &u64| {
+        let messages = (0..*count).map(|_| value.clone()).collect();
+        let request =
+            PushRequest { messages, producer_id: 7, sequence, want_positions: true, ..PushRequest::default() };
+        sequence += count;
+        Ok(request.encode_to_vec().into())
+    };
+    counts.iter().map(encode).collect()
+}
+
+#[tokio::test(flavor = "local")]
+async fn small_push_overtakes_only_the_bulk_of_another_call() {
+    let test = async {
+        let worker = worker();
+        worker.pushes.small_traffic.note_for_ever();
+        let session = connect(&worker, "shop").unwrap();
+        let mut bulk = session.push(stream::iter(values(&[200, 1])));
+        assert!(bulk.poll(&mut Context::from_waker(Waker::noop()), drop).is_pending());
+        let messages = vec![Message { key: "orders.eu".into(), ..Message::default() }];
+        let small = PushRequest { messages, want_positions: true, ..PushRequest::default() }.encode_to_vec();
+        let small = session.push_one(stream::iter([Ok(small.into())])).await.unwrap().unwrap().positions[0].offset;
+        let mut positions = Vec::new();
+        poll_fn(|cx| bulk.poll(cx, |response| positions.extend(response.positions))).await.unwrap();
+        assert!(positions.iter().flat_map(|it| it.offset..it.offset + u64::from(it.count)).eq(small + 1..small + 202));
+    };
+    tokio::time::timeout(Duration::from_secs(30), test).await.unwrap();
+}
+
+#[tokio::test(flavor = "local")]
+async fn bulk_of_a_dropped_call_frees_its_room() {
+    let test = async {
+        let worker = worker();
+        worker.pushes.small_traffic.note_for_ever();
+        let mut bulk = connect(&worker, "shop").unwrap().push(stream::iter(values(&[200])));
+        assert!(bulk.poll(&mut Context::from_waker(Waker::noop()), drop).is_pending());
+        drop(bulk);
+        assert!(worker.pushes.bytes.total() > 0);
+        while worker.pushes.waiting() + worker.pushes.bytes.total() > 0 {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), test).await.unwrap();
+}
+
 #[tokio::test(flavor = "local")]
 async fn subscribe_is_bound_by_permissions_and_size() {
     let session = connect(&worker(), "shop").unwrap();

@@ -1,0 +1,163 @@
+//! Lets small pushes overtake bulk.
+//!
+//! A stream can offer megabytes at once. They would queue up in the inboxes of the shards, ahead of all later messages. So while the
+//! node has *small traffic*, a call passes bulk on in [steps](PushSteps). Each step is deferred, and waits until the shards have taken
+//! the previous one. It waits for no commit, so a distant follower does not slow it down.
+//!
+//! Without small traffic, steps would only lower the rate. Then only requests with retained values take this way, each as one step.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
+
+use broky_proto::wire::Push;
+use broky_shard::{Handling, PushSteps, ShardId, Waits};
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use tokio::sync::{mpsc, oneshot};
+
+use super::{ToWorker, Worker};
+use crate::threads::{give_way, spawn};
+
+/// Work is counted in small messages. So many bytes count as one.
+const WORK_BYTES: usize = 128;
+/// A call's requests are small up to this work in one poll, and bulk above the second.
+const SMALL_WORK_MAX: usize = 32;
+const BULK_WORK_MIN: usize = 256;
+/// The work of a step, for each [`STEP_PERIOD`] that it has waited. So a flood of small pushes cannot starve bulk.
+const STEP_WORK: usize = 512;
+const STEP_PERIOD: Duration = Duration::from_micros(500);
+/// After larger requests, so many small ones do not count. They may be only the ends of batches.
+const CALM_REQUESTS: u8 = 16;
+/// The node has small traffic for this long after a small request.
+const SMALL_TRAFFIC_MS: u64 = 100;
+
+/// Whether a node has small traffic. Clones share the answer.
+#[derive(Clone)]
+pub(crate) struct SmallTraffic {
+    origin: Instant,
+    until_ms: Arc<AtomicU64>,
+}
+
+/// Sorts the requests of one call into small ones and bulk.
+#[derive(Default)]
+pub(crate) struct Intake {
+    /// The work of the requests in this poll.
+    work: usize,
+    uncounted_requests: u8,
+    /// Closes when the shards have taken the latest bulk.
+    taken: Option<oneshot::Receiver<()>>,
+}
+
+impl SmallTraffic {
+    pub(super) fn new() -> Self {
+        Self { origin: Instant::now(), until_ms: Arc::default() }
+    }
+
+    pub(super) fn note(&self) {
+        let until_ms = self.now_ms() + SMALL_TRAFFIC_MS;
+        // A write for each request would move this cache line between all cores.
+        if self.until_ms.load(Relaxed) < until_ms {
+            self.until_ms.store(until_ms, Relaxed);
+        }
+    }
+
+    /// For a test, whose speed is unknown.
+    #[cfg(test)]
+    pub(super) fn note_for_ever(&self) {
+        self.until_ms.store(u64::MAX, Relaxed);
+    }
+
+    fn is_present(&self) -> bool {
+        self.now_ms() < self.until_ms.load(Relaxed)
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.origin.elapsed().as_millis().try_into().unwrap_or_default()
+    }
+}
+
+impl Intake {
+    pub(super) fn begin_poll(&mut self) {
+        self.work = 0;
+    }
+
+    /// Ready when the call's next request would overtake no message.
+    pub(super) fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if let Some(taken) = &mut self.taken {
+            let _ = ready!(taken.poll_unpin(cx));
+            self.taken = None;
+        }
+        Poll::Ready(())
+    }
+
+    /// Counts a request. For bulk, returns a guard that holds back the call's next request.
+    pub(super) fn sort(&mut self, traffic: &SmallTraffic, request: &[u8], push: &Push) -> Option<oneshot::Sender<()>> {
+        self.work += PushSteps::work_of(push).max(request.len() / WORK_BYTES);
+        if self.work > SMALL_WORK_MAX {
+            self.uncounted_requests = CALM_REQUESTS;
+        } else if self.uncounted_requests > 0 {
+            self.uncounted_requests -= 1;
+        } else {
+            traffic.note();
+        }
+        if self.work <= BULK_WORK_MIN || push.entries.is_empty() || !(push.has_retained || traffic.is_present()) {
+            return None;
+        }
+        let (guard, taken) = oneshot::channel();
+        self.taken = Some(taken);
+        Some(guard)
+    }
+}
+
+impl Worker {
+    /// Hands out the request `key` in a task of its own, so that each message gets an outcome even when the call ends.
+    pub(super) fn hand_out_bulk(self: &Arc<Self>, key: usize, request: Bytes, push: Push, guard: oneshot::Sender<()>) {
+        let worker = self.clone();
+        spawn(async move {
+            let mut steps = PushSteps::new(push);
+            let mut waited = Duration::ZERO;
+            while let Some(step) = steps.take(worker.step_work(waited)) {
+                let begun = Instant::now();
+                give_way().await;
+                let owners = worker.owners_of(&step);
+                worker.hand_out(request.clone(), step, (Waits::Request(key), Handling::Route));
+                worker.until_taken(&owners).await;
+                waited = begun.elapsed();
+            }
+            drop(guard);
+        });
+    }
+
+    fn step_work(&self, waited: Duration) -> usize {
+        if !self.pushes.small_traffic.is_present() {
+            return usize::MAX;
+        }
+        let periods = usize::try_from(waited.as_micros() / STEP_PERIOD.as_micros()).unwrap_or(usize::MAX);
+        STEP_WORK.saturating_mul(periods.max(1))
+    }
+
+    /// For each shard, whether it owns a message.
+    fn owners_of(&self, push: &Push) -> Vec<bool> {
+        let shard = self.shard.read();
+        let config = shard.config();
+        let mut owners = vec![false; config.shards.into()];
+        for entry in &push.entries {
+            let owner = ShardId::of(config.vbuckets.vbucket_of(entry.token), config.shards);
+            owners.get_mut(usize::from(owner.0)).into_iter().for_each(|is_owner| *is_owner = true);
+        }
+        owners
+    }
+
+    /// Waits until these shards have handled all earlier posts of this worker, or have stopped.
+    async fn until_taken(&self, owners: &[bool]) {
+        let (marker, mut dropped) = mpsc::unbounded_channel();
+        for (inbox, _) in self.inboxes.iter().zip(owners).filter(|(_, is_owner)| **is_owner) {
+            let _ = inbox.send(ToWorker::Marker(marker.clone()));
+        }
+        drop(marker);
+        dropped.recv().await;
+    }
+}
