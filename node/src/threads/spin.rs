@@ -5,7 +5,7 @@
 //!
 //! A *pause* is a time without work. When four of five recent pauses were shorter than [`PAUSE_MAX`], the thread polls
 //! for input for that long before it sleeps. So a node under a light load does not poll. With `--busy-poll`, the thread polls after
-//! all work, for [`BUSY_PAUSE_MAX`].
+//! all work, for [`BUSY_PAUSE_MAX`], unless it has recently lost its core to another program.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -21,6 +21,8 @@ const PAUSE_MAX: Duration = Duration::from_micros(100);
 const BUSY_PAUSE_MAX: Duration = Duration::from_millis(2);
 /// After this long, the core has gone to a busy program. A sleeping thread would have got it back sooner.
 const PREEMPTED: Duration = Duration::from_millis(1);
+/// After each such loss, `--busy-poll` rests for this long. So a crowded core delays few messages.
+const REST: Duration = Duration::from_millis(500);
 /// A short pause adds 1 to the confidence, and a long one subtracts this. The thread polls above 0.
 const LOST: i32 = 4;
 const CONFIDENCE_MAX: i32 = 32;
@@ -29,6 +31,7 @@ const CONFIDENCE_MAX: i32 = 32;
 #[derive(Default)]
 pub(super) struct Spin {
     is_busy: bool,
+    rests_until: Cell<Option<Instant>>,
     confidence: Cell<i32>,
     has_worked: AtomicBool,
     slept_at: Cell<Option<Instant>>,
@@ -48,7 +51,7 @@ impl Spin {
     /// Call this before the thread sleeps. It may wake a task instead.
     pub(super) fn handle_idle(&self) {
         match self.has_worked.swap(false, Relaxed) {
-            true if self.is_busy || self.confidence.get() > 0 => self.is_due.notify_one(),
+            true if self.polls_busily(Instant::now) || self.confidence.get() > 0 => self.is_due.notify_one(),
             true => self.slept_at.set(Some(Instant::now())),
             false => {}
         }
@@ -62,13 +65,15 @@ impl Spin {
 
     /// Polls whenever [`Spin::handle_idle`] asks for it. Never returns.
     pub(super) async fn keep_awake(&self) {
-        let pause_max = if self.is_busy { BUSY_PAUSE_MAX } else { PAUSE_MAX };
         loop {
             self.is_due.notified().await;
             let since = Instant::now();
+            let pause_max = if self.polls_busily(|| since) { BUSY_PAUSE_MAX } else { PAUSE_MAX };
             while !self.has_worked.load(Relaxed) && since.elapsed() < pause_max {
+                let yielded = Instant::now();
                 // Another thread may need this core, so let it run.
                 std::thread::yield_now();
+                self.note_yield(yielded, Instant::now());
                 // Let the runtime look for new input without blocking.
                 tokio::task::yield_now().await;
             }
@@ -76,8 +81,33 @@ impl Spin {
         }
     }
 
+    fn polls_busily(&self, now: impl FnOnce() -> Instant) -> bool {
+        self.is_busy && self.rests_until.get().is_none_or(|until| until <= now())
+    }
+
+    fn note_yield(&self, begun: Instant, now: Instant) {
+        if now - begun >= PREEMPTED {
+            self.rests_until.set(Some(now + REST));
+        }
+    }
+
     fn note_pause(&self, is_short: bool) {
         let change = if is_short { 1 } else { -LOST };
         self.confidence.set((self.confidence.get() + change).clamp(-CONFIDENCE_MAX, CONFIDENCE_MAX));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn busy_polling_rests_after_another_program_has_taken_the_core() {
+        let spin = Spin::new(true);
+        let now = Instant::now();
+        spin.note_yield(now - PREEMPTED / 2, now);
+        assert!(spin.polls_busily(|| now));
+        spin.note_yield(now - PREEMPTED, now);
+        assert_eq!([now, now + REST].map(|at| spin.polls_busily(|| at)), [false, true]);
     }
 }
