@@ -1,7 +1,7 @@
 //! Lets small pushes overtake bulk.
 //!
 //! A stream can offer megabytes at once. They would queue up in the inboxes of the shards, ahead of all later messages. So while the
-//! node has *small traffic*, a call passes bulk on in [steps](PushSteps). Each step is deferred, and waits until the shards have taken
+//! node has *small traffic*, a stream passes bulk on in [steps](PushSteps). Each step is deferred, and waits until the shards have taken
 //! the previous one. It waits for no commit, so a distant follower does not slow it down.
 //!
 //! Without small traffic, steps would only lower the rate. Then only requests with retained values take this way, each as one step.
@@ -56,7 +56,13 @@ impl SmallTraffic {
         Self { origin: Instant::now(), until_ms: Arc::default() }
     }
 
-    pub(super) fn note(&self) {
+    pub(super) fn note_if_small(&self, request: &[u8], push: &Push) {
+        if work_of(request, push) <= SMALL_WORK_MAX {
+            self.note();
+        }
+    }
+
+    fn note(&self) {
         let until_ms = self.now_ms() + SMALL_TRAFFIC_MS;
         // A write for each request would move this cache line between all cores.
         if self.until_ms.load(Relaxed) < until_ms {
@@ -95,7 +101,7 @@ impl Intake {
 
     /// Counts a request. For bulk, returns a guard that holds back the call's next request.
     pub(super) fn sort(&mut self, traffic: &SmallTraffic, request: &[u8], push: &Push) -> Option<oneshot::Sender<()>> {
-        self.work += PushSteps::work_of(push).max(request.len() / WORK_BYTES);
+        self.work += work_of(request, push);
         if self.work > SMALL_WORK_MAX {
             self.uncounted_requests = CALM_REQUESTS;
         } else if self.uncounted_requests > 0 {
@@ -119,11 +125,15 @@ impl Worker {
         spawn(async move {
             let mut steps = PushSteps::new(push);
             let mut waited = Duration::ZERO;
+            let mut is_copied = true;
             while let Some(step) = steps.take(worker.step_work(waited)) {
                 let begun = Instant::now();
                 give_way().await;
                 let owners = worker.owners_of(&step);
-                worker.hand_out(request.clone(), step, (Waits::Request(key), Handling::Route));
+                is_copied &= worker.hand_out(request.clone(), step, (Waits::Request(key), Handling::Route));
+                if is_copied && steps.is_done() {
+                    worker.pushes.release(key);
+                }
                 worker.until_taken(&owners).await;
                 waited = begun.elapsed();
             }
@@ -160,4 +170,8 @@ impl Worker {
         drop(marker);
         dropped.recv().await;
     }
+}
+
+fn work_of(request: &[u8], push: &Push) -> usize {
+    PushSteps::work_of(push).max(request.len() / WORK_BYTES)
 }

@@ -92,7 +92,7 @@ impl Pushes {
 
     /// Stops counting a request in [`Pushes::bytes`]. Call this when this worker's shard has copied the messages, and
     /// no other shard or node needs the request.
-    fn release(&self, key: usize) {
+    pub(super) fn release(&self, key: usize) {
         if let Some(request) = self.requests.borrow_mut().get_mut(key) {
             self.bytes.resize(std::mem::take(&mut request.counted_bytes), 0);
         }
@@ -126,11 +126,13 @@ impl Worker {
     }
 
     /// Does the same as [`Worker::push`] for a user. Rejects the messages that the user may not push.
+    ///
+    /// Only a stream has an `intake`, and so bulk. Single calls must keep the order of their arrival.
     pub(crate) fn push_as(
         self: &Arc<Self>,
         user: &User,
         request: Bytes,
-        intake: &mut Intake,
+        intake: Option<&mut Intake>,
     ) -> Result<PushTicket, Refusal> {
         let mut push = scan(&request, self.pushes.message_bytes_max)?;
         let forbidden = user.reject_forbidden(&request, &mut push);
@@ -141,7 +143,10 @@ impl Worker {
         if push.has_terms {
             self.check_terms(user, &request, &mut push)?;
         }
-        let bulk = intake.sort(&self.pushes.small_traffic, &request, &push);
+        if intake.is_none() {
+            self.pushes.small_traffic.note_if_small(&request, &push);
+        }
+        let bulk = intake.and_then(|intake| intake.sort(&self.pushes.small_traffic, &request, &push));
         let Some(guard) = bulk.filter(|_| self.pushes.bytes.may_wait(request.len())) else {
             return Ok(self.push_scanned(request, push));
         };
@@ -176,14 +181,14 @@ impl Worker {
 
     /// Pushes messages whose sizes and permissions the caller has checked. The user's limit for retained values applies.
     pub(super) fn push_checked(self: &Arc<Self>, user: UserId, request: Bytes) -> Result<PushTicket, Refusal> {
-        self.pushes.small_traffic.note();
         let push = Push { user, ..scan(&request, MESSAGE_BYTES_HARD_MAX)? };
+        self.pushes.small_traffic.note_if_small(&request, &push);
         Ok(self.push_scanned(request, push))
     }
 
     /// Passes a request of [`broky_proto::read`] to the leaders, and waits for their answers.
     pub(super) async fn read(self: &Arc<Self>, (request, read): (Bytes, Push)) -> Result<PartOutcome, Refusal> {
-        self.pushes.small_traffic.note();
+        self.pushes.small_traffic.note_if_small(&request, &read);
         let mut ticket = self.push_scanned(request, read);
         let collector = tokio::time::timeout(READ_TIMEOUT, poll_fn(|cx| ticket.poll_collector(cx))).await;
         let reason = "no leader answers the read, so this node may be cut off; `stale` allows an old answer";

@@ -67,7 +67,7 @@ impl Session {
         let mut requests = Paced::new(requests, &self.user);
         let Some(request) = poll_fn(|cx| requests.poll_request(cx)).await.transpose()? else { return Ok(None) };
         self.check_token()?;
-        let mut ticket = self.worker.push_as(&self.user, request, &mut Intake::default())?;
+        let mut ticket = self.worker.push_as(&self.user, request, None)?;
         Ok(Some(poll_fn(|cx| ticket.poll(cx)).await))
     }
 }
@@ -126,7 +126,7 @@ impl<R: Requests> PushCall<R> {
             self.stop.check(cx)?;
             let Some(request) = ready!(self.requests.poll_request(cx)?) else { return Poll::Ready(Ok(())) };
             let bytes = request.len();
-            let ticket = self.session.worker.push_as(&self.session.user, request, &mut self.intake)?;
+            let ticket = self.session.worker.push_as(&self.session.user, request, Some(&mut self.intake))?;
             self.in_flight.push_back((ticket, bytes));
             taken += bytes;
             self.in_flight_bytes += bytes;

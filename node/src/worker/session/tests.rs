@@ -94,8 +94,14 @@ fn values(counts: &[u64]) -> Vec<Result<Bytes, Refusal>> {
     let mut sequence = 1;
     let encode = |count: &u64| {
         let messages = (0..*count).map(|_| value.clone()).collect();
-        let request =
-            PushRequest { messages, producer_id: 7, sequence, want_positions: true, ..PushRequest::default() };
+        let request = PushRequest {
+            messages,
+            producer_id: 7,
+            producer_epoch: 1,
+            sequence,
+            want_positions: true,
+            ..PushRequest::default()
+        };
         sequence += count;
         Ok(request.encode_to_vec().into())
     };
