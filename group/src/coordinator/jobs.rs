@@ -37,7 +37,7 @@ use crate::record::Gap;
 const TAKERS_MAX: usize = 16_384;
 const SCANS_MAX: usize = 256;
 /// A pass over this many jobs appears to callers as one step. A list visits them in one turn. A retry or a deletion takes
-/// several turns, while the deliveries and the other passes wait.
+/// several turns, while the deliveries and the other passes wait. Concurrent passes share this number.
 const VISITS_MAX: usize = 8_192;
 /// A call fails when its commit takes longer.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
