@@ -51,6 +51,7 @@ pub const ALL: &[Case] = &[
     Case { name: "lost-machines", shape: three, script: machines_are_lost },
     Case { name: "founders-die", shape: || Shape::plain(5), script: founders_die },
     Case { name: "sick-leader", shape: three, script: raft_leader_keeps_stalling },
+    Case { name: "sick-voter", shape: || Shape::plain(5), script: raft_leader_dies_beside_a_stalling_voter },
 ];
 
 impl Case {
@@ -109,6 +110,22 @@ fn raft_leader_keeps_stalling(world: &mut World) -> Outcome {
     })?;
     let has_returned = world.until(seconds(25), |world| aside(world).is_none())?;
     require(has_returned, Rule::Returns, || format!("{name:?} stays aside"))
+}
+
+fn raft_leader_dies_beside_a_stalling_voter(world: &mut World) -> Outcome {
+    world.pass(seconds(2))?;
+    let sick = follower(world);
+    keep_stalling(world, sick, 12)?;
+    let name = world.process(sick).unwrap().status().raft.leader;
+    let leader = world.seats.iter().position(|seat| Some(&seat.config.name) == name.as_ref()).unwrap();
+    let healthy = all_but(world, sick).into_iter().find(|at| *at != leader).unwrap();
+    world.pause(sick, seconds(2));
+    world.kill(leader);
+    let is_fenced = world.until(seconds(1), |world| {
+        let map = world.process(healthy).unwrap().map();
+        map.nodes().any(|(id, node)| Some(&node.name) == name.as_ref() && map.alive(id).is_none())
+    })?;
+    require(is_fenced, Rule::Returns, || format!("{name:?} counts as alive a second after its death"))
 }
 
 fn names_are_reused_during_a_partition(world: &mut World) -> Outcome {
@@ -292,5 +309,6 @@ mod tests {
         survivor_continues_on_the_word_that_machines_are_gone: "lost-machines",
         promise_ends_when_its_founding_has_no_majority: "founders-die",
         stalling_raft_leader_steps_aside_and_returns: "sick-leader",
+        failover_does_not_wait_for_a_voter_that_is_aside: "sick-voter",
     }
 }

@@ -193,18 +193,20 @@ async fn is_gone(monitor: &Arc<Monitor>, member: Member, by: Option<Member>) -> 
         .filter_map(|(id, node)| Some((map.alive(id)?, node.addresses.peer.clone())))
         .filter(|(other, _)| Some(*other) != me && *other != member)
         .collect();
-    let verdicts = second_opinions(monitor, member, &address, others).await;
-    verdicts.is_empty() || verdicts.into_iter().any(|reach| reach == Some(pb::Reach::Refused))
+    others.is_empty() || second_opinions(monitor, member, &address, others, &[pb::Reach::Refused], 1).await == 1
 }
 
-/// Asks each process in `others` to dial `member`. Returns their answers in any order, with `None` for a process that
-/// does not answer.
+/// Asks each process in `others` to dial `member`. Returns how many report one of the results in `agreeing`.
+///
+/// The count ends at `enough`, so that a stalling process delays no failover.
 pub(crate) async fn second_opinions(
     monitor: &Arc<Monitor>,
     member: Member,
     address: &str,
     others: Vec<(Member, String)>,
-) -> Vec<Option<pb::Reach>> {
+    agreeing: &[pb::Reach],
+    enough: usize,
+) -> usize {
     let mut asking = JoinSet::new();
     for (_, other) in others {
         let monitor = monitor.clone();
@@ -214,5 +216,13 @@ pub(crate) async fn second_opinions(
             monitor.peers.ask(&other, timing::PROBE * 2, call).await.ok().map(|response| response.reach())
         });
     }
-    asking.join_all().await
+    let mut count = 0;
+    while count < enough
+        && let Some(answer) = asking.join_next().await
+    {
+        count += usize::from(matches!(answer, Ok(Some(reach)) if agreeing.contains(&reach)));
+    }
+    // The other calls continue, because a time-out starts the measurement of a slow peer.
+    asking.detach_all();
+    count
 }

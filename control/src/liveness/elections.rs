@@ -25,6 +25,10 @@ const OUTRUN_FACTOR: u32 = 3;
 const TERMS_MAX: u32 = 4;
 /// Earlier terms stop counting when a leader has lasted this long.
 const STABLE: Duration = Duration::from_secs(20);
+/// This many voters have a majority without their leader and without a process that is set aside.
+const VOTERS_TO_SPARE_ONE: usize = 5;
+/// After this time without a leader, more voters may be dead. Elections then wait for a process that is set aside.
+const SPARING_MAX: Duration = Duration::from_secs(6);
 
 /// Decides again and again whether raft may begin an election by its own timeout. Never returns.
 pub(crate) async fn keep_pacing(monitor: Arc<Monitor>, group: Arc<RaftGroup>) {
@@ -49,7 +53,7 @@ pub(crate) async fn keep_pacing(monitor: Arc<Monitor>, group: Arc<RaftGroup>) {
             terms = 1;
         }
         let is_outrun = group.is_outrun.load(Ordering::Relaxed) && !vote.is_committed();
-        let extra = group.patience.limit_for_all(Duration::ZERO);
+        let extra = group.election_limit(Duration::ZERO);
         let limit = (timing::RAFT_ELECTION_MIN + extra) * terms * if is_outrun { OUTRUN_FACTOR } else { 1 };
         let waited = group.leaderless().map_or(voted.elapsed(), |silence| silence.min(voted.elapsed()));
         group.raft.runtime_config().elect(extra.is_zero() || waited > limit);
@@ -75,7 +79,7 @@ impl RaftGroup {
             if self.is_stalled()
                 || self.raft.trigger().elect().await.is_err()
                 || self.wait_for_successor(old, usual).await
-                || self.is_outrun.load(Ordering::Relaxed) && !self.patience.limit_for_all(Duration::ZERO).is_zero()
+                || self.is_outrun.load(Ordering::Relaxed) && !self.election_limit(Duration::ZERO).is_zero()
             {
                 return;
             }
@@ -91,10 +95,18 @@ impl RaftGroup {
             if vote != old && vote.is_committed() {
                 return true;
             }
-            if !matches!(tokio::time::timeout(self.patience.limit_for_all(usual), metrics.changed()).await, Ok(Ok(())))
-            {
+            if !matches!(tokio::time::timeout(self.election_limit(usual), metrics.changed()).await, Ok(Ok(()))) {
                 return false;
             }
         }
+    }
+
+    /// The time limit for a step of an election. A process that is set aside lengthens it only when its vote may be needed.
+    fn election_limit(&self, usual: Duration) -> Duration {
+        let map = self.replicated.map().borrow().clone();
+        let spared = map.aside().and_then(|aside| map.node(aside.node)).filter(|_| {
+            self.voters().len() >= VOTERS_TO_SPARE_ONE && self.leaderless().is_some_and(|time| time < SPARING_MAX)
+        });
+        self.patience.limit_without(spared.map(|node| node.addresses.peer.as_str()), usual)
     }
 }

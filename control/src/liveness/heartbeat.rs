@@ -181,6 +181,9 @@ async fn replace_leader(
 ///
 /// Without this check, an isolated voter would start election after election, and raise its term each time. When the
 /// network heals, that higher term would force a healthy leader to step down.
+///
+/// A process that is set aside gets false when the other voters are a majority without it. After a stall, its candidacy
+/// could unseat the leader that they have elected meanwhile.
 async fn is_agreed(
     monitor: &Arc<Monitor>,
     group: &Arc<RaftGroup>,
@@ -194,7 +197,9 @@ async fn is_agreed(
         let peer = metrics.membership_config.membership().get_node(id)?;
         monitor.node.node_called(&peer.name)
     });
-    let verdicts = second_opinions(monitor, member, &leader.address, others.collect()).await;
-    let agree = verdicts.iter().filter(|reach| matches!(reach, Some(pb::Reach::Refused | pb::Reach::Silent))).count();
-    agree + 1 > voters.len() / 2
+    let is_aside = monitor.node.me().is_some_and(|me| monitor.node.map().aside() == Some(me));
+    let needed = voters.len() / 2;
+    let enough = needed + usize::from(is_aside);
+    let agreeing = [pb::Reach::Refused, pb::Reach::Silent];
+    second_opinions(monitor, member, &leader.address, others.collect(), &agreeing, enough).await == needed
 }

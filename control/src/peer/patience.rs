@@ -48,7 +48,14 @@ impl Patience {
 
     /// The time limit for work that can involve any peer, such as an election or a commit.
     pub(crate) fn limit_for_all(&self, usual: Duration) -> Duration {
-        usual + lock(&self.0).values().map(Dials::delay).max().unwrap_or_default() * ROUND_TRIPS
+        self.limit_without(None, usual)
+    }
+
+    /// The time limit for work that can involve any peer but the one at the address `spared`.
+    pub(crate) fn limit_without(&self, spared: Option<&str>, usual: Duration) -> Duration {
+        let peers = lock(&self.0);
+        let needed = peers.iter().filter(|(address, _)| Some(address.as_str()) != spared);
+        usual + needed.map(|(_, dials)| dials.delay()).max().unwrap_or_default() * ROUND_TRIPS
     }
 
     /// Returns false when the peer is measured already, or too many peers are.
@@ -171,6 +178,7 @@ mod tests {
         let longer = USUAL + SLOW * ROUND_TRIPS;
         assert_eq!((patience.limit("a", USUAL), patience.limit_for_all(USUAL)), (longer, longer));
         assert_eq!(patience.limit("b", USUAL), USUAL);
+        assert_eq!(["a", "b"].map(|spared| patience.limit_without(Some(spared), USUAL)), [USUAL, longer]);
         let quick: Vec<bool> = (1..SAMPLES).map(|_| patience.note("a", QUICK).is_quick()).collect();
         assert_eq!(quick, [false, false, false, false, true]);
         assert_eq!(patience.limit("a", USUAL), USUAL);

@@ -118,9 +118,9 @@ fn process_to_which_there_is_no_way_is_silent() {
     drop(nowhere);
     let shared = &instances[0].control().0;
     let others = vec![(instances[1].me(), specs[1].address.to_string())];
-    let opinions = crate::liveness::detector::second_opinions(&shared.monitor, member, "nowhere", others);
-    let opinions = instances[0].run(opinions);
-    assert_eq!(opinions, [Some(pb::Reach::Silent)]);
+    let opinions =
+        crate::liveness::detector::second_opinions(&shared.monitor, member, "nowhere", others, &[pb::Reach::Silent], 1);
+    assert_eq!(instances[0].run(opinions), 1);
 }
 
 #[test]

@@ -17,6 +17,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
         setup.cluster.nodes = 5;
         setup.plan(&["pause", "kill"]);
         setup.expect.leader_change = true;
+        setup.interruption_p99_max = Some(Duration::from_secs(5));
         setup.judge = without_gaps;
     },
     run: |arena| Box::pin(run(arena)),
