@@ -182,7 +182,10 @@ impl Leader<'_> {
 
     /// Proposes the ISR changes of a round. The caller must seal the open blocks first.
     pub(crate) fn propose(&mut self, round: &Round, out: &mut Outbox) {
-        let considered = self.leading.sessions.iter().filter(|(_, s)| round.is_again || s.has_joiners);
+        // A follower that is aside does not count as joining, but any round can find that an ISR needs it.
+        let is_due =
+            |session: &Session| round.is_again || session.has_joiners || Some(session.member) == self.cluster.aside;
+        let considered = self.leading.sessions.iter().filter(|(_, session)| is_due(session));
         let sessions: Vec<(SessionId, Member)> = considered.map(|(id, s)| (*id, s.member)).collect();
         if round.may_join && !sessions.is_empty() {
             self.leading.followers.note_joiners(self.now);
@@ -237,11 +240,12 @@ impl Leader<'_> {
         }
         let live = |id: &SessionId| self.leading.session(*id).stage(vbucket).is_live();
         let Round { leaving, is_again, .. } = round;
-        let may_enter = |member: &Member| !self.leading.followers.is_barred(member.node) && !leaving.contains(member);
+        let needless = self.needless_follower(vbucket);
+        let must_leave = |member: &Member| leaving.contains(member) || Some(*member) == needless;
+        let may_enter = |member: &Member| !self.leading.followers.is_barred(member.node) && !must_leave(member);
         let candidates: Vec<(SessionId, Member)> =
             sessions.iter().copied().filter(|(id, member)| live(id) && may_enter(member)).collect();
         let is_alone = self.is_cut_off(vbucket, leaving);
-        let needless = self.needless_follower(vbucket);
         let high_watermark = held(self.replicas, vbucket).log().high_watermark();
         let Some(leader) = self.replicas.at_mut(vbucket).as_mut().and_then(Replica::leader_mut) else {
             unreachable!("the map names this shard as the leader of vbucket {vbucket}, but its replica does not lead");
@@ -250,7 +254,6 @@ impl Leader<'_> {
         let is_synced = |id: &SessionId| self.leading.session(*id).is_synced(vbucket);
         findings.joining.extend(candidates.iter().filter(is_outside).map(|(id, _)| *id));
         let synced = candidates.iter().filter(is_outside).filter(|(id, _)| is_synced(id)).map(|(_, member)| *member);
-        let synced = synced.filter(|member| Some(*member) != needless);
         let (joins, awaited): (Vec<Member>, Vec<Member>) =
             synced.partition(|member| round.may_join && leader.may_join(*member, high_watermark));
         if leader.wait_for(awaited) {
@@ -264,7 +267,6 @@ impl Leader<'_> {
             return;
         }
         let isr = leader.isr();
-        let must_leave = |member: &Member| leaving.contains(member) || Some(*member) == needless;
         let mut leaves: Vec<Member> = isr.members.iter().copied().filter(must_leave).collect();
         let left = isr.members.len() + joins.len() - leaves.len();
         if left < isr.min && (!leaves.is_empty() || is_alone) {

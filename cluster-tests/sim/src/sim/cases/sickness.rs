@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use broky_ring::command::Command;
+use broky_shard::IDLE_PERIOD;
 
-use super::PATIENCE;
+use super::{PATIENCE, VBUCKET};
 use crate::sim::options::Options;
 use crate::sim::sickness::Rhythm;
 use crate::sim::world::World;
@@ -72,6 +73,19 @@ fn node_that_is_aside_stands_in_for_a_dead_one_until_that_one_returns() {
         world.start_node(roles[role]);
         world.until(PATIENCE, |world| world.vbucket().isr.len() == 2 && !world.vbucket().isr.contains(&sick));
     }
+}
+
+#[test]
+fn leader_becomes_idle_beside_a_node_that_is_aside_and_still_takes_it_in() {
+    let (mut world, [leader, follower, sick]) = stalling(&[2], MINUTE);
+    until_aside(&mut world, sick);
+    commit_within(&mut world, PATIENCE);
+    world.run_until(world.now().plus(Duration::from_secs(1)));
+    world.until(PATIENCE, |world| {
+        world.nodes[leader].process.as_ref().unwrap().shard_of(VBUCKET).tick_pause() == IDLE_PERIOD
+    });
+    world.cut_power(follower);
+    commit_within(&mut world, PATIENCE);
 }
 
 #[test]
