@@ -127,7 +127,10 @@ fn records_vbucket(map: &ClusterMap, me: Member, name: &GroupName) -> RecordsVBu
         cluster: map.cluster(),
         lineage: vbucket.map(|it| it.lineage),
         has_leader: vbucket.is_some_and(|it| it.leader.is_some() && !it.is_frozen()),
-        is_catching_up: vbucket.is_some_and(|it| it.replicas.contains(&me.node) && !it.isr.contains(&me)),
+        // A process that is aside keeps copying, and can stay outside the ISR for hours. Its file must not keep a deleted group
+        // for that long, because a restart of all nodes would create the group again.
+        is_catching_up: map.aside() != Some(me)
+            && vbucket.is_some_and(|it| it.replicas.contains(&me.node) && !it.isr.contains(&me)),
     }
 }
 
