@@ -76,7 +76,7 @@ impl SmallTraffic {
         self.until_ms.store(u64::MAX, Relaxed);
     }
 
-    fn is_present(&self) -> bool {
+    pub(super) fn is_present(&self) -> bool {
         self.now_ms() < self.until_ms.load(Relaxed)
     }
 
@@ -86,8 +86,13 @@ impl SmallTraffic {
 }
 
 impl Intake {
-    pub(super) fn begin_poll(&mut self) {
-        self.work = 0;
+    pub(super) fn end_poll(&mut self, traffic: &SmallTraffic) {
+        match std::mem::take(&mut self.work) {
+            0 => {}
+            1..=SMALL_WORK_MAX if self.uncounted_requests == 0 => traffic.note(),
+            1..=SMALL_WORK_MAX => self.uncounted_requests -= 1,
+            _ => self.uncounted_requests = CALM_REQUESTS,
+        }
     }
 
     /// Ready when the call's next request would overtake no message.
@@ -102,13 +107,6 @@ impl Intake {
     /// Counts a request. For bulk, returns a guard that holds back the call's next request.
     pub(super) fn sort(&mut self, traffic: &SmallTraffic, request: &[u8], push: &Push) -> Option<oneshot::Sender<()>> {
         self.work += work_of(request, push);
-        if self.work > SMALL_WORK_MAX {
-            self.uncounted_requests = CALM_REQUESTS;
-        } else if self.uncounted_requests > 0 {
-            self.uncounted_requests -= 1;
-        } else {
-            traffic.note();
-        }
         if self.work <= BULK_WORK_MIN || push.entries.is_empty() || !(push.has_retained || traffic.is_present()) {
             return None;
         }
@@ -145,8 +143,7 @@ impl Worker {
         if !self.pushes.small_traffic.is_present() {
             return usize::MAX;
         }
-        let periods = usize::try_from(waited.as_micros() / STEP_PERIOD.as_micros()).unwrap_or(usize::MAX);
-        STEP_WORK.saturating_mul(periods.max(1))
+        STEP_WORK * periods_in(waited)
     }
 
     /// For each shard, whether it owns a message.
@@ -162,7 +159,7 @@ impl Worker {
     }
 
     /// Waits until these shards have handled all earlier posts of this worker, or have stopped.
-    async fn until_taken(&self, owners: &[bool]) {
+    pub(super) async fn until_taken(&self, owners: &[bool]) {
         let (marker, mut dropped) = mpsc::unbounded_channel();
         for (inbox, _) in self.inboxes.iter().zip(owners).filter(|(_, is_owner)| **is_owner) {
             let _ = inbox.send(ToWorker::Marker(marker.clone()));
@@ -170,6 +167,11 @@ impl Worker {
         drop(marker);
         dropped.recv().await;
     }
+}
+
+/// The number of [`STEP_PERIOD`]s in a wait, but at least one.
+pub(super) fn periods_in(waited: Duration) -> usize {
+    u16::try_from(waited.as_micros() / STEP_PERIOD.as_micros()).unwrap_or(u16::MAX).max(1).into()
 }
 
 fn work_of(request: &[u8], push: &Push) -> usize {

@@ -251,6 +251,11 @@ impl Connection {
         super::Mqtt::of(&self.worker).tell(|broker, _| broker.note_refused(client, fault));
     }
 
+    /// Waits until the next subscription of an ended connection may close.
+    pub(crate) async fn pace_closing(&self) {
+        self.worker.pace_subscription().await;
+    }
+
     /// Lets the gateway notice that the node stops.
     pub(crate) fn stop_watch(&self) -> StopWatch {
         StopWatch::new(self.worker.clients.stop.clone())

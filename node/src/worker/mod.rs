@@ -21,6 +21,7 @@ mod life;
 mod logins;
 mod maps;
 mod mqtt;
+mod openings;
 mod own_shard;
 mod peer;
 mod progress;
@@ -74,6 +75,7 @@ use connection::{Clients, ConnectionId};
 use groups::{Groups, ResponseReceiver};
 use mqtt::Mqtt;
 pub(crate) use mqtt::Traffic as MqttTraffic;
+use openings::Openings;
 use own_shard::OwnShard;
 use readers::Readers;
 use requests::Pushes;
@@ -87,6 +89,7 @@ struct Worker {
     clients: Clients,
     pushes: Pushes,
     readers: Readers,
+    openings: Arc<Openings>,
     peers: Peers,
     replication: Replication,
     forwards: Forwards,
@@ -113,6 +116,7 @@ impl Worker {
             clients: Clients::new(config),
             pushes: Pushes::new(config),
             readers: Readers::default(),
+            openings: config.in_transit.openings.clone(),
             peers,
             replication: Replication::default(),
             forwards: Forwards::default(),

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use broky_net::http2::WindowBudget;
 
 use super::bulk::SmallTraffic;
+use super::openings::Openings;
 
 /// The lowest possible limit on the total size of requests. It applies to nodes with little memory.
 const BYTES_MAX_MIN: usize = 32 << 20;
@@ -21,6 +22,7 @@ pub(crate) struct InTransit {
     /// The growth of the windows for distant clients and nodes. They may send that much more before this node reads it.
     pub(super) windows: WindowBudget,
     pub(super) small_traffic: SmallTraffic,
+    pub(super) openings: Arc<Openings>,
 }
 
 impl InTransit {
@@ -32,6 +34,7 @@ impl InTransit {
             waiting: new(),
             windows: WindowBudget::new(memory_bytes / 8),
             small_traffic: SmallTraffic::new(),
+            openings: Arc::new(Openings::new()),
         }
     }
 }

@@ -1,34 +1,54 @@
 //! Defers the start and the end of a connection's subscriptions. Hundreds of them can open or close at once.
 
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::Poll;
+
 use tokio::sync::watch;
 
-use crate::threads::{deferred_while, give_way, spawn};
+use crate::threads::{give_way, spawn};
+use crate::worker::Connection;
 
 /// The path of these calls.
 pub(super) const SUBSCRIBE: &str = "/broky.v1.Broker/Subscribe";
 
-/// The `Subscribe` calls of one connection. The channel changes when the connection ends.
-#[derive(Default)]
-pub(super) struct Crowd(watch::Sender<()>);
+/// The `Subscribe` calls of one connection.
+pub(super) struct Crowd {
+    connection: Arc<Connection>,
+    /// Changes when the connection ends. The drop of the transport then wakes the calls.
+    end: watch::Sender<()>,
+}
 
 impl Crowd {
+    pub(super) fn new(connection: Arc<Connection>) -> Self {
+        Self { connection, end: watch::Sender::new(()) }
+    }
+
     /// Starts the task of a call.
     pub(super) fn spawn(&self, call: impl Future<Output = ()> + Send + 'static) {
-        let end = self.0.subscribe();
+        let end = self.end.subscribe();
+        let connection = self.connection.clone();
         // Without the box, the task would have room for two copies of the call.
-        let call = Box::pin(call);
+        let mut call = Box::pin(call);
         spawn(async move {
             give_way().await;
-            deferred_while(|| end.has_changed().unwrap_or_default(), call).await;
+            let is_cut = poll_fn(|cx| match end.has_changed() {
+                Ok(true) => Poll::Ready(true),
+                Ok(false) | Err(_) => call.as_mut().poll(cx).map(|()| false),
+            });
+            if is_cut.await {
+                connection.pace_closing().await;
+            }
+            drop(call);
         });
     }
 
     /// Drops the transport of an ended connection. Waits for the calls, because their subscriptions know the connection by a
     /// number that the next connection gets.
     pub(super) async fn close(self, transport: impl Send) {
-        self.0.send_replace(());
+        self.end.send_replace(());
         give_way().await;
         drop(transport);
-        self.0.closed().await;
+        self.end.closed().await;
     }
 }

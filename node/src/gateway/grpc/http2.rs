@@ -41,7 +41,7 @@ pub(super) async fn serve(
 ) -> Result<(), Broken> {
     let mut server = Server::begin(settings(), stream, window, KEEP_ALIVE).await?;
     let service = service(server.traffic(), SmallFrames::of_http2());
-    let crowd = Crowd::default();
+    let crowd = Crowd::new(service.connection.clone());
     loop {
         let next = poll_fn(|cx| {
             if stop.poll(cx).is_ready() {

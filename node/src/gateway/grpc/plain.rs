@@ -25,7 +25,7 @@ pub(super) async fn serve(
 ) -> Result<(), Broken> {
     let mut server = Server::begin(stream, window, KEEP_ALIVE).await?;
     let service = service(server.traffic(), SmallFrames::default());
-    let crowd = Crowd::default();
+    let crowd = Crowd::new(service.connection.clone());
     let mut is_new = true;
     loop {
         let next = poll_fn(|cx| {

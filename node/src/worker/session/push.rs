@@ -87,6 +87,7 @@ impl<R: Requests> PushCall<R> {
         {
             self.end = Some(end);
         }
+        self.intake.end_poll(&self.session.worker.pushes.small_traffic);
         let had_room = self.has_room();
         while let Some((ticket, bytes)) = self.in_flight.front_mut() {
             let Poll::Ready(response) = ticket.poll(cx) else { break };
@@ -116,7 +117,6 @@ impl<R: Requests> PushCall<R> {
     /// last request, or after an error.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Refusal>> {
         let mut taken = 0;
-        self.intake.begin_poll();
         while self.has_room() {
             ready!(self.intake.poll_ready(cx));
             if taken >= TURN_BYTES_MAX {

@@ -21,7 +21,7 @@ use tokio::time::Sleep;
 use super::end::Expiry;
 use super::{Requests, Session};
 use crate::client_memory::{Charge, Purpose};
-use crate::threads::{Bulk, give_way};
+use crate::threads::Bulk;
 use crate::worker::Worker;
 use crate::worker::responders::common_prefix;
 
@@ -101,7 +101,7 @@ impl Session {
         let session = self.clone();
         let agent = agent.to_owned();
         let opening = async move {
-            give_way().await;
+            session.worker.pace_subscription().await;
             let Some(vbuckets) = current else { return session.open_after(open, Vec::new(), &agent, charge) };
             InterestKey::of(&open)?;
             let ends = session.worker.ends(&vbuckets).await?;
