@@ -28,6 +28,9 @@ fn two_nodes_form_a_cluster_and_one_is_replaced_drained_and_forgotten() {
     let ended = b.process.wait().with_code(77);
     assert!(ended.stderr.contains("another process has registered as node \"b\""), "{}", ended.stderr);
     until_nodes(&usurper.admin, &[("a", "alive"), ("b", "alive")]);
+    // On a busy host, a slow start can get the new process fenced for a moment. `forget` would then succeed.
+    until_ready(&usurper.admin);
+    until_nodes(&a.admin, &[("a", "alive"), ("b", "alive")]);
     // The first process may have been the raft leader. Then the cluster needs a moment to elect another one.
     until("the living node is not forgotten", || {
         let ended = run(&["forget", "b", "--admin", &a.admin]);
