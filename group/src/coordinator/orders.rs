@@ -251,7 +251,7 @@ fn remember(group: &mut Group, caller: u64, answer: &Answer) {
     // An HTTP client repeats a rejected request with the same numbers, and must succeed once the backlog has room.
     let is_full = answer.results.iter().all(|result| result.code() == ErrorCode::BacklogFull);
     if caller != 0 && (has_changed || !is_full && group.has_room_for(MEMO_BYTES)) {
-        let short = |result: &JobResult| JobResult { reason: String::new(), ..*result };
+        let short = |result: &JobResult| JobResult { reason: String::new(), next_due_ms: Vec::new(), ..*result };
         group.remember(
             caller,
             &Answer { results: answer.results.iter().map(short).collect(), freed: answer.freed.clone(), ..*answer },
@@ -270,7 +270,7 @@ fn result_of(result: Result<(JobOutcome, Offset), Refusal>) -> JobResult {
     match result {
         Ok((outcome, offset)) => JobResult { outcome: outcome.into(), offset: offset.0, ..JobResult::default() },
         Err(Refusal { code, reason }) => {
-            JobResult { outcome: JobOutcome::Rejected.into(), offset: 0, code: code.into(), reason }
+            JobResult { outcome: JobOutcome::Rejected.into(), code: code.into(), reason, ..JobResult::default() }
         }
     }
 }

@@ -50,6 +50,9 @@ pub struct Message {
     /// An encoded `Restored`, for a job or a value from a backup.
     #[prost(bytes = "bytes", tag = "22")]
     pub restored: ::prost::bytes::Bytes,
+    /// With `retain`: when the values are full, the leader may remove this one, oldest first. Older nodes ignore this field.
+    #[prost(bool, tag = "24")]
+    pub evictable: bool,
     /// CRC-32 (IEEE) of key_partition, key and payload, concatenated.
     #[prost(fixed32, tag = "11")]
     pub crc32: u32,
@@ -89,6 +92,11 @@ pub struct Restored {
     /// Without a group, and with `retain`: the message is a value, and all groups skip it. That needs no permission for a group.
     #[prost(bool, tag = "8")]
     pub is_value: bool,
+    /// As in `Job`.
+    #[prost(string, tag = "9")]
+    pub failed_by: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "10")]
+    pub failed_at_ms: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PushRequest {
@@ -491,6 +499,10 @@ pub struct Join {
     /// Nodes set this field, and ignore the value of a client.
     #[prost(message, optional, tag = "16")]
     pub subscription: ::core::option::Option<SharedSubscription>,
+    /// The member gets its jobs from JOBS_ACTION_TAKE, with its `member_id`. This call only shows that the member lives, and has
+    /// no credit. Older nodes refuse it.
+    #[prost(bool, tag = "17")]
+    pub is_taker: bool,
 }
 /// The shared subscription of an MQTT session, for which a node joins a group. Older nodes ignore it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -603,6 +615,16 @@ pub struct JobsRequest {
     pub sequence: u64,
     #[prost(bool, tag = "22")]
     pub is_queue: bool,
+    /// For a take or a settlement: the caller, as in `Join`. 0: it has no identity. Older nodes ignore these three fields.
+    /// With an identity, `sequence` makes the retry of a take safe: raise it after each response with jobs. A settlement with
+    /// `sequence` also extends the jobs of that response, which may still be on its way.
+    #[prost(fixed64, tag = "23")]
+    pub member_id: u64,
+    #[prost(string, tag = "24")]
+    pub member_name: ::prost::alloc::string::String,
+    /// For a settlement: the member leaves afterwards, and has not begun its other jobs.
+    #[prost(bool, tag = "25")]
+    pub leave: bool,
 }
 /// A job to enqueue. It never enters the log, so no subscription and no other group gets it. Its vbucket is 32767.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -652,6 +674,9 @@ pub struct JobResult {
     pub code: i32,
     #[prost(string, tag = "4")]
     pub reason: ::prost::alloc::string::String,
+    /// For a schedule: its next due times, in Unix milliseconds. Older nodes send none.
+    #[prost(uint64, repeated, tag = "5")]
+    pub next_due_ms: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JobCounts {
@@ -664,7 +689,7 @@ pub struct JobCounts {
     pub running: u64,
     #[prost(uint64, tag = "4")]
     pub dead: u64,
-    /// All callers that take jobs count as one member.
+    /// All callers that take jobs without an identity count as one member.
     #[prost(uint32, tag = "5")]
     pub members: u32,
     /// The size of the backlog, and its present limit.
@@ -697,7 +722,7 @@ pub struct Job {
     pub attempts: u32,
     #[prost(uint32, tag = "4")]
     pub failures: u32,
-    /// The reason that a member has given for the latest failure.
+    /// The cause of the latest failure: the member's error, or the group's own text.
     #[prost(string, tag = "5")]
     pub error: ::prost::alloc::string::String,
     /// For a delayed job: the rest of its delay.
@@ -729,6 +754,11 @@ pub struct Job {
     /// Whether a running job is replaced or cancelled, and so is not retried.
     #[prost(bool, tag = "15")]
     pub is_replaced: bool,
+    /// With `error`: the name of the member, and the time in Unix milliseconds. Older nodes send neither.
+    #[prost(string, tag = "16")]
+    pub failed_by: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "17")]
+    pub failed_at_ms: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct JobsResponse {
@@ -829,7 +859,8 @@ pub struct MessagePlace {
     #[prost(uint64, tag = "2")]
     pub offset: u64,
 }
-/// A settlement of a message that the member does not hold has no effect. The node counts it.
+/// A settlement of a message that the member does not hold has no effect, and the node counts it. The exception is the
+/// acknowledgement of a message that the group has taken back from this member.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Settlement {
     #[prost(uint32, tag = "1")]
