@@ -132,6 +132,13 @@ impl Message {
         self.with_terms(|terms| v1::Message { announce_expiry: true, ..terms })
     }
 
+    /// Lets the cluster remove this retained value when the room for values is short, oldest first. See
+    /// `MessageView::is_eviction`. Nodes of version 0.5 keep the value like any other.
+    #[must_use]
+    pub fn evictable(self) -> Self {
+        self.with_terms(|terms| v1::Message { evictable: true, ..terms })
+    }
+
     /// The message in the form of the protocol.
     #[doc(hidden)]
     #[must_use]

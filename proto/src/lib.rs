@@ -67,7 +67,7 @@ pub mod peer_v1 {
 /// a subscriber to `*` receives only messages of clients.
 pub const SYSTEM_PREFIX: &[u8] = system::PREFIX.as_bytes();
 
-/// The header that says why a node has pushed a message: a dead letter, or the removal of an expired value.
+/// The header that says why a node has pushed a message: a dead letter, or the removal of an expired or evicted value.
 pub const REASON_HEADER: &str = "broky-reason";
 
 /// The header that ties a call to the `Heartbeats` call of its connection.
@@ -83,10 +83,10 @@ pub fn exact_pattern(key: &[u8]) -> bytes::Bytes {
 }
 
 impl v1::Message {
-    /// The encoded fields 16 to 22. Empty for a message without [terms](wire::Terms).
+    /// The encoded fields 16 to 22, and 24. Empty for a message without [terms](wire::Terms).
     #[must_use]
     pub fn encode_terms(&self) -> Vec<u8> {
-        let Self { delay_ms, due_ms, priority, if_offset, if_absent, announce_expiry, .. } = *self;
+        let Self { delay_ms, due_ms, priority, if_offset, if_absent, announce_expiry, evictable, .. } = *self;
         let restored = self.restored.clone();
         prost::Message::encode_to_vec(&Self {
             delay_ms,
@@ -96,6 +96,7 @@ impl v1::Message {
             if_absent,
             announce_expiry,
             restored,
+            evictable,
             ..Self::default()
         })
     }

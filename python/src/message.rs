@@ -149,6 +149,12 @@ impl Message {
         self.0.view().is_expiry()
     }
 
+    /// Whether this message announces that the value of its key was evicted to make room.
+    #[getter]
+    fn is_eviction(&self) -> bool {
+        self.0.view().is_eviction()
+    }
+
     /// Whether the sender waits for a reply; see `Client.reply`.
     #[getter]
     fn is_request(&self) -> bool {
@@ -221,9 +227,10 @@ pub(crate) fn outgoing(
                 Some(option.number()?).filter(|it| *it <= 9).ok_or_else(|| option.invalid("must be 0 to 9"))?,
             ),
             "if_offset" => message.if_offset(Offset(option.number()?)),
-            "if_absent" | "announce_expiry" if !option.flag()? => message,
+            "if_absent" | "announce_expiry" | "evictable" if !option.flag()? => message,
             "if_absent" => message.if_absent(),
             "announce_expiry" => message.announce_expiry(),
+            "evictable" => message.evictable(),
             "producer_time_ns" => message.ts_producer(option.number()?),
             "uid" => match option.flag() {
                 Ok(true) => message.with_uid(),

@@ -80,8 +80,8 @@ impl Entry {
     pub(super) fn of_value(stored: Message) -> Self {
         let times =
             Times { expires: (stored.ttl_ms > 0).then(|| after(&stored, stored.ttl_ms.into())), ..Times::default() };
-        let message =
-            Message { retain: true, if_absent: true, announce_expiry: stored.announce_expiry, ..content(stored) };
+        let Message { announce_expiry, evictable, .. } = stored;
+        let message = Message { retain: true, if_absent: true, announce_expiry, evictable, ..content(stored) };
         Self::Value(times, message)
     }
 

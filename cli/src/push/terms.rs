@@ -29,6 +29,9 @@ pub(crate) struct TermFlags {
     /// When the value expires, subscribers get an empty message with its key.
     #[arg(long, requires_all = ["retain", "ttl"])]
     announce_expiry: bool,
+    /// When the room for values is short, the cluster may remove this one, oldest first.
+    #[arg(long, requires = "retain")]
+    evictable: bool,
 }
 
 /// A borrowed message with encoded terms.
@@ -36,7 +39,7 @@ pub(super) struct WithTerms<'a>(pub MessageRef<'a>, pub &'a [u8]);
 
 impl TermFlags {
     pub(super) fn encode(&self) -> Vec<u8> {
-        let Self { delay, due, priority, if_absent, if_offset, announce_expiry } = *self;
+        let Self { delay, due, priority, if_absent, if_offset, announce_expiry, evictable } = *self;
         let delay_ms = delay.unwrap_or_default().as_micros().div_ceil(1_000).try_into().unwrap_or(u64::MAX);
         v1::Message {
             delay_ms,
@@ -45,6 +48,7 @@ impl TermFlags {
             if_absent,
             if_offset,
             announce_expiry,
+            evictable,
             ..v1::Message::default()
         }
         .encode_terms()

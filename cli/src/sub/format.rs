@@ -64,6 +64,8 @@ pub(crate) struct Json<'a> {
     priority: Option<u8>,
     #[serde(skip_serializing_if = "Option::is_none")]
     announce_expiry: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    evictable: Option<bool>,
 }
 
 impl<'a> Json<'a> {
@@ -106,6 +108,7 @@ impl<'a> Json<'a> {
             attempt,
             priority: Some(message.priority()).filter(|it| *it > 0),
             announce_expiry: message.announces_expiry().then_some(true),
+            evictable: message.is_evictable().then_some(true),
         }
     }
 }

@@ -229,7 +229,23 @@ impl<'a> MessageView<'a> {
     /// Whether this message announces that the value of its key has expired.
     #[must_use]
     pub fn is_expiry(&self) -> bool {
-        self.retain() && self.payload().is_empty() && matches!(self.find_headers([REASON_HEADER]), [Some(b"expired")])
+        self.is_removal_for(b"expired")
+    }
+
+    /// Whether the producer has set `Message::evictable`.
+    #[must_use]
+    pub fn is_evictable(&self) -> bool {
+        Terms::of(self.message, self.fields).evictable
+    }
+
+    /// Whether this message announces that the value of its key was evicted to make room.
+    #[must_use]
+    pub fn is_eviction(&self) -> bool {
+        self.is_removal_for(b"evicted")
+    }
+
+    fn is_removal_for(&self, reason: &[u8]) -> bool {
+        self.retain() && self.payload().is_empty() && self.find_headers([REASON_HEADER]) == [Some(reason)]
     }
 
     /// The whole message, as the protocol encodes it.

@@ -60,7 +60,7 @@ pub struct Fields {
     pub vbucket: u32,
     /// Field 15: the message's offset in its vbucket.
     pub offset: u64,
-    /// Whether the message has any of the fields 16 to 22: see [`Terms`](super::Terms).
+    /// Whether the message has any of the fields 16 to 22, or 24: see [`Terms`](super::Terms).
     pub has_terms: bool,
 }
 
@@ -153,7 +153,7 @@ impl Fields {
             13 => self.epoch = varint(field, wire_type, reader)?,
             14 => self.vbucket = varint32(field, wire_type, reader)? as u32,
             15 => self.offset = fixed64(field, wire_type, reader)?,
-            16..=22 => {
+            16..=22 | 24 => {
                 self.has_terms = true;
                 reader.skip(field, wire_type)?;
             }

@@ -16,7 +16,7 @@ const NS_PER_MS: i64 = 1_000_000;
 /// Enough for the longest name of a group, and the longest error.
 const RESTORED_BYTES_MAX: usize = 1_024;
 
-/// The fields 16 to 22 of a `Message`.
+/// The fields 16 to 22, and 24, of a `Message`.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 #[expect(missing_docs, reason = "named as in the .proto file")]
 pub struct Terms {
@@ -26,6 +26,7 @@ pub struct Terms {
     pub if_offset: Option<Offset>,
     pub if_absent: bool,
     pub announce_expiry: bool,
+    pub evictable: bool,
     restored: Span,
 }
 
@@ -51,6 +52,7 @@ impl Terms {
                 terms.announce_expiry && !(fields.retain && fields.ttl_ms > 0),
                 "`announce_expiry` needs `retain` and a time to live",
             ),
+            (terms.evictable && !fields.retain, "`evictable` needs `retain`"),
             (terms.restored.len > 0 && terms.restored(message).is_none(), "`restored` is no encoded `Restored`"),
         ];
         match faults.into_iter().find(|(applies, _)| *applies) {
@@ -115,6 +117,7 @@ impl Terms {
                 20 => terms.if_absent = varint32(field, wire_type, reader)? != 0,
                 21 => terms.announce_expiry = varint32(field, wire_type, reader)? != 0,
                 22 => terms.restored = span(field, wire_type, reader)?,
+                24 => terms.evictable = varint32(field, wire_type, reader)? != 0,
                 _ => reader.skip(field, wire_type)?,
             }
         }

@@ -68,6 +68,8 @@ class ValueOptions(RequestOptions, total=False):
     """Store the value only if the present one has this offset. Otherwise raise `ConditionFailedError`."""
     announce_expiry: bool | None
     """When the value expires, subscribers get a message with `is_expiry`."""
+    evictable: bool | None
+    """When the room for values is short, the oldest such values go. Subscribers get a message with `is_eviction`."""
 
 
 class MessageOptions(ValueOptions, total=False):

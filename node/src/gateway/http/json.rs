@@ -70,6 +70,9 @@ impl Json {
         if message.announce_expiry {
             self.field("announce_expiry", &true);
         }
+        if message.evictable {
+            self.field("evictable", &true);
+        }
         let (mut texts, mut others) = (BTreeMap::new(), BTreeMap::new());
         for (name, value) in &message.headers {
             match str::from_utf8(value) {

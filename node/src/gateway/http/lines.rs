@@ -39,6 +39,7 @@ struct Line<'a> {
     if_offset: Option<&'a RawValue>,
     if_absent: Option<bool>,
     announce_expiry: Option<bool>,
+    evictable: Option<bool>,
     uid: Option<String>,
     /// Tools that read numbers as floats change `ts_producer`, so `ts_producer_text` wins.
     #[serde(borrow)]
@@ -152,6 +153,7 @@ pub fn message_of_json(line: &[u8]) -> Result<Message, String> {
         if_offset: number("if_offset", line.if_offset)?,
         if_absent: line.if_absent.unwrap_or_default(),
         announce_expiry: line.announce_expiry.unwrap_or_default(),
+        evictable: line.evictable.unwrap_or_default(),
         uid: uid.map(|uid| Bytes::copy_from_slice(uid.bytes())).unwrap_or_default(),
         ts_producer: number("ts_producer", line.ts_producer_text.or(line.ts_producer))?.unwrap_or_default(),
         ..Message::default()

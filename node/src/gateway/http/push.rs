@@ -58,13 +58,14 @@ pub(super) async fn push_one(
         if_offset: query.number("if_offset")?,
         if_absent: query.switch("if_absent")?,
         announce_expiry: query.switch("announce_expiry")?,
+        evictable: query.switch("evictable")?,
         ..envelope(key, &mut query)?
     };
     add_conditions(&mut message, headers)?;
     let repeats = Repeats::of(&mut query, headers)?;
     query.finish(
-        "partition, retain, ttl_ms, delay_ms, due_ms, priority, if_offset, if_absent, announce_expiry, header, \
-         producer and sequence",
+        "partition, retain, ttl_ms, delay_ms, due_ms, priority, if_offset, if_absent, announce_expiry, evictable, \
+         header, producer and sequence",
     )?;
     check_encoding(headers)?;
     let messages = move |payload| Ok(vec![Message { payload, ..message }]);
