@@ -50,7 +50,7 @@ pub use poll::{Content, Framed, JOINED_BYTES_MAX, Poll, SMALL_BYTES};
 pub use readers::HEARTBEAT_SLOTS;
 pub use records::is_record;
 pub use relay::{RelayHandler, RelayId, Relayed};
-pub use retained::Retained;
+pub use retained::{Evictable, Rank, Retained, displaced_max, is_evictable};
 pub use selector::Selector;
 pub use stats::DeliveryStats;
 pub use subscription::SubscriptionId;

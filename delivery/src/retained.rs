@@ -16,6 +16,7 @@
 //! Until then they count as memory, and stay in the indexes that span the shard. No two values share a location, so such
 //! an entry never leads to a value of the next log.
 
+mod evictable;
 mod value;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,6 +28,7 @@ use broky_proto::vbucket_map::VBucketMap;
 use broky_proto::wire::{Fields, Stored, TS_CLUSTER_LEN, Terms, stored_len, stored_len_max, stored_messages};
 use bytes::Bytes;
 
+pub use self::evictable::{Evictable, Rank};
 pub(crate) use self::value::Location;
 use self::value::{Keyed, Value};
 use crate::interest::effective_partition;
@@ -37,6 +39,8 @@ use crate::tally::{Quota, Tally};
 /// Memory of a retained value in addition to its message: its [`Value`] (64 bytes), the header of its allocation
 /// (32), and three entries in B-trees whose nodes are about half full (120).
 const VALUE_OVERHEAD_BYTES: usize = 240;
+/// The same for an evictable value, which has one more entry.
+const EVICTABLE_OVERHEAD_BYTES: usize = VALUE_OVERHEAD_BYTES + 64;
 /// One step frees this many values. Each leaves up to four B-trees.
 const FREED_PER_STEP: usize = 32;
 /// A new value with a time to live frees this many expired ones, so that expiry keeps up with any load.
@@ -82,7 +86,9 @@ pub struct Retained {
     /// The latest reading of this node's cluster clock. The time in a message is no substitute: older nodes put their wall
     /// clock there.
     cluster_ns: i64,
+    /// Counts the values that are not in `evictable`.
     tally: Tally,
+    evictable: Evictable,
 }
 
 impl Retained {
@@ -96,6 +102,7 @@ impl Retained {
             announced: BTreeSet::new(),
             cluster_ns: i64::MIN,
             tally: Tally::default(),
+            evictable: Evictable::default(),
         }
     }
 
@@ -116,7 +123,11 @@ impl Retained {
         }
         if fields.payload.len > 0 {
             self.free_dropped_at(vbucket, offset);
-            self.tally.add(message, &fields, stored.len() + VALUE_OVERHEAD_BYTES);
+            if is_evictable(message, &fields) {
+                self.evictable.insert(rank_of(vbucket, &fields), stored.len() + EVICTABLE_OVERHEAD_BYTES);
+            } else {
+                self.tally.add(message, &fields, stored.len() + VALUE_OVERHEAD_BYTES);
+            }
             let expiries =
                 if Terms::of(message, &fields).announce_expiry { &mut self.announced } else { &mut self.by_expiry };
             expiries.extend(fields.expires_at().map(|at| (at, vbucket, offset)));
@@ -142,7 +153,7 @@ impl Retained {
 
     /// Like [`Retained::expire`], and frees enough further expired values to make room for the messages of a request.
     pub fn expire_for(&mut self, cluster_ns: i64, request: &[u8], messages: usize) {
-        self.expire_up_to(cluster_ns, FREED_PER_STEP + messages + request.len() / VALUE_OVERHEAD_BYTES);
+        self.expire_up_to(cluster_ns, displaced_max(messages, request.len()));
     }
 
     fn expire_up_to(&mut self, cluster_ns: i64, values_max: usize) {
@@ -181,20 +192,21 @@ impl Retained {
 
     /// The additional memory that the value of a pushed message would need, in bytes. It is zero when the message
     /// replaces a value of at least the same size. The conditions of both do not count, so a renewal of a lock always fits.
+    /// An evictable value counts as absent.
     #[must_use]
     pub fn growth(&self, vbucket: VBucketId, message: &[u8], fields: &Fields) -> usize {
         let terms = Terms::of(message, fields);
         let ts_cluster = (fields.ttl_ms > 0 || terms.is_scheduled()).then_some(0);
-        let Some(old) = self.find(vbucket, &Value::probe(effective_partition(message, fields), fields.key.of(message)))
-        else {
+        let old = self.find(vbucket, &Value::probe(effective_partition(message, fields), fields.key.of(message)));
+        let scanned = old.and_then(|old| scan_stored(old)).filter(|(message, fields)| !is_evictable(message, fields));
+        let Some((old, (old_message, old_fields))) = old.zip(scanned) else {
             return stored_len_max(message.len() + ts_cluster.map_or(0, |_| TS_CLUSTER_LEN)) + VALUE_OVERHEAD_BYTES;
         };
         // `old` includes the broker-assigned fields, so compute the size that the new message will have with them. The
         // zeros are placeholders for fields of fixed size. The size of the epoch varies, but the new epoch is unknown
         // here, so assume that of `old`.
-        let scanned = scan_stored(old);
-        let epoch = Epoch(scanned.map_or(0, |(_, fields)| fields.epoch));
-        let old_condition = scanned.map_or(0, |(message, fields)| condition_len(Terms::of(message, &fields)));
+        let epoch = Epoch(old_fields.epoch);
+        let old_condition = condition_len(Terms::of(old_message, &old_fields));
         let stored = Stored { crc32: 0, ts_broker: 0, ts_cluster, epoch, vbucket, offset: Offset::ZERO };
         stored_len(message.len() - condition_len(terms), &stored).saturating_sub(old.len() - old_condition)
     }
@@ -248,7 +260,11 @@ impl Retained {
         let Some((message, fields)) = scan_stored(stored) else {
             unreachable!("`take` kept a value of vbucket {vbucket} that it could not scan")
         };
-        self.tally.subtract(message, &fields, stored.len() + VALUE_OVERHEAD_BYTES);
+        if is_evictable(message, &fields) {
+            self.evictable.remove(rank_of(vbucket, &fields), stored.len() + EVICTABLE_OVERHEAD_BYTES);
+        } else {
+            self.tally.subtract(message, &fields, stored.len() + VALUE_OVERHEAD_BYTES);
+        }
         if let Some(at) = fields.expires_at() {
             self.by_expiry.remove(&(at, vbucket, Offset(fields.offset)));
             self.announced.remove(&(at, vbucket, Offset(fields.offset)));
@@ -331,10 +347,21 @@ impl Retained {
     /// The memory that all retained values use, including the records of groups, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.tally.value_bytes + self.tally.record_bytes
+        self.tally.value_bytes + self.tally.record_bytes + self.evictable.bytes()
     }
 
-    /// The memory of the values that are no records of groups, in bytes.
+    /// The values that may give way.
+    #[must_use]
+    pub fn evictable(&self) -> &Evictable {
+        &self.evictable
+    }
+
+    /// The same, to choose the values that give way.
+    pub fn evictable_mut(&mut self) -> &mut Evictable {
+        &mut self.evictable
+    }
+
+    /// The memory of the values that are neither evictable nor records of groups, in bytes.
     #[must_use]
     pub fn value_bytes(&self) -> usize {
         self.tally.value_bytes
@@ -363,7 +390,8 @@ impl Retained {
         let current = self.vbuckets.values().filter_map(Option::as_deref);
         let stored = current.chain(self.dropped.values().flatten()).flat_map(|values| values.by_offset.values());
         let values = stored.map(|value| &value.stored).filter_map(|stored| {
-            let (message, fields) = scan_stored(stored).filter(|(message, fields)| !is_record(message, fields))?;
+            let (message, fields) = scan_stored(stored)
+                .filter(|(message, fields)| !is_record(message, fields) && !is_evictable(message, fields))?;
             Some((fields.key.of(message), stored.len() + VALUE_OVERHEAD_BYTES))
         });
         self.tally.set_quotas(quotas, values);
@@ -376,6 +404,22 @@ impl Values {
         self.by_identity.remove(&value);
         Some(value)
     }
+}
+
+/// Whether the value of a message may give way. A record never does.
+#[must_use]
+pub fn is_evictable(message: &[u8], fields: &Fields) -> bool {
+    Terms::of(message, fields).evictable && !is_record(message, fields)
+}
+
+/// The values that one step may free, when it must also make room for `messages` with this total size.
+#[must_use]
+pub fn displaced_max(messages: usize, bytes: usize) -> usize {
+    FREED_PER_STEP + messages + bytes / VALUE_OVERHEAD_BYTES
+}
+
+fn rank_of(vbucket: VBucketId, fields: &Fields) -> Rank {
+    Rank { cluster_ns: fields.ts_cluster, vbucket, offset: Offset(fields.offset) }
 }
 
 /// The bytes of the condition in an encoded message: a tag of two bytes, and an offset or a flag.

@@ -46,6 +46,7 @@ mod cluster_view;
 mod commit;
 mod config;
 mod copies;
+mod eviction;
 mod follower;
 mod leader;
 mod links;

@@ -79,6 +79,9 @@ impl Shard {
                 self.catch_up(id, out);
             }
             to_leader::Frame::Ack(ack) => {
+                if let Some(surplus) = ack.surplus {
+                    self.handle_surplus(surplus)?;
+                }
                 if self.leader().handle_ack(id, ack)? {
                     self.held.handle_ack();
                     self.deliver_committed(out);

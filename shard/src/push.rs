@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use broky_delivery::{Kind, Quota};
+use broky_delivery::{Kind, Quota, displaced_max};
 use broky_proto::id::VBucketId;
 use broky_proto::planted::Bug;
 use broky_proto::time::PushTime;
@@ -92,6 +92,10 @@ impl Shard {
     ) {
         if push.has_retained {
             self.delivery.retained_mut().expire_for(now.cluster_ns, request, push.entries.len());
+            // The removals themselves ignore the limit, so this does not recurse.
+            if value_limit == ValueLimit::Enforced && self.has_evictable() {
+                self.evict(now, displaced_max(push.entries.len(), bytes_of(push)), out);
+            }
         }
         if let Err(refusal) = self.make_room_for(push, out) {
             let outcome = self.store().refuse(push, &refusal);

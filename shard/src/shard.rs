@@ -16,6 +16,7 @@ use crate::chores::Chores;
 use crate::cluster_view::ClusterView;
 use crate::commit::pending::Pending;
 use crate::config::ShardConfig;
+use crate::eviction::Eviction;
 use crate::follower::{Follower, FromLeaders};
 use crate::leader::{Leader, Leading};
 use crate::memory::Memory;
@@ -48,6 +49,14 @@ pub struct ShardStats {
     pub rejected_messages: u64,
     /// The part of `rejected_messages` that a group's [`crate::Gate`] rejected, because the group's backlog was full.
     pub backlog_full_messages: u64,
+    /// The part of `rejected_messages` that did not fit into the node's room for values.
+    pub values_full_messages: u64,
+    /// The part of `rejected_messages` that did not fit into a user's limit for values.
+    pub quota_full_messages: u64,
+    /// Values that this shard has evicted as their leader.
+    pub evicted_values: u64,
+    /// The sum of the ages at which these values were evicted.
+    pub evicted_value_ages_ms: u64,
     /// Blocks that this shard has committed, as leader or follower. A block that commits in parts adds one per part.
     pub blocks: u64,
     /// Bytes of the committed blocks that `blocks` counts.
@@ -88,6 +97,7 @@ pub struct Shard {
     pub(crate) periodic: Periodic,
     pub(crate) chores: Chores,
     pub(crate) sweep: Sweep,
+    pub(crate) eviction: Eviction,
     pub(crate) recovered: BTreeMap<VBucketId, Recovered>,
     pub(crate) stats: ShardStats,
 }
@@ -141,6 +151,7 @@ impl Shard {
             periodic: Periodic::default(),
             chores: Chores::default(),
             sweep: Sweep::default(),
+            eviction: Eviction::default(),
             recovered: BTreeMap::new(),
             stats: ShardStats::default(),
             config,
@@ -191,6 +202,7 @@ impl Shard {
             cluster: &self.cluster,
             replicas: &mut self.replicas,
             pending: &mut self.pending,
+            evictable: self.delivery.retained().evictable(),
             arenas: &mut self.memory.arenas,
             producers: &mut self.memory.producers,
             from_leaders: &mut self.from_leaders,

@@ -2,7 +2,9 @@
 //!
 //! An announcement is an ordinary message that removes the value. The leader appends it only while the expired value is the
 //! last message of its key in the log. So it is committed once, also when the leader changes.
+//! An [eviction](crate::eviction) is the same message with another reason.
 
+use broky_delivery::displaced_max;
 use broky_proto::REASON_HEADER;
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::time::PushTime;
@@ -23,8 +25,8 @@ use crate::store::conditions::scan;
 const ANNOUNCEMENTS_MAX: usize = 1_024;
 /// While only other leaders have announcements to make, the shard looks again after this time: 100 ms.
 const OTHERS_WAIT_NS: i64 = 100_000_000;
-/// One step announces this many values. Their request fits into a block with the longest keys.
-const ANNOUNCED_PER_STEP: usize = 32;
+/// A request with this many removals fits into a block, with the longest keys. One step announces as many values.
+pub(crate) const REMOVALS_PER_REQUEST: usize = 32;
 /// One step examines this many expired values, including those of other leaders.
 const EXAMINED_PER_STEP: usize = 1_024;
 
@@ -40,11 +42,17 @@ pub(crate) struct Sweep {
 impl Shard {
     /// Updates the retained values from a committed block. Only messages with the `retain` flag change a value.
     pub(crate) fn retain(&mut self, encoded: &[u8], out: &mut Outbox) {
+        let mut values = 0;
         for stored in stored_of(encoded).filter(|stored| stored.is_retained && self.config.owns(stored.vbucket)) {
             // Copy each message, because a retained value must outlive its block. A slice would keep the block's memory
             // allocated after eviction.
             self.delivery.retained_mut().take(stored.vbucket, &Bytes::copy_from_slice(stored.bytes));
             out.has_expiring_values |= stored.has_ttl;
+            values += 1;
+        }
+        if self.has_evictable() {
+            self.mark_surplus(displaced_max(values, encoded.len()));
+            out.has_expiring_values = true;
         }
     }
 
@@ -91,16 +99,10 @@ impl Shard {
         let sweep = std::mem::take(&mut self.sweep);
         let retained = self.delivery.retained();
         let (first_ns, ..) = retained.announced(None).next()?;
-        let is_led =
-            |vbucket| self.replica(vbucket).and_then(Replica::leader).is_some_and(|leader| !leader.is_frozen());
-        let message = |(_, vbucket, offset)| {
-            // A dropped value is listed, but absent.
-            let (_, stored) = retained.from(vbucket, offset).next().filter(|(found, _)| *found == offset)?;
-            Some((vbucket, stored.slice_ref(stored_messages(stored).next()?.ok()?.1)))
-        };
+        let message = |(_, vbucket, offset)| Some((vbucket, self.value_at(vbucket, offset)?));
         let mut expired = retained.announced(sweep.next).take_while(|(at, ..)| *at < now.cluster_ns);
-        let led = expired.by_ref().take(EXAMINED_PER_STEP).filter(|(_, vbucket, _)| is_led(*vbucket));
-        let due: Vec<(VBucketId, Bytes)> = led.take(ANNOUNCED_PER_STEP).filter_map(message).collect();
+        let led = expired.by_ref().take(EXAMINED_PER_STEP).filter(|(_, vbucket, _)| self.can_append(*vbucket));
+        let due: Vec<(VBucketId, Bytes)> = led.take(REMOVALS_PER_REQUEST).filter_map(message).collect();
         let found = sweep.found + due.len();
         let next = expired.next().filter(|_| found < ANNOUNCEMENTS_MAX);
         drop(expired);
@@ -119,17 +121,41 @@ impl Shard {
     /// Appends the missing announcements of these values. Returns whether all of them are stored.
     fn announce(&mut self, now: PushTime, due: &[(VBucketId, Bytes)], out: &mut Outbox) -> bool {
         let newest = self.store().newest(due.iter().map(|(vbucket, message)| (*vbucket, &**message)));
-        let announcement = |(_, message): &(_, Bytes)| {
+        self.remove_values(now, due.iter().map(|(_, message)| message).filter(|it| newest.is(it)), "expired", out)
+    }
+
+    /// Whether this shard leads a vbucket that takes messages.
+    pub(crate) fn can_append(&self, vbucket: VBucketId) -> bool {
+        self.replica(vbucket).and_then(Replica::leader).is_some_and(|leader| !leader.is_frozen())
+            && !self.cluster.is_closed(vbucket)
+    }
+
+    /// The message of a value. A dropped value is in the indexes, but absent here.
+    pub(crate) fn value_at(&self, vbucket: VBucketId, offset: Offset) -> Option<Bytes> {
+        let (_, stored) =
+            self.delivery.retained().from(vbucket, offset).next().filter(|(found, _)| *found == offset)?;
+        Some(stored.slice_ref(stored_messages(stored).next()?.ok()?.1))
+    }
+
+    /// Appends a removal for each of these values. Returns whether all of them are stored.
+    pub(crate) fn remove_values<'a>(
+        &mut self,
+        now: PushTime,
+        values: impl Iterator<Item = &'a Bytes>,
+        reason: &'static str,
+        out: &mut Outbox,
+    ) -> bool {
+        let removal = |message: &Bytes| {
             let fields = scan(message);
-            (newest.of(message, &fields)?.offset == fields.offset).then(|| Message {
+            Message {
                 key_partition: message.slice_ref(fields.key_partition.of(message)),
                 key: message.slice_ref(fields.key.of(message)),
-                headers: [(REASON_HEADER.to_owned(), Bytes::from_static(b"expired"))].into(),
+                headers: [(REASON_HEADER.to_owned(), reason.into())].into(),
                 retain: true,
                 ..Message::default()
-            })
+            }
         };
-        let messages: Vec<_> = due.iter().filter_map(announcement).collect();
+        let messages: Vec<_> = values.map(removal).collect();
         messages.is_empty() || self.push_own(now, PushRequest { messages, ..PushRequest::default() }, out)
     }
 

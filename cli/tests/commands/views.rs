@@ -63,3 +63,22 @@ fn status_and_metrics_show_the_oldest_message_and_the_retained_values() {
     }
     node.stop();
 }
+
+#[test]
+fn status_names_evicted_and_rejected_values() {
+    let node = ServedNode::start_with(&["--memory", "16MiB", "--workers", "1"]);
+    let write = |key: &str, flags: &[&str], code| {
+        let args = [&["push", key, "--retain", "--chunk", "whole"], flags].concat();
+        node.run(&args).finish(&vec![b'x'; 1_000_000]).with_code(code);
+    };
+    (0..6).for_each(|number| write(&format!("result.{number}"), &["--evictable"], 0));
+    until("two are evicted", || (metric(&node.admin, "broky_evicted_values_total ") >= 2.0).then_some(()));
+    let status = text(&node, &["status"]);
+    assert!(["well: ", "give way, and now last", "raise --memory"].iter().all(|it| status.contains(it)), "{status}");
+    (0..4).for_each(|number| write(&format!("setting.{number}"), &[], 0));
+    write("setting.4", &[], 1);
+    let outlook = &node.status()["outlook"];
+    assert!(outlook["state"] == "full" && outlook["evicted_after_seconds"].is_number(), "{outlook}");
+    assert!(outlook["action"].as_str().unwrap().starts_with("remove values"), "{outlook}");
+    node.stop();
+}

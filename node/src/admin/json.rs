@@ -62,7 +62,7 @@ pub struct Status {
 #[serde(default)]
 #[non_exhaustive]
 pub struct Outlook {
-    /// `well`, `degraded`, `waiting`, `recovering`, `recovered`, `no-majority`, `split` or `starting`. Releases may add states.
+    /// `well`, `full`, `degraded`, `waiting`, `recovering`, `recovered`, `no-majority`, `split` or `starting`. Releases may add states.
     pub state: String,
     /// The names of the nodes that the cluster waits for.
     pub awaited: Vec<String>,
@@ -74,6 +74,8 @@ pub struct Outlook {
     pub next_failure: String,
     /// The next step for the operator.
     pub action: String,
+    /// How long evictable values last now. `None` when none was evicted in the last 10 minutes.
+    pub evicted_after_seconds: Option<f64>,
 }
 
 /// The delays at a node in the last 10 to 20 seconds.
@@ -94,10 +96,14 @@ pub struct Latency {
 pub struct Storage {
     /// The age of the oldest message in the node's logs. `None` when the logs are empty.
     pub oldest_message_seconds: Option<f64>,
-    /// The memory of the retained values of users.
+    /// The memory of the retained values of users, without the evictable ones.
     pub retained_bytes: u64,
     /// The limit of `retained_bytes`.
     pub retained_max_bytes: u64,
+    /// The memory of evictable values.
+    pub evictable_bytes: u64,
+    /// The age of the values that the node has evicted last. `None` when it has evicted none for 10 minutes.
+    pub evicted_after_seconds: Option<f64>,
     /// The memory of the records and backlogs of groups.
     pub backlog_bytes: u64,
     /// The limit of `backlog_bytes`.

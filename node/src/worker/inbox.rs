@@ -148,8 +148,9 @@ pub(crate) struct WorkerStats {
     pub uncommitted_messages: u64,
     /// When the oldest message in this shard's logs was stored, in Unix nanoseconds. `None` when the logs are empty.
     pub oldest_stored_at: Option<i64>,
-    /// The memory of this shard's retained values, without the records of groups.
+    /// The memory of this shard's retained values, without evictable ones and the records of groups.
     pub retained_bytes: usize,
+    pub evictable_bytes: usize,
     /// The limit for the sum of `retained_bytes` over the node. Every worker reports the same number.
     pub retained_max_bytes: usize,
     /// The memory of this shard's groups: their records, and the heap of their coordinators.
@@ -280,6 +281,7 @@ impl Worker {
             uncommitted_messages: shard.uncommitted_messages(),
             oldest_stored_at: shard.delivery().oldest_stored_at(),
             retained_bytes: shard.delivery().retained().value_bytes(),
+            evictable_bytes: shard.delivery().retained().evictable().bytes(),
             retained_max_bytes: shard.config().memory.retained_bytes_max(),
             group_bytes: shard.group_bytes(),
             recovery,

@@ -169,13 +169,15 @@ impl Worker {
         done
     }
 
-    /// Frees and announces retained values when they expire. Otherwise they would keep other shards from storing theirs.
+    /// Frees and announces retained values when they expire, and evicts those that must give way. Otherwise they would keep
+    /// other shards from storing theirs.
     async fn keep_expiring(self: Arc<Self>) {
         loop {
             let now = self.cluster_time.now_ns();
             let announced = self.act(|shard, out| {
                 shard.handle_time(self.peers.now());
-                shard.announce_expired(PushTime { unix_ns: now_unix_ns(), cluster_ns: now }, out)
+                let time = PushTime { unix_ns: now_unix_ns(), cluster_ns: now };
+                shard.announce_expired(time, out).into_iter().chain(shard.evict_values(time, out)).min()
             });
             let Some(next) = self.shard.write().expire_values(now).into_iter().chain(announced).min() else {
                 self.has_expiring_values.notified().await;

@@ -299,6 +299,21 @@ pub struct Ack {
     /// send 0.
     #[prost(uint64, tag = "3")]
     pub map_version: u64,
+    /// The newest evictable value for which the follower has no room. The leader evicts its values up to this one. Older nodes
+    /// neither send nor heed it.
+    #[prost(message, optional, tag = "4")]
+    pub surplus: ::core::option::Option<Surplus>,
+}
+/// The place of a value in the order of eviction. The fields are compared in this order.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Surplus {
+    /// When the value was stored, on the cluster clock.
+    #[prost(sfixed64, tag = "1")]
+    pub cluster_ns: i64,
+    #[prost(uint32, tag = "2")]
+    pub vbucket: u32,
+    #[prost(fixed64, tag = "3")]
+    pub offset: u64,
 }
 /// Messages that the receiver has to store.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

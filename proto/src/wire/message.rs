@@ -51,8 +51,8 @@ pub struct Fields {
     pub crc32: u32,
     /// Field 12: when the leader stored the message, in Unix nanoseconds.
     pub ts_broker: i64,
-    /// Field 10: when the leader stored a message with a time to live or a delay, on the cluster clock. Equals `ts_broker` for other
-    /// messages, and when a node of version 0.3.0 or older has stored the message.
+    /// Field 10: when the leader stored a message with a time to live, a delay or `evictable`, on the cluster clock. Equals
+    /// `ts_broker` for other messages, and when a node of version 0.3.0 or older has stored the message.
     pub ts_cluster: i64,
     /// Field 13: the epoch of the leader that stored the message.
     pub epoch: u64,

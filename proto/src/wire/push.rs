@@ -73,7 +73,7 @@ pub struct Push {
     pub has_retained: bool,
     /// Whether any message of the request has a time to live.
     pub has_ttl: bool,
-    /// Whether any message of the request has [`Terms`].
+    /// Whether any message of the request has [`Terms`] that a node must not ignore. `evictable` is none of them.
     pub has_terms: bool,
     /// Whether any of these terms is a condition.
     pub has_conditions: bool,
@@ -153,9 +153,9 @@ impl Push {
         if fields.has_terms {
             match Terms::parse(message, &fields) {
                 Ok(terms) => {
-                    self.has_terms |= terms != Terms::default();
+                    self.has_terms |= terms.are_binding();
                     self.has_conditions |= terms.has_condition();
-                    is_timed |= terms.is_scheduled();
+                    is_timed |= terms.is_scheduled() || terms.evictable;
                 }
                 Err(Refusal { code, reason }) => return self.rejected.push(Rejected { index, code, reason }),
             }
@@ -213,7 +213,7 @@ impl Push {
         self.entries.retain(|entry| {
             let message = entry.message.of(request);
             let Ok(fields) = Fields::scan(message) else { unreachable!("message {} was scanned before", entry.index) };
-            let terms = Some(Terms::of(message, &fields)).filter(|terms| *terms != Terms::default());
+            let terms = Some(Terms::of(message, &fields)).filter(Terms::are_binding);
             let Some(Err(Refusal { code, reason })) = terms.map(|terms| check(message, &fields, terms)) else {
                 return true;
             };

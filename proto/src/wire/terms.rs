@@ -79,6 +79,11 @@ impl Terms {
         Ok(())
     }
 
+    /// Whether the message has a term that a node must not ignore.
+    pub(super) fn are_binding(&self) -> bool {
+        Self { evictable: false, ..*self } != Self::default()
+    }
+
     /// Whether the message has a delay or a due time.
     #[must_use]
     pub fn is_scheduled(&self) -> bool {

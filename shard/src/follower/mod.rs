@@ -18,8 +18,8 @@ mod check;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use broky_delivery::{ArenaId, Block, Run};
-use broky_proto::data_v1::{Ack, Attach, Committed, Detached, Reading, Replicated, Synced, to_leader};
+use broky_delivery::{ArenaId, Block, Evictable, Run};
+use broky_proto::data_v1::{Ack, Attach, Committed, Detached, Reading, Replicated, Surplus, Synced, to_leader};
 use broky_proto::id::{Epoch, Member, Offset, ProducerId, Sequence, VBucketCount, VBucketId};
 use broky_proto::replicate::{PeerError, ReplicatedRun, encode_to_leader, vbucket as vbucket_of};
 use broky_proto::vbucket_map::VBucketMap;
@@ -107,6 +107,7 @@ pub(crate) struct Follower<'a> {
     pub(crate) cluster: &'a ClusterView,
     pub(crate) replicas: &'a mut VBucketMap<Option<Replica>>,
     pub(crate) pending: &'a mut Pending,
+    pub(crate) evictable: &'a Evictable,
     pub(crate) arenas: &'a mut Arenas,
     pub(crate) producers: &'a mut ProducerCounts,
     pub(crate) from_leaders: &'a mut FromLeaders,
@@ -192,8 +193,17 @@ impl Follower<'_> {
             if link.taken > link.acknowledged || link.report.is_some() {
                 link.acknowledged = link.taken;
                 let received_bytes = link.report.take().unwrap_or(0);
-                let ack =
-                    to_leader::Frame::Ack(Ack { seq: link.taken, received_bytes, map_version: self.cluster.version.0 });
+                let surplus = self.evictable.newest_surplus().map(|rank| Surplus {
+                    cluster_ns: rank.cluster_ns,
+                    vbucket: rank.vbucket.0.into(),
+                    offset: rank.offset.0,
+                });
+                let ack = to_leader::Frame::Ack(Ack {
+                    seq: link.taken,
+                    received_bytes,
+                    map_version: self.cluster.version.0,
+                    surplus,
+                });
                 out.to_leaders.push((*id, encode_to_leader(ack).into()));
             }
         }

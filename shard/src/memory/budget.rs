@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize};
 
 use thiserror::Error;
 
@@ -23,6 +23,7 @@ const GRAIN_BYTES: usize = 16 << 10;
 #[derive(Clone, Debug)]
 pub struct Budget {
     limit_bytes: usize,
+    evictable_cap_bytes: usize,
     accounts: Arc<[Account]>,
     /// The number of arenas that the node's shards have closed. It is the clock that compares the ages of arenas.
     closed: Arc<AtomicU64>,
@@ -58,6 +59,9 @@ struct Account {
     spare_bytes: AtomicUsize,
     pinned_bytes: AtomicUsize,
     value_bytes: AtomicUsize,
+    evictable_bytes: AtomicUsize,
+    /// Has no meaning while `evictable_bytes` is 0.
+    oldest_evictable_ns: AtomicI64,
     group_bytes: AtomicUsize,
     backlogs: AtomicUsize,
     /// 0 stands for `None`.
@@ -77,8 +81,12 @@ pub(crate) struct Usage {
     pub(crate) spare_bytes: usize,
     /// Arenas of evicted blocks that transports may hold.
     pub(crate) pinned_bytes: usize,
-    /// Retained values without the records of groups, including uncommitted values.
+    /// Retained values without evictable ones and the records of groups, including uncommitted values.
     pub(crate) value_bytes: usize,
+    /// Evictable values that are not surplus.
+    pub(crate) evictable_bytes: usize,
+    /// When the oldest of these was stored, on the cluster clock.
+    pub(crate) oldest_evictable_ns: Option<i64>,
     /// The oldest arena that eviction can free.
     pub(crate) oldest: Option<Stamp>,
 }
@@ -109,6 +117,7 @@ impl Budget {
         let accounts = (0..shards).map(|_| Account::default()).collect();
         Ok(Self {
             limit_bytes,
+            evictable_cap_bytes: usize::MAX,
             accounts,
             closed: Arc::default(),
             turnover: Arc::default(),
@@ -148,6 +157,18 @@ impl Budget {
     #[must_use]
     pub fn retained_bytes_max(&self) -> usize {
         self.limit_bytes / 4
+    }
+
+    /// The memory that evictable values may use beside `value_bytes` of other values: the rest of the room for values. When the
+    /// others fill that room, a sixteenth of the limit remains, so that a new evictable value can still be read.
+    pub(crate) fn evictable_bytes_max(&self, value_bytes: usize) -> usize {
+        self.retained_bytes_max().saturating_sub(value_bytes).max(self.limit_bytes / 16).min(self.evictable_cap_bytes)
+    }
+
+    /// Gives evictable values at most this much room. The simulator writes too few values to fill a real budget.
+    #[must_use]
+    pub fn with_evictable_cap(self, evictable_cap_bytes: usize) -> Self {
+        Self { evictable_cap_bytes, ..self }
     }
 
     /// The memory that the records and backlogs of all groups share: a third of the limit, in bytes.
@@ -210,11 +231,15 @@ impl Budget {
     /// Updates the account of a shard. Writes only the counters that have changed.
     pub(crate) fn publish(&self, shard: ShardId, usage: Usage) {
         let Some(account) = self.accounts.get(usize::from(shard.0)) else { return };
+        if let Some(ns) = usage.oldest_evictable_ns.filter(|ns| *ns != account.oldest_evictable_ns.load(Relaxed)) {
+            account.oldest_evictable_ns.store(ns, Relaxed);
+        }
         for (counter, bytes) in [
             (&account.used_bytes, usage.used_bytes.next_multiple_of(GRAIN_BYTES)),
             (&account.spare_bytes, usage.spare_bytes),
             (&account.pinned_bytes, usage.pinned_bytes),
             (&account.value_bytes, usage.value_bytes.next_multiple_of(GRAIN_BYTES)),
+            (&account.evictable_bytes, usage.evictable_bytes.next_multiple_of(GRAIN_BYTES)),
         ] {
             if counter.load(Relaxed) != bytes {
                 counter.store(bytes, Relaxed);
@@ -254,6 +279,9 @@ impl Budget {
             spare_bytes: account.spare_bytes.load(Relaxed),
             pinned_bytes: account.pinned_bytes.load(Relaxed),
             value_bytes: account.value_bytes.load(Relaxed),
+            evictable_bytes: account.evictable_bytes.load(Relaxed),
+            oldest_evictable_ns: (account.evictable_bytes.load(Relaxed) > 0)
+                .then(|| account.oldest_evictable_ns.load(Relaxed)),
             oldest: Some(Stamp(account.oldest.load(Relaxed))).filter(|stamp| stamp.0 > 0),
         };
         let others = (0..).map(ShardId).zip(self.accounts.iter()).filter(move |(shard, _)| *shard != me);
@@ -267,6 +295,8 @@ impl Budget {
             spare_bytes: sum.spare_bytes + usage.spare_bytes,
             pinned_bytes: sum.pinned_bytes + usage.pinned_bytes,
             value_bytes: sum.value_bytes + usage.value_bytes,
+            evictable_bytes: sum.evictable_bytes + usage.evictable_bytes,
+            oldest_evictable_ns: sum.oldest_evictable_ns.into_iter().chain(usage.oldest_evictable_ns).min(),
             oldest: sum.oldest.into_iter().chain(usage.oldest).min(),
         })
     }

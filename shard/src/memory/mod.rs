@@ -219,11 +219,14 @@ impl Shard {
         let pending_bytes = if self.memory.has_pending_values { self.store().uncommitted().value_bytes } else { 0 };
         self.memory.has_pending_values = pending_bytes > 0;
         let arenas = &self.memory.arenas;
+        let evictable = self.delivery.retained().evictable();
         let usage = Usage {
             used_bytes: self.memory_used(),
             spare_bytes: arenas.spare_bytes(None),
             pinned_bytes: arenas.pinned_bytes(),
             value_bytes: self.delivery.retained().value_bytes() + pending_bytes,
+            evictable_bytes: evictable.kept_bytes(),
+            oldest_evictable_ns: evictable.kept_range().map(|(oldest, _)| oldest.cluster_ns),
             oldest: arenas.oldest_closed(),
         };
         self.config.memory.publish(self.config.shard, usage);

@@ -69,7 +69,9 @@ impl Shard {
     fn report_turnover(&mut self, bytes_min: usize) -> bool {
         let Some(bytes) = self.delivery.take_turnover(bytes_min) else { return false };
         let memory = &self.config.memory;
-        let values = self.delivery.retained().value_bytes() + memory.sum_of_others(self.config.shard).value_bytes;
+        let own = self.delivery.retained();
+        let others = memory.sum_of_others(self.config.shard);
+        let values = own.value_bytes() + own.evictable().bytes() + others.value_bytes + others.evictable_bytes;
         memory.add_turnover(bytes, values + self.group_usage().bytes);
         true
     }

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use broky_delivery::{Quota, is_record};
+use broky_delivery::{Quota, is_evictable, is_record};
 use broky_proto::id::{Epoch, Offset, VBucketId};
 use broky_proto::limits::BACKLOG_OVERHEAD_BYTES;
 use broky_proto::v1::ErrorCode;
@@ -135,9 +135,10 @@ impl Store<'_> {
         Ok(())
     }
 
-    /// Admits every message that removes a value, or replaces it without growth.
+    /// Admits every message that removes a value, or replaces it without growth. An evictable value needs no room, but must
+    /// not exceed its user's limit alone.
     fn check_value(
-        &self,
+        &mut self,
         storing: &Storing<'_>,
         entry: &Entry,
         vbucket: VBucketId,
@@ -147,7 +148,8 @@ impl Store<'_> {
         let Some(fields) = Fields::scan(message).ok().filter(|fields| fields.retain && fields.payload.len > 0) else {
             return Ok(());
         };
-        let growth = self.retained.growth(vbucket, message, &fields);
+        let gives_way = is_evictable(message, &fields);
+        let growth = if gives_way { message.len() } else { self.retained.growth(vbucket, message, &fields) };
         if growth == 0 {
             return Ok(());
         }
@@ -161,20 +163,24 @@ impl Store<'_> {
                 "groups use {used} of {max} bytes at this node; delete a group, reduce backlogs, or raise --memory"
             ));
         }
-        let quota = self.quota_of(storing);
-        if let Some(Quota { name, bytes_max, .. }) =
-            quota.filter(|quota| quota.used_bytes() + growth > quota.bytes_max).map(Arc::as_ref)
-        {
+        let quota = self.quota_of(storing).cloned();
+        let is_exceeded = |quota: &&Quota| growth + if gives_way { 0 } else { quota.used_bytes() } > quota.bytes_max;
+        if let Some(Quota { name, bytes_max, .. }) = quota.as_deref().filter(is_exceeded) {
+            self.stats.quota_full_messages += 1;
             return full(format!(
                 "the retained values of {name} would exceed {bytes_max} bytes at this node; \
                  remove values, or raise retained_max in the access file"
             ));
         }
+        if gives_way {
+            return Ok(());
+        }
         let (used, max) = (self.value_bytes(), self.config.memory.retained_bytes_max());
         if used + self.uncommitted().value_bytes + message.len() > max {
+            self.stats.values_full_messages += 1;
             return full(format!("retained values use {used} of {max} bytes, and the message does not fit"));
         }
-        charges.quota = quota.map(|quota| (quota.clone(), growth));
+        charges.quota = quota.map(|quota| (quota, growth));
         Ok(())
     }
 

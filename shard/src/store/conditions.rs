@@ -43,8 +43,14 @@ pub(crate) struct Conditions {
 
 impl Newest {
     /// The last message with the key and the key_partition of `message`.
-    pub(crate) fn of(&self, message: &[u8], fields: &Fields) -> Option<Fields> {
+    fn of(&self, message: &[u8], fields: &Fields) -> Option<Fields> {
         *self.0.get(&identity(message, fields))?
+    }
+
+    /// Whether a stored message is the last one of its key.
+    pub(crate) fn is(&self, message: &[u8]) -> bool {
+        let fields = scan(message);
+        self.of(message, &fields).is_some_and(|newest| newest.offset == fields.offset)
     }
 
     fn note(&mut self, message: &[u8], fields: Fields) {

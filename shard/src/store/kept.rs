@@ -2,43 +2,36 @@
 
 use std::iter::Sum;
 
-use broky_delivery::{Block, is_record};
-use broky_proto::system::is_record_key;
+use broky_delivery::{Block, is_evictable, is_record};
 use broky_proto::wire::{Fields, stored_messages};
 
 /// The bytes of a block that may stay in memory after its eviction. Both figures can be too high.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Kept {
-    /// Retained values of clients.
+    /// Retained values of clients, without the evictable ones.
     pub(crate) value_bytes: usize,
     /// Records of consumer groups.
     pub(crate) record_bytes: usize,
 }
 
 impl Kept {
-    /// The estimate for a sealed block. Scans the block only if it may hold records.
+    /// The estimate for a sealed block. Scans the block only if it may hold values.
     pub(crate) fn of(block: &Block) -> Self {
         let mut kept = Self::default();
-        if block.has_retained && block.has_system {
+        if block.has_retained {
             for (_, message) in stored_messages(block.encoded()).flatten() {
-                kept.add_scanned(message, message.len());
+                kept.add(message, message.len());
             }
-        } else if block.has_retained {
-            kept.value_bytes = block.framed.len();
         }
         kept
     }
 
     /// Counts a message that may have `retain`, and takes `bytes` in its block.
-    pub(crate) fn add(&mut self, key: &[u8], message: &[u8], bytes: usize) {
-        if is_record_key(key) { self.add_scanned(message, bytes) } else { self.value_bytes += bytes }
-    }
-
-    fn add_scanned(&mut self, message: &[u8], bytes: usize) {
+    pub(crate) fn add(&mut self, message: &[u8], bytes: usize) {
         match Fields::scan(message).ok().filter(|fields| fields.retain) {
             Some(fields) if is_record(message, &fields) => self.record_bytes += bytes,
-            Some(_) => self.value_bytes += bytes,
-            None => {}
+            Some(fields) if fields.payload.len > 0 && !is_evictable(message, &fields) => self.value_bytes += bytes,
+            Some(_) | None => {}
         }
     }
 }

@@ -202,7 +202,7 @@ impl OpenBlock {
         self.has_retained = true;
         for entry in run {
             let message = entry.message.of(request);
-            self.kept.add(entry.key.of(message), message, stored_len_max(entry.len_to_store()));
+            self.kept.add(message, stored_len_max(entry.len_to_store()));
         }
     }
 

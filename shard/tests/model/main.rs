@@ -11,6 +11,7 @@ mod across;
 mod cluster;
 mod copied;
 mod cursors;
+mod eviction;
 mod frames;
 mod gates;
 mod log;

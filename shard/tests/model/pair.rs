@@ -41,13 +41,17 @@ pub(crate) struct Pair {
 impl Pair {
     /// The other node holds no copy, so the leader relays to it.
     pub(crate) fn new(memory_bytes: usize) -> Self {
+        Self::with_memories([memory_bytes; 2])
+    }
+
+    pub(crate) fn with_memories(memory_bytes: [usize; 2]) -> Self {
         let vbuckets = VBucketCount::new(4).unwrap();
         let mut cluster = Cluster::new(vbuckets, 2, 1);
         let members = [cluster.register("leader"), cluster.register("other")];
         cluster.place(0, vbuckets.iter(), &[members[0].node]);
         let mut outs = [Outbox::default(), Outbox::default()];
         let [mut leader, mut other] = [0, 1].map(|at| {
-            let (memory, me) = (Budget::new(memory_bytes, 1).unwrap(), members[at]);
+            let (memory, me) = (Budget::new(memory_bytes[at], 1).unwrap(), members[at]);
             let (shard, block_bytes_max) = (ShardId(0), ShardConfig::BLOCK_BYTES_MAX_DEFAULT);
             let mut shard =
                 Shard::new(ShardConfig { shard, shards: 1, me, cluster: CLUSTER, vbuckets, memory, block_bytes_max });

@@ -112,6 +112,10 @@ fn record_worker_counters(workers: &[WorkerStats]) {
     counter("broky_log_blocks_total", sum(|w| w.shard.blocks))
         .help("Blocks committed. Messages per block tell how well load is batched.");
     counter("broky_log_block_bytes_total", sum(|w| w.shard.block_bytes)).help("Bytes of the blocks committed.");
+    counter("broky_evicted_values_total", sum(|w| w.shard.evicted_values))
+        .help("Evictable values that this node has removed as their leader. Rising: see broky_evicted_after_seconds.");
+    counter("broky_retained_rejected_total", sum(|w| w.shard.values_full_messages + w.shard.quota_full_messages))
+        .help("Values rejected for lack of room. Rising: remove values, or raise --memory or the user's retained_max.");
     counter("broky_log_evicted_messages_total", sum(|w| w.shard.evicted_messages)).help(
         "Messages that left the memory. What subscribers have not read by then they miss, with a gap: raise \
          --memory to keep more.",
@@ -221,9 +225,14 @@ fn record_mqtt(stats: &broky_mqtt::Stats) {
 fn record_storage(storage: Storage) {
     seconds("broky_log_oldest_seconds", storage.oldest_message_seconds.unwrap_or_default())
         .help("Age of the oldest message in memory: how far a subscriber can fall behind. Too low: raise --memory.");
-    gauge("broky_retained_bytes", storage.retained_bytes)
-        .help("Memory of retained values. Near broky_retained_max_bytes: remove values, or raise --memory.");
+    gauge("broky_retained_bytes", storage.retained_bytes).help(
+        "Memory of values that are not evictable. Near broky_retained_max_bytes: remove values, or raise --memory.",
+    );
     gauge("broky_retained_max_bytes", storage.retained_max_bytes).help("Most memory that retained values may use.");
+    gauge("broky_evictable_bytes", storage.evictable_bytes)
+        .help("Memory of evictable values. They use the room that the other values leave.");
+    seconds("broky_evicted_after_seconds", storage.evicted_after_seconds.unwrap_or_default())
+        .help("How long evictable values last now; 0 after 10 minutes without an eviction. Too low: raise --memory.");
     gauge("broky_backlogs_bytes", storage.backlog_bytes).help(
         "Memory of the records and backlogs of all groups. Near broky_backlogs_max_bytes: add members, or raise \
          --memory.",

@@ -48,6 +48,7 @@ pub(crate) async fn keep_history(admin: Arc<Admin>) {
         admin.announce_recovered().await;
         let workers = admin.ask_workers(ToWorker::Counts).await;
         let Some(workers) = workers.filter(|workers| !workers.is_empty()) else { continue };
+        admin.watch_values(workers.iter().map(|(shard, _)| *shard));
         let pushed = workers.iter().map(|(shard, _)| shard.pushed_messages).sum();
         let delivered = workers.iter().map(|(_, delivery)| delivery.delivered_messages).sum();
         admin.journal.history.lock().unwrap_or_else(PoisonError::into_inner).note(pushed, delivered);

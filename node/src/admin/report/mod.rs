@@ -14,6 +14,7 @@ pub(crate) mod mqtt;
 pub(crate) mod outlook;
 mod recovery;
 mod responders;
+mod values;
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -62,6 +63,8 @@ pub(crate) enum Question {
     Round(Round),
     /// The running and the recent recoveries of the vbuckets that the node leads.
     Recovery,
+    /// Whether the node has recently rejected or evicted values.
+    Shortage,
     /// The first offsets of the node's logs.
     Starts,
     /// The lineage and the offsets of the node's logs.
@@ -98,6 +101,7 @@ pub(crate) struct Journal {
     /// Events that only this node knows: a subscriber missed messages, or a group ended.
     own: Mutex<VecDeque<Event>>,
     recoveries: Mutex<Announcements>,
+    values: Mutex<values::Watch>,
 }
 
 impl Journal {
@@ -146,6 +150,7 @@ impl Admin {
             Question::Round(round) => encode(&self.answer_round(round).await?),
             Question::Responders(sought, asked) => encode(&self.time_without_responder(sought, &asked).await?),
             Question::Recovery => encode(&self.own_recovery().await?),
+            Question::Shortage => encode(&self.own_shortage().await?),
             Question::Starts => encode(&self.own_starts().await?),
             Question::Logs => encode(&self.own_logs().await?),
             Question::Messages(wanted) => encode(&self.own_messages(wanted).await?),
@@ -211,6 +216,8 @@ impl Admin {
             oldest_message_seconds: stored.map(|stored| (unix_seconds() - stored.as_secs_f64()).max(0.0)),
             retained_bytes: sum(|w| w.retained_bytes),
             retained_max_bytes: workers.first().map_or(0, |w| w.retained_max_bytes as u64),
+            evictable_bytes: sum(|w| w.evictable_bytes),
+            evicted_after_seconds: self.watch_values(workers.iter().map(|w| w.shard)).evicted_after_seconds,
             backlog_bytes: sum(|w| w.group_bytes),
             backlog_max_bytes: self.config.memory_bytes as u64 / 3,
         }

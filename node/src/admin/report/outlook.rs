@@ -13,7 +13,8 @@ use crate::worker::{Recovered, Recovery};
 
 type Names = BTreeSet<String>;
 
-const NOTHING_LOST: &str = "nothing is lost";
+pub(super) const NOTHING_LOST: &str = "nothing is lost";
+pub(super) const NOTHING_TO_DO: &str = "nothing";
 
 /// Describes the most serious state that applies.
 pub(super) fn judge(map: &ClusterMap, cluster: &ClusterStatus, recovery: &Recovery) -> Outlook {
@@ -42,7 +43,7 @@ pub(super) fn judge(map: &ClusterMap, cluster: &ClusterStatus, recovery: &Recove
             "push the newest messages again, or restore a backup, if you need them",
         )
     } else {
-        outlook("well", "all copies are in sync", NOTHING_LOST, "nothing")
+        outlook("well", "all copies are in sync", NOTHING_LOST, NOTHING_TO_DO)
     };
     if !recovery.finished.is_empty() {
         outlook.data = kept(recovery.finished);

@@ -10,7 +10,7 @@ use broky_ring::lineage::first_lineage;
 use broky_ring::map::Liveness;
 
 use super::events::Kind;
-use super::{Question, outlook};
+use super::{Question, outlook, values};
 use crate::admin::Admin;
 use crate::admin::json::Outlook;
 use crate::worker::{Recovered, Recovery, ToWorker};
@@ -19,6 +19,8 @@ use crate::worker::{Recovered, Recovery, ToWorker};
 const SHOWN_FOR: Duration = Duration::from_hours(24);
 /// `/status` waits this long for the recoveries of another node.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+/// The same for its shortage of room. Each status asks for that, so a stalling node must not delay it for long.
+const SHORTAGE_WITHIN: Duration = Duration::from_millis(250);
 
 /// The node's sums of finished recoveries at three moments.
 #[derive(Default)]
@@ -70,7 +72,7 @@ impl Admin {
         Some(Recovery { finished: recovery.finished.since(expired), ..recovery })
     }
 
-    /// Judges the cluster. Asks the other nodes only if a vbucket has ever begun a new lineage.
+    /// Judges the cluster. Asks for recoveries only if a vbucket has ever begun a new lineage.
     pub(crate) async fn outlook(self: &Arc<Self>, cluster: &ClusterStatus) -> Outlook {
         let map = self.control.map().borrow().clone();
         let mut recovery = Recovery::default();
@@ -78,6 +80,11 @@ impl Admin {
             let answers = self.ask_some(&Question::Recovery, |node| node.liveness == Liveness::Alive, ANSWER_WITHIN);
             recovery = Recovery::sum(answers.await.into_iter().filter_map(|(_, answer)| answer));
         }
-        outlook::judge(&map, cluster, &recovery)
+        let mut outlook = outlook::judge(&map, cluster, &recovery);
+        if cluster.is_current {
+            let answers = self.ask_some(&Question::Shortage, |node| node.liveness == Liveness::Alive, SHORTAGE_WITHIN);
+            values::add_shortages(&mut outlook, &answers.await);
+        }
+        outlook
     }
 }

@@ -1,0 +1,137 @@
+//! Removes evictable values when the room for values is short.
+//!
+//! Evictable values count towards no limit that rejects a write. They use the room that the other values leave. Beyond it, each
+//! node marks its oldest ones as *surplus*, whether it leads or follows their vbuckets. A follower names its newest surplus value in
+//! each acknowledgement, and the leader marks all values up to that one. So the node with the least room decides.
+//!
+//! Each write and each commit pays for the values that it can displace, so eviction keeps up with any load. A timer serves the
+//! shards without writes, and repeats removals that a change of the leader has lost.
+//!
+//! **Invariant:** a mark removes nothing. Only the leader's [removal message](crate::values) does, so all copies agree.
+
+use broky_delivery::{Rank, displaced_max};
+use broky_proto::data_v1::Surplus;
+use broky_proto::id::Offset;
+use broky_proto::replicate::{PeerError, vbucket as vbucket_of};
+use broky_proto::time::PushTime;
+
+use crate::outbox::Outbox;
+use crate::shard::Shard;
+use crate::values::REMOVALS_PER_REQUEST;
+
+/// For each value that a step may remove, it may skip this many values of other leaders.
+const VISITS_PER_REMOVAL: usize = 8;
+/// A shard with evictable values checks the node's room this often: 100 ms.
+const CHECK_PERIOD_NS: i64 = 100_000_000;
+/// The shard visits the remaining surplus values again after this time: 1 s.
+const REVISIT_PERIOD_NS: u64 = 1_000_000_000;
+
+#[derive(Default, Debug)]
+pub(crate) struct Eviction {
+    /// The newest surplus value of any follower, until the shard has marked all values up to it.
+    wanted: Option<Rank>,
+    /// On the cluster clock.
+    revisited_ns: i64,
+}
+
+impl Shard {
+    /// Evicts values for which this node or a follower has no room. Returns when to call this again, on the cluster clock. After
+    /// `None`, wait for [`Outbox::has_expiring_values`].
+    ///
+    /// One call does one step. If the result is before `now`, call this again after the urgent work.
+    pub fn evict_values(&mut self, now: PushTime, out: &mut Outbox) -> Option<i64> {
+        if !self.has_evictable() {
+            return None;
+        }
+        if now.cluster_ns.abs_diff(self.eviction.revisited_ns) >= REVISIT_PERIOD_NS
+            && self.delivery.retained_mut().evictable_mut().revisit_all()
+        {
+            self.eviction.revisited_ns = now.cluster_ns;
+        }
+        let has_more = self.evict(now, displaced_max(0, 0), out);
+        Some(now.cluster_ns + if has_more { -1 } else { CHECK_PERIOD_NS })
+    }
+
+    pub(crate) fn has_evictable(&self) -> bool {
+        self.delivery.retained().evictable().bytes() > 0
+    }
+
+    /// Notes the newest value for which a follower has no room.
+    pub(crate) fn handle_surplus(&mut self, surplus: Surplus) -> Result<(), PeerError> {
+        let vbucket = vbucket_of(surplus.vbucket, self.config.vbuckets)?;
+        let rank = Rank { cluster_ns: surplus.cluster_ns, vbucket, offset: Offset(surplus.offset) };
+        self.eviction.wanted = self.eviction.wanted.max(Some(rank));
+        Ok(())
+    }
+
+    /// Marks and removes up to `values_max` values. Returns whether another step can follow at once.
+    pub(crate) fn evict(&mut self, now: PushTime, values_max: usize, out: &mut Outbox) -> bool {
+        let has_unmarked = self.mark_surplus(values_max);
+        self.publish_usage();
+        self.remove_surplus(now, values_max, out) && (has_unmarked || self.delivery.retained().evictable().has_due())
+    }
+
+    /// Marks up to `values_max` values as surplus. Returns whether it has reached that number.
+    pub(crate) fn mark_surplus(&mut self, values_max: usize) -> bool {
+        let others = self.config.memory.sum_of_others(self.config.shard);
+        let room = self.config.memory.evictable_bytes_max(self.delivery.retained().value_bytes() + others.value_bytes);
+        let share = room / usize::from(self.config.shards);
+        let evictable = self.delivery.retained_mut().evictable_mut();
+        for _ in 0..values_max {
+            let excess = (evictable.kept_bytes() + others.evictable_bytes).saturating_sub(room);
+            // The shard with the oldest values may be stalled.
+            let cannot_wait = excess > room / 4 && evictable.kept_bytes() > share;
+            let is_surplus = evictable.kept_range().is_some_and(|(oldest, newest)| {
+                Some(oldest) <= self.eviction.wanted
+                    || cannot_wait
+                    || excess > 0 && is_among_oldest(oldest, newest, others.oldest_evictable_ns)
+            });
+            if !is_surplus {
+                self.eviction.wanted = None;
+                return false;
+            }
+            evictable.mark_oldest();
+        }
+        true
+    }
+
+    /// Appends the removals of up to `values_max` surplus values. Returns whether all of them are stored.
+    fn remove_surplus(&mut self, now: PushTime, values_max: usize, out: &mut Outbox) -> bool {
+        let mut due = Vec::new();
+        for _ in 0..values_max * VISITS_PER_REMOVAL {
+            let Some(rank) = self.delivery.retained_mut().evictable_mut().visit() else { break };
+            if self.can_append(rank.vbucket) {
+                due.extend(self.value_at(rank.vbucket, rank.offset).map(|message| (rank, message)));
+            }
+            if due.len() == values_max {
+                break;
+            }
+        }
+        if due.is_empty() {
+            return true;
+        }
+        let newest = self.store().newest(due.iter().map(|(rank, message)| (rank.vbucket, &**message)));
+        due.retain(|(_, message)| newest.is(message));
+        let mut are_stored = true;
+        for values in due.chunks(REMOVALS_PER_REQUEST) {
+            let is_stored = self.remove_values(now, values.iter().map(|(_, message)| message), "evicted", out);
+            are_stored &= is_stored;
+            for (rank, _) in values {
+                if is_stored {
+                    self.stats.evicted_values += 1;
+                    let age_ms = now.cluster_ns.saturating_sub(rank.cluster_ns).max(0).unsigned_abs() / 1_000_000;
+                    self.stats.evicted_value_ages_ms = self.stats.evicted_value_ages_ms.saturating_add(age_ms);
+                } else {
+                    self.delivery.retained_mut().evictable_mut().revisit(*rank);
+                }
+            }
+        }
+        are_stored
+    }
+}
+
+/// Whether a shard's oldest value is nearly as old as that of the other shards, or older. The tolerance of an eighth lets equally
+/// busy shards evict without waiting for one another.
+fn is_among_oldest(oldest: Rank, newest: Rank, others_ns: Option<i64>) -> bool {
+    others_ns.is_none_or(|ns| oldest.cluster_ns.saturating_sub(ns) <= newest.cluster_ns.saturating_sub(ns) / 8)
+}

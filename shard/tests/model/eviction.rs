@@ -1,0 +1,152 @@
+//! Evictable values give way, oldest first and at all copies, and make no write fail.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use broky_delivery::Quota;
+use broky_proto::id::{Offset, UserId};
+use broky_proto::v1::ErrorCode::{RetainedFull, Unspecified as Stored};
+use broky_proto::v1::{Acks, Message, PushRequest};
+use broky_proto::wire::{Fields, scan_push, stored_messages};
+use broky_shard::{Outbox, Shard, ValueLimit};
+use prost::Message as _;
+
+use crate::pair::{Pair, codes, message};
+use crate::world::{MEMORY_BYTES, World, push_time, ticket_of};
+
+const ROOM_BYTES: usize = MEMORY_BYTES / 4;
+
+fn value(number: usize, bytes: usize) -> Message {
+    Message { retain: true, ..message(&number.to_string(), bytes) }
+}
+
+fn result(number: usize, bytes: usize) -> Message {
+    Message { evictable: true, ..value(number, bytes) }
+}
+
+/// Stores a message at the time `ns`, without a flush. Returns whether the shard has accepted it.
+fn write(shard: &mut Shard, ns: usize, message: Message, out: &mut Outbox) -> bool {
+    let request = PushRequest { messages: vec![message], acks: Acks::Leader.into(), ..PushRequest::default() };
+    let request = request.encode_to_vec();
+    let push = scan_push(&request, usize::MAX).unwrap();
+    shard.push_with(ValueLimit::Enforced, push_time(ns.try_into().unwrap()), &request, &push, ticket_of(0), out);
+    out.replies.pop().unwrap().outcome.exceptions.is_empty()
+}
+
+fn write_results(pair: &mut Pair, numbers: Range<usize>, bytes: usize) {
+    for number in numbers {
+        assert!(write(&mut pair.leader, number, result(number, bytes), &mut pair.outs[0]));
+        pair.leader.flush(&mut pair.outs[0]);
+        pair.carry();
+    }
+}
+
+fn evict(shard: &mut Shard, out: &mut Outbox) {
+    while shard.evict_values(push_time(0), out).is_some_and(|next| next < 0) {}
+    shard.flush(out);
+}
+
+fn settle(pair: &mut Pair) {
+    pair.wait(Duration::from_secs(1));
+    evict(&mut pair.leader, &mut pair.outs[0]);
+    pair.wait(Duration::from_secs(1));
+}
+
+/// The keys of a shard's values, ascending.
+fn numbers(shard: &Shard) -> Vec<usize> {
+    let stored = shard.config().vbuckets.iter().flat_map(|it| shard.delivery().retained().from(it, Offset::ZERO));
+    let messages = stored.flat_map(|(_, stored)| stored_messages(stored).flatten());
+    let number = |(_, it)| str::from_utf8(Fields::scan(it).unwrap().key.of(it)).unwrap().parse().unwrap();
+    let mut numbers: Vec<usize> = messages.map(number).collect();
+    numbers.sort_unstable();
+    numbers
+}
+
+#[test]
+fn writes_alone_keep_the_memory_level_and_the_newest_values() {
+    let mut pair = Pair::new(MEMORY_BYTES);
+    pair.add_follower();
+    pair.push(vec![value(0, 10)]);
+    write_results(&mut pair, 1..1_000, 5_000);
+    for number in 1_000..1_040 {
+        write_results(&mut pair, number..number + 1, 1 << 20);
+        assert!(pair.leader.delivery().retained().bytes() < ROOM_BYTES + (2 << 20));
+    }
+    settle(&mut pair);
+    assert_eq!([numbers(&pair.leader), numbers(&pair.other)], [[0, 1_037, 1_038, 1_039]; 2]);
+    assert_eq!(pair.leader.stats().evicted_values, 1_036);
+}
+
+#[test]
+fn other_values_have_the_whole_room_beside_uncommitted_results() {
+    let mut pair = Pair::new(MEMORY_BYTES);
+    pair.add_follower();
+    write_results(&mut pair, 100..104, 1_000_000);
+    let mut store = |message| write(&mut pair.leader, 200, message, &mut pair.outs[0]);
+    assert!((104..107).all(|number| store(result(number, 1_000_000))));
+    assert_eq!((0..9).take_while(|number| store(value(*number, 1_000_000))).count(), 4);
+    settle(&mut pair);
+    write_results(&mut pair, 300..301, 1_000_000);
+    settle(&mut pair);
+    assert_eq!(numbers(&pair.other), [0, 1, 2, 3, 300]);
+    assert_eq!(pair.push(vec![value(300, 1_000_000)]), [RetainedFull], "a result reserves no room");
+}
+
+#[test]
+fn leader_evicts_for_a_follower_with_less_room_also_after_its_restart() {
+    let mut pair = Pair::with_memories([4 * MEMORY_BYTES, MEMORY_BYTES]);
+    write_results(&mut pair, 0..60, 100_000);
+    pair.add_follower();
+    settle(&mut pair);
+    assert_eq!(numbers(&pair.other), Vec::from_iter(19..60));
+    pair.reload_other();
+    settle(&mut pair);
+    write_results(&mut pair, 60..70, 100_000);
+    settle(&mut pair);
+    assert_eq!(numbers(&pair.other), Vec::from_iter(29..70));
+    assert_eq!(numbers(&pair.leader), numbers(&pair.other));
+}
+
+#[test]
+fn eviction_spares_an_uncommitted_replacement() {
+    let mut pair = Pair::new(MEMORY_BYTES);
+    pair.add_follower();
+    write_results(&mut pair, 0..4, 1_000_000);
+    write(&mut pair.leader, 4, result(4, 1_000_000), &mut pair.outs[0]);
+    pair.leader.flush(&mut pair.outs[0]);
+    write(&mut pair.leader, 5, value(0, 1), &mut pair.outs[0]);
+    pair.carry();
+    assert!(pair.leader.delivery().retained().evictable().has_due());
+    evict(&mut pair.leader, &mut pair.outs[0]);
+    settle(&mut pair);
+    assert_eq!(numbers(&pair.other), [0, 1, 2, 3, 4]);
+}
+
+#[test]
+fn idle_shard_gives_up_older_values_and_a_stalled_one_stops_no_other() {
+    for (is_stalled, expected) in [(false, [0, 16]), (true, [10, 10])] {
+        let mut world = World::new(2, 16, 256 << 10);
+        let out = &mut Outbox::default();
+        let mut number = 0;
+        for shard in [0; 10].into_iter().chain([1; 30]) {
+            let shard = &mut world.shards[shard];
+            number = (number + 1..999).find(|number| write(shard, *number, result(*number, 500_000), out)).unwrap();
+            shard.flush(out);
+            world.shards.iter_mut().skip(is_stalled.into()).for_each(|shard| evict(shard, out));
+        }
+        assert_eq!([0, 1].map(|shard| numbers(&world.shards[shard]).len()), expected);
+    }
+}
+
+#[test]
+fn results_do_not_use_up_the_limit_of_their_user() {
+    let mut pair = Pair::new(MEMORY_BYTES);
+    let quota = Arc::new(Quota::new(UserId(1), "ann".to_owned(), 15_000, |_| true));
+    write_results(&mut pair, 0..2, 10_000);
+    pair.leader.set_quotas(vec![quota]);
+    let messages = vec![result(2, 10_000), value(3, 10_000), result(4, 10_000), result(5, 20_000)];
+    let request = PushRequest { messages, ..PushRequest::default() };
+    let response = pair.push_with(ValueLimit::Enforced, &request, |push| push.user = UserId(1));
+    assert_eq!(codes(&response), [Stored, Stored, Stored, RetainedFull]);
+}
