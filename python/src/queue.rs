@@ -48,8 +48,12 @@ impl Queue {
 
     fn enqueue(&self, payload: &Bound<'_, PyAny>, options: &Bound<'_, PyDict>) -> PyResult<Operation> {
         let job = self.new_job(payload, options)?;
-        let sent = self.connection.with(|_| job.into_future())?;
-        self.spawn(|_, _| async move { Ok(sent.await?) })
+        let sent = self.connection.with(|_| job.send_directly())?;
+        let connection = self.connection()?;
+        Ok(Operation::local(connection.runtime, async move {
+            let _keeps_client_open = connection;
+            Ok(sent.await?)
+        }))
     }
 
     /// Sends no job if one of them has a wrong argument.

@@ -15,7 +15,7 @@ use thiserror::Error;
 
 use super::change::GroupChangeError;
 use super::jobs::JobId;
-use super::orders;
+use super::orders::{self, Start};
 use crate::client::{Client, Shared};
 use crate::message::{Message, millis_up};
 use crate::subscription::MessageView;
@@ -189,6 +189,17 @@ impl Enqueue {
         self.creates = true;
         self
     }
+
+    /// Like `into_future`, for a single job from a thread outside the runtime. That thread writes the request, if it can.
+    #[doc(hidden)]
+    pub fn send_directly(self) -> <Self as IntoFuture>::IntoFuture {
+        self.send(Start::Direct)
+    }
+
+    fn send(self, start: Start) -> <Self as IntoFuture>::IntoFuture {
+        let result = orders::enqueue(&self.shared, self.queue, self.creates, self.job, start);
+        Box::pin(async { enqueued(result.await?) })
+    }
 }
 
 impl IntoFuture for Enqueue {
@@ -196,8 +207,7 @@ impl IntoFuture for Enqueue {
     type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
 
     fn into_future(self) -> Self::IntoFuture {
-        let result = orders::enqueue(&self.shared, self.queue, self.creates, self.job);
-        Box::pin(async { enqueued(result.await?) })
+        self.send(Start::InTask)
     }
 }
 

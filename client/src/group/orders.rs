@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use broky_proto::job::{CRON_JOBS_MAX, NEW_JOBS_MAX, RETRY_SAFE};
@@ -50,12 +51,22 @@ struct Sender {
     key: Option<String>,
 }
 
+/// How the first request of a lane begins.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Start {
+    /// The task of the lane writes the request, with all jobs that the caller has added until then.
+    InTask,
+    /// The caller writes the request. That saves a switch of threads.
+    Direct,
+}
+
 /// Queues a job at once. A job whose future is dropped before its request begins is not sent.
 pub(super) fn enqueue(
     shared: &Arc<Shared>,
     queue: String,
     creates: bool,
     job: NewJob,
+    start: Start,
 ) -> impl Future<Output = Outcome> + use<> {
     let (answer, answered) = oneshot::channel();
     let waiting = Waiting { job, creates, answer };
@@ -65,7 +76,11 @@ pub(super) fn enqueue(
     } else {
         lanes.insert(queue.clone(), [waiting].into());
         drop(lanes);
-        tokio::spawn(Sender { shared: Arc::clone(shared), key: Some(queue) }.run());
+        let mut task = Box::pin(Sender { shared: Arc::clone(shared), key: Some(queue) }.run());
+        // The first poll after the spawn replaces the waker.
+        if start == Start::InTask || task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+            tokio::spawn(task);
+        }
     }
     async { answered.await.unwrap_or(Err(GroupChangeError::Connect(ConnectError::Closed))) }
 }

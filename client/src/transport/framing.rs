@@ -2,6 +2,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Waker};
 
 use broky_net::http2::{self, Broken, Received, Traffic};
 use broky_net::plain::{self, Agreed, Link};
@@ -71,7 +72,13 @@ impl Caller {
         match self {
             Self::Plain(caller) => {
                 let (response, outflow) = caller.call(&request)?;
-                sending.spawn(Sending::task(body, |body| plain::send_body(body, outflow, |wire| wire.flush())));
+                let is_single = matches!(body, RequestBody::Once(_));
+                let task = Sending::task(body, |body| plain::send_body(body, outflow, |wire| wire.flush()));
+                let mut task = Box::pin(task);
+                // Most single requests fit into the socket, and need no task.
+                if !is_single || task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+                    sending.spawn(task);
+                }
                 Ok(Box::pin(response))
             }
             Self::Http2(caller) => {
