@@ -1,6 +1,6 @@
 //! `broky jobs`: lists, counts, finds, retries, deletes or cancels the jobs of a group.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use broky_client::{Cancellation, Job, JobCounts, JobId, JobState, Jobs, Schedule};
 use broky_proto::job::DUE_MS;
@@ -21,7 +21,7 @@ use crate::sub::format::Json;
 const ROWS_MAX: u32 = 100;
 const CELL_MAX: usize = 48;
 pub(crate) const PAGE_JOBS: u32 = 10_000;
-const COLUMNS: [Column<Job>; 10] = [
+const COLUMNS: [Column<Job>; 12] = [
     ("id", Align::Left, |job| job.id.to_string()),
     ("state", Align::Left, |job| show_state(job.state).to_owned()),
     ("attempt", Align::Right, |job| job.attempt.to_string()),
@@ -31,6 +31,8 @@ const COLUMNS: [Column<Job>; 10] = [
     ("member", Align::Left, |job| cell(job.member.as_bytes())),
     ("key", Align::Left, |job| cell(job.message.key())),
     ("payload", Align::Left, |job| cell(job.message.payload())),
+    ("failed", Align::Right, |job| job.failed_at.map_or_else(|| "-".to_owned(), show_age)),
+    ("failed by", Align::Left, |job| cell(job.failed_by.as_bytes())),
     ("error", Align::Left, |job| job.error.clone()),
 ];
 
@@ -80,6 +82,10 @@ struct JobJson<'a> {
     id: String,
     state: &'static str,
     error: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    failed_by: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    failed_at_ms: Option<u128>,
     member: &'a str,
     due_in_ms: u128,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -191,6 +197,8 @@ fn json_line(job: &Job) -> serde_json::Result<String> {
         id: job.id.to_string(),
         state: job.state.name(),
         error: &job.error,
+        failed_by: &job.failed_by,
+        failed_at_ms: job.failed_at.and_then(|time| Some(time.duration_since(UNIX_EPOCH).ok()?.as_millis())),
         member: &job.member,
         due_in_ms: job.due_in.unwrap_or_default().as_millis(),
         name: job.name.as_deref(),
@@ -223,11 +231,12 @@ fn state_of(name: String) -> Result<JobState, &'static str> {
         .ok_or("no such state")
 }
 
-/// The table of jobs. It has the columns for names and schedules only when a job needs them.
+/// The table of jobs. It has the columns for names, schedules and failures only when a job needs them.
 fn show_jobs(jobs: &[Job]) -> String {
     let is_needed = |(heading, ..): &Column<Job>| match *heading {
         "name" => jobs.iter().any(|job| job.name.is_some()),
         "schedule" => jobs.iter().any(|job| job.schedule.is_some()),
+        "failed" | "failed by" => jobs.iter().any(|job| job.failed_at.is_some()),
         _ => true,
     };
     table(&COLUMNS.into_iter().filter(is_needed).collect::<Vec<_>>(), jobs, usize::MAX)
@@ -247,6 +256,10 @@ fn show_schedule(schedule: &Schedule) -> String {
 
 fn or_utc(zone: &str) -> &str {
     if zone.is_empty() { "UTC" } else { zone }
+}
+
+fn show_age(time: SystemTime) -> String {
+    format!("{} ago", show_time(time.elapsed().unwrap_or_default()))
 }
 
 fn show_time(time: Duration) -> String {

@@ -142,6 +142,7 @@ async fn assert_jobs_in_each_state(client: &Client) {
     let states: Vec<_> = all.iter().map(|job| job.state).collect();
     assert_eq!(states, [JobState::Dead, JobState::Delayed, JobState::Waiting, JobState::Waiting]);
     assert_eq!(all[0].error, "broken");
+    assert!(all[0].failed_by.contains('@') && all[0].failed_at.is_some(), "{:?}", all[0]);
     assert!(all[1].due_in.is_some_and(|rest| DAY / 2 < rest && rest < DAY), "{:?}", all[1]);
 }
 

@@ -50,6 +50,7 @@ async fn assert_each_kind(client: &Client, due: &[u8]) {
     assert!(is_a_day(get("done").await.window_left) && is_a_day(get("waiting").await.window_left));
     assert_eq!(client.enqueue("q", "again").name("done").await.unwrap().outcome, EnqueueOutcome::Ignored);
     assert_eq!((get("dead").await.state, &*get("dead").await.error), (JobState::Dead, "broken"));
+    assert!(get("dead").await.failed_at.is_some());
     assert_eq!((get("failed").await.failures, &*get("failed").await.error), (1, "later"));
     for name in ["failed", "reminder", "daily"] {
         assert!(is_a_day(get(name).await.due_in), "{:?}", get(name).await);

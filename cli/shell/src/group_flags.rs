@@ -24,6 +24,10 @@ pub struct DeliveryFlags {
     /// message again. Default of a new group: 30s.
     #[arg(long, value_name = "TIME", requires = "group", value_parser = parse_time)]
     pub ack_deadline: Option<Duration>,
+    /// The longest time of one run of a job, from 10ms to 30 days. After that, the attempt fails, and `broky work` ends the
+    /// command. Default of a new group: 0, no limit.
+    #[arg(long, value_name = "TIME", requires = "group", value_parser = parse_time_limit)]
+    pub time_limit: Option<Duration>,
     /// After this many failed attempts, a message becomes a dead letter. Default of a new group: 0, no limit.
     #[arg(long, value_name = "N", requires = "group")]
     pub max_attempts: Option<u32>,
@@ -86,6 +90,7 @@ impl DeliveryFlags {
         given([
             ("mode", mode.map(str::to_owned)),
             ("ack_deadline_ms", self.ack_deadline.map(|deadline| deadline.as_millis().to_string())),
+            ("time_limit_ms", self.time_limit.map(|limit| limit.as_nanos().div_ceil(1_000_000).to_string())),
             ("max_attempts", self.max_attempts.map(|attempts| attempts.to_string())),
             ("dead_letter_key", self.dead_letter.clone()),
             ("backoff_ms", self.backoff.map(|wait| wait.as_millis().to_string())),
@@ -115,6 +120,10 @@ impl PaceFlags {
     pub fn options(&self) -> BTreeMap<String, String> {
         given([("rate", self.rate.clone()), ("idle_ms", self.idle.map(|idle| idle.as_millis().to_string()))])
     }
+}
+
+fn parse_time_limit(text: &str) -> Result<Duration, String> {
+    if ["0", "0s", "none"].contains(&text) { Ok(Duration::ZERO) } else { parse_time(text) }
 }
 
 fn parse_rate(text: &str) -> Result<String, &'static str> {

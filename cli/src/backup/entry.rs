@@ -102,6 +102,8 @@ impl Entry {
             failures: job.failures,
             is_dead: job.state() == v1::JobState::Dead,
             error: job.error.clone(),
+            failed_by: job.failed_by.clone(),
+            failed_at_ms: job.failed_at_ms,
             ..Restored::default()
         };
         if !job.is_enqueued {
@@ -229,6 +231,8 @@ pub(super) fn listed_job(job: &broky_client::Job) -> io::Result<Job> {
         attempts: job.attempt,
         failures: job.failures,
         error: job.error.clone(),
+        failed_by: job.failed_by.clone(),
+        failed_at_ms: ms(job.failed_at.and_then(|time| time.duration_since(UNIX_EPOCH).ok())).try_into().unwrap_or(0),
         due_in_ms: ms(job.due_in).try_into().unwrap_or(u64::MAX),
         is_scheduled: job.is_scheduled,
         ttl_left_ms: ms(job.expires_in).try_into().unwrap_or(u32::MAX),
@@ -261,6 +265,8 @@ pub(super) fn unread_job(group: &str, stored: Message) -> Option<Job> {
         attempts: state.attempts,
         failures: state.failures,
         error: state.error,
+        failed_by: state.failed_by,
+        failed_at_ms: state.failed_at_ms,
         due_in_ms: scheduled_ms.max(retry_ms),
         is_scheduled: scheduled_ms > 0,
         ttl_left_ms: ttl_left_ms.try_into().unwrap_or(u32::MAX),

@@ -2,6 +2,8 @@
 //!
 //! The client's worker joins the group, extends the deadlines and settles the jobs. The first signal lets the running commands
 //! finish. The second one kills them, and their jobs return to the group without using an attempt.
+//!
+//! At the group's time limit, the client drops the handler. So each command has a task of its own, which then ends its processes.
 
 pub(crate) mod args;
 mod command;
@@ -9,7 +11,7 @@ mod command;
 use std::ffi::OsString;
 use std::io::{self, ErrorKind};
 use std::pin::pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::process::Child;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -19,15 +21,21 @@ use broky_shell::exit::{FAILED, OrExit as _, USAGE, fail};
 use broky_shell::runtime::block_on;
 use broky_shell::say;
 use broky_shell::signals::{Ending, Signals};
+use bytes::Bytes;
 use rustix::io::Errno;
-use rustix::process::{Pid, Signal, kill_process_group};
-use tokio::sync::watch;
+use rustix::process::{Pid, Signal, kill_process_group, test_kill_process_group};
+use tokio::sync::{Semaphore, oneshot, watch};
 
 use self::args::WorkArgs;
 use crate::sub::bytes;
 
 /// After the second signal, the command waits this long until the group has the returned jobs.
 const RETURN_WAIT: Duration = Duration::from_secs(2);
+/// After its time limit, a command has this long from SIGTERM to SIGKILL.
+const GRACE: Duration = Duration::from_secs(5);
+/// The most commands within their [`GRACE`].
+const OVERDUE_MAX: usize = 256;
+const END_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Phase {
@@ -43,7 +51,9 @@ struct Worker {
     command: Vec<OsString>,
     servers: String,
     phase: watch::Sender<Phase>,
-    running: AtomicUsize,
+    /// The number of commands, with those beyond their time limit.
+    running: watch::Sender<usize>,
+    overdue: Semaphore,
     /// Why the command cannot be started for any job.
     fault: OnceLock<io::Error>,
 }
@@ -87,7 +97,8 @@ async fn work(args: &WorkArgs, client: &Client, signals: &mut Signals<Ending>) -
         command: args.command.clone(),
         servers: args.nodes.server.join(","),
         phase: watch::Sender::new(Phase::Working),
-        running: AtomicUsize::new(0),
+        running: watch::Sender::new(0),
+        overdue: Semaphore::new(OVERDUE_MAX),
         fault: OnceLock::new(),
     });
     let group = client.group(&args.group, bytes(&args.pattern));
@@ -96,13 +107,17 @@ async fn work(args: &WorkArgs, client: &Client, signals: &mut Signals<Ending>) -
     let mut phase = worker.phase.subscribe();
     let stop = async move { drop(phase.wait_for(|phase| *phase != Phase::Working).await) };
     let work = group.work(args.concurrency.into(), move |task| Arc::clone(&shared).handle(task));
-    let mut work = pin!(work.until(stop).into_future());
+    let mut work = pin!(async {
+        let ended = work.until(stop).await;
+        drop(worker.running.subscribe().wait_for(|running| *running == 0).await);
+        ended
+    });
     let first = tokio::select! {
         ended = &mut work => return ended.or_exit(FAILED).and_then(|()| worker.outcome()),
         ending = signals.next() => ending,
     };
     worker.drain();
-    let running = worker.running.load(Ordering::Relaxed);
+    let running = *worker.running.borrow();
     if running > 0 && !args.quiet {
         say!("broky: waiting for {running} running commands; interrupt once more to end at once");
     }
@@ -127,22 +142,53 @@ impl Worker {
             }
             Err(error) => return Err(format!("the command cannot be started: {error}").into()),
         };
+        let (answer, answered) = oneshot::channel();
+        self.running.send_modify(|running| *running += 1);
+        tokio::spawn(self.supervise(child, task.message().payload_bytes(), answer));
+        answered.await.unwrap_or_else(|_| returned())
+    }
+
+    /// Waits for a command, and sends its result. A killed command has none.
+    async fn supervise(
+        self: Arc<Self>,
+        child: Child,
+        payload: Bytes,
+        mut answer: oneshot::Sender<Result<(), HandlerError>>,
+    ) {
         let processes = Pid::from_child(&child);
-        let payload = task.message().payload_bytes();
-        let mut phase = self.phase.subscribe();
-        self.running.fetch_add(1, Ordering::Relaxed);
-        let ended = tokio::select! {
+        let finished = async { Ok(tokio::task::spawn_blocking(move || command::finish(child, payload)).await??) };
+        tokio::select! {
             biased;
-            ended = tokio::task::spawn_blocking(move || command::finish(child, payload)) => Some(ended),
-            _ = phase.wait_for(|phase| *phase == Phase::Killing) => None,
+            result = finished => drop(answer.send(result)),
+            () = self.killing() => send(processes, Signal::KILL),
+            () = answer.closed() => self.terminate(processes).await,
+        }
+        self.running.send_modify(|running| *running -= 1);
+    }
+
+    /// Ends the processes of a command that has exceeded its time limit.
+    async fn terminate(&self, processes: Pid) {
+        let Ok(_place) = self.overdue.try_acquire() else {
+            say!(
+                "broky: {OVERDUE_MAX} commands ignore SIGTERM after their time limit, so the next one is killed at once"
+            );
+            return send(processes, Signal::KILL);
         };
-        self.running.fetch_sub(1, Ordering::Relaxed);
-        let Some(ended) = ended else {
-            // A failure means that the processes have just ended.
-            let _ = kill_process_group(processes, Signal::KILL);
-            return returned();
+        send(processes, Signal::TERM);
+        let ended = async {
+            while test_kill_process_group(processes).is_ok() {
+                tokio::time::sleep(END_CHECK_INTERVAL).await;
+            }
         };
-        Ok(ended??)
+        tokio::select! {
+            () = ended => {}
+            _ = tokio::time::timeout(GRACE, self.killing()) => send(processes, Signal::KILL),
+        }
+    }
+
+    /// Waits for the second signal.
+    async fn killing(&self) {
+        drop(self.phase.subscribe().wait_for(|phase| *phase == Phase::Killing).await);
     }
 
     fn drain(&self) {
@@ -167,6 +213,11 @@ impl io::Write for Warnings {
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
+}
+
+fn send(processes: Pid, signal: Signal) {
+    // A failure means that the processes have just ended.
+    let _ = kill_process_group(processes, signal);
 }
 
 /// Whether the command would fail to start in the same way for every job.

@@ -88,6 +88,22 @@ fn second_signal_kills_the_commands_and_uses_no_attempt() {
 }
 
 #[test]
+fn command_beyond_its_time_limit_gets_sigterm_and_then_sigkill() {
+    let node = ServedNode::start();
+    let script = "trap 'echo told' TERM; sleep 600 & wait; sleep 600";
+    let mut worker = start(&mut worker(&node, &["--time-limit", "2s", "--max-attempts", "1"], script));
+    output(&node, "enqueue q one");
+    assert_eq!(worker.read_line(), "told\n");
+    let job = until("the job is dead", || Some(json(&node, "jobs q")).filter(|job| job["state"] == "dead"));
+    assert_eq!(job["error"], "the run has exceeded its time limit of 2s");
+    assert!(job["failed_by"].as_str().unwrap().contains(&format!("[{}]", worker.id())), "{job}");
+    assert!(job["failed_at_ms"].is_u64() && output(&node, "jobs q").contains(" ago "), "{job}");
+    worker.signal(Signal::TERM);
+    // The output ends only when `sleep` has ended too.
+    worker.wait().with_code(0);
+}
+
+#[test]
 fn command_that_cannot_start_ends_the_worker_and_uses_no_attempt() {
     let node = ServedNode::start();
     node.groups(&["create", "q", "--queue", "--max-attempts", "1"]).with_code(0);

@@ -114,6 +114,9 @@ impl From<OpenError> for GroupChangeError {
                 {
                     Self::Unsupported(format!("this needs version 0.5.0 at all nodes: {message}"))
                 }
+                ErrorCode::Malformed if message.ends_with("unknown group option `time_limit_ms`") => {
+                    Self::Unsupported(message)
+                }
                 code => Self::Refused { code, reason: message },
             },
             OpenError::Refused(error) => Self::InvalidResponse(error.to_string()),

@@ -11,7 +11,8 @@ const ACK_DEADLINE: Duration = Duration::from_secs(30);
 /// The options that every node knows.
 const BASIC_OPTIONS: [&str; 5] = ["mode", "start", "ack_deadline_ms", "max_attempts", "dead_letter_key"];
 /// The options that older nodes refuse, with their defaults.
-const LATER_OPTIONS: [(&str, &str); 6] = [
+const LATER_OPTIONS: [(&str, &str); 7] = [
+    ("time_limit_ms", "0"),
     ("rate", "none"),
     ("idle_ms", ""),
     ("backoff_ms", "0"),
@@ -47,6 +48,12 @@ impl GroupDefinition {
     pub fn ack_deadline(&self) -> Duration {
         let millis = self.options.get("ack_deadline_ms").and_then(|millis| millis.parse().ok());
         millis.map_or(ACK_DEADLINE, Duration::from_millis)
+    }
+
+    /// The longest time of one run of a job, if the group has such a limit.
+    #[must_use]
+    pub fn time_limit(&self) -> Option<Duration> {
+        self.options.get("time_limit_ms")?.parse().ok().filter(|millis| *millis > 0).map(Duration::from_millis)
     }
 
     /// The key to which the group pushes dead letters, if it has one.

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::v1::{self, JobsAction, JobsRequest, JobsResponse, MessagePlace, consume_request::Request};
@@ -65,8 +65,12 @@ pub struct Job {
     pub attempt: u32,
     /// The number of those that count towards `max_attempts`.
     pub failures: u32,
-    /// The reason that a member has given for the latest failure, or empty.
+    /// The cause of the latest failure, or empty: the member's error, or the group's text for a crash or a deadline.
     pub error: String,
+    /// The name of the member at the latest failure. Empty without a failure, and at nodes of version 0.5.0.
+    pub failed_by: String,
+    /// The time of that failure.
+    pub failed_at: Option<SystemTime>,
     /// The rest of the delay.
     pub due_in: Option<Duration>,
     /// Whether that delay is the one from the push.
@@ -286,6 +290,8 @@ impl Job {
             attempt: job.attempts,
             failures: job.failures,
             error: job.error,
+            failed_by: job.failed_by,
+            failed_at: time(job.failed_at_ms).and_then(|since| UNIX_EPOCH.checked_add(since)),
             due_in: time(job.due_in_ms),
             is_scheduled: job.is_scheduled,
             expires_in: time(job.ttl_left_ms.into()),

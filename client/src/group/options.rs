@@ -72,6 +72,12 @@ macro_rules! option_setters {
             self.option("ack_deadline_ms", deadline.as_millis().to_string())
         }
 
+        /// Sets the longest time of one run of a job, from 10 ms to 30 days. After it, the attempt fails, and a worker aborts
+        /// its handler. Default zero: no limit. Nodes of version 0.5.0 refuse this option.
+        pub fn time_limit(self, limit: Duration) -> Self {
+            self.option("time_limit_ms", crate::message::millis_up(limit).to_string())
+        }
+
         /// Sets the number of failed attempts after which a message becomes a dead letter. Default 0: no limit.
         pub fn max_attempts(self, attempts: u32) -> Self {
             self.option("max_attempts", attempts.to_string())

@@ -1,7 +1,8 @@
 //! [`Work`]: runs a handler for the jobs of a queue, until the program stops.
 //!
 //! It does the duties of a worker, so that the handler has none. It extends the deadlines, and settles each job by the handler's
-//! result. It survives panics and gaps, and joins again when the cluster has lost the group. At a stop, it finishes its jobs.
+//! result. It aborts a handler at the group's time limit. It survives panics and gaps, and joins again when the cluster has lost
+//! the group. At a stop, it finishes its jobs.
 
 use std::error::Error;
 use std::future::{IntoFuture, pending};
@@ -16,12 +17,14 @@ use tokio::task::JoinSet;
 use super::builder::{CREDIT_MAX, GroupBuilder};
 use super::enqueue::{due_of, name_of};
 use super::error::GroupError;
-use super::{GroupEvent, GroupMember, GroupMessage};
+use super::{GroupDefinition, GroupEvent, GroupMember, GroupMessage};
 use crate::client::Client;
 use crate::subscription::Received;
 
 /// The pause before a worker joins again after a loss of its group.
 const REJOIN_PAUSE: Duration = Duration::from_millis(500);
+/// An aborted handler keeps its place for at most this long. Only a handler that blocks its thread needs longer.
+const ABORT_WAIT: Duration = Duration::from_millis(500);
 
 /// The error of a handler. Its text becomes the job's error. A [`Verdict`] also decides what happens to the job.
 pub type HandlerError = Box<dyn Error + Send + Sync>;
@@ -76,6 +79,7 @@ impl Client {
     /// not exist, the worker creates it as [`Client::create_queue`] does. For other options, use [`GroupBuilder::work`].
     ///
     /// `Ok` acknowledges the job. After an error or a panic, the group retries it. The handler must not block its thread.
+    /// At the group's [time limit](GroupBuilder::time_limit), the attempt fails, and the worker drops the handler's future.
     ///
     /// ```no_run
     /// # async fn example(client: broky_client::Client) -> Result<(), broky_client::GroupError> {
@@ -174,7 +178,10 @@ impl Worker {
                 running.join_next().await;
             }
             match member.next().await {
-                Some(Ok(GroupEvent::Message(job))) => drop(running.spawn(handle(Arc::clone(&self.handler), job))),
+                Some(Ok(GroupEvent::Message(job))) => {
+                    let limit = member.session.with_definition(GroupDefinition::time_limit);
+                    running.spawn(handle(Arc::clone(&self.handler), job, limit));
+                }
                 Some(Ok(GroupEvent::Gap(gap))) => tracing::warn!(loss = %member.loss(gap), "the group has lost jobs"),
                 Some(Err(error)) => return error,
                 None => return GroupError::Connect(crate::transport::ConnectError::Closed),
@@ -224,6 +231,18 @@ impl Task {
     }
 }
 
+impl Running {
+    /// Waits for the result of the handler, and extends the deadline of its job meanwhile.
+    async fn result(&mut self, job: &GroupMessage) -> Result<(), HandlerError> {
+        loop {
+            match tokio::time::timeout(job.ack_deadline() / 3, &mut self.0).await {
+                Ok(result) => return result.unwrap_or_else(|panic| Err(panic.into())),
+                Err(_) => job.extend(),
+            }
+        }
+    }
+}
+
 impl Drop for Running {
     fn drop(&mut self) {
         self.0.abort();
@@ -231,15 +250,21 @@ impl Drop for Running {
 }
 
 /// Runs the handler in a task of its own, so that its panic is only a failure of the job.
-async fn handle(handler: Handler, job: GroupMessage) {
+async fn handle(handler: Handler, job: GroupMessage, limit: Option<Duration>) {
     let task = Task { message: job.received().clone(), attempt: job.attempt() };
     let mut running = Running(tokio::spawn(async move { handler(task).await }));
-    let result = loop {
-        match tokio::time::timeout(job.ack_deadline() / 3, &mut running.0).await {
-            Ok(result) => break result.unwrap_or_else(|panic| Err(panic.into())),
-            Err(_) => job.extend(),
-        }
-    };
+    let Some(limit) = limit else { return settle(running.result(&job).await, job) };
+    if let Ok(result) = tokio::time::timeout(limit, running.result(&job)).await {
+        return settle(result, job);
+    }
+    running.0.abort();
+    settle(Err(format!("the run has exceeded its time limit of {limit:?}").into()), job);
+    if tokio::time::timeout(ABORT_WAIT, &mut running.0).await.is_err() {
+        tracing::error!("a handler blocks a thread of the runtime beyond its time limit, and cannot be aborted");
+    }
+}
+
+fn settle(result: Result<(), HandlerError>, job: GroupMessage) {
     let Err(error) = result else { return job.ack() };
     let id = super::JobId::new(job.vbucket(), job.offset());
     let attempt = job.attempt();
