@@ -51,6 +51,7 @@ macro_rules! with_group_option {
                 $builder.start($option.choice(&[("live", GroupStart::Live), ("earliest", GroupStart::Earliest)])?)
             }
             "ack_deadline" => $builder.ack_deadline($option.duration()?),
+            "time_limit" => $builder.time_limit($option.duration()?),
             "max_attempts" => $builder.max_attempts($option.number()?),
             "dead_letter_key" => $builder.dead_letter_key($option.text()?),
             "backoff" => $builder.backoff($option.duration()?),
@@ -132,6 +133,14 @@ impl Member {
         let option = Keyword::new("credit", credit);
         let credit = Some(option.number()?).filter(|it| *it > 0).ok_or_else(|| option.invalid("must be at least 1"))?;
         Ok(self.read(|member| member.set_credit(credit)).map(drop)?)
+    }
+
+    fn stop_credit(&self) -> PyResult<()> {
+        Ok(self.read(GroupMember::stop_credit).map(drop)?)
+    }
+
+    fn use_reservations(&self) -> PyResult<()> {
+        Ok(self.read(GroupMember::use_reservations).map(drop)?)
     }
 
     fn has_rate(&self) -> PyResult<bool> {

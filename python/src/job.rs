@@ -1,5 +1,6 @@
 //! [`Job`]: a message of a consumer group, which Python must settle.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use broky_client::{GroupMessage, JobId, Received};
@@ -7,6 +8,7 @@ use pyo3::exceptions::asyncio::CancelledError;
 use pyo3::exceptions::{PyBaseException, PyKeyboardInterrupt, PySystemExit, PyValueError};
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
+use pyo3::types::PyString;
 use slab::Slab;
 
 use crate::convert::{ToPython, duration};
@@ -30,6 +32,7 @@ pub(crate) struct Job {
     /// The epoch of the coordinator that delivered the message. It rises with each new coordinator. 0 after `take`.
     #[pyo3(get)]
     coordinator_epoch: u64,
+    timed_out: AtomicBool,
     /// `None` once the job is settled.
     claim: Guarded<Mutex<Option<Claim>>>,
 }
@@ -84,6 +87,20 @@ impl Job {
     fn id(this: &Bound<'_, Self>) -> String {
         let message = &this.as_super().get().0;
         JobId::new(message.vbucket(), message.offset()).to_string()
+    }
+
+    /// Whether `work` has failed this run for the queue's `time_limit`. The handler should then return.
+    #[getter]
+    fn timed_out(&self) -> bool {
+        self.timed_out.load(Ordering::Relaxed)
+    }
+
+    /// Fails the run for its time limit, and returns the text of the failure.
+    fn _time_out(&self, py: Python<'_>, limit_ms: u64) -> PyResult<String> {
+        let error = format!("the run has exceeded its time limit of {:?}", std::time::Duration::from_millis(limit_ms));
+        self.settle(NACK, Some(&PyString::new(py, &error)))?;
+        self.timed_out.store(true, Ordering::Relaxed);
+        Ok(error)
     }
 
     /// Reports that the job is done. The group does not deliver it again.
@@ -224,7 +241,12 @@ impl ToPython for Taken {
     fn to_python(self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         let Self { received, attempt, coordinator_epoch, runtime, mut claim } = self;
         claim.settle = NACK;
-        let job = Job { attempt, coordinator_epoch, claim: Guarded::new(runtime, Mutex::new(Some(claim))) };
+        let job = Job {
+            attempt,
+            coordinator_epoch,
+            timed_out: AtomicBool::new(false),
+            claim: Guarded::new(runtime, Mutex::new(Some(claim))),
+        };
         Ok(Py::new(py, PyClassInitializer::from(Message(received)).add_subclass(job))?.into_any())
     }
 }

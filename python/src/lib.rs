@@ -9,6 +9,7 @@
 
 #![deny(missing_docs)]
 
+mod bell;
 mod client;
 mod convert;
 mod exit;
@@ -34,6 +35,8 @@ mod topology;
 /// The native part of the package broky. Not a public interface.
 #[pyo3::pymodule(gil_used = true)]
 mod _native {
+    #[pymodule_export]
+    use crate::bell::Bell;
     #[pymodule_export]
     use crate::client::{Client, connect, finish};
     #[pymodule_export]

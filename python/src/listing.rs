@@ -1,5 +1,7 @@
 //! Converts the selections and the pages of a group's jobs.
 
+use std::time::UNIX_EPOCH;
+
 use broky_client::{Job, JobId, JobPage, JobState, Jobs};
 use pyo3::IntoPyObjectExt as _;
 use pyo3::exceptions::PyValueError;
@@ -38,8 +40,8 @@ impl ToPython for JobPage {
 
 impl ToPython for Job {
     fn to_python(self, py: Python<'_>) -> PyResult<Py<PyAny>> {
-        let Self { id, state, message, attempt, error, due_in, member, .. } = self;
-        record(
+        let Self { id, state, message, attempt, error, due_in, member, failed_by, failed_at, .. } = self;
+        let info = record(
             py,
             "JobInfo",
             (
@@ -51,6 +53,11 @@ impl ToPython for Job {
                 due_in.map(|it| it.as_secs_f64()),
                 member,
             ),
-        )
+        )?;
+        if let Some(since) = failed_at.and_then(|time| time.duration_since(UNIX_EPOCH).ok()) {
+            info.setattr(py, "failed_by", failed_by)?;
+            info.setattr(py, "failed_at", record(py, "utc_time", (since.as_millis(),))?)?;
+        }
+        Ok(info)
     }
 }

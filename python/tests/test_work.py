@@ -3,9 +3,11 @@
 import asyncio
 import contextlib
 import ctypes
+import pickle
 import signal
 import subprocess
 import threading
+import time
 import types
 from concurrent.futures import ThreadPoolExecutor
 
@@ -84,6 +86,29 @@ def test_handler_that_holds_the_gil_keeps_its_job(client, work):
         until(lambda: attempts)
         assert "dead" not in states(client)
     assert attempts == [1] and states(client) == []
+
+
+def test_time_limit_of_an_update_fails_the_run_and_tells_the_handler(client, work):
+    jobs = []
+    with work(lambda job: jobs.append(job) or until(lambda: job.timed_out), max_attempts=1, name="w"):
+        client.enqueue("mail", "x")
+        until(lambda: jobs)
+        client.update_group("mail", time_limit=0.05)
+        until(lambda: states(client) == ["dead"] and jobs[0].timed_out)
+    (job,) = pickle.loads(pickle.dumps(list(client.jobs("mail"))))
+    assert (job.error, job.failed_by) == ("the run has exceeded its time limit of 50ms", "w")
+    assert abs(job.failed_at.timestamp() - time.time()) < 600 and len(job) == 7
+
+
+def test_worker_stops_when_overdue_handlers_pile_up(client):
+    gate = threading.Event()
+    client.create_queue("mail", time_limit=0.01, max_attempts=1)
+    client.enqueue_many("mail", ["x"] * 200)
+    with pytest.raises(broky.StuckHandlersError, match="110 handlers of 'mail'"):
+        client.work("mail", lambda job: gate.wait(), 10)
+    gate.set()
+    until(lambda: all(thread.name != "broky-worker" for thread in threading.enumerate()))
+    assert "waiting" in states(client)
 
 
 def test_worker_logs_a_gap_and_continues(client, work, caplog):

@@ -37,6 +37,7 @@ from ._errors import (
     ReceiveTimeoutError,
     RequestError,
     ResponderError,
+    StuckHandlersError,
     SubscribeError,
 )
 from ._native import Job, Message, Outgoing, Ticket, Topology, token_covers
@@ -105,6 +106,7 @@ __all__ = [
     "RequestError",
     "ResponderError",
     "Schedule",
+    "StuckHandlersError",
     "SubscribeError",
     "Subscription",
     "SubscriptionStats",

@@ -58,6 +58,10 @@ class GroupError(Error):
     """A group refused a member or a change, or a membership has ended. Other members get the unsettled jobs."""
 
 
+class StuckHandlersError(Error):
+    """A worker has stopped, because too many of its handlers continue after their time limit. Restart the process."""
+
+
 class EnqueueError(PushError):
     """A job is not enqueued, or its outcome is unknown."""
 

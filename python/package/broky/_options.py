@@ -190,6 +190,8 @@ class GroupOptions(TypedDict, total=False):
     """Read only messages with these partition keys."""
     ack_deadline: Seconds | None
     """After this time without a settlement or an extension, the group delivers a job again. Default 30."""
+    time_limit: Seconds | None
+    """The longest time of one run. Then the attempt fails; `work` sets `job.timed_out`, and cancels a task. Default 0: none."""
     max_attempts: int | None
     """After this many failed attempts, a job becomes a dead letter. Default 0: no limit."""
     dead_letter_key: str | None

@@ -150,9 +150,7 @@ class Schedule(NamedTuple):
     zone: str | None
 
 
-class JobInfo(NamedTuple):
-    """A job from `Client.jobs` or `Client.job`."""
-
+class _JobFields(NamedTuple):
     id: str
     state: Literal["waiting", "delayed", "running", "dead", "done"]
     """A scheduled job is "delayed". Only `Client.job` returns "done", within the window of the name."""
@@ -160,12 +158,21 @@ class JobInfo(NamedTuple):
     attempt: int
     """The number of deliveries so far."""
     error: str
-    """Why the latest attempt has failed, if its member has said so."""
+    """Why the latest attempt has failed: the member's error, or the group's text for a crash or a deadline."""
     due_in: float | None
     """The rest of the delay, in seconds."""
     member: str
 
+
+class JobInfo(_JobFields):
+    """A job from `Client.jobs` or `Client.job`."""
+
     # These are no fields, because programs may unpack the tuple.
+    failed_by: str = ""
+    """The name of the member at the latest failure."""
+    failed_at: datetime | None = None
+    """The time of that failure."""
+
     @property
     def name(self) -> str | None:
         """The name with which the job was enqueued."""
