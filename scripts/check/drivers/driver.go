@@ -198,6 +198,17 @@ func (emit emitter) handle(ctx context.Context, job *broky.Job) error {
 		case <-ctx.Done():
 			return errors.New("aborted")
 		}
+	case action == "wait" || action == "hang" || action == "block":
+		// scripts/check/workers describes these actions.
+		for !exists(os.Getenv("GATES") + "/" + strings.Fields(rest)[0]) {
+			if action == "wait" && ctx.Err() != nil {
+				emit("told", nil)
+				return ctx.Err()
+			}
+			time.Sleep(ms(100))
+		}
+	case action == "crash":
+		os.Exit(1)
 	case action == "fail":
 		return errors.New("no luck")
 	case action == "panic":
@@ -217,6 +228,11 @@ func (emit emitter) handle(ctx context.Context, job *broky.Job) error {
 	}
 	emit("done", payload)
 	return nil
+}
+
+func exists(file string) bool {
+	_, err := os.Stat(file)
+	return err == nil
 }
 
 func describe(err error) map[string]any {

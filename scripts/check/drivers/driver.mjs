@@ -1,5 +1,6 @@
 // Makes the calls of scripts/check/clients with the package for TypeScript. driver.go does the same for Go.
 // Each line of stdin is a call. Each line of stdout has the call's id, and an event, its result or its error.
+import { existsSync } from "node:fs";
 import { createInterface } from "node:readline";
 import { setTimeout as sleep } from "node:timers/promises";
 
@@ -30,6 +31,8 @@ async function handle(job, emit) {
   emit("run", { payload, attempt: job.attempt, name: job.name ?? "", headers: job.headers ?? {} });
   const [action, ms] = payload.split(" ");
   if (action === "sleep") await sleep(Number(ms), null, { signal: job.signal });
+  if (["wait", "hang", "block"].includes(action)) await passGate(action, `${process.env.GATES}/${ms}`, job.signal, emit);
+  if (action === "crash") process.kill(process.pid, "SIGKILL");
   if (action === "fail") throw new Error("no luck");
   if (action === "panic") throw "no luck";
   if (action === "postpone" && !postponed.has(job.id) && postponed.add(job.id)) return job.postpone(50);
@@ -38,6 +41,18 @@ async function handle(job, emit) {
   if (action === "backoff" && job.attempt === 1) return job.nack();
   if (action === "bury") return job.deadLetter("no luck");
   emit("done", payload);
+}
+
+// scripts/check/workers describes these actions.
+async function passGate(action, file, signal, emit) {
+  while (!existsSync(file)) {
+    if (action === "wait" && signal.aborted) {
+      emit("told");
+      throw signal.reason;
+    }
+    if (action === "block") Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 100);
+    else await sleep(100);
+  }
 }
 
 async function perform({ id, call, client: settings, key, payload, payloads, options = {} }, emit) {
