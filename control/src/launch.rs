@@ -94,6 +94,7 @@ impl Control {
             stalls::start(monitor)?;
             tokio::spawn(gossip::keep_gossiping(gossip.clone(), newer_peers));
             tokio::spawn(gossip::clock::keep_comparing(gossip.clone()));
+            tokio::spawn(gossip::clock::keep_calendar(gossip.clone()));
             if let Some(directory) = &config.data_dir {
                 tokio::spawn(disk::keep_measuring(groups.clone(), directory.clone(), parts.disk.clone()));
             }

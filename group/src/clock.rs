@@ -16,6 +16,8 @@ pub struct Clock {
     pub unix_ns: i64,
     /// The cluster clock, in nanoseconds. It measures times to live.
     pub cluster_ns: i64,
+    /// The calendar clock: the median of the nodes' wall clocks, in Unix nanoseconds. Cron times and due times follow it.
+    pub calendar_ns: i64,
 }
 
 /// The times that a group has measured, as it stores them.
@@ -55,6 +57,11 @@ impl Clock {
     /// The cluster clock at a time that is not before this moment.
     pub(crate) fn cluster_ns_at(self, time: Timestamp) -> i64 {
         Self { unix_ns: self.cluster_ns, ..self }.unix_ns_at(time)
+    }
+
+    /// The cluster clock when the calendar clock shows `calendar_ns`, unless that clock steps.
+    pub(crate) fn cluster_ns_of(self, calendar_ns: i64) -> i64 {
+        self.cluster_ns.saturating_add(calendar_ns.saturating_sub(self.calendar_ns))
     }
 
     /// The time until the cluster clock shows `cluster_ns`.

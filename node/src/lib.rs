@@ -38,6 +38,7 @@ mod task;
 mod threads;
 mod topology;
 mod worker;
+mod zones;
 
 pub use crate::access::{Access, AccessError};
 pub use admin::json;

@@ -34,6 +34,8 @@ pub const NAME_BYTES_MAX: usize = 256;
 pub const NEW_JOBS_MAX: usize = 1_024;
 /// The most jobs with a cron expression in one request. The search for a due time can take milliseconds.
 pub const CRON_JOBS_MAX: usize = 8;
+/// The result of setting a schedule has this many of its next due times.
+pub const NEXT_DUE_MAX: usize = 3;
 /// A group recognises the retry of an enqueue or a cancellation for this long.
 pub const RETRY_SAFE: Duration = Duration::from_secs(120);
 

@@ -11,11 +11,17 @@
 //! **Invariant:** a clock never goes back, and never passes the fastest monotonic clock among the nodes. A delay only makes
 //! a reading earlier, so readings may arrive late, twice, or in any order. The price: a node can lag by the delay of the
 //! quickest reading, plus its drift since then.
+//!
+//! Cron times and due times need the time of day. The *calendar clock* shows the median of the nodes' wall clocks. So it
+//! follows a step of most of them, such as after a sleep of the machines, and ignores a single wrong one.
 
 use std::collections::BTreeMap;
 
 use broky_proto::id::Incarnation;
 use broky_proto::time::Timestamp;
+
+/// Wall clocks agree when they differ by at most this time: 1 s.
+const AGREEMENT_NS: u64 = 1_000_000_000;
 
 /// The time on a cluster clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -64,11 +70,22 @@ impl ClusterClock {
 /// medians of an even number of nodes.
 #[must_use]
 pub fn skews<Node: Ord + Copy>(ahead_ns: &BTreeMap<Node, i64>) -> BTreeMap<Node, i64> {
-    let mut sorted: Vec<i64> = ahead_ns.values().copied().collect();
-    sorted.sort_unstable();
-    let middle = [sorted.len().saturating_sub(1) / 2, sorted.len() / 2].into_iter().filter_map(|at| sorted.get(at));
-    let Some(median) = middle.min_by_key(|ahead| ahead.unsigned_abs()) else { return BTreeMap::new() };
-    ahead_ns.iter().map(|(node, ahead)| (*node, ahead.saturating_sub(*median))).collect()
+    let Some(median) = median(ahead_ns.values().copied().collect(), 0) else { return BTreeMap::new() };
+    ahead_ns.iter().map(|(node, ahead)| (*node, ahead.saturating_sub(median))).collect()
+}
+
+/// The median of some times. Of two medians, the one nearer to `expected_ns`.
+#[must_use]
+pub fn median(mut times_ns: Vec<i64>, expected_ns: i64) -> Option<i64> {
+    times_ns.sort_unstable();
+    let middle = [times_ns.len().saturating_sub(1) / 2, times_ns.len() / 2];
+    middle.into_iter().filter_map(|at| times_ns.get(at).copied()).min_by_key(|ns| ns.abs_diff(expected_ns))
+}
+
+/// The calendar clock of a node. Its own wall clock has no network delay, so it applies while it agrees with the median.
+#[must_use]
+pub fn calendar_ns(own_ns: i64, median_ns: Option<i64>) -> i64 {
+    median_ns.filter(|median_ns| median_ns.abs_diff(own_ns) > AGREEMENT_NS).unwrap_or(own_ns)
 }
 
 #[cfg(test)]

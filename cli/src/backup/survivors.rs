@@ -170,7 +170,7 @@ impl Survivors {
         let cluster_ns = self.pages(node, request, note).await?;
         let records: Vec<_> = records.into_iter().map(|(name, payload)| BacklogRecord { name, payload }).collect();
         // The cluster clock replaces the node's wall clock, which only corrects due times by a moment.
-        let clock = Clock { unix_ns: cluster_ns, cluster_ns, ..Clock::default() };
+        let clock = Clock { unix_ns: cluster_ns, cluster_ns, calendar_ns: cluster_ns, ..Clock::default() };
         Remains::load(group, vbuckets, clock, &records).map_err(|refusal| anyhow::anyhow!(refusal.reason))
     }
 

@@ -1,4 +1,4 @@
-//! Keeps this process's [cluster clock](broky_ring::clock) aligned, and reports wall clocks that differ.
+//! Keeps this process's [cluster clock](broky_ring::clock) and calendar clock aligned, and reports wall clocks that differ.
 //!
 //! The answer to a join carries the clocks of its sender. So do both messages of each comparison of cluster maps
 //! ([`crate::gossip`]). A cluster with correct wall clocks therefore sends no message for its clock, except when a process
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use broky_proto::id::{Incarnation, Member};
 use broky_proto::peer_v1 as pb;
 use broky_proto::time::Timestamp;
-use broky_ring::clock::{ClusterClock, Reading, skews};
+use broky_ring::clock::{ClusterClock, Reading, calendar_ns, median, skews};
 use broky_ring::map::Liveness;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -27,6 +27,8 @@ use crate::sync::lock;
 pub(crate) const CLOCK_SKEW_MAX: Duration = Duration::from_secs(1);
 /// The wait before a node confirms a skew. Meanwhile further nodes may join, or step their wall clocks too.
 const CONFIRM_AFTER: Duration = Duration::from_secs(2);
+/// Stands for the median wall clock of a process that knows only its own.
+const NO_MEDIAN: i64 = i64::MIN;
 
 /// The cluster clock, for threads that take no lock. Without a control plane, it shows the time since its creation.
 #[derive(Debug)]
@@ -34,11 +36,20 @@ pub struct ClusterTime {
     start: Instant,
     /// The reading at `start`.
     at_start_ns: AtomicI64,
+    /// The median wall clock at `start`, or [`NO_MEDIAN`].
+    median_at_start_ns: AtomicI64,
+    /// Wakes [`keep_calendar`] when the own wall clock differs from the median.
+    differs: Notify,
 }
 
 impl Default for ClusterTime {
     fn default() -> Self {
-        Self { start: Instant::now(), at_start_ns: AtomicI64::new(0) }
+        Self {
+            start: Instant::now(),
+            at_start_ns: AtomicI64::new(0),
+            median_at_start_ns: AtomicI64::new(NO_MEDIAN),
+            differs: Notify::new(),
+        }
     }
 }
 
@@ -46,6 +57,25 @@ impl ClusterTime {
     /// The present time on the cluster clock, in nanoseconds.
     pub fn now_ns(&self) -> i64 {
         self.at_start_ns.load(Ordering::Relaxed).saturating_add_unsigned(self.monotonic().0)
+    }
+
+    /// The calendar clock, when the wall clock of this process shows `unix_ns`.
+    pub fn calendar_ns(&self, unix_ns: i64) -> i64 {
+        let median_ns = self.median_at_start_ns().map(|ns| ns.saturating_add_unsigned(self.monotonic().0));
+        let shown_ns = calendar_ns(unix_ns, median_ns);
+        if shown_ns != unix_ns {
+            self.differs.notify_one();
+        }
+        shown_ns
+    }
+
+    fn median_at_start_ns(&self) -> Option<i64> {
+        Some(self.median_at_start_ns.load(Ordering::Relaxed)).filter(|ns| *ns != NO_MEDIAN)
+    }
+
+    /// The time that a clock has shown at `start`, if it shows `now_ns` at present.
+    fn at_start(&self, now_ns: i64) -> i64 {
+        now_ns.saturating_sub_unsigned(self.monotonic().0)
     }
 
     fn monotonic(&self) -> Timestamp {
@@ -58,10 +88,19 @@ impl ClusterTime {
 pub(crate) struct Clocks {
     cluster: Mutex<ClusterClock>,
     time: Arc<ClusterTime>,
-    /// For each living process: by how much its wall clock was ahead of the cluster clock with this origin.
-    walls: Mutex<BTreeMap<Member, (Incarnation, i64)>>,
+    /// The wall clocks of the other living processes.
+    walls: Mutex<BTreeMap<Member, Wall>>,
     /// Wakes [`keep_comparing`] when a peer has sent its clocks.
     heard: Notify,
+}
+
+/// The latest reading of a peer's wall clock.
+struct Wall {
+    origin: Incarnation,
+    /// By how much it was ahead of the cluster clock with that origin.
+    ahead_ns: i64,
+    /// See [`ClusterTime::at_start`]. A network delay or a sleep of this machine only lowers it, and so makes no job early.
+    at_start_ns: i64,
 }
 
 impl Clocks {
@@ -113,11 +152,27 @@ impl Gossip {
         let reading = Reading { origin: Incarnation(clocks.origin), cluster_ns: clocks.cluster_ns };
         self.clocks.change(|clock, now| clock.handle_reading(now, reading));
         let Some(sender) = clocks.sender.as_ref().map(member) else { return };
+        let wall = Wall {
+            origin: reading.origin,
+            ahead_ns: clocks.unix_ns.saturating_sub(reading.cluster_ns),
+            at_start_ns: self.clocks.time.at_start(clocks.unix_ns),
+        };
+        self.update_walls(Some((sender, wall)));
+        self.clocks.heard.notify_one();
+    }
+
+    /// Forgets the wall clocks of dead processes, adds a new reading, and finds the median.
+    fn update_walls(&self, new: Option<(Member, Wall)>) {
         let map = self.node.map();
+        let me = self.node.me();
+        let time = &self.clocks.time;
         let mut walls = lock(&self.clocks.walls);
         walls.retain(|member, _| map.is_alive(*member));
-        walls.insert(sender, (reading.origin, clocks.unix_ns.saturating_sub(reading.cluster_ns)));
-        self.clocks.heard.notify_one();
+        walls.extend(new.filter(|(sender, _)| Some(*sender) != me));
+        let all = walls.values().map(|wall| wall.at_start_ns).chain([time.at_start(wall_clock_ns())]).collect();
+        let previous_ns = time.median_at_start_ns().unwrap_or_else(|| time.at_start_ns.load(Ordering::Relaxed));
+        let median_ns = median(all, previous_ns).filter(|_| !walls.is_empty());
+        time.median_at_start_ns.store(median_ns.unwrap_or(NO_MEDIAN), Ordering::Relaxed);
     }
 
     /// By how many seconds the wall clock of each living process is ahead of the others. Omits unknown wall clocks.
@@ -126,8 +181,8 @@ impl Gossip {
         let own = (me, wall_clock_ns().saturating_sub(reading.cluster_ns));
         let map = self.node.map();
         let walls = lock(&self.clocks.walls);
-        let known = walls.iter().filter(|(member, (origin, _))| map.is_alive(**member) && *origin == reading.origin);
-        let ahead_ns = known.map(|(member, (_, ahead_ns))| (*member, *ahead_ns)).chain([own]).collect();
+        let known = walls.iter().filter(|(member, wall)| map.is_alive(**member) && wall.origin == reading.origin);
+        let ahead_ns = known.map(|(member, wall)| (*member, wall.ahead_ns)).chain([own]).collect();
         #[expect(clippy::cast_precision_loss, reason = "the milliseconds of an i64 of nanoseconds fit into a float")]
         let seconds = |ns: i64| (ns / 1_000_000) as f64 / 1e3;
         skews(&ahead_ns).into_iter().map(|(member, ns)| (member, seconds(ns))).collect()
@@ -183,6 +238,16 @@ pub(crate) async fn keep_comparing(gossip: Arc<Gossip>) {
             );
         }
         reported = skewed.into_keys().collect();
+    }
+}
+
+/// While the own wall clock differs from the median, asks the peers whether theirs have stepped too.
+pub(crate) async fn keep_calendar(gossip: Arc<Gossip>) {
+    while !gossip.node.has_ended() {
+        gossip.clocks.time.differs.notified().await;
+        gossip.exchange_clocks().await;
+        gossip.update_walls(None);
+        tokio::time::sleep(CONFIRM_AFTER).await;
     }
 }
 

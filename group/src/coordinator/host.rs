@@ -16,11 +16,20 @@ use crate::options::{GroupName, Options};
 use crate::outbox::{DeadLetter, Outbox};
 use crate::record::BacklogRecord;
 use crate::rounds::{Demands, Support};
+use crate::schedule::Zones;
 
 /// The node of a coordinator.
 pub trait Host {
     /// The present time.
     fn clock(&self) -> Clock;
+    /// The time zones for cron expressions.
+    fn zones(&self) -> Zones {
+        Zones::default()
+    }
+    /// Whether each node can continue a schedule in this zone. Broky 0.5 ends a schedule whose zone it lacks.
+    fn may_store_zone(&self, _name: &str) -> bool {
+        true
+    }
     /// The shard of the coordinator's worker.
     fn shard(&self) -> &dyn ShardView;
     /// The rules of patterns and permissions.

@@ -24,6 +24,7 @@ use crate::group::Group;
 use crate::handlers::enqueue::{Answer, Full};
 use crate::jobs::Draft;
 use crate::options::Options;
+use crate::schedule::{self, ScheduleError};
 
 /// A call waits this long for a member's answer to a recall.
 pub(super) const RECALL_WAIT: Duration = Duration::from_secs(1);
@@ -95,8 +96,10 @@ impl Order {
         let mut answer = Answer { sequence, ..Answer::default() };
         match kind {
             Kind::Enqueue(jobs) => {
-                answer.results =
-                    jobs.into_iter().map(|new| result_of(enqueue(cx, group, trail, &permission, new))).collect();
+                answer.results = jobs
+                    .into_iter()
+                    .map(|new| enqueue(cx, group, trail, &permission, new).unwrap_or_else(rejection))
+                    .collect();
             }
             Kind::Cancel(name) => {
                 permission.check_holder(cx, group, &name)?;
@@ -106,7 +109,7 @@ impl Order {
                     answer.freed_offset = offset.0;
                 }
                 let shown = if outcome == JobOutcome::Missing { Offset::ZERO } else { offset };
-                answer.results.push(result_of(Ok((outcome, shown))));
+                answer.results.push(result_of(outcome, shown));
                 if outcome == JobOutcome::Running {
                     cancellations.0.push_back(Cancellation {
                         call,
@@ -139,7 +142,7 @@ impl Cancellations {
             if now < until && group.is_recalled(ENQUEUED, offset) {
                 return true;
             }
-            let result = result_of(Ok((group.finish_cancel(offset), offset)));
+            let result = result_of(group.finish_cancel(offset), offset);
             if let Some(answer) = group.answer_for(caller).filter(|answer| answer.sequence == sequence) {
                 remember(group, caller, &Answer { results: vec![result.clone()], ..answer });
             }
@@ -194,7 +197,7 @@ fn enqueue(
     trail: &mut Trail,
     permission: &Permission,
     mut new: NewJob,
-) -> Result<(JobOutcome, Offset), Refusal> {
+) -> Result<JobResult, Refusal> {
     let message = new.message.get_or_insert_default();
     if message.key.is_empty() {
         message.key = Bytes::copy_from_slice(cx.site.name.as_str().as_bytes());
@@ -212,7 +215,9 @@ fn enqueue(
     if let Some(name) = &new.name {
         permission.check_holder(cx, group, name)?;
     }
-    let draft = Draft::parse(new, cx.clock)?;
+    normalize_schedule(cx, group, &mut new)?;
+    let draft = Draft::parse(new, cx.clock, group.jobs().zones())?;
+    let shows_times = draft.due.is_some() && !draft.is_restored;
     let cost = draft.cost();
     let (outcome, offset) =
         group.enqueue(draft).map_err(|Full| match super::room::backlog_bytes_max(cx.settings, group.options()) {
@@ -228,7 +233,25 @@ fn enqueue(
     if outcome != JobOutcome::Ignored {
         trail.note(cx.now(), group, offset);
     }
-    Ok((outcome, offset))
+    let next_due_ms = shows_times.then(|| group.next_due_ms(offset)).flatten().unwrap_or_default();
+    Ok(JobResult { next_due_ms, ..result_of(outcome, offset) })
+}
+
+/// Gives a cron expression its stored form. A schedule that the group or a backup already has keeps its meaning.
+fn normalize_schedule(cx: &Context<'_>, group: &Group, new: &mut NewJob) -> Result<(), ScheduleError> {
+    let Some(stated) = new.schedule.as_mut().filter(|it| !it.cron.is_empty()) else { return Ok(()) };
+    let expression = stated.cron.clone();
+    let zones = group.jobs().zones();
+    schedule::normalize(stated, zones)?;
+    if !stated.zone.is_empty() && zones.contains(&stated.zone) && !cx.host.may_store_zone(&stated.zone) {
+        return Err(ScheduleError::NewZone(stated.zone.clone()));
+    }
+    let is_restored = new.message.as_ref().is_some_and(|message| !message.restored.is_empty());
+    let stored = new.name.as_ref().and_then(|name| group.named_job(name)?.schedule);
+    if is_restored || stored.is_some_and(|stored| stored.cron == expression) {
+        return Ok(());
+    }
+    schedule::check_weekdays(&expression)
 }
 
 /// Bounds the memos of callers, which a full backlog also stores. New callers wait first.
@@ -251,7 +274,11 @@ fn remember(group: &mut Group, caller: u64, answer: &Answer) {
     // An HTTP client repeats a rejected request with the same numbers, and must succeed once the backlog has room.
     let is_full = answer.results.iter().all(|result| result.code() == ErrorCode::BacklogFull);
     if caller != 0 && (has_changed || !is_full && group.has_room_for(MEMO_BYTES)) {
-        let short = |result: &JobResult| JobResult { reason: String::new(), next_due_ms: Vec::new(), ..*result };
+        let short = |result: &JobResult| JobResult {
+            reason: String::new(),
+            next_due_ms: result.next_due_ms.clone(),
+            ..*result
+        };
         group.remember(
             caller,
             &Answer { results: answer.results.iter().map(short).collect(), freed: answer.freed.clone(), ..*answer },
@@ -266,11 +293,10 @@ fn with_reason(result: JobResult) -> JobResult {
     JobResult { reason: "the group has rejected the job at the first attempt of this request".to_owned(), ..result }
 }
 
-fn result_of(result: Result<(JobOutcome, Offset), Refusal>) -> JobResult {
-    match result {
-        Ok((outcome, offset)) => JobResult { outcome: outcome.into(), offset: offset.0, ..JobResult::default() },
-        Err(Refusal { code, reason }) => {
-            JobResult { outcome: JobOutcome::Rejected.into(), code: code.into(), reason, ..JobResult::default() }
-        }
-    }
+fn result_of(outcome: JobOutcome, offset: Offset) -> JobResult {
+    JobResult { outcome: outcome.into(), offset: offset.0, ..JobResult::default() }
+}
+
+fn rejection(Refusal { code, reason }: Refusal) -> JobResult {
+    JobResult { outcome: JobOutcome::Rejected.into(), code: code.into(), reason, ..JobResult::default() }
 }

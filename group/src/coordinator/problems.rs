@@ -28,6 +28,7 @@ enum Problem {
     NoRoom,
     NotUpgraded,
     NotReading,
+    MissingZone,
     DeadLetters,
     Failing,
     Hanging,
@@ -128,6 +129,7 @@ impl Problems {
             ),
             (!facts.may_save && self.stats.messages_held > 0, Problem::NotUpgraded),
             (!facts.is_reading, Problem::NotReading),
+            (group.jobs().missing_zone().is_some(), Problem::MissingZone),
             (facts.dead_letter_failure.is_some(), Problem::DeadLetters),
             (group.failing().is_some(), Problem::Failing),
             (hanging(group).is_some(), Problem::Hanging),
@@ -166,6 +168,11 @@ impl Problems {
             Problem::NotReading => {
                 "a vbucket is not available, so the group reads nothing; see `broky status`".to_owned()
             }
+            Problem::MissingZone => format!(
+                "the coordinator lacks the time zone {:?}, so schedules in it can run at wrong hours; update the zone \
+                 data of all nodes",
+                group.jobs().missing_zone().unwrap_or_default()
+            ),
             Problem::DeadLetters => {
                 let cause = facts.dead_letter_failure.unwrap_or_default();
                 format!("dead letters are not stored: {cause}; remove the cause, or set another dead_letter_key")

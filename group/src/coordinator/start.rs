@@ -122,7 +122,8 @@ impl Loading {
             self.begun = Some((resumption, found));
             return Ok(None);
         }
-        let (group, positions) = resumption.finish(cx.clock);
+        let (mut group, positions) = resumption.finish(cx.clock);
+        group.set_zones(cx.host.zones());
         cx.observe(Step::Started(&found), &group);
         cx.save_definition();
         Ok(Some(Started::Stored(Box::new(Running::new(group, positions)))))
@@ -137,6 +138,7 @@ impl Loading {
         found: Vec<BacklogRecord>,
     ) -> Started {
         let mut running = Box::new(Running::new(Group::new(cx.clock, cx.site.epoch, options), Positions::default()));
+        running.group.set_zones(cx.host.zones());
         cx.observe(Step::Started(&found), &running.group);
         running.source.open_at(cx, running.group.options(), start);
         let remains = found.into_iter().map(|record| record.name).collect();

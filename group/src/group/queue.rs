@@ -1,7 +1,7 @@
 //! The calls that enqueue, cancel, find and count jobs.
 
 use broky_proto::id::{Offset, VBucketId};
-use broky_proto::job::ENQUEUED;
+use broky_proto::job::{ENQUEUED, NEXT_DUE_MAX};
 use broky_proto::v1::{self, JobCounts, JobOutcome};
 
 use super::Group;
@@ -9,12 +9,29 @@ use crate::handlers::enqueue::{self, Answer, Full};
 use crate::handlers::names;
 use crate::jobs::{Draft, Job, Kind, State};
 use crate::pool::Key;
+use crate::schedule::{Due, Zones};
 
 impl Group {
     /// Adds a job, unless its name is in use. Returns the outcome, and the offset of the job that has the name now.
     pub(crate) fn enqueue(&mut self, draft: Draft) -> Result<(JobOutcome, Offset), Full> {
         let (mut life, limit) = self.life_and_limit();
         enqueue::enqueue(&mut life, limit, draft)
+    }
+
+    /// Gives the group the time zones of its node.
+    pub(crate) fn set_zones(&mut self, zones: Zones) {
+        self.jobs.set_zones(zones);
+    }
+
+    /// The due times of a schedule's next runs that have not begun, in Unix milliseconds. `offset` is that of its job.
+    pub(crate) fn next_due_ms(&self, offset: Offset) -> Option<Vec<u64>> {
+        let clock = self.clock;
+        let job = &self.jobs[self.progress.find_unsettled(ENQUEUED, offset)?];
+        let run = job.run(clock)?;
+        let schedule = run.schedule(self.jobs.zones())?;
+        let next = |due: &Due| schedule.next(*due, due.cluster_ns.max(clock.cluster_ns), clock).ok();
+        let times = std::iter::successors(Some(run.due), next).skip((job.attempts > 0).into());
+        Some(times.take(NEXT_DUE_MAX).map(|due| due.unix_ms.max(0).unsigned_abs()).collect())
     }
 
     /// Frees a name. Returns the offset of its holder, and the outcome. After `Running`, call [`Group::finish_cancel`].

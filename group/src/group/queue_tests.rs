@@ -12,10 +12,13 @@ use crate::clock::Clock;
 use crate::group::GroupLoad;
 use crate::jobs::{Incoming, Nack};
 use crate::limit::Room;
-use crate::members::{Join, MemberId, REJOIN_MAX, Session};
+use crate::members::{Held, Join, MemberId, REJOIN_MAX, Session};
 use crate::options::{Options, Stated};
 use crate::outbox::Outbox;
 use crate::record::{BacklogRecord, Progress, Roster};
+
+#[path = "schedule_tests.rs"]
+mod schedules;
 
 const MEMBER: MemberId = MemberId(1);
 const SECOND: Duration = Duration::from_secs(1);
@@ -24,6 +27,8 @@ const SECOND: Duration = Duration::from_secs(1);
 struct Stored {
     group: Group,
     now: Timestamp,
+    /// By how much the calendar clock has stepped.
+    stepped_hours: i64,
     roster: Roster,
     progress: BTreeMap<VBucketId, Progress>,
     backlog: BTreeMap<String, bytes::Bytes>,
@@ -33,14 +38,25 @@ impl Stored {
     fn new(options: &[(&str, &str)]) -> Self {
         let now = Timestamp(1_000_000_000);
         let group = Group::new(clock(now), Epoch(1), Options::parse(options.iter().copied()).unwrap());
-        let mut stored =
-            Self { group, now, roster: Roster::default(), progress: BTreeMap::new(), backlog: BTreeMap::new() };
+        let mut stored = Self {
+            group,
+            now,
+            stepped_hours: 0,
+            roster: Roster::default(),
+            progress: BTreeMap::new(),
+            backlog: BTreeMap::new(),
+        };
         stored.commit();
         stored
     }
 
+    fn clock(&self) -> Clock {
+        let clock = clock(self.now);
+        Clock { calendar_ns: clock.calendar_ns + self.stepped_hours * 3_600_000_000_000, ..clock }
+    }
+
     fn enqueue(&mut self, job: NewJob) -> JobOutcome {
-        let draft = Draft::parse(job, clock(self.now)).unwrap();
+        let draft = Draft::parse(job, self.clock(), &Zones::default()).unwrap();
         self.group.enqueue(draft).map_or(JobOutcome::Rejected, |(outcome, _)| outcome)
     }
 
@@ -49,15 +65,12 @@ impl Stored {
     }
 
     fn join_as(&mut self, id: MemberId, credit: u64) {
-        let join = Join {
-            id,
-            name: String::new(),
-            weight: 1,
-            credit,
-            options: Stated::default(),
-            held: Vec::new(),
-            confirms_gaps: true,
-        };
+        self.join_holding(id, credit, Vec::new());
+    }
+
+    fn join_holding(&mut self, id: MemberId, credit: u64, held: Vec<Held>) {
+        let join =
+            Join { id, name: String::new(), weight: 1, credit, options: Stated::default(), held, confirms_gaps: true };
         self.group.join(self.now, join).unwrap();
         self.group.allow_recalls(id, &[]);
     }
@@ -105,7 +118,7 @@ impl Stored {
 
     fn wait(&mut self, time: Duration) -> Vec<Offset> {
         self.now = self.now.plus(time);
-        self.group.set_clock(clock(self.now));
+        self.group.set_clock(self.clock());
         self.group.handle_timeout(self.now);
         self.commit()
     }
@@ -116,7 +129,7 @@ impl Stored {
             self.backlog.clone().into_iter().map(|(name, payload)| BacklogRecord { name, payload }).collect();
         let epoch = Epoch(self.group.epoch().0 + 1);
         self.group =
-            Group::take_over(clock(self.now), epoch, self.roster.clone(), self.progress.clone(), &records).unwrap();
+            Group::take_over(self.clock(), epoch, self.roster.clone(), self.progress.clone(), &records).unwrap();
         if self.group.membership().is_awaiting() {
             self.wait(REJOIN_MAX);
         }
@@ -138,7 +151,7 @@ impl Stored {
 
 fn clock(now: Timestamp) -> Clock {
     let unix_ns = 1_700_000_000_000_000_000 + i64::try_from(now.0).unwrap();
-    Clock { now, unix_ns, cluster_ns: unix_ns }
+    Clock { now, unix_ns, cluster_ns: unix_ns, calendar_ns: unix_ns }
 }
 
 fn named(payload: &'static str) -> NewJob {
@@ -445,7 +458,7 @@ impl Stored {
     /// Fires the timeouts that are due after `time`. Returns the largest change of `count` in one step, and the delivered jobs.
     fn run_steps(&mut self, time: Duration, count: fn(&Group) -> usize) -> (usize, Vec<Offset>) {
         self.now = self.now.plus(time);
-        self.group.set_clock(clock(self.now));
+        self.group.set_clock(self.clock());
         let mut out = Outbox::default();
         let mut largest = 0;
         while self.group.next_timeout().is_some_and(|at| at <= self.now) {
@@ -474,14 +487,14 @@ impl Stored {
     fn begin_load(&self) -> GroupLoad {
         let records: Vec<_> =
             self.backlog.clone().into_iter().map(|(name, payload)| BacklogRecord { name, payload }).collect();
-        GroupLoad::new(clock(self.now), Epoch(2), self.roster.clone(), self.progress.clone(), &records, |_| {
+        GroupLoad::new(self.clock(), Epoch(2), self.roster.clone(), self.progress.clone(), &records, |_| {
             Some(i64::MAX - 1)
         })
     }
 
     /// Starts the next coordinator in steps. Returns the most memory that one step has taken.
     fn load_in_steps(&mut self) -> usize {
-        let clock = clock(self.now);
+        let clock = self.clock();
         let mut load = self.begin_load();
         let mut largest = 0;
         let mut is_complete = false;

@@ -6,7 +6,7 @@
 
 use broky_proto::id::Offset;
 use broky_proto::job::{ENQUEUED, RETRY_SAFE};
-use broky_proto::v1::{JobOutcome, JobResult};
+use broky_proto::v1::{JobOutcome, JobResult, NewJob};
 use broky_proto::wire::Fields;
 use bytes::Bytes;
 use prost::Message as _;
@@ -15,6 +15,9 @@ use super::{Lifecycle, names};
 use crate::jobs::{CALLER_PREFIX, Draft, Job, Jobs, State, Transition};
 use crate::limit::Limit;
 use crate::pool::Key;
+
+/// The most bytes that another expression, zone and trace add to the job of a schedule.
+const SCHEDULE_BYTES_MAX: usize = 2_048;
 
 /// The payload of a caller's memo.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -47,6 +50,9 @@ pub(crate) fn enqueue(life: &mut Lifecycle<'_>, limit: &Limit, mut draft: Draft)
         if names::is_live(old) {
             outcome = JobOutcome::Replaced;
         }
+        if is_change_in_place(life, old, &draft) {
+            return Ok((outcome, insert(life, draft)));
+        }
         if names::leaves_at_once(old) {
             freed_bytes = old.cost();
         }
@@ -55,7 +61,9 @@ pub(crate) fn enqueue(life: &mut Lifecycle<'_>, limit: &Limit, mut draft: Draft)
     let is_within_limit = life.jobs.backlog_bytes() <= limit.bytes_max(life.options);
     let slack_bytes = if freed_bytes > 0 && is_within_limit { 32 } else { 0 };
     let added_bytes = draft.cost().saturating_sub(freed_bytes + slack_bytes);
-    if added_bytes > limit.enqueue_bytes(life.jobs, life.options, draft.is_restored) {
+    // Workers set their schedules before they can drain a full queue.
+    let has_margin = draft.is_restored || draft.due.is_some() && draft.cost() <= limit.bytes_max(life.options);
+    if added_bytes > limit.enqueue_bytes(life.jobs, life.options, has_margin) {
         return Err(Full);
     }
     Ok((outcome, insert(life, draft)))
@@ -116,14 +124,15 @@ pub(crate) fn is_answer(job: &Job) -> bool {
 /// Whether the holder of a name makes the group ignore a new job. A new job with the holder's schedule gets its due time.
 fn keeps_name(life: &Lifecycle<'_>, holder: &Job, draft: &mut Draft) -> bool {
     if draft.due.is_some() && !draft.is_restored {
-        let Some((run, new)) = holder.run().filter(|_| names::is_live(holder)).zip(draft.to_request()) else {
+        let Some((run, new)) = holder.run(*life.clock).filter(|_| names::is_live(holder)).zip(draft.to_request())
+        else {
             return false;
         };
         if run.job.schedule == new.schedule && !draft.replaces {
             draft.due = if holder.attempts == 0 {
                 Some(run.due)
             } else {
-                run.next_due(life.clock.cluster_ns, *life.clock).or(draft.due)
+                run.next_due(life.clock.cluster_ns, *life.clock, life.jobs.zones()).or(draft.due)
             };
             return run.job == new;
         }
@@ -138,6 +147,16 @@ fn keeps_name(life: &Lifecycle<'_>, holder: &Job, draft: &mut Draft) -> bool {
     // A repeated restore must not add a dead letter again.
     let is_same_state = draft.is_dead && holder.is_kept_dead;
     (draft.is_restored || !draft.replaces) && (names::is_live(holder) || has_window() || is_same_state)
+}
+
+/// Whether a job changes a schedule without enlarging its content. That needs no room: a schedule has at most one replaced
+/// run besides its holder.
+fn is_change_in_place(life: &Lifecycle<'_>, holder: &Job, draft: &Draft) -> bool {
+    let bytes = |job: NewJob| job.message.unwrap_or_default().encoded_len();
+    draft.due.is_some()
+        && names::is_live(holder)
+        && draft.cost() <= holder.cost() + SCHEDULE_BYTES_MAX
+        && holder.run(*life.clock).zip(draft.to_request()).is_some_and(|(run, new)| bytes(new) <= bytes(run.job))
 }
 
 fn caller_name(caller: u64) -> [u8; 9] {

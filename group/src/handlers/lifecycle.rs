@@ -76,7 +76,7 @@ impl<'a> Lifecycle<'a> {
                 if matches!(transition, Transition::Deliver { .. } | Transition::Lease { .. }) {
                     // A cancellation must know of each delivery, also at the next coordinator.
                     self.progress.mark_urgent(job);
-                    self.jobs.note_begun(key, self.clock.cluster_ns);
+                    self.jobs.note_begun(key, *self.clock);
                 }
             }
             State::Delayed { until } if matches!(transition, Transition::Fail { .. }) => {
@@ -141,8 +141,8 @@ impl<'a> Lifecycle<'a> {
             return self.remove(key, Exit::Replaced);
         }
         if job.has_terms {
-            if let Some(due_ns) = self.jobs.apply_terms(key, *self.clock) {
-                return self.apply(key, Transition::Schedule { due_ns });
+            if let Some(schedule) = self.jobs.apply_terms(key, *self.clock) {
+                return self.apply(key, schedule);
             }
             if self.jobs[key].is_released {
                 self.progress.note_state(&self.jobs[key]);
@@ -154,7 +154,7 @@ impl<'a> Lifecycle<'a> {
 
     /// Lets a dead or delayed job run now. Returns false for any other job.
     pub(crate) fn retry(&mut self, key: Key<Job>) -> bool {
-        let is_allowed = self.jobs[key].state.allows(Transition::Retry);
+        let is_allowed = self.jobs[key].state.allows(Transition::Retry) && !self.jobs.has_earlier_run(key);
         if is_allowed {
             self.apply(key, Transition::Retry);
         }

@@ -3,10 +3,11 @@
 //! The new holder is in a new chunk, and so commits before the states of the earlier job. When a failover cuts a batch between the
 //! two, [`restore`] passes the name again.
 //!
-//! A schedule has one job at a time. The end of a run creates the next one, so runs never overlap.
+//! A schedule has one job at a time. The end of a run creates the next one, so runs never overlap. After a change
+//! of the schedule, its new job waits for the replaced run (`jobs/runs.rs`).
 
 use broky_proto::id::Offset;
-use broky_proto::job::ENQUEUED;
+use broky_proto::job::{CRON_JOBS_MAX, ENQUEUED};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::JobOutcome;
 use broky_proto::wire::Fields;
@@ -104,15 +105,13 @@ pub(super) fn returned_run(life: &Lifecycle<'_>, key: Key<Job>, exit: Exit) -> O
     if !matches!(exit, Exit::Replaced) || job.outcome_of_cancel() != JobOutcome::Cancelled {
         return None;
     }
-    let returned = job.run()?;
+    let returned = job.run(*life.clock)?;
     let holder = &life.jobs[life.jobs.holder_of(job.label().name?)?];
-    let next = holder.run().filter(|_| matches!(holder.state, State::Scheduled { .. }))?;
+    let next = holder.run(*life.clock).filter(|_| matches!(holder.state, State::Scheduled { .. }))?;
     if next.job.schedule != returned.job.schedule || next.due.cluster_ns <= returned.due.cluster_ns {
         return None;
     }
-    let mut draft = Draft::parse(next.job, *life.clock).ok()?;
-    draft.due = Some(returned.due);
-    Some(draft)
+    Some(next.repeat(returned.due, *life.clock))
 }
 
 /// Replaces a failed run by the next one, if that is due before the retry at `until`.
@@ -131,6 +130,7 @@ pub(super) fn skip_retry(life: &mut Lifecycle<'_>, key: Key<Job>, until: Timesta
 /// Creates the next runs of the schedules whose dead letters are committed. A next run that commits earlier would replace the
 /// failed one after a failover. In a full backlog, the next run takes the room of the dead letter.
 pub(crate) fn continue_schedules(life: &mut Lifecycle<'_>, limit: &Limit) {
+    replan_runs(life);
     while let Some(offset) = life.jobs.take_dead_run(life.progress.batches().1) {
         let is_dead_holder = |key: &Key<Job>| life.jobs[*key].is_kept_dead && life.jobs[*key].naming == Naming::Holder;
         let dead = life.progress.find_unsettled(ENQUEUED, offset).filter(is_dead_holder);
@@ -143,8 +143,23 @@ pub(crate) fn continue_schedules(life: &mut Lifecycle<'_>, limit: &Limit) {
     }
 }
 
+/// Chooses cron times anew after a large step back of the calendar clock. Otherwise a clock that was a year ahead for a moment
+/// would stop its schedules for a year.
+fn replan_runs(life: &mut Lifecycle<'_>) {
+    let clock = *life.clock;
+    for _ in 0..CRON_JOBS_MAX {
+        let Some(key) = life.jobs.misplanned_run(clock) else { return };
+        let Some(run) = life.jobs[key].run(clock) else { unreachable!("only a run waits for a cron time") };
+        let due = run.schedule(life.jobs.zones()).and_then(|schedule| schedule.first(clock).ok()).unwrap_or(run.due);
+        enqueue::insert(life, run.repeat(due, clock));
+    }
+}
+
 /// Gives a stored job its name at a new coordinator. Call this for each enqueued job, the oldest first.
 pub(crate) fn restore(life: &mut Lifecycle<'_>, key: Key<Job>) {
+    if life.jobs[key].naming == Naming::Replaced {
+        life.jobs.note_replaced(key);
+    }
     let label = life.jobs[key].label();
     let Some(name) = label.name.filter(|_| life.jobs[key].naming == Naming::None).map(<[u8]>::to_vec) else { return };
     if label.is_memo {
@@ -169,18 +184,18 @@ fn displace(life: &mut Lifecycle<'_>, key: Key<Job>) {
         life.jobs.take_name(key, Naming::Former);
     } else {
         life.jobs.take_name(key, Naming::Replaced);
+        life.jobs.note_replaced(key);
     }
 }
 
 /// `None` for a job without a schedule.
 fn next_run(life: &Lifecycle<'_>, key: Key<Job>) -> Option<Draft> {
     let job = &life.jobs[key];
-    let run = job.run()?;
-    let begun_ns = life.jobs.begun_ns(key).unwrap_or(run.due.cluster_ns.min(life.clock.cluster_ns));
+    let run = job.run(*life.clock)?;
+    let begun_ns = life.jobs.begun(key).map(|begun| run.begun_ns(begun, *life.clock));
+    let begun_ns = begun_ns.unwrap_or(run.due.cluster_ns.min(life.clock.cluster_ns));
     // An operator has started the run before its time, so that time remains.
     let is_early = job.is_released && begun_ns < run.due.cluster_ns;
-    let due = if is_early { run.due } else { run.next_due(begun_ns, *life.clock)? };
-    let mut next = Draft::parse(run.job, *life.clock).ok()?;
-    next.due = Some(due);
-    Some(next)
+    let due = if is_early { run.due } else { run.next_due(begun_ns, *life.clock, life.jobs.zones())? };
+    Some(run.repeat(due, *life.clock))
 }

@@ -18,7 +18,7 @@ use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint, u
 
 use super::{Incoming, Job};
 use crate::clock::Clock;
-use crate::schedule::{Due, Schedule};
+use crate::schedule::{Due, Schedule, Zones};
 
 const NS_PER_MS: i64 = 1_000_000;
 /// The most bytes that the delay and the due time add to the run of a schedule.
@@ -51,6 +51,9 @@ pub(crate) struct Label<'a> {
     pub(crate) name: Option<&'a [u8]>,
     pub(crate) window_ms: u32,
     pub(crate) has_schedule: bool,
+    /// For a run of a cron expression: its due time, in Unix milliseconds.
+    pub(crate) cron_due_ms: Option<i64>,
+    pub(crate) zone: Option<&'a [u8]>,
     pub(crate) is_memo: bool,
 }
 
@@ -63,8 +66,15 @@ pub(crate) struct Run {
 
 impl Draft {
     /// Checks a new job. Its message must have a key.
-    pub(crate) fn parse(new: NewJob, clock: Clock) -> Result<Self, Refusal> {
+    pub(crate) fn parse(mut new: NewJob, clock: Clock, zones: &Zones) -> Result<Self, Refusal> {
         check_options(&new)?;
+        let message = new.message.get_or_insert_default();
+        let schedule = new.schedule.as_ref().filter(|_| !new.is_done);
+        let due = schedule.map(|schedule| take_first_due(message, schedule, clock, zones)).transpose()?;
+        Self::encode(new, due, clock)
+    }
+
+    fn encode(new: NewJob, due: Option<Due>, clock: Clock) -> Result<Self, Refusal> {
         let NewJob { message, name, replace, window_ms, schedule, is_done } = new;
         let mut message = message.unwrap_or_default();
         if is_done {
@@ -74,13 +84,12 @@ impl Draft {
             });
         }
         message.headers.retain(|name, _| !job::HEADERS.contains(&name.as_str()));
-        let due = schedule.as_ref().map(|schedule| take_first_due(&mut message, schedule, clock)).transpose()?;
         let mut encoded = Vec::with_capacity(message.encoded_len() + name.as_ref().map_or(0, |name| name.len() + 32));
         // Encoding fails only when the buffer has no room, and a vector grows.
         let _ = message.encode(&mut encoded);
         let fields = Fields::scan(&encoded).map_err(|error| Refusal::new(ErrorCode::Malformed, error.to_string()))?;
         if fields.has_terms {
-            Terms::parse(&encoded, &fields)?.check_delay(&fields, clock.unix_ns)?;
+            Terms::parse(&encoded, &fields)?.check_delay(&fields, clock.calendar_ns)?;
         }
         if let Some(name) = &name {
             append_header(&mut encoded, job::NAME, name.as_bytes());
@@ -143,16 +152,17 @@ impl Draft {
     pub(crate) fn into_message(self, offset: Offset, epoch: Epoch, clock: Clock) -> (Incoming, Option<i64>) {
         let mut encoded = self.encoded;
         let mut cluster_ns = clock.cluster_ns;
+        let mut stored_at = clock.unix_ns;
         if let Some(due) = self.due {
             // The start and the delay add up to exactly the due time, so that an interval does not drift.
             let delay_ms = (due.cluster_ns.saturating_sub(cluster_ns) / NS_PER_MS).max(0) + 1;
             cluster_ns = due.cluster_ns.saturating_sub(delay_ms.saturating_mul(NS_PER_MS));
+            stored_at = clock.calendar_ns.saturating_add(cluster_ns.saturating_sub(clock.cluster_ns));
             uint64::encode(DELAY_FIELD, &delay_ms.unsigned_abs(), &mut encoded);
             append_header(&mut encoded, job::DUE_MS, due.unix_ms.to_string().as_bytes());
         }
         let Ok(fields) = Fields::scan(&encoded) else { unreachable!("the draft of job {offset} was scanned before") };
         let (token, crc32) = fields.token_and_checksum(&encoded);
-        let stored_at = clock.unix_ns.saturating_add(cluster_ns.saturating_sub(clock.cluster_ns));
         let stored =
             Stored { crc32, ts_broker: stored_at, ts_cluster: Some(cluster_ns), epoch, vbucket: ENQUEUED, offset };
         let mut body = BytesMut::with_capacity(stored_len(encoded.len(), &stored));
@@ -173,6 +183,8 @@ impl Job {
     /// The label of an enqueued job. A pushed message has none, whatever its headers.
     pub(crate) fn label(&self) -> Label<'_> {
         let mut label = Label::default();
+        let mut has_cron = false;
+        let mut due_ms = None;
         let fields = self.encoded().filter(|_| self.is_enqueued).into_iter().flat_map(delimited_fields);
         for (_, entry) in fields.filter(|(field, _)| *field == HEADERS_FIELD) {
             let mut parts = delimited_fields(entry).map(|(_, part)| part);
@@ -181,11 +193,15 @@ impl Job {
                 label.name = Some(value);
             } else if name == job::WINDOW_MS.as_bytes() {
                 label.window_ms = number(value).unwrap_or(0);
+            } else if name == job::DUE_MS.as_bytes() {
+                due_ms = number(value);
+            } else if name == job::ZONE.as_bytes() {
+                label.zone = Some(value);
             }
-            label.has_schedule |= name == job::DUE_MS.as_bytes();
+            has_cron |= name == job::CRON.as_bytes();
             label.is_memo |= name == job::DONE.as_bytes();
         }
-        label
+        Label { has_schedule: due_ms.is_some(), cron_due_ms: due_ms.filter(|_| has_cron), ..label }
     }
 
     /// The rest of the window of the job's name, rounded up.
@@ -196,12 +212,14 @@ impl Job {
     }
 
     /// `None` for a job without a schedule.
-    pub(crate) fn run(&self) -> Option<Run> {
+    pub(crate) fn run(&self, clock: Clock) -> Option<Run> {
         let (encoded, fields, terms) = self.terms().filter(|_| self.is_enqueued)?;
         let message = Message::decode(encoded).ok()?;
         let unix_ms = number(message.headers.get(job::DUE_MS)?)?;
         let cluster_ns = fields.ts_cluster.saturating_add(terms.delay_ns(fields.ts_broker));
-        Some(Run { job: request_of(message), due: Due { cluster_ns, unix_ms } })
+        let job = request_of(message);
+        let due = if job.has_cron() { Due::at(unix_ms, clock) } else { Due { cluster_ns, unix_ms } };
+        Some(Run { job, due })
     }
 
     /// The message without its tag and length.
@@ -212,8 +230,30 @@ impl Job {
 
 impl Run {
     /// The time of the next run, if this one has begun at `begun_ns` on the cluster clock.
-    pub(crate) fn next_due(&self, begun_ns: i64, clock: Clock) -> Option<Due> {
-        Schedule::parse(self.job.schedule.as_ref()?).ok()?.next(self.due, begun_ns, clock).ok()
+    pub(crate) fn next_due(&self, begun_ns: i64, clock: Clock, zones: &Zones) -> Option<Due> {
+        self.schedule(zones)?.next(self.due, begun_ns, clock).ok()
+    }
+
+    pub(crate) fn schedule(&self, zones: &Zones) -> Option<Schedule> {
+        Schedule::of_run(self.job.schedule.as_ref()?, self.due, zones).ok()
+    }
+
+    /// The beginning of this run, on the same scale as `due.cluster_ns`. For a cron expression, a step of the calendar clock
+    /// during the run counts as passed time.
+    pub(crate) fn begun_ns(&self, begun: Clock, clock: Clock) -> i64 {
+        if self.job.has_cron() {
+            clock.cluster_ns_of(begun.calendar_ns).min(clock.cluster_ns)
+        } else {
+            begun.cluster_ns
+        }
+    }
+
+    /// Another run with the same schedule and content.
+    pub(crate) fn repeat(self, due: Due, clock: Clock) -> Draft {
+        let Ok(draft) = Draft::encode(self.job, Some(due), clock) else {
+            unreachable!("a stored run was valid before")
+        };
+        draft
     }
 }
 
@@ -243,11 +283,10 @@ fn check_options(new: &NewJob) -> Result<(), Refusal> {
 }
 
 /// The time of a schedule's first run. It replaces the delay of the message.
-fn take_first_due(message: &mut Message, schedule: &v1::Schedule, clock: Clock) -> Result<Due, Refusal> {
-    let first = Schedule::parse(schedule).and_then(|schedule| schedule.first(clock));
-    let first = first.map_err(|error| Refusal::new(ErrorCode::Malformed, error.to_string()))?;
+fn take_first_due(message: &mut Message, schedule: &v1::Schedule, clock: Clock, zones: &Zones) -> Result<Due, Refusal> {
+    let first = Schedule::parse(schedule, zones)?.first(clock)?;
     let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
-    let now_ms = clock.unix_ns / NS_PER_MS;
+    let now_ms = clock.calendar_ns / NS_PER_MS;
     // The next run of a restored schedule can be years away, as for the 29th of February.
     let latest_ms = first.unix_ms.max(now_ms).saturating_add(signed(DELAY_MS_MAX));
     if message.delay_ms > DELAY_MS_MAX || signed(message.due_ms) > latest_ms {

@@ -27,7 +27,7 @@ use broky_proto::planted::Bug;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::JobState;
 
-use super::{Blame, Job, Jobs, Naming};
+use super::{Blame, Job, Jobs, Naming, Wait};
 use crate::clock::Clock;
 use crate::members::{Member, Members};
 use crate::options::Options;
@@ -43,8 +43,8 @@ pub(crate) enum State {
     /// The job is not ready for delivery. Either the coordinator knows only its offset, from the stored progress or
     /// from a member. Or the coordinator waits for members to rejoin, which may hold the job.
     Unread,
-    /// The job is not due before this time on the cluster clock: see [`super::parked`].
-    Scheduled { due_ns: i64 },
+    /// The job is not due before this time on the clock of its wait: see [`super::parked`].
+    Scheduled { due_ns: i64, wait: Wait },
     /// The job waits for a member.
     Queued,
     /// A member holds the job. Its deadline runs from `since` at the earliest: see [`super::attempts`].
@@ -70,7 +70,7 @@ pub(crate) enum Transition {
     /// before.
     Read { was_passed: bool },
     /// The job's terms delay it.
-    Schedule { due_ns: i64 },
+    Schedule { due_ns: i64, wait: Wait },
     /// The group sends the job to a member.
     Deliver { holder: Key<Member>, now: Timestamp },
     /// A rejoining member keeps a job from the previous coordinator.
@@ -226,7 +226,7 @@ impl Jobs {
                 self.enter_order(key, was_passed, until.is_some());
                 return self.release(key, until, members, options, clock);
             }
-            Transition::Schedule { due_ns } => State::Scheduled { due_ns },
+            Transition::Schedule { due_ns, wait } => State::Scheduled { due_ns, wait },
             Transition::Deliver { holder, now } => {
                 self.count_delivery(key);
                 State::Outstanding { holder, since: now }
@@ -273,7 +273,7 @@ impl Jobs {
         self.set_state(key, State::Unread, members);
         self.leave_backlog(key);
         if self.all[key].naming != Naming::None {
-            self.handle_named_exit(key, exit);
+            self.handle_named_exit(key, exit, members);
         }
         self.set_error(key, "");
         self.failing.take_if(|failing| *failing == key);

@@ -10,6 +10,7 @@ use broky_proto::time::Timestamp;
 
 use super::queue::{ByPriority, Queue};
 use super::recalls::Recall;
+use super::timetable::Timetable;
 use super::{Job, Jobs, Load, State};
 use crate::members::{Member, Members};
 use crate::pool::{Key, List, Pool, SideTable};
@@ -21,8 +22,7 @@ pub(super) type ByTime<T> = BTreeSet<(T, VBucketId, Offset, Key<Job>)>;
 pub(super) struct StateLists {
     /// The ends of the nack delays and leases of unread jobs.
     unread_delays: BTreeMap<Key<Job>, Timestamp>,
-    /// By due time on the cluster clock.
-    scheduled: ByTime<i64>,
+    scheduled: Timetable,
     /// The queued jobs without a [`Job::partition`]. Each other one is in the queue of its key_partition.
     queued: ByPriority<Queue>,
     /// The jobs that each member holds, in the order of their delivery.
@@ -48,7 +48,7 @@ impl StateLists {
 
     pub(super) fn into_drops(self) -> impl Iterator<Item = ()> {
         let timed = self.leased.into_iter().chain(self.delayed).map(drop);
-        timed.chain(self.scheduled.into_iter().map(drop)).chain(self.unread_delays.into_iter().map(drop))
+        timed.chain(self.scheduled.into_drops()).chain(self.unread_delays.into_iter().map(drop))
     }
 
     /// Counts the body of a job that a member has claimed before the coordinator read it.
@@ -80,7 +80,7 @@ impl Jobs {
         match state {
             State::Unread if lists.unread_delays.is_empty() => {}
             State::Unread => _ = lists.unread_delays.remove(&key),
-            State::Scheduled { due_ns } => _ = lists.scheduled.remove(&entry(due_ns, key, &self.all)),
+            State::Scheduled { due_ns, wait } => lists.scheduled.remove(key, &self.all[key], wait, due_ns),
             State::Queued => match self.all[key].partition {
                 Some(partition) => self.partitions.queue(partition).remove(&mut self.all, key),
                 None => lists.queued.at(self.all[key].priority).remove(&mut self.all, key),
@@ -119,7 +119,7 @@ impl Jobs {
         let lists = &mut self.lists;
         match state {
             State::Unread => {}
-            State::Scheduled { due_ns } => _ = lists.scheduled.insert(entry(due_ns, key, &self.all)),
+            State::Scheduled { due_ns, wait } => lists.scheduled.insert(key, &self.all[key], wait, due_ns),
             State::Queued => match self.all[key].partition {
                 Some(partition) => self.partitions.queue(partition).push_in_order(&mut self.all, key),
                 None => lists.queued.at(self.all[key].priority).push(&mut self.all, key),
@@ -165,8 +165,8 @@ impl Jobs {
         !self.lists.delayed.is_empty() || !self.lists.unread_delays.is_empty()
     }
 
-    pub(super) fn first_scheduled(&self) -> Option<(i64, Key<Job>)> {
-        first_of(&self.lists.scheduled)
+    pub(super) fn timetable(&self) -> &Timetable {
+        &self.lists.scheduled
     }
 
     /// The next job of the common queue, which any member can get.

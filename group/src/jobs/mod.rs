@@ -13,8 +13,8 @@
 //! | [`order`], [`partitions`], [`queue`] | the order of deliveries |
 //! | [`attempts`] | deadlines, failures and back-off |
 //! | [`recalls`] | jobs that wait inside a member |
-//! | [`parked`], [`expiry`] | scheduled jobs, dead letters that stay, and times to live |
-//! | [`draft`], [`names`], [`holders`] | enqueued jobs, and their names |
+//! | [`parked`], [`timetable`], [`expiry`] | scheduled jobs, dead letters that stay, and times to live |
+//! | [`draft`], [`names`], [`holders`], [`runs`] | enqueued jobs, their names and their schedules |
 //! | [`victims`] | the jobs that a full backlog drops |
 //! | [`inherit`] | the states of jobs across a failover |
 //! | [`status`] | reports for users |
@@ -34,7 +34,9 @@ mod parked;
 mod partitions;
 mod queue;
 mod recalls;
+mod runs;
 mod status;
+mod timetable;
 mod victims;
 
 use std::collections::BTreeMap;
@@ -58,6 +60,8 @@ use self::names::Names;
 pub(crate) use self::names::{CALLER_PREFIX, Naming};
 use self::partitions::Partitions;
 use self::recalls::Recalls;
+use self::runs::Runs;
+pub(crate) use self::timetable::Wait;
 pub(crate) use self::victims::Kind;
 use self::victims::Passed;
 use crate::members::{Member, Members};
@@ -83,6 +87,7 @@ pub(crate) struct Jobs {
     expiries: Expiries,
     recalls: Recalls,
     names: Names,
+    runs: Runs,
     passed: Passed,
     /// With key affinity, while members rejoin: the highest claimed offset of each key_partition.
     claimed: BTreeMap<Token, Offset>,
@@ -221,6 +226,7 @@ impl Jobs {
         self.check_recalls(members);
         self.check_backlog();
         self.check_names();
+        self.check_runs();
         self.partitions.check_invariants(members);
     }
 

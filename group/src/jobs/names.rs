@@ -13,6 +13,8 @@ use broky_proto::v1::JobOutcome;
 
 use super::holders::Holders;
 use super::{Exit, Job, Jobs};
+use crate::clock::Clock;
+use crate::members::Members;
 use crate::pool::Key;
 
 /// The memory of an entry of the index, besides its name.
@@ -38,8 +40,8 @@ pub(super) struct Names {
     bytes: usize,
     /// The size of the callers' memos, as the limit of a backlog counts it.
     answer_bytes: usize,
-    /// For the runs of schedules: the time of the latest delivery, on the cluster clock.
-    begun: BTreeMap<Key<Job>, i64>,
+    /// For the runs of schedules: the time of the latest delivery.
+    begun: BTreeMap<Key<Job>, Clock>,
     /// The runs that have become dead letters, each with the number of the batch that stores that.
     dead_runs: VecDeque<(u64, Offset)>,
     /// The cancelled jobs for which a caller waits, each with its outcome once it has left.
@@ -80,6 +82,11 @@ impl Jobs {
         if name.first() == Some(&CALLER_PREFIX) {
             self.names.answer_bytes += self.all[key].cost();
         }
+        if self.all[key].has_terms
+            && let Some(zone) = self.all[key].label().zone
+        {
+            self.runs.used_zones.add(zone);
+        }
         let earlier = self.names.holders.insert(name, key);
         assert!(earlier.is_none(), "job {} takes a name that is in use", self.all[key].offset);
     }
@@ -94,7 +101,11 @@ impl Jobs {
         if std::mem::replace(&mut job.naming, naming) != Naming::Holder {
             return;
         }
-        let Some(name) = job.label().name else { unreachable!("job {} holds no name", job.offset) };
+        let label = job.label();
+        let Some(name) = label.name else { unreachable!("job {} holds no name", job.offset) };
+        if let Some(zone) = label.zone {
+            self.runs.used_zones.subtract(zone);
+        }
         self.names.holders.remove(name);
         self.names.begun.remove(&key);
         self.names.bytes -= name.len() + ENTRY_BYTES;
@@ -104,15 +115,15 @@ impl Jobs {
     }
 
     /// Notes the delivery of a job that holds a name.
-    pub(crate) fn note_begun(&mut self, key: Key<Job>, cluster_ns: i64) {
+    pub(crate) fn note_begun(&mut self, key: Key<Job>, clock: Clock) {
         // Only a schedule needs the time, and each of its runs has a delay.
         if self.all[key].is_unordered {
-            self.names.begun.insert(key, cluster_ns);
+            self.names.begun.insert(key, clock);
         }
     }
 
     /// When this coordinator has last delivered the run of a schedule.
-    pub(crate) fn begun_ns(&self, key: Key<Job>) -> Option<i64> {
+    pub(crate) fn begun(&self, key: Key<Job>) -> Option<Clock> {
         self.names.begun.get(&key).copied()
     }
 
@@ -137,11 +148,14 @@ impl Jobs {
     }
 
     /// Call this when a job with a naming leaves.
-    pub(super) fn handle_named_exit(&mut self, key: Key<Job>, exit: Exit) {
+    pub(super) fn handle_named_exit(&mut self, key: Key<Job>, exit: Exit, members: &mut Members) {
         let job = &self.all[key];
         if let Some(outcome) = self.names.cancelled.get_mut(&job.offset) {
             let is_given_back = matches!(exit, Exit::Replaced | Exit::Expired);
             *outcome = Some(if is_given_back { job.outcome_of_cancel() } else { JobOutcome::Running });
+        }
+        if job.naming == Naming::Replaced {
+            self.end_replaced(key, members);
         }
         self.take_name(key, Naming::None);
     }

@@ -3,8 +3,8 @@
 //! They are part of the backlog, so they survive a failover, and count towards its limit. But they are no lag,
 //! and they block no key_partition. When a job is no longer parked, it queues behind the waiting ones.
 //!
-//! A due time follows from the stored message and the cluster clock. So a scheduled job needs no state in the records,
-//! and a failover does not change its due time.
+//! A due time follows from the stored message. So a scheduled job needs no state in the records, and a failover does not
+//! change its due time. A delay follows the cluster clock, and a time of day the calendar clock.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use broky_proto::time::Timestamp;
 use broky_proto::v1::Restored;
 use broky_proto::wire::{Fields, Terms};
 
-use super::{Job, Jobs, Naming, State, Storage, Transition};
+use super::{Job, Jobs, Naming, State, Storage, Transition, Wait};
 use crate::clock::Clock;
 use crate::members::Members;
 use crate::pool::Key;
@@ -22,10 +22,10 @@ use crate::pool::Key;
 const CLOCK_ERROR_NS_MAX: i64 = 1_000_000_000;
 
 impl Jobs {
-    /// Applies the terms of a job that the coordinator has read. Returns the job's due time, if the job must be
+    /// Applies the terms of a job that the coordinator has read. Returns the job's transition, if the job must be
     /// scheduled.
     #[cold]
-    pub(crate) fn apply_terms(&mut self, key: Key<Job>, clock: Clock) -> Option<i64> {
+    pub(crate) fn apply_terms(&mut self, key: Key<Job>, clock: Clock) -> Option<Transition> {
         let job = &mut self.all[key];
         // A claimed job with a key_partition must keep its priority.
         if job.partition.is_some() {
@@ -41,13 +41,18 @@ impl Jobs {
         if job.is_released || job.attempts > 0 {
             return None;
         }
-        let mut due_ns = fields.ts_cluster.saturating_add(terms.delay_ns(fields.ts_broker));
-        if Bug::DueByWallClock.is_planted() {
-            due_ns = job.due_unix_ns() - clock.unix_ns + clock.cluster_ns;
+        let (wait, mut due_ns) = job.wait(&fields, &terms);
+        if wait == Wait::Delay {
+            if Bug::DueByWallClock.is_planted() {
+                due_ns = job.due_unix_ns() - clock.unix_ns + clock.cluster_ns;
+            }
+            due_ns = job.confirm_due(due_ns, clock);
         }
-        due_ns = job.confirm_due(due_ns, clock);
-        if terms.is_scheduled() && clock.cluster_ns < due_ns {
-            return Some(due_ns);
+        if terms.is_scheduled() && clock.cluster_ns < wait.cluster_ns(due_ns, clock) {
+            return Some(Transition::Schedule { due_ns, wait });
+        }
+        if self.has_earlier_run(key) && !restored.as_ref().is_some_and(|it| it.is_dead) {
+            return Some(Transition::Schedule { due_ns: clock.cluster_ns, wait: Wait::EarlierRun });
         }
         if let Some(restored) = restored.filter(|it| it.attempts > 0 || it.is_dead || it.delay_ms > 0) {
             self.apply_restored(clock.now, key, &restored);
@@ -57,20 +62,36 @@ impl Jobs {
 
     /// When the next scheduled job is due.
     pub(crate) fn first_due(&self, clock: Clock) -> Option<Timestamp> {
-        self.first_scheduled().map(|(due_ns, _)| clock.now.plus(clock.time_until(due_ns)))
+        if self.misplanned_run(clock).is_some() {
+            return Some(clock.now);
+        }
+        self.timetable().first(clock).map(|(due_ns, _)| clock.now.plus(clock.time_until(due_ns)))
+    }
+
+    /// A run whose cron time the group has chosen while the calendar clock was far ahead of its present time.
+    pub(crate) fn misplanned_run(&self, clock: Clock) -> Option<Key<Job>> {
+        self.timetable().misplanned(clock)
     }
 
     /// The next scheduled job that has reached its time, and its transition. The wall clock can delay the job a little
     /// more.
     pub(crate) fn next_due(&self, clock: Clock) -> Option<(Key<Job>, Transition)> {
-        let (due_ns, key) = self.first_scheduled().filter(|(due_ns, _)| *due_ns <= clock.cluster_ns)?;
-        let due_ns = self.all[key].confirm_due(due_ns, clock);
-        Some((key, if due_ns <= clock.cluster_ns { Transition::Due } else { Transition::Schedule { due_ns } }))
+        let (due_ns, key) = self.timetable().first(clock).filter(|(due_ns, _)| *due_ns <= clock.cluster_ns)?;
+        if self.has_earlier_run(key) {
+            return Some((key, Transition::Schedule { due_ns, wait: Wait::EarlierRun }));
+        }
+        let job = &self.all[key];
+        let State::Scheduled { wait: wait @ Wait::Delay, .. } = job.state else { return Some((key, Transition::Due)) };
+        let due_ns = job.confirm_due(due_ns, clock);
+        Some((key, if due_ns <= clock.cluster_ns { Transition::Due } else { Transition::Schedule { due_ns, wait } }))
     }
 
     /// Completes the change of a job to a dead letter that stays. The later jobs of its key_partition continue.
     #[cold]
-    pub(super) fn keep_dead(&mut self, key: Key<Job>, members: &Members) {
+    pub(super) fn keep_dead(&mut self, key: Key<Job>, members: &mut Members) {
+        if self.all[key].naming == Naming::Replaced {
+            self.end_replaced(key, members);
+        }
         let job = &mut self.all[key];
         job.dead = None;
         job.is_kept_dead = true;
@@ -91,8 +112,8 @@ impl Jobs {
             return job.state.is_parked();
         }
         let is_ahead = |(_, fields, terms): (_, Fields, Terms)| {
-            terms.is_scheduled()
-                && clock.cluster_ns < fields.ts_cluster.saturating_add(terms.delay_ns(fields.ts_broker))
+            let (wait, due_ns) = job.wait(&fields, &terms);
+            terms.is_scheduled() && clock.cluster_ns < wait.cluster_ns(due_ns, clock)
         };
         job.is_kept_dead || !job.is_released && job.terms().is_some_and(is_ahead)
     }
@@ -140,6 +161,18 @@ impl Job {
     /// When the message was stored or became due, in Unix nanoseconds.
     pub(crate) fn due_unix_ns(&self) -> i64 {
         self.stored_at.saturating_add(self.terms().map_or(0, |(.., terms)| terms.delay_ns(self.stored_at)))
+    }
+
+    /// The wait that a job's terms ask for, and its end.
+    fn wait(&self, fields: &Fields, terms: &Terms) -> (Wait, i64) {
+        if terms.due_ms > 0 {
+            // The delay from the Unix epoch on is the due time itself.
+            return (Wait::Date, terms.delay_ns(0));
+        }
+        match (self.naming == Naming::Holder).then(|| self.label().cron_due_ms).flatten() {
+            Some(due_ms) => (Wait::Cron, due_ms.saturating_mul(1_000_000)),
+            None => (Wait::Delay, fields.ts_cluster.saturating_add(terms.delay_ns(fields.ts_broker))),
+        }
     }
 
     /// Moves a due time a little, if the wall clocks put it later. A leader's cluster clock can lag by the delay of a

@@ -37,13 +37,13 @@ impl Jobs {
         if job.naming == Naming::Holder {
             let label = job.label();
             shown.name = String::from_utf8_lossy(label.name.unwrap_or_default()).into_owned();
-            shown.schedule = label.has_schedule.then(|| job.run()?.job.schedule).flatten();
+            shown.schedule = label.has_schedule.then(|| job.run(clock)?.job.schedule).flatten();
             shown.window_left_ms =
                 if label.is_memo { shown.ttl_left_ms } else { job.window_left_ms(label.window_ms, clock) };
         }
         match job.state {
-            State::Scheduled { due_ns } => {
-                shown.due_in_ms = ms(clock.time_until(due_ns));
+            State::Scheduled { due_ns, wait } => {
+                shown.due_in_ms = ms(clock.time_until(wait.cluster_ns(due_ns, clock)));
                 shown.is_scheduled = true;
             }
             State::Delayed { until } => shown.due_in_ms = ms(until.since(clock.now)),

@@ -192,7 +192,7 @@ impl Driver {
     fn pass(&mut self, time: Duration) {
         let now = self.node.clock.now.plus(time);
         let unix_ns = 1_700_000_000_000_000_000 + i64::try_from(now.0).unwrap();
-        self.node.clock = Clock { now, unix_ns, cluster_ns: unix_ns };
+        self.node.clock = Clock { now, unix_ns, cluster_ns: unix_ns, calendar_ns: unix_ns };
     }
 
     fn run(&mut self) {

@@ -37,7 +37,7 @@ struct States {
 /// The wall clock of the tests is a fixed time ahead of the monotonic one.
 pub(crate) fn clock(now: Timestamp) -> Clock {
     let unix_ns = 1_700_000_000_000_000_000 + i64::try_from(now.0).unwrap();
-    Clock { now, unix_ns, cluster_ns: unix_ns }
+    Clock { now, unix_ns, cluster_ns: unix_ns, calendar_ns: unix_ns }
 }
 
 /// The records that a flush has requested, in the order of their commits.

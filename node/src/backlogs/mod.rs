@@ -29,6 +29,7 @@ pub(crate) use self::definitions::Definitions;
 use crate::admin::Admin;
 use crate::group_host::SharedGate;
 use crate::worker::Sought;
+use crate::zones::NodeZones;
 
 /// A node asks the others for responders this many times at once, and then pauses. So its clients cannot keep the control
 /// threads from their heartbeats.
@@ -46,6 +47,7 @@ pub(crate) struct Hub {
     calm: Mutex<Calm>,
     searches: Arc<Semaphore>,
     pub(crate) definitions: Definitions,
+    pub(crate) zones: Arc<NodeZones>,
     errands: mpsc::UnboundedSender<Errand>,
 }
 
@@ -73,6 +75,7 @@ impl Hub {
             calm: Mutex::default(),
             searches: Arc::new(Semaphore::new(SEARCHES_MAX)),
             definitions,
+            zones: Arc::new(NodeZones::from_env()),
             errands,
         };
         (Arc::new(hub), queue)
@@ -182,6 +185,7 @@ pub(crate) async fn serve(admin: Arc<Admin>, mut errands: mpsc::UnboundedReceive
     };
     tokio::join!(
         running_errands,
+        admin.hub.zones.keep_reloading(),
         rounds::keep_exchanging(&admin),
         gates::keep_expiring(&admin),
         definitions::keep_writing(&admin)

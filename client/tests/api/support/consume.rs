@@ -45,7 +45,7 @@ pub(crate) struct Coordinator {
 }
 
 pub(crate) fn clock() -> broky_group::Clock {
-    broky_group::Clock { now: now(), unix_ns: 0, cluster_ns: 0 }
+    broky_group::Clock { now: now(), unix_ns: 0, cluster_ns: 0, calendar_ns: 0 }
 }
 
 /// The mock keeps its whole log, so its group saves no messages.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use broky_proto::time::{PushTime, Timestamp};
-use broky_ring::clock::{ClusterClock, Reading};
+use broky_ring::clock::{ClusterClock, Reading, calendar_ns, median};
 
 use super::worker::WorkerId;
 use super::world::World;
@@ -12,6 +12,12 @@ impl World {
     /// The cluster clock of a worker's node, in nanoseconds.
     pub(super) fn cluster_clock(&self, at: WorkerId) -> i64 {
         self.reading(at.node, Duration::ZERO).unwrap().cluster_ns
+    }
+
+    /// The calendar clock of a worker's node, which learns of each step of a wall clock at once.
+    pub(super) fn calendar_clock(&self, at: WorkerId) -> i64 {
+        let walls = (0..self.nodes.len()).map(|node| self.wall_clock(WorkerId { node, shard: 0 }));
+        calendar_ns(self.wall_clock(at), median(walls.collect(), self.cluster_clock(at)))
     }
 
     pub(super) fn push_time(&self, at: WorkerId) -> PushTime {

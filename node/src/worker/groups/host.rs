@@ -1,14 +1,16 @@
 //! Answers the questions of a coordinator about its node.
 
 use broky_control::ClusterTime;
-use broky_group::{Clock, Demands, GroupName, Host, Options, Patterns, Support};
+use broky_group::{Clock, Demands, GroupName, Host, Options, Patterns, Support, Zones};
 use broky_records::ShardView;
+use broky_ring::level::Level;
 
 use crate::backlogs::Hub;
 use crate::group_host::NodePatterns;
 use crate::shard_view::MappedShard;
 use crate::worker::now_unix_ns;
 use crate::worker::peer::peers::Peers;
+use crate::zones::is_old_zone;
 
 pub(super) struct WorkerHost<'a> {
     pub(super) shard: &'a MappedShard<'a>,
@@ -19,7 +21,22 @@ pub(super) struct WorkerHost<'a> {
 
 impl Host for WorkerHost<'_> {
     fn clock(&self) -> Clock {
-        Clock { now: self.peers.now(), unix_ns: now_unix_ns(), cluster_ns: self.cluster_time.now_ns() }
+        let now = self.peers.now();
+        let unix_ns = now_unix_ns();
+        Clock {
+            now,
+            unix_ns,
+            cluster_ns: self.cluster_time.now_ns(),
+            calendar_ns: self.cluster_time.calendar_ns(unix_ns),
+        }
+    }
+
+    fn zones(&self) -> Zones {
+        Zones::new(self.hub.zones.clone())
+    }
+
+    fn may_store_zone(&self, name: &str) -> bool {
+        is_old_zone(name) || self.shard.1.level() >= Level::WORKERS
     }
 
     fn shard(&self) -> &dyn ShardView {

@@ -195,7 +195,12 @@ impl World {
         coverage.count_if(Case::Cancelled, outcome == JobOutcome::Cancelled);
         coverage.count_if(Case::CancelledLate, matches!(outcome, JobOutcome::Stopped | JobOutcome::Running));
         let ledger = &mut self.desk.queues[queue].ledger;
+        let is_set = |it: &Schedule| Some(it.name) == name && ledger.judges(it.set_by);
+        let is_change = self.desk.schedules.iter().any(is_set);
         let sound = match (kind, outcome) {
+            (Kind::Schedule, JobOutcome::Rejected) if is_change => {
+                Err(("schedule", format!("request {id} cannot change {name:?}: {}", result.reason)))
+            }
             (Kind::Add | Kind::Replace, JobOutcome::Added) | (Kind::Replace, JobOutcome::Replaced) => {
                 ledger.check_enqueued(id, name.is_some(), Some(offset))
             }

@@ -225,11 +225,25 @@ impl Judge<'_, '_> {
             if new.is_replaced && old.is_some_and(|old| !old.is_replaced) && !self.is_ordered(&job) {
                 return Err(("exits", format!("no request has replaced {job:?}")));
             }
+            if old.is_none_or(|old| old.state == JobState::Delayed) && !matches!(self.step, Step::Started(_)) {
+                self.check_overlap(&job)?;
+            }
             if let Some(member) = old.and_then(|old| old.holder).filter(|member| new.holder != Some(*member)) {
                 self.check_taken_back(member, &job)?;
             }
         }
         Ok(())
+    }
+
+    /// Checks that no run becomes due while a worker has a replaced run of its schedule. An operator may retry a dead one.
+    fn check_overlap(&self, job: &Job) -> Result<(), Broken> {
+        let is_due = !job.glance.is_unread && matches!(job.glance.state, JobState::Waiting | JobState::Running);
+        if job.facts.run.is_none() || job.facts.was_dead || !is_due {
+            return Ok(());
+        }
+        let mut held = self.view.jobs.iter().filter(|it| it.is_replaced && it.state == JobState::Running);
+        let earlier = held.find(|it| it.offset < job.glance.offset && self.job(it).facts.name == job.facts.name);
+        earlier.map_or(Ok(()), |earlier| Err(("schedule", format!("{job:?} overlaps with {earlier:?}"))))
     }
 
     /// Checks that a member loses a job only by its own doing, by a seek, or after its time to return.
@@ -306,7 +320,7 @@ impl Judge<'_, '_> {
         job.facts.run.is_some() && has_cause && self.view.jobs.iter().any(is_next)
     }
 
-    /// Whether a run with the same content has taken the due time of a run that a member has returned.
+    /// Whether a run with the same content has an earlier due time: that of a returned run, or after a step of the clocks.
     fn has_earlier_successor(&self, job: &Job) -> bool {
         let Some((content, due_ms)) = job.facts.run else { return false };
         let is_earlier = |other: &Glance| self.job(other).facts.run.is_some_and(|it| it.0 == content && it.1 < due_ms);

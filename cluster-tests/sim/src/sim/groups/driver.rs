@@ -121,6 +121,7 @@ impl World {
             now: self.clock(at),
             unix_ns: self.wall_clock(at),
             cluster_ns: self.cluster_clock(at),
+            calendar_ns: self.calendar_clock(at),
         };
         // The first processes store pages, as in a cluster with an older node, unless the seed is even.
         let knows_tables = self.nodes[at.node].life > 1

@@ -1,31 +1,36 @@
 //! The due times of a job that repeats: an interval, or a cron expression in a time zone.
 //!
-//! An interval is elapsed time, so no wall clock can change it. A cron expression needs the wall clock, but only to choose
-//! the next due time. The wait for that time is elapsed time again.
+//! An interval is elapsed time, so no wall clock can change it. A cron time is a time of day, and follows the calendar clock.
 //!
 //! Summer time follows Vixie cron. A fixed time that the change skips is due right after the change, and one that the change
 //! repeats is due once. An expression with a wildcard in its time follows the clock through both.
 
+mod forms;
+mod zones;
+
+use broky_proto::error::Refusal;
 use broky_proto::limits::DELAY_MS_MAX;
 use broky_proto::v1;
-use chrono::{DateTime, Datelike as _};
-use chrono_tz::Tz;
 use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule, Year};
+use jiff::Timestamp;
+use jiff::tz::{Offset, TimeZone};
 use thiserror::Error;
 
+pub(crate) use self::forms::{check_weekdays, normalize};
+pub use self::zones::{ZoneRules, Zones};
 use crate::clock::Clock;
 
 const NS_PER_MS: i64 = 1_000_000;
 const EVERY_MS_MIN: u64 = 100;
 const TEXT_BYTES_MAX: usize = 256;
-/// When the wall clock is this far behind the previous due time, one of the two is wrong: an hour.
-const CLOCK_BEHIND_MS_MAX: i64 = 3_600_000;
+/// When the calendar clock is this far behind an earlier reading, one of the two is wrong: an hour.
+pub(crate) const CLOCK_BEHIND_MS_MAX: i64 = 3_600_000;
 
 /// A valid schedule.
 pub(crate) enum Schedule {
     Every { interval_ms: i64 },
-    Cron(String, Tz),
+    Cron(String, TimeZone),
 }
 
 /// The due time of one run.
@@ -50,12 +55,21 @@ pub(crate) enum ScheduleError {
     Cron { expression: String, cause: String },
     #[error("{0:?} is no time zone such as \"Europe/Berlin\"")]
     Zone(String),
+    #[error("the cron expression has the zone {inner:?}, but the schedule has {outer:?}; give only one")]
+    TwoZones { inner: String, outer: String },
+    #[error("an older node lacks the time zone {0:?}; upgrade all nodes first")]
+    NewZone(String),
+    #[error("the weekday {field:?} is ambiguous: write {quartz:?} if it is from Quartz, or {unix:?} if Monday is 1")]
+    Weekday { field: String, quartz: String, unix: String },
     #[error("the cron expression matches no time in the next eight years")]
     Never,
 }
 
 impl Schedule {
-    pub(crate) fn parse(v1::Schedule { every_ms, cron, zone }: &v1::Schedule) -> Result<Self, ScheduleError> {
+    pub(crate) fn parse(
+        v1::Schedule { every_ms, cron, zone }: &v1::Schedule,
+        zones: &Zones,
+    ) -> Result<Self, ScheduleError> {
         if cron.is_empty() {
             if !zone.is_empty() {
                 return Err(ScheduleError::Kind);
@@ -71,14 +85,29 @@ impl Schedule {
         if cron.len().max(zone.len()) > TEXT_BYTES_MAX {
             return Err(ScheduleError::TooLong);
         }
-        let zone =
-            if zone.is_empty() { Tz::UTC } else { zone.parse().map_err(|_| ScheduleError::Zone(zone.clone()))? };
+        let zone = zones.find(zone).ok_or_else(|| ScheduleError::Zone(zone.clone()))?;
         parse_cron(cron, Year::Disallowed).map(|_| Self::Cron(cron.clone(), zone))
+    }
+
+    /// The schedule of a stored run. If this node lacks its zone, the schedule continues with the smallest offset from UTC
+    /// that explains the run's due time. The group reports that as a problem.
+    pub(crate) fn of_run(stored: &v1::Schedule, due: Due, zones: &Zones) -> Result<Self, ScheduleError> {
+        let parsed = Self::parse(stored, zones);
+        if !matches!(parsed, Err(ScheduleError::Zone(_))) {
+            return parsed;
+        }
+        let cron = parse_cron(&stored.cron, Year::Disallowed)?;
+        let due = Timestamp::from_millisecond(due.unix_ms).map_err(|_| ScheduleError::Never)?;
+        // All zones differ from UTC by quarters of an hour, and by at most 14 hours.
+        let offsets = (0..=14 * 3_600).step_by(900).flat_map(|seconds: i32| [seconds, -seconds]);
+        let mut fixed = offsets.flat_map(Offset::from_seconds).map(TimeZone::fixed);
+        let zone = fixed.find(|zone| cron.is_time_matching(&due.to_zoned_datetime(zone.clone())).unwrap_or(false));
+        Ok(Self::Cron(stored.cron.clone(), zone.unwrap_or(TimeZone::UTC)))
     }
 
     /// The first due time of a schedule that begins now.
     pub(crate) fn first(&self, clock: Clock) -> Result<Due, ScheduleError> {
-        let now = Due::at(clock.unix_ns / NS_PER_MS, clock);
+        let now = Due::at(clock.calendar_ns / NS_PER_MS, clock);
         self.next(now, now.cluster_ns, clock)
     }
 
@@ -95,29 +124,35 @@ impl Schedule {
                 })
             }
             Self::Cron(cron, zone) => {
-                let begun_ms = clock.unix_ns.saturating_sub(clock.cluster_ns.saturating_sub(begun_ns)) / NS_PER_MS;
+                let begun_ms = clock.calendar_ns.saturating_sub(clock.cluster_ns.saturating_sub(begun_ns)) / NS_PER_MS;
                 // A wall clock that lags a little must not repeat the previous due time.
                 let is_plausible = previous.unix_ms.saturating_sub(begun_ms) <= CLOCK_BEHIND_MS_MAX;
                 let after_ms = if is_plausible { begun_ms.max(previous.unix_ms) } else { begun_ms };
-                let after = DateTime::from_timestamp(after_ms.div_euclid(1_000), 0).ok_or(ScheduleError::Never)?;
-                let next = bounded(cron, after.year())?.find_next_occurrence(&after.with_timezone(zone), false);
-                Ok(Due::at(next.map_err(|_| ScheduleError::Never)?.timestamp_millis(), clock))
+                let after = Timestamp::from_second(after_ms.div_euclid(1_000)).map_err(|_| ScheduleError::Never)?;
+                let after = after.to_zoned_datetime(zone.clone());
+                let next = bounded(cron, after.year())?.find_next_occurrence(&after, false);
+                Ok(Due::at(next.map_err(|_| ScheduleError::Never)?.timestamp().as_millisecond(), clock))
             }
         }
     }
 }
 
+impl From<ScheduleError> for Refusal {
+    fn from(error: ScheduleError) -> Self {
+        Self::new(v1::ErrorCode::Malformed, error.to_string())
+    }
+}
+
 impl Due {
-    /// The moment at which the wall clock shows `unix_ms`.
+    /// The moment at which the calendar clock shows `unix_ms`.
     pub(crate) fn at(unix_ms: i64, clock: Clock) -> Self {
-        let ahead_ns = unix_ms.saturating_mul(NS_PER_MS).saturating_sub(clock.unix_ns);
-        Self { cluster_ns: clock.cluster_ns.saturating_add(ahead_ns), unix_ms }
+        Self { cluster_ns: clock.cluster_ns_of(unix_ms.saturating_mul(NS_PER_MS)), unix_ms }
     }
 }
 
 /// An expression that matches only in the next nine years, which have a 29 February. Without that bound, the search for a time that
 /// never comes would stall the worker.
-fn bounded(expression: &str, year: i32) -> Result<Cron, ScheduleError> {
+fn bounded(expression: &str, year: i16) -> Result<Cron, ScheduleError> {
     let years = format!("{}-{}", year - 1, year + 8);
     match expression.split_whitespace().count() {
         5 => parse_cron(&format!("0 {expression} {years}"), Year::Required),
@@ -140,17 +175,28 @@ mod tests {
 
     const SECOND_NS: i64 = 1_000_000_000;
 
+    struct Berlin;
+
+    impl ZoneRules for Berlin {
+        fn find(&self, name: &str) -> Option<TimeZone> {
+            TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").ok().filter(|_| name == "Europe/Berlin")
+        }
+    }
+
     fn cron(cron: &str, zone: &str) -> Result<Schedule, ScheduleError> {
-        Schedule::parse(&v1::Schedule { every_ms: 0, cron: cron.into(), zone: zone.into() })
+        Schedule::parse(
+            &v1::Schedule { every_ms: 0, cron: cron.into(), zone: zone.into() },
+            &Zones::new(std::sync::Arc::new(Berlin)),
+        )
     }
 
     fn clock_at(utc: &str, cluster_ns: i64) -> Clock {
-        let unix_ns = DateTime::parse_from_rfc3339(&format!("{utc}:00Z")).unwrap().timestamp_nanos_opt().unwrap();
-        Clock { unix_ns, cluster_ns, ..Clock::default() }
+        let calendar_ns = format!("{utc}:00Z").parse::<Timestamp>().unwrap().as_second() * SECOND_NS;
+        Clock { calendar_ns, cluster_ns, ..Clock::default() }
     }
 
     fn utc(due: Due) -> String {
-        DateTime::from_timestamp_millis(due.unix_ms).unwrap().format("%Y-%m-%dT%H:%M").to_string()
+        Timestamp::from_millisecond(due.unix_ms).unwrap().to_string().replace(":00Z", "")
     }
 
     /// The first three due times, when each run begins on time.
@@ -158,6 +204,15 @@ mod tests {
         let schedule = cron(expression, "Europe/Berlin").unwrap();
         let next = |due: &Due| schedule.next(*due, due.cluster_ns, clock_at(&utc(*due), due.cluster_ns)).ok();
         std::iter::successors(schedule.first(clock_at(from, 0)).ok(), next).take(3).map(utc).collect()
+    }
+
+    #[test]
+    fn stored_schedule_continues_without_its_zone() {
+        let stored = v1::Schedule { every_ms: 0, cron: "30 2 * * *".into(), zone: "Europe/Berlin".into() };
+        let clock = clock_at("2027-01-01T00:00", 0);
+        let due = cron(&stored.cron, &stored.zone).unwrap().first(clock).unwrap();
+        let next = Schedule::of_run(&stored, due, &Zones::default()).unwrap().next(due, due.cluster_ns, clock);
+        assert_eq!(utc(next.unwrap()), "2027-01-02T01:30");
     }
 
     #[test]
