@@ -54,8 +54,19 @@ impl EventStream {
     /// # Panics
     /// When the response is not HTTP.
     pub async fn open(address: SocketAddr, target: &str, headers: &str) -> Result<Self, Answer> {
+        Self::request(address, &format!("GET {target}"), headers).await
+    }
+
+    /// Like [`EventStream::open`], but `start` has the method and the target.
+    ///
+    /// # Errors
+    /// The node has refused the request.
+    ///
+    /// # Panics
+    /// When the response is not HTTP.
+    pub async fn request(address: SocketAddr, start: &str, headers: &str) -> Result<Self, Answer> {
         let mut lines = BufReader::new(TcpStream::connect(address).await.unwrap());
-        let request = format!("GET {target} HTTP/1.0\r\naccept: text/event-stream\r\n{headers}\r\n");
+        let request = format!("{start} HTTP/1.0\r\naccept: text/event-stream\r\n{headers}\r\n");
         lines.write_all(request.as_bytes()).await.unwrap();
         let mut answer = String::new();
         while !answer.ends_with("\r\n\r\n") {

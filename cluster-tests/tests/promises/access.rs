@@ -132,7 +132,7 @@ pub(crate) async fn attempt(connection: &mut Connection, method: &str, token: Op
 async fn routes(node: &TestNode) -> Vec<String> {
     let answer = call(node.address(), "GET /v1/", "", "").await;
     let words = answer.body.split([' ', ',', ';']).filter(|word| word.starts_with("/v1/"));
-    let verbs = ["jobs", "enqueue", "cancel", "counts", "create", "update", "delete"];
+    let verbs = ["join", "leave", "jobs", "enqueue", "cancel", "counts", "create", "update", "delete"];
     let routes = words.chain(["/v1/subscribe?token"]).map(str::to_owned);
     routes.chain(verbs.map(|verb| format!("/v1/groups/NAME/{verb}"))).collect()
 }
@@ -153,6 +153,10 @@ async fn attempt_route(node: &TestNode, route: &str, token: Option<&str>) -> Ver
             Some(call(address, "GET /v1/values/orders", &header, "").await).filter(|it| it.status != 404)
         }
         "/v1/groups/NAME/" => Some(call(address, "POST /v1/groups/billing/take?wait_ms=0", &header, "").await),
+        "/v1/groups/NAME/join" => {
+            EventStream::request(address, "POST /v1/groups/billing/join?member=m", &header).await.err()
+        }
+        "/v1/groups/NAME/leave" => Some(call(address, "POST /v1/groups/billing/leave?member=m", &header, "").await),
         "/v1/groups/NAME/jobs" => Some(call(address, "GET /v1/groups/billing/jobs", &header, "").await),
         "/v1/groups/NAME/enqueue" => Some(call(address, "POST /v1/groups/billing/enqueue", &header, "").await),
         "/v1/groups/NAME/cancel" => {

@@ -82,6 +82,8 @@ function describe(job, buttons) {
     job.schedule && (job.schedule.cron ? `cron ${job.schedule.cron} (${job.schedule.zone})` : `every ${age(job.schedule.every_ms / 1000)}`),
     job.window_left_ms && `name in use for ${age(job.window_left_ms / 1000)}`,
     job.member && `at ${job.member}`,
+    job.failed_by && `failed in ${job.failed_by}`,
+    job.failed_at_ms && `failed on ${new Date(job.failed_at_ms).toLocaleString("en-GB")}`,
   ];
   return make("li", {},
     make("p", {},

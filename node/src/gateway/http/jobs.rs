@@ -1,4 +1,5 @@
-//! The routes below `/v1/groups/NAME/`: they take, settle, list, retry and delete jobs. [`queue`] has the others.
+//! The routes below `/v1/groups/NAME/`: they take, settle, list, retry and delete jobs. [`queue`] and [`member`]
+//! have the others.
 
 use broky_proto::job::DUE_MS;
 use broky_proto::limits::{ERROR_BYTES_MAX, JOBS_MAX};
@@ -14,6 +15,7 @@ use http::{Method, Response, StatusCode};
 use super::answer::{Failure, HttpBody, JSON};
 use super::http1::HalfClosed;
 use super::json::Json;
+use super::member::{self, Taker};
 use super::query::Query;
 use super::queue;
 use super::read::{RequestBody, read_body};
@@ -35,6 +37,8 @@ const STATES: [(JobState, &str); 5] = [
 /// The part of a path after the group's name.
 #[derive(Clone, Copy)]
 pub(super) enum Verb {
+    Join,
+    Leave,
     Take,
     Settle(SettleKind),
     Select(JobsAction),
@@ -47,6 +51,8 @@ pub(super) enum Verb {
 impl Verb {
     pub(super) fn of(path: &str) -> Option<Self> {
         Some(match path {
+            "join" => Self::Join,
+            "leave" => Self::Leave,
             "take" => Self::Take,
             "ack" => Self::Settle(SettleKind::Ack),
             "nack" => Self::Settle(SettleKind::Nack),
@@ -84,10 +90,12 @@ pub(super) async fn serve(
     }
     let body = read_body(&session, body, ErrorCode::BatchTooLarge).await?;
     let request = match verb {
-        Verb::Settle(kind) => return settle(&session, group, receipts(kind, query, &body)?).await,
+        Verb::Settle(kind) => return settle(&session, settlement(group, kind, query, &body)?).await,
         _ if !matches!(body.trim_ascii(), b"" | b"{}" | b"null") => {
             return Err(Failure::malformed("this path takes no body: give the parameters in the query"));
         }
+        Verb::Join => return member::join(&session, group, query).await,
+        Verb::Leave => return member::leave(&session, group, query).await,
         Verb::Take => take(group, query)?,
         Verb::Select(action) => selection(group, action, query)?,
         Verb::Cancel => return queue::cancel(&session, group, query, &head.headers).await,
@@ -126,9 +134,8 @@ pub(crate) fn chunks(action: JobsAction, response: ConsumeResponse) -> impl Iter
     match action {
         JobsAction::Take => {
             // An older coordinator sends no definition.
-            let options = response.definition.unwrap_or_default().options;
-            if let Some(deadline_ms) = options.get("ack_deadline_ms").and_then(|text| text.parse::<u64>().ok()) {
-                json.field("ack_deadline_ms", &deadline_ms);
+            if let Some(definition) = &response.definition {
+                member::write_limits(&mut json, definition);
             }
             json.gaps(&gaps).raw(",\"jobs\":[")
         }
@@ -166,11 +173,19 @@ fn write_job(json: &mut Json, mut job: Job) {
         let mut states = STATES.into_iter().chain([(JobState::Done, "done")]);
         json.field("state", &states.find(|(state, _)| *state == job.state()).map(|(_, name)| name));
     }
-    for (name, text) in [("name", &job.name), ("receipt", &job.receipt), ("error", &job.error), ("member", &job.member)]
-    {
+    for (name, text) in [
+        ("name", &job.name),
+        ("receipt", &job.receipt),
+        ("error", &job.error),
+        ("failed_by", &job.failed_by),
+        ("member", &job.member),
+    ] {
         if !text.is_empty() {
             json.field(name, text);
         }
+    }
+    if job.failed_at_ms > 0 {
+        json.field("failed_at_ms", &job.failed_at_ms);
     }
     if job.due_in_ms > 0 {
         json.field("due_in_ms", &job.due_in_ms);
@@ -194,8 +209,12 @@ fn write_job(json: &mut Json, mut job: Job) {
 }
 
 fn take(group: String, mut query: Query) -> Result<JobsRequest, Failure> {
+    let taker = Taker::named(&mut query)?;
     let request = JobsRequest {
         group,
+        sequence: taker.sequence(&mut query)?,
+        member_id: taker.id,
+        member_name: taker.name,
         action: JobsAction::Take.into(),
         is_queue: query.switch("queue")?,
         options: queue::options(&mut query)?,
@@ -205,7 +224,9 @@ fn take(group: String, mut query: Query) -> Result<JobsRequest, Failure> {
         stale: query.switch("stale")?,
         ..JobsRequest::default()
     };
-    query.finish("max, wait_ms, queue, pattern, stale, and the options of a group").map(|()| request)
+    query
+        .finish("max, wait_ms, member, name, sequence, queue, pattern, stale, and the options of a group")
+        .map(|()| request)
 }
 
 fn selection(group: String, action: JobsAction, mut query: Query) -> Result<JobsRequest, Failure> {
@@ -245,12 +266,21 @@ fn place(query: &mut Query, name: &str) -> Result<Option<MessagePlace>, Failure>
         .transpose()
 }
 
+fn settlement(group: String, kind: SettleKind, mut query: Query, body: &[u8]) -> Result<JobsRequest, Failure> {
+    let taker = Taker::of(&mut query)?;
+    let sequence = if kind == SettleKind::Extend { taker.sequence(&mut query)? } else { 0 };
+    let receipts = receipts(kind, query, body)?;
+    let action = JobsAction::Settle.into();
+    Ok(JobsRequest { group, action, receipts, member_id: taker.id, sequence, ..JobsRequest::default() })
+}
+
 fn receipts(kind: SettleKind, mut query: Query, body: &[u8]) -> Result<Vec<Receipt>, Failure> {
     let (has_delay, has_error, known) = match kind {
-        SettleKind::Nack => (true, true, "receipt, delay_ms and error"),
-        SettleKind::Postpone => (true, false, "receipt and delay_ms"),
-        SettleKind::DeadLetter => (false, true, "receipt and error"),
-        SettleKind::Ack | SettleKind::AckTo | SettleKind::Extend => (false, false, "receipt"),
+        SettleKind::Nack => (true, true, "receipt, member, delay_ms and error"),
+        SettleKind::Postpone => (true, false, "receipt, member and delay_ms"),
+        SettleKind::DeadLetter => (false, true, "receipt, member and error"),
+        SettleKind::Ack | SettleKind::AckTo => (false, false, "receipt and member"),
+        SettleKind::Extend => (false, false, "receipt, member and sequence"),
     };
     let delay_ms = if has_delay { query.number("delay_ms")?.unwrap_or(0) } else { 0 };
     let mut error = if has_error { query.text("error")?.unwrap_or_default() } else { String::new() };
@@ -276,9 +306,8 @@ fn receipts(kind: SettleKind, mut query: Query, body: &[u8]) -> Result<Vec<Recei
         .collect())
 }
 
-async fn settle(session: &Session, group: String, receipts: Vec<Receipt>) -> Result<Response<HttpBody>, Failure> {
-    let request =
-        JobsRequest { group, action: JobsAction::Settle.into(), receipts: receipts.clone(), ..JobsRequest::default() };
+async fn settle(session: &Session, request: JobsRequest) -> Result<Response<HttpBody>, Failure> {
+    let receipts = request.receipts.clone();
     let response = session.jobs(request).await?;
     let stale = receipts.iter().zip(response.results()).filter(|(_, result)| *result != ReceiptResult::Ok);
     let stale: Vec<_> = stale.map(|(it, _)| &it.receipt).collect();

@@ -15,6 +15,7 @@ mod http1;
 pub(crate) mod jobs;
 mod json;
 mod lines;
+mod member;
 mod pages;
 mod position;
 mod push;
@@ -233,7 +234,7 @@ fn not_found(path: &str) -> Failure {
     }
     let reason = "this port serves gRPC, /v1/push, /v1/push/KEY, /v1/subscribe, /v1/values, /v1/values/KEY, /v1/request/KEY, \
                   and /v1/groups/NAME/ with enqueue, cancel, take, ack, nack, postpone, dead-letter, extend, counts, jobs, \
-                  jobs/retry, jobs/delete, create, update or delete; \
+                  jobs/retry, jobs/delete, join, leave, create, update or delete; \
                   openapi.json beside them describes them; metrics and status are on the admin port";
     Failure::new(ErrorCode::Unimplemented, reason).with_status(StatusCode::NOT_FOUND)
 }

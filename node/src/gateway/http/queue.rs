@@ -125,7 +125,7 @@ pub(super) async fn change(
 /// Takes the options of a group.
 pub(super) fn options(query: &mut Query) -> Result<HashMap<String, String>, Failure> {
     let mut options = HashMap::new();
-    for name in Options::default().values().map(|(name, _)| name).into_iter().chain(["idle_ms"]) {
+    for name in Options::default().values().map(|(name, _)| name).into_iter().chain(["idle_ms", "time_limit_ms"]) {
         options.extend(query.text(name)?.map(|value| (name.to_owned(), value)));
     }
     Ok(options)
