@@ -28,7 +28,9 @@ func clientOf(t *testing.T, node http.HandlerFunc) *Client {
 func settlementOf(t *testing.T, result error) string {
 	settled := make(chan string, 1)
 	client := clientOf(t, func(w http.ResponseWriter, r *http.Request) {
-		if verb := path.Base(r.URL.Path); verb != "take" {
+		if verb := path.Base(r.URL.Path); verb == "join" {
+			w.WriteHeader(http.StatusNotFound)
+		} else if verb != "take" {
 			settled <- strings.TrimSpace(verb + " " + r.URL.Query().Get("delay_ms"))
 		}
 		io.WriteString(w, `{"jobs":[{"receipt":"r"}],"ack_deadline_ms":30000}`)
@@ -104,5 +106,15 @@ func TestValuesOfEarlierSubscriptionAreResetInNewCluster(t *testing.T) {
 	second, _ := subscription.Next()
 	if first.Gap == nil || !second.Reset {
 		t.Errorf("the events are %+v and %+v", first, second)
+	}
+}
+
+func TestEnqueuedScheduleHasItsNextTimes(t *testing.T) {
+	client := clientOf(t, func(w http.ResponseWriter, r *http.Request) {
+		io.WriteString(w, `{"outcome":"added","id":"1:2","next_due_ms":[1000,2000]}`)
+	})
+	result, err := client.Enqueue(context.Background(), "mail", nil, JobOptions{Name: "n", Every: time.Second})
+	if next := result.NextDue(); err != nil || result.ID != "1:2" || len(next) != 2 || next[1].Unix() != 2 {
+		t.Errorf("the result is %+v, %v", result, err)
 	}
 }

@@ -124,6 +124,14 @@ type request struct {
 	body   []byte
 	// wait is the time that the node may wait on purpose.
 	wait time.Duration
+	// silence is the first limit for the node's silence. Default: attemptTimeout.
+	silence time.Duration
+	// No attempt begins after the deadline. Default: after the client's timeout.
+	deadline time.Time
+	// onHead learns that an answer has begun to arrive. It can be nil.
+	onHead func()
+	// onOutage learns that each server has failed once, while the retries continue. It can be nil.
+	onOutage func(error)
 	// outlivesContext lets an attempt end by itself. The context then only ends the retries.
 	outlivesContext bool
 	// accept reads an answer, and returns its failure. Default: any result with the status 200.
@@ -141,7 +149,9 @@ func (c *Client) do(ctx context.Context, r request) error {
 	if r.accept == nil {
 		r.accept = into(&struct{}{})
 	}
-	deadline := time.Now().Add(c.timeout)
+	begun := time.Now()
+	deadline := cmp.Or(r.deadline, begun.Add(c.timeout))
+	failedServers := 0
 	var failure *Error
 	isUnknown := false
 	for failures, timeouts := 0, 0; ; failures++ {
@@ -151,8 +161,13 @@ func (c *Client) do(ctx context.Context, r request) error {
 			break
 		}
 		turn := c.turn.Load()
-		patience := r.wait + min(attemptTimeout<<min(timeouts/len(c.servers), 8), time.Until(deadline))
-		err = c.attempt(ctx, r, c.server(turn), *token, patience)
+		limits := patience{further: cmp.Or(r.silence, attemptTimeout) << min(timeouts/len(c.servers), 8)}
+		limits.first = r.wait + min(limits.further, time.Until(deadline))
+		limits.upload = timeoutMax - time.Since(begun)
+		if timeouts == 0 && time.Until(deadline) > 2*firstUpload {
+			limits.upload = firstUpload
+		}
+		err = c.attempt(ctx, r, c.server(turn), *token, limits)
 		if err == nil {
 			return nil
 		}
@@ -166,6 +181,10 @@ func (c *Client) do(ctx context.Context, r request) error {
 				break
 			}
 			c.turn.CompareAndSwap(turn, turn+1)
+			if failedServers++; failedServers == len(c.servers) && r.onOutage != nil && ctx.Err() == nil {
+				reported := *failure
+				r.onOutage(&reported)
+			}
 		}
 		// Each server gets its first attempt at once.
 		if !sleep(ctx, min(pause(failures+1-len(c.servers)), time.Until(deadline))) {
@@ -179,26 +198,6 @@ func (c *Client) do(ctx context.Context, r request) error {
 	// A failed condition is the outcome of all attempts.
 	failure.Unknown = isUnknown && r.method != http.MethodGet && failure.Cause != CauseConditionFailed
 	return failure
-}
-
-func (c *Client) attempt(ctx context.Context, r request, server, token string, patience time.Duration) *Error {
-	if ctx.Err() != nil {
-		return interrupted(ctx)
-	}
-	if r.outlivesContext {
-		ctx = context.WithoutCancel(ctx)
-	}
-	ctx, cancel := context.WithTimeout(ctx, patience)
-	defer cancel()
-	response, failure := c.send(ctx, r, server, token, http.Header{})
-	if failure != nil {
-		return failure
-	}
-	whole, failure := readAnswer(server, response)
-	if failure != nil {
-		return failure
-	}
-	return r.accept(whole)
 }
 
 func (c *Client) send(ctx context.Context, r request, server, token string, header http.Header) (*http.Response, *Error) {

@@ -13,8 +13,10 @@ import (
 
 // Common values of [Error.Code]. The manual lists all codes of a node.
 const (
-	CodeUnreachable     = "UNREACHABLE" // no node has answered before the timeout, or the end of the context
-	CodeNoToken         = "NO_TOKEN"    // [Options.TokenFunc] has failed
+	CodeUnreachable     = "UNREACHABLE"    // no node has answered before the timeout, or the end of the context
+	CodeNoToken         = "NO_TOKEN"       // [Options.TokenFunc] has failed
+	CodeTimeLimit       = "TIME_LIMIT"     // a handler has exceeded [QueueOptions.TimeLimit]
+	CodeHandlersStuck   = "HANDLERS_STUCK" // so many handlers ignore the time limit that the worker takes no jobs
 	CodeBacklogFull     = "BACKLOG_FULL"
 	CodeDenied          = "DENIED"
 	CodeMalformed       = "MALFORMED"

@@ -31,6 +31,8 @@ type Message struct {
 	IfOffset *uint64
 	// AnnounceExpiry pushes an empty message when the value expires.
 	AnnounceExpiry bool
+	// Evictable lets the node remove this value, oldest first, when the values are full.
+	Evictable bool
 
 	// VBucket, Offset and Time tell where and when the leader stored the message. A push ignores them.
 	VBucket int
@@ -56,6 +58,7 @@ type jsonMessage struct {
 	IfAbsent        bool              `json:"if_absent,omitempty"`
 	IfOffset        *uint64           `json:"if_offset,omitempty"`
 	AnnounceExpiry  bool              `json:"announce_expiry,omitempty"`
+	Evictable       bool              `json:"evictable,omitempty"`
 	VBucket         int               `json:"vbucket,omitempty"`
 	Offset          uint64            `json:"offset,omitempty,string"`
 	TimeMs          int64             `json:"time_ms,omitempty"`
@@ -69,7 +72,7 @@ func encodeMessages(messages []Message) ([]byte, error) {
 			PayloadBase64: m.Payload, HeadersBase64: map[string][]byte{},
 			Retain: m.Retain, TTLMs: milliseconds(m.TTL), Priority: m.Priority,
 			DelayMs: milliseconds(max(m.Delay, 0)), DueMs: unixMilliseconds(m.Due),
-			IfAbsent: m.IfAbsent, IfOffset: m.IfOffset, AnnounceExpiry: m.AnnounceExpiry,
+			IfAbsent: m.IfAbsent, IfOffset: m.IfOffset, AnnounceExpiry: m.AnnounceExpiry, Evictable: m.Evictable,
 			KeyBase64: []byte(m.Key), PartitionBase64: []byte(m.Partition),
 		}
 		for name, value := range m.Headers {
@@ -88,7 +91,8 @@ func (j *jsonMessage) message() Message {
 		Key: j.Key + string(j.KeyBase64), Partition: j.Partition + string(j.PartitionBase64),
 		Payload: append(j.PayloadBase64, j.Payload...), Headers: j.Headers,
 		Retain: j.Retain, TTL: time.Duration(j.TTLMs) * time.Millisecond, Priority: j.Priority,
-		AnnounceExpiry: j.AnnounceExpiry, VBucket: j.VBucket, Offset: j.Offset, Time: time.UnixMilli(j.TimeMs),
+		AnnounceExpiry: j.AnnounceExpiry, Evictable: j.Evictable,
+		VBucket: j.VBucket, Offset: j.Offset, Time: time.UnixMilli(j.TimeMs),
 	}
 	if j.DueMs != 0 {
 		m.Due = time.UnixMilli(j.DueMs)

@@ -3,9 +3,11 @@ package broky
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"math/rand/v2"
 	"slices"
 	"sync"
+	"time"
 )
 
 // An Outcome is the result of pushing one message.
@@ -62,8 +64,8 @@ func (c *Client) PushMany(ctx context.Context, messages []Message) ([]Outcome, e
 		}
 		return decisiveFailure(outcomes)
 	}
-	err = c.asProducer(ctx, len(messages), func(ctx context.Context, p *producer) error {
-		err := c.do(ctx, request{path: "push", query: p.numbers(query{}), body: body, accept: accept})
+	err = c.asProducer(ctx, len(messages), func(p *producer, deadline time.Time) error {
+		err := c.do(ctx, request{path: "push", query: p.numbers(query{}), body: body, deadline: deadline, accept: accept})
 		// A vbucket would hold later messages back, and wait for the retry of the rejected ones.
 		if err != nil && (len(messages) > 1 || !Is(err, CauseConditionFailed)) {
 			p.id = 0
@@ -124,8 +126,9 @@ type producers struct {
 }
 
 // asProducer lends a producer with count sequences to one request. The wait for it counts towards the timeout.
-func (c *Client) asProducer(ctx context.Context, count int, send func(context.Context, *producer) error) error {
-	ctx, cancel := context.WithTimeout(ctx, c.timeout)
+func (c *Client) asProducer(ctx context.Context, count int, send func(p *producer, deadline time.Time) error) error {
+	deadline := time.Now().Add(c.timeout)
+	ctx, cancel := context.WithDeadline(ctx, deadline)
 	defer cancel()
 	pool := &c.producers
 	select {
@@ -149,5 +152,10 @@ func (c *Client) asProducer(ctx context.Context, count int, send func(context.Co
 		pool.mutex.Unlock()
 		<-pool.places
 	}()
-	return send(ctx, &p)
+	err := send(&p, deadline)
+	// The timeout of a write matches context.DeadlineExceeded, whatever the last attempt has met.
+	if failure, ok := err.(*Error); ok && failure.Retry && !time.Now().Before(deadline) {
+		failure.err = errors.Join(failure.err, context.DeadlineExceeded)
+	}
+	return err
 }

@@ -2,6 +2,7 @@ package broky
 
 import (
 	"context"
+	"encoding/json"
 	"net/url"
 	"strings"
 	"time"
@@ -21,6 +22,8 @@ type QueueOptions struct {
 	Rate float64
 	// KeyAffinity keeps the jobs of each partition in order.
 	KeyAffinity bool
+	// TimeLimit is the time after which a run fails. Default: no limit.
+	TimeLimit time.Duration
 }
 
 // JobOptions configure [Client.Enqueue].
@@ -51,17 +54,36 @@ type Enqueued struct {
 	// Outcome is "added", or for a name that is in use "ignored" or "replaced".
 	Outcome string `json:"outcome"`
 	ID      string `json:"id"`
+
+	nextDue string // a JSON array, because programs can compare this type
+}
+
+// NextDue returns the next due times of a schedule. Other jobs have none, and a node before 0.6.0 reports none.
+func (e Enqueued) NextDue() []time.Time {
+	var unixMs []int64
+	if json.Unmarshal([]byte(e.nextDue), &unixMs) != nil {
+		return nil
+	}
+	times := make([]time.Time, len(unixMs))
+	for index, ms := range unixMs {
+		times[index] = time.UnixMilli(ms)
+	}
+	return times
 }
 
 // CreateQueue creates a queue if it is missing. It fails when the queue exists with other values of the stated options.
 func (c *Client) CreateQueue(ctx context.Context, queue string, options QueueOptions) error {
+	return c.do(ctx, creationOf(queue, options))
+}
+
+func creationOf(queue string, options QueueOptions) request {
 	q := query{}.set("queue", true).set("ack_deadline_ms", options.AckDeadline).set("max_attempts", options.MaxAttempts)
 	q.set("backoff_ms", options.Backoff).set("backoff_max_ms", options.BackoffMax)
-	q.set("backlog_max", options.BacklogMax).set("rate", options.Rate)
+	q.set("backlog_max", options.BacklogMax).set("rate", options.Rate).set("time_limit_ms", options.TimeLimit)
 	if options.KeyAffinity {
 		q.set("mode", "key_affinity")
 	}
-	return c.do(ctx, request{path: pathOf(queue, "create"), query: q})
+	return request{path: pathOf(queue, "create"), query: q}
 }
 
 // Enqueue adds a job to a queue, and waits for its commit. A full queue fails at once, with [CodeBacklogFull].
@@ -88,11 +110,15 @@ func (c *Client) Cancel(ctx context.Context, queue, name string) (string, error)
 }
 
 func (c *Client) order(ctx context.Context, path string, q query, body []byte) (Enqueued, error) {
-	var result Enqueued
-	err := c.asProducer(ctx, 1, func(ctx context.Context, p *producer) error {
-		return c.do(ctx, request{path: path, query: p.numbers(q), body: body, accept: into(&result)})
+	var result struct {
+		Enqueued
+		NextDueMs json.RawMessage `json:"next_due_ms"`
+	}
+	err := c.asProducer(ctx, 1, func(p *producer, deadline time.Time) error {
+		return c.do(ctx, request{path: path, query: p.numbers(q), body: body, deadline: deadline, accept: into(&result)})
 	})
-	return result, err
+	result.nextDue = string(result.NextDueMs)
+	return result.Enqueued, err
 }
 
 func pathOf(queue, verb string) string {

@@ -271,7 +271,7 @@ type stream struct {
 	token    *string
 	patience time.Duration
 	cancel   context.CancelCauseFunc
-	watchdog *time.Timer
+	watchdog *watchdog
 	body     io.ReadCloser
 	lines    *bufio.Reader
 	ahead    []*line // the lines up to the confirmation
@@ -280,7 +280,7 @@ type stream struct {
 func (t *stream) open(ctx context.Context, client *Client, q query, id string) (failure *Error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	t.cancel = cancel
-	t.watchdog = time.AfterFunc(t.patience, func() { cancel(errSilent) })
+	t.watchdog = newWatchdog(t.patience, func() { cancel(errSilent) })
 	defer func() {
 		if failure == nil {
 			return
@@ -342,13 +342,13 @@ func (t *stream) readLine() (*line, *Error) {
 
 // Read counts any byte as a sign of life, because one message can take long on a slow link.
 func (t *stream) Read(buffer []byte) (int, error) {
-	t.watchdog.Reset(t.patience)
-	defer t.watchdog.Stop()
+	t.watchdog.reset(t.patience)
+	defer t.watchdog.stop()
 	return t.body.Read(buffer)
 }
 
 func (t *stream) close() {
-	t.watchdog.Stop()
+	t.watchdog.stop()
 	t.cancel(nil)
 	if t.body != nil {
 		t.body.Close()

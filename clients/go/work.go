@@ -7,7 +7,9 @@ import (
 	"fmt"
 	"log/slog"
 	"runtime/debug"
+	"strconv"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -16,10 +18,10 @@ const delayMax = (1<<32 - 1) * time.Millisecond
 
 const (
 	pollWait      = 2 * time.Second // short, because a stopping worker waits for its poll, and a frozen node never ends one
-	extendMax     = 5 * time.Second // an update of the group can shorten its ack deadline
 	oldDeadlineMs = 3000            // a guess, for a node that does not name the ack deadline
-	takeMax       = 10_000
-	errorBytesMax = 256 // a queue keeps no more of a job's error
+	takeMax       = 10_000          // also the most receipts in a request
+	overdueMax    = 100             // handlers that ignore the time limit, beyond the worker's concurrency
+	errorBytesMax = 256             // a queue keeps no more of a job's error
 )
 
 // A Job is a message that one worker runs.
@@ -36,7 +38,8 @@ type Job struct {
 // A Handler runs a job. When it returns nil, the job is done. After an error or a panic, the job is retried.
 // [RetryAfter], [Postpone] and [DeadLetter] make errors with another effect.
 //
-// The context ends when the worker has lost the job, so that another worker can run it. A stop does not end it.
+// The context ends when the worker has lost the job, or at the queue's time limit. [context.Cause] tells which. A handler
+// that gives up must return an error, because nil reports a success. A stop does not end the context.
 type Handler func(ctx context.Context, job *Job) error
 
 // WorkOptions configure [Client.Work].
@@ -51,6 +54,8 @@ type WorkOptions struct {
 	OnError func(err error, job *Job)
 	// OnGap learns that the group has lost jobs. Default: log/slog.
 	OnGap func(Gap)
+	// Name names the worker in lists and in dead letters. Default: "program[pid]@host".
+	Name string
 }
 
 // A PanicError is the panic of a handler.
@@ -93,6 +98,7 @@ type verdict struct {
 	verb  string
 	delay time.Duration
 	err   error
+	text  string // the error for the queue; default: the text of err
 }
 
 func (v *verdict) Error() string {
@@ -118,7 +124,7 @@ func (c *Client) Work(ctx context.Context, queue string, handler Handler, option
 	if options.OnError == nil {
 		options.OnError = func(err error, job *Job) {
 			if job == nil {
-				slog.Error("broky: a worker cannot take jobs", "queue", queue, "error", err)
+				slog.Error("broky: a worker cannot take or keep jobs", "queue", queue, "error", err)
 			} else {
 				slog.Error("broky: a job has failed", "queue", queue, "job", job.ID, "error", err)
 			}
@@ -127,19 +133,30 @@ func (c *Client) Work(ctx context.Context, queue string, handler Handler, option
 	if options.OnGap == nil {
 		options.OnGap = func(gap Gap) { slog.Error("broky: jobs are lost", "queue", queue, "ranges", gap.Ranges) }
 	}
-	w := &worker{WorkOptions: options, client: c, queue: queue, handler: handler}
-	w.places = make(chan struct{}, max(options.Concurrency, 1))
+	options.Concurrency = max(options.Concurrency, 1)
+	w := &worker{WorkOptions: options, client: c, queue: queue, handler: handler, sequence: 1, freed: newAlarm()}
+	w.membership = newMembership(ctx, c, queue, options.Name, w.noteJoin)
+	defer w.membership.leave()
+	w.leases = keepLeases(ctx, c, queue, w.membership, w.report)
+	defer w.leases.close()
 	defer w.running.Wait()
+	defer w.isEnding.Store(true)
 	return w.run(ctx)
 }
 
 type worker struct {
 	WorkOptions
-	client  *Client
-	queue   string
-	handler Handler
-	places  chan struct{} // one element for each running job; only run adds any
-	running sync.WaitGroup
+	client     *Client
+	queue      string
+	handler    Handler
+	membership *membership
+	leases     *leases
+	sequence   uint64       // a take with the same number gets the same jobs, so a lost answer costs nothing
+	busy       atomic.Int64 // unsettled jobs; only run adds any
+	overdue    atomic.Int64 // handlers that still run after their time limit
+	freed      alarm        // rings when one of the two numbers falls
+	isEnding   atomic.Bool
+	running    sync.WaitGroup
 }
 
 func (w *worker) run(ctx context.Context) error {
@@ -147,12 +164,15 @@ func (w *worker) run(ctx context.Context) error {
 	for w.awaitPlace(ctx) {
 		var err error
 		if mustCreate {
-			err = w.client.CreateQueue(ctx, w.queue, w.Queue)
+			creation := creationOf(w.queue, w.Queue)
+			creation.onOutage = w.report
+			err = w.client.do(ctx, creation)
 			mustCreate = err != nil
 		} else {
+			w.membership.begin(ctx)
 			err = w.take(ctx)
 		}
-		if err == nil || ctx.Err() != nil {
+		if err == nil || ctx.Err() != nil || w.membership.forgetAfter(err) {
 			continue
 		}
 		if w.Create && Is(err, CauseNoSuchGroup) {
@@ -160,7 +180,7 @@ func (w *worker) run(ctx context.Context) error {
 		} else if !isRetryable(err) {
 			return err
 		}
-		w.OnError(err, nil)
+		w.report(err)
 		sleep(ctx, pauseMin)
 	}
 	return nil
@@ -168,12 +188,26 @@ func (w *worker) run(ctx context.Context) error {
 
 // awaitPlace waits until a further job may run. It returns false when the context has ended.
 func (w *worker) awaitPlace(ctx context.Context) bool {
-	select {
-	case w.places <- struct{}{}:
-		<-w.places
-	case <-ctx.Done():
+	for ctx.Err() == nil {
+		if overdue := int(w.overdue.Load()); overdue-overdueMax >= w.Concurrency {
+			reason := fmt.Sprint(overdue, " handlers ignore their time limit, so the worker takes no jobs until one ends: restart it")
+			w.report(&Error{Code: CodeHandlersStuck, Reason: reason})
+		} else if int(w.busy.Load()) < w.Concurrency {
+			return true
+		}
+		w.freed.wait(ctx, timeoutDefault)
 	}
-	return ctx.Err() == nil
+	return false
+}
+
+func (w *worker) report(err error) {
+	w.OnError(err, nil)
+}
+
+func (w *worker) noteJoin(ackDeadline time.Duration) {
+	w.leases.setDeadline(ackDeadline)
+	// That tells a new coordinator whose jobs they are.
+	w.leases.due.ring()
 }
 
 func (w *worker) take(ctx context.Context) error {
@@ -187,22 +221,37 @@ func (w *worker) take(ctx context.Context) error {
 		} `json:"jobs"`
 		Gaps          []Range `json:"gaps"`
 		AckDeadlineMs int64   `json:"ack_deadline_ms"`
+		TimeLimitMs   int64   `json:"time_limit_ms"`
 	}
-	q := query{}.set("max", min(cap(w.places)-len(w.places), takeMax)).set("wait_ms", pollWait)
-	// An interrupted poll could lose an answer on its way, whose jobs would then wait for their deadline.
+	q := query{}.set("max", min(w.Concurrency-int(w.busy.Load()), takeMax)).set("wait_ms", pollWait)
+	// An interrupted poll could lose an answer on its way, whose jobs would then wait for the end of the worker.
 	poll := request{path: pathOf(w.queue, "take"), query: q, wait: pollWait, outlivesContext: true, accept: into(&taken)}
+	poll.onOutage = w.report
+	member := w.membership.member()
+	if member != "" {
+		q.set("member", member).set("name", w.membership.name).set("sequence", w.sequence)
+		poll.onHead = func() { w.leases.arriving.Store(w.sequence) }
+		defer w.leases.arriving.Store(0)
+	}
 	if err := w.client.do(ctx, poll); err != nil {
 		return err
 	}
-	deadline := time.Duration(cmp.Or(taken.AckDeadlineMs, oldDeadlineMs)) * time.Millisecond
+	if len(taken.Jobs) > 0 {
+		w.leases.setDeadline(time.Duration(cmp.Or(taken.AckDeadlineMs, oldDeadlineMs)) * time.Millisecond)
+		if member != "" {
+			w.sequence++
+		}
+	}
+	limit := time.Duration(taken.TimeLimitMs) * time.Millisecond
 	for _, it := range taken.Jobs {
 		job := &Job{Message: it.message(), ID: it.ID, Attempt: it.Attempt, Name: it.Name, receipt: it.Receipt}
-		w.places <- struct{}{}
+		w.busy.Add(1)
 		w.running.Add(1)
 		go func() {
 			defer w.running.Done()
-			defer func() { <-w.places }()
-			w.runJob(ctx, job, min(deadline/3, extendMax))
+			defer w.freed.ring()
+			defer w.busy.Add(-1)
+			w.runJob(ctx, job, limit)
 		}()
 	}
 	if len(taken.Gaps) > 0 {
@@ -211,54 +260,91 @@ func (w *worker) take(ctx context.Context) error {
 	return nil
 }
 
-func (w *worker) runJob(stop context.Context, job *Job, extendEvery time.Duration) {
+func (w *worker) runJob(stop context.Context, job *Job, limit time.Duration) {
 	ctx := context.WithoutCancel(stop)
+	lost := w.leases.hold(job.receipt)
+	defer w.leases.release(job.receipt)
 	settlement := &verdict{verb: "postpone"}
 	isLost := false
 	if stop.Err() == nil {
-		isLost, settlement = w.handle(ctx, job, extendEvery)
+		isLost, settlement = w.handle(ctx, job, limit, lost)
 	}
 	q := query{}.set("receipt", job.receipt).set("delay_ms", min(settlement.delay, delayMax))
 	if settlement.err != nil {
 		// Unlike a call of Error, Sprint survives a nil pointer.
-		text := fmt.Sprint(settlement.err)
+		text := cmp.Or(settlement.text, fmt.Sprint(settlement.err))
 		q.set("error", text[:min(len(text), errorBytesMax)])
+		// The report must not delay the settlement.
+		defer w.OnError(settlement.err, job)
 	}
-	err := w.client.do(ctx, request{path: pathOf(w.queue, settlement.verb), query: q})
-	if settlement.err != nil {
-		w.OnError(settlement.err, job)
-	}
-	if err != nil && !isLost {
-		w.OnError(err, job)
+	// The retries outlast an outage, so that a finished job does not run again.
+	for {
+		err := w.client.do(ctx, request{path: pathOf(w.queue, settlement.verb), query: q.set("member", w.membership.member())})
+		if err != nil && !isLost {
+			w.OnError(err, job)
+		}
+		if !isRetryable(err) || Is(err, CodeBacklogFull) || w.isEnding.Load() {
+			return
+		}
+		time.Sleep(hurry)
 	}
 }
 
-// handle runs the handler, and extends the job's deadline until the handler ends, or a node refuses that.
-func (w *worker) handle(ctx context.Context, job *Job, extendEvery time.Duration) (isLost bool, result *verdict) {
-	ofHandler, lose := context.WithCancelCause(ctx)
-	defer lose(nil)
-	running, end := context.WithCancel(ctx)
-	go func() {
-		defer end()
-		defer func() {
-			if value := recover(); value != nil {
-				result = verdictOf(&PanicError{Value: value, Stack: debug.Stack()})
-			}
-		}()
-		result = verdictOf(errors.New("the handler has called runtime.Goexit"))
-		// verdictOf calls methods of the handler's error, and those of a nil pointer can panic.
-		result = verdictOf(w.handler(ofHandler, job))
-	}()
-	for !isLost && sleep(running, extendEvery) {
-		err := w.client.do(running, request{path: pathOf(w.queue, "extend"), query: query{}.set("receipt", job.receipt)})
-		if err == nil || running.Err() != nil {
-			continue
-		}
-		if isLost = !isRetryable(err); isLost {
-			lose(err)
-		}
-		w.OnError(err, job)
+// handle runs the handler until it ends or exceeds the limit. A limit of zero is none.
+func (w *worker) handle(ctx context.Context, job *Job, limit time.Duration, lost <-chan error) (isLost bool, result *verdict) {
+	ctx, interrupt := context.WithCancelCause(ctx)
+	defer interrupt(nil)
+	var exceeded <-chan time.Time
+	if limit > 0 {
+		timer := time.NewTimer(limit)
+		defer timer.Stop()
+		exceeded = timer.C
 	}
-	<-running.Done()
-	return isLost, result
+	ended := make(chan *verdict, 1)
+	go w.call(ctx, job, ended)
+	for {
+		select {
+		case result = <-ended:
+			return isLost, result
+		case err := <-lost:
+			isLost = true
+			interrupt(err)
+			w.OnError(err, job)
+		case <-exceeded:
+			if len(ended) > 0 {
+				continue
+			}
+			err := timeLimitError(limit)
+			interrupt(err)
+			w.overdue.Add(1)
+			go func() {
+				<-ended
+				w.overdue.Add(-1)
+				w.freed.ring()
+			}()
+			return isLost, &verdict{verb: "nack", err: err, text: err.Reason}
+		}
+	}
+}
+
+// call sends one verdict, however the handler ends.
+func (w *worker) call(ctx context.Context, job *Job, ended chan<- *verdict) {
+	result := verdictOf(errors.New("the handler has called runtime.Goexit"))
+	defer func() {
+		if value := recover(); value != nil {
+			result = verdictOf(&PanicError{Value: value, Stack: debug.Stack()})
+		}
+		ended <- result
+	}()
+	// verdictOf calls methods of the handler's error, and those of a nil pointer can panic.
+	result = verdictOf(w.handler(ctx, job))
+}
+
+// timeLimitError has the same words as the group's own error.
+func timeLimitError(limit time.Duration) *Error {
+	text := limit.String()
+	if limit >= time.Minute {
+		text = strconv.FormatFloat(limit.Seconds(), 'f', -1, 64) + "s"
+	}
+	return &Error{Code: CodeTimeLimit, Reason: "the run has exceeded its time limit of " + text, err: context.DeadlineExceeded}
 }

@@ -46,6 +46,7 @@ export function bytesOf({ payload, payload_base64 }: Pick<Message, "payload" | "
  * @property {string} offset A text, because JavaScript rounds large numbers.
  * @property {number} time_ms When the leader stored the message, in Unix milliseconds.
  * @property {boolean} [retain]
+ * @property {boolean} [evictable]
  * @property {number} [ttl_ms]
  * @property {number} [priority]
  */
@@ -95,6 +96,7 @@ export function bytesOf({ payload, payload_base64 }: Pick<Message, "payload" | "
  * @property {Record<string, string>} [headers]
  * @property {number} [ttlMs] The time to live.
  * @property {boolean} [announceExpiry] Pushes an empty message when the value expires.
+ * @property {boolean} [evictable] When the values are full, the node may remove this one, oldest first.
  * @property {boolean} [ifAbsent] Writes only if the key has no value.
  * @property {string} [ifOffset] Writes only if the value has this offset.
  */
@@ -112,6 +114,7 @@ export function bytesOf({ payload, payload_base64 }: Pick<Message, "payload" | "
 /**
  * @typedef {object} QueueOptions
  * @property {number} [ackDeadlineMs] How long a silent worker keeps a job. Default: 30,000.
+ * @property {number} [timeLimitMs] A run fails after this time. Default: no limit.
  * @property {number} [maxAttempts] Failures before a job becomes a dead letter. Default: 20.
  * @property {number} [backoffMs] The wait after the first failure. Default: 1,000.
  * @property {number} [backoffMaxMs] The longest wait before a retry. Default: an hour.
@@ -125,7 +128,8 @@ export function bytesOf({ payload, payload_base64 }: Pick<Message, "payload" | "
  * @property {number} attempt The number of deliveries, with this one and without postponed ones.
  * @property {string} [name]
  * @property {number} [due_ms] The due time of a schedule's run.
- * @property {AbortSignal} signal Aborts when the worker has lost the job, so that another worker can run it.
+ * @property {AbortSignal} signal Aborts when the worker has lost the job, or at the queue's time limit. A handler that
+ *   gives up must throw, because a return reports a success.
  * @property {(delayMs?: number) => void} nack After the handler, the job has failed, and is retried after this delay.
  *   Default: the backoff of the queue.
  * @property {(delayMs?: number) => void} postpone After the handler, the job waits for this delay, and uses no attempt.
@@ -135,6 +139,7 @@ export function bytesOf({ payload, payload_base64 }: Pick<Message, "payload" | "
 /**
  * @typedef {object} WorkOptions
  * @property {number} [concurrency] The most jobs that run at the same time. Default: 1.
+ * @property {string} [name] Names the worker in lists and in dead letters. Default: `script[pid]@host`.
  * @property {boolean | QueueOptions} [create] Creates a missing queue, also after the cluster has lost it.
  * @property {AbortSignal} [signal] Stops the worker. It takes no more jobs, and finishes the running ones.
  * @property {(error: unknown, job?: Job) => unknown} [onError] A handler or a request has failed, and the worker
@@ -255,11 +260,13 @@ export class Client {
      * @param {string} queue
      * @param {Payload} payload
      * @param {JobOptions & PushOptions} [options]
-     * @returns {Promise<{ outcome: "added" | "ignored" | "replaced", id: string }>}
+     * @returns {Promise<{ outcome: "added" | "ignored" | "replaced", id: string, next_due_ms?: number[] }>} A schedule has
+     *   its next due times, in Unix milliseconds.
      */
     enqueue(queue: string, payload: Payload, { headers, ...options }?: JobOptions & PushOptions): Promise<{
         outcome: "added" | "ignored" | "replaced";
         id: string;
+        next_due_ms?: number[];
     }>;
     /**
      * Removes the job with this name, and ends its schedule. Only `cancelled` means that no worker has had the job.
@@ -318,6 +325,7 @@ export type Message = {
      */
     time_ms: number;
     retain?: boolean | undefined;
+    evictable?: boolean | undefined;
     ttl_ms?: number | undefined;
     priority?: number | undefined;
 };
@@ -413,6 +421,10 @@ export type ValueOptions = {
      */
     announceExpiry?: boolean | undefined;
     /**
+     * When the values are full, the node may remove this one, oldest first.
+     */
+    evictable?: boolean | undefined;
+    /**
      * Writes only if the key has no value.
      */
     ifAbsent?: boolean | undefined;
@@ -461,6 +473,10 @@ export type QueueOptions = {
      */
     ackDeadlineMs?: number | undefined;
     /**
+     * A run fails after this time. Default: no limit.
+     */
+    timeLimitMs?: number | undefined;
+    /**
      * Failures before a job becomes a dead letter. Default: 20.
      */
     maxAttempts?: number | undefined;
@@ -497,7 +513,8 @@ export type JobFields = {
      */
     due_ms?: number | undefined;
     /**
-     * Aborts when the worker has lost the job, so that another worker can run it.
+     * Aborts when the worker has lost the job, or at the queue's time limit. A handler that
+     * gives up must throw, because a return reports a success.
      */
     signal: AbortSignal;
     /**
@@ -520,6 +537,10 @@ export type WorkOptions = {
      * The most jobs that run at the same time. Default: 1.
      */
     concurrency?: number | undefined;
+    /**
+     * Names the worker in lists and in dead letters. Default: `script[pid]@host`.
+     */
+    name?: string | undefined;
     /**
      * Creates a missing queue, also after the cluster has lost it.
      */
@@ -591,4 +612,37 @@ export type Answer = {
     status: number;
     headers: Headers;
     bytes: Uint8Array;
+};
+/**
+ * Internal: a request with the rules for its attempts.
+ */
+export type Call = {
+    path: string;
+    method?: string | undefined;
+    query?: Query | undefined;
+    body?: string | Uint8Array<ArrayBufferLike> | undefined;
+    /**
+     * The time that the node may wait on purpose.
+     */
+    waitMs?: number | undefined;
+    /**
+     * The first limit for the node's silence.
+     */
+    silenceMs?: number | undefined;
+    /**
+     * No attempt begins after it.
+     */
+    deadline?: number | undefined;
+    /**
+     * Ends the retries, but no attempt.
+     */
+    stop?: AbortSignal | undefined;
+    /**
+     * An answer has begun to arrive.
+     */
+    onHead?: (() => void) | undefined;
+    /**
+     * Each server has failed once, and the retries continue.
+     */
+    onOutage?: ((error: BrokyError) => void) | undefined;
 };

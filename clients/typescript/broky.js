@@ -17,7 +17,16 @@ const POLL_MS = 2000; // short, because a stopping worker waits for its poll, an
 const EXTEND_MAX_MS = 5000; // an update of the group can shorten its ack deadline
 const OLD_DEADLINE_MS = 3000; // a guess, for a node that does not name the ack deadline
 const DELAY_MAX_MS = 2 ** 32 - 1; // of a settlement: 49 days
-const TAKE_MAX = 10_000;
+const TAKE_MAX = 10_000; // also the most receipts in a request
+const TICK_MS = 250; // a pause of this process counts as this much silence
+const TIMER_MAX_MS = 2 ** 31 - 1; // a longer timer fires at once
+const UPLOAD_BYTES_MIN = 8192; // a smaller body needs no time of its own
+const UPLOAD_BYTES_PER_MS = 2; // a node refuses a slower body
+const FIRST_UPLOAD_MS = 10_000; // leaves time for a retry, because the connection can be dead while its server lives
+const HURRY_MS = 1000; // the first wait of a worker that must reach a node soon: a group awaits its rejoin for 3 s
+const JOIN_AGAIN_MS = 10_000; // after a node or a proxy has not let a worker join
+const JOINS_MAX = 3; // open streams of one worker
+const OVERDUE_MAX = 100; // handlers that ignore the time limit, beyond the worker's concurrency
 const PRODUCERS_MAX = 32; // a vbucket remembers 1,024 producers of all clients
 
 /**
@@ -46,6 +55,7 @@ const PRODUCERS_MAX = 32; // a vbucket remembers 1,024 producers of all clients
  * @property {string} offset A text, because JavaScript rounds large numbers.
  * @property {number} time_ms When the leader stored the message, in Unix milliseconds.
  * @property {boolean} [retain]
+ * @property {boolean} [evictable]
  * @property {number} [ttl_ms]
  * @property {number} [priority]
  */
@@ -101,6 +111,7 @@ const PRODUCERS_MAX = 32; // a vbucket remembers 1,024 producers of all clients
  * @property {Record<string, string>} [headers]
  * @property {number} [ttlMs] The time to live.
  * @property {boolean} [announceExpiry] Pushes an empty message when the value expires.
+ * @property {boolean} [evictable] When the values are full, the node may remove this one, oldest first.
  * @property {boolean} [ifAbsent] Writes only if the key has no value.
  * @property {string} [ifOffset] Writes only if the value has this offset.
  */
@@ -120,6 +131,7 @@ const PRODUCERS_MAX = 32; // a vbucket remembers 1,024 producers of all clients
 /**
  * @typedef {object} QueueOptions
  * @property {number} [ackDeadlineMs] How long a silent worker keeps a job. Default: 30,000.
+ * @property {number} [timeLimitMs] A run fails after this time. Default: no limit.
  * @property {number} [maxAttempts] Failures before a job becomes a dead letter. Default: 20.
  * @property {number} [backoffMs] The wait after the first failure. Default: 1,000.
  * @property {number} [backoffMaxMs] The longest wait before a retry. Default: an hour.
@@ -134,7 +146,8 @@ const PRODUCERS_MAX = 32; // a vbucket remembers 1,024 producers of all clients
  * @property {number} attempt The number of deliveries, with this one and without postponed ones.
  * @property {string} [name]
  * @property {number} [due_ms] The due time of a schedule's run.
- * @property {AbortSignal} signal Aborts when the worker has lost the job, so that another worker can run it.
+ * @property {AbortSignal} signal Aborts when the worker has lost the job, or at the queue's time limit. A handler that
+ *   gives up must throw, because a return reports a success.
  * @property {(delayMs?: number) => void} nack After the handler, the job has failed, and is retried after this delay.
  *   Default: the backoff of the queue.
  * @property {(delayMs?: number) => void} postpone After the handler, the job waits for this delay, and uses no attempt.
@@ -146,6 +159,7 @@ const PRODUCERS_MAX = 32; // a vbucket remembers 1,024 producers of all clients
 /**
  * @typedef {object} WorkOptions
  * @property {number} [concurrency] The most jobs that run at the same time. Default: 1.
+ * @property {string} [name] Names the worker in lists and in dead letters. Default: `script[pid]@host`.
  * @property {boolean | QueueOptions} [create] Creates a missing queue, also after the cluster has lost it.
  * @property {AbortSignal} [signal] Stops the worker. It takes no more jobs, and finishes the running ones.
  * @property {(error: unknown, job?: Job) => unknown} [onError] A handler or a request has failed, and the worker
@@ -364,7 +378,8 @@ export class Client {
    * @param {string} queue
    * @param {Payload} payload
    * @param {JobOptions & PushOptions} [options]
-   * @returns {Promise<{ outcome: "added" | "ignored" | "replaced", id: string }>}
+   * @returns {Promise<{ outcome: "added" | "ignored" | "replaced", id: string, next_due_ms?: number[] }>} A schedule has
+   *   its next due times, in Unix milliseconds.
    */
   async enqueue(queue, payload, { headers = {}, ...options } = {}) {
     if (Object.keys(headers).some((name) => name.includes("="))) throw new TypeError("a header's name must not have =");
@@ -402,7 +417,7 @@ export class Client {
   /**
    * @param {string} path
    * @param {Query} query
-   * @param {BodyInit} [body]
+   * @param {Payload} [body]
    */
   #order(path, query, body) {
     const deadline = this.#link.deadline();
@@ -448,6 +463,21 @@ class Producers {
 /**
  * Internal: a whole response.
  * @typedef {{ url: string, status: number, headers: Headers, bytes: Uint8Array }} Answer
+ */
+
+/**
+ * Internal: a request with the rules for its attempts.
+ * @typedef {object} Call
+ * @property {string} path
+ * @property {string} [method]
+ * @property {Query} [query]
+ * @property {string | Uint8Array} [body]
+ * @property {number} [waitMs] The time that the node may wait on purpose.
+ * @property {number} [silenceMs] The first limit for the node's silence.
+ * @property {number} [deadline] No attempt begins after it.
+ * @property {AbortSignal} [stop] Ends the retries, but no attempt.
+ * @property {() => void} [onHead] An answer has begun to arrive.
+ * @property {(error: BrokyError) => void} [onOutage] Each server has failed once, and the retries continue.
  */
 
 /** The servers and the token. All requests go to one server until it fails. */
@@ -510,35 +540,40 @@ class Link {
   }
 
   /**
-   * Repeats a request until `accept` returns, a retry cannot help, or the deadline passes. `stop` ends the retries, but
-   * no attempt. `waitMs` is the time that the node may wait on purpose.
+   * Repeats a request until `accept` returns, a retry cannot help, or the deadline passes.
    * @template T
-   * @param {{ method?: string, path: string, query?: Query, body?: BodyInit, waitMs?: number, deadline?: number,
-   *   stop?: AbortSignal }} request
+   * @param {Call} call
    * @param {(answer: Answer) => T} accept
    * @returns {Promise<T>}
    */
-  async request({ method = "POST", path, query, body, waitMs = 0, deadline = this.deadline(), stop }, accept) {
+  async request(call, accept) {
+    const { method, path, query, waitMs = 0, silenceMs = ATTEMPT_MS, deadline = this.deadline(), stop } = call;
+    const repeatsEnd = performance.now() + TIMEOUT_MAX_MS;
     /** @type {BrokyError | undefined} */
     let failure;
     let isUnknown = false;
+    let failedServers = 0;
     for (let failures = 0, timeouts = 0; performance.now() < deadline && !stop?.aborted; failures++) {
+      const leftMs = deadline - performance.now();
       const used = await this.credentials();
       const turn = this.#turn;
-      const url = `${this.servers[turn % this.servers.length]}${path}?${searchOf(query)}`;
-      const patienceMs = Math.min(ATTEMPT_MS * 2 ** Math.floor(timeouts / this.servers.length), deadline - performance.now());
-      const signal = AbortSignal.timeout(waitMs + Math.max(1, Math.ceil(patienceMs)));
+      const server = this.servers[turn % this.servers.length];
+      const url = `${server}${path}?${searchOf(query)}`;
+      const patienceMs = silenceMs * 2 ** Math.floor(timeouts / this.servers.length);
+      const attempt = new Attempt(waitMs + Math.min(patienceMs, leftMs), patienceMs);
+      const canRetry = timeouts === 0 && leftMs > 2 * FIRST_UPLOAD_MS;
+      attempt.allowUpload(server, call.body?.length ?? 0, canRetry ? FIRST_UPLOAD_MS : repeatsEnd - performance.now());
       try {
-        const response = await fetch(url, { method, body, headers: used.headers, cache: "no-store", signal });
-        return accept(await answerOf(url, response));
+        return accept(await attempt.send(url, used.headers, call));
       } catch (thrown) {
         const error = thrown instanceof BrokyError ? thrown : unreachable(url, thrown);
-        timeouts += Number(signal.aborted);
+        timeouts += Number(attempt.isSilent);
         isUnknown ||= error.isUnknown;
         failure = moreTelling(failure, error);
         if (!this.renewToken(error, used)) {
           if (!error.retry || error.code === "BACKLOG_FULL") break;
           this.leave(turn);
+          if (++failedServers === this.servers.length) call.onOutage?.(failure);
         }
       }
       // Each server gets its first attempt at once.
@@ -551,15 +586,127 @@ class Link {
   }
 }
 
-/** Takes jobs while it has free places, and keeps each job until its handler ends. */
+/** Limits the silence of a node. It counts ticks, because a blocked or paused process cannot hear the node. */
+class Watchdog {
+  #onSilence;
+  /** @type {ReturnType<typeof setTimeout> | undefined} */
+  #timer;
+
+  /** @param {(error: Error) => void} onSilence */
+  constructor(onSilence) {
+    this.#onSilence = onSilence;
+  }
+
+  /** @param {number} ms */
+  reset(ms) {
+    this.stop();
+    /** @param {number} leftMs */
+    const tick = (leftMs) => {
+      const stepMs = leftMs > 0 ? Math.min(leftMs, TICK_MS) : TICK_MS;
+      const due = performance.now() + stepMs;
+      this.#timer = setTimeout(() => {
+        // After a pause, timers run before the process reads its sockets. So a late last tick gets one more.
+        if (leftMs > stepMs || (leftMs > 0 && performance.now() > due + TICK_MS)) tick(leftMs - stepMs);
+        else this.#onSilence(new Error(`no result within ${Math.round(ms)} ms`));
+      }, stepMs);
+    };
+    tick(Math.max(1, ms));
+  }
+
+  stop() {
+    clearTimeout(this.#timer);
+  }
+}
+
+/** One request to one server. It can take any time while the server shows life. */
+class Attempt {
+  isSilent = false;
+  #patienceMs;
+  #request = new AbortController();
+  /** @type {AbortController | undefined} */
+  #upload;
+  #watchdog = new Watchdog((error) => {
+    this.isSilent = true;
+    this.#request.abort(error);
+  });
+
+  /**
+   * @param {number} firstMs The wait for the first sign of life.
+   * @param {number} patienceMs The wait for each further one.
+   */
+  constructor(firstMs, patienceMs) {
+    this.#patienceMs = patienceMs;
+    this.#watchdog.reset(firstMs);
+  }
+
+  /**
+   * fetch hides the progress of a body. So while a large one can be on its way, small requests show that the server lives.
+   * @param {string} server
+   * @param {number} bytes
+   * @param {number} maxMs
+   */
+  async allowUpload(server, bytes, maxMs) {
+    if (bytes < UPLOAD_BYTES_MIN) return;
+    this.#upload = new AbortController();
+    const { signal } = this.#upload;
+    const end = performance.now() + Math.min(bytes / UPLOAD_BYTES_PER_MS, maxMs);
+    while ((await sleep(HEARTBEAT_MS, signal)) && performance.now() < end) {
+      const probe = await fetch(`${server}openapi.json`, { method: "HEAD", cache: "no-store", signal }).catch(() => {});
+      if (probe && probe.status < 500 && !signal.aborted) this.#watchdog.reset(this.#patienceMs);
+    }
+  }
+
+  /**
+   * @param {string} url
+   * @param {Record<string, string>} headers
+   * @param {Call} call
+   */
+  async send(url, headers, { method = "POST", body, onHead }) {
+    try {
+      const { signal } = this.#request;
+      const response = await fetch(url, { method, body: /** @type {BodyInit} */ (body), headers, cache: "no-store", signal });
+      this.#upload?.abort();
+      onHead?.();
+      return await answerOf(url, response, () => this.#watchdog.reset(this.#patienceMs));
+    } finally {
+      this.#upload?.abort();
+      this.#watchdog.stop();
+    }
+  }
+}
+
+/** Lets one task sleep until another one has news. */
+class Alarm {
+  #rung = new AbortController();
+
+  ring() {
+    this.#rung.abort(null);
+  }
+
+  /**
+   * Returns at once when the alarm has rung since the last wait.
+   * @param {number} ms
+   */
+  async wait(ms) {
+    if (!this.#rung.signal.aborted) await sleep(ms, this.#rung.signal);
+    this.#rung = new AbortController();
+  }
+}
+
+/** Takes jobs while it has free places, and keeps each job until its handler ends or exceeds the time limit. */
 class Worker {
   #link;
   #queue;
   #handler;
   #options;
+  #membership;
+  #leases;
   /** @type {Set<Promise<void>>} */
   #running = new Set();
-  #wake = () => {};
+  #overdue = 0; // handlers that still run after their time limit
+  #sequence = 1; // a take with the same number gets the same jobs, so a lost answer costs nothing
+  #isEnding = false;
+  #alarm = new Alarm();
 
   /**
    * @param {Link} link
@@ -570,6 +717,7 @@ class Worker {
   constructor(link, queue, handler, options) {
     const {
       concurrency = 1,
+      name = processName(),
       create = false,
       signal,
       onError = (error, job) => console.error(`broky: ${job ? `job ${job.id} of ` : ""}${queue}:`, error),
@@ -582,53 +730,100 @@ class Worker {
     this.#link = link;
     this.#queue = pathOf(queue, "");
     this.#handler = handler;
-    this.#options = { concurrency, create, signal, onError, onGap };
+    this.#options = { concurrency, name, create, signal, onError, onGap };
+    this.#membership = new Membership(link, this.#queue, name, (deadlineMs) => this.#noteJoin(deadlineMs));
+    this.#leases = new Leases(link, this.#queue, this.#membership, (error) => this.#report(error));
   }
 
   async run() {
-    const { concurrency, create, signal, onError } = this.#options;
+    const { signal } = this.#options;
+    const wake = () => this.#alarm.ring();
+    signal?.addEventListener("abort", wake);
+    this.#leases.keep();
+    try {
+      await this.#takeAll();
+    } finally {
+      signal?.removeEventListener("abort", wake);
+      this.#isEnding = true;
+      await Promise.all(this.#running);
+      this.#leases.close();
+      await this.#membership.leave();
+    }
+  }
+
+  async #takeAll() {
+    const { concurrency, create, signal } = this.#options;
     let mustCreate = Boolean(create);
-    while (!signal?.aborted) {
-      if (this.#running.size >= concurrency) {
-        await new Promise((resolve) => (this.#wake = () => resolve(undefined)));
-        continue;
-      }
+    while (await this.#awaitPlace()) {
       try {
         if (mustCreate) await this.#create();
         mustCreate = false;
+        await this.#membership.begin(signal);
         await this.#take(Math.min(concurrency - this.#running.size, TAKE_MAX));
       } catch (error) {
         if (signal?.aborted) break;
-        // Any other error comes from the token function.
-        const isFinal = error instanceof BrokyError && !error.retry;
-        if (isFinal && !(create && error.cause === "NO_SUCH_GROUP")) {
-          await Promise.all(this.#running);
-          throw error;
-        }
-        mustCreate ||= isFinal;
-        await guarded(() => onError(error));
+        if (this.#membership.forgetAfter(error)) continue;
+        if (isFinal(error) && !(create && error.cause === "NO_SUCH_GROUP")) throw error;
+        mustCreate ||= isFinal(error);
+        await this.#report(error);
         await sleep(PAUSE_MIN_MS, signal);
       }
     }
-    await Promise.all(this.#running);
+  }
+
+  /** Waits until a further job may run. Returns false after the stop. */
+  async #awaitPlace() {
+    const { concurrency, signal } = this.#options;
+    while (!signal?.aborted) {
+      if (this.#overdue >= concurrency + OVERDUE_MAX) {
+        const reason = `${this.#overdue} handlers ignore their time limit, so the worker takes no jobs until one ends: restart it`;
+        this.#report(new BrokyError({ code: "HANDLERS_STUCK", reason }));
+      } else if (this.#running.size < concurrency) {
+        return true;
+      }
+      await this.#alarm.wait(TIMEOUT_MS);
+    }
+    return false;
   }
 
   #create() {
     const { create, signal } = this.#options;
     const query = { ...(typeof create === "object" ? create : {}), queue: true };
-    return this.#link.request({ path: `${this.#queue}create`, query, stop: signal }, resultOf);
+    return this.#link.request({ path: `${this.#queue}create`, query, stop: signal, onOutage: (it) => this.#report(it) }, resultOf);
+  }
+
+  /** @param {number} deadlineMs */
+  #noteJoin(deadlineMs) {
+    this.#leases.setDeadline(deadlineMs);
+    // That tells a new coordinator whose jobs they are.
+    this.#leases.extendNow();
   }
 
   /** @param {number} max */
   async #take(max) {
-    const { signal, onGap } = this.#options;
-    // An aborted poll could lose an answer on its way, whose jobs would then wait for their deadline.
-    const request = { path: `${this.#queue}take`, query: { max, waitMs: POLL_MS }, waitMs: POLL_MS, stop: signal };
-    const { jobs, gaps, ack_deadline_ms = OLD_DEADLINE_MS } = await this.#link.request(request, resultOf);
+    const { name, signal, onGap } = this.#options;
+    const { member } = this.#membership;
+    const sequence = member ? this.#sequence : undefined;
+    /** @type {Call} */
+    const call = {
+      path: `${this.#queue}take`,
+      query: { max, waitMs: POLL_MS, member, sequence, name: member && name },
+      waitMs: POLL_MS,
+      // An aborted poll could lose an answer on its way, whose jobs would then wait for the end of the worker.
+      stop: signal,
+      onHead: () => (this.#leases.arriving = sequence),
+      onOutage: (error) => this.#report(error),
+    };
+    const taken = await this.#link.request(call, resultOf).finally(() => (this.#leases.arriving = undefined));
+    const { jobs, gaps, ack_deadline_ms = OLD_DEADLINE_MS, time_limit_ms = 0 } = taken;
+    if (jobs.length > 0) {
+      if (member) this.#sequence++;
+      this.#leases.setDeadline(ack_deadline_ms);
+    }
     for (const { receipt, ...fields } of jobs) {
-      const running = this.#runJob(fields, receipt, Math.min(ack_deadline_ms / 3, EXTEND_MAX_MS)).finally(() => {
+      const running = this.#runJob(fields, receipt, time_limit_ms).finally(() => {
         this.#running.delete(running);
-        this.#wake();
+        this.#alarm.ring();
       });
       this.#running.add(running);
     }
@@ -638,57 +833,323 @@ class Worker {
   /**
    * @param {Job} fields
    * @param {string} receipt
-   * @param {number} extendMs
+   * @param {number} limitMs
    */
-  async #runJob(fields, receipt, extendMs) {
-    const { signal, onError } = this.#options;
-    const lost = new AbortController();
-    const ended = new AbortController();
+  async #runJob(fields, receipt, limitMs) {
+    const interrupt = new AbortController();
     /** @type {[verb: string, query?: Query] | undefined} */
-    let verdict = signal?.aborted ? ["postpone"] : undefined;
+    let verdict = this.#options.signal?.aborted ? ["postpone"] : undefined;
     /** @type {Job} */
     const job = {
       ...fields,
-      signal: lost.signal,
+      signal: interrupt.signal,
       // After a nack with a delay of 0, the queue would use its backoff.
       nack: (delayMs) => void (verdict ??= ["nack", { delayMs: wholeDelay(delayMs, 1) }]),
       postpone: (delayMs) => void (verdict ??= ["postpone", { delayMs: wholeDelay(delayMs, 0) }]),
       deadLetter: (error) => void (verdict ??= ["dead-letter", { error: shortened(error) }]),
     };
-    this.#extend(job, receipt, extendMs, ended.signal, lost);
+    /** @param {BrokyError} error */
+    const abort = (error) => {
+      interrupt.abort(error);
+      this.#report(error, job);
+    };
+    this.#leases.held.set(receipt, abort);
     try {
-      if (!verdict) await this.#handler(job);
+      if (!verdict && !(await this.#endsInTime(job, limitMs))) {
+        const reason = `the run has exceeded its time limit of ${limitMs < 1000 ? `${limitMs}ms` : `${limitMs / 1000}s`}`;
+        verdict = ["nack", { error: reason }];
+        abort(new BrokyError({ code: "TIME_LIMIT", reason }));
+      }
     } catch (error) {
       verdict ??= ["nack", { error: shortened(error) }];
       // The report must not delay the settlement.
-      guarded(() => onError(error, job));
+      this.#report(error, job);
     }
-    ended.abort();
+    // The extensions continue until the settlement, which itself makes the receipt stale.
+    if (this.#leases.held.has(receipt)) this.#leases.held.set(receipt, () => {});
     const [verb, query] = verdict ?? ["ack"];
-    try {
-      await this.#link.request({ path: this.#queue + verb, query: { ...query, receipt } }, resultOf);
-    } catch (error) {
-      if (!lost.signal.aborted) await guarded(() => onError(error, job));
+    await this.#settle(job, verb, { ...query, receipt });
+    this.#leases.held.delete(receipt);
+  }
+
+  /**
+   * Runs the handler. After the limit, it returns false, and ignores the handler's result.
+   * @param {Job} job
+   * @param {number} limitMs 0 is no limit.
+   */
+  async #endsInTime(job, limitMs) {
+    const handle = async () => {
+      await this.#handler(job);
+      return true;
+    };
+    if (limitMs === 0) return handle();
+    const ended = new AbortController();
+    const limit = sleep(limitMs, ended.signal).then(() => false);
+    const handled = handle();
+    if (await Promise.race([handled, limit]).finally(() => ended.abort())) return true;
+    this.#overdue++;
+    const forget = () => {
+      this.#overdue--;
+      this.#alarm.ring();
+    };
+    handled.then(forget, forget);
+    return false;
+  }
+
+  /**
+   * Retries through an outage, so that a finished job does not run again.
+   * @param {Job} job
+   * @param {string} verb
+   * @param {Query} query
+   */
+  async #settle(job, verb, query) {
+    do {
+      try {
+        const { member } = this.#membership;
+        return await this.#link.request({ path: this.#queue + verb, query: { ...query, member } }, resultOf);
+      } catch (error) {
+        if (!job.signal.aborted) await this.#report(error, job);
+        if (isFinal(error) || (error instanceof BrokyError && error.code === "BACKLOG_FULL")) return;
+      }
+    } while (!this.#isEnding && (await sleep(HURRY_MS)));
+  }
+
+  /**
+   * @param {unknown} error
+   * @param {Job} [job]
+   * @returns {Promise<void>}
+   */
+  #report(error, job) {
+    return guarded(() => this.#options.onError(error, job));
+  }
+}
+
+/** Extends the deadlines of all jobs of a worker, with one request in each period. */
+class Leases {
+  /** @type {Map<string, (error: BrokyError) => void>} */
+  held = new Map(); // each receipt, with the function that learns of the job's loss
+  /** @type {number | undefined} */
+  arriving; // the sequence of a take whose answer has arrived in part
+  #link;
+  #queue;
+  #membership;
+  #onError;
+  #periodMs = EXTEND_MAX_MS;
+  #alarm = new Alarm();
+  #closed = new AbortController();
+
+  /**
+   * @param {Link} link
+   * @param {string} queue
+   * @param {Membership} membership
+   * @param {(error: unknown) => void} onError
+   */
+  constructor(link, queue, membership, onError) {
+    this.#link = link;
+    this.#queue = queue;
+    this.#membership = membership;
+    this.#onError = onError;
+  }
+
+  /** @param {number} deadlineMs */
+  setDeadline(deadlineMs) {
+    const periodMs = Math.min(deadlineMs / 3, EXTEND_MAX_MS);
+    if (periodMs < this.#periodMs) this.extendNow();
+    this.#periodMs = periodMs;
+  }
+
+  extendNow() {
+    this.#alarm.ring();
+  }
+
+  close() {
+    this.#closed.abort();
+    this.#alarm.ring();
+  }
+
+  async keep() {
+    while (!this.#closed.signal.aborted) {
+      if (this.held.size > 0 || this.arriving) await this.#extend([...this.held.keys()]);
+      await this.#alarm.wait(this.#periodMs);
     }
   }
 
   /**
-   * Extends the deadline of a job until `ended`. When a node refuses that, it aborts `lost`.
-   * @param {Job} job
-   * @param {string} receipt
-   * @param {number} extendMs
-   * @param {AbortSignal} ended
-   * @param {AbortController} lost
+   * @param {string[]} receipts
+   * @returns {Promise<void>}
    */
-  async #extend(job, receipt, extendMs, ended, lost) {
-    while (!lost.signal.aborted && (await sleep(extendMs, ended))) {
-      try {
-        await this.#link.request({ path: `${this.#queue}extend`, query: { receipt }, stop: ended }, resultOf);
-      } catch (error) {
-        if (ended.aborted) return;
-        if (error instanceof BrokyError && !error.retry) lost.abort(error);
-        await guarded(() => this.#options.onError(error, job));
+  async #extend(receipts) {
+    if (receipts.length > TAKE_MAX) return this.#extendHalves(receipts);
+    const { member } = this.#membership;
+    const call = {
+      path: `${this.#queue}extend`,
+      query: { member, sequence: member && this.arriving },
+      body: JSON.stringify(receipts),
+      // A frozen node must not use up a short deadline.
+      silenceMs: Math.min(Math.max(this.#periodMs, HURRY_MS), ATTEMPT_MS),
+      stop: this.#closed.signal,
+    };
+    let lost = receipts;
+    try {
+      await this.#link.request(call, (answer) => {
+        lost = jsonOf(answer)?.stale ?? receipts;
+        resultOf(answer);
+      });
+    } catch (error) {
+      if (call.stop.aborted) return;
+      if (!isFinal(error)) return this.#onError(error);
+      // One receipt of an earlier cluster makes the node refuse all of them.
+      if (error.code === "MALFORMED" && receipts.length > 1) return this.#extendHalves(receipts);
+      for (const receipt of lost) {
+        this.held.get(receipt)?.(error);
+        this.held.delete(receipt);
       }
+    }
+  }
+
+  /** @param {string[]} receipts */
+  async #extendHalves(receipts) {
+    await this.#extend(receipts.slice(0, receipts.length >> 1));
+    await this.#extend(receipts.slice(receipts.length >> 1));
+  }
+}
+
+/**
+ * Keeps a stream open that shows the group that this worker lives. The group takes the end of that stream for a crash,
+ * unless the worker joins again within 3 s. So a silent stream stays open until a node has confirmed a newer one.
+ */
+class Membership {
+  /** @type {string | undefined} */
+  member; // set by the first join, because a node before 0.6.0 rejects the parameter
+  #link;
+  #queue;
+  #query;
+  #onJoin;
+  /** @type {AbortController[]} */
+  #streams = []; // oldest first
+  /** @type {Promise<void> | undefined} */
+  #begun;
+  #onTried = () => {};
+  #left = new AbortController();
+
+  /**
+   * @param {Link} link
+   * @param {string} queue
+   * @param {string} name
+   * @param {(deadlineMs: number) => void} onJoin
+   */
+  constructor(link, queue, name, onJoin) {
+    this.#link = link;
+    this.#queue = queue;
+    this.#query = { member: crypto.getRandomValues(new BigUint64Array(1))[0].toString(36), name };
+    this.#onJoin = onJoin;
+  }
+
+  /**
+   * Waits until the worker has joined, or has tried each server once.
+   * @param {AbortSignal} [stop]
+   */
+  begin(stop) {
+    return (this.#begun ??= new Promise((resolve) => {
+      this.#onTried = resolve;
+      stop?.addEventListener("abort", () => resolve(), { signal: this.#left.signal });
+      this.#keep();
+    }));
+  }
+
+  /**
+   * Gives up the identity when an older cluster has replaced the joined one. Returns whether the error shows that.
+   * @param {unknown} error
+   */
+  forgetAfter(error) {
+    if (!this.member || !isFinal(error) || !error.reason.startsWith('unknown parameter "member"')) return false;
+    this.member = undefined;
+    return true;
+  }
+
+  async leave() {
+    this.#left.abort();
+    const { member } = this;
+    const call = { path: `${this.#queue}leave`, query: { member }, silenceMs: HURRY_MS, deadline: performance.now() + ATTEMPT_MS };
+    // After a failure, the end of the stream removes the member.
+    if (member) await this.#link.request(call, resultOf).catch(() => {});
+    for (const stream of this.#streams) stream.abort();
+  }
+
+  async #keep() {
+    const { servers } = this.#link;
+    let failures = 0;
+    let silences = 0;
+    for (let turn = this.#link.turn(); !this.#left.signal.aborted; turn++) {
+      const rejoinMs = Math.min(HURRY_MS * 2 ** Math.floor(silences / servers.length), TIMEOUT_MS);
+      const outcome = await this.#join(servers[turn % servers.length], this.member ? rejoinMs : ATTEMPT_MS);
+      failures = outcome === "joined" ? 0 : failures + 1;
+      silences = outcome === "joined" ? 0 : silences + Number(outcome === "silent");
+      if (failures % servers.length > 0) continue;
+      this.#onTried();
+      const isUnable = !this.member && outcome !== "failed";
+      // The pauses grow slowly, so that many rounds fit into the group's 3 s.
+      await sleep(isUnable ? JOIN_AGAIN_MS : pauseMs(failures / servers.length / 8), this.#left.signal);
+    }
+  }
+
+  /**
+   * Opens a stream, and waits until it ends or is silent.
+   * @param {string} server
+   * @param {number} patienceMs
+   * @returns {Promise<"joined" | "silent" | "refused" | "failed">}
+   */
+  #join(server, patienceMs) {
+    const stream = new AbortController();
+    // The group has either the oldest stream, or one of the newest.
+    if (this.#streams.push(stream) > JOINS_MAX) this.#streams.splice(1, 1)[0].abort();
+    return new Promise((resolve) => {
+      let hasJoined = false;
+      const watchdog = new Watchdog(() => {
+        if (!this.member) stream.abort();
+        resolve(hasJoined ? "joined" : "silent");
+      });
+      watchdog.reset(patienceMs);
+      const onLife = () => {
+        hasJoined = true;
+        watchdog.reset(SILENCE_MS);
+      };
+      this.#read(`${server}${this.#queue}join`, stream, onLife).catch((error) => {
+        watchdog.stop();
+        stream.abort();
+        this.#streams = this.#streams.filter((it) => it !== stream);
+        const isRefused = isFinal(error) && error.cause !== "NO_SUCH_GROUP" && error.code !== "UNAUTHENTICATED";
+        resolve(hasJoined ? "joined" : isRefused ? "refused" : "failed");
+      });
+    });
+  }
+
+  /**
+   * @param {string} url
+   * @param {AbortController} stream
+   * @param {() => void} onLife
+   * @returns {Promise<never>}
+   */
+  async #read(url, stream, onLife) {
+    const used = await this.#link.credentials();
+    try {
+      const response = await fetch(`${url}?${searchOf(this.#query)}`, { method: "POST", headers: used.headers, signal: stream.signal });
+      if (!response.ok || !response.body) throw failureOf(await answerOf(url, response));
+      for await (const lines of linesOf(response.body)) {
+        for (const event of lines.map((line) => JSON.parse(line))) {
+          if (event.type === "end") throw new BrokyError(event);
+          onLife();
+          if (event.type !== "joined") continue;
+          for (const older of this.#streams.splice(0, this.#streams.indexOf(stream))) older.abort();
+          this.member = this.#query.member;
+          this.#onJoin(event.ack_deadline_ms);
+          this.#onTried();
+        }
+      }
+      throw unreachable(url, "the stream has ended");
+    } catch (error) {
+      if (error instanceof BrokyError) this.#link.renewToken(error, used);
+      throw error;
     }
   }
 }
@@ -792,11 +1253,7 @@ class Stream {
       this.#offsets.clear();
       await this.#call("onReset");
     }
-    const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-    for (let rest = "", chunk; !(chunk = await within(silenceMs, reader.read())).done; ) {
-      const lines = chunk.value.split("\n");
-      lines[0] = rest + lines[0];
-      rest = lines.pop() ?? "";
+    for await (const lines of linesOf(response.body, silenceMs)) {
       // After `close`, the id must not pass messages that no handler has got.
       for (const line of lines) if (this.state !== "closed") await this.#handle(JSON.parse(line));
     }
@@ -893,6 +1350,20 @@ function ownServer() {
   // Bundlers would take `new URL("..", import.meta.url)` for a file to include.
   const url = import.meta.url;
   return /^https?:/.test(url) ? new URL("..", url).href : "127.0.0.1:7400";
+}
+
+/** The default name of a worker. */
+function processName() {
+  const { process } = /** @type {any} */ (globalThis);
+  if (!process?.pid) return "browser";
+  const script = process.argv?.[1]?.split(/[/\\]/).pop() ?? "node";
+  let host;
+  try {
+    host = process.getBuiltinModule("node:os").hostname();
+  } catch {
+    host = process.env?.HOSTNAME; // before Node 20.16, or without the permission
+  }
+  return `${script}[${process.pid}]${host ? `@${host}` : ""}`;
 }
 
 /**
@@ -1014,10 +1485,40 @@ function checkOutcomes(outcomes) {
 /**
  * @param {string} url
  * @param {Response} response
+ * @param {() => void} [onProgress]
  * @returns {Promise<Answer>}
  */
-async function answerOf(url, response) {
-  return { url, status: response.status, headers: response.headers, bytes: new Uint8Array(await response.arrayBuffer()) };
+async function answerOf(url, response, onProgress) {
+  const chunks = [];
+  for (const reader = response.body?.getReader(); reader; ) {
+    onProgress?.();
+    const { done, value } = await reader.read();
+    if (done) break;
+    chunks.push(value);
+  }
+  const bytes = new Uint8Array(chunks.reduce((sum, chunk) => sum + chunk.length, 0));
+  let at = 0;
+  for (const chunk of chunks) {
+    bytes.set(chunk, at);
+    at += chunk.length;
+  }
+  return { url, status: response.status, headers: response.headers, bytes };
+}
+
+/**
+ * Yields the lines that each chunk completes.
+ * @param {NonNullable<Response["body"]>} body
+ * @param {number} [silenceMs]
+ */
+async function* linesOf(body, silenceMs) {
+  const reader = body.pipeThrough(new TextDecoderStream()).getReader();
+  const read = () => (silenceMs ? within(silenceMs, reader.read()) : reader.read());
+  for (let rest = "", chunk; !(chunk = await read()).done; ) {
+    const lines = chunk.value.split("\n");
+    lines[0] = rest + lines[0];
+    rest = lines.pop() ?? "";
+    yield lines;
+  }
 }
 
 /** @param {Answer} answer */
@@ -1067,6 +1568,15 @@ function unreachable(url, error) {
 }
 
 /**
+ * Whether a retry cannot help. An error of another type comes from the token function.
+ * @param {unknown} error
+ * @returns {error is BrokyError & { retry: false }}
+ */
+function isFinal(error) {
+  return error instanceof BrokyError && !error.retry;
+}
+
+/**
  * The refusal of one node says more than the silence of the next one.
  * @param {BrokyError | undefined} earlier
  * @param {BrokyError} later
@@ -1102,6 +1612,7 @@ function pauseMs(failures) {
  * @returns {Promise<boolean>}
  */
 function sleep(ms, signal) {
+  if (ms > TIMER_MAX_MS) return sleep(TIMER_MAX_MS, signal).then(() => sleep(ms - TIMER_MAX_MS, signal));
   return new Promise((resolve) => {
     const wake = () => {
       clearTimeout(timer);
@@ -1122,11 +1633,12 @@ function sleep(ms, signal) {
  */
 function within(ms, promise, onLate) {
   return new Promise((resolve, reject) => {
-    const timer = setTimeout(() => {
+    const watchdog = new Watchdog((error) => {
       onLate?.();
-      reject(new Error(`no result within ${Math.round(ms)} ms`));
-    }, ms);
-    Promise.resolve(promise).then(resolve, reject).finally(() => clearTimeout(timer));
+      reject(error);
+    });
+    watchdog.reset(ms);
+    Promise.resolve(promise).then(resolve, reject).finally(() => watchdog.stop());
   });
 }
 

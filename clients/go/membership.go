@@ -1,0 +1,222 @@
+package broky
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"math/rand/v2"
+	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+const (
+	hurry     = time.Second      // the first wait of a worker that must reach a node soon: a group awaits its rejoin for 3 s
+	joinAgain = 10 * time.Second // after a node or a proxy has not let a worker join
+	joinsMax  = 3                // open streams of one worker
+)
+
+// A membership keeps a stream open that shows the group that this worker lives. The group takes the end of that stream
+// for a crash, unless the worker joins again within 3 s. So a silent stream stays open until a node has confirmed a newer one.
+type membership struct {
+	client    *Client
+	queue     string
+	id        string
+	name      string
+	onJoin    func(ackDeadline time.Duration)
+	ctx       context.Context // ends all streams
+	cancel    context.CancelFunc
+	begun     sync.Once
+	tried     alarm // rings after a join, and after each server has failed
+	hasJoined atomic.Bool
+	hasLeft   atomic.Bool
+	mutex     sync.Mutex
+	streams   []*joinStream // oldest first
+}
+
+type joinStream struct {
+	close       context.CancelFunc
+	watchdog    *watchdog
+	isConfirmed atomic.Bool
+}
+
+type joinOutcome int
+
+const (
+	joinConfirmed joinOutcome = iota
+	joinSilent
+	joinRefused // a retry will not help soon
+	joinFailed
+)
+
+func newMembership(ctx context.Context, client *Client, queue, name string, onJoin func(time.Duration)) *membership {
+	if name == "" {
+		host, _ := os.Hostname()
+		program, _ := os.Executable()
+		name = fmt.Sprintf("%s[%d]@%s", filepath.Base(program), os.Getpid(), host)
+	}
+	m := &membership{client: client, queue: queue, id: strconv.FormatUint(rand.Uint64(), 36), name: name, onJoin: onJoin, tried: newAlarm()}
+	m.ctx, m.cancel = context.WithCancel(context.WithoutCancel(ctx))
+	return m
+}
+
+// begin waits until the worker has joined, or has tried each server once.
+func (m *membership) begin(stop context.Context) {
+	m.begun.Do(func() {
+		go m.keep()
+		m.tried.wait(stop, timeoutDefault)
+	})
+}
+
+// member is empty until the first join, because a node before 0.6.0 rejects the parameter.
+func (m *membership) member() string {
+	if m.hasJoined.Load() {
+		return m.id
+	}
+	return ""
+}
+
+// forgetAfter gives up the identity when an older cluster has replaced the joined one. It reports whether the error shows that.
+func (m *membership) forgetAfter(err error) bool {
+	return Is(err, CodeMalformed) && strings.Contains(err.Error(), `unknown parameter "member"`) && m.hasJoined.Swap(false)
+}
+
+func (m *membership) leave() {
+	defer m.cancel()
+	m.hasLeft.Store(true)
+	if m.hasJoined.Load() {
+		q := query{}.set("member", m.id)
+		// After a failure, the end of the stream removes the member.
+		_ = m.client.do(m.ctx, request{path: pathOf(m.queue, "leave"), query: q, silence: hurry, deadline: time.Now().Add(attemptTimeout)})
+	}
+}
+
+func (m *membership) keep() {
+	servers := len(m.client.servers)
+	failures := 0
+	silences := 0
+	for turn := m.client.turn.Load(); !m.hasLeft.Load(); turn++ {
+		limit := attemptTimeout
+		if m.hasJoined.Load() {
+			limit = hurry << min(silences/servers, 5)
+		}
+		outcome := m.join(m.client.server(turn), limit)
+		failures++
+		if outcome == joinConfirmed {
+			failures = 0
+			silences = 0
+		} else if outcome == joinSilent {
+			silences++
+		}
+		if failures%servers > 0 {
+			continue
+		}
+		m.tried.ring()
+		if !m.hasJoined.Load() && outcome != joinFailed {
+			sleep(m.ctx, joinAgain)
+		} else {
+			// The pauses grow slowly, so that many rounds fit into the group's 3 s.
+			sleep(m.ctx, pause(failures/servers/8))
+		}
+	}
+}
+
+// join opens a stream, and waits until it ends or is silent.
+func (m *membership) join(server string, limit time.Duration) joinOutcome {
+	ctx, cancel := context.WithCancel(m.ctx)
+	silent := newAlarm()
+	stream := &joinStream{close: cancel, watchdog: newWatchdog(limit, silent.ring)}
+	m.add(stream)
+	ended := make(chan *Error, 1)
+	go func() {
+		defer m.remove(stream)
+		token, isFresh, failure := m.client.credentials(ctx, time.Now().Add(m.client.timeout))
+		if failure == nil {
+			failure = m.read(ctx, stream, server, *token)
+			m.client.renewToken(failure, token, isFresh)
+		}
+		ended <- failure
+	}()
+	outcome := joinFailed
+	select {
+	case <-silent:
+		outcome = joinSilent
+		if !m.hasJoined.Load() {
+			stream.close()
+		}
+	case failure := <-ended:
+		if !failure.Retry && failure.Cause != CauseNoSuchGroup && failure.Code != CodeUnauthenticated {
+			outcome = joinRefused
+		}
+	}
+	if stream.isConfirmed.Load() {
+		return joinConfirmed
+	}
+	return outcome
+}
+
+// read returns the reason why the stream has ended.
+func (m *membership) read(ctx context.Context, stream *joinStream, server, token string) *Error {
+	r := request{path: pathOf(m.queue, "join"), query: query{}.set("member", m.id).set("name", m.name)}
+	response, failure := m.client.send(ctx, r, server, token, http.Header{})
+	if failure != nil {
+		return failure
+	}
+	if response.StatusCode != http.StatusOK {
+		whole, failure := readAnswer(server, response)
+		return cmp.Or(failure, whole.failure())
+	}
+	defer response.Body.Close()
+	for lines := json.NewDecoder(response.Body); ; stream.watchdog.reset(silence) {
+		var event struct {
+			refusal
+			Type          string `json:"type"`
+			AckDeadlineMs int64  `json:"ack_deadline_ms"`
+		}
+		if err := lines.Decode(&event); err != nil {
+			return unreachable(server, err)
+		}
+		switch event.Type {
+		case "end":
+			return event.asError()
+		case "joined":
+			stream.isConfirmed.Store(true)
+			m.closeOlder(stream)
+			m.hasJoined.Store(true)
+			m.onJoin(time.Duration(event.AckDeadlineMs) * time.Millisecond)
+			m.tried.ring()
+		}
+	}
+}
+
+func (m *membership) add(stream *joinStream) {
+	m.mutex.Lock()
+	defer m.mutex.Unlock()
+	// The group has either the oldest stream, or one of the newest.
+	if m.streams = append(m.streams, stream); len(m.streams) > joinsMax {
+		m.streams[1].close()
+	}
+}
+
+func (m *membership) closeOlder(stream *joinStream) {
+	m.mutex.Lock()
+	defer m.mutex.Unlock()
+	for _, older := range m.streams[:slices.Index(m.streams, stream)] {
+		older.close()
+	}
+}
+
+func (m *membership) remove(stream *joinStream) {
+	stream.close()
+	stream.watchdog.stop()
+	m.mutex.Lock()
+	defer m.mutex.Unlock()
+	m.streams = slices.DeleteFunc(m.streams, func(it *joinStream) bool { return it == stream })
+}
