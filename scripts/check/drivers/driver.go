@@ -33,6 +33,8 @@ type request struct {
 		Concurrency, MaxAttempts                                    int
 		BacklogMax                                                  int64
 		DelayMs, DueMs, EveryMs, WindowMs, AckDeadlineMs, BackoffMs int
+		TimeLimitMs                                                 int
+		Evictable                                                   bool
 	}
 }
 
@@ -80,6 +82,7 @@ func perform(r request, emit emitter) (any, error) {
 	defer stops.Delete(r.ID)
 	o := r.Options
 	message := broky.Message{Key: r.Key, Partition: o.Partition, Payload: bytes(r.Payload), IfAbsent: o.IfAbsent, IfOffset: o.IfOffset}
+	message.Evictable = o.Evictable
 	switch r.Call {
 	case "push":
 		outcome, err := client.Push(ctx, message)
@@ -105,6 +108,7 @@ func perform(r request, emit emitter) (any, error) {
 	case "createQueue":
 		return nil, client.CreateQueue(ctx, r.Key, broky.QueueOptions{
 			AckDeadline: ms(o.AckDeadlineMs), MaxAttempts: o.MaxAttempts, Backoff: ms(o.BackoffMs), BacklogMax: o.BacklogMax,
+			TimeLimit: ms(o.TimeLimitMs),
 		})
 	case "enqueue":
 		options := broky.JobOptions{
