@@ -1,12 +1,12 @@
 """The Channels layer on a node that is missing, restarts, is full, or checks permissions."""
 
 import asyncio
-import contextlib
 import gc
 
 import broky
 import pytest
-from broky.channels import BrokyChannelLayer
+from adapters_support import fill_values, released
+from broky.channels import BrokyChannelLayer, _routes
 from broky.testing import find_binary
 from channels_support import age, event, eventually, in_loop, member, numbers, rest
 from conftest import SECONDS
@@ -123,29 +123,40 @@ async def test_consumers_and_groups_survive_an_empty_restart_of_all_nodes(caplog
 
 
 @in_loop
-async def test_full_values_fail_a_new_group_and_spare_the_existing_ones():
+async def test_consumers_join_groups_while_the_values_are_full(caplog, monkeypatch):
+    monkeypatch.setattr(_routes, "YOUNG_SECONDS", 3)
     with lone_node("--memory", "16MiB") as cluster, broky.connect(cluster.clients) as client:
         age(cluster.clients)
         layer = BrokyChannelLayer(cluster.clients)
+        sender = BrokyChannelLayer(cluster.clients)
         channel = await member(layer, "old")
-        fillers = []
-        for size in (100_000, 1000, 1):
-            with contextlib.suppress(broky.PushRejectedError):
-                while True:
-                    client.set_value(key := f"filler.{len(fillers)}", b"x" * size)
-                    fillers.append(key)
-        for call in (layer.group_add("new", channel), layer.group_add("new", "tasks"), layer.send("tasks", event(0))):
-            with pytest.raises(broky.PushRejectedError, match="RETAINED_FULL"):
-                await call
-        second = await member(layer, "old")
-        await layer.group_send("old", event(1))
-        assert await rest(layer, layer, channel) == await rest(layer, layer, second) == [1]
-        assert layer._process().inbox.mailboxes.groups() == ["old"]
+        fillers = fill_values(client)
+        with pytest.raises(broky.PushRejectedError, match="RETAINED_FULL"):
+            await layer.group_add("new", "tasks")
+        await layer.group_add("new", channel)
+        await sender.group_add("remote", channel)
+        for group in ("old", "new", "remote"):
+            await sender.group_send(group, event(group))
+        assert await rest(sender, layer, channel) == ["old", "new", "remote"]
+        assert await rest(sender, layer, "tasks") == []
+        # A rejected route does not hold back the renewal behind it.
+        process = layer._process()
+        before = client.values("asgi.group.old/*")[0].offset
+        assert not await process._routes.lease(["x" * 99, "y" * 99, "old"], process.name)
+        assert client.values("asgi.group.old/*")[0].offset > before
+        assert "each group_send goes to all processes" in caplog.text
 
         client.set_value(fillers[0], "")
-        await layer.group_add("new", channel)
-        await layer.group_send("new", event(2))
-        assert await rest(layer, layer, channel) == [2]
+        await eventually(lambda: len(client.values("asgi.group.*", partitions="asgi")) == 3)
+
+
+@in_loop
+async def test_layer_works_beside_the_released_one(broky_node):
+    age(broky_node.address)
+    old = released("channels").BrokyChannelLayer(broky_node.address)
+    new = BrokyChannelLayer(broky_node.address)
+    await use_everything(old, new)
+    await use_everything(new, old)
 
 
 @pytest.fixture
@@ -174,7 +185,7 @@ async def test_documented_permissions_suffice_with_tls(secure):
 async def test_wrong_identity_raises_with_the_reason(secure):
     for config, reason in (({**secure.config, "token": "wrong"}, "UNAUTHENTICATED"),
                            ({**secure.config, "token": secure.token, "prefix": "other"}, "DENIED"),
-                           ({"hosts": secure.clients, "token": secure.token}, "TLS")):
+                           ({"hosts": secure.clients, "token": secure.token, "timeout": 1}, "TLS")):
         for error in await asyncio.gather(*first_calls(BrokyChannelLayer(**config)), return_exceptions=True):
             assert isinstance(error, broky.Error) and reason in f"{error.code} {error}", repr(error)
 

@@ -20,7 +20,7 @@ from ._config import Config
 from ._link import Link
 from ._losses import EXPIRED, UNREADABLE, Losses, log
 from ._mailboxes import Mailboxes, Waiter, finish, wake
-from ._wire import Command
+from ._wire import Command, Kind
 
 TICK_SECONDS = 1.0
 SWEEP_SECONDS = 10.0
@@ -49,6 +49,7 @@ class Inbox:
         self._fullness: dict[str, bool] = {}
         """The changes that other processes are not told yet. Only the thread uses it."""
         self._renewal_due = 0.0
+        self._may_lack_routes = False
         self._lease_end = float("inf")
         self._chores: asyncio.Event
 
@@ -69,6 +70,10 @@ class Inbox:
         if reader := self._reader:
             with contextlib.suppress(RuntimeError):  # the loop is closed
                 reader.get_loop().call_soon_threadsafe(reader.cancel)
+
+    def renew_soon(self) -> None:
+        """Stores the routes again before a young cluster begins to rely on them."""
+        self._may_lack_routes = True
 
     async def push_and_apply(self, keys: Iterable[str], command: Command, ttl: float | None = None) -> None:
         """Pushes a command to this inbox, and perhaps to others. Waits until it has its effect in this process."""
@@ -123,6 +128,9 @@ class Inbox:
                 except (TypeError, ValueError):
                     self._losses.add(UNREADABLE, f"key {message.key}")
             self.mailboxes.apply(commands)
+            # The other process may have found no room for the route.
+            if any(command.kind is Kind.GROUP_ADD for command in commands):
+                self.renew_soon()
             wake(waiter for command in commands if (waiter := self._tickets.get(command.ticket)))
 
     def _handle_gap(self, gap: broky.Gap) -> None:
@@ -163,7 +171,7 @@ class Inbox:
                 await self._renew_routes()
                 await self._publish_fullness()
                 is_failing = False
-            except broky.PushError as error:
+            except (broky.PushError, broky.SubscribeError, broky.ConnectError) as error:
                 if not is_failing:
                     log.warning("cannot store the groups or the full channels of this process, retrying: %s", error)
                 is_failing = True
@@ -171,13 +179,19 @@ class Inbox:
 
     async def _renew_routes(self) -> None:
         begun = time.monotonic()
+        if self._may_lack_routes:
+            self._may_lack_routes = False
+            self._renewal_due = min(self._renewal_due, begun + _routes.YOUNG_SECONDS / 3)
         if begun < self._renewal_due:
             return
         self._renewal_due = begun + _routes.LEASE_SECONDS / 3
         groups = self.mailboxes.groups()
         try:
-            await self._routes.lease(groups, self._process)
-        except broky.PushError:
+            if await self._routes.lease(groups, self._process):
+                await self._routes.extend_founded()
+            else:
+                self.renew_soon()
+        except broky.Error:
             self._renewal_due = 0.0
             raise
         if groups and (late := time.monotonic() - self._lease_end) > 0:
@@ -191,6 +205,6 @@ class Inbox:
             await self._link.unmark(key(channel) for channel, is_full in changes.items() if not is_full)
             # When this process dies, the value ends with the messages.
             await self._link.mark((key(channel) for channel, is_full in changes.items() if is_full), self._config.expiry)
-        except broky.PushError:
+        except broky.Error:
             self._fullness = {**changes, **self._fullness}
             raise

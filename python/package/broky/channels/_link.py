@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import sys
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
@@ -19,6 +20,7 @@ from ._wire import Keys
 T = TypeVar("T")
 
 RETRY_SECONDS = 0.1
+MARKS_PER_CALL = 1000
 
 
 class _Connection(NamedTuple):
@@ -48,7 +50,39 @@ class Link:
 
     async def mark(self, keys: Iterable[str], ttl: float | None = None) -> None:
         """Stores a value under each key. The layer reads only whether a value exists."""
-        await self.push(keys, b"1", ttl, retain=True)
+        client = await self.client()
+        marks = [broky.Outgoing(key, b"1", partition=self.keys.partition, ttl=ttl, retain=True) for key in keys]
+        rejections: list[broky.PushError] = []
+
+        # A producer keeps its order, so a value without room would hold back the other values and all messages.
+        async def store(batch: list[broky.Outgoing]) -> None:
+            for outcome in await client.push_batch(batch):
+                if isinstance(outcome, broky.PushError):
+                    if outcome.retryable:
+                        raise outcome
+                    rejections.append(outcome)
+
+        for start in range(0, len(marks), MARKS_PER_CALL):
+            await self.retrying(functools.partial(store, marks[start : start + MARKS_PER_CALL]))
+        if rejections:
+            raise rejections[0]
+
+    async def mark_if_room(self, keys: Iterable[str], ttl: float | None = None) -> bool:
+        """Returns `False` when the values are full."""
+        try:
+            await self.mark(keys, ttl)
+        except broky.PushRejectedError as error:
+            if error.code != "RETAINED_FULL":
+                raise
+            return False
+        return True
+
+    async def extend(self, key: str, ttl: float) -> None:
+        """Sets the time to live of a value, if it exists."""
+        client = await self.client()
+        if (value := await client.value(key, partition=self.keys.partition)) is not None:
+            with contextlib.suppress(broky.PushRejectedError):
+                await client.set_value(key, value.payload, partition=self.keys.partition, ttl=ttl, if_offset=value.offset)
 
     async def unmark(self, keys: Iterable[str]) -> None:
         await self.push(keys, b"", retain=True)
@@ -84,8 +118,8 @@ class Link:
             del self._connections[1:]
         connection = self._connections[0]
         if not self._has_connected:
-            # A wrong address or token fails here at once. A push would retry until the timeout.
-            await connection.client.topology()
+            # A wrong token fails here at once. A push would retry until the timeout.
+            await self.retrying(connection.client.topology)
             self._has_connected = True
         return connection
 

@@ -7,6 +7,8 @@ import uuid
 
 from channels.exceptions import ChannelFull
 
+import broky
+
 from ._config import Config
 from ._inbox import Inbox
 from ._link import Link
@@ -54,7 +56,7 @@ class Process:
                 await taken
             else:
                 taken.cancel()
-                await self.inbox.open()
+                await self._reopen_inbox()
         return taken
 
     async def group_add(self, group: str, channel: str) -> None:
@@ -103,6 +105,15 @@ class Process:
             self.inbox.stop()
             self._losses.report()
 
+    async def _reopen_inbox(self) -> None:
+        """Ignores an outage, because an error of `receive` ends its consumer."""
+        await self._link.client()  # the first call of a process still fails after the timeout
+        try:
+            await self.inbox.open()
+        except broky.Error as error:
+            if not error.retryable:
+                raise
+
     async def _add_own(self, group: str, channel: str) -> None:
         """Changes the mailboxes directly, because a gap could swallow a command."""
         mailboxes = self.inbox.mailboxes
@@ -113,7 +124,8 @@ class Process:
         # The membership comes first, so that the inbox restores the route if the cluster loses it.
         mailboxes.apply([Command(Kind.GROUP_ADD, group, channel)])
         try:
-            await self._routes.lease([group], self.name)
+            if not await self._routes.lease([group], self.name):
+                self.inbox.renew_soon()
         except BaseException:
             if not was_member:
                 mailboxes.apply([Command(Kind.GROUP_DISCARD, group, channel)])

@@ -72,12 +72,13 @@ class Queues:
 
     async def _create(self, channel: str) -> None:
         client, keys = await self._link.client(), self._link.keys
-        await self._link.mark([keys.known(channel)])
+        if not await self._link.mark_if_room([keys.known(channel)]):
+            log.warning("the values of the cluster are full, so flush will skip the channel %s", channel)
         await self._link.retrying(lambda: client.create_queue(keys.queue(channel)))
 
     async def _keep_joining(self, channel: str) -> _Receiver:
         """Waits for the cluster without a limit. After an error, `runworker` would stop reading this channel."""
-        await self._link.client()  # the first call of a process still fails at once
+        await self._link.client()  # the first call of a process still fails after the timeout
         while True:
             try:
                 return await self._join(channel)
