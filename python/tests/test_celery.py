@@ -18,7 +18,7 @@ import pytest
 from broky.testing import find_binary
 from celery import chord, group
 from celery.app.task import Context
-from celery.exceptions import BackendStoreError, ChordError, TaskRevokedError
+from celery.exceptions import ChordError, TaskRevokedError
 from celery.exceptions import TimeoutError as ResultTimeoutError
 from conftest import SECONDS, stop, until
 from kombu.exceptions import OperationalError
@@ -167,9 +167,8 @@ def test_task_that_kills_its_process_ends_as_a_dead_letter(running):
     assert running.task("add", 2, 2).delay().get(SECONDS) == 4
 
 
-def test_result_above_the_message_limit_fails_its_task_with_the_reason(running):
-    with pytest.raises(BackendStoreError, match="broky: .*bytes"):
-        running.task("text", 2 << 20).delay().get(SECONDS)
+def test_result_above_the_message_limit_reaches_its_caller(running):
+    assert running.task("text", 2 << 20).delay().get(SECONDS) == "x" * (2 << 20)
 
 
 def test_expired_task_is_recorded_as_revoked(running):
@@ -327,14 +326,6 @@ def test_sender_learns_why_a_task_is_not_accepted(broky_node, tmp_path, client):
             for accepted in range(1000):
                 shop.task("note", "x" * 1000).delay()
         assert client.job_counts("celery.celery").waiting == accepted > 10
-
-
-def test_full_values_fail_a_result_with_the_reason(tmp_path):
-    with broky.testing.Node("--memory", "32MiB", "--workers", "1") as node, Shop(tmp_path, f"broky://{node.address}") as shop:
-        with pytest.raises(BackendStoreError, match="broky: .*retained"):
-            for n in range(1000):
-                shop.app.backend.mark_as_done(f"t{n}", "x" * 100_000)
-        assert len(shop.app.AsyncResult("t0").get(SECONDS)) == 100_000
 
 
 def test_tls_and_tokens_come_from_the_settings(tmp_path):

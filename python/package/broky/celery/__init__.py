@@ -4,5 +4,6 @@
 """
 
 from ._backend import Backend
+from ._errors import ResultLostError
 
-__all__ = ["Backend"]
+__all__ = ["Backend", "ResultLostError"]
