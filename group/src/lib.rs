@@ -27,7 +27,7 @@
 //!
 //! | module | subject |
 //! |---|---|
-//! | `pool`, `clock`, `options`, `stats` | containers and plain values |
+//! | `pool`, `clock`, `options`, `stats`, `failure` | containers and plain values |
 //! | `schedule`, `pace` | the due times of jobs that repeat; the rate of a group |
 //! | `members` | members and takers, their credit and turns |
 //! | `record`, `outbox` | stored records, and the actions for the coordinator |
@@ -43,6 +43,7 @@
 mod catalog;
 mod clock;
 mod coordinator;
+mod failure;
 mod group;
 mod handlers;
 mod jobs;
@@ -66,12 +67,13 @@ pub use coordinator::{
     Remains, Settings, Starts, Step, Ticket, UPGRADED_WAIT, farewell, group_name, has_stored_reader, not_upgraded,
     stored_definitions, vbucket_of,
 };
+pub use failure::Failure;
 pub use group::{Glance, Group, Seek, UpdateError};
 pub use jobs::{Incoming, Nack, SAVE_PERIOD};
 pub use limit::{MESSAGE_BYTES_HELD_MAX, MESSAGES_HELD_MAX, Room, Stop};
 pub use members::{
-    Held, Join, JoinError, Lease, MEMBER_OUTSTANDING_MAX, MEMBERS_MAX, MemberId, MemberStatus, REJOIN_MAX, Session,
-    Taken, TakerId, WEIGHT_MAX,
+    ANONYMOUS, Held, Join, JoinError, Lease, MEMBER_OUTSTANDING_MAX, MEMBERS_MAX, MemberId, MemberStatus, Poll, PollId,
+    REJOIN_MAX, Session, Taken, WEIGHT_MAX,
 };
 pub use options::{
     BACKLOG_BYTES_MIN, GROUP_NAME_BYTES_MAX, GroupName, Mode, NameError, OptionError, Options, Start, Stated, WhenFull,

@@ -63,7 +63,7 @@ pub enum Stop {
     Unsaved,
     /// The members' messages and the uncommitted dead letters take [`Room::outstanding_bytes`], or the whole backlog.
     Outstanding,
-    /// The next message is a suspect, which a member must get alone.
+    /// Suspects wait for room at a member, or a member runs one alone.
     Suspect,
 }
 
@@ -158,7 +158,7 @@ impl Limit {
             (self.is_paused(jobs, options), Stop::Backlog),
             (self.has_too_many_unsaved(jobs), Stop::Unsaved),
             (is_waiting && !self.may_deliver(jobs, options), Stop::Outstanding),
-            (is_waiting && jobs.is_isolating(members, options.max_attempts), Stop::Suspect),
+            (is_waiting && jobs.is_isolating(members), Stop::Suspect),
         ];
         stops.into_iter().find_map(|(applies, stop)| applies.then_some(stop))
     }

@@ -17,6 +17,7 @@ pub const GROUP_NAME_BYTES_MAX: usize = 128;
 pub const BACKLOG_BYTES_MIN: usize = 64 << 10;
 const DEADLINE_MS_MIN: u64 = 10;
 const DEADLINE_MS_MAX: u64 = 24 * 60 * 60 * 1_000;
+const TIME_LIMIT_MS_MAX: u64 = 30 * DEADLINE_MS_MAX;
 const BACKOFF_MAX_DEFAULT: Duration = Duration::from_secs(30);
 /// Broky 0.3 knows this many options, and refuses other names.
 const RELEASED_OPTIONS: usize = 7;
@@ -154,6 +155,8 @@ pub struct Options {
     /// The group ends after this time without members, and that is no loss. It is the longest time that a member has stated.
     pub(crate) idle: Option<Duration>,
     pub(crate) rate: Option<Rate>,
+    /// A run that lasts longer has failed.
+    pub(crate) time_limit: Option<Duration>,
     pub(crate) patterns: Vec<Bytes>,
     pub(crate) key_partitions: Vec<Bytes>,
 }
@@ -200,6 +203,7 @@ impl Default for Options {
             backoff_max: BACKOFF_MAX_DEFAULT,
             idle: None,
             rate: None,
+            time_limit: None,
             patterns: Vec::new(),
             key_partitions: Vec::new(),
         }
@@ -222,6 +226,7 @@ impl Options {
     /// | `backoff_max_ms` | 0 to 86,400,000 | 30,000 |
     /// | `idle_ms` | at least 1,000; it can only grow | the node's time |
     /// | `rate` | deliveries a second: 0.00001 to 1,000,000; 0 pauses the group | `none` |
+    /// | `time_limit_ms` | 10 to 2,592,000,000; 0 for none | 0 |
     ///
     /// # Errors
     /// See [`OptionError`].
@@ -278,7 +283,7 @@ impl Options {
 
     /// The name and value of each option in which the members must agree.
     #[must_use]
-    pub fn values(&self) -> [(&'static str, String); 10] {
+    pub fn values(&self) -> [(&'static str, String); 11] {
         let mode = match self.mode {
             Mode::RoundRobin => "round_robin",
             Mode::KeyAffinity => "key_affinity",
@@ -303,16 +308,18 @@ impl Options {
             ("backoff_ms", self.backoff.as_millis().to_string()),
             ("backoff_max_ms", self.backoff_max.as_millis().to_string()),
             ("rate", self.rate.map_or_else(|| NO_RATE.to_owned(), |rate| rate.to_string())),
+            ("time_limit_ms", self.time_limit.unwrap_or_default().as_millis().to_string()),
         ]
     }
 
-    /// Like [`Options::values`], for records and members. Omits the back-off and the rate while they have their
+    /// Like [`Options::values`], for records and members. Omits the newer options while they have their
     /// defaults, so that older nodes can run the group.
     pub(crate) fn portable_values(&self) -> impl Iterator<Item = (&'static str, String)> {
         self.values()
             .into_iter()
             .take(if self.has_own_backoff() { RELEASED_OPTIONS + 2 } else { RELEASED_OPTIONS })
             .chain(self.rate.map(|rate| ("rate", rate.to_string())))
+            .chain(self.time_limit.map(|limit| ("time_limit_ms", limit.as_millis().to_string())))
             .chain(self.idle.map(|idle| ("idle_ms", idle.as_millis().to_string())))
     }
 
@@ -431,6 +438,12 @@ impl Options {
                 let ms = value.parse().ok().filter(|ms| *ms >= 1_000);
                 let ms = ms.ok_or_else(|| error("idle_ms", "a number of milliseconds from 1000 on"))?;
                 self.idle = self.idle.max(Some(Duration::from_millis(ms)));
+            }
+            "time_limit_ms" => {
+                let ms = value.parse().ok().filter(|ms| *ms == 0 || (DEADLINE_MS_MIN..=TIME_LIMIT_MS_MAX).contains(ms));
+                let expected = "a number of milliseconds from 10 to 2592000000, or 0 for none";
+                let ms = ms.ok_or_else(|| error("time_limit_ms", expected))?;
+                self.time_limit = (ms > 0).then(|| Duration::from_millis(ms));
             }
             "rate" if value == NO_RATE => self.rate = None,
             "rate" => {

@@ -4,6 +4,7 @@ use broky_proto::id::{Offset, VBucketId};
 use bytes::Bytes;
 
 use crate::clock::Elapsed;
+use crate::failure::Failure;
 use crate::members::{MemberId, Taken};
 use crate::record::{BacklogRecord, Gap, Progress, Roster};
 
@@ -80,8 +81,8 @@ pub struct DeadLetter {
     pub attempts: u32,
     /// Why the group stops delivering the message.
     pub reason: DeadReason,
-    /// The reason that a member has given. Empty without one.
-    pub error: String,
+    /// The latest failure, unless a failover has lost it.
+    pub failure: Option<Failure>,
     /// The encoded message.
     pub body: Bytes,
 }

@@ -53,6 +53,10 @@ pub enum Bug {
     ForgetChunks,
     /// When a member dies or hangs, each of its messages uses an attempt.
     BlameAll,
+    /// When a taker dies or hangs, each of its jobs uses an attempt.
+    BlameTakenNeighbours,
+    /// Each suspect runs alone, and all other jobs wait behind it.
+    SuspectsStopQueue,
     /// A consumer group measures its time without members with the wall clock.
     IdleByWallClock,
     /// The pause of a coordinator counts towards the deadlines of its members.
@@ -146,7 +150,7 @@ impl Bug {
     ];
 
     /// Every bug that the simulator of the data plane can plant.
-    pub const ALL: [Self; 45] = [
+    pub const ALL: [Self; 47] = [
         Self::AckBeforeIsr,
         Self::TruncateByHw,
         Self::ForgetProducers,
@@ -164,6 +168,8 @@ impl Bug {
         Self::MoveHeldPartition,
         Self::ForgetChunks,
         Self::BlameAll,
+        Self::BlameTakenNeighbours,
+        Self::SuspectsStopQueue,
         Self::IdleByWallClock,
         Self::CountOwnPause,
         Self::UnfencedDeadLetter,
@@ -215,6 +221,8 @@ impl Bug {
             Self::MoveHeldPartition => "move-held-partition",
             Self::ForgetChunks => "forget-chunks",
             Self::BlameAll => "blame-all",
+            Self::BlameTakenNeighbours => "blame-taken-neighbours",
+            Self::SuspectsStopQueue => "suspects-stop-queue",
             Self::IdleByWallClock => "idle-by-wall-clock",
             Self::CountOwnPause => "count-own-pause",
             Self::UnfencedDeadLetter => "unfenced-dead-letter",

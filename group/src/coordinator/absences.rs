@@ -2,9 +2,11 @@
 //!
 //! The member has died, or its call was cut: by a proxy, by a replaced token, by the stop of a node, or by the member itself after
 //! a silence. The coordinator cannot tell which. So a member that holds messages is first *absent* for a while: it gets no more, and
-//! keeps those that it holds if it joins again in time.
+//! keeps those that it holds if it joins again in time. A taker also keeps them when it is heard on another call, or when
+//! the end has a known cause: its leases have deadlines of their own.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use broky_proto::error::Refusal;
 use broky_proto::time::Timestamp;
@@ -15,16 +17,29 @@ use super::seats::Seats;
 use super::{Step, member};
 use crate::clock::Pause;
 use crate::group::Group;
-use crate::members::REJOIN_MAX;
+use crate::members::{MemberId, REJOIN_MAX};
+
+/// The last requests of a dead taker can arrive this long after the end of its call.
+const TRANSIT_MAX: Duration = Duration::from_secs(1);
 
 /// The ended calls whose members are absent. Such a call keeps its seat, and the driver drops its responses.
 #[derive(Default)]
 pub(super) struct Absences(BTreeMap<CallId, Absence>);
 
 struct Absence {
+    since: Timestamp,
     until: Timestamp,
     /// Whether a pause of the coordinator, or the stop of a node, explains the end of the call.
     is_excused: bool,
+}
+
+impl Absence {
+    /// Whether the member is a taker that may live, or has nothing to lose.
+    fn spares_taker(&self, group: &Group, id: MemberId) -> bool {
+        let members = group.membership();
+        let Some(taker) = members.find_taker(id).map(|key| &members[key]) else { return false };
+        self.is_excused || taker.outstanding == 0 || taker.heard_at > self.since.plus(TRANSIT_MAX)
+    }
 }
 
 impl Absences {
@@ -37,12 +52,12 @@ impl Absences {
         is_excused: bool,
     ) {
         let Some(id) = seats.member_of(call).filter(|_| !self.contains(call)) else { return };
-        if group.deadline_for(id).is_none() {
+        if group.deadline_for(id).is_none() && group.membership().find_taker(id).is_none() {
             return member::lose(cx, group, seats, call, refusal);
         }
         group.withdraw_credit(id);
         cx.out.push(Action::End(call, refusal));
-        self.0.insert(call, Absence { until: cx.now().plus(REJOIN_MAX), is_excused });
+        self.0.insert(call, Absence { since: cx.now(), until: cx.now().plus(REJOIN_MAX), is_excused });
     }
 
     pub(super) fn contains(&self, call: CallId) -> bool {
@@ -66,6 +81,10 @@ impl Absences {
         };
         for (call, absence) in self.0.extract_if(.., is_over).collect::<Vec<_>>() {
             match seats.member_of(call) {
+                Some(id) if absence.spares_taker(group, id) => {
+                    seats.remove(cx, id, None);
+                    group.end_join(id);
+                }
                 Some(id) if absence.is_excused => {
                     seats.remove(cx, id, None);
                     group.disconnect(id);

@@ -9,7 +9,7 @@ use broky_proto::v1::ErrorCode;
 use broky_records::Writer;
 
 use super::action::{Action, Note, Ticket};
-use super::request::refusal;
+use super::request::{not_upgraded, refusal};
 use super::{Host, Settings, Step};
 use crate::clock::Clock;
 use crate::group::Group;
@@ -104,6 +104,14 @@ impl Context<'_> {
         let support = self.host.knows_queues();
         let checked = || support.check_queues().map_err(|it| self.refusal(it.code, it.reason));
         (support != Support::Unknown || self.now().since(since) >= UPGRADED_WAIT).then(checked)
+    }
+
+    /// Like [`Context::await_queues`], for the identities of takers and for time limits.
+    pub(super) fn await_workers(&self, since: Timestamp) -> Option<Result<(), Refusal>> {
+        if self.host.knows_workers() {
+            return Some(Ok(()));
+        }
+        (self.now().since(since) >= UPGRADED_WAIT).then(|| Err(not_upgraded(&self.site.name)))
     }
 
     pub(super) fn with_demands<T: Default>(&mut self, mut change: impl FnMut(&mut Demands, &Site) -> T) -> T {

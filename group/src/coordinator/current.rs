@@ -90,7 +90,7 @@ fn can_miss_jobs(jobs: &JobsAsked, group: &Group) -> bool {
     match &jobs.task {
         Task::Scan(_) | Task::Count => !jobs.is_stale,
         Task::Take { wait, .. } => !jobs.is_stale && wait.is_zero() && group.jobs().first_queued().is_none(),
-        Task::Settle(_) | Task::Order(_) | Task::Get(_) | Task::Trail(_) => false,
+        Task::Settle { .. } | Task::Order(_) | Task::Get(_) | Task::Trail(_) => false,
     }
 }
 
@@ -99,7 +99,7 @@ fn vbuckets_of(jobs: &JobsAsked, group: &Group, of_records: VBucketId) -> Vec<VB
     let is_wanted = |vbucket: &VBucketId| match &jobs.task {
         Task::Scan(scan) if scan.is_single => *vbucket == scan.next.0,
         Task::Scan(scan) => *vbucket >= scan.next.0,
-        Task::Take { .. } | Task::Count | Task::Settle(_) | Task::Order(_) | Task::Get(_) | Task::Trail(_) => true,
+        Task::Take { .. } | Task::Count | Task::Settle { .. } | Task::Order(_) | Task::Get(_) | Task::Trail(_) => true,
     };
     let read = group.positions().map(|(vbucket, ..)| vbucket);
     read.filter(|vbucket| is_wanted(vbucket) && *vbucket != of_records).chain([of_records]).collect()

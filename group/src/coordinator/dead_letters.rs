@@ -131,7 +131,11 @@ fn message(letter: &DeadLetter, key: &Bytes) -> Message {
         ("broky-offset".to_owned(), letter.offset.to_string().into()),
         ("broky-key".to_owned(), original.key),
     ]);
-    headers.extend((!letter.error.is_empty()).then(|| (ERROR.to_owned(), letter.error.clone().into())));
+    if let Some(failure) = &letter.failure {
+        headers.insert(ERROR.to_owned(), failure.error.clone().into());
+        headers.insert("broky-failed-by".to_owned(), failure.member.clone().into());
+        headers.insert("broky-failed-at-ms".to_owned(), failure.at_ms.to_string().into());
+    }
     Message {
         key_partition: original.key_partition,
         key: key.clone(),

@@ -42,6 +42,8 @@ pub trait Host {
     fn knows_jobs(&self) -> Support;
     /// Whether the nodes know enqueued jobs, and rates.
     fn knows_queues(&self) -> Support;
+    /// Whether the nodes know the identities of takers, and time limits.
+    fn knows_workers(&self) -> bool;
     /// The groups that the node has a definition of, and whose records are lost.
     fn lost_groups(&self) -> Vec<GroupName>;
     /// The options of one of the [`Host::lost_groups`].

@@ -17,8 +17,8 @@ use broky_proto::v1::{
 use super::action::{Action, CallId, Ticket};
 use super::context::Context;
 use super::deliveries::encode_gap;
-use super::jobs_request::{JobsAsked, Scan, Task, Visit};
-use super::member::nack_of;
+use super::jobs_request::{Caller, JobsAsked, Scan, Task, Visit};
+use super::member::{check_takers, nack_of};
 use super::orders::{Cancellations, RECALL_WAIT};
 use super::receipt::Receipts;
 use super::request::{check_access, of_options};
@@ -28,8 +28,7 @@ use super::store::Batch;
 use super::trail::Trail;
 use crate::group::Group;
 use crate::jobs::Nack;
-use crate::members::{Lease, PAGE_BYTES, Session, TAKERS, Taken, TakerId};
-use crate::options::Mode;
+use crate::members::{ANONYMOUS, Lease, MemberId, PAGE_BYTES, Poll, PollId, Taken};
 use crate::outbox::Outbox;
 use crate::record::Gap;
 
@@ -45,7 +44,7 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Default)]
 pub(super) struct JobCalls {
     /// The takers that wait for a job, each with the end of its wait.
-    takers: BTreeMap<CallId, Timestamp>,
+    takers: BTreeMap<CallId, (Timestamp, Poll)>,
     wait_ends: BTreeSet<(Timestamp, CallId)>,
     /// Each pass with its response so far, and the size of that response.
     scans: VecDeque<(CallId, Scan, JobsResponse, usize)>,
@@ -66,7 +65,7 @@ struct Uncommitted {
     batch: Batch,
     until: Timestamp,
     response: JobsResponse,
-    leases: Vec<Lease>,
+    taken: Option<Taken>,
 }
 
 impl JobCalls {
@@ -82,26 +81,23 @@ impl JobCalls {
         }
         group.options().check_same(&asked.stated).map_err(|error| of_options(&cx.site.name, &error))?;
         match asked.task {
-            Task::Take { .. } if group.options().mode == Mode::Exclusive => {
-                return Err(
-                    cx.refusal(ErrorCode::GroupMismatch, "an exclusive group needs a member that stays connected")
-                );
-            }
             Task::Take { .. } if self.takers.len() >= TAKERS_MAX => {
                 return Err(cx.refusal(ErrorCode::Overloaded, format!("{TAKERS_MAX} callers wait for a job already")));
             }
             Task::Scan(_) if self.scans.len() + self.recalling.len() >= SCANS_MAX => {
                 return Err(cx.refusal(ErrorCode::Overloaded, format!("{SCANS_MAX} callers search the jobs already")));
             }
-            Task::Take { max, wait } => {
-                group.take(cx.now(), TakerId(call.0.serial), max);
-                self.takers.insert(call, cx.now().plus(wait));
-                self.wait_ends.insert((cx.now().plus(wait), call));
-                cx.out.push(Action::Listen(call));
-            }
-            Task::Settle(receipts) => {
-                let results =
-                    receipts.iter().map(|(lease, receipt)| settle(cx.now(), group, *lease, receipt).into()).collect();
+            Task::Take { caller, max, wait } => self.take(cx, group, call, &caller, (max, wait))?,
+            Task::Settle { caller, receipts, leaves } => {
+                let now = cx.now();
+                let is_member = caller.id != ANONYMOUS && check_takers(cx, group).is_ok();
+                let id = if is_member { group.hear_taker(now, caller.id, &caller.name) } else { ANONYMOUS };
+                let results = receipts.iter().map(|(lease, it)| settle(now, group, id, *lease, it).into()).collect();
+                group.renew_answer(now, id, caller.sequence);
+                if leaves && id != ANONYMOUS {
+                    self.end_polls(cx, group, id);
+                    group.dismiss(id);
+                }
                 self.commit(cx, group, call, JobsResponse { results, ..JobsResponse::default() });
             }
             Task::Order(order) => {
@@ -137,10 +133,70 @@ impl JobCalls {
         Ok(())
     }
 
+    /// Adds a poll, or repeats an answer that has not arrived.
+    fn take(
+        &mut self,
+        cx: &mut Context<'_>,
+        group: &mut Group,
+        call: CallId,
+        caller: &Caller,
+        (max, wait): (u32, Duration),
+    ) -> Result<(), Refusal> {
+        check_takers(cx, group)?;
+        let member = group.hear_taker(cx.now(), caller.id, &caller.name);
+        let sequence = if member == ANONYMOUS { 0 } else { caller.sequence };
+        let poll = Poll { id: PollId(call.0.serial), member, sequence, max };
+        if sequence > 0 {
+            let latest = group.membership().find(member).map_or(0, |key| group.membership()[key].sequence());
+            if sequence < latest {
+                let reason =
+                    format!("this member has used the sequence {latest}; each process needs an identity of its own");
+                return Err(cx.refusal(ErrorCode::Malformed, reason));
+            }
+            self.end_polls(cx, group, member);
+        }
+        cx.out.push(Action::Listen(call));
+        let leases = group.renew_answer(cx.now(), member, sequence);
+        if leases.is_empty() {
+            group.poll(poll);
+            self.takers.insert(call, (cx.now().plus(wait), poll));
+            self.wait_ends.insert((cx.now().plus(wait), call));
+        } else {
+            group.await_batch();
+            self.answer(cx, group, Batch::next_of(group), Taken { poll, leases });
+        }
+        Ok(())
+    }
+
+    /// Ends the waiting polls of one taker without jobs. A gateway would repeat a refused poll, and so end its successor.
+    fn end_polls(&mut self, cx: &mut Context<'_>, group: &mut Group, id: MemberId) {
+        let members = group.membership();
+        let polls: Vec<_> = members.find(id).into_iter().flat_map(|key| members[key].polls()).collect();
+        for poll in polls {
+            let call = call_of(cx, poll);
+            self.remove_taker(call);
+            group.cancel_poll(poll);
+            self.finish(cx, group, call, JobsResponse::default(), false);
+        }
+    }
+
+    /// Answers a poll when `batch` is committed.
+    fn answer(&mut self, cx: &Context<'_>, group: &Group, batch: Batch, taken: Taken) {
+        let receipts = Receipts::of(cx.host.shard().cluster(), &cx.site.name);
+        let job = |lease: &Lease| {
+            let job = group.describe(group.progress().find_unsettled(lease.vbucket, lease.offset)?);
+            Some(Job { receipt: receipts.write(*lease), member: String::new(), ..job })
+        };
+        let response = JobsResponse { jobs: taken.leases.iter().filter_map(job).collect(), ..JobsResponse::default() };
+        let call = call_of(cx, taken.poll);
+        let until = cx.now().plus(COMMIT_TIMEOUT);
+        self.uncommitted.push_back(Uncommitted { call, batch, until, response, taken: Some(taken) });
+    }
+
     /// Handles a caller that has gone. Its jobs return without an attempt.
     pub(super) fn handle_call_end(&mut self, cx: &mut Context<'_>, group: &mut Group, call: CallId) {
-        if self.remove_taker(call) {
-            group.cancel_take(TakerId(call.0.serial));
+        if let Some(poll) = self.remove_taker(call) {
+            group.cancel_poll(poll);
             cx.out.push(Action::End(call, None));
         } else if let Some(at) = self.uncommitted.iter().position(|it| it.call == call) {
             self.uncommitted.remove(at).into_iter().for_each(|gone| gone.abandon(cx, group, None));
@@ -214,27 +270,22 @@ impl JobCalls {
         out: &mut Outbox,
     ) -> Option<Timestamp> {
         let now = cx.now();
-        self.gaps.extend(out.gaps.extract_if(.., |(id, ..)| *id == TAKERS).map(|(_, vbucket, gap)| (vbucket, gap)));
-        for Taken { taker, leases } in out.taken.drain(..) {
-            let call = CallId(Ticket { serial: taker.0, ..cx.site.last_id });
-            self.remove_taker(call);
-            let receipts = Receipts::of(cx.host.shard().cluster(), &cx.site.name);
-            let job = |lease: &Lease| {
-                let job = group.describe(group.progress().find_unsettled(lease.vbucket, lease.offset)?);
-                Some(Job { receipt: receipts.write(*lease), member: String::new(), ..job })
-            };
-            let response = JobsResponse { jobs: leases.iter().filter_map(job).collect(), ..JobsResponse::default() };
-            self.uncommitted.push_back(Uncommitted { call, batch, until: now.plus(COMMIT_TIMEOUT), response, leases });
+        let for_takers = out.gaps.extract_if(.., |(id, ..)| group.membership().find_taker(*id).is_some());
+        self.gaps.extend(for_takers.map(|(_, vbucket, gap)| (vbucket, gap)));
+        for taken in out.taken.drain(..) {
+            self.remove_taker(call_of(cx, taken.poll));
+            self.answer(cx, group, batch, taken);
         }
         while let Some(done) = self.uncommitted.pop_front_if(|it| it.batch.is_committed(group)) {
-            self.finish(cx, group, done.call, done.response, !done.leases.is_empty());
+            self.finish(cx, group, done.call, done.response, done.taken.is_some());
         }
         // An empty response says that no job waits.
         while !group.has_steps_left()
             && let Some(&(_, call)) = self.wait_ends.first().filter(|(end, _)| *end <= now || !self.gaps.is_empty())
         {
-            self.remove_taker(call);
-            group.cancel_take(TakerId(call.0.serial));
+            if let Some(poll) = self.remove_taker(call) {
+                group.cancel_poll(poll);
+            }
             self.finish(cx, group, call, JobsResponse::default(), true);
         }
         while let Some(late) = self.uncommitted.pop_front_if(|it| it.until <= now) {
@@ -254,8 +305,8 @@ impl JobCalls {
     /// Ends the waits of the takers, because their users may not have the rights for new patterns.
     pub(super) fn dismiss_takers(&mut self, cx: &mut Context<'_>, group: &mut Group) {
         self.wait_ends.clear();
-        for call in std::mem::take(&mut self.takers).into_keys() {
-            group.cancel_take(TakerId(call.0.serial));
+        for (call, (_, poll)) in std::mem::take(&mut self.takers) {
+            group.cancel_poll(poll);
             cx.out.push(Action::End(call, Some(cx.refusal(ErrorCode::NotReady, "the group has changed; ask again"))));
         }
     }
@@ -271,13 +322,7 @@ impl JobCalls {
     fn commit(&mut self, cx: &Context<'_>, group: &mut Group, call: CallId, response: JobsResponse) {
         group.await_batch();
         let until = cx.now().plus(COMMIT_TIMEOUT);
-        self.uncommitted.push_back(Uncommitted {
-            call,
-            batch: Batch::next_of(group),
-            until,
-            response,
-            leases: Vec::new(),
-        });
+        self.uncommitted.push_back(Uncommitted { call, batch: Batch::next_of(group), until, response, taken: None });
     }
 
     fn finish(
@@ -290,35 +335,43 @@ impl JobCalls {
     ) {
         for (vbucket, gap) in if is_take { std::mem::take(&mut self.gaps) } else { BTreeMap::new() } {
             response.gaps.push(encode_gap(vbucket, group.progress().position(vbucket).unwrap_or_default().0, gap));
-            group.confirm_gap(Session { member: TAKERS, epoch: group.epoch() }, vbucket, gap.from..gap.to);
+            group.confirm_taken_gap(vbucket, gap.from..gap.to);
         }
         // A taker needs the ack deadline to extend its jobs in time.
         let definition = (is_take && !response.jobs.is_empty()).then(|| definition(group));
         respond(cx, call, &ConsumeResponse { jobs: Some(response), definition, ..ConsumeResponse::default() });
     }
 
-    fn remove_taker(&mut self, call: CallId) -> bool {
-        self.takers.remove(&call).is_some_and(|end| self.wait_ends.remove(&(end, call)))
+    fn remove_taker(&mut self, call: CallId) -> Option<Poll> {
+        let (end, poll) = self.takers.remove(&call)?;
+        self.wait_ends.remove(&(end, call));
+        Some(poll)
     }
 }
 
 impl Uncommitted {
     fn abandon(self, cx: &mut Context<'_>, group: &mut Group, refusal: Option<Refusal>) {
-        for lease in self.leases {
+        // The retry of a numbered poll gets the same leases, and may have them already.
+        let unnumbered = self.taken.filter(|taken| taken.poll.sequence == 0);
+        for lease in unnumbered.into_iter().flat_map(|taken| taken.leases) {
             group.nack_lease(cx.now(), lease, Nack::Postpone(Duration::ZERO), "");
         }
         cx.out.push(Action::End(self.call, refusal));
     }
 }
 
+fn call_of(cx: &Context<'_>, poll: Poll) -> CallId {
+    CallId(Ticket { serial: poll.id.0, ..cx.site.last_id })
+}
+
 fn respond(cx: &mut Context<'_>, call: CallId, response: &ConsumeResponse) {
     cx.out.extend([Action::Respond(call, frame::encode(response)), Action::End(call, None)]);
 }
 
-fn settle(now: Timestamp, group: &mut Group, lease: Lease, receipt: &Receipt) -> ReceiptResult {
+fn settle(now: Timestamp, group: &mut Group, taker: MemberId, lease: Lease, receipt: &Receipt) -> ReceiptResult {
     let is_applied = match nack_of(receipt.kind(), receipt.delay_ms) {
         Some(nack) => group.nack_lease(now, lease, nack, &receipt.error),
-        None if receipt.kind() == SettleKind::Extend => group.extend_lease(now, lease),
+        None if receipt.kind() == SettleKind::Extend => group.extend_lease(now, taker, lease),
         None => group.ack_lease(lease),
     };
     if is_applied { ReceiptResult::Ok } else { ReceiptResult::Stale }

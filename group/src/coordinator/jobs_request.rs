@@ -6,7 +6,7 @@ use std::time::Duration;
 use broky_proto::error::Refusal;
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::job::{CRON_JOBS_MAX, NAME_BYTES_MAX, NEW_JOBS_MAX};
-use broky_proto::limits::{JOBS_MAX, TAKE_WAIT_MS_MAX};
+use broky_proto::limits::{self, JOBS_MAX, TAKE_WAIT_MS_MAX};
 use broky_proto::v1::{Cursor, ErrorCode, JobState, JobsAction, JobsRequest, Receipt, Rights, SettleKind};
 
 use super::Host;
@@ -14,7 +14,7 @@ use super::member::place;
 use super::orders::{Kind, Order};
 use super::receipt::Receipts;
 use super::request::{refusal, stated};
-use crate::members::Lease;
+use crate::members::{Lease, MemberId};
 use crate::options::{GroupName, Stated};
 use crate::rounds::Support;
 
@@ -29,10 +29,15 @@ pub(super) struct JobsAsked {
 
 pub(super) enum Task {
     Take {
+        caller: Caller,
         max: u32,
         wait: Duration,
     },
-    Settle(Vec<(Lease, Receipt)>),
+    Settle {
+        caller: Caller,
+        receipts: Vec<(Lease, Receipt)>,
+        leaves: bool,
+    },
     Scan(Scan),
     Order(Order),
     /// Finds the latest job with this name.
@@ -40,6 +45,14 @@ pub(super) enum Task {
     Count,
     /// Lists the trail from this offset on.
     Trail(Offset),
+}
+
+/// The taker that makes a call.
+pub(super) struct Caller {
+    pub(super) id: MemberId,
+    pub(super) name: String,
+    /// 0 without an identity.
+    pub(super) sequence: u64,
 }
 
 /// A pass over the jobs, which can take several turns.
@@ -97,6 +110,12 @@ impl Task {
         if has_definition && !matches!(action, JobsAction::Take | JobsAction::Enqueue) {
             return Err("only a take and an enqueue have patterns and options".to_owned());
         }
+        let (name, _) = request.member_name.split_at(request.member_name.floor_char_boundary(limits::NAME_BYTES_MAX));
+        let has_identity = request.member_id != 0;
+        let sequence = if has_identity { request.sequence } else { 0 };
+        let caller = Caller { id: MemberId(request.member_id), name: name.to_owned(), sequence };
+        let leaves = request.leave && has_identity;
+        let receipts_min = usize::from(!leaves && sequence == 0);
         let order = |kind| Ok(Self::Order(Order { kind, caller: request.caller_id, sequence: request.sequence }));
         let scan = |visit| {
             let next = job.or(from).as_ref().map_or((VBucketId(0), Offset::ZERO), place);
@@ -124,8 +143,8 @@ impl Task {
             JobsAction::Take if wait_ms > TAKE_WAIT_MS_MAX => {
                 Err(format!("`wait_ms` is at most {TAKE_WAIT_MS_MAX}, not {wait_ms}"))
             }
-            JobsAction::Take => Ok(Self::Take { max, wait: Duration::from_millis(wait_ms.into()) }),
-            JobsAction::Settle if !(1..=JOBS_MAX as usize).contains(&request.receipts.len()) => {
+            JobsAction::Take => Ok(Self::Take { caller, max, wait: Duration::from_millis(wait_ms.into()) }),
+            JobsAction::Settle if !(receipts_min..=JOBS_MAX as usize).contains(&request.receipts.len()) => {
                 Err(format!("give 1 to {JOBS_MAX} receipts, not {}", request.receipts.len()))
             }
             JobsAction::Settle => request
@@ -133,7 +152,7 @@ impl Task {
                 .into_iter()
                 .map(|it| settlement(it, receipts))
                 .collect::<Result<_, _>>()
-                .map(Self::Settle),
+                .map(|receipts| Self::Settle { caller, receipts, leaves }),
             JobsAction::Enqueue if !(1..=NEW_JOBS_MAX).contains(&request.new_jobs.len()) => {
                 Err(format!("give 1 to {NEW_JOBS_MAX} jobs, not {}", request.new_jobs.len()))
             }

@@ -21,7 +21,7 @@ use super::store::Batch;
 use crate::group::Group;
 use crate::jobs::Nack;
 use crate::members::{MemberId, Session};
-use crate::options::Stated;
+use crate::options::{Mode, Stated};
 
 /// No coordinator has this epoch. With it, a stopping node leaves for its members.
 const NODE_STOPS: u64 = 0;
@@ -59,7 +59,7 @@ pub(super) fn join(
     group: &mut Group,
     seats: &mut Seats,
     call: CallId,
-    Joining { mut join, rejoin, rights, takes_recalls, subscription, .. }: Joining,
+    Joining { mut join, rejoin, rights, takes_recalls, is_taker, subscription, .. }: Joining,
 ) -> Result<(), Refusal> {
     check_access(cx, rights.as_ref(), group.options())?;
     let id = join.id;
@@ -68,15 +68,20 @@ pub(super) fn join(
         join.options = Stated::default();
         join.held.retain(|_| seen_seeks == seeks);
     }
-    let held = join.held.clone();
-    group.join(cx.now(), join).map_err(|error| of_join(&cx.site.name, &error))?;
-    if subscription.is_none() {
-        group.note_other_member();
+    if is_taker {
+        check_takers(cx, group)?;
+        group.join_taker(cx.now(), &join).map_err(|error| of_join(&cx.site.name, &error))?;
+    } else {
+        let held = join.held.clone();
+        group.join(cx.now(), join).map_err(|error| of_join(&cx.site.name, &error))?;
+        if subscription.is_none() {
+            group.note_other_member();
+        }
+        if takes_recalls {
+            group.allow_recalls(id, &held);
+        }
+        cx.observe(Step::Joined(id, &held), group);
     }
-    if takes_recalls {
-        group.allow_recalls(id, &held);
-    }
-    cx.observe(Step::Joined(id, &held), group);
     let shard = cx.host.shard();
     // A client that does not know seeks takes one for a lost position, and so forgets its settlements too.
     let lineage = shard.lead(cx.site.vbucket).map(|lead| lead.lineage.0.wrapping_add(seeks));
@@ -93,6 +98,14 @@ pub(super) fn join(
     Ok(())
 }
 
+/// Checks that a group can have takers.
+pub(super) fn check_takers(cx: &Context<'_>, group: &Group) -> Result<(), Refusal> {
+    if group.options().mode == Mode::Exclusive {
+        return Err(cx.refusal(ErrorCode::GroupMismatch, "an exclusive group needs a member that stays connected"));
+    }
+    Ok(())
+}
+
 /// Applies one request of a member. Ignores a replaced call, whose late requests would change the credit and settle the
 /// messages of the new one.
 pub(super) fn handle_request(
@@ -103,7 +116,12 @@ pub(super) fn handle_request(
     request: Bytes,
 ) -> After {
     let Some(id) = seats.member_of(call) else { return After::HasLeft };
+    let is_taker = group.membership().find_taker(id).is_some();
+    if is_taker && request == farewell() {
+        return After::NodeStops;
+    }
     let handled = decode(request).and_then(|request| match request {
+        _ if is_taker => Err(violation(cx, "a taker sends nothing after its join")),
         Some(Request::Settle(settlements)) => settle(cx, group, id, settlements),
         Some(Request::Credit(credit)) => {
             group.grant(id, credit);

@@ -206,7 +206,7 @@ Problem::Abandoned => "the group has had no member for --group-idle, and stays o
                 "the members hold as many bytes as they may; settle messages sooner, or raise backlog_max".to_owned()
             }
             Problem::Stopped(Stop::Suspect) => {
-                "members have died or hung repeatedly, so they get the suspect messages one at a time".to_owned()
+                "members have died or hung repeatedly, so they get the suspect messages a few at a time".to_owned()
             }
         }
     }

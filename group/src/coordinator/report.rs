@@ -10,7 +10,7 @@ use super::records::{Records, StoredRoster, led_rosters, records_of};
 use super::running::Running;
 use super::slot::Slot;
 use super::{Coordinator, ShardView};
-use crate::members::{MemberStatus, TAKERS};
+use crate::members::{ANONYMOUS, MemberStatus};
 use crate::options::Options;
 use crate::record::Roster;
 use crate::stats::Stats;
@@ -154,8 +154,9 @@ fn report(
 ) -> GroupReport {
     let stats: Stats = group.stats();
     let leased = group.jobs().leased().jobs;
+    let anonymous = group.jobs().anonymous_leases();
     let members =
-        group.members().map(|it| if it.id == TAKERS { MemberStatus { outstanding: leased, ..it } } else { it });
+        group.members().map(|it| if it.id == ANONYMOUS { MemberStatus { outstanding: anonymous, ..it } } else { it });
     let members: Vec<_> = members.map(MemberReport::from).collect();
     let outstanding_messages = group.jobs().outstanding().jobs + leased;
     let waiting_messages =

@@ -83,6 +83,7 @@ pub(super) struct Joining {
     /// The stated patterns and key_partitions, without the options.
     pub(super) interest: Stated,
     pub(super) takes_recalls: bool,
+    pub(super) is_taker: bool,
     /// When the member connects again: the number of seeks that it has seen.
     pub(super) rejoin: Option<u64>,
     /// The permissions of the member's user. A node of broky 0.2 sends none.
@@ -150,7 +151,13 @@ impl Asked {
         options: &Options,
     ) -> Option<Result<(), Refusal>> {
         let joining = match self {
+            Self::Join(joining) if joining.is_taker => return cx.await_workers(since),
             Self::Join(joining) => joining,
+            Self::Change(change)
+                if options.with(&change.stated).is_ok_and(|new| new.time_limit > options.time_limit) =>
+            {
+                return cx.await_workers(since);
+            }
             Self::Change(change)
                 if options.with(&change.stated).is_ok_and(|new| new.rate.is_some() && new.rate != options.rate) =>
             {
@@ -171,6 +178,9 @@ impl Asked {
     /// The options with which this request creates its group. `None` while the versions of the nodes are unknown.
     pub(super) fn define(&self, cx: &Context<'_>, since: Timestamp) -> Option<Result<Options, Refusal>> {
         let (stated, rights) = match self {
+            Self::Join(joining) if joining.is_taker => {
+                return Some(Err(cx.refusal(ErrorCode::GroupMismatch, NO_SUCH_GROUP)));
+            }
             Self::Join(joining) => (&joining.join.options, &joining.rights),
             Self::Jobs(jobs) => {
                 match if jobs.task.needs_queues() { cx.await_queues(since)? } else { cx.await_jobs(since)? } {
@@ -190,6 +200,9 @@ impl Asked {
             check_author(cx, rights.as_ref(), &options)?;
             check_backlog_max(cx, &options).map(|()| options)
         });
+        if options.as_ref().is_ok_and(|options| options.time_limit.is_some()) {
+            return Some(cx.await_workers(since)?.and(options));
+        }
         if options.as_ref().is_ok_and(|options| options.rate.is_some()) {
             return Some(cx.await_queues(since)?.and(options));
         }
@@ -257,7 +270,7 @@ impl Joining {
         if join.member_id == 0 {
             return refuse(ErrorCode::Malformed, "`member_id` is 0; draw a random number".to_owned());
         }
-        if join.credit == 0 && join.subscription.as_ref().is_none_or(|it| !it.has_ended) {
+        if join.credit == 0 && !join.is_taker && join.subscription.as_ref().is_none_or(|it| !it.has_ended) {
             return refuse(ErrorCode::Malformed, "`credit` is 0; a member needs at least 1".to_owned());
         }
         let weight = join.weight.unwrap_or(1);
@@ -269,7 +282,8 @@ impl Joining {
         // A member that returns states the whole definition of its group.
         options.is_queue = join.is_queue && !join.is_rejoin;
         let (rejoin, rights) = (join.is_rejoin.then_some(join.seeks), join.rights);
-        let takes_recalls = join.takes_recalls;
+        let is_taker = join.is_taker;
+        let takes_recalls = join.takes_recalls && !is_taker;
         let subscription = join.subscription;
         let end = join.name.floor_char_boundary(NAME_BYTES_MAX);
         let join = Join {
@@ -281,7 +295,7 @@ impl Joining {
             held: join.held.iter().filter_map(|held| held_message(held, vbuckets)).collect(),
             confirms_gaps: join.confirms_gaps,
         };
-        Ok(Self { join, interest, takes_recalls, rejoin, rights, subscription, subscribed_in: None })
+        Ok(Self { join, interest, takes_recalls, is_taker, rejoin, rights, subscription, subscribed_in: None })
     }
 }
 

@@ -116,7 +116,7 @@ impl Running {
             return self.group.membership().is_awaiting()
                 || !self.source.has_read_history() && self.group.wants_more() && waited < READ_WAIT;
         }
-        if let Asked::Jobs(JobsAsked { task: Task::Settle(receipts), .. }) = asked {
+        if let Asked::Jobs(JobsAsked { task: Task::Settle { receipts, .. }, .. }) = asked {
             return waited < REJOIN_MAX + READ_WAIT && receipts.iter().any(|(lease, _)| self.group.is_unread(*lease));
         }
         let is_new = matches!(asked, Asked::Join(joining) if self.group.membership().find(joining.join.id).is_none());
@@ -213,7 +213,7 @@ impl Running {
     }
 
     fn has_members(&self) -> bool {
-        !self.seats.is_empty() || self.group.membership().takers_member().is_some()
+        !self.seats.is_empty() || self.group.membership().has_takers()
     }
 
     fn is_unused(&self) -> bool {

@@ -6,9 +6,9 @@ use broky_proto::id::{Offset, VBucketId};
 use broky_proto::time::Timestamp;
 
 use super::Group;
-use crate::handlers::{membership, settlements};
+use crate::handlers::{leases, membership, settlements};
 use crate::jobs::{Exit, Nack};
-use crate::members::{Held, Join, JoinError, Lease, MemberId, Session, TakerId};
+use crate::members::{ANONYMOUS, Held, Join, JoinError, Lease, MemberId, Poll, Session};
 
 impl Group {
     /// Adds a member, or connects a member again. A member that joins again keeps the messages that it lists in
@@ -115,30 +115,62 @@ impl Group {
         }
     }
 
-    /// Adds a taker that wants up to `max` messages, and at least one. A flush answers it in
-    /// [`Outbox::taken`](crate::Outbox::taken).
-    pub fn take(&mut self, now: Timestamp, taker: TakerId, max: u32) {
-        membership::add_taker(&mut self.members, &mut self.jobs, &mut self.progress, now, taker, max);
+    /// Like [`Group::confirm_gap`], for a notice in the answer to a poll.
+    pub(crate) fn confirm_taken_gap(&mut self, id: VBucketId, range: Range<Offset>) {
+        self.progress.confirm_gap(id, range);
     }
 
-    /// Removes a taker that still waits.
-    pub fn cancel_take(&mut self, taker: TakerId) {
-        self.members.remove_taker(taker);
+    /// Adds a taker, or notes a sign of its life. Call this before each of its polls and settlements. Returns the id under which
+    /// the group knows it: [`ANONYMOUS`] when the group has too many takers.
+    pub fn hear_taker(&mut self, now: Timestamp, id: MemberId, name: &str) -> MemberId {
+        match leases::connect(&mut self.life(), now, id, name) {
+            Ok(_) => id,
+            Err(_) => self.hear_taker(now, ANONYMOUS, name),
+        }
     }
 
-    /// Settles a message. The work is done, so a lease that has ended still counts, unless the message runs again.
-    /// Returns whether the message is settled now.
+    /// Keeps a taker in the group until [`Group::end_join`], or until it leaves.
+    pub(crate) fn join_taker(&mut self, now: Timestamp, join: &Join) -> Result<(), JoinError> {
+        self.options.check_same(&join.options)?;
+        let member = leases::connect(&mut self.life(), now, join.id, &join.name)?;
+        self.members.set_joined(member, true);
+        Ok(())
+    }
+
+    /// Notes that the call of a taker has ended, although the taker may live. Its leases keep their deadlines.
+    pub(crate) fn end_join(&mut self, id: MemberId) {
+        if let Some(member) = self.members.find_taker(id) {
+            self.members.set_joined(member, false);
+        }
+    }
+
+    /// Adds the poll of a taker. A flush answers it in [`Outbox::taken`](crate::Outbox::taken).
+    pub fn poll(&mut self, poll: Poll) {
+        leases::poll(&mut self.life(), poll);
+    }
+
+    /// Removes a poll that still waits.
+    pub fn cancel_poll(&mut self, poll: Poll) {
+        self.members.remove_poll(poll);
+    }
+
+    /// Begins the deadlines of a taker's latest answer anew, if that has this sequence. Returns its leases that have not ended.
+    pub fn renew_answer(&mut self, now: Timestamp, id: MemberId, sequence: u64) -> Vec<Lease> {
+        leases::renew_answer(&mut self.life(), now, id, sequence)
+    }
+
+    /// Settles a message. The work is done, so a lease that has ended still counts. Returns whether the message is done now.
     pub fn ack_lease(&mut self, lease: Lease) -> bool {
-        settlements::ack_lease(&mut self.life(), lease)
+        leases::ack(&mut self.life(), lease)
     }
 
     /// Takes a message back. Returns false when the lease has ended.
     pub fn nack_lease(&mut self, now: Timestamp, lease: Lease, nack: Nack, error: &str) -> bool {
-        settlements::nack_lease(&mut self.life(), now, lease, nack, error)
+        leases::nack(&mut self.life(), now, lease, nack, error)
     }
 
     /// Begins the deadline of a message anew. Returns false when the lease has ended.
-    pub fn extend_lease(&mut self, now: Timestamp, lease: Lease) -> bool {
-        settlements::extend_lease(&mut self.life(), now, lease)
+    pub fn extend_lease(&mut self, now: Timestamp, taker: MemberId, lease: Lease) -> bool {
+        leases::extend(&mut self.life(), now, taker, lease)
     }
 }

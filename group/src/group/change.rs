@@ -7,7 +7,7 @@ use thiserror::Error;
 
 use super::Group;
 use crate::handlers::{membership, removals, take_over};
-use crate::members::TAKERS_NAME;
+use crate::members::ANONYMOUS_NAME;
 use crate::options::Options;
 use crate::subscriptions::Subscriptions;
 
@@ -84,6 +84,7 @@ impl Group {
         for (id, _) in &roster {
             self.dismiss(*id);
         }
+        self.members.end_joins();
         self.finish_queueing();
         let dropped = removals::remove_for_seek(&mut self.life(), &positions, keeps_from);
         self.progress.seek(self.clock.unix_ns, positions, keeps_from);
@@ -117,8 +118,9 @@ impl Group {
         let changes_mode = options.mode != self.options.mode;
         let removes_key = options.dead_letter_key.is_empty() && !self.options.dead_letter_key.is_empty();
         let mut members: Vec<_> = self.members.roster().map(|(_, name)| name.clone()).collect();
-        if self.members.takers_member().is_some() || self.jobs.leased().jobs > 0 {
-            members.push(TAKERS_NAME.to_owned());
+        members.extend(self.members.iter().filter(|(_, it)| it.is_taker()).map(|(_, taker)| taker.name.clone()));
+        if members.is_empty() && self.jobs.leased().jobs > 0 {
+            members.push(ANONYMOUS_NAME.to_owned());
         }
         if !members.is_empty() && (changes_mode || removes_key) {
             let change = if changes_mode { "`mode` cannot change" } else { "`dead_letter_key` cannot be removed" };

@@ -86,6 +86,7 @@ impl Group {
             State::Unread
             | State::Scheduled { .. }
             | State::Queued
+            | State::Suspected { .. }
             | State::Outstanding { .. }
             | State::Leased { .. }
             | State::DeadLetterDue

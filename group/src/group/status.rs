@@ -239,7 +239,7 @@ impl Group {
 
     /// The first deadline of a member's jobs. `None` when it holds none.
     pub(crate) fn deadline_for(&self, id: MemberId) -> Option<Timestamp> {
-        self.jobs.deadline_of(self.members.find(id)?, self.options.ack_deadline)
+        self.jobs.deadline_of(self.members.find(id)?, &self.members, self.options.ack_deadline)
     }
 
     /// Asserts that the group's counters agree with the messages that it holds. Meant for tests, because it visits

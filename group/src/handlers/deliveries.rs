@@ -4,10 +4,10 @@ use broky_proto::planted::Bug;
 use broky_proto::time::Timestamp;
 
 use super::Lifecycle;
-use super::settlements::find_leased;
-use crate::jobs::{Job, Transition};
+use super::leases::find_leased;
+use crate::jobs::{Job, Stage, Transition};
 use crate::limit::Limit;
-use crate::members::{Lease, Member, Taken, mix};
+use crate::members::{ANONYMOUS, Company, Lease, Member, Taken, mix};
 use crate::options::Mode;
 use crate::outbox::{Assignment, DeadLetter, DeadReason, Outbox};
 use crate::pace::Pace;
@@ -16,6 +16,7 @@ use crate::pool::Key;
 /// Delivers jobs until the members have no credit, or the group has no job or reaches a limit or its rate.
 pub(crate) fn deliver(life: &mut Lifecycle<'_>, limit: &Limit, pace: &mut Pace, now: Timestamp, out: &mut Outbox) {
     life.members.begin_deliveries(now);
+    life.members.review_reservation(now, life.jobs.needs_idle_member());
     let (requested, committed) = life.progress.batches();
     let allowance = pace.allowance(now, life.options.rate, committed);
     let before = life.stats.deliveries;
@@ -31,7 +32,7 @@ pub(crate) fn deliver(life: &mut Lifecycle<'_>, limit: &Limit, pace: &mut Pace, 
         }
         // The job may not be committed yet, and a deposed coordinator does not know whether it is cancelled.
         is_fenced |= life.jobs[key].is_enqueued && !Bug::UnfencedDelivery.is_planted();
-        if life.members.takers_member() == Some(member) {
+        if life.members[member].is_taker() {
             lease(life, now, key, member, out);
         } else {
             assign(life, now, key, member, out);
@@ -50,7 +51,12 @@ pub(crate) fn deliver(life: &mut Lifecycle<'_>, limit: &Limit, pace: &mut Pace, 
     if life.options.mode == Mode::KeyAffinity {
         life.members.await_credit(now.plus(life.options.ack_deadline));
     }
-    answer_takers(life, now, out);
+    if life.jobs.needs_idle_member() {
+        life.members.reserve(now);
+    }
+    for taken in life.members.pop_served_polls() {
+        answer(life, taken, out);
+    }
 }
 
 /// Asks the coordinator to push the new dead letters.
@@ -62,7 +68,7 @@ pub(crate) fn send_dead_letters(life: &mut Lifecycle<'_>, out: &mut Outbox) {
             offset: job.offset,
             attempts: job.attempts,
             reason: job.dead.unwrap_or(DeadReason::Attempts),
-            error: job.error.as_deref().cloned().unwrap_or_default(),
+            failure: job.failure.as_deref().cloned(),
             body: job.body.clone().unwrap_or_default(),
         });
         life.apply(key, Transition::SendDeadLetter);
@@ -77,9 +83,6 @@ fn assign(life: &mut Lifecycle<'_>, now: Timestamp, key: Key<Job>, holder: Key<M
     count_delivery(life, now, key, holder);
     life.apply(key, Transition::Deliver { holder, now });
     let job = &life.jobs[key];
-    if job.is_suspect(life.options.max_attempts) {
-        life.members.isolate(holder);
-    }
     out.assignments.push(Assignment {
         member: life.members[holder].id,
         vbucket: job.vbucket,
@@ -90,19 +93,22 @@ fn assign(life: &mut Lifecycle<'_>, now: Timestamp, key: Key<Job>, holder: Key<M
     });
 }
 
-/// Leases a job to the next taker. If that taker cannot have it, answers the taker instead.
+/// Leases a job to a taker's next poll. If that poll cannot have it, answers the poll instead.
 fn lease(life: &mut Lifecycle<'_>, now: Timestamp, key: Key<Job>, member: Key<Member>, out: &mut Outbox) {
     let Job { vbucket, offset, .. } = life.jobs[key];
     let page_bytes = life.jobs[key].page_bytes();
-    let is_suspect = life.jobs[key].is_suspect(life.options.max_attempts);
-    if let Some(taken) = life.members.pop_full_taker(page_bytes, is_suspect) {
+    let holder = (life.members[member].id != ANONYMOUS).then_some(member);
+    // Without an identity, an answer of its own is the only isolation.
+    let is_alone = holder.is_none() && life.jobs[key].company(life.options.max_attempts) != Company::Any;
+    if let Some(taken) = life.members.pop_full_poll(member, page_bytes, is_alone) {
         return answer(life, taken, out);
     }
     count_delivery(life, now, key, member);
     let [a, b, c, ..] = mix(mix(life.members.epoch().0) ^ life.stats.deliveries).to_le_bytes();
     let number = u32::from_le_bytes([a, b, c, 1]);
-    life.apply(key, Transition::Lease { number, until: now.plus(life.options.ack_deadline) });
-    if let Some(taken) = life.members.add_lease(Lease { vbucket, offset, number }, page_bytes, is_suspect) {
+    let until = life.jobs.lease_end(now, key, life.options);
+    life.apply(key, Transition::Lease { holder, number, until });
+    if let Some(taken) = life.members.add_lease(member, Lease { vbucket, offset, number }, page_bytes, is_alone) {
         answer(life, taken, out);
     }
 }
@@ -114,25 +120,12 @@ fn count_delivery(life: &mut Lifecycle<'_>, now: Timestamp, key: Key<Job>, membe
     life.members.handle_delivered(now, member);
 }
 
-/// Answers the takers that have a lease.
-fn answer_takers(life: &mut Lifecycle<'_>, now: Timestamp, out: &mut Outbox) {
-    if life.members.takers_member().is_none() {
-        return;
-    }
-    while let Some(taken) = life.members.pop_served_taker() {
-        answer(life, taken, out);
-    }
-    if life.members.has_waiting_takers() || life.jobs.leased().jobs > 0 {
-        life.members.mark_takers_used(now);
-        life.progress.restart_idle(now);
-    }
-}
-
 fn answer(life: &mut Lifecycle<'_>, taken: Taken, out: &mut Outbox) {
-    if let [only] = *taken.leases
+    if taken.poll.member == ANONYMOUS
+        && let [only] = *taken.leases
         && let Some(key) = find_leased(life, only)
     {
-        life.jobs.mark_begun(key);
+        life.jobs.advance(key, Stage::Begun);
     }
     life.progress.set_awaited(true);
     out.taken.push(taken);

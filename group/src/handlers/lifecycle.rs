@@ -4,6 +4,7 @@
 
 use super::{enqueue, names};
 use crate::clock::Clock;
+use crate::failure::Failure;
 use crate::jobs::{Exit, Job, Jobs, Naming, State, Transition};
 use crate::members::Members;
 use crate::options::Options;
@@ -57,6 +58,7 @@ impl<'a> Lifecycle<'a> {
             }
             State::Scheduled { .. }
             | State::Queued
+            | State::Suspected { .. }
             | State::Delayed { .. }
             | State::Dead
             | State::Memo
@@ -89,12 +91,20 @@ impl<'a> Lifecycle<'a> {
             State::Unread
             | State::Scheduled { .. }
             | State::Queued
+            | State::Suspected { .. }
             | State::Delayed { .. }
             | State::Dead
             | State::Memo
             | State::DeadLetterDue
             | State::DeadLetterSent => {}
         }
+    }
+
+    /// Records why the present run of a job has failed. Call this before the transition.
+    pub(super) fn note_failure(&mut self, key: Key<Job>, error: &str) {
+        let at_ms = (self.clock.unix_ns / 1_000_000).unsigned_abs();
+        let failure = Failure::new(error, self.jobs[key].runner_name(self.members), at_ms);
+        self.jobs.set_failure(key, failure.map(Into::into));
     }
 
     /// Removes a job from the group.

@@ -7,7 +7,7 @@ use broky_proto::time::Timestamp;
 
 use super::{Lifecycle, take_over};
 use crate::jobs::{Blame, Job, Jobs, Naming, Transition};
-use crate::members::{Held, Join, MEMBER_OUTSTANDING_MAX, Member, MemberId, Members, TAKERS, TakerId};
+use crate::members::{Held, Join, MEMBER_OUTSTANDING_MAX, Member, MemberId, Members};
 use crate::pool::Key;
 use crate::progress::ProgressStore;
 
@@ -56,27 +56,6 @@ pub(crate) fn allow_recalls(
     for key in replaced {
         jobs.recall_from_holder(key, members);
     }
-}
-
-/// Adds a taker that wants up to `max` jobs.
-pub(crate) fn add_taker(
-    members: &mut Members,
-    jobs: &mut Jobs,
-    progress: &mut ProgressStore,
-    now: Timestamp,
-    taker: TakerId,
-    max: u32,
-) {
-    if members.takers_member().is_none() {
-        let member = members.connect_takers();
-        jobs.add_member(member);
-        jobs.move_partitions_to(member, members);
-        progress.resend_gaps_of(TAKERS);
-    }
-    members.add_taker(taker, max);
-    grant(members, jobs, TAKERS, max.into());
-    members.mark_takers_used(now);
-    progress.restart_idle(now);
 }
 
 pub(crate) fn grant(members: &mut Members, jobs: &mut Jobs, id: MemberId, credit: u64) {
@@ -147,8 +126,14 @@ fn remove_member(life: &mut Lifecycle<'_>, id: MemberId, take_back: impl Fn(&Job
     take_over::stop_awaiting(life, id);
     let Some(member) = life.members.find(id) else { return };
     life.members.mark_leaving(member);
+    if life.members[member].outstanding > 0 {
+        life.members.restart_suspects();
+    }
     while let Some(key) = life.jobs.first_held_by(member) {
         let transition = take_back(&life.jobs[key]);
+        if let Transition::Fail { blame: Blame::Certain, .. } = transition {
+            life.note_failure(key, "the worker was lost while it ran the job");
+        }
         life.apply(key, transition);
     }
     life.jobs.move_partitions_from(member, life.members);

@@ -5,6 +5,7 @@
 
 pub(crate) mod deliveries;
 pub(crate) mod enqueue;
+pub(crate) mod leases;
 mod lifecycle;
 pub(crate) mod membership;
 pub(crate) mod names;

@@ -27,7 +27,7 @@ pub(super) fn is_live(job: &Job) -> bool {
 /// without attempts.
 pub(super) fn leaves_at_once(job: &Job) -> bool {
     match job.state {
-        State::Scheduled { .. } | State::Queued | State::Delayed { .. } | State::Memo => true,
+        State::Scheduled { .. } | State::Queued | State::Suspected { .. } | State::Delayed { .. } | State::Memo => true,
         State::Unread => job.attempts == 0 && !job.is_kept_dead,
         State::Outstanding { .. }
         | State::Leased { .. }
@@ -120,10 +120,10 @@ pub(super) fn skip_retry(life: &mut Lifecycle<'_>, key: Key<Job>, until: Timesta
     let Some(next) = next_run(life, key).filter(|next| next.due.is_some_and(|due| due.cluster_ns <= retry_ns)) else {
         return;
     };
-    let error = life.jobs[key].error.clone();
+    let failure = life.jobs[key].failure.clone();
     let offset = enqueue::insert(life, next);
-    if let Some((key, error)) = life.progress.find_unsettled(ENQUEUED, offset).zip(error) {
-        life.jobs.set_error(key, &error);
+    if let Some(key) = life.progress.find_unsettled(ENQUEUED, offset) {
+        life.jobs.set_failure(key, failure);
     }
 }
 

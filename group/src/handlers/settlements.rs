@@ -1,22 +1,29 @@
-//! Handles the acks, nacks and extensions of members and takers, and the members' answers to recalls.
+//! Handles the acks, nacks and extensions of members, and their answers to recalls. [`super::leases`] has those of takers.
 //!
-//! Only the holder of a job can ack or nack it. The group ignores the acks and nacks of other members, and counts them
-//! in its statistics.
+//! Only the holder of a job can nack it. The first success ends a job, so the ack of a former holder counts too. The group
+//! ignores other acks and nacks, and counts them in its statistics.
 
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::time::Timestamp;
 
 use super::Lifecycle;
-use crate::jobs::{Exit, Job, Nack, Transition};
-use crate::members::{Lease, Member, Session};
+use crate::jobs::{Exit, Job, Nack, Stage, Transition};
+use crate::members::{Member, Session};
 use crate::pool::Key;
 use crate::progress::Known;
 
 /// Removes a job that the member `from` holds, because the member has acknowledged it or has seen it expire.
 #[inline]
 pub(crate) fn settle(life: &mut Lifecycle<'_>, now: Timestamp, from: Session, job: (VBucketId, Offset), exit: Exit) {
-    if let Some(key) = note_settlement(life, now, from, job) {
+    let Some(member) = life.members.sender(from, life.stats) else { return };
+    let has_hung = life.members[member].hangs_on == Some(job);
+    if let Some(key) = note_progress(life, now, member, job) {
         life.remove(key, exit);
+    } else if let Exit::Acked = exit
+        && let Some(key) = life.progress.find_unsettled(job.0, job.1)
+        && (has_hung || life.jobs[key].last_holder == Some(from.member))
+    {
+        ack_late(life, key);
     }
 }
 
@@ -38,6 +45,7 @@ pub(crate) fn ack_to(
         life.stats.duplicate_acks += 1;
     }
     mark_active(life, member);
+    life.members.hear(now, member);
     for key in scratch.drain(..) {
         life.jobs.note_work(now, key);
         life.remove(key, Exit::Acked);
@@ -63,18 +71,22 @@ pub(crate) fn nack(
         }
     }
     if let Some(key) = held {
-        let transition = life.jobs.note_nack(now, key, nack, error, life.options);
-        life.apply(key, transition);
+        fail(life, now, key, nack, error);
     }
 }
 
 pub(crate) fn extend(life: &mut Lifecycle<'_>, now: Timestamp, from: Session, job: (VBucketId, Offset)) {
-    if let Some(key) = note_settlement(life, now, from, job) {
-        life.jobs.mark_begun(key);
-    } else if let Some(member) = life.members.find_session(from) {
-        // All jobs of the member may wait behind this one.
-        life.members.start_hanging(member, job);
+    let held = note_settlement(life, now, from, job);
+    let Some(member) = life.members.find_session(from) else { return };
+    if let Some(key) = held {
+        life.jobs.advance(key, Stage::Begun);
+        let Some(error) = check_time_limit(life, now, key) else { return };
+        life.jobs.note_failed(&life.members[member], key);
+        life.jobs.send_recall(&life.members[member], job.0, job.1);
+        fail(life, now, key, Nack::Now, &error);
     }
+    // All jobs of the member may wait behind this one.
+    life.members.start_hanging(member, job);
 }
 
 /// Takes a recalled job back. Returns false if the group has not asked for it.
@@ -96,57 +108,54 @@ pub(crate) fn handle_kept(life: &mut Lifecycle<'_>, from: Session, job: (VBucket
         Some(key) if life.jobs[key].is_recalled() => life.jobs.handle_kept(key, life.members),
         Some(_) => {}
         // All jobs of the member may wait behind this one.
-        None => _ = life.members.start_hanging(member, job),
+        None => life.members.start_hanging(member, job),
     }
 }
 
-/// Returns whether the job of the lease is settled now.
-pub(crate) fn ack_lease(life: &mut Lifecycle<'_>, lease: Lease) -> bool {
-    let key = match life.progress.find(lease.vbucket, lease.offset) {
-        Known::Unsettled(key) => key,
-        Known::Settled => {
-            life.stats.duplicate_acks += 1;
-            return true;
-        }
-        Known::Ahead => return false,
+/// Takes a job back whose holder has survived it. `error` can be empty.
+pub(super) fn fail(life: &mut Lifecycle<'_>, now: Timestamp, key: Key<Job>, nack: Nack, error: &str) {
+    let job = &life.jobs[key];
+    let is_final = match nack {
+        Nack::Now | Nack::After(_) => job.is_last_attempt(life.options.max_attempts),
+        Nack::Postpone(_) => false,
+        Nack::DeadLetter => true,
     };
+    if !error.is_empty() {
+        life.note_failure(key, error);
+    } else if is_final && job.failure.is_none() {
+        life.note_failure(key, "the worker has given no reason");
+    }
+    let transition = life.jobs.note_nack(now, key, nack, life.options);
+    life.apply(key, transition);
+}
+
+/// Ends a job because a former holder has finished it. Returns false when the job cannot end so.
+pub(super) fn ack_late(life: &mut Lifecycle<'_>, key: Key<Job>) -> bool {
+    let job = &life.jobs[key];
     // After a seek, the job has had no delivery.
-    let is_late = life.jobs[key].attempts > 0 && life.jobs[key].state.allows_exit(Exit::AckedLate);
-    if !is_late && find_leased(life, lease).is_none() {
+    if job.attempts == 0 || !job.state.allows_exit(Exit::AckedLate) {
         return false;
     }
-    life.progress.mark_urgent(&life.jobs[key]);
-    life.remove(key, if is_late { Exit::AckedLate } else { Exit::Acked });
-    true
-}
-
-/// Returns false when the lease has ended.
-pub(crate) fn nack_lease(life: &mut Lifecycle<'_>, now: Timestamp, lease: Lease, nack: Nack, error: &str) -> bool {
-    let Some(key) = find_leased(life, lease) else { return false };
-    life.progress.mark_urgent(&life.jobs[key]);
-    let transition = life.jobs.note_nack(now, key, nack, error, life.options);
-    life.apply(key, transition);
-    true
-}
-
-/// Returns false when the lease has ended.
-pub(crate) fn extend_lease(life: &mut Lifecycle<'_>, now: Timestamp, lease: Lease) -> bool {
-    let Some(key) = find_leased(life, lease) else { return false };
-    life.jobs.mark_begun(key);
-    let renewal = Transition::RenewLease { until: now.plus(life.options.ack_deadline) };
-    if life.jobs[key].state.allows(renewal) {
-        life.apply(key, renewal);
-        life.progress.mark_urgent(&life.jobs[key]);
+    let Job { vbucket, offset, state, .. } = *job;
+    let holder = job.holder();
+    // The next job of a key_partition or a schedule must not overlap with the present run.
+    if state.run().is_some() && (life.jobs.is_ordered() || job.is_enqueued && job.label().has_schedule) {
+        life.jobs.recall_from_holder(key, life.members);
+        life.jobs.advance(key, Stage::Needless);
+        return true;
     }
+    life.progress.mark_urgent(job);
+    if let Some(holder) = holder {
+        life.jobs.send_recall(&life.members[holder], vbucket, offset);
+    }
+    life.remove(key, Exit::AckedLate);
     true
 }
 
-/// The job of a lease that has not ended. Counts other leases as late.
-pub(super) fn find_leased(life: &mut Lifecycle<'_>, Lease { vbucket, offset, number }: Lease) -> Option<Key<Job>> {
-    let key =
-        life.progress.find_unsettled(vbucket, offset).filter(|key| number != 0 && life.jobs[*key].lease == number);
-    life.stats.late_acks += u64::from(key.is_none());
-    key
+/// The error of a run that the group ends now for its time limit.
+pub(super) fn check_time_limit(life: &mut Lifecycle<'_>, now: Timestamp, key: Key<Job>) -> Option<String> {
+    life.jobs.run_end(now, key, life.options).filter(|end| *end <= now)?;
+    Some(format!("the run has exceeded its time limit of {:?}", life.options.time_limit?))
 }
 
 /// Records the progress that a settlement shows, and returns the job if the sender holds it. A member can still work
@@ -158,7 +167,17 @@ fn note_settlement(
     job: (VBucketId, Offset),
 ) -> Option<Key<Job>> {
     let member = life.members.sender(from, life.stats)?;
+    note_progress(life, now, member, job)
+}
+
+fn note_progress(
+    life: &mut Lifecycle<'_>,
+    now: Timestamp,
+    member: Key<Member>,
+    job: (VBucketId, Offset),
+) -> Option<Key<Job>> {
     let held = check_holder(life, member, job);
+    life.members.hear(now, member);
     life.members.end_hanging(member, job);
     if let Some(key) = held.or_else(|| life.jobs.first_held_by(member)) {
         life.jobs.note_work(now, key);

@@ -2,9 +2,9 @@
 
 use broky_proto::time::Timestamp;
 
-use super::{Lifecycle, membership, take_over};
-use crate::jobs::{Blame, Job, Transition};
-use crate::members::{Member, TAKERS};
+use super::{Lifecycle, membership, settlements, take_over};
+use crate::jobs::{Blame, Job, LIMIT_GRACE, Transition};
+use crate::members::Member;
 use crate::pool::Key;
 
 /// Jobs beyond the visits of one step stay overdue, so the next timeout follows at once.
@@ -16,10 +16,14 @@ pub(crate) fn handle_timeout(life: &mut Lifecycle<'_>, now: Timestamp) {
         take_over::finish(life);
     }
     life.jobs.continue_moves(life.members);
-    let is_late = |member: &Key<Member>| life.jobs.first_late(now, *member, life.options.ack_deadline).is_some();
-    let late: Vec<_> = life.members.iter().map(|(member, _)| member).filter(is_late).collect();
+    let is_late =
+        |member: &Key<Member>| life.jobs.first_late(now, *member, life.members, life.options.ack_deadline).is_some();
+    let late: Vec<_> =
+        life.members.iter().filter(|(_, it)| !it.is_taker()).map(|(member, _)| member).filter(is_late).collect();
     for member in late {
-        take_back_late(life, now, member);
+        while let Some(key) = life.jobs.first_late(now, member, life.members, life.options.ack_deadline) {
+            take_back_late(life, now, key);
+        }
     }
     end_leases(life, now);
     for _ in 0..visits_max {
@@ -45,39 +49,42 @@ fn defer_deliveries(life: &mut Lifecycle<'_>, now: Timestamp) {
     life.jobs.set_defers_deliveries(awaits_scheduled || awaits_delayed || awaits_leased);
 }
 
-/// Takes back a member's jobs that are past their deadline, and marks the member as silent.
-fn take_back_late(life: &mut Lifecycle<'_>, now: Timestamp, member: Key<Member>) {
-    let shared_blame = Blame::among(life.members[member].outstanding);
-    while let Some(key) = life.jobs.first_late(now, member, life.options.ack_deadline) {
-        let Job { vbucket, offset, is_begun, .. } = life.jobs[key];
+/// Takes back a job that is past its deadline or its time limit, and marks its member as silent.
+fn take_back_late(life: &mut Lifecycle<'_>, now: Timestamp, key: Key<Job>) {
+    let Job { vbucket, offset, .. } = life.jobs[key];
+    let runner = life.jobs[key].runner();
+    let deadline = life.options.ack_deadline;
+    let over_limit = settlements::check_time_limit(life, now, key);
+    // Workers extend their jobs after a third of the deadline.
+    let silence = if over_limit.is_some() { LIMIT_GRACE.min(deadline / 2) } else { deadline / 2 };
+    let blame = life.jobs.blame_at_deadline(now, key, life.members, silence);
+    if blame == Blame::Certain {
+        let missed = || format!("the worker has not settled or extended the job within {deadline:?}");
+        life.note_failure(key, &over_limit.unwrap_or_else(missed));
+    }
+    if let Some(member) = runner {
         life.jobs.note_failed(&life.members[member], key);
         life.jobs.send_recall(&life.members[member], vbucket, offset);
-        // A member that still hangs on one job has begun no other one.
-        let may_be_cause = life.members.start_hanging(member, (vbucket, offset));
-        let blame = if is_begun {
-            Blame::Certain
-        } else if may_be_cause {
-            shared_blame
-        } else {
-            Blame::Suspect
-        };
-        life.apply(key, Transition::Fail { blame, until: None });
+        life.members.start_hanging(member, (vbucket, offset));
+        if life.members.mark_silent(member) {
+            life.members.restart_suspects();
+            life.jobs.move_partitions_from(member, life.members);
+        }
     }
-    if life.members.mark_silent(member) {
-        life.jobs.move_partitions_from(member, life.members);
-    }
+    life.apply(key, Transition::Fail { blame, until: None });
 }
 
-/// Takes back the jobs whose lease has reached its deadline. Removes the takers' member when it is no longer needed.
+/// Takes back the jobs whose lease has reached its deadline, and removes the takers that have gone.
 fn end_leases(life: &mut Lifecycle<'_>, now: Timestamp) {
     for _ in 0..life.jobs.step_visits() {
         let Some(key) = first_ended_lease(life, now) else { break };
-        let blame = if life.jobs[key].is_begun { Blame::Certain } else { Blame::Suspect };
-        life.apply(key, Transition::Fail { blame, until: None });
+        take_back_late(life, now, key);
     }
-    if life.jobs.leased().jobs == 0 && life.members.are_takers_gone(now) {
-        membership::disconnect(life, TAKERS);
-        life.members.forget_takers();
+    if life.members.has_takers() {
+        life.progress.restart_idle(now);
+    }
+    for id in life.members.unused_takers(now, life.jobs.anonymous_leases() > 0) {
+        membership::disconnect(life, id);
     }
 }
 

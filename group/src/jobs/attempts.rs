@@ -1,13 +1,12 @@
-//! Decides when a member is late with a job, and which failures count towards `max_attempts`.
+//! Decides when a member is late with a job, and when a failed job runs again. [`super::blame`] decides which
+//! failures count towards `max_attempts`.
 //!
 //! **Deadlines.** A member can hold many jobs, and process them one after another. So the deadline of a job runs
 //! from its delivery, or from the member's last settlement or extension of an earlier job, whichever is later. The
 //! deadlines in a member's list ascend, and only the first one needs a timer.
 //!
-//! **Blame.** A failure counts only when the member has certainly begun the job. When a member dies or hangs with
-//! several jobs, any of them can be the cause. Each becomes a *suspect*, and uses no attempt. After [`SUSPICIONS_MAX`]
-//! such events, a member gets the job alone, so that its next failure is certain. One event is not enough: most deaths
-//! have other causes, and members work more slowly on single jobs.
+//! **Time limits.** A worker ends a run at the group's `time_limit_ms` itself, because only it knows when the run began. For
+//! older workers, the group does so a little later. It counts from the take, or from a member's first extension.
 //!
 //! **Back-off.** The first failure of a job may be an accident, so by default the group redelivers it at once. After
 //! each further nack without a delay, the job waits twice as long as before. Jitter shortens each wait by up to a
@@ -15,18 +14,17 @@
 
 use std::time::Duration;
 
-use broky_proto::planted::Bug;
 use broky_proto::time::Timestamp;
 
-use super::{Job, Jobs, Naming, State, Transition};
+use super::{Blame, Job, Jobs, Naming, Stage, State, Transition};
 use crate::clock::Pause;
 use crate::members::{Member, Members, mix};
 use crate::options::Options;
 use crate::outbox::DeadReason;
 use crate::pool::Key;
 
-/// In a group with `max_attempts`, a job with this many suspicions is delivered alone.
-const SUSPICIONS_MAX: u8 = 2;
+/// The group ends a run this long after its time limit.
+pub(crate) const LIMIT_GRACE: Duration = Duration::from_secs(1);
 /// The wait after the second failure, in a group without `backoff_ms`.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 /// Operators learn of a job with this many failures.
@@ -45,33 +43,15 @@ pub enum Nack {
     DeadLetter,
 }
 
-/// Whether a job has caused the failure of its delivery.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Blame {
-    /// The member has not begun the job.
-    None,
-    /// The job is one of several that may have caused the failure.
-    Suspect,
-    /// The member has begun the job, and has not finished it.
-    Certain,
-}
-
-impl Blame {
-    /// The blame of each job when a member fails with this many jobs that it may have begun.
-    pub(crate) fn among(jobs: usize) -> Self {
-        if jobs == 1 || Bug::BlameAll.is_planted() { Self::Certain } else { Self::Suspect }
-    }
-}
-
 impl Job {
-    /// Whether a member must get this job alone, in a group with this `max_attempts`.
-    pub(crate) fn is_suspect(&self, max_attempts: u32) -> bool {
-        self.suspicions >= SUSPICIONS_MAX && max_attempts > 0
-    }
-
     /// Whether the job may fail again before it becomes a dead letter.
     pub(super) fn has_attempts_left(&self, max_attempts: u32) -> bool {
         max_attempts == 0 || self.failures < max_attempts
+    }
+
+    /// Whether the next certain failure makes the job a dead letter.
+    pub(crate) fn is_last_attempt(&self, max_attempts: u32) -> bool {
+        max_attempts > 0 && self.failures >= max_attempts - 1
     }
 
     /// How long the job waits after its next failure.
@@ -91,17 +71,7 @@ impl Job {
 impl Jobs {
     /// Notes the negative acknowledgement of the member or taker that holds a job. Returns the transition that must
     /// follow.
-    pub(crate) fn note_nack(
-        &mut self,
-        now: Timestamp,
-        key: Key<Job>,
-        nack: Nack,
-        error: &str,
-        options: &Options,
-    ) -> Transition {
-        if !error.is_empty() {
-            self.set_error(key, error);
-        }
+    pub(crate) fn note_nack(&mut self, now: Timestamp, key: Key<Job>, nack: Nack, options: &Options) -> Transition {
         let end_of = |delay: Duration| (!delay.is_zero()).then(|| now.plus(delay));
         let job = &mut self.all[key];
         let until = match nack {
@@ -121,25 +91,54 @@ impl Jobs {
         Transition::Fail { blame: Blame::Certain, until }
     }
 
-    /// Notes that the holder has evidently begun to process a job.
-    pub(crate) fn mark_begun(&mut self, key: Key<Job>) {
-        self.all[key].is_begun = true;
+    /// Notes that the present run of a job has reached a stage.
+    pub(crate) fn advance(&mut self, key: Key<Job>, stage: Stage) {
+        if let State::Outstanding { run, .. } | State::Leased { run, .. } = &mut self.all[key].state {
+            run.stage = run.stage.max(stage);
+        }
+    }
+
+    /// When the group ends the present run of a job. The first call for a run starts its time.
+    pub(crate) fn run_end(&mut self, now: Timestamp, key: Key<Job>, options: &Options) -> Option<Timestamp> {
+        let limit = options.time_limit?;
+        Some(self.run_starts.entry(key).or_insert(now).plus(limit + LIMIT_GRACE))
+    }
+
+    /// The deadline of a lease that begins or is extended now.
+    pub(crate) fn lease_end(&mut self, now: Timestamp, key: Key<Job>, options: &Options) -> Timestamp {
+        let deadline = now.plus(options.ack_deadline);
+        self.run_end(now, key, options).map_or(deadline, |end| end.min(deadline))
+    }
+
+    #[inline]
+    pub(crate) fn forget_start(&mut self, key: Key<Job>) {
+        if !self.run_starts.is_empty() {
+            self.run_starts.remove(&key);
+        }
     }
 
     /// Records that the holder has worked on a job until `now`. The deadlines of this job and the holder's later ones
     /// begin anew.
     pub(crate) fn note_work(&mut self, now: Timestamp, key: Key<Job>) {
-        let State::Outstanding { holder, since } = &mut self.all[key].state else { return };
+        let State::Outstanding { holder, since, .. } = &mut self.all[key].state else { return };
         *since = now.max(*since);
         let holder = *holder;
         if let Some(overtaken) = self.held_list(holder).previous(&self.all, key) {
-            self.mark_begun(overtaken);
+            self.advance(overtaken, Stage::Begun);
         }
     }
 
     /// The earliest deadline of a member's jobs. `None` when it holds none.
-    pub(crate) fn deadline_of(&self, member: Key<Member>, ack_deadline: Duration) -> Option<Timestamp> {
+    pub(crate) fn deadline_of(
+        &self,
+        member: Key<Member>,
+        members: &Members,
+        ack_deadline: Duration,
+    ) -> Option<Timestamp> {
         let job = &self.all[self.first_held_by(member)?];
+        if let State::Leased { until, .. } = job.state {
+            return Some(members.lease_deadline(until));
+        }
         let State::Outstanding { since, .. } = job.state else {
             unreachable!("a member lists job {}, which is {:?}", job.offset, job.state)
         };
@@ -147,15 +146,21 @@ impl Jobs {
     }
 
     /// The first job of a member, if it is past its deadline.
-    pub(crate) fn first_late(&self, now: Timestamp, member: Key<Member>, ack_deadline: Duration) -> Option<Key<Job>> {
-        let deadline = self.deadline_of(member, ack_deadline)?;
+    pub(crate) fn first_late(
+        &self,
+        now: Timestamp,
+        member: Key<Member>,
+        members: &Members,
+        ack_deadline: Duration,
+    ) -> Option<Key<Job>> {
+        let deadline = self.deadline_of(member, members, ack_deadline)?;
         self.first_held_by(member).filter(|_| deadline <= now)
     }
 
     /// The earliest deadline of all jobs that members and takers hold.
     pub(crate) fn first_deadline(&self, members: &Members, ack_deadline: Duration) -> Option<Timestamp> {
         let lease = self.first_leased().map(|(until, _)| members.lease_deadline(until));
-        members.iter().filter_map(|(member, _)| self.deadline_of(member, ack_deadline)).chain(lease).min()
+        members.iter().filter_map(|(member, _)| self.deadline_of(member, members, ack_deadline)).chain(lease).min()
     }
 
     /// Gives the members the time back in which the coordinator did not run.
@@ -176,23 +181,15 @@ impl Jobs {
         }
     }
 
-    /// The blame of each of a member's jobs if the member dies now.
-    pub(crate) fn blame_at_death(&self, member: Key<Member>, members: &Members) -> Blame {
-        let Member { outstanding, hangs_on, .. } = members[member];
-        let first = self.first_held_by(member).map(|key| (self.all[key].vbucket, self.all[key].offset));
-        Blame::among(outstanding + usize::from(hangs_on.is_some() && hangs_on != first))
-    }
-
     /// A job that keeps failing, in a group that would retry it for ever.
     pub(crate) fn failing(&self, max_attempts: u32) -> Option<&Job> {
         let job = &self.all[self.failing?];
         (max_attempts == 0 && job.failures >= FAILURES_REPORTED && !job.is_kept_dead).then_some(job)
     }
 
-    /// Whether a member holds a suspect, or the next job is one.
-    pub(crate) fn is_isolating(&self, members: &Members, max_attempts: u32) -> bool {
-        let is_suspect_next = self.first_queued().is_some_and(|key| self.all[key].is_suspect(max_attempts));
-        members.iter().any(|(_, member)| member.is_isolated || is_suspect_next)
+    /// Whether a member runs a job alone, or a suspect waits.
+    pub(crate) fn is_isolating(&self, members: &Members) -> bool {
+        members.iter().any(|(_, member)| member.is_isolated() || self.has_suspects())
     }
 
     #[inline]
@@ -207,16 +204,12 @@ impl Jobs {
     /// Records the end of a delivery that has not settled the job. Call this while the job still has its holder.
     pub(super) fn count_failure(&mut self, key: Key<Job>, blame: Blame, members: &Members) {
         self.ensure_partition(key, members);
+        self.forget_start(key);
         let job = &mut self.all[key];
-        match blame {
-            Blame::None => {}
-            Blame::Suspect => job.suspicions = job.suspicions.saturating_add(1),
-            Blame::Certain => job.failures = job.failures.saturating_add(1),
-        }
+        job.count_blame(blame);
         if job.failures >= FAILURES_REPORTED {
             self.failing = Some(key);
         }
-        job.is_begun = false;
         job.lease = 0;
         job.last_holder = job.holder().map(|holder| members[holder].id);
         if !std::mem::replace(&mut job.is_retry, true)

@@ -64,7 +64,12 @@ impl Jobs {
     pub(crate) fn expire_first(&mut self, members: &Members) -> Option<Key<Job>> {
         let (_, vbucket, offset, key) = self.expiries.pending.pop_first()?;
         match self.all[key].state {
-            State::Scheduled { .. } | State::Queued | State::Delayed { .. } | State::Dead | State::Memo => {
+            State::Scheduled { .. }
+            | State::Queued
+            | State::Suspected { .. }
+            | State::Delayed { .. }
+            | State::Dead
+            | State::Memo => {
                 return Some(key);
             }
             State::Outstanding { .. } => self.recall_from_holder(key, members),

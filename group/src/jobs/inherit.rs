@@ -3,11 +3,14 @@
 //! A job's *mark* is the part of its state that the group stores. The records do not say which member holds a job, so a
 //! rejoining member *claims* its jobs.
 
+use std::sync::Arc;
+
 use broky_proto::id::Token;
 use broky_proto::planted::Bug;
 
 use super::{Incoming, Job, Jobs, Naming, State};
 use crate::clock::Clock;
+use crate::failure::Failure;
 use crate::members::{Held, Member};
 use crate::options::Mode;
 use crate::pool::Key;
@@ -20,10 +23,11 @@ impl Jobs {
     pub(crate) fn mark(&self, key: Key<Job>, own_clock: Clock) -> Option<Mark> {
         let job = &self.all[key];
         let until = match job.state {
-            State::Delayed { until } | State::Leased { until } => Some(until),
+            State::Delayed { until } | State::Leased { until, .. } => Some(until),
             State::Unread => self.unread_delay(key),
             State::Scheduled { .. }
             | State::Queued
+            | State::Suspected { .. }
             | State::Outstanding { .. }
             | State::Dead
             | State::Memo
@@ -82,11 +86,11 @@ impl Jobs {
     }
 
     /// Adds a saved job at a new coordinator. The body is empty when only a member had it.
-    pub(crate) fn insert_saved(&mut self, saved: Incoming, attempts: u32, error: &str) -> Key<Job> {
+    pub(crate) fn insert_saved(&mut self, saved: Incoming, attempts: u32, failure: Option<Arc<Failure>>) -> Key<Job> {
         let Incoming { vbucket, offset, token, stored_at, has_terms, body } = saved;
         let body = Some(body).filter(|body| !body.is_empty());
         let key = self.all.insert(Job { token, stored_at, has_terms, body, ..Job::new(vbucket, offset, attempts) });
-        self.set_error(key, error);
+        self.set_failure(key, failure);
         key
     }
 

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use broky_proto::id::{Offset, Token, VBucketId};
-use broky_proto::limits::{BACKLOG_OVERHEAD_BYTES, ERROR_BYTES_MAX};
+use broky_proto::limits::BACKLOG_OVERHEAD_BYTES;
 use broky_proto::wire::{Fields, Terms, stored_messages};
 use bytes::Bytes;
 
 use super::partitions::Partition;
 use super::recalls::Recall;
 use super::{Naming, State, Storage};
+use crate::failure::Failure;
 use crate::members::{Member, MemberId};
 use crate::options::Mode;
 use crate::outbox::DeadReason;
@@ -49,26 +50,23 @@ pub(crate) struct Job {
     pub(crate) attempts: u32,
     /// How often a member has certainly failed to process this job. Only these count towards `max_attempts`.
     pub(crate) failures: u32,
-    /// How often a member has died or hung while it held this job among others.
+    /// How often a member has died or hung while it held this job among others: see [`super::blame`].
     pub(super) suspicions: u8,
-    /// Whether the holder has evidently begun to process the job.
-    pub(crate) is_begun: bool,
     /// Whether an earlier coordinator has made the latest delivery. Earlier jobs of the key_partition may then still
     /// wait.
     pub(super) is_inherited: bool,
     /// Whether a member received the job before and did not settle it, perhaps under an earlier coordinator. Such a
     /// job waits in the first list of its [`Queue`](super::queue::Queue).
     pub(super) is_retry: bool,
-    /// The member that held the job in its latest failed delivery. An ack from this member after that failure
-    /// counts towards the statistic `late_acks`.
+    /// The member that held the job in its latest failed delivery. A late ack from this member still ends the job.
     pub(crate) last_holder: Option<MemberId>,
     /// Why the group has made this job a dead letter. `None` for all other jobs. The reason can be set while
     /// `body` is still `None`; the coordinator then reads the message from the log before it pushes the dead letter.
     pub(crate) dead: Option<DeadReason>,
     /// Whether the job is in the state [`State::Dead`], or enters it when the coordinator has read it.
     pub(crate) is_kept_dead: bool,
-    /// The reason that a member has given for the latest failure.
-    pub(crate) error: Option<Arc<String>>,
+    /// The latest failure with a known cause.
+    pub(crate) failure: Option<Arc<Failure>>,
     /// Whether the body may have terms.
     pub(crate) has_terms: bool,
     /// Whether the delay and the restored state in these terms no longer apply.
@@ -116,13 +114,12 @@ impl Job {
             attempts,
             failures: 0,
             suspicions: 0,
-            is_begun: false,
             is_inherited: false,
             is_retry: attempts > 0,
             last_holder: None,
             dead: None,
             is_kept_dead: false,
-            error: None,
+            failure: None,
             has_terms: false,
             is_released: false,
             is_revived: false,
@@ -151,6 +148,11 @@ impl Job {
         if let State::Outstanding { holder, .. } = self.state { Some(holder) } else { None }
     }
 
+    /// Like [`Job::holder`], and also the taker of a lease, if the group knows it.
+    pub(crate) fn runner(&self) -> Option<Key<Member>> {
+        if let State::Leased { holder, .. } = self.state { holder } else { self.holder() }
+    }
+
     /// Whether the job's time to live has ended.
     pub(crate) fn is_expired(&self, cluster_ns: i64) -> bool {
         self.expires_at < cluster_ns
@@ -158,7 +160,7 @@ impl Job {
 
     /// The size of the job in a response, as [`PAGE_BYTES`](crate::members::PAGE_BYTES) counts it.
     pub(crate) fn page_bytes(&self) -> usize {
-        self.body_len() + self.error.as_ref().map_or(0, |_| ERROR_BYTES_MAX)
+        self.body_len() + self.failure.as_ref().map_or(0, |_| Failure::BYTES_MAX)
     }
 
     /// Whether the job is from a backup.
@@ -175,7 +177,10 @@ impl Job {
 
     /// Gives a claimed job its priority, if that cannot change the order of its key_partition.
     pub(super) fn read_priority(&mut self, mode: Mode) {
-        if mode != Mode::Exclusive && self.partition.is_none() && !matches!(self.state, State::Queued) {
+        if mode != Mode::Exclusive
+            && self.partition.is_none()
+            && !matches!(self.state, State::Queued | State::Suspected { .. })
+        {
             self.priority = self.terms().map_or(0, |(.., terms)| terms.priority);
         }
     }

@@ -7,8 +7,9 @@
 //! | `Unread` | `Read`, `Schedule`, `Claim`, `Fail`, `Return`, `Remember` | `Acked`, `Expired`, `Dropped`, `Deleted`, `Replaced`, `Seek`, `Lost`, `Forgotten` |
 //! | `Scheduled` | `Due`, `Retry`, `Schedule` | `Expired`, `Dropped`, `Deleted`, `Replaced` |
 //! | `Queued` | `Deliver`, `Claim`, `Lease` | `AckedLate`, `Expired`, `Dropped`, `Deleted`, `Replaced`, `Seek` |
-//! | `Outstanding` | `Fail`, `Return` | `Acked`, `Expired`, `Replaced` |
-//! | `Leased` | `Fail`, `Return`, `RenewLease` | `Acked`, `Expired`, `Replaced`, `Seek` |
+//! | `Suspected` | as `Queued` | as `Queued` |
+//! | `Outstanding` | `Fail`, `Return` | `Acked`, `AckedLate`, `Expired`, `Replaced` |
+//! | `Leased` | `Fail`, `Return`, `RenewLease` | `Acked`, `AckedLate`, `Expired`, `Replaced`, `Seek` |
 //! | `Delayed` | `Due`, `Retry` | `AckedLate`, `Expired`, `Dropped`, `Deleted`, `Replaced`, `Seek` |
 //! | `Dead` | `Retry` | `AckedLate`, `Expired`, `Dropped`, `Deleted` |
 //! | `Memo` | | `Expired`, `Replaced` |
@@ -29,7 +30,7 @@ use broky_proto::v1::JobState;
 
 use super::{Blame, Job, Jobs, Naming, Wait};
 use crate::clock::Clock;
-use crate::members::{Member, Members};
+use crate::members::{Company, Member, Members};
 use crate::options::Options;
 use crate::outbox::DeadReason;
 use crate::pool::Key;
@@ -47,10 +48,12 @@ pub(crate) enum State {
     Scheduled { due_ns: i64, wait: Wait },
     /// The job waits for a member.
     Queued,
+    /// The job waits beside the common queue, until a member has room for this suspect.
+    Suspected { company: Company },
     /// A member holds the job. Its deadline runs from `since` at the earliest: see [`super::attempts`].
-    Outstanding { holder: Key<Member>, since: Timestamp },
-    /// A taker holds the job.
-    Leased { until: Timestamp },
+    Outstanding { holder: Key<Member>, since: Timestamp, run: Run },
+    /// A taker holds the job. `holder` is `None` without an identity, and at a new coordinator until the next extension.
+    Leased { holder: Option<Key<Member>>, until: Timestamp, run: Run },
     /// A member has returned the job. The group redelivers it at the time `until`.
     Delayed { until: Timestamp },
     /// The job is a dead letter that stays with its group.
@@ -61,6 +64,24 @@ pub(crate) enum State {
     DeadLetterDue,
     /// The coordinator is pushing the dead letter. The group waits until the dead letter is committed.
     DeadLetterSent,
+}
+
+/// One delivery of a job.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Run {
+    pub(crate) stage: Stage,
+    /// As at the delivery.
+    pub(crate) company: Company,
+}
+
+/// The group's knowledge of a [`Run`]. It only advances.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Stage {
+    Sent,
+    /// The holder has evidently begun to process the job.
+    Begun,
+    /// An earlier run has succeeded. The job leaves when this one ends, however it ends.
+    Needless,
 }
 
 /// An event that changes the state of a job.
@@ -76,9 +97,9 @@ pub(crate) enum Transition {
     /// A rejoining member keeps a job from the previous coordinator.
     Claim { holder: Key<Member>, now: Timestamp },
     /// The group gives the job to a taker.
-    Lease { number: u32, until: Timestamp },
+    Lease { holder: Option<Key<Member>>, number: u32, until: Timestamp },
     /// The job's lease gets a new deadline.
-    RenewLease { until: Timestamp },
+    RenewLease { holder: Option<Key<Member>>, until: Timestamp },
     /// The group takes the job back after a nack, a missed deadline or the loss of a member. The job waits until
     /// `until`.
     Fail { blame: Blame, until: Option<Timestamp> },
@@ -99,7 +120,7 @@ pub(crate) enum Transition {
 pub(crate) enum Exit {
     /// The member or taker that holds the job has acknowledged it.
     Acked,
-    /// A taker has acknowledged the job after the end of its lease, and before another delivery.
+    /// A former holder has acknowledged the job after the group had taken it back.
     AckedLate,
     /// The job's dead letter is committed.
     DeadLetterCommitted,
@@ -135,7 +156,7 @@ impl State {
                 )
             }
             Self::Scheduled { .. } => matches!(transition, Due | Retry | Schedule { .. }),
-            Self::Queued => matches!(transition, Deliver { .. } | Claim { .. } | Lease { .. }),
+            Self::Queued | Self::Suspected { .. } => matches!(transition, Deliver { .. } | Claim { .. } | Lease { .. }),
             Self::Outstanding { .. } => matches!(transition, Fail { .. } | Return { .. }),
             Self::Leased { .. } => matches!(transition, Fail { .. } | Return { .. } | RenewLease { .. }),
             Self::Delayed { .. } => matches!(transition, Due | Retry),
@@ -151,10 +172,12 @@ impl State {
         match self {
             Self::Unread => matches!(exit, Acked | Expired | Dropped | Deleted | Replaced | Seek | Lost | Forgotten),
             Self::Scheduled { .. } => matches!(exit, Expired | Dropped | Deleted | Replaced) || is_planted_seek(exit),
-            Self::Queued => matches!(exit, AckedLate | Expired | Dropped | Deleted | Replaced | Seek),
+            Self::Queued | Self::Suspected { .. } => {
+                matches!(exit, AckedLate | Expired | Dropped | Deleted | Replaced | Seek)
+            }
             // A seek first removes the members.
-            Self::Outstanding { .. } => matches!(exit, Acked | Expired | Replaced),
-            Self::Leased { .. } => matches!(exit, Acked | Expired | Replaced | Seek),
+            Self::Outstanding { .. } => matches!(exit, Acked | AckedLate | Expired | Replaced),
+            Self::Leased { .. } => matches!(exit, Acked | AckedLate | Expired | Replaced | Seek),
             Self::Delayed { .. } => matches!(exit, AckedLate | Expired | Dropped | Deleted | Replaced | Seek),
             Self::Dead => matches!(exit, AckedLate | Expired | Dropped | Deleted) || is_planted_seek(exit),
             Self::Memo => matches!(exit, Expired | Replaced),
@@ -163,10 +186,16 @@ impl State {
         }
     }
 
+    /// The present delivery, while a member or a taker holds the job.
+    #[inline]
+    pub(crate) fn run(self) -> Option<Run> {
+        if let Self::Outstanding { run, .. } | Self::Leased { run, .. } = self { Some(run) } else { None }
+    }
+
     /// The state that users see.
     pub(crate) fn shown(self) -> JobState {
         match self {
-            Self::Unread | Self::Queued => JobState::Waiting,
+            Self::Unread | Self::Queued | Self::Suspected { .. } => JobState::Waiting,
             Self::Scheduled { .. } | Self::Delayed { .. } => JobState::Delayed,
             Self::Outstanding { .. } | Self::Leased { .. } | Self::DeadLetterDue | Self::DeadLetterSent => {
                 JobState::Running
@@ -182,6 +211,7 @@ impl State {
             Self::Scheduled { .. } | Self::Dead | Self::Memo => true,
             Self::Unread
             | Self::Queued
+            | Self::Suspected { .. }
             | Self::Outstanding { .. }
             | Self::Leased { .. }
             | Self::Delayed { .. }
@@ -197,6 +227,7 @@ impl State {
             Self::Unread
             | Self::Scheduled { .. }
             | Self::Queued
+            | Self::Suspected { .. }
             | Self::Outstanding { .. }
             | Self::Dead
             | Self::Memo => false,
@@ -229,15 +260,25 @@ impl Jobs {
             Transition::Schedule { due_ns, wait } => State::Scheduled { due_ns, wait },
             Transition::Deliver { holder, now } => {
                 self.count_delivery(key);
-                State::Outstanding { holder, since: now }
+                State::Outstanding { holder, since: now, run: self.all[key].new_run(options) }
             }
-            Transition::Claim { holder, now } => State::Outstanding { holder, since: now },
-            Transition::Lease { number, until } => {
+            Transition::Claim { holder, now } => {
+                State::Outstanding { holder, since: now, run: self.all[key].new_run(options) }
+            }
+            Transition::Lease { holder, number, until } => {
                 self.count_delivery(key);
                 self.all[key].lease = number;
-                State::Leased { until }
+                State::Leased { holder, until, run: self.all[key].new_run(options) }
             }
-            Transition::RenewLease { until } => State::Leased { until },
+            Transition::RenewLease { holder, until } => {
+                let Some(run) = from.run() else { unreachable!("a job that is {from:?} has no lease") };
+                State::Leased { holder, until, run }
+            }
+            Transition::Fail { .. } | Transition::Return { .. }
+                if from.run().is_some_and(|run| run.stage == Stage::Needless) =>
+            {
+                return Err(Exit::AckedLate);
+            }
             Transition::Fail { blame, until } => {
                 self.count_failure(key, blame, members);
                 return self.release(key, until, members, options, clock);
@@ -269,13 +310,19 @@ impl Jobs {
     pub(crate) fn remove(&mut self, key: Key<Job>, exit: Exit, members: &mut Members) {
         let from = self.all[key].state;
         debug_assert!(from.allows_exit(exit), "job {} is {from:?}, and cannot leave as {exit:?}", self.all[key].offset);
+        if from.run().is_some_and(|run| run.company != Company::Any)
+            && let Some(holder) = self.all[key].runner()
+        {
+            members.count_finished_suspect(holder);
+        }
+        self.forget_start(key);
         // An unread job is in no list of a state.
         self.set_state(key, State::Unread, members);
         self.leave_backlog(key);
         if self.all[key].naming != Naming::None {
             self.handle_named_exit(key, exit, members);
         }
-        self.set_error(key, "");
+        self.set_failure(key, None);
         self.failing.take_if(|failing| *failing == key);
         let job = &self.all[key];
         self.expiries.remove(key, job);
@@ -312,6 +359,11 @@ impl Jobs {
 }
 
 impl Job {
+    #[inline]
+    fn new_run(&self, options: &Options) -> Run {
+        Run { stage: Stage::Sent, company: self.company(options.max_attempts) }
+    }
+
     /// The state of a released job, or its exit. `until` is the end of its delay, or of its inherited lease.
     #[inline]
     fn state_after_release(&self, until: Option<Timestamp>, options: &Options, clock: &Clock) -> Result<State, Exit> {
@@ -319,7 +371,8 @@ impl Job {
             return Ok(State::Unread);
         }
         if self.lease != 0 {
-            return Ok(State::Leased { until: inherited_lease_end(until, clock.now, options.ack_deadline) });
+            let until = inherited_lease_end(until, clock.now, options.ack_deadline);
+            return Ok(State::Leased { holder: None, until, run: self.new_run(options) });
         }
         let stays_dead = self.is_kept_dead || self.dead.is_some() && options.dead_letter_key.is_empty();
         if self.dead.is_some() && !stays_dead {

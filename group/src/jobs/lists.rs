@@ -12,7 +12,7 @@ use super::queue::{ByPriority, Queue};
 use super::recalls::Recall;
 use super::timetable::Timetable;
 use super::{Job, Jobs, Load, State};
-use crate::members::{Member, Members};
+use crate::members::{Company, Member, Members};
 use crate::pool::{Key, List, Pool, SideTable};
 
 /// Jobs by a time. Jobs with the same time are in the order of their vbuckets and offsets.
@@ -25,12 +25,17 @@ pub(super) struct StateLists {
     scheduled: Timetable,
     /// The queued jobs without a [`Job::partition`]. Each other one is in the queue of its key_partition.
     queued: ByPriority<Queue>,
-    /// The jobs that each member holds, in the order of their delivery.
+    /// The suspects that allow a few others, no other suspect, and no other job.
+    suspected: [ByPriority<List<Job>>; 3],
+    suspected_len: usize,
+    /// The jobs that each member holds, in the order of their delivery. Leases are in the order of their last extension.
     outstanding: SideTable<Member, List<Job>>,
     outstanding_load: Load,
     /// By the end of the lease.
     leased: ByTime<Timestamp>,
     leased_load: Load,
+    /// The number of leases without a known taker.
+    anonymous_leases: usize,
     /// By the time of the redelivery.
     delayed: ByTime<Timestamp>,
     dead: usize,
@@ -44,6 +49,16 @@ pub(super) struct StateLists {
 impl StateLists {
     pub(super) fn add_member(&mut self, member: Key<Member>) {
         self.outstanding.grow_to(member);
+    }
+
+    fn suspected(&mut self, company: Company) -> &mut ByPriority<List<Job>> {
+        let [few, apart, alone] = &mut self.suspected;
+        match company {
+            Company::Any => unreachable!("an ordinary job waits among the suspects"),
+            Company::FewSuspects => few,
+            Company::NoSuspects => apart,
+            Company::None => alone,
+        }
     }
 
     pub(super) fn into_drops(self) -> impl Iterator<Item = ()> {
@@ -85,7 +100,11 @@ impl Jobs {
                 Some(partition) => self.partitions.queue(partition).remove(&mut self.all, key),
                 None => lists.queued.at(self.all[key].priority).remove(&mut self.all, key),
             },
-            State::Outstanding { holder, since } => {
+            State::Suspected { company } => {
+                lists.suspected(company).at(self.all[key].priority).remove(&mut self.all, key);
+                lists.suspected_len -= 1;
+            }
+            State::Outstanding { holder, since, run } => {
                 let held = &mut lists.outstanding[holder];
                 // The deadline of the holder's next job runs from `since` at the earliest.
                 if let Some(next) = held.next(&self.all, key)
@@ -95,9 +114,14 @@ impl Jobs {
                 }
                 held.remove(&mut self.all, key);
                 lists.outstanding_load.subtract(&self.all[key]);
-                members.remove_outstanding(holder);
+                members.remove_outstanding(holder, run.company);
             }
-            State::Leased { until } => {
+            State::Leased { holder, until, run } => {
+                if let Some(holder) = holder {
+                    lists.outstanding[holder].remove(&mut self.all, key);
+                    members.remove_outstanding(holder, run.company);
+                }
+                lists.anonymous_leases -= usize::from(holder.is_none());
                 lists.leased.remove(&entry(until, key, &self.all));
                 lists.leased_load.subtract(&self.all[key]);
             }
@@ -124,12 +148,21 @@ impl Jobs {
                 Some(partition) => self.partitions.queue(partition).push_in_order(&mut self.all, key),
                 None => lists.queued.at(self.all[key].priority).push(&mut self.all, key),
             },
-            State::Outstanding { holder, .. } => {
+            State::Suspected { company } => {
+                lists.suspected(company).at(self.all[key].priority).push_back(&mut self.all, key);
+                lists.suspected_len += 1;
+            }
+            State::Outstanding { holder, run, .. } => {
                 lists.outstanding[holder].push_back(&mut self.all, key);
                 lists.outstanding_load.add(&self.all[key]);
-                members.add_outstanding(holder);
+                members.add_outstanding(holder, run.company);
             }
-            State::Leased { until } => {
+            State::Leased { holder, until, run } => {
+                if let Some(holder) = holder {
+                    lists.outstanding[holder].push_back(&mut self.all, key);
+                    members.add_outstanding(holder, run.company);
+                }
+                lists.anonymous_leases += usize::from(holder.is_none());
                 lists.leased.insert(entry(until, key, &self.all));
                 lists.leased_load.add(&self.all[key]);
             }
@@ -172,6 +205,24 @@ impl Jobs {
     /// The next job of the common queue, which any member can get.
     pub(crate) fn first_queued(&self) -> Option<Key<Job>> {
         self.lists.queued.find(Queue::first)
+    }
+
+    pub(super) fn has_suspects(&self) -> bool {
+        self.lists.suspected_len > 0
+    }
+
+    /// The next waiting suspect with [`Company::FewSuspects`], [`Company::NoSuspects`] and [`Company::None`].
+    pub(super) fn first_suspects(&self) -> [Option<Key<Job>>; 3] {
+        self.lists.suspected.each_ref().map(|list| list.find(List::first))
+    }
+
+    /// Whether a suspect waits for a member without jobs.
+    pub(crate) fn needs_idle_member(&self) -> bool {
+        self.has_suspects() && matches!(self.first_suspects(), [_, _, Some(_)])
+    }
+
+    pub(crate) fn anonymous_leases(&self) -> usize {
+        self.lists.anonymous_leases
     }
 
     pub(super) fn common_queue(&self) -> &ByPriority<Queue> {
@@ -246,7 +297,7 @@ impl Jobs {
         let mut outstanding = Load::default();
         for (key, member) in members.iter() {
             assert_eq!(self.held_by(key).count(), member.outstanding, "jobs of {:?}", member.id);
-            self.held_by(key).for_each(|key| outstanding.add(&self.all[key]));
+            self.held_by(key).filter(|_| !member.is_taker()).for_each(|key| outstanding.add(&self.all[key]));
         }
         assert_eq!(outstanding, self.outstanding(), "each held job is counted");
         let count = |is_so: fn(State) -> bool| self.all.iter().filter(|(_, job)| is_so(job.state)).count();

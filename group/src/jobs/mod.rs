@@ -11,7 +11,7 @@
 //! | [`lists`] | the jobs by their state |
 //! | [`backlog`] | the jobs in the order of their arrival, saved or not |
 //! | [`order`], [`partitions`], [`queue`] | the order of deliveries |
-//! | [`attempts`] | deadlines, failures and back-off |
+//! | [`attempts`], [`blame`] | deadlines, time limits and back-off; failures and suspects |
 //! | [`recalls`] | jobs that wait inside a member |
 //! | [`parked`], [`timetable`], [`expiry`] | scheduled jobs, dead letters that stay, and times to live |
 //! | [`draft`], [`names`], [`holders`], [`runs`] | enqueued jobs, their names and their schedules |
@@ -21,6 +21,7 @@
 
 mod attempts;
 mod backlog;
+mod blame;
 mod draft;
 mod expiry;
 mod holders;
@@ -41,20 +42,22 @@ mod victims;
 
 use std::collections::BTreeMap;
 use std::ops::Index;
+use std::sync::Arc;
 
 use broky_proto::id::{Offset, Token, VBucketId};
-use broky_proto::limits::ERROR_BYTES_MAX;
+use broky_proto::time::Timestamp;
 
-pub(crate) use self::attempts::Blame;
+pub(crate) use self::attempts::LIMIT_GRACE;
 pub use self::attempts::Nack;
 use self::backlog::Backlog;
 pub use self::backlog::SAVE_PERIOD;
 pub(crate) use self::backlog::Storage;
+pub(crate) use self::blame::Blame;
 pub(crate) use self::draft::Draft;
 use self::expiry::Expiries;
 pub use self::job::Incoming;
 pub(crate) use self::job::{Job, Load};
-pub(crate) use self::life::{Exit, State, Transition};
+pub(crate) use self::life::{Exit, Stage, State, Transition};
 use self::lists::StateLists;
 use self::names::Names;
 pub(crate) use self::names::{CALLER_PREFIX, Naming};
@@ -64,13 +67,14 @@ use self::runs::Runs;
 pub(crate) use self::timetable::Wait;
 pub(crate) use self::victims::Kind;
 use self::victims::Passed;
+use crate::failure::Failure;
 use crate::members::{Member, Members};
 use crate::options::Mode;
 use crate::pool::{Key, Pool};
 
 /// The memory of a key_partition with unsettled messages, in the mode `key_affinity`.
 const PARTITION_BYTES: usize = 128;
-/// The memory of the entry for a scheduled job or a time to live, and that of an error besides its text.
+/// The memory of the entry for a scheduled job or a time to live.
 const ENTRY_BYTES: usize = 48;
 /// Deliveries wait for about this many scheduled jobs that are due together. So a million of them leave no member idle for long.
 const DUE_VISITS_MAX: usize = 4_096;
@@ -105,8 +109,10 @@ pub(crate) struct Jobs {
     prefers_fresh: bool,
     /// The latest job that has failed often: see [`Jobs::failing`].
     failing: Option<Key<Job>>,
-    /// The memory of the errors of all jobs.
-    error_bytes: usize,
+    /// In a group with a time limit: when each present run has begun.
+    run_starts: BTreeMap<Key<Job>, Timestamp>,
+    /// The memory of the failures of all jobs.
+    failure_bytes: usize,
 }
 
 impl Index<Key<Job>> for Jobs {
@@ -174,7 +180,7 @@ impl Jobs {
         self.backlog_bytes() - self.saved().bytes
             + self.partitions.len() * PARTITION_BYTES
             + (self.expiries.len() + self.scheduled_len()) * ENTRY_BYTES
-            + self.error_bytes
+            + self.failure_bytes
             + self.names.heap_bytes()
     }
 
@@ -230,15 +236,11 @@ impl Jobs {
         self.partitions.check_invariants(members);
     }
 
-    /// Replaces the error of a job. An empty text removes it.
+    /// Replaces the latest failure of a job.
     #[inline]
-    pub(crate) fn set_error(&mut self, key: Key<Job>, error: &str) {
-        let job = &mut self.all[key];
-        self.error_bytes -= job.error.take().map_or(0, |old| old.len() + ENTRY_BYTES);
-        if !error.is_empty() {
-            let (kept, _) = error.split_at(error.floor_char_boundary(ERROR_BYTES_MAX));
-            self.error_bytes += kept.len() + ENTRY_BYTES;
-            job.error = Some(kept.to_owned().into());
-        }
+    pub(crate) fn set_failure(&mut self, key: Key<Job>, failure: Option<Arc<Failure>>) {
+        self.failure_bytes += failure.as_deref().map_or(0, Failure::heap_bytes);
+        let old = std::mem::replace(&mut self.all[key].failure, failure);
+        self.failure_bytes -= old.as_deref().map_or(0, Failure::heap_bytes);
     }
 }

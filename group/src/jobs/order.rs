@@ -7,16 +7,19 @@
 //! **Priorities.** With round robin, each priority has a queue of its own. In the other modes, a job overtakes none of
 //! its own key_partition. There the whole key_partition gets the priority, until its urgent jobs are settled.
 //!
+//! **Suspects** leave the common queue of a round robin, so that no other job waits behind them.
+//!
 //! Some decisions need the earlier jobs of a vbucket. The caller passes a function that lists them.
 
 use broky_proto::id::{Offset, VBucketId};
+use broky_proto::planted::Bug;
 use broky_proto::time::Timestamp;
 
 use super::partitions::Move;
 use super::queue::Queue;
 use super::recalls::Recall;
 use super::{Job, Jobs, State};
-use crate::members::{Member, Members};
+use crate::members::{Company, Member, Members};
 use crate::options::Mode;
 use crate::pool::Key;
 
@@ -36,9 +39,14 @@ impl Jobs {
         jobs_up_to: impl Fn(VBucketId, Offset) -> I,
     ) -> Option<(Key<Job>, Key<Member>)> {
         loop {
+            if self.has_suspects()
+                && let Some(delivery) = self.next_suspect(members)
+            {
+                return Some(delivery);
+            }
             let fresh = if self.prefers_fresh { self.common_queue().find(Queue::first_fresh) } else { None };
             if self.is_ordered() && fresh.is_none() && self.partitions.has_ready() {
-                let (key, member) = self.partitions.next(members, |key| self.all[key].is_suspect(max_attempts))?;
+                let (key, member) = self.partitions.next(members, |key| self.all[key].company(max_attempts))?;
                 if self.gather_predecessors(key, members, &jobs_up_to) {
                     continue;
                 }
@@ -46,17 +54,39 @@ impl Jobs {
             }
             let key = fresh.or(self.first_queued())?;
             let job = &self.all[key];
+            let company = job.company(max_attempts);
             if self.is_ordered() && self.partitions.contains(job.token) {
                 // An earlier job of the key_partition has failed.
                 self.move_to_partition(key, members);
-            } else if job.is_suspect(max_attempts) {
-                return Some((key, members.next_idle()?));
+            } else if company != Company::Any {
+                if self.is_ordered() || Bug::SuspectsStopQueue.is_planted() {
+                    return Some((key, members.next_with_room(company)?));
+                }
+                self.set_state(key, State::Suspected { company }, members);
             } else if job.recall == Recall::Returned {
                 return Some((key, members.least_busy()?));
             } else {
                 return Some((key, members.next_in_turn(now)?));
             }
         }
+    }
+
+    /// The next suspect for which a member has room, unless a more urgent job waits.
+    #[cold]
+    fn next_suspect(&self, members: &mut Members) -> Option<(Key<Job>, Key<Member>)> {
+        let [few, apart, alone] = self.first_suspects();
+        let queued = self.first_queued();
+        if let Some(key) = alone
+            && let Some(member) =
+                members.idle_reserved().or_else(|| members.next_with_room(Company::None).filter(|_| queued.is_none()))
+        {
+            members.end_reservation();
+            return Some((key, member));
+        }
+        let priority_min = queued.map_or(0, |key| self.all[key].priority);
+        [(few, Company::FewSuspects), (apart, Company::NoSuspects)].into_iter().find_map(|(key, company)| {
+            Some((key.filter(|key| self.all[*key].priority >= priority_min)?, members.next_with_room(company)?))
+        })
     }
 
     /// Moves key_partitions to a member that has become active, if rendezvous hashing prefers it to their present
@@ -129,6 +159,7 @@ impl Jobs {
                 self.promote_predecessors(key, members, &jobs_before);
                 self.enter_partition_if_needed(key);
             }
+            let state = if let State::Suspected { .. } = state { State::Queued } else { state };
             self.set_state(key, state, members);
         }
     }

@@ -15,6 +15,7 @@ use broky_proto::wire::{Fields, Terms};
 
 use super::{Job, Jobs, Naming, State, Storage, Transition, Wait};
 use crate::clock::Clock;
+use crate::failure::Failure;
 use crate::members::Members;
 use crate::pool::Key;
 
@@ -99,7 +100,7 @@ impl Jobs {
             job.naming = Naming::Former;
         }
         // Only a chunk can store the error.
-        if job.error.is_some() && matches!(job.storage, Storage::Unsaved { .. }) {
+        if job.failure.is_some() && matches!(job.storage, Storage::Unsaved { .. }) {
             self.save_soon();
         }
         self.leave_partition(key, members);
@@ -150,7 +151,8 @@ impl Jobs {
         job.failures = restored.failures;
         job.is_kept_dead = restored.is_dead;
         job.is_released = true;
-        self.set_error(key, &restored.error);
+        let failure = Failure::new(&restored.error, &restored.failed_by, restored.failed_at_ms);
+        self.set_failure(key, failure.map(Into::into));
         if restored.delay_ms > 0 {
             self.set_unread_delay(key, now.plus(Duration::from_millis(restored.delay_ms.into())));
         }

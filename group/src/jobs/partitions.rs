@@ -27,12 +27,14 @@ use broky_proto::planted::Bug;
 
 use super::queue::{ByPriority, Queue};
 use super::{Job, State};
-use crate::members::{Member, Members};
+use crate::members::{Company, Member, Members};
 use crate::options::Mode;
 use crate::pool::{Key, List, Pool, SideTable};
 
 /// One key_partition may use only an eighth of a member's credit for new jobs, so that it cannot stall the others.
 const CREDIT_PARTS: usize = 8;
+/// The search for a delivery skips at most this many suspects of a member. The next search continues after them.
+const SKIPS_MAX: usize = 1_024;
 
 #[derive(Default)]
 pub(super) struct Partition {
@@ -201,22 +203,34 @@ impl Partitions {
     }
 
     /// Returns the next job to deliver, and the member that receives it. The key_partitions of a member take turns.
-    /// A job for which `is_suspect` returns true waits until its member holds no other one.
+    /// A suspect loses its turn while its member has no room for it. One that must run alone keeps its turn, so that the member
+    /// becomes idle.
     pub(super) fn next(
         &mut self,
         members: &Members,
-        is_suspect: impl Fn(Key<Job>) -> bool,
+        company_of: impl Fn(Key<Job>) -> Company,
     ) -> Option<(Key<Job>, Key<Member>)> {
-        let may_receive = |member: &Member, key: Key<Partition>| {
-            members.may_receive(member) && (member.outstanding == 0 || !self.all[key].next().is_some_and(&is_suspect))
-        };
-        let (member, key) = self
-            .first_ready()
-            .find(|(member, key)| members.try_index(*member).is_some_and(|it| may_receive(it, *key)))?;
-        let ready = self.ready[member].at(self.all[key].listed_priority);
-        ready.remove(&mut self.all, key);
-        ready.push_back(&mut self.all, key);
-        Some((self.all[key].next()?, member))
+        for (owner, member) in members.iter().filter(|(_, member)| members.may_receive(member)) {
+            let first = self.ready[owner].find(List::first);
+            let mut next = first;
+            for _ in 0..SKIPS_MAX {
+                let Some(key) = next else { break };
+                let job = self.all[key].next()?;
+                let company = company_of(job);
+                let has_room = member.has_room_for(company);
+                if !has_room && company == Company::None {
+                    break;
+                }
+                let ready = self.ready[owner].at(self.all[key].listed_priority);
+                ready.remove(&mut self.all, key);
+                ready.push_back(&mut self.all, key);
+                if has_room {
+                    return Some((job, owner));
+                }
+                next = ready.first().filter(|key| Some(*key) != first);
+            }
+        }
+        None
     }
 
     pub(super) fn queue(&mut self, key: Key<Partition>) -> &mut Queue {

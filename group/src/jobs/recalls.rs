@@ -21,7 +21,7 @@ use broky_proto::id::{Offset, Token, VBucketId};
 use broky_proto::planted::Bug;
 use broky_proto::time::Timestamp;
 
-use super::{Job, Jobs, State};
+use super::{Job, Jobs, Stage, State};
 use crate::members::{Member, MemberId, Members};
 use crate::outbox::Outbox;
 use crate::pool::{Key, SideTable};
@@ -73,7 +73,7 @@ impl Job {
 
     /// Whether the holder may not have begun the job.
     fn may_wait(&self) -> bool {
-        self.recall == Recall::None && !self.is_begun
+        self.recall == Recall::None && self.state.run().is_none_or(|run| run.stage == Stage::Sent)
     }
 }
 

@@ -9,24 +9,34 @@ use prost::Message as _;
 
 use super::{Job, Jobs, Naming, State};
 use crate::clock::Clock;
-use crate::members::{Members, TAKERS_NAME};
+use crate::members::{ANONYMOUS_NAME, Members};
 use crate::pool::Key;
 use crate::stats::Stats;
 
 /// A report looks at the queues of at most this many key_partitions.
 const PARTITIONS_VISITED_MAX: usize = 4_096;
 
+impl Job {
+    /// The name of the member or taker that holds the job.
+    pub(crate) fn runner_name<'a>(&self, members: &'a Members) -> &'a str {
+        self.runner().map_or(ANONYMOUS_NAME, |runner| &members[runner].name)
+    }
+}
+
 impl Jobs {
     pub(crate) fn describe(&self, key: Key<Job>, members: &Members, clock: Clock) -> v1::Job {
         let job = &self.all[key];
         let decode = |body: &Bytes| v1::Message::decode(body.slice_ref(stored_messages(body).next()?.ok()?.1)).ok();
         let ms = |duration: Duration| u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX).max(1);
+        let failure = job.failure.as_deref().cloned().unwrap_or_default();
         let mut shown = v1::Job {
             message: job.body.as_ref().and_then(decode),
             state: job.state.shown().into(),
             attempts: job.attempts,
             failures: job.failures,
-            error: job.error.as_deref().cloned().unwrap_or_default(),
+            error: failure.error,
+            failed_by: failure.member,
+            failed_at_ms: failure.at_ms,
             is_enqueued: job.is_enqueued,
             is_replaced: job.naming == Naming::Replaced,
             ..v1::Job::default()
@@ -47,10 +57,10 @@ impl Jobs {
                 shown.is_scheduled = true;
             }
             State::Delayed { until } => shown.due_in_ms = ms(until.since(clock.now)),
-            State::Outstanding { holder, .. } => shown.member.clone_from(&members[holder].name),
-            State::Leased { .. } => TAKERS_NAME.clone_into(&mut shown.member),
+            State::Outstanding { .. } | State::Leased { .. } => job.runner_name(members).clone_into(&mut shown.member),
             State::Unread
             | State::Queued
+            | State::Suspected { .. }
             | State::Dead
             | State::Memo
             | State::DeadLetterDue
@@ -79,7 +89,8 @@ impl Jobs {
         let held = members.iter().filter_map(|(member, _)| self.first_held_by(member));
         let timed = self.first_delayed().into_iter().chain(self.first_leased()).map(|(_, key)| key);
         let queues = self.common_queue().iter().chain(self.partitions.queues().take(PARTITIONS_VISITED_MAX));
-        let queued = queues.flat_map(|queue| [queue.first(), queue.first_fresh()]).flatten();
+        let queued =
+            queues.flat_map(|queue| [queue.first(), queue.first_fresh()]).chain(self.first_suspects()).flatten();
         let first = self.first_arrival().into_iter().chain(held).chain(timed).chain(queued);
         let is_waiting = |job: &&Job| job.body.is_some() && !job.is_kept_dead && !job.state.is_parked();
         first.map(|key| &self.all[key]).filter(is_waiting).map(Job::due_unix_ns).min()

@@ -10,7 +10,7 @@ use broky_proto::time::Timestamp;
 use thiserror::Error;
 
 use super::turns::PATIENCE_MIN;
-use super::{MEMBERS_MAX, Member, MemberId, Members, Presence, WEIGHT_MAX};
+use super::{MEMBERS_MAX, Member, MemberId, Members, Presence, Suspects, WEIGHT_MAX};
 use crate::options::{Mode, OptionError, Options, Stated};
 use crate::pool::Key;
 
@@ -60,7 +60,7 @@ pub enum JoinError {
     /// The member's weight is out of range. Join with a weight from 1 to [`WEIGHT_MAX`].
     #[error("a member's weight is 1 to {WEIGHT_MAX}, not {0}")]
     Weight(u32),
-    /// The group accepts only one member, and already has one. Retry when that member has left.
+    /// The group accepts only one member, and already has one. Or a member of the other kind has this id. Retry when that member has left.
     #[error("in use by `{holder}`")]
     InUse {
         /// The name of the current member.
@@ -76,6 +76,9 @@ impl Members {
     pub(crate) fn check_join(&self, join: &Join, options: &Options, was_updated: bool) -> Result<(), JoinError> {
         if join.weight == 0 || join.weight > WEIGHT_MAX {
             return Err(JoinError::Weight(join.weight));
+        }
+        if let Some(taker) = self.find_taker(join.id) {
+            return Err(JoinError::InUse { holder: self.all[taker].name.clone() });
         }
         // A member that connects again may state the options from before an update.
         let is_known = || self.former.contains(&join.id) || self.roster().any(|(id, _)| id == join.id);
@@ -116,7 +119,10 @@ impl Members {
             confirms_gaps: false,
             takes_recalls: false,
             outstanding: 0,
-            is_isolated: false,
+            heard_at: Timestamp::default(),
+            taker: None,
+            suspects: Suspects::default(),
+            is_reserved: false,
             hangs_on: None,
             weight: 1,
             credit: 0,
@@ -141,6 +147,10 @@ impl Members {
     /// Removes a member. It must hold no messages and own no key_partitions.
     pub(crate) fn remove(&mut self, key: Key<Member>) {
         self.set_presence(key, Presence::Leaving);
+        if self.all[key].is_reserved {
+            self.end_reservation();
+        }
+        self.takers.retain(|taker| *taker != key);
         let member = self.all.remove(key);
         assert_eq!(member.outstanding, 0, "member {:?} leaves with messages", member.id);
         self.by_id.remove(&member.id);
@@ -150,7 +160,7 @@ impl Members {
 
     /// Id and name of all members but the takers, including the awaited ones.
     pub(crate) fn roster(&self) -> impl Iterator<Item = (MemberId, &String)> {
-        let present = self.all.iter().filter(|(key, _)| self.takers_member() != Some(*key));
+        let present = self.all.iter().filter(|(_, member)| !member.is_taker());
         let awaited = self.awaited.iter().map(|(id, name)| (*id, name));
         present.map(|(_, member)| (member.id, &member.name)).chain(awaited)
     }

@@ -1,13 +1,14 @@
 //! The members of a group, their credit, and whether they seem to work.
 //!
 //! [`Members`] knows how many jobs a member holds, but not which ones. [`join`] admits members, [`turns`] chooses the
-//! member that gets a job, and [`takers`] lets the callers without a connection act as one member.
+//! member that gets a job, and [`isolation`] the one that gets a suspect. [`takers`] has the members that ask for their jobs.
 //!
 //! **Silent members.** A member that misses an ack deadline is *silent* until it settles a job or extends a deadline.
 //! While other members are active, a silent member receives nothing. So a member that hangs cannot collect all jobs.
 //! With key affinity, a member can also stall its key_partitions by granting no credit. If it holds no job and has no
 //! credit for `ack_deadline`, it is silent too, until it grants credit.
 
+mod isolation;
 mod join;
 mod takers;
 mod turns;
@@ -19,10 +20,12 @@ use std::time::Duration;
 use broky_proto::id::{Epoch, Offset, VBucketId};
 use broky_proto::time::Timestamp;
 
+pub(crate) use self::isolation::Company;
+use self::isolation::{Reservation, Suspects};
 pub use self::join::{Held, Join, JoinError, REJOIN_MAX};
-use self::takers::Takers;
-pub use self::takers::{Lease, Taken, TakerId};
-pub(crate) use self::takers::{PAGE_BYTES, TAKERS, TAKERS_NAME};
+use self::takers::Taker;
+pub use self::takers::{ANONYMOUS, Lease, Poll, PollId, Taken};
+pub(crate) use self::takers::{ANONYMOUS_NAME, PAGE_BYTES};
 pub(crate) use self::turns::mix;
 use crate::clock::Pause;
 use crate::pool::{Key, SmallPool};
@@ -93,10 +96,14 @@ pub(crate) struct Member {
     pub(crate) takes_recalls: bool,
     /// The number of jobs that the member holds.
     pub(crate) outstanding: usize,
-    /// Whether the member holds a suspect job, and so must get no other one.
-    pub(crate) is_isolated: bool,
+    /// When the member has last settled or extended a job, or has polled.
+    pub(crate) heard_at: Timestamp,
     /// A job on which the member still works, although the group has taken it back. The next settlement clears it.
     pub(crate) hangs_on: Option<(VBucketId, Offset)>,
+    taker: Option<Box<Taker>>,
+    suspects: Suspects,
+    /// Whether the member gets no job until it can run a suspect alone.
+    is_reserved: bool,
     weight: u32,
     credit: u64,
     /// Whether the member wants no further job until it joins again.
@@ -137,7 +144,10 @@ pub(crate) struct Members {
     rejoin_until: Timestamp,
     /// Whether that wait is over, and the group has not queued all unclaimed jobs yet.
     is_queueing: bool,
-    takers: Takers,
+    takers: Vec<Key<Member>>,
+    /// After a pause of the coordinator, no lease ends before this time.
+    leases_last_until: Timestamp,
+    reservation: Reservation,
     /// The number of members in the state [`Presence::Active`].
     active: usize,
     /// The scheduler's current virtual time: the highest [`Member::pass`] at which a member has received a job.
@@ -195,15 +205,21 @@ impl Members {
     }
 
     /// Counts a job that a member holds from now on.
-    pub(crate) fn add_outstanding(&mut self, key: Key<Member>) {
-        self.all[key].outstanding += 1;
+    pub(crate) fn add_outstanding(&mut self, key: Key<Member>, company: Company) {
+        let member = &mut self.all[key];
+        member.outstanding += 1;
+        member.suspects.add(company);
     }
 
     /// Counts a job that a member no longer holds.
-    pub(crate) fn remove_outstanding(&mut self, key: Key<Member>) {
+    pub(crate) fn remove_outstanding(&mut self, key: Key<Member>, company: Company) {
         let member = &mut self.all[key];
         member.outstanding -= 1;
-        member.is_isolated = false;
+        member.suspects.remove(company);
+    }
+
+    pub(crate) fn hear(&mut self, now: Timestamp, key: Key<Member>) {
+        self.all[key].heard_at = now;
     }
 
     /// Marks a member as active, because its ack or nack shows that it does not hang. Returns whether that is a change.
@@ -216,9 +232,9 @@ impl Members {
         self.set_presence(key, Presence::Silent)
     }
 
-    /// Notes that a member works on a job that it does not hold. Returns false if the member hangs on another job.
-    pub(crate) fn start_hanging(&mut self, key: Key<Member>, job: (VBucketId, Offset)) -> bool {
-        *self.all[key].hangs_on.get_or_insert(job) == job
+    /// Notes that a member works on a job that it does not hold.
+    pub(crate) fn start_hanging(&mut self, key: Key<Member>, job: (VBucketId, Offset)) {
+        self.all[key].hangs_on.get_or_insert(job);
     }
 
     /// Notes that a member has sent a settlement for a job.
@@ -237,9 +253,9 @@ impl Members {
         messages > 0 && member.presence == Presence::OutOfCredit && self.set_presence(key, Presence::Active)
     }
 
-    /// Stops the deliveries to a member until it joins again.
+    /// Stops the deliveries to a member until it joins again. A taker's credit ends with its polls instead.
     pub(crate) fn withdraw_credit(&mut self, id: MemberId) {
-        if let Some(key) = self.find(id) {
+        if let Some(key) = self.find(id).filter(|key| !self.all[*key].is_taker()) {
             self.all[key].credit = 0;
         }
     }
@@ -275,7 +291,7 @@ impl Members {
 
     /// Gives the members and the takers the time back in which the coordinator did not run.
     pub(crate) fn postpone_deadlines(&mut self, now: Timestamp, pause: Pause, ack_deadline: Duration) {
-        self.takers.postpone_deadlines(pause.postpone(now, now, ack_deadline));
+        self.leases_last_until = self.leases_last_until.max(pause.postpone(now, now, ack_deadline));
         for (_, member) in self.all.iter_mut() {
             member.credit_deadline = member.credit_deadline.map(|end| pause.postpone(now, end, ack_deadline));
         }

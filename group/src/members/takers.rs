@@ -1,11 +1,14 @@
-//! *Takers*: callers that ask for jobs once, and keep no connection while they work.
+//! *Takers*: members that ask for their jobs, and need no connection while they work.
 //!
 //! A taker gets a *lease* for each job, as with the visibility timeout of SQS. The lease is part of the job's stored
-//! state, so it survives a failover. A lease that reaches the group's deadline counts like a member's missed deadline.
+//! state, so it survives a failover, and no coordinator waits for a taker to rejoin. A leased job blocks its
+//! key_partition, because a taker runs its jobs side by side.
 //!
-//! All takers together are one member, whose credit is the number of jobs that they wait for. So they share the work
-//! with other members by the usual rules. A leased job blocks its key_partition, because takers know nothing of each
-//! other.
+//! A taker's credit is the number of jobs that its *polls* wait for. Otherwise the rules for all members apply: turns, blame
+//! and isolation. A taker can also *join*: it keeps a call open, so that the coordinator notices its death.
+//!
+//! All callers without an identity are one taker, [`ANONYMOUS`]. That member holds no job, because the group does not know
+//! which of their leases run in one process.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,20 +16,33 @@ use std::time::Duration;
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::time::Timestamp;
 
-use super::{Member, MemberId, Members};
+use super::{JoinError, MEMBERS_MAX, Member, MemberId, Members};
 use crate::pool::Key;
 
-/// The member that represents all takers. No client can have its id.
-pub(crate) const TAKERS: MemberId = MemberId(0);
-pub(crate) const TAKERS_NAME: &str = "HTTP workers";
-/// That member leaves after this time without takers and leases.
+/// The member that represents the callers without an identity. No client can have its id.
+pub const ANONYMOUS: MemberId = MemberId(0);
+pub(crate) const ANONYMOUS_NAME: &str = "HTTP workers";
+/// A taker that has not joined leaves after this time without polls and leases.
 const LINGER: Duration = Duration::from_secs(1);
 /// The messages for one caller have at most this size, unless there is only one: 1 MiB.
 pub(crate) const PAGE_BYTES: usize = 1 << 20;
 
-/// Identifies a taker while it waits.
+/// Identifies a poll while it waits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct TakerId(pub u64);
+pub struct PollId(pub u64);
+
+/// A taker's request for jobs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Poll {
+    /// Identifies the poll.
+    pub id: PollId,
+    /// The taker.
+    pub member: MemberId,
+    /// The taker repeats this number until jobs have arrived. 0 when it does not number its polls.
+    pub sequence: u64,
+    /// The most jobs that the taker wants, at least 1.
+    pub max: u32,
+}
 
 /// The right to settle one delivery of a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -39,124 +55,193 @@ pub struct Lease {
     pub number: u32,
 }
 
-/// The jobs of one taker.
+/// The answer to a poll.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Taken {
-    /// The taker, which waits no longer.
-    pub taker: TakerId,
+    /// The poll, which waits no longer.
+    pub poll: Poll,
     /// At least one.
     pub leases: Vec<Lease>,
 }
 
+/// The state that only a taker has.
 #[derive(Default)]
-pub(super) struct Takers {
-    member: Option<Key<Member>>,
-    /// The takers in the order of their turns. Between two flushes, none has a lease.
-    waiting: VecDeque<Taker>,
-    /// After a pause of the coordinator, no lease ends before this time.
-    grace_until: Timestamp,
-    /// When a taker last waited or had a lease.
+pub(super) struct Taker {
+    /// The polls in the order of their turns. Between two flushes, none has a lease.
+    waiting: VecDeque<Waiting>,
+    /// The highest sequence of a poll.
+    sequence: u64,
+    /// The answer to that poll. It may not have arrived.
+    unconfirmed: Vec<Lease>,
+    /// When the taker last waited or had a lease.
     used_at: Timestamp,
+    has_joined: bool,
 }
 
-struct Taker {
+struct Waiting {
     taken: Taken,
-    /// The number of further jobs that the taker wants.
-    credit: u64,
     /// The size of the jobs in `taken`, as [`PAGE_BYTES`] counts it.
     bytes: usize,
 }
 
-impl Takers {
-    pub(super) fn postpone_deadlines(&mut self, until: Timestamp) {
-        self.grace_until = self.grace_until.max(until);
+impl Waiting {
+    /// The number of further jobs that the poll wants.
+    fn credit(&self) -> u64 {
+        u64::from(self.taken.poll.max) - self.taken.leases.len() as u64
+    }
+}
+
+impl Member {
+    pub(crate) fn is_taker(&self) -> bool {
+        self.taker.is_some()
+    }
+
+    /// The highest sequence of a taker's polls.
+    pub(crate) fn sequence(&self) -> u64 {
+        self.taker.as_ref().map_or(0, |taker| taker.sequence)
+    }
+
+    /// The leases that may still be on their way to a taker.
+    pub(crate) fn unconfirmed(&self) -> &[Lease] {
+        self.taker.as_ref().map_or(&[], |taker| &taker.unconfirmed)
+    }
+
+    pub(crate) fn polls(&self) -> impl Iterator<Item = Poll> {
+        self.taker.iter().flat_map(|taker| &taker.waiting).map(|waiting| waiting.taken.poll)
     }
 }
 
 impl Members {
-    /// The member that represents all takers, while it exists.
-    pub(crate) fn takers_member(&self) -> Option<Key<Member>> {
-        self.takers.member
+    pub(crate) fn find_taker(&self, id: MemberId) -> Option<Key<Member>> {
+        self.find(id).filter(|key| self.all[*key].is_taker())
     }
 
-    /// Adds the member that represents all takers.
-    pub(crate) fn connect_takers(&mut self) -> Key<Member> {
-        let key = self.insert(TAKERS);
-        TAKERS_NAME.clone_into(&mut self.all[key].name);
-        self.all[key].confirms_gaps = true;
-        self.takers.member = Some(key);
-        key
+    pub(crate) fn has_takers(&self) -> bool {
+        !self.takers.is_empty()
     }
 
-    /// Adds a taker that waits for up to `max` jobs. The caller must grant the takers' member as much credit.
-    pub(crate) fn add_taker(&mut self, taker: TakerId, max: u32) {
-        let taken = Taken { taker, leases: Vec::new() };
-        self.takers.waiting.push_back(Taker { taken, credit: max.into(), bytes: 0 });
+    /// Adds a taker, or notes a sign of its life. An empty name changes none.
+    pub(crate) fn connect_taker(&mut self, now: Timestamp, id: MemberId, name: &str) -> Result<Key<Member>, JoinError> {
+        let key = match self.find(id) {
+            Some(key) if self.all[key].is_taker() => key,
+            Some(key) => return Err(JoinError::InUse { holder: self.all[key].name.clone() }),
+            None if id != ANONYMOUS && self.takers.len() >= MEMBERS_MAX => return Err(JoinError::Full),
+            None => {
+                let key = self.insert(id);
+                self.all[key].name = if id == ANONYMOUS { ANONYMOUS_NAME.to_owned() } else { format!("{:x}", id.0) };
+                self.all[key].confirms_gaps = true;
+                self.all[key].taker = Some(Box::default());
+                self.takers.push(key);
+                key
+            }
+        };
+        if id != ANONYMOUS && !name.is_empty() && !self.taker(key).has_joined {
+            name.clone_into(&mut self.all[key].name);
+        }
+        self.taker(key).used_at = now;
+        self.hear(now, key);
+        Ok(key)
     }
 
-    /// Removes a taker, if it still waits.
-    pub(crate) fn remove_taker(&mut self, taker: TakerId) {
-        let index = self.takers.waiting.iter().position(|waiting| waiting.taken.taker == taker);
-        if let Some(taker) = index.and_then(|index| self.takers.waiting.remove(index)) {
-            self.finish_taker(taker);
+    /// Notes whether a taker has an open call.
+    pub(crate) fn set_joined(&mut self, key: Key<Member>, has_joined: bool) {
+        self.taker(key).has_joined = has_joined;
+    }
+
+    /// Notes that the calls of all takers have ended.
+    pub(crate) fn end_joins(&mut self) {
+        for key in self.takers.clone() {
+            self.set_joined(key, false);
         }
     }
 
-    /// Removes and returns the next taker if it cannot have a job of this size. A suspect job must come alone.
-    pub(crate) fn pop_full_taker(&mut self, page_bytes: usize, is_suspect: bool) -> Option<Taken> {
+    /// Adds a poll. The caller must grant the taker as much credit.
+    pub(crate) fn add_poll(&mut self, key: Key<Member>, poll: Poll) {
+        let taker = self.taker(key);
+        taker.sequence = taker.sequence.max(poll.sequence);
+        taker.unconfirmed = Vec::new();
+        taker.waiting.push_back(Waiting { taken: Taken { poll, leases: Vec::new() }, bytes: 0 });
+    }
+
+    /// Removes a poll, if it still waits.
+    pub(crate) fn remove_poll(&mut self, poll: Poll) {
+        let Some(key) = self.find_taker(poll.member) else { return };
+        let waiting = &mut self.taker(key).waiting;
+        let index = waiting.iter().position(|it| it.taken.poll.id == poll.id);
+        if let Some(waiting) = index.and_then(|index| waiting.remove(index)) {
+            self.all[key].credit -= waiting.credit();
+        }
+    }
+
+    /// Removes and returns a taker's next poll if it cannot have a job of this size, or one that must come alone.
+    pub(crate) fn pop_full_poll(&mut self, key: Key<Member>, page_bytes: usize, is_alone: bool) -> Option<Taken> {
         let is_full =
-            |taker: &mut Taker| !taker.taken.leases.is_empty() && (is_suspect || taker.bytes + page_bytes > PAGE_BYTES);
-        let taker = self.takers.waiting.pop_front_if(is_full)?;
-        Some(self.finish_taker(taker))
+            |it: &mut Waiting| !it.taken.leases.is_empty() && (is_alone || it.bytes + page_bytes > PAGE_BYTES);
+        let waiting = self.taker(key).waiting.pop_front_if(is_full)?;
+        Some(self.finish_poll(key, waiting))
     }
 
-    /// Gives a lease to the next taker. Removes and returns that taker if it must get no further job.
-    pub(crate) fn add_lease(&mut self, lease: Lease, page_bytes: usize, is_suspect: bool) -> Option<Taken> {
-        let Some(mut taker) = self.takers.waiting.pop_front() else { unreachable!("only waiting takers have credit") };
-        taker.taken.leases.push(lease);
-        taker.credit -= 1;
-        taker.bytes += page_bytes;
-        if is_suspect || taker.credit == 0 {
-            return Some(self.finish_taker(taker));
+    /// Gives a lease to a taker's next poll. Removes and returns that poll if it must get no further job.
+    pub(crate) fn add_lease(
+        &mut self,
+        key: Key<Member>,
+        lease: Lease,
+        page_bytes: usize,
+        is_alone: bool,
+    ) -> Option<Taken> {
+        let Some(mut waiting) = self.taker(key).waiting.pop_front() else { unreachable!("only polls give credit") };
+        waiting.taken.leases.push(lease);
+        waiting.bytes += page_bytes;
+        if is_alone || waiting.credit() == 0 {
+            return Some(self.finish_poll(key, waiting));
         }
-        self.takers.waiting.push_back(taker);
+        self.taker(key).waiting.push_back(waiting);
         None
     }
 
-    /// Removes and returns a taker that has a lease. Call this after the deliveries.
-    pub(crate) fn pop_served_taker(&mut self) -> Option<Taken> {
-        let taker = self.takers.waiting.pop_back_if(|taker| !taker.taken.leases.is_empty())?;
-        Some(self.finish_taker(taker))
-    }
-
-    pub(crate) fn has_waiting_takers(&self) -> bool {
-        !self.takers.waiting.is_empty()
-    }
-
-    /// Notes that a taker waits or has a lease.
-    pub(crate) fn mark_takers_used(&mut self, now: Timestamp) {
-        self.takers.used_at = now;
+    /// Removes and returns the polls that have a lease. Call this after the deliveries.
+    pub(crate) fn pop_served_polls(&mut self) -> Vec<Taken> {
+        let mut served = Vec::new();
+        for key in self.takers.clone() {
+            while let Some(waiting) = self.taker(key).waiting.pop_back_if(|it| !it.taken.leases.is_empty()) {
+                served.push(self.finish_poll(key, waiting));
+            }
+        }
+        served
     }
 
     /// When a lease ends that is given until this time.
     pub(crate) fn lease_deadline(&self, until: Timestamp) -> Timestamp {
-        until.max(self.takers.grace_until)
+        until.max(self.leases_last_until)
     }
 
-    /// Whether the takers' member should leave, provided that no lease remains.
-    pub(crate) fn are_takers_gone(&self, now: Timestamp) -> bool {
-        self.takers.member.is_some() && self.takers.waiting.is_empty() && now.since(self.takers.used_at) >= LINGER
+    /// Notes which takers are in use, and returns those that should leave.
+    pub(crate) fn unused_takers(&mut self, now: Timestamp, has_anonymous_leases: bool) -> Vec<MemberId> {
+        let mut unused = Vec::new();
+        for key in &self.takers {
+            let member = &mut self.all[*key];
+            let Some(taker) = &mut member.taker else { unreachable!("{:?} is no taker", member.id) };
+            let has_leases = member.outstanding > 0 || member.id == ANONYMOUS && has_anonymous_leases;
+            if has_leases || taker.has_joined || !taker.waiting.is_empty() {
+                taker.used_at = now;
+            } else if now.since(taker.used_at) >= LINGER {
+                unused.push(member.id);
+            }
+        }
+        unused
     }
 
-    /// Call this after the removal of the takers' member.
-    pub(crate) fn forget_takers(&mut self) {
-        self.takers = Takers::default();
+    /// Withdraws the credit that a poll has not used.
+    fn finish_poll(&mut self, key: Key<Member>, waiting: Waiting) -> Taken {
+        self.all[key].credit -= waiting.credit();
+        if waiting.taken.poll.sequence > 0 {
+            self.taker(key).unconfirmed.clone_from(&waiting.taken.leases);
+        }
+        waiting.taken
     }
 
-    /// Withdraws the credit that a taker has not used.
-    fn finish_taker(&mut self, taker: Taker) -> Taken {
-        let Some(member) = self.takers.member else { unreachable!("taker {:?} has no member", taker.taken.taker) };
-        self.all[member].credit -= taker.credit;
-        taker.taken
+    fn taker(&mut self, key: Key<Member>) -> &mut Taker {
+        let member = &mut self.all[key];
+        member.taker.as_mut().unwrap_or_else(|| unreachable!("{:?} is no taker", member.id))
     }
 }

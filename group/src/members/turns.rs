@@ -57,7 +57,8 @@ impl Members {
             Presence::Silent => self.active == 0,
             Presence::OutOfCredit | Presence::Leaving => false,
         };
-        is_present && !member.is_isolated && member.credit > 0 && member.outstanding < MEMBER_OUTSTANDING_MAX
+        let is_apart = member.is_isolated() || member.is_reserved;
+        is_present && !is_apart && member.credit > 0 && member.outstanding < MEMBER_OUTSTANDING_MAX
     }
 
     /// The member that gets the next job, by weighted round robin. `None` when no member can take a job.
@@ -76,11 +77,6 @@ impl Members {
             self.first_in_turn(|member| self.may_receive(member) && (member.weight >= heaviest || is_earlier(member)));
         self.waits_until = awaited.filter(|_| next.is_none()).map(|(_, until)| until);
         next
-    }
-
-    /// The member that gets a suspect job: the next one in the round robin that holds no job.
-    pub(crate) fn next_idle(&self) -> Option<Key<Member>> {
-        self.first_in_turn(|member| self.may_receive(member) && member.outstanding == 0)
     }
 
     /// The member that gets a returned job: the one that holds the fewest.
@@ -139,12 +135,7 @@ impl Members {
         member.busy_since = is_busy.then_some(now);
     }
 
-    /// Stops the deliveries to a member until it has settled the suspect job that it now receives.
-    pub(crate) fn isolate(&mut self, key: Key<Member>) {
-        self.all[key].is_isolated = true;
-    }
-
-    fn first_in_turn(&self, may: impl Fn(&Member) -> bool) -> Option<Key<Member>> {
+    pub(super) fn first_in_turn(&self, may: impl Fn(&Member) -> bool) -> Option<Key<Member>> {
         let waiting = self.all.iter().filter(|(_, member)| may(member));
         waiting.min_by_key(|(_, member)| self.turn(member)).map(|(key, _)| key)
     }

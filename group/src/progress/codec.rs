@@ -9,6 +9,7 @@ use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 
 use super::chunks::MESSAGES_MAX;
+use crate::failure::Failure;
 use crate::jobs::Job;
 use crate::record::{BacklogRecord, Mark, RecordError, VERSION, check_version, malformed};
 
@@ -41,8 +42,7 @@ pub(super) struct States {
     settled: Vec<u8>,
     /// The number of deliveries and the mark of each unsettled message that has any.
     tried: BTreeMap<usize, (u32, Mark)>,
-    /// The reasons that members have given for failures.
-    errors: BTreeMap<u64, Arc<String>>,
+    failures: BTreeMap<u64, Arc<Failure>>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -66,11 +66,16 @@ struct StatesRecord {
     /// Five numbers for each entry of [`States::tried`]: the index, the deliveries, and the fields of the mark.
     #[prost(uint64, repeated, tag = "3")]
     tried: Vec<u64>,
-    /// The indexes in [`States::errors`], and their texts. An empty text repeats the previous one.
+    /// The indexes in [`States::failures`], and their errors. An empty text repeats the previous one.
     #[prost(uint64, repeated, tag = "4")]
     failed: Vec<u64>,
     #[prost(string, repeated, tag = "5")]
     errors: Vec<String>,
+    /// Their members, like `errors`, and their times. Broky 0.5 ignores both.
+    #[prost(string, repeated, tag = "6")]
+    failed_by: Vec<String>,
+    #[prost(uint64, repeated, tag = "7")]
+    failed_at_ms: Vec<u64>,
 }
 
 impl BacklogRecord {
@@ -83,14 +88,16 @@ impl BacklogRecord {
             [*index as u64, u64::from(*attempts)].into_iter().chain(mark.to_numbers())
         };
         let tried = states.tried.iter().flat_map(numbers).collect();
-        let mut previous = None;
-        let errors = states
-            .errors
-            .values()
-            .map(|error| if previous.replace(error) == Some(error) { String::new() } else { error.to_string() })
-            .collect();
-        let failed = states.errors.keys().copied().collect();
-        let record = StatesRecord { version: VERSION, settled: states.settled.clone(), tried, failed, errors };
+        let failures = states.failures.values();
+        let record = StatesRecord {
+            version: VERSION,
+            settled: states.settled.clone(),
+            tried,
+            failed: states.failures.keys().copied().collect(),
+            errors: without_repeats(failures.clone().map(|it| &it.error)),
+            failed_by: without_repeats(failures.clone().map(|it| &it.member)),
+            failed_at_ms: failures.map(|it| it.at_ms).collect(),
+        };
         Self { name: format!("{STATES_PREFIX}{number}"), payload: record.encode_to_vec().into() }
     }
 
@@ -113,22 +120,21 @@ impl BacklogRecord {
 
 impl States {
     pub(super) fn decode(payload: &[u8]) -> Result<Self, RecordError> {
-        let StatesRecord { version, settled, tried, failed, errors } =
+        let StatesRecord { version, settled, tried, failed, errors, failed_by, failed_at_ms } =
             StatesRecord::decode(payload).map_err(malformed)?;
         check_version(version)?;
         let (tried, []) = tried.as_chunks::<5>() else { return Err(RecordError::Offsets) };
         let entry = |[index, attempts, mark @ ..]: &[u64; 5]| {
             Some((usize::try_from(*index).ok()?, (u32::try_from(*attempts).ok()?, Mark::of_numbers(*mark))))
         };
-        let errors = errors.into_iter().scan(Arc::default(), |previous, error| {
-            if !error.is_empty() {
-                *previous = Arc::new(error);
-            }
-            Some(previous.clone())
+        let mut details = with_repeats(&failed_by).zip(failed_at_ms);
+        let failures = failed.into_iter().zip(with_repeats(&errors)).filter_map(|(index, error)| {
+            let (member, at_ms) = details.next().filter(|(_, at_ms)| *at_ms > 0).unwrap_or_default();
+            Some((index, Arc::new(Failure::new(error, member, at_ms)?)))
         });
         Ok(Self {
             settled,
-            errors: failed.into_iter().zip(errors).collect(),
+            failures: failures.collect(),
             tried: tried.iter().map(entry).collect::<Option<_>>().ok_or(RecordError::Offsets)?,
         })
     }
@@ -146,18 +152,33 @@ impl States {
     pub(super) fn add(&mut self, index: usize, job: &Job, mark: Option<Mark>) {
         if job.attempts > 0 || mark.is_some() {
             self.tried.insert(index, (job.attempts, mark.unwrap_or_default()));
-            self.errors.extend(job.error.clone().map(|error| (index as u64, error)));
+            self.failures.extend(job.failure.clone().map(|failure| (index as u64, failure)));
         }
     }
 
-    pub(super) fn error(&self, index: usize) -> &str {
-        self.errors.get(&(index as u64)).map_or("", |error| error)
+    pub(super) fn failure(&self, index: usize) -> Option<Arc<Failure>> {
+        self.failures.get(&(index as u64)).cloned()
     }
 
     /// The deliveries and the mark of an unsettled message.
     pub(super) fn tried(&self, index: usize) -> (u32, Mark) {
         self.tried.get(&index).copied().unwrap_or_default()
     }
+}
+
+/// Replaces each text that repeats the previous one by an empty one.
+fn without_repeats<'a>(texts: impl Iterator<Item = &'a String>) -> Vec<String> {
+    let mut previous = None;
+    texts.map(|text| if previous.replace(text) == Some(text) { String::new() } else { text.clone() }).collect()
+}
+
+fn with_repeats(texts: &[String]) -> impl Iterator<Item = &str> {
+    texts.iter().scan("", |previous, text| {
+        if !text.is_empty() {
+            *previous = text;
+        }
+        Some(*previous)
+    })
 }
 
 pub(super) fn encode_chunk<'a>(jobs: impl Iterator<Item = &'a Job> + Clone) -> Bytes {

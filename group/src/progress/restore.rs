@@ -130,7 +130,7 @@ impl SavedJobs {
         let Some(Found { states, keys, .. }) = self.found.get_mut(chunk) else { unreachable!("no chunk {chunk}") };
         let (attempts, mark) = states.tried(index);
         let saved = Incoming { vbucket, offset, token, stored_at, has_terms: true, body };
-        let key = jobs.insert_saved(saved, attempts, states.error(index));
+        let key = jobs.insert_saved(saved, attempts, states.failure(index));
         if let Some(slot) = keys.get_mut(index) {
             *slot = Some(key);
         }

@@ -68,6 +68,11 @@ impl Coordinator {
         self.group.join(self.now, Join { id, name, weight, credit, options, held, confirms_gaps: true })
     }
 
+    pub(crate) fn poll(&mut self, member: MemberId, sequence: u64, max: u32) {
+        self.group.hear_taker(self.now, member, &format!("member-{}", member.0));
+        self.group.poll(Poll { id: PollId(sequence), member, sequence, max });
+    }
+
     /// Reads the next message, and returns the resulting effects.
     pub(crate) fn push(&mut self, partition: u32) -> Outbox {
         self.read(partition, Bytes::from_static(b"body"), clock(self.now).unix_ns);

@@ -4,11 +4,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The modules, from the lowest to the highest. A module may import only earlier ones.
-const LAYERS: [&str; 18] = [
+const LAYERS: [&str; 19] = [
     "pool",
     "clock",
     "options",
     "stats",
+    "failure",
     "schedule",
     "pace",
     "members",

@@ -20,4 +20,5 @@ mod sharing;
 mod steps;
 mod store;
 mod take_over;
+mod workers;
 mod world;

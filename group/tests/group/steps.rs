@@ -269,6 +269,10 @@ impl Host for Node {
     fn knows_queues(&self) -> Support {
         Support::All
     }
+    fn knows_workers(&self) -> bool {
+        true
+    }
+
     fn lost_groups(&self) -> Vec<GroupName> {
         Vec::new()
     }

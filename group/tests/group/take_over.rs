@@ -130,11 +130,11 @@ fn lease_keeps_its_end_at_the_next_coordinator() {
     // The lease ends at 120 s, because the taker extends it at 20 s.
     for (failover_s, end_s) in [(60, 120), (500, 505)] {
         let mut coordinator = Coordinator::new(&[("ack_deadline_ms", "100000")]);
-        coordinator.group.take(coordinator.now, broky_group::TakerId(1), 1);
+        coordinator.poll(broky_group::ANONYMOUS, 0, 1);
         let lease = coordinator.push(0).taken[0].leases[0];
         coordinator.save();
         coordinator.wait(seconds(20) - coordinator.now.since(broky_proto::time::Timestamp(1)));
-        assert!(coordinator.group.extend_lease(coordinator.now, lease));
+        assert!(coordinator.group.extend_lease(coordinator.now, broky_group::ANONYMOUS, lease));
         coordinator.flush();
         coordinator.now = coordinator.now.plus(seconds(failover_s - 20));
         coordinator.fail_over();

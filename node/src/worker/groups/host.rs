@@ -63,6 +63,10 @@ impl Host for WorkerHost<'_> {
         self.hub.knows_queues()
     }
 
+    fn knows_workers(&self) -> bool {
+        self.shard.1.level() >= Level::WORKERS
+    }
+
     fn lost_groups(&self) -> Vec<GroupName> {
         // A worker without a shard can start no group, and its search would keep the other workers from the definitions.
         let config = self.shard.0.config();

@@ -55,6 +55,10 @@ impl Host for SimHost<'_> {
         self.knows_jobs()
     }
 
+    fn knows_workers(&self) -> bool {
+        self.knows_tables
+    }
+
     fn lost_groups(&self) -> Vec<GroupName> {
         Vec::new()
     }
