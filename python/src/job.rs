@@ -103,6 +103,15 @@ impl Job {
         Ok(error)
     }
 
+    /// Announces the work on a reserved job. Returns false if the job is settled, or if its member may have lost it.
+    fn _begin(&self) -> PyResult<bool> {
+        Ok(self.claim.with(|claim| match lock(claim).as_ref().map(|claim| &claim.holder) {
+            Some(Holder::Member(membership, key)) => lock(&membership.jobs).held(*key).message.begin(),
+            Some(Holder::Taker(_)) => true,
+            None => false,
+        })?)
+    }
+
     /// Reports that the job is done. The group does not deliver it again.
     fn ack(&self) -> PyResult<()> {
         Ok(self.settle(Settle::Ack, None)?)

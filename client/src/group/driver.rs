@@ -69,8 +69,12 @@ pub(super) enum Connection {
 impl Driver {
     /// Runs until the member leaves, or the membership cannot continue.
     pub(super) async fn run(mut self, stream: OpenStream) {
-        let failure = self.follow(stream).await.err();
-        self.opening.call.session.finish(failure);
+        let session = Arc::clone(&self.opening.call.session);
+        let failure = tokio::select! {
+            result = self.follow(stream) => result.err(),
+            never = session.watch_pauses() => match never {},
+        };
+        session.finish(failure);
     }
 
     async fn follow(&mut self, mut stream: OpenStream) -> Result<(), GroupError> {
@@ -81,19 +85,21 @@ impl Driver {
                 tokio::time::sleep(LEAVE_WAIT).await;
             };
             let error = tokio::select! {
-                error = self.receive(&mut stream) => error,
+                error = self.receive(&mut stream) => Some(error),
+                () = session.doubted() => None,
                 () = has_left => return Ok(()),
             };
             if session.is_leaving() {
                 return Ok(());
             }
-            let error = error?;
-            if !error.is_retryable() {
+            session.handle_break();
+            let mut error = error.transpose()?;
+            if let Some(error) = error.take_if(|error| !error.is_retryable()) {
                 return Err(GroupError::refused(error));
             }
-            tracing::debug!(%error, group = self.opening.call.join.group, "member lost its stream, joining again");
+            tracing::debug!(?error, group = self.opening.call.join.group, "member lost its stream, joining again");
             self.connection.send_replace(Connection::Lost(Instant::now()));
-            let avoid = stream.handle_break(&self.opening.shared.pool, &error);
+            let avoid = error.and_then(|error| stream.handle_break(&self.opening.shared.pool, &error));
             // Close the old stream before opening a new one, because a node that stopped answering may still consider
             // it open. The drop sends that node an HTTP/2 reset.
             drop(stream);

@@ -68,6 +68,8 @@ struct Held {
     /// Whether the group has delivered the message only before its latest seek. The coordinator then expects no
     /// settlement, and a remembered one would hide the replay of the message.
     is_outdated: bool,
+    /// Whether the application has announced its work on the message. Only a member with reservations does that.
+    is_begun: bool,
 }
 
 /// Tracks the messages, settlements and credit of one member.
@@ -115,7 +117,7 @@ impl Ledger {
             return None;
         }
         self.deliveries += 1;
-        self.held.insert(id, Held { delivery: self.deliveries, token, attempt, is_outdated: false });
+        self.held.insert(id, Held { delivery: self.deliveries, token, attempt, is_outdated: false, is_begun: false });
         Some(Delivery { id, number: self.deliveries })
     }
 
@@ -200,6 +202,21 @@ impl Ledger {
         if self.is_current(delivery) {
             self.held.remove(&delivery.id);
         }
+    }
+
+    /// Notes that the application begins a held message.
+    pub(super) fn mark_begun(&mut self, id: MessageId) {
+        self.held.entry(id).and_modify(|held| held.is_begun = true);
+    }
+
+    /// Forgets a held message that is not begun. Returns false for other messages.
+    pub(super) fn forget_reserved(&mut self, id: MessageId) -> bool {
+        self.held.get(&id).is_some_and(|held| !held.is_begun) && self.held.remove(&id).is_some()
+    }
+
+    /// Forgets all messages that are not begun.
+    pub(super) fn forget_all_reserved(&mut self) {
+        self.held.retain(|_, held| held.is_begun);
     }
 
     /// Returns all held messages to the group.

@@ -5,6 +5,9 @@
 //! messages wait in this state until the application takes them. The credit limits their number.
 //!
 //! A waiting message leaves the queue unseen when the coordinator recalls it, or when its time to live ends.
+//!
+//! A framework can have a queue of its own behind this one. With *reservations*, a taken message counts as waiting until the
+//! application announces its work. A recall or a new stream ends the reservation, and the application must then skip the message.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -14,6 +17,7 @@ use broky_proto::v1::{self, Join, Settle, consume_request::Request};
 use bytes::Bytes;
 use rustc_hash::FxHashSet;
 
+use super::contact::Contact;
 use super::definition::GroupDefinition;
 use super::error::GroupError;
 use super::ledger::Ledger;
@@ -48,6 +52,8 @@ pub struct Membership {
     /// progress is lost. `None` until a coordinator has reported a lineage.
     lineage: Option<Lineage>,
     unstored: Unstored,
+    /// Only a member with reservations has it.
+    contact: Option<Contact>,
     /// Whether the coordinator sends recalls, and reads the answers to them.
     has_recalls: bool,
     /// Whether the coordinator keeps dead letters without a key.
@@ -103,6 +109,12 @@ impl Membership {
         self.answers = Settle { drain: self.is_draining, ..Settle::default() };
         // No answer to the old stream's nacks will come. The coordinator delivers the omitted messages again, in order.
         self.drop_waiting(|ledger, waiting| ledger.failures.holds_back(waiting.token));
+        if let Some(contact) = &mut self.contact {
+            // The coordinator does not confirm claims. So the member claims no reserved message, and gets it anew.
+            *contact = Contact::new(now);
+            self.messages.clear();
+            self.ledger.forget_all_reserved();
+        }
         let (held, credit) = self.ledger.rejoin(self.unstored.since(), now);
         let join = Join { held, credit, takes_recalls: true, ..join.clone() };
         if self.cluster.is_none() {
@@ -144,6 +156,40 @@ impl Membership {
                 self.ledger.settle(waiting.delivery, Decision::Ack, now());
             }
         }
+    }
+
+    pub(super) fn use_reservations(&mut self, now: Instant) {
+        self.contact.get_or_insert_with(|| Contact::new(now));
+    }
+
+    /// Returns whether the application may begin a message that it has taken.
+    pub(super) fn begin_work(&mut self, delivery: Delivery, now: Instant) -> bool {
+        let may_begin = !self.is_over
+            && self.ledger.is_current(delivery)
+            && self.contact.as_mut().is_none_or(|contact| contact.check(now, self.definition.ack_deadline()));
+        if may_begin {
+            self.ledger.mark_begun(delivery.id);
+        } else {
+            self.ledger.forget(delivery);
+        }
+        may_begin
+    }
+
+    /// Notes that the process runs. Returns the time until the next call, if the member needs one.
+    pub(super) fn tick(&mut self, now: Instant) -> Option<Duration> {
+        Some(self.contact.as_mut()?.tick(now, self.definition.ack_deadline()))
+    }
+
+    /// Notes that the current stream has ended.
+    pub(super) fn handle_break(&mut self) {
+        if let Some(contact) = &mut self.contact {
+            contact.is_in_doubt = true;
+        }
+    }
+
+    /// Whether the member can begin no message until it has a new stream.
+    pub(super) fn is_in_doubt(&self) -> bool {
+        !self.is_over && self.contact.as_ref().is_some_and(|contact| contact.is_in_doubt)
     }
 
     /// Whether the member keeps the order of work within each key_partition.
@@ -229,6 +275,9 @@ impl Membership {
 
     pub(super) fn take(&mut self, response: Response, now: Instant) -> Result<(), GroupError> {
         self.unstored.handle_response(now, response.joined.is_some());
+        if let Some(contact) = &mut self.contact {
+            contact.handle_response(now);
+        }
         if let Some((epoch, cluster)) = response.joined {
             self.epoch = Some(epoch);
             if let Some(loss) = self.loss(cluster, response.lineage) {
@@ -289,6 +338,9 @@ impl Membership {
         self.answers.returned.extend(returned.into_iter().map(MessageId::place));
         for id in recalled {
             self.ledger.failures.handle_recall(*id);
+            if self.contact.is_some() && self.ledger.forget_reserved(*id) {
+                self.answers.returned.push(id.place());
+            }
             self.answers.kept.extend(self.ledger.holds(*id).then(|| id.place()));
         }
     }
@@ -371,6 +423,56 @@ mod tests {
     use prost::Message as _;
 
     use super::*;
+
+    /// A member with reservations, whose application has taken two messages and has begun the first one.
+    fn with_reservation(now: Instant) -> (Membership, Delivery) {
+        let mut membership = Membership::new(&Join { credit: 2, ..Join::default() });
+        membership.epoch = Some(Epoch(1));
+        membership.use_reservations(now);
+        let [begun, reserved] = [0, 1].map(|offset| {
+            let id = MessageId { vbucket: VBucketId(0), offset: broky_proto::id::Offset(offset) };
+            membership.ledger.handle_message(id, Token(0), 1, now).unwrap()
+        });
+        assert!(membership.begin_work(begun, now));
+        (membership, reserved)
+    }
+
+    #[test]
+    fn new_stream_ends_a_reservation() {
+        let now = Instant::now();
+        let (mut membership, reserved) = with_reservation(now);
+        assert_eq!(membership.begin(&Join::default(), now).held.len(), 1);
+        assert!(!membership.begin_work(reserved, now));
+        assert!(!membership.is_in_doubt());
+    }
+
+    #[test]
+    fn recall_ends_a_reservation() {
+        let now = Instant::now();
+        let (mut membership, reserved) = with_reservation(now);
+        membership.handle_recalls(&[reserved.id]);
+        assert_eq!(membership.answers.returned, [reserved.id.place()]);
+        assert!(!membership.begin_work(reserved, now));
+    }
+
+    #[test]
+    fn reservation_needs_responses_and_a_running_process() {
+        for (hears, runs) in [(true, true), (true, false), (false, true)] {
+            let mut now = Instant::now();
+            let (mut membership, reserved) = with_reservation(now);
+            for _ in 0..3 {
+                now += Duration::from_secs(1);
+                if runs {
+                    membership.tick(now);
+                }
+            }
+            if hears {
+                membership.handle_response(&Bytes::new(), now).unwrap();
+            }
+            assert_eq!(membership.begin_work(reserved, now), hears && runs);
+            assert_ne!(membership.is_in_doubt(), hears && runs);
+        }
+    }
 
     #[test]
     fn redeliveries_to_an_idle_application_take_bounded_memory() {

@@ -104,6 +104,14 @@ impl GroupMessage {
         self.delivered.coordinator
     }
 
+    /// Announces the work on a [reserved](super::GroupMember::use_reservations) message, once. After `false`, skip the message:
+    /// the group delivers it again, and a settlement has no effect.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn begin(&self) -> bool {
+        self.session.begin_work(self.delivered.delivery)
+    }
+
     /// Acknowledges the message: it is processed, and the group does not deliver it again.
     pub fn ack(mut self) {
         self.decision = Decision::Ack;

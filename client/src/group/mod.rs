@@ -14,6 +14,7 @@
 
 mod builder;
 mod change;
+mod contact;
 mod definition;
 mod driver;
 mod enqueue;
@@ -127,6 +128,18 @@ impl GroupMember {
     /// once. After a lower one, the group may still send the messages that the member has allowed before.
     pub fn set_credit(&self, messages: u64) {
         self.session.set_credit(messages.clamp(1, builder::CREDIT_MAX));
+    }
+
+    /// For adapters: grants no further credit until the next [`GroupMember::set_credit`].
+    #[doc(hidden)]
+    pub fn stop_credit(&self) {
+        self.session.set_credit(0);
+    }
+
+    /// For adapters: a taken message is only reserved until [`GroupMessage::begin`]. Call this before taking the first one.
+    #[doc(hidden)]
+    pub fn use_reservations(&self) {
+        self.session.use_reservations();
     }
 
     /// Whether the group limits its deliveries a second.

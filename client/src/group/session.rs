@@ -1,6 +1,7 @@
 //! Shares a [`Membership`] between the member, each [`GroupMessage`], the background task and the stream's request body,
 //! and wakes their tasks.
 
+use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker, ready};
@@ -9,7 +10,7 @@ use std::time::Instant;
 use broky_proto::frame::encode;
 use broky_proto::v1::{ConsumeRequest, Join, consume_request::Request};
 use bytes::Bytes;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use super::definition::GroupDefinition;
 use super::error::GroupError;
@@ -24,6 +25,10 @@ use crate::transport::Outgoing;
 pub(crate) struct Session {
     state: Mutex<State>,
     phase: watch::Sender<Phase>,
+    /// Notified when the member begins to use reservations.
+    reserving: Notify,
+    /// Notified when the member may need a new stream.
+    doubt: Notify,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -56,6 +61,8 @@ impl Session {
         Self {
             state: Mutex::new(State { membership: Membership::new(join), ..State::default() }),
             phase: watch::Sender::new(Phase::Active),
+            reserving: Notify::new(),
+            doubt: Notify::new(),
         }
     }
 
@@ -125,6 +132,42 @@ impl Session {
             membership.settle(delivery, decision, Instant::now());
             error.into_iter().for_each(|error| membership.explain(delivery, error.into()));
         });
+    }
+
+    pub(super) fn use_reservations(&self) {
+        self.lock().membership.use_reservations(Instant::now());
+        self.reserving.notify_one();
+    }
+
+    pub(super) fn begin_work(&self, delivery: Delivery) -> bool {
+        let may_begin = self.lock().membership.begin_work(delivery, Instant::now());
+        if !may_begin {
+            self.doubt.notify_one();
+        }
+        may_begin
+    }
+
+    pub(super) fn handle_break(&self) {
+        self.lock().membership.handle_break();
+    }
+
+    /// Lets a member with reservations notice the pauses of its process.
+    pub(super) async fn watch_pauses(&self) -> Infallible {
+        loop {
+            let interval = self.lock().membership.tick(Instant::now());
+            self.doubt.notify_one();
+            match interval {
+                Some(interval) => tokio::time::sleep(interval).await,
+                None => self.reserving.notified().await,
+            }
+        }
+    }
+
+    /// Waits until the member needs a new stream, although the current one is open.
+    pub(super) async fn doubted(&self) {
+        while !self.lock().membership.is_in_doubt() {
+            self.doubt.notified().await;
+        }
     }
 
     pub(super) fn drain(&self) {
