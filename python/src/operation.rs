@@ -103,10 +103,15 @@ impl Operation {
     fn block(this: &Bound<'_, Self>, is_daemon: bool) -> PyResult<Py<PyAny>> {
         static MODULES: PyOnceLock<Py<PyDict>> = PyOnceLock::new();
         let py = this.py();
-        if MODULES.import(py, "sys", "modules")?.get_item(intern!(py, "gevent"))?.is_some_and(|it| !it.is_none()) {
-            let result = py.import("broky._gevent")?.call_method1("wait", (this, is_daemon))?;
-            if !result.is(py.NotImplemented()) {
-                return Ok(result.unbind());
+        let modules = MODULES.import(py, "sys", "modules")?;
+        for (library, adapter) in
+            [(intern!(py, "gevent"), "broky._gevent"), (intern!(py, "eventlet"), "broky._eventlet")]
+        {
+            if modules.get_item(library)?.is_some_and(|it| !it.is_none()) {
+                let result = py.import(adapter)?.call_method1("wait", (this, is_daemon))?;
+                if !result.is(py.NotImplemented()) {
+                    return Ok(result.unbind());
+                }
             }
         }
         let thread = Arc::new(ThreadWaker(std::thread::current(), AtomicBool::new(false)));

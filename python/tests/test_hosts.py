@@ -114,6 +114,25 @@ def test_wait_lets_other_greenlets_and_timeouts_run(broky_node, script, patch):
     assert program.finish() == (0, "4950\n", "")
 
 
+@pytest.mark.parametrize("patch", ["", "eventlet.monkey_patch()"])
+def test_wait_lets_other_green_threads_of_eventlet_run(broky_node, script, patch):
+    program = script(f"""
+        import eventlet
+        {patch}
+        client = broky.connect()
+        subscription = client.subscribe("key")
+        with eventlet.Timeout(0.05, False):
+            subscription.receive()
+        readers = [eventlet.spawn(subscription.receive) for _ in range(100)]
+        for n in range(100):
+            eventlet.spawn_after(0.05, client.push, "key", str(n))
+        print(sum(int(reader.wait().text) for reader in readers))
+        client.enqueue("q", "job", create=True)
+        client.work("q", lambda job: print(job.text) or client.drain(), concurrency=2)
+    """)
+    assert program.finish()[:2] == (0, "4950\njob\n")
+
+
 def test_threads_of_broky_take_no_signal(broky_node, script):
     program = script("""
         import signal

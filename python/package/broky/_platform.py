@@ -40,9 +40,11 @@ def _relay(
 
 
 def start_thread(thread: threading.Thread) -> None:
-    """Starts a thread that takes no signal. With gevent it is a greenlet, and its start lets other code run."""
+    """Starts a thread that takes no signal. With gevent or eventlet it is a greenlet, and its start lets other code run."""
     monkey = sys.modules.get("gevent.monkey")
-    with contextlib.nullcontext() if monkey and monkey.is_module_patched("threading") else signals_blocked():
+    patcher = sys.modules.get("eventlet.patcher")
+    is_green = (monkey and monkey.is_module_patched("threading")) or (patcher and patcher.is_monkey_patched("thread"))
+    with contextlib.nullcontext() if is_green else signals_blocked():
         thread.start()
 
 
