@@ -1,12 +1,11 @@
 """A channel: the calls of AMQP, its consumers, and the jobs that they have not settled.
 
 The client extends the deadline of a delivered job until it is settled, so a long task runs once.
-The prefetch count is the credit of each member, and also the limit of the whole channel.
+The prefetch count limits the whole channel. Each member has credit for the channel's free *room*.
 """
 
 from __future__ import annotations
 
-import collections
 import contextlib
 import itertools
 import threading
@@ -25,22 +24,23 @@ from kombu.utils.uuid import uuid
 
 import broky
 
-from . import _message, _tasks
-from ._broker import Broker, log
-from ._consumer import CHECK_SECONDS, Consumer, Request
-from ._errors import not_found, translate, translated
+from . import _message, _parts, _tasks, _worker
+from ._broker import Broker
+from ._consumer import CHECK_SECONDS, CREDIT_MAX, Consumer, Request
+from ._errors import log, not_found, translate, translated, warn_once
 from ._message import Raw
-from ._routing import EXCHANGE_TYPES, Binding
+from ._routing import EXCHANGE_TYPES
 
 if TYPE_CHECKING:
     from ._transport import Transport
 
-CREDIT_MAX = 16_384
 IDLE_SECONDS = 60
 """How long a temporary queue without `expires` lasts without consumers."""
 IDLE_SECONDS_MAX = 49 * 86_400
 REQUEUE_SECONDS = 1
 EVENT_PAUSE_SECONDS = 10
+MAINTENANCE_SECONDS = 30
+QUEUE_ORDERS = ("round_robin", "priority", "sorted")
 
 
 @dataclass
@@ -49,6 +49,10 @@ class Delivery:
     queue: str
     consumer: Consumer | None
     """`None` after `basic_get`."""
+    tag: int = 0
+    reference: _parts.Reference | None = None
+    is_guarded: bool = False
+    """Whether a worker calls `Channel.begin` before it runs the task."""
 
 
 class Channel(virtual.Channel):
@@ -59,7 +63,12 @@ class Channel(virtual.Channel):
         super().__init__(connection, **options)
         self._broker: Broker = connection.broker
         self._prefetch = 0
-        self._turns: collections.deque[Consumer] = collections.deque()
+        self._order = connection.client.transport_options.get("queue_order_strategy") or "round_robin"
+        if self._order not in QUEUE_ORDERS:
+            warn_once(f"broky ignores the queue_order_strategy {self._order!r}: use {', '.join(QUEUE_ORDERS)}")
+            self._order = "round_robin"
+        self._turns: list[Consumer] = []
+        """The consumers, the preferred one first. Other threads read the list, so each change replaces it."""
         self._cancelled: set[Consumer] = set()
         """Consumers that stay in their groups until their deliveries are settled."""
         self._checker: threading.Thread | None = None
@@ -72,15 +81,28 @@ class Channel(virtual.Channel):
     def prepare_queue_arguments(self, arguments: dict[str, Any], **options: Any) -> Any:
         return to_rabbitmq_queue_arguments(arguments, **options)
 
+    def exchange_declare(self, exchange: str | None = None, type: str | None = "direct", *arguments: Any, **options: Any) -> None:
+        super().exchange_declare(exchange, type, *arguments, **options)
+        exchange = exchange or f"amq.{type or 'direct'}"
+        self._broker.declare_exchange(exchange, self.state.exchanges[exchange]["type"])
+
+    def exchange_delete(self, exchange: str, if_unused: bool = False, nowait: bool = False) -> None:
+        self._broker.call(self._broker.delete_exchange, exchange, if_unused=if_unused)
+        self.state.exchanges.pop(exchange, None)
+
     def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
         queue = queue or f"amq.gen-{uuid()}"
         idle = None
         if options.get("exclusive") or options.get("auto_delete"):
             expires_ms = (options.get("arguments") or {}).get("x-expires")
             idle = min(max(expires_ms / 1000, 1), IDLE_SECONDS_MAX) if expires_ms else IDLE_SECONDS
+        elif ignored := (options.get("arguments") or {}).keys() - {"x-max-priority"}:
+            warn_once(f"broky ignores these arguments of the queue {queue!r}: {', '.join(sorted(ignored))}")
         is_private = idle is not None and (options.get("exclusive") or _tasks.is_mailbox(queue))
-        with translated():
-            counts = self._broker.counts(queue) if passive else self._broker.declare(queue, idle, is_private=is_private)
+        if passive:
+            counts = self._broker.call(self._broker.counts, queue)
+        else:
+            counts = self._broker.call(self._broker.declare, queue, idle, is_private=is_private)
         if counts is None:
             raise not_found(f"no queue {queue!r}")
         return queue_declare_ok_t(queue, counts.waiting, counts.members)
@@ -100,38 +122,44 @@ class Channel(virtual.Channel):
             return self._broker.delete(queue)
 
     def queue_bind(self, queue: str, exchange: str | None = None, routing_key: str = "", **_: Any) -> None:
-        with translated():
-            self._broker.bind(self._binding(queue, exchange, routing_key))
+        kind = self.state.exchanges.get(exchange, {}).get("type", "direct")
+        if kind not in EXCHANGE_TYPES:
+            raise ChannelError(f"broky has no exchange of the type {kind!r}: use {', '.join(EXCHANGE_TYPES)}")
+        self._broker.call(self._broker.bind, queue, exchange or "amq.direct", routing_key or "")
 
     def queue_unbind(self, queue: str, exchange: str | None = None, routing_key: str = "", **_: Any) -> None:
-        with translated():
-            self._broker.unbind(self._binding(queue, exchange, routing_key))
+        self._broker.call(self._broker.unbind, queue, exchange or "amq.direct", routing_key or "")
 
     def basic_publish(self, message: Raw, exchange: str, routing_key: str | None, **_: Any) -> None:
         message["properties"]["delivery_info"].update(exchange=exchange, routing_key=routing_key or "")
-        is_event = _tasks.is_event(message)
-        if is_event and time.monotonic() < self._events_resume_at:
+        arguments = (message, exchange, routing_key or "", self._get_message_priority(message))
+        if not _tasks.is_event(message):
+            self._broker.call(self._broker.publish, *arguments)
+            return
+        if time.monotonic() < self._events_resume_at:
             return
         try:
             with translated():
-                self._broker.publish(message, exchange, routing_key or "", self._get_message_priority(message))
+                self._broker.publish(*arguments)
         except RecoverableConnectionError as error:
-            if not is_event:
-                raise
             # Celery would retry a heartbeat inside its event loop, without an end, and ignore its signals meanwhile.
             log.warning("dropping the events for monitors for %d s: %s", EVENT_PAUSE_SECONDS, error)
             self._events_resume_at = time.monotonic() + EVENT_PAUSE_SECONDS
 
     def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False) -> None:
         self._prefetch = prefetch_count
-        for consumer in self._turns:
-            consumer.member.set_credit(self._credit(consumer.request.no_ack))
         self._wake()
 
     def basic_consume(
         self, queue: str, no_ack: bool, callback: Callable[[Any], object], consumer_tag: str, **_: Any
     ) -> None:
-        self._join(Request(consumer_tag, queue, no_ack, callback))
+        with translated():
+            consumer = Consumer(self._broker, Request(consumer_tag, queue, no_ack, callback), self._room(no_ack))
+        if self._order != "round_robin":
+            consumer.expect()
+        turns = [*self._turns, consumer]
+        self._turns = sorted(turns, key=lambda it: it.request.queue) if self._order == "sorted" else turns
+        self._wake()
         if self._checker is None:
             self._checker = threading.Thread(target=_keep_checking, args=(weakref.ref(self),), name="broky-kombu", daemon=True)
             self._checker.start()
@@ -144,13 +172,14 @@ class Channel(virtual.Channel):
         with translated():
             while job := self._take(queue):
                 job.keep_alive()
-                if message := self._accept(Delivery(job, queue, None), no_ack):
-                    return message
+                delivery = Delivery(job, queue, None)
+                if raw := self._read(delivery):
+                    return self._accept(delivery, raw, no_ack)
         return None
 
     def basic_ack(self, delivery_tag: int, multiple: bool = False) -> None:
         for tag in [it for it in list(self._unsettled) if it <= delivery_tag] if multiple else [delivery_tag]:
-            self._settle(tag, lambda delivery: delivery.job.ack())
+            self._settle(tag, self._ack)
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
         def reject(delivery: Delivery) -> None:
@@ -176,48 +205,64 @@ class Channel(virtual.Channel):
         super().close()
 
     def deliver(self) -> Request | None:
-        """Passes one message to the next consumer that has one, and returns that consumer's request."""
-        for consumer in list(self._turns):
-            self._turns.rotate(-1)
+        """Passes one message to the first consumer that has one, and returns that consumer's request."""
+        for consumer in self._turns:
             request = consumer.request
-            if consumer.is_paused and (request.no_ack or not self._is_full()):
-                consumer = self._replace(consumer)
-            while (request.no_ack or not self._is_full()) and (job := self._next_job(consumer)):
-                if message := self._accept(Delivery(job, request.queue, consumer), request.no_ack):
-                    request.callback(message)
-                    return request
+            while job := self._next_job(consumer):
+                delivery = Delivery(job, request.queue, consumer)
+                may_wait = not request.no_ack and _worker.is_task_handler(request.callback)
+                if (raw := self._read(delivery)) is None or not (may_wait or job._begin()):
+                    continue
+                if self._order == "round_robin" and len(self._turns) > 1:
+                    consumer.expected_until = 0
+                    self._turns = [*self._others(consumer), consumer]
+                message = self._accept(delivery, raw, request.no_ack)
+                message.broky_delivery = delivery if may_wait else None
+                request.callback(message)
+                if may_wait and not delivery.is_guarded:
+                    # The task has a strategy of its own, which cannot skip it.
+                    job._begin()
+                return request
         return None
 
+    def begin(self, delivery: Delivery) -> bool:
+        """Returns whether a worker may run a task that has waited. Otherwise frees the task's room. Any thread can call it."""
+        job = delivery.job
+        is_connected = job.attempt > 1 and delivery.consumer is not None and delivery.consumer.member.address is not None
+        if is_connected and self._broker.is_done(delivery.queue, job):
+            job.ack()
+        if job._begin():
+            return True
+        self._settle(delivery.tag, lambda _: job.postpone(0))
+        return False
+
     def check_consumers(self) -> None:
-        for consumer in self._turns.copy():
+        for consumer in self._turns:
             if consumer.check() and (transport := self.connection):
                 transport.poller.wake()
 
     def _next_job(self, consumer: Consumer) -> broky.Job | None:
+        poller = self.connection.poller
         try:
-            return consumer.next_job(self.connection.poller)
+            consumer.watch(poller)
+            if (room := self._room(consumer.request.no_ack)) <= 0:
+                return None
+            if not consumer.credit:
+                # The poller does not watch a paused consumer.
+                poller.wake()
+            return consumer.next_job(room, may_wait=consumer not in self._turns[-1:])
         except broky.Error as error:
             raise translate(error) from error
 
-    def _join(self, request: Request) -> Consumer:
-        with translated():
-            consumer = Consumer(self._broker, request, self._credit(request.no_ack))
-        self._turns.append(consumer)
-        self._wake()
-        return consumer
-
-    def _replace(self, paused: Consumer) -> Consumer:
-        consumer = self._join(paused.request)
-        self._cancel(paused)
-        # Without this wait, another queue would fill the channel each time.
-        consumer.check(CHECK_SECONDS)
-        return consumer
+    def _others(self, consumer: Consumer) -> list[Consumer]:
+        return [other for other in self._turns if other is not consumer]
 
     def _cancel(self, consumer: Consumer) -> None:
-        self._turns.remove(consumer)
+        self._turns = self._others(consumer)
         self._cancelled.add(consumer)
-        consumer.pause()
-        self._leave_if_settled(consumer)
+        consumer.cancel()
+        if not consumer.tags:
+            self._leave(consumer)
 
     def _take(self, queue: str) -> broky.Job | None:
         # A settlement does not wait for the queue, so the take could overtake it.
@@ -229,76 +274,89 @@ class Channel(virtual.Channel):
             except broky.GapError as error:
                 log.error("the queue %r has lost messages: %s", queue, error.gap)
 
-    def _accept(self, delivery: Delivery, no_ack: bool) -> Any:
+    def _read(self, delivery: Delivery) -> Raw | None:
         """The message of a job. Settles the job and returns `None` if the consumer must not get it."""
         job = delivery.job
+        payload = job.payload
         try:
-            raw = _message.decode(job.payload)
+            if payload.startswith(_parts.MARK):
+                delivery.reference = _parts.Reference.decode(payload)
+                payload = self._broker.parts.load(delivery.reference)
+            raw = _message.decode(payload)
+        except (_parts.MissingPartError, broky.Error) as error:
+            log.error("the job %s of the queue %r is not readable, and is retried: %s", job.id, delivery.queue, error)
+            job.nack(error=error)
+            return None
         except ValueError as error:
             log.error("the job %s of the queue %r is now a dead letter: %s", job.id, delivery.queue, error)
             job.dead_letter(error=error)
             return None
-        if not self._broker.is_routed_to(delivery.queue, job, raw):
-            job.ack()
-            return None
-        _tasks.note_revocation(job)
-        tag = raw["properties"]["delivery_tag"] = next(self._tags)
-        raw["properties"]["delivery_info"]["redelivered"] = job.attempt > 1
+        if self._broker.is_routed_to(delivery.queue, job, raw):
+            return raw
+        job.ack()
+        return None
+
+    def _accept(self, delivery: Delivery, raw: Raw, no_ack: bool) -> Any:
+        _tasks.note_revocation(delivery.job)
+        tag = delivery.tag = raw["properties"]["delivery_tag"] = next(self._tags)
+        raw["properties"]["delivery_info"]["redelivered"] = delivery.job.attempt > 1
         if no_ack:
-            job.ack()
+            self._ack(delivery)
         else:
             self._unsettled[tag] = delivery
+            if delivery.consumer is not None:
+                delivery.consumer.tags.add(tag)
         return self.Message(raw, channel=self)
+
+    def _ack(self, delivery: Delivery) -> None:
+        delivery.job.ack()
+        # A pushed reference has no name, and its parts belong to the enqueued one.
+        if delivery.reference and not delivery.reference.is_shared and delivery.job.name:
+            self._broker.parts.discard(delivery.reference)
 
     def _settle(self, tag: int, settle: Callable[[Delivery], None]) -> None:
         """An unknown tag is no error: its job has returned to its queue when its consumer left."""
-        was_full = self._is_full()
         if (delivery := self._unsettled.pop(tag, None)) is None:
             return
+        consumer = delivery.consumer
+        if consumer is not None:
+            if self._order != "round_robin" and len(consumer.tags) >= consumer.credit:
+                consumer.expect()
+            consumer.tags.discard(tag)
         settle(delivery)
-        if delivery.consumer is not None and delivery.consumer in self._cancelled:
-            self._leave_if_settled(delivery.consumer)
-        if was_full:
-            self._wake()
-
-    def _leave_if_settled(self, consumer: Consumer) -> None:
-        if all(delivery.consumer is not consumer for delivery in list(self._unsettled.values())):
+        if consumer is not None and consumer in self._cancelled and not consumer.tags:
             self._leave(consumer)
+        # Usually the settlement frees credit, and the next job wakes the event loop.
+        for other in self._turns:
+            if other.has_job or other.credit <= len(other.tags):
+                self._wake()
 
     def _leave(self, consumer: Consumer) -> None:
         """Returns the consumer's unsettled jobs to the queue. They use no attempt."""
         self._cancelled.discard(consumer)
-        if consumer in self._turns:
-            self._turns.remove(consumer)
-        consumer.pause()
+        self._turns = self._others(consumer)
+        consumer.cancel()
         with contextlib.suppress(broky.ForkError):
             consumer.member.close(release=True)
-        for tag, delivery in list(self._unsettled.items()):
-            if delivery.consumer is consumer:
-                self._unsettled.pop(tag, None)
+        for tag in list(consumer.tags):
+            self._unsettled.pop(tag, None)
 
     def _wake(self) -> None:
         """Makes the event loop poll the consumers again."""
         if self._turns:
             self.connection.poller.wake()
 
-    def _is_full(self) -> bool:
-        return 0 < self._prefetch <= len(self._unsettled)
-
-    def _credit(self, no_ack: bool) -> int:
-        return CREDIT_MAX if no_ack or not self._prefetch else min(self._prefetch, CREDIT_MAX)
-
-    def _binding(self, queue: str, exchange: str | None, routing_key: str | None) -> Binding:
-        exchange = exchange or "amq.direct"
-        kind = self.state.exchanges.get(exchange, {}).get("type", "direct")
-        if kind not in EXCHANGE_TYPES:
-            raise ChannelError(f"broky has no exchange of the type {kind!r}: use {', '.join(EXCHANGE_TYPES)}")
-        return Binding(queue, exchange, kind, routing_key or "")
+    def _room(self, no_ack: bool) -> int:
+        return CREDIT_MAX if no_ack or not self._prefetch else self._prefetch - len(self._unsettled)
 
 
 def _keep_checking(reference: weakref.ref[Channel]) -> None:
     """Ends with the channel."""
+    maintained_at = time.monotonic()
     while (channel := reference()) is not None and not channel.closed:
         channel.check_consumers()
+        if time.monotonic() - maintained_at > MAINTENANCE_SECONDS:
+            channel._broker.maintain()
+            maintained_at = time.monotonic()
         del channel  # or it could never be collected
         time.sleep(CHECK_SECONDS)

@@ -4,8 +4,8 @@ The group sends jobs as far as the member's credit allows. But the channel may b
 a task may block the event loop. A job would then miss its deadlines in the member's buffer, while other workers are idle.
 
 So a thread of the channel *checks* each consumer at intervals. It takes a waiting job, which keeps that job alive. If the job is
-still there at the next check, the consumer *pauses*: it returns its waiting jobs, and takes no more. When the channel has
-room again, it replaces the consumer.
+still there at the next check, the consumer *pauses*: it grants no credit, and returns each job that still arrives. It resumes
+when the channel has room again.
 """
 
 from __future__ import annotations
@@ -19,11 +19,19 @@ from typing import Any
 
 import broky
 
-from ._broker import Broker, log
+from ._broker import Broker
+from ._errors import log
 
 CHECK_SECONDS = 0.25
+ARRIVAL_SECONDS = 0.1
+"""A queue with waiting jobs answers new credit within this time."""
 OUTAGE_SECONDS = 5
 """A failover is shorter, and is not logged."""
+CREDIT_MAX = 16_384
+ROOM_MAX = 64
+"""The limit for unused credit. A paused consumer can only use it up, by returning as many jobs."""
+RATE_ROOM_MAX = 4
+"""The same for a queue with a rate, which also counts the returned jobs."""
 
 
 @dataclass(frozen=True)
@@ -37,59 +45,101 @@ class Request:
 
 
 class Consumer:
-    def __init__(self, broker: Broker, request: Request, credit: int) -> None:
+    def __init__(self, broker: Broker, request: Request, room: int) -> None:
         self.request = request
-        self.member = broker.client.group(broker.group(request.queue), credit=credit, keep_alive=True, on_gap=self._log_gap)
-        self.is_paused = False
-        # A temporary queue would end without its member.
-        self._may_pause = not broker.is_temporary(request.queue)
+        self.tags: set[int] = set()
+        """The unsettled deliveries."""
+        self.credit = min(max(room, 1), ROOM_MAX)
+        """0 while the consumer pauses."""
+        self.member = broker.join(request.queue, self.credit, self._log_gap)
+        self.expected_until = 0.0
+        """Until this time, the other queues of the channel wait for a job that may be on its way to this consumer."""
+        self._is_shared = not broker.is_temporary(request.queue)
+        self._room_max = ROOM_MAX if self._is_shared else CREDIT_MAX
         self._lock = threading.Lock()
         self._taken: broky.Job | broky.Error | None = None
         self._taken_at = 0.0
         self._is_cut_off = False
+        self._is_cancelled = False
+        if self._is_shared:
+            self.member._native.use_reservations()
 
-    def next_job(self, poller: broky.Poller) -> broky.Job | None:
-        """Never waits. Raises the error that has ended the membership."""
+    @property
+    def has_job(self) -> bool:
+        return self._taken is not None
+
+    def expect(self) -> None:
+        self.expected_until = time.monotonic() + ARRIVAL_SECONDS
+
+    def watch(self, poller: broky.Poller) -> None:
+        """Takes a job that has arrived. Without one, the next arrival wakes the poller."""
         with self._lock:
+            if self._taken is None and self.credit:
+                self._taken = poller.poll(self.member)
+                self._taken_at = time.monotonic()
+
+    def next_job(self, room: int, *, may_wait: bool) -> broky.Job | None:
+        """Asks the queue to fill the channel's room. Raises the error that has ended the membership."""
+        with self._lock:
+            credit = min(len(self.tags) + min(room, self._room_max), CREDIT_MAX)
+            if credit != self.credit:
+                if not self.credit:
+                    self.expect()
+                self.credit = credit
+                self.member.set_credit(credit)
+            if may_wait and self._taken is None and (seconds := self.expected_until - time.monotonic()) > 0:
+                self._take(seconds)
             taken = self._taken
             self._taken = None
-            if isinstance(taken, broky.Error):
-                raise taken
-            return None if self.is_paused else taken or poller.poll(self.member)
+        if isinstance(taken, broky.Error):
+            raise taken
+        return taken
 
-    def check(self, timeout: float = 0) -> bool:
-        """Waits for a job until the timeout. Returns whether the event loop has to look at this consumer."""
+    def check(self) -> bool:
+        """Returns whether the event loop has to look at this consumer."""
         self._log_outage()
+        if self._is_shared:
+            self._room_max = RATE_ROOM_MAX if self.member._native.has_rate() else ROOM_MAX
         with self._lock:
-            is_stuck = isinstance(self._taken, broky.Job) and time.monotonic() - self._taken_at >= CHECK_SECONDS
-            if is_stuck and self._may_pause:
-                self._pause()
-                return True
-            if self._taken is not None or self.is_paused:
-                return False
-            try:
-                self._taken = self.member.receive(timeout)
-            except broky.ReceiveTimeoutError:
-                return False
-            except broky.Error as error:
-                self._taken = error
-            self._taken_at = time.monotonic()
-            return True
+            if self._taken is None:
+                self._take(0)
+            elif self._is_shared and time.monotonic() - self._taken_at >= CHECK_SECONDS:
+                self.credit = 0
+                self.member._native.stop_credit()
+            has_news = self._taken is not None
+        end = time.monotonic() + CHECK_SECONDS
+        while self._return_job() and time.monotonic() < end:
+            pass
+        return has_news
 
-    def pause(self) -> None:
-        """Returns the waiting jobs. The member stays in its group until the delivered ones are settled."""
+    def cancel(self) -> None:
+        """Returns the jobs that are not begun. The member stays in its group until the others are settled."""
         # In the child of a fork, the member belongs to the parent, and the lock may be held for ever.
         with contextlib.suppress(broky.ForkError):
             self.member.drain()
             with self._lock:
-                self._pause()
+                self._is_cancelled = True
+                self.credit = 0
+            self._return_job()
 
-    def _pause(self) -> None:
-        self.is_paused = True
-        self.member.drain()
-        if isinstance(self._taken, broky.Job):
+    def _return_job(self) -> bool:
+        """Returns one job of a paused consumer to its queue."""
+        with self._lock:
+            if self.credit or not isinstance(self._taken, broky.Job):
+                return False
             self._taken.postpone(0)
-        self._taken = None
+            self._taken = None
+            self._take(ARRIVAL_SECONDS / 4)
+            return True
+
+    def _take(self, timeout: float) -> None:
+        try:
+            self._taken = None if self._is_cancelled else self.member.receive(timeout)
+        except broky.ReceiveTimeoutError:
+            return
+        except broky.Error as error:
+            self._taken = error
+        self._taken_at = time.monotonic()
 
     def _log_gap(self, gap: broky.Gap) -> None:
         log.error("the queue %r has lost messages: %s", self.request.queue, gap)

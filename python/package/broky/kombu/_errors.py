@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import functools
+import logging
 from collections.abc import Iterator
 
 from amqp.exceptions import RecoverableConnectionError
@@ -11,6 +13,22 @@ from kombu.exceptions import ChannelError
 import broky
 
 MEMBERSHIP_ENDS = (broky.ClosedError, broky.ForkError)
+
+log = logging.getLogger("broky.kombu")
+
+
+@functools.lru_cache(maxsize=256)
+def warn_once(text: str) -> None:
+    log.warning("%s", text)
+
+
+@contextlib.contextmanager
+def if_group_exists() -> Iterator[None]:
+    try:
+        yield
+    except broky.GroupError as error:
+        if error.code != "GROUP_MISMATCH":
+            raise
 
 
 @contextlib.contextmanager
@@ -25,10 +43,13 @@ def translated() -> Iterator[None]:
 
 
 def translate(error: broky.Error) -> Exception:
-    is_transient = error.retryable and not isinstance(error, broky.QueueFullError)
-    kind = RecoverableConnectionError if is_transient or isinstance(error, MEMBERSHIP_ENDS) else ChannelError
+    kind = RecoverableConnectionError if is_outage(error) or isinstance(error, MEMBERSHIP_ENDS) else ChannelError
     translation: Exception = kind(f"broky: {error}")
     return translation
+
+
+def is_outage(error: broky.Error) -> bool:
+    return error.retryable and not isinstance(error, broky.QueueFullError)
 
 
 def not_found(what: str) -> Exception:

@@ -5,18 +5,21 @@ Waiting jobs have this format, so later versions must read it.
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
-from kombu.utils.json import dumps, loads
+from kombu.utils.json import JSONEncoder, loads
 
 Raw = dict[str, Any]
 """A message of kombu's virtual transports: `body`, `headers`, `properties`, `content-type` and `content-encoding`."""
+
+_encoder = JSONEncoder(separators=(",", ":"))
 
 
 def encode(message: Raw) -> bytes:
     head = dict(message)
     body = head.pop("body") or b""
-    line: str = dumps(head, separators=(",", ":"))
+    line: str = _encoder.encode(head)
     return b"\n".join((line.encode(), body.encode() if isinstance(body, str) else body))
 
 
@@ -24,7 +27,8 @@ def decode(payload: bytes) -> Raw:
     """Raises `ValueError` for a payload of another program."""
     line, _, body = payload.partition(b"\n")
     try:
-        message: Raw = loads(line)
+        # kombu's decoder is much slower, and differs only for its own types.
+        message: Raw = loads(line) if b'"__type__"' in line else json.loads(line.decode())
         parts = (message["headers"], message["properties"]["delivery_info"])
     except (ValueError, TypeError, KeyError) as error:
         raise ValueError(f"the payload is no message of kombu: {error!r}") from error

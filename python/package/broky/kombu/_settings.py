@@ -11,6 +11,8 @@ import broky
 
 DEFAULT_PREFIX = "celery"
 URL = re.compile(r"(?:[\w+]+://)?(?:(?P<user>[^/?]*)@)?(?P<servers>[^/?]*)/*(?P<prefix>[^?]*)(?:\?(?P<query>.*))?")
+USER = re.compile(r"(?<=://)(?:(?!;\s*[\w+]+://).)*@")
+"""The token of a URL, also one that lacks its percent-encoding."""
 TEXT_OPTIONS = ("tls_ca", "tls_cert", "tls_key", "token_file", "zone")
 """The options of `broky.connect` that a URL can have."""
 OPTIONS = (*TEXT_OPTIONS, "token", "connect_timeout")
@@ -35,7 +37,7 @@ def parse(urls: str, options: Mapping[str, Any], ssl: Mapping[str, Any] | bool |
     stated = _tls_options(ssl)
     for url in urls.split(";"):
         parts = URL.fullmatch(url.strip())
-        if parts is None or "@" in parts["prefix"]:
+        if parts is None or "@" in parts["prefix"] or re.match(r":(?!\d+(,|$))", parts["servers"]):
             raise broky.ConfigError("the URL must look like broky://:TOKEN@HOST:PORT/PREFIX, with a percent-encoded token")
         servers += filter(None, parts["servers"].split(","))
         prefix = parts["prefix"].rstrip("/") or prefix
@@ -54,7 +56,8 @@ def parse(urls: str, options: Mapping[str, Any], ssl: Mapping[str, Any] | bool |
 
 def masked(urls: str, mask: str = "**") -> str:
     """The URLs without their tokens."""
-    return re.sub(r"(?<=://)[^;]*@", lambda _: f":{mask}@", urls)
+    urls = re.sub(r"(?<=[?&]token=)[^&;]*", lambda _: mask, urls)
+    return USER.sub(lambda _: f":{mask}@", urls)
 
 
 def shared_client(settings: Settings) -> broky.Client:

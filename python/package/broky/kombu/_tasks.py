@@ -1,4 +1,4 @@
-"""The transport's knowledge of Celery: the headers of a task, its revocation, and the steps of a worker.
+"""The transport's knowledge of Celery: the headers of a task, and its revocation.
 
 A task with a distant `eta` waits in its queue as a scheduled job, which has the task's id as its name. A worker gets it
 shortly before that time, and its own timer does the rest. So the worker's clock decides, as with every other broker.
@@ -31,7 +31,6 @@ REVOKED = "celery-revoked"
 """The header of a marked job. Its value is the task's id."""
 SIGNED = "application/data"
 """The content type of Celery's serializer `auth`."""
-STEPS = {"celery.worker.consumer.mingle": "Mingle", "celery.worker.consumer.gossip": "Gossip"}
 
 
 def is_task(message: Raw) -> bool:
@@ -106,10 +105,3 @@ def note_revocation(job: broky.Job) -> None:
     """Tells the worker in this process that the task of a marked job is revoked."""
     if (task_id := job.headers.get(REVOKED)) and (state := sys.modules.get("celery.worker.state")):
         state.revoked.add(task_id.decode())
-
-
-def enable_worker_steps(driver_type: str) -> None:
-    """Mingle and gossip run only with the transports on their lists. Only a worker has imported them."""
-    for module, step in STEPS.items():
-        if step_class := getattr(sys.modules.get(module), step, None):
-            step_class.compatible_transports.add(driver_type)

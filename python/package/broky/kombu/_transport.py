@@ -6,19 +6,23 @@ import functools
 import socket
 import time
 from typing import Any
+from urllib.parse import unquote
 
 from kombu.transport import virtual
 
 import broky
 
-from . import _settings, _tasks
-from ._broker import Broker
+from . import _settings, _worker
+from ._broker import QUEUE_OPTIONS, Broker
 from ._channel import Channel
-from ._errors import translated
+from ._errors import translated, warn_once
 from ._routing import EXCHANGE_TYPES
 
 DELIVERIES_PER_TURN = 64
 """After so many messages, the event loop serves its timers and its pool."""
+RETRY_OPTIONS = ("max_retries", "interval_start", "interval_step", "interval_max", "connect_retries_timeout", "errback", "callback")
+"""kombu reads these options itself."""
+KNOWN_OPTIONS = {*_settings.OPTIONS, *QUEUE_OPTIONS, *RETRY_OPTIONS, "global_keyprefix", "queue_order_strategy", "confirm_publish"}
 
 
 class Transport(virtual.Transport):
@@ -34,7 +38,8 @@ class Transport(virtual.Transport):
     def __init__(self, client: Any, **options: Any) -> None:
         super().__init__(client, **options)
         self._loop: Any = None
-        _tasks.enable_worker_steps(self.driver_type)
+        _worker.prepare(self.driver_type)
+        client.info = functools.partial(_info, client)
 
     @functools.cached_property
     def broker(self) -> Broker:
@@ -49,7 +54,9 @@ class Transport(virtual.Transport):
 
     def establish_connection(self) -> Any:
         with translated():
-            self.broker.client.topology()
+            self.broker.call(self.broker.connect)
+        if ignored := self.client.transport_options.keys() - KNOWN_OPTIONS:
+            warn_once(f"broky ignores these transport options: {', '.join(sorted(ignored))}")
         return super().establish_connection()
 
     def close_connection(self, connection: Any) -> None:
@@ -93,16 +100,30 @@ class Transport(virtual.Transport):
     def _deliver_arrived(self) -> bool:
         """Returns whether a consumer got a message."""
         delivered = 0
-        is_exhausted = False
+        # A channel without a message wakes the poller when it has one again.
+        channels = list(self.channels)
         try:
-            while delivered < DELIVERIES_PER_TURN:
-                served = [request for channel in list(self.channels) if (request := channel.deliver())]
-                is_exhausted = not served
+            while channels and delivered < DELIVERIES_PER_TURN:
+                served = {channel: request for channel in channels if (request := channel.deliver())}
+                channels = list(served)
                 delivered += len(served)
                 # kombu counts the replies to a command by its calls of `drain_events`.
-                if is_exhausted or any(request.no_ack for request in served):
+                if any(request.no_ack for request in served.values()):
                     break
         finally:
-            if not is_exhausted:
+            if channels:
                 self.poller.wake()
         return delivered > 0
+
+
+def _info(connection: Any) -> dict[str, Any]:
+    """Has the token only as `password`. `celery inspect stats` shows all other entries, and kombu pickles them all."""
+    info: dict[str, Any] = type(connection).info(connection)
+    options = dict(info["transport_options"])
+    urls = [info["hostname"] or "", *info["alternates"]]
+    users = _settings.USER.findall(";".join(urls))
+    in_url = unquote(users[-1][:-1].split(":", 1)[-1]) if users else None
+    hostname, *alternates = (_settings.USER.sub("", url) for url in urls)
+    password = options.pop("token", None) or info["password"] or in_url
+    info.update(hostname=hostname, alternates=alternates, userid=None, password=password, transport_options=options)
+    return info

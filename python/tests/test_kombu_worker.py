@@ -1,0 +1,65 @@
+"""The transport under a real Celery worker: tasks that the worker has lost, and outages."""
+
+import signal
+
+import pytest
+from broky.testing import find_binary
+from conftest import SECONDS, until
+from nodes import Cluster
+from test_celery import Shop
+
+QUICK = ("--without-mingle", "--without-gossip", "--without-heartbeat", "--loglevel", "info", "--concurrency", "1")
+
+
+def counts(client):
+    return client.job_counts("celery.celery")
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent", "eventlet"])
+def test_paused_worker_skips_the_tasks_that_it_has_lost(broky_node, client, tmp_path, pool):
+    with Shop(tmp_path, f"broky://{broky_node.address}", broker_transport_options={"ack_deadline": 0.5}) as shop:
+        shop.task("note_until", "first", str(tmp_path / "go")).delay()
+        for _ in range(3):
+            shop.task("note", "lost").delay()
+        worker = shop.start("worker", "--pool", pool, *QUICK)
+        until(lambda: shop.runs()["first began"] and len(list(client.jobs("celery.celery"))) == 3)
+        worker.send_signal(signal.SIGSTOP)
+        for _ in range(3):
+            client.take("celery.celery", SECONDS).ack()
+        (tmp_path / "go").touch()
+        worker.send_signal(signal.SIGCONT)
+        assert shop.task("note", "last").delay().get(SECONDS) == "last"
+        assert shop.runs() == {"first began": 1, "first": 1, "last": 1}
+        assert "Traceback" not in shop.log()
+
+
+def test_redelivered_task_waits_for_the_acknowledgement_of_its_previous_worker(broky_node, client, tmp_path):
+    with Shop(tmp_path, f"broky://{broky_node.address}", broker_transport_options={"ack_deadline": 1}) as shop:
+        shop.task("note", "begun").delay()
+        unbegun = shop.task("note", "unbegun").delay()
+        jobs = [client.take("celery.celery", SECONDS) for _ in range(2)]
+        until(lambda: counts(client).running == 0)
+        client.update_group("celery.celery", ack_deadline=2)
+        shop.start("worker", "--pool", "threads", *QUICK)
+        until(lambda: counts(client).running)
+        jobs[0].ack()
+        assert unbegun.get(SECONDS) == "unbegun"
+        until(lambda: not list(client.jobs("celery.celery")))
+        assert shop.runs() == {"unbegun": 1}
+
+
+def test_chain_continues_after_a_stop_that_outlasts_the_retries_of_celery(tmp_path):
+    settings = {"broker_transport_options": {"connect_timeout": 0.2}, "result_backend": None, "task_publish_retry": False}
+    with (
+        Cluster(find_binary(), "--data-dir", str(tmp_path / "data"), "--save-on-stop", size=1) as cluster,
+        Shop(tmp_path, f"broky://{cluster.clients[0]}", **settings) as shop,
+    ):
+        shop.worker("w", *QUICK)
+        (shop.task("note_until", "step", str(tmp_path / "go")) | shop.task("collect", "end")).delay()
+        until(lambda: shop.runs()["step began"])
+        cluster.nodes[0].stop()
+        (tmp_path / "go").touch()
+        until(lambda: "a task waits for the cluster" in shop.log())
+        cluster.start()
+        until(lambda: shop.runs()["end"])
+        assert shop.runs() == {"step began": 1, "step": 1, "end": 1}
