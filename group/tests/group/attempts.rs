@@ -57,12 +57,13 @@ fn extension_of_a_message_covers_the_later_ones() {
 }
 
 #[test]
-fn overtaken_message_uses_an_attempt_at_its_deadline() {
+fn message_that_a_running_member_has_overtaken_uses_an_attempt_at_its_deadline() {
     let mut coordinator = with_messages("round_robin", "1", 3);
     coordinator.join(A, 1, 3).unwrap();
     coordinator.flush();
+    coordinator.wait(DEADLINE * 3 / 4);
     coordinator.ack(A, 1);
-    assert_eq!(dead_letters(&coordinator.wait(DEADLINE)), [0]);
+    assert_eq!(dead_letters(&coordinator.wait(DEADLINE / 4)), [0]);
 }
 
 #[test]
@@ -91,8 +92,8 @@ fn group_without_max_attempts_has_no_suspects() {
 }
 
 #[test]
-fn suspect_waits_for_a_member_without_messages() {
-    let mut coordinator = with_messages("round_robin", "3", 3);
+fn suspect_with_one_attempt_waits_for_a_member_without_messages() {
+    let mut coordinator = with_messages("round_robin", "1", 3);
     coordinator.join(B, 1, 1).unwrap();
     coordinator.flush();
     (0..2).for_each(|_| drop(die(&mut coordinator)));

@@ -33,6 +33,8 @@ fn unknown_options_and_values_are_refused() {
         ("ack_deadline_ms", "86400001"),
         ("ack_deadline_ms", "-1"),
         ("max_attempts", "4294967296"),
+        ("time_limit_ms", "9"),
+        ("time_limit_ms", "2592000001"),
         ("backlog_max", "65535"),
         ("backlog_max", "1MiB"),
         ("when_full", "block"),
@@ -156,13 +158,14 @@ fn ack_from_the_time_of_an_earlier_coordinator_has_no_effect() {
 }
 
 #[test]
-fn ack_after_the_deadline_has_no_effect() {
+fn nack_after_the_deadline_has_no_effect() {
     let mut coordinator = Coordinator::new(&[]);
     coordinator.join(A, 1, 2).unwrap();
     (0..2).for_each(|_| drop(coordinator.push(0)));
     coordinator.wait(Duration::from_secs(30));
-    coordinator.ack(A, 1);
+    coordinator.nack(A, 1, Nack::DeadLetter);
     assert_eq!(stray(&coordinator), [1, 0, 0, 0]);
+    assert_eq!(coordinator.group.stats().messages_dead, 0);
 }
 
 #[test]

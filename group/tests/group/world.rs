@@ -78,6 +78,8 @@ pub(crate) struct World {
     delivered: BTreeSet<Place>,
     /// How often a member has certainly failed to process each message.
     failures: BTreeMap<Place, u32>,
+    /// How often the group has taken each message back without a certain failure.
+    suspicions: BTreeMap<Place, u32>,
     store: Store,
     /// The offsets that the committed records show as settled.
     stored: BTreeSet<Place>,
@@ -113,6 +115,7 @@ impl World {
             done: BTreeSet::new(),
             delivered: BTreeSet::new(),
             failures: BTreeMap::new(),
+            suspicions: BTreeMap::new(),
             store: Store::default(),
             stored: BTreeSet::new(),
             dead_letters: Vec::new(),
@@ -415,7 +418,13 @@ impl World {
     fn take_back(&mut self, place: Place, is_certain: bool) {
         self.holdings.remove(&place);
         self.known.failed.insert(place);
-        *self.failures.entry(place).or_default() += u32::from(is_certain);
+        let suspicions = self.suspicions.entry(place).or_default();
+        if is_certain {
+            // The third and the fourth suspicion can count now.
+            *self.failures.entry(place).or_default() += 1 + suspicions.saturating_sub(2).min(2);
+        } else {
+            *suspicions += 1;
+        }
         if self.known.unreadable.contains(&place) {
             self.lose(place);
         }
