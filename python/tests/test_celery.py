@@ -318,7 +318,7 @@ def test_worker_waits_for_a_cluster_and_continues_after_its_empty_restart(tmp_pa
 def test_sender_learns_why_a_task_is_not_accepted(broky_node, tmp_path, client):
     with Shop(tmp_path, f"broky://{broky_node.address}", broker_transport_options={"backlog_max": 65_536}) as shop:
         with pytest.raises(OperationalError, match="broky: .*bytes"):
-            shop.task("note", "x" * (2 << 20)).delay()
+            shop.task("note", "x" * (129 << 20)).apply_async(serializer="pickle", retry_policy={"max_retries": 0})
         with pytest.raises(OperationalError, match="no queue is bound to the exchange 'celery' with the routing key 'typo'"):
             shop.task("note", "lost").apply_async(exchange="celery", routing_key="typo")
         accepted = 0

@@ -102,12 +102,6 @@ class Broker:
             self._declare_again(queue)
         return self.client.group(self.group(queue), credit=credit, keep_alive=True, on_gap=on_gap)
 
-    def is_done(self, queue: str, job: broky.Job) -> bool:
-        """Whether the job has certainly left its queue."""
-        with contextlib.suppress(broky.Error):
-            return not any(self.client.jobs(self.group(queue), id=job.id, stale=True))
-        return False
-
     def group(self, queue: str) -> str:
         return _group_name(f"{self._prefix}.{queue}")
 

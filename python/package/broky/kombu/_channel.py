@@ -228,9 +228,6 @@ class Channel(virtual.Channel):
     def begin(self, delivery: Delivery) -> bool:
         """Returns whether a worker may run a task that has waited. Otherwise frees the task's room. Any thread can call it."""
         job = delivery.job
-        is_connected = job.attempt > 1 and delivery.consumer is not None and delivery.consumer.member.address is not None
-        if is_connected and self._broker.is_done(delivery.queue, job):
-            job.ack()
         if job._begin():
             return True
         self._settle(delivery.tag, lambda _: job.postpone(0))

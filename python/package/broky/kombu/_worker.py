@@ -9,7 +9,7 @@ A worker prefetches tasks, and they wait in its timer, its rate limits and its p
 | prefork, solo, others | the worker passes the task to the pool. With prefork, a process is free then |
 
 A worker can also be cut off between the beginning of a task and the arrival of its early acknowledgement. It repeats that
-acknowledgement when it returns. So the next worker lets a redelivered task wait, and then asks whether the queue still has it.
+acknowledgement when it returns, and the queue then recalls the task. So the next worker lets a redelivered task wait.
 """
 
 from __future__ import annotations
