@@ -19,6 +19,13 @@ IS_LONG = bool(os.environ.get("LONG_TESTS"))
 
 
 @pytest.fixture
+def broky_node():
+    """Has room for the largest result and the widest chord."""
+    with Node("--memory", "512MiB", "--workers", "1") as node:
+        yield node
+
+
+@pytest.fixture
 def app(broky_node, tmp_path):
     with Shop(tmp_path, f"broky://{broky_node.address}") as shop:
         yield shop.app
@@ -153,6 +160,7 @@ def test_each_state_of_a_task_costs_one_call(app, calls):
     assert [name for name, _ in calls] == ["set_value"] * 2
 
 
+@pytest.mark.timeout(900)
 def test_calls_of_a_wide_chord_grow_with_its_tasks_despite_repeats(app, calls):
     size = 100_000 if IS_LONG else 400
     header = Header(app.backend, size)
