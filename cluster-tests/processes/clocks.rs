@@ -146,3 +146,25 @@ fn group_reads_new_jobs_after_a_seek_and_a_jump_back() {
     (0..10).for_each(|_| node.push_lines("job", "x\n".repeat(100).as_bytes()));
     node.until_group("received_messages", 1_001);
 }
+
+#[test]
+#[ignore = "needs Debian's package faketime"]
+fn cron_time_follows_most_wall_clocks() {
+    let names = ["a", "b", "c"];
+    let clocks = names.map(|name| WallClock::new(&format!("cron-{name}"), "+0"));
+    let spawn =
+        |spec: &NodeSpec| clocks[names.iter().position(|it| spec.name.as_deref() == Some(it)).unwrap()].spawn(spec);
+    let cluster = Cluster::start_from(&founders(&names, &[]), spawn);
+    let output = |words: &[&str]| String::from_utf8(cluster.nodes[0].run(words).wait().with_code(0).stdout).unwrap();
+    // With this many queues, each node is likely to coordinate one.
+    let queues = ["q1", "q2", "q3", "q4", "q5", "q6", "q7", "q8"];
+    let is_scheduled = |queue: &str| output(&["jobs", queue, "--name", "n"]).contains(" scheduled ");
+    for queue in queues {
+        output(&["enqueue", queue, "x", "--create", "--name", "n", "--cron", "@daily", "--delay", "3h"]);
+    }
+    clocks[0].set("+8h");
+    until("the node warns", || cluster.nodes[0].stderr().contains(WARNING).then_some(()));
+    assert!(queues.into_iter().all(is_scheduled));
+    clocks[1].set("+8h");
+    until("the runs are due", || (!queues.into_iter().any(is_scheduled)).then_some(()));
+}

@@ -2,12 +2,12 @@
 
 use std::future::IntoFuture as _;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use broky_client::{Cancellation, Enqueue, Enqueued, JobCounts, Jobs};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
-use pyo3::types::{PyDict, PyString, PyTzInfo};
+use pyo3::types::{PyDict, PyString, PyTuple, PyTzInfo};
 
 use crate::client::Connection;
 use crate::convert::{ToPython, data_list, record, timeout};
@@ -136,7 +136,13 @@ impl Queue {
 
 impl ToPython for Enqueued {
     fn to_python(self, py: Python<'_>) -> PyResult<Py<PyAny>> {
-        record(py, "Enqueued", (self.id.to_string(), self.outcome.name()))
+        let enqueued = record(py, "Enqueued", (self.id.to_string(), self.outcome.name()))?;
+        let times = self.next_due().flat_map(|time| time.duration_since(UNIX_EPOCH));
+        let times = times.map(|time| record(py, "utc_time", (time.as_millis(),))).collect::<PyResult<Vec<_>>>()?;
+        if !times.is_empty() {
+            enqueued.setattr(py, "next_due", PyTuple::new(py, times)?)?;
+        }
+        Ok(enqueued)
     }
 }
 

@@ -94,6 +94,15 @@ def test_schedule_repeats_with_a_new_due_time_until_it_is_cancelled(client):
     until(lambda: counts(client) == {})
 
 
+def test_schedule_shows_its_next_times(client):
+    for outcome in ("added", "ignored"):
+        result = client.enqueue("mail", "", name="leap", cron="CRON_TZ=asia/tokyo 0 9/12 29 2 *")
+        assert result == (result.id, outcome)
+        assert {(it.day, it.hour) for it in result.next_due} == {(29, 0), (29, 12)}
+    assert client.job("mail", "leap").schedule == (None, "0 9-23/12 29 2 *", "Asia/Tokyo")
+    assert client.enqueue("mail", "").next_due == ()
+
+
 def test_cron_uses_its_zone(client):
     client.enqueue("mail", "", name="night", cron="30 2 * * *", zone="Asia/Kolkata")
     job = client.job("mail", "night")
@@ -233,6 +242,7 @@ WRONG_OPTIONS = [
     (broky.EnqueueRejectedError, "100 ms to 366 days", {"name": "n", "every": 0}),
     (broky.EnqueueRejectedError, "100 ms to 366 days", {"name": "n", "every": math.inf}),
     (broky.EnqueueRejectedError, "no cron expression", {"name": "n", "cron": "61 * * * *"}),
+    (broky.EnqueueRejectedError, 'ambiguous: write "FRIL"', {"name": "n", "cron": "0 15 10 ? * 6L"}),
     (broky.EnqueueRejectedError, "no time zone", {"name": "n", "cron": "* * * * *", "zone": "Europe/Bonn"}),
     (broky.EnqueueRejectedError, "366", {"delay": math.inf}),
     (broky.EnqueueRejectedError, "366", {"name": "n", "every": 1, "delay": math.inf}),

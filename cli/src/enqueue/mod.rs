@@ -20,6 +20,7 @@ use broky_shell::say;
 use broky_shell::signals::Signals;
 use broky_shell::stdio::print;
 use bytes::Bytes;
+use chrono::{DateTime, Local};
 
 use self::args::EnqueueArgs;
 use crate::push::args::Chunk;
@@ -157,13 +158,9 @@ impl Outcomes {
         let line = self.added + self.rejected + self.unknown + 1;
         let is_unknown = matches!(result, Err(EnqueueError::Unconfirmed(_)));
         let text = match result {
-            Ok(Enqueued { id, outcome, .. }) => {
+            Ok(enqueued) => {
                 self.added += 1;
-                match (args.json, args.is_single() && !args.quiet) {
-                    (true, _) => format!("{{\"outcome\":\"{}\",\"id\":\"{id}\"}}\n", outcome.name()),
-                    (false, true) => format!("{} {id}\n", outcome.name()),
-                    (false, false) => return Ok(()),
-                }
+                return show(args, enqueued);
             }
             Err(error) => {
                 *if is_unknown { &mut self.unknown } else { &mut self.rejected } += 1;
@@ -199,6 +196,24 @@ impl Outcomes {
             say!("broky: no line after line {} was sent", added + rejected + unknown);
         }
     }
+}
+
+fn show(args: &EnqueueArgs, enqueued: Enqueued) -> anyhow::Result<()> {
+    let id = enqueued.id;
+    let outcome = enqueued.outcome.name();
+    let times = enqueued.next_due().map(DateTime::<Local>::from);
+    if args.json {
+        let times: Vec<_> = times.map(|time| time.timestamp_millis().to_string()).collect();
+        let next = if times.is_empty() { String::new() } else { format!(",\"next_due_ms\":[{}]", times.join(",")) };
+        return print(&format!("{{\"outcome\":\"{outcome}\",\"id\":\"{id}\"{next}}}\n")).or_exit(IO_ERROR);
+    }
+    if args.is_single() && !args.quiet {
+        print(&format!("{outcome} {id}\n")).or_exit(IO_ERROR)?;
+        for time in times {
+            say!("due {}", time.format("%a %Y-%m-%d %H:%M:%S %:z"));
+        }
+    }
+    Ok(())
 }
 
 fn explain(error: EnqueueError) -> anyhow::Error {

@@ -23,6 +23,7 @@ fn status_tells_of_the_node() {
         "1 subscriptions",
         "1 pushed",
         "of 64.0 MiB",
+        "time zones     20",
         "vbuckets led   1024",
         "replicas       1 of each of 1024 vbuckets, 1 to commit; 3 once there are as many nodes",
     ];

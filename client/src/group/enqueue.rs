@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use broky_proto::id::Offset;
-use broky_proto::job::{DUE_MS, ENQUEUED, NAME};
+use broky_proto::job::{DUE_MS, ENQUEUED, NAME, NEXT_DUE_MAX};
 use broky_proto::v1::{self, ErrorCode, JobOutcome, JobResult, NewJob};
 use broky_proto::wire::delimited_fields;
 use bytes::Bytes;
@@ -43,6 +43,8 @@ pub struct Enqueued {
     pub id: JobId,
     /// The effect on the group.
     pub outcome: EnqueueOutcome,
+    /// Unused entries are 0.
+    next_due_ms: [u64; NEXT_DUE_MAX],
 }
 
 /// The effect of an enqueue.
@@ -170,7 +172,7 @@ impl Enqueue {
         self
     }
 
-    /// Like [`Enqueue::delay`], until this time on the wall clock of a node.
+    /// Like [`Enqueue::delay`], until this time on the wall clocks of the nodes.
     pub fn due(mut self, time: SystemTime) -> Self {
         let message = self.job.message.get_or_insert_default();
         message.delay_ms = 0;
@@ -208,6 +210,14 @@ impl IntoFuture for Enqueue {
 
     fn into_future(self) -> Self::IntoFuture {
         self.send(Start::InTask)
+    }
+}
+
+impl Enqueued {
+    /// The due times of a schedule's next three runs. Empty for another job, and from a node of version 0.5.0.
+    pub fn next_due(self) -> impl Iterator<Item = SystemTime> {
+        let times = self.next_due_ms.into_iter().filter(|ms| *ms > 0);
+        times.filter_map(|ms| UNIX_EPOCH.checked_add(Duration::from_millis(ms)))
     }
 }
 
@@ -286,5 +296,6 @@ fn enqueued(result: JobResult) -> Result<Enqueued, EnqueueError> {
             return Err(GroupChangeError::InvalidResponse("the outcome of the job is unknown".to_owned()).into());
         }
     };
-    Ok(Enqueued { id: JobId::new(ENQUEUED, Offset(result.offset)), outcome })
+    let next_due_ms = std::array::from_fn(|at| result.next_due_ms.get(at).copied().unwrap_or(0));
+    Ok(Enqueued { id: JobId::new(ENQUEUED, Offset(result.offset)), outcome, next_due_ms })
 }

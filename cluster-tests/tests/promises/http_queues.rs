@@ -34,6 +34,7 @@ async fn named_job_is_ignored_replaced_found_and_cancelled() {
     assert_eq!([&job["name"], &job["state"], &job["payload"], &job["headers"]["a"]], ["n", "delayed", "two", "b"]);
     assert_eq!(job["schedule"], json!({"cron": "0 2 1 1 *", "zone": "UTC"}));
     assert_eq!(job["due_ms"].as_u64().unwrap() % 86_400_000, 7_200_000);
+    assert_eq!(second["next_due_ms"][0], job["due_ms"]);
     assert_eq!(ok(&node, "counts").await["scheduled"], 1);
     assert_eq!(ok(&node, "cancel?name=n").await, json!({"outcome": "cancelled", "id": second["id"]}));
     assert_eq!(ok(&node, "cancel?name=n").await, json!({"outcome": "missing"}));

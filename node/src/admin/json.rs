@@ -51,6 +51,8 @@ pub struct Status {
     pub access_hash: Option<String>,
     /// When the node's certificate expires, in seconds since the Unix epoch. `None` without TLS.
     pub certificate_expires: Option<u64>,
+    /// The version and the origin of the node's rules for time zones. `None` for a node of version 0.5.0 or older.
+    pub time_zones: Option<String>,
     /// The state of the cluster in words. `None` for a node of version 0.4.0 or older.
     pub outlook: Option<Outlook>,
     /// The node's view of its cluster.

@@ -210,6 +210,7 @@ async fn status(State(admin): Node) -> Answer {
         address: admin.address.clone(),
         uptime_seconds: admin.started.elapsed().as_secs_f64(),
         certificate_expires: admin.certificate_expires(),
+        time_zones: Some(admin.hub.zones.source()),
         access_hash: Some(admin.config.access.file_hash()),
         workers: admin.config.threads().get().into(),
         shards: admin.control.map().borrow().shards().map_or(0, |shards| shards.get().into()),

@@ -100,12 +100,18 @@ class GroupChange(NamedTuple):
     note: str
 
 
-class Enqueued(NamedTuple):
-    """The result of an enqueue. The group has committed it."""
-
+class _EnqueuedFields(NamedTuple):
     id: str
     """The new job. After "ignored": the job that has the name."""
     outcome: Literal["added", "ignored", "replaced"]
+
+
+class Enqueued(_EnqueuedFields):
+    """The result of an enqueue. The group has committed it."""
+
+    # This is no field, because programs may unpack the tuple.
+    next_due: tuple[datetime, ...] = ()
+    """For a schedule: the due times of its next three runs, in UTC."""
 
 
 class Cancellation(str, Enum):

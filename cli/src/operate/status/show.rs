@@ -34,6 +34,9 @@ pub(super) fn show(out: &mut impl Write, status: &Status, facts: &[Facts]) -> Re
     {
         writeln!(out, "certificate    {}", show_expiry(expires, std::time::SystemTime::now().into()))?;
     }
+    if let Some(rules) = &status.time_zones {
+        writeln!(out, "time zones     {}", printable(rules))?;
+    }
     writeln!(out, "vbuckets led   {}", status.vbuckets_led)?;
     writeln!(
         out,
