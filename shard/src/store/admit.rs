@@ -78,7 +78,7 @@ impl Store<'_> {
         }
         let Err((code, reason)) = checked else { return Some(charges) };
         if let (Some(replica), Some(message)) = (self.replicas.at_mut(vbucket), numbered) {
-            match code == ErrorCode::MessageTooLarge {
+            match is_final(code, entry.message.of(storing.request)) {
                 // An earlier message awaits its retry. So the replica rejects this one too, and it arrives again.
                 true if !is_in_order => return Some(charges),
                 true => replica.dismiss(message),
@@ -203,4 +203,9 @@ impl Store<'_> {
         let own = GroupUsage { bytes: self.retained.record_bytes() + self.group_heap_bytes, backlogs: 0 };
         self.config.memory.group_usage(self.config.shard, own).bytes
     }
+}
+
+/// Whether the producer gives a rejected message up. An owner of records retries them, and needs their order.
+fn is_final(code: ErrorCode, message: &[u8]) -> bool {
+    code == ErrorCode::MessageTooLarge || code == ErrorCode::RetainedFull && !is_record(message, &scan(message))
 }

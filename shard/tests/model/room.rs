@@ -137,6 +137,16 @@ fn uncommitted_values_count_towards_a_quota_once() {
 }
 
 #[test]
+fn value_without_room_holds_up_no_later_message_of_its_producer() {
+    let mut pair = Pair::new(MEMORY_BYTES);
+    pair.leader.set_quotas(vec![quota()]);
+    let messages = vec![value("a", 100_000), value("a", 10)];
+    let request = v1::PushRequest { messages, producer_id: 7, sequence: 1, ..v1::PushRequest::default() };
+    let response = pair.push_with(ValueLimit::Enforced, &request, |push| push.user = UserId(1));
+    assert_eq!(codes(&response), [RetainedFull, Stored]);
+}
+
+#[test]
 fn oldest_message_gets_younger_with_eviction() {
     let mut world = World::new(1, 16, 256 << 10);
     assert_eq!(world.shards[0].delivery().oldest_stored_at(), None);
