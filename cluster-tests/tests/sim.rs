@@ -81,7 +81,7 @@ fn jobs_and_values_keep_their_rules_through_failovers_and_planned_stops() {
         step_every_ms: 0,
         ..small(seed)
     }));
-    assert!(all.taken > 0 && all.loaded > 0, "{all}");
+    assert!(all.taken > 0 && all.loaded > 0 && all.evicted_values > 0, "{all}");
 }
 
 #[test]

@@ -64,6 +64,7 @@ impl World {
                     self.act(at, |shard, out, now| {
                         shard.handle_time(now);
                         shard.announce_expired(time, out);
+                        shard.evict_values(time, out);
                         shard.expire_values(time.cluster_ns);
                     });
                 }

@@ -79,6 +79,8 @@ impl Process {
         settings: Settings,
     ) -> Self {
         let memory = Budget::new(Budget::SHARD_BYTES_MIN * usize::from(shards), shards).unwrap();
+        // The nodes have room for one, two or three evictable values of the shop.
+        let memory = memory.with_evictable_cap([400, 800, 1_200][usize::try_from(seed % 3).unwrap()]);
         let config = |shard| ShardConfig {
             shard: ShardId(shard),
             shards,

@@ -68,6 +68,8 @@ pub struct Coverage {
     pub values: u64,
     /// Number of writes whose condition has failed.
     pub unmet: u64,
+    /// Values that gave way.
+    pub evicted_values: u64,
     /// Number of keys that reads of values have answered.
     pub reads: u64,
     /// Number of jobs that takers got.
@@ -148,6 +150,7 @@ impl Coverage {
             (&mut self.gaps, other.gaps),
             (&mut self.values, other.values),
             (&mut self.unmet, other.unmet),
+            (&mut self.evicted_values, other.evicted_values),
             (&mut self.reads, other.reads),
             (&mut self.taken, other.taken),
             (&mut self.loaded, other.loaded),
@@ -206,10 +209,11 @@ impl fmt::Display for Coverage {
         write!(f, "{gaps_received} of {gaps_sent} gap notices received, {take_overs} coordinators replaced, ")?;
         write!(f, "{restored} saved messages restored, {dropped} dropped, {rejected} rejected, {changes} changes, ")?;
         write!(f, "{returned} returned, {pauses} pauses noticed, {idle_ends} ended without members; ")?;
-        let Self { values, unmet, reads, taken, loaded, .. } = self;
+        let Self { values, evicted_values, unmet, reads, taken, loaded, .. } = self;
         write!(
             f,
-            "{values} values, {unmet} conditions failed, {reads} reads, {taken} jobs taken, {loaded} saved copies loaded; "
+            "{values} values, {evicted_values} evicted, {unmet} conditions failed, {reads} reads, \
+             {taken} jobs taken, {loaded} saved copies loaded; "
         )?;
         write!(f, "desk: {}; ", self.desk)?;
         write!(f, "mqtt: {}; {} frames overtook others; ", self.mqtt, self.overtaking)?;

@@ -135,6 +135,7 @@ impl World {
         }
         self.shop.linearizable.note_committed(place, message);
         self.checks.coverage.values += 1;
+        self.checks.coverage.evicted_values += u64::from(message.headers.values().any(|reason| reason == "evicted"));
         self.shop.values.check_committed(self.checks.time_to_live.horizon(), place, message)
     }
 

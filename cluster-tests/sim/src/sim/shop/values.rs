@@ -1,9 +1,10 @@
 //! The rules for values. A committed write has met its condition, and a write that was rejected for it is never committed. An
-//! expiry is announced once, and not early.
+//! expiry is announced once, and not early. Only evictable values are evicted, and each of them once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use broky_proto::REASON_HEADER;
 use broky_proto::id::VBucketId;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::Message;
@@ -17,6 +18,8 @@ use crate::sim::checks::{Broken, Place};
 pub(super) struct ValueRules {
     /// The place of each value, and the earliest end of its time to live.
     present: BTreeMap<Bytes, (Place, Option<Timestamp>)>,
+    /// The keys whose latest message is evictable.
+    evictable: BTreeSet<Bytes>,
     committed: BTreeMap<i64, VBucketId>,
     unmet: BTreeSet<i64>,
     /// For each vbucket: the offset after the messages that its latest recovery has moved.
@@ -38,13 +41,19 @@ impl ValueRules {
         let Message { ts_producer: write, if_absent, if_offset, .. } = *message;
         let before = self.present.remove(&message.key);
         let has_expired = before.and_then(|(_, end)| end).is_some_and(|end| end <= horizon);
+        let is_evictable = self.evictable.remove(&message.key) && before.is_some();
+        if message.headers.get(REASON_HEADER).is_some_and(|reason| reason == "evicted") {
+            return is_evictable
+                .then_some(())
+                .ok_or_else(|| ("eviction", format!("{place:?} evicts {before:?}, which is not evictable")));
+        }
         if write == 0 {
             return has_expired
                 .then_some(())
                 .ok_or_else(|| ("expiry", format!("{place:?} announces the end of {before:?}")));
         }
         if !message.payload.is_empty() {
-            self.present.insert(message.key.clone(), (place, end_of(message)));
+            self.adopt(place, message);
         }
         // A recovery has moved this write and the one before it, so the condition names the old offset.
         let stretch = |offset: u64| offset >> STRETCH_BITS;
@@ -70,6 +79,11 @@ impl ValueRules {
 
     pub(super) fn adopt(&mut self, place: Place, value: &Message) {
         self.present.insert(value.key.clone(), (place, end_of(value)));
+        if value.evictable {
+            self.evictable.insert(value.key.clone());
+        } else {
+            self.evictable.remove(&value.key);
+        }
     }
 
     pub(super) fn forget_present(&mut self, vbucket: VBucketId) {

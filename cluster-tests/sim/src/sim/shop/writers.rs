@@ -56,8 +56,8 @@ impl Shop {
         }
     }
 
-    /// A write to one of two counters, or to one of four locks.
-    fn next_value(&mut self) -> Message {
+    /// A write to one of two counters, or to one of four locks. A third of the writes is evictable.
+    fn next_value(&mut self, id: i64) -> Message {
         let is_lock = self.rng.chance(300);
         let key = Bytes::from(format!("{VALUES}{}", if is_lock { self.rng.between(2, 5) } else { self.rng.below(2) }));
         let if_offset = self.values.offset_of(&key).filter(|_| self.rng.chance(if is_lock { 200 } else { 950 }));
@@ -71,6 +71,7 @@ impl Shop {
             if_absent: if_offset.is_none(),
             ttl_ms,
             announce_expiry: ttl_ms > 0,
+            evictable: id % 3 == 0,
             ..Message::default()
         }
     }
@@ -135,7 +136,7 @@ impl World {
         let message = match self.shop.writers[at].pushes_jobs {
             true if !self.shop.jobs.has_group => return,
             true => self.shop.next_job(now, id),
-            false => self.shop.next_value(),
+            false => self.shop.next_value(id),
         };
         // The leader itself can add the end of the value, and a barrier.
         for (key, payload) in [(&*message.key, &*message.payload), (&message.key, b""), (b"!system/barrier", b"")] {
