@@ -88,8 +88,8 @@ pub struct Outbox {
     pub(crate) woken_parts: Vec<SubscriptionId>,
     /// Messages that other workers have handed to this shard. The caller has to route or store them, in this order.
     pub handed: Vec<Handed>,
-    /// The shard has stored retained values with a time to live. The caller has to call
-    /// [`Shard::expire_values`](crate::Shard::expire_values) when they expire.
+    /// The shard has stored retained values with a time to live, or has evictable ones. The caller has to call
+    /// [`Shard::expire_values`](crate::Shard::expire_values) and [`Shard::evict_values`](crate::Shard::evict_values).
     pub has_expiring_values: bool,
     /// The shard has opened vbuckets after a [recovery](crate::Shard::take_recovered). The caller has to start their groups
     /// and MQTT hosts, as for a new map.
