@@ -312,12 +312,10 @@ class TaskWorker(_Worker):
         elif self.member is None:
             self.adopt(await wait(self.join()))
         else:
-            job = self.member.take() or await wait(self.member.receive(seconds))
-            while self.accepts(job):
+            job: Job | None = self.member.take() or await wait(self.member.receive(seconds))
+            while job is not None and self.accepts(job):
                 self._start(_Run(job))
-                if len(self.runs) == self.concurrency or (following := self.member.take()) is None:
-                    break
-                job = following
+                job = self.member.take() if len(self.runs) < self.concurrency else None
             await asyncio.sleep(0)  # the handlers begin before the next wait is prepared
 
     def _start(self, run: _Run) -> None:
