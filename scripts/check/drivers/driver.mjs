@@ -28,6 +28,8 @@ function describe(error) {
 
 async function handle(job, emit) {
   const payload = text(job);
+  // The next take must be open before the event loop stops.
+  if (payload.startsWith("block")) await sleep(500);
   emit("run", { payload, attempt: job.attempt, name: job.name ?? "", headers: job.headers ?? {} });
   const [action, ms] = payload.split(" ");
   if (action === "sleep") await sleep(Number(ms), null, { signal: job.signal });
