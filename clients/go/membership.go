@@ -19,7 +19,7 @@ import (
 
 const (
 	hurry     = time.Second      // the first wait of a worker that must reach a node soon: a group awaits its rejoin for 3 s
-	joinAgain = 10 * time.Second // after a node or a proxy has not let a worker join
+	joinAgain = 10 * time.Second // after a proxy has refused or buffered a join
 	joinsMax  = 3                // open streams of one worker
 )
 
@@ -67,7 +67,7 @@ func newMembership(ctx context.Context, client *Client, queue, name string, onJo
 	return m
 }
 
-// begin waits until the worker has joined, or has tried each server once.
+// begin waits until the worker has joined, or has tried each server.
 func (m *membership) begin(stop context.Context) {
 	m.begun.Do(func() {
 		go m.keep()
@@ -115,7 +115,8 @@ func (m *membership) keep() {
 		} else if outcome == joinSilent {
 			silences++
 		}
-		if failures%servers > 0 {
+		// A second round tells a node that has stalled from a proxy that buffers.
+		if failures%servers > 0 || outcome == joinSilent && failures == servers {
 			continue
 		}
 		m.tried.ring()
@@ -152,7 +153,8 @@ func (m *membership) join(server string, limit time.Duration) joinOutcome {
 			stream.close()
 		}
 	case failure := <-ended:
-		if !failure.Retry && failure.Cause != CauseNoSuchGroup && failure.Code != CodeUnauthenticated {
+		// A group, a new token, or the feature level of a new cluster can follow soon.
+		if !failure.Retry && failure.Cause != CauseNoSuchGroup && failure.Code != CodeUnauthenticated && failure.Code != "UNIMPLEMENTED" {
 			outcome = joinRefused
 		}
 	}

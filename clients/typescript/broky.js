@@ -24,7 +24,7 @@ const UPLOAD_BYTES_MIN = 8192; // a smaller body needs no time of its own
 const UPLOAD_BYTES_PER_MS = 2; // a node refuses a slower body
 const FIRST_UPLOAD_MS = 10_000; // leaves time for a retry, because the connection can be dead while its server lives
 const HURRY_MS = 1000; // the first wait of a worker that must reach a node soon: a group awaits its rejoin for 3 s
-const JOIN_AGAIN_MS = 10_000; // after a node or a proxy has not let a worker join
+const JOIN_AGAIN_MS = 10_000; // after a proxy has refused or buffered a join
 const JOINS_MAX = 3; // open streams of one worker
 const OVERDUE_MAX = 100; // handlers that ignore the time limit, beyond the worker's concurrency
 const PRODUCERS_MAX = 32; // a vbucket remembers 1,024 producers of all clients
@@ -1046,7 +1046,7 @@ class Membership {
   }
 
   /**
-   * Waits until the worker has joined, or has tried each server once.
+   * Waits until the worker has joined, or has tried each server.
    * @param {AbortSignal} [stop]
    */
   begin(stop) {
@@ -1086,6 +1086,8 @@ class Membership {
       failures = outcome === "joined" ? 0 : failures + 1;
       silences = outcome === "joined" ? 0 : silences + Number(outcome === "silent");
       if (failures % servers.length > 0) continue;
+      // A second round tells a node that has stalled from a proxy that buffers.
+      if (outcome === "silent" && failures === servers.length) continue;
       this.#onTried();
       const isUnable = !this.member && outcome !== "failed";
       // The pauses grow slowly, so that many rounds fit into the group's 3 s.
@@ -1118,7 +1120,9 @@ class Membership {
         watchdog.stop();
         stream.abort();
         this.#streams = this.#streams.filter((it) => it !== stream);
-        const isRefused = isFinal(error) && error.cause !== "NO_SUCH_GROUP" && error.code !== "UNAUTHENTICATED";
+        // A group, a new token, or the feature level of a new cluster can follow soon.
+        const mayPass = error?.cause === "NO_SUCH_GROUP" || ["UNAUTHENTICATED", "UNIMPLEMENTED"].includes(error?.code);
+        const isRefused = isFinal(error) && !mayPass;
         resolve(hasJoined ? "joined" : isRefused ? "refused" : "failed");
       });
     });
