@@ -43,12 +43,13 @@ impl Shard {
         if !self.has_evictable() {
             return None;
         }
-        if now.cluster_ns.abs_diff(self.eviction.revisited_ns) >= REVISIT_PERIOD_NS
-            && self.delivery.retained_mut().evictable_mut().revisit_all()
-        {
+        let mut has_more = self.evict(now, displaced_max(0, 0), out);
+        // Under steady writes, this is the only moment without a due value.
+        let evictable = self.delivery.retained_mut().evictable_mut();
+        if now.cluster_ns.abs_diff(self.eviction.revisited_ns) >= REVISIT_PERIOD_NS && evictable.revisit_all() {
             self.eviction.revisited_ns = now.cluster_ns;
+            has_more |= evictable.has_due();
         }
-        let has_more = self.evict(now, displaced_max(0, 0), out);
         Some(now.cluster_ns + if has_more { -1 } else { CHECK_PERIOD_NS })
     }
 

@@ -150,3 +150,15 @@ fn results_do_not_use_up_the_limit_of_their_user() {
     let response = pair.push_with(ValueLimit::Enforced, &request, |push| push.user = UserId(1));
     assert_eq!(codes(&response), [Stored, Stored, Stored, RetainedFull]);
 }
+
+#[test]
+fn steady_writes_do_not_keep_the_timer_from_revisiting_surplus_values() {
+    let mut pair = Pair::new(MEMORY_BYTES);
+    write_results(&mut pair, 0..5, 1_000_000);
+    assert!(pair.leader.delivery().retained().evictable().has_due());
+    let now = push_time(2_000_000_000);
+    let mut step = || pair.leader.evict_values(now, &mut pair.outs[0]).unwrap();
+    assert!(step() < now.cluster_ns, "the value with the uncommitted removal is due again");
+    assert!(step() > now.cluster_ns);
+    assert_eq!(pair.leader.stats().evicted_values, 1);
+}
