@@ -163,7 +163,7 @@ impl Limit {
         stops.into_iter().find_map(|(applies, stop)| applies.then_some(stop))
     }
 
-    /// The bytes of new messages for which the backlog has room. Restored jobs and schedules have a margin beyond the limit. 0 while the coordinator should not read.
+    /// The bytes of new messages for which the backlog has room. 0 while the coordinator should not read.
     pub(crate) fn free_bytes(&self, jobs: &Jobs, options: &Options) -> usize {
         if self.may_read(jobs, options) { self.bytes_max(options).saturating_sub(jobs.backlog_bytes()) } else { 0 }
     }
@@ -233,7 +233,7 @@ impl Limit {
         (self.room.may_save && bytes > 0).then_some(Excess { bytes, scheduled_bytes, scheduled_arrivals, is_short })
     }
 
-    /// The bytes of enqueued jobs for which the backlog has room.
+    /// The bytes of enqueued jobs for which the backlog has room. Restored jobs and schedules have a margin beyond the limit.
     pub(crate) fn enqueue_bytes(&self, jobs: &Jobs, options: &Options, has_margin: bool) -> usize {
         let limit = if has_margin { self.restore_bytes_max(options) } else { self.bytes_max(options) };
         limit.saturating_sub(jobs.backlog_bytes())
