@@ -155,7 +155,8 @@ impl Leader {
 
     /// Whether the leader may assign the offset `log_end`. The control plane must have reserved this offset.
     #[inline]
-    pub(crate) fn has_offsets(&self, log_end: Offset) -> bool {
+    #[must_use]
+    pub fn has_offsets(&self, log_end: Offset) -> bool {
         log_end < self.limit
     }
 

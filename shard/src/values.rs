@@ -126,8 +126,9 @@ impl Shard {
 
     /// Whether this shard leads a vbucket that takes messages.
     pub(crate) fn can_append(&self, vbucket: VBucketId) -> bool {
-        self.replica(vbucket).and_then(Replica::leader).is_some_and(|leader| !leader.is_frozen())
-            && !self.cluster.is_closed(vbucket)
+        let is_open =
+            |it: &Replica| it.leader().is_some_and(|leader| !leader.is_frozen() && leader.has_offsets(it.log().end()));
+        self.replica(vbucket).is_some_and(is_open) && !self.cluster.is_closed(vbucket)
     }
 
     /// The message of a value. A dropped value is in the indexes, but absent here.
