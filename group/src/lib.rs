@@ -84,6 +84,6 @@ pub use record::{
     BacklogRecord, Gap, Mark, Progress, RecordError, Roster, TABLE_VERSION, Timeline, UNSETTLED_MAX, UnsettledRun,
 };
 pub use rounds::{Answer, Demands, Gate, Grant, LEASE, Leases, Round, Support, Versions};
-pub use schedule::{ZoneRules, Zones};
+pub use schedule::{ZoneRules, Zones, weekday_warning};
 pub use stats::Stats;
 pub use subscriptions::Subscriptions;

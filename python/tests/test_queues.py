@@ -103,6 +103,12 @@ def test_schedule_shows_its_next_times(client):
     assert client.enqueue("mail", "").next_due == ()
 
 
+def test_ambiguous_weekday_keeps_its_meaning_and_is_named(client, caplog):
+    result = client.enqueue("mail", "", name="last", cron="0 15 10 ? * 6L")
+    assert {it.isoweekday() for it in result.next_due} == {6}
+    until(lambda: client.job("mail", "last") and "FRIL" in caplog.text)
+
+
 def test_cron_uses_its_zone(client):
     client.enqueue("mail", "", name="night", cron="30 2 * * *", zone="Asia/Kolkata")
     job = client.job("mail", "night")
@@ -242,7 +248,6 @@ WRONG_OPTIONS = [
     (broky.EnqueueRejectedError, "100 ms to 366 days", {"name": "n", "every": 0}),
     (broky.EnqueueRejectedError, "100 ms to 366 days", {"name": "n", "every": math.inf}),
     (broky.EnqueueRejectedError, "no cron expression", {"name": "n", "cron": "61 * * * *"}),
-    (broky.EnqueueRejectedError, 'ambiguous: write "FRIL"', {"name": "n", "cron": "0 15 10 ? * 6L"}),
     (broky.EnqueueRejectedError, "no time zone", {"name": "n", "cron": "* * * * *", "zone": "Europe/Bonn"}),
     (broky.EnqueueRejectedError, "366", {"delay": math.inf}),
     (broky.EnqueueRejectedError, "366", {"name": "n", "every": 1, "delay": math.inf}),

@@ -39,7 +39,7 @@ pub(crate) struct EnqueueArgs {
     /// Repeat the job at the times of a cron expression, such as `30 2 * * *`.
     #[arg(long, value_name = "EXPRESSION", requires = "name", conflicts_with_all = ["window", "ttl"])]
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
-    cron: Option<String>,
+    pub(super) cron: Option<String>,
     /// The time zone of --cron, such as `Europe/Berlin`. Default: UTC.
     #[arg(long, requires = "cron")]
     zone: Option<String>,

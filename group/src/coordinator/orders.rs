@@ -215,6 +215,7 @@ fn enqueue(
     if let Some(name) = &new.name {
         permission.check_holder(cx, group, name)?;
     }
+    let reason = new.schedule.as_ref().and_then(|it| schedule::weekday_warning(&it.cron)).unwrap_or_default();
     normalize_schedule(cx, group, &mut new)?;
     let draft = Draft::parse(new, cx.clock, group.jobs().zones())?;
     let shows_times = draft.due.is_some() && !draft.is_restored;
@@ -234,24 +235,18 @@ fn enqueue(
         trail.note(cx.now(), group, offset);
     }
     let next_due_ms = shows_times.then(|| group.next_due_ms(offset)).flatten().unwrap_or_default();
-    Ok(JobResult { next_due_ms, ..result_of(outcome, offset) })
+    Ok(JobResult { next_due_ms, reason, ..result_of(outcome, offset) })
 }
 
-/// Gives a cron expression its stored form. A schedule that the group or a backup already has keeps its meaning.
+/// Gives a cron expression its stored form.
 fn normalize_schedule(cx: &Context<'_>, group: &Group, new: &mut NewJob) -> Result<(), ScheduleError> {
     let Some(stated) = new.schedule.as_mut().filter(|it| !it.cron.is_empty()) else { return Ok(()) };
-    let expression = stated.cron.clone();
     let zones = group.jobs().zones();
     schedule::normalize(stated, zones)?;
     if !stated.zone.is_empty() && zones.contains(&stated.zone) && !cx.host.may_store_zone(&stated.zone) {
         return Err(ScheduleError::NewZone(stated.zone.clone()));
     }
-    let is_restored = new.message.as_ref().is_some_and(|message| !message.restored.is_empty());
-    let stored = new.name.as_ref().and_then(|name| group.named_job(name)?.schedule);
-    if is_restored || stored.is_some_and(|stored| stored.cron == expression) {
-        return Ok(());
-    }
-    schedule::check_weekdays(&expression)
+    Ok(())
 }
 
 /// Bounds the memos of callers, which a full backlog also stores. New callers wait first.

@@ -56,15 +56,17 @@ pub(crate) fn normalize(schedule: &mut v1::Schedule, zones: &Zones) -> Result<()
     Ok(())
 }
 
-/// Rejects numbered weekdays in an expression that may be from Quartz, whose Sunday is 1. Such an expression has seconds, and
-/// `?` as its day of the month. Spring has the same form, but its Monday is 1.
-pub(crate) fn check_weekdays(expression: &str) -> Result<(), ScheduleError> {
+/// A warning about numbered weekdays in an expression that may be from Quartz, whose Sunday is 1. Such an expression has seconds,
+/// and `?` as its day of the month. Spring has the same form and counts as broky does, so the expression is no error.
+#[must_use]
+pub fn weekday_warning(expression: &str) -> Option<String> {
     let fields: Vec<_> = expression.split_whitespace().skip_while(|field| field.contains('=')).collect();
-    let [_, _, _, "?", _, field, ..] = *fields else { return Ok(()) };
-    match name_weekdays(field, 1).zip(name_weekdays(field, 0)) {
-        Some((quartz, unix)) if quartz != unix => Err(ScheduleError::Weekday { field: field.to_owned(), quartz, unix }),
-        _ => Ok(()),
-    }
+    let [_, _, _, "?", _, field, ..] = *fields else { return None };
+    let quartz = name_weekdays(field, 1)?;
+    let unix = name_weekdays(field, 0)?;
+    (quartz != unix).then(|| {
+        format!("the weekday {field:?} is ambiguous: it runs as {unix:?}; write {quartz:?} if it is from Quartz")
+    })
 }
 
 /// Replaces the numbers of weekdays by names. `None` when a number is no weekday.
@@ -171,12 +173,12 @@ mod tests {
     #[test]
     fn ambiguous_weekday_gets_both_meanings() {
         for (field, quartz, unix) in [("6L", "FRIL", "SATL"), ("2-6/2,7#3", "MON-FRI/2,SAT#3", "TUE-SAT/2,SUN#3")] {
-            let error = ScheduleError::Weekday { field: field.into(), quartz: quartz.into(), unix: unix.into() };
-            assert_eq!(check_weekdays(&format!("TZ=UTC 0 15 10 ? * {field}")), Err(error));
+            let warning = weekday_warning(&format!("TZ=UTC 0 15 10 ? * {field}")).unwrap();
+            assert!(warning.contains(&format!("runs as {unix:?}; write {quartz:?}")), "{warning}");
             assert!(stored(&format!("0 15 10 ? * {quartz}"), "").is_ok());
         }
         for clear in ["0 0 * * 6L", "0 0 0 * * 1-5", "0 0 0 ? * 0-4", "0 0 0 ? * FRI#3", "0 0 0 ? * *"] {
-            assert_eq!(check_weekdays(clear), Ok(()));
+            assert_eq!(weekday_warning(clear), None);
         }
     }
 }

@@ -17,7 +17,8 @@ use jiff::Timestamp;
 use jiff::tz::{Offset, TimeZone};
 use thiserror::Error;
 
-pub(crate) use self::forms::{check_weekdays, normalize};
+pub(crate) use self::forms::normalize;
+pub use self::forms::weekday_warning;
 pub use self::zones::{ZoneRules, Zones};
 use crate::clock::Clock;
 
@@ -59,8 +60,6 @@ pub(crate) enum ScheduleError {
     TwoZones { inner: String, outer: String },
     #[error("an older node lacks the time zone {0:?}; upgrade all nodes first")]
     NewZone(String),
-    #[error("the weekday {field:?} is ambiguous: write {quartz:?} if it is from Quartz, or {unix:?} if Monday is 1")]
-    Weekday { field: String, quartz: String, unix: String },
     #[error("the cron expression matches no time in the next eight years")]
     Never,
 }

@@ -31,7 +31,7 @@ pub struct Message {
     /// Groups hold the message back for this many elapsed milliseconds, at most 366 days. Subscriptions get it at once.
     #[prost(uint64, tag = "16")]
     pub delay_ms: u64,
-    /// Instead of `delay_ms`: the due time in Unix milliseconds. The leader converts it to a delay by its wall clock.
+    /// Instead of `delay_ms`: the due time in Unix milliseconds. Groups follow the median of the nodes' wall clocks.
     #[prost(uint64, tag = "17")]
     pub due_ms: u64,
     /// 0 to 9. Groups deliver higher priorities first.
@@ -672,6 +672,7 @@ pub struct JobResult {
     pub offset: u64,
     #[prost(enumeration = "ErrorCode", tag = "3")]
     pub code: i32,
+    /// For people: the cause of a rejection, or a warning.
     #[prost(string, tag = "4")]
     pub reason: ::prost::alloc::string::String,
     /// For a schedule: its next due times, in Unix milliseconds. Older nodes send none.

@@ -196,6 +196,9 @@ async fn order(session: &Session, request: JobsRequest) -> Result<Response<HttpB
     if result.offset > 0 {
         json.field("id", &format!("{ENQUEUED}:{}", result.offset));
     }
+    if !result.reason.is_empty() {
+        json.field("warning", &result.reason);
+    }
     if !result.next_due_ms.is_empty() {
         json.field("next_due_ms", &result.next_due_ms);
     }
