@@ -216,9 +216,9 @@ impl Jobs {
         self.lists.suspected.each_ref().map(|list| list.find(List::first))
     }
 
-    /// Whether a suspect waits for a member without jobs.
+    /// Whether the next suspect needs a member without jobs. The others go first, because they are more likely healthy.
     pub(crate) fn needs_idle_member(&self) -> bool {
-        self.has_suspects() && matches!(self.first_suspects(), [_, _, Some(_)])
+        self.has_suspects() && matches!(self.first_suspects(), [None, None, Some(_)])
     }
 
     pub(crate) fn anonymous_leases(&self) -> usize {

@@ -77,6 +77,7 @@ impl Jobs {
         let [few, apart, alone] = self.first_suspects();
         let queued = self.first_queued();
         if let Some(key) = alone
+            && self.needs_idle_member()
             && let Some(member) =
                 members.idle_reserved().or_else(|| members.next_with_room(Company::None).filter(|_| queued.is_none()))
         {

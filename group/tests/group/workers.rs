@@ -147,6 +147,18 @@ fn each_finished_suspect_makes_room_for_more() {
 }
 
 #[test]
+fn neighbours_do_not_wait_for_all_attempts_of_a_deadly_job() {
+    each_kind(&[("max_attempts", "20"), ("mode", "round_robin")], 10, |queue, is_taker| {
+        crash(queue, is_taker, 3);
+        let mut worker = Worker::start(queue, A, is_taker, 10);
+        for expected in [1..2, 2..6, 6..10, 0..1] {
+            assert_eq!(worker.offsets(), Vec::from_iter(expected));
+            worker.finish_all(queue);
+        }
+    });
+}
+
+#[test]
 fn half_of_the_members_stay_free_for_other_jobs() {
     each_kind(&[("max_attempts", "1"), ("mode", "round_robin")], 50, |queue, is_taker| {
         crash(queue, is_taker, 2);
