@@ -15,6 +15,8 @@ ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "python" / "examples"
 SECONDS = 30
 """The deadline of every wait."""
+IS_LONG = bool(os.environ.get("LONG_TESTS"))
+long_only = pytest.mark.skipif(not IS_LONG, reason="needs LONG_TESTS=1")
 
 sys.path.append(str(ROOT / "scripts" / "check"))
 pytest_plugins = ["pytester"]

@@ -4,7 +4,6 @@ The long stop has shortened times. With `LONG_TESTS=1`, it has the real ones, an
 """
 
 import asyncio
-import os
 import shutil
 import subprocess
 import sys
@@ -18,11 +17,9 @@ from broky.channels import BrokyChannelLayer, _routes
 from broky.testing import find_binary
 from celery.exceptions import BackendGetMetaError, SoftTimeLimitExceeded
 from channels_support import age, event, eventually, in_loop, member, rest
-from conftest import SECONDS
+from conftest import IS_LONG, SECONDS, long_only
 from nodes import Cluster
 from test_celery import Shop
-
-IS_LONG = bool(os.environ.get("LONG_TESTS"))
 
 
 @pytest.mark.timeout(600)
@@ -76,6 +73,7 @@ def test_soft_time_limit_does_not_fail_a_finished_task():
         _retries.patiently(write, [SoftTimeLimitExceeded()])
 
 
+@long_only
 @in_loop
 async def test_chord_and_groups_continue_after_a_restore_into_a_cluster_in_use(tmp_path):
     with Cluster(find_binary(), "--workers", "1", size=1) as cluster, Shop(tmp_path, f"broky://{cluster.clients[0]}") as shop:
@@ -96,8 +94,9 @@ async def test_chord_and_groups_continue_after_a_restore_into_a_cluster_in_use(t
         assert await rest(layer, layer, channel) == await rest(layer, layer, "tasks") == [1]
 
 
+@long_only
 @pytest.mark.skipif(not shutil.which("faketime"), reason="needs faketime")
-@pytest.mark.parametrize("offset", ["+3d", "-3d"] if IS_LONG else ["+3d"])
+@pytest.mark.parametrize("offset", ["+3d", "-3d"])
 def test_wrong_clock_of_the_application_expires_nothing(broky_node, offset):
     code = f"""if True:
         import asyncio, celery_app

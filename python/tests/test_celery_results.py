@@ -12,10 +12,8 @@ from broky.celery import Backend, ResultLostError, _results, _values
 from broky.testing import Node
 from celery.exceptions import BackendStoreError, ChordError
 from celery.exceptions import TimeoutError as ResultTimeoutError
-from conftest import SECONDS, until
+from conftest import IS_LONG, SECONDS, long_only, until
 from test_celery import Shop
-
-IS_LONG = bool(os.environ.get("LONG_TESTS"))
 
 
 @pytest.fixture
@@ -84,6 +82,7 @@ def test_evicted_result_is_a_named_error_and_an_evicted_start_is_not(small):
     assert outcome(small, "running") == 2
 
 
+@long_only
 def test_nested_chord_outlives_the_eviction_of_its_results(small):
     nested = [small.AsyncResult("g0"), small.GroupResult("inner", [small.AsyncResult("g1")])]
     header = Header(small.backend, 2, results=nested)
@@ -125,8 +124,9 @@ def test_chord_without_room_fails_once_and_frees_its_parts(small, caplog):
     assert not small.client.values("celery/chord-unlock-g/parts/*")
 
 
+@long_only
 def test_result_of_the_stated_size_returns_and_is_forgotten(app, client):
-    text = os.urandom((32 if IS_LONG else 3) << 20).hex()
+    text = os.urandom(32 << 20).hex()
     app.backend.mark_as_done("t", text)
     app.backend.mark_as_done("t", "y" * (2 << 20))
     assert outcome(app, "t") == text
@@ -188,6 +188,7 @@ def test_token_is_masked_and_a_form_that_celery_prints_is_reported(app):
     assert "secret" not in f"{backend.as_uri()} {backend!r} {caught[0].message}"
 
 
+@long_only
 def test_results_and_chords_work_beside_the_released_backend(app, client):
     backends = [app.backend, released("celery").Backend(app.conf.result_backend, app=app)]
     for n, (sender, *workers) in enumerate(itertools.product(backends, repeat=4)):

@@ -9,7 +9,7 @@ from adapters_support import fill_values, released
 from broky.channels import BrokyChannelLayer, _routes
 from broky.testing import find_binary
 from channels_support import age, event, eventually, in_loop, member, numbers, rest
-from conftest import SECONDS
+from conftest import SECONDS, long_only
 from nodes import FOUR_WORKERS, Cluster
 
 PERMISSIONS = """
@@ -150,6 +150,7 @@ async def test_consumers_join_groups_while_the_values_are_full(caplog, monkeypat
         await eventually(lambda: len(client.values("asgi.group.*", partitions="asgi")) == 3)
 
 
+@long_only
 @in_loop
 async def test_layer_works_beside_the_released_one(broky_node):
     age(broky_node.address)

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from conftest import SECONDS, until
+from conftest import SECONDS, long_only, until
 from nodes import Processes, get
 
 APPLICATION = """
@@ -114,7 +114,7 @@ def test_wait_lets_other_greenlets_and_timeouts_run(broky_node, script, patch):
     assert program.finish() == (0, "4950\n", "")
 
 
-@pytest.mark.parametrize("patch", ["", "eventlet.monkey_patch()"])
+@pytest.mark.parametrize("patch", [pytest.param("", marks=long_only), "eventlet.monkey_patch()"])
 def test_wait_lets_other_green_threads_of_eventlet_run(broky_node, script, patch):
     program = script(f"""
         import eventlet
