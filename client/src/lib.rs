@@ -78,8 +78,8 @@ pub use group::membership;
 pub use group::{
     Cancellation, Enqueue, EnqueueError, EnqueueOutcome, Enqueued, GroupBuilder, GroupChangeBuilder, GroupChangeError,
     GroupChanged, GroupDefinition, GroupError, GroupEvent, GroupMember, GroupMessage, GroupMode, GroupSeek, GroupStart,
-    HandlerError, InvalidJobId, Job, JobCounts, JobId, JobPage, JobState, Jobs, Schedule, Taken, TakenJob, Task,
-    Verdict, WhenFull, Work,
+    HandlerError, InvalidJobId, Job, JobCounts, JobId, JobPage, JobState, Jobs, Resend, Schedule, Taken, TakenJob,
+    Task, Verdict, WhenFull, Work,
 };
 pub use lock::{Lock, LockBuilder, LockError};
 pub use message::{AsMessage, Message, MessageRef};

@@ -56,7 +56,7 @@ mod _native {
     #[pymodule_export]
     use crate::producer::{Producer, Ticket};
     #[pymodule_export]
-    use crate::queue::Queue;
+    use crate::queue::{Queue, Resend};
     #[pymodule_export]
     use crate::runtime::{claim, provoke_panic};
     #[pymodule_export]

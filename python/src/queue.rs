@@ -26,6 +26,18 @@ pub(crate) struct Queue {
     pub(crate) connection: Guarded<Arc<Connection>>,
 }
 
+/// The option `_resend` of an enqueue. It makes a further enqueue of an unconfirmed job safe.
+#[pyclass(frozen, module = "broky._native")]
+pub(crate) struct Resend(broky_client::Resend);
+
+#[pymethods]
+impl Resend {
+    #[new]
+    fn new() -> Self {
+        Self(broky_client::Resend::default())
+    }
+}
+
 #[pymethods]
 impl Queue {
     fn create(&self, patterns: &Bound<'_, PyAny>, options: &Bound<'_, PyDict>) -> PyResult<Operation> {
@@ -175,6 +187,7 @@ fn with_job_options(mut job: Enqueue, options: &[Keyword<'_>]) -> PyResult<Enque
             "cron" => job.cron(option.text()?, find("zone").map(zone).transpose()?.unwrap_or_default()),
             "zone" if find("cron").is_none() => return Err(option.invalid("needs cron")),
             "zone" => job,
+            "_resend" => job.resend(option.value.cast::<Resend>()?.get().0.clone()),
             _ => return Err(option.unexpected()),
         };
     }

@@ -15,7 +15,7 @@ use thiserror::Error;
 
 use super::change::GroupChangeError;
 use super::jobs::JobId;
-use super::orders::{self, Start};
+use super::orders::{self, Resend, Start};
 use crate::client::{Client, Shared};
 use crate::message::{Message, millis_up};
 use crate::subscription::MessageView;
@@ -33,6 +33,7 @@ pub struct Enqueue {
     queue: String,
     job: NewJob,
     creates: bool,
+    resend: Option<Resend>,
 }
 
 /// The result of an enqueue. The group has committed it.
@@ -129,7 +130,7 @@ impl Client {
     /// Like [`Client::enqueue`], for a job in the form of the protocol.
     #[doc(hidden)]
     pub fn enqueue_job(&self, queue: impl Into<String>, job: NewJob) -> Enqueue {
-        Enqueue { shared: Arc::clone(&self.shared), queue: queue.into(), job, creates: false }
+        Enqueue { shared: Arc::clone(&self.shared), queue: queue.into(), job, creates: false, resend: None }
     }
 }
 
@@ -192,6 +193,13 @@ impl Enqueue {
         self
     }
 
+    /// If the previous enqueue with this `resend` is unconfirmed, repeats that one instead. A group recognizes it for two minutes.
+    #[doc(hidden)]
+    pub fn resend(mut self, resend: Resend) -> Self {
+        self.resend = Some(resend);
+        self
+    }
+
     /// Like `into_future`, for a single job from a thread outside the runtime. That thread writes the request, if it can.
     #[doc(hidden)]
     pub fn send_directly(self) -> <Self as IntoFuture>::IntoFuture {
@@ -199,7 +207,10 @@ impl Enqueue {
     }
 
     fn send(self, start: Start) -> <Self as IntoFuture>::IntoFuture {
-        let result = orders::enqueue(&self.shared, self.queue, self.creates, self.job, start);
+        if let Some(result) = self.resend.as_ref().and_then(|resend| resend.repeat(&self.shared)) {
+            return Box::pin(async { enqueued(result.await?) });
+        }
+        let result = orders::enqueue(&self.shared, self.queue, self.creates, self.job, self.resend, start);
         Box::pin(async { enqueued(result.await?) })
     }
 }

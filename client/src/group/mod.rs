@@ -52,6 +52,7 @@ pub use self::message::GroupMessage;
 pub use self::named::{Cancellation, JobCounts};
 pub use self::options::{GroupMode, GroupStart, WhenFull};
 pub(crate) use self::orders::Orders;
+pub use self::orders::Resend;
 pub(crate) use self::session::Session;
 pub use self::take::{Taken, TakenJob};
 pub use self::work::{HandlerError, Task, Verdict, Work};

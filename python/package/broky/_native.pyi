@@ -35,6 +35,7 @@ __all__ = [
     "Outgoing",
     "Producer",
     "Queue",
+    "Resend",
     "Subscription",
     "Ticket",
     "TokenRequests",
@@ -216,6 +217,10 @@ class Client:
     def topology(self) -> Operation[Topology]: ...
     def watch_topology(self) -> TopologyWatch: ...
     def close(self) -> Operation[None]: ...
+
+@final
+class Resend:
+    def __new__(cls) -> Self: ...
 
 @final
 class Queue:

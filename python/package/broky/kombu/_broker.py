@@ -18,6 +18,7 @@ import functools
 import hashlib
 import re
 import time
+import uuid
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 from urllib.parse import quote
@@ -25,8 +26,9 @@ from urllib.parse import quote
 from kombu.exceptions import ChannelError
 
 import broky
+from broky._native import Resend
 
-from . import _message, _tasks, _worker
+from . import _message, _progress, _tasks, _worker
 from ._errors import if_group_exists, is_outage, log, not_found, translate, warn_once
 from ._message import Raw
 from ._parts import Parts, Reference
@@ -38,8 +40,6 @@ GROUP_NAME_BYTES_MAX = 128
 QUEUE_OPTIONS = ("ack_deadline", "max_attempts", "backlog_max")
 PUSH_SECONDS = 5
 """How long a push waits for the cluster. A worker sends its events from its main loop."""
-RETRY_SAFE_SECONDS = 60
-"""The client can repeat an enqueue for this long, and the job is stored once."""
 TTL_SECONDS_MAX = 49 * 86_400
 NO_JOBS = broky.JobCounts(0, 0, 0, 0, 0, 0, 0)
 
@@ -55,8 +55,6 @@ class Broker:
         self._pushes = f"{self._prefix}/messages"
         self.parts = Parts(self.client, self._prefix)
         self._tables = Tables(self.client, self._prefix)
-        patient = {**dict(settings.options), "connect_timeout": RETRY_SAFE_SECONDS}
-        self._patient_settings = settings._replace(options=tuple(sorted(patient.items())))
         self._types: dict[str, str] = {}
         """The exchanges that this connection has declared."""
         self._unstored: set[Binding] = set()
@@ -188,7 +186,15 @@ class Broker:
         return not topics or any(binding.matches(route.get("routing_key", "")) for binding in topics)
 
     def publish(self, message: Raw, exchange: str, routing_key: str, priority: int) -> None:
-        payload = _message.encode(message)
+        progress = _progress.take(message, _message.encode(message))
+        try:
+            self._publish(message, exchange, routing_key, priority, progress)
+        except broky.Error:
+            _progress.save(message, progress)
+            raise
+
+    def _publish(self, message: Raw, exchange: str, routing_key: str, priority: int, progress: _progress.Progress) -> None:
+        payload = progress.payload
         timing = {"priority": priority, **_timing(message)}
         options = {**timing, **_labels(message, is_delayed="delay" in timing)}
         queues, is_fanout = self._route(message, exchange, routing_key) if exchange else ([routing_key], False)
@@ -196,12 +202,18 @@ class Broker:
         if len(payload) > self.parts.payload_bytes_max:
             is_shared = bool(exchange) and (is_fanout or len(queues) != 1 or not _tasks.is_task(message))
             groups = [self.group(queue) for queue in queues]
-            reference = self.parts.store(payload, groups, options.get("name"), timing.get("delay", 0), is_shared=is_shared)
+            # A retry stores the parts again, because they can be swept while the sender is cut off.
+            progress.parts_id = progress.parts_id or uuid.uuid4().hex
+            reference = self.parts.store(progress.parts_id, payload, groups, options.get("name"), timing.get("delay", 0),
+                                         is_shared=is_shared)
             payload = reference.encode()
             options.setdefault("name", reference.id)
         try:
             for queue in queues:
-                self._enqueue(queue, message, payload, options, is_bound=bool(exchange))
+                if queue not in progress.served:
+                    options["_resend"] = progress.resends.setdefault(queue, Resend())
+                    self._enqueue(queue, message, payload, options, is_bound=bool(exchange))
+                    progress.served.add(queue)
         except broky.EnqueueRejectedError:
             if reference and not reference.is_shared:
                 self.parts.discard(reference)
@@ -213,7 +225,7 @@ class Broker:
         except broky.Error as error:
             if not (queues and _tasks.is_task(message) and is_outage(error)):
                 raise
-            # Celery would send the task again, and it would run twice.
+            # After an error, the program might send the task again.
             log.warning("a task is stored, but temporary queues of the exchange %r may miss it: %s", exchange, error)
         if ids := _tasks.revoked_ids(exchange, message):
             self._revoke(ids)
@@ -229,7 +241,7 @@ class Broker:
             for queue in filter(self.is_temporary, queues):
                 if self.counts(queue) is None:
                     self._declare_again(queue)
-        return [queue for queue in queues if not self.is_temporary(queue)], is_fanout
+        return sorted(queue for queue in queues if not self.is_temporary(queue)), is_fanout
 
     def _enqueue(self, queue: str, message: Raw, payload: bytes, options: dict[str, Any], *, is_bound: bool) -> None:
         try:
@@ -243,10 +255,9 @@ class Broker:
                 log.warning("dropping a message for the queue %r, which is not declared", queue)
 
     def _add_job(self, group: str, payload: bytes, options: dict[str, Any]) -> None:
-        client = shared_client(self._patient_settings) if _worker.is_in_task() else self.client
-        if client.enqueue(group, payload, **options).outcome == "ignored":
+        if self.client.enqueue(group, payload, **options).outcome == "ignored":
             # A further task with the same id gets no name.
-            client.enqueue(group, payload, **{key: value for key, value in options.items() if key != "name"})
+            self.client.enqueue(group, payload, **{key: value for key, value in options.items() if key != "name"})
 
     def _push(self, key: str, payload: bytes, options: dict[str, Any]) -> None:
         with contextlib.suppress(KeyError, broky.ForkError):

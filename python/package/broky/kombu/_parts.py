@@ -67,7 +67,9 @@ class Parts:
     def set_limit(self, message_bytes_max: int) -> None:
         self.payload_bytes_max = max(message_bytes_max - ENVELOPE_BYTES, message_bytes_max // 2)
 
-    def store(self, payload: bytes, groups: list[str], name: str | None, delay: float, *, is_shared: bool) -> Reference:
+    def store(
+        self, parts_id: str, payload: bytes, groups: list[str], name: str | None, delay: float, *, is_shared: bool
+    ) -> Reference:
         """The caller then enqueues the reference into `groups`, with `name` or the reference's id as the name of the job."""
         if len(payload) > MESSAGE_BYTES_MAX:
             raise ChannelError(f"broky: the message has {len(payload)} bytes, and the limit is {MESSAGE_BYTES_MAX >> 20} MiB")
@@ -76,7 +78,7 @@ class Parts:
         packed = zlib.compress(payload, 1)
         size = min(self.payload_bytes_max, PART_BYTES_MAX)
         starts = range(0, len(packed), size)
-        reference = Reference(uuid.uuid4().hex, len(starts), is_shared)
+        reference = Reference(parts_id, len(starts), is_shared)
         reminder = json.dumps({"reference": reference, "groups": groups, "name": name or reference.id})
         try:
             for index, start in enumerate(starts):
