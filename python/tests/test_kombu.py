@@ -10,7 +10,7 @@ import broky
 import broky.kombu
 import pytest
 from broky.kombu import _channel, _message, _parts
-from conftest import SECONDS, until
+from conftest import SECONDS, long_only, until
 from kombu import Connection, Consumer, Exchange, Producer, Queue
 from kombu.exceptions import ChannelError
 
@@ -241,13 +241,24 @@ def test_exchange_keeps_its_type(connect, step):
     queues = [Queue("one", Exchange("x", "topic"), "a.*"), Queue("other", Exchange("x", no_declare=True), "#")]
     for queue in queues[::step]:
         queue(connect()).declare()
-    wrong = Queue("wrong", Exchange("x", "direct"), "a")(connect())
+    wrong = Queue("wrong", Exchange("x", "fanout"), "a")(connect())
     with pytest.raises(ChannelError, match="has the type 'topic'"):
         wrong.declare()
     Producer(connect()).publish("event", exchange="x", routing_key="a.b")
     assert [queue(connect()).purge() for queue in queues] == [1, 1]
     wrong.exchange.delete()
     wrong.declare()
+
+
+@pytest.mark.parametrize("step", [1, -1], ids=["topic first", "direct first"])
+@pytest.mark.parametrize("name", ["one", "other"])
+def test_direct_and_topic_bindings_share_an_exchange(connect, step, name):
+    queues = [Queue("one", Exchange("x", "topic"), "a.*"), Queue(name, Exchange("x", "direct"), "b")]
+    for queue in queues[::step]:
+        queue(connect()).declare()
+    for queue, key in zip(queues, ("a.b", "b")):
+        Producer(connect()).publish("event", exchange="x", routing_key=key)
+        assert queue(connect()).purge() == 1
 
 
 @pytest.mark.parametrize(("url", "options"), [
@@ -317,6 +328,7 @@ def test_parts_last_until_their_message_is_acknowledged(connect, client, monkeyp
     assert not list(client.jobs("celery-parts"))
 
 
+@long_only
 def test_parts_of_a_broadcast_serve_all_queues_and_end_after_the_last_one(connect, client, monkeypatch):
     monkeypatch.setattr(_parts, "REMINDER_SECONDS", 0.01)
     connection = connect()

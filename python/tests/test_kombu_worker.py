@@ -1,10 +1,14 @@
 """The transport under a real Celery worker: tasks that the worker has lost, and outages."""
 
 import signal
+from datetime import datetime, timedelta, timezone
+from unittest.mock import Mock
 
 import pytest
+from broky.kombu import _worker
 from broky.testing import find_binary
-from conftest import SECONDS, until
+from celery import Task
+from conftest import IS_LONG, SECONDS, long_only, until
 from nodes import Cluster
 from test_celery import Shop
 
@@ -15,7 +19,7 @@ def counts(client):
     return client.job_counts("celery.celery")
 
 
-@pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent", "eventlet"])
+@pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent", "eventlet"] if IS_LONG else ["prefork"])
 def test_paused_worker_skips_the_tasks_that_it_has_lost(broky_node, client, tmp_path, pool):
     with Shop(tmp_path, f"broky://{broky_node.address}", broker_transport_options={"ack_deadline": 0.5}) as shop:
         shop.task("note_until", "first", str(tmp_path / "go")).delay()
@@ -33,6 +37,7 @@ def test_paused_worker_skips_the_tasks_that_it_has_lost(broky_node, client, tmp_
         assert "Traceback" not in shop.log()
 
 
+@long_only
 def test_redelivered_task_waits_for_the_acknowledgement_of_its_previous_worker(broky_node, client, tmp_path):
     with Shop(tmp_path, f"broky://{broky_node.address}", broker_transport_options={"ack_deadline": 1}) as shop:
         shop.task("note", "begun").delay()
@@ -48,6 +53,25 @@ def test_redelivered_task_waits_for_the_acknowledgement_of_its_previous_worker(b
         assert shop.runs() == {"unbegun": 1}
 
 
+def redelivered(strategy):
+    """A request that expires in 8 s, after the signal `task_received`."""
+    request = Mock(eta=None, expires=datetime.now(timezone.utc) + timedelta(seconds=8), task=Mock(Strategy=strategy, acks_late=False))
+    request.message.broky_delivery = Mock(is_guarded=False, job=Mock(attempt=2))
+    request.message.broky_delivery.consumer.member.definition.options = {"ack_deadline_ms": "30000"}
+    _worker._guard(Mock(), request)
+    return request
+
+
+def test_wait_of_a_redelivered_task_ends_before_its_expiry():
+    request = redelivered(Task.Strategy)
+    assert request._eta < request.expires
+
+
+def test_task_with_its_own_strategy_does_not_stay_reserved():
+    assert not redelivered("batches:strategy").message.broky_delivery.is_guarded
+
+
+@long_only
 def test_chain_continues_after_a_stop_that_outlasts_the_retries_of_celery(tmp_path):
     settings = {"broker_transport_options": {"connect_timeout": 0.2}, "result_backend": None, "task_publish_retry": False}
     with (

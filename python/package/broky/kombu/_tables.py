@@ -29,6 +29,9 @@ class Table(NamedTuple):
 
     def typed(self, kind: str | None, queue: str) -> Table:
         """The table for a queue whose program has declared this type. A new type must not change the routes of other queues."""
+        if {kind, self.type} == {"direct", "topic"}:
+            # Without wildcards, both types route alike.
+            return self._replace(type="topic")
         others = [other for other, _ in self.routes if other != queue]
         if kind and self.type and kind != self.type and others:
             raise ChannelError(f"PRECONDITION_FAILED - the exchange {self.exchange!r} has the type {self.type!r} for the queue "

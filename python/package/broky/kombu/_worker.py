@@ -24,6 +24,8 @@ from ._errors import log
 
 STEPS = {"celery.worker.consumer.mingle": "Mingle", "celery.worker.consumer.gossip": "Gossip"}
 QUEUEING_POOLS = {f"celery.concurrency.{name}" for name in ("thread", "gevent", "eventlet")}
+DEFAULT_STRATEGY = "celery.worker.strategy:default"
+"""Another strategy, such as one for batches, may run a task without its request. The queue could then recall a running task."""
 RETURN_SECONDS_MAX = 10
 """How long a redelivered task waits for its previous worker, unless the queue's deadline is shorter."""
 
@@ -52,13 +54,17 @@ def is_in_task() -> bool:
 
 def _guard(sender: Any, request: Any, **_: Any) -> None:
     delivery = getattr(getattr(request, "message", None), "broky_delivery", None)
-    if delivery is None or not hasattr(request, "execute_using_pool"):
+    if delivery is None or not hasattr(request, "execute_using_pool") or request.task.Strategy != DEFAULT_STRATEGY:
         return
     request.__class__ = _guarded_class(request.__class__, sender)
     delivery.is_guarded = True
     if delivery.job.attempt > 1 and not request.task.acks_late:
         deadline = int(delivery.consumer.member.definition.options["ack_deadline_ms"]) / 1000
-        eta = datetime.now(timezone.utc) + timedelta(seconds=min(deadline, RETURN_SECONDS_MAX))
+        now = datetime.now(timezone.utc)
+        eta = now + timedelta(seconds=min(deadline, RETURN_SECONDS_MAX))
+        if request.expires:
+            # The wait must not make the task expire.
+            eta = min(eta, now + (request.expires - now) / 2)
         request._eta = max(eta, request.eta or eta)
 
 
