@@ -21,7 +21,7 @@ impl Level {
     pub const GENERATIONS: Self = Self(4);
     /// 0.6.0: a stalling process can be [set aside](crate::health).
     pub const SETTING_ASIDE: Self = Self(5);
-    /// 0.6.0: takers have identities, runs have time limits, and values can be evictable.
+    /// 0.6.0: takers can join, runs have time limits, and schedules can have newer time zones.
     pub const WORKERS: Self = Self(6);
     /// The level of this program.
     pub const CURRENT: Self = Self::WORKERS;
