@@ -307,6 +307,9 @@ fn enqueued(result: JobResult) -> Result<Enqueued, EnqueueError> {
             return Err(GroupChangeError::InvalidResponse("the outcome of the job is unknown".to_owned()).into());
         }
     };
+    if !result.reason.is_empty() {
+        tracing::warn!(warning = %result.reason, "check the schedule");
+    }
     let next_due_ms = std::array::from_fn(|at| result.next_due_ms.get(at).copied().unwrap_or(0));
     Ok(Enqueued { id: JobId::new(ENQUEUED, Offset(result.offset)), outcome, next_due_ms })
 }
