@@ -37,6 +37,7 @@ type membership struct {
 	tried     alarm // rings after a join, and after each server has failed
 	hasJoined atomic.Bool
 	hasLeft   atomic.Bool
+	outage    atomic.Pointer[Error] // set while all servers are down
 	mutex     sync.Mutex
 	streams   []*joinStream // oldest first
 }
@@ -53,6 +54,7 @@ const (
 	joinConfirmed joinOutcome = iota
 	joinSilent
 	joinRefused // a retry will not help soon
+	joinDown    // a take would fail too
 	joinFailed
 )
 
@@ -67,11 +69,22 @@ func newMembership(ctx context.Context, client *Client, queue, name string, onJo
 	return m
 }
 
-// begin waits until the worker has joined, or has tried each server.
-func (m *membership) begin(stop context.Context) {
+// begin waits until the worker has joined, or has tried each server. It outlasts an outage, because the first jobs after
+// that would have no identity.
+func (m *membership) begin(stop context.Context, onOutage func(error)) {
 	m.begun.Do(func() {
 		go m.keep()
-		m.tried.wait(stop, timeoutDefault)
+		var reported time.Time
+		for m.tried.wait(stop, timeoutDefault) && !m.hasJoined.Load() {
+			outage := m.outage.Load()
+			if outage == nil {
+				return
+			}
+			if time.Since(reported) >= joinAgain {
+				reported = time.Now()
+				onOutage(outage)
+			}
+		}
 	})
 }
 
@@ -102,12 +115,19 @@ func (m *membership) keep() {
 	servers := len(m.client.servers)
 	failures := 0
 	silences := 0
+	downs := 0
 	for turn := m.client.turn.Load(); !m.hasLeft.Load(); turn++ {
 		limit := attemptTimeout
 		if m.hasJoined.Load() {
 			limit = hurry << min(silences/servers, 5)
 		}
-		outcome := m.join(m.client.server(turn), limit)
+		outcome, failure := m.join(m.client.server(turn), limit)
+		if downs++; outcome != joinDown {
+			downs = 0
+			m.outage.Store(nil)
+		} else if downs >= servers {
+			m.outage.Store(failure)
+		}
 		failures++
 		if outcome == joinConfirmed {
 			failures = 0
@@ -120,7 +140,7 @@ func (m *membership) keep() {
 			continue
 		}
 		m.tried.ring()
-		if !m.hasJoined.Load() && outcome != joinFailed {
+		if !m.hasJoined.Load() && outcome != joinFailed && outcome != joinDown {
 			sleep(m.ctx, joinAgain)
 		} else {
 			// The pauses grow slowly, so that many rounds fit into the group's 3 s.
@@ -130,7 +150,7 @@ func (m *membership) keep() {
 }
 
 // join opens a stream, and waits until it ends or is silent.
-func (m *membership) join(server string, limit time.Duration) joinOutcome {
+func (m *membership) join(server string, limit time.Duration) (joinOutcome, *Error) {
 	ctx, cancel := context.WithCancel(m.ctx)
 	silent := newAlarm()
 	stream := &joinStream{close: cancel, watchdog: newWatchdog(limit, silent.ring)}
@@ -146,22 +166,25 @@ func (m *membership) join(server string, limit time.Duration) joinOutcome {
 		ended <- failure
 	}()
 	outcome := joinFailed
+	var failure *Error
 	select {
 	case <-silent:
 		outcome = joinSilent
 		if !m.hasJoined.Load() {
 			stream.close()
 		}
-	case failure := <-ended:
+	case failure = <-ended:
 		// A group, a new token, or the feature level of a new cluster can follow soon.
 		if !failure.Retry && failure.Cause != CauseNoSuchGroup && failure.Code != CodeUnauthenticated && failure.Code != "UNIMPLEMENTED" {
 			outcome = joinRefused
+		} else if failure.Code == "NOT_READY" || failure.Code == CodeUnreachable && !failure.Unknown {
+			outcome = joinDown
 		}
 	}
 	if stream.isConfirmed.Load() {
-		return joinConfirmed
+		return joinConfirmed, failure
 	}
-	return outcome
+	return outcome, failure
 }
 
 // read returns the reason why the stream has ended.

@@ -169,7 +169,7 @@ func (w *worker) run(ctx context.Context) error {
 			err = w.client.do(ctx, creation)
 			mustCreate = err != nil
 		} else {
-			w.membership.begin(ctx)
+			w.membership.begin(ctx, w.report)
 			err = w.take(ctx)
 		}
 		if err == nil || ctx.Err() != nil || w.membership.forgetAfter(err) {

@@ -758,7 +758,7 @@ class Worker {
       try {
         if (mustCreate) await this.#create();
         mustCreate = false;
-        await this.#membership.begin(signal);
+        await this.#membership.begin((error) => this.#report(error), signal);
         await this.#take(Math.min(concurrency - this.#running.size, TAKE_MAX));
       } catch (error) {
         if (signal?.aborted) break;
@@ -1029,6 +1029,7 @@ class Membership {
   #streams = []; // oldest first
   /** @type {Promise<void> | undefined} */
   #begun;
+  /** @type {(outage?: BrokyError) => void} */
   #onTried = () => {};
   #left = new AbortController();
 
@@ -1046,12 +1047,24 @@ class Membership {
   }
 
   /**
-   * Waits until the worker has joined, or has tried each server.
+   * Waits until the worker has joined, or has tried each server. It outlasts an outage, because the first jobs after that
+   * would have no identity.
+   * @param {(error: BrokyError) => void} onOutage
    * @param {AbortSignal} [stop]
    */
-  begin(stop) {
+  begin(onOutage, stop) {
     return (this.#begun ??= new Promise((resolve) => {
-      this.#onTried = resolve;
+      if (stop?.aborted) return resolve();
+      let reportAt = 0;
+      this.#onTried = (outage) => {
+        if (!outage || stop?.aborted) {
+          reportAt = Infinity;
+          resolve();
+        } else if (performance.now() >= reportAt) {
+          reportAt = performance.now() + JOIN_AGAIN_MS;
+          onOutage(outage);
+        }
+      };
       stop?.addEventListener("abort", () => resolve(), { signal: this.#left.signal });
       this.#keep();
     }));
@@ -1080,16 +1093,19 @@ class Membership {
     const { servers } = this.#link;
     let failures = 0;
     let silences = 0;
+    let downs = 0;
     for (let turn = this.#link.turn(); !this.#left.signal.aborted; turn++) {
       const rejoinMs = Math.min(HURRY_MS * 2 ** Math.floor(silences / servers.length), TIMEOUT_MS);
       const outcome = await this.#join(servers[turn % servers.length], this.member ? rejoinMs : ATTEMPT_MS);
       failures = outcome === "joined" ? 0 : failures + 1;
       silences = outcome === "joined" ? 0 : silences + Number(outcome === "silent");
+      const outage = outcome instanceof BrokyError ? outcome : undefined;
+      downs = outage ? downs + 1 : 0;
       if (failures % servers.length > 0) continue;
       // A second round tells a node that has stalled from a proxy that buffers.
       if (outcome === "silent" && failures === servers.length) continue;
-      this.#onTried();
-      const isUnable = !this.member && outcome !== "failed";
+      this.#onTried(downs >= servers.length ? outage : undefined);
+      const isUnable = !this.member && !outage && outcome !== "failed";
       // The pauses grow slowly, so that many rounds fit into the group's 3 s.
       await sleep(isUnable ? JOIN_AGAIN_MS : pauseMs(failures / servers.length / 8), this.#left.signal);
     }
@@ -1099,7 +1115,7 @@ class Membership {
    * Opens a stream, and waits until it ends or is silent.
    * @param {string} server
    * @param {number} patienceMs
-   * @returns {Promise<"joined" | "silent" | "refused" | "failed">}
+   * @returns {Promise<"joined" | "silent" | "refused" | "failed" | BrokyError>} An error means that a take would fail too.
    */
   #join(server, patienceMs) {
     const stream = new AbortController();
@@ -1123,7 +1139,9 @@ class Membership {
         // A group, a new token, or the feature level of a new cluster can follow soon.
         const mayPass = error?.cause === "NO_SUCH_GROUP" || ["UNAUTHENTICATED", "UNIMPLEMENTED"].includes(error?.code);
         const isRefused = isFinal(error) && !mayPass;
-        resolve(hasJoined ? "joined" : isRefused ? "refused" : "failed");
+        const failure = error instanceof BrokyError ? error : unreachable(server, error);
+        const isDown = failure.code === "NOT_READY" || (failure.code === "UNREACHABLE" && !failure.isUnknown);
+        resolve(hasJoined ? "joined" : isRefused ? "refused" : isDown ? failure : "failed");
       });
     });
   }
