@@ -11,6 +11,7 @@ from contextlib import suppress
 from language_load import ask, wait_until_empty
 from languages import Call, Client, Driver
 from nodes import port_of, wait_for
+from stalls import watch_stalls
 
 BYTES_PER_SECOND = 50_000
 # Needs longer than a client's limit for silence, and than the ack deadline of its queue.
@@ -81,6 +82,24 @@ class LosesFirstJob(Link):
         return answer
 
 
+class RefusesFirstJoins(Link):
+    def change(self, request: bytes, answer: bytes) -> bytes:
+        if b"/join?" not in request or self.count(b"/join?") > 3:
+            return answer
+        body = b'{"code": "NOT_READY", "reason": "the node starts", "retry": true}'
+        refusal = b"HTTP/1.1 503 -\r\nconnection: close\r\ncontent-length: %d\r\n\r\n%s" % (len(body), body)
+        return refusal if answer.startswith(b"HTTP/") else b""
+
+
+def early_start(client: Client) -> None:
+    link = RefusesFirstJoins(client)
+    with watch_stalls(lambda: ask(client, "early-start", "jobs?stale=true")) as longest_stall:
+        worker = run_once(client, link, "early-start", "job")
+        anonymous = [request for request in link.requests if b"/take?" in request and b"member=" not in request]
+        # A worker takes a silent node for a proxy that buffers.
+        assert not anonymous or longest_stall() > 2, f"{worker.what} takes jobs without an identity"
+
+
 def slow_upload(client: Client) -> None:
     assert Link(client, timeoutMs=6000).client("enqueue", "upload", LARGE, create=True).result() == "added"
 
@@ -109,13 +128,16 @@ def paused_take(driver: Driver, client: Client) -> None:
     """The answer arrives while the worker is paused for longer than its limit for silence."""
     client("createQueue", "paused-take").result()
     link = Link(Client(driver, client.settings["servers"]))
-    worker = link.client("work", "paused-take")
-    wait_for(f"{worker.what} polls", lambda: link.count(b"/take?"))
-    driver.process.send_signal(signal.SIGSTOP)
-    client("enqueue", "paused-take").result()
-    time.sleep(6)
-    driver.process.send_signal(signal.SIGCONT)
-    assert worker.expect("run")[0]["attempt"] == 1 and not worker.events["error"], f"{worker.what}: {worker.events}"
+    with watch_stalls(lambda: ask(client, "paused-take", "jobs?stale=true")) as longest_stall:
+        worker = link.client("work", "paused-take")
+        wait_for(f"{worker.what} polls", lambda: link.count(b"/take?"))
+        driver.process.send_signal(signal.SIGSTOP)
+        client("enqueue", "paused-take").result()
+        time.sleep(6)
+        driver.process.send_signal(signal.SIGCONT)
+        assert worker.expect("run")[0]["attempt"] == 1, f"{worker.what}: {worker.events}"
+        # The worker rightly reports a node that was silent itself.
+        assert not worker.events["error"] or longest_stall() > 1, f"{worker.what}: {worker.events}"
 
 
 def run_once(client: Client, link: Link, queue: str, payload: str, **options: int) -> Call:
