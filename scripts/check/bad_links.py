@@ -147,7 +147,7 @@ def run_once(client: Client, link: Link, queue: str, payload: str, **options: in
     worker = link.client("work", queue)
 
     def is_done() -> bool:
-        dead = [job.get("error") for job in ask(client, queue, "jobs?state=dead").get("jobs", [])]
+        dead = [job.get("error") for job in ask(client, queue, "jobs?state=dead&stale=true").get("jobs", [])]
         assert not dead, f"{worker.what} has lost its job: {dead}"
         assert not worker.ended.wait(0.5), f"{worker.what} has ended with {worker.events['failure']}"
         return bool(worker.events["done"])

@@ -22,14 +22,15 @@ def ask(client: Client, queue: str, route: str) -> Any:
 
 
 def wait_until_empty(client: Client, queue: str) -> None:
-    def is_empty() -> bool:
-        return bool({"waiting": 0, "running": 0, "scheduled": 0}.items() <= ask(client, queue, "counts").items())
+    def is_empty(route: str) -> bool:
+        return bool({"waiting": 0, "running": 0, "scheduled": 0}.items() <= ask(client, queue, route).items())
 
     try:
-        wait_for(f"{client.own(queue)} is empty", is_empty)
+        # A fresh answer asks about each vbucket. Many such polls saturate a node on a busy host.
+        wait_for(f"{client.own(queue)} is empty", lambda: is_empty("counts?stale=true") and is_empty("counts"), pause=0.2)
     except AssertionError as error:
         jobs = [(job["state"], job.get("member"), job.get("error")) for job in ask(client, queue, "jobs?stale=true").get("jobs", [])]
-        raise AssertionError(f"{error}; the counts are {ask(client, queue, 'counts') or 'refused'}, and the jobs {jobs[:5]}") from None
+        raise AssertionError(f"{error}; the counts are {ask(client, queue, 'counts') or 'unanswered'}, and the jobs {jobs[:5]}") from None
 
 
 class Load:
