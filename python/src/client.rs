@@ -187,7 +187,11 @@ impl Client {
     }
 
     fn queue(&self, name: &Bound<'_, PyAny>) -> PyResult<Queue> {
-        Ok(Queue { name: group_name(name)?, connection: Guarded::new(self.0.runtime, self.connection()?) })
+        Ok(Queue {
+            name: group_name(name)?,
+            connection: Guarded::new(self.0.runtime, self.connection()?),
+            member: std::sync::OnceLock::new(),
+        })
     }
 
     fn value(

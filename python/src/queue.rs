@@ -1,10 +1,10 @@
 //! [`Queue`]: the calls that enqueue, find, cancel, count and take the jobs of one group.
 
 use std::future::IntoFuture as _;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
-use broky_client::{Cancellation, Enqueue, Enqueued, JobCounts, Jobs};
+use broky_client::{Cancellation, Enqueue, Enqueued, GroupBuilder, JobCounts, Jobs};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString, PyTuple, PyTzInfo};
@@ -24,6 +24,7 @@ use crate::runtime::Guarded;
 pub(crate) struct Queue {
     pub(crate) name: String,
     pub(crate) connection: Guarded<Arc<Connection>>,
+    pub(crate) member: OnceLock<Guarded<GroupBuilder>>,
 }
 
 /// The option `_resend` of an enqueue. It makes a further enqueue of an unconfirmed job safe.
@@ -46,10 +47,13 @@ impl Queue {
         group::change(connection, builder, options)
     }
 
-    /// Joins the group, and creates it as a queue if it is missing.
+    /// Joins the group, and creates it as a queue if it is missing. All calls join as one member, because the group may have
+    /// given jobs to an attempt that seemed to fail.
     fn join(&self, patterns: &Bound<'_, PyAny>, options: &Bound<'_, PyDict>) -> PyResult<Operation> {
         let connection = self.connection()?;
-        let builder = connection.client.group(&self.name, data_list("patterns", patterns)?).queue();
+        let patterns = data_list("patterns", patterns)?;
+        let new = || Guarded::new(connection.runtime, connection.client.group(&self.name, patterns).queue());
+        let builder = self.member.get_or_init(new).with(GroupBuilder::clone)?;
         Member::join(connection, builder, options)
     }
 
