@@ -61,8 +61,7 @@ pub(crate) fn ack(life: &mut Lifecycle<'_>, lease: Lease) -> bool {
         }
         Known::Ahead => return false,
     };
-    if find_leased(life, lease).is_none() {
-        life.stats.late_acks += 1;
+    if check_lease(life, lease).is_none() {
         return settlements::ack_late(life, key);
     }
     life.progress.mark_urgent(&life.jobs[key]);
@@ -92,10 +91,13 @@ pub(super) fn find_leased(life: &Lifecycle<'_>, Lease { vbucket, offset, number 
     life.progress.find_unsettled(vbucket, offset).filter(|key| number != 0 && life.jobs[*key].lease == number)
 }
 
-/// Like [`find_leased`], and counts an ended lease as late.
+/// Like [`find_leased`], for a lease that a taker has sent. Counts an ended lease as late.
 fn check_lease(life: &mut Lifecycle<'_>, lease: Lease) -> Option<Key<Job>> {
     let key = find_leased(life, lease);
     life.stats.late_acks += u64::from(key.is_none());
+    if let Some(taker) = key.and_then(|key| life.jobs[key].runner()) {
+        life.members.confirm_arrival(taker, lease);
+    }
     key
 }
 

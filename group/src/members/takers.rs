@@ -69,9 +69,9 @@ pub struct Taken {
 pub(super) struct Taker {
     /// The polls in the order of their turns. Between two flushes, none has a lease.
     waiting: VecDeque<Waiting>,
-    /// The highest sequence of a poll.
+    /// The lowest sequence that a poll may have.
     sequence: u64,
-    /// The answer to that poll. It may not have arrived.
+    /// The answer to the poll with that sequence. It may not have arrived.
     unconfirmed: Vec<Lease>,
     /// When the taker last waited or had a lease.
     used_at: Timestamp,
@@ -96,7 +96,7 @@ impl Member {
         self.taker.is_some()
     }
 
-    /// The highest sequence of a taker's polls.
+    /// The lowest sequence that a taker's poll may have.
     pub(crate) fn sequence(&self) -> u64 {
         self.taker.as_ref().map_or(0, |taker| taker.sequence)
     }
@@ -161,6 +161,15 @@ impl Members {
         taker.sequence = taker.sequence.max(poll.sequence);
         taker.unconfirmed = Vec::new();
         taker.waiting.push_back(Waiting { taken: Taken { poll, leases: Vec::new() }, bytes: 0 });
+    }
+
+    /// Notes that a lease has arrived, and so its whole answer. A delayed copy of that poll must get no further job.
+    pub(crate) fn confirm_arrival(&mut self, key: Key<Member>, lease: Lease) {
+        let taker = self.taker(key);
+        if taker.unconfirmed.contains(&lease) {
+            taker.unconfirmed = Vec::new();
+            taker.sequence = taker.sequence.saturating_add(1);
+        }
     }
 
     /// Removes a poll, if it still waits.
