@@ -16,32 +16,21 @@ RATES = {"paused": "0", "slow": "0.001", "slower": "0.0001"}
 SCHEDULES: dict[str, dict[str, Any]] = {"cron": {"cron": "0 0 29 2 *", "zone": "Europe/Berlin"}, "every": {"every_ms": HOUR_MS}}
 TICKS = "ticks"  # a queue whose schedule runs all the time
 KEPT_FIELDS = ("id", "payload", "state", "name", "schedule")
+CALLS = count()
 
 Job = dict[str, Any]
 
 
-class EnqueuedJobs:
-    """The old cluster fills the queues. Each step of the upgrade adds jobs to one queue through an old node, and checks all."""
+class Caller:
+    """Calls the routes of queues at one node."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self.server = cluster.clients[0]
-        self.calls = count()
-        self.jobs: dict[str, dict[str, Job]] = {queue: {} for queue in RATES}  # by queue and id
-        self.runs: set[int] = set()  # the due times of the ticks so far
-        for queue, rate in RATES.items():
-            self.call(queue, "create", queue="true", ack_deadline_ms=5000)
-            self.finish_job_with_window(queue)
-            self.call(queue, "update", rate=rate)
-            self.add(queue, "first")
-        self.definitions = {queue: self.definition(queue) for queue in RATES}
-        self.call(TICKS, "create", queue="true", ack_deadline_ms=2000)
-        self.call(TICKS, "enqueue", name="tick", every_ms=100)
-        self.wait_for_ticks()
 
     def call(self, group: str, route: str, body: object = None, /, **parameters: object) -> Any:
         """Repeats a call while a moving coordinator fails it. The key makes an enqueue or a cancel take effect once."""
-        headers = {"Idempotency_Key": f"upgrade-{next(self.calls)}"} if route in ("enqueue", "cancel") else {}
+        headers = {"Idempotency_Key": f"upgrade-{next(CALLS)}"} if route in ("enqueue", "cancel") else {}
         answers = []
 
         def is_answered() -> bool:
@@ -74,6 +63,24 @@ class EnqueuedJobs:
         if jobs:
             self.call(queue, "ack", [job["receipt"] for job in jobs])
         return jobs
+
+
+class EnqueuedJobs(Caller):
+    """The old cluster fills the queues. Each step of the upgrade adds jobs to one queue through an old node, and checks all."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__(cluster)
+        self.jobs: dict[str, dict[str, Job]] = {queue: {} for queue in RATES}  # by queue and id
+        self.runs: set[int] = set()  # the due times of the ticks so far
+        for queue, rate in RATES.items():
+            self.call(queue, "create", queue="true", ack_deadline_ms=5000)
+            self.finish_job_with_window(queue)
+            self.call(queue, "update", rate=rate)
+            self.add(queue, "first")
+        self.definitions = {queue: self.definition(queue) for queue in RATES}
+        self.call(TICKS, "create", queue="true", ack_deadline_ms=2000)
+        self.call(TICKS, "enqueue", name="tick", every_ms=100)
+        self.wait_for_ticks()
 
     def finish_job_with_window(self, queue: str) -> None:
         self.call(queue, "enqueue", b"done", name="window", window_ms=HOUR_MS)
