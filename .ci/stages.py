@@ -55,6 +55,7 @@ STATIC = "target/static/relinked/broky"
 WHEEL = "target/ci/wheel"
 FAST_WHEEL = "target/ci/wheel-release"
 OLD = "target/ci/broky-old"
+OLD_WHEEL = "target/ci/wheel-old"
 SIM = "target/sim/sim"
 SEED_TESTS = "--profile sim --locked --package cluster-tests --test seeds"
 # In the profile `sim`, the harness would need two cores for the usual rate of 5,000 messages a second.
@@ -136,6 +137,9 @@ TABLE = [
           needs=("build-release", "build-go"), tools=("linux", "languages")),
     Stage("clients", GATE, STRAINS, "the packages for TypeScript and Go: kills, frozen nodes and bad input",
           f"scripts/check/clients --binary {BROKY}", needs=("build-release", "build-go"), tools=("linux", "languages")),
+    Stage("workers", GATE, STRAINS, "the workers of all four languages: crashes, blocks, pauses, a slow link and time limits",
+          f"scripts/check/workers --binary {BROKY} --wheel {WHEEL}/*.whl",
+          needs=("build-release", "build-wheel", "build-go", "clippy"), tools=("linux", "languages")),
     Stage("client-packages", GATE, COMPUTES, "tsc, gofmt, go vet and go test for these packages, and for the code in their manual pages",
           "scripts/check/client-packages", needs=("build-go",), tools=("languages",)),
     Stage("interop", GATE, WAITS, "generated gRPC clients, reflection and promtool", f"scripts/check/interop --binary {BROKY}",
@@ -233,11 +237,21 @@ TABLE = [
           tools=("linux", "history"), locks="released"),
     Stage("build-0.3.0", (), COMPUTES, "release 0.3.0, with little optimization", "scripts/build-released 0.3.0 --dev",
           tools=("linux", "history"), locks="released"),
+    Stage("build-old-wheel", (), COMPUTES, "the Python client of the last release, without optimization",
+          f'"$(scripts/build-released last --source)/scripts/build-wheel" --dev --out {OLD_WHEEL}',
+          tools=("linux", "history", "wheels"), variables={"CARGO_INCREMENTAL": "0"}),
     Stage("properties", LONG, STRAINS, "the README's test command with a new seed for the property tests",
           f'PROPTEST_RNG_SEED="$SEED" {from_readme("cargo test --workspace")}',
           needs=("clippy",), tools=("linux",), locks="debug", variables=CLIPPY),
     Stage("environments", LONG, STRAINS, "the README's test command eight times, and its demo: as another user, under limits and load",
           "cluster-tests/checks/environments", tools=("linux", "root", "history", "network-lab"), minutes_max=HOURS),
+    Stage("month", LONG, WAITS, "a month of Celery, Channels and workers on three small nodes: in $MINUTES, or 30",
+          f'scripts/check/month --binary {BROKY} --wheel {FAST_WHEEL}/*.whl --minutes "${{MINUTES:-30}}"',
+          needs=("build-release", "build-fast-wheel", "build-go"), tools=("linux", "adapters", "languages"), minutes_max=HOURS),
+    Stage("upgrade-workers", LONG, STRAINS, "the last release's workers, Celery and Channels beside today's, through an upgrade",
+          f"cluster-tests/checks/upgrade-workers --binary {BROKY} --wheel {WHEEL}/*.whl --old {OLD} --old-wheel {OLD_WHEEL}/*.whl",
+          needs=("build-release", "build-wheel", "build-old", "build-old-wheel", "build-go"),
+          tools=("linux", "history", "adapters", "languages")),
     Stage("upgrade-0.4.0", LONG, STRAINS, "the upgrade from 0.4.0, and the packages for TypeScript and Go at its nodes", f"""
           cluster-tests/checks/upgrade --binary {BROKY} --release 0.4.0 --old target/released/0.4.0/broky-dev
           scripts/check/clients --binary {BROKY} --old target/released/0.4.0/broky-dev older""",

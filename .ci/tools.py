@@ -202,6 +202,7 @@ TOOLS: dict[str, Callable[[], list[Path] | None]] = {
                        "httpx==0.29.0"),
     "bench": partial(pip, "bench", "nats-py==2.17.0", "pyjwt[crypto]", "confluent-kafka>=2.16", "celery[redis]==5.7.0",
                      "channels_redis==4.3.0"),
+    "adapters": partial(pip, "adapters", "celery==5.7.0", "kombu==5.7.0", "channels==4.3.2", "msgpack"),
     "griffe": partial(pip, "griffe", "griffe==2.5.0"),
     "audit": partial(conda, "audit", "cargo-deny=0.19.0", "actionlint=1.7.12", "shellcheck=0.11.0"),
     "advisories": advisories,

@@ -35,6 +35,8 @@ jobs:
             stages: release
           - name: environments
             stages: environments properties
+          - name: workers
+            stages: month upgrade-workers
           - name: nodes
             stages: from-git upgrade-0.2.0 upgrade-0.3.0 upgrade-0.4.0 accept-long crowd bench-scripts
     steps:
