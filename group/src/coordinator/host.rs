@@ -11,7 +11,7 @@ use bytes::Bytes;
 use crate::clock::{Clock, Pause};
 use crate::group::{Group, Seek};
 use crate::jobs::Incoming;
-use crate::members::{Held, MemberId, Session};
+use crate::members::{Held, Lease, MemberId, Session};
 use crate::options::{GroupName, Options};
 use crate::outbox::{DeadLetter, Outbox};
 use crate::record::BacklogRecord;
@@ -85,10 +85,14 @@ pub enum Step<'a> {
     Cursor(VBucketId, Offset),
     /// A member has joined, and has claimed these messages.
     Joined(MemberId, &'a [Held]),
-    /// A member has left. With a list, the member has begun no other messages.
+    /// A member or a taker has left. With a list, the member has begun no other messages.
     Left(MemberId, Option<&'a [(VBucketId, Offset)]>),
     /// A member has settled or extended a message.
     Settled(Session, SettleKind, VBucketId, Offset),
+    /// A taker has joined, or begins a take or its settlements.
+    TakerHeard(MemberId),
+    /// A taker has settled or extended a lease, which may have ended.
+    Receipt(SettleKind, Lease),
     /// A member has reported that a message has expired before its work began.
     Expired(Session, VBucketId, Offset),
     /// A member has returned a recalled message.

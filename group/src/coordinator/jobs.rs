@@ -14,6 +14,7 @@ use broky_proto::v1::{
     ConsumeResponse, ErrorCode, Job, JobState, JobsResponse, MessagePlace, Receipt, ReceiptResult, SettleKind,
 };
 
+use super::Step;
 use super::action::{Action, CallId, Ticket};
 use super::context::Context;
 use super::deliveries::encode_gap;
@@ -92,11 +93,13 @@ impl JobCalls {
                 let now = cx.now();
                 let is_member = caller.id != ANONYMOUS && check_takers(cx, group).is_ok();
                 let id = if is_member { group.hear_taker(now, caller.id, &caller.name) } else { ANONYMOUS };
-                let results = receipts.iter().map(|(lease, it)| settle(now, group, id, *lease, it).into()).collect();
+                cx.observe(Step::TakerHeard(id), group);
+                let results = receipts.iter().map(|(lease, it)| settle(cx, group, id, *lease, it).into()).collect();
                 group.renew_answer(now, id, caller.sequence);
                 if leaves && id != ANONYMOUS {
                     self.end_polls(cx, group, id);
                     group.dismiss(id);
+                    cx.observe(Step::Left(id, Some(&[])), group);
                 }
                 self.commit(cx, group, call, JobsResponse { results, ..JobsResponse::default() });
             }
@@ -144,6 +147,7 @@ impl JobCalls {
     ) -> Result<(), Refusal> {
         check_takers(cx, group)?;
         let member = group.hear_taker(cx.now(), caller.id, &caller.name);
+        cx.observe(Step::TakerHeard(member), group);
         let sequence = if member == ANONYMOUS { 0 } else { caller.sequence };
         let poll = Poll { id: PollId(call.0.serial), member, sequence, max };
         if sequence > 0 {
@@ -368,12 +372,14 @@ fn respond(cx: &mut Context<'_>, call: CallId, response: &ConsumeResponse) {
     cx.out.extend([Action::Respond(call, frame::encode(response)), Action::End(call, None)]);
 }
 
-fn settle(now: Timestamp, group: &mut Group, taker: MemberId, lease: Lease, receipt: &Receipt) -> ReceiptResult {
+fn settle(cx: &mut Context<'_>, group: &mut Group, taker: MemberId, lease: Lease, receipt: &Receipt) -> ReceiptResult {
+    let now = cx.now();
     let is_applied = match nack_of(receipt.kind(), receipt.delay_ms) {
         Some(nack) => group.nack_lease(now, lease, nack, &receipt.error),
         None if receipt.kind() == SettleKind::Extend => group.extend_lease(now, taker, lease),
         None => group.ack_lease(lease),
     };
+    cx.observe(Step::Receipt(receipt.kind(), lease), group);
     if is_applied { ReceiptResult::Ok } else { ReceiptResult::Stale }
 }
 

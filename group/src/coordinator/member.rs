@@ -71,6 +71,7 @@ pub(super) fn join(
     if is_taker {
         check_takers(cx, group)?;
         group.join_taker(cx.now(), &join).map_err(|error| of_join(&cx.site.name, &error))?;
+        cx.observe(Step::TakerHeard(id), group);
     } else {
         let held = join.held.clone();
         group.join(cx.now(), join).map_err(|error| of_join(&cx.site.name, &error))?;

@@ -29,6 +29,12 @@ pub struct Glance {
     pub state: v1::JobState,
     /// The member that holds the job.
     pub holder: Option<MemberId>,
+    /// Like `holder`, and also the taker of a lease, if the group knows it.
+    pub runner: Option<MemberId>,
+    /// The failures that count towards `max_attempts`.
+    pub failures: u32,
+    /// As [`Group::has_succeeded`].
+    pub has_succeeded: bool,
     /// Whether the coordinator has the message.
     pub has_body: bool,
     /// Whether the job waits for its message, or for the claims of members.
@@ -92,6 +98,12 @@ impl Group {
     #[must_use]
     pub fn is_unsettled(&self, vbucket: VBucketId, offset: Offset) -> bool {
         self.progress.find_unsettled(vbucket, offset).is_some()
+    }
+
+    /// Whether a late ack has arrived for this message, which now waits for the end of its present run.
+    #[must_use]
+    pub fn has_succeeded(&self, vbucket: VBucketId, offset: Offset) -> bool {
+        self.progress.find_unsettled(vbucket, offset).is_some_and(|key| self.jobs[key].has_succeeded)
     }
 
     /// The member that holds the message at this offset.
@@ -210,6 +222,9 @@ impl Group {
             offset: job.offset,
             state: if job.is_kept_dead { v1::JobState::Dead } else { job.state.shown() },
             holder: job.holder().map(|member| self.members[member].id),
+            runner: job.runner().map(|member| self.members[member].id),
+            failures: job.failures,
+            has_succeeded: job.has_succeeded,
             has_body: job.body.is_some(),
             is_unread: matches!(job.state, State::Unread),
             is_replaced: job.naming == Naming::Replaced,

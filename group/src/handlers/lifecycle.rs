@@ -147,6 +147,9 @@ impl<'a> Lifecycle<'a> {
         if job.body.is_none() {
             return self.remove(key, Exit::Lost);
         }
+        if job.has_succeeded && job.lease == 0 {
+            return self.remove(key, Exit::Acked);
+        }
         if job.naming == Naming::Replaced && job.attempts == 0 && !job.is_kept_dead {
             return self.remove(key, Exit::Replaced);
         }

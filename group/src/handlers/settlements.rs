@@ -92,6 +92,7 @@ pub(crate) fn extend(life: &mut Lifecycle<'_>, now: Timestamp, from: Session, jo
 /// Takes a recalled job back. Returns false if the group has not asked for it.
 pub(crate) fn handle_returned(life: &mut Lifecycle<'_>, from: Session, (vbucket, offset): (VBucketId, Offset)) -> bool {
     let Some(member) = life.members.find_session(from) else { return false };
+    life.members.set_unknown_work(member, false);
     let Some(key) = find_held(life, member, (vbucket, offset)).filter(|key| life.jobs[*key].is_recalled()) else {
         return false;
     };
@@ -104,6 +105,7 @@ pub(crate) fn handle_returned(life: &mut Lifecycle<'_>, from: Session, (vbucket,
 
 pub(crate) fn handle_kept(life: &mut Lifecycle<'_>, from: Session, job: (VBucketId, Offset)) {
     let Some(member) = life.members.find_session(from) else { return };
+    life.members.set_unknown_work(member, false);
     match find_held(life, member, job) {
         Some(key) if life.jobs[key].is_recalled() => life.jobs.handle_kept(key, life.members),
         Some(_) => {}
@@ -137,16 +139,17 @@ pub(super) fn ack_late(life: &mut Lifecycle<'_>, key: Key<Job>) -> bool {
         return false;
     }
     let Job { vbucket, offset, state, .. } = *job;
-    let holder = job.holder();
+    let runner = job.runner();
+    life.progress.mark_urgent(job);
     // The next job of a key_partition or a schedule must not overlap with the present run.
     if state.run().is_some() && (life.jobs.is_ordered() || job.is_enqueued && job.label().has_schedule) {
         life.jobs.recall_from_holder(key, life.members);
-        life.jobs.advance(key, Stage::Needless);
+        life.jobs.note_success(key);
         return true;
     }
-    life.progress.mark_urgent(job);
-    if let Some(holder) = holder {
-        life.jobs.send_recall(&life.members[holder], vbucket, offset);
+    if let Some(runner) = runner {
+        life.jobs.send_recall(&life.members[runner], vbucket, offset);
+        life.members.set_unknown_work(runner, true);
     }
     life.remove(key, Exit::AckedLate);
     true

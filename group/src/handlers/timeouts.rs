@@ -66,6 +66,9 @@ fn take_back_late(life: &mut Lifecycle<'_>, now: Timestamp, key: Key<Job>) {
         life.jobs.note_failed(&life.members[member], key);
         life.jobs.send_recall(&life.members[member], vbucket, offset);
         life.members.start_hanging(member, (vbucket, offset));
+        if blame == Blame::Suspect && life.members[member].outstanding > 1 {
+            life.members.set_unknown_work(member, true);
+        }
         if life.members.mark_silent(member) {
             life.members.restart_suspects();
             life.jobs.move_partitions_from(member, life.members);

@@ -98,6 +98,11 @@ impl Jobs {
         }
     }
 
+    /// Lets a job leave at the end of its present run.
+    pub(crate) fn note_success(&mut self, key: Key<Job>) {
+        self.all[key].has_succeeded = true;
+    }
+
     /// When the group ends the present run of a job. The first call for a run starts its time.
     pub(crate) fn run_end(&mut self, now: Timestamp, key: Key<Job>, options: &Options) -> Option<Timestamp> {
         let limit = options.time_limit?;

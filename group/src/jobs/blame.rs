@@ -76,12 +76,12 @@ impl Job {
 impl Jobs {
     /// The blame of each of a member's jobs if the member dies now.
     pub(crate) fn blame_at_death(&self, member: Key<Member>, members: &Members) -> Blame {
-        let Member { outstanding, hangs_on, .. } = members[member];
+        let Member { outstanding, hangs_on, has_unknown_work, .. } = members[member];
         if Bug::BlameTakenNeighbours.is_planted() && members[member].is_taker() {
             return Blame::Certain;
         }
         let first = self.first_held_by(member).map(|key| (self.all[key].vbucket, self.all[key].offset));
-        Blame::among(outstanding + usize::from(hangs_on.is_some() && hangs_on != first))
+        Blame::among(outstanding + usize::from(has_unknown_work || hangs_on.is_some() && hangs_on != first))
     }
 
     /// The blame of a job that is late. Its member counts as running if it was heard within `silence`.

@@ -49,6 +49,7 @@ impl Jobs {
             is_replaced,
             has_lost_name,
             was_postponed,
+            has_succeeded: job.has_succeeded,
             lease,
         };
         (mark != Mark::default()).then_some(mark)
@@ -63,6 +64,7 @@ impl Jobs {
         job.is_released = mark.is_released;
         job.is_revived = mark.is_revived;
         job.was_postponed = mark.was_postponed;
+        job.has_succeeded = mark.has_succeeded;
         if mark.is_replaced {
             job.naming = Naming::Replaced;
         } else if mark.has_lost_name {

@@ -82,6 +82,8 @@ pub(crate) struct Job {
     pub(crate) has_only_name: bool,
     /// Whether a worker has postponed this named job. The attempts do not count that delivery.
     pub(crate) was_postponed: bool,
+    /// Whether an earlier run has succeeded. The job leaves when the present one ends, however it ends.
+    pub(crate) has_succeeded: bool,
     /// It does not change while the job is in a queue or has a `partition`.
     pub(super) priority: u8,
     /// The number of the present lease. 0 without one.
@@ -128,6 +130,7 @@ impl Job {
             naming: Naming::None,
             has_only_name: false,
             was_postponed: false,
+            has_succeeded: false,
             priority: 0,
             lease: 0,
             partition: None,

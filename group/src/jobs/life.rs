@@ -80,8 +80,6 @@ pub(crate) enum Stage {
     Sent,
     /// The holder has evidently begun to process the job.
     Begun,
-    /// An earlier run has succeeded. The job leaves when this one ends, however it ends.
-    Needless,
 }
 
 /// An event that changes the state of a job.
@@ -118,7 +116,7 @@ pub(crate) enum Transition {
 /// A way in which a job leaves its group. The job is then *settled*.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Exit {
-    /// The member or taker that holds the job has acknowledged it.
+    /// The member or taker that holds the job has acknowledged it, or its run has ended after an earlier success.
     Acked,
     /// A former holder has acknowledged the job after the group had taken it back.
     AckedLate,
@@ -274,10 +272,8 @@ impl Jobs {
                 let Some(run) = from.run() else { unreachable!("a job that is {from:?} has no lease") };
                 State::Leased { holder, until, run }
             }
-            Transition::Fail { .. } | Transition::Return { .. }
-                if from.run().is_some_and(|run| run.stage == Stage::Needless) =>
-            {
-                return Err(Exit::AckedLate);
+            Transition::Fail { .. } | Transition::Return { .. } if self.all[key].has_succeeded => {
+                return Err(Exit::Acked);
             }
             Transition::Fail { blame, until } => {
                 self.count_failure(key, blame, members);

@@ -108,7 +108,10 @@ impl Members {
             return;
         }
         let candidates = self.all.iter().filter(|(_, it)| it.presence == Presence::Active && !it.is_isolated());
-        let Some((key, _)) = candidates.min_by_key(|(_, member)| (member.load(), member.served)) else { return };
+        // A member without jobs and credit may never ask for a job again.
+        let Some((key, _)) = candidates.min_by_key(|(_, it)| (it.capacity() == 0, it.load(), it.served)) else {
+            return;
+        };
         let length = self.reservation.length.max(RESERVATION_MIN);
         self.reservation = Reservation { member: Some(key), until: now.plus(length), length };
         self.all[key].is_reserved = true;

@@ -124,6 +124,7 @@ impl Members {
             suspects: Suspects::default(),
             is_reserved: false,
             hangs_on: None,
+            has_unknown_work: false,
             weight: 1,
             credit: 0,
             is_draining: false,

@@ -100,6 +100,8 @@ pub(crate) struct Member {
     pub(crate) heard_at: Timestamp,
     /// A job on which the member still works, although the group has taken it back. The next settlement clears it.
     pub(crate) hangs_on: Option<(VBucketId, Offset)>,
+    /// Whether the member has lost jobs that may still block or kill it, and has not answered since.
+    pub(crate) has_unknown_work: bool,
     taker: Option<Box<Taker>>,
     suspects: Suspects,
     /// Whether the member gets no job until it can run a suspect alone.
@@ -242,6 +244,12 @@ impl Members {
         self.all[key].hangs_on.take_if(|hangs_on| *hangs_on == job);
     }
 
+    /// Has no effect on a member that cannot answer while a handler hangs. Its hanging job would never fail for certain.
+    pub(crate) fn set_unknown_work(&mut self, key: Key<Member>, has_unknown_work: bool) {
+        let member = &mut self.all[key];
+        member.has_unknown_work = has_unknown_work && (member.takes_recalls || member.is_taker());
+    }
+
     pub(crate) fn allow_recalls(&mut self, key: Key<Member>) {
         self.all[key].takes_recalls = true;
     }
@@ -321,6 +329,7 @@ impl Members {
     fn set_presence(&mut self, key: Key<Member>, presence: Presence) -> bool {
         let before = std::mem::replace(&mut self.all[key].presence, presence);
         self.all[key].hangs_on.take_if(|_| presence == Presence::Active);
+        self.all[key].has_unknown_work &= presence != Presence::Active;
         self.active += usize::from(presence == Presence::Active);
         self.active -= usize::from(before == Presence::Active);
         before != presence

@@ -78,6 +78,8 @@ pub struct Mark {
     pub has_lost_name: bool,
     /// Whether a worker has postponed the message, which has a name.
     pub was_postponed: bool,
+    /// Whether a run has succeeded, and the message only waits for the end of a later one. Broky 0.5 ignores this.
+    pub has_succeeded: bool,
     /// The number of a taker's lease. 0 without one.
     pub lease: u32,
 }
@@ -193,14 +195,16 @@ struct TableRecord {
 
 impl Mark {
     /// The second number has the suspicions in its lowest byte, then the flags, and then the lease. Broky 0.3 knows only the
-    /// suspicions, so the other fields stay 0 until all nodes are upgraded.
+    /// suspicions, so the other fields stay 0 until all nodes are upgraded. The exception is `has_succeeded`: that
+    /// release then runs the message again as a suspect.
     pub(crate) fn to_numbers(self) -> [u64; 3] {
         let flags = u8::from(self.is_dead)
             | u8::from(self.is_released) << 1
             | u8::from(self.is_revived) << 2
             | u8::from(self.is_replaced) << 3
             | u8::from(self.has_lost_name) << 4
-            | u8::from(self.was_postponed) << 5;
+            | u8::from(self.was_postponed) << 5
+            | u8::from(self.has_succeeded) << 6;
         let [a, b, c, d] = self.lease.to_le_bytes();
         [self.failures.into(), u64::from_le_bytes([self.suspicions, flags, a, b, c, d, 0, 0]), self.due_unix_ms]
     }
@@ -217,6 +221,7 @@ impl Mark {
             is_replaced: flags & 8 != 0,
             has_lost_name: flags & 16 != 0,
             was_postponed: flags & 32 != 0,
+            has_succeeded: flags & 64 != 0,
             lease: u32::from_le_bytes(lease),
         }
     }

@@ -21,7 +21,7 @@ fn progress() -> impl Strategy<Value = Progress> {
         is_released,
         is_revived,
         lease,
-        (is_replaced, has_lost_name, was_postponed),
+        (is_replaced, has_lost_name, was_postponed, has_succeeded),
     )| {
         (
             Offset(offset),
@@ -35,12 +35,13 @@ fn progress() -> impl Strategy<Value = Progress> {
                 is_replaced,
                 has_lost_name,
                 was_postponed,
+                has_succeeded,
                 lease,
             },
         )
     };
     let marks = prop::collection::vec(
-        any::<(u64, u32, u8, u64, bool, bool, bool, u32, (bool, bool, bool))>().prop_map(mark),
+        any::<(u64, u32, u8, u64, bool, bool, bool, u32, (bool, bool, bool, bool))>().prop_map(mark),
         0..5,
     );
     (any::<(u64, bool, u64, bool)>(), runs, 0_u64..1_000, postponed, settled, gap, marks).prop_map(
