@@ -246,6 +246,26 @@ fn late_attempt_of_a_rejected_write_fails_at_the_next_leader() {
     assert_eq!(sim::run(&with_shop_and_stops(1_150), How::default()).failure, None);
 }
 
+#[test]
+fn workers_with_many_handlers_keep_their_rules_in_every_case() {
+    let mut all = Coverage::default();
+    let with_crew = |seed| Options {
+        groups: 0,
+        shop_every_ms: 0,
+        desk_every_ms: 0,
+        mqtt_clients: 0,
+        crew_every_ms: 60,
+        majority_every_ms: 0,
+        seconds: 20,
+        ..Options::small(seed)
+    };
+    for report in on_all_cores(0..40, |seed| sim::run(&with_crew(seed), How::default())) {
+        assert_eq!(report.failure, None, "{}", report.options);
+        all.add(&report.coverage);
+    }
+    assert!(all.crew.missing().is_empty(), "{}", all.crew);
+}
+
 /// Three nodes with busy MQTT clients, little other load, and only the faults in `settings`.
 #[cfg(test)]
 fn with_mqtt(seed: u64, settings: &str) -> Coverage {

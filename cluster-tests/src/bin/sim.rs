@@ -143,8 +143,16 @@ fn main() -> ExitCode {
         // comes later in the list, and overrides this default.
         args.set.splice(
             ..0,
-            ["groups=0", "ttl_ms=0", "shop_every_ms=0", "desk_every_ms=0", "stop_every_ms=0", "mqtt_clients=0"]
-                .map(str::to_owned),
+            [
+                "groups=0",
+                "ttl_ms=0",
+                "shop_every_ms=0",
+                "desk_every_ms=0",
+                "crew_every_ms=0",
+                "stop_every_ms=0",
+                "mqtt_clients=0",
+            ]
+            .map(str::to_owned),
         );
     }
     let args = args;

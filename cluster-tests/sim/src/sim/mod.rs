@@ -27,6 +27,7 @@ mod census;
 mod checks;
 mod clocks;
 mod control;
+mod crew;
 mod desk;
 mod faults;
 mod frames;
@@ -54,6 +55,7 @@ mod shop;
 mod sickness;
 mod small;
 mod streams;
+mod tally;
 mod trace;
 mod worker;
 mod world;
@@ -65,6 +67,7 @@ use std::time::Duration;
 pub use self::accidents::Accident;
 pub use self::census::{Census, census};
 pub use self::checks::{Coverage, GroupCoverage, Situations};
+pub use self::crew::CrewCoverage;
 pub use self::desk::DeskCoverage;
 pub use self::options::Options;
 pub use self::record::{judge, write};
@@ -247,6 +250,7 @@ impl World {
         let read = self.readers.iter().map(|reader| reader.received + reader.missed).sum::<u64>();
         let read = read + self.checks.coverage.mqtt.received();
         let processed = self.checks.coverage.groups.processed + self.checks.coverage.taken + self.desk.begun;
+        let processed = processed + self.crew.rules.progress();
         (self.checks.coverage.acked, read, processed, self.network.parts)
     }
 }

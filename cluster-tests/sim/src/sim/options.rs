@@ -125,6 +125,8 @@ pub struct Options {
     pub shop_every_ms: u64,
     /// The mean time between two steps of the desk, in milliseconds. A run has none with 0, or with other groups, the shop or MQTT.
     pub desk_every_ms: u64,
+    /// The mean time between two steps of the crew, in milliseconds. A run has none with 0, with `groups`, or with the desk.
+    pub crew_every_ms: u64,
     /// The number of MQTT clients. With 0, the workers have no MQTT brokers.
     pub mqtt_clients: u64,
     /// The mean time between two steps of each MQTT client, in milliseconds. A client publishes at about every eighth step.
@@ -239,6 +241,7 @@ impl Options {
             stop_every_ms: 0,
             shop_every_ms: 0,
             desk_every_ms: 0,
+            crew_every_ms: 0,
             mqtt_clients: 0,
             mqtt_step_ms: 100,
             mqtt_queue_bytes: 16 << 20,
@@ -323,7 +326,7 @@ impl Options {
 
     /// Whether the workers coordinate groups, and push records.
     pub(super) fn has_records(&self) -> bool {
-        self.groups + self.shop_every_ms + self.mqtt_clients + self.desk_every_ms > 0
+        self.groups + self.shop_every_ms + self.mqtt_clients + self.desk_every_ms + self.crew_every_ms > 0
     }
 
     /// Whether the desk runs. The rules of the other owners of records do not allow for its lack of memory.
@@ -342,7 +345,7 @@ impl Options {
         Copies { replicas: small(self.replicas), min_isr: small(self.min_isr) }
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 64] {
+    fn fields(&mut self) -> [(&'static str, &mut u64); 65] {
         [
             ("nodes", &mut self.nodes),
             ("shards", &mut self.shards),
@@ -396,6 +399,7 @@ impl Options {
             ("stop_every_ms", &mut self.stop_every_ms),
             ("shop_every_ms", &mut self.shop_every_ms),
             ("desk_every_ms", &mut self.desk_every_ms),
+            ("crew_every_ms", &mut self.crew_every_ms),
             ("mqtt_clients", &mut self.mqtt_clients),
             ("mqtt_step_ms", &mut self.mqtt_step_ms),
             ("mqtt_queue_bytes", &mut self.mqtt_queue_bytes),
@@ -450,7 +454,7 @@ mod tests {
         let mut again = Options { seed: 7, ..Options::of(8) };
         options.to_string().split(' ').skip(1).for_each(|assignment| again.set(assignment).unwrap());
         assert_eq!(again, options);
-        assert_eq!(options.to_string().split(' ').count(), 65);
+        assert_eq!(options.to_string().split(' ').count(), 66);
         assert!(again.set("nodes").is_err() && again.set("nodes=x").is_err() && again.set("node=1").is_err());
     }
 }

@@ -48,10 +48,12 @@ const SETTINGS: [Feature; 12] = [
 
 impl Options {
     /// The options of a seed in the default mixture: a large world when the seed ends in 9, and otherwise a small one.
-    /// A quarter of both has stalling nodes.
+    /// A quarter of both has stalling nodes, and a tenth has the crew.
     #[must_use]
     pub fn mixed(seed: u64) -> Self {
         let options = if seed % 10 == 9 { Self::of(seed) } else { Self::small(seed) };
+        let mut of_crew = Rng::stream(seed, "crew options");
+        let options = Self { crew_every_ms: if of_crew.chance(100) { of_crew.between(40, 100) } else { 0 }, ..options };
         let mut rng = Rng::stream(seed, "sickness options");
         if !rng.chance(250) {
             return options;

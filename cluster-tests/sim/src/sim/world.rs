@@ -11,6 +11,7 @@ use broky_ring::member::BootId;
 
 use super::How;
 use super::checks::Checks;
+use super::crew::Crew;
 use super::desk::Desk;
 use super::faults::{Fault, Nemesis};
 use super::groups::Groups;
@@ -77,6 +78,7 @@ pub(super) enum Event {
     Member(usize),
     Shop,
     Desk,
+    Crew,
     /// A worker drives its MQTT broker.
     Broker(WorkerId, u64),
     /// The MQTT clients run their periodic step.
@@ -119,6 +121,7 @@ pub(super) struct World {
     pub(super) groups: Groups,
     pub(super) shop: Shop,
     pub(super) desk: Desk,
+    pub(super) crew: Crew,
     pub(super) mqtt: Mqtt,
     pub(super) nemesis: Nemesis,
     pub(super) checks: Checks,
@@ -165,6 +168,7 @@ impl World {
             groups: Groups::new(seed),
             shop: Shop::new(options),
             desk: Desk::new(options),
+            crew: Crew::new(seed, vbuckets),
             mqtt: Mqtt::new(options, how),
             nemesis: Nemesis::new(seed),
             checks: Checks::new(vbuckets),
@@ -180,6 +184,7 @@ impl World {
         world.add_groups();
         world.step_shop();
         world.step_desk();
+        world.step_crew();
         world.schedule.after(WATCH, Event::Watch);
         world
     }
@@ -281,6 +286,7 @@ impl World {
             Event::Member(at) => self.take_part(at),
             Event::Shop => self.step_shop(),
             Event::Desk => self.step_desk(),
+            Event::Crew => self.step_crew(),
             Event::Fleet => self.step_fleet(),
             Event::Operator(group) => self.change_group(group),
             Event::Fault(fault) => self.strike(fault),
@@ -383,6 +389,7 @@ fn facts(event: &Event) -> [u64; 4] {
         Event::Group(at, life) => [16, at.code(), *life, 0],
         Event::Shop => [22, 0, 0, 0],
         Event::Desk => [25, 0, 0, 0],
+        Event::Crew => [26, 0, 0, 0],
         Event::Broker(at, life) => [23, at.code(), *life, 0],
         Event::Fleet => [24, 0, 0, 0],
         Event::Operator(group) => [21, number(*group), 0, 0],

@@ -4,6 +4,7 @@ use std::fmt;
 
 use super::Situations;
 use crate::mqtt::MqttCoverage;
+use crate::sim::crew::CrewCoverage;
 use crate::sim::desk::DeskCoverage;
 
 /// Counts of the events in a run.
@@ -80,6 +81,8 @@ pub struct Coverage {
     pub groups: GroupCoverage,
     /// Counts of the events of the desk.
     pub desk: DeskCoverage,
+    /// Counts of the events of the crew.
+    pub crew: CrewCoverage,
     /// Counts of the events of MQTT clients.
     pub mqtt: MqttCoverage,
     /// The distinct accidents and recoveries.
@@ -162,6 +165,7 @@ impl Coverage {
         self.missed = self.missed.saturating_add(other.missed);
         self.groups.add(&other.groups);
         self.desk.add(&other.desk);
+        self.crew.add(&other.crew);
         self.mqtt.add(&other.mqtt);
         self.situations.add(&other.situations);
     }
@@ -215,7 +219,7 @@ impl fmt::Display for Coverage {
             "{values} values, {evicted_values} evicted, {unmet} conditions failed, {reads} reads, \
              {taken} jobs taken, {loaded} saved copies loaded; "
         )?;
-        write!(f, "desk: {}; ", self.desk)?;
+        write!(f, "desk: {}; crew: {}; ", self.desk, self.crew)?;
         write!(f, "mqtt: {}; {} frames overtook others; ", self.mqtt, self.overtaking)?;
         let Self { power_losses, refoundings, rollbacks, new_clusters, continued, .. } = self;
         write!(f, "{power_losses} losses of power, {refoundings} re-foundings (")?;

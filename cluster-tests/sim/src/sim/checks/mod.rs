@@ -245,6 +245,7 @@ impl World {
                 self.note_survivors(change);
                 self.checks.groups.lose(change.vbucket, change.base);
                 self.shop.lose(change.vbucket, change.base);
+                self.crew.rules.lose(change.vbucket);
                 self.desk.lose(self.schedule.now(), change.vbucket);
                 self.mqtt.fleet.lose(self.schedule.now(), self.vbuckets, change.vbucket);
             } else if change.is_new_leader {

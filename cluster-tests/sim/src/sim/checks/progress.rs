@@ -20,6 +20,7 @@ impl World {
             .or_else(unsettled)
             .or_else(|| self.shop.unrest())
             .or_else(|| self.unrest_of_desk())
+            .or_else(|| self.crew.rules.unrest(self.metadata.map()))
             .or_else(|| self.unrest_of_mqtt())
     }
 

@@ -28,6 +28,8 @@ pub(super) enum Stage {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Exit {
     Acked,
+    /// A former holder has acknowledged the job.
+    AckedLate,
     Deleted,
     /// A caller has replaced or cancelled the job.
     Replaced,
@@ -79,21 +81,21 @@ impl Job {
     }
 
     pub(super) fn check_exit(&self, exit: Exit) -> Result<(), Broken> {
-        use Exit::{Acked, Deleted, Dropped, Ended, Lost, NextRun, Replaced, Restarted, Sought};
+        use Exit::{Acked, AckedLate, Deleted, Dropped, Ended, Lost, NextRun, Replaced, Restarted, Sought};
         let of_stage: &[Exit] = match self.stage {
-            Stage::Unread => &[Acked, Deleted, Dropped, Sought, Restarted, Ended, Lost],
+            Stage::Unread => &[Acked, AckedLate, Deleted, Dropped, Sought, Restarted, Ended, Lost],
             Stage::Scheduled => &[Deleted, Replaced, Dropped],
-            Stage::Delayed => &[Deleted, Replaced, Dropped, Restarted],
-            Stage::Waiting => &[Deleted, Replaced, Dropped, Sought, Restarted, Ended],
-            Stage::Running => &[Acked, Replaced, NextRun, Sought, Restarted],
-            Stage::Dead => &[Deleted, NextRun, Dropped, Ended],
+            Stage::Delayed => &[AckedLate, Deleted, Replaced, Dropped, Restarted],
+            Stage::Waiting => &[AckedLate, Deleted, Replaced, Dropped, Sought, Restarted, Ended],
+            Stage::Running => &[Acked, AckedLate, Replaced, NextRun, Sought, Restarted],
+            Stage::Dead => &[AckedLate, Deleted, NextRun, Dropped, Ended],
         };
         let is_enqueued = self.glance.vbucket == ENQUEUED;
         let is_protected = match exit {
             Dropped | Lost => is_enqueued,
             Ended => is_enqueued && self.stage != Stage::Dead,
             Sought | Restarted => self.facts.run.is_some(),
-            Acked | Deleted | Replaced | NextRun => false,
+            Acked | AckedLate | Deleted | Replaced | NextRun => false,
         };
         if of_stage.contains(&exit) && !is_protected {
             return Ok(());

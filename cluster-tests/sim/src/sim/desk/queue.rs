@@ -45,6 +45,7 @@ pub(super) struct Queue {
     /// The limit of the backlog without neighbours.
     pub(super) own_limit_bytes: usize,
     pub(super) drops: bool,
+    pub(super) is_ordered: bool,
     /// Whether no worker can miss the deadline.
     pub(super) is_patient: bool,
     /// The time between two deliveries, in a group with a rate.
@@ -96,6 +97,7 @@ impl Queue {
             workers: if number >= NEIGHBOURS { 0 } else { 1 + u64::from(mode != "exclusive") },
             own_limit_bytes: if number == SMALL { SMALL_BYTES } else { MEMORY_BYTES / 4 },
             drops,
+            is_ordered: mode != "round_robin",
             is_patient,
             interval: rate.map(|rate| Duration::from_secs(1) / rate),
             idle_max: Duration::from_millis(of_run.group_idle_ms),

@@ -175,7 +175,9 @@ impl Judge<'_, '_> {
         let committed = self.group.batches().1;
         let saved: Vec<_> = self.view.saving.extract_if(.., |(batch, _)| *batch <= committed).collect();
         for (_, place) in saved {
-            if self.is_current() && self.view.find(place).is_some_and(|job| job.is_saved && !job.is_replaced) {
+            if self.is_current()
+                && self.view.find(place).is_some_and(|job| job.is_saved && !job.is_replaced && !job.has_succeeded)
+            {
                 self.queue.ledger.check_saved(place)?;
             }
         }
@@ -211,7 +213,7 @@ impl Judge<'_, '_> {
                 ledger.owed.insert(place, Owed::Offered);
             }
             ledger.facts.entry(place).and_modify(|facts| facts.was_dead |= new.state == JobState::Dead);
-            if new.is_replaced {
+            if new.is_replaced || new.has_succeeded {
                 ledger.owed.remove(&place);
             }
             let job = self.job(&new);
@@ -224,6 +226,9 @@ impl Judge<'_, '_> {
             }
             if new.is_replaced && old.is_some_and(|old| !old.is_replaced) && !self.is_ordered(&job) {
                 return Err(("exits", format!("no request has replaced {job:?}")));
+            }
+            if new.has_succeeded && old.is_some_and(|old| !old.has_succeeded) && self.acked_by(place).is_none() {
+                return Err(("exits", format!("no worker has acknowledged {job:?}")));
             }
             if old.is_none_or(|old| old.state == JobState::Delayed) && !matches!(self.step, Step::Started(_)) {
                 self.check_overlap(&job)?;
@@ -278,6 +283,7 @@ impl Judge<'_, '_> {
             job.check_exit(exit)?;
             match exit {
                 Exit::Acked => self.scene.coverage.count(Case::Acked),
+                Exit::AckedLate => self.check_late_exit(&job)?,
                 Exit::Deleted if job.facts.deletion == Some(true) => self.scene.coverage.count(Case::DeletedFromWorker),
                 Exit::Deleted => self.scene.coverage.count(Case::Deleted),
                 Exit::Replaced | Exit::NextRun => self.scene.coverage.count(Case::Replaced),
@@ -291,10 +297,26 @@ impl Judge<'_, '_> {
         Ok(())
     }
 
+    /// Checks that a late ack waits for the present run, if a successor must not overlap with that run.
+    fn check_late_exit(&self, job: &Job) -> Result<(), Broken> {
+        let holder = job.glance.holder.filter(|_| self.queue.is_ordered || job.facts.run.is_some());
+        holder.map_or(Ok(()), |holder| self.check_taken_back(holder, job))
+    }
+
+    /// The member that acknowledges a job in this step.
+    fn acked_by(&self, place: Place) -> Option<MemberId> {
+        match self.step {
+            Step::Settled(from, SettleKind::Ack, vbucket, offset) if (*vbucket, *offset) == place => Some(from.member),
+            _ => None,
+        }
+    }
+
     fn exit_of(&self, job: &Job) -> Exit {
         let place = place_of(&job.glance);
+        let acked_by = self.acked_by(place);
         match self.step {
-            Step::Settled(_, SettleKind::Ack, vbucket, offset) if (*vbucket, *offset) == place => Exit::Acked,
+            _ if acked_by.is_some() && acked_by == job.glance.holder => Exit::Acked,
+            _ if acked_by.is_some() || job.glance.has_succeeded => Exit::AckedLate,
             _ if job.glance.is_replaced => Exit::Replaced,
             Step::Sought(seek) => match seek.keeps_from {
                 Some(from) if job.facts.stored_at < from => Exit::Sought,

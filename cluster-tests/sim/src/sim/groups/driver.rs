@@ -127,6 +127,7 @@ impl World {
         let knows_tables = self.nodes[at.node].life > 1
             || self.options.seed.is_multiple_of(2)
             || self.options.shop_every_ms + self.options.mqtt_clients > 0
+            || self.options.has_crew()
             || self.options.has_desk();
         let traffic_bytes = self.checks.coverage.acked * (self.options.payload_bytes + MESSAGE_OVERHEAD_BYTES);
         let process = self.nodes[at.node].process.as_mut().unwrap();
@@ -139,6 +140,7 @@ impl World {
             has_just_resumed,
             shop: &mut self.shop,
             desk: &mut self.desk,
+            crew: &mut self.crew,
             traffic_bytes,
             at,
             now: clock.now,
@@ -181,6 +183,7 @@ impl World {
     fn carry_out_for_group(&mut self, at: WorkerId, action: Action) {
         let has_desk = self.options.has_desk();
         let of_shop = (self.options.shop_every_ms > 0).then(|| (at, self.nodes[at.node].life));
+        let of_crew = self.options.has_crew().then(|| (at, self.nodes[at.node].life));
         let driver = &mut self.nodes[at.node].process.as_mut().unwrap().workers[usize::from(at.shard)].groups;
         match action {
             Action::Respond(call, frame) | Action::Heartbeat(call, frame) if has_desk => {
@@ -188,6 +191,7 @@ impl World {
             }
             Action::Respond(call, frame) | Action::Heartbeat(call, frame) => {
                 self.shop.workers.heard.extend(of_shop.map(|to| (to, call, Some(frame.clone()))));
+                self.crew.heard.extend(of_crew.map(|to| (to, call, Some(frame.clone()))));
                 driver
                     .calls
                     .get(&call)
@@ -197,6 +201,7 @@ impl World {
             }
             Action::End(call, refusal) => {
                 self.shop.workers.heard.extend(of_shop.map(|to| (to, call, None)));
+                self.crew.heard.extend(of_crew.map(|to| (to, call, None)));
                 driver.calls.remove(&call).into_iter().for_each(|id| self.pass_to_member(at, id, None));
                 if has_desk {
                     self.pass_to_desk(at, call, None);

@@ -143,7 +143,10 @@ impl World {
         let memory_bytes = Budget::SHARD_BYTES_MIN * usize::from(self.shards());
         let real =
             Settings::new(memory_bytes, Budget::SHARD_BYTES_MIN, Duration::from_millis(self.options.group_idle_ms));
-        if self.options.shop_every_ms > 0 || self.options.mqtt_clients > 0 && self.options.groups == 0 {
+        if self.options.shop_every_ms > 0
+            || self.options.has_crew()
+            || self.options.mqtt_clients > 0 && self.options.groups == 0
+        {
             return Settings {
                 request_bytes_max: self.groups.rng.pick(&[1, real.request_bytes_max]).unwrap(),
                 ..Settings::new(memory_bytes, Budget::SHARD_BYTES_MIN, Duration::from_secs(86_400))

@@ -9,6 +9,7 @@ use broky_ring::map::ClusterMap;
 
 use super::Spec;
 use crate::sim::checks::{Broken, Checks, Stored, View};
+use crate::sim::crew::{self, Crew};
 use crate::sim::desk::{Desk, Scene};
 use crate::sim::shop::Shop;
 use crate::sim::trace::Trace;
@@ -30,6 +31,7 @@ pub(super) struct Observer<'a> {
     pub(super) checks: &'a mut Checks,
     pub(super) shop: &'a mut Shop,
     pub(super) desk: &'a mut Desk,
+    pub(super) crew: &'a mut Crew,
     pub(super) specs: &'a mut [Spec],
     /// The newest map of the control plane.
     pub(super) map: &'a ClusterMap,
@@ -50,6 +52,9 @@ impl Observer<'_> {
                 | Step::Started(_)
         ) {
             self.trace.say(self.time, || format!("group {name} at {}: {step:?}", self.at));
+        }
+        if name.as_str() == crew::GROUP {
+            return self.observe_for_crew(&step, group);
         }
         if Desk::has_key(name.as_str().as_bytes()) {
             return self.observe_for_desk(name, &step, group);
@@ -82,6 +87,13 @@ impl Observer<'_> {
         }
     }
 
+    fn observe_for_crew(&mut self, step: &Step<'_>, group: &Group) {
+        if self.broken.is_ok() {
+            let coverage = &mut self.checks.coverage.crew;
+            self.broken = self.crew.rules.observe((self.at.node, self.now), self.map, step, group, coverage);
+        }
+    }
+
     fn follow(&mut self, number: usize, step: Step<'_>, group: &Group) -> Result<(), Broken> {
         let view = self.views.entry(number).or_insert_with(|| View::new(group.options()));
         let (facts, coverage) = (&mut self.checks.groups, &mut self.checks.coverage.groups);
@@ -109,8 +121,7 @@ impl Observer<'_> {
                 match kind {
                     SettleKind::AckTo => unreachable!("the client library settles each message on its own"),
                     SettleKind::Postpone => unreachable!("only the shop postpones"),
-                    SettleKind::Ack if has_effect => {
-                        view.settle(vbucket, offset);
+                    SettleKind::Ack if view.ack(has_effect, (vbucket, offset), group)? => {
                         facts.check_acked(number, from.epoch, (vbucket, offset))?;
                         // Between two calls, the client library acknowledges the expired messages that it skips.
                         if !facts.is_settled(number, vbucket, offset.0) {
@@ -130,7 +141,7 @@ impl Observer<'_> {
             Step::GapConfirmed(from, vbucket, range) if from.epoch == group.epoch() => {
                 view.confirm_gap(vbucket, &range)
             }
-            Step::GapConfirmed(..) => {}
+            Step::GapConfirmed(..) | Step::TakerHeard(_) | Step::Receipt(..) => {}
             Step::Returned(member, vbucket, offset) => {
                 coverage.returned += 1;
                 view.take_returned(member, vbucket, offset);
@@ -140,7 +151,7 @@ impl Observer<'_> {
                 view.postpone(self.now, pause);
             }
             Step::TimedOut if self.has_just_resumed => {
-                return facts.check_late_after_pause(number, view.handle_timeout(self.now));
+                return facts.check_late_after_pause(number, &view.handle_timeout(self.now));
             }
             Step::TimedOut => _ = view.handle_timeout(self.now),
             Step::DeadLetterPushed(letter) => return facts.check_pushed(number, group.epoch(), letter),
@@ -193,7 +204,9 @@ impl Observer<'_> {
     fn check_flush(&mut self, number: usize, out: &Outbox, group: &Group) -> Result<(), Broken> {
         let view = self.views.get_mut(&number).unwrap();
         for (vbucket, offset) in view.missing(group) {
-            if self.checks.time_to_live.seems_expired(vbucket, offset, self.cluster_ns) {
+            if view.has_succeeded(vbucket, offset) {
+                view.settle(vbucket, offset);
+            } else if self.checks.time_to_live.seems_expired(vbucket, offset, self.cluster_ns) {
                 view.settle(vbucket, offset);
                 self.checks.check_expired(number, vbucket, offset.0)?;
             }

@@ -67,8 +67,8 @@ pub(in crate::sim) struct Facts {
     sought: BTreeMap<VBucketId, Vec<Range<u64>>>,
     /// The messages that a seek has removed from the backlog, to read them from the log again.
     rewound: BTreeSet<(VBucketId, u64)>,
-    /// How often a member has certainly failed to process each message, under all coordinators.
-    failures: BTreeMap<(VBucketId, u64), u32>,
+    /// The failed deliveries of each message, under all coordinators.
+    losses: BTreeMap<(VBucketId, u64), Vec<attempts::Loss>>,
     /// The lost messages that the group's stored progress has moved past. For each of these messages, some member must
     /// receive a gap notice.
     skipped: BTreeSet<(VBucketId, u64)>,

@@ -10,6 +10,9 @@ pub(super) fn check(position: &Position, assigned: &Assignment) -> Result<(), Br
     let Assignment { member, vbucket, offset, .. } = assigned;
     let words = match position.open.get(&offset.0) {
         None => format!("{member:?} gets offset {offset} of vbucket {vbucket}, which is settled or lost"),
+        Some(message) if message.has_succeeded => {
+            format!("{member:?} gets offset {offset} of vbucket {vbucket} after its ack")
+        }
         Some(message) => match &message.holder {
             None => return Ok(()),
             Some(holder) => {

@@ -18,6 +18,8 @@ pub(super) struct Message {
     pub(super) stored_at: i64,
     /// Whether a member returned the message, or did not settle it in time.
     pub(super) has_failed: bool,
+    /// Whether a late ack has arrived, so that the message leaves with the end of its present delivery.
+    pub(super) has_succeeded: bool,
     /// Whether the coordinator is pushing the dead letter of the message.
     pub(super) is_dying: bool,
     /// Whether a seek has kept the message ahead of the read position. It does not wait for the earlier ones that come again.
@@ -62,9 +64,21 @@ impl Position {
         self.lost = self.lost.saturating_add(lost as u64);
     }
 
+    /// Removes a message for good.
+    pub(super) fn settle(&mut self, offset: u64) -> Option<Message> {
+        if offset >= self.next.max(self.recorded) {
+            self.settled.insert(offset);
+        }
+        self.open.remove(&offset)
+    }
+
     /// Takes a message back from its holder. The message is lost if the coordinator can no longer read it.
     pub(super) fn take_back(&mut self, offset: u64) {
         let Some(message) = self.open.get_mut(&offset) else { return };
+        if message.has_succeeded {
+            self.settle(offset);
+            return;
+        }
         (message.holder, message.has_failed) = (None, true);
         let is_lost = !message.is_read() && offset < self.next;
         self.lost = self.lost.saturating_add(u64::from(is_lost));

@@ -15,6 +15,7 @@ use broky_proto::id::{Offset, VBucketId};
 use broky_proto::limits::COUNTED_GAP_MAX;
 use broky_proto::time::Timestamp;
 
+use super::attempts::Loss;
 use super::cost::Cost;
 use super::position::{Message, Position};
 use super::stored::Saved;
@@ -47,8 +48,10 @@ pub(in crate::sim) struct View {
     pub(super) rules: Rules,
     /// After a seek, the group skips the messages that were stored before this time.
     pub(super) skips_before: i64,
-    /// The messages that members have certainly failed to process, once for each failure.
-    pub(super) failures: Vec<(VBucketId, u64)>,
+    /// The deliveries that have failed since the last flush.
+    pub(super) losses: Vec<(VBucketId, u64, Loss)>,
+    /// When each member has last settled or extended a message.
+    heard_at: BTreeMap<MemberId, Timestamp>,
     pub(super) positions: BTreeMap<VBucketId, Position>,
     /// The members, each with its messages in the order of their delivery.
     holdings: BTreeMap<MemberId, Vec<Holding>>,
@@ -80,7 +83,8 @@ impl View {
         Self {
             rules: Rules::of(options),
             skips_before: 0,
-            failures: Vec::new(),
+            losses: Vec::new(),
+            heard_at: BTreeMap::new(),
             positions,
             holdings,
             awaited: None,
@@ -122,6 +126,9 @@ impl View {
             let message =
                 Message { token: (bytes > 0).then_some(token), bytes, stored_at, is_ahead, ..Message::default() };
             self.position(vbucket).open.insert(offset, message);
+        }
+        for job in group.glances().filter(|job| job.has_succeeded) {
+            self.position(job.vbucket).open.entry(job.offset.0).and_modify(|message| message.has_succeeded = true);
         }
         let roster = stored.roster.as_ref().unwrap();
         (self.rules, self.skips_before) = (Rules::of(&roster.options), roster.timeline.skips_before);
@@ -198,11 +205,11 @@ impl View {
 
     /// Removes a member. `begun` lists the messages that it may have begun, if it has said so.
     pub(in crate::sim) fn leave(&mut self, member: MemberId, begun: Option<&[(VBucketId, Offset)]>) {
-        match (begun, self.holdings.get(&member).map(Vec::as_slice)) {
-            (Some([(vbucket, offset)]), _) => self.failures.push((*vbucket, offset.0)),
-            (None, Some([only])) => self.failures.push((only.vbucket, only.offset)),
-            _ => {}
-        }
+        let held: Vec<_> =
+            self.holdings.get(&member).into_iter().flatten().map(|it| (it.vbucket, Offset(it.offset))).collect();
+        let begun = begun.unwrap_or(&held);
+        let loss = if begun.len() == 1 { Loss::Certain } else { Loss::Shared };
+        self.losses.extend(begun.iter().map(|(vbucket, offset)| (*vbucket, offset.0, loss)));
         self.take_back(member, |_| true);
         self.holdings.remove(&member);
         self.no_longer_await(member);
@@ -220,24 +227,28 @@ impl View {
         self.awaited.iter_mut().for_each(|(_, until)| *until = later(*until, REJOIN_MAX));
     }
 
-    /// Takes the late messages back. Returns those that have certainly failed.
-    pub(in crate::sim) fn handle_timeout(&mut self, now: Timestamp) -> &[(VBucketId, u64)] {
-        let earlier = self.failures.len();
+    /// Takes the late messages back. Returns those that were begun, or alone in their member.
+    pub(in crate::sim) fn handle_timeout(&mut self, now: Timestamp) -> Vec<(VBucketId, u64)> {
+        let mut begun = Vec::new();
         self.end_wait_if(|_, until| until <= now);
         let deadline = self.rules.ack_deadline;
         let is_late = |holding: &Holding| holding.since.plus(deadline) <= now;
         let late = self.holdings.iter().filter(|(_, holdings)| holdings.first().is_some_and(is_late));
         for member in late.map(|(member, _)| *member).collect::<Vec<_>>() {
             let holdings = &self.holdings[&member];
-            let certain = holdings.iter().filter(|it| is_late(it) && (it.is_begun || holdings.len() == 1));
-            self.failures.extend(certain.map(|it| (it.vbucket, it.offset)));
+            let is_alone = holdings.len() == 1;
+            let is_running = self.heard_at.get(&member).is_some_and(|at| now.since(*at) < deadline / 2);
+            for it in holdings.iter().filter(|it| is_late(it)) {
+                let loss = if is_alone || it.is_begun && is_running { Loss::Certain } else { Loss::Shared };
+                self.losses.push((it.vbucket, it.offset, loss));
+                begun.extend((is_alone || it.is_begun).then_some((it.vbucket, it.offset)));
+            }
             self.take_back(member, is_late);
         }
-        &self.failures[earlier..]
+        begun
     }
 
-    /// Handles a member's settlement or extension of a message. Returns false if the member does not hold the message. A
-    /// member can settle only the messages that it holds.
+    /// Handles a member's settlement or extension of a message. Returns false if the member does not hold the message.
     pub(in crate::sim) fn note_work(
         &mut self,
         now: Timestamp,
@@ -245,6 +256,7 @@ impl View {
         vbucket: VBucketId,
         offset: Offset,
     ) -> bool {
+        self.heard_at.insert(member, now);
         let holdings = self.holdings.entry(member).or_default();
         let index = holdings.iter().position(|it| (it.vbucket, it.offset) == (vbucket, offset.0));
         holdings[index.unwrap_or(0)..].iter_mut().for_each(|holding| holding.since = now);
@@ -253,13 +265,35 @@ impl View {
         true
     }
 
+    /// Handles an ack, and returns whether it counts. A group remembers only some former holders, so the model follows `group`
+    /// for their acks. In an ordered group, such an ack must not remove a message from its present holder.
+    pub(in crate::sim) fn ack(
+        &mut self,
+        is_holder: bool,
+        (vbucket, offset): (VBucketId, Offset),
+        group: &Group,
+    ) -> Result<bool, Broken> {
+        let is_ordered = !self.rules.is_round_robin;
+        let Some(message) = self.position(vbucket).open.get_mut(&offset.0) else { return Ok(false) };
+        let must_wait = !is_holder && is_ordered && message.holder.is_some();
+        if !is_holder && group.is_unsettled(vbucket, offset) {
+            message.has_succeeded |= must_wait && group.has_succeeded(vbucket, offset);
+            return Ok(message.has_succeeded);
+        }
+        if must_wait {
+            return Err(("affinity", format!("a late ack takes offset {offset} of vbucket {vbucket} from its holder")));
+        }
+        self.settle(vbucket, offset);
+        Ok(true)
+    }
+
+    pub(in crate::sim) fn has_succeeded(&self, vbucket: VBucketId, offset: Offset) -> bool {
+        self.positions[&vbucket].open[&offset.0].has_succeeded
+    }
+
     /// Removes a message that a member has processed, or that has a committed dead letter.
     pub(in crate::sim) fn settle(&mut self, vbucket: VBucketId, offset: Offset) {
-        let position = self.position(vbucket);
-        if offset.0 >= position.next.max(position.recorded) {
-            position.settled.insert(offset.0);
-        }
-        if let Some(member) = position.open.remove(&offset.0).and_then(|message| message.holder) {
+        if let Some(member) = self.position(vbucket).settle(offset.0).and_then(|message| message.holder) {
             self.holdings.entry(member).or_default().retain(|it| (it.vbucket, it.offset) != (vbucket, offset.0));
         }
     }
@@ -276,7 +310,7 @@ impl View {
 
     /// Handles a nack: the member returns the message to the group.
     pub(in crate::sim) fn nack(&mut self, member: MemberId, vbucket: VBucketId, offset: Offset) {
-        self.failures.push((vbucket, offset.0));
+        self.losses.push((vbucket, offset.0, Loss::Nacked));
         self.take_back(member, |it| (it.vbucket, it.offset) == (vbucket, offset.0));
     }
 
