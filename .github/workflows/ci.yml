@@ -35,7 +35,7 @@ jobs:
             stages: clippy tests tests-grpc root-tests ipv6 models sim control-sim planted-bugs
               demo accept starved queues connections threads upgrade chaos chaos-containers compose
               alerts interop openapi page http proxy customers kafka jobs clients client-packages bench-modes
-              python mqtt readme recipes manual packages
+              python workers mqtt readme recipes manual packages
     steps:
       - uses: actions/checkout@v7
         with:

@@ -36,7 +36,7 @@ jobs:
           - name: environments
             stages: environments properties
           - name: workers
-            stages: month upgrade-workers
+            stages: month upgrade-workers python-long
           - name: nodes
             stages: from-git upgrade-0.2.0 upgrade-0.3.0 upgrade-0.4.0 accept-long crowd bench-scripts
     steps:
