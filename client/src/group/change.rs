@@ -110,7 +110,13 @@ impl From<OpenError> for GroupChangeError {
                 // An older node does not know this first request.
                 ErrorCode::Unimplemented | ErrorCode::ProtocolViolation => Self::Unsupported(message),
                 ErrorCode::Malformed
-                    if message.ends_with("has no known action") || message.ends_with("unknown group option `rate`") =>
+                    if [
+                        "has no known action",
+                        "unknown group option `rate`",
+                        "unknown group option `time_limit_ms`",
+                    ]
+                    .iter()
+                    .any(|it| message.ends_with(it)) =>
                 {
                     Self::Unsupported(format!("this needs version 0.5.0 at all nodes: {message}"))
                 }

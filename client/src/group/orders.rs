@@ -164,7 +164,7 @@ impl Resend {
         let shared = Arc::clone(shared);
         let resend = self.clone();
         let task = tokio::spawn(async move {
-            // `ask` has checked that each job has a result.
+            #[expect(clippy::indexing_slicing, reason = "`ask` has checked that each job has a result")]
             let result = request.repeat(&shared).await?[index].clone();
             *lock(&resend.0) = None;
             Ok(result)

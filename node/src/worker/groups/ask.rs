@@ -93,9 +93,9 @@ impl Driver {
         };
         let framed = response.ok_or_else(unknown)?.map_err(|error| match error.code {
             ErrorCode::ProtocolViolation => not_upgraded(name),
-            // Broky 0.4 takes a newer action or option for a mistake.
+            // An older node takes a newer action or option for a mistake.
             ErrorCode::Malformed
-                if ["has no known action", "unknown group option `rate`"]
+                if ["has no known action", "unknown group option `rate`", "unknown group option `time_limit_ms`"]
                     .iter()
                     .any(|it| error.reason.ends_with(it)) =>
             {

@@ -148,5 +148,6 @@ class Consumer:
         outage = self.member.outage
         is_cut_off = outage is not None and outage.seconds > OUTAGE_SECONDS
         if outage is not None and is_cut_off and not self._is_cut_off:
-            log.warning("no node serves the queue %r, and the consumer keeps trying: %s", self.request.queue, outage.error)
+            log.warning("no node serves the queue %r, and the consumer keeps trying: %s", self.request.queue,
+                        outage.error or "no answer")
         self._is_cut_off = is_cut_off
