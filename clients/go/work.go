@@ -266,10 +266,15 @@ func (w *worker) runJob(stop context.Context, job *Job, limit time.Duration) {
 	defer w.leases.release(job.receipt)
 	settlement := &verdict{verb: "postpone"}
 	isLost := false
+	var hasWatched atomic.Bool
 	if stop.Err() == nil {
-		isLost, settlement = w.handle(ctx, job, limit, lost)
+		isLost, settlement = w.handle(ctx, job, limit, lost, &hasWatched)
 	}
 	q := query{}.set("receipt", job.receipt).set("delay_ms", min(settlement.delay, delayMax))
+	// A handler that knows of the loss may have returned early. Without the identity, its ack ends no other run.
+	if !isLost || !hasWatched.Load() {
+		q.set("member", w.membership.member())
+	}
 	if settlement.err != nil {
 		// Unlike a call of Error, Sprint survives a nil pointer.
 		text := cmp.Or(settlement.text, fmt.Sprint(settlement.err))
@@ -279,7 +284,7 @@ func (w *worker) runJob(stop context.Context, job *Job, limit time.Duration) {
 	}
 	// The retries outlast an outage, so that a finished job does not run again.
 	for {
-		err := w.client.do(ctx, request{path: pathOf(w.queue, settlement.verb), query: q.set("member", w.membership.member())})
+		err := w.client.do(ctx, request{path: pathOf(w.queue, settlement.verb), query: q})
 		if err != nil && !isLost {
 			w.OnError(err, job)
 		}
@@ -291,7 +296,7 @@ func (w *worker) runJob(stop context.Context, job *Job, limit time.Duration) {
 }
 
 // handle runs the handler until it ends or exceeds the limit. A limit of zero is none.
-func (w *worker) handle(ctx context.Context, job *Job, limit time.Duration, lost <-chan error) (isLost bool, result *verdict) {
+func (w *worker) handle(ctx context.Context, job *Job, limit time.Duration, lost <-chan error, hasWatched *atomic.Bool) (isLost bool, result *verdict) {
 	ctx, interrupt := context.WithCancelCause(ctx)
 	defer interrupt(nil)
 	var exceeded <-chan time.Time
@@ -301,7 +306,7 @@ func (w *worker) handle(ctx context.Context, job *Job, limit time.Duration, lost
 		exceeded = timer.C
 	}
 	ended := make(chan *verdict, 1)
-	go w.call(ctx, job, ended)
+	go w.call(watchedContext{ctx, hasWatched}, job, ended)
 	for {
 		select {
 		case result = <-ended:
@@ -325,6 +330,22 @@ func (w *worker) handle(ctx context.Context, job *Job, limit time.Duration, lost
 			return isLost, &verdict{verb: "nack", err: err, text: err.Reason}
 		}
 	}
+}
+
+// A watchedContext notes whether its handler can have noticed its end.
+type watchedContext struct {
+	context.Context
+	hasWatched *atomic.Bool
+}
+
+func (c watchedContext) Done() <-chan struct{} {
+	c.hasWatched.Store(true)
+	return c.Context.Done()
+}
+
+func (c watchedContext) Err() error {
+	c.hasWatched.Store(true)
+	return c.Context.Err()
 }
 
 // call sends one verdict, however the handler ends.

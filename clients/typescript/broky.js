@@ -839,10 +839,18 @@ class Worker {
     const interrupt = new AbortController();
     /** @type {[verb: string, query?: Query] | undefined} */
     let verdict = this.#options.signal?.aborted ? ["postpone"] : undefined;
+    let hasWatched = false;
+    let { signal } = interrupt;
     /** @type {Job} */
     const job = {
       ...fields,
-      signal: interrupt.signal,
+      get signal() {
+        hasWatched = true;
+        return signal;
+      },
+      set signal(other) {
+        signal = other;
+      },
       // After a nack with a delay of 0, the queue would use its backoff.
       nack: (delayMs) => void (verdict ??= ["nack", { delayMs: wholeDelay(delayMs, 1) }]),
       postpone: (delayMs) => void (verdict ??= ["postpone", { delayMs: wholeDelay(delayMs, 0) }]),
@@ -868,7 +876,9 @@ class Worker {
     // The extensions continue until the settlement, which itself makes the receipt stale.
     if (this.#leases.held.has(receipt)) this.#leases.held.set(receipt, () => {});
     const [verb, query] = verdict ?? ["ack"];
-    await this.#settle(job, verb, { ...query, receipt });
+    // A handler that knows of the loss may have returned early. Without the identity, its ack ends no other run.
+    const member = hasWatched && interrupt.signal.aborted ? undefined : this.#membership.member;
+    await this.#settle(job, verb, { ...query, receipt, member });
     this.#leases.held.delete(receipt);
   }
 
@@ -905,8 +915,7 @@ class Worker {
   async #settle(job, verb, query) {
     do {
       try {
-        const { member } = this.#membership;
-        return await this.#link.request({ path: this.#queue + verb, query: { ...query, member } }, resultOf);
+        return await this.#link.request({ path: this.#queue + verb, query }, resultOf);
       } catch (error) {
         if (!job.signal.aborted) await this.#report(error, job);
         if (isFinal(error) || (error instanceof BrokyError && error.code === "BACKLOG_FULL")) return;

@@ -92,7 +92,7 @@ pub enum Step<'a> {
     /// A taker has joined, or begins a take or its settlements.
     TakerHeard(MemberId),
     /// A taker has settled or extended a lease, which may have ended.
-    Receipt(SettleKind, Lease),
+    Receipt(MemberId, SettleKind, Lease),
     /// A member has reported that a message has expired before its work began.
     Expired(Session, VBucketId, Offset),
     /// A member has returned a recalled message.

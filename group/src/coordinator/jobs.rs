@@ -377,9 +377,9 @@ fn settle(cx: &mut Context<'_>, group: &mut Group, taker: MemberId, lease: Lease
     let is_applied = match nack_of(receipt.kind(), receipt.delay_ms) {
         Some(nack) => group.nack_lease(now, lease, nack, &receipt.error),
         None if receipt.kind() == SettleKind::Extend => group.extend_lease(now, taker, lease),
-        None => group.ack_lease(lease),
+        None => group.ack_lease(taker, lease),
     };
-    cx.observe(Step::Receipt(receipt.kind(), lease), group);
+    cx.observe(Step::Receipt(taker, receipt.kind(), lease), group);
     if is_applied { ReceiptResult::Ok } else { ReceiptResult::Stale }
 }
 

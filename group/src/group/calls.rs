@@ -159,9 +159,10 @@ impl Group {
         leases::renew_answer(&mut self.life(), now, id, sequence)
     }
 
-    /// Settles a message. The work is done, so a lease that has ended still counts. Returns whether the message is done now.
-    pub fn ack_lease(&mut self, lease: Lease) -> bool {
-        leases::ack(&mut self.life(), lease)
+    /// Settles a message. The work is done, so a lease that has ended still counts. While the message runs again,
+    /// that needs an identity. Returns whether the message is done now.
+    pub fn ack_lease(&mut self, taker: MemberId, lease: Lease) -> bool {
+        leases::ack(&mut self.life(), taker, lease)
     }
 
     /// Takes a message back. Returns false when the lease has ended.

@@ -52,7 +52,7 @@ pub(crate) fn renew_answer(life: &mut Lifecycle<'_>, now: Timestamp, id: MemberI
 }
 
 /// Returns whether the job of the lease is done now.
-pub(crate) fn ack(life: &mut Lifecycle<'_>, lease: Lease) -> bool {
+pub(crate) fn ack(life: &mut Lifecycle<'_>, id: MemberId, lease: Lease) -> bool {
     let key = match life.progress.find(lease.vbucket, lease.offset) {
         Known::Unsettled(key) => key,
         Known::Settled => {
@@ -62,7 +62,9 @@ pub(crate) fn ack(life: &mut Lifecycle<'_>, lease: Lease) -> bool {
         Known::Ahead => return false,
     };
     if check_lease(life, lease).is_none() {
-        return settlements::ack_late(life, key);
+        // The workers of broky 0.5 also acknowledge a job whose handler has returned early, because they had lost it.
+        let may_end = id != ANONYMOUS || life.jobs[key].state.run().is_none();
+        return may_end && settlements::ack_late(life, key);
     }
     life.progress.mark_urgent(&life.jobs[key]);
     life.remove(key, Exit::Acked);

@@ -202,9 +202,12 @@ func (emit emitter) handle(ctx context.Context, job *broky.Job) error {
 		case <-ctx.Done():
 			return errors.New("aborted")
 		}
-	case action == "wait" || action == "hang" || action == "block":
+	case action == "wait" || action == "quit" || action == "hang" || action == "block":
 		// scripts/check/workers describes these actions.
 		for !exists(os.Getenv("GATES") + "/" + strings.Fields(rest)[0]) {
+			if action == "quit" && ctx.Err() != nil {
+				break
+			}
 			if action == "wait" && ctx.Err() != nil {
 				emit("told", nil)
 				return ctx.Err()

@@ -33,7 +33,7 @@ async function handle(job, emit) {
   emit("run", { payload, attempt: job.attempt, name: job.name ?? "", headers: job.headers ?? {} });
   const [action, ms] = payload.split(" ");
   if (action === "sleep") await sleep(Number(ms), null, { signal: job.signal });
-  if (["wait", "hang", "block"].includes(action)) await passGate(action, `${process.env.GATES}/${ms}`, job.signal, emit);
+  if (["wait", "quit", "hang", "block"].includes(action)) await passGate(action, `${process.env.GATES}/${ms}`, job, emit);
   if (action === "crash") process.kill(process.pid, "SIGKILL");
   if (action === "fail") throw new Error("no luck");
   if (action === "panic") throw "no luck";
@@ -46,11 +46,12 @@ async function handle(job, emit) {
 }
 
 // scripts/check/workers describes these actions.
-async function passGate(action, file, signal, emit) {
+async function passGate(action, file, job, emit) {
   while (!existsSync(file)) {
-    if (action === "wait" && signal.aborted) {
+    if (action === "quit" && job.signal.aborted) return;
+    if (action === "wait" && job.signal.aborted) {
       emit("told");
-      throw signal.reason;
+      throw job.signal.reason;
     }
     if (action === "block") Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 100);
     else await sleep(100);

@@ -146,7 +146,12 @@ impl Judge<'_> {
                     self.check_acked(*job)?;
                 }
             }
-            Step::Receipt(SettleKind::Ack, lease) => self.check_acked(lease.offset)?,
+            Step::Receipt(taker, SettleKind::Ack, lease) => {
+                let runs_again = find(&self.view.jobs, lease.offset).is_some_and(|job| job.state == JobState::Running);
+                if *taker != broky_group::ANONYMOUS || !runs_again {
+                    self.check_acked(lease.offset)?;
+                }
+            }
             Step::TakerHeard(member) | Step::Joined(member, _) => self.hear(*member),
             _ => {}
         }
