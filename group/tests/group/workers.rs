@@ -234,6 +234,33 @@ fn late_success_lets_no_job_of_the_partition_overtake_the_second_run() {
 }
 
 #[test]
+fn late_success_survives_a_failover_during_the_second_run() {
+    each_kind(&[], 1, |queue, is_taker| {
+        let mut first = Worker::start(queue, A, is_taker, 1);
+        queue.wait(DEADLINE);
+        Worker::start(queue, B, is_taker, 1);
+        first.finish(queue, 0);
+        queue.save();
+        queue.fail_over();
+        queue.wait(10 * DEADLINE);
+        queue.wait(10 * DEADLINE);
+        assert_eq!(queue.group.stats().messages_held, 0);
+    });
+}
+
+#[test]
+fn job_is_not_blamed_for_a_needless_run_beside_it() {
+    let queue = &mut Coordinator::new(&[("max_attempts", "1"), ("ack_deadline_ms", "3000")]);
+    add(queue, 0..2);
+    let mut first = Worker::start(queue, A, true, 2);
+    queue.wait(DEADLINE);
+    Worker::start(queue, B, true, 2);
+    first.finish(queue, 0);
+    queue.group.leave(B);
+    assert_eq!(queue.group.counts().waiting, 1);
+}
+
+#[test]
 fn dead_letter_keeps_its_cause_worker_and_time_through_a_failover() {
     for cause in ["was lost", "within 3s"] {
         each_kind(&[("max_attempts", "1")], 1, |queue, is_taker| {
