@@ -83,12 +83,18 @@ pub(super) async fn assert_queues_continue(address: SocketAddr, written: &Value)
     let values = ask(address, ADAPTER_VALUES, "").await;
     assert_eq!(select(&values, &fields), select(&written["adapter_values"], &fields));
     for (name, queue) in written["queues"].as_object().unwrap() {
-        let jobs = read_queue(address, name, queue).await;
-        assert_eq!(select(&jobs, &fields), select(&all_jobs(queue), &fields), "{name}");
+        let has_no_cron = |job: &Value| job["schedule"]["cron"].is_null();
+        let jobs = only(&read_queue(address, name, queue).await, has_no_cron);
+        let expected = only(&all_jobs(queue), has_no_cron);
+        assert_eq!(select(&jobs, &fields), select(&expected, &fields), "{name}");
         for field in RESTS {
-            assert_same_rest(field, &jobs, &all_jobs(queue), 0);
+            assert_same_rest(field, &jobs, &expected, 0);
         }
     }
+    // The files are from 2100, so the clock has stepped back. The yearly cron job follows today's calendar.
+    let cron = async || ask(address, "GET /v1/groups/timers/jobs?name=cron", "").await;
+    let is_planned = |found: &Value| found["jobs"][0]["due_in_ms"].as_i64().is_some_and(|ms| ms <= 366 * 86_400_000);
+    wait::until("the cron job is due within a year", cron, is_planned).await;
     assert_names_are_held(address).await;
     assert_schedules_are_known(address).await;
 
