@@ -64,7 +64,10 @@ def is_still_ancestor(breakage: griffe.Breakage) -> bool:
     """griffe calls a base class removed when another class now stands in between."""
     if not isinstance(breakage, griffe.ClassRemovedBaseBreakage) or not isinstance(breakage.obj, griffe.Class):
         return False
-    return {base.canonical_path for base in breakage.old_value} <= {ancestor.path for ancestor in breakage.obj.mro()}
+    ancestors = breakage.obj.mro()
+    # That order lacks the classes of other packages, such as NamedTuple.
+    foreign = {base.canonical_path for ancestor in ancestors for base in ancestor.bases if not isinstance(base, str)}
+    return {base.canonical_path for base in breakage.old_value} <= {ancestor.path for ancestor in ancestors} | foreign
 
 
 def settings(source: Path) -> Iterator[str]:
