@@ -3,6 +3,7 @@
 use broky_group::*;
 use broky_proto::id::Offset;
 use broky_proto::limits::BACKLOG_OVERHEAD_BYTES;
+use broky_proto::v1::JobState;
 
 use super::World;
 use crate::store::{Place, batch};
@@ -86,7 +87,15 @@ impl World {
             let free = self.room.backlog_bytes.saturating_sub(self.group.backlog_bytes());
             assert!(free < self.body.len() + BACKLOG_OVERHEAD_BYTES, "{place:?} is dropped with {free} free bytes");
             // While the coordinator waits for members, it does not reveal its dead letters.
-            let is_waiting = |other: &&Place| !self.holdings.contains_key(other) && !self.dead_letters.contains(other);
+            // It also keeps them back while it queues the unclaimed jobs.
+            let is_queueing = self.group.glances().any(|job| job.is_unread);
+            let is_dying = |other: Place| {
+                is_queueing
+                    && self.group.glances().any(|it| (it.vbucket, it.offset) == other && it.state == JobState::Running)
+            };
+            let is_waiting = |other: &&Place| {
+                !self.holdings.contains_key(other) && !self.dead_letters.contains(other) && !is_dying(**other)
+            };
             let older = self.known.kept.range((place.0, Offset::ZERO)..*place).find(is_waiting);
             assert!(older.is_none() || self.known.awaited.is_some(), "{place:?} is dropped before {older:?}");
         }
