@@ -204,10 +204,10 @@ TABLE = [
     Stage("interface", LONG, COMPUTES, "compares the interfaces of the four clients with the last release",
           "PATH=$PWD/target/tools/semver/bin:$PATH scripts/check/interface",
           needs=("build-semver", "build-go"), tools=("linux", "history", "griffe", "languages"), variables={"CARGO_INCREMENTAL": "0"}),
-    Stage("fuzz", GATE, COMPUTES, "20,000 inputs or 20 seconds for each fuzz target",
+    Stage("fuzz", LONG, COMPUTES, "20,000 inputs or 20 seconds for each fuzz target",
           "SEED=1 scripts/check/fuzz --dev --seconds 20 --inputs 20000",
           tools=("linux",), locks="fuzz", variables={"CARGO_PROFILE_DEV_DEBUG": "0", "CARGO_INCREMENTAL": "0"}),
-    Stage("models", GATE, COMPUTES, "three more rounds of the costly property tests and models", """
+    Stage("models", LONG, COMPUTES, "three more rounds of the costly property tests and models", """
           for round in 2 3 4; do
               PROPTEST_RNG_SEED=$round cargo test --workspace --test check --test codec --test group --test model --test properties -- \
                   properties:: panics_a_broker model:: any_history any_commands
