@@ -109,7 +109,7 @@ TABLE = [
     Stage("tests-grpc", GATE, STRAINS, "the promises' tests again, with gRPC instead of the plain framing",
           "BROKY_GRPC_ONLY=1 cargo test --workspace --test promises",
           needs=("clippy",), tools=("linux",), locks="debug", variables=CLIPPY),
-    Stage("root-tests", GATE, WAITS, "the tests that need root, Docker or libfaketime",
+    Stage("root-tests", GATE, STRAINS, "the tests that need root, Docker or libfaketime",
           "cargo test --workspace --test commands --test processes -- --ignored --skip ipv6",
           needs=("clippy",), tools=("linux", "root", "docker", "faketime"), locks="debug", variables=CLIPPY),
     Stage("ipv6", GATE, WAITS, "the test that needs IPv6",
