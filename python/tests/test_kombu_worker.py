@@ -42,7 +42,8 @@ def test_redelivered_task_waits_for_the_acknowledgement_of_its_previous_worker(b
     with Shop(tmp_path, f"broky://{broky_node.address}", broker_transport_options={"ack_deadline": 1}) as shop:
         shop.task("note", "begun").delay()
         unbegun = shop.task("note", "unbegun").delay()
-        jobs = [client.take("celery.celery", SECONDS) for _ in range(2)]
+        previous = client.group("celery.celery", credit=2, keep_alive=False)
+        jobs = [previous.receive(SECONDS) for _ in range(2)]
         until(lambda: counts(client).running == 0)
         client.update_group("celery.celery", ack_deadline=2)
         shop.start("worker", "--pool", "threads", *QUICK)
