@@ -46,7 +46,9 @@ pub mod node;
 pub mod observer;
 pub mod outcomes;
 pub mod program;
-pub mod proxy;
+#[cfg(test)]
+#[cfg(target_os = "linux")]
+mod proxy_tests;
 pub mod relay;
 pub mod secure;
 pub mod supervisor;
@@ -54,6 +56,7 @@ pub mod turns;
 pub mod wait;
 pub mod wire;
 
+pub use broky_proxy as proxy;
 pub use broky_sim::{check, history, sim};
 use broky_sim::{mqtt, padding, percentile};
 

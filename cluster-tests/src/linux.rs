@@ -2,7 +2,7 @@
 
 use std::io;
 
-pub(crate) use self::calls::{die_with_parent, process_handle, socket_diagnostics};
+pub(crate) use self::calls::{die_with_parent, process_handle};
 
 /// Checks that this system can run the supervisor and the fault proxy.
 ///
@@ -24,7 +24,6 @@ mod calls {
     use std::io;
     use std::os::fd::OwnedFd;
 
-    use rustix::net::{AddressFamily, SocketFlags, SocketType, netlink, socket_with};
     use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, set_parent_process_death_signal};
 
     /// Makes the kernel kill this process when the thread that started it ends.
@@ -35,11 +34,6 @@ mod calls {
     /// Opens a file descriptor that becomes readable when the process ends.
     pub(crate) fn process_handle(pid: Pid) -> io::Result<OwnedFd> {
         Ok(pidfd_open(pid, PidfdFlags::empty())?)
-    }
-
-    /// Opens a socket for requests to `sock_diag(7)`.
-    pub(crate) fn socket_diagnostics() -> io::Result<OwnedFd> {
-        Ok(socket_with(AddressFamily::NETLINK, SocketType::DGRAM, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG))?)
     }
 }
 
@@ -53,10 +47,6 @@ mod calls {
     }
 
     pub(crate) fn process_handle(_: rustix::process::Pid) -> io::Result<OwnedFd> {
-        Err(super::unsupported())
-    }
-
-    pub(crate) fn socket_diagnostics() -> io::Result<OwnedFd> {
         Err(super::unsupported())
     }
 }

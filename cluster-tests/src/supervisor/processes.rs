@@ -75,7 +75,8 @@ impl Runner for Processes {
         let arguments = self.spec(at, node, &files.audit).arguments();
         let started = File::create(&files.log).and_then(|log| Process::start(&self.binary, &arguments, log));
         let process = started.map_err(HarnessError::io(format!("start {}", node.name)))?;
-        self.proxy.iter().try_for_each(|proxy| proxy.set_up(at, process.pid()))?;
+        let proxied = self.proxy.iter().try_for_each(|proxy| proxy.set_up(at, process.pid()));
+        proxied.map_err(HarnessError::io(format!("put the proxy before {}", node.name)))?;
         Ok(Box::new(process))
     }
 

@@ -4,11 +4,10 @@
 //! workers have left thousands of closed connections there.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener};
+use std::os::fd::OwnedFd;
 
 use rustix::net::{RecvFlags, SendFlags};
-
-use crate::linux;
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const NLM_F_REQUEST: u16 = 1;
@@ -35,6 +34,14 @@ pub(super) fn is_listening(address: SocketAddr) -> bool {
     find(address, (Ipv4Addr::UNSPECIFIED, 0).into()).is_some_and(|socket| socket.state == TCP_LISTEN)
 }
 
+/// Checks that the kernel reports a socket that is known to exist.
+pub(super) fn check() -> io::Result<()> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+    let address = SocketAddrV4::new(Ipv4Addr::LOCALHOST, listener.local_addr()?.port());
+    let found = ask(address, SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 0))?;
+    found.map(drop).ok_or_else(|| io::Error::new(io::ErrorKind::Unsupported, "the kernel has no sock_diag for TCP"))
+}
+
 fn find(local: SocketAddr, remote: SocketAddr) -> Option<Socket> {
     // The proxy never uses IPv6 addresses.
     let (SocketAddr::V4(local), SocketAddr::V4(remote)) = (local, remote) else { return None };
@@ -42,7 +49,7 @@ fn find(local: SocketAddr, remote: SocketAddr) -> Option<Socket> {
 }
 
 fn ask(local: SocketAddrV4, remote: SocketAddrV4) -> io::Result<Option<Socket>> {
-    let kernel = linux::socket_diagnostics()?;
+    let kernel = socket_diagnostics()?;
     rustix::net::send(&kernel, &request(local, remote), SendFlags::empty())?;
     let mut answer = [0; 512];
     rustix::io::retry_on_intr(|| rustix::net::recv(&kernel, &mut answer, RecvFlags::empty()))?;
@@ -50,6 +57,17 @@ fn ask(local: SocketAddrV4, remote: SocketAddrV4) -> io::Result<Option<Socket>> 
     let is_found = u16::from_ne_bytes([answer[4], answer[5]]) == SOCK_DIAG_BY_FAMILY;
     let inode = u32::from_ne_bytes([answer[84], answer[85], answer[86], answer[87]]);
     Ok(is_found.then_some(Socket { state: answer[17], inode }))
+}
+
+#[cfg(target_os = "linux")]
+fn socket_diagnostics() -> io::Result<OwnedFd> {
+    use rustix::net::{AddressFamily, SocketFlags, SocketType, netlink, socket_with};
+    Ok(socket_with(AddressFamily::NETLINK, SocketType::DGRAM, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG))?)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn socket_diagnostics() -> io::Result<OwnedFd> {
+    Err(io::Error::new(io::ErrorKind::Unsupported, "the fault proxy needs Linux"))
 }
 
 fn request(local: SocketAddrV4, remote: SocketAddrV4) -> Vec<u8> {
@@ -75,8 +93,6 @@ fn request(local: SocketAddrV4, remote: SocketAddrV4) -> Vec<u8> {
 #[cfg(test)]
 #[cfg(target_os = "linux")]
 mod tests {
-    use std::net::TcpListener;
-
     use super::*;
 
     #[test]

@@ -1,6 +1,7 @@
 //! State that all parts of the proxy share: the nodes, their processes, and the links between them.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -12,7 +13,6 @@ use super::door::Door;
 use super::faults::Party;
 use super::link::Link;
 use super::source::Sources;
-use crate::error::HarnessError;
 
 /// Maximum number of connections. The proxy resets further connections.
 const CONNECTIONS_MAX: usize = 16_384;
@@ -60,7 +60,7 @@ struct Node {
 #[derive(Debug)]
 struct Life {
     pid: u32,
-    doors: [Door; 2],
+    doors: Vec<Door>,
     is_over: watch::Sender<bool>,
 }
 
@@ -110,21 +110,22 @@ impl Shared {
         nodes.len() - 1
     }
 
-    pub(super) fn set_up(self: &Arc<Self>, at: usize, pid: u32) -> Result<(), HarnessError> {
+    pub(super) fn set_up(self: &Arc<Self>, at: usize, pid: u32) -> io::Result<()> {
         self.set_down(at);
-        let unknown = || HarnessError::answer(format!("node {at}"), "there is no such node");
+        let unknown = || io::Error::new(io::ErrorKind::NotFound, format!("there is no node {at}"));
         let place = self.place(at).ok_or_else(unknown)?;
         let _context = self.runtime.enter();
         let door = |target: SocketAddr| {
             let address = SocketAddr::new(place.advertised, target.port());
-            Door::new(address, target).map_err(HarnessError::io(format!("listen at {address}")))
+            Door::new(address, target).map_err(|error| io::Error::new(error.kind(), format!("{address}: {error}")))
         };
-        let doors = [door(place.client)?, door(place.peer)?];
+        let targets = [place.client, place.peer].into_iter().filter(|target| target.ip() != place.advertised);
+        let doors = targets.clone().map(door).collect::<io::Result<Vec<_>>>()?;
         let (is_over, life) = watch::channel(false);
         if let Some(node) = self.lock().get_mut(at) {
             node.life = Some(Life { pid, doors: doors.clone(), is_over });
         }
-        for (door, target) in doors.into_iter().zip([place.client, place.peer]) {
+        for (door, target) in doors.into_iter().zip(targets) {
             self.spawn(super::accept::accept(self.clone(), door, at, target, life.clone()));
         }
         Ok(())

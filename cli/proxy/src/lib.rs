@@ -3,7 +3,7 @@
 //!
 //! A node listens on 127.0.0.1 and advertises another loopback address with the same ports. The proxy listens on the
 //! advertised address, and forwards connections to the client port and the peer port. So all nodes and clients reach a
-//! node through the proxy.
+//! node through the proxy. A port at which the node itself listens on the advertised address bypasses the proxy.
 //!
 //! Each *directed* link ([`Party`] to [`Party`]) has its own [`Faults`], which can change while connections are open.
 //! [`Counts`] show the effects.
@@ -33,10 +33,8 @@ mod pump;
 mod shared;
 mod sockets;
 mod source;
-#[cfg(test)]
-#[cfg(target_os = "linux")]
-mod tests;
 
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -45,7 +43,6 @@ pub use self::faults::{Faults, Party};
 pub use self::link::Counts;
 pub use self::shared::Place;
 use self::shared::Shared;
-use crate::error::HarnessError;
 
 /// A handle on the proxy. When the last handle is dropped, all connections through the proxy end.
 #[derive(Clone, Debug)]
@@ -65,6 +62,14 @@ impl Drop for Last {
 }
 
 impl Proxy {
+    /// Checks that this system can run the proxy.
+    ///
+    /// # Errors
+    /// When the system is not Linux, or its kernel does not answer `sock_diag(7)`, as in some sandboxes.
+    pub fn check_system() -> io::Result<()> {
+        sockets::check()
+    }
+
     /// Starts a proxy without nodes. `seed` determines its random decisions.
     ///
     /// # Panics
@@ -87,7 +92,7 @@ impl Proxy {
     ///
     /// # Errors
     /// When there is no such node, or its address is taken.
-    pub fn set_up(&self, node: usize, pid: u32) -> Result<(), HarnessError> {
+    pub fn set_up(&self, node: usize, pid: u32) -> io::Result<()> {
         self.shared.set_up(node, pid)
     }
 
