@@ -15,8 +15,9 @@ use crate::bench::args::BenchArgs;
 use crate::cert::args::{CertArgs, TokenArgs};
 use crate::demo::args::DemoArgs;
 use crate::enqueue::args::EnqueueArgs;
+use crate::guard::StopOrphansArgs;
 use crate::jobs::JobsArgs;
-use crate::lock::{LockArgs, StopOrphansArgs};
+use crate::lock::LockArgs;
 use crate::manual::ManualArgs;
 use crate::operate::args::{
     DrainArgs, ExplainArgs, ForgetArgs, GoneArgs, GroupsArgs, ListArgs, ResolveArgs, StatusArgs, TopArgs,
@@ -130,7 +131,7 @@ pub(crate) enum Command {
     /// Write manual pages and shell completions.
     #[command(hide = true)]
     Manual(ManualArgs),
-    /// Stop the command of a killed `broky lock`.
+    /// Stop the command of a killed `broky lock` or `broky chaos`.
     #[command(hide = true)]
     StopOrphans(StopOrphansArgs),
 }

@@ -6,8 +6,10 @@ mod bench;
 mod cert;
 mod demo;
 mod enqueue;
+mod guard;
 mod identity;
 mod jobs;
+mod local;
 mod lock;
 mod manual;
 mod operate;
@@ -54,7 +56,7 @@ fn run(args: Args) -> anyhow::Result<()> {
         Command::Work(args) => work::run(&args),
         Command::Jobs(args) => jobs::run(&args),
         Command::Lock(args) => lock::run(&args),
-        Command::StopOrphans(args) => lock::stop_orphans(&args),
+        Command::StopOrphans(args) => guard::stop_orphans(&args),
         Command::Backup(args) => backup::run(&args),
         Command::Restore(args) => backup::restore::run(&args),
         Command::Status(args) => status::run(&args),

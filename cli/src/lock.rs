@@ -1,10 +1,9 @@
 //! `broky lock`: runs a command while this process holds a lock.
 
 use std::ffi::OsString;
-use std::io::{self, IsTerminal as _, PipeWriter, Write as _};
+use std::io::{self, IsTerminal as _, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -15,13 +14,9 @@ use broky_shell::process_tree::{ProcessTree, spawn};
 use broky_shell::runtime::block_on;
 use broky_shell::signals::{Ending, Signals};
 use broky_shell::units::parse_time;
-use rustix::process::{Pid, Signal};
-use tokio::time::Instant;
+use rustix::process::Signal;
 
-/// How often to check whether the command's processes have ended.
-const CHECK_EVERY: Duration = Duration::from_millis(10);
-/// The longest time between SIGTERM and SIGKILL.
-const GRACE_MAX: Duration = Duration::from_secs(5);
+use crate::guard::{GRACE_MAX, exit_code, send, start_guard, stop};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct LockArgs {
@@ -38,18 +33,6 @@ pub(crate) struct LockArgs {
     wait: Option<Duration>,
     #[command(flatten)]
     pub nodes: NodeFlags,
-}
-
-/// The arguments that the guard passes after the death of `broky lock`.
-#[derive(Debug, clap::Args)]
-pub(crate) struct StopOrphansArgs {
-    /// The variable that all processes of the command have inherited.
-    mark: String,
-    /// The time between SIGTERM and SIGKILL, in milliseconds.
-    grace_ms: u64,
-    /// The id of the command's first process.
-    #[arg(value_parser = clap::value_parser!(i32).range(2..))]
-    first: Option<i32>,
 }
 
 /// Ends with the exit code of the command.
@@ -69,15 +52,6 @@ pub(crate) fn run(args: &LockArgs) -> anyhow::Result<()> {
             _ = signals.next() => {}
         }
         outcome
-    })
-}
-
-/// Stops the command of a killed `broky lock`.
-pub(crate) fn stop_orphans(args: &StopOrphansArgs) -> anyhow::Result<()> {
-    let processes = ProcessTree::left_behind(args.first.and_then(Pid::from_raw), &args.mark);
-    block_on(async {
-        stop(processes, GRACE_MAX.min(Duration::from_millis(args.grace_ms))).await;
-        Ok(())
     })
 }
 
@@ -122,38 +96,8 @@ async fn supervise(args: &LockArgs, lock: &Lock, signals: &mut Signals<Ending>) 
     let _ = writeln!(guard);
     let status = status
         .ok_or_else(|| fail(UNAVAILABLE, "the lock was lost while the command ran, so the command is stopped"))?;
-    match status.code().or(status.signal().map(|signal| 128 + signal)).and_then(|code| u8::try_from(code).ok()) {
-        Some(0) => Ok(()),
-        code => Err(fail(code.unwrap_or(FAILED), format!("the command failed: {status}"))),
+    match exit_code(status) {
+        0 => Ok(()),
+        code => Err(fail(code, format!("the command failed: {status}"))),
     }
-}
-
-/// Starts a process that stops the command when this one is killed. It reads the command's id, and then waits for another line.
-///
-/// The guard is a shell, so it is small, and survives a signal to all processes with the name `broky`.
-fn start_guard(mark: &str, grace: Duration) -> io::Result<PipeWriter> {
-    // When the program has been removed meanwhile, at least the first process gets SIGTERM.
-    let script = r#"read -r id; read -r _ || "$0" stop-orphans "$@" $id || kill $id"#;
-    let program = std::env::current_exe().unwrap_or_else(|_| "broky".into());
-    let (reader, writer) = io::pipe()?;
-    let mut guard = Command::new("sh");
-    guard.args(["-c", script]).arg(program).args([mark, &grace.as_millis().to_string()]).process_group(0);
-    guard.stdin(reader).stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(|_| writer)
-}
-
-/// Sends SIGTERM, and SIGKILL after `grace`.
-async fn stop(mut processes: ProcessTree, grace: Duration) {
-    let deadline = Instant::now() + grace;
-    processes.forget_orphans();
-    send(&mut processes, Signal::TERM);
-    while !processes.is_empty() {
-        tokio::time::sleep(CHECK_EVERY.min(grace)).await;
-        send(&mut processes, if Instant::now() < deadline { Signal::CONT } else { Signal::KILL });
-    }
-}
-
-fn send(processes: &mut ProcessTree, signal: Signal) {
-    // After a failure, the known processes stay.
-    let _ = processes.refresh();
-    processes.signal(signal);
 }

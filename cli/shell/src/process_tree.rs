@@ -52,6 +52,11 @@ impl ProcessTree {
         Self { known: Vec::from_iter(first), inherited: Vec::new(), orphans: None, mark: Some(format!("{mark}=1")) }
     }
 
+    /// Leaves out a child that this process has started for another purpose. Call this before the next refresh.
+    pub fn exclude(&mut self, child: Pid) {
+        self.inherited.push(child);
+    }
+
     /// Stops waiting for orphans that no signal can reach.
     pub fn forget_orphans(&mut self) {
         self.orphans = None;

@@ -17,13 +17,11 @@ mod acks;
 pub(crate) mod args;
 mod input;
 pub(crate) mod narrator;
-mod nodes;
 mod numbers;
 mod pusher;
 mod readers;
 mod report;
 mod tally;
-mod watch;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,11 +37,11 @@ use tokio::task::JoinHandle;
 use self::args::DemoArgs;
 use self::input::Input;
 use self::narrator::{Narrator, show_time};
-use self::nodes::{MEMORY_MIB, Nodes};
 use self::pusher::Pusher;
 use self::readers::Readers;
 use self::report::Report;
 use self::tally::Verdict;
+use crate::local::{MEMORY_MIB, Nodes, Setup, default_workers, watch};
 
 /// A subscription pattern, and a predicate that is true for the keys that the subscriber must receive.
 type Subscriber = (&'static str, fn(&[u8]) -> bool);
@@ -55,7 +53,6 @@ const SUBSCRIBERS: [Subscriber; 4] = [
     ("line.l*", |key| key.starts_with(b"line.l")),
     ("*.???", |key| key.len() >= 4 && key.get(key.len() - 4) == Some(&b'.')),
 ];
-const NAMES: [&str; 3] = ["n1", "n2", "n3"];
 /// The percentages of pushed lines at which the demo chooses a node, kills it, and restarts it.
 const CHOICE_PERCENT: u64 = 35;
 const DEATH_PERCENT: u64 = 40;
@@ -75,7 +72,7 @@ pub(crate) fn run(args: &DemoArgs) -> anyhow::Result<()> {
         let mut signals = Signals::of_command()?;
         let narrator = Narrator::new();
         tokio::select! {
-            outcome = demo(&input, args.workers.unwrap_or_else(nodes::default_workers), narrator) => outcome,
+            outcome = demo(&input, args.workers.unwrap_or_else(default_workers), narrator) => outcome,
             _ = signals.next() => Err(interrupted(narrator)),
         }
     })
@@ -90,10 +87,10 @@ async fn demo(input: &Arc<Input>, workers: u16, narrator: Narrator) -> anyhow::R
     narrator.say(format_args!(
         "starting three nodes on this machine, with {MEMORY_MIB} MiB for messages and {workers} worker(s) each"
     ));
-    let mut nodes = Nodes::start(&NAMES, workers).await?;
+    let mut nodes = Nodes::start(&Setup { nodes: 3, workers, has_proxy: false, mark: None }).await?;
     let outcome = async { Demo::start(input, narrator, &nodes).await?.run(&mut nodes).await }.await;
     if outcome.as_ref().is_err_and(|error| !is_broken_pipe(error)) {
-        narrator.say(format_args!("what the nodes said is in {}", nodes.keep_logs().display()));
+        narrator.say(nodes.keep_logs());
     }
     outcome
 }

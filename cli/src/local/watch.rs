@@ -1,4 +1,4 @@
-//! Reads the status of the demo's nodes from their admin ports.
+//! Reads the status of local nodes from their admin ports.
 
 use std::time::{Duration, Instant};
 
@@ -8,18 +8,18 @@ use broky_shell::exit::{FAILED, fail};
 use crate::operate::admin::get;
 use crate::operate::status;
 
-/// Time between two requests for the status, while the demo waits for a change.
+/// Time between two requests for the status, during a wait for a change.
 const PERIOD: Duration = Duration::from_millis(20);
 
 /// Whether the node at `admin` accepts requests, and its replicas have caught up.
-pub(super) async fn is_ready(admin: &str) -> bool {
+pub(crate) async fn is_ready(admin: &str) -> bool {
     let admin = admin.to_owned();
     tokio::task::spawn_blocking(move || get(&admin, "/readyz")).await.is_ok_and(|answer| answer.is_ok())
 }
 
 /// Waits until node `name` is alive with an incarnation above `before`, and all replicas are in sync. Polls the status
 /// at the address `admin`. Returns how long the wait took.
-pub(super) async fn until_full_isr(
+pub(crate) async fn until_full_isr(
     admin: &str,
     name: &str,
     before: u64,
@@ -43,7 +43,7 @@ pub(super) async fn until_full_isr(
 }
 
 /// Requests the status of a node and its cluster.
-pub(super) async fn fetch(admin: &str) -> anyhow::Result<Status> {
+pub(crate) async fn fetch(admin: &str) -> anyhow::Result<Status> {
     let admin = admin.to_owned();
     tokio::task::spawn_blocking(move || status::request(&admin)).await?
 }
@@ -51,7 +51,12 @@ pub(super) async fn fetch(admin: &str) -> anyhow::Result<Status> {
 fn is_full(status: &Status, name: &str, before: u64) -> bool {
     let cluster = &status.cluster;
     let is_back = cluster.nodes.iter().any(|node| node.name == name && node.incarnation > before);
-    is_back
-        && cluster.nodes.iter().all(NodeStatus::is_alive)
+    is_back && is_whole(status)
+}
+
+/// Whether all nodes are alive, and every vbucket has a leader and all its copies.
+pub(crate) fn is_whole(status: &Status) -> bool {
+    let cluster = &status.cluster;
+    cluster.nodes.iter().all(NodeStatus::is_alive)
         && cluster.under_replicated + cluster.moving + cluster.leaderless == 0
 }
