@@ -28,6 +28,7 @@ use crate::reply::args::ReplyArgs;
 use crate::request::args::RequestArgs;
 use crate::serve::args::ServeArgs;
 use crate::sub::args::SubArgs;
+use crate::verify::args::VerifyArgs;
 use crate::work::args::WorkArgs;
 
 /// A clustered, in-memory push/subscribe broker. It copies each message before a subscriber sees it.
@@ -70,6 +71,10 @@ pub(crate) struct TlsArgs {
 pub(crate) enum Command {
     /// Run a demo: push and read real lines on three nodes, kill one of them midway, and check every message.
     Demo(DemoArgs),
+    /// Check that a running cluster loses, repeats and reorders nothing, while you cause faults.
+    ///
+    /// Exit code 0: passed. 1: failed. 75: the check is incomplete.
+    Verify(VerifyArgs),
     /// Run a node.
     Serve(ServeArgs),
     /// Push stdin as messages.
@@ -200,6 +205,7 @@ fn addresses(command: &mut Command) -> Option<&mut Vec<String>> {
         Command::Jobs(JobsArgs { nodes, .. })
         | Command::Enqueue(EnqueueArgs { nodes, .. })
         | Command::Work(WorkArgs { nodes, .. })
+        | Command::Verify(VerifyArgs { nodes, .. })
         | Command::Lock(LockArgs { nodes, .. })
         | Command::Backup(BackupArgs { nodes, .. })
         | Command::Restore(RestoreArgs { nodes, .. }) => Some(&mut nodes.server),

@@ -78,6 +78,7 @@ fn is_for_admin_port(command: &Command) -> bool {
             | Command::Backup(_)
             | Command::Restore(_)
             | Command::Bench(_)
+            | Command::Verify(_)
             | Command::Tool(_)
     )
 }

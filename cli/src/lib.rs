@@ -18,6 +18,7 @@ mod reply;
 mod request;
 mod serve;
 mod sub;
+mod verify;
 mod work;
 
 use broky_shell::platform::platform;
@@ -47,6 +48,7 @@ fn run(args: Args) -> anyhow::Result<()> {
     }
     match args.command {
         Command::Demo(args) => crate::demo::run(&args),
+        Command::Verify(args) => verify::run(&args),
         Command::Serve(serve) => serve::run(&serve, &args.tls),
         Command::Push(args) => push::run(&args),
         Command::Sub(args) => sub::run(&args),

@@ -16,8 +16,6 @@
 mod acks;
 pub(crate) mod args;
 mod input;
-pub(crate) mod narrator;
-mod numbers;
 mod pusher;
 mod readers;
 mod report;
@@ -36,12 +34,12 @@ use tokio::task::JoinHandle;
 
 use self::args::DemoArgs;
 use self::input::Input;
-use self::narrator::{Narrator, show_time};
 use self::pusher::Pusher;
 use self::readers::Readers;
 use self::report::Report;
 use self::tally::Verdict;
 use crate::local::{MEMORY_MIB, Nodes, Setup, default_workers, watch};
+use crate::verify::timeline::{Timeline, show_time};
 
 /// A subscription pattern, and a predicate that is true for the keys that the subscriber must receive.
 type Subscriber = (&'static str, fn(&[u8]) -> bool);
@@ -70,34 +68,34 @@ pub(crate) fn run(args: &DemoArgs) -> anyhow::Result<()> {
         // Install the signal handlers before the first node starts, so that an interrupted demo stops all its nodes
         // before it exits.
         let mut signals = Signals::of_command()?;
-        let narrator = Narrator::new();
+        let timeline = &Timeline::new();
         tokio::select! {
-            outcome = demo(&input, args.workers.unwrap_or_else(default_workers), narrator) => outcome,
-            _ = signals.next() => Err(interrupted(narrator)),
+            outcome = demo(&input, args.workers.unwrap_or_else(default_workers), timeline) => outcome,
+            _ = signals.next() => Err(interrupted(timeline)),
         }
     })
 }
 
-fn interrupted(narrator: Narrator) -> anyhow::Error {
-    narrator.say("interrupted: the nodes are stopped");
+fn interrupted(timeline: &Timeline) -> anyhow::Error {
+    timeline.say("interrupted: the nodes are stopped");
     fail(INTERRUPTED, "interrupted")
 }
 
-async fn demo(input: &Arc<Input>, workers: u16, narrator: Narrator) -> anyhow::Result<()> {
-    narrator.say(format_args!(
+async fn demo(input: &Arc<Input>, workers: u16, timeline: &Timeline) -> anyhow::Result<()> {
+    timeline.say(format_args!(
         "starting three nodes on this machine, with {MEMORY_MIB} MiB for messages and {workers} worker(s) each"
     ));
     let mut nodes = Nodes::start(&Setup { nodes: 3, workers, has_proxy: false, mark: None }).await?;
-    let outcome = async { Demo::start(input, narrator, &nodes).await?.run(&mut nodes).await }.await;
+    let outcome = async { Demo::start(input, timeline, &nodes).await?.run(&mut nodes).await }.await;
     if outcome.as_ref().is_err_and(|error| !is_broken_pipe(error)) {
-        narrator.say(nodes.keep_logs());
+        timeline.say(nodes.keep_logs());
     }
     outcome
 }
 
 struct Demo {
     input: Arc<Input>,
-    narrator: Narrator,
+    timeline: Timeline,
     client: Client,
     pusher: Pusher,
     readers: Readers,
@@ -115,11 +113,11 @@ struct Victim {
 }
 
 impl Demo {
-    async fn start(input: &Arc<Input>, narrator: Narrator, nodes: &Nodes) -> anyhow::Result<Self> {
+    async fn start(input: &Arc<Input>, timeline: &Timeline, nodes: &Nodes) -> anyhow::Result<Self> {
         let addresses: Vec<_> = nodes.iter().map(|node| node.client.to_string()).collect();
         for node in nodes.iter().take(1) {
             let cluster = watch::fetch(&node.admin).await?.cluster;
-            narrator.say(format_args!(
+            timeline.say(format_args!(
                 "they are a cluster: {} vbuckets, {} copies of each, {} of which must hold a message",
                 cluster.vbuckets, cluster.replicas, cluster.min_isr
             ));
@@ -127,13 +125,13 @@ impl Demo {
         let readers = Readers::start(&addresses, input).await?;
         let client = Client::connect(addresses).await?;
         let pusher = Pusher::start(&client, input)?;
-        Ok(Self { input: input.clone(), narrator, client, pusher, readers })
+        Ok(Self { input: input.clone(), timeline: timeline.clone(), client, pusher, readers })
     }
 
     async fn run(mut self, nodes: &mut Nodes) -> anyhow::Result<()> {
-        let (total, narrator) = (self.input.total, self.narrator);
+        let (total, timeline) = (self.input.total, self.timeline.clone());
         let at = |percent: u64| total / 100 * percent + total % 100 * percent / 100;
-        narrator.say(format_args!(
+        timeline.say(format_args!(
             "{} subscribers listen; pushing {} lines from {}",
             SUBSCRIBERS.len(),
             show_count(total),
@@ -156,16 +154,16 @@ impl Demo {
         // ack ends it. With a short input, all these pushes can be sent before a new leader acks the first one.
         self.pusher.settle(..at(RETURN_PERCENT)).await;
         let interruption = self.pusher.watch(victim.leads.clone());
-        narrator.say(format_args!(
+        timeline.say(format_args!(
             "others lead in its place: pushes to its keys have waited for {}",
             show_time(interruption.all)
         ));
         nodes.start_one(victim.at)?;
-        narrator.say(format_args!("{} is started again, with nothing", victim.name));
+        timeline.say(format_args!("{} is started again, with nothing", victim.name));
         let returning = self.wait_for(&victim);
         self.pusher.push(at(RETURN_PERCENT)..total, &mut self.readers).await?;
         let pushed = self.pusher.finish().await?;
-        narrator.say(format_args!("everything is pushed: {} of {} lines acked", pushed.acked, pushed.pushed));
+        timeline.say(format_args!("everything is pushed: {} of {} lines acked", pushed.acked, pushed.pushed));
         let returned = returning.await??;
         self.readers.until_done().await?;
         let tallies = self.readers.stop().await?;
@@ -181,14 +179,14 @@ impl Demo {
         let pid = nodes.pid(victim.at);
         let partitions = victim.leads.iter().filter(|is_led| **is_led).count();
         let leads_raft = status.cluster.raft.leader.as_ref() == Some(name);
-        self.narrator.say(format_args!(
+        self.timeline.say(format_args!(
             "{name} is the busiest: it leads {partitions} of {} key_partitions{}, and serves {} of {} subscribers",
             victim.leads.len(),
             if leads_raft { " and the control plane" } else { "" },
             status.subscriptions,
             SUBSCRIBERS.len()
         ));
-        self.narrator.say(format_args!("kill -9 {pid}, which is {name}; pushing goes on"));
+        self.timeline.say(format_args!("kill -9 {pid}, which is {name}; pushing goes on"));
         self.pusher.watch(victim.leads.clone());
         nodes.kill(victim.at);
     }
@@ -197,10 +195,10 @@ impl Demo {
     fn wait_for(&self, victim: &Victim) -> JoinHandle<anyhow::Result<Duration>> {
         let before = victim.status.cluster.nodes.iter().find(|node| node.name == victim.name);
         let before = before.map_or(0, |node| node.incarnation);
-        let (name, survivor, narrator) = (victim.name.clone(), victim.survivor.clone(), self.narrator);
+        let (name, survivor, timeline) = (victim.name.clone(), victim.survivor.clone(), self.timeline.clone());
         tokio::spawn(async move {
             let time = watch::until_full_isr(&survivor, &name, before, FULL_WITHIN).await?;
-            narrator.say(format_args!(
+            timeline.say(format_args!(
                 "{name} has caught up after {}: every vbucket has all its copies in sync",
                 show_time(time)
             ));

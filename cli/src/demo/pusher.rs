@@ -13,8 +13,8 @@ use tokio::task::JoinHandle;
 
 use super::acks::{AckClock, Interruption};
 use super::input::Input;
-use super::numbers::Numbers;
 use super::readers::Readers;
+use crate::verify::numbers::Numbers;
 
 /// After this many messages, the producer checks again whether the subscribers keep up.
 const LOOK_EVERY: u64 = 256;
@@ -57,7 +57,7 @@ impl Pusher {
         let journal = Journal {
             clock: AckClock::new(input.partitions.len(), Instant::now()),
             settled: 0,
-            unacked: Numbers::new(input.total),
+            unacked: Numbers::default(),
             failure: None,
         };
         let journal = Arc::new(Mutex::new(journal));
@@ -116,7 +116,7 @@ impl Pusher {
         }
         self.producer.close().await;
         let (pushed, mut journal) = (self.input.total, lock(&self.journal));
-        let unacked = std::mem::replace(&mut journal.unacked, Numbers::new(0));
+        let unacked = std::mem::take(&mut journal.unacked);
         let (failure, interruption) = (journal.failure.take(), journal.clock.longest());
         Ok(Pushed { pushed, acked: pushed - unacked.len(), unacked, failure, interruption })
     }

@@ -9,9 +9,9 @@ use broky_shell::stdio::Stdout;
 
 use super::SUBSCRIBERS;
 use super::acks::Interruption;
-use super::narrator::show_time;
 use super::pusher::Pushed;
 use super::tally::Verdict;
+use crate::verify::timeline::show_time;
 
 /// The results of the demo.
 pub(super) struct Report {

@@ -4,7 +4,7 @@
 //! needs no data that the broker adds, such as offsets.
 
 use super::input::Input;
-use super::numbers::Numbers;
+use crate::verify::numbers::{Arrivals, Numbers};
 
 /// The result of the check for one subscriber.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -43,11 +43,8 @@ impl Verdict {
 /// The messages that a subscriber has received so far.
 pub(super) struct Tally {
     wants: fn(&[u8]) -> bool,
-    seen: Numbers,
-    /// For each key_partition, the highest message number so far. A lower number is out of order.
-    next: Vec<u64>,
-    /// The counts so far. `expected` and `lost` stay zero here, because `judge` computes them at the end.
-    counts: Verdict,
+    arrivals: Arrivals,
+    wrong: u64,
 }
 
 /// A message as it was delivered.
@@ -61,40 +58,35 @@ pub(super) struct Delivered<'a> {
 
 impl Tally {
     pub(super) fn new(input: &Input, wants: fn(&[u8]) -> bool) -> Self {
-        Self {
-            wants,
-            seen: Numbers::new(input.total),
-            next: vec![0; input.partitions.len()],
-            counts: Verdict::default(),
-        }
+        Self { wants, arrivals: Arrivals::new(input.partitions.len()), wrong: 0 }
     }
 
     pub(super) fn add(&mut self, input: &Input, message: Delivered<'_>) {
         let pushed = input.number_of(message.uid).filter(|number| *number < input.total);
         let Some((number, line)) = pushed.map(|number| (number, input.line(number))) else {
-            self.counts.wrong += 1;
+            self.wrong += 1;
             return;
         };
         let Delivered { partition, key, payload, .. } = message;
         if (line.partition, line.key, line.payload) != (partition, key, payload) || !(self.wants)(key) {
-            self.counts.wrong += 1;
-        } else if !self.seen.insert(number) {
-            self.counts.duplicated += 1;
+            self.wrong += 1;
         } else {
-            self.counts.delivered += 1;
-            let next = self.next.get_mut(input.partition_of(number));
-            if let Some(next) = next {
-                self.counts.reordered += u64::from(number < *next);
-                *next = number.max(*next);
-            }
+            self.arrivals.add(number, input.partition_of(number));
         }
     }
 
     /// Compares the received messages with the input. Messages in `unacked` do not count as lost.
     pub(super) fn judge(&self, input: &Input, unacked: &Numbers) -> Verdict {
         let wanted = || (0..input.total).filter(|number| (self.wants)(input.line(*number).key));
-        let is_lost = |number: &u64| !self.seen.contains(*number) && !unacked.contains(*number);
-        Verdict { expected: wanted().count() as u64, lost: wanted().filter(is_lost).count() as u64, ..self.counts }
+        let is_lost = |number: &u64| !self.arrivals.seen.contains(*number) && !unacked.contains(*number);
+        Verdict {
+            expected: wanted().count() as u64,
+            lost: wanted().filter(is_lost).count() as u64,
+            delivered: self.arrivals.delivered,
+            duplicated: self.arrivals.repeated,
+            reordered: self.arrivals.reordered,
+            wrong: self.wrong,
+        }
     }
 }
 
@@ -115,7 +107,7 @@ mod tests {
         let input = Input::of_own(TOTAL);
         let mut tally = Tally::new(&input, |_| true);
         numbers.into_iter().for_each(|number| deliver(&mut tally, &input, number));
-        tally.judge(&input, &Numbers::new(TOTAL))
+        tally.judge(&input, &Numbers::default())
     }
 
     #[test]
@@ -155,7 +147,7 @@ mod tests {
         let input = Input::of_own(TOTAL);
         let mut tally = Tally::new(&input, |_| true);
         (1..TOTAL).for_each(|number| deliver(&mut tally, &input, number));
-        let mut unacked = Numbers::new(TOTAL);
+        let mut unacked = Numbers::default();
         unacked.insert(0);
         assert_eq!(tally.judge(&input, &unacked).lost, 0);
     }
@@ -172,6 +164,6 @@ mod tests {
         let message = Delivered { uid: &uid, partition: line.partition, key: line.key, payload: b"another" };
         tally.add(&input, message);
         tally.add(&input, Delivered { uid: b"", payload: line.payload, ..message });
-        assert_eq!(tally.judge(&input, &Numbers::new(TOTAL)).wrong, 3);
+        assert_eq!(tally.judge(&input, &Numbers::default()).wrong, 3);
     }
 }

@@ -38,6 +38,7 @@ mod subscribers;
 mod then;
 mod tools;
 mod unreachable;
+mod verify;
 mod views;
 mod work;
 

@@ -1,0 +1,32 @@
+//! The flags of `broky verify`.
+
+use std::time::Duration;
+
+use broky_shell::connect::NodeFlags;
+use broky_shell::units::parse_time;
+
+use super::PREFIX;
+
+const PREFIX_BYTES_MAX: usize = 200;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct VerifyArgs {
+    /// How long to push, such as `90s` or `2h`. Default: until Ctrl-C.
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    pub duration: Option<Duration>,
+    /// The start of the keys. The user must be allowed to push and subscribe to `PREFIX*`.
+    #[arg(long, default_value = PREFIX, value_parser = parse_prefix)]
+    pub prefix: String,
+    /// Print the verdict and the timeline as JSON.
+    #[arg(long)]
+    pub json: bool,
+    #[command(flatten)]
+    pub nodes: NodeFlags,
+}
+
+fn parse_prefix(text: &str) -> Result<String, String> {
+    if text.contains(['*', '?', '\\']) || text.len() > PREFIX_BYTES_MAX {
+        return Err(format!("a prefix is no pattern: it has no *, ? or \\, and at most {PREFIX_BYTES_MAX} bytes"));
+    }
+    Ok(text.to_owned())
+}
