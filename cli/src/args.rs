@@ -13,6 +13,7 @@ use clap::{Arg, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use crate::backup::args::{BackupArgs, RestoreArgs};
 use crate::bench::args::BenchArgs;
 use crate::cert::args::{CertArgs, TokenArgs};
+use crate::chaos::args::ChaosArgs;
 use crate::demo::args::DemoArgs;
 use crate::enqueue::args::EnqueueArgs;
 use crate::guard::StopOrphansArgs;
@@ -71,6 +72,10 @@ pub(crate) struct TlsArgs {
 pub(crate) enum Command {
     /// Run a demo: push and read real lines on three nodes, kill one of them midway, and check every message.
     Demo(DemoArgs),
+    /// Run your command against a local cluster, and meanwhile kill, pause, cut off and restart nodes.
+    ///
+    /// The timeline and the verdict go to stderr. The exit code is that of the command.
+    Chaos(ChaosArgs),
     /// Check that a running cluster loses, repeats and reorders nothing, while you cause faults.
     ///
     /// Exit code 0: passed. 1: failed. 75: the check is incomplete.
@@ -212,6 +217,7 @@ fn addresses(command: &mut Command) -> Option<&mut Vec<String>> {
         Command::Bench(args) => Some(&mut args.server),
         Command::Tool(tool) => tool.servers(),
         Command::Demo(_)
+        | Command::Chaos(_)
         | Command::Status(_)
         | Command::Subscribers(_)
         | Command::Groups(_)

@@ -21,6 +21,7 @@ pub(crate) fn prepare(args: &Args) -> anyhow::Result<()> {
             | Command::Cert(_)
             | Command::Token(_)
             | Command::Demo(_)
+            | Command::Chaos(_)
             | Command::Manual(_)
             | Command::StopOrphans(_)
     ) {

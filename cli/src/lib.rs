@@ -4,6 +4,7 @@ mod args;
 mod backup;
 mod bench;
 mod cert;
+mod chaos;
 mod demo;
 mod enqueue;
 mod guard;
@@ -41,13 +42,14 @@ pub fn main() -> std::process::ExitCode {
 fn run(args: Args) -> anyhow::Result<()> {
     identity::prepare(&args)?;
     // With huge pages of 2 MiB, an idle node takes twice the memory, and a busy node needs more CPU time per delivery.
-    // For allocations before this call, mimalloc's Cargo feature `no_thp` avoids them. `reply`, `work` and `lock` keep them,
-    // because the programs that they start would inherit the setting.
-    if !matches!(args.command, Command::Reply(_) | Command::Work(_) | Command::Lock(_)) {
+    // For allocations before this call, mimalloc's Cargo feature `no_thp` avoids them. `reply`, `work`, `lock` and
+    // `chaos` keep them, because the programs that they start would inherit the setting.
+    if !matches!(args.command, Command::Reply(_) | Command::Work(_) | Command::Lock(_) | Command::Chaos(_)) {
         platform().disable_huge_pages();
     }
     match args.command {
         Command::Demo(args) => crate::demo::run(&args),
+        Command::Chaos(args) => chaos::run(&args),
         Command::Verify(args) => verify::run(&args),
         Command::Serve(serve) => serve::run(&serve, &args.tls),
         Command::Push(args) => push::run(&args),

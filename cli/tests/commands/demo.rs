@@ -8,7 +8,7 @@ use crate::node::{lone_node, serve};
 use crate::process::{Ended, Process, Signal, command, command_after, until};
 
 /// Waits until no other test runs a demo. A demo keeps two cores busy, so several at once miss their time limits.
-fn take_turn() -> MutexGuard<'static, ()> {
+pub(crate) fn take_turn() -> MutexGuard<'static, ()> {
     static TURN: Mutex<()> = Mutex::new(());
     TURN.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -24,18 +24,18 @@ fn stdout(ended: &Ended) -> String {
 
 /// Returns a field of `/proc/PID/stat`, counted from the one after the process name. `None` when the process no longer
 /// exists.
-fn stat(pid: &str, field: usize) -> Option<String> {
+pub(crate) fn stat(pid: &str, field: usize) -> Option<String> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat.rsplit_once(") ")?.1.split(' ').nth(field).map(str::to_owned)
 }
 
 /// Returns the ids of a process's child processes.
-fn children(parent: u32) -> Vec<String> {
+pub(crate) fn children(parent: u32) -> Vec<String> {
     let pids = fs::read_dir("/proc").unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
     pids.filter(|pid| stat(pid, 1) == Some(parent.to_string())).collect()
 }
 
-fn is_gone(pid: &str) -> bool {
+pub(crate) fn is_gone(pid: &str) -> bool {
     // A zombie counts as ended: only its parent has not waited for it yet.
     stat(pid, 0).is_none_or(|state| state == "Z")
 }

@@ -7,6 +7,8 @@
 
 mod back_pressure;
 mod blocked;
+#[cfg(target_os = "linux")]
+mod chaos;
 mod closed_readers;
 mod demo;
 mod ends;

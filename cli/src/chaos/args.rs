@@ -1,0 +1,37 @@
+//! The flags of `broky chaos`.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use broky_shell::units::parse_time;
+
+use super::plan::Kind;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ChaosArgs {
+    /// The command and its arguments. Its variable BROKY_SERVER has the nodes: host:port, separated by commas.
+    #[arg(last = true, required = true)]
+    pub command: Vec<OsString>,
+    /// Number of nodes, from 3 to 9.
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=9))]
+    pub nodes: u8,
+    /// The same seed gives the same faults, on the same nodes, in the same order. Default: random.
+    #[arg(long, value_name = "S")]
+    pub seed: Option<u64>,
+    /// The kinds of faults, separated by commas. Default: all that this system allows.
+    #[arg(long, value_name = "KIND,..", value_enum, value_delimiter = ',')]
+    pub faults: Vec<Kind>,
+    /// How long a kill, pause or cut lasts. It lasts at least until the other nodes have taken over.
+    #[arg(long, value_name = "TIME", default_value = "3s", value_parser = parse_time)]
+    pub hold: Duration,
+    /// Stop the command after this time, and end with code 75.
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_time)]
+    pub timeout: Duration,
+    /// Also write the verdict, the faults and the timeline to this file, as one JSON object.
+    #[arg(long, value_name = "FILE")]
+    pub json: Option<PathBuf>,
+    /// Worker threads of each node. Default: a quarter of the cores, from 1 to 4.
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=6))]
+    pub workers: Option<u16>,
+}

@@ -1,0 +1,122 @@
+//! `broky chaos`: runs the user's command against a local cluster, and meanwhile breaks one node at a time.
+//!
+//! The command judges its own results, and its exit code is passed on. The numbered load of `broky verify` runs beside
+//! it. That load measures the waits, and shows whether the cluster itself has kept its promises.
+
+pub(crate) mod args;
+mod injector;
+mod plan;
+mod program;
+mod report;
+
+use std::fs::File;
+use std::hash::{BuildHasher as _, RandomState};
+use std::io::Write as _;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use broky_proto::request::INBOX_PREFIX;
+use broky_proxy::Proxy;
+use broky_shell::connect::Reach;
+use broky_shell::exit::{CONFIG, IO_ERROR, OrExit as _, fail};
+use broky_shell::runtime::block_on_with;
+use broky_shell::signals::Signals;
+use broky_shell::{open_files, say};
+use clap::ValueEnum as _;
+use tokio::runtime::Builder;
+
+use self::args::ChaosArgs;
+use self::injector::Injector;
+use self::plan::{Kind, Plan};
+use self::program::Program;
+use self::report::{End, Report, code_after};
+use crate::local::{Nodes, Setup, default_workers};
+use crate::verify::{Load, Timeline};
+
+/// Random seeds lie below this number, so that they are easy to type.
+const SEEDS: u64 = 1_000_000;
+/// How long the numbered load waits without progress, at its start and at its end.
+const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Ends with the exit code of the command.
+pub(crate) fn run(args: &ChaosArgs) -> anyhow::Result<()> {
+    let plan = plan(args)?;
+    // A wrong path must fail before the run, and the report of an earlier run must not stay.
+    let json = args.json.as_ref().map(|path| File::create(path).with_context(|| format!("--json {}", path.display())));
+    let json = json.transpose().or_exit(IO_ERROR)?;
+    // The proxy needs other threads than this one, which blocks while it starts or lists processes.
+    let report = block_on_with(Builder::new_multi_thread().worker_threads(2), supervise(args, &plan))?;
+    let text = serde_json::to_string(&report)?;
+    let outcome = report.conclude();
+    json.map(|mut file| writeln!(file, "{text}")).transpose().context("cannot write --json").or_exit(IO_ERROR)?;
+    outcome
+}
+
+fn plan(args: &ChaosArgs) -> anyhow::Result<Plan> {
+    let mut kinds = Kind::value_variants().to_vec();
+    kinds.retain(|kind| args.faults.is_empty() || args.faults.contains(kind));
+    if kinds.contains(&Kind::Cut)
+        && let Err(error) = Proxy::check_system()
+    {
+        if !args.faults.is_empty() {
+            return Err(fail(CONFIG, format!("this system cannot cut nodes off: {error}; remove cut from --faults")));
+        }
+        say!("broky: this run has no cuts: {error}");
+        kinds.retain(|kind| *kind != Kind::Cut);
+    }
+    let seed = args.seed.unwrap_or_else(|| RandomState::new().hash_one(()) % SEEDS);
+    Ok(Plan { seed, kinds, nodes: args.nodes.into(), hold: args.hold })
+}
+
+async fn supervise(args: &ChaosArgs, plan: &Plan) -> anyhow::Result<Report> {
+    let mut signals = Signals::of_command()?;
+    let timeline = Timeline::new();
+    let mark = format!("BROKY_CHAOS_{}_{}", std::process::id(), RandomState::new().hash_one(()));
+    let setup = Setup {
+        nodes: plan.nodes,
+        workers: args.workers.unwrap_or_else(default_workers),
+        has_proxy: plan.kinds.contains(&Kind::Cut),
+        mark: Some(mark.clone()),
+    };
+    timeline.say(format_args!("starting a cluster on this machine: {}", plan.flags()));
+    let (mut nodes, mut load) = tokio::select! {
+        started = start(&setup, &timeline) => started?,
+        ending = signals.next() => return Err(fail(code_after(ending), "interrupted")),
+    };
+    timeline.say(format_args!("starting the command, with BROKY_SERVER={}", nodes.servers().join(",")));
+    let mut program = Program::start(&args.command, &nodes, &mark)?;
+    // The proxy holds two files for each connection. The command has already inherited the user's limit.
+    open_files::raise_limit();
+    let mut injector =
+        Injector { plan, nodes: &mut nodes, command: &mut program.processes, timeline: &timeline, records: Vec::new() };
+    let end = tokio::select! {
+        biased;
+        ending = signals.next() => End::Signal(ending),
+        status = &mut program.ended => End::Command(status??),
+        () = tokio::time::sleep(args.timeout) => End::Timeout,
+        Err(error) = injector.run() => End::Failure(error),
+    };
+    let faults = injector.finish();
+    program.stop().await;
+    timeline.say("the command has ended");
+    let cluster = match end {
+        End::Signal(_) | End::Failure(_) => None,
+        End::Command(_) | End::Timeout => tokio::select! {
+            verdict = load.finish() => Some(verdict),
+            _ = signals.next() => None,
+        },
+    };
+    let report = Report::new(plan, &end, faults, cluster, timeline.events());
+    if report.has_cluster_failed {
+        timeline.show(nodes.keep_logs());
+    }
+    Ok(report)
+}
+
+async fn start(setup: &Setup, timeline: &Timeline) -> anyhow::Result<(Nodes, Load)> {
+    let nodes = Nodes::start(setup).await?;
+    let reach = Reach { servers: &nodes.servers(), timeout: LOAD_TIMEOUT, is_quiet: true };
+    // The pattern `*` matches no inbox, so the command's subscriptions and groups do not get this load.
+    let load = Load::start(reach, INBOX_PREFIX, timeline).await?;
+    Ok((nodes, load))
+}

@@ -1,0 +1,84 @@
+//! Derives the endless sequence of faults from a seed.
+//!
+//! Kinds and nodes each come in shuffled rounds, so a short run meets all of them. The numbers come from SHA-256,
+//! because a library's generator may change between versions and machines.
+
+use std::fmt;
+use std::time::Duration;
+
+use ring::digest::{SHA256, digest};
+
+/// The calm before a fault lasts between once and twice this time.
+const CALM_MS: u32 = 500;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, clap::ValueEnum, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Kind {
+    /// Kill a node with SIGKILL, and later start it empty.
+    Kill,
+    /// Freeze a node with SIGSTOP. Its connections stay open.
+    Pause,
+    /// Cut a node off from the other nodes. Clients still reach it. Needs Linux.
+    Cut,
+    /// Stop a node with SIGTERM, and start it again at once.
+    Restart,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Fault {
+    pub kind: Kind,
+    /// The index of the node.
+    pub node: usize,
+    /// The time without a fault before this one.
+    pub calm: Duration,
+}
+
+pub(super) struct Plan {
+    pub seed: u64,
+    /// Sorted, distinct, and not empty.
+    pub kinds: Vec<Kind>,
+    pub nodes: usize,
+    /// The least duration of a kill, pause or cut.
+    pub hold: Duration,
+}
+
+impl Plan {
+    pub(super) fn faults(&self) -> impl Iterator<Item = Fault> {
+        let kinds = self.rounds("kind", self.kinds.clone());
+        let nodes = self.rounds("node", (0..self.nodes).collect());
+        kinds.zip(nodes).enumerate().map(|(at, (kind, node))| {
+            let calm_ms = CALM_MS + self.draw(format_args!("calm {at}")) % CALM_MS;
+            Fault { kind, node, calm: Duration::from_millis(calm_ms.into()) }
+        })
+    }
+
+    /// The flags that repeat this plan.
+    pub(super) fn flags(&self) -> String {
+        let kinds: Vec<_> = self.kinds.iter().map(Kind::to_string).collect();
+        let hold = humantime::format_duration(self.hold).to_string().replace(' ', "");
+        format!("--seed {} --nodes {} --faults {} --hold {hold}", self.seed, self.nodes, kinds.join(","))
+    }
+
+    fn rounds<T: Clone + fmt::Display>(&self, purpose: &str, mut items: Vec<T>) -> impl Iterator<Item = T> {
+        (0..u64::MAX).flat_map(move |round| {
+            items.sort_by_key(|item| self.draw(format_args!("{purpose} {round} {item}")));
+            items.clone()
+        })
+    }
+
+    fn draw(&self, purpose: fmt::Arguments<'_>) -> u32 {
+        let hash = digest(&SHA256, format!("{} {purpose}", self.seed).as_bytes());
+        hash.as_ref().iter().take(4).fold(0, |number, byte| number << 8 | u32::from(*byte))
+    }
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Kill => "kill",
+            Self::Pause => "pause",
+            Self::Cut => "cut",
+            Self::Restart => "restart",
+        })
+    }
+}

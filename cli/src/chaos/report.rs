@@ -1,0 +1,116 @@
+//! The result of a run: as words, as JSON, and as an exit code.
+
+use std::process::ExitStatus;
+
+use broky_shell::exit::{INTERRUPTED, NOT_IN_TIME, PIPE_CLOSED, UNAVAILABLE, fail};
+use broky_shell::say;
+use broky_shell::signals::Ending;
+use serde::Serialize;
+
+use super::plan::{Kind, Plan};
+use crate::guard::exit_code;
+use crate::verify::timeline::Events;
+use crate::verify::{Outcome, Verdict};
+
+/// The exit code of shells after SIGTERM.
+const TERMINATED: u8 = 143;
+
+/// The reason why a run has ended.
+pub(super) enum End {
+    Command(ExitStatus),
+    Timeout,
+    Signal(Ending),
+    Failure(anyhow::Error),
+}
+
+#[derive(Serialize)]
+pub(super) struct FaultRecord {
+    pub kind: Kind,
+    pub node: String,
+    /// Whether all copies were in sync again before the run ended.
+    pub healed: bool,
+}
+
+#[derive(Serialize)]
+pub(super) struct Report {
+    verdict: String,
+    exit_code: u8,
+    seed: u64,
+    /// The flags that repeat the faults.
+    repeat: String,
+    faults: Vec<FaultRecord>,
+    /// The requested kinds of faults that the command has not met.
+    untested: Vec<Kind>,
+    /// The result of the numbered load. `None` when the run was aborted.
+    cluster: Option<Verdict>,
+    #[serde(skip)]
+    pub has_cluster_failed: bool,
+    #[serde(flatten)]
+    events: Events,
+}
+
+impl Report {
+    pub(super) fn new(
+        plan: &Plan,
+        end: &End,
+        faults: Vec<FaultRecord>,
+        cluster: Option<Verdict>,
+        events: Events,
+    ) -> Self {
+        let when = match faults.len() {
+            0 => "before the first fault".to_owned(),
+            1 => "after 1 fault".to_owned(),
+            count => format!("after {count} faults"),
+        };
+        let has_load_failed = cluster.as_ref().is_some_and(|verdict| verdict.result == Outcome::Failed);
+        let (exit_code, verdict) = match end {
+            End::Command(status) if !status.success() => {
+                (exit_code(*status), format!("the command failed ({status}) {when}"))
+            }
+            End::Command(_) if has_load_failed => {
+                (UNAVAILABLE, format!("the command passed {when}, but the cluster failed"))
+            }
+            End::Command(_) if faults.is_empty() => (0, format!("nothing was tested: the command ended {when}")),
+            End::Command(_) => (0, format!("the command passed {when}")),
+            End::Timeout => (NOT_IN_TIME, format!("the command did not end within --timeout, and was stopped {when}")),
+            End::Signal(ending) => (code_after(*ending), format!("interrupted {when}")),
+            End::Failure(error) => (UNAVAILABLE, format!("the cluster failed {when}: {error:#}")),
+        };
+        Self {
+            verdict,
+            exit_code,
+            seed: plan.seed,
+            repeat: plan.flags(),
+            untested: plan.kinds.iter().copied().filter(|kind| faults.iter().all(|it| it.kind != *kind)).collect(),
+            faults,
+            cluster,
+            has_cluster_failed: has_load_failed || matches!(end, End::Failure(_)),
+            events,
+        }
+    }
+
+    /// Prints the report. The verdict of a failed run is the returned error.
+    pub(super) fn conclude(&self) -> anyhow::Result<()> {
+        if let Some(cluster) = &self.cluster {
+            say!("broky's own messages, beside those of the command:");
+            cluster.to_string().lines().for_each(|line| say!("  {}", line.trim_start_matches("verdict: ")));
+        }
+        if !self.untested.is_empty() {
+            let kinds: Vec<_> = self.untested.iter().map(Kind::to_string).collect();
+            say!("the run was too short for these faults: {}", kinds.join(", "));
+        }
+        say!("to repeat the faults: broky chaos {} -- COMMAND", self.repeat);
+        // The error of these codes is never printed.
+        if matches!(self.exit_code, 0 | INTERRUPTED | PIPE_CLOSED) {
+            say!("broky: {}", self.verdict);
+        }
+        if self.exit_code == 0 { Ok(()) } else { Err(fail(self.exit_code, &self.verdict)) }
+    }
+}
+
+pub(super) fn code_after(ending: Ending) -> u8 {
+    match ending {
+        Ending::Interrupt => INTERRUPTED,
+        Ending::Terminate => TERMINATED,
+    }
+}

@@ -1,0 +1,109 @@
+//! Tests of `broky chaos`: its faults are real and repeatable, and it leaves no process or file behind.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::Value;
+
+use crate::demo::{children, is_gone, stat, take_turn};
+use crate::folder::folder;
+use crate::process::{Process, Signal, broky, command, run, until};
+
+/// Runs a shell script in which `$0` is the program `broky`.
+fn chaos(flags: &str, script: &str) -> Command {
+    let mut chaos = command(&["chaos"]);
+    chaos.args(flags.split_whitespace()).args(["--", "sh", "-c", script, broky()]);
+    chaos
+}
+
+fn until_said(chaos: &Process, words: &str) {
+    until(words, || chaos.stderr().contains(words).then_some(()));
+}
+
+fn report(folder: &Path) -> Value {
+    serde_json::from_slice(&fs::read(folder.join("report")).unwrap()).unwrap()
+}
+
+#[test]
+fn careful_program_passes_through_the_faults_of_its_seed() {
+    let _turn = take_turn();
+    let folder = folder("chaos");
+    let script = r#""$0" push orders && "$0" sub '*' --from earliest --count 8"#;
+    let mut chaos = Process::start(chaos("--seed 3 --hold 100ms --json report", script).current_dir(&folder));
+    let mut pushed = String::new();
+    for (number, fault) in (1..).zip(["cut n1", "pause n2", "kill n3", "restart n3"]) {
+        for line in [format!("fault {number}: {fault}"), format!("fault {number} is healed")] {
+            until_said(&chaos, &line);
+            let line = line + "\n";
+            chaos.write(line.as_bytes());
+            pushed += &line;
+        }
+    }
+    let ended = chaos.finish(b"").with_code(0);
+    assert_eq!(String::from_utf8(ended.stdout).unwrap(), pushed);
+    for words in ["taken over from n1", "taken over from n2", "--seed 3 --nodes 3 --faults kill,pause,cut,restart"] {
+        assert!(ended.stderr.contains(words), "{}", ended.stderr);
+    }
+    let report = report(&folder);
+    assert_eq!(report["exit_code"], 0);
+    assert_eq!(report["faults"][1]["kind"], "pause");
+    assert_eq!(report["faults"][1]["healed"], true);
+}
+
+#[test]
+fn program_that_ignores_its_errors_fails() {
+    let _turn = take_turn();
+    let script = r#"read -r _
+        echo first | "$0" push orders --timeout 1 --server "${BROKY_SERVER%%,*}"
+        echo second | "$0" push orders
+        [ "$("$0" sub orders --from earliest --count 1)" = second ] && exit 7"#;
+    let chaos = Process::start(&mut chaos("--seed 3 --faults kill --hold 1h", script));
+    until_said(&chaos, "taken over from n1");
+    let ended = chaos.finish(b"\n").with_code(7);
+    assert!(ended.stderr.contains("the command failed (exit status: 7) after 1 fault"), "{}", ended.stderr);
+}
+
+#[test]
+fn variables_of_another_cluster_reach_neither_nodes_nor_command() {
+    let _turn = take_turn();
+    let mut chaos = chaos("", r#"echo "$BROKY_TOKEN$BROKY_TLS_CA$BROKY_TOKEN_FILE$BROKY_SERVER""#);
+    let names = ["BROKY_TOKEN", "BROKY_TLS_CA", "BROKY_TOKEN_FILE", "BROKY_SERVER", "BROKY_ACCESS", "BROKY_TLS"];
+    let ended = Process::start(chaos.envs(names.map(|name| (name, "/no/such/file")))).wait().with_code(0);
+    assert!(ended.stdout.starts_with(b"127.0.0.1:"), "{ended:?}");
+    // On a starved host, a fault can come before the shell has ended.
+    assert_ne!(ended.stderr.contains("before the first fault"), ended.stderr.contains("fault 1:"), "{}", ended.stderr);
+}
+
+#[test]
+fn wrong_command_or_flag_is_refused() {
+    let _turn = take_turn();
+    let ended = run(&["chaos", "--", "/no/such/program"]).with_code(127);
+    assert!(ended.stderr.contains("cannot start /no/such/program"), "{}", ended.stderr);
+    run(&["chaos", "--nodes", "2", "--", "true"]).with_code(2);
+    run(&["chaos", "--json", "/no/such/folder/report", "--", "true"]).with_code(74);
+}
+
+#[test]
+fn endless_command_is_stopped_at_the_timeout() {
+    let _turn = take_turn();
+    let ended = Process::start(&mut chaos("--timeout 200ms", "sleep 600")).wait().with_code(75);
+    assert!(ended.stderr.contains("did not end within --timeout"), "{}", ended.stderr);
+}
+
+#[test]
+fn signal_during_a_pause_leaves_no_process_and_no_file() {
+    let _turn = take_turn();
+    for (signal, code) in [(Signal::INT, Some(130)), (Signal::KILL, None)] {
+        let folder = folder("chaos");
+        let script = "(setsid sleep 600 & echo $!); sleep 600 & echo $!; wait";
+        let mut chaos = Process::start(chaos("--faults pause --hold 1h", script).env("TMPDIR", &folder));
+        let mut processes = vec![chaos.read_line().trim().to_owned(), chaos.read_line().trim().to_owned()];
+        processes.extend(children(chaos.id()));
+        until("a node is paused", || processes.iter().find(|pid| stat(pid, 0).as_deref() == Some("T")));
+        chaos.signal(signal);
+        assert_eq!(chaos.wait().code, code);
+        until("all processes are gone", || processes.iter().all(|pid| is_gone(pid)).then_some(()));
+        assert_eq!(folder.read_dir().unwrap().count(), 0);
+    }
+}
