@@ -18,7 +18,7 @@ use crate::push::terms::parse_due;
 pub(crate) struct EnqueueArgs {
     /// The name of the group.
     pub group: String,
-    /// The content of one job. Default: each line of stdin is a job.
+    /// The content of one job. Default: each line of stdin is a job, unless it is blank.
     pub payload: Option<OsString>,
     /// Make one job of all of stdin. --name does that too.
     #[arg(long, conflicts_with = "payload")]

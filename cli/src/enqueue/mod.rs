@@ -21,6 +21,7 @@ use broky_shell::signals::Signals;
 use broky_shell::stdio::print;
 use bytes::Bytes;
 use chrono::{DateTime, Local};
+use futures_util::future::OptionFuture;
 
 use self::args::EnqueueArgs;
 use crate::push::args::Chunk;
@@ -43,12 +44,13 @@ struct Source {
 
 #[derive(Default)]
 struct Outcomes {
-    /// The jobs without an outcome, in the order of stdin, each with its size.
-    open: VecDeque<(<Enqueue as IntoFuture>::IntoFuture, usize)>,
+    /// The jobs without an outcome, in the order of stdin, each with its size. `None` is a blank line.
+    open: VecDeque<(Option<<Enqueue as IntoFuture>::IntoFuture>, usize)>,
     open_bytes: usize,
     added: u64,
     rejected: u64,
     unknown: u64,
+    blank: u64,
     /// The first and the last line of each run of failures.
     failed: Vec<(u64, u64)>,
     /// The first failure. After it, the command reads no more input.
@@ -90,7 +92,7 @@ async fn enqueue_all(args: &EnqueueArgs, client: &Client, outcomes: &mut Outcome
                 }
                 outcomes.error.get_or_insert_with(|| fail(INTERRUPTED, "interrupted"));
             }
-            Some(result) = outcomes.next(), if !outcomes.open.is_empty() => outcomes.note(args, result)?,
+            noted = outcomes.note_next(args), if !outcomes.open.is_empty() => noted?,
             content = source.next(), if is_reading && outcomes.has_room() => match content {
                 Ok(Some(content)) => outcomes.send(args, client, content),
                 Ok(None) => has_input = false,
@@ -109,8 +111,10 @@ impl Source {
             say!("broky: reading from stdin; end it with Ctrl-D");
         }
         let lines = (!args.is_single()).then(|| Lines::new(MESSAGE_BYTES_HARD_MAX));
-        let chunk = if lines.is_some() { Chunk::Lines } else { Chunk::Whole };
-        Ok(Self { input: Some(Input::open(chunk, usize::MAX, false, MESSAGE_BYTES_HARD_MAX)?), lines, given: None })
+        // A single job is the first block. One byte above the limit proves that it is too long, even if stdin never ends.
+        let chunk = if lines.is_some() { Chunk::Lines } else { Chunk::Raw };
+        let input = Input::open(chunk, MESSAGE_BYTES_HARD_MAX + 1, false, MESSAGE_BYTES_HARD_MAX)?;
+        Ok(Self { input: Some(input), lines, given: None })
     }
 
     /// `None` at the end. Cancelling the call loses nothing.
@@ -119,8 +123,16 @@ impl Source {
             if let Some(line) = self.lines.as_mut().and_then(Lines::next) {
                 return Ok(Some(line));
             }
+            if self.lines.as_ref().is_some_and(Lines::is_rest_too_long) {
+                self.input = None;
+                break;
+            }
             match (input.next().await.transpose()?, &mut self.lines) {
                 (Some(Content::Bytes(chunk)), Some(lines)) => lines.add(chunk),
+                (block, None) => {
+                    self.input = None;
+                    return Ok(Some(block.unwrap_or(Content::Bytes(Bytes::new()))));
+                }
                 (Some(content), _) => return Ok(Some(content)),
                 (None, _) => self.input = None,
             }
@@ -136,29 +148,41 @@ impl Outcomes {
 
     fn send(&mut self, args: &EnqueueArgs, client: &Client, content: Content) {
         match content {
+            Content::Bytes(line) if !args.is_single() && line.trim_ascii().is_empty() => self.open.push_back((None, 0)),
             Content::Bytes(payload) => {
                 let bytes = payload.len();
                 let job = client.enqueue_job(&args.group, args.job(payload));
-                self.open.push_back((if args.create { job.create() } else { job }.into_future(), bytes));
+                self.open.push_back((Some(if args.create { job.create() } else { job }.into_future()), bytes));
                 self.open_bytes += bytes;
             }
             Content::TooLong(bytes) => {
-                let reason = format!("the job has {bytes} bytes, which is more than any node accepts");
+                let reason = format!("the job has at least {bytes} bytes, which is more than any node accepts");
                 let error = EnqueueError::Rejected { code: ErrorCode::MessageTooLarge, reason };
-                self.open.push_back((Box::pin(std::future::ready(Err(error))), 0));
+                self.open.push_back((Some(Box::pin(std::future::ready(Err(error)))), 0));
             }
         }
     }
 
-    /// The outcome of the first open job. Cancelling the call loses nothing.
-    async fn next(&mut self) -> Option<Result<Enqueued, EnqueueError>> {
-        let result = (&mut self.open.front_mut()?.0).await;
-        self.open_bytes -= self.open.pop_front()?.1;
-        Some(result)
+    /// Waits for the outcome of the first open line, and notes it. Cancelling the call loses nothing.
+    async fn note_next(&mut self, args: &EnqueueArgs) -> anyhow::Result<()> {
+        let Some((job, bytes)) = self.open.front_mut() else { return Ok(()) };
+        let result = OptionFuture::from(job.as_mut()).await;
+        self.open_bytes -= *bytes;
+        self.open.pop_front();
+        if let Some(result) = result {
+            return self.note(args, result);
+        }
+        self.blank += 1;
+        if args.json { print("{\"outcome\":\"blank\"}\n").or_exit(IO_ERROR) } else { Ok(()) }
+    }
+
+    /// The number of lines with an outcome.
+    fn noted(&self) -> u64 {
+        self.added + self.rejected + self.unknown + self.blank
     }
 
     fn note(&mut self, args: &EnqueueArgs, result: Result<Enqueued, EnqueueError>) -> anyhow::Result<()> {
-        let line = self.added + self.rejected + self.unknown + 1;
+        let line = self.noted() + 1;
         let is_unknown = matches!(result, Err(EnqueueError::Unconfirmed(_)));
         let text = match result {
             Ok(enqueued) => {
@@ -183,7 +207,7 @@ impl Outcomes {
 
     fn report(&self, args: &EnqueueArgs, is_cut: bool) {
         let Self { added, rejected, .. } = self;
-        let unknown = self.unknown + self.open.len() as u64;
+        let unknown = self.unknown + self.open.iter().filter(|(job, _)| job.is_some()).count() as u64;
         if !args.quiet {
             say!("{added} added, {rejected} rejected, {unknown} unknown");
         }
@@ -196,7 +220,7 @@ impl Outcomes {
             say!("broky: these lines have failed: {}{more}", runs.join(", "));
         }
         if is_cut || self.error.is_some() {
-            say!("broky: no line after line {} was sent", added + rejected + unknown);
+            say!("broky: no line after line {} was sent", self.noted() + self.open.len() as u64);
         }
     }
 }

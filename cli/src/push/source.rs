@@ -170,6 +170,11 @@ impl Lines {
         Some(self.partial.take())
     }
 
+    /// Whether the line that has no end yet already exceeds the limit.
+    pub(crate) fn is_rest_too_long(&self) -> bool {
+        self.partial.is_too_long
+    }
+
     /// Returns the bytes after the last line end of the input, if there are any.
     pub(crate) fn rest(&mut self) -> Option<Content> {
         (self.partial.bytes > 0).then(|| self.partial.take())

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::node::{ServedNode, free};
-use crate::process::{Ended, Signal, run, until};
+use crate::process::{Ended, Process, Signal, run, until};
 
 fn ended(node: &ServedNode, line: &str) -> Ended {
     node.run(&line.split(' ').collect::<Vec<_>>()).finish(b"")
@@ -28,6 +28,29 @@ fn lines_become_jobs_in_their_order() {
     assert!(said.contains("5000 added, 0 rejected"), "{said}");
     assert_eq!(json(&node, "jobs q --counts")["waiting"], 5_000);
     assert_eq!(output(&node, "sub --group q --count 5000"), lines.replace('\r', ""));
+}
+
+#[test]
+fn blank_lines_are_no_jobs_but_keep_their_numbers() {
+    let node = ServedNode::start();
+    let refused = node.run(&["enqueue", "q"]).finish(b"\n\na\n").with_code(1).stderr;
+    assert!(refused.contains("have failed: 3\n"), "{refused}");
+    let printed = node.run(&["enqueue", "q", "--create", "--json"]).finish(b"a\n\n \t\r\n b\n").with_code(0).stdout;
+    let lines = serde_json::Deserializer::from_slice(&printed).into_iter::<Value>();
+    let outcomes: Vec<_> = lines.map(|line| line.unwrap()["outcome"].take()).collect();
+    assert_eq!(outcomes, ["added", "blank", "blank", "added"]);
+    assert!(output(&node, "enqueue q --whole").starts_with("added"));
+    assert_eq!(output(&node, "sub --group q --count 3"), "a\n b\n\n");
+}
+
+#[test]
+fn endless_job_is_refused_at_the_size_limit() {
+    let node = ServedNode::start();
+    for args in [&["enqueue", "q"][..], &["enqueue", "q", "--whole"]] {
+        let zeros = std::fs::File::open("/dev/zero").unwrap();
+        let said = Process::start_reading(&mut node.command(args), zeros.into()).wait().with_code(1).stderr;
+        assert!(said.contains("more than any node accepts"), "{said}");
+    }
 }
 
 #[test]
