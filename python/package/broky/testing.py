@@ -1,4 +1,4 @@
-"""Starts a node for tests. With pytest, use the fixtures `broky_node` and `broky_client`, which need no import."""
+"""Starts nodes for tests. With pytest, use the fixtures `broky_node`, `broky_client` and `broky_chaos`, which need no import."""
 
 from __future__ import annotations
 
@@ -7,19 +7,22 @@ import http.client
 import importlib.metadata
 import os
 import platform
+import re
 import shutil
 import socket
 import subprocess
+import sys
 import tempfile
+import threading
 import time
-from typing import TYPE_CHECKING
+from typing import IO, TYPE_CHECKING, cast
 
 from ._errors import ConfigError, ConnectError
 
 if TYPE_CHECKING:
     from typing_extensions import Self
 
-__all__ = ["Node", "find_binary"]
+__all__ = ["Chaos", "Node", "find_binary"]
 
 START_SECONDS = 30
 START_ATTEMPTS = 3
@@ -103,6 +106,71 @@ class Node:
                 return connection.getresponse().status == http.HTTPStatus.OK
             except (OSError, http.client.HTTPException):
                 return False
+
+
+class Chaos:
+    """A local cluster in which `broky chaos` breaks one node after another. It runs inside a `with` block.
+
+    `flags` are added to `broky chaos`. Its timeline goes to `sys.stderr`. If it fails, the end of the block raises `ConnectError`.
+    """
+
+    addresses: list[str]
+    """The `host:port` of each node, for clients."""
+    admin_address: str
+    """The admin address of the first node."""
+    timeline: list[str]
+    """The lines that `broky chaos` has printed so far."""
+
+    def __init__(self, *flags: str) -> None:
+        # The shell ends with its stdin, so the cluster also ends when this process is killed.
+        script = 'echo "$BROKY_SERVER $BROKY_ADMIN"; read -r _; exit 0'
+        self._command = [find_binary(), "chaos", *flags, "--", "sh", "-c", script]
+
+    def __enter__(self) -> Self:
+        self.timeline = []
+        self._healed = 0
+        pipe = subprocess.PIPE
+        self._process = subprocess.Popen(self._command, stdin=pipe, stdout=pipe, stderr=pipe, encoding="utf-8", errors="replace")
+        self._reader = threading.Thread(target=self._read_timeline, name="broky-chaos", daemon=True)
+        self._reader.start()
+        with contextlib.ExitStack() as cleanup:
+            cleanup.callback(self._stop)
+            if line := cast("IO[str]", self._process.stdout).readline():
+                servers, self.admin_address = line.split()
+                self.addresses = servers.split(",")
+                cleanup.pop_all()
+                return self
+        raise self._failure()
+
+    def __exit__(self, raised: object, *_: object) -> None:
+        self._stop()
+        if self._process.returncode and raised is None:
+            raise self._failure()
+
+    @property
+    def faults_healed(self) -> int:
+        """The number of faults that are over. Raises `ConnectError` after a failure of `broky chaos`, so a loop on it ends."""
+        if self._process.poll():
+            raise self._failure()
+        return self._healed
+
+    def _read_timeline(self) -> None:
+        for line in cast("IO[str]", self._process.stderr):
+            self.timeline.append(line.rstrip())
+            sys.stderr.write(line)
+            if healed := re.search(r"fault (\d+) is healed", line):
+                self._healed = int(healed[1])
+
+    def _stop(self) -> None:
+        with self._process:
+            # Closing the pipe is not enough, because a forked child of the test may hold a copy.
+            with contextlib.suppress(BrokenPipeError):
+                os.write(cast("IO[str]", self._process.stdin).fileno(), b"\n")
+            self._reader.join()
+
+    def _failure(self) -> ConnectError:
+        self._reader.join()
+        return ConnectError("\n".join([f"broky chaos ended with code {self._process.returncode}:", *self.timeline]))
 
 
 def _free_addresses(count: int) -> list[str]:
