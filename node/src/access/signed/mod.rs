@@ -9,6 +9,7 @@
 
 mod crypto;
 mod keys;
+mod required;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -24,6 +25,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use self::keys::{Format, Key, material};
+use self::required::Requirement;
 use super::files::Files;
 use super::limit::{Limit, Meters};
 use super::rules::warn_of_wildcards;
@@ -74,8 +76,7 @@ pub(super) struct Signer {
     keys: Vec<(Key, [u8; 32])>,
     audience: Option<String>,
     issuer: Option<String>,
-    /// For some claims: the value that each must have, or a list of such values.
-    required: BTreeMap<String, Value>,
+    required: BTreeMap<String, Requirement>,
     templates: Templates,
     meters: Option<Arc<Meters>>,
     complaints: Arc<LogLimit>,
@@ -124,11 +125,8 @@ impl Signer {
         let Table { audience, issuer, push, subscribe, groups, read, write, deny, require, .. } = table;
         let lists = Lists { push, subscribe, groups, topics: [read, write, deny] };
         warn_of_wildcards(&format!("signed.{name}"), push, subscribe, files);
-        if let Some((claim, _)) =
-            require.iter().find(|(_, wanted)| items_of(wanted).iter().any(|it| it.is_object() || it.is_array()))
-        {
-            return Err(format!("require: {claim} needs a value or a list; put the name of a nested claim in quotes"));
-        }
+        let required = require.iter().map(|(claim, stated)| Ok((claim.clone(), Requirement::parse(claim, stated)?)));
+        let required = required.collect::<Result<_, String>>()?;
         let limit = table.limit.as_ref().map(Limit::parse).transpose()?;
         let known = earlier.and_then(|it| it.meters.clone()).filter(|meters| Some(meters.limit) == limit);
         let templates = Templates::parse(&lists, others)?;
@@ -142,7 +140,7 @@ impl Signer {
             keys: table.keys(files)?.into_iter().map(with_fingerprint).collect(),
             audience: audience.clone(),
             issuer: issuer.clone(),
-            required: require.clone(),
+            required,
             templates,
             meters: known.or_else(|| limit.map(|limit| Arc::new(Meters::new(limit)))),
             complaints: Arc::default(),
@@ -159,11 +157,9 @@ impl Signer {
         format!("a user of {}", self.table)
     }
 
-    /// The first required claim that has none of its values. A claim that is a list must contain one of them.
+    /// The first required claim that is missing, or has a wrong value.
     fn unmet_claim(&self, claims: &Claims) -> Option<&str> {
-        let is_met = |name, wanted| {
-            find(claims, name).is_some_and(|it| items_of(it).iter().any(|it| items_of(wanted).contains(it)))
-        };
+        let is_met = |name, wanted: &Requirement| find(claims, name).is_some_and(|it| wanted.is_met_by(it));
         self.required.iter().find(|(name, wanted)| !is_met(name, wanted)).map(|(name, _)| name.as_str())
     }
 
@@ -182,7 +178,7 @@ impl Signer {
             claims.extend(value.clone().map(|value| (name.to_owned(), value.into())));
         }
         for (name, wanted) in &self.required {
-            claims.extend(items_of(wanted).first().map(|value| (name.clone(), value.clone())));
+            claims.extend(wanted.example().map(|value| (name.clone(), value)));
         }
         claims.extend(stated.iter().cloned().map(|(name, value)| (name, value.into())));
         let key = EncodingKey::from_secret(material(&secret.key));
@@ -260,10 +256,6 @@ impl Table {
         }
         if keys.is_empty() { Err("give secret_file, public_key_file or jwks_file".to_owned()) } else { Ok(keys) }
     }
-}
-
-fn items_of(value: &Value) -> &[Value] {
-    value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice)
 }
 
 fn describe(error: &ErrorKind) -> String {
