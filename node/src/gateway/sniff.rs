@@ -1,6 +1,6 @@
 //! Finds the protocol of a client connection from its first bytes.
 //!
-//! When only one side uses TLS, the client gets an answer that names the cause.
+//! When only one side uses TLS, or a balancer sends a PROXY header, the client gets an answer that names the cause.
 
 use std::io;
 use std::pin::Pin;
@@ -44,12 +44,19 @@ const TLS_REQUIRED: &[u8] = b"\0\0\x1e\x07\0\0\0\0\0\0\0\0\0\0\0\0\x0cthis port 
 /// arrives after grpcio has sent its call. Without the pause, grpcio reconnects at once, a thousand times a second.
 const REFUSAL_DELAY: Duration = Duration::from_millis(100);
 
+/// The first bytes of versions 1 and 2 of the PROXY protocol.
+const PROXY_HEADERS: [&[u8]; 2] = [b"PROXY ", b"\r\n\r\n\0\r\nQUIT\n"];
+const PROXY_HINT: &str = "the connection begins with a PROXY header: turn off the PROXY protocol in the load balancer";
+
 /// The error response for a client that uses TLS when the port does not, or the other way round.
 fn http1_answer(has_tls: bool) -> String {
-    let body = match has_tls {
+    bad_request(match has_tls {
         true => "This port speaks gRPC and HTTP with TLS: use https.\n",
         false => "This port speaks gRPC and HTTP without TLS.\n",
-    };
+    })
+}
+
+fn bad_request(body: &str) -> String {
     let head = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close";
     format!("{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len())
 }
@@ -69,7 +76,7 @@ pub(crate) enum Sniffed {
     Silent,
     /// The worker was at its limit of concurrent TLS handshakes, and aborted this handshake because it took too long.
     Late,
-    /// Only one side uses TLS, or the client's certificate is wrong.
+    /// Only one side uses TLS, the client's certificate is wrong, or the connection begins with a PROXY header.
     Refused(io::Error),
 }
 
@@ -104,6 +111,10 @@ async fn begin(socket: TcpStream, tls: Option<&NodeTls>, has_begun_tls: bool) ->
             Sniffed::Refused(io::Error::other("the client does not use TLS"))
         }
         Ok(true) => Sniffed::Http2(Replayed::new(stream, read.into())),
+        Ok(false) if PROXY_HEADERS.iter().any(|header| read.starts_with(header)) => {
+            dismiss(&mut stream, bad_request(PROXY_HINT).as_bytes()).await;
+            Sniffed::Refused(io::Error::other(PROXY_HINT))
+        }
         // The unencrypted answer lets the client detect that this port has no TLS.
         Ok(false) if has_begun_tls && tls.is_none() => {
             dismiss(&mut stream, http1_answer(false).as_bytes()).await;
