@@ -25,7 +25,7 @@ func main() {
 	defer stop()
 	client, err := broky.New(broky.Options{Servers: os.Args[2:]})
 	if err == nil {
-		err = client.Work(ctx, os.Args[1], work, broky.WorkOptions{Concurrency: 10})
+		err = client.Work(ctx, os.Args[1], work, broky.WorkOptions{Create: true, Concurrency: 10})
 	}
 	if err != nil {
 		log.Fatal(err)

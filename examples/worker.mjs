@@ -1,4 +1,4 @@
-// A worker for Node 20 or later: node worker.mjs QUEUE
+// A worker for Node 20 or later: node worker.mjs [QUEUE]
 import { connect, textOf } from "../clients/typescript/broky.js"; // in your own project: "broky"
 
 const stop = new AbortController();
@@ -8,4 +8,4 @@ async function work(job) {
   console.log(textOf(job));
 }
 
-await connect().work(process.argv[2], work, { concurrency: 10, signal: stop.signal });
+await connect().work(process.argv[2] ?? "shipping", work, { create: true, concurrency: 10, signal: stop.signal });

@@ -2,6 +2,7 @@ package broky
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"net/http"
@@ -35,9 +36,14 @@ func (c *Client) attempt(ctx context.Context, r request, server, token string, l
 	defer cancel(nil)
 	watchdog := newWatchdog(limits.first, func() { cancel(errNoAnswer) })
 	defer watchdog.stop()
+	begun := time.Now()
 	whole, failure := c.exchange(ctx, r, server, token, limits.upload, func() { watchdog.reset(limits.further) })
 	if failure == nil {
 		return r.accept(whole)
+	}
+	// The caller's deadline counts too, because it can be shorter than the limit for silence.
+	if errors.Is(context.Cause(ctx), context.DeadlineExceeded) {
+		c.connections.abandon(max(time.Since(begun), heartbeat))
 	}
 	if context.Cause(ctx) == errNoAnswer {
 		return unreachable(server, errNoAnswer)

@@ -109,6 +109,30 @@ func TestValuesOfEarlierSubscriptionAreResetInNewCluster(t *testing.T) {
 	}
 }
 
+func TestRedirectDoesNotLeaveTLS(t *testing.T) {
+	plain := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { t.Error("the token is in clear text") }))
+	defer plain.Close()
+	server := httptest.NewTLSServer(http.RedirectHandler(plain.URL, http.StatusTemporaryRedirect))
+	defer server.Close()
+	client, _ := New(Options{Servers: []string{server.URL}, Token: "secret", HTTPClient: server.Client()})
+	if _, err := client.Push(context.Background(), Message{Key: "k"}); err == nil || !strings.Contains(err.Error(), "307") {
+		t.Errorf("the error is %v", err)
+	}
+}
+
+func TestOneServerWithWrongTLSFailsNoCall(t *testing.T) {
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { io.WriteString(w, "{}") }))
+	defer server.Close()
+	wrong := "https://" + server.Listener.Addr().String()
+	for servers, fails := range map[string]bool{wrong: true, wrong + "," + server.URL: false} {
+		client, _ := New(Options{Servers: []string{servers}})
+		client.turn.Store(0)
+		if err := client.CreateQueue(context.Background(), "mail", QueueOptions{}); (err != nil) != fails || Is(err, CauseTLS) != fails {
+			t.Errorf("%s: the error is %v", servers, err)
+		}
+	}
+}
+
 func TestEnqueuedScheduleHasItsNextTimes(t *testing.T) {
 	client := clientOf(t, func(w http.ResponseWriter, r *http.Request) {
 		io.WriteString(w, `{"outcome":"added","id":"1:2","next_due_ms":[1000,2000]}`)

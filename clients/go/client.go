@@ -15,7 +15,7 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"net/url"
-	"os"
+	"slices"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -33,14 +33,16 @@ const (
 
 // Options configure a [Client]. The zero value reads the environment.
 type Options struct {
-	// Servers are URLs of nodes or proxies; "host:port" means http. Default: BROKY_SERVER, or 127.0.0.1:7400.
+	// Servers are nodes or proxies, as URLs or as "host:port". The latter means https if BROKY_TLS_CA is set.
+	// Default: BROKY_SERVER, or 127.0.0.1:7400.
 	Servers []string
-	// Token identifies the client. Default: BROKY_TOKEN.
+	// Token identifies the client. Default: the content of BROKY_TOKEN_FILE, or BROKY_TOKEN.
 	Token string
 	// TokenFunc returns a fresh token, and replaces Token. The client calls it again when a node refuses the token.
 	// Several goroutines can call it at the same time.
 	TokenFunc func(context.Context) (string, error)
 	// HTTPClient has the settings for TLS and proxies. Its Timeout must be zero, because it would end subscriptions.
+	// BROKY_TLS_CA, BROKY_TLS_CERT and BROKY_TLS_KEY supply the certificates of an [http.Transport] that has none.
 	HTTPClient *http.Client
 	// Timeout is how long a call retries: at most 100 s. Default: 30 s.
 	Timeout time.Duration
@@ -48,72 +50,66 @@ type Options struct {
 
 // A Client is safe for concurrent use. All its requests go to one server until that server fails.
 type Client struct {
-	servers   []string // each ends with /v1/
-	turn      atomic.Uint32
-	http      *http.Client
-	timeout   time.Duration
-	tokenFunc func(context.Context) (string, error)
-	token     atomic.Pointer[string] // nil until tokenFunc has supplied one
-	producers producers
+	servers     []string // each ends with /v1/
+	turn        atomic.Uint32
+	connections *connections
+	handshakes  handshakes
+	timeout     time.Duration
+	tokenFunc   func(context.Context) (string, error)
+	tokenFile   func() *string
+	token       atomic.Pointer[string] // nil until tokenFunc has supplied one
+	producers   producers
 }
 
 // New returns a client. It sends nothing until its first call, and needs no closing. New fails only for invalid options.
 func New(options Options) (*Client, error) {
-	c := &Client{http: options.HTTPClient, timeout: cmp.Or(options.Timeout, timeoutDefault), tokenFunc: options.TokenFunc}
+	c := &Client{timeout: cmp.Or(options.Timeout, timeoutDefault), tokenFunc: options.TokenFunc}
 	if c.timeout < 0 || c.timeout > timeoutMax {
 		return nil, malformed("Timeout must be 0 to %v", timeoutMax)
 	}
-	if c.http == nil {
-		c.http = &http.Client{Transport: &http.Transport{
-			Proxy:               http.ProxyFromEnvironment,
-			MaxIdleConnsPerHost: 2 * producersMax,
-			IdleConnTimeout:     time.Minute, // a node closes an idle connection after 75 s
-		}}
-	}
-	if c.http.Timeout != 0 {
+	if options.HTTPClient != nil && options.HTTPClient.Timeout != 0 {
 		return nil, malformed("HTTPClient.Timeout would end subscriptions: use Options.Timeout")
 	}
-	servers := options.Servers
+	servers := serversOf(options.Servers)
 	if len(servers) == 0 {
-		servers = strings.Split(cmp.Or(os.Getenv("BROKY_SERVER"), "127.0.0.1:7400"), ",")
+		return nil, malformed("the list of servers has no address")
+	}
+	// A URL can name a proxy with a public certificate.
+	latestTLS, err := followTLS(!slices.ContainsFunc(servers, lacksScheme))
+	if err != nil {
+		return nil, err
+	}
+	hasToken, err := c.loadToken(options.Token)
+	if err != nil {
+		return nil, err
 	}
 	for _, server := range servers {
-		root, err := rootOf(server)
+		root, err := rootOf(server, latestTLS != nil)
 		if err != nil {
 			return nil, err
+		}
+		if latestTLS != nil && hasToken && strings.HasPrefix(root, "http:") {
+			return nil, malformed("BROKY_TLS_CA is set, but %s would get the token in clear text: remove http://", server)
 		}
 		c.servers = append(c.servers, root)
 	}
-	if c.tokenFunc == nil {
-		token, err := checkToken(cmp.Or(options.Token, os.Getenv("BROKY_TOKEN")))
-		if err != nil {
-			return nil, err
-		}
-		c.token.Store(&token)
-	}
+	c.connections = newConnections(options.HTTPClient, latestTLS)
 	c.turn.Store(uint32(rand.IntN(len(c.servers))))
 	c.producers.places = make(chan struct{}, producersMax)
 	return c, nil
 }
 
-func rootOf(server string) (string, error) {
-	text := strings.TrimSpace(server)
-	if !strings.Contains(text, "://") {
-		text = "http://" + text
+func (c *Client) loadToken(stated string) (hasToken bool, err error) {
+	if c.tokenFunc != nil {
+		return true, nil
 	}
-	parsed, err := url.Parse(text)
-	if err != nil || parsed.Host == "" || parsed.Scheme != "http" && parsed.Scheme != "https" {
-		return "", malformed("the server %q is no URL such as https://broky.example", server)
+	if stated == "" && variable("BROKY_TOKEN_FILE") != "" {
+		c.tokenFile, err = followToken()
+		return true, err
 	}
-	return strings.TrimSuffix(text, "/") + "/v1/", nil
-}
-
-func checkToken(token string) (string, error) {
-	token = strings.TrimSpace(token)
-	if strings.ContainsFunc(token, func(r rune) bool { return r < '!' || r > '~' }) {
-		return "", malformed("a token must be a text of visible ASCII characters")
-	}
-	return token, nil
+	token, err := checkToken(cmp.Or(stated, variable("BROKY_TOKEN")))
+	c.token.Store(&token)
+	return token != "", err
 }
 
 // A request is sent until it succeeds, or a retry cannot help.
@@ -134,6 +130,8 @@ type request struct {
 	onOutage func(error)
 	// outlivesContext lets an attempt end by itself. The context then only ends the retries.
 	outlivesContext bool
+	// isUnrepeatable ends the retries after an attempt that may have taken effect.
+	isUnrepeatable bool
 	// accept reads an answer, and returns its failure. Default: any result with the status 200.
 	accept func(answer) *Error
 }
@@ -181,6 +179,10 @@ func (c *Client) do(ctx context.Context, r request) error {
 				break
 			}
 			c.turn.CompareAndSwap(turn, turn+1)
+			if r.isUnrepeatable && isUnknown {
+				failure = err
+				break
+			}
 			if failedServers++; failedServers == len(c.servers) && r.onOutage != nil && ctx.Err() == nil {
 				reported := *failure
 				r.onOutage(&reported)
@@ -210,10 +212,15 @@ func (c *Client) send(ctx context.Context, r request, server, token string, head
 		header.Set("Authorization", "Bearer "+token)
 	}
 	outgoing.Header = header
-	response, err := c.http.Do(outgoing)
+	response, err := c.connections.current().Do(outgoing)
 	if err != nil {
-		return nil, unreachable(server, err)
+		failure := unreachable(server, err)
+		if failure.Cause == CauseTLS {
+			failure.Retry = c.handshakes.noteFailure(server, c.servers)
+		}
+		return nil, failure
 	}
+	c.handshakes.noteSuccess()
 	return response, nil
 }
 
@@ -232,6 +239,9 @@ func (c *Client) server(turn uint32) string {
 
 // credentials returns the present token, and whether it was fetched for this call.
 func (c *Client) credentials(ctx context.Context, deadline time.Time) (*string, bool, *Error) {
+	if c.tokenFile != nil {
+		return c.tokenFile(), false, nil
+	}
 	if token := c.token.Load(); token != nil {
 		return token, false, nil
 	}
@@ -250,6 +260,9 @@ func (c *Client) credentials(ctx context.Context, deadline time.Time) (*string, 
 
 // renewToken forgets a refused token, and reports whether a new one can help.
 func (c *Client) renewToken(failure *Error, token *string, isFresh bool) bool {
+	if failure.Code == CodeUnauthenticated && c.tokenFile != nil {
+		return *c.tokenFile() != *token || failure.Cause == "TOKEN_EXPIRED"
+	}
 	if failure.Code != CodeUnauthenticated || c.tokenFunc == nil {
 		return false
 	}
@@ -300,6 +313,16 @@ func (q query) set(name string, value any) query {
 		q[name] = []string{text}
 	}
 	return q
+}
+
+func (q query) addHeaders(headers map[string]string) error {
+	for name, value := range headers {
+		if strings.Contains(name, "=") {
+			return malformed("the name of the header %q must not have =", name)
+		}
+		q["header"] = append(q["header"], name+"="+value)
+	}
+	return nil
 }
 
 // milliseconds rounds up, because zero would turn an option off.

@@ -17,6 +17,8 @@ const (
 	CodeNoToken         = "NO_TOKEN"       // [Options.TokenFunc] has failed
 	CodeTimeLimit       = "TIME_LIMIT"     // a handler has exceeded [QueueOptions.TimeLimit]
 	CodeHandlersStuck   = "HANDLERS_STUCK" // so many handlers ignore the time limit that the worker takes no jobs
+	CodeFailed          = "FAILED"         // the responder of a request reports an error
+	CodeTimedOut        = "TIMED_OUT"
 	CodeBacklogFull     = "BACKLOG_FULL"
 	CodeDenied          = "DENIED"
 	CodeMalformed       = "MALFORMED"
@@ -30,6 +32,8 @@ const (
 	CauseConditionFailed = "CONDITION_FAILED"
 	CauseNoSuchGroup     = "NO_SUCH_GROUP"
 	CauseStaleReceipt    = "STALE_RECEIPT"
+	CauseNoResponder     = "NO_RESPONDER"
+	CauseTLS             = "TLS" // a certificate is refused, or the server has no TLS
 )
 
 // An Error is the refusal of a node, or the failure to reach one.
@@ -106,6 +110,9 @@ func (a answer) failure() *Error {
 	reason := fmt.Sprintf("%s answers %d", strings.TrimSuffix(a.server, "/v1/"), a.status)
 	if a.status == http.StatusOK {
 		reason += ", but not as a broky node"
+	} else if text := strings.Join(strings.Fields(string(a.body)), " "); text != "" && text[0] != '<' {
+		// The HTML page of a proxy only repeats the status.
+		reason += fmt.Sprintf(": %.256s", text)
 	}
 	isUnknown := a.status >= http.StatusInternalServerError || a.status == http.StatusOK
 	retry := isUnknown || a.status == http.StatusRequestTimeout || a.status == http.StatusTooManyRequests
@@ -117,6 +124,10 @@ func unreachable(server string, err error) *Error {
 	var ofURL *url.Error
 	if errors.As(err, &ofURL) {
 		err = ofURL.Err
+	}
+	if problem := tlsProblem(err); problem != "" {
+		reason := fmt.Sprintf("%s %s: %v", strings.TrimSuffix(server, "/v1/"), problem, err)
+		return &Error{Code: CodeUnreachable, Cause: CauseTLS, Reason: reason, Retry: true, err: err}
 	}
 	var ofNetwork *net.OpError
 	isUnsent := errors.As(err, &ofNetwork) && ofNetwork.Op == "dial"
@@ -134,10 +145,14 @@ func malformed(format string, arguments ...any) *Error {
 
 // moreTelling prefers the refusal of one node to the silence of the next one.
 func moreTelling(earlier, later *Error) *Error {
-	if earlier != nil && earlier.Retry && earlier.Code != CodeUnreachable && later.Code == CodeUnreachable {
+	if earlier != nil && earlier.Retry && !isSilence(earlier) && isSilence(later) {
 		return earlier
 	}
 	return later
+}
+
+func isSilence(failure *Error) bool {
+	return failure.Code == CodeUnreachable && failure.Cause == ""
 }
 
 func isRetryable(err error) bool {

@@ -170,6 +170,7 @@ func (m *membership) join(server string, limit time.Duration) (joinOutcome, *Err
 	select {
 	case <-silent:
 		outcome = joinSilent
+		m.client.connections.abandon(limit)
 		if !m.hasJoined.Load() {
 			stream.close()
 		}

@@ -5,10 +5,14 @@ import (
 	"encoding/json"
 	"errors"
 	"math/rand/v2"
+	"net/url"
 	"slices"
+	"strconv"
 	"sync"
 	"time"
 )
+
+const bodyBytesMax = 4 << 20
 
 // An Outcome is the result of pushing one message.
 type Outcome struct {
@@ -37,19 +41,23 @@ func (c *Client) PushMany(ctx context.Context, messages []Message) ([]Outcome, e
 	if len(messages) == 0 {
 		return nil, nil
 	}
-	body, err := encodeMessages(messages)
+	r, err := pushOf(messages)
 	if err != nil {
 		return nil, err
 	}
 	var outcomes []Outcome
-	accept := func(a answer) *Error {
+	r.accept = func(a answer) *Error {
 		var latest []struct {
 			refusal
 			Duplicate bool   `json:"duplicate"`
 			VBucket   int    `json:"vbucket"`
 			Offset    uint64 `json:"offset,string"`
 		}
-		if json.Unmarshal(a.body, &latest) != nil || len(latest) != len(messages) {
+		body := a.body
+		if r.path != "push" {
+			body = slices.Concat([]byte("["), body, []byte("]"))
+		}
+		if json.Unmarshal(body, &latest) != nil || len(latest) != len(messages) || latest[0].Outcome == "" {
 			return a.failure()
 		}
 		for index, it := range latest {
@@ -65,7 +73,9 @@ func (c *Client) PushMany(ctx context.Context, messages []Message) ([]Outcome, e
 		return decisiveFailure(outcomes)
 	}
 	err = c.asProducer(ctx, len(messages), func(p *producer, deadline time.Time) error {
-		err := c.do(ctx, request{path: "push", query: p.numbers(query{}), body: body, deadline: deadline, accept: accept})
+		r.query = p.numbers(r.query)
+		r.deadline = deadline
+		err := c.do(ctx, r)
 		// A vbucket would hold later messages back, and wait for the retry of the rejected ones.
 		if err != nil && (len(messages) > 1 || !Is(err, CauseConditionFailed)) {
 			p.id = 0
@@ -80,6 +90,23 @@ func (c *Client) PushMany(ctx context.Context, messages []Message) ([]Outcome, e
 		}
 	}
 	return outcomes, err
+}
+
+// pushOf sends a single message as the body itself, when its JSON is too large for a request.
+func pushOf(messages []Message) (request, error) {
+	body, err := encodeMessages(messages)
+	m := messages[0]
+	if len(body) <= bodyBytesMax || len(messages) > 1 || len(m.Payload) > bodyBytesMax {
+		return request{path: "push", query: query{}, body: body}, err
+	}
+	q := query{}.set("partition", m.Partition).set("retain", m.Retain).set("ttl_ms", m.TTL).set("priority", m.Priority)
+	q.set("delay_ms", max(m.Delay, 0)).set("due_ms", m.Due)
+	q.set("if_absent", m.IfAbsent).set("announce_expiry", m.AnnounceExpiry).set("evictable", m.Evictable)
+	if m.IfOffset != nil {
+		q.set("if_offset", strconv.FormatUint(*m.IfOffset, 10))
+	}
+	err = q.addHeaders(m.Headers)
+	return request{path: "push/" + url.PathEscape(m.Key), query: q, body: m.Payload}, err
 }
 
 // firmer returns the outcome to report, of two for one message. A retry can lack the offset or the first reason.

@@ -3,8 +3,8 @@ package broky
 import (
 	"context"
 	"encoding/json"
+	"log/slog"
 	"net/url"
-	"strings"
 	"time"
 )
 
@@ -24,6 +24,8 @@ type QueueOptions struct {
 	KeyAffinity bool
 	// TimeLimit is the time after which a run fails. Default: no limit.
 	TimeLimit time.Duration
+	// Pattern selects the pushed messages that become jobs. Default: the name of the queue.
+	Pattern string
 }
 
 // JobOptions configure [Client.Enqueue].
@@ -54,6 +56,8 @@ type Enqueued struct {
 	// Outcome is "added", or for a name that is in use "ignored" or "replaced".
 	Outcome string `json:"outcome"`
 	ID      string `json:"id"`
+	// Warning tells that a cron expression is ambiguous. The client also logs it.
+	Warning string `json:"warning,omitempty"`
 
 	nextDue string // a JSON array, because programs can compare this type
 }
@@ -80,6 +84,7 @@ func creationOf(queue string, options QueueOptions) request {
 	q := query{}.set("queue", true).set("ack_deadline_ms", options.AckDeadline).set("max_attempts", options.MaxAttempts)
 	q.set("backoff_ms", options.Backoff).set("backoff_max_ms", options.BackoffMax)
 	q.set("backlog_max", options.BacklogMax).set("rate", options.Rate).set("time_limit_ms", options.TimeLimit)
+	q.set("pattern", options.Pattern)
 	if options.KeyAffinity {
 		q.set("mode", "key_affinity")
 	}
@@ -93,11 +98,8 @@ func (c *Client) Enqueue(ctx context.Context, queue string, payload []byte, opti
 	q.set("every_ms", options.Every).set("cron", options.Cron).set("zone", options.Zone)
 	q.set("key", options.Key).set("partition", options.Partition).set("ttl_ms", options.TTL).set("priority", options.Priority)
 	q.set("create", options.Create)
-	for name, value := range options.Headers {
-		if strings.Contains(name, "=") {
-			return Enqueued{}, malformed("the name of the header %q must not have =", name)
-		}
-		q["header"] = append(q["header"], name+"="+value)
+	if err := q.addHeaders(options.Headers); err != nil {
+		return Enqueued{}, err
 	}
 	return c.order(ctx, pathOf(queue, "enqueue"), q, payload)
 }
@@ -117,6 +119,9 @@ func (c *Client) order(ctx context.Context, path string, q query, body []byte) (
 	err := c.asProducer(ctx, 1, func(p *producer, deadline time.Time) error {
 		return c.do(ctx, request{path: path, query: p.numbers(q), body: body, deadline: deadline, accept: into(&result)})
 	})
+	if result.Warning != "" {
+		slog.Warn("broky: " + result.Warning)
+	}
 	result.nextDue = string(result.NextDueMs)
 	return result.Enqueued, err
 }

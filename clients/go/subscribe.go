@@ -280,7 +280,10 @@ type stream struct {
 func (t *stream) open(ctx context.Context, client *Client, q query, id string) (failure *Error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	t.cancel = cancel
-	t.watchdog = newWatchdog(t.patience, func() { cancel(errSilent) })
+	t.watchdog = newWatchdog(t.patience, func() {
+		client.connections.abandon(silence)
+		cancel(errSilent)
+	})
 	defer func() {
 		if failure == nil {
 			return

@@ -76,9 +76,9 @@ export function bytesOf({ payload, payload_base64 }: Pick<Message, "payload" | "
  */
 /**
  * @typedef {object} ClientOptions
- * @property {string | URL | (string | URL)[]} [servers] URLs of nodes or proxies; `host:port` means http. Default:
- *   BROKY_SERVER, the server of this module, or 127.0.0.1:7400.
- * @property {Token} [token] Default: BROKY_TOKEN.
+ * @property {string | URL | (string | URL)[]} [servers] Nodes or proxies, as URLs or as `host:port`. The latter means https
+ *   if BROKY_TLS_CA is set. Default: BROKY_SERVER, the server of this module, or 127.0.0.1:7400.
+ * @property {Token} [token] Default: the content of BROKY_TOKEN_FILE, or BROKY_TOKEN.
  * @property {number} [timeoutMs] How long a call retries: 1 to 100,000. Default: 30,000.
  */
 /**
@@ -88,6 +88,13 @@ export function bytesOf({ payload, payload_base64 }: Pick<Message, "payload" | "
  * @property {number} [ttlMs] The time to live.
  * @property {number} [delayMs] Groups deliver the message after this time.
  * @property {number} [dueMs] Groups deliver the message at this Unix time.
+ * @property {number} [priority] For groups: 0 (default) to 9. Higher ones go first.
+ */
+/**
+ * @typedef {object} RequestOptions
+ * @property {number} [timeoutMs] The wait for the reply. Default: 10,000.
+ * @property {string} [partition] Default: the key.
+ * @property {Record<string, string>} [headers]
  * @property {number} [priority] For groups: 0 (default) to 9. Higher ones go first.
  */
 /**
@@ -113,6 +120,7 @@ export function bytesOf({ payload, payload_base64 }: Pick<Message, "payload" | "
  */
 /**
  * @typedef {object} QueueOptions
+ * @property {string | string[]} [pattern] Pushed messages with these keys become jobs. Default: the name of the queue.
  * @property {number} [ackDeadlineMs] How long a silent worker keeps a job. Default: 30,000.
  * @property {number} [timeLimitMs] A run fails after this time. Default: no limit.
  * @property {number} [maxAttempts] Failures before a job becomes a dead letter. Default: 20.
@@ -221,6 +229,29 @@ export class Client {
      */
     subscribe(patterns: string | string[], options: SubscribeOptions): Promise<Subscription>;
     /**
+     * Returns the first reply, for `textOf` or `bytesOf`. Fails with the code `FAILED` when the responder reports an error,
+     * and with `TIMED_OUT` when no reply comes. It never repeats a request that a responder may have got.
+     * @param {string} key
+     * @param {Payload} payload
+     * @param {RequestOptions} [options]
+     * @returns {Promise<Pick<Message, "payload" | "payload_base64">>}
+     */
+    request(key: string, payload: Payload, { headers, timeoutMs, ...options }?: RequestOptions): Promise<Pick<Message, "payload" | "payload_base64">>;
+    /**
+     * Answers a request that a subscription or a worker has got, and waits for the commit of the reply.
+     * @param {Message} request
+     * @param {Payload} payload
+     * @returns {Promise<void>}
+     */
+    reply(request: Message, payload: Payload): Promise<void>;
+    /**
+     * Makes a request fail with the code `FAILED` and this reason.
+     * @param {Message} request
+     * @param {string} reason
+     * @returns {Promise<void>}
+     */
+    replyError(request: Message, reason: string): Promise<void>;
+    /**
      * Reads the value of a key. It sees every acknowledged write, unless `stale` is set.
      * @param {string} key
      * @param {{ partition?: string, stale?: boolean }} [options]
@@ -260,13 +291,14 @@ export class Client {
      * @param {string} queue
      * @param {Payload} payload
      * @param {JobOptions & PushOptions} [options]
-     * @returns {Promise<{ outcome: "added" | "ignored" | "replaced", id: string, next_due_ms?: number[] }>} A schedule has
-     *   its next due times, in Unix milliseconds.
+     * @returns {Promise<{ outcome: "added" | "ignored" | "replaced", id: string, next_due_ms?: number[], warning?: string }>}
+     *   A schedule has its next due times, in Unix milliseconds. An ambiguous cron expression has a warning, which is also logged.
      */
     enqueue(queue: string, payload: Payload, { headers, ...options }?: JobOptions & PushOptions): Promise<{
         outcome: "added" | "ignored" | "replaced";
         id: string;
         next_due_ms?: number[];
+        warning?: string;
     }>;
     /**
      * Removes the job with this name, and ends its schedule. Only `cancelled` means that no worker has had the job.
@@ -370,12 +402,12 @@ export type Outcome = {
 };
 export type ClientOptions = {
     /**
-     * URLs of nodes or proxies; `host:port` means http. Default:
-     * BROKY_SERVER, the server of this module, or 127.0.0.1:7400.
+     * Nodes or proxies, as URLs or as `host:port`. The latter means https
+     * if BROKY_TLS_CA is set. Default: BROKY_SERVER, the server of this module, or 127.0.0.1:7400.
      */
     servers?: string | URL | (string | URL)[] | undefined;
     /**
-     * Default: BROKY_TOKEN.
+     * Default: the content of BROKY_TOKEN_FILE, or BROKY_TOKEN.
      */
     token?: Token | undefined;
     /**
@@ -401,6 +433,21 @@ export type PushOptions = {
      * Groups deliver the message at this Unix time.
      */
     dueMs?: number | undefined;
+    /**
+     * For groups: 0 (default) to 9. Higher ones go first.
+     */
+    priority?: number | undefined;
+};
+export type RequestOptions = {
+    /**
+     * The wait for the reply. Default: 10,000.
+     */
+    timeoutMs?: number | undefined;
+    /**
+     * Default: the key.
+     */
+    partition?: string | undefined;
+    headers?: Record<string, string> | undefined;
     /**
      * For groups: 0 (default) to 9. Higher ones go first.
      */
@@ -468,6 +515,10 @@ export type JobOptions = {
     create?: boolean | undefined;
 };
 export type QueueOptions = {
+    /**
+     * Pushed messages with these keys become jobs. Default: the name of the queue.
+     */
+    pattern?: string | string[] | undefined;
     /**
      * How long a silent worker keeps a job. Default: 30,000.
      */
@@ -637,6 +688,10 @@ export type Call = {
      * Ends the retries, but no attempt.
      */
     stop?: AbortSignal | undefined;
+    /**
+     * Ends the retries after an attempt that may have taken effect.
+     */
+    isUnrepeatable?: boolean | undefined;
     /**
      * An answer has begun to arrive.
      */

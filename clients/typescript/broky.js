@@ -13,11 +13,14 @@ const PAUSE_MIN_MS = 200;
 const PAUSE_MAX_MS = 3000;
 const TIMEOUT_MS = 30_000;
 const TIMEOUT_MAX_MS = 100_000; // a queue recognises a repeated request for two minutes
+const REPLY_MS = 10_000;
+const IDLE_MS = 4000; // as in Node's fetch
 const POLL_MS = 2000; // short, because a stopping worker waits for its poll, and a frozen node never ends one
 const EXTEND_MAX_MS = 5000; // an update of the group can shorten its ack deadline
 const OLD_DEADLINE_MS = 3000; // a guess, for a node that does not name the ack deadline
 const DELAY_MAX_MS = 2 ** 32 - 1; // of a settlement: 49 days
 const TAKE_MAX = 10_000; // also the most receipts in a request
+const BODY_BYTES_MAX = 4 << 20;
 const TICK_MS = 250; // a pause of this process counts as this much silence
 const TIMER_MAX_MS = 2 ** 31 - 1; // a longer timer fires at once
 const UPLOAD_BYTES_MIN = 8192; // a smaller body needs no time of its own
@@ -28,6 +31,7 @@ const JOIN_AGAIN_MS = 10_000; // after a proxy has refused or buffered a join
 const JOINS_MAX = 3; // open streams of one worker
 const OVERDUE_MAX = 100; // handlers that ignore the time limit, beyond the worker's concurrency
 const PRODUCERS_MAX = 32; // a vbucket remembers 1,024 producers of all clients
+const ECHOED_HEADERS = ["broky-correlation-id", "traceparent", "tracestate"]; // from a request to its reply
 
 /**
  * A text, which is sent as UTF-8, or bytes.
@@ -89,9 +93,9 @@ const PRODUCERS_MAX = 32; // a vbucket remembers 1,024 producers of all clients
 
 /**
  * @typedef {object} ClientOptions
- * @property {string | URL | (string | URL)[]} [servers] URLs of nodes or proxies; `host:port` means http. Default:
- *   BROKY_SERVER, the server of this module, or 127.0.0.1:7400.
- * @property {Token} [token] Default: BROKY_TOKEN.
+ * @property {string | URL | (string | URL)[]} [servers] Nodes or proxies, as URLs or as `host:port`. The latter means https
+ *   if BROKY_TLS_CA is set. Default: BROKY_SERVER, the server of this module, or 127.0.0.1:7400.
+ * @property {Token} [token] Default: the content of BROKY_TOKEN_FILE, or BROKY_TOKEN.
  * @property {number} [timeoutMs] How long a call retries: 1 to 100,000. Default: 30,000.
  */
 
@@ -102,6 +106,14 @@ const PRODUCERS_MAX = 32; // a vbucket remembers 1,024 producers of all clients
  * @property {number} [ttlMs] The time to live.
  * @property {number} [delayMs] Groups deliver the message after this time.
  * @property {number} [dueMs] Groups deliver the message at this Unix time.
+ * @property {number} [priority] For groups: 0 (default) to 9. Higher ones go first.
+ */
+
+/**
+ * @typedef {object} RequestOptions
+ * @property {number} [timeoutMs] The wait for the reply. Default: 10,000.
+ * @property {string} [partition] Default: the key.
+ * @property {Record<string, string>} [headers]
  * @property {number} [priority] For groups: 0 (default) to 9. Higher ones go first.
  */
 
@@ -130,6 +142,7 @@ const PRODUCERS_MAX = 32; // a vbucket remembers 1,024 producers of all clients
 
 /**
  * @typedef {object} QueueOptions
+ * @property {string | string[]} [pattern] Pushed messages with these keys become jobs. Default: the name of the queue.
  * @property {number} [ackDeadlineMs] How long a silent worker keeps a job. Default: 30,000.
  * @property {number} [timeLimitMs] A run fails after this time. Default: no limit.
  * @property {number} [maxAttempts] Failures before a job becomes a dead letter. Default: 20.
@@ -230,7 +243,7 @@ export function connect(options) {
  * @returns {Subscription}
  */
 export function subscribe(patterns, options) {
-  const { servers = ownServer(), token, ...rest } = options ?? {};
+  const { servers, token, ...rest } = options ?? {};
   return new Stream(new Link(servers, token), patterns, rest);
 }
 
@@ -259,13 +272,7 @@ export class Client {
 
   /** @param {ClientOptions} [options] */
   constructor(options = {}) {
-    const variables = /** @type {any} */ (globalThis).process?.env ?? {};
-    const {
-      servers = variables.BROKY_SERVER ? variables.BROKY_SERVER.split(",") : ownServer(),
-      token = variables.BROKY_TOKEN || undefined,
-      timeoutMs = TIMEOUT_MS,
-      ...unknown
-    } = options;
+    const { servers, token, timeoutMs = TIMEOUT_MS, ...unknown } = options;
     rejectUnknown(unknown);
     if (!(timeoutMs >= 1 && timeoutMs <= TIMEOUT_MAX_MS)) throw new RangeError(`timeoutMs must be 1 to ${TIMEOUT_MAX_MS}`);
     if (typeof token !== "function") checkToken(token);
@@ -290,21 +297,22 @@ export class Client {
    */
   async pushMany(messages) {
     if (messages.length === 0) return [];
-    const body = JSON.stringify(messages.map(lineOf));
+    const call = pushOf(messages);
     const count = messages.length;
     const deadline = this.#link.deadline();
     /** @type {Outcome[] | undefined} */
     let outcomes;
     /** @param {Answer} answer */
     const accept = (answer) => {
-      const latest = jsonOf(answer);
+      const json = jsonOf(answer);
+      const latest = call.query && json?.outcome ? [json] : json;
       if (!Array.isArray(latest) || latest.length !== count) throw failureOf(answer);
       outcomes = latest.map((outcome, index) => firmer(outcomes?.[index], outcome));
       return checkOutcomes(outcomes);
     };
     return this.#producers.use(count, async (query, renew) => {
       try {
-        return await this.#link.request({ path: "push", query, body, deadline }, accept);
+        return await this.#link.request({ ...call, query: { ...call.query, ...query }, deadline }, accept);
       } catch (error) {
         // A vbucket would hold later messages back, and wait for the retry of the rejected ones.
         if (!outcomes?.every((it) => it.cause === "CONDITION_FAILED")) renew();
@@ -323,6 +331,54 @@ export class Client {
     return new Promise((resolve, reject) => {
       new Stream(this.#link, patterns, options, { resolve, reject, deadline: this.#link.deadline() });
     });
+  }
+
+  /**
+   * Returns the first reply, for `textOf` or `bytesOf`. Fails with the code `FAILED` when the responder reports an error,
+   * and with `TIMED_OUT` when no reply comes. It never repeats a request that a responder may have got.
+   * @param {string} key
+   * @param {Payload} payload
+   * @param {RequestOptions} [options]
+   * @returns {Promise<Pick<Message, "payload" | "payload_base64">>}
+   */
+  async request(key, payload, { headers = {}, timeoutMs = REPLY_MS, ...options } = {}) {
+    if (!key) throw new TypeError("a key must not be empty");
+    if (!Number.isInteger(timeoutMs) || timeoutMs < 1) throw new RangeError("timeoutMs must be a whole number, 1 or more");
+    const call = {
+      path: `request/${segmentOf(key)}`,
+      query: { ...options, timeoutMs, header: headerParameters(headers) },
+      body: bodyOf(payload),
+      waitMs: timeoutMs,
+      deadline: Math.min(this.#link.deadline(), performance.now() + Math.max(timeoutMs, ATTEMPT_MS)),
+      isUnrepeatable: true,
+    };
+    return this.#link.request(call, (answer) => {
+      const isReply = answer.status === 200 && answer.headers.get("content-type") === "application/octet-stream";
+      if (isReply) return payloadFields(answer.bytes);
+      const failure = failureOf(answer);
+      if (answer.status === 504) failure.isUnknown = failure.cause !== "NO_RESPONDER";
+      throw failure;
+    });
+  }
+
+  /**
+   * Answers a request that a subscription or a worker has got, and waits for the commit of the reply.
+   * @param {Message} request
+   * @param {Payload} payload
+   * @returns {Promise<void>}
+   */
+  async reply(request, payload) {
+    await this.pushMany([replyOf(request, payload)]);
+  }
+
+  /**
+   * Makes a request fail with the code `FAILED` and this reason.
+   * @param {Message} request
+   * @param {string} reason
+   * @returns {Promise<void>}
+   */
+  async replyError(request, reason) {
+    await this.pushMany([replyOf(request, "", { "broky-error": String(reason) })]);
   }
 
   /**
@@ -378,16 +434,13 @@ export class Client {
    * @param {string} queue
    * @param {Payload} payload
    * @param {JobOptions & PushOptions} [options]
-   * @returns {Promise<{ outcome: "added" | "ignored" | "replaced", id: string, next_due_ms?: number[] }>} A schedule has
-   *   its next due times, in Unix milliseconds.
+   * @returns {Promise<{ outcome: "added" | "ignored" | "replaced", id: string, next_due_ms?: number[], warning?: string }>}
+   *   A schedule has its next due times, in Unix milliseconds. An ambiguous cron expression has a warning, which is also logged.
    */
   async enqueue(queue, payload, { headers = {}, ...options } = {}) {
-    if (Object.keys(headers).some((name) => name.includes("="))) throw new TypeError("a header's name must not have =");
-    const header = Object.entries(headers).map(([name, value]) => `${name}=${value}`);
-    checkPayload(payload);
-    // The copy keeps all attempts equal when the caller reuses its buffer.
-    const body = typeof payload === "string" ? payload : new Uint8Array(payload);
-    return this.#order(pathOf(queue, "enqueue"), { ...options, header }, body);
+    const result = await this.#order(pathOf(queue, "enqueue"), { ...options, header: headerParameters(headers) }, bodyOf(payload));
+    if (result.warning) console.warn(`broky: ${result.warning}`);
+    return result;
   }
 
   /**
@@ -476,6 +529,7 @@ class Producers {
  * @property {number} [silenceMs] The first limit for the node's silence.
  * @property {number} [deadline] No attempt begins after it.
  * @property {AbortSignal} [stop] Ends the retries, but no attempt.
+ * @property {boolean} [isUnrepeatable] Ends the retries after an attempt that may have taken effect.
  * @property {() => void} [onHead] An answer has begun to arrive.
  * @property {(error: BrokyError) => void} [onOutage] Each server has failed once, and the retries continue.
  */
@@ -487,14 +541,32 @@ class Link {
   #timeoutMs;
   /** @type {string | undefined} */
   #bearer;
+  #tokenFile;
+  #tls;
+  /** @type {unknown} */
+  #dispatcher;
+  #hasAnswer = false;
+  /** @type {Set<string>} */
+  #failedHandshakes = new Set();
 
   /**
-   * @param {string | URL | (string | URL)[]} servers
+   * @param {ClientOptions["servers"]} servers
    * @param {Token | undefined} token
    */
   constructor(servers, token, timeoutMs = TIMEOUT_MS) {
-    this.servers = [servers].flat().map(rootOf);
-    if (this.servers.length === 0) throw new TypeError("servers must be URLs, such as https://broky.example");
+    const lists = [servers ?? variable("BROKY_SERVER") ?? ownServer()].flat();
+    // In a page, an empty text is the page's own server.
+    const stated = lists.flatMap((list) => (list === "" ? [""] : `${list}`.split(",").map((it) => it.trim()).filter(Boolean)));
+    if (stated.length === 0) throw new TypeError("servers must be URLs, such as https://broky.example");
+    // A URL can name a proxy with a public certificate.
+    this.#tls = NodeTls.fromVariables(stated.every((it) => it.includes("://")));
+    this.servers = stated.map((it) => rootOf(it, this.#tls ? "https" : "http"));
+    if (token === undefined) {
+      this.#tokenFile = variable("BROKY_TOKEN_FILE") ? followToken() : undefined;
+      token = this.#tokenFile ?? checkToken(variable("BROKY_TOKEN"));
+    }
+    const plain = this.#tls && token && this.servers.find((it) => it.startsWith("http:"));
+    if (plain) throw new TypeError(`BROKY_TLS_CA is set, but ${new URL(plain).origin} would get the token in clear text: remove http://`);
     this.#turn = Math.floor(Math.random() * this.servers.length);
     this.#token = token;
     this.#timeoutMs = timeoutMs;
@@ -516,8 +588,38 @@ class Link {
     if (this.#turn === turn) this.#turn++;
   }
 
+  /**
+   * @param {string} url
+   * @param {RequestInit} init
+   */
+  async fetch(url, init) {
+    const isEncrypted = url.startsWith("https:");
+    const options = { ...init, dispatcher: this.#dispatcher };
+    try {
+      const response = await (this.#tls && isEncrypted ? this.#tls.fetch(url, init) : fetch(url, options));
+      this.#hasAnswer = true;
+      return response;
+    } catch (error) {
+      if (isEncrypted && init.signal?.aborted) {
+        // The connection may be dead. Open requests keep it, because the node may only be slow.
+        if (this.#tls) this.#tls.closeIdle();
+        else if (this.#dispatcher === options.dispatcher) this.#dispatcher = newDispatcher();
+      }
+      const failure = unreachable(url, error);
+      if (failure.cause !== "TLS") throw error;
+      // A retry can help when only one node is wrong, or when a certificate expires under a running worker.
+      this.#failedHandshakes.add(new URL(url).origin);
+      if (this.servers.every((it) => this.#failedHandshakes.has(new URL(it).origin))) {
+        this.#failedHandshakes.clear();
+        failure.retry = this.#hasAnswer;
+      }
+      throw failure;
+    }
+  }
+
   /** The present token, and whether it was fetched for this call. */
   async credentials() {
+    if (this.#tokenFile) this.#bearer = this.#tokenFile();
     const isFresh = this.#bearer === undefined;
     const token = this.#token;
     const bearer = (this.#bearer ??= checkToken(
@@ -536,7 +638,7 @@ class Link {
   renewToken(error, { bearer, isFresh }) {
     if (error.code !== "UNAUTHENTICATED" || typeof this.#token !== "function") return false;
     if (this.#bearer === bearer) this.#bearer = undefined;
-    return error.cause === "TOKEN_EXPIRED" || !isFresh;
+    return error.cause === "TOKEN_EXPIRED" || (this.#tokenFile ? this.#tokenFile() !== bearer : !isFresh);
   }
 
   /**
@@ -560,7 +662,7 @@ class Link {
       const server = this.servers[turn % this.servers.length];
       const url = `${server}${path}?${searchOf(query)}`;
       const patienceMs = silenceMs * 2 ** Math.floor(timeouts / this.servers.length);
-      const attempt = new Attempt(waitMs + Math.min(patienceMs, leftMs), patienceMs);
+      const attempt = new Attempt(this, waitMs + Math.min(patienceMs, leftMs), patienceMs);
       const canRetry = timeouts === 0 && leftMs > 2 * FIRST_UPLOAD_MS;
       attempt.allowUpload(server, call.body?.length ?? 0, canRetry ? FIRST_UPLOAD_MS : repeatsEnd - performance.now());
       try {
@@ -573,6 +675,7 @@ class Link {
         if (!this.renewToken(error, used)) {
           if (!error.retry || error.code === "BACKLOG_FULL") break;
           this.leave(turn);
+          if (call.isUnrepeatable && isUnknown) throw error;
           if (++failedServers === this.servers.length) call.onOutage?.(failure);
         }
       }
@@ -583,6 +686,73 @@ class Link {
     failure ??= new BrokyError({ code: "UNREACHABLE", reason: "earlier calls of this client still wait for a node", retry: true });
     // A failed condition is the outcome of all attempts.
     throw Object.assign(failure, { isUnknown: isUnknown && method !== "GET" && failure.cause !== "CONDITION_FAILED" });
+  }
+}
+
+/** Sends requests with the files of BROKY_TLS_CA, BROKY_TLS_CERT and BROKY_TLS_KEY, for which fetch has no options. */
+class NodeTls {
+  #https = builtin("https");
+  #agent = new this.#https.Agent({ keepAlive: true, timeout: IDLE_MS });
+
+  /** @param {boolean} trustsSystem Whether Node's own authorities count too. */
+  static fromVariables(trustsSystem) {
+    const names = ["BROKY_TLS_CA", "BROKY_TLS_CERT", "BROKY_TLS_KEY"];
+    const [ca, cert, key] = names.map(variable);
+    if (!cert !== !key || (cert && !ca)) throw new TypeError("BROKY_TLS_CERT and BROKY_TLS_KEY need each other, and BROKY_TLS_CA");
+    if (!ca) return undefined;
+    if (ca === "system") names[0] = "SSL_CERT_FILE";
+    return new NodeTls(names.filter(variable), trustsSystem || !variable(names[0]));
+  }
+
+  /**
+   * @param {string[]} names The variables that name files.
+   * @param {boolean} trustsSystem
+   */
+  constructor(names, trustsSystem) {
+    const tls = builtin("tls");
+    const context = follow(names, ({ SSL_CERT_FILE, BROKY_TLS_CA: own = SSL_CERT_FILE, BROKY_TLS_CERT: cert, BROKY_TLS_KEY: key }) => {
+      if (own?.includes("CERTIFICATE-----") === false) throw new TypeError(`${names[0]} has no certificate in the PEM format`);
+      const system = trustsSystem ? (tls.getCACertificates?.().concat(tls.getCACertificates("system")) ?? tls.rootCertificates) : [];
+      try {
+        return tls.createSecureContext({ ca: system.concat(own ?? []), cert, key });
+      } catch (error) {
+        throw new TypeError(`BROKY_TLS_CERT and BROKY_TLS_KEY: ${error}`);
+      }
+    });
+    this.#agent.createConnection = (/** @type {object} */ options) => tls.connect({ ...options, secureContext: context() }).setNoDelay();
+  }
+
+  /** After one connection has fallen silent, each idle one could cost a further attempt. */
+  closeIdle() {
+    for (const socket of Object.values(this.#agent.freeSockets).flat()) socket.destroy();
+  }
+
+  /**
+   * @param {string} url
+   * @param {RequestInit} init
+   */
+  async fetch(url, { method, headers, body, signal }) {
+    const incoming = await new Promise((resolve, reject) => {
+      signal?.throwIfAborted();
+      const outgoing = this.#https.request(url, { method, headers, agent: this.#agent }, resolve);
+      // With the option `signal`, a late abort would destroy a connection that another request uses by then.
+      const abort = () => {
+        reject(signal?.reason);
+        outgoing.destroy();
+      };
+      signal?.addEventListener("abort", abort);
+      outgoing.on("close", () => signal?.removeEventListener("abort", abort));
+      outgoing.on("error", reject).end(body);
+    });
+    const chunks = incoming[Symbol.asyncIterator]();
+    const stream = new ReadableStream({
+      async pull(controller) {
+        const { done, value } = await chunks.next();
+        if (done) controller.close();
+        else controller.enqueue(value);
+      },
+    });
+    return new Response(stream, { status: incoming.statusCode, headers: incoming.headers });
   }
 }
 
@@ -621,6 +791,7 @@ class Watchdog {
 /** One request to one server. It can take any time while the server shows life. */
 class Attempt {
   isSilent = false;
+  #link;
   #patienceMs;
   #request = new AbortController();
   /** @type {AbortController | undefined} */
@@ -631,10 +802,12 @@ class Attempt {
   });
 
   /**
+   * @param {Link} link
    * @param {number} firstMs The wait for the first sign of life.
    * @param {number} patienceMs The wait for each further one.
    */
-  constructor(firstMs, patienceMs) {
+  constructor(link, firstMs, patienceMs) {
+    this.#link = link;
     this.#patienceMs = patienceMs;
     this.#watchdog.reset(firstMs);
   }
@@ -651,7 +824,7 @@ class Attempt {
     const { signal } = this.#upload;
     const end = performance.now() + Math.min(bytes / UPLOAD_BYTES_PER_MS, maxMs);
     while ((await sleep(HEARTBEAT_MS, signal)) && performance.now() < end) {
-      const probe = await fetch(`${server}openapi.json`, { method: "HEAD", cache: "no-store", signal }).catch(() => {});
+      const probe = await this.#link.fetch(`${server}openapi.json`, { method: "HEAD", cache: "no-store", signal }).catch(() => {});
       if (probe && probe.status < 500 && !signal.aborted) this.#watchdog.reset(this.#patienceMs);
     }
   }
@@ -664,7 +837,7 @@ class Attempt {
   async send(url, headers, { method = "POST", body, onHead }) {
     try {
       const { signal } = this.#request;
-      const response = await fetch(url, { method, body: /** @type {BodyInit} */ (body), headers, cache: "no-store", signal });
+      const response = await this.#link.fetch(url, { method, body: /** @type {BodyInit} */ (body), headers, cache: "no-store", signal });
       this.#upload?.abort();
       onHead?.();
       return await answerOf(url, response, () => this.#watchdog.reset(this.#patienceMs));
@@ -1164,7 +1337,8 @@ class Membership {
   async #read(url, stream, onLife) {
     const used = await this.#link.credentials();
     try {
-      const response = await fetch(`${url}?${searchOf(this.#query)}`, { method: "POST", headers: used.headers, signal: stream.signal });
+      const init = { method: "POST", headers: used.headers, signal: stream.signal };
+      const response = await this.#link.fetch(`${url}?${searchOf(this.#query)}`, init);
       if (!response.ok || !response.body) throw failureOf(await answerOf(url, response));
       for await (const lines of linesOf(response.body)) {
         for (const event of lines.map((line) => JSON.parse(line))) {
@@ -1299,7 +1473,7 @@ class Stream {
     // A frozen node accepts connections, so the first waits are short.
     const patienceMs = this.#slowOpens < this.#link.servers.length ? ATTEMPT_MS : OPEN_MS;
     const leftMs = (this.#opener?.deadline ?? Infinity) - performance.now();
-    const request = fetch(`${url}?${searchOf(query)}`, { headers, cache: "no-store", signal: this.#attempt.signal });
+    const request = this.#link.fetch(`${url}?${searchOf(query)}`, { headers, cache: "no-store", signal: this.#attempt.signal });
     const response = await within(Math.max(1, Math.min(patienceMs, leftMs)), request, () => this.#slowOpens++);
     if (!response.ok) throw failureOf(await within(OPEN_MS, answerOf(url, response)));
     return response;
@@ -1383,6 +1557,81 @@ function ownServer() {
   return /^https?:/.test(url) ? new URL("..", url).href : "127.0.0.1:7400";
 }
 
+/**
+ * An empty variable counts as unset.
+ * @param {string} name
+ * @returns {string | undefined}
+ */
+function variable(name) {
+  return /** @type {any} */ (globalThis).process?.env?.[name]?.trim() || undefined;
+}
+
+/**
+ * A module of Node. An import would fail in browsers.
+ * @param {string} name
+ */
+function builtin(name) {
+  const found = /** @type {any} */ (globalThis).process.getBuiltinModule?.(`node:${name}`);
+  if (!found) throw new TypeError("BROKY_TLS_CA and BROKY_TOKEN_FILE need Node 20.16, 22.3 or later");
+  return found;
+}
+
+/**
+ * An empty pool of connections with the settings of Node's own pool, which would use a silent HTTP/2 connection for ever.
+ * Node does not export the class. Undefined in browsers, and when the program has installed a proxy or a mock.
+ */
+function newDispatcher() {
+  const shared = /** @type {any} */ (globalThis)[Symbol.for("undici.globalDispatcher.2")];
+  if (shared?.constructor.name !== "Agent" || shared.dispatch !== shared.constructor.prototype.dispatch) return undefined;
+  const { options, factory } = Object.fromEntries(Object.getOwnPropertySymbols(shared).map((it) => [it.description, shared[it]]));
+  return options && new shared.constructor({ ...options, factory });
+}
+
+function followToken() {
+  return follow(["BROKY_TOKEN_FILE"], (files) => {
+    const token = tokenIn(files.BROKY_TOKEN_FILE ?? "");
+    if (!token) throw new TypeError("BROKY_TOKEN_FILE must hold one token alone, or the output of `broky token`");
+    return token;
+  });
+}
+
+/**
+ * Parses the files that some variables name. The returned function parses them again after a change.
+ * @template T
+ * @param {string[]} names
+ * @param {(files: Record<string, string | undefined>) => T} parse
+ * @returns {() => T}
+ */
+function follow(names, parse) {
+  const fs = builtin("fs");
+  // The program can change its working directory later.
+  const paths = names.map((name) => builtin("path").resolve(variable(name)));
+  /** @type {(name: string, index: number) => [string, string]} */
+  const read = (name, index) => {
+    try {
+      return [name, fs.readFileSync(paths[index], "utf8")];
+    } catch (error) {
+      // The error omits the path, which can be the secret itself.
+      throw new TypeError(`the file of ${name} cannot be read: ${/** @type {any} */ (error).code}`);
+    }
+  };
+  const load = () => parse(Object.fromEntries(names.map(read)));
+  let value = load();
+  let version = "";
+  return () => {
+    try {
+      const stats = paths.map((path) => fs.statSync(path));
+      const latest = stats.map((it) => [it.ino, it.mtimeMs, it.size]).join();
+      // A second read of a pipe could block.
+      if (latest !== version && stats.every((it) => it.isFile())) value = load();
+      version = latest;
+    } catch {
+      // While the files are missing or half written, the previous result stays.
+    }
+    return value;
+  };
+}
+
 /** The default name of a worker. */
 function processName() {
   const { process } = /** @type {any} */ (globalThis);
@@ -1399,10 +1648,11 @@ function processName() {
 
 /**
  * The URL below which a server has its routes.
- * @param {string | URL} server
+ * @param {string} server
+ * @param {string} scheme For a server without one.
  */
-function rootOf(server) {
-  const text = `${server}`.trim().replace(/^[^/]+:\d+$/, "http://$&");
+function rootOf(server, scheme) {
+  const text = server.replace(/^[^/]+:\d+$/, `${scheme}://$&`);
   const url = new URL(text.replace(/\/?$/, "/v1/"), globalThis.location?.href);
   if (!/^https?:$/.test(url.protocol)) throw new TypeError("servers must be URLs, such as https://broky.example");
   return url.href;
@@ -1452,6 +1702,19 @@ function searchOf(query = {}) {
   return search;
 }
 
+/**
+ * A single message whose JSON is too large for a request is sent as the body itself.
+ * @param {{ key: string, payload: Payload, headers?: Record<string, string> }[]} messages
+ * @returns {Call}
+ */
+function pushOf(messages) {
+  const body = JSON.stringify(messages.map(lineOf));
+  const [{ key, payload, headers, ...options }] = messages;
+  const fits = body.length <= BODY_BYTES_MAX / 3 || new TextEncoder().encode(body).length <= BODY_BYTES_MAX;
+  if (fits || messages.length > 1 || payload.length > BODY_BYTES_MAX) return { path: "push", body };
+  return { path: `push/${segmentOf(key)}`, query: { ...options, header: headerParameters(headers ?? {}) }, body: bodyOf(payload) };
+}
+
 /** @param {{ payload: Payload }} message */
 function lineOf({ payload, ...fields }) {
   checkPayload(payload);
@@ -1460,7 +1723,20 @@ function lineOf({ payload, ...fields }) {
     if (typeof value === "number" && !Number.isFinite(value)) throw new RangeError(`${name} is ${value}`);
     return [snakeCase(name), value];
   });
-  return { ...Object.fromEntries(entries), ...payloadFields(payload) };
+  return { ...Object.fromEntries(entries), ...shortestFields(payload) };
+}
+
+/**
+ * JSON can make a text six times as long, and base64 only by a third.
+ * @param {Payload} payload
+ */
+function shortestFields(payload) {
+  const fields = payloadFields(payload);
+  if (fields.payload === undefined) return fields;
+  const escapes = JSON.stringify(fields.payload).length - fields.payload.length - 2;
+  if (escapes <= payload.length / 3) return fields;
+  const bytes = bytesOf(fields);
+  return escapes <= bytes.length / 3 ? fields : { payload_base64: base64Of(bytes) };
 }
 
 /** @param {Payload} payload */
@@ -1469,10 +1745,46 @@ function payloadFields(payload) {
   try {
     return { payload: new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(payload) };
   } catch {
-    let binary = "";
-    for (let at = 0; at < payload.length; at += 8192) binary += String.fromCharCode(...payload.subarray(at, at + 8192));
-    return { payload_base64: btoa(binary) };
+    return { payload_base64: base64Of(payload) };
   }
+}
+
+/** @param {Uint8Array} bytes */
+function base64Of(bytes) {
+  let binary = "";
+  for (let at = 0; at < bytes.length; at += 8192) binary += String.fromCharCode(...bytes.subarray(at, at + 8192));
+  return btoa(binary);
+}
+
+/**
+ * The copy keeps all attempts equal when the caller reuses its buffer.
+ * @param {Payload} payload
+ */
+function bodyOf(payload) {
+  checkPayload(payload);
+  return typeof payload === "string" ? payload : new Uint8Array(payload);
+}
+
+/** @param {Record<string, string>} headers */
+function headerParameters(headers) {
+  if (Object.keys(headers).some((name) => name.includes("="))) throw new TypeError("a header's name must not have =");
+  return Object.entries(headers).map(([name, value]) => `${name}=${value}`);
+}
+
+/**
+ * @param {Message} request
+ * @param {Payload} payload
+ * @param {Record<string, string>} [added] Further headers.
+ */
+function replyOf({ headers = {}, headers_base64, ttl_ms }, payload, added) {
+  const key = headers["broky-reply-to"];
+  // Otherwise a requester could use the responder's permissions to push to any key.
+  if (!key?.startsWith("!system/inbox/")) {
+    throw new BrokyError({ code: "MALFORMED", reason: "the message is no request: its header broky-reply-to names no inbox" });
+  }
+  /** @param {Record<string, string>} all */
+  const echoed = (all) => Object.fromEntries(Object.entries(all).filter(([name]) => ECHOED_HEADERS.includes(name)));
+  return { key, payload, ttlMs: ttl_ms, headers: { ...echoed(headers), ...added }, headersBase64: headers_base64 && echoed(headers_base64) };
 }
 
 /** @param {Payload} payload */
@@ -1483,8 +1795,15 @@ function checkPayload(payload) {
 
 /** @param {string | undefined} token */
 function checkToken(token) {
-  if (token == null || /^[!-~]+$/.test(token.trim?.() ?? "")) return token?.trim();
-  throw new TypeError("a token must be a text of visible ASCII characters");
+  if (token == null) return undefined;
+  const found = typeof token === "string" && tokenIn(token);
+  if (!found) throw new TypeError("a token must be a text of visible ASCII characters");
+  return found;
+}
+
+/** @param {string} text The token alone, or the output of `broky token`. */
+function tokenIn(text) {
+  return text.trim().match(/^([!-~]+)(\s+token = "sha256:.*)?$/)?.[1];
 }
 
 /** @param {object} options */
@@ -1580,8 +1899,11 @@ function failureOf(answer) {
   const failure = jsonOf(answer);
   if (typeof failure?.code === "string") return new BrokyError(failure);
   const isUnknown = status >= 500 || status === 200;
+  const text = new TextDecoder().decode(answer.bytes.subarray(0, 256)).replace(/\s+/g, " ").trim();
+  // The HTML page of a proxy only repeats the status.
+  const detail = text && !text.startsWith("<") ? `: ${text}` : "";
   return new BrokyError({
-    reason: `${url.split("?")[0]} answers ${status}${status === 200 ? ", but not as a broky node" : ""}`,
+    reason: `${url.split("?")[0]} answers ${status}${status === 200 ? ", but not as a broky node" : detail}`,
     retry: isUnknown || status === 408 || status === 429,
     outcome: isUnknown ? "unknown" : "rejected",
   });
@@ -1593,9 +1915,22 @@ function failureOf(answer) {
  */
 function unreachable(url, error) {
   const cause = error?.cause ?? error;
-  const reason = `${new URL(url).origin} does not answer: ${cause?.message || cause?.code || cause}`;
-  const isUnsent = ["ECONNREFUSED", "ENOTFOUND"].includes(cause?.code);
-  return new BrokyError({ code: "UNREACHABLE", reason, retry: true, outcome: isUnsent ? "rejected" : "unknown" });
+  const problem = tlsProblem(cause);
+  const reason = `${new URL(url).origin} ${problem ?? "does not answer"}: ${cause?.reason || cause?.message || cause?.code || cause}`;
+  const isUnsent = problem || ["ECONNREFUSED", "ENOTFOUND"].includes(cause?.code);
+  return new BrokyError({ code: "UNREACHABLE", cause: problem && "TLS", reason, retry: true, outcome: isUnsent ? "rejected" : "unknown" });
+}
+
+/**
+ * Describes an error of Node that comes from the TLS settings of either side.
+ * @param {any} error
+ */
+function tlsProblem(error) {
+  // A failed write has OpenSSL's reason only in its text.
+  const code = error?.code === "EPROTO" ? error.message.toUpperCase().replaceAll(" ", "_") : `${error?.code}`;
+  if (/WRONG_VERSION_NUMBER|PACKET_LENGTH_TOO_LONG/.test(code)) return "does not use TLS";
+  if (/ALERT_\w*(CERTIFICATE|UNKNOWN_CA|DECRYPT_ERROR)/.test(code)) return "refuses this client's certificate (see BROKY_TLS_CERT)";
+  return /CERT|UNABLE_TO_VERIFY|INVALID_(CA|PURPOSE)/.test(code) ? "has an untrusted certificate (see BROKY_TLS_CA)" : undefined;
 }
 
 /**
@@ -1613,7 +1948,9 @@ function isFinal(error) {
  * @param {BrokyError} later
  */
 function moreTelling(earlier, later) {
-  return earlier?.retry && earlier.code !== "UNREACHABLE" && later.code === "UNREACHABLE" ? earlier : later;
+  /** @param {BrokyError} error */
+  const isSilence = (error) => error.code === "UNREACHABLE" && !error.cause;
+  return earlier?.retry && !isSilence(earlier) && isSilence(later) ? earlier : later;
 }
 
 /**

@@ -26,14 +26,14 @@ type request struct {
 		TimeoutMs       int
 	}
 	Options struct {
-		Name, Cron, Zone, From, After, Partition                    string
+		Name, Cron, Zone, From, After, Partition, Pattern           string
 		Headers                                                     map[string]string
 		Replace, Create, IfAbsent                                   bool
 		IfOffset                                                    *uint64 `json:",string"`
 		Concurrency, MaxAttempts                                    int
 		BacklogMax                                                  int64
 		DelayMs, DueMs, EveryMs, WindowMs, AckDeadlineMs, BackoffMs int
-		TimeLimitMs                                                 int
+		TimeLimitMs, TimeoutMs                                      int
 		Evictable                                                   bool
 	}
 }
@@ -82,6 +82,7 @@ func perform(r request, emit emitter) (any, error) {
 	defer stops.Delete(r.ID)
 	o := r.Options
 	message := broky.Message{Key: r.Key, Partition: o.Partition, Payload: bytes(r.Payload), IfAbsent: o.IfAbsent, IfOffset: o.IfOffset}
+	message.Headers = o.Headers
 	message.Evictable = o.Evictable
 	switch r.Call {
 	case "push":
@@ -108,9 +109,9 @@ func perform(r request, emit emitter) (any, error) {
 	case "createQueue":
 		return nil, client.CreateQueue(ctx, r.Key, broky.QueueOptions{
 			AckDeadline: ms(o.AckDeadlineMs), MaxAttempts: o.MaxAttempts, Backoff: ms(o.BackoffMs), BacklogMax: o.BacklogMax,
-			TimeLimit: ms(o.TimeLimitMs),
+			TimeLimit: ms(o.TimeLimitMs), Pattern: o.Pattern,
 		})
-	case "enqueue":
+	case "enqueue", "warning":
 		options := broky.JobOptions{
 			Name: o.Name, Replace: o.Replace, Window: ms(o.WindowMs), Delay: ms(o.DelayMs), Every: ms(o.EveryMs),
 			Cron: o.Cron, Zone: o.Zone, Headers: o.Headers, Create: o.Create,
@@ -119,7 +120,20 @@ func perform(r request, emit emitter) (any, error) {
 			options.Due = time.UnixMilli(int64(o.DueMs))
 		}
 		enqueued, err := client.Enqueue(ctx, r.Key, message.Payload, options)
+		if r.Call == "warning" {
+			return enqueued.Warning, err
+		}
 		return enqueued.Outcome, err
+	case "request":
+		reply, err := client.Request(ctx, r.Key, message.Payload, broky.RequestOptions{Timeout: ms(o.TimeoutMs)})
+		return text(reply), err
+	case "respond":
+		return nil, client.Work(ctx, r.Key, func(ctx context.Context, job *broky.Job) error {
+			if text(job.Payload) == "fail" {
+				return client.ReplyError(ctx, job.Message, "no luck")
+			}
+			return client.Reply(ctx, job.Message, job.Payload)
+		}, broky.WorkOptions{OnError: func(err error, _ *broky.Job) { emit("error", describe(err)) }})
 	case "cancel":
 		return client.Cancel(ctx, r.Key, o.Name)
 	case "work":
@@ -135,6 +149,9 @@ func perform(r request, emit emitter) (any, error) {
 }
 
 func clientOf(r request) (*broky.Client, error) {
+	if known, ok := clients.Load(r.Client.Name); ok {
+		return known.(*broky.Client), nil
+	}
 	options := broky.Options{Servers: r.Client.Servers, Token: r.Client.Token, Timeout: ms(r.Client.TimeoutMs)}
 	if tokens := r.Client.Tokens; tokens != nil {
 		options.TokenFunc = func(context.Context) (string, error) {

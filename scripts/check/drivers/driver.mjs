@@ -77,6 +77,14 @@ async function perform({ id, call, client: settings, key, payload, payloads, opt
       return client.createQueue(key, options);
     case "enqueue":
       return (await client.enqueue(key, bytes(payload), options)).outcome;
+    case "warning":
+      return (await client.enqueue(key, "", options)).warning;
+    case "request":
+      return text(await client.request(key, bytes(payload), options));
+    case "respond": {
+      const answer = (job) => (text(job) === "fail" ? client.replyError(job, "no luck") : client.reply(job, bytesOf(job)));
+      return client.work(key, answer, { onError: (error) => emit("error", describe(error)) });
+    }
     case "cancel":
       return client.cancel(key, options.name);
     case "work": {

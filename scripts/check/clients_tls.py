@@ -1,0 +1,125 @@
+"""The scenarios of scripts/check/clients for the variables BROKY_TLS_* and BROKY_TOKEN*, and for connections with TLS."""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+import socket
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+
+from bad_links import Link
+from languages import Client, Driver
+from nodes import Cluster, wait_for
+
+HASH_LINE = f'token = "sha256:{hashlib.sha256(b"right").hexdigest()}"'
+RIGHTS = 'push = ["*"]\nsubscribe = ["*"]\ngroups = ["*"]'
+ACCESS = f'[users.app]\n{HASH_LINE}\n{RIGHTS}\n[users.shop]\ncertificate = "shop"\n{RIGHTS}\n'
+
+
+def check(binary: str, commands: dict[str, list[str]]) -> str:
+    cluster = Cluster(binary, size=1)
+    cluster.use_access(ACCESS)
+    cluster.use_tls("--client", "shop")
+    subprocess.run([binary, "cert", "--dir", cluster.folder / "other", "n", "--client", "shop"], check=True, capture_output=True)
+    scenarios = (token_file, certificates, wrong_settings, silent_connection, partial(silent_connection, has_url=True))
+    with cluster, ThreadPoolExecutor(2 * len(scenarios)) as pool:
+        for running in [pool.submit(it, Shell(cluster, *language)) for language in commands.items() for it in scenarios]:
+            running.result()
+    return "the variables of the commands work, errors name a wrong TLS setting, and a silent connection is replaced"
+
+
+class Shell:
+    """Starts programs of one language with the variables of a cluster."""
+
+    def __init__(self, cluster: Cluster, language: str, command: list[str]) -> None:
+        self.folder = cluster.folder
+        self.address = cluster.clients[0]
+        self.language = language
+        self.driver = partial(Driver, cluster, language, command)
+        self.ca = str(self.folder / "tls/ca.pem")
+
+    def client(self, **changes: str) -> Client:
+        variables = {"BROKY_SERVER": f" {self.address}, {self.address},", "BROKY_TLS_CA": self.ca, "BROKY_TOKEN": "right"}
+        client = Client(self.driver(**(variables | changes)), [])
+        del client.settings["servers"]
+        return client
+
+    def identity(self, folder: str) -> dict[str, str]:
+        stem = self.folder / folder / "shop"
+        return {"BROKY_TOKEN": "", "BROKY_TLS_CERT": f"{stem}.pem", "BROKY_TLS_KEY": f"{stem}.key"}
+
+
+def token_file(shell: Shell) -> None:
+    file = shell.folder / f"{shell.language}.token"
+    client = shell.client(BROKY_TOKEN_FILE=str(file))
+    assert file.name not in refusal(client, "BROKY_TOKEN_FILE cannot be read")
+    file.write_text("wrong")
+    client("push", "k").failure("UNAUTHENTICATED", "token")
+    file.write_text(f"right\n{HASH_LINE}\n")
+    subscriber = client.subscribe("file")
+    file.unlink()
+    client("enqueue", "jobs", "job", create=True).result()
+    worker = client("work", "jobs")
+    client("push", "file", "x").result()
+    assert (subscriber.expect("message"), worker.expect("done")) == (["x"], ["job"])
+    subscriber.stop()
+    worker.stop()
+
+
+def certificates(shell: Shell) -> None:
+    ca = shutil.copy(shell.folder / "other/ca.pem", str(shell.folder / f"{shell.language}.pem"))
+    client = shell.client(BROKY_TLS_CA=ca, **shell.identity("tls"))
+    for name in ("push", "subscribe", "work"):
+        client(name, "k").failure("UNREACHABLE", "untrusted certificate", cause="TLS", retry=False)
+    shutil.copy(shell.ca, ca)
+    client("push", "k").result()
+    shell.client(BROKY_TLS_CA="system", SSL_CERT_FILE=shell.ca)("push", "k").result()
+    shell.client(**shell.identity("other"))("push", "k").failure("UNREACHABLE", "BROKY_TLS_CERT", cause="TLS", retry=False)
+
+
+def wrong_settings(shell: Shell) -> None:
+    refusal(shell.client(BROKY_SERVER=f"HTTP://{shell.address}"), "token in clear text")
+    refusal(shell.client(BROKY_TLS_CA="", **shell.identity("tls")), "need each other")
+    refusal(shell.client(BROKY_TLS_CA=__file__), "BROKY_TLS_CA has no certificate")
+    without = shell.client(BROKY_TLS_CA="")
+    refusal(without, "with TLS")
+    Client(without.driver, [f"https://{shell.address}"])("push", "k").failure("UNREACHABLE", "untrusted", cause="TLS", retry=False)
+
+
+def refusal(client: Client, words: str) -> str:
+    call = client("push", "k")
+    assert call.fails() and words in str(call.events["failure"]), f"{call.what}: {call.events}"
+    return str(call.events["failure"])
+
+
+class Forgetful(Link):
+    """Drops the bytes of the connections in `silent`, as a NAT does that has forgotten them."""
+
+    def __init__(self, direct: Client) -> None:
+        self.known: list[socket.socket] = []
+        self.silent: list[socket.socket] = []
+        super().__init__(direct)
+
+    def copy(self, source: socket.socket, target: socket.socket, request: bytearray, is_answer: bool) -> None:
+        self.known.append(source)
+        with suppress(OSError):
+            while data := source.recv(8192):
+                if source not in self.silent:
+                    target.sendall(data)
+
+
+def silent_connection(shell: Shell, has_url: bool = False) -> None:
+    variables = {"BROKY_TLS_CA": "", "SSL_CERT_FILE": shell.ca, "NODE_EXTRA_CA_CERTS": shell.ca} if has_url else {}
+    driver = shell.client(**variables).driver
+    link = Forgetful(Client(driver, [shell.address]))
+    client = Client(driver, [f"https://{link.client.settings['servers'][0]}"]) if has_url else link.client
+    key = f"silent.{has_url}"
+    subscriber = client.subscribe(key)
+    client("push", key, "before").result()
+    subscriber.expect("message")
+    link.silent += link.known
+    client("push", key, "after").result()
+    wait_for(f"{subscriber.what} continues", lambda: "after" in subscriber.events["message"])
