@@ -23,7 +23,7 @@ pub(crate) struct ChaosArgs {
     #[arg(long, value_name = "KIND,..", value_enum, value_delimiter = ',')]
     pub faults: Vec<Kind>,
     /// How long a kill, pause or cut lasts. It lasts at least until the other nodes have taken over.
-    #[arg(long, value_name = "TIME", default_value = "3s", value_parser = parse_time)]
+    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = parse_time)]
     pub hold: Duration,
     /// Stop the command after this time, and end with code 75.
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_time)]

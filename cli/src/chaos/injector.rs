@@ -38,8 +38,10 @@ impl Injector<'_> {
     pub(super) async fn run(&mut self) -> anyhow::Result<Infallible> {
         for (number, fault) in (1..=u64::MAX).zip(self.plan.faults()) {
             sleep(fault.calm).await;
-            self.until_whole().await?;
             let name = self.nodes.iter().nth(fault.node).context("the plan names no node")?.name.clone();
+            // A healed node gets its leads back after some seconds. Until then, a fault on it would disturb no push.
+            let is_target = |status: &Status| watch::is_whole(status) && leads(status, &name);
+            self.until("all copies are in sync, and the next node leads", None, &is_target).await?;
             self.begin(fault);
             self.timeline.say(format_args!("fault {number}: {} {name}: {}", fault.kind, effect(fault.kind)));
             self.records.push(FaultRecord { kind: fault.kind, node: name.clone(), healed: false });
@@ -48,7 +50,7 @@ impl Injector<'_> {
                 Kind::Restart => {}
             }
             self.end(fault, &name).await?;
-            self.until_whole().await?;
+            self.until("all copies are in sync", None, &watch::is_whole).await?;
             if let Some(record) = self.records.last_mut() {
                 record.healed = true;
             }
@@ -75,7 +77,7 @@ impl Injector<'_> {
 
     async fn hold(&mut self, at: usize, name: &str) -> anyhow::Result<()> {
         let began = Instant::now();
-        let is_out = |status: &Status| status.cluster.nodes.iter().any(|node| node.name == name && node.leads == 0);
+        let is_out = |status: &Status| !leads(status, name);
         self.until("the other nodes take over", Some(at), &is_out).await?;
         self.timeline.say(format_args!("the others have taken over from {name}, after {}", show_time(began.elapsed())));
         sleep(self.plan.hold.saturating_sub(began.elapsed())).await;
@@ -107,10 +109,6 @@ impl Injector<'_> {
         self.nodes.proxy().into_iter().for_each(Proxy::heal);
     }
 
-    async fn until_whole(&mut self) -> anyhow::Result<()> {
-        self.until("all copies are in sync", None, &watch::is_whole).await
-    }
-
     /// Waits until the status of every node but `broken` meets the condition. Without a fault, each must also be ready.
     async fn until(
         &mut self,
@@ -136,6 +134,10 @@ impl Injector<'_> {
         }
         Ok(())
     }
+}
+
+fn leads(status: &Status, name: &str) -> bool {
+    status.cluster.nodes.iter().any(|node| node.name == name && node.leads > 0)
 }
 
 fn effect(kind: Kind) -> &'static str {

@@ -115,6 +115,7 @@ async fn supervise(args: &ChaosArgs, plan: &Plan) -> anyhow::Result<Report> {
 
 async fn start(setup: &Setup, timeline: &Timeline) -> anyhow::Result<(Nodes, Load)> {
     let nodes = Nodes::start(setup).await?;
+    timeline.say("the cluster is ready; broky measures the waits with messages of its own");
     let reach = Reach { servers: &nodes.servers(), timeout: LOAD_TIMEOUT, is_quiet: true };
     // The pattern `*` matches no inbox, so the command's subscriptions and groups do not get this load.
     let load = Load::start(reach, INBOX_PREFIX, timeline).await?;
