@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
+use broky_proto::request::INBOX_PREFIX;
 use broky_shell::connect::NodeFlags;
 use broky_shell::units::parse_time;
-
-use super::PREFIX;
 
 const PREFIX_BYTES_MAX: usize = 200;
 
@@ -14,8 +13,9 @@ pub(crate) struct VerifyArgs {
     /// How long to push, such as `90s` or `2h`. Default: until Ctrl-C.
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     pub duration: Option<Duration>,
-    /// The start of the keys. The user must be allowed to push and subscribe to `PREFIX*`.
-    #[arg(long, default_value = PREFIX, value_parser = parse_prefix)]
+    /// The start of the keys. The user must be allowed to push and subscribe to `PREFIX*`. With the default,
+    /// subscribers and groups with the pattern `*` do not get the messages.
+    #[arg(long, default_value = INBOX_PREFIX, value_parser = parse_prefix)]
     pub prefix: String,
     /// Print the verdict and the timeline as JSON.
     #[arg(long)]

@@ -35,9 +35,6 @@ use self::timeline::Events;
 pub(crate) use self::timeline::Timeline;
 pub(crate) use self::verdict::{Outcome, Verdict};
 
-/// The default start of the keys.
-pub(crate) const PREFIX: &str = "broky.verify.";
-
 #[derive(serde::Serialize)]
 struct Report<'a> {
     #[serde(flatten)]

@@ -15,7 +15,7 @@ use super::timeline::show_time;
 use super::verdict::Counts;
 
 /// A wait of this length is an event when it ends.
-const NOTABLE_WAIT: Duration = Duration::from_millis(250);
+const NOTABLE_WAIT: Duration = Duration::from_millis(500);
 /// A wait of this length is an event while it lasts.
 const LONG_WAIT: Duration = Duration::from_secs(1);
 /// The time between two lines of progress doubles from the first value to the second.

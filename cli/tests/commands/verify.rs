@@ -3,6 +3,7 @@
 use serde_json::Value;
 
 use crate::cluster::{Cluster, founders};
+use crate::enqueue::{json, output};
 use crate::folder::folder;
 use crate::node::{ServedNode, free, serve, small_node};
 use crate::process::{Process, SHORT_TIMEOUT_FLAG, Signal, run, until};
@@ -78,14 +79,17 @@ fn saving_node_passes_after_a_stop_and_fails_after_a_kill() {
 }
 
 #[test]
-fn two_runs_pass_and_leave_no_value_or_group() {
+fn two_runs_pass_and_leave_no_job_value_or_group() {
     let node = ServedNode::start();
+    node.groups(&["create", "all", "*"]).with_code(0);
     let first = start(&node, &[]);
     let second = node.run(&["verify", "--duration", "1s"]).wait().with_code(0);
     assert!(String::from_utf8(second.stdout).unwrap().contains("verdict: passed"));
     assert_all_kept(&verdict(first, 0));
-    assert_eq!(node.run(&["sub", "*", "--from", "latest", "--until-end"]).wait().with_code(0).stdout, b"");
-    assert_eq!(node.status()["groups"], serde_json::json!([]));
+    assert_eq!(output(&node, "sub * !system/inbox/* --from latest --until-end"), "");
+    assert_eq!(json(&node, "jobs all --counts")["waiting"], 0);
+    let table = String::from_utf8(node.groups(&[]).with_code(0).stdout).unwrap();
+    assert_eq!(table.lines().skip(1).count(), 1, "{table}");
 }
 
 #[test]
@@ -93,7 +97,7 @@ fn eviction_from_full_memory_is_no_failure() {
     let node = ServedNode::start_with(&["--memory", "16MiB"]);
     let verify = start(&node, &[]);
     node.push_lines("other", ("x".repeat(50_000) + "\n").repeat(800).as_bytes());
-    node.run(&["sub", "broky.verify.*", "--count", "10"]).wait().with_code(0);
+    node.run(&["sub", "!system/inbox/*", "--count", "10"]).wait().with_code(0);
     let verdict = verdict(verify, 0);
     assert!(verdict["evicted"] != 0 && verdict["kept"] != 0, "{verdict}");
 }
