@@ -144,6 +144,9 @@ TABLE = [
           "scripts/check/client-packages", needs=("build-go",), tools=("languages",)),
     Stage("interop", GATE, WAITS, "generated gRPC clients, reflection and promtool", f"scripts/check/interop --binary {BROKY}",
           needs=("build-release",), tools=("linux", "clients", "prometheus")),
+    Stage("feeds", GATE, WAITS, "grpcurl, and the manual's gRPC programs in three languages through kills and freezes",
+          f"scripts/check/feeds --binary {BROKY}", needs=("build-release", "build-go", "clippy"),
+          tools=("linux", "clients", "languages", "grpcurl", "grpc-go")),
     Stage("openapi", GATE, WAITS, "schemathesis with the OpenAPI document; streams in requests and httpx",
           f"scripts/check/openapi --binary {BROKY}", needs=("build-release",), tools=("linux", "openapi")),
     Stage("bench-modes", GATE, STRAINS, "each mode of the benchmark by the brokers' counts, and bad peers",
@@ -296,6 +299,7 @@ TABLE = [
           scripts/bench/tasks --binary {BROKY} --runs 1 --tasks 100
           scripts/bench/channels --binary {BROKY} --runs 1
           scripts/bench/reads --binary {BROKY} --calls 500
+          scripts/bench/pubsub --binary {BROKY} --calls 100
           scripts/bench/counts --broky {BROKY} --shapes 3x1 --works alone --seconds 1
           scripts/bench/failover --broky {BROKY} --runs 1
           scripts/bench/kcat --binary {BROKY} --topic bench --fill 10000 --runs 1

@@ -201,7 +201,7 @@ TOOLS: dict[str, Callable[[], list[Path] | None]] = {
     "openapi": partial(pip, "openapi", "schemathesis==4.32.5", "hypothesis==6.179.0", "jsonschema-rs==0.60.3", "requests==2.34.2",
                        "httpx==0.29.0"),
     "bench": partial(pip, "bench", "nats-py==2.17.0", "pyjwt[crypto]", "confluent-kafka>=2.16", "celery[redis]==5.7.0",
-                     "channels_redis==4.3.0"),
+                     "channels_redis==4.3.0", "grpcio-tools"),
     "adapters": partial(pip, "adapters", "celery==5.7.0", "kombu==5.7.0", "channels==4.3.2", "msgpack"),
     "griffe": partial(pip, "griffe", "griffe==2.5.0"),
     "audit": partial(conda, "audit", "cargo-deny=0.19.0", "actionlint=1.7.12", "shellcheck=0.11.0"),
@@ -226,5 +226,8 @@ TOOLS: dict[str, Callable[[], list[Path] | None]] = {
     "openssl": partial(debian, openssl="openssl"),
     "faketime": partial(debian, faketime="faketime"),
     "languages": partial(conda, "languages", "go-nocgo=1.26", "nodejs=26", "typescript=5.9"),
+    "grpcurl": partial(conda, "grpcurl", "grpcurl=1.9"),
+    "grpc-go": partial(debian, protoc_gen_go_grpc="protoc-gen-go-grpc protoc-gen-go golang-github-golang-protobuf-1-5-dev"
+                       " golang-google-grpc-dev"),
     "curl": partial(debian, curl="curl"),
 }

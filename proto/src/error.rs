@@ -15,6 +15,11 @@ pub const TOKEN_EXPIRED: &str = "TOKEN_EXPIRED";
 /// The reason of such a call. It must not change either.
 pub const TOKEN_EXPIRED_REASON: &str = "the token has expired";
 
+/// The cause of a push whose retry key belongs to a stored message with other content.
+pub const RETRY_KEY_REUSED: &str = "RETRY_KEY_REUSED";
+/// The reason of such a push.
+pub const RETRY_KEY_REUSED_REASON: &str = "another message has used this retry_key; this one is not stored";
+
 /// The end of the reason when a call needs a group that does not exist. It must not change either.
 pub const NO_SUCH_GROUP: &str = "no group has this name";
 
@@ -113,6 +118,7 @@ impl ErrorCode {
         match reason {
             CONDITION_FAILED_REASON => CONDITION_FAILED,
             TOKEN_EXPIRED_REASON => TOKEN_EXPIRED,
+            RETRY_KEY_REUSED_REASON => RETRY_KEY_REUSED,
             _ => self.name(),
         }
     }

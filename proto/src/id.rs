@@ -126,6 +126,22 @@ impl Offset {
 }
 
 impl Sequence {
+    /// The upper half of the sequences that mark a retry key. No count and no clock reaches it.
+    const RETRY_KEY_MARK: u64 = 0xf3b5_9e27;
+
+    /// The sequence of a single message whose producer id is the hash of a retry key. A retry has the same fingerprint.
+    #[must_use]
+    pub fn of_retry_key(fingerprint: u32) -> Self {
+        Self(Self::RETRY_KEY_MARK << 32 | u64::from(fingerprint))
+    }
+
+    /// Whether this is a result of [`Sequence::of_retry_key`].
+    #[inline]
+    #[must_use]
+    pub fn is_retry_key(self) -> bool {
+        self.0 >> 32 == Self::RETRY_KEY_MARK
+    }
+
     /// The sequence `count` messages later. It saturates at `u64::MAX`.
     #[inline]
     #[must_use]

@@ -2,6 +2,7 @@
 //!
 //! - [`v1`] holds the generated messages of the client protocol. With the feature `tonic`, `v1::broker_client` holds
 //!   the generated tonic client. `examples/tonic_client.rs` uses it.
+//! - `pubsub_v1` holds the small service `PubSub`, with the feature `tonic`. `examples/feed.rs` uses it.
 //! - [`id`] holds ids, positions and sizes; [`block`] holds those of blocks.
 //! - [`wire`] reads and extends encoded messages in place.
 //! - [`frame`] implements gRPC's length-prefixed framing.
@@ -45,6 +46,18 @@ pub mod v1 {
     include!("generated/broky.v1.rs");
 }
 
+/// Generated messages and service of package `broky.pubsub.v1`: push and subscribe for programs without a library.
+#[cfg(any(feature = "peer", feature = "tonic"))]
+#[expect(
+    missing_docs,
+    clippy::allow_attributes_without_reason,
+    reason = "generated; the comments are in the .proto file"
+)]
+#[cfg_attr(feature = "peer", expect(clippy::allow_attributes, reason = "generated"))]
+pub mod pubsub_v1 {
+    include!("generated/broky.pubsub.v1.rs");
+}
+
 /// Generated messages of package `broky.data.v1`: messages, acknowledgements and interests between nodes.
 #[expect(missing_docs, reason = "generated; the comments are in the .proto file")]
 pub mod data_v1 {
@@ -73,7 +86,7 @@ pub const REASON_HEADER: &str = "broky-reason";
 /// The header that ties a call to the `Heartbeats` call of its connection.
 pub const HEARTBEATS_HEADER: &str = "broky-heartbeats";
 
-/// The encoded `FileDescriptorSet` of package `broky.v1`, for reflection.
+/// The encoded `FileDescriptorSet` of the packages `broky.v1` and `broky.pubsub.v1`, for reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!("generated/descriptors.bin");
 
 /// The pattern that matches only this key.

@@ -17,6 +17,8 @@
 //! sequence 4 in the example, the replica knows that it never stored 4, and rejects the message. With only the last
 //! sequence, 9, the message would count as a duplicate, and would be lost silently.
 //!
+//! Pushes with a retry key are no producers. [`RetryKeys`] remembers them.
+//!
 //! Limits:
 //! - At most [`PRODUCERS_MAX`] producers. The least recently used one is evicted first, also when the caller needs
 //!   memory ([`Dedup::forget_oldest`]).
@@ -35,6 +37,7 @@ use broky_proto::id::{Numbered, Offset, ProducerId, Sequence};
 
 use crate::order::ProducerOrder;
 use crate::producer_map::ProducerMap;
+use crate::retry_keys::RetryKeys;
 
 /// The greatest number of producers that are remembered per vbucket.
 pub(crate) const PRODUCERS_MAX: usize = 1024;
@@ -54,6 +57,8 @@ pub enum Verdict {
     /// storing this message would break the order.
     ///
     /// For example, a vbucket loses all replicas, and its new log receives sequence 7 before the retry of sequence 5.
+    ///
+    /// Also the verdict for a retry key that belongs to another message.
     TooLow,
     /// The replica cannot tell whether the message is stored. The message's sequence is below all remembered sequences,
     /// and the replica may have evicted earlier state of this producer.
@@ -121,6 +126,7 @@ pub struct Dedup {
     /// Whether the state of any producer was ever dropped ([`Dedup::has_forgotten`]). When a follower copies the
     /// leader's producers, [`Dedup::restore`] also copies this flag.
     has_forgotten: bool,
+    retry_keys: RetryKeys,
 }
 
 impl Dedup {
@@ -128,11 +134,28 @@ impl Dedup {
     #[inline]
     #[must_use]
     pub fn check(&self, message: Numbered) -> Verdict {
-        let Some(known) = self.producers.get(message.producer) else { return Verdict::New };
+        let Some(known) = self.producers.get(message.producer).filter(|_| !message.sequence.is_retry_key()) else {
+            return self.check_key(message);
+        };
         if message.sequence <= known.last {
             return known.find(message.sequence, self.has_forgotten);
         }
         if known.order.admits(message.epoch, message.sequence) { Verdict::New } else { Verdict::OutOfSequence }
+    }
+
+    /// The verdict for a retry key, or for an unknown producer.
+    ///
+    /// Until an upgrade has ended, nodes send an `Idempotency-Key` as sequence 1 of a producer. Its retry can have the other form.
+    fn check_key(&self, message: Numbered) -> Verdict {
+        const OLDER_FORM: Sequence = Sequence(1);
+        match (self.retry_keys.find(message.producer), self.producers.get(message.producer)) {
+            (Some((sequence, offset)), _) if [sequence, OLDER_FORM].contains(&message.sequence) => {
+                Verdict::Duplicate(Some(offset))
+            }
+            (Some(_), _) => Verdict::TooLow,
+            (None, Some(known)) if known.last == OLDER_FORM => known.find(OLDER_FORM, self.has_forgotten),
+            (None, _) => Verdict::New,
+        }
     }
 
     /// If the messages are certainly new, records them as [`Dedup::stored`] does. Otherwise changes nothing, and
@@ -142,12 +165,17 @@ impl Dedup {
     /// - No rejected message of the producer awaits its retry.
     #[inline(always)]
     pub fn store_if_new(&mut self, message: Numbered, count: u64, offset: Offset, committed: Offset) -> bool {
-        match self.producers.get_mut(message.producer) {
+        match self.producers.get_mut(message.producer).filter(|_| !message.sequence.is_retry_key()) {
             Some(known) if known.order.is_in_order(message.epoch) && message.sequence > known.last => {
                 known.note_run(SequenceRun { first: message.sequence, count, offset }, committed);
             }
             Some(_) => return false,
-            None => self.stored(message, count, offset, committed),
+            None => {
+                if self.check_key(message) != Verdict::New {
+                    return false;
+                }
+                self.stored(message, count, offset, committed);
+            }
         }
         true
     }
@@ -155,6 +183,9 @@ impl Dedup {
     /// Records that `count` messages, starting with `message`, were stored from `offset` on. `committed` is the high
     /// watermark.
     pub fn stored(&mut self, message: Numbered, count: u64, offset: Offset, committed: Offset) {
+        if message.sequence.is_retry_key() {
+            return self.retry_keys.add(message.producer, message.sequence, offset);
+        }
         self.update(message.producer, offset, |known| {
             known.note_run(SequenceRun { first: message.sequence, count, offset }, committed);
             known.order.pass(message.epoch, known.last);
@@ -163,7 +194,9 @@ impl Dedup {
 
     /// Records messages that the leader stored and sent to this replica, as [`Dedup::stored`] does at the leader.
     pub fn replicated(&mut self, producer: ProducerId, run: SequenceRun, committed: Offset) {
-        if run.count > 0 {
+        if run.first.is_retry_key() {
+            self.retry_keys.add(producer, run.first, run.offset);
+        } else if run.count > 0 {
             self.update(producer, run.offset, |known| {
                 known.note_run(run, committed);
                 known.order.pass_unseen(known.last);
@@ -187,12 +220,18 @@ impl Dedup {
     /// This applies even if the log already holds the message, from an attempt at the previous leader. `refused`
     /// ignores such a message.
     pub fn refused_before(&mut self, message: Numbered, log_end: Offset) {
+        if message.sequence.is_retry_key() {
+            return;
+        }
         self.update(message.producer, log_end, |known| known.order.refuse(message.epoch, message.sequence));
     }
 
     /// Records that the leader has rejected a message, which the producer may retry. Later messages of the producer are
     /// rejected until the retry arrives.
     pub fn refused(&mut self, message: Numbered, log_end: Offset) {
+        if message.sequence.is_retry_key() {
+            return;
+        }
         self.update(message.producer, log_end, |known| {
             if message.sequence > known.last {
                 known.order.refuse(message.epoch, message.sequence);
@@ -202,6 +241,7 @@ impl Dedup {
 
     /// Forgets all messages from offset `log_end` on, because the log was truncated there.
     pub fn truncate(&mut self, log_end: Offset) {
+        self.retry_keys.truncate(log_end);
         let before = self.producers.len();
         self.producers.retain(|known| known.truncate(log_end));
         self.has_forgotten |= self.producers.len() < before;
@@ -209,6 +249,7 @@ impl Dedup {
 
     /// Records that the messages from offset `from` on now have the offsets from `to` on.
     pub(crate) fn move_from(&mut self, from: Offset, to: Offset) {
+        self.retry_keys.move_from(from, to);
         self.producers.retain(|known| {
             known.move_from(from, to);
             true
@@ -248,6 +289,17 @@ impl Dedup {
             (id, Producer { last, order: ProducerOrder::default(), runs: runs.into(), has_dropped, used })
         };
         self.producers = states.into_iter().map(producer).collect();
+    }
+
+    /// The remembered retry keys. They do not count as producers.
+    #[inline]
+    #[must_use]
+    pub fn retry_keys(&self) -> &RetryKeys {
+        &self.retry_keys
+    }
+
+    pub(crate) fn retry_keys_mut(&mut self) -> &mut RetryKeys {
+        &mut self.retry_keys
     }
 
     /// The number of remembered producers.

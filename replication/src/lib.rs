@@ -18,6 +18,7 @@ mod order;
 mod producer_map;
 mod recovery;
 mod replica;
+mod retry_keys;
 
 pub use dedup::{Dedup, ProducerState, SequenceRun, Verdict};
 pub use epoch::EpochHistory;
@@ -27,3 +28,4 @@ pub use log::Log;
 pub use order::ProducerOrder;
 pub use recovery::Survey;
 pub use replica::{Append, Replica, Role};
+pub use retry_keys::RetryKeys;

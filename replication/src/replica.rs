@@ -8,6 +8,7 @@ use crate::epoch::EpochHistory;
 use crate::follower::{AcceptError, AttachError, Attachment, Following, LogSummary};
 use crate::leader::{Isr, Leader};
 use crate::log::Log;
+use crate::retry_keys::RetryKeys;
 
 /// The role of a replica.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -492,6 +493,11 @@ impl Replica {
     /// Evicts the deduplication state of the least recently used producer. Returns false when there is no producer.
     pub fn forget_producer(&mut self) -> bool {
         self.dedup.forget_oldest()
+    }
+
+    /// The retry keys, to evict old ones, or to replace them by those of another replica.
+    pub fn retry_keys_mut(&mut self) -> &mut RetryKeys {
+        self.dedup.retry_keys_mut()
     }
 
     /// The producers known to this replica.

@@ -23,8 +23,10 @@ impl Level {
     pub const SETTING_ASIDE: Self = Self(5);
     /// 0.6.0: takers can join, runs have time limits, and schedules can have newer time zones.
     pub const WORKERS: Self = Self(6);
+    /// 0.6.0: replicas keep retry keys apart from producers.
+    pub const RETRY_KEYS: Self = Self(7);
     /// The level of this program.
-    pub const CURRENT: Self = Self::WORKERS;
+    pub const CURRENT: Self = Self::RETRY_KEYS;
 }
 
 impl fmt::Display for Level {

@@ -177,6 +177,7 @@ impl Shard {
     fn advance(&mut self, out: &mut Outbox) {
         self.deliver_committed(out);
         self.forget_producers();
+        self.forget_retry_keys();
         self.enforce_budget(out);
         self.follower().acknowledge(out);
     }

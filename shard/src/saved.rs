@@ -20,7 +20,7 @@ use broky_proto::data_v1::ProducerState;
 use broky_proto::id::{Epoch, Lineage, Offset, ProducerId, Sequence, VBucketId};
 use broky_proto::planted::Bug;
 use broky_proto::vbucket_map::VBucketMap;
-use broky_replication::{EpochHistory, Log, LogSummary, Replica};
+use broky_replication::{EpochHistory, Log, LogSummary, Replica, RetryKeys};
 use broky_ring::map::ClusterMap;
 use broky_ring::saved::{Standing, Trust};
 use prost::Message as _;
@@ -132,6 +132,9 @@ struct SavedLog {
     /// The first offset of each hole is followed by its end.
     #[prost(uint64, repeated, tag = "10")]
     holes: Vec<u64>,
+    /// See [`RetryKeys::encode`].
+    #[prost(fixed64, repeated, tag = "11")]
+    retry_keys: Vec<u64>,
 }
 
 impl Shard {
@@ -361,6 +364,7 @@ impl SavedLog {
             epochs: epochs.starts().iter().flat_map(|(epoch, start)| [epoch.0, start.0]).collect(),
             producers: replica.dedup().snapshot().into_iter().map(encode_producer).collect(),
             has_forgotten: replica.dedup().has_forgotten(),
+            retry_keys: replica.dedup().retry_keys().encode(),
             has_values: true,
             synced: Some(synced.0),
             holes: holes.iter().flat_map(|hole| [hole.start.0, hole.end.0]).collect(),
@@ -382,6 +386,7 @@ impl SavedLog {
         })?;
         let producers = self.producers.into_iter().map(decode_producer).collect::<Result<_, _>>().ok()?;
         replica.restore_producers(producers, self.has_forgotten);
+        *replica.retry_keys_mut() = RetryKeys::decode(&self.retry_keys)?;
         Some(replica)
     }
 }

@@ -227,8 +227,8 @@ impl Shard {
     }
 
     pub(crate) fn count_producers(&mut self, vbucket: VBucketId) {
-        let count = self.replica(vbucket).map_or(0, |replica| replica.dedup().len());
-        self.memory.producers.set(vbucket, count);
+        let replica = self.replicas.get(vbucket).and_then(Option::as_ref);
+        self.memory.producers.set(vbucket, replica.map(Replica::dedup));
     }
 
     /// The feed of this shard's vbuckets, and the parts of subscriptions that read it.

@@ -142,3 +142,43 @@ async fn what_a_broken_stream_left_on_its_way_is_not_stored(workers: u16) {
     node.until_nothing_is_left().await;
     node.stop().await;
 }
+
+async fn push_alone(connection: &mut Connection, request: &PushRequest) -> PushResponse {
+    let mut call = connection.call("Push").await;
+    call.send_message(request);
+    call.half_close();
+    call.next().await.unwrap()
+}
+
+#[tokio::test]
+async fn late_single_push_is_unknown_but_a_replay_is_a_duplicate() {
+    let node = TestNode::start(1);
+    let mut connection = Connection::open(node.address()).await;
+    for sequence in (2..40).step_by(2) {
+        push_alone(&mut connection, &one(sequence, 0)).await;
+    }
+    let late = &push_alone(&mut connection, &one(3, 0)).await.outcomes[0];
+    assert_eq!((late.kind(), late.code(), late.retry), (OutcomeKind::Unknown, ErrorCode::SequenceForgotten, false));
+    let mut stream = connection.call("PushStream").await;
+    let retries = [
+        push_alone(&mut connection, &one(38, 0)).await,
+        push(&mut stream, &one(2, 0)).await,
+        push_alone(&mut connection, &one(2, 1)).await,
+    ];
+    assert!(retries.iter().all(|it| it.outcomes[0].duplicate && it.positions.is_empty()), "{retries:?}");
+    drop((stream, connection));
+    node.stop().await;
+}
+
+#[tokio::test]
+async fn retried_batch_with_more_runs_than_a_vbucket_remembers_is_a_duplicate() {
+    let node = TestNode::start(1);
+    let mut connection = Connection::open(node.address()).await;
+    let message = |number| Message { key: format!("key-{}", number % 2).into(), ..Message::default() };
+    let batch = PushRequest { messages: (0..MESSAGES).map(message).collect(), ..request(7, 1) };
+    assert_committed(&push_alone(&mut connection, &batch).await, false);
+    // A vbucket drops its old runs when it stores the next one.
+    push_alone(&mut connection, &PushRequest { messages: vec![message(0)], ..request(7, 60) }).await;
+    assert_committed(&push_alone(&mut connection, &batch).await, true);
+    node.stop().await;
+}

@@ -20,6 +20,7 @@ mod limits;
 mod links;
 mod locks;
 mod order;
+mod pubsub;
 mod queues;
 mod restart;
 mod resume;

@@ -7,10 +7,14 @@
 //! **Invariant:** a gateway translates bytes, and holds no rule. Permissions, rate limits and bounds are behind
 //! [`Session`](crate::worker::Session).
 
+mod deliveries;
 mod grpc;
 mod http;
 mod mqtt;
+mod position;
+mod retry_key;
 mod sniff;
+mod trace;
 
 use std::sync::Arc;
 use std::time::Duration;

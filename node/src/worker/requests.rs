@@ -143,17 +143,27 @@ impl Worker {
         if push.has_terms {
             self.check_terms(user, &request, &mut push)?;
         }
-        if intake.is_none() {
+        let Some(intake) = intake else {
             self.pushes.small_traffic.note_if_small(&request, &push);
-        }
-        let bulk = intake.and_then(|intake| intake.sort(&self.pushes.small_traffic, &request, &push));
+            let proof = Proof::demand(&mut push);
+            let mut ticket = self.push_scanned(request, push);
+            ticket.proof = proof;
+            return Ok(ticket);
+        };
+        let bulk = intake.sort(&self.pushes.small_traffic, &request, &push);
         let Some(guard) = bulk.filter(|_| self.pushes.bytes.may_wait(request.len())) else {
             return Ok(self.push_scanned(request, push));
         };
         let key = self.pushes.begin(&push, request.len());
         let is_silent = push.is_silent;
         self.hand_out_bulk(key, request, push, guard);
-        Ok(PushTicket { requests: self.pushes.requests.clone(), key, is_done: false, is_silent })
+        Ok(PushTicket {
+            requests: self.pushes.requests.clone(),
+            key,
+            is_done: false,
+            proof: Proof::Unneeded,
+            is_silent,
+        })
     }
 
     /// Rejects the messages whose terms an older node would ignore, or that exceed the user's permissions or a limit.
@@ -209,7 +219,7 @@ impl Worker {
         if self.hand_out(request, push, (Waits::Request(key), handling)) {
             pushes.release(key);
         }
-        PushTicket { requests: pushes.requests.clone(), key, is_done: false, is_silent }
+        PushTicket { requests: pushes.requests.clone(), key, is_done: false, proof: Proof::Unneeded, is_silent }
     }
 
     /// Stores messages that the node itself creates, such as group records. This worker's shard must lead their
@@ -227,7 +237,13 @@ impl Worker {
         let now = self.push_time(&push);
         self.act_quickly(|shard, out| shard.push_with(value_limit, now, &request, &push, ticket, out));
         self.pushes.release(key);
-        Ok(PushTicket { requests: self.pushes.requests.clone(), key, is_done: false, is_silent: false })
+        Ok(PushTicket {
+            requests: self.pushes.requests.clone(),
+            key,
+            is_done: false,
+            proof: Proof::Unneeded,
+            is_silent: false,
+        })
     }
 
     /// Runs an operation on the router, and carries out the actions that it requests. Returns whether the router has
@@ -326,6 +342,26 @@ pub(crate) struct PushTicket {
     is_done: bool,
     /// Whether the client does not wait for the answer.
     pub(super) is_silent: bool,
+    pub(super) proof: Proof,
+}
+
+/// How a single call learns that its duplicates are really stored.
+#[derive(Clone, Copy)]
+pub(super) enum Proof {
+    Unneeded,
+    /// The response has positions, even if the client has not asked for them.
+    ByPositions {
+        are_wanted: bool,
+    },
+}
+
+impl Proof {
+    fn demand(push: &mut Push) -> Self {
+        if push.producer.0 == 0 || push.producer_epoch.0 != 0 || push.sequence.is_retry_key() {
+            return Self::Unneeded;
+        }
+        Self::ByPositions { are_wanted: std::mem::replace(&mut push.want_positions, true) }
+    }
 }
 
 impl PushTicket {

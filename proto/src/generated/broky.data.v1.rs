@@ -210,6 +210,9 @@ pub struct SyncedVBucket {
     /// The leader has forgotten producers.
     #[prost(bool, tag = "5")]
     pub has_forgotten: bool,
+    /// Three numbers for each retry key: the producer id, the sequence and the offset.
+    #[prost(fixed64, repeated, tag = "6")]
+    pub retry_keys: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProducerState {

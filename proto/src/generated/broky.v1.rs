@@ -13,7 +13,7 @@ pub struct Message {
     /// Unix nanoseconds, set by the producer.
     #[prost(sfixed64, tag = "4")]
     pub ts_producer: i64,
-    /// A KSUID (20 bytes), or empty.
+    /// No retry key: two messages with the same `uid` are both stored. A KSUID (20 bytes) for subscribers, or empty.
     #[prost(bytes = "bytes", tag = "5")]
     pub uid: ::prost::bytes::Bytes,
     #[prost(map = "string, bytes", tag = "6")]
@@ -104,9 +104,11 @@ pub struct PushRequest {
     pub messages: ::prost::alloc::vec::Vec<Message>,
     #[prost(enumeration = "Acks", tag = "2")]
     pub acks: i32,
-    /// Identifies the producer for deduplication. 0: no deduplication.
+    /// Choose a new random id at each start of the program. With a fixed id and a sequence that begins anew, the node takes new
+    /// messages for retries, and stores nothing. Calls that run at the same time need different ids. 0: no deduplication.
     #[prost(fixed64, tag = "3")]
     pub producer_id: u64,
+    /// Ignored without a `producer_id`: a retry is then stored again.
     /// Sequence of the first message. Message i has sequence + i. The first sequence of a producer is 1. The messages of a
     /// vbucket must be sent in ascending order, over one stream at a time. When the stream breaks, send all unanswered
     /// messages again, in order.
@@ -164,6 +166,7 @@ pub struct Position {
     pub vbucket: u32,
     #[prost(uint64, tag = "4")]
     pub lineage: u64,
+    /// Can be 0 for a duplicate of an evicted message.
     #[prost(uint64, tag = "5")]
     pub epoch: u64,
     #[prost(fixed64, tag = "6")]

@@ -119,6 +119,9 @@ pub fn scan_push(request: &[u8], message_bytes_max: usize) -> Result<Push, (Erro
         let reason = format!("{count} messages from sequence {} on go beyond the last sequence", push.sequence.0);
         return Err((ErrorCode::Malformed, reason));
     }
+    if push.producer.0 != 0 && count > 1 && push.sequence.is_retry_key() {
+        return Err((ErrorCode::Malformed, format!("the sequence {} is reserved for retry keys", push.sequence.0)));
+    }
     Ok(push)
 }
 

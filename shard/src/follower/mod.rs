@@ -24,7 +24,7 @@ use broky_proto::id::{Epoch, Member, Offset, ProducerId, Sequence, VBucketCount,
 use broky_proto::replicate::{PeerError, ReplicatedRun, encode_to_leader, vbucket as vbucket_of};
 use broky_proto::vbucket_map::VBucketMap;
 use broky_proto::wire::{stored_messages, stored_position};
-use broky_replication::{Following, ProducerState, Replica, Role, SequenceRun};
+use broky_replication::{Following, ProducerState, Replica, RetryKeys, Role, SequenceRun};
 use bytes::Bytes;
 use thiserror::Error;
 
@@ -349,13 +349,15 @@ impl Follower<'_> {
         let mut checked = Vec::with_capacity(synced.vbuckets.len());
         for mut entry in synced.vbuckets {
             let states = entry.producers.drain(..).map(decode_producer).collect::<Result<Vec<_>, _>>()?;
-            checked.push((vbucket_of(entry.vbucket, self.vbuckets)?, states, entry));
+            let retry_keys = RetryKeys::decode(&entry.retry_keys).ok_or(PeerError::Lengths)?;
+            checked.push((vbucket_of(entry.vbucket, self.vbuckets)?, states, retry_keys, entry));
         }
-        for (vbucket, states, entry) in checked {
+        for (vbucket, states, retry_keys, entry) in checked {
             if self.follows_in(vbucket, leader, Epoch(entry.epoch))
                 && let Some(replica) = self.replica_mut(vbucket)
             {
                 replica.restore_producers(states, entry.has_forgotten);
+                *replica.retry_keys_mut() = retry_keys;
                 replica.commit_to(Offset(entry.high_watermark));
                 replica.note_synced(Epoch(entry.epoch));
             }
@@ -425,8 +427,8 @@ impl Follower<'_> {
     }
 
     fn count_producers(&mut self, vbucket: VBucketId) {
-        let count = self.replica(vbucket).map_or(0, |replica| replica.dedup().len());
-        self.producers.set(vbucket, count);
+        let replica = self.replicas.get(vbucket).and_then(Option::as_ref);
+        self.producers.set(vbucket, replica.map(Replica::dedup));
     }
 
     /// `None` also for a vbucket that does not exist, because the number can come from the messages of a faulty leader.

@@ -279,6 +279,7 @@ impl Leader<'_> {
                 high_watermark: replica.log().high_watermark().0,
                 producers: replica.dedup().snapshot().into_iter().map(encode_producer).collect(),
                 has_forgotten: replica.dedup().has_forgotten(),
+                retry_keys: replica.dedup().retry_keys().encode(),
             });
             if synced.bytes >= SYNCED_BYTES {
                 synced.send(session, id, now, out);

@@ -31,6 +31,8 @@ pub struct Budget {
     /// The bytes that the node has received from leaders. Each link adds to it a few times a second.
     replicated_bytes: Arc<AtomicU64>,
     advances: Arc<AtomicU64>,
+    /// The number of retry keys in all shards.
+    retry_keys: Arc<AtomicUsize>,
 }
 
 /// The counters from which the shards derive their [`Rounds`].
@@ -123,6 +125,7 @@ impl Budget {
             turnover: Arc::default(),
             replicated_bytes: Arc::default(),
             advances: Arc::default(),
+            retry_keys: Arc::default(),
         })
     }
 
@@ -134,6 +137,15 @@ impl Budget {
 
     pub(crate) fn count_advance(&self) {
         self.advances.fetch_add(1, Relaxed);
+    }
+
+    pub(crate) fn retry_keys(&self) -> usize {
+        self.retry_keys.load(Relaxed)
+    }
+
+    /// Replaces one shard's part of [`Budget::retry_keys`].
+    pub(crate) fn recount_retry_keys(&self, before: usize, now: usize) {
+        self.retry_keys.fetch_add(now.wrapping_sub(before), Relaxed);
     }
 
     /// Counts bytes that have arrived from a leader, and returns the total of the node.

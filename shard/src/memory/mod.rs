@@ -15,6 +15,7 @@
 pub(crate) mod arena;
 pub(crate) mod budget;
 pub(crate) mod producers;
+mod retry_keys;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -71,7 +72,7 @@ impl Memory {
             arenas: Arenas::new(config.memory.arena_bytes()),
             overhead_bytes: 0,
             received: Received::default(),
-            producers: ProducerCounts::new(config.vbuckets, config.memory.share_bytes()),
+            producers: ProducerCounts::new(config.vbuckets, &config.memory),
             has_pending_values: false,
             group_heap_bytes: 0,
             heaps: BTreeMap::new(),
@@ -246,6 +247,16 @@ impl Shard {
         while self.memory.arenas.release_spare(None) {}
         self.free(None, out);
         self.cut_holders(out);
+    }
+
+    /// Forgets retry keys until they fit their share of the memory budget.
+    pub(crate) fn forget_retry_keys(&mut self) {
+        while let Some((vbucket, count)) = self.memory.producers.retry_keys.next_to_forget() {
+            if let Some(replica) = self.replica_mut(vbucket) {
+                replica.retry_keys_mut().forget_oldest(count);
+            }
+            self.count_producers(vbucket);
+        }
     }
 
     /// Forgets producers until the deduplication state fits its share of the memory budget.

@@ -3,6 +3,10 @@
 
 use broky_proto::id::{VBucketCount, VBucketId};
 use broky_proto::vbucket_map::VBucketMap;
+use broky_replication::Dedup;
+
+use super::budget::Budget;
+use super::retry_keys::RetryKeyCounts;
 
 /// Approximate size of one producer's deduplication state in one vbucket, in bytes.
 const PRODUCER_BYTES: usize = 256;
@@ -20,17 +24,21 @@ pub(crate) struct ProducerCounts {
     sum_max: usize,
     /// Index of the vbucket at which `next_to_forget` continues its search.
     search_from: usize,
+    pub(super) retry_keys: RetryKeyCounts,
 }
 
 impl ProducerCounts {
-    /// Limits the memory for remembered producers to an eighth of `memory_bytes`.
-    pub(crate) fn new(vbuckets: VBucketCount, memory_bytes: usize) -> Self {
+    /// Limits the memory for remembered producers to an eighth of the shard's share.
+    pub(crate) fn new(vbuckets: VBucketCount, budget: &Budget) -> Self {
         let counts = VBucketMap::new(vbuckets, |_| 0);
-        Self { counts, sum: 0, sum_max: memory_bytes / 8 / PRODUCER_BYTES, search_from: 0 }
+        let retry_keys = RetryKeyCounts::new(vbuckets, budget);
+        Self { counts, sum: 0, sum_max: budget.share_bytes() / 8 / PRODUCER_BYTES, search_from: 0, retry_keys }
     }
 
-    /// Sets the number of producers that a vbucket remembers.
-    pub(crate) fn set(&mut self, vbucket: VBucketId, count: usize) {
+    /// Counts the producers and the retry keys that a vbucket remembers.
+    pub(crate) fn set(&mut self, vbucket: VBucketId, dedup: Option<&Dedup>) {
+        self.retry_keys.set(vbucket, dedup.map_or(0, |dedup| dedup.retry_keys().count()));
+        let count = dedup.map_or(0, Dedup::len);
         // Ignore a vbucket that does not exist. The number can come from a replicated block, and a faulty leader must
         // not crash this follower.
         let Some(known) = self.counts.get_mut(vbucket) else { return };
@@ -38,7 +46,7 @@ impl ProducerCounts {
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.sum * PRODUCER_BYTES
+        self.sum * PRODUCER_BYTES + self.retry_keys.bytes()
     }
 
     /// Chooses a vbucket that must drop the deduplication state of one producer. `None` while the state of all vbuckets

@@ -393,7 +393,7 @@ impl Router {
                 ExceptionKind::Rejected { code, .. } | ExceptionKind::Unknown { code, .. } => code.is_retryable(),
             };
             let Some(entry) = entries.find(|entry| entry.index == *index).filter(|_| is_retryable) else { continue };
-            if let Some(message) = batch.push.message_of(*index) {
+            if let Some(message) = batch.push.message_of(*index).filter(|it| !it.sequence.is_retry_key()) {
                 self.orders.note_failure(self.vbuckets.vbucket_of(entry.token), message, batch.arrival);
             }
         }

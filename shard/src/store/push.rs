@@ -151,7 +151,7 @@ impl Store<'_> {
     /// Returns false only when `self.early` has no room for the message.
     fn note_early(&mut self, push: &Push, entry: &wire::Entry, epoch: Epoch, vbucket: VBucketId) -> bool {
         let is_ahead = self.cluster.assignment(vbucket).epoch < epoch;
-        let message = push.message_of(entry.index).filter(|_| is_ahead);
+        let message = push.message_of(entry.index).filter(|it| is_ahead && !it.sequence.is_retry_key());
         message.is_none_or(|message| self.early.note(vbucket, epoch, message))
     }
 
@@ -224,7 +224,9 @@ impl Store<'_> {
                 }
             }
             Append::Duplicate(offset) => {
-                if let Some(offset) = offset.filter(|_| push.want_positions) {
+                // Without a producer epoch, the position proves the duplicate, even when its leader epoch is evicted.
+                let is_reported = |offset: &Offset| push.producer_epoch.0 == 0 || replica.epoch_at(*offset).is_some();
+                if let Some(offset) = offset.filter(|_| push.want_positions).filter(is_reported) {
                     note_positions(outcome, (entry.index, 1), vbucket, replica, offset);
                 }
                 let is_committed = replica.log().is_committed();
@@ -363,7 +365,7 @@ fn note_positions(
     replica: &Replica,
     offset: Offset,
 ) {
-    let Some(Epoch(epoch)) = replica.epoch_at(offset) else { return };
+    let Epoch(epoch) = replica.epoch_at(offset).unwrap_or_default();
     if let Some(last) = outcome.positions.last_mut()
         && last.epoch == epoch
         && last.first + last.count == first

@@ -31,7 +31,7 @@ pub(crate) enum ServerBody {
     Consume(Box<Consume>),
     Topology(Box<Topology>),
     Heartbeats(Box<Heartbeats>),
-    /// The body of a health check or a reflection call.
+    /// The body of a call that tonic serves.
     Standard(StandardBody),
     /// The answer to a request of the HTTP API.
     Http(HttpBody),

@@ -8,6 +8,7 @@ use broky_net::http2::{Broken, Server, Traffic, Window, respond};
 use super::connection::KEEP_ALIVE;
 use super::crowd::{Crowd, SUBSCRIBE};
 use super::deadline::Deadline;
+use super::pubsub;
 use super::service::ClientService;
 use super::small::SmallFrames;
 use crate::gateway::sniff::Replayed;
@@ -57,7 +58,9 @@ pub(super) async fn serve(
             }
         };
         match Deadline::of(&request) {
-            None if request.uri().path() == SUBSCRIBE => crowd.spawn(respond(responder, service.call(request))),
+            None if [SUBSCRIBE, pubsub::SUBSCRIBE].contains(&request.uri().path()) => {
+                crowd.spawn(respond(responder, service.call(request)))
+            }
             None => _ = spawn(respond(responder, service.call(request))),
             Some(deadline) => _ = spawn(deadline.respond(responder, service.call(request))),
         }

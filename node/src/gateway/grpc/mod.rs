@@ -1,4 +1,4 @@
-//! The gRPC API for clients. broky's calls run directly on HTTP/2; tonic serves only health checks and reflection.
+//! The gRPC API for clients. `Broker` runs directly on HTTP/2. tonic serves [`pubsub`], health checks and reflection.
 //!
 //! `Push`, `PushStream`, `Subscribe`, `Consume` and `Topology` are served as raw HTTP bodies of framed messages. So the
 //! node scans a pushed batch in the buffer where the batch arrived. A delivery sends the bytes of the block without a
@@ -17,6 +17,7 @@ mod heartbeats;
 mod http2;
 mod lobby;
 mod plain;
+mod pubsub;
 mod push;
 mod read;
 mod service;

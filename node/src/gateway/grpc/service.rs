@@ -15,6 +15,7 @@ use super::body::ServerBody;
 use super::consume::Consume;
 use super::copies::copies;
 use super::heartbeats::Coverage;
+use super::pubsub;
 use super::push::{PushStream, push};
 use super::small::SmallFrames;
 use super::standard::{HEALTH, StandardBody, StandardServices};
@@ -54,6 +55,9 @@ impl ClientService {
         let service = self.clone();
         Box::pin(async move {
             match service.connection.session(request.headers()).await {
+                session if pubsub::serves(request.uri().path()) => {
+                    Box::pin(pubsub::respond(session, request, service.small.clone())).await.map(ServerBody::Standard)
+                }
                 Ok(session) => service.route(session, request).await,
                 Err(_) if request.uri().path().starts_with(HEALTH) => service.call_standard(request).await,
                 Err(refusal) => refuse(refusal),

@@ -100,7 +100,7 @@ impl StandardServices {
         let is_ready = is_ready && !self.readiness.is_stopping();
         let status = if is_ready { ServingStatus::Serving } else { ServingStatus::NotServing };
         if *reported != Some(status) {
-            for service in ["", SERVICE] {
+            for service in ["", SERVICE, broky_proto::pubsub_v1::pub_sub_server::SERVICE_NAME] {
                 self.health.set_service_status(service, status).await;
             }
             *reported = Some(status);

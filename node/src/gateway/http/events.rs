@@ -14,7 +14,7 @@ use std::task::{Context, Poll};
 
 use broky_proto::error::Refusal;
 use broky_proto::limits::COUNTED_GAP_MAX;
-use broky_proto::v1::{self, start::Start};
+use broky_proto::v1::{self, ErrorCode, start::Start};
 use broky_proto::wire::Part;
 use bytes::Bytes;
 use futures_util::Stream;
@@ -22,11 +22,11 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use serde_json::json;
 
 use super::answer::{Failure, HttpBody, JSON_LINES};
-use super::deliveries::{Deliveries, Item, open_of};
 use super::handover::Lasting;
 use super::json::Json;
-use super::position::Position;
 use super::query::Query;
+use crate::gateway::deliveries::{Deliveries, Item};
+use crate::gateway::position::Position;
 use crate::worker::Session;
 
 const EVENT_STREAM: &str = "text/event-stream";
@@ -103,6 +103,16 @@ pub(super) fn refuse(headers: &HeaderMap, refusal: Refusal) -> Response<HttpBody
     }
     writer.end(refusal);
     HttpBody::Whole(writer.json.take()).respond(StatusCode::OK, EVENTS)
+}
+
+/// A request to open a subscription, from the parameters `pattern` and `partition`.
+pub(super) fn open_of(query: &mut Query, headers: &HeaderMap) -> Result<v1::Open, Failure> {
+    let (patterns, key_partitions) = (query.all("pattern"), query.all("partition"));
+    if patterns.is_empty() {
+        return Err(Failure::new(ErrorCode::BadPattern, "give at least one pattern, such as ?pattern=orders.*"));
+    }
+    let agent = headers.get(header::USER_AGENT).and_then(|agent| agent.to_str().ok());
+    Ok(v1::Open { patterns, key_partitions, name: agent.unwrap_or_default().to_owned(), ..v1::Open::default() })
 }
 
 fn start_of(open: &v1::Open, headers: &HeaderMap, query: &mut Query) -> Result<Start, Failure> {

@@ -8,7 +8,6 @@
 //! **Invariant:** an answer grows only as fast as its client reads. So a stalled reader holds one chunk of text.
 
 mod answer;
-mod deliveries;
 mod events;
 mod handover;
 mod http1;
@@ -17,7 +16,6 @@ mod json;
 mod lines;
 mod member;
 mod pages;
-mod position;
 mod push;
 mod query;
 mod queue;

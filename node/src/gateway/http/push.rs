@@ -1,13 +1,9 @@
 //! `POST /v1/push/KEY` and `POST /v1/push`.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use broky_net::tls::sha256;
 use broky_proto::error::{CONDITION_FAILED, Refusal};
-use broky_proto::id::ProducerId;
-use broky_proto::limits::BATCH_BYTES_MAX;
-use broky_proto::request::TRACE_HEADERS;
+use broky_proto::id::{ProducerId, Sequence};
 use broky_proto::v1::{ErrorCode, Message, Outcome, OutcomeKind, PushRequest, PushResponse};
 use bytes::Bytes;
 use futures_util::stream;
@@ -20,11 +16,10 @@ use super::lines;
 use super::query::Query;
 use super::read::{RequestBody, check_encoding, read_body};
 use super::values::etag;
+use crate::gateway::retry_key::producer_of;
+use crate::gateway::trace::{add_trace, trace_of};
 use crate::threads::Cell;
 use crate::worker::Session;
-
-/// A longer header of a trace context is dropped, as the W3C allows.
-const TRACE_BYTES_MAX: usize = 512;
 
 /// The cause of a message that waits for the retry of an earlier request, and its reason.
 const EARLIER_REJECTED: &str = "EARLIER_REJECTED";
@@ -146,33 +141,6 @@ fn add_conditions(message: &mut Message, headers: &HeaderMap) -> Result<(), Fail
     Ok(())
 }
 
-/// The W3C trace context of a request. Empty without a `traceparent` of the right form.
-pub(super) fn trace_of(headers: &HeaderMap) -> Vec<(String, Bytes)> {
-    let [parent, _] = TRACE_HEADERS;
-    let is_valid =
-        |it: &HeaderValue| it.as_bytes().split(|byte| *byte == b'-').map(<[u8]>::len).take(4).eq([2, 32, 16, 2]);
-    let joined = |name: &str| headers.get_all(name).iter().map(HeaderValue::as_bytes).collect::<Vec<_>>().join(&b',');
-    let names = TRACE_HEADERS.into_iter().filter(|_| headers.get(parent).is_some_and(is_valid));
-    names
-        .map(|name| (name.to_owned(), Bytes::from(joined(name))))
-        .filter(|(_, value)| (1..=TRACE_BYTES_MAX).contains(&value.len()))
-        .collect()
-}
-
-/// Adds a trace context to the messages that have none. A request that would exceed a limit with it stays as it is.
-fn add_trace(request: &mut PushRequest, trace: &[(String, Bytes)], message_bytes_max: usize) {
-    let Some((parent, _)) = trace.first() else { return };
-    // The length before the message can grow by one byte.
-    let bytes = Message { headers: trace.iter().cloned().collect(), ..Message::default() }.encoded_len() + 1;
-    if request.encoded_len() + request.messages.len() * bytes <= BATCH_BYTES_MAX {
-        let lacking = request
-            .messages
-            .iter_mut()
-            .filter(|it| !it.headers.contains_key(parent) && it.encoded_len() + bytes <= message_bytes_max);
-        lacking.for_each(|message| message.headers.extend(trace.iter().cloned()));
-    }
-}
-
 /// Reads a body and pushes its `messages`. The error code is for a body over the limit.
 pub(super) async fn push(
     session: &Session,
@@ -191,7 +159,7 @@ pub(super) async fn push(
     // The session polls this future only when the user's rate limit allows a request.
     let request = async move {
         let messages = messages(read_body(&reader, body, too_large).await?)?;
-        let (producer_id, sequence) = repeats.numbers(&messages);
+        let (producer_id, sequence) = repeats.numbers(&reader, &messages);
         if messages.iter().any(|message| !message.encode_terms().is_empty()) {
             reader.check_upgraded().await?;
         }
@@ -236,39 +204,17 @@ impl Repeats {
     }
 
     /// The producer id and the first sequence.
-    fn numbers(&self, messages: &[Message]) -> (u64, u64) {
+    fn numbers(&self, session: &Session, messages: &[Message]) -> (u64, u64) {
         match self {
             Self::Unrecognised => (0, 0),
             Self::BySequence { producer, sequence } => (*producer, *sequence),
+            Self::ByKey(key) if messages.len() == 1 && session.knows_retry_keys() => {
+                (producer_of(key.as_bytes(), messages), Sequence::of_retry_key(0).0)
+            }
+            // The messages of a batch must keep their order, as those of a producer do.
             Self::ByKey(key) => (producer_of(key.as_bytes(), messages), 1),
         }
     }
-}
-
-/// The producer id of a request with an `Idempotency-Key`. It depends on the messages too. Otherwise two programs that
-/// both use the key "1" would lose each other's messages.
-///
-/// All nodes must compute the same id, also during an upgrade.
-pub(super) fn producer_of(key: &[u8], messages: &[Message]) -> u64 {
-    let mut content = Vec::new();
-    let mut add = |field: &[u8]| {
-        content.extend_from_slice(&(field.len() as u64).to_le_bytes());
-        content.extend_from_slice(field);
-    };
-    add(key);
-    for message in messages {
-        [&message.key, &message.key_partition, &message.payload].into_iter().for_each(|field| add(field));
-        for number in [message.retain.into(), message.ttl_ms.into(), message.headers.len() as u64] {
-            add(&number.to_le_bytes());
-        }
-        for (name, value) in message.headers.iter().collect::<BTreeMap<_, _>>() {
-            add(name.as_bytes());
-            add(value);
-        }
-        Some(message.encode_terms()).filter(|terms| !terms.is_empty()).into_iter().for_each(|terms| add(&terms));
-    }
-    let [a, b, c, d, e, f, g, h, ..] = sha256(&content);
-    u64::from_le_bytes([a, b, c, d, e, f, g, h]).max(1)
 }
 
 /// The status of a push with this outcome.
@@ -339,17 +285,5 @@ impl Iterator for Outcomes {
         let mut json = Json::default();
         while json.fill() && self.write(&mut json).is_some() {}
         Some(json.take()).filter(|chunk| !chunk.is_empty())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn producer_of_an_idempotency_key_never_changes() {
-        let headers = ["a", "b", "c", "d"].map(|name| (name.to_owned(), Bytes::from(name))).into();
-        let message = Message { key: "k".into(), payload: "p".into(), headers, ..Message::default() };
-        assert_eq!(producer_of(b"order-17", &[message]), 1_747_106_624_982_502_719);
     }
 }

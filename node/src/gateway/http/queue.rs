@@ -14,9 +14,11 @@ use prost::Message as _;
 
 use super::answer::{Failure, HttpBody, JSON, NO_SUCH_GROUP_CAUSE};
 use super::json::Json;
-use super::push::{Repeats, envelope, producer_of, trace_of};
+use super::push::{Repeats, envelope};
 use super::query::Query;
 use super::read::{RequestBody, check_encoding, read_body};
+use crate::gateway::retry_key::producer_of;
+use crate::gateway::trace::trace_of;
 use crate::worker::Session;
 
 /// Enqueues the body as one job.

@@ -13,10 +13,10 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 
 use super::answer::{Failure, HttpBody};
-use super::deliveries::{Deliveries, Item};
 use super::push::{Repeats, envelope, push};
 use super::query::Query;
 use super::read::{RequestBody, check_encoding};
+use crate::gateway::deliveries::{Deliveries, Item};
 use crate::worker::Session;
 
 const TIMEOUT_MS_DEFAULT: u32 = 10_000;

@@ -17,9 +17,10 @@ use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use prost::Message as _;
 
 use super::answer::{Failure, HttpBody, JSON};
-use super::deliveries::{Deliveries, Item, open_of};
+use super::events::open_of;
 use super::json::Json;
 use super::query::Query;
+use crate::gateway::deliveries::{Deliveries, Item};
 use crate::worker::Session;
 
 /// The request fails after this many heartbeats without a value: another node does not send its values.

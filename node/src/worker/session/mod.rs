@@ -30,6 +30,7 @@ mod pace;
 mod push;
 mod read;
 mod silent;
+mod single;
 mod subscribe;
 #[cfg(test)]
 mod tests;
@@ -38,6 +39,7 @@ use std::sync::Arc;
 
 use broky_proto::error::Refusal;
 use broky_proto::v1::TopologyResponse;
+use broky_ring::level::Level;
 use bytes::Bytes;
 use futures_util::Stream;
 use tokio::sync::watch;
@@ -48,11 +50,12 @@ pub(crate) use self::end::CallEnd;
 pub(crate) use self::join::Membership;
 pub(crate) use self::mqtt::MqttCall;
 pub(crate) use self::push::PushCall;
+pub(crate) use self::single::PushTurn;
 pub(crate) use self::subscribe::SubscribeCall;
 use super::Worker;
 use super::connection::ConnectionId;
 use crate::access::{CountedConnection, User};
-use crate::client_memory::Charge;
+use crate::client_memory::{Charge, Purpose};
 
 /// The encoded requests of one call, as a gateway receives them. An error ends the call.
 pub(crate) trait Requests: Stream<Item = Result<Bytes, Refusal>> + Unpin + Send + 'static {}
@@ -79,6 +82,20 @@ impl Session {
     /// The cluster map in the form that clients get. Every user may read it.
     pub(crate) fn topology(&self) -> watch::Receiver<TopologyResponse> {
         self.worker.clients.topology.clone()
+    }
+
+    pub(crate) fn user_name(&self) -> &str {
+        &self.user.name
+    }
+
+    /// Whether all nodes keep retry keys apart from producers.
+    pub(crate) fn knows_retry_keys(&self) -> bool {
+        self.worker.peers.borrowed_map().level() >= Level::RETRY_KEYS
+    }
+
+    /// Counts memory that a gateway holds for a subscription.
+    pub(crate) fn charge_reader(&self, bytes: usize) -> Result<Charge, Refusal> {
+        self.worker.clients.memory.charge(Purpose::Reader, bytes)
     }
 
     /// A number that grows while the pushes advance that wait for the links to followers.

@@ -1,7 +1,6 @@
 //! The pushes of one call.
 
 use std::collections::VecDeque;
-use std::future::poll_fn;
 use std::task::{Context, Poll, ready};
 
 use broky_proto::error::Refusal;
@@ -59,16 +58,6 @@ impl Session {
             // The send fails only when the node stops.
             let _ = inbox.send(ToWorker::ForgetFailures(producer));
         }
-    }
-
-    /// Pushes only the first request. Unlike a stream, this call ends by itself, so a node that stops still serves it.
-    /// Returns `None` when there is no request.
-    pub(crate) async fn push_one(&self, requests: impl Requests) -> Result<Option<PushResponse>, Refusal> {
-        let mut requests = Paced::new(requests, &self.user);
-        let Some(request) = poll_fn(|cx| requests.poll_request(cx)).await.transpose()? else { return Ok(None) };
-        self.check_token()?;
-        let mut ticket = self.worker.push_as(&self.user, request, None)?;
-        Ok(Some(poll_fn(|cx| ticket.poll(cx)).await))
     }
 }
 

@@ -1,8 +1,9 @@
 //! The producers of the shop. Each has one message at a time, and repeats it until it has an outcome.
+//! Some number their messages, and the others give each one a retry key.
 
 use std::time::Duration;
 
-use broky_proto::id::Token;
+use broky_proto::id::{Sequence, Token};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::{Message, OutcomeKind, PushRequest};
 use broky_proto::wire::scan_push;
@@ -143,7 +144,12 @@ impl World {
             self.checks.note_pushed_for_group(key, payload);
         }
         let request = &mut self.shop.writers[at].request;
-        request.sequence += 1;
+        if at % 2 == 1 {
+            request.producer_id += 1 << 32;
+            request.sequence = Sequence::of_retry_key(0).0;
+        } else {
+            request.sequence += 1;
+        }
         request.messages.push(Message { ts_producer: id, ..message });
     }
 }

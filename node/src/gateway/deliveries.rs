@@ -12,11 +12,8 @@ use broky_proto::v1::{self, ErrorCode, subscribe_request};
 use broky_proto::wire::{Part, Span, scan_delivery};
 use bytes::Bytes;
 use futures_util::stream;
-use http::{HeaderMap, header};
 use prost::Message as _;
 
-use super::answer::Failure;
-use super::query::Query;
 use crate::worker::{Session, SubscribeCall};
 
 /// The next part of a delivery. The parts come in this order.
@@ -39,16 +36,6 @@ struct Current {
     encoded: Bytes,
     messages: std::vec::IntoIter<(Part, Span)>,
     rest: v1::Delivery,
-}
-
-/// A request to open a subscription, from the parameters `pattern` and `partition`.
-pub(super) fn open_of(query: &mut Query, headers: &HeaderMap) -> Result<v1::Open, Failure> {
-    let (patterns, key_partitions) = (query.all("pattern"), query.all("partition"));
-    if patterns.is_empty() {
-        return Err(Failure::new(ErrorCode::BadPattern, "give at least one pattern, such as ?pattern=orders.*"));
-    }
-    let agent = headers.get(header::USER_AGENT).and_then(|agent| agent.to_str().ok());
-    Ok(v1::Open { patterns, key_partitions, name: agent.unwrap_or_default().to_owned(), ..v1::Open::default() })
 }
 
 impl Deliveries {

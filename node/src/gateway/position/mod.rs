@@ -6,18 +6,24 @@
 //!
 //! An id is base64url of: a version byte, the cluster id, a checksum of the patterns and key_partitions, the packed
 //! offsets, and the CRC-32 of all that. The checksums detect mistakes, and do not protect against forgery.
+//!
+//! Packing takes too long for a stream that needs an id after each message. So version 2 has the latest changes before the
+//! packed offsets: a byte with their number, and then a vbucket and an offset for each.
 
 mod pack;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use broky_proto::v1;
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use thiserror::Error;
 
 use self::pack::{pack, unpack};
 
 const VERSION: u8 = 1;
+const VERSION_WITH_CHANGES: u8 = 2;
+/// An id has at most this many changes that are not packed.
+const ID_CHANGES_MAX: u8 = 32;
 const CLUSTER_ID_BYTES: usize = 16;
 /// After this many changes, a position packs them.
 const CHANGES_MAX: usize = 1024;
@@ -27,7 +33,7 @@ const CHANGES_MAX: usize = 1024;
 pub(super) enum IdError {
     #[error("Last-Event-ID or `after` is no event id of broky, or is cut or altered")]
     Damaged,
-    #[error("the event id has version {0}, and this node knows version {VERSION}")]
+    #[error("the event id has version {0}, and this node knows versions up to {VERSION_WITH_CHANGES}")]
     Version(u8),
     #[error("the event id belongs to a subscription with other patterns or partitions")]
     OtherSubscription,
@@ -55,7 +61,7 @@ impl Position {
         let bytes = URL_SAFE_NO_PAD.decode(id).map_err(|_| IdError::Damaged)?;
         let checked = bytes.split_last_chunk().filter(|(it, crc)| crc32fast::hash(it) == u32::from_le_bytes(**crc));
         let (version, rest) = checked.and_then(|(content, _)| content.split_first()).ok_or(IdError::Damaged)?;
-        if *version != VERSION {
+        if ![VERSION, VERSION_WITH_CHANGES].contains(version) {
             return Err(IdError::Version(*version));
         }
         let (cluster_id, rest) = rest.split_at_checked(CLUSTER_ID_BYTES).ok_or(IdError::Damaged)?;
@@ -64,7 +70,8 @@ impl Position {
             return Err(IdError::OtherSubscription);
         }
         let cursor = |(vbucket, offset)| v1::Cursor { vbucket, offset, ..v1::Cursor::default() };
-        let cursors = unpack(packed).ok_or(IdError::Damaged)?.into_iter().map(cursor).collect();
+        let offsets = if *version == VERSION { unpack(packed) } else { unpack_with_changes(packed) };
+        let cursors = offsets.ok_or(IdError::Damaged)?.into_iter().map(cursor).collect();
         Ok(v1::Resume { cluster_id: Bytes::copy_from_slice(cluster_id), cursors, ..v1::Resume::default() })
     }
 
@@ -88,7 +95,24 @@ impl Position {
     /// The event id of this position.
     pub(super) fn id(&mut self, cluster_id: &[u8]) -> String {
         self.pack_changes();
-        let mut bytes = [&[VERSION][..], cluster_id, &self.filter.to_le_bytes(), &self.packed].concat();
+        self.encode(VERSION, cluster_id, &[])
+    }
+
+    /// An id that is a little longer, but packs the offsets only now and then. Nodes before 0.6.0 reject it.
+    pub(super) fn quick_id(&mut self, cluster_id: &[u8]) -> String {
+        let Some(count) = u8::try_from(self.changes.len()).ok().filter(|count| *count <= ID_CHANGES_MAX) else {
+            return self.id(cluster_id);
+        };
+        let mut changes = vec![count];
+        for (vbucket, offset) in &self.changes {
+            changes.extend_from_slice(&vbucket.to_le_bytes());
+            changes.extend_from_slice(&offset.to_le_bytes());
+        }
+        self.encode(VERSION_WITH_CHANGES, cluster_id, &changes)
+    }
+
+    fn encode(&self, version: u8, cluster_id: &[u8], changes: &[u8]) -> String {
+        let mut bytes = [&[version][..], cluster_id, &self.filter.to_le_bytes(), changes, &self.packed].concat();
         bytes.extend_from_slice(&crc32fast::hash(&bytes).to_le_bytes());
         URL_SAFE_NO_PAD.encode(bytes)
     }
@@ -100,11 +124,28 @@ impl Position {
         }
         let Some(mut offsets) = unpack(&self.packed) else { unreachable!("packed offsets cannot be read") };
         offsets.extend(std::mem::take(&mut self.changes));
-        offsets.sort_by_key(|(vbucket, offset)| (*vbucket, u64::MAX - offset));
-        offsets.dedup_by_key(|(vbucket, _)| *vbucket);
+        keep_highest(&mut offsets);
         let before = std::mem::replace(&mut self.packed, pack(&offsets).into());
         before != self.packed
     }
+}
+
+/// Reads the offsets of an id of version 2.
+fn unpack_with_changes(bytes: &[u8]) -> Option<Vec<(u32, u64)>> {
+    let (count, mut rest) = bytes.split_first()?;
+    let mut offsets = Vec::new();
+    for _ in 0..*count {
+        offsets.push((rest.try_get_u32_le().ok()?, rest.try_get_u64_le().ok()?));
+    }
+    offsets.extend(unpack(rest)?);
+    keep_highest(&mut offsets);
+    Some(offsets)
+}
+
+/// Sorts by vbucket, and keeps the highest offset of each.
+fn keep_highest(offsets: &mut Vec<(u32, u64)>) {
+    offsets.sort_by_key(|(vbucket, offset)| (*vbucket, u64::MAX - offset));
+    offsets.dedup_by_key(|(vbucket, _)| *vbucket);
 }
 
 /// A checksum of the patterns and key_partitions, whatever their order.
@@ -153,6 +194,25 @@ mod tests {
     #[test]
     fn id_of_version_1_stays_valid() {
         assert_eq!(id_of([(3, 17), (700, (2 << 40) + 5)]), "AQcHBwcHBwcHBwcHBwcHBwcBdMISs4D_1RqAGYDmAh4Bv5GLxw");
+    }
+
+    #[test]
+    fn id_of_version_2_stays_valid() {
+        assert_eq!(
+            offsets_of("AgcHBwcHBwcHBwcHBwcHBwcBdMISAQMAAAAUAAAAAAAAALOA_9UagBmA5gIeAQunEXM"),
+            [(3, 20), (700, (2 << 40) + 5)]
+        );
+    }
+
+    #[test]
+    fn quick_id_is_exact_after_each_change() {
+        let mut position = Position::new(&open(&["a", "b"]));
+        let mut expected = std::collections::BTreeMap::new();
+        for number in 0..100 {
+            position.advance(number % 7, number.into());
+            expected.insert(number % 7, u64::from(number));
+            assert_eq!(offsets_of(&position.quick_id(&CLUSTER)), Vec::from_iter(expected.clone()));
+        }
     }
 
     #[test]

@@ -1,0 +1,278 @@
+//! `PubSub.Subscribe`: converts deliveries to batches.
+//!
+//! **Invariant:** the token of a batch passes exactly the messages and gaps of this batch and of earlier ones. A stream can break
+//! only between two batches. So a program that resumes with its last token misses nothing, and gets nothing twice.
+//!
+//! The first batch has a token even without a message, and so has each later move of the position. Otherwise a quiet
+//! subscription would resume too late, or report the eviction of messages that it never wanted. A subscription that starts with
+//! the retained values has no token until it has them all.
+
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use broky_proto::error::Refusal;
+use broky_proto::limits::COUNTED_GAP_MAX;
+use broky_proto::pubsub_v1::{Batch, Gap, Message, SubscribeRequest, subscribe_request};
+use broky_proto::v1::{self, ErrorCode, start::Start};
+use broky_proto::wire::Part;
+use bytes::Bytes;
+use futures_util::Stream;
+use prost::Message as _;
+use tonic::Status;
+
+use super::status_of;
+use crate::client_memory::Charge;
+use crate::gateway::deliveries::{Deliveries, Item};
+use crate::gateway::position::{IdError, Position};
+use crate::worker::Session;
+
+/// A batch takes no further message at this size.
+const BATCH_BYTES: usize = 32 << 10;
+/// A poll yields to other tasks after this many items.
+const ITEMS_MAX: usize = 256;
+/// The memory of a vbucket's offset: once plain, and once packed.
+const OFFSET_BYTES: usize = 14;
+
+/// The stream of a subscription.
+pub(super) struct Batches {
+    deliveries: Deliveries,
+    builder: Builder,
+    /// An item that must follow the batch before it.
+    postponed: Option<Result<Item, Refusal>>,
+    _charge: Charge,
+}
+
+/// Collects the next batch, and keeps the position after it.
+struct Builder {
+    batch: Batch,
+    batch_bytes: usize,
+    cluster_id: Bytes,
+    /// The next offset of each vbucket. A node can repeat messages after a resume.
+    offsets: Vec<u64>,
+    /// `None` when the reader wants no tokens.
+    position: Option<Position>,
+    /// Whether the position is whole. A token without a vbucket would continue with the next live message there.
+    is_confirmed: bool,
+    awaits_values: bool,
+    /// Whether the position has changed since the last token.
+    has_moved: bool,
+}
+
+impl Batches {
+    pub(super) async fn open(session: &Session, request: SubscribeRequest, agent: &str) -> Result<Self, Refusal> {
+        let SubscribeRequest { patterns, start, resume_token, key_partitions, omit_tokens, name } = request;
+        let mut open = v1::Open {
+            patterns: patterns.into_iter().map(Bytes::from).collect(),
+            key_partitions: key_partitions.into_iter().map(Bytes::from).collect(),
+            name: if name.is_empty() { agent.to_owned() } else { name },
+            ..v1::Open::default()
+        };
+        let start = start_of(&open, start, &resume_token)?;
+        let position = (!omit_tokens).then(|| Position::new(&open));
+        open.start = Some(v1::Start { start: Some(start.clone()) });
+        let (mut deliveries, confirmed) = Deliveries::open(session, open).await?;
+        deliveries.leave_when_aside();
+        let charge = session.charge_reader(confirmed.vbuckets as usize * OFFSET_BYTES)?;
+        Ok(Self { deliveries, builder: Builder::new(&confirmed, &start, position), postponed: None, _charge: charge })
+    }
+}
+
+impl Stream for Batches {
+    type Item = Result<Batch, Status>;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let Self { deliveries, builder, postponed, .. } = self.get_mut();
+        for taken in 1..=ITEMS_MAX {
+            let Poll::Ready(item) = postponed.take().map_or_else(|| deliveries.poll_item(cx), Poll::Ready) else {
+                break;
+            };
+            if builder.must_end_before(&item)
+                && let Some(batch) = builder.take()
+            {
+                *postponed = Some(item);
+                return Poll::Ready(Some(Ok(batch)));
+            }
+            builder.add(item.map_err(|refusal| status_of(&refusal))?);
+            if taken == ITEMS_MAX {
+                cx.waker().wake_by_ref();
+            }
+        }
+        builder.take().map_or(Poll::Pending, |batch| Poll::Ready(Some(Ok(batch))))
+    }
+}
+
+impl Builder {
+    fn new(confirmed: &v1::Confirmed, start: &Start, position: Option<Position>) -> Self {
+        let mut builder = Self {
+            batch: Batch::default(),
+            batch_bytes: 0,
+            // Without a copy, the stream would keep the whole confirmation with its cursors.
+            cluster_id: Bytes::copy_from_slice(&confirmed.cluster_id),
+            offsets: vec![0; confirmed.vbuckets as usize],
+            position,
+            is_confirmed: false,
+            awaits_values: matches!(start, Start::Latest(_)),
+            has_moved: true,
+        };
+        if let Start::Resume(resume) = start {
+            builder.advance_all(&resume.cursors);
+        }
+        builder
+    }
+
+    fn must_end_before(&self, item: &Result<Item, Refusal>) -> bool {
+        match item {
+            Ok(Item::Message(_, message)) => {
+                self.batch_bytes > 0 && self.batch_bytes + message.encoded_len() > BATCH_BYTES
+            }
+            Ok(Item::Gaps(_)) => !self.batch.messages.is_empty(),
+            Ok(Item::Rest(_)) => false,
+            Err(_) => true,
+        }
+    }
+
+    fn add(&mut self, item: Item) {
+        match item {
+            Item::Gaps(gaps) => gaps.iter().for_each(|gap| self.add_gap(gap)),
+            Item::Message(part, message) => self.add_message(part, message),
+            Item::Rest(rest) => {
+                self.batch.expired += rest.expired;
+                self.advance_all(&rest.cursors);
+                self.is_confirmed = true;
+                self.awaits_values &= !rest.has_latest;
+            }
+        }
+    }
+
+    fn add_message(&mut self, part: Part, message: v1::Message) {
+        if part == Part::Messages && self.advance(message.vbucket, message.offset.saturating_add(1)) == 0 {
+            return;
+        }
+        self.batch_bytes += message.encoded_len();
+        self.batch.messages.push(Message {
+            key: String::from_utf8_lossy(&message.key).into_owned(),
+            key_partition: String::from_utf8_lossy(&message.key_partition).into_owned(),
+            payload: message.payload,
+            headers: message.headers,
+            retain: message.retain,
+        });
+    }
+
+    /// Joins the gaps with the same reason, because one loss usually concerns many vbuckets.
+    fn add_gap(&mut self, gap: &v1::Gap) {
+        let missed = self.advance(gap.vbucket, gap.to).min(gap.to.saturating_sub(gap.from));
+        if missed == 0 {
+            return;
+        }
+        let messages = if missed < COUNTED_GAP_MAX { missed } else { 0 };
+        let reason = gap.reason().as_str_name().trim_start_matches("GAP_REASON_");
+        match self.batch.gaps.iter_mut().find(|it| it.reason == reason) {
+            Some(known) if known.messages == 0 || messages == 0 => known.messages = 0,
+            Some(known) => known.messages += messages,
+            None => self.batch.gaps.push(Gap { reason: reason.to_owned(), messages }),
+        }
+    }
+
+    fn advance_all(&mut self, cursors: &[v1::Cursor]) {
+        for cursor in cursors {
+            self.advance(cursor.vbucket, cursor.offset);
+        }
+    }
+
+    /// Moves a vbucket to `offset`, unless it is further already. Returns the distance.
+    fn advance(&mut self, vbucket: u32, offset: u64) -> u64 {
+        let Some(known) = self.offsets.get_mut(vbucket as usize) else { return 0 };
+        let distance = offset.saturating_sub(*known);
+        *known += distance;
+        // A cluster of an early release begins at offset 0, and the position needs these cursors too.
+        if let Some(position) = self.position.as_mut().filter(|_| distance > 0 || !self.is_confirmed) {
+            position.advance(vbucket, offset);
+            self.has_moved = true;
+        }
+        distance
+    }
+
+    /// `None` when the reader would learn nothing.
+    fn take(&mut self) -> Option<Batch> {
+        let position = self.position.as_mut().filter(|_| !self.awaits_values);
+        let has_news = self.batch != Batch::default() || self.has_moved && position.is_some();
+        if !has_news || !self.is_confirmed {
+            return None;
+        }
+        if let Some(position) = position {
+            self.batch.resume_token = position.quick_id(&self.cluster_id);
+            self.has_moved = false;
+        }
+        self.batch_bytes = 0;
+        Some(std::mem::take(&mut self.batch))
+    }
+}
+
+fn start_of(open: &v1::Open, start: i32, resume_token: &str) -> Result<Start, Refusal> {
+    if !resume_token.is_empty() {
+        return Position::resume(resume_token.as_bytes(), open).map(Start::Resume).map_err(bad_token);
+    }
+    match subscribe_request::Start::try_from(start) {
+        Ok(subscribe_request::Start::Live) => Ok(Start::Live(v1::Live {})),
+        Ok(subscribe_request::Start::Earliest) => Ok(Start::Earliest(v1::Earliest {})),
+        Ok(subscribe_request::Start::Latest) => Ok(Start::Latest(v1::Latest::default())),
+        Err(_) => Err(Refusal::new(ErrorCode::Malformed, "start must be LIVE, EARLIEST or LATEST")),
+    }
+}
+
+fn bad_token(error: IdError) -> Refusal {
+    let reason = match error {
+        IdError::Damaged => "the resume_token is no token of this service, or is cut or altered",
+        IdError::Version(_) => "the resume_token is from a newer version of broky",
+        IdError::OtherSubscription => {
+            "the resume_token belongs to a subscription with other patterns or key_partitions"
+        }
+    };
+    Refusal::new(ErrorCode::Malformed, reason)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn builder(start: &Start) -> Builder {
+        let confirmed = v1::Confirmed { cluster_id: vec![7; 16].into(), vbuckets: 2, ..v1::Confirmed::default() };
+        let mut builder = Builder::new(&confirmed, start, Some(Position::new(&v1::Open::default())));
+        builder.add(Item::Rest(v1::Delivery { cursors: vec![cursor(0, 0), cursor(1, 5)], ..v1::Delivery::default() }));
+        builder
+    }
+
+    fn cursor(vbucket: u32, offset: u64) -> v1::Cursor {
+        v1::Cursor { vbucket, offset, ..v1::Cursor::default() }
+    }
+
+    fn message(part: Part, offset: u64) -> Item {
+        Item::Message(part, v1::Message { vbucket: 1, offset, ..v1::Message::default() })
+    }
+
+    fn cursors_of(batch: &Batch) -> Vec<v1::Cursor> {
+        Position::resume(batch.resume_token.as_bytes(), &v1::Open::default()).unwrap().cursors
+    }
+
+    #[test]
+    fn lagging_node_repeats_neither_messages_nor_gaps() {
+        let mut builder = builder(&Start::Resume(v1::Resume { cursors: vec![cursor(1, 8)], ..v1::Resume::default() }));
+        builder.add(message(Part::Messages, 5));
+        builder.add(Item::Gaps(vec![v1::Gap { vbucket: 1, from: 6, to: 10, ..v1::Gap::default() }]));
+        builder.add(message(Part::Messages, 10));
+        let batch = builder.take().unwrap();
+        assert_eq!((batch.messages.len(), batch.gaps[0].messages), (1, 2));
+        assert_eq!(cursors_of(&batch), [cursor(0, 0), cursor(1, 11)]);
+        assert_eq!(builder.take(), None);
+    }
+
+    #[test]
+    fn first_token_follows_the_last_value() {
+        let mut builder = builder(&Start::Latest(v1::Latest::default()));
+        builder.add(message(Part::Retained, 2));
+        let values = builder.take().unwrap();
+        assert_eq!((values.messages.len(), &*values.resume_token), (1, ""));
+        builder.add(Item::Rest(v1::Delivery { has_latest: true, ..v1::Delivery::default() }));
+        assert_eq!(cursors_of(&builder.take().unwrap()), [cursor(0, 0), cursor(1, 5)]);
+    }
+}

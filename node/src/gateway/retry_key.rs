@@ -1,0 +1,46 @@
+//! Converts the key with which a client marks its retries to a producer id.
+
+use std::collections::BTreeMap;
+
+use broky_net::tls::sha256;
+use broky_proto::v1::Message;
+
+/// The producer id of a request with an `Idempotency-Key`. It depends on the messages too. Otherwise two programs that
+/// both use the key "1" would lose each other's messages.
+///
+/// All nodes must compute the same id, also during an upgrade.
+pub(super) fn producer_of(key: &[u8], messages: &[Message]) -> u64 {
+    let mut content = Vec::new();
+    let mut add = |field: &[u8]| {
+        content.extend_from_slice(&(field.len() as u64).to_le_bytes());
+        content.extend_from_slice(field);
+    };
+    add(key);
+    for message in messages {
+        [&message.key, &message.key_partition, &message.payload].into_iter().for_each(|field| add(field));
+        for number in [message.retain.into(), message.ttl_ms.into(), message.headers.len() as u64] {
+            add(&number.to_le_bytes());
+        }
+        for (name, value) in message.headers.iter().collect::<BTreeMap<_, _>>() {
+            add(name.as_bytes());
+            add(value);
+        }
+        Some(message.encode_terms()).filter(|terms| !terms.is_empty()).into_iter().for_each(|terms| add(&terms));
+    }
+    let [a, b, c, d, e, f, g, h, ..] = sha256(&content);
+    u64::from_le_bytes([a, b, c, d, e, f, g, h]).max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+
+    #[test]
+    fn producer_of_an_idempotency_key_never_changes() {
+        let headers = ["a", "b", "c", "d"].map(|name| (name.to_owned(), Bytes::from(name))).into();
+        let message = Message { key: "k".into(), payload: "p".into(), headers, ..Message::default() };
+        assert_eq!(producer_of(b"order-17", &[message]), 1_747_106_624_982_502_719);
+    }
+}

@@ -1,0 +1,101 @@
+//! A call that pushes one request.
+//!
+//! A vbucket remembers only the latest sequences of a producer, and takes each older one for a duplicate. That is right for a
+//! stream, which keeps its order, and for a producer that replays in a new epoch. Single calls without an epoch can overtake each
+//! other, so such a duplicate may never have been stored. It gets the outcome `UNKNOWN`.
+
+use std::future::poll_fn;
+use std::time::{Duration, Instant};
+
+use broky_proto::error::Refusal;
+use broky_proto::v1::{ErrorCode, Outcome, OutcomeKind, PushResponse};
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+
+use super::{Requests, Session};
+use crate::worker::requests::Proof;
+
+const UNPROVEN: &str = "later messages of this producer are stored, and the node no longer knows whether this one is; \
+    send one request at a time, or use a retry key";
+
+/// A new cluster raises its feature level just after its founding. A push looks for the level so often, at this interval.
+const LEVEL_LOOKS_MAX: usize = 100;
+const LEVEL_PAUSE: Duration = Duration::from_millis(50);
+
+/// The permission of the user's rate limit to read and push one request.
+pub(crate) struct PushTurn(Session);
+
+impl Session {
+    /// Pushes only the first request. Unlike a stream, this call ends by itself, so a node that stops still serves it.
+    /// Returns `None` when there is no request.
+    pub(crate) async fn push_one(&self, mut requests: impl Requests) -> Result<Option<PushResponse>, Refusal> {
+        let turn = self.push_turn().await;
+        let Some(request) = requests.next().await.transpose()? else { return Ok(None) };
+        turn.push(request).await.map(Some)
+    }
+
+    /// Waits while the user exceeds its rate limit. Read the request only after that, so that flow control stops the client.
+    pub(crate) async fn push_turn(&self) -> PushTurn {
+        if let Some(meter) = self.user.meter.as_ref().filter(|meter| meter.has_rate()) {
+            let wait = meter.note_pushed(Instant::now(), 0);
+            if !wait.is_zero() {
+                Box::pin(tokio::time::sleep(wait)).await;
+            }
+        }
+        PushTurn(self.clone())
+    }
+}
+
+impl PushTurn {
+    pub(crate) fn session(&self) -> &Session {
+        &self.0
+    }
+
+    /// Waits briefly until all nodes know retry keys. Meanwhile the request counts as still arriving.
+    pub(crate) async fn await_retry_keys(&self, request_bytes: usize) -> Result<(), Refusal> {
+        let mut arrival = self.0.arrival();
+        for _ in 0..LEVEL_LOOKS_MAX {
+            if self.0.knows_retry_keys() {
+                return Ok(());
+            }
+            arrival.note_buffered(request_bytes)?;
+            tokio::time::sleep(LEVEL_PAUSE).await;
+        }
+        Err(Refusal::new(ErrorCode::NotReady, "a retry_key needs 0.6.0 on all nodes: finish the upgrade"))
+    }
+
+    /// Pushes an encoded `PushRequest`.
+    pub(crate) async fn push(&self, request: Bytes) -> Result<PushResponse, Refusal> {
+        let Session { worker, user, .. } = &self.0;
+        if let Some(meter) = user.meter.as_ref().filter(|meter| meter.has_rate()) {
+            meter.note_pushed(Instant::now(), request.len());
+        }
+        self.0.check_token()?;
+        let mut ticket = worker.push_as(user, request, None)?;
+        let mut response = poll_fn(|cx| ticket.poll(cx)).await;
+        if let Proof::ByPositions { are_wanted } = ticket.proof {
+            doubt_unproven(&mut response);
+            response.positions.retain(|_| are_wanted);
+        }
+        Ok(response)
+    }
+}
+
+/// A remembered duplicate has a position. One of them proves that the whole request has arrived before.
+fn doubt_unproven(response: &mut PushResponse) {
+    let PushResponse { outcomes, positions, .. } = response;
+    let has_position = |outcome: &Outcome| {
+        let next = positions.get(positions.partition_point(|it| it.first + it.count <= outcome.first));
+        next.is_some_and(|it| it.first < outcome.first + outcome.count)
+    };
+    // The retry of a failed message can still bring the proof.
+    if outcomes.iter().any(|outcome| outcome.retry || outcome.duplicate && has_position(outcome)) {
+        return;
+    }
+    for outcome in outcomes.iter_mut().filter(|outcome| outcome.duplicate) {
+        outcome.set_kind(OutcomeKind::Unknown);
+        outcome.set_code(ErrorCode::SequenceForgotten);
+        outcome.reason = UNPROVEN.to_owned();
+        outcome.duplicate = false;
+    }
+}
