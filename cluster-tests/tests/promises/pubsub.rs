@@ -192,20 +192,24 @@ async fn stalled_reader_and_old_token_get_exact_gaps() {
 }
 
 #[tokio::test]
-async fn batches_count_towards_the_memory_of_connections() {
+async fn only_unsent_batches_count_towards_the_memory_of_connections() {
     let node = TestNode::start_with(1, |config| config.connection_bytes = Some(1 << 20));
     let client = Client::of(&node).await;
     let request = SubscribeRequest { start: Start::Earliest.into(), omit_tokens: true, ..after("") };
     client.push(order("", vec![0; 1_000_000])).await.unwrap();
     let mut readers = Vec::new();
-    let refused = loop {
-        assert!(readers.len() < 64, "each reader holds a megabyte");
+    for _ in 0..8 {
         let mut batches = client.subscribe(request.clone()).await.unwrap();
-        match in_time("a batch", batches.message()).await {
-            Ok(_) => readers.push(batches),
-            refused => break refused,
-        }
-    };
+        assert_eq!(next(&mut batches).await.messages.len(), 1);
+        readers.push(batches);
+    }
+    let narrow =
+        Channel::from_shared(format!("http://{}", node.address())).unwrap().initial_stream_window_size(1 << 10);
+    let stalled = Client(PubSubClient::new(narrow.connect().await.unwrap()));
+    for _ in 0..8 {
+        readers.push(stalled.subscribe(request.clone()).await.unwrap());
+    }
+    let refused = in_time("the end", readers.last_mut().unwrap().message()).await;
     assert_fails(refused, Code::Unavailable, "--connection-memory");
     assert!(!client.live_token().await.is_empty());
     node.stop().await;

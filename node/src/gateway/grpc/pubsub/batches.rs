@@ -7,7 +7,6 @@
 //! subscription would resume too late, or report the eviction of messages that it never wanted. A subscription that starts with
 //! the retained values has no token until it has them all.
 
-use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use broky_proto::error::Refusal;
@@ -16,11 +15,8 @@ use broky_proto::pubsub_v1::{Batch, Gap, Message, SubscribeRequest, subscribe_re
 use broky_proto::v1::{self, ErrorCode, start::Start};
 use broky_proto::wire::Part;
 use bytes::Bytes;
-use futures_util::Stream;
 use prost::Message as _;
-use tonic::Status;
 
-use super::status_of;
 use crate::client_memory::Charge;
 use crate::gateway::deliveries::{Deliveries, Item};
 use crate::gateway::position::{IdError, Position};
@@ -75,13 +71,10 @@ impl Batches {
         let charge = session.charge_reader(confirmed.vbuckets as usize * OFFSET_BYTES)?;
         Ok(Self { deliveries, builder: Builder::new(&confirmed, &start, position), postponed: None, _charge: charge })
     }
-}
 
-impl Stream for Batches {
-    type Item = Result<Batch, Status>;
-
-    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let Self { deliveries, builder, postponed, .. } = self.get_mut();
+    /// The next batch, or the error that ends the subscription.
+    pub(super) fn poll_batch(&mut self, cx: &mut Context<'_>) -> Poll<Result<Batch, Refusal>> {
+        let Self { deliveries, builder, postponed, .. } = self;
         for taken in 1..=ITEMS_MAX {
             let Poll::Ready(item) = postponed.take().map_or_else(|| deliveries.poll_item(cx), Poll::Ready) else {
                 break;
@@ -90,14 +83,14 @@ impl Stream for Batches {
                 && let Some(batch) = builder.take()
             {
                 *postponed = Some(item);
-                return Poll::Ready(Some(Ok(batch)));
+                return Poll::Ready(Ok(batch));
             }
-            builder.add(item.map_err(|refusal| status_of(&refusal))?);
+            builder.add(item?);
             if taken == ITEMS_MAX {
                 cx.waker().wake_by_ref();
             }
         }
-        builder.take().map_or(Poll::Pending, |batch| Poll::Ready(Some(Ok(batch))))
+        builder.take().map_or(Poll::Pending, |batch| Poll::Ready(Ok(batch)))
     }
 }
 

@@ -3,21 +3,24 @@
 //! The node does here what a library does for a user of `Broker`: it recognises retries by one key, and keeps the position of
 //! a subscription in one token. A failure that a retry can mend has the status `UNAVAILABLE`.
 //!
-//! The node reads each request before tonic gets it, so that the limits of all other calls apply.
+//! The node reads each request before tonic gets it, so that the limits of all other calls apply. It also encodes the batches of
+//! a subscription itself ([`unsent`]).
 
 mod batches;
 mod push;
 mod unsent;
+
+use std::sync::mpsc;
 
 use broky_net::http2::Received;
 use broky_proto::error::{CODE_METADATA, Refusal};
 use broky_proto::frame;
 use broky_proto::limits::{BATCH_BYTES_MAX, SUBSCRIBE_REQUEST_BYTES_MAX};
 use broky_proto::pubsub_v1::pub_sub_server::{PubSub, PubSubServer};
-use broky_proto::pubsub_v1::{PushRequest, PushResponse, SubscribeRequest};
+use broky_proto::pubsub_v1::{Batch, PushRequest, PushResponse, SubscribeRequest};
 use broky_proto::v1::ErrorCode;
 use bytes::{Buf as _, Bytes};
-use futures_util::StreamExt as _;
+use futures_util::{StreamExt as _, stream};
 use http::{Request, Response};
 use http_body_util::Full;
 use tonic::metadata::MetadataValue;
@@ -39,7 +42,7 @@ pub(super) const SUBSCRIBE: &str = "/broky.pubsub.v1.PubSub/Subscribe";
 /// One call, with the facts from its headers.
 enum Call {
     Push { turn: PushTurn, trace: Vec<(String, Bytes)> },
-    Subscribe { session: Session, agent: String },
+    Subscribe { session: Session, agent: String, opened: mpsc::SyncSender<Batches> },
 }
 
 pub(super) fn serves(path: &str) -> bool {
@@ -76,8 +79,10 @@ async fn serve_subscribe(
     // grpcurl needs no padding, and would print it.
     let small = if agent.starts_with("grpcurl") { SmallFrames::default() } else { small };
     let requests = Messages::new(&session, request, SUBSCRIBE_REQUEST_BYTES_MAX, ErrorCode::LimitExceeded);
-    let response = Call::Subscribe { session: session.clone(), agent }.serve(SUBSCRIBE, requests).await?;
-    Ok(response.map(|body| StandardBody::new(Unsent::new(session, body, small))))
+    let (opened, batches) = mpsc::sync_channel(1);
+    let response = Call::Subscribe { session: session.clone(), agent, opened }.serve(SUBSCRIBE, requests).await?;
+    let Ok(batches) = batches.try_recv() else { return Ok(response) };
+    Ok(response.map(|_| StandardBody::new(Unsent::new(session, batches, small))))
 }
 
 impl Call {
@@ -94,17 +99,24 @@ impl Call {
 
 #[tonic::async_trait]
 impl PubSub for Call {
-    type SubscribeStream = Batches;
+    type SubscribeStream = stream::Empty<Result<Batch, Status>>;
 
     async fn push(&self, request: tonic::Request<PushRequest>) -> Result<tonic::Response<PushResponse>, Status> {
         let Self::Push { turn, trace } = self else { unreachable!("the path decides the kind of a call") };
         push::push(turn, request.into_inner(), trace).await.map(tonic::Response::new)
     }
 
-    async fn subscribe(&self, request: tonic::Request<SubscribeRequest>) -> Result<tonic::Response<Batches>, Status> {
-        let Self::Subscribe { session, agent } = self else { unreachable!("the path decides the kind of a call") };
+    async fn subscribe(
+        &self,
+        request: tonic::Request<SubscribeRequest>,
+    ) -> Result<tonic::Response<Self::SubscribeStream>, Status> {
+        let Self::Subscribe { session, agent, opened } = self else {
+            unreachable!("the path decides the kind of a call")
+        };
         let batches = Batches::open(session, request.into_inner(), agent).await;
-        batches.map(tonic::Response::new).map_err(|refusal| status_of(&refusal))
+        let sent = opened.try_send(batches.map_err(|refusal| status_of(&refusal))?);
+        assert!(sent.is_ok(), "a call opens one subscription");
+        Ok(tonic::Response::new(stream::empty()))
     }
 }
 
