@@ -175,7 +175,7 @@ TABLE = [
           needs=("build-release", "build-wheel"), tools=("linux", "mosquitto", "mqtt.js", "paho")),
     Stage("readme", GATE, STRAINS, "pastes the README's blocks into a shell",
           f"scripts/check/readme --binary {BROKY} --wheel {WHEEL}/*.whl",
-          needs=("build-release", "build-wheel"), tools=("linux", "curl", "browser")),
+          needs=("build-release", "build-wheel"), tools=("linux", "grpcurl")),
     Stage("recipes", GATE, STRAINS, "the tutorial, the recipes and the example application, as they are written",
           f"scripts/check/recipes --binary {BROKY} --wheel {WHEEL}/*.whl",
           needs=("build-release", "build-wheel", "build-go"),
