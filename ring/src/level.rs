@@ -25,8 +25,10 @@ impl Level {
     pub const WORKERS: Self = Self(6);
     /// 0.6.0: replicas keep retry keys apart from producers.
     pub const RETRY_KEYS: Self = Self(7);
+    /// 0.6.0: queues can be fair, and users can have shares of the memory.
+    pub const SHARING: Self = Self(8);
     /// The level of this program.
-    pub const CURRENT: Self = Self::RETRY_KEYS;
+    pub const CURRENT: Self = Self::SHARING;
 }
 
 impl fmt::Display for Level {
