@@ -151,6 +151,8 @@ TABLE = [
           f"scripts/check/openapi --binary {BROKY}", needs=("build-release",), tools=("linux", "openapi")),
     Stage("bench-modes", GATE, STRAINS, "each mode of the benchmark by the brokers' counts, and bad peers",
           f"scripts/bench/check --binary {BROKY}", needs=("build-release",), tools=("linux", "nats", "valkey")),
+    Stage("floods", GATE, WAITS, "the reports name a flood, and an operator closes connections",
+          f"scripts/check/floods --binary {BROKY}", needs=("build-release",), tools=("linux",)),
     Stage("page", GATE, STRAINS, "the status page in a browser", f"scripts/check/page --binary {BROKY}",
           needs=("build-release",), tools=("linux", "browser")),
     Stage("http", GATE, STRAINS, "HTTP in a browser behind nginx, while nodes are killed",

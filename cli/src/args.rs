@@ -104,13 +104,15 @@ pub(crate) enum Command {
     Restore(RestoreArgs),
     /// Show a node and its cluster: live nodes, leaders, copies, lag and moves.
     Status(StatusArgs),
+    /// List the connections of all nodes, the busiest first, or close one.
+    Connections(crate::operate::connections::ConnectionsArgs),
     /// List the subscribers of all nodes, and how far each is behind.
     Subscribers(ListArgs),
     /// List the consumer groups with their members and backlog, or show, create, update, seek or delete one.
     Groups(GroupsArgs),
     /// List MQTT sessions, or show, disconnect or delete some.
     Mqtt(crate::operate::mqtt::MqttArgs),
-    /// Show groups, nodes, rates, moves and the slowest subscribers, once a second.
+    /// Show groups, nodes, rates, moves, the busiest users and keys, and the slowest subscribers, once a second.
     Top(TopArgs),
     /// Show the vbucket of a key, its replicas, and the groups and subscribers that match.
     Explain(ExplainArgs),
@@ -219,6 +221,7 @@ fn addresses(command: &mut Command) -> Option<&mut Vec<String>> {
         Command::Demo(_)
         | Command::Chaos(_)
         | Command::Status(_)
+        | Command::Connections(_)
         | Command::Subscribers(_)
         | Command::Groups(_)
         | Command::Mqtt(_)

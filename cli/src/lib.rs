@@ -27,7 +27,7 @@ use broky_shell::{exit, say};
 pub use broky_tools::lbroker;
 
 use crate::args::{Args, Command};
-use crate::operate::{explain, groups, mqtt, nodes, set, status, subscribers, top};
+use crate::operate::{connections, explain, groups, mqtt, nodes, set, status, subscribers, top};
 
 /// Runs the command that the arguments of this process name, and returns its exit code.
 #[must_use]
@@ -64,6 +64,7 @@ fn run(args: Args) -> anyhow::Result<()> {
         Command::Backup(args) => backup::run(&args),
         Command::Restore(args) => backup::restore::run(&args),
         Command::Status(args) => status::run(&args),
+        Command::Connections(args) => connections::run(&args),
         Command::Subscribers(args) => subscribers::run(&args),
         Command::Groups(args) => groups::run(&args),
         Command::Mqtt(args) => mqtt::run(&args),

@@ -276,6 +276,12 @@ impl Retained {
         self.vbuckets.at_mut(vbucket).get_or_insert_default()
     }
 
+    /// The memory of a stored value with its entries in the tables. An evictable value needs a little more.
+    #[must_use]
+    pub fn memory_of(stored: &[u8]) -> usize {
+        stored.len() + VALUE_OVERHEAD_BYTES
+    }
+
     /// The values of a vbucket from an offset on, in the order of their offsets.
     pub fn from(&self, vbucket: VBucketId, from: Offset) -> impl Iterator<Item = (Offset, &Bytes)> {
         let values = self.vbuckets.at(vbucket).as_deref();

@@ -122,6 +122,8 @@ pub trait User: Send + Sync {
     fn rights(&self) -> Rights;
     /// Counts a request for which the user lacked the permission.
     fn note_denied(&self, _what: &str) {}
+    /// Counts a publish of this size, whatever its outcome.
+    fn note_published(&self, _topic: &str, _bytes: usize) {}
 }
 
 /// Identifies a push, a subscription, or the call of a group's member. It is never reused.

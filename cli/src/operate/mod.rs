@@ -4,6 +4,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod args;
+pub(crate) mod connections;
 pub(crate) mod explain;
 mod group_changes;
 pub(crate) mod groups;

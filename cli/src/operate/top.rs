@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use broky_node::json::{ClusterStatus, GroupReport, NodeOverview, NodeStatus, Overview};
+use broky_node::json::{ClusterStatus, GroupReport, LoadReport, NodeOverview, NodeStatus, Overview};
 use broky_shell::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
 use broky_shell::printable::printable;
 use broky_shell::signals::{Ending, Signals};
@@ -15,6 +15,7 @@ use rustix::termios::tcgetwinsize;
 
 use super::admin::get_within;
 use super::args::TopArgs;
+use super::connections::{TOP_ROWS, show_connections_and_values, show_pushers};
 use super::groups::{show_scheduled, show_waiting};
 use super::status::state;
 use super::subscribers::{SHORT_COLUMNS, show_age};
@@ -55,10 +56,10 @@ struct GroupRow<'a> {
 /// Shows the cluster until the user ends the command. With `--once`, or when stdout is no terminal, shows it only once.
 pub(crate) fn run(args: &TopArgs) -> anyhow::Result<()> {
     if args.once || !io::stdout().is_terminal() {
-        let first = fetch(&args.admin)?;
+        let (first, _) = fetch(&args.admin)?;
         std::thread::sleep(EVERY);
-        let second = fetch(&args.admin)?;
-        return print(&show(&second, Some(&first), SIZE.0)).or_exit(IO_ERROR);
+        let (second, load) = fetch(&args.admin)?;
+        return print(&show(&second, load.as_ref(), Some(&first), SIZE.0)).or_exit(IO_ERROR);
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     print(ENTER).or_exit(IO_ERROR)?;
@@ -82,8 +83,8 @@ async fn keep_showing(admin: &str) -> anyhow::Result<Ending> {
         };
         let (columns, lines) = size();
         let text = match answer {
-            Ok(overview) => {
-                last = show(&overview, before.as_ref(), columns);
+            Ok((overview, load)) => {
+                last = show(&overview, load.as_ref(), before.as_ref(), columns);
                 before = Some(overview);
                 last.clone()
             }
@@ -105,7 +106,17 @@ fn size() -> (usize, usize) {
     size.map_or(SIZE, |size| (size.ws_col.into(), size.ws_row.into()))
 }
 
-fn fetch(admin: &str) -> anyhow::Result<Overview> {
+/// Sends both requests at once, because a silent node delays each. A node before 0.6.0 reports no load.
+fn fetch(admin: &str) -> anyhow::Result<(Overview, Option<LoadReport>)> {
+    std::thread::scope(|scope| {
+        let load = scope.spawn(|| get_within(admin, &format!("/connections?limit={TOP_ROWS}&wait=false"), TIMEOUT));
+        let overview = fetch_overview(admin)?;
+        let load = load.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        Ok((overview, load.ok().and_then(|body| serde_json::from_str(&body).ok())))
+    })
+}
+
+fn fetch_overview(admin: &str) -> anyhow::Result<Overview> {
     let body = get_within(admin, "/overview", TIMEOUT).or_exit(UNAVAILABLE)?;
     let mut overview: Overview = serde_json::from_str(&body).context("the node's answer is no overview")?;
     if overview.groups.is_none() {
@@ -120,7 +131,7 @@ fn report_of<'a>(overview: &'a Overview, node: &NodeStatus) -> Option<&'a NodeOv
 }
 
 /// Formats the overview. Rates come from the difference to the previous overview, `before`.
-fn show(overview: &Overview, before: Option<&Overview>, width: usize) -> String {
+fn show(overview: &Overview, load: Option<&LoadReport>, before: Option<&Overview>, width: usize) -> String {
     let ClusterStatus { is_current, leaderless, frozen, under_replicated, moving, misplaced, raft, .. } =
         &overview.cluster;
     // The results of `writeln!` are ignored below, because writing to a string cannot fail.
@@ -146,6 +157,8 @@ fn show(overview: &Overview, before: Option<&Overview>, width: usize) -> String 
         }
     }
     text.push('\n');
+    text +=
+        &load.map_or_else(|| "the node does not report its clients\n\n".to_owned(), |load| show_pushers(load, width));
     if !overview.slowest.is_empty() {
         text += &table(&SHORT_COLUMNS, &overview.slowest, width);
     } else if groups_of(overview).any(|group| group.lag_messages.is_some_and(|lag| lag > 0)) {
@@ -153,6 +166,7 @@ fn show(overview: &Overview, before: Option<&Overview>, width: usize) -> String 
     } else {
         text += "no subscriber is behind\n";
     }
+    text.extend(load.map(|load| show_connections_and_values(load, width)));
     text
 }
 

@@ -101,6 +101,8 @@ fn error_page_of_a_proxy_becomes_one_line_and_the_exit_code_of_an_absent_node() 
         "groups create g k",
         "groups delete g",
         "top",
+        "connections",
+        "connections close 0123456789ab",
         "explain k",
         "drain n1",
         "forget n1",

@@ -189,6 +189,7 @@ impl Connection {
         let is_dropped = !is_allowed && self.drops_denied(topic);
         let message = Pushed::new(publish, topic, self.publisher, self.user.identity().0, &cx.settings.order);
         Reason::TOO_LARGE.unless(message.len() < MESSAGE_BYTES_MAX, "a message with its headers is too large")?;
+        self.user.note_published(topic, message.len());
         let is_exact = publish.qos == QoS::ExactlyOnce;
         let is_repeat = is_exact && self.unreleased.ids().contains(&publish.id);
         if is_exact && self.session.is_some() && !is_repeat {

@@ -22,6 +22,7 @@ mod signed;
 mod template;
 mod topics;
 mod user;
+mod writers;
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -40,6 +41,7 @@ use http::{HeaderMap, header};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::task::spawn_blocking;
 
+pub(crate) use self::writers::Writers;
 use files::Files;
 pub(crate) use limit::{CountedConnection, Meter};
 pub(crate) use mqtt::MqttUser;
@@ -300,6 +302,10 @@ impl Access {
     /// The users' limits for retained values.
     pub(crate) fn quotas(&self) -> Vec<Arc<Quota>> {
         self.rules().quotas()
+    }
+
+    pub(crate) fn writers(&self) -> Writers {
+        self.rules().writers()
     }
 
     /// Whether the permissions come from a file, which the node may reload.

@@ -14,7 +14,11 @@ pub(crate) struct MqttUser {
     login: Option<Box<Login>>,
     /// Counts the denied requests.
     access: Option<Arc<Access>>,
+    observer: Option<Box<Observer>>,
 }
+
+/// Gets the name of the user, and the topic and the size of a publish.
+type Observer = dyn Fn(&str, &str, usize) + Send + Sync;
 
 /// How a connection finds its user in a later access file.
 struct Login {
@@ -25,14 +29,23 @@ struct Login {
 impl MqttUser {
     pub(crate) fn new(access: Arc<Access>, credential: Credential, user: &Arc<User>, client_id: &str) -> Self {
         let login = access.can_change().then(|| Box::new(Login { credential, client_id: client_id.into() }));
-        Self { user: user.as_client(client_id), login, access: Some(access) }
+        Self { user: user.as_client(client_id), login, access: Some(access), observer: None }
+    }
+
+    pub(crate) fn observed_by(self, observer: impl Fn(&str, &str, usize) + Send + Sync + 'static) -> Self {
+        Self { observer: Some(Box::new(observer)), ..self }
     }
 
     /// An invalid list allows nothing.
     pub(crate) fn with(rights: &Rights) -> Self {
         let [subscribe, groups] =
             [&rights.subscribe, &rights.groups].map(|it| Permission::of_texts(it).unwrap_or_default());
-        Self { user: Arc::new(User { subscribe, groups, ..User::default() }), login: None, access: None }
+        Self {
+            user: Arc::new(User { subscribe, groups, ..User::default() }),
+            login: None,
+            access: None,
+            observer: None,
+        }
     }
 }
 
@@ -87,6 +100,10 @@ impl broky_mqtt::User for MqttUser {
 
     fn rights(&self) -> Rights {
         Rights { subscribe: self.user.subscribe.to_texts(), groups: self.user.groups.to_texts() }
+    }
+
+    fn note_published(&self, topic: &str, bytes: usize) {
+        self.observer.iter().for_each(|observer| observer(&self.user.name, topic, bytes));
     }
 
     fn note_denied(&self, what: &str) {

@@ -21,6 +21,7 @@ use super::permission::Permission;
 use super::signed::{self, Signer};
 use super::topics::Rule;
 use super::user::{User, id_of};
+use super::writers::Writers;
 
 /// In the access file, the hash of a token begins with this text.
 const HASH_PREFIX: &str = "sha256:";
@@ -336,6 +337,17 @@ impl Rules {
             self.devices.insert(name.clone(), devices);
         }
         Ok(())
+    }
+
+    /// All subjects of a table for signed tokens or devices count as one user.
+    pub(super) fn writers(&self) -> Writers {
+        let signers =
+            self.signers.iter().map(|(name, it)| User { name: format!("[signed.{name}]"), ..it.all_subjects() });
+        let devices =
+            self.devices.iter().map(|(name, it)| User { name: format!("[devices.{name}]"), ..it.all_subjects() });
+        let tables: Vec<_> = signers.chain(devices).collect();
+        let users = self.by_token.values().chain(self.by_certificate.values()).chain(&self.anonymous);
+        Writers::new(users.map(Arc::as_ref).chain(&tables))
     }
 
     pub(super) fn has_devices(&self) -> bool {

@@ -7,7 +7,7 @@ pub use broky_control::{ClusterStatus, DiskStatus, NodeStatus, RaftStatus};
 use serde::{Deserialize, Serialize};
 
 pub use super::report::events::Event;
-pub use crate::worker::{Excerpt, FoundMessage, ReaderReport};
+pub use crate::worker::{ConnectionReport, Excerpt, FoundMessage, LoadReport, ReaderReport, Usage};
 pub use broky_group::{GroupReport, MemberReport};
 pub use broky_mqtt::SessionReport;
 

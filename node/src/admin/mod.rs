@@ -2,6 +2,7 @@
 //!
 //! [`routes`] lists every URL with its handler, and [`json`] has the types of the answers.
 
+mod connections;
 mod copies;
 mod foreign;
 mod groups;

@@ -21,7 +21,7 @@ use http::{StatusCode, header};
 use percent_encoding::percent_decode_str;
 use serde::Serialize;
 
-use super::{Admin, copies, foreign, groups, json, messages, metrics, mqtt, page};
+use super::{Admin, connections, copies, foreign, groups, json, messages, metrics, mqtt, page};
 use crate::worker::{Recovery, ToWorker, WorkerStats};
 
 type Node = State<Arc<Admin>>;
@@ -73,6 +73,8 @@ pub(super) fn router(admin: Arc<Admin>) -> Router {
         .route("/overview", get(overview))
         .route("/subscribers", get(async |State(admin): Node| Answer::json(&admin.all_subscribers().await)))
         .route("/groups", get(async |State(admin): Node| Answer::json(&admin.all_groups().await)))
+        .route("/connections", get(connections::list).route_layer(from_own_page.clone()))
+        .route("/connections/{name}/close", post(connections::close).route_layer(from_own_page.clone()))
         .route("/mqtt/sessions", get(mqtt::list))
         .route(
             "/mqtt/sessions/disconnect",

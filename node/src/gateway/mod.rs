@@ -34,7 +34,7 @@ use self::sniff::{Replayed, Sniffed, sniff};
 use crate::client_memory::{Charge, Purpose};
 use crate::config::NodeConfig;
 use crate::threads::deferred_while;
-use crate::worker::{Connection, Gateway};
+use crate::worker::{Connection, Gateway, Protocol};
 
 /// Time that a client has for the head of its first HTTP/1 request, and for its first bytes at a node in no cluster.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -74,7 +74,15 @@ impl ClientPort {
     }
 
     /// Charges a connection whose protocol needs `bytes`. With `None`, the caller must close it.
-    fn admit(&self, connection: &mut Connection, stream: &Replayed, bytes: usize) -> Option<Room> {
+    fn admit(
+        &self,
+        connection: &mut Connection,
+        stream: &mut Replayed,
+        protocol: Protocol,
+        bytes: usize,
+    ) -> Option<Room> {
+        stream.measure(connection.gauge());
+        connection.note_protocol(protocol);
         connection.note_tls(stream.is_encrypted(), stream.client_name());
         match connection.charge(Purpose::Connection, bytes + if stream.is_encrypted() { TLS_BYTES } else { 0 }) {
             Ok(charge) => Some(Room::Admitted(charge)),
@@ -98,8 +106,9 @@ impl Gateway for ClientPort {
         };
         drop(stop);
         match sniffed {
-            Some(Sniffed::Http2(stream)) => {
-                let Some(room) = self.admit(&mut connection, &stream, HTTP2_BYTES) else { return };
+            Some(Sniffed::Http2(mut stream)) => {
+                let protocol = if stream.offers_plain() { Protocol::Plain } else { Protocol::Grpc };
+                let Some(room) = self.admit(&mut connection, &mut stream, protocol, HTTP2_BYTES) else { return };
                 let served =
                     Box::pin(grpc::serve(connection, stream, permit, self.standard.clone(), self.pages.clone()));
                 match &room {
@@ -107,12 +116,16 @@ impl Gateway for ClientPort {
                     Room::Refused { .. } => _ = Box::pin(tokio::time::timeout(REFUSAL_TIME, served)).await,
                 }
             }
-            Some(Sniffed::Http1(stream)) => {
-                let Some(room) = self.admit(&mut connection, &stream, http::HTTP1_BYTES) else { return };
+            Some(Sniffed::Http1(mut stream)) => {
+                let Some(room) = self.admit(&mut connection, &mut stream, Protocol::Http, http::HTTP1_BYTES) else {
+                    return;
+                };
                 Box::pin(http::serve(connection, stream, permit, room, self.pages.clone())).await;
             }
-            Some(Sniffed::Mqtt(stream)) => {
-                let Some(room) = self.admit(&mut connection, &stream, mqtt::MQTT_BYTES) else { return };
+            Some(Sniffed::Mqtt(mut stream)) => {
+                let Some(room) = self.admit(&mut connection, &mut stream, Protocol::Mqtt, mqtt::MQTT_BYTES) else {
+                    return;
+                };
                 Box::pin(mqtt::serve(&connection, Box::new(stream), &mut permit, &room, Proof::Optional)).await;
             }
             Some(Sniffed::Other) => tracing::debug!("a connection did not begin as HTTP or MQTT"),

@@ -19,6 +19,7 @@ use tokio::net::TcpStream;
 use broky_net::handshakes::Handshakes;
 
 use crate::threads::Movable;
+use crate::worker::Gauge;
 
 /// The first bytes that every HTTP/2 client sends.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -181,11 +182,22 @@ pub(crate) struct Replayed {
     /// The first bytes, as far as the server has not read them yet.
     unread: Bytes,
     has_new_member: Arc<AtomicBool>,
+    gauge: Option<Arc<Gauge>>,
 }
 
 impl Replayed {
     fn new(stream: Stream, unread: Bytes) -> Self {
-        Self { stream: Movable::new(stream), unread, has_new_member: Arc::default() }
+        Self { stream: Movable::new(stream), unread, has_new_member: Arc::default(), gauge: None }
+    }
+
+    /// Counts all further bytes.
+    pub(super) fn measure(&mut self, gauge: Arc<Gauge>) {
+        self.gauge = Some(gauge);
+    }
+
+    fn note_sent(&self, bytes: usize) -> usize {
+        self.gauge.iter().for_each(|gauge| gauge.note_sent(bytes));
+        bytes
     }
 
     /// Ready when the client has closed its side of the connection. A byte that arrives instead stays for the next read.
@@ -234,10 +246,8 @@ impl Replayed {
     pub(crate) fn client_name(&self) -> Option<String> {
         self.stream.get().ok()?.peer_name()
     }
-}
 
-impl AsyncRead for Replayed {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_bytes(&mut self, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if self.unread.is_empty() {
             return Pin::new(&mut self.stream).poll_read(cx, out);
         }
@@ -251,9 +261,17 @@ impl AsyncRead for Replayed {
     }
 }
 
+impl AsyncRead for Replayed {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let room = out.remaining();
+        self.poll_bytes(cx, out)
+            .map_ok(|()| self.gauge.iter().for_each(|gauge| gauge.note_received(room - out.remaining())))
+    }
+}
+
 impl AsyncWrite for Replayed {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
+        Pin::new(&mut self.stream).poll_write(cx, bytes).map_ok(|count| self.note_sent(count))
     }
 
     fn poll_write_vectored(
@@ -261,7 +279,7 @@ impl AsyncWrite for Replayed {
         cx: &mut Context<'_>,
         bytes: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, bytes)
+        Pin::new(&mut self.stream).poll_write_vectored(cx, bytes).map_ok(|count| self.note_sent(count))
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -13,6 +13,8 @@ use http::HeaderMap;
 use slab::Slab;
 use tokio::sync::{Mutex, watch};
 
+use super::label::{Label, Protocol, PublicId};
+use super::load::{Gauge, Load};
 use super::logins::Logins;
 use super::request_bytes::RequestBytes;
 use super::stop::Stop;
@@ -25,6 +27,8 @@ use crate::threads::{Task, give_way, spawn};
 const USERS_PERIOD: Duration = Duration::from_secs(1);
 /// The memory of any call, as measured.
 const CALL_BYTES: usize = 6 << 10;
+/// A step of a report visits this many places in the table of connections.
+const VISITS_PER_STEP: usize = 64;
 
 /// Identifies a client connection of a worker.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -51,7 +55,6 @@ pub(crate) struct Connection {
 }
 
 /// The state of an open client connection.
-#[derive(Default)]
 struct State {
     /// Aborts the task that serves the connection. Set right after the task was spawned.
     task: OnceLock<Task>,
@@ -62,6 +65,17 @@ struct State {
     logins: AtomicRefCell<Logins>,
     /// A connection identifies one new user at a time. So its bad tokens cannot crowd out the logins of other connections.
     logging_in: Mutex<()>,
+    label: AtomicRefCell<Label>,
+    gauge: Arc<Gauge>,
+}
+
+/// A connection, as a report sees it.
+pub(super) struct Listed<'a> {
+    id: ConnectionId,
+    pub(super) address: Option<SocketAddr>,
+    pub(super) user: Option<&'a str>,
+    pub(super) label: &'a Label,
+    pub(super) gauge: &'a Gauge,
 }
 
 /// The client connections of a worker, and the state that their calls share.
@@ -74,6 +88,7 @@ pub(super) struct Clients {
     pub(crate) incomplete: RequestBytes,
     pub(crate) access: Arc<Access>,
     pub(super) memory: Arc<ClientMemory>,
+    pub(super) load: Arc<Load>,
 }
 
 impl Clients {
@@ -85,6 +100,7 @@ impl Clients {
             incomplete: config.in_transit.incomplete.clone(),
             access: config.access.clone(),
             memory: config.client_memory.clone(),
+            load: Arc::default(),
         }
     }
 
@@ -95,6 +111,25 @@ impl Clients {
     /// The address of a client. `None` when the system does not report it.
     pub(super) fn address(&self, connection: ConnectionId) -> Option<SocketAddr> {
         self.connections.borrow().get(connection.0)?.client
+    }
+
+    /// Visits the connections in short steps. It may miss those that open meanwhile.
+    pub(super) async fn visit(&self, mut visit: impl FnMut(Listed<'_>)) {
+        let places = self.connections.borrow().capacity();
+        for first in (0..places).step_by(VISITS_PER_STEP) {
+            give_way().await;
+            let connections = self.connections.borrow();
+            for place in first..first + VISITS_PER_STEP {
+                let Some(state) = connections.get(place) else { continue };
+                visit(Listed {
+                    id: ConnectionId(place),
+                    address: state.client,
+                    user: state.logins.borrow().latest_name(),
+                    label: &state.label.borrow(),
+                    gauge: &state.gauge,
+                });
+            }
+        }
     }
 
     /// Closes the connections of removed users, and of users with new permissions. Their clients connect again.
@@ -132,6 +167,20 @@ impl Worker {
         }
     }
 
+    /// Closes a connection for an operator. Returns whether this worker has it.
+    pub(super) async fn close_connection(self: Arc<Self>, wanted: PublicId) -> bool {
+        let mut is_found = false;
+        let close = |Listed { id, address, user, label, .. }: Listed<'_>| {
+            if label.id == wanted {
+                tracing::info!(client = ?address, user, name = label.name(), "an operator closes a connection");
+                self.clients.cut(id);
+                is_found = true;
+            }
+        };
+        self.clients.visit(close).await;
+        is_found
+    }
+
     /// Lets `gateway` serve a client's connection until it ends.
     pub(super) fn serve(self: &Arc<Self>, gateway: Arc<impl Gateway>, stream: TcpStream, permit: Permit) {
         let connection = self.connect(stream.peer_addr().ok());
@@ -149,7 +198,15 @@ impl Worker {
 
     /// Registers a new connection of the client at this address.
     pub(super) fn connect(self: &Arc<Self>, client: Option<SocketAddr>) -> Connection {
-        let state = Arc::new(State { client, ..State::default() });
+        let state = Arc::new(State {
+            task: OnceLock::new(),
+            client,
+            tls: OnceLock::new(),
+            logins: AtomicRefCell::default(),
+            logging_in: Mutex::default(),
+            label: AtomicRefCell::new(Label::new()),
+            gauge: Arc::new(Gauge::new(self.clients.load.clone())),
+        });
         let id = ConnectionId(self.clients.connections.borrow_mut().insert(state.clone()));
         Connection { worker: self.clone(), id, state, refusal: None }
     }
@@ -166,6 +223,24 @@ impl Connection {
         if is_encrypted {
             self.state.tls.get_or_init(|| certificate);
         }
+    }
+
+    pub(crate) fn note_protocol(&self, protocol: Protocol) {
+        self.state.label.borrow_mut().protocol = Some(protocol);
+    }
+
+    /// Takes the connection's name from the headers of a call.
+    pub(crate) fn note_call(&self, headers: &HeaderMap) {
+        self.state.label.borrow_mut().note_call(headers);
+    }
+
+    /// Takes the connection's name from a CONNECT.
+    pub(crate) fn note_mqtt(&self, client_id: &str) {
+        self.state.label.borrow_mut().note_client_id(client_id);
+    }
+
+    pub(crate) fn gauge(&self) -> Arc<Gauge> {
+        self.state.gauge.clone()
     }
 
     /// Charges memory that the gateway needs for this connection.
@@ -217,7 +292,7 @@ impl Connection {
             return Err(Refusal::new(ErrorCode::ShuttingDown, "the connection is closing"));
         }
         let counted = self.state.logins.borrow_mut().count(&clients.access, &user)?;
-        Ok(Session::new(self.worker.clone(), self.id, user, (charge, counted)))
+        Ok(Session::new(self.worker.clone(), self.id, self.gauge(), user, (charge, counted)))
     }
 
     async fn log_in(&self, credential: Credential, headers: &HeaderMap) -> Result<Arc<User>, Refusal> {

@@ -38,7 +38,7 @@ pub struct FoundMessage {
 }
 
 /// The start of a field of a message, as text.
-#[derive(Serialize, Deserialize, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
 pub struct Excerpt {
     /// The text itself, or the bytes in hexadecimal with spaces between them.
     pub text: String,
@@ -75,6 +75,10 @@ impl FoundMessage {
 }
 
 impl Excerpt {
+    pub(super) fn of_key(key: &[u8]) -> Self {
+        Self::of(key, NAME_BYTES_SHOWN)
+    }
+
     fn of(field: &[u8], text_bytes_max: usize) -> Self {
         let (bytes, start) = (field.len(), field.get(..text_bytes_max).unwrap_or(field));
         let text = match std::str::from_utf8(start) {

@@ -22,7 +22,9 @@ use super::progress::{PartReports, Question};
 use super::search::{Search, Searched};
 use super::session::CopiesAsked;
 use super::slice::TimeSlice;
-use super::{Gateway, Groups, Lag, MemberCall, ReaderReport, Recovery, Sought, Worker};
+use super::{
+    Gateway, Groups, Lag, LoadReport, MemberCall, PublicId, ReaderReport, Recovery, Selection, Sought, Worker,
+};
 use crate::latency::Timings;
 use crate::threads::{Turns, give_way, spawn, turns};
 
@@ -51,6 +53,10 @@ pub(crate) enum ToWorker {
     MqttSessions(Arc<broky_mqtt::Selection>, usize, oneshot::Sender<(usize, Vec<broky_mqtt::SessionReport>)>),
     /// Disconnect or delete the selected MQTT sessions, and report their number.
     EndMqttSessions(Arc<broky_mqtt::Selection>, broky_mqtt::Remedy, oneshot::Sender<usize>),
+    /// Report the selected connections, and the busiest users and keys.
+    Load(Arc<Selection>, oneshot::Sender<LoadReport>),
+    /// Close a connection, and report whether this worker has it.
+    CloseConnection(PublicId, oneshot::Sender<bool>),
     /// Report the parts that another worker's subscriptions have at this worker's shard.
     Parts(Question, oneshot::Sender<PartReports>),
     /// Report the counters of this worker.
@@ -188,6 +194,8 @@ impl Worker {
                 ToWorker::Recovery(answer) => drop(answer.send(self.recovery())),
                 ToWorker::Logs(answer) => drop(answer.send(self.logs())),
                 ToWorker::Copies(asked, answer) => drop(answer.send(self.copies(asked))),
+                ToWorker::Load(selection, answer) => reply(answer, self.clone().report_load(selection)),
+                ToWorker::CloseConnection(id, answer) => reply(answer, self.clone().close_connection(id)),
                 ToWorker::Search(search, answer) => reply(answer, self.clone().search(search)),
                 ToWorker::Readers(asked, answer) => reply(answer, self.clone().report_readers(asked)),
                 ToWorker::Groups { is_running, answer } => reply(answer, Groups::of(self).report(is_running)),

@@ -29,6 +29,10 @@ impl Logins {
         self.users.iter().find(|(known, user)| known == credential && !user.has_expired()).map(|(_, user)| user.clone())
     }
 
+    pub(super) fn latest_name(&self) -> Option<&str> {
+        self.users.last().map(|(_, user)| user.name.as_str())
+    }
+
     pub(super) fn add(&mut self, credential: Credential, user: Arc<User>) -> Result<(), Refusal> {
         self.users.retain(|(_, user)| is_in_use(user));
         if self.users.len() >= USERS_MAX {

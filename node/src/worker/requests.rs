@@ -24,7 +24,7 @@ use tokio::sync::Notify;
 
 use super::bulk::{Intake, SmallTraffic};
 use super::request_bytes::RequestBytes;
-use super::{Worker, WorkerConfig, now_unix_ns};
+use super::{Gauge, Worker, WorkerConfig, now_unix_ns};
 use crate::access::User;
 use crate::latency::Timer;
 
@@ -131,10 +131,20 @@ impl Worker {
     pub(crate) fn push_as(
         self: &Arc<Self>,
         user: &User,
+        gauge: &Gauge,
         request: Bytes,
         intake: Option<&mut Intake>,
     ) -> Result<PushTicket, Refusal> {
         let mut push = scan(&request, self.pushes.message_bytes_max)?;
+        gauge.note_pushed(
+            &user.name,
+            || request.len(),
+            &push.entries,
+            |entry| {
+                let message = entry.message.of(&request);
+                (entry.key.of(message), message.len())
+            },
+        );
         let forbidden = user.reject_forbidden(&request, &mut push);
         self.clients.access.note_denied(user, forbidden, "push");
         if push.has_retained {

@@ -36,6 +36,9 @@ export function age(seconds) {
   return seconds < 172800 ? `${(seconds / 3600).toFixed(0)} h` : `${(seconds / 86400).toFixed(0)} d`;
 }
 
+/** The excerpt of a key or a header. */
+export const brief = ({ text, is_hex: isHex, is_cut: isCut }) => `${isHex ? "hex " : ""}${text}${isCut ? " …" : ""}`;
+
 /** The local time of day of a Unix time, with 24 hours. */
 export const clock = (seconds) => new Date(seconds * 1000).toLocaleTimeString("en-GB");
 

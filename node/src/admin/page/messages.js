@@ -2,7 +2,7 @@
 
 import { get } from "./api.js";
 import { $, fill, make } from "./dom.js";
-import { bytes, clock, some } from "./format.js";
+import { brief, bytes, clock, some } from "./format.js";
 
 const PATIENCE_MS = 5000, LIMIT = 50;
 
@@ -68,8 +68,6 @@ function describe(message) {
     make("p", { class: "links" }, ...pairs.map((pair) => make("bdi", { class: "tag" }, pair))),
     ...(payload.bytes ? [make("pre", { tabindex: 0 }, payload.text + (payload.is_cut ? " …" : ""))] : []));
 }
-
-const brief = ({ text, is_hex: isHex, is_cut: isCut }) => `${isHex ? "hex " : ""}${text}${isCut ? " …" : ""}`;
 
 $("search").addEventListener("submit", (event) => {
   event.preventDefault();

@@ -18,12 +18,13 @@ struct File {
 }
 
 /// The path of each file, and the file.
-const FILES: [(&str, File); 13] = [
+const FILES: [(&str, File); 14] = [
     ("/", File { kind: "text/html; charset=utf-8", text: include_str!("page.html") }),
     ("/page.css", File { kind: "text/css; charset=utf-8", text: include_str!("page.css") }),
     ("/page.js", script(include_str!("page.js"))),
     ("/api.js", script(include_str!("api.js"))),
     ("/chart.js", script(include_str!("chart.js"))),
+    ("/clients.js", script(include_str!("clients.js"))),
     ("/cluster.js", script(include_str!("cluster.js"))),
     ("/dom.js", script(include_str!("dom.js"))),
     ("/events.js", script(include_str!("events.js"))),

@@ -2,8 +2,10 @@
 // `#/` for the cluster, `#/groups/NAME` for one group, `#/messages?pattern=P&from=F` for messages.
 // `#/jobs?group=NAME&state=S&from=ID` shows a page of jobs, and `#/jobs?group=NAME&name=N` the job with a name.
 // `#/sessions?prefix=P&user=U&offline_seconds=S` shows MQTT sessions, and `#/sessions?client=ID` those with a client id.
+// `#/connections?find=TEXT&user=U` shows connections.
 
 import { Denied, get, onLogin } from "./api.js";
+import { openConnections, showBusiest, showConnections } from "./clients.js";
 import { showCluster } from "./cluster.js";
 import { $, fill } from "./dom.js";
 import { showEvents } from "./events.js";
@@ -25,6 +27,7 @@ function route() {
   const [, path, query] = location.hash.match(/^#?([^?]*)\??(.*)$/s);
   // Names of groups have no characters that need an encoding.
   if (path.startsWith("/groups/")) return { view: "group", name: path.slice("/groups/".length) };
+  if (path === "/connections") return { view: "connections", query: new URLSearchParams(query) };
   if (path === "/jobs") return { view: "jobs", query: new URLSearchParams(query) };
   if (path === "/sessions") return { view: "sessions", query: new URLSearchParams(query) };
   return path === "/messages" ? { view: "messages", query: new URLSearchParams(query) } : { view: "cluster" };
@@ -68,14 +71,23 @@ function show() {
   if (latest && view === "cluster") for (const part of [showGroups, showCluster, showEvents]) part(latest, before);
 }
 
+/** The load has its own request, which does not delay the overview. */
+function showLoad() {
+  const { view, query } = route();
+  if (latest && view === "cluster") showBusiest();
+  if (latest && view === "connections") showConnections(query);
+}
+
 function navigate() {
   const { view, query } = route();
-  for (const other of ["cluster", "group", "jobs", "messages", "sessions"]) $(`${other}-view`).hidden = other !== view;
+  for (const other of ["cluster", "connections", "group", "jobs", "messages", "sessions"]) $(`${other}-view`).hidden = other !== view;
   for (const link of document.querySelectorAll("nav a")) link.setAttribute("aria-current", link.dataset.view === view);
   scrollTo(0, 0);
   if (view === "messages") showMessages(query);
   if (view === "jobs") showJobs(query);
   if (view === "sessions") showSessions(query);
+  if (view === "connections") openConnections(query);
+  showLoad();
   show();
 }
 
@@ -109,6 +121,7 @@ async function update() {
   document.title = `${latest.node} - broky`;
   sampleGroups(groups, latest.time);
   judge(latest);
+  showLoad();
   show();
 }
 

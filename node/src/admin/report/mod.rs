@@ -9,6 +9,7 @@ pub(crate) mod events;
 mod groups;
 mod history;
 mod lag;
+pub(crate) mod load;
 pub(crate) mod messages;
 pub(crate) mod mqtt;
 pub(crate) mod outlook;
@@ -39,9 +40,10 @@ use super::json::{
 };
 use crate::latency::Latencies;
 use crate::topology::leaders;
-use crate::worker::{HeldLog, Lag, ReaderReport, Sought, ToWorker, WorkerStats};
+use crate::worker::{self, HeldLog, Lag, PublicId, ReaderReport, Sought, ToWorker, WorkerStats};
 
-/// A request to one node. Each variant asks for a report about that node, except `DeleteGroup`, `EndMqttSessions` and `Round`.
+/// A request to one node. Each variant asks for a report about that node, except `CloseConnection`, `DeleteGroup`,
+/// `EndMqttSessions` and `Round`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Question {
@@ -49,6 +51,10 @@ pub(crate) enum Question {
     Overview,
     /// All subscribers of the node.
     Subscribers,
+    /// The selected connections, and the busiest users and keys.
+    Load(worker::Selection),
+    /// Close this connection, if the node has it.
+    CloseConnection(PublicId),
     /// The consumer groups that the node coordinates.
     Groups,
     /// The largest MQTT sessions of the node.
@@ -134,6 +140,8 @@ impl Admin {
         match question {
             Question::Overview => encode(&self.own_overview().await?),
             Question::Subscribers => encode(&self.readers(None).await?),
+            Question::Load(selection) => encode(&self.own_load(selection).await?),
+            Question::CloseConnection(id) => encode(&self.close_own_connection(id).await?),
             Question::Groups => encode(&self.own_groups(false).await?),
             Question::MqttSessions => {
                 let workers = self.ask_workers(ToWorker::Stats).await?;

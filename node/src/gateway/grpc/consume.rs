@@ -12,8 +12,7 @@ use bytes::Bytes;
 use super::heartbeats::Waiting;
 use super::read::Messages;
 use super::small::SmallFrames;
-use super::status::user_agent;
-use crate::worker::{Membership, Session};
+use crate::worker::{Membership, Session, client_name};
 
 /// The response body of a `Consume` call.
 pub(crate) struct Consume {
@@ -30,7 +29,7 @@ impl Consume {
         small: SmallFrames,
         waiting: Option<Waiting>,
     ) -> Self {
-        let agent = user_agent(request.headers());
+        let agent = client_name(request.headers());
         let messages = Messages::new(session, request, SUBSCRIBE_REQUEST_BYTES_MAX, ErrorCode::LimitExceeded);
         Self { membership: session.join(messages, agent), small, _waiting: waiting }
     }

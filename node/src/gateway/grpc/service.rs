@@ -23,7 +23,7 @@ use super::status::{not_grpc, refuse, respond};
 use super::subscribe::Subscribe;
 use super::topology::Topology;
 use crate::gateway::http::{self as api, WebPages};
-use crate::worker::{Connection, Session};
+use crate::worker::{Connection, Protocol, Session};
 
 /// Serves the calls of one connection.
 pub(super) struct ClientService {
@@ -43,6 +43,7 @@ impl ClientService {
     pub(super) fn call(self: &Arc<Self>, request: Request<Received>) -> Answer {
         self.permit.note_request();
         if request.uri().path().starts_with(api::PREFIX) {
+            self.connection.note_protocol(Protocol::Http);
             let response = api::respond(self.connection.clone(), self.pages.clone(), request.map(Either::Right));
             return Box::pin(async move { response.await.map(ServerBody::Http) });
         }
@@ -52,6 +53,7 @@ impl ClientService {
         if !is_grpc(&request) {
             return ready(not_grpc(StatusCode::UNSUPPORTED_MEDIA_TYPE));
         }
+        self.connection.note_call(request.headers());
         let service = self.clone();
         Box::pin(async move {
             match service.connection.session(request.headers()).await {

@@ -87,11 +87,6 @@ pub(crate) fn not_grpc(status: StatusCode) -> Response<ServerBody> {
     response
 }
 
-/// The client's `user-agent` header. Empty when the header is missing or not ASCII.
-pub(crate) fn user_agent(headers: &HeaderMap) -> String {
-    headers.get(header::USER_AGENT).and_then(|agent| agent.to_str().ok()).unwrap_or_default().to_owned()
-}
-
 /// The compression algorithm in the call's `grpc-encoding` header. `None` if the header is missing or `identity`.
 pub(crate) fn encoding(headers: &HeaderMap) -> Option<HeaderValue> {
     headers.get("grpc-encoding").filter(|encoding| encoding.as_bytes() != b"identity").cloned()

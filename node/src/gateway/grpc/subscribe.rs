@@ -11,8 +11,7 @@ use bytes::Bytes;
 use super::heartbeats::Waiting;
 use super::read::Messages;
 use super::small::SmallFrames;
-use super::status::user_agent;
-use crate::worker::{Session, SubscribeCall};
+use crate::worker::{Session, SubscribeCall, client_name};
 
 /// Deliveries are joined up to this size. h2 would write those of different shards with one system call each.
 const JOINED_BYTES_MAX: usize = 8 << 10;
@@ -34,7 +33,7 @@ impl Subscribe {
         small: SmallFrames,
         waiting: Option<Waiting>,
     ) -> Self {
-        let agent = user_agent(request.headers());
+        let agent = client_name(request.headers());
         let messages = Messages::new(session, request, SUBSCRIBE_REQUEST_BYTES_MAX, ErrorCode::LimitExceeded);
         let mut call = session.subscribe(messages, agent);
         call.leave_when_aside();

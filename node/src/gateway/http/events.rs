@@ -27,7 +27,7 @@ use super::json::Json;
 use super::query::Query;
 use crate::gateway::deliveries::{Deliveries, Item};
 use crate::gateway::position::Position;
-use crate::worker::Session;
+use crate::worker::{Session, client_name};
 
 const EVENT_STREAM: &str = "text/event-stream";
 const EVENTS: &str = "text/event-stream; charset=utf-8";
@@ -111,8 +111,7 @@ pub(super) fn open_of(query: &mut Query, headers: &HeaderMap) -> Result<v1::Open
     if patterns.is_empty() {
         return Err(Failure::new(ErrorCode::BadPattern, "give at least one pattern, such as ?pattern=orders.*"));
     }
-    let agent = headers.get(header::USER_AGENT).and_then(|agent| agent.to_str().ok());
-    Ok(v1::Open { patterns, key_partitions, name: agent.unwrap_or_default().to_owned(), ..v1::Open::default() })
+    Ok(v1::Open { patterns, key_partitions, name: client_name(headers), ..v1::Open::default() })
 }
 
 fn start_of(open: &v1::Open, headers: &HeaderMap, query: &mut Query) -> Result<Start, Failure> {

@@ -21,7 +21,7 @@ use crate::gateway::mqtt::{self, Proof, WebSocket};
 use crate::gateway::sniff::{Replayed, dismiss};
 use crate::gateway::{FIRST_REQUEST_TIMEOUT, REFUSAL_TIME, Room};
 use crate::threads::Cell;
-use crate::worker::Connection;
+use crate::worker::{Connection, Protocol};
 
 /// Time that a client has for the head of each further request. It exceeds the 60 s for which proxies keep an idle
 /// connection, so that the node does not close one while a proxy sends a request.
@@ -71,6 +71,7 @@ pub(in crate::gateway) async fn serve(
         Next::Close => false,
         Next::Dismiss => true,
         Next::Mqtt(proof) => {
+            connection.note_protocol(Protocol::MqttOnWebSocket);
             let stream = Box::new(WebSocket::new(&connection, stream));
             return Box::pin(mqtt::serve(&connection, stream, &mut permit, &room, proof)).await;
         }

@@ -143,6 +143,7 @@ async fn call(
 ) -> Result<Response<HttpBody>, Failure> {
     let (head, body) = request.into_parts();
     read::check_head(&head)?;
+    connection.note_call(&head.headers);
     if upgrade::is_meant(&head) {
         return upgrade::accept(pages, &head);
     }

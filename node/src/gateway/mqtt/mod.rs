@@ -87,6 +87,7 @@ async fn begin(
     };
     let accepted = async {
         let (connect, bytes) = decode_connect(&unread).map_err(|(_, fault)| fault)?.ok_or(NO_ROOM)?;
+        connection.note_mqtt(connect.client_id);
         // The port can end this wait, so that a flood of wrong passwords keeps no other client out.
         let logged_in = permit.first_request(CONNECT_TIMEOUT, log_in(connection, &connect, proof)).await;
         let (session, credential) = logged_in.ok_or(NO_ROOM)??;

@@ -89,6 +89,15 @@ impl Session {
             tokio::time::sleep(meter.note_pushed(Instant::now(), 0)).await;
             meter.note_pushed(Instant::now(), request.encoded_len());
         }
+        self.gauge.note_pushed(
+            &self.user.name,
+            || request.encoded_len(),
+            &request.new_jobs,
+            |job| {
+                let key = job.message.as_ref().map(|message| &message.key[..]).filter(|key| !key.is_empty());
+                (key.unwrap_or(request.group.as_bytes()), job.encoded_len())
+            },
+        );
         // A producer needs only the permission to push, which the coordinator checks. It can then create no group.
         let is_restored = |job: &NewJob| job.is_done || job.message.as_ref().is_some_and(|it| !it.restored.is_empty());
         let is_order = matches!(request.action(), JobsAction::Enqueue | JobsAction::Cancel);

@@ -52,8 +52,8 @@ pub(crate) use self::mqtt::MqttCall;
 pub(crate) use self::push::PushCall;
 pub(crate) use self::single::PushTurn;
 pub(crate) use self::subscribe::SubscribeCall;
-use super::Worker;
 use super::connection::ConnectionId;
+use super::{Gauge, Worker};
 use crate::access::{CountedConnection, User};
 use crate::client_memory::{Charge, Purpose};
 
@@ -67,6 +67,7 @@ impl<S: Stream<Item = Result<Bytes, Refusal>> + Unpin + Send + 'static> Requests
 pub(crate) struct Session {
     worker: Arc<Worker>,
     connection: ConnectionId,
+    gauge: Arc<Gauge>,
     user: Arc<User>,
     _held: Arc<Held>,
 }
@@ -75,8 +76,14 @@ pub(crate) struct Session {
 type Held = (Charge, Option<Arc<CountedConnection>>);
 
 impl Session {
-    pub(super) fn new(worker: Arc<Worker>, connection: ConnectionId, user: Arc<User>, held: Held) -> Self {
-        Self { worker, connection, user, _held: Arc::new(held) }
+    pub(super) fn new(
+        worker: Arc<Worker>,
+        connection: ConnectionId,
+        gauge: Arc<Gauge>,
+        user: Arc<User>,
+        held: Held,
+    ) -> Self {
+        Self { worker, connection, gauge, user, _held: Arc::new(held) }
     }
 
     /// The cluster map in the form that clients get. Every user may read it.

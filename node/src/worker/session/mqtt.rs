@@ -36,6 +36,10 @@ impl Session {
         };
         let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
         let user = MqttUser::new(self.worker.clients.access.clone(), credential, &self.user, connect.client_id);
+        let gauge = self.gauge.clone();
+        let user = user.observed_by(move |user, topic, bytes| {
+            gauge.note_pushed(user, || bytes, &[topic], |topic| (topic.as_bytes(), bytes))
+        });
         let driver = Mqtt::of(&self.worker);
         // An older host would not check each message.
         if user.has_topic_rules() && !driver.knows_bodies() {

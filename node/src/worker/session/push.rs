@@ -115,7 +115,8 @@ impl<R: Requests> PushCall<R> {
             self.stop.check(cx)?;
             let Some(request) = ready!(self.requests.poll_request(cx)?) else { return Poll::Ready(Ok(())) };
             let bytes = request.len();
-            let ticket = self.session.worker.push_as(&self.session.user, request, Some(&mut self.intake))?;
+            let Session { worker, user, gauge, .. } = &self.session;
+            let ticket = worker.push_as(user, gauge, request, Some(&mut self.intake))?;
             self.in_flight.push_back((ticket, bytes));
             taken += bytes;
             self.in_flight_bytes += bytes;

@@ -66,12 +66,12 @@ impl PushTurn {
 
     /// Pushes an encoded `PushRequest`.
     pub(crate) async fn push(&self, request: Bytes) -> Result<PushResponse, Refusal> {
-        let Session { worker, user, .. } = &self.0;
+        let Session { worker, user, gauge, .. } = &self.0;
         if let Some(meter) = user.meter.as_ref().filter(|meter| meter.has_rate()) {
             meter.note_pushed(Instant::now(), request.len());
         }
         self.0.check_token()?;
-        let mut ticket = worker.push_as(user, request, None)?;
+        let mut ticket = worker.push_as(user, gauge, request, None)?;
         let mut response = poll_fn(|cx| ticket.poll(cx)).await;
         if let Proof::ByPositions { are_wanted } = ticket.proof {
             doubt_unproven(&mut response);

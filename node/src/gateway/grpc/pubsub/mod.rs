@@ -32,9 +32,9 @@ use self::unsent::Unsent;
 use super::read::Messages;
 use super::small::SmallFrames;
 use super::standard::StandardBody;
-use super::status::{bound_message, user_agent, violation};
+use super::status::{bound_message, violation};
 use crate::gateway::trace::trace_of;
-use crate::worker::{PushTurn, Session};
+use crate::worker::{PushTurn, Session, client_name};
 
 const PUSH: &str = "/broky.pubsub.v1.PubSub/Push";
 pub(super) const SUBSCRIBE: &str = "/broky.pubsub.v1.PubSub/Subscribe";
@@ -75,7 +75,7 @@ async fn serve_subscribe(
     request: Request<Received>,
     small: SmallFrames,
 ) -> Result<Response<StandardBody>, Refusal> {
-    let agent = user_agent(request.headers());
+    let agent = client_name(request.headers());
     // grpcurl needs no padding, and would print it.
     let small = if agent.starts_with("grpcurl") { SmallFrames::default() } else { small };
     let requests = Messages::new(&session, request, SUBSCRIBE_REQUEST_BYTES_MAX, ErrorCode::LimitExceeded);

@@ -1,0 +1,67 @@
+//! The routes with which an operator sees who loads the cluster, and closes a connection.
+
+use std::sync::Arc;
+
+use axum::extract::{Path, RawQuery, State};
+use axum::response::Response;
+use http::{HeaderMap, StatusCode, header};
+
+use super::Admin;
+use super::messages::private;
+use super::report::load::CloseError;
+use super::routes::{Answer, query_value};
+use crate::worker::{LoadReport, PublicId, Selection};
+
+const LIMIT_DEFAULT: usize = 100;
+const LIMIT_MAX: usize = 1_000;
+
+pub(super) async fn list(State(admin): State<Arc<Admin>>, RawQuery(query): RawQuery, headers: HeaderMap) -> Response {
+    let query = query.unwrap_or_default();
+    let selection = match parse(&query) {
+        Ok(selection) => selection,
+        Err(reason) => return private(Answer::text(StatusCode::BAD_REQUEST, reason)),
+    };
+    let mut report = admin.all_load(&selection).await;
+    if report.is_partial && query_value(&query, "wait").is_none_or(|wait| wait != b"false") {
+        tokio::time::sleep(LoadReport::MEASURING_TIME).await;
+        report = admin.all_load(&selection).await;
+    }
+    if !may_see_keys(&admin, &headers) {
+        report.hide_keys();
+    }
+    private(Answer::json(&report))
+}
+
+pub(super) async fn close(State(admin): State<Arc<Admin>>, Path(id): Path<String>) -> Answer {
+    let Some(id) = PublicId::parse(&id) else {
+        return Answer::text(StatusCode::BAD_REQUEST, "the id of a connection has 12 hexadecimal digits");
+    };
+    match admin.close_connection(id).await {
+        Ok(node) => Answer::json(&serde_json::json!({ "node": node })),
+        Err(error @ CloseError::Unknown) => Answer::text(StatusCode::NOT_FOUND, error),
+        Err(error @ CloseError::Silent(_)) => Answer::text(StatusCode::GATEWAY_TIMEOUT, error),
+    }
+}
+
+/// With TLS, the server admits only admins. Without it, all users can reach a port that is not on loopback.
+fn may_see_keys(admin: &Admin, headers: &HeaderMap) -> bool {
+    let access = &admin.config.access;
+    if admin.tls().is_some() || admin.config.admin_listen.ip().is_loopback() || !access.can_change() {
+        return true;
+    }
+    // A request without a token must not count as a failed login.
+    headers.contains_key(header::AUTHORIZATION)
+        && access.identify(&access.credential(true, None, headers)).is_ok_and(|user| user.is_admin)
+}
+
+fn parse(query: &str) -> Result<Selection, String> {
+    let text = |name: &str| {
+        query_value(query, name)
+            .map(String::from_utf8)
+            .transpose()
+            .map_err(|_| format!("{name} must be a text in UTF-8"))
+    };
+    let limit = text("limit")?.map_or(Some(LIMIT_DEFAULT), |digits| digits.parse().ok());
+    let limit = limit.filter(|limit| *limit <= LIMIT_MAX).ok_or_else(|| format!("limit must be 0 to {LIMIT_MAX}"))?;
+    Ok(Selection { user: text("user")?, find: text("find")?, limit })
+}
