@@ -14,8 +14,8 @@ use crate::front::{ConnectionId, Front, Input, Output};
 use crate::host::Hosts;
 use crate::hub::Hub;
 use crate::link::{Address, Item, LinkId, decode_frame};
-use crate::records::{HostId, HostVBuckets};
-use crate::report::{Note, Remedy, Selection, SessionReport, Stats};
+use crate::records::{HostId, HostVBuckets, Number};
+use crate::report::{Note, Place, Remedy, Selection, SessionCursor, SessionReport, Stats};
 use crate::room::{Allowance, Usage};
 use crate::table::earliest;
 
@@ -269,11 +269,29 @@ impl Broker {
     /// The selected clean sessions of this worker's connections, and persistent sessions of its hosts.
     #[must_use]
     pub fn sessions(&self, cluster_ns: i64, selection: &Selection) -> Vec<SessionReport> {
-        let mut reports: Vec<_> = self.parts.front.common.hub.reports(selection).collect();
-        for host in self.parts.hosts.running() {
-            reports.extend(host.reports(&self.settings, cluster_ns, selection));
-        }
-        reports
+        self.sessions_from(SessionCursor::default(), cluster_ns, selection).filter_map(|(_, report)| report).collect()
+    }
+
+    /// Like [`Broker::sessions`], for a caller that works in steps. Yields each place from `first` on, with a report if it has a
+    /// selected session.
+    pub fn sessions_from(
+        &self,
+        first: SessionCursor,
+        cluster_ns: i64,
+        selection: &Selection,
+    ) -> impl Iterator<Item = (SessionCursor, Option<SessionReport>)> {
+        let (index, first_host, first_number) = match first.0 {
+            Place::Clean { index } => (Some(index), None, Number::default()),
+            Place::Persistent(host, number) => (None, Some(host), number),
+        };
+        let clean = index.into_iter().flat_map(|index| self.parts.front.common.hub.reports(index, selection));
+        let hosts = self.parts.hosts.running_with_ids().filter(move |(id, _)| Some(*id) >= first_host);
+        let persistent = hosts.flat_map(move |(id, host)| {
+            let first = if Some(id) == first_host { first_number } else { Number::default() };
+            let reports = host.reports(first, &self.settings, cluster_ns, selection);
+            reports.map(move |(number, report)| (SessionCursor(Place::Persistent(id, number)), report))
+        });
+        clean.map(|(index, report)| (SessionCursor(Place::Clean { index }), report)).chain(persistent)
     }
 
     /// Visits every queued message.

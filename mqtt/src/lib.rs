@@ -37,4 +37,4 @@ pub use front::{ConnectionId, Input, Output};
 pub use link::LinkId;
 pub use order::OrderFilter;
 pub use records::HostId;
-pub use report::{Loss, Note, Remedy, Selection, SessionReport, Stats};
+pub use report::{Loss, Note, Remedy, Selection, SessionCursor, SessionReport, Stats};

@@ -7,7 +7,7 @@ use broky_proto::error::Refusal;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{Fault, Reason};
-use crate::records::{ClientName, HostId};
+use crate::records::{ClientName, HostId, Number};
 
 /// Why a session does not get messages.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -119,6 +119,17 @@ pub struct Selection {
     pub offline_seconds: Option<u64>,
 }
 
+/// The place of a session in the list of a broker. The default is the start of the list.
+#[derive(Clone, Copy, Debug)]
+pub struct SessionCursor(pub(crate) Place);
+
+/// The clean sessions come first.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Place {
+    Clean { index: usize },
+    Persistent(HostId, Number),
+}
+
 /// An operator's action on sessions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -127,6 +138,12 @@ pub enum Remedy {
     Disconnect,
     /// Also ends the session, with its filters and its queue.
     Delete,
+}
+
+impl Default for SessionCursor {
+    fn default() -> Self {
+        Self(Place::Clean { index: 0 })
+    }
 }
 
 impl Selection {

@@ -62,6 +62,10 @@ impl<const KIND: char, T> Table<KIND, T> {
         self.entries.iter().map(|(_, (_, value))| value)
     }
 
+    pub(crate) fn values_from(&self, index: usize) -> impl Iterator<Item = &T> {
+        self.entries.iter_from(index).map(|(_, (_, value))| value)
+    }
+
     pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut T> {
         self.entries.iter_mut().map(|(_, (_, value))| value)
     }

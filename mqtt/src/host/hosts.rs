@@ -77,6 +77,10 @@ impl Hosts {
         self.slots.values().filter_map(|slot| slot.host.as_deref())
     }
 
+    pub(crate) fn running_with_ids(&self) -> impl Iterator<Item = (HostId, &Host)> {
+        self.slots.iter().filter_map(|(id, slot)| Some((*id, slot.host.as_deref()?)))
+    }
+
     pub(crate) fn handle_up(&mut self, cx: &mut Context<'_>, id: HostId, address: Address, up: Up) {
         match self.find(id) {
             Some(host) => host.handle_up(cx, address, up),

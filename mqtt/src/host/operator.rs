@@ -15,14 +15,15 @@ use crate::report::{Remedy, Selection, SessionReport};
 pub(super) const REMOVAL_GRACE: Duration = Duration::from_secs(5);
 
 impl Host {
-    /// The selected persistent sessions.
+    /// The number of each client from `first` on, with a report if it has a selected persistent session.
     pub(crate) fn reports(
         &self,
+        first: Number,
         settings: &Settings,
         cluster_ns: i64,
         selection: &Selection,
-    ) -> impl Iterator<Item = SessionReport> {
-        self.clients.all.values().filter_map(move |client| {
+    ) -> impl Iterator<Item = (Number, Option<SessionReport>)> {
+        let report = move |client: &Client| {
             let offline = client.offline_for(cluster_ns);
             let key = client.session.filter(|_| selection.has(&client.record.name, offline))?;
             Some(SessionReport {
@@ -30,7 +31,8 @@ impl Host {
                 expires_in_seconds: offline.map(|time| client.expiry(settings).saturating_sub(time).as_secs()),
                 ..self.hub.report(key, selection)
             })
-        })
+        };
+        self.clients.all.range(first..).map(move |(number, client)| (*number, report(client)))
     }
 
     /// Returns the number of sessions for which the remedy has an effect.

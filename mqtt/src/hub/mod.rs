@@ -437,10 +437,15 @@ impl Hub {
         Some(session.bytes()).filter(|bytes| *bytes < before)
     }
 
-    /// The selected sessions, for a hub whose sessions are all connected.
-    pub(crate) fn reports(&self, selection: &Selection) -> impl Iterator<Item = SessionReport> {
-        let selected = self.sessions.values().filter(|session| selection.has(&session.name, None));
-        selected.map(|session| self.report(session.key, selection))
+    /// The index of each session from `first` on, with a report if it is selected. All sessions must be connected.
+    pub(crate) fn reports(
+        &self,
+        first: usize,
+        selection: &Selection,
+    ) -> impl Iterator<Item = (usize, Option<SessionReport>)> {
+        self.sessions.values_from(first).map(|session| {
+            (session.key.index(), selection.has(&session.name, None).then(|| self.report(session.key, selection)))
+        })
     }
 
     pub(crate) fn report(&self, key: SessionKey, selection: &Selection) -> SessionReport {

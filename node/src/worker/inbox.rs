@@ -203,7 +203,7 @@ impl Worker {
                 ToWorker::AskGroup { request, answer } => reply(answer, Groups::of(self).ask(*request)),
                 ToWorker::Responders(sought, answer) => drop(answer.send(self.time_without_responder(&sought))),
                 ToWorker::MqttSessions(selection, max, answer) => {
-                    drop(answer.send(Mqtt::of(self).sessions(&selection, max)))
+                    reply(answer, Mqtt::of(self).sessions(selection, max))
                 }
                 ToWorker::EndMqttSessions(selection, remedy, answer) => {
                     let _ =

@@ -169,9 +169,16 @@ impl Worker {
     pub(super) async fn lag(&self) -> Lag {
         let backlogs = self.backlogs(false, None).await;
         let now = now_unix_ns();
-        let of_clients = backlogs.iter().filter(|(id, _)| self.readers.connection_of(**id).is_some());
-        let lags = of_clients.filter_map(|(id, backlog)| self.readers.look(*id, |reader| reader.lag(backlog, now)));
-        lags.map(|(messages_max, seconds_max)| Lag { messages_max, seconds_max }).fold(Lag::default(), Lag::max)
+        let mut largest = Lag::default();
+        let compare = |(id, backlog)| {
+            if self.readers.connection_of(id).is_some()
+                && let Some((messages_max, seconds_max)) = self.readers.look(id, |reader| reader.lag(&backlog, now))
+            {
+                largest = largest.max(Lag { messages_max, seconds_max });
+            }
+        };
+        in_steps(backlogs, compare).await;
+        largest
     }
 
     /// The number of messages in the node's memory that each subscription of this worker has not read.
@@ -203,7 +210,9 @@ impl Worker {
                 }
             })
         };
-        backlogs.into_iter().filter_map(report).collect()
+        let mut reports = Vec::with_capacity(backlogs.len());
+        in_steps(backlogs, |entry| reports.extend(report(entry))).await;
+        reports
     }
 
     /// Asks all shards for the parts of this worker's subscriptions. Omits the subscriptions of other nodes.
@@ -233,13 +242,24 @@ impl Worker {
                 }
             }
         }
-        let shard = self.shard.read();
-        backlogs.retain(|id, backlog| {
-            let Some(own) = shard.home_progress(*id) else { return false };
+        let mut open = BTreeMap::new();
+        let complete = |(id, mut backlog): (ReaderId, Backlog)| {
+            let Some(own) = self.shard.read().home_progress(id) else { return };
             let (unread_messages, unread_since) = (own.queued_messages, own.queued_since);
             backlog.add(Backlog { sent_messages: own.sent_messages, unread_messages, unread_since, details: None });
-            true
-        });
-        backlogs
+            open.insert(id, backlog);
+        };
+        in_steps(backlogs, complete).await;
+        open
+    }
+}
+
+async fn in_steps(backlogs: BTreeMap<ReaderId, Backlog>, mut visit: impl FnMut((ReaderId, Backlog))) {
+    const READERS_PER_STEP: usize = 256;
+    for (count, entry) in (1..).zip(backlogs) {
+        visit(entry);
+        if count % READERS_PER_STEP == 0 {
+            give_way().await;
+        }
     }
 }

@@ -15,7 +15,9 @@ use std::time::Duration;
 
 use atomic_refcell::{AtomicRef, AtomicRefCell};
 use broky_group::Support;
-use broky_mqtt::{Broker, Cluster, ConnectionId, Figures, LinkId, Node, Selection, SessionReport, Settings, Ticket};
+use broky_mqtt::{
+    Broker, Cluster, ConnectionId, Figures, LinkId, Node, Selection, SessionCursor, SessionReport, Settings, Ticket,
+};
 use broky_proto::id::UserId;
 use broky_records::WorkerAddress;
 use broky_shard::ShardConfig;
@@ -28,7 +30,7 @@ use super::records::RecordsDriver;
 use super::{Worker, WorkerConfig};
 use crate::mqtt_host::ShardNode;
 use crate::shard_view::MappedShard;
-use crate::threads::OwnedTask;
+use crate::threads::{OwnedTask, give_way};
 
 /// The broker of a worker, with its connections, subscriptions, calls and links.
 pub(super) struct Mqtt {
@@ -128,12 +130,25 @@ impl Driver {
     }
 
     /// The number of the selected sessions, and the `max` largest ones.
-    pub(super) fn sessions(&self, selection: &Selection, max: usize) -> (usize, Vec<SessionReport>) {
-        let mut sessions = self.0.mqtt.broker().sessions(self.0.cluster_time.now_ns(), selection);
-        let count = sessions.len();
-        sessions.sort_by_key(|session| Reverse(session.bytes));
-        sessions.truncate(max);
-        (count, sessions)
+    pub(super) async fn sessions(self, selection: Arc<Selection>, max: usize) -> (usize, Vec<SessionReport>) {
+        const SESSIONS_PER_STEP: usize = 128;
+        let mut count = 0;
+        let mut largest = BTreeMap::new();
+        let mut next = Some(SessionCursor::default());
+        while let Some(first) = next {
+            give_way().await;
+            let broker = self.0.mqtt.broker();
+            let mut places = broker.sessions_from(first, self.0.cluster_time.now_ns(), &selection);
+            for session in places.by_ref().take(SESSIONS_PER_STEP).filter_map(|(_, report)| report) {
+                count += 1;
+                largest.insert((Reverse(session.bytes), count), session);
+                if largest.len() > max {
+                    largest.pop_last();
+                }
+            }
+            next = places.next().map(|(cursor, _)| cursor);
+        }
+        (count, largest.into_values().collect())
     }
 
     pub(super) fn handle_map(&self) {
