@@ -36,7 +36,9 @@ fn one_reachable_address_is_enough_for_every_command() {
         let nodes = status["cluster"]["nodes"].as_array()?;
         nodes.iter().all(|node| node["answers"] == true && node["lag_messages"] == 0).then_some(())
     });
-    for args in [&["status"][..], &["top", "--once"], &["groups"], &["subscribers"], &["connections"], &["explain", "k"]] {
+    for args in
+        [&["status"][..], &["top", "--once"], &["groups"], &["subscribers"], &["connections"], &["explain", "k"]]
+    {
         let ended = ask(args);
         let text = String::from_utf8(ended.stdout).unwrap() + &ended.stderr;
         assert!(!text.contains("not answer") && !text.contains("no answer"), "{args:?}: {text}");

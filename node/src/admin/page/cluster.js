@@ -124,7 +124,8 @@ function showSubscribers({ slowest, groups }) {
 function showSessions({ mqtt }) {
   $("mqtt").hidden = !mqtt?.sessions.length;
   if ($("mqtt").hidden) return;
-  fillTable($("sessions"), SESSION_COLUMNS, mqtt.sessions);
+  // Idle devices would push the rest of the overview off the screen.
+  fillTable($("sessions"), SESSION_COLUMNS, mqtt.sessions.filter((it, at) => at < 3 || it.bytes || it.unreported_losses));
   const totals = `${some(mqtt.connections, "connection")} and ${some(mqtt.persistent_sessions, "persistent session")}`;
   fill($("sessions-note"), mqtt.silent.length ? `${totals}, without those of ${mqtt.silent.join(", ")}` : totals);
 }

@@ -19,6 +19,8 @@ export const groupLink = (name) => `#/groups/${encodeURIComponent(name)}`;
 /** The jobs that wait for a worker. The lag also has those in their back-off, which count as scheduled. */
 export const waiting = ({ lag_messages: lag, delayed_messages: delayed }) => lag && Math.max(0, lag - delayed);
 const scheduled = (group) => group.scheduled_messages + group.delayed_messages;
+export const jobCounts = (group) =>
+  ({ waiting: waiting(group), running: group.outstanding_messages, scheduled: scheduled(group), dead: group.dead_messages });
 
 /** Takes a sample of each group, and forgets all other groups. */
 export function sampleGroups(groups, time) {

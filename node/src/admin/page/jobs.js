@@ -1,7 +1,7 @@
 // Shows a page of a group's jobs, or the job with a name, and retries or deletes them.
 import { get } from "./api.js";
 import { $, fill, make } from "./dom.js";
-import { age, clock, some } from "./format.js";
+import { age, clock, exact, some } from "./format.js";
 
 const PATIENCE_MS = 15000, LIMIT = 50, PAYLOAD_SHOWN = 4096;
 /** What an operator can do with the jobs in each state. */
@@ -30,10 +30,10 @@ export async function showJobs(query, done = "") {
   const path = `groups/${encodeURIComponent(group)}/jobs`;
   const request = ++requests;
   const buttons = (state, id) => (ACTIONS.get(state) ?? []).map((action) => {
-    const button = make("button", { type: "button" }, id ? action : `${action} all`);
+    const button = make("button", { type: "button" }, id ? action : `${action} all ${state} jobs`);
     button.addEventListener("click", async () => {
       const isHarmless = id && action === "Retry";
-      if (!isHarmless && !confirm(`${action} ${id ? `the job ${id}` : `all ${state} jobs`} of ${group}?`)) return;
+      if (!isHarmless && !confirm(`${action} ${id ? `the job ${id}` : `all ${state} jobs`} of ${group}${id ? "" : ", on all pages"}?`)) return;
       try {
         const selection = new URLSearchParams({ state: sent(state), ...(id && { id }) });
         const { count } = await get(`${path}/${action.toLowerCase()}?${selection}`, PATIENCE_MS, "POST");
@@ -49,7 +49,7 @@ export async function showJobs(query, done = "") {
   fill($("jobs-states"), ...[...ACTIONS.keys()].map(tab));
   $("jobs-search").dataset.group = group;
   $("job-name").value = name ?? "";
-  for (const part of ["jobs", "jobs-actions", "jobs-next"]) $(part).replaceChildren();
+  for (const part of ["jobs", "jobs-actions", "jobs-pages", "jobs-next"]) $(part).replaceChildren();
   say("Loading");
   try {
     const selection = name ? { name } : { state: sent(state), max: LIMIT, ...(from && { from }) };
@@ -59,10 +59,18 @@ export async function showJobs(query, done = "") {
     else say(`${done}${some(jobs.length, `${state} job`)}${next || from ? " on this page" : ""}.`);
     if (jobs.length && !name) $("jobs-actions").append(...buttons(state));
     $("jobs").append(...jobs.map((job) => describe(job, buttons(shown(job.state), job.id))));
-    if (next) fill($("jobs-next"), make("a", { href: jobsLink(group, state, next) }, "Next page"));
+    for (const part of ["jobs-pages", "jobs-next"]) {
+      if (from) $(part).append(make("a", { href: jobsLink(group, state) }, "First page"));
+      if (next) $(part).append(make("a", { href: jobsLink(group, state, next) }, "Next page"));
+    }
   } catch (error) {
     if (request === requests) say(error.message, true);
   }
+}
+
+/** Adds the number of jobs to the tab of each state. */
+export function showJobCounts(counts) {
+  [...ACTIONS.keys()].forEach((state, at) => fill($("jobs-states").children[at], `${state} (${exact(counts[state])})`));
 }
 
 function say(text, isBad = false) {
@@ -92,5 +100,5 @@ function describe(job, buttons) {
     make("p", { class: "faint links" }, ...facts.filter(Boolean).map((fact) => make("bdi", {}, fact))),
     make("p", { class: "bad" }, make("bdi", {}, job.error ?? "")),
     ...(payload ? [make("pre", { tabindex: 0 }, payload.slice(0, PAYLOAD_SHOWN) + (payload.length > PAYLOAD_SHOWN ? " …" : ""))] : []),
-    make("p", { class: "links" }, ...buttons));
+    make("p", { class: "links actions" }, ...buttons));
 }

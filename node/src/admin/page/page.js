@@ -10,8 +10,8 @@ import { showCluster } from "./cluster.js";
 import { $, fill } from "./dom.js";
 import { showEvents } from "./events.js";
 import { age, byName, some } from "./format.js";
-import { sampleGroups, showGroup, showGroups, troubles, waiting } from "./groups.js";
-import { showJobs } from "./jobs.js";
+import { jobCounts, sampleGroups, showGroup, showGroups, troubles, waiting } from "./groups.js";
+import { showJobCounts, showJobs } from "./jobs.js";
 import { showMessages } from "./messages.js";
 import { showSessions } from "./sessions.js";
 
@@ -28,7 +28,7 @@ function route() {
   // Names of groups have no characters that need an encoding.
   if (path.startsWith("/groups/")) return { view: "group", name: path.slice("/groups/".length) };
   if (path === "/connections") return { view: "connections", query: new URLSearchParams(query) };
-  if (path === "/jobs") return { view: "jobs", query: new URLSearchParams(query) };
+  if (path === "/jobs") return { view: "jobs", name: new URLSearchParams(query).get("group"), query: new URLSearchParams(query) };
   if (path === "/sessions") return { view: "sessions", query: new URLSearchParams(query) };
   return path === "/messages" ? { view: "messages", query: new URLSearchParams(query) } : { view: "cluster" };
 }
@@ -67,7 +67,9 @@ function judge({ cluster, outlook, nodes, groups, groups_omitted: omitted }) {
 
 function show() {
   const { view, name } = route();
-  if (latest && view === "group") showGroup(name, groups.find((group) => group.name === name), latest);
+  const group = groups.find((group) => group.name === name);
+  if (group && view === "jobs") showJobCounts(jobCounts(group));
+  if (latest && view === "group") showGroup(name, group, latest);
   if (latest && view === "cluster") for (const part of [showGroups, showCluster, showEvents]) part(latest, before);
 }
 
