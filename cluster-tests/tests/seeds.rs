@@ -255,11 +255,12 @@ fn workers_with_many_handlers_keep_their_rules_in_every_case() {
         desk_every_ms: 0,
         mqtt_clients: 0,
         crew_every_ms: 60,
+        crew_fair: u64::from(seed >= 40),
         majority_every_ms: 0,
         seconds: 20,
         ..Options::small(seed)
     };
-    for report in on_all_cores(0..40, |seed| sim::run(&with_crew(seed), How::default())) {
+    for report in on_all_cores(0..60, |seed| sim::run(&with_crew(seed), How::default())) {
         assert_eq!(report.failure, None, "{}", report.options);
         all.add(&report.coverage);
     }

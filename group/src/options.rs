@@ -5,6 +5,7 @@
 //! key_partitions are bytes, not strings, so they have their own lists.
 
 use std::fmt;
+use std::num::NonZeroU32;
 use std::time::Duration;
 
 use broky_proto::limits::KEY_BYTES_MAX;
@@ -22,6 +23,7 @@ const BACKOFF_MAX_DEFAULT: Duration = Duration::from_secs(30);
 /// Broky 0.3 knows this many options, and refuses other names.
 const RELEASED_OPTIONS: usize = 7;
 const NO_RATE: &str = "none";
+const FAIR_LIMIT_MAX: u32 = 1_000_000;
 /// An error shows at most this many bytes of the patterns or key_partitions.
 const SHOWN_BYTES_MAX: usize = 200;
 
@@ -99,6 +101,40 @@ pub enum WhenFull {
     Reject,
 }
 
+/// Whether the key_partitions of a round robin take turns.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(crate) enum Fair {
+    #[default]
+    Off,
+    Unlimited,
+    /// Each key_partition runs at most this many jobs.
+    AtMost(NonZeroU32),
+}
+
+impl Fair {
+    fn parse(text: &str) -> Option<Self> {
+        match text {
+            "false" => Some(Self::Off),
+            "true" => Some(Self::Unlimited),
+            _ => text.parse::<NonZeroU32>().ok().filter(|limit| limit.get() <= FAIR_LIMIT_MAX).map(Self::AtMost),
+        }
+    }
+
+    pub(crate) fn has_limit(self) -> bool {
+        matches!(self, Self::AtMost(_))
+    }
+}
+
+impl fmt::Display for Fair {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Off => f.write_str("false"),
+            Self::Unlimited => f.write_str("true"),
+            Self::AtMost(limit) => limit.fmt(f),
+        }
+    }
+}
+
 /// The most deliveries of a group in a second, in millionths.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Rate(u64);
@@ -157,6 +193,7 @@ pub struct Options {
     pub(crate) rate: Option<Rate>,
     /// A run that lasts longer has failed.
     pub(crate) time_limit: Option<Duration>,
+    pub(crate) fair: Fair,
     pub(crate) patterns: Vec<Bytes>,
     pub(crate) key_partitions: Vec<Bytes>,
 }
@@ -204,6 +241,7 @@ impl Default for Options {
             idle: None,
             rate: None,
             time_limit: None,
+            fair: Fair::Off,
             patterns: Vec::new(),
             key_partitions: Vec::new(),
         }
@@ -227,6 +265,7 @@ impl Options {
     /// | `idle_ms` | at least 1,000; it can only grow | the node's time |
     /// | `rate` | deliveries a second: 0.00001 to 1,000,000; 0 pauses the group | `none` |
     /// | `time_limit_ms` | 10 to 2,592,000,000; 0 for none | 0 |
+    /// | `fair` | `true`, `false`, or the most running jobs of a key_partition: 1 to 1,000,000 | `false` |
     ///
     /// # Errors
     /// See [`OptionError`].
@@ -253,6 +292,10 @@ impl Options {
     pub fn with(&self, stated: &Stated) -> Result<Self, OptionError> {
         let mut options = self.clone();
         stated.values.iter().try_for_each(|(name, value)| options.set(name, value))?;
+        if options.fair != Fair::Off && options.mode != Mode::RoundRobin {
+            let expected = "only for the mode round_robin";
+            return Err(OptionError::Value { option: "fair", value: options.fair.to_string(), expected });
+        }
         if stated.has_patterns() {
             options.patterns.clone_from(&stated.patterns);
         }
@@ -283,7 +326,7 @@ impl Options {
 
     /// The name and value of each option in which the members must agree.
     #[must_use]
-    pub fn values(&self) -> [(&'static str, String); 11] {
+    pub fn values(&self) -> [(&'static str, String); 12] {
         let mode = match self.mode {
             Mode::RoundRobin => "round_robin",
             Mode::KeyAffinity => "key_affinity",
@@ -309,6 +352,7 @@ impl Options {
             ("backoff_max_ms", self.backoff_max.as_millis().to_string()),
             ("rate", self.rate.map_or_else(|| NO_RATE.to_owned(), |rate| rate.to_string())),
             ("time_limit_ms", self.time_limit.unwrap_or_default().as_millis().to_string()),
+            ("fair", self.fair.to_string()),
         ]
     }
 
@@ -320,6 +364,7 @@ impl Options {
             .take(if self.has_own_backoff() { RELEASED_OPTIONS + 2 } else { RELEASED_OPTIONS })
             .chain(self.rate.map(|rate| ("rate", rate.to_string())))
             .chain(self.time_limit.map(|limit| ("time_limit_ms", limit.as_millis().to_string())))
+            .chain((self.fair != Fair::Off).then(|| ("fair", self.fair.to_string())))
             .chain(self.idle.map(|idle| ("idle_ms", idle.as_millis().to_string())))
     }
 
@@ -444,6 +489,10 @@ impl Options {
                 let expected = "a number of milliseconds from 10 to 2592000000, or 0 for none";
                 let ms = ms.ok_or_else(|| error("time_limit_ms", expected))?;
                 self.time_limit = (ms > 0).then(|| Duration::from_millis(ms));
+            }
+            "fair" => {
+                let expected = "true, false, or the most running jobs of a partition from 1 to 1000000";
+                self.fair = Fair::parse(value).ok_or_else(|| error("fair", expected))?;
             }
             "rate" if value == NO_RATE => self.rate = None,
             "rate" => {

@@ -57,6 +57,10 @@ pub enum Bug {
     BlameTakenNeighbours,
     /// Each suspect runs alone, and all other jobs wait behind it.
     SuspectsStopQueue,
+    /// The jobs from before a failover do not count towards the limit of their key_partition.
+    ForgetPlaces,
+    /// In a fair group, a key_partition keeps the turn while it has jobs.
+    KeepTurn,
     /// A consumer group measures its time without members with the wall clock.
     IdleByWallClock,
     /// The pause of a coordinator counts towards the deadlines of its members.
@@ -150,7 +154,7 @@ impl Bug {
     ];
 
     /// Every bug that the simulator of the data plane can plant.
-    pub const ALL: [Self; 47] = [
+    pub const ALL: [Self; 49] = [
         Self::AckBeforeIsr,
         Self::TruncateByHw,
         Self::ForgetProducers,
@@ -170,6 +174,8 @@ impl Bug {
         Self::BlameAll,
         Self::BlameTakenNeighbours,
         Self::SuspectsStopQueue,
+        Self::ForgetPlaces,
+        Self::KeepTurn,
         Self::IdleByWallClock,
         Self::CountOwnPause,
         Self::UnfencedDeadLetter,
@@ -223,6 +229,8 @@ impl Bug {
             Self::BlameAll => "blame-all",
             Self::BlameTakenNeighbours => "blame-taken-neighbours",
             Self::SuspectsStopQueue => "suspects-stop-queue",
+            Self::ForgetPlaces => "forget-places",
+            Self::KeepTurn => "keep-turn",
             Self::IdleByWallClock => "idle-by-wall-clock",
             Self::CountOwnPause => "count-own-pause",
             Self::UnfencedDeadLetter => "unfenced-dead-letter",

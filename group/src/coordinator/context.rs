@@ -108,7 +108,16 @@ impl Context<'_> {
 
     /// Like [`Context::await_queues`], for the identities of takers and for time limits.
     pub(super) fn await_workers(&self, since: Timestamp) -> Option<Result<(), Refusal>> {
-        if self.host.knows_workers() {
+        self.await_level(self.host.knows_workers(), since)
+    }
+
+    /// Like [`Context::await_queues`], for the option `fair`.
+    pub(super) fn await_fair(&self, since: Timestamp) -> Option<Result<(), Refusal>> {
+        self.await_level(self.host.knows_fair(), since)
+    }
+
+    fn await_level(&self, is_reached: bool, since: Timestamp) -> Option<Result<(), Refusal>> {
+        if is_reached {
             return Some(Ok(()));
         }
         (self.now().since(since) >= UPGRADED_WAIT).then(|| Err(not_upgraded(&self.site.name)))

@@ -44,6 +44,8 @@ pub trait Host {
     fn knows_queues(&self) -> Support;
     /// Whether the nodes know the identities of takers, and time limits.
     fn knows_workers(&self) -> bool;
+    /// Whether the nodes know fair groups.
+    fn knows_fair(&self) -> bool;
     /// The groups that the node has a definition of, and whose records are lost.
     fn lost_groups(&self) -> Vec<GroupName>;
     /// The options of one of the [`Host::lost_groups`].

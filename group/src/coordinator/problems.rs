@@ -88,6 +88,8 @@ pub(super) fn why_full(settings: &Settings, group: &Group, is_stalled: bool) -> 
     } else if is_stalled && jobs.in_flight().jobs > 0 {
         "the members finish no job; one that pushes to this group before its ack waits for itself: ack first, push to \
              another group, or raise backlog_max"
+    } else if group.options().fair.has_limit() && jobs.first_queued().is_none() {
+        "the waiting partitions are at their limit: raise `fair`, or backlog_max"
     } else {
         "add members, or raise backlog_max"
     }

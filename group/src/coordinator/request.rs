@@ -20,7 +20,7 @@ use super::room::check_backlog_max;
 use super::store::Batch;
 use super::{Host, NO_SUCH_GROUP, Patterns};
 use crate::members::{Held, Join, JoinError, MemberId, WEIGHT_MAX};
-use crate::options::{GroupName, NameError, OptionError, Options, Stated, WhenFull};
+use crate::options::{Fair, GroupName, NameError, OptionError, Options, Stated, WhenFull};
 
 /// The limit for the total size of a group's patterns and key_partitions. It is low, because the group stores them
 /// again whenever a member joins or leaves.
@@ -154,6 +154,11 @@ impl Asked {
             Self::Join(joining) if joining.is_taker => return cx.await_workers(since),
             Self::Join(joining) => joining,
             Self::Change(change)
+                if options.with(&change.stated).is_ok_and(|new| new.fair != Fair::Off && new.fair != options.fair) =>
+            {
+                return cx.await_fair(since);
+            }
+            Self::Change(change)
                 if options.with(&change.stated).is_ok_and(|new| new.time_limit > options.time_limit) =>
             {
                 return cx.await_workers(since);
@@ -200,6 +205,9 @@ impl Asked {
             check_author(cx, rights.as_ref(), &options)?;
             check_backlog_max(cx, &options).map(|()| options)
         });
+        if options.as_ref().is_ok_and(|options| options.fair != Fair::Off) {
+            return Some(cx.await_fair(since)?.and(options));
+        }
         if options.as_ref().is_ok_and(|options| options.time_limit.is_some()) {
             return Some(cx.await_workers(since)?.and(options));
         }

@@ -8,7 +8,7 @@ use thiserror::Error;
 use super::Group;
 use crate::handlers::{membership, removals, take_over};
 use crate::members::ANONYMOUS_NAME;
-use crate::options::Options;
+use crate::options::{Fair, Options};
 use crate::subscriptions::Subscriptions;
 
 /// Why a group rejects an update. The group has not changed.
@@ -60,13 +60,17 @@ impl Group {
         if options.idle != self.options.idle {
             self.subscriptions.give_up();
         }
+        if options.fair != self.options.fair {
+            self.jobs.change_fair(options.fair, &self.members);
+        }
         if options.mode != self.options.mode {
             self.jobs.change_mode(options.mode, &mut self.members, |id, end| self.progress.jobs_before(id, end));
         }
         if options.rate != self.options.rate {
             self.pace.handle_update(self.clock.now, options.rate);
         }
-        if options.is_paused() {
+        // Jobs that wait inside a member would begin out of turn, or beyond a new limit.
+        if options.is_paused() || options.fair != self.options.fair && options.fair != Fair::Off {
             membership::recall_all(&self.members, &mut self.jobs);
         }
         self.options = options;

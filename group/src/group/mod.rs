@@ -21,7 +21,7 @@ pub(crate) use self::load::{EndedJobs, GroupLoad};
 pub use self::status::Glance;
 use crate::clock::{Clock, Pause};
 use crate::handlers::{Lifecycle, deliveries, names, reading, removals, take_over, timeouts};
-use crate::jobs::{Exit, Incoming, Job, Jobs};
+use crate::jobs::{Exit, Hold, Incoming, Job, Jobs};
 use crate::limit::{Limit, Room};
 use crate::members::Members;
 use crate::options::Options;
@@ -63,7 +63,7 @@ impl Group {
     pub fn new(clock: Clock, epoch: Epoch, options: Options) -> Self {
         Self {
             members: Members::new(epoch),
-            jobs: Jobs::new(options.mode),
+            jobs: Jobs::new(options.mode, options.fair),
             limit: Limit::default(),
             pace: Pace::default(),
             progress: ProgressStore::new(clock),
@@ -164,9 +164,10 @@ impl Group {
         removals::remove_expired(&mut life, limit);
         names::continue_schedules(&mut life, limit);
         self.jobs.recall_successors(&self.members);
+        self.jobs.review_hold(now, &mut self.members);
         if !self.members.is_awaiting() {
             self.jobs.recall_for_priority(now, &self.members);
-            let is_deferred = self.jobs.defers_deliveries();
+            let is_deferred = self.jobs.defers_deliveries() || self.jobs.hold().is_some();
             let Self { members, jobs, limit, pace, progress, options, clock, stats, .. } = self;
             let mut life = Lifecycle::new(jobs, members, progress, stats, options, clock);
             if !is_deferred {
@@ -201,6 +202,7 @@ impl Group {
             self.members.next_timeout(),
             self.pace.next_timeout().filter(|_| !self.members.is_awaiting()),
             self.first_deadline(),
+            if let Some(Hold::UnreadLease(end)) = self.jobs.hold() { Some(end) } else { None },
             self.jobs.first_delayed().map(|(until, _)| until),
             self.jobs.first_due(self.clock),
             self.jobs.next_recall(&self.members),
@@ -215,6 +217,7 @@ impl Group {
     pub(crate) fn has_steps_left(&self) -> bool {
         self.members.is_queueing()
             || self.jobs.has_moves()
+            || self.jobs.hold() == Some(Hold::Sorting)
             || self.jobs.defers_deliveries()
             || self.jobs.has_expired(self.clock.cluster_ns)
     }

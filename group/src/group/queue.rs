@@ -85,7 +85,7 @@ impl Group {
             State::Delayed { .. } => true,
             State::Unread
             | State::Scheduled { .. }
-            | State::Queued
+            | State::Queued { .. }
             | State::Suspected { .. }
             | State::Outstanding { .. }
             | State::Leased { .. }

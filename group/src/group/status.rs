@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use broky_proto::id::{Epoch, Lineage, Offset, VBucketId};
+use broky_proto::id::{Epoch, Lineage, Offset, Token, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_proto::v1;
 
@@ -25,6 +25,8 @@ pub struct Glance {
     pub vbucket: VBucketId,
     /// The offset of the job's id.
     pub offset: Offset,
+    /// The token (hash) of the job's key_partition. Valid only with `has_body`.
+    pub token: Token,
     /// The state that users see. A dead letter is dead also while it is unread.
     pub state: v1::JobState,
     /// The member that holds the job.
@@ -220,6 +222,7 @@ impl Group {
         keys.map(|key| &self.jobs[key]).filter(|job| !matches!(job.state, State::Memo)).map(|job| Glance {
             vbucket: job.vbucket,
             offset: job.offset,
+            token: job.token,
             state: if job.is_kept_dead { v1::JobState::Dead } else { job.state.shown() },
             holder: job.holder().map(|member| self.members[member].id),
             runner: job.runner().map(|member| self.members[member].id),

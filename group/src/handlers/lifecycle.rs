@@ -57,7 +57,7 @@ impl<'a> Lifecycle<'a> {
                 self.progress.mark_changed(&self.jobs[key]);
             }
             State::Scheduled { .. }
-            | State::Queued
+            | State::Queued { .. }
             | State::Suspected { .. }
             | State::Delayed { .. }
             | State::Dead
@@ -90,7 +90,7 @@ impl<'a> Lifecycle<'a> {
             }
             State::Unread
             | State::Scheduled { .. }
-            | State::Queued
+            | State::Queued { .. }
             | State::Suspected { .. }
             | State::Delayed { .. }
             | State::Dead

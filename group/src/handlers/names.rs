@@ -27,7 +27,11 @@ pub(super) fn is_live(job: &Job) -> bool {
 /// without attempts.
 pub(super) fn leaves_at_once(job: &Job) -> bool {
     match job.state {
-        State::Scheduled { .. } | State::Queued | State::Suspected { .. } | State::Delayed { .. } | State::Memo => true,
+        State::Scheduled { .. }
+        | State::Queued { .. }
+        | State::Suspected { .. }
+        | State::Delayed { .. }
+        | State::Memo => true,
         State::Unread => job.attempts == 0 && !job.is_kept_dead,
         State::Outstanding { .. }
         | State::Leased { .. }

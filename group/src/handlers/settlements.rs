@@ -142,7 +142,8 @@ pub(super) fn ack_late(life: &mut Lifecycle<'_>, key: Key<Job>) -> bool {
     let runner = job.runner();
     life.progress.mark_urgent(job);
     // The next job of a key_partition or a schedule must not overlap with the present run.
-    if state.run().is_some() && (life.jobs.is_ordered() || job.is_enqueued && job.label().has_schedule) {
+    let limits_partitions = life.jobs.is_ordered() || life.options.fair.has_limit();
+    if state.run().is_some() && (limits_partitions || job.is_enqueued && job.label().has_schedule) {
         life.jobs.recall_from_holder(key, life.members);
         life.jobs.note_success(key);
         return true;

@@ -65,7 +65,7 @@ impl Jobs {
         let (_, vbucket, offset, key) = self.expiries.pending.pop_first()?;
         match self.all[key].state {
             State::Scheduled { .. }
-            | State::Queued
+            | State::Queued { .. }
             | State::Suspected { .. }
             | State::Delayed { .. }
             | State::Dead

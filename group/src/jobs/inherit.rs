@@ -26,7 +26,7 @@ impl Jobs {
             State::Delayed { until } | State::Leased { until, .. } => Some(until),
             State::Unread => self.unread_delay(key),
             State::Scheduled { .. }
-            | State::Queued
+            | State::Queued { .. }
             | State::Suspected { .. }
             | State::Outstanding { .. }
             | State::Dead

@@ -182,7 +182,7 @@ impl Job {
     pub(super) fn read_priority(&mut self, mode: Mode) {
         if mode != Mode::Exclusive
             && self.partition.is_none()
-            && !matches!(self.state, State::Queued | State::Suspected { .. })
+            && !matches!(self.state, State::Queued { .. } | State::Suspected { .. })
         {
             self.priority = self.terms().map_or(0, |(.., terms)| terms.priority);
         }

@@ -28,6 +28,7 @@ use broky_proto::planted::Bug;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::JobState;
 
+use super::lanes::Lane;
 use super::{Blame, Job, Jobs, Naming, Wait};
 use crate::clock::Clock;
 use crate::members::{Company, Member, Members};
@@ -36,7 +37,7 @@ use crate::outbox::DeadReason;
 use crate::pool::Key;
 
 /// A new coordinator ends no lease before this time, because the taker could not settle or extend it meanwhile.
-const INHERITED_LEASE_MIN: Duration = Duration::from_secs(5);
+pub(super) const INHERITED_LEASE_MIN: Duration = Duration::from_secs(5);
 
 /// The state of a job.
 #[derive(Clone, Copy, Debug)]
@@ -46,8 +47,8 @@ pub(crate) enum State {
     Unread,
     /// The job is not due before this time on the clock of its wait: see [`super::parked`].
     Scheduled { due_ns: i64, wait: Wait },
-    /// The job waits for a member.
-    Queued,
+    /// The job waits for a member. In a fair group, it waits in a lane.
+    Queued { lane: Option<Key<Lane>> },
     /// The job waits beside the common queue, until a member has room for this suspect.
     Suspected { company: Company },
     /// A member holds the job. Its deadline runs from `since` at the earliest: see [`super::attempts`].
@@ -140,6 +141,9 @@ pub(crate) enum Exit {
 }
 
 impl State {
+    /// The state that a job enters to wait. [`Jobs::set_state`] chooses the lane.
+    pub(super) const QUEUED: Self = Self::Queued { lane: None };
+
     /// Whether a job in this state can make a transition.
     pub(crate) fn allows(self, transition: Transition) -> bool {
         use Transition::{
@@ -154,7 +158,9 @@ impl State {
                 )
             }
             Self::Scheduled { .. } => matches!(transition, Due | Retry | Schedule { .. }),
-            Self::Queued | Self::Suspected { .. } => matches!(transition, Deliver { .. } | Claim { .. } | Lease { .. }),
+            Self::Queued { .. } | Self::Suspected { .. } => {
+                matches!(transition, Deliver { .. } | Claim { .. } | Lease { .. })
+            }
             Self::Outstanding { .. } => matches!(transition, Fail { .. } | Return { .. }),
             Self::Leased { .. } => matches!(transition, Fail { .. } | Return { .. } | RenewLease { .. }),
             Self::Delayed { .. } => matches!(transition, Due | Retry),
@@ -170,7 +176,7 @@ impl State {
         match self {
             Self::Unread => matches!(exit, Acked | Expired | Dropped | Deleted | Replaced | Seek | Lost | Forgotten),
             Self::Scheduled { .. } => matches!(exit, Expired | Dropped | Deleted | Replaced) || is_planted_seek(exit),
-            Self::Queued | Self::Suspected { .. } => {
+            Self::Queued { .. } | Self::Suspected { .. } => {
                 matches!(exit, AckedLate | Expired | Dropped | Deleted | Replaced | Seek)
             }
             // A seek first removes the members.
@@ -193,7 +199,7 @@ impl State {
     /// The state that users see.
     pub(crate) fn shown(self) -> JobState {
         match self {
-            Self::Unread | Self::Queued | Self::Suspected { .. } => JobState::Waiting,
+            Self::Unread | Self::Queued { .. } | Self::Suspected { .. } => JobState::Waiting,
             Self::Scheduled { .. } | Self::Delayed { .. } => JobState::Delayed,
             Self::Outstanding { .. } | Self::Leased { .. } | Self::DeadLetterDue | Self::DeadLetterSent => {
                 JobState::Running
@@ -208,7 +214,7 @@ impl State {
         match self {
             Self::Scheduled { .. } | Self::Dead | Self::Memo => true,
             Self::Unread
-            | Self::Queued
+            | Self::Queued { .. }
             | Self::Suspected { .. }
             | Self::Outstanding { .. }
             | Self::Leased { .. }
@@ -224,7 +230,7 @@ impl State {
             Self::Leased { .. } | Self::Delayed { .. } | Self::DeadLetterDue | Self::DeadLetterSent => true,
             Self::Unread
             | Self::Scheduled { .. }
-            | Self::Queued
+            | Self::Queued { .. }
             | Self::Suspected { .. }
             | Self::Outstanding { .. }
             | Self::Dead
@@ -383,7 +389,7 @@ impl Job {
         if self.naming == Naming::Replaced {
             return Err(Exit::Replaced);
         }
-        Ok(until.map_or(State::Queued, |until| State::Delayed { until }))
+        Ok(until.map_or(State::QUEUED, |until| State::Delayed { until }))
     }
 }
 

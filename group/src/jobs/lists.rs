@@ -23,7 +23,7 @@ pub(super) struct StateLists {
     /// The ends of the nack delays and leases of unread jobs.
     unread_delays: BTreeMap<Key<Job>, Timestamp>,
     scheduled: Timetable,
-    /// The queued jobs without a [`Job::partition`]. Each other one is in the queue of its key_partition.
+    /// The queued jobs that have neither a [`Job::partition`] nor a lane.
     queued: ByPriority<Queue>,
     /// The suspects that allow a few others, no other suspect, and no other job.
     suspected: [ByPriority<List<Job>>; 3],
@@ -79,6 +79,7 @@ impl Jobs {
         if self.all[key].recall != Recall::None {
             self.end_recall(key, Recall::None);
         }
+        let to = if self.uses_lanes() { self.follow_in_lanes(key, to) } else { to };
         let job = &mut self.all[key];
         let from = std::mem::replace(&mut job.state, to);
         let partition = job.partition;
@@ -96,7 +97,8 @@ impl Jobs {
             State::Unread if lists.unread_delays.is_empty() => {}
             State::Unread => _ = lists.unread_delays.remove(&key),
             State::Scheduled { due_ns, wait } => lists.scheduled.remove(key, &self.all[key], wait, due_ns),
-            State::Queued => match self.all[key].partition {
+            State::Queued { lane: Some(lane) } => self.lanes.remove(lane, &mut self.all, key),
+            State::Queued { lane: None } => match self.all[key].partition {
                 Some(partition) => self.partitions.queue(partition).remove(&mut self.all, key),
                 None => lists.queued.at(self.all[key].priority).remove(&mut self.all, key),
             },
@@ -144,7 +146,8 @@ impl Jobs {
         match state {
             State::Unread => {}
             State::Scheduled { due_ns, wait } => lists.scheduled.insert(key, &self.all[key], wait, due_ns),
-            State::Queued => match self.all[key].partition {
+            State::Queued { lane: Some(lane) } => self.lanes.push(lane, &mut self.all, key),
+            State::Queued { lane: None } => match self.all[key].partition {
                 Some(partition) => self.partitions.queue(partition).push_in_order(&mut self.all, key),
                 None => lists.queued.at(self.all[key].priority).push(&mut self.all, key),
             },
@@ -188,6 +191,11 @@ impl Jobs {
         self.lists.unread_delays.insert(key, until);
     }
 
+    /// The stored ends of the leases of unread jobs.
+    pub(super) fn unread_lease_ends(&self) -> impl Iterator<Item = Timestamp> {
+        self.lists.unread_delays.iter().filter(|(key, _)| self.all[**key].lease != 0).map(|(_, end)| *end)
+    }
+
     /// Forgets the stored end of the lease of an unread job.
     pub(crate) fn clear_unread_delay(&mut self, key: Key<Job>) {
         self.lists.unread_delays.remove(&key);
@@ -202,9 +210,10 @@ impl Jobs {
         &self.lists.scheduled
     }
 
-    /// The next job of the common queue, which any member can get.
+    /// The next job of the common queue or the lanes, which any member can get.
     pub(crate) fn first_queued(&self) -> Option<Key<Job>> {
-        self.lists.queued.find(Queue::first)
+        let common = self.lists.queued.find(Queue::first);
+        if self.lanes.is_empty() { common } else { self.first_in_turn(common) }
     }
 
     pub(super) fn has_suspects(&self) -> bool {
@@ -232,6 +241,13 @@ impl Jobs {
     /// The jobs that a member holds, in the order of their delivery.
     pub(crate) fn held_by(&self, member: Key<Member>) -> impl Iterator<Item = Key<Job>> {
         self.held_list(member).iter(&self.all)
+    }
+
+    /// The jobs that members and takers hold, and the waiting suspects.
+    pub(super) fn held_and_suspected(&self, members: &Members) -> impl Iterator<Item = Key<Job>> {
+        let held = members.iter().filter(|(_, it)| !it.is_taker()).flat_map(|(member, _)| self.held_by(member));
+        let suspected = self.lists.suspected.iter().flat_map(ByPriority::iter).flat_map(|list| list.iter(&self.all));
+        held.chain(self.lists.leased.iter().map(|(.., key)| *key)).chain(suspected)
     }
 
     pub(crate) fn first_held_by(&self, member: Key<Member>) -> Option<Key<Job>> {

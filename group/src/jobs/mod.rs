@@ -11,6 +11,7 @@
 //! | [`lists`] | the jobs by their state |
 //! | [`backlog`] | the jobs in the order of their arrival, saved or not |
 //! | [`order`], [`partitions`], [`queue`] | the order of deliveries |
+//! | [`lanes`], [`fair`] | the turns and limits of key_partitions in a fair group |
 //! | [`attempts`], [`blame`] | deadlines, time limits and back-off; failures and suspects |
 //! | [`recalls`] | jobs that wait inside a member |
 //! | [`parked`], [`timetable`], [`expiry`] | scheduled jobs, dead letters that stay, and times to live |
@@ -24,9 +25,11 @@ mod backlog;
 mod blame;
 mod draft;
 mod expiry;
+mod fair;
 mod holders;
 mod inherit;
 mod job;
+mod lanes;
 mod life;
 mod lists;
 mod names;
@@ -55,8 +58,10 @@ pub(crate) use self::backlog::Storage;
 pub(crate) use self::blame::Blame;
 pub(crate) use self::draft::Draft;
 use self::expiry::Expiries;
+pub(crate) use self::fair::Hold;
 pub use self::job::Incoming;
 pub(crate) use self::job::{Job, Load};
+use self::lanes::Lanes;
 pub(crate) use self::life::{Exit, Stage, State, Transition};
 use self::lists::StateLists;
 use self::names::Names;
@@ -69,7 +74,7 @@ pub(crate) use self::victims::Kind;
 use self::victims::Passed;
 use crate::failure::Failure;
 use crate::members::{Member, Members};
-use crate::options::Mode;
+use crate::options::{Fair, Mode};
 use crate::pool::{Key, Pool};
 
 /// The memory of a key_partition with unsettled messages, in the mode `key_affinity`.
@@ -88,6 +93,9 @@ pub(crate) struct Jobs {
     lists: StateLists,
     backlog: Backlog,
     partitions: Partitions,
+    lanes: Lanes,
+    /// Each flush decides it anew.
+    hold: Option<Hold>,
     expiries: Expiries,
     recalls: Recalls,
     names: Names,
@@ -124,8 +132,8 @@ impl Index<Key<Job>> for Jobs {
 }
 
 impl Jobs {
-    pub(crate) fn new(mode: Mode) -> Self {
-        Self { mode, step_jobs: usize::MAX, ..Self::default() }
+    pub(crate) fn new(mode: Mode, fair: Fair) -> Self {
+        Self { mode, lanes: Lanes::new(fair), step_jobs: usize::MAX, ..Self::default() }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -154,12 +162,16 @@ impl Jobs {
     #[inline]
     pub(crate) fn handle_read(&mut self, key: Key<Job>, incoming: Incoming) {
         let job = &mut self.all[key];
-        job.token = incoming.token;
+        let claimed_token = std::mem::replace(&mut job.token, incoming.token);
         job.stored_at = incoming.stored_at;
         job.has_terms = incoming.has_terms;
         job.body = Some(incoming.body);
         if job.holder().is_some() {
             self.lists.add_outstanding_body(job);
+            if claimed_token != job.token && job.takes_place(job.state) {
+                self.lanes.free_place(claimed_token);
+                self.lanes.take_place(job.token);
+            }
             if job.has_terms {
                 job.read_priority(self.mode);
             }
@@ -179,6 +191,7 @@ impl Jobs {
     pub(crate) fn heap_bytes(&self) -> usize {
         self.backlog_bytes() - self.saved().bytes
             + self.partitions.len() * PARTITION_BYTES
+            + self.lanes.heap_bytes()
             + (self.expiries.len() + self.scheduled_len()) * ENTRY_BYTES
             + self.failure_bytes
             + self.names.heap_bytes()
@@ -215,15 +228,16 @@ impl Jobs {
 
     /// Each item of the result frees one entry of the tables that grow with the jobs.
     pub(crate) fn into_drops(self) -> impl Iterator<Item = ()> {
-        let Self { all, lists, partitions, expiries, names, .. } = self;
+        let Self { all, lists, partitions, lanes, expiries, names, .. } = self;
         let indexes = lists.into_drops().chain(partitions.into_drops()).chain(expiries.into_drops());
-        all.into_drops().chain(indexes).chain(names.into_drops())
+        all.into_drops().chain(indexes).chain(lanes.into_drops()).chain(names.into_drops())
     }
 
     /// Frees all memory if there is no job.
     pub(crate) fn shrink(&mut self) {
         self.all.shrink();
         self.partitions.shrink();
+        self.lanes.shrink();
     }
 
     /// Asserts that the lists and counters agree with the jobs. Visits every job.
@@ -233,6 +247,7 @@ impl Jobs {
         self.check_backlog();
         self.check_names();
         self.check_runs();
+        self.check_lanes();
         self.partitions.check_invariants(members);
     }
 

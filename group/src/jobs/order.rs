@@ -2,7 +2,7 @@
 //!
 //! With round robin, all jobs wait in the common queue. With key affinity, each waits in the queue of its
 //! key_partition. An exclusive group uses the common queue, and moves a key_partition out of it for a failed or an
-//! urgent job.
+//! urgent job. A fair group is a round robin with [lanes](super::lanes) in place of the common queue.
 //!
 //! **Priorities.** With round robin, each priority has a queue of its own. In the other modes, a job overtakes none of
 //! its own key_partition. There the whole key_partition gets the priority, until its urgent jobs are settled.
@@ -160,7 +160,7 @@ impl Jobs {
                 self.promote_predecessors(key, members, &jobs_before);
                 self.enter_partition_if_needed(key);
             }
-            let state = if let State::Suspected { .. } = state { State::Queued } else { state };
+            let state = if let State::Queued { .. } | State::Suspected { .. } = state { State::QUEUED } else { state };
             self.set_state(key, state, members);
         }
     }
@@ -222,7 +222,7 @@ impl Jobs {
     fn move_to_partition(&mut self, key: Key<Job>, members: &mut Members) {
         self.set_state(key, State::Unread, members);
         self.enter_partition(key);
-        self.set_state(key, State::Queued, members);
+        self.set_state(key, State::QUEUED, members);
     }
 
     /// Keeps a redelivery in an exclusive group from overtaking the earlier jobs that a failover has put back into the
@@ -247,5 +247,5 @@ impl Jobs {
 }
 
 fn is_in_common_queue(job: &Job) -> bool {
-    job.partition.is_none() && matches!(job.state, State::Queued)
+    job.partition.is_none() && matches!(job.state, State::Queued { .. })
 }

@@ -113,7 +113,7 @@ impl Jobs {
     /// Call this after a member has returned a recalled job. If the job is queued, it goes to the member that holds the
     /// fewest.
     pub(crate) fn handle_returned(&mut self, key: Key<Job>) {
-        if matches!(self.all[key].state, State::Queued) {
+        if matches!(self.all[key].state, State::Queued { .. }) {
             self.all[key].recall = Recall::Returned;
         }
     }

@@ -59,7 +59,7 @@ impl Jobs {
             State::Delayed { until } => shown.due_in_ms = ms(until.since(clock.now)),
             State::Outstanding { .. } | State::Leased { .. } => job.runner_name(members).clone_into(&mut shown.member),
             State::Unread
-            | State::Queued
+            | State::Queued { .. }
             | State::Suspected { .. }
             | State::Dead
             | State::Memo
@@ -88,7 +88,8 @@ impl Jobs {
     pub(crate) fn waiting_since_unix_ns(&self, members: &Members) -> Option<i64> {
         let held = members.iter().filter_map(|(member, _)| self.first_held_by(member));
         let timed = self.first_delayed().into_iter().chain(self.first_leased()).map(|(_, key)| key);
-        let queues = self.common_queue().iter().chain(self.partitions.queues().take(PARTITIONS_VISITED_MAX));
+        let of_partitions = self.partitions.queues().chain(self.lanes.queues()).take(PARTITIONS_VISITED_MAX);
+        let queues = self.common_queue().iter().chain(of_partitions);
         let queued =
             queues.flat_map(|queue| [queue.first(), queue.first_fresh()]).chain(self.first_suspects()).flatten();
         let first = self.first_arrival().into_iter().chain(held).chain(timed).chain(queued);

@@ -7,6 +7,7 @@ mod backlog;
 mod bad_input;
 mod changes;
 mod coordinator;
+mod fair;
 mod gaps;
 mod layers;
 mod limit;

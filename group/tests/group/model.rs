@@ -49,7 +49,7 @@ impl Drop for Seed {
     }
 }
 
-/// With `changes`, an operator updates the group and seeks.
+/// With `changes`, an operator updates the group and seeks. In a round robin, it changes `fair` in place of the mode.
 fn run(seed: u64, mode: &'static str, changes: bool) -> Coverage {
     let _seed = Seed(seed, mode);
     let mut rng = Rng(seed);
@@ -63,7 +63,7 @@ fn run(seed: u64, mode: &'static str, changes: bool) -> Coverage {
     let mut world = World::new(options, room, body_bytes);
     for _ in 0..STEPS {
         if changes && rng.below(100) == 0 {
-            change(&mut world, &mut rng);
+            change(&mut world, &mut rng, mode);
         }
         step(&mut world, &mut rng);
         world.flush();
@@ -72,7 +72,7 @@ fn run(seed: u64, mode: &'static str, changes: bool) -> Coverage {
     world.coverage
 }
 
-fn change(world: &mut World, rng: &mut Rng) {
+fn change(world: &mut World, rng: &mut Rng, first_mode: &str) {
     let ago_ns = i64::try_from(rng.below(1_000_000_000)).unwrap();
     match rng.below(8) {
         0 => world.seek(None),
@@ -80,6 +80,7 @@ fn change(world: &mut World, rng: &mut Rng) {
         2 => world.seek(Some(clock(world.now).unix_ns - ago_ns)),
         3 => world.update(&[("ack_deadline_ms", rng.pick(&["50", "500"]))]),
         4 => world.update(&[("when_full", rng.pick(&["reject", "drop_oldest"]))]),
+        _ if first_mode == "round_robin" => world.update(&[("fair", rng.pick(&["false", "true", "1", "3"]))]),
         _ => {
             if rng.below(4) > 0 {
                 (0..MEMBERS).for_each(|member| world.leave(MemberId(member)));
@@ -183,4 +184,9 @@ fn key_affinity_keeps_its_promises_under_random_faults() {
 #[test]
 fn group_keeps_its_promises_under_updates_and_seeks() {
     run_all("key_affinity", true);
+}
+
+#[test]
+fn fair_group_keeps_its_promises_under_updates_and_seeks() {
+    run_all("round_robin", true);
 }

@@ -269,6 +269,10 @@ impl Host for Node {
     fn knows_queues(&self) -> Support {
         Support::All
     }
+    fn knows_fair(&self) -> bool {
+        true
+    }
+
     fn knows_workers(&self) -> bool {
         true
     }

@@ -11,7 +11,7 @@ use crate::coordinator::{A, B, Coordinator, VB};
 
 const DEADLINE: Duration = Duration::from_secs(3);
 
-struct Worker {
+pub(crate) struct Worker {
     id: MemberId,
     is_taker: bool,
     handlers: usize,
@@ -20,7 +20,7 @@ struct Worker {
 }
 
 impl Worker {
-    fn start(queue: &mut Coordinator, id: MemberId, is_taker: bool, handlers: usize) -> Self {
+    pub(crate) fn start(queue: &mut Coordinator, id: MemberId, is_taker: bool, handlers: usize) -> Self {
         if !is_taker {
             queue.join(id, 1, handlers as u64).unwrap();
         }
@@ -29,7 +29,7 @@ impl Worker {
         worker
     }
 
-    fn fill(&mut self, queue: &mut Coordinator) {
+    pub(crate) fn fill(&mut self, queue: &mut Coordinator) {
         let max = u32::try_from(self.handlers - self.jobs.len()).unwrap();
         self.sequence += 1;
         if self.is_taker && max > 0 {
@@ -42,7 +42,7 @@ impl Worker {
         queue.group.check_invariants();
     }
 
-    fn finish(&mut self, queue: &mut Coordinator, offset: u64) {
+    pub(crate) fn finish(&mut self, queue: &mut Coordinator, offset: u64) {
         if let Some(lease) = self.jobs.remove(&offset).unwrap() {
             assert!(queue.group.ack_lease(self.id, lease));
         } else {
@@ -51,7 +51,7 @@ impl Worker {
         }
     }
 
-    fn finish_all(&mut self, queue: &mut Coordinator) {
+    pub(crate) fn finish_all(&mut self, queue: &mut Coordinator) {
         self.offsets().into_iter().for_each(|offset| self.finish(queue, offset));
         self.fill(queue);
     }
@@ -67,7 +67,7 @@ impl Worker {
         }
     }
 
-    fn offsets(&self) -> Vec<u64> {
+    pub(crate) fn offsets(&self) -> Vec<u64> {
         self.jobs.keys().copied().collect()
     }
 }

@@ -127,6 +127,8 @@ pub struct Options {
     pub desk_every_ms: u64,
     /// The mean time between two steps of the crew, in milliseconds. A run has none with 0, with `groups`, or with the desk.
     pub crew_every_ms: u64,
+    /// With 1, the crew has a few tenants and few handlers, and its queue is fair most of the time.
+    pub crew_fair: u64,
     /// The number of MQTT clients. With 0, the workers have no MQTT brokers.
     pub mqtt_clients: u64,
     /// The mean time between two steps of each MQTT client, in milliseconds. A client publishes at about every eighth step.
@@ -242,6 +244,7 @@ impl Options {
             shop_every_ms: 0,
             desk_every_ms: 0,
             crew_every_ms: 0,
+            crew_fair: 0,
             mqtt_clients: 0,
             mqtt_step_ms: 100,
             mqtt_queue_bytes: 16 << 20,
@@ -345,7 +348,7 @@ impl Options {
         Copies { replicas: small(self.replicas), min_isr: small(self.min_isr) }
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 65] {
+    fn fields(&mut self) -> [(&'static str, &mut u64); 66] {
         [
             ("nodes", &mut self.nodes),
             ("shards", &mut self.shards),
@@ -400,6 +403,7 @@ impl Options {
             ("shop_every_ms", &mut self.shop_every_ms),
             ("desk_every_ms", &mut self.desk_every_ms),
             ("crew_every_ms", &mut self.crew_every_ms),
+            ("crew_fair", &mut self.crew_fair),
             ("mqtt_clients", &mut self.mqtt_clients),
             ("mqtt_step_ms", &mut self.mqtt_step_ms),
             ("mqtt_queue_bytes", &mut self.mqtt_queue_bytes),

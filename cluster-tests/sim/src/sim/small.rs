@@ -48,12 +48,18 @@ const SETTINGS: [Feature; 12] = [
 
 impl Options {
     /// The options of a seed in the default mixture: a large world when the seed ends in 9, and otherwise a small one.
-    /// A quarter of both has stalling nodes, and a tenth has the crew.
+    /// A quarter of both has stalling nodes, a tenth has the crew, and another tenth has it on a fair queue.
     #[must_use]
     pub fn mixed(seed: u64) -> Self {
         let options = if seed % 10 == 9 { Self::of(seed) } else { Self::small(seed) };
         let mut of_crew = Rng::stream(seed, "crew options");
         let options = Self { crew_every_ms: if of_crew.chance(100) { of_crew.between(40, 100) } else { 0 }, ..options };
+        let mut of_fair = Rng::stream(seed, "fair options");
+        let options = if options.crew_every_ms == 0 && of_fair.chance(110) {
+            Self { crew_every_ms: of_fair.between(40, 100), crew_fair: 1, ..options }
+        } else {
+            options
+        };
         let mut rng = Rng::stream(seed, "sickness options");
         if !rng.chance(250) {
             return options;

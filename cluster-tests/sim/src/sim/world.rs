@@ -168,7 +168,7 @@ impl World {
             groups: Groups::new(seed),
             shop: Shop::new(options),
             desk: Desk::new(options),
-            crew: Crew::new(seed, vbuckets),
+            crew: Crew::new(seed, vbuckets, options.crew_fair > 0),
             mqtt: Mqtt::new(options, how),
             nemesis: Nemesis::new(seed),
             checks: Checks::new(vbuckets),

@@ -95,9 +95,14 @@ impl Driver {
             ErrorCode::ProtocolViolation => not_upgraded(name),
             // An older node takes a newer action or option for a mistake.
             ErrorCode::Malformed
-                if ["has no known action", "unknown group option `rate`", "unknown group option `time_limit_ms`"]
-                    .iter()
-                    .any(|it| error.reason.ends_with(it)) =>
+                if [
+                    "has no known action",
+                    "unknown group option `rate`",
+                    "unknown group option `time_limit_ms`",
+                    "unknown group option `fair`",
+                ]
+                .iter()
+                .any(|it| error.reason.ends_with(it)) =>
             {
                 not_upgraded(name)
             }

@@ -63,6 +63,10 @@ impl Host for WorkerHost<'_> {
         self.hub.knows_queues()
     }
 
+    fn knows_fair(&self) -> bool {
+        self.shard.1.level() >= Level::SHARING
+    }
+
     fn knows_workers(&self) -> bool {
         self.shard.1.level() >= Level::WORKERS
     }

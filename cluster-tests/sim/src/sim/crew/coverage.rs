@@ -3,7 +3,7 @@
 use crate::sim::tally::{Cases, Tally};
 
 /// Counts of the events of the crew in a run.
-pub type CrewCoverage = Tally<Case, 12>;
+pub type CrewCoverage = Tally<Case, 15>;
 
 /// A case. The names have the same order.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -20,10 +20,13 @@ pub enum Case {
     DeferredSuccess,
     DeadKiller,
     DeadByTimeLimit,
+    AtLimit,
+    AtInheritedLimit,
+    TurnAwaited,
 }
 
-impl Cases<12> for Case {
-    const NAMES: [&str; 12] = [
+impl Cases<15> for Case {
+    const NAMES: [&str; 15] = [
         "done",
         "kills",
         "freezes",
@@ -36,6 +39,9 @@ impl Cases<12> for Case {
         "deferred successes",
         "deadly jobs found",
         "endless jobs found",
+        "partitions at their limit",
+        "limits across failovers",
+        "turns awaited",
     ];
 
     fn index(self) -> usize {

@@ -6,6 +6,7 @@
 //! A bad job stays bad after the faults have ended. So a run comes to rest only if the group finds each of them.
 
 mod coverage;
+mod fair;
 mod link;
 mod rules;
 mod worker;
@@ -21,6 +22,7 @@ use bytes::Bytes;
 use prost::Message as _;
 
 pub use self::coverage::CrewCoverage;
+use self::fair::Tenants;
 use self::link::Protocol;
 use self::rules::Rules;
 use self::worker::Worker;
@@ -39,6 +41,8 @@ const BAD_JOBS_MAX: u64 = 4;
 pub(super) struct Crew {
     rng: Rng,
     terms: Terms,
+    /// Only on a fair queue.
+    tenants: Option<Tenants>,
     workers: Vec<Worker>,
     calls: Vec<Call>,
     /// The responses since the last step. `None` ends a call.
@@ -55,6 +59,8 @@ pub(super) struct Crew {
 #[derive(Clone, Copy)]
 struct Terms {
     is_ordered: bool,
+    /// Whether an operator sets the option `fair`.
+    is_fair: bool,
     max_attempts: u32,
     deadline: Duration,
     time_limit: Option<Duration>,
@@ -94,10 +100,11 @@ enum Purpose {
 }
 
 impl Crew {
-    pub(super) fn new(seed: u64, vbuckets: VBucketCount) -> Self {
+    pub(super) fn new(seed: u64, vbuckets: VBucketCount, is_fair: bool) -> Self {
         let mut rng = Rng::stream(seed, "crew");
         let terms = Terms {
-            is_ordered: rng.chance(300),
+            is_ordered: rng.chance(300) && !is_fair,
+            is_fair,
             max_attempts: rng.pick(&[1, 2, 3, 3]).unwrap(),
             deadline: Duration::from_millis(rng.pick(&[1_500, 4_000]).unwrap()),
             time_limit: rng.chance(500).then_some(Duration::from_secs(2)),
@@ -112,6 +119,7 @@ impl Crew {
             has_accidents: rng.chance(600),
             rng,
             terms,
+            tenants: is_fair.then(|| Tenants::new(seed)),
             calls: Vec::new(),
             heard: Vec::new(),
             rules: Rules::new(terms, vbucket_of(&GroupName::new(GROUP).unwrap(), vbuckets)),
@@ -127,6 +135,7 @@ impl Crew {
         self.bad_jobs += u64::from(bad.is_some());
         let message = Message {
             key: format!("k{}", self.rng.below(40)).into(),
+            key_partition: self.tenants.as_mut().map(Tenants::any_partition).unwrap_or_default(),
             payload: vec![bad.unwrap_or(Nature::Healthy) as u8].into(),
             ..Message::default()
         };
@@ -185,7 +194,13 @@ impl World {
         }
         (0..self.crew.workers.len()).for_each(|worker| self.step_crew_worker(worker));
         self.end_crew_calls();
-        if !self.nemesis.is_calm && self.crew.rng.chance(250) {
+        if self.nemesis.is_calm {
+            return;
+        }
+        if let Some(update) = self.crew.tenants.as_mut().and_then(Tenants::next_update) {
+            self.open_crew_call(update);
+        }
+        if self.crew.rng.chance(if self.crew.terms.is_fair { 120 } else { 250 }) {
             let Join { group, patterns, options, rights, .. } = self.crew.terms.definition();
             let new_jobs = (0..self.crew.rng.between(1, 8)).map(|_| self.crew.any_job()).collect();
             let action = JobsAction::Enqueue.into();

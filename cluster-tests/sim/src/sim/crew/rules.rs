@@ -14,6 +14,7 @@ use broky_proto::v1::{JobState, SettleKind};
 use broky_ring::map::ClusterMap;
 
 use super::coverage::{Case, CrewCoverage};
+use super::fair::Turns;
 use super::{Nature, Terms, name_of};
 use crate::sim::checks::Broken;
 
@@ -57,6 +58,7 @@ struct View {
     last_runners: BTreeMap<Offset, Option<MemberId>>,
     /// Since when a new job waits beside a free handler.
     stalled_since: Option<Timestamp>,
+    turns: Turns,
 }
 
 /// One step of one coordinator.
@@ -159,7 +161,19 @@ impl Judge<'_> {
             self.note_new_jobs();
             before.iter().try_for_each(|old| self.check_change(old, step))?;
         }
+        if self.terms.is_fair {
+            self.check_turns(&before, step)?;
+        }
         if matches!(step, Step::Flushed(_)) && !self.terms.is_ordered { self.check_free_handlers() } else { Ok(()) }
+    }
+
+    fn check_turns(&mut self, before: &[Glance], step: &Step<'_>) -> Result<(), Broken> {
+        let may_be_suspect = |job: &Glance| self.facts.get(&job.offset).is_some_and(|facts| facts.lost_runs > 1);
+        if matches!(step, Step::Started(_) | Step::Updated) {
+            self.view.turns.read_option(self.group, may_be_suspect);
+        }
+        let before_flush = matches!(step, Step::Flushed(_)).then_some(before);
+        self.view.turns.follow(before_flush, &self.view.jobs, may_be_suspect, self.coverage)
     }
 
     fn hear(&mut self, member: MemberId) {
@@ -228,11 +242,12 @@ impl Judge<'_> {
         })
     }
 
-    /// Checks a job after the ack of a worker that has run it. In an ordered group, a later run must end first.
+    /// Checks a job after the ack of a worker that has run it. In an ordered or fair group, a later run must end first.
     fn check_acked(&self, job: Offset) -> Result<(), Broken> {
         let Some(job) = find(&self.view.jobs, job) else { return Ok(()) };
-        let may_stay =
-            job.is_unread || self.facts[&job.offset].may_return || self.terms.is_ordered && job.has_succeeded;
+        let may_stay = job.is_unread
+            || self.facts[&job.offset].may_return
+            || (self.terms.is_ordered || self.terms.is_fair) && job.has_succeeded;
         require(may_stay, "success ends a job", || format!("{job:?} stays after its ack"))
     }
 
@@ -254,7 +269,8 @@ impl Judge<'_> {
         let free = ready.filter(|it| alone.iter().all(|job| job.runner != Some(it.id))).nth(reserved);
         let waiting = || jobs.iter().filter(|job| job.state == JobState::Waiting);
         self.coverage.count_if(Case::BesideSuspects, free.is_some() && waiting().any(|job| lost_runs(job) > 1));
-        let new = waiting().find(|job| lost_runs(job) == 0 && !job.is_unread);
+        let new =
+            waiting().find(|job| lost_runs(job) == 0 && !job.is_unread && self.view.turns.has_free_place(job.token));
         let Some((free, new)) = free.zip(new) else {
             self.view.stalled_since = None;
             return Ok(());
@@ -264,10 +280,10 @@ impl Judge<'_> {
     }
 }
 
-fn find(jobs: &[Glance], offset: Offset) -> Option<&Glance> {
+pub(super) fn find(jobs: &[Glance], offset: Offset) -> Option<&Glance> {
     jobs.binary_search_by_key(&offset, |job| job.offset).ok().map(|index| &jobs[index])
 }
 
-fn require(holds: bool, rule: &'static str, words: impl FnOnce() -> String) -> Result<(), Broken> {
+pub(super) fn require(holds: bool, rule: &'static str, words: impl FnOnce() -> String) -> Result<(), Broken> {
     if holds { Ok(()) } else { Err((rule, words())) }
 }

@@ -42,7 +42,7 @@ pub(super) struct Run {
 impl Worker {
     pub(super) fn new(protocol: Protocol, terms: Terms, rng: &mut Rng) -> Self {
         let id = MemberId(rng.next().max(1));
-        let handlers = rng.pick(&[6, 16, 100]).unwrap();
+        let handlers = rng.pick(if terms.is_fair { &[2, 3, 8] } else { &[6, 16, 100] }).unwrap();
         Self {
             id,
             link: Link::new(protocol, terms, id, handlers),

@@ -55,6 +55,10 @@ impl Host for SimHost<'_> {
         self.knows_jobs()
     }
 
+    fn knows_fair(&self) -> bool {
+        true
+    }
+
     fn knows_workers(&self) -> bool {
         self.knows_tables
     }

@@ -75,7 +75,13 @@ impl Program {
         let join = Join {
             group: spec.name.to_string(),
             patterns: spec.options.patterns().to_vec(),
-            options: spec.options.values().into_iter().map(|(name, value)| (name.to_owned(), value)).collect(),
+            options: spec
+                .options
+                .values()
+                .into_iter()
+                .filter(|(name, _)| *name != "fair")
+                .map(|(name, value)| (name.to_owned(), value))
+                .collect(),
             member_id: rng.next().max(1),
             credit: rng.pick(&[4, 16, 64, 256]).unwrap(),
             confirms_gaps: true,
