@@ -5,10 +5,11 @@ import (
 	"encoding/json"
 	"log/slog"
 	"net/url"
+	"strconv"
 	"time"
 )
 
-// QueueOptions are the options of a new queue. A zero field has its default.
+// QueueOptions are the options of a queue. A zero field has its default, or keeps its value in an update.
 type QueueOptions struct {
 	// AckDeadline is how long a silent worker keeps a job. Default: 30 s.
 	AckDeadline time.Duration
@@ -26,6 +27,21 @@ type QueueOptions struct {
 	TimeLimit time.Duration
 	// Pattern selects the pushed messages that become jobs. Default: the name of the queue.
 	Pattern string
+	// Fair lets the partitions take turns: [FairOn], [FairAtMost] or [FairOff].
+	Fair Fairness
+}
+
+// Fairness is the value of [QueueOptions.Fair].
+type Fairness string
+
+const (
+	FairOn  Fairness = "true"  // the partitions take turns
+	FairOff Fairness = "false" // jobs run in the order of their arrival
+)
+
+// FairAtMost is like [FairOn], and each partition runs at most this many jobs across all workers.
+func FairAtMost(jobs int) Fairness {
+	return Fairness(strconv.Itoa(jobs))
 }
 
 // JobOptions configure [Client.Enqueue].
@@ -80,15 +96,24 @@ func (c *Client) CreateQueue(ctx context.Context, queue string, options QueueOpt
 	return c.do(ctx, creationOf(queue, options))
 }
 
+// UpdateQueue changes the stated options of a queue, and keeps the others.
+func (c *Client) UpdateQueue(ctx context.Context, queue string, options QueueOptions) error {
+	return c.do(ctx, request{path: pathOf(queue, "update"), query: options.query()})
+}
+
 func creationOf(queue string, options QueueOptions) request {
-	q := query{}.set("queue", true).set("ack_deadline_ms", options.AckDeadline).set("max_attempts", options.MaxAttempts)
+	return request{path: pathOf(queue, "create"), query: options.query().set("queue", true)}
+}
+
+func (options QueueOptions) query() query {
+	q := query{}.set("ack_deadline_ms", options.AckDeadline).set("max_attempts", options.MaxAttempts)
 	q.set("backoff_ms", options.Backoff).set("backoff_max_ms", options.BackoffMax)
 	q.set("backlog_max", options.BacklogMax).set("rate", options.Rate).set("time_limit_ms", options.TimeLimit)
-	q.set("pattern", options.Pattern)
+	q.set("pattern", options.Pattern).set("fair", string(options.Fair))
 	if options.KeyAffinity {
 		q.set("mode", "key_affinity")
 	}
-	return request{path: pathOf(queue, "create"), query: q}
+	return q
 }
 
 // Enqueue adds a job to a queue, and waits for its commit. A full queue fails at once, with [CodeBacklogFull].

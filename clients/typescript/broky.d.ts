@@ -128,6 +128,7 @@ export function bytesOf({ payload, payload_base64 }: Pick<Message, "payload" | "
  * @property {number} [backoffMaxMs] The longest wait before a retry. Default: an hour.
  * @property {number} [backlogMax] The size of the queue, in bytes.
  * @property {number} [rate] The most deliveries a second.
+ * @property {boolean | number} [fair] The partitions take turns. With a number, each runs at most that many jobs.
  * @property {"round_robin" | "key_affinity"} [mode] `key_affinity` keeps the jobs of each partition in order.
  */
 /**
@@ -286,6 +287,13 @@ export class Client {
      * @returns {Promise<void>}
      */
     createQueue(queue: string, options?: QueueOptions): Promise<void>;
+    /**
+     * Changes the stated options of a queue, and keeps the others.
+     * @param {string} queue
+     * @param {QueueOptions} options
+     * @returns {Promise<void>}
+     */
+    updateQueue(queue: string, options: QueueOptions): Promise<void>;
     /**
      * Adds a job to a queue, and waits for its commit. A full queue fails at once, with the code `BACKLOG_FULL`.
      * @param {string} queue
@@ -547,6 +555,10 @@ export type QueueOptions = {
      * The most deliveries a second.
      */
     rate?: number | undefined;
+    /**
+     * The partitions take turns. With a number, each runs at most that many jobs.
+     */
+    fair?: number | boolean | undefined;
     /**
      * `key_affinity` keeps the jobs of each partition in order.
      */

@@ -150,6 +150,7 @@ const ECHOED_HEADERS = ["broky-correlation-id", "traceparent", "tracestate"]; //
  * @property {number} [backoffMaxMs] The longest wait before a retry. Default: an hour.
  * @property {number} [backlogMax] The size of the queue, in bytes.
  * @property {number} [rate] The most deliveries a second.
+ * @property {boolean | number} [fair] The partitions take turns. With a number, each runs at most that many jobs.
  * @property {"round_robin" | "key_affinity"} [mode] `key_affinity` keeps the jobs of each partition in order.
  */
 
@@ -427,6 +428,16 @@ export class Client {
    */
   async createQueue(queue, options) {
     await this.#link.request({ path: pathOf(queue, "create"), query: { ...options, queue: true } }, resultOf);
+  }
+
+  /**
+   * Changes the stated options of a queue, and keeps the others.
+   * @param {string} queue
+   * @param {QueueOptions} options
+   * @returns {Promise<void>}
+   */
+  async updateQueue(queue, options) {
+    await this.#link.request({ path: pathOf(queue, "update"), query: { ...options } }, resultOf);
   }
 
   /**

@@ -1,4 +1,4 @@
-"""A queue gets no time limit while a node of 0.5.0 could become its coordinator."""
+"""A queue gets no time limit and no fair turns while a node of 0.5.0 could become its coordinator."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from upgrade_jobs import Caller
 # Several queues, so that their coordinators have both versions.
 QUEUES = tuple(f"limited{number}" for number in range(6))
 LIMIT_MS = 100
+OPTIONS = (f"time_limit_ms={LIMIT_MS}", "fair=2")
 
 
 class TimeLimits(Caller):
@@ -25,24 +26,26 @@ class TimeLimits(Caller):
         if n not in (1, len(self.cluster.nodes) - 2):
             return
         # Each refusal first waits for the feature level, so all run at once.
-        routes = [route for queue in QUEUES for route in (f"{queue}/update?", f"new-{queue}/create?queue=true&")]
+        paths = [route for queue in QUEUES for route in (f"{queue}/update?", f"new-{queue}/create?queue=true&")]
+        routes = [path + option for path in paths for option in OPTIONS]
         with ThreadPoolExecutor(len(routes)) as pool:
-            list(pool.map(lambda route: self.cluster.wait_for(f"{route} refuses a time limit", partial(self.is_refused, route)), routes))
+            list(pool.map(lambda route: self.cluster.wait_for(f"{route} is refused", partial(self.is_refused, route)), routes))
         for queue in QUEUES:
             assert not int(self.definition(queue).get("time_limit_ms", 0)), f"{queue} has the refused time limit"
+            assert self.definition(queue).get("fair", "false") == "false", f"{queue} is fair after the refusal"
 
     def is_refused(self, route: str) -> bool:
         """An older coordinator can only name the option that it does not know."""
-        status, answer = post(self.server, f"/v1/groups/{route}time_limit_ms={LIMIT_MS}")
-        assert status != 200, f"{route} accepts a time limit beside an old node: {answer}"
-        has_cause = any(word in str(answer) for word in ("upgrade", "0.6.0", "time_limit_ms"))
-        assert has_cause or answer.get("retry"), f"{route} refuses a time limit without its cause: {answer}"
+        status, answer = post(self.server, f"/v1/groups/{route}")
+        assert status != 200, f"{route} is accepted beside an old node: {answer}"
+        has_cause = any(word in str(answer) for word in ("upgrade", "0.6.0", "time_limit_ms", "fair"))
+        assert has_cause or answer.get("retry"), f"{route} is refused without its cause: {answer}"
         return has_cause
 
     def check(self) -> str:
         """The limit also ends the run of a caller that knows nothing of it."""
         queue = QUEUES[0]
-        route = f"/v1/groups/{queue}/update?time_limit_ms={LIMIT_MS}"
+        route = f"/v1/groups/{queue}/update?" + "&".join(OPTIONS)
         self.cluster.wait_for(f"{queue} accepts a time limit", lambda: post(self.server, route)[0] == 200)
         self.call(queue, "enqueue", b"hangs")
 

@@ -57,6 +57,8 @@ macro_rules! with_group_option {
             "backoff" => $builder.backoff($option.duration()?),
             "backoff_max" => $builder.backoff_max($option.duration()?),
             "backlog_max" => $builder.backlog_max($option.number()?),
+            "fair" if $option.value.is_instance_of::<PyBool>() => $builder.fair($option.flag()?),
+            "fair" => $builder.fair_at_most($option.number()?),
             "rate" => $builder.rate(rate(&$option)?),
             "idle" => $builder.idle($option.duration()?),
             "when_full" => $builder

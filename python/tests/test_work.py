@@ -88,6 +88,20 @@ def test_handler_that_holds_the_gil_keeps_its_job(client, work):
     assert attempts == [1] and states(client) == []
 
 
+def test_fair_worker_gives_its_next_handler_to_the_small_tenant(client, work):
+    assert client.create_queue("mail", fair=1).options["fair"] == "1"
+    assert client.update_group("mail", fair=True).options["fair"] == "true"
+    runs = []
+    go = threading.Event()
+    with work(lambda job: runs.append(job.text) or go.wait(SECONDS)):
+        client.enqueue_many("mail", [("large", {"partition": "large"})] * 3)
+        until(lambda: runs)
+        client.enqueue("mail", "small", partition="small")
+        go.set()
+        until(lambda: len(runs) == 4)
+    assert runs == ["large", "small", "large", "large"]
+
+
 def test_time_limit_of_an_update_fails_the_run_and_tells_the_handler(client, work):
     jobs = []
     with work(lambda job: jobs.append(job) or until(lambda: job.timed_out), max_attempts=1, name="w"):

@@ -505,7 +505,7 @@ class Cluster(Processes):
             return self.run("push", *arguments, stdin=file)
 
     def create_group(self, name: str, pattern: str, **options: str) -> None:
-        """Creates a group without members. Repeats the call after a 503, which a node answers during a failover."""
+        """Creates a group without members. Repeats the call during a failover, and until a new cluster has its feature level."""
         body = json.dumps({"patterns": [pattern], "options": options}).encode()
         url, headers = f"http://{self.admins[0]}/groups/{name}/create", {"content-type": "application/json"}
 
@@ -513,9 +513,10 @@ class Cluster(Processes):
             try:
                 WITHOUT_PROXY.open(urllib.request.Request(url, body, headers), timeout=20).close()
             except urllib.error.HTTPError as error:
-                if error.code != 503:
+                reason = error.read().decode().strip()
+                if error.code != 503 and "to be upgraded" not in reason:
                     raise
-                print(f"group {name} is not created yet: {error.read().decode().strip()}", flush=True)
+                print(f"group {name} is not created yet: {reason}", flush=True)
                 return False
             return True
 

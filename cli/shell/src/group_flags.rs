@@ -20,6 +20,10 @@ pub struct DeliveryFlags {
     /// The group accepts only one member. For a lock with a lease, see `broky lock`.
     #[arg(long, requires = "group", conflicts_with = "affinity")]
     pub exclusive: bool,
+    /// The key_partitions take turns. With `--fair=N`, each runs at most N jobs across all workers. `--fair=false` ends that.
+    #[arg(long, value_name = "N", requires = "group", value_parser = parse_fair)]
+    #[arg(num_args = 0..=1, default_missing_value = "true")]
+    pub fair: Option<String>,
     /// Time that a member has to acknowledge a message, such as `500ms` or `5m`. After that, the group delivers the
     /// message again. Default of a new group: 30s.
     #[arg(long, value_name = "TIME", requires = "group", value_parser = parse_time)]
@@ -89,6 +93,7 @@ impl DeliveryFlags {
         let mode = self.affinity.then_some("key_affinity").or(self.exclusive.then_some("exclusive"));
         given([
             ("mode", mode.map(str::to_owned)),
+            ("fair", self.fair.clone()),
             ("ack_deadline_ms", self.ack_deadline.map(|deadline| deadline.as_millis().to_string())),
             ("time_limit_ms", self.time_limit.map(|limit| limit.as_nanos().div_ceil(1_000_000).to_string())),
             ("max_attempts", self.max_attempts.map(|attempts| attempts.to_string())),
@@ -124,6 +129,11 @@ impl PaceFlags {
 
 fn parse_time_limit(text: &str) -> Result<Duration, String> {
     if ["0", "0s", "none"].contains(&text) { Ok(Duration::ZERO) } else { parse_time(text) }
+}
+
+fn parse_fair(text: &str) -> Result<String, &'static str> {
+    let is_valid = text.parse::<bool>().is_ok() || text.parse::<u32>().is_ok_and(|jobs| jobs > 0);
+    is_valid.then(|| text.to_owned()).ok_or("use the most running jobs of a partition, true for no limit, or false")
 }
 
 fn parse_rate(text: &str) -> Result<String, &'static str> {

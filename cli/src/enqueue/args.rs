@@ -58,7 +58,7 @@ pub(crate) struct EnqueueArgs {
     /// The key of every job. Default: the name of the group.
     #[arg(long)]
     key: Option<OsString>,
-    /// The key_partition of every job, for a group with --affinity. Default: the key.
+    /// The key_partition of every job, for a group with --fair or --affinity. Default: the key.
     #[arg(long, value_name = "KP")]
     partition: Option<OsString>,
     /// A header of every message; may be given more than once.

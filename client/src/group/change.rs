@@ -110,18 +110,18 @@ impl From<OpenError> for GroupChangeError {
                 // An older node does not know this first request.
                 ErrorCode::Unimplemented | ErrorCode::ProtocolViolation => Self::Unsupported(message),
                 ErrorCode::Malformed
-                    if [
-                        "has no known action",
-                        "unknown group option `rate`",
-                        "unknown group option `time_limit_ms`",
-                    ]
-                    .iter()
-                    .any(|it| message.ends_with(it)) =>
+                    if ["has no known action", "unknown group option `rate`"]
+                        .iter()
+                        .any(|it| message.ends_with(it)) =>
                 {
                     Self::Unsupported(format!("this needs version 0.5.0 at all nodes: {message}"))
                 }
-                ErrorCode::Malformed if message.ends_with("unknown group option `time_limit_ms`") => {
-                    Self::Unsupported(message)
+                ErrorCode::Malformed
+                    if ["unknown group option `time_limit_ms`", "unknown group option `fair`"]
+                        .iter()
+                        .any(|it| message.ends_with(it)) =>
+                {
+                    Self::Unsupported(format!("this needs version 0.6.0 at all nodes: {message}"))
                 }
                 code => Self::Refused { code, reason: message },
             },

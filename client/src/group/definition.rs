@@ -11,7 +11,8 @@ const ACK_DEADLINE: Duration = Duration::from_secs(30);
 /// The options that every node knows.
 const BASIC_OPTIONS: [&str; 5] = ["mode", "start", "ack_deadline_ms", "max_attempts", "dead_letter_key"];
 /// The options that older nodes refuse, with their defaults.
-const LATER_OPTIONS: [(&str, &str); 7] = [
+const LATER_OPTIONS: [(&str, &str); 8] = [
+    ("fair", "false"),
     ("time_limit_ms", "0"),
     ("rate", "none"),
     ("idle_ms", ""),
@@ -54,6 +55,12 @@ impl GroupDefinition {
     #[must_use]
     pub fn time_limit(&self) -> Option<Duration> {
         self.options.get("time_limit_ms")?.parse().ok().filter(|millis| *millis > 0).map(Duration::from_millis)
+    }
+
+    /// Whether the key_partitions of the group take turns.
+    #[must_use]
+    pub fn is_fair(&self) -> bool {
+        self.options.get("fair").is_some_and(|fair| fair != "false")
     }
 
     /// The key to which the group pushes dead letters, if it has one.

@@ -122,6 +122,17 @@ macro_rules! option_setters {
             self.option("rate", if per_second == f64::INFINITY { "none".to_owned() } else { per_second.to_string() })
         }
 
+        /// Sets whether the key_partitions take turns, without a limit for each. Default: jobs run in the order of their
+        /// arrival. It needs the mode round robin, and version 0.6.0 at all nodes.
+        pub fn fair(self, is_fair: bool) -> Self {
+            self.option("fair", is_fair.to_string())
+        }
+
+        /// Like [`fair`](Self::fair), and each key_partition runs at most this many jobs across all workers: 1 to 1,000,000.
+        pub fn fair_at_most(self, jobs: u32) -> Self {
+            self.option("fair", jobs.to_string())
+        }
+
         /// Makes the group temporary: it ends with its messages after this time without members, at least a second.
         pub fn idle(self, idle: Duration) -> Self {
             self.option("idle_ms", idle.as_millis().to_string())

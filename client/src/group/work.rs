@@ -172,7 +172,9 @@ impl Worker {
     async fn take_jobs(&self, member: &mut GroupMember, running: &mut JoinSet<()>) -> GroupError {
         loop {
             // One spare job hides the time to the node. Under a rate, it would begin later than the group has planned.
-            member.set_credit(self.concurrency as u64 + u64::from(!member.has_rate()));
+            // In a fair group, it would take the turn of a later job.
+            let has_spare = !member.has_rate() && !member.session.with_definition(GroupDefinition::is_fair);
+            member.set_credit(self.concurrency as u64 + u64::from(has_spare));
             while running.try_join_next().is_some() {}
             if running.len() >= self.concurrency {
                 running.join_next().await;

@@ -204,6 +204,8 @@ class GroupOptions(TypedDict, total=False):
     """The limit for unsettled jobs, in bytes. Default: a quarter of the nodes' `--memory`."""
     when_full: Literal["drop_oldest", "reject"] | None
     """At `backlog_max`: drop pushed jobs and report a gap (the default), or slow the producers down."""
+    fair: bool | int | None
+    """With `True`, the partitions take turns. With a number, each also runs at most that many jobs, across all workers."""
     rate: float | Literal["none"] | None
     """The most deliveries a second, for all members together. 0 pauses the group, and "none" removes the limit."""
     idle: Seconds | None

@@ -128,9 +128,12 @@ class _Worker:
 
     def _follow_options(self, member: Member) -> None:
         self.follow_at = time.monotonic() + POLL_SECONDS
-        self.time_limit_ms = int(member.definition().options.get("time_limit_ms", 0))
+        options = member.definition().options
+        self.time_limit_ms = int(options.get("time_limit_ms", 0))
         # One spare job hides the time to the node. Under a rate, it would begin later than the group has planned.
-        member.set_credit(self.concurrency + (not member.has_rate()))
+        # In a fair group, it would take the turn of a later job.
+        has_spare = not member.has_rate() and options.get("fair", "false") == "false"
+        member.set_credit(self.concurrency + has_spare)
 
     def _time_out(self, run: _Run) -> None:
         job = run.job

@@ -34,6 +34,7 @@ type request struct {
 		BacklogMax                                                  int64
 		DelayMs, DueMs, EveryMs, WindowMs, AckDeadlineMs, BackoffMs int
 		TimeLimitMs, TimeoutMs                                      int
+		Fair                                                        json.RawMessage
 		Evictable                                                   bool
 	}
 }
@@ -109,12 +110,14 @@ func perform(r request, emit emitter) (any, error) {
 	case "createQueue":
 		return nil, client.CreateQueue(ctx, r.Key, broky.QueueOptions{
 			AckDeadline: ms(o.AckDeadlineMs), MaxAttempts: o.MaxAttempts, Backoff: ms(o.BackoffMs), BacklogMax: o.BacklogMax,
-			TimeLimit: ms(o.TimeLimitMs), Pattern: o.Pattern,
+			TimeLimit: ms(o.TimeLimitMs), Pattern: o.Pattern, Fair: broky.Fairness(o.Fair),
 		})
+	case "updateQueue":
+		return nil, client.UpdateQueue(ctx, r.Key, broky.QueueOptions{Fair: broky.Fairness(o.Fair)})
 	case "enqueue", "warning":
 		options := broky.JobOptions{
 			Name: o.Name, Replace: o.Replace, Window: ms(o.WindowMs), Delay: ms(o.DelayMs), Every: ms(o.EveryMs),
-			Cron: o.Cron, Zone: o.Zone, Headers: o.Headers, Create: o.Create,
+			Cron: o.Cron, Zone: o.Zone, Headers: o.Headers, Create: o.Create, Partition: o.Partition,
 		}
 		if o.DueMs > 0 {
 			options.Due = time.UnixMilli(int64(o.DueMs))

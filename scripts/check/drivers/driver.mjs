@@ -75,6 +75,8 @@ async function perform({ id, call, client: settings, key, payload, payloads, opt
       return (await client.values(key)).map(text);
     case "createQueue":
       return client.createQueue(key, options);
+    case "updateQueue":
+      return client.updateQueue(key, options);
     case "enqueue":
       return (await client.enqueue(key, bytes(payload), options)).outcome;
     case "warning":
