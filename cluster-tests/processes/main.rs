@@ -35,6 +35,7 @@ mod retained;
 mod same_id;
 mod saved;
 mod secrets;
+mod shares;
 mod storage;
 mod tokens;
 mod workers;

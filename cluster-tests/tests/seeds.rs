@@ -247,6 +247,24 @@ fn late_attempt_of_a_rejected_write_fails_at_the_next_leader() {
 }
 
 #[test]
+fn teams_keep_their_shares_in_every_case() {
+    let mut all = Coverage::default();
+    let with_teams = |seed| Options {
+        groups: 0,
+        shop_every_ms: 0,
+        desk_every_ms: 0,
+        mqtt_clients: 0,
+        teams_every_ms: 50,
+        ..Options::small(seed)
+    };
+    for report in on_all_cores(0..30, |seed| sim::run(&with_teams(seed), How::default())) {
+        assert_eq!(report.failure, None, "{}", report.options);
+        all.add(&report.coverage);
+    }
+    assert!(all.teams.missing().is_empty(), "{}", all.teams);
+}
+
+#[test]
 fn workers_with_many_handlers_keep_their_rules_in_every_case() {
     let mut all = Coverage::default();
     let with_crew = |seed| Options {

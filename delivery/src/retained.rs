@@ -24,17 +24,19 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use broky_proto::id::{Epoch, Offset, VBucketCount, VBucketId};
+use broky_proto::system::group_of_record;
 use broky_proto::vbucket_map::VBucketMap;
 use broky_proto::wire::{Fields, Stored, TS_CLUSTER_LEN, Terms, stored_len, stored_len_max, stored_messages};
 use bytes::Bytes;
 
-pub use self::evictable::{Evictable, Rank};
+pub use self::evictable::{Evictable, Pool, Rank};
 pub(crate) use self::value::Location;
 use self::value::{Keyed, Value};
 use crate::interest::effective_partition;
 use crate::matching::scan_stored;
+use crate::quota::Quota;
 use crate::records::is_record;
-use crate::tally::{Quota, Tally};
+use crate::tally::Tally;
 
 /// Memory of a retained value in addition to its message: its [`Value`] (64 bytes), the header of its allocation
 /// (32), and three entries in B-trees whose nodes are about half full (120).
@@ -123,8 +125,13 @@ impl Retained {
         }
         if fields.payload.len > 0 {
             self.free_dropped_at(vbucket, offset);
+            self.evictable.note_write(fields.key.of(message), stored.len() + VALUE_OVERHEAD_BYTES);
             if is_evictable(message, &fields) {
-                self.evictable.insert(rank_of(vbucket, &fields), stored.len() + EVICTABLE_OVERHEAD_BYTES);
+                self.evictable.insert(
+                    fields.key.of(message),
+                    rank_of(vbucket, &fields),
+                    stored.len() + EVICTABLE_OVERHEAD_BYTES,
+                );
             } else {
                 self.tally.add(message, &fields, stored.len() + VALUE_OVERHEAD_BYTES);
             }
@@ -261,7 +268,11 @@ impl Retained {
             unreachable!("`take` kept a value of vbucket {vbucket} that it could not scan")
         };
         if is_evictable(message, &fields) {
-            self.evictable.remove(rank_of(vbucket, &fields), stored.len() + EVICTABLE_OVERHEAD_BYTES);
+            self.evictable.remove(
+                fields.key.of(message),
+                rank_of(vbucket, &fields),
+                stored.len() + EVICTABLE_OVERHEAD_BYTES,
+            );
         } else {
             self.tally.subtract(message, &fields, stored.len() + VALUE_OVERHEAD_BYTES);
         }
@@ -353,7 +364,7 @@ impl Retained {
     /// The memory that all retained values use, including the records of groups, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.tally.value_bytes + self.tally.record_bytes + self.evictable.bytes()
+        self.tally.value_bytes + self.tally.record_bytes + self.tally.bytes_in_shares + self.evictable.bytes()
     }
 
     /// The values that may give way.
@@ -367,40 +378,113 @@ impl Retained {
         &mut self.evictable
     }
 
-    /// The memory of the values that are neither evictable nor records of groups, in bytes.
+    /// The memory of the values that are neither evictable, nor records of groups, nor in a share, in bytes.
     #[must_use]
     pub fn value_bytes(&self) -> usize {
         self.tally.value_bytes
     }
 
-    /// The memory of the records of groups, in bytes.
+    /// The memory of the records that are in no share, in bytes.
     #[must_use]
     pub fn record_bytes(&self) -> usize {
         self.tally.record_bytes
     }
 
-    /// Number of groups that have a record with saved jobs.
+    /// Number of groups outside shares that have a record with saved jobs.
     #[must_use]
     pub fn backlogs(&self) -> usize {
         self.tally.backlogs.len()
     }
 
-    /// The limits of users, in which this shard counts its values.
+    /// The limits of users, in which this shard counts its values. Omits the shares.
     #[must_use]
     pub fn quotas(&self) -> &[Arc<Quota>] {
         &self.tally.quotas
+    }
+
+    /// The shares of users.
+    #[must_use]
+    pub fn shares(&self) -> &[Arc<Quota>] {
+        &self.tally.shares
+    }
+
+    /// The share in which the value or the record of a message counts.
+    #[must_use]
+    pub fn share_of(&self, message: &[u8], fields: &Fields) -> Option<&Arc<Quota>> {
+        let key = fields.key.of(message);
+        if is_record(message, fields) {
+            self.share_of_group(group_of_record(key)?)
+        } else {
+            self.tally.share_of_key(key)
+        }
+    }
+
+    /// The share in which a group counts.
+    #[must_use]
+    pub fn share_of_group(&self, group: &[u8]) -> Option<&Arc<Quota>> {
+        self.tally.share_of_group(group)
+    }
+
+    /// The bytes with which a group of this shard counts in its share.
+    #[must_use]
+    pub fn charged_bytes(&self, group: &[u8]) -> usize {
+        self.tally.charged_bytes(group)
+    }
+
+    /// The same for each group in a share.
+    pub fn charges(&self) -> impl Iterator<Item = (&[u8], usize)> {
+        self.tally.charges()
+    }
+
+    /// Counts a group with at least `bytes` in its share, instead of the previous claim.
+    pub fn claim(&mut self, group: &[u8], bytes: usize) {
+        self.tally.claim(group, bytes);
+    }
+
+    /// The memory of the groups that are in no share, when all owners of records have a heap of `heap_bytes`.
+    #[must_use]
+    pub fn common_group_bytes(&self, heap_bytes: usize) -> usize {
+        self.tally.record_bytes + heap_bytes.saturating_sub(self.tally.heap_bytes_in_shares)
     }
 
     /// Replaces the limits of users. Takes O(values) when a quota is added or removed.
     pub fn set_quotas(&mut self, quotas: Vec<Arc<Quota>>) {
         let current = self.vbuckets.values().filter_map(Option::as_deref);
         let stored = current.chain(self.dropped.values().flatten()).flat_map(|values| values.by_offset.values());
+        let (shares, quotas): (Vec<_>, _) = quotas.into_iter().partition(|quota| quota.is_share());
         let values = stored.map(|value| &value.stored).filter_map(|stored| {
             let (message, fields) = scan_stored(stored)
                 .filter(|(message, fields)| !is_record(message, fields) && !is_evictable(message, fields))?;
             Some((fields.key.of(message), stored.len() + VALUE_OVERHEAD_BYTES))
         });
         self.tally.set_quotas(quotas, values);
+        if !shares.iter().map(Arc::as_ptr).eq(self.tally.shares.iter().map(Arc::as_ptr)) {
+            self.set_shares(shares);
+        }
+    }
+
+    /// Moves the values one by one, so that other shards see no jump in the use of an unchanged share.
+    fn set_shares(&mut self, shares: Vec<Arc<Quota>>) {
+        let mut evictable = Evictable::new(&shares);
+        let mut tally = self.tally.successor(shares);
+        for Keyed { value, location } in &self.by_key {
+            let Some((message, fields)) = scan_stored(&value.stored) else {
+                unreachable!("`take` kept a value of vbucket {} that it could not scan", location.vbucket)
+            };
+            if is_evictable(message, &fields) {
+                let rank = rank_of(location.vbucket, &fields);
+                let bytes = value.stored.len() + EVICTABLE_OVERHEAD_BYTES;
+                self.evictable.remove(value.key(), rank, bytes);
+                evictable.insert(value.key(), rank, bytes);
+            } else {
+                let bytes = value.stored.len() + VALUE_OVERHEAD_BYTES;
+                self.tally.subtract(message, &fields, bytes);
+                tally.add(message, &fields, bytes);
+            }
+        }
+        evictable.spare_all();
+        self.evictable = evictable;
+        self.tally = tally;
     }
 }
 

@@ -2,75 +2,48 @@
 //! a limit.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering::Relaxed;
 
-use broky_proto::id::UserId;
-use broky_proto::system::group_of_jobs;
+use broky_proto::system::{group_of_jobs, group_of_record};
 use broky_proto::wire::Fields;
 
+use crate::quota::Quota;
 use crate::records::is_record;
-
-/// A user's limit for retained values at one node. The shards of the node share it.
-///
-/// Stored messages name no user. So the quota counts the values under all keys that the user may push.
-pub struct Quota {
-    /// The user whose pushes the limit applies to.
-    pub user: UserId,
-    /// The user's name, for errors and metrics.
-    pub name: String,
-    /// The limit, in bytes.
-    pub bytes_max: usize,
-    covers: Box<Covers>,
-    used_bytes: AtomicUsize,
-}
-
-type Covers = dyn Fn(&[u8]) -> bool + Send + Sync;
-
-impl Quota {
-    /// Creates an unused quota. `covers` says whether the user may push a key.
-    pub fn new(
-        user: UserId,
-        name: String,
-        bytes_max: usize,
-        covers: impl Fn(&[u8]) -> bool + Send + Sync + 'static,
-    ) -> Self {
-        Self { user, name, bytes_max, covers: Box::new(covers), used_bytes: AtomicUsize::new(0) }
-    }
-
-    /// The memory of the user's values at all shards, including the user's uncommitted values.
-    #[must_use]
-    pub fn used_bytes(&self) -> usize {
-        self.used_bytes.load(Relaxed)
-    }
-
-    /// Counts more bytes as used.
-    pub fn add(&self, bytes: usize) {
-        self.used_bytes.fetch_add(bytes, Relaxed);
-    }
-
-    /// Takes back bytes that the caller has added.
-    pub fn subtract(&self, bytes: usize) {
-        self.used_bytes.fetch_sub(bytes, Relaxed);
-    }
-}
-
-impl fmt::Debug for Quota {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Quota({}: {} of {} bytes)", self.name, self.used_bytes(), self.bytes_max)
-    }
-}
 
 /// The sums over the retained values of one shard.
 #[derive(Default, Debug)]
 pub(crate) struct Tally {
+    /// The values and records in shares. The next three figures omit them.
+    pub(crate) bytes_in_shares: usize,
     pub(crate) value_bytes: usize,
     pub(crate) record_bytes: usize,
     /// For each group with saved jobs: the number of records that hold them.
     pub(crate) backlogs: BTreeMap<Vec<u8>, usize>,
+    /// The quotas that are no shares.
     pub(crate) quotas: Vec<Arc<Quota>>,
+    pub(crate) shares: Vec<Arc<Quota>>,
+    /// The groups in shares.
+    charges: BTreeMap<Vec<u8>, Charge>,
+    /// The part of the coordinators' heap that shares pay for.
+    pub(crate) heap_bytes_in_shares: usize,
+}
+
+/// The memory of a group in a share. The claim includes the saved jobs, so the larger figure counts.
+#[derive(Clone, Copy, Default, Debug)]
+struct Charge {
+    record_bytes: usize,
+    /// The figure of the group's coordinator. 0 at the other copies.
+    claimed_bytes: usize,
+}
+
+impl Charge {
+    fn bytes(self) -> usize {
+        self.record_bytes.max(self.claimed_bytes)
+    }
+
+    fn heap_bytes(self) -> usize {
+        self.bytes() - self.record_bytes
+    }
 }
 
 impl Tally {
@@ -78,8 +51,18 @@ impl Tally {
     pub(crate) fn add(&mut self, message: &[u8], fields: &Fields, bytes: usize) {
         let key = fields.key.of(message);
         if !is_record(message, fields) {
-            self.value_bytes += bytes;
+            match self.share_of_key(key) {
+                Some(share) => {
+                    share.add(bytes);
+                    self.bytes_in_shares += bytes;
+                }
+                None => self.value_bytes += bytes,
+            }
             return covering(&self.quotas, key).for_each(|quota| quota.add(bytes));
+        }
+        if group_of_record(key).is_some_and(|group| self.charge(group, |it| it.record_bytes += bytes)) {
+            self.bytes_in_shares += bytes;
+            return;
         }
         self.record_bytes += bytes;
         if let Some(group) = group_of_jobs(key) {
@@ -91,8 +74,18 @@ impl Tally {
     pub(crate) fn subtract(&mut self, message: &[u8], fields: &Fields, bytes: usize) {
         let key = fields.key.of(message);
         if !is_record(message, fields) {
-            self.value_bytes -= bytes;
+            match self.share_of_key(key) {
+                Some(share) => {
+                    share.subtract(bytes);
+                    self.bytes_in_shares -= bytes;
+                }
+                None => self.value_bytes -= bytes,
+            }
             return covering(&self.quotas, key).for_each(|quota| quota.subtract(bytes));
+        }
+        if group_of_record(key).is_some_and(|group| self.charge(group, |it| it.record_bytes -= bytes)) {
+            self.bytes_in_shares -= bytes;
+            return;
         }
         self.record_bytes -= bytes;
         let Some(group) = group_of_jobs(key) else { return };
@@ -101,6 +94,53 @@ impl Tally {
             Some(records) => *records -= 1,
             None => unreachable!("the jobs of {} were never counted", group.escape_ascii()),
         }
+    }
+
+    pub(crate) fn share_of_key(&self, key: &[u8]) -> Option<&Arc<Quota>> {
+        self.shares.iter().find(|share| share.covers(key))
+    }
+
+    pub(crate) fn share_of_group(&self, group: &[u8]) -> Option<&Arc<Quota>> {
+        self.shares.iter().find(|share| share.covers_group(group))
+    }
+
+    pub(crate) fn charged_bytes(&self, group: &[u8]) -> usize {
+        self.charges.get(group).map_or(0, |charge| charge.bytes())
+    }
+
+    pub(crate) fn charges(&self) -> impl Iterator<Item = (&[u8], usize)> {
+        self.charges.iter().map(|(group, charge)| (group.as_slice(), charge.bytes()))
+    }
+
+    pub(crate) fn claim(&mut self, group: &[u8], bytes: usize) {
+        self.charge(group, |it| it.claimed_bytes = bytes);
+    }
+
+    /// Changes the charge of a group. Returns false when the group is in no share.
+    fn charge(&mut self, group: &[u8], change: impl FnOnce(&mut Charge)) -> bool {
+        let Some(share) = self.shares.iter().find(|share| share.covers_group(group)) else { return false };
+        let (name, before) = self.charges.remove_entry(group).unwrap_or_else(|| (group.to_vec(), Charge::default()));
+        let mut after = before;
+        change(&mut after);
+        match after.bytes().checked_sub(before.bytes()) {
+            Some(growth) => share.add(growth),
+            None => share.subtract(before.bytes() - after.bytes()),
+        }
+        self.heap_bytes_in_shares = self.heap_bytes_in_shares + after.heap_bytes() - before.heap_bytes();
+        if after.bytes() > 0 {
+            self.charges.insert(name, after);
+        }
+        true
+    }
+
+    /// A tally with other shares, which takes over the claims. The caller must move each value to it.
+    pub(crate) fn successor(&mut self, shares: Vec<Arc<Quota>>) -> Self {
+        let mut next = Self { quotas: self.quotas.clone(), shares, ..Self::default() };
+        for (group, charge) in self.charges.clone() {
+            self.claim(&group, 0);
+            next.claim(&group, charge.claimed_bytes);
+        }
+        next
     }
 
     /// Replaces the quotas. `values` has the key and the memory of each value that is no record.
@@ -118,7 +158,7 @@ impl Tally {
 }
 
 fn covering<'a>(quotas: &'a [Arc<Quota>], key: &'a [u8]) -> impl Iterator<Item = &'a Arc<Quota>> {
-    quotas.iter().filter(|quota| (quota.covers)(key))
+    quotas.iter().filter(|quota| quota.covers(key))
 }
 
 fn without(quotas: &[Arc<Quota>], others: &[Arc<Quota>]) -> Vec<Arc<Quota>> {

@@ -223,6 +223,9 @@ pub enum StartError {
         /// The memory per shard, and the minimum.
         source: MemoryTooSmall,
     },
+    /// The shares in the access file exceed the memory. Lower them, or raise `--memory`.
+    #[error("--access")]
+    Shares(#[source] crate::access::AccessError),
     /// The control plane cannot start: the data directory is in use, is damaged, or belongs to another node. Correct
     /// `--data-dir`.
     #[error("the control plane cannot start (--data-dir)")]

@@ -1,16 +1,19 @@
-//! Shows patterns and gates to the crate `group`, which imports neither. The simulator uses these types too.
+//! Shows patterns, gates and shares to the crate `group`, which does not import them. The simulator uses these types too.
 
 use std::sync::Arc;
 
 use broky_delivery::pattern::PatternKind;
-use broky_delivery::{InterestKey, Pattern};
-use broky_group::{Grant, Patterns};
+use broky_delivery::{InterestKey, Pattern, Quota};
+use broky_group::{Grant, GroupName, GroupShare, Patterns, ShareRoom};
 use broky_proto::error::Refusal;
 use broky_proto::id::{NodeId, VBucketId};
 use broky_proto::v1::Rights;
 use broky_ring::map::ClusterMap;
-use broky_shard::Gate;
+use broky_shard::{Gate, Shard};
 use bytes::Bytes;
+
+/// The answer to a round omits the smaller groups of a share, so that idle groups do not enlarge it.
+const LISTED_BYTES_MIN: usize = 32 << 10;
 
 /// The patterns of subscriptions, and the permissions of the access file.
 pub struct NodePatterns;
@@ -23,6 +26,37 @@ pub struct SharedGate(pub Arc<Gate>);
 pub fn holds_copy(map: &ClusterMap, vbucket: VBucketId, node: NodeId) -> bool {
     let is_placed = map.vbucket(vbucket).is_some_and(|it| it.replicas.contains(&node) || it.learners.contains(&node));
     is_placed && map.alive(node).is_some()
+}
+
+/// The user's share in which a group of this shard counts.
+#[must_use]
+pub fn share_of<'a>(shard: &'a Shard, group: &GroupName) -> Option<GroupShare<'a>> {
+    let retained = shard.delivery().retained();
+    let group = group.as_str().as_bytes();
+    let share = retained.share_of_group(group)?;
+    let own_bytes = retained.charged_bytes(group);
+    Some(GroupShare { name: &share.name, bytes_max: share.bytes_max, room: room_in(shard, share), own_bytes })
+}
+
+/// All shares at the node of a shard, for the answer to a round.
+#[must_use]
+pub fn share_rooms(shard: &Shard) -> Vec<ShareRoom> {
+    shard.delivery().retained().shares().iter().map(|share| room_in(shard, share)).collect()
+}
+
+/// A shard's part of [`broky_group::Answer::limits_in_shares`].
+#[must_use]
+pub fn limits_in_shares(shard: &Shard) -> Vec<(String, usize)> {
+    let retained = shard.delivery().retained();
+    let limit = |(group, bytes)| {
+        let room = room_in(shard, retained.share_of_group(group)?);
+        Some((String::from_utf8_lossy(group).into_owned(), room.left_for(bytes)))
+    };
+    retained.charges().filter(|(_, bytes)| *bytes >= LISTED_BYTES_MIN).filter_map(limit).collect()
+}
+
+fn room_in(shard: &Shard, share: &Quota) -> ShareRoom {
+    ShareRoom { user: share.user.0, limit_bytes: shard.limit_of(share), used_bytes: share.used_bytes() }
 }
 
 impl Patterns for NodePatterns {

@@ -73,6 +73,7 @@ impl Node {
     /// When called within a tokio runtime, because a node starts its own runtime.
     pub fn begin(config: NodeConfig) -> Result<Self, StartError> {
         budget(&config, config.shards())?;
+        config.access.set_memory(config.memory_bytes).map_err(StartError::Shares)?;
         let saved =
             config.data_dir.as_deref().map_or(Ok(None), |directory| Saved::find(directory, config.memory_bytes))?;
         Self::begin_with(config, saved)

@@ -266,7 +266,12 @@ impl Shell {
             block_bytes_max: ShardConfig::BLOCK_BYTES_MAX_DEFAULT,
         };
         let empty = (0..self.config.threads().max(shards).get())
-            .map(|shard| (Shard::new(config(shard)), Outbox::default()))
+            .map(|shard| {
+                let mut shard = Shard::new(config(shard));
+                // Saved values must load into their shares, or they would compete for the common room.
+                shard.set_quotas(self.config.access.quotas());
+                (shard, Outbox::default())
+            })
             .collect();
         match saved {
             Some(saved) => saved.load(map, previous, empty).await,

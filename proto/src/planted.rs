@@ -109,6 +109,10 @@ pub enum Bug {
     OvertakeOldLane,
     /// When other groups fill a node, the limit of a backlog follows its size downwards, and new jobs displace scheduled ones.
     ErodeBacklog,
+    /// The evictable values of a share compete with those of all other users.
+    EvictAcrossShares,
+    /// A backlog may fill its whole share, whatever the values and the other groups use.
+    BacklogTakesShare,
     /// A seek drops scheduled jobs and dead letters like waiting jobs.
     SeekDropsParked,
     /// A full backlog drops its oldest jobs, whatever their state.
@@ -154,7 +158,7 @@ impl Bug {
     ];
 
     /// Every bug that the simulator of the data plane can plant.
-    pub const ALL: [Self; 49] = [
+    pub const ALL: [Self; 51] = [
         Self::AckBeforeIsr,
         Self::TruncateByHw,
         Self::ForgetProducers,
@@ -200,6 +204,8 @@ impl Bug {
         Self::DiscardSurvivor,
         Self::OvertakeOldLane,
         Self::ErodeBacklog,
+        Self::EvictAcrossShares,
+        Self::BacklogTakesShare,
         Self::SeekDropsParked,
         Self::DropByAge,
         Self::UnfencedDelivery,
@@ -255,6 +261,8 @@ impl Bug {
             Self::DiscardSurvivor => "discard-survivor",
             Self::OvertakeOldLane => "overtake-old-lane",
             Self::ErodeBacklog => "erode-backlog",
+            Self::EvictAcrossShares => "evict-across-shares",
+            Self::BacklogTakesShare => "backlog-takes-share",
             Self::SeekDropsParked => "seek-drops-parked",
             Self::DropByAge => "drop-by-age",
             Self::UnfencedDelivery => "unfenced-delivery",

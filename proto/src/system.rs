@@ -82,6 +82,12 @@ pub fn group_of_jobs(key: &[u8]) -> Option<&[u8]> {
     owner_with(key, JOBS)
 }
 
+/// The group that has a record with this key.
+#[must_use]
+pub fn group_of_record(key: &[u8]) -> Option<&[u8]> {
+    key.strip_prefix(GROUP_RECORDS.as_bytes())?.split(|byte| *byte == b'/').next()
+}
+
 /// The owner of the record with this key, if the record's name begins with `kind`.
 fn owner_with<'a>(key: &'a [u8], kind: &str) -> Option<&'a [u8]> {
     let rest = RECORDS.iter().find_map(|prefix| key.strip_prefix(prefix.as_bytes()))?;

@@ -3,18 +3,20 @@
 //! Evictable values count towards no limit that rejects a write. They use the room that the other values leave. Beyond it, each
 //! node marks its oldest ones as *surplus*, whether it leads or follows their vbuckets. A follower names its newest surplus value in
 //! each acknowledgement, and the leader marks all values up to that one. So the node with the least room decides.
+//! The values in a user's [share](crate::shares) follow the same rules within that share.
 //!
 //! Each write and each commit pays for the values that it can displace, so eviction keeps up with any load. A timer serves the
 //! shards without writes, and repeats removals that a change of the leader has lost.
 //!
 //! **Invariant:** a mark removes nothing. Only the leader's [removal message](crate::values) does, so all copies agree.
 
-use broky_delivery::{Rank, displaced_max};
+use broky_delivery::{Pool, Quota, Rank, displaced_max};
 use broky_proto::data_v1::Surplus;
-use broky_proto::id::Offset;
+use broky_proto::id::{Offset, UserId};
 use broky_proto::replicate::{PeerError, vbucket as vbucket_of};
 use broky_proto::time::PushTime;
 
+use crate::config::ShardConfig;
 use crate::outbox::Outbox;
 use crate::shard::Shard;
 use crate::values::REMOVALS_PER_REQUEST;
@@ -28,8 +30,6 @@ const REVISIT_PERIOD_NS: u64 = 1_000_000_000;
 
 #[derive(Default, Debug)]
 pub(crate) struct Eviction {
-    /// The newest surplus value of any follower, until the shard has marked all values up to it.
-    wanted: Option<Rank>,
     /// On the cluster clock.
     revisited_ns: i64,
 }
@@ -57,11 +57,11 @@ impl Shard {
         self.delivery.retained().evictable().bytes() > 0
     }
 
-    /// Notes the newest value for which a follower has no room.
-    pub(crate) fn handle_surplus(&mut self, surplus: Surplus) -> Result<(), PeerError> {
+    /// Notes the newest value for which a follower has no room, in a user's share or outside shares.
+    pub(crate) fn handle_surplus(&mut self, user: Option<UserId>, surplus: Surplus) -> Result<(), PeerError> {
         let vbucket = vbucket_of(surplus.vbucket, self.config.vbuckets)?;
         let rank = Rank { cluster_ns: surplus.cluster_ns, vbucket, offset: Offset(surplus.offset) };
-        self.eviction.wanted = self.eviction.wanted.max(Some(rank));
+        self.delivery.retained_mut().evictable_mut().want(user, rank);
         Ok(())
     }
 
@@ -72,28 +72,23 @@ impl Shard {
         self.remove_surplus(now, values_max, out) && (has_unmarked || self.delivery.retained().evictable().has_due())
     }
 
-    /// Marks up to `values_max` values as surplus. Returns whether it has reached that number.
+    /// Marks up to `values_max` values of each pool as surplus. Returns whether it has reached that number.
     pub(crate) fn mark_surplus(&mut self, values_max: usize) -> bool {
         let others = self.config.memory.sum_of_others(self.config.shard);
-        let room = self.config.memory.evictable_bytes_max(self.delivery.retained().value_bytes() + others.value_bytes);
-        let share = room / usize::from(self.config.shards);
-        let evictable = self.delivery.retained_mut().evictable_mut();
-        for _ in 0..values_max {
-            let excess = (evictable.kept_bytes() + others.evictable_bytes).saturating_sub(room);
+        let common_room =
+            self.config.memory.evictable_bytes_max(self.delivery.retained().value_bytes() + others.value_bytes);
+        let config = &self.config;
+        self.delivery.retained_mut().evictable_mut().mark(values_max, |pool| {
+            let (room, kept_bytes, others_ns) = match pool.share() {
+                Some(share) => (room_in(share), share.evictable_bytes(), exchange_oldest(config, share, pool)),
+                None => (common_room, pool.kept_bytes() + others.evictable_bytes, others.oldest_evictable_ns),
+            };
+            let excess = kept_bytes.saturating_sub(room);
             // The shard with the oldest values may be stalled.
-            let cannot_wait = excess > room / 4 && evictable.kept_bytes() > share;
-            let is_surplus = evictable.kept_range().is_some_and(|(oldest, newest)| {
-                Some(oldest) <= self.eviction.wanted
-                    || cannot_wait
-                    || excess > 0 && is_among_oldest(oldest, newest, others.oldest_evictable_ns)
-            });
-            if !is_surplus {
-                self.eviction.wanted = None;
-                return false;
-            }
-            evictable.mark_oldest();
-        }
-        true
+            let cannot_wait = excess > room / 4 && pool.kept_bytes() > room / usize::from(config.shards);
+            pool.kept_range()
+                .is_some_and(|(oldest, newest)| cannot_wait || excess > 0 && is_among_oldest(oldest, newest, others_ns))
+        })
     }
 
     /// Appends the removals of up to `values_max` surplus values. Returns whether all of them are stored.
@@ -129,6 +124,22 @@ impl Shard {
         }
         are_stored
     }
+}
+
+/// The room for the evictable values of a share. A full share keeps a sixteenth, so that a new value can still be read.
+fn room_in(share: &Quota) -> usize {
+    share.bytes_max.saturating_sub(share.used_bytes()).max(share.bytes_max / 16)
+}
+
+/// Publishes when this shard's oldest value in a share was stored. Returns the earliest such time of the other shards.
+pub(crate) fn exchange_oldest(config: &ShardConfig, share: &Quota, pool: &Pool) -> Option<i64> {
+    share.exchange_oldest(config.shard.0.into(), config.shards, pool.kept_range().map(|(oldest, _)| oldest.cluster_ns))
+}
+
+/// The newest value of a pool that a follower asks its leaders to remove.
+pub(crate) fn surplus_of(pool: &Pool) -> Option<Surplus> {
+    let Rank { cluster_ns, vbucket, offset } = pool.newest_surplus()?;
+    Some(Surplus { cluster_ns, vbucket: vbucket.0.into(), offset: offset.0 })
 }
 
 /// Whether a shard's oldest value is nearly as old as that of the other shards, or older. The tolerance of an eighth lets equally

@@ -62,6 +62,7 @@ mod roles;
 mod route;
 mod saved;
 mod shard;
+mod shares;
 mod store;
 mod values;
 

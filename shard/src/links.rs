@@ -79,10 +79,8 @@ impl Shard {
                 self.catch_up(id, out);
             }
             to_leader::Frame::Ack(ack) => {
-                if let Some(surplus) = ack.surplus {
-                    self.handle_surplus(surplus)?;
-                }
-                if self.leader().handle_ack(id, ack)? {
+                self.handle_shortage(id, &ack)?;
+                if self.leader().handle_ack(id, &ack)? {
                     self.held.handle_ack();
                     self.deliver_committed(out);
                 }
@@ -277,7 +275,7 @@ impl Shard {
     pub fn tick_pause(&self) -> Duration {
         if !self.is_calm() {
             TICK
-        } else if self.periodic.is_idle && !self.has_traffic() {
+        } else if self.periodic.is_idle && !self.has_traffic() && !self.leading.has_full_shares() {
             IDLE_PERIOD
         } else {
             PING_PERIOD
@@ -288,7 +286,8 @@ impl Shard {
     /// nodes, [`Shard::tick_pause`] returns the time between two calls. `due` is the planned time of this call.
     pub fn handle_tick(&mut self, now: Timestamp, due: Timestamp, out: &mut Outbox) {
         self.handle_time(now);
-        if !self.is_calm() || self.has_traffic() {
+        // Only the answer to a ping shows that a share has room again.
+        if !self.is_calm() || self.has_traffic() || self.leading.has_full_shares() {
             self.periodic.busy_at = self.now;
         }
         let is_idle = self.now.since(self.periodic.busy_at) >= IDLE_AFTER;

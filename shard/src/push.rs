@@ -148,10 +148,12 @@ impl Shard {
         self.gates = Gates::new(gates);
     }
 
-    /// Replaces the users' limits for retained values. All shards of a node get the same quotas. Takes O(retained
+    /// Replaces the users' limits and shares. All shards of a node get the same quotas. Takes O(retained
     /// values) when a quota is added or removed.
     pub fn set_quotas(&mut self, quotas: Vec<Arc<Quota>>) {
+        self.config.memory.reserve(quotas.iter().filter(|quota| quota.is_share()).map(|share| share.bytes_max).sum());
         self.delivery.retained_mut().set_quotas(quotas);
+        self.publish_usage();
     }
 
     /// Seals the open blocks, sends them to followers, and delivers all committed messages.

@@ -172,6 +172,7 @@ impl Shard {
             early: &mut self.early,
             gates: &mut self.gates,
             reserved: &mut self.reserved,
+            leading: &self.leading,
             group_heap_bytes: self.memory.group_heap_bytes,
             stats: &mut self.stats,
         }

@@ -110,6 +110,7 @@ fn not_started(error: StartError) -> anyhow::Error {
         StartError::Storage(_) | StartError::Saved { .. } => IO_ERROR,
         StartError::Listen { .. }
         | StartError::Memory { .. }
+        | StartError::Shares(_)
         | StartError::Control(_)
         | StartError::Stopped
         | StartError::System { .. } => CONFIG,

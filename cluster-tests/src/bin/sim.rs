@@ -149,6 +149,7 @@ fn main() -> ExitCode {
                 "shop_every_ms=0",
                 "desk_every_ms=0",
                 "crew_every_ms=0",
+                "teams_every_ms=0",
                 "stop_every_ms=0",
                 "mqtt_clients=0",
             ]

@@ -43,6 +43,8 @@ pub enum Action {
     AskEnds(CallId, Vec<VBucketId>),
     /// Send the [`Demands`](crate::Demands) to the other nodes soon.
     RequestRound,
+    /// Count a group with at least this many bytes in its user's share, instead of the previous claim.
+    Claim(GroupName, usize),
     /// The roster of this group is stored or removed. Update the node's own copy of the definition.
     SaveDefinition(GroupName),
     /// Report this event of a group to operators.

@@ -15,7 +15,7 @@ use crate::members::{Held, Lease, MemberId, Session};
 use crate::options::{GroupName, Options};
 use crate::outbox::{DeadLetter, Outbox};
 use crate::record::BacklogRecord;
-use crate::rounds::{Demands, Support};
+use crate::rounds::{Demands, GroupShare, Support};
 use crate::schedule::Zones;
 
 /// The node of a coordinator.
@@ -32,6 +32,10 @@ pub trait Host {
     }
     /// The shard of the coordinator's worker.
     fn shard(&self) -> &dyn ShardView;
+    /// The user's share in which a group of this worker counts.
+    fn share_of(&self, _group: &GroupName) -> Option<GroupShare<'_>> {
+        None
+    }
     /// The rules of patterns and permissions.
     fn patterns(&self) -> &dyn Patterns;
     /// Whether all living nodes know backlogs.

@@ -226,10 +226,7 @@ fn enqueue(
                 ErrorCode::MessageTooLarge,
                 format!("the job needs more than the {limit} bytes of the whole backlog; raise backlog_max"),
             ),
-            _ => cx.refusal(
-                ErrorCode::BacklogFull,
-                format!("the backlog is full; {}", why_full(cx.settings, group, false)),
-            ),
+            _ => cx.refusal(ErrorCode::BacklogFull, format!("the backlog is full; {}", why_full(cx, group, false))),
         })?;
     if outcome != JobOutcome::Ignored {
         trail.note(cx.now(), group, offset);

@@ -1,5 +1,6 @@
 //! Finds what keeps a group from working normally, for its report and for the log.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
 use broky_proto::id::{Offset, VBucketId};
@@ -59,7 +60,7 @@ pub(super) struct Problems {
     dropped_at: Option<Timestamp>,
     oversized_at: Option<Timestamp>,
     /// While the group rejects pushes: the cause and the cure. Otherwise empty.
-    pub(super) cure: &'static str,
+    pub(super) cure: Cow<'static, str>,
 }
 
 /// Whether the nodes reject pushes for this group. Members free some room all the time, so the backlog need not be quite full.
@@ -68,7 +69,20 @@ pub(super) fn is_rejecting(group: &Group) -> bool {
 }
 
 /// Why a backlog is full, and how to make room. `is_stalled` says that the group has settled nothing for a while.
-pub(super) fn why_full(settings: &Settings, group: &Group, is_stalled: bool) -> &'static str {
+pub(super) fn why_full(cx: &Context<'_>, group: &Group, is_stalled: bool) -> Cow<'static, str> {
+    let is_short = group.backlog_bytes_max() < backlog_bytes_max(cx.settings, group.options());
+    let Some(share) = cx.host.share_of(&cx.site.name).filter(|_| is_short) else {
+        return why_full_without_share(cx.settings, group, is_stalled).into();
+    };
+    let cause = if share.room.limit_bytes < share.bytes_max {
+        "is not free yet, because older data of other users fills the node: remove that, or raise --memory"
+    } else {
+        "is full: finish or remove jobs, remove values, or raise the share in the access file"
+    };
+    format!("the share of {} ({} bytes) {cause}", share.name, share.bytes_max).into()
+}
+
+fn why_full_without_share(settings: &Settings, group: &Group, is_stalled: bool) -> &'static str {
     let jobs = group.jobs();
     let is_most = |count: usize| 2 * count > jobs.len();
     if is_most(jobs.dead_len()) {
@@ -116,8 +130,8 @@ impl Problems {
         self.dropped_at = (self.stats.dropped > before.dropped).then_some(now).or(self.dropped_at);
         self.oversized_at = (self.stats.oversized > before.oversized).then_some(now).or(self.oversized_at);
         let is_stalled = self.stats.acks + self.stats.dead_letters == before.acks + before.dead_letters;
-        let cure = why_full(cx.settings, group, is_stalled);
-        self.cure = if is_rejecting(group) { cure } else { "" };
+        let cure = why_full(cx, group, is_stalled);
+        self.cure = if is_rejecting(group) { cure.clone() } else { "".into() };
         let is_overdue =
             group.options().idle.is_none() && group.idle_for(now).is_some_and(|idle| idle >= cx.settings.idle_max);
         let is_recent = |at: Option<Timestamp>| at.is_some_and(|at| now.since(at) < LOSS_SHOWN);
@@ -126,7 +140,9 @@ impl Problems {
             (is_recent(self.dropped_at), Problem::Dropping),
             (is_recent(self.oversized_at), Problem::Oversized),
             (
-                (is_full(group) || is_recent(self.dropped_at)) && group.backlog_bytes_max() < facts.backlog_bytes_max,
+                (is_full(group) || is_recent(self.dropped_at))
+                    && group.backlog_bytes_max() < facts.backlog_bytes_max
+                    && cx.host.share_of(&cx.site.name).is_none(),
                 Problem::NoRoom,
             ),
             (!facts.may_save && self.stats.messages_held > 0, Problem::NotUpgraded),
@@ -142,7 +158,7 @@ impl Problems {
         self.logged.retain(|(_, at)| now.since(*at) < LOG_PERIOD);
         self.shown.clear();
         for problem in self.found.iter().copied().filter(|problem| earlier.contains(problem)) {
-            let text = Self::text(problem, group, facts, cure);
+            let text = Self::text(problem, group, facts, &cure);
             if !self.logged.iter().any(|(logged, _)| *logged == problem) {
                 cx.note(Note::Problem(text.clone()));
                 self.logged.push((problem, now));

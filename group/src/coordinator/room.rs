@@ -1,6 +1,7 @@
 //! The room of a running group: sets its limits from the memory of the nodes, and reports its demand to them.
 
 use broky_proto::error::Refusal;
+use broky_proto::id::UserId;
 use broky_proto::planted::Bug;
 use broky_proto::v1::ErrorCode;
 use broky_records::Action::CountHeap;
@@ -10,8 +11,8 @@ use super::action::Action;
 use super::context::Context;
 use crate::group::Group;
 use crate::limit::Room;
-use crate::options::{Options, WhenFull};
-use crate::rounds::{Rejects, limit_for, working_bytes};
+use crate::options::{BACKLOG_BYTES_MIN, Options, WhenFull};
+use crate::rounds::{GroupShare, Rejects, limit_for, working_bytes};
 
 /// The node's budget learns of the memory of a coordinator's groups in steps of this size.
 const STEP_BYTES: usize = 16 << 10;
@@ -22,6 +23,10 @@ const GROUP_BYTES: usize = 4 << 10;
 const PART_BYTES: usize = 1 << 10;
 /// The usual memory of the positions of an idle group.
 const POSITIONS_BYTES: usize = 3 << 10;
+/// A running group counts in its user's share with this much besides its backlog.
+const CLAIM_BYTES_MIN: usize = 8 << 10;
+/// The share learns of a backlog's size in steps of this size.
+const CLAIM_STEP_BYTES: usize = 4 << 10;
 
 /// The state with which a running group takes part in the rounds between nodes.
 #[derive(Default)]
@@ -34,7 +39,9 @@ pub(super) struct Share {
     /// The latest limit that the memory of the nodes has allowed. `None` before the first one.
     allowed_bytes: Option<usize>,
     /// The advice that the demand has for rejected producers.
-    cure: &'static str,
+    cure: String,
+    /// The latest [`Action::Claim`].
+    claimed_bytes: usize,
 }
 
 /// The memory of all groups of a coordinator, besides their records.
@@ -81,14 +88,22 @@ pub(super) fn backlog_bytes_max(settings: &Settings, options: &Options) -> usize
 
 /// Checks that this node can hold the backlog of a group with these options.
 pub(super) fn check_backlog_max(cx: &Context<'_>, options: &Options) -> Result<(), Refusal> {
+    if let Some(GroupShare { name, bytes_max, .. }) = cx.host.share_of(&cx.site.name) {
+        let Some(wanted) = options.backlog_bytes_max().filter(|wanted| *wanted > bytes_max) else { return Ok(()) };
+        let reason = format!(
+            "`backlog_max` is {wanted} bytes, but the share of {name} has {bytes_max} bytes; lower the one, or raise \
+             the other in the access file"
+        );
+        return Err(cx.refusal(ErrorCode::LimitExceeded, reason));
+    }
     let wanted = backlog_bytes_max(cx.settings, options);
     let share = cx.host.shard().room().share_bytes;
     if wanted <= share {
         return Ok(());
     }
     let reason = format!(
-        "`backlog_max` is {wanted} bytes, but the backlogs of a node may take {share} bytes, a third of its --memory; \
-         lower the one, or raise the other"
+        "`backlog_max` is {wanted} bytes, but the backlogs of a node may take {share} bytes, a third of its --memory \
+         without the shares of users; lower the one, or raise the other"
     );
     Err(cx.refusal(ErrorCode::LimitExceeded, reason))
 }
@@ -100,20 +115,18 @@ impl Share {
 
     /// The present limits of a group.
     pub(super) fn room(&mut self, cx: &mut Context<'_>, group: &Group, has_members: bool) -> Room {
-        let mut node = cx.host.shard().room();
-        node.backlogs += usize::from(group.record_bytes() == 0);
-        // The node's budget does not count the latest arrivals yet. With them, each would raise its own limit.
-        let here = limit_for(&node, group.backlog_bytes().saturating_sub(self.arrived_bytes), has_members);
         let elsewhere =
             self.updates.and_then(|_| cx.with_demands(|all, site| all.limit_bytes(&site.name, has_members)));
+        let elsewhere = elsewhere.unwrap_or(usize::MAX);
         let wanted = backlog_bytes_max(cx.settings, group.options());
-        let mut allowed = wanted.min(here).min(elsewhere.unwrap_or(usize::MAX));
-        // At a full node, the limit would follow the backlog downwards with each finished job, and the next arrival would find no
-        // room. So a group keeps a little of the room that it has had, and only growth meets the limit.
-        if !Bug::ErodeBacklog.is_planted() {
-            let before = self.allowed_bytes.unwrap_or(if group.record_bytes() > 0 { wanted } else { 0 });
-            allowed = allowed.max(before.min(group.backlog_bytes() + working_bytes(&node)).min(wanted));
-        }
+        let allowed = wanted.min(match cx.host.share_of(&cx.site.name) {
+            Some(share) => {
+                let here = share.room.left_for(share.own_bytes).saturating_sub(CLAIM_BYTES_MIN);
+                // The limit also bounds the running jobs, and members must be able to drain a full share.
+                here.min(elsewhere).max(if has_members { BACKLOG_BYTES_MIN } else { 0 })
+            }
+            None => self.common_limit(cx, group, has_members, elsewhere),
+        });
         self.allowed_bytes = Some(allowed);
         Room {
             backlog_bytes: allowed,
@@ -125,9 +138,38 @@ impl Share {
         }
     }
 
+    /// The limit of a backlog outside the shares of users, when its replicas allow `elsewhere` bytes.
+    fn common_limit(&self, cx: &Context<'_>, group: &Group, has_members: bool, elsewhere: usize) -> usize {
+        let mut node = cx.host.shard().room();
+        node.backlogs += usize::from(group.record_bytes() == 0);
+        // The node's budget does not count the latest arrivals yet. With them, each would raise its own limit.
+        let here = limit_for(&node, group.backlog_bytes().saturating_sub(self.arrived_bytes), has_members);
+        let allowed = here.min(elsewhere);
+        if Bug::ErodeBacklog.is_planted() {
+            return allowed;
+        }
+        // At a full node, the limit would follow the backlog downwards with each finished job, and the next arrival would find no
+        // room. So a group keeps a little of the room that it has had, and only growth meets the limit.
+        let before = self.allowed_bytes.unwrap_or(if group.record_bytes() > 0 { usize::MAX } else { 0 });
+        allowed.max(before.min(group.backlog_bytes() + working_bytes(&node)))
+    }
+
+    /// Counts a group in its user's share. Returns that user.
+    fn claim(&mut self, cx: &mut Context<'_>, group: &Group) -> Option<UserId> {
+        let share = cx.host.share_of(&cx.site.name);
+        let bytes = share.map_or(0, |_| CLAIM_BYTES_MIN + group.backlog_bytes() / CLAIM_STEP_BYTES * CLAIM_STEP_BYTES);
+        // The node forgets a claim when it loses the share, even briefly.
+        let is_forgotten = share.is_some_and(|share| share.own_bytes < bytes);
+        if std::mem::replace(&mut self.claimed_bytes, bytes) != bytes || is_forgotten {
+            cx.out.push(Action::Claim(cx.site.name.clone(), bytes));
+        }
+        share.map(|share| UserId(share.room.user))
+    }
+
     /// Reports the state of a group after a flush. `is_reading` says whether its subscription is open. `cure` is
     /// the advice for rejected producers.
-    pub(super) fn report(&mut self, cx: &mut Context<'_>, group: &Group, is_reading: bool, cure: &'static str) {
+    pub(super) fn report(&mut self, cx: &mut Context<'_>, group: &Group, is_reading: bool, cure: &str) {
+        let user = self.claim(cx, group);
         let options = group.options();
         let rejects = options.when_full() == WhenFull::Reject;
         let has_demand = rejects || group.record_bytes() > 0;
@@ -136,19 +178,23 @@ impl Share {
             return;
         }
         let before = self.updates.replace(group.timeline().updates);
-        let has_new_cure = std::mem::replace(&mut self.cure, cure) != cure;
+        let has_new_cure = self.cure != cure;
+        if has_new_cure {
+            cure.clone_into(&mut self.cure);
+        }
         let message_bytes_max = backlog_bytes_max(cx.settings, options);
         let is_due = cx.with_demands(|all, site| {
             if before.is_none() {
                 all.open(&site.name, site.vbucket, site.epoch);
             }
+            all.set_share(&site.name, user.map(|user| (user, group.record_bytes())));
             let free_bytes = if is_reading { group.free_bytes() } else { 0 };
             let has_moved = all.update(&site.name, group.backlog_bytes(), free_bytes, arrived_bytes);
             let limited = || Rejects {
                 patterns: options.patterns().to_vec(),
                 key_partitions: options.key_partitions().to_vec(),
                 message_bytes_max,
-                cure,
+                cure: cure.to_owned(),
             };
             let has_changed =
                 (before != self.updates || has_new_cure) && all.set_rejects(&site.name, rejects.then(limited));
@@ -156,7 +202,7 @@ impl Share {
         });
         cx.out.extend(is_due.then_some(Action::RequestRound));
         if !has_demand {
-            self.end(cx);
+            self.leave_rounds(cx);
         }
     }
 
@@ -167,8 +213,16 @@ impl Share {
         }
     }
 
-    /// Takes a group out of the rounds, and leaves its gates to the next coordinator.
+    /// Ends the claim and the demand of a group that stops.
     pub(super) fn end(&mut self, cx: &mut Context<'_>) {
+        if std::mem::take(&mut self.claimed_bytes) > 0 {
+            cx.out.push(Action::Claim(cx.site.name.clone(), 0));
+        }
+        self.leave_rounds(cx);
+    }
+
+    /// Takes a group out of the rounds, and leaves its gates to the next coordinator.
+    fn leave_rounds(&mut self, cx: &mut Context<'_>) {
         if self.updates.take().is_some() {
             cx.with_demands(|all, site| all.close(&site.name));
         }

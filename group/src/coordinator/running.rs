@@ -188,7 +188,7 @@ impl Running {
             self.absences.next_timeout(),
             self.group.next_timeout(),
         ];
-        self.share.report(cx, &self.group, self.source.has_begun(), self.problems.cure);
+        self.share.report(cx, &self.group, self.source.has_begun(), &self.problems.cure);
         let may_sleep = has_ticked && self.is_unused() && self.is_settled();
         let sleep_end = may_sleep.then(|| self.group.progress().idle_refresh_at(cx.settings.idle_max));
         let tick_at = sleep_end.unwrap_or_default().max(self.heartbeat_at);

@@ -7,11 +7,12 @@
 //! **Room.** The groups of a node share a third of its memory. A group may grow while that share has room at each of its
 //! replicas. When the share is used up, small groups may still grow to an equal part of it, until the groups use 45 % of the
 //! memory. So an abandoned group stops no other one, and new groups still fit below their limit of a half.
+//! A group in a [user's share](super::share) has the room that this share leaves at each replica instead.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use broky_proto::id::{Epoch, NodeId, VBucketId};
+use broky_proto::id::{Epoch, NodeId, UserId, VBucketId};
 use broky_proto::time::Timestamp;
 use broky_records::NodeRoom;
 use bytes::Bytes;
@@ -34,7 +35,7 @@ pub(crate) struct Rejects {
     /// The size of a message that would exceed the backlog's limit alone.
     pub(crate) message_bytes_max: usize,
     /// The cause of a full backlog and its cure. Empty while the backlog has room.
-    pub(crate) cure: &'static str,
+    pub(crate) cure: String,
 }
 
 struct Demand {
@@ -50,8 +51,16 @@ struct Demand {
     /// By how many bytes the backlog has changed since the last request for a round.
     moved_bytes: usize,
     nodes: usize,
-    /// For each replica: its room, and the size of the backlog at that time.
-    rooms: BTreeMap<NodeId, (NodeRoom, usize)>,
+    /// The user whose share has the group, and the memory of the group's records.
+    share: Option<(UserId, usize)>,
+    rooms: BTreeMap<NodeId, ReplicaRoom>,
+}
+
+enum ReplicaRoom {
+    /// The replica's room, and the size of the backlog at that time.
+    Common(NodeRoom, usize),
+    /// The bytes that the group's share leaves for it.
+    InShare(usize),
 }
 
 /// The demands of the groups that this node coordinates.
@@ -68,7 +77,7 @@ pub(crate) fn limit_for(room: &NodeRoom, backlog_bytes: usize, has_members: bool
     let part = room.share_bytes / room.backlogs.max(1);
     let least = part.min(if has_members { WORKING_BYTES } else { BACKLOG_BYTES_MIN });
     let up_to = |total: usize| backlog_bytes + total.saturating_sub(room.used_bytes);
-    up_to(room.share_bytes).max(up_to(room.memory_bytes / 20 * 9).min(part)).max(least)
+    up_to(room.share_bytes).max(up_to(3 * room.share_bytes / 20 * 9).min(part)).max(least)
 }
 
 /// The free room that a backlog keeps when other groups fill a node. All backlogs together keep an eighth of the share at most.
@@ -109,7 +118,7 @@ impl Demands {
                 patterns: patterns.collect(),
                 key_partitions: key_partitions.collect(),
                 message_bytes_max: *message_bytes_max,
-                cure: (*cure).to_owned(),
+                cure: cure.clone(),
                 bytes,
             })
         };
@@ -122,7 +131,13 @@ impl Demands {
     pub fn handle_answer(&mut self, node: NodeId, answer: &Answer, holds_copy: impl Fn(VBucketId, NodeId) -> bool) {
         for (name, demand) in &mut self.open {
             demand.debt_bytes += answer.admitted.get(name.as_str()).copied().unwrap_or_default() as f64;
-            demand.rooms.insert(node, (answer.room, demand.backlog_bytes));
+            // A node with another access file may lack the share.
+            let in_share = demand.share.and_then(|(user, record_bytes)| {
+                let room = answer.shares.iter().find(|room| room.user == user.0)?;
+                let exact = answer.limits_in_shares.get(name.as_str()).copied();
+                Some(ReplicaRoom::InShare(exact.unwrap_or(room.left_for(record_bytes))))
+            });
+            demand.rooms.insert(node, in_share.unwrap_or(ReplicaRoom::Common(answer.room, demand.backlog_bytes)));
             demand.rooms.retain(|node, _| holds_copy(demand.vbucket, *node));
         }
     }
@@ -139,6 +154,7 @@ impl Demands {
             faded_at: None,
             moved_bytes: 0,
             nodes: 1,
+            share: None,
             rooms: BTreeMap::new(),
         };
         self.open.insert(name.clone(), demand);
@@ -158,6 +174,13 @@ impl Demands {
         };
         demand.rejects = rejects;
         true
+    }
+
+    /// Sets the user whose share has a group, and the memory of the group's records.
+    pub(crate) fn set_share(&mut self, name: &GroupName, share: Option<(UserId, usize)>) {
+        if let Some(demand) = self.open.get_mut(name) {
+            demand.share = share;
+        }
     }
 
     /// Reports a backlog's size and free bytes, and the bytes that have arrived since the last call. Returns whether a round
@@ -183,7 +206,11 @@ impl Demands {
 
     /// The size to which a backlog may grow, as its replicas have reported. `None` before the first answer.
     pub(crate) fn limit_bytes(&self, name: &GroupName, has_members: bool) -> Option<usize> {
-        self.open.get(name)?.rooms.values().map(|(room, bytes)| limit_for(room, *bytes, has_members)).min()
+        let limit = |room: &ReplicaRoom| match room {
+            ReplicaRoom::Common(room, bytes) => limit_for(room, *bytes, has_members),
+            ReplicaRoom::InShare(bytes) => *bytes,
+        };
+        self.open.get(name)?.rooms.values().map(limit).min()
     }
 }
 
@@ -216,12 +243,44 @@ mod tests {
     }
 
     #[test]
+    fn fullest_replica_limits_a_group_in_a_share() {
+        let mut demands = Demands::default();
+        let name = GroupName::new("g").unwrap();
+        demands.open(&name, VBucketId(0), Epoch(1));
+        demands.set_share(&name, Some((UserId(7), MIB)));
+        for (node, user, used_mib, expected) in [(1, 7, 1, 8 * MIB), (2, 7, 6, 3 * MIB), (3, 8, 0, BACKLOG_BYTES_MIN)] {
+            let mut answer = crate::Leases::<()>::default().handle_round(Timestamp(1), Round::default(), room(150, 4));
+            answer.shares.push(crate::ShareRoom { user, limit_bytes: 8 * MIB, used_bytes: used_mib * MIB });
+            demands.handle_answer(NodeId(node), &answer, |_, _| true);
+            assert_eq!(demands.limit_bytes(&name, false), Some(expected));
+        }
+    }
+
+    #[test]
+    fn records_that_a_replica_has_yet_to_remove_do_not_lower_their_own_limit() {
+        let mut demands = Demands::default();
+        let name = GroupName::new("g").unwrap();
+        demands.open(&name, VBucketId(0), Epoch(1));
+        demands.set_share(&name, Some((UserId(7), 0)));
+        let mut answer = crate::Leases::<()>::default().handle_round(Timestamp(1), Round::default(), room(0, 0));
+        answer.shares.push(crate::ShareRoom { user: 7, limit_bytes: MIB, used_bytes: MIB });
+        answer.limits_in_shares.insert("g".into(), MIB);
+        demands.handle_answer(NodeId(1), &answer, |_, _| true);
+        assert_eq!(demands.limit_bytes(&name, false), Some(MIB));
+    }
+
+    #[test]
     fn admitted_bytes_are_not_granted_again_until_they_arrive_or_fade() {
         let (mut demands, name, now) = (Demands::default(), GroupName::new("g").unwrap(), Timestamp(1));
         demands.open(&name, VBucketId(0), Epoch(1));
         demands.set_rejects(
             &name,
-            Some(Rejects { patterns: Vec::new(), key_partitions: Vec::new(), message_bytes_max: 1, cure: "" }),
+            Some(Rejects {
+                patterns: Vec::new(),
+                key_partitions: Vec::new(),
+                message_bytes_max: 1,
+                cure: String::new(),
+            }),
         );
         demands.update(&name, 0, 900, 0);
         let allowance = |demands: &mut Demands, now| demands.round(now, 3).0.grants[0].bytes;
@@ -233,6 +292,8 @@ mod tests {
                 knows_queues: true,
                 admitted: [("g".into(), 600)].into(),
                 room: room(0, 0),
+                shares: Vec::new(),
+                limits_in_shares: [].into(),
                 records_version: 0,
             },
             |_, _| false,

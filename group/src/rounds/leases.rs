@@ -68,7 +68,15 @@ impl<G: Gate> Leases<G> {
             admitted.insert(grant.group.clone(), gate.grant(grant.bytes));
             self.leases.insert(grant.group.clone(), Lease { gate, grant, until: now.plus(LEASE) });
         }
-        Answer { admitted, room, records_version: QUEUES_VERSION, knows_jobs: false, knows_queues: false }
+        Answer {
+            admitted,
+            room,
+            shares: Vec::new(),
+            limits_in_shares: [].into(),
+            records_version: QUEUES_VERSION,
+            knows_jobs: false,
+            knows_queues: false,
+        }
     }
 
     /// When the first lease ends.

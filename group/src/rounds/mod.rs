@@ -6,6 +6,7 @@
 
 mod demand;
 mod leases;
+mod share;
 mod versions;
 
 use std::collections::BTreeMap;
@@ -17,6 +18,7 @@ pub use self::demand::Demands;
 pub(crate) use self::demand::Rejects;
 pub(crate) use self::demand::{limit_for, working_bytes};
 pub use self::leases::{Gate, LEASE, Leases};
+pub use self::share::{GroupShare, ShareRoom};
 pub use self::versions::{Support, Versions};
 
 /// The allowances of one node's groups for another node.
@@ -54,6 +56,13 @@ pub struct Answer {
     admitted: BTreeMap<String, u64>,
     /// The node's memory for groups.
     pub room: NodeRoom,
+    /// The shares of users at the node. Broky 0.5 has none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shares: Vec<ShareRoom>,
+    /// For each large group in a share: the size to which it may grow. Its coordinator cannot derive that from `shares`,
+    /// because a copy gets and removes the records later.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub limits_in_shares: BTreeMap<String, usize>,
     /// The highest version of records that the node reads. Broky 0.3 sends none.
     #[serde(default)]
     pub records_version: u32,

@@ -100,6 +100,8 @@ mod tests {
         let room = NodeRoom { memory_bytes: 0, share_bytes: 0, used_bytes: 0, backlogs: 0 };
         let [old, new] = [0, TABLE_VERSION].map(|records_version| Answer {
             admitted: [].into(),
+            shares: Vec::new(),
+            limits_in_shares: [].into(),
             room,
             records_version,
             knows_jobs: false,
@@ -122,9 +124,16 @@ mod tests {
     #[test]
     fn jobs_wait_for_each_older_process_but_for_no_unknown_dead_one() {
         let room = NodeRoom { memory_bytes: 0, share_bytes: 0, used_bytes: 0, backlogs: 0 };
-        let answers = [(0, false), (JOBS_VERSION, false), (JOBS_VERSION, true)].map(|(records_version, knows_jobs)| {
-            Answer { admitted: [].into(), room, records_version, knows_jobs, knows_queues: false }
-        });
+        let answers =
+            [(0, false), (JOBS_VERSION, false), (JOBS_VERSION, true)].map(|(records_version, knows_jobs)| Answer {
+                admitted: [].into(),
+                shares: Vec::new(),
+                limits_in_shares: [].into(),
+                room,
+                records_version,
+                knows_jobs,
+                knows_queues: false,
+            });
         let [old, new, sure] = answers.each_ref().map(Some);
         for (living, dead, expected) in [
             ([new, None], None, Support::Unknown),

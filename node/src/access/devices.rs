@@ -35,6 +35,7 @@ pub(super) struct Table {
     deny: Vec<String>,
     limit: Option<toml::Value>,
     pub(super) retained_max: Option<toml::Value>,
+    pub(super) share: Option<toml::Value>,
 }
 
 #[derive(Debug)]
@@ -134,14 +135,14 @@ impl Devices {
         Ok(user)
     }
 
-    /// All devices as one user, for the limit of retained values.
+    /// All devices as one user, for `retained_max` and `share`.
     pub(super) fn all_subjects(&self) -> User {
         let mut push = self.templates.widest_push();
         let rules = self.acl.of_users.values().flatten().cloned().chain(self.acl.patterns.iter().map(Rule::widest));
         rules.for_each(|rule| rule.apply(&mut push, &mut Permission::default()));
         push.0.sort();
         push.0.dedup();
-        User { id: id_of(&self.table), push, ..User::default() }
+        User { id: id_of(&self.table), groups: self.templates.widest_groups(), push, ..User::default() }
     }
 }
 

@@ -17,6 +17,7 @@ mod limit;
 mod mosquitto;
 mod mqtt;
 mod permission;
+mod quotas;
 mod rules;
 mod signed;
 mod template;
@@ -27,7 +28,7 @@ mod writers;
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use broky_delivery::Quota;
@@ -75,6 +76,8 @@ pub enum Credential {
 #[derive(Debug)]
 pub struct Access {
     file: Option<PathBuf>,
+    /// The node's `--memory`, from its start on.
+    memory_bytes: OnceLock<usize>,
     /// The files of the latest read. The lock is held during a read.
     files: Arc<Mutex<Files>>,
     /// One permit for each signature that the node may verify at the same time. Callers get them in turn.
@@ -126,6 +129,7 @@ impl Access {
         let (refused, denied) = (AtomicU64::new(0), AtomicU64::new(0));
         Self {
             file,
+            memory_bytes: OnceLock::new(),
             files: Arc::default(),
             verifiers: Arc::new(Semaphore::new(crate::limits::CORES.div_ceil(4))),
             password_verifiers: Arc::new(Semaphore::new(crate::limits::CORES.div_ceil(4))),
@@ -299,7 +303,18 @@ impl Access {
         })
     }
 
-    /// The users' limits for retained values.
+    /// Checks that the shares fit into the node's memory, now and at each reload.
+    pub(crate) fn set_memory(&self, bytes: usize) -> Result<(), AccessError> {
+        self.memory_bytes.get_or_init(|| bytes);
+        self.check_shares(&self.rules())
+    }
+
+    fn check_shares(&self, rules: &Rules) -> Result<(), AccessError> {
+        let Some((path, bytes)) = self.file.as_ref().zip(self.memory_bytes.get()) else { return Ok(()) };
+        rules.quotas.check_memory(*bytes).map_err(|reason| AccessError::Content { path: path.clone(), reason })
+    }
+
+    /// The users' limits for retained values, and their shares.
     pub(crate) fn quotas(&self) -> Vec<Arc<Quota>> {
         self.rules().quotas()
     }
@@ -348,7 +363,7 @@ impl Access {
         *files = Files::default();
         // This reference frees the old rules outside the lock.
         let earlier = self.rules();
-        match Rules::read(file, &earlier, files) {
+        match Rules::read(file, &earlier, files).and_then(|rules| self.check_shares(&rules).map(|()| rules)) {
             Ok(rules) => {
                 self.replace(rules);
                 tracing::info!(file = %file.display(), "new permissions");

@@ -133,6 +133,23 @@ impl Permission {
         is_allowed && !self.denials().any(|filter| topic::matches(filter, key))
     }
 
+    /// Whether both permissions can include the same key or name. Ignores denials.
+    pub(super) fn overlaps(&self, other: &Self) -> bool {
+        use Entry::{Allowed, Denied, Exact, Prefix};
+        let overlap = |pair: (&Entry, &Entry)| match pair {
+            (Denied(_), _) | (_, Denied(_)) => false,
+            (Exact(one), Exact(two)) => one == two,
+            (Prefix(one), Prefix(two)) => covers(one, two) || covers(two, one),
+            (Allowed(one), Allowed(two)) => topic::overlaps(one, two),
+            (Exact(key), Prefix(prefix)) | (Prefix(prefix), Exact(key)) => covers(prefix, key),
+            (Exact(key), Allowed(filter)) | (Allowed(filter), Exact(key)) => topic::matches(filter, key),
+            (Prefix(prefix), Allowed(filter)) | (Allowed(filter), Prefix(prefix)) => {
+                may_match_from(filter, &String::from_utf8_lossy(prefix))
+            }
+        };
+        self.0.iter().any(|one| other.0.iter().any(|two| overlap((one, two))))
+    }
+
     /// Whether this permission allows a push to a key. A forged record would let a group read or deliver any key, so
     /// the keys of records need the permission for all keys.
     #[inline]

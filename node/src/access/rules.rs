@@ -9,7 +9,6 @@ use std::sync::Arc;
 use broky_delivery::Quota;
 use broky_net::tls::sha256;
 use broky_proto::topic::has_wildcard;
-use broky_proto::units::parse_bytes;
 use serde::Deserialize;
 use thiserror::Error;
 
@@ -18,6 +17,7 @@ use super::devices::{self, Devices, Login, subject_of};
 use super::files::Files;
 use super::limit::{Limit, Meter};
 use super::permission::Permission;
+use super::quotas::Quotas;
 use super::signed::{self, Signer};
 use super::topics::Rule;
 use super::user::{User, id_of};
@@ -96,8 +96,7 @@ pub(crate) struct Rules {
     /// Each user with a limit has a [`Meter`], which counts connections and pushed bytes. The key is the name of the
     /// user's TOML table in the access file.
     meters: HashMap<String, Arc<Meter>>,
-    /// The limits for retained values, each with the keys that it counts.
-    quotas: Vec<(Arc<Quota>, Permission)>,
+    pub(super) quotas: Quotas,
     /// The tables for signed tokens, by name.
     pub(super) signers: BTreeMap<String, Signer>,
     /// The tables for devices, by name.
@@ -150,6 +149,7 @@ struct Entry {
     admin: bool,
     limit: Option<toml::Value>,
     retained_max: Option<toml::Value>,
+    share: Option<toml::Value>,
 }
 
 impl File {
@@ -263,7 +263,10 @@ impl Rules {
                 return Err(wrong("acl_file belongs into a table [devices.NAME], or into [anonymous]"));
             }
             let user = Arc::new(entry.user(&table, name, meter, files).map_err(|error| wrong(&error))?);
-            rules.add_quota(name, &user, entry.retained_max.as_ref(), earlier).map_err(wrong)?;
+            rules
+                .quotas
+                .add(name, &user, [&entry.retained_max, &entry.share], &earlier.quotas)
+                .map_err(|error| wrong(&error))?;
             let tokens = entry.tokens().ok_or_else(|| wrong("token is not the hash that `broky token` prints"))?;
             if tokens.is_empty() && entry.certificate.is_none() {
                 return Err(wrong("this user has neither a token nor a certificate"));
@@ -287,7 +290,8 @@ impl Rules {
             let user = entry.user("anonymous", "a client without an identity", meter, files);
             let user = user.map_err(|error| format!("anonymous: {error}"))?;
             rules
-                .add_quota("[anonymous]", &user, entry.retained_max.as_ref(), earlier)
+                .quotas
+                .add("[anonymous]", &user, [&entry.retained_max, &entry.share], &earlier.quotas)
                 .map_err(|error| format!("anonymous: {error}"))?;
             rules.anonymous = Some(Arc::new(user));
         }
@@ -298,7 +302,10 @@ impl Rules {
             let signer = Signer::new(&name, &table, earlier.signers.get(&name), &entries, files)
                 .map_err(|error| wrong(&error))?;
             let all = signer.all_subjects();
-            rules.add_quota(&format!("[signed.{name}]"), &all, table.retained_max.as_ref(), earlier).map_err(wrong)?;
+            rules
+                .quotas
+                .add(&format!("[signed.{name}]"), &all, [&table.retained_max, &table.share], &earlier.quotas)
+                .map_err(|error| wrong(&error))?;
             rules.signers.insert(name, signer);
         }
         let hash = sha256(&[text.as_bytes(), &files.further_hash].concat());
@@ -333,7 +340,9 @@ impl Rules {
                 ));
             }
             let all = devices.all_subjects();
-            self.add_quota(&format!("[devices.{name}]"), &all, table.retained_max.as_ref(), earlier).map_err(wrong)?;
+            self.quotas
+                .add(&format!("[devices.{name}]"), &all, [&table.retained_max, &table.share], &earlier.quotas)
+                .map_err(|error| wrong(&error))?;
             self.devices.insert(name.clone(), devices);
         }
         Ok(())
@@ -382,32 +391,9 @@ impl Rules {
         Ok(Some(meter))
     }
 
-    /// Adds the user's limit for retained values, if it has one. Reuses an unchanged quota from `earlier`, the rules
-    /// before the reload, so that the shards need not count its values again.
-    fn add_quota(
-        &mut self,
-        name: &str,
-        user: &User,
-        max: Option<&toml::Value>,
-        earlier: &Self,
-    ) -> Result<(), &'static str> {
-        let Some(value) = max else { return Ok(()) };
-        let bytes_max = value.as_str().and_then(|size| parse_bytes(size.trim()).ok());
-        let bytes_max = bytes_max.ok_or("retained_max must be a size, such as \"10MiB\"")?;
-        let counted = user.counted_keys();
-        let mut known = earlier.quotas.iter();
-        let known = known.find(|(it, keys)| (it.user, it.bytes_max, keys) == (user.id, bytes_max, &counted));
-        self.quotas.push(known.cloned().unwrap_or_else(|| {
-            let keys = counted.clone();
-            let quota = Quota::new(user.id, name.to_owned(), bytes_max, move |key| keys.allows(key));
-            (Arc::new(quota), counted)
-        }));
-        Ok(())
-    }
-
-    /// The users' limits for retained values.
+    /// The users' limits for retained values, and their shares.
     pub(crate) fn quotas(&self) -> Vec<Arc<Quota>> {
-        self.quotas.iter().map(|(quota, _)| quota.clone()).collect()
+        self.quotas.all()
     }
 
     /// The user with these credentials. The error says why there is none, and is the same for all wrong tokens.

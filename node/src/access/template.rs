@@ -100,6 +100,12 @@ impl Templates {
         Ok([push, subscribe, groups])
     }
 
+    /// A permission that includes the groups that any token may use.
+    pub(super) fn widest_groups(&self) -> Permission {
+        let of_groups = self.all.iter().filter(|(of, _)| *of == Use::Groups);
+        Permission(of_groups.map(|(_, it)| entry(it.head.clone(), it.is_prefix || !it.claims.is_empty())).collect())
+    }
+
     /// A permission that includes the keys that any token may push.
     pub(super) fn widest_push(&self) -> Permission {
         let widest = |(of, it): &(Use, Template)| match of {

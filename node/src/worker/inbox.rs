@@ -25,6 +25,7 @@ use super::slice::TimeSlice;
 use super::{
     Gateway, Groups, Lag, LoadReport, MemberCall, PublicId, ReaderReport, Recovery, Selection, Sought, Worker,
 };
+use crate::group_host::limits_in_shares;
 use crate::latency::Timings;
 use crate::threads::{Turns, give_way, spawn, turns};
 
@@ -83,7 +84,9 @@ pub(crate) enum ToWorker {
     /// Pass a change or a request for jobs to the coordinator of its group.
     AskGroup { request: Box<First>, answer: oneshot::Sender<Result<ConsumeResponse, Refusal>> },
     /// Report the node's memory for groups.
-    GroupRoom(oneshot::Sender<NodeRoom>),
+    GroupRoom(oneshot::Sender<(NodeRoom, Vec<broky_group::ShareRoom>)>),
+    /// Asks how far the shard's groups may grow in their shares.
+    LimitsInShares(oneshot::Sender<Vec<(String, usize)>>),
     /// The least `--memory` among the living nodes.
     SmallestMemory(usize),
     /// Report the options of the groups whose records this worker holds, each with the lineage of their vbucket.
@@ -209,6 +212,7 @@ impl Worker {
                     let _ =
                         answer.send(Mqtt::of(self).tell(|broker, node| broker.end_sessions(node, &selection, remedy)));
                 }
+                ToWorker::LimitsInShares(answer) => drop(answer.send(limits_in_shares(&self.shard.read()))),
                 ToWorker::GroupRoom(answer) => drop(answer.send(Groups::of(self).room())),
                 ToWorker::Definitions(answer) => drop(answer.send(Groups::of(self).definitions())),
                 ToWorker::SmallestMemory(bytes) => self.shard.read().set_smallest_memory(bytes),

@@ -291,7 +291,7 @@ pub struct Values {
     pub is_last: bool,
 }
 /// The follower has stored all blocks up to this one. While a frame arrives slowly, the follower repeats its last `Ack`.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Ack {
     #[prost(uint64, tag = "1")]
     pub seq: u64,
@@ -305,6 +305,22 @@ pub struct Ack {
     /// The newest evictable value for which the follower has no room. The leader evicts its values up to this one. Older nodes
     /// neither send nor heed it.
     #[prost(message, optional, tag = "4")]
+    pub surplus: ::core::option::Option<Surplus>,
+    /// The shares that lack room at the follower. `surplus` does not apply to the values of a share. Older nodes have no shares.
+    #[prost(message, repeated, tag = "5")]
+    pub short_shares: ::prost::alloc::vec::Vec<ShortShare>,
+}
+/// A user's share that lacks room at a follower.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShortShare {
+    /// The hash of the user's name.
+    #[prost(fixed64, tag = "1")]
+    pub user: u64,
+    /// The leader rejects further values in this share, unless they are evictable.
+    #[prost(bool, tag = "2")]
+    pub is_full: bool,
+    /// As in `Ack`, for the values in this share.
+    #[prost(message, optional, tag = "3")]
     pub surplus: ::core::option::Option<Surplus>,
 }
 /// The place of a value in the order of eviction. The fields are compared in this order.

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use broky_delivery::{ArenaId, Block, Evictable, Run};
-use broky_proto::data_v1::{Ack, Attach, Committed, Detached, Reading, Replicated, Surplus, Synced, to_leader};
+use broky_proto::data_v1::{Ack, Attach, Committed, Detached, Reading, Replicated, Synced, to_leader};
 use broky_proto::id::{Epoch, Member, Offset, ProducerId, Sequence, VBucketCount, VBucketId};
 use broky_proto::replicate::{PeerError, ReplicatedRun, encode_to_leader, vbucket as vbucket_of};
 use broky_proto::vbucket_map::VBucketMap;
@@ -35,10 +35,12 @@ pub(crate) use self::check::check_vbuckets;
 use crate::cluster_view::ClusterView;
 use crate::commit::block::{Part, origins_of, part_of};
 use crate::commit::pending::Pending;
+use crate::eviction::surplus_of;
 use crate::memory::arena::Arenas;
 use crate::memory::producers::ProducerCounts;
 use crate::outbox::{Frame, InboundId, Outbox};
 use crate::shard::ShardStats;
+use crate::shares::short_shares;
 use crate::store::kept::Kept;
 use crate::store::open_block::{Origin, Sealed};
 
@@ -193,16 +195,12 @@ impl Follower<'_> {
             if link.taken > link.acknowledged || link.report.is_some() {
                 link.acknowledged = link.taken;
                 let received_bytes = link.report.take().unwrap_or(0);
-                let surplus = self.evictable.newest_surplus().map(|rank| Surplus {
-                    cluster_ns: rank.cluster_ns,
-                    vbucket: rank.vbucket.0.into(),
-                    offset: rank.offset.0,
-                });
                 let ack = to_leader::Frame::Ack(Ack {
                     seq: link.taken,
                     received_bytes,
                     map_version: self.cluster.version.0,
-                    surplus,
+                    surplus: surplus_of(self.evictable.common()),
+                    short_shares: short_shares(self.evictable),
                 });
                 out.to_leaders.push((*id, encode_to_leader(ack).into()));
             }

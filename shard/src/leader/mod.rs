@@ -21,7 +21,7 @@ use std::time::Duration;
 use broky_delivery::{Block, Feed, Retained};
 use broky_proto::data_v1::{Ack, Attach, AttachVBucket, Detached, Ping, Replicated, to_follower};
 use broky_proto::frame::PREFIX_LEN;
-use broky_proto::id::{Member, NodeId, VBucketCount, VBucketId};
+use broky_proto::id::{Member, NodeId, UserId, VBucketCount, VBucketId};
 use broky_proto::replicate::{
     PeerError, ReplicatedOrigin, ReplicatedRun, encode_block, encode_to_follower, vbucket as vbucket_of,
 };
@@ -56,6 +56,8 @@ pub const NOTICE_DELAY: Duration = Duration::from_millis(2);
 /// The state that a shard keeps about its followers.
 #[derive(Default, Debug)]
 pub(crate) struct Leading {
+    /// For each link: the users whose shares are full at the follower. No list is empty.
+    full_shares: BTreeMap<SessionId, Vec<UserId>>,
     /// Links to followers.
     sessions: BTreeMap<SessionId, Session>,
     /// The leader's state about each follower. This state remains when the link to the follower closes.
@@ -121,6 +123,24 @@ impl Leading {
     pub(crate) fn carries(&self, id: SessionId, push: &Push, vbuckets: VBucketCount) -> bool {
         let session = self.session(id);
         push.entries.iter().any(|entry| session.stage(vbuckets.vbucket_of(entry.token)).is_live())
+    }
+
+    /// Replaces the full shares of a follower, and forgets those of closed links.
+    pub(crate) fn set_full_shares(&mut self, link: SessionId, users: Vec<UserId>) {
+        self.full_shares.retain(|id, _| *id != link && self.sessions.contains_key(id));
+        if !users.is_empty() {
+            self.full_shares.insert(link, users);
+        }
+    }
+
+    pub(crate) fn has_full_shares(&self) -> bool {
+        self.full_shares.keys().any(|id| self.is_open(*id))
+    }
+
+    /// Whether a user's share is full at a follower that gets the new messages of a vbucket.
+    pub(crate) fn is_share_full(&self, user: UserId, vbucket: VBucketId) -> bool {
+        let follows = |id| self.sessions.get(id).is_some_and(|session| session.stage(vbucket).is_live());
+        self.full_shares.iter().any(|(id, users)| users.contains(&user) && follows(id))
     }
 
     /// A link that the caller knows to be open. Panics if the link is closed.
@@ -244,9 +264,9 @@ impl Leader<'_> {
     }
 
     /// Handles the acknowledgement of all frames up to `ack.seq`. Returns whether a high watermark has advanced.
-    pub(crate) fn handle_ack(&mut self, id: SessionId, ack: Ack) -> Result<bool, PeerError> {
+    pub(crate) fn handle_ack(&mut self, id: SessionId, ack: &Ack) -> Result<bool, PeerError> {
         let Some(session) = self.leading.sessions.get_mut(&id) else { return Ok(false) };
-        let Ack { seq, received_bytes, .. } = ack;
+        let Ack { seq, received_bytes, .. } = *ack;
         if received_bytes > 0 {
             session.strain.note_report(self.now, received_bytes);
             if session.is_full() {

@@ -24,6 +24,8 @@ const GRAIN_BYTES: usize = 16 << 10;
 pub struct Budget {
     limit_bytes: usize,
     evictable_cap_bytes: usize,
+    /// The sum of the users' shares.
+    reserved_bytes: Arc<AtomicUsize>,
     accounts: Arc<[Account]>,
     /// The number of arenas that the node's shards have closed. It is the clock that compares the ages of arenas.
     closed: Arc<AtomicU64>,
@@ -62,7 +64,7 @@ struct Account {
     pinned_bytes: AtomicUsize,
     value_bytes: AtomicUsize,
     evictable_bytes: AtomicUsize,
-    /// Has no meaning while `evictable_bytes` is 0.
+    /// `i64::MAX` stands for `None`. Has no meaning while `evictable_bytes` is 0.
     oldest_evictable_ns: AtomicI64,
     group_bytes: AtomicUsize,
     backlogs: AtomicUsize,
@@ -120,6 +122,7 @@ impl Budget {
         Ok(Self {
             limit_bytes,
             evictable_cap_bytes: usize::MAX,
+            reserved_bytes: Arc::default(),
             accounts,
             closed: Arc::default(),
             turnover: Arc::default(),
@@ -165,16 +168,40 @@ impl Budget {
         self.limit_bytes / self.accounts.len()
     }
 
-    /// The memory that the retained values of clients may use: a quarter of the limit, in bytes.
+    /// The most that the shares of users may reserve at a node with this limit: a quarter. A third of the rest then still holds
+    /// one backlog of the default size.
+    #[must_use]
+    pub fn reserved_bytes_max(limit_bytes: usize) -> usize {
+        limit_bytes / 4
+    }
+
+    pub(crate) fn reserve(&self, bytes: usize) {
+        self.reserved_bytes.store(bytes, Relaxed);
+    }
+
+    /// The *common memory*: the limit without the shares of users.
+    fn common_bytes(&self) -> usize {
+        self.limit_bytes.saturating_sub(self.reserved_bytes.load(Relaxed))
+    }
+
+    /// The memory of values and groups when the largest shares and the common rooms are all full.
+    pub(crate) fn kept_bytes_max(&self) -> usize {
+        self.limit_bytes / 16 * 13
+    }
+
+    /// The memory that the retained values of clients may use: a quarter of the common memory, in bytes.
     #[must_use]
     pub fn retained_bytes_max(&self) -> usize {
-        self.limit_bytes / 4
+        self.common_bytes() / 4
     }
 
     /// The memory that evictable values may use beside `value_bytes` of other values: the rest of the room for values. When the
-    /// others fill that room, a sixteenth of the limit remains, so that a new evictable value can still be read.
+    /// others fill that room, a sixteenth of the common memory remains, so that a new evictable value can still be read.
     pub(crate) fn evictable_bytes_max(&self, value_bytes: usize) -> usize {
-        self.retained_bytes_max().saturating_sub(value_bytes).max(self.limit_bytes / 16).min(self.evictable_cap_bytes)
+        self.retained_bytes_max()
+            .saturating_sub(value_bytes)
+            .max(self.common_bytes() / 16)
+            .min(self.evictable_cap_bytes)
     }
 
     /// Gives evictable values at most this much room. The simulator writes too few values to fill a real budget.
@@ -183,16 +210,16 @@ impl Budget {
         Self { evictable_cap_bytes, ..self }
     }
 
-    /// The memory that the records and backlogs of all groups share: a third of the limit, in bytes.
+    /// The memory that the records and backlogs of all groups share: a third of the common memory, in bytes.
     #[must_use]
     pub fn backlog_share_bytes(&self) -> usize {
-        self.limit_bytes / 3
+        self.common_bytes() / 3
     }
 
-    /// Above this memory of groups, the node accepts no new group: half of the limit, in bytes. It exceeds the share
+    /// Above this memory of groups, the node accepts no new group: half of the common memory, in bytes. It exceeds the share
     /// of backlogs, so that full backlogs leave room for a new group.
     pub(crate) fn group_bytes_max(&self) -> usize {
-        self.limit_bytes / 2
+        self.common_bytes() / 2
     }
 
     /// The memory above which shards evict blocks. With several shards, an eighth of the limit is the reserve.
@@ -243,7 +270,8 @@ impl Budget {
     /// Updates the account of a shard. Writes only the counters that have changed.
     pub(crate) fn publish(&self, shard: ShardId, usage: Usage) {
         let Some(account) = self.accounts.get(usize::from(shard.0)) else { return };
-        if let Some(ns) = usage.oldest_evictable_ns.filter(|ns| *ns != account.oldest_evictable_ns.load(Relaxed)) {
+        let ns = usage.oldest_evictable_ns.unwrap_or(i64::MAX);
+        if ns != account.oldest_evictable_ns.load(Relaxed) {
             account.oldest_evictable_ns.store(ns, Relaxed);
         }
         for (counter, bytes) in [
@@ -293,7 +321,8 @@ impl Budget {
             value_bytes: account.value_bytes.load(Relaxed),
             evictable_bytes: account.evictable_bytes.load(Relaxed),
             oldest_evictable_ns: (account.evictable_bytes.load(Relaxed) > 0)
-                .then(|| account.oldest_evictable_ns.load(Relaxed)),
+                .then(|| account.oldest_evictable_ns.load(Relaxed))
+                .filter(|ns| *ns < i64::MAX),
             oldest: Some(Stamp(account.oldest.load(Relaxed))).filter(|stamp| stamp.0 > 0),
         };
         let others = (0..).map(ShardId).zip(self.accounts.iter()).filter(move |(shard, _)| *shard != me);

@@ -31,6 +31,7 @@ use self::producers::ProducerCounts;
 use crate::commit::block::APART;
 use crate::config::ShardConfig;
 use crate::config::ShardId;
+use crate::eviction::exchange_oldest;
 use crate::outbox::Outbox;
 use crate::post::Item;
 use crate::shard::Shard;
@@ -133,10 +134,10 @@ impl Shard {
         }
     }
 
-    /// The memory of this shard's groups: their records, and the heap of their coordinators, in bytes.
+    /// The memory of this shard's groups outside shares: their records, and the heap of their coordinators, in bytes.
     #[must_use]
     pub fn group_bytes(&self) -> usize {
-        self.delivery.retained().record_bytes() + self.memory.group_heap_bytes
+        self.delivery.retained().common_group_bytes(self.memory.group_heap_bytes)
     }
 
     /// The memory of groups at all shards of the node. Takes O(shards).
@@ -221,6 +222,10 @@ impl Shard {
         self.memory.has_pending_values = pending_bytes > 0;
         let arenas = &self.memory.arenas;
         let evictable = self.delivery.retained().evictable();
+        for (share, pool) in evictable.of_shares() {
+            exchange_oldest(&self.config, share, pool);
+        }
+        let evictable = evictable.common();
         let usage = Usage {
             used_bytes: self.memory_used(),
             spare_bytes: arenas.spare_bytes(None),

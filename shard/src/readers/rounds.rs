@@ -72,7 +72,11 @@ impl Shard {
         let own = self.delivery.retained();
         let others = memory.sum_of_others(self.config.shard);
         let values = own.value_bytes() + own.evictable().bytes() + others.value_bytes + others.evictable_bytes;
-        memory.add_turnover(bytes, values + self.group_usage().bytes);
+        let in_shares = own
+            .evictable()
+            .of_shares()
+            .map(|(share, pool)| share.used_bytes() + share.evictable_bytes().saturating_sub(pool.kept_bytes()));
+        memory.add_turnover(bytes, values + in_shares.sum::<usize>() + self.group_usage().bytes);
         true
     }
 }

@@ -19,6 +19,7 @@ use super::outcome::{Exception, ExceptionKind};
 use super::reason::Reason;
 use super::{Store, Storing, ValueLimit};
 use crate::memory::budget::GroupUsage;
+use crate::shares::node_free_bytes;
 
 /// The charges for an admitted message. They are due when the message is stored.
 #[derive(Default, Debug)]
@@ -27,6 +28,8 @@ pub(crate) struct Charges {
     gate_bytes: Option<usize>,
     /// The quota of the pushing user, and the memory that the value adds to it.
     quota: Option<(Arc<Quota>, usize)>,
+    /// The same for the share of the value's key.
+    share: Option<(Arc<Quota>, usize)>,
 }
 
 type Rejection = (ErrorCode, Reason);
@@ -50,6 +53,7 @@ impl Store<'_> {
         self.value_bytes() + uncommitted.value_bytes + bytes > memory.retained_bytes_max()
             || self.group_bytes() + uncommitted.record_bytes + bytes > memory.group_bytes_max()
             || self.quota_of(storing).is_some()
+            || !self.retained.shares().is_empty()
     }
 
     /// Checks a message. Returns `None` after rejecting it. `checks_values` is the result of
@@ -97,7 +101,7 @@ impl Store<'_> {
         if let Some(bytes) = charges.gate_bytes {
             self.gates.of(request, entry).for_each(|gate| gate.charge(bytes));
         }
-        if let Some((quota, bytes)) = charges.quota {
+        for (quota, bytes) in charges.quota.into_iter().chain(charges.share) {
             self.reserved.add(quota, place, bytes);
         }
     }
@@ -154,9 +158,14 @@ impl Store<'_> {
             return Ok(());
         }
         let full = |reason: String| Err((ErrorCode::RetainedFull, reason.into()));
+        let share = self.retained.share_of(message, &fields).cloned();
+        if let Some(reason) = share.as_ref().and_then(|share| self.lack_in(share, vbucket, growth, gives_way)) {
+            self.stats.quota_full_messages += 1;
+            return full(reason);
+        }
         if is_record(message, &fields) {
             let (used, max) = (self.group_bytes(), self.config.memory.group_bytes_max());
-            if used + self.uncommitted().record_bytes + message.len() <= max {
+            if share.is_some() || used + self.uncommitted().record_bytes + message.len() <= max {
                 return Ok(());
             }
             return full(format!(
@@ -176,12 +185,33 @@ impl Store<'_> {
             return Ok(());
         }
         let (used, max) = (self.value_bytes(), self.config.memory.retained_bytes_max());
-        if used + self.uncommitted().value_bytes + message.len() > max {
+        if share.is_none() && used + self.uncommitted().value_bytes + message.len() > max {
             self.stats.values_full_messages += 1;
             return full(format!("retained values use {used} of {max} bytes, and the message does not fit"));
         }
         charges.quota = quota.map(|quota| (quota, growth));
+        charges.share = share.map(|share| (share, growth));
         Ok(())
+    }
+
+    /// Why a share has no room for `growth` more bytes in a vbucket, and the cure. `None` when they fit.
+    fn lack_in(&self, share: &Quota, vbucket: VBucketId, growth: usize, gives_way: bool) -> Option<String> {
+        const CURE: &str = "remove values or jobs of this user, or raise its share in the access file";
+        let cause = if growth > share.bytes_max {
+            "is smaller than this value; raise the share in the access file".to_owned()
+        } else if gives_way {
+            return None;
+        } else if share.used_bytes() + growth > share.bytes_max {
+            format!("is full; {CURE}")
+        } else if self.leading.is_share_full(share.user, vbucket) {
+            format!("is full at a node with a copy; {CURE}")
+        } else if growth > node_free_bytes(self.config, self.retained, self.group_bytes()) {
+            "is not free yet, because older data of other users fills the node; remove that, or raise --memory"
+                .to_owned()
+        } else {
+            return None;
+        };
+        Some(format!("the share of {} ({} bytes) {cause}", share.name, share.bytes_max))
     }
 
     fn quota_of(&self, storing: &Storing<'_>) -> Option<&Arc<Quota>> {
@@ -200,7 +230,7 @@ impl Store<'_> {
 
     /// The memory of groups at the node.
     fn group_bytes(&self) -> usize {
-        let own = GroupUsage { bytes: self.retained.record_bytes() + self.group_heap_bytes, backlogs: 0 };
+        let own = GroupUsage { bytes: self.retained.common_group_bytes(self.group_heap_bytes), backlogs: 0 };
         self.config.memory.group_usage(self.config.shard, own).bytes
     }
 }

@@ -26,6 +26,7 @@ use super::writers::{SetId, Writers};
 use crate::cluster_view::ClusterView;
 use crate::commit::pending::Pending;
 use crate::config::ShardConfig;
+use crate::leader::Leading;
 use crate::outbox::{Outbox, Reply, Ticket};
 use crate::shard::ShardStats;
 
@@ -70,6 +71,7 @@ pub(crate) struct Store<'a> {
     pub(crate) early: &'a mut EarlyRejections,
     pub(crate) gates: &'a mut Gates,
     pub(crate) reserved: &'a mut Reserved,
+    pub(crate) leading: &'a Leading,
     /// The heap that the coordinators of this worker use.
     pub(crate) group_heap_bytes: usize,
     pub(crate) stats: &'a mut ShardStats,

@@ -162,3 +162,74 @@ fn steady_writes_do_not_keep_the_timer_from_revisiting_surplus_values() {
     assert!(step() > now.cluster_ns);
     assert_eq!(pair.leader.stats().evicted_values, 1);
 }
+
+/// Gives the keys that begin with 1, and the group `own`, a share.
+fn set_share(shard: &mut Shard, bytes: usize) -> Arc<Quota> {
+    let quota = Quota::new(UserId(1), "ann".to_owned(), bytes, |key| key.starts_with(b"1"));
+    let share = Arc::new(quota.into_share(|group| group == b"own"));
+    shard.set_quotas(vec![share.clone()]);
+    share
+}
+
+#[test]
+fn results_displace_only_those_of_their_own_share_also_for_a_follower() {
+    let mut pair = Pair::with_memories([4 * MEMORY_BYTES, MEMORY_BYTES]);
+    set_share(&mut pair.leader, 100_000);
+    set_share(&mut pair.other, 25_000);
+    pair.add_follower();
+    write_results(&mut pair, 0..1, 10_000);
+    write_results(&mut pair, 100..108, 10_000);
+    settle(&mut pair);
+    assert_eq!(numbers(&pair.other), [0, 106, 107]);
+    write_results(&mut pair, 200..206, 1_000_000);
+    settle(&mut pair);
+    assert_eq!(numbers(&pair.other), [106, 107, 202, 203, 204, 205]);
+}
+
+#[test]
+fn lowered_share_evicts_nothing_until_writes_displace_its_results() {
+    let mut pair = Pair::new(MEMORY_BYTES);
+    set_share(&mut pair.leader, 100_000);
+    write_results(&mut pair, 100..108, 10_000);
+    set_share(&mut pair.leader, 25_000);
+    for (written, left) in [(108..108, 100..108), (108..109, 102..109), (109..120, 118..120)] {
+        write_results(&mut pair, written, 10_000);
+        settle(&mut pair);
+        assert_eq!(numbers(&pair.leader), Vec::from_iter(left));
+    }
+}
+
+#[test]
+fn share_is_reserved_for_its_values_and_groups_together() {
+    let mut pair = Pair::new(MEMORY_BYTES);
+    let share = set_share(&mut pair.leader, ROOM_BYTES);
+    pair.leader.claim("own", 2_000_000);
+    let mut fill =
+        |numbers: Range<usize>| numbers.filter(|it| pair.push(vec![value(*it, 1_000_000)]) == [Stored]).count();
+    assert_eq!([fill(20..25), fill(10..15)], [3, 2]);
+    pair.leader.set_quotas(Vec::new());
+    assert_eq!((share.used_bytes(), numbers(&pair.leader).len()), (0, 5));
+}
+
+#[test]
+fn new_share_waits_while_older_data_fills_the_node() {
+    let mut pair = Pair::new(MEMORY_BYTES);
+    set_share(&mut pair.leader, ROOM_BYTES);
+    for (group_bytes, expected) in [(MEMORY_BYTES / 16 * 13, RetainedFull), (MEMORY_BYTES / 2, Stored)] {
+        pair.leader.set_group_bytes(group_bytes, &mut pair.outs[0]);
+        assert_eq!(pair.push(vec![value(1, 10)]), [expected]);
+    }
+}
+
+#[test]
+fn leader_rejects_values_while_their_share_is_full_at_a_follower() {
+    let mut pair = Pair::new(MEMORY_BYTES);
+    set_share(&mut pair.leader, 100_000);
+    set_share(&mut pair.other, 100_000);
+    pair.add_follower();
+    for (claimed_bytes, expected) in [(100_000, RetainedFull), (0, Stored)] {
+        pair.other.claim("own", claimed_bytes);
+        settle(&mut pair);
+        assert_eq!(pair.push(vec![value(1, 10), value(2, 10)]), [expected, Stored]);
+    }
+}

@@ -100,6 +100,7 @@ impl World {
             settings.step_jobs = 2;
         }
         self.nodes[at].process = Some(Process::new(member, self.vbuckets, (self.shards(), spare), seed, settings));
+        self.load_shares(at);
         self.align_clock(at);
         self.note_birth(at, member);
         // A random first delay, so that the timers of different threads do not fire at the same moment.

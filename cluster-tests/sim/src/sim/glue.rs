@@ -59,7 +59,7 @@ impl World {
             }
             Timer::Heartbeat => {
                 self.act(at, |shard, out, _| shard.handle_heartbeat(out));
-                if self.options.shop_every_ms > 0 {
+                if self.options.shop_every_ms > 0 || self.options.has_teams() {
                     let time = self.push_time(at);
                     self.act(at, |shard, out, now| {
                         shard.handle_time(now);
@@ -342,6 +342,9 @@ impl World {
     fn answer_client(&mut self, at: WorkerId, number: usize, outcome: PartOutcome) {
         if let Some(writer) = self.writer_of(at, number) {
             return self.take_write_outcome(writer, outcome);
+        }
+        if self.is_team_write(at, number) {
+            return self.take_team_outcome(outcome);
         }
         if let Some(read) = self.read_of(at, number) {
             return self.take_read_outcome(read, outcome);

@@ -129,6 +129,8 @@ pub struct Options {
     pub crew_every_ms: u64,
     /// With 1, the crew has a few tenants and few handlers, and its queue is fair most of the time.
     pub crew_fair: u64,
+    /// The mean time between two steps of the teams, in milliseconds. A run has none with 0, or with other owners of records.
+    pub teams_every_ms: u64,
     /// The number of MQTT clients. With 0, the workers have no MQTT brokers.
     pub mqtt_clients: u64,
     /// The mean time between two steps of each MQTT client, in milliseconds. A client publishes at about every eighth step.
@@ -245,6 +247,7 @@ impl Options {
             desk_every_ms: 0,
             crew_every_ms: 0,
             crew_fair: 0,
+            teams_every_ms: 0,
             mqtt_clients: 0,
             mqtt_step_ms: 100,
             mqtt_queue_bytes: 16 << 20,
@@ -330,6 +333,7 @@ impl Options {
     /// Whether the workers coordinate groups, and push records.
     pub(super) fn has_records(&self) -> bool {
         self.groups + self.shop_every_ms + self.mqtt_clients + self.desk_every_ms + self.crew_every_ms > 0
+            || self.has_teams()
     }
 
     /// Whether the desk runs. The rules of the other owners of records do not allow for its lack of memory.
@@ -348,7 +352,7 @@ impl Options {
         Copies { replicas: small(self.replicas), min_isr: small(self.min_isr) }
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 66] {
+    fn fields(&mut self) -> [(&'static str, &mut u64); 67] {
         [
             ("nodes", &mut self.nodes),
             ("shards", &mut self.shards),
@@ -404,6 +408,7 @@ impl Options {
             ("desk_every_ms", &mut self.desk_every_ms),
             ("crew_every_ms", &mut self.crew_every_ms),
             ("crew_fair", &mut self.crew_fair),
+            ("teams_every_ms", &mut self.teams_every_ms),
             ("mqtt_clients", &mut self.mqtt_clients),
             ("mqtt_step_ms", &mut self.mqtt_step_ms),
             ("mqtt_queue_bytes", &mut self.mqtt_queue_bytes),

@@ -29,6 +29,7 @@ use super::rng::Rng;
 use super::schedule::Schedule;
 use super::shop::Shop;
 use super::streams::{Side, StreamId, Streams};
+use super::teams::Teams;
 use super::trace::Trace;
 use super::worker::{Timer, WorkerId};
 
@@ -79,6 +80,7 @@ pub(super) enum Event {
     Shop,
     Desk,
     Crew,
+    Teams,
     /// A worker drives its MQTT broker.
     Broker(WorkerId, u64),
     /// The MQTT clients run their periodic step.
@@ -122,6 +124,7 @@ pub(super) struct World {
     pub(super) shop: Shop,
     pub(super) desk: Desk,
     pub(super) crew: Crew,
+    pub(super) teams: Teams,
     pub(super) mqtt: Mqtt,
     pub(super) nemesis: Nemesis,
     pub(super) checks: Checks,
@@ -169,6 +172,7 @@ impl World {
             shop: Shop::new(options),
             desk: Desk::new(options),
             crew: Crew::new(seed, vbuckets, options.crew_fair > 0),
+            teams: Teams::new(seed),
             mqtt: Mqtt::new(options, how),
             nemesis: Nemesis::new(seed),
             checks: Checks::new(vbuckets),
@@ -185,6 +189,7 @@ impl World {
         world.step_shop();
         world.step_desk();
         world.step_crew();
+        world.step_teams();
         world.schedule.after(WATCH, Event::Watch);
         world
     }
@@ -287,6 +292,7 @@ impl World {
             Event::Shop => self.step_shop(),
             Event::Desk => self.step_desk(),
             Event::Crew => self.step_crew(),
+            Event::Teams => self.step_teams(),
             Event::Fleet => self.step_fleet(),
             Event::Operator(group) => self.change_group(group),
             Event::Fault(fault) => self.strike(fault),
@@ -390,6 +396,7 @@ fn facts(event: &Event) -> [u64; 4] {
         Event::Shop => [22, 0, 0, 0],
         Event::Desk => [25, 0, 0, 0],
         Event::Crew => [26, 0, 0, 0],
+        Event::Teams => [40, 0, 0, 0],
         Event::Broker(at, life) => [23, at.code(), *life, 0],
         Event::Fleet => [24, 0, 0, 0],
         Event::Operator(group) => [21, number(*group), 0, 0],

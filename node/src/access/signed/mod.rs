@@ -59,6 +59,7 @@ pub(super) struct Table {
     require: BTreeMap<String, Value>,
     limit: Option<toml::Value>,
     pub(super) retained_max: Option<toml::Value>,
+    pub(super) share: Option<toml::Value>,
 }
 
 #[derive(Deserialize)]
@@ -163,9 +164,14 @@ impl Signer {
         self.required.iter().find(|(name, wanted)| !is_met(name, wanted)).map(|(name, _)| name.as_str())
     }
 
-    /// All subjects as one user, for the limit of retained values.
+    /// All subjects as one user, for `retained_max` and `share`.
     pub(super) fn all_subjects(&self) -> User {
-        User { id: id_of(&self.table), push: self.templates.widest_push(), ..User::default() }
+        User {
+            id: id_of(&self.table),
+            groups: self.templates.widest_groups(),
+            push: self.templates.widest_push(),
+            ..User::default()
+        }
     }
 
     /// Signs a token with the table's first secret.

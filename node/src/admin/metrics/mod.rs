@@ -381,7 +381,18 @@ fn record_process(admin: &Admin) {
     counter("broky_access_denied_total", denied).help(
         "Messages and calls that the permissions or limits of a user do not allow. Rising: the log names the user.",
     );
-    for quota in admin.config.access.quotas() {
+    let (shares, quotas): (Vec<_>, Vec<_>) = admin.config.access.quotas().into_iter().partition(|it| it.is_share());
+    for share in shares {
+        labelled(Kind::Gauge, "broky_share_bytes", ("user", &share.name), share.used_bytes() as u64).help(
+            "Groups and values in a user's share, without evictable values. Near the limit: remove jobs or values, \
+             or raise the share.",
+        );
+        labelled(Kind::Gauge, "broky_share_evictable_bytes", ("user", &share.name), share.evictable_bytes() as u64)
+            .help("Evictable values in a user's share. They use the room that its groups and other values leave.");
+        labelled(Kind::Gauge, "broky_share_max_bytes", ("user", &share.name), share.bytes_max as u64)
+            .help("The share of a user in the access file.");
+    }
+    for quota in quotas {
         labelled(Kind::Gauge, "broky_retained_user_bytes", ("user", &quota.name), quota.used_bytes() as u64).help(
             "Retained values under the keys that a user with retained_max may push. Near the limit: remove values, \
              or raise retained_max.",

@@ -101,7 +101,7 @@ pub(super) fn add_shortages(outlook: &mut Outlook, nodes: &[(String, Option<Shor
         (
             names(|it| it.is_user_full),
             "a user's values have reached their limit",
-            "remove values of that user, or raise its retained_max in the access file",
+            "remove values of that user, or raise its share or retained_max in the access file",
         ),
     ] {
         if names.is_empty() {

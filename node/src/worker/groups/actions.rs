@@ -91,6 +91,7 @@ impl Driver {
             Action::Records(action) => groups.records.carry_out(self, action),
             Action::AskStarts(id) => drop(spawn(self.clone().ask_starts(id))),
             Action::AskEnds(id, vbuckets) => drop(spawn(self.clone().ask_ends(id, vbuckets))),
+            Action::Claim(group, bytes) => self.0.act_quickly(|shard, _| shard.claim(group.as_str(), bytes)),
             Action::RequestRound => self.0.hub.request_round(),
             Action::SaveDefinition(name) => self.0.hub.definitions.note_changed(&name),
             Action::Note(name, note) => self.report_note(name, note),

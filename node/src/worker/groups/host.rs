@@ -1,12 +1,12 @@
 //! Answers the questions of a coordinator about its node.
 
 use broky_control::ClusterTime;
-use broky_group::{Clock, Demands, GroupName, Host, Options, Patterns, Support, Zones};
+use broky_group::{Clock, Demands, GroupName, GroupShare, Host, Options, Patterns, Support, Zones};
 use broky_records::ShardView;
 use broky_ring::level::Level;
 
 use crate::backlogs::Hub;
-use crate::group_host::NodePatterns;
+use crate::group_host::{NodePatterns, share_of};
 use crate::shard_view::MappedShard;
 use crate::worker::now_unix_ns;
 use crate::worker::peer::peers::Peers;
@@ -41,6 +41,10 @@ impl Host for WorkerHost<'_> {
 
     fn shard(&self) -> &dyn ShardView {
         self.shard
+    }
+
+    fn share_of(&self, group: &GroupName) -> Option<GroupShare<'_>> {
+        share_of(self.shard.0, group)
     }
 
     fn patterns(&self) -> &dyn Patterns {

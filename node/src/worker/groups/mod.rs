@@ -18,7 +18,8 @@ use std::sync::Arc;
 
 use atomic_refcell::AtomicRefCell;
 use broky_group::{
-    Action, CallId, Coordinator, Deletion, GroupName, GroupReport, Host, Options, Settings, Ticket, stored_definitions,
+    Action, CallId, Coordinator, Deletion, GroupName, GroupReport, Host, Options, Settings, ShareRoom, Ticket,
+    stored_definitions,
 };
 use broky_proto::id::Lineage;
 use broky_proto::time::Timestamp;
@@ -30,6 +31,7 @@ use self::actions::Call;
 use self::host::WorkerHost;
 use super::records::RecordsDriver;
 use super::{Worker, WorkerConfig, now_unix_ns, shutting_down};
+use crate::group_host::share_rooms;
 use crate::shard_view::MappedShard;
 use crate::threads::{Cell, spawn};
 
@@ -140,9 +142,9 @@ impl Driver {
         reports
     }
 
-    /// The node's memory for groups.
-    pub(super) fn room(&self) -> NodeRoom {
-        self.look(|shard| shard.room())
+    /// The node's memory for groups, and the shares of users.
+    pub(super) fn room(&self) -> (NodeRoom, Vec<ShareRoom>) {
+        self.look(|shard| (shard.room(), share_rooms(shard.0)))
     }
 
     /// The options of the groups whose records this worker holds, each with the lineage of their vbucket.

@@ -14,6 +14,7 @@ use super::{Broken, Checks, Place};
 use crate::sim::desk::Desk;
 use crate::sim::message::{DEAD_LETTERS, RECORDS};
 use crate::sim::shop::Shop;
+use crate::sim::teams::Teams;
 use crate::sim::worker::WorkerId;
 use crate::sim::world::World;
 
@@ -83,6 +84,8 @@ pub(super) fn look(world: &mut World, worker: WorkerId) -> Result<(), Broken> {
                 world.see_in_shop(place, message)?;
             } else if let Some(message) = of_group.as_ref().filter(|_| Desk::has_key(&key)) {
                 world.desk.note_committed(vbucket, message);
+            } else if Teams::has_key(&key) {
+                world.see_of_team(&key, &payload)?;
             } else if let Some(message) = of_group {
                 let Checks { groups, offsets, .. } = &mut world.checks;
                 groups.see(offsets, place, &message)?;

@@ -15,6 +15,7 @@ use broky_proto::wire::{Fields, Push, stored_messages};
 use super::{Broken, Checks, MessageId};
 use crate::sim::desk::Desk;
 use crate::sim::shop::Shop;
+use crate::sim::teams::Teams;
 
 const RULE: &str = "time to live";
 /// Allows for rounding, and for the time between two steps of a coordinator.
@@ -51,7 +52,8 @@ impl TimeToLive {
     pub(in crate::sim) fn note_offered(&mut self, request: &[u8], push: &Push) {
         for entry in push.entries.iter().filter(|entry| entry.is_timed) {
             let message = entry.message.of(request);
-            if Shop::has_key(entry.key.of(message)) || Desk::has_key(entry.key.of(message)) {
+            let key = entry.key.of(message);
+            if Shop::has_key(key) || Desk::has_key(key) || Teams::has_key(key) {
                 continue;
             }
             let fields = Fields::scan(message).unwrap();

@@ -128,6 +128,7 @@ impl World {
             || self.options.seed.is_multiple_of(2)
             || self.options.shop_every_ms + self.options.mqtt_clients > 0
             || self.options.has_crew()
+            || self.options.has_teams()
             || self.options.has_desk();
         let traffic_bytes = self.checks.coverage.acked * (self.options.payload_bytes + MESSAGE_OVERHEAD_BYTES);
         let process = self.nodes[at.node].process.as_mut().unwrap();
@@ -183,6 +184,7 @@ impl World {
     fn carry_out_for_group(&mut self, at: WorkerId, action: Action) {
         let has_desk = self.options.has_desk();
         let of_shop = (self.options.shop_every_ms > 0).then(|| (at, self.nodes[at.node].life));
+        let of_teams = self.options.has_teams().then(|| (at, self.nodes[at.node].life));
         let of_crew = self.options.has_crew().then(|| (at, self.nodes[at.node].life));
         let driver = &mut self.nodes[at.node].process.as_mut().unwrap().workers[usize::from(at.shard)].groups;
         match action {
@@ -192,6 +194,7 @@ impl World {
             Action::Respond(call, frame) | Action::Heartbeat(call, frame) => {
                 self.shop.workers.heard.extend(of_shop.map(|to| (to, call, Some(frame.clone()))));
                 self.crew.heard.extend(of_crew.map(|to| (to, call, Some(frame.clone()))));
+                self.teams.heard.extend(of_teams.map(|to| (to, call, Some(frame.clone()))));
                 driver
                     .calls
                     .get(&call)
@@ -202,6 +205,7 @@ impl World {
             Action::End(call, refusal) => {
                 self.shop.workers.heard.extend(of_shop.map(|to| (to, call, None)));
                 self.crew.heard.extend(of_crew.map(|to| (to, call, None)));
+                self.teams.heard.extend(of_teams.map(|to| (to, call, None)));
                 driver.calls.remove(&call).into_iter().for_each(|id| self.pass_to_member(at, id, None));
                 if has_desk {
                     self.pass_to_desk(at, call, None);
@@ -214,6 +218,7 @@ impl World {
                 self.tell(at, |coordinator, host, out| coordinator.handle_starts(host, call, starts, out));
             }
             Action::AskEnds(call, vbuckets) => self.ask_ends_for_group(at, call, &vbuckets),
+            Action::Claim(group, bytes) => self.worker_mut(at).shard.claim(group.as_str(), bytes),
             Action::RequestRound => self.request_round(at.node),
             Action::Note(name, note) => self.say(|| format!("group {name} at {at}: {note:?}")),
             // A simulated member sends nothing until it has joined, and a simulated node has no data directory.

@@ -1,8 +1,8 @@
 //! Answers the questions of a coordinator about its simulated node. All nodes have the same version, and none has a data
 //! directory.
 
-use broky_group::{Clock, Demands, Group, GroupName, Host, Options, Patterns, Step, Support};
-use broky_node::group_host::NodePatterns;
+use broky_group::{Clock, Demands, Group, GroupName, GroupShare, Host, Options, Patterns, Step, Support};
+use broky_node::group_host::{NodePatterns, share_of};
 use broky_node::shard_view::MappedShard;
 use broky_proto::id::{ClusterId, MapVersion, Offset, VBucketCount, VBucketId};
 use broky_records::{Lead, NodeRoom, ShardView, Value, WorkerAddress};
@@ -33,6 +33,10 @@ impl Host for SimHost<'_> {
 
     fn shard(&self) -> &dyn ShardView {
         &self.shard
+    }
+
+    fn share_of(&self, group: &GroupName) -> Option<GroupShare<'_>> {
+        share_of(self.shard.real.0, group)
     }
 
     fn patterns(&self) -> &dyn Patterns {

@@ -145,6 +145,7 @@ impl World {
             Settings::new(memory_bytes, Budget::SHARD_BYTES_MIN, Duration::from_millis(self.options.group_idle_ms));
         if self.options.shop_every_ms > 0
             || self.options.has_crew()
+            || self.options.has_teams()
             || self.options.mqtt_clients > 0 && self.options.groups == 0
         {
             return Settings {

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use broky_group::{Answer, Demands, Leases, Round};
-use broky_node::group_host::{SharedGate, holds_copy};
+use broky_node::group_host::{SharedGate, holds_copy, limits_in_shares, share_rooms};
 use broky_node::shard_view::MappedShard;
 use broky_records::ShardView as _;
 
@@ -58,7 +58,10 @@ impl World {
         let real = MappedShard(&self.worker(first).shard, &self.worker(first).map);
         let room = SimShard { real, is_small: self.options.has_desk() }.room();
         let now = self.clock(first);
-        let answer = self.rounds(node).leases.handle_round(now, round, room);
+        let mut answer = self.rounds(node).leases.handle_round(now, round, room);
+        answer.shares = share_rooms(&self.worker(first).shard);
+        let workers = &self.nodes[node].process.as_ref().unwrap().workers;
+        answer.limits_in_shares = workers.iter().flat_map(|worker| limits_in_shares(&worker.shard)).collect();
         self.publish_gates(node);
         if self.rounds(node).leases.next_timeout().is_some() {
             self.request_round(node);

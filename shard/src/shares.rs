@@ -1,0 +1,59 @@
+//! The shares of users: memory that a node reserves for the values and groups of one user.
+//!
+//! Each node counts its own copies in a [`Quota`], so a new leader knows the use at once. The rooms of all other values and
+//! groups are parts of the memory that the shares leave. A follower can hold more of a share than its leader. So each
+//! acknowledgement names the follower's full shares, and the leader rejects further values for that follower.
+//!
+//! **Invariant:** a change of the shares removes nothing. Data beyond a new limit only keeps new data out.
+
+use broky_delivery::{Evictable, Pool, Quota, Retained};
+use broky_proto::data_v1::{Ack, ShortShare};
+use broky_proto::id::UserId;
+use broky_proto::replicate::PeerError;
+
+use crate::config::ShardConfig;
+use crate::eviction::surplus_of;
+use crate::outbox::SessionId;
+use crate::shard::Shard;
+
+impl Shard {
+    /// Counts a group of this worker with at least `bytes` in its share, instead of the previous claim.
+    pub fn claim(&mut self, group: &str, bytes: usize) {
+        self.delivery.retained_mut().claim(group.as_bytes(), bytes);
+        self.publish_usage();
+    }
+
+    /// The size to which a share may grow now.
+    #[must_use]
+    pub fn limit_of(&self, share: &Quota) -> usize {
+        let free_bytes = node_free_bytes(&self.config, self.delivery.retained(), self.group_usage().bytes);
+        share.bytes_max.min(share.used_bytes() + free_bytes)
+    }
+
+    /// Notes the values for which a follower has no room.
+    pub(crate) fn handle_shortage(&mut self, link: SessionId, ack: &Ack) -> Result<(), PeerError> {
+        let full = ack.short_shares.iter().filter(|share| share.is_full);
+        self.leading.set_full_shares(link, full.map(|share| UserId(share.user)).collect());
+        let in_shares = ack.short_shares.iter().filter_map(|share| Some((Some(UserId(share.user)), share.surplus?)));
+        let common = ack.surplus.map(|surplus| (None, surplus));
+        in_shares.chain(common).try_for_each(|(user, surplus)| self.handle_surplus(user, surplus))
+    }
+}
+
+/// The bytes that a node can add to its shares, beside `group_bytes` of other groups. This limits a share only while data from
+/// before a change of the shares exceeds its room.
+pub(crate) fn node_free_bytes(config: &ShardConfig, retained: &Retained, group_bytes: usize) -> usize {
+    let value_bytes = retained.value_bytes() + config.memory.sum_of_others(config.shard).value_bytes;
+    let in_shares: usize = retained.shares().iter().map(|share| share.used_bytes()).sum();
+    config.memory.kept_bytes_max().saturating_sub(value_bytes + group_bytes + in_shares)
+}
+
+/// The shares that a follower names in its acknowledgements.
+pub(crate) fn short_shares(evictable: &Evictable) -> Vec<ShortShare> {
+    let state = |(share, pool): (&Quota, &Pool)| ShortShare {
+        user: share.user.0,
+        is_full: share.used_bytes() >= share.bytes_max,
+        surplus: surplus_of(pool),
+    };
+    evictable.of_shares().map(state).filter(|share| share.is_full || share.surplus.is_some()).collect()
+}
