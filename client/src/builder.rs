@@ -9,6 +9,7 @@ use broky_net::token::TokenFile;
 
 use crate::backoff::Backoff;
 use crate::client::Client;
+use crate::name::ClientName;
 use crate::timeout::TIMEOUT_MAX;
 use crate::transport::{ConnectError, InvalidToken, Pool, Settings, Token};
 
@@ -23,6 +24,7 @@ pub struct ClientBuilder {
 impl Default for ClientBuilder {
     fn default() -> Self {
         let settings = Settings {
+            name: ClientName::default(),
             connect_timeout: Duration::from_secs(5),
             stream_window_bytes: None,
             streams_per_connection: None,
@@ -57,6 +59,15 @@ impl ClientBuilder {
     #[must_use]
     pub fn addresses(mut self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.addresses.extend(addresses.into_iter().map(Into::into));
+        self
+    }
+
+    /// Names this client for operators. Its subscriptions and members have this name too, unless they state their own.
+    /// Default: the variable `BROKY_CLIENT_NAME`, or `program@host`. A blank name keeps the default, and a name is cut
+    /// after 128 bytes.
+    #[must_use]
+    pub fn name(mut self, name: impl AsRef<str>) -> Self {
+        self.settings.name = ClientName::new(name.as_ref()).unwrap_or_default();
         self
     }
 

@@ -55,6 +55,7 @@ mod encode;
 mod group;
 mod lock;
 mod message;
+mod name;
 mod producer;
 mod request;
 mod stream;

@@ -29,6 +29,7 @@ const (
 	timeoutDefault = 30 * time.Second
 	timeoutMax     = 100 * time.Second // a queue recognises a repeated request for two minutes
 	producersMax   = 32                // a vbucket remembers 1,024 producers of all clients
+	nameBytesMax   = 128
 )
 
 // Options configure a [Client]. The zero value reads the environment.
@@ -46,6 +47,9 @@ type Options struct {
 	HTTPClient *http.Client
 	// Timeout is how long a call retries: at most 100 s. Default: 30 s.
 	Timeout time.Duration
+	// Name names the client, its subscriptions and its workers for operators.
+	// Default: BROKY_CLIENT_NAME, or "program@host".
+	Name string
 }
 
 // A Client is safe for concurrent use. All its requests go to one server until that server fails.
@@ -59,11 +63,15 @@ type Client struct {
 	tokenFile   func() *string
 	token       atomic.Pointer[string] // nil until tokenFunc has supplied one
 	producers   producers
+	name        string
+	reporters   map[string]*reporter // by server
 }
 
 // New returns a client. It sends nothing until its first call, and needs no closing. New fails only for invalid options.
 func New(options Options) (*Client, error) {
 	c := &Client{timeout: cmp.Or(options.Timeout, timeoutDefault), tokenFunc: options.TokenFunc}
+	c.name = clientName(options.Name)
+	c.reporters = map[string]*reporter{}
 	if c.timeout < 0 || c.timeout > timeoutMax {
 		return nil, malformed("Timeout must be 0 to %v", timeoutMax)
 	}
@@ -92,6 +100,7 @@ func New(options Options) (*Client, error) {
 			return nil, malformed("BROKY_TLS_CA is set, but %s would get the token in clear text: remove http://", server)
 		}
 		c.servers = append(c.servers, root)
+		c.reporters[root] = &reporter{client: c, server: root, streams: map[*progress]struct{}{}}
 	}
 	c.connections = newConnections(options.HTTPClient, latestTLS)
 	c.turn.Store(uint32(rand.IntN(len(c.servers))))
@@ -211,6 +220,7 @@ func (c *Client) send(ctx context.Context, r request, server, token string, head
 	if token != "" {
 		header.Set("Authorization", "Bearer "+token)
 	}
+	header.Set("Broky-Name", url.PathEscape(c.name))
 	outgoing.Header = header
 	response, err := c.connections.current().Do(outgoing)
 	if err != nil {

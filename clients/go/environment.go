@@ -171,3 +171,10 @@ func versionOf(paths []string) (version string) {
 	}
 	return version
 }
+
+func clientName(stated string) string {
+	host, _ := os.Hostname()
+	program, _ := os.Executable()
+	name := cmp.Or(strings.TrimSpace(stated), variable("BROKY_CLIENT_NAME"), filepath.Base(program)+"@"+host)
+	return strings.ToValidUTF8(name[:min(len(name), nameBytesMax)], "")
+}

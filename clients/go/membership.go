@@ -8,7 +8,6 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"os"
-	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -60,9 +59,7 @@ const (
 
 func newMembership(ctx context.Context, client *Client, queue, name string, onJoin func(time.Duration)) *membership {
 	if name == "" {
-		host, _ := os.Hostname()
-		program, _ := os.Executable()
-		name = fmt.Sprintf("%s[%d]@%s", filepath.Base(program), os.Getpid(), host)
+		name = strings.Replace(client.name, "@", fmt.Sprintf("[%d]@", os.Getpid()), 1)
 	}
 	m := &membership{client: client, queue: queue, id: strconv.FormatUint(rand.Uint64(), 36), name: name, onJoin: onJoin, tried: newAlarm()}
 	m.ctx, m.cancel = context.WithCancel(context.WithoutCancel(ctx))

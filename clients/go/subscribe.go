@@ -2,6 +2,7 @@ package broky
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -40,6 +41,8 @@ type SubscribeOptions struct {
 	From Start
 	// After continues at the [Subscription.ID] of an earlier subscription with the same patterns and partitions.
 	After string
+	// Name names the subscription for operators. Default: the client's name.
+	Name string
 }
 
 // An Event has exactly one of its fields.
@@ -164,6 +167,7 @@ func (s *Subscription) connect(deadline time.Time) *Error {
 func (s *Subscription) open(token *string, patience time.Duration) *Error {
 	q := query{}.set("pattern", s.options.Patterns).set("partition", s.options.Partitions)
 	q.set("from", string(s.options.From)).set("ids", true).set("heartbeat_ms", heartbeat)
+	q.set("name", cmp.Or(s.options.Name, s.client.name))
 	opened := &stream{server: s.client.server(s.turn), token: token, patience: patience}
 	failure := opened.open(s.ctx, s.client, q, s.options.After)
 	silenceMax := silence
@@ -209,6 +213,7 @@ func (s *Subscription) advance() *Error {
 	current := s.stream
 	next, failure := current.next()
 	if failure == nil {
+		current.progress.count(next)
 		failure = s.handle(next)
 	}
 	if failure == nil {
@@ -275,6 +280,7 @@ type stream struct {
 	body     io.ReadCloser
 	lines    *bufio.Reader
 	ahead    []*line // the lines up to the confirmation
+	progress progress
 }
 
 func (t *stream) open(ctx context.Context, client *Client, q query, id string) (failure *Error) {
@@ -307,6 +313,10 @@ func (t *stream) open(ctx context.Context, client *Client, q query, id string) (
 			return failure
 		}
 		return whole.failure()
+	}
+	// A node before 0.6.0 takes no reports.
+	if t.progress.ticket = response.Header.Get("Broky-Stream"); t.progress.ticket != "" {
+		client.reporters[t.server].follow(ctx, &t.progress)
 	}
 	t.body = response.Body
 	t.lines = bufio.NewReader(t)

@@ -54,7 +54,7 @@ type WorkOptions struct {
 	OnError func(err error, job *Job)
 	// OnGap learns that the group has lost jobs. Default: log/slog.
 	OnGap func(Gap)
-	// Name names the worker in lists and in dead letters. Default: "program[pid]@host".
+	// Name names the worker in lists and in dead letters. Default: the client's name, as "program[pid]@host".
 	Name string
 }
 

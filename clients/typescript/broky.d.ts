@@ -80,6 +80,8 @@ export function bytesOf({ payload, payload_base64 }: Pick<Message, "payload" | "
  *   if BROKY_TLS_CA is set. Default: BROKY_SERVER, the server of this module, or 127.0.0.1:7400.
  * @property {Token} [token] Default: the content of BROKY_TOKEN_FILE, or BROKY_TOKEN.
  * @property {number} [timeoutMs] How long a call retries: 1 to 100,000. Default: 30,000.
+ * @property {string} [name] Names the client, its subscriptions and its workers for operators. Default: BROKY_CLIENT_NAME, or
+ *   `script@host`.
  */
 /**
  * @typedef {object} PushOptions
@@ -148,7 +150,7 @@ export function bytesOf({ payload, payload_base64 }: Pick<Message, "payload" | "
 /**
  * @typedef {object} WorkOptions
  * @property {number} [concurrency] The most jobs that run at the same time. Default: 1.
- * @property {string} [name] Names the worker in lists and in dead letters. Default: `script[pid]@host`.
+ * @property {string} [name] Names the worker in lists and in dead letters. Default: the client's name, as `script[pid]@host`.
  * @property {boolean | QueueOptions} [create] Creates a missing queue, also after the cluster has lost it.
  * @property {AbortSignal} [signal] Stops the worker. It takes no more jobs, and finishes the running ones.
  * @property {(error: unknown, job?: Job) => unknown} [onError] A handler or a request has failed, and the worker
@@ -162,6 +164,7 @@ export function bytesOf({ payload, payload_base64 }: Pick<Message, "payload" | "
  * @property {"live" | "earliest" | "latest"} [from] `latest` begins with the retained values. Default: `live`.
  * @property {string} [after] Continues at the `id` of an earlier subscription.
  * @property {string | string[]} [partitions] Only these partitions.
+ * @property {string} [name] Names the subscription for operators. Default: the client's name.
  * @property {(gap: Gap) => unknown} [onGap] Messages are missing. Default: `console.error`.
  * @property {() => unknown} [onReset] The stream starts afresh, so forget all values.
  * @property {(state: State) => unknown} [onState]
@@ -422,6 +425,11 @@ export type ClientOptions = {
      * How long a call retries: 1 to 100,000. Default: 30,000.
      */
     timeoutMs?: number | undefined;
+    /**
+     * Names the client, its subscriptions and its workers for operators. Default: BROKY_CLIENT_NAME, or
+     * `script@host`.
+     */
+    name?: string | undefined;
 };
 export type PushOptions = {
     /**
@@ -601,7 +609,7 @@ export type WorkOptions = {
      */
     concurrency?: number | undefined;
     /**
-     * Names the worker in lists and in dead letters. Default: `script[pid]@host`.
+     * Names the worker in lists and in dead letters. Default: the client's name, as `script[pid]@host`.
      */
     name?: string | undefined;
     /**
@@ -640,6 +648,10 @@ export type SubscribeOptions = {
      * Only these partitions.
      */
     partitions?: string | string[] | undefined;
+    /**
+     * Names the subscription for operators. Default: the client's name.
+     */
+    name?: string | undefined;
     /**
      * Messages are missing. Default: `console.error`.
      */
@@ -712,4 +724,12 @@ export type Call = {
      * Each server has failed once, and the retries continue.
      */
     onOutage?: ((error: BrokyError) => void) | undefined;
+};
+/**
+ * Internal: how far the program has read one response.
+ */
+export type Progress = {
+    stream: string;
+    messages: number;
+    time_ms: number;
 };

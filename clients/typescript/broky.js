@@ -31,6 +31,10 @@ const JOIN_AGAIN_MS = 10_000; // after a proxy has refused or buffered a join
 const JOINS_MAX = 3; // open streams of one worker
 const OVERDUE_MAX = 100; // handlers that ignore the time limit, beyond the worker's concurrency
 const PRODUCERS_MAX = 32; // a vbucket remembers 1,024 producers of all clients
+const PROGRESS_MS = 1000;
+const PROGRESS_AGAIN_MS = 5000; // after a failed report
+const REPORTS_MAX = 200; // in one request
+const NAME_MAX = 128;
 const ECHOED_HEADERS = ["broky-correlation-id", "traceparent", "tracestate"]; // from a request to its reply
 
 /**
@@ -97,6 +101,8 @@ const ECHOED_HEADERS = ["broky-correlation-id", "traceparent", "tracestate"]; //
  *   if BROKY_TLS_CA is set. Default: BROKY_SERVER, the server of this module, or 127.0.0.1:7400.
  * @property {Token} [token] Default: the content of BROKY_TOKEN_FILE, or BROKY_TOKEN.
  * @property {number} [timeoutMs] How long a call retries: 1 to 100,000. Default: 30,000.
+ * @property {string} [name] Names the client, its subscriptions and its workers for operators. Default: BROKY_CLIENT_NAME, or
+ *   `script@host`.
  */
 
 /**
@@ -173,7 +179,7 @@ const ECHOED_HEADERS = ["broky-correlation-id", "traceparent", "tracestate"]; //
 /**
  * @typedef {object} WorkOptions
  * @property {number} [concurrency] The most jobs that run at the same time. Default: 1.
- * @property {string} [name] Names the worker in lists and in dead letters. Default: `script[pid]@host`.
+ * @property {string} [name] Names the worker in lists and in dead letters. Default: the client's name, as `script[pid]@host`.
  * @property {boolean | QueueOptions} [create] Creates a missing queue, also after the cluster has lost it.
  * @property {AbortSignal} [signal] Stops the worker. It takes no more jobs, and finishes the running ones.
  * @property {(error: unknown, job?: Job) => unknown} [onError] A handler or a request has failed, and the worker
@@ -189,6 +195,7 @@ const ECHOED_HEADERS = ["broky-correlation-id", "traceparent", "tracestate"]; //
  * @property {"live" | "earliest" | "latest"} [from] `latest` begins with the retained values. Default: `live`.
  * @property {string} [after] Continues at the `id` of an earlier subscription.
  * @property {string | string[]} [partitions] Only these partitions.
+ * @property {string} [name] Names the subscription for operators. Default: the client's name.
  * @property {(gap: Gap) => unknown} [onGap] Messages are missing. Default: `console.error`.
  * @property {() => unknown} [onReset] The stream starts afresh, so forget all values.
  * @property {(state: State) => unknown} [onState]
@@ -245,7 +252,7 @@ export function connect(options) {
  */
 export function subscribe(patterns, options) {
   const { servers, token, ...rest } = options ?? {};
-  return new Stream(new Link(servers, token), patterns, rest);
+  return new Stream(new Link(servers, token, rest.name), patterns, rest);
 }
 
 /**
@@ -273,11 +280,11 @@ export class Client {
 
   /** @param {ClientOptions} [options] */
   constructor(options = {}) {
-    const { servers, token, timeoutMs = TIMEOUT_MS, ...unknown } = options;
+    const { servers, token, name, timeoutMs = TIMEOUT_MS, ...unknown } = options;
     rejectUnknown(unknown);
     if (!(timeoutMs >= 1 && timeoutMs <= TIMEOUT_MAX_MS)) throw new RangeError(`timeoutMs must be 1 to ${TIMEOUT_MAX_MS}`);
     if (typeof token !== "function") checkToken(token);
-    this.#link = new Link(servers, token, timeoutMs);
+    this.#link = new Link(servers, token, name, timeoutMs);
   }
 
   /**
@@ -559,12 +566,16 @@ class Link {
   #hasAnswer = false;
   /** @type {Set<string>} */
   #failedHandshakes = new Set();
+  /** @type {Map<string, Reporter>} */
+  #reporters = new Map();
 
   /**
    * @param {ClientOptions["servers"]} servers
    * @param {Token | undefined} token
+   * @param {string | undefined} name
    */
-  constructor(servers, token, timeoutMs = TIMEOUT_MS) {
+  constructor(servers, token, name, timeoutMs = TIMEOUT_MS) {
+    this.name = checkName(name) ?? checkName(variable("BROKY_CLIENT_NAME") ?? processName());
     const lists = [servers ?? variable("BROKY_SERVER") ?? ownServer()].flat();
     // In a page, an empty text is the page's own server.
     const stated = lists.flatMap((list) => (list === "" ? [""] : `${list}`.split(",").map((it) => it.trim()).filter(Boolean)));
@@ -581,6 +592,15 @@ class Link {
     this.#turn = Math.floor(Math.random() * this.servers.length);
     this.#token = token;
     this.#timeoutMs = timeoutMs;
+    // For another origin, the header would cost a page a preflight, which a node before 0.6.0 refuses.
+    this.sendsName = Boolean(processId()) || this.servers.every((it) => new URL(it).origin === globalThis.location?.origin);
+  }
+
+  /** @param {string} server */
+  reporter(server) {
+    const reporter = this.#reporters.get(server) ?? new Reporter(this, server);
+    this.#reporters.set(server, reporter);
+    return reporter;
   }
 
   deadline() {
@@ -638,6 +658,7 @@ class Link {
     ));
     /** @type {Record<string, string>} */
     const headers = bearer ? { Authorization: `Bearer ${bearer}` } : {};
+    if (this.name && this.sendsName) headers["Broky-Name"] = encodeURIComponent(this.name);
     return { bearer, isFresh, headers };
   }
 
@@ -901,7 +922,7 @@ class Worker {
   constructor(link, queue, handler, options) {
     const {
       concurrency = 1,
-      name = processName(),
+      name = (processId() ? link.name?.replace("@", `[${processId()}]@`) : link.name) ?? "browser",
       create = false,
       signal,
       onError = (error, job) => console.error(`broky: ${job ? `job ${job.id} of ` : ""}${queue}:`, error),
@@ -1370,6 +1391,62 @@ class Membership {
   }
 }
 
+/**
+ * Internal: how far the program has read one response.
+ * @typedef {{ stream: string, messages: number, time_ms: number }} Progress
+ */
+
+/** Reports the progress of all streams at one server. Otherwise the node would count the messages in buffers as read. */
+class Reporter {
+  /** @type {Map<Progress, number>} */
+  #reported = new Map(); // the number of messages that the node knows of
+  #isRunning = false;
+  #link;
+  #url;
+
+  /**
+   * @param {Link} link
+   * @param {string} server
+   */
+  constructor(link, server) {
+    this.#link = link;
+    this.#url = `${server}progress`;
+  }
+
+  /**
+   * @param {Progress} progress
+   * @param {AbortSignal} ended
+   */
+  follow(progress, ended) {
+    if (ended.aborted) return;
+    this.#reported.set(progress, -1);
+    ended.addEventListener("abort", () => this.#reported.delete(progress));
+    if (!this.#isRunning) this.#schedule(PROGRESS_MS);
+  }
+
+  /** @param {number} ms */
+  #schedule(ms) {
+    this.#isRunning = this.#reported.size > 0;
+    if (!this.#isRunning) return;
+    // A failure concerns only operators, so the program does not learn of it.
+    const report = () => this.#report().then(() => this.#schedule(PROGRESS_MS), () => this.#schedule(PROGRESS_AGAIN_MS));
+    // The timer must not delay the end of the program.
+    /** @type {any} */ (setTimeout(report, ms)).unref?.();
+  }
+
+  async #report() {
+    const changed = [...this.#reported.keys()].filter((it) => it.messages !== this.#reported.get(it));
+    while (changed.length > 0) {
+      const { headers } = await this.#link.credentials();
+      const batch = changed.splice(0, REPORTS_MAX);
+      const counts = batch.map((it) => it.messages);
+      const attempt = new Attempt(this.#link, ATTEMPT_MS, ATTEMPT_MS);
+      resultOf(await attempt.send(this.#url, headers, { path: "progress", body: JSON.stringify(batch) }));
+      batch.forEach((it, index) => this.#reported.has(it) && this.#reported.set(it, counts[index]));
+    }
+  }
+}
+
 /** A subscription. It reads one response after another, and continues each at the last event id. */
 class Stream {
   /** @type {State | undefined} */
@@ -1396,6 +1473,7 @@ class Stream {
       from = "live",
       after,
       partitions = [],
+      name,
       onMessage,
       onGap = (gap) => console.error("broky: messages are missing", gap),
       onReset,
@@ -1406,7 +1484,7 @@ class Stream {
     rejectUnknown(unknown);
     if (typeof onMessage !== "function") throw new TypeError("onMessage must be a function");
     this.#link = link;
-    this.#query = { from, ids: true, pattern: [patterns].flat(), partition: [partitions].flat() };
+    this.#query = { from, ids: true, pattern: [patterns].flat(), partition: [partitions].flat(), name: checkName(name) ?? link.name };
     this.#handlers = { onMessage, onGap, onReset, onState, onError };
     this.#opener = opener;
     this.#id = after;
@@ -1428,12 +1506,13 @@ class Stream {
     let failure;
     for (let turn = this.#link.turn(); this.#enter("connecting"); turn++) {
       this.#attempt = new AbortController();
-      const url = `${servers[turn % servers.length]}subscribe`;
+      const server = servers[turn % servers.length];
+      const url = `${server}subscribe`;
       const used = await this.#link
         .credentials()
         .catch((error) => (this.#opener ? this.#fail(error) : this.#call("onError", error)));
       try {
-        if (used) await this.#read(url, used.headers);
+        if (used) await this.#read(url, used.headers, this.#link.reporter(server));
       } catch (error) {
         failure = moreTelling(failure, error instanceof BrokyError ? error : unreachable(url, error));
         if (used && error instanceof BrokyError) await this.#recover(error, used);
@@ -1450,8 +1529,9 @@ class Stream {
   /**
    * @param {string} url
    * @param {Record<string, string>} headers
+   * @param {Reporter} reporter
    */
-  async #read(url, headers) {
+  async #read(url, headers, reporter) {
     if (this.#id) headers["Last-Event-ID"] = this.#id;
     let silenceMs = SILENCE_MS;
     const response = await this.#open(url, { ...this.#query, heartbeatMs: HEARTBEAT_MS }, headers).catch((error) => {
@@ -1469,9 +1549,21 @@ class Stream {
       this.#offsets.clear();
       await this.#call("onReset");
     }
+    const progress = { stream: response.headers.get("broky-stream") ?? "", messages: 0, time_ms: 0 };
+    // Pages do not report: each of thousands would add a request a second.
+    if (progress.stream && processId()) reporter.follow(progress, this.#attempt.signal);
     for await (const lines of linesOf(response.body, silenceMs)) {
-      // After `close`, the id must not pass messages that no handler has got.
-      for (const line of lines) if (this.state !== "closed") await this.#handle(JSON.parse(line));
+      for (const line of lines) {
+        // After `close`, the id must not pass messages that no handler has got.
+        if (this.state === "closed") break;
+        const event = JSON.parse(line);
+        if (event.type === "expired") progress.messages += event.messages;
+        if (event.type === "message" || event.type === "value") {
+          progress.messages++;
+          progress.time_ms = event.time_ms;
+        }
+        await this.#handle(event);
+      }
     }
   }
 
@@ -1643,10 +1735,24 @@ function follow(names, parse) {
   };
 }
 
-/** The default name of a worker. */
+/** @returns {number | undefined} Undefined in a page. */
+function processId() {
+  return /** @type {any} */ (globalThis).process?.pid;
+}
+
+/**
+ * Cuts a name, and replaces its lone surrogates, which no URL can have. Undefined for a blank name.
+ * @param {string | undefined} name
+ */
+function checkName(name) {
+  if (name != null && typeof name !== "string") throw new TypeError("a name must be a text");
+  return name?.trim().slice(0, NAME_MAX).replace(/\p{Surrogate}/gu, "\ufffd") || undefined;
+}
+
+/** The default name of a client. A page has none, so operators see its browser. */
 function processName() {
   const { process } = /** @type {any} */ (globalThis);
-  if (!process?.pid) return "browser";
+  if (!process?.pid) return undefined;
   const script = process.argv?.[1]?.split(/[/\\]/).pop() ?? "node";
   let host;
   try {
@@ -1654,7 +1760,7 @@ function processName() {
   } catch {
     host = process.env?.HOSTNAME; // before Node 20.16, or without the permission
   }
-  return `${script}[${process.pid}]${host ? `@${host}` : ""}`;
+  return `${script}@${host ?? "localhost"}`;
 }
 
 /**

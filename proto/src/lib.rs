@@ -86,6 +86,9 @@ pub const REASON_HEADER: &str = "broky-reason";
 /// The header that ties a call to the `Heartbeats` call of its connection.
 pub const HEARTBEATS_HEADER: &str = "broky-heartbeats";
 
+/// The header in which a client names itself for operators: percent-encoded UTF-8.
+pub const NAME_HEADER: &str = "broky-name";
+
 /// The encoded `FileDescriptorSet` of the packages `broky.v1` and `broky.pubsub.v1`, for reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!("generated/descriptors.bin");
 

@@ -314,6 +314,7 @@ fn builder(options: &Bound<'_, PyDict>) -> PyResult<(ClientBuilder, bool)> {
     for option in keywords(options)? {
         match option.name.as_str() {
             "lazy" => is_lazy = option.flag()?,
+            "name" => builder = builder.name(option.text()?),
             "zone" => builder = builder.zone(option.text()?),
             "connect_timeout" => builder = builder.connect_timeout(option.duration()?),
             "stream_window_bytes" => builder = builder.stream_window_bytes(option.number()?),

@@ -59,6 +59,18 @@ fn any_node_lists_the_subscribers_of_all() {
 }
 
 #[test]
+fn name_of_the_client_is_the_default_for_subscriptions_and_members() {
+    let node = ServedNode::start();
+    let start = |args: &[&str]| Process::start(node.command(args).env("BROKY_CLIENT_NAME", "büro\n100%"));
+    let _readers = [start(&["sub", "k"]), start(&["sub", "k", "--group", "g"])];
+    until("the subscriber has the name", || {
+        (json(&["subscribers"], &node.admin)["subscribers"][0]["name"] == "büro\n100%").then_some(())
+    });
+    node.until_members(1);
+    assert_eq!(json(&["groups"], &node.admin)["groups"][0]["members"][0]["name"], "büro\n100%");
+}
+
+#[test]
 fn explain_shows_who_gets_a_message() {
     let node = ServedNode::start();
     let _readers = [node.subscribe(&["log.*", "--name", "logs"]), node.subscribe(&["other", "--name", "others"])];

@@ -17,7 +17,6 @@ use super::session::Session;
 use crate::backoff::random;
 use crate::client::Shared;
 use crate::stream::{LastFailure, Opening};
-use crate::subscription::default_name;
 use crate::timeout::TIMEOUT_MAX;
 use crate::transport::ConnectError;
 
@@ -50,7 +49,7 @@ impl GroupBuilder {
     pub(crate) fn new(shared: Arc<Shared>, group: String, patterns: Vec<Bytes>) -> Self {
         // The protocol does not allow 0 as a member's id.
         let member_id = random().max(1);
-        let name = default_name().replacen('@', &format!("[{}]@", std::process::id()), 1);
+        let name = shared.pool.name().of_member();
         let join =
             v1::Join { group, patterns, member_id, name, credit: 256, confirms_gaps: true, ..v1::Join::default() };
         Self { shared, join, silence_timeout: Duration::from_secs(3) }

@@ -24,8 +24,8 @@ use self::signs::Signs;
 use crate::backoff::{Backoff, random};
 use crate::client::Client;
 use crate::message::Message;
+use crate::name::program_at_host;
 use crate::producer::PushError;
-use crate::subscription::default_name;
 use crate::timeout::TIMEOUT_MAX;
 
 const LEASE_MIN: Duration = Duration::from_millis(100);
@@ -95,7 +95,7 @@ impl LockBuilder {
     async fn take(self) -> Result<Lock, LockError> {
         let deadline = Instant::now() + self.wait;
         let mut backoff = Backoff::new(RETRY_FIRST, RETRY_MAX);
-        let value = Message::new(self.key.clone(), default_name())
+        let value = Message::new(self.key.clone(), program_at_host())
             .ttl_ms(self.lease.as_millis().try_into().unwrap_or(u32::MAX));
         loop {
             let signs = Signs::new(&self.client, self.key.clone());

@@ -39,7 +39,6 @@ use self::intake::Intake;
 pub(crate) use self::intake::checksum;
 pub use self::loss::Loss;
 pub use self::opener::Opener;
-pub(crate) use self::opener::default_name;
 pub use self::options::{OnSlow, ResumeToken, Start, SubscribeOptions};
 use self::progress::Taken;
 pub(crate) use self::upstream::Upstream;

@@ -1,7 +1,6 @@
 //! [`Opener`] prepares a subscription, with settings that few programs need.
 
 use std::future::IntoFuture;
-use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -46,9 +45,9 @@ pub(super) enum Freshness {
 impl Opener {
     pub(crate) fn new(shared: Arc<Shared>, options: SubscribeOptions) -> Self {
         Self {
+            name: shared.pool.name().as_str().to_owned(),
             shared,
             options,
-            name: default_name(),
             until: None,
             latest: None,
             freshness: Freshness::ByStart,
@@ -61,7 +60,7 @@ impl Opener {
         Self { dialing, ..self }
     }
 
-    /// Sets the name that `broky subscribers` shows to operators. Default: `program@host`. The name has no other
+    /// Sets the name that `broky subscribers` shows to operators. Default: the client's name. The name has no other
     /// effect, and several subscriptions may have the same name.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = name.into();
@@ -145,11 +144,4 @@ impl IntoFuture for Opener {
             Subscription::open(self).await
         })
     }
-}
-
-/// Returns `program@host`, for this process.
-pub(crate) fn default_name() -> String {
-    let program = std::env::args_os().next().unwrap_or_default();
-    let program = Path::new(&program).file_name().unwrap_or_default().to_string_lossy().into_owned();
-    format!("{program}@{}", gethostname::gethostname().to_string_lossy())
 }

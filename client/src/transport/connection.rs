@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use broky_net::http2::{Broken, KeepAlive, Window, WindowBudget};
 use broky_net::tls::{Alert, ClientTls, Stream};
-use broky_proto::HEARTBEATS_HEADER;
 use broky_proto::frame::encode;
 use broky_proto::v1::HeartbeatsRequest;
+use broky_proto::{HEARTBEATS_HEADER, NAME_HEADER};
 use http::HeaderValue;
 use http::header::AUTHORIZATION;
 use thiserror::Error;
@@ -26,6 +26,7 @@ use super::life::Life;
 use super::status::CallError;
 use super::token::{Bearer, Token};
 use crate::backoff::random;
+use crate::name::ClientName;
 
 /// How long a client waits for the answer to its offer of the plain framing, beyond the delay of the link.
 const OFFER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -122,6 +123,7 @@ impl fmt::Display for Attempt {
 /// Settings of new connections.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
+    pub(crate) name: ClientName,
     /// The TLS settings. With `None`, the client does not use TLS.
     pub(crate) tls: Option<ClientTls>,
     pub(crate) token: Option<Token>,
@@ -150,6 +152,8 @@ pub(crate) struct Connection {
     alert: Alert,
     /// The random value of [`HEARTBEATS_HEADER`].
     id: HeaderValue,
+    /// Each call has the name, because a proxy can pass the calls on over different connections.
+    name: HeaderValue,
     life: Arc<Life>,
     streams: Arc<Streams>,
     is_suspect: Arc<AtomicBool>,
@@ -213,6 +217,7 @@ impl Connection {
             bearer,
             alert,
             id: random().into(),
+            name: settings.name.header(),
             streams,
             is_suspect: Arc::default(),
         };
@@ -290,6 +295,7 @@ impl Connection {
         let mut sending = JoinSet::new();
         let response = method.request(&self.address, self.is_encrypted).and_then(|mut request| {
             request.headers_mut().insert(HEARTBEATS_HEADER, self.id.clone());
+            request.headers_mut().insert(NAME_HEADER, self.name.clone());
             if let Some(bearer) = &self.bearer {
                 request.headers_mut().insert(AUTHORIZATION, bearer.header());
             }

@@ -17,6 +17,7 @@ use super::connection::{Attempt, ConnectError, Connection, Settings};
 use super::kept::{Kept, Lease};
 use super::status::CallError;
 use crate::backoff::random;
+use crate::name::ClientName;
 use crate::sync::lock;
 use crate::topology::Topology;
 
@@ -173,6 +174,10 @@ impl Pool {
             Dialing::Dedicated | Dialing::Shared => lock(&self.kept),
             Dialing::Requests => lock(&self.kept_for_requests),
         }
+    }
+
+    pub(crate) fn name(&self) -> &ClientName {
+        &self.settings.name
     }
 
     /// Whether the client names a zone.
@@ -335,6 +340,7 @@ mod tests {
 
     fn empty_pool() -> Pool {
         let settings = Settings {
+            name: ClientName::default(),
             tls: None,
             token: None,
             connect_timeout: Duration::from_secs(1),

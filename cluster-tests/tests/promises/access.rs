@@ -148,6 +148,7 @@ async fn attempt_route(node: &TestNode, route: &str, token: Option<&str>) -> Ver
     let answer = match route {
         "/v1/push" => Some(call(address, "POST /v1/push", &header, r#"{"key":"orders"}"#).await),
         "/v1/push/KEY" => Some(call(address, "POST /v1/push/orders", &header, "").await),
+        "/v1/progress" => Some(call(address, "POST /v1/progress", &header, "[]").await),
         "/v1/values" => Some(call(address, "GET /v1/values?pattern=orders", &header, "").await),
         "/v1/values/KEY" => {
             Some(call(address, "GET /v1/values/orders", &header, "").await).filter(|it| it.status != 404)
@@ -240,7 +241,9 @@ async fn every_call_checks_the_identity_and_the_permissions() {
         } else {
             Allowed
         };
-        for (token, expected) in identities(Refused(ErrorCode::Denied)).into_iter().chain([(Some("reader"), reader)]) {
+        // The ticket of a stream is the permission to report its progress.
+        let other = if route == "/v1/progress" { Allowed } else { Refused(ErrorCode::Denied) };
+        for (token, expected) in identities(other).into_iter().chain([(Some("reader"), reader)]) {
             assert_eq!(attempt_route(&node, route, token).await, expected, "{route} as {token:?}");
         }
     }

@@ -13,12 +13,13 @@ mod definitions;
 mod gates;
 mod rounds;
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use broky_group::{Demands, GroupName, Leases, Starts, Support, UPGRADED_WAIT, Versions};
 use broky_proto::error::Refusal;
-use broky_proto::id::Member;
+use broky_proto::id::{Member, NodeId};
 use broky_proto::time::Timestamp;
 use broky_ring::calm::Calm;
 use broky_ring::lineage::first_lineage;
@@ -28,13 +29,16 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 pub(crate) use self::definitions::Definitions;
 use crate::admin::Admin;
 use crate::group_host::SharedGate;
-use crate::worker::Sought;
+use crate::worker::{Sought, StreamProgress};
 use crate::zones::NodeZones;
 
 /// A node asks the others for responders this many times at once, and then pauses. So its clients cannot keep the control
 /// threads from their heartbeats.
 const SEARCHES_MAX: usize = 4;
 const SEARCH_PAUSE: Duration = Duration::from_millis(4);
+/// The same bounds for the progress of streams at other nodes: at most 1,000 requests a second.
+const FORWARDS_MAX: usize = 32;
+const FORWARD_PAUSE: Duration = Duration::from_millis(32);
 
 /// The state that the coordinators of a node share with its control thread.
 pub(crate) struct Hub {
@@ -46,6 +50,7 @@ pub(crate) struct Hub {
     started: Instant,
     calm: Mutex<Calm>,
     searches: Arc<Semaphore>,
+    forwards: Arc<Semaphore>,
     pub(crate) definitions: Definitions,
     pub(crate) zones: Arc<NodeZones>,
     errands: mpsc::UnboundedSender<Errand>,
@@ -60,6 +65,8 @@ pub(crate) enum Errand {
     Starts(oneshot::Sender<Option<Starts>>),
     /// Ask the nodes whether a request that has begun at this time has no responder.
     Responders(Sought, Instant, OwnedSemaphorePermit, oneshot::Sender<bool>),
+    /// Pass the progress of streams to their nodes. The answer says whether all living ones have taken it.
+    Progress(BTreeMap<NodeId, Vec<StreamProgress>>, OwnedSemaphorePermit, oneshot::Sender<bool>),
 }
 
 impl Hub {
@@ -74,6 +81,7 @@ impl Hub {
             started: Instant::now(),
             calm: Mutex::default(),
             searches: Arc::new(Semaphore::new(SEARCHES_MAX)),
+            forwards: Arc::new(Semaphore::new(FORWARDS_MAX)),
             definitions,
             zones: Arc::new(NodeZones::from_env()),
             errands,
@@ -122,6 +130,14 @@ impl Hub {
         let Ok(permit) = self.searches.clone().acquire_owned().await else { unreachable!("the semaphore stays open") };
         let (answer, answered) = oneshot::channel();
         self.send(Errand::Responders(sought, begun, permit, answer));
+        answered.await.unwrap_or(false)
+    }
+
+    /// See [`Errand::Progress`].
+    pub(crate) async fn forward_progress(&self, reports: BTreeMap<NodeId, Vec<StreamProgress>>) -> bool {
+        let Ok(permit) = self.forwards.clone().acquire_owned().await else { unreachable!("the semaphore stays open") };
+        let (answer, answered) = oneshot::channel();
+        self.send(Errand::Progress(reports, permit, answer));
         answered.await.unwrap_or(false)
     }
 
@@ -176,6 +192,14 @@ pub(crate) async fn serve(admin: Arc<Admin>, mut errands: mpsc::UnboundedReceive
                     tokio::spawn(async move {
                         let _ = answer.send(admin.lacks_responders(sought, begun).await);
                         tokio::time::sleep(SEARCH_PAUSE).await;
+                        drop(permit);
+                    });
+                }
+                Errand::Progress(reports, permit, answer) => {
+                    let admin = admin.clone();
+                    tokio::spawn(async move {
+                        let _ = answer.send(admin.forward_progress(reports).await);
+                        tokio::time::sleep(FORWARD_PAUSE).await;
                         drop(permit);
                     });
                 }

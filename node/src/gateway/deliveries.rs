@@ -14,7 +14,7 @@ use bytes::Bytes;
 use futures_util::stream;
 use prost::Message as _;
 
-use crate::worker::{Session, SubscribeCall};
+use crate::worker::{Session, StreamTicket, SubscribeCall};
 
 /// The next part of a delivery. The parts come in this order.
 pub(super) enum Item {
@@ -42,6 +42,10 @@ impl Deliveries {
     /// For a client that resumes by itself.
     pub(super) fn leave_when_aside(&mut self) {
         self.call.leave_when_aside();
+    }
+
+    pub(super) fn issue_ticket(&self) -> Option<StreamTicket> {
+        self.call.issue_ticket()
     }
 
     /// Opens a subscription, and waits for its confirmation. The first items are those of the confirming delivery.

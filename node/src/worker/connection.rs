@@ -258,6 +258,18 @@ impl Connection {
     /// # Errors
     /// The user is unknown or has too many connections, or the node has no room.
     pub(crate) async fn session(&self, headers: &HeaderMap) -> Result<Session, Refusal> {
+        let (user, charge) = self.identify(headers).await?;
+        self.session_of(user, charge)
+    }
+
+    /// A session only for reports of progress. Over HTTP/1, these need a further connection, which must not use up the limit of
+    /// the user.
+    pub(crate) async fn uncounted_session(&self, headers: &HeaderMap) -> Result<Session, Refusal> {
+        let (user, charge) = self.identify(headers).await?;
+        Ok(Session::new(self.worker.clone(), self.id, self.gauge(), user, (charge, None)))
+    }
+
+    async fn identify(&self, headers: &HeaderMap) -> Result<(Arc<User>, Charge), Refusal> {
         self.refusal.clone().map_or(Ok(()), Err)?;
         let charge = self.charge(Purpose::Call, CALL_BYTES)?;
         let credential = self.credential(headers);
@@ -266,7 +278,7 @@ impl Connection {
             Some(user) => user,
             None => Box::pin(self.log_in(credential, headers)).await?,
         };
-        self.session_of(user, charge)
+        Ok((user, charge))
     }
 
     /// Like [`Connection::session`], but first tries the name and the password of a device. Also returns the credential that counts.

@@ -23,7 +23,8 @@ use super::search::{Search, Searched};
 use super::session::CopiesAsked;
 use super::slice::TimeSlice;
 use super::{
-    Gateway, Groups, Lag, LoadReport, MemberCall, PublicId, ReaderReport, Recovery, Selection, Sought, Worker,
+    Gateway, Groups, Lag, LoadReport, MemberCall, PublicId, ReaderReport, Recovery, Selection, Sought, StreamProgress,
+    Worker,
 };
 use crate::group_host::limits_in_shares;
 use crate::latency::Timings;
@@ -58,6 +59,8 @@ pub(crate) enum ToWorker {
     Load(Arc<Selection>, oneshot::Sender<LoadReport>),
     /// Close a connection, and report whether this worker has it.
     CloseConnection(PublicId, oneshot::Sender<bool>),
+    /// Record the progress of this worker's event streams.
+    StreamProgress(Vec<StreamProgress>),
     /// Report the parts that another worker's subscriptions have at this worker's shard.
     Parts(Question, oneshot::Sender<PartReports>),
     /// Report the counters of this worker.
@@ -187,6 +190,7 @@ impl Worker {
                 ToWorker::Peer(connection) => self.serve_peer(connection),
                 ToWorker::Member(call) => Groups::of(self).serve(call),
                 ToWorker::MqttLink(call) => Mqtt::of(self).accept(call),
+                ToWorker::StreamProgress(reports) => self.take_progress(reports),
                 // Sending an answer fails only when the asking task has timed out.
                 ToWorker::Parts(question, answer) => drop(answer.send(question.answer(&self.shard.read()))),
                 ToWorker::Stats(answer) => reply(answer, self.clone().stats()),

@@ -38,6 +38,7 @@ mod search;
 mod session;
 mod slice;
 mod stop;
+mod stream_progress;
 mod subscriptions;
 #[cfg(test)]
 mod testing;
@@ -69,6 +70,7 @@ pub(crate) use responders::Sought;
 pub(crate) use search::Search;
 pub(crate) use session::{Arrival, CallEnd, Membership, MqttCall, PushCall, PushTurn, Session, SubscribeCall};
 pub(crate) use stop::{StopWatch, shutting_down};
+pub(crate) use stream_progress::{StreamProgress, StreamTicket};
 
 use self::peer::forward::Forwards;
 use self::peer::peers::Peers;

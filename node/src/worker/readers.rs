@@ -28,6 +28,8 @@ pub(super) struct Reader {
     pub(super) opened: Option<Instant>,
     /// The progress that the client has reported. `None` when it reports none.
     taken: Option<Taken>,
+    /// The subscription of an event stream, and the secret of its ticket.
+    secret: Option<(ReaderId, u64)>,
 }
 
 /// The progress that a client has reported.
@@ -115,12 +117,30 @@ impl Readers {
         self.table.borrow().get(id.index())?.connection
     }
 
+    pub(super) fn set_secret(&self, id: ReaderId, secret: u64) {
+        if let Some(reader) = self.table.borrow_mut().get_mut(id.index()) {
+            reader.secret = Some((id, secret));
+        }
+    }
+
+    /// The subscription with this index, if it has this secret.
+    pub(super) fn find(&self, index: usize, secret: u64) -> Option<ReaderId> {
+        let (id, own) = self.table.borrow().get(index)?.secret?;
+        (own == secret).then_some(id)
+    }
+
     /// Records the progress that a client has reported.
     pub(super) fn note_progress(&self, shard: &Shard, id: ReaderId, progress: &Progress) {
         let sent_messages = shard.sent_messages(id);
         let mut readers = self.table.borrow_mut();
         let Some(reader) = readers.get_mut(id.index()) else { return };
-        let waiting_since = reader.taken.as_ref().and_then(|taken| taken.waiting_since);
+        let waiting_since = match &reader.taken {
+            // The requests of an HTTP client can overtake one another.
+            Some(taken) if progress.messages < taken.messages => return,
+            Some(taken) => taken.waiting_since,
+            // Before the first report, the node notes no times of frames.
+            None => reader.opened.and_then(|at| now_unix_ns().checked_sub(at.elapsed().as_nanos().try_into().ok()?)),
+        };
         reader.taken = Some(Taken {
             messages: progress.messages.min(sent_messages),
             ts_broker: progress.ts_broker,

@@ -39,7 +39,6 @@ from ._shared import (
     expects_reply,
     is_interrupt,
     log_gap,
-    named,
     refuse_async,
     report_handler_failure,
 )
@@ -92,7 +91,7 @@ class Client(QueueCalls):
         unless `on_gap` takes it.
         """
         refuse_async("on_gap", on_gap)
-        return Subscription(checked_on_gap(on_gap), self._native.subscribe(patterns, named(options)).wait())
+        return Subscription(checked_on_gap(on_gap), self._native.subscribe(patterns, dict(options)).wait())
 
     def values(self, patterns: DataList, *, partitions: DataList | None = None, stale: bool = False) -> list[Message]:
         """Returns the retained values of the matching keys, ordered by key. Raises `SubscribeError` after 15 s of silence.
@@ -125,7 +124,7 @@ class Client(QueueCalls):
         patterns or options differ from the group's.
         """
         refuse_async("on_gap", on_gap)
-        return Member(checked_on_gap(on_gap), self._native.group(group, patterns, named(options, is_member=True)).wait())
+        return Member(checked_on_gap(on_gap), self._native.group(group, patterns, dict(options)).wait())
 
     def create_group(self, group: str, patterns: DataList, **options: Unpack[GroupOptions]) -> GroupChange:
         """Creates a group, which collects jobs before its first member joins. Repeating the call changes nothing."""

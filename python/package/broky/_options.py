@@ -29,6 +29,8 @@ class ConnectOptions(TypedDict, total=False):
     """The file with the token. The client reads it again when it changes. Default: `BROKY_TOKEN_FILE`."""
     lazy: bool | None
     """Connect at the first use, so that the program can start before the cluster."""
+    name: str | None
+    """Names the client, its subscriptions and its members for operators. Default: BROKY_CLIENT_NAME, or `script@host`."""
     zone: str | None
     """The zone of this program. Subscriptions read from a node in that zone while one answers."""
     connect_timeout: Seconds | None
@@ -173,7 +175,7 @@ class SubscribeOptions(TypedDict, total=False):
     silence_timeout: Seconds | None
     """After this time without a heartbeat, the client tries another node. Default 3."""
     name: str | None
-    """The name in `broky subscribers`. Default: script@host."""
+    """The name in `broky subscribers`. Default: the client's name."""
 
 
 class GroupOptions(TypedDict, total=False):
@@ -220,7 +222,7 @@ class WorkOptions(GroupOptions, total=False):
     silence_timeout: Seconds | None
     """After this time without a heartbeat, the client tries another node. Default 3."""
     name: str | None
-    """The name in `broky groups`. Default: script[pid]@host."""
+    """The name in `broky groups`. Default: the client's name, as script[pid]@host."""
 
 
 class MemberOptions(WorkOptions, total=False):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
+import sys
 from collections.abc import Iterable
 from typing import Any
 
@@ -22,6 +24,8 @@ class Settings:
         self, servers: str | Iterable[str] | None, stated: ConnectOptions, loop: asyncio.AbstractEventLoop | None = None
     ) -> None:
         self._options: dict[str, Any] = dict(stated)
+        if self._options.get("name") in (None, ""):
+            self._options["name"] = _default_name()
         ca, certificate, key, token_file = (
             _absolute(_file(self._options.pop(name, None), name)) for name in ("tls_ca", "tls_cert", "tls_key", "token_file")
         )
@@ -41,6 +45,14 @@ class Settings:
         if self._function and requests:
             self._function.serve(requests)
         return connecting
+
+
+def _default_name() -> str:
+    """The Rust client's default would name the interpreter."""
+    script = os.path.basename(sys.argv[0]) if sys.argv else ""
+    name = _variable("BROKY_CLIENT_NAME") or f"{script or 'python'}@{socket.gethostname()}"
+    # A file name can have surrogates, which UTF-8 cannot encode.
+    return name.encode(errors="replace").decode()
 
 
 def _absolute(path: str | None) -> str | None:

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import inspect
 import os
-import socket
 import sys
 import weakref
-from collections.abc import Mapping
 from typing import Callable, Generic, Protocol, TypeVar
 
 from . import _native
@@ -199,16 +197,6 @@ class BaseLock:
         if check and is_lost:
             raise LockLostError("the lock was lost before the block ended")
         return releasing
-
-
-def named(options: Mapping[str, object], *, is_member: bool = False) -> dict[str, object]:
-    """The options with a default for `name`. The Rust client's default would name the interpreter."""
-    if options.get("name") is not None:
-        return dict(options)
-    script = os.path.basename(sys.argv[0]) if sys.argv else ""
-    process = f"[{os.getpid()}]" if is_member else ""
-    # A file name can have surrogates, which UTF-8 cannot encode.
-    return {**options, "name": f"{script or 'python'}{process}@{socket.gethostname()}".encode(errors="replace").decode()}
 
 
 def checked_on_gap(on_gap: OnGap | None) -> OnGap | None:

@@ -24,7 +24,7 @@ from ._loop import wait
 from ._native import Bell, Job, Member, Operation
 from ._options import DataList
 from ._process import log
-from ._shared import BaseClient, named, refuse_async
+from ._shared import BaseClient, refuse_async
 
 POLL_SECONDS = 0.1
 REJOIN_SECONDS = 0.5
@@ -74,7 +74,7 @@ class _Worker:
         # Each join reads the patterns and partitions again.
         self.patterns: DataList = list(patterns) if isinstance(patterns, Iterator) else patterns
         stated = {name: list(value) if isinstance(value, Iterator) else value for name, value in options.items()}
-        self.options = {**named(stated, is_member=True), "credit": concurrency, "keep_alive": True}
+        self.options = {**stated, "credit": concurrency, "keep_alive": True}
         self.stop = stop
         self.signals: list[int] = []
         self.member: Member | None = None

@@ -82,7 +82,7 @@ class Client(AsyncQueueCalls):
         self, patterns: DataList, *, on_gap: OnGap | None = None, **options: Unpack[opt.SubscribeOptions]
     ) -> Subscription:
         """Prepares a subscription. It opens at `await`, `async with` or `async for`, and gets the messages after that."""
-        return Subscription(on_gap, lambda: self._native.subscribe(patterns, shared.named(options)))
+        return Subscription(on_gap, lambda: self._native.subscribe(patterns, dict(options)))
 
     async def values(self, patterns: DataList, *, partitions: DataList | None = None, stale: bool = False) -> list[Message]:
         """Returns the retained values of the matching keys, ordered by key. Raises `SubscribeError` after 15 s of silence.
@@ -110,7 +110,7 @@ class Client(AsyncQueueCalls):
         self, group: str, patterns: DataList = (), *, on_gap: OnGap | None = None, **options: Unpack[opt.MemberOptions]
     ) -> Member:
         """Prepares a member of a consumer group. It joins at `await`, `async with` or `async for`."""
-        return Member(on_gap, lambda: self._native.group(group, patterns, shared.named(options, is_member=True)))
+        return Member(on_gap, lambda: self._native.group(group, patterns, dict(options)))
 
     async def create_group(self, group: str, patterns: DataList, **options: Unpack[opt.GroupOptions]) -> GroupChange:
         """Creates a group, which collects jobs before its first member joins. Repeating the call changes nothing."""

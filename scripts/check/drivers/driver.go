@@ -206,6 +206,9 @@ func subscribe(ctx context.Context, client *broky.Client, r request, emit emitte
 			emit("gap", event.Gap.Reason)
 		case event.Message != nil:
 			emit("message", text(event.Message.Payload))
+			for text(event.Message.Payload) == "stall" && !exists(os.Getenv("GATES")+"/stall") {
+				time.Sleep(100 * time.Millisecond)
+			}
 		}
 	}
 }

@@ -98,7 +98,10 @@ async function perform({ id, call, client: settings, key, payload, payloads, opt
     }
     case "subscribe": {
       const { promise, resolve, reject } = Promise.withResolvers();
-      const onMessage = (message) => emit("message", text(message));
+      const onMessage = async (message) => {
+        emit("message", text(message));
+        while (text(message) === "stall" && !existsSync(`${process.env.GATES}/stall`)) await sleep(100);
+      };
       const onGap = (gap) => emit("gap", gap.reason);
       const subscription = await client.subscribe(key, { ...options, onMessage, onGap, onError: reject });
       stops.set(id, () => resolve(subscription.close() ?? subscription.id));

@@ -13,6 +13,7 @@ pub(crate) mod load;
 pub(crate) mod messages;
 pub(crate) mod mqtt;
 pub(crate) mod outlook;
+mod progress;
 mod recovery;
 mod responders;
 mod values;
@@ -40,7 +41,7 @@ use super::json::{
 };
 use crate::latency::Latencies;
 use crate::topology::leaders;
-use crate::worker::{self, HeldLog, Lag, PublicId, ReaderReport, Sought, ToWorker, WorkerStats};
+use crate::worker::{self, HeldLog, Lag, PublicId, ReaderReport, Sought, StreamProgress, ToWorker, WorkerStats};
 
 /// A request to one node. Each variant asks for a report about that node, except `CloseConnection`, `DeleteGroup`,
 /// `EndMqttSessions` and `Round`.
@@ -71,6 +72,8 @@ pub(crate) enum Question {
     Recovery,
     /// Whether the node has recently rejected or evicted values.
     Shortage,
+    /// Record the progress of the node's event streams.
+    Progress(Vec<StreamProgress>),
     /// The first offsets of the node's logs.
     Starts,
     /// The lineage and the offsets of the node's logs.
@@ -159,6 +162,10 @@ impl Admin {
             Question::Responders(sought, asked) => encode(&self.time_without_responder(sought, &asked).await?),
             Question::Recovery => encode(&self.own_recovery().await?),
             Question::Shortage => encode(&self.own_shortage().await?),
+            Question::Progress(reports) => {
+                StreamProgress::deliver(reports, self.inboxes.get()?);
+                encode(&true)
+            }
             Question::Starts => encode(&self.own_starts().await?),
             Question::Logs => encode(&self.own_logs().await?),
             Question::Messages(wanted) => encode(&self.own_messages(wanted).await?),

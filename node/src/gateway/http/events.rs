@@ -24,6 +24,7 @@ use serde_json::json;
 use super::answer::{Failure, HttpBody, JSON_LINES};
 use super::handover::Lasting;
 use super::json::Json;
+use super::progress::TICKET_HEADER;
 use super::query::Query;
 use crate::gateway::deliveries::{Deliveries, Item};
 use crate::gateway::position::Position;
@@ -80,12 +81,14 @@ pub(super) async fn subscribe(
         Err(refusal) => return Ok(refuse(&headers, refusal)),
     };
     deliveries.leave_when_aside();
+    let ticket = deliveries.issue_ticket().and_then(|ticket| HeaderValue::try_from(ticket.to_string()).ok());
     // Without a copy, the stream would keep the whole confirmation with its cursors.
     writer.cluster_id = Bytes::copy_from_slice(&confirmed.cluster_id);
     let content_type = if format == Format::Events { EVENTS } else { JSON_LINES };
     let mut response =
         HttpBody::chunks(Events { deliveries: Some(deliveries), writer }).respond(StatusCode::OK, content_type);
     response.extensions_mut().insert(Lasting);
+    response.headers_mut().extend(ticket.map(|ticket| (TICKET_HEADER, ticket)));
     // nginx then passes each event on at once, whatever its configuration.
     response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
     Ok(response)

@@ -16,6 +16,7 @@ mod json;
 mod lines;
 mod member;
 mod pages;
+mod progress;
 mod push;
 mod query;
 mod queue;
@@ -58,6 +59,7 @@ enum Route {
     Push(Bytes),
     PushLines,
     Subscribe,
+    Progress,
     Values,
     Value(Bytes),
     Request(Bytes),
@@ -159,7 +161,10 @@ async fn call(
     if !connection.has_proof(&credentials) {
         pages.check_host(&head)?;
     }
-    let session = connection.session(&credentials).await;
+    let session = match matches!(route, Route::Progress) {
+        true => connection.uncounted_session(&credentials).await,
+        false => connection.session(&credentials).await,
+    };
     if let Route::Subscribe = route {
         return events::subscribe(session, head.headers, query).await;
     }
@@ -167,6 +172,7 @@ async fn call(
     match route {
         Route::Push(key) => push::push_one(session, key, query, &head.headers, body).await,
         Route::PushLines => push::push_lines(session, query, &head.headers, body).await,
+        Route::Progress => progress::report(session, query, body).await,
         Route::Values => values::values(&session, query, &head.headers).await,
         Route::Request(key) => request::request(session, key, query, &head.headers, body).await,
         Route::Value(key) => values::value(&session, key, query, &head.headers).await,
@@ -186,7 +192,13 @@ fn credentials(route: &Route, headers: &HeaderMap, query: &mut Query) -> Result<
         }
         (
             Some(_),
-            Route::Push(_) | Route::PushLines | Route::Values | Route::Value(_) | Route::Request(_) | Route::Jobs(..),
+            Route::Push(_)
+            | Route::PushLines
+            | Route::Progress
+            | Route::Values
+            | Route::Value(_)
+            | Route::Request(_)
+            | Route::Jobs(..),
         ) => {
             let reason = "only /v1/subscribe takes a token in the query: send the header `Authorization: Bearer TOKEN`";
             return Err(Failure::malformed(reason));
@@ -202,6 +214,7 @@ impl Route {
         match rest.split_once('/').map_or((rest, None), |(name, key)| (name, Some(key))) {
             ("push", None) => Ok(Self::PushLines),
             ("subscribe", None) => Ok(Self::Subscribe),
+            ("progress", None) => Ok(Self::Progress),
             ("values", None) => Ok(Self::Values),
             ("push" | "request", Some("")) | ("request", None) => Err(Failure::malformed("the path names no key")),
             ("push", Some(rest)) => Ok(Self::Push(key(rest))),
@@ -219,7 +232,7 @@ impl Route {
 
     fn method(&self) -> Method {
         match self {
-            Self::Push(_) | Self::PushLines | Self::Request(_) => Method::POST,
+            Self::Push(_) | Self::PushLines | Self::Progress | Self::Request(_) => Method::POST,
             Self::Subscribe | Self::Values | Self::Value(_) => Method::GET,
             Self::Jobs(_, verb) => verb.method(),
         }
@@ -231,8 +244,8 @@ fn not_found(path: &str) -> Failure {
         let failure = Failure::new(ErrorCode::ProtocolViolation, "gRPC needs HTTP/2");
         return failure.with_status(StatusCode::HTTP_VERSION_NOT_SUPPORTED);
     }
-    let reason = "this port serves gRPC, /v1/push, /v1/push/KEY, /v1/subscribe, /v1/values, /v1/values/KEY, /v1/request/KEY, \
-                  and /v1/groups/NAME/ with enqueue, cancel, take, ack, nack, postpone, dead-letter, extend, counts, jobs, \
+    let reason = "this port serves gRPC, /v1/push, /v1/push/KEY, /v1/subscribe, /v1/progress, /v1/values, /v1/values/KEY, \
+                  /v1/request/KEY, and /v1/groups/NAME/ with enqueue, cancel, take, ack, nack, postpone, dead-letter, extend, counts, jobs, \
                   jobs/retry, jobs/delete, join, leave, create, update or delete; \
                   openapi.json beside them describes them; metrics and status are on the admin port";
     Failure::new(ErrorCode::Unimplemented, reason).with_status(StatusCode::NOT_FOUND)

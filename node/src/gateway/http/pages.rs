@@ -112,7 +112,7 @@ impl WebPages {
         headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
         headers.insert(
             header::ACCESS_CONTROL_EXPOSE_HEADERS,
-            HeaderValue::from_static("etag, retry-after, traceparent, tracestate"),
+            HeaderValue::from_static("etag, retry-after, traceparent, tracestate, broky-stream"),
         );
         headers.insert(header::VARY, HeaderValue::from_static("origin"));
     }
@@ -127,7 +127,7 @@ pub(super) fn preflight() -> Response<HttpBody> {
     let mut response = Response::new(HttpBody::Whole(Bytes::new()));
     *response.status_mut() = StatusCode::NO_CONTENT;
     let allowed = "authorization, cache-control, content-type, idempotency-key, if-match, if-none-match, last-event-id, \
-                   traceparent, tracestate";
+                   traceparent, tracestate, broky-name";
     response.headers_mut().extend([
         (header::ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("GET, POST")),
         (header::ACCESS_CONTROL_ALLOW_HEADERS, HeaderValue::from_static(allowed)),

@@ -22,8 +22,8 @@ use super::end::Expiry;
 use super::{Requests, Session};
 use crate::client_memory::{Charge, Purpose};
 use crate::threads::Bulk;
-use crate::worker::Worker;
 use crate::worker::responders::common_prefix;
+use crate::worker::{StreamProgress, StreamTicket, Worker};
 
 /// The memory of a subscription at each shard, and of each pattern or key_partition there, as measured.
 const PART_BYTES: usize = 1 << 10;
@@ -90,6 +90,11 @@ impl Session {
         }
     }
 
+    /// Records the progress of event streams at any nodes. Their tickets are the permission.
+    pub(crate) async fn report_progress(&self, reports: Vec<StreamProgress>) -> Result<(), Refusal> {
+        self.worker.route_progress(reports).await
+    }
+
     /// Checks the first request. Returns the next state of its call.
     fn open(&self, open: Open, agent: &str) -> Result<State, Refusal> {
         self.worker.clients.access.check_patterns(&self.user, &open.patterns)?;
@@ -136,6 +141,12 @@ impl<R: Requests> SubscribeCall<R> {
     /// Ends the call when this node is set aside, so that the client resumes at another one. A client that returns may stay.
     pub(crate) fn leave_when_aside(&mut self) {
         self.was_aside = Some(self.session.worker.readers.is_node_aside());
+    }
+
+    /// Lets the client use [`Session::report_progress`]. `None` until the subscription is open.
+    pub(crate) fn issue_ticket(&self) -> Option<StreamTicket> {
+        let State::Open(subscription) = &self.state else { return None };
+        subscription.worker.issue_ticket(subscription.id)
     }
 
     fn check_aside(&mut self) -> Result<(), Refusal> {
