@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::OnceLock;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicI64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize};
 
 use broky_proto::id::UserId;
 
@@ -22,6 +22,7 @@ pub struct Quota {
     pub bytes_max: usize,
     covers: Box<Covers>,
     used_bytes: AtomicUsize,
+    has_rejected: AtomicBool,
     /// Only a share has this.
     covers_group: Option<Box<Covers>>,
     pub(crate) evictable_bytes: AtomicUsize,
@@ -45,6 +46,7 @@ impl Quota {
             bytes_max,
             covers: Box::new(covers),
             used_bytes: AtomicUsize::new(0),
+            has_rejected: AtomicBool::new(false),
             covers_group: None,
             evictable_bytes: AtomicUsize::new(0),
             oldest_ns: OnceLock::new(),
@@ -92,6 +94,16 @@ impl Quota {
     #[must_use]
     pub fn used_bytes(&self) -> usize {
         self.used_bytes.load(Relaxed)
+    }
+
+    /// Notes that this limit has rejected a write.
+    pub fn note_rejection(&self) {
+        self.has_rejected.store(true, Relaxed);
+    }
+
+    /// Whether this limit has rejected a write since the last call.
+    pub fn take_rejection(&self) -> bool {
+        self.has_rejected.swap(false, Relaxed)
     }
 
     /// Counts more bytes as used.

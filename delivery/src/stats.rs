@@ -17,6 +17,8 @@ pub struct DeliveryStats {
     pub dropped_messages: u64,
     /// Gaps that were reported to readers and to other nodes.
     pub gaps: u64,
+    /// The part of `gaps` whose messages were evicted before the reader got them.
+    pub eviction_gaps: u64,
     /// Gaps with an unknown number of messages, which arise when a vbucket loses all replicas. They add nothing to
     /// `dropped_messages`.
     pub uncounted_gaps: u64,
@@ -39,6 +41,8 @@ impl DeliveryStats {
     pub(crate) fn count_gaps(&mut self, gaps: &[v1::Gap]) -> u64 {
         let (missed_messages, uncounted) = sum_gaps(gaps);
         self.gaps += gaps.len() as u64;
+        let is_eviction = |gap: &&v1::Gap| matches!(gap.reason(), v1::GapReason::Slow | v1::GapReason::Evicted);
+        self.eviction_gaps += gaps.iter().filter(is_eviction).count() as u64;
         self.uncounted_gaps += uncounted;
         self.dropped_messages += missed_messages;
         missed_messages

@@ -22,6 +22,8 @@ pub struct Stats {
     pub dropped: u64,
     /// The part of `lost_messages` that the group dropped because the message alone exceeds `backlog_max`.
     pub oversized: u64,
+    /// Enqueued jobs for which the backlog had no room.
+    pub rejected: u64,
     /// Number of gaps with an unknown number of lost messages.
     pub uncounted_gaps: u64,
     /// Acks and nacks without effect, because the message's deadline had passed, or the member had joined an earlier

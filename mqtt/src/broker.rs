@@ -259,6 +259,12 @@ impl Broker {
         stats
     }
 
+    /// The counters of events, without the sizes for which [`Broker::stats`] visits all hosts.
+    #[must_use]
+    pub fn counters(&self) -> Stats {
+        self.out.stats
+    }
+
     /// The counters for [`Figures`](crate::Figures). Unlike [`Broker::stats`], this visits no host.
     #[must_use]
     pub fn traffic(&self) -> [u64; 3] {

@@ -64,6 +64,8 @@ pub struct Stats {
     pub lost_messages: [u64; Loss::ALL.len()],
     /// The connections that the node has ended or refused.
     pub faults: u64,
+    /// The sessions and filters that were refused for lack of room.
+    pub refusals: u64,
     /// The wills that were stored.
     pub wills: u64,
     /// The wills that lost their `retain`.
@@ -184,6 +186,7 @@ impl AddAssign for Stats {
         self.skipped_messages += more.skipped_messages;
         self.lost_messages.iter_mut().zip(more.lost_messages).for_each(|(own, more)| *own = own.saturating_add(more));
         self.faults += more.faults;
+        self.refusals += more.refusals;
         self.wills += more.wills;
         self.unretained_wills += more.unretained_wills;
         self.stored_bodies += more.stored_bodies;

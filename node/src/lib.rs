@@ -34,6 +34,7 @@ mod ready;
 mod saved;
 pub mod shard_view;
 mod shell;
+mod shortages;
 mod task;
 mod threads;
 mod topology;

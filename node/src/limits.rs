@@ -56,7 +56,7 @@ impl MemoryLimit {
 /// The margin that the node subtracts from `ulimit -v` to get its usable memory. That limit also counts address space
 /// that is reserved but never used. A node on two cores reserves 300 MiB in this way.
 const UNUSED_ADDRESS_BYTES: u64 = 350 << 20;
-/// How much memory a busy node uses at most in addition to `--memory`. Measured with a `--memory` of 512 MiB, 32
+/// How much memory a busy node usually uses in addition to `--memory`. Measured with a `--memory` of 512 MiB, 32
 /// publishers of 1 MiB messages, one fast subscriber and one stalled subscriber. With one publisher, the extra memory
 /// is 80 MiB.
 const BUSY_BYTES: u64 = 150 << 20;
@@ -99,6 +99,11 @@ impl MemoryLimit {
     pub fn has_room_for(self, memory_bytes: usize) -> bool {
         full_bytes(memory_bytes) <= self.bytes
     }
+}
+
+/// The memory that a node with a full log needs in addition to `memory_bytes`.
+pub(crate) fn process_bytes(memory_bytes: usize) -> usize {
+    usize::try_from(full_bytes(memory_bytes)).unwrap_or(usize::MAX) - memory_bytes
 }
 
 fn full_bytes(memory_bytes: usize) -> u64 {

@@ -32,7 +32,7 @@ from nodes import Cluster, Node, wait_for
 
 MIB = 1 << 20
 MEMORY = 32 * MIB
-RESIDENT_MAX = MEMORY + 150 * MIB  # by docs/sizing.md
+RESIDENT_MAX = MEMORY + 150 * MIB  # the margin for containers in docs/sizing.md
 QUEUE_MAX = MIB
 FILTERS_MAX = 4096
 TURNS = 20
@@ -128,6 +128,7 @@ def check_unacknowledged(binary: str) -> str:
             else:
                 lost += resume(node, name).account_for(1)[1]["memory_full"]
         assert lost, "the node has kept all copies"
+        assert "mqtt_memory" in node.page("/status"), "the status lacks the losses"
         return f"{lost} of 20 resends are reported as lost, and no acknowledged message is; {peak(node)}"
 
 

@@ -77,7 +77,7 @@ impl Shard {
     /// Whether the caller may read more pushes that other nodes forward. The node limits those of its own clients itself.
     #[must_use]
     pub fn takes_forwarded(&self) -> bool {
-        self.held.forwarded_bytes() < self.config.memory.share_bytes() / 8
+        self.held.forwarded_bytes() < self.config.memory.forwarded_bytes_max()
     }
 
     /// Does the same as [`Shard::push`], with or without the limit for retained values. The request never waits.

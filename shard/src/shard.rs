@@ -49,6 +49,8 @@ pub struct ShardStats {
     pub rejected_messages: u64,
     /// The part of `rejected_messages` that a group's [`crate::Gate`] rejected, because the group's backlog was full.
     pub backlog_full_messages: u64,
+    /// The part of `rejected_messages` that did not fit into the node's room for the records of groups.
+    pub records_full_messages: u64,
     /// The part of `rejected_messages` that did not fit into the node's room for values.
     pub values_full_messages: u64,
     /// The part of `rejected_messages` that did not fit into a user's limit for values.

@@ -138,9 +138,9 @@ fn show(overview: &Overview, load: Option<&LoadReport>, before: Option<&Overview
     let mut text = String::new();
     let leader = printable(raft.leader.as_deref().unwrap_or("none"));
     let _ = writeln!(text, "broky, as {} sees it; raft leader: {leader}", printable(&overview.node));
-    if let Some(outlook) =
-        overview.outlook.as_ref().filter(|outlook| outlook.state != "well" || outlook.evicted_after_seconds.is_some())
-    {
+    if let Some(outlook) = overview.outlook.as_ref().filter(|outlook| {
+        outlook.state != "well" || !outlook.shortages.is_empty() || outlook.evicted_after_seconds.is_some()
+    }) {
         text += &super::status::show_outlook(outlook);
     }
     if !is_current {

@@ -68,6 +68,18 @@ pub enum Note {
     NotStored(Refusal),
     /// The group has a lasting problem. The text names the cause and the cure.
     Problem(String),
+    /// The backlog rejects jobs. The group repeats this note about once a second.
+    Rejects {
+        /// How to make room.
+        cure: String,
+    },
+    /// The backlog has dropped jobs since the last such note.
+    Drops {
+        /// How to make room.
+        cure: String,
+    },
+    /// The group does not start, because too many groups run.
+    CannotStart,
     /// The group has neither members nor messages, and stops to make room for another one.
     Rests,
     /// The group is deleted, because it had no members for [`Settings::idle_max`](super::Settings::idle_max).

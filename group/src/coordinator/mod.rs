@@ -378,6 +378,7 @@ impl Coordinator {
         let now = host.clock().now;
         let unused = self.slots.values().filter_map(|slot| Some((slot.running()?.unused_for(now)?, &slot.site)));
         let Some((_, site)) = unused.max_by_key(|(idle, _)| *idle) else {
+            out.push(Action::Note(name.clone(), Note::CannotStart));
             let reason = format!("group {name} cannot start: {}", self.why_full());
             return Err(Refusal::new(ErrorCode::Overloaded, reason));
         };

@@ -132,6 +132,14 @@ impl Problems {
         let is_stalled = self.stats.acks + self.stats.dead_letters == before.acks + before.dead_letters;
         let cure = why_full(cx, group, is_stalled);
         self.cure = if is_rejecting(group) { cure.clone() } else { "".into() };
+        if is_rejecting(group) || self.stats.rejected > before.rejected {
+            cx.note(Note::Rejects { cure: cure.to_string() });
+        }
+        if self.stats.dropped > before.dropped {
+            cx.note(Note::Drops { cure: cure.to_string() });
+        } else if self.stats.oversized > before.oversized {
+            cx.note(Note::Drops { cure: "a message exceeds backlog_max: raise that".to_owned() });
+        }
         let is_overdue =
             group.options().idle.is_none() && group.idle_for(now).is_some_and(|idle| idle >= cx.settings.idle_max);
         let is_recent = |at: Option<Timestamp>| at.is_some_and(|at| now.since(at) < LOSS_SHOWN);

@@ -15,7 +15,9 @@ impl Group {
     /// Adds a job, unless its name is in use. Returns the outcome, and the offset of the job that has the name now.
     pub(crate) fn enqueue(&mut self, draft: Draft) -> Result<(JobOutcome, Offset), Full> {
         let (mut life, limit) = self.life_and_limit();
-        enqueue::enqueue(&mut life, limit, draft)
+        let result = enqueue::enqueue(&mut life, limit, draft);
+        self.stats.rejected += u64::from(result.is_err());
+        result
     }
 
     /// Gives the group the time zones of its node.

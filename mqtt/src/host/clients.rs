@@ -111,6 +111,7 @@ impl Host {
         let is_large = opening.will.as_ref().is_some_and(|will| will.message.len() > CLIENT_BYTES);
         let is_new = known.is_none_or(|number| self.clients.at(number).session.is_none());
         if cx.out.is_full && is_new && attach.terms.session_expiry_s > 0 || cx.out.refuses_hosted_filters && is_large {
+            cx.out.stats.refusals += 1;
             return self.signal(address, Signal::Closed(Reason::QUOTA_EXCEEDED));
         }
         let takeovers = connected.map_or(0, |number| self.begin_takeover(cx, number));

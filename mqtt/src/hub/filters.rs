@@ -125,6 +125,7 @@ impl MqttSession {
             for filter in filters.iter_mut() {
                 if filter.as_ref().is_ok_and(|(text, options)| !self.add_filter(cx, hub, text, *options)) {
                     *filter = Err(Reason::QUOTA_EXCEEDED);
+                    cx.out.stats.refusals += 1;
                 }
             }
         }

@@ -86,6 +86,12 @@ impl Drop for Window {
 }
 
 impl WindowBudget {
+    /// The most growth of all windows together.
+    #[must_use]
+    pub fn bytes_max(&self) -> usize {
+        self.bytes_max
+    }
+
     /// A budget of which no window has taken a part.
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {

@@ -78,6 +78,25 @@ pub struct Outlook {
     pub action: String,
     /// How long evictable values last now. `None` when none was evicted in the last 10 minutes.
     pub evicted_after_seconds: Option<f64>,
+    /// The limits that reject or drop data at present. The sentences above include them.
+    pub shortages: Vec<Shortage>,
+}
+
+/// A limit that rejects or drops the data of users.
+#[derive(Clone, Default, Serialize, Deserialize, Debug)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Shortage {
+    /// A stable name, such as `queue_full`. Releases may add causes.
+    pub cause: String,
+    /// The nodes that report the shortage.
+    pub nodes: Vec<String>,
+    /// Up to three affected groups or users, if the nodes know them.
+    pub names: Vec<String>,
+    /// The shortage in words.
+    pub summary: String,
+    /// The cure.
+    pub action: String,
 }
 
 /// The delays at a node in the last 10 to 20 seconds.

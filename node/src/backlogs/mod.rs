@@ -29,6 +29,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 pub(crate) use self::definitions::Definitions;
 use crate::admin::Admin;
 use crate::group_host::SharedGate;
+use crate::shortages::Shortages;
 use crate::worker::{Sought, StreamProgress};
 use crate::zones::NodeZones;
 
@@ -52,6 +53,7 @@ pub(crate) struct Hub {
     searches: Arc<Semaphore>,
     forwards: Arc<Semaphore>,
     pub(crate) definitions: Definitions,
+    pub(crate) shortages: Shortages,
     pub(crate) zones: Arc<NodeZones>,
     errands: mpsc::UnboundedSender<Errand>,
 }
@@ -83,6 +85,7 @@ impl Hub {
             searches: Arc::new(Semaphore::new(SEARCHES_MAX)),
             forwards: Arc::new(Semaphore::new(FORWARDS_MAX)),
             definitions,
+            shortages: Shortages::default(),
             zones: Arc::new(NodeZones::from_env()),
             errands,
         };

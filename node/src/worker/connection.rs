@@ -21,6 +21,7 @@ use super::stop::Stop;
 use super::{OnDrop, Session, StopWatch, Worker, WorkerConfig};
 use crate::access::{Access, Credential, User};
 use crate::client_memory::{Charge, ClientMemory, Purpose};
+use crate::shortages::Cause;
 use crate::threads::{Task, give_way, spawn};
 
 /// How often a worker checks whether the node has reloaded the access file.
@@ -303,7 +304,9 @@ impl Connection {
         if !clients.connections.borrow().get(self.id.0).is_some_and(|state| Arc::ptr_eq(state, &self.state)) {
             return Err(Refusal::new(ErrorCode::ShuttingDown, "the connection is closing"));
         }
-        let counted = self.state.logins.borrow_mut().count(&clients.access, &user)?;
+        let counted = self.state.logins.borrow_mut().count(&clients.access, &user);
+        let counted =
+            counted.inspect_err(|_| self.worker.hub.shortages.note_for(Cause::UserConnections, &user.name, None))?;
         Ok(Session::new(self.worker.clone(), self.id, self.gauge(), user, (charge, counted)))
     }
 

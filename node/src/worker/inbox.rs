@@ -66,7 +66,7 @@ pub(crate) enum ToWorker {
     /// Report the counters of this worker.
     Stats(oneshot::Sender<WorkerStats>),
     /// Report only the counters that need no scan of the vbuckets or readers.
-    Counts(oneshot::Sender<(ShardStats, DeliveryStats)>),
+    Counts(oneshot::Sender<Counts>),
     /// Report the running and the finished recoveries.
     Recovery(oneshot::Sender<Recovery>),
     /// Report the logs that this worker holds.
@@ -120,6 +120,13 @@ pub(crate) struct HeldLog {
     pub committed: Offset,
 }
 
+/// The answer to [`ToWorker::Counts`].
+pub(crate) struct Counts {
+    pub shard: ShardStats,
+    pub delivery: DeliveryStats,
+    pub mqtt: broky_mqtt::Stats,
+}
+
 /// The counters of a worker.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct WorkerStats {
@@ -143,6 +150,8 @@ pub(crate) struct WorkerStats {
     pub blocks: usize,
     /// The memory that counts towards the node's budget.
     pub memory_used_bytes: usize,
+    /// The limits of the whole node, by their names in `docs/sizing.md`.
+    pub memory_limits: Vec<(&'static str, usize)>,
     /// The memory of evicted blocks that a connection still holds.
     pub memory_pinned_bytes: usize,
     /// The bytes of requests that have arrived only in part, at all workers of the node.
@@ -196,7 +205,8 @@ impl Worker {
                 ToWorker::Stats(answer) => reply(answer, self.clone().stats()),
                 ToWorker::Counts(answer) => {
                     let shard = self.shard.read();
-                    let _ = answer.send((shard.stats(), shard.delivery_stats()));
+                    let mqtt = self.mqtt.broker().counters();
+                    let _ = answer.send(Counts { shard: shard.stats(), delivery: shard.delivery_stats(), mqtt });
                 }
                 ToWorker::Recovery(answer) => drop(answer.send(self.recovery())),
                 ToWorker::Logs(answer) => drop(answer.send(self.logs())),
@@ -272,6 +282,19 @@ impl Worker {
         shard.config().vbuckets.iter().filter_map(held).collect()
     }
 
+    fn memory_limits(&self) -> Vec<(&'static str, usize)> {
+        let shard = self.shard.read();
+        let budget = &shard.config().memory;
+        let mut limits = budget.limits();
+        limits.extend([
+            ("process", crate::limits::process_bytes(budget.limit_bytes())),
+            ("arriving", self.clients.incomplete.max()),
+            ("waiting", self.pushes.bytes.waiting_max()),
+            ("windows", self.peers.windows.bytes_max()),
+        ]);
+        limits
+    }
+
     async fn stats(self: Arc<Self>) -> WorkerStats {
         let lag = self.lag().await;
         let recovery = self.recovery();
@@ -287,6 +310,7 @@ impl Worker {
             requests_waiting: self.pushes.waiting(),
             blocks: shard.delivery().blocks(),
             memory_used_bytes: shard.memory_used(),
+            memory_limits: self.memory_limits(),
             memory_pinned_bytes: shard.pinned_bytes(),
             inbound_bytes: self.clients.incomplete.total(),
             window_bytes: self.peers.windows.used_bytes(),

@@ -10,7 +10,7 @@ use percent_encoding::percent_decode;
 use serde::{Deserialize, Serialize};
 
 /// The header with a client's own name, in percent-encoded UTF-8.
-static NAME: HeaderName = HeaderName::from_static("broky-name");
+static NAME: HeaderName = HeaderName::from_static(broky_proto::NAME_HEADER);
 const ID_DIGITS: usize = 12;
 
 /// Identifies a connection in the cluster. It is random, so that an old id closes no other connection, even after a restart.

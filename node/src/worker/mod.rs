@@ -57,7 +57,7 @@ pub(crate) use self::peer::shared::SharedLinks;
 pub(crate) use connection::{Connection, Gateway};
 pub use excerpt::{Excerpt, FoundMessage};
 pub(crate) use groups::MemberCall;
-pub(crate) use inbox::{HeldLog, Inbox, ToWorker, WorkerStats};
+pub(crate) use inbox::{Counts, HeldLog, Inbox, ToWorker, WorkerStats};
 pub(crate) use label::{Protocol, PublicId, client_name};
 pub(crate) use life::{Ended, Start, WorkerConfig, run};
 pub use load::{ConnectionReport, LoadReport, Usage};

@@ -56,6 +56,15 @@ impl RequestBytes {
         total <= self.max
     }
 
+    pub(super) fn max(&self) -> usize {
+        self.max
+    }
+
+    /// The total above which [`RequestBytes::may_wait`] rejects requests.
+    pub(super) fn waiting_max(&self) -> usize {
+        2 * self.max
+    }
+
     pub(super) fn total(&self) -> usize {
         self.total.load(Relaxed)
     }
@@ -71,6 +80,6 @@ impl RequestBytes {
     /// The total may reach twice the limit here. The limit itself only slows streams down: a stream without unanswered
     /// requests may still read one more. The margin leaves room for these requests.
     pub(super) fn may_wait(&self, bytes: usize) -> bool {
-        self.total().saturating_add(bytes) <= 2 * self.max
+        self.total().saturating_add(bytes) <= self.waiting_max()
     }
 }

@@ -27,6 +27,7 @@ use super::request_bytes::RequestBytes;
 use super::{Gauge, Worker, WorkerConfig, now_unix_ns};
 use crate::access::User;
 use crate::latency::Timer;
+use crate::shortages::Cause;
 
 /// A request with messages that have no outcome yet.
 struct Request {
@@ -312,6 +313,7 @@ impl Worker {
         match handling {
             Handling::Route => self.route(|router, out| router.push(|| self.peers.now(), ticket, request, push, out)),
             Handling::Refuse => {
+                self.hub.shortages.note(Cause::Overload);
                 self.route(|router, out| router.refuse(ticket, push, "too many pushes wait for their outcome", out))
             }
             Handling::Store => {

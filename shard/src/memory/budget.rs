@@ -227,6 +227,39 @@ impl Budget {
         if self.accounts.len() == 1 { self.limit_bytes } else { self.limit_bytes - self.limit_bytes / 8 }
     }
 
+    /// The memory for the producers that one shard remembers.
+    pub(crate) fn producer_bytes_max(&self) -> usize {
+        self.share_bytes() / 8
+    }
+
+    /// The forwarded pushes that may wait at one shard for the link to a follower, in bytes.
+    pub(crate) fn forwarded_bytes_max(&self) -> usize {
+        self.share_bytes() / 8
+    }
+
+    /// The copies that one shard may hold for readers that want only a part of a block, in bytes.
+    pub(crate) fn copied_bytes_max(&self) -> usize {
+        self.share_bytes() / 16
+    }
+
+    /// The limits of the whole node in bytes, by their names in `docs/sizing.md`.
+    #[must_use]
+    pub fn limits(&self) -> Vec<(&'static str, usize)> {
+        let shards = self.accounts.len();
+        vec![
+            ("shares", Self::reserved_bytes_max(self.limit_bytes)),
+            ("values", self.retained_bytes_max()),
+            ("evictable", self.evictable_bytes_max(self.retained_bytes_max())),
+            ("queues", self.backlog_share_bytes()),
+            ("groups", self.group_bytes_max()),
+            ("producers", shards * self.producer_bytes_max()),
+            ("retry_keys", self.limit_bytes / super::retry_keys::MEMORY_DIVISOR),
+            ("reserve", self.limit_bytes - self.target_bytes()),
+            ("forwarded", shards * self.forwarded_bytes_max()),
+            ("copies", shards * self.copied_bytes_max()),
+        ]
+    }
+
     /// Size of an arena, in bytes. Each shard has some arenas that are only partly filled, so more shards get smaller
     /// arenas.
     pub(crate) fn arena_bytes(&self) -> usize {

@@ -32,7 +32,7 @@ impl ProducerCounts {
     pub(crate) fn new(vbuckets: VBucketCount, budget: &Budget) -> Self {
         let counts = VBucketMap::new(vbuckets, |_| 0);
         let retry_keys = RetryKeyCounts::new(vbuckets, budget);
-        Self { counts, sum: 0, sum_max: budget.share_bytes() / 8 / PRODUCER_BYTES, search_from: 0, retry_keys }
+        Self { counts, sum: 0, sum_max: budget.producer_bytes_max() / PRODUCER_BYTES, search_from: 0, retry_keys }
     }
 
     /// Counts the producers and the retry keys that a vbucket remembers.

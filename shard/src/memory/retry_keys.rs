@@ -11,7 +11,7 @@ use super::budget::Budget;
 /// The size of one key in both of its trees, with their unused room.
 const KEY_BYTES: usize = 80;
 /// The keys may use this fraction of the node's memory.
-const MEMORY_DIVISOR: usize = 32;
+pub(super) const MEMORY_DIVISOR: usize = 32;
 /// A shard publishes its count in steps of this size, so that a push causes no shared write.
 const PUBLISH_STEP: usize = 64;
 /// A vbucket forgets this fraction of its keys at once, so that the search for that vbucket is rare.

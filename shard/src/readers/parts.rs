@@ -232,7 +232,7 @@ impl Shard {
     }
 
     fn post_frames(&mut self, cluster_ns: &dyn Fn() -> i64, id: SubscriptionId, out: &mut Outbox) {
-        let copied_bytes_max = self.config.memory.share_bytes() / 16;
+        let copied_bytes_max = self.config.memory.copied_bytes_max();
         let may_post = |part: &&mut Part| !part.is_paused && !part.is_deferred && part.posted.bytes < WINDOW_BYTES;
         let mut work = Work::default();
         while let Some(part) = self.parts.get_mut(id).filter(may_post) {

@@ -161,6 +161,7 @@ impl Store<'_> {
         let share = self.retained.share_of(message, &fields).cloned();
         if let Some(reason) = share.as_ref().and_then(|share| self.lack_in(share, vbucket, growth, gives_way)) {
             self.stats.quota_full_messages += 1;
+            share.iter().for_each(|share| share.note_rejection());
             return full(reason);
         }
         if is_record(message, &fields) {
@@ -168,13 +169,15 @@ impl Store<'_> {
             if share.is_some() || used + self.uncommitted().record_bytes + message.len() <= max {
                 return Ok(());
             }
+            self.stats.records_full_messages += 1;
             return full(format!(
                 "groups use {used} of {max} bytes at this node; delete a group, reduce backlogs, or raise --memory"
             ));
         }
         let quota = self.quota_of(storing).cloned();
         let is_exceeded = |quota: &&Quota| growth + if gives_way { 0 } else { quota.used_bytes() } > quota.bytes_max;
-        if let Some(Quota { name, bytes_max, .. }) = quota.as_deref().filter(is_exceeded) {
+        if let Some(quota @ Quota { name, bytes_max, .. }) = quota.as_deref().filter(is_exceeded) {
+            quota.note_rejection();
             self.stats.quota_full_messages += 1;
             return full(format!(
                 "the retained values of {name} would exceed {bytes_max} bytes at this node; \

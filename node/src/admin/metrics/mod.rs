@@ -170,6 +170,10 @@ fn record_worker_gauges(workers: &[WorkerStats]) {
     gauge("broky_log_blocks", sum(|w| w.blocks as u64)).help("Blocks in memory.");
     gauge("broky_memory_used_bytes", sum(|w| w.memory_used_bytes as u64))
         .help("Bytes used of the memory budget. At its maximum the oldest messages are evicted, as is normal.");
+    for (part, bytes) in workers.first().into_iter().flat_map(|worker| &worker.memory_limits) {
+        labelled(Kind::Gauge, "broky_memory_limit_bytes", ("part", part), *bytes as u64)
+            .help("The limit of a part of the node's memory. Too low: raise --memory.");
+    }
     gauge("broky_memory_pinned_bytes", sum(|w| w.memory_pinned_bytes as u64))
         .help("Bytes of evicted blocks that stalled connections hold. High: subscribers have stopped reading.");
     gauge("broky_vbuckets_led", sum(|w| w.led as u64)).help("Vbuckets this node leads.");

@@ -53,7 +53,8 @@ function judge({ cluster, outlook, nodes, groups, groups_omitted: omitted }) {
   // Behind a load balancer, the overview can come from an older node, which reports no `outlook`.
   const isTroubled = outlook ? outlook.state !== "well" : !cluster.is_current || cluster.under_replicated > 0;
   if (isTroubled) faults.push(outlook?.summary ?? "copies or nodes are missing");
-  $("outlook").hidden = !(outlook && (isTroubled || Number.isFinite(outlook.evicted_after_seconds)));
+  else faults.push(...(outlook?.shortages ?? []).map(({ summary }) => summary));
+  $("outlook").hidden = !(outlook && (isTroubled || outlook.shortages?.length || Number.isFinite(outlook.evicted_after_seconds)));
   for (const field of ["data", "next_failure", "action"]) fill($(`outlook-${field}`), outlook?.[field] ?? "");
   const full = nodes.filter(({ report }) => isFull(report?.disk));
   if (full.length) faults.push(`free some space on the disk of ${names(full)}`);

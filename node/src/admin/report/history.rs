@@ -48,11 +48,11 @@ pub(crate) async fn keep_history(admin: Arc<Admin>) {
         admin.announce_recovered().await;
         let workers = admin.ask_workers(ToWorker::Counts).await;
         let Some(workers) = workers.filter(|workers| !workers.is_empty()) else { continue };
-        admin.watch_values(workers.iter().map(|(shard, _)| *shard));
-        let pushed = workers.iter().map(|(shard, _)| shard.pushed_messages).sum();
-        let delivered = workers.iter().map(|(_, delivery)| delivery.delivered_messages).sum();
+        admin.watch_shortages(&workers);
+        let pushed = workers.iter().map(|it| it.shard.pushed_messages).sum();
+        let delivered = workers.iter().map(|it| it.delivery.delivered_messages).sum();
         admin.journal.history.lock().unwrap_or_else(PoisonError::into_inner).note(pushed, delivered);
-        let gaps_now: u64 = workers.iter().map(|(_, delivery)| delivery.gaps).sum();
+        let gaps_now: u64 = workers.iter().map(|it| it.delivery.gaps).sum();
         if std::mem::replace(&mut gaps, gaps_now) != gaps_now {
             admin.report_missed(&mut missed).await;
         }

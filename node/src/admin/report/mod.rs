@@ -16,7 +16,7 @@ pub(crate) mod outlook;
 mod progress;
 mod recovery;
 mod responders;
-mod values;
+mod shortages;
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -70,7 +70,7 @@ pub(crate) enum Question {
     Round(Round),
     /// The running and the recent recoveries of the vbuckets that the node leads.
     Recovery,
-    /// Whether the node has recently rejected or evicted values.
+    /// Why the node has recently rejected or dropped data.
     Shortage,
     /// Record the progress of the node's event streams.
     Progress(Vec<StreamProgress>),
@@ -110,7 +110,7 @@ pub(crate) struct Journal {
     /// Events that only this node knows: a subscriber missed messages, or a group ended.
     own: Mutex<VecDeque<Event>>,
     recoveries: Mutex<Announcements>,
-    values: Mutex<values::Watch>,
+    shortages: Mutex<shortages::Watch>,
 }
 
 impl Journal {
@@ -161,7 +161,7 @@ impl Admin {
             Question::Round(round) => encode(&self.answer_round(round).await?),
             Question::Responders(sought, asked) => encode(&self.time_without_responder(sought, &asked).await?),
             Question::Recovery => encode(&self.own_recovery().await?),
-            Question::Shortage => encode(&self.own_shortage().await?),
+            Question::Shortage => encode(&self.own_shortages().await?),
             Question::Progress(reports) => {
                 StreamProgress::deliver(reports, self.inboxes.get()?);
                 encode(&true)
@@ -232,7 +232,7 @@ impl Admin {
             retained_bytes: sum(|w| w.retained_bytes),
             retained_max_bytes: workers.first().map_or(0, |w| w.retained_max_bytes as u64),
             evictable_bytes: sum(|w| w.evictable_bytes),
-            evicted_after_seconds: self.watch_values(workers.iter().map(|w| w.shard)).evicted_after_seconds,
+            evicted_after_seconds: self.evicted_after_seconds(workers.iter().map(|w| w.shard)),
             backlog_bytes: sum(|w| w.group_bytes),
             backlog_max_bytes: self.config.memory_bytes as u64 / 3,
         }

@@ -10,7 +10,7 @@ use broky_ring::lineage::first_lineage;
 use broky_ring::map::Liveness;
 
 use super::events::Kind;
-use super::{Question, outlook, values};
+use super::{Question, outlook, shortages};
 use crate::admin::Admin;
 use crate::admin::json::Outlook;
 use crate::worker::{Recovered, Recovery, ToWorker};
@@ -83,7 +83,7 @@ impl Admin {
         let mut outlook = outlook::judge(&map, cluster, &recovery);
         if cluster.is_current {
             let answers = self.ask_some(&Question::Shortage, |node| node.liveness == Liveness::Alive, SHORTAGE_WITHIN);
-            values::add_shortages(&mut outlook, &answers.await);
+            shortages::add_shortages(&mut outlook, &answers.await);
         }
         outlook
     }

@@ -12,6 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::Driver;
 use super::call::ResponseSender;
 use crate::backlogs::Errand;
+use crate::shortages::Cause;
 use crate::threads::{OwnedTask, spawn};
 use crate::worker::Worker;
 use crate::worker::records::{Owner, RecordsDriver};
@@ -118,6 +119,7 @@ impl Driver {
     }
 
     fn report_note(&self, name: GroupName, note: Note) {
+        let note_shortage = |cause, cure| self.0.hub.shortages.note_for(cause, name.as_str(), cure);
         match note {
             Note::Updated => tracing::info!(group = %name, "a group was updated"),
             Note::Sought => tracing::info!(group = %name, "a group has a new position"),
@@ -132,11 +134,17 @@ impl Driver {
                 tracing::warn!(group = %name, %refusal, "the progress of a group is not stored yet")
             }
             Note::Problem(problem) => tracing::warn!(group = %name, problem, "a group has a problem"),
+            Note::Rejects { cure } => note_shortage(Cause::QueueFull, Some(cure)),
+            Note::Drops { cure } => note_shortage(Cause::QueueDrops, Some(cure)),
+            Note::CannotStart => note_shortage(Cause::Groups, None),
             Note::Rests => {
                 tracing::warn!(group = %name, "an unused group stops, because too many groups run; delete unused groups");
             }
             Note::EndedIdle { jobs } => {
                 tracing::warn!(group = %name, jobs, "a group had no members for --group-idle, and has ended with its backlog");
+                if jobs > 0 {
+                    note_shortage(Cause::QueueEnded, None);
+                }
                 self.0.hub.send(Errand::Ended(name, jobs as u64));
             }
         }

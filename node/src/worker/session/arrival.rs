@@ -11,6 +11,7 @@ use broky_proto::v1::ErrorCode;
 use tokio::time::Sleep;
 
 use super::Session;
+use crate::shortages::Cause;
 use crate::worker::Worker;
 
 /// Time that a client has to complete a message, or to send another [`PROGRESS_BYTES`] of it.
@@ -55,6 +56,7 @@ impl Arrival {
         let fits = self.worker.clients.incomplete.resize(self.buffered, now);
         self.buffered = now;
         if grows && !fits {
+            self.worker.hub.shortages.note(Cause::Overload);
             return Err(Refusal::new(ErrorCode::Overloaded, "too many messages are arriving at once"));
         }
         Ok(())

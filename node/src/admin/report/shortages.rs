@@ -1,0 +1,179 @@
+//! Tells the operator which limits reject or drop data at present, and how long evictable values last.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::PoisonError;
+use std::time::{Duration, Instant};
+
+use broky_mqtt::Loss;
+use broky_shard::ShardStats;
+use serde::{Deserialize, Serialize};
+
+use super::outlook::{NOTHING_LOST, NOTHING_TO_DO, list};
+use crate::admin::Admin;
+use crate::admin::json::{Outlook, Shortage};
+use crate::shortages::{Cause, Effect, NAMES_MAX, Sign};
+use crate::worker::{Counts, ToWorker};
+
+/// How long the status mentions an eviction.
+const EVICTION_SHOWN_FOR: Duration = Duration::from_mins(10);
+
+/// The recent effects of a lack of room at one node.
+#[derive(Default, Serialize, Deserialize, Debug)]
+#[serde(default)]
+pub(super) struct NodeShortages {
+    signs: Vec<Sign>,
+    /// The mean age of the latest evicted values.
+    evicted_after_seconds: Option<f64>,
+}
+
+/// The node's counters at the last look.
+#[derive(Default)]
+pub(super) struct Watch {
+    causes: BTreeMap<Cause, Counter>,
+    evicted: Counter,
+    ages_ms: Counter,
+    /// The time of the latest evictions, and the mean age of their values.
+    eviction: Option<(Instant, Duration)>,
+}
+
+#[derive(Default)]
+struct Counter(u64);
+
+impl Counter {
+    /// Returns the growth. Concurrent reports can bring an older total after a newer one.
+    fn update(&mut self, total: u64) -> u64 {
+        let growth = total.saturating_sub(self.0);
+        self.0 += growth;
+        growth
+    }
+}
+
+impl Watch {
+    fn evicted_after_seconds(&mut self, now: Instant, shards: &[ShardStats]) -> Option<f64> {
+        let sum = |of: fn(&ShardStats) -> u64| shards.iter().map(of).fold(0, u64::saturating_add);
+        let evicted = self.evicted.update(sum(|it| it.evicted_values));
+        let ages_ms = self.ages_ms.update(sum(|it| it.evicted_value_ages_ms));
+        self.eviction = ages_ms.checked_div(evicted).map(|ms| (now, Duration::from_millis(ms))).or(self.eviction);
+        self.eviction.filter(|(at, _)| now.duration_since(*at) < EVICTION_SHOWN_FOR).map(|(_, age)| age.as_secs_f64())
+    }
+}
+
+impl Admin {
+    pub(super) async fn own_shortages(&self) -> Option<NodeShortages> {
+        Some(self.watch_shortages(&self.ask_workers(ToWorker::Counts).await?))
+    }
+
+    /// Call this every few seconds, because a shortage is dated by the call that first sees its counter grow.
+    pub(super) fn watch_shortages(&self, workers: &[Counts]) -> NodeShortages {
+        let evicted_after_seconds = self.evicted_after_seconds(workers.iter().map(|worker| worker.shard));
+        let sum = |of: fn(&Counts) -> u64| workers.iter().map(of).fold(0, u64::saturating_add);
+        let mut watch = self.journal.shortages.lock().unwrap_or_else(PoisonError::into_inner);
+        for (cause, total) in [
+            (Cause::Values, sum(|it| it.shard.values_full_messages)),
+            (Cause::Groups, sum(|it| it.shard.records_full_messages)),
+            (Cause::QueueFull, sum(|it| it.shard.backlog_full_messages)),
+            (Cause::SlowReaders, sum(|it| it.delivery.eviction_gaps + it.delivery.slow_ended)),
+            (Cause::MqttQueue, sum(|it| mqtt_losses(it, Loss::QueueFull))),
+            (Cause::MqttMemory, sum(|it| mqtt_losses(it, Loss::MemoryFull))),
+            (Cause::MqttPacket, sum(|it| mqtt_losses(it, Loss::TooLarge))),
+            (Cause::MqttSessions, sum(|it| it.mqtt.refusals)),
+            (Cause::ConnectionMemory, self.client_memory.refused()),
+            (Cause::OpenFiles, self.client_port.stats().refused),
+        ] {
+            if watch.causes.entry(cause).or_default().update(total) > 0 {
+                self.hub.shortages.note(cause);
+            }
+        }
+        for quota in self.config.access.quotas().iter().filter(|quota| quota.take_rejection()) {
+            self.hub.shortages.note_for(Cause::UserValues, &quota.name, None);
+        }
+        NodeShortages { signs: self.hub.shortages.recent(Instant::now()), evicted_after_seconds }
+    }
+
+    pub(super) fn evicted_after_seconds(&self, shards: impl Iterator<Item = ShardStats>) -> Option<f64> {
+        let mut watch = self.journal.shortages.lock().unwrap_or_else(PoisonError::into_inner);
+        watch.evicted_after_seconds(Instant::now(), &Vec::from_iter(shards))
+    }
+}
+
+fn mqtt_losses(counts: &Counts, loss: Loss) -> u64 {
+    Loss::ALL.into_iter().zip(counts.mqtt.lost_messages).filter(|(it, _)| *it == loss).map(|(_, count)| count).sum()
+}
+
+/// Adds the shortages of the named nodes to an outlook. Evictions leave the state as it is: they can last for ever, and scripts
+/// wait for `well`.
+pub(super) fn add_shortages(outlook: &mut Outlook, nodes: &[(String, Option<NodeShortages>)]) {
+    let signs: Vec<_> =
+        nodes.iter().flat_map(|(node, own)| own.iter().flat_map(|own| &own.signs).map(move |it| (node, it))).collect();
+    let is_full = signs.iter().any(|(_, sign)| sign.effect == Effect::Full);
+    if is_full && matches!(outlook.state.as_str(), "well" | "recovered") {
+        "full".clone_into(&mut outlook.state);
+        outlook.summary.clear();
+    }
+    let mut causes = BTreeSet::new();
+    for (_, first) in signs.iter().filter(|(_, sign)| causes.insert(&sign.cause)) {
+        let shortage = merge(first, &signs);
+        match first.effect {
+            Effect::Full | Effect::Rejects => add_sentence(&mut outlook.summary, "", &shortage.summary),
+            Effect::Drops => add_sentence(&mut outlook.data, NOTHING_LOST, &shortage.summary),
+        }
+        add_sentence(&mut outlook.action, NOTHING_TO_DO, &shortage.action);
+        outlook.shortages.push(shortage);
+    }
+    outlook.evicted_after_seconds =
+        nodes.iter().filter_map(|(_, own)| own.as_ref()?.evicted_after_seconds).min_by(f64::total_cmp);
+    if let Some(seconds) = outlook.evicted_after_seconds {
+        let loss = format!("evictable values give way, and now last about {}", in_words(seconds));
+        add_sentence(&mut outlook.data, NOTHING_LOST, &loss);
+        let cure = "if evictable values must last longer, store fewer or smaller ones, or raise --memory";
+        add_sentence(&mut outlook.action, NOTHING_TO_DO, cure);
+    }
+}
+
+/// Combines the signs of all nodes that have the cause of `first`.
+fn merge(first: &Sign, signs: &[(&String, &Sign)]) -> Shortage {
+    let signs = signs.iter().filter(|(_, sign)| sign.cause == first.cause);
+    let nodes: BTreeSet<&String> = signs.clone().map(|(node, _)| *node).collect();
+    let cures: BTreeMap<_, _> =
+        signs.filter(|(_, it)| !it.name.is_empty()).map(|(_, it)| (&it.name, &it.cure)).collect();
+    let place =
+        if nodes.len() > NAMES_MAX { format!("{} nodes", nodes.len()) } else { list(nodes.iter().copied(), "and") };
+    let names: Vec<String> = cures.keys().take(NAMES_MAX).map(|name| (*name).clone()).collect();
+    let mut summary = format!("at {place}, {}", first.fault);
+    let mut action = first.cure.clone();
+    if !names.is_empty() {
+        summary += &format!(" ({}{})", names.join(", "), if cures.len() > NAMES_MAX { " and more" } else { "" });
+        action =
+            Vec::from_iter(cures.iter().take(NAMES_MAX).map(|(name, cure)| format!("for {name}, {cure}"))).join("; ");
+    }
+    Shortage { cause: first.cause.clone(), nodes: nodes.into_iter().cloned().collect(), names, summary, action }
+}
+
+/// Appends a sentence, or replaces the text if that is the `placeholder`.
+fn add_sentence(text: &mut String, placeholder: &str, sentence: &str) {
+    *text = if text == placeholder { sentence.to_owned() } else { format!("{text}; {sentence}") };
+}
+
+fn in_words(seconds: f64) -> String {
+    match seconds {
+        ..120.0 => format!("{seconds:.1} s"),
+        120.0..7_200.0 => format!("{:.0} minutes", seconds / 60.0),
+        _ => format!("{:.0} hours", seconds / 3_600.0),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shortage_shows_the_latest_evictions_and_ends_by_itself() {
+        let now = Instant::now();
+        let mut watch = Watch::default();
+        let first = ShardStats { evicted_values: 1, evicted_value_ages_ms: 90_000, ..ShardStats::default() };
+        watch.evicted_after_seconds(now, &[first]);
+        let later = ShardStats { evicted_values: 3, evicted_value_ages_ms: 94_000, ..first };
+        assert_eq!(watch.evicted_after_seconds(now, &[later]), Some(2.0));
+        assert_eq!(watch.evicted_after_seconds(now + EVICTION_SHOWN_FOR, &[later]), None);
+    }
+}
