@@ -89,7 +89,7 @@ async fn supervise(args: &ChaosArgs, plan: &Plan) -> anyhow::Result<Report> {
     open_files::raise_limit();
     let mut injector =
         Injector { plan, nodes: &mut nodes, command: &mut program.processes, timeline: &timeline, records: Vec::new() };
-    let end = tokio::select! {
+    let mut end = tokio::select! {
         biased;
         ending = signals.next() => End::Signal(ending),
         status = &mut program.ended => End::Command(status??),
@@ -103,7 +103,10 @@ async fn supervise(args: &ChaosArgs, plan: &Plan) -> anyhow::Result<Report> {
         End::Signal(_) | End::Failure(_) => None,
         End::Command(_) | End::Timeout => tokio::select! {
             verdict = load.finish() => Some(verdict),
-            _ = signals.next() => None,
+            ending = signals.next() => {
+                end = End::Signal(ending);
+                Some(load.give_up("interrupted"))
+            }
         },
     };
     let report = Report::new(plan, &end, faults, cluster, timeline.events());

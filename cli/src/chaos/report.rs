@@ -63,12 +63,16 @@ impl Report {
             count => format!("after {count} faults"),
         };
         let has_load_failed = cluster.as_ref().is_some_and(|verdict| verdict.result == Outcome::Failed);
+        let is_inconclusive = cluster.as_ref().is_some_and(|verdict| verdict.result == Outcome::Inconclusive);
         let (exit_code, verdict) = match end {
             End::Command(status) if !status.success() => {
                 (exit_code(*status), format!("the command failed ({status}) {when}"))
             }
             End::Command(_) if has_load_failed => {
                 (UNAVAILABLE, format!("the command passed {when}, but the cluster failed"))
+            }
+            End::Command(_) if is_inconclusive => {
+                (NOT_IN_TIME, format!("the command passed {when}, but the check of the cluster could not finish"))
             }
             End::Command(_) if faults.is_empty() => (0, format!("nothing was tested: the command ended {when}")),
             End::Command(_) => (0, format!("the command passed {when}")),
@@ -84,7 +88,9 @@ impl Report {
             untested: plan.kinds.iter().copied().filter(|kind| faults.iter().all(|it| it.kind != *kind)).collect(),
             faults,
             cluster,
-            has_cluster_failed: has_load_failed || matches!(end, End::Failure(_)),
+            has_cluster_failed: has_load_failed
+                || matches!(end, End::Failure(_))
+                || is_inconclusive && matches!(end, End::Command(_)),
             events,
         }
     }

@@ -239,7 +239,10 @@ impl LocalNode {
     }
 
     fn command(&self, join: &str, setup: &Setup) -> io::Result<Command> {
-        let mut command = Command::new(std::env::current_exe()?);
+        // After a rebuild or an upgrade, the system reports the path of a deleted file.
+        static PROGRAM: std::sync::OnceLock<std::path::PathBuf> = std::sync::OnceLock::new();
+        let present = std::env::current_exe()?;
+        let mut command = Command::new(PROGRAM.get_or_init(|| present));
         // Remove the user's `BROKY_*` variables. They are for the user's own nodes.
         for (name, _) in std::env::vars_os().filter(|(name, _)| name != "BROKY_LOG") {
             if name.to_string_lossy().starts_with("BROKY_") {
