@@ -251,7 +251,7 @@ export function connect(options) {
  * @returns {Subscription}
  */
 export function subscribe(patterns, options) {
-  const { servers, token, ...rest } = options ?? {};
+  const { servers = ownServer(), token = null, ...rest } = options ?? {};
   return new Stream(new Link(servers, token, rest.name), patterns, rest);
 }
 
@@ -571,7 +571,7 @@ class Link {
 
   /**
    * @param {ClientOptions["servers"]} servers
-   * @param {Token | undefined} token
+   * @param {Token | null | undefined} token With null, the variables give none.
    * @param {string | undefined} name
    */
   constructor(servers, token, name, timeoutMs = TIMEOUT_MS) {
@@ -580,8 +580,10 @@ class Link {
     // In a page, an empty text is the page's own server.
     const stated = lists.flatMap((list) => (list === "" ? [""] : `${list}`.split(",").map((it) => it.trim()).filter(Boolean)));
     if (stated.length === 0) throw new TypeError("servers must be URLs, such as https://broky.example");
+    // An older Node cannot read the files. Its `fetch` still encrypts, and trusts NODE_EXTRA_CA_CERTS.
+    const needsFetch = !(/** @type {any} */ (globalThis).process?.getBuiltinModule) && stated.every((it) => it.startsWith("https://"));
     // A URL can name a proxy with a public certificate.
-    this.#tls = NodeTls.fromVariables(stated.every((it) => it.includes("://")));
+    this.#tls = needsFetch ? undefined : NodeTls.fromVariables(stated.every((it) => it.includes("://")));
     this.servers = stated.map((it) => rootOf(it, this.#tls ? "https" : "http"));
     if (token === undefined) {
       this.#tokenFile = variable("BROKY_TOKEN_FILE") ? followToken() : undefined;
@@ -590,7 +592,7 @@ class Link {
     const plain = this.#tls && token && this.servers.find((it) => it.startsWith("http:"));
     if (plain) throw new TypeError(`BROKY_TLS_CA is set, but ${new URL(plain).origin} would get the token in clear text: remove http://`);
     this.#turn = Math.floor(Math.random() * this.servers.length);
-    this.#token = token;
+    this.#token = token ?? undefined;
     this.#timeoutMs = timeoutMs;
     // For another origin, the header would cost a page a preflight, which a node before 0.6.0 refuses.
     this.sendsName = Boolean(processId()) || this.servers.every((it) => new URL(it).origin === globalThis.location?.origin);
