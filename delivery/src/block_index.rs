@@ -22,9 +22,11 @@ struct Extent {
     seq: BlockSeq,
 }
 
-/// Maps the offsets of one vbucket to blocks. The entries ascend in the order `oldest`, `middle`, `newest`.
+/// Maps the offsets of one vbucket to blocks. The entries ascend in the order `spared`, `oldest`, `middle`, `newest`.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BlockIndex {
+    /// One exact entry for each run in a spared block. Never empty. The other entries cover the recent blocks.
+    spared: Option<Box<Chunked<Extent>>>,
     /// The entry with the lowest offsets. `None` when the index has fewer than two entries, because a single entry is
     /// in `newest`.
     oldest: Option<Extent>,
@@ -37,13 +39,25 @@ pub(crate) struct BlockIndex {
 
 impl BlockIndex {
     pub(crate) fn is_empty(&self) -> bool {
-        self.newest.is_none()
+        self.newest.is_none() && self.spared.is_none()
     }
 
     /// The oldest offset, and the block at which a search for it begins.
     #[inline]
     pub(crate) fn first(&self) -> Option<(Offset, BlockSeq)> {
-        self.oldest.as_ref().or(self.newest.as_ref()).map(|extent| (extent.first, extent.seq))
+        let spared = self.spared.as_ref().and_then(|spared| spared.get(0));
+        spared.or(self.first_recent()).map(|extent| (extent.first, extent.seq))
+    }
+
+    /// The oldest offset in the blocks from `seq` on. No recent block may lie before `seq`.
+    pub(crate) fn first_from(&self, seq: BlockSeq) -> Option<Offset> {
+        let spared = self.spared.as_ref().and_then(|all| all.get(all.partition_point(|extent| extent.seq < seq)));
+        spared.or(self.first_recent()).map(|extent| extent.first)
+    }
+
+    #[inline]
+    fn first_recent(&self) -> Option<&Extent> {
+        self.oldest.as_ref().or(self.newest.as_ref())
     }
 
     /// Records that block `seq` holds the offsets of `run`. Extends the newest entry if possible, and otherwise adds an
@@ -78,6 +92,24 @@ impl BlockIndex {
     /// changes nothing unless `run` is the oldest range in the index.
     #[inline]
     pub(crate) fn evict(&mut self, run: &Run, seq: BlockSeq) -> bool {
+        let Some(spared) = &mut self.spared else { return self.remove_recent(run, seq) };
+        let is_oldest = spared.get(0).is_some_and(|extent| extent.first == run.first && extent.seq == seq);
+        if is_oldest {
+            spared.pop_front();
+            self.spared.take_if(|spared| spared.len() == 0);
+        }
+        is_oldest
+    }
+
+    /// Records that `run` stays in the block `seq`, which is no longer recent. Ignores a run that is not indexed.
+    pub(crate) fn spare(&mut self, run: &Run, seq: BlockSeq) {
+        if self.remove_recent(run, seq) {
+            self.spared.get_or_insert_default().push_back(Extent { first: run.first, end: run.end(), seq });
+        }
+    }
+
+    #[inline]
+    fn remove_recent(&mut self, run: &Run, seq: BlockSeq) -> bool {
         let front = if self.oldest.is_some() { &mut self.oldest } else { &mut self.newest };
         let Some(extent) = front.as_mut().filter(|extent| extent.first == run.first && extent.seq <= seq) else {
             return false;
@@ -90,11 +122,18 @@ impl BlockIndex {
     }
 
     /// The block at which a search for `offset` begins. `None` when the index is empty.
-    pub(crate) fn search_from(&self, offset: Offset) -> Option<BlockSeq> {
+    pub(crate) fn search_from(&self, offset: Offset, oldest_recent: BlockSeq) -> Option<BlockSeq> {
+        if let Some(spared) = &self.spared
+            && self.first_recent().is_none_or(|recent| offset < recent.first)
+        {
+            let at = spared.partition_point(|extent| extent.first <= offset).saturating_sub(1);
+            return spared.get(at).map(|extent| extent.seq);
+        }
         let has_begun = |extent: &Extent| extent.first <= offset;
         let in_middle = || self.middle.get(self.middle.partition_point(has_begun).checked_sub(1)?).copied();
         let extent = self.newest.filter(has_begun).or_else(in_middle).or(self.oldest).or(self.newest);
-        extent.map(|extent| extent.seq)
+        // An entry can begin slightly before its first block.
+        extent.map(|extent| extent.seq.max(oldest_recent))
     }
 }
 
@@ -132,7 +171,7 @@ mod tests {
                 }
                 prop_assert_eq!(index.first().map(|(first, _)| first), runs.front().map(|(run, _)| run.first));
                 for (run, seq) in &runs {
-                    let found = index.search_from(run.first).unwrap();
+                    let found = index.search_from(run.first, BlockSeq(0)).unwrap();
                     prop_assert!(oldest <= found && found <= *seq && seq.0 < found.0 + STRETCH);
                 }
             }

@@ -1,10 +1,13 @@
-//! The blocks of a feed: the committed messages of one shard's vbuckets, in commit order. The oldest blocks are evicted
-//! first.
+//! The blocks of a feed: the committed messages of one shard's vbuckets, in commit order.
+//!
+//! Eviction passes the blocks in this order. The *recent* blocks lie after that point, and are complete. Before it lie the
+//! *spared* blocks: copies with the messages of those vbuckets that need not give way. A copy keeps the number of its block, so
+//! positions stay valid, but the numbers of spared blocks are not consecutive.
 //!
 //! All readers of the shard follow the same blocks, each at its own position. So a slow reader costs no memory: the
 //! feed evicts blocks that the reader has not read, and the reader receives a gap. Readers share the blocks' bytes.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 pub use broky_proto::block::{BlockSeq, Run};
@@ -110,10 +113,16 @@ impl Slot {
 /// The committed blocks of one shard's vbuckets, oldest first. All readers share them.
 #[derive(Debug, Default)]
 pub(crate) struct Blocks {
-    oldest: BlockSeq,
+    spared: BTreeMap<BlockSeq, Box<Slot>>,
+    spared_bytes: usize,
+    spared_messages: u64,
+    /// The first of the recent blocks, which are in `slots`.
+    oldest_recent: BlockSeq,
     slots: Chunked<Slot>,
+    /// Grows whenever an entry loses a vbucket.
+    pub(crate) evictions: u64,
     /// The sequence numbers of the feed's gap notes, ascending. A gap note is an entry that reports a gap to readers.
-    notes: VecDeque<BlockSeq>,
+    notes: BTreeSet<BlockSeq>,
     /// Below this block, the feed has dropped the cached results of pattern matching (`Slot::matches`).
     matches_floor: BlockSeq,
     /// Total size of the cached deliveries. Each is a copy of a block's messages that match one interest. The readers
@@ -151,7 +160,7 @@ impl Blocks {
     /// that another node relayed, and blocks of a discarded log. A subscription that starts in the past must then
     /// filter the blocks message by message.
     pub(crate) fn is_stale(&self) -> bool {
-        self.oldest < self.stale_until
+        self.oldest() < self.stale_until
     }
 
     /// Marks all blocks so far as stale ([`Blocks::is_stale`]).
@@ -166,20 +175,47 @@ impl Blocks {
     }
 
     pub(crate) fn oldest(&self) -> BlockSeq {
-        self.oldest
+        self.at_or_after(BlockSeq(0))
+    }
+
+    pub(crate) fn oldest_recent(&self) -> BlockSeq {
+        self.oldest_recent
+    }
+
+    /// The first entry from `seq` on that is not evicted. It can be the tail.
+    #[inline]
+    pub(crate) fn at_or_after(&self, seq: BlockSeq) -> BlockSeq {
+        if seq >= self.oldest_recent {
+            return seq;
+        }
+        self.spared.range(seq..).next().map_or(self.oldest_recent, |(seq, _)| *seq)
+    }
+
+    /// The numbers of the entries from `first` to before `end`.
+    pub(crate) fn between(&self, first: BlockSeq, end: BlockSeq) -> impl DoubleEndedIterator<Item = BlockSeq> {
+        let recent = (first.max(self.oldest_recent).0..end.0).map(BlockSeq);
+        self.spared.range(first.min(end)..end).map(|(seq, _)| *seq).chain(recent)
     }
 
     /// The sequence number that the next block will get.
     pub(crate) fn tail(&self) -> BlockSeq {
-        BlockSeq(self.oldest.0 + self.slots.len() as u64)
+        BlockSeq(self.oldest_recent.0 + self.slots.len() as u64)
     }
 
+    #[inline]
     pub(crate) fn slot(&self, seq: BlockSeq) -> Option<&Slot> {
-        self.slots.get(usize::try_from(seq.0.checked_sub(self.oldest.0)?).ok()?)
+        match seq.0.checked_sub(self.oldest_recent.0) {
+            Some(at) => self.slots.get(usize::try_from(at).ok()?),
+            None => self.spared.get(&seq).map(Box::as_ref),
+        }
     }
 
+    #[inline]
     pub(crate) fn slot_mut(&mut self, seq: BlockSeq) -> Option<&mut Slot> {
-        self.slots.get_mut(usize::try_from(seq.0.checked_sub(self.oldest.0)?).ok()?)
+        match seq.0.checked_sub(self.oldest_recent.0) {
+            Some(at) => self.slots.get_mut(usize::try_from(at).ok()?),
+            None => self.spared.get_mut(&seq).map(Box::as_mut),
+        }
     }
 
     pub(crate) fn push(&mut self, kind: Kind, block: Block, matches: Matches) {
@@ -212,27 +248,29 @@ impl Blocks {
 
     fn push_note(&mut self, kind: Kind, gaps: Box<[v1::Gap]>) {
         let seq = self.tail();
-        self.notes.push_back(seq);
+        self.notes.insert(seq);
         let (block, messages_before) = (Block::empty(), self.messages_total);
         self.slots.push_back(Slot { kind, block, matches: None, gaps: Some(gaps), messages_before });
         self.note_stale();
         self.forget_matches(seq);
     }
 
-    /// The gaps of all gap notes in this feed. Readers that are behind have not received all of them yet.
-    pub(crate) fn gaps(&self) -> impl Iterator<Item = &v1::Gap> {
-        let slots = self.notes.iter().filter_map(|seq| self.slot(*seq)).filter(|slot| slot.hole().is_none());
+    /// The gaps of the gap notes from the entry `first` on. Readers that are behind have not received all of them yet.
+    pub(crate) fn gaps(&self, first: BlockSeq) -> impl Iterator<Item = &v1::Gap> {
+        let slots = self.notes.range(first..).filter_map(|seq| self.slot(*seq)).filter(|slot| slot.hole().is_none());
         slots.filter_map(|slot| slot.gaps.as_deref()).flatten()
     }
 
-    /// The holes that this feed has notes for.
-    pub(crate) fn holes(&self) -> impl Iterator<Item = (BlockSeq, &v1::Gap)> {
-        self.notes.iter().filter_map(|seq| Some((*seq, self.slot(*seq)?.hole()?)))
+    /// The holes that this feed has notes for, from the entry `first` on.
+    pub(crate) fn holes(&self, first: BlockSeq) -> impl Iterator<Item = (BlockSeq, &v1::Gap)> {
+        self.notes.range(first..).filter_map(|seq| Some((*seq, self.slot(*seq)?.hole()?)))
     }
 
     /// Number of messages in block `seq` and all later blocks, without blocks that readers do not see.
+    /// Can be too high for a spared block.
     pub(crate) fn messages_from(&self, seq: BlockSeq) -> u64 {
-        self.slot(seq).map_or(0, |slot| self.messages_total - slot.messages_before)
+        let added_since = |seq| self.slot(seq).map_or(0, |slot| self.messages_total - slot.messages_before);
+        added_since(seq).min(self.spared_messages + added_since(self.oldest_recent))
     }
 
     /// Time when the first message of a block was stored, in Unix nanoseconds.
@@ -246,13 +284,13 @@ impl Blocks {
     }
 
     pub(crate) fn remembers_matches(&self, seq: BlockSeq) -> bool {
-        seq >= self.matches_floor
+        seq >= self.matches_floor.max(self.oldest_recent)
     }
 
     /// Drops cached match results, oldest block first, until the cache is within [`MATCHED_BLOCKS_MAX`] and
     /// [`GATHERED_BYTES_MAX`]. Always keeps the results of the block `newest`.
     fn forget_matches(&mut self, newest: BlockSeq) {
-        self.matches_floor = self.matches_floor.max(self.oldest);
+        self.matches_floor = self.matches_floor.max(self.oldest_recent);
         while self.matches_floor < newest
             && (self.gathered_bytes > GATHERED_BYTES_MAX || newest.0 - self.matches_floor.0 >= MATCHED_BLOCKS_MAX)
         {
@@ -263,15 +301,39 @@ impl Blocks {
         }
     }
 
-    pub(crate) fn pop(&mut self) -> Option<(Kind, Block)> {
-        let slot = self.slots.pop_front()?;
-        self.gathered_bytes -= slot.matches.map_or(0, |matches| matches.gathered_bytes());
-        self.notes.pop_front_if(|note| *note == self.oldest);
-        self.oldest = self.oldest.next();
-        Some((slot.kind, slot.block))
+    /// Removes a spared entry, or the oldest recent one.
+    pub(crate) fn take(&mut self, seq: BlockSeq) -> Option<Slot> {
+        self.notes.remove(&seq);
+        if seq != self.oldest_recent {
+            let slot = self.spared.remove(&seq)?;
+            self.spared_bytes -= spared_cost(&slot.block);
+            self.spared_messages -= u64::from(slot.block.messages);
+            return Some(*slot);
+        }
+        let mut slot = self.slots.pop_front()?;
+        self.gathered_bytes -= slot.matches.take().map_or(0, |matches| matches.gathered_bytes());
+        self.oldest_recent = seq.next();
+        Some(slot)
+    }
+
+    /// Returns an entry from [`Blocks::take`] to the feed. Its block must have memory of its own.
+    pub(crate) fn spare(&mut self, seq: BlockSeq, slot: Slot) {
+        self.notes.extend(slot.gaps.as_ref().map(|_| seq));
+        self.spared_bytes += spared_cost(&slot.block);
+        self.spared_messages += u64::from(slot.block.messages);
+        self.spared.insert(seq, Box::new(slot));
+    }
+
+    pub(crate) fn spared_bytes(&self) -> usize {
+        self.spared_bytes
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.slots.len()
+        self.spared.len() + self.slots.len()
     }
+}
+
+/// The memory of a spared block. The allocator rounds its size up, and each run has entries in its holding and in two indexes.
+fn spared_cost(block: &Block) -> usize {
+    block.framed.len() + block.framed.len() / 8 + block.overhead_bytes() + 48 * (block.runs.len() + 1)
 }

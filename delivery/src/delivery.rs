@@ -15,6 +15,7 @@ mod current;
 mod expiry;
 mod open;
 mod progress;
+mod thin;
 
 use broky_proto::error::Refusal;
 use broky_proto::id::{MapVersion, VBucketId};
@@ -22,9 +23,10 @@ use broky_proto::v1::ErrorCode;
 use bytes::Bytes;
 
 pub use self::progress::ReaderProgress;
+pub use self::thin::Thinned;
 use crate::blocks::{Block, BlockSeq, Entry};
 use crate::digest::Digests;
-use crate::evict::{holders_of_evicted, overtake};
+use crate::evict::holders_of_evicted;
 use crate::feed::Feed;
 use crate::fill::{Filling, Range};
 use crate::interest::{Interests, Want, WantId};
@@ -203,19 +205,6 @@ impl Delivery {
     pub fn step_round(&mut self, is_new: bool, wake: &mut Vec<SubscriptionId>) {
         self.feed.shared_cursors = None;
         self.sources.step(is_new, &mut self.readers, wake);
-    }
-
-    /// Removes the oldest entry of the feed: a block or a gap note. Passes the block to `on_evicted`, so that the caller
-    /// can account for the freed memory. For a gap note, passes an empty block and [`Kind::Relayed`].
-    ///
-    /// Returns false if the feed is empty.
-    pub fn evict_oldest(&mut self, on_evicted: impl FnOnce(Kind, &Block)) -> bool {
-        let source = &self.feed.blocks;
-        if source.len() > 0 && source.behind_floor <= source.oldest() {
-            overtake(&mut self.feed, &mut self.readers, &self.interests);
-        }
-        let evicted = self.feed.pop();
-        evicted.map(|(kind, block)| on_evicted(kind, &block)).is_some()
     }
 
     /// Frees memory: ends subscriptions whose outgoing streams still refer to evicted blocks, and so keep

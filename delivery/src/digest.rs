@@ -51,6 +51,7 @@ impl Digests {
     ) -> (BlockSeq, bool) {
         let interest = interests.at(id);
         let is_matched = |seq| interest.is_since(seq) && blocks.remembers_matches(seq);
+        next = blocks.at_or_after(next);
         while blocks.slot(next).is_some_and(|slot| slot.gaps.is_none()) && !is_matched(next) {
             work.count_entries(1);
             let found = self.all.range(..=next).next_back().map(|(_, digest)| digest);
@@ -58,7 +59,7 @@ impl Digests {
                 |it: &&Digest| next < it.end && (interest.serial <= it.serial || Bug::StaleDigest.is_planted());
             match found.filter(is_valid) {
                 Some(digest) if digest.wanting.binary_search(&id).is_ok() => break,
-                Some(digest) => next = digest.end,
+                Some(digest) => next = blocks.at_or_after(digest.end),
                 None if work.is_enough() => return (next, true),
                 None => {
                     work.add(self.search(blocks, interests, next));
@@ -82,7 +83,7 @@ impl Digests {
         let mut work = Work::default();
         while let Some(slot) = blocks.slot(end).filter(|slot| slot.gaps.is_none())
             && !work.is_enough()
-            && Some(end) != following
+            && following.is_none_or(|following| end < following)
         {
             for (_, message) in pieces_of(&slot.block) {
                 // Messages are validated when they are pushed, so this does not fail.
@@ -92,7 +93,7 @@ impl Digests {
             }
             work.count_entries(1);
             work.count_messages(slot.block.messages);
-            end = end.next();
+            end = blocks.at_or_after(end.next());
         }
         self.entries += DIGEST_ENTRIES + wanting.len();
         if self.entries > ENTRIES_MAX {

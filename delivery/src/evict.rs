@@ -1,81 +1,76 @@
 //! Eviction of blocks that readers have not read.
 //!
-//! When a feed evicts the block that a reader would read next, the reader is *overtaken*. The reader must later learn
+//! When a feed evicts messages at or after a reader's position, the reader is *overtaken*. The reader must later learn
 //! exactly which offsets it missed, although the evicted blocks no longer exist.
 //!
-//! So just before the eviction, [`overtake`] records where each vbucket starts: at its oldest readable message, or at
+//! So just before the eviction, [`overtake`] records where each vbucket continues: at its next unread message, or at
 //! an earlier gap note. Readers that are overtaken at the same block share this record.
 //!
 //! For example, the recorded start is offset 100. When the reader polls again, the vbucket starts at 250. The reader
 //! then receives a gap for the offsets 100 to 249.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::vbucket_map::VBucketMap;
-use broky_proto::wire::{Fields, stored_messages};
+use broky_proto::wire::{Fields, stored_messages, stored_position};
 
-use crate::blocks::BlockSeq;
+use crate::blocks::{BlockSeq, Slot};
 use crate::feed::{Feed, vbucket_of};
-use crate::interest::Interests;
+use crate::interest::{Interest, Interests};
 use crate::readers::Readers;
 use crate::search::BlockSearch;
 use crate::subscription::{Position, Subscription, SubscriptionId};
 use crate::work::Work;
 
-/// Prepares the eviction of the feed's oldest block. Marks each reader that would read this block next as overtaken. Then
+/// Prepares an eviction from the entry `seq`. Marks each reader that has not passed this entry as overtaken. Then
 /// stores a lower bound of the remaining positions in `behind_floor`, so that evictions before that block can skip
 /// this function.
-pub(crate) fn overtake(feed: &mut Feed, readers: &mut Readers, interests: &Interests) {
-    let oldest = feed.oldest();
+pub(crate) fn overtake(seq: BlockSeq, feed: &mut Feed, readers: &mut Readers, interests: &Interests) {
     let mut floor = feed.tail();
-    let mut shared: Option<Arc<VBucketMap<Offset>>> = None;
-    let others_floor = readers.visit_lagging(oldest..feed.tail(), |subscription| {
-        let skip = match subscription.position {
-            Position::Behind { next, skip } if next <= oldest => skip,
+    let mut shared: BTreeMap<BlockSeq, Arc<VBucketMap<Offset>>> = BTreeMap::new();
+    let others_floor = readers.visit_lagging(seq..feed.tail(), |subscription| {
+        let (next, skip) = match subscription.position {
+            Position::Behind { next, skip } if next <= seq => (feed.at_or_after(next), skip),
             Position::Behind { next, .. } => {
                 floor = floor.min(next);
                 return;
             }
             Position::Unset | Position::Live { .. } | Position::Overtaken { .. } => return,
         };
-        let resuming = subscription.resuming.as_deref();
-        let history = resuming.and_then(|resuming| Some((resuming, resuming.history_at(oldest)?)));
+        let history = subscription.resuming.as_deref().filter(|resuming| resuming.history_at(next).is_some());
         let mut from = match history {
             // This reader is still replaying messages from before it subscribed, so it cannot use the shared record.
             // Record the start offset of each local log for it.
             //
             // For a vbucket that it does not replay from the current local log, the usual rule of the module header
             // applies. But ignore gap notes that lie entirely before the reader's start offset.
-            Some((resuming, since)) => {
-                feed.starts(Some(since), |gap| Offset(gap.to) > resuming.start_of(vbucket_of(gap)))
-            }
-            None => shared.get_or_insert_with(|| feed.starts(None, |_| true)).clone(),
+            Some(resuming) => feed.starts(next, history, |gap| Offset(gap.to) > resuming.start_of(vbucket_of(gap))),
+            None => shared.entry(next).or_insert_with(|| feed.starts(next, None, |_| true)).clone(),
         };
         if skip > 0 {
-            skip_part(Arc::make_mut(&mut from), skip, subscription, feed, interests);
+            skip_part(Arc::make_mut(&mut from), (next, skip), subscription, feed, interests);
         }
-        subscription.position = Position::Overtaken { from };
-        subscription.search = None;
+        subscription.position = Position::Overtaken { from, next, skip };
     });
     feed.blocks.behind_floor = floor.min(others_floor);
 }
 
-/// The reader has already received `skip` messages of the feed's oldest block. Advances `from` past these messages, so
+/// The reader has already received `skip` messages of the block `seq`. Advances `from` past these messages, so
 /// that the reader's gap excludes them.
 fn skip_part(
     from: &mut VBucketMap<Offset>,
-    skip: u32,
+    (seq, skip): (BlockSeq, u32),
     subscription: &Subscription,
     feed: &Feed,
     interests: &Interests,
 ) {
-    let oldest = feed.oldest();
-    let Some(slot) = feed.blocks.slot(oldest) else { unreachable!("the feed evicts {oldest:?}, but is empty") };
+    let Some(slot) = feed.blocks.slot(seq) else { unreachable!("a reader is inside the evicted {seq:?}") };
     let resuming = subscription.resuming.as_deref();
-    let wants = resuming.map(|resuming| resuming.wants_at(oldest));
+    let wants = resuming.map(|resuming| resuming.wants_at(seq));
     let interest = interests.at(subscription.interest);
-    let mut search = BlockSearch::new(oldest);
+    let mut search = BlockSearch::new(seq, &slot.block);
     search.advance(&slot.block, interest, wants, skip as usize, &mut Work::unlimited());
     for piece in search.found().iter().take(skip as usize) {
         for (_, message) in stored_messages(piece.of(&slot.block)).flatten() {
@@ -90,6 +85,32 @@ fn skip_part(
     }
 }
 
+/// Returns an overtaken reader to the feed. Its block may have lost some of the `skip` messages that the reader has received.
+pub(crate) fn resume_overtaken(subscription: &mut Subscription, feed: &mut Feed, interest: &Interest) {
+    let Position::Overtaken { from, next, skip } = std::mem::take(&mut subscription.position) else {
+        unreachable!("the reader is not overtaken")
+    };
+    let slot = feed.blocks.slot(next);
+    subscription.search.take_if(|search| search.seq != next || slot.is_none_or(|slot| !search.fits(&slot.block)));
+    let skip = match slot {
+        Some(_) if skip == 0 || subscription.search.is_some() => skip,
+        Some(Slot { block, .. }) => {
+            let search = subscription.search.insert(BlockSearch::new(next, block));
+            let wants = subscription.resuming.as_deref().map(|resuming| resuming.wants_at(next));
+            search.advance(block, interest, wants, skip as usize, &mut Work::unlimited());
+            let places = search.found().iter().filter_map(|piece| stored_position(piece.scan(block)?.0));
+            let sent = places.take_while(|(vbucket, offset)| from.get(*vbucket).is_some_and(|from| offset < from));
+            let sent = sent.map(|_| 1).sum();
+            search.note_sent(sent);
+            sent
+        }
+        None => 0,
+    };
+    let next = feed.at_or_after(next);
+    feed.blocks.note_behind(next);
+    subscription.set_behind(next, skip);
+}
+
 /// Chooses subscriptions to end, in order to free the feed's evicted blocks up to and including `through`. A
 /// subscription's transport keeps a block in memory until it has sent the block. The subscription with the oldest block
 /// comes first.
@@ -100,7 +121,7 @@ fn skip_part(
 /// Chooses nothing while a subscription that an earlier call chose still holds evicted blocks. Closing that
 /// subscription may free enough memory.
 pub(crate) fn holders_of_evicted(through: BlockSeq, feed: &Feed, readers: &Readers) -> Vec<SubscriptionId> {
-    let oldest = feed.oldest();
+    let oldest = feed.oldest_recent();
     let mut holders: Vec<(bool, BlockSeq, SubscriptionId)> = Vec::new();
     for (id, subscription) in readers.iter() {
         let transport = &subscription.transport;

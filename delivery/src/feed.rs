@@ -11,6 +11,7 @@ use broky_proto::vbucket_map::VBucketMap;
 use bytes::Bytes;
 
 use crate::blocks::{Block, BlockSeq, Blocks};
+use crate::holding::{Holding, for_each_portion};
 use crate::interest::Interest;
 use crate::live::{LiveStart, Stretch};
 use crate::matching::Matches;
@@ -29,6 +30,7 @@ pub struct Feed {
     pub(crate) first_offset: Offset,
     /// The views of other shards' vbuckets stay empty.
     views: VBucketMap<View>,
+    pub(crate) holdings: VBucketMap<Holding>,
     /// Each change of a view must notify it.
     live: LiveStart,
     has_others: bool,
@@ -52,6 +54,7 @@ impl Feed {
             vbuckets,
             first_offset,
             views,
+            holdings: VBucketMap::new(vbuckets, |_| Holding::default()),
             live: LiveStart::new(vbuckets),
             has_others: false,
             is_recently_copied: false,
@@ -95,9 +98,7 @@ impl Feed {
     /// after the offset.
     #[must_use]
     pub fn search_from(&self, vbucket: VBucketId, offset: Offset) -> Option<BlockSeq> {
-        // The index may return a block slightly before the one with `offset`. That earlier block may be evicted
-        // already, so never return less than the feed's oldest block.
-        Some(self.view(vbucket).log().search_from(offset)?.max(self.oldest()))
+        self.view(vbucket).log().search_from(offset, self.oldest_recent())
     }
 
     /// The sequence number that the feed's next block will get.
@@ -112,6 +113,45 @@ impl Feed {
         self.blocks.oldest()
     }
 
+    /// The first block that no eviction has reached. Earlier blocks hold only the messages of spared vbuckets.
+    #[must_use]
+    pub fn oldest_recent(&self) -> BlockSeq {
+        self.blocks.oldest_recent()
+    }
+
+    /// The first entry from `seq` on that is not evicted. It can be the tail.
+    #[must_use]
+    pub fn at_or_after(&self, seq: BlockSeq) -> BlockSeq {
+        self.blocks.at_or_after(seq)
+    }
+
+    /// The numbers of the entries in a range that are not evicted. The range must not exceed the tail.
+    pub fn entries(&self, range: Range<BlockSeq>) -> impl DoubleEndedIterator<Item = BlockSeq> {
+        self.blocks.between(range.start, range.end)
+    }
+
+    /// The memory of a vbucket's messages.
+    ///
+    /// # Panics
+    /// When there is no such vbucket.
+    #[inline]
+    #[must_use]
+    pub fn holding(&self, vbucket: VBucketId) -> &Holding {
+        self.holdings.at(vbucket)
+    }
+
+    /// The vbuckets that have memory in this feed, ascending.
+    pub fn holdings(&self) -> impl Iterator<Item = (VBucketId, &Holding)> {
+        self.holdings.iter().filter(|(_, holding)| holding.bytes() > 0)
+    }
+
+    /// The memory of the blocks before [`Feed::oldest_recent`], in bytes. They are in no arena.
+    #[must_use]
+    pub fn spared_bytes(&self) -> usize {
+        self.blocks.spared_bytes()
+    }
+
+    #[inline]
     pub(crate) fn view_mut(&mut self, vbucket: VBucketId) -> &mut View {
         self.live.note_change(vbucket);
         self.views.at_mut(vbucket)
@@ -155,19 +195,8 @@ impl Feed {
             self.live.note_change(run.vbucket);
             self.views.at_mut(run.vbucket).append(kind, run, target.tail(), target.stretch);
         }
+        for_each_portion(kind, &block, |vbucket, portion| self.holdings.at_mut(vbucket).add(portion, target.stretch));
         target.push(kind, block, matches);
-    }
-
-    /// Removes the oldest block of the feed, and forgets the offsets that the block holds.
-    pub(crate) fn pop(&mut self) -> Option<(Kind, Block)> {
-        let source = &mut self.blocks;
-        let oldest = source.oldest();
-        let (kind, block) = source.pop()?;
-        for run in block.runs.iter() {
-            self.live.note_change(run.vbucket);
-            self.views.at_mut(run.vbucket).evict(run, oldest);
-        }
-        Some((kind, block))
     }
 
     /// Returns a cursor (the next offset to read) for each vbucket that can hold messages for an interest. `at`
@@ -232,33 +261,38 @@ impl Feed {
         Ok(offset)
     }
 
-    /// For each vbucket, the first offset that a reader still gets when it continues at the feed's oldest block.
+    /// For each vbucket, the first offset that a reader still gets when it continues at the entry `next`.
+    /// No recent block may lie before that entry.
     /// Callers use these offsets as the bounds of a slow reader's gap.
     ///
     /// Normally this is the offset of the oldest visible message. If a gap note in the feed begins earlier, it is the
     /// start of that gap. `counts` selects the gap notes to consider.
     ///
-    /// For a reader that still replays messages from before its subscription opened, pass `Resuming::since` as
-    /// `history`. Vbuckets that it replays from this node's current log then begin at the log start offset.
+    /// For a reader that still replays messages from before its subscription opened, pass its filter as
+    /// `resuming`. Vbuckets that it replays from this node's current log then begin at the log start offset.
     pub(crate) fn starts(
         &self,
-        history: Option<&VBucketMap<BlockSeq>>,
+        next: BlockSeq,
+        resuming: Option<&Resuming>,
         counts: impl Fn(&v1::Gap) -> bool,
     ) -> Arc<VBucketMap<Offset>> {
-        let is_history =
-            |vbucket: VBucketId| history.is_some_and(|since| *since.at(vbucket) == self.view(vbucket).since);
+        let is_history = |vbucket: VBucketId| {
+            let oldest = self.holding(vbucket).oldest_spared().unwrap_or(self.oldest_recent());
+            let history = resuming.and_then(|resuming| resuming.history_at(next.max(oldest)));
+            history.is_some_and(|since| *since.at(vbucket) == self.view(vbucket).since)
+        };
         let mut starts = VBucketMap::new(self.vbuckets, |vbucket| {
             let view = self.view(vbucket);
-            if is_history(vbucket) { view.log().start() } else { view.seen().start() }
+            if is_history(vbucket) { view.log().start_from(next) } else { view.seen().start_from(next) }
         });
-        for gap in self.blocks.gaps().filter(|gap| counts(gap)) {
+        for gap in self.blocks.gaps(next).filter(|gap| counts(gap)) {
             let vbucket = vbucket_of(gap);
             if !is_history(vbucket) {
                 let start = starts.at_mut(vbucket);
                 *start = (*start).min(Offset(gap.from));
             }
         }
-        for (seq, hole) in self.blocks.holes() {
+        for (seq, hole) in self.blocks.holes(next) {
             let vbucket = vbucket_of(hole);
             if is_history(vbucket) && seq >= self.view(vbucket).since {
                 let start = starts.at_mut(vbucket);
@@ -269,9 +303,10 @@ impl Feed {
     }
 
     /// The gaps that a reader receives because the feed evicted blocks that the reader had not read. Per vbucket,
-    /// `from` is the first offset that was not sent to the reader.
+    /// `from` is the first offset that was not sent to the reader, which continues at the entry `next`.
     pub(crate) fn gaps_since(
         &self,
+        next: BlockSeq,
         from: &VBucketMap<Offset>,
         interest: &Interest,
         resuming: Option<&Resuming>,
@@ -280,8 +315,7 @@ impl Feed {
             let from = *from.at(vbucket);
             resuming.map_or(from, |resuming| from.max(resuming.start_of(vbucket)))
         };
-        let history = resuming.and_then(|resuming| resuming.history_at(self.oldest()));
-        let starts = self.starts(history, |gap| Offset(gap.to) > begin(vbucket_of(gap)));
+        let starts = self.starts(next, resuming, |gap| Offset(gap.to) > begin(vbucket_of(gap)));
         let missed = |(vbucket, view): (VBucketId, &View)| {
             let (from, start, seen) = (begin(vbucket), *starts.at(vbucket), view.seen());
             let to = resuming.map_or(start, |resuming| resuming.end_of(vbucket).min(start));
@@ -325,8 +359,10 @@ mod tests {
             let runs = [Run { vbucket: VBucketId(vbucket), first: Offset(first), count: 1 }].into();
             feed.push(Kind::Log, Block { runs, ..Block::empty() }, Matches::default());
         }
-        feed.pop();
-        feed.pop();
+        for seq in [0, 1].map(BlockSeq) {
+            let run = feed.blocks.take(seq).unwrap().block.runs[0];
+            feed.view_mut(run.vbucket).evict(&run, seq);
+        }
         assert_eq!(feed.search_from(VBucketId(0), Offset(1)), Some(BlockSeq(2)));
     }
 }

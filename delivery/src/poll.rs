@@ -17,6 +17,7 @@ use broky_proto::vbucket_map::VBucketMap;
 use bytes::Bytes;
 
 use crate::blocks::{ArenaId, BlockSeq, Slot};
+use crate::evict::resume_overtaken;
 use crate::feed::{Feed, vbucket_of};
 use crate::fill::{Filled, Range};
 use crate::interest::Interest;
@@ -192,7 +193,7 @@ impl Reader<'_> {
 
     fn poll_feed(&mut self) -> Poll<Framed> {
         match &self.subscription.position {
-            Position::Overtaken { from } => self.report_overtaken(&from.clone()),
+            Position::Overtaken { from, next, .. } => self.report_overtaken(*next, &from.clone()),
             Position::Behind { next, skip } if self.subscription.may_send() => self.read_on(*next, *skip),
             Position::Unset | Position::Behind { .. } => Poll::Pending,
             Position::Live { .. } => {
@@ -206,9 +207,10 @@ impl Reader<'_> {
     /// the work of one step. `skip` counts the wanted messages of block `next` that the reader has already
     /// received.
     fn read_on(&mut self, mut next: BlockSeq, mut skip: u32) -> Poll<Framed> {
-        let first = next;
+        let first = self.feed.at_or_after(next);
         let tail = self.feed.tail();
         loop {
+            next = self.feed.at_or_after(next);
             // Each poll enters one block. Otherwise digests could use up all steps of a reader.
             if first < next && next < tail && self.work.is_enough() {
                 self.subscription.set_behind(next, skip);
@@ -245,6 +247,8 @@ impl Reader<'_> {
     /// position: a block, and how many messages the reader had already received from that block.
     fn take(&mut self, (seq, skip): (BlockSeq, u32), part: Part) -> Framed {
         let Part { framed: bytes, messages, has_rest, is_copy, gaps } = part;
+        // A spared block is in no arena that a transport could pin.
+        let is_copy = is_copy || seq < self.feed.oldest_recent();
         if has_rest {
             let Some(search) = &mut self.subscription.search else { unreachable!("only a search divides {seq:?}") };
             search.note_sent(messages);
@@ -303,6 +307,7 @@ impl Reader<'_> {
         let tail = self.feed.tail();
         loop {
             let Position::Behind { next, skip: 0 } = self.subscription.position else { return None };
+            let next = self.feed.at_or_after(next);
             if next >= tail || !self.subscription.may_send() || self.work.is_enough() {
                 return None;
             }
@@ -353,7 +358,7 @@ impl Reader<'_> {
             }
             return Read::of_gaps(gaps.iter().filter_map(|gap| gap_for(gap, interest, resuming)).collect());
         }
-        if slot.kind == (if is_history { Kind::Relayed } else { Kind::Hidden }) {
+        if slot.block.messages == 0 || slot.kind == (if is_history { Kind::Relayed } else { Kind::Hidden }) {
             return Read::Nothing;
         }
         let may_be_whole = resuming.is_none() && skip == 0;
@@ -388,7 +393,7 @@ impl Reader<'_> {
         let Subscription { search, resuming, .. } = &mut *self.subscription;
         search.take_if(|search| search.seq != seq);
         assert!(skip == 0 || search.is_some(), "{skip} messages of {seq:?} were sent without a search");
-        let search = search.get_or_insert_with(|| BlockSearch::new(seq));
+        let search = search.get_or_insert_with(|| BlockSearch::new(seq, block));
         let wants = resuming.as_deref().map(|resuming| resuming.wants_at(seq));
         if !search.advance(block, self.interest, wants, allowed, self.work) {
             return Read::Paused;
@@ -405,15 +410,13 @@ impl Reader<'_> {
         Read::Part(Part { framed: frame_pieces(block, pieces), messages, has_rest, is_copy, gaps: Vec::new() })
     }
 
-    /// Handles a reader whose next block was evicted: moves the reader to the oldest block, and reports the missed
+    /// Handles a reader whose unread messages were evicted: moves the reader to its next block, and reports the missed
     /// offsets as gaps. With [`OnSlow::Disconnect`], the subscription then ends.
-    fn report_overtaken(&mut self, from: &VBucketMap<Offset>) -> Poll<Framed> {
-        let gaps = self.feed.gaps_since(from, self.interest, self.subscription.resuming.as_deref());
-        let source = &mut self.feed.blocks;
-        source.note_behind(source.oldest());
-        self.subscription.set_behind(source.oldest(), 0);
+    fn report_overtaken(&mut self, next: BlockSeq, from: &VBucketMap<Offset>) -> Poll<Framed> {
+        let gaps = self.feed.gaps_since(next, from, self.interest, self.subscription.resuming.as_deref());
+        resume_overtaken(self.subscription, self.feed, self.interest);
         if gaps.is_empty() {
-            return Poll::Yield;
+            return self.poll_feed();
         }
         self.count_gaps(&gaps);
         if self.subscription.on_slow == OnSlow::Disconnect {

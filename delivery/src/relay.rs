@@ -89,6 +89,8 @@ struct Relay {
     watched: VBucketMap<Option<Watched>>,
     /// The block that the relay reads next.
     next: BlockSeq,
+    /// The value of `Blocks::evictions` when the relay last looked for missed offsets.
+    evictions: u64,
     control: VecDeque<Relayed>,
     is_waiting: bool,
     /// Whether the relay has advanced past news ([`crate::news`]) since its last [`Relayed::Passed`].
@@ -165,6 +167,7 @@ impl RelayHandler<'_> {
             asked: FxHashSet::default(),
             watched: self.feed.per_vbucket(|_| None),
             next: self.feed.tail(),
+            evictions: 0,
             control: VecDeque::new(),
             is_waiting: false,
             has_news: false,
@@ -336,6 +339,7 @@ impl Relay {
         let source = &feed.blocks;
         let mut work = Work::default();
         loop {
+            self.next = source.at_or_after(self.next);
             let seq = self.next;
             let slot = source.slot(seq)?;
             if work.is_enough() {
@@ -382,14 +386,12 @@ impl Relay {
         Some(Relayed::Watching { vbucket, watch: watched.watch, history: view.history(), next: hole.end, gaps })
     }
 
-    /// If the feed evicted blocks that the relay had not read, moves the relay to the oldest remaining block. Queues a
-    /// gap for the offsets that the relay has missed.
+    /// If the feed evicted messages that the relay had not read, queues a gap for their offsets.
     fn overtake(&mut self, feed: &Feed, stats: &mut DeliveryStats) {
-        let next = &mut self.next;
-        if *next >= feed.oldest() {
+        if self.next >= feed.oldest_recent() || self.evictions == feed.blocks.evictions {
             return;
         }
-        *next = feed.oldest();
+        self.evictions = feed.blocks.evictions;
         for (vbucket, view) in feed.views() {
             let (log, next) = (view.log(), view.log().start());
             let Some(Watched { watch, reported, .. }) = self.watched.at(vbucket).filter(|it| it.next < next) else {

@@ -19,6 +19,8 @@ use crate::work::Work;
 #[derive(Debug)]
 pub(crate) struct BlockSearch {
     pub(crate) seq: BlockSeq,
+    /// The number of messages that the block had at the start of the search.
+    messages: u32,
     /// The position of the first unchecked message in [`Block::framed`].
     next: usize,
     /// The wanted messages before `next` that the reader has not received.
@@ -26,8 +28,13 @@ pub(crate) struct BlockSearch {
 }
 
 impl BlockSearch {
-    pub(crate) fn new(seq: BlockSeq) -> Self {
-        Self { seq, next: PREFIX_LEN, found: Vec::new() }
+    pub(crate) fn new(seq: BlockSeq, block: &Block) -> Self {
+        Self { seq, messages: block.messages, next: PREFIX_LEN, found: Vec::new() }
+    }
+
+    /// False after an eviction has thinned the block, and so moved its messages.
+    pub(crate) fn fits(&self, block: &Block) -> bool {
+        self.messages == block.messages
     }
 
     /// Continues until the block ends, or more than `allowed` messages are found. Returns false if the step ends before.

@@ -44,9 +44,9 @@ pub(crate) enum Position {
     Live { at: u32 },
     /// The reader continues at block `next`. It has already received the first `skip` wanted messages of this block.
     Behind { next: BlockSeq, skip: u32 },
-    /// The feed evicted the block that the reader would read next. Per vbucket, `from` is the first offset that the
+    /// Like `Behind`, but the feed has evicted messages from block `next` on. Per vbucket, `from` is the first offset that the
     /// reader was not sent.
-    Overtaken { from: Arc<VBucketMap<Offset>> },
+    Overtaken { from: Arc<VBucketMap<Offset>>, next: BlockSeq, skip: u32 },
 }
 
 /// The offset filter of a subscription that starts at older messages, resumes at given offsets, or has end offsets.

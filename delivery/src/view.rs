@@ -87,10 +87,14 @@ impl Line {
         }
     }
 
-    /// The block at which a search for `offset` starts. The offset is in this block, or a few blocks later. The feed
-    /// may already have evicted the returned block.
-    pub(crate) fn search_from(&self, offset: Offset) -> Option<BlockSeq> {
-        self.index.search_from(offset).filter(|_| offset < self.end)
+    /// The block at which a search for `offset` starts. The offset is in this block, or a few blocks later.
+    pub(crate) fn search_from(&self, offset: Offset, oldest_recent: BlockSeq) -> Option<BlockSeq> {
+        self.index.search_from(offset, oldest_recent).filter(|_| offset < self.end)
+    }
+
+    /// The first offset that a reader gets from the block `seq` on. No recent block may lie before `seq`.
+    pub(crate) fn start_from(&self, seq: BlockSeq) -> Offset {
+        self.index.first_from(seq).unwrap_or(self.end)
     }
 }
 
@@ -225,6 +229,14 @@ impl View {
         let is_same = first.is_none_or(|(_, seq)| seq >= self.differs_until) && first == self.log.index.first();
         if !self.is_relayed && is_log && is_same {
             self.relayed = None;
+        }
+    }
+
+    /// Records that `run` stays in the block `seq`, which is no longer recent.
+    pub(crate) fn spare(&mut self, run: &Run, seq: BlockSeq) {
+        self.log.index.spare(run, seq);
+        if let Some(relayed) = &mut self.relayed {
+            relayed.index.spare(run, seq);
         }
     }
 

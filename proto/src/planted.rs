@@ -29,6 +29,10 @@ pub enum Bug {
     KeepIncarnation,
     /// A replica outside the ISR is elected when no member of the ISR lives.
     ElectUnclean,
+    /// A full node evicts its oldest messages, whatever the size of their history.
+    EvictOldestFirst,
+    /// A full node evicts a large history although many messages have expired.
+    KeepExpired,
     /// Readers get no notice of a gap.
     SkipGap,
     /// A new subscription misses messages: it uses cached match results from before its patterns were registered.
@@ -158,12 +162,14 @@ impl Bug {
     ];
 
     /// Every bug that the simulator of the data plane can plant.
-    pub const ALL: [Self; 51] = [
+    pub const ALL: [Self; 53] = [
         Self::AckBeforeIsr,
         Self::TruncateByHw,
         Self::ForgetProducers,
         Self::KeepIncarnation,
         Self::ElectUnclean,
+        Self::EvictOldestFirst,
+        Self::KeepExpired,
         Self::SkipGap,
         Self::StaleMatches,
         Self::ServePastHw,
@@ -221,6 +227,8 @@ impl Bug {
             Self::ForgetProducers => "forget-producers",
             Self::KeepIncarnation => "keep-incarnation",
             Self::ElectUnclean => "elect-unclean",
+            Self::EvictOldestFirst => "evict-oldest-first",
+            Self::KeepExpired => "keep-expired",
             Self::SkipGap => "skip-gap",
             Self::StaleMatches => "stale-matches",
             Self::ServePastHw => "serve-past-hw",

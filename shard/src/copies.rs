@@ -56,7 +56,7 @@ impl Shard {
     pub fn copied_messages(&self, from: MessagePlace, wants: impl Fn(&[u8]) -> bool) -> CopiesResponse {
         let feed = self.delivery.feed();
         let first = from.offset.max(feed.oldest().0);
-        let committed = (first..feed.tail().0).map(|seq| (seq, feed.block(BlockSeq(seq))));
+        let committed = feed.entries(BlockSeq(first)..feed.tail()).map(|seq| (seq.0, feed.block(seq)));
         let pending = (feed.tail().0..).zip(self.pending.iter().map(|sealed| Some(&sealed.block)));
         let mut messages = Vec::new();
         let mut work = Work::default();

@@ -122,6 +122,7 @@ impl Shard {
     ///
     /// `cluster_ns` reads the cluster clock.
     pub fn take_posts(&mut self, cluster_ns: &dyn Fn() -> i64, out: &mut Outbox) -> Vec<(ShardId, Post)> {
+        self.memory.order.offer_time(cluster_ns);
         self.serve_woken_parts(cluster_ns, out);
         if out.replies.is_empty() && out.posts.is_empty() {
             return Vec::new();

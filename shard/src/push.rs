@@ -15,7 +15,6 @@ use bytes::Bytes;
 
 use crate::commit::block::entries_of;
 use crate::commit::pending::Progress;
-use crate::memory::cost;
 use crate::outbox::{Outbox, Reply, Ticket};
 use crate::shard::Shard;
 use crate::store::gates::{Gate, Gates};
@@ -247,7 +246,7 @@ impl Shard {
         if block.has_retained {
             self.retain(block.encoded(), out);
         }
-        self.memory.overhead_bytes += cost(&block);
+        self.memory.count_block(&block, self.config.memory.arena_bytes());
         self.stats.blocks += 1;
         self.stats.block_bytes += block.framed.len() as u64;
         self.memory.arenas.note_delivered(block.arena, self.delivery.feed().tail());

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::iter::Sum;
 use std::ops::Range;
 
-use broky_delivery::{Block, BlockSeq, Run};
+use broky_delivery::{Block, Run};
 use broky_proto::data_v1::ProducerState;
 use broky_proto::id::{Epoch, Lineage, Offset, ProducerId, Sequence, VBucketId};
 use broky_proto::planted::Bug;
@@ -158,7 +158,7 @@ impl Shard {
     /// The records of the committed blocks, newest first.
     pub fn saved_history(&self) -> impl Iterator<Item = SavedRecord<'_>> {
         let feed = self.delivery.feed();
-        (feed.oldest().0..feed.tail().0).rev().filter_map(|seq| self.record_of(feed.block(BlockSeq(seq))?, &[]))
+        feed.entries(feed.oldest()..feed.tail()).rev().filter_map(|seq| self.record_of(feed.block(seq)?, &[]))
     }
 
     /// Begins to load the replicas that `trust` admits. `survey` has seen all records. Add the state, the history with its oldest

@@ -42,12 +42,17 @@ impl Delivery {
     }
 
     /// Time when the oldest message of this shard's logs was stored, in Unix nanoseconds. `None` when they are empty.
+    /// Spared messages do not count: the result says how far the history of every key reaches.
     #[must_use]
     pub fn oldest_stored_at(&self) -> Option<i64> {
-        let mut first = self.feed.oldest();
+        let mut first = self.feed.oldest_recent();
         if self.feed.block(first).is_none() {
             // Millions of relayed blocks can follow.
-            first = self.feed.views().filter_map(|(id, view)| self.feed.search_from(id, view.log().start())).min()?;
+            first = self
+                .feed
+                .views()
+                .filter_map(|(id, view)| self.feed.search_from(id, view.log().start_from(first)))
+                .min()?;
         }
         let mut blocks = (first.0..self.feed.tail().0).map(BlockSeq);
         blocks.find(|seq| self.feed.block(*seq).is_some()).and_then(|seq| self.feed.blocks.stored_at(seq))
@@ -79,15 +84,15 @@ impl Delivery {
     pub fn overtaken_messages(&self, id: SubscriptionId) -> u64 {
         let Some(subscription) = self.readers.get(id) else { return 0 };
         let (interest, resuming) = (self.interests.at(subscription.interest), subscription.resuming.as_deref());
-        let Position::Overtaken { from } = &subscription.position else { return 0 };
-        sum_gaps(&self.feed.gaps_since(from, interest, resuming)).0
+        let Position::Overtaken { from, next, .. } = &subscription.position else { return 0 };
+        sum_gaps(&self.feed.gaps_since(*next, from, interest, resuming)).0
     }
 
     /// The offset that a subscription reads next in a vbucket. Takes O(blocks in memory).
     #[must_use]
     pub fn position_in(&self, id: SubscriptionId, vbucket: VBucketId) -> Option<Offset> {
         let (source, (next, _)) = (&self.feed.blocks, self.next_of(self.readers.get(id)?));
-        let blocks = (next.0..source.tail().0).filter_map(|seq| source.slot(BlockSeq(seq)));
+        let blocks = source.between(next, source.tail()).filter_map(|seq| source.slot(seq));
         let mut runs = blocks.flat_map(|slot| slot.block.runs.iter());
         let first = runs.find(|run| run.vbucket == vbucket).map(|run| run.first);
         first.or_else(|| Some(self.feed.find(vbucket)?.seen().end()))
@@ -97,8 +102,8 @@ impl Delivery {
     fn next_of(&self, subscription: &Subscription) -> (BlockSeq, u32) {
         match subscription.position {
             Position::Unset | Position::Live { .. } => (self.feed.tail(), 0),
-            Position::Behind { next, skip } => (next, skip),
-            Position::Overtaken { .. } => (self.feed.oldest(), 0),
+            Position::Behind { next, skip } => (self.feed.at_or_after(next), skip),
+            Position::Overtaken { next, .. } => (self.feed.at_or_after(next), 0),
         }
     }
 

@@ -157,7 +157,7 @@ impl Feed {
     /// Evicts the oldest blocks.
     pub(crate) fn evict(&mut self, blocks: usize) {
         for _ in 0..blocks {
-            assert!(self.delivery.evict_oldest(|_, _| {}));
+            assert!(self.delivery.thin(self.delivery.feed().oldest(), |_, _, _| true).is_some());
         }
     }
 

@@ -9,3 +9,4 @@ mod latest;
 mod lookups;
 mod relays;
 mod steps;
+mod thinning;

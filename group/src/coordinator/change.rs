@@ -252,7 +252,7 @@ fn seek(cx: &mut Context<'_>, running: &mut Running, target: &Seek, oldest_in_lo
     let beyond = oldest.filter(|oldest| target.keeps_from.is_some_and(|from| 0 < from && from < *oldest));
     let mut notes = Vec::from_iter(beyond.map(|oldest| {
         let seconds = cx.clock.unix_ns.saturating_sub(oldest) / 1_000_000_000;
-        format!("the oldest message in memory is {seconds} s old, so the group continues there")
+        format!("the oldest message in memory is {seconds} s old, so the group continues there; quiet keys can have older ones")
     }));
     if dropped > 0 {
         notes.push(format!("the seek has dropped {dropped} waiting jobs"));

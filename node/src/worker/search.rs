@@ -111,11 +111,11 @@ impl Searching {
     fn read_block(&mut self, shard: &Shard) {
         self.work.count_entries(1);
         let feed = shard.delivery().feed();
-        if self.block <= feed.oldest() {
+        let Some(older) = feed.entries(BlockSeq(0)..self.block).next_back() else {
             self.open.clear();
             return;
-        }
-        self.block = BlockSeq(self.block.0 - 1);
+        };
+        self.block = older;
         let Some(block) = feed.block(self.block) else { return };
         self.work.count_entries(block.runs.len());
         if !block.runs.iter().any(|run| self.open.contains_key(&run.vbucket)) {

@@ -16,7 +16,7 @@
 //! Under heavy load, the leader may evict blocks before the pass reads them. Then the follower's log restarts at the
 //! current start of the leader's log.
 
-use broky_delivery::{Block, BlockSeq, Feed};
+use broky_delivery::{Block, Feed};
 use broky_proto::data_v1::{Hole, Ping, ProducerState, Replicated, Synced, SyncedVBucket, to_follower};
 use broky_proto::frame::PREFIX_LEN;
 use broky_proto::id::{Epoch, Offset, VBucketId};
@@ -200,6 +200,7 @@ impl Leader<'_> {
             self.leading.session_mut(id).pass = None;
             return;
         }
+        let pass = Pass { at: self.feed.at_or_after(pass.at) };
         if self.feed.hole(pass.at).is_some() {
             return self.send_holes(id, pass, out);
         }
@@ -214,7 +215,7 @@ impl Leader<'_> {
                 work += if has_some { work_of(block) } else { SKIPPED };
                 looked += if has_some { block.framed.len() } else { SKIPPED };
             }
-            at = BlockSeq(at.0 + 1);
+            at = self.feed.at_or_after(at.next());
         }
         session.pass = Some(Pass { at });
         session.allowance = session.allowance.saturating_sub(work);

@@ -13,6 +13,8 @@ use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize};
 
 use thiserror::Error;
 
+use super::census::{Census, PublishedCensus};
+use super::order::three_quarters;
 use crate::config::ShardId;
 use crate::readers::Rounds;
 
@@ -70,6 +72,7 @@ struct Account {
     backlogs: AtomicUsize,
     /// 0 stands for `None`.
     oldest: AtomicU64,
+    census: PublishedCensus,
 }
 
 /// When an arena was closed, by the clock of the node's [`Budget`]. The first stamp is 1.
@@ -272,11 +275,12 @@ impl Budget {
     }
 
     /// Counts new blocks of this size, while the node keeps `kept_bytes` that it cannot evict. The measure is the log of the
-    /// smallest node, because a group can continue there.
-    pub(crate) fn add_turnover(&self, bytes: usize, kept_bytes: usize) {
+    /// smallest node, because a group can continue there. Spared blocks shorten the log of the other keys.
+    pub(crate) fn add_turnover(&self, bytes: usize, kept_bytes: usize, spared_bytes: usize) {
         let smallest = Some(self.turnover.smallest_bytes.load(Relaxed)).filter(|it| (1..self.limit_bytes).contains(it));
         let (limit, target) = smallest.map_or((self.limit_bytes, self.target_bytes()), |it| (it, it - it / 8));
-        let log_bytes = target.saturating_sub(kept_bytes).max(limit.div_ceil(8));
+        let room_bytes = target.saturating_sub(kept_bytes).max(limit.div_ceil(8));
+        let log_bytes = room_bytes - spared_bytes.min(three_quarters(room_bytes));
         self.turnover.logs.fetch_add(((bytes as u64) << 32) / log_bytes as u64, Relaxed);
     }
 
@@ -322,6 +326,18 @@ impl Budget {
         if account.oldest.load(Relaxed) != oldest {
             account.oldest.store(oldest, Relaxed);
         }
+    }
+
+    pub(super) fn publish_census(&self, shard: ShardId, census: Census) {
+        if let Some(account) = self.accounts.get(usize::from(shard.0)) {
+            account.census.store(census);
+        }
+    }
+
+    /// The histories of each shard except `me`.
+    pub(super) fn censuses(&self, me: ShardId) -> impl Iterator<Item = (ShardId, Census)> {
+        let others = (0..).map(ShardId).zip(self.accounts.iter()).filter(move |(shard, _)| *shard != me);
+        others.map(|(shard, account)| (shard, account.census.load()))
     }
 
     /// Updates the memory of groups in the account of a shard.

@@ -4,9 +4,7 @@
 //! overhead of each block, the retained values, the consumer groups, and the remembered producers. Retained values may
 //! take a quarter of the budget, and producers an eighth. The records and backlogs of groups have a share of their own.
 //!
-//! When the node's memory is full, the oldest blocks of the node go first. If another shard has them, this shard takes
-//! its new arena from the reserve, and asks that shard to evict. When the reserve is used up too, this shard evicts its
-//! own blocks. So one busy shard can fill the node's memory, and a stalled shard stops no other.
+//! [`free`] makes room when the memory is full, and [`order`] decides which messages give way.
 //!
 //! The transport of a stalled reader can still hold evicted blocks. Then the arenas of these blocks still count towards
 //! the budget. When such arenas exceed a quarter of the budget, the shards disconnect the readers that hold the oldest
@@ -14,19 +12,23 @@
 
 pub(crate) mod arena;
 pub(crate) mod budget;
+mod census;
+mod free;
+mod order;
 pub(crate) mod producers;
 mod retry_keys;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use broky_delivery::{ArenaId, Block, Kind};
+use broky_delivery::{ArenaId, Block};
 use broky_proto::frame::{PREFIX_LEN, prefix};
 use broky_replication::Replica;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use self::arena::Arenas;
 use self::budget::{GroupUsage, Usage};
+use self::order::Order;
 use self::producers::ProducerCounts;
 use crate::commit::block::APART;
 use crate::config::ShardConfig;
@@ -50,7 +52,10 @@ pub(crate) struct Memory {
     pub(crate) arenas: Arenas,
     /// Memory that readable blocks need in addition to the bytes of their arenas.
     pub(crate) overhead_bytes: usize,
+    /// The part of `overhead_bytes` that is the messages of blocks with a buffer of their own.
+    apart_bytes: usize,
     pub(crate) received: Received,
+    pub(crate) order: Order,
     pub(crate) producers: ProducerCounts,
     /// Whether uncommitted blocks may hold retained values.
     pub(crate) has_pending_values: bool,
@@ -72,12 +77,21 @@ impl Memory {
         Self {
             arenas: Arenas::new(config.memory.arena_bytes()),
             overhead_bytes: 0,
+            apart_bytes: 0,
             received: Received::default(),
+            order: Order::default(),
             producers: ProducerCounts::new(config.vbuckets, &config.memory),
             has_pending_values: false,
             group_heap_bytes: 0,
             heaps: BTreeMap::new(),
         }
+    }
+
+    /// Counts a block that enters the feed.
+    pub(crate) fn count_block(&mut self, block: &Block, arena_bytes: usize) {
+        self.overhead_bytes += cost(block);
+        self.apart_bytes += apart_bytes(block);
+        self.order.note_block(block.framed.len() + block.overhead_bytes(), 2 * arena_bytes);
     }
 
     /// Bytes in use that count towards the budget, without the retained values.
@@ -88,16 +102,19 @@ impl Memory {
 
 /// Memory that a block needs outside the arenas. This is the block's overhead, and also its bytes when it has a buffer
 /// of its own.
-pub(crate) fn cost(block: &Block) -> usize {
-    let own = if block.arena == APART { block.framed.len() } else { 0 };
-    block.overhead_bytes() + own
+fn cost(block: &Block) -> usize {
+    block.overhead_bytes() + apart_bytes(block)
+}
+
+fn apart_bytes(block: &Block) -> usize {
+    if block.arena == APART { block.framed.len() } else { 0 }
 }
 
 impl Shard {
     /// Bytes of this shard that count towards the node's memory budget.
     #[must_use]
     pub fn memory_used(&self) -> usize {
-        self.memory.used() + self.delivery.retained().bytes()
+        self.memory.used() + self.delivery.retained().bytes() + self.delivery.feed().spared_bytes()
     }
 
     /// Sets the heap that the coordinators of this worker use, in bytes. It counts towards the budget, so the node
@@ -238,22 +255,6 @@ impl Shard {
         self.config.memory.publish(self.config.shard, usage);
     }
 
-    /// Evicts blocks if the node's memory is full.
-    pub(crate) fn enforce_budget(&mut self, out: &mut Outbox) {
-        let ShardConfig { memory, shard, .. } = &self.config;
-        if memory.sum_of_others(*shard).used_bytes + self.memory_used() > memory.target_bytes() {
-            self.free(None, out);
-        }
-    }
-
-    /// Frees memory at the request of another shard.
-    pub(crate) fn trim(&mut self, out: &mut Outbox) {
-        self.memory.arenas.reclaim();
-        while self.memory.arenas.release_spare(None) {}
-        self.free(None, out);
-        self.cut_holders(out);
-    }
-
     /// Forgets retry keys until they fit their share of the memory budget.
     pub(crate) fn forget_retry_keys(&mut self) {
         while let Some((vbucket, count)) = self.memory.producers.retry_keys.next_to_forget() {
@@ -273,82 +274,6 @@ impl Shard {
             self.stats.forgotten_producers += 1;
             self.count_producers(vbucket);
         }
-    }
-
-    /// Frees unused arenas, then evicts blocks, until the node's memory fits its target. If `need` is given, an arena
-    /// for `need` more bytes has to fit as well. Leaves the rest to other shards when their blocks are older.
-    ///
-    /// Returns false when the node's limit is still exceeded, and no further eviction can free an arena.
-    fn free(&mut self, need: Option<usize>, out: &mut Outbox) -> bool {
-        self.memory.arenas.reclaim();
-        let first_block = self.delivery.feed().oldest();
-        let mut was_full = false;
-        let (fits, is_full) = loop {
-            self.publish_usage();
-            let (budget, arenas) = (&self.config.memory, &self.memory.arenas);
-            let others = budget.sum_of_others(self.config.shard);
-            let used = others.used_bytes + self.memory_used() + need.map_or(0, |need| arenas.growth_for(need));
-            if used <= budget.target_bytes() {
-                break (true, false);
-            }
-            was_full = true;
-            // Without a closed arena, eviction would free no memory, and readers would miss the newest messages.
-            let (fits, oldest) = (used <= budget.limit_bytes(), arenas.oldest_closed());
-            let must_evict = oldest.is_some() && (!fits || budget.is_among_oldest(oldest, others.oldest));
-            if !(self.memory.arenas.release_spare(need) || must_evict && self.evict_oldest()) {
-                break (fits, true);
-            }
-        };
-        // Not for each block: this can visit all subscriptions, and one arena has thousands of small blocks.
-        if self.delivery.feed().oldest() > first_block {
-            self.cut_holders(out);
-        }
-        // One request for each new arena is enough, and does not flood a stalled shard.
-        if was_full && need.is_some() {
-            self.ask_to_trim(is_full, out);
-        }
-        fits
-    }
-
-    /// Asks the shards with unused arenas to free them. With `needs_eviction`, also asks those with the oldest blocks.
-    fn ask_to_trim(&self, needs_eviction: bool, out: &mut Outbox) {
-        let ShardConfig { memory, shard, .. } = &self.config;
-        let oldest = memory.sum_of_others(*shard).oldest;
-        for (other, usage) in memory.others(*shard) {
-            let has_unused = usage.spare_bytes + usage.pinned_bytes > memory.arena_bytes();
-            if has_unused || needs_eviction && memory.is_among_oldest(usage.oldest, oldest) {
-                out.posts.send(other, Item::Trim);
-            }
-        }
-    }
-
-    fn evict_oldest(&mut self) -> bool {
-        let (mut freed, mut arena, mut runs) = (0, ArenaId::default(), None);
-        let stats = &mut self.stats;
-        let evicted = self.delivery.evict_oldest(|kind, block| {
-            // A block without messages is a notice of a gap. The shard counted no memory for it.
-            (freed, arena) = (if block.messages > 0 { cost(block) } else { 0 }, block.arena);
-            if kind == Kind::Relayed {
-                return;
-            }
-            stats.evicted_messages += u64::from(block.messages);
-            runs = Some(block.runs.clone());
-        });
-        if !evicted {
-            return false;
-        }
-        // Advance the start of each affected log to the oldest offset that `self.delivery` still holds. The end of the
-        // evicted block could be too high. If this node discarded the log and replicated it again, a newer block can
-        // hold the same offsets.
-        for run in runs.iter().flat_map(|runs| runs.iter()) {
-            let start = self.delivery.feed().view(run.vbucket).log().start();
-            if let Some(replica) = self.replica_mut(run.vbucket) {
-                replica.evict(start);
-            }
-        }
-        self.memory.overhead_bytes -= freed;
-        self.memory.arenas.note_gone(arena);
-        true
     }
 
     /// Stalled readers can keep evicted blocks in memory. When the arenas of such blocks exceed a quarter of the

@@ -296,6 +296,7 @@ impl Shard {
         }
         self.follow_rounds(out);
         self.watch_histories(out);
+        self.renew_census();
         let Readers { table, heartbeat_slot, .. } = &mut self.readers;
         *heartbeat_slot = (*heartbeat_slot + 1) % HEARTBEAT_SLOTS;
         for index in (*heartbeat_slot..table.capacity()).step_by(HEARTBEAT_SLOTS) {

@@ -68,15 +68,7 @@ impl Shard {
     /// Adds the new blocks to the node's turnover, if they have at least `bytes_min`. Returns whether they had.
     fn report_turnover(&mut self, bytes_min: usize) -> bool {
         let Some(bytes) = self.delivery.take_turnover(bytes_min) else { return false };
-        let memory = &self.config.memory;
-        let own = self.delivery.retained();
-        let others = memory.sum_of_others(self.config.shard);
-        let values = own.value_bytes() + own.evictable().bytes() + others.value_bytes + others.evictable_bytes;
-        let in_shares = own
-            .evictable()
-            .of_shares()
-            .map(|(share, pool)| share.used_bytes() + share.evictable_bytes().saturating_sub(pool.kept_bytes()));
-        memory.add_turnover(bytes, values + in_shares.sum::<usize>() + self.group_usage().bytes);
+        self.config.memory.add_turnover(bytes, self.unevictable_bytes(), self.memory.order.spared_bytes());
         true
     }
 }

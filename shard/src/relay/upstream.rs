@@ -30,7 +30,6 @@ use broky_proto::vbucket_map::VBucketMap;
 use super::copied::Copied;
 use super::histories::Histories;
 use crate::commit::block::{Part, entries_of, part_of};
-use crate::memory::cost;
 use crate::outbox::{Outbox, UpstreamId};
 use crate::shard::Shard;
 
@@ -525,7 +524,7 @@ impl Shard {
 
     /// Delivers messages to readers without adding them to a log of this node.
     pub(crate) fn deliver_relayed(&mut self, block: Block, out: &mut Outbox) {
-        self.memory.overhead_bytes += cost(&block);
+        self.memory.count_block(&block, self.config.memory.arena_bytes());
         self.stats.relayed_messages += u64::from(block.messages);
         self.memory.arenas.note_delivered(block.arena, self.delivery.feed().tail());
         let entries = if self.delivery.needs_entries(&block) { entries_of(&block) } else { Vec::new() };

@@ -85,7 +85,7 @@ impl Shard {
                     }
                 }
             }
-            seq.0 += 1;
+            seq = feed.at_or_after(seq.next());
         }
         Some((part.finish()?, next))
     }

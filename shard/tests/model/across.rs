@@ -61,19 +61,20 @@ fn read(world: &mut World, id: ReaderId) -> (Vec<v1::Delivery>, bool) {
 }
 
 #[test]
-fn one_key_fills_the_memory_that_other_shards_had_filled() {
+fn one_key_takes_the_memory_of_other_shards_until_it_has_twice_their_history() {
     let (mut world, limit) = (world(4), 4 * MEMORY_BYTES);
     (1..4).for_each(|vbucket| fill(&mut world, vbucket, limit / 3));
     fill(&mut world, 0, limit);
-    assert!(world.kept_bytes(0) >= limit * 3 / 4, "{} of {limit} bytes", world.kept_bytes(0));
+    let kept = [0, 1, 2, 3].map(|vbucket| world.kept_bytes(vbucket));
+    assert!(kept[0] >= limit * 3 / 10 && kept.iter().all(|bytes| *bytes >= limit / 10), "{kept:?}");
 }
 
 #[test]
-fn oldest_blocks_of_the_node_go_first() {
+fn oldest_of_equal_histories_goes_first() {
     let (mut world, limit) = (world(4), 4 * MEMORY_BYTES);
     [1, 2, 0].into_iter().for_each(|vbucket| fill(&mut world, vbucket, limit / 3));
     let kept = [1, 2, 0].map(|vbucket| world.kept_bytes(vbucket));
-    assert!(kept[0] < limit / 4 && kept[1] > limit * 32 / 100 && kept[2] > limit * 32 / 100, "{kept:?}");
+    assert!(kept[0] < limit / 5 && kept[1] > limit / 4 && kept[2] > limit * 32 / 100, "{kept:?}");
 }
 
 #[test]

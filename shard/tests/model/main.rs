@@ -17,6 +17,7 @@ mod gates;
 mod log;
 mod memory;
 mod model;
+mod order;
 mod outcomes;
 mod pair;
 mod reader;

@@ -20,7 +20,7 @@ fn pair_with(values: usize) -> Pair {
 }
 
 fn evict_log(pair: &mut Pair) {
-    (0..20).for_each(|_| drop(pair.push(vec![message("k", 1 << 20)])));
+    (0..80).for_each(|number| drop(pair.push(vec![message(&format!("k{number}"), 256 << 10)])));
 }
 
 /// Hands a shard its own posts until it sends none. Returns their number.

@@ -30,6 +30,7 @@ mod control;
 mod crew;
 mod desk;
 mod faults;
+mod flood;
 mod frames;
 mod glue;
 mod groups;

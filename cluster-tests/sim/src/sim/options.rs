@@ -48,6 +48,8 @@ pub struct Options {
     pub payload_bytes: u64,
     /// The time to live of every fourth message, in milliseconds. 0 means that no message has one.
     pub ttl_ms: u64,
+    /// The share of the messages that go to the first vbucket. Unless it is 0, exactly its messages have a time to live.
+    pub flood_per_mille: u64,
     /// The minimum delay of a frame on a link, in microseconds.
     pub delay_min_us: u64,
     /// The mean delay of a frame on a link, in microseconds.
@@ -264,6 +266,7 @@ impl Options {
             link_bytes_per_ms: if is_narrow { of_links.between(20, 200) * if is_large { 20 } else { 1 } } else { 0 },
             narrow_nodes: of_links.pick(&[1, nodes]).unwrap(),
             zones: of_links.pick(&[0, 0, 0, 1, 2, 3]).unwrap(),
+            flood_per_mille: 0,
             ttl_ms: if of_ttl.chance(300) { of_ttl.pick(&[30, 300, 1_000, 3_000, 10_000]).unwrap() } else { 0 },
             set_every_ms: if of_copies.chance(150) { of_copies.between(1_000, 8_000) } else { 0 },
             shards: of_workers.between(1, 7),
@@ -352,7 +355,7 @@ impl Options {
         Copies { replicas: small(self.replicas), min_isr: small(self.min_isr) }
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 67] {
+    fn fields(&mut self) -> [(&'static str, &mut u64); 68] {
         [
             ("nodes", &mut self.nodes),
             ("shards", &mut self.shards),
@@ -371,6 +374,7 @@ impl Options {
             ("batch_max", &mut self.batch_max),
             ("payload_bytes", &mut self.payload_bytes),
             ("ttl_ms", &mut self.ttl_ms),
+            ("flood_per_mille", &mut self.flood_per_mille),
             ("delay_min_us", &mut self.delay_min_us),
             ("delay_mean_us", &mut self.delay_mean_us),
             ("stalls_per_mille", &mut self.stalls_per_mille),

@@ -48,8 +48,7 @@ const SETTINGS: [Feature; 12] = [
 
 impl Options {
     /// The options of a seed in the default mixture: a large world when the seed ends in 9, and otherwise a small one.
-    /// A quarter of both has stalling nodes, a tenth has the crew, and another tenth has it on a fair queue.
-    /// A tenth of the small ones has the teams.
+    /// A quarter of both has stalling nodes, and about a tenth each has the crew, a fair queue, the teams or a flood.
     #[must_use]
     pub fn mixed(seed: u64) -> Self {
         let options = if seed % 10 == 9 { Self::of(seed) } else { Self::small(seed) };
@@ -63,6 +62,8 @@ impl Options {
         };
         let has_teams = seed % 10 != 9 && Rng::stream(seed, "team options").chance(150);
         let options = Self { teams_every_ms: if has_teams { 50 } else { 0 }, ..options };
+        let mut of_flood = Rng::stream(seed, "flood options");
+        let options = if of_flood.chance(100) { options.with_flood(&mut of_flood) } else { options };
         let mut rng = Rng::stream(seed, "sickness options");
         if !rng.chance(250) {
             return options;

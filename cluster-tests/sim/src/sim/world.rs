@@ -14,6 +14,7 @@ use super::checks::Checks;
 use super::crew::Crew;
 use super::desk::Desk;
 use super::faults::{Fault, Nemesis};
+use super::flood::Histories;
 use super::groups::Groups;
 use super::inbox::Sender;
 use super::metadata::{Metadata, WATCH};
@@ -128,6 +129,7 @@ pub(super) struct World {
     pub(super) mqtt: Mqtt,
     pub(super) nemesis: Nemesis,
     pub(super) checks: Checks,
+    pub(super) histories: Histories,
     pub(super) rngs: Rngs,
     pub(super) output: Output,
 }
@@ -175,6 +177,7 @@ impl World {
             teams: Teams::new(seed),
             mqtt: Mqtt::new(options, how),
             nemesis: Nemesis::new(seed),
+            histories: Histories::default(),
             checks: Checks::new(vbuckets),
             rngs: Rngs::new(seed),
             output: Output::new(options, how),

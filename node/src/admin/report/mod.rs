@@ -225,7 +225,10 @@ impl Admin {
     /// Adds up the figures of the workers' shards.
     pub(super) fn storage(&self, workers: &[WorkerStats]) -> Storage {
         let sum = |of: fn(&WorkerStats) -> usize| workers.iter().map(of).sum::<usize>() as u64;
-        let oldest = workers.iter().filter_map(|worker| worker.oldest_stored_at).min();
+        // Quiet shards keep their old messages beside a flood, so the shard with the shortest history counts.
+        let evicting = workers.iter().filter(|worker| worker.shard.evicted_messages > 0);
+        let shortest = evicting.filter_map(|worker| worker.oldest_stored_at).max();
+        let oldest = shortest.or_else(|| workers.iter().filter_map(|worker| worker.oldest_stored_at).min());
         let stored = oldest.map(|unix_ns| Duration::from_nanos(unix_ns.try_into().unwrap_or_default()));
         Storage {
             oldest_message_seconds: stored.map(|stored| (unix_seconds() - stored.as_secs_f64()).max(0.0)),

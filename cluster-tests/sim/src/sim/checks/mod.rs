@@ -229,7 +229,8 @@ impl World {
         self.adopt_recovered(at);
         let sound = replicas_agree::look(self, at)
             .and_then(|()| acked_kept::look(self, at))
-            .and_then(|()| committed_only::look(self, at));
+            .and_then(|()| committed_only::look(self, at))
+            .and_then(|()| self.look_at_evictions(at));
         self.judge(sound);
     }
 

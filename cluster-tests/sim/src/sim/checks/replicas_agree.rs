@@ -121,7 +121,7 @@ fn read(shard: &Shard, vbucket: VBucketId, lineage: u64, from: u64, to: u64) -> 
                 }
             }
         }
-        seq.0 += 1;
+        seq = feed.at_or_after(seq.next());
     }
     held.sort_unstable_by_key(|held| held.place.offset);
     held

@@ -170,6 +170,11 @@ impl World {
     pub(super) fn add_message(&mut self, at: usize) {
         let all: Vec<VBucketId> = self.vbuckets.iter().collect();
         let vbucket = self.rngs.clients.pick(&all).unwrap();
+        let has_ttl = (self.producers[at].latest.sequence + 1).is_multiple_of(4);
+        let (vbucket, ttl_ms) = match self.options.flood_per_mille {
+            0 => (vbucket, if has_ttl { self.options.ttl_ms } else { 0 }),
+            _ => self.next_of_flood(vbucket),
+        };
         let which = self.rngs.clients.below(KEYS_PER_VBUCKET);
         let now = self.now();
         let this = &mut self.producers[at];
@@ -177,8 +182,8 @@ impl World {
         let id = this.latest;
         let key = key_of(id.tag(), self.vbuckets, vbucket, which);
         let payload = id.payload(usize::try_from(self.options.payload_bytes).unwrap());
-        let ttl_ms = if id.sequence.is_multiple_of(4) { u32::try_from(self.options.ttl_ms).unwrap() } else { 0 };
-        let ticket = this.router.push(&Message::new(key.clone(), payload).ttl_ms(ttl_ms), this.instant(now));
+        let ticket =
+            this.router.push(&Message::new(key.clone(), payload).ttl_ms(ttl_ms.try_into().unwrap()), this.instant(now));
         this.open.push_back((id, ticket));
         self.record_push(id, &key);
         self.checks.note_pushed(id, vbucket);

@@ -1,0 +1,200 @@
+//! Makes room when the node's memory is full.
+//!
+//! The oldest arenas of the node are swept first. If another shard has them, this shard takes its new arena from the reserve,
+//! and asks that shard to sweep. When the reserve is used up too, this shard sweeps its own blocks. So one busy shard can fill
+//! the node's memory, and a stalled shard stops no other.
+//!
+//! Sparing frees no memory, and the oldest blocks can all be spared. So the shard spares in small steps while it has a reserve.
+//! Without one, it spares a bounded amount, and then evicts from the largest spared histories.
+
+use super::budget::Stamp;
+use super::order::{Evictor, Round, SPARING_PACE};
+use super::{apart_bytes, cost};
+use crate::config::ShardConfig;
+use crate::outbox::Outbox;
+use crate::post::Item;
+use crate::shard::Shard;
+
+/// The most memory that one call spares when the node has no reserve.
+const URGENT_SPARING_BYTES_MAX: usize = 16 << 20;
+
+/// The state of one call of [`Shard::free`].
+#[derive(Default)]
+struct Attempt {
+    spared_bytes: usize,
+    largest: Round,
+}
+
+impl Shard {
+    /// Evicts blocks if the node's memory is full.
+    pub(crate) fn enforce_budget(&mut self, out: &mut Outbox) {
+        self.keep_census_fresh();
+        let ShardConfig { memory, shard, .. } = &self.config;
+        if memory.sum_of_others(*shard).used_bytes + self.memory_used() > self.goal_bytes() {
+            self.free(None, out);
+        }
+    }
+
+    /// Call this regularly, so that the other shards know the histories of a quiet shard.
+    pub(crate) fn renew_census(&mut self) {
+        if self.memory.order.may_have_changed(&self.config) {
+            self.take_census();
+        }
+    }
+
+    /// Frees memory at the request of another shard.
+    pub(crate) fn trim(&mut self, out: &mut Outbox) {
+        self.memory.arenas.reclaim();
+        while self.memory.arenas.release_spare(None) {}
+        self.take_census();
+        // The other shard may have made room from its own blocks meanwhile, but these messages go first.
+        let arena_bytes = self.config.memory.arena_bytes();
+        let enough = self.delivery.feed().spared_bytes().saturating_sub(arena_bytes);
+        while self.delivery.feed().spared_bytes() > enough && self.evictor().evict_spared() {}
+        self.memory.order.allowance_bytes = 2 * arena_bytes;
+        self.free(None, out);
+        self.cut_holders(out);
+    }
+
+    /// The node's memory for values and groups, which the history cannot use.
+    pub(crate) fn unevictable_bytes(&self) -> usize {
+        let own = self.delivery.retained();
+        let others = self.config.memory.sum_of_others(self.config.shard);
+        let values = own.value_bytes() + own.evictable().bytes() + others.value_bytes + others.evictable_bytes;
+        let in_shares = own
+            .evictable()
+            .of_shares()
+            .map(|(share, pool)| share.used_bytes() + share.evictable_bytes().saturating_sub(pool.kept_bytes()));
+        values + in_shares.sum::<usize>() + self.group_usage().bytes
+    }
+
+    /// Frees unused arenas, then evicts messages, until the node's memory fits its goal. If `need` is given, an arena
+    /// for `need` more bytes has to fit as well. Leaves the rest to other shards when their blocks are older.
+    ///
+    /// Returns false when the node's limit is still exceeded, and no further eviction can free memory.
+    pub(super) fn free(&mut self, need: Option<usize>, out: &mut Outbox) -> bool {
+        self.memory.arenas.reclaim();
+        let first_block = self.delivery.feed().oldest_recent();
+        let mut attempt = Attempt::default();
+        let mut was_full = false;
+        let (fits, is_full) = loop {
+            self.publish_usage();
+            self.keep_census_fresh();
+            let budget = &self.config.memory;
+            let growth = need.map_or(0, |need| self.memory.arenas.growth_for(need));
+            let used = budget.sum_of_others(self.config.shard).used_bytes + self.memory_used() + growth;
+            if used <= self.goal_bytes() {
+                break (true, false);
+            }
+            was_full = true;
+            let fits = used <= budget.limit_bytes();
+            let has_progress = self.memory.arenas.release_spare(need)
+                || self.evictor().evict_spared()
+                || if fits { self.sweep_in_turn(&mut attempt) } else { self.evict_urgently(&mut attempt) };
+            if !has_progress {
+                break (fits, true);
+            }
+        };
+        // Not for each block: this can visit all subscriptions, and one arena has thousands of small blocks.
+        if self.delivery.feed().oldest_recent() > first_block {
+            self.cut_holders(out);
+        }
+        // One request for each new arena is enough, and does not flood a stalled shard.
+        if was_full && need.is_some() {
+            self.ask_to_trim(is_full, out);
+        }
+        fits
+    }
+
+    /// Asks the shards with unused arenas, or with spared messages that must go, to free them. With `needs_eviction`, also asks
+    /// those that must sweep next.
+    pub(super) fn ask_to_trim(&self, needs_eviction: bool, out: &mut Outbox) {
+        let ShardConfig { memory, shard, .. } = &self.config;
+        let oldest = self.oldest_elsewhere();
+        let large_bytes = self.memory.order.large_bytes();
+        for ((other, usage), (_, census)) in memory.others(*shard).zip(memory.censuses(*shard)) {
+            let has_unused = usage.spare_bytes + usage.pinned_bytes > memory.arena_bytes();
+            let has_spared_excess = census.giving_way > 0 || census.spared > 0 && census.largest_spared >= large_bytes;
+            let is_next = memory.is_among_oldest(usage.oldest, oldest) && census.has_excess(large_bytes);
+            if has_unused || has_spared_excess || needs_eviction && is_next {
+                out.posts.send(other, Item::Trim);
+            }
+        }
+    }
+
+    /// The memory above which this shard sweeps. The reserve must last while the shard spares messages at its pace.
+    fn goal_bytes(&self) -> usize {
+        let budget = &self.config.memory;
+        let to_spare = self.memory.order.own.to_spare;
+        let reserve = to_spare / SPARING_PACE + to_spare.min(2 * budget.arena_bytes());
+        budget.target_bytes().min(budget.limit_bytes().saturating_sub(reserve))
+    }
+
+    fn keep_census_fresh(&mut self) {
+        if self.memory.order.is_stale(&self.config) {
+            self.take_census();
+        }
+    }
+
+    fn take_census(&mut self) {
+        let room_bytes = self.config.memory.target_bytes().saturating_sub(self.unevictable_bytes());
+        self.evictor().take_census(room_bytes);
+    }
+
+    /// Sweeps one block if this shard has the oldest arena, and may still spare.
+    fn sweep_in_turn(&mut self, attempt: &mut Attempt) -> bool {
+        let has_turn = self.config.memory.is_among_oldest(self.memory.arenas.oldest_closed(), self.oldest_elsewhere());
+        has_turn && self.memory.order.allowance_bytes > 0 && self.sweep(attempt)
+    }
+
+    /// The oldest arena of the other shards. A shard does not count if it would spare all its messages.
+    fn oldest_elsewhere(&self) -> Option<Stamp> {
+        let ShardConfig { memory, shard, .. } = &self.config;
+        let large_bytes = self.memory.order.large_bytes();
+        let others = memory.others(*shard).zip(memory.censuses(*shard));
+        others
+            .filter(|(_, (_, census))| census.has_excess(large_bytes))
+            .filter_map(|((_, usage), _)| usage.oldest)
+            .min()
+    }
+
+    /// Takes one step while the node exceeds its limit.
+    fn evict_urgently(&mut self, attempt: &mut Attempt) -> bool {
+        if attempt.spared_bytes < URGENT_SPARING_BYTES_MAX && self.sweep(attempt) {
+            return true;
+        }
+        // Less than an arena would not make room, and can be the whole history of a quiet key. Readers that pin much memory
+        // are disconnected instead.
+        let budget = &self.config.memory;
+        let is_worth_it = self.delivery.feed().spared_bytes() > budget.arena_bytes()
+            && self.memory.arenas.pinned_bytes() <= budget.limit_bytes() / 4;
+        is_worth_it && self.evictor().evict_largest_spared(&mut attempt.largest) || self.sweep(attempt)
+    }
+
+    fn sweep(&mut self, attempt: &mut Attempt) -> bool {
+        // Without a closed arena, a sweep frees only the memory outside the arenas, and readers miss the newest messages.
+        if self.memory.arenas.oldest_closed().is_none() && self.memory.apart_bytes < self.config.memory.arena_bytes() {
+            return false;
+        }
+        let before = self.delivery.feed().spared_bytes();
+        let Some(thinned) = self.evictor().sweep() else { return false };
+        let spared_bytes = self.delivery.feed().spared_bytes() - before;
+        attempt.spared_bytes += spared_bytes;
+        self.memory.order.allowance_bytes = self.memory.order.allowance_bytes.saturating_sub(spared_bytes);
+        // A block without messages is a notice of a gap. The shard counted no memory for it.
+        if thinned.block.messages > 0 {
+            self.memory.overhead_bytes -= cost(&thinned.block);
+            self.memory.apart_bytes -= apart_bytes(&thinned.block);
+        }
+        // The arena is free only without this reference to it.
+        let arena = thinned.block.arena;
+        drop(thinned);
+        self.memory.arenas.note_gone(arena);
+        true
+    }
+
+    fn evictor(&mut self) -> Evictor<'_> {
+        let Self { config, memory, delivery, replicas, stats, .. } = self;
+        Evictor { config, order: &mut memory.order, delivery, replicas, stats }
+    }
+}

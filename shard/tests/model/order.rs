@@ -1,0 +1,131 @@
+//! Tests which messages give way when the memory is full.
+
+use broky_proto::id::{Token, VBucketId};
+use broky_proto::v1;
+use broky_shard::{Outbox, ValueLimit};
+
+use crate::pair::{message, store};
+use crate::world::{MEMORY_BYTES, World};
+
+const PAYLOAD_BYTES: usize = 16_000;
+const VBUCKETS: u16 = 16;
+
+/// A node whose clock lies after each time to live. Amounts are percent of its memory.
+struct Node(World);
+
+impl Node {
+    fn all() -> [Self; 2] {
+        [1, 2].map(|shards| Self(World::new(shards, VBUCKETS.into(), 256 << 10)))
+    }
+
+    fn memory_bytes(&self) -> usize {
+        MEMORY_BYTES * self.0.shards.len()
+    }
+
+    /// Pushes to the vbuckets in turn. The vbuckets of a shard share their blocks.
+    fn push(&mut self, vbuckets: &[u16], percent: usize, ttl_ms: u32) {
+        let count = self.0.shards[0].config().vbuckets;
+        let key_of =
+            |id| (0..).map(|n| format!("{n}")).find(|key| count.vbucket_of(Token::of(b"", key.as_bytes())).0 == id);
+        let keys: Vec<_> = vbuckets.iter().map(|id| (usize::from(*id), key_of(*id).unwrap())).collect();
+        let shards = self.0.shards.len();
+        for _ in 0..(self.memory_bytes() * percent / 100 / PAYLOAD_BYTES).div_ceil(keys.len()) {
+            for shard in 0..shards {
+                let own = keys.iter().filter(|(id, _)| id % shards == shard);
+                let messages = own.map(|(_, key)| v1::Message { ttl_ms, ..message(key, PAYLOAD_BYTES) }).collect();
+                self.store(shard, &v1::PushRequest { messages, ..v1::PushRequest::default() });
+            }
+            assert!(self.0.memory_used() <= self.memory_bytes(), "{} bytes are used", self.0.memory_used());
+        }
+    }
+
+    fn store(&mut self, shard: usize, request: &v1::PushRequest) {
+        if request.messages.is_empty() {
+            return;
+        }
+        let mut out = Outbox::default();
+        store(&mut self.0.shards[shard], ValueLimit::Enforced, request, |_| {}, &mut out);
+        self.0.shards[shard].flush(&mut out);
+        for (to, post) in self.0.shards[shard].take_posts(&|| i64::MAX, &mut out) {
+            self.0.shards[usize::from(to.0)].handle_post(&|| i64::MAX, post, &mut Outbox::default());
+        }
+        self.0.shards[shard].check_invariants();
+    }
+
+    fn kept(&self, vbucket: u16) -> usize {
+        let log = self.0.shards[usize::from(vbucket) % self.0.shards.len()].log(VBucketId(vbucket)).unwrap();
+        usize::try_from(log.end().since(log.start())).unwrap()
+    }
+
+    fn percent(&self, vbucket: u16) -> usize {
+        100 * self.kept(vbucket) * PAYLOAD_BYTES / self.memory_bytes()
+    }
+}
+
+#[test]
+fn flood_evicts_no_quiet_vbucket() {
+    for mut node in Node::all() {
+        node.push(&[0, 1, 2], 20, 0);
+        let quiet = [1, 2].map(|id| node.kept(id));
+        node.push(&[0, 4], 200, 0);
+        assert_eq!([1, 2].map(|id| node.kept(id)), quiet);
+        assert!(node.percent(0) >= 30 && node.percent(4) >= 30, "{} %", node.percent(0));
+    }
+}
+
+#[test]
+fn expired_messages_go_before_the_largest_history() {
+    for mut node in Node::all() {
+        node.push(&[1], 50, 0);
+        let live = node.kept(1);
+        node.push(&[0, 2, 3, 4], 200, 1);
+        assert_eq!(node.kept(1), live);
+    }
+}
+
+#[test]
+fn even_load_copies_nothing() {
+    for mut node in Node::all() {
+        node.push(&Vec::from_iter(0..VBUCKETS), 200, 0);
+        assert!(node.0.shards.iter().all(|shard| shard.delivery().feed().spared_bytes() == 0));
+    }
+}
+
+#[test]
+fn crowded_node_keeps_room_for_the_flood_and_for_the_smallest_history() {
+    for mut node in Node::all() {
+        node.push(&[1], 1, 0);
+        let smallest = node.kept(1);
+        for _ in 0..30 {
+            node.push(&Vec::from_iter(2..VBUCKETS), 4, 0);
+            node.push(&[0], 12, 0);
+        }
+        assert_eq!(node.kept(1), smallest);
+        assert!(node.percent(0) >= 10 && (2..VBUCKETS).all(|id| node.percent(id) >= 2), "{} %", node.percent(0));
+    }
+}
+
+#[test]
+fn spared_history_gives_way_when_its_vbucket_floods() {
+    for mut node in Node::all() {
+        node.push(&[1], 10, 0);
+        node.push(&[0], 120, 0);
+        node.push(&[1], 200, 0);
+        let feed = node.0.shards.last().unwrap().delivery().feed();
+        assert_eq!(feed.holding(VBucketId(1)).oldest_spared(), None);
+        assert!(node.percent(0) >= 15 && node.percent(1) >= 50, "{} and {} %", node.percent(0), node.percent(1));
+    }
+}
+
+#[test]
+fn spared_messages_give_way_to_groups() {
+    for mut node in Node::all() {
+        node.push(&[1], 50, 0);
+        node.push(&[0], 100, 1);
+        for percent in 1..=70 {
+            let bytes = node.memory_bytes() * percent / 100;
+            node.0.act(0, |shard, out| shard.set_group_bytes(bytes, out));
+            assert!(node.0.memory_used() <= node.memory_bytes(), "at {percent} %");
+        }
+    }
+}
