@@ -50,7 +50,7 @@ fn any_node_finds_the_newest_messages_of_all_nodes_once() {
 
 #[test]
 fn retained_values_are_found_after_their_messages_are_evicted() {
-    let node = ServedNode::start_with(&["--memory", "16MiB"]);
+    let node = ServedNode::start_with(&["--memory", "16MiB", "--vbuckets", "16"]);
     for line in ["price.tea=1\n", "price.milk=2\n", "price.tea=3\n", "other=4\n"] {
         node.run(&["push", "--keyed==", "--retain"]).finish(line.as_bytes()).with_code(0);
     }

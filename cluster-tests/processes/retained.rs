@@ -24,10 +24,10 @@ fn values(server: &str, pattern: &str) -> Vec<String> {
     values
 }
 
-/// Pushes more than the memory of a node, so that the node evicts all earlier messages.
+/// Pushes more than the memory of a node to all vbuckets, so that the node evicts all earlier messages.
 fn evict(server: &str) {
-    let line = format!("{}\n", "x".repeat(100_000));
-    push(server, &["filler"], &line.repeat(300)).wait().with_code(0);
+    let lines: String = (0..15_000).map(|key| format!("filler.{key}={}\n", "x".repeat(2_000))).collect();
+    push(server, &["--keyed=="], &lines).wait().with_code(0);
 }
 
 #[test]

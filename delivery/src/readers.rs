@@ -98,6 +98,19 @@ impl Readers {
         self.lagging_before
     }
 
+    /// False when all readers have passed the first of the feed's `blocks`.
+    pub(crate) fn may_need(&mut self, blocks: Range<BlockSeq>) -> bool {
+        const VISITS_MAX: usize = 64;
+        let first = blocks.start;
+        let mut is_needed = self.lagging.len() > VISITS_MAX;
+        if !is_needed {
+            self.visit_lagging(blocks, |reader| {
+                is_needed |= matches!(reader.position, Position::Behind { next, .. } | Position::Overtaken { next, .. } if next <= first);
+            });
+        }
+        is_needed
+    }
+
     /// Wakes the readers in `live`, which were waiting at the end of the feed. They continue at the new block `next`.
     pub(crate) fn leave_live(&mut self, live: Vec<SubscriptionId>, next: BlockSeq, wake: &mut Vec<SubscriptionId>) {
         for id in live {

@@ -33,7 +33,7 @@ def app(broky_node, tmp_path):
 def small(tmp_path):
     """An application on a node with 8 MiB for values."""
     with (
-        Node("--memory", "32MiB", "--workers", "1", "--message-max", "128KiB") as node,
+        Node("--memory", "32MiB", "--workers", "1", "--message-max", "128KiB", "--vbuckets", "1") as node,
         Shop(tmp_path, f"broky://{node.address}") as shop,
         broky.connect(node.address) as shop.app.client,
     ):

@@ -68,7 +68,7 @@ def peak(node: Node) -> str:
 
 
 def check_offline(binary: str) -> str:
-    with watched_node(binary, "--mqtt-queue-max", f"{QUEUE_MAX // MIB}MiB") as node:
+    with watched_node(binary, "--mqtt-queue-max", f"{QUEUE_MAX // MIB}MiB", "--vbuckets", "16") as node:
         publisher = connect(node)
         for name in ("kept", "full"):
             connect(node, name, expiry=600).subscribe(f"{name}/#", GAPS).disconnect()

@@ -94,7 +94,7 @@ fn two_runs_pass_and_leave_no_job_value_or_group() {
 
 #[test]
 fn eviction_from_full_memory_is_no_failure() {
-    let node = ServedNode::start_with(&["--memory", "16MiB"]);
+    let node = ServedNode::start_with(&["--memory", "16MiB", "--vbuckets", "1"]);
     let verify = start(&node, &[]);
     node.push_lines("other", ("x".repeat(50_000) + "\n").repeat(800).as_bytes());
     node.run(&["sub", "!system/inbox/*", "--count", "10"]).wait().with_code(0);

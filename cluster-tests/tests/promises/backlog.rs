@@ -182,7 +182,10 @@ async fn seek_moves_the_position_in_both_directions(workers: u16) {
     create(&node, "jobs", &[]).await;
     push(&client, "jobs", 0..10, 1).await;
     until_report(&node, "jobs", |report| report["lag_messages"] == 10).await;
-    push(&client, "noise", 0..2_000, 50_000).await;
+    let noise = vec![broky_client::Message::new("noise", vec![0; 50_000]).key_partition("jobs"); 20];
+    for _ in 0..100 {
+        client.push(&noise).await.unwrap();
+    }
     let between = std::time::UNIX_EPOCH.elapsed().unwrap().as_nanos().try_into().unwrap();
     push(&client, "jobs", 10..20, 1).await;
     assert!(seek(GroupAction::SeekTime, 1).await.unwrap().note.contains("the oldest message"));

@@ -26,8 +26,8 @@ async fn push(client: &Client, messages: impl Iterator<Item = Message>) -> usize
 async fn one_key_fills_three_quarters_of_the_memory_with_31_workers() {
     let node = start(31);
     let client = node.client().await;
-    // Other keys fill the memory first, so the key must take it from all shards.
-    let others = (0..PAYLOADS).map(|at| Message::new(format!("other.{at}"), vec![0; PAYLOAD_BYTES]));
+    // Expired messages fill the memory first, so the key must take it from all shards.
+    let others = (0..PAYLOADS).map(|at| Message::new(format!("other.{at}"), vec![0; PAYLOAD_BYTES]).ttl_ms(1));
     assert_eq!(push(&client, others).await, PAYLOADS);
     // While another shard waits for a core, the key's shard evicts its own messages. So the scheduler decides how many
     // pushes the key needs. The tests of `shard` check that number.

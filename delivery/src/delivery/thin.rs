@@ -35,10 +35,13 @@ impl Delivery {
     pub fn thin(&mut self, seq: BlockSeq, gives_way: impl Fn(VBucketId, &Holding, &View) -> bool) -> Option<Thinned> {
         assert!(seq <= self.feed.oldest_recent(), "{seq:?} is not the oldest recent block");
         let slot = self.feed.blocks.slot(seq)?;
+        // Later subscriptions never read a relayed block.
+        let is_useful =
+            slot.gaps.is_none() && (slot.kind != Kind::Relayed || self.readers.may_need(seq..self.feed.tail()));
         let is_spared = |vbucket: &VBucketId| {
             let holding = self.feed.holding(*vbucket);
             let has_older = holding.oldest_spared().is_some_and(|oldest| oldest < seq);
-            has_older || slot.gaps.is_none() && !gives_way(*vbucket, holding, self.feed.view(*vbucket))
+            has_older || is_useful && !gives_way(*vbucket, holding, self.feed.view(*vbucket))
         };
         let mut spared: Vec<VBucketId> = vbuckets_of(slot).filter(is_spared).collect();
         if spared.len() < vbuckets_of(slot).count() {

@@ -193,8 +193,8 @@ impl Leader<'_> {
 
     /// Sends the follower the next chunk of missing messages, with about `bytes` bytes.
     fn send_chunk(&mut self, id: SessionId, pass: Pass, bytes: usize, out: &mut Outbox) {
-        let oldest = self.feed.oldest();
-        if pass.at < oldest {
+        let recent = self.feed.oldest_recent();
+        if pass.at < recent && self.feed.at_or_after(pass.at) == recent {
             // The shard has evicted the next block to send, so start the catch-up again. If the follower lacks evicted
             // messages, `start_pass` restarts the follower's log at the leader's log start.
             self.leading.session_mut(id).pass = None;

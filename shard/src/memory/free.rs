@@ -18,10 +18,15 @@ use crate::shard::Shard;
 /// The most memory that one call spares when the node has no reserve.
 const URGENT_SPARING_BYTES_MAX: usize = 16 << 20;
 
+/// One call thins spared blocks of at most the size of so many arenas.
+const THINNED_ARENAS_MAX: usize = 4;
+
 /// The state of one call of [`Shard::free`].
 #[derive(Default)]
 struct Attempt {
     spared_bytes: usize,
+    /// The size of the spared blocks that the call has thinned. It copies their remaining messages.
+    thinned_bytes: usize,
     largest: Round,
 }
 
@@ -50,7 +55,8 @@ impl Shard {
         // The other shard may have made room from its own blocks meanwhile, but these messages go first.
         let arena_bytes = self.config.memory.arena_bytes();
         let enough = self.delivery.feed().spared_bytes().saturating_sub(arena_bytes);
-        while self.delivery.feed().spared_bytes() > enough && self.evictor().evict_spared() {}
+        let mut attempt = Attempt::default();
+        while self.delivery.feed().spared_bytes() > enough && self.evict_spared(&mut attempt) {}
         self.memory.order.allowance_bytes = 2 * arena_bytes;
         self.free(None, out);
         self.cut_holders(out);
@@ -89,7 +95,7 @@ impl Shard {
             was_full = true;
             let fits = used <= budget.limit_bytes();
             let has_progress = self.memory.arenas.release_spare(need)
-                || self.evictor().evict_spared()
+                || self.evict_spared(&mut attempt)
                 || if fits { self.sweep_in_turn(&mut attempt) } else { self.evict_urgently(&mut attempt) };
             if !has_progress {
                 break (fits, true);
@@ -126,7 +132,8 @@ impl Shard {
     fn goal_bytes(&self) -> usize {
         let budget = &self.config.memory;
         let to_spare = self.memory.order.own.to_spare;
-        let reserve = to_spare / SPARING_PACE + to_spare.min(2 * budget.arena_bytes());
+        // A spared block is up to a quarter larger than the original.
+        let reserve = to_spare / SPARING_PACE + to_spare / 4 + to_spare.min(2 * budget.arena_bytes());
         budget.target_bytes().min(budget.limit_bytes().saturating_sub(reserve))
     }
 
@@ -139,6 +146,16 @@ impl Shard {
     fn take_census(&mut self) {
         let room_bytes = self.config.memory.target_bytes().saturating_sub(self.unevictable_bytes());
         self.evictor().take_census(room_bytes);
+    }
+
+    /// Thins one spared block whose messages give way.
+    fn evict_spared(&mut self, attempt: &mut Attempt) -> bool {
+        if attempt.thinned_bytes >= THINNED_ARENAS_MAX * self.config.memory.arena_bytes() {
+            return false;
+        }
+        let Some(bytes) = self.evictor().evict_spared() else { return false };
+        attempt.thinned_bytes += bytes;
+        true
     }
 
     /// Sweeps one block if this shard has the oldest arena, and may still spare.
@@ -166,8 +183,9 @@ impl Shard {
         // Less than an arena would not make room, and can be the whole history of a quiet key. Readers that pin much memory
         // are disconnected instead.
         let budget = &self.config.memory;
-        let is_worth_it = self.delivery.feed().spared_bytes() > budget.arena_bytes()
-            && self.memory.arenas.pinned_bytes() <= budget.limit_bytes() / 4;
+        let pinned_bytes = self.memory.arenas.pinned_bytes() + budget.sum_of_others(self.config.shard).pinned_bytes;
+        let is_worth_it =
+            self.delivery.feed().spared_bytes() > budget.arena_bytes() && pinned_bytes <= budget.limit_bytes() / 4;
         is_worth_it && self.evictor().evict_largest_spared(&mut attempt.largest) || self.sweep(attempt)
     }
 

@@ -187,12 +187,13 @@ impl Evictor<'_> {
         Some(thinned)
     }
 
-    /// Evicts spared messages that give way by the rule. Returns false when there are none.
-    pub(super) fn evict_spared(&mut self) -> bool {
+    /// Evicts spared messages that give way by the rule. Returns the size of their block, or `None` when there are none.
+    pub(super) fn evict_spared(&mut self) -> Option<usize> {
+        let before = self.order.changed_bytes;
         let mut round = std::mem::take(&mut self.order.regular);
         let has_evicted = self.step(&mut round);
         self.order.regular = round;
-        has_evicted
+        has_evicted.then(|| self.order.changed_bytes - before)
     }
 
     /// Evicts from this shard's largest spared histories, whatever the rule. Returns false when it has none.

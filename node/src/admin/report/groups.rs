@@ -76,8 +76,7 @@ impl Admin {
     }
 
     pub(super) async fn own_starts(&self) -> Option<OwnStarts> {
-        let oldest_stored_at =
-            self.ask_workers(ToWorker::Stats).await?.iter().filter_map(|it| it.oldest_stored_at).min();
+        let oldest_stored_at = super::history_start(&self.ask_workers(ToWorker::Stats).await?);
         let logs = self.ask_workers(ToWorker::Logs).await?;
         Some(OwnStarts {
             offsets: logs.iter().flatten().map(|log| (log.vbucket.0, log.start.0)).collect(),

@@ -137,6 +137,14 @@ pub(crate) fn unix_seconds() -> f64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64()
 }
 
+/// The time from which the node has the messages of every key, in Unix nanoseconds.
+fn history_start(workers: &[WorkerStats]) -> Option<i64> {
+    // Quiet shards keep their old messages beside a flood, so the shard with the shortest history counts.
+    let evicting = workers.iter().filter(|worker| worker.shard.evicted_messages > 0);
+    let shortest = evicting.filter_map(|worker| worker.oldest_stored_at).max();
+    shortest.or_else(|| workers.iter().filter_map(|worker| worker.oldest_stored_at).min())
+}
+
 impl Admin {
     /// Answers a [`Question`] for this node, in JSON. `None` when a worker does not answer.
     pub(crate) async fn report(&self, question: Question) -> Option<Bytes> {
@@ -225,10 +233,7 @@ impl Admin {
     /// Adds up the figures of the workers' shards.
     pub(super) fn storage(&self, workers: &[WorkerStats]) -> Storage {
         let sum = |of: fn(&WorkerStats) -> usize| workers.iter().map(of).sum::<usize>() as u64;
-        // Quiet shards keep their old messages beside a flood, so the shard with the shortest history counts.
-        let evicting = workers.iter().filter(|worker| worker.shard.evicted_messages > 0);
-        let shortest = evicting.filter_map(|worker| worker.oldest_stored_at).max();
-        let oldest = shortest.or_else(|| workers.iter().filter_map(|worker| worker.oldest_stored_at).min());
+        let oldest = history_start(workers);
         let stored = oldest.map(|unix_ns| Duration::from_nanos(unix_ns.try_into().unwrap_or_default()));
         Storage {
             oldest_message_seconds: stored.map(|stored| (unix_seconds() - stored.as_secs_f64()).max(0.0)),
