@@ -22,7 +22,7 @@ pub struct DeliveryFlags {
     pub exclusive: bool,
     /// The key_partitions take turns. With `--fair=N`, each runs at most N jobs across all workers. `--fair=false` ends that.
     #[arg(long, value_name = "N", requires = "group", value_parser = parse_fair)]
-    #[arg(num_args = 0..=1, default_missing_value = "true")]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub fair: Option<String>,
     /// Time that a member has to acknowledge a message, such as `500ms` or `5m`. After that, the group delivers the
     /// message again. Default of a new group: 30s.

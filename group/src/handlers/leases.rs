@@ -104,9 +104,12 @@ fn check_lease(life: &mut Lifecycle<'_>, lease: Lease) -> Option<Key<Job>> {
 }
 
 fn renew(life: &mut Lifecycle<'_>, now: Timestamp, key: Key<Job>, holder: Option<Key<Member>>) {
-    let renewal = Transition::RenewLease { until: life.jobs.lease_end(now, key, life.options), holder };
+    let until = life.jobs.lease_end(now, key, life.options);
+    let renewal = Transition::RenewLease { until, holder };
     if life.jobs[key].state.allows(renewal) {
         life.apply(key, renewal);
         life.progress.mark_urgent(&life.jobs[key]);
+    } else if life.options.fair.has_limit() {
+        life.jobs.extend_unread_lease(key, until);
     }
 }

@@ -191,6 +191,11 @@ impl Jobs {
         self.lists.unread_delays.insert(key, until);
     }
 
+    /// Keeps an unread job in the limit of its partition while its taker extends the lease.
+    pub(crate) fn extend_unread_lease(&mut self, key: Key<Job>, until: Timestamp) {
+        self.lists.unread_delays.entry(key).and_modify(|end| *end = until.max(*end));
+    }
+
     /// The stored ends of the leases of unread jobs.
     pub(super) fn unread_lease_ends(&self) -> impl Iterator<Item = Timestamp> {
         self.lists.unread_delays.iter().filter(|(key, _)| self.all[**key].lease != 0).map(|(_, end)| *end)

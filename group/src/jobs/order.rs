@@ -44,7 +44,11 @@ impl Jobs {
             {
                 return Some(delivery);
             }
-            let fresh = if self.prefers_fresh { self.common_queue().find(Queue::first_fresh) } else { None };
+            let fresh = if self.prefers_fresh && self.lanes.is_empty() {
+                self.common_queue().find(Queue::first_fresh)
+            } else {
+                None
+            };
             if self.is_ordered() && fresh.is_none() && self.partitions.has_ready() {
                 let (key, member) = self.partitions.next(members, |key| self.all[key].company(max_attempts))?;
                 if self.gather_predecessors(key, members, &jobs_up_to) {

@@ -46,11 +46,13 @@ pub(super) async fn close(State(admin): State<Arc<Admin>>, Path(id): Path<String
 /// With TLS, the server admits only admins. Without it, all users can reach a port that is not on loopback.
 fn may_see_keys(admin: &Admin, headers: &HeaderMap) -> bool {
     let access = &admin.config.access;
-    if admin.tls().is_some() || admin.config.admin_listen.ip().is_loopback() || !access.can_change() {
+    let is_wider = super::messages::is_wider(admin.config.admin_listen.ip(), admin.config.listen.ip());
+    if admin.tls().is_some() || admin.config.admin_listen.ip().is_loopback() || !access.can_change() && !is_wider {
         return true;
     }
     // A request without a token must not count as a failed login.
-    headers.contains_key(header::AUTHORIZATION)
+    access.can_change()
+        && headers.contains_key(header::AUTHORIZATION)
         && access.identify(&access.credential(true, None, headers)).is_ok_and(|user| user.is_admin)
 }
 

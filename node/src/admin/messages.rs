@@ -84,7 +84,7 @@ fn check(admin: &Admin, request: &Request) -> Result<Wanted, Answer> {
 }
 
 /// Whether other machines can reach the admin port, but not the client port.
-fn is_wider(admin: IpAddr, clients: IpAddr) -> bool {
+pub(super) fn is_wider(admin: IpAddr, clients: IpAddr) -> bool {
     clients.is_loopback() && !admin.is_loopback()
 }
 
