@@ -156,28 +156,38 @@ fn claim_with_a_wrong_token_counts_for_the_true_partition() {
 }
 
 /// A new coordinator has read job 0, but not the leased job 1 of the same partition.
-fn with_unread_lease() -> Coordinator {
+fn with_unread_lease() -> (Coordinator, Worker) {
     let mut queue = queue_of("1", &[0, 0]);
     Worker::start(&mut queue, A, false, 1);
     queue.nack(A, 0, Nack::After(Duration::from_millis(1)));
-    assert_eq!(Worker::start(&mut queue, B, true, 1).offsets(), [1]);
+    let taker = Worker::start(&mut queue, B, true, 1);
+    assert_eq!(taker.offsets(), [1]);
     queue.fail_over();
     queue.join(A, 1, 9).unwrap();
     add(&mut queue, &[0]);
     assert_eq!(queue.wait(Duration::from_secs(1)).assignments, []);
-    queue
+    (queue, taker)
+}
+
+#[test]
+fn unread_job_keeps_its_place_while_its_taker_extends_the_lease() {
+    let (mut queue, taker) = with_unread_lease();
+    for _ in 0..200 {
+        taker.extend_all(&mut queue);
+        assert_eq!(queue.wait(Duration::from_secs(1)).assignments, []);
+    }
 }
 
 #[test]
 fn deliveries_wait_until_an_inherited_lease_is_read() {
-    let queue = &mut with_unread_lease();
+    let queue = &mut with_unread_lease().0;
     add(queue, &[0, 1]);
     assert_eq!(offsets(&queue.flush()), [2]);
 }
 
 #[test]
 fn unreadable_lease_delays_the_deliveries_only_until_its_end() {
-    let queue = &mut with_unread_lease();
+    let queue = &mut with_unread_lease().0;
     let mut timeouts = (0..99).map(|_| queue.wait(queue.group.next_timeout().unwrap().since(queue.now)));
     assert!(timeouts.any(|out| offsets(&out) == [0]));
 }

@@ -56,7 +56,7 @@ impl Worker {
         self.fill(queue);
     }
 
-    fn extend_all(&self, queue: &mut Coordinator) {
+    pub(crate) fn extend_all(&self, queue: &mut Coordinator) {
         for (offset, lease) in &self.jobs {
             if let Some(lease) = lease {
                 queue.group.hear_taker(queue.now, self.id, "");
