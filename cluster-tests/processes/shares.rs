@@ -137,3 +137,25 @@ fn node_does_not_start_with_shares_that_it_cannot_honour() {
         assert_says(&refused_node(&["--access", &access, "--memory", "16MiB"]), words);
     }
 }
+
+#[test]
+fn share_that_is_added_during_a_stop_keeps_the_saved_results() {
+    let files = Folder::new();
+    let access = files.file("access.toml");
+    replace(&access, ANYONE);
+    let flags = ["--access", &access, "--memory", "16MiB", "--save-on-stop"];
+    let spec = NodeSpec { data_dir: Some(folder("new-share")), ..lone_node(&flags) };
+    let node = ServedNode::spawn(&spec);
+    until_ready(&node.admin);
+    (0..9).for_each(|number| drop(retain(&node, &format!("shop.{number}"), &["--evictable"]).with_code(0)));
+    node.stop();
+
+    replace(&access, access_with("1MiB"));
+    let node = ServedNode::spawn(&spec);
+    until_ready(&node.admin);
+    retain(&node, "shop.9", &["--evictable"]).with_code(0);
+    let left = until("the write displaces results", || Some(keys(&node)).filter(|keys| keys[0] != "shop.0"));
+    assert!(left.len() >= 7, "{left:?}");
+    assert_eq!(metric(&node.admin, "broky_backlogs_max_bytes "), 5_242_880.0);
+    node.groups(&["create", "games", "--queue", "--backlog-max", "5200KiB"]).with_code(0);
+}

@@ -11,6 +11,7 @@
 //! *History* is the messages from before the group's creation or last seek. The coordinator reads it faster than any
 //! member works. So while it reads history, it pauses at the limit, and drops nothing. But no member makes room in a backlog of
 //! parked jobs alone. With `drop_oldest`, such a backlog drops the dead letters beyond its limit, and reads on within the margin.
+//! In a user's share, it drops at most the bytes that have arrived beyond the limit.
 
 use std::time::Duration;
 
@@ -43,6 +44,8 @@ pub struct Room {
     pub backlog_bytes: usize,
     /// Whether that limit is lower than usual, because the nodes lack room.
     pub is_short: bool,
+    /// Whether the group is in a user's share, whose limit can fall to 0.
+    pub is_in_share: bool,
     /// The group assigns no more messages while its members hold this many bytes.
     pub outstanding_bytes: usize,
     /// When this many messages are unsaved, the group saves them at once. At most [`MESSAGES_HELD_MAX`].
@@ -91,6 +94,8 @@ pub(crate) struct Limit {
     /// The group counts as reading history until this many bytes of newer messages have arrived in a row. Shards finish
     /// their history at different times.
     history_bytes: usize,
+    /// The bytes of history that have arrived beyond the limit, and have displaced nothing yet.
+    history_excess_bytes: usize,
     /// Since when the coordinator could read, and has read no history.
     silent_since: Option<Timestamp>,
 }
@@ -101,6 +106,7 @@ impl Default for Room {
         Self {
             backlog_bytes,
             is_short: false,
+            is_in_share: false,
             outstanding_bytes,
             unsaved_messages: MESSAGES_HELD_MAX,
             may_save: true,
@@ -187,10 +193,15 @@ impl Limit {
     pub(crate) fn note_arrival(&mut self, key: Key<Job>, is_history: bool, jobs: &Jobs, options: &Options) {
         let limit = self.bytes_max(options);
         let cost = || jobs[key].body_len() + BACKLOG_OVERHEAD_BYTES;
+        if self.room.is_in_share && (is_history || self.history_bytes > 0) {
+            self.history_excess_bytes += jobs.backlog_bytes().saturating_sub(limit).min(cost());
+        }
         if is_history {
             // A group that drops nothing need not be careful about the end of its history.
             let is_dropping = options.when_full == WhenFull::DropOldest;
             self.history_bytes = if is_dropping { (limit / 2).min(MARGIN_BYTES) } else { 1 };
+            // The limit 0 of a full share must pause the reading too.
+            self.history_bytes = self.history_bytes.max(usize::from(self.room.is_in_share));
             self.silent_since = None;
         } else if self.history_bytes > 0 {
             self.history_bytes = self.history_bytes.saturating_sub(cost());
@@ -222,7 +233,12 @@ impl Limit {
     /// nothing.
     pub(crate) fn take_excess(&mut self, jobs: &Jobs, options: &Options) -> Option<Excess> {
         let over_bytes = jobs.backlog_bytes().saturating_sub(self.bytes_max(options));
-        self.excess_bytes = if self.is_clogged(jobs, options) { over_bytes } else { self.excess_bytes.min(over_bytes) };
+        self.history_excess_bytes = self.history_excess_bytes.min(over_bytes);
+        self.excess_bytes = match self.is_clogged(jobs, options) {
+            true if self.room.is_in_share && self.room.is_short => std::mem::take(&mut self.history_excess_bytes),
+            true => over_bytes,
+            false => self.excess_bytes.min(over_bytes),
+        };
         let scheduled_arrivals = std::mem::take(&mut self.scheduled_arrivals);
         let scheduled_bytes = std::mem::take(&mut self.scheduled_excess_bytes);
         if options.when_full == WhenFull::Reject {

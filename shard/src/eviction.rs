@@ -32,6 +32,8 @@ const REVISIT_PERIOD_NS: u64 = 1_000_000_000;
 pub(crate) struct Eviction {
     /// On the cluster clock.
     revisited_ns: i64,
+    /// Set while a shard with shares loads its saved values, because the shares may have changed since the stop.
+    pub(crate) spares_new_values: bool,
 }
 
 impl Shard {
@@ -74,6 +76,9 @@ impl Shard {
 
     /// Marks up to `values_max` values of each pool as surplus. Returns whether it has reached that number.
     pub(crate) fn mark_surplus(&mut self, values_max: usize) -> bool {
+        if self.eviction.spares_new_values {
+            self.delivery.retained_mut().evictable_mut().spare_all();
+        }
         let others = self.config.memory.sum_of_others(self.config.shard);
         let common_room =
             self.config.memory.evictable_bytes_max(self.delivery.retained().value_bytes() + others.value_bytes);

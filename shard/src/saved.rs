@@ -165,6 +165,7 @@ impl Shard {
     /// block first, and the uncommitted blocks. Pass this map or a newer one to [`Shard::handle_map`] afterwards.
     pub fn load<'a>(&'a mut self, map: &'a ClusterMap, trust: Trust, survey: &'a Survey) -> Loader<'a> {
         let missing = VBucketMap::new(self.config.vbuckets, |_| None);
+        self.eviction.spares_new_values = !self.delivery.retained().shares().is_empty();
         Loader { shard: self, map, trust, survey, missing, loaded: Loaded::default() }
     }
 
@@ -253,6 +254,7 @@ impl Loader<'_> {
     /// See [`InvalidRecords`].
     pub fn finish(self, out: &mut Outbox) -> Result<Loaded, InvalidRecords> {
         self.shard.flush(out);
+        self.shard.eviction.spares_new_values = false;
         let is_whole = self.missing.values().flatten().all(Range::is_empty);
         is_whole.then_some(self.loaded).ok_or(InvalidRecords)
     }

@@ -118,7 +118,7 @@ impl Evictable {
     }
 
     /// Lets the present values stay until writes displace them.
-    pub(super) fn spare_all(&mut self) {
+    pub fn spare_all(&mut self) {
         self.of_shares.iter_mut().chain([&mut self.common]).for_each(|pool| pool.spared_bytes = pool.kept_bytes);
     }
 

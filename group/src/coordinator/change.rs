@@ -18,7 +18,7 @@ use super::action::{Action, CallId, Note, Ticket};
 use super::context::Context;
 use super::deliveries::start_positions;
 use super::request::{Change, Kind, check_access, check_author, define, of_options};
-use super::room::check_backlog_max;
+use super::room::{check_backlog_max, check_share};
 use super::running::Running;
 use super::seats::definition;
 use super::source::Source;
@@ -217,6 +217,7 @@ fn updated(cx: &mut Context<'_>, before: &Options, change: &Change) -> Result<Op
         cx.check_jobs()?;
     }
     if options.backlog_bytes_max() != before.backlog_bytes_max() {
+        check_share(cx, &options)?;
         check_backlog_max(cx, &options)?;
     }
     Ok(options)

@@ -60,7 +60,7 @@ impl Coordinator {
         for name in self.keeper.queue.split_off(self.keeper.queue.len().saturating_sub(STARTS_MAX)) {
             // Only a member may stop another group to make room.
             if self.find(&name).is_none()
-                && !self.is_full()
+                && self.has_room_for(host, &name)
                 && let Ok(site) = self.site_of(host.shard(), &name)
             {
                 self.insert(Slot::loading(host, site));

@@ -120,6 +120,8 @@ pub struct Coordinator {
     timers: BTreeSet<(Timestamp, SlotKey)>,
     /// The slots that have had an input since their last turn.
     changed: BTreeSet<SlotKey>,
+    /// The slots whose turns come before those of `changed`. A timeout leaves some here only after an [`Action::Claim`].
+    due: BTreeSet<SlotKey>,
     keeper: Keeper,
     admission: Admission,
     heap: Heap,
@@ -160,6 +162,7 @@ impl Coordinator {
             next_key: SlotKey::default(),
             timers: BTreeSet::new(),
             changed: BTreeSet::new(),
+            due: BTreeSet::new(),
             keeper: Keeper::default(),
             admission: Admission::new(settings.catching_up_max),
             heap: Heap::default(),
@@ -273,8 +276,11 @@ impl Coordinator {
         if self.stop.is_some() {
             return None;
         }
-        let has_work =
-            !self.changed.is_empty() || self.keeper.has_queue() || self.admission.has_batch() || !self.ended.is_empty();
+        let has_work = !self.changed.is_empty()
+            || !self.due.is_empty()
+            || self.keeper.has_queue()
+            || self.admission.has_batch()
+            || !self.ended.is_empty();
         has_work
             .then(Timestamp::default)
             .into_iter()
@@ -295,10 +301,19 @@ impl Coordinator {
         if let Some(mut freed) = self.ended.pop_if(|ended| ended.free(self.settings.step_jobs)) {
             self.heap.replace(&mut freed.heap_bytes, 0, out);
         }
-        self.changed
-            .extend(self.timers.iter().take_while(|(at, _)| *at <= clock.now).take(TIMERS_MAX).map(|(_, key)| *key));
-        while let Some(key) = self.changed.pop_first() {
+        if self.due.is_empty() {
+            std::mem::swap(&mut self.due, &mut self.changed);
+            self.due.extend(
+                self.timers.iter().take_while(|(at, _)| *at <= clock.now).take(TIMERS_MAX).map(|(_, key)| *key),
+            );
+        }
+        while let Some(key) = self.due.pop_first() {
+            let earlier = out.len();
             self.turn(host, clock, key, out);
+            // The share must count a claim first, or the next group would take the same room.
+            if out.iter().skip(earlier).any(|action| matches!(action, Action::Claim(..))) {
+                break;
+            }
         }
         for key in self.admission.take_batch() {
             self.slots.get_mut(&key).into_iter().for_each(Slot::grant_permit);
@@ -367,7 +382,7 @@ impl Coordinator {
             return Ok(*key);
         }
         let site = self.site_of(host.shard(), name).map_err(|reason| refusal(ErrorCode::NotLeader, name, reason))?;
-        if self.is_full() {
+        if !self.has_room_for(host, name) {
             self.make_room(host, name, out)?;
         }
         Ok(self.insert(Slot::loading(host, site)))
@@ -386,6 +401,12 @@ impl Coordinator {
         let refusal = Refusal::new(ErrorCode::NotReady, format!("group {} has stopped; join again", site.name));
         self.end(host, site.last_id.slot, &refusal, out);
         Ok(())
+    }
+
+    /// A share pays for its groups, so these also start at a full coordinator. Twice the limit bounds the groups that still load.
+    fn has_room_for(&self, host: &dyn Host, name: &GroupName) -> bool {
+        !self.is_full()
+            || self.slots.len() / 2 < self.settings.groups_max && host.share_of(name).is_some_and(room::can_run)
     }
 
     fn is_full(&self) -> bool {

@@ -16,7 +16,7 @@ use super::action::CallId;
 use super::context::Context;
 use super::current::Currency;
 use super::jobs_request::JobsAsked;
-use super::room::check_backlog_max;
+use super::room::{check_backlog_max, check_share};
 use super::store::Batch;
 use super::{Host, NO_SUCH_GROUP, Patterns};
 use crate::members::{Held, Join, JoinError, MemberId, WEIGHT_MAX};
@@ -203,6 +203,9 @@ impl Asked {
         let defaults = if stated.is_queue { Options::of_queue(&cx.site.name) } else { Options::default() };
         let options = define(cx, &defaults, stated).and_then(|options| {
             check_author(cx, rights.as_ref(), &options)?;
+            if matches!(self, Self::Change(_)) {
+                check_share(cx, &options)?;
+            }
             check_backlog_max(cx, &options).map(|()| options)
         });
         if options.as_ref().is_ok_and(|options| options.fair != Fair::Off) {

@@ -1,8 +1,11 @@
 //! The room of a running group: sets its limits from the memory of the nodes, and reports its demand to them.
 
+use std::time::Duration;
+
 use broky_proto::error::Refusal;
 use broky_proto::id::UserId;
 use broky_proto::planted::Bug;
+use broky_proto::time::Timestamp;
 use broky_proto::v1::ErrorCode;
 use broky_records::Action::CountHeap;
 
@@ -12,7 +15,7 @@ use super::context::Context;
 use crate::group::Group;
 use crate::limit::Room;
 use crate::options::{BACKLOG_BYTES_MIN, Options, WhenFull};
-use crate::rounds::{GroupShare, Rejects, limit_for, working_bytes};
+use crate::rounds::{GroupShare, Rejects, ShareRoom, limit_for, working_bytes};
 
 /// The node's budget learns of the memory of a coordinator's groups in steps of this size.
 const STEP_BYTES: usize = 16 << 10;
@@ -27,6 +30,8 @@ const POSITIONS_BYTES: usize = 3 << 10;
 const CLAIM_BYTES_MIN: usize = 8 << 10;
 /// The share learns of a backlog's size in steps of this size.
 const CLAIM_STEP_BYTES: usize = 4 << 10;
+/// A queue stays a rival for the room of its share this long after a push.
+const RIVAL_TIME: Duration = Duration::from_secs(2);
 
 /// The state with which a running group takes part in the rounds between nodes.
 #[derive(Default)]
@@ -42,6 +47,10 @@ pub(super) struct Share {
     cure: String,
     /// The latest [`Action::Claim`].
     claimed_bytes: usize,
+    /// The latest limit that the user's share has allowed. `None` outside shares.
+    limit_in_share: Option<usize>,
+    /// Until when a queue is a rival for the room of its share.
+    rival_until: Timestamp,
 }
 
 /// The memory of all groups of a coordinator, besides their records.
@@ -86,24 +95,41 @@ pub(super) fn backlog_bytes_max(settings: &Settings, options: &Options) -> usize
     options.backlog_bytes_max().unwrap_or(settings.backlog_bytes_max)
 }
 
+/// Checks that the `backlog_max` of a creation or an update fits into the group's share. Members and producers skip this check,
+/// because they must be able to create their group again after a change of the shares.
+pub(super) fn check_share(cx: &Context<'_>, options: &Options) -> Result<(), Refusal> {
+    let Some(GroupShare { name, bytes_max, .. }) = cx.host.share_of(&cx.site.name) else { return Ok(()) };
+    let Some(wanted) = options.backlog_bytes_max().filter(|wanted| *wanted > bytes_max) else { return Ok(()) };
+    let reason = format!(
+        "`backlog_max` is {wanted} bytes, but the share of {name} has {bytes_max} bytes; lower the one, or raise \
+         the other in the access file"
+    );
+    Err(cx.refusal(ErrorCode::LimitExceeded, reason))
+}
+
+/// Whether a share can pay for its group to run.
+pub(super) fn can_run(share: GroupShare<'_>) -> bool {
+    share.room.left_for(share.own_bytes) >= CLAIM_BYTES_MIN
+}
+
+/// The least limit of a group with members. The limit also bounds the running jobs, and members must be able to drain a full share.
+/// All such groups together grow by an eighth of the share at most.
+fn floor_bytes(share: GroupShare<'_>, backlog_bytes: usize) -> usize {
+    let limit_bytes = share.room.limit_bytes + (share.bytes_max / 8).max(BACKLOG_BYTES_MIN);
+    let left = ShareRoom { limit_bytes, ..share.room }.left_for(share.own_bytes);
+    left.saturating_sub(CLAIM_BYTES_MIN).max(backlog_bytes).min(BACKLOG_BYTES_MIN)
+}
+
 /// Checks that this node can hold the backlog of a group with these options.
 pub(super) fn check_backlog_max(cx: &Context<'_>, options: &Options) -> Result<(), Refusal> {
-    if let Some(GroupShare { name, bytes_max, .. }) = cx.host.share_of(&cx.site.name) {
-        let Some(wanted) = options.backlog_bytes_max().filter(|wanted| *wanted > bytes_max) else { return Ok(()) };
-        let reason = format!(
-            "`backlog_max` is {wanted} bytes, but the share of {name} has {bytes_max} bytes; lower the one, or raise \
-             the other in the access file"
-        );
-        return Err(cx.refusal(ErrorCode::LimitExceeded, reason));
-    }
     let wanted = backlog_bytes_max(cx.settings, options);
-    let share = cx.host.shard().room().share_bytes;
+    let share = cx.host.shard().room().memory_bytes / 3;
     if wanted <= share {
         return Ok(());
     }
     let reason = format!(
-        "`backlog_max` is {wanted} bytes, but the backlogs of a node may take {share} bytes, a third of its --memory \
-         without the shares of users; lower the one, or raise the other"
+        "`backlog_max` is {wanted} bytes, but the backlogs of a node may take {share} bytes, a third of its --memory; \
+         lower the one, or raise the other"
     );
     Err(cx.refusal(ErrorCode::LimitExceeded, reason))
 }
@@ -119,18 +145,17 @@ impl Share {
             self.updates.and_then(|_| cx.with_demands(|all, site| all.limit_bytes(&site.name, has_members)));
         let elsewhere = elsewhere.unwrap_or(usize::MAX);
         let wanted = backlog_bytes_max(cx.settings, group.options());
-        let allowed = wanted.min(match cx.host.share_of(&cx.site.name) {
-            Some(share) => {
-                let here = share.room.left_for(share.own_bytes).saturating_sub(CLAIM_BYTES_MIN);
-                // The limit also bounds the running jobs, and members must be able to drain a full share.
-                here.min(elsewhere).max(if has_members { BACKLOG_BYTES_MIN } else { 0 })
-            }
-            None => self.common_limit(cx, group, has_members, elsewhere),
+        self.limit_in_share = cx.host.share_of(&cx.site.name).map(|share| {
+            let here = share.room.left_for(share.own_bytes).saturating_sub(CLAIM_BYTES_MIN);
+            here.min(elsewhere).max(if has_members { floor_bytes(share, group.backlog_bytes()) } else { 0 })
         });
+        let allowed =
+            wanted.min(self.limit_in_share.unwrap_or_else(|| self.common_limit(cx, group, has_members, elsewhere)));
         self.allowed_bytes = Some(allowed);
         Room {
             backlog_bytes: allowed,
             is_short: allowed < wanted,
+            is_in_share: self.limit_in_share.is_some(),
             outstanding_bytes: cx.settings.outstanding_bytes_max,
             unsaved_messages: cx.settings.unsaved_messages_max,
             step_jobs: cx.settings.step_jobs,
@@ -183,13 +208,15 @@ impl Share {
             cure.clone_into(&mut self.cure);
         }
         let message_bytes_max = backlog_bytes_max(cx.settings, options);
+        let now = cx.now();
+        if arrived_bytes > 0 {
+            self.rival_until = now.plus(RIVAL_TIME);
+        }
         let is_due = cx.with_demands(|all, site| {
             if before.is_none() {
                 all.open(&site.name, site.vbucket, site.epoch);
             }
             all.set_share(&site.name, user.map(|user| (user, group.record_bytes())));
-            let free_bytes = if is_reading { group.free_bytes() } else { 0 };
-            let has_moved = all.update(&site.name, group.backlog_bytes(), free_bytes, arrived_bytes);
             let limited = || Rejects {
                 patterns: options.patterns().to_vec(),
                 key_partitions: options.key_partitions().to_vec(),
@@ -198,6 +225,13 @@ impl Share {
             };
             let has_changed =
                 (before != self.updates || has_new_cure) && all.set_rejects(&site.name, rejects.then(limited));
+            let mut free_bytes = if is_reading { group.free_bytes() } else { 0 };
+            if let Some(limit) = self.limit_in_share {
+                let is_rival = now < self.rival_until || options.patterns() != [site.name.as_str()];
+                let in_share = limit.saturating_sub(group.backlog_bytes());
+                free_bytes = free_bytes.min(all.divide_share(&site.name, is_rival, in_share));
+            }
+            let has_moved = all.update(&site.name, group.backlog_bytes(), free_bytes, arrived_bytes);
             before.is_none() || has_moved || has_changed
         });
         cx.out.extend(is_due.then_some(Action::RequestRound));
@@ -232,6 +266,17 @@ impl Share {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn groups_with_members_exceed_a_full_share_by_an_eighth_and_can_still_drain() {
+        let room = ShareRoom { user: 1, limit_bytes: 16 << 20, used_bytes: 16 << 20 };
+        let mut share = GroupShare { name: "ann", bytes_max: room.limit_bytes, room, own_bytes: CLAIM_BYTES_MIN };
+        for _ in 0..2_000 {
+            share.room.used_bytes += floor_bytes(share, 0);
+        }
+        assert_eq!(share.room.used_bytes, 18 << 20);
+        assert_eq!(floor_bytes(share, 1 << 20), BACKLOG_BYTES_MIN);
+    }
 
     #[test]
     fn budget_counts_many_small_backlogs_in_few_steps() {

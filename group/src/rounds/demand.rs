@@ -53,6 +53,7 @@ struct Demand {
     nodes: usize,
     /// The user whose share has the group, and the memory of the group's records.
     share: Option<(UserId, usize)>,
+    is_rival: bool,
     rooms: BTreeMap<NodeId, ReplicaRoom>,
 }
 
@@ -70,6 +71,8 @@ pub struct Demands {
     /// Groups that reject no longer, each with its epoch, and the time of the first round that has said so. One [`LEASE`] later,
     /// their gates have ended anyway.
     closed: BTreeMap<GroupName, (Epoch, Option<Timestamp>)>,
+    /// The rivals of each share, from the latest answer that has shares.
+    rivals: BTreeMap<u64, usize>,
 }
 
 /// The size to which a backlog of `backlog_bytes` may grow at a node.
@@ -120,6 +123,7 @@ impl Demands {
                 message_bytes_max: *message_bytes_max,
                 cure: cure.clone(),
                 bytes,
+                rival_in: demand.share.filter(|_| demand.is_rival).map(|(user, _)| user.0),
             })
         };
         let grants = self.open.iter_mut().filter_map(grant).collect();
@@ -129,6 +133,9 @@ impl Demands {
 
     /// Applies a node's answer. `holds_copy` says whether a living node has a replica of a vbucket, or is getting one.
     pub fn handle_answer(&mut self, node: NodeId, answer: &Answer, holds_copy: impl Fn(VBucketId, NodeId) -> bool) {
+        if !answer.shares.is_empty() {
+            self.rivals.clone_from(&answer.rivals);
+        }
         for (name, demand) in &mut self.open {
             demand.debt_bytes += answer.admitted.get(name.as_str()).copied().unwrap_or_default() as f64;
             // A node with another access file may lack the share.
@@ -155,6 +162,7 @@ impl Demands {
             moved_bytes: 0,
             nodes: 1,
             share: None,
+            is_rival: false,
             rooms: BTreeMap::new(),
         };
         self.open.insert(name.clone(), demand);
@@ -181,6 +189,14 @@ impl Demands {
         if let Some(demand) = self.open.get_mut(name) {
             demand.share = share;
         }
+    }
+
+    /// Sets whether a group is a [rival](super::share). Returns its gates' part of the `free_bytes` of its share.
+    pub(crate) fn divide_share(&mut self, name: &GroupName, is_rival: bool, free_bytes: usize) -> usize {
+        let Some(demand) = self.open.get_mut(name).filter(|it| it.rejects.is_some()) else { return free_bytes };
+        let is_counted = std::mem::replace(&mut demand.is_rival, is_rival);
+        let rivals = demand.share.and_then(|(user, _)| self.rivals.get(&user.0));
+        free_bytes.div_ceil(rivals.map_or(1, |rivals| rivals + usize::from(!is_counted)).max(1))
     }
 
     /// Reports a backlog's size and free bytes, and the bytes that have arrived since the last call. Returns whether a round
@@ -217,6 +233,7 @@ impl Demands {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::rounds::{Leases, ShareRoom};
 
     const MIB: usize = 1 << 20;
 
@@ -249,8 +266,8 @@ mod tests {
         demands.open(&name, VBucketId(0), Epoch(1));
         demands.set_share(&name, Some((UserId(7), MIB)));
         for (node, user, used_mib, expected) in [(1, 7, 1, 8 * MIB), (2, 7, 6, 3 * MIB), (3, 8, 0, BACKLOG_BYTES_MIN)] {
-            let mut answer = crate::Leases::<()>::default().handle_round(Timestamp(1), Round::default(), room(150, 4));
-            answer.shares.push(crate::ShareRoom { user, limit_bytes: 8 * MIB, used_bytes: used_mib * MIB });
+            let mut answer = Leases::<()>::default().handle_round(Timestamp(1), Round::default(), room(150, 4));
+            answer.shares.push(ShareRoom { user, limit_bytes: 8 * MIB, used_bytes: used_mib * MIB });
             demands.handle_answer(NodeId(node), &answer, |_, _| true);
             assert_eq!(demands.limit_bytes(&name, false), Some(expected));
         }
@@ -262,11 +279,31 @@ mod tests {
         let name = GroupName::new("g").unwrap();
         demands.open(&name, VBucketId(0), Epoch(1));
         demands.set_share(&name, Some((UserId(7), 0)));
-        let mut answer = crate::Leases::<()>::default().handle_round(Timestamp(1), Round::default(), room(0, 0));
-        answer.shares.push(crate::ShareRoom { user: 7, limit_bytes: MIB, used_bytes: MIB });
+        let mut answer = Leases::<()>::default().handle_round(Timestamp(1), Round::default(), room(0, 0));
+        answer.shares.push(ShareRoom { user: 7, limit_bytes: MIB, used_bytes: MIB });
         answer.limits_in_shares.insert("g".into(), MIB);
         demands.handle_answer(NodeId(1), &answer, |_, _| true);
         assert_eq!(demands.limit_bytes(&name, false), Some(MIB));
+    }
+
+    #[test]
+    fn only_rivals_of_the_same_share_divide_its_room_across_coordinators() {
+        let mut leases = Leases::<()>::default();
+        let groups = [("idle", 7, false, 900), ("other", 8, true, 900), ("a", 7, true, 900), ("b", 7, true, 450)];
+        for (name, user, is_rival, expected) in groups {
+            let mut demands = Demands::default();
+            let name = GroupName::new(name).unwrap();
+            demands.open(&name, VBucketId(0), Epoch(1));
+            demands.set_share(&name, Some((UserId(user), 0)));
+            let rejects =
+                Rejects { patterns: Vec::new(), key_partitions: Vec::new(), message_bytes_max: 1, cure: String::new() };
+            demands.set_rejects(&name, Some(rejects));
+            demands.divide_share(&name, is_rival, 900);
+            let mut answer = leases.handle_round(Timestamp(1), demands.round(Timestamp(1), 1).0, room(0, 0));
+            answer.shares.push(ShareRoom { user, limit_bytes: 900, used_bytes: 0 });
+            demands.handle_answer(NodeId(1), &answer, |_, _| true);
+            assert_eq!(demands.divide_share(&name, is_rival, 900), expected, "{name}");
+        }
     }
 
     #[test]
@@ -294,6 +331,7 @@ mod tests {
                 room: room(0, 0),
                 shares: Vec::new(),
                 limits_in_shares: [].into(),
+                rivals: [].into(),
                 records_version: 0,
             },
             |_, _| false,

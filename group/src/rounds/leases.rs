@@ -68,7 +68,12 @@ impl<G: Gate> Leases<G> {
             admitted.insert(grant.group.clone(), gate.grant(grant.bytes));
             self.leases.insert(grant.group.clone(), Lease { gate, grant, until: now.plus(LEASE) });
         }
+        let mut rivals = BTreeMap::new();
+        for user in self.leases.values().filter_map(|lease| lease.grant.rival_in) {
+            *rivals.entry(user).or_default() += 1;
+        }
         Answer {
+            rivals,
             admitted,
             room,
             shares: Vec::new(),
@@ -124,6 +129,7 @@ mod tests {
             message_bytes_max: 9,
             cure: String::new(),
             bytes: 1,
+            rival_in: None,
         };
         Round { grants: vec![grant], closed: Vec::new() }
     }

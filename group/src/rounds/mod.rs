@@ -47,6 +47,9 @@ pub struct Grant {
     pub cure: String,
     /// The new allowance.
     bytes: u64,
+    /// The user for whose share the gate is a [rival](share).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    rival_in: Option<u64>,
 }
 
 /// The answer to a [`Round`].
@@ -63,6 +66,9 @@ pub struct Answer {
     /// because a copy gets and removes the records later.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub limits_in_shares: BTreeMap<String, usize>,
+    /// For each user with a share: the number of [rivals](share) among the gates of all coordinators.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    rivals: BTreeMap<u64, usize>,
     /// The highest version of records that the node reads. Broky 0.3 sends none.
     #[serde(default)]
     pub records_version: u32,

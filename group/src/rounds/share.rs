@@ -1,4 +1,7 @@
 //! The room of a group in a user's share. Such a group competes only with the values and the other groups of that share.
+//!
+//! The gates of a share's *rivals* get equal parts of its free room. Each group with `reject` is a rival, except for a queue
+//! without recent pushes. So idle queues do not slow a busy one.
 
 use broky_proto::planted::Bug;
 use serde::{Deserialize, Serialize};

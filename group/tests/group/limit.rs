@@ -173,3 +173,22 @@ fn expired_message_makes_room_first_while_a_new_coordinator_waits_for_members() 
     coordinator.push_many(1, 30_000);
     assert_eq!(coordinator.drain(), [0, 2]);
 }
+
+#[test]
+fn full_share_drops_dead_letters_only_for_arrivals_of_history() {
+    let mut coordinator = Coordinator::new(&[("start", "earliest")]);
+    coordinator.join(A, 1, 20).unwrap();
+    let fail = |coordinator: &mut Coordinator, offset| {
+        coordinator.read(0, body(0, COST), 1);
+        coordinator.flush();
+        coordinator.nack(A, offset, Nack::DeadLetter);
+        coordinator.flush();
+    };
+    (0..10).for_each(|offset| fail(&mut coordinator, offset));
+    coordinator.group.set_room(Room { backlog_bytes: 0, is_short: true, is_in_share: true, ..Room::default() });
+    coordinator.flush();
+    assert_eq!(coordinator.group.stats().dropped, 0);
+    fail(&mut coordinator, 10);
+    assert_eq!(coordinator.group.stats().dropped, 1);
+    assert!(!coordinator.group.wants_more());
+}

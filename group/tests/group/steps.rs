@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use broky_group::{Action, CallId, Clock, Coordinator, Demands, GroupName, Host, Options, Patterns, Settings, Support};
+use broky_group::{
+    Action, CallId, Clock, Coordinator, Demands, GroupName, GroupShare, Host, Options, Patterns, Settings, ShareRoom,
+    Support,
+};
 use broky_proto::error::Refusal;
 use broky_proto::frame::{self, PREFIX_LEN};
 use broky_proto::id::{
@@ -19,6 +22,8 @@ use bytes::Bytes;
 use prost::Message as _;
 
 const MEMORY_BYTES: usize = 1 << 30;
+/// The share of the groups whose names begin with `own`.
+const SHARE_BYTES: usize = 1 << 20;
 const JOBS: usize = 50;
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -30,6 +35,7 @@ struct Node {
     /// By key_partition and key.
     values: BTreeMap<(Bytes, Bytes), Bytes>,
     demands: Demands,
+    claims: BTreeMap<GroupName, usize>,
 }
 
 /// Commits each push at once.
@@ -142,7 +148,49 @@ fn deleted_group_returns_all_its_memory() {
     assert!(driver.node.values.is_empty());
 }
 
+#[test]
+fn simultaneous_enqueues_fill_a_share_once() {
+    let mut driver = Driver::with_jobs(Message::default());
+    let queues = ["own1", "own2", "own3", "own4"];
+    for queue in queues {
+        driver.offer(queue, 1).unwrap();
+        driver.run();
+    }
+    for queue in queues {
+        driver.offer(queue, 80).unwrap();
+    }
+    driver.run();
+    let used: usize = driver.node.claims.values().sum();
+    assert!(used.abs_diff(SHARE_BYTES) < 20_000, "{used}");
+}
+
+#[test]
+fn queue_of_a_share_starts_at_a_full_coordinator() {
+    let mut driver = Driver::with_jobs(Message::default());
+    driver.coordinator =
+        Coordinator::new(Settings { groups_max: 1, ..Settings::new(MEMORY_BYTES, MEMORY_BYTES, 3_600 * SECOND) });
+    driver.enqueue(1, Message::default());
+    assert_eq!(driver.offer("other", 1).unwrap_err().code, ErrorCode::Overloaded);
+    let call = driver.offer("own", 1).unwrap();
+    driver.answer(call).unwrap();
+}
+
 impl Driver {
+    /// Begins to enqueue jobs of 10 KB. The `backlog_max` exceeds the share, as after a change of the access file.
+    fn offer(&mut self, queue: &'static str, count: usize) -> Result<CallId, Refusal> {
+        let message = Some(Message { payload: vec![0; 10_000].into(), ..Message::default() });
+        let request = JobsRequest {
+            group: queue.to_owned(),
+            action: JobsAction::Enqueue.into(),
+            patterns: vec![queue.into()],
+            options: [("backlog_max".to_owned(), (2 * SHARE_BYTES).to_string())].into(),
+            new_jobs: vec![NewJob { message, ..NewJob::default() }; count],
+            ..JobsRequest::default()
+        };
+        let first = ConsumeRequest { request: Some(Request::Jobs(request)) }.encode_to_vec();
+        self.coordinator.open_call(&mut self.node, first.into(), &mut self.out)
+    }
+
     fn with_jobs(message: Message) -> Self {
         let settings = Settings { step_jobs: 4, ..Settings::new(MEMORY_BYTES, MEMORY_BYTES, 3_600 * SECOND) };
         let mut driver = Self {
@@ -231,6 +279,7 @@ impl Driver {
                 self.coordinator.handle_delivery(&mut self.node, source, Ok(frame::encode(&delivery)), &mut self.out);
             }
             Action::Records(Records::CountHeap(bytes)) => self.heap_bytes = bytes,
+            Action::Claim(group, bytes) => _ = self.node.claims.insert(group, bytes),
             _ => {}
         }
     }
@@ -253,6 +302,11 @@ impl Host for Node {
     }
     fn shard(&self) -> &dyn ShardView {
         self
+    }
+    fn share_of(&self, group: &GroupName) -> Option<GroupShare<'_>> {
+        let room = ShareRoom { user: 1, limit_bytes: SHARE_BYTES, used_bytes: self.claims.values().sum() };
+        let own_bytes = self.claims.get(group).copied().unwrap_or_default();
+        group.as_str().starts_with("own").then_some(GroupShare { name: "ann", bytes_max: SHARE_BYTES, room, own_bytes })
     }
     fn patterns(&self) -> &dyn Patterns {
         self

@@ -43,6 +43,9 @@ enum SetError {
          add nodes or raise --memory first"
     )]
     NoRoom { what: &'static str, replicas: u8, percent: u64 },
+    /// Retry with a larger share, or with less data in it.
+    #[error("with {replicas} replicas, a user would need {percent} % of its share; raise it in the access file first")]
+    NoShare { replicas: u8, percent: u64 },
     /// The settings may have changed. A retry is safe.
     #[error(transparent)]
     Propose(#[from] ProposeError),
@@ -52,7 +55,9 @@ impl SetError {
     fn status(&self) -> StatusCode {
         match self {
             Self::Query | Self::Replicas(_) | Self::MinIsr(_) => StatusCode::BAD_REQUEST,
-            Self::NotUpgraded | Self::Frozen { .. } | Self::NoRoom { .. } => StatusCode::CONFLICT,
+            Self::NotUpgraded | Self::Frozen { .. } | Self::NoRoom { .. } | Self::NoShare { .. } => {
+                StatusCode::CONFLICT
+            }
             Self::NoCluster | Self::Propose(ProposeError::NoLeader) => StatusCode::SERVICE_UNAVAILABLE,
             Self::Propose(ProposeError::Unknown) => StatusCode::GATEWAY_TIMEOUT,
         }
@@ -104,7 +109,9 @@ async fn check_room(admin: &Arc<Admin>, copies: Copies) -> Result<(), SetError> 
             return Err(SetError::NoRoom { what, replicas: after, percent });
         }
     }
-    Ok(())
+    let used = sum(|it| it.fullest_share_percent.unwrap_or_default());
+    let percent = used * u64::from(after) / (nodes.len() as u64 * u64::from(before)).max(1);
+    if percent > 100 { Err(SetError::NoShare { replicas: after, percent }) } else { Ok(()) }
 }
 
 /// The settings that `query` asks for. Without `replicas`, the `current` number stays. Without `min_isr`, the default of

@@ -129,6 +129,9 @@ pub struct Storage {
     pub backlog_bytes: u64,
     /// The limit of `backlog_bytes`.
     pub backlog_max_bytes: u64,
+    /// The use of the fullest share of a user. `None` without shares.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fullest_share_percent: Option<u64>,
 }
 
 /// An element of `GET /logs`: the part of a vbucket's log that a node has in memory. The fields are the vbucket, the

@@ -176,6 +176,8 @@ pub(crate) struct WorkerStats {
     pub retained_max_bytes: usize,
     /// The memory of this shard's groups: their records, and the heap of their coordinators.
     pub group_bytes: usize,
+    /// The limit for the sum of `group_bytes` over the node.
+    pub group_max_bytes: usize,
     /// The running and the finished recoveries.
     pub recovery: Recovery,
     /// The counters of MQTT.
@@ -322,6 +324,7 @@ impl Worker {
             oldest_stored_at: shard.delivery().oldest_stored_at(),
             retained_bytes: shard.delivery().retained().value_bytes(),
             evictable_bytes: shard.delivery().retained().evictable().bytes(),
+            group_max_bytes: shard.config().memory.backlog_share_bytes(),
             retained_max_bytes: shard.config().memory.retained_bytes_max(),
             group_bytes: shard.group_bytes(),
             recovery,

@@ -76,6 +76,9 @@ fn show_storage(out: &mut impl Write, storage: Storage) -> Result<()> {
     let Storage { backlog_bytes, backlog_max_bytes, retained_bytes, retained_max_bytes, .. } = storage;
     writeln!(out, "backlogs       {} of {}", show_bytes(backlog_bytes), show_bytes(backlog_max_bytes))?;
     writeln!(out, "retained       {} of {}", show_bytes(retained_bytes), show_bytes(retained_max_bytes))?;
+    if let Some(percent) = storage.fullest_share_percent {
+        writeln!(out, "fullest share  {percent} %")?;
+    }
     if storage.evictable_bytes > 0 {
         writeln!(out, "evictable      {}", show_bytes(storage.evictable_bytes))?;
     }

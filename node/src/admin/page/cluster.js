@@ -33,6 +33,7 @@ function showNodes(nodes, colors, overview, before) {
   });
   const delay = (field) => reported(({ latency }) => latency?.[field] ? `${(1000 * latency[field]).toFixed(1)} ms` : "");
   const share = (used, limit) => badIf(used > 0.8 * limit, bytesOf(used, limit));
+  const hasShares = nodes.some((node) => reportIn(overview, node)?.storage?.fullest_share_percent !== undefined);
   const state = (node) => {
     const duty = node.is_draining ? "draining" : node.is_aside ? "set aside" : "alive";
     const text = node.liveness === "alive" ? duty : STATES[node.liveness];
@@ -52,6 +53,7 @@ function showNodes(nodes, colors, overview, before) {
     ["Memory", reported((report) => bytesOf(report.memory_used_bytes, report.memory_max_bytes))],
     ["Backlogs", stored((it) => share(it.backlog_bytes, it.backlog_max_bytes))],
     ["Retained", stored((it) => share(it.retained_bytes, it.retained_max_bytes))],
+    ...hasShares ? [["Fullest share", stored(({ fullest_share_percent: it = 0 }) => badIf(it > 80, `${it} %`))]] : [],
   ], nodes, "This node is in no cluster yet");
 }
 

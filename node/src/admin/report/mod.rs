@@ -235,6 +235,7 @@ impl Admin {
         let sum = |of: fn(&WorkerStats) -> usize| workers.iter().map(of).sum::<usize>() as u64;
         let oldest = history_start(workers);
         let stored = oldest.map(|unix_ns| Duration::from_nanos(unix_ns.try_into().unwrap_or_default()));
+        let shares = self.config.access.quotas().into_iter().filter(|it| it.is_share() && it.bytes_max > 0);
         Storage {
             oldest_message_seconds: stored.map(|stored| (unix_seconds() - stored.as_secs_f64()).max(0.0)),
             retained_bytes: sum(|w| w.retained_bytes),
@@ -242,7 +243,8 @@ impl Admin {
             evictable_bytes: sum(|w| w.evictable_bytes),
             evicted_after_seconds: self.evicted_after_seconds(workers.iter().map(|w| w.shard)),
             backlog_bytes: sum(|w| w.group_bytes),
-            backlog_max_bytes: self.config.memory_bytes as u64 / 3,
+            backlog_max_bytes: workers.first().map_or(self.config.memory_bytes / 3, |w| w.group_max_bytes) as u64,
+            fullest_share_percent: shares.map(|it| 100 * it.used_bytes() as u64 / it.bytes_max as u64).max(),
         }
     }
 
