@@ -182,8 +182,9 @@ async fn seek_moves_the_position_in_both_directions(workers: u16) {
     create(&node, "jobs", &[]).await;
     push(&client, "jobs", 0..10, 1).await;
     until_report(&node, "jobs", |report| report["lag_messages"] == 10).await;
-    let noise = vec![broky_client::Message::new("noise", vec![0; 50_000]).key_partition("jobs"); 20];
-    for _ in 0..100 {
+    // These requests leave room in the last arena, so that the records of a seek evict nothing.
+    let noise = vec![broky_client::Message::new("noise", vec![0; 50_000]).key_partition("jobs"); 3];
+    for _ in 0..700 {
         client.push(&noise).await.unwrap();
     }
     let between = std::time::UNIX_EPOCH.elapsed().unwrap().as_nanos().try_into().unwrap();
