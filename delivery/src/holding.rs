@@ -85,10 +85,18 @@ impl Holding {
         }
     }
 
-    /// The recent memory that only expired messages precede. The count may stop at `enough_bytes`.
+    /// The memory of the expired messages with which the history begins. The spared part is an estimate.
+    /// The count may stop at `enough_bytes`.
     #[must_use]
     pub fn expired_bytes(&self, cluster_ns: i64, enough_bytes: usize) -> usize {
-        let Some(details) = self.details.as_ref().filter(|it| it.spared.len() == 0) else { return 0 };
+        let Some(details) = self.details.as_ref().filter(|_| self.oldest_expiry_ns().is_some_and(|ns| ns < cluster_ns))
+        else {
+            return 0;
+        };
+        let portions = details.spared.partition_point(|(_, portion)| portion.expires_ns < cluster_ns);
+        if portions < details.spared.len() {
+            return details.spared_bytes / details.spared.len() * portions;
+        }
         let mut expired = self.recent.start..self.recent.start;
         for timed in &details.timed {
             if timed.bytes.start > expired.end || timed.expires_ns >= cluster_ns || expired.len() >= enough_bytes {
@@ -96,7 +104,7 @@ impl Holding {
             }
             expired.end = timed.bytes.end;
         }
-        expired.len()
+        details.spared_bytes + expired.len()
     }
 
     /// Adds the vbucket's portion of a new block.

@@ -13,9 +13,9 @@ const EVEN_DIVISOR: usize = 32;
 pub(crate) struct Census {
     pub(super) total: usize,
     pub(super) largest: usize,
-    /// The messages of dropped copies. No other field counts them as a history.
+    /// The messages of dropped copies. Of the other fields, only `largest` counts them.
     pub(super) unused: usize,
-    /// Recent messages that have expired, and that no live message of their vbucket precedes.
+    /// Messages that have expired, and that no live message of their vbucket precedes.
     pub(super) expired: usize,
     /// The spared blocks, with their overhead.
     pub(super) spared: usize,

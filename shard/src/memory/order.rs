@@ -143,11 +143,11 @@ impl Evictor<'_> {
         *awaits_expiry = false;
         for holding in used() {
             own.total += holding.bytes();
-            own.largest = own.largest.max(holding.bytes());
             let enough_bytes = (self.config.memory.limit_bytes() / EXPIRED_DIVISOR + 1).saturating_sub(own.expired);
             own.expired += holding.expired_bytes(rule.cluster_ns, enough_bytes);
             *awaits_expiry |= holding.oldest_expiry_ns().is_some_and(|ns| ns >= rule.cluster_ns) || own.expired > 0;
         }
+        own.largest = feed.holdings().map(|(_, holding)| holding.bytes()).max().unwrap_or(0);
         own.unused = feed.holdings().map(|(_, holding)| holding.bytes()).sum::<usize>() - own.total;
         if Bug::KeepExpired.is_planted() {
             own.expired = 0;
