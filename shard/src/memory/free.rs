@@ -27,6 +27,8 @@ struct Attempt {
     spared_bytes: usize,
     /// The size of the spared blocks that the call has thinned. It copies their remaining messages.
     thinned_bytes: usize,
+    /// With this much memory in the shard, the call adds nothing to the memory of the node.
+    neutral_bytes: usize,
     largest: Round,
 }
 
@@ -77,11 +79,16 @@ impl Shard {
     /// Frees unused arenas, then evicts messages, until the node's memory fits its goal. If `need` is given, an arena
     /// for `need` more bytes has to fit as well. Leaves the rest to other shards when their blocks are older.
     ///
-    /// Returns false when the node's limit is still exceeded, and no further eviction can free memory.
+    /// Returns false when the node's limit is still exceeded, and this shard could not make room for `need` either.
     pub(super) fn free(&mut self, need: Option<usize>, out: &mut Outbox) -> bool {
         self.memory.arenas.reclaim();
         let first_block = self.delivery.feed().oldest_recent();
-        let mut attempt = Attempt::default();
+        if self.memory.order.misses_flood(&self.config) {
+            self.take_census();
+        }
+        let bytes_before = self.memory_used();
+        let own_growth = need.map_or(0, |need| self.memory.arenas.growth_for(need));
+        let mut attempt = Attempt { neutral_bytes: bytes_before.saturating_sub(own_growth), ..Attempt::default() };
         let mut was_full = false;
         let (fits, is_full) = loop {
             self.publish_usage();
@@ -98,7 +105,8 @@ impl Shard {
                 || self.evict_spared(&mut attempt)
                 || if fits { self.sweep_in_turn(&mut attempt) } else { self.evict_urgently(&mut attempt) };
             if !has_progress {
-                break (fits, true);
+                let is_neutral = growth > 0 && self.memory_used() + growth <= bytes_before;
+                break (fits || is_neutral, true);
             }
         };
         // Not for each block: this can visit all subscriptions, and one arena has thousands of small blocks.
@@ -179,6 +187,10 @@ impl Shard {
     fn evict_urgently(&mut self, attempt: &mut Attempt) -> bool {
         if attempt.spared_bytes < URGENT_SPARING_BYTES_MAX && self.sweep(attempt) {
             return true;
+        }
+        // A shard with a flood frees its own excess when it runs again.
+        if self.memory_used() <= attempt.neutral_bytes && self.oldest_elsewhere().is_some() {
+            return false;
         }
         // Less than an arena would not make room, and can be the whole history of a quiet key. Readers that pin much memory
         // are disconnected instead.

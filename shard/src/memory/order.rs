@@ -97,6 +97,11 @@ impl Order {
         self.changed_bytes >= of_vbuckets.max(config.memory.arena_bytes() / 2)
     }
 
+    /// Whether a history of another shard has grown much since the census.
+    pub(super) fn misses_flood(&self, config: &ShardConfig) -> bool {
+        three_quarters(census_of_others(config).largest) > self.others.largest
+    }
+
     pub(super) fn may_have_changed(&self, config: &ShardConfig) -> bool {
         self.changed_bytes > 0 || self.awaits_expiry || self.own.total > 0 && self.others != census_of_others(config)
     }

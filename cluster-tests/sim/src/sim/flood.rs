@@ -86,11 +86,8 @@ impl World {
         if sizes().filter(|(id, _)| *id != FLOODED).map(|(_, bytes)| bytes).sum::<usize>() > memory_bytes / 2 {
             return Ok(());
         }
-        // When uncommitted messages fill the node, a shard that has swept all its blocks cannot wait for another shard.
-        let has_swept_all = shard.delivery().feed().oldest_recent() == shard.delivery().feed().tail();
-        let rivals = shards().filter(|it| !has_swept_all || it.config().shard == shard.config().shard);
-        let largest =
-            rivals.flat_map(|it| Seen::of(it, 0).logs.into_values()).map(|(_, bytes)| bytes).max().unwrap_or(0);
+        // At the limit, a shard cannot wait for another one, and makes room from its own messages.
+        let largest = now.logs.values().map(|(_, bytes)| *bytes).max().unwrap_or(0);
         for (vbucket, (offsets, bytes)) in before.logs.iter().filter(|(vbucket, _)| **vbucket != FLOODED) {
             // A log that begins at or after its former end may be a new copy.
             let has_lost = |(left, _): &&(Range<Offset>, usize)| offsets.start < left.start && left.start < offsets.end;
