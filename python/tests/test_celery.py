@@ -256,6 +256,8 @@ def test_worker_stops_while_no_node_answers(broky_node, tmp_path):
     with Shop(tmp_path, f"broky://{broky_node.address}", broker_transport_options={"connect_timeout": 1}) as shop:
         worker = shop.worker()
         assert shop.task("add", 1, 1).delay().get(SECONDS) == 2
+        # The result can arrive before its writer has the confirmation, and a warm shutdown waits for that task.
+        until(lambda: list((shop.app.control.inspect(limit=1).active() or {}).values()) == [[]])
         broky_node.process.kill()
         until(lambda: "dropping the events" in shop.log() and "no node serves the queue 'celery'" in shop.log())
         worker.terminate()

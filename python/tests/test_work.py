@@ -89,12 +89,12 @@ def test_handler_that_holds_the_gil_keeps_its_job(client, work):
 
 
 def test_fair_worker_gives_its_next_handler_to_the_small_tenant(client, work):
-    assert client.create_queue("mail", fair=1).options["fair"] == "1"
-    assert client.update_group("mail", fair=True).options["fair"] == "true"
+    assert client.create_queue("mail", fair=1).definition.options["fair"] == "1"
+    assert client.update_group("mail", fair=True).definition.options["fair"] == "true"
     runs = []
     go = threading.Event()
+    client.enqueue_many("mail", [("large", {"partition": "large"})] * 3)
     with work(lambda job: runs.append(job.text) or go.wait(SECONDS)):
-        client.enqueue_many("mail", [("large", {"partition": "large"})] * 3)
         until(lambda: runs)
         client.enqueue("mail", "small", partition="small")
         go.set()
