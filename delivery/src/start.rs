@@ -46,7 +46,9 @@ impl Begin {
     }
 
     pub(crate) fn earliest(feed: &Feed) -> Self {
-        let start = |view: &View| if view.is_relayed() { view.seen().base } else { view.log().start() };
+        // After a recovery, a relay can still be in the messages before the base of the lineage.
+        let start =
+            |view: &View| if view.is_relayed() { view.seen().base.min(view.seen().end()) } else { view.log().start() };
         let from = feed.per_vbucket(start);
         // Normally the reader can take every block of the feed, so `until` is 0, which turns the filter off. A *stale*
         // feed may also hold relayed blocks, or blocks from an earlier copy of a vbucket on this node. The reader must

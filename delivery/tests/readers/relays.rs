@@ -351,3 +351,27 @@ fn reader_of_history_that_the_log_begins_anew_above_is_ended() {
     assert_eq!(feed.skip_to(3), [reader]);
     assert!(matches!(feed.delivery.poll(reader), Poll::Ended(refusal) if refusal.code == ErrorCode::NotReady));
 }
+
+#[test]
+fn gap_of_an_earliest_reader_includes_the_lineage_that_a_relay_is_still_passing() {
+    let mut feed = Feed::new(0);
+    feed.block(&["a"]);
+    feed.fall_behind();
+    let history = History { lineage: Lineage(3), epoch: Epoch(2), base: Offset(1_000) };
+    feed.delivery.begin_relayed(VBUCKET, history, Offset(5), Vec::new(), &mut Vec::new());
+    let start = Some(v1::Start { start: Some(earliest()) });
+    let id = feed.delivery.open(&v1::Open { patterns: vec!["*".into()], start, ..v1::Open::default() }).unwrap();
+    for want in feed.delivery.take_wants() {
+        if let broky_delivery::Want::Begun(want, _) = want {
+            feed.delivery.confirm_want(want, &mut Vec::new());
+        }
+    }
+    let oldest = v1::Delivery { cursors: vec![v1::Cursor { offset: 5, ..Default::default() }], ..Default::default() };
+    feed.delivery.handle_fill(id, prost::Message::encode_to_vec(&oldest).into(), &mut Vec::new());
+    feed.delivery.handle_fill_end(id, vec![VBUCKET], true, &mut Vec::new());
+    feed.go_on_at(5);
+    feed.block_as(Kind::Relayed, &["a"]);
+    feed.lose_until(1_000);
+    feed.evict(3);
+    assert_eq!(feed.read_all_received(id), [Received::Gap(5, 1_000)]);
+}
