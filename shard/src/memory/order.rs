@@ -25,6 +25,8 @@ use crate::shard::ShardStats;
 pub(super) const SPARING_PACE: usize = 8;
 /// A census visits each vbucket. At least so many new bytes for each vbucket lie between two of them.
 const CENSUS_BYTES_PER_VBUCKET: usize = 64;
+/// A longer step of the clock makes the census stale. It exceeds the time between two heartbeats.
+const TIME_JUMP_NS: u64 = 400_000_000;
 
 /// The state of a shard's order of eviction.
 #[derive(Default, Debug)]
@@ -41,6 +43,8 @@ pub(crate) struct Order {
     awaits_expiry: bool,
     /// Whether the next chance to read the cluster clock must update the rule.
     needs_time: bool,
+    /// Whether the census has used a far earlier time, as after a start or a pause.
+    has_time_jumped: bool,
     /// The memory that the shard may spare before it gets further messages.
     pub(super) allowance_bytes: usize,
     /// The spared histories that give way by the rule.
@@ -81,7 +85,8 @@ impl Order {
 
     pub(crate) fn offer_time(&mut self, cluster_ns: &dyn Fn() -> i64) {
         if std::mem::take(&mut self.needs_time) {
-            self.rule.cluster_ns = cluster_ns();
+            let before_ns = std::mem::replace(&mut self.rule.cluster_ns, cluster_ns());
+            self.has_time_jumped = self.rule.cluster_ns.abs_diff(before_ns) > TIME_JUMP_NS;
         }
     }
 
@@ -94,7 +99,7 @@ impl Order {
     /// Whether so much has changed that the rule needs a new census.
     pub(super) fn is_stale(&self, config: &ShardConfig) -> bool {
         let of_vbuckets = CENSUS_BYTES_PER_VBUCKET * usize::from(config.vbuckets.get());
-        self.changed_bytes >= of_vbuckets.max(config.memory.arena_bytes() / 2)
+        self.has_time_jumped || self.changed_bytes >= of_vbuckets.max(config.memory.arena_bytes() / 2)
     }
 
     /// Whether a history of another shard has grown much since the census.
@@ -134,6 +139,7 @@ impl Evictor<'_> {
         }
         order.rule.large_bytes = order.rule.large_bytes.min(order.crowded_bytes.unwrap_or(usize::MAX));
         order.changed_bytes = 0;
+        order.has_time_jumped = false;
         order.needs_time = order.awaits_expiry;
         self.plan_round();
         memory.publish_census(*shard, self.order.own);
