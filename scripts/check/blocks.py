@@ -71,6 +71,8 @@ class Shell:
     def __init__(self, folder: Path, variables: Mapping[str, str], block_seconds: float) -> None:
         self.block_seconds = block_seconds
         environment = {name: value for name, value in os.environ.items() if not name.startswith("BROKY_")}
+        # With it, Python writes a line in parts, and the output of another program can get between them.
+        environment.pop("PYTHONUNBUFFERED", None)
         self.terminal, its_side = os.openpty()
         settings = termios.tcgetattr(its_side)
         settings[3] &= ~termios.ECHO
