@@ -19,7 +19,7 @@ use broky_proto::id::{Offset, VBucketId};
 use broky_proto::limits::BACKLOG_OVERHEAD_BYTES;
 use broky_proto::time::Timestamp;
 
-use crate::jobs::{Job, Jobs, Kind};
+use crate::jobs::{Hold, Job, Jobs, Kind};
 use crate::members::Members;
 use crate::options::{Options, WhenFull};
 use crate::pool::Key;
@@ -68,6 +68,8 @@ pub enum Stop {
     Outstanding,
     /// Suspects wait for room at a member, or a member runs one alone.
     Suspect,
+    /// A fair group has inherited a lease, and does not know the key_partition of its job yet.
+    UnreadLease,
 }
 
 /// The bytes that a full backlog must drop.
@@ -165,6 +167,7 @@ impl Limit {
             (self.has_too_many_unsaved(jobs), Stop::Unsaved),
             (is_waiting && !self.may_deliver(jobs, options), Stop::Outstanding),
             (is_waiting && jobs.is_isolating(members), Stop::Suspect),
+            (matches!(jobs.hold(), Some(Hold::UnreadLease(_))), Stop::UnreadLease),
         ];
         stops.into_iter().find_map(|(applies, stop)| applies.then_some(stop))
     }

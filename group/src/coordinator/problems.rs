@@ -231,6 +231,11 @@ Problem::Abandoned => "the group has had no member for --group-idle, and stays o
             Problem::Stopped(Stop::Outstanding) => {
                 "the members hold as many bytes as they may; settle messages sooner, or raise backlog_max".to_owned()
             }
+            Problem::Stopped(Stop::UnreadLease) => {
+                "after a failover, the partition of a running job is unknown, so `fair` delays all deliveries until that \
+                 job is read or ends; see `broky status`"
+                    .to_owned()
+            }
             Problem::Stopped(Stop::Suspect) => {
                 "members have died or hung repeatedly, so they get the suspect messages a few at a time".to_owned()
             }

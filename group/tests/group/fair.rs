@@ -181,8 +181,10 @@ fn unread_job_keeps_its_place_while_its_taker_extends_the_lease() {
 #[test]
 fn deliveries_wait_until_an_inherited_lease_is_read() {
     let queue = &mut with_unread_lease().0;
+    assert_eq!(queue.group.stop(), Some(Stop::UnreadLease));
     add(queue, &[0, 1]);
     assert_eq!(offsets(&queue.flush()), [2]);
+    assert_eq!(queue.group.stop(), None);
 }
 
 #[test]
