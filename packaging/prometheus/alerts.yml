@@ -75,6 +75,14 @@ groups:
           summary: "retained values of {{ $labels.user }} use {{ $value | humanizePercentage }} of this user's limit"
           action: "Remove values, or raise the user's retained_max in the access file."
 
+      - alert: BrokyShareNearlyFull
+        expr: max by (job, user) (broky_share_bytes / (broky_share_max_bytes > 0)) > 0.8
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "the values and queues of {{ $labels.user }} use {{ $value | humanizePercentage }} of this user's share"
+          action: "Finish or remove jobs, remove values, or raise the user's share in the access file."
+
       # With service discovery, the targets disappear with the nodes. So a cluster counts for a day after its last target.
       - alert: BrokyClusterDown
         expr: count by (job) (last_over_time(up{job=~"broky.*"}[1d])) unless count by (job) (up{job=~"broky.*"} == 1)

@@ -295,6 +295,19 @@ tests:
             exp_annotations:
               summary: "retained values of feed use 90% of this user's limit"
               action: "Remove values, or raise the user's retained_max in the access file."
+  - interval: 1m
+    input_series:
+      - {series: 'broky_share_bytes{job="broky", user="shop", instance="a:7402"}', values: '70x5 90x10'}
+      - {series: 'broky_share_max_bytes{job="broky", user="shop", instance="a:7402"}', values: '100x16'}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: BrokyShareNearlyFull, exp_alerts: []}
+      - eval_time: 12m
+        alertname: BrokyShareNearlyFull
+        exp_alerts:
+          - exp_labels: {severity: "ticket", job: "broky", user: "shop"}
+            exp_annotations:
+              summary: "the values and queues of shop use 90% of this user's share"
+              action: "Finish or remove jobs, remove values, or raise the user's share in the access file."
   # No node of the first cluster answers. The second cluster has one node left.
   - interval: 1m
     input_series:
