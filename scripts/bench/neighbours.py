@@ -160,6 +160,20 @@ class Broky(Subscriber):
         self.writer(self.values)()
         return Work(partial(self.broker.nodes[0].page, "/metrics"))
 
+    def page(self) -> Work:
+        self.writer(self.values)()
+        return Work(partial(self.broker.nodes[0].page, "/overview"))
+
+    def flood(self) -> Work:
+        """The oldest quarter of the memory holds quiet keys, which the node must copy out of the flood's way."""
+        node = self.broker.nodes[0]
+        lines = int(node.metric("broky_memory_max_bytes")) // 4096
+        payload = b"x" * 1000
+        self.feeder(b"".join(b"quiet.%d\t%s\n" % (n % 1000, payload) for n in range(lines)), "push", "--keyed")()
+        self.feeder((payload + b"\n") * (2 * lines), "push", "common")()
+        return Work(self.feeder((payload + b"\n") * lines, "push", "common"),
+                    check=partial(self.broker.wait_for, "the node evicts", lambda: node.metric("broky_log_evicted_messages_total"), 5))
+
     def batches(self) -> Work:
         return Work(self.feeder((PAYLOAD + b"\n") * self.batch, "push", "common"))
 
