@@ -106,7 +106,7 @@ TABLE = [
 
     Stage("tests", GATE, STRAINS, "the README's test command", from_readme("cargo test --workspace"),
           needs=("clippy",), tools=("linux",), locks="debug", variables=CLIPPY),
-    Stage("tests-grpc", GATE, STRAINS, "the promises' tests again, with gRPC instead of the plain framing",
+    Stage("tests-grpc", LONG, STRAINS, "the promises' tests again, with gRPC instead of the plain framing",
           "BROKY_GRPC_ONLY=1 cargo test --workspace --test promises",
           needs=("clippy",), tools=("linux",), locks="debug", variables=CLIPPY),
     Stage("root-tests", GATE, STRAINS, "the tests that need root, Docker or libfaketime",
@@ -115,15 +115,19 @@ TABLE = [
     Stage("ipv6", GATE, WAITS, "the test that needs IPv6",
           "cargo test --workspace --test commands --test processes -- --ignored ipv6",
           needs=("clippy",), tools=("linux", "ipv6"), locks="debug", variables=CLIPPY),
-    Stage("chaos", GATE, STRAINS, "seventeen chaos scenarios of 15 seconds", f"""
+    Stage("chaos", GATE, STRAINS, "five chaos scenarios of 15 seconds", f"""
           {SHORT_CHAOS} --tls --scenario bounce
-          BROKY_GRPC_ONLY=1 {SHORT_CHAOS} --scenario pause --scenario replace
-          {SHORT_CHAOS} --scenario overlap --scenario total
-          {SHORT_CHAOS} --scenario backlog --scenario changes --scenario counter --scenario mqtt
-          {SHORT_CHAOS} --workers 4 --scenario names --scenario sick
-          {SHORT_CHAOS} --scenario zone --scenario saturated --scenario cut-link --scenario power
-          {SHORT_CHAOS} --workers 1,4,16 --scenario churn
+          BROKY_GRPC_ONLY=1 {SHORT_CHAOS} --scenario pause
+          {SHORT_CHAOS} --scenario backlog
+          {SHORT_CHAOS} --workers 4 --scenario names
           {SHORT_CHAOS} --workers 1 --scenario partition""", needs=("build-sim", "build-release"), tools=("linux",)),
+    Stage("chaos-more", LONG, STRAINS, "twelve more chaos scenarios of 15 seconds", f"""
+          BROKY_GRPC_ONLY=1 {SHORT_CHAOS} --scenario replace
+          {SHORT_CHAOS} --scenario overlap --scenario total
+          {SHORT_CHAOS} --scenario changes --scenario counter --scenario mqtt
+          {SHORT_CHAOS} --workers 4 --scenario sick
+          {SHORT_CHAOS} --scenario zone --scenario saturated --scenario cut-link --scenario power
+          {SHORT_CHAOS} --workers 1,4,16 --scenario churn""", needs=("build-sim", "build-release"), tools=("linux",)),
     Stage("accept", GATE, STRAINS, "the promises of one node, with 1 GiB", f"cluster-tests/checks/accept --quick --binary {BROKY}",
           needs=("build-release",), tools=("linux",)),
     Stage("alerts", GATE, WAITS, "each alert fires for its cause, and none in a rolling restart",
@@ -188,11 +192,11 @@ TABLE = [
     Stage("manual", GATE, WAITS, "builds the site; checks all links, and the generated reference",
           f"scripts/manual/build; scripts/manual/reference --binary {BROKY} --check",
           needs=("build-release",), tools=("linux", "mdbook")),
-    Stage("upgrade", GATE, STRAINS, "an upgrade from the last release, one node at a time and under load",
-          f"cluster-tests/checks/upgrade --binary {BROKY} --old {OLD}",
-          needs=("build-release", "build-old", "build-go"), tools=("linux", "history", "languages")),
+    Stage("upgrade", LONG, STRAINS, "an upgrade from the last release, one node at a time and under load",
+          f"cluster-tests/checks/upgrade --binary {BROKY} --old {OLD}; scripts/check/kafka --binary {BROKY} --old {OLD} check_released",
+          needs=("build-release", "build-old", "build-go"), tools=("linux", "history", "languages", "clients")),
     Stage("kafka", GATE, WAITS, "fanout and the Kafka source, with librdkafka's mock cluster",
-          f"scripts/check/kafka --binary {BROKY} --old {OLD}", needs=("build-release", "build-old"), tools=("clients",)),
+          f"scripts/check/kafka --binary {BROKY}", needs=("build-release",), tools=("clients",)),
     Stage("build-fast-wheel", (), COMPUTES, "the optimized Python client", f"scripts/build-wheel --out {FAST_WHEEL}",
           tools=("wheels",), locks="python", variables=CLIPPY),
     # Nothing keeps this Debian package, so it needs no good compression.
@@ -231,7 +235,7 @@ TABLE = [
               target/debug/control-sim --plant "${pair%:*}" --case "${pair#*:}" --seeds 10
           done
           target/debug/control-sim --seeds 5""", needs=("clippy",)),
-    Stage("planted-bugs", GATE, COMPUTES, "the simulator and the checker find each planted bug",
+    Stage("planted-bugs", LONG, COMPUTES, "the simulator and the checker find each planted bug",
           f"cluster-tests/checks/planted-bugs --binary {SIM}", needs=("build-sim",)),
 
     Stage("build-harness", (), COMPUTES, "the optimized simulator and chaos harness",

@@ -115,7 +115,8 @@ class Table(unittest.TestCase):
     def test_hosted_ci_runs_the_gate_and_the_checks_of_builds(self):
         named = re.findall(r"^ +stages: (\w.*(?:\n {14}.*)*)", (ROOT / ".github/workflows/ci.yml").read_text(), re.MULTILINE)
         gate = [name for name, each in STAGES.items() if "gate" in each.levels]
-        self.assertCountEqual(" ".join(named).split(), [*gate, "advisories", "platforms", "interface", "fuzz", "models", "packages"])
+        long = ["advisories", "platforms", "interface", "fuzz", "models", "packages", "upgrade", "planted-bugs", "tests-grpc", "chaos-more"]
+        self.assertCountEqual(" ".join(named).split(), [*gate, *long])
 
 
 class Command(unittest.TestCase):
