@@ -124,7 +124,8 @@ fn forgetting_the_awaited_node_ends_a_recovery_and_the_status_names_the_loss() {
     run(&["forget", "c", "--admin", &site.node(0).admin]).with_code(0);
     site.until_ready();
     let outlook = site.until_state(1, "recovered", &[]);
-    assert_eq!(outlook["data"], "16 vbuckets had no copy left, and start empty");
+    assert_eq!(outlook["data"], "16 vbuckets had no copy left, and start empty (summed over all recent recoveries)");
+    assert!(outlook["action"].as_str().unwrap().contains("even whole queues"), "{outlook}");
 }
 
 /// Node `c` falls silent and leaves the ISRs. Then the two other nodes crash, and wait for it.

@@ -36,17 +36,17 @@ pub(super) fn judge(map: &ClusterMap, cluster: &ClusterStatus, recovery: &Recove
         degraded(cluster, &dead)
     } else if !recovery.finished.is_empty() {
         let summary = "the cluster has recovered, and all copies are in sync";
-        outlook(
-            "recovered",
-            summary,
-            NOTHING_LOST,
-            "push the newest messages again, or restore a backup, if you need them",
-        )
+        let action = if recovery.finished.empty_vbuckets > 0 {
+            "old values and jobs can be lost too, even whole queues: restore your latest backup with `broky restore`"
+        } else {
+            "push the newest messages again, or restore a backup, if you need them"
+        };
+        outlook("recovered", summary, NOTHING_LOST, action)
     } else {
         outlook("well", "all copies are in sync", NOTHING_LOST, NOTHING_TO_DO)
     };
     if !recovery.finished.is_empty() {
-        outlook.data = kept(recovery.finished);
+        outlook.data = kept(recovery.finished) + " (summed over all recent recoveries)";
     }
     outlook.next_failure = next_failure(map, cluster);
     outlook
@@ -104,7 +104,7 @@ fn without_leader(cluster: &ClusterStatus) -> Outlook {
     let mut outlook = if !awaited.is_empty() {
         let summary = format!("the majority is lost: the cluster waits for {names}");
         let action = format!(
-            "start {names} again, each at its address, or repair the network. Only if a machine is off for good: `broky gone {}`",
+            "start {names} again, each at its address, or repair the network. Only for each machine that is off for good: `broky gone {}`",
             awaited.first().map_or("NODE", String::as_str)
         );
         outlook("no-majority", summary, "this node keeps its copies, and they may be the last ones", action)
