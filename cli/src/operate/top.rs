@@ -59,7 +59,8 @@ pub(crate) fn run(args: &TopArgs) -> anyhow::Result<()> {
         let (first, _) = fetch(&args.admin)?;
         std::thread::sleep(EVERY);
         let (second, load) = fetch(&args.admin)?;
-        return print(&show(&second, load.as_ref(), Some(&first), SIZE.0)).or_exit(IO_ERROR);
+        let width = if io::stdout().is_terminal() { size().0 } else { usize::MAX };
+        return print(&show(&second, load.as_ref(), Some(&first), width)).or_exit(IO_ERROR);
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     print(ENTER).or_exit(IO_ERROR)?;

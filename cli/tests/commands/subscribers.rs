@@ -36,7 +36,7 @@ fn reader_that_stands_still_is_listed_with_its_lag() {
     let top = String::from_utf8(top).unwrap();
     let row = top.lines().find(|line| line.starts_with("sleeper")).unwrap();
     let lag = row.split_whitespace().nth(2).unwrap().parse().unwrap();
-    assert!(near(lag) && top.lines().all(|line| line.chars().count() <= 80), "{top}");
+    assert!(near(lag) && top.lines().any(|line| line.ends_with(" turn")), "{top}");
     reader.signal(Signal::CONT);
     assert!(reader.read(b"first\n".len() + lines.len()).ends_with(lines.as_bytes()));
     until("it catches up", || (subscriber()["lag_messages"] == 0).then_some(()));
