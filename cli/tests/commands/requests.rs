@@ -22,9 +22,8 @@ fn reply(node: &ServedNode, flags: &[&str], shell: &str) -> Process {
 
 #[test]
 fn example_of_the_manual_works() {
-    let page = include_str!("../../../docs/groups.md");
-    let section = page.split("\n## Request and reply\n").nth(1).unwrap();
-    let example = section.split("```sh\n").nth(1).unwrap().split("```").next().unwrap();
+    let page = include_str!("../../../docs/requests.md");
+    let example = page.split("```sh\n").nth(1).unwrap().split("```").next().unwrap();
     let node = ServedNode::start();
     let mut shell = Command::new("sh");
     let path = format!("{}:/usr/bin:/bin", Path::new(BROKY).parent().unwrap().display());
