@@ -21,6 +21,9 @@ const URGENT_SPARING_BYTES_MAX: usize = 16 << 20;
 /// One call thins spared blocks of at most the size of so many arenas.
 const THINNED_ARENAS_MAX: usize = 4;
 
+/// The fixed margin of the process covers the allocator's waste for values and groups of this size.
+const COVERED_BYTES: usize = 32 << 20;
+
 /// The state of one call of [`Shard::free`].
 #[derive(Default)]
 struct Attempt {
@@ -40,6 +43,7 @@ impl Shard {
         if memory.sum_of_others(*shard).used_bytes + self.memory_used() > self.goal_bytes() {
             self.free(None, out);
         }
+        self.memory.order.end_step();
     }
 
     /// Call this regularly, so that the other shards know the histories of a quiet shard.
@@ -61,11 +65,16 @@ impl Shard {
         while self.delivery.feed().spared_bytes() > enough && self.evict_spared(&mut attempt) {}
         self.memory.order.allowance_bytes = 2 * arena_bytes;
         self.free(None, out);
+        self.memory.order.end_step();
         self.cut_holders(out);
     }
 
-    /// The node's memory for values and groups, which the history cannot use.
+    /// The node's memory that the history cannot use.
     pub(crate) fn unevictable_bytes(&self) -> usize {
+        self.value_and_group_bytes() + self.memory.order.waste_bytes
+    }
+
+    fn value_and_group_bytes(&self) -> usize {
         let own = self.delivery.retained();
         let others = self.config.memory.sum_of_others(self.config.shard);
         let values = own.value_bytes() + own.evictable().bytes() + others.value_bytes + others.evictable_bytes;
@@ -142,7 +151,8 @@ impl Shard {
         let to_spare = self.memory.order.own.to_spare;
         // A spared block is up to a quarter larger than the original.
         let reserve = to_spare / SPARING_PACE + to_spare / 4 + to_spare.min(2 * budget.arena_bytes());
-        budget.target_bytes().min(budget.limit_bytes().saturating_sub(reserve))
+        let goal = budget.target_bytes().min(budget.limit_bytes().saturating_sub(reserve));
+        goal.saturating_sub(self.memory.order.waste_bytes)
     }
 
     fn keep_census_fresh(&mut self) {
@@ -152,8 +162,27 @@ impl Shard {
     }
 
     fn take_census(&mut self) {
+        self.renew_waste();
         let room_bytes = self.config.memory.target_bytes().saturating_sub(self.unevictable_bytes());
         self.evictor().take_census(room_bytes);
+    }
+
+    /// Sets the memory that the history leaves to the allocator.
+    ///
+    /// The allocator rounds the sizes of values and records up, and cannot release the holes that spared blocks leave between
+    /// them. That wastes about a third of their size. But the history keeps half of its room, and at least the eighth of the
+    /// memory with which the turnover counts.
+    fn renew_waste(&mut self) {
+        let ShardConfig { memory, shard, shards, .. } = &self.config;
+        let kept_bytes = self.value_and_group_bytes();
+        let pinned_bytes = self.memory.arenas.pinned_bytes() + memory.sum_of_others(*shard).pinned_bytes;
+        // An estimate: the other shards do not publish this figure.
+        let producer_bytes = self.memory.producers.bytes() * usize::from(*shards);
+        let room_bytes = memory.target_bytes().saturating_sub(kept_bytes + pinned_bytes + producer_bytes);
+        let history_bytes_min = (room_bytes / 2).max(memory.limit_bytes() / 8);
+        let wanted = (kept_bytes.saturating_sub(COVERED_BYTES) / 3).min(room_bytes.saturating_sub(history_bytes_min));
+        // One step evicts the whole increase.
+        self.memory.order.waste_bytes = wanted.min(self.memory.order.waste_bytes + memory.arena_bytes());
     }
 
     /// Thins one spared block whose messages give way.

@@ -146,7 +146,8 @@ impl Shard {
     /// would trigger this request.
     fn ask_for_group_room(&mut self, out: &mut Outbox) {
         let ShardConfig { memory, shard, .. } = &self.config;
-        if memory.sum_of_others(*shard).used_bytes + self.memory_used() > memory.target_bytes() + memory.arena_bytes() {
+        let used_bytes = memory.sum_of_others(*shard).used_bytes + self.memory_used();
+        if used_bytes + self.memory.order.waste_bytes > memory.target_bytes() + memory.arena_bytes() {
             self.ask_to_trim(true, out);
         }
     }

@@ -25,6 +25,10 @@ use crate::shard::ShardStats;
 pub(super) const SPARING_PACE: usize = 8;
 /// A census visits each vbucket. At least so many new bytes for each vbucket lie between two of them.
 const CENSUS_BYTES_PER_VBUCKET: usize = 64;
+/// With so many new bytes for each vbucket, the cost of a census does not show. But it waits for at most two arenas.
+const CHEAP_CENSUS_BYTES_PER_VBUCKET: usize = 8 << 10;
+/// The most unused allowance that a shard keeps for later. It would spend a larger one in one long step.
+const SAVED_ALLOWANCE_BYTES_MAX: usize = 512 << 10;
 /// A longer step of the clock makes the census stale. It exceeds the time between two heartbeats.
 const TIME_JUMP_NS: u64 = 400_000_000;
 
@@ -47,6 +51,8 @@ pub(crate) struct Order {
     has_time_jumped: bool,
     /// The memory that the shard may spare before it gets further messages.
     pub(super) allowance_bytes: usize,
+    /// The node's memory that the history leaves to the allocator. Each census renews it.
+    pub(super) waste_bytes: usize,
     /// The spared histories that give way by the rule.
     regular: Round,
 }
@@ -83,6 +89,11 @@ impl Order {
         self.allowance_bytes = (self.allowance_bytes + SPARING_PACE * bytes).min(allowance_bytes_max);
     }
 
+    /// Call this when the shard has spared all that the latest blocks need.
+    pub(super) fn end_step(&mut self) {
+        self.allowance_bytes = self.allowance_bytes.min(SAVED_ALLOWANCE_BYTES_MAX);
+    }
+
     pub(crate) fn offer_time(&mut self, cluster_ns: &dyn Fn() -> i64) {
         if std::mem::take(&mut self.needs_time) {
             let before_ns = std::mem::replace(&mut self.rule.cluster_ns, cluster_ns());
@@ -98,8 +109,10 @@ impl Order {
 
     /// Whether so much has changed that the rule needs a new census.
     pub(super) fn is_stale(&self, config: &ShardConfig) -> bool {
-        let of_vbuckets = CENSUS_BYTES_PER_VBUCKET * usize::from(config.vbuckets.get());
-        self.has_time_jumped || self.changed_bytes >= of_vbuckets.max(config.memory.arena_bytes() / 2)
+        let vbuckets = usize::from(config.vbuckets.get());
+        let arena_bytes = config.memory.arena_bytes();
+        let cheap_bytes = (CHEAP_CENSUS_BYTES_PER_VBUCKET * vbuckets).clamp(arena_bytes / 2, 2 * arena_bytes);
+        self.has_time_jumped || self.changed_bytes >= cheap_bytes.max(CENSUS_BYTES_PER_VBUCKET * vbuckets)
     }
 
     /// Whether a history of another shard has grown much since the census.

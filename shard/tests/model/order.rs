@@ -5,7 +5,7 @@ use broky_proto::v1;
 use broky_shard::{Outbox, ValueLimit};
 
 use crate::pair::{message, store};
-use crate::world::{MEMORY_BYTES, World};
+use crate::world::World;
 
 const PAYLOAD_BYTES: usize = 16_000;
 const VBUCKETS: u16 = 16;
@@ -18,8 +18,18 @@ impl Node {
         [1, 2].map(|shards| Self(World::new(shards, VBUCKETS.into(), 256 << 10)))
     }
 
+    /// With many vbuckets, a census is rarer.
+    fn wide() -> Self {
+        Self(World::new(1, 1_024, 256 << 10))
+    }
+
+    /// A node with 128 MiB, and so with larger arenas.
+    fn large() -> Self {
+        Self(World::with_memory(1, VBUCKETS.into(), 256 << 10, 128 << 20))
+    }
+
     fn memory_bytes(&self) -> usize {
-        MEMORY_BYTES * self.0.shards.len()
+        self.0.shards[0].config().memory.limit_bytes()
     }
 
     /// Pushes to the vbuckets in turn. The vbuckets of a shard share their blocks.
@@ -64,7 +74,7 @@ impl Node {
 
 #[test]
 fn flood_evicts_no_quiet_vbucket() {
-    for mut node in Node::all() {
+    for mut node in Node::all().into_iter().chain([Node::wide()]) {
         node.push(&[0, 1, 2], 20, 0);
         let quiet = [1, 2].map(|id| node.kept(id));
         node.push(&[0, 4], 200, 0);
@@ -75,7 +85,7 @@ fn flood_evicts_no_quiet_vbucket() {
 
 #[test]
 fn expired_messages_go_before_the_largest_history() {
-    for mut node in Node::all() {
+    for mut node in Node::all().into_iter().chain([Node::wide()]) {
         node.push(&[1], 50, 0);
         let live = node.kept(1);
         node.push(&[0, 2, 3, 4], 200, 1);
@@ -127,5 +137,31 @@ fn spared_messages_give_way_to_groups() {
             node.0.act(0, |shard, out| shard.set_group_bytes(bytes, out));
             assert!(node.0.memory_used() <= node.memory_bytes(), "at {percent} %");
         }
+    }
+}
+
+#[test]
+fn small_push_spares_little_at_a_large_node() {
+    let mut node = Node::large();
+    let spared = |node: &Node| node.0.shards[0].delivery().feed().spared_bytes();
+    node.push(&[1], 10, 0);
+    let request = v1::PushRequest { messages: vec![message("flood", 60_000)], ..v1::PushRequest::default() };
+    for _ in 0..2_200 {
+        let before = spared(&node);
+        node.store(0, &request);
+        // The saved allowance, eight times the push, and the rest of a block.
+        assert!(spared(&node) < before + (1_280 << 10), "one step has spared {} bytes", spared(&node) - before);
+    }
+    assert!(spared(&node) > 12 << 20, "{} bytes are spared", spared(&node));
+}
+
+#[test]
+fn history_leaves_room_for_the_waste_of_large_groups() {
+    let mut node = Node::large();
+    for (group_mib, expected_mib) in [(80, 108..=113), (108, 120..=125), (0, 124..=128)] {
+        node.0.act(0, |shard, out| shard.set_group_bytes(group_mib << 20, out));
+        node.push(&[0], 100, 0);
+        let used_mib = node.0.memory_used() >> 20;
+        assert!(expected_mib.contains(&used_mib), "{used_mib} MiB are used with groups of {group_mib} MiB");
     }
 }

@@ -62,11 +62,15 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) fn new(shards: u16, vbuckets: u32, block_bytes_max: usize) -> Self {
+        Self::with_memory(shards, vbuckets, block_bytes_max, MEMORY_BYTES)
+    }
+
+    pub(crate) fn with_memory(shards: u16, vbuckets: u32, block_bytes_max: usize, shard_bytes: usize) -> Self {
         let vbuckets = VBucketCount::new(vbuckets).unwrap();
         let mut cluster = Cluster::new(vbuckets, 1, 1);
         let me = cluster.register("alone");
         cluster.place(EPOCH, vbuckets.iter(), &[me.node]);
-        let memory = Budget::new(MEMORY_BYTES * usize::from(shards), shards).unwrap();
+        let memory = Budget::new(shard_bytes * usize::from(shards), shards).unwrap();
         let shard = |shard| {
             let (shard, cluster) = (ShardId(shard), CLUSTER);
             let memory = memory.clone();
@@ -150,7 +154,7 @@ impl World {
             // The limit is above the budget, because arenas are not filled to the last byte and one request may need
             // its own arena.
             let batch = (2 * self.request_bytes_max).max(MEMORY_BYTES / 64);
-            let (used, limit) = (self.memory_used(), MEMORY_BYTES * self.shards.len());
+            let (used, limit) = (self.memory_used(), self.shards[0].config().memory.limit_bytes());
             assert!(used <= limit + batch, "{used} bytes used of {limit} and {batch}");
         }
         self.read_on();
