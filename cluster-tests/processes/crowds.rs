@@ -124,7 +124,7 @@ async fn idle_groups_report_no_gap_when_they_continue_at_a_smaller_node() {
     check_failover_after_flood(Cluster::start_from(&specs, ServedNode::spawn)).await;
 }
 
-/// The restarted node copies the quiet vbuckets first, and evicts them for the busy one.
+/// The restarted node copies only the ends of the logs, because all vbuckets have evicted messages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_groups_report_no_gap_when_they_return_to_a_restarted_node() {
     let mut cluster = Cluster::start(&["a", "b", "c"]);
@@ -133,9 +133,10 @@ async fn idle_groups_report_no_gap_when_they_return_to_a_restarted_node() {
     let admin = cluster.admin(1).to_owned();
     let at_a = until_all(&admin, 60, |_| true).iter().filter(|group| group["node"] == "a").count();
     let payload = bytes::Bytes::from(vec![b'x'; 10_000]);
-    for _ in 0..40 {
-        push(&client, (0..200).map(|_| Message::new("busy", payload.clone()))).await;
+    for round in 0..40 {
+        push(&client, (0..200).map(|number| Message::new(format!("other.{round}.{number}"), payload.clone()))).await;
     }
+    assert!(metric(&cluster.nodes[1], "broky_log_evicted_messages_total") > 0);
     until_all(&admin, 60, |group| group["is_stored"] == true);
     cluster.stop(0);
     until_all(&admin, 60, |group| group["node"] != "a");

@@ -60,7 +60,7 @@ fn every_node_gives_everything_once_and_in_order() {
     }
 }
 
-/// The restarted node copies the quiet vbuckets first, and evicts them for the busy one.
+/// The orders share the vbucket of a later flood. The restarted node is too small for both, unlike the other nodes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn subscriber_resumes_at_a_restarted_node_that_has_evicted_recent_messages() {
     let mut specs = founders(&["a", "b", "c"], &[]);
@@ -68,14 +68,15 @@ async fn subscriber_resumes_at_a_restarted_node_that_has_evicted_recent_messages
     let mut cluster = Cluster::start_from(&specs, ServedNode::spawn);
     cluster.until_replicated();
     let client = cluster.nodes[1].client().await;
+    let orders = || SubscribeOptions::new(["order.*"]);
+    let token = client.subscribe(orders()).await.unwrap().resume_token().unwrap();
+    let recent: Vec<_> =
+        (0..100).map(|number| Message::new(format!("order.{number}"), "x").key_partition("busy")).collect();
+    assert_all_ok(&client.push(&recent).await.unwrap());
     let busy = vec![Message::new("busy", vec![b'x'; 100_000]); 20];
     for _ in 0..60 {
         assert_all_ok(&client.push(&busy).await.unwrap());
     }
-    let orders = || SubscribeOptions::new(["order.*"]);
-    let token = client.subscribe(orders()).await.unwrap().resume_token().unwrap();
-    let recent: Vec<_> = (0..100).map(|number| Message::new(format!("order.{number}"), "x")).collect();
-    assert_all_ok(&client.push(&recent).await.unwrap());
 
     cluster.kill(0);
     until_nodes(cluster.admin(0), &[("a", "fenced"), ("b", "alive"), ("c", "alive")]);
