@@ -31,7 +31,7 @@ pub(crate) struct ChaosArgs {
     /// Also write the verdict, the faults and the timeline to this file, as one JSON object.
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
-    /// Worker threads of each node. Default: a quarter of the cores, from 1 to 4.
+    /// Threads of each node. Default: a quarter of the cores, from 1 to 4.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=6))]
     pub workers: Option<u16>,
 }

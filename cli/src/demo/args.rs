@@ -9,7 +9,7 @@ pub(crate) struct DemoArgs {
     /// Number of lines to push. A shorter file is repeated.
     #[arg(long, default_value_t = 2_000_000, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     pub lines: u64,
-    /// Worker threads of each node. Default: a quarter of the cores, from 1 to 4.
+    /// Threads of each node. Default: a quarter of the cores, from 1 to 4.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=6))]
     pub workers: Option<u16>,
 }

@@ -88,7 +88,7 @@ pub(crate) struct ServeArgs {
     /// Keep the order of MQTT messages across the topics below a filter, such as `plant/+/#`. Separate several with commas.
     #[arg(long, env = "BROKY_MQTT_ORDER", value_name = "FILTER", value_delimiter = ',')]
     pub mqtt_order: Vec<broky_node::OrderFilter>,
-    /// Memory for messages. When it is full, the node evicts the oldest messages. At least 16MiB for each shard.
+    /// Memory for messages, values and jobs. When it is full, the node evicts history. At least 16MiB for each shard.
     /// Default: 512MiB, or less when the machine or the container has too little.
     #[arg(long, env = "BROKY_MEMORY", value_name = "SIZE", value_parser = SIZE)]
     pub memory: Option<usize>,
@@ -102,7 +102,7 @@ pub(crate) struct ServeArgs {
     /// Number of vbuckets (partitions), a power of two up to 32768. Fixed when the cluster is founded.
     #[arg(long, env = "BROKY_VBUCKETS", value_name = "COUNT", default_value_t = 1024, value_parser = number::<u32>())]
     pub vbuckets: u32,
-    /// Worker threads of this process. Nodes of one cluster may differ. Default: one less than the number of cores.
+    /// Node threads of this process. Nodes of one cluster may differ. Default: one less than the number of cores.
     #[arg(long, env = "BROKY_WORKERS", value_name = "COUNT", value_parser = number::<u16>())]
     pub workers: Option<u16>,
     /// Lower the latency by polling for input instead of sleeping. Takes a whole core from about 1,000 messages a second. Has no
@@ -110,7 +110,7 @@ pub(crate) struct ServeArgs {
     #[arg(long, env = "BROKY_BUSY_POLL", value_parser = SWITCH)]
     pub busy_poll: bool,
     /// Shards of each node. Each stores and replicates a part of the vbuckets on one thread. Fixed when the cluster is
-    /// founded. Default: half of the workers, at most 4, or fewer when --memory has less than 16 MiB for each.
+    /// founded. Default: half of --workers, at most 4, or fewer when --memory has less than 16 MiB for each.
     #[arg(long, env = "BROKY_SHARDS", value_name = "COUNT", value_parser = number::<u16>())]
     pub shards: Option<u16>,
     /// Allow addresses that other hosts can reach, although there is no encryption and no authentication.
