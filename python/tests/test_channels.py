@@ -261,8 +261,10 @@ async def test_waiting_consumer_gets_a_bounded_burst(layer, monkeypatch, caplog)
     one = layer(capacity=2)
     channel = await member(one, "room")
     receiving = asyncio.create_task(one.receive(channel))
+    await asyncio.sleep(0)
     await one.group_send("room", event("first"))
     await receiving
+    one._process().inbox.mailboxes.sweep()
     for number in range(15):
         await one.group_send("room", event(number))
     assert await numbers(one, channel, 12) + await rest(one, one, channel) == list(range(12))

@@ -41,7 +41,7 @@ class _Mailbox:
 
 
 class Mailboxes:
-    """A channel takes memory only while it has a message, a waiting consumer or a group."""
+    """A channel takes memory only while it has a message, a waiting consumer, a burst or a group."""
 
     def __init__(self, config: Config, losses: Losses, announce: Callable[[str, bool], None]) -> None:
         """`announce` gets a channel, and whether it is full. It must not wait."""
@@ -118,7 +118,7 @@ class Mailboxes:
                 self._members(group, now)
             for channel, box in list(self._boxes.items()):
                 self._expire(channel, box, now)
-                if not box.letters and all(waiter.done() for waiter in box.waiters):
+                if not box.letters and box.burst_end <= now and all(waiter.done() for waiter in box.waiters):
                     del self._boxes[channel]
 
     def _create(self, channel: str) -> _Mailbox:
