@@ -3,11 +3,13 @@ package broky
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"io"
 	"io/fs"
 	"net/http"
 	"net/http/httptest"
+	"os"
 	"path"
 	"strings"
 	"testing"
@@ -140,5 +142,19 @@ func TestEnqueuedScheduleHasItsNextTimes(t *testing.T) {
 	result, err := client.Enqueue(context.Background(), "mail", nil, JobOptions{Name: "n", Every: time.Second})
 	if next := result.NextDue(); err != nil || result.ID != "1:2" || len(next) != 2 || next[1].Unix() != 2 {
 		t.Errorf("the result is %+v, %v", result, err)
+	}
+}
+
+func TestTokenFileDoesNotReplaceOwnCertificate(t *testing.T) {
+	file := path.Join(t.TempDir(), "token")
+	if err := os.WriteFile(file, []byte("foreign"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	t.Setenv("BROKY_TOKEN", "")
+	t.Setenv("BROKY_TOKEN_FILE", file)
+	transport := &http.Transport{TLSClientConfig: &tls.Config{Certificates: []tls.Certificate{{}}}}
+	client, err := New(Options{Servers: []string{"https://broky.example"}, HTTPClient: &http.Client{Transport: transport}})
+	if err != nil || client.tokenFile != nil {
+		t.Fatal("the client fails, or uses the file:", err)
 	}
 }

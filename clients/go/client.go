@@ -37,7 +37,7 @@ type Options struct {
 	// Servers are nodes or proxies, as URLs or as "host:port". The latter means https if BROKY_TLS_CA is set.
 	// Default: BROKY_SERVER, or 127.0.0.1:7400.
 	Servers []string
-	// Token identifies the client. Default: the content of BROKY_TOKEN_FILE, or BROKY_TOKEN.
+	// Token identifies the client. Default: BROKY_TOKEN, or the content of BROKY_TOKEN_FILE.
 	Token string
 	// TokenFunc returns a fresh token, and replaces Token. The client calls it again when a node refuses the token.
 	// Several goroutines can call it at the same time.
@@ -82,13 +82,11 @@ func New(options Options) (*Client, error) {
 	if len(servers) == 0 {
 		return nil, malformed("the list of servers has no address")
 	}
+	areURLs := !slices.ContainsFunc(servers, lacksScheme)
+	needsVariables := tlsVariable() != "" && !areURLs
 	// A URL can name a proxy with a public certificate.
-	latestTLS, err := followTLS(!slices.ContainsFunc(servers, lacksScheme))
-	if err != nil {
-		return nil, err
-	}
-	hasToken, err := c.loadToken(options.Token)
-	if err != nil {
+	latestTLS, err := followTLS(areURLs)
+	if err := failOrWarn(needsVariables, err); err != nil {
 		return nil, err
 	}
 	for _, server := range servers {
@@ -96,11 +94,11 @@ func New(options Options) (*Client, error) {
 		if err != nil {
 			return nil, err
 		}
-		if latestTLS != nil && hasToken && strings.HasPrefix(root, "http:") {
-			return nil, malformed("BROKY_TLS_CA is set, but %s would get the token in clear text: remove http://", server)
-		}
 		c.servers = append(c.servers, root)
 		c.reporters[root] = &reporter{client: c, server: root, streams: map[*progress]struct{}{}}
+	}
+	if err := c.loadToken(options, needsVariables); err != nil {
+		return nil, err
 	}
 	c.connections = newConnections(options.HTTPClient, latestTLS)
 	c.turn.Store(uint32(rand.IntN(len(c.servers))))
@@ -108,17 +106,36 @@ func New(options Options) (*Client, error) {
 	return c, nil
 }
 
-func (c *Client) loadToken(stated string) (hasToken bool, err error) {
+func (c *Client) loadToken(options Options, needsVariables bool) error {
 	if c.tokenFunc != nil {
-		return true, nil
+		return c.checkEncryption()
 	}
-	if stated == "" && variable("BROKY_TOKEN_FILE") != "" {
-		c.tokenFile, err = followToken()
-		return true, err
+	token, err := checkToken(cmp.Or(options.Token, variable("BROKY_TOKEN")))
+	if err != nil {
+		return err
 	}
-	token, err := checkToken(cmp.Or(stated, variable("BROKY_TOKEN")))
 	c.token.Store(&token)
-	return token != "", err
+	if token != "" {
+		return c.checkEncryption()
+	}
+	// A node prefers a token to a certificate, so the file would replace the program's own identity.
+	if variable("BROKY_TOKEN_FILE") == "" || hasOwnCertificate(options.HTTPClient) {
+		return nil
+	}
+	if err = c.checkEncryption(); err == nil {
+		c.tokenFile, err = followToken()
+	}
+	return failOrWarn(needsVariables, err)
+}
+
+func (c *Client) checkEncryption() error {
+	name := tlsVariable()
+	for _, server := range c.servers {
+		if name != "" && strings.HasPrefix(server, "http:") {
+			return malformed("%s is set, but %s would get the token in clear text: remove http://", name, server)
+		}
+	}
+	return nil
 }
 
 // A request is sent until it succeeds, or a retry cannot help.

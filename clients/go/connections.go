@@ -54,6 +54,17 @@ func hasOwnTLS(c *tls.Config) bool {
 	return c != nil && (c.RootCAs != nil || c.Certificates != nil || c.GetClientCertificate != nil || c.InsecureSkipVerify)
 }
 
+func hasOwnCertificate(client *http.Client) bool {
+	if client == nil {
+		return false
+	}
+	transport := cloneTransport(client)
+	if transport == nil || transport.TLSClientConfig == nil {
+		return false
+	}
+	return transport.TLSClientConfig.Certificates != nil || transport.TLSClientConfig.GetClientCertificate != nil
+}
+
 func (c *connections) current() *http.Client {
 	c.mutex.Lock()
 	defer c.mutex.Unlock()

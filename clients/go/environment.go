@@ -6,6 +6,7 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net/url"
 	"os"
 	"path/filepath"
@@ -19,6 +20,25 @@ var hashLine = regexp.MustCompile(`[\r\n]\s*token = "sha256:.*\s*$`)
 
 func variable(name string) string {
 	return strings.TrimSpace(os.Getenv(name))
+}
+
+// tlsVariable names a variable that asks for TLS, or is empty.
+func tlsVariable() string {
+	for _, name := range []string{"BROKY_TLS_CA", "BROKY_TLS_CERT", "BROKY_TLS_KEY"} {
+		if variable(name) != "" {
+			return name
+		}
+	}
+	return ""
+}
+
+// The variables can be meant for the commands. So they stop only a client that needs them to select TLS.
+func failOrWarn(isNeeded bool, err error) error {
+	if err == nil || isNeeded {
+		return err
+	}
+	slog.Warn("broky: ignoring a setting", "error", err)
+	return nil
 }
 
 // serversOf splits lists with commas. Without any list, it reads BROKY_SERVER.

@@ -78,7 +78,7 @@ export function bytesOf({ payload, payload_base64 }: Pick<Message, "payload" | "
  * @typedef {object} ClientOptions
  * @property {string | URL | (string | URL)[]} [servers] Nodes or proxies, as URLs or as `host:port`. The latter means https
  *   if BROKY_TLS_CA is set. Default: BROKY_SERVER, the server of this module, or 127.0.0.1:7400.
- * @property {Token} [token] Default: the content of BROKY_TOKEN_FILE, or BROKY_TOKEN.
+ * @property {Token} [token] Default: BROKY_TOKEN, or the content of BROKY_TOKEN_FILE.
  * @property {number} [timeoutMs] How long a call retries: 1 to 100,000. Default: 30,000.
  * @property {string} [name] Names the client, its subscriptions and its workers for operators. Default: BROKY_CLIENT_NAME, or
  *   `script@host`.
@@ -418,7 +418,7 @@ export type ClientOptions = {
      */
     servers?: string | URL | (string | URL)[] | undefined;
     /**
-     * Default: the content of BROKY_TOKEN_FILE, or BROKY_TOKEN.
+     * Default: BROKY_TOKEN, or the content of BROKY_TOKEN_FILE.
      */
     token?: Token | undefined;
     /**

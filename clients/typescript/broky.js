@@ -14,6 +14,7 @@ const PAUSE_MAX_MS = 3000;
 const TIMEOUT_MS = 30_000;
 const TIMEOUT_MAX_MS = 100_000; // a queue recognises a repeated request for two minutes
 const REPLY_MS = 10_000;
+const TLS_VARIABLES = ["BROKY_TLS_CA", "BROKY_TLS_CERT", "BROKY_TLS_KEY"];
 const IDLE_MS = 4000; // as in Node's fetch
 const POLL_MS = 2000; // short, because a stopping worker waits for its poll, and a frozen node never ends one
 const EXTEND_MAX_MS = 5000; // an update of the group can shorten its ack deadline
@@ -99,7 +100,7 @@ const ECHOED_HEADERS = ["broky-correlation-id", "traceparent", "tracestate"]; //
  * @typedef {object} ClientOptions
  * @property {string | URL | (string | URL)[]} [servers] Nodes or proxies, as URLs or as `host:port`. The latter means https
  *   if BROKY_TLS_CA is set. Default: BROKY_SERVER, the server of this module, or 127.0.0.1:7400.
- * @property {Token} [token] Default: the content of BROKY_TOKEN_FILE, or BROKY_TOKEN.
+ * @property {Token} [token] Default: BROKY_TOKEN, or the content of BROKY_TOKEN_FILE.
  * @property {number} [timeoutMs] How long a call retries: 1 to 100,000. Default: 30,000.
  * @property {string} [name] Names the client, its subscriptions and its workers for operators. Default: BROKY_CLIENT_NAME, or
  *   `script@host`.
@@ -580,17 +581,25 @@ class Link {
     // In a page, an empty text is the page's own server.
     const stated = lists.flatMap((list) => (list === "" ? [""] : `${list}`.split(",").map((it) => it.trim()).filter(Boolean)));
     if (stated.length === 0) throw new TypeError("servers must be URLs, such as https://broky.example");
-    // An older Node cannot read the files. Its `fetch` still encrypts, and trusts NODE_EXTRA_CA_CERTS.
-    const needsFetch = !(/** @type {any} */ (globalThis).process?.getBuiltinModule) && stated.every((it) => it.startsWith("https://"));
+    const tlsVariable = TLS_VARIABLES.find(variable);
+    const areUrls = stated.every((it) => it.includes("://"));
+    const needsVariables = Boolean(tlsVariable) && !areUrls;
     // A URL can name a proxy with a public certificate.
-    this.#tls = needsFetch ? undefined : NodeTls.fromVariables(stated.every((it) => it.includes("://")));
+    this.#tls = loadOrWarn(needsVariables, () => NodeTls.fromVariables(areUrls));
     this.servers = stated.map((it) => rootOf(it, this.#tls ? "https" : "http"));
-    if (token === undefined) {
-      this.#tokenFile = variable("BROKY_TOKEN_FILE") ? followToken() : undefined;
-      token = this.#tokenFile ?? checkToken(variable("BROKY_TOKEN"));
+    const plain = tlsVariable && this.servers.find((it) => it.startsWith("http:"));
+    const checkEncryption = () => {
+      if (plain) throw new TypeError(`${tlsVariable} is set, but ${new URL(plain).origin} would get the token in clear text: remove http://`);
+    };
+    if (token === undefined) token = checkToken(variable("BROKY_TOKEN"));
+    if (token) checkEncryption();
+    if (token === undefined && variable("BROKY_TOKEN_FILE")) {
+      this.#tokenFile = loadOrWarn(needsVariables, () => {
+        checkEncryption();
+        return followToken();
+      });
+      token = this.#tokenFile;
     }
-    const plain = this.#tls && token && this.servers.find((it) => it.startsWith("http:"));
-    if (plain) throw new TypeError(`BROKY_TLS_CA is set, but ${new URL(plain).origin} would get the token in clear text: remove http://`);
     this.#turn = Math.floor(Math.random() * this.servers.length);
     this.#token = token ?? undefined;
     this.#timeoutMs = timeoutMs;
@@ -730,7 +739,7 @@ class NodeTls {
 
   /** @param {boolean} trustsSystem Whether Node's own authorities count too. */
   static fromVariables(trustsSystem) {
-    const names = ["BROKY_TLS_CA", "BROKY_TLS_CERT", "BROKY_TLS_KEY"];
+    const names = [...TLS_VARIABLES];
     const [ca, cert, key] = names.map(variable);
     if (!cert !== !key || (cert && !ca)) throw new TypeError("BROKY_TLS_CERT and BROKY_TLS_KEY need each other, and BROKY_TLS_CA");
     if (!ca) return undefined;
@@ -746,7 +755,7 @@ class NodeTls {
     const tls = builtin("tls");
     const context = follow(names, ({ SSL_CERT_FILE, BROKY_TLS_CA: own = SSL_CERT_FILE, BROKY_TLS_CERT: cert, BROKY_TLS_KEY: key }) => {
       if (own?.includes("CERTIFICATE-----") === false) throw new TypeError(`${names[0]} has no certificate in the PEM format`);
-      const system = trustsSystem ? (tls.getCACertificates?.().concat(tls.getCACertificates("system")) ?? tls.rootCertificates) : [];
+      const system = trustsSystem ? systemAuthorities() : [];
       try {
         return tls.createSecureContext({ ca: system.concat(own ?? []), cert, key });
       } catch (error) {
@@ -1690,6 +1699,34 @@ function newDispatcher() {
   if (shared?.constructor.name !== "Agent" || shared.dispatch !== shared.constructor.prototype.dispatch) return undefined;
   const { options, factory } = Object.fromEntries(Object.getOwnPropertySymbols(shared).map((it) => [it.description, shared[it]]));
   return options && new shared.constructor({ ...options, factory });
+}
+
+/**
+ * The variables can be meant for the commands. So they stop only a client that needs them to select TLS.
+ * @template T
+ * @param {boolean} isNeeded
+ * @param {() => T} load
+ */
+function loadOrWarn(isNeeded, load) {
+  try {
+    return load();
+  } catch (error) {
+    if (isNeeded) throw error;
+    console.error(`broky: ignoring a setting: ${error}`);
+    return undefined;
+  }
+}
+
+/** @returns {string[]} */
+function systemAuthorities() {
+  const tls = builtin("tls");
+  if (tls.getCACertificates) return tls.getCACertificates().concat(tls.getCACertificates("system"));
+  try {
+    return tls.rootCertificates.concat(builtin("fs").readFileSync(variable("NODE_EXTRA_CA_CERTS"), "utf8"));
+  } catch {
+    // The variable is unset, or Node warns of its file.
+    return tls.rootCertificates;
+  }
 }
 
 function followToken() {

@@ -5,10 +5,13 @@ from __future__ import annotations
 import hashlib
 import shutil
 import socket
+import ssl
 import subprocess
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from bad_links import Link
 from languages import Client, Driver
@@ -23,8 +26,9 @@ def check(binary: str, commands: dict[str, list[str]]) -> str:
     cluster = Cluster(binary, size=1)
     cluster.use_access(ACCESS)
     cluster.use_tls("--client", "shop")
-    subprocess.run([binary, "cert", "--dir", cluster.folder / "other", "n", "--client", "shop"], check=True, capture_output=True)
-    scenarios = (token_file, certificates, wrong_settings, silent_connection, partial(silent_connection, has_url=True))
+    subprocess.run([binary, "cert", "--dir", cluster.folder / "other", "n=127.0.0.1", "--client", "shop"],
+                   check=True, capture_output=True)
+    scenarios = (token_file, certificates, wrong_settings, foreign_variables, silent_connection, partial(silent_connection, has_url=True))
     with cluster, ThreadPoolExecutor(2 * len(scenarios)) as pool:
         for running in [pool.submit(it, Shell(cluster, *language)) for language in commands.items() for it in scenarios]:
             running.result()
@@ -54,7 +58,7 @@ class Shell:
 
 def token_file(shell: Shell) -> None:
     file = shell.folder / f"{shell.language}.token"
-    client = shell.client(BROKY_TOKEN_FILE=str(file))
+    client = shell.client(BROKY_TOKEN="", BROKY_TOKEN_FILE=str(file))
     assert file.name not in refusal(client, "BROKY_TOKEN_FILE cannot be read")
     file.write_text("wrong")
     client("push", "k").failure("UNAUTHENTICATED", "token")
@@ -87,6 +91,44 @@ def wrong_settings(shell: Shell) -> None:
     without = shell.client(BROKY_TLS_CA="")
     refusal(without, "with TLS")
     Client(without.driver, [f"https://{shell.address}"])("push", "k").failure("UNREACHABLE", "untrusted", cause="TLS", retry=False)
+
+
+def foreign_variables(shell: Shell) -> None:
+    """Programs for 0.5.0 run beside variables that are meant for the commands, and that 0.5.0 ignored."""
+    file = shell.folder / f"{shell.language}.foreign"
+    file.write_text("foreign")
+    missing = str(shell.folder / "missing")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(shell.folder / "other/n.pem", shell.folder / "other/n.key")
+    ca = str(shell.folder / "other/ca.pem")
+    secure = partial(shell.client, BROKY_SERVER=f"https://{Echo.start(context)}", SSL_CERT_FILE=ca, NODE_EXTRA_CA_CERTS=ca)
+    address = Echo.start(None)
+    plain = partial(shell.client, BROKY_SERVER=f"http://{address}")
+    refusal(secure(), "got Bearer right")
+    refusal(secure(BROKY_TOKEN_FILE=str(file)), "got Bearer right")
+    refusal(secure(BROKY_TLS_CERT=missing, BROKY_TLS_KEY=missing), "got Bearer right")
+    refusal(secure(BROKY_TOKEN="", BROKY_TOKEN_FILE=missing), "got None")
+    refusal(plain(BROKY_TOKEN="", BROKY_TOKEN_FILE=str(file)), "got None")
+    refusal(plain(BROKY_SERVER=address, BROKY_TLS_CA="", BROKY_TOKEN="", BROKY_TOKEN_FILE=missing), "got None")
+    refusal(plain(BROKY_TLS_CA=missing), "token in clear text")
+    refusal(plain(BROKY_TLS_CA="", BROKY_TLS_CERT=missing), "token in clear text")
+
+
+class Echo(BaseHTTPRequestHandler):
+    """Refuses each request, and names its token."""
+
+    @classmethod
+    def start(cls, context: ssl.SSLContext | None) -> str:
+        server = ThreadingHTTPServer(("127.0.0.1", 0), cls)
+        if context:
+            server.socket = context.wrap_socket(server.socket, server_side=True)
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        return f"127.0.0.1:{server.server_port}"
+
+    def do_POST(self) -> None:
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        text = f"got {self.headers['Authorization']}"
+        self.wfile.write(f"HTTP/1.0 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: {len(text)}\r\n\r\n{text}".encode())
 
 
 def refusal(client: Client, words: str) -> str:
