@@ -12,8 +12,12 @@ use serde::{Deserialize, Serialize};
 
 /// The status names at most this many groups or users for each cause.
 pub(crate) const NAMES_MAX: usize = 3;
+/// The same for [`Cause::QueueLost`]. One accident hits many queues, and the operator must refill each of them.
+pub(crate) const LOST_NAMES_MAX: usize = 100;
+/// The stable name of [`Cause::QueueLost`].
+pub(crate) const QUEUE_LOST: &str = "queue_lost";
 
-/// A limit that rejects or drops data. `docs/recovery.md` lists them.
+/// A limit or an accident that rejects or drops data. `docs/recovery.md` lists them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Cause {
     Values,
@@ -26,6 +30,7 @@ pub(crate) enum Cause {
     QueueFull,
     QueueDrops,
     QueueEnded,
+    QueueLost,
     SlowReaders,
     MqttQueue,
     MqttMemory,
@@ -78,7 +83,7 @@ impl Shortages {
         let occasions = causes.entry(cause).or_default();
         occasions.retain(|occasion| occasion.name != name);
         // One of the occasions can lack a name.
-        occasions.truncate(NAMES_MAX);
+        occasions.truncate(if cause == Cause::QueueLost { LOST_NAMES_MAX } else { NAMES_MAX });
         occasions.push_front(Occasion { at: Instant::now(), name: name.to_owned(), cure });
     }
 
@@ -99,9 +104,15 @@ impl Shortages {
 }
 
 impl Cause {
-    /// A full queue reports itself each second, so its end shows sooner.
+    /// A full queue reports itself each second, so its end shows sooner. A lost queue shows as long as a recovery.
     fn shown_for(self) -> Duration {
-        if self == Self::QueueFull { Duration::from_secs(10) } else { Duration::from_mins(1) }
+        if self == Self::QueueFull {
+            Duration::from_secs(10)
+        } else if self == Self::QueueLost {
+            Duration::from_hours(24)
+        } else {
+            Duration::from_mins(1)
+        }
     }
 
     /// The stable name, the effect, and the fault in words.
@@ -118,6 +129,7 @@ impl Cause {
             Self::QueueFull => ("queue_full", Rejects, "a full queue rejects jobs"),
             Self::QueueDrops => ("queue_drops", Drops, "a queue drops jobs for lack of room"),
             Self::QueueEnded => ("queue_ended", Drops, "a group without members has ended with its backlog"),
+            Self::QueueLost => (QUEUE_LOST, Drops, "queues had no copy left, and have lost any jobs that they held"),
             Self::SlowReaders => ("slow_readers", Drops, "slow readers miss messages that the history has evicted"),
             Self::MqttQueue => ("mqtt_queue", Drops, "full MQTT queues drop messages"),
             Self::MqttMemory => ("mqtt_memory", Drops, "MQTT sessions drop messages for lack of memory"),
@@ -137,6 +149,7 @@ impl Cause {
             Self::Overload => "look for a slow node or link, push fewer bytes at once, or raise --memory",
             Self::QueueFull | Self::QueueDrops => "add members or raise backlog_max; `broky groups` shows the backlogs",
             Self::QueueEnded => "keep a member running, or raise --group-idle",
+            Self::QueueLost => "send the lost jobs again, unless you restore them from a backup",
             Self::SlowReaders => "speed up the readers in `broky subscribers` and `broky groups`, or raise --memory",
             Self::MqttQueue => "speed up or delete the sessions in `broky mqtt`, or raise --mqtt-queue-max",
             Self::MqttMemory | Self::MqttSessions => "delete unused MQTT sessions and filters, or raise --memory",

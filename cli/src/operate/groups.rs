@@ -27,7 +27,7 @@ const COLUMNS: [Column<Group>; 14] = [
     ("acked", Align::Right, |group| group.report.acked_messages.to_string()),
     ("again", Align::Right, |group| group.report.redelivered_messages.to_string()),
     ("dead", Align::Right, show_dead),
-    ("lost", Align::Right, |group| group.report.lost_messages.to_string()),
+    ("lost", Align::Right, |group| show_lost(&group.report)),
     ("patterns", Align::Left, |group| group.report.patterns.join(" ")),
     ("members", Align::Left, show_members),
     ("backlog", Align::Right, |group| if_known(group, |group| show_bytes(group.backlog_bytes))),
@@ -69,6 +69,9 @@ fn list(args: &ListArgs) -> anyhow::Result<()> {
         }
         group.problems.iter().for_each(|problem| say!("broky: {}: {problem}", group.name));
     }
+    if answer.groups.iter().any(|group| group.report.uncounted_gaps > 0) {
+        say!("broky: a ? under `lost` is an unknown number; `broky status` names queues that recently lost all jobs");
+    }
     if !answer.silent.is_empty() {
         say!("broky: {} did not answer; their groups are missing", answer.silent.join(", "));
     }
@@ -104,6 +107,15 @@ fn show_members(OnNode { report: group, .. }: &Group) -> String {
 fn show_dead(OnNode { report: group, .. }: &Group) -> String {
     let has_key = group.options.get("dead_letter_key").is_some_and(|key| !key.is_empty());
     if has_key { group.dead_letters } else { group.dead_messages }.to_string()
+}
+
+/// The number of lost messages. A `?` stands for the gaps of unknown length.
+fn show_lost(group: &GroupReport) -> String {
+    match (group.lost_messages, group.uncounted_gaps) {
+        (counted, 0) => counted.to_string(),
+        (0, _) => "?".to_owned(),
+        (counted, _) => format!("{counted}+?"),
+    }
 }
 
 /// The jobs that wait for a worker. The lag also has those in their back-off, which count as scheduled.
@@ -160,7 +172,7 @@ fn describe(whole: &Group) -> String {
         ("acked", group.acked_messages.to_string()),
         ("again", group.redelivered_messages.to_string()),
         ("dead", group.dead_letters.to_string()),
-        ("lost", group.lost_messages.to_string()),
+        ("lost", show_lost(group)),
         ("expired", group.expired_messages.to_string()),
     ];
     let problems: Vec<_> = group.problems.iter().map(|text| format!("problem       {}\n", printable(text))).collect();

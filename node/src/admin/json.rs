@@ -91,7 +91,7 @@ pub struct Shortage {
     pub cause: String,
     /// The nodes that report the shortage.
     pub nodes: Vec<String>,
-    /// Up to three affected groups or users, if the nodes know them.
+    /// Up to three affected groups or users, if the nodes know them. Up to 100 for `queue_lost`.
     pub names: Vec<String>,
     /// The shortage in words.
     pub summary: String,
@@ -105,7 +105,7 @@ pub struct Shortage {
 pub struct Latency {
     /// 99 % of the timed pushes had their outcome within this time. `None` without pushes.
     pub push_p99_seconds: Option<f64>,
-    /// The longest time for which a worker has read no input.
+    /// The longest time for which a node thread has read no input.
     pub longest_turn_seconds: f64,
     /// For how long the process could not run in the last 10 seconds.
     pub stalled_seconds: f64,

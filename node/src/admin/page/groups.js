@@ -52,6 +52,12 @@ const oldest = (group) => group.backlog_messages && group.backlog_max_bytes ? ag
 const dead = (group) => group.options.dead_letter_key ? group.dead_letters : group.dead_messages;
 const members = (group) => badIf(!group.members.length && group.lag_messages > 0, group.members.length);
 
+/** The number of lost messages. A `?` stands for the gaps of unknown length. */
+function lost({ lost_messages: counted, uncounted_gaps: gaps }) {
+  if (!gaps) return badIf(counted, exact(counted));
+  return badIf(true, counted ? `${exact(counted)}+?` : "?");
+}
+
 /** The mark of a group that is paused or has a rate. Empty for other groups. */
 function marks({ options: { rate = "none" } }) {
   return rate === "none" ? [] : [make("span", { class: "tag mark" }, rate === "0" ? "paused" : `at most ${rate}/s`)];
@@ -82,7 +88,7 @@ export function showGroups({ groups, groups_omitted: omitted, groups_silent: sil
     ["In/s", (group) => rate(group, "arriving")],
     ["Acked/s", (group) => rate(group, "leaving")],
     ["Dead", (group) => badIf(dead(group), exact(dead(group)))],
-    ["Lost", (group) => badIf(group.lost_messages, exact(group.lost_messages))],
+    ["Lost", lost],
     ["Backlog", backlog],
   ], groups.toSorted((one, other) => byName(one.name, other.name)), "There are no groups");
   const notes = [];

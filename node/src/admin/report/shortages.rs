@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::outlook::{NOTHING_LOST, NOTHING_TO_DO, list};
 use crate::admin::Admin;
 use crate::admin::json::{Outlook, Shortage};
-use crate::shortages::{Cause, Effect, NAMES_MAX, Sign};
+use crate::shortages::{Cause, Effect, LOST_NAMES_MAX, NAMES_MAX, QUEUE_LOST, Sign};
 use crate::worker::{Counts, ToWorker};
 
 /// How long the status mentions an eviction.
@@ -138,11 +138,16 @@ fn merge(first: &Sign, signs: &[(&String, &Sign)]) -> Shortage {
         signs.filter(|(_, it)| !it.name.is_empty()).map(|(_, it)| (&it.name, &it.cure)).collect();
     let place =
         if nodes.len() > NAMES_MAX { format!("{} nodes", nodes.len()) } else { list(nodes.iter().copied(), "and") };
-    let names: Vec<String> = cures.keys().take(NAMES_MAX).map(|name| (*name).clone()).collect();
+    let is_lost = first.cause == QUEUE_LOST;
+    let names_max = if is_lost { LOST_NAMES_MAX } else { NAMES_MAX };
+    let names: Vec<String> = cures.keys().take(names_max).map(|name| (*name).clone()).collect();
     let mut summary = format!("at {place}, {}", first.fault);
     let mut action = first.cure.clone();
     if !names.is_empty() {
-        summary += &format!(" ({}{})", names.join(", "), if cures.len() > NAMES_MAX { " and more" } else { "" });
+        summary += &format!(" ({}{})", names.join(", "), if cures.len() > names_max { " and more" } else { "" });
+    }
+    // All lost queues have the same cure.
+    if !names.is_empty() && !is_lost {
         action =
             Vec::from_iter(cures.iter().take(NAMES_MAX).map(|(name, cure)| format!("for {name}, {cure}"))).join("; ");
     }
@@ -165,6 +170,20 @@ fn in_words(seconds: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::shortages::Shortages;
+
+    #[test]
+    fn status_names_many_lost_queues_for_a_day() {
+        let shortages = Shortages::default();
+        (0..1_000).for_each(|number| shortages.note_for(Cause::QueueLost, &number.to_string(), None));
+        let signs = shortages.recent(Instant::now() + Duration::from_hours(23));
+        assert_eq!(signs.len(), LOST_NAMES_MAX + 1);
+        let mut outlook = Outlook::default();
+        add_shortages(&mut outlook, &[("a".to_owned(), Some(NodeShortages { signs, evicted_after_seconds: None }))]);
+        assert_eq!(outlook.shortages[0].names.len(), LOST_NAMES_MAX);
+        assert!(outlook.data.ends_with("997, 998 and more)"), "{}", outlook.data);
+        assert!(shortages.recent(Instant::now() + Duration::from_hours(24)).is_empty());
+    }
 
     #[test]
     fn shortage_shows_the_latest_evictions_and_ends_by_itself() {

@@ -125,6 +125,7 @@ impl Driver {
             Note::Sought => tracing::info!(group = %name, "a group has a new position"),
             Note::PositionLost => {
                 tracing::warn!(group = %name, "a group has lost its position and its backlog, and starts with the oldest messages");
+                note_shortage(Cause::QueueLost, None);
             }
             Note::ReadsAgain(refusal) => {
                 tracing::info!(group = %name, %refusal, "a group reads again from its position")
