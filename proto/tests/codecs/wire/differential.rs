@@ -1,6 +1,6 @@
 //! Compares the in-place scan with prost, as an example of a generated client. The fuzz targets use this file as well.
 
-use broky_proto::id::Token;
+use broky_proto::id::{Sequence, Token};
 use broky_proto::limits::{BATCH_MESSAGES_MAX, KEY_BYTES_MAX, UID_BYTES};
 use broky_proto::v1::{self, Acks, ErrorCode};
 use broky_proto::wire::{Fields, Part, Push, Rejected, Terms, scan_delivery, scan_push, stored_messages};
@@ -17,9 +17,10 @@ pub(crate) fn check_request(request: &[u8], message_bytes_max: usize) {
             let is_nameless = decoded.producer_id != 0 && decoded.sequence == 0;
             let count = decoded.messages.len() as u64;
             let is_beyond = decoded.producer_id != 0 && decoded.sequence.checked_add(count).is_none();
+            let is_reserved = decoded.producer_id != 0 && count > 1 && Sequence(decoded.sequence).is_retry_key();
             let is_too_many = code == ErrorCode::BatchTooLarge && decoded.messages.len() > BATCH_MESSAGES_MAX;
             assert!(
-                is_nameless || is_beyond || is_too_many || is_strict(&reason),
+                is_nameless || is_beyond || is_reserved || is_too_many || is_strict(&reason),
                 "refused what prost decodes: {reason}"
             );
         }
