@@ -66,9 +66,9 @@ pub enum Reply {
     /// The listener is in another cluster. Do not dial again: one of the addresses is wrong.
     OtherCluster,
     /// A newer process of the same node has replaced the dialing process. The value is the incarnation of the newer
-    /// process. The dialing process must exit.
+    /// process.
     Replaced(Incarnation),
-    /// The dialing process was removed from the cluster and must exit.
+    /// The dialing process was removed from the cluster.
     Forgotten,
     /// The listener is not the process in [`Hello::to`], so that process no longer runs at this address.
     NotMe,

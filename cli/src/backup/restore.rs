@@ -278,7 +278,8 @@ impl Restore<'_> {
         let free = page.as_ref().map_or(0, room);
         if free < needed {
             say!(
-                "broky: the backlog of {name} lacks room for {}: raise its --backlog-max, or the nodes' --memory",
+                "broky: the backlog of {name} lacks room for {}: raise its --backlog-max, its user's share, or the \
+                 nodes' --memory",
                 show_bytes(needed - free)
             );
         }

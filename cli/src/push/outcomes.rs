@@ -61,7 +61,7 @@ struct Inner {
     /// Approximately when a node last answered with a commit or a permanent rejection. Initially the start of the
     /// command. When this time is older than the delivery timeout, `push` considers the cluster unreachable.
     answered: Instant,
-    /// Whether `push` has printed the warning "no message is committed" since a node last answered.
+    /// Whether `push` has printed the warning "no commit for a second" since a node last answered.
     is_wait_told: bool,
     /// The error of the latest message that the producer stopped retrying. A commit or a permanent rejection clears
     /// this field.
@@ -163,10 +163,10 @@ impl<'a> Outcomes<'a> {
         if is_due && !inner.is_wait_told && !self.is_quiet {
             match self.producer.obstacle() {
                 Some(reason) => {
-                    say!("broky: no message is committed: {reason}; retrying each for up to {:?}", self.timeout)
+                    say!("broky: no commit for a second: {reason}; retrying each for up to {:?}", self.timeout)
                 }
                 None => {
-                    say!("broky: no message is committed: no answer yet; waiting up to {:?} for progress", self.timeout)
+                    say!("broky: no commit for a second: no answer yet; waiting up to {:?} for progress", self.timeout)
                 }
             }
             inner.is_wait_told = true;

@@ -57,7 +57,8 @@ pub(crate) struct ServeArgs {
     /// Default: every client with a certificate may do everything.
     #[arg(long, env = "BROKY_ACCESS", value_name = "FILE", value_parser = path())]
     pub access: Option<PathBuf>,
-    /// Web pages that may push and subscribe over HTTP, such as https://shop.example, separated by commas. Default: none.
+    /// Web pages that may push and subscribe over HTTP, such as https://shop.example, separated by commas.
+    /// `*` allows all pages. Default: none.
     #[arg(long, env = "BROKY_ALLOW_ORIGIN", value_name = "ORIGIN,..", value_delimiter = ',')]
     pub allow_origin: Vec<String>,
     /// Further host names under which HTTP clients reach this node without TLS, separated by commas.

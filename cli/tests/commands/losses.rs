@@ -24,7 +24,7 @@ fn push_without_enough_replicas_names_the_cause_and_keeps_every_line() {
     let line = |n| if n % 1_000 == 7 { format!("no key {n}\n") } else { format!("k:line {n}\n") };
     let lines: Vec<u8> = (0..12_345).flat_map(|n| line(n).into_bytes()).collect();
     push.write(&lines);
-    until("it says why it waits", || push.stderr().contains("no message is committed: ").then_some(()));
+    until("it says why it waits", || push.stderr().contains("no commit for a second: ").then_some(()));
     push.close_stdin();
     let ended = push.wait();
     assert_eq!(ended.code, Some(69), "{}", ended.stderr);

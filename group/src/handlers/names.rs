@@ -3,8 +3,8 @@
 //! The new holder is in a new chunk, and so commits before the states of the earlier job. When a failover cuts a batch between the
 //! two, [`restore`] passes the name again.
 //!
-//! A schedule has one job at a time. The end of a run creates the next one, so runs never overlap. After a change
-//! of the schedule, its new job waits for the replaced run (`jobs/runs.rs`).
+//! A schedule has one job at a time. The end of a run creates the next one. After a change of the schedule, its new job
+//! waits for the replaced run (`jobs/runs.rs`). A worker that has lost a run can still be running it, as with any job.
 
 use broky_proto::id::Offset;
 use broky_proto::job::{CRON_JOBS_MAX, ENQUEUED};

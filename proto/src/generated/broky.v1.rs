@@ -1717,7 +1717,8 @@ pub mod broker_client {
             req.extensions_mut().insert(GrpcMethod::new("broky.v1.Broker", "Push"));
             self.inner.unary(req, path, codec).await
         }
-        /// Pushes batches without waiting for each outcome. Each request gets one response, in order.
+        /// Pushes batches without waiting for each outcome. The responses have the order of the requests.
+        /// Each request gets its own, unless it is `silent`.
         pub async fn push_stream(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::PushRequest>,

@@ -199,6 +199,7 @@ async fn lost(lock: &mut Option<Lock<'_>>) -> anyhow::Error {
 /// reports the cause on stderr.
 async fn failed(producer: &Producer, timeout: Duration) -> anyhow::Error {
     let mut flowing = Instant::now();
+    let mut committed = 0;
     let mut obstacle = None;
     let mut is_told = false;
     let mut back_pressure = BackPressure::default();
@@ -213,6 +214,10 @@ async fn failed(producer: &Producer, timeout: Duration) -> anyhow::Error {
                 format!("{} messages published, and then {missing} failed: {reason}", summary.committed),
             );
         }
+        if summary.committed > committed {
+            committed = summary.committed;
+            flowing = Instant::now();
+        }
         let rejection = producer.back_pressure();
         back_pressure.look(rejection.as_ref());
         match producer.obstacle().filter(|_| rejection.is_none()) {
@@ -220,7 +225,7 @@ async fn failed(producer: &Producer, timeout: Duration) -> anyhow::Error {
             Some(reason) => {
                 if !is_told && flowing.elapsed() >= NOTICE_AFTER {
                     is_told = true;
-                    say!("broky: no message is committed: {reason}; retrying for up to {timeout:?}");
+                    say!("broky: no commit for a second: {reason}; retrying for up to {timeout:?}");
                 }
                 obstacle = Some(reason);
             }

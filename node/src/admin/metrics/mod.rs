@@ -77,10 +77,10 @@ fn render_histogram(name: &str, help: &str, latencies: &Latencies) -> String {
 
 const PUSH_SECONDS: &str = "Time from a push request to its outcome, of one request in eight. Rising: look at \
                             broky_replication_uncommitted_messages and at the CPU.";
-const TURN_SECONDS: &str = "Time for which a worker has run without reading new input. Its clients wait as long, which \
-                            broky_push_seconds does not show. Rising: look for large requests, and at the CPU.";
+const TURN_SECONDS: &str = "Time for which a node thread has run without reading new input. Its clients wait as long, \
+                            which broky_push_seconds does not show. Rising: look for large requests, and at the CPU.";
 const TURN_WAIT_SECONDS: &str =
-    "Time for which a worker's urgent tasks have waited for their thread. Rising: look at the CPU.";
+    "Time for which urgent tasks have waited for their node thread. Rising: look at the CPU.";
 
 /// Counters of an earlier gossip protocol that used datagrams. They stay at 0, so that dashboards that name them still
 /// work.
