@@ -70,7 +70,7 @@ fn list(args: &ListArgs) -> anyhow::Result<()> {
         group.problems.iter().for_each(|problem| say!("broky: {}: {problem}", group.name));
     }
     if answer.groups.iter().any(|group| group.report.uncounted_gaps > 0) {
-        say!("broky: a ? under `lost` is an unknown number; `broky status` names queues that recently lost all jobs");
+        say!("broky: a ? under `lost` is a possible loss of unknown size; see `broky status`");
     }
     if !answer.silent.is_empty() {
         say!("broky: {} did not answer; their groups are missing", answer.silent.join(", "));

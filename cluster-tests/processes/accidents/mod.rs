@@ -32,6 +32,14 @@ async fn survivor_keeps_everything_when_two_of_three_lose_power() {
     let kept = |at| metric(&site.node(at).admin, "broky_recovered_vbuckets_total{kept=\"copy\"}");
     assert_eq!((0..3).map(kept).sum::<f64>(), 16.0);
     assert!((0..3).any(|at| site.node(at).stderr().contains("the newest messages may be missing")));
+
+    // The other nodes remember the part of a node that crashes.
+    let reporter = (0..3).find(|at| kept(*at) > 0.0).unwrap();
+    site.restart(reporter);
+    until("the status still reports all vbuckets", || {
+        let outlook = site.until_state(reporter, "recovered", &[]);
+        outlook["data"].as_str()?.starts_with("16 vbuckets continue").then_some(())
+    });
 }
 
 #[tokio::test]

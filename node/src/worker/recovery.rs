@@ -53,7 +53,7 @@ impl Recovered {
         self == Self::default()
     }
 
-    fn combine(self, other: Self, operation: fn(u64, u64) -> u64) -> Self {
+    pub(crate) fn combine(self, other: Self, operation: fn(u64, u64) -> u64) -> Self {
         Self {
             vbuckets: operation(self.vbuckets, other.vbuckets),
             empty_vbuckets: operation(self.empty_vbuckets, other.empty_vbuckets),

@@ -34,17 +34,19 @@ use tokio::task::JoinSet;
 
 use self::events::Event;
 use self::messages::Wanted;
-use self::recovery::Announcements;
+use self::recovery::{Announcements, Reporter};
 use super::Admin;
 use super::json::{
     Explained, Latency, Log, MqttSessions, NodeAnswer, NodeOverview, OnNode, Overview, Replica, Storage, Subscribers,
 };
 use crate::latency::Latencies;
 use crate::topology::leaders;
-use crate::worker::{self, HeldLog, Lag, PublicId, ReaderReport, Sought, StreamProgress, ToWorker, WorkerStats};
+use crate::worker::{
+    self, HeldLog, Lag, PublicId, ReaderReport, Recovered, Sought, StreamProgress, ToWorker, WorkerStats,
+};
 
 /// A request to one node. Each variant asks for a report about that node, except `CloseConnection`, `DeleteGroup`,
-/// `EndMqttSessions` and `Round`.
+/// `EndMqttSessions`, `RememberRecovered` and `Round`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, Debug)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Question {
@@ -70,6 +72,8 @@ pub(crate) enum Question {
     Round(Round),
     /// The running and the recent recoveries of the vbuckets that the node leads.
     Recovery,
+    /// Remember the finished recoveries of this process.
+    RememberRecovered(Reporter, Recovered),
     /// Why the node has recently rejected or dropped data.
     Shortage,
     /// Record the progress of the node's event streams.
@@ -168,7 +172,11 @@ impl Admin {
             Question::DeleteGroup(name) => encode(&self.delete_own_group(GroupName::new(&name).ok()?).await),
             Question::Round(round) => encode(&self.answer_round(round).await?),
             Question::Responders(sought, asked) => encode(&self.time_without_responder(sought, &asked).await?),
-            Question::Recovery => encode(&self.own_recovery().await?),
+            Question::Recovery => encode(&self.recovery_report().await?),
+            Question::RememberRecovered(reporter, sums) => {
+                self.remember_recovered(reporter, sums);
+                encode(&true)
+            }
             Question::Shortage => encode(&self.own_shortages().await?),
             Question::Progress(reports) => {
                 StreamProgress::deliver(reports, self.inboxes.get()?);
