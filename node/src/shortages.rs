@@ -149,7 +149,7 @@ impl Cause {
             Self::Overload => "look for a slow node or link, push fewer bytes at once, or raise --memory",
             Self::QueueFull | Self::QueueDrops => "add members or raise backlog_max; `broky groups` shows the backlogs",
             Self::QueueEnded => "keep a member running, or raise --group-idle",
-            Self::QueueLost => "send the lost jobs again, unless you restore them from a backup",
+            Self::QueueLost => "if these queues held jobs that you have not restored, send them again",
             Self::SlowReaders => "speed up the readers in `broky subscribers` and `broky groups`, or raise --memory",
             Self::MqttQueue => "speed up or delete the sessions in `broky mqtt`, or raise --mqtt-queue-max",
             Self::MqttMemory | Self::MqttSessions => "delete unused MQTT sessions and filters, or raise --memory",
