@@ -19,12 +19,14 @@ const EVERY_MS = 1000, PATIENCE_MS = 2500;
 /** The verdict names at most this many groups. */
 const NAMED_MAX = 3;
 
+// `location.hash` changes before its event. An update in between must not draw into a view that does not exist yet.
+let shownHash = "";
 let paused = false, locked = false, heard = Date.now();
 /** The last two overviews, and the groups that are known with the last one. */
 let latest = null, before = null, groups = [];
 
 function route() {
-  const [, path, query] = location.hash.match(/^#?([^?]*)\??(.*)$/s);
+  const [, path, query] = shownHash.match(/^#?([^?]*)\??(.*)$/s);
   // Names of groups have no characters that need an encoding.
   if (path.startsWith("/groups/")) return { view: "group", name: path.slice("/groups/".length) };
   if (path === "/connections") return { view: "connections", query: new URLSearchParams(query) };
@@ -82,6 +84,7 @@ function showLoad() {
 }
 
 function navigate() {
+  shownHash = location.hash;
   const { view, query } = route();
   for (const other of ["cluster", "connections", "group", "jobs", "messages", "sessions"]) $(`${other}-view`).hidden = other !== view;
   for (const link of document.querySelectorAll("nav a")) link.setAttribute("aria-current", link.dataset.view === view);
