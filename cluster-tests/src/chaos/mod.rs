@@ -90,6 +90,17 @@ pub struct Conditions {
     pub rate_per_second_max: Option<u32>,
 }
 
+/// The number of cores that the nodes and the harness share.
+fn cores() -> u32 {
+    std::thread::available_parallelism().map_or(1, |cores| u32::try_from(cores.get()).unwrap_or(u32::MAX))
+}
+
+/// Lowers the load of a scenario that judges the latency of five nodes. On full cores, it would measure the wait for a core.
+fn leave_cores_idle(setup: &mut Setup) {
+    const RATE_PER_CORE: u32 = 500;
+    setup.load.rate_per_second = setup.load.rate_per_second.min(RATE_PER_CORE.saturating_mul(cores()));
+}
+
 /// Fails the run if any reader got a gap notice. Use it in scenarios in which a copy of every message survives.
 fn without_gaps(report: &Report, verdict: &mut Verdict) {
     verdict.rule("no gap notice", report.counts.gaps, report.counts.gaps == 0);

@@ -65,8 +65,7 @@ fn judge(report: &Report, verdict: &mut Verdict) {
     let followed = report.interruptions.after("kill of a follower");
     verdict.bound("interruption, led by the killed node", led, 50, Duration::from_millis(300));
     verdict.bound("interruption, led by the killed node", led, 99, Duration::from_millis(1_500));
-    // When a vbucket loses a follower, its leader only has to remove the follower from the ISR. So the median
-    // interruption must not be longer than after the death of a leader.
-    verdict.bound("interruption, followed by the killed node", followed, 50, percentile(led, 50));
+    // The removal of a follower waits for the raft group, as the choice of a leader does. So either median can be the higher one.
+    verdict.bound("interruption, followed by the killed node", followed, 50, Duration::from_millis(300));
     verdict.bound("interruption, followed by the killed node", followed, 99, Duration::from_millis(1_500));
 }

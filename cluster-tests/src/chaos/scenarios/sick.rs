@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::chaos::{Arena, Scenario, without_gaps};
+use crate::chaos::{Arena, Scenario, leave_cores_idle, without_gaps};
 use crate::error::HarnessError;
 use crate::observer::pull_map;
 use crate::percentile::percentile;
@@ -15,6 +15,7 @@ pub(super) const SCENARIO: Scenario = Scenario {
     setup: |setup| {
         setup.cluster.is_direct = true;
         setup.cluster.nodes = 5;
+        leave_cores_idle(setup);
         setup.plan(&["pause", "kill"]);
         setup.expect.leader_change = true;
         setup.interruption_p99_max = Some(Duration::from_secs(5));
