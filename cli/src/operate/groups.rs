@@ -109,7 +109,7 @@ fn show_dead(OnNode { report: group, .. }: &Group) -> String {
     if has_key { group.dead_letters } else { group.dead_messages }.to_string()
 }
 
-/// The number of lost messages. A `?` stands for the gaps of unknown length.
+/// The number of lost messages. A `?` marks gaps of unknown length.
 fn show_lost(group: &GroupReport) -> String {
     match (group.lost_messages, group.uncounted_gaps) {
         (counted, 0) => counted.to_string(),

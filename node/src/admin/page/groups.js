@@ -52,7 +52,7 @@ const oldest = (group) => group.backlog_messages && group.backlog_max_bytes ? ag
 const dead = (group) => group.options.dead_letter_key ? group.dead_letters : group.dead_messages;
 const members = (group) => badIf(!group.members.length && group.lag_messages > 0, group.members.length);
 
-/** The number of lost messages. A `?` stands for the gaps of unknown length. */
+/** The number of lost messages. A `?` marks gaps of unknown length. */
 function lost({ lost_messages: counted, uncounted_gaps: gaps }) {
   if (!gaps) return badIf(counted, exact(counted));
   return badIf(true, counted ? `${exact(counted)}+?` : "?");
