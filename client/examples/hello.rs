@@ -1,4 +1,4 @@
-//! The README quotes this program. It subscribes, pushes one message, and prints it.
+//! This program subscribes, pushes one message, and prints it.
 
 #![expect(clippy::print_stdout, reason = "an example writes to its terminal")]
 
