@@ -21,7 +21,7 @@ use super::meet::Met;
 use crate::ids::{generation_id, pb_used_numbers};
 use crate::sync::lock;
 
-/// A node is a party to a split for this long after the latest report. Silent addresses delay a report by two seconds.
+/// A node is a party to a split for this long after the latest report. Silent addresses delay a report by up to three seconds.
 const REPORTED: Duration = Duration::from_secs(6);
 /// A process remembers at most this many parties.
 const PARTIES_MAX: usize = 1024;

@@ -26,6 +26,7 @@ use crate::host::{random, unix_time};
 use crate::ids::member;
 use crate::peer::DialError;
 use crate::peer::links::CallError;
+use crate::peer::locations::is_name;
 use crate::raft::group::GroupError;
 use crate::raft::types::{GroupId, Machine};
 use crate::timing;
@@ -111,6 +112,10 @@ impl Forming {
                 let introduced = if is_leaderless { Some(forming.peers.try_introduce(&address).await) } else { None };
                 let answer = match introduced {
                     None | Some(Err(CallError::Dial(DialError::Reply(Reply::OtherCluster)))) => {
+                        forming.peers.visit(&address, Vec::new()).await
+                    }
+                    // The silence can be that of the name's former host, while a process of another cluster has the name.
+                    Some(Err(CallError::Silent(_) | CallError::Dial(DialError::Silent(_)))) if is_name(&address) => {
                         forming.peers.visit(&address, Vec::new()).await
                     }
                     Some(answer) => answer,
