@@ -33,11 +33,16 @@ async fn survivor_keeps_everything_when_two_of_three_lose_power() {
     assert_eq!((0..3).map(kept).sum::<f64>(), 16.0);
     assert!((0..3).any(|at| site.node(at).stderr().contains("the newest messages may be missing")));
 
-    // The other nodes remember the part of a node that crashes.
-    let reporter = (0..3).find(|at| kept(*at) > 0.0).unwrap();
-    site.restart(reporter);
+    // The report outlasts all processes that saw the accident.
+    for at in 0..3 {
+        let can_stop = || run(&["status", "--can-stop", "--admin", &site.node(at).admin]).code == Some(0);
+        until("the node can stop", || can_stop().then_some(()));
+        site.restart(at);
+        site.until_ready();
+        until("the node is told", || site.node(at).stderr().contains("reports a recent recovery").then_some(()));
+    }
     until("the status still reports all vbuckets", || {
-        let outlook = site.until_state(reporter, "recovered", &[]);
+        let outlook = site.until_state(0, "recovered", &[]);
         outlook["data"].as_str()?.starts_with("16 vbuckets continue").then_some(())
     });
 }

@@ -26,7 +26,7 @@ use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
 use self::report::events::keep_watching;
-use self::report::{Journal, keep_history};
+use self::report::{Journal, keep_history, keep_reminding};
 use self::routes::Answer;
 use crate::backlogs::Hub;
 use crate::client_memory::ClientMemory;
@@ -60,8 +60,12 @@ pub(crate) async fn serve(listener: TcpListener, admin: Arc<Admin>) {
     let port = admin.admin_port.clone();
     let tls = admin.tls().cloned();
     admin.answer_peers();
-    let _keeping =
-        [tokio::spawn(keep_history(admin.clone())), tokio::spawn(keep_watching(admin.clone()))].map(AbortOnDrop);
+    let _keeping = [
+        tokio::spawn(keep_history(admin.clone())),
+        tokio::spawn(keep_reminding(admin.clone())),
+        tokio::spawn(keep_watching(admin.clone())),
+    ]
+    .map(AbortOnDrop);
     server::serve(listener, tls, port, admin).await;
 }
 

@@ -28,22 +28,21 @@ use broky_proto::id::{Member, Token, VBucketId};
 use broky_ring::map::Node;
 use bytes::Bytes;
 pub(crate) use history::{History, keep_history};
+pub(crate) use recovery::keep_reminding;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
 use self::events::Event;
 use self::messages::Wanted;
-use self::recovery::{Announcements, Reporter};
+use self::recovery::{Announcements, Reminder};
 use super::Admin;
 use super::json::{
     Explained, Latency, Log, MqttSessions, NodeAnswer, NodeOverview, OnNode, Overview, Replica, Storage, Subscribers,
 };
 use crate::latency::Latencies;
 use crate::topology::leaders;
-use crate::worker::{
-    self, HeldLog, Lag, PublicId, ReaderReport, Recovered, Sought, StreamProgress, ToWorker, WorkerStats,
-};
+use crate::worker::{self, HeldLog, Lag, PublicId, ReaderReport, Sought, StreamProgress, ToWorker, WorkerStats};
 
 /// A request to one node. Each variant asks for a report about that node, except `CloseConnection`, `DeleteGroup`,
 /// `EndMqttSessions`, `RememberRecovered` and `Round`.
@@ -72,8 +71,8 @@ pub(crate) enum Question {
     Round(Round),
     /// The running and the recent recoveries of the vbuckets that the node leads.
     Recovery,
-    /// Remember the finished recoveries of this process.
-    RememberRecovered(Reporter, Recovered),
+    /// Remember the finished recoveries of these processes.
+    RememberRecovered(Vec<Reminder>),
     /// Why the node has recently rejected or dropped data.
     Shortage,
     /// Record the progress of the node's event streams.
@@ -173,8 +172,8 @@ impl Admin {
             Question::Round(round) => encode(&self.answer_round(round).await?),
             Question::Responders(sought, asked) => encode(&self.time_without_responder(sought, &asked).await?),
             Question::Recovery => encode(&self.recovery_report().await?),
-            Question::RememberRecovered(reporter, sums) => {
-                self.remember_recovered(reporter, sums);
+            Question::RememberRecovered(reminders) => {
+                self.remember_recovered(reminders);
                 encode(&true)
             }
             Question::Shortage => encode(&self.own_shortages().await?),
@@ -298,7 +297,7 @@ impl Admin {
     async fn ask_some<T: DeserializeOwned>(
         self: &Arc<Self>,
         question: &Question,
-        is_asked: fn(&Node) -> bool,
+        is_asked: impl Fn(&Node) -> bool,
         limit: Duration,
     ) -> Vec<(String, Option<T>)> {
         let map = self.control.map().borrow().clone();

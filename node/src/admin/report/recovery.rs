@@ -1,7 +1,7 @@
 //! Collects the recoveries of this node and of the cluster, and announces the finished ones.
 //!
 //! The vbuckets of one accident finish one by one. So a node waits until a pause, and then announces their sum.
-//! It also tells the other nodes, so that its own death does not hide the loss.
+//! Each node also passes the sums that it knows on to the other processes, so that no death or rolling restart hides a loss.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -9,9 +9,11 @@ use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use broky_control::ClusterStatus;
+use broky_proto::id::Incarnation;
 use broky_ring::lineage::first_lineage;
-use broky_ring::map::Liveness;
+use broky_ring::map::{Liveness, Node};
 use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
 
 use super::events::Kind;
 use super::{Question, outlook, shortages};
@@ -27,6 +29,10 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 const SHORTAGE_WITHIN: Duration = Duration::from_millis(250);
 /// A node remembers the recoveries of at most this many processes.
 const REPORTERS_MAX: usize = 256;
+/// A node waits this long before it sends reminders, so that one round has the news of many nodes.
+const REMIND_AFTER: Duration = Duration::from_millis(100);
+/// The pause before it repeats them for the nodes that did not answer.
+const REMIND_AGAIN: Duration = Duration::from_secs(2);
 
 /// A random id of a process. Its incarnation does not serve, because a process can get another one after a lost majority.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
@@ -48,12 +54,22 @@ pub(super) struct RecoveryReport {
     remembered: Vec<(Reporter, Recovered)>,
 }
 
+/// The finished recoveries of one process, as nodes pass them on.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+pub(crate) struct Reminder {
+    reporter: Reporter,
+    sums: Recovered,
+    shown_for: Duration,
+}
+
 /// The finished recoveries that this node knows.
 #[derive(Default)]
 pub(crate) struct Announcements {
     reporter: Reporter,
-    /// The latest sums that each process has announced, with the time of their arrival. The oldest is first.
-    remembered: Vec<(Reporter, Recovered, Instant)>,
+    /// The sums of each process, and the time until which the status mentions them.
+    remembered: BTreeMap<Reporter, (Recovered, Instant)>,
+    /// Wakes [`keep_reminding`] when a sum in `remembered` has grown.
+    grown: Arc<Notify>,
     /// The node's own sums at the last look.
     seen: Recovered,
     /// At the last event, and the time of that event.
@@ -69,25 +85,60 @@ impl Announcements {
         if self.announced_at.is_some_and(|at| now.duration_since(at) > SHOWN_FOR) {
             self.expired = self.announced;
         }
-        if std::mem::replace(&mut self.seen, sums) != sums || sums == self.announced {
+        if std::mem::replace(&mut self.seen, sums) != sums {
+            let reminder = Reminder { reporter: self.reporter, sums: sums.since(self.expired), shown_for: SHOWN_FOR };
+            self.remember(now, reminder);
+            return None;
+        }
+        if sums == self.announced {
             return None;
         }
         self.announced_at = Some(now);
         Some(sums.since(std::mem::replace(&mut self.announced, sums)))
     }
 
-    fn remember(&mut self, now: Instant, reporter: Reporter, sums: Recovered) {
-        self.remembered.retain(|(other, ..)| *other != reporter);
-        if self.remembered.len() == REPORTERS_MAX {
-            self.remembered.remove(0);
+    /// A reminder can be older than the known sums, so the larger values count.
+    fn remember(&mut self, now: Instant, reminder: Reminder) {
+        self.remembered.retain(|_, (_, until)| *until > now);
+        let is_full = self.remembered.len() == REPORTERS_MAX;
+        if is_full && !self.remembered.contains_key(&reminder.reporter) {
+            let oldest = self.remembered.iter().min_by_key(|(_, (_, until))| *until).map(|(reporter, _)| *reporter);
+            self.remembered.retain(|reporter, _| Some(*reporter) != oldest);
         }
-        self.remembered.push((reporter, sums, now));
+        let (sums, until) = self.remembered.entry(reminder.reporter).or_insert((Recovered::default(), now));
+        let larger = sums.combine(reminder.sums, u64::max);
+        // Full nodes would send each other their evicted entries for ever.
+        if larger != *sums && !is_full {
+            self.grown.notify_one();
+        }
+        *sums = larger;
+        *until = (*until).max(now + reminder.shown_for.min(SHOWN_FOR));
+    }
+
+    fn reminders(&self, now: Instant) -> Vec<Reminder> {
+        let shown = self.remembered.iter().filter(|(_, (_, until))| *until > now);
+        shown.map(|(&reporter, &(sums, until))| Reminder { reporter, sums, shown_for: until - now }).collect()
     }
 
     fn report(&self, now: Instant, own: Recovery) -> RecoveryReport {
-        let recent = self.remembered.iter().filter(|(.., at)| now.duration_since(*at) <= SHOWN_FOR);
-        let remembered = recent.map(|(reporter, sums, _)| (*reporter, *sums)).collect();
+        let remembered = self.reminders(now).iter().map(|reminder| (reminder.reporter, reminder.sums)).collect();
         RecoveryReport { own, reporter: Some(self.reporter), remembered }
+    }
+}
+
+/// Passes the known recoveries on when they grow, and when a process joins the cluster. Never returns.
+pub(crate) async fn keep_reminding(admin: Arc<Admin>) {
+    let grown = admin.journal.recoveries.lock().unwrap_or_else(PoisonError::into_inner).grown.clone();
+    let mut map = admin.control.map();
+    let mut told = BTreeMap::new();
+    loop {
+        let are_all_told = admin.remind(&mut told).await;
+        tokio::select! {
+            () = grown.notified() => told.clear(),
+            Ok(()) = map.changed() => {}
+            () = tokio::time::sleep(REMIND_AGAIN), if !are_all_told => {}
+        }
+        tokio::time::sleep(REMIND_AFTER).await;
     }
 }
 
@@ -105,16 +156,34 @@ impl Admin {
             values,
             "vbuckets had no complete copy, and continue from the best one: the newest messages may be missing"
         );
-        let question = {
-            let own = self.journal.recoveries.lock().unwrap_or_else(PoisonError::into_inner);
-            Question::RememberRecovered(own.reporter, sums.since(own.expired))
-        };
-        self.ask_some::<bool>(&question, |node| node.liveness == Liveness::Alive, ANSWER_WITHIN).await;
         self.announce(Kind::Recovered { vbuckets, empty_vbuckets, messages, values });
     }
 
-    pub(super) fn remember_recovered(&self, reporter: Reporter, sums: Recovered) {
-        self.journal.recoveries.lock().unwrap_or_else(PoisonError::into_inner).remember(Instant::now(), reporter, sums);
+    /// Sends the known recoveries to each living process that is not in `told`. Returns whether all have answered.
+    async fn remind(self: &Arc<Self>, told: &mut BTreeMap<String, Incarnation>) -> bool {
+        let reminders =
+            self.journal.recoveries.lock().unwrap_or_else(PoisonError::into_inner).reminders(Instant::now());
+        if reminders.is_empty() {
+            return true;
+        }
+        let map = self.control.map().borrow().clone();
+        let is_told = |node: &Node| told.get(&node.name) == Some(&node.incarnation);
+        let is_asked = |node: &Node| node.liveness == Liveness::Alive && !is_told(node);
+        let answers = self.ask_some(&Question::RememberRecovered(reminders), is_asked, ANSWER_WITHIN).await;
+        let has_answered = |node: &Node| answers.contains(&(node.name.clone(), Some(true)));
+        let informed = map.nodes().filter(|(_, node)| is_told(node) || has_answered(node));
+        *told = informed.map(|(_, node)| (node.name.clone(), node.incarnation)).collect();
+        answers.iter().all(|(_, answer)| answer.is_some())
+    }
+
+    pub(super) fn remember_recovered(&self, reminders: Vec<Reminder>) {
+        let mut known = self.journal.recoveries.lock().unwrap_or_else(PoisonError::into_inner);
+        if known.remembered.is_empty() {
+            tracing::info!("another node reports a recent recovery: see `broky status`");
+        }
+        for reminder in reminders {
+            known.remember(Instant::now(), reminder);
+        }
     }
 
     pub(super) async fn recovery_report(&self) -> Option<RecoveryReport> {
@@ -173,11 +242,30 @@ mod tests {
     fn node_remembers_a_bounded_number_of_processes_for_a_day() {
         let now = Instant::now();
         let mut node = Announcements::default();
-        (0..1_000).for_each(|number| node.remember(now, Reporter(number), emptied(1)));
+        for number in 0..1_000 {
+            node.remember(now, Reminder { reporter: Reporter(number), sums: emptied(1), shown_for: SHOWN_FOR });
+        }
         let shown =
             |hours| sum_reports(vec![node.report(now + Duration::from_hours(hours), Recovery::default())]).finished;
         assert_eq!(shown(23), emptied(REPORTERS_MAX as u64));
         assert_eq!(shown(25), emptied(0));
+    }
+
+    #[test]
+    fn passing_sums_on_neither_lowers_them_nor_prolongs_their_day() {
+        let start = Instant::now();
+        let at = |hours| start + Duration::from_hours(hours);
+        let mut first = Announcements::default();
+        first.look(at(0), emptied(1));
+        let outdated = first.reminders(at(20));
+        first.look(at(2), emptied(3));
+        let mut second = Announcements::default();
+        for reminder in [first.reminders(at(20)), outdated].concat() {
+            second.remember(at(20), reminder);
+        }
+        let shown = |hours| sum_reports(vec![second.report(at(hours), Recovery::default())]).finished;
+        assert_eq!(shown(25), emptied(3));
+        assert_eq!(shown(27), emptied(0));
     }
 
     #[test]
