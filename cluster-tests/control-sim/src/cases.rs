@@ -49,6 +49,7 @@ pub const ALL: &[Case] = &[
         shape: || Shape { expect: 2, has_pods: true, ..three() },
         script: survivor_outsleeps_the_wait,
     },
+    Case { name: "two-halves", shape: || Shape::plain(4), script: each_half_founds_a_cluster },
     Case { name: "unnamed-node", shape: || Shape { expect: 3, ..Shape::plain(4) }, script: fourth_node_is_in_no_join },
     Case { name: "two-seeds", shape: three, script: both_seeds_restart },
     Case { name: "late-name", shape: three, script: all_restart_while_a_name_is_missing },
@@ -221,6 +222,19 @@ fn survivor_outsleeps_the_wait(world: &mut World) -> Outcome {
     await_split(world)
 }
 
+/// The cluster has grown to twice its `--expect`.
+fn each_half_founds_a_cluster(world: &mut World) -> Outcome {
+    world.ledger.may_fork = true;
+    world.seats.iter_mut().for_each(|seat| seat.config.expect = Some(2));
+    world.cut(&[0, 1], &[2, 3], Cut::Reset);
+    lose(world, &world.production())?;
+    world.pass(seconds(15))?;
+    world.heal();
+    // In quiet mode, a node looks for rivals once a minute.
+    world.until(seconds(65), |world| world.processes().any(|process| !process.status().split.is_empty()))?;
+    await_split(world)
+}
+
 /// Waits until each node reports a split.
 fn await_split(world: &mut World) -> Outcome {
     let is_reported = world.until(seconds(10), |world| world.processes().all(|it| it.status().split.len() == 2))?;
@@ -308,6 +322,7 @@ mod tests {
         saved_file_of_another_side_inherits_no_place: "saved-side",
         survivor_that_appears_after_the_wait_is_a_split: "late-survivor",
         silence_at_the_former_addresses_of_pods_hides_no_split: "late-pod",
+        clusters_without_a_common_node_are_a_split: "two-halves",
         node_outside_join_does_not_stand_in_for_a_silent_one: "unnamed-node",
         seeds_return_when_join_spells_their_addresses_differently: "two-seeds",
         name_that_dns_does_not_know_yet_delays_no_founding: "late-name",

@@ -33,6 +33,7 @@ use crate::raft::group::{GroupError, RaftGroup};
 use crate::raft::groups::Promised;
 use crate::raft::ids::{log_id, pb_log_id, random_raft_id};
 use crate::raft::types::{GroupId, LogId, Machine, Peer, RaftId};
+use crate::sync::lock;
 use crate::timing;
 
 /// The input for creating a raft group.
@@ -259,6 +260,9 @@ impl Forming {
                 return Err(error.into());
             }
         };
+        if request.previous.is_empty() {
+            *lock(&self.absentees) = self.config.join.iter().cloned().collect();
+        }
         self.groups.promise(group);
         tokio::spawn(self.clone().keep_promise(id));
         Ok(raft_id)

@@ -29,6 +29,7 @@ use crate::peer::links::CallError;
 use crate::peer::locations::is_name;
 use crate::raft::group::GroupError;
 use crate::raft::types::{GroupId, Machine};
+use crate::sync::lock;
 use crate::timing;
 
 /// The pause between two searches for a rival, while the raft group has a leader.
@@ -70,12 +71,19 @@ impl Forming {
     async fn look_around(self: &Arc<Self>, leaderless: Option<Duration>) {
         let is_leaderless = leaderless.is_some();
         let generation = self.node.generation();
+        for (_, node) in self.node.map().nodes() {
+            lock(&self.absentees).remove(&node.addresses.peer);
+        }
         let mut meeting = self.meet_around(is_leaderless);
         let mut usable = Vec::new();
         let mut rivals = Vec::new();
         while let Some(Ok(met)) = meeting.join_next().await {
             let Some(met) = met.filter(|met| *met.process.boot != self.node.boot.0) else { continue };
             let own = self.own_description();
+            // `--join` can spell an address differently than the map.
+            if met.answer.cluster == own.answer.cluster {
+                lock(&self.absentees).remove(&met.address);
+            }
             let relation = own.standpoint().zip(met.standpoint());
             match relation.map(|((ours, own), (theirs, other))| (ours == theirs).then(|| own.relation_to(&other))) {
                 None | Some(Some(Relation::Same)) => usable.push(met),
@@ -145,12 +153,12 @@ impl Forming {
         nodes
     }
 
-    /// Whether a process of another cluster has the name and the address of a node of this one. It was then meant to be that node.
+    /// Whether a process of another cluster was meant to be a node of this one. It then has the name and the address of a node,
+    /// or the founding went ahead without it.
     fn is_twin(&self, met: &Met) -> bool {
         let known = self.node.node_called(&met.process.name);
-        self.config.matches_name(&met.process)
-            && met.is_at_published_address()
-            && known.is_some_and(|(_, address)| address == met.address)
+        let is_namesake = met.is_at_published_address() && known.is_some_and(|(_, address)| address == met.address);
+        self.config.matches_name(&met.process) && (is_namesake || lock(&self.absentees).contains(&met.address))
     }
 
     /// Leaves this process's generation for that of `met`. [`super::join`] then registers the process there.
