@@ -336,17 +336,21 @@ TABLE = [
     Stage("control-sim-long", LONG, COMPUTES, "the control plane's simulation: seeds repeat, find its planted bugs, and pass for $MINUTES, or 30", """
           digest() { scripts/control-sim --from "$SEED" --seeds 10 | sed 's/.*digest//'; }
           test "$(digest)" = "$(digest)"
-          for bug in trust-survivors same-numbers name-proves-end follow-unasked join-any-caller keep-reverted-log; do
+          for bug in trust-survivors same-numbers join-any-caller keep-reverted-log; do
               scripts/control-sim --from "$SEED" --plant $bug --seeds 2000
           done
+          # After a random accident with a namesake, the rules allow a second cluster. So this bug needs its script.
+          scripts/control-sim --from "$SEED" --plant name-proves-end --case namesakes --seeds 10
+          # Random accidents rarely hide a node from a founder.
+          scripts/control-sim --from "$SEED" --plant follow-unasked --case stale-founder --seeds 10
           scripts/control-sim --from "$SEED" --cpu-minutes ${MINUTES:-30}""", minutes_max=HOURS),
     Stage("fuzz-long", LONG, COMPUTES, "each fuzz target with the address sanitizer: for $MINUTES, or 10",
           'scripts/check/fuzz --minutes "${MINUTES:-10}"', tools=("linux",), locks="fuzz", minutes_max=HOURS),
     Stage("chaos-long", LONG, MEASURES, "all chaos scenarios with their time limits: for $MINUTES each, or 2",
           f'target/release/chaos --binary {BROKY} --all --seed "$SEED" --minutes "${{MINUTES:-2}}"',
           needs=("build-release", "build-harness"), minutes_max=HOURS),
-    Stage("benchmarks", LONG, MEASURES, "broky against nats-server: $RUNS runs, or 5",
-          'scripts/compare --broky target/static/release/broky --runs "${RUNS:-5}" --report-only',
+    Stage("benchmarks", LONG, MEASURES, "broky against nats-server: $RUNS runs, or 5, of $RUN_SECONDS, or 5",
+          'scripts/compare --broky target/static/release/broky --runs "${RUNS:-5}" --seconds "${RUN_SECONDS:-5}" --report-only',
           needs=("build-dist",), tools=("nats", "valkey"), minutes_max=HOURS),
 ]
 STAGES = {stage.name: stage for stage in TABLE}
