@@ -4,7 +4,7 @@ use broky_client::{Client, Message};
 use broky_cluster_tests::outcomes::assert_all_ok;
 use serde_json::Value;
 
-use crate::admin::{get, report, until_nodes};
+use crate::admin::{metrics_page, report, until_nodes};
 use crate::cluster::{Cluster, founders};
 use crate::jobs::next;
 use crate::node::ServedNode;
@@ -40,7 +40,7 @@ fn until_all(admin: &str, count: usize, condition: impl Fn(&Value) -> bool) -> V
 }
 
 fn metric(node: &ServedNode, name: &str) -> u64 {
-    let page = get(&node.admin, "/metrics");
+    let page = metrics_page(&node.admin);
     page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok()).unwrap()
 }
 

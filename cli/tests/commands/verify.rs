@@ -106,7 +106,8 @@ fn eviction_from_full_memory_is_no_failure() {
 fn cluster_that_is_down_never_passes() {
     let address = free();
     assert_says(&run(&["verify", "--timeout", "0.2", "--server", &address]).with_code(69), &address);
-    let node = ServedNode::start();
+    // The short time-out also limits the command's start, which takes longer with many vbuckets.
+    let node = ServedNode::start_with(&["--vbuckets", "16"]);
     let verify = start(&node, &[SHORT_TIMEOUT_FLAG]);
     drop(node);
     let verdict = verdict(verify, 75);

@@ -73,12 +73,14 @@ fn status_names_evicted_and_rejected_values() {
     };
     (0..6).for_each(|number| write(&format!("result.{number}"), &["--evictable"], 0));
     until("two are evicted", || (metric(&node.admin, "broky_evicted_values_total ") >= 2.0).then_some(()));
-    let status = text(&node, &["status"]);
+    // The status omits the shortage of a node that answers late.
+    let status = until("values give way", || Some(text(&node, &["status"])).filter(|it| it.contains("give way")));
     assert!(["well: ", "give way, and now last", "raise --memory"].iter().all(|it| status.contains(it)), "{status}");
     (0..4).for_each(|number| write(&format!("setting.{number}"), &[], 0));
     write("setting.4", &[], 1);
-    let outlook = &node.status()["outlook"];
-    assert!(outlook["state"] == "full" && outlook["evicted_after_seconds"].is_number(), "{outlook}");
+    let outlook =
+        until("the node is full", || Some(node.status()["outlook"].take()).filter(|it| it["state"] == "full"));
+    assert!(outlook["evicted_after_seconds"].is_number(), "{outlook}");
     assert!(outlook["action"].as_str().unwrap().starts_with("remove values"), "{outlook}");
     node.stop();
 }

@@ -24,7 +24,11 @@ pub fn get(address: impl ToSocketAddrs, path: &str) -> String {
 
 /// Whether a GET request has the status 200.
 pub fn is_ok(admin: impl ToSocketAddrs, path: &str) -> bool {
-    get(admin, path).split(' ').nth(1) == Some("200")
+    has_status_200(&get(admin, path))
+}
+
+fn has_status_200(answer: &str) -> bool {
+    answer.split(' ').nth(1) == Some("200")
 }
 
 /// Requests a page in JSON. `None` when the node does not answer with JSON.
@@ -62,9 +66,14 @@ pub fn json(args: &[&str], admin: &str) -> Value {
     serde_json::from_slice(&out).unwrap()
 }
 
+/// The page `/metrics`. Waits while the node is too busy to make it.
+pub fn metrics_page(admin: &str) -> String {
+    until("the node has metrics", || Some(get(admin, "/metrics")).filter(|page| has_status_200(page)))
+}
+
 /// The value on the line of `/metrics` that starts with `name`.
 pub fn metric(admin: &str, name: &str) -> f64 {
-    let page = get(admin, "/metrics");
+    let page = metrics_page(admin);
     let line = page.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_else(|| panic!("no {name} in {page}"));
     line.trim().parse().unwrap()
 }
