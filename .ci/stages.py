@@ -68,7 +68,7 @@ HOURS = 12 * 60
 COMPUTES, WAITS, STRAINS, MEASURES = Load
 TABLE = [
     Stage("format", ALL, WAITS, "rustfmt",
-          "for folder in . python fuzz proto/generate; do cargo fmt --all --check --manifest-path $folder/Cargo.toml; done"),
+          "for folder in . python cluster-tests/fuzz proto/generate; do cargo fmt --all --check --manifest-path $folder/Cargo.toml; done"),
     Stage("lint-python", ALL, WAITS, "ruff and mypy, for all Python code", ".ci/lint-python", tools=("lint",)),
     Stage("runner", GATE, WAITS, "the tests of .ci/run itself", "python3 -B -m unittest discover --start-directory .ci"),
     Stage("changed", ("quick",), STRAINS, "clippy, and the tests of the changed crates", ".ci/changed",

@@ -56,7 +56,7 @@ jobs:
       - run: rustup toolchain install "$RUST" --profile default && rustup default "$RUST"
       - uses: actions/cache@v6
         with:
-          key: ${{ runner.os }}-${{ env.RUST }}-${{ hashFiles('Cargo.*', '*/Cargo.*') }}
+          key: ${{ runner.os }}-${{ env.RUST }}-${{ hashFiles('Cargo.*', '**/Cargo.toml', 'python/Cargo.lock') }}
           path: |
             ~/.cargo/registry/index
             ~/.cargo/registry/cache
@@ -74,7 +74,7 @@ jobs:
       - run: rustup toolchain install "$RUST" --profile minimal && rustup default "$RUST"
       - uses: actions/cache@v6
         with:
-          key: ${{ runner.os }}-${{ env.RUST }}-${{ hashFiles('Cargo.*', '*/Cargo.*') }}
+          key: ${{ runner.os }}-${{ env.RUST }}-${{ hashFiles('Cargo.*', '**/Cargo.toml', 'python/Cargo.lock') }}
           path: |
             ~/.cargo/registry/index
             ~/.cargo/registry/cache

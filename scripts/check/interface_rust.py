@@ -21,10 +21,10 @@ from nodes import ROOT, unavailable
 CLIENT = "broky_client"
 CRATES = (CLIENT, "broky_net", "broky_proto")
 BREAKS = {
-    r"inherent_method_missing.*Message::ts_producer": Edit("client/src/message.rs", "pub fn ts_producer(", "pub fn renamed("),
+    r"inherent_method_missing.*Message::ts_producer": Edit("clients/rust/src/message.rs", "pub fn ts_producer(", "pub fn renamed("),
     r"enum_variant_added.*TokenError:Planted":
         Edit("proto/src/resume.rs", "pub enum TokenError {", 'pub enum TokenError { #[error("")] Planted,'),
-    r"no longer exports GapReason": Edit("client/src/lib.rs", "ErrorCode, GapReason};", "ErrorCode};"),
+    r"no longer exports GapReason": Edit("clients/rust/src/lib.rs", "ErrorCode, GapReason};", "ErrorCode};"),
 }
 
 Docs = dict[str, Any]  # rustdoc's JSON, by crate

@@ -22,7 +22,7 @@ runs:
     - if: inputs.has-cache == 'true'
       uses: actions/cache@v6
       with:
-        key: ${{ inputs.name }}-${{ runner.os }}-${{ env.RUST }}-${{ hashFiles('Cargo.*', '*/Cargo.*', 'scripts/releases.txt', '.ci/stages.py') }}
+        key: ${{ inputs.name }}-${{ runner.os }}-${{ env.RUST }}-${{ hashFiles('Cargo.*', '**/Cargo.toml', 'python/Cargo.lock', 'scripts/releases.txt', '.ci/stages.py') }}
         path: |
           ~/.cargo/registry/index
           ~/.cargo/registry/cache
@@ -34,7 +34,7 @@ runs:
           target/python/*-linux-gnu
           target/released/*/broky*
           target/tools/semver
-          fuzz/target
+          cluster-tests/fuzz/target
     # Root installs Debian's packages, and some tests mount file systems.
     - shell: bash
       env:

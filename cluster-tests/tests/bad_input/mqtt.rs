@@ -1,6 +1,6 @@
 //! Faulty MQTT clients get the reason code of the specification, and end only their own connection.
 //!
-//! `mqtt/tests` has all invalid packets and wrong orders. These tests cover sockets, timers and the limits of a node.
+//! `node/mqtt/tests` has all invalid packets and wrong orders. These tests cover sockets, timers and the limits of a node.
 
 use std::time::Duration;
 

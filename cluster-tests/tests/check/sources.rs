@@ -6,11 +6,11 @@ fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
 }
 
-/// The folders of the workspace's crates, without those inside another one.
+/// The folders of the workspace's crates.
 fn crates() -> Vec<String> {
     let manifest = std::fs::read_to_string(root().join("Cargo.toml")).unwrap();
     let members = manifest.lines().find(|line| line.starts_with("members = ")).unwrap();
-    members.split('"').skip(1).step_by(2).filter(|name| !name.contains('/')).map(str::to_owned).collect()
+    members.split('"').skip(1).step_by(2).map(str::to_owned).collect()
 }
 
 /// The Rust files below a folder, without those of tests.
@@ -38,7 +38,9 @@ fn spells_system_key(file: &Path) -> bool {
 
 #[test]
 fn system_keys_are_spelled_in_one_file() {
-    let product = crates().into_iter().filter(|name| name != "cluster-tests").chain(["python".to_owned()]);
+    // The protocol of lbroker has `!system` topics of its own.
+    let is_product = |name: &String| !name.starts_with("cluster-tests") && name != "cli/tools";
+    let product = crates().into_iter().filter(is_product).chain(["python".to_owned()]);
     let files = product.flat_map(|name| product_files(&root().join(name).join("src")));
     let spelling: Vec<PathBuf> = files.filter(|file| spells_system_key(file)).collect();
     assert_eq!(spelling, [root().join("proto/src/system.rs")]);
@@ -50,6 +52,7 @@ fn context_of_the_image_has_every_crate() {
     let crates = crates();
     assert!(crates.len() > 1);
     for name in crates {
-        assert!(ignored.lines().any(|line| line == format!("!{name}")), ".dockerignore lacks the line !{name}");
+        let mut included = ignored.lines().filter_map(|line| line.strip_prefix('!'));
+        assert!(included.any(|folder| Path::new(&name).starts_with(folder)), ".dockerignore lacks the line !{name}");
     }
 }

@@ -1,6 +1,6 @@
 //! Decides which followers are out of sync, and when the shard proposes ISR changes to the control plane.
 //!
-//! A follower is in sync or out of sync as a whole, for all vbuckets on its link. `shard/src/leader/isr.rs` has the rules.
+//! A follower is in sync or out of sync as a whole, for all vbuckets on its link. `node/shard/src/leader/isr.rs` has the rules.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! The ways in which a job may leave its group, and the order in which a full backlog drops jobs.
 //!
-//! The table is written from the promises to users. It shares no code with `group/src/jobs/life.rs`.
+//! The table is written from the promises to users. It shares no code with `node/group/src/jobs/life.rs`.
 
 use broky_group::Glance;
 use broky_proto::job::ENQUEUED;

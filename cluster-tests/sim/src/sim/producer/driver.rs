@@ -1,5 +1,5 @@
 //! The streams and timers of a producer's lanes. In the client library, one background task per lane does this work
-//! (`client/src/producer/driver.rs`).
+//! (`clients/rust/src/producer/driver.rs`).
 //!
 //! This driver differs from the library's in these ways:
 //! - It has no heartbeats, so a silent node counts as dead, as behind a proxy.

@@ -21,9 +21,9 @@ const PROPERTIES: &[u8] =
     b"\x01\x01\x02\0\0\0\x09\x03\0\x01c\x08\0\x01r\x09\0\x01\xff\x26\0\x01k\0\x01b\x26\0\x01k\0\x01a";
 /// The scripts of the fuzz target.
 const SEEDS: [&[u8]; 3] = [
-    include_bytes!("../../fuzz/seeds/mqtt/clean"),
-    include_bytes!("../../fuzz/seeds/mqtt/persistent"),
-    include_bytes!("../../fuzz/seeds/mqtt/properties"),
+    include_bytes!("../../../cluster-tests/fuzz/seeds/mqtt/clean"),
+    include_bytes!("../../../cluster-tests/fuzz/seeds/mqtt/persistent"),
+    include_bytes!("../../../cluster-tests/fuzz/seeds/mqtt/properties"),
 ];
 
 /// The bytes after their length, as in section 1.5.5.

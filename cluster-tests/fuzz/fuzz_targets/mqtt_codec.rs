@@ -2,7 +2,7 @@
 
 #![no_main]
 
-#[path = "../../mqtt/tests/stub/mod.rs"]
+#[path = "../../../node/mqtt/tests/stub/mod.rs"]
 #[expect(dead_code, reason = "this target needs no broker")]
 mod stub;
 

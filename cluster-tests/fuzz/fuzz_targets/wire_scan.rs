@@ -3,7 +3,7 @@
 
 #![no_main]
 
-#[path = "../../proto/tests/codecs/wire/differential.rs"]
+#[path = "../../../proto/tests/codecs/wire/differential.rs"]
 mod differential;
 
 use broky_proto::id::{Epoch, Offset, VBucketId};

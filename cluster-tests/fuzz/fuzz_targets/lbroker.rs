@@ -3,12 +3,12 @@
 
 #![no_main]
 
-#[path = "../../cli/tools/src/lbroker/command.rs"]
+#[path = "../../../cli/tools/src/lbroker/command.rs"]
 mod command;
 #[expect(dead_code, reason = "only the decoder is tested")]
-#[path = "../../cli/tools/src/lbroker/fault.rs"]
+#[path = "../../../cli/tools/src/lbroker/fault.rs"]
 mod fault;
-#[path = "../../cli/tools/src/lbroker/msgpack.rs"]
+#[path = "../../../cli/tools/src/lbroker/msgpack.rs"]
 mod msgpack;
 
 use command::{Command, Decoder};

@@ -2,7 +2,7 @@
 
 #![no_main]
 
-#[path = "../../mqtt/tests/stub/mod.rs"]
+#[path = "../../../node/mqtt/tests/stub/mod.rs"]
 mod stub;
 
 libfuzzer_sys::fuzz_target!(|script: &[u8]| drop(stub::play(script)));

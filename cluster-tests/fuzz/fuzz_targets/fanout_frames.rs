@@ -4,7 +4,7 @@
 #![no_main]
 
 #[expect(dead_code, reason = "only the parser is tested")]
-#[path = "../../cli/tools/src/fanout/frames.rs"]
+#[path = "../../../cli/tools/src/fanout/frames.rs"]
 mod frames;
 
 use bytes::BytesMut;

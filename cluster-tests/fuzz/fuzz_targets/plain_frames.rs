@@ -4,9 +4,9 @@
 #![no_main]
 
 #[expect(dead_code, reason = "the other faults concern streams")]
-#[path = "../../net/src/plain/frame.rs"]
+#[path = "../../../proto/net/src/plain/frame.rs"]
 mod frame;
-#[path = "../../net/src/plain/head.rs"]
+#[path = "../../../proto/net/src/plain/head.rs"]
 mod head;
 
 use bytes::BufMut as _;
