@@ -107,10 +107,13 @@ class Table(unittest.TestCase):
 
     def test_every_check_belongs_to_a_stage(self):
         commands = " ".join(each.command for each in STAGES.values())
-        for folder in "scripts/check", "scripts/bench", "cluster-tests/checks", "cluster-tests/network":
-            for script in (ROOT / folder).iterdir():
-                if script.is_file() and os.access(script, os.X_OK):
-                    self.assertTrue(re.search(rf"{folder}/{script.name}\b", commands), f"no stage runs {folder}/{script.name}")
+        listing = subprocess.check_output([ROOT / "scripts/check"], text=True)
+        names = re.findall(r"^  (\S+)", listing, re.MULTILINE)
+        self.assertIn("accept", names)
+        # A person runs manual/pictures.
+        for name in set(names) - {"manual/pictures"}:
+            command = f"scripts/{name}" if "/" in name else f"scripts/check {name}"
+            self.assertTrue(re.search(rf"{command}(?![\w-])", commands), f"no stage runs {command}")
 
     def test_hosted_ci_runs_the_gate_and_the_checks_of_builds(self):
         named = re.findall(r"^ +stages: (\w.*(?:\n {14}.*)*)", (ROOT / ".github/workflows/ci.yml").read_text(), re.MULTILINE)

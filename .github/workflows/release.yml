@@ -29,7 +29,7 @@ jobs:
       - run: pip install -r python/requirements-build.txt
       - run: python scripts/release --tag "$GITHUB_REF_NAME"
       - if: runner.os == 'Linux'
-        run: pip install auditwheel && scripts/check/package target/files
+        run: pip install auditwheel && scripts/check package target/files
       - uses: actions/upload-artifact@v7
         with:
           name: ${{ matrix.system }}

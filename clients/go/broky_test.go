@@ -1,4 +1,4 @@
-// These tests cover the cases that only Go has, with a stand-in for a node. scripts/check/clients uses real nodes.
+// These tests cover the cases that only Go has, with a stand-in for a node. scripts/check clients uses real nodes.
 package broky
 
 import (

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 
-from nodes import wait_for
-from traffic import Client
+from checks.nodes import wait_for
+from checks.traffic import Client
 
 COUNT = 100  # of each kind
 CREATE_GROUP = ("groups", "create", "kept", "kept.job.*")

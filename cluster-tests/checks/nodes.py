@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import atexit
 import fcntl
+import importlib.machinery
 import importlib.util
 import json
 import os
@@ -70,6 +71,14 @@ def need_tool(name: str, package: str | None = None) -> str:
 def need_package(package: str, module: str) -> None:
     if not importlib.util.find_spec(module):
         unavailable(f"the Python package {package} is missing", f"run .ci/run {SCRIPT}")
+
+
+def import_from(folder: Path, name: str) -> None:
+    """Loads a module that the check has generated or unpacked. Later imports of the name get this module."""
+    spec = importlib.machinery.PathFinder.find_spec(name, [str(folder)])
+    assert spec and spec.loader, f"{folder} has no module {name}"
+    sys.modules[name] = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(sys.modules[name])
 
 
 def released_source(version: str) -> Path:

@@ -14,7 +14,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
-from nodes import CHILDREN, Cluster, wait_for
+from checks.nodes import CHILDREN, Cluster, wait_for
 
 KEYS = 200  # of each producer
 TICK_SECONDS = 0.05

@@ -1,5 +1,5 @@
-//! The Rust worker of `scripts/check/workers`, which describes the jobs. It has the input and output of the programs in
-//! `scripts/check/drivers`, but only two calls: the first line is `work`, and the second one is `stop`.
+//! The Rust worker of `scripts/check workers`, which describes the jobs. It has the input and output of the programs in
+//! `cluster-tests/checks/clients/drivers`, but only two calls: the first line is `work`, and the second one is `stop`.
 
 #![expect(clippy::print_stdout, reason = "the check reads the events")]
 

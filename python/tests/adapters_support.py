@@ -9,7 +9,8 @@ import types
 import broky
 import pytest
 from celery.app.task import Context
-from nodes import released_source
+
+from checks.nodes import released_source
 
 
 class Header:

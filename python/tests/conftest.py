@@ -1,4 +1,4 @@
-"""Helpers of the tests. `BROKY_BINARY` names the broker; scripts/check/python sets it."""
+"""Helpers of the tests. `BROKY_BINARY` names the broker; scripts/check python sets it."""
 
 import os
 import select
@@ -18,7 +18,6 @@ SECONDS = 30
 IS_LONG = bool(os.environ.get("LONG_TESTS"))
 long_only = pytest.mark.skipif(not IS_LONG, reason="needs LONG_TESTS=1")
 
-sys.path.append(str(ROOT / "scripts" / "check"))
 pytest_plugins = ["pytester"]
 
 

@@ -18,8 +18,9 @@ from broky.testing import find_binary
 from celery.exceptions import BackendGetMetaError, SoftTimeLimitExceeded
 from channels_support import age, event, eventually, in_loop, member, rest
 from conftest import IS_LONG, SECONDS, long_only
-from nodes import Cluster
 from test_celery import Shop
+
+from checks.nodes import Cluster
 
 
 @pytest.mark.timeout(600)

@@ -22,7 +22,8 @@ from celery.exceptions import ChordError, TaskRevokedError
 from celery.exceptions import TimeoutError as ResultTimeoutError
 from conftest import SECONDS, stop, until
 from kombu.exceptions import OperationalError
-from nodes import FOUR_WORKERS, Cluster
+
+from checks.nodes import FOUR_WORKERS, Cluster
 
 
 class Shop:

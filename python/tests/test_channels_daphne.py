@@ -11,8 +11,9 @@ from pathlib import Path
 
 from broky.testing import find_binary
 from channels_support import age, eventually, in_loop
-from nodes import FOUR_WORKERS, Cluster, Server, port_of
 from websockets.asyncio.client import connect
+
+from checks.nodes import FOUR_WORKERS, Cluster, Server, port_of
 
 SITE = Path(__file__).with_name("channels_site.py")
 USERS = 4

@@ -10,7 +10,8 @@ from broky.channels import BrokyChannelLayer, _routes
 from broky.testing import find_binary
 from channels_support import age, event, eventually, in_loop, member, numbers, rest
 from conftest import SECONDS, long_only
-from nodes import FOUR_WORKERS, Cluster
+
+from checks.nodes import FOUR_WORKERS, Cluster
 
 PERMISSIONS = """
 push = ["asgi.*"]

@@ -10,7 +10,8 @@ import broky
 from broky.testing import find_binary
 from conftest import EXAMPLES, ROOT, SECONDS, until
 from fastapi.testclient import TestClient
-from nodes import FOUR_WORKERS, Cluster
+
+from checks.nodes import FOUR_WORKERS, Cluster
 
 
 def test_shop_has_30_lines_and_is_in_the_docs():

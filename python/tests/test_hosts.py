@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 from conftest import SECONDS, long_only, until
-from nodes import Processes, get
+
+from checks.nodes import Processes, get
 
 APPLICATION = """
 import os, broky

@@ -13,7 +13,8 @@ import broky
 import broky.testing
 import pytest
 from conftest import SECONDS, stop, until
-from nodes import get, port_of, post
+
+from checks.nodes import get, port_of, post
 
 TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 

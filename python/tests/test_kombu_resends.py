@@ -13,8 +13,9 @@ from broky.testing import find_binary
 from conftest import SECONDS, long_only, until
 from kombu import Connection, Exchange, Producer, Queue
 from kombu.exceptions import ChannelError
-from nodes import Cluster, port_of
 from test_celery import Shop
+
+from checks.nodes import Cluster, port_of
 
 
 class Relay:

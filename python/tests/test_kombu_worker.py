@@ -9,8 +9,9 @@ from broky.kombu import _worker
 from broky.testing import find_binary
 from celery import Task
 from conftest import IS_LONG, SECONDS, long_only, until
-from nodes import Cluster
 from test_celery import Shop
+
+from checks.nodes import Cluster
 
 QUICK = ("--without-mingle", "--without-gossip", "--without-heartbeat", "--loglevel", "info", "--concurrency", "1")
 

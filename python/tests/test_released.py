@@ -12,8 +12,9 @@ from broky.testing import find_binary
 from celery.exceptions import TaskRevokedError
 from channels_support import event, in_loop, numbers, rest
 from conftest import ROOT, SECONDS
-from nodes import Cluster
 from test_celery import Shop
+
+from checks.nodes import Cluster
 
 RELEASES = ["0.5.0"]
 

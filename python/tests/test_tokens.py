@@ -17,7 +17,8 @@ from broky.testing import find_binary
 from conftest import SECONDS, until
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
-from nodes import FOUR_WORKERS, WITHOUT_PROXY, Cluster, post
+
+from checks.nodes import FOUR_WORKERS, WITHOUT_PROXY, Cluster, post
 
 SECRET = "correct horse battery staple " * 3 + "!"
 ALLOWANCE_SECONDS = 5

@@ -1,4 +1,4 @@
-"""Brokers for one measurement: broky, nats-server, Valkey and the copier. scripts/check/nodes.py runs their processes."""
+"""Brokers for one measurement: broky, nats-server, Valkey and the copier. cluster-tests/checks/nodes.py runs their processes."""
 
 from __future__ import annotations
 
@@ -6,15 +6,13 @@ import json
 import re
 import shutil
 import socket
-import sys
 from argparse import Namespace
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "check"))
-from nodes import Cluster, Node, Server, get, need_binary, need_tool, port_of, unavailable
+from checks.nodes import Cluster, Node, Server, get, need_binary, need_tool, port_of, unavailable
 
 __all__ = ["CLUSTER", "MIB", "SHAPE_MEMORY", "Broker", "Node", "Server", "is_at_rest", "need_binary", "need_tool", "need_valkey"]
 

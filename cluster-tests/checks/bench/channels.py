@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Compares the layer for Django Channels with channels_redis on Valkey.
 
     python3 -m venv target/bench && target/bench/bin/pip install './python[channels]' channels_redis
@@ -16,21 +15,20 @@ import argparse
 import asyncio
 import contextlib
 import statistics
-import sys
 import time
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-sys.dont_write_bytecode = True  # leaves nothing beside the scripts
 import broky
-from brokers import Broker, need_binary, need_valkey
 from broky.channels import BrokyChannelLayer
 from channels_redis.core import RedisChannelLayer
-from tables import table
 
-ROOT = Path(__file__).resolve().parents[2]
+from checks.bench.brokers import Broker, need_binary, need_valkey
+from checks.bench.tables import table
+from checks.nodes import ROOT
+
 EVENT = {"type": "chat.message", "text": "x" * 100}
 KINDS = {"valkey": "channels_redis", "broky": "broky, one node", "broky-3": "broky, three copies"}
 
@@ -137,7 +135,3 @@ def main() -> None:
         brokers = {kind: stack.enter_context(Broker(kind, tools)) for kind in KINDS}
         rows = [asyncio.run(compare(brokers, work, arguments.runs, arguments.seconds)) for work in WORKS]
     print(table(["messages a second", *KINDS.values()], rows))
-
-
-if __name__ == "__main__":
-    main()

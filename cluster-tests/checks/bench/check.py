@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Checks that each mode of `broky bench` does what it says, by the brokers' own counts, and that it names bad peers."""
 
 from __future__ import annotations
@@ -7,7 +6,6 @@ import json
 import re
 import socket
 import subprocess
-import sys
 import threading
 import time
 from argparse import Namespace
@@ -16,11 +14,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
 
-sys.dont_write_bytecode = True  # leaves nothing beside the scripts
-from brokers import Broker, need_tool, need_valkey
-from nodes import get, new_parser, port_of, run_part
-from runs import Report
-from single import clients
+from checks.bench.brokers import Broker, need_tool, need_valkey
+from checks.bench.runs import Report
+from checks.bench.single import clients
+from checks.nodes import get, new_parser, port_of, run_part
 
 CLIENTS = 16
 RATE = 1000
@@ -196,7 +193,3 @@ def main() -> int:
     with ThreadPoolExecutor(2) as pool:
         passed = list(pool.map(lambda part: run_part(part.__name__, partial(part, tools)), parts))
     return 0 if all(passed) else 1
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures broky beside nats-server on this machine, and compares the ratios with their targets.
 
 For each row, the script starts both brokers afresh, in turns (A B B A ..., so that neither always has the warmer machine), on
@@ -12,11 +11,11 @@ observes clusters of three without clients.
 In group rows, members share the messages and acknowledge each of them. Both brokers get their best settings, found in the same
 way. In the rows with named jobs, broky enqueues each job under a name of its own. JetStream's messages have no ids to check.
 
-The rows shape-NxW have N nodes with W workers each, and a table of their own; scripts/bench/shapes.py explains its columns.
+The rows shape-NxW have N nodes with W workers each, and a table of their own; cluster-tests/checks/bench/shapes.py explains its columns.
 `--rows shapes` selects all of them. A shape is judged as a multiple of a smaller shape, which is then measured too.
 
 `--rows single` selects the works with single messages and requests. Their table also has Valkey and a plain copier, and
-`--brokers` selects among its brokers. scripts/bench/single.py explains the method, and which brokers confirm a publish.
+`--brokers` selects among its brokers. cluster-tests/checks/bench/single.py explains the method, and which brokers confirm a publish.
 
 With `--old`, another broky and its own generator are the reference of the chosen rows. The ratios then have no targets.
 
@@ -33,21 +32,27 @@ import json
 import resource
 import statistics
 import subprocess
-import sys
 import time
 from argparse import Namespace
 from collections.abc import Sequence
 from pathlib import Path
 
-sys.dont_write_bytecode = True  # leaves nothing beside the scripts
-import shapes
-import single
-from brokers import MIB, SHAPE_MEMORY, Broker, need_binary, need_tool, need_valkey
-from nodes import exit_on_sigterm
-from runs import ROUGH_CORES, Disturbance, Report, Reports, fault, machine, measure_undisturbed, say, wait_until_quiet
-from tables import OUTCOMES, Result, show, table
+from checks.bench import shapes, single
+from checks.bench.brokers import MIB, SHAPE_MEMORY, Broker, need_binary, need_tool, need_valkey
+from checks.bench.runs import (
+    ROUGH_CORES,
+    Disturbance,
+    Report,
+    Reports,
+    fault,
+    machine,
+    measure_undisturbed,
+    say,
+    wait_until_quiet,
+)
+from checks.bench.tables import OUTCOMES, Result, show, table
+from checks.nodes import ROOT, exit_on_sigterm
 
-ROOT = Path(__file__).resolve().parents[2]
 RETRIES = 2  # a rough run is repeated as often; the least disturbed one counts
 SETTLE_SECONDS = 5  # from a cluster's being ready to its being idle: leaders go home, the first gossip is over
 IDLE_SECONDS = 10
@@ -469,10 +474,3 @@ def main() -> int:
         print("\n\n".join([*tables_of(results, shaped, singles), "\n".join(programs)]))
     accepted = ("pass", "shown", "MISS") if options.report_only else ("pass", "shown")
     return 0 if all(result["verdict"] in accepted for result in results + shaped + singles) else 1
-
-
-if __name__ == "__main__":
-    try:
-        sys.exit(main())
-    except KeyboardInterrupt:
-        sys.exit(130)

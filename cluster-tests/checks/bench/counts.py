@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Counts the work for one push of 128 B and its delivery, in the nodes and in the client.
 
     scripts/bench/counts [--broky target/release/broky] [--shapes 1x1,1x7,3x7] [--works alone,burst] [--silent] [--profiles DIR]
@@ -24,16 +23,14 @@ import argparse
 import re
 import shutil
 import subprocess
-import sys
 import time
 from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
 from subprocess import DEVNULL
 
-sys.dont_write_bytecode = True  # leaves nothing beside the scripts
-from brokers import SHAPE, Broker, need_binary, need_tool
-from single import AT_LEADER, CONFIRM, clients
+from checks.bench.brokers import SHAPE, Broker, need_binary, need_tool
+from checks.bench.single import AT_LEADER, CONFIRM, clients
 
 CALLGRIND = ("valgrind", "--tool=callgrind", "--quiet", "--collect-systime=yes", "--compress-strings=no", "--fair-sched=yes")
 WORKS = {"alone": 1, "burst": 48}
@@ -159,7 +156,3 @@ def segments_of(pid: int) -> int:
     """The segments that the open TCP connections of a process have sent."""
     sockets = subprocess.check_output(["ss", "--tcp", "--info", "--numeric", "--processes", "--oneline"], text=True)
     return sum(int(count) for count in re.findall(rf"pid={pid},.* segs_out:(\d+)", sockets))
-
-
-if __name__ == "__main__":
-    main()

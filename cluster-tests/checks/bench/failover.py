@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures a failover under load in broky, JetStream and Valkey: the longest wait of a writer, and the lost writes.
 
 Each run starts three fresh servers on loopback. Four writers send numbered writes of 128 B, and await each confirmation. After
@@ -20,7 +19,6 @@ import random
 import signal
 import statistics
 import subprocess
-import sys
 import threading
 import time
 from argparse import Namespace
@@ -32,12 +30,11 @@ from functools import partial
 from http.client import HTTPException
 from typing import Any, NamedTuple
 
-sys.dont_write_bytecode = True  # leaves nothing beside the scripts
-from brokers import need_valkey
-from nodes import ROOT, Cluster, exit_on_sigterm, need_binary, need_tool
-from replicated import READ_SECONDS, WRITERS, Broky, JetStream, System, Valkey, payload_of
-from runs import say
-from tables import table
+from checks.bench.brokers import need_valkey
+from checks.bench.replicated import READ_SECONDS, WRITERS, Broky, JetStream, System, Valkey, payload_of
+from checks.bench.runs import say
+from checks.bench.tables import table
+from checks.nodes import ROOT, Cluster, exit_on_sigterm, need_binary, need_tool
 
 ANSWER_SECONDS = 0.2  # the time-out of a writer
 RETRY_SECONDS = 0.01
@@ -188,10 +185,3 @@ def spread(values: tuple[float, ...], form: str) -> str:
     """The median, and the range unless all values are equal."""
     median = f"{statistics.median(values):{form}}"
     return median if min(values) == max(values) else f"{median} ({min(values):{form}} to {max(values):{form}})"
-
-
-if __name__ == "__main__":
-    try:
-        sys.exit(main())
-    except KeyboardInterrupt:
-        sys.exit(130)

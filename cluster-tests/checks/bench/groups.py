@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Compares groups and retained values with the last release, on nodes with four workers.
 
     scripts/build-released last && python3 -m venv target/bench && target/bench/bin/pip install ./python
@@ -12,18 +11,15 @@ from __future__ import annotations
 import json
 import statistics
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 
-sys.dont_write_bytecode = True  # leaves nothing beside the scripts
-sys.path.append(str(Path(__file__).resolve().parents[1] / "check"))
 import broky
-from nodes import RELEASES, ROOT, Cluster, get, need_binary, new_parser
-from tables import table
+
+from checks.bench.tables import table
+from checks.nodes import RELEASES, ROOT, Cluster, get, need_binary, new_parser
 
 MEMBERS = 4
 SLOW_JOBS = 40
@@ -92,7 +88,3 @@ def exact_key(values: int, binary: str) -> float:
             assert f'"price.{n}"' in (get(cluster.clients[0], f"/v1/values?pattern=price.{n}") or "")
             times.append(time.perf_counter() - begun)
         return 1000 * statistics.median(times)
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures pushed and enqueued jobs, scheduled jobs, planned stops, and jobs over HTTP, on nodes with four workers.
 
     python3 -m venv target/bench && target/bench/bin/pip install ./python redis
@@ -24,14 +23,11 @@ from datetime import datetime, timezone
 from functools import partial
 from http.client import HTTPConnection
 from importlib import import_module
-from pathlib import Path
 from typing import Any
 
-sys.dont_write_bytecode = True  # leaves nothing beside the scripts
-sys.path.append(str(Path(__file__).resolve().parents[1] / "check"))
-from brokers import MIB, Broker, need_valkey
-from nodes import RELEASES, ROOT, Cluster, need_binary, need_tool, new_parser, run_part
-from tables import table
+from checks.bench.brokers import MIB, Broker, need_valkey
+from checks.bench.tables import table
+from checks.nodes import RELEASES, ROOT, Cluster, need_binary, need_tool, new_parser, run_part
 
 Figures = dict[str, float]
 MEMBERS = ("--members", "4", "--credit", "256")
@@ -253,7 +249,3 @@ def http_rate(binary: str, batch: int, jobs: int) -> float:
         begun = time.monotonic()
         list(pool.map(work, (cluster.clients * 2)[:4]))
         return jobs / (time.monotonic() - begun)
-
-
-if __name__ == "__main__":
-    main()

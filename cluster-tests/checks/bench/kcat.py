@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Compares how fast `broky kafka` copies a topic with how fast `kcat -C` reads it.
 
     scripts/bench/kcat --kafka 127.0.0.1:9092 --topic bench --fill 4000000
@@ -19,13 +18,11 @@ import subprocess
 import sys
 import time
 from argparse import Namespace
-from pathlib import Path
 
-sys.dont_write_bytecode = True  # leaves nothing beside the scripts
-from brokers import Broker, need_binary, need_tool
-from tables import table
+from checks.bench.brokers import Broker, need_binary, need_tool
+from checks.bench.tables import table
+from checks.nodes import ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
 RECORD_BYTES = 128
 SECONDS_MAX = 300
 SHAPES = {"one node": "broky-1x4", "three nodes, three copies": "broky-3x4"}
@@ -61,7 +58,7 @@ def main() -> None:
 
 def start_mock(topic: str) -> str:
     """Returns the addresses of a mock cluster with this topic. It ends with the process."""
-    from kafka_mock import Kafka  # only the mock needs confluent-kafka
+    from checks.interop.kafka_mock import Kafka  # only the mock needs confluent-kafka
 
     kafka = Kafka()
     kafka.create(topic, partitions=3)
@@ -89,7 +86,3 @@ def copy(options: Namespace, shape: str, count: int) -> float:
                 sys.exit(f"kcat: the source has copied only {stored():.0f} of {count} records")
             time.sleep(0.05)
         return time.monotonic() - begun
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures the latency of one client's pushes while other clients log in with signed tokens. It needs PyJWT.
 It also needs root, to return from the lowest priority.
 
@@ -14,16 +13,14 @@ import os
 import socket
 import statistics
 import subprocess
-import sys
 import time
 from collections import deque
 
-sys.dont_write_bytecode = True  # leaves nothing beside the scripts
-import brokers  # noqa: F401 - it finds the module nodes
 import jwt
 from cryptography.hazmat.primitives.asymmetric import ec
-from nodes import Cluster, new_parser, port_of
-from tables import table
+
+from checks.bench.tables import table
+from checks.nodes import Cluster, new_parser, port_of
 
 ACCESS = """
 [anonymous]
@@ -83,7 +80,3 @@ def main() -> None:
     print(table(("logins", "per second", "p50", "p99", "ratio of p99"),
                 ((name, f"{rate:,.0f}", f"{p50:,.0f} us", f"{p99:,.0f} us", f"{p99 / medians['none'][2]:.2f}")
                  for name, (rate, p50, p99) in medians.items())))
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures how long a fourth node needs to join a cluster of three, and how long its drain takes.
 
 The case `small` has 5,000 small messages, and so shows the fixed cost of a move. In the case `full`, the memory of all nodes is
@@ -19,19 +18,16 @@ import mmap
 import socket
 import statistics
 import subprocess
-import sys
 import time
 from argparse import Namespace
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from pathlib import Path
 
-sys.dont_write_bytecode = True  # leaves nothing beside the scripts
-from brokers import CLUSTER, SHAPE_MEMORY, Broker, is_at_rest, need_binary
-from runs import say
-from tables import table
+from checks.bench.brokers import CLUSTER, SHAPE_MEMORY, Broker, is_at_rest, need_binary
+from checks.bench.runs import say
+from checks.bench.tables import table
+from checks.nodes import ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
 KEYS = 5000  # enough to reach nearly every vbucket
 PAYLOAD_BYTES = {"small": 16, "full": 1024}  # by case
 SMALL_SECONDS_MAX = 3
@@ -149,10 +145,3 @@ def cells(case: str, name: str, moves: list[Move]) -> tuple[str, ...]:
     plain = statistics.median(move.moved_bytes / move.plain_seconds for move in moves if move.plain_seconds)
     return (*start, f"{speed / 1e6:,.0f} MB/s", f"{plain / 1e6:,.0f} MB/s", f"{speed / plain:.3f}x", f">= {FULL_RATIO_MIN}x",
             "met" if speed / plain >= FULL_RATIO_MIN else "missed")
-
-
-if __name__ == "__main__":
-    try:
-        sys.exit(main())
-    except KeyboardInterrupt:
-        sys.exit(130)

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures MQTT: rates against mosquitto and nats-server, the costs of connections and sessions, and the return after a death.
 
     scripts/bench/mqtt [--nats-server PROGRAM] [--only PART..]
@@ -22,12 +21,11 @@ from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, suppress
 from typing import NamedTuple
 
-sys.dont_write_bytecode = True  # leaves nothing beside the scripts
-from brokers import Broker, is_at_rest, is_server_ready
-from mqtt_wire import CONNECT, DISCONNECT, SUBSCRIBE, dial, field, packet
-from nodes import Cluster, Server, need_tool, new_parser, port_of
-from runs import say
-from tables import show, table
+from checks.bench.brokers import Broker, is_at_rest, is_server_ready
+from checks.bench.runs import say
+from checks.bench.tables import show, table
+from checks.mqtt.wire import CONNECT, DISCONNECT, SUBSCRIBE, dial, field, packet
+from checks.nodes import Cluster, Server, need_tool, new_parser, port_of
 
 # The same window as broky's, and no losses at a full queue.
 MOSQUITTO_CONFIG = """
@@ -257,7 +255,3 @@ def main() -> None:
     for name in options.only:
         print(parts[name](options), end="\n\n", flush=True)
     sys.exit(1 if options.failed else 0)
-
-
-if __name__ == "__main__":
-    main()

@@ -24,9 +24,9 @@ from functools import partial
 from subprocess import DEVNULL, PIPE
 from typing import Any
 
-from brokers import CLUSTER, SHAPE_MEMORY, Broker, is_at_rest
-from nodes import get, wait_for
-from replicated import Link, jetstream_answer, valkey_answer
+from checks.bench.brokers import CLUSTER, SHAPE_MEMORY, Broker, is_at_rest
+from checks.bench.replicated import Link, jetstream_answer, valkey_answer
+from checks.nodes import get, wait_for
 
 PAYLOAD = b"x" * 128
 LARGE_PAYLOAD = b"x" * 1_000_000

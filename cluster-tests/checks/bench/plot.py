@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Draws what `scripts/compare --out FILE` measured, as an SVG that reads well on light and on dark pages.
 
 One bar per row: broky's figure as a multiple of the reference's. The line at 1x is the reference (nats-server, JetStream,
@@ -146,7 +145,3 @@ def main() -> None:
         Path(options.out).write_text(svg)
     else:
         sys.stdout.write(svg)
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Compares the services `PubSub` and `Broker` for single messages, with generated Python stubs.
 
     scripts/bench/pubsub [--binary target/release/broky] [--calls 2000]
@@ -20,9 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-sys.dont_write_bytecode = True  # leaves nothing beside the scripts
-sys.path.append(str(Path(__file__).resolve().parents[1] / "check"))
-from nodes import ROOT, Cluster, need_package, new_parser, run_part
+from checks.nodes import ROOT, Cluster, import_from, need_package, new_parser, run_part
 
 KEYS = 1000
 PAYLOAD = b"x" * 128
@@ -45,7 +42,8 @@ def main() -> None:
         for file in (ROOT / "proto/broky/v1/broky.proto", ROOT / "proto/broky/pubsub/v1/pubsub.proto"):
             outputs = [f"--python_out={stubs}", f"--grpc_python_out={stubs}"]
             subprocess.run([sys.executable, "-m", "grpc_tools.protoc", "-I", file.parent, *outputs, file.name], check=True)
-        sys.path.append(stubs)
+        for name in ("broky_pb2", "broky_pb2_grpc", "pubsub_pb2", "pubsub_pb2_grpc"):
+            import_from(Path(stubs), name)
         passed = [run_part(f"{size} nodes", partial(measure, options.binary, size, options.calls)) for size in (1, 3)]
     sys.exit(0 if all(passed) else 1)
 
@@ -94,7 +92,3 @@ def run(cluster: Cluster, service: Service, calls: int, *, reads: bool) -> tuple
             next(response for response in stream if response.messages)
     stream.cancel()
     return time.monotonic() - started, sum(node.run_seconds() for node in cluster.nodes) - cpu_before
-
-
-if __name__ == "__main__":
-    main()

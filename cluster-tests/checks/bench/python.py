@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Compares the Python package with nats-py and JetStream, by the CPU time of the Python process.
 
     python3 -m venv target/bench && target/bench/bin/pip install ./python nats-py
@@ -23,16 +22,16 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
-sys.dont_write_bytecode = True  # leaves nothing beside the scripts
 import broky
 import nats
-from brokers import Broker, need_binary, need_tool
 from nats.aio.msg import Msg
 from nats.js import JetStreamContext
 from nats.js.api import ConsumerConfig, StorageType
-from tables import table
 
-ROOT = Path(__file__).resolve().parents[2]
+from checks.bench.brokers import Broker, need_binary, need_tool
+from checks.bench.tables import table
+from checks.nodes import ROOT
+
 PAYLOAD = b"x" * 128
 # The number of messages in a measurement. Each takes a second or more.
 MESSAGES = {"broky": 500_000, "nats": 40_000}
@@ -132,7 +131,7 @@ async def consume(stream: JetStreamContext, count: int, **options: Any) -> None:
 @contextlib.asynccontextmanager
 async def responder(system: str, address: str) -> AsyncIterator[None]:
     """Runs `respond` in another process."""
-    command = [sys.executable, __file__, "--respond", system, address]
+    command = [sys.executable, str(ROOT / "scripts/bench/python"), "--respond", system, address]
     process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE)
     try:
         assert process.stdout is not None and await process.stdout.readline() == b"ready\n"
@@ -191,7 +190,3 @@ def main() -> None:
         with Broker("jetstream-1", tools) as server:
             asyncio.run(measure_nats(server.clients[0], theirs))
     print_table(ours, theirs)
-
-
-if __name__ == "__main__":
-    main()

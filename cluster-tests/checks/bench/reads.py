@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures the CPU time that a cluster spends on a push, on a read of a value, and on opening and closing a subscription.
 
 The calls come one at a time.
@@ -15,12 +14,10 @@ import time
 from collections.abc import Callable
 from functools import partial
 from http.client import HTTPConnection
-from pathlib import Path
 
-sys.dont_write_bytecode = True  # leaves nothing beside the scripts
-sys.path.append(str(Path(__file__).resolve().parents[1] / "check"))
 import broky
-from nodes import Cluster, new_parser, run_part
+
+from checks.nodes import Cluster, new_parser, run_part
 
 KEYS = [f"value.{n}" for n in range(1000)]
 PAYLOAD = b"x" * 128
@@ -72,7 +69,3 @@ def http(connection: HTTPConnection, method: str, path: str, body: bytes | None)
     response = connection.getresponse()
     answer = response.read()
     assert response.status == 200, answer
-
-
-if __name__ == "__main__":
-    main()

@@ -15,8 +15,8 @@ from functools import partial
 from http.client import HTTPConnection
 from typing import Any
 
-from brokers import CLUSTER, Broker, is_at_rest, is_server_ready
-from nodes import Cluster, Server, port_of
+from checks.bench.brokers import CLUSTER, Broker, is_at_rest, is_server_ready
+from checks.nodes import Cluster, Server, port_of
 
 WRITERS = 4
 PAYLOAD_BYTES = 128

@@ -15,7 +15,7 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
 
-from brokers import Broker
+from checks.bench.brokers import Broker
 
 Report = dict[str, Any]  # what `broky bench --json` prints, or the figures of an idle cluster
 Reports = dict[str, list[Report]]  # by side

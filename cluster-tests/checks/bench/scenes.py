@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures the latency of small messages beside a heavy neighbour, and in a cluster with a sick node.
 
     scripts/bench/scenes [--binary PATH] [--old PATH] [--scenes history,sick] [--brokers broky-1,jetstream] [--out FILE]
@@ -18,7 +17,6 @@ import resource
 import signal
 import statistics
 import subprocess
-import sys
 import time
 from argparse import Namespace
 from collections.abc import Callable, Iterator
@@ -30,14 +28,13 @@ from pathlib import Path
 from subprocess import PIPE
 from threading import Event, Thread
 
-sys.dont_write_bytecode = True  # leaves nothing beside the scripts
-from brokers import CLUSTER, SHAPE_MEMORY, Broker, Node, Server, need_binary, need_tool, need_valkey
-from neighbours import TIMEOUT_SECONDS, Broky, JetStream, Nats, Neighbour, Valkey, Work
-from nodes import get, new_parser
-from replicated import version_of
-from runs import Report, machine, say
-from single import medians_of, read_line
-from tables import Result, table
+from checks.bench.brokers import CLUSTER, SHAPE_MEMORY, Broker, Node, Server, need_binary, need_tool, need_valkey
+from checks.bench.neighbours import TIMEOUT_SECONDS, Broky, JetStream, Nats, Neighbour, Valkey, Work
+from checks.bench.replicated import version_of
+from checks.bench.runs import Report, machine, say
+from checks.bench.single import medians_of, read_line
+from checks.bench.tables import Result, table
+from checks.nodes import get, new_parser
 
 Figures = dict[str, float]
 
@@ -385,10 +382,3 @@ def cells(row: Result, base: Result | None) -> tuple[str, ...]:
     ratio = f"{medians['p99_ms'] / base['medians']['p99_ms']:,.1f}x" if runs and base and base["runs"] and base is not row else ""
     return (row["label"], row["broker"], cell("p50_ms"), cell("p99_ms"), cell("max_ms", has_spread=False), ratio, cell("turn_ms"),
             cell("round_ms", has_spread=False), "; ".join(notes))
-
-
-if __name__ == "__main__":
-    try:
-        sys.exit(main())
-    except KeyboardInterrupt:
-        sys.exit(130)

@@ -48,9 +48,9 @@ from functools import cache, partial
 from pathlib import Path
 from subprocess import PIPE
 
-from brokers import Broker
-from runs import ROUGH_CORES, Disturbance, Report, fault, least_disturbed, say, wait_until_quiet
-from tables import OUTCOMES, Result, show, table
+from checks.bench.brokers import Broker
+from checks.bench.runs import ROUGH_CORES, Disturbance, Report, fault, least_disturbed, say, wait_until_quiet
+from checks.bench.tables import OUTCOMES, Result, show, table
 
 WARMUP_SECONDS = 0.2  # the generator also waits for the first message of each client with one in flight
 PERF = ("perf", "stat", "--field-separator", ",", "--event", "raw_syscalls:sys_enter")

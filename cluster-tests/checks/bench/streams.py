@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures the memory and CPU of one node with many streams of server-sent events, each on a connection of its own.
 
 1. The streams open, and wait.
@@ -20,19 +19,15 @@ import resource
 import selectors
 import socket
 import subprocess
-import sys
 import time
 from argparse import Namespace
 from contextlib import ExitStack
-from pathlib import Path
 
-sys.dont_write_bytecode = True  # leaves nothing beside the scripts
-from brokers import MIB, SHAPE_MEMORY, Broker, Node, need_binary
-from nodes import WITHOUT_PROXY
-from runs import say
-from tables import table
+from checks.bench.brokers import MIB, SHAPE_MEMORY, Broker, Node, need_binary
+from checks.bench.runs import say
+from checks.bench.tables import table
+from checks.nodes import ROOT, WITHOUT_PROXY
 
-ROOT = Path(__file__).resolve().parents[2]
 MESSAGES = 50  # of each step
 PAYLOAD_BYTES = 100
 FLOOD_PAYLOAD_BYTES = 1024
@@ -172,7 +167,3 @@ def deliver(node: Node, streams: list[Stream]) -> None:
                     key.data.read()
                     if key.data.messages > number:
                         waiting.discard(key.data)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Compares Celery on broky with Celery on Valkey, each as broker and result backend, with Celery's defaults.
 
     python3 -m venv target/bench && target/bench/bin/pip install './python[celery]' 'celery[redis]'
@@ -17,15 +16,12 @@ import sys
 import time
 from argparse import Namespace
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
-sys.dont_write_bytecode = True  # leaves nothing beside the scripts
-sys.path.append(str(Path(__file__).resolve().parents[1] / "check"))
-from brokers import Broker, need_valkey
-from celery_tasks import create
-from nodes import new_parser
-from tables import table
+from checks.bench.brokers import Broker, need_valkey
+from checks.bench.celery_tasks import create
+from checks.bench.tables import table
+from checks.nodes import ROOT, new_parser
 
 KINDS = {"valkey": "Valkey", "broky-1x4": "broky, one copy", "broky-3x4": "broky, three copies"}
 SECONDS = 300
@@ -48,8 +44,9 @@ def main() -> None:
 def measure(kind: str, tools: Namespace, tasks: int) -> dict[str, float]:
     with Broker(kind, tools) as broker:
         url = f"{'redis' if kind == 'valkey' else 'broky'}://{','.join(broker.clients)}"
-        command = [sys.executable, "-B", "-m", "celery", "--quiet", "--app", "celery_tasks", "worker", "--concurrency", "2"]
-        worker = broker.spawn(command, cwd=Path(__file__).parent, env={**os.environ, "BENCH_URL": url},
+        command = [sys.executable, "-B", "-m", "celery", "--quiet", "--app", "checks.bench.celery_tasks:app", "worker",
+                   "--concurrency", "2"]
+        worker = broker.spawn(command, cwd=ROOT / "cluster-tests", env={**os.environ, "BENCH_URL": url},
                               stdout=subprocess.DEVNULL)
         try:
             with create(url) as app:
@@ -87,6 +84,3 @@ WORKS: dict[str, Callable[[Any, int], int]] = {
     "sent at once, without results": without_results,
     "one at a time, each result awaited": one_at_a_time,
 }
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,4 @@
-"""The scenarios of scripts/check/clients in which a link is slow, or a proxy disturbs a worker."""
+"""The scenarios of scripts/check clients in which a link is slow, or a proxy disturbs a worker."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ import threading
 import time
 from contextlib import suppress
 
-from language_load import ask, wait_until_empty
-from languages import Call, Client, Driver
-from nodes import port_of, wait_for
-from stalls import watch_stalls
+from checks.clients.language_load import ask, wait_until_empty
+from checks.clients.languages import Call, Client, Driver
+from checks.clients.stalls import watch_stalls
+from checks.nodes import port_of, wait_for
 
 BYTES_PER_SECOND = 50_000
 # Needs longer than a client's limit for silence, and than the ack deadline of its queue.

@@ -1,9 +1,8 @@
-#!/usr/bin/env python3
 """Runs the same scenarios with the packages for TypeScript and Go, on nodes with four workers.
 
-    scripts/check/clients [--binary target/release/broky] [PART...]
+    scripts/check clients [--binary target/release/broky] [PART...]
 
-The packages are installed outside the checkout. scripts/check/client-packages has the checks that need no node.
+The packages are installed outside the checkout. scripts/check client-packages has the checks that need no node.
 """
 
 from __future__ import annotations
@@ -23,13 +22,10 @@ from functools import partial
 from http.client import HTTPConnection, HTTPException
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-sys.dont_write_bytecode = True  # leaves nothing beside the scripts
-import bad_links
-import clients_progress
-import clients_tls
-from language_load import Load, ask, wait_until_empty
-from languages import Call, Client, Driver, install_go, install_typescript, run
-from nodes import (
+from checks.clients import bad_links, progress, tls
+from checks.clients.language_load import Load, ask, wait_until_empty
+from checks.clients.languages import Call, Client, Driver, install_go, install_typescript, run
+from checks.nodes import (
     FOUR_WORKERS,
     ROOT,
     Cluster,
@@ -57,8 +53,8 @@ def main() -> None:
     parser.add_argument("--timed", action="store_true", help=f"on a quiet host: a frozen node may cost {FROZEN_SECONDS_MAX} s")
     options = parser.parse_args()
     parts = {part.__name__: partial(part, options.binary) for part in (kills, calls, links, bad_input, security, services)}
-    parts["variables"] = partial(clients_tls.check, options.binary, COMMANDS)
-    parts["progress"] = partial(clients_progress.check, options.binary, COMMANDS)
+    parts["variables"] = partial(tls.check, options.binary, COMMANDS)
+    parts["progress"] = partial(progress.check, options.binary, COMMANDS)
     parts["freezes"] = partial(freezes, options.binary, options.timed)
     parts["older"] = partial(older, options.binary, options.old)
     with Processes() as owner, ThreadPoolExecutor() as pool:
@@ -545,7 +541,3 @@ def older(binary: str, old: str | None) -> str:
             Client(driver, cluster.clients)("push", "k", "x").result()
             assert subscriber.expect("message") == ["x"]
     return f"subscribers work with {'release 0.4.0' if old else 'a stand-in for release 0.4.0'}"
-
-
-if __name__ == "__main__":
-    main()

@@ -10,8 +10,8 @@ import zipfile
 from collections import defaultdict
 from pathlib import Path
 
-from languages import DRIVERS, Call, Driver, install_go, install_typescript
-from nodes import ROOT, Cluster, Server, need_package, unavailable
+from checks.clients.languages import DRIVERS, Call, Driver, install_go, install_typescript
+from checks.nodes import ROOT, Cluster, Server, need_package, unavailable
 
 TASKS = "celery.celery"
 JOBS = "jobs"

@@ -12,9 +12,9 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import count
 
-from fleet import CONCURRENCY, JOBS, PATIENCE_SECONDS, Fleet, Machine, Program
-from language_load import Background
-from languages import Call
+from checks.clients.fleet import CONCURRENCY, JOBS, PATIENCE_SECONDS, Fleet, Machine, Program
+from checks.clients.language_load import Background
+from checks.clients.languages import Call
 
 STEPS_PER_CHORD = 10
 COUNTDOWN_SECONDS = 12  # long enough to wait in the queue

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from languages import Client, Driver
-from nodes import Cluster, get, wait_for
+from checks.clients.languages import Client, Driver
+from checks.nodes import Cluster, get, wait_for
 
 
 def ask(client: Client, queue: str, route: str) -> Any:

@@ -13,9 +13,9 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from nodes import ROOT, Processes, need_tool, wait_for
+from checks.nodes import ROOT, Processes, need_tool, wait_for
 
-DRIVERS = ROOT / "scripts/check/drivers"
+DRIVERS = ROOT / "cluster-tests/checks/clients/drivers"
 GO_VARIABLES = {"GOCACHE": str(ROOT / "target/go"), "GOPROXY": "off", "GOTOOLCHAIN": "local", "CGO_ENABLED": "0"}
 
 
@@ -42,17 +42,23 @@ def install_package(project: Path, source: Path) -> None:
     run(project, "npm", "install", *offline, f"./{archive}")
 
 
+def drivers_of(source: Path) -> Path:
+    """The drivers in this checkout, or in the source of a release. Releases up to 0.6.0 have them in another folder."""
+    folder = source / DRIVERS.relative_to(ROOT)
+    return folder if folder.exists() else source / "scripts" / "check" / "drivers"
+
+
 def install_typescript(folder: Path, source: Path = ROOT) -> list[str]:
     """Makes a project with the package of a checkout or a release. Returns the command of its driver."""
     folder.mkdir()
     install_package(folder, source)
-    return [need_tool("node", "nodejs"), str(shutil.copy(source / DRIVERS.relative_to(ROOT) / "driver.mjs", folder))]
+    return [need_tool("node", "nodejs"), str(shutil.copy(drivers_of(source) / "driver.mjs", folder))]
 
 
 def install_go(folder: Path, source: Path = ROOT) -> list[str]:
     """Makes a module that uses the package of a checkout or a release. Returns the command of its driver."""
     folder.mkdir()
-    shutil.copy(source / DRIVERS.relative_to(ROOT) / "driver.go", folder)
+    shutil.copy(drivers_of(source) / "driver.go", folder)
     run(folder, "go", "mod", "init", "driver")
     run(folder, "go", "mod", "edit", "-require=broky@v0.0.0", f"-replace=broky={source / 'clients/go'}")
     run(folder, "go", "build", "-ldflags=-s -w", ".")

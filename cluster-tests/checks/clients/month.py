@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """A month of a site in half an hour: Celery, Channels, a schedule, and workers in Python, Node and Go, on three small nodes.
 
-    scripts/check/month [--binary target/release/broky] [--wheel FILE] [--minutes 30]
+    scripts/check month [--binary target/release/broky] [--wheel FILE] [--minutes 30]
 
 Each day stores results of at least half a node's memory, and most days have an event. A slow host makes the days longer.
 No accepted work may be lost, no job may be dead, and no task with an early acknowledgement may run twice without a crash.
@@ -18,11 +17,10 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 
-sys.dont_write_bytecode = True  # leaves nothing beside the scripts
-from fleet import JOBS, PATIENCE_SECONDS, TASKS, TICKS, Fleet, Machine, Packages, Program
-from fleet_load import Load
-from nodes import Cluster, Processes, get, new_parser, run_part
-from resets import Relays
+from checks.clients.fleet import JOBS, PATIENCE_SECONDS, TASKS, TICKS, Fleet, Machine, Packages, Program
+from checks.clients.fleet_load import Load
+from checks.clients.resets import Relays
+from checks.nodes import Cluster, Processes, get, new_parser, run_part
 
 MIB = 1 << 20
 MEMORY = 64 * MIB
@@ -222,7 +220,3 @@ class Month:
 
 def resident_bytes(pid: int) -> int:
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * resource.getpagesize()
-
-
-if __name__ == "__main__":
-    main()

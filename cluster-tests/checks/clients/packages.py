@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Checks the packages for TypeScript and Go without a node: their types, their format, and the code in their manual pages.
 
-The same tools check the programs in scripts/check/interfaces.
+The same tools check the programs in cluster-tests/checks/compatibility/interfaces.
 """
 
 from __future__ import annotations
@@ -12,10 +11,9 @@ import re
 import sys
 from pathlib import Path
 
-sys.dont_write_bytecode = True  # leaves nothing beside the scripts
-from interface_typescript import install_comparison
-from languages import install_go, install_typescript, run
-from nodes import ROOT, Processes, run_part
+from checks.clients.languages import install_go, install_typescript, run
+from checks.compatibility.interface_typescript import install_comparison
+from checks.nodes import ROOT, Processes, run_part
 
 WRONG_CALLS = """
 // @ts-expect-error
@@ -57,14 +55,14 @@ def typescript(folder: Path) -> str:
 
 
 def go(folder: Path) -> str:
-    unformatted = run(ROOT, "gofmt", "-l", "clients/go", "examples", "scripts/check")
+    unformatted = run(ROOT, "gofmt", "-l", "clients/go", "examples", "cluster-tests/checks")
     assert not unformatted, f"run gofmt -w on {unformatted.split()}"
     run(ROOT / "clients/go", "go", "vet", ".")
     run(ROOT / "clients/go", "go", "test", ".")
     run(ROOT / "examples", "go", "vet", "worker.go")
-    run(ROOT / "scripts/check/interfaces", "go", "vet", "uses.go")
+    run(ROOT / "cluster-tests/checks/compatibility/interfaces", "go", "vet", "uses.go")
     install_go(folder)
-    # scripts/check/recipes checks the first block. The second is a program, and the others continue its function main.
+    # scripts/check recipes checks the first block. The second is a program, and the others continue its function main.
     _, program, *parts = blocks("docs/go.md", "go")
     body = "".join(f"{{\n{part}}}\n" for part in [*parts, *blocks("clients/go/README.md", "go")])
     imports = 'import (\n"fmt"\n"strconv"\n"time"\n'
@@ -76,7 +74,7 @@ def go(folder: Path) -> str:
     return "the package passes its tests, and gofmt and go vet accept it, the example and the manual's code"
 
 
-if __name__ == "__main__":
+def main() -> None:
     argparse.ArgumentParser(description=__doc__).parse_args()
     with Processes() as owner:
         passed = [run_part("typescript", lambda: typescript(owner.folder / "ts")), run_part("go", lambda: go(owner.folder / "go"))]

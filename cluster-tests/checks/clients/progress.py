@@ -9,8 +9,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 from urllib.parse import unquote
 
-from languages import Client, Driver
-from nodes import FOUR_WORKERS, Cluster, port_of, post
+from checks.clients.languages import Client, Driver
+from checks.nodes import FOUR_WORKERS, Cluster, port_of, post
 
 NAME = "büro <1>+100%"
 BEHIND = 30

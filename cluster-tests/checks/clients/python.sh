@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # Checks the Python package: clippy, mypy, the stubs against the module, and the tests against real nodes.
 #
-#     scripts/check/python [--binary target/release/broky] [--wheel FILE]
+#     scripts/check python [--binary target/release/broky] [--wheel FILE]
 #
 # Without --wheel, it builds one in the profile `dev`. Everything that it builds and installs stays in target/python.
 set -euo pipefail
-cd "$(dirname "$0")/../.."
+cd "$(dirname "$0")/../../.."
 root=$PWD
 binary=$root/target/release/broky
 wheel=
@@ -13,7 +13,7 @@ while [ $# -gt 0 ]; do
     case "$1 $#" in
         "--binary "[2-9]) binary=$2 ;;
         "--wheel "[2-9]) wheel=$2 ;;
-        *) echo "usage: scripts/check/python [--binary FILE] [--wheel FILE]" >&2; exit 2 ;;
+        *) echo "usage: scripts/check python [--binary FILE] [--wheel FILE]" >&2; exit 2 ;;
     esac
     shift 2
 done

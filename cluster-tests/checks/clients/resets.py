@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from nodes import Cluster, port_of
+from checks.nodes import Cluster, port_of
 
 CHUNK_BYTES = 256 * 1024
 SCAN_SECONDS = 0.1

@@ -1,4 +1,4 @@
-"""The scenarios of scripts/check/clients for the variables BROKY_TLS_* and BROKY_TOKEN*, and for connections with TLS."""
+"""The scenarios of scripts/check clients for the variables BROKY_TLS_* and BROKY_TOKEN*, and for connections with TLS."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from contextlib import suppress
 from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from bad_links import Link
-from languages import Client, Driver
-from nodes import Cluster, wait_for
+from checks.clients.bad_links import Link
+from checks.clients.languages import Client, Driver
+from checks.nodes import Cluster, wait_for
 
 HASH_LINE = f'token = "sha256:{hashlib.sha256(b"right").hexdigest()}"'
 RIGHTS = 'push = ["*"]\nsubscribe = ["*"]\ngroups = ["*"]'

@@ -1,8 +1,7 @@
-#!/usr/bin/env python3
 """Runs the same scenarios with the workers of Rust, Python (threads and asyncio), TypeScript and Go.
 
     cargo build --workspace --example driver
-    scripts/check/workers [--binary target/release/broky] [--wheel FILE] [--nodes 3] [SCENARIO or LANGUAGE ...]
+    scripts/check workers [--binary target/release/broky] [--wheel FILE] [--nodes 3] [SCENARIO or LANGUAGE ...]
 
 Scenarios and languages run side by side, each with its own queue. A job's payload is an action for the handler:
 
@@ -36,10 +35,20 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
-sys.dont_write_bytecode = True  # leaves nothing beside the scripts
-from languages import DRIVERS, Client, Driver, install_go, install_typescript
-from nodes import ROOT, Cluster, get, need_binary, need_package, new_parser, port_of, post, side_by_side, wait_for
-from stalls import watch_stalls
+from checks.clients.languages import DRIVERS, Client, Driver, install_go, install_typescript
+from checks.clients.stalls import watch_stalls
+from checks.nodes import (
+    ROOT,
+    Cluster,
+    get,
+    need_binary,
+    need_package,
+    new_parser,
+    port_of,
+    post,
+    side_by_side,
+    wait_for,
+)
 
 LANGUAGES = ("rust", "threads", "asyncio", "typescript", "go")
 FLAGS = ("--workers", "4", "--memory", "256MiB", "--vbuckets", "64")
@@ -402,7 +411,3 @@ def early_return(queue: Queue) -> str:
     paused.call.stop()
     until("the second run continues", lambda: queue.has(running=1))
     return "a handler that returns because it has lost its job does not end that job"
-
-
-if __name__ == "__main__":
-    main()

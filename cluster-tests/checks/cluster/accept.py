@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Acceptance of one node: the promises, tried on the release binary with real processes.
 
-    cluster-tests/checks/accept [--binary target/release/broky] [--quick] [--only NAME]
+    scripts/check accept [--binary target/release/broky] [--quick] [--only NAME]
 
 Each check prints one line with its figures and fails with a reason. The checks that mostly wait run side by side. The
 others measure rates or load the machine, so they run one after another.
@@ -26,9 +25,8 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts/check"))
-from nodes import ROOT, Cluster, Node, new_parser, side_by_side, wait_for
-from silence import SilentClients, allow_files
+from checks.cluster.silence import SilentClients, allow_files
+from checks.nodes import ROOT, Cluster, Node, new_parser, side_by_side, wait_for
 
 MIB = 1 << 20
 
@@ -355,7 +353,3 @@ def main() -> None:
     outcomes = [side_by_side({each.__name__: partial(run, each) for each in checks if args.only in each.__name__})
                 for checks in rounds]
     sys.exit(0 if all(outcomes) else 1)
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Opens more connections than fit into --connection-memory, for each kind of client.
 
 Fails when the node grows by more than docs/sizing.md allows, when a refusal lacks its cause, or when a client that was
@@ -14,10 +13,8 @@ import sys
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import partial
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts/check"))
-from nodes import Cluster, new_parser, port_of, run_part
+from checks.nodes import Cluster, new_parser, port_of, run_part
 
 LIMIT_MIB = 24
 BEYOND_MIB = 32  # for refusals, and for the free lists of the allocator
@@ -103,7 +100,7 @@ def check(binary: str, kind: str) -> str:
         return text
 
 
-if __name__ == "__main__":
+def main() -> None:
     arguments = new_parser(__doc__).parse_args()
     resource.setrlimit(resource.RLIMIT_NOFILE, (2 * CONNECTIONS, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
     passed = [run_part(kind, partial(check, arguments.binary, kind)) for kind in KINDS]

@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Checks what many idle consumer groups cost, on nodes with four workers and the default --memory.
 
-    cluster-tests/checks/crowd [--binary target/release/broky] [CHECK ...]
+    scripts/check crowd [--binary target/release/broky] [CHECK ...]
 
     memory    10,000 groups run at one node. Other keys turn its memory over twice. The limit holds, and each group gets its job.
     failover  The same groups on three nodes. After a flood, one node is killed, and then another is paused. Both times, each
@@ -19,11 +18,9 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from pathlib import Path
 from typing import Any
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts/check"))
-from nodes import Cluster, new_parser, side_by_side
+from checks.nodes import Cluster, new_parser, side_by_side
 
 MIB = 1 << 20
 MEMORY_BYTES = 512 * MIB
@@ -159,7 +156,3 @@ def measure_cost(binary: str) -> str:
             lines.append(f"{name}: {none * 1000:.1f} ms without groups, {single / none:.2f} times with one, "
                          f"{many / none:.2f} times with 1,000")
         return "".join(f"\n        {line}" for line in lines)
-
-
-if __name__ == "__main__":
-    main()

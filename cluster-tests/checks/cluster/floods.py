@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Looks for the source of a flood as an operator does, and closes connections of each protocol through another node."""
 
 from __future__ import annotations
@@ -14,8 +13,8 @@ from http.client import HTTPConnection
 from typing import Any
 from urllib.parse import quote
 
-from mqtt_wire import connect, connect_packet, equal
-from nodes import FOUR_WORKERS, Cluster, Node, new_parser, port_of, post, side_by_side
+from checks.mqtt.wire import connect, connect_packet, equal
+from checks.nodes import FOUR_WORKERS, Cluster, Node, new_parser, port_of, post, side_by_side
 
 ODD = "é<b>\x1b[2J"
 SHOWN = "é<b>\\x1b[2J"
@@ -138,7 +137,3 @@ def protocols(binary: str) -> str:
 def main() -> None:
     binary = new_parser(__doc__).parse_args().binary
     sys.exit(not side_by_side({part.__name__: partial(part, binary) for part in (flood, protocols)}))
-
-
-if __name__ == "__main__":
-    main()

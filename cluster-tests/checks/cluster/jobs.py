@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Checks scheduled jobs, dead letters, workers over HTTP, requests and locks, on nodes with four workers.
 
-    scripts/check/jobs [--binary target/release/broky] [PART...]
+    scripts/check jobs [--binary target/release/broky] [PART...]
 """
 
 from __future__ import annotations
@@ -14,8 +13,8 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-from languages import run
-from nodes import FOUR_WORKERS, ROOT, Cluster, need_binary, need_tool, new_parser, post, run_part
+from checks.clients.languages import run
+from checks.nodes import FOUR_WORKERS, ROOT, Cluster, need_binary, need_tool, new_parser, post, run_part
 
 SCHEDULED = 100_000
 
@@ -203,7 +202,3 @@ def older(binary: str, old: str) -> str:
         for command in commands:
             cluster.output(*command, data=b"x")
     return "all nodes refused the new features while a node of 0.3.0 lived"
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Compares the tables of docs/sizing.md#memory with the limits that nodes report, and with the resident memory of full nodes."""
 
 from __future__ import annotations
@@ -8,10 +7,8 @@ import subprocess
 import sys
 from functools import partial
 from itertools import count
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts/check"))
-from nodes import ROOT, Cluster, Node, new_parser, post, run_part
+from checks.nodes import ROOT, Cluster, Node, new_parser, post, run_part
 
 MIB = 1 << 20
 PAGE = (ROOT / "docs/sizing.md").read_text().split("\n## Memory\n")[1].split("\n#")[0]
@@ -105,7 +102,7 @@ def check_peak(node: Node, least: int, most: int) -> str:
     return text
 
 
-if __name__ == "__main__":
+def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("--fill", type=int, nargs="*", default=[128], metavar="MIB", help="the sizes of the full nodes")
     options = parser.parse_args()

@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Checks consumer groups as work queues, on five nodes with four workers.
 
-    cluster-tests/checks/queues [--binary target/release/broky] [CHECK ...]
+    scripts/check queues [--binary target/release/broky] [CHECK ...]
 
     reject    A producer pushes ten times a node's memory to a slow worker. Nothing is lost, and the memory limit holds.
     attempts  Among 1,000 jobs, one crashes its worker: one dead letter. Ten redeploys and a rolling restart: none.
@@ -24,11 +23,9 @@ import time
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts/check"))
-from nodes import Cluster, Node, new_parser, post, side_by_side, wait_for
-from traffic import Client, start_client
+from checks.nodes import Cluster, Node, new_parser, post, side_by_side, wait_for
+from checks.traffic import Client, start_client
 
 MIB = 1 << 20
 MEMORY_MIB = 128
@@ -331,7 +328,3 @@ def measure_scale(cluster: Queues) -> str:
         rows.append(f"{jobs} jobs: push {pushed:.2f} s, failover {failover:.2f} s, drain {drained:.2f} s, "
                     f"backlog {size // MIB} MiB, peak {cluster.peak_mib()} MiB")
     return "; ".join(rows)
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Reaches the limits that reject or drop data. The status must name each with its cure, and the nodes must stay ready."""
 
 from __future__ import annotations
@@ -10,11 +9,9 @@ import subprocess
 import sys
 from contextlib import ExitStack, suppress
 from functools import partial
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts/check"))
-from mqtt_wire import connect, numbered
-from nodes import FOUR_WORKERS, Cluster, new_parser, port_of, post, side_by_side
+from checks.mqtt.wire import connect, numbered
+from checks.nodes import FOUR_WORKERS, Cluster, new_parser, port_of, post, side_by_side
 
 
 def causes(cluster: Cluster) -> list[str]:
@@ -91,6 +88,6 @@ def clients(binary: str) -> str:
         return ", ".join(causes(cluster))
 
 
-if __name__ == "__main__":
+def main() -> None:
     options = new_parser(__doc__).parse_args()
     sys.exit(0 if side_by_side({part.__name__: partial(part, options.binary) for part in (queues, clients)}) else 1)

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Imitates a host that lacks CPU time: the nodes run in turn, each 0.3 s of every 0.9 s.
 
 The nodes must found a cluster and finish a rolling restart, while a producer pushes and a subscriber reads each message once
@@ -8,14 +7,11 @@ and in order. When the nodes run freely again, their time limits must shrink.
 from __future__ import annotations
 
 import signal
-import sys
 import threading
 import time
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts/check"))
-from nodes import FOUR_WORKERS, Cluster, Node, new_parser
-from traffic import Producer, Reader, start_client
+from checks.nodes import FOUR_WORKERS, Cluster, Node, new_parser
+from checks.traffic import Producer, Reader, start_client
 
 TURNS = 3  # with more nodes, several share a turn
 TURN_SECONDS = 0.3
@@ -100,7 +96,3 @@ def check(cluster: Starved) -> None:
     seconds = cluster.wait_for("the time limits shrink", lambda: has_usual_limits(leader))
     assert not cluster.were_aside(), f"all nodes were starved, but {cluster.were_aside()} stepped aside"
     print(f"{producer.lines} messages arrived once and in order; the limits shrank after {seconds:.0f} s")
-
-
-if __name__ == "__main__":
-    main()

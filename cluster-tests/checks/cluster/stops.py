@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Checks planned stops with --save-on-stop, and backups, on nodes with four workers.
 
-    cluster-tests/checks/stops [--binary target/release/broky] [PART...]
+    scripts/check stops [--binary target/release/broky] [PART...]
 """
 
 from __future__ import annotations
@@ -17,10 +16,8 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts/check"))
-from nodes import FOUR_WORKERS, Cluster, Node, get, new_parser, post, run_part
+from checks.nodes import FOUR_WORKERS, Cluster, Node, get, new_parser, post, run_part
 
 Contents = dict[str, list[str]]
 FIELDS = ("key", "partition", "payload", "payload_base64", "headers", "priority", "state", "attempt", "error")
@@ -252,7 +249,3 @@ def too_large(binary: str) -> str:
         assert "lacks room" in said and "restored 1 values, 2 groups and 1 jobs" in said, said
         assert "incomplete" in said and target.group("large")["backlog_messages"] == 0, said
     return "a restore named the group that does not fit, and restored the largest value and job beside it"
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Checks by the kernel's counts how nodes with seven workers use their threads, alone and as a cluster.
 
 Fails when a light load wakes a second thread of a node, before or after a heavy load; when a heavy load stays on one thread,
@@ -14,8 +13,7 @@ from collections import Counter
 from functools import partial
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts/check"))
-from nodes import Cluster, Node, new_parser, run_part
+from checks.nodes import Cluster, Node, new_parser, run_part
 
 LIGHT = "--mode open-loop --pacing sleep --rate 500 --publishers 7 --subscribers 2 --seconds 120"
 HEAVY = "--seconds 4"
@@ -74,7 +72,7 @@ def flood(binary: str) -> str:
     return "a replay ended during a flood of small pushes"
 
 
-if __name__ == "__main__":
+def main() -> None:
     arguments = new_parser(__doc__).parse_args()
     passed = [run_part(f"{size} x 7", partial(check, arguments.binary, size)) for size in (1, 3)]
     passed.append(run_part("flood", partial(flood, arguments.binary)))

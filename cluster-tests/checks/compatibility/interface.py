@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Compares the public interfaces of the clients with those of the last release.
 
-    scripts/check/interface [rust] [python] [typescript] [go]
+    scripts/check interface [rust] [python] [typescript] [go]
 
 A part fails for a change that can stop a program of that release, whatever the new version number allows. Then it plants such
 changes in a copy of the source, and fails unless it finds each of them. `.ci/run interface` installs the tools.
@@ -16,8 +15,7 @@ import importlib
 import sys
 from functools import partial
 
-sys.dont_write_bytecode = True  # leaves nothing beside the scripts
-from nodes import RELEASES, need_package, released_source, run_part
+from checks.nodes import RELEASES, need_package, released_source, run_part
 
 PARTS = ("python", "typescript", "go", "rust")
 
@@ -32,9 +30,5 @@ def main() -> None:
         need_package("griffe", "griffe")
     release = released_source(RELEASES[-1])
     # A part's module is loaded only when it runs, because the one for Python imports griffe.
-    passed = [run_part(part, partial(importlib.import_module(f"interface_{part}").check, release)) for part in parts]
+    passed = [run_part(part, partial(importlib.import_module(f"checks.compatibility.interface_{part}").check, release)) for part in parts]
     sys.exit(0 if all(passed) else 1)
-
-
-if __name__ == "__main__":
-    main()

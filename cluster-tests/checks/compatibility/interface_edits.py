@@ -1,4 +1,4 @@
-"""Plants changes in a copy of the source, and judges the findings of the comparisons in scripts/check/interface."""
+"""Plants changes in a copy of the source, and judges the findings of the comparisons in scripts/check interface."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from nodes import ROOT
+from checks.nodes import ROOT
 
 WORK = ROOT / "target/interface"
 

@@ -10,9 +10,9 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from interface_edits import Edit, edited_copy, empty_folder, expect_all, expect_none
-from languages import attempt, run
-from nodes import ROOT
+from checks.clients.languages import attempt, run
+from checks.compatibility.interface_edits import Edit, edited_copy, empty_folder, expect_all, expect_none
+from checks.nodes import ROOT
 
 PACKAGE = "clients/go"
 BREAKS = {
@@ -40,7 +40,7 @@ ADDITIONS = [
 
 def check(release: Path) -> str:
     module = module_path(release)
-    program = run(release / PACKAGE, "go", "run", ROOT / "scripts/check/interfaces/uses.go")
+    program = run(release / PACKAGE, "go", "run", ROOT / "cluster-tests/checks/compatibility/interfaces/uses.go")
     expect_none(compare(module, program, release), "uses.go writes a program that the release itself rejects")
     expect_none(compare(module, program, ROOT))
     expect_none(compare(module, program, edited_copy("go", PACKAGE, ADDITIONS)), "planted additions count as breaks")

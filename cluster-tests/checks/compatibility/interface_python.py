@@ -13,8 +13,9 @@ from pathlib import Path
 
 import griffe
 import tomllib
-from interface_edits import Edit, edited_copy, expect_all, expect_none
-from nodes import ROOT
+
+from checks.compatibility.interface_edits import Edit, edited_copy, expect_all, expect_none
+from checks.nodes import ROOT
 
 PACKAGE = "python/package/broky"
 # Private modules with public names: typed dictionaries of keyword arguments, and the fixtures for pytest.

@@ -15,8 +15,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from interface_edits import WORK, Edit, edited_copy, expect_all, expect_none
-from nodes import ROOT, unavailable
+from checks.compatibility.interface_edits import WORK, Edit, edited_copy, expect_all, expect_none
+from checks.nodes import ROOT, unavailable
 
 CLIENT = "broky_client"
 CRATES = (CLIENT, "broky_net", "broky_proto")

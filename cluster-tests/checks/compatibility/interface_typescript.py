@@ -11,9 +11,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from interface_edits import Edit, edited_copy, empty_folder, expect_all, expect_none
-from languages import install_package, run
-from nodes import ROOT, need_tool
+from checks.clients.languages import install_package, run
+from checks.compatibility.interface_edits import Edit, edited_copy, empty_folder, expect_all, expect_none
+from checks.nodes import ROOT, need_tool
 
 PACKAGE = "clients/typescript"
 MANIFEST = f"{PACKAGE}/package.json"
@@ -99,4 +99,4 @@ def install_comparison(project: Path) -> Path:
     # In conda-forge, tsc is a script outside its package. Elsewhere, it is a link into the package.
     packaged = tsc.parents[1] / "lib/node_modules/typescript"
     (project / "node_modules/typescript").symlink_to(packaged if packaged.exists() else tsc.parents[1])
-    return Path(shutil.copy(ROOT / "scripts/check/interfaces/compare.mts", project))
+    return Path(shutil.copy(ROOT / "cluster-tests/checks/compatibility/interfaces/compare.mts", project))

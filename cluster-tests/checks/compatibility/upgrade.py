@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Upgrades a cluster of a release to this version, one node at a time and under load.
 
-    cluster-tests/checks/upgrade [--binary target/release/broky] [--release VERSION] [--old PATH]
+    scripts/check upgrade [--binary target/release/broky] [--release VERSION] [--old PATH]
 
 Five nodes with four workers are upgraded as docs/upgrades.md says, each to another number of workers. No message, retained value,
 position of a group or job of a backlog may be lost, and no subscriber may get a gap notice. With three copies on five nodes, each
@@ -35,20 +34,17 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
-sys.dont_write_bytecode = True  # leaves nothing beside the scripts
-sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts/check"))
-from language_load import Background
-from mqtt_wire import PUBCOMP, PUBREC, PUBREL, Reason, connect, equal, publish_packet, resume, short, try_connect
-from nodes import RELEASES, ROOT, Cluster, Processes, get, need_binary, new_parser, post, side_by_side, wait_for
-from traffic import KEYS, Client, Counts, Group, Producer, Reader, start_client
-from upgrade_bodies import Bodies
-from upgrade_jobs import EnqueuedJobs
-from upgrade_limits import TimeLimits
-from upgrade_packages import Programs, install_packages
-from upgrade_schedules import StoredSchedules
+from checks.clients.language_load import Background
+from checks.compatibility.upgrade_bodies import Bodies
+from checks.compatibility.upgrade_jobs import EnqueuedJobs
+from checks.compatibility.upgrade_limits import TimeLimits
+from checks.compatibility.upgrade_packages import Programs, install_packages
+from checks.compatibility.upgrade_schedules import StoredSchedules
+from checks.mqtt.wire import PUBCOMP, PUBREC, PUBREL, Reason, connect, equal, publish_packet, resume, short, try_connect
+from checks.nodes import RELEASES, ROOT, Cluster, Processes, get, need_binary, new_parser, post, side_by_side, wait_for
+from checks.traffic import KEYS, Client, Counts, Group, Producer, Reader, start_client
 
 T = TypeVar("T")
 WITHOUT_MQTT = ("0.2.0", "0.3.0")
@@ -602,7 +598,3 @@ def check_data_directories(options: argparse.Namespace) -> str:
             jobs = sum(count for key, count in pushed.items() if key.startswith(pattern.rstrip("*")))
             cluster.wait_for_group(name, f"group {name} reads the new messages", lag_messages=jobs)
     return f"cluster {before[0]} returned from the data directories of the old version with {len(groups)} groups, and takes pushes"
-
-
-if __name__ == "__main__":
-    main()

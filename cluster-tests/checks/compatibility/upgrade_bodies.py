@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from mqtt_wire import Reason, connect, equal, resume, try_connect
-from nodes import Cluster, Node, wait_for
+from checks.mqtt.wire import Reason, connect, equal, resume, try_connect
+from checks.nodes import Cluster, Node, wait_for
 
 TOPIC = "firmware"
 BODY_BYTES = 8192

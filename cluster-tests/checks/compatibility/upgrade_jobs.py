@@ -7,8 +7,8 @@ from itertools import count
 from typing import Any
 from urllib.parse import urlencode
 
-from mqtt_wire import equal
-from nodes import Cluster, get, post
+from checks.mqtt.wire import equal
+from checks.nodes import Cluster, get, post
 
 HOUR_MS = 3_600_000
 # Several queues, so that their coordinators have both versions. No rate allows two deliveries within the check.

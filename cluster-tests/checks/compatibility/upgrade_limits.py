@@ -5,9 +5,9 @@ from __future__ import annotations
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-from mqtt_wire import equal
-from nodes import Cluster, post
-from upgrade_jobs import Caller
+from checks.compatibility.upgrade_jobs import Caller
+from checks.mqtt.wire import equal
+from checks.nodes import Cluster, post
 
 # Several queues, so that their coordinators have both versions.
 QUEUES = tuple(f"limited{number}" for number in range(6))

@@ -5,9 +5,9 @@ from __future__ import annotations
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from language_load import Load
-from languages import Driver, install_go, install_typescript
-from nodes import ROOT, Cluster, released_source
+from checks.clients.language_load import Load
+from checks.clients.languages import Driver, install_go, install_typescript
+from checks.nodes import ROOT, Cluster, released_source
 
 PAUSE_SECONDS = 0.5  # between two calls of one kind. The old nodes may be built without optimization
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import time
 
-from mqtt_wire import equal
-from nodes import Cluster
-from upgrade_jobs import Caller, Job
+from checks.compatibility.upgrade_jobs import Caller, Job
+from checks.mqtt.wire import equal
+from checks.nodes import Cluster
 
 QUEUE = "calendar"
 # Forms and zones that 0.5.0 accepts. The rules of these zones have not changed since.

@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Runs the workers and adapters of the last release beside today's, while three nodes are upgraded one at a time.
 
-    cluster-tests/checks/upgrade-workers [--binary target/release/broky] [--wheel FILE] --old PATH --old-wheel FILE
+    scripts/check upgrade-workers [--binary target/release/broky] [--wheel FILE] --old PATH --old-wheel FILE
 
 One machine has the released packages for Python, TypeScript and Go, and one has today's. Both run from the beginning, under load,
 on the same queues, schedule and groups of Channels. No accepted work may be lost. On old, on mixed and on new nodes, each
@@ -17,12 +16,10 @@ from functools import partial
 from itertools import permutations, product
 from pathlib import Path
 
-sys.dont_write_bytecode = True  # leaves nothing beside the scripts
-sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts/check"))
-from fleet import JOBS, PATIENCE_SECONDS, Fleet, Machine, Packages, Program
-from fleet_load import Load
-from mqtt_wire import equal
-from nodes import RELEASES, Cluster, Processes, need_binary, new_parser, released_source, run_part
+from checks.clients.fleet import JOBS, PATIENCE_SECONDS, Fleet, Machine, Packages, Program
+from checks.clients.fleet_load import Load
+from checks.mqtt.wire import equal
+from checks.nodes import RELEASES, Cluster, Processes, need_binary, new_parser, released_source, run_part
 
 # A task and a result that just fit into one message. The release cannot read them in another form.
 ARGUMENT_BYTES = 700_000
@@ -115,7 +112,3 @@ class Pairs:
         self.load.visit(receiver, sender)
         sender("send", channel, "thumbnail").result()
         equal(receiver("receive", channel).result(), "thumbnail", f"the message in {channel}")
-
-
-if __name__ == "__main__":
-    main()

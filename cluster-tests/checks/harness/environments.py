@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Runs the README's test command on a stranger's machine, once in each of eight environments, and its demo in one.
 
-    cluster-tests/checks/environments [--folder DIR] [ENVIRONMENT...]
+    scripts/check environments [--folder DIR] [ENVIRONMENT...]
 
 All runs have the user `nobody`, and a copy of the source without .git under a path with a space. Their PATH has only Rust, the C
 compiler, sh and coreutils. Each run has its own network namespace with only a loopback interface. The script needs root, and
@@ -26,8 +25,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts/check"))
-from nodes import ROOT, Processes, exit_on_sigterm, need_tool, run_part, unavailable, wait_for
+from checks.nodes import ROOT, Processes, exit_on_sigterm, need_tool, run_part, unavailable, wait_for
 
 NOBODY = pwd.getpwnam("nobody")
 AS_NOBODY = ("setpriv", f"--reuid={NOBODY.pw_uid}", f"--regid={NOBODY.pw_gid}", "--clear-groups")
@@ -172,7 +170,3 @@ def run_tests(machine: Machine, name: str, command: str) -> str:
             demo = from_readme("cargo run --release -- demo")
             machine.run(f"{name}-demo", [*prefix, *machine.command(demo, environment.variables)])
         return machine.run(name, [*prefix, *machine.command(command, environment.variables)])
-
-
-if __name__ == "__main__":
-    main()

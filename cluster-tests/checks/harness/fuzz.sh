@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs fuzz targets with the ordinary compiler, as many at a time as there are cores.
 #
-#     scripts/check/fuzz [--dev] [--seconds N | --minutes N] [--inputs N] [TARGET..]      default: 60 seconds for each target in cluster-tests/fuzz/fuzz_targets
+#     scripts/check fuzz [--dev] [--seconds N | --minutes N] [--inputs N] [TARGET..]      default: 60 seconds for each target in cluster-tests/fuzz/fuzz_targets
 #
 # --dev compiles without optimization and without the address sanitizer. The build is shorter, but the targets are slower.
 # With --inputs, a target also ends after that many inputs.
@@ -10,7 +10,7 @@
 # The variable SEED fixes the random choices.
 # libFuzzer needs a C++ compiler. The flags are those of cargo-fuzz, which is not needed.
 set -euo pipefail
-cd "$(dirname "$0")/../.."
+cd "$(dirname "$0")/../../.."
 
 limit=-max_total_time=60 inputs=-1 profile=release folder=release sanitizer=-Zsanitizer=address
 [ "${1:-}" = --dev ] && { profile=dev folder=debug sanitizer=; shift; }

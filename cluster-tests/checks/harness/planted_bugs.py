@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Shows that the simulator's rules and the history checker find the bugs that they are there for.
 
 One build of the simulator contains all planted bugs; `sim --plant BUG` switches one on. Both judges must find each bug
@@ -20,7 +19,8 @@ import sys
 import time
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+from checks.nodes import ROOT
+
 JUDGES = ("rules", "checker")
 # The simulator records no events of consumer groups, so the checker cannot judge these bugs.
 BUGS_OF_GROUPS = (
@@ -176,7 +176,3 @@ def main() -> int:
                 print(f"{bug:25}{'checker':9}{'-':>5}  not judged: histories have no consumer groups, times to live or MQTT")
     print(f"{missed} not found; {time.monotonic() - begun:.0f} s")
     return 1 if missed else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Uses a node with programs that share no code with broky.
 
-    scripts/check/interop [--binary target/release/broky]
+    scripts/check interop [--binary target/release/broky]
 
 A Python client that is generated from proto/ uses a node, and a secure cluster. The Python client of docs/tools/lbroker.md uses
 `broky lbroker`. Then promtool checks the metrics. Needs Debian's package prometheus, and the Python packages in `PACKAGES`.
@@ -17,11 +16,10 @@ import tempfile
 from functools import partial
 from pathlib import Path
 
-from nodes import ROOT, Cluster, need_package, need_tool, new_parser, port_of, side_by_side
+from checks.nodes import ROOT, Cluster, need_package, need_tool, new_parser, port_of, side_by_side
 
 PACKAGES = {"grpcio-tools": "grpc_tools", "grpcio-reflection": "grpc_reflection", "grpcio-health-checking": "grpc_health",
             "msgpack": "msgpack"}
-CLIENTS = ROOT / "cluster-tests/python"
 
 
 def main() -> None:
@@ -37,22 +35,22 @@ def main() -> None:
         (stubs / "broky/__init__.py").touch()
         has_passed = side_by_side({
             "node": partial(check_node, binary, stubs, promtool),
-            "secure": partial(python, stubs, CLIENTS / "secure.py", binary),
+            "secure": partial(python, stubs, "-m", "checks.interop.secure", binary),
         })
     sys.exit(0 if has_passed else 1)
 
 
 def python(stubs: Path, *arguments: str | Path) -> str:
     """Runs Python with the generated modules, and returns its output."""
-    variables = {**os.environ, "PYTHONPATH": str(stubs)}
-    done = subprocess.run([sys.executable, *arguments], env=variables, stdout=subprocess.PIPE, text=True, check=False)
+    variables = {**os.environ, "PYTHONPATH": f"{stubs}:{ROOT / 'cluster-tests'}"}
+    done = subprocess.run([sys.executable, "-B", *arguments], env=variables, stdout=subprocess.PIPE, text=True, check=False)
     assert done.returncode == 0, f"Python ended with exit code {done.returncode}"
     return done.stdout.strip()
 
 
 def check_node(binary: str, stubs: Path, promtool: str) -> str:
     with Cluster(binary, size=1) as cluster:
-        outcome = python(stubs, CLIENTS / "interop.py", cluster.clients[0])
+        outcome = python(stubs, "-m", "checks.interop.generated_client", cluster.clients[0])
         check_lbroker(cluster, stubs)
         metrics = cluster.nodes[0].page("/metrics")
         subprocess.run([promtool, "check", "metrics"], input=metrics, text=True, check=True)
@@ -68,7 +66,3 @@ def check_lbroker(cluster: Cluster, stubs: Path) -> None:
     assert "36912" in code, "the client in docs/tools/lbroker.md has another port"
     output = python(stubs, "-c", code.replace("36912", port))
     assert output == "weather/oslo {'celsius': -3.5}\nweather/rome None", f"the client of lbroker printed {output!r}"
-
-
-if __name__ == "__main__":
-    main()

@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Runs the programs of docs/grpc.md on five nodes, while each node is killed or frozen.
 
-    scripts/check/feeds [--binary target/release/broky] [--rust target/debug/examples/feed]
+    scripts/check feeds [--binary target/release/broky] [--rust target/debug/examples/feed]
 
 The Python program and the lines for grpcurl come from the page, as they are written. Needs grpcurl, Go, the Python package grpcio-tools,
 and Debian's gRPC for Go.
@@ -22,7 +21,7 @@ import time
 from functools import partial
 from pathlib import Path
 
-from nodes import ROOT, Cluster, need_binary, need_package, need_tool, new_parser, side_by_side
+from checks.nodes import ROOT, Cluster, need_binary, need_package, need_tool, new_parser, side_by_side
 
 PAGE = (ROOT / "docs/grpc.md").read_text()
 # A pusher gets so many lines ahead of its reader. So a fault meets pushes in flight.
@@ -186,7 +185,3 @@ def count_lines(cluster: Cluster, feeds: list[Feed]) -> int:
             numbers = [int(line.split()[1]) for line in reader.lines if line.startswith(pusher.name)]
             assert numbers == list(range(1, pusher.pushed + 1)), f"{reader.name} has wrong lines of {pusher.name}"
     return total
-
-
-if __name__ == "__main__":
-    main()

@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Checks `broky fanout` and `broky kafka` against librdkafka's mock cluster, which speaks the protocol of Kafka.
 
-    scripts/check/kafka [--binary target/release/broky] [--old PATH] [CHECK..]
+    scripts/check kafka [--binary target/release/broky] [--old PATH] [CHECK..]
 
 The check that judges a time runs alone, and then the others run side by side. Each prints one line with its figures, and fails with a reason. They need the Python package
 confluent-kafka. `check_released` runs only when you name it. It needs the binary of a release, which `scripts/build-released last` builds.
@@ -22,10 +21,21 @@ from collections.abc import Callable
 from functools import partial
 from typing import IO
 
-import kafka_source
-from kafka_mock import Kafka
-from kafka_source import subscribe
-from nodes import FOUR_WORKERS, RELEASES, ROOT, Cluster, get, need_binary, new_parser, run_part, side_by_side, wait_for
+from checks.interop import kafka_source
+from checks.interop.kafka_mock import Kafka
+from checks.interop.kafka_source import subscribe
+from checks.nodes import (
+    FOUR_WORKERS,
+    RELEASES,
+    ROOT,
+    Cluster,
+    get,
+    need_binary,
+    new_parser,
+    run_part,
+    side_by_side,
+    wait_for,
+)
 
 RELEASE = RELEASES[-1]
 PARTITIONS = 4
@@ -256,7 +266,3 @@ def main() -> None:
     is_in_time = timed is None or run_part("check_instances", timed)
     with Cluster(options.binary, *FOUR_WORKERS) as shared:
         assert side_by_side(parts) and is_in_time, "a check has failed"
-
-
-if __name__ == "__main__":
-    main()

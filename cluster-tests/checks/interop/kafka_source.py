@@ -1,4 +1,4 @@
-"""The checks of scripts/check/kafka in which Kafka changes, or is unusual. Each has a mock cluster of its own."""
+"""The checks of scripts/check kafka in which Kafka changes, or is unusual. Each has a mock cluster of its own."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from kafka_mock import BROKERS, FETCH, Kafka
-from nodes import Cluster, wait_for
+from checks.interop.kafka_mock import BROKERS, FETCH, Kafka
+from checks.nodes import Cluster, wait_for
 
 
 def subscribe(cluster: Cluster, out: Path, *args: str) -> None:

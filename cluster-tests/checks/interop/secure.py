@@ -17,8 +17,7 @@ import grpc
 from broky.v1 import broky_pb2 as pb
 from broky.v1 import broky_pb2_grpc as stubs
 
-sys.path.append(str(Path(__file__).parents[2] / "scripts" / "check"))
-from nodes import Cluster, exit_on_sigterm, wait_for
+from checks.nodes import Cluster, exit_on_sigterm, wait_for
 
 TIMEOUT = 20
 NODES = ["n1", "n2", "n3"]

@@ -1,11 +1,10 @@
-#!/usr/bin/env python3
 """Lints and renders the Helm chart with several sets of values, without a Kubernetes.
 
-    scripts/check/chart
+    scripts/check chart
 
 Needs Helm and promtool (Debian: prometheus); `.ci/run chart` installs them. The checks run with each Helm on PATH, and the
 stage provides Helm 3 and 4. The charts of earlier releases come from the git history.
-cluster-tests/kubernetes/check tests the chart on a real Kubernetes.
+scripts/check kubernetes tests the chart on a real Kubernetes.
 """
 
 from __future__ import annotations
@@ -21,8 +20,7 @@ import textwrap
 from pathlib import Path
 from typing import Any
 
-sys.dont_write_bytecode = True  # leaves nothing beside the scripts
-from nodes import RELEASES, ROOT, need_tool, released_source, unavailable
+from checks.nodes import RELEASES, ROOT, need_tool, released_source, unavailable
 
 CHART = ROOT / "packaging/helm/broky"
 RULES = ROOT / "packaging/prometheus/alerts.yml"
@@ -295,7 +293,3 @@ def main() -> None:
             sys.exit(f"chart: Helm {version}: {error}")
         print(f"Helm {version}: the chart accepts {len(ACCEPTED)} sets of values and refuses {len(REFUSED)}; "
               "its rules and the values of earlier releases work")
-
-
-if __name__ == "__main__":
-    main()

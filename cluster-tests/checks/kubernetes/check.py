@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Installs the Helm chart on a real Kubernetes, and restarts and scales its nodes under load.
 
-    cluster-tests/kubernetes/check [--binary target/release/broky] [--helm FILE] [--setup NAME] [--step NAME] [--keep]
+    scripts/check kubernetes [--binary target/release/broky] [--helm FILE] [--setup NAME] [--step NAME] [--keep]
 
 No push may fail, and a subscriber must get every message once and in order, without a gap notice. At the end, a new subscriber must
 find all messages. The step `outage` then deletes all pods at once, and proves that this check notices a loss. The setup `saving`
@@ -31,11 +30,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts/check"))
-from kept import CREATE_GROUP, Kept
-from local import check_machine, kubernetes, program
-from nodes import ROOT, new_parser
-from traffic import LINES_PER_TICK, TICK_SECONDS, Client, Producer, Reader
+from checks.kept import CREATE_GROUP, Kept
+from checks.kubernetes.local import check_machine, kubernetes, program
+from checks.nodes import ROOT, new_parser
+from checks.traffic import LINES_PER_TICK, TICK_SECONDS, Client, Producer, Reader
 
 CHART = ROOT / "packaging/helm/broky"
 IMAGE = "image.repository=localhost/broky,image.tag=t"
@@ -549,6 +547,3 @@ STEPS: dict[str, Callable[[Release], None]] = {
     "repair": repair,
     "stop": stop_and_start,
 }
-
-if __name__ == "__main__":
-    main()

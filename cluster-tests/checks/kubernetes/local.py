@@ -18,8 +18,8 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 
-from images import write_images
-from nodes import unavailable, wait_for
+from checks.kubernetes.images import write_images
+from checks.nodes import unavailable, wait_for
 
 HERE = Path(__file__).resolve().parent
 CGROUPS = Path("/sys/fs/cgroup")

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Builds the manual as a site with search, in target/site. Checks the links of all Markdown files, and those of the site.
 
     scripts/manual/build
@@ -24,8 +23,9 @@ from html.parser import HTMLParser
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
+from checks.nodes import ROOT
+
 HERE = Path(__file__).resolve().parent
-ROOT = HERE.parents[1]
 SITE = ROOT / "target/site"
 SUMMARY = ROOT / "docs/SUMMARY.md"
 UNLISTED = {SUMMARY, ROOT / "docs/PLAN.md"}
@@ -180,7 +180,3 @@ def site_faults() -> Iterator[str]:
                 yield f"{path.relative_to(ROOT)}: {target}: no such anchor"
     if not any(SITE.glob("searchindex*.js")):
         yield "the site has no index for its search"
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Makes demo.svg and status.png in docs/pictures, from real runs. Needs Chromium.
 
     scripts/manual/pictures [--binary target/release/broky]
@@ -11,14 +10,10 @@ from __future__ import annotations
 import base64
 import html
 import subprocess
-import sys
 import textwrap
-from pathlib import Path
 
-sys.dont_write_bytecode = True  # leaves nothing beside the scripts
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "check"))
-from browser import Browser
-from nodes import FOUR_WORKERS, ROOT, Cluster, new_parser
+from checks.nodes import FOUR_WORKERS, ROOT, Cluster, new_parser
+from checks.web.browser import Browser
 
 FOLDER = ROOT / "docs/pictures"
 COLUMNS = 58
@@ -69,7 +64,3 @@ def status_page(binary: str) -> bytes:
         bottom = browser.evaluate("document.querySelector('#nodes tr:has(td)').getBoundingClientRect().bottom")
         clip = {"x": 0, "y": 0, "width": STATUS_PIXELS, "height": bottom, "scale": 1}
         return base64.b64decode(browser.call("Page.captureScreenshot", clip=clip)["data"])
-
-
-if __name__ == "__main__":
-    main()

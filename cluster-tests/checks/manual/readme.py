@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Pastes the blocks of README.md into a fresh bash, one after the other, and checks what they print.
 
-    scripts/check/readme [--binary target/release/broky] --wheel FILE
+    scripts/check readme [--binary target/release/broky] --wheel FILE
 
 - `sh` blocks are typed as they are into one interactive bash on a terminal of its own. Every command must succeed.
 - `text` blocks are output of the block before them: these lines must appear, in this order. `...` is any text.
@@ -25,9 +24,8 @@ import time
 import zipfile
 from pathlib import Path
 
-sys.dont_write_bytecode = True  # leaves nothing beside the scripts
-from blocks import Block, BlockError, Shell, blocks_of, check_output, taken_ports
-from nodes import ROOT
+from checks.manual.blocks import Block, BlockError, Shell, blocks_of, check_output, taken_ports
+from checks.nodes import ROOT
 
 PORTS = [7400 + 10 * node + kind for node in range(3) for kind in range(3)]
 EXAMPLES = {"js": "examples/worker.mjs"}
@@ -38,7 +36,7 @@ case "$*" in
     "build --release") ;;
     "run --release -- "*) shift 3; exec {binary} "$@" ;;
     "test --workspace") echo "skipped: the tests have a step of their own" ;;
-    *) echo "scripts/check/readme cannot stand in for: cargo $*" >&2; exit 1 ;;
+    *) echo "scripts/check readme cannot stand in for: cargo $*" >&2; exit 1 ;;
 esac
 """
 
@@ -120,7 +118,3 @@ def main() -> None:
             sys.exit(1)
         finally:
             shell.end()
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Follows the tutorial and each page in docs/recipes as a reader does, and uses the shop of examples/orders.
 
 It also follows docs/typescript.md and docs/go.md to the end of their first section.
@@ -31,11 +30,21 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
-sys.dont_write_bytecode = True  # leaves nothing beside the scripts
-from blocks import Block, BlockError, Shell, blocks_of, check_output, taken_ports
-from browser import Browser, need_chromium
-from languages import GO_VARIABLES
-from nodes import ROOT, Processes, get, need_package, need_tool, new_parser, post, run_part, unavailable, wait_for
+from checks.clients.languages import GO_VARIABLES
+from checks.manual.blocks import Block, BlockError, Shell, blocks_of, check_output, taken_ports
+from checks.nodes import (
+    ROOT,
+    Processes,
+    get,
+    need_package,
+    need_tool,
+    new_parser,
+    post,
+    run_part,
+    unavailable,
+    wait_for,
+)
+from checks.web.browser import Browser, need_chromium
 
 CLIENT_PAGES = (ROOT / "docs/typescript.md", ROOT / "docs/go.md")
 PAGE_PORTS = range(7400, 7500)
@@ -43,7 +52,7 @@ SHOP_PORTS = range(7500, 7510)
 SHOP = f"127.0.0.1:{SHOP_PORTS[0]}"
 STAND_IN = """case "${0##*/} $*" in
     "cargo build --release" | "pip install ./python" | "pip install pyjwt") ;;
-    *) echo "scripts/check/recipes cannot stand in for: ${0##*/} $*" >&2; exit 1 ;;
+    *) echo "scripts/check recipes cannot stand in for: ${0##*/} $*" >&2; exit 1 ;;
 esac"""
 
 
@@ -286,7 +295,3 @@ def main() -> None:
         if shopping:
             shopping.join()
     sys.exit(0 if all(results) else 1)
-
-
-if __name__ == "__main__":
-    main()

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 
-from mqtt_wire import (
+from checks.mqtt.wire import (
     CONNACK,
     GAPS,
     PUBACK,
@@ -25,7 +25,7 @@ from mqtt_wire import (
     resume,
     span,
 )
-from nodes import Cluster, Node, port_of, wait_for
+from checks.nodes import Cluster, Node, port_of, wait_for
 
 MIB = 1 << 20
 SIZE = 100_000

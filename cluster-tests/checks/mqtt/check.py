@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Checks MQTT on real nodes with four workers: real clients, users, failovers and full queues.
 
-    scripts/check/mqtt --wheel FILE [--binary target/release/broky] [PART ...]
+    scripts/check mqtt --wheel FILE [--binary target/release/broky] [PART ...]
 
 Each part has its own nodes. The parts broadcast-1 and broadcast-3 move 20 GB each, and run only when they are named.
 The check needs mosquitto and its clients, MQTT.js, paho-mqtt and PyJWT.
@@ -14,11 +13,17 @@ import zipfile
 from functools import partial
 from pathlib import Path
 
-import mqtt_broadcast
-import mqtt_cluster
-import mqtt_fleet
-import mqtt_limits
-from nodes import Processes, need_package, need_tool, new_parser, run_part, side_by_side, unavailable
+from checks.mqtt import broadcast, cluster, fleet, limits
+from checks.nodes import (
+    Processes,
+    import_from,
+    need_package,
+    need_tool,
+    new_parser,
+    run_part,
+    side_by_side,
+    unavailable,
+)
 
 
 def main() -> None:
@@ -35,15 +40,13 @@ def main() -> None:
     need_package("pyjwt", "jwt")
     with Processes() as owner, zipfile.ZipFile(options.wheel) as wheel:
         wheel.extractall(owner.folder)
-        sys.path.insert(0, str(owner.folder))
+        import_from(owner.folder, "broky")
         # These modules import the wheel and the packages.
-        import mqtt_clients
-        import mqtt_devices
-        import mqtt_users
+        from checks.mqtt import clients, devices, users
 
-        usual = mqtt_clients.PARTS | mqtt_users.PARTS | mqtt_devices.PARTS | mqtt_cluster.PARTS | mqtt_limits.PARTS
-        usual |= mqtt_fleet.PARTS | mqtt_broadcast.PARTS
-        parts = usual | mqtt_broadcast.LONG_PARTS
+        usual = clients.PARTS | users.PARTS | devices.PARTS | cluster.PARTS | limits.PARTS
+        usual |= fleet.PARTS | broadcast.PARTS
+        parts = usual | broadcast.LONG_PARTS
         if not parts.keys() >= set(options.parts):
             parser.error(f"the parts are: {', '.join(parts)}")
         chosen = {name: partial(parts[name], options.binary) for name in options.parts or usual}
@@ -52,7 +55,3 @@ def main() -> None:
         results = [run_part(name, chosen.pop(name)) for name in alone]
         has_passed = side_by_side(chosen) and all(results)
     sys.exit(0 if has_passed else 1)
-
-
-if __name__ == "__main__":
-    main()

@@ -14,11 +14,12 @@ from queue import Queue
 from typing import Any
 
 import broky
-from mqtt_wire import SECONDS, Client, Reason, connect_packet, dial, equal
-from nodes import FOUR_WORKERS, Cluster, Node, get, port_of, post
 from paho.mqtt import client as paho
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
+
+from checks.mqtt.wire import SECONDS, Client, Reason, connect_packet, dial, equal
+from checks.nodes import FOUR_WORKERS, Cluster, Node, get, port_of, post
 
 ORIGIN = "https://shop.example"
 EX_CONFIG = 78
@@ -158,7 +159,7 @@ def check_plain(binary: str) -> str:
 
 def check_websocket(binary: str) -> str:
     with Cluster(binary, *FOUR_WORKERS, "--allow-origin", ORIGIN, size=1) as cluster:
-        script = cluster.spawn(["node", Path(__file__).with_name("mqtt_websocket.js"), f"ws://{cluster.clients[0]}/mqtt", ORIGIN],
+        script = cluster.spawn(["node", Path(__file__).with_name("websocket.js"), f"ws://{cluster.clients[0]}/mqtt", ORIGIN],
                                stderr=subprocess.PIPE, env={**os.environ, "NODE_PATH": "/usr/share/nodejs"})
         errors = script.communicate(timeout=2 * SECONDS)[1].decode()
         assert script.returncode == 0, errors or "the node has closed a WebSocket"

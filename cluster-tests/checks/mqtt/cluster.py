@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 
-from mqtt_wire import (
+from checks.mqtt.wire import (
     GAPS,
     PUBACK,
     PUBCOMP,
@@ -20,7 +20,7 @@ from mqtt_wire import (
     resume,
     sessions,
 )
-from nodes import Cluster, wait_for
+from checks.nodes import Cluster, wait_for
 
 VALUES = 20_000
 RECEIVE_MAX = 20

@@ -12,7 +12,8 @@ from pathlib import Path
 
 import broky
 import jwt
-from mqtt_wire import (
+
+from checks.mqtt.wire import (
     CONNACK,
     CONNECT,
     GAPS,
@@ -28,7 +29,7 @@ from mqtt_wire import (
     sessions,
     try_connect,
 )
-from nodes import FOUR_WORKERS, Cluster, Node, wait_for
+from checks.nodes import FOUR_WORKERS, Cluster, Node, wait_for
 
 DENIED = Reason.NOT_AUTHORIZED
 REFUSED = 0x80

@@ -10,8 +10,8 @@ import time
 from collections import Counter
 from http.client import HTTPConnection
 
-from mqtt_limits import MEMORY, MIB, peak, watched_node
-from mqtt_wire import (
+from checks.mqtt.limits import MEMORY, MIB, peak, watched_node
+from checks.mqtt.wire import (
     CONNACK,
     CONNECT,
     GAPS,
@@ -35,7 +35,7 @@ from mqtt_wire import (
     try_connect,
     unsubscribe_packet,
 )
-from nodes import FOUR_WORKERS, Cluster, Node, wait_for
+from checks.nodes import FOUR_WORKERS, Cluster, Node, wait_for
 
 ATTACH_FILTER, DETACH_FILTER = 26, 27
 RADIO_GAP_SECONDS = 48  # longer than the node waits for a client with a short keep-alive

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
-from mqtt_wire import (
+from checks.mqtt.wire import (
     DISCONNECT,
     GAPS,
     PUBACK,
@@ -28,7 +28,7 @@ from mqtt_wire import (
     sized,
     try_connect,
 )
-from nodes import Cluster, Node, wait_for
+from checks.nodes import Cluster, Node, wait_for
 
 MIB = 1 << 20
 MEMORY = 32 * MIB

@@ -8,7 +8,8 @@ import time
 
 import broky
 import jwt
-from mqtt_wire import (
+
+from checks.mqtt.wire import (
     GAPS,
     SECONDS,
     Reason,
@@ -22,7 +23,7 @@ from mqtt_wire import (
     sessions,
     try_connect,
 )
-from nodes import FOUR_WORKERS, Cluster, Node, wait_for
+from checks.nodes import FOUR_WORKERS, Cluster, Node, wait_for
 
 DENIED = Reason.NOT_AUTHORIZED
 REFUSED = 0x80  # for a filter

@@ -11,7 +11,7 @@ from enum import IntEnum
 from itertools import islice
 from typing import Any, NamedTuple
 
-from nodes import Node, port_of
+from checks.nodes import Node, port_of
 
 SECONDS = 60  # the deadline of each answer
 WINDOW = 256  # the node's Receive Maximum

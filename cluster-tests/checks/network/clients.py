@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPException
 from typing import TYPE_CHECKING, Any
 
-from lab import Lab, ip
+from checks.network.lab import Lab, ip
 
 if TYPE_CHECKING:
     from typing import Self

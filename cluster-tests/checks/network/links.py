@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Measures broky on distant links, and with many subscriptions. Nodes have four workers. Needs root.
 
-    cluster-tests/network/links [--binary target/release/broky] [--wheel FILE] [PART ...]
+    scripts/check links [--binary target/release/broky] [--wheel FILE] [PART ...]
 
     speed    Pushes, deliveries, history and copies of one key at 80 and 150 ms, as shares of one plain TCP connection.
     threads  The time of a push at 150 ms, when 16 threads share a producer. Needs --wheel.
@@ -17,13 +16,11 @@ import sys
 import time
 import zipfile
 from argparse import Namespace
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts/check"))
-from clients import MEASURE_SECONDS, WARMUP_SECONDS, plain_tcp_rate, producer, subscriber
-from lab import Lab
-from nodes import Server, cpu_seconds, new_parser
-from parts import run
+from checks.network.clients import MEASURE_SECONDS, WARMUP_SECONDS, plain_tcp_rate, producer, subscriber
+from checks.network.lab import Lab
+from checks.network.parts import run
+from checks.nodes import Server, cpu_seconds, new_parser
 
 THREE = [0, 1, 2]
 SUBSCRIPTIONS = 30_000
@@ -137,7 +134,3 @@ def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("--wheel")
     run(parser, {part.__name__: part for part in (speed, threads, many)})
-
-
-if __name__ == "__main__":
-    main()

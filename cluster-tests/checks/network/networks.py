@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Checks the promises on slow, distant, saturated and cut links, with real TCP and four workers per node. Needs root.
 
-    cluster-tests/network/networks [--binary target/release/broky] [--old target/released/0.2.0/broky-dev] [PART ...]
+    scripts/check networks [--binary target/release/broky] [--old target/released/0.2.0/broky-dev] [PART ...]
 
     zones      3 to 9 nodes join zone by zone. Pushes resume within 5 s after the loss of each zone.
     upgrade    The same after a rolling upgrade from --old, whose first zone had most votes.
@@ -21,16 +20,13 @@ from __future__ import annotations
 import contextlib
 import json
 import subprocess
-import sys
 import time
 from argparse import Namespace
-from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[2] / "scripts/check"))
-from clients import Flow, Probe, Watch, command, producer, subscriber
-from lab import QUEUE_MS, Lab, ip, peers
-from nodes import ROOT, need_binary, new_parser
-from parts import run
+from checks.network.clients import Flow, Probe, Watch, command, producer, subscriber
+from checks.network.lab import QUEUE_MS, Lab, ip, peers
+from checks.network.parts import run
+from checks.nodes import ROOT, need_binary, new_parser
 
 MIB = 1 << 20
 THREE = [0, 1, 2]
@@ -272,7 +268,3 @@ def main() -> None:
     parts = [zones, upgrade, nearby, large, saturated, slow, flooded, distant, vanished, alone]
     run(parser, {**{part.__name__: part for part in parts}, "cut": cut_link},
         light=("zones", "nearby", "large", "slow", "cut", "vanished", "alone"))
-
-
-if __name__ == "__main__":
-    main()

@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Lets a real Prometheus watch a cluster: each alert has to fire for its cause, and none during a rolling restart.
 
-    scripts/check/alerts [--binary target/release/broky]
+    scripts/check alerts [--binary target/release/broky]
 
 The causes are real: dead nodes, a subscriber that stands still, followers that stop, a full log disk, groups without
 members, too many retained values, a wrong clock. For them, the times of the rules are made short. Also checks that every
@@ -25,8 +24,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from mqtt_wire import leave_session
-from nodes import ROOT, Cluster, Node, get, need_tool, new_parser, port_of, side_by_side, wait_for
+from checks.mqtt.wire import leave_session
+from checks.nodes import ROOT, Cluster, Node, get, need_tool, new_parser, port_of, side_by_side, wait_for
 
 RULES = ROOT / "packaging/prometheus/alerts.yml"
 DASHBOARD = ROOT / "packaging/grafana/dashboard.json"
@@ -310,7 +309,3 @@ def main() -> None:
         sys.exit(1)
     missing = set(re.findall(r"alert: (\w+)", RULES.read_text())) - FIRED
     assert not missing, f"these alerts have not fired: {missing}"
-
-
-if __name__ == "__main__":
-    main()

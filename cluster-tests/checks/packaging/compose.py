@@ -1,9 +1,8 @@
-#!/usr/bin/env python3
 """The image and docker-compose.yml, tried: three containers, one of them killed under load, nothing lost. Then the same
 three containers with TLS, from docker-compose.tls.yml. Then new containers with the default settings, which keep all data
 when a changed variable or `down` replaces them.
 
-    scripts/check/compose [--binary target/static/dev/broky] [--part failover|saving]
+    scripts/check compose [--binary target/static/dev/broky] [--part failover|saving]
 
 Without --binary it has scripts/build-static --dev make one: a binary that is quickly built, for speed does not matter here.
 Uses a project name, image and host ports of its own, and removes all it made, however it ends. Needs Python's standard
@@ -25,10 +24,10 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
-from kept import CREATE_GROUP, Kept
-from mqtt_wire import leave_session
-from nodes import OWN_PORTS, ROOT, exit_on_sigterm, get, need_binary, unavailable, wait_for
-from traffic import Client
+from checks.kept import CREATE_GROUP, Kept
+from checks.mqtt.wire import leave_session
+from checks.nodes import OWN_PORTS, ROOT, exit_on_sigterm, get, need_binary, unavailable, wait_for
+from checks.traffic import Client
 
 if TYPE_CHECKING:
     from typing import Self
@@ -378,6 +377,3 @@ def main() -> None:
             print(f"FAILED  {error}\n{passed} passed, 1 failed")
             sys.exit(1)
     print(f"{passed} passed, 0 failed")
-
-
-main()

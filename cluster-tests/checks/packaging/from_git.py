@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Installs broky and both clients from the git URL of this checkout's HEAD, and runs the demo and two examples with them.
 
-    scripts/check/from-git
+    scripts/check from-git
 
 The Rust program has no lock file, so it gets the newest versions of all libraries, as a user's program would.
 """
@@ -16,8 +15,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-sys.dont_write_bytecode = True  # leaves nothing beside the scripts
-from nodes import ROOT, Cluster, exit_on_sigterm
+from checks.nodes import ROOT, Cluster, exit_on_sigterm
 
 DEFAULT_ADDRESS = "127.0.0.1:7400"
 MANIFEST = f"""
@@ -80,7 +78,3 @@ def run_rust(folder: Path, program: str) -> str:
     said = subprocess.check_output([ROOT / "target/from-git/debug/orders"], text=True, timeout=60).strip()
     assert said, "the Rust client received nothing"
     return said
-
-
-if __name__ == "__main__":
-    main()

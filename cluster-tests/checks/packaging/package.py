@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Installs the files of a release as a user does who has no checkout and no Rust.
 
-    scripts/check/package DIR      a folder that scripts/release has filled
+    scripts/check package DIR      a folder that scripts/release has filled
 
 pip installs the wheel in a new virtual environment. dpkg installs, upgrades and removes the Debian package in a folder of its own,
 and a stand-in records the calls of systemctl. So nothing on this machine changes.
@@ -21,8 +20,7 @@ import zipfile
 from pathlib import Path
 from typing import Any
 
-sys.dont_write_bytecode = True  # leaves nothing beside the scripts
-from nodes import ROOT, Cluster, exit_on_sigterm, need_tool, side_by_side, unavailable
+from checks.nodes import ROOT, Cluster, exit_on_sigterm, need_tool, side_by_side, unavailable
 
 WITHOUT_RUST = "/usr/bin:/bin"
 USER_TEST = """
@@ -161,7 +159,3 @@ class Dpkg:
         assert re.search(r"^stop .*broky\.service", self.call("--remove", "broky"), re.MULTILINE), "the node keeps running"
         self.call("--purge", "broky")
         assert not enabled.is_symlink(), "the purge leaves the node enabled"
-
-
-if __name__ == "__main__":
-    main()

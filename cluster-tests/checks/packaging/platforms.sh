@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Checks broky for the systems that this machine is not. `.ci/run platforms` installs the compiler and runs it.
 #
-#     scripts/check/platforms            clippy: the program for macOS, both clients for Windows
-#     scripts/check/platforms --macos    links the program for macOS, and checks the tests for it; needs cargo-zigbuild
-#     scripts/check/platforms --arm64    runs the demo of the static program for arm64, under qemu-user
+#     scripts/check platforms            clippy: the program for macOS, both clients for Windows
+#     scripts/check platforms --macos    links the program for macOS, and checks the tests for it; needs cargo-zigbuild
+#     scripts/check platforms --arm64    runs the demo of the static program for arm64, under qemu-user
 #
 # The compiler must be the oldest that broky supports, so this also checks `rust-version`.
 set -euo pipefail
-cd "$(dirname "$0")/../.."
+cd "$(dirname "$0")/../../.."
 mac=aarch64-apple-darwin windows=x86_64-pc-windows-msvc
 export CARGO_TARGET_DIR=$PWD/target/cross
 
@@ -78,5 +78,5 @@ STUB
         check $mac --workspace --all-targets
         echo "the tests pass \`cargo check\` for $mac"
         ;;
-    *) fail "usage: scripts/check/platforms [--macos | --arm64]" 2 ;;
+    *) fail "usage: scripts/check platforms [--macos | --arm64]" 2 ;;
 esac

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Pages in Firefox and Chromium follow their own orders with /v1/broky.js and tokens from PyJWT, with and without nginx.
 
 The pages open while the first node waits for its cluster. Their tokens expire every two seconds. Each of five nodes is
@@ -20,9 +19,10 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 import jwt
-from browser import Browser, open_in_firefox
-from nginx import Nginx
-from nodes import FOUR_WORKERS, Cluster, new_parser, port_of, post, run_part, wait_for
+
+from checks.nodes import FOUR_WORKERS, Cluster, new_parser, port_of, post, run_part, wait_for
+from checks.web.browser import Browser, open_in_firefox
+from checks.web.nginx import Nginx
 
 ACCESS = """
 [anonymous]
@@ -166,6 +166,6 @@ def check(binary: str) -> str:
     return f"each page has its {pushed + 1} messages once and in order, with {[len(it['token']) for it in seen.values()]} tokens"
 
 
-if __name__ == "__main__":
+def main() -> None:
     arguments = new_parser(__doc__).parse_args()
     sys.exit(0 if run_part("customers", lambda: check(arguments.binary)) else 1)

@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Uses the HTTP gateway from a headless browser, through nginx with packaging/nginx/broky.conf.
 
-    scripts/check/http [--binary target/release/broky] [--screenshots DIR]
+    scripts/check http [--binary target/release/broky] [--screenshots DIR]
 
 Two parts run side by side, each with five nodes, nginx and Chromium (Debian: nginx, chromium). Fails when
 
@@ -33,10 +32,10 @@ from http.client import HTTPException
 from pathlib import Path
 from typing import Any
 
-from browser import Browser, need_chromium
-from nginx import Nginx
-from nodes import FOUR_WORKERS, ROOT, WITHOUT_PROXY, Cluster, get, need_tool, new_parser, side_by_side, wait_for
-from traffic import Counts, Producer, Reader, start_client
+from checks.nodes import FOUR_WORKERS, ROOT, WITHOUT_PROXY, Cluster, get, need_tool, new_parser, side_by_side, wait_for
+from checks.traffic import Counts, Producer, Reader, start_client
+from checks.web.browser import Browser, need_chromium
+from checks.web.nginx import Nginx
 
 NODES = 5
 KILLS = 3
@@ -351,7 +350,3 @@ def main() -> None:
         return "origins, forged events, the largest body, the manual's script and the example"
 
     sys.exit(0 if side_by_side({"kills": kills, "pages": pages}) else 1)
-
-
-if __name__ == "__main__":
-    main()

@@ -6,7 +6,7 @@ import re
 import shutil
 from pathlib import Path
 
-from nodes import ROOT, Cluster, get, need_tool
+from checks.nodes import ROOT, Cluster, get, need_tool
 
 MAIN = """
 daemon off;

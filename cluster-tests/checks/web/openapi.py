@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Checks a node against its OpenAPI document, and reads its streams with requests and httpx.
 
-    scripts/check/openapi [--binary target/release/broky] [--seed N] [--examples N] [PART...]
+    scripts/check openapi [--binary target/release/broky] [--seed N] [--examples N] [PART...]
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from functools import cache, partial
 from itertools import islice
 from typing import Any
 
-from nodes import FOUR_WORKERS, ROOT, Cluster, get, new_parser, run_part, unavailable
+from checks.nodes import FOUR_WORKERS, ROOT, Cluster, get, new_parser, run_part, unavailable
 
 try:
     import httpx
@@ -430,7 +429,3 @@ def content_of(message: Any) -> tuple[bytes, bytes, dict[str, bytes]]:
     key, payload = (message[it].encode() if it in message else base64.b64decode(message[f"{it}_base64"]) for it in ("key", "payload"))
     headers = {name: it.encode() for name, it in message.get("headers", {}).items()}
     return key, payload, headers | {name: base64.b64decode(it) for name, it in message.get("headers_base64", {}).items()}
-
-
-if __name__ == "__main__":
-    main()

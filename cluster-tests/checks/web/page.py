@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Opens the status page in a headless browser, and uses it while groups fall behind and a node dies.
 
-    scripts/check/page [--binary target/release/broky] [--screenshots DIR]
+    scripts/check page [--binary target/release/broky] [--screenshots DIR]
 
 Starts five nodes and Chromium (Debian: chromium) and ends those alone. Fails when
 
@@ -23,9 +22,9 @@ import subprocess
 import time
 from pathlib import Path
 
-from browser import FOREIGN, Browser, need_chromium
-from mqtt_wire import connect, leave_session
-from nodes import FOUR_WORKERS, Cluster, get, new_parser, port_of, wait_for
+from checks.mqtt.wire import connect, leave_session
+from checks.nodes import FOUR_WORKERS, Cluster, get, new_parser, port_of, wait_for
+from checks.web.browser import FOREIGN, Browser, need_chromium
 
 # A name, key and payload, which the page must show as it is.
 MARKUP = "<img src=x onerror=alert(1)>"
@@ -389,7 +388,3 @@ def main() -> None:
         check_login(arguments.binary, page)
         problems = page.browser.problems()
         assert not problems, problems
-
-
-if __name__ == "__main__":
-    main()

@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Restarts three nodes in turn, while their clients reach them only through nginx with the block of docs/deployment.md.
 
-    scripts/check/proxy [--binary target/release/broky]
+    scripts/check proxy [--binary target/release/broky]
 
 nginx has one port for each node, and one that balances over all three. A producer, a subscriber and a worker use each port. A node
 stays down until nginx has answered 502 to each client of its port. Needs Debian's package nginx. Fails when
@@ -18,9 +17,9 @@ import socket
 import sys
 from collections import Counter
 
-from nginx import temporary_paths
-from nodes import ROOT, Cluster, Node, need_tool, new_parser, port_of, run_part
-from traffic import Counts, Group, Producer, Reader, start_client
+from checks.nodes import ROOT, Cluster, Node, need_tool, new_parser, port_of, run_part
+from checks.traffic import Counts, Group, Producer, Reader, start_client
+from checks.web.nginx import temporary_paths
 
 MAIN = """
 daemon off;
@@ -146,7 +145,3 @@ def main() -> None:
     binary = new_parser(__doc__).parse_args().binary
     need_tool("nginx")
     sys.exit(0 if run_part("a rolling restart behind nginx", lambda: check(binary)) else 1)
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,4 @@
-//! The small service `PubSub`, with its generated client. `scripts/check/feeds` adds failovers.
+//! The small service `PubSub`, with its generated client. `scripts/check feeds` adds failovers.
 
 use std::sync::Arc;
 

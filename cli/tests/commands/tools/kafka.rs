@@ -1,4 +1,4 @@
-//! Tests of `broky kafka`, with a mock of a Kafka cluster. `scripts/check/kafka` also tests it with librdkafka's mock.
+//! Tests of `broky kafka`, with a mock of a Kafka cluster. `scripts/check kafka` also tests it with librdkafka's mock.
 
 mod brokers;
 mod fanout;

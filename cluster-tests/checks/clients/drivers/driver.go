@@ -1,4 +1,4 @@
-// Makes the calls of scripts/check/clients with the package for Go. driver.mjs does the same for TypeScript.
+// Makes the calls of scripts/check clients with the package for Go. driver.mjs does the same for TypeScript.
 // Each line of stdin is a call. Each line of stdout has the call's id, and an event, its result or its error.
 package main
 
@@ -226,7 +226,7 @@ func (emit emitter) handle(ctx context.Context, job *broky.Job) error {
 			return errors.New("aborted")
 		}
 	case action == "wait" || action == "quit" || action == "hang" || action == "block":
-		// scripts/check/workers describes these actions.
+		// scripts/check workers describes these actions.
 		for !exists(os.Getenv("GATES") + "/" + strings.Fields(rest)[0]) {
 			if action == "quit" && ctx.Err() != nil {
 				break

@@ -1,4 +1,4 @@
-// Makes the calls of scripts/check/clients with the package for TypeScript. driver.go does the same for Go.
+// Makes the calls of scripts/check clients with the package for TypeScript. driver.go does the same for Go.
 // Each line of stdin is a call. Each line of stdout has the call's id, and an event, its result or its error.
 import { existsSync } from "node:fs";
 import { createInterface } from "node:readline";
@@ -45,7 +45,7 @@ async function handle(job, emit) {
   emit("done", payload);
 }
 
-// scripts/check/workers describes these actions.
+// scripts/check workers describes these actions.
 async function passGate(action, file, job, emit) {
   while (!existsSync(file)) {
     if (action === "quit" && job.signal.aborted) return;

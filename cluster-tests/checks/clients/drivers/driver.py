@@ -1,4 +1,4 @@
-"""The Python worker of scripts/check/workers, which describes the jobs. The argument is `threads` or `asyncio`.
+"""The Python worker of scripts/check workers, which describes the jobs. The argument is `threads` or `asyncio`.
 
 It has the input and output of driver.mjs, but only two calls: the first line is `work`, and the second one is `stop`.
 """

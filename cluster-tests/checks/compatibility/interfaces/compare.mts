@@ -1,5 +1,5 @@
 // node compare.mts OLD NEW prints each change of a package that can stop a program, one on a line.
-// Both arguments are modules that export the package as `api`. scripts/check/interface_typescript.py writes them.
+// Both arguments are modules that export the package as `api`. cluster-tests/checks/compatibility/interface_typescript.py writes them.
 //
 // Assignability alone accepts a removed option or argument, and rejects each class with a private field. So this program
 // walks through the package's own types. The compiler decides only about primitives and the types of the standard library.

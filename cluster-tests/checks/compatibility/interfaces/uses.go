@@ -1,5 +1,5 @@
 // Prints a program that uses each exported name of the module in the current folder, with its exact type.
-// Each use has one line, and a comment at its end names the subject. scripts/check/interface_go.py compiles the program.
+// Each use has one line, and a comment at its end names the subject. cluster-tests/checks/compatibility/interface_go.py compiles the program.
 package main
 
 import (

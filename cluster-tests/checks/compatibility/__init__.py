@@ -1,0 +1,1 @@
+"""Checks against older releases: upgrades, and the interfaces of the clients."""

@@ -1,0 +1,1 @@
+"""Checks that run the Rust tests, the simulator and the fuzz targets in special ways."""

@@ -1,0 +1,1 @@
+"""Builds the manual, and runs its commands as they are written."""

@@ -1,0 +1,1 @@
+"""Checks of MQTT, and a client that shows each packet."""

@@ -1,0 +1,1 @@
+"""Checks on slow, distant and cut links, in network namespaces."""

@@ -1,0 +1,1 @@
+"""Checks of the files that users install, and of other platforms."""

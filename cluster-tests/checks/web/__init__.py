@@ -1,0 +1,1 @@
+"""Checks of HTTP: the gateway, the status page, browsers and proxies."""
