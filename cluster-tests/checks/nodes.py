@@ -9,11 +9,8 @@ Rust tests, and below the kernel's ephemeral range. So no other socket gets the 
 
 from __future__ import annotations
 
-import argparse
 import atexit
 import fcntl
-import importlib.machinery
-import importlib.util
 import json
 import os
 import re
@@ -25,108 +22,25 @@ import sys
 import tempfile
 import threading
 import time
-import traceback
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from http.client import HTTPException
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any
+
+from checks.script import SCRIPT
 
 if TYPE_CHECKING:
     from typing import Self
 
-ROOT = Path(__file__).resolve().parents[2]
-RELEASES = [line.split()[0] for line in (ROOT / "scripts/releases.txt").read_text().splitlines()]  # the oldest first
-SCRIPT = Path(sys.argv[0]).name
 # Flags for a small node in the shape that users run.
 FOUR_WORKERS = ("--workers", "4", "--memory", "64MiB")
-EX_UNAVAILABLE = 69
 PORTS = range(8000, 10_000)
 # Byte N of this file is the lock of port N. The path ignores TMPDIR, because all scripts of a machine must share the file.
 PORT_LOCKS = "/tmp/broky-ports.lock"
 WITHOUT_PROXY = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-
-
-def unavailable(cause: str, cure: str) -> NoReturn:
-    """Ends a script that cannot run on this machine."""
-    print(f"{SCRIPT}: {cause}: {cure}", file=sys.stderr)
-    sys.exit(EX_UNAVAILABLE)
-
-
-def need_binary(path: str, command: str = "cargo build --release") -> str:
-    """The absolute path of a program that this command builds."""
-    if not (os.path.isfile(path) and os.access(path, os.X_OK)):
-        unavailable(f"the program {path} is missing", f"run {command}")
-    return os.path.abspath(path)
-
-
-def need_tool(name: str, package: str | None = None) -> str:
-    """The path of an installed program. Debian keeps some servers outside a user's PATH."""
-    path = shutil.which(name) or shutil.which(name, path="/usr/sbin")
-    return path or unavailable(f"the program {name} is missing", f"install Debian's package {package or name}")
-
-
-def need_package(package: str, module: str) -> None:
-    if not importlib.util.find_spec(module):
-        unavailable(f"the Python package {package} is missing", f"run .ci/run {SCRIPT}")
-
-
-def import_from(folder: Path, name: str) -> None:
-    """Loads a module that the check has generated or unpacked. Later imports of the name get this module."""
-    spec = importlib.machinery.PathFinder.find_spec(name, [str(folder)])
-    assert spec and spec.loader, f"{folder} has no module {name}"
-    sys.modules[name] = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(sys.modules[name])
-
-
-def released_source(version: str) -> Path:
-    """The folder with the source of a release."""
-    done = subprocess.run([ROOT / "scripts/build-released", version, "--source"], stdout=subprocess.PIPE, text=True, check=False)
-    if done.returncode:
-        sys.exit(done.returncode)
-    return ROOT / done.stdout.strip()
-
-
-def new_parser(description: str | None) -> argparse.ArgumentParser:
-    """The parser of a check, with `--binary`. From now on, SIGTERM also ends the processes of the check."""
-    exit_on_sigterm()
-    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--binary", type=need_binary, default=str(ROOT / "target/release/broky"))
-    return parser
-
-
-def exit_on_sigterm() -> None:
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-
-
-def run_part(name: str, part: Callable[[], str]) -> bool:
-    """Runs one part of a check, and prints its outcome. Returns whether it has passed."""
-    begun = time.monotonic()
-    try:
-        outcome = f"ok      {name}: {part()} ({time.monotonic() - begun:.0f} s)\n"
-    except Exception as error:  # noqa: BLE001 - the result reports it
-        outcome = f"FAILED  {name}: {error!s}\n{''.join(traceback.format_tb(error.__traceback__)[1:])}"
-    print(outcome, end="", flush=True)
-    return outcome.startswith("ok")
-
-
-def side_by_side(parts: Mapping[str, Callable[[], str]]) -> bool:
-    """Runs the parts of a check at the same time, and prints the outcome of each. Returns whether all have passed."""
-    passed: list[str] = []
-
-    def run(name: str) -> None:
-        if run_part(name, parts[name]):
-            passed.append(name)
-
-    # Daemon threads do not delay the end of an interrupted script.
-    threads = [threading.Thread(target=run, args=(name,), daemon=True) for name in parts]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    return len(passed) == len(parts)
 
 
 def wait_for(what: str, condition: Callable[[], object], seconds: float = 60, pause: float = 0.05) -> float:

@@ -10,7 +10,7 @@ import broky
 import pytest
 from celery.app.task import Context
 
-from checks.nodes import released_source
+from checks.script import released_source
 
 
 class Header:

@@ -12,9 +12,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from checks.nodes import Cluster, Node, Server, get, need_binary, need_tool, port_of, unavailable
-
-__all__ = ["CLUSTER", "MIB", "SHAPE_MEMORY", "Broker", "Node", "Server", "is_at_rest", "need_binary", "need_tool", "need_valkey"]
+from checks.nodes import Cluster, Server, get, port_of
+from checks.script import unavailable
 
 MIB = 1 << 20
 CLUSTER = 3

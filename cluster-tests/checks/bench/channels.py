@@ -25,9 +25,9 @@ import broky
 from broky.channels import BrokyChannelLayer
 from channels_redis.core import RedisChannelLayer
 
-from checks.bench.brokers import Broker, need_binary, need_valkey
+from checks.bench.brokers import Broker, need_valkey
 from checks.bench.tables import table
-from checks.nodes import ROOT
+from checks.script import ROOT, need_binary
 
 EVENT = {"type": "chat.message", "text": "x" * 100}
 KINDS = {"valkey": "channels_redis", "broky": "broky, one node", "broky-3": "broky, three copies"}

@@ -14,10 +14,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from functools import partial
 
-from checks.bench.brokers import Broker, need_tool, need_valkey
+from checks.bench.brokers import Broker, need_valkey
 from checks.bench.runs import Report
 from checks.bench.single import clients
-from checks.nodes import get, new_parser, port_of, run_part
+from checks.nodes import get, port_of
+from checks.script import need_tool, new_parser, run_part
 
 CLIENTS = 16
 RATE = 1000

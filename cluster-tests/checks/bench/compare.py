@@ -38,7 +38,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from checks.bench import shapes, single
-from checks.bench.brokers import MIB, SHAPE_MEMORY, Broker, need_binary, need_tool, need_valkey
+from checks.bench.brokers import MIB, SHAPE_MEMORY, Broker, need_valkey
 from checks.bench.runs import (
     ROUGH_CORES,
     Disturbance,
@@ -51,7 +51,7 @@ from checks.bench.runs import (
     wait_until_quiet,
 )
 from checks.bench.tables import OUTCOMES, Result, show, table
-from checks.nodes import ROOT, exit_on_sigterm
+from checks.script import ROOT, exit_on_sigterm, need_binary, need_tool
 
 RETRIES = 2  # a rough run is repeated as often; the least disturbed one counts
 SETTLE_SECONDS = 5  # from a cluster's being ready to its being idle: leaders go home, the first gossip is over

@@ -29,8 +29,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from subprocess import DEVNULL
 
-from checks.bench.brokers import SHAPE, Broker, need_binary, need_tool
+from checks.bench.brokers import SHAPE, Broker
 from checks.bench.single import AT_LEADER, CONFIRM, clients
+from checks.script import need_binary, need_tool
 
 CALLGRIND = ("valgrind", "--tool=callgrind", "--quiet", "--collect-systime=yes", "--compress-strings=no", "--fair-sched=yes")
 WORKS = {"alone": 1, "burst": 48}

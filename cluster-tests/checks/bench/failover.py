@@ -34,7 +34,8 @@ from checks.bench.brokers import need_valkey
 from checks.bench.replicated import READ_SECONDS, WRITERS, Broky, JetStream, System, Valkey, payload_of
 from checks.bench.runs import say
 from checks.bench.tables import table
-from checks.nodes import ROOT, Cluster, exit_on_sigterm, need_binary, need_tool
+from checks.nodes import Cluster
+from checks.script import ROOT, exit_on_sigterm, need_binary, need_tool
 
 ANSWER_SECONDS = 0.2  # the time-out of a writer
 RETRY_SECONDS = 0.01

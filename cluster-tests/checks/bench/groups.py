@@ -19,7 +19,8 @@ from functools import partial
 import broky
 
 from checks.bench.tables import table
-from checks.nodes import RELEASES, ROOT, Cluster, get, need_binary, new_parser
+from checks.nodes import Cluster, get
+from checks.script import RELEASES, ROOT, need_binary, new_parser
 
 MEMBERS = 4
 SLOW_JOBS = 40

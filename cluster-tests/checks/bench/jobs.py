@@ -27,7 +27,8 @@ from typing import Any
 
 from checks.bench.brokers import MIB, Broker, need_valkey
 from checks.bench.tables import table
-from checks.nodes import RELEASES, ROOT, Cluster, need_binary, need_tool, new_parser, run_part
+from checks.nodes import Cluster
+from checks.script import RELEASES, ROOT, need_binary, need_tool, new_parser, run_part
 
 Figures = dict[str, float]
 MEMBERS = ("--members", "4", "--credit", "256")

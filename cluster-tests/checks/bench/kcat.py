@@ -19,9 +19,9 @@ import sys
 import time
 from argparse import Namespace
 
-from checks.bench.brokers import Broker, need_binary, need_tool
+from checks.bench.brokers import Broker
 from checks.bench.tables import table
-from checks.nodes import ROOT
+from checks.script import ROOT, need_binary, need_tool
 
 RECORD_BYTES = 128
 SECONDS_MAX = 300

@@ -20,7 +20,8 @@ import jwt
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from checks.bench.tables import table
-from checks.nodes import Cluster, new_parser, port_of
+from checks.nodes import Cluster, port_of
+from checks.script import new_parser
 
 ACCESS = """
 [anonymous]

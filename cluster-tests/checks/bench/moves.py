@@ -23,10 +23,10 @@ from argparse import Namespace
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
-from checks.bench.brokers import CLUSTER, SHAPE_MEMORY, Broker, is_at_rest, need_binary
+from checks.bench.brokers import CLUSTER, SHAPE_MEMORY, Broker, is_at_rest
 from checks.bench.runs import say
 from checks.bench.tables import table
-from checks.nodes import ROOT
+from checks.script import ROOT, need_binary
 
 KEYS = 5000  # enough to reach nearly every vbucket
 PAYLOAD_BYTES = {"small": 16, "full": 1024}  # by case

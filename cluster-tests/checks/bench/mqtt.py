@@ -25,7 +25,8 @@ from checks.bench.brokers import Broker, is_at_rest, is_server_ready
 from checks.bench.runs import say
 from checks.bench.tables import show, table
 from checks.mqtt.wire import CONNECT, DISCONNECT, SUBSCRIBE, dial, field, packet
-from checks.nodes import Cluster, Server, need_tool, new_parser, port_of
+from checks.nodes import Cluster, Server, port_of
+from checks.script import need_tool, new_parser
 
 # The same window as broky's, and no losses at a full queue.
 MOSQUITTO_CONFIG = """

@@ -19,7 +19,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from checks.nodes import ROOT, Cluster, import_from, need_package, new_parser, run_part
+from checks.nodes import Cluster
+from checks.script import ROOT, import_from, need_package, new_parser, run_part
 
 KEYS = 1000
 PAYLOAD = b"x" * 128

@@ -28,9 +28,9 @@ from nats.aio.msg import Msg
 from nats.js import JetStreamContext
 from nats.js.api import ConsumerConfig, StorageType
 
-from checks.bench.brokers import Broker, need_binary, need_tool
+from checks.bench.brokers import Broker
 from checks.bench.tables import table
-from checks.nodes import ROOT
+from checks.script import ROOT, need_binary, need_tool
 
 PAYLOAD = b"x" * 128
 # The number of messages in a measurement. Each takes a second or more.

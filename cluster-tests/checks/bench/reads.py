@@ -17,7 +17,8 @@ from http.client import HTTPConnection
 
 import broky
 
-from checks.nodes import Cluster, new_parser, run_part
+from checks.nodes import Cluster
+from checks.script import new_parser, run_part
 
 KEYS = [f"value.{n}" for n in range(1000)]
 PAYLOAD = b"x" * 128

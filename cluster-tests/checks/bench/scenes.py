@@ -28,13 +28,14 @@ from pathlib import Path
 from subprocess import PIPE
 from threading import Event, Thread
 
-from checks.bench.brokers import CLUSTER, SHAPE_MEMORY, Broker, Node, Server, need_binary, need_tool, need_valkey
+from checks.bench.brokers import CLUSTER, SHAPE_MEMORY, Broker, need_valkey
 from checks.bench.neighbours import TIMEOUT_SECONDS, Broky, JetStream, Nats, Neighbour, Valkey, Work
 from checks.bench.replicated import version_of
 from checks.bench.runs import Report, machine, say
 from checks.bench.single import medians_of, read_line
 from checks.bench.tables import Result, table
-from checks.nodes import get, new_parser
+from checks.nodes import Node, Server, get
+from checks.script import need_binary, need_tool, new_parser
 
 Figures = dict[str, float]
 

@@ -30,9 +30,10 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from checks.bench.brokers import Broker, Node, Server
+from checks.bench.brokers import Broker
 from checks.bench.runs import ROUGH_CORES, Report, fault, measure_undisturbed, say
 from checks.bench.tables import OUTCOMES, Result, show
+from checks.nodes import Node, Server
 
 WORK = "--size 128 --keys 1000"
 ESTABLISHED = "01"  # the state of a connection in /proc/net/tcp

@@ -23,10 +23,11 @@ import time
 from argparse import Namespace
 from contextlib import ExitStack
 
-from checks.bench.brokers import MIB, SHAPE_MEMORY, Broker, Node, need_binary
+from checks.bench.brokers import MIB, SHAPE_MEMORY, Broker
 from checks.bench.runs import say
 from checks.bench.tables import table
-from checks.nodes import ROOT, WITHOUT_PROXY
+from checks.nodes import WITHOUT_PROXY, Node
+from checks.script import ROOT, need_binary
 
 MESSAGES = 50  # of each step
 PAYLOAD_BYTES = 100

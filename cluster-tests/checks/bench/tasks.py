@@ -21,7 +21,7 @@ from typing import Any
 from checks.bench.brokers import Broker, need_valkey
 from checks.bench.celery_tasks import create
 from checks.bench.tables import table
-from checks.nodes import ROOT, new_parser
+from checks.script import ROOT, new_parser
 
 KINDS = {"valkey": "Valkey", "broky-1x4": "broky, one copy", "broky-3x4": "broky, three copies"}
 SECONDS = 300

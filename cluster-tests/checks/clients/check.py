@@ -25,20 +25,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from checks.clients import bad_links, progress, tls
 from checks.clients.language_load import Load, ask, wait_until_empty
 from checks.clients.languages import Call, Client, Driver, install_go, install_typescript, run
-from checks.nodes import (
-    FOUR_WORKERS,
-    ROOT,
-    Cluster,
-    Node,
-    Processes,
-    get,
-    need_binary,
-    new_parser,
-    port_of,
-    post,
-    side_by_side,
-    wait_for,
-)
+from checks.nodes import FOUR_WORKERS, Cluster, Node, Processes, get, port_of, post, wait_for
+from checks.script import ROOT, need_binary, new_parser, side_by_side
 
 FROZEN_SECONDS_MAX = 5
 # The nodes freeze in turn, until each language has had a subscriber at a frozen node.

@@ -11,7 +11,8 @@ from collections import defaultdict
 from pathlib import Path
 
 from checks.clients.languages import DRIVERS, Call, Driver, install_go, install_typescript
-from checks.nodes import ROOT, Cluster, Server, need_package, unavailable
+from checks.nodes import Cluster, Server
+from checks.script import ROOT, need_package, unavailable
 
 TASKS = "celery.celery"
 JOBS = "jobs"

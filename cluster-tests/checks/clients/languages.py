@@ -13,7 +13,8 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from checks.nodes import ROOT, Processes, need_tool, wait_for
+from checks.nodes import Processes, wait_for
+from checks.script import ROOT, need_tool
 
 DRIVERS = ROOT / "cluster-tests/checks/clients/drivers"
 GO_VARIABLES = {"GOCACHE": str(ROOT / "target/go"), "GOPROXY": "off", "GOTOOLCHAIN": "local", "CGO_ENABLED": "0"}

@@ -20,7 +20,8 @@ from statistics import median
 from checks.clients.fleet import JOBS, PATIENCE_SECONDS, TASKS, TICKS, Fleet, Machine, Packages, Program
 from checks.clients.fleet_load import Load
 from checks.clients.resets import Relays
-from checks.nodes import Cluster, Processes, get, new_parser, run_part
+from checks.nodes import Cluster, Processes, get
+from checks.script import new_parser, run_part
 
 MIB = 1 << 20
 MEMORY = 64 * MIB

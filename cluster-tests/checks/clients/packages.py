@@ -13,7 +13,8 @@ from pathlib import Path
 
 from checks.clients.languages import install_go, install_typescript, run
 from checks.compatibility.interface_typescript import install_comparison
-from checks.nodes import ROOT, Processes, run_part
+from checks.nodes import Processes
+from checks.script import ROOT, run_part
 
 WRONG_CALLS = """
 // @ts-expect-error

@@ -37,18 +37,8 @@ from urllib.parse import urlencode
 
 from checks.clients.languages import DRIVERS, Client, Driver, install_go, install_typescript
 from checks.clients.stalls import watch_stalls
-from checks.nodes import (
-    ROOT,
-    Cluster,
-    get,
-    need_binary,
-    need_package,
-    new_parser,
-    port_of,
-    post,
-    side_by_side,
-    wait_for,
-)
+from checks.nodes import Cluster, get, port_of, post, wait_for
+from checks.script import ROOT, need_binary, need_package, new_parser, side_by_side
 
 LANGUAGES = ("rust", "threads", "asyncio", "typescript", "go")
 FLAGS = ("--workers", "4", "--memory", "256MiB", "--vbuckets", "64")

@@ -26,7 +26,8 @@ from pathlib import Path
 from typing import IO, Any
 
 from checks.cluster.silence import SilentClients, allow_files
-from checks.nodes import ROOT, Cluster, Node, new_parser, side_by_side, wait_for
+from checks.nodes import Cluster, Node, wait_for
+from checks.script import ROOT, new_parser, side_by_side
 
 MIB = 1 << 20
 

@@ -14,7 +14,8 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import partial
 
-from checks.nodes import Cluster, new_parser, port_of, run_part
+from checks.nodes import Cluster, port_of
+from checks.script import new_parser, run_part
 
 LIMIT_MIB = 24
 BEYOND_MIB = 32  # for refusals, and for the free lists of the allocator

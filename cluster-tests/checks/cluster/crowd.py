@@ -20,7 +20,8 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
-from checks.nodes import Cluster, new_parser, side_by_side
+from checks.nodes import Cluster
+from checks.script import new_parser, side_by_side
 
 MIB = 1 << 20
 MEMORY_BYTES = 512 * MIB

@@ -14,7 +14,8 @@ from typing import Any
 from urllib.parse import quote
 
 from checks.mqtt.wire import connect, connect_packet, equal
-from checks.nodes import FOUR_WORKERS, Cluster, Node, new_parser, port_of, post, side_by_side
+from checks.nodes import FOUR_WORKERS, Cluster, Node, port_of, post
+from checks.script import new_parser, side_by_side
 
 ODD = "é<b>\x1b[2J"
 SHOWN = "é<b>\\x1b[2J"

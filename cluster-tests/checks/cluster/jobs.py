@@ -14,7 +14,8 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 from checks.clients.languages import run
-from checks.nodes import FOUR_WORKERS, ROOT, Cluster, need_binary, need_tool, new_parser, post, run_part
+from checks.nodes import FOUR_WORKERS, Cluster, post
+from checks.script import ROOT, need_binary, need_tool, new_parser, run_part
 
 SCHEDULED = 100_000
 

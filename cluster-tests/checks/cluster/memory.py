@@ -8,7 +8,8 @@ import sys
 from functools import partial
 from itertools import count
 
-from checks.nodes import ROOT, Cluster, Node, new_parser, post, run_part
+from checks.nodes import Cluster, Node, post
+from checks.script import ROOT, new_parser, run_part
 
 MIB = 1 << 20
 PAGE = (ROOT / "docs/sizing.md").read_text().split("\n## Memory\n")[1].split("\n#")[0]

@@ -24,7 +24,8 @@ from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 
-from checks.nodes import Cluster, Node, new_parser, post, side_by_side, wait_for
+from checks.nodes import Cluster, Node, post, wait_for
+from checks.script import new_parser, side_by_side
 from checks.traffic import Client, start_client
 
 MIB = 1 << 20

@@ -11,7 +11,8 @@ from contextlib import ExitStack, suppress
 from functools import partial
 
 from checks.mqtt.wire import connect, numbered
-from checks.nodes import FOUR_WORKERS, Cluster, new_parser, port_of, post, side_by_side
+from checks.nodes import FOUR_WORKERS, Cluster, port_of, post
+from checks.script import new_parser, side_by_side
 
 
 def causes(cluster: Cluster) -> list[str]:

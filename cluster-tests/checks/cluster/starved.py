@@ -10,7 +10,8 @@ import signal
 import threading
 import time
 
-from checks.nodes import FOUR_WORKERS, Cluster, Node, new_parser
+from checks.nodes import FOUR_WORKERS, Cluster, Node
+from checks.script import new_parser
 from checks.traffic import Producer, Reader, start_client
 
 TURNS = 3  # with more nodes, several share a turn

@@ -17,7 +17,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
 
-from checks.nodes import FOUR_WORKERS, Cluster, Node, get, new_parser, post, run_part
+from checks.nodes import FOUR_WORKERS, Cluster, Node, get, post
+from checks.script import new_parser, run_part
 
 Contents = dict[str, list[str]]
 FIELDS = ("key", "partition", "payload", "payload_base64", "headers", "priority", "state", "attempt", "error")

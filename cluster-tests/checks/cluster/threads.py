@@ -13,7 +13,8 @@ from collections import Counter
 from functools import partial
 from pathlib import Path
 
-from checks.nodes import Cluster, Node, new_parser, run_part
+from checks.nodes import Cluster, Node
+from checks.script import new_parser, run_part
 
 LIGHT = "--mode open-loop --pacing sleep --rate 500 --publishers 7 --subscribers 2 --seconds 120"
 HEAVY = "--seconds 4"

@@ -15,7 +15,7 @@ import importlib
 import sys
 from functools import partial
 
-from checks.nodes import RELEASES, need_package, released_source, run_part
+from checks.script import RELEASES, need_package, released_source, run_part
 
 PARTS = ("python", "typescript", "go", "rust")
 

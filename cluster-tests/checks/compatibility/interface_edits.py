@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from checks.nodes import ROOT
+from checks.script import ROOT
 
 WORK = ROOT / "target/interface"
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from checks.clients.languages import attempt, run
 from checks.compatibility.interface_edits import Edit, edited_copy, empty_folder, expect_all, expect_none
-from checks.nodes import ROOT
+from checks.script import ROOT
 
 PACKAGE = "clients/go"
 BREAKS = {

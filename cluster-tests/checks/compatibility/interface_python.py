@@ -15,7 +15,7 @@ import griffe
 import tomllib
 
 from checks.compatibility.interface_edits import Edit, edited_copy, expect_all, expect_none
-from checks.nodes import ROOT
+from checks.script import ROOT
 
 PACKAGE = "python/package/broky"
 # Private modules with public names: typed dictionaries of keyword arguments, and the fixtures for pytest.

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from checks.compatibility.interface_edits import WORK, Edit, edited_copy, expect_all, expect_none
-from checks.nodes import ROOT, unavailable
+from checks.script import ROOT, unavailable
 
 CLIENT = "broky_client"
 CRATES = (CLIENT, "broky_net", "broky_proto")

@@ -13,7 +13,7 @@ from typing import Any
 
 from checks.clients.languages import install_package, run
 from checks.compatibility.interface_edits import Edit, edited_copy, empty_folder, expect_all, expect_none
-from checks.nodes import ROOT, need_tool
+from checks.script import ROOT, need_tool
 
 PACKAGE = "clients/typescript"
 MANIFEST = f"{PACKAGE}/package.json"

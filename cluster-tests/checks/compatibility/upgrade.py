@@ -43,7 +43,8 @@ from checks.compatibility.upgrade_limits import TimeLimits
 from checks.compatibility.upgrade_packages import Programs, install_packages
 from checks.compatibility.upgrade_schedules import StoredSchedules
 from checks.mqtt.wire import PUBCOMP, PUBREC, PUBREL, Reason, connect, equal, publish_packet, resume, short, try_connect
-from checks.nodes import RELEASES, ROOT, Cluster, Processes, get, need_binary, new_parser, post, side_by_side, wait_for
+from checks.nodes import Cluster, Processes, get, post, wait_for
+from checks.script import RELEASES, ROOT, need_binary, new_parser, side_by_side
 from checks.traffic import KEYS, Client, Counts, Group, Producer, Reader, start_client
 
 T = TypeVar("T")

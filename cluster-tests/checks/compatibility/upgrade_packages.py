@@ -7,7 +7,8 @@ from pathlib import Path
 
 from checks.clients.language_load import Load
 from checks.clients.languages import Driver, install_go, install_typescript
-from checks.nodes import ROOT, Cluster, released_source
+from checks.nodes import Cluster
+from checks.script import ROOT, released_source
 
 PAUSE_SECONDS = 0.5  # between two calls of one kind. The old nodes may be built without optimization
 

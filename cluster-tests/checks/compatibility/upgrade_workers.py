@@ -19,7 +19,8 @@ from pathlib import Path
 from checks.clients.fleet import JOBS, PATIENCE_SECONDS, Fleet, Machine, Packages, Program
 from checks.clients.fleet_load import Load
 from checks.mqtt.wire import equal
-from checks.nodes import RELEASES, Cluster, Processes, need_binary, new_parser, released_source, run_part
+from checks.nodes import Cluster, Processes
+from checks.script import RELEASES, need_binary, new_parser, released_source, run_part
 
 # A task and a result that just fit into one message. The release cannot read them in another form.
 ARGUMENT_BYTES = 700_000

@@ -25,7 +25,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
-from checks.nodes import ROOT, Processes, exit_on_sigterm, need_tool, run_part, unavailable, wait_for
+from checks.nodes import Processes, wait_for
+from checks.script import ROOT, exit_on_sigterm, need_tool, run_part, unavailable
 
 NOBODY = pwd.getpwnam("nobody")
 AS_NOBODY = ("setpriv", f"--reuid={NOBODY.pw_uid}", f"--regid={NOBODY.pw_gid}", "--clear-groups")

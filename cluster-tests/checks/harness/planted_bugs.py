@@ -19,7 +19,7 @@ import sys
 import time
 from pathlib import Path
 
-from checks.nodes import ROOT
+from checks.script import ROOT
 
 JUDGES = ("rules", "checker")
 # The simulator records no events of consumer groups, so the checker cannot judge these bugs.

@@ -16,7 +16,8 @@ import tempfile
 from functools import partial
 from pathlib import Path
 
-from checks.nodes import ROOT, Cluster, need_package, need_tool, new_parser, port_of, side_by_side
+from checks.nodes import Cluster, port_of
+from checks.script import ROOT, need_package, need_tool, new_parser, side_by_side
 
 PACKAGES = {"grpcio-tools": "grpc_tools", "grpcio-reflection": "grpc_reflection", "grpcio-health-checking": "grpc_health",
             "msgpack": "msgpack"}

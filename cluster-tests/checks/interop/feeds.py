@@ -21,7 +21,8 @@ import time
 from functools import partial
 from pathlib import Path
 
-from checks.nodes import ROOT, Cluster, need_binary, need_package, need_tool, new_parser, side_by_side
+from checks.nodes import Cluster
+from checks.script import ROOT, need_binary, need_package, need_tool, new_parser, side_by_side
 
 PAGE = (ROOT / "docs/grpc.md").read_text()
 # A pusher gets so many lines ahead of its reader. So a fault meets pushes in flight.

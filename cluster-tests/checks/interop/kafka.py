@@ -24,18 +24,8 @@ from typing import IO
 from checks.interop import kafka_source
 from checks.interop.kafka_mock import Kafka
 from checks.interop.kafka_source import subscribe
-from checks.nodes import (
-    FOUR_WORKERS,
-    RELEASES,
-    ROOT,
-    Cluster,
-    get,
-    need_binary,
-    new_parser,
-    run_part,
-    side_by_side,
-    wait_for,
-)
+from checks.nodes import FOUR_WORKERS, Cluster, get, wait_for
+from checks.script import RELEASES, ROOT, need_binary, new_parser, run_part, side_by_side
 
 RELEASE = RELEASES[-1]
 PARTITIONS = 4

@@ -11,7 +11,7 @@ import re
 from pathlib import Path
 from typing import Any
 
-from checks.nodes import need_package
+from checks.script import need_package
 
 need_package("confluent-kafka", "confluent_kafka")
 import confluent_kafka

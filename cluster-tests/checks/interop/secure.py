@@ -17,7 +17,8 @@ import grpc
 from broky.v1 import broky_pb2 as pb
 from broky.v1 import broky_pb2_grpc as stubs
 
-from checks.nodes import Cluster, exit_on_sigterm, wait_for
+from checks.nodes import Cluster, wait_for
+from checks.script import exit_on_sigterm
 
 TIMEOUT = 20
 NODES = ["n1", "n2", "n3"]

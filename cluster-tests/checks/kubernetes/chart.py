@@ -20,7 +20,7 @@ import textwrap
 from pathlib import Path
 from typing import Any
 
-from checks.nodes import RELEASES, ROOT, need_tool, released_source, unavailable
+from checks.script import RELEASES, ROOT, need_tool, released_source, unavailable
 
 CHART = ROOT / "packaging/helm/broky"
 RULES = ROOT / "packaging/prometheus/alerts.yml"

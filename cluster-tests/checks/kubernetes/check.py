@@ -32,7 +32,7 @@ from typing import Any
 
 from checks.kept import CREATE_GROUP, Kept
 from checks.kubernetes.local import check_machine, kubernetes, program
-from checks.nodes import ROOT, new_parser
+from checks.script import ROOT, new_parser
 from checks.traffic import LINES_PER_TICK, TICK_SECONDS, Client, Producer, Reader
 
 CHART = ROOT / "packaging/helm/broky"

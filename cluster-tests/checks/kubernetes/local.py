@@ -19,7 +19,8 @@ from functools import partial
 from pathlib import Path
 
 from checks.kubernetes.images import write_images
-from checks.nodes import unavailable, wait_for
+from checks.nodes import wait_for
+from checks.script import unavailable
 
 HERE = Path(__file__).resolve().parent
 CGROUPS = Path("/sys/fs/cgroup")

@@ -23,7 +23,7 @@ from html.parser import HTMLParser
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-from checks.nodes import ROOT
+from checks.script import ROOT
 
 HERE = Path(__file__).resolve().parent
 SITE = ROOT / "target/site"

@@ -12,7 +12,8 @@ import html
 import subprocess
 import textwrap
 
-from checks.nodes import FOUR_WORKERS, ROOT, Cluster, new_parser
+from checks.nodes import FOUR_WORKERS, Cluster
+from checks.script import ROOT, new_parser
 from checks.web.browser import Browser
 
 FOLDER = ROOT / "docs/pictures"

@@ -25,7 +25,7 @@ import zipfile
 from pathlib import Path
 
 from checks.manual.blocks import Block, BlockError, Shell, blocks_of, check_output, taken_ports
-from checks.nodes import ROOT
+from checks.script import ROOT
 
 PORTS = [7400 + 10 * node + kind for node in range(3) for kind in range(3)]
 EXAMPLES = {"js": "examples/worker.mjs"}

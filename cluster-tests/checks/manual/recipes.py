@@ -32,18 +32,8 @@ from pathlib import Path
 
 from checks.clients.languages import GO_VARIABLES
 from checks.manual.blocks import Block, BlockError, Shell, blocks_of, check_output, taken_ports
-from checks.nodes import (
-    ROOT,
-    Processes,
-    get,
-    need_package,
-    need_tool,
-    new_parser,
-    post,
-    run_part,
-    unavailable,
-    wait_for,
-)
+from checks.nodes import Processes, get, post, wait_for
+from checks.script import ROOT, need_package, need_tool, new_parser, run_part, unavailable
 from checks.web.browser import Browser, need_chromium
 
 CLIENT_PAGES = (ROOT / "docs/typescript.md", ROOT / "docs/go.md")

@@ -14,16 +14,8 @@ from functools import partial
 from pathlib import Path
 
 from checks.mqtt import broadcast, cluster, fleet, limits
-from checks.nodes import (
-    Processes,
-    import_from,
-    need_package,
-    need_tool,
-    new_parser,
-    run_part,
-    side_by_side,
-    unavailable,
-)
+from checks.nodes import Processes
+from checks.script import import_from, need_package, need_tool, new_parser, run_part, side_by_side, unavailable
 
 
 def main() -> None:

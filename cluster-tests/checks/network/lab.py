@@ -21,7 +21,8 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any
 
-from checks.nodes import Processes, Server, need_tool
+from checks.nodes import Processes, Server
+from checks.script import need_tool
 
 CLIENT_PORT = 7400
 PEER_PORT = 7401

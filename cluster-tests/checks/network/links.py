@@ -20,7 +20,8 @@ from argparse import Namespace
 from checks.network.clients import MEASURE_SECONDS, WARMUP_SECONDS, plain_tcp_rate, producer, subscriber
 from checks.network.lab import Lab
 from checks.network.parts import run
-from checks.nodes import Server, cpu_seconds, new_parser
+from checks.nodes import Server, cpu_seconds
+from checks.script import new_parser
 
 THREE = [0, 1, 2]
 SUBSCRIPTIONS = 30_000

@@ -10,7 +10,7 @@ import tempfile
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
 
-from checks.nodes import run_part, side_by_side, unavailable
+from checks.script import run_part, side_by_side, unavailable
 
 Part = Callable[[argparse.Namespace], str]
 

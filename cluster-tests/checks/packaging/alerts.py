@@ -25,7 +25,8 @@ from functools import partial
 from typing import Any
 
 from checks.mqtt.wire import leave_session
-from checks.nodes import ROOT, Cluster, Node, get, need_tool, new_parser, port_of, side_by_side, wait_for
+from checks.nodes import Cluster, Node, get, port_of, wait_for
+from checks.script import ROOT, need_tool, new_parser, side_by_side
 
 RULES = ROOT / "packaging/prometheus/alerts.yml"
 DASHBOARD = ROOT / "packaging/grafana/dashboard.json"

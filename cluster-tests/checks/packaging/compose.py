@@ -26,7 +26,8 @@ from typing import IO, TYPE_CHECKING, Any
 
 from checks.kept import CREATE_GROUP, Kept
 from checks.mqtt.wire import leave_session
-from checks.nodes import OWN_PORTS, ROOT, exit_on_sigterm, get, need_binary, unavailable, wait_for
+from checks.nodes import OWN_PORTS, get, wait_for
+from checks.script import ROOT, exit_on_sigterm, need_binary, unavailable
 from checks.traffic import Client
 
 if TYPE_CHECKING:

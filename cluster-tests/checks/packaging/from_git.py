@@ -15,7 +15,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-from checks.nodes import ROOT, Cluster, exit_on_sigterm
+from checks.nodes import Cluster
+from checks.script import ROOT, exit_on_sigterm
 
 DEFAULT_ADDRESS = "127.0.0.1:7400"
 MANIFEST = f"""

@@ -20,7 +20,8 @@ import zipfile
 from pathlib import Path
 from typing import Any
 
-from checks.nodes import ROOT, Cluster, exit_on_sigterm, need_tool, side_by_side, unavailable
+from checks.nodes import Cluster
+from checks.script import ROOT, exit_on_sigterm, need_tool, side_by_side, unavailable
 
 WITHOUT_RUST = "/usr/bin:/bin"
 USER_TEST = """

@@ -11,7 +11,8 @@ import time
 from pathlib import Path
 from typing import IO, Any
 
-from checks.nodes import Processes, need_tool, port_of
+from checks.nodes import Processes, port_of
+from checks.script import need_tool
 
 # A name of another site, which this browser resolves to 127.0.0.1.
 FOREIGN = "foreign.example"

@@ -20,7 +20,8 @@ from typing import Any
 
 import jwt
 
-from checks.nodes import FOUR_WORKERS, Cluster, new_parser, port_of, post, run_part, wait_for
+from checks.nodes import FOUR_WORKERS, Cluster, port_of, post, wait_for
+from checks.script import new_parser, run_part
 from checks.web.browser import Browser, open_in_firefox
 from checks.web.nginx import Nginx
 

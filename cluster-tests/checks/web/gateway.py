@@ -32,7 +32,8 @@ from http.client import HTTPException
 from pathlib import Path
 from typing import Any
 
-from checks.nodes import FOUR_WORKERS, ROOT, WITHOUT_PROXY, Cluster, get, need_tool, new_parser, side_by_side, wait_for
+from checks.nodes import FOUR_WORKERS, WITHOUT_PROXY, Cluster, get, wait_for
+from checks.script import ROOT, need_tool, new_parser, side_by_side
 from checks.traffic import Counts, Producer, Reader, start_client
 from checks.web.browser import Browser, need_chromium
 from checks.web.nginx import Nginx

@@ -6,7 +6,8 @@ import re
 import shutil
 from pathlib import Path
 
-from checks.nodes import ROOT, Cluster, get, need_tool
+from checks.nodes import Cluster, get
+from checks.script import ROOT, need_tool
 
 MAIN = """
 daemon off;

@@ -18,7 +18,8 @@ from functools import cache, partial
 from itertools import islice
 from typing import Any
 
-from checks.nodes import FOUR_WORKERS, ROOT, Cluster, get, new_parser, run_part, unavailable
+from checks.nodes import FOUR_WORKERS, Cluster, get
+from checks.script import ROOT, new_parser, run_part, unavailable
 
 try:
     import httpx

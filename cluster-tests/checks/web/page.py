@@ -23,7 +23,8 @@ import time
 from pathlib import Path
 
 from checks.mqtt.wire import connect, leave_session
-from checks.nodes import FOUR_WORKERS, Cluster, get, new_parser, port_of, wait_for
+from checks.nodes import FOUR_WORKERS, Cluster, get, port_of, wait_for
+from checks.script import new_parser
 from checks.web.browser import FOREIGN, Browser, need_chromium
 
 # A name, key and payload, which the page must show as it is.

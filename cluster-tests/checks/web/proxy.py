@@ -17,7 +17,8 @@ import socket
 import sys
 from collections import Counter
 
-from checks.nodes import ROOT, Cluster, Node, need_tool, new_parser, port_of, run_part
+from checks.nodes import Cluster, Node, port_of
+from checks.script import ROOT, need_tool, new_parser, run_part
 from checks.traffic import Counts, Group, Producer, Reader, start_client
 from checks.web.nginx import temporary_paths
 
