@@ -35,21 +35,36 @@ from checks.script import SCRIPT
 if TYPE_CHECKING:
     from typing import Self
 
+MIB = 1 << 20
 # Flags for a small node in the shape that users run.
 FOUR_WORKERS = ("--workers", "4", "--memory", "64MiB")
+STALL_SECONDS = 0.5
 PORTS = range(8000, 10_000)
 # Byte N of this file is the lock of port N. The path ignores TMPDIR, because all scripts of a machine must share the file.
 PORT_LOCKS = "/tmp/broky-ports.lock"
 WITHOUT_PROXY = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
-def wait_for(what: str, condition: Callable[[], object], seconds: float = 60, pause: float = 0.05) -> float:
-    """Returns how long the condition took to become true; fails after the deadline."""
+def wait_for(what: str, condition: Callable[[], object], seconds: float = 60, pause: float = 0.05,
+             explain: Callable[[], str] = str) -> float:
+    """Returns how long the condition took to become true. After the deadline, it fails with the text of `explain`."""
     begun = time.monotonic()
     while not condition():
-        assert time.monotonic() - begun < seconds, f"{what}: not within {seconds} s"
+        assert time.monotonic() - begun < seconds, f"{what}: not within {seconds} s {explain()}".rstrip()
         time.sleep(pause)
     return time.monotonic() - begun
+
+
+def wait_for_value(what: str, find: Callable[[], Any], seconds: float = 60) -> Any:
+    """The first result that is neither None nor empty."""
+    found: list[Any] = []
+
+    def is_found() -> object:
+        found[:] = [find()]
+        return found[0]
+
+    wait_for(what, is_found, seconds)
+    return found[0]
 
 
 def get(address: str, path: str, seconds: float = 5) -> str | None:
@@ -61,16 +76,39 @@ def get(address: str, path: str, seconds: float = 5) -> str | None:
         return None
 
 
-def post(address: str, path: str, body: object = None, **headers: str) -> tuple[int, Any]:
-    """The status and the JSON of an answer. A body that is not bytes is sent as JSON. In a header's name, `_` stands for `-`."""
-    data = b"" if body is None else body if isinstance(body, bytes) else json.dumps(body).encode()
-    request = urllib.request.Request(f"http://{address}{path}", data, {k.replace("_", "-"): v for k, v in headers.items()})
+def request(address: str, method: str, path: str, body: bytes | None = None, seconds: float = 60, **headers: str) -> tuple[int, bytes]:
+    """The status and the body of an answer. In a header's name, `_` stands for `-`."""
+    fields = {name.replace("_", "-"): value for name, value in headers.items()}
     try:
-        answer = WITHOUT_PROXY.open(request, timeout=60)
+        answer = WITHOUT_PROXY.open(urllib.request.Request(f"http://{address}{path}", body, fields, method=method), timeout=seconds)
     except urllib.error.HTTPError as error:
         answer = error
     with answer:
-        return answer.status, json.load(answer)
+        return answer.status, answer.read()
+
+
+def post(address: str, path: str, body: object = None, **headers: str) -> tuple[int, Any]:
+    """The status and the JSON of an answer. A body that is not bytes is sent as JSON."""
+    data = b"" if body is None else body if isinstance(body, bytes) else json.dumps(body).encode()
+    status, answer = request(address, "POST", path, data, 60, **headers)
+    return status, json.loads(answer)
+
+
+def connect_to(address: str, seconds: float | None = 60) -> socket.socket:
+    """A connection to a loopback address, with this time-out."""
+    return socket.create_connection(("127.0.0.1", port_of(address)), seconds)
+
+
+def is_listening(address: str) -> bool:
+    with suppress(OSError), connect_to(address, 1):
+        return True
+    return False
+
+
+def new_user(binary: str, name: str, rights: str = "") -> tuple[str, str]:
+    """A token from `broky token`, and the user's table for the access file."""
+    token, entry = subprocess.check_output([binary, "token"], text=True).split("\n", 1)
+    return token, f"[users.{name}]\n{rights}\n{entry}"
 
 
 def port_of(address: str) -> int:
@@ -185,6 +223,14 @@ class Server:
     def send_signal(self, number: int) -> None:
         self.process.send_signal(number)
 
+    def keep_stalling(self, end: threading.Event) -> None:
+        """Stops the process for 0.5 s of each 0.6 s."""
+        while not end.is_set():
+            self.send_signal(signal.SIGSTOP)
+            end.wait(STALL_SECONDS)
+            self.send_signal(signal.SIGCONT)
+            end.wait(0.1)
+
     def kill(self) -> None:
         if self.is_wanted:
             self.is_wanted = False
@@ -267,15 +313,13 @@ class Processes:
         self.wait_until_ready(seconds)
 
     def wait_until_ready(self, seconds: float = 60) -> float:
-        try:
-            return self.wait_for("all servers are ready", self.is_ready, seconds)
-        except AssertionError as error:
-            raise AssertionError(f"{error}\nnot ready: {[server.name for server in self.servers if not server.probe()]}") from None
+        return self.wait_for("all servers are ready", self.is_ready, seconds,
+                             lambda: f"(not ready: {[server.name for server in self.servers if not server.probe()]})")
 
     def is_ready(self) -> bool:
         return all(server.is_ready() for server in self.servers)
 
-    def wait_for(self, what: str, condition: Callable[[], object], seconds: float = 60) -> float:
+    def wait_for(self, what: str, condition: Callable[[], object], seconds: float = 60, explain: Callable[[], str] = str) -> float:
         """Like the function `wait_for`, but fails at once when a server has ended by itself."""
 
         def is_met() -> object:
@@ -283,7 +327,7 @@ class Processes:
                 server.check()
             return condition()
 
-        return wait_for(what, is_met, seconds)
+        return wait_for(what, is_met, seconds, explain=explain)
 
     def were_aside(self) -> list[str]:
         """The nodes that have been set aside at any time."""
@@ -311,13 +355,11 @@ class Processes:
 class Node(Server):
     """A `broky serve`. It keeps its addresses when it starts again, also with another `binary` or other `flags`."""
 
-    def __init__(self, owner: Processes, name: str, binary: str, *flags: str) -> None:
-        super().__init__(owner, name, [], lambda: get(self.admin, "/readyz") is not None)
+    def __init__(self, owner: Processes, name: str, binary: str, *flags: str, addresses: Sequence[str] = ()) -> None:
+        super().__init__(owner, name, [], lambda: self.get("/readyz") is not None)
         self.binary = binary
         self.flags = list(flags)
-        self.address = owner.free_address()
-        self.peer = owner.free_address()
-        self.admin = owner.free_address()
+        self.address, self.peer, self.admin = addresses or [owner.free_address() for _ in range(3)]
         self.admin_listen = self.admin
 
     def start(self, **options: Any) -> None:
@@ -325,18 +367,26 @@ class Node(Server):
         self.command = [self.binary, "serve", "--name", self.name, *listen, *self.flags]
         super().start(**options)
 
+    def get(self, path: str, seconds: float = 5) -> str | None:
+        """A page of the admin port. None when the node does not answer, or answers with an error."""
+        return get(self.admin, path, seconds)
+
     def may_stop(self) -> bool:
-        return get(self.admin, f"/nodes/{self.name}/can-stop") is not None
+        return self.get(f"/nodes/{self.name}/can-stop") is not None
 
     def page(self, path: str) -> str:
         """A page of the admin port, which must answer."""
-        page = get(self.admin, path, 10)
+        page = self.get(path, 10)
         self.check()
         assert page is not None, f"{self.name} does not answer {path}"
         return page
 
     def report(self, path: str) -> Any:
         return json.loads(self.page(path))
+
+    def view(self) -> dict[str, Any]:
+        """The cluster, as this node sees it. Empty while the node starts, or does not answer."""
+        return dict(json.loads(self.get("/status") or "{}").get("cluster") or {})
 
     def metrics(self) -> dict[str, float]:
         """The value of each series, by its name with its labels."""
@@ -348,6 +398,13 @@ class Node(Server):
         values = [value for series, value in self.metrics().items() if name in (series, series.partition("{")[0])]
         assert values, f"{self.name} has no metric {name}"
         return sum(values)
+
+
+def stop_at_once(nodes: Sequence[Node]) -> None:
+    for node in nodes:
+        node.process.terminate()
+    for node in nodes:
+        node.wait_for_end()
 
 
 class Cluster(Processes):
@@ -365,6 +422,9 @@ class Cluster(Processes):
         if has_data:
             for node in self.nodes:
                 node.flags += ["--data-dir", str(self.folder / node.name)]
+
+    def node(self, name: str) -> Node:
+        return next(node for node in self.nodes if node.name == name)
 
     def add_flags(self, *flags: str) -> None:
         for node in self.nodes:
@@ -408,6 +468,22 @@ class Cluster(Processes):
         assert done.returncode == code, f"{command}: exit code {done.returncode}: {done.stderr.decode()}"
         return (done.stdout + done.stderr).decode()
 
+    def bench(self, *flags: str, **options: Any) -> dict[str, Any]:
+        """The report of a `broky bench`, which must succeed and lose no message."""
+        process = self.run("bench", "--json", *flags, stdout=subprocess.PIPE, stderr=subprocess.PIPE, **options)
+        output, complaint = process.communicate()
+        assert process.returncode == 0, f"bench {flags}: {complaint.decode()[-2000:]}"
+        report = dict(json.loads(output))
+        assert not report.get("lost"), report
+        return report
+
+    def run_seconds(self) -> float:
+        return sum(node.run_seconds() for node in self.nodes)
+
+    def kill_all(self) -> None:
+        for node in self.nodes:
+            node.kill()
+
     def replace(self, node: Node, *, kill: bool = False) -> None:
         """Replaces the process of a node as soon as the cluster can spare it."""
         self.wait_until_may_stop(node)
@@ -430,18 +506,13 @@ class Cluster(Processes):
     def create_group(self, name: str, pattern: str, **options: str) -> None:
         """Creates a group without members. Repeats the call during a failover, and until a new cluster has its feature level."""
         body = json.dumps({"patterns": [pattern], "options": options}).encode()
-        url, headers = f"http://{self.admins[0]}/groups/{name}/create", {"content-type": "application/json"}
 
         def is_created() -> bool:
-            try:
-                WITHOUT_PROXY.open(urllib.request.Request(url, body, headers), timeout=20).close()
-            except urllib.error.HTTPError as error:
-                reason = error.read().decode().strip()
-                if error.code != 503 and "to be upgraded" not in reason:
-                    raise
-                print(f"group {name} is not created yet: {reason}", flush=True)
-                return False
-            return True
+            status, reason = request(self.admins[0], "POST", f"/groups/{name}/create", body, 20, content_type="application/json")
+            if status >= 300:
+                assert status == 503 or b"to be upgraded" in reason, f"group {name} is not created: {status} {reason!r}"
+                print(f"group {name} is not created yet: {reason.decode().strip()}", flush=True)
+            return status < 300
 
         self.wait_for(f"group {name} is created", is_created)
 
@@ -452,10 +523,7 @@ class Cluster(Processes):
 
     def wait_for_group(self, name: str, what: str, **expected: object) -> float:
         """Waits until the report of a group has these values."""
-        try:
-            return self.wait_for(what, lambda: expected.items() <= self.group(name).items(), 120)
-        except AssertionError as error:
-            raise AssertionError(f"{error}; the group is {self.group(name)}") from None
+        return self.wait_for(what, lambda: expected.items() <= self.group(name).items(), 120, lambda: f"(the group is {self.group(name)})")
 
     def wait_until_defined(self, name: str) -> None:
         """Waits until the three replicas of a group have its definition in their data directories."""

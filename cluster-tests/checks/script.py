@@ -1,4 +1,7 @@
-"""The frame of a check: its flags, the programs and packages that it needs, and its parts."""
+"""The frame of a check: its flags, the programs and packages that it needs, and its parts.
+
+A part is a function that returns a line about its outcome, or fails. After a failed part, `scripts/check` exits with 1.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +9,8 @@ import argparse
 import importlib.machinery
 import importlib.util
 import os
+import re
+import resource
 import shutil
 import signal
 import subprocess
@@ -13,7 +18,11 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Mapping
+import zipfile
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
@@ -21,6 +30,22 @@ ROOT = Path(__file__).resolve().parents[2]
 RELEASES = [line.split()[0] for line in (ROOT / "scripts/releases.txt").read_text().splitlines()]  # the oldest first
 SCRIPT = Path(sys.argv[0]).name
 EX_UNAVAILABLE = 69
+NOT_PASSED: list[str] = []  # the parts that run or have failed
+
+Parts = dict[str, Callable[[], str]]
+
+
+def plain_parser(description: str | None) -> argparse.ArgumentParser:
+    """The parser of a check. From now on, SIGTERM also ends the processes of the check."""
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+    return argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
+
+
+def new_parser(description: str | None) -> argparse.ArgumentParser:
+    """A `plain_parser` with `--binary`."""
+    parser = plain_parser(description)
+    parser.add_argument("--binary", type=need_binary, default=str(ROOT / "target/release/broky"))
+    return parser
 
 
 def unavailable(cause: str, cure: str) -> NoReturn:
@@ -47,6 +72,24 @@ def need_package(package: str, module: str) -> None:
         unavailable(f"the Python package {package} is missing", f"run .ci/run {SCRIPT}")
 
 
+def need_wheel(path: str) -> Path:
+    return Path(path) if os.path.isfile(path) else unavailable(f"{path} is missing", "run scripts/build-wheel")
+
+
+def unpack_wheel(wheel: str | Path, folder: Path) -> str:
+    """Returns the value of PYTHONPATH that selects the package."""
+    with zipfile.ZipFile(wheel) as archive:
+        archive.extractall(folder)
+    return str(folder)
+
+
+def allow_files(needed: int = 0) -> None:
+    """Raises the limit of open files to its maximum, for this process and its later children."""
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    assert hard >= needed, f"the limit of open files is {hard}; this needs {needed}"
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+
+
 def import_from(folder: Path, name: str) -> None:
     """Loads a module that the check has generated or unpacked. Later imports of the name get this module."""
     spec = importlib.machinery.PathFinder.find_spec(name, [str(folder)])
@@ -63,41 +106,75 @@ def released_source(version: str) -> Path:
     return ROOT / done.stdout.strip()
 
 
-def new_parser(description: str | None) -> argparse.ArgumentParser:
-    """The parser of a check, with `--binary`. From now on, SIGTERM also ends the processes of the check."""
-    exit_on_sigterm()
-    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--binary", type=need_binary, default=str(ROOT / "target/release/broky"))
-    return parser
+def code_blocks(page: str, language: str) -> list[str]:
+    """The fenced blocks of a language in a Markdown page of this checkout."""
+    return re.findall(rf"^```{language}\n(.*?)^```$", (ROOT / page).read_text(), re.MULTILINE | re.DOTALL)
 
 
-def exit_on_sigterm() -> None:
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+def parts_of(functions: Iterable[Callable[..., str]], *arguments: object) -> Parts:
+    """A part for each function, with the function's name. Each gets these arguments."""
+    return {function.__name__: partial(function, *arguments) for function in functions}
+
+
+def choose(parts: Parts, names: Sequence[str]) -> Parts:
+    """The parts with these names. Without a name, all parts."""
+    for name in names:
+        if name not in parts:
+            print(f"{SCRIPT}: there is no part {name}; there are {', '.join(parts)}", file=sys.stderr)
+            sys.exit(2)
+    return {name: parts[name] for name in names or parts}
 
 
 def run_part(name: str, part: Callable[[], str]) -> bool:
     """Runs one part of a check, and prints its outcome. Returns whether it has passed."""
     begun = time.monotonic()
+    NOT_PASSED.append(name)
     try:
         outcome = f"ok      {name}: {part()} ({time.monotonic() - begun:.0f} s)\n"
+        NOT_PASSED.remove(name)
     except Exception as error:  # noqa: BLE001 - the result reports it
         outcome = f"FAILED  {name}: {error!s}\n{''.join(traceback.format_tb(error.__traceback__)[1:])}"
     print(outcome, end="", flush=True)
     return outcome.startswith("ok")
 
 
+def in_turn(parts: Parts) -> None:
+    for name, part in parts.items():
+        run_part(name, part)
+
+
+def two_at_a_time(parts: Parts) -> None:
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(run_part, parts, parts.values()))
+
+
 def side_by_side(parts: Mapping[str, Callable[[], str]]) -> bool:
-    """Runs the parts of a check at the same time, and prints the outcome of each. Returns whether all have passed."""
-    passed: list[str] = []
-
-    def run(name: str) -> None:
-        if run_part(name, parts[name]):
-            passed.append(name)
-
+    """Runs all parts at the same time. Returns whether all have passed."""
     # Daemon threads do not delay the end of an interrupted script.
-    threads = [threading.Thread(target=run, args=(name,), daemon=True) for name in parts]
+    threads = [threading.Thread(target=run_part, args=item, daemon=True) for item in parts.items()]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    return len(passed) == len(parts)
+    return parts.keys().isdisjoint(NOT_PASSED)
+
+
+@contextmanager
+def beside(task: Callable[[threading.Event], None]) -> Iterator[None]:
+    """Runs a task in a thread. Leaving the context sets the task's event, waits for its end, and raises its error."""
+    end = threading.Event()
+    outcome: Future[None] = Future()
+
+    def run() -> None:
+        try:
+            task(end)
+            outcome.set_result(None)
+        except Exception as error:  # noqa: BLE001 - the caller raises it
+            outcome.set_exception(error)
+
+    threading.Thread(target=run, daemon=True).start()  # unlike an executor, it does not delay the end of an interrupted script
+    try:
+        yield
+    finally:
+        end.set()
+    outcome.result(240)

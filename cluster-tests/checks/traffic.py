@@ -10,7 +10,7 @@ import re
 import subprocess
 import threading
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -22,6 +22,20 @@ LINES_PER_TICK = 10  # of each producer
 LOSS = re.compile(r"\bgap\b|(?<!connection )\blost\b|started anew|joins the group again")  # in the notices of `broky sub`
 
 Counts = Counter[str]  # messages by key
+
+
+def count_next(reader: str, counts: Counts, key: str, number: str | int) -> None:
+    """Counts a message, which must be the next one of its key."""
+    assert str(number) == str(counts[key]), f"{reader} got message {number} of {key}, not {counts[key]}"
+    counts[key] += 1
+
+
+def expect_once_and_in_order(reader: str, messages: Iterable[tuple[str, str | int]], pushed: Counts) -> None:
+    """Fails unless these keys and numbers are exactly the pushed messages."""
+    counts: Counts = Counter()
+    for key, number in messages:
+        count_next(reader, counts, key, number)
+    assert counts == pushed, f"{reader} lacks {dict(pushed - counts)}, and has {dict(counts - pushed)} too many"
 
 
 class Client:
@@ -116,8 +130,7 @@ class Reader:
             if self.may_skip and int(payload) > self.counts[key]:
                 self.skipped.update((key, str(number)) for number in range(self.counts[key], int(payload)))
                 self.counts[key] = int(payload)
-            assert payload == str(self.counts[key]), f"{self.client.name} got message {payload} of {key}, not {self.counts[key]}"
-            self.counts[key] += 1
+            count_next(self.client.name, self.counts, key, payload)
         return expected - self.counts
 
     def wait_for(self, expected: Counts) -> None:

@@ -5,17 +5,15 @@ from __future__ import annotations
 import json
 import re
 import shutil
-import socket
 from argparse import Namespace
 from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from checks.nodes import Cluster, Server, get, port_of
+from checks.nodes import MIB, Cluster, Server, get, is_listening, port_of
 from checks.script import unavailable
 
-MIB = 1 << 20
 CLUSTER = 3
 ONE_WORKER = ("--workers", "1")  # the default follows the cores, and a row must mean the same on every machine
 SHAPE = re.compile(r"(broky|nats|jetstream)-(\d+)x(\d+)")  # a kind of broker with so many nodes, and so many workers in each
@@ -140,11 +138,7 @@ def need_valkey(path: str | None) -> str:
 
 
 def is_server_ready(address: str, admin: str | None) -> bool:
-    try:
-        socket.create_connection(("127.0.0.1", port_of(address)), timeout=1).close()
-    except OSError:
-        return False
-    return admin is None or get(admin, "/healthz") is not None
+    return is_listening(address) and (admin is None or get(admin, "/healthz") is not None)
 
 
 def is_at_rest(cluster: Mapping[str, Any], nodes: int) -> bool:

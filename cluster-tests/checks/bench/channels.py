@@ -18,7 +18,6 @@ import statistics
 import time
 from collections.abc import Mapping
 from functools import partial
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import broky
@@ -27,7 +26,7 @@ from channels_redis.core import RedisChannelLayer
 
 from checks.bench.brokers import Broker, need_valkey
 from checks.bench.tables import table
-from checks.script import ROOT, need_binary
+from checks.script import new_parser
 
 EVENT = {"type": "chat.message", "text": "x" * 100}
 KINDS = {"valkey": "channels_redis", "broky": "broky, one node", "broky-3": "broky, three copies"}
@@ -122,15 +121,13 @@ async def compare(brokers: Mapping[str, Broker], work: Work, runs: int, seconds:
 
 
 def main() -> None:
-    """Runs the command."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--binary", type=Path, default=ROOT / "target" / "release" / "broky", help="the broky to run")
+    parser = new_parser(__doc__)
     parser.add_argument("--valkey-server", help="the program; default: from PATH")
     parser.add_argument("--runs", type=int, default=5, help="the number of turns of each broker")
     parser.add_argument("--seconds", type=float, default=0.4, help="the length of a turn")
     arguments = parser.parse_args()
     valkey = need_valkey(arguments.valkey_server)
-    tools = argparse.Namespace(broky=need_binary(str(arguments.binary)), memory="256MiB", valkey_server=valkey)
+    tools = argparse.Namespace(broky=arguments.binary, memory="256MiB", valkey_server=valkey)
     with contextlib.ExitStack() as stack:
         brokers = {kind: stack.enter_context(Broker(kind, tools)) for kind in KINDS}
         rows = [asyncio.run(compare(brokers, work, arguments.runs, arguments.seconds)) for work in WORKS]

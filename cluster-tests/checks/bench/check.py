@@ -17,8 +17,8 @@ from functools import partial
 from checks.bench.brokers import Broker, need_valkey
 from checks.bench.runs import Report
 from checks.bench.single import clients
-from checks.nodes import get, port_of
-from checks.script import need_tool, new_parser, run_part
+from checks.nodes import connect_to, get
+from checks.script import need_tool, new_parser, parts_of, two_at_a_time
 
 CLIENTS = 16
 RATE = 1000
@@ -111,7 +111,7 @@ def valkey_counts(tools: Namespace) -> str:
     with Broker("valkey", tools) as broker:
         sent = {command: sum(messages(tools, broker, flags + more) for flags in MODES)
                 for command, more in (("publish", ""), ("xadd", " --stream"))}
-        with socket.create_connection(("127.0.0.1", port_of(broker.clients[0])), timeout=5) as connection:
+        with connect_to(broker.clients[0], 5) as connection:
             connection.sendall(b"INFO commandstats keyspace\r\nQUIT\r\n")
             info = connection.makefile().read()
         assert {name: int(calls) for name, calls in re.findall(r"cmdstat_(publish|xadd):calls=(\d+)", info)} == sent, info
@@ -181,7 +181,7 @@ def bad_peers_are_named(tools: Namespace) -> str:
     return f"{len(cases)} cases"
 
 
-def main() -> int:
+def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("--nats-server", metavar="PATH", default="nats-server")
     parser.add_argument("--valkey-server", metavar="PATH")
@@ -191,6 +191,4 @@ def main() -> int:
     tools.valkey_server = need_valkey(tools.valkey_server)
     parts = (bad_peers_are_named, broky_counts, nats_counts, jetstream_counts, valkey_counts, copier_loses_nothing,
              publishers_are_independent)
-    with ThreadPoolExecutor(2) as pool:
-        passed = list(pool.map(lambda part: run_part(part.__name__, partial(part, tools)), parts))
-    return 0 if all(passed) else 1
+    two_at_a_time(parts_of(parts, tools))

@@ -27,9 +27,7 @@ Exit code: 0 all targets met, 1 some missed or unmeasured, 2 bad arguments, 69 a
 
 from __future__ import annotations
 
-import argparse
 import json
-import resource
 import statistics
 import subprocess
 import time
@@ -38,7 +36,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from checks.bench import shapes, single
-from checks.bench.brokers import MIB, SHAPE_MEMORY, Broker, need_valkey
+from checks.bench.brokers import SHAPE_MEMORY, Broker, need_valkey
 from checks.bench.runs import (
     ROUGH_CORES,
     Disturbance,
@@ -51,7 +49,8 @@ from checks.bench.runs import (
     wait_until_quiet,
 )
 from checks.bench.tables import OUTCOMES, Result, show, table
-from checks.script import ROOT, exit_on_sigterm, need_binary, need_tool
+from checks.nodes import MIB
+from checks.script import ROOT, allow_files, need_binary, need_tool, plain_parser
 
 RETRIES = 2  # a rough run is repeated as often; the least disturbed one counts
 SETTLE_SECONDS = 5  # from a cluster's being ready to its being idle: leaders go home, the first gossip is over
@@ -381,7 +380,7 @@ def versions(options: Namespace) -> list[str]:
 
 
 def parse_options() -> Namespace:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = plain_parser(__doc__)
     parser.add_argument("--runs", type=int, default=5, help="runs per side and row; the median counts (default 5)")
     parser.add_argument("--seconds", type=float, default=5, help="measured time of a run (default 5)")
     parser.add_argument("--warmup", type=float, help="warm-up of a run (default 1; for single messages 0.2 to 0.8)")
@@ -422,7 +421,6 @@ def parse_options() -> Namespace:
 
 
 def main() -> int:
-    exit_on_sigterm()
     options = parse_options()
     chosen: list[Row | IdleRow | shapes.Shape | single.Work] = [*rows(), *shapes.ALL, *single.ALL]
     if options.rows:
@@ -443,8 +441,7 @@ def main() -> int:
     works = [row for row in chosen if isinstance(row, single.Work)]
     others = [row for row in chosen if not isinstance(row, single.Work)]
     find_tools(options, any(side.kind == "valkey" and work.fits(side) for side in options.sides for work in works))
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    allow_files()
 
     results: list[Result] = []
     shaped: list[Result] = []

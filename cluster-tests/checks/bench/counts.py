@@ -31,7 +31,7 @@ from subprocess import DEVNULL
 
 from checks.bench.brokers import SHAPE, Broker
 from checks.bench.single import AT_LEADER, CONFIRM, clients
-from checks.script import need_binary, need_tool
+from checks.script import need_binary, need_tool, plain_parser
 
 CALLGRIND = ("valgrind", "--tool=callgrind", "--quiet", "--collect-systime=yes", "--compress-strings=no", "--fair-sched=yes")
 WORKS = {"alone": 1, "burst": 48}
@@ -71,7 +71,7 @@ class Probe:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = plain_parser(__doc__)
     parser.add_argument("--broky", default="target/release/broky", metavar="FILE")
     parser.add_argument("--shapes", type=shapes_of, default="1x1,1x7,3x7", metavar="NxW,..")
     parser.add_argument("--works", type=works_of, default=",".join(WORKS), metavar="NAME,..")

@@ -14,7 +14,6 @@ Exit code: 0 measured, 2 the measurement failed, 69 a program is missing.
 
 from __future__ import annotations
 
-import argparse
 import random
 import signal
 import statistics
@@ -35,7 +34,7 @@ from checks.bench.replicated import READ_SECONDS, WRITERS, Broky, JetStream, Sys
 from checks.bench.runs import say
 from checks.bench.tables import table
 from checks.nodes import Cluster
-from checks.script import ROOT, exit_on_sigterm, need_binary, need_tool
+from checks.script import ROOT, need_binary, need_tool, plain_parser
 
 ANSWER_SECONDS = 0.2  # the time-out of a writer
 RETRY_SECONDS = 0.01
@@ -61,7 +60,6 @@ SYSTEMS: dict[str, Callable[[Namespace], System]] = {
 
 
 def main() -> int:
-    exit_on_sigterm()
     options = parse_options()
     rows, settings = [], []
     for name in options.systems:
@@ -82,7 +80,7 @@ def main() -> int:
 
 
 def parse_options() -> Namespace:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = plain_parser(__doc__)
     parser.add_argument("--broky", metavar="FILE", default=str(ROOT / "target/release/broky"), help="default target/release/broky")
     parser.add_argument("--nats-server", metavar="FILE", default="nats-server", help="default: from PATH")
     parser.add_argument("--valkey-server", metavar="FILE", help="also runs the Sentinels; default: from PATH")

@@ -8,9 +8,7 @@ The two versions take turns, each with fresh nodes. Prints a Markdown table with
 
 from __future__ import annotations
 
-import json
 import statistics
-import subprocess
 import threading
 import time
 from collections.abc import Callable
@@ -52,10 +50,7 @@ def main() -> None:
 
 def fast_jobs(nodes: int, binary: str) -> float:
     with Cluster(binary, "--workers", "4", "--memory", "128MiB", size=nodes) as cluster:
-        bench = cluster.run("bench", "--members", str(MEMBERS), "--credit", "256", "--seconds", "2", "--json",
-                            stdout=subprocess.PIPE)
-        report = json.loads(bench.communicate()[0])
-        assert bench.returncode == 0, report
+        report = cluster.bench("--members", str(MEMBERS), "--credit", "256", "--seconds", "2")
         return float(report["delivered_per_second"]) / 1000
 
 

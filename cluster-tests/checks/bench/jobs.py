@@ -23,12 +23,11 @@ from datetime import datetime, timezone
 from functools import partial
 from http.client import HTTPConnection
 from importlib import import_module
-from typing import Any
 
-from checks.bench.brokers import MIB, Broker, need_valkey
+from checks.bench.brokers import Broker, need_valkey
 from checks.bench.tables import table
-from checks.nodes import Cluster
-from checks.script import RELEASES, ROOT, need_binary, need_tool, new_parser, run_part
+from checks.nodes import MIB, Cluster
+from checks.script import RELEASES, ROOT, choose, in_turn, need_binary, need_tool, new_parser
 
 Figures = dict[str, float]
 MEMBERS = ("--members", "4", "--credit", "256")
@@ -77,8 +76,7 @@ def main() -> None:
         "stop": partial(stop, jobs=150_000 // divisor),
         "http": partial(http, jobs=300_000 // divisor),
     }
-    passed = [run_part(name, partial(parts[name], options.binary)) for name in options.parts or parts]
-    sys.exit(0 if all(passed) else 1)
+    in_turn(choose({name: partial(part, options.binary) for name, part in parts.items()}, options.parts))
 
 
 def compare(runs: int, sides: dict[str, Callable[[], Figures]]) -> str:
@@ -91,20 +89,13 @@ def compare(runs: int, sides: dict[str, Callable[[], Figures]]) -> str:
     return f"\n{table(['', *sides, 'ratio'], rows)}\n"
 
 
-def bench(cluster: Cluster, *flags: str) -> dict[str, Any]:
-    done = subprocess.run([cluster.binary, "bench", "--server", ",".join(cluster.clients), *MEMBERS, "--json", *flags],
-                          capture_output=True, text=True, check=False)
-    assert done.returncode == 0, f"bench {flags}: {done.stderr}"
-    return dict(json.loads(done.stdout))
-
-
 def flow(binary: str, seconds: float, *flags: str) -> Figures:
     """Jobs of 128 bytes, from one producer to four workers. Each figure has fresh nodes."""
     figures = {}
     for size in (1, 3):
         for mode in ("throughput", "one-in-flight"):
             with Cluster(binary, "--workers", "4", "--memory", "512MiB", size=size) as cluster:
-                report = bench(cluster, "--mode", mode, "--seconds", str(seconds), "--warmup", str(seconds / 3), *flags)
+                report = cluster.bench(*MEMBERS, "--mode", mode, "--seconds", str(seconds), "--warmup", str(seconds / 3), *flags)
             if mode == "throughput":
                 figures[f"{size} node(s), pipelined, k/s"] = report["delivered_per_second"] / 1000
             else:
@@ -124,7 +115,7 @@ def named(binary: str, runs: int, seconds: float) -> str:
         figures = flow(binary, seconds, *flags)
         for size in (1, 3):
             with Cluster(binary, "--workers", "4", size=size) as cluster:
-                report = bench(cluster, "--scheduled", "1", "--seconds", "5", *flags)
+                report = cluster.bench(*MEMBERS, "--scheduled", "1", "--seconds", "5", *flags)
             figures[f"{size} node(s), one awaited call, p50 in us"] = report["add_one_us"]
         return figures
 
@@ -142,7 +133,7 @@ def due_together(binary: str, jobs: int, *flags: str) -> Figures:
     """Jobs of one byte on three nodes. A pushed job is removed by its id, and an enqueued one by its name."""
     with Cluster(binary, "--workers", "4", "--memory", "2GiB") as cluster:
         before = max(node.memory_bytes() for node in cluster.nodes)
-        report = bench(cluster, "--scheduled", str(jobs), "--size", "1", "--seconds", str(5 + jobs / 70_000), *flags)
+        report = cluster.bench(*MEMBERS, "--scheduled", str(jobs), "--size", "1", "--seconds", str(5 + jobs / 70_000), *flags)
         memory = max(node.memory_bytes("VmHWM") for node in cluster.nodes) - before
     figures = {
         "until all are scheduled, s": report["add_seconds"],

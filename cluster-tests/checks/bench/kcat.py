@@ -12,7 +12,6 @@ records. Only processes started here are ended, by their process id.
 
 from __future__ import annotations
 
-import argparse
 import statistics
 import subprocess
 import sys
@@ -21,7 +20,7 @@ from argparse import Namespace
 
 from checks.bench.brokers import Broker
 from checks.bench.tables import table
-from checks.script import ROOT, need_binary, need_tool
+from checks.script import ROOT, need_binary, need_tool, plain_parser
 
 RECORD_BYTES = 128
 SECONDS_MAX = 300
@@ -31,7 +30,7 @@ KCAT_SETTINGS: tuple[list[str], ...] = ([], ["-X", "queued.min.messages=10000000
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = plain_parser(__doc__)
     parser.add_argument("--kafka", metavar="ADDR,..")
     parser.add_argument("--topic", required=True)
     parser.add_argument("--fill", type=int, default=0, metavar="N")

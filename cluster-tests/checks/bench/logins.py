@@ -20,7 +20,7 @@ import jwt
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from checks.bench.tables import table
-from checks.nodes import Cluster, port_of
+from checks.nodes import Cluster, connect_to
 from checks.script import new_parser
 
 ACCESS = """
@@ -49,7 +49,7 @@ def measure(cluster: Cluster, tokens: list[str], rate: float, status: bytes) -> 
     for subject, token in itertools.takewhile(lambda _: bench.poll() is None, itertools.cycle(enumerate(tokens))):
         count += 1
         time.sleep(max(0, begun + count / rate - time.monotonic()))
-        clients.append(socket.create_connection(("127.0.0.1", port_of(cluster.clients[0])), 30))
+        clients.append(connect_to(cluster.clients[0], 30))
         clients[-1].sendall(f"GET /v1/subscribe?pattern=order.{subject}.*&ids&token={token} HTTP/1.0\r\n\r\n".encode())
         if len(clients) > OPEN_MAX:
             with clients.popleft() as client:

@@ -13,7 +13,6 @@ Exit code: 0 all aims met, 1 some missed, 2 the measurement failed, 69 the binar
 
 from __future__ import annotations
 
-import argparse
 import mmap
 import socket
 import statistics
@@ -26,7 +25,7 @@ from dataclasses import dataclass
 from checks.bench.brokers import CLUSTER, SHAPE_MEMORY, Broker, is_at_rest
 from checks.bench.runs import say
 from checks.bench.tables import table
-from checks.script import ROOT, need_binary
+from checks.script import ROOT, need_binary, plain_parser
 
 KEYS = 5000  # enough to reach nearly every vbucket
 PAYLOAD_BYTES = {"small": 16, "full": 1024}  # by case
@@ -46,7 +45,7 @@ class Move:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = plain_parser(__doc__)
     parser.add_argument("--broky", metavar="PATH", default=str(ROOT / "target/dist/broky"),
                         help="the broker to measure (default target/dist/broky)")
     parser.add_argument("--workers", type=int, default=1, help=f"workers of each node, with {SHAPE_MEMORY} (default 1)")

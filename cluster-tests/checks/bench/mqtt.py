@@ -10,7 +10,6 @@ nats-server keeps MQTT messages in files, which it does not sync for each messag
 from __future__ import annotations
 
 import json
-import resource
 import socket
 import subprocess
 import sys
@@ -26,7 +25,7 @@ from checks.bench.runs import say
 from checks.bench.tables import show, table
 from checks.mqtt.wire import CONNECT, DISCONNECT, SUBSCRIBE, dial, field, packet
 from checks.nodes import Cluster, Server, port_of
-from checks.script import need_tool, new_parser
+from checks.script import allow_files, need_tool, new_parser
 
 # The same window as broky's, and no losses at a full queue.
 MOSQUITTO_CONFIG = """
@@ -251,8 +250,7 @@ def main() -> None:
     options = parser.parse_args()
     options.broky = options.binary
     options.failed = []
-    files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    allow_files()
     for name in options.only:
         print(parts[name](options), end="\n\n", flush=True)
     sys.exit(1 if options.failed else 0)

@@ -6,13 +6,14 @@ or broky itself in an easier case). Standard library only.
 
 from __future__ import annotations
 
-import argparse
 import json
 import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 from xml.sax.saxutils import escape
+
+from checks.script import plain_parser
 
 Row = dict[str, Any]  # one of "rows" in the file that scripts/compare writes
 
@@ -136,7 +137,7 @@ def draw(document: dict[str, Any]) -> str:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = plain_parser(__doc__)
     parser.add_argument("results", help="file written by scripts/compare --out")
     parser.add_argument("--out", metavar="FILE", help="SVG to write (default: stdout)")
     options = parser.parse_args()

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from checks.nodes import Cluster
-from checks.script import ROOT, import_from, need_package, new_parser, run_part
+from checks.script import ROOT, import_from, in_turn, need_package, new_parser
 
 KEYS = 1000
 PAYLOAD = b"x" * 128
@@ -45,8 +45,7 @@ def main() -> None:
             subprocess.run([sys.executable, "-m", "grpc_tools.protoc", "-I", file.parent, *outputs, file.name], check=True)
         for name in ("broky_pb2", "broky_pb2_grpc", "pubsub_pb2", "pubsub_pb2_grpc"):
             import_from(Path(stubs), name)
-        passed = [run_part(f"{size} nodes", partial(measure, options.binary, size, options.calls)) for size in (1, 3)]
-    sys.exit(0 if all(passed) else 1)
+        in_turn({f"{size} nodes": partial(measure, options.binary, size, options.calls) for size in (1, 3)})
 
 
 def pubsub(channel: object) -> Service:
@@ -85,11 +84,11 @@ def run(cluster: Cluster, service: Service, calls: int, *, reads: bool) -> tuple
     next(stream)
     if not reads:
         stream.cancel()
-    cpu_before = sum(node.run_seconds() for node in cluster.nodes)
+    cpu_before = cluster.run_seconds()
     started = time.monotonic()
     for number in itertools.islice(NUMBERS, calls):
         service.push(f"orders.{number % KEYS}", number)
         if reads:
             next(response for response in stream if response.messages)
     stream.cancel()
-    return time.monotonic() - started, sum(node.run_seconds() for node in cluster.nodes) - cpu_before
+    return time.monotonic() - started, cluster.run_seconds() - cpu_before

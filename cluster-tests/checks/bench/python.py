@@ -30,7 +30,7 @@ from nats.js.api import ConsumerConfig, StorageType
 
 from checks.bench.brokers import Broker
 from checks.bench.tables import table
-from checks.script import ROOT, need_binary, need_tool
+from checks.script import ROOT, need_binary, need_tool, plain_parser
 
 PAYLOAD = b"x" * 128
 # The number of messages in a measurement. Each takes a second or more.
@@ -173,7 +173,7 @@ def print_table(ours: Rates, theirs: Rates) -> None:
 
 def main() -> None:
     """Runs the command."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = plain_parser(__doc__)
     parser.add_argument("--binary", type=Path, default=ROOT / "target" / "release" / "broky", help="the broky to run")
     parser.add_argument("--runs", type=int, default=3, help="the number of runs of each client")
     parser.add_argument("--respond", nargs=2, help=argparse.SUPPRESS)

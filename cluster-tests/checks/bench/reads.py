@@ -9,7 +9,6 @@ The calls come one at a time.
 from __future__ import annotations
 
 import statistics
-import sys
 import time
 from collections.abc import Callable
 from functools import partial
@@ -18,7 +17,7 @@ from http.client import HTTPConnection
 import broky
 
 from checks.nodes import Cluster
-from checks.script import new_parser, run_part
+from checks.script import in_turn, new_parser
 
 KEYS = [f"value.{n}" for n in range(1000)]
 PAYLOAD = b"x" * 128
@@ -30,8 +29,7 @@ def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("--calls", type=int, default=20_000, help="calls of each kind (default 20,000)")
     options = parser.parse_args()
-    passed = [run_part(f"{size} nodes", partial(measure, options.binary, size, options.calls)) for size in (1, 3)]
-    sys.exit(0 if all(passed) else 1)
+    in_turn({f"{size} nodes": partial(measure, options.binary, size, options.calls) for size in (1, 3)})
 
 
 def measure(binary: str, size: int, calls: int) -> str:
@@ -57,12 +55,12 @@ def measure(binary: str, size: int, calls: int) -> str:
 
 def cost(cluster: Cluster, call: Callable[[str], object], calls: int) -> tuple[float, float]:
     """The CPU time of all nodes for one call, and its elapsed time, in microseconds."""
-    before = sum(node.run_seconds() for node in cluster.nodes)
+    before = cluster.run_seconds()
     begun = time.monotonic()
     for n in range(calls):
         call(KEYS[n % len(KEYS)])
     elapsed = time.monotonic() - begun
-    return 1e6 * (sum(node.run_seconds() for node in cluster.nodes) - before) / calls, 1e6 * elapsed / calls
+    return 1e6 * (cluster.run_seconds() - before) / calls, 1e6 * elapsed / calls
 
 
 def http(connection: HTTPConnection, method: str, path: str, body: bytes | None) -> None:

@@ -16,7 +16,7 @@ from http.client import HTTPConnection
 from typing import Any
 
 from checks.bench.brokers import CLUSTER, Broker, is_at_rest, is_server_ready
-from checks.nodes import Cluster, Server, port_of
+from checks.nodes import Cluster, Server, connect_to, port_of
 
 WRITERS = 4
 PAYLOAD_BYTES = 128
@@ -29,7 +29,7 @@ class Link:
     """A connection for a protocol of lines."""
 
     def __init__(self, address: str, seconds: float) -> None:
-        self.socket = socket.create_connection(("127.0.0.1", port_of(address)), seconds)
+        self.socket = connect_to(address, seconds)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.file = self.socket.makefile("rb")
         self.inbox = f"_INBOX.{random.getrandbits(64)}"  # for NATS; a late answer cannot reach the next connection
@@ -84,8 +84,7 @@ class Broky(System):
         return is_at_rest(self.cluster.nodes[0].report("/status")["cluster"], CLUSTER)
 
     def leader(self) -> Server:
-        name = self.cluster.nodes[0].report(f"/explain?key={KEY}")["leader"]
-        return next(node for node in self.cluster.nodes if node.name == name)
+        return self.cluster.node(self.cluster.nodes[0].report(f"/explain?key={KEY}")["leader"])
 
     def connect(self, turn: int, seconds: float) -> HTTPConnection:
         return HTTPConnection(self.cluster.clients[turn % CLUSTER], timeout=seconds)

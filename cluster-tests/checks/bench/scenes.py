@@ -13,20 +13,17 @@ from __future__ import annotations
 import json
 import os
 import re
-import resource
-import signal
 import statistics
 import subprocess
 import time
 from argparse import Namespace
-from collections.abc import Callable, Iterator
-from concurrent.futures import Future
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
 from subprocess import PIPE
-from threading import Event, Thread
+from threading import Event
 
 from checks.bench.brokers import CLUSTER, SHAPE_MEMORY, Broker, need_valkey
 from checks.bench.neighbours import TIMEOUT_SECONDS, Broky, JetStream, Nats, Neighbour, Valkey, Work
@@ -34,8 +31,8 @@ from checks.bench.replicated import version_of
 from checks.bench.runs import Report, machine, say
 from checks.bench.single import medians_of, read_line
 from checks.bench.tables import Result, table
-from checks.nodes import Node, Server, get
-from checks.script import need_binary, need_tool, new_parser
+from checks.nodes import STALL_SECONDS, Node, Server, get
+from checks.script import allow_files, beside, need_binary, need_tool, new_parser
 
 Figures = dict[str, float]
 
@@ -43,8 +40,6 @@ PROBE = "bench --json --marks --mode open-loop --pacing sleep --rate 2000 --size
 WARMUP_SECONDS = 0.2
 ROUND_SECONDS = 0.25  # from the start of a neighbour's round to the start of the next, at least
 EVENT_SECONDS = 0.4  # the measured time begins about this long before jobs come due or values expire
-STOPPED_SECONDS = 0.5
-RUNNING_SECONDS = 0.1
 LONE_MEMORY = "1GiB"  # holds a million jobs
 CORES = sorted(os.sched_getaffinity(0))
 
@@ -121,8 +116,7 @@ SIDES = (
 
 def main() -> int:
     options = parse_options()
-    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    allow_files()
     programs = filter(None, (options.binary, options.old, options.nats_server, options.valkey_server))
     pairs = [(scene, side) for scene in options.scenes for side in options.sides if side.plays(scene)]
     rows: dict[tuple[str, str], Result] = {
@@ -277,13 +271,6 @@ def play_sickness(probe: subprocess.Popen[bytes], sick: Server, witness: Node | 
     """Stalls a node until the measured time ends. Only the warm-up asks for the status, because a report is work too."""
     figures: Figures = {}
 
-    def stall(end: Event) -> None:
-        while not end.is_set():
-            sick.send_signal(signal.SIGSTOP)
-            end.wait(STOPPED_SECONDS)
-            sick.send_signal(signal.SIGCONT)
-            end.wait(RUNNING_SECONDS)
-
     def watch(end: Event) -> None:
         while witness and not end.wait(0.1):
             page = get(witness.admin, "/status", 1)
@@ -295,34 +282,13 @@ def play_sickness(probe: subprocess.Popen[bytes], sick: Server, witness: Node | 
         outlook = witness.report("/status")["outlook"]
         assert outlook["state"] == "well", f"the cluster is not well before the first stall: {outlook}"
     begun = time.monotonic()
-    with beside(stall):
+    with beside(sick.keep_stalling):
         with beside(watch):
             read_line(probe, TIMEOUT_SECONDS)
             settled = time.monotonic() - begun
-        assert settled > STOPPED_SECONDS, "the measured time has begun before the first stall has ended: raise --settle"
+        assert settled > STALL_SECONDS, "the measured time has begun before the first stall has ended: raise --settle"
         read_line(probe, TIMEOUT_SECONDS)
     return figures | ({"watched_seconds": settled} if witness else {})
-
-
-@contextmanager
-def beside(task: Callable[[Event], None]) -> Iterator[None]:
-    """Runs a task in a thread. Leaving the context sets the task's event, waits for its end, and raises its error."""
-    end = Event()
-    outcome: Future[None] = Future()
-
-    def run() -> None:
-        try:
-            task(end)
-            outcome.set_result(None)
-        except Exception as error:  # noqa: BLE001 - the caller raises it
-            outcome.set_exception(error)
-
-    Thread(target=run, daemon=True).start()  # unlike an executor, it does not delay the end of an interrupted script
-    try:
-        yield
-    finally:
-        end.set()
-    outcome.result(2 * TIMEOUT_SECONDS)
 
 
 def longest_turn(before: Figures, after: Figures) -> float | None:

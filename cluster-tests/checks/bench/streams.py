@@ -13,21 +13,19 @@ Exit code: 0 the aim is met, 1 it is missed, 2 the measurement failed, 69 the bi
 
 from __future__ import annotations
 
-import argparse
 import re
 import resource
 import selectors
-import socket
 import subprocess
 import time
 from argparse import Namespace
 from contextlib import ExitStack
 
-from checks.bench.brokers import MIB, SHAPE_MEMORY, Broker
+from checks.bench.brokers import SHAPE_MEMORY, Broker
 from checks.bench.runs import say
 from checks.bench.tables import table
-from checks.nodes import WITHOUT_PROXY, Node
-from checks.script import ROOT, need_binary
+from checks.nodes import MIB, WITHOUT_PROXY, Node, connect_to
+from checks.script import ROOT, allow_files, need_binary, plain_parser
 
 MESSAGES = 50  # of each step
 PAYLOAD_BYTES = 100
@@ -44,9 +42,8 @@ class Stream:
     """One subscription. It reads HTTP/1.0, whose body has no chunks."""
 
     def __init__(self, node: Node, pattern: str) -> None:
-        host, port = node.address.split(":")
-        self.socket = socket.create_connection((host, int(port)), timeout=SILENCE_SECONDS_MAX)
-        request = f"GET /v1/subscribe?pattern={pattern} HTTP/1.0\r\nHost: {host}\r\nAccept: text/event-stream\r\n\r\n"
+        self.socket = connect_to(node.address, SILENCE_SECONDS_MAX)
+        request = f"GET /v1/subscribe?pattern={pattern} HTTP/1.0\r\nHost: 127.0.0.1\r\nAccept: text/event-stream\r\n\r\n"
         self.socket.sendall(request.encode())
         self.rest = b""  # an incomplete line
         self.is_ready = False
@@ -92,7 +89,7 @@ class Steps:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = plain_parser(__doc__)
     parser.add_argument("--broky", metavar="PATH", default=str(ROOT / "target/dist/broky"),
                         help="the broker to measure (default target/dist/broky)")
     parser.add_argument("--workers", type=int, default=4, help=f"workers of the node, with {SHAPE_MEMORY} (default 4)")
@@ -106,7 +103,7 @@ def main() -> int:
     # The node keeps up to 4,096 descriptors from its clients.
     if files < (needed := options.streams + options.stuck + 4200):
         parser.error(f"these streams need {needed} open files, but `ulimit -Hn` is {files}")
-    resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))
+    allow_files()
     try:
         with Broker(f"broky-1x{options.workers}", options) as broker, ExitStack() as sockets:
             return 0 if measure(broker.nodes[0], options, sockets) else 1

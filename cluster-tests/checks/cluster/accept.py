@@ -9,14 +9,12 @@ others measure rates or load the machine, so they run one after another.
 from __future__ import annotations
 
 import hashlib
-import json
 import os
 import re
 import signal
 import socket
 import statistics
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -25,11 +23,10 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
-from checks.cluster.silence import SilentClients, allow_files
-from checks.nodes import Cluster, Node, wait_for
-from checks.script import ROOT, new_parser, side_by_side
-
-MIB = 1 << 20
+from checks.cluster.connections import frame
+from checks.cluster.silence import SilentClients
+from checks.nodes import MIB, Cluster, Node, connect_to, wait_for
+from checks.script import ROOT, allow_files, in_turn, new_parser, side_by_side
 
 
 @contextmanager
@@ -95,10 +92,8 @@ def log_file_comes_through_by_lines(cluster: Cluster, quick: bool) -> str:
 def ten_publishers_and_ten_subscribers_keep_order(cluster: Cluster, quick: bool) -> str:
     seconds = "1" if quick else "3"
     with running(cluster):
-        flags = ["--publishers", "10", "--subscribers", "10", "--keys", "100", "--seconds", seconds, "--json"]
-        bench = cluster.run("bench", *flags, stdout=subprocess.PIPE)
-        result = json.loads(bench.communicate()[0])
-    assert bench.returncode == 0
+        flags = ["--publishers", "10", "--subscribers", "10", "--keys", "100", "--seconds", seconds]
+        result = cluster.bench(*flags)
     assert result["lost"] == result["duplicated"] == result["reordered"] == result["foreign"] == 0, result
     return f"{result['sent']} pushed over 100 key_partitions, each read ten times in order, 0 lost, 0 repeated"
 
@@ -128,27 +123,19 @@ def stopped_subscriber_harms_nobody_and_misses_nothing_in_silence(cluster: Clust
     stopped_for = 5 if quick else 20
     size = 128
     memory = 128  # MiB: a busy machine must fill it within that time
-    flags = ["--subscribers", "2", "--size", str(size), "--warmup", "2", "--json", "--stall", "30"]
+    flags = ["--subscribers", "2", "--size", str(size), "--warmup", "2", "--stall", "30"]
     cluster.add_flags("--memory", f"{memory}MiB")
     with running(cluster) as node:
-        def bench(seconds: float) -> subprocess.Popen[bytes]:
-            return cluster.run("bench", *flags, "--seconds", str(seconds), stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
-
-        def result(process: subprocess.Popen[bytes]) -> dict[str, Any]:
-            out: dict[str, Any] = json.loads(process.communicate()[0])
-            assert process.returncode == 0 and out["lost"] == 0, out
-            return out
-
         reader = subscribe(cluster, "b", "--format", "payload", stdout=subprocess.PIPE, stderr=subprocess.PIPE)
         counter = Counter(reader, size)
         # A gap counts offsets, and the node's own events have offsets too.
         events = subscribe(cluster, "!system/events/*", "--from", "earliest", "--format", r"%o\n", stdout=subprocess.PIPE)
         # With the reader reading, with it stopped, and with it reading again: the first and the last are the yardstick.
-        before = result(bench(stopped_for / 2))
+        before = cluster.bench(*flags, "--seconds", str(stopped_for / 2))
         sent = before["sent"]
         wait_for("the reader catches up", lambda: counter.total() >= sent)
         reader.send_signal(signal.SIGSTOP)
-        during = result(bench(stopped_for))
+        during = cluster.bench(*flags, "--seconds", str(stopped_for))
         rss = node.memory_bytes()
         sent += during["sent"]
         reader.send_signal(signal.SIGCONT)
@@ -219,9 +206,6 @@ def idle_node_sleeps(cluster: Cluster, quick: bool) -> str:
 def subscribe_by_hand(address: str) -> socket.socket:
     """An HTTP/2 connection with an open subscription, as bytes: no library keeps it tidy."""
 
-    def frame(kind: int, flags: int, stream: int, body: bytes) -> bytes:
-        return len(body).to_bytes(3, "big") + bytes([kind, flags]) + stream.to_bytes(4, "big") + body
-
     def literal(text: bytes) -> bytes:
         return bytes([len(text)]) + text
 
@@ -230,9 +214,7 @@ def subscribe_by_hand(address: str) -> socket.socket:
     headers = b"".join(b"\x00" + literal(name) + literal(value) for name, value in fields)
     open_ = b"\x0a\x03" + b"\x0a\x01*"  # SubscribeRequest{open: {patterns: ["*"]}}
     message = b"\x00" + len(open_).to_bytes(4, "big") + open_
-    host, port = address.split(":")
-    connection = socket.create_connection((host, int(port)))
-    connection.settimeout(10)
+    connection = connect_to(address, 10)
     preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(4, 0, 0, b"")
     connection.sendall(preface + frame(1, 4, 1, headers) + frame(0, 0, 1, message))
     got = b""
@@ -284,13 +266,10 @@ def make_certificates(cluster: Cluster) -> dict[str, str]:
 def silent_connections_cost_little(cluster: Cluster, quick: bool) -> str:
     count, rounds, seconds = (500, 2, "0.4") if quick else (5000, 5, "1.5")
     client = make_certificates(cluster)
-    flags = ["--mode", "one-in-flight", "--seconds", seconds, "--warmup", "0.1", "--json"]
+    flags = ["--mode", "one-in-flight", "--seconds", seconds, "--warmup", "0.1"]
     with running(cluster) as node:
         def p99() -> float:
-            bench = cluster.run("bench", *flags, env=client, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
-            result = json.loads(bench.communicate()[0])
-            assert bench.returncode == 0 and result["lost"] == 0, result
-            return float(result["latency_us"]["p99"])
+            return float(cluster.bench(*flags, env=client)["latency_us"]["p99"])
 
         first = SilentClients(node.address, 10)
         p99()  # The node keeps the memory that its first clients need.
@@ -345,12 +324,11 @@ def main() -> None:
     args = parser.parse_args()
     if not any(args.only in check.__name__ for check in (*WAITING, *BUSY)):
         parser.error(f"no name of a check contains {args.only}")
-    allow_files(3000 if args.quick else 12_000)
+    # A node reserves a quarter of its files, at most 4,096.
+    allow_files(4_600 + (3000 if args.quick else 12_000))
 
     def run(check: Check) -> str:
         return check(Cluster(args.binary, size=1), args.quick)
 
-    rounds = [WAITING, *([check] for check in BUSY)]
-    outcomes = [side_by_side({each.__name__: partial(run, each) for each in checks if args.only in each.__name__})
-                for checks in rounds]
-    sys.exit(0 if all(outcomes) else 1)
+    for run_parts, checks in ((side_by_side, WAITING), (in_turn, BUSY)):
+        run_parts({each.__name__: partial(run, each) for each in checks if args.only in each.__name__})

@@ -6,16 +6,14 @@ connected before stops working.
 
 from __future__ import annotations
 
-import resource
 import socket
 import ssl
-import sys
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import partial
 
-from checks.nodes import Cluster, port_of
-from checks.script import new_parser, run_part
+from checks.nodes import Cluster, connect_to
+from checks.script import allow_files, in_turn, new_parser
 
 LIMIT_MIB = 24
 BEYOND_MIB = 32  # for refusals, and for the free lists of the allocator
@@ -72,7 +70,7 @@ def check(binary: str, kind: str) -> str:
         node, = cluster.nodes
 
         def connect() -> socket.socket:
-            plain = socket.create_connection(("127.0.0.1", port_of(node.address)), 30)
+            plain = connect_to(node.address, 30)
             plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             plain.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 16 << 10)
             return sockets.enter_context(tls.wrap_socket(plain, server_hostname="localhost") if tls else plain)
@@ -103,6 +101,5 @@ def check(binary: str, kind: str) -> str:
 
 def main() -> None:
     arguments = new_parser(__doc__).parse_args()
-    resource.setrlimit(resource.RLIMIT_NOFILE, (2 * CONNECTIONS, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
-    passed = [run_part(kind, partial(check, arguments.binary, kind)) for kind in KINDS]
-    sys.exit(0 if all(passed) else 1)
+    allow_files(2 * CONNECTIONS)
+    in_turn({kind: partial(check, arguments.binary, kind) for kind in KINDS})

@@ -13,17 +13,15 @@ from __future__ import annotations
 import signal
 import statistics
 import subprocess
-import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
-from checks.nodes import Cluster
-from checks.script import new_parser, side_by_side
+from checks.nodes import MIB, Cluster
+from checks.script import choose, in_turn, new_parser
 
-MIB = 1 << 20
 MEMORY_BYTES = 512 * MIB
 BESIDES_BYTES = 150 * MIB  # as for the default --memory in docs/sizing.md
 GROUPS = 10_000
@@ -34,12 +32,9 @@ RUNS = 3
 def main() -> None:
     checks = {"memory": check_memory, "failover": check_failover, "cost": measure_cost}
     parser = new_parser(__doc__)
-    parser.add_argument("names", nargs="*", metavar="CHECK", default=list(checks))
+    parser.add_argument("names", nargs="*", metavar="CHECK")
     options = parser.parse_args()
-    if unknown := set(options.names) - checks.keys():
-        parser.error(f"no check is called {min(unknown)}")
-    passed = [side_by_side({name: partial(checks[name], options.binary)}) for name in options.names]
-    sys.exit(0 if all(passed) else 1)
+    in_turn(choose({name: partial(check, options.binary) for name, check in checks.items()}, options.names))
 
 
 class Crowd(Cluster):
@@ -89,9 +84,9 @@ class Crowd(Cluster):
         return peak // MIB
 
     def cpu_seconds_of(self, work: Any) -> float:
-        before = sum(node.run_seconds() for node in self.nodes)
+        before = self.run_seconds()
         work()
-        return sum(node.run_seconds() for node in self.nodes) - before
+        return self.run_seconds() - before
 
 
 def check_memory(binary: str) -> str:

@@ -4,47 +4,31 @@ from __future__ import annotations
 
 import json
 import signal
-import socket
 import subprocess
-import sys
-from contextlib import closing, suppress
-from functools import partial
-from http.client import HTTPConnection
+from contextlib import suppress
 from typing import Any
 from urllib.parse import quote
 
 from checks.mqtt.wire import connect, connect_packet, equal
-from checks.nodes import FOUR_WORKERS, Cluster, Node, port_of, post
-from checks.script import new_parser, side_by_side
+from checks.nodes import FOUR_WORKERS, Cluster, Node, connect_to, new_user, port_of, post, request, wait_for_value
+from checks.script import new_parser, parts_of, side_by_side
 
 ODD = "é<b>\x1b[2J"
 SHOWN = "é<b>\\x1b[2J"
 
 
-def new_user(binary: str, name: str, rights: str) -> tuple[str, str]:
-    """A token, and the user's table for the access file."""
-    token, entry = subprocess.check_output([binary, "token"], text=True).split("\n", 1)
-    return token, f"[users.{name}]\n{rights}\n{entry}"
-
-
 def ask(node: Node, method: str, path: str, **headers: str) -> tuple[int, str]:
-    with closing(HTTPConnection(node.admin, timeout=60)) as connection:
-        connection.request(method, path, headers=headers)
-        answer = connection.getresponse()
-        return answer.status, answer.read().decode()
+    status, body = request(node.admin, method, path, None, 60, **headers)
+    return status, body.decode()
 
 
 def find(cluster: Cluster, text: str, **expected: object) -> dict[str, Any]:
     """Waits until the first node lists a connection with these values."""
-    found: list[dict[str, Any]] = []
-
-    def is_listed() -> bool:
+    def matching() -> list[Any]:
         listed = cluster.nodes[0].report(f"/connections?find={quote(text)}")["connections"]
-        found.extend(it for it in listed if expected.items() <= it.items())
-        return bool(found)
+        return [it for it in listed if expected.items() <= it.items()]
 
-    cluster.wait_for(f"a connection {text} with {expected}", is_listed)
-    return found[0]
+    return dict(wait_for_value(f"a connection {text} with {expected}", matching)[0])
 
 
 def flood(binary: str) -> str:
@@ -110,7 +94,7 @@ def protocols(binary: str) -> str:
     with Cluster(binary, *FOUR_WORKERS) as cluster:
         first, _, last = cluster.nodes
         for protocol, name, opening in openings():
-            with socket.create_connection(("127.0.0.1", port_of(last.address)), 60) as client:
+            with connect_to(last.address, 60) as client:
                 client.sendall(opening)
                 client.recv(1 << 16)
                 if protocol == "mqtt-ws":
@@ -136,5 +120,4 @@ def protocols(binary: str) -> str:
 
 
 def main() -> None:
-    binary = new_parser(__doc__).parse_args().binary
-    sys.exit(not side_by_side({part.__name__: partial(part, binary) for part in (flood, protocols)}))
+    side_by_side(parts_of((flood, protocols), new_parser(__doc__).parse_args().binary))

@@ -8,14 +8,13 @@ from __future__ import annotations
 import json
 import signal
 import subprocess
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 from checks.clients.languages import run
 from checks.nodes import FOUR_WORKERS, Cluster, post
-from checks.script import ROOT, need_binary, need_tool, new_parser, run_part
+from checks.script import ROOT, choose, need_binary, need_tool, new_parser, parts_of, two_at_a_time
 
 SCHEDULED = 100_000
 
@@ -25,12 +24,10 @@ def main() -> None:
     parser.add_argument("parts", nargs="*", metavar="PART")
     parser.add_argument("--old", metavar="PATH", help="a binary of release 0.3.0; adds the part `older`")
     options = parser.parse_args()
-    parts = {part.__name__: partial(part, options.binary) for part in (scheduled, dead, workers, failover, requests, lock)}
+    parts = parts_of((scheduled, dead, workers, failover, requests, lock), options.binary)
     if options.old:
         parts["older"] = partial(older, options.binary, options.old)
-    with ThreadPoolExecutor(2) as pool:
-        passed = list(pool.map(lambda name: run_part(name, parts[name]), options.parts or parts))
-    sys.exit(0 if all(passed) else 1)
+    two_at_a_time(choose(parts, options.parts))
 
 
 def scheduled(binary: str) -> str:
@@ -45,8 +42,7 @@ def scheduled(binary: str) -> str:
             due = [now + (5_000 + n // 4 if n % 10 else 3_600_000) for n in range(SCHEDULED)]
             cluster.push("\n".join(json.dumps({"key": f"job.{n}", "payload": n, "due_ms": at}) for n, at in enumerate(due)).encode(),
                          "--json")
-            coordinator = cluster.group("later")["node"]
-            cluster.replace(next(node for node in cluster.nodes if node.name == coordinator), kill=True)
+            cluster.replace(cluster.node(cluster.group("later")["node"]), kill=True)
             for node in cluster.nodes:
                 cluster.replace(node)
             waiting = SCHEDULED - len(arrivals)
@@ -119,7 +115,7 @@ def failover(binary: str) -> str:
     with Cluster(binary, *FOUR_WORKERS) as cluster:
         cluster.create_group("g", "k.*", mode="key_affinity", ack_deadline_ms="600000")
         cluster.push(b"1\n2\n", "k.a")
-        home = next(node for node in cluster.nodes if node.name == cluster.group("g")["node"])
+        home = cluster.node(cluster.group("g")["node"])
         other = next(it for it in cluster.clients if it != home.address)
         [first] = post(other, "/v1/groups/g/take")[1]["jobs"]
         member = cluster.run("sub", "--group", "g", stdout=subprocess.DEVNULL)
@@ -148,7 +144,7 @@ def requests(binary: str) -> str:
             assert not any(pool.map(partial(is_refused, key="slow"), cluster.clients))
             asked = pool.map(partial(is_refused, key="slow"), others * 40)
             reader.send_signal(signal.SIGSTOP)
-            next(node for node in cluster.nodes if node.name == home).kill()
+            cluster.node(home).kill()
             assert not any(asked), "a request failed while its responder was between two nodes"
     return f"a request without a responder failed after at most {1000 * max(times):.0f} ms, and none in a failover"
 

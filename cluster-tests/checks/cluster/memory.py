@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import re
 import subprocess
-import sys
 from functools import partial
 from itertools import count
 
-from checks.nodes import Cluster, Node, post
-from checks.script import ROOT, new_parser, run_part
+from checks.nodes import MIB, Cluster, Node, post
+from checks.script import ROOT, in_turn, new_parser, run_part
 
-MIB = 1 << 20
 PAGE = (ROOT / "docs/sizing.md").read_text().split("\n## Memory\n")[1].split("\n#")[0]
 TURNOVER = re.findall(r"^\| turnover \|[^|]+\| ([^|]+) \|", PAGE, re.MULTILINE)[0]
 # One producer fills a node. This allows for its connection and its requests in transit.
@@ -107,7 +105,5 @@ def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("--fill", type=int, nargs="*", default=[128], metavar="MIB", help="the sizes of the full nodes")
     options = parser.parse_args()
-    passed = [run_part("limits", partial(limits, options.binary))]
-    passed += [run_part(f"{size} MiB, {' '.join(shape)}", partial(filled, options.binary, size * MIB, shape))
-               for size in options.fill for shape in SHAPES]
-    sys.exit(0 if all(passed) else 1)
+    run_part("limits", partial(limits, options.binary))
+    in_turn({f"{size} MiB, {' '.join(shape)}": partial(filled, options.binary, size * MIB, shape) for size in options.fill for shape in SHAPES})

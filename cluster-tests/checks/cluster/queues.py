@@ -17,18 +17,16 @@ from __future__ import annotations
 import itertools
 import json
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 
-from checks.nodes import Cluster, Node, post, wait_for
-from checks.script import new_parser, side_by_side
+from checks.nodes import MIB, Cluster, Node, post, wait_for, wait_for_value
+from checks.script import choose, new_parser, side_by_side
 from checks.traffic import Client, start_client
 
-MIB = 1 << 20
 MEMORY_MIB = 128
 GROUP = "workers"
 DEAD_LETTERS = ("--max-attempts", "3", "--dead-letter", "dead")
@@ -41,8 +39,6 @@ def main() -> None:
     options = parser.parse_args()
     measures = {"scale": measure_scale, "tenants": measure_tenants}
     checks.update(measures)
-    if unknown := set(options.names) - checks.keys():
-        parser.error(f"no check is called {min(unknown)}")
     if measures.keys() & options.names and len(options.names) > 1:
         parser.error("scale and tenants measure times, so each runs alone")
 
@@ -50,7 +46,7 @@ def main() -> None:
         with Queues(options.binary, {"scale": 1024, "tenants": 2048, "fair": 256}.get(name, MEMORY_MIB)) as cluster:
             return checks[name](cluster)
 
-    sys.exit(0 if side_by_side({name: partial(run, name) for name in options.names}) else 1)
+    side_by_side(choose({name: partial(run, name) for name in checks}, options.names))
 
 
 class Queues(Cluster):
@@ -88,7 +84,7 @@ class Queues(Cluster):
         producer.finish()
 
     def coordinator(self) -> Node:
-        return self.nodes[int(self.group(GROUP)["node"][1:]) - 1]
+        return self.node(self.group(GROUP)["node"])
 
     def kill_coordinator(self) -> Node:
         node = self.coordinator()
@@ -214,8 +210,7 @@ def check_total(cluster: Queues) -> str:
     cluster.client("enqueue", "enqueue", "mail", "hello", "--create").finish()
     cluster.wait_until_defined(GROUP)
     cluster.wait_until_defined("mail")
-    for node in cluster.nodes:
-        node.kill()
+    cluster.kill_all()
     for node in cluster.nodes:
         node.start()
     cluster.push_jobs(range(1000, 1700))
@@ -249,17 +244,9 @@ def check_fair(cluster: Queues) -> str:
         cluster.push(f"{tenant}\n".encode() * count, "job.x", "--partition", tenant)
 
     def take() -> list[str]:
-        taken: list[str] = []
-
-        def has_jobs() -> bool:
-            node = next(node for node in cluster.nodes if node.is_wanted)
-            answer = post(node.address, f"/v1/groups/{GROUP}/take?max=9&wait_ms=1000&member=m&sequence={sequence}")[1]
-            taken.extend(job["payload"] for job in answer.get("jobs", []))
-            return bool(taken)
-
-        sequence = next(sequences)
-        cluster.wait_for("a taker gets jobs", has_jobs)
-        return taken
+        node = next(node for node in cluster.nodes if node.is_wanted)
+        path = f"/v1/groups/{GROUP}/take?max=9&wait_ms=1000&member=m&sequence={next(sequences)}"
+        return [job["payload"] for job in wait_for_value("a taker gets jobs", lambda: post(node.address, path)[1].get("jobs"))]
 
     sequences = itertools.count(1)
     cluster.create("--queue", "--fair", "--ack-deadline", "10m")
@@ -291,7 +278,7 @@ def check_fair(cluster: Queues) -> str:
 
 def measure_tenants(cluster: Queues) -> str:
     def used() -> tuple[float, int]:
-        return sum(node.run_seconds() for node in cluster.nodes), coordinator.memory_bytes()
+        return cluster.run_seconds(), coordinator.memory_bytes()
 
     cluster.create("--fair=2", "--when-full", "reject")
     cluster.wait_for_group(GROUP, "the group runs", is_stored=True)

@@ -6,13 +6,12 @@ import hashlib
 import signal
 import socket
 import subprocess
-import sys
 from contextlib import ExitStack, suppress
 from functools import partial
 
 from checks.mqtt.wire import connect, numbered
-from checks.nodes import FOUR_WORKERS, Cluster, port_of, post
-from checks.script import new_parser, side_by_side
+from checks.nodes import FOUR_WORKERS, Cluster, connect_to, post
+from checks.script import new_parser, parts_of, side_by_side
 
 
 def causes(cluster: Cluster) -> list[str]:
@@ -55,7 +54,7 @@ def clients(binary: str) -> str:
         as_team = partial(post, node.address, authorization="Bearer team")
 
         def send(request: bytes) -> socket.socket:
-            client = sockets.enter_context(socket.create_connection(("127.0.0.1", port_of(node.address)), 60))
+            client = sockets.enter_context(connect_to(node.address, 60))
             with suppress(ConnectionError):
                 client.sendall(request)
             return client
@@ -90,5 +89,4 @@ def clients(binary: str) -> str:
 
 
 def main() -> None:
-    options = new_parser(__doc__).parse_args()
-    sys.exit(0 if side_by_side({part.__name__: partial(part, options.binary) for part in (queues, clients)}) else 1)
+    side_by_side(parts_of((queues, clients), new_parser(__doc__).parse_args().binary))

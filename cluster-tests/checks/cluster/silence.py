@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import contextlib
-import resource
 import select
 import socket
 import ssl
 import time
 from typing import TYPE_CHECKING
 
+from checks.nodes import connect_to
+
 if TYPE_CHECKING:
     from typing import Self
-
-# Open files that this process and its nodes need for other purposes. A node reserves a quarter of its files, at most 4,096.
-OTHER_FILES = 4_600
 
 
 def client_hello() -> bytes:
@@ -28,15 +26,6 @@ def client_hello() -> bytes:
     return outgoing.read()
 
 
-def allow_files(count: int) -> None:
-    """Lets this process, and the nodes that it starts later, have this many connections."""
-    count += OTHER_FILES
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft < count:
-        assert hard >= count, f"the limit of open files is {hard}; this needs {count}"
-        resource.setrlimit(resource.RLIMIT_NOFILE, (count, hard))
-
-
 class SilentClients:
     """This many connections without a byte, and as many whose client leaves the node's answer to its hello unread.
 
@@ -44,12 +33,11 @@ class SilentClients:
     """
 
     def __init__(self, address: str, count: int) -> None:
-        host, port = address.split(":")
         hello = client_hello()
         self.opened = time.monotonic()
         self.connections: list[socket.socket] = []
         for number in range(2 * count):
-            connection = socket.create_connection((host, int(port)), timeout=10)
+            connection = connect_to(address, 10)
             self.connections.append(connection)
             if number % 2:
                 # A full node may have closed the connection already.

@@ -9,16 +9,11 @@ import json
 import random
 import resource
 import signal
-import sys
-import threading
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
-from functools import partial
 
-from checks.nodes import FOUR_WORKERS, Cluster, Node, get, post
-from checks.script import new_parser, run_part
+from checks.nodes import FOUR_WORKERS, Cluster, get, post, stop_at_once
+from checks.script import beside, choose, new_parser, parts_of, two_at_a_time
 
 Contents = dict[str, list[str]]
 FIELDS = ("key", "partition", "payload", "payload_base64", "headers", "priority", "state", "attempt", "error")
@@ -28,10 +23,7 @@ def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("parts", nargs="*", metavar="PART")
     options = parser.parse_args()
-    parts = {part.__name__: part for part in (five, aside, single, backup, too_large)}
-    with ThreadPoolExecutor(2) as pool:
-        passed = list(pool.map(lambda name: run_part(name, partial(parts[name], options.binary)), options.parts or parts))
-    sys.exit(0 if all(passed) else 1)
+    two_at_a_time(choose(parts_of((five, aside, single, backup, too_large), options.binary), options.parts))
 
 
 def fill(cluster: Cluster, tag: str = "a") -> Contents:
@@ -62,18 +54,10 @@ def contents(cluster: Cluster) -> Contents:
 
 
 def expect(cluster: Cluster, wanted: Contents) -> None:
-    try:
-        cluster.wait_for("all values and jobs are there", lambda: contents(cluster) == wanted, 30)
-    except AssertionError as error:
-        wrong = {name: (len(items), sorted(set(items) ^ set(wanted[name]))[:4]) for name, items in contents(cluster).items()}
-        raise AssertionError(f"{error}: {wrong}") from None
+    def wrong() -> str:
+        return str({name: (len(items), sorted(set(items) ^ set(wanted[name]))[:4]) for name, items in contents(cluster).items()})
 
-
-def stop_at_once(nodes: list[Node]) -> None:
-    for node in nodes:
-        node.process.terminate()
-    for node in nodes:
-        node.wait_for_end()
+    cluster.wait_for("all values and jobs are there", lambda: contents(cluster) == wanted, 30, wrong)
 
 
 def damaged(whole: bytes) -> Iterator[tuple[bytes, str]]:
@@ -115,25 +99,6 @@ def five(binary: str) -> str:
     return "five nodes returned with everything: after a stop at once, in turn, and with a stale file"
 
 
-@contextmanager
-def stalling(node: Node) -> Iterator[None]:
-    """Stops a node for 0.5 s of each 0.6 s."""
-    ended = threading.Event()
-
-    def keep_stalling() -> None:
-        while not ended.wait(0.1):
-            node.send_signal(signal.SIGSTOP)
-            ended.wait(0.5)
-            node.send_signal(signal.SIGCONT)
-
-    with ThreadPoolExecutor(1) as pool:
-        pool.submit(keep_stalling)
-        try:
-            yield
-        finally:
-            ended.set()
-
-
 def aside(binary: str) -> str:
     with Cluster(binary, *FOUR_WORKERS, "--save-on-stop", size=5, has_data=True) as cluster:
         sick = cluster.nodes[2]
@@ -144,7 +109,7 @@ def aside(binary: str) -> str:
             cluster.create_group(group, "none")
         fill(cluster)
         cluster.wait_for("the node has saved a definition", lambda: definitions.exists() and "deleted" in definitions.read_text())
-        with stalling(sick):
+        with beside(sick.keep_stalling):
             cluster.wait_for("the node is set aside", lambda: sick.name in cluster.were_aside())
             for group in deleted:
                 assert post(cluster.clients[0], f"/v1/groups/{group}/delete")[0] == 200
@@ -166,11 +131,10 @@ def aside(binary: str) -> str:
         cluster.start()
         cluster.clients.append(sick.address)  # `contents` reads at the last address
         expect(cluster, wanted)
-        for node in cluster.nodes:
-            node.kill()
+        cluster.kill_all()
         cluster.clients.pop()
         cluster.start()
-        with stalling(sick):
+        with beside(sick.keep_stalling):
             cluster.wait_for("the node is set aside again", lambda: sick.log_text().count("and is set aside") > 1)
             cluster.output("restore", file)
             expect(cluster, backed_up)

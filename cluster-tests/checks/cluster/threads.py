@@ -7,14 +7,13 @@ or loses or reorders a message; when an idle node does not sleep; or when a floo
 from __future__ import annotations
 
 import subprocess
-import sys
 import time
 from collections import Counter
 from functools import partial
 from pathlib import Path
 
 from checks.nodes import Cluster, Node
-from checks.script import new_parser, run_part
+from checks.script import in_turn, new_parser, run_part
 
 LIGHT = "--mode open-loop --pacing sleep --rate 500 --publishers 7 --subscribers 2 --seconds 120"
 HEAVY = "--seconds 4"
@@ -75,6 +74,5 @@ def flood(binary: str) -> str:
 
 def main() -> None:
     arguments = new_parser(__doc__).parse_args()
-    passed = [run_part(f"{size} x 7", partial(check, arguments.binary, size)) for size in (1, 3)]
-    passed.append(run_part("flood", partial(flood, arguments.binary)))
-    sys.exit(0 if all(passed) else 1)
+    in_turn({f"{size} x 7": partial(check, arguments.binary, size) for size in (1, 3)})
+    run_part("flood", partial(flood, arguments.binary))

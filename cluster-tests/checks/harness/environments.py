@@ -11,7 +11,6 @@ For a shorter run, name `all-at-once busy one-core`. These three have all condit
 
 from __future__ import annotations
 
-import argparse
 import filecmp
 import os
 import pwd
@@ -26,7 +25,7 @@ from functools import partial
 from pathlib import Path
 
 from checks.nodes import Processes, wait_for
-from checks.script import ROOT, exit_on_sigterm, need_tool, run_part, unavailable
+from checks.script import ROOT, need_tool, plain_parser, run_part, unavailable
 
 NOBODY = pwd.getpwnam("nobody")
 AS_NOBODY = ("setpriv", f"--reuid={NOBODY.pw_uid}", f"--regid={NOBODY.pw_gid}", "--clear-groups")
@@ -121,8 +120,7 @@ class Machine:
 
 
 def main() -> None:
-    exit_on_sigterm()
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = plain_parser(__doc__)
     parser.add_argument("--folder", type=Path, metavar="DIR", help="must be reachable for all users")
     parser.add_argument("names", nargs="*", metavar="ENVIRONMENT", help=f"{', '.join(ENVIRONMENTS)}; or `build` for no run")
     options = parser.parse_args()

@@ -9,7 +9,6 @@ A Python client that is generated from proto/ uses a node, and a secure cluster.
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import sys
 import tempfile
@@ -17,7 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from checks.nodes import Cluster, port_of
-from checks.script import ROOT, need_package, need_tool, new_parser, side_by_side
+from checks.script import ROOT, code_blocks, need_package, need_tool, new_parser, side_by_side
 
 PACKAGES = {"grpcio-tools": "grpc_tools", "grpcio-reflection": "grpc_reflection", "grpcio-health-checking": "grpc_health",
             "msgpack": "msgpack"}
@@ -34,11 +33,10 @@ def main() -> None:
         python(stubs, "-m", "grpc_tools.protoc", "-I", ROOT / "proto", *outputs, "broky/v1/broky.proto")
         # Without this file, an installed package `broky` would hide the generated one.
         (stubs / "broky/__init__.py").touch()
-        has_passed = side_by_side({
+        side_by_side({
             "node": partial(check_node, binary, stubs, promtool),
-            "secure": partial(python, stubs, "-m", "checks.interop.secure", binary),
+            "secure": partial(python, stubs, "-m", "checks.interop.secure", "--binary", binary),
         })
-    sys.exit(0 if has_passed else 1)
 
 
 def python(stubs: Path, *arguments: str | Path) -> str:
@@ -63,7 +61,7 @@ def check_lbroker(cluster: Cluster, stubs: Path) -> None:
     port, log = str(port_of(cluster.free_address())), cluster.folder / "lbroker.log"
     command = [cluster.binary, "lbroker", "server", "-p", port, "--server", cluster.clients[0]]
     cluster.serve("lbroker", command, lambda: "can connect" in log.read_text())
-    code, = re.findall(r"^```python\n(.*?)^```$", (ROOT / "docs/tools/lbroker.md").read_text(), re.MULTILINE | re.DOTALL)
+    code, = code_blocks("docs/tools/lbroker.md", "python")
     assert "36912" in code, "the client in docs/tools/lbroker.md has another port"
     output = python(stubs, "-c", code.replace("36912", port))
     assert output == "weather/oslo {'celsius': -3.5}\nweather/rome None", f"the client of lbroker printed {output!r}"

@@ -9,7 +9,6 @@ and Debian's gRPC for Go.
 from __future__ import annotations
 
 import os
-import re
 import shlex
 import shutil
 import signal
@@ -18,13 +17,15 @@ import sys
 import tempfile
 import threading
 import time
+from collections import Counter
 from functools import partial
 from pathlib import Path
 
-from checks.nodes import Cluster
-from checks.script import ROOT, need_binary, need_package, need_tool, new_parser, side_by_side
+from checks.nodes import Cluster, stop_at_once
+from checks.script import ROOT, code_blocks, need_binary, need_package, need_tool, new_parser, side_by_side
+from checks.traffic import expect_once_and_in_order
 
-PAGE = (ROOT / "docs/grpc.md").read_text()
+PAGE = "docs/grpc.md"
 # A pusher gets so many lines ahead of its reader. So a fault meets pushes in flight.
 AHEAD = 20
 PUSH_SECONDS = 0.005
@@ -43,21 +44,16 @@ def main() -> None:
             "go": prepare_go(folder),
             "rust": [need_binary(arguments.rust, "cargo build --workspace --examples")],
         }
-        has_passed = side_by_side({
+        side_by_side({
             "grpcurl": partial(check_grpcurl, arguments.binary),
             "failovers": partial(check_failovers, arguments.binary, folder, programs),
             "kept keys": partial(check_kept_keys, arguments.binary),
         })
-    sys.exit(0 if has_passed else 1)
-
-
-def blocks(language: str) -> list[str]:
-    return re.findall(rf"^```{language}\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
 
 
 def prepare_python(folder: Path) -> list[str]:
-    subprocess.run(blocks("sh")[1], shell=True, cwd=folder, check=True)
-    (folder / "feed.py").write_text(blocks("python")[0])
+    subprocess.run(code_blocks(PAGE, "sh")[1], shell=True, cwd=folder, check=True)
+    (folder / "feed.py").write_text(code_blocks(PAGE, "python")[0])
     return [sys.executable, "feed.py"]
 
 
@@ -77,16 +73,16 @@ def prepare_go(folder: Path) -> list[str]:
 def check_grpcurl(binary: str) -> str:
     need_tool("grpcurl")
     with Cluster(binary, size=1) as cluster:
-        push, subscribe = map(shlex.split, blocks("sh")[0].replace("127.0.0.1:7400", cluster.clients[0]).splitlines())
+        push, subscribe = map(shlex.split, code_blocks(PAGE, "sh")[0].replace("127.0.0.1:7400", cluster.clients[0]).splitlines())
         assert not subprocess.check_output(push).strip()
         output = cluster.folder / "grpcurl.out"
         with output.open("w") as file:
             cluster.spawn(subscribe, stdout=file)
-        cluster.wait_for("the message", lambda: output.read_text().strip() == blocks("text")[0].strip())
+        cluster.wait_for("the message", lambda: output.read_text().strip() == code_blocks(PAGE, "text")[0].strip())
         # So many small frames would get a padding.
         for _ in range(99):
             cluster.push(b"one chair", "orders.eu")
-        cluster.wait_for("only messages", lambda: output.read_text().split() == blocks("text")[0].split() * 100)
+        cluster.wait_for("only messages", lambda: output.read_text().split() == code_blocks(PAGE, "text")[0].split() * 100)
     return "one line pushes, and one prints only messages"
 
 
@@ -101,10 +97,7 @@ def check_kept_keys(binary: str) -> str:
         for node in cluster.nodes:
             cluster.replace(node, kill=True)
         assert is_duplicate(), "a new copy lacks the retry key"
-        for node in cluster.nodes:
-            node.send_signal(signal.SIGTERM)
-        for node in cluster.nodes:
-            node.wait_for_end()
+        stop_at_once(cluster.nodes)
         cluster.start()
         assert is_duplicate(), "the saved files lack the retry key"
     return "a retry key survives the replacement of each node, and a stop of all"
@@ -181,8 +174,6 @@ def count_lines(cluster: Cluster, feeds: list[Feed]) -> int:
     total = sum(feed.pushed for feed in feeds)
     cluster.wait_for("the last lines", lambda: all(len(feed.lines) >= total for feed in feeds))
     for reader in feeds:
-        assert len(reader.lines) == total, f"{reader.name} has {len(reader.lines)} of {total} lines"
-        for pusher in feeds:
-            numbers = [int(line.split()[1]) for line in reader.lines if line.startswith(pusher.name)]
-            assert numbers == list(range(1, pusher.pushed + 1)), f"{reader.name} has wrong lines of {pusher.name}"
+        messages = ((name, int(number) - 1) for name, number in map(str.split, reader.lines))
+        expect_once_and_in_order(reader.name, messages, Counter({feed.name: feed.pushed for feed in feeds}))
     return total

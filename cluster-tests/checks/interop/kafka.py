@@ -17,6 +17,7 @@ import subprocess
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from typing import IO
@@ -24,8 +25,9 @@ from typing import IO
 from checks.interop import kafka_source
 from checks.interop.kafka_mock import Kafka
 from checks.interop.kafka_source import subscribe
-from checks.nodes import FOUR_WORKERS, Cluster, get, wait_for
-from checks.script import RELEASES, ROOT, need_binary, new_parser, run_part, side_by_side
+from checks.nodes import FOUR_WORKERS, Cluster, connect_to, get, wait_for
+from checks.script import RELEASES, ROOT, choose, code_blocks, need_binary, new_parser, run_part, side_by_side
+from checks.traffic import expect_once_and_in_order
 
 RELEASE = RELEASES[-1]
 PARTITIONS = 4
@@ -47,8 +49,7 @@ class Instance:
     """A service instance: acknowledges each record on receipt, or none. It always answers ack requests."""
 
     def __init__(self, address: str, name: str, sends_acks: bool = True) -> None:
-        host, port = address.rsplit(":", 1)
-        self.socket = socket.create_connection((host, int(port)))
+        self.socket = connect_to(address, None)
         self.socket.sendall(name.encode() + b"\n")
         self.sends_acks = sends_acks
         self.values: queue.Queue[tuple[str, int, int]] = queue.Queue()
@@ -140,7 +141,7 @@ def check_instances(cluster: Cluster, kafka: Kafka) -> str:
 def check_example(cluster: Cluster, _kafka: Kafka) -> str:
     """The Python instance of docs/tools/fanout.md prints a pushed record."""
     port = start_daemon(cluster, "orders").rsplit(":", 1)[1]
-    example = (ROOT / "docs/tools/fanout.md").read_text().split("```python\n")[1].split("```")[0]
+    example = code_blocks("docs/tools/fanout.md", "python")[0]
     out = cluster.folder / "example"
     with out.open("wb") as file:
         instance = cluster.spawn([sys.executable, "-c", example.replace("4987", port)], stdout=file)
@@ -191,7 +192,7 @@ def check_copy(cluster: Cluster, kafka: Kafka) -> str:
     instances = [Instance(start_daemon(cluster, "load"), name) for name in ("a", "b")]
     begun = time.monotonic()
     for number in range(RECORDS):
-        kafka.push("load", f"{number % PARTITIONS} {number}", partition=number % PARTITIONS)
+        kafka.push("load", f"{number % PARTITIONS} {number // PARTITIONS}", partition=number % PARTITIONS)
         if number % 1000 == 0:
             time.sleep(0.2)
         if number in (RECORDS // 5, RECORDS // 3, RECORDS // 2):
@@ -200,19 +201,13 @@ def check_copy(cluster: Cluster, kafka: Kafka) -> str:
             source.wait()
             source = start()
         if number == RECORDS * 2 // 3:
-            explained = get(cluster.admins[0], "/explain?key=load&partition=load/0") or ""
-            leader = re.search(r'"leader": ?"n(\d)"', explained)
-            assert leader, explained
-            cluster.nodes[int(leader.group(1)) - 1].kill()
+            cluster.node(cluster.nodes[0].report("/explain?key=load&partition=load/0")["leader"]).kill()
     kafka.flush()
     wait_for("the last record arrives", lambda: out.read_bytes().count(b"\n") >= RECORDS, 30)
     seconds = time.monotonic() - begun
     time.sleep(0.5)
-    values = [tuple(map(int, line.split())) for line in out.read_text().splitlines()]
-    assert len(values) == len(set(values)) == RECORDS, f"{len(values)} records, {len(set(values))} different ones"
-    for partition in range(PARTITIONS):
-        numbers = [number for of, number in values if of == partition]
-        assert numbers == sorted(numbers), f"partition {partition} is out of order"
+    records = ((partition, int(number)) for partition, number in map(str.split, out.read_text().splitlines()))
+    expect_once_and_in_order("the subscriber", records, Counter(str(n % PARTITIONS) for n in range(RECORDS)))
     wait_for("the instances have every record", lambda: len({v for i in instances for v in i.seen}) == RECORDS, 30)
     repeated = sum(len(instance.seen) for instance in instances) - RECORDS
     stall = max(instance.stall for instance in instances)
@@ -240,8 +235,6 @@ def main() -> None:
         kafka_source.check_brokers, kafka_source.check_names, check_released,
     )}
     names = options.checks or [name for name in checks if name != "check_released"]
-    if unknown := set(names) - checks.keys():
-        parser.error(f"no such check: {', '.join(unknown)}")
     if "check_released" in names:
         need_binary(options.old, f"scripts/build-released {RELEASE}")
 
@@ -251,8 +244,8 @@ def main() -> None:
         with Cluster(options.binary, *FOUR_WORKERS) as cluster:
             return check(cluster, Kafka())
 
-    parts = {name: partial(run, checks[name]) for name in names}
-    timed = parts.pop("check_instances", None)
-    is_in_time = timed is None or run_part("check_instances", timed)
+    parts = choose({name: partial(run, check) for name, check in checks.items()}, names)
+    if timed := parts.pop("check_instances", None):
+        run_part("check_instances", timed)
     with Cluster(options.binary, *FOUR_WORKERS) as shared:
-        assert side_by_side(parts) and is_in_time, "a check has failed"
+        assert side_by_side(parts), "a check has failed"

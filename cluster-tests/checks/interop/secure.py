@@ -7,7 +7,6 @@ renew their certificates under load, and no push fails.
 from __future__ import annotations
 
 import subprocess
-import sys
 import tempfile
 import time
 from pathlib import Path
@@ -18,7 +17,7 @@ from broky.v1 import broky_pb2 as pb
 from broky.v1 import broky_pb2_grpc as stubs
 
 from checks.nodes import Cluster, wait_for
-from checks.script import exit_on_sigterm
+from checks.script import new_parser
 
 TIMEOUT = 20
 NODES = ["n1", "n2", "n3"]
@@ -105,5 +104,4 @@ def main(binary: str) -> None:
           "no push fails while all certificates are renewed")
 
 
-exit_on_sigterm()
-main(sys.argv[1])
+main(new_parser(__doc__).parse_args().binary)

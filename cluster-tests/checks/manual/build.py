@@ -9,7 +9,6 @@ Links to other hosts are not followed.
 
 from __future__ import annotations
 
-import argparse
 import os
 import re
 import shutil
@@ -23,7 +22,7 @@ from html.parser import HTMLParser
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-from checks.script import ROOT
+from checks.script import ROOT, plain_parser
 
 HERE = Path(__file__).resolve().parent
 SITE = ROOT / "target/site"
@@ -36,7 +35,7 @@ LINK = re.compile(rf"{FENCE}|(?P<ticks>`+)(?s:.+?)(?P=ticks)|(?P<before>\]\(|^\[
 
 
 def main() -> None:
-    argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
+    plain_parser(__doc__).parse_args()
     mdbook = shutil.which("mdbook") or shutil.which(ROOT / "target/tools/mdbook/bin/mdbook")
     if not mdbook:
         print("build: the program mdbook is missing: run .ci/run manual", file=sys.stderr)

@@ -15,17 +15,15 @@ bash and grpcurl. Exit status: 0, 1 when a block does not work, 69 without a bin
 75 when a port is taken.
 """
 
-import argparse
 import os
 import shlex
 import sys
 import tempfile
 import time
-import zipfile
 from pathlib import Path
 
 from checks.manual.blocks import Block, BlockError, Shell, blocks_of, check_output, taken_ports
-from checks.script import ROOT
+from checks.script import ROOT, need_wheel, new_parser, unpack_wheel
 
 PORTS = [7400 + 10 * node + kind for node in range(3) for kind in range(3)]
 EXAMPLES = {"js": "examples/worker.mjs"}
@@ -90,27 +88,17 @@ def check(blocks: list[Block], shell: Shell) -> None:
 
 
 def main() -> None:
-    """Runs the command."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--binary", type=Path, default=ROOT / "target" / "release" / "broky", help="the broky to run")
-    parser.add_argument("--wheel", type=Path, required=True, help="the Python package")
+    parser = new_parser(__doc__)
+    parser.add_argument("--wheel", type=need_wheel, required=True, help="the Python package")
     options = parser.parse_args()
-    binary: Path = options.binary.absolute()
-    if not os.access(binary, os.X_OK):
-        print(f"readme: {binary} is not there: cargo build --release", file=sys.stderr)
-        sys.exit(69)
-    if not options.wheel.is_file():
-        print(f"readme: {options.wheel} is not there: scripts/build-wheel", file=sys.stderr)
-        sys.exit(69)
     if taken := taken_ports(PORTS):
         print(f"readme: other processes use the ports {taken}, which README.md needs", file=sys.stderr)
         sys.exit(75)
     blocks = blocks_of((ROOT / "README.md").read_text())
     with tempfile.TemporaryDirectory() as folder:
-        with zipfile.ZipFile(options.wheel) as wheel:
-            wheel.extractall(Path(folder) / "package")
-        variables = {"PATH": f"{folder}/bin:{os.environ['PATH']}", "HOME": folder, "PYTHONPATH": f"{folder}/package"}
-        shell = Shell(prepare(Path(folder), binary), variables, BLOCK_SECONDS)
+        variables = {"PATH": f"{folder}/bin:{os.environ['PATH']}", "HOME": folder,
+                     "PYTHONPATH": unpack_wheel(options.wheel, Path(folder) / "package")}
+        shell = Shell(prepare(Path(folder), Path(options.binary)), variables, BLOCK_SECONDS)
         try:
             check(blocks, shell)
         except BlockError as error:

@@ -25,7 +25,6 @@ import subprocess
 import sys
 import threading
 import time
-import zipfile
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -33,7 +32,7 @@ from pathlib import Path
 from checks.clients.languages import GO_VARIABLES
 from checks.manual.blocks import Block, BlockError, Shell, blocks_of, check_output, taken_ports
 from checks.nodes import Processes, get, post, wait_for
-from checks.script import ROOT, need_package, need_tool, new_parser, run_part, unavailable
+from checks.script import ROOT, need_package, need_tool, need_wheel, new_parser, run_part, unpack_wheel
 from checks.web.browser import Browser, need_chromium
 
 CLIENT_PAGES = (ROOT / "docs/typescript.md", ROOT / "docs/go.md")
@@ -48,15 +47,13 @@ esac"""
 
 def install(folder: Path, binary: str, wheel: Path) -> dict[str, str]:
     """Provides the programs and the package of a reader. Returns the variables that select them."""
-    with zipfile.ZipFile(wheel) as archive:
-        archive.extractall(folder / "package")
     programs = folder / "bin"
     programs.mkdir()
     (programs / "broky").symlink_to(binary)
     for name, script in {"cargo": STAND_IN, "pip": STAND_IN, "python3": f'exec {shlex.quote(sys.executable)} "$@"'}.items():
         (programs / name).write_text(f"#!/bin/sh\n{script}\n")
         (programs / name).chmod(0o755)
-    return {"PATH": f"{programs}:{os.environ['PATH']}", "PYTHONPATH": str(folder / "package"), "no_proxy": "127.0.0.1",
+    return {"PATH": f"{programs}:{os.environ['PATH']}", "PYTHONPATH": unpack_wheel(wheel, folder / "package"), "no_proxy": "127.0.0.1",
             **GO_VARIABLES, "TMPDIR": str(folder)}
 
 
@@ -237,10 +234,8 @@ class Shop:
         return set(self.browser.evaluate("[...document.querySelectorAll('article')].map((it) => it.id)"))
 
     def expect(self, selector: str, text: str) -> None:
-        try:
-            wait_for(f"{selector} shows {text!r}", lambda: text in self.browser.text(selector), self.seconds)
-        except AssertionError as error:
-            raise AssertionError(f"{error}\n{self.browser.text()}\n{self.log.read_text()}") from None
+        wait_for(f"{selector} shows {text!r}", lambda: text in self.browser.text(selector), self.seconds,
+                 explain=lambda: f"\n{self.browser.text()}\n{self.log.read_text()}")
 
     def end(self) -> None:
         """Lets the shop end its children, which SIGKILL would leave behind."""
@@ -251,13 +246,11 @@ class Shop:
 def main() -> None:
     parser = new_parser(__doc__)
     parser.add_argument("pages", nargs="*", type=Path, help="check only these pages, without the shop")
-    parser.add_argument("--wheel", type=Path, required=True, help="the Python package")
+    parser.add_argument("--wheel", type=need_wheel, required=True, help="the Python package")
     parser.add_argument("--seconds", type=float, default=60, help="the deadline of each block")
     parser.add_argument("--shots", type=Path, help="an existing folder for screenshots of the shop")
     parser.add_argument("--verbose", action="store_true", help="print the terminal of each page")
     options = parser.parse_args()
-    if not options.wheel.is_file():
-        unavailable(f"{options.wheel} is missing", "run scripts/build-wheel")
     need_chromium()
     for tool, package in {"curl": None, "openssl": None, "node": "nodejs", "go": "golang-go"}.items():
         need_tool(tool, package)
@@ -265,7 +258,6 @@ def main() -> None:
     if taken := taken_ports([*PAGE_PORTS, *SHOP_PORTS]):
         print(f"recipes: other processes use the ports {taken}, which the pages need", file=sys.stderr)
         sys.exit(75)
-    results: list[bool] = []
     with ExitStack() as cleanup:
         owner = cleanup.enter_context(Processes())
         variables = install(owner.folder, options.binary, options.wheel)
@@ -275,13 +267,12 @@ def main() -> None:
             shop = Shop(cleanup.enter_context(Processes()), variables, options.seconds)
             cleanup.callback(shop.end)
             check_shop = partial(shop.check, options.shots)
-            shopping = threading.Thread(target=lambda: results.append(run_part("examples/orders", check_shop)), daemon=True)
+            shopping = threading.Thread(target=run_part, args=("examples/orders", check_shop), daemon=True)
             shopping.start()
         browser = Browser(owner)
         for path in options.pages or [ROOT / "docs/tutorial.md", *sorted((ROOT / "docs/recipes").rglob("*.md")), *CLIENT_PAGES]:
-            results.append(run_part(path.name, partial(check_page, path, variables, browser, options.seconds, options.verbose)))
+            run_part(path.name, partial(check_page, path, variables, browser, options.seconds, options.verbose))
             visit(browser, "about:blank")
             browser.events.clear()
         if shopping:
             shopping.join()
-    sys.exit(0 if all(results) else 1)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import resource
 import selectors
 import socket
 import time
@@ -18,16 +17,15 @@ from checks.mqtt.wire import (
     PUBLISH,
     connect,
     connect_packet,
-    dial,
     equal,
     numbered,
     packet,
     resume,
     span,
 )
-from checks.nodes import Cluster, Node, port_of, wait_for
+from checks.nodes import MIB, Cluster, Node, connect_to, wait_for
+from checks.script import allow_files
 
-MIB = 1 << 20
 SIZE = 100_000
 TOPIC = "fleet/update"
 BYSTANDERS = 50
@@ -50,7 +48,7 @@ class Device:
     def dial(self, node: Node) -> socket.socket:
         self.head = b""
         self.missing = None
-        connection = socket.create_connection(("127.0.0.1", port_of(node.address)))
+        connection = connect_to(node.address, None)
         connection.sendall(connect_packet(self.name, expiry=3600))
         return connection
 
@@ -130,9 +128,7 @@ class Fleet:
 
 def leave_sessions(nodes: list[Node], names: list[str]) -> None:
     def leave(number: int) -> None:
-        client = dial(nodes[number % len(nodes)].address, connect_packet(names[number], expiry=3600))
-        equal(client.connack(), 0, "CONNACK")
-        client.subscribe(TOPIC, GAPS).disconnect()
+        connect(nodes[number % len(nodes)], names[number], expiry=3600).subscribe(TOPIC, GAPS).disconnect()
 
     with ThreadPoolExecutor(16) as pool:
         list(pool.map(leave, range(len(names))))
@@ -140,8 +136,7 @@ def leave_sessions(nodes: list[Node], names: list[str]) -> None:
 
 def check(binary: str, size: int, sessions: int, messages: int) -> str:
     """With several nodes, one is killed while the first half reads."""
-    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    allow_files()
     with Cluster(binary, "--workers", "4", "--memory", "512MiB", size=size) as cluster:
         first = cluster.nodes[0]
         names = [f"device-{number}" for number in range(sessions)]

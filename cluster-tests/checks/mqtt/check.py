@@ -8,30 +8,35 @@ The check needs mosquitto and its clients, MQTT.js, paho-mqtt and PyJWT.
 
 from __future__ import annotations
 
-import sys
-import zipfile
 from functools import partial
-from pathlib import Path
 
 from checks.mqtt import broadcast, cluster, fleet, limits
 from checks.nodes import Processes
-from checks.script import import_from, need_package, need_tool, new_parser, run_part, side_by_side, unavailable
+from checks.script import (
+    choose,
+    import_from,
+    in_turn,
+    need_package,
+    need_tool,
+    need_wheel,
+    new_parser,
+    side_by_side,
+    unpack_wheel,
+)
 
 
 def main() -> None:
     parser = new_parser(__doc__)
-    parser.add_argument("--wheel", type=Path, required=True, help="the Python package")
+    parser.add_argument("--wheel", type=need_wheel, required=True, help="the Python package")
     parser.add_argument("parts", nargs="*", metavar="PART", help="default: all")
     options = parser.parse_args()
-    if not options.wheel.is_file():
-        unavailable(f"{options.wheel} is missing", "run scripts/build-wheel")
     need_tool("mosquitto_pub", "mosquitto-clients")
     need_tool("mosquitto_passwd", "mosquitto")
     need_tool("mqtt", "node-mqtt")
     need_package("paho-mqtt", "paho")
     need_package("pyjwt", "jwt")
-    with Processes() as owner, zipfile.ZipFile(options.wheel) as wheel:
-        wheel.extractall(owner.folder)
+    with Processes() as owner:
+        unpack_wheel(options.wheel, owner.folder)
         import_from(owner.folder, "broky")
         # These modules import the wheel and the packages.
         from checks.mqtt import clients, devices, users
@@ -39,11 +44,8 @@ def main() -> None:
         usual = clients.PARTS | users.PARTS | devices.PARTS | cluster.PARTS | limits.PARTS
         usual |= fleet.PARTS | broadcast.PARTS
         parts = usual | broadcast.LONG_PARTS
-        if not parts.keys() >= set(options.parts):
-            parser.error(f"the parts are: {', '.join(parts)}")
-        chosen = {name: partial(parts[name], options.binary) for name in options.parts or usual}
+        chosen = choose({name: partial(part, options.binary) for name, part in parts.items()}, options.parts or list(usual))
         # Nodes close their sockets when a failover takes 5 s, so the other parts must not slow it down.
         alone = [name for name in chosen if name == "failover" or name.startswith("broadcast")]
-        results = [run_part(name, chosen.pop(name)) for name in alone]
-        has_passed = side_by_side(chosen) and all(results)
-    sys.exit(0 if has_passed else 1)
+        in_turn({name: chosen.pop(name) for name in alone})
+        side_by_side(chosen)

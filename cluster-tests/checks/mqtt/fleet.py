@@ -8,15 +8,13 @@ import socket
 import struct
 import time
 from collections import Counter
-from http.client import HTTPConnection
 
-from checks.mqtt.limits import MEMORY, MIB, peak, watched_node
+from checks.mqtt.limits import MEMORY, peak, watched_node
 from checks.mqtt.wire import (
     CONNACK,
     CONNECT,
     GAPS,
     PUBACK,
-    SECONDS,
     SUBACK,
     UNSUBACK,
     Client,
@@ -35,7 +33,7 @@ from checks.mqtt.wire import (
     try_connect,
     unsubscribe_packet,
 )
-from checks.nodes import FOUR_WORKERS, Cluster, Node, wait_for
+from checks.nodes import FOUR_WORKERS, MIB, Cluster, Node, request, wait_for
 
 ATTACH_FILTER, DETACH_FILTER = 26, 27
 RADIO_GAP_SECONDS = 48  # longer than the node waits for a client with a short keep-alive
@@ -62,9 +60,7 @@ def check_operator(cluster: Cluster) -> None:
     assert "lamp/+" in run("show", "lamp") and "offline for" in run("show", "app-3")
     assert "no session" in run("show", "app", code=1) and "--prefix" in run("delete", code=2)
     for query in ("", "?prefix=", "?prefx=app", "?prefix=app&offline_seconds=1d"):
-        connection = HTTPConnection(third.admin, timeout=SECONDS)
-        connection.request("POST", f"/mqtt/sessions/delete{query}")
-        equal(connection.getresponse().status, 400, query)
+        equal(request(third.admin, "POST", f"/mqtt/sessions/delete{query}")[0], 400, query)
 
     equal(run("disconnect", "lamp"), "disconnected 1 session\n")
     lamp.expect_end(Reason.ADMINISTRATIVE_ACTION)

@@ -6,8 +6,8 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 
 from checks.mqtt.wire import (
     DISCONNECT,
@@ -28,9 +28,9 @@ from checks.mqtt.wire import (
     sized,
     try_connect,
 )
-from checks.nodes import Cluster, Node, wait_for
+from checks.nodes import MIB, Cluster, Node, wait_for
+from checks.script import beside
 
-MIB = 1 << 20
 MEMORY = 32 * MIB
 RESIDENT_MAX = MEMORY + 150 * MIB  # the margin for containers in docs/sizing.md
 QUEUE_MAX = MIB
@@ -41,9 +41,8 @@ TURNS = 20
 @contextmanager
 def watched_node(binary: str, *flags: str) -> Iterator[Node]:
     """A small node with two bystanders, which exchange messages all the time. One has a persistent session."""
-    ends = threading.Event()
 
-    def converse(clients: list[Client]) -> None:
+    def converse(clients: list[Client], ends: threading.Event) -> None:
         count = 0
         is_last = False
         while not is_last:
@@ -52,14 +51,10 @@ def watched_node(binary: str, *flags: str) -> Iterator[Node]:
             clients[count % 2].publish("bystanders", b"%d" % count)
             equal([client.receive().payload for client in clients], [b"%d" % count] * 2, "the bystanders")
 
-    with Cluster(binary, "--workers", "4", "--memory", f"{MEMORY // MIB}MiB", *flags, size=1) as cluster, ThreadPoolExecutor() as pool:
+    with Cluster(binary, "--workers", "4", "--memory", f"{MEMORY // MIB}MiB", *flags, size=1) as cluster:
         [node] = cluster.nodes
-        bystanders = pool.submit(converse, [connect(node, expiry=expiry).subscribe("bystanders", GAPS) for expiry in (0, 600)])
-        try:
+        with beside(partial(converse, [connect(node, expiry=expiry).subscribe("bystanders", GAPS) for expiry in (0, 600)])):
             yield node
-        finally:
-            ends.set()
-        bystanders.result()
         assert node.memory_bytes("VmHWM") <= RESIDENT_MAX, peak(node)
 
 

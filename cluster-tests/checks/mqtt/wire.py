@@ -11,7 +11,7 @@ from enum import IntEnum
 from itertools import islice
 from typing import Any, NamedTuple
 
-from checks.nodes import Node, port_of
+from checks.nodes import Node, connect_to
 
 SECONDS = 60  # the deadline of each answer
 WINDOW = 256  # the node's Receive Maximum
@@ -115,7 +115,7 @@ class Client:
     """One connection. It ends with the last reference to this object."""
 
     def __init__(self, address: str) -> None:
-        self.socket = socket.create_connection(("127.0.0.1", port_of(address)), SECONDS)
+        self.socket = connect_to(address, SECONDS)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.unread = bytearray()
         self.messages: deque[Message] = deque()  # received, but not taken

@@ -115,7 +115,7 @@ class Watch(Periodic):
         self.changes: list[str] = []
 
     def step(self) -> None:
-        count = self.net.view(self.host).get("under_replicated", self.count)
+        count = self.net.nodes[self.host].view().get("under_replicated", self.count)
         if count != self.count:
             self.count = count
             self.changes.append(f"{count} under-replicated after {time.monotonic() - self.begun:.1f} s")

@@ -10,18 +10,17 @@ delayline.c creates the namespaces and carries their packets. They have no names
 from __future__ import annotations
 
 import ctypes
-import json
 import os
 import re
 import subprocess
 import threading
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager
-from http.client import HTTPConnection, HTTPException
+from contextlib import contextmanager
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
-from checks.nodes import Processes, Server
+from checks.nodes import Node, Processes
 from checks.script import need_tool
 
 CLIENT_PORT = 7400
@@ -29,10 +28,6 @@ PEER_PORT = 7401
 ADMIN_PORT = 7402
 QUEUE_MS = 100  # of a link with a rate
 LIBC = ctypes.CDLL(None, use_errno=True)
-
-
-class NoAnswer(AssertionError):
-    """The admin port of a node does not answer, or answers with an error."""
 
 
 def ip(host: int) -> str:
@@ -52,8 +47,7 @@ class Lab(Processes):
         self.size = size
         self.has_offload = has_offload
         self.namespaces: list[str] = []  # the path of each host's namespace
-        self.nodes: dict[int, Server] = {}  # by host
-        self.flags: dict[int, Sequence[object]] = {}  # of each node
+        self.nodes: dict[int, LabNode] = {}  # by host
         self.mutex = threading.Lock()  # of a command to the delay line
         self.delay_line: subprocess.Popen[bytes]
 
@@ -127,8 +121,8 @@ class Lab(Processes):
             finally:
                 enter_namespace(home.fileno())
 
-    def connect(self, host: int, address: str, port: int = CLIENT_PORT) -> HTTPConnection:
-        connection = HTTPConnection(address, port, timeout=10)
+    def connect(self, host: int, address: str) -> HTTPConnection:
+        connection = HTTPConnection(address, CLIENT_PORT, timeout=10)
         # A silent reconnection would start on the machine's own network.
         connection.auto_open = False
         with self.inside(host):
@@ -145,70 +139,51 @@ class Lab(Processes):
 
     def add_node(self, host: int, *flags: object) -> None:
         """Starts a node, and does not wait."""
-        self.nodes[host] = Server(self, f"n{host}", [], lambda: self.answers(host, "/readyz"))
-        self.flags[host] = flags
-        self.start_node(host)
-
-    def start_node(self, host: int) -> None:
-        node = self.nodes[host]
-        node.command = self.on_host(host, self.binary, "serve", "--name", node.name, "--workers", 4,
-                                    "--listen", f"{ip(host)}:{CLIENT_PORT}", "--peer-listen", f"{ip(host)}:{PEER_PORT}",
-                                    "--admin-listen", f"127.0.0.1:{ADMIN_PORT}", *self.flags[host])
-        # Release 0.2.0 would reject the flag --insecure.
-        node.start(env={**os.environ, "BROKY_INSECURE": "true"})
+        self.nodes[host] = LabNode(self, host, *map(str, flags))
+        self.nodes[host].start()
 
     def restart(self, host: int) -> None:
         """Kills a node and starts it again, with the current `binary`. Returns when the new process has registered."""
         self.nodes[host].kill()
-        self.start_node(host)
-        self.wait_for(f"n{host} registers", lambda: any(node["is_me"] for node in self.view(host).get("nodes", [])))
+        self.nodes[host].binary = self.binary
+        self.nodes[host].start()
+        self.wait_for(f"n{host} registers", lambda: any(node["is_me"] for node in self.nodes[host].view().get("nodes", [])))
 
     def addresses(self, hosts: Iterable[int]) -> str:
         """The value of `--server` for these nodes."""
         return ",".join(f"{ip(host)}:{CLIENT_PORT}" for host in hosts)
 
-    def page(self, host: int, path: str) -> str:
-        """A page of a node's admin port."""
-        try:
-            with closing(self.connect(host, "127.0.0.1", ADMIN_PORT)) as connection:
-                connection.request("GET", path)
-                answer = connection.getresponse()
-                text = answer.read().decode()
-        except (OSError, HTTPException) as error:
-            raise NoAnswer(f"n{host} does not answer {path}: {error}") from None
-        if answer.status != 200:
-            raise NoAnswer(f"n{host} answers {path} with {answer.status}: {text}")
-        return text
-
-    def answers(self, host: int, path: str) -> bool:
-        try:
-            self.page(host, path)
-        except NoAnswer:
-            return False
-        return True
-
     def status(self, host: int) -> Any:
-        return json.loads(self.page(host, "/status"))
-
-    def view(self, host: int) -> dict[str, Any]:
-        """The cluster, as a node sees it. Empty while the node starts."""
-        try:
-            return dict(self.status(host).get("cluster") or {})
-        except NoAnswer:
-            return {}
+        return self.nodes[host].report("/status")
 
     def is_whole(self) -> bool:
         """Whether each node knows all nodes, and sees all copies in sync and no moves."""
         faults = ("leaderless", "under_replicated", "moving", "misplaced")
-        views = (self.view(host) for host in self.nodes)
+        views = (node.view() for node in self.nodes.values())
         return all(view and len(view["nodes"]) == len(self.nodes) and not any(view[it] for it in faults) for view in views)
 
     def total(self, hosts: Iterable[int], name: str) -> int:
         """The sum of all series of a metric at these nodes."""
-        pages = "".join(self.page(host, "/metrics") for host in hosts)
+        pages = "".join(self.nodes[host].page("/metrics") for host in hosts)
         values = re.findall(rf"^{name}(?:{{.*}})? (\S+)$", pages, re.MULTILINE)
         assert values, f"there is no metric {name}"
         return int(sum(map(float, values)))
+
+
+class LabNode(Node):
+    """The node of a host. Its admin port listens on that host's loopback interface."""
+
+    def __init__(self, lab: Lab, host: int, *flags: str) -> None:
+        addresses = (f"{ip(host)}:{CLIENT_PORT}", f"{ip(host)}:{PEER_PORT}", f"127.0.0.1:{ADMIN_PORT}")
+        super().__init__(lab, f"n{host}", lab.binary, "--workers", "4", *flags, addresses=addresses)
+        self.lab = lab
+        self.host = host
+        # Release 0.2.0 would reject the flag --insecure.
+        self.wrapper = lab.on_host(host, "env", "BROKY_INSECURE=true")
+
+    def get(self, path: str, seconds: float = 5) -> str | None:
+        with self.lab.inside(self.host):
+            return super().get(path, max(seconds, 10))
 
 
 def both_ways(these: Iterable[int], those: Sequence[int]) -> list[tuple[int, int]]:

@@ -14,14 +14,13 @@ import resource
 import subprocess
 import sys
 import time
-import zipfile
 from argparse import Namespace
 
 from checks.network.clients import MEASURE_SECONDS, WARMUP_SECONDS, plain_tcp_rate, producer, subscriber
 from checks.network.lab import Lab
 from checks.network.parts import run
 from checks.nodes import Server, cpu_seconds
-from checks.script import new_parser
+from checks.script import new_parser, unpack_wheel
 
 THREE = [0, 1, 2]
 SUBSCRIPTIONS = 30_000
@@ -96,10 +95,8 @@ def speed(args: Namespace) -> str:
 def python(net: Lab, wheel: str | None, program: str) -> subprocess.Popen[bytes]:
     """Starts a program with the Python client on the last host."""
     assert wheel, "this part needs --wheel: run scripts/build-wheel"
-    with zipfile.ZipFile(wheel) as archive:
-        archive.extractall(net.folder / "wheel")
     return net.spawn(net.on_host(net.size - 1, sys.executable, "-c", program, net.addresses([0])),
-                     env={**os.environ, "PYTHONPATH": str(net.folder / "wheel")}, stdout=subprocess.PIPE)
+                     env={**os.environ, "PYTHONPATH": unpack_wheel(wheel, net.folder / "wheel")}, stdout=subprocess.PIPE)
 
 
 def threads(args: Namespace) -> str:

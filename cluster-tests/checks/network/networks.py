@@ -26,9 +26,9 @@ from argparse import Namespace
 from checks.network.clients import Flow, Probe, Watch, command, producer, subscriber
 from checks.network.lab import QUEUE_MS, Lab, ip, peers
 from checks.network.parts import run
+from checks.nodes import MIB
 from checks.script import ROOT, need_binary, new_parser
 
-MIB = 1 << 20
 THREE = [0, 1, 2]
 DEPARTURES = "broky_replication_departures_total"
 

@@ -15,7 +15,6 @@ import json
 import os
 import re
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -25,7 +24,7 @@ from functools import partial
 from typing import Any
 
 from checks.mqtt.wire import leave_session
-from checks.nodes import Cluster, Node, get, port_of, wait_for
+from checks.nodes import Cluster, Node, connect_to, get, wait_for
 from checks.script import ROOT, need_tool, new_parser, side_by_side
 
 RULES = ROOT / "packaging/prometheus/alerts.yml"
@@ -259,8 +258,7 @@ def check_other_settings(cluster: Cluster) -> str:
     with cluster:
         prometheus = Prometheus(cluster)
         # A node keeps a quarter of its open files for other uses.
-        address = ("127.0.0.1", port_of(cluster.clients[0]))
-        connections = [socket.create_connection(address) for _ in range(FILES_MAX * 3 // 4 - 10)]
+        connections = [connect_to(cluster.clients[0]) for _ in range(FILES_MAX * 3 // 4 - 10)]
         for connection in connections:
             connection.sendall(HTTP2_START)
         prometheus.expect("clients that leave connections open", "BrokyPortNearlyFull")

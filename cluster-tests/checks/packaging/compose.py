@@ -12,7 +12,6 @@ engine, it exits with 69.
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import re
@@ -20,15 +19,16 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
 
 from checks.kept import CREATE_GROUP, Kept
 from checks.mqtt.wire import leave_session
-from checks.nodes import OWN_PORTS, get, wait_for
-from checks.script import ROOT, exit_on_sigterm, need_binary, unavailable
-from checks.traffic import Client
+from checks.nodes import OWN_PORTS, get, wait_for, wait_for_value
+from checks.script import ROOT, need_binary, plain_parser, unavailable
+from checks.traffic import Client, expect_once_and_in_order
 
 if TYPE_CHECKING:
     from typing import Self
@@ -37,6 +37,7 @@ NAMES = ["n1", "n2", "n3"]
 KEYS = 6
 LINES_PER_KEY = 15000
 LINES_PER_SECOND = 1500
+PUSHED = Counter({f"check.{number}": LINES_PER_KEY for number in range(KEYS)})
 # A third of the readers of many addresses is at any one node, so that one is at the victim long before so many.
 READERS_MAX = 30
 # An unoptimized node on a busy machine.
@@ -103,15 +104,7 @@ class Cluster:
         return outlook
 
     def raft_leader(self) -> str:
-        leader = ""
-
-        def is_known() -> str:
-            nonlocal leader
-            leader = str((self.status("n1") or {"raft": {}})["raft"].get("leader") or "")
-            return leader
-
-        wait("a raft leader", is_known)
-        return leader
+        return str(wait_for_value("a raft leader", lambda: (self.status("n1") or {"raft": {}})["raft"].get("leader"), PATIENCE_SECONDS))
 
     def subscriptions(self, *names: str) -> float:
         metrics = "".join(self.get(name, "/metrics") or "" for name in names)
@@ -147,7 +140,6 @@ class Cluster:
             self.compose("down", "--volumes", "--remove-orphans", "--timeout", "5", "--rmi", "all")
 
 
-Lines = dict[str, list[str]]  # by key, in the order in which they came
 Processes = list["subprocess.Popen[str]"]
 
 
@@ -159,23 +151,17 @@ class Reader:
         self.process = cluster.run("sub", "check.*", "--count", str(count), *args, stdout=self.lines)
         processes.append(self.process)
 
-    def outcome(self, seconds: float = PATIENCE_SECONDS) -> Lines:
-        """What it read, by key, in the order in which it came."""
+    def check(self, name: str) -> None:
+        """Waits for the end of the reader, which must have all lines once and in order."""
         try:
-            _, words = self.process.communicate(timeout=seconds)
+            _, words = self.process.communicate(timeout=PATIENCE_SECONDS)
         except subprocess.TimeoutExpired:
             self.lines.seek(0)
             raise AssertionError(f"a reader has {self.lines.read().count(10)} lines and waits for more") from None
         assert self.process.returncode == 0, f"a reader ended with {self.process.returncode}: {words}"
         self.lines.seek(0)
-        read: Lines = {}
-        for line in self.lines.read().decode().splitlines():
-            read.setdefault(line.split()[0], []).append(line)
-        return read
-
-
-def lines_of(key: str) -> list[str]:
-    return [f"{key} {number}" for number in range(LINES_PER_KEY)]
+        messages = ((key, number) for key, number in map(str.split, self.lines.read().decode().splitlines()))
+        expect_once_and_in_order(name, messages, PUSHED)
 
 
 def try_every_port(cluster: Cluster) -> None:
@@ -203,12 +189,12 @@ def start_readers(cluster: Cluster, folder: str, processes: Processes, victim: s
     return readers
 
 
-def start_pushers(cluster: Cluster, folder: str, processes: Processes, expected: Lines, survivor: str) -> Processes:
+def start_pushers(cluster: Cluster, folder: str, processes: Processes, survivor: str) -> Processes:
     """One for each key. Half of them know all nodes, half a single one that lives on."""
     pushers: Processes = []
-    for at, (key, lines) in enumerate(expected.items()):
+    for at, key in enumerate(PUSHED):
         source: IO[bytes] = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115 - the pusher reads it
-        source.write("".join(f"{line}\n" for line in lines).encode())
+        source.write("".join(f"{key} {number}\n" for number in range(LINES_PER_KEY)).encode())
         source.seek(0)
         server = ["--server", cluster.addresses(NAMES if at % 2 else [survivor])]
         pushers.append(cluster.run("push", key, "--rate", str(LINES_PER_SECOND), *server, stdin=source))
@@ -216,14 +202,14 @@ def start_pushers(cluster: Cluster, folder: str, processes: Processes, expected:
     return pushers
 
 
-def kill_one(cluster: Cluster, folder: str, processes: Processes, expected: Lines) -> tuple[str, str]:
+def kill_one(cluster: Cluster, folder: str, processes: Processes) -> tuple[str, str]:
     """Kills the raft leader's container while pushes go on. Returns which one it was, and what happened."""
     total = KEYS * LINES_PER_KEY
     victim = cluster.raft_leader()
     survivor, another = [name for name in NAMES if name != victim]
     container = cluster.container(victim)
     readers = start_readers(cluster, folder, processes, victim, survivor, total)
-    pushers = start_pushers(cluster, folder, processes, expected, another)
+    pushers = start_pushers(cluster, folder, processes, another)
     # On a busy machine a kill takes its time. Two thirds of the pushes are left for it.
     time.sleep(LINES_PER_KEY / LINES_PER_SECOND / 3)
     subprocess.run(["docker", "kill", "--signal", "KILL", container], check=True, stdout=subprocess.DEVNULL)
@@ -233,20 +219,20 @@ def kill_one(cluster: Cluster, folder: str, processes: Processes, expected: Line
         _, words = pusher.communicate(timeout=PATIENCE_SECONDS)
         assert pusher.returncode == 0, f"a push ended with {pusher.returncode}: {words[:1000]} .. {words[-300:]}"
     for reader in readers:
-        assert reader.outcome() == expected, "a reader from before the kill misses, repeats or reorders something"
+        reader.check("a reader from before the kill")
     late = Reader(cluster, processes, folder, total, "--from", "earliest", "--server", cluster.addresses([survivor]))
-    assert late.outcome() == expected, "a reader from after the kill misses, repeats or reorders something"
+    late.check("a reader from after the kill")
     return victim, (f"{victim} killed under {KEYS} pushes: {total} lines committed, and read once and in order by "
                     f"{len(readers)} readers from before and one from after")
 
 
-def bring_back(cluster: Cluster, folder: str, processes: Processes, victim: str, expected: Lines) -> str:
+def bring_back(cluster: Cluster, folder: str, processes: Processes, victim: str) -> str:
     """Starts the killed container again and reads everything through it."""
     cluster.compose("start", victim)
     seconds = cluster.wait_until_whole()
     server = ["--server", cluster.addresses([victim])]
     again = Reader(cluster, processes, folder, KEYS * LINES_PER_KEY, "--from", "earliest", *server)
-    assert again.outcome() == expected, "the container that came back misses, repeats or reorders something"
+    again.check("the container that came back")
     return f"{victim} came back: all healthy and in sync after {seconds:.1f} s, everything read through it"
 
 
@@ -285,7 +271,6 @@ def secure(cluster: Cluster, folder: str) -> str:
 def check_failover(cluster: Cluster, folder: str) -> Iterator[str]:
     """Gives a line for each thing that holds; fails with the first that does not."""
     processes: Processes = []
-    expected = {key: lines_of(key) for key in (f"check.{number}" for number in range(KEYS))}
     cluster.environment["BROKY_SAVE_ON_STOP"] = "false"
     try:
         cluster.compose("build")
@@ -294,9 +279,9 @@ def check_failover(cluster: Cluster, folder: str) -> Iterator[str]:
         try_every_port(cluster)
         leave_session(f"127.0.0.1:{cluster.environment['N1_MQTT']}", "device", "commands")
         yield "each of the published ports alone takes pushes and subscriptions, and N1_MQTT takes a session"
-        victim, words = kill_one(cluster, folder, processes, expected)
+        victim, words = kill_one(cluster, folder, processes)
         yield words
-        yield bring_back(cluster, folder, processes, victim, expected)
+        yield bring_back(cluster, folder, processes, victim)
         yield stop(cluster)
         yield secure(cluster, folder)
     finally:
@@ -346,7 +331,7 @@ PARTS = {"failover": check_failover, "saving": check_saving}
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = plain_parser(__doc__)
     parser.add_argument("--binary", type=Path, help="a static broky within target/static")
     parser.add_argument("--part", action="append", choices=PARTS, help="only this part; may be repeated")
     args = parser.parse_args()
@@ -356,7 +341,6 @@ def main() -> None:
     compose = next((command for command in names if succeeds(*command, "version")), None)
     if compose is None:
         unavailable("the program docker-compose is missing", "install Debian's package docker-compose")
-    exit_on_sigterm()
     binary = args.binary
     if binary is None:
         built = subprocess.run([ROOT / "scripts/build-static", "--dev"], stdout=subprocess.PIPE, text=True, check=False)

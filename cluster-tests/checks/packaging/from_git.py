@@ -7,7 +7,6 @@ The Rust program has no lock file, so it gets the newest versions of all librari
 
 from __future__ import annotations
 
-import argparse
 import os
 import re
 import subprocess
@@ -16,7 +15,7 @@ import tempfile
 from pathlib import Path
 
 from checks.nodes import Cluster
-from checks.script import ROOT, exit_on_sigterm
+from checks.script import ROOT, code_blocks, plain_parser
 
 DEFAULT_ADDRESS = "127.0.0.1:7400"
 MANIFEST = f"""
@@ -31,10 +30,9 @@ tokio = {{ version = "1", features = ["macros", "rt"] }}
 
 
 def main() -> None:
-    exit_on_sigterm()
-    argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter).parse_args()
+    plain_parser(__doc__).parse_args()
     os.environ["CARGO_TARGET_DIR"] = str(ROOT / "target/from-git")
-    [python] = re.findall(r"^```python\n(.*?)^```$", (ROOT / "README.md").read_text(), re.MULTILINE | re.DOTALL)
+    [python] = code_blocks("README.md", "python")
     rust = (ROOT / "clients/rust/examples/hello.rs").read_text()
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)

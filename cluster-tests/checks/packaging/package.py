@@ -8,7 +8,6 @@ and a stand-in records the calls of systemctl. So nothing on this machine change
 
 from __future__ import annotations
 
-import argparse
 import os
 import re
 import shutil
@@ -21,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from checks.nodes import Cluster
-from checks.script import ROOT, exit_on_sigterm, need_tool, side_by_side, unavailable
+from checks.script import ROOT, need_tool, plain_parser, side_by_side, unavailable
 
 WITHOUT_RUST = "/usr/bin:/bin"
 USER_TEST = """
@@ -33,8 +32,7 @@ def test_order_arrives(broky_client):
 
 
 def main() -> None:
-    exit_on_sigterm()
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = plain_parser(__doc__)
     parser.add_argument("files", type=Path, metavar="DIR")
     files = parser.parse_args().files.resolve()
     if not list(files.glob("SHA256SUMS-*")):
@@ -44,13 +42,12 @@ def main() -> None:
     need_tool("dpkg")
     with tempfile.TemporaryDirectory() as folder:
         work = Path(folder)
-        passed = side_by_side({
+        side_by_side({
             "checksums": lambda: check_sums(files),
             "wheel": lambda: check_wheel(only(files, "*.whl"), work / "wheel"),
             "archive": lambda: check_archive(only(files, "*.tar.gz"), work / "archive"),
             "Debian package": lambda: Dpkg(only(files, "*.deb"), work / "deb").check(),
         })
-    sys.exit(not passed)
 
 
 def only(folder: Path, pattern: str) -> Path:

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import json
 import secrets
-import sys
 import threading
 import time
 from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from http.client import HTTPException
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
@@ -22,6 +22,7 @@ import jwt
 
 from checks.nodes import FOUR_WORKERS, Cluster, port_of, post, wait_for
 from checks.script import new_parser, run_part
+from checks.traffic import expect_once_and_in_order
 from checks.web.browser import Browser, open_in_firefox
 from checks.web.nginx import Nginx
 
@@ -105,7 +106,7 @@ def expect(name: str, count: int) -> None:
 
 def push(nginx: Nginx, number: int) -> None:
     """Pushes one message for each customer, once."""
-    messages = [{"key": f"order.{customer}.{number % KEYS}", "payload": str(number)} for customer in (*CUSTOMERS, "other")]
+    messages = [{"key": f"order.{customer}.{number % KEYS}", "payload": str(number // KEYS)} for customer in (*CUSTOMERS, "other")]
 
     def is_committed() -> bool:
         with suppress(OSError, HTTPException, ValueError):
@@ -152,15 +153,14 @@ def check(binary: str) -> str:
         pushed = kill_under_load(cluster, nginx)
         expect("message", pushed)
         assert not any(events["gap"] for events in seen.values()), [events["gap"] for events in seen.values()]
-        for node in cluster.nodes:
-            node.kill()
+        cluster.kill_all()
         cluster.start()
         push(nginx, pushed)
         expect("message", pushed + 1)
         logs = nginx.logs() + "".join(node.log_text() for node in cluster.nodes)
         for customer, events in seen.items():
-            got = sorted(((it["key"], int(it["payload"])) for it in events["message"]), key=lambda it: it[0])
-            assert got == sorted((f"order.{customer}.{n % KEYS}", n) for n in range(pushed + 1)), Counter(got).most_common(3)
+            expect_once_and_in_order(customer, ((it["key"], it["payload"]) for it in events["message"]),
+                                     Counter(f"order.{customer}.{n % KEYS}" for n in range(pushed + 1)))
             assert (events["refused"], events["error"]) == (["DENIED"] * 2, []), (events["refused"], events["error"])
             assert [gap["reason"] for gap in events["gap"]] == ["NEW_CLUSTER"], events["gap"]
             assert not any(token.rpartition(".")[2] in logs for token in events["token"]), "a log has a token"
@@ -168,5 +168,4 @@ def check(binary: str) -> str:
 
 
 def main() -> None:
-    arguments = new_parser(__doc__).parse_args()
-    sys.exit(0 if run_part("customers", lambda: check(arguments.binary)) else 1)
+    run_part("customers", partial(check, new_parser(__doc__).parse_args().binary))

@@ -16,25 +16,19 @@ from __future__ import annotations
 
 import base64
 import json
-import re
-import subprocess
-import sys
 import threading
 import time
-import urllib.error
-import urllib.request
 from collections import Counter
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from http.client import HTTPException
 from pathlib import Path
 from typing import Any
 
-from checks.nodes import FOUR_WORKERS, WITHOUT_PROXY, Cluster, get, wait_for
-from checks.script import ROOT, need_tool, new_parser, side_by_side
-from checks.traffic import Counts, Producer, Reader, start_client
+from checks.nodes import FOUR_WORKERS, Cluster, Node, get, new_user, request, wait_for, wait_for_value
+from checks.script import beside, code_blocks, need_tool, new_parser, parts_of, side_by_side
+from checks.traffic import Counts, Producer, Reader, count_next, start_client
 from checks.web.browser import Browser, need_chromium
 from checks.web.nginx import Nginx
 
@@ -99,13 +93,11 @@ def push(nginx: Nginx, messages: list[dict[str, Any]], idempotency_key: str | No
     body = "".join(f"{json.dumps(message)}\n" for message in messages).encode()
     headers = {"Idempotency-Key": idempotency_key} if idempotency_key else {}
     try:
-        with WITHOUT_PROXY.open(urllib.request.Request(f"http://{nginx.address}/v1/push", body, headers), timeout=30) as answer:
-            return [json.loads(line) for line in answer.read().splitlines()]
-    except urllib.error.HTTPError as error:
-        assert error.code in (429, 502, 503, 504), f"a push got {error.code}: {error.read()!r}"
+        status, answer = request(nginx.address, "POST", "/v1/push", body, 30, **headers)
     except (OSError, HTTPException):
-        pass
-    return None
+        return None
+    assert status < 300 or status in (429, 502, 503, 504), f"a push got {status}: {answer!r}"
+    return [json.loads(line) for line in answer.splitlines()] if status < 300 else None
 
 
 def commit(nginx: Nginx, messages: list[dict[str, Any]]) -> None:
@@ -146,25 +138,22 @@ class HttpProducer:
         return outcomes
 
 
-def node_of(cluster: Cluster, subscriber: str) -> int:
-    """The index of the node that serves this subscriber."""
-    names: list[str] = []
+def node_of(cluster: Cluster, subscriber: str) -> Node:
+    """The node that serves this subscriber."""
 
-    def is_listed() -> bool:
+    def only_node() -> str | None:
         listed = json.loads(get(cluster.admins[0], "/subscribers") or "{}").get("subscribers", [])
-        names[:] = [each["node"] for each in listed if each["name"] == subscriber]
-        return len(names) == 1
+        names = [each["node"] for each in listed if each["name"] == subscriber]
+        return names[0] if len(names) == 1 else None
 
-    wait_for(f"one node serves {subscriber}", is_listed)
-    return int(names[0].removeprefix("n")) - 1
+    return cluster.node(wait_for_value(f"one node serves {subscriber}", only_node))
 
 
-def wait_until_in_sync(cluster: Cluster, n: int) -> None:
+def wait_until_in_sync(cluster: Cluster, witness: Node) -> None:
     """Waits until this node holds its copies again."""
 
     def is_in_sync() -> bool:
-        status = json.loads(get(cluster.admins[n], "/status") or "{}").get("cluster") or {"nodes": []}
-        return len([node for node in status["nodes"] if 0 < node["in_sync"] == node["copies"]]) == NODES
+        return len([node for node in witness.view().get("nodes", []) if 0 < node["in_sync"] == node["copies"]]) == NODES
 
     wait_for("all copies are in sync", lambda: cluster.is_ready() and is_in_sync())
 
@@ -173,12 +162,12 @@ def kill_serving_node(cluster: Cluster, page: Page) -> None:
     """Kills the node of the page's stream, and starts it again after the stream has continued at another node."""
     streams, messages = len(page.recorded("ready")), len(page.recorded("message"))
     wait_for("the page gets messages", lambda: len(page.recorded("message")) > messages + 500)
-    n = node_of(cluster, "page")
-    cluster.nodes[n].kill()
+    node = node_of(cluster, "page")
+    node.kill()
     wait_for("the stream continues", lambda: len(page.recorded("ready")) > streams or page.is_closed())
     assert not page.is_closed(), "EventSource gave up"
-    cluster.nodes[n].start()
-    wait_until_in_sync(cluster, n)
+    node.start()
+    wait_until_in_sync(cluster, node)
 
 
 def count_in_order(messages: list[Any]) -> Counts:
@@ -188,9 +177,7 @@ def count_in_order(messages: list[Any]) -> Counts:
     for message in messages:
         if int(message["offset"]) > offsets.get(message["vbucket"], -1):
             offsets[message["vbucket"]] = int(message["offset"])
-            key, number = message["key"], message["payload"]
-            assert number == str(counts[key]), f"the page got message {number} of {key}, not {counts[key]}"
-            counts[key] += 1
+            count_next("the page", counts, message["key"], message["payload"])
     return counts
 
 
@@ -201,18 +188,13 @@ def check_kills(cluster: Cluster, nginx: Nginx, page: Page, token: str) -> str:
     wait_for("the stream is ready", lambda: page.recorded("ready"))
     commands = [Producer(client(f"push-{n}", "push", "--keyed"), f"load.command{n}") for n in range(PRODUCERS)]
     clients = [HttpProducer(nginx, f"load.http{n}") for n in range(PRODUCERS)]
-    is_stopped = threading.Event()
-    with ThreadPoolExecutor(PRODUCERS) as pool:
-        runs = [pool.submit(each.run, is_stopped) for each in clients]
-        try:
-            for command in commands:
-                command.thread.start()
-            for _ in range(KILLS):
-                kill_serving_node(cluster, page)
-        finally:
-            is_stopped.set()
-    for run in runs:
-        run.result()
+    with ExitStack() as running:
+        for each in clients:
+            running.enter_context(beside(each.run))
+        for command in commands:
+            command.thread.start()
+        for _ in range(KILLS):
+            kill_serving_node(cluster, page)
     for command in commands:
         command.finish()
     acked: Counts = sum([*(each.counts() for each in commands), *(each.counts for each in clients)], Counter())
@@ -277,7 +259,7 @@ def check_largest_body(nginx: Nginx) -> None:
 
 def check_manual(nginx: Nginx, page: Page) -> None:
     """The manual's JavaScript prints each value and each later message, also when many keys share a vbucket."""
-    script, = re.findall(r"^```js\n(.*?)^```$", (ROOT / "docs/http.md").read_text(), re.MULTILINE | re.DOTALL)
+    script, = code_blocks("docs/http.md", "js")
     messages = [{"key": f"prices.{n * 7 % 50}", "partition": "one", "payload": "1", "retain": True} for n in range(50)]
     commit(nginx, messages)
     page.open(nginx.address)
@@ -302,14 +284,13 @@ def check_example(cluster: Cluster, nginx: Nginx, page: Page, screenshots: Path 
 
     # Without a node, EventSource must keep its id and retry. A new cluster then rejects the id.
     resumed = len(nginx.resumed_ids())
-    for node in cluster.nodes:
-        node.kill()
+    cluster.kill_all()
     wait_for("the browser retries twice without a node", lambda: len(nginx.resumed_ids()) >= resumed + 2, 20)
     page.expect_state("reconnecting")
     for node in cluster.nodes:
         node.start()
     page.expect_state("starting again")
-    wait_until_in_sync(cluster, 0)
+    wait_until_in_sync(cluster, cluster.nodes[0])
     page.expect_prices(set_prices(nginx, {"gold": "2400.00"}))
 
 
@@ -323,7 +304,7 @@ def site(binary: str, users: str = "") -> Iterator[tuple[Cluster, Nginx, Page]]:
     with cluster:
         nginx.start()
         page = Page(cluster)
-        wait_until_in_sync(cluster, 0)
+        wait_until_in_sync(cluster, cluster.nodes[0])
         yield cluster, nginx, page
         thrown = [event for event in page.browser.events if event.get("method") == "Runtime.exceptionThrown"]
         assert not thrown, thrown
@@ -337,8 +318,8 @@ def main() -> None:
     need_chromium()
 
     def kills() -> str:
-        token, entry = subprocess.check_output([arguments.binary, "token"], text=True).split("\n", 1)
-        with site(arguments.binary, f'[users.page]\nsubscribe = ["load.*"]\n{entry}') as (cluster, nginx, page):
+        token, user = new_user(arguments.binary, "page", 'subscribe = ["load.*"]')
+        with site(arguments.binary, user) as (cluster, nginx, page):
             return check_kills(cluster, nginx, page, token)
 
     def pages() -> str:
@@ -350,4 +331,4 @@ def main() -> None:
             check_example(cluster, nginx, page, arguments.screenshots)
         return "origins, forged events, the largest body, the manual's script and the example"
 
-    sys.exit(0 if side_by_side({"kills": kills, "pages": pages}) else 1)
+    side_by_side(parts_of((kills, pages)))

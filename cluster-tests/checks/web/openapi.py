@@ -9,7 +9,6 @@ import base64
 import hashlib
 import json
 import re
-import sys
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -19,7 +18,7 @@ from itertools import islice
 from typing import Any
 
 from checks.nodes import FOUR_WORKERS, Cluster, get
-from checks.script import ROOT, new_parser, run_part, unavailable
+from checks.script import ROOT, choose, in_turn, new_parser, parts_of, unavailable
 
 try:
     import httpx
@@ -75,10 +74,9 @@ def main() -> None:
     parser.add_argument("--examples", type=int, default=25, help="random requests for each operation")
     parser.add_argument("parts", nargs="*", metavar="PART")
     options = parser.parse_args()
-    parts = {part.__name__: partial(part, options.binary) for part in (served, complete, answers, events, readers)}
+    parts = parts_of((served, complete, answers, events, readers), options.binary)
     parts["generated"] = partial(generated, options.binary, options.seed, options.examples)
-    passed = [run_part(name, parts[name]) for name in options.parts or parts]
-    sys.exit(0 if all(passed) else 1)
+    in_turn(choose(parts, options.parts))
 
 
 class Api(Cluster):

@@ -17,14 +17,13 @@ from __future__ import annotations
 
 import json
 import re
-import resource
 import subprocess
 import time
 from pathlib import Path
 
 from checks.mqtt.wire import connect, leave_session
-from checks.nodes import FOUR_WORKERS, Cluster, get, port_of, wait_for
-from checks.script import new_parser
+from checks.nodes import FOUR_WORKERS, Cluster, get, new_user, port_of, wait_for
+from checks.script import allow_files, new_parser
 from checks.web.browser import FOREIGN, Browser, need_chromium
 
 # A name, key and payload, which the page must show as it is.
@@ -106,10 +105,8 @@ def check_lag(cluster: Cluster, page: Page) -> None:
         cell = f'{row_of("mail")} [data-label="Members"]'
         wait_for(f"the group has {members} members", lambda: page.browser.text(cell) == str(members))
         page.expect(f"{lag:,}", within=row_of("mail"))
-        try:
-            wait_for(f"all views show the lag {lag}", lambda: set(lags(cluster, page).values()) == {str(lag)})
-        except AssertionError as error:
-            raise AssertionError(f"{error}; with {members} members, they show {lags(cluster, page)}") from None
+        wait_for(f"all views show the lag {lag}", lambda: set(lags(cluster, page).values()) == {str(lag)},
+                 explain=lambda: f"(with {members} members, they show {lags(cluster, page)})")
         assert "No subscriber is behind" not in page.browser.text()
         assert "group mail" not in (get(cluster.admins[0], "/subscribers") or "")
 
@@ -236,8 +233,7 @@ def check_queue(cluster: Cluster, page: Page) -> None:
 
 def check_connections(cluster: Cluster, page: Page) -> None:
     """The page names a flood among a thousand connections, and closes its connection."""
-    files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    allow_files()
     devices = [connect(cluster.nodes[n % 3], f"sensor-{n}", expiry=n % 2) for n in range(1000)]
     devices[0].publish_all(((f"state/{n}", b"on") for n in range(30)), retain=True)
     wait_for("each session is listed once", lambda: cluster.nodes[0].report("/mqtt/sessions?prefix=sensor-")["selected"] == 1000)
@@ -297,9 +293,9 @@ def check_deaths(cluster: Cluster, page: Page) -> None:
 
 def check_token(binary: str, page: Page) -> None:
     """With an access file, the page asks for a token, and shows only the messages that its user may read."""
-    token, entry = subprocess.check_output([binary, "token"], text=True).split("\n", 1)
+    token, viewer = new_user(binary, "viewer", 'subscribe = ["orders.*"]')
     cluster = Cluster(binary, "--memory", "32MiB", size=1)
-    cluster.use_access(f'[anonymous]\npush = ["*"]\n[users.viewer]\nsubscribe = ["orders.*"]\n{entry}')
+    cluster.use_access(f'[anonymous]\npush = ["*"]\n{viewer}')
     with cluster:
         cluster.push(b"an order\n", "orders.new")
         page.url = f"http://{cluster.admins[0]}/"
@@ -317,11 +313,10 @@ def check_token(binary: str, page: Page) -> None:
 
 def check_login(binary: str, page: Page) -> None:
     """With TLS, the page shows the cluster only after a login with an admin's token."""
-    (admin, admin_entry), (user, user_entry) = (
-        subprocess.check_output([binary, "token"], text=True).split("\n", 1) for _ in range(2)
-    )
+    admin, admin_table = new_user(binary, "ops", "admin = true")
+    user, user_table = new_user(binary, "app")
     cluster = Cluster(binary, "--memory", "32MiB", size=1)
-    cluster.use_access(f"[users.ops]\nadmin = true\n{admin_entry}[users.app]\n{user_entry}")
+    cluster.use_access(admin_table + user_table)
     node, certificates = cluster.nodes[0], cluster.use_tls()
     # An admin port on loopback has no TLS.
     node.admin_listen = f"0.0.0.0:{port_of(node.admin)}"

@@ -12,13 +12,10 @@ stays down until nginx has answered 502 to each client of its port. Needs Debian
 
 from __future__ import annotations
 
-import re
-import socket
-import sys
 from collections import Counter
 
-from checks.nodes import Cluster, Node, port_of
-from checks.script import ROOT, need_tool, new_parser, run_part
+from checks.nodes import Cluster, Node, is_listening, port_of
+from checks.script import code_blocks, need_tool, new_parser, run_part
 from checks.traffic import Counts, Group, Producer, Reader, start_client
 from checks.web.nginx import temporary_paths
 
@@ -41,16 +38,11 @@ CALLS = ("PushStream", "Subscribe", "Consume")
 
 def documented_server(listen: str, upstream: str) -> str:
     """The block of the manual, with other addresses."""
-    (block,) = re.findall(r"```nginx\n(.*?)```", (ROOT / "docs/deployment.md").read_text(), re.DOTALL)
+    (block,) = code_blocks("docs/deployment.md", "nginx")
     for old, new in (("listen 7500 ", f"listen {listen} "), ("grpc://127.0.0.1:7400;", f"grpc://{upstream};")):
         assert block.count(old) == 1, f"the nginx block of docs/deployment.md lacks {old}"
         block = block.replace(old, new)
-    return str(block)
-
-
-def is_listening(address: str) -> bool:
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port_of(address))) == 0
+    return block
 
 
 class Proxy:
@@ -145,4 +137,4 @@ def check(binary: str) -> str:
 def main() -> None:
     binary = new_parser(__doc__).parse_args().binary
     need_tool("nginx")
-    sys.exit(0 if run_part("a rolling restart behind nginx", lambda: check(binary)) else 1)
+    run_part("a rolling restart behind nginx", lambda: check(binary))
