@@ -15,7 +15,7 @@
 use std::collections::HashMap;
 use std::num::NonZeroUsize;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
 use broky_proto::units::parse_bytes;
@@ -73,12 +73,18 @@ pub struct Meter {
     /// since `start`.
     sent_at_ns: AtomicU64,
     connections: AtomicUsize,
+    joins: OnceLock<Arc<Meter>>,
 }
 
 impl Meter {
     pub(crate) fn new(limit: Limit) -> Self {
         let (sent_at_ns, connections) = (AtomicU64::new(0), AtomicUsize::new(0));
-        Self { limit, start: Instant::now(), sent_at_ns, connections }
+        Self { limit, start: Instant::now(), sent_at_ns, connections, joins: OnceLock::new() }
+    }
+
+    /// A second meter with the same limit, for the connections that carry only the join of a worker.
+    pub(crate) fn joins(&self) -> &Arc<Self> {
+        self.joins.get_or_init(|| Arc::new(Self::new(self.limit)))
     }
 
     /// Whether the user has a limit for pushed bytes.

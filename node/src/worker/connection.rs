@@ -270,6 +270,14 @@ impl Connection {
         Ok(Session::new(self.worker.clone(), self.id, self.gauge(), user, (charge, None)))
     }
 
+    /// A session for a worker's join that takes over its HTTP/1 connection. Joins have a count of their own. Otherwise
+    /// the workers that start first would take the connections that later workers need for their jobs.
+    pub(crate) async fn join_session(&self, headers: &HeaderMap) -> Result<Session, Refusal> {
+        let (user, charge) = self.identify(headers).await?;
+        let counted = self.state.logins.borrow_mut().count_join(&self.worker.clients.access, &user)?;
+        Ok(Session::new(self.worker.clone(), self.id, self.gauge(), user, (charge, counted)))
+    }
+
     async fn identify(&self, headers: &HeaderMap) -> Result<(Arc<User>, Charge), Refusal> {
         self.refusal.clone().map_or(Ok(()), Err)?;
         let charge = self.charge(Purpose::Call, CALL_BYTES)?;

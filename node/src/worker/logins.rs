@@ -58,6 +58,18 @@ impl Logins {
         Ok(Some(counted))
     }
 
+    /// Counts the connection among the joins of a user instead, until the result is dropped.
+    pub(super) fn count_join(
+        &mut self,
+        access: &Access,
+        user: &User,
+    ) -> Result<Option<Arc<CountedConnection>>, Refusal> {
+        let Some(meter) = &user.meter else { return Ok(None) };
+        let counted = access.count_connection(user, meter.joins())?;
+        self.lasting.clear();
+        Ok(Some(Arc::new(counted)))
+    }
+
     /// Whether a user was removed, or has other permissions now.
     pub(super) fn has_changed(&mut self, access: &Access) -> bool {
         self.users.retain(|(_, user)| is_in_use(user));

@@ -161,9 +161,12 @@ async fn call(
     if !connection.has_proof(&credentials) {
         pages.check_host(&head)?;
     }
-    let session = match matches!(route, Route::Progress) {
-        true => connection.uncounted_session(&credentials).await,
-        false => connection.session(&credentials).await,
+    let session = if matches!(route, Route::Progress) {
+        connection.uncounted_session(&credentials).await
+    } else if matches!(route, Route::Jobs(_, Verb::Join)) && head.version < Version::HTTP_2 {
+        connection.join_session(&credentials).await
+    } else {
+        connection.session(&credentials).await
     };
     if let Route::Subscribe = route {
         return events::subscribe(session, head.headers, query).await;

@@ -205,6 +205,20 @@ async fn push_is_bound_by_the_rate_limit() {
 }
 
 #[tokio::test(flavor = "local")]
+async fn joins_have_their_own_limit_and_free_the_place_of_their_connection() {
+    let worker = worker();
+    let [first, second] = [worker.connect(None), worker.connect(None)];
+    let headers = HeaderMap::new();
+    for connection in [&first, &second] {
+        connection.note_tls(true, Some("slow".to_owned()));
+    }
+    first.session(&headers).await.unwrap();
+    let _joined = first.join_session(&headers).await.unwrap();
+    assert!(second.session(&headers).await.is_ok());
+    assert_eq!(second.join_session(&headers).await.err().map(|it| it.code), Some(ErrorCode::Overloaded));
+}
+
+#[tokio::test(flavor = "local")]
 async fn user_is_bound_by_its_limit_of_connections() {
     let worker = worker();
     assert!(connect(&worker, "slow").is_ok());
