@@ -1,4 +1,4 @@
-// These tests cover the cases that only Go has, with a stand-in for a node. scripts/check/clients uses real nodes.
+// These tests use a stand-in for a node. scripts/check/clients uses real nodes.
 package broky
 
 import (
@@ -7,11 +7,13 @@ import (
 	"errors"
 	"io"
 	"io/fs"
+	"log"
 	"net/http"
 	"net/http/httptest"
 	"os"
 	"path"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 )
@@ -156,5 +158,112 @@ func TestTokenFileDoesNotReplaceOwnCertificate(t *testing.T) {
 	client, err := New(Options{Servers: []string{"https://broky.example"}, HTTPClient: &http.Client{Transport: transport}})
 	if err != nil || client.tokenFile != nil {
 		t.Fatal("the client fails, or uses the file:", err)
+	}
+}
+
+func TestTokenReachesExplicitHTTPWithWarning(t *testing.T) {
+	var logged strings.Builder
+	log.SetOutput(&logged)
+	defer log.SetOutput(os.Stderr)
+	t.Setenv("BROKY_TLS_CA", "system")
+	t.Setenv("BROKY_TOKEN", "secret")
+	client := clientOf(t, func(w http.ResponseWriter, r *http.Request) {
+		http.Error(w, r.Header.Get("Authorization"), http.StatusBadRequest)
+	})
+	if _, err := client.Push(context.Background(), Message{Key: "k"}); !strings.Contains(err.Error(), "Bearer secret") {
+		t.Errorf("the error is %v", err)
+	}
+	if !strings.Contains(logged.String(), "token in clear text") {
+		t.Errorf("the log is %q", logged.String())
+	}
+}
+
+// A tightNode has one job. While isFull is set, an open join makes it refuse all other requests.
+type tightNode struct {
+	refuse     func(http.ResponseWriter)
+	isFull     atomic.Bool
+	isTaken    atomic.Bool
+	joins      atomic.Int32
+	extendedMs atomic.Int64
+	hasHurried atomic.Bool
+}
+
+func (n *tightNode) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	switch verb := path.Base(r.URL.Path); {
+	case n.isFull.Load() && n.joins.Load() > 0:
+		n.refuse(w)
+	case verb == "join":
+		n.joins.Add(1)
+		defer n.joins.Add(-1)
+		for ; r.Context().Err() == nil; sleep(r.Context(), heartbeat) {
+			io.WriteString(w, `{"type":"joined","ack_deadline_ms":30000}`)
+			w.(http.Flusher).Flush()
+		}
+	case verb == "take" && !n.isTaken.Swap(true):
+		io.WriteString(w, `{"jobs":[{"receipt":"r"}],"ack_deadline_ms":30000}`)
+	case verb == "extend" && n.joins.Load() == 0:
+		if now := time.Now().UnixMilli(); now-n.extendedMs.Swap(now) < 3000 {
+			n.hasHurried.Store(true)
+		}
+		fallthrough
+	default:
+		io.WriteString(w, "{}")
+	}
+}
+
+// startWorker runs a worker whose handler ends with the test.
+func startWorker(t *testing.T, client *Client) {
+	ctx, stop := context.WithCancel(context.Background())
+	ended := make(chan error)
+	handler := func(context.Context, *Job) error {
+		<-ctx.Done()
+		return nil
+	}
+	go func() { ended <- client.Work(ctx, "mail", handler, WorkOptions{OnError: func(error, *Job) {}}) }()
+	t.Cleanup(func() {
+		stop()
+		<-ended
+	})
+}
+
+func await(t *testing.T, what string, condition func() bool) {
+	for end := time.Now().Add(time.Minute); !condition(); time.Sleep(10 * time.Millisecond) {
+		if time.Now().After(end) {
+			t.Fatal("timed out until", what)
+		}
+	}
+}
+
+func refuseAsNode(w http.ResponseWriter) {
+	http.Error(w, `{"code":"OVERLOADED","retry":true}`, http.StatusServiceUnavailable)
+}
+
+func TestWorkerRunsJobWithRoomForOneConnection(t *testing.T) {
+	for _, refuse := range []func(http.ResponseWriter){
+		refuseAsNode,
+		func(w http.ResponseWriter) { w.WriteHeader(http.StatusTooManyRequests) },
+		func(http.ResponseWriter) { panic(http.ErrAbortHandler) },
+	} {
+		node := &tightNode{refuse: refuse}
+		node.isFull.Store(true)
+		startWorker(t, clientOf(t, node.ServeHTTP))
+		await(t, "the worker has the job", node.isTaken.Load)
+	}
+}
+
+func TestBusyWorkerMakesRoomForAnotherClientAndJoinsAgain(t *testing.T) {
+	node := &tightNode{refuse: refuseAsNode}
+	client := clientOf(t, node.ServeHTTP)
+	startWorker(t, client)
+	await(t, "the worker has joined, and has the job", func() bool { return node.isTaken.Load() && node.joins.Load() == 1 })
+	node.isFull.Store(true)
+	other, _ := New(Options{Servers: []string{strings.TrimSuffix(client.servers[0], "/v1/")}})
+	if err := other.CreateQueue(context.Background(), "other", QueueOptions{}); err != nil {
+		t.Fatal(err)
+	}
+	node.isFull.Store(false)
+	await(t, "the worker joins again", func() bool { return node.joins.Load() == 1 })
+	if !node.hasHurried.Load() {
+		t.Error("without its stream, the worker must show its life again within 3 s")
 	}
 }

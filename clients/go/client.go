@@ -12,6 +12,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"math/rand/v2"
 	"net/http"
 	"net/url"
@@ -108,7 +109,8 @@ func New(options Options) (*Client, error) {
 
 func (c *Client) loadToken(options Options, needsVariables bool) error {
 	if c.tokenFunc != nil {
-		return c.checkEncryption()
+		c.warnOfClearText()
+		return nil
 	}
 	token, err := checkToken(cmp.Or(options.Token, variable("BROKY_TOKEN")))
 	if err != nil {
@@ -116,26 +118,35 @@ func (c *Client) loadToken(options Options, needsVariables bool) error {
 	}
 	c.token.Store(&token)
 	if token != "" {
-		return c.checkEncryption()
+		c.warnOfClearText()
+		return nil
 	}
 	// A node prefers a token to a certificate, so the file would replace the program's own identity.
 	if variable("BROKY_TOKEN_FILE") == "" || hasOwnCertificate(options.HTTPClient) {
 		return nil
 	}
-	if err = c.checkEncryption(); err == nil {
-		c.tokenFile, err = followToken()
+	// The file can be meant for the commands, which would encrypt its token.
+	if server := c.plainServer(); server != "" {
+		return failOrWarn(false, malformed("BROKY_TOKEN_FILE: %s is set, but %s has no TLS", tlsVariable(), server))
 	}
+	c.tokenFile, err = followToken()
 	return failOrWarn(needsVariables, err)
 }
 
-func (c *Client) checkEncryption() error {
-	name := tlsVariable()
+func (c *Client) warnOfClearText() {
+	if server := c.plainServer(); server != "" {
+		slog.Warn("broky: a variable asks for TLS, but a server gets the token in clear text", "variable", tlsVariable(), "server", server)
+	}
+}
+
+// plainServer names a server without TLS although a variable asks for TLS, or is empty.
+func (c *Client) plainServer() string {
 	for _, server := range c.servers {
-		if name != "" && strings.HasPrefix(server, "http:") {
-			return malformed("%s is set, but %s would get the token in clear text: remove http://", name, server)
+		if parsed, err := url.Parse(server); err == nil && parsed.Scheme == "http" && tlsVariable() != "" {
+			return "http://" + parsed.Host
 		}
 	}
-	return nil
+	return ""
 }
 
 // A request is sent until it succeeds, or a retry cannot help.
@@ -176,6 +187,7 @@ func (c *Client) do(ctx context.Context, r request) error {
 	begun := time.Now()
 	deadline := cmp.Or(r.deadline, begun.Add(c.timeout))
 	failedServers := 0
+	refusals := 0
 	var failure *Error
 	isUnknown := false
 	for failures, timeouts := 0, 0; ; failures++ {
@@ -205,6 +217,10 @@ func (c *Client) do(ctx context.Context, r request) error {
 				break
 			}
 			c.turn.CompareAndSwap(turn, turn+1)
+			if ctx.Err() == nil && mayLackRoom(err) {
+				refusals++
+				makeRoom(c.servers, refusals)
+			}
 			if r.isUnrepeatable && isUnknown {
 				failure = err
 				break

@@ -155,6 +155,13 @@ func isSilence(failure *Error) bool {
 	return failure.Code == CodeUnreachable && failure.Cause == ""
 }
 
+// mayLackRoom reports whether a limit of connections can explain a failure. A node without free files closes the
+// connection, and a proxy sends no code.
+func mayLackRoom(failure *Error) bool {
+	isCut := failure.Code == CodeUnreachable && failure.Unknown && !errors.Is(failure, errSilent)
+	return failure.Retry && (failure.Code == "OVERLOADED" || failure.Code == "" || isCut)
+}
+
 func isRetryable(err error) bool {
 	var failure *Error
 	return errors.As(err, &failure) && failure.Retry

@@ -59,7 +59,7 @@ func (l *leases) setDeadline(ackDeadline time.Duration) {
 
 func (l *leases) keep(ctx context.Context) {
 	defer close(l.ended)
-	for l.due.wait(ctx, time.Duration(l.period.Load())) {
+	for l.due.wait(ctx, l.membership.hurried(time.Duration(l.period.Load()))) {
 		sequence := l.arriving.Load()
 		receipts := []string{}
 		l.held.Range(func(receipt, _ any) bool {

@@ -17,26 +17,36 @@ import (
 )
 
 const (
-	hurry     = time.Second      // the first wait of a worker that must reach a node soon: a group awaits its rejoin for 3 s
-	joinAgain = 10 * time.Second // after a proxy has refused or buffered a join
-	joinsMax  = 3                // open streams of one worker
+	hurry       = time.Second      // the first wait of a worker that must reach a node soon: a group awaits its rejoin for 3 s
+	joinAgain   = 10 * time.Second // after a proxy has refused or buffered a join
+	joinsMax    = 3                // open streams of one worker
+	absence     = 3 * time.Second  // after the end of its stream, a worker keeps its jobs if the group hears it late in this time
+	refusalsMax = 2                // of one call, beyond one for each server; then the workers close their streams
+	roomWaitMax = 320 * time.Second
 )
+
+// liveStreams has the server of each joinStream of this process that shows life.
+var liveStreams sync.Map
 
 // A membership keeps a stream open that shows the group that this worker lives. The group takes the end of that stream
 // for a crash, unless the worker joins again within 3 s. So a silent stream stays open until a node has confirmed a newer one.
+//
+// The stream needs a connection, and calls matter more. At a limit of connections, the worker runs without a stream for a while.
 type membership struct {
 	client    *Client
 	queue     string
 	id        string
 	name      string
 	onJoin    func(ackDeadline time.Duration)
+	onAbsence func()
 	ctx       context.Context // ends all streams
 	cancel    context.CancelFunc
 	begun     sync.Once
 	tried     alarm // rings after a join, and after each server has failed
 	hasJoined atomic.Bool
 	hasLeft   atomic.Bool
-	outage    atomic.Pointer[Error] // set while all servers are down
+	outage    atomic.Pointer[Error]     // set while all servers are down
+	cutAt     atomic.Pointer[time.Time] // when the worker has last found no room for its stream
 	mutex     sync.Mutex
 	streams   []*joinStream // oldest first
 }
@@ -45,6 +55,7 @@ type joinStream struct {
 	close       context.CancelFunc
 	watchdog    *watchdog
 	isConfirmed atomic.Bool
+	hasMadeRoom atomic.Bool
 }
 
 type joinOutcome int
@@ -54,16 +65,41 @@ const (
 	joinSilent
 	joinRefused // a retry will not help soon
 	joinDown    // a take would fail too
+	joinFull    // the server has no room
+	joinClosed  // by makeRoom
 	joinFailed
 )
 
-func newMembership(ctx context.Context, client *Client, queue, name string, onJoin func(time.Duration)) *membership {
+func newMembership(ctx context.Context, client *Client, queue, name string, onJoin func(time.Duration), onAbsence func()) *membership {
 	if name == "" {
 		name = strings.Replace(client.name, "@", fmt.Sprintf("[%d]@", os.Getpid()), 1)
 	}
-	m := &membership{client: client, queue: queue, id: strconv.FormatUint(rand.Uint64(), 36), name: name, onJoin: onJoin, tried: newAlarm()}
+	m := &membership{client: client, queue: queue, id: strconv.FormatUint(rand.Uint64(), 36), name: name, onJoin: onJoin, onAbsence: onAbsence}
+	m.tried = newAlarm()
 	m.ctx, m.cancel = context.WithCancel(context.WithoutCancel(ctx))
 	return m
+}
+
+// makeRoom closes the streams at these servers when a call has met too many refusals. The clients of a process can share a limit.
+func makeRoom(servers []string, refusals int) {
+	if refusals < len(servers)+refusalsMax {
+		return
+	}
+	liveStreams.Range(func(key, server any) bool {
+		if stream := key.(*joinStream); slices.Contains(servers, server.(string)) {
+			stream.hasMadeRoom.Store(true)
+			stream.close()
+		}
+		return true
+	})
+}
+
+// hurried shortens a wait when the worker has just lost its stream for lack of room. Frequent requests must then show that it lives.
+func (m *membership) hurried(wait time.Duration) time.Duration {
+	if cutAt := m.cutAt.Load(); cutAt != nil && time.Since(*cutAt) < absence && m.hasJoined.Load() {
+		return min(wait, tick)
+	}
+	return wait
 }
 
 // begin waits until the worker has joined, or has tried each server. It outlasts an outage, because the first jobs after
@@ -113,6 +149,7 @@ func (m *membership) keep() {
 	failures := 0
 	silences := 0
 	downs := 0
+	roomWait := joinAgain
 	for turn := m.client.turn.Load(); !m.hasLeft.Load(); turn++ {
 		limit := attemptTimeout
 		if m.hasJoined.Load() {
@@ -129,8 +166,19 @@ func (m *membership) keep() {
 		if outcome == joinConfirmed {
 			failures = 0
 			silences = 0
+			roomWait = joinAgain
 		} else if outcome == joinSilent {
 			silences++
+		}
+		if outcome == joinClosed || outcome == joinFull && failures%servers == 0 {
+			now := time.Now()
+			m.cutAt.Store(&now)
+			m.onAbsence()
+			m.tried.ring()
+			sleep(m.ctx, roomWait)
+			roomWait = min(2*roomWait, roomWaitMax)
+			failures = 0
+			continue
 		}
 		// A second round tells a node that has stalled from a proxy that buffers.
 		if failures%servers > 0 || outcome == joinSilent && failures == servers {
@@ -167,6 +215,7 @@ func (m *membership) join(server string, limit time.Duration) (joinOutcome, *Err
 	select {
 	case <-silent:
 		outcome = joinSilent
+		liveStreams.Delete(stream)
 		m.client.connections.abandon(limit)
 		if !m.hasJoined.Load() {
 			stream.close()
@@ -177,7 +226,12 @@ func (m *membership) join(server string, limit time.Duration) (joinOutcome, *Err
 			outcome = joinRefused
 		} else if failure.Code == "NOT_READY" || failure.Code == CodeUnreachable && !failure.Unknown {
 			outcome = joinDown
+		} else if failure.Code == "OVERLOADED" {
+			outcome = joinFull
 		}
+	}
+	if stream.hasMadeRoom.Load() {
+		return joinClosed, failure
 	}
 	if stream.isConfirmed.Load() {
 		return joinConfirmed, failure
@@ -206,6 +260,7 @@ func (m *membership) read(ctx context.Context, stream *joinStream, server, token
 		if err := lines.Decode(&event); err != nil {
 			return unreachable(server, err)
 		}
+		liveStreams.Store(stream, server)
 		switch event.Type {
 		case "end":
 			return event.asError()
@@ -239,6 +294,7 @@ func (m *membership) closeOlder(stream *joinStream) {
 func (m *membership) remove(stream *joinStream) {
 	stream.close()
 	stream.watchdog.stop()
+	liveStreams.Delete(stream)
 	m.mutex.Lock()
 	defer m.mutex.Unlock()
 	m.streams = slices.DeleteFunc(m.streams, func(it *joinStream) bool { return it == stream })

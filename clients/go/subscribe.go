@@ -159,6 +159,9 @@ func (s *Subscription) connect(deadline time.Time) *Error {
 		if !s.canRecover(err, token, isFresh) {
 			return err
 		}
+		if s.ctx.Err() == nil && mayLackRoom(err) {
+			makeRoom(s.client.servers, s.failures)
+		}
 		failure = moreTelling(failure, err)
 	}
 }

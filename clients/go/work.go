@@ -135,7 +135,7 @@ func (c *Client) Work(ctx context.Context, queue string, handler Handler, option
 	}
 	options.Concurrency = max(options.Concurrency, 1)
 	w := &worker{WorkOptions: options, client: c, queue: queue, handler: handler, sequence: 1, freed: newAlarm()}
-	w.membership = newMembership(ctx, c, queue, options.Name, w.noteJoin)
+	w.membership = newMembership(ctx, c, queue, options.Name, w.noteJoin, func() { w.leases.due.ring() })
 	defer w.membership.leave()
 	w.leases = keepLeases(ctx, c, queue, w.membership, w.report)
 	defer w.leases.close()
@@ -223,9 +223,10 @@ func (w *worker) take(ctx context.Context) error {
 		AckDeadlineMs int64   `json:"ack_deadline_ms"`
 		TimeLimitMs   int64   `json:"time_limit_ms"`
 	}
-	q := query{}.set("max", min(w.Concurrency-int(w.busy.Load()), takeMax)).set("wait_ms", pollWait)
+	wait := w.membership.hurried(pollWait)
+	q := query{}.set("max", min(w.Concurrency-int(w.busy.Load()), takeMax)).set("wait_ms", wait)
 	// An interrupted poll could lose an answer on its way, whose jobs would then wait for the end of the worker.
-	poll := request{path: pathOf(w.queue, "take"), query: q, wait: pollWait, outlivesContext: true, accept: into(&taken)}
+	poll := request{path: pathOf(w.queue, "take"), query: q, wait: wait, outlivesContext: true, accept: into(&taken)}
 	poll.onOutage = w.report
 	member := w.membership.member()
 	if member != "" {

@@ -30,6 +30,9 @@ const FIRST_UPLOAD_MS = 10_000; // leaves time for a retry, because the connecti
 const HURRY_MS = 1000; // the first wait of a worker that must reach a node soon: a group awaits its rejoin for 3 s
 const JOIN_AGAIN_MS = 10_000; // after a proxy has refused or buffered a join
 const JOINS_MAX = 3; // open streams of one worker
+const ABSENCE_MS = 3000; // after the end of its stream, a worker keeps its jobs if the group hears it late in this time
+const REFUSALS_MAX = 2; // of one call, beyond one for each server; then the workers close their streams
+const ROOM_WAIT_MAX_MS = 320_000;
 const OVERDUE_MAX = 100; // handlers that ignore the time limit, beyond the worker's concurrency
 const PRODUCERS_MAX = 32; // a vbucket remembers 1,024 producers of all clients
 const PROGRESS_MS = 1000;
@@ -588,16 +591,12 @@ class Link {
     this.#tls = loadOrWarn(needsVariables, () => NodeTls.fromVariables(areUrls));
     this.servers = stated.map((it) => rootOf(it, this.#tls ? "https" : "http"));
     const plain = tlsVariable && this.servers.find((it) => it.startsWith("http:"));
-    const checkEncryption = () => {
-      if (plain) throw new TypeError(`${tlsVariable} is set, but ${new URL(plain).origin} would get the token in clear text: remove http://`);
-    };
     if (token === undefined) token = checkToken(variable("BROKY_TOKEN"));
-    if (token) checkEncryption();
+    if (token && plain) console.error(`broky: ${tlsVariable} is set, but ${new URL(plain).origin} gets the token in clear text`);
     if (token === undefined && variable("BROKY_TOKEN_FILE")) {
-      this.#tokenFile = loadOrWarn(needsVariables, () => {
-        checkEncryption();
-        return followToken();
-      });
+      // The file can be meant for the commands, which would encrypt its token.
+      if (plain) console.error(`broky: ignoring BROKY_TOKEN_FILE: ${tlsVariable} is set, but ${new URL(plain).origin} has no TLS`);
+      else this.#tokenFile = loadOrWarn(needsVariables, followToken);
       token = this.#tokenFile;
     }
     this.#turn = Math.floor(Math.random() * this.servers.length);
@@ -698,6 +697,7 @@ class Link {
     let failure;
     let isUnknown = false;
     let failedServers = 0;
+    let refusals = 0;
     for (let failures = 0, timeouts = 0; performance.now() < deadline && !stop?.aborted; failures++) {
       const leftMs = deadline - performance.now();
       const used = await this.credentials();
@@ -718,6 +718,7 @@ class Link {
         if (!this.renewToken(error, used)) {
           if (!error.retry || error.code === "BACKLOG_FULL") break;
           this.leave(turn);
+          if (!attempt.isSilent && mayLackRoom(error)) Membership.makeRoom(this.servers, ++refusals);
           if (call.isUnrepeatable && isUnknown) throw error;
           if (++failedServers === this.servers.length) call.onOutage?.(failure);
         }
@@ -947,7 +948,8 @@ class Worker {
     this.#queue = pathOf(queue, "");
     this.#handler = handler;
     this.#options = { concurrency, name, create, signal, onError, onGap };
-    this.#membership = new Membership(link, this.#queue, name, (deadlineMs) => this.#noteJoin(deadlineMs));
+    const onAbsence = () => this.#leases.extendNow();
+    this.#membership = new Membership(link, this.#queue, name, (deadlineMs) => this.#noteJoin(deadlineMs), onAbsence);
     this.#leases = new Leases(link, this.#queue, this.#membership, (error) => this.#report(error));
   }
 
@@ -1020,11 +1022,12 @@ class Worker {
     const { name, signal, onGap } = this.#options;
     const { member } = this.#membership;
     const sequence = member ? this.#sequence : undefined;
+    const waitMs = this.#membership.isAbsent() ? TICK_MS : POLL_MS;
     /** @type {Call} */
     const call = {
       path: `${this.#queue}take`,
-      query: { max, waitMs: POLL_MS, member, sequence, name: member && name },
-      waitMs: POLL_MS,
+      query: { max, waitMs, member, sequence, name: member && name },
+      waitMs,
       // An aborted poll could lose an answer on its way, whose jobs would then wait for the end of the worker.
       stop: signal,
       onHead: () => (this.#leases.arriving = sequence),
@@ -1195,7 +1198,7 @@ class Leases {
   async keep() {
     while (!this.#closed.signal.aborted) {
       if (this.held.size > 0 || this.arriving) await this.#extend([...this.held.keys()]);
-      await this.#alarm.wait(this.#periodMs);
+      await this.#alarm.wait(this.#membership.isAbsent() ? Math.min(TICK_MS, this.#periodMs) : this.#periodMs);
     }
   }
 
@@ -1242,14 +1245,22 @@ class Leases {
 /**
  * Keeps a stream open that shows the group that this worker lives. The group takes the end of that stream for a crash,
  * unless the worker joins again within 3 s. So a silent stream stays open until a node has confirmed a newer one.
+ *
+ * The stream needs a connection, and calls matter more. At a limit of connections, the worker runs without a stream for a while.
  */
 class Membership {
+  /** @type {Map<AbortController, string>} */
+  static #live = new Map(); // the server of each stream of this process that shows life
+  static #noRoom = new Error("a call needs the connection");
+
   /** @type {string | undefined} */
   member; // set by the first join, because a node before 0.6.0 rejects the parameter
   #link;
   #queue;
   #query;
   #onJoin;
+  #onAbsence;
+  #absentUntil = 0;
   /** @type {AbortController[]} */
   #streams = []; // oldest first
   /** @type {Promise<void> | undefined} */
@@ -1263,12 +1274,29 @@ class Membership {
    * @param {string} queue
    * @param {string} name
    * @param {(deadlineMs: number) => void} onJoin
+   * @param {() => void} onAbsence
    */
-  constructor(link, queue, name, onJoin) {
+  constructor(link, queue, name, onJoin, onAbsence) {
     this.#link = link;
     this.#queue = queue;
     this.#query = { member: crypto.getRandomValues(new BigUint64Array(1))[0].toString(36), name };
     this.#onJoin = onJoin;
+    this.#onAbsence = onAbsence;
+  }
+
+  /**
+   * Closes the streams at these servers when a call has met too many refusals. The clients of a process can share a limit.
+   * @param {string[]} servers
+   * @param {number} refusals
+   */
+  static makeRoom(servers, refusals) {
+    if (refusals < servers.length + REFUSALS_MAX) return;
+    for (const [stream, server] of Membership.#live) if (servers.includes(server)) stream.abort(Membership.#noRoom);
+  }
+
+  /** Whether the worker has just lost its stream for lack of room. Frequent requests must then show that it lives. */
+  isAbsent() {
+    return performance.now() < this.#absentUntil;
   }
 
   /**
@@ -1319,6 +1347,7 @@ class Membership {
     let failures = 0;
     let silences = 0;
     let downs = 0;
+    let roomWaitMs = JOIN_AGAIN_MS;
     for (let turn = this.#link.turn(); !this.#left.signal.aborted; turn++) {
       const rejoinMs = Math.min(HURRY_MS * 2 ** Math.floor(silences / servers.length), TIMEOUT_MS);
       const outcome = await this.#join(servers[turn % servers.length], this.member ? rejoinMs : ATTEMPT_MS);
@@ -1326,6 +1355,16 @@ class Membership {
       silences = outcome === "joined" ? 0 : silences + Number(outcome === "silent");
       const outage = outcome instanceof BrokyError ? outcome : undefined;
       downs = outage ? downs + 1 : 0;
+      if (outcome === "joined") roomWaitMs = JOIN_AGAIN_MS;
+      if (outcome === "closed" || (outcome === "full" && failures % servers.length === 0)) {
+        this.#onTried();
+        this.#absentUntil = this.member ? performance.now() + ABSENCE_MS : 0;
+        this.#onAbsence();
+        await sleep(roomWaitMs, this.#left.signal);
+        roomWaitMs = Math.min(2 * roomWaitMs, ROOM_WAIT_MAX_MS);
+        failures = 0;
+        continue;
+      }
       if (failures % servers.length > 0) continue;
       // A second round tells a node that has stalled from a proxy that buffers.
       if (outcome === "silent" && failures === servers.length) continue;
@@ -1340,7 +1379,8 @@ class Membership {
    * Opens a stream, and waits until it ends or is silent.
    * @param {string} server
    * @param {number} patienceMs
-   * @returns {Promise<"joined" | "silent" | "refused" | "failed" | BrokyError>} An error means that a take would fail too.
+   * @returns {Promise<"joined" | "silent" | "refused" | "full" | "closed" | "failed" | BrokyError>} `closed` comes from `makeRoom`.
+   *   An error means that a take would fail too.
    */
   #join(server, patienceMs) {
     const stream = new AbortController();
@@ -1349,18 +1389,23 @@ class Membership {
     return new Promise((resolve) => {
       let hasJoined = false;
       const watchdog = new Watchdog(() => {
+        Membership.#live.delete(stream);
         if (!this.member) stream.abort();
         resolve(hasJoined ? "joined" : "silent");
       });
       watchdog.reset(patienceMs);
       const onLife = () => {
         hasJoined = true;
+        Membership.#live.set(stream, server);
         watchdog.reset(SILENCE_MS);
       };
       this.#read(`${server}${this.#queue}join`, stream, onLife).catch((error) => {
         watchdog.stop();
         stream.abort();
         this.#streams = this.#streams.filter((it) => it !== stream);
+        Membership.#live.delete(stream);
+        if (stream.signal.reason === Membership.#noRoom) return resolve("closed");
+        if (!hasJoined && error?.code === "OVERLOADED") return resolve("full");
         // A group, a new token, or the feature level of a new cluster can follow soon.
         const mayPass = error?.cause === "NO_SUCH_GROUP" || ["UNAUTHENTICATED", "UNIMPLEMENTED"].includes(error?.code);
         const isRefused = isFinal(error) && !mayPass;
@@ -1525,7 +1570,9 @@ class Stream {
       try {
         if (used) await this.#read(url, used.headers, this.#link.reporter(server));
       } catch (error) {
-        failure = moreTelling(failure, error instanceof BrokyError ? error : unreachable(url, error));
+        const latest = error instanceof BrokyError ? error : unreachable(url, error);
+        failure = moreTelling(failure, latest);
+        if (this.#slowOpens === 0 && mayLackRoom(latest)) Membership.makeRoom(servers, this.#failures + 1);
         if (used && error instanceof BrokyError) await this.#recover(error, used);
       }
       this.#attempt.abort();
@@ -2096,6 +2143,14 @@ function tlsProblem(error) {
  */
 function isFinal(error) {
   return error instanceof BrokyError && !error.retry;
+}
+
+/**
+ * Whether a limit of connections can explain a failure. A node without free files closes the connection, and a proxy sends no code.
+ * @param {BrokyError} error
+ */
+function mayLackRoom({ code, retry, isUnknown }) {
+  return retry && (code === "OVERLOADED" || code === undefined || (code === "UNREACHABLE" && isUnknown));
 }
 
 /**

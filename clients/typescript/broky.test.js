@@ -1,0 +1,80 @@
+// These tests use a stand-in for a node. Run them with `node --test`.
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { createServer } from "node:http";
+import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+
+import { connect } from "./broky.js";
+
+const REFUSALS = {
+  "a node": (response) => response.writeHead(503).end('{"code":"OVERLOADED","retry":true}'),
+  "a proxy": (response) => response.writeHead(429).end(),
+  "open files": (response) => response.destroy(),
+};
+
+async function serve(t, answer) {
+  const server = createServer(answer).listen(0, "127.0.0.1").unref();
+  await once(server, "listening");
+  t.after(() => server.closeAllConnections());
+  return `http://127.0.0.1:${server.address().port}`;
+}
+
+/** A worker and a node with one job. While `isFull` is set, an open join makes the node refuse all other requests. */
+async function startWorker(t, refuse, isFull) {
+  const node = { isFull, isTaken: false, joins: 0, extendedAt: -Infinity, hasHurried: false };
+  const stop = new AbortController();
+  t.after(() => stop.abort());
+  node.servers = await serve(t, (request, response) => {
+    const verb = request.url.split("?")[0].split("/").pop();
+    if (node.isFull && node.joins > 0) return refuse(response);
+    if (verb === "join") {
+      node.joins++;
+      response.write('{"type":"joined","ack_deadline_ms":30000}\n');
+      const heartbeats = setInterval(() => response.write('{"type":"heartbeat"}\n'), 500);
+      return response.on("close", () => {
+        node.joins--;
+        clearInterval(heartbeats);
+      });
+    }
+    if (verb === "subscribe") return response.writeHead(200, { "content-type": "application/x-ndjson" }).write('{"type":"ready"}\n');
+    if (verb === "extend" && node.joins === 0) {
+      node.hasHurried ||= performance.now() - node.extendedAt < 3000;
+      node.extendedAt = performance.now();
+    }
+    node.isTaken ||= verb === "take";
+    response.end('{"jobs":[{"receipt":"r"}],"gaps":[],"ack_deadline_ms":30000}');
+  });
+  connect({ servers: node.servers }).work("mail", () => once(stop.signal, "abort"), { signal: stop.signal, onError() {} });
+  return node;
+}
+
+async function until(what, condition) {
+  for (const end = performance.now() + 60_000; !condition(); await sleep(10)) assert(performance.now() < end, `timed out until ${what}`);
+}
+
+for (const [limit, refuse] of Object.entries(REFUSALS)) {
+  test(`a worker runs a job when the limit of ${limit} leaves one connection`, async (t) => {
+    const node = await startWorker(t, refuse, true);
+    await until("the worker has the job", () => node.isTaken);
+  });
+}
+
+test("a busy worker makes room for another client, and joins again", async (t) => {
+  const node = await startWorker(t, REFUSALS["a node"], false);
+  await until("the worker has joined, and has the job", () => node.isTaken && node.joins === 1);
+  node.isFull = true;
+  (await connect({ servers: node.servers }).subscribe("*", { onMessage() {} })).close();
+  node.isFull = false;
+  await until("the worker joins again", () => node.joins === 1);
+  assert(node.hasHurried, "without its stream, the worker must show its life again within 3 s");
+});
+
+test("a token reaches an explicit http:// URL beside BROKY_TLS_CA, with a warning", async (t) => {
+  const servers = await serve(t, (request, response) => response.writeHead(400).end(request.headers.authorization));
+  const logged = t.mock.method(console, "error", () => {});
+  process.env.BROKY_TLS_CA = "system";
+  t.after(() => delete process.env.BROKY_TLS_CA);
+  await assert.rejects(connect({ servers, token: "secret" }).push("key", ""), /Bearer secret/);
+  assert.match(logged.mock.calls[0].arguments[0], /token in clear text/);
+});
