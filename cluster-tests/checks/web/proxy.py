@@ -1,0 +1,148 @@
+"""Restarts three nodes in turn, while their clients reach them only through nginx with the block of docs/deployment.md.
+
+    scripts/check proxy [--binary target/release/broky]
+
+nginx has one port for each node, and one that balances over all three. A producer, a subscriber and a worker use each port. A node
+stays down until nginx has answered 502 to each client of its port. Needs Debian's package nginx. Fails when
+
+- a client ends, or reports a loss;
+- a subscriber misses, repeats or reorders a message;
+- a worker misses a message.
+"""
+
+from __future__ import annotations
+
+import re
+import socket
+import sys
+from collections import Counter
+
+from checks.nodes import Cluster, Node, port_of
+from checks.script import ROOT, need_tool, new_parser, run_part
+from checks.traffic import Counts, Group, Producer, Reader, start_client
+from checks.web.nginx import temporary_paths
+
+MAIN = """
+daemon off;
+master_process off;
+pid {folder}/nginx.pid;
+error_log {folder}/error.log warn;
+events {{}}
+http {{
+    log_format calls '$server_port $status $uri';
+    access_log {folder}/calls.log calls;
+    {temporary}
+    upstream all {{ {upstreams} }}
+    {servers}
+}}
+"""
+CALLS = ("PushStream", "Subscribe", "Consume")
+
+
+def documented_server(listen: str, upstream: str) -> str:
+    """The block of the manual, with other addresses."""
+    (block,) = re.findall(r"```nginx\n(.*?)```", (ROOT / "docs/deployment.md").read_text(), re.DOTALL)
+    for old, new in (("listen 7500 ", f"listen {listen} "), ("grpc://127.0.0.1:7400;", f"grpc://{upstream};")):
+        assert block.count(old) == 1, f"the nginx block of docs/deployment.md lacks {old}"
+        block = block.replace(old, new)
+    return str(block)
+
+
+def is_listening(address: str) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port_of(address))) == 0
+
+
+class Proxy:
+    """nginx. `addresses` has its address for each node by name, and for all nodes as `all`."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.folder = cluster.folder / "nginx"
+        self.folder.mkdir()
+        upstreams = {node.name: node.address for node in cluster.nodes} | {"all": "all"}
+        self.addresses = {name: cluster.free_address() for name in upstreams}
+        file = self.folder / "nginx.conf"
+        file.write_text(MAIN.format(
+            folder=self.folder,
+            temporary=temporary_paths(self.folder),
+            upstreams=" ".join(f"server {address};" for address in cluster.clients),
+            servers="".join(documented_server(self.addresses[name], upstream) for name, upstream in upstreams.items()),
+        ))
+        command = [need_tool("nginx"), "-e", "stderr", "-c", str(file)]
+        cluster.serve("nginx", command, lambda: is_listening(self.addresses["all"]))
+
+    def has_failed_each_call(self, node: Node) -> bool:
+        log = (self.folder / "calls.log").read_text()
+        return all(f"{port_of(self.addresses[node.name])} 502 /broky.v1.Broker/{call}\n" in log for call in CALLS)
+
+
+class Clients:
+    """The subscriber, the worker and the producer at one address. The first two read the messages of all producers."""
+
+    def __init__(self, cluster: Cluster, name: str, address: str) -> None:
+        read = ("sub", "load.*", "--format", r"%k %p\n")
+        self.reader = Reader(start_client(cluster, f"subscriber-{name}", *read, server=address))
+        self.group = Group(name)
+        self.group.members.append(start_client(cluster, f"worker-{name}", *read, "--group", name, server=address))
+        self.producer = Producer(start_client(cluster, f"producer-{name}", "push", "--keyed", server=address), f"load.{name}")
+
+    def are_subscribed(self) -> bool:
+        self.check()
+        return all("subscribed to" in client.err.read_text() for client in (self.reader.client, *self.group.members))
+
+    def check(self) -> None:
+        for client in (self.reader.client, self.producer.client, *self.group.members):
+            client.check()
+
+
+def count_pushed(everyone: list[Clients]) -> Counts:
+    return sum((clients.producer.counts() for clients in everyone), Counter())
+
+
+def wait_for_subscribers(everyone: list[Clients]) -> None:
+    """Waits until all subscribers have the messages that were pushed so far."""
+    pushed = count_pushed(everyone)
+    for clients in everyone:
+        clients.reader.wait_for(pushed)
+
+
+def restart(cluster: Cluster, node: Node, proxy: Proxy, everyone: list[Clients]) -> None:
+    def has_failed() -> bool:
+        for clients in everyone:
+            clients.check()
+        return proxy.has_failed_each_call(node)
+
+    cluster.wait_until_may_stop(node)
+    node.stop()
+    cluster.wait_for(f"nginx answers 502 for {node.name}", has_failed)
+    cluster.start()
+    wait_for_subscribers(everyone)
+
+
+def check(binary: str) -> str:
+    cluster = Cluster(binary, "--workers", "2", "--memory", "64MiB", "--vbuckets", "64")
+    # Nothing listens at the published address, so no client can bypass nginx.
+    cluster.add_flags("--advertise", cluster.free_address())
+    with cluster:
+        proxy = Proxy(cluster)
+        everyone = [Clients(cluster, name, address) for name, address in proxy.addresses.items()]
+        cluster.wait_for("all readers have subscribed", lambda: all(clients.are_subscribed() for clients in everyone))
+        for clients in everyone:
+            clients.producer.push(1)
+            clients.producer.thread.start()
+        wait_for_subscribers(everyone)
+        for node in cluster.nodes:
+            restart(cluster, node, proxy, everyone)
+        for clients in everyone:
+            clients.producer.finish()
+        wait_for_subscribers(everyone)
+        pushed = count_pushed(everyone)
+        for clients in everyone:
+            clients.group.wait_for_all(pushed)
+        return f"{len(everyone)} subscribers and {len(everyone)} workers got all {pushed.total()} messages"
+
+
+def main() -> None:
+    binary = new_parser(__doc__).parse_args().binary
+    need_tool("nginx")
+    sys.exit(0 if run_part("a rolling restart behind nginx", lambda: check(binary)) else 1)
