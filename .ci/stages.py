@@ -144,7 +144,7 @@ TABLE = [
     Stage("workers", GATE, STRAINS, "the workers of all four languages: crashes, blocks, pauses, a slow link and time limits",
           f"scripts/check workers --binary {BROKY} --wheel {WHEEL}/*.whl",
           needs=("build-release", "build-wheel", "build-go", "clippy"), tools=("linux", "languages")),
-    Stage("client-packages", GATE, COMPUTES, "tsc, gofmt, go vet and go test for these packages, and for the code in their manual pages",
+    Stage("client-packages", GATE, COMPUTES, "the tests of these packages; tsc, gofmt and go vet for them and their manual pages",
           "scripts/check client-packages", needs=("build-go",), tools=("languages",)),
     Stage("interop", GATE, WAITS, "generated gRPC clients, reflection and promtool", f"scripts/check interop --binary {BROKY}",
           needs=("build-release",), tools=("linux", "clients", "prometheus")),
@@ -247,6 +247,10 @@ TABLE = [
           tools=("linux", "history"), locks="released"),
     Stage("build-0.4.0", (), COMPUTES, "release 0.4.0, with little optimization", "scripts/build-released 0.4.0 --dev",
           tools=("linux", "history"), locks="released"),
+    Stage("build-0.5.0", (), COMPUTES, "release 0.5.0 and its Python client, with little optimization", """
+          scripts/build-released 0.5.0 --dev
+          "$(scripts/build-released 0.5.0 --source)/scripts/build-wheel" --dev --out target/ci/wheel-0.5.0""",
+          tools=("linux", "history", "wheels"), locks="released", variables={"CARGO_INCREMENTAL": "0"}),
     Stage("build-0.3.0", (), COMPUTES, "release 0.3.0, with little optimization", "scripts/build-released 0.3.0 --dev",
           tools=("linux", "history"), locks="released"),
     Stage("build-old-wheel", (), COMPUTES, "the Python client of the last release, without optimization",
@@ -269,6 +273,14 @@ TABLE = [
           f"scripts/check upgrade-workers --binary {BROKY} --wheel {WHEEL}/*.whl --old {OLD} --old-wheel {OLD_WHEEL}/*.whl",
           needs=("build-release", "build-wheel", "build-old", "build-old-wheel", "build-go"),
           tools=("linux", "history", "adapters", "languages")),
+    Stage("released-programs", LONG, STRAINS, "the last release's own tests, checks and examples, on today's packages and nodes",
+          f"scripts/check released-programs --binary {BROKY} --wheel {WHEEL}/*.whl", needs=("build-release", "build-wheel", "build-go"),
+          tools=("linux", "history", "languages", "curl", "browser", "jwt", "mosquitto", "openssl"), minutes_max=HOURS),
+    Stage("upgrade-0.5.0", LONG, STRAINS, "the upgrade from 0.5.0, with its workers, and the refusal of newer features meanwhile", f"""
+          scripts/check upgrade --binary {BROKY} --release 0.5.0 --old target/released/0.5.0/broky-dev
+          scripts/check upgrade-workers --binary {BROKY} --wheel {WHEEL}/*.whl --release 0.5.0 \\
+              --old target/released/0.5.0/broky-dev --old-wheel target/ci/wheel-0.5.0/*.whl""",
+          needs=("build-release", "build-wheel", "build-0.5.0", "build-go"), tools=("linux", "history", "adapters", "languages")),
     Stage("upgrade-0.4.0", LONG, STRAINS, "the upgrade from 0.4.0, and the packages for TypeScript and Go at its nodes", f"""
           scripts/check upgrade --binary {BROKY} --release 0.4.0 --old target/released/0.4.0/broky-dev
           scripts/check clients --binary {BROKY} --old target/released/0.4.0/broky-dev older""",

@@ -1,4 +1,4 @@
-// These tests use a stand-in for a node. scripts/check/clients uses real nodes.
+// These tests use a stand-in for a node. `scripts/check clients` uses real nodes.
 package broky
 
 import (

@@ -25,6 +25,7 @@ CHECKS = {
     "stops": "cluster/stops.py",
     "threads": "cluster/threads.py",
     "interface": "compatibility/interface.py",
+    "released-programs": "compatibility/released_programs.py",
     "upgrade": "compatibility/upgrade.py",
     "upgrade-workers": "compatibility/upgrade_workers.py",
     "environments": "harness/environments.py",

@@ -1,4 +1,4 @@
-"""Checks the packages for TypeScript and Go without a node: their types, their format, and the code in their manual pages.
+"""Checks the packages for TypeScript and Go without a node: their tests, types and format, and the code in their manual pages.
 
 The same tools check the programs in cluster-tests/checks/compatibility/interfaces.
 """
@@ -37,6 +37,7 @@ def typescript(folder: Path) -> str:
     version = re.findall(r'^version = "(.*)"', (ROOT / "Cargo.toml").read_text(), re.MULTILINE)[0]
     assert json.loads((source / "package.json").read_text())["version"] == version, f"package.json must have the version {version}"
     install_typescript(folder)
+    run(source, "node", "--test")
     run(source, "tsc", "--declarationDir", folder / "types")
     is_current = (folder / "types/broky.d.ts").read_text() == (source / "broky.d.ts").read_text()
     assert is_current, "broky.d.ts is out of date: run tsc in clients/typescript"
@@ -52,7 +53,7 @@ def typescript(folder: Path) -> str:
     assert required == run(folder, "node", "--input-type=module", "-e", f'import * as broky from "broky"; {listing}'), required
     lints = ("--skipLibCheck", "--noUnusedLocals", "--noUnusedParameters", "--erasableSyntaxOnly")
     run(folder, "tsc", *options, *lints, install_comparison(folder))
-    return "broky.d.ts is current, require works, and the manual's code has the types of the installed package"
+    return "the package passes its tests, broky.d.ts is current, require works, and the manual's code has the types of the installed package"
 
 
 def go(folder: Path) -> str:

@@ -85,7 +85,7 @@ def certificates(shell: Shell) -> None:
 
 
 def wrong_settings(shell: Shell) -> None:
-    refusal(shell.client(BROKY_SERVER=f"HTTP://{shell.address}"), "token in clear text")
+    refusal(shell.client(BROKY_SERVER=f"HTTP://{shell.address}"), "with TLS")
     refusal(shell.client(BROKY_TLS_CA="", **shell.identity("tls")), "need each other")
     refusal(shell.client(BROKY_TLS_CA=__file__), "BROKY_TLS_CA has no certificate")
     without = shell.client(BROKY_TLS_CA="")
@@ -110,8 +110,8 @@ def foreign_variables(shell: Shell) -> None:
     refusal(secure(BROKY_TOKEN="", BROKY_TOKEN_FILE=missing), "got None")
     refusal(plain(BROKY_TOKEN="", BROKY_TOKEN_FILE=str(file)), "got None")
     refusal(plain(BROKY_SERVER=address, BROKY_TLS_CA="", BROKY_TOKEN="", BROKY_TOKEN_FILE=missing), "got None")
-    refusal(plain(BROKY_TLS_CA=missing), "token in clear text")
-    refusal(plain(BROKY_TLS_CA="", BROKY_TLS_CERT=missing), "token in clear text")
+    refusal(plain(BROKY_TLS_CA=missing), "got Bearer right")
+    refusal(plain(BROKY_TLS_CA="", BROKY_TLS_CERT=missing), "got Bearer right")
 
 
 class Echo(BaseHTTPRequestHandler):

@@ -5,8 +5,7 @@
 Five nodes with four workers are upgraded as docs/upgrades.md says, each to another number of workers. No message, retained value,
 position of a group or job of a backlog may be lost, and no subscriber may get a gap notice. With three copies on five nodes, each
 node fetches history and values from the other version. Meanwhile, the new binary starts on the data directories of a stopped old
-cluster, whose groups must return. At the end, the cluster must refuse an old node.
-The rest depends on the release:
+cluster, whose groups must return. The rest depends on the release:
 
     before 0.4.0  MQTT clients are refused until the last node is upgraded.
     from 0.4.0    Scheduled jobs, dead letters, and the queues and QoS 2 state of MQTT sessions must survive. Two more clusters have
@@ -15,6 +14,8 @@ The rest depends on the release:
     from 0.5.0    Enqueued jobs, names, schedules, rates and MQTT's bodies must survive. Programs on the released and on today's
                   packages for TypeScript and Go run through the upgrade. They need go, node and npm.
     only 0.5.0    While an old node lives, a time limit and `fair` are refused. Afterwards they work.
+    before 0.6.0  At the end, the cluster must refuse an old node.
+    from 0.6.0    A time limit and `fair` must survive. The feature level stays, so an old node must be able to return at the end.
 
 Release 0.2.0 has no backlogs, and saves no groups. Its nodes can skip messages when their copies fall out of sync, which a busy
 machine causes. So a subscriber at such a node may miss a few messages, and a group may miss the same ones. New
@@ -50,6 +51,7 @@ from checks.traffic import KEYS, Client, Counts, Group, Producer, Reader, start_
 T = TypeVar("T")
 WITHOUT_MQTT = ("0.2.0", "0.3.0")
 BEFORE_0_5 = (*WITHOUT_MQTT, "0.4.0")
+BELOW_TODAYS_LEVEL = (*BEFORE_0_5, "0.5.0")  # see ring/src/level.rs
 OLD_WORKERS = 4
 NEW_WORKERS = (1, 4, 16, 2, 7)  # by node
 MEMORY = "256MiB"  # enough for 16 workers, and no message is evicted
@@ -461,8 +463,7 @@ def check_rolling_upgrade(options: argparse.Namespace, drivers: dict[str, list[s
         subjects: list[Subject] = []
         if options.release not in BEFORE_0_5:
             subjects = [EnqueuedJobs(cluster), StoredSchedules(cluster), Bodies(cluster), Programs(cluster, drivers)]
-        if options.release == "0.5.0":
-            subjects.append(TimeLimits(cluster))
+            subjects.append(TimeLimits(cluster, has_old_level=options.release == "0.5.0"))
         for n, node in enumerate(cluster.nodes):
             begun = time.monotonic()
             cluster.wait_until_may_stop(node)
@@ -494,8 +495,21 @@ def check_rolling_upgrade(options: argparse.Namespace, drivers: dict[str, list[s
         outcome += f"; {queues.check()}" if queues else ""
         outcome += "".join(f"; {subject.check()}" for subject in subjects)
         check_mqtt(cluster)
-        check_old_node_is_refused(cluster)
+        if options.release in BELOW_TODAYS_LEVEL:
+            check_old_node_is_refused(cluster)
+        else:
+            check_old_node_returns(cluster, work)
     return outcome
+
+
+def check_old_node_returns(cluster: MixedCluster, work: Work) -> None:
+    """A node returns to the old release with its data directory, and serves all messages and values."""
+    node = cluster.nodes[-1]
+    cluster.wait_until_may_stop(node)
+    node.stop()
+    node.binary = cluster.old
+    cluster.start()
+    work.read_afresh([cluster.size - 1], work.pushed())
 
 
 def check_old_node_is_refused(cluster: MixedCluster) -> None:

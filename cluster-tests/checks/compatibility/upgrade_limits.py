@@ -1,4 +1,4 @@
-"""A queue gets no time limit and no fair turns while a node of 0.5.0 could become its coordinator."""
+"""A queue gets no time limit and no fair turns while a node of 0.5.0 could become its coordinator. Later releases keep both."""
 
 from __future__ import annotations
 
@@ -16,14 +16,21 @@ OPTIONS = (f"time_limit_ms={LIMIT_MS}", "fair=2")
 
 
 class TimeLimits(Caller):
-    def __init__(self, cluster: Cluster) -> None:
+    def __init__(self, cluster: Cluster, has_old_level: bool) -> None:
         super().__init__(cluster)
+        self.has_old_level = has_old_level
         for queue in QUEUES:
             self.call(queue, "create", queue="true", max_attempts=1, ack_deadline_ms=600_000)
+        if not has_old_level:
+            self.set_options()
+
+    def set_options(self) -> None:
+        route = f"/v1/groups/{QUEUES[0]}/update?" + "&".join(OPTIONS)
+        self.cluster.wait_for(f"{QUEUES[0]} accepts a time limit", lambda: post(self.server, route)[0] == 200)
 
     def use(self, n: int) -> None:
         self.server = self.cluster.clients[n]
-        if n not in (1, len(self.cluster.nodes) - 2):
+        if not self.has_old_level or n not in (1, len(self.cluster.nodes) - 2):
             return
         # Each refusal first waits for the feature level, so all run at once.
         paths = [route for queue in QUEUES for route in (f"{queue}/update?", f"new-{queue}/create?queue=true&")]
@@ -45,8 +52,9 @@ class TimeLimits(Caller):
     def check(self) -> str:
         """The limit also ends the run of a caller that knows nothing of it."""
         queue = QUEUES[0]
-        route = f"/v1/groups/{queue}/update?" + "&".join(OPTIONS)
-        self.cluster.wait_for(f"{queue} accepts a time limit", lambda: post(self.server, route)[0] == 200)
+        if self.has_old_level:
+            self.set_options()
+        equal(self.definition(queue).get("fair"), "2", f"the option fair of {queue}")
         self.call(queue, "enqueue", b"hangs")
 
         def is_dead() -> bool:
@@ -55,4 +63,4 @@ class TimeLimits(Caller):
 
         self.cluster.wait_for("the time limit ends a run", is_dead)
         equal(["time limit" in job["error"] for job in self.read(queue)], [True], "whether the dead letter names the time limit")
-        return "a time limit was refused until the last node, and then ended a run"
+        return f"a time limit was {'refused until the last node' if self.has_old_level else 'kept'}, and then ended a run"
