@@ -55,6 +55,7 @@ BELOW_TODAYS_LEVEL = (*BEFORE_0_5, "0.5.0")  # see ring/src/level.rs
 OLD_WORKERS = 4
 NEW_WORKERS = (1, 4, 16, 2, 7)  # by node
 MEMORY = "256MiB"  # enough for 16 workers, and no message is evicted
+FEW_VBUCKETS = ("--vbuckets", "64")  # each one costs an unoptimized node time in each failover
 VALUES = 1000  # retained values before the upgrade
 VALUES_PER_STAGE = 100  # replaced, and as many added
 SKIPPED_MAX = 0.01  # the share of the messages that subscribers at nodes of 0.2.0 may miss
@@ -92,8 +93,8 @@ def main() -> None:
 class MixedCluster(Cluster):
     """A cluster that the old version founds, with data directories."""
 
-    def __init__(self, options: argparse.Namespace, size: int) -> None:
-        super().__init__(options.old, "--memory", MEMORY, size=size, has_data=True)
+    def __init__(self, options: argparse.Namespace, size: int, *flags: str) -> None:
+        super().__init__(options.old, "--memory", MEMORY, *flags, size=size, has_data=True)
         self.add_flags("--advertise", self.free_address(), "--workers", str(OLD_WORKERS))
         self.old, self.new, self.size = options.old, options.binary, size
         self.is_0_2 = options.release == "0.2.0"
@@ -453,7 +454,7 @@ def until(what: str, find: Callable[[], T | None]) -> T:
 
 
 def check_rolling_upgrade(options: argparse.Namespace, drivers: dict[str, list[str]]) -> str:
-    with MixedCluster(options, len(NEW_WORKERS)) as cluster:
+    with MixedCluster(options, len(NEW_WORKERS), *FEW_VBUCKETS) as cluster:
         work = Work(cluster)
         work.start()
         backlog = None if cluster.is_0_2 else Backlog(cluster)
@@ -536,7 +537,7 @@ def check_mqtt(cluster: Cluster) -> None:
 def check_accident(options: argparse.Namespace, old: int) -> str:
     """The upgraded node falls out of sync. Then the two old ones crash, and `old` of them return with the old version."""
     values = {f"v.{key}": "first" for key in range(VALUES)}
-    with MixedCluster(options, 3) as cluster:
+    with MixedCluster(options, 3, *FEW_VBUCKETS) as cluster:
         survivor, *crashed = cluster.nodes
         cluster.retain(0, values)
         cluster.wait_until_may_stop(survivor)
