@@ -76,8 +76,9 @@ def start_client(cluster: Cluster, name: str, *arguments: str, binary: str = "",
 class Producer:
     """Feeds `broky push --keyed`. The command succeeds only when the cluster has acknowledged every line."""
 
-    def __init__(self, client: Client, prefix: str) -> None:
+    def __init__(self, client: Client, prefix: str, tick_seconds: float = TICK_SECONDS) -> None:
         self.client, self.prefix = client, prefix
+        self.tick_seconds = tick_seconds
         self.lines = 0
         self.is_stopped = threading.Event()
         self.thread = threading.Thread(target=self.feed, daemon=True)
@@ -87,7 +88,7 @@ class Producer:
         self.lines += count
 
     def feed(self) -> None:
-        while not self.is_stopped.wait(TICK_SECONDS):
+        while not self.is_stopped.wait(self.tick_seconds):
             self.push(LINES_PER_TICK)
 
     def counts(self) -> Counts:

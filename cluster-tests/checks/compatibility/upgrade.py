@@ -56,6 +56,7 @@ OLD_WORKERS = 4
 NEW_WORKERS = (1, 4, 16, 2, 7)  # by node
 MEMORY = "256MiB"  # enough for 16 workers, and no message is evicted
 FEW_VBUCKETS = ("--vbuckets", "64")  # each one costs an unoptimized node time in each failover
+TICK_SECONDS = 0.5  # of each producer. With 1,000 messages a second, five unoptimized nodes would saturate two cores
 VALUES = 1000  # retained values before the upgrade
 VALUES_PER_STAGE = 100  # replaced, and as many added
 SKIPPED_MAX = 0.01  # the share of the messages that subscribers at nodes of 0.2.0 may miss
@@ -333,21 +334,22 @@ class Work:
     def __init__(self, cluster: MixedCluster) -> None:
         self.cluster = cluster
         nodes = range(cluster.size)
-        self.producers = [Producer(cluster.client("producer", n, "push", "--keyed"), f"m.{n + 1}") for n in nodes]
+        self.producers = [Producer(cluster.client("producer", n, "push", "--keyed"), f"m.{n + 1}", TICK_SECONDS) for n in nodes]
         self.readers = [Reader(cluster.subscribe("subscriber", n, "m.*", "--from", "earliest")) for n in nodes]
         for reader in self.readers:
             reader.may_skip = cluster.is_0_2
         self.busy, self.parked = Group("busy"), Group("parked")
         self.values: dict[str, str] = {}
 
-    def start(self) -> None:
-        """Fills the old cluster, and starts the load."""
+    def fill(self) -> None:
         self.retain(0, {f"v.{key}": "first" for key in range(VALUES)})
         for producer in self.producers:
             producer.push(5 * KEYS)
         self.catch_up()
         self.advance(self.busy, 0)
         self.advance(self.parked, 1)
+
+    def start(self) -> None:
         self.join(self.busy, 2)
         for producer in self.producers:
             producer.thread.start()
@@ -456,15 +458,17 @@ def until(what: str, find: Callable[[], T | None]) -> T:
 def check_rolling_upgrade(options: argparse.Namespace, drivers: dict[str, list[str]]) -> str:
     with MixedCluster(options, len(NEW_WORKERS), *FEW_VBUCKETS) as cluster:
         work = Work(cluster)
-        work.start()
+        work.fill()
         backlog = None if cluster.is_0_2 else Backlog(cluster)
         sleepers = None if options.release in WITHOUT_MQTT else Sleepers(cluster)
         exchanges = None if options.release in WITHOUT_MQTT else Exchanges(cluster)
         queues = Queues(cluster) if options.release == "0.4.0" else None
         subjects: list[Subject] = []
         if options.release not in BEFORE_0_5:
-            subjects = [EnqueuedJobs(cluster), StoredSchedules(cluster), Bodies(cluster), Programs(cluster, drivers)]
-            subjects.append(TimeLimits(cluster, has_old_level=options.release == "0.5.0"))
+            subjects = [EnqueuedJobs(cluster), StoredSchedules(cluster), Bodies(cluster),
+                        TimeLimits(cluster, has_old_level=options.release == "0.5.0"), Programs(cluster, drivers)]
+        # The load begins last, because it slows the preparations down.
+        work.start()
         for n, node in enumerate(cluster.nodes):
             begun = time.monotonic()
             cluster.wait_until_may_stop(node)
