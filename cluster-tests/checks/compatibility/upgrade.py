@@ -5,8 +5,7 @@
 Five nodes with four workers are upgraded as docs/upgrades.md says, each to another number of workers. No message, retained value,
 position of a group or job of a backlog may be lost, and no subscriber may get a gap notice. With three copies on five nodes, each
 node fetches history and values from the other version. Meanwhile, the new binary starts on the data directories of a stopped old
-cluster, whose groups must return. At the end, the cluster must refuse an old node.
-The rest depends on the release:
+cluster, whose groups must return. The rest depends on the release:
 
     before 0.4.0  MQTT clients are refused until the last node is upgraded.
     from 0.4.0    Scheduled jobs, dead letters, and the queues and QoS 2 state of MQTT sessions must survive. Two more clusters have
@@ -15,6 +14,8 @@ The rest depends on the release:
     from 0.5.0    Enqueued jobs, names, schedules, rates and MQTT's bodies must survive. Programs on the released and on today's
                   packages for TypeScript and Go run through the upgrade. They need go, node and npm.
     only 0.5.0    While an old node lives, a time limit and `fair` are refused. Afterwards they work.
+    before 0.6.0  At the end, the cluster must refuse an old node.
+    from 0.6.0    A time limit and `fair` must survive. The feature level stays, so an old node must be able to return at the end.
 
 Release 0.2.0 has no backlogs, and saves no groups. Its nodes can skip messages when their copies fall out of sync, which a busy
 machine causes. So a subscriber at such a node may miss a few messages, and a group may miss the same ones. New
@@ -50,9 +51,12 @@ from checks.traffic import KEYS, Client, Counts, Group, Producer, Reader, start_
 T = TypeVar("T")
 WITHOUT_MQTT = ("0.2.0", "0.3.0")
 BEFORE_0_5 = (*WITHOUT_MQTT, "0.4.0")
+BELOW_TODAYS_LEVEL = (*BEFORE_0_5, "0.5.0")  # see ring/src/level.rs
 OLD_WORKERS = 4
 NEW_WORKERS = (1, 4, 16, 2, 7)  # by node
 MEMORY = "256MiB"  # enough for 16 workers, and no message is evicted
+FEW_VBUCKETS = ("--vbuckets", "64")  # each one costs an unoptimized node time in each failover
+TICK_SECONDS = 0.5  # of each producer. With 1,000 messages a second, five unoptimized nodes would saturate two cores
 VALUES = 1000  # retained values before the upgrade
 VALUES_PER_STAGE = 100  # replaced, and as many added
 SKIPPED_MAX = 0.01  # the share of the messages that subscribers at nodes of 0.2.0 may miss
@@ -90,8 +94,8 @@ def main() -> None:
 class MixedCluster(Cluster):
     """A cluster that the old version founds, with data directories."""
 
-    def __init__(self, options: argparse.Namespace, size: int) -> None:
-        super().__init__(options.old, "--memory", MEMORY, size=size, has_data=True)
+    def __init__(self, options: argparse.Namespace, size: int, *flags: str) -> None:
+        super().__init__(options.old, "--memory", MEMORY, *flags, size=size, has_data=True)
         self.add_flags("--advertise", self.free_address(), "--workers", str(OLD_WORKERS))
         self.old, self.new, self.size = options.old, options.binary, size
         self.is_0_2 = options.release == "0.2.0"
@@ -330,21 +334,22 @@ class Work:
     def __init__(self, cluster: MixedCluster) -> None:
         self.cluster = cluster
         nodes = range(cluster.size)
-        self.producers = [Producer(cluster.client("producer", n, "push", "--keyed"), f"m.{n + 1}") for n in nodes]
+        self.producers = [Producer(cluster.client("producer", n, "push", "--keyed"), f"m.{n + 1}", TICK_SECONDS) for n in nodes]
         self.readers = [Reader(cluster.subscribe("subscriber", n, "m.*", "--from", "earliest")) for n in nodes]
         for reader in self.readers:
             reader.may_skip = cluster.is_0_2
         self.busy, self.parked = Group("busy"), Group("parked")
         self.values: dict[str, str] = {}
 
-    def start(self) -> None:
-        """Fills the old cluster, and starts the load."""
+    def fill(self) -> None:
         self.retain(0, {f"v.{key}": "first" for key in range(VALUES)})
         for producer in self.producers:
             producer.push(5 * KEYS)
         self.catch_up()
         self.advance(self.busy, 0)
         self.advance(self.parked, 1)
+
+    def start(self) -> None:
         self.join(self.busy, 2)
         for producer in self.producers:
             producer.thread.start()
@@ -451,18 +456,19 @@ def until(what: str, find: Callable[[], T | None]) -> T:
 
 
 def check_rolling_upgrade(options: argparse.Namespace, drivers: dict[str, list[str]]) -> str:
-    with MixedCluster(options, len(NEW_WORKERS)) as cluster:
+    with MixedCluster(options, len(NEW_WORKERS), *FEW_VBUCKETS) as cluster:
         work = Work(cluster)
-        work.start()
+        work.fill()
         backlog = None if cluster.is_0_2 else Backlog(cluster)
         sleepers = None if options.release in WITHOUT_MQTT else Sleepers(cluster)
         exchanges = None if options.release in WITHOUT_MQTT else Exchanges(cluster)
         queues = Queues(cluster) if options.release == "0.4.0" else None
         subjects: list[Subject] = []
         if options.release not in BEFORE_0_5:
-            subjects = [EnqueuedJobs(cluster), StoredSchedules(cluster), Bodies(cluster), Programs(cluster, drivers)]
-        if options.release == "0.5.0":
-            subjects.append(TimeLimits(cluster))
+            subjects = [EnqueuedJobs(cluster), StoredSchedules(cluster), Bodies(cluster),
+                        TimeLimits(cluster, has_old_level=options.release == "0.5.0"), Programs(cluster, drivers)]
+        # The load begins last, because it slows the preparations down.
+        work.start()
         for n, node in enumerate(cluster.nodes):
             begun = time.monotonic()
             cluster.wait_until_may_stop(node)
@@ -494,8 +500,21 @@ def check_rolling_upgrade(options: argparse.Namespace, drivers: dict[str, list[s
         outcome += f"; {queues.check()}" if queues else ""
         outcome += "".join(f"; {subject.check()}" for subject in subjects)
         check_mqtt(cluster)
-        check_old_node_is_refused(cluster)
+        if options.release in BELOW_TODAYS_LEVEL:
+            check_old_node_is_refused(cluster)
+        else:
+            check_old_node_returns(cluster, work)
     return outcome
+
+
+def check_old_node_returns(cluster: MixedCluster, work: Work) -> None:
+    """A node returns to the old release with its data directory, and serves all messages and values."""
+    node = cluster.nodes[-1]
+    cluster.wait_until_may_stop(node)
+    node.stop()
+    node.binary = cluster.old
+    cluster.start()
+    work.read_afresh([cluster.size - 1], work.pushed())
 
 
 def check_old_node_is_refused(cluster: MixedCluster) -> None:
@@ -522,7 +541,7 @@ def check_mqtt(cluster: Cluster) -> None:
 def check_accident(options: argparse.Namespace, old: int) -> str:
     """The upgraded node falls out of sync. Then the two old ones crash, and `old` of them return with the old version."""
     values = {f"v.{key}": "first" for key in range(VALUES)}
-    with MixedCluster(options, 3) as cluster:
+    with MixedCluster(options, 3, *FEW_VBUCKETS) as cluster:
         survivor, *crashed = cluster.nodes
         cluster.retain(0, values)
         cluster.wait_until_may_stop(survivor)
