@@ -7,6 +7,8 @@
 
 use broky_proto::v1;
 use croner::parser::Year;
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
 
 use super::{ScheduleError, TEXT_BYTES_MAX, Zones, parse_cron};
 
@@ -56,12 +58,41 @@ pub(crate) fn normalize(schedule: &mut v1::Schedule, zones: &Zones) -> Result<()
     Ok(())
 }
 
-/// A warning about numbered weekdays in an expression that may be from Quartz, whose Sunday is 1. Such an expression has seconds,
-/// and `?` as its day of the month. Spring has the same form and counts as broky does, so the expression is no error.
+/// A warning when Quartz or cron would run the expression on other days than broky does.
 #[must_use]
 pub fn weekday_warning(expression: &str) -> Option<String> {
     let fields: Vec<_> = expression.split_whitespace().skip_while(|field| field.contains('=')).collect();
-    let [_, _, _, "?", _, field, ..] = *fields else { return None };
+    match *fields {
+        [_, _, _, "?", _, weekday, ..] => quartz_warning(weekday),
+        [_, _, day, _, weekday] | [_, _, _, day, _, weekday, ..] => crontab_warning(day, weekday),
+        _ => None,
+    }
+}
+
+/// Vixie cron and cronie need both the day and the weekday when one of the two begins with `*`. For a step such as `*/2`,
+/// broky needs only one of them. Stored schedules rely on that, so the meaning stays.
+fn crontab_warning(day: &str, weekday: &str) -> Option<String> {
+    let is_open = |field: &str| matches!(field.split(',').next(), Some("*" | "?"));
+    let needs_both = is_open(day) || is_open(weekday) || weekday.starts_with('+');
+    let cron_needs_both = day.starts_with('*') || weekday.starts_with('*');
+    (cron_needs_both && !needs_both && !are_both_daily(day, weekday)).then(|| {
+        format!(
+            "the day {day:?} with the weekday {weekday:?} is ambiguous: it runs when either matches; \
+             write \"+{weekday}\" if both must match, as in a crontab"
+        )
+    })
+}
+
+/// Whether both fields match each day of a long month, as `*/1` and `0-6` do.
+fn are_both_daily(day: &str, weekday: &str) -> bool {
+    let Ok(both) = parse_cron(&format!("0 0 {day} * +{weekday}"), Year::Disallowed) else { return false };
+    let mut january = (0..31).flat_map(|days| Timestamp::from_second(days * 86_400));
+    january.all(|midnight| both.is_time_matching(&midnight.to_zoned_datetime(TimeZone::UTC)).unwrap_or(false))
+}
+
+/// An expression with seconds, and with `?` as its day of the month, may be from Quartz, whose Sunday is 1. Spring has the same
+/// form and counts as broky does, so numbered weekdays are no error.
+fn quartz_warning(field: &str) -> Option<String> {
     let quartz = name_weekdays(field, 1)?;
     let unix = name_weekdays(field, 0)?;
     (quartz != unix).then(|| {
@@ -94,8 +125,10 @@ fn rewrite(expression: &str) -> Option<String> {
     }
     let skipped = FIELDS.len().checked_sub(texts.len()).filter(|skipped| *skipped <= 1)?;
     let fields = texts.iter().zip(FIELDS.iter().skip(skipped)).map(|(text, field)| {
-        let items = text.split(',').map(|item| field.rewrite(item).unwrap_or_else(|| item.to_owned()));
-        items.collect::<Vec<_>>().join(",")
+        // A `+` before the weekdays belongs to the whole list.
+        let (sign, list) = text.split_at(usize::from(field.names == WEEKDAYS && text.starts_with('+')));
+        let items = list.split(',').map(|item| field.rewrite(item).unwrap_or_else(|| item.to_owned()));
+        sign.to_owned() + &items.collect::<Vec<_>>().join(",")
     });
     Some(fields.collect::<Vec<_>>().join(" "))
 }
@@ -144,6 +177,7 @@ mod tests {
             ("1,5/10 * 1/2 feb/3 *", "1,5-59/10 * */2 FEB-DEC/3 *"),
             ("0 22-4/2 * NOV-FEB fri-mon", "0 22,0,2,4 * NOV,DEC,JAN,FEB FRI,SAT,SUN,MON"),
             ("0 0 * * 6-0", "0 0 * * SAT,SUN"),
+            ("0 0 */2 * +6-0", "0 0 */2 * +SAT,SUN"),
             ("0 0/5 * * * ? *", "0 */5 * * * ?"),
         ] {
             assert_eq!(stored(given, "").unwrap(), [expected, ""]);
@@ -179,6 +213,30 @@ mod tests {
         }
         for clear in ["0 0 * * 6L", "0 0 0 * * 1-5", "0 0 0 ? * 0-4", "0 0 0 ? * FRI#3", "0 0 0 ? * *"] {
             assert_eq!(weekday_warning(clear), None);
+        }
+    }
+
+    #[test]
+    fn warning_appears_exactly_when_cron_runs_on_other_days() {
+        let days_of = |expression: &str| -> Vec<bool> {
+            let cron = parse_cron(&stored(expression, "").unwrap()[0], Year::Disallowed).unwrap();
+            let midnight = |days| Timestamp::from_second(days * 86_400).unwrap().to_zoned_datetime(TimeZone::UTC);
+            (0..90).map(|days| cron.is_time_matching(&midnight(days)).unwrap()).collect()
+        };
+        for day in ["*", "*,1", "1,*", "*/1", "*/2", "*/9,2", "1/2", "1-7", "1-31", "L"] {
+            for weekday in ["*", "*/1", "*/7", "MON", "0-6", "FRI-MON", "SUN#1"] {
+                let cron_needs_both = day.starts_with('*') || weekday.starts_with('*');
+                let pairs = days_of(&format!("0 0 {day} * *")).into_iter().zip(days_of(&format!("0 0 * * {weekday}")));
+                let in_cron: Vec<_> = pairs.map(|(a, b)| if cron_needs_both { a && b } else { a || b }).collect();
+                let line = format!("0 0 {day} * {weekday}");
+                let differs = days_of(&line) != in_cron;
+                for form in [line.clone(), format!("TZ=UTC {line}"), format!("0 {line}"), format!("0 {line} *")] {
+                    assert_eq!(weekday_warning(&form).is_some(), differs, "{form}");
+                }
+                let advised = format!("0 0 {day} * +{weekday}");
+                assert_eq!(weekday_warning(&advised), None);
+                assert!(!differs || days_of(&advised) == in_cron, "{advised}");
+            }
         }
     }
 }
