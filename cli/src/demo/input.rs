@@ -5,10 +5,13 @@ use broky_shell::text::read_file;
 use bytes::Bytes;
 use svix_ksuid::{Ksuid, KsuidLike as _};
 
+use super::IS_OPTIMIZED;
 use super::args::DemoArgs;
 
 /// The lines to push when the user names no file: broky's own `Cargo.lock`, as a text that is always available.
 const OWN: &str = include_str!("../../../Cargo.lock");
+/// The number of lines without `--lines`. A build without optimization is much slower.
+const LINES: u64 = if IS_OPTIMIZED { 2_000_000 } else { 200_000 };
 /// Lines are spread over this many key_partitions.
 const PARTITIONS: u64 = 64;
 /// Longer lines are cut, so that no message exceeds a limit of the nodes.
@@ -32,6 +35,7 @@ pub(super) struct Input {
 }
 
 /// One message to push.
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Line<'a> {
     pub(super) partition: &'a [u8],
     pub(super) key: &'a [u8],
@@ -50,13 +54,7 @@ impl Input {
             return Err(fail(NO_INPUT, format!("{name} has no lines")));
         }
         let partitions = (0..PARTITIONS).map(|number| format!("part-{number}")).collect();
-        Ok(Self { name, lines, partitions, total: args.lines, run: new_run() })
-    }
-
-    /// Returns the default input, with this many lines.
-    #[cfg(test)]
-    pub(super) fn of_own(lines: u64) -> Self {
-        Self::open(&DemoArgs { file: None, lines, workers: None }).unwrap()
+        Ok(Self { name, lines, partitions, total: args.lines.unwrap_or(LINES), run: new_run() })
     }
 
     /// The uid of the message with this number.
@@ -68,9 +66,10 @@ impl Input {
         uid
     }
 
-    /// The message number in a uid. `None` when the uid does not come from this run.
-    pub(super) fn number_of(&self, uid: &[u8]) -> Option<u64> {
-        Some(u64::from_be_bytes(uid.strip_prefix(&self.run)?.try_into().ok()?))
+    /// The number of a delivered message. `None` when this run has no such message, or the subscriber does not want its key.
+    pub(super) fn number_of(&self, uid: &[u8], delivered: Line<'_>, wants: fn(&[u8]) -> bool) -> Option<u64> {
+        let number = u64::from_be_bytes(uid.strip_prefix(&self.run)?.try_into().ok()?);
+        (number < self.total && self.line(number) == delivered && wants(delivered.key)).then_some(number)
     }
 
     /// Index of the message's key_partition.
@@ -97,4 +96,21 @@ fn new_run() -> Run {
     let ksuid = Ksuid::new(None::<std::time::SystemTime>, None);
     run.iter_mut().zip(ksuid.bytes()).for_each(|(to, from)| *to = *from);
     run
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn altered_foreign_or_unwanted_message_has_no_number() {
+        let input = Input::open(&DemoArgs { file: None, lines: Some(8), workers: None }).unwrap();
+        let line = input.line(7);
+        let uid = input.uid(7);
+        assert_eq!(input.number_of(&uid, line, |_| true), Some(7));
+        assert_eq!(input.number_of(&uid, line, |_| false), None);
+        assert_eq!(input.number_of(&uid, Line { payload: b"another", ..line }, |_| true), None);
+        assert_eq!(input.number_of(b"", line, |_| true), None);
+        assert_eq!(input.number_of(&input.uid(8), input.line(8), |_| true), None);
+    }
 }

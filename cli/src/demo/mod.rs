@@ -6,7 +6,7 @@
 //! other nodes while the pushes continue.
 //!
 //! The demo computes the expected messages of each subscriber from the input, not from the broker. A subscriber must
-//! get every acked message once, in order per key_partition, with the pushed bytes.
+//! get every acked message once, in order per key_partition, with the pushed bytes. The ledger of `broky verify` judges that.
 //!
 //! The demo also measures the *interruption*: the longest time between two acks at the producer. The measurement covers
 //! only the key_partitions that the killed node led, and ends when that node is restarted.
@@ -19,7 +19,6 @@ mod input;
 mod pusher;
 mod readers;
 mod report;
-mod tally;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +36,6 @@ use self::input::Input;
 use self::pusher::Pusher;
 use self::readers::Readers;
 use self::report::Report;
-use self::tally::Verdict;
 use crate::local::{MEMORY_MIB, Nodes, Setup, default_workers, watch};
 use crate::verify::timeline::{Timeline, show_time};
 
@@ -51,6 +49,8 @@ const SUBSCRIBERS: [Subscriber; 4] = [
     ("line.l*", |key| key.starts_with(b"line.l")),
     ("*.???", |key| key.len() >= 4 && key.get(key.len() - 4) == Some(&b'.')),
 ];
+/// The compiler does not tell its level of optimization. But only the unoptimized profiles have debug assertions.
+const IS_OPTIMIZED: bool = !cfg!(debug_assertions);
 /// The percentages of pushed lines at which the demo chooses a node, kills it, and restarts it.
 const CHOICE_PERCENT: u64 = 35;
 const DEATH_PERCENT: u64 = 40;
@@ -166,10 +166,9 @@ impl Demo {
         timeline.say(format_args!("everything is pushed: {} of {} lines acked", pushed.acked, pushed.pushed));
         let returned = returning.await??;
         self.readers.until_done().await?;
-        let tallies = self.readers.stop().await?;
+        let counts = self.readers.stop(&self.input, &pushed.unacked).await?;
         self.client.close().await;
-        let verdicts: Vec<Verdict> = tallies.iter().map(|tally| tally.judge(&self.input, &pushed.unacked)).collect();
-        let report = Report { victim: victim.name, pushed, verdicts, interruption, returned };
+        let report = Report { victim: victim.name, pushed, counts, interruption, returned };
         let printed = report.print();
         if report.is_good() { printed } else { Err(fail(FAILED, "the demo did not go as promised")) }
     }

@@ -11,8 +11,10 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::SUBSCRIBERS;
-use super::input::Input;
-use super::tally::{Delivered, Tally};
+use super::input::{Input, Line};
+use crate::verify::Counts;
+use crate::verify::ledger::Reading;
+use crate::verify::numbers::Numbers;
 
 /// The demo pauses its pushes while a subscriber has more unread bytes than this. A node's memory holds four times as
 /// much, so the node evicts no unread message.
@@ -37,7 +39,7 @@ struct Reader {
     pushed_messages: u64,
     pushed_bytes: u64,
     client: Client,
-    task: JoinHandle<anyhow::Result<Tally>>,
+    task: JoinHandle<anyhow::Result<Reading>>,
 }
 
 /// The number of messages and bytes that a subscriber has read so far.
@@ -116,15 +118,16 @@ impl Readers {
         self.readers.iter().map(|reader| reader.progress.messages.load(Ordering::Relaxed)).sum()
     }
 
-    /// Ends the subscriptions. Returns each subscriber's record of received messages, in the order of [`SUBSCRIBERS`].
-    pub(super) async fn stop(self) -> anyhow::Result<Vec<Tally>> {
+    /// Ends the subscriptions. Returns each subscriber's counts, in the order of [`SUBSCRIBERS`].
+    pub(super) async fn stop(self, input: &Input, unacked: &Numbers) -> anyhow::Result<Vec<Counts>> {
         self.stop.send_replace(true);
-        let mut tallies = Vec::new();
+        let mut counts = Vec::new();
         for reader in self.readers {
-            tallies.push(reader.task.await??);
+            let wanted = (0..input.total).filter(|number| (reader.wants)(input.line(*number).key));
+            counts.push(reader.task.await??.finish(wanted, unacked));
             reader.client.close().await;
         }
-        Ok(tallies)
+        Ok(counts)
     }
 }
 
@@ -134,8 +137,8 @@ async fn read(
     wants: fn(&[u8]) -> bool,
     progress: Arc<Progress>,
     mut stop: watch::Receiver<bool>,
-) -> anyhow::Result<Tally> {
-    let mut tally = Tally::new(&input, wants);
+) -> anyhow::Result<Reading> {
+    let mut reading = Reading::new(input.partitions.len());
     loop {
         let batch = tokio::select! {
             batch = subscription.next_batch() => batch,
@@ -147,11 +150,14 @@ async fn read(
         for message in batch.messages() {
             bytes += message.payload().len() as u64 + OVERHEAD_BYTES;
             let uid = message.uid().unwrap_or_default();
-            let (partition, key, payload) = (message.key_partition(), message.key(), message.payload());
-            tally.add(&input, Delivered { uid: &uid, partition, key, payload });
+            let line = Line { partition: message.key_partition(), key: message.key(), payload: message.payload() };
+            match input.number_of(&uid, line, wants) {
+                Some(number) => reading.handle_message(number, input.partition_of(number)),
+                None => reading.handle_damage(),
+            }
         }
         progress.bytes.fetch_add(bytes, Ordering::Relaxed);
         progress.messages.fetch_add(batch.len() as u64, Ordering::Relaxed);
     }
-    Ok(tally)
+    Ok(reading)
 }

@@ -7,10 +7,10 @@ use broky_shell::exit::{IO_ERROR, OrExit as _};
 use broky_shell::printable::printable;
 use broky_shell::stdio::Stdout;
 
-use super::SUBSCRIBERS;
 use super::acks::Interruption;
 use super::pusher::Pushed;
-use super::tally::Verdict;
+use super::{IS_OPTIMIZED, SUBSCRIBERS};
+use crate::verify::Counts;
 use crate::verify::timeline::show_time;
 
 /// The results of the demo.
@@ -19,7 +19,7 @@ pub(super) struct Report {
     pub(super) victim: String,
     pub(super) pushed: Pushed,
     /// Each subscriber's counts of delivered, lost and repeated messages, in the order of [`SUBSCRIBERS`].
-    pub(super) verdicts: Vec<Verdict>,
+    pub(super) counts: Vec<Counts>,
     /// The longest time without an ack while the killed node was down.
     pub(super) interruption: Interruption,
     /// Time from the restart of the node until all its copies were in sync.
@@ -29,7 +29,7 @@ pub(super) struct Report {
 impl Report {
     /// Whether every message was acked and every subscriber got the right messages.
     pub(super) fn is_good(&self) -> bool {
-        self.pushed.acked == self.pushed.pushed && self.verdicts.iter().all(Verdict::is_good)
+        self.pushed.acked == self.pushed.pushed && self.counts.iter().all(|counts| counts.faults().is_empty())
     }
 
     pub(super) fn print(&self) -> anyhow::Result<()> {
@@ -39,23 +39,26 @@ impl Report {
 
     fn write(&self, out: &mut impl Write) -> std::io::Result<()> {
         let Pushed { pushed, acked, failure, .. } = &self.pushed;
-        let mut all = Verdict::default();
         writeln!(
             out,
             "\n{:12} {:>10} {:>10} {:>10} {:>10} {:>10}",
             "pattern", "expected", "delivered", "lost", "duplicated", "reordered"
         )?;
-        for ((pattern, _), verdict) in SUBSCRIBERS.iter().zip(&self.verdicts) {
-            let Verdict { expected, delivered, lost, duplicated, reordered, .. } = verdict;
+        for ((pattern, _), counts) in SUBSCRIBERS.iter().zip(&self.counts) {
+            let Counts { pushed: expected, delivered, lost, repeated: duplicated, out_of_order: reordered, .. } =
+                counts;
             writeln!(out, "{pattern:12} {expected:>10} {delivered:>10} {lost:>10} {duplicated:>10} {reordered:>10}")?;
-            all.add(*verdict);
         }
-        let Verdict { delivered, lost, duplicated, reordered, wrong, .. } = all;
+        let sum = |count: fn(&Counts) -> u64| self.counts.iter().map(count).sum::<u64>();
         writeln!(
             out,
-            "\npushed {pushed}, acked {acked}, delivered {delivered}; lost {lost}, duplicated {duplicated}, reordered \
-             {reordered}"
+            "\npushed {pushed}, acked {acked}, delivered {}; lost {}, duplicated {}, reordered {}",
+            sum(|it| it.delivered),
+            sum(|it| it.lost),
+            sum(|it| it.repeated),
+            sum(|it| it.out_of_order)
         )?;
+        let wrong = sum(|it| it.damaged);
         if wrong > 0 {
             writeln!(out, "{wrong} messages were not what was pushed or asked for")?;
         }
@@ -76,6 +79,9 @@ impl Report {
             show_time(self.pushed.interruption.all),
             show_time(self.pushed.interruption.slowest)
         )?;
+        if !IS_OPTIMIZED {
+            writeln!(out, "this build is unoptimized: for the figures of the optimized program, build with --release")?;
+        }
         let verdict = if self.is_good() { "nothing lost, nothing repeated, order kept" } else { "FAILED" };
         writeln!(out, "verdict: {verdict}")
     }

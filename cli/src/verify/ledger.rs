@@ -1,6 +1,8 @@
 //! Follows each message from its push until an audit judges it. This module does no I/O.
 //!
 //! After the judgement only counts remain, so the memory does not grow with the length of a run.
+//!
+//! A [`Reading`] checks that one subscription gets each message once and in order. `broky demo` has one for each subscriber.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,7 +12,7 @@ use broky_client::{Gap, Offset};
 
 use super::gaps::Gaps;
 use super::keys::{Keys, Numbered, TTL};
-use super::numbers::Arrivals;
+use super::numbers::Numbers;
 use super::timeline::millis;
 use super::verdict::Counts;
 
@@ -32,8 +34,13 @@ pub(super) struct Ledger {
 }
 
 /// The messages and gaps of one subscription.
-pub(super) struct Reading {
-    arrivals: Arrivals,
+#[derive(Default)]
+pub(crate) struct Reading {
+    seen: Numbers,
+    /// For each key_partition, the highest number so far.
+    highest: Vec<u64>,
+    /// The delivered, repeated, reordered and damaged messages.
+    counts: Counts,
     pub(super) gaps: Gaps,
     /// Whether a new cluster has replaced the one in which the reading should begin.
     pub(super) is_cluster_lost: bool,
@@ -49,16 +56,47 @@ struct Entry {
 }
 
 impl Reading {
-    fn new(keys: &Keys) -> Self {
-        let arrivals = Arrivals::new(keys.partitions.len());
-        Self { arrivals, gaps: Gaps::default(), is_cluster_lost: false, has_expired: false }
+    pub(crate) fn new(partitions: usize) -> Self {
+        Self { highest: vec![0; partitions], ..Self::default() }
+    }
+
+    /// Counts a delivery. The number must be that of a pushed message, because the memory grows with it.
+    pub(crate) fn handle_message(&mut self, number: u64, partition: usize) {
+        if !self.seen.insert(number) {
+            self.counts.repeated += 1;
+            return;
+        }
+        self.counts.delivered += 1;
+        if let Some(highest) = self.highest.get_mut(partition) {
+            self.counts.out_of_order += u64::from(number < *highest);
+            *highest = number.max(*highest);
+        }
+    }
+
+    /// Counts a message that was not pushed in this form, or that does not match the subscription.
+    pub(crate) fn handle_damage(&mut self) {
+        self.counts.damaged += 1;
+    }
+
+    /// Judges an ended subscription without an audit. It must have each of the `pushed` messages, except the `failed` ones.
+    pub(crate) fn finish(mut self, pushed: impl Iterator<Item = u64>, failed: &Numbers) -> Counts {
+        for number in pushed {
+            self.counts.pushed += 1;
+            self.counts.lost += u64::from(!self.seen.contains(number) && !failed.contains(number));
+        }
+        self.counts
+    }
+
+    /// Whether this message has arrived, or a later one of its key_partition.
+    fn has_reached(&self, number: u64, partition: usize) -> bool {
+        self.seen.contains(number) || self.highest.get(partition).is_some_and(|highest| *highest > number)
     }
 }
 
 impl Ledger {
     pub(super) fn new(keys: Arc<Keys>) -> Self {
         Self {
-            live: Reading::new(&keys),
+            live: Reading::new(keys.partitions.len()),
             keys,
             entries: BTreeMap::new(),
             unanswered: BTreeSet::new(),
@@ -96,14 +134,14 @@ impl Ledger {
     /// Notes a message of the live subscriber. `None` stands for a message that this run has not pushed.
     pub(super) fn handle_delivery(&mut self, now: Instant, message: Option<Numbered>) {
         let Some(Numbered { number, offset }) = message.filter(|it| it.number < self.counts.pushed) else {
-            self.counts.damaged += 1;
+            self.live.handle_damage();
             return;
         };
-        if !self.live.arrivals.seen.contains(number) {
+        if !self.live.seen.contains(number) {
             let wait = self.end_wait(now, number, Some(offset));
             self.counts.longest_delivery_wait_ms = self.counts.longest_delivery_wait_ms.max(millis(wait));
         }
-        self.live.arrivals.add(number, self.keys.index_of(number));
+        self.live.handle_message(number, self.keys.index_of(number));
     }
 
     pub(super) fn handle_gap(&mut self, gap: &Gap) {
@@ -112,8 +150,8 @@ impl Ledger {
     }
 
     pub(super) fn begin_audit(&self) -> Reading {
-        let mut audit = Reading::new(&self.keys);
-        audit.arrivals.seen.fill_below(self.entries.keys().next().copied().unwrap_or(self.counts.pushed));
+        let mut audit = Reading::new(self.keys.partitions.len());
+        audit.seen.fill_below(self.entries.keys().next().copied().unwrap_or(self.counts.pushed));
         audit
     }
 
@@ -122,7 +160,7 @@ impl Ledger {
         let Some(entry) = self.entries.get_mut(&message.number) else { return };
         self.progress += u64::from(!std::mem::replace(&mut entry.is_reread, true));
         entry.offset = Some(message.offset);
-        audit.arrivals.add(message.number, self.keys.index_of(message.number));
+        audit.handle_message(message.number, self.keys.index_of(message.number));
     }
 
     /// Judges the messages below `end`, except those that the live subscriber can still receive. Returns whether all
@@ -131,22 +169,22 @@ impl Ledger {
         let Self { keys, entries, live, counts, .. } = self;
         counts.loss_reported |= audit.is_cluster_lost || !audit.gaps.lost.is_empty();
         // Audits overlap, so a sum would count one fault several times.
-        counts.repeated = counts.repeated.max(audit.arrivals.repeated);
-        counts.out_of_order = counts.out_of_order.max(audit.arrivals.reordered);
+        counts.repeated = counts.repeated.max(audit.counts.repeated);
+        counts.out_of_order = counts.out_of_order.max(audit.counts.out_of_order);
         entries.retain(|&number, entry| {
             if number >= end {
                 return true;
             }
             let vbucket = keys.vbucket_of(number);
-            let is_kept = audit.arrivals.seen.contains(number);
-            let is_served = live.arrivals.seen.contains(number) || live.gaps.covers(vbucket, entry.offset);
+            let is_kept = audit.seen.contains(number);
+            let is_served = live.seen.contains(number) || live.gaps.covers(vbucket, entry.offset);
             let may_have_expired = audit.has_expired || now.duration_since(entry.pushed_at) >= TTL;
             let is_gone = !is_kept && !audit.gaps.evicted.covers(vbucket, entry.offset);
             if !is_kept && (audit.is_cluster_lost || audit.gaps.lost.covers(vbucket, entry.offset)) {
                 counts.lost += 1;
             } else if may_have_expired && (is_gone || !is_served) {
                 counts.unchecked += 1;
-            } else if is_gone || !is_served && live.arrivals.has_reached(number, keys.index_of(number)) {
+            } else if is_gone || !is_served && live.has_reached(number, keys.index_of(number)) {
                 counts.lost += 1;
                 counts.lost_silently += 1;
             } else if !is_served {
@@ -159,7 +197,7 @@ impl Ledger {
             false
         });
         let judged = entries.keys().next().map_or(end, |first| end.min(*first));
-        live.arrivals.seen.fill_below(judged);
+        live.seen.fill_below(judged);
         judged == end
     }
 
@@ -189,9 +227,10 @@ impl Ledger {
     pub(super) fn counts(&self, now: Instant) -> Counts {
         let counts = self.counts;
         Counts {
-            delivered: self.live.arrivals.delivered,
-            repeated: counts.repeated.max(self.live.arrivals.repeated),
-            out_of_order: counts.out_of_order.max(self.live.arrivals.reordered),
+            delivered: self.live.counts.delivered,
+            damaged: self.live.counts.damaged,
+            repeated: counts.repeated.max(self.live.counts.repeated),
+            out_of_order: counts.out_of_order.max(self.live.counts.out_of_order),
             unchecked: counts.unchecked + (self.entries.len() - self.unanswered.len()) as u64,
             longest_push_wait_ms: counts.longest_push_wait_ms.max(millis(self.open_wait(now))),
             ..counts

@@ -13,7 +13,7 @@ pub(crate) mod args;
 mod audit;
 mod gaps;
 mod keys;
-mod ledger;
+pub(crate) mod ledger;
 mod load;
 pub(crate) mod numbers;
 mod observe;
@@ -33,7 +33,7 @@ use self::args::VerifyArgs;
 pub(crate) use self::load::Load;
 use self::timeline::Events;
 pub(crate) use self::timeline::Timeline;
-pub(crate) use self::verdict::{Outcome, Verdict};
+pub(crate) use self::verdict::{Counts, Outcome, Verdict};
 
 #[derive(serde::Serialize)]
 struct Report<'a> {

@@ -1,4 +1,4 @@
-//! Sets of message numbers, and the check for repeated and reordered messages.
+//! Sets of message numbers.
 
 use std::collections::VecDeque;
 
@@ -8,18 +8,6 @@ pub(crate) struct Numbers {
     words: VecDeque<u64>,
     /// The number of dropped words. The set contains all their numbers.
     dropped: u64,
-}
-
-/// The numbered messages that one subscriber has received.
-pub(crate) struct Arrivals {
-    pub(crate) seen: Numbers,
-    /// For each key_partition, the highest number so far.
-    highest: Vec<u64>,
-    /// Messages, each counted once.
-    pub(crate) delivered: u64,
-    pub(crate) repeated: u64,
-    /// Messages that arrived after a later message of the same key_partition.
-    pub(crate) reordered: u64,
 }
 
 impl Numbers {
@@ -51,30 +39,6 @@ impl Numbers {
 
     fn word_of(&self, number: u64) -> Option<usize> {
         usize::try_from((number / 64).checked_sub(self.dropped)?).ok()
-    }
-}
-
-impl Arrivals {
-    pub(crate) fn new(partitions: usize) -> Self {
-        Self { seen: Numbers::default(), highest: vec![0; partitions], delivered: 0, repeated: 0, reordered: 0 }
-    }
-
-    /// Counts a delivery. The number must be that of a pushed message, because the memory grows with it.
-    pub(crate) fn add(&mut self, number: u64, partition: usize) {
-        if !self.seen.insert(number) {
-            self.repeated += 1;
-            return;
-        }
-        self.delivered += 1;
-        if let Some(highest) = self.highest.get_mut(partition) {
-            self.reordered += u64::from(number < *highest);
-            *highest = number.max(*highest);
-        }
-    }
-
-    /// Whether this message has arrived, or a later one of its key_partition.
-    pub(super) fn has_reached(&self, number: u64, partition: usize) -> bool {
-        self.seen.contains(number) || self.highest.get(partition).is_some_and(|highest| *highest > number)
     }
 }
 

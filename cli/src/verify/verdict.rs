@@ -30,22 +30,22 @@ pub(crate) enum Outcome {
 
 /// Each acknowledged message is `kept`, `evicted`, `lost` or `unchecked`.
 #[derive(Clone, Copy, Default, Debug, Serialize)]
-pub(super) struct Counts {
-    pub(super) pushed: u64,
+pub(crate) struct Counts {
+    pub(crate) pushed: u64,
     pub(super) acknowledged: u64,
     /// Messages that the live subscriber has received.
-    pub(super) delivered: u64,
+    pub(crate) delivered: u64,
     pub(super) kept: u64,
     pub(super) evicted: u64,
     pub(super) unchecked: u64,
-    pub(super) lost: u64,
+    pub(crate) lost: u64,
     /// The part of `lost` that a reader has missed without a gap.
     pub(super) lost_silently: u64,
     /// Whether the cluster has reported any loss, even of other messages.
     pub(super) loss_reported: bool,
-    pub(super) repeated: u64,
-    pub(super) out_of_order: u64,
-    pub(super) damaged: u64,
+    pub(crate) repeated: u64,
+    pub(crate) out_of_order: u64,
+    pub(crate) damaged: u64,
     pub(super) longest_push_wait_ms: u64,
     pub(super) longest_delivery_wait_ms: u64,
 }
@@ -97,7 +97,7 @@ impl fmt::Display for Verdict {
 
 impl Counts {
     /// The broken promises, in words.
-    pub(super) fn faults(&self) -> Vec<String> {
+    pub(crate) fn faults(&self) -> Vec<String> {
         let loss = match (self.lost, self.lost_silently) {
             (0, _) => self.loss_reported.then(|| "the cluster reported a loss of messages".to_owned()),
             (lost, 0) => Some(format!("at least {lost} acknowledged messages were lost, and the cluster reported it")),

@@ -48,6 +48,7 @@ fn demo_kills_the_busiest_node_and_nothing_is_lost() {
     assert!(text.contains("pushed 5000, acked 5000"), "{text}");
     assert!(text.contains("lost 0, duplicated 0, reordered 0"), "{text}");
     assert!(text.contains("verdict: nothing lost, nothing repeated, order kept"), "{text}");
+    assert_eq!(text.contains("this build is unoptimized"), cfg!(debug_assertions), "{text}");
     assert!(ended.stderr.contains("4 worker(s) each"), "{}", ended.stderr);
     let told: Vec<_> = ["kill -9", "others lead in its place", "is started again", "has caught up"]
         .iter()
@@ -81,11 +82,12 @@ fn demo_of_no_lines_or_of_no_file_is_refused() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn demo_takes_its_nodes_along_however_it_ends() {
+fn demo_chooses_its_length_and_takes_its_nodes_along_however_it_ends() {
     let _turn = take_turn();
+    let length = if cfg!(debug_assertions) { "pushing 200 k lines" } else { "pushing 2.00 M lines" };
     for (signal, code) in [(Signal::INT, Some(130)), (Signal::TERM, Some(130)), (Signal::KILL, None)] {
-        let demo = demo(&["--lines", "100000000"]);
-        until("it pushes", || demo.stderr().contains("subscribers listen").then_some(()));
+        let demo = demo(&[]);
+        until(length, || demo.stderr().contains(length).then_some(()));
         let nodes = children(demo.id());
         assert_eq!(nodes.len(), 3, "{}", demo.stderr());
         demo.signal(signal);

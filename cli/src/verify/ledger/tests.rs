@@ -48,6 +48,24 @@ fn skipped_repeated_or_swapped_message_fails_in_either_reader() {
 }
 
 #[test]
+fn ended_reading_needs_each_acknowledged_message_once_and_in_the_order_of_its_key_partition() {
+    let mut failed = Numbers::default();
+    failed.insert(4);
+    for (numbers, expected) in [
+        (&[1_u8, 0, 3, 2][..], (4, 0, 0, 0)),
+        (&[0, 1, 2], (3, 1, 0, 0)),
+        (&[0, 1, 2, 3, 0], (4, 0, 1, 0)),
+        (&[2, 1, 0, 3], (4, 0, 0, 1)),
+    ] {
+        let mut reading = Reading::new(2);
+        numbers.iter().for_each(|number| reading.handle_message((*number).into(), (number % 2).into()));
+        let counts = reading.finish(0..5, &failed);
+        assert_eq!((counts.delivered, counts.lost, counts.repeated, counts.out_of_order), expected);
+        assert_eq!((counts.pushed, counts.faults().is_empty()), (5, expected == (4, 0, 0, 0)));
+    }
+}
+
+#[test]
 fn number_that_was_not_pushed_is_damage() {
     assert_eq!(judged(&[0, 1, 2, u64::MAX], ALL, 0, Duration::ZERO).1.damaged, 1);
 }
