@@ -11,8 +11,9 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_enum, default_value_t = Mode::Throughput)]
     pub mode: Mode,
 
-    /// Nodes to connect to: one, or those of a cluster.
-    #[arg(long, value_name = "ADDR,..", default_value = "127.0.0.1:7400", value_delimiter = ',')]
+    /// Nodes to connect to: one, or those of a cluster. Default: the variable BROKY_SERVER, or 127.0.0.1:7400.
+    // With clap's `env`, the variable would conflict with the flags for other brokers.
+    #[arg(long, value_name = "ADDR,..", value_delimiter = ',')]
     pub server: Vec<String>,
 
     /// Measure this nats-server instead, with the same work.

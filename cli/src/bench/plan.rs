@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use broky_shell::settings::tidy;
 use serde::Serialize;
 
 use super::args::{BenchArgs, Consumer, Mode, Pacing, ReadFrom};
@@ -147,7 +148,8 @@ impl Plan {
             (.., Some(address), _) if args.stream => (Broker::ValkeyStream, vec![address.clone()]),
             (.., Some(address), _) => (Broker::Valkey, vec![address.clone()]),
             (.., Some(address)) => (Broker::Copier, vec![address.clone()]),
-            (None, None, None, None, None) => (Broker::Broky, args.server.clone()),
+            _ if args.server.is_empty() => (Broker::Broky, default_servers()),
+            _ => (Broker::Broky, args.server.clone()),
         };
         Ok(Self {
             mode: args.mode,
@@ -202,4 +204,14 @@ impl Plan {
     pub(crate) fn records_latency(&self) -> bool {
         self.mode != Mode::Throughput
     }
+}
+
+/// The nodes of a run without `--server`. An empty variable counts as unset.
+fn default_servers() -> Vec<String> {
+    let variable = std::env::var_os("BROKY_SERVER").unwrap_or_default();
+    let variable = variable.to_string_lossy();
+    let list = if variable.trim().is_empty() { "127.0.0.1:7400" } else { &variable };
+    let mut servers = list.split(',').map(str::to_owned).collect();
+    tidy(&mut servers);
+    servers
 }

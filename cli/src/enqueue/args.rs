@@ -18,7 +18,7 @@ use crate::push::terms::parse_due;
 pub(crate) struct EnqueueArgs {
     /// The name of the group.
     pub group: String,
-    /// The content of one job. Default: each line of stdin is a job, unless it is blank.
+    /// The content of one job. Default: each line of stdin is a job. A blank line is skipped, unless it is the only line.
     pub payload: Option<OsString>,
     /// Make one job of all of stdin. --name does that too.
     #[arg(long, conflicts_with = "payload")]
@@ -70,7 +70,7 @@ pub(crate) struct EnqueueArgs {
     /// Print the id and the outcome of each job as a line of JSON.
     #[arg(long)]
     pub json: bool,
-    /// Report only errors.
+    /// Report only errors and warnings.
     #[arg(long, short)]
     pub quiet: bool,
     #[command(flatten)]

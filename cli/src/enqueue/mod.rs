@@ -2,6 +2,9 @@
 //!
 //! Many jobs are under way at a time. The first failure or signal ends the reading of stdin. The command then still waits for
 //! the jobs that it has sent, so that it can name each line that the group lacks.
+//!
+//! A blank line is skipped, unless it is the whole input: `echo | broky enqueue` only triggers a worker. So a blank first line
+//! is held until the next line or the end of stdin.
 
 pub(crate) mod args;
 
@@ -9,6 +12,7 @@ use std::collections::VecDeque;
 use std::future::IntoFuture;
 use std::io::{self, IsTerminal as _};
 use std::os::unix::ffi::OsStrExt as _;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use broky_client::{Client, Enqueue, EnqueueError, Enqueued, ErrorCode};
@@ -32,6 +36,8 @@ const OPEN_MAX: usize = 4_096;
 const OPEN_BYTES_MAX: usize = 16 << 20;
 /// The command names this many runs of failed lines.
 const RUNS_MAX: usize = 10;
+/// With `--json`, a held line is skipped after this time. The writer of stdin may wait for its outcome before it continues.
+const HELD_MAX: Duration = Duration::from_secs(2);
 
 /// The contents of the jobs.
 struct Source {
@@ -47,6 +53,8 @@ struct Outcomes {
     /// The jobs without an outcome, in the order of stdin, each with its size. `None` is a blank line.
     open: VecDeque<(Option<<Enqueue as IntoFuture>::IntoFuture>, usize)>,
     open_bytes: usize,
+    /// A blank first line, while no other line has followed.
+    held: Option<Bytes>,
     added: u64,
     rejected: u64,
     unknown: u64,
@@ -94,10 +102,16 @@ async fn enqueue_all(args: &EnqueueArgs, client: &Client, outcomes: &mut Outcome
             }
             noted = outcomes.note_next(args), if !outcomes.open.is_empty() => noted?,
             content = source.next(), if is_reading && outcomes.has_room() => match content {
-                Ok(Some(content)) => outcomes.send(args, client, content),
-                Ok(None) => has_input = false,
+                Ok(Some(content)) => outcomes.handle_content(args, client, content),
+                Ok(None) => {
+                    has_input = false;
+                    if let Some(line) = outcomes.held.take() {
+                        outcomes.send(args, client, Content::Bytes(line));
+                    }
+                }
                 Err(error) => outcomes.error = Some(fail(IO_ERROR, format!("cannot read stdin: {error}"))),
             },
+            () = tokio::time::sleep(HELD_MAX), if args.json && outcomes.held.is_some() => outcomes.skip_held(),
         }
     }
 }
@@ -146,9 +160,28 @@ impl Outcomes {
         self.open.len() < OPEN_MAX && self.open_bytes < OPEN_BYTES_MAX
     }
 
+    fn handle_content(&mut self, args: &EnqueueArgs, client: &Client, content: Content) {
+        self.skip_held();
+        match content {
+            Content::Bytes(line) if !args.is_single() && line.trim_ascii().is_empty() => {
+                if self.noted() == 0 && self.open.is_empty() {
+                    self.held = Some(line);
+                } else {
+                    self.open.push_back((None, 0));
+                }
+            }
+            content => self.send(args, client, content),
+        }
+    }
+
+    fn skip_held(&mut self) {
+        if self.held.take().is_some() {
+            self.open.push_back((None, 0));
+        }
+    }
+
     fn send(&mut self, args: &EnqueueArgs, client: &Client, content: Content) {
         match content {
-            Content::Bytes(line) if !args.is_single() && line.trim_ascii().is_empty() => self.open.push_back((None, 0)),
             Content::Bytes(payload) => {
                 let bytes = payload.len();
                 let job = client.enqueue_job(&args.group, args.job(payload));
@@ -210,6 +243,9 @@ impl Outcomes {
         let unknown = self.unknown + self.open.iter().filter(|(job, _)| job.is_some()).count() as u64;
         if !args.quiet {
             say!("{added} added, {rejected} rejected, {unknown} unknown");
+        }
+        if self.blank > 0 {
+            say!("broky: blank lines skipped: {}", self.blank);
         }
         if !self.failed.is_empty() {
             let run = |(first, last): &(u64, u64)| {

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::node::{ServedNode, free};
-use crate::process::{Ended, Process, Signal, run, until};
+use crate::process::{Ended, Process, Signal, command, run, until};
 
 fn ended(node: &ServedNode, line: &str) -> Ended {
     node.run(&line.split(' ').collect::<Vec<_>>()).finish(b"")
@@ -35,12 +35,47 @@ fn blank_lines_are_no_jobs_but_keep_their_numbers() {
     let node = ServedNode::start();
     let refused = node.run(&["enqueue", "q"]).finish(b"\n\na\n").with_code(1).stderr;
     assert!(refused.contains("have failed: 3\n"), "{refused}");
-    let printed = node.run(&["enqueue", "q", "--create", "--json"]).finish(b"a\n\n \t\r\n b\n").with_code(0).stdout;
-    let lines = serde_json::Deserializer::from_slice(&printed).into_iter::<Value>();
+    let ended = node.run(&["enqueue", "q", "--create", "--json", "-q"]).finish(b"\na\n \t\r\n b\n").with_code(0);
+    assert!(ended.stderr.contains("blank lines skipped: 2\n"), "{}", ended.stderr);
+    let lines = serde_json::Deserializer::from_slice(&ended.stdout).into_iter::<Value>();
     let outcomes: Vec<_> = lines.map(|line| line.unwrap()["outcome"].take()).collect();
-    assert_eq!(outcomes, ["added", "blank", "blank", "added"]);
+    assert_eq!(outcomes, ["blank", "added", "blank", "added"]);
     assert!(output(&node, "enqueue q --whole").starts_with("added"));
     assert_eq!(output(&node, "sub --group q --count 3"), "a\n b\n\n");
+}
+
+#[test]
+fn input_of_one_blank_line_is_a_job() {
+    let node = ServedNode::start();
+    let enqueue = |flag| node.run(&["enqueue", "q", "--create", flag]);
+    for input in [&b"\n"[..], b"\r\n", b"\xef\xbb\xbf\r\n", b"\xff\xfe\r\0\n\0", b" "] {
+        assert_eq!(enqueue("--quiet").finish(input).with_code(0).stderr, "");
+    }
+    assert!(enqueue("--json").finish(b"\n").with_code(0).stdout.starts_with(br#"{"outcome":"added""#));
+    enqueue("--quiet").finish(b"").with_code(0);
+    assert!(enqueue("--quiet").finish(b"\n\n").with_code(0).stderr.contains("blank lines skipped: 2"));
+    // This writer waits for each outcome before it writes again.
+    let mut waiting = enqueue("--json");
+    waiting.write(b"\n");
+    assert_eq!(waiting.read_line(), "{\"outcome\":\"blank\"}\n");
+    waiting.finish(b"last\n").with_code(0);
+    assert_eq!(output(&node, "sub --group q --count 7"), "\n\n\n\n \n\nlast\n");
+}
+
+#[test]
+fn benchmark_of_jobs_or_messages_finds_its_node_in_the_variable() {
+    let node = ServedNode::start();
+    let bench = |variable: &str, flags: &str| {
+        let mut bench = command(&["bench", "--messages", "10", "--warmup", "0"]);
+        Process::start(bench.args(flags.split(' ')).env("BROKY_SERVER", variable)).wait()
+    };
+    for flags in ["--mode request", "--members 1 --enqueue"] {
+        bench(&format!(" {} ,", node.address), flags).with_code(0);
+    }
+    let unused = free();
+    bench(&unused, &format!("--server {}", node.address)).with_code(0);
+    let said = bench(&node.address, &format!("--nats {unused}")).with_code(1).stderr;
+    assert!(said.contains(&unused), "{said}");
 }
 
 #[test]
