@@ -1,0 +1,93 @@
+"""Reaches the limits that reject or drop data. The status must name each with its cure, and the nodes must stay ready."""
+
+from __future__ import annotations
+
+import hashlib
+import signal
+import socket
+import subprocess
+import sys
+from contextlib import ExitStack, suppress
+from functools import partial
+
+from checks.mqtt.wire import connect, numbered
+from checks.nodes import FOUR_WORKERS, Cluster, new_parser, port_of, post, side_by_side
+
+
+def causes(cluster: Cluster) -> list[str]:
+    return [it["cause"] for it in cluster.nodes[-1].report("/status")["outlook"]["shortages"]]
+
+
+def expect(cluster: Cluster, cause: str, *words: str) -> None:
+    """Waits until the JSON has the cause, and the commands show the words."""
+
+    def shows(*command: str) -> bool:
+        text = " ".join(cluster.output(*command, "--admin", cluster.admins[-1]).split())
+        return all(word in text for word in words)
+
+    cluster.wait_for(f"the status has {cause} with {words}", lambda: cause in causes(cluster) and shows("status"))
+    cluster.wait_for(f"top has {words}", partial(shows, "top", "--once"))
+    cluster.wait_until_ready()
+
+
+def queues(binary: str) -> str:
+    with Cluster(binary, *FOUR_WORKERS) as cluster:
+        assert not causes(cluster)
+        cluster.create_group("mail", "mail", backlog_max="65536", when_full="reject")
+        cluster.wait_for("the queue rejects a job", lambda: post(cluster.clients[0], "/v1/groups/mail/enqueue", bytes(40_000))[0] == 429)
+        expect(cluster, "queue_full", "well: ", "for mail, no member runs")
+        cluster.create_group("feed", "feed", backlog_max="65536", when_full="drop_oldest")
+        cluster.push((b"x" * 1000 + b"\n") * 200, "feed")
+        expect(cluster, "queue_drops", "drops jobs for lack of room (feed)")
+        cluster.wait_for("the rejection leaves the status", lambda: causes(cluster) == ["queue_drops"])
+    return "queues that reject and drop are named, and a past rejection leaves the status"
+
+
+def clients(binary: str) -> str:
+    cluster = Cluster(binary, "--workers", "1", "--memory", "16MiB", "--mqtt-queue-max", "1MiB", size=1)
+    token = hashlib.sha256(b"team").hexdigest()
+    cluster.use_access('[anonymous]\npush = ["*"]\nsubscribe = ["*"]\n'
+                       f'[users.team]\ntoken = "sha256:{token}"\npush = ["team.*"]\nsubscribe = ["team.*"]\n'
+                       'limit = { connections = 1 }\nretained_max = "64KiB"')
+    with cluster, ExitStack() as sockets:
+        node, = cluster.nodes
+        as_team = partial(post, node.address, authorization="Bearer team")
+
+        def send(request: bytes) -> socket.socket:
+            client = sockets.enter_context(socket.create_connection(("127.0.0.1", port_of(node.address)), 60))
+            with suppress(ConnectionError):
+                client.sendall(request)
+            return client
+
+        reader = cluster.run("sub", "flood", stdout=subprocess.DEVNULL)
+        cluster.wait_for("the reader has subscribed", lambda: node.report("/subscribers")["subscribers"])
+        reader.send_signal(signal.SIGSTOP)
+        cluster.push((b"x" * 100_000 + b"\n") * 400, "flood")
+        reader.send_signal(signal.SIGCONT)
+        expect(cluster, "slow_readers", "well: ", "broky subscribers")
+
+        connect(node, "away", expiry=600).subscribe("news").disconnect()
+        small = connect(node, packet_max=100).subscribe("news")
+        connect(node).publish("news", *numbered(30, 50_000))
+        expect(cluster, "mqtt_queue", "--mqtt-queue-max")
+        expect(cluster, "mqtt_packet", "packet size")
+        small.disconnect()
+
+        for _ in range(12):
+            send(b"POST /v1/push HTTP/1.1\r\nhost: localhost\r\ncontent-length: 4000000\r\n\r\n" + bytes(3_900_000))
+        expect(cluster, "overload", "well: ", "in transit")
+        sockets.close()
+
+        cluster.wait_for("the value is rejected", lambda: as_team("/v1/push/team.a?retain", bytes(100_000))[0] == 507)
+        expect(cluster, "user_values", "full: ", "for team, remove values")
+        request = b"GET /v1/subscribe?pattern=team.a HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer team\r\n\r\n"
+        assert b"200 OK" in send(request).recv(100)
+        assert as_team("/v1/progress", [])[0] == 200, "a report of progress counts as a connection"
+        assert as_team("/v1/push/team.a")[0] == 429
+        expect(cluster, "user_connections", "for team, close connections")
+        return ", ".join(causes(cluster))
+
+
+def main() -> None:
+    options = new_parser(__doc__).parse_args()
+    sys.exit(0 if side_by_side({part.__name__: partial(part, options.binary) for part in (queues, clients)}) else 1)
