@@ -4,6 +4,7 @@
 //! `cluster-tests/fixtures/released/README.md` says how the files were made.
 
 mod bodies;
+mod generations;
 mod queues;
 mod state;
 
@@ -62,6 +63,15 @@ impl Files {
             assert_same_cluster(&node.status(), &self.answer(name));
         }
         cluster
+    }
+
+    /// Starts the nodes whose data directories `write-state` has left in this folder.
+    fn start_saved(&self, folder: &str, names: &[&str]) -> Cluster {
+        let mut specs = founders(names, &[]);
+        for (spec, name) in specs.iter_mut().zip(names) {
+            spec.data_dir = Some(self.path(&format!("{folder}/{name}")).into());
+        }
+        Cluster::start_from(&specs, ServedNode::spawn)
     }
 }
 
@@ -131,6 +141,11 @@ fn lone_node_of_0_5_0_opens_and_accepts_its_position() {
 }
 
 #[test]
+fn lone_node_of_0_6_0_opens_and_accepts_its_position() {
+    position_is_accepted("0.6.0");
+}
+
+#[test]
 fn lone_node_of_0_3_0_has_its_groups() {
     let files = Files::unpack("0.3.0", "groups");
     let node = files.start_lone();
@@ -183,6 +198,11 @@ fn cluster_of_0_4_0_forms_again_with_its_groups() {
 #[test]
 fn cluster_of_0_5_0_forms_again_with_its_groups() {
     cluster_forms_again_with_its_groups("0.5.0");
+}
+
+#[test]
+fn cluster_of_0_6_0_forms_again_with_its_groups() {
+    cluster_forms_again_with_its_groups("0.6.0");
 }
 
 fn cluster_forms_again_with_its_groups(release: &str) {

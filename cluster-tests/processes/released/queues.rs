@@ -21,7 +21,16 @@ const ADAPTER_VALUES: &str = "GET /v1/values?pattern=celery/*&pattern=asgi.*";
 
 #[tokio::test]
 async fn backup_of_0_5_0_restores_its_queues_at_any_date() {
-    let files = Files::unpack("0.5.0", "queues");
+    backup_restores_its_queues("0.5.0").await;
+}
+
+#[tokio::test]
+async fn backup_of_0_6_0_restores_its_queues_at_any_date() {
+    backup_restores_its_queues("0.6.0").await;
+}
+
+async fn backup_restores_its_queues(release: &str) {
+    let files = Files::unpack(release, "queues");
     let written = files.answer("backup");
     let node = ServedNode::start_with(&["--vbuckets", "16"]);
     let address = node.address.parse().unwrap();
@@ -42,7 +51,16 @@ async fn backup_of_0_5_0_restores_its_queues_at_any_date() {
 
 #[tokio::test]
 async fn backup_of_0_5_0_restores_its_windows_and_its_expiring_items() {
-    let files = Files::unpack("0.5.0", "windows");
+    backup_restores_its_windows("0.5.0").await;
+}
+
+#[tokio::test]
+async fn backup_of_0_6_0_restores_its_windows_and_its_expiring_items() {
+    backup_restores_its_windows("0.6.0").await;
+}
+
+async fn backup_restores_its_windows(release: &str) {
+    let files = Files::unpack(release, "windows");
     let written = files.answer("saved-three/contents");
     let node = ServedNode::start_with(&["--vbuckets", "16"]);
     let address = node.address.parse().unwrap();
@@ -58,7 +76,16 @@ async fn backup_of_0_5_0_restores_its_windows_and_its_expiring_items() {
 
 #[tokio::test]
 async fn restore_finds_the_queues_in_a_saved_file_of_0_5_0() {
-    let files = Files::unpack("0.5.0", "saved-queues");
+    restore_finds_the_queues_in_a_saved_file("0.5.0").await;
+}
+
+#[tokio::test]
+async fn restore_finds_the_queues_in_a_saved_file_of_0_6_0() {
+    restore_finds_the_queues_in_a_saved_file("0.6.0").await;
+}
+
+async fn restore_finds_the_queues_in_a_saved_file(release: &str) {
+    let files = Files::unpack(release, "saved-queues");
     let written = files.answer("saved-three/contents");
     let node = ServedNode::start_with(&["--vbuckets", "16"]);
     let address = node.address.parse().unwrap();
@@ -102,6 +129,17 @@ pub(super) async fn assert_queues_continue(address: SocketAddr, written: &Value)
     assert_eq!(ask(address, &ack, "").await, json!({"count": 1, "stale": []}));
     assert_eq!(ask(address, "POST /v1/groups/tasks/take", "").await["jobs"][0]["key"], "resize");
     assert_eq!(ask(address, "POST /v1/groups/paused/take?wait_ms=0", "").await["jobs"], json!([]));
+}
+
+/// The queue `tenants` may run two jobs of each partition. All jobs of `acme` are older than those of `globex`.
+pub(super) async fn assert_partitions_take_turns(address: SocketAddr, running: usize) {
+    let mut turns = Vec::new();
+    for _ in running..4 {
+        turns.push(ask(address, "POST /v1/groups/tenants/take", "").await["jobs"][0]["partition"].take());
+    }
+    assert!(turns[0] != turns[1] && turns.iter().all(Value::is_string), "{turns:?}");
+    assert_eq!(turns.iter().filter(|partition| *partition == "globex").count(), 2, "{turns:?}");
+    assert_eq!(ask(address, "POST /v1/groups/tenants/take?wait_ms=0", "").await["jobs"], json!([]));
 }
 
 async fn assert_values_restored(address: SocketAddr, written: &Value, is_compared: impl Fn(&Value) -> bool) {
@@ -188,6 +226,6 @@ async fn enqueue(address: SocketAddr, queue: &str, name: &str, parameters: &str)
 }
 
 /// Repeats a request until it succeeds. After a start, a node refuses these requests until it knows the versions of all nodes.
-async fn ask(address: SocketAddr, line: &str, body: &str) -> Value {
+pub(super) async fn ask(address: SocketAddr, line: &str, body: &str) -> Value {
     wait::until(line, async || call(address, line, "", body).await, |answer| answer.status == 200).await.json()
 }

@@ -10,13 +10,14 @@ use serde_json::{Value, json};
 
 use super::Files;
 use super::bodies::assert_bodies_reach_each_session;
-use super::queues::assert_queues_continue;
-use crate::cluster::{Cluster, founders};
+use super::generations::assert_generation_and_tokens_continue;
+use super::queues::{ask, assert_partitions_take_turns, assert_queues_continue};
+use crate::cluster::Cluster;
 use crate::node::ServedNode;
 
 /// The fields of a value or job that a backup keeps.
-pub(super) const CONTENT: [&str; 8] =
-    ["key", "partition", "payload", "payload_base64", "headers", "priority", "attempt", "error"];
+pub(super) const CONTENT: [&str; 9] =
+    ["key", "partition", "payload", "payload_base64", "headers", "priority", "attempt", "error", "evictable"];
 /// The further fields that a saved file keeps.
 pub(super) const PLACE: [&str; 5] = ["state", "vbucket", "offset", "time_ms", "ttl_ms"];
 const PUBREL: u8 = 0x62;
@@ -44,6 +45,22 @@ async fn saved_files_of_a_cluster_of_0_5_0_open_whole() {
 }
 
 #[tokio::test]
+async fn saved_file_of_a_lone_node_of_0_6_0_opens_whole() {
+    let (cluster, written) = saved_files_open_with_queues_and_bodies("0.6.0", "saved-lone", &["n1"]).await;
+    let address = cluster.nodes[0].address.parse().unwrap();
+    assert_generation_and_tokens_continue(&cluster.nodes[0], &written).await;
+    assert_partitions_take_turns(address, 1).await;
+    assert_only_the_evictable_value_gives_way(address).await;
+}
+
+#[tokio::test]
+async fn saved_files_of_a_second_generation_of_0_6_0_open_whole() {
+    let (cluster, written) = saved_files_open_with_queues_and_bodies("0.6.0", "saved-three", &["n1", "n2", "n3"]).await;
+    assert_generation_and_tokens_continue(&cluster.nodes[0], &written).await;
+    assert_partitions_take_turns(cluster.nodes[0].address.parse().unwrap(), 1).await;
+}
+
+#[tokio::test]
 async fn restore_accepts_a_saved_file_of_0_4_0() {
     let files = Files::unpack("0.4.0", "saved-three");
     let written = files.answer("saved-three/contents");
@@ -67,10 +84,18 @@ async fn backup_of_0_5_0_restores_its_values_and_pushed_jobs() {
     backup_restores_values_and_pushed_jobs("0.5.0").await;
 }
 
-async fn backup_restores_values_and_pushed_jobs(release: &str) {
+#[tokio::test]
+async fn backup_of_0_6_0_restores_its_values_its_pushed_jobs_and_its_fair_queue() {
+    let node = backup_restores_values_and_pushed_jobs("0.6.0").await;
+    let address = node.address.parse().unwrap();
+    assert_partitions_take_turns(address, 0).await;
+    assert_only_the_evictable_value_gives_way(address).await;
+}
+
+async fn backup_restores_values_and_pushed_jobs(release: &str) -> ServedNode {
     let files = Files::unpack(release, "backup");
     let written = files.answer("backup");
-    let node = ServedNode::start_with(&["--vbuckets", "16"]);
+    let node = ServedNode::start_with(&["--vbuckets", "16", "--memory", "64MiB", "--workers", "4"]);
     let address = node.address.parse().unwrap();
     node.run(&["restore", &files.path("shop.backup")]).finish(b"").with_code(0);
 
@@ -83,12 +108,14 @@ async fn backup_restores_values_and_pushed_jobs(release: &str) {
     let dead: Vec<_> = jobs.as_array().unwrap().iter().filter(|job| job["state"] == "dead").collect();
     assert!(dead.len() == 1 && dead[0]["key"] == "mail.dead", "{jobs}");
     assert_same_options(&node, &written["options"]);
+    node
 }
 
-async fn saved_files_open_with_queues_and_bodies(release: &str, folder: &str, names: &[&str]) {
+async fn saved_files_open_with_queues_and_bodies(release: &str, folder: &str, names: &[&str]) -> (Cluster, Value) {
     let (cluster, written) = saved_files_open_whole(release, folder, names).await;
     assert_queues_continue(cluster.nodes[0].address.parse().unwrap(), &written).await;
     assert_bodies_reach_each_session(&cluster).await;
+    (cluster, written)
 }
 
 /// Checks the subjects of 0.4.0. Returns the cluster and its written contents, for the subjects of later releases.
@@ -101,11 +128,7 @@ async fn saved_files_open_whole(release: &str, folder: &str, names: &[&str]) -> 
             job["error"] = Value::Null;
         }
     }
-    let mut specs = founders(names, &[]);
-    for (spec, name) in specs.iter_mut().zip(names) {
-        spec.data_dir = Some(files.path(&format!("{folder}/{name}")).into());
-    }
-    let cluster = Cluster::start_from(&specs, ServedNode::spawn);
+    let cluster = files.start_saved(folder, names);
     let node = &cluster.nodes[0];
     let address = node.address.parse().unwrap();
 
@@ -125,6 +148,19 @@ async fn saved_files_open_whole(release: &str, folder: &str, names: &[&str]) -> 
     assert_eq!(acked.json(), json!({"count": 1, "stale": []}));
     assert_sessions_continue(address).await;
     (cluster, written)
+}
+
+/// Fills the room for values with newer evictable ones.
+async fn assert_only_the_evictable_value_gives_way(address: SocketAddr) {
+    let filler = "x".repeat(500_000);
+    let mut number = 0;
+    let fill = async || {
+        number += 1;
+        ask(address, &format!("POST /v1/push/filler.{number}?retain=true&evictable=true"), &filler).await;
+        call(address, "GET /v1/values/value.cached", "", "").await.status
+    };
+    wait::until("the value is evicted", fill, |status| *status == 404).await;
+    assert_eq!(call(address, "GET /v1/values/value.text", "", "").await.body, "latest");
 }
 
 /// Waits until the list at `pointer` in the answer is as long as `written`, and returns the list.
