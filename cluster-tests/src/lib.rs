@@ -22,10 +22,6 @@
 //! - [`observer`] reads the cluster map and other state from the nodes.
 //! - [`journal`] writes the history of the run.
 //! - [`linux`] has the system calls that tie `chaos` to Linux.
-//!
-//! The `sim` binary simulates whole clusters in virtual time, one run per seed ([`sim`]).
-//!
-//! The `check` binary checks the recorded history of a run ([`history`]) against a list of invariants ([`check`]).
 
 #![deny(missing_docs)]
 #![expect(clippy::print_stderr, reason = "test tools write to their terminal")]

@@ -7,6 +7,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use broky_control::{Control, DataConnection};
+use broky_host::topology::topology;
 use broky_net::port::Port;
 use broky_proto::id::Member;
 use broky_proto::v1::TopologyResponse;
@@ -29,7 +30,6 @@ use crate::limits::CORES;
 use crate::saved::{Saved, keep_reporting};
 use crate::task::AbortOnDrop;
 use crate::threads::Running;
-use crate::topology::topology;
 use crate::worker::{Ended, FromWorker, InTransit, Inbox, SharedLinks, Start, ToWorker, WorkerConfig};
 
 /// How long a starting node waits for every vbucket to get a leader. After that time, the node serves clients anyway,

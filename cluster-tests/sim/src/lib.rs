@@ -1,4 +1,4 @@
-//! Runs and judges clusters without a socket or a process. The programs `sim` and `check` are in `cluster-tests`.
+//! Runs and judges clusters without a socket or a process. The programs `sim` and `check` are in `bin/`.
 //!
 //! - [`sim`] simulates whole clusters in virtual time, one run per seed.
 //! - [`history`] is the record of a run, of the simulator or of the chaos harness.

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use std::{panic, thread};
 
-use broky_cluster_tests::sim::{self, Accident, Coverage, GroupCoverage, How, Options};
+use broky_sim::sim::{self, Accident, Coverage, GroupCoverage, How, Options};
 
 /// Runs `work` for each seed, with one thread per core. Returns the results in any order.
 fn on_all_cores<T: Send>(seeds: Range<u64>, work: impl Fn(u64) -> T + Sync) -> Vec<T> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use broky_cluster_tests::sim::{self, Accident, Coverage, How, Options};
+use broky_sim::sim::{self, Accident, Coverage, How, Options};
 
 /// Three nodes with a light load, which have their faults within a few seconds. The seed still selects the kinds of faults.
 fn small(seed: u64) -> Options {

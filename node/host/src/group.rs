@@ -1,4 +1,4 @@
-//! Shows patterns, gates and shares to the crate `group`, which does not import them. The simulator uses these types too.
+//! Shows patterns, gates and shares to the crate `group`, which does not import them.
 
 use std::sync::Arc;
 
@@ -11,6 +11,8 @@ use broky_proto::v1::Rights;
 use broky_ring::map::ClusterMap;
 use broky_shard::{Gate, Shard};
 use bytes::Bytes;
+
+use crate::permission::check_rights;
 
 /// The answer to a round omits the smaller groups of a share, so that idle groups do not enlarge it.
 const LISTED_BYTES_MIN: usize = 32 << 10;
@@ -76,7 +78,7 @@ impl Patterns for NodePatterns {
     }
 
     fn check_rights(&self, rights: &Rights, patterns: &[Bytes], dead_letter_key: &str) -> Result<(), String> {
-        crate::access::check_rights(rights, patterns, dead_letter_key)
+        check_rights(rights, patterns, dead_letter_key)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Shows a shard to the owners of records, whose crates do not import it. The simulator uses this type too.
+//! Shows a shard to the owners of records, whose crates do not import it.
 
 use broky_proto::id::{ClusterId, MapVersion, Offset, VBucketCount, VBucketId};
 use broky_records::{Lead, NodeRoom, ShardView, Value, WorkerAddress};

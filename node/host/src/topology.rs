@@ -34,7 +34,7 @@ pub fn topology(map: &ClusterMap, message_bytes_max: usize) -> TopologyResponse 
 }
 
 /// For each vbucket, the index of its leader in the list of nodes. `None` when the vbucket has no leader.
-pub(crate) fn leaders(map: &ClusterMap) -> Vec<Option<usize>> {
+pub fn leaders(map: &ClusterMap) -> Vec<Option<usize>> {
     let nodes: Vec<_> = map.nodes().map(|(id, _)| id).collect();
     let index = |leader| nodes.iter().position(|id| *id == leader);
     map.vbuckets().map(|(_, vbucket)| leader_of(vbucket).and_then(index)).collect()

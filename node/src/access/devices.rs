@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use broky_host::permission::Permission;
 use broky_net::log_limit::LogLimit;
 use broky_proto::id::UserId;
 use serde::Deserialize;
@@ -12,7 +13,6 @@ use tokio::sync::Mutex;
 use super::files::Files;
 use super::limit::{Limit, Meters};
 use super::mosquitto::{self, Acl, Password};
-use super::permission::Permission;
 use super::template::{Claims, Lists, Templates};
 use super::topics::Rule;
 use super::user::{User, id_of};

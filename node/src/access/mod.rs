@@ -12,11 +12,9 @@
 
 mod devices;
 mod files;
-mod jobs;
 mod limit;
 mod mosquitto;
 mod mqtt;
-mod permission;
 mod quotas;
 mod rules;
 mod signed;
@@ -32,11 +30,11 @@ use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use broky_delivery::Quota;
+use broky_host::permission::may_not_subscribe;
 use broky_net::log_limit::LogLimit;
 use broky_proto::error::Refusal;
 use broky_proto::id::UserId;
-use broky_proto::system;
-use broky_proto::v1::{ErrorCode, Join, Rights};
+use broky_proto::v1::{ErrorCode, Join};
 use bytes::Bytes;
 use http::{HeaderMap, header};
 use tokio::sync::{Mutex, Semaphore};
@@ -46,7 +44,6 @@ pub(crate) use self::writers::Writers;
 use files::Files;
 pub(crate) use limit::{CountedConnection, Meter};
 pub(crate) use mqtt::MqttUser;
-use permission::Permission;
 pub use rules::AccessError;
 use rules::{Rules, TokenHash};
 pub(crate) use user::User;
@@ -383,32 +380,6 @@ impl Access {
     }
 }
 
-/// Checks that a user with these rights may subscribe to all patterns of a group, and may push its dead letters. An
-/// empty `dead_letter_key` needs no right.
-///
-/// # Errors
-/// The text names the first missing right.
-pub(crate) fn check_rights(rights: &Rights, patterns: &[Bytes], dead_letter_key: &str) -> Result<(), String> {
-    let (subscribe, push) = (Permission::of_texts(&rights.subscribe)?, Permission::of_texts(&rights.push)?);
-    if let Some(pattern) = patterns.iter().find(|pattern| !subscribe.allows_pattern(pattern)) {
-        return Err(may_not_subscribe("this user", pattern));
-    }
-    if !dead_letter_key.is_empty() && !push.allows_push(dead_letter_key.as_bytes()) {
-        return Err(format!("this user may not push dead letters to {dead_letter_key:?}"));
-    }
-    Ok(())
-}
-
-fn may_not_subscribe(user: &str, pattern: &[u8]) -> String {
-    let cure = match jobs::can_match_jobs(pattern) {
-        true => {
-            format!(": it can match the saved jobs of groups, so it needs subscribe = [\"*\", \"{}*\"]", system::ROOT)
-        }
-        false => String::new(),
-    };
-    format!("{user} may not subscribe to {:?}{cure}", pattern.escape_ascii().to_string())
-}
-
 /// Reads the permissions again whenever their file changes. Never returns.
 pub(crate) async fn keep_fresh(access: Arc<Access>) {
     while access.can_change() {
@@ -431,6 +402,9 @@ fn bearer_token(value: &[u8]) -> Option<&[u8]> {
 
 #[cfg(test)]
 mod tests {
+    use broky_host::permission::check_rights;
+    use broky_proto::v1::Rights;
+
     use super::*;
 
     #[tokio::test]

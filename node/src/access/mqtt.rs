@@ -5,15 +5,14 @@ use std::sync::Arc;
 use broky_mqtt::Rights;
 use broky_proto::id::UserId;
 
-use super::permission::Permission;
 use super::{Access, Credential, User};
 
 pub(crate) struct MqttUser {
     user: Arc<User>,
-    /// `None` for a user that is made of [`Rights`], and without an access file.
+    /// `None` without an access file.
     login: Option<Box<Login>>,
     /// Counts the denied requests.
-    access: Option<Arc<Access>>,
+    access: Arc<Access>,
     observer: Option<Box<Observer>>,
 }
 
@@ -29,23 +28,11 @@ struct Login {
 impl MqttUser {
     pub(crate) fn new(access: Arc<Access>, credential: Credential, user: &Arc<User>, client_id: &str) -> Self {
         let login = access.can_change().then(|| Box::new(Login { credential, client_id: client_id.into() }));
-        Self { user: user.as_client(client_id), login, access: Some(access), observer: None }
+        Self { user: user.as_client(client_id), login, access, observer: None }
     }
 
     pub(crate) fn observed_by(self, observer: impl Fn(&str, &str, usize) + Send + Sync + 'static) -> Self {
         Self { observer: Some(Box::new(observer)), ..self }
-    }
-
-    /// An invalid list allows nothing.
-    pub(crate) fn with(rights: &Rights) -> Self {
-        let [subscribe, groups] =
-            [&rights.subscribe, &rights.groups].map(|it| Permission::of_texts(it).unwrap_or_default());
-        Self {
-            user: Arc::new(User { subscribe, groups, ..User::default() }),
-            login: None,
-            access: None,
-            observer: None,
-        }
     }
 }
 
@@ -83,19 +70,19 @@ impl broky_mqtt::User for MqttUser {
     }
 
     fn may_still_push(&self, key: &[u8]) -> bool {
-        let Some((access, login)) = self.access.as_ref().zip(self.login.as_ref()) else { return true };
-        if access.removed_for((self.user.subject.unwrap_or(self.user.id), &self.user.name)).is_some() {
+        let Some(login) = &self.login else { return true };
+        if self.access.removed_for((self.user.subject.unwrap_or(self.user.id), &self.user.name)).is_some() {
             return false;
         }
         // A replaced or signed token finds no user. Its will keeps the permission from the login.
-        match access.rules().identify(&login.credential) {
+        match self.access.rules().identify(&login.credential) {
             Ok(present) => present.as_client(&login.client_id).may_push(key),
             Err(_) => matches!(login.credential, Credential::Token(_)),
         }
     }
 
     fn drops_denied(&self) -> bool {
-        self.access.as_ref().is_some_and(|access| access.rules().drops_denied)
+        self.access.rules().drops_denied
     }
 
     fn rights(&self) -> Rights {
@@ -107,6 +94,6 @@ impl broky_mqtt::User for MqttUser {
     }
 
     fn note_denied(&self, what: &str) {
-        self.access.iter().for_each(|access| access.note_denied(&self.user, 1, what));
+        self.access.note_denied(&self.user, 1, what);
     }
 }

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use broky_delivery::{Quota, is_system_key};
+use broky_host::permission::{Entry, Permission};
 use broky_proto::units::parse_bytes;
 use broky_shard::Budget;
 
-use super::permission::{Entry, Permission};
 use super::user::User;
 
 /// The quotas of all users.

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use broky_delivery::Quota;
+use broky_host::permission::Permission;
 use broky_net::tls::sha256;
 use broky_proto::topic::has_wildcard;
 use serde::Deserialize;
@@ -16,7 +17,6 @@ use super::Credential;
 use super::devices::{self, Devices, Login, subject_of};
 use super::files::Files;
 use super::limit::{Limit, Meter};
-use super::permission::Permission;
 use super::quotas::Quotas;
 use super::signed::{self, Signer};
 use super::topics::Rule;

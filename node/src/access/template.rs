@@ -4,9 +4,9 @@
 //! claim. So different claims give permissions without a common key.
 
 use broky_delivery::is_system_key;
+use broky_host::permission::{Entry, Permission};
 use serde_json::{Map, Value};
 
-use super::permission::{Entry, Permission};
 use super::topics::{Effect, Rule};
 
 const CLAIM_BYTES_MAX: usize = 255;

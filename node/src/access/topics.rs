@@ -1,9 +1,8 @@
 //! The rules for topics of a table: its lists `read`, `write` and `deny`, or the lines of an ACL file of mosquitto.
 
 use broky_delivery::is_system_key;
+use broky_host::permission::{Entry, Permission};
 use broky_proto::topic::{has_wildcard, is_filter};
-
-use super::permission::{Entry, Permission};
 
 /// In a `pattern` of mosquitto, these texts stand for the name of the user and for the client id.
 pub(super) const USER: &str = "%u";

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use broky_host::permission::{Entry, Permission};
 use broky_net::log_limit::LogLimit;
 use broky_net::tls::sha256;
 use broky_proto::id::UserId;
@@ -11,7 +12,6 @@ use broky_proto::wire::{Push, Rejected};
 
 use super::limit::{Limit, Meter};
 use super::mosquitto::Password;
-use super::permission::{Entry, Permission};
 use super::topics::{CLIENT, Rule, USER};
 
 /// A user and its permissions.
@@ -146,7 +146,7 @@ impl User {
         self.push.allows_push(key)
     }
 
-    /// The user's permissions for keys, for the coordinator of a group ([`super::check_rights`]).
+    /// The user's permissions for keys, for the coordinator of a group ([`broky_host::permission::check_rights`]).
     pub fn rights(&self) -> Rights {
         Rights { subscribe: self.subscribe.to_texts(), push: self.push.to_texts() }
     }

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use broky_host::permission::Permission;
+
 use super::User;
-use super::permission::Permission;
 
 const NAMES_MAX: usize = 3;
 

@@ -18,6 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use broky_group::{Demands, GroupName, Leases, Starts, Support, UPGRADED_WAIT, Versions};
+use broky_host::group::SharedGate;
 use broky_proto::error::Refusal;
 use broky_proto::id::{Member, NodeId};
 use broky_proto::time::Timestamp;
@@ -28,7 +29,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
 pub(crate) use self::definitions::Definitions;
 use crate::admin::Admin;
-use crate::group_host::SharedGate;
 use crate::shortages::Shortages;
 use crate::worker::{Sought, StreamProgress};
 use crate::zones::NodeZones;

@@ -8,13 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broky_group::{Answer, Versions};
+use broky_host::group::holds_copy;
 use broky_proto::id::Member;
 use broky_ring::level::Level;
 use tokio::sync::mpsc;
 
 use crate::admin::Admin;
 use crate::admin::report::Question;
-use crate::group_host::holds_copy;
 use crate::task::AbortOnDrop;
 use crate::worker::ToWorker;
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use broky_control::DataConnection;
 use broky_delivery::DeliveryStats;
 use broky_group::{Deletion, First, GroupName, GroupReport, Options};
+use broky_host::group::limits_in_shares;
 use broky_net::port::Permit;
 use broky_proto::error::Refusal;
 use broky_proto::id::{Lineage, Offset, ProducerId, VBucketId};
@@ -26,7 +27,6 @@ use super::{
     Gateway, Groups, Lag, LoadReport, MemberCall, PublicId, ReaderReport, Recovery, Selection, Sought, StreamProgress,
     Worker,
 };
-use crate::group_host::limits_in_shares;
 use crate::latency::Timings;
 use crate::threads::{Turns, give_way, spawn, turns};
 

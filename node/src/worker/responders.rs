@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 
 use atomic_refcell::AtomicRefCell;
 use broky_group::has_stored_reader;
+use broky_host::group::NodePatterns;
+use broky_host::shard_view::MappedShard;
 use broky_proto::request::INBOX_PREFIX;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::Worker;
-use crate::group_host::NodePatterns;
-use crate::shard_view::MappedShard;
 
 const DEPARTED_MAX: usize = 256;
 const PREFIX_BYTES_MAX: usize = 64;

@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use broky_cluster_tests::check::generate::{Generate, generate, processes};
-use broky_cluster_tests::check::{CheckOptions, Report, Verdict, check_files};
-use broky_cluster_tests::history::{Event, FileHead, HistoryError, HistoryWriter, Nanos};
 use broky_proto::id::VBucketCount;
+use broky_sim::check::generate::{Generate, generate, processes};
+use broky_sim::check::{CheckOptions, Report, Verdict, check_files};
+use broky_sim::history::{Event, FileHead, HistoryError, HistoryWriter, Nanos};
 use clap::Parser;
 
 /// Checks the history of a run against every invariant.

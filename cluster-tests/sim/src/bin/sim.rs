@@ -8,8 +8,8 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
-use broky_cluster_tests::sim::{self, Accident, Coverage, Failure, How, Options, Report};
 use broky_proto::planted::Bug;
+use broky_sim::sim::{self, Accident, Coverage, Failure, How, Options, Report};
 use clap::builder::PossibleValuesParser;
 use clap::{Parser, ValueEnum};
 use rustix::time::{ClockId, clock_gettime};
@@ -314,7 +314,7 @@ fn print_report(report: &Report, args: &Args, selection: &str) {
     let judge = args.judge.to_possible_value().filter(|_| args.judge != Judge::Rules);
     let judge = judge.map(|judge| format!(" --judge {}", judge.get_name())).unwrap_or_default();
     let plant = args.plant.iter().map(|bug| format!(" --plant {bug}")).collect::<String>();
-    println!("again: cargo run --profile sim -p cluster-tests --bin sim -- {selection}{judge}{plant}{set}");
+    println!("again: cargo run --profile sim -p broky-sim --bin sim -- {selection}{judge}{plant}{set}");
 }
 
 /// Totals over all runs.

@@ -5,10 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use broky_cluster_tests::check::{CheckError, CheckOptions, Verdict, check_files};
-use broky_cluster_tests::history::{
-    Event, FileHead, Heal, HistoryError, HistoryReader, HistoryWriter, Nanos, Record, Spawn,
-};
+use broky_sim::check::{CheckError, CheckOptions, Verdict, check_files};
+use broky_sim::history::{Event, FileHead, Heal, HistoryError, HistoryReader, HistoryWriter, Nanos, Record, Spawn};
 
 /// A temporary folder, removed at the end of the test.
 struct Folder(PathBuf);

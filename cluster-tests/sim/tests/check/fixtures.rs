@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use broky_cluster_tests::check::{CheckOptions, Kind, Repeat, Verdict, check_files};
+use broky_sim::check::{CheckOptions, Kind, Repeat, Verdict, check_files};
 
 const VERDICTS: &[(&str, &[Kind])] = &[
     ("ack-after-fence-by-clients", &[Kind::AckAfterFence]),

@@ -4,10 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use broky_cluster_tests::check::generate::{Generate, Process, generate, processes};
-use broky_cluster_tests::check::{CheckOptions, Checker, Report, Verdict};
-use broky_cluster_tests::history::{Event, GapReason, PushFail, Record};
 use broky_proto::id::{Epoch, VBucketCount};
+use broky_sim::check::generate::{Generate, Process, generate, processes};
+use broky_sim::check::{CheckOptions, Checker, Report, Verdict};
+use broky_sim::history::{Event, GapReason, PushFail, Record};
 use proptest::prelude::*;
 use proptest::sample::Index;
 

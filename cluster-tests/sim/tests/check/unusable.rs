@@ -1,7 +1,7 @@
 //! Histories that cannot be judged. The checker returns no verdict, but an error with the source and the record.
 
-use broky_cluster_tests::check::{CheckError, CheckOptions, check_records};
-use broky_cluster_tests::history::Record;
+use broky_sim::check::{CheckError, CheckOptions, check_records};
+use broky_sim::history::Record;
 
 const RUN: &str = r#"{"t_ns":0,"event":"run","run":"r","scenario":"s","seed":1,"vbuckets":2}"#;
 const SUBSCRIBE: &str = r#"{"t_ns":1,"event":"subscribe","reader":"a","session":1,"patterns":["*"],"start":"live"}"#;

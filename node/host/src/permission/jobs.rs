@@ -7,7 +7,7 @@
 use broky_delivery::is_system_key;
 use broky_proto::system::{GROUP_RECORDS, JOBS, MQTT_RECORDS};
 
-use super::permission::literal_prefix;
+use super::literal_prefix;
 
 /// In a form, this stands for one or more bytes other than `/`.
 const NAME: u8 = b'@';

@@ -3,12 +3,16 @@
 //! *Rules for topics* add the filters of MQTT: those that allow keys, and those that deny them. A denial always wins, and no rule
 //! allows a key of the broker itself.
 
+mod jobs;
+
 use broky_delivery::is_system_key;
 use broky_proto::SYSTEM_PREFIX;
 use broky_proto::system::{self, is_record_key};
 use broky_proto::topic;
+use broky_proto::v1::Rights;
+use bytes::Bytes;
 
-use super::jobs::can_match_jobs;
+use self::jobs::can_match_jobs;
 
 /// The prefix of reply keys, on which a client receives the replies to its requests. Subscribing to one exact reply key
 /// needs no permission.
@@ -23,19 +27,24 @@ const DENIED: &str = "*-";
 
 /// The message keys or consumer group names that a user may use.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub(crate) struct Permission(pub(super) Vec<Entry>);
+pub struct Permission(pub Vec<Entry>);
 
+/// One entry of a permission.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(super) enum Entry {
+pub enum Entry {
+    /// One key.
     Exact(Vec<u8>),
+    /// All keys with this beginning.
     Prefix(Vec<u8>),
+    /// The keys that match this filter of MQTT.
     Allowed(String),
+    /// None of the keys that match this filter.
     Denied(String),
 }
 
 impl Permission {
     /// Parses one permission list of the access file. An asterisk is allowed only at the end of an entry.
-    pub(crate) fn parse(entries: &[String]) -> Result<Self, String> {
+    pub fn parse(entries: &[String]) -> Result<Self, String> {
         let entry = |text: &String| match text.strip_suffix('*') {
             Some(prefix) if !prefix.contains('*') => Ok(Entry::Prefix(prefix.into())),
             None if !text.is_empty() && !text.contains('*') => Ok(Entry::Exact(text.as_str().into())),
@@ -49,7 +58,7 @@ impl Permission {
     }
 
     /// Reverses [`Permission::to_texts`].
-    pub(crate) fn of_texts(texts: &[String]) -> Result<Self, String> {
+    pub fn of_texts(texts: &[String]) -> Result<Self, String> {
         let mut entries = Vec::new();
         let mut rules = Vec::new();
         for text in texts {
@@ -65,12 +74,12 @@ impl Permission {
     }
 
     /// The permission for all keys and names, including the keys of the broker itself.
-    pub(crate) fn all() -> Self {
+    pub fn all() -> Self {
         Self(vec![Entry::Prefix(Vec::new()), Entry::Prefix(SYSTEM_PREFIX.into())])
     }
 
     /// The entries, as in the access file.
-    pub(crate) fn to_texts(&self) -> Vec<String> {
+    pub fn to_texts(&self) -> Vec<String> {
         let text = |entry: &Entry| match entry {
             Entry::Exact(exact) => String::from_utf8_lossy(exact).into_owned(),
             Entry::Prefix(prefix) => format!("{}*", String::from_utf8_lossy(prefix)),
@@ -82,16 +91,17 @@ impl Permission {
 
     /// Whether this permission allows all keys, so that the caller need not check single keys.
     #[inline]
-    pub(crate) fn is_all(&self) -> bool {
+    pub fn is_all(&self) -> bool {
         self.has_prefix(b"") && self.has_prefix(SYSTEM_PREFIX) && self.denials().next().is_none()
     }
 
-    pub(crate) fn has_topic_rules(&self) -> bool {
+    /// Whether an entry has a filter of MQTT.
+    pub fn has_topic_rules(&self) -> bool {
         self.0.iter().any(|entry| matches!(entry, Entry::Allowed(_) | Entry::Denied(_)))
     }
 
     /// Whether a rule allows all topics of a filter, and none denies any.
-    pub(crate) fn allows_filter(&self, filter: &str) -> bool {
+    pub fn allows_filter(&self, filter: &str) -> bool {
         let includes = |entry: &Entry| matches!(entry, Entry::Allowed(rule) if topic::includes(rule, filter));
         !is_system_key(filter.as_bytes())
             && self.0.iter().any(includes)
@@ -99,7 +109,7 @@ impl Permission {
     }
 
     /// Whether this permission has rules for topics, and may allow some topic of a filter.
-    pub(crate) fn may_allow_part(&self, filter: &str) -> bool {
+    pub fn may_allow_part(&self, filter: &str) -> bool {
         let may_overlap = |entry: &Entry| match entry {
             Entry::Exact(_) | Entry::Prefix(_) => true,
             Entry::Allowed(rule) => topic::overlaps(rule, filter),
@@ -123,7 +133,7 @@ impl Permission {
 
     /// Whether this permission includes a message key or group name.
     #[inline]
-    pub(crate) fn allows(&self, key: &[u8]) -> bool {
+    pub fn allows(&self, key: &[u8]) -> bool {
         let is_allowed = self.0.iter().any(|entry| match entry {
             Entry::Exact(exact) => exact == key,
             Entry::Prefix(prefix) => covers(prefix, key),
@@ -134,7 +144,7 @@ impl Permission {
     }
 
     /// Whether both permissions can include the same key or name. Ignores denials.
-    pub(super) fn overlaps(&self, other: &Self) -> bool {
+    pub fn overlaps(&self, other: &Self) -> bool {
         use Entry::{Allowed, Denied, Exact, Prefix};
         let overlap = |pair: (&Entry, &Entry)| match pair {
             (Denied(_), _) | (_, Denied(_)) => false,
@@ -153,13 +163,13 @@ impl Permission {
     /// Whether this permission allows a push to a key. A forged record would let a group read or deliver any key, so
     /// the keys of records need the permission for all keys.
     #[inline]
-    pub(crate) fn allows_push(&self, key: &[u8]) -> bool {
+    pub fn allows_push(&self, key: &[u8]) -> bool {
         if is_record_key(key) { self.is_all() } else { self.allows(key) }
     }
 
     /// Whether this permission allows every key that the subscription pattern can match. The saved jobs of groups hold
     /// messages with any key, so they need the permission for all keys.
-    pub(crate) fn allows_pattern(&self, pattern: &[u8]) -> bool {
+    pub fn allows_pattern(&self, pattern: &[u8]) -> bool {
         if can_match_jobs(pattern) {
             return self.is_all();
         }
@@ -184,6 +194,33 @@ impl Permission {
         let has_rule = !is_hidden && self.0.iter().any(includes);
         (has_prefix || has_rule) && !self.denials().any(|rule| may_match_from(rule, beginning))
     }
+}
+
+/// Checks that a user with these rights may subscribe to all patterns of a group, and may push its dead letters. An
+/// empty `dead_letter_key` needs no right.
+///
+/// # Errors
+/// The text names the first missing right.
+pub fn check_rights(rights: &Rights, patterns: &[Bytes], dead_letter_key: &str) -> Result<(), String> {
+    let (subscribe, push) = (Permission::of_texts(&rights.subscribe)?, Permission::of_texts(&rights.push)?);
+    if let Some(pattern) = patterns.iter().find(|pattern| !subscribe.allows_pattern(pattern)) {
+        return Err(may_not_subscribe("this user", pattern));
+    }
+    if !dead_letter_key.is_empty() && !push.allows_push(dead_letter_key.as_bytes()) {
+        return Err(format!("this user may not push dead letters to {dead_letter_key:?}"));
+    }
+    Ok(())
+}
+
+/// The reason for the rejection of a pattern.
+pub fn may_not_subscribe(user: &str, pattern: &[u8]) -> String {
+    let cure = match can_match_jobs(pattern) {
+        true => {
+            format!(": it can match the saved jobs of groups, so it needs subscribe = [\"*\", \"{}*\"]", system::ROOT)
+        }
+        false => String::new(),
+    };
+    format!("{user} may not subscribe to {:?}{cure}", pattern.escape_ascii().to_string())
 }
 
 /// Whether a filter can match a key with this beginning.
@@ -213,7 +250,7 @@ fn covers(prefix: &[u8], key: &[u8]) -> bool {
 
 /// Returns the unescaped text before a pattern's first wildcard, and whether the pattern has a wildcard. For example,
 /// `log.*` gives `("log.", true)`.
-pub(super) fn literal_prefix(pattern: &[u8]) -> (Vec<u8>, bool) {
+fn literal_prefix(pattern: &[u8]) -> (Vec<u8>, bool) {
     let (mut literal, mut rest) = (Vec::with_capacity(pattern.len()), pattern);
     loop {
         rest = match rest {

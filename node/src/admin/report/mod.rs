@@ -22,6 +22,8 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use broky_host::topology::leaders;
+
 use broky_group::{GroupName, Round};
 use broky_mqtt::{Remedy, Selection};
 use broky_proto::id::{Member, Token, VBucketId};
@@ -41,7 +43,6 @@ use super::json::{
     Explained, Latency, Log, MqttSessions, NodeAnswer, NodeOverview, OnNode, Overview, Replica, Storage, Subscribers,
 };
 use crate::latency::Latencies;
-use crate::topology::leaders;
 use crate::worker::{self, HeldLog, Lag, PublicId, ReaderReport, Sought, StreamProgress, ToWorker, WorkerStats};
 
 /// A request to one node. Each variant asks for a report about that node, except `CloseConnection`, `DeleteGroup`,

@@ -2,12 +2,12 @@
 
 use broky_control::ClusterTime;
 use broky_group::{Clock, Demands, GroupName, GroupShare, Host, Options, Patterns, Support, Zones};
+use broky_host::group::{NodePatterns, share_of};
+use broky_host::shard_view::MappedShard;
 use broky_records::ShardView;
 use broky_ring::level::Level;
 
 use crate::backlogs::Hub;
-use crate::group_host::{NodePatterns, share_of};
-use crate::shard_view::MappedShard;
 use crate::worker::now_unix_ns;
 use crate::worker::peer::peers::Peers;
 use crate::zones::is_old_zone;

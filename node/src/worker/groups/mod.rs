@@ -16,6 +16,9 @@ mod tests;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use broky_host::group::share_rooms;
+use broky_host::shard_view::MappedShard;
+
 use atomic_refcell::AtomicRefCell;
 use broky_group::{
     Action, CallId, Coordinator, Deletion, GroupName, GroupReport, Host, Options, Settings, ShareRoom, Ticket,
@@ -31,8 +34,6 @@ use self::actions::Call;
 use self::host::WorkerHost;
 use super::records::RecordsDriver;
 use super::{Worker, WorkerConfig, now_unix_ns, shutting_down};
-use crate::group_host::share_rooms;
-use crate::shard_view::MappedShard;
 use crate::threads::{Cell, spawn};
 
 /// The coordinator of a worker, with its calls and subscriptions.

@@ -15,6 +15,8 @@ use std::time::Duration;
 
 use atomic_refcell::{AtomicRef, AtomicRefCell};
 use broky_group::Support;
+use broky_host::mqtt::ShardNode;
+use broky_host::shard_view::MappedShard;
 use broky_mqtt::{
     Broker, Cluster, ConnectionId, Figures, LinkId, Node, Selection, SessionCursor, SessionReport, Settings, Ticket,
 };
@@ -28,8 +30,6 @@ use tokio::time::Instant;
 pub(crate) use self::traffic::Traffic;
 use super::records::RecordsDriver;
 use super::{Worker, WorkerConfig};
-use crate::mqtt_host::ShardNode;
-use crate::shard_view::MappedShard;
 use crate::threads::{OwnedTask, give_way};
 
 /// The broker of a worker, with its connections, subscriptions, calls and links.

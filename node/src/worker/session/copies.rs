@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use broky_delivery::{InterestKey, Pattern};
 use broky_group::{GroupName, Remains, group_name, vbucket_of};
+use broky_host::shard_view::MappedShard;
 use broky_proto::error::Refusal;
 use broky_proto::v1::{CopiesPart, CopiesRequest, CopiesResponse, ErrorCode, Join, MessagePlace};
 use tokio::sync::oneshot;
 
 use super::Session;
 use crate::access::User;
-use crate::shard_view::MappedShard;
 use crate::threads::give_way;
 use crate::worker::{Inbox, ToWorker, Worker, shutting_down};
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use broky_group::{Action, CallId, Coordinator, Ends, Host, Settings};
-use broky_node::shard_view::MappedShard;
+use broky_host::shard_view::MappedShard;
 use broky_proto::error::Refusal;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::PushResponse;

@@ -2,8 +2,8 @@
 //! directory.
 
 use broky_group::{Clock, Demands, Group, GroupName, GroupShare, Host, Options, Patterns, Step, Support};
-use broky_node::group_host::{NodePatterns, share_of};
-use broky_node::shard_view::MappedShard;
+use broky_host::group::{NodePatterns, share_of};
+use broky_host::shard_view::MappedShard;
 use broky_proto::id::{ClusterId, MapVersion, Offset, VBucketCount, VBucketId};
 use broky_records::{Lead, NodeRoom, ShardView, Value, WorkerAddress};
 use bytes::Bytes;

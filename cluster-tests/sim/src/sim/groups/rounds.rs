@@ -5,8 +5,8 @@
 use std::time::Duration;
 
 use broky_group::{Answer, Demands, Leases, Round};
-use broky_node::group_host::{SharedGate, holds_copy, limits_in_shares, share_rooms};
-use broky_node::shard_view::MappedShard;
+use broky_host::group::{SharedGate, holds_copy, limits_in_shares, share_rooms};
+use broky_host::shard_view::MappedShard;
 use broky_records::ShardView as _;
 
 use super::host::SimShard;

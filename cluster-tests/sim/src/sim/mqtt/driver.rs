@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use broky_host::mqtt::ShardNode;
+use broky_host::shard_view::MappedShard;
 use broky_mqtt::{Action, Broker, LinkId, Node, Note, Settings, Ticket};
-use broky_node::mqtt_host::ShardNode;
-use broky_node::shard_view::MappedShard;
 use broky_proto::error::Refusal;
 use broky_proto::time::Timestamp;
 use broky_records::WorkerAddress;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use broky_host::shard_view::MappedShard;
 use broky_mqtt::{Cluster, Figures, Rights, User};
-use broky_node::shard_view::MappedShard;
 use broky_proto::id::{ClusterId, MapVersion, Offset, UserId, VBucketCount, VBucketId};
 use broky_records::{Lead, NodeRoom, ShardView, Value, WorkerAddress};
 use bytes::Bytes;

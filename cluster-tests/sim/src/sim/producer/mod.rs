@@ -160,7 +160,7 @@ impl World {
         if this.reach == Reach::OldMap {
             this.map_due = now.plus(this.rng.around(OLD_MAP_PERIOD));
         }
-        let mut map = broky_node::topology(&process.map, 0);
+        let mut map = broky_host::topology::topology(&process.map, 0);
         // Simulated nodes register without addresses.
         map.nodes.iter_mut().for_each(|node| node.address.clone_from(&node.name));
         this.handle_map(now, map);
