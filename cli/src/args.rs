@@ -1,36 +1,33 @@
 //! Reads the command line: the list of commands, and the flags that all commands accept. The flags of one command are
-//! in the file `args.rs` of its folder.
+//! in `cli/flags`, or beside the command.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use broky_flags::backup::{BackupArgs, RestoreArgs};
+use broky_flags::bench::BenchArgs;
+use broky_flags::chaos::ChaosArgs;
+use broky_flags::demo::DemoArgs;
+use broky_flags::enqueue::EnqueueArgs;
+use broky_flags::push::PushArgs;
+use broky_flags::reply::ReplyArgs;
+use broky_flags::request::RequestArgs;
+use broky_flags::serve::ServeArgs;
+use broky_flags::sub::SubArgs;
+use broky_flags::verify::VerifyArgs;
+use broky_flags::work::WorkArgs;
+use broky_operate::Operation;
+use broky_operate::cert::{CertArgs, TokenArgs};
+use broky_operate::manual::ManualArgs;
 use broky_shell::settings::{path, tidy};
 use broky_tools::{Tool, command_of};
 use clap::error::ContextKind;
 use clap::parser::ValueSource;
 use clap::{Arg, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
-use crate::backup::args::{BackupArgs, RestoreArgs};
-use crate::bench::args::BenchArgs;
-use crate::cert::args::{CertArgs, TokenArgs};
-use crate::chaos::args::ChaosArgs;
-use crate::demo::args::DemoArgs;
-use crate::enqueue::args::EnqueueArgs;
 use crate::guard::StopOrphansArgs;
 use crate::jobs::JobsArgs;
 use crate::lock::LockArgs;
-use crate::manual::ManualArgs;
-use crate::operate::args::{
-    DrainArgs, ExplainArgs, ForgetArgs, GoneArgs, GroupsArgs, ListArgs, ResolveArgs, StatusArgs, TopArgs,
-};
-use crate::operate::set::SetArgs;
-use crate::push::args::PushArgs;
-use crate::reply::args::ReplyArgs;
-use crate::request::args::RequestArgs;
-use crate::serve::args::ServeArgs;
-use crate::sub::args::SubArgs;
-use crate::verify::args::VerifyArgs;
-use crate::work::args::WorkArgs;
 
 /// A clustered, in-memory push/subscribe broker. It copies each message before a subscriber sees it.
 #[derive(Debug, Parser)]
@@ -102,34 +99,8 @@ pub(crate) enum Command {
     Backup(BackupArgs),
     /// Add the values, groups and jobs of a backup that a cluster lacks.
     Restore(RestoreArgs),
-    /// Show a node and its cluster: live nodes, leaders, copies, lag and moves.
-    Status(StatusArgs),
-    /// List the connections of all nodes, the busiest first, or close one.
-    Connections(crate::operate::connections::ConnectionsArgs),
-    /// List the subscribers of all nodes, and how far each is behind.
-    Subscribers(ListArgs),
-    /// List the consumer groups with their members and backlog, or show, create, update, seek or delete one.
-    Groups(GroupsArgs),
-    /// List MQTT sessions, or show, disconnect or delete some.
-    Mqtt(crate::operate::mqtt::MqttArgs),
-    /// Show groups, nodes, rates, moves, the busiest users and keys, and the slowest subscribers, once a second.
-    Top(TopArgs),
-    /// Show the vbucket of a key, its replicas, and the groups and subscribers that match.
-    Explain(ExplainArgs),
-    /// Move all replicas from a node, or from all but some nodes, and wait until that is done. Nothing is lost.
-    Drain(DrainArgs),
-    /// Remove a node that is empty or dead. Messages that only a dead node held are lost.
-    Forget(ForgetArgs),
-    /// After a lost majority, say that the machines of some nodes are gone, so that the survivors continue without them.
-    ///
-    /// First make sure that no process of these nodes runs. Otherwise two clusters serve, and the data of one must be given up.
-    Gone(GoneArgs),
-    /// End a split: keep one side, and end the nodes of all others.
-    ///
-    /// Their data is lost, so back it up first. Started again, they join the side that is kept.
-    Resolve(ResolveArgs),
-    /// Change the number of copies in a running cluster, and wait until every vbucket has them. Nothing is lost.
-    Set(SetArgs),
+    #[command(flatten)]
+    Operation(Operation),
     /// Measure a broker.
     Bench(BenchArgs),
     /// Make certificates for nodes and clients, to use TLS.
@@ -220,18 +191,7 @@ fn addresses(command: &mut Command) -> Option<&mut Vec<String>> {
         Command::Tool(tool) => tool.servers(),
         Command::Demo(_)
         | Command::Chaos(_)
-        | Command::Status(_)
-        | Command::Connections(_)
-        | Command::Subscribers(_)
-        | Command::Groups(_)
-        | Command::Mqtt(_)
-        | Command::Top(_)
-        | Command::Explain(_)
-        | Command::Drain(_)
-        | Command::Forget(_)
-        | Command::Gone(_)
-        | Command::Resolve(_)
-        | Command::Set(_)
+        | Command::Operation(_)
         | Command::Cert(_)
         | Command::Token(_)
         | Command::StopOrphans(_)

@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use broky_client::{Cancellation, Job, JobCounts, JobId, JobState, Jobs, Schedule};
+use broky_flags::enqueue::parse_name;
 use broky_proto::job::DUE_MS;
 use broky_shell::connect::NodeFlags;
 use broky_shell::exit::{FAILED, IO_ERROR, OrExit as _, UNAVAILABLE, fail};
@@ -10,11 +11,10 @@ use broky_shell::printable::printable;
 use broky_shell::runtime::block_on;
 use broky_shell::say;
 use broky_shell::stdio::print;
+use broky_shell::table::{Align, Column, table};
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser as _};
 use serde::Serialize;
 
-use crate::enqueue::args::parse_name;
-use crate::operate::table::{Align, Column, table};
 use crate::sub::format::Json;
 
 /// The table shows this many jobs, and this many characters of a text.

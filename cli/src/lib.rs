@@ -3,7 +3,6 @@
 mod args;
 mod backup;
 mod bench;
-mod cert;
 mod chaos;
 mod demo;
 mod enqueue;
@@ -12,8 +11,6 @@ mod identity;
 mod jobs;
 mod local;
 mod lock;
-mod manual;
-mod operate;
 mod push;
 mod reply;
 mod request;
@@ -22,12 +19,12 @@ mod sub;
 mod verify;
 mod work;
 
+use broky_operate::{cert, manual};
 use broky_shell::platform::platform;
 use broky_shell::{exit, say};
 pub use broky_tools::lbroker;
 
 use crate::args::{Args, Command};
-use crate::operate::{connections, explain, groups, mqtt, nodes, set, status, subscribers, top};
 
 /// Runs the command that the arguments of this process name, and returns its exit code.
 #[must_use]
@@ -63,22 +60,11 @@ fn run(args: Args) -> anyhow::Result<()> {
         Command::StopOrphans(args) => guard::stop_orphans(&args),
         Command::Backup(args) => backup::run(&args),
         Command::Restore(args) => backup::restore::run(&args),
-        Command::Status(args) => status::run(&args),
-        Command::Connections(args) => connections::run(&args),
-        Command::Subscribers(args) => subscribers::run(&args),
-        Command::Groups(args) => groups::run(&args),
-        Command::Mqtt(args) => mqtt::run(&args),
-        Command::Top(args) => top::run(&args),
-        Command::Explain(args) => explain::run(&args),
-        Command::Drain(args) => nodes::drain(&args),
-        Command::Forget(args) => nodes::forget(&args),
-        Command::Gone(args) => nodes::gone(&args),
-        Command::Resolve(args) => nodes::resolve(&args),
-        Command::Set(args) => set::run(&args),
+        Command::Operation(operation) => broky_operate::run(&operation),
         Command::Bench(args) => bench::run(&args),
         Command::Cert(args) => cert::run(&args),
         Command::Token(args) => cert::print_token(&args),
-        Command::Manual(args) => manual::run(&args),
+        Command::Manual(args) => manual::run(&args, <Args as clap::CommandFactory>::command),
         Command::Tool(tool) => broky_tools::run(&tool),
     }
 }

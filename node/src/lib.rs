@@ -40,7 +40,6 @@ mod zones;
 pub use crate::access::{Access, AccessError};
 pub use admin::json;
 pub use broky_control::{AuditEvent, AuditRecord, End};
-pub use broky_mqtt::OrderFilter;
 pub use config::{NodeConfig, StartError};
 pub use gateway::{Origin, OriginError, message_of_json};
 pub use json_line::write_json;

@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use broky_shell::connect::NodeFlags;
 use bytes::Bytes;
 
-use crate::sub::bytes;
+use crate::bytes;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct BackupArgs {
+pub struct BackupArgs {
     /// The file to write, or `-` for stdout. An existing file is replaced when the new one is complete.
     pub file: PathBuf,
     /// Save the values of these keys; may be given more than once. Without --pattern and --group: all values and groups.
@@ -27,18 +27,18 @@ pub(crate) struct BackupArgs {
 
 impl BackupArgs {
     /// Whether the backup has all values and groups.
-    pub(super) fn is_all(&self) -> bool {
+    pub fn is_all(&self) -> bool {
         self.pattern.is_empty() && self.group.is_empty()
     }
 
     /// The patterns of the values in the backup.
-    pub(super) fn patterns(&self) -> Vec<Bytes> {
+    pub fn patterns(&self) -> Vec<Bytes> {
         if self.is_all() { vec!["*".into()] } else { bytes(&self.pattern) }
     }
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct RestoreArgs {
+pub struct RestoreArgs {
     /// The file from `broky backup`, or a kept file of `--save-on-stop`. It is checked before anything is restored.
     pub file: PathBuf,
     #[command(flatten)]

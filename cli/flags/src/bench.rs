@@ -6,7 +6,7 @@ use clap::{Args, ValueEnum};
 
 /// Measure a broker: throughput, or the latency of single messages and of requests.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct BenchArgs {
+pub struct BenchArgs {
     /// The kind of measurement.
     #[arg(long, value_enum, default_value_t = Mode::Throughput)]
     pub mode: Mode,
@@ -167,7 +167,7 @@ pub(crate) struct BenchArgs {
 
 /// The kinds of measurement.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Mode {
+pub enum Mode {
     /// Delivered messages per second, when publishers send as fast as the slowest subscriber reads.
     Throughput,
     /// Latency with one message in flight per publisher: each sends again when all subscribers have its last message.
@@ -180,7 +180,7 @@ pub(crate) enum Mode {
 
 /// How the members of a JetStream consumer get messages.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Consumer {
+pub enum Consumer {
     /// The members request batches of messages.
     Pull,
     /// The server sends messages until too many are unacknowledged.
@@ -189,7 +189,7 @@ pub(crate) enum Consumer {
 
 /// How a publisher waits until the next message is due.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Pacing {
+pub enum Pacing {
     /// Check the clock all the time: exact, and uses a whole core.
     Spin,
     /// Sleep: leaves the core free, but the publisher's wake-up counts as latency. On systems other than Linux, the
@@ -199,7 +199,7 @@ pub(crate) enum Pacing {
 
 /// The node of a cluster that subscribers read from.
 #[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum ReadFrom {
+pub enum ReadFrom {
     /// Let the client or the broker pick the node, as most programs do.
     Any,
     /// The leader that the publishers write to. With several keys: the leader for the first key.
@@ -211,7 +211,7 @@ pub(crate) enum ReadFrom {
 impl ReadFrom {
     /// Whether subscribers may read from a node. `is_leader` says whether the node leads the vbucket of the benchmark's
     /// first key.
-    pub(crate) fn fits(self, is_leader: bool) -> bool {
+    pub fn fits(self, is_leader: bool) -> bool {
         match self {
             Self::Any => true,
             Self::Leader => is_leader,
@@ -221,7 +221,7 @@ impl ReadFrom {
 }
 
 /// The name of a value on the command line, such as `open-loop`.
-pub(crate) fn name_of(value: impl ValueEnum) -> String {
+pub fn name_of(value: impl ValueEnum) -> String {
     value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 

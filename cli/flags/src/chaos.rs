@@ -1,15 +1,14 @@
 //! The flags of `broky chaos`.
 
 use std::ffi::OsString;
+use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use broky_shell::units::parse_time;
 
-use super::plan::Kind;
-
 #[derive(Debug, clap::Args)]
-pub(crate) struct ChaosArgs {
+pub struct ChaosArgs {
     /// The command and its arguments. Its variable BROKY_SERVER has the nodes: host:port, separated by commas.
     #[arg(last = true, required = true)]
     pub command: Vec<OsString>,
@@ -34,4 +33,28 @@ pub(crate) struct ChaosArgs {
     /// Threads of each node. Default: a quarter of the cores, from 1 to 4.
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=6))]
     pub workers: Option<u16>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, clap::ValueEnum, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Kind {
+    /// Kill a node with SIGKILL, and later start it empty.
+    Kill,
+    /// Freeze a node with SIGSTOP. Its connections stay open.
+    Pause,
+    /// Cut a node off from the other nodes. Clients still reach it. Needs Linux.
+    Cut,
+    /// Stop a node with SIGTERM, and start it again at once.
+    Restart,
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Kill => "kill",
+            Self::Pause => "pause",
+            Self::Cut => "cut",
+            Self::Restart => "restart",
+        })
+    }
 }

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct DemoArgs {
+pub struct DemoArgs {
     /// File with the lines to push. Default: broky's own Cargo.lock.
     pub file: Option<PathBuf>,
     /// Number of lines to push. A shorter file is repeated.

@@ -11,11 +11,10 @@ use broky_shell::units::parse_time;
 use bytes::Bytes;
 use clap::builder::{OsStringValueParser, TypedValueParser as _};
 
-use crate::push::args::parse_header;
-use crate::push::terms::parse_due;
+use crate::push::{parse_due, parse_header};
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct EnqueueArgs {
+pub struct EnqueueArgs {
     /// The name of the group.
     pub group: String,
     /// The content of one job. Default: each line of stdin is a job, unless it is blank.
@@ -39,7 +38,7 @@ pub(crate) struct EnqueueArgs {
     /// Repeat the job at the times of a cron expression, such as `30 2 * * *`.
     #[arg(long, value_name = "EXPRESSION", requires = "name", conflicts_with_all = ["window", "ttl"])]
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
-    pub(super) cron: Option<String>,
+    pub cron: Option<String>,
     /// The time zone of --cron, such as `Europe/Berlin`. Default: UTC.
     #[arg(long, requires = "cron")]
     zone: Option<String>,
@@ -79,11 +78,12 @@ pub(crate) struct EnqueueArgs {
 
 impl EnqueueArgs {
     /// Whether the command enqueues exactly one job.
-    pub(super) fn is_single(&self) -> bool {
+    pub fn is_single(&self) -> bool {
         self.payload.is_some() || self.whole || self.name.is_some()
     }
 
-    pub(super) fn job(&self, payload: Bytes) -> NewJob {
+    #[inline]
+    pub fn job(&self, payload: Bytes) -> NewJob {
         let bytes = |text: &Option<OsString>| Bytes::copy_from_slice(text.as_deref().unwrap_or_default().as_bytes());
         let message = Message {
             key: bytes(&self.key),
@@ -111,7 +111,7 @@ impl EnqueueArgs {
 }
 
 /// Parses the name of a job. An empty name is usually an unset variable of a script.
-pub(crate) fn parse_name(text: &str) -> Result<String, String> {
+pub fn parse_name(text: &str) -> Result<String, String> {
     match text.len() {
         1..=NAME_BYTES_MAX => Ok(text.to_owned()),
         bytes => Err(format!("the name of a job has 1 to {NAME_BYTES_MAX} bytes, not {bytes}")),
@@ -122,6 +122,7 @@ fn parse_short_ms(text: &str) -> Result<u32, String> {
     millis(parse_time(text)?).try_into().map_err(|_| "this time must be at most 49 days 17 hours".to_owned())
 }
 
+#[inline]
 fn millis(time: Duration) -> u64 {
     time.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u64::MAX)
 }

@@ -2,11 +2,11 @@
 
 /// A text with placeholders for fields of a message.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Template(pub Vec<Part>);
+pub struct Template(pub Vec<Part>);
 
 /// A literal text, or the placeholder for one field.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Part {
+pub enum Part {
     Text(String),
     Key,
     Payload,
@@ -61,7 +61,7 @@ impl Template {
     }
 
     /// Whether the template prints the vbucket and the offset, which together identify a message.
-    pub(crate) fn has_id(&self) -> bool {
+    pub fn has_id(&self) -> bool {
         self.0.contains(&Part::VBucket) && self.0.contains(&Part::Offset)
     }
 }

@@ -5,14 +5,14 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use broky_proto::v1;
+use broky_shell::moment::parse_moment;
 use broky_shell::units::{parse_bytes, parse_seconds, parse_time};
 use clap::ValueEnum;
 use clap::builder::{OsStringValueParser, TypedValueParser as _};
 
-use super::terms::TermFlags;
-
 #[derive(Debug, clap::Args)]
-pub(crate) struct PushArgs {
+pub struct PushArgs {
     /// The key of every message. Subscribers select messages by key.
     #[arg(required_unless_present_any = ["keyed", "json"])]
     pub key: Option<OsString>,
@@ -71,14 +71,57 @@ pub(crate) struct PushArgs {
 }
 
 impl PushArgs {
-    pub(super) fn timeout(&self) -> Duration {
+    pub fn timeout(&self) -> Duration {
         self.timeout.unwrap_or(Duration::from_secs(30))
+    }
+}
+
+#[derive(Debug, clap::Args)]
+pub struct TermFlags {
+    /// Groups hold each message back for this time, such as `30m`. Subscriptions get it at once.
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    delay: Option<Duration>,
+    /// The same until a time, such as `2027-01-18T10:30`.
+    #[arg(long, value_name = "TIME", value_parser = parse_due, conflicts_with = "delay")]
+    due: Option<u64>,
+    /// Groups deliver higher priorities first: 0 to 9. Default: 0.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=9))]
+    priority: Option<u32>,
+    /// Store the value only if its key has none.
+    #[arg(long, requires = "retain")]
+    if_absent: bool,
+    /// Store the value only if the present one has this offset.
+    #[arg(long, value_name = "OFFSET", requires = "retain", conflicts_with = "if_absent")]
+    if_offset: Option<u64>,
+    /// When the value expires, subscribers get an empty message with its key.
+    #[arg(long, requires_all = ["retain", "ttl"])]
+    announce_expiry: bool,
+    /// When the room for values is short, the cluster may remove this one, oldest first.
+    #[arg(long, requires = "retain")]
+    evictable: bool,
+}
+
+impl TermFlags {
+    pub fn encode(&self) -> Vec<u8> {
+        let Self { delay, due, priority, if_absent, if_offset, announce_expiry, evictable } = *self;
+        let delay_ms = delay.unwrap_or_default().as_micros().div_ceil(1_000).try_into().unwrap_or(u64::MAX);
+        v1::Message {
+            delay_ms,
+            due_ms: due.unwrap_or(0),
+            priority: priority.unwrap_or(0),
+            if_absent,
+            if_offset,
+            announce_expiry,
+            evictable,
+            ..v1::Message::default()
+        }
+        .encode_terms()
     }
 }
 
 /// How to split stdin into messages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
-pub(crate) enum Chunk {
+pub enum Chunk {
     /// A message per line, without the line end (LF or CRLF) and byte order marks. UTF-16 becomes UTF-8.
     Lines,
     /// A message per block of --block-size bytes.
@@ -95,4 +138,12 @@ pub(crate) fn parse_header(text: OsString) -> Result<(String, Vec<u8>), String> 
         Some((_, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_vec())),
         Some(_) | None => Err("this is not NAME=VALUE".to_owned()),
     }
+}
+
+/// Returns Unix milliseconds.
+pub(crate) fn parse_due(text: &str) -> Result<u64, &'static str> {
+    let unix_ns = parse_moment(text).filter(|_| parse_time(text).is_err());
+    unix_ns
+        .map(|it| it.max(1).unsigned_abs().div_ceil(1_000_000))
+        .ok_or("this is no time such as 2027-01-18T10:30; for a duration, use --delay")
 }

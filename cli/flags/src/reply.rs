@@ -7,7 +7,7 @@ use broky_shell::group_flags::BacklogFlags;
 use broky_shell::units::parse_seconds;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct ReplyArgs {
+pub struct ReplyArgs {
     /// Keys of the requests: `*` is any run of bytes, `?` is one byte, `\` escapes. A --group that exists needs none.
     #[arg(required_unless_present = "group")]
     pub pattern: Vec<OsString>,

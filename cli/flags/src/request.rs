@@ -6,10 +6,10 @@ use std::time::Duration;
 use broky_shell::units::parse_seconds;
 use clap::builder::{OsStringValueParser, TypedValueParser as _};
 
-use crate::push::args::parse_header;
+use crate::push::parse_header;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct RequestArgs {
+pub struct RequestArgs {
     /// The key of the request. Responders subscribe to it.
     pub key: OsString,
     /// The content of the request. `-` reads it from stdin. Default: empty.

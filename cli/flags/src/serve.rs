@@ -13,7 +13,7 @@ const SIZE: Setting<usize> = Setting(parse_bytes);
 const TIME: Setting<Duration> = Setting(parse_time);
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct ServeArgs {
+pub struct ServeArgs {
     /// The node's name. Default: the host's name.
     #[arg(long, env = "BROKY_NAME", value_parser = TEXT)]
     pub name: Option<String>,
@@ -88,7 +88,7 @@ pub(crate) struct ServeArgs {
     pub mqtt_session_max: Duration,
     /// Keep the order of MQTT messages across the topics below a filter, such as `plant/+/#`. Separate several with commas.
     #[arg(long, env = "BROKY_MQTT_ORDER", value_name = "FILTER", value_delimiter = ',')]
-    pub mqtt_order: Vec<broky_node::OrderFilter>,
+    pub mqtt_order: Vec<broky_mqtt::OrderFilter>,
     /// Memory for messages, values and jobs. When it is full, the node evicts history. At least 16MiB for each shard.
     /// Default: 512MiB, or less when the machine or the container has too little.
     #[arg(long, env = "BROKY_MEMORY", value_name = "SIZE", value_parser = SIZE)]

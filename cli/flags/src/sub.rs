@@ -5,18 +5,18 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use broky_shell::group_flags::{BacklogFlags, DeliveryFlags};
+use broky_shell::moment::parse_moment;
 use broky_shell::units::{parse_seconds, parse_time};
 use clap::ValueEnum;
 
-use super::placeholders::Template;
-use super::time::parse_moment;
+use crate::placeholders::Template;
 
 /// Words that people try as a start position. They are rejected with a hint, because `--from` would take them for file
 /// names.
 const NO_STARTS: [&str; 8] = ["newest", "now", "end", "oldest", "beginning", "start", "first", "all"];
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct SubArgs {
+pub struct SubArgs {
     /// Keys to match: `*` is any run of bytes, `?` is one byte, `\` escapes. Default: all, or the patterns of an
     /// existing --group.
     pub pattern: Vec<OsString>,
@@ -97,14 +97,14 @@ pub(crate) struct SubArgs {
 
 impl SubArgs {
     /// The patterns that the user gave, or else the pattern for all keys.
-    pub(super) fn patterns(&self) -> Vec<OsString> {
+    pub fn patterns(&self) -> Vec<OsString> {
         if self.pattern.is_empty() { vec!["*".into()] } else { self.pattern.clone() }
     }
 }
 
 /// Where a subscription begins.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Begin {
+pub enum Begin {
     /// The subscription begins with messages that are committed from now on.
     Live,
     /// The subscription begins with the oldest message that the nodes still have in memory.
@@ -121,7 +121,7 @@ pub(crate) enum Begin {
 
 /// The format in which `broky sub` writes a message.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Format {
+pub enum Format {
     /// The payload's bytes, with nothing between messages, as `push --chunk raw` reads them.
     Payload,
     /// The payload and a line feed, as `push --chunk lines` reads them.
@@ -135,7 +135,7 @@ pub(crate) enum Format {
 
 /// How a member of a consumer group acknowledges its messages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
-pub(crate) enum Ack {
+pub enum Ack {
     /// Acknowledge a message once it is written to stdout.
     Auto,
     /// Read decisions from stdin, one per line: `ack ID`, `nack ID [DELAY] [-- ERROR]`, `postpone ID DELAY`,

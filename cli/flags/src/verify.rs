@@ -9,7 +9,7 @@ use broky_shell::units::parse_time;
 const PREFIX_BYTES_MAX: usize = 200;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct VerifyArgs {
+pub struct VerifyArgs {
     /// How long to push, such as `90s` or `2h`. Default: until Ctrl-C.
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     pub duration: Option<Duration>,

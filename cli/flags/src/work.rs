@@ -7,7 +7,7 @@ use broky_shell::connect::NodeFlags;
 use broky_shell::group_flags::{BacklogFlags, DeliveryFlags, PaceFlags};
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct WorkArgs {
+pub struct WorkArgs {
     /// The name of the group. A missing group is created as a queue: it rejects jobs when it is full, and makes 20
     /// attempts in about eight hours. These defaults replace those of the flags below.
     pub group: String,
@@ -36,7 +36,7 @@ pub(crate) struct WorkArgs {
 
 impl WorkArgs {
     /// The names and values of the given options.
-    pub(super) fn options(&self) -> BTreeMap<String, String> {
+    pub fn options(&self) -> BTreeMap<String, String> {
         [self.delivery.options(), self.backlog.options(), self.pace.options()].into_iter().flatten().collect()
     }
 }

@@ -32,7 +32,7 @@ pub(crate) struct Answer {
 }
 
 /// Sends a GET request, and returns the body. Any status but 200 is an error.
-pub(crate) fn get(address: &str, path: &str) -> anyhow::Result<String> {
+pub fn get(address: &str, path: &str) -> anyhow::Result<String> {
     get_within(address, path, TIMEOUT)
 }
 
@@ -96,7 +96,7 @@ pub(crate) fn show_status(address: &str, status: u16, body: &str) -> String {
     }
 }
 
-pub(super) fn is_local(address: &str) -> bool {
+pub(crate) fn is_local(address: &str) -> bool {
     address.to_socket_addrs().is_ok_and(|mut all| all.all(|address| address.ip().is_loopback()))
 }
 

@@ -12,7 +12,7 @@ use clap::Subcommand;
 use super::group_changes::parse_target;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct ListArgs {
+pub struct ListArgs {
     /// The admin address of any node: host:port.
     #[arg(long, env = "BROKY_ADMIN", value_name = "ADDR", default_value = "127.0.0.1:7402", value_parser = parse_host_port)]
     #[arg(global = true)]
@@ -23,7 +23,7 @@ pub(crate) struct ListArgs {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct GroupsArgs {
+pub struct GroupsArgs {
     #[command(subcommand)]
     pub action: Option<GroupsAction>,
     #[command(flatten)]
@@ -31,7 +31,7 @@ pub(crate) struct GroupsArgs {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum GroupsAction {
+pub enum GroupsAction {
     /// Show the options, the counters and the members of a group.
     Show {
         /// The group's name.
@@ -61,7 +61,7 @@ pub(crate) enum GroupsAction {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct CreateArgs {
+pub struct CreateArgs {
     /// The group's name.
     pub group: String,
     /// Keys to match: `*` is any run of bytes, `?` is one byte, `\` escapes.
@@ -86,7 +86,7 @@ pub(crate) struct CreateArgs {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct UpdateArgs {
+pub struct UpdateArgs {
     /// The group's name.
     pub group: String,
     /// Replace the group's patterns; may be given more than once.
@@ -104,7 +104,7 @@ pub(crate) struct UpdateArgs {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct TopArgs {
+pub struct TopArgs {
     /// The admin address of any node: host:port.
     #[arg(long, env = "BROKY_ADMIN", value_name = "ADDR", default_value = "127.0.0.1:7402", value_parser = parse_host_port)]
     pub admin: String,
@@ -114,7 +114,7 @@ pub(crate) struct TopArgs {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct ExplainArgs {
+pub struct ExplainArgs {
     /// The key of the message.
     pub key: OsString,
     /// The key_partition of the message. Default: the key.
@@ -129,7 +129,7 @@ pub(crate) struct ExplainArgs {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct StatusArgs {
+pub struct StatusArgs {
     /// A node's admin address: host:port.
     #[arg(long, env = "BROKY_ADMIN", value_name = "ADDR", default_value = "127.0.0.1:7402", value_parser = parse_host_port)]
     pub admin: String,
@@ -146,7 +146,7 @@ pub(crate) struct StatusArgs {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct DrainArgs {
+pub struct DrainArgs {
     /// The node's name. Default: the node at --admin, if that is a loopback address.
     pub node: Option<String>,
     /// Drain all nodes but these, separated by commas.
@@ -165,7 +165,7 @@ pub(crate) struct DrainArgs {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct ForgetArgs {
+pub struct ForgetArgs {
     /// The node's name.
     #[arg(required_unless_present = "except")]
     pub node: Option<String>,
@@ -181,7 +181,7 @@ pub(crate) struct ForgetArgs {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct GoneArgs {
+pub struct GoneArgs {
     /// The nodes that `broky status` awaits, and whose machines are off for good.
     #[arg(value_name = "NODE", required = true, value_parser = parse_name)]
     pub nodes: Vec<String>,
@@ -191,7 +191,7 @@ pub(crate) struct GoneArgs {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct ResolveArgs {
+pub struct ResolveArgs {
     /// The generation that continues, as `broky status` names it.
     #[arg(long, value_name = "GENERATION", value_parser = parse_name)]
     pub keep: String,

@@ -6,19 +6,19 @@ use broky_shell::exit::{FAILED, IO_ERROR, OrExit as _, UNAVAILABLE, USAGE, fail}
 use broky_shell::printable::printable;
 use broky_shell::say;
 use broky_shell::stdio::print;
+use broky_shell::table::{Align, Column, table};
 use broky_shell::units::{show_bytes, show_count};
 use clap::Subcommand;
 
 use super::admin::{Answer, encode, post, probe, show_status};
 use super::args::ListArgs;
 use super::subscribers::show_age;
-use super::table::{Align, Column, table};
 
 /// The most rows in each table of `broky top`.
-pub(super) const TOP_ROWS: usize = 3;
+pub(crate) const TOP_ROWS: usize = 3;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct ConnectionsArgs {
+pub struct ConnectionsArgs {
     #[command(subcommand)]
     action: Option<Action>,
     /// Only the connections of this user.
@@ -83,7 +83,7 @@ pub(crate) fn run(args: &ConnectionsArgs) -> anyhow::Result<()> {
 }
 
 /// Formats the busiest keys and users. An empty line follows each part.
-pub(super) fn show_pushers(report: &LoadReport, width: usize) -> String {
+pub(crate) fn show_pushers(report: &LoadReport, width: usize) -> String {
     let messages: Column<Usage> = ("pushed/s", Align::Right, |it| show_count(whole(it.messages)));
     let bytes: Column<Usage> = ("bytes/s", Align::Right, |it| show_bytes(whole(it.bytes)));
     let keys: [Column<Usage>; 4] =
@@ -96,7 +96,7 @@ pub(super) fn show_pushers(report: &LoadReport, width: usize) -> String {
 }
 
 /// Formats the busiest connections and the holders of values. An empty line precedes each part.
-pub(super) fn show_connections_and_values(report: &LoadReport, width: usize) -> String {
+pub(crate) fn show_connections_and_values(report: &LoadReport, width: usize) -> String {
     let connections: [Column<ConnectionReport>; 5] =
         [ID, ("user", Align::Left, |it| short(it.user.as_deref().unwrap_or_default())), IN, OUT, NAME];
     let values: [Column<Usage>; 4] = [

@@ -8,11 +8,11 @@ use broky_node::json::{Explained, GroupReport, Log};
 use broky_shell::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
 use broky_shell::printable::printable;
 use broky_shell::stdio::print;
+use broky_shell::table::or_unknown;
 
 use super::admin::{encode, get};
 use super::args::ExplainArgs;
 use super::subscribers::{show_age, show_name, warn_of_silent};
-use super::table::or_unknown;
 
 /// Shows the vbucket of a key, its replicas, and the groups and subscribers that match.
 pub(crate) fn run(args: &ExplainArgs) -> anyhow::Result<()> {

@@ -5,6 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::Context as _;
 use broky_node::json::{GroupChange, GroupChanged, SeekTarget};
 use broky_shell::exit::{FAILED, IO_ERROR, OrExit as _, UNAVAILABLE, USAGE, fail};
+use broky_shell::moment::parse_moment;
 use broky_shell::printable::printable;
 use broky_shell::say;
 use broky_shell::stdio::print;
@@ -12,9 +13,8 @@ use broky_shell::stdio::print;
 use super::admin::{Answer, encode, is_unavailable, post, post_json};
 use super::args::{CreateArgs, ListArgs, UpdateArgs};
 use super::groups::show_options;
-use crate::sub::time::parse_moment;
 
-pub(super) fn create(args: &ListArgs, create: &CreateArgs) -> anyhow::Result<()> {
+pub(crate) fn create(args: &ListArgs, create: &CreateArgs) -> anyhow::Result<()> {
     let mut options = create.delivery.options();
     options.extend(create.backlog.options());
     options.extend(create.pace.options());
@@ -24,7 +24,7 @@ pub(super) fn create(args: &ListArgs, create: &CreateArgs) -> anyhow::Result<()>
     apply(args, &create.group, ("create", "created"), &change)
 }
 
-pub(super) fn update(args: &ListArgs, update: &UpdateArgs) -> anyhow::Result<()> {
+pub(crate) fn update(args: &ListArgs, update: &UpdateArgs) -> anyhow::Result<()> {
     let mut options = update.delivery.options();
     options.extend(update.backlog.options());
     options.extend(update.pace.options());
@@ -36,11 +36,11 @@ pub(super) fn update(args: &ListArgs, update: &UpdateArgs) -> anyhow::Result<()>
     apply(args, &update.group, ("update", "updated"), &change)
 }
 
-pub(super) fn seek(args: &ListArgs, name: &str, to: SeekTarget) -> anyhow::Result<()> {
+pub(crate) fn seek(args: &ListArgs, name: &str, to: SeekTarget) -> anyhow::Result<()> {
     apply(args, name, ("seek", "moved"), &GroupChange { to: Some(to), ..GroupChange::default() })
 }
 
-pub(super) fn delete(args: &ListArgs, name: &str) -> anyhow::Result<()> {
+pub(crate) fn delete(args: &ListArgs, name: &str) -> anyhow::Result<()> {
     let answer = post(&args.admin, &format!("/groups/{}/delete", encode(name))).or_exit(UNAVAILABLE)?;
     let body = accepted(answer, name, "deleted")?;
     // The node's text names the backlog that the group has dropped. An older node answers only "deleted".
@@ -86,7 +86,7 @@ fn accepted(answer: Answer, name: &str, done: &str) -> anyhow::Result<String> {
 }
 
 /// Parses the value of `groups seek --to`.
-pub(super) fn parse_target(text: &str) -> Result<SeekTarget, String> {
+pub(crate) fn parse_target(text: &str) -> Result<SeekTarget, String> {
     match text {
         "earliest" => return Ok(SeekTarget::Earliest),
         "live" => return Ok(SeekTarget::Live),

@@ -9,12 +9,12 @@ use broky_shell::exit::{FAILED, IO_ERROR, OrExit as _, UNAVAILABLE, fail};
 use broky_shell::printable::printable;
 use broky_shell::say;
 use broky_shell::stdio::print;
+use broky_shell::table::{Align, Column, or_unknown, table};
 use broky_shell::units::show_bytes;
 
 use super::admin::get;
 use super::args::{GroupsAction, GroupsArgs, ListArgs};
 use super::group_changes::{create, delete, seek, update};
-use super::table::{Align, Column, or_unknown, table};
 
 type Group = OnNode<GroupReport>;
 
@@ -119,11 +119,11 @@ fn show_lost(group: &GroupReport) -> String {
 }
 
 /// The jobs that wait for a worker. The lag also has those in their back-off, which count as scheduled.
-pub(super) fn show_waiting(group: &GroupReport) -> String {
+pub(crate) fn show_waiting(group: &GroupReport) -> String {
     or_unknown(group.lag_messages.map(|lag| lag.saturating_sub(group.delayed_messages)), |jobs| jobs.to_string())
 }
 
-pub(super) fn show_scheduled(group: &GroupReport) -> String {
+pub(crate) fn show_scheduled(group: &GroupReport) -> String {
     (group.scheduled_messages + group.delayed_messages).to_string()
 }
 
@@ -151,7 +151,7 @@ fn show_backlog(group: &GroupReport) -> String {
     format!("{bytes} of {limit}  messages={}  oldest={}{rejecting}", group.backlog_messages, show_oldest(group))
 }
 
-pub(super) fn show_options(options: &BTreeMap<String, String>) -> String {
+pub(crate) fn show_options(options: &BTreeMap<String, String>) -> String {
     let pairs: Vec<_> = options.iter().map(|(name, value)| printable(format!("{name}={value}"))).collect();
     pairs.join("  ")
 }

@@ -9,16 +9,16 @@ use broky_shell::exit::{FAILED, IO_ERROR, OrExit as _, UNAVAILABLE, USAGE, fail}
 use broky_shell::printable::printable;
 use broky_shell::say;
 use broky_shell::stdio::print;
+use broky_shell::table::{Align, Column, table};
 use broky_shell::units::{parse_time, show_bytes};
 use clap::Subcommand;
 
 use super::admin::{encode, get, post, show_status};
 use super::args::ListArgs;
 use super::subscribers::show_age;
-use super::table::{Align, Column, table};
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct MqttArgs {
+pub struct MqttArgs {
     #[command(subcommand)]
     action: Option<Action>,
     /// Only the sessions whose client id begins with this text.

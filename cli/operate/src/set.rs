@@ -15,7 +15,7 @@ use super::nodes::{Progress, in_rounds};
 const CONTINUES: &str = "the cluster has the new settings, and continues to move copies";
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct SetArgs {
+pub struct SetArgs {
     /// Copies of each message, 1 to 7. Default: the cluster's current number.
     #[arg(long, value_name = "N", required_unless_present = "min_isr")]
     replicas: Option<u8>,

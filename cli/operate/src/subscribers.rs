@@ -6,10 +6,10 @@ use broky_shell::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
 use broky_shell::printable::printable;
 use broky_shell::say;
 use broky_shell::stdio::print;
+use broky_shell::table::{Align, Column, table};
 
 use super::admin::get;
 use super::args::ListArgs;
-use super::table::{Align, Column, table};
 
 type Subscriber = OnNode<ReaderReport>;
 

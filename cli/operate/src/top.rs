@@ -10,6 +10,7 @@ use broky_shell::exit::{IO_ERROR, OrExit as _, UNAVAILABLE};
 use broky_shell::printable::printable;
 use broky_shell::signals::{Ending, Signals};
 use broky_shell::stdio::print;
+use broky_shell::table::{Align, Column, name_order, or_unknown, table};
 use broky_shell::units::{show_bytes, show_count};
 use rustix::termios::tcgetwinsize;
 
@@ -19,7 +20,6 @@ use super::connections::{TOP_ROWS, show_connections_and_values, show_pushers};
 use super::groups::{show_scheduled, show_waiting};
 use super::status::state;
 use super::subscribers::{SHORT_COLUMNS, show_age};
-use super::table::{Align, Column, name_order, or_unknown, table};
 
 /// Timeout of a request. It must exceed the two seconds that the node at `--admin` waits for the other nodes' reports.
 const TIMEOUT: Duration = Duration::from_secs(4);

@@ -6,7 +6,7 @@ use chrono::{DateTime, Local, NaiveDate, NaiveDateTime, NaiveTime, TimeZone as _
 const LOCAL_FORMS: [&str; 4] = ["%Y-%m-%dT%H:%M:%S%.f", "%Y-%m-%dT%H:%M", "%Y-%m-%d %H:%M:%S%.f", "%Y-%m-%d %H:%M"];
 
 /// Parses a time. Returns nanoseconds since the Unix epoch, or `None` when the text is no time.
-pub(crate) fn parse_moment(text: &str) -> Option<i64> {
+pub fn parse_moment(text: &str) -> Option<i64> {
     // Accept a duration only with a unit, because `--from` treats a plain number as a file name.
     if text.ends_with(|c: char| c.is_ascii_alphabetic())
         && let Ok(ago) = humantime::parse_duration(text)

@@ -2,11 +2,11 @@
 
 use std::fmt::Write as _;
 
-use broky_shell::printable::printable;
+use crate::printable::printable;
 
 /// Alignment of the cells in a column.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Align {
+pub enum Align {
     /// Cells with text begin at the left.
     Left,
     /// Cells with numbers end at the right.
@@ -14,10 +14,10 @@ pub(crate) enum Align {
 }
 
 /// A column of a table: its heading, its alignment, and the function that returns the cell of a row.
-pub(crate) type Column<T> = (&'static str, Align, fn(&T) -> String);
+pub type Column<T> = (&'static str, Align, fn(&T) -> String);
 
 /// Formats rows below a header, with printable cells. Cuts lines that are longer than `width`.
-pub(crate) fn table<T>(columns: &[Column<T>], rows: &[T], width: usize) -> String {
+pub fn table<T>(columns: &[Column<T>], rows: &[T], width: usize) -> String {
     let mut lines: Vec<Vec<String>> = vec![columns.iter().map(|(name, ..)| (*name).to_owned()).collect()];
     lines.extend(rows.iter().map(|row| columns.iter().map(|(.., cell)| printable(cell(row))).collect()));
     let column = |at: usize| lines.iter().filter_map(|line| line.get(at)).map(|cell| cell.chars().count()).max();
@@ -39,12 +39,12 @@ pub(crate) fn table<T>(columns: &[Column<T>], rows: &[T], width: usize) -> Strin
 }
 
 /// Formats a number with `show`, or returns `?` when the number is unknown.
-pub(crate) fn or_unknown(number: Option<u64>, show: fn(u64) -> String) -> String {
+pub fn or_unknown(number: Option<u64>, show: fn(u64) -> String) -> String {
     number.map_or_else(|| "?".to_owned(), show)
 }
 
 /// The key to sort nodes by their names, so that `n2` comes before `n10`.
-pub(crate) fn name_order(name: &str) -> (&str, usize, &str) {
+pub fn name_order(name: &str) -> (&str, usize, &str) {
     (name.trim_end_matches(|c: char| c.is_ascii_digit()), name.len(), name)
 }
 

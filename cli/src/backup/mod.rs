@@ -5,7 +5,6 @@
 //!
 //! **Invariant:** only a complete backup ends with exit code 0, and only a complete backup replaces a complete one.
 
-pub(crate) mod args;
 mod cluster;
 mod draft;
 mod enqueued;
@@ -23,6 +22,7 @@ use std::os::fd::AsFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 
 use anyhow::Context as _;
+use broky_flags::backup as args;
 use broky_shell::exit::{INTERRUPTED, IO_ERROR, OrExit as _, UNAVAILABLE, USAGE, fail};
 use broky_shell::runtime::block_on;
 use broky_shell::say;

@@ -22,7 +22,6 @@
 //! The result goes to stdout, all other messages to stderr. The exit code is non-zero when broky lost, repeated or
 //! reordered a message.
 
-pub(crate) mod args;
 mod broky;
 mod check;
 mod copier;
@@ -45,6 +44,7 @@ mod wire;
 mod worker;
 
 use anyhow::{Result, bail};
+use broky_flags::bench as args;
 use broky_shell::open_files;
 
 use self::args::BenchArgs;

@@ -3,7 +3,6 @@
 //! The command judges its own results, and its exit code is passed on. The numbered load of `broky verify` runs beside
 //! it. That load measures the waits, and shows whether the cluster itself has kept its promises.
 
-pub(crate) mod args;
 mod injector;
 mod plan;
 mod program;
@@ -15,6 +14,7 @@ use std::io::Write as _;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use broky_flags::chaos::ChaosArgs;
 use broky_proto::request::INBOX_PREFIX;
 use broky_proxy::Proxy;
 use broky_shell::connect::Reach;
@@ -25,7 +25,6 @@ use broky_shell::{open_files, say};
 use clap::ValueEnum as _;
 use tokio::runtime::Builder;
 
-use self::args::ChaosArgs;
 use self::injector::Injector;
 use self::plan::{Kind, Plan};
 use self::program::Program;

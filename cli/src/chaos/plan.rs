@@ -6,23 +6,11 @@
 use std::fmt;
 use std::time::Duration;
 
+pub(super) use broky_flags::chaos::Kind;
 use ring::digest::{SHA256, digest};
 
 /// The calm before a fault lasts between once and twice this time.
 const CALM_MS: u32 = 500;
-
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, clap::ValueEnum, serde::Serialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Kind {
-    /// Kill a node with SIGKILL, and later start it empty.
-    Kill,
-    /// Freeze a node with SIGSTOP. Its connections stay open.
-    Pause,
-    /// Cut a node off from the other nodes. Clients still reach it. Needs Linux.
-    Cut,
-    /// Stop a node with SIGTERM, and start it again at once.
-    Restart,
-}
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Fault {
@@ -69,16 +57,5 @@ impl Plan {
     fn draw(&self, purpose: fmt::Arguments<'_>) -> u32 {
         let hash = digest(&SHA256, format!("{} {purpose}", self.seed).as_bytes());
         hash.as_ref().iter().take(4).fold(0, |number, byte| number << 8 | u32::from(*byte))
-    }
-}
-
-impl fmt::Display for Kind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Kill => "kill",
-            Self::Pause => "pause",
-            Self::Cut => "cut",
-            Self::Restart => "restart",
-        })
     }
 }

@@ -14,7 +14,6 @@
 #![deny(missing_docs)]
 
 mod acks;
-pub(crate) mod args;
 mod input;
 mod pusher;
 mod readers;
@@ -25,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broky_client::Client;
+use broky_flags::demo as args;
 use broky_node::json::Status;
 use broky_shell::exit::{FAILED, INTERRUPTED, fail, is_broken_pipe};
 use broky_shell::runtime::block_on;

@@ -3,8 +3,6 @@
 //! Many jobs are under way at a time. The first failure or signal ends the reading of stdin. The command then still waits for
 //! the jobs that it has sent, so that it can name each line that the group lacks.
 
-pub(crate) mod args;
-
 use std::collections::VecDeque;
 use std::future::IntoFuture;
 use std::io::{self, IsTerminal as _};
@@ -12,6 +10,8 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use anyhow::Context as _;
 use broky_client::{Client, Enqueue, EnqueueError, Enqueued, ErrorCode};
+use broky_flags::enqueue::EnqueueArgs;
+use broky_flags::push::Chunk;
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use broky_shell::connect::builder;
 use broky_shell::exit::{FAILED, INTERRUPTED, IO_ERROR, NO_INPUT, OrExit as _, UNAVAILABLE, fail};
@@ -23,8 +23,6 @@ use bytes::Bytes;
 use chrono::{DateTime, Local};
 use futures_util::future::OptionFuture;
 
-use self::args::EnqueueArgs;
-use crate::push::args::Chunk;
 use crate::push::source::{Content, Input, Lines};
 
 /// The most jobs without an outcome, and their size.

@@ -3,10 +3,8 @@
 use std::time::{Duration, Instant};
 
 use broky_node::json::{NodeStatus, Status};
+use broky_operate::{get, request_status};
 use broky_shell::exit::{FAILED, fail};
-
-use crate::operate::admin::get;
-use crate::operate::status;
 
 /// Time between two requests for the status, during a wait for a change.
 const PERIOD: Duration = Duration::from_millis(20);
@@ -45,7 +43,7 @@ pub(crate) async fn until_full_isr(
 /// Requests the status of a node and its cluster.
 pub(crate) async fn fetch(admin: &str) -> anyhow::Result<Status> {
     let admin = admin.to_owned();
-    tokio::task::spawn_blocking(move || status::request(&admin)).await?
+    tokio::task::spawn_blocking(move || request_status(&admin)).await?
 }
 
 fn is_full(status: &Status, name: &str, before: u64) -> bool {

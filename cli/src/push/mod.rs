@@ -1,6 +1,5 @@
 //! `broky push`: reads stdin, and pushes each line or chunk of bytes as a message.
 
-pub(crate) mod args;
 mod failed;
 mod keyed;
 mod outcomes;
@@ -18,6 +17,7 @@ use anyhow::Context as _;
 use broky_client::{
     AsMessage, Client, ErrorCode, FlushSummary, MessageRef, OnBacklogFull, Producer, ProducerOptions, PushError,
 };
+use broky_flags::push as args;
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use broky_shell::connect::Reach;
 use broky_shell::exit::{FAILED, INTERRUPTED, IO_ERROR, NO_INPUT, OrExit as _, UNAVAILABLE, USAGE, fail};

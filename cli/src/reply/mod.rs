@@ -4,7 +4,6 @@
 //! each request after the reply. So when this process dies, the group redelivers the unanswered requests to another
 //! member.
 
-pub(crate) mod args;
 mod backlog;
 pub(crate) mod command;
 
@@ -15,6 +14,8 @@ use broky_client::{
     Client, Event, GroupError, GroupEvent, GroupMember, GroupMessage, Loss, MessageView, Outage, Received, ReplyError,
     SubscribeError, SubscribeOptions, Subscription,
 };
+use broky_flags::bytes;
+use broky_flags::reply::ReplyArgs;
 use broky_shell::connect::Reach;
 use broky_shell::exit::{FAILED, fail};
 use broky_shell::printable::printable;
@@ -27,10 +28,9 @@ use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::MissedTickBehavior;
 
-use self::args::ReplyArgs;
 use self::backlog::Backlog;
 use self::command::Job;
-use crate::sub::{Connected, LOOK_EVERY, Notices, bytes, patterns_of};
+use crate::sub::{Connected, LOOK_EVERY, Notices, patterns_of};
 
 /// With `--group`: how often to extend the ack deadline of a request within that deadline, while its command runs.
 const EXTENSIONS: u32 = 3;

@@ -1,12 +1,11 @@
 //! `broky request`: sends a request, and prints the reply.
 
-pub(crate) mod args;
-
 use std::io::{self, IsTerminal as _, Read as _, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
 
 use anyhow::Context as _;
 use broky_client::{ErrorCode, Message, PushError, Received, RequestError};
+use broky_flags::request::RequestArgs;
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use broky_shell::connect::Reach;
 use broky_shell::exit::{FAILED, IO_ERROR, NO_INPUT, NOT_IN_TIME, OrExit as _, UNAVAILABLE, fail};
@@ -15,8 +14,6 @@ use broky_shell::stdio::{Stdout, when_ready};
 use broky_shell::units::show_bytes;
 use rustix::event::PollFlags;
 use tokio::time::Instant;
-
-use self::args::RequestArgs;
 
 /// Sends the request, and writes the payload of the reply to stdout.
 pub(crate) fn run(args: &RequestArgs) -> anyhow::Result<()> {

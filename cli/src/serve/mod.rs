@@ -1,6 +1,5 @@
 //! `broky serve`: checks the settings, runs a node, and stops it on a signal.
 
-pub(crate) mod args;
 pub(crate) mod logging;
 
 use std::io;
@@ -10,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use broky_flags::serve::ServeArgs;
 use broky_net::port::{MORE_FILES, clients_max, files_max};
 use broky_net::tls::{NodeFiles, NodeTls};
 use broky_node::platform::host_name;
@@ -24,7 +24,6 @@ use broky_shell::units::{parse_advertised, show_bytes};
 use tokio::sync::Notify;
 use tokio::time::Interval;
 
-use self::args::ServeArgs;
 use crate::args::TlsArgs;
 
 /// The target of this module's log lines. Users see it in the log and select it with `--log`, so it names the command

@@ -1,13 +1,11 @@
 //! `broky sub`: subscribes, and writes the messages to stdout.
 
-pub(crate) mod args;
 pub(crate) mod format;
 mod gaps;
 mod group;
 mod hints;
 mod notices;
 mod output;
-pub(crate) mod placeholders;
 mod position;
 
 mod recent;
@@ -15,11 +13,13 @@ mod session;
 mod settle;
 mod template;
 mod then;
-pub(crate) mod time;
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
+
+use broky_flags::bytes;
+use broky_flags::sub as args;
 
 use broky_client::{Client, GroupMember, OnSlow, Opener, ResumeToken, Start, SubscribeError, SubscribeOptions};
 use broky_shell::connect::{Reach, Refusal, check_zone, use_zone};
@@ -93,11 +93,6 @@ async fn subscribe(args: &SubArgs) -> anyhow::Result<()> {
     let code = session.run(&client).await?;
     client.close().await;
     if code == 0 { Ok(()) } else { Err(fail(code, "interrupted")) }
-}
-
-/// Converts command-line arguments, such as patterns, to `Bytes`.
-pub(crate) fn bytes(texts: &[OsString]) -> Vec<Bytes> {
-    texts.iter().map(|text| Bytes::copy_from_slice(text.as_bytes())).collect()
 }
 
 /// The patterns of a member's group, for notices.

@@ -3,9 +3,8 @@
 use std::io::{self, Write};
 
 use broky_client::MessageView;
+use broky_flags::placeholders::{Part, Template};
 use chrono::{DateTime, SecondsFormat};
-
-use super::placeholders::{Part, Template};
 
 pub(super) fn write_template(
     out: &mut impl Write,

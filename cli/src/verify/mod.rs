@@ -9,7 +9,6 @@
 //!
 //! The command needs only the client port. It creates no value and no group, and its messages have a time to live.
 
-pub(crate) mod args;
 mod audit;
 mod gaps;
 mod keys;
@@ -23,13 +22,13 @@ mod verdict;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use broky_flags::verify::VerifyArgs;
 use broky_shell::connect::Reach;
 use broky_shell::exit::{INTERRUPTED, IO_ERROR, OrExit as _, fail};
 use broky_shell::runtime::block_on;
 use broky_shell::signals::Signals;
 use broky_shell::stdio::print;
 
-use self::args::VerifyArgs;
 pub(crate) use self::load::Load;
 use self::timeline::Events;
 pub(crate) use self::timeline::Timeline;

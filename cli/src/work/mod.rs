@@ -5,7 +5,6 @@
 //!
 //! At the group's time limit, the client drops the handler. So each command has a task of its own, which then ends its processes.
 
-pub(crate) mod args;
 mod command;
 
 use std::ffi::OsString;
@@ -16,6 +15,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use broky_client::{Client, HandlerError, Task, Verdict};
+use broky_flags::bytes;
+use broky_flags::work::WorkArgs;
 use broky_shell::connect::Reach;
 use broky_shell::exit::{FAILED, OrExit as _, USAGE, fail};
 use broky_shell::runtime::block_on;
@@ -25,9 +26,6 @@ use bytes::Bytes;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process_group, test_kill_process_group};
 use tokio::sync::{Semaphore, oneshot, watch};
-
-use self::args::WorkArgs;
-use crate::sub::bytes;
 
 /// After the second signal, the command waits this long until the group has the returned jobs.
 const RETURN_WAIT: Duration = Duration::from_secs(2);

@@ -7,7 +7,8 @@ use broky_net::tls::Subject;
 use broky_shell::units::parse_time;
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct CertArgs {
+#[expect(missing_docs, reason = "clap would show the comment as a help text")]
+pub struct CertArgs {
     /// A node, and the host names and IP addresses under which clients and nodes reach it: `n1=10.0.0.1,db1.example`.
     #[arg(value_name = "NODE[=ADDR,..]", value_parser = parse_node)]
     pub node: Vec<Subject>,
@@ -20,7 +21,8 @@ pub(crate) struct CertArgs {
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct TokenArgs {
+#[expect(missing_docs, reason = "clap would show the comment as a help text")]
+pub struct TokenArgs {
     /// Sign a token for this end user: its claim `sub`.
     #[arg(long, value_name = "ID", requires = "access")]
     pub subject: Option<String>,

@@ -1,17 +1,17 @@
 //! `broky cert` makes a certificate authority (CA), and certificates for nodes and clients. `broky token` makes an
 //! access token for a user.
 
-pub(crate) mod args;
+mod args;
 
 use broky_net::tls::{Subject, TlsError, issue, new_token, sha256};
 use broky_node::Access;
 use broky_shell::exit::{CONFIG, IO_ERROR, OrExit as _, USAGE, fail};
 use broky_shell::stdio::print;
 
-use self::args::{CertArgs, TokenArgs};
+pub use self::args::{CertArgs, TokenArgs};
 
 /// Makes the certificates, and prints the names of their files.
-pub(crate) fn run(args: &CertArgs) -> anyhow::Result<()> {
+pub fn run(args: &CertArgs) -> anyhow::Result<()> {
     let clients = args.client.iter().map(|name| Subject::Client(name.clone()));
     let subjects: Vec<_> = args.node.iter().cloned().chain(clients).collect();
     if subjects.is_empty() {
@@ -26,7 +26,7 @@ pub(crate) fn run(args: &CertArgs) -> anyhow::Result<()> {
 }
 
 /// Prints a signed token. Or prints a new token, and a line with its hash to paste into the access file (`--access`).
-pub(crate) fn print_token(args: &TokenArgs) -> anyhow::Result<()> {
+pub fn print_token(args: &TokenArgs) -> anyhow::Result<()> {
     if let (Some(subject), Some(file)) = (&args.subject, &args.access) {
         let claims = [&args.claim[..], &[("sub".to_owned(), subject.clone())]].concat();
         let token = Access::new(file.clone()).or_exit(CONFIG)?.mint(args.signed.as_deref(), &claims, args.ttl);

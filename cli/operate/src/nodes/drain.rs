@@ -7,9 +7,9 @@ use broky_shell::exit::{FAILED, UNAVAILABLE, USAGE, fail};
 use broky_shell::say;
 
 use super::{Progress, Setback, decide, in_rounds};
-use crate::operate::admin::is_local;
-use crate::operate::args::DrainArgs;
-use crate::operate::status::name_or_own;
+use crate::admin::is_local;
+use crate::args::DrainArgs;
+use crate::status::name_or_own;
 
 /// Requests that the cluster moves all replicas away from the chosen nodes, and waits until they are empty.
 pub(crate) fn drain(args: &DrainArgs) -> anyhow::Result<()> {

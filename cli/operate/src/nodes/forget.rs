@@ -4,7 +4,7 @@ use broky_node::json::NodeStatus;
 use broky_shell::say;
 
 use super::{Progress, Setback, decide, in_rounds};
-use crate::operate::args::ForgetArgs;
+use crate::args::ForgetArgs;
 
 /// Removes the chosen nodes from the cluster.
 ///

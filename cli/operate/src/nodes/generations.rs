@@ -3,8 +3,8 @@
 use broky_shell::exit::{FAILED, OrExit as _, UNAVAILABLE, fail};
 use broky_shell::say;
 
-use crate::operate::admin::{encode, is_unavailable, post, show_status};
-use crate::operate::args::{GoneArgs, ResolveArgs};
+use crate::admin::{encode, is_unavailable, post, show_status};
+use crate::args::{GoneArgs, ResolveArgs};
 
 /// Tells a survivor that the machines of some awaited nodes are gone.
 pub(crate) fn gone(args: &GoneArgs) -> anyhow::Result<()> {

@@ -31,7 +31,7 @@ const REPORT_EVERY: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Why a round has failed.
-pub(super) enum Setback {
+pub(crate) enum Setback {
     /// A later round can succeed. The exit code applies if none does.
     Passing(u8, String),
     /// The cluster has no node of the given name.
@@ -51,7 +51,7 @@ impl From<Setback> for anyhow::Error {
 }
 
 /// The result of a round.
-pub(super) enum Progress {
+pub(crate) enum Progress {
     Done,
     /// The command waits. The lines of `report` describe the state, and `too_slow` is the error after a timeout.
     Waiting {
@@ -61,7 +61,7 @@ pub(super) enum Progress {
 }
 
 /// Runs rounds until one is done or fails for good. After a signal, prints `interrupted`.
-pub(super) fn in_rounds(
+pub(crate) fn in_rounds(
     admin: &str,
     timeout: Option<Duration>,
     interrupted: &str,

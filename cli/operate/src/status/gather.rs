@@ -5,7 +5,7 @@ use broky_node::json::{DiskStatus, NodeAnswer, NodeStatus, Overview, Status, Sto
 use serde::Serialize;
 
 use super::state::state;
-use crate::operate::admin::get;
+use crate::admin::get;
 
 /// The details of one node for `broky status`. When the node does not answer, `answers` is false and the counters are
 /// `None`. `state` comes from the cluster map, so it is always set.

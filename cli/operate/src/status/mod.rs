@@ -15,12 +15,12 @@ use serde_json::{Value, to_value};
 
 use self::gather::gather;
 use self::show::show;
-pub(super) use self::show::show_outlook;
-pub(super) use self::state::state;
+pub(crate) use self::show::show_outlook;
+pub(crate) use self::state::state;
 use super::admin::{encode, get, probe, show_status};
 use super::args::StatusArgs;
 
-pub(super) const NO_STATUS: &str = "the node's answer is not a status";
+pub(crate) const NO_STATUS: &str = "the node's answer is not a status";
 
 /// Asks a node for its own status and the status of its cluster, and shows both.
 pub(crate) fn run(args: &StatusArgs) -> anyhow::Result<()> {
@@ -75,11 +75,11 @@ fn can_stop(args: &StatusArgs, node: &str) -> anyhow::Result<()> {
 }
 
 /// The name that the user gave, or else the name of the node at `admin`.
-pub(super) fn name_or_own(name: Option<&str>, admin: &str) -> anyhow::Result<String> {
+pub(crate) fn name_or_own(name: Option<&str>, admin: &str) -> anyhow::Result<String> {
     name.map_or_else(|| Ok(request(admin).or_exit(UNAVAILABLE)?.name), |name| Ok(name.to_owned()))
 }
 
 /// Requests the status of a node and its cluster. Blocks until the node answers or the request times out.
-pub(crate) fn request(admin: &str) -> anyhow::Result<Status> {
+pub fn request(admin: &str) -> anyhow::Result<Status> {
     serde_json::from_str(&get(admin, "/status")?).context(NO_STATUS)
 }

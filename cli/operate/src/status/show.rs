@@ -4,13 +4,13 @@ use std::io::{Result, Write};
 
 use broky_node::json::{ClusterStatus, NodeStatus, Outlook, Status, Storage};
 use broky_shell::printable::printable;
+use broky_shell::table::{Align, Column, name_order, or_unknown, table};
 use broky_shell::units::{show_bytes, show_count};
 use chrono::{DateTime, Utc};
 
 use super::gather::Facts;
 use super::state::{may_answer, state};
-use crate::operate::subscribers::show_age;
-use crate::operate::table::{Align, Column, name_order, or_unknown, table};
+use crate::subscribers::show_age;
 
 /// The `access_hash` that a node reports when it has no file of users and permissions (`--access`).
 const NO_ACCESS: &str = "none";
