@@ -4,26 +4,29 @@
 //! There is no keep-alive, because an idle connection would hold a file descriptor. Probes, scrapers and people send
 //! only a few requests a minute, so a new connection for each request costs little.
 
-use std::pin::pin;
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::response::IntoResponse as _;
+use axum::response::{IntoResponse as _, Response};
 use broky_net::port::{Permit, Port};
 use broky_net::tls::{NodeTls, Stream, begins_with_tls};
-use http::Request;
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use http::request::Parts;
+use http::{Request, StatusCode};
 use hyper::body::Incoming;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo};
-use hyper_util::server::conn::auto;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 use tower_service::Service as _;
 
-use super::routes::router;
-use super::{Admin, page};
+use crate::router::{Certificate, router};
+use crate::{Answer, Route, page, serve_connection};
+
+/// The subject of the log lines, by which operators select them.
+const LOG: &str = "broky_node::admin::server";
 
 /// How long a client may take to send the head of its request: the request line and the headers.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,21 +44,37 @@ const NO_TLS: &[u8] = b"HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\nconnect
 /// How many bytes the node reads from a client before it answers with [`TLS_REQUIRED`] or [`NO_TLS`].
 const HEAD_BYTES: usize = 4 << 10;
 
-/// An extension of a request: the name in the client's certificate.
-#[derive(Clone)]
-pub(super) struct Certificate(pub(super) String);
+/// Decides which requests reach their routes.
+pub trait Guard: Send + Sync {
+    /// Checks a request. `certificate` is the name in the client's certificate. Unless the request `is_open`, its client must
+    /// be an admin user.
+    fn admit<'a>(
+        &'a self,
+        head: &'a Parts,
+        certificate: Option<&'a str>,
+        is_open: bool,
+    ) -> BoxFuture<'a, Result<(), Answer>>;
+}
 
 /// Accepts the connections of the admin port, and serves one request on each. Never returns.
 ///
 /// With `tls`, clients must use TLS. Then only admin users may request data other than probes and metrics.
-pub(super) async fn serve(listener: TcpListener, tls: Option<Arc<NodeTls>>, port: Arc<Port>, admin: Arc<Admin>) {
-    let router = router(admin.clone());
-    loop {
-        // At the port's limit of connections, `accept` returns no permit. Dropping the connection then closes it.
-        if let (stream, Some(permit)) = port.accept(&listener).await {
-            tokio::spawn(serve_one(stream, tls.clone(), permit, admin.clone(), router.clone()));
+pub fn serve(
+    listener: TcpListener,
+    tls: Option<Arc<NodeTls>>,
+    port: Arc<Port>,
+    guard: Arc<dyn Guard>,
+    routes: Vec<Route>,
+) -> BoxFuture<'static, ()> {
+    let router = router(routes);
+    Box::pin(async move {
+        loop {
+            // At the port's limit of connections, `accept` returns no permit. Dropping the connection then closes it.
+            if let (stream, Some(permit)) = port.accept(&listener).await {
+                tokio::spawn(serve_one(stream, tls.clone(), permit, guard.clone(), router.clone()));
+            }
         }
-    }
+    })
 }
 
 /// Performs the TLS handshake, if the port uses TLS. `None` when only one side uses TLS, or when the client's
@@ -63,7 +82,7 @@ pub(super) async fn serve(listener: TcpListener, tls: Option<Arc<NodeTls>>, port
 async fn begin(socket: TcpStream, tls: Option<&NodeTls>, port: &Port) -> Option<Stream> {
     let complain = |error: &str| {
         if port.note_failed_handshake(error) {
-            tracing::warn!(error, "a client cannot connect to the admin port");
+            tracing::warn!(target: LOG, error, "a client cannot connect to the admin port");
         }
     };
     let answer = match (tls, begins_with_tls(&socket).await.ok()?) {
@@ -98,7 +117,7 @@ async fn serve_one(
     socket: TcpStream,
     tls: Option<Arc<NodeTls>>,
     mut permit: Permit,
-    admin: Arc<Admin>,
+    guard: Arc<dyn Guard>,
     router: Router,
 ) {
     let port = permit.port().clone();
@@ -107,31 +126,13 @@ async fn serve_one(
     let certificate = stream.peer_name();
     // The certificate of a node needs no entry in the access file, because it already opens the port for nodes.
     let is_trusted = tls.is_none_or(|tls| tls.is_node(&stream));
-    let asked = Notify::new();
-    let service = service_fn(|mut request: Request<Incoming>| {
-        asked.notify_one();
-        if let Some(name) = &certificate {
-            request.extensions_mut().insert(Certificate(name.clone()));
-        }
-        // A browser needs the files of the status page to ask for a token.
-        let is_open = is_trusted || OPEN.contains(&request.uri().path()) || page::has_file(request.uri().path());
-        let mut router = router.clone();
-        let admin = admin.clone();
-        let certificate = certificate.clone();
-        async move {
-            if request.headers().contains_key(http::header::AUTHORIZATION) {
-                admin.config.access.refresh().await;
-            }
-            let allowed = if is_open { Ok(()) } else { admin.authorize(certificate.as_deref(), request.headers()) };
-            match allowed {
-                Ok(()) => router.call(request).await,
-                Err(refusal) => Ok(refusal.into_response()),
-            }
-        }
-    });
-    let mut builder = auto::Builder::new(TokioExecutor::new());
-    builder.http1().keep_alive(false);
-    let mut exchange = pin!(builder.serve_connection(TokioIo::new(stream), service));
+    let asked = Arc::new(Notify::new());
+    let notice = asked.clone();
+    let on_request = move |request| {
+        notice.notify_one();
+        respond(request, certificate.clone(), is_trusted, guard.clone(), router.clone()).boxed()
+    };
+    let mut exchange = serve_connection(Box::new(stream), Box::new(on_request), Box::pin(pending()));
     let head = async {
         tokio::select! {
             biased;
@@ -145,7 +146,29 @@ async fn serve_one(
     permit.note_request();
     match tokio::time::timeout(ANSWER_TIMEOUT, exchange).await {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::debug!(%error, "a request to the admin port failed"),
-        Err(_) => tracing::debug!("the answer of the admin port was not read in time"),
+        Ok(Err(error)) => tracing::debug!(target: LOG, %error, "a request to the admin port failed"),
+        Err(_) => tracing::debug!(target: LOG, "the answer of the admin port was not read in time"),
     }
+}
+
+async fn respond(
+    request: Request<Incoming>,
+    certificate: Option<String>,
+    is_trusted: bool,
+    guard: Arc<dyn Guard>,
+    mut router: Router,
+) -> Response {
+    let (mut head, body) = request.into_parts();
+    // A browser needs the files of the status page to ask for a token.
+    let is_open = is_trusted || OPEN.contains(&head.uri.path()) || page::has_file(head.uri.path());
+    if let Err(refusal) = guard.admit(&head, certificate.as_deref(), is_open).await {
+        return refusal.into_response();
+    }
+    // A route's `{name}` would also match an empty name.
+    if head.uri.path().contains("//") {
+        return StatusCode::NOT_FOUND.into_response();
+    }
+    head.extensions.insert(Certificate(certificate));
+    let Ok(response) = router.call(Request::from_parts(head, body)).await;
+    response
 }

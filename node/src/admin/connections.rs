@@ -2,38 +2,35 @@
 
 use std::sync::Arc;
 
-use axum::extract::{Path, RawQuery, State};
-use axum::response::Response;
+use broky_admin::{Answer, Call};
 use http::{HeaderMap, StatusCode, header};
 
 use super::Admin;
-use super::messages::private;
 use super::report::load::CloseError;
-use super::routes::{Answer, query_value};
+use super::routes::query_value;
 use crate::worker::{LoadReport, PublicId, Selection};
 
 const LIMIT_DEFAULT: usize = 100;
 const LIMIT_MAX: usize = 1_000;
 
-pub(super) async fn list(State(admin): State<Arc<Admin>>, RawQuery(query): RawQuery, headers: HeaderMap) -> Response {
-    let query = query.unwrap_or_default();
+pub(super) async fn list(admin: Arc<Admin>, Call { query, head, .. }: Call) -> Answer {
     let selection = match parse(&query) {
         Ok(selection) => selection,
-        Err(reason) => return private(Answer::text(StatusCode::BAD_REQUEST, reason)),
+        Err(reason) => return Answer::text(StatusCode::BAD_REQUEST, reason),
     };
     let mut report = admin.all_load(&selection).await;
     if report.is_partial && query_value(&query, "wait").is_none_or(|wait| wait != b"false") {
         tokio::time::sleep(LoadReport::MEASURING_TIME).await;
         report = admin.all_load(&selection).await;
     }
-    if !may_see_keys(&admin, &headers) {
+    if !may_see_keys(&admin, &head.headers) {
         report.hide_keys();
     }
-    private(Answer::json(&report))
+    Answer::json(&report)
 }
 
-pub(super) async fn close(State(admin): State<Arc<Admin>>, Path(id): Path<String>) -> Answer {
-    let Some(id) = PublicId::parse(&id) else {
+pub(super) async fn close(admin: Arc<Admin>, call: Call) -> Answer {
+    let Some(id) = PublicId::parse(&call.name) else {
         return Answer::text(StatusCode::BAD_REQUEST, "the id of a connection has 12 hexadecimal digits");
     };
     match admin.close_connection(id).await {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use axum::extract::{RawQuery, State};
+use broky_admin::{Answer, Call};
 use broky_control::ProposeError;
 use broky_ring::command::{Command, Outcome};
 use broky_ring::member::{Copies, REPLICAS_MAX};
@@ -11,7 +11,6 @@ use thiserror::Error;
 
 use super::Admin;
 use super::json::Storage;
-use super::routes::Answer;
 
 /// Why the settings were not changed.
 #[derive(Debug, Error)]
@@ -66,8 +65,8 @@ impl SetError {
 
 /// The URL ends with `?replicas=N&min_isr=M`, or with one of the two. The answer has the cluster's new settings. The
 /// copies move after that.
-pub(super) async fn set(State(admin): State<Arc<Admin>>, RawQuery(query): RawQuery) -> Answer {
-    match change(&admin, &query.unwrap_or_default()).await {
+pub(super) async fn set(admin: Arc<Admin>, Call { query, .. }: Call) -> Answer {
+    match change(&admin, &query).await {
         Ok(copies) => Answer::json(&copies),
         Err(error) => Answer::text(error.status(), error),
     }

@@ -2,37 +2,29 @@
 
 use std::sync::Arc;
 
-use axum::body::Bytes;
-use axum::extract::{Path, RawQuery, Request, State};
-use axum::response::Response;
+use broky_admin::{Answer, Call};
 use broky_group::{Deletion, First, NO_SUCH_GROUP, group_name};
 use broky_proto::error::{Refusal, Status};
 use broky_proto::system;
 use broky_proto::v1::{self, ErrorCode, GroupAction, JobsAction, JobsRequest, Rights};
+use bytes::Bytes;
 use http::StatusCode;
 
 use super::Admin;
 use super::json::{GroupChange, GroupChanged, SeekTarget};
-use super::messages::{private, reader};
+use super::messages::reader;
 use super::report::unix_seconds;
-use super::routes::Answer;
 use crate::gateway::jobs::{chunks, parse_selection};
 
-type Node = State<Arc<Admin>>;
-
-pub(super) async fn create(State(admin): Node, Path(name): Path<String>, body: Bytes) -> Answer {
-    change(&admin, name, Some(GroupAction::Create), &body).await.unwrap_or_else(refused)
+/// Creates or updates a group. Without `action`, the change is a seek.
+pub(super) async fn edit(admin: Arc<Admin>, Call { name, body, .. }: Call, action: Option<GroupAction>) -> Answer {
+    match body.await {
+        Ok(body) => change(&admin, name, action, &body).await.unwrap_or_else(refused),
+        Err(refusal) => refusal,
+    }
 }
 
-pub(super) async fn update(State(admin): Node, Path(name): Path<String>, body: Bytes) -> Answer {
-    change(&admin, name, Some(GroupAction::Update), &body).await.unwrap_or_else(refused)
-}
-
-pub(super) async fn seek(State(admin): Node, Path(name): Path<String>, body: Bytes) -> Answer {
-    change(&admin, name, None, &body).await.unwrap_or_else(refused)
-}
-
-pub(super) async fn delete(State(admin): Node, Path(name): Path<String>) -> Answer {
+pub(super) async fn delete(admin: Arc<Admin>, Call { name, .. }: Call) -> Answer {
     let name = match group_name(&name) {
         Ok(name) => name,
         Err(refusal) => return refused(refusal),
@@ -60,7 +52,7 @@ pub(super) async fn delete(State(admin): Node, Path(name): Path<String>) -> Answ
     }
 }
 
-/// Passes a change to the group's coordinator. Without `action`, the change is a seek.
+/// Passes a change to the group's coordinator.
 async fn change(admin: &Admin, group: String, action: Option<GroupAction>, body: &[u8]) -> Result<Answer, Refusal> {
     let malformed = |reason: String| Refusal::new(ErrorCode::Malformed, reason);
     let GroupChange { patterns, key_partitions, options, to, queue } = serde_json::from_slice(body)
@@ -91,31 +83,17 @@ async fn change(admin: &Admin, group: String, action: Option<GroupAction>, body:
 }
 
 /// Lists jobs, or finds one by its name, for a caller who may subscribe to the group's patterns.
-pub(super) async fn list_jobs(
-    State(admin): Node,
-    Path(name): Path<String>,
-    RawQuery(query): RawQuery,
-    request: Request,
-) -> Response {
-    private(match reader(&admin, &request) {
-        Ok(user) => {
-            jobs(
-                &admin,
-                parse_selection(name, JobsAction::List, &query.unwrap_or_default()),
-                Rights { subscribe: user.rights().subscribe, ..all_rights() },
-            )
-            .await
-        }
-        Err(refusal) => refusal,
-    })
+pub(super) async fn list_jobs(admin: Arc<Admin>, call: Call) -> Answer {
+    let rights = match reader(&admin, &call) {
+        Ok(user) => Rights { subscribe: user.rights().subscribe, ..all_rights() },
+        Err(refusal) => return refusal,
+    };
+    jobs(&admin, parse_selection(call.name, JobsAction::List, &call.query), rights).await
 }
 
 /// Retries or deletes jobs.
-pub(super) async fn change_jobs(
-    action: JobsAction,
-    (State(admin), Path(name), RawQuery(query)): (Node, Path<String>, RawQuery),
-) -> Answer {
-    jobs(&admin, parse_selection(name, action, &query.unwrap_or_default()), all_rights()).await
+pub(super) async fn change_jobs(admin: Arc<Admin>, Call { name, query, .. }: Call, action: JobsAction) -> Answer {
+    jobs(&admin, parse_selection(name, action, &query), all_rights()).await
 }
 
 /// Answers as the client port does.

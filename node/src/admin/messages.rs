@@ -11,18 +11,14 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use axum::Router;
-use axum::extract::{Request, State};
-use axum::response::{IntoResponse as _, Response};
-use axum::routing::get;
+use broky_admin::{Answer, Call};
 use broky_delivery::Pattern;
-use http::{StatusCode, header};
+use http::StatusCode;
 use tokio::sync::Semaphore;
 
 use super::Admin;
 use super::report::messages::{FOUND_MAX, Wanted};
-use super::routes::{Answer, query_value};
-use super::server::Certificate;
+use super::routes::query_value;
 use crate::access::User;
 
 /// A node gathers at most this many searches at a time.
@@ -30,26 +26,26 @@ const SEARCHES_MAX: usize = 4;
 /// The number of messages without `limit`.
 const LIMIT_DEFAULT: usize = 20;
 
-/// The route. The caller adds the check for foreign pages.
-pub(super) fn router() -> Router<Arc<Admin>> {
-    let searches = Arc::new(Semaphore::new(SEARCHES_MAX));
-    let handler = async move |State(admin): State<Arc<Admin>>, request: Request| -> Response {
-        let answer = match (check(&admin, &request), searches.try_acquire()) {
-            (Ok(wanted), Ok(_permit)) => Answer::json(&admin.all_messages(wanted).await),
-            (Err(refusal), _) => refusal,
-            (Ok(_), Err(_)) => Answer::text(
-                StatusCode::TOO_MANY_REQUESTS,
-                format_args!("{SEARCHES_MAX} searches are running: retry in a second"),
-            ),
-        };
-        private(answer)
-    };
-    Router::new().route("/messages", get(handler))
+/// The permits for [`list`].
+pub(super) fn searches() -> Arc<Semaphore> {
+    Arc::new(Semaphore::new(SEARCHES_MAX))
+}
+
+pub(super) async fn list(admin: Arc<Admin>, call: Call, searches: Arc<Semaphore>) -> Answer {
+    let wanted = check(&admin, &call);
+    match (wanted, searches.try_acquire()) {
+        (Ok(wanted), Ok(_permit)) => Answer::json(&admin.all_messages(wanted).await),
+        (Err(refusal), _) => refusal,
+        (Ok(_), Err(_)) => Answer::text(
+            StatusCode::TOO_MANY_REQUESTS,
+            format_args!("{SEARCHES_MAX} searches are running: retry in a second"),
+        ),
+    }
 }
 
 /// Identifies the sender of a request for the content of messages.
-pub(super) fn reader(admin: &Admin, request: &Request) -> Result<Arc<User>, Answer> {
-    if request.headers().get("sec-fetch-site").is_some_and(|site| site != "same-origin" && site != "none") {
+pub(super) fn reader(admin: &Admin, call: &Call) -> Result<Arc<User>, Answer> {
+    if call.head.headers.get("sec-fetch-site").is_some_and(|site| site != "same-origin" && site != "none") {
         return Err(Answer::text(StatusCode::FORBIDDEN, "the request comes from a web page of another site"));
     }
     let config = &admin.config;
@@ -59,22 +55,15 @@ pub(super) fn reader(admin: &Admin, request: &Request) -> Result<Arc<User>, Answ
         return Err(Answer::text(StatusCode::FORBIDDEN, reason));
     }
     let access = &config.access;
-    let certificate = request.extensions().get::<Certificate>().map(|Certificate(name)| name.as_str());
     // On a node with TLS, a caller without an identity has no rights, although a loopback port has no TLS.
-    let credential = access.credential(config.tls.is_some(), certificate, request.headers());
+    let credential = access.credential(config.tls.is_some(), call.certificate.as_deref(), &call.head.headers);
     access.identify(&credential).map_err(|refusal| Answer::text(StatusCode::UNAUTHORIZED, refusal.reason))
 }
 
-/// Keeps the content of messages out of caches.
-pub(super) fn private(answer: Answer) -> Response {
-    ([(header::CACHE_CONTROL, "no-store"), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")], answer).into_response()
-}
-
 /// Reads the request, and checks that its sender may see the messages.
-fn check(admin: &Admin, request: &Request) -> Result<Wanted, Answer> {
-    let user = reader(admin, request)?;
-    let wanted = parse(request.uri().query().unwrap_or_default())
-        .map_err(|reason| Answer::text(StatusCode::BAD_REQUEST, reason))?;
+fn check(admin: &Admin, call: &Call) -> Result<Wanted, Answer> {
+    let user = reader(admin, call)?;
+    let wanted = parse(&call.query).map_err(|reason| Answer::text(StatusCode::BAD_REQUEST, reason))?;
     admin
         .config
         .access

@@ -1,6 +1,7 @@
 //! The admin port: HTTP for operators, probes and Prometheus. Clients do not use it.
 //!
-//! [`routes`] lists every URL with its handler, and [`json`] has the types of the answers.
+//! [`routes`] lists every URL with its handler, and [`json`] has the types of the answers. The crate `broky_admin` has the
+//! HTTP server and the status page.
 
 mod connections;
 mod copies;
@@ -10,24 +11,24 @@ pub mod json;
 mod messages;
 mod metrics;
 mod mqtt;
-mod page;
 pub(crate) mod report;
 mod routes;
-mod server;
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use broky_admin::{Answer, Guard};
 use broky_control::{ClusterStatus, Control};
 use broky_net::port::Port;
 use broky_net::tls::NodeTls;
-use http::{HeaderMap, StatusCode};
+use futures_util::future::BoxFuture;
+use http::request::Parts;
+use http::{HeaderMap, StatusCode, header};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
 use self::report::events::keep_watching;
 use self::report::{Journal, keep_history, keep_reminding};
-use self::routes::Answer;
 use crate::backlogs::Hub;
 use crate::client_memory::ClientMemory;
 use crate::config::NodeConfig;
@@ -66,7 +67,34 @@ pub(crate) async fn serve(listener: TcpListener, admin: Arc<Admin>) {
         tokio::spawn(keep_watching(admin.clone())),
     ]
     .map(AbortOnDrop);
-    server::serve(listener, tls, port, admin).await;
+    let routes = routes::routes(&admin);
+    let guard = Arc::new(Admission { hosts: foreign::Hosts::new(&admin), admin });
+    broky_admin::serve(listener, tls, port, guard, routes).await;
+}
+
+/// Checks the user and the header `Host` of each request.
+struct Admission {
+    admin: Arc<Admin>,
+    hosts: foreign::Hosts,
+}
+
+impl Guard for Admission {
+    fn admit<'a>(
+        &'a self,
+        head: &'a Parts,
+        certificate: Option<&'a str>,
+        is_open: bool,
+    ) -> BoxFuture<'a, Result<(), Answer>> {
+        Box::pin(async move {
+            if head.headers.contains_key(header::AUTHORIZATION) {
+                self.admin.config.access.refresh().await;
+            }
+            if !is_open {
+                self.admin.authorize(certificate, &head.headers)?;
+            }
+            self.hosts.check(head)
+        })
+    }
 }
 
 impl Admin {

@@ -2,26 +2,23 @@
 
 use std::sync::Arc;
 
-use axum::extract::{RawQuery, State};
+use broky_admin::{Answer, Call};
 use broky_mqtt::{Remedy, Selection};
 use http::StatusCode;
 
 use super::Admin;
-use super::routes::{Answer, query_value};
+use super::routes::query_value;
 
 const PARAMETERS: [&str; 4] = ["client", "prefix", "user", "offline_seconds"];
 
-type Asked = (State<Arc<Admin>>, RawQuery);
-
-pub(super) async fn list((State(admin), RawQuery(query)): Asked) -> Answer {
-    match parse(&query.unwrap_or_default()) {
+pub(super) async fn list(admin: Arc<Admin>, Call { query, .. }: Call) -> Answer {
+    match parse(&query) {
         Ok(selection) => Answer::json(&admin.all_mqtt_sessions(selection).await),
         Err(reason) => Answer::text(StatusCode::BAD_REQUEST, reason),
     }
 }
 
-pub(super) async fn end(remedy: Remedy, (State(admin), RawQuery(query)): Asked) -> Answer {
-    let query = query.unwrap_or_default();
+pub(super) async fn end(admin: Arc<Admin>, Call { query, .. }: Call, remedy: Remedy) -> Answer {
     // A mistyped parameter must not widen the selection.
     let is_known = |pair: &str| pair.split_once('=').is_some_and(|(name, _)| PARAMETERS.contains(&name));
     if !query.split('&').all(is_known) {

@@ -3,118 +3,84 @@
 //! `GET` never changes anything. A request that changes something is a `POST`. [`foreign`] keeps the web pages of other
 //! hosts away from both.
 
-use std::fmt::Display;
+use std::future::ready;
 use std::sync::Arc;
 
-use axum::Router;
-use axum::extract::{Path, RawQuery, Request, State};
-use axum::middleware::{Next, from_fn, from_fn_with_state};
-use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
+use broky_admin::{Answer, Call, Kind, Route};
 use broky_control::{NoVerdict, ProposeError, ResolveError};
 use broky_mqtt::Remedy;
 use broky_proto::id::NodeId;
-use broky_proto::v1::JobsAction;
+use broky_proto::v1::{GroupAction, JobsAction};
 use broky_ring::command::{Command, Effect, Outcome};
 use broky_ring::state::NodeRefusal;
-use http::{StatusCode, header};
+use futures_util::FutureExt as _;
+use http::StatusCode;
 use percent_encoding::percent_decode_str;
-use serde::Serialize;
 
-use super::{Admin, connections, copies, foreign, groups, json, messages, metrics, mqtt, page};
+use super::{Admin, connections, copies, foreign, groups, json, messages, metrics, mqtt};
 use crate::worker::{Recovery, ToWorker, WorkerStats};
 
-type Node = State<Arc<Admin>>;
+/// The routes of one node.
+struct Routes<'a>(&'a Arc<Admin>, Vec<Route>);
 
-/// The response to a request to the admin port.
-#[derive(Debug)]
-pub(super) enum Answer {
-    /// A JSON document, with the status 200.
-    Json(String),
-    /// Metrics in Prometheus' text format, with the status 200.
-    Metrics(String),
-    /// A status, and one line of text for people.
-    Text(StatusCode, String),
-}
-
-impl Answer {
-    pub(super) fn text(status: StatusCode, line: impl Display) -> Self {
-        Self::Text(status, line.to_string())
-    }
-
-    pub(super) fn json(document: &impl Serialize) -> Self {
-        serde_json::to_string(document)
-            .map_or_else(|error| Self::text(StatusCode::INTERNAL_SERVER_ERROR, error), Self::Json)
-    }
-}
-
-impl IntoResponse for Answer {
-    fn into_response(self) -> Response {
-        let (status, kind, body) = match self {
-            Self::Json(text) => (StatusCode::OK, "application/json", text + "\n"),
-            Self::Metrics(text) => (StatusCode::OK, "text/plain; version=0.0.4; charset=utf-8", text),
-            Self::Text(status, line) => (status, "text/plain; charset=utf-8", line + "\n"),
+impl Routes<'_> {
+    fn add<F>(
+        &mut self,
+        kind: Kind,
+        path: &'static str,
+        handler: impl Fn(Arc<Admin>, Call) -> F + Send + Sync + 'static,
+    ) where
+        F: Future<Output = Answer> + Send + 'static,
+    {
+        let admin = self.0.clone();
+        let handler = move |call: Call| match foreign::check_origin(kind, &call.head) {
+            Ok(()) => handler(admin.clone(), call).boxed(),
+            Err(refusal) => ready(refusal).boxed(),
         };
-        (status, [(header::CONTENT_TYPE, kind)], body).into_response()
+        self.1.push(Route { kind, path, handler: Arc::new(handler) });
     }
 }
 
 /// All routes. `docs/monitoring.md` describes them.
-pub(super) fn router(admin: Arc<Admin>) -> Router {
-    let from_own_page = from_fn(foreign::check_origin);
-    Router::new()
-        .merge(page::router())
-        .merge(messages::router().route_layer(from_own_page.clone()))
-        .route("/healthz", get(async || Answer::text(StatusCode::OK, "ok")))
-        .route("/readyz", get(readiness))
-        .route("/metrics", get(metrics))
-        .route("/status", get(status))
-        .route("/logs", get(logs))
-        .route("/overview", get(overview))
-        .route("/subscribers", get(async |State(admin): Node| Answer::json(&admin.all_subscribers().await)))
-        .route("/groups", get(async |State(admin): Node| Answer::json(&admin.all_groups().await)))
-        .route("/connections", get(connections::list).route_layer(from_own_page.clone()))
-        .route("/connections/{name}/close", post(connections::close).route_layer(from_own_page.clone()))
-        .route("/mqtt/sessions", get(mqtt::list))
-        .route(
-            "/mqtt/sessions/disconnect",
-            post(|it| mqtt::end(Remedy::Disconnect, it)).route_layer(from_own_page.clone()),
-        )
-        .route("/mqtt/sessions/delete", post(|it| mqtt::end(Remedy::Delete, it)).route_layer(from_own_page.clone()))
-        .route("/explain", get(explain))
-        .route("/nodes/{name}/can-stop", get(can_stop))
-        .route("/copies", post(copies::set).route_layer(from_own_page.clone()))
-        .route("/groups/{name}/create", post(groups::create).route_layer(from_own_page.clone()))
-        .route("/groups/{name}/update", post(groups::update).route_layer(from_own_page.clone()))
-        .route("/groups/{name}/seek", post(groups::seek).route_layer(from_own_page.clone()))
-        .route("/groups/{name}/delete", post(groups::delete).route_layer(from_own_page.clone()))
-        .route("/groups/{name}/jobs", get(groups::list_jobs).route_layer(from_own_page.clone()))
-        .route(
-            "/groups/{name}/jobs/retry",
-            post(|it| groups::change_jobs(JobsAction::Retry, it)).route_layer(from_own_page.clone()),
-        )
-        .route(
-            "/groups/{name}/jobs/delete",
-            post(|it| groups::change_jobs(JobsAction::Delete, it)).route_layer(from_own_page.clone()),
-        )
-        .route("/nodes/{name}/drain", post(drain).route_layer(from_own_page.clone()))
-        .route("/nodes/{name}/gone", post(gone).route_layer(from_own_page.clone()))
-        .route("/generations/{name}/keep", post(keep).route_layer(from_own_page.clone()))
-        .route("/nodes/{name}/forget", post(forget).route_layer(from_own_page))
-        .layer(from_fn(reject_empty_names))
-        .layer(from_fn_with_state(Arc::new(foreign::Hosts::new(&admin)), foreign::check_host))
-        .with_state(admin)
-}
-
-/// A route's `{name}` would also match an empty name.
-async fn reject_empty_names(request: Request, next: Next) -> Response {
-    if request.uri().path().contains("//") { StatusCode::NOT_FOUND.into_response() } else { next.run(request).await }
+pub(super) fn routes(admin: &Arc<Admin>) -> Vec<Route> {
+    use Kind::{Change, Private, Read};
+    let mut routes = Routes(admin, Vec::new());
+    let searches = messages::searches();
+    routes.add(Private, "/messages", move |admin, call| messages::list(admin, call, searches.clone()));
+    routes.add(Read, "/healthz", |_, _| ready(Answer::text(StatusCode::OK, "ok")));
+    routes.add(Read, "/readyz", readiness);
+    routes.add(Read, "/metrics", metrics);
+    routes.add(Read, "/status", status);
+    routes.add(Read, "/logs", logs);
+    routes.add(Read, "/overview", overview);
+    routes.add(Read, "/subscribers", |admin, _| async move { Answer::json(&admin.all_subscribers().await) });
+    routes.add(Read, "/groups", |admin, _| async move { Answer::json(&admin.all_groups().await) });
+    routes.add(Private, "/connections", connections::list);
+    routes.add(Change, "/connections/{name}/close", connections::close);
+    routes.add(Read, "/mqtt/sessions", mqtt::list);
+    routes.add(Change, "/mqtt/sessions/disconnect", |admin, call| mqtt::end(admin, call, Remedy::Disconnect));
+    routes.add(Change, "/mqtt/sessions/delete", |admin, call| mqtt::end(admin, call, Remedy::Delete));
+    routes.add(Read, "/explain", explain);
+    routes.add(Read, "/nodes/{name}/can-stop", can_stop);
+    routes.add(Change, "/copies", copies::set);
+    routes.add(Change, "/groups/{name}/create", |admin, call| groups::edit(admin, call, Some(GroupAction::Create)));
+    routes.add(Change, "/groups/{name}/update", |admin, call| groups::edit(admin, call, Some(GroupAction::Update)));
+    routes.add(Change, "/groups/{name}/seek", |admin, call| groups::edit(admin, call, None));
+    routes.add(Change, "/groups/{name}/delete", groups::delete);
+    routes.add(Private, "/groups/{name}/jobs", groups::list_jobs);
+    routes.add(Change, "/groups/{name}/jobs/retry", |admin, call| groups::change_jobs(admin, call, JobsAction::Retry));
+    routes
+        .add(Change, "/groups/{name}/jobs/delete", |admin, call| groups::change_jobs(admin, call, JobsAction::Delete));
+    routes.add(Change, "/nodes/{name}/drain", drain);
+    routes.add(Change, "/nodes/{name}/gone", gone);
+    routes.add(Change, "/generations/{name}/keep", keep);
+    routes.add(Change, "/nodes/{name}/forget", forget);
+    routes.1
 }
 
 /// The URL ends with `?key=K&partition=P`, where P is the key_partition. Both values are percent-encoded, so they can
 /// hold any bytes.
-async fn explain(State(admin): Node, RawQuery(query): RawQuery) -> Answer {
-    let query = query.unwrap_or_default();
+async fn explain(admin: Arc<Admin>, Call { query, .. }: Call) -> Answer {
     let value = |name| query_value(&query, name);
     let Some(key) = value("key") else { return Answer::text(StatusCode::BAD_REQUEST, "?key= is missing") };
     match admin.explain(key, value("partition").unwrap_or_default()).await {
@@ -129,27 +95,27 @@ pub(super) fn query_value(query: &str, name: &str) -> Option<Vec<u8>> {
     Some(percent_decode_str(&value.replace('+', " ")).collect())
 }
 
-fn is_on(query: Option<&str>, name: &str) -> bool {
-    query_value(query.unwrap_or_default(), name).is_some_and(|value| value == b"true")
+fn is_on(query: &str, name: &str) -> bool {
+    query_value(query, name).is_some_and(|value| value == b"true")
 }
 
-async fn drain(State(admin): Node, Path(name): Path<String>, RawQuery(query): RawQuery) -> Answer {
-    let force = is_on(query.as_deref(), "force");
+async fn drain(admin: Arc<Admin>, Call { name, query, .. }: Call) -> Answer {
+    let force = is_on(&query, "force");
     propose(&admin, &name, |node| Command::Drain { node, force }).await
 }
 
-async fn forget(State(admin): Node, Path(name): Path<String>) -> Answer {
+async fn forget(admin: Arc<Admin>, Call { name, .. }: Call) -> Answer {
     propose(&admin, &name, |node| Command::Forget { node }).await
 }
 
-async fn gone(State(admin): Node, Path(name): Path<String>) -> Answer {
+async fn gone(admin: Arc<Admin>, Call { name, .. }: Call) -> Answer {
     match admin.control.note_gone(&name) {
         Ok(()) => Answer::text(StatusCode::OK, format_args!("the cluster no longer waits for the address of {name}")),
         Err(refusal) => Answer::text(StatusCode::CONFLICT, refusal),
     }
 }
 
-async fn keep(State(admin): Node, Path(name): Path<String>) -> Answer {
+async fn keep(admin: Arc<Admin>, Call { name, .. }: Call) -> Answer {
     match admin.control.resolve(&name).await {
         Ok(ended) => Answer::text(
             StatusCode::OK,
@@ -175,14 +141,14 @@ fn unresponsive() -> Answer {
     Answer::text(StatusCode::SERVICE_UNAVAILABLE, "a worker does not answer")
 }
 
-async fn metrics(State(admin): Node) -> Answer {
+async fn metrics(admin: Arc<Admin>, _: Call) -> Answer {
     let (Some(workers), Some(groups)) = (admin.ask_workers(ToWorker::Stats).await, admin.own_groups(true).await) else {
         return unresponsive();
     };
     Answer::Metrics(metrics::render(&admin, &workers, groups))
 }
 
-async fn readiness(State(admin): Node) -> Answer {
+async fn readiness(admin: Arc<Admin>, _: Call) -> Answer {
     match admin.readiness.obstacle().await {
         Some(reason) => Answer::text(StatusCode::SERVICE_UNAVAILABLE, reason),
         None => Answer::text(StatusCode::OK, "ready"),
@@ -190,8 +156,8 @@ async fn readiness(State(admin): Node) -> Answer {
 }
 
 /// With `?lag=true`, the answer also has the number of messages that the copies of each node lack.
-async fn overview(State(admin): Node, RawQuery(query): RawQuery) -> Answer {
-    if !is_on(query.as_deref(), "lag") {
+async fn overview(admin: Arc<Admin>, Call { query, .. }: Call) -> Answer {
+    if !is_on(&query, "lag") {
         return Answer::json(&admin.overview().await);
     }
     let (mut overview, lags) = tokio::join!(admin.overview(), admin.copy_lags());
@@ -201,7 +167,7 @@ async fn overview(State(admin): Node, RawQuery(query): RawQuery) -> Answer {
     Answer::json(&overview)
 }
 
-async fn status(State(admin): Node) -> Answer {
+async fn status(admin: Arc<Admin>, _: Call) -> Answer {
     let Some(workers) = admin.ask_workers(ToWorker::Stats).await else { return unresponsive() };
     let sum = |of: fn(&WorkerStats) -> u64| workers.iter().map(of).sum::<u64>();
     let cluster = admin.cluster(&Recovery::sum(workers.iter().map(|worker| worker.recovery.clone())));
@@ -234,13 +200,13 @@ async fn status(State(admin): Node) -> Answer {
 
 /// Returns one entry for each vbucket log on this node: the vbucket's number, its lineage, the first offset and the end
 /// offset. Compare the answers of two nodes to see how far one node is behind the other.
-async fn logs(State(admin): Node) -> Answer {
+async fn logs(admin: Arc<Admin>, _: Call) -> Answer {
     admin.own_logs().await.map_or_else(unresponsive, |logs| Answer::json(&logs))
 }
 
 /// Reports whether the cluster tolerates a stop of the node called `name`. The status is 200 if the node may stop. It
 /// is 409, with the reasons, if the node must not stop.
-async fn can_stop(State(admin): Node, Path(name): Path<String>) -> Answer {
+async fn can_stop(admin: Arc<Admin>, Call { name, .. }: Call) -> Answer {
     match admin.control.may_stop(&name).await {
         Ok(verdict) if verdict.obstacles.is_empty() => Answer::text(StatusCode::OK, format_args!("{name} may stop")),
         Ok(verdict) => Answer::text(StatusCode::CONFLICT, format_args!("{name} must not stop: {verdict}")),

@@ -36,12 +36,12 @@ const FILES: [(&str, File); 14] = [
 ];
 
 /// The routes of the page's files.
-pub(super) fn router<S: Clone + Send + Sync + 'static>() -> Router<S> {
+pub(crate) fn router() -> Router {
     FILES.into_iter().fold(Router::new(), |router, (path, file)| router.route(path, get(async move || file)))
 }
 
 /// Whether `path` names a file of the page. These files are the same on every node, and hold no data of the cluster.
-pub(super) fn has_file(path: &str) -> bool {
+pub(crate) fn has_file(path: &str) -> bool {
     FILES.iter().any(|(own, _)| *own == path)
 }
 

@@ -4,21 +4,18 @@
 //! clients to reconnect. Open `Watch` calls continue.
 
 use std::convert::Infallible;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use broky_admin::{Body, serve_connection};
 use broky_net::handshakes::Handshakes;
 use broky_net::port::{Permit, Port};
 use broky_net::tls::NodeTls;
 use broky_proto::error::Refusal;
 use broky_proto::v1::ErrorCode;
+use futures_util::FutureExt as _;
 use http::{Request, Response, header};
-use http_body_util::Full;
 use hyper::body::Incoming;
-use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo};
-use hyper_util::server::conn::auto;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
@@ -76,40 +73,29 @@ async fn serve(lobby: Arc<Lobby>, socket: TcpStream, mut permit: Permit) {
         return mqtt::refuse_unready(stream, permit).await;
     }
     let Some(Sniffed::Http2(stream) | Sniffed::Http1(stream)) = sniffed else { return };
-    let service = service_fn(|request| answer(lobby.clone(), request));
-    let mut builder = auto::Builder::new(TokioExecutor::new());
-    builder.http1().keep_alive(false);
-    let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), service));
     let mut open = lobby.open.clone();
-    let served = async {
-        tokio::select! {
-            _ = connection.as_mut() => return,
-            _ = open.changed() => {}
-        }
-        connection.as_mut().graceful_shutdown();
-        // The client has nothing to lose, so a broken connection needs no log line.
-        let _ = connection.await;
-    };
+    let closing = Box::pin(async move { _ = open.changed().await });
+    let served = serve_connection(Box::new(stream), Box::new(move |it| answer(lobby.clone(), it).boxed()), closing);
     // No call here has proved an identity. So at the port's limit, each connection closes in favour of a new one.
     tokio::select! {
-        () = served => {}
+        // The client has nothing to lose, so a broken connection needs no log line.
+        _ = served => {}
         () = permit.revoked() => {}
     }
 }
 
-async fn answer(lobby: Arc<Lobby>, request: Request<Incoming>) -> Result<Response<StandardBody>, Infallible> {
+async fn answer(lobby: Arc<Lobby>, request: Request<Incoming>) -> Response<Body> {
     if request.uri().path().starts_with(HEALTH) {
         let deadline = Deadline::of(&request);
         let response = lobby.standard.clone().call(request.map(StandardBody::new));
-        return Ok(match deadline {
-            None => response.await,
-            Some(deadline) => deadline.limit(response).await.map(StandardBody::new),
-        });
+        return match deadline {
+            None => response.await.map(Body::new),
+            Some(deadline) => deadline.limit(response).await.map(Body::new),
+        };
     }
     let kind = request.headers().get(header::CONTENT_TYPE);
     if kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
-        return Ok(refuse(Refusal::new(ErrorCode::NotReady, REASON)).map(|_| StandardBody::empty()));
+        return refuse(Refusal::new(ErrorCode::NotReady, REASON)).map(|_| Body::empty());
     }
-    let response = respond_unready(&lobby.pages, &request, Refusal::new(ErrorCode::NotReady, REASON));
-    Ok(response.map(|body| StandardBody::new(Full::new(body))))
+    respond_unready(&lobby.pages, &request, Refusal::new(ErrorCode::NotReady, REASON)).map(Body::from)
 }
