@@ -28,7 +28,7 @@ use crate::config::{NodeConfig, StartError};
 use crate::gateway::{ClientPort, StandardServices, serve_lobby};
 use crate::limits::CORES;
 use crate::saved::{Saved, keep_reporting};
-use crate::task::AbortOnDrop;
+use crate::task::{AbortOnDrop, spawn};
 use crate::threads::Running;
 use crate::worker::{Ended, FromWorker, InTransit, Inbox, SharedLinks, Start, ToWorker, WorkerConfig};
 
@@ -84,16 +84,16 @@ impl Shell {
             };
             let address = admin.address.clone();
             let admin = Arc::new(admin);
-            let _backlogs = AbortOnDrop(tokio::spawn(backlogs::serve(admin.clone(), errands)));
-            let serving = tokio::spawn(admin::serve(admins, admin.clone()));
-            let _health = AbortOnDrop(tokio::spawn(self.standard.clone().keep_fresh()));
-            let _permissions = AbortOnDrop(tokio::spawn(access::keep_fresh(self.config.access.clone())));
-            let _fresh = self.config.tls.clone().map(|tls| AbortOnDrop(tokio::spawn(keep_fresh(tls, address))));
+            let _backlogs = AbortOnDrop(spawn(backlogs::serve(admin.clone(), errands)));
+            let serving = spawn(admin::serve(admins, admin.clone()));
+            let _health = AbortOnDrop(spawn(self.standard.clone().keep_fresh()));
+            let _permissions = AbortOnDrop(spawn(access::keep_fresh(self.config.access.clone())));
+            let _fresh = self.config.tls.clone().map(|tls| AbortOnDrop(spawn(keep_fresh(tls, address))));
             let mut workers = None;
             let mut channels = None;
             let running = async {
                 let Some((opened, _accepting)) = self.start(clients, report, &mut workers).await else { return };
-                let report_kept = |directory| AbortOnDrop(tokio::spawn(keep_reporting(directory, self.control.map())));
+                let report_kept = |directory| AbortOnDrop(spawn(keep_reporting(directory, self.control.map())));
                 let _kept = self.config.data_dir.clone().map(report_kept);
                 self.serve(&admin, channels.insert(opened)).await;
             };
@@ -187,7 +187,7 @@ impl Shell {
         let second =
             second.and_then(|it| it.map_err(|error| tracing::error!(%error, "--mqtt-listen does not work")).ok());
         let accept = |listener| keep_accepting(listener, inboxes.clone(), self.client_port.clone());
-        let accepting = tokio::spawn(join_all([clients].into_iter().chain(second).map(accept)).map(drop));
+        let accepting = spawn(join_all([clients].into_iter().chain(second).map(accept)).map(drop));
         Some((Channels { map, told, from_workers }, AbortOnDrop(accepting)))
     }
 
@@ -232,7 +232,7 @@ impl Shell {
             FromWorker::Unreachable { member, how } => self.control.report_unreachable(member, how),
             FromWorker::Propose { command } => {
                 let control = self.control.clone();
-                tokio::spawn(async move {
+                spawn(async move {
                     // The worker needs no answer. It watches the cluster map, and proposes the command again if the map
                     // does not show the change.
                     if let Err(error) = control.propose(command).await {

@@ -33,7 +33,7 @@ use crate::backlogs::Hub;
 use crate::client_memory::ClientMemory;
 use crate::config::NodeConfig;
 use crate::ready::Readiness;
-use crate::task::AbortOnDrop;
+use crate::task::{AbortOnDrop, spawn};
 use crate::worker::{Inbox, Recovery, ToWorker};
 
 /// How long the admin server waits for a worker's answer.
@@ -61,12 +61,9 @@ pub(crate) async fn serve(listener: TcpListener, admin: Arc<Admin>) {
     let port = admin.admin_port.clone();
     let tls = admin.tls().cloned();
     admin.answer_peers();
-    let _keeping = [
-        tokio::spawn(keep_history(admin.clone())),
-        tokio::spawn(keep_reminding(admin.clone())),
-        tokio::spawn(keep_watching(admin.clone())),
-    ]
-    .map(AbortOnDrop);
+    let _keeping =
+        [spawn(keep_history(admin.clone())), spawn(keep_reminding(admin.clone())), spawn(keep_watching(admin.clone()))]
+            .map(AbortOnDrop);
     let routes = routes::routes(&admin);
     let guard = Arc::new(Admission { hosts: foreign::Hosts::new(&admin), admin });
     broky_admin::serve(listener, tls, port, guard, routes).await;

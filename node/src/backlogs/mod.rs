@@ -30,6 +30,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 pub(crate) use self::definitions::Definitions;
 use crate::admin::Admin;
 use crate::shortages::Shortages;
+use crate::task::spawn;
 use crate::worker::{Sought, StreamProgress};
 use crate::zones::NodeZones;
 
@@ -192,7 +193,7 @@ pub(crate) async fn serve(admin: Arc<Admin>, mut errands: mpsc::UnboundedReceive
                 Errand::Ended(group, jobs) => admin.announce_group_ended(group.as_str(), jobs),
                 Errand::Responders(sought, begun, permit, answer) => {
                     let admin = admin.clone();
-                    tokio::spawn(async move {
+                    spawn(async move {
                         let _ = answer.send(admin.lacks_responders(sought, begun).await);
                         tokio::time::sleep(SEARCH_PAUSE).await;
                         drop(permit);
@@ -200,7 +201,7 @@ pub(crate) async fn serve(admin: Arc<Admin>, mut errands: mpsc::UnboundedReceive
                 }
                 Errand::Progress(reports, permit, answer) => {
                     let admin = admin.clone();
-                    tokio::spawn(async move {
+                    spawn(async move {
                         let _ = answer.send(admin.forward_progress(reports).await);
                         tokio::time::sleep(FORWARD_PAUSE).await;
                         drop(permit);

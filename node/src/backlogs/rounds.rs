@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 
 use crate::admin::Admin;
 use crate::admin::report::Question;
-use crate::task::AbortOnDrop;
+use crate::task::{AbortOnDrop, spawn};
 use crate::worker::ToWorker;
 
 /// The shortest pause between two rounds to one node.
@@ -42,7 +42,7 @@ pub(super) async fn keep_exchanging(admin: &Arc<Admin>) {
         }
         of_dead.retain(|member, _| map.is_current(*member));
         for member in admin.hub.note_living(&map) {
-            let start = || (AbortOnDrop(tokio::spawn(exchange(admin.clone(), member, answered.clone()))), None);
+            let start = || (AbortOnDrop(spawn(exchange(admin.clone(), member, answered.clone()))), None);
             tasks.entry(member).or_insert_with(start);
         }
         let living: Vec<_> = tasks.values().map(|(_, answer)| answer.as_ref()).collect();

@@ -298,9 +298,21 @@ impl Admin {
     async fn ask_some<T: DeserializeOwned>(
         self: &Arc<Self>,
         question: &Question,
-        is_asked: impl Fn(&Node) -> bool,
+        is_asked: impl Fn(&Node) -> bool + Sync,
         limit: Duration,
     ) -> Vec<(String, Option<T>)> {
+        let parse = |answer: Bytes| serde_json::from_slice(&answer).ok();
+        let answers = self.collect_answers(question, &is_asked, limit).await;
+        answers.into_iter().map(|(node, answer)| (node, answer.and_then(parse))).collect()
+    }
+
+    /// This function is not generic, so that the tasks are compiled once for all types of answers.
+    async fn collect_answers(
+        self: &Arc<Self>,
+        question: &Question,
+        is_asked: &(dyn Fn(&Node) -> bool + Sync),
+        limit: Duration,
+    ) -> Vec<(String, Option<Bytes>)> {
         let map = self.control.map().borrow().clone();
         let nodes: Vec<&Node> = map.nodes().map(|(_, node)| node).filter(|node| is_asked(node)).collect();
         let mut asked = JoinSet::new();
@@ -316,8 +328,7 @@ impl Admin {
         }
         let mut answers = asked.join_all().await;
         answers.sort_by_key(|(at, _)| *at);
-        let parse = |answer: Bytes| serde_json::from_slice(&answer).ok();
-        nodes.iter().zip(answers).map(|(node, (_, answer))| (node.name.clone(), answer.and_then(parse))).collect()
+        nodes.iter().zip(answers).map(|(node, (_, answer))| (node.name.clone(), answer)).collect()
     }
 
     /// The subscribers of all nodes, with the largest lag first, and the names of the nodes that did not answer.

@@ -27,6 +27,7 @@ use crate::gateway::FIRST_REQUEST_TIMEOUT;
 use crate::gateway::http::{WebPages, respond_unready};
 use crate::gateway::mqtt;
 use crate::gateway::sniff::{Sniffed, sniff};
+use crate::task::spawn;
 
 /// The lobby opens after this time. A node usually has its cluster before that, and its first clients just wait.
 const OPEN_AFTER: Duration = Duration::from_millis(800);
@@ -61,7 +62,7 @@ pub(crate) async fn serve_lobby(
     loop {
         // At the port's limit of connections, `accept` returns no permit. Dropping the connection then closes it.
         if let (socket, Some(permit)) = port.accept(listener).await {
-            tokio::spawn(serve(lobby.clone(), socket, permit));
+            spawn(serve(lobby.clone(), socket, permit));
         }
     }
 }
