@@ -14,7 +14,7 @@ const INTERVAL_MIN: Duration = Duration::from_millis(1);
 const INTERVAL_SECONDS_MAX: f64 = 1e9;
 
 /// The usage line in the help text and in errors.
-pub(crate) const USAGE_LINE: &str = "broky filebus --filename <FILE> [OPTIONS] <producer|consumer>";
+pub const USAGE_LINE: &str = "broky filebus --filename <FILE> [OPTIONS] <producer|consumer>";
 const EXAMPLE: &str = "Example:
   broky filebus --lossless --filename /tmp/bus consumer > copy &
   broky filebus --lossless --filename /tmp/bus producer < file";
@@ -28,34 +28,34 @@ const EXAMPLE: &str = "Example:
 #[command(args_override_self = true, infer_long_args = true, override_usage = USAGE_LINE, after_help = EXAMPLE)]
 pub struct FilebusArgs {
     #[command(subcommand)]
-    pub(crate) side: Side,
+    pub side: Side,
     /// The file that connects producers and consumers. Mandatory. Its folder must exist.
     #[arg(long, global = true, value_name = "FILE")]
-    pub(crate) filename: Option<PathBuf>,
+    pub filename: Option<PathBuf>,
     /// Lose nothing: a producer waits until a consumer has taken the chunk. Each chunk goes to one consumer.
     #[arg(long, global = true, visible_alias = "lossless")]
-    pub(crate) back_pressure: bool,
+    pub back_pressure: bool,
     /// Maximum size of a chunk in bytes.
     #[arg(long, global = true, value_name = "N", default_value = "4096", value_parser = parse_block_size)]
-    pub(crate) block_size: usize,
+    pub block_size: usize,
     /// After N seconds without input, publish the buffered bytes, even if they are fewer than --block-size. Also check
     /// FILE at least every N seconds.
     #[arg(long, global = true, value_name = "N", default_value = "0.1", value_parser = parse_interval)]
-    pub(crate) sleep_interval: Duration,
+    pub sleep_interval: Duration,
     /// Which original filebus to imitate: `python` divides the input anywhere, `bash` only between lines.
     #[arg(long = "impl", global = true, visible_alias = "implementation", value_name = "NAME")]
     #[arg(value_enum, default_value_t = Implementation::Python)]
-    pub(crate) implementation: Implementation,
+    pub implementation: Implementation,
     /// Do not use file events (inotify). Look at FILE every --sleep-interval instead.
     #[arg(long, global = true)]
-    pub(crate) no_file_monitoring: bool,
+    pub no_file_monitoring: bool,
     /// Report on stderr what happens. Twice: also report each chunk.
     #[arg(long, short, global = true, aliases = ["v", "ve", "ver"], action = ArgAction::Count)]
-    pub(crate) verbose: u8,
+    pub verbose: u8,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Side {
+pub enum Side {
     /// Copy stdin to FILE.
     Producer(ProducerArgs),
     /// Copy FILE to stdout.
@@ -64,7 +64,7 @@ pub(crate) enum Side {
 
 #[derive(Debug, clap::Args)]
 #[command(args_override_self = true)]
-pub(crate) struct ProducerArgs {
+pub struct ProducerArgs {
     /// Accepted for old scripts, without an effect: the producer never changes the mode of stdin.
     #[arg(long, aliases = ["bl", "blo", "bloc", "block"])]
     blocking_read: bool,
@@ -75,7 +75,7 @@ pub(crate) struct ProducerArgs {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-pub(crate) enum Implementation {
+pub enum Implementation {
     #[value(alias = "go")]
     Python,
     Bash,

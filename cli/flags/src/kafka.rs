@@ -6,30 +6,30 @@ use std::path::PathBuf;
 pub struct KafkaArgs {
     /// The topic in Kafka. Its name becomes the key of the copied messages in broky.
     #[arg(long, value_name = "T")]
-    pub(crate) topic: String,
+    pub topic: String,
     /// Brokers of the Kafka cluster: host:port, separated by commas.
     #[arg(long, value_name = "ADDR,..", value_delimiter = ',', required = true)]
-    pub(crate) kafka: Vec<String>,
+    pub kafka: Vec<String>,
     /// Nodes to connect to: host:port, separated by commas.
     #[arg(long, env = "BROKY_SERVER", value_name = "ADDR,..", value_delimiter = ',', default_value = "127.0.0.1:7400")]
-    pub(crate) server: Vec<String>,
+    pub server: Vec<String>,
     /// Where to start if the topic was never copied before. Later runs resume at the saved offsets.
     #[arg(long, value_enum, default_value_t = Begin::Newest)]
-    pub(crate) from: Begin,
+    pub from: Begin,
     /// The name of the Kafka cluster. Use different names when two clusters have a topic with the same name.
     #[arg(long, value_name = "NAME", default_value = "kafka")]
-    pub(crate) source: String,
+    pub source: String,
     /// Skip records that are too large for broky. Without this flag, such a record blocks the copying of its partition.
     #[arg(long)]
-    pub(crate) skip_large: bool,
+    pub skip_large: bool,
     #[command(flatten)]
-    pub(crate) access: AccessArgs,
+    pub access: AccessArgs,
 }
 
 // The flags for a Kafka cluster with TLS or a login. `broky fanout` has them too.
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "TLS and login at Kafka")]
-pub(crate) struct AccessArgs {
+pub struct AccessArgs {
     /// Use TLS, and trust the CA in this PEM file. `system` means the CAs of the operating system.
     #[arg(long, value_name = "FILE")]
     pub kafka_tls_ca: Option<PathBuf>,
@@ -51,14 +51,14 @@ pub(crate) struct AccessArgs {
 }
 
 impl AccessArgs {
-    pub(crate) fn is_given(&self) -> bool {
+    pub fn is_given(&self) -> bool {
         self.kafka_tls_ca.is_some() || self.kafka_sasl.is_some()
     }
 }
 
 /// A mechanism of SASL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
-pub(crate) enum Mechanism {
+pub enum Mechanism {
     Plain,
     #[value(name = "scram-sha-256")]
     ScramSha256,
@@ -68,7 +68,7 @@ pub(crate) enum Mechanism {
 
 /// Where to start reading a Kafka topic that was never copied before.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
-pub(crate) enum Begin {
+pub enum Begin {
     /// With the records that arrive from now on, or with the oldest open transaction.
     Newest,
     /// With the oldest record that Kafka has.

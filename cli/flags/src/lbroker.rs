@@ -19,16 +19,16 @@ pub struct LbrokerArgs {
     config: Option<std::path::PathBuf>,
     /// Write the metrics to stderr every 10 seconds.
     #[arg(short, long, global = true, action = clap::ArgAction::Count)]
-    pub(crate) debug: u8,
+    pub debug: u8,
     /// Write the metrics to stderr every 10 seconds, as JSON.
     #[arg(long, global = true)]
-    pub(crate) json: bool,
+    pub json: bool,
     #[command(subcommand)]
-    pub(crate) action: LbrokerAction,
+    pub action: LbrokerAction,
 }
 
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum LbrokerAction {
+pub enum LbrokerAction {
     /// Serve clients of the lbroker protocol.
     Server(Box<ServerArgs>),
     /// Send load to a server: each client publishes `true` to the topics a to g in turn.
@@ -42,7 +42,7 @@ pub(crate) enum LbrokerAction {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-pub(crate) struct ServerArgs {
+pub struct ServerArgs {
     /// Port for clients. 0 selects a free port.
     #[arg(short, long, default_value_t = 36_912)]
     pub port: u16,
@@ -87,7 +87,7 @@ pub(crate) struct ServerArgs {
 }
 
 #[derive(Clone, Debug, clap::Args)]
-pub(crate) struct TestClientArgs {
+pub struct TestClientArgs {
     /// The server: host:port.
     #[arg(short, long, value_name = "ADDR", value_parser = parse_host_port)]
     pub address: String,
@@ -104,14 +104,14 @@ pub(crate) struct TestClientArgs {
 
 impl ServerArgs {
     /// Whether the server uses an existing cluster. An empty `BROKY_SERVER` is treated as unset.
-    pub(crate) fn has_cluster(&self) -> bool {
+    pub fn has_cluster(&self) -> bool {
         self.server.iter().any(|server| !server.is_empty())
     }
 }
 
 impl LbrokerArgs {
     /// The addresses in `--server`. `None` for subcommands without that flag.
-    pub(crate) fn servers(&mut self) -> Option<&mut Vec<String>> {
+    pub fn servers(&mut self) -> Option<&mut Vec<String>> {
         match &mut self.action {
             LbrokerAction::Server(args) => Some(&mut args.server),
             LbrokerAction::TestClient(_) | LbrokerAction::LogMetrics { .. } => None,

@@ -1,4 +1,4 @@
-//! The flags of the commands in `cli/src`, one module for each command.
+//! The flags of the commands in `cli/src` and `cli/tools`, one module for each command.
 //!
 //! The code that clap derives is large, and runs once in a process. So a release does not optimize this crate. A function
 //! that runs for each message needs `#[inline]`: then its caller's crate compiles it.
@@ -10,7 +10,12 @@ pub mod bench;
 pub mod chaos;
 pub mod demo;
 pub mod enqueue;
+pub mod fanout;
+pub mod filebus;
+pub mod kafka;
+pub mod lbroker;
 pub mod placeholders;
+pub mod pubsub;
 pub mod push;
 pub mod reply;
 pub mod request;

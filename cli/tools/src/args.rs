@@ -3,13 +3,12 @@
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 
+use broky_flags::fanout::FanoutArgs;
+use broky_flags::filebus::FilebusArgs;
+use broky_flags::kafka::KafkaArgs;
+use broky_flags::lbroker::LbrokerArgs;
+use broky_flags::pubsub::{PubmsgArgs, SubmsgArgs};
 use clap::Subcommand;
-
-use super::fanout::args::FanoutArgs;
-use super::filebus::args::FilebusArgs;
-use super::kafka::args::KafkaArgs;
-use super::lbroker::args::LbrokerArgs;
-use super::pubsub::args::{PubmsgArgs, SubmsgArgs};
 
 /// The names of the programs that broky replaces, each with its `broky` subcommand.
 pub(crate) const NAMES: [(&str, &str); 6] = [

@@ -11,7 +11,6 @@
 //!
 //! With `--kafka`, the daemon also copies the topic from Kafka into broky ([`super::kafka`]).
 
-pub(crate) mod args;
 mod connection;
 mod frames;
 mod group;
@@ -28,6 +27,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use broky_client::{Client, GroupMember};
+use broky_flags::fanout::FanoutArgs;
+use broky_flags::kafka::Begin;
 use broky_shell::connect::{Reach, connect};
 use broky_shell::exit::{CONFIG, OrExit as _, USAGE, fail};
 use broky_shell::open_files;
@@ -38,13 +39,11 @@ use futures_util::future::OptionFuture;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-use self::args::FanoutArgs;
 use self::group::Group;
 use self::instance::Limits;
 use self::profile::Profile;
 use self::slots::Slots;
 use self::weights::Weights;
-use super::kafka::args::Begin;
 use super::kafka::{Kafka, Source};
 use super::node::LocalNode;
 

@@ -1,6 +1,6 @@
 //! `--weight`: the share of each instance, for canary releases.
 
-use super::args::Weight;
+use broky_flags::fanout::Weight;
 
 /// All weights, in the order in which `--weight` lists them.
 #[derive(Clone, Default, Debug)]

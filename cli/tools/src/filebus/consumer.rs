@@ -4,11 +4,11 @@ use std::fs::File;
 use std::io::{ErrorKind, Read as _, Write as _};
 
 use anyhow::Context as _;
+use broky_flags::filebus::FilebusArgs;
 use broky_shell::exit::{IO_ERROR, OrExit as _};
 use broky_shell::platform::Change;
 use broky_shell::stdio::Stdout;
 
-use super::args::FilebusArgs;
 use super::files::{Files, OrFail as _, is_at};
 use super::lock::Lock;
 use super::stream::Stream;

@@ -24,7 +24,6 @@
 //! **Invariant:** a process can be killed between any two system calls, and the others continue. The kernel releases
 //! the locks of a killed process. So a process has nothing to clean up, and installs no signal handlers.
 
-pub(crate) mod args;
 mod chunker;
 mod consumer;
 mod files;
@@ -36,10 +35,9 @@ mod watch;
 
 use std::fmt::Display;
 
+use broky_flags::filebus::{FilebusArgs, Implementation, Side, USAGE_LINE};
 use broky_shell::exit::{USAGE, fail_with_lines};
 use broky_shell::say;
-
-use self::args::{FilebusArgs, Implementation, Side, USAGE_LINE};
 
 use self::chunker::Unit;
 use self::files::Files;

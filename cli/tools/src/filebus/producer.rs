@@ -5,9 +5,8 @@
 
 use std::fs::File;
 
+use broky_flags::filebus::FilebusArgs;
 use broky_shell::platform::Change;
-
-use super::args::FilebusArgs;
 
 use super::files::{Files, OrFail as _, is_at};
 use super::input::Input;

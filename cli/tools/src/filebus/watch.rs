@@ -10,6 +10,7 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use broky_flags::filebus::FilebusArgs;
 use broky_shell::exit::{IO_ERROR, OrExit as _};
 use broky_shell::platform::{Change, FolderEvents, platform};
 use broky_shell::stdio::ReaderGone;
@@ -17,7 +18,6 @@ use broky_shell::stdout::CLOSED_EVENTS;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
-use super::args::FilebusArgs;
 use super::files::Files;
 use super::report;
 

@@ -7,7 +7,6 @@
 //! - [`runs`] and [`pusher`]: convert records to messages, and push them.
 //! - [`position`] and [`store`]: keep how far each partition is copied, and explain why no record is copied twice.
 
-pub(crate) mod args;
 mod attempts;
 mod lock;
 mod partition;
@@ -22,12 +21,12 @@ mod wire;
 
 use std::time::Duration;
 
+use broky_flags::kafka::{AccessArgs, KafkaArgs};
 use broky_shell::connect::Reach;
 use broky_shell::exit::{USAGE, fail};
 use broky_shell::signals::Signals;
 use broky_shell::units::parse_host_port;
 
-use self::args::{AccessArgs, KafkaArgs};
 use self::wire::Access;
 
 pub(crate) use self::source::Source;

@@ -11,12 +11,12 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use broky_flags::kafka::Begin;
 use broky_shell::say;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::args::Begin;
 use super::attempts::Attempts;
 use super::partition::Partition;
 use super::position::Position;

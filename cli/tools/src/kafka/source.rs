@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broky_client::{Client, GroupError, SubscribeError};
+use broky_flags::kafka::Begin;
 use broky_proto::limits::MESSAGE_BYTES_MAX;
 use broky_shell::exit::{FAILED, fail};
 use broky_shell::say;
@@ -16,7 +17,6 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::Kafka;
-use super::args::Begin;
 use super::attempts::Attempts;
 use super::lock::{Lease, Lock};
 use super::partitions::{Partitions, Positions};

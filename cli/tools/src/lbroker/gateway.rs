@@ -19,13 +19,13 @@ use broky_client::{
     Batch, MessageRef, OnBacklogFull, Producer, ProducerOptions, PushError, Start, SubscribeError, SubscribeOptions,
     Subscription,
 };
+use broky_flags::lbroker::ServerArgs;
 use broky_proto::system;
 use broky_shell::back_pressure::BackPressure;
 use broky_shell::connect::{Reach, connect};
 use broky_shell::exit::{UNAVAILABLE, fail};
 use broky_shell::say;
 
-use super::args::ServerArgs;
 use super::backlog::{Backlog, Published};
 use super::hub::Hub;
 

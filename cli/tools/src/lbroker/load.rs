@@ -5,6 +5,7 @@ use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use broky_flags::lbroker::TestClientArgs;
 use broky_proto::system::LBROKER_METRICS;
 use broky_shell::exit::{UNAVAILABLE, fail};
 use broky_shell::printable::printable;
@@ -17,7 +18,6 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::task::JoinSet;
 
-use super::args::TestClientArgs;
 use super::client::Client;
 use super::msgpack::{Cursor, Stop};
 

@@ -11,7 +11,6 @@
 //! 3. [`hub`] matches the message with the subscriptions ([`interests`], [`pattern`]), and puts it into the [`queue`]
 //!    of each subscribed connection.
 
-pub(crate) mod args;
 mod backlog;
 mod client;
 mod command;
@@ -28,7 +27,7 @@ mod queue;
 mod retained;
 mod server;
 
-use self::args::{LbrokerAction, LbrokerArgs};
+use broky_flags::lbroker::{LbrokerAction, LbrokerArgs};
 
 use broky_shell::open_files;
 pub use client::{Client, Message, Sender};

@@ -7,13 +7,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use broky_flags::lbroker::ServerArgs;
 use broky_shell::exit::{CONFIG, OrExit as _, UNAVAILABLE, fail};
 use broky_shell::say;
 use broky_shell::signals::{Ending, Signals};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::args::ServerArgs;
 use super::connection::Connection;
 use super::gateway::{Gateway, LogFormat};
 use crate::node::LocalNode;

@@ -8,7 +8,6 @@
 //! `submsg` writes whole lines, and a slow reader delays no other process. When lines are lost, `submsg` reports their
 //! number on stderr and continues ([`backlog`], [`notices`]).
 
-pub(crate) mod args;
 mod backlog;
 mod lines;
 mod lock;

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use broky_client::{Client, MessageRef, OnBacklogFull, Producer, ProducerOptions};
+use broky_flags::pubsub::PubmsgArgs;
 use broky_shell::back_pressure::BackPressure;
 use broky_shell::connect::Reach;
 use broky_shell::exit::{FAILED, INTERRUPTED, IO_ERROR, NO_INPUT, OrExit as _, UNAVAILABLE, fail};
@@ -17,7 +18,6 @@ use broky_shell::stdin::{Stdin, read_on_thread};
 use broky_shell::stdio::print;
 use tokio::sync::mpsc;
 
-use super::args::PubmsgArgs;
 use super::lines::{Line, Lines};
 use super::lock::Lock;
 use super::topics::Topics;

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context as _;
 use broky_client::{Batch, MessageView, SubscribeOptions, Subscription};
+use broky_flags::pubsub::SubmsgArgs;
 use broky_shell::connect::{Reach, connect};
 use broky_shell::exit::{FAILED, INTERRUPTED, IO_ERROR, OrExit as _, PIPE_CLOSED, USAGE, fail};
 use broky_shell::say;
@@ -15,7 +16,6 @@ use broky_shell::stdout;
 use broky_shell::stdout::Writer;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
-use super::args::SubmsgArgs;
 use super::backlog::Backlog;
 use super::notices::Notices;
 use super::topics::{Selection, Topics};

@@ -6,12 +6,11 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use broky_flags::pubsub::TopicArgs;
 use broky_shell::exit::{NO_INPUT, fail};
 use broky_shell::text::cells::{trim, unquote};
 use broky_shell::text::read_file;
 use bytes::Bytes;
-
-use super::args::TopicArgs;
 
 /// A topic for tests. It is allowed even if the `--static` file does not list it.
 const TEST_TOPIC: &str = "baf-test";

@@ -5,10 +5,9 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
+use broky_flags::kafka::{AccessArgs, Mechanism};
 use broky_net::tls::{ClientTls, read_text};
 use broky_shell::exit::{CONFIG, NO_INPUT, OrExit as _, USAGE, fail};
-
-use crate::kafka::args::{AccessArgs, Mechanism};
 
 const PASSWORD_VARIABLE: &str = "BROKY_KAFKA_PASSWORD";
 

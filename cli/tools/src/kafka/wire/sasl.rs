@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use broky_flags::kafka::Mechanism;
 use bytes::Bytes;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::{ApiKey, SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest};
@@ -11,7 +12,6 @@ use super::access::Login;
 use super::connection::Connection;
 use super::error::Failure;
 use super::scram::{Hash, SHA_256, SHA_512, Scram};
-use crate::kafka::args::Mechanism;
 
 /// Logs in. Returns the lifetime of the session, if the broker limits it.
 pub(super) async fn log_in(connection: &mut Connection, login: &Login) -> Result<Option<Duration>, Failure> {
