@@ -18,10 +18,9 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
+use broky_client::{Client, GroupMember, OnSlow, Opener, ResumeToken, Start, SubscribeError, SubscribeOptions};
 use broky_flags::bytes;
 use broky_flags::sub as args;
-
-use broky_client::{Client, GroupMember, OnSlow, Opener, ResumeToken, Start, SubscribeError, SubscribeOptions};
 use broky_shell::connect::{Reach, Refusal, check_zone, use_zone};
 use broky_shell::exit::{FAILED, fail};
 use broky_shell::runtime::block_on_with;

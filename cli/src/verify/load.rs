@@ -90,13 +90,14 @@ impl Load {
             map.nodes.len(),
             run.keys.key
         ));
+        // In boxes, the tasks share one copy of tokio's code for a task.
         let mut tasks = JoinSet::new();
-        tasks.spawn(push(run.clone()));
-        tasks.spawn(receive(run.clone(), live));
-        tasks.spawn(audit::audit_all(run.clone(), start));
-        tasks.spawn(observe::nodes(run.clone(), map));
-        tasks.spawn(observe::waits(run.clone()));
-        tasks.spawn(observe::progress(run.clone()));
+        tasks.spawn(push(run.clone()).boxed());
+        tasks.spawn(receive(run.clone(), live).boxed());
+        tasks.spawn(audit::audit_all(run.clone(), start).boxed());
+        tasks.spawn(observe::nodes(run.clone(), map).boxed());
+        tasks.spawn(observe::waits(run.clone()).boxed());
+        tasks.spawn(observe::progress(run.clone()).boxed());
         Ok(Self { run, tasks, ended: None })
     }
 

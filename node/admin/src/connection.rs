@@ -1,7 +1,7 @@
 //! Serves HTTP/1 or HTTP/2 on one connection. The client port uses this too, while its node waits for a cluster.
 
 use std::convert::Infallible;
-use std::pin::pin;
+use std::future::poll_fn;
 
 use axum::BoxError;
 use axum::response::Response;
@@ -27,16 +27,15 @@ pub fn serve_connection(
     respond: Box<Respond>,
     closing: BoxFuture<'static, ()>,
 ) -> BoxFuture<'static, Result<(), BoxError>> {
-    Box::pin(async move {
-        let service = service_fn(move |request: Request<Incoming>| respond(request).map(Ok::<_, Infallible>));
-        let mut builder = auto::Builder::new(TokioExecutor::new());
-        builder.http1().keep_alive(false);
-        let mut connection = pin!(builder.serve_connection(TokioIo::new(socket), service));
-        tokio::select! {
-            outcome = connection.as_mut() => return outcome,
-            () = closing => {}
+    let service = service_fn(move |request: Request<Incoming>| respond(request).map(Ok::<_, Infallible>));
+    let mut builder = auto::Builder::new(TokioExecutor::new());
+    builder.http1().keep_alive(false);
+    let mut connection = Box::pin(builder.serve_connection(TokioIo::new(socket), service).into_owned());
+    let mut closing = closing.fuse();
+    Box::pin(poll_fn(move |cx| {
+        if closing.poll_unpin(cx).is_ready() {
+            connection.as_mut().graceful_shutdown();
         }
-        connection.as_mut().graceful_shutdown();
-        connection.await
-    })
+        connection.as_mut().poll(cx)
+    }))
 }

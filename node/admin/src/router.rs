@@ -15,7 +15,7 @@ use crate::{Answer, page};
 
 /// A URL of the admin port.
 pub struct Route {
-    /// What a request does.
+    /// Selects the method, and the headers of the answer.
     pub kind: Kind,
     /// One part of the path may be `{name}`.
     pub path: &'static str,
@@ -23,7 +23,7 @@ pub struct Route {
     pub handler: Arc<dyn Fn(Call) -> BoxFuture<'static, Answer> + Send + Sync>,
 }
 
-/// What the requests of a route do.
+/// The effect of the requests to a route.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     /// `GET`, which never changes anything.

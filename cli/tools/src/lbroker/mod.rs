@@ -28,7 +28,6 @@ mod retained;
 mod server;
 
 use broky_flags::lbroker::{LbrokerAction, LbrokerArgs};
-
 use broky_shell::open_files;
 pub use client::{Client, Message, Sender};
 pub use command::{Command, Decoder, Fault};

@@ -23,7 +23,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use broky_host::topology::leaders;
-
 use broky_group::{GroupName, Round};
 use broky_mqtt::{Remedy, Selection};
 use broky_proto::id::{Member, Token, VBucketId};

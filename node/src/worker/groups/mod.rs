@@ -18,7 +18,6 @@ use std::sync::Arc;
 
 use broky_host::group::share_rooms;
 use broky_host::shard_view::MappedShard;
-
 use atomic_refcell::AtomicRefCell;
 use broky_group::{
     Action, CallId, Coordinator, Deletion, GroupName, GroupReport, Host, Options, Settings, ShareRoom, Ticket,
