@@ -6,8 +6,6 @@
 //! A blank line is skipped, unless it is the whole input: `echo | broky enqueue` only triggers a worker. So a blank first line
 //! is held until the next line or the end of stdin.
 
-pub(crate) mod args;
-
 use std::collections::VecDeque;
 use std::future::IntoFuture;
 use std::io::{self, IsTerminal as _};
@@ -16,6 +14,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use broky_client::{Client, Enqueue, EnqueueError, Enqueued, ErrorCode};
+use broky_flags::enqueue::EnqueueArgs;
+use broky_flags::push::Chunk;
 use broky_proto::limits::MESSAGE_BYTES_HARD_MAX;
 use broky_shell::connect::builder;
 use broky_shell::exit::{FAILED, INTERRUPTED, IO_ERROR, NO_INPUT, OrExit as _, UNAVAILABLE, fail};
@@ -27,8 +27,6 @@ use bytes::Bytes;
 use chrono::{DateTime, Local};
 use futures_util::future::OptionFuture;
 
-use self::args::EnqueueArgs;
-use crate::push::args::Chunk;
 use crate::push::source::{Content, Input, Lines};
 
 /// The most jobs without an outcome, and their size.

@@ -124,7 +124,7 @@ OPTIONS = {
 
 def build() -> Path:
     """Builds the simulator and returns its path."""
-    subprocess.run(["cargo", "build", "--quiet", "--profile", "sim", "-p", "cluster-tests", "--bin", "sim"], cwd=ROOT, check=True)
+    subprocess.run(["cargo", "build", "--quiet", "--profile", "sim", "-p", "broky-sim", "--bin", "sim"], cwd=ROOT, check=True)
     return ROOT / "target" / "sim" / "sim"
 
 

@@ -22,6 +22,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use broky_host::topology::leaders;
 use broky_group::{GroupName, Round};
 use broky_mqtt::{Remedy, Selection};
 use broky_proto::id::{Member, Token, VBucketId};
@@ -41,7 +42,6 @@ use super::json::{
     Explained, Latency, Log, MqttSessions, NodeAnswer, NodeOverview, OnNode, Overview, Replica, Storage, Subscribers,
 };
 use crate::latency::Latencies;
-use crate::topology::leaders;
 use crate::worker::{self, HeldLog, Lag, PublicId, ReaderReport, Sought, StreamProgress, ToWorker, WorkerStats};
 
 /// A request to one node. Each variant asks for a report about that node, except `CloseConnection`, `DeleteGroup`,
@@ -297,9 +297,21 @@ impl Admin {
     async fn ask_some<T: DeserializeOwned>(
         self: &Arc<Self>,
         question: &Question,
-        is_asked: impl Fn(&Node) -> bool,
+        is_asked: impl Fn(&Node) -> bool + Sync,
         limit: Duration,
     ) -> Vec<(String, Option<T>)> {
+        let parse = |answer: Bytes| serde_json::from_slice(&answer).ok();
+        let answers = self.collect_answers(question, &is_asked, limit).await;
+        answers.into_iter().map(|(node, answer)| (node, answer.and_then(parse))).collect()
+    }
+
+    /// This function is not generic, so that the tasks are compiled once for all types of answers.
+    async fn collect_answers(
+        self: &Arc<Self>,
+        question: &Question,
+        is_asked: &(dyn Fn(&Node) -> bool + Sync),
+        limit: Duration,
+    ) -> Vec<(String, Option<Bytes>)> {
         let map = self.control.map().borrow().clone();
         let nodes: Vec<&Node> = map.nodes().map(|(_, node)| node).filter(|node| is_asked(node)).collect();
         let mut asked = JoinSet::new();
@@ -315,8 +327,7 @@ impl Admin {
         }
         let mut answers = asked.join_all().await;
         answers.sort_by_key(|(at, _)| *at);
-        let parse = |answer: Bytes| serde_json::from_slice(&answer).ok();
-        nodes.iter().zip(answers).map(|(node, (_, answer))| (node.name.clone(), answer.and_then(parse))).collect()
+        nodes.iter().zip(answers).map(|(node, (_, answer))| (node.name.clone(), answer)).collect()
     }
 
     /// The subscribers of all nodes, with the largest lag first, and the names of the nodes that did not answer.
