@@ -57,9 +57,9 @@ FAST_WHEEL = "target/ci/wheel-release"
 OLD = "target/ci/broky-old"
 OLD_WHEEL = "target/ci/wheel-old"
 SIM = "target/sim/sim"
-SEED_TESTS = "--profile sim --locked --package cluster-tests --test seeds"
-# In the profile `sim`, the harness would need two cores for the usual rate of 5,000 messages a second.
-CHAOS = "target/sim/chaos --untimed --rate-max 1000"
+SEED_TESTS = "--profile sim --locked --package broky-sim --test seeds"
+# Without optimization, the harness would need two cores for the usual rate of 5,000 messages a second.
+CHAOS = "target/debug/chaos --untimed --rate-max 1000"
 SHORT_CHAOS = f"{CHAOS} --binary {BROKY} --minutes 0.25"
 # Clippy checks each crate while it is compiled. A separate `cargo clippy` would check all crates a second time.
 CLIPPY = {"RUSTC_WORKSPACE_WRAPPER": str(ROOT / ".ci/clippy-rustc"), "CARGO_INCREMENTAL": "0"}
@@ -97,8 +97,8 @@ TABLE = [
     Stage("build-wheel", (), COMPUTES, "the Python client for manylinux, with clippy and without optimization",
           f"scripts/build-wheel --dev --out {WHEEL}",
           tools=("wheels",), locks="python", variables=CLIPPY),
-    Stage("build-sim", (), COMPUTES, "the simulator with its tests of large worlds, and the chaos harness",
-          f"cargo build {SEED_TESTS} --bin sim --bin chaos", locks="sim", variables=CLIPPY),
+    Stage("build-sim", (), COMPUTES, "the simulator with its tests of large worlds",
+          f"cargo build {SEED_TESTS} --bin sim", locks="sim", variables=CLIPPY),
     Stage("build-go", (), COMPUTES, "the package for Go, and so Go's standard library", "go build -C examples -o /dev/null worker.go",
           tools=("languages",), variables={"GOCACHE": str(ROOT / "target/go"), "CGO_ENABLED": "0"}),
     Stage("build-old", (), COMPUTES, "the last release, with little optimization",
@@ -115,22 +115,23 @@ TABLE = [
     Stage("ipv6", GATE, WAITS, "the test that needs IPv6",
           "cargo test --workspace --test commands --test processes -- --ignored ipv6",
           needs=("clippy",), tools=("linux", "ipv6"), locks="debug", variables=CLIPPY),
-    Stage("chaos", GATE, STRAINS, "five chaos scenarios of 15 seconds", f"""
+    Stage("chaos", GATE, STRAINS, "chaos scenarios of 15 seconds: kills, a pause, a cut, a power cut and a sick node", f"""
           {SHORT_CHAOS} --tls --scenario bounce
           BROKY_GRPC_ONLY=1 {SHORT_CHAOS} --scenario pause
-          {SHORT_CHAOS} --scenario backlog
-          {SHORT_CHAOS} --workers 4 --scenario names
-          {SHORT_CHAOS} --workers 1 --scenario partition""", needs=("build-sim", "build-release"), tools=("linux",)),
-    Stage("chaos-more", LONG, STRAINS, "twelve more chaos scenarios of 15 seconds", f"""
+          {SHORT_CHAOS} --scenario backlog --scenario power
+          {SHORT_CHAOS} --workers 4 --scenario names --scenario sick
+          {SHORT_CHAOS} --workers 1 --scenario partition""", needs=("clippy", "build-release"), tools=("linux",)),
+    Stage("chaos-majority", GATE, WAITS, "chaos scenarios that lose the majority, without and with data directories",
+          f"{SHORT_CHAOS} --scenario refound --scenario quorum-disk", needs=("clippy", "build-release"), tools=("linux",)),
+    Stage("chaos-more", LONG, STRAINS, "ten more chaos scenarios of 15 seconds", f"""
           BROKY_GRPC_ONLY=1 {SHORT_CHAOS} --scenario replace
           {SHORT_CHAOS} --scenario overlap --scenario total
           {SHORT_CHAOS} --scenario changes --scenario counter --scenario mqtt
-          {SHORT_CHAOS} --workers 4 --scenario sick
-          {SHORT_CHAOS} --scenario zone --scenario saturated --scenario cut-link --scenario power
-          {SHORT_CHAOS} --workers 1,4,16 --scenario churn""", needs=("build-sim", "build-release"), tools=("linux",)),
+          {SHORT_CHAOS} --scenario zone --scenario saturated --scenario cut-link
+          {SHORT_CHAOS} --workers 1,4,16 --scenario churn""", needs=("clippy", "build-release"), tools=("linux",)),
     Stage("accept", GATE, STRAINS, "the promises of one node, with 1 GiB", f"scripts/check accept --quick --binary {BROKY}",
           needs=("build-release",), tools=("linux",)),
-    Stage("alerts", GATE, WAITS, "each alert fires for its cause, and none in a rolling restart",
+    Stage("alerts", LONG, WAITS, "each alert fires for its cause, and none in a rolling restart",
           f"scripts/check alerts --binary {BROKY}", needs=("build-release",), tools=("linux", "prometheus", "faketime")),
     Stage("starved", GATE, WAITS, "a founding and a rolling restart on a starved host",
           f"scripts/check starved --binary {BROKY}", needs=("build-release",), tools=("linux",)),
@@ -139,9 +140,15 @@ TABLE = [
     Stage("jobs", GATE, STRAINS, "scheduled jobs, dead letters, workers in Node and Go, planned stops and backups",
           f"scripts/check jobs --binary {BROKY}; scripts/check stops --binary {BROKY}",
           needs=("build-release", "build-go"), tools=("linux", "languages")),
-    Stage("clients", GATE, STRAINS, "the packages for TypeScript and Go: kills, frozen nodes and bad input",
+    Stage("clients", GATE, STRAINS, "the packages for TypeScript and Go: kills, frozen nodes, their calls and their settings",
+          f"scripts/check clients --binary {BROKY} kills freezes calls variables",
+          needs=("build-release", "build-go"), tools=("linux", "languages")),
+    Stage("clients-all", LONG, STRAINS, "these packages also with bad links, bad input, users and services",
           f"scripts/check clients --binary {BROKY}", needs=("build-release", "build-go"), tools=("linux", "languages")),
-    Stage("workers", GATE, STRAINS, "the workers of all four languages: crashes, blocks, pauses, a slow link and time limits",
+    Stage("workers", GATE, STRAINS, "the workers of all four languages: a crash, a blocked job and a killed worker",
+          f"scripts/check workers --binary {BROKY} --wheel {WHEEL}/*.whl crash blocked_job kill",
+          needs=("build-release", "build-wheel", "build-go", "clippy"), tools=("linux", "languages")),
+    Stage("workers-all", LONG, STRAINS, "these workers also with pauses, a slow link and time limits",
           f"scripts/check workers --binary {BROKY} --wheel {WHEEL}/*.whl",
           needs=("build-release", "build-wheel", "build-go", "clippy"), tools=("linux", "languages")),
     Stage("client-packages", GATE, COMPUTES, "the tests of these packages; tsc, gofmt and go vet for them and their manual pages",
@@ -151,9 +158,9 @@ TABLE = [
     Stage("feeds", GATE, WAITS, "grpcurl, and the manual's gRPC programs in three languages through kills and freezes",
           f"scripts/check feeds --binary {BROKY}", needs=("build-release", "build-go", "clippy"),
           tools=("linux", "clients", "languages", "grpcurl", "grpc-go")),
-    Stage("openapi", GATE, WAITS, "schemathesis with the OpenAPI document; streams in requests and httpx",
+    Stage("openapi", LONG, WAITS, "schemathesis with the OpenAPI document; streams in requests and httpx",
           f"scripts/check openapi --binary {BROKY}", needs=("build-release",), tools=("linux", "openapi")),
-    Stage("bench-modes", GATE, STRAINS, "each mode of the benchmark by the brokers' counts, and bad peers",
+    Stage("bench-modes", LONG, STRAINS, "each mode of the benchmark by the brokers' counts, and bad peers",
           f"scripts/bench/check --binary {BROKY}", needs=("build-release",), tools=("linux", "nats", "valkey")),
     Stage("floods", GATE, WAITS, "the reports name a flood, and an operator closes connections",
           f"scripts/check floods --binary {BROKY}", needs=("build-release",), tools=("linux",)),
@@ -163,7 +170,7 @@ TABLE = [
           f"scripts/check http --binary {BROKY}", needs=("build-release",), tools=("linux", "browser")),
     Stage("proxy", GATE, WAITS, "subscribers, workers and producers behind nginx, in a rolling restart",
           f"scripts/check proxy --binary {BROKY}", needs=("build-release",), tools=("linux", "nginx")),
-    Stage("customers", GATE, STRAINS, "pages in Firefox and Chromium with tokens that expire, while nodes are killed",
+    Stage("customers", LONG, STRAINS, "pages in Firefox and Chromium with tokens that expire, while nodes are killed",
           f"scripts/check customers --binary {BROKY}", needs=("build-release",), tools=("linux", "browser", "firefox", "jwt")),
     Stage("connections", GATE, STRAINS, "more connections than a node can hold", f"scripts/check connections --binary {BROKY}",
           needs=("build-release",), tools=("linux",)),
@@ -174,9 +181,9 @@ TABLE = [
           f"scripts/check threads --binary {BROKY}", needs=("build-release",), tools=("linux",)),
     Stage("compose", GATE, WAITS, "three containers, one of them killed; with TLS; stopped and started with all data",
           f"scripts/check compose --binary {STATIC}", needs=("build-static",), tools=("docker",)),
-    Stage("chaos-containers", GATE, STRAINS, "chaos with containers that are cut off",
+    Stage("chaos-containers", LONG, STRAINS, "chaos with containers that are cut off",
           f"{CHAOS} --containers --binary {STATIC} --minutes 0.3 --scenario partition",
-          needs=("build-sim", "build-static"), tools=("docker",)),
+          needs=("clippy", "build-static"), tools=("docker",)),
     Stage("python", GATE, WAITS, "the Python package: mypy, its stubs and its tests",
           f"scripts/check python --binary {BROKY} --wheel {WHEEL}/*.whl", needs=("build-release", "build-wheel")),
     Stage("mqtt", GATE, STRAINS, "MQTT: real clients, users, failovers and full queues",
@@ -192,7 +199,7 @@ TABLE = [
     Stage("manual", GATE, WAITS, "builds the site; checks all links, and the generated reference",
           f"scripts/manual/build; scripts/manual/reference --binary {BROKY} --check",
           needs=("build-release",), tools=("linux", "mdbook")),
-    Stage("upgrade", LONG, STRAINS, "an upgrade from the last release, one node at a time and under load",
+    Stage("upgrade", GATE, STRAINS, "an upgrade from the last release, one node at a time and under load",
           f"scripts/check upgrade --binary {BROKY} --old {OLD}; scripts/check kafka --binary {BROKY} --old {OLD} check_released",
           needs=("build-release", "build-old", "build-go"), tools=("linux", "history", "languages", "clients")),
     Stage("kafka", GATE, WAITS, "fanout and the Kafka source, with librdkafka's mock cluster",
@@ -235,11 +242,11 @@ TABLE = [
               target/debug/control-sim --plant "${pair%:*}" --case "${pair#*:}" --seeds 10
           done
           target/debug/control-sim --seeds 5""", needs=("clippy",)),
-    Stage("planted-bugs", LONG, COMPUTES, "the simulator and the checker find each planted bug",
+    Stage("planted-bugs", GATE, COMPUTES, "the simulator and the checker find each planted bug",
           f"scripts/check planted-bugs --binary {SIM}", needs=("build-sim",)),
 
     Stage("build-harness", (), COMPUTES, "the optimized simulator and chaos harness",
-          "cargo build --release --locked --package cluster-tests --bin sim --bin chaos",
+          "cargo build --release --locked --package broky-sim --package cluster-tests --bin sim --bin chaos",
           tools=("linux",), locks="release"),
     Stage("build-dist", (), COMPUTES, "the static program with link-time optimization", "scripts/build-static",
           tools=("linux",), minutes_max=HOURS),

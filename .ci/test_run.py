@@ -118,7 +118,8 @@ class Table(unittest.TestCase):
     def test_hosted_ci_runs_the_gate_and_the_checks_of_builds(self):
         named = re.findall(r"^ +stages: (\w.*(?:\n {14}.*)*)", (ROOT / ".github/workflows/ci.yml").read_text(), re.MULTILINE)
         gate = [name for name, each in STAGES.items() if "gate" in each.levels]
-        long = ["advisories", "platforms", "interface", "fuzz", "models", "packages", "upgrade", "planted-bugs", "tests-grpc", "chaos-more"]
+        long = ["advisories", "platforms", "interface", "fuzz", "models", "packages", "tests-grpc", "chaos-more", "chaos-containers",
+                "clients-all", "workers-all", "customers", "bench-modes", "openapi", "alerts"]
         self.assertCountEqual(" ".join(named).split(), [*gate, *long])
 
 
