@@ -22,8 +22,8 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use broky_host::topology::leaders;
 use broky_group::{GroupName, Round};
+use broky_host::topology::leaders;
 use broky_mqtt::{Remedy, Selection};
 use broky_proto::id::{Member, Token, VBucketId};
 use broky_ring::map::Node;

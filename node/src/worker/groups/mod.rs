@@ -16,13 +16,13 @@ mod tests;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use broky_host::group::share_rooms;
-use broky_host::shard_view::MappedShard;
 use atomic_refcell::AtomicRefCell;
 use broky_group::{
     Action, CallId, Coordinator, Deletion, GroupName, GroupReport, Host, Options, Settings, ShareRoom, Ticket,
     stored_definitions,
 };
+use broky_host::group::share_rooms;
+use broky_host::shard_view::MappedShard;
 use broky_proto::id::Lineage;
 use broky_proto::time::Timestamp;
 use broky_records::{NodeRoom, ShardView as _};
