@@ -201,6 +201,9 @@ func (n *tightNode) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		}
 	case verb == "take" && !n.isTaken.Swap(true):
 		io.WriteString(w, `{"jobs":[{"receipt":"r"}],"ack_deadline_ms":30000}`)
+	case verb == "take":
+		sleep(r.Context(), tick)
+		io.WriteString(w, "{}")
 	case verb == "extend" && n.joins.Load() == 0:
 		if now := time.Now().UnixMilli(); now-n.extendedMs.Swap(now) < 3000 {
 			n.hasHurried.Store(true)
@@ -211,12 +214,14 @@ func (n *tightNode) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// startWorker runs a worker whose handler ends with the test.
-func startWorker(t *testing.T, client *Client) {
+// startWorker runs a worker whose handler ends with the test, or when the node has seen it hurry.
+func startWorker(t *testing.T, node *tightNode) *Client {
+	client := clientOf(t, node.ServeHTTP)
 	ctx, stop := context.WithCancel(context.Background())
 	ended := make(chan error)
 	handler := func(context.Context, *Job) error {
-		<-ctx.Done()
+		for !node.hasHurried.Load() && sleep(ctx, tick) {
+		}
 		return nil
 	}
 	go func() { ended <- client.Work(ctx, "mail", handler, WorkOptions{OnError: func(error, *Job) {}}) }()
@@ -224,6 +229,7 @@ func startWorker(t *testing.T, client *Client) {
 		stop()
 		<-ended
 	})
+	return client
 }
 
 func await(t *testing.T, what string, condition func() bool) {
@@ -246,24 +252,21 @@ func TestWorkerRunsJobWithRoomForOneConnection(t *testing.T) {
 	} {
 		node := &tightNode{refuse: refuse}
 		node.isFull.Store(true)
-		startWorker(t, clientOf(t, node.ServeHTTP))
+		startWorker(t, node)
 		await(t, "the worker has the job", node.isTaken.Load)
 	}
 }
 
 func TestBusyWorkerMakesRoomForAnotherClientAndJoinsAgain(t *testing.T) {
 	node := &tightNode{refuse: refuseAsNode}
-	client := clientOf(t, node.ServeHTTP)
-	startWorker(t, client)
+	client := startWorker(t, node)
 	await(t, "the worker has joined, and has the job", func() bool { return node.isTaken.Load() && node.joins.Load() == 1 })
 	node.isFull.Store(true)
-	other, _ := New(Options{Servers: []string{strings.TrimSuffix(client.servers[0], "/v1/")}})
+	other, _ := New(Options{Servers: []string{strings.TrimSuffix(client.servers[0], "/v1/")}, Timeout: timeoutMax})
 	if err := other.CreateQueue(context.Background(), "other", QueueOptions{}); err != nil {
 		t.Fatal(err)
 	}
 	node.isFull.Store(false)
+	await(t, "the worker shows its life twice within 3 s", node.hasHurried.Load)
 	await(t, "the worker joins again", func() bool { return node.joins.Load() == 1 })
-	if !node.hasHurried.Load() {
-		t.Error("without its stream, the worker must show its life again within 3 s")
-	}
 }

@@ -51,6 +51,15 @@ func (l *leases) release(receipt string) {
 	l.held.Delete(receipt)
 }
 
+func (l *leases) receipts() []string {
+	receipts := []string{}
+	l.held.Range(func(receipt, _ any) bool {
+		receipts = append(receipts, receipt.(string))
+		return true
+	})
+	return receipts
+}
+
 func (l *leases) setDeadline(ackDeadline time.Duration) {
 	if period := int64(min(ackDeadline/3, extendMax)); period < l.period.Swap(period) {
 		l.due.ring()
@@ -61,12 +70,7 @@ func (l *leases) keep(ctx context.Context) {
 	defer close(l.ended)
 	for l.due.wait(ctx, l.membership.hurried(time.Duration(l.period.Load()))) {
 		sequence := l.arriving.Load()
-		receipts := []string{}
-		l.held.Range(func(receipt, _ any) bool {
-			receipts = append(receipts, receipt.(string))
-			return true
-		})
-		if len(receipts) > 0 || sequence > 0 {
+		if receipts := l.receipts(); len(receipts) > 0 || sequence > 0 {
 			l.extend(ctx, receipts, sequence)
 		}
 	}

@@ -17,12 +17,13 @@ import (
 )
 
 const (
-	hurry       = time.Second      // the first wait of a worker that must reach a node soon: a group awaits its rejoin for 3 s
-	joinAgain   = 10 * time.Second // after a proxy has refused or buffered a join
-	joinsMax    = 3                // open streams of one worker
-	absence     = 3 * time.Second  // after the end of its stream, a worker keeps its jobs if the group hears it late in this time
-	refusalsMax = 2                // of one call, beyond one for each server; then the workers close their streams
-	roomWaitMax = 320 * time.Second
+	hurry           = time.Second      // the first wait of a worker that must reach a node soon: a group awaits its rejoin for 3 s
+	joinAgain       = 10 * time.Second // after a proxy has refused or buffered a join
+	joinsMax        = 3                // open streams of one worker
+	absence         = 3 * time.Second  // after the end of its stream, a worker keeps its jobs if the group hears it late in this time
+	refusalsMax     = 2                // of one call, beyond one for each server; then the workers close their streams
+	busyRefusalsMax = 8                // the same for a worker with jobs, which loses them if its next requests are refused too
+	roomWaitMax     = 320 * time.Second
 )
 
 // liveStreams has the server of each joinStream of this process that shows life.
@@ -38,7 +39,7 @@ type membership struct {
 	id        string
 	name      string
 	onJoin    func(ackDeadline time.Duration)
-	onAbsence func()
+	leases    *leases
 	ctx       context.Context // ends all streams
 	cancel    context.CancelFunc
 	begun     sync.Once
@@ -56,6 +57,7 @@ type joinStream struct {
 	watchdog    *watchdog
 	isConfirmed atomic.Bool
 	hasMadeRoom atomic.Bool
+	leases      *leases
 }
 
 type joinOutcome int
@@ -70,23 +72,24 @@ const (
 	joinFailed
 )
 
-func newMembership(ctx context.Context, client *Client, queue, name string, onJoin func(time.Duration), onAbsence func()) *membership {
+func newMembership(ctx context.Context, client *Client, queue, name string, onJoin func(time.Duration)) *membership {
 	if name == "" {
 		name = strings.Replace(client.name, "@", fmt.Sprintf("[%d]@", os.Getpid()), 1)
 	}
-	m := &membership{client: client, queue: queue, id: strconv.FormatUint(rand.Uint64(), 36), name: name, onJoin: onJoin, onAbsence: onAbsence}
-	m.tried = newAlarm()
+	m := &membership{client: client, queue: queue, id: strconv.FormatUint(rand.Uint64(), 36), name: name, onJoin: onJoin, tried: newAlarm()}
 	m.ctx, m.cancel = context.WithCancel(context.WithoutCancel(ctx))
 	return m
 }
 
 // makeRoom closes the streams at these servers when a call has met too many refusals. The clients of a process can share a limit.
 func makeRoom(servers []string, refusals int) {
-	if refusals < len(servers)+refusalsMax {
-		return
-	}
 	liveStreams.Range(func(key, server any) bool {
-		if stream := key.(*joinStream); slices.Contains(servers, server.(string)) {
+		stream := key.(*joinStream)
+		allowed := refusalsMax
+		if len(stream.leases.receipts()) > 0 {
+			allowed = busyRefusalsMax
+		}
+		if refusals >= len(servers)+allowed && slices.Contains(servers, server.(string)) {
 			stream.hasMadeRoom.Store(true)
 			stream.close()
 		}
@@ -173,9 +176,13 @@ func (m *membership) keep() {
 		if outcome == joinClosed || outcome == joinFull && failures%servers == 0 {
 			now := time.Now()
 			m.cutAt.Store(&now)
-			m.onAbsence()
+			m.leases.due.ring()
 			m.tried.ring()
 			sleep(m.ctx, roomWait)
+			// The join could take the connection that extends the jobs.
+			for len(m.leases.receipts()) > 0 {
+				time.Sleep(tick)
+			}
 			roomWait = min(2*roomWait, roomWaitMax)
 			failures = 0
 			continue
@@ -198,7 +205,7 @@ func (m *membership) keep() {
 func (m *membership) join(server string, limit time.Duration) (joinOutcome, *Error) {
 	ctx, cancel := context.WithCancel(m.ctx)
 	silent := newAlarm()
-	stream := &joinStream{close: cancel, watchdog: newWatchdog(limit, silent.ring)}
+	stream := &joinStream{close: cancel, leases: m.leases, watchdog: newWatchdog(limit, silent.ring)}
 	m.add(stream)
 	ended := make(chan *Error, 1)
 	go func() {

@@ -135,9 +135,10 @@ func (c *Client) Work(ctx context.Context, queue string, handler Handler, option
 	}
 	options.Concurrency = max(options.Concurrency, 1)
 	w := &worker{WorkOptions: options, client: c, queue: queue, handler: handler, sequence: 1, freed: newAlarm()}
-	w.membership = newMembership(ctx, c, queue, options.Name, w.noteJoin, func() { w.leases.due.ring() })
+	w.membership = newMembership(ctx, c, queue, options.Name, w.noteJoin)
 	defer w.membership.leave()
 	w.leases = keepLeases(ctx, c, queue, w.membership, w.report)
+	w.membership.leases = w.leases
 	defer w.leases.close()
 	defer w.running.Wait()
 	defer w.isEnding.Store(true)

@@ -32,6 +32,7 @@ const JOIN_AGAIN_MS = 10_000; // after a proxy has refused or buffered a join
 const JOINS_MAX = 3; // open streams of one worker
 const ABSENCE_MS = 3000; // after the end of its stream, a worker keeps its jobs if the group hears it late in this time
 const REFUSALS_MAX = 2; // of one call, beyond one for each server; then the workers close their streams
+const BUSY_REFUSALS_MAX = 8; // the same for a worker with jobs, which loses them if its next requests are refused too
 const ROOM_WAIT_MAX_MS = 320_000;
 const OVERDUE_MAX = 100; // handlers that ignore the time limit, beyond the worker's concurrency
 const PRODUCERS_MAX = 32; // a vbucket remembers 1,024 producers of all clients
@@ -917,6 +918,7 @@ class Worker {
   #handler;
   #options;
   #membership;
+  /** @type {Leases} */
   #leases;
   /** @type {Set<Promise<void>>} */
   #running = new Set();
@@ -948,8 +950,8 @@ class Worker {
     this.#queue = pathOf(queue, "");
     this.#handler = handler;
     this.#options = { concurrency, name, create, signal, onError, onGap };
-    const onAbsence = () => this.#leases.extendNow();
-    this.#membership = new Membership(link, this.#queue, name, (deadlineMs) => this.#noteJoin(deadlineMs), onAbsence);
+    const jobs = { areHeld: () => this.#leases.held.size > 0, extend: () => this.#leases.extendNow() };
+    this.#membership = new Membership(link, this.#queue, name, (deadlineMs) => this.#noteJoin(deadlineMs), jobs);
     this.#leases = new Leases(link, this.#queue, this.#membership, (error) => this.#report(error));
   }
 
@@ -1249,8 +1251,8 @@ class Leases {
  * The stream needs a connection, and calls matter more. At a limit of connections, the worker runs without a stream for a while.
  */
 class Membership {
-  /** @type {Map<AbortController, string>} */
-  static #live = new Map(); // the server of each stream of this process that shows life
+  /** @type {Map<AbortController, { server: string, isBusy: () => boolean }>} */
+  static #live = new Map(); // the streams of this process that show life
   static #noRoom = new Error("a call needs the connection");
 
   /** @type {string | undefined} */
@@ -1259,7 +1261,7 @@ class Membership {
   #queue;
   #query;
   #onJoin;
-  #onAbsence;
+  #jobs;
   #absentUntil = 0;
   /** @type {AbortController[]} */
   #streams = []; // oldest first
@@ -1274,14 +1276,14 @@ class Membership {
    * @param {string} queue
    * @param {string} name
    * @param {(deadlineMs: number) => void} onJoin
-   * @param {() => void} onAbsence
+   * @param {{ areHeld: () => boolean, extend: () => void }} jobs
    */
-  constructor(link, queue, name, onJoin, onAbsence) {
+  constructor(link, queue, name, onJoin, jobs) {
     this.#link = link;
     this.#queue = queue;
     this.#query = { member: crypto.getRandomValues(new BigUint64Array(1))[0].toString(36), name };
     this.#onJoin = onJoin;
-    this.#onAbsence = onAbsence;
+    this.#jobs = jobs;
   }
 
   /**
@@ -1290,8 +1292,10 @@ class Membership {
    * @param {number} refusals
    */
   static makeRoom(servers, refusals) {
-    if (refusals < servers.length + REFUSALS_MAX) return;
-    for (const [stream, server] of Membership.#live) if (servers.includes(server)) stream.abort(Membership.#noRoom);
+    for (const [stream, { server, isBusy }] of Membership.#live) {
+      const refusalsMax = servers.length + (isBusy() ? BUSY_REFUSALS_MAX : REFUSALS_MAX);
+      if (refusals >= refusalsMax && servers.includes(server)) stream.abort(Membership.#noRoom);
+    }
   }
 
   /** Whether the worker has just lost its stream for lack of room. Frequent requests must then show that it lives. */
@@ -1359,8 +1363,10 @@ class Membership {
       if (outcome === "closed" || (outcome === "full" && failures % servers.length === 0)) {
         this.#onTried();
         this.#absentUntil = this.member ? performance.now() + ABSENCE_MS : 0;
-        this.#onAbsence();
+        this.#jobs.extend();
         await sleep(roomWaitMs, this.#left.signal);
+        // The join could take the connection that extends the jobs.
+        while (this.#jobs.areHeld()) await sleep(TICK_MS);
         roomWaitMs = Math.min(2 * roomWaitMs, ROOM_WAIT_MAX_MS);
         failures = 0;
         continue;
@@ -1396,7 +1402,7 @@ class Membership {
       watchdog.reset(patienceMs);
       const onLife = () => {
         hasJoined = true;
-        Membership.#live.set(stream, server);
+        Membership.#live.set(stream, { server, isBusy: this.#jobs.areHeld });
         watchdog.reset(SILENCE_MS);
       };
       this.#read(`${server}${this.#queue}join`, stream, onLife).catch((error) => {

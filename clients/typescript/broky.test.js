@@ -42,15 +42,17 @@ async function startWorker(t, refuse, isFull) {
       node.hasHurried ||= performance.now() - node.extendedAt < 3000;
       node.extendedAt = performance.now();
     }
+    if (verb === "take" && node.isTaken) return setTimeout(() => response.end('{"jobs":[],"gaps":[]}'), 200);
     node.isTaken ||= verb === "take";
     response.end('{"jobs":[{"receipt":"r"}],"gaps":[],"ack_deadline_ms":30000}');
   });
-  connect({ servers: node.servers }).work("mail", () => once(stop.signal, "abort"), { signal: stop.signal, onError() {} });
+  const handler = () => until("the job may end", () => node.hasHurried || stop.signal.aborted);
+  connect({ servers: node.servers }).work("mail", handler, { signal: stop.signal, onError() {} });
   return node;
 }
 
 async function until(what, condition) {
-  for (const end = performance.now() + 60_000; !condition(); await sleep(10)) assert(performance.now() < end, `timed out until ${what}`);
+  for (const end = performance.now() + 120_000; !condition(); await sleep(10)) assert(performance.now() < end, `timed out until ${what}`);
 }
 
 for (const [limit, refuse] of Object.entries(REFUSALS)) {
@@ -64,10 +66,10 @@ test("a busy worker makes room for another client, and joins again", async (t) =
   const node = await startWorker(t, REFUSALS["a node"], false);
   await until("the worker has joined, and has the job", () => node.isTaken && node.joins === 1);
   node.isFull = true;
-  (await connect({ servers: node.servers }).subscribe("*", { onMessage() {} })).close();
+  (await connect({ servers: node.servers, timeoutMs: 100_000 }).subscribe("*", { onMessage() {} })).close();
   node.isFull = false;
+  await until("the worker shows its life twice within 3 s", () => node.hasHurried);
   await until("the worker joins again", () => node.joins === 1);
-  assert(node.hasHurried, "without its stream, the worker must show its life again within 3 s");
 });
 
 test("a token reaches an explicit http:// URL beside BROKY_TLS_CA, with a warning", async (t) => {
