@@ -241,7 +241,7 @@ func await(t *testing.T, what string, condition func() bool) {
 }
 
 func refuseAsNode(w http.ResponseWriter) {
-	http.Error(w, `{"code":"OVERLOADED","retry":true}`, http.StatusServiceUnavailable)
+	http.Error(w, `{"code":"OVERLOADED","reason":"1 connections","retry":true}`, http.StatusServiceUnavailable)
 }
 
 func TestWorkerRunsJobWithRoomForOneConnection(t *testing.T) {
@@ -254,6 +254,30 @@ func TestWorkerRunsJobWithRoomForOneConnection(t *testing.T) {
 		node.isFull.Store(true)
 		startWorker(t, node)
 		await(t, "the worker has the job", node.isTaken.Load)
+	}
+}
+
+func TestBusyWorkerKeepsItsStreamThroughOtherFailures(t *testing.T) {
+	for name, body := range map[string]string{"node": `{"code":"OVERLOADED","reason":"too many reads","retry":true}`, "proxy": ""} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			var refusals atomic.Int32
+			node := &tightNode{}
+			node.refuse = func(w http.ResponseWriter) {
+				node.isFull.Store(refusals.Add(1) < busyRefusalsMax+3)
+				http.Error(w, body, http.StatusServiceUnavailable)
+			}
+			client := startWorker(t, node)
+			await(t, "the worker has joined, and has the job", func() bool { return node.isTaken.Load() && node.joins.Load() == 1 })
+			node.isFull.Store(true)
+			other, _ := New(Options{Servers: []string{strings.TrimSuffix(client.servers[0], "/v1/")}, Timeout: timeoutMax})
+			if err := other.CreateQueue(context.Background(), "other", QueueOptions{}); err != nil {
+				t.Fatal(err)
+			}
+			if node.isFull.Load() || node.joins.Load() != 1 {
+				t.Error("the worker has closed its stream")
+			}
+		})
 	}
 }
 

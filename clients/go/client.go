@@ -169,6 +169,8 @@ type request struct {
 	outlivesContext bool
 	// isUnrepeatable ends the retries after an attempt that may have taken effect.
 	isUnrepeatable bool
+	// isTake marks the call without which a worker runs no job.
+	isTake bool
 	// accept reads an answer, and returns its failure. Default: any result with the status 200.
 	accept func(answer) *Error
 }
@@ -217,9 +219,9 @@ func (c *Client) do(ctx context.Context, r request) error {
 				break
 			}
 			c.turn.CompareAndSwap(turn, turn+1)
-			if ctx.Err() == nil && mayLackRoom(err) {
+			if ctx.Err() == nil && (lacksRoom(err) || r.isTake && mayLackRoom(err)) {
 				refusals++
-				makeRoom(c.servers, refusals)
+				makeRoom(c.servers, refusals, lacksRoom(err))
 			}
 			if r.isUnrepeatable && isUnknown {
 				failure = err

@@ -155,11 +155,16 @@ func isSilence(failure *Error) bool {
 	return failure.Code == CodeUnreachable && failure.Cause == ""
 }
 
+// lacksRoom reports whether a node has named a limit of connections. Only the text tells it from other overloads.
+func lacksRoom(failure *Error) bool {
+	return failure.Code == "OVERLOADED" && strings.Contains(failure.Reason, "connection")
+}
+
 // mayLackRoom reports whether a limit of connections can explain a failure. A node without free files closes the
 // connection, and a proxy sends no code.
 func mayLackRoom(failure *Error) bool {
 	isCut := failure.Code == CodeUnreachable && failure.Unknown && !errors.Is(failure, errSilent)
-	return failure.Retry && (failure.Code == "OVERLOADED" || failure.Code == "" || isCut)
+	return failure.Retry && (failure.Code == "" || isCut)
 }
 
 func isRetryable(err error) bool {

@@ -24,6 +24,7 @@ const (
 	refusalsMax     = 2                // of one call, beyond one for each server; then the workers close their streams
 	busyRefusalsMax = 8                // the same for a worker with jobs, which loses them if its next requests are refused too
 	roomWaitMax     = 320 * time.Second
+	roomProof       = time.Minute // a stream that lives this long had room
 )
 
 // liveStreams has the server of each joinStream of this process that shows life.
@@ -82,11 +83,15 @@ func newMembership(ctx context.Context, client *Client, queue, name string, onJo
 }
 
 // makeRoom closes the streams at these servers when a call has met too many refusals. The clients of a process can share a limit.
-func makeRoom(servers []string, refusals int) {
+// isCertain tells whether a node has named a limit. A guess must not endanger running jobs.
+func makeRoom(servers []string, refusals int, isCertain bool) {
 	liveStreams.Range(func(key, server any) bool {
 		stream := key.(*joinStream)
 		allowed := refusalsMax
 		if len(stream.leases.receipts()) > 0 {
+			if !isCertain {
+				return true
+			}
 			allowed = busyRefusalsMax
 		}
 		if refusals >= len(servers)+allowed && slices.Contains(servers, server.(string)) {
@@ -158,7 +163,11 @@ func (m *membership) keep() {
 		if m.hasJoined.Load() {
 			limit = hurry << min(silences/servers, 5)
 		}
+		begun := time.Now()
 		outcome, failure := m.join(m.client.server(turn), limit)
+		if time.Since(begun) > roomProof {
+			roomWait = joinAgain
+		}
 		if downs++; outcome != joinDown {
 			downs = 0
 			m.outage.Store(nil)
@@ -233,7 +242,7 @@ func (m *membership) join(server string, limit time.Duration) (joinOutcome, *Err
 			outcome = joinRefused
 		} else if failure.Code == "NOT_READY" || failure.Code == CodeUnreachable && !failure.Unknown {
 			outcome = joinDown
-		} else if failure.Code == "OVERLOADED" {
+		} else if lacksRoom(failure) {
 			outcome = joinFull
 		}
 	}

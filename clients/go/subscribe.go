@@ -159,8 +159,8 @@ func (s *Subscription) connect(deadline time.Time) *Error {
 		if !s.canRecover(err, token, isFresh) {
 			return err
 		}
-		if s.ctx.Err() == nil && mayLackRoom(err) {
-			makeRoom(s.client.servers, s.failures)
+		if s.ctx.Err() == nil && lacksRoom(err) {
+			makeRoom(s.client.servers, s.failures, true)
 		}
 		failure = moreTelling(failure, err)
 	}

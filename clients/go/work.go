@@ -227,7 +227,7 @@ func (w *worker) take(ctx context.Context) error {
 	wait := w.membership.hurried(pollWait)
 	q := query{}.set("max", min(w.Concurrency-int(w.busy.Load()), takeMax)).set("wait_ms", wait)
 	// An interrupted poll could lose an answer on its way, whose jobs would then wait for the end of the worker.
-	poll := request{path: pathOf(w.queue, "take"), query: q, wait: wait, outlivesContext: true, accept: into(&taken)}
+	poll := request{path: pathOf(w.queue, "take"), query: q, wait: wait, outlivesContext: true, isTake: true, accept: into(&taken)}
 	poll.onOutage = w.report
 	member := w.membership.member()
 	if member != "" {

@@ -717,6 +717,10 @@ export type Call = {
      */
     isUnrepeatable?: boolean | undefined;
     /**
+     * Without this call, the worker runs no job.
+     */
+    isTake?: boolean | undefined;
+    /**
      * An answer has begun to arrive.
      */
     onHead?: (() => void) | undefined;

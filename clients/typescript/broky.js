@@ -34,6 +34,7 @@ const ABSENCE_MS = 3000; // after the end of its stream, a worker keeps its jobs
 const REFUSALS_MAX = 2; // of one call, beyond one for each server; then the workers close their streams
 const BUSY_REFUSALS_MAX = 8; // the same for a worker with jobs, which loses them if its next requests are refused too
 const ROOM_WAIT_MAX_MS = 320_000;
+const ROOM_PROOF_MS = 60_000; // a stream that lives this long had room
 const OVERDUE_MAX = 100; // handlers that ignore the time limit, beyond the worker's concurrency
 const PRODUCERS_MAX = 32; // a vbucket remembers 1,024 producers of all clients
 const PROGRESS_MS = 1000;
@@ -553,6 +554,7 @@ class Producers {
  * @property {number} [deadline] No attempt begins after it.
  * @property {AbortSignal} [stop] Ends the retries, but no attempt.
  * @property {boolean} [isUnrepeatable] Ends the retries after an attempt that may have taken effect.
+ * @property {boolean} [isTake] Without this call, the worker runs no job.
  * @property {() => void} [onHead] An answer has begun to arrive.
  * @property {(error: BrokyError) => void} [onOutage] Each server has failed once, and the retries continue.
  */
@@ -719,7 +721,8 @@ class Link {
         if (!this.renewToken(error, used)) {
           if (!error.retry || error.code === "BACKLOG_FULL") break;
           this.leave(turn);
-          if (!attempt.isSilent && mayLackRoom(error)) Membership.makeRoom(this.servers, ++refusals);
+          if (lacksRoom(error)) Membership.makeRoom(this.servers, ++refusals, true);
+          else if (call.isTake && !attempt.isSilent && mayLackRoom(error)) Membership.makeRoom(this.servers, ++refusals, false);
           if (call.isUnrepeatable && isUnknown) throw error;
           if (++failedServers === this.servers.length) call.onOutage?.(failure);
         }
@@ -1030,6 +1033,7 @@ class Worker {
       path: `${this.#queue}take`,
       query: { max, waitMs, member, sequence, name: member && name },
       waitMs,
+      isTake: true,
       // An aborted poll could lose an answer on its way, whose jobs would then wait for the end of the worker.
       stop: signal,
       onHead: () => (this.#leases.arriving = sequence),
@@ -1290,9 +1294,11 @@ class Membership {
    * Closes the streams at these servers when a call has met too many refusals. The clients of a process can share a limit.
    * @param {string[]} servers
    * @param {number} refusals
+   * @param {boolean} isCertain Whether a node has named a limit. A guess must not endanger running jobs.
    */
-  static makeRoom(servers, refusals) {
+  static makeRoom(servers, refusals, isCertain) {
     for (const [stream, { server, isBusy }] of Membership.#live) {
+      if (isBusy() && !isCertain) continue;
       const refusalsMax = servers.length + (isBusy() ? BUSY_REFUSALS_MAX : REFUSALS_MAX);
       if (refusals >= refusalsMax && servers.includes(server)) stream.abort(Membership.#noRoom);
     }
@@ -1354,12 +1360,13 @@ class Membership {
     let roomWaitMs = JOIN_AGAIN_MS;
     for (let turn = this.#link.turn(); !this.#left.signal.aborted; turn++) {
       const rejoinMs = Math.min(HURRY_MS * 2 ** Math.floor(silences / servers.length), TIMEOUT_MS);
+      const begunAt = performance.now();
       const outcome = await this.#join(servers[turn % servers.length], this.member ? rejoinMs : ATTEMPT_MS);
       failures = outcome === "joined" ? 0 : failures + 1;
       silences = outcome === "joined" ? 0 : silences + Number(outcome === "silent");
       const outage = outcome instanceof BrokyError ? outcome : undefined;
       downs = outage ? downs + 1 : 0;
-      if (outcome === "joined") roomWaitMs = JOIN_AGAIN_MS;
+      if (outcome === "joined" || performance.now() - begunAt > ROOM_PROOF_MS) roomWaitMs = JOIN_AGAIN_MS;
       if (outcome === "closed" || (outcome === "full" && failures % servers.length === 0)) {
         this.#onTried();
         this.#absentUntil = this.member ? performance.now() + ABSENCE_MS : 0;
@@ -1411,7 +1418,7 @@ class Membership {
         this.#streams = this.#streams.filter((it) => it !== stream);
         Membership.#live.delete(stream);
         if (stream.signal.reason === Membership.#noRoom) return resolve("closed");
-        if (!hasJoined && error?.code === "OVERLOADED") return resolve("full");
+        if (!hasJoined && error instanceof BrokyError && lacksRoom(error)) return resolve("full");
         // A group, a new token, or the feature level of a new cluster can follow soon.
         const mayPass = error?.cause === "NO_SUCH_GROUP" || ["UNAUTHENTICATED", "UNIMPLEMENTED"].includes(error?.code);
         const isRefused = isFinal(error) && !mayPass;
@@ -1578,7 +1585,7 @@ class Stream {
       } catch (error) {
         const latest = error instanceof BrokyError ? error : unreachable(url, error);
         failure = moreTelling(failure, latest);
-        if (this.#slowOpens === 0 && mayLackRoom(latest)) Membership.makeRoom(servers, this.#failures + 1);
+        if (lacksRoom(latest)) Membership.makeRoom(servers, this.#failures + 1, true);
         if (used && error instanceof BrokyError) await this.#recover(error, used);
       }
       this.#attempt.abort();
@@ -2152,11 +2159,19 @@ function isFinal(error) {
 }
 
 /**
+ * Whether a node has named a limit of connections. Only the text tells it from other overloads.
+ * @param {BrokyError} error
+ */
+function lacksRoom({ code, reason }) {
+  return code === "OVERLOADED" && reason.includes("connection");
+}
+
+/**
  * Whether a limit of connections can explain a failure. A node without free files closes the connection, and a proxy sends no code.
  * @param {BrokyError} error
  */
 function mayLackRoom({ code, retry, isUnknown }) {
-  return retry && (code === "OVERLOADED" || code === undefined || (code === "UNREACHABLE" && isUnknown));
+  return retry && (code === undefined || (code === "UNREACHABLE" && isUnknown));
 }
 
 /**

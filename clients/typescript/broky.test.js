@@ -8,7 +8,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "./broky.js";
 
 const REFUSALS = {
-  "a node": (response) => response.writeHead(503).end('{"code":"OVERLOADED","retry":true}'),
+  "a node": (response) => response.writeHead(503).end('{"code":"OVERLOADED","reason":"1 connections","retry":true}'),
   "a proxy": (response) => response.writeHead(429).end(),
   "open files": (response) => response.destroy(),
 };
@@ -22,7 +22,7 @@ async function serve(t, answer) {
 
 /** A worker and a node with one job. While `isFull` is set, an open join makes the node refuse all other requests. */
 async function startWorker(t, refuse, isFull) {
-  const node = { isFull, isTaken: false, joins: 0, extendedAt: -Infinity, hasHurried: false };
+  const node = { isFull, isTaken: false, joins: 0, joinsBegun: 0, extendedAt: -Infinity, hasHurried: false };
   const stop = new AbortController();
   t.after(() => stop.abort());
   node.servers = await serve(t, (request, response) => {
@@ -30,6 +30,7 @@ async function startWorker(t, refuse, isFull) {
     if (node.isFull && node.joins > 0) return refuse(response);
     if (verb === "join") {
       node.joins++;
+      node.joinsBegun++;
       response.write('{"type":"joined","ack_deadline_ms":30000}\n');
       const heartbeats = setInterval(() => response.write('{"type":"heartbeat"}\n'), 500);
       return response.on("close", () => {
@@ -71,6 +72,26 @@ test("a busy worker makes room for another client, and joins again", async (t) =
   await until("the worker shows its life twice within 3 s", () => node.hasHurried);
   await until("the worker joins again", () => node.joins === 1);
 });
+
+const OTHER_FAILURES = {
+  "a busy node": (response) => response.writeHead(503).end('{"code":"OVERLOADED","reason":"too many reads","retry":true}'),
+  "a proxy": REFUSALS["a proxy"],
+  "a cut": REFUSALS["open files"],
+};
+
+for (const [cause, refuse] of Object.entries(OTHER_FAILURES)) {
+  test(`a busy worker keeps its stream while calls fail because of ${cause}`, async (t) => {
+    let refusals = 0;
+    const node = await startWorker(t, (response) => {
+      node.isFull = ++refusals < 10;
+      refuse(response);
+    }, false);
+    await until("the worker has joined, and has the job", () => node.isTaken && node.joins === 1);
+    node.isFull = true;
+    await connect({ servers: node.servers, timeoutMs: 100_000 }).createQueue("other");
+    assert.deepEqual([node.isFull, node.joins, node.joinsBegun], [false, 1, 1]);
+  });
+}
 
 test("a token reaches an explicit http:// URL beside BROKY_TLS_CA, with a warning", async (t) => {
   const servers = await serve(t, (request, response) => response.writeHead(400).end(request.headers.authorization));

@@ -57,6 +57,7 @@ impl ClientMemory {
         if self.complaints.is_due() {
             tracing::warn!(bytes_max = self.bytes_max, "clients are refused: --connection-memory is full");
         }
+        // The packages for TypeScript and Go recognize this limit by the word "connection".
         Err(Refusal::new(
             ErrorCode::Overloaded,
             "the clients of this node fill its --connection-memory: use another node",

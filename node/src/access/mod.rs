@@ -295,6 +295,7 @@ impl Access {
             if user.complaints.is_due() {
                 tracing::warn!(user = user.name, max, "a user has too many connections");
             }
+            // The packages for TypeScript and Go recognize this limit by the word "connection".
             let reason = format!("{} has {max} connections to this node, which is the limit of this user", user.name);
             Refusal::new(ErrorCode::Overloaded, reason)
         })
