@@ -9,9 +9,9 @@ use std::collections::VecDeque;
 
 use broky_delivery::SubscriptionId;
 
-use crate::outbox::{Outbox, SessionId};
-use crate::post::Item;
-use crate::readers::Pull;
+use crate::ids::SessionId;
+use crate::outbox::Outbox;
+use crate::post::{Item, Load};
 use crate::shard::Shard;
 
 #[derive(PartialEq, Eq, Debug)]
@@ -24,6 +24,15 @@ pub(crate) enum Chore {
     SendValues(SessionId),
     /// Free more retained values of discarded logs.
     FreeValues,
+}
+
+/// The progress of the answer to a pull.
+#[derive(PartialEq, Eq, Default, Debug)]
+pub(crate) struct Pull {
+    /// The rest of the lent credit. `None` if the reader set no limit.
+    pub(crate) credit: Option<u64>,
+    pub(crate) posted: Load,
+    pub(crate) steps: usize,
 }
 
 /// At most one chore for each part and each link, and one for dropped values.

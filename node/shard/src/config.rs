@@ -2,20 +2,8 @@
 
 use broky_proto::id::{ClusterId, Member, VBucketCount, VBucketId};
 
-use crate::memory::budget::Budget;
-
-/// The number of a shard within its node. A number from [`ShardConfig::shards`] on belongs to a worker without vbuckets.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct ShardId(pub u16);
-
-impl ShardId {
-    /// The shard that owns a vbucket, at a node with this many shards.
-    #[inline]
-    #[must_use]
-    pub fn of(vbucket: VBucketId, shards: u16) -> Self {
-        Self(vbucket.0 % shards)
-    }
-}
+use crate::budget::Budget;
+use crate::ids::ShardId;
 
 /// Settings of a shard, fixed when it starts.
 #[derive(Clone, Debug)]

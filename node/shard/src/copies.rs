@@ -8,7 +8,7 @@ use broky_proto::id::{Offset, VBucketId};
 use broky_proto::v1::{CopiesResponse, Cursor, MessagePlace};
 use broky_proto::wire::{Fields, stored_messages};
 
-use crate::commit::block::stored_of;
+use crate::logs::block::stored_of;
 use crate::shard::Shard;
 
 impl Shard {

@@ -4,62 +4,13 @@ use std::collections::BTreeSet;
 
 use broky_delivery::{RelayId, SubscriptionId};
 use broky_proto::id::{Epoch, Lineage, Member, NodeId, VBucketId};
+use broky_replication::link::LinkNotice;
 use broky_ring::command::IsrChange;
 use bytes::Bytes;
 
-use crate::config::ShardId;
-use crate::leader::LinkNotice;
+use crate::ids::{HistoryId, InboundId, ReaderId, SessionId, UpstreamId};
+use crate::outcome::Reply;
 use crate::post::{Handed, Posts};
-use crate::readers::ReaderId;
-use crate::route::router::PartId;
-use crate::store::outcome::PartOutcome;
-
-/// Identifies the request that waits for the outcome of pushed messages. A shard returns the ticket with the outcome.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct Ticket {
-    /// The worker that received the request.
-    pub home: ShardId,
-    /// The kind of request, and the number by which the receiving worker finds the request.
-    pub waits: Waits,
-}
-
-/// A request that waits for an outcome. The worker finds the request by the number in the variant.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum Waits {
-    /// A client's request.
-    Request(usize),
-    /// The part of a request that the worker's router sent to one leader.
-    Part(PartId),
-    /// A push that another node has forwarded.
-    Forwarded(usize),
-}
-
-/// Identifies a link on which this shard sends blocks to a follower. The caller chooses a new id for each link.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct SessionId(pub u64);
-
-/// Identifies a link on which a leader sends blocks to this shard. The caller chooses a new id for each link.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct InboundId(pub u64);
-
-/// Identifies a link on which a leader relays messages to this shard, for subscriptions at this node. The caller
-/// chooses a new id for each link.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct UpstreamId(pub u64);
-
-/// Identifies a request to another node for messages from before a subscription opened. The shard chooses a new id for
-/// each request.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct HistoryId(pub u64);
-
-/// The outcome of a shard's part of a request.
-#[derive(Clone, PartialEq, Debug)]
-pub struct Reply {
-    /// The ticket that came with the push.
-    pub ticket: Ticket,
-    /// The outcomes of the messages that this shard owns.
-    pub outcome: PartOutcome,
-}
 
 /// A gRPC message to send on a link, in two pieces. The second one shares the bytes of a block, so that the block is
 /// not copied.

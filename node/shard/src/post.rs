@@ -6,13 +6,19 @@
 //! The caller guarantees one thing: the posts from one worker to another arrive in order. A post can arrive arbitrarily
 //! late. It can arrive after later posts of a third worker, after a newer cluster map, and after frames of other nodes.
 
+use std::sync::Arc;
+
+use broky_delivery::{Framed, InterestKey, Range};
+use broky_proto::error::Refusal;
+use broky_proto::id::{Offset, VBucketId};
+use broky_proto::v1::Open;
 use broky_proto::wire::Push;
 use bytes::Bytes;
 
-use crate::config::ShardId;
+use crate::ids::{ReaderId, ShardId, Ticket, Waits};
 use crate::memory::Heap;
-use crate::outbox::{Outbox, Reply, Ticket, Waits};
-use crate::readers::{FromPart, ReaderId, ToPart};
+use crate::outbox::Outbox;
+use crate::outcome::Reply;
 use crate::route::divide::divide;
 use crate::shard::Shard;
 
@@ -90,6 +96,84 @@ pub enum Handling {
     Refuse,
     /// Pass them to [`Shard::push`], because another node has routed them.
     Store,
+}
+
+/// The reader of a subscription, and its request.
+#[derive(Debug)]
+pub(crate) enum Opening {
+    /// A client. Its subscription begins when readers see these vbuckets up to these offsets.
+    Client(Open, Vec<(VBucketId, Offset)>),
+    /// A consumer group. It gets expired messages too, because it must settle them.
+    Group(Open),
+    /// Another node, which fetches these older messages for one of its subscribers. It removes expired messages itself.
+    History(InterestKey, Vec<(VBucketId, Range)>),
+}
+
+impl Opening {
+    /// The credit with which the subscription begins. `None` when the reader sets no limit.
+    pub(crate) fn credit(&self) -> Option<u64> {
+        match self {
+            Self::Client(open, _) | Self::Group(open) => (open.credit > 0).then_some(open.credit),
+            Self::History(..) => None,
+        }
+    }
+}
+
+/// An instruction from the home of a subscription to one of its parts.
+#[derive(Debug)]
+pub(crate) enum ToPart {
+    Open(Arc<Opening>),
+    /// The transport has taken frames of this size.
+    Taken(Load),
+    /// Send the frames that are ready, and then [`FromPart::Answered`]. The number is the credit for these frames, if
+    /// the subscription has a credit.
+    Pull(Option<u64>),
+    /// Send the cursors after catching up.
+    Cursors,
+    Close,
+}
+
+/// The result of a part, for the home of its subscription.
+#[derive(Debug)]
+pub(crate) enum FromPart {
+    Frame(Framed),
+    /// The part may have frames, and waits for [`ToPart::Pull`].
+    Ready,
+    /// Ends the answer to a pull.
+    Answered(Demand),
+    /// The part has sent all requested messages.
+    Done,
+    Ended(Refusal),
+    /// The subscription holds evicted blocks, and the shard needs their memory.
+    Cut,
+}
+
+/// Whether a part waits for a pull.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Demand {
+    None,
+    /// The part may have more frames, also such that need no credit.
+    Any,
+    /// The part has more messages, which need credit.
+    Credit,
+}
+
+/// The memory of frames that a part has posted.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(crate) struct Load {
+    pub(crate) bytes: usize,
+    /// The part of `bytes` that lies outside the arenas, so that the node's budget does not count it.
+    pub(crate) copied_bytes: usize,
+}
+
+impl Load {
+    /// Memory that a frame needs in a post and in a queue, in addition to its bytes.
+    const OVERHEAD_BYTES: usize = 128;
+
+    pub(crate) fn add(&mut self, frame: &Framed) {
+        self.bytes += Self::OVERHEAD_BYTES + frame.bytes.len();
+        self.copied_bytes += Self::OVERHEAD_BYTES + if frame.block.is_none() { frame.bytes.len() } else { 0 };
+    }
 }
 
 impl Shard {

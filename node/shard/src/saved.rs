@@ -27,14 +27,14 @@ use prost::Message as _;
 use rustc_hash::FxHashMap;
 use thiserror::Error;
 
-use crate::commit::block::{origins_of, part_of};
-use crate::config::ShardId;
 use crate::follower::decode_producer;
+use crate::ids::ShardId;
 use crate::leader::encode_producer;
+use crate::logs::block::{origins_of, part_of};
+use crate::logs::kept::Kept;
+use crate::logs::open_block::{Origin, Sealed};
 use crate::outbox::Outbox;
 use crate::shard::Shard;
-use crate::store::kept::Kept;
-use crate::store::open_block::{Origin, Sealed};
 
 /// The records are not those that a shard has saved. Do not use the shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]

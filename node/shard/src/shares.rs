@@ -6,14 +6,13 @@
 //!
 //! **Invariant:** a change of the shares removes nothing. Data beyond a new limit only keeps new data out.
 
-use broky_delivery::{Evictable, Pool, Quota, Retained};
-use broky_proto::data_v1::{Ack, ShortShare};
+use broky_delivery::{Evictable, Pool, Quota, Rank, Retained};
+use broky_proto::data_v1::{Ack, ShortShare, Surplus};
 use broky_proto::id::UserId;
 use broky_proto::replicate::PeerError;
 
 use crate::config::ShardConfig;
-use crate::eviction::surplus_of;
-use crate::outbox::SessionId;
+use crate::ids::SessionId;
 use crate::shard::Shard;
 
 impl Shard {
@@ -56,4 +55,15 @@ pub(crate) fn short_shares(evictable: &Evictable) -> Vec<ShortShare> {
         surplus: surplus_of(pool),
     };
     evictable.of_shares().map(state).filter(|share| share.is_full || share.surplus.is_some()).collect()
+}
+
+/// Publishes when this shard's oldest value in a share was stored. Returns the earliest such time of the other shards.
+pub(crate) fn exchange_oldest(config: &ShardConfig, share: &Quota, pool: &Pool) -> Option<i64> {
+    share.exchange_oldest(config.shard.0.into(), config.shards, pool.kept_range().map(|(oldest, _)| oldest.cluster_ns))
+}
+
+/// The newest value of a pool that a follower asks its leaders to remove.
+pub(crate) fn surplus_of(pool: &Pool) -> Option<Surplus> {
+    let Rank { cluster_ns, vbucket, offset } = pool.newest_surplus()?;
+    Some(Surplus { cluster_ns, vbucket: vbucket.0.into(), offset: offset.0 })
 }

@@ -10,7 +10,8 @@ use broky_proto::replicate::{encode_to_leader, vbucket as vbucket_of};
 use broky_replication::{AttachError, Attachment, Role};
 
 use super::{Follower, InboundError, check_vbuckets};
-use crate::outbox::{InboundId, Outbox};
+use crate::ids::InboundId;
+use crate::outbox::Outbox;
 
 /// How an attachment has changed a follower's log. The caller applies these changes to the blocks and the readers.
 #[derive(Clone, Copy, Debug)]

@@ -10,7 +10,7 @@ use broky_proto::replicate::{PeerError, ReplicatedOrigin, ReplicatedRun, vbucket
 use broky_proto::wire::{stored_messages, stored_position};
 
 use super::InboundError;
-use crate::store::open_block::Origin;
+use crate::logs::open_block::Origin;
 
 /// The checked header of a replicated block. Its runs describe the block's messages, and its origins lie within them.
 pub(crate) struct Header {

@@ -33,16 +33,16 @@ pub(crate) use self::attach::Attached;
 use self::check::Header;
 pub(crate) use self::check::check_vbuckets;
 use crate::cluster_view::ClusterView;
-use crate::commit::block::{Part, origins_of, part_of};
-use crate::commit::pending::Pending;
-use crate::eviction::surplus_of;
+use crate::ids::InboundId;
+use crate::logs::block::{Part, origins_of, part_of};
+use crate::logs::kept::Kept;
+use crate::logs::open_block::{Origin, Sealed};
+use crate::logs::pending::Pending;
 use crate::memory::arena::Arenas;
 use crate::memory::producers::ProducerCounts;
-use crate::outbox::{Frame, InboundId, Outbox};
-use crate::shard::ShardStats;
-use crate::shares::short_shares;
-use crate::store::kept::Kept;
-use crate::store::open_block::{Origin, Sealed};
+use crate::outbox::{Frame, Outbox};
+use crate::shares::{short_shares, surplus_of};
+use crate::stats::ShardStats;
 
 /// Why the follower closes a link from a leader. The follower keeps the messages that it has already stored, and the
 /// leader opens another link.

@@ -8,7 +8,8 @@ use broky_replication::link::{Ends, Stage, Turn};
 use broky_replication::{Attachment, EpochHistory, LogSummary, Replica};
 
 use super::{FRAME_OVERHEAD, Leader, held, send_notice};
-use crate::outbox::{Outbox, SessionId};
+use crate::ids::SessionId;
+use crate::outbox::Outbox;
 
 impl Leader<'_> {
     /// Compares a follower's logs with the leader's, and sends the offsets at which the follower continues.

@@ -30,9 +30,10 @@ use rustc_hash::FxHashMap;
 
 use super::pace::work_of;
 use super::{FRAME_OVERHEAD, Leader, held, note_origins};
-use crate::commit::block::{PartBuilder, StoredMessage, add_origin, origins_of, stored_of};
-use crate::outbox::{Frame, Outbox, SessionId};
-use crate::store::open_block::Origin;
+use crate::ids::SessionId;
+use crate::logs::block::{PartBuilder, StoredMessage, add_origin, origins_of, stored_of};
+use crate::logs::open_block::Origin;
+use crate::outbox::{Frame, Outbox};
 
 /// The bytes that the catch-up rate limit charges for skipping a block that the follower does not need. The cost is
 /// low, because the leader checks only the block's offset ranges.

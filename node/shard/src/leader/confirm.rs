@@ -3,7 +3,8 @@
 use broky_proto::id::Member;
 
 use super::{Leader, Leading};
-use crate::outbox::{Outbox, SessionId};
+use crate::ids::SessionId;
+use crate::outbox::Outbox;
 
 impl Leading {
     /// The newest open link to a follower.

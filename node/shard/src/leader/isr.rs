@@ -40,7 +40,8 @@ use broky_ring::command::{BATCH_MAX, IsrChange};
 use broky_ring::lineage::extension_due;
 
 use super::{DepartureReason, Leader, LinkNotice, held};
-use crate::outbox::{Outbox, SessionId};
+use crate::ids::SessionId;
+use crate::outbox::Outbox;
 
 /// A shard is *idle* when it has had no work on its links for this long, except pings.
 pub(crate) const IDLE_AFTER: Duration = Duration::from_secs(2);

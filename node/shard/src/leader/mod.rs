@@ -11,6 +11,7 @@ mod catch_up;
 mod confirm;
 mod isr;
 mod pace;
+pub(crate) mod read;
 mod recovery;
 mod strain;
 mod values;
@@ -39,13 +40,14 @@ pub use self::isr::{IDLE_PERIOD, TICK};
 use self::pace::Pace;
 pub(crate) use self::recovery::Verdict;
 use crate::cluster_view::{Assignment, ClusterView};
-use crate::commit::block::{Part, origins_of, part_of};
-use crate::commit::pending::Pending;
 use crate::config::ShardConfig;
 use crate::follower::FromLeaders;
-use crate::outbox::{Frame, Outbox, SessionId};
-use crate::store::open_block::{Origin, Sealed};
-use crate::store::writers::{SetId, Writers};
+use crate::ids::SessionId;
+use crate::logs::block::{Part, origins_of, part_of};
+use crate::logs::open_block::{Origin, Sealed};
+use crate::logs::pending::Pending;
+use crate::logs::writers::{SetId, Writers};
+use crate::outbox::{Frame, Outbox};
 
 /// The nominal size of a frame without messages, such as a ping. The leader uses it when it counts a link's
 /// unacknowledged bytes.

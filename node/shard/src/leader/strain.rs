@@ -6,7 +6,8 @@ use broky_replication::link::{LinkNotice, SLOW_RATE, STRAIN_PERIOD, Strain};
 
 use super::Leader;
 use super::isr::TICK;
-use crate::outbox::{Outbox, SessionId};
+use crate::ids::SessionId;
+use crate::outbox::Outbox;
 
 impl Leader<'_> {
     /// Counts a tick towards the current period. `awaited` has the links for which pushes wait now.

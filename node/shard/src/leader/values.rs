@@ -10,7 +10,8 @@ use broky_proto::replicate::encode_to_follower;
 use broky_replication::link::{Ends, Lacking};
 
 use super::{Leader, held};
-use crate::outbox::{Outbox, SessionId};
+use crate::ids::SessionId;
+use crate::outbox::Outbox;
 
 /// A frame has at most this many values, because the follower indexes them in one step.
 const FRAME_VALUES_MAX: usize = 64;

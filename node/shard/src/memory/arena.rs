@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 use broky_delivery::{ArenaId, BlockSeq};
 use bytes::{Bytes, BytesMut};
 
-use super::budget::Stamp;
+use crate::budget::Stamp;
 
 /// A buffer that holds blocks.
 #[derive(Debug)]

@@ -7,9 +7,9 @@
 //! Sparing frees no memory, and the oldest blocks can all be spared. So the shard spares in small steps while it has a reserve.
 //! Without one, it spares a bounded amount, and then evicts from the largest spared histories.
 
-use super::budget::Stamp;
 use super::order::{Evictor, Round, SPARING_PACE};
 use super::{apart_bytes, cost};
+use crate::budget::Stamp;
 use crate::config::ShardConfig;
 use crate::outbox::Outbox;
 use crate::post::Item;

@@ -11,8 +11,6 @@
 //! blocks.
 
 pub(crate) mod arena;
-pub(crate) mod budget;
-mod census;
 mod free;
 mod order;
 pub(crate) mod producers;
@@ -27,17 +25,17 @@ use broky_replication::Replica;
 use bytes::{BufMut, Bytes, BytesMut};
 
 use self::arena::Arenas;
-use self::budget::{GroupUsage, Usage};
 use self::order::Order;
 use self::producers::ProducerCounts;
-use crate::commit::block::APART;
+use crate::budget::{GroupUsage, Usage};
 use crate::config::ShardConfig;
-use crate::config::ShardId;
-use crate::eviction::exchange_oldest;
+use crate::ids::ShardId;
+use crate::logs::block::APART;
+use crate::logs::writers::SetId;
 use crate::outbox::Outbox;
 use crate::post::Item;
 use crate::shard::Shard;
-use crate::store::writers::SetId;
+use crate::shares::exchange_oldest;
 
 /// The buffer into which the shard copies blocks from other nodes, and the arena of that buffer.
 #[derive(Debug, Default)]

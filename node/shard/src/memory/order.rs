@@ -17,9 +17,10 @@ use broky_proto::planted::Bug;
 use broky_proto::vbucket_map::VBucketMap;
 use broky_replication::Replica;
 
-use super::census::{Census, EXPIRED_DIVISOR};
+use crate::budget::census::{Census, EXPIRED_DIVISOR};
+use crate::budget::three_quarters;
 use crate::config::ShardConfig;
-use crate::shard::ShardStats;
+use crate::stats::ShardStats;
 
 /// While the memory has a reserve, each new byte allows the shard to spare so many bytes.
 pub(super) const SPARING_PACE: usize = 8;
@@ -283,8 +284,4 @@ fn largest_spared(feed: &Feed) -> usize {
 /// False when the node has dropped its copy of a vbucket, and no reader wants the vbucket.
 fn is_used(replicas: &VBucketMap<Option<Replica>>, vbucket: VBucketId, view: &View) -> bool {
     replicas.at(vbucket).is_some() || view.is_relayed()
-}
-
-pub(super) fn three_quarters(bytes: usize) -> usize {
-    bytes - bytes / 4
 }

@@ -5,8 +5,8 @@ use broky_proto::id::{VBucketCount, VBucketId};
 use broky_proto::vbucket_map::VBucketMap;
 use broky_replication::Dedup;
 
-use super::budget::Budget;
 use super::retry_keys::RetryKeyCounts;
+use crate::budget::Budget;
 
 /// Approximate size of one producer's deduplication state in one vbucket, in bytes.
 const PRODUCER_BYTES: usize = 256;

@@ -6,12 +6,10 @@
 use broky_proto::id::{VBucketCount, VBucketId};
 use broky_proto::vbucket_map::VBucketMap;
 
-use super::budget::Budget;
+use crate::budget::{Budget, RETRY_KEYS_DIVISOR};
 
 /// The size of one key in both of its trees, with their unused room.
 const KEY_BYTES: usize = 80;
-/// The keys may use this fraction of the node's memory.
-pub(super) const MEMORY_DIVISOR: usize = 32;
 /// A shard publishes its count in steps of this size, so that a push causes no shared write.
 const PUBLISH_STEP: usize = 64;
 /// A vbucket forgets this fraction of its keys at once, so that the search for that vbucket is rare.
@@ -61,7 +59,7 @@ impl RetryKeyCounts {
 }
 
 fn keys_in(memory_bytes: usize) -> usize {
-    memory_bytes / MEMORY_DIVISOR / KEY_BYTES
+    memory_bytes / RETRY_KEYS_DIVISOR / KEY_BYTES
 }
 
 #[cfg(test)]

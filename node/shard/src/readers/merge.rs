@@ -20,9 +20,9 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use super::confirmation::join_live;
-use super::{Demand, FromPart, HomeProgress, Load, Opening, ReaderId, ToPart, memory_pressure};
-use crate::config::ShardId;
-use crate::post::{Item, Posts};
+use super::{HomeProgress, memory_pressure};
+use crate::ids::{ReaderId, ShardId};
+use crate::post::{Demand, FromPart, Item, Load, Opening, Posts, ToPart};
 
 /// The home reports taken frames to their shard after this many bytes, and with each pull and heartbeat: 256 KiB.
 const REPORT_BYTES: usize = 256 << 10;

@@ -13,11 +13,10 @@
 mod confirmation;
 mod merge;
 mod parts;
-mod rounds;
 
 use std::sync::Arc;
 
-use broky_delivery::{Framed, HEARTBEAT_SLOTS, InterestKey, Poll, Range, SubscriptionId, Work};
+use broky_delivery::{HEARTBEAT_SLOTS, InterestKey, Poll, SubscriptionId, Work};
 use broky_proto::error::Refusal;
 use broky_proto::frame;
 use broky_proto::id::{Offset, VBucketId};
@@ -25,105 +24,12 @@ use broky_proto::v1::{ErrorCode, Open};
 use slab::Slab;
 
 use self::merge::{Merge, Step};
-pub(crate) use self::parts::{Parts, Pull};
-pub(crate) use self::rounds::Rounds;
-use crate::config::ShardId;
+pub(crate) use self::parts::Parts;
+use crate::budget::Rounds;
+use crate::ids::{ReaderId, ShardId};
 use crate::outbox::Outbox;
-use crate::post::Item;
+use crate::post::{FromPart, Item, Opening, ToPart};
 use crate::shard::Shard;
-
-/// Identifies a subscription at its home. The id never refers to another subscription, even after this one has ended.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
-pub struct ReaderId {
-    index: usize,
-    generation: u64,
-}
-
-impl ReaderId {
-    /// A small number that is unique among the *open* subscriptions of a worker. Use it to index other tables.
-    #[must_use]
-    pub fn index(self) -> usize {
-        self.index
-    }
-}
-
-/// The reader of a subscription, and its request.
-#[derive(Debug)]
-pub(crate) enum Opening {
-    /// A client. Its subscription begins when readers see these vbuckets up to these offsets.
-    Client(Open, Vec<(VBucketId, Offset)>),
-    /// A consumer group. It gets expired messages too, because it must settle them.
-    Group(Open),
-    /// Another node, which fetches these older messages for one of its subscribers. It removes expired messages itself.
-    History(InterestKey, Vec<(VBucketId, Range)>),
-}
-
-impl Opening {
-    /// The credit with which the subscription begins. `None` when the reader sets no limit.
-    fn credit(&self) -> Option<u64> {
-        match self {
-            Self::Client(open, _) | Self::Group(open) => (open.credit > 0).then_some(open.credit),
-            Self::History(..) => None,
-        }
-    }
-}
-
-/// An instruction from the home of a subscription to one of its parts.
-#[derive(Debug)]
-pub(crate) enum ToPart {
-    Open(Arc<Opening>),
-    /// The transport has taken frames of this size.
-    Taken(Load),
-    /// Send the frames that are ready, and then [`FromPart::Answered`]. The number is the credit for these frames, if
-    /// the subscription has a credit.
-    Pull(Option<u64>),
-    /// Send the cursors after catching up.
-    Cursors,
-    Close,
-}
-
-/// The result of a part, for the home of its subscription.
-#[derive(Debug)]
-pub(crate) enum FromPart {
-    Frame(Framed),
-    /// The part may have frames, and waits for [`ToPart::Pull`].
-    Ready,
-    /// Ends the answer to a pull.
-    Answered(Demand),
-    /// The part has sent all requested messages.
-    Done,
-    Ended(Refusal),
-    /// The subscription holds evicted blocks, and the shard needs their memory.
-    Cut,
-}
-
-/// Whether a part waits for a pull.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Demand {
-    None,
-    /// The part may have more frames, also such that need no credit.
-    Any,
-    /// The part has more messages, which need credit.
-    Credit,
-}
-
-/// The memory of frames that a part has posted.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub(crate) struct Load {
-    bytes: usize,
-    /// The part of `bytes` that lies outside the arenas, so that the node's budget does not count it.
-    copied_bytes: usize,
-}
-
-impl Load {
-    /// Memory that a frame needs in a post and in a queue, in addition to its bytes.
-    const OVERHEAD_BYTES: usize = 128;
-
-    fn add(&mut self, frame: &Framed) {
-        self.bytes += Self::OVERHEAD_BYTES + frame.bytes.len();
-        self.copied_bytes += Self::OVERHEAD_BYTES + if frame.block.is_none() { frame.bytes.len() } else { 0 };
-    }
-}
 
 /// The subscriptions whose home is this worker.
 #[derive(Default, Debug)]
@@ -131,7 +37,7 @@ pub(crate) struct Readers {
     table: Slab<Merge>,
     generation: u64,
     heartbeat_slot: usize,
-    rounds: Rounds,
+    pub(crate) rounds: Rounds,
 }
 
 impl Readers {

@@ -18,11 +18,10 @@ use std::ops::Bound;
 use broky_delivery::{ArenaId, BlockSeq, Content, Delivery, Framed, Poll, SubscriptionId, Work};
 use broky_proto::error::Refusal;
 
-use super::{Demand, FromPart, Load, Opening, ReaderId, ToPart};
-use crate::chores::Chore;
-use crate::config::ShardId;
+use crate::chores::{Chore, Pull};
+use crate::ids::{ReaderId, ShardId};
 use crate::outbox::Outbox;
-use crate::post::Item;
+use crate::post::{Demand, FromPart, Item, Load, Opening, ToPart};
 use crate::shard::Shard;
 
 /// A part stops posting when the transport has not taken this many bytes: 1 MiB. The window must outlast one turn of a
@@ -37,15 +36,6 @@ const ARENAS_MAX: usize = 8;
 
 /// A subscription of a node: its home, and its id there.
 pub(crate) type Owner = (ShardId, ReaderId);
-
-/// The progress of the answer to a pull.
-#[derive(PartialEq, Eq, Default, Debug)]
-pub(crate) struct Pull {
-    /// The rest of the lent credit. `None` if the reader set no limit.
-    credit: Option<u64>,
-    posted: Load,
-    steps: usize,
-}
 
 #[derive(Debug)]
 struct Part {

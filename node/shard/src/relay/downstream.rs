@@ -17,8 +17,9 @@ use broky_proto::id::{Lineage, Offset};
 use broky_proto::relay::{Span, encode_relayed, encode_to_relay};
 use broky_proto::replicate::{PeerError, vbucket as vbucket_of};
 
+use crate::ids::ReaderId;
 use crate::outbox::{Frame, Outbox};
-use crate::readers::{Opening, ReaderId};
+use crate::post::Opening;
 use crate::shard::Shard;
 
 impl Shard {

@@ -12,7 +12,8 @@ use broky_proto::v1::{self, ErrorCode};
 use bytes::Bytes;
 use prost::Message as _;
 
-use crate::outbox::{HistoryId, Outbox};
+use crate::ids::HistoryId;
+use crate::outbox::Outbox;
 use crate::shard::Shard;
 
 type Ranges = Vec<(VBucketId, Range)>;

@@ -27,10 +27,11 @@ use broky_proto::time::Timestamp;
 use broky_proto::v1::Gap;
 use broky_proto::vbucket_map::VBucketMap;
 
-use super::copied::Copied;
 use super::histories::Histories;
-use crate::commit::block::{Part, entries_of, part_of};
-use crate::outbox::{Outbox, UpstreamId};
+use crate::feed::copied::Copied;
+use crate::ids::UpstreamId;
+use crate::logs::block::{Part, entries_of, part_of};
+use crate::outbox::Outbox;
 use crate::shard::Shard;
 
 /// When no node relays a needed vbucket for this long, the shard ends the subscriptions to that vbucket. Their clients
@@ -109,7 +110,7 @@ pub(crate) struct Upstreams {
     /// Whether a subscription waits for a vbucket that this node can neither read locally nor from its leader.
     pub(crate) lacks_vbuckets: bool,
     pub(crate) histories: Histories,
-    pub(super) copied: Copied,
+    pub(crate) copied: Copied,
 }
 
 impl Upstreams {

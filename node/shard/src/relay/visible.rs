@@ -5,11 +5,11 @@ use broky_delivery::{Block, Kind};
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::v1::GapReason;
 
-use crate::commit::block::{Part, PartBuilder, part_of, stored_of};
+use crate::logs::block::{Part, PartBuilder, part_of, stored_of};
+use crate::logs::kept::Kept;
+use crate::logs::open_block::Sealed;
 use crate::outbox::Outbox;
 use crate::shard::Shard;
-use crate::store::kept::Kept;
-use crate::store::open_block::Sealed;
 
 /// When readers switch from relayed messages to this node's log, the shard copies the messages that they lack into new
 /// blocks. Each block has about this size: 1 MiB.

@@ -3,7 +3,7 @@
 use broky_proto::id::VBucketCount;
 use broky_proto::wire::{Entry, Push};
 
-use crate::config::ShardId;
+use crate::ids::ShardId;
 
 /// Calls `take` once for each shard that owns messages of a request, in ascending order, with these messages.
 pub fn divide(push: Push, vbuckets: VBucketCount, shards: u16, mut take: impl FnMut(ShardId, Push)) {

@@ -6,9 +6,9 @@ use broky_proto::data_v1::{ForwardException, ForwardPosition, Forwarded};
 use broky_proto::v1::{ErrorCode, OutcomeKind, Position};
 use bytes::Bytes;
 
-use super::router::PartId;
-use crate::store::outcome::{Exception, ExceptionKind, PartOutcome};
-use crate::store::reason::Reason;
+use crate::ids::PartId;
+use crate::outcome::reason::Reason;
+use crate::outcome::{Exception, ExceptionKind, PartOutcome};
 
 impl PartOutcome {
     /// Converts an outcome to the answer for the node that forwarded the messages. `part` is the number by which that

@@ -40,9 +40,9 @@ use bytes::Bytes;
 
 use super::order::ProducerOrders;
 use super::targets::Groups;
-use crate::outbox::{Reply, Ticket};
-use crate::read::mark_older_leader;
-use crate::store::outcome::{Exception, ExceptionKind, PartOutcome, exception};
+use crate::ids::{PartId, Ticket};
+use crate::outcome::answer::mark_older_leader;
+use crate::outcome::{Exception, ExceptionKind, PartOutcome, Reply, exception};
 
 /// How long the router keeps resending a message that has a producer id. An attempt that is unanswered at the deadline
 /// may take another second. The sum must stay below 3 s, the time after which a client switches to another node.
@@ -62,10 +62,6 @@ pub enum Target {
     /// Another node's process.
     Node(Member),
 }
-
-/// Identifies a [`Part`]: the messages of one request that go to one shard or node.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct PartId(pub u64);
 
 /// A request that goes undivided to the shard of a lone node. Its outcomes bypass the router.
 #[derive(Debug)]

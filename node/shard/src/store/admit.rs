@@ -13,12 +13,12 @@ use broky_proto::v1::ErrorCode;
 use broky_proto::wire::{Entry, Fields, Stored, Terms, stored_len};
 use broky_replication::Verdict;
 
-use super::conditions::scan;
-use super::kept::Kept;
-use super::outcome::{Exception, ExceptionKind};
-use super::reason::Reason;
 use super::{Store, Storing, ValueLimit};
-use crate::memory::budget::GroupUsage;
+use crate::budget::GroupUsage;
+use crate::logs::block::scan;
+use crate::logs::kept::Kept;
+use crate::outcome::reason::Reason;
+use crate::outcome::{Exception, ExceptionKind};
 use crate::shares::node_free_bytes;
 
 /// The charges for an admitted message. They are due when the message is stored.

@@ -22,9 +22,10 @@ use broky_proto::wire::{Entry, Fields, Terms, stored_messages};
 use broky_replication::{Append, Verdict};
 use bytes::Bytes;
 
-use super::open_block::Waiter;
-use super::outcome::{Exception, ExceptionKind, exception};
 use super::{Store, Storing};
+use crate::logs::block::scan;
+use crate::logs::open_block::Waiter;
+use crate::outcome::{Exception, ExceptionKind, exception};
 
 /// Any irregular number, so that ids which people choose are no shadows of each other.
 const SHADOW_MASK: u64 = 0x6b1d_53c9_e07a_f48d;
@@ -185,11 +186,6 @@ fn barrier(key_partition: &[u8], shadow: Option<Numbered>) -> PushRequest {
     };
     let (producer_id, sequence) = shadow.map_or((0, 0), |it| (it.producer.0, it.sequence.0));
     PushRequest { messages: vec![message], producer_id, sequence, ..PushRequest::default() }
-}
-
-pub(crate) fn scan(message: &[u8]) -> Fields {
-    Fields::scan(message)
-        .unwrap_or_else(|error| unreachable!("a message was scanned before, and is invalid now: {error}"))
 }
 
 fn identity(message: &[u8], fields: &Fields) -> Vec<u8> {

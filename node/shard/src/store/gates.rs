@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64};
 use broky_delivery::{InterestKey, Selector};
 use broky_proto::wire::Entry;
 
-use super::reason::Reason;
+use crate::outcome::reason::Reason;
 
 /// The allowance of one group at one node. The shards of the node share it.
 #[derive(Debug)]

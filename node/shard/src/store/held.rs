@@ -16,7 +16,7 @@ use broky_proto::time::{PushTime, Timestamp};
 use broky_proto::wire::{Entry, Push};
 use bytes::Bytes;
 
-use crate::outbox::{SessionId, Ticket, Waits};
+use crate::ids::{SessionId, Ticket, Waits};
 
 /// The largest request that may pass a full link: 4 KiB.
 const SMALL_BYTES_MAX: usize = 4 << 10;
@@ -158,7 +158,7 @@ mod tests {
     use prost::Message as _;
 
     use super::*;
-    use crate::ShardId;
+    use crate::ids::ShardId;
 
     const A: SessionId = SessionId(1);
     const B: SessionId = SessionId(2);

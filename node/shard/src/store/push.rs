@@ -17,18 +17,19 @@ use super::admit::Charges;
 use super::conditions::Conditions;
 use super::early::EarlyRejections;
 use super::gates::Gates;
-use super::open_block::{OpenBlock, Source, StoredAt, Waiter};
-use super::outcome::{Exception, ExceptionKind, PartOutcome, exception};
-use super::reason::Reason;
-use super::replies::{Replies, ReplyKey};
-use super::reserved::Reserved;
-use super::writers::{SetId, Writers};
 use crate::cluster_view::ClusterView;
-use crate::commit::pending::Pending;
 use crate::config::ShardConfig;
+use crate::ids::Ticket;
 use crate::leader::Leading;
-use crate::outbox::{Outbox, Reply, Ticket};
-use crate::shard::ShardStats;
+use crate::logs::open_block::{OpenBlock, Source, StoredAt, Waiter};
+use crate::logs::pending::Pending;
+use crate::logs::replies::{Replies, ReplyKey};
+use crate::logs::reserved::Reserved;
+use crate::logs::writers::{SetId, Writers};
+use crate::outbox::Outbox;
+use crate::outcome::reason::Reason;
+use crate::outcome::{Exception, ExceptionKind, PartOutcome, Reply, exception};
+use crate::stats::ShardStats;
 
 /// The state of one push request while the shard stores its messages.
 pub(crate) struct Storing<'a> {

@@ -3,8 +3,8 @@
 use broky_proto::v1::ErrorCode;
 use slab::Slab;
 
-use super::outcome::{Exception, ExceptionKind, PartOutcome};
-use crate::outbox::{Reply, Ticket};
+use crate::ids::Ticket;
+use crate::outcome::{Exception, ExceptionKind, PartOutcome, Reply};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct ReplyKey(usize);

@@ -4,6 +4,8 @@
 //! last message of its key in the log. So it is committed once, also when the leader changes.
 //! An [eviction](crate::eviction) is the same message with another reason.
 
+pub(crate) mod eviction;
+
 use broky_delivery::displaced_max;
 use broky_proto::REASON_HEADER;
 use broky_proto::id::{Offset, VBucketId};
@@ -15,11 +17,11 @@ use bytes::Bytes;
 use prost::Message as _;
 
 use crate::chores::Chore;
-use crate::commit::block::stored_of;
-use crate::outbox::{Outbox, SessionId, Ticket, Waits};
+use crate::ids::{SessionId, Ticket, Waits};
+use crate::logs::block::{scan, stored_of};
+use crate::outbox::Outbox;
 use crate::shard::Shard;
 use crate::store::ValueLimit;
-use crate::store::conditions::scan;
 
 /// At most this many announcements wait for their commit.
 const ANNOUNCEMENTS_MAX: usize = 1_024;

@@ -13,7 +13,7 @@ use broky_proto::wire::{Fields, stored_messages};
 use bytes::{BufMut, BytesMut};
 use rustc_hash::FxHashMap;
 
-use crate::store::open_block::Origin;
+use super::open_block::Origin;
 
 /// The arena id of blocks that do not lie in an arena, but have a buffer of their own.
 pub(crate) const APART: ArenaId = ArenaId(0);
@@ -187,4 +187,9 @@ impl PartBuilder {
             arena: APART,
         })
     }
+}
+
+pub(crate) fn scan(message: &[u8]) -> Fields {
+    Fields::scan(message)
+        .unwrap_or_else(|error| unreachable!("a message was scanned before, and is invalid now: {error}"))
 }

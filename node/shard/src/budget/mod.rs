@@ -7,19 +7,21 @@
 //! With several shards, the node aims at a *target* below its limit. A shard that needs memory may take it from the
 //! reserve between the two, while the shard with the oldest blocks evicts them. So no shard waits for another one.
 
+pub(crate) mod census;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize};
 
 use thiserror::Error;
 
-use super::census::{Census, PublishedCensus};
-use super::order::three_quarters;
-use crate::config::ShardId;
-use crate::readers::Rounds;
+use self::census::{Census, PublishedCensus};
+use crate::ids::ShardId;
 
 /// An account rounds the memory in use up to a multiple of this size.
 const GRAIN_BYTES: usize = 16 << 10;
+/// Retry keys may use this fraction of the node's memory.
+pub(crate) const RETRY_KEYS_DIVISOR: usize = 32;
 
 /// The memory for the blocks, their index, the retained values and the producers of one node. Clones share it.
 #[derive(Clone, Debug)]
@@ -47,6 +49,15 @@ struct Turnover {
     requests: AtomicU64,
     /// The least memory among the nodes of the cluster, in bytes. 0 while it is unknown.
     smallest_bytes: AtomicUsize,
+}
+
+/// The counts of the budget for which this shard has begun rounds.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(crate) struct Rounds {
+    /// The replaced quarters of the node's log.
+    pub(crate) quarters: u64,
+    /// The rounds that shards have requested.
+    pub(crate) requests: u64,
 }
 
 /// The memory is below the minimum. Nothing was started; give the node more memory.
@@ -77,7 +88,7 @@ struct Account {
 
 /// When an arena was closed, by the clock of the node's [`Budget`]. The first stamp is 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct Stamp(pub(super) u64);
+pub(crate) struct Stamp(pub(crate) u64);
 
 /// The memory of one or several shards.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -256,7 +267,7 @@ impl Budget {
             ("queues", self.backlog_share_bytes()),
             ("groups", self.group_bytes_max()),
             ("producers", shards * self.producer_bytes_max()),
-            ("retry_keys", self.limit_bytes / super::retry_keys::MEMORY_DIVISOR),
+            ("retry_keys", self.limit_bytes / RETRY_KEYS_DIVISOR),
             ("reserve", self.limit_bytes - self.target_bytes()),
             ("forwarded", shards * self.forwarded_bytes_max()),
             ("copies", shards * self.copied_bytes_max()),
@@ -328,14 +339,14 @@ impl Budget {
         }
     }
 
-    pub(super) fn publish_census(&self, shard: ShardId, census: Census) {
+    pub(crate) fn publish_census(&self, shard: ShardId, census: Census) {
         if let Some(account) = self.accounts.get(usize::from(shard.0)) {
             account.census.store(census);
         }
     }
 
     /// The histories of each shard except `me`.
-    pub(super) fn censuses(&self, me: ShardId) -> impl Iterator<Item = (ShardId, Census)> {
+    pub(crate) fn censuses(&self, me: ShardId) -> impl Iterator<Item = (ShardId, Census)> {
         let others = (0..).map(ShardId).zip(self.accounts.iter()).filter(move |(shard, _)| *shard != me);
         others.map(|(shard, account)| (shard, account.census.load()))
     }
@@ -390,4 +401,8 @@ impl Budget {
             oldest: sum.oldest.into_iter().chain(usage.oldest).min(),
         })
     }
+}
+
+pub(crate) fn three_quarters(bytes: usize) -> usize {
+    bytes - bytes / 4
 }

@@ -24,13 +24,13 @@ use broky_proto::wire::{append_moved, stored_messages};
 use broky_replication::Replica;
 use bytes::BytesMut;
 
-use crate::commit::block::{Part, origins_of, part_of};
 use crate::follower::{InboundError, check_vbuckets};
 use crate::leader::Verdict;
+use crate::logs::block::{Part, origins_of, part_of};
+use crate::logs::kept::Kept;
+use crate::logs::open_block::{Origin, Sealed};
 use crate::outbox::Outbox;
 use crate::shard::Shard;
-use crate::store::kept::Kept;
-use crate::store::open_block::{Origin, Sealed};
 
 /// A vbucket that this shard leads, but has not opened yet.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -3,6 +3,9 @@
 //! A shard lends its components to *handlers*: [`Store`], [`Leader`] and [`Follower`]. Each handler borrows only the
 //! components of its subject, and calls no other handler.
 
+mod links;
+mod push;
+
 use std::collections::BTreeMap;
 
 use broky_delivery::{Delivery, DeliveryConfig, DeliveryStats};
@@ -14,63 +17,25 @@ use broky_ring::lineage::{first_lineage, first_offset};
 
 use crate::chores::Chores;
 use crate::cluster_view::ClusterView;
-use crate::commit::pending::Pending;
 use crate::config::ShardConfig;
-use crate::eviction::Eviction;
 use crate::follower::{Follower, FromLeaders};
+use crate::leader::read::Reads;
 use crate::leader::{Leader, Leading};
+use crate::logs::pending::Pending;
+use crate::logs::replies::Replies;
+use crate::logs::reserved::Reserved;
+use crate::logs::writers::Writers;
 use crate::memory::Memory;
-use crate::read::Reads;
 use crate::readers::{Parts, Readers};
-use crate::recovery::Recovered;
 use crate::relay::upstream::Upstreams;
+use crate::roles::recovery::Recovered;
+use crate::stats::ShardStats;
 use crate::store::Store;
 use crate::store::early::EarlyRejections;
 use crate::store::gates::Gates;
 use crate::store::held::Held;
-use crate::store::replies::Replies;
-use crate::store::reserved::Reserved;
-use crate::store::writers::Writers;
 use crate::values::Sweep;
-
-/// Counters of a shard since its start.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub struct ShardStats {
-    /// Messages that producers pushed and this shard stored.
-    pub pushed_messages: u64,
-    /// Messages that this shard copied from leaders, as a follower.
-    pub replicated_messages: u64,
-    /// Messages that other nodes relayed for subscriptions at this node. Also counts messages that the shard copies
-    /// from its own log, so that readers can switch from a relay to that log.
-    pub relayed_messages: u64,
-    /// Pushed messages that were not stored again, because an earlier attempt had stored them.
-    pub duplicate_messages: u64,
-    /// Pushed messages that this shard rejected.
-    pub rejected_messages: u64,
-    /// The part of `rejected_messages` that a group's [`crate::Gate`] rejected, because the group's backlog was full.
-    pub backlog_full_messages: u64,
-    /// The part of `rejected_messages` that did not fit into the node's room for the records of groups.
-    pub records_full_messages: u64,
-    /// The part of `rejected_messages` that did not fit into the node's room for values.
-    pub values_full_messages: u64,
-    /// The part of `rejected_messages` that did not fit into a user's limit for values.
-    pub quota_full_messages: u64,
-    /// Values that this shard has evicted as their leader.
-    pub evicted_values: u64,
-    /// The sum of the ages at which these values were evicted.
-    pub evicted_value_ages_ms: u64,
-    /// Blocks that this shard has committed, as leader or follower. A block that commits in parts adds one per part.
-    pub blocks: u64,
-    /// Bytes of the committed blocks that `blocks` counts.
-    pub block_bytes: u64,
-    /// Messages evicted from memory to stay within the budget.
-    pub evicted_messages: u64,
-    /// How often the shard dropped a producer's deduplication state to free memory. Retries of such a producer may be
-    /// stored twice.
-    pub forgotten_producers: u64,
-    /// Requests that have waited for room on the link to a follower.
-    pub held_requests: u64,
-}
+use crate::values::eviction::Eviction;
 
 /// One worker's share of the broker: its vbuckets, and the subscriptions of its connections.
 #[derive(Debug)]

@@ -11,10 +11,11 @@ use broky_proto::replicate::{PeerError, vbucket as vbucket_of};
 use broky_proto::time::Timestamp;
 use broky_replication::link::PING_PERIOD;
 
+use super::Shard;
 use crate::follower::{Attached, InboundError, check_vbuckets, detach};
+use crate::ids::{InboundId, SessionId};
 use crate::leader::{CatchUp, IDLE_AFTER, IDLE_PERIOD, TICK};
-use crate::outbox::{InboundId, Outbox, SessionId};
-use crate::shard::Shard;
+use crate::outbox::Outbox;
 
 /// How often this shard reports skipped offsets to the nodes to which it relays messages. It skips the messages that no
 /// subscription at the other node matches. With the report, the subscribers' positions advance even when they receive

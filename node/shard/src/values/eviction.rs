@@ -10,16 +10,16 @@
 //!
 //! **Invariant:** a mark removes nothing. Only the leader's [removal message](crate::values) does, so all copies agree.
 
-use broky_delivery::{Pool, Quota, Rank, displaced_max};
+use broky_delivery::{Quota, Rank, displaced_max};
 use broky_proto::data_v1::Surplus;
 use broky_proto::id::{Offset, UserId};
 use broky_proto::replicate::{PeerError, vbucket as vbucket_of};
 use broky_proto::time::PushTime;
 
-use crate::config::ShardConfig;
+use super::REMOVALS_PER_REQUEST;
 use crate::outbox::Outbox;
 use crate::shard::Shard;
-use crate::values::REMOVALS_PER_REQUEST;
+use crate::shares::exchange_oldest;
 
 /// For each value that a step may remove, it may skip this many values of other leaders.
 const VISITS_PER_REMOVAL: usize = 8;
@@ -134,17 +134,6 @@ impl Shard {
 /// The room for the evictable values of a share. A full share keeps a sixteenth, so that a new value can still be read.
 fn room_in(share: &Quota) -> usize {
     share.bytes_max.saturating_sub(share.used_bytes()).max(share.bytes_max / 16)
-}
-
-/// Publishes when this shard's oldest value in a share was stored. Returns the earliest such time of the other shards.
-pub(crate) fn exchange_oldest(config: &ShardConfig, share: &Quota, pool: &Pool) -> Option<i64> {
-    share.exchange_oldest(config.shard.0.into(), config.shards, pool.kept_range().map(|(oldest, _)| oldest.cluster_ns))
-}
-
-/// The newest value of a pool that a follower asks its leaders to remove.
-pub(crate) fn surplus_of(pool: &Pool) -> Option<Surplus> {
-    let Rank { cluster_ns, vbucket, offset } = pool.newest_surplus()?;
-    Some(Surplus { cluster_ns, vbucket: vbucket.0.into(), offset: offset.0 })
 }
 
 /// Whether a shard's oldest value is nearly as old as that of the other shards, or older. The tolerance of an eighth lets equally

@@ -13,14 +13,16 @@ use broky_proto::wire::{self, Push};
 use broky_replication::Replica;
 use bytes::Bytes;
 
-use crate::commit::block::entries_of;
-use crate::commit::pending::Progress;
-use crate::outbox::{Outbox, Reply, Ticket};
-use crate::shard::Shard;
+use super::Shard;
+use crate::ids::Ticket;
+use crate::logs::block::entries_of;
+use crate::logs::open_block::Sealed;
+use crate::logs::pending::Progress;
+use crate::logs::writers::SetId;
+use crate::outbox::Outbox;
+use crate::outcome::Reply;
 use crate::store::gates::{Gate, Gates};
 use crate::store::held::{HeldPush, bytes_of};
-use crate::store::open_block::Sealed;
-use crate::store::writers::SetId;
 use crate::store::{Storing, ValueLimit, room_needed};
 
 /// Links count only sealed blocks. So the shard seals its blocks each time that it has released this many bytes.

@@ -4,35 +4,35 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
 /// When expired messages hold this fraction of the history, no other message gives way. Fewer are not worth the copying of all others.
-pub(super) const EXPIRED_DIVISOR: usize = 16;
+pub(crate) const EXPIRED_DIVISOR: usize = 16;
 /// When the largest history is below this fraction of all, the load is even.
 const EVEN_DIVISOR: usize = 32;
 
 /// The histories of one or several shards, in bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(crate) struct Census {
-    pub(super) total: usize,
-    pub(super) largest: usize,
+    pub(crate) total: usize,
+    pub(crate) largest: usize,
     /// The messages of dropped copies. Of the other fields, only `largest` counts them.
-    pub(super) unused: usize,
+    pub(crate) unused: usize,
     /// Messages that have expired, and that no live message of their vbucket precedes.
-    pub(super) expired: usize,
+    pub(crate) expired: usize,
     /// The spared blocks, with their overhead.
-    pub(super) spared: usize,
+    pub(crate) spared: usize,
     /// The largest history that has a spared part, or will get one.
-    pub(super) largest_spared: usize,
+    pub(crate) largest_spared: usize,
     /// Recent messages that the eviction will spare when it reaches them, unless the node is crowded.
-    pub(super) to_spare: usize,
+    pub(crate) to_spare: usize,
     /// The histories whose spared part gives way now.
-    pub(super) giving_way: usize,
+    pub(crate) giving_way: usize,
 }
 
 /// The census of one shard, as the others read it.
 #[derive(Default, Debug)]
-pub(super) struct PublishedCensus([AtomicUsize; 8]);
+pub(crate) struct PublishedCensus([AtomicUsize; 8]);
 
 impl Census {
-    pub(super) fn plus(self, other: Self) -> Self {
+    pub(crate) fn plus(self, other: Self) -> Self {
         Self {
             total: self.total + other.total,
             largest: self.largest.max(other.largest),
@@ -46,7 +46,7 @@ impl Census {
     }
 
     /// Whether these histories include one of this size, or many expired or unused messages.
-    pub(super) fn has_excess(self, large_bytes: usize) -> bool {
+    pub(crate) fn has_excess(self, large_bytes: usize) -> bool {
         self.largest >= large_bytes.max(1) || self.expired + self.unused > self.total / EXPIRED_DIVISOR
     }
 
@@ -54,7 +54,7 @@ impl Census {
     ///
     /// Under an even load, some vbuckets have several times the keys of others by chance. Sparing the others would copy most
     /// messages, and protect no quiet key.
-    pub(super) fn large_bytes(self) -> usize {
+    pub(crate) fn large_bytes(self) -> usize {
         if self.expired > self.total / EXPIRED_DIVISOR {
             usize::MAX
         } else if self.largest > self.total / EVEN_DIVISOR {
@@ -66,7 +66,7 @@ impl Census {
 }
 
 impl PublishedCensus {
-    pub(super) fn store(&self, census: Census) {
+    pub(crate) fn store(&self, census: Census) {
         let Census { total, largest, unused, expired, spared, largest_spared, to_spare, giving_way } = census;
         for (counter, bytes) in
             self.0.iter().zip([total, largest, unused, expired, spared, largest_spared, to_spare, giving_way])
@@ -75,7 +75,7 @@ impl PublishedCensus {
         }
     }
 
-    pub(super) fn load(&self) -> Census {
+    pub(crate) fn load(&self) -> Census {
         let [total, largest, unused, expired, spared, largest_spared, to_spare, giving_way] =
             self.0.each_ref().map(|counter| counter.load(Relaxed));
         Census { total, largest, unused, expired, spared, largest_spared, to_spare, giving_way }

@@ -3,6 +3,8 @@
 //! The shard always compares the whole map with its own state, and never acts on single events. So a skipped version of
 //! the map does no harm.
 
+pub(crate) mod recovery;
+
 use broky_proto::id::{Lineage, Member, NodeId, Numbered, Offset, VBucketId};
 use broky_proto::planted::Bug;
 use broky_replication::{Replica, Role};

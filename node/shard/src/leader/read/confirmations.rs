@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use broky_proto::data_v1::Ack;
 use broky_proto::id::{MapVersion, Member};
 
-use crate::outbox::SessionId;
+use crate::ids::SessionId;
 
 /// The number of a round of pings. The first one is 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]

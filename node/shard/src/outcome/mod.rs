@@ -5,13 +5,17 @@
 //! When all results have arrived, [`Collector`] reports all other messages as committed. Each message gets exactly one
 //! outcome.
 
+pub(crate) mod answer;
+pub(crate) mod reason;
+
 use broky_proto::error::{CONDITION_FAILED, CONDITION_FAILED_REASON};
 use broky_proto::v1::{self, ErrorCode, OutcomeKind};
 use broky_proto::wire::{Push, Rejected};
 use broky_replication::Append;
 use bytes::Bytes;
 
-use super::reason::Reason;
+use self::reason::Reason;
+use crate::ids::Ticket;
 
 /// The reasons of one response have at most this many bytes. So a response stays below the 4 MiB that gRPC clients
 /// accept by default, even when each of 65,536 messages has an outcome of its own.
@@ -60,6 +64,15 @@ pub struct PartOutcome {
     pub exceptions: Vec<Exception>,
     /// Where the messages are stored, if the request asked for positions.
     pub positions: Vec<v1::Position>,
+}
+
+/// The outcome of a shard's part of a request.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Reply {
+    /// The ticket that came with the push.
+    pub ticket: Ticket,
+    /// The outcomes of the messages that this shard owns.
+    pub outcome: PartOutcome,
 }
 
 /// The outcome of a message that the replica did not append, such as a duplicate. `None` for an appended message.

@@ -5,8 +5,10 @@ use broky_proto::id::{Offset, VBucketId};
 use broky_proto::v1::{ErrorCode, Position};
 use bytes::Bytes;
 
-use super::NOT_LED;
-use crate::store::outcome::{Exception, ExceptionKind, PartOutcome};
+use super::{Exception, ExceptionKind, PartOutcome};
+
+pub(crate) const NOT_LED: (ErrorCode, &str) =
+    (ErrorCode::NotLeader, "the node that got the read does not lead the vbucket");
 
 impl PartOutcome {
     /// The answer to [`broky_proto::read::value`]: the value with its protobuf tag and length, if the key has one.

@@ -18,15 +18,6 @@ use crate::shard::Shard;
 /// A shard reports its turnover to the budget in this many steps per share of the memory, and with each heartbeat.
 const STEPS: usize = 64;
 
-/// The counts of the budget for which this shard has begun rounds.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub(crate) struct Rounds {
-    /// The replaced quarters of the node's log.
-    pub(crate) quarters: u64,
-    /// The rounds that shards have requested.
-    pub(crate) requests: u64,
-}
-
 impl Shard {
     /// Tells all shards of the node the least `--memory` among the nodes of the cluster.
     pub fn set_smallest_memory(&self, bytes: usize) {

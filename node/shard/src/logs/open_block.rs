@@ -9,10 +9,10 @@ use broky_proto::vbucket_map::VBucketMap;
 use broky_proto::wire::{self, Stored, append_stored, stored_len_max};
 use bytes::{BufMut, BytesMut};
 
+use super::block::add_origin;
 use super::kept::Kept;
 use super::replies::ReplyKey;
-use crate::commit::block::add_origin;
-use crate::outbox::SessionId;
+use crate::ids::SessionId;
 
 /// The producer and the request of consecutive messages in a block. The messages are consecutive in the request, too.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

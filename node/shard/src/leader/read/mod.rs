@@ -13,7 +13,6 @@
 //!
 //! Source: the *read index* of raft (Ongaro's thesis, section 6.4).
 
-mod answer;
 mod confirmations;
 
 use std::time::Duration;
@@ -26,12 +25,13 @@ use broky_proto::wire::{Entry, Push, stored_messages};
 use broky_replication::Replica;
 use bytes::Bytes;
 
-pub(crate) use self::answer::mark_older_leader;
 use self::confirmations::{Confirmations, Round};
-use crate::outbox::{Outbox, Reply, Ticket};
+use crate::ids::Ticket;
+use crate::logs::block::scan;
+use crate::outbox::Outbox;
+use crate::outcome::answer::NOT_LED;
+use crate::outcome::{Exception, ExceptionKind, PartOutcome, Reply};
 use crate::shard::Shard;
-use crate::store::conditions::scan;
-use crate::store::outcome::{Exception, ExceptionKind, PartOutcome};
 
 /// A leader refuses a read that is not confirmed after this time. A silent follower leaves the ISR earlier.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -41,7 +41,6 @@ const READS_MAX: usize = 16_384;
 /// A code and its reason.
 type Rejection = (ErrorCode, &'static str);
 
-const NOT_LED: Rejection = (ErrorCode::NotLeader, "the node that got the read does not lead the vbucket");
 const FROZEN: Rejection = (
     ErrorCode::NotEnoughReplicas,
     "fewer in-sync replicas than min_isr can confirm the read; `stale` allows an old answer",

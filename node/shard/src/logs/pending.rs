@@ -14,8 +14,8 @@ use broky_delivery::{ArenaId, Run};
 use broky_proto::id::{Offset, VBucketId};
 
 use super::block::{Part, entries_of, origins_of, part_of};
-use crate::store::kept::Kept;
-use crate::store::open_block::{Sealed, Waiter};
+use super::kept::Kept;
+use super::open_block::{Sealed, Waiter};
 
 /// How much of a block is committed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

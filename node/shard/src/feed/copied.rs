@@ -9,7 +9,7 @@ use broky_delivery::HEARTBEAT_SLOTS;
 use broky_proto::id::{Member, VBucketId};
 use broky_ring::map::ClusterMap;
 
-use crate::memory::budget::Stamp;
+use crate::budget::Stamp;
 use crate::shard::Shard;
 
 /// When no replica helps, the shard asks none for this many heartbeat slots: 9 s. Its readers must resume in this time.
@@ -58,7 +58,7 @@ impl Shard {
     }
 
     /// Counts a heartbeat slot of the pause.
-    pub(super) fn count_pause(&mut self) {
+    pub(crate) fn count_pause(&mut self) {
         let copied = &mut self.upstreams.copied;
         if copied.pause_slots == 1 {
             copied.failed.clear();
@@ -67,13 +67,13 @@ impl Shard {
         self.publish_copied();
     }
 
-    pub(super) fn note_failed_replica(&mut self, member: Member) {
+    pub(crate) fn note_failed_replica(&mut self, member: Member) {
         self.upstreams.copied.failed.insert(member);
     }
 
     /// The other replica that is to send history of an in-sync vbucket. The oldest process has most likely copied nothing lately.
     /// When there is none, begins a pause and returns this node.
-    pub(super) fn choose_replica(&mut self, vbucket: VBucketId) -> Member {
+    pub(crate) fn choose_replica(&mut self, vbucket: VBucketId) -> Member {
         let (me, copied) = (self.config.me, &mut self.upstreams.copied);
         let others = self.cluster.assignment(vbucket).isr.iter().filter(|it| **it != me && !copied.failed.contains(it));
         if let Some(oldest) = others.min_by_key(|member| member.incarnation) {

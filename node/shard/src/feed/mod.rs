@@ -1,0 +1,4 @@
+//! The turnover of the feed.
+
+pub(crate) mod copied;
+mod rounds;
