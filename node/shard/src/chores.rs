@@ -9,10 +9,9 @@ use std::collections::VecDeque;
 
 use broky_delivery::SubscriptionId;
 
-use crate::ids::SessionId;
+use crate::ids::{SessionId, ShardId};
 use crate::outbox::Outbox;
 use crate::post::{Item, Load};
-use crate::shard::Shard;
 
 #[derive(PartialEq, Eq, Debug)]
 pub(crate) enum Chore {
@@ -36,52 +35,47 @@ pub(crate) struct Pull {
 }
 
 /// At most one chore for each part and each link, and one for dropped values.
-#[derive(Default, Debug)]
+#[derive(Debug)]
 pub(crate) struct Chores {
+    shard: ShardId,
     queue: VecDeque<Chore>,
     is_posted: bool,
 }
 
-impl Shard {
+impl Chores {
+    pub(crate) fn new(shard: ShardId) -> Self {
+        Self { shard, queue: VecDeque::new(), is_posted: false }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.queue.is_empty()
+    }
+
+    pub(crate) fn pop(&mut self) -> Option<Chore> {
+        self.queue.pop_front()
+    }
+
+    /// Notes that the shard's post to itself has arrived. Call [`Chores::post`] after the step.
+    pub(crate) fn handle_post(&mut self) {
+        self.is_posted = false;
+    }
+
     /// Queues a chore unless it is queued already. Takes O(chores).
     pub(crate) fn defer_once(&mut self, chore: Chore, out: &mut Outbox) {
-        if !self.chores.queue.contains(&chore) {
+        if !self.queue.contains(&chore) {
             self.defer(chore, out);
         }
     }
 
     pub(crate) fn defer(&mut self, chore: Chore, out: &mut Outbox) {
-        self.chores.queue.push_back(chore);
-        self.post_for_chores(out);
+        self.queue.push_back(chore);
+        self.post(out);
     }
 
-    /// Handles the shard's post to itself.
-    pub(crate) fn continue_chores(&mut self, cluster_ns: &dyn Fn() -> i64, out: &mut Outbox) {
-        self.chores.is_posted = false;
-        self.step_chores(cluster_ns, out);
-        self.post_for_chores(out);
-    }
-
-    /// Runs one step of the next chore. Returns whether chores remain.
-    ///
-    /// A caller can hold back a [bulk post](crate::Post::is_bulk), and call this until no chore remains. Then the steps do not
-    /// wait in a busy inbox. The caller must still pass that post to the shard.
-    pub fn step_chores(&mut self, cluster_ns: &dyn Fn() -> i64, out: &mut Outbox) -> bool {
-        match self.chores.queue.pop_front() {
-            Some(Chore::PostFrames(id)) => self.continue_posting(cluster_ns, id, out),
-            Some(Chore::AnswerPull(id, pull)) => self.answer_pull(cluster_ns, id, pull, out),
-            Some(Chore::SendValues(id)) => self.send_values(id, out),
-            Some(Chore::FreeValues) => self.free_dropped_values(out),
-            None => {}
-        }
-        self.settle_subscriptions(out);
-        !self.chores.queue.is_empty()
-    }
-
-    fn post_for_chores(&mut self, out: &mut Outbox) {
-        if !self.chores.is_posted && !self.chores.queue.is_empty() {
-            self.chores.is_posted = true;
-            out.posts.send(self.config.shard, Item::Continue);
+    pub(crate) fn post(&mut self, out: &mut Outbox) {
+        if !self.is_posted && !self.queue.is_empty() {
+            self.is_posted = true;
+            out.posts.send(self.shard, Item::Continue);
         }
     }
 }

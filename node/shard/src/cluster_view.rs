@@ -100,7 +100,7 @@ pub(crate) struct ClusterView {
     assignments: VBucketMap<Assignment>,
     leaders: VBucketMap<Option<Member>>,
     standings: BTreeMap<NodeId, Standing>,
-    /// The vbuckets whose replica at this shard does not reach into their lineage yet: see [`crate::recovery`].
+    /// The vbuckets whose replica at this shard does not reach into their lineage yet: see [`crate::roles::recovery`].
     closed: BTreeSet<VBucketId>,
     /// The vbuckets whose replica is open and has content of an earlier lineage, while other replicas may still be closed.
     carried: BTreeSet<VBucketId>,

@@ -36,4 +36,8 @@ impl ShardConfig {
     pub fn owns(&self, vbucket: VBucketId) -> bool {
         ShardId::of(vbucket, self.shards) == self.shard
     }
+
+    pub(crate) fn owned(&self) -> impl Iterator<Item = VBucketId> {
+        self.vbuckets.iter().filter(|vbucket| self.owns(*vbucket))
+    }
 }

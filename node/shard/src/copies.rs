@@ -3,32 +3,35 @@
 //! The pages ignore the cluster map, and the role of each replica. They include uncommitted messages, because a follower learns
 //! of a commit late. A page ends after the work of one step, so that the worker's other tasks continue.
 
-use broky_delivery::{BlockSeq, Work};
+use broky_delivery::{BlockSeq, Delivery, Work};
 use broky_proto::id::{Offset, VBucketId};
 use broky_proto::v1::{CopiesResponse, Cursor, MessagePlace};
 use broky_proto::wire::{Fields, stored_messages};
 
+use crate::logs::Logs;
 use crate::logs::block::stored_of;
-use crate::shard::Shard;
 
-impl Shard {
-    /// The ends of the copies that have messages or values.
-    #[must_use]
-    pub fn summarize_copies(&self) -> CopiesResponse {
+/// Reads the copies of a shard.
+pub(crate) struct Copies<'a> {
+    pub(crate) logs: &'a Logs,
+    pub(crate) delivery: &'a Delivery,
+}
+
+impl Copies<'_> {
+    pub(crate) fn summarize(&self) -> CopiesResponse {
         let end = |id: VBucketId| {
             let has_values = self.delivery.retained().from(id, Offset::ZERO).next().is_some();
-            let log = self.log(id).filter(|log| has_values || log.messages() > 0)?;
+            let log = self.logs.log(id).filter(|log| has_values || log.messages() > 0)?;
             Some(Cursor { vbucket: id.0.into(), lineage: log.lineage().0, epoch: 0, offset: log.end().0 })
         };
         CopiesResponse {
-            ends: self.config.vbuckets.iter().filter_map(end).collect(),
+            ends: self.logs.replicas.iter().filter_map(|(id, _)| end(id)).collect(),
             log_end: Some(MessagePlace { vbucket: 0, offset: self.delivery.feed().tail().0 }),
             ..CopiesResponse::default()
         }
     }
 
-    /// A page of the retained values in these ascending vbuckets. `wants` selects their keys.
-    pub fn copied_values(
+    pub(crate) fn values(
         &self,
         vbuckets: impl Iterator<Item = VBucketId>,
         from: MessagePlace,
@@ -52,12 +55,11 @@ impl Shard {
         page(messages, None)
     }
 
-    /// A page of the messages in the logs. The offset of `from` is the number of a block; the uncommitted blocks follow the feed.
-    pub fn copied_messages(&self, from: MessagePlace, wants: impl Fn(&[u8]) -> bool) -> CopiesResponse {
+    pub(crate) fn messages(&self, from: MessagePlace, wants: impl Fn(&[u8]) -> bool) -> CopiesResponse {
         let feed = self.delivery.feed();
         let first = from.offset.max(feed.oldest().0);
         let committed = feed.entries(BlockSeq(first)..feed.tail()).map(|seq| (seq.0, feed.block(seq)));
-        let pending = (feed.tail().0..).zip(self.pending.iter().map(|sealed| Some(&sealed.block)));
+        let pending = (feed.tail().0..).zip(self.logs.pending.iter().map(|sealed| Some(&sealed.block)));
         let mut messages = Vec::new();
         let mut work = Work::default();
         for (seq, block) in committed.chain(pending.filter(|(seq, _)| *seq >= first)) {
@@ -70,7 +72,7 @@ impl Shard {
             for stored in stored_of(block.encoded()) {
                 // The feed can hold blocks of a discarded copy.
                 let is_held =
-                    self.log(stored.vbucket).is_some_and(|it| (it.start()..it.end()).contains(&stored.offset));
+                    self.logs.log(stored.vbucket).is_some_and(|it| (it.start()..it.end()).contains(&stored.offset));
                 if is_held && key_of(stored.bytes).is_some_and(&wants) {
                     messages.extend_from_slice(stored.bytes);
                     work.count_copy(stored.bytes.len());

@@ -8,26 +8,37 @@
 //! A node can have more workers than shards. The [`Shard`] of such a worker owns no vbucket. It only hands out the pushes
 //! and merges the subscriptions of the worker's connections.
 //!
-//! Five modules have entry points of [`Shard`] that combine several subjects:
+//! [`Shard`] consists of *components*, which hold its state. A *handler* borrows only the components that its subject
+//! needs. Only the module `shard` sees all of them, and calls the handlers in order.
 //!
-//! - `push` stores, seals, commits and delivers messages.
-//! - `links` handles the replication links and the periodic tick.
-//! - `roles` applies the cluster map, which decides whether the shard leads or follows a vbucket.
-//! - `values` updates the retained values, and announces those that expire.
-//! - `saved` carries the replicas over a planned stop.
+//! A module imports only those before it in this list. `cluster-tests/tests/check/walls.rs` reads the list, and checks that.
 //!
-//! Each folder has one subject. A *handler* borrows only those components of the shard that its subject needs.
-//!
-//! - `route` divides a request among the node's shards, and then among the leaders of its vbuckets ([`Router`]).
-//! - `store` appends messages to the open blocks (handler `Store`).
-//! - `commit` holds the sealed blocks until they are committed.
-//! - `leader` sends blocks to followers, brings followers up to date, and proposes ISR changes (handler `Leader`).
-//! - `follower` stores the blocks that leaders send (handler `Follower`).
-//! - `read` answers reads at the leader, after its followers have confirmed the lead.
-//! - `relay` serves subscribers whose node has no in-sync copy of a vbucket.
-//! - `readers` merges the parts that a subscription has at several shards.
-//! - `post` connects the workers of one node.
-//! - `memory` keeps the memory budget.
+//! | module | subject | component | handlers |
+//! |---|---|---|---|
+//! | `ids` | the ids of shards, links, requests and subscriptions | | |
+//! | `budget` | the memory counters that all shards of a node share | | |
+//! | `config` | the settings | | |
+//! | `stats` | the counters | | |
+//! | `outcome` | the result of each pushed message | | |
+//! | `post` | the messages between the workers of a node | | |
+//! | `outbox` | the actions for the caller | | |
+//! | `route` | divides a request among shards and leaders ([`Router`]) | | |
+//! | `shares` | the memory that a node reserves for users | | |
+//! | `cluster_view` | the cluster map, as this shard needs it | `ClusterView` | |
+//! | `chores` | long work in steps | `Chores` | |
+//! | `logs` | the replicas, and their uncommitted blocks | `Logs` | |
+//! | `readers` | subscriptions across the shards of a node | `Readers` | `Poster` |
+//! | `memory` | arenas and eviction | `Memory` | `Allocator` |
+//! | `feed` | appends blocks for the readers | `Turnover` | `Feeder` |
+//! | `relay` | serves subscribers without an in-sync copy | `Upstreams` | `Relay`, `Fetcher`, `Switch` |
+//! | `follower` | stores the blocks that leaders send | `FromLeaders` | `Follower` |
+//! | `leader` | sends blocks, proposes ISR changes, and answers reads | `Leading` | `Leader` |
+//! | `store` | admits pushes, and appends them to the open blocks | `Admission` | `Store` |
+//! | `values` | retained values, their expiry and their eviction | `Retention` | `Retainer` |
+//! | `roles` | creates, recovers and drops replicas | | `Roles` |
+//! | `saved` | the records of a stopped shard | | |
+//! | `copies` | the pages of a backup | | `Copies` |
+//! | `shard` | the entry points | | |
 //!
 //! Words that this crate uses:
 //!
@@ -80,8 +91,9 @@ pub use roles::recovery::{Recovered, Recovery};
 pub use route::divide::divide;
 pub use route::router::{Part, Routed, Router, Target, Whole};
 pub use route::steps::PushSteps;
-pub use saved::{InvalidRecords, Loaded, Loader, SavedRecord, Survey};
+pub use saved::{InvalidRecords, Loaded, SavedRecord, Survey};
 pub use shard::Shard;
+pub use shard::saved::Loader;
 pub use stats::ShardStats;
 pub use store::ValueLimit;
 pub use store::gates::Gate;

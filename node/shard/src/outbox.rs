@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use broky_delivery::{RelayId, SubscriptionId};
+use broky_delivery::{Delivery, RelayId, SubscriptionId};
 use broky_proto::id::{Epoch, Lineage, Member, NodeId, VBucketId};
 use broky_replication::link::LinkNotice;
 use broky_ring::command::IsrChange;
@@ -83,6 +83,15 @@ impl Outbox {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         !self.has_local_actions() && !self.has_link_actions()
+    }
+
+    /// Lists the relays that may have new messages.
+    #[inline]
+    pub(crate) fn collect_woken_relays(&mut self, delivery: &mut Delivery) {
+        let woken = delivery.relays().take_woken();
+        if !woken.is_empty() {
+            self.wake_relays.extend(woken);
+        }
     }
 
     #[inline]

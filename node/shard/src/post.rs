@@ -15,18 +15,14 @@ use broky_proto::v1::Open;
 use broky_proto::wire::Push;
 use bytes::Bytes;
 
-use crate::ids::{ReaderId, ShardId, Ticket, Waits};
-use crate::memory::Heap;
-use crate::outbox::Outbox;
+use crate::ids::{ReaderId, ShardId, Ticket};
 use crate::outcome::Reply;
-use crate::route::divide::divide;
-use crate::shard::Shard;
 
-/// Messages from one worker to another worker of the same node. The receiver passes them to [`Shard::handle_post`].
+/// Messages from one worker to another worker of the same node. The receiver passes them to [`crate::Shard::handle_post`].
 #[derive(Debug)]
 pub struct Post {
-    from: ShardId,
-    items: Vec<Item>,
+    pub(crate) from: ShardId,
+    pub(crate) items: Vec<Item>,
 }
 
 impl Post {
@@ -45,6 +41,11 @@ pub(crate) struct Posts(Vec<(ShardId, Vec<Item>)>);
 impl Posts {
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// Removes all messages, as one post for each receiver.
+    pub(crate) fn take(&mut self, from: ShardId) -> Vec<(ShardId, Post)> {
+        self.0.drain(..).map(|(to, items)| (to, Post { from, items })).collect()
     }
 
     pub(crate) fn send(&mut self, to: ShardId, item: Item) {
@@ -94,7 +95,7 @@ pub enum Handling {
     Route,
     /// Pass them to [`Router::refuse`](crate::Router::refuse), because the node has no room for the request.
     Refuse,
-    /// Pass them to [`Shard::push`], because another node has routed them.
+    /// Pass them to [`crate::Shard::push`], because another node has routed them.
     Store,
 }
 
@@ -173,65 +174,5 @@ impl Load {
     pub(crate) fn add(&mut self, frame: &Framed) {
         self.bytes += Self::OVERHEAD_BYTES + frame.bytes.len();
         self.copied_bytes += Self::OVERHEAD_BYTES + if frame.block.is_none() { frame.bytes.len() } else { 0 };
-    }
-}
-
-impl Shard {
-    /// Divides a scanned request among the shards that own its messages. Returns the messages of this shard, and posts
-    /// the others. All outcomes arrive in [`Outbox::replies`], with `waits` in their ticket.
-    pub fn hand_out(
-        &self,
-        request: Bytes,
-        push: Push,
-        (waits, handling): (Waits, Handling),
-        out: &mut Outbox,
-    ) -> Option<Handed> {
-        let home = self.config.shard;
-        let ticket = Ticket { home, waits };
-        // The count of bytes in transit omits a refused request, so a post must not keep its bytes.
-        let request = if handling == Handling::Refuse { Bytes::new() } else { request };
-        let mut own = None;
-        divide(push, self.config.vbuckets, self.config.shards, |owner, push| {
-            let handed = Handed { ticket, handling, request: request.clone(), push };
-            match owner == home {
-                true => own = Some(handed),
-                false => out.posts.send(owner, Item::Push(handed)),
-            }
-        });
-        own
-    }
-
-    /// Completes the outbox, and returns one post for each worker that must get messages. Call this before carrying out
-    /// any other action. Afterwards, `out.wake` and `out.replies` concern only this worker.
-    ///
-    /// `cluster_ns` reads the cluster clock.
-    pub fn take_posts(&mut self, cluster_ns: &dyn Fn() -> i64, out: &mut Outbox) -> Vec<(ShardId, Post)> {
-        self.memory.order.offer_time(cluster_ns);
-        self.serve_woken_parts(cluster_ns, out);
-        if out.replies.is_empty() && out.posts.is_empty() {
-            return Vec::new();
-        }
-        let from = self.config.shard;
-        // Replies come last, so that a worker's readers can see a message before its producer gets the answer.
-        for reply in out.replies.extract_if(.., |reply| reply.ticket.home != from) {
-            out.posts.send(reply.ticket.home, Item::Reply(reply));
-        }
-        out.posts.0.drain(..).map(|(to, items)| (to, Post { from, items })).collect()
-    }
-
-    /// Handles the messages of another worker of this node. `cluster_ns` reads the cluster clock.
-    pub fn handle_post(&mut self, cluster_ns: &dyn Fn() -> i64, Post { from, items }: Post, out: &mut Outbox) {
-        for item in items {
-            match item {
-                Item::Push(handed) => out.handed.push(handed),
-                Item::Reply(reply) => out.replies.push(reply),
-                Item::ToPart(reader, request) => self.handle_to_part(cluster_ns, (from, reader), request, out),
-                Item::FromPart(reader, result) => self.handle_from_part(from, reader, result, out),
-                Item::Continue => self.continue_chores(cluster_ns, out),
-                Item::Trim => self.trim(out),
-                Item::SessionBytes(bytes) => self.count_heap(Heap::Sessions(from), bytes, out),
-            }
-        }
-        self.settle_subscriptions(out);
     }
 }

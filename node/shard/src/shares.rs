@@ -7,37 +7,9 @@
 //! **Invariant:** a change of the shares removes nothing. Data beyond a new limit only keeps new data out.
 
 use broky_delivery::{Evictable, Pool, Quota, Rank, Retained};
-use broky_proto::data_v1::{Ack, ShortShare, Surplus};
-use broky_proto::id::UserId;
-use broky_proto::replicate::PeerError;
+use broky_proto::data_v1::{ShortShare, Surplus};
 
 use crate::config::ShardConfig;
-use crate::ids::SessionId;
-use crate::shard::Shard;
-
-impl Shard {
-    /// Counts a group of this worker with at least `bytes` in its share, instead of the previous claim.
-    pub fn claim(&mut self, group: &str, bytes: usize) {
-        self.delivery.retained_mut().claim(group.as_bytes(), bytes);
-        self.publish_usage();
-    }
-
-    /// The size to which a share may grow now.
-    #[must_use]
-    pub fn limit_of(&self, share: &Quota) -> usize {
-        let free_bytes = node_free_bytes(&self.config, self.delivery.retained(), self.group_usage().bytes);
-        share.bytes_max.min(share.used_bytes() + free_bytes)
-    }
-
-    /// Notes the values for which a follower has no room.
-    pub(crate) fn handle_shortage(&mut self, link: SessionId, ack: &Ack) -> Result<(), PeerError> {
-        let full = ack.short_shares.iter().filter(|share| share.is_full);
-        self.leading.set_full_shares(link, full.map(|share| UserId(share.user)).collect());
-        let in_shares = ack.short_shares.iter().filter_map(|share| Some((Some(UserId(share.user)), share.surplus?)));
-        let common = ack.surplus.map(|surplus| (None, surplus));
-        in_shares.chain(common).try_for_each(|(user, surplus)| self.handle_surplus(user, surplus))
-    }
-}
 
 /// The bytes that a node can add to its shares, beside `group_bytes` of other groups. This limits a share only while data from
 /// before a change of the shares exceeds its room.

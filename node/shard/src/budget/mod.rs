@@ -33,7 +33,7 @@ pub struct Budget {
     accounts: Arc<[Account]>,
     /// The number of arenas that the node's shards have closed. It is the clock that compares the ages of arenas.
     closed: Arc<AtomicU64>,
-    turnover: Arc<Turnover>,
+    turnover: Arc<RoundCounters>,
     /// The bytes that the node has received from leaders. Each link adds to it a few times a second.
     replicated_bytes: Arc<AtomicU64>,
     advances: Arc<AtomicU64>,
@@ -41,9 +41,9 @@ pub struct Budget {
     retry_keys: Arc<AtomicUsize>,
 }
 
-/// The counters from which the shards derive their [`Rounds`].
+/// The counters from which the shards derive their [`CursorRounds`].
 #[derive(Default, Debug)]
-struct Turnover {
+struct RoundCounters {
     /// How often the node's log has been replaced, with 32 bits after the point.
     logs: AtomicU64,
     requests: AtomicU64,
@@ -53,7 +53,7 @@ struct Turnover {
 
 /// The counts of the budget for which this shard has begun rounds.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub(crate) struct Rounds {
+pub(crate) struct CursorRounds {
     /// The replaced quarters of the node's log.
     pub(crate) quarters: u64,
     /// The rounds that shards have requested.
@@ -303,8 +303,11 @@ impl Budget {
         self.turnover.requests.fetch_add(1, Relaxed);
     }
 
-    pub(crate) fn rounds(&self) -> Rounds {
-        Rounds { quarters: self.turnover.logs.load(Relaxed) >> 30, requests: self.turnover.requests.load(Relaxed) }
+    pub(crate) fn rounds(&self) -> CursorRounds {
+        CursorRounds {
+            quarters: self.turnover.logs.load(Relaxed) >> 30,
+            requests: self.turnover.requests.load(Relaxed),
+        }
     }
 
     /// Whether the arena `own` is nearly as old as the arena `oldest`, or older. The tolerance of a quarter lets

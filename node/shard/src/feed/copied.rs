@@ -5,12 +5,13 @@
 
 use std::collections::BTreeSet;
 
-use broky_delivery::HEARTBEAT_SLOTS;
-use broky_proto::id::{Member, VBucketId};
+use broky_delivery::{Delivery, HEARTBEAT_SLOTS};
+use broky_proto::id::Member;
 use broky_ring::map::ClusterMap;
 
 use crate::budget::Stamp;
-use crate::shard::Shard;
+use crate::config::ShardConfig;
+use crate::memory::arena::Arenas;
 
 /// When no replica helps, the shard asks none for this many heartbeat slots: 9 s. Its readers must resume in this time.
 const PAUSE_SLOTS: usize = 10 * HEARTBEAT_SLOTS;
@@ -34,58 +35,55 @@ enum Stage {
     Arrived(Stamp),
 }
 
-impl Shard {
+impl Copied {
     /// Call this for each new map, before the vbuckets take their roles.
-    pub(crate) fn watch_copies(&mut self, map: &ClusterMap) {
-        let (me, copied) = (self.config.me, &mut self.upstreams.copied);
-        copied.failed.clear();
+    pub(crate) fn handle_map(&mut self, map: &ClusterMap, config: &ShardConfig, delivery: &mut Delivery) {
+        let me = config.me;
+        self.failed.clear();
         if map.vbuckets().any(|(_, vbucket)| vbucket.has_copy_at(me.node) && !vbucket.isr.contains(&me)) {
-            copied.stage = Stage::Arriving;
-        } else if copied.stage == Stage::Arriving {
-            (copied.stage, copied.pause_slots) = (Stage::Arrived(self.config.memory.stamp()), 0);
+            self.stage = Stage::Arriving;
+        } else if self.stage == Stage::Arriving {
+            (self.stage, self.pause_slots) = (Stage::Arrived(config.memory.stamp()), 0);
         }
-        self.publish_copied();
+        self.publish(delivery);
     }
 
     /// Call this when a part of the log has been replaced.
-    pub(crate) fn expire_copies(&mut self) {
-        let Stage::Arrived(arrival) = self.upstreams.copied.stage else { return };
-        let others = self.config.memory.sum_of_others(self.config.shard).oldest;
-        if others.into_iter().chain(self.memory.arenas.oldest_closed()).min().is_some_and(|oldest| oldest > arrival) {
-            self.upstreams.copied.stage = Stage::None;
-            self.publish_copied();
+    pub(super) fn expire(&mut self, config: &ShardConfig, arenas: &Arenas, delivery: &mut Delivery) {
+        let Stage::Arrived(arrival) = self.stage else { return };
+        let others = config.memory.sum_of_others(config.shard).oldest;
+        if others.into_iter().chain(arenas.oldest_closed()).min().is_some_and(|oldest| oldest > arrival) {
+            self.stage = Stage::None;
+            self.publish(delivery);
         }
     }
 
     /// Counts a heartbeat slot of the pause.
-    pub(crate) fn count_pause(&mut self) {
-        let copied = &mut self.upstreams.copied;
-        if copied.pause_slots == 1 {
-            copied.failed.clear();
+    pub(crate) fn count_pause(&mut self, delivery: &mut Delivery) {
+        if self.pause_slots == 1 {
+            self.failed.clear();
         }
-        copied.pause_slots = copied.pause_slots.saturating_sub(1);
-        self.publish_copied();
+        self.pause_slots = self.pause_slots.saturating_sub(1);
+        self.publish(delivery);
     }
 
     pub(crate) fn note_failed_replica(&mut self, member: Member) {
-        self.upstreams.copied.failed.insert(member);
+        self.failed.insert(member);
     }
 
     /// The other replica that is to send history of an in-sync vbucket. The oldest process has most likely copied nothing lately.
     /// When there is none, begins a pause and returns this node.
-    pub(crate) fn choose_replica(&mut self, vbucket: VBucketId) -> Member {
-        let (me, copied) = (self.config.me, &mut self.upstreams.copied);
-        let others = self.cluster.assignment(vbucket).isr.iter().filter(|it| **it != me && !copied.failed.contains(it));
+    pub(crate) fn choose_replica(&mut self, me: Member, isr: &[Member], delivery: &mut Delivery) -> Member {
+        let others = isr.iter().filter(|it| **it != me && !self.failed.contains(it));
         if let Some(oldest) = others.min_by_key(|member| member.incarnation) {
             return *oldest;
         }
-        copied.pause_slots = PAUSE_SLOTS;
-        self.publish_copied();
+        self.pause_slots = PAUSE_SLOTS;
+        self.publish(delivery);
         me
     }
 
-    fn publish_copied(&mut self) {
-        let Copied { stage, pause_slots, .. } = self.upstreams.copied;
-        self.delivery.set_recently_copied(stage != Stage::None && pause_slots == 0);
+    fn publish(&self, delivery: &mut Delivery) {
+        delivery.set_recently_copied(self.stage != Stage::None && self.pause_slots == 0);
     }
 }

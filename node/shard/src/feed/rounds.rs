@@ -12,20 +12,26 @@
 
 use broky_proto::data_v1::News;
 
+use super::Feeder;
 use crate::outbox::Outbox;
-use crate::shard::Shard;
 
 /// A shard reports its turnover to the budget in this many steps per share of the memory, and with each heartbeat.
 const STEPS: usize = 64;
 
-impl Shard {
-    /// Tells all shards of the node the least `--memory` among the nodes of the cluster.
-    pub fn set_smallest_memory(&self, bytes: usize) {
-        self.config.memory.set_smallest(bytes);
+impl Feeder<'_> {
+    /// Requests a round when news has waited for long.
+    pub(crate) fn handle_heartbeat(&mut self, out: &mut Outbox) {
+        // A round that another shard has begun may satisfy this one.
+        let is_current = self.turnover.rounds == self.config.memory.rounds();
+        if self.delivery.handle_heartbeat(&mut out.woken_parts) && is_current {
+            self.config.memory.request_round();
+        }
+        self.follow_rounds(out);
     }
 
     /// Call this after a new block. A flood can replace the whole log between two heartbeats.
-    pub(crate) fn count_turnover(&mut self, out: &mut Outbox) {
+    #[inline]
+    pub(super) fn count_turnover(&mut self, out: &mut Outbox) {
         if self.report_turnover(self.config.memory.share_bytes() / STEPS) {
             self.follow_rounds(out);
         }
@@ -47,19 +53,21 @@ impl Shard {
     pub(crate) fn follow_rounds(&mut self, out: &mut Outbox) {
         self.report_turnover(1);
         let rounds = self.config.memory.rounds();
-        let before = std::mem::replace(&mut self.readers.rounds, rounds);
+        let before = std::mem::replace(&mut self.turnover.rounds, rounds);
         if rounds.quarters != before.quarters {
             self.delivery.relays().pass_news(News::Urgent);
-            self.wake_relays(out);
-            self.expire_copies();
+            out.collect_woken_relays(self.delivery);
+            self.turnover.copied.expire(self.config, &self.memory.arenas, self.delivery);
         }
         self.delivery.step_round(rounds != before, &mut out.woken_parts);
     }
 
     /// Adds the new blocks to the node's turnover, if they have at least `bytes_min`. Returns whether they had.
+    #[inline]
     fn report_turnover(&mut self, bytes_min: usize) -> bool {
         let Some(bytes) = self.delivery.take_turnover(bytes_min) else { return false };
-        self.config.memory.add_turnover(bytes, self.unevictable_bytes(), self.memory.order.spared_bytes());
+        let kept_bytes = self.memory.unevictable_bytes(self.config, self.delivery.retained());
+        self.config.memory.add_turnover(bytes, kept_bytes, self.memory.order.spared_bytes());
         true
     }
 }

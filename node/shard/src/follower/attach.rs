@@ -60,7 +60,7 @@ impl Follower<'_> {
 
     fn summary(&self, vbucket: VBucketId, epoch: Epoch) -> Summary {
         let asked = Summary { vbucket: u32::from(vbucket.0), epoch: epoch.0, ..Summary::default() };
-        let Some(replica) = self.replica(vbucket) else { return Summary { is_refused: true, ..asked } };
+        let Some(replica) = self.logs.replica(vbucket) else { return Summary { is_refused: true, ..asked } };
         if !matches!(replica.role(), Role::Follower(following) if following.epoch == epoch) {
             return Summary { is_refused: true, ..asked };
         }
@@ -71,7 +71,7 @@ impl Follower<'_> {
             end: log.end.0,
             epochs: log.epochs.starts().iter().map(|(epoch, _)| epoch.0).collect(),
             epoch_starts: log.epochs.starts().iter().map(|(_, start)| start.0).collect(),
-            lacks_values: self.from_leaders.lacks_values(vbucket),
+            lacks_values: self.logs.lacks_values(vbucket),
             copy: Some(CopyFacts {
                 high_watermark: log.high_watermark.0,
                 synced: log.synced.0,
@@ -98,7 +98,7 @@ impl Follower<'_> {
         let next = Offset(entry.next);
         let lineage = Lineage(entry.lineage);
         let is_current = lineage == self.cluster.assignment(vbucket).lineage;
-        let Some(replica) = self.replicas.at_mut(vbucket).as_mut().filter(|_| is_current) else { return Ok(None) };
+        let Some(replica) = self.logs.replicas.at_mut(vbucket).as_mut().filter(|_| is_current) else { return Ok(None) };
         let before = replica.log().clone();
         // A leader of version 0.4.0 only restarts a log of another lineage.
         let is_replaced = entry.restart && (entry.replace || before.lineage() != lineage);

@@ -15,14 +15,13 @@ mod arrivals;
 mod attach;
 mod check;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use broky_delivery::{ArenaId, Block, Evictable, Run};
 use broky_proto::data_v1::{Ack, Attach, Committed, Detached, Reading, Replicated, Synced, to_leader};
 use broky_proto::id::{Epoch, Member, Offset, ProducerId, Sequence, VBucketCount, VBucketId};
 use broky_proto::replicate::{PeerError, ReplicatedRun, encode_to_leader, vbucket as vbucket_of};
-use broky_proto::vbucket_map::VBucketMap;
 use broky_proto::wire::{stored_messages, stored_position};
 use broky_replication::{Following, ProducerState, Replica, RetryKeys, Role, SequenceRun};
 use bytes::Bytes;
@@ -34,10 +33,9 @@ use self::check::Header;
 pub(crate) use self::check::check_vbuckets;
 use crate::cluster_view::ClusterView;
 use crate::ids::InboundId;
+use crate::logs::Logs;
 use crate::logs::block::{Part, origins_of, part_of};
-use crate::logs::kept::Kept;
 use crate::logs::open_block::{Origin, Sealed};
-use crate::logs::pending::Pending;
 use crate::memory::arena::Arenas;
 use crate::memory::producers::ProducerCounts;
 use crate::outbox::{Frame, Outbox};
@@ -97,18 +95,13 @@ pub(crate) struct FromLeaders {
     links: BTreeMap<InboundId, Inbound>,
     /// Whether a leader sent a frame since the last flush.
     is_turn_due: bool,
-    /// Vbuckets whose retained values (the last `retain` message of each key) are incomplete at this follower. Its copy
-    /// of the log starts after messages that the leader had already evicted. So the leader still has to send their
-    /// retained values separately.
-    pub(crate) lacks_values: BTreeSet<VBucketId>,
 }
 
 /// Stores the vbuckets that a shard follows. Borrows only the necessary components of [`crate::Shard`].
 pub(crate) struct Follower<'a> {
     pub(crate) vbuckets: VBucketCount,
     pub(crate) cluster: &'a ClusterView,
-    pub(crate) replicas: &'a mut VBucketMap<Option<Replica>>,
-    pub(crate) pending: &'a mut Pending,
+    pub(crate) logs: &'a mut Logs,
     pub(crate) evictable: &'a Evictable,
     pub(crate) arenas: &'a mut Arenas,
     pub(crate) producers: &'a mut ProducerCounts,
@@ -138,20 +131,6 @@ impl FromLeaders {
             link.report = Some(received_bytes);
             self.is_turn_due = true;
         }
-    }
-
-    /// Records that the leader still has to send the older retained values of a vbucket.
-    pub(crate) fn await_values(&mut self, vbucket: VBucketId) {
-        self.lacks_values.insert(vbucket);
-    }
-
-    pub(crate) fn lacks_values(&self, vbucket: VBucketId) -> bool {
-        self.lacks_values.contains(&vbucket)
-    }
-
-    /// Records that this follower needs no older retained values of a vbucket any more.
-    pub(crate) fn stop_awaiting_values(&mut self, vbucket: VBucketId) {
-        self.lacks_values.remove(&vbucket);
     }
 }
 
@@ -266,17 +245,10 @@ impl Follower<'_> {
             self.from_leaders.link_mut(id).blocks.push_back((block.seq, stored.runs.clone()));
         }
         for run in stored.runs.iter() {
-            self.count_producers(run.vbucket);
+            self.producers.count(self.logs, run.vbucket);
         }
         self.stats.replicated_messages += u64::from(stored.messages);
-        self.pending.push(Sealed {
-            kept: Kept::of(&stored),
-            block: stored,
-            entries: Vec::new(),
-            origins,
-            waiting: Vec::new(),
-            sent: Vec::new(),
-        });
+        self.logs.pending.push(Sealed::new(stored, origins));
         Ok(block.seq)
     }
 
@@ -299,13 +271,13 @@ impl Follower<'_> {
     fn accept(&mut self, runs: &[ReplicatedRun]) -> Result<(), InboundError> {
         for (at, run) in runs.iter().enumerate() {
             let not_attached = broky_replication::AcceptError::NotAttached { asked: run.leader_epoch };
-            let accepted = match self.replica_mut(run.vbucket) {
+            let accepted = match self.logs.replica_mut(run.vbucket) {
                 Some(replica) => replica.accept(run.leader_epoch, run.first, u64::from(run.count), run.epoch),
                 None => Err(not_attached),
             };
             if let Err(source) = accepted {
                 for accepted in runs.iter().take(at).rev() {
-                    if let Some(replica) = self.replica_mut(accepted.vbucket) {
+                    if let Some(replica) = self.logs.replica_mut(accepted.vbucket) {
                         replica.retract(accepted.first);
                     }
                 }
@@ -324,7 +296,7 @@ impl Follower<'_> {
             for origin in origins {
                 let offset = run.first.plus(u64::from(origin.first));
                 let noted = SequenceRun { first: origin.sequence, count: u64::from(origin.count), offset };
-                if let Some(replica) = self.replica_mut(run.vbucket) {
+                if let Some(replica) = self.logs.replica_mut(run.vbucket) {
                     replica.note_producer(origin.producer, noted);
                 }
             }
@@ -335,7 +307,7 @@ impl Follower<'_> {
             let messages = offsets.iter().skip(origin.first as usize).take(origin.count as usize);
             for (number, (vbucket, offset)) in (0..).zip(messages) {
                 let noted = SequenceRun { first: origin.sequence.plus(number), count: 1, offset: *offset };
-                if let Some(replica) = self.replica_mut(*vbucket) {
+                if let Some(replica) = self.logs.replica_mut(*vbucket) {
                     replica.note_producer(origin.producer, noted);
                 }
             }
@@ -352,21 +324,21 @@ impl Follower<'_> {
         }
         for (vbucket, states, retry_keys, entry) in checked {
             if self.follows_in(vbucket, leader, Epoch(entry.epoch))
-                && let Some(replica) = self.replica_mut(vbucket)
+                && let Some(replica) = self.logs.replica_mut(vbucket)
             {
                 replica.restore_producers(states, entry.has_forgotten);
                 *replica.retry_keys_mut() = retry_keys;
                 replica.commit_to(Offset(entry.high_watermark));
                 replica.note_synced(Epoch(entry.epoch));
             }
-            self.count_producers(vbucket);
+            self.producers.count(self.logs, vbucket);
         }
         Ok(synced.seq)
     }
 
     /// Whether this node's replica of a vbucket accepts messages from this leader in this epoch.
     pub(crate) fn follows_in(&self, vbucket: VBucketId, leader: Member, epoch: Epoch) -> bool {
-        let role = self.replica(vbucket).map(Replica::role);
+        let role = self.logs.replica(vbucket).map(Replica::role);
         matches!(role, Some(Role::Follower(following)) if *following == Following { epoch, leader, is_attached: true })
     }
 
@@ -392,7 +364,7 @@ impl Follower<'_> {
         for (number, high) in notice.vbuckets.iter().zip(&notice.high_watermarks) {
             let vbucket = vbucket_of(*number, self.vbuckets)?;
             self.commit_to(leader, vbucket, Offset(*high));
-            self.pending.note_uneven();
+            self.logs.pending.note_uneven();
         }
         if !notice.vbuckets.is_empty() {
             self.forget_committed(id);
@@ -406,7 +378,7 @@ impl Follower<'_> {
     /// `handle_committed` removes the block itself. This function handles the second case.
     fn forget_committed(&mut self, id: InboundId) {
         let link = self.from_leaders.link_mut(id);
-        let replicas = &*self.replicas;
+        let replicas = &self.logs.replicas;
         let is_committed = |run: &Run| {
             let replica = replicas.get(run.vbucket).and_then(Option::as_ref);
             replica.is_none_or(|replica| replica.log().high_watermark() >= run.end())
@@ -417,25 +389,11 @@ impl Follower<'_> {
     }
 
     fn commit_to(&mut self, leader: Member, vbucket: VBucketId, to: Offset) {
-        if let Some(replica) = self.replica_mut(vbucket)
+        if let Some(replica) = self.logs.replica_mut(vbucket)
             && is_following(replica.role(), leader)
         {
             replica.commit_to(to);
         }
-    }
-
-    fn count_producers(&mut self, vbucket: VBucketId) {
-        let replica = self.replicas.get(vbucket).and_then(Option::as_ref);
-        self.producers.set(vbucket, replica.map(Replica::dedup));
-    }
-
-    /// `None` also for a vbucket that does not exist, because the number can come from the messages of a faulty leader.
-    fn replica(&self, vbucket: VBucketId) -> Option<&Replica> {
-        self.replicas.get(vbucket).and_then(Option::as_ref)
-    }
-
-    fn replica_mut(&mut self, vbucket: VBucketId) -> Option<&mut Replica> {
-        self.replicas.get_mut(vbucket).and_then(Option::as_mut)
     }
 }
 

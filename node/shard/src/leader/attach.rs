@@ -32,7 +32,8 @@ impl Leader<'_> {
             }
             let member = session.member;
             let log = log_summary(&summary)?;
-            if let Some(survey) = self.replica_mut(vbucket).and_then(Replica::leader_mut).and_then(|it| it.survey_mut())
+            if let Some(survey) =
+                self.logs.replica_mut(vbucket).and_then(Replica::leader_mut).and_then(|it| it.survey_mut())
             {
                 survey.note(member, log);
                 self.leading.request_round();
@@ -67,7 +68,7 @@ impl Leader<'_> {
         summary: &Summary,
         log: &LogSummary,
     ) -> Option<Attachment> {
-        let replica = held(self.replicas, vbucket);
+        let replica = held(&self.logs.replicas, vbucket);
         if self.cluster.assignment(vbucket).is_first_lineage {
             return Some(replica.attachment(log));
         }
@@ -94,7 +95,7 @@ impl Leader<'_> {
             return;
         }
         let entry = |(vbucket, attachment): &(VBucketId, Attachment)| {
-            let replica = held(self.replicas, *vbucket);
+            let replica = held(&self.logs.replicas, *vbucket);
             BeginVBucket {
                 vbucket: u32::from(vbucket.0),
                 epoch: replica.epoch().0,
@@ -125,7 +126,7 @@ impl Leader<'_> {
         // A follower outside the ISR may have discarded its log, and with it messages that it had acknowledged. So
         // forget its earlier acknowledgements.
         for (vbucket, _) in begins {
-            let leader = self.replica_mut(*vbucket).and_then(Replica::leader_mut);
+            let leader = self.logs.replica_mut(*vbucket).and_then(Replica::leader_mut);
             if let Some(leader) = leader.filter(|leader| !leader.isr().members.contains(&member)) {
                 leader.forget(member);
             }

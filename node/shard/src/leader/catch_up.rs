@@ -174,7 +174,7 @@ impl Leader<'_> {
         let restarts: Vec<(VBucketId, Attachment)> = behind
             .iter()
             .filter_map(|(vbucket, next)| {
-                let start = held(self.replicas, *vbucket).log().start();
+                let start = held(&self.logs.replicas, *vbucket).log().start();
                 (*next < start).then_some((*vbucket, Attachment::Restart { start }))
             })
             .collect();
@@ -212,7 +212,7 @@ impl Leader<'_> {
         let (mut looked, mut work) = (0, 0);
         while at < tail && chunk.part.len() < bytes && looked < 4 * CHUNK_BYTES_MAX && self.feed.hole(at).is_none() {
             if let Some(block) = self.feed.block(at) {
-                let has_some = collect(session, Turn::InPass, self.replicas, block, &[], &mut chunk);
+                let has_some = collect(session, Turn::InPass, &self.logs.replicas, block, &[], &mut chunk);
                 work += if has_some { work_of(block) } else { SKIPPED };
                 looked += if has_some { block.framed.len() } else { SKIPPED };
             }
@@ -231,7 +231,7 @@ impl Leader<'_> {
         while let Some((vbucket, hole)) = self.feed.hole(pass.at) {
             pass.at.0 += 1;
             let Stage::Behind { begun, next, turn: turn @ Turn::InPass } = session.stage(vbucket) else { continue };
-            let replica = held(self.replicas, vbucket);
+            let replica = held(&self.logs.replicas, vbucket);
             if next == hole.start && replica.log().holes().contains(&hole) {
                 session.set_stage(vbucket, Stage::Behind { begun, next: hole.end, turn });
                 holes.push(Hole { vbucket: vbucket.0.into(), epoch: replica.epoch().0, from: next.0, to: hole.end.0 });
@@ -254,9 +254,9 @@ impl Leader<'_> {
     fn finish(&mut self, id: SessionId, turn: Turn, out: &mut Outbox) {
         let now = self.now;
         let session = self.leading.session_mut(id);
-        for sealed in self.pending.iter() {
+        for sealed in self.logs.pending.iter() {
             let mut chunk = Chunk::default();
-            collect(session, turn, self.replicas, &sealed.block, &sealed.origins, &mut chunk);
+            collect(session, turn, &self.logs.replicas, &sealed.block, &sealed.origins, &mut chunk);
             send(session, id, now, chunk, out);
         }
         let mut synced = SyncedChunk::default();
@@ -266,7 +266,7 @@ impl Leader<'_> {
             if of != turn {
                 continue;
             }
-            let replica = held(self.replicas, vbucket);
+            let replica = held(&self.logs.replicas, vbucket);
             if next != replica.log().end() {
                 // The follower still lacks messages, because the shard evicted them before it could send them. The next
                 // pass restarts the follower's log at the leader's log start.

@@ -202,7 +202,7 @@ impl Leader<'_> {
         // holds all committed messages. An earlier advance could commit messages that a joining follower lacks. Once
         // the follower is in a proposal, the high watermark waits for it.
         for vbucket in findings.released {
-            if let Some(replica) = self.replica_mut(vbucket) {
+            if let Some(replica) = self.logs.replica_mut(vbucket) {
                 replica.advance_high_watermark();
             }
         }
@@ -247,8 +247,8 @@ impl Leader<'_> {
         let candidates: Vec<(SessionId, Member)> =
             sessions.iter().copied().filter(|(id, member)| live(id) && may_enter(member)).collect();
         let is_alone = self.is_cut_off(vbucket, leaving);
-        let high_watermark = held(self.replicas, vbucket).log().high_watermark();
-        let Some(leader) = self.replicas.at_mut(vbucket).as_mut().and_then(Replica::leader_mut) else {
+        let high_watermark = held(&self.logs.replicas, vbucket).log().high_watermark();
+        let Some(leader) = self.logs.replicas.at_mut(vbucket).as_mut().and_then(Replica::leader_mut) else {
             unreachable!("the map names this shard as the leader of vbucket {vbucket}, but its replica does not lead");
         };
         let is_outside = |(_, member): &&(SessionId, Member)| !leader.isr().members.contains(member);
@@ -307,7 +307,7 @@ impl Leader<'_> {
         }
         self.leading.extended_at = self.now;
         for (vbucket, assignment) in self.cluster.led() {
-            let replica = held(self.replicas, vbucket);
+            let replica = held(&self.logs.replicas, vbucket);
             if let Some(end) = extension_due(assignment.lineage_end, replica.log().end()) {
                 out.proposals.extend.push((vbucket, assignment.epoch, end));
             }

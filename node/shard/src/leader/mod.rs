@@ -3,15 +3,14 @@
 //! First the leader *attaches* each follower: it determines the offset at which the follower's log continues. Then the
 //! leader sends blocks and handles the acknowledgements. When blocks are committed, it notifies the followers.
 //!
-//! [`Leader`] neither seals nor delivers blocks. When a step needs that, the caller in [`crate::links`] does it.
+//! [`Leader`] neither seals nor delivers blocks. When a step needs that, the caller in `shard/links.rs` does it.
 
 mod aside;
 mod attach;
 mod catch_up;
-mod confirm;
 mod isr;
 mod pace;
-pub(crate) mod read;
+mod read;
 mod recovery;
 mod strain;
 mod values;
@@ -38,15 +37,15 @@ pub(crate) use self::catch_up::encode_producer;
 pub(crate) use self::isr::IDLE_AFTER;
 pub use self::isr::{IDLE_PERIOD, TICK};
 use self::pace::Pace;
+use self::read::Reads;
 pub(crate) use self::recovery::Verdict;
 use crate::cluster_view::{Assignment, ClusterView};
 use crate::config::ShardConfig;
-use crate::follower::FromLeaders;
 use crate::ids::SessionId;
+use crate::logs::Logs;
 use crate::logs::block::{Part, origins_of, part_of};
 use crate::logs::open_block::{Origin, Sealed};
-use crate::logs::pending::Pending;
-use crate::logs::writers::{SetId, Writers};
+use crate::logs::writers::SetId;
 use crate::outbox::{Frame, Outbox};
 
 /// The nominal size of a frame without messages, such as a ping. The leader uses it when it counts a link's
@@ -74,6 +73,7 @@ pub(crate) struct Leading {
     extended_at: Timestamp,
     /// The led vbuckets with copies that the steward may drop only after a release.
     releases: BTreeMap<VBucketId, recovery::Release>,
+    pub(crate) reads: Reads,
 }
 
 /// Replicates the vbuckets that a shard leads. Borrows only the necessary components of [`crate::Shard`].
@@ -83,10 +83,7 @@ pub(crate) struct Leader<'a> {
     pub(crate) cluster: &'a ClusterView,
     pub(crate) feed: &'a Feed,
     pub(crate) retained: &'a Retained,
-    pub(crate) writers: &'a Writers,
-    pub(crate) pending: &'a Pending,
-    pub(crate) from_leaders: &'a FromLeaders,
-    pub(crate) replicas: &'a mut VBucketMap<Option<Replica>>,
+    pub(crate) logs: &'a mut Logs,
     pub(crate) leading: &'a mut Leading,
 }
 
@@ -128,7 +125,9 @@ impl Leading {
     }
 
     /// Replaces the full shares of a follower, and forgets those of closed links.
-    pub(crate) fn set_full_shares(&mut self, link: SessionId, users: Vec<UserId>) {
+    pub(crate) fn set_full_shares(&mut self, link: SessionId, ack: &Ack) {
+        let users: Vec<_> =
+            ack.short_shares.iter().filter(|share| share.is_full).map(|share| UserId(share.user)).collect();
         self.full_shares.retain(|id, _| *id != link && self.sessions.contains_key(id));
         if !users.is_empty() {
             self.full_shares.insert(link, users);
@@ -275,7 +274,7 @@ impl Leader<'_> {
                 self.config.memory.count_advance();
             }
         }
-        let (member, replicas) = (session.member, &mut *self.replicas);
+        let (member, replicas) = (session.member, &mut self.logs.replicas);
         let mut has_moved = false;
         let mut has_joiner = false;
         let is_sane = session.handle_ack(self.now, seq, |vbucket, end| {
@@ -314,11 +313,11 @@ impl Leader<'_> {
     /// the block without that vbucket's messages.
     pub(crate) fn send_block(&mut self, set: SetId, sealed: &mut Sealed, out: &mut Outbox) {
         self.leading.pace.note_block(&sealed.block);
-        if self.leading.sessions.is_empty() || self.writers.nodes(set).is_empty() {
+        if self.leading.sessions.is_empty() || self.logs.writers.nodes(set).is_empty() {
             return;
         }
         let mut meta: Option<Replicated> = None;
-        let nodes = self.writers.nodes(set);
+        let nodes = self.logs.writers.nodes(set);
         for (id, session) in &mut self.leading.sessions {
             if !nodes.contains(&session.member.node) {
                 continue;
@@ -326,14 +325,14 @@ impl Leader<'_> {
             let is_live = |vbucket| session.stage(vbucket).is_live();
             if session.is_settled() || sealed.block.runs.iter().all(|run| is_live(run.vbucket)) {
                 let block = &sealed.block;
-                let meta = meta.get_or_insert_with(|| meta_of(block, &sealed.origins, self.replicas));
+                let meta = meta.get_or_insert_with(|| meta_of(block, &sealed.origins, &self.logs.replicas));
                 let body = block.framed.slice(PREFIX_LEN..);
                 meta.seq = session.send(self.now, body.len(), false, Ends::Runs(block.runs.clone()));
                 meta.committed = session.notices.take();
                 sealed.sent.push((*id, meta.seq));
                 out.to_followers.push((*id, Frame { head: encode_block(meta, body.len()), body }));
             } else if let Some(Part { block, numbers }) = part_of(&sealed.block, |vbucket, _| is_live(vbucket)) {
-                let mut meta = meta_of(&block, &origins_of(&sealed.origins, &numbers), self.replicas);
+                let mut meta = meta_of(&block, &origins_of(&sealed.origins, &numbers), &self.logs.replicas);
                 let body = block.framed.slice(PREFIX_LEN..);
                 meta.seq = session.send(self.now, body.len(), false, Ends::Runs(block.runs));
                 meta.committed = session.notices.take();
@@ -392,11 +391,7 @@ impl Leader<'_> {
     }
 
     fn replica(&self, vbucket: VBucketId) -> Option<&Replica> {
-        self.replicas.at(vbucket).as_ref()
-    }
-
-    fn replica_mut(&mut self, vbucket: VBucketId) -> Option<&mut Replica> {
-        self.replicas.at_mut(vbucket).as_mut()
+        self.logs.replicas.at(vbucket).as_ref()
     }
 }
 

@@ -1,4 +1,4 @@
-//! The leader's side of a [recovery](crate::recovery): it waits for all copies, and hands the lead to the best one.
+//! The leader's side of a [recovery](crate::roles::recovery): it waits for all copies, and hands the lead to the best one.
 //!
 //! The handover needs no command of its own, so nodes of all versions can apply it. The leader makes the best replica
 //! the only other member of the ISR, and resigns.
@@ -45,7 +45,7 @@ impl Leader<'_> {
         if !self.cluster.awaited(vbucket, survey).is_empty() {
             return Some(Verdict::Wait);
         }
-        let own = LogSummary { lacks_values: self.from_leaders.lacks_values(vbucket), ..replica.summary() };
+        let own = LogSummary { lacks_values: self.logs.lacks_values(vbucket), ..replica.summary() };
         let better = survey.better_than(&own, |member| self.cluster.is_candidate(vbucket, member));
         Some(better.map_or(Verdict::Open, Verdict::HandOver))
     }
@@ -70,7 +70,7 @@ impl Leader<'_> {
             Verdict::Wait if round.is_again || self.cluster.awaits_dead_node(vbucket) => None,
             Verdict::Wait | Verdict::Open => return,
         };
-        let Some(leader) = self.replica_mut(vbucket).and_then(Replica::leader_mut) else { return };
+        let Some(leader) = self.logs.replica_mut(vbucket).and_then(Replica::leader_mut) else { return };
         let leaves: Vec<Member> = leader.isr().members.iter().copied().filter(|it| Some(*it) != heir).collect();
         if let Some(proposal) = leader.proposed() {
             out.proposals.isr_changes.extend(round.is_again.then(|| change(vbucket, proposal)));
@@ -145,7 +145,7 @@ impl Leader<'_> {
     /// it catches up.
     pub(super) fn expel(&mut self, vbucket: VBucketId, member: Member, out: &mut Outbox) {
         if out.proposals.isr_changes.len() < BATCH_MAX
-            && let Some(leader) = self.replica_mut(vbucket).and_then(Replica::leader_mut)
+            && let Some(leader) = self.logs.replica_mut(vbucket).and_then(Replica::leader_mut)
             && let Some(proposal) = leader.propose(&[], &[member])
         {
             out.proposals.isr_changes.push(change(vbucket, proposal));

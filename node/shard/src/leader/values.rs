@@ -41,7 +41,7 @@ impl Leader<'_> {
                 values += 1;
             };
             bytes += messages.len();
-            let epoch = held(self.replicas, vbucket).epoch();
+            let epoch = held(&self.logs.replicas, vbucket).epoch();
             frames.push(Values {
                 vbucket: u32::from(vbucket.0),
                 epoch: epoch.0,

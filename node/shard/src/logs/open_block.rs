@@ -78,6 +78,14 @@ pub(crate) struct Sealed {
     pub(crate) sent: Vec<(SessionId, u64)>,
 }
 
+impl Sealed {
+    /// A block that this shard has not written as a leader, so that no reply waits for it.
+    #[inline]
+    pub(crate) fn new(block: Block, origins: Vec<Origin>) -> Self {
+        Self { kept: Kept::of(&block), block, origins, entries: Vec::new(), waiting: Vec::new(), sent: Vec::new() }
+    }
+}
+
 /// A block to which the shard still appends messages.
 #[derive(Debug)]
 pub(crate) struct OpenBlock {

@@ -8,12 +8,11 @@
 //! Without one, it spares a bounded amount, and then evicts from the largest spared histories.
 
 use super::order::{Evictor, Round, SPARING_PACE};
-use super::{apart_bytes, cost};
+use super::{Allocator, apart_bytes, cost};
 use crate::budget::Stamp;
 use crate::config::ShardConfig;
 use crate::outbox::Outbox;
 use crate::post::Item;
-use crate::shard::Shard;
 
 /// The most memory that one call spares when the node has no reserve.
 const URGENT_SPARING_BYTES_MAX: usize = 16 << 20;
@@ -24,7 +23,7 @@ const THINNED_ARENAS_MAX: usize = 4;
 /// The fixed margin of the process covers the allocator's waste for values and groups of this size.
 const COVERED_BYTES: usize = 32 << 20;
 
-/// The state of one call of [`Shard::free`].
+/// The state of one call of [`Allocator::free`].
 #[derive(Default)]
 struct Attempt {
     spared_bytes: usize,
@@ -35,12 +34,13 @@ struct Attempt {
     largest: Round,
 }
 
-impl Shard {
+impl Allocator<'_> {
     /// Evicts blocks if the node's memory is full.
+    #[inline]
     pub(crate) fn enforce_budget(&mut self, out: &mut Outbox) {
         self.keep_census_fresh();
-        let ShardConfig { memory, shard, .. } = &self.config;
-        if memory.sum_of_others(*shard).used_bytes + self.memory_used() > self.goal_bytes() {
+        let ShardConfig { memory, shard, .. } = self.config;
+        if memory.sum_of_others(*shard).used_bytes + self.used_bytes() > self.goal_bytes() {
             self.free(None, out);
         }
         self.memory.order.end_step();
@@ -48,7 +48,7 @@ impl Shard {
 
     /// Call this regularly, so that the other shards know the histories of a quiet shard.
     pub(crate) fn renew_census(&mut self) {
-        if self.memory.order.may_have_changed(&self.config) {
+        if self.memory.order.may_have_changed(self.config) {
             self.take_census();
         }
     }
@@ -69,22 +69,6 @@ impl Shard {
         self.cut_holders(out);
     }
 
-    /// The node's memory that the history cannot use.
-    pub(crate) fn unevictable_bytes(&self) -> usize {
-        self.value_and_group_bytes() + self.memory.order.waste_bytes
-    }
-
-    fn value_and_group_bytes(&self) -> usize {
-        let own = self.delivery.retained();
-        let others = self.config.memory.sum_of_others(self.config.shard);
-        let values = own.value_bytes() + own.evictable().bytes() + others.value_bytes + others.evictable_bytes;
-        let in_shares = own
-            .evictable()
-            .of_shares()
-            .map(|(share, pool)| share.used_bytes() + share.evictable_bytes().saturating_sub(pool.kept_bytes()));
-        values + in_shares.sum::<usize>() + self.group_usage().bytes
-    }
-
     /// Frees unused arenas, then evicts messages, until the node's memory fits its goal. If `need` is given, an arena
     /// for `need` more bytes has to fit as well. Leaves the rest to other shards when their blocks are older.
     ///
@@ -92,10 +76,10 @@ impl Shard {
     pub(super) fn free(&mut self, need: Option<usize>, out: &mut Outbox) -> bool {
         self.memory.arenas.reclaim();
         let first_block = self.delivery.feed().oldest_recent();
-        if self.memory.order.misses_flood(&self.config) {
+        if self.memory.order.misses_flood(self.config) {
             self.take_census();
         }
-        let bytes_before = self.memory_used();
+        let bytes_before = self.used_bytes();
         let own_growth = need.map_or(0, |need| self.memory.arenas.growth_for(need));
         let mut attempt = Attempt { neutral_bytes: bytes_before.saturating_sub(own_growth), ..Attempt::default() };
         let mut was_full = false;
@@ -104,7 +88,7 @@ impl Shard {
             self.keep_census_fresh();
             let budget = &self.config.memory;
             let growth = need.map_or(0, |need| self.memory.arenas.growth_for(need));
-            let used = budget.sum_of_others(self.config.shard).used_bytes + self.memory_used() + growth;
+            let used = budget.sum_of_others(self.config.shard).used_bytes + self.used_bytes() + growth;
             if used <= self.goal_bytes() {
                 break (true, false);
             }
@@ -114,7 +98,7 @@ impl Shard {
                 || self.evict_spared(&mut attempt)
                 || if fits { self.sweep_in_turn(&mut attempt) } else { self.evict_urgently(&mut attempt) };
             if !has_progress {
-                let is_neutral = growth > 0 && self.memory_used() + growth <= bytes_before;
+                let is_neutral = growth > 0 && self.used_bytes() + growth <= bytes_before;
                 break (fits || is_neutral, true);
             }
         };
@@ -132,7 +116,7 @@ impl Shard {
     /// Asks the shards with unused arenas, or with spared messages that must go, to free them. With `needs_eviction`, also asks
     /// those that must sweep next.
     pub(super) fn ask_to_trim(&self, needs_eviction: bool, out: &mut Outbox) {
-        let ShardConfig { memory, shard, .. } = &self.config;
+        let ShardConfig { memory, shard, .. } = self.config;
         let oldest = self.oldest_elsewhere();
         let large_bytes = self.memory.order.large_bytes();
         for ((other, usage), (_, census)) in memory.others(*shard).zip(memory.censuses(*shard)) {
@@ -156,14 +140,15 @@ impl Shard {
     }
 
     fn keep_census_fresh(&mut self) {
-        if self.memory.order.is_stale(&self.config) {
+        if self.memory.order.is_stale(self.config) {
             self.take_census();
         }
     }
 
     fn take_census(&mut self) {
         self.renew_waste();
-        let room_bytes = self.config.memory.target_bytes().saturating_sub(self.unevictable_bytes());
+        let kept_bytes = self.memory.unevictable_bytes(self.config, self.delivery.retained());
+        let room_bytes = self.config.memory.target_bytes().saturating_sub(kept_bytes);
         self.evictor().take_census(room_bytes);
     }
 
@@ -173,8 +158,8 @@ impl Shard {
     /// them. That wastes about a third of their size. But the history keeps half of its room, and at least the eighth of the
     /// memory with which the turnover counts.
     fn renew_waste(&mut self) {
-        let ShardConfig { memory, shard, shards, .. } = &self.config;
-        let kept_bytes = self.value_and_group_bytes();
+        let ShardConfig { memory, shard, shards, .. } = self.config;
+        let kept_bytes = self.memory.value_and_group_bytes(self.config, self.delivery.retained());
         let pinned_bytes = self.memory.arenas.pinned_bytes() + memory.sum_of_others(*shard).pinned_bytes;
         // An estimate: the other shards do not publish this figure.
         let producer_bytes = self.memory.producers.bytes() * usize::from(*shards);
@@ -203,7 +188,7 @@ impl Shard {
 
     /// The oldest arena of the other shards. A shard does not count if it would spare all its messages.
     fn oldest_elsewhere(&self) -> Option<Stamp> {
-        let ShardConfig { memory, shard, .. } = &self.config;
+        let ShardConfig { memory, shard, .. } = self.config;
         let large_bytes = self.memory.order.large_bytes();
         let others = memory.others(*shard).zip(memory.censuses(*shard));
         others
@@ -218,7 +203,7 @@ impl Shard {
             return true;
         }
         // A shard with a flood frees its own excess when it runs again.
-        if self.memory_used() <= attempt.neutral_bytes && self.oldest_elsewhere().is_some() {
+        if self.used_bytes() <= attempt.neutral_bytes && self.oldest_elsewhere().is_some() {
             return false;
         }
         // Less than an arena would not make room, and can be the whole history of a quiet key. Readers that pin much memory
@@ -253,7 +238,7 @@ impl Shard {
     }
 
     fn evictor(&mut self) -> Evictor<'_> {
-        let Self { config, memory, delivery, replicas, stats, .. } = self;
-        Evictor { config, order: &mut memory.order, delivery, replicas, stats }
+        let Self { config, memory, delivery, logs, stats, .. } = self;
+        Evictor { config, order: &mut memory.order, delivery, replicas: &mut logs.replicas, stats }
     }
 }

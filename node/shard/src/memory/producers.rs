@@ -3,10 +3,12 @@
 
 use broky_proto::id::{VBucketCount, VBucketId};
 use broky_proto::vbucket_map::VBucketMap;
-use broky_replication::Dedup;
+use broky_replication::{Dedup, Replica};
 
 use super::retry_keys::RetryKeyCounts;
 use crate::budget::Budget;
+use crate::logs::Logs;
+use crate::stats::ShardStats;
 
 /// Approximate size of one producer's deduplication state in one vbucket, in bytes.
 const PRODUCER_BYTES: usize = 256;
@@ -24,7 +26,7 @@ pub(crate) struct ProducerCounts {
     sum_max: usize,
     /// Index of the vbucket at which `next_to_forget` continues its search.
     search_from: usize,
-    pub(super) retry_keys: RetryKeyCounts,
+    retry_keys: RetryKeyCounts,
 }
 
 impl ProducerCounts {
@@ -36,7 +38,8 @@ impl ProducerCounts {
     }
 
     /// Counts the producers and the retry keys that a vbucket remembers.
-    pub(crate) fn set(&mut self, vbucket: VBucketId, dedup: Option<&Dedup>) {
+    pub(crate) fn count(&mut self, logs: &Logs, vbucket: VBucketId) {
+        let dedup = logs.replica(vbucket).map(Replica::dedup);
         self.retry_keys.set(vbucket, dedup.map_or(0, |dedup| dedup.retry_keys().count()));
         let count = dedup.map_or(0, Dedup::len);
         // Ignore a vbucket that does not exist. The number can come from a replicated block, and a faulty leader must
@@ -49,13 +52,34 @@ impl ProducerCounts {
         self.sum * PRODUCER_BYTES + self.retry_keys.bytes()
     }
 
+    /// Forgets retry keys until they fit their share of the memory budget.
+    pub(crate) fn forget_retry_keys(&mut self, logs: &mut Logs) {
+        while let Some((vbucket, count)) = self.retry_keys.next_to_forget() {
+            if let Some(replica) = logs.replica_mut(vbucket) {
+                replica.retry_keys_mut().forget_oldest(count);
+            }
+            self.count(logs, vbucket);
+        }
+    }
+
+    /// Forgets producers until the deduplication state fits its share of the memory budget.
+    pub(crate) fn forget_producers(&mut self, logs: &mut Logs, stats: &mut ShardStats) {
+        while let Some(vbucket) = self.next_to_forget() {
+            if !logs.replica_mut(vbucket).is_some_and(Replica::forget_producer) {
+                return;
+            }
+            stats.forgotten_producers += 1;
+            self.count(logs, vbucket);
+        }
+    }
+
     /// Chooses a vbucket that must drop the deduplication state of one producer. `None` while the state of all vbuckets
     /// fits the memory limit.
     ///
     /// Each call compares the next [`FORGET_AMONG`] vbuckets that have producers, in round-robin order, and picks the
     /// one with the most producers. Plain round-robin would also pick a vbucket with a single producer, which may still
     /// be active and need its state for retries.
-    pub(crate) fn next_to_forget(&mut self) -> Option<VBucketId> {
+    fn next_to_forget(&mut self) -> Option<VBucketId> {
         if self.sum <= self.sum_max {
             return None;
         }

@@ -29,7 +29,7 @@ const REPORT_BYTES: usize = 256 << 10;
 
 /// One subscription at its home.
 #[derive(Debug)]
-pub(super) struct Merge {
+pub(crate) struct Merge {
     id: ReaderId,
     sources: Vec<Source>,
     /// The index of the source that the next poll reads first.
@@ -257,11 +257,11 @@ impl Merge {
         is_wanted && !std::mem::replace(&mut self.is_heartbeat_due, true)
     }
 
-    pub(super) fn omit_idle_heartbeats(&mut self) {
+    pub(crate) fn omit_idle_heartbeats(&mut self) {
         self.heartbeats = Heartbeats::AfterMessages(None);
     }
 
-    pub(super) fn add_credit(&mut self, messages: u64) {
+    pub(crate) fn add_credit(&mut self, messages: u64) {
         match &mut self.credit {
             Some(credit) => *credit = credit.saturating_add(messages),
             None => self
@@ -274,7 +274,7 @@ impl Merge {
     }
 
     /// Closes the parts at other shards. Returns the part at this worker's shard, which the caller must close.
-    pub(super) fn close_parts(&mut self, posts: &mut Posts) -> Option<SubscriptionId> {
+    pub(crate) fn close_parts(&mut self, posts: &mut Posts) -> Option<SubscriptionId> {
         self.end(Refusal::new(ErrorCode::Unspecified, "the subscription is closed"));
         let own = self.tell_parts(|| ToPart::Close, posts);
         self.sources = Vec::new();
@@ -282,7 +282,7 @@ impl Merge {
     }
 
     /// Posts an instruction to the parts at other shards. Returns the part at this worker's shard.
-    pub(super) fn tell_parts(&self, instruction: fn() -> ToPart, posts: &mut Posts) -> Option<SubscriptionId> {
+    pub(crate) fn tell_parts(&self, instruction: fn() -> ToPart, posts: &mut Posts) -> Option<SubscriptionId> {
         for source in self.sources.iter().filter(|source| source.own.is_none()) {
             posts.send(source.shard, Item::ToPart(self.id, instruction()));
         }
@@ -293,7 +293,7 @@ impl Merge {
         self.id
     }
 
-    pub(super) fn has_begun(&self) -> bool {
+    pub(crate) fn has_begun(&self) -> bool {
         self.has_begun
     }
 
@@ -301,11 +301,11 @@ impl Merge {
         self.ended.as_ref().is_some_and(|refusal| refusal.code == ErrorCode::MemoryPressure)
     }
 
-    pub(super) fn sent_messages(&self) -> u64 {
+    pub(crate) fn sent_messages(&self) -> u64 {
         self.sent_messages
     }
 
-    pub(super) fn progress(&self) -> HomeProgress {
+    pub(crate) fn progress(&self) -> HomeProgress {
         let queued = self.sources.iter().flat_map(Source::frames);
         HomeProgress {
             sent_messages: self.sent_messages,

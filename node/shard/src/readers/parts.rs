@@ -18,11 +18,12 @@ use std::ops::Bound;
 use broky_delivery::{ArenaId, BlockSeq, Content, Delivery, Framed, Poll, SubscriptionId, Work};
 use broky_proto::error::Refusal;
 
-use crate::chores::{Chore, Pull};
+use super::Readers;
+use crate::chores::{Chore, Chores, Pull};
+use crate::config::ShardConfig;
 use crate::ids::{ReaderId, ShardId};
 use crate::outbox::Outbox;
 use crate::post::{Demand, FromPart, Item, Load, Opening, ToPart};
-use crate::shard::Shard;
 
 /// A part stops posting when the transport has not taken this many bytes: 1 MiB. The window must outlast one turn of a
 /// busy shard, or a fast subscriber would fall behind.
@@ -68,7 +69,7 @@ impl Parts {
         self.table.get_mut(id.index())?.as_mut().filter(|part| part.id == id)
     }
 
-    pub(super) fn of(&self, home: ShardId, after: ReaderId) -> impl Iterator<Item = (ReaderId, SubscriptionId)> {
+    pub(crate) fn of(&self, home: ShardId, after: ReaderId) -> impl Iterator<Item = (ReaderId, SubscriptionId)> {
         let later = self.by_owner.range((Bound::Excluded((home, after)), Bound::Unbounded));
         let parts = later.take_while(move |((of, _), _)| *of == home);
         parts.map(|((_, reader), part)| (*reader, *part))
@@ -121,8 +122,29 @@ impl Parts {
     }
 }
 
-impl Shard {
-    pub(super) fn open_part(
+/// Opens and closes the parts at this shard, and posts their frames to other workers.
+pub(crate) struct Poster<'a> {
+    pub(crate) config: &'a ShardConfig,
+    pub(crate) delivery: &'a mut Delivery,
+    pub(crate) parts: &'a mut Parts,
+    pub(crate) chores: &'a mut Chores,
+}
+
+impl Readers {
+    /// Ends the subscriptions whose transports or queues hold evicted blocks, up to the block `through`.
+    pub(crate) fn cut(&mut self, own: ShardId, delivery: &mut Delivery, through: BlockSeq, out: &mut Outbox) {
+        for id in delivery.end_holders_of_evicted(through) {
+            match self.parts.get_mut(id).map(|part| part.owner) {
+                Some((home, reader)) if home == own => self.handle_from_part(home, reader, FromPart::Cut, out),
+                Some(_) => self.parts.post(delivery, id, FromPart::Cut, out),
+                None => unreachable!("{id:?} is no part of a subscription"),
+            }
+        }
+    }
+}
+
+impl Poster<'_> {
+    pub(crate) fn open_part(
         &mut self,
         owner: Owner,
         opening: &Opening,
@@ -134,7 +156,7 @@ impl Shard {
             Opening::History(key, ranges) => self.delivery.open_part(key.clone(), ranges)?,
         };
         let (has_credit, drops_expired) = (opening.credit().is_some(), matches!(opening, Opening::Client(..)));
-        let Parts { table, by_owner, .. } = &mut self.parts;
+        let Parts { table, by_owner, .. } = self.parts;
         table.resize_with(table.len().max(id.index() + 1), || None);
         if let Some(place) = table.get_mut(id.index()) {
             *place = Some(Part {
@@ -155,7 +177,7 @@ impl Shard {
         Ok(id)
     }
 
-    pub(super) fn close_part(&mut self, id: SubscriptionId) {
+    pub(crate) fn close_part(&mut self, id: SubscriptionId) {
         let Some(part) = self.parts.table.get_mut(id.index()).and_then(Option::take) else {
             unreachable!("{id:?} is closed twice")
         };
@@ -227,16 +249,16 @@ impl Shard {
         let mut work = Work::default();
         while let Some(part) = self.parts.get_mut(id).filter(may_post) {
             if part.has_credit || part.arenas.len() >= ARENAS_MAX || self.parts.copied_bytes > copied_bytes_max {
-                return self.parts.post(&mut self.delivery, id, FromPart::Ready, out);
+                return self.parts.post(self.delivery, id, FromPart::Ready, out);
             }
-            let result = match self.parts.poll(&mut self.delivery, id, None, cluster_ns, &mut work) {
+            let result = match self.parts.poll(self.delivery, id, None, cluster_ns, &mut work) {
                 Poll::Frame(frame) => FromPart::Frame(frame),
                 Poll::Pending => return,
                 Poll::Yield => return self.defer_part(id, Chore::PostFrames(id), out),
                 Poll::Done => FromPart::Done,
                 Poll::Ended(refusal) => FromPart::Ended(refusal),
             };
-            self.parts.post(&mut self.delivery, id, result, out);
+            self.parts.post(self.delivery, id, result, out);
         }
     }
 
@@ -253,13 +275,13 @@ impl Shard {
         pull.steps += 1;
         let mut work = Work::default();
         let demand = loop {
-            match self.parts.poll(&mut self.delivery, id, pull.credit, cluster_ns, &mut work) {
+            match self.parts.poll(self.delivery, id, pull.credit, cluster_ns, &mut work) {
                 Poll::Frame(frame) => {
                     pull.posted.add(&frame);
                     pull.credit = pull.credit.map(|credit| credit - frame.cost());
                     // The home reads no frame behind a milestone until the other parts have answered their pulls.
                     let is_last = pull.posted.bytes >= PULL_BYTES || frame.content == Content::Milestone;
-                    self.parts.post(&mut self.delivery, id, FromPart::Frame(frame), out);
+                    self.parts.post(self.delivery, id, FromPart::Frame(frame), out);
                     if is_last || self.parts.get_mut(id).is_some_and(|part| part.arenas.len() >= ARENAS_MAX) {
                         break Demand::Any;
                     }
@@ -271,31 +293,23 @@ impl Shard {
                 }
                 Poll::Yield => break Demand::Any,
                 Poll::Done => {
-                    self.parts.post(&mut self.delivery, id, FromPart::Done, out);
+                    self.parts.post(self.delivery, id, FromPart::Done, out);
                     break Demand::Any;
                 }
-                Poll::Ended(refusal) => return self.parts.post(&mut self.delivery, id, FromPart::Ended(refusal), out),
+                Poll::Ended(refusal) => return self.parts.post(self.delivery, id, FromPart::Ended(refusal), out),
             }
         };
-        self.parts.post(&mut self.delivery, id, FromPart::Answered(demand), out);
+        self.parts.post(self.delivery, id, FromPart::Answered(demand), out);
+    }
+
+    pub(crate) fn ask_part_for_cursors(&mut self, part: SubscriptionId, out: &mut Outbox) {
+        self.delivery.ask_cursors(part);
+        out.woken_parts.push(part);
     }
 
     fn defer_part(&mut self, id: SubscriptionId, chore: Chore, out: &mut Outbox) {
         let Some(part) = self.parts.get_mut(id) else { unreachable!("{id:?} is closed") };
         part.is_deferred = true;
-        self.defer(chore, out);
-    }
-
-    /// Ends the subscriptions whose transports or queues hold evicted blocks, up to the block `through`.
-    pub(crate) fn cut_readers(&mut self, through: BlockSeq, out: &mut Outbox) {
-        for id in self.delivery.end_holders_of_evicted(through) {
-            match self.parts.get_mut(id).map(|part| part.owner) {
-                Some((home, reader)) if home == self.config.shard => {
-                    self.handle_from_part(home, reader, FromPart::Cut, out)
-                }
-                Some(_) => self.parts.post(&mut self.delivery, id, FromPart::Cut, out),
-                None => unreachable!("{id:?} is no part of a subscription"),
-            }
-        }
+        self.chores.defer(chore, out);
     }
 }

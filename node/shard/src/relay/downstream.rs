@@ -7,92 +7,61 @@
 //! A subscribing node can also request older messages (*history*). For each such request, the leader opens a temporary
 //! subscription, which ends after the requested offsets.
 
-use broky_delivery::{InterestKey, Range, RelayId, Relayed};
+use broky_delivery::{Delivery, InterestKey, Range, RelayId, Relayed};
 use broky_proto::data_v1::{
     History, HistoryRange, Left, Passed, RelayedBlock, RelayedGap, Spans, Wanted, Watching, to_owner, to_relay,
 };
 use broky_proto::error::Refusal;
 use broky_proto::frame::PREFIX_LEN;
-use broky_proto::id::{Lineage, Offset};
+use broky_proto::id::{Lineage, Offset, VBucketCount, VBucketId};
 use broky_proto::relay::{Span, encode_relayed, encode_to_relay};
 use broky_proto::replicate::{PeerError, vbucket as vbucket_of};
 
-use crate::ids::ReaderId;
-use crate::outbox::{Frame, Outbox};
+use crate::outbox::Frame;
 use crate::post::Opening;
-use crate::shard::Shard;
 
-impl Shard {
-    /// Opens a link on which this node relays messages to another node.
-    pub fn open_relay(&mut self) -> RelayId {
-        self.delivery.relays().open()
-    }
-
-    /// Closes a link on which this node relays messages.
-    pub fn close_relay(&mut self, id: RelayId) {
-        self.delivery.relays().close(id);
-    }
-
-    /// Handles a frame from a node to which this node relays messages.
-    ///
-    /// # Errors
-    /// The other node has broken the protocol. The caller must close the link.
-    pub fn handle_to_upstream(
-        &mut self,
-        id: RelayId,
-        frame: to_owner::Frame,
-        out: &mut Outbox,
-    ) -> Result<(), PeerError> {
-        match frame {
-            to_owner::Frame::Want(want) => {
-                let key = InterestKey::parse(&want.patterns, &want.key_partitions)
-                    .map_err(|refusal| PeerError::Malformed(refusal.reason))?;
-                self.delivery.relays().add_interest(id, want.interest, key);
-            }
-            to_owner::Frame::Unwant(unwant) => self.delivery.relays().remove_interest(id, unwant.interest),
-            to_owner::Frame::Watch(watch) => {
-                for asked in watch.vbuckets {
-                    let vbucket = vbucket_of(asked.vbucket, self.config.vbuckets)?;
-                    let from = asked.has_position.then_some((Lineage(asked.lineage), Offset(asked.offset)));
-                    self.delivery.relays().watch(id, vbucket, asked.watch, from);
-                }
-            }
-            to_owner::Frame::Unwatch(unwatch) => {
-                for number in unwatch.vbuckets {
-                    self.delivery.relays().unwatch(id, vbucket_of(number, self.config.vbuckets)?);
-                }
+/// Changes the interests or the watched vbuckets of a relay.
+pub(crate) fn handle_request(
+    delivery: &mut Delivery,
+    vbuckets: VBucketCount,
+    id: RelayId,
+    frame: to_owner::Frame,
+) -> Result<(), PeerError> {
+    match frame {
+        to_owner::Frame::Want(want) => {
+            let key = InterestKey::parse(&want.patterns, &want.key_partitions)
+                .map_err(|refusal| PeerError::Malformed(refusal.reason))?;
+            delivery.relays().add_interest(id, want.interest, key);
+        }
+        to_owner::Frame::Unwant(unwant) => delivery.relays().remove_interest(id, unwant.interest),
+        to_owner::Frame::Watch(watch) => {
+            for asked in watch.vbuckets {
+                let vbucket = vbucket_of(asked.vbucket, vbuckets)?;
+                let from = asked.has_position.then_some((Lineage(asked.lineage), Offset(asked.offset)));
+                delivery.relays().watch(id, vbucket, asked.watch, from);
             }
         }
-        self.wake_relays(out);
-        Ok(())
+        to_owner::Frame::Unwatch(unwatch) => {
+            for number in unwatch.vbuckets {
+                delivery.relays().unwatch(id, vbucket_of(number, vbuckets)?);
+            }
+        }
     }
+    Ok(())
+}
 
-    /// The next frame to relay to another node. After `None`, poll again when [`Outbox::wake_relays`] lists `id`.
-    pub fn poll_relay(&mut self, id: RelayId) -> Option<Frame> {
-        Some(frame_of(self.delivery.relays().poll(id)?))
-    }
-
-    pub(crate) fn wake_relays(&mut self, out: &mut Outbox) {
-        out.wake_relays.append(&mut self.delivery.relays().take_woken());
-    }
-
-    /// Serves another node's request for history: messages from before a client subscribed at that node. Returns a
-    /// subscription, which the caller polls like any other.
-    ///
-    /// # Errors
-    /// This node cannot serve the history.
-    pub fn open_history(&mut self, history: &History, out: &mut Outbox) -> Result<ReaderId, Refusal> {
-        let key = InterestKey::parse(&history.patterns, &history.key_partitions)?;
-        let range = |it: &HistoryRange| {
-            let vbucket = vbucket_of(it.vbucket, self.config.vbuckets).ok()?;
-            let from = it.has_from.then_some(Offset(it.from));
-            Some((vbucket, Range { lineage: Lineage(it.lineage), from, to: Offset(it.to), is_latest: it.is_latest }))
-        };
-        let ranges: Vec<_> = history.ranges.iter().filter_map(range).collect();
-        // A node of version 0.2.0 asks one worker for the vbuckets of all shards.
-        let vbuckets = ranges.iter().map(|(vbucket, _)| *vbucket).collect();
-        self.open_reader(Opening::History(key, ranges), Some(vbuckets), out)
-    }
+/// The subscription that serves a request for history, and its vbuckets.
+pub(crate) fn opening_of(history: &History, count: VBucketCount) -> Result<(Opening, Vec<VBucketId>), Refusal> {
+    let key = InterestKey::parse(&history.patterns, &history.key_partitions)?;
+    let range = |it: &HistoryRange| {
+        let vbucket = vbucket_of(it.vbucket, count).ok()?;
+        let from = it.has_from.then_some(Offset(it.from));
+        Some((vbucket, Range { lineage: Lineage(it.lineage), from, to: Offset(it.to), is_latest: it.is_latest }))
+    };
+    let ranges: Vec<_> = history.ranges.iter().filter_map(range).collect();
+    // A node of version 0.2.0 asks one worker for the vbuckets of all shards.
+    let vbuckets = ranges.iter().map(|(vbucket, _)| *vbucket).collect();
+    Ok((Opening::History(key, ranges), vbuckets))
 }
 
 fn spans_of(spans: &[Span]) -> Spans {
@@ -101,7 +70,7 @@ fn spans_of(spans: &[Span]) -> Spans {
     all
 }
 
-fn frame_of(relayed: Relayed) -> Frame {
+pub(crate) fn frame_of(relayed: Relayed) -> Frame {
     let frame = match relayed {
         Relayed::Block { framed, messages, has_system, has_ttl, spans } => {
             let body = framed.slice(PREFIX_LEN.min(framed.len())..);

@@ -1,9 +1,9 @@
 //! Requests older messages (*history*) from the leaders of vbuckets, for subscriptions at this node that start in the
-//! past. When a request fails, the shard repeats it. For its own vbuckets, it asks [another replica](super::copied).
+//! past. When a request fails, the shard repeats it. For its own vbuckets, it asks [another replica](crate::feed::copied).
 
 use std::collections::BTreeMap;
 
-use broky_delivery::{HEARTBEAT_SLOTS, Range, SubscriptionId};
+use broky_delivery::{Delivery, HEARTBEAT_SLOTS, Range, SubscriptionId};
 use broky_proto::data_v1::{History, HistoryRange};
 use broky_proto::error::Refusal;
 use broky_proto::frame;
@@ -12,9 +12,10 @@ use broky_proto::v1::{self, ErrorCode};
 use bytes::Bytes;
 use prost::Message as _;
 
+use crate::cluster_view::ClusterView;
+use crate::feed::copied::Copied;
 use crate::ids::HistoryId;
 use crate::outbox::Outbox;
-use crate::shard::Shard;
 
 type Ranges = Vec<(VBucketId, Range)>;
 
@@ -51,16 +52,38 @@ struct Gaps {
     gaps: Vec<v1::Gap>,
 }
 
-impl Shard {
-    /// Whether a subscription at this node waits for older messages from another node.
-    #[must_use]
-    pub fn has_histories(&self) -> bool {
-        !self.upstreams.histories.open.is_empty() || !self.upstreams.histories.waiting.is_empty()
+/// Fetches history from other nodes.
+pub(crate) struct Fetcher<'a> {
+    pub(crate) me: Member,
+    pub(crate) cluster: &'a ClusterView,
+    pub(crate) delivery: &'a mut Delivery,
+    pub(crate) histories: &'a mut Histories,
+    pub(crate) copied: &'a mut Copied,
+}
+
+impl Histories {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.open.is_empty() && self.waiting.is_empty()
     }
 
+    pub(crate) fn is_unheard(&self, name: HistoryId, delivery: &Delivery) -> bool {
+        let open = self.open.get(&name);
+        open.is_some_and(|Request { id, vbuckets, .. }| delivery.filling(*id).is_some_and(|it| it.is_unheard(vbuckets)))
+    }
+
+    pub(crate) fn backlog(&self, name: HistoryId, delivery: &Delivery) -> Option<usize> {
+        let request = self.open.get(&name).filter(|it| !it.vbuckets.is_empty())?;
+        let backlog = delivery.filling(request.id)?.backlog(&request.vbuckets);
+        // Otherwise a slow reader would make a replica look silent.
+        Some(if request.has_fallback && !request.is_answered { 0 } else { backlog })
+    }
+}
+
+impl Fetcher<'_> {
     /// Requests older messages from other nodes, for subscriptions that start in the past.
+    #[inline]
     pub(crate) fn ask_for_histories(&mut self, out: &mut Outbox) {
-        let mut wanted = std::mem::take(&mut self.upstreams.histories.waiting);
+        let mut wanted = std::mem::take(&mut self.histories.waiting);
         wanted.append(&mut self.delivery.take_fills());
         for (id, ranges) in wanted {
             let Some(interest) = self.delivery.interest(id) else { continue };
@@ -69,8 +92,13 @@ impl Shard {
             let mut waiting = Vec::new();
             for (vbucket, range) in ranges {
                 let has_fallback = !range.is_latest && self.cluster.is_in_sync(vbucket);
-                match if has_fallback { Some(self.choose_replica(vbucket)) } else { self.cluster.leader_of(vbucket) } {
-                    Some(source) if source == self.config.me => {
+                let source = if has_fallback {
+                    Some(self.copied.choose_replica(self.me, &self.cluster.assignment(vbucket).isr, self.delivery))
+                } else {
+                    self.cluster.leader_of(vbucket)
+                };
+                match source {
+                    Some(source) if source == self.me => {
                         // End the subscription: when the client opens it again, it reads the history from this node's
                         // memory.
                         let reason = format!("no other node can send the history of vbucket {vbucket}");
@@ -82,14 +110,14 @@ impl Shard {
                 }
             }
             if !waiting.is_empty() {
-                self.upstreams.histories.waiting.push((id, waiting));
+                self.histories.waiting.push((id, waiting));
             }
             for ((member, has_fallback), ranges) in by_member {
-                self.upstreams.histories.next += 1;
-                let name = HistoryId(self.upstreams.histories.next);
+                self.histories.next += 1;
+                let name = HistoryId(self.histories.next);
                 let vbuckets = ranges.iter().map(|(vbucket, _)| *vbucket).collect();
                 let request = Request { id, vbuckets, member, has_fallback, is_answered: false, waited_slots: 0 };
-                self.upstreams.histories.open.insert(name, request);
+                self.histories.open.insert(name, request);
                 let ranges = ranges.iter().map(|(vbucket, range)| HistoryRange {
                     vbucket: u32::from(vbucket.0),
                     lineage: range.lineage.0,
@@ -105,9 +133,8 @@ impl Shard {
         }
     }
 
-    /// Queues older messages from another node for the subscription that requested them.
-    pub fn handle_history(&mut self, name: HistoryId, delivery: Bytes, out: &mut Outbox) {
-        let Some(request) = self.upstreams.histories.open.get_mut(&name).filter(|it| !it.vbuckets.is_empty()) else {
+    pub(crate) fn handle_history(&mut self, name: HistoryId, delivery: Bytes, out: &mut Outbox) {
+        let Some(request) = self.histories.open.get_mut(&name).filter(|it| !it.vbuckets.is_empty()) else {
             return;
         };
         (request.is_answered, request.waited_slots) = (true, 0);
@@ -119,22 +146,21 @@ impl Shard {
         }
     }
 
-    /// Handles the end of a stream of older messages from another node. `is_whole` is false when the stream broke.
-    pub fn handle_history_end(&mut self, name: HistoryId, is_whole: bool, out: &mut Outbox) {
+    pub(crate) fn handle_history_end(&mut self, name: HistoryId, is_whole: bool, out: &mut Outbox) {
         let has_failed = |it: &Request| it.has_fallback && !it.is_answered && self.delivery.filling(it.id).is_some();
-        if self.upstreams.histories.open.get(&name).is_some_and(has_failed) {
+        if self.histories.open.get(&name).is_some_and(has_failed) {
             self.give_up_history(name, out);
         }
-        if let Some(Request { id, vbuckets, .. }) = self.upstreams.histories.open.remove(&name) {
+        if let Some(Request { id, vbuckets, .. }) = self.histories.open.remove(&name) {
             self.delivery.handle_fill_end(id, vbuckets, is_whole, &mut out.woken_parts);
         }
     }
 
     /// Counts a heartbeat slot, and gives up the replicas for which readers have waited too long.
     pub(crate) fn watch_histories(&mut self, out: &mut Outbox) {
-        self.count_pause();
+        self.copied.count_pause(self.delivery);
         let mut late = Vec::new();
-        for (name, request) in self.upstreams.histories.open.iter_mut().filter(|(_, it)| it.has_fallback) {
+        for (name, request) in self.histories.open.iter_mut().filter(|(_, it)| it.has_fallback) {
             let is_awaited = self.delivery.filling(request.id).is_some_and(|it| it.backlog(&request.vbuckets) == 0);
             request.waited_slots = if is_awaited { request.waited_slots + 1 } else { 0 };
             late.extend((request.waited_slots > WAIT_SLOTS).then_some(*name));
@@ -153,34 +179,10 @@ impl Shard {
 
     /// Lets the reader request the rest of its history from the next replica.
     fn give_up_history(&mut self, name: HistoryId, out: &mut Outbox) {
-        let Some(request) = self.upstreams.histories.open.get_mut(&name) else { return };
+        let Some(request) = self.histories.open.get_mut(&name) else { return };
         request.has_fallback = false;
         let (id, member, vbuckets) = (request.id, request.member, std::mem::take(&mut request.vbuckets));
-        self.note_failed_replica(member);
+        self.copied.note_failed_replica(member);
         self.delivery.handle_fill_end(id, vbuckets, false, &mut out.woken_parts);
-    }
-
-    /// Whether the request `name` for older messages still waits for the leader to report their start offsets. This
-    /// node cannot confirm the subscription without these offsets.
-    #[must_use]
-    pub fn is_history_unheard(&self, name: HistoryId) -> bool {
-        let open = self.upstreams.histories.open.get(&name);
-        open.is_some_and(|Request { id, vbuckets, .. }| {
-            self.delivery.filling(*id).is_some_and(|it| it.is_unheard(vbuckets))
-        })
-    }
-
-    /// The length of the delivery queue of the subscription for which the request `name` fetches older messages. `None`
-    /// when the subscription no longer needs these messages.
-    ///
-    /// The caller applies backpressure: it stops reading from the leader while the result is high. The result is 0
-    /// until the leader has reported the offsets at which these messages start. The subscription cannot begin without
-    /// those offsets, so an earlier stop would leave the queue full for ever.
-    #[must_use]
-    pub fn history_backlog(&self, name: HistoryId) -> Option<usize> {
-        let request = self.upstreams.histories.open.get(&name).filter(|it| !it.vbuckets.is_empty())?;
-        let backlog = self.delivery.filling(request.id)?.backlog(&request.vbuckets);
-        // Otherwise a slow reader would make a replica look silent.
-        Some(if request.has_fallback && !request.is_answered { 0 } else { backlog })
     }
 }

@@ -15,9 +15,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use broky_delivery::{Block, History, InterestKey, Kind, Run, Want, WantId};
+use broky_delivery::{ArenaId, Block, Delivery, History, InterestKey, Run, Want, WantId};
 use broky_proto::data_v1::{
-    self, News, Passed, RelayedBlock, Spans, Unwant, Unwatch, Watch, WatchVBucket, Watching, to_owner, to_relay,
+    self, Left, News, Passed, RelayedBlock, Spans, Unwant, Unwatch, Wanted, Watch, WatchVBucket, Watching, to_owner,
 };
 use broky_proto::id::{Epoch, Lineage, Member, Offset, VBucketCount, VBucketId};
 use broky_proto::planted::Bug;
@@ -26,13 +26,15 @@ use broky_proto::replicate::{PeerError, vbucket as vbucket_of};
 use broky_proto::time::Timestamp;
 use broky_proto::v1::Gap;
 use broky_proto::vbucket_map::VBucketMap;
+use bytes::Bytes;
 
 use super::histories::Histories;
-use crate::feed::copied::Copied;
+use crate::cluster_view::ClusterView;
+use crate::config::ShardConfig;
 use crate::ids::UpstreamId;
-use crate::logs::block::{Part, entries_of, part_of};
+use crate::logs::block::{Part, part_of};
+use crate::memory::arena::Arenas;
 use crate::outbox::Outbox;
-use crate::shard::Shard;
 
 /// When no node relays a needed vbucket for this long, the shard ends the subscriptions to that vbucket. Their clients
 /// then try another node.
@@ -110,7 +112,6 @@ pub(crate) struct Upstreams {
     /// Whether a subscription waits for a vbucket that this node can neither read locally nor from its leader.
     pub(crate) lacks_vbuckets: bool,
     pub(crate) histories: Histories,
-    pub(crate) copied: Copied,
 }
 
 impl Upstreams {
@@ -128,7 +129,6 @@ impl Upstreams {
             unrated: VBucketMap::new(vbuckets, |_| 0),
             lacks_vbuckets: false,
             histories: Histories::default(),
-            copied: Copied::default(),
         }
     }
 
@@ -145,6 +145,24 @@ impl Upstreams {
     /// Whether a subscription at this node can match messages of the vbucket.
     pub(crate) fn wants(&self, vbucket: VBucketId) -> bool {
         self.wide > 0 || *self.narrow.at(vbucket) > 0
+    }
+
+    pub(crate) fn wanted(&self, config: &ShardConfig, cluster: &ClusterView) -> Vec<Member> {
+        let mut members: Vec<Member> =
+            config.owned().filter_map(|vbucket| self.wanted_source(vbucket, config.me, cluster)).collect();
+        members.sort_unstable();
+        members.dedup();
+        members.retain(|member| cluster.members.contains(member));
+        members
+    }
+
+    /// The process that has to relay a vbucket to this shard. `None` when no relay is needed, or no other node leads
+    /// the vbucket.
+    fn wanted_source(&self, vbucket: VBucketId, me: Member, cluster: &ClusterView) -> Option<Member> {
+        if !self.wants(vbucket) || cluster.is_in_sync(vbucket) {
+            return None;
+        }
+        cluster.assignment(vbucket).leader.filter(|leader| *leader != me)
     }
 
     /// Estimates the news in offsets that a leader of version 0.2.0 has skipped.
@@ -183,40 +201,31 @@ fn want(name: u64, key: &InterestKey) -> to_owner::Frame {
     to_owner::Frame::Want(data_v1::Want { interest: name, patterns, key_partitions })
 }
 
-impl Shard {
-    /// Processes to which this shard needs a link, because they have to relay messages to it. Ascending.
-    #[must_use]
-    pub fn wanted_upstreams(&self) -> Vec<Member> {
-        let mut members: Vec<Member> = self.owned().filter_map(|vbucket| self.wanted_source(vbucket)).collect();
-        members.sort_unstable();
-        members.dedup();
-        members.retain(|member| self.cluster.members.contains(member));
-        members
-    }
+/// Receives the vbuckets that other nodes relay to this shard.
+pub(crate) struct Relay<'a> {
+    pub(crate) config: &'a ShardConfig,
+    pub(crate) cluster: &'a ClusterView,
+    pub(crate) delivery: &'a mut Delivery,
+    pub(crate) upstreams: &'a mut Upstreams,
+}
 
-    fn owned(&self) -> impl Iterator<Item = VBucketId> + use<'_> {
-        self.config.vbuckets.iter().filter(|vbucket| self.config.owns(*vbucket))
-    }
+/// The offsets of a relayed block, in the vbuckets that its link relays now.
+pub(crate) struct RelayedHeader {
+    spans: Vec<Span>,
+    runs: Vec<Run>,
+    /// Whether the block has no other vbuckets.
+    is_all: bool,
+}
 
-    /// The process that has to relay a vbucket to this shard. `None` when no relay is needed, or no other node leads
-    /// the vbucket.
-    fn wanted_source(&self, vbucket: VBucketId) -> Option<Member> {
-        if !self.upstreams.wants(vbucket) || self.cluster.is_in_sync(vbucket) {
-            return None;
-        }
-        self.cluster.assignment(vbucket).leader.filter(|leader| *leader != self.config.me)
-    }
-
+impl Relay<'_> {
     /// Handles added and removed interests.
     pub(crate) fn handle_wants(&mut self, wants: Vec<Want>, out: &mut Outbox) {
-        let were_here = self.upstreams.is_read();
         for want in wants {
             match want {
                 Want::Begun(id, key) => self.begin_want(id, key, out),
                 Want::Ended(id) => self.end_want(id, out),
             }
         }
-        self.note_readers(were_here, out);
         let Changed { is_all, mut vbuckets } = std::mem::take(&mut self.upstreams.changed);
         out.has_new_wants |= is_all || !vbuckets.is_empty();
         if is_all && !self.is_read_locally() {
@@ -234,7 +243,7 @@ impl Shard {
     }
 
     fn begin_want(&mut self, id: WantId, key: InterestKey, out: &mut Outbox) {
-        let upstreams = &mut self.upstreams;
+        let upstreams = &mut *self.upstreams;
         upstreams.next_name += 1;
         let name = upstreams.next_name;
         upstreams.count(&key, self.config.vbuckets, true);
@@ -249,7 +258,7 @@ impl Shard {
     }
 
     fn end_want(&mut self, id: WantId, out: &mut Outbox) {
-        let upstreams = &mut self.upstreams;
+        let upstreams = &mut *self.upstreams;
         let known = upstreams.names.remove(&id).and_then(|name| upstreams.asked.remove_entry(&name));
         let Some((name, asked)) = known else { unreachable!("{id:?} has ended without a beginning") };
         upstreams.count(&asked.key, self.config.vbuckets, false);
@@ -263,8 +272,7 @@ impl Shard {
         }
     }
 
-    /// Handles a newly opened link to a leader that relays messages.
-    pub fn handle_upstream_open(&mut self, id: UpstreamId, member: Member, out: &mut Outbox) {
+    pub(crate) fn handle_upstream_open(&mut self, id: UpstreamId, member: Member, out: &mut Outbox) {
         self.upstreams.links.insert(id, member);
         for (name, asked) in &self.upstreams.asked {
             out.to_upstreams.push((id, encode_to_owner(want(*name, &asked.key)).into()));
@@ -272,12 +280,11 @@ impl Shard {
         self.rewatch(out);
     }
 
-    /// Handles the end of a link to a leader that relays messages.
-    pub fn handle_upstream_closed(&mut self, id: UpstreamId, out: &mut Outbox) {
+    pub(crate) fn handle_upstream_closed(&mut self, id: UpstreamId, out: &mut Outbox) {
         if self.upstreams.links.remove(&id).is_none() {
             return;
         }
-        for vbucket in self.owned().collect::<Vec<_>>() {
+        for vbucket in self.config.owned().collect::<Vec<_>>() {
             if self.upstreams.sources.at(vbucket).link() == Some(id) {
                 self.leave_source(vbucket);
             }
@@ -314,16 +321,17 @@ impl Shard {
         if self.upstreams.asked.is_empty() && self.upstreams.links.is_empty() {
             return;
         }
-        self.rewatch_only(self.owned().collect(), out);
+        self.rewatch_only(self.config.owned().collect(), out);
     }
 
-    /// Like [`Shard::rewatch`], for some vbuckets of this shard. It never clears `lacks_vbuckets`; the next tick does.
+    /// Like [`Relay::rewatch`], for some vbuckets of this shard. It never clears `lacks_vbuckets`; the next tick does.
     fn rewatch_only(&mut self, vbuckets: Vec<VBucketId>, out: &mut Outbox) {
         let links: BTreeMap<Member, UpstreamId> = self.upstreams.links.iter().map(|(id, it)| (*it, *id)).collect();
         let mut watch: BTreeMap<UpstreamId, Watch> = BTreeMap::new();
         let mut unwatch: BTreeMap<UpstreamId, Unwatch> = BTreeMap::new();
         for vbucket in vbuckets {
-            let wanted = self.wanted_source(vbucket).and_then(|member| links.get(&member).copied());
+            let wanted = self.upstreams.wanted_source(vbucket, self.config.me, self.cluster);
+            let wanted = wanted.and_then(|member| links.get(&member).copied());
             let present = self.upstreams.sources.at(vbucket).link();
             let number = u32::from(vbucket.0);
             if present != wanted {
@@ -376,52 +384,42 @@ impl Shard {
     ///
     /// Call this only in a tick. At other times the shard's clock can be far behind, for example in a new or paused
     /// process. A wait that began at such a time would end at the next tick.
-    pub(crate) fn end_overdue_readers(&mut self, out: &mut Outbox) {
+    pub(crate) fn end_overdue_readers(&mut self, now: Timestamp, out: &mut Outbox) {
         if !self.upstreams.lacks_vbuckets {
             return;
         }
-        for vbucket in self.owned().filter(|vbucket| self.is_missing(*vbucket)).collect::<Vec<_>>() {
-            let since = self.upstreams.missing_since.at_mut(vbucket).get_or_insert(self.now);
-            if self.now.since(*since) >= PATIENCE {
-                *since = self.now;
+        for vbucket in self.config.owned().filter(|vbucket| self.is_missing(*vbucket)).collect::<Vec<_>>() {
+            let since = self.upstreams.missing_since.at_mut(vbucket).get_or_insert(now);
+            if now.since(*since) >= PATIENCE {
+                *since = now;
                 self.delivery.end_readers_of(vbucket, &mut out.woken_parts);
             }
         }
     }
 
-    /// Handles a frame from a leader that relays messages.
-    ///
-    /// # Errors
-    /// The leader breaks the protocol: close the link.
-    pub fn handle_to_relay(
-        &mut self,
-        id: UpstreamId,
-        frame: to_relay::Frame,
-        out: &mut Outbox,
-    ) -> Result<(), PeerError> {
-        let vbuckets = self.config.vbuckets;
-        match frame {
-            to_relay::Frame::Block(block) => self.take_relayed(id, &block, out)?,
-            to_relay::Frame::Wanted(wanted) => {
-                self.pass(id, &wanted.passed.unwrap_or_default())?;
-                self.note_answered(wanted.interest, id, out);
-            }
-            to_relay::Frame::Watching(watching) => self.take_watching(id, watching, out)?,
-            to_relay::Frame::Left(left) => {
-                let vbucket = vbucket_of(left.vbucket, vbuckets)?;
-                // The sender has stopped relaying the vbucket. At the next tick, this shard requests the vbucket again
-                // from the leader in the newest map.
-                if self.upstreams.sources.at(vbucket).is(id, left.watch) {
-                    self.leave_source(vbucket);
-                }
-            }
-            to_relay::Frame::Passed(passed) => self.take_passed(id, passed, out)?,
-        }
-        self.delivery.begin_current(&mut out.woken_parts);
+    /// Handles a leader's confirmation of an interest.
+    pub(crate) fn handle_wanted(&mut self, id: UpstreamId, wanted: Wanted, out: &mut Outbox) -> Result<(), PeerError> {
+        self.skip_spans(self.attached_spans(id, &wanted.passed.unwrap_or_default())?.0);
+        self.note_answered(wanted.interest, id, out);
         Ok(())
     }
 
-    fn take_watching(&mut self, id: UpstreamId, watching: Watching, out: &mut Outbox) -> Result<(), PeerError> {
+    /// The sender has stopped relaying a vbucket. At the next tick, this shard requests the vbucket again from the leader
+    /// in the newest map.
+    pub(crate) fn handle_left(&mut self, id: UpstreamId, left: &Left) -> Result<(), PeerError> {
+        let vbucket = vbucket_of(left.vbucket, self.config.vbuckets)?;
+        if self.upstreams.sources.at(vbucket).is(id, left.watch) {
+            self.leave_source(vbucket);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn handle_watching(
+        &mut self,
+        id: UpstreamId,
+        watching: Watching,
+        out: &mut Outbox,
+    ) -> Result<(), PeerError> {
         let vbucket = vbucket_of(watching.vbucket, self.config.vbuckets)?;
         if !self.upstreams.sources.at(vbucket).is(id, watching.watch) {
             return Ok(());
@@ -458,32 +456,32 @@ impl Shard {
         Ok((spans, is_all))
     }
 
-    fn take_passed(&mut self, id: UpstreamId, passed: Passed, out: &mut Outbox) -> Result<(), PeerError> {
+    /// Skips the offsets that the leader has filtered out. Returns whether they hold news for consumer groups.
+    pub(crate) fn handle_passed(&mut self, id: UpstreamId, passed: Passed) -> Result<News, PeerError> {
         let news = passed.news();
         let (spans, _) = self.attached_spans(id, &passed.spans.unwrap_or_default())?;
         let news = if news == News::Unspecified { self.upstreams.rate(&spans) } else { news };
         self.skip_spans(spans);
-        self.handle_news(news, out);
-        Ok(())
-    }
-
-    fn pass(&mut self, id: UpstreamId, spans: &Spans) -> Result<(), PeerError> {
-        self.skip_spans(self.attached_spans(id, spans)?.0);
-        Ok(())
+        Ok(news)
     }
 
     /// Advances the relayed vbuckets to the ends of `spans`. No reader at this node wants a message in these ranges.
-    fn skip_spans(&mut self, spans: Vec<Span>) {
+    pub(crate) fn skip_spans(&mut self, spans: Vec<Span>) {
         for Span { vbucket, end, .. } in spans {
             self.delivery.view_mut(vbucket).pass_relayed_to(end);
         }
     }
 
-    fn take_relayed(&mut self, id: UpstreamId, block: &RelayedBlock, out: &mut Outbox) -> Result<(), PeerError> {
+    /// Checks a block. Returns `None` when its link relays none of its vbuckets now.
+    pub(crate) fn handle_header(
+        &mut self,
+        id: UpstreamId,
+        block: &RelayedBlock,
+    ) -> Result<Option<RelayedHeader>, PeerError> {
         block.check()?;
         let (spans, is_all) = self.attached_spans(id, block.spans.as_ref().unwrap_or(&Spans::default()))?;
         if spans.is_empty() {
-            return Ok(());
+            return Ok(None);
         }
         let mut runs = Vec::with_capacity(spans.len());
         for Span { vbucket, first, end } in &spans {
@@ -497,7 +495,20 @@ impl Shard {
             }
             runs.push(Run { vbucket: *vbucket, count, first });
         }
-        let (arena, framed) = self.keep_copy(&block.messages, out);
+        Ok(Some(RelayedHeader { spans, runs, is_all }))
+    }
+}
+
+impl RelayedHeader {
+    /// The block for the feed. `framed` is this shard's copy of the messages, and lies in `arena`. When no message remains,
+    /// returns the offsets that the caller must skip.
+    pub(crate) fn block_of(
+        self,
+        block: &RelayedBlock,
+        (arena, framed): (ArenaId, Bytes),
+        arenas: &mut Arenas,
+    ) -> Result<Block, Vec<Span>> {
+        let Self { spans, runs, is_all } = self;
         let whole = Block {
             framed,
             runs: runs.into(),
@@ -508,29 +519,11 @@ impl Shard {
             has_ttl: block.has_ttl,
             arena,
         };
-        let taken = if is_all {
-            Some(whole)
-        } else {
-            let part = part_of(&whole, |vbucket, _| spans.iter().any(|span| span.vbucket == vbucket));
-            self.memory.arenas.note_gone(arena);
-            part.map(|Part { block, .. }| Block { runs: whole.runs, ..block })
-        };
-        match taken {
-            Some(block) => self.deliver_relayed(block, out),
-            None => self.skip_spans(spans),
+        if is_all {
+            return Ok(whole);
         }
-        self.enforce_budget(out);
-        Ok(())
-    }
-
-    /// Delivers messages to readers without adding them to a log of this node.
-    pub(crate) fn deliver_relayed(&mut self, block: Block, out: &mut Outbox) {
-        self.memory.count_block(&block, self.config.memory.arena_bytes());
-        self.stats.relayed_messages += u64::from(block.messages);
-        self.memory.arenas.note_delivered(block.arena, self.delivery.feed().tail());
-        let entries = if self.delivery.needs_entries(&block) { entries_of(&block) } else { Vec::new() };
-        self.delivery.handle_block(Kind::Relayed, block, &entries, &mut out.woken_parts);
-        self.count_turnover(out);
-        self.wake_relays(out);
+        let part = part_of(&whole, |vbucket, _| spans.iter().any(|span| span.vbucket == vbucket));
+        arenas.note_gone(arena);
+        part.map(|Part { block, .. }| Block { runs: whole.runs, ..block }).ok_or(spans)
     }
 }

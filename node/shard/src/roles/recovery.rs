@@ -18,19 +18,16 @@
 use broky_delivery::{Block, Run};
 use broky_proto::data_v1::Hole;
 use broky_proto::frame::{PREFIX_LEN, prefix};
-use broky_proto::id::{Epoch, Lineage, Member, NodeId, Offset, VBucketId};
-use broky_proto::replicate::{PeerError, vbucket as vbucket_of};
+use broky_proto::id::{Epoch, Lineage, NodeId, Offset, VBucketId};
+use broky_proto::replicate::PeerError;
 use broky_proto::wire::{append_moved, stored_messages};
 use broky_replication::Replica;
 use bytes::BytesMut;
 
-use crate::follower::{InboundError, check_vbuckets};
-use crate::leader::Verdict;
+use super::Roles;
 use crate::logs::block::{Part, origins_of, part_of};
-use crate::logs::kept::Kept;
 use crate::logs::open_block::{Origin, Sealed};
 use crate::outbox::Outbox;
-use crate::shard::Shard;
 
 /// A vbucket that this shard leads, but has not opened yet.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -58,84 +55,32 @@ pub struct Recovered {
     pub values: usize,
 }
 
-impl Shard {
-    /// Whether this shard leads the vbucket by the map, but has not opened it yet.
-    #[must_use]
-    pub fn is_recovering(&self, vbucket: VBucketId) -> bool {
-        self.replica(vbucket).is_some_and(Replica::is_recovering)
+impl Roles<'_> {
+    /// Commits the messages that any surveyed copy knows as committed. The caller must deliver them before [`Roles::open`].
+    pub(crate) fn commit_surveyed(&mut self, vbucket: VBucketId) {
+        self.held_mut(vbucket).commit_surveyed();
+        self.logs.pending.note_uneven();
     }
 
-    /// Whether this shard's replica of the vbucket does not reach into the lineage of its map yet.
-    #[must_use]
-    pub fn is_closed(&self, vbucket: VBucketId) -> bool {
-        self.cluster.is_closed(vbucket)
-    }
-
-    /// The newest lineage of this shard's replica that no other copy can open again. `None` without a replica.
-    ///
-    /// Until a lineage has committed a message, or all replicas are in sync, a second accident can open it with less content.
-    #[must_use]
-    pub fn final_lineage(&self, vbucket: VBucketId) -> Option<Lineage> {
-        let log = self.log(vbucket)?;
-        let has_begun = log.high_watermark() > self.cluster.base_of(log.lineage());
-        let is_final = has_begun || !self.cluster.is_carrying(vbucket) && !self.is_closed(vbucket);
-        Some(Lineage(log.lineage().0.saturating_sub(u64::from(!is_final))))
-    }
-
-    /// The vbuckets that this shard is recovering, ascending.
-    #[must_use]
-    pub fn recoveries(&self) -> Vec<Recovery> {
-        let recovery = |vbucket| {
-            let survey = self.replica(vbucket)?.leader()?.survey()?;
-            Some(Recovery { vbucket, awaited: self.cluster.awaited(vbucket, survey) })
-        };
-        self.cluster.closed().filter_map(recovery).collect()
-    }
-
-    /// The latest recovery of each vbucket since the previous call. [`Outbox::has_recovered`] announces new ones.
-    pub fn take_recovered(&mut self) -> Vec<Recovered> {
-        std::mem::take(&mut self.recovered).into_values().collect()
-    }
-
-    /// Opens each recovering vbucket of which this shard has the best copy.
-    pub(crate) fn open_recovered(&mut self, out: &mut Outbox) {
-        let mut best: Vec<_> = self.cluster.closed().collect();
-        best.retain(|vbucket| self.leader().verdict(*vbucket) == Some(Verdict::Open));
-        if best.is_empty() {
-            return;
-        }
-        self.flush(out);
-        best.into_iter().for_each(|vbucket| self.open(vbucket, out));
-        self.review_closed(out);
-        out.has_recovered = true;
-        self.leading.request_round();
-        for id in self.leading.session_ids() {
-            self.leader().ask(id, out);
-        }
-        self.deliver_committed(out);
-    }
-
-    fn open(&mut self, vbucket: VBucketId, out: &mut Outbox) {
+    /// Opens the lineage of the map with this shard's copy.
+    pub(crate) fn open(&mut self, vbucket: VBucketId) -> Recovered {
         let assignment = self.cluster.assignment(vbucket);
         let lineage = assignment.lineage;
         let epoch = assignment.epoch;
         let base = self.cluster.base_of(lineage);
-        self.held_mut(vbucket).commit_surveyed();
-        self.pending.note_uneven();
-        self.deliver_committed(out);
         let log = self.held_mut(vbucket).log().clone();
         let values = self.delivery.retained().from(vbucket, Offset::ZERO).count();
         let summary = self.held_mut(vbucket).summary();
         let has_copy = summary.synced > Epoch::default() || summary.epochs.latest().is_some();
         let recovered = Recovered { vbucket, lineage, has_copy, end: log.end(), messages: log.messages(), values };
-        self.recovered.insert(vbucket, recovered);
         self.held_mut(vbucket).open(lineage, base);
         self.delivery.continue_in(vbucket, lineage, base);
         if log.high_watermark() < base {
             self.delivery.add_hole(vbucket, base);
             self.move_uncommitted(vbucket, log.high_watermark(), (epoch, base));
         }
-        self.from_leaders.stop_awaiting_values(vbucket);
+        self.logs.stop_awaiting_values(vbucket);
+        recovered
     }
 
     /// Gives the pending messages of a vbucket, which begin at `from`, the offsets from `to` on.
@@ -146,86 +91,61 @@ impl Shard {
             let block = moved_block(block, vbucket, (epoch, first));
             let unanswered = |origin| Origin { reply: None, ..origin };
             let origins = origins_of(&sealed.origins, &numbers).into_iter().map(unanswered).collect();
-            let kept = Kept::of(&block);
-            Some(Sealed { block, kept, origins, entries: Vec::new(), waiting: Vec::new(), sent: Vec::new() })
+            Some(Sealed::new(block, origins))
         };
-        let moved: Vec<Sealed> = self.pending.holding(vbucket).filter_map(moved).collect();
+        let moved: Vec<Sealed> = self.logs.pending.holding(vbucket).filter_map(moved).collect();
         self.purge(vbucket, from);
-        moved.into_iter().for_each(|sealed| self.pending.push(sealed));
-        self.pending.note_uneven();
+        moved.into_iter().for_each(|sealed| self.logs.pending.push(sealed));
+        self.logs.pending.note_uneven();
     }
 
-    /// Appends holes that the leader has sent. A hole also commits the messages before it.
-    pub(crate) fn handle_holes(
-        &mut self,
-        leader: Member,
-        holes: &[Hole],
-        out: &mut Outbox,
-    ) -> Result<(), InboundError> {
-        check_vbuckets(holes.iter().map(|hole| hole.vbucket), self.config.vbuckets)?;
-        for hole in holes {
-            let vbucket = vbucket_of(hole.vbucket, self.config.vbuckets)?;
-            if !self.follower().follows_in(vbucket, leader, Epoch(hole.epoch)) {
-                continue;
-            }
-            let replica = self.held_mut(vbucket);
-            if replica.log().end() != Offset(hole.from) || hole.to <= hole.from {
-                return Err(PeerError::Malformed(format!("the hole does not continue vbucket {vbucket}")).into());
-            }
-            if replica.commit_to(Offset(hole.from)) {
-                self.pending.note_uneven();
-            }
-            self.deliver_committed(out);
-            self.held_mut(vbucket).add_hole(Offset(hole.to));
-            self.delivery.add_hole(vbucket, Offset(hole.to));
+    /// Commits the messages before a hole that the leader has sent. The caller must deliver them before [`Roles::add_hole`].
+    pub(crate) fn commit_to_hole(&mut self, vbucket: VBucketId, hole: &Hole) -> Result<(), PeerError> {
+        let replica = self.held_mut(vbucket);
+        if replica.log().end() != Offset(hole.from) || hole.to <= hole.from {
+            return Err(PeerError::Malformed(format!("the hole does not continue vbucket {vbucket}")));
+        }
+        if replica.commit_to(Offset(hole.from)) {
+            self.logs.pending.note_uneven();
         }
         Ok(())
+    }
+
+    pub(crate) fn add_hole(&mut self, vbucket: VBucketId, hole: &Hole) {
+        self.held_mut(vbucket).add_hole(Offset(hole.to));
+        self.delivery.add_hole(vbucket, Offset(hole.to));
     }
 
     /// Replaces this shard's copy of a vbucket by an empty log that starts at `start`. The replica keeps its role.
     pub(crate) fn replace_copy(&mut self, vbucket: VBucketId, lineage: Lineage, start: Offset, out: &mut Outbox) {
         let epoch = self.cluster.assignment(vbucket).epoch;
-        self.cluster.set_closed(vbucket, true);
-        self.show(vbucket, out);
         self.purge(vbucket, Offset::ZERO);
         self.drop_values(vbucket, out);
         self.delivery.set_view(vbucket, (lineage, epoch), start, &mut out.woken_parts);
         self.delivery.continue_in(vbucket, lineage, self.cluster.base_of(lineage));
-        self.count_producers(vbucket);
-        self.from_leaders.await_values(vbucket);
+        self.memory.producers.count(self.logs, vbucket);
+        self.logs.await_values(vbucket);
     }
 
-    /// Notes which replicas are no longer closed, and lets readers see those that are in sync.
-    pub(crate) fn review_closed(&mut self, out: &mut Outbox) {
-        let opened: Vec<_> = self.cluster.closed().filter(|vbucket| !self.lacks_lineage(*vbucket)).collect();
-        if opened.is_empty() {
-            return;
-        }
-        for vbucket in opened {
-            self.cluster.set_closed(vbucket, false);
-            if self.leader().has_older_content(vbucket) {
-                self.cluster.note_carried(vbucket);
-            }
-            self.show(vbucket, out);
-        }
-        self.rewatch(out);
-        self.settle_subscriptions(out);
+    /// The closed vbuckets whose replicas now reach into their lineage.
+    pub(crate) fn opened(&self) -> Vec<VBucketId> {
+        self.cluster.closed().filter(|vbucket| !self.lacks_lineage(*vbucket)).collect()
     }
 
     /// Whether this shard has a replica that does not reach into the lineage of the map.
     pub(crate) fn lacks_lineage(&self, vbucket: VBucketId) -> bool {
-        let Some(replica) = self.replica(vbucket) else { return false };
+        let Some(replica) = self.logs.replica(vbucket) else { return false };
         let assignment = self.cluster.assignment(vbucket);
         let base = self.cluster.base_of(assignment.lineage);
         let log = replica.log();
-        let is_incomplete = log.end() < base || self.from_leaders.lacks_values(vbucket);
+        let is_incomplete = log.end() < base || self.logs.lacks_values(vbucket);
         let has_begun = assignment.is_first_lineage || log.high_watermark() > base;
         log.lineage() != assignment.lineage || is_incomplete && !has_begun
     }
 
     /// The replica of a vbucket that this shard leads or follows.
     fn held_mut(&mut self, vbucket: VBucketId) -> &mut Replica {
-        self.replica_mut(vbucket).unwrap_or_else(|| unreachable!("vbucket {vbucket} has a role, but no replica"))
+        self.logs.replica_mut(vbucket).unwrap_or_else(|| unreachable!("vbucket {vbucket} has a role, but no replica"))
     }
 }
 

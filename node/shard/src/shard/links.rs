@@ -5,14 +5,14 @@
 
 use std::time::Duration;
 
-use broky_proto::data_v1::{Begin, Detached, News, Reading, Values, to_follower, to_leader};
+use broky_proto::data_v1::{Begin, Detached, Hole, News, Reading, Values, to_follower, to_leader};
 use broky_proto::id::{Epoch, Lineage, Member, Offset};
 use broky_proto::replicate::{PeerError, vbucket as vbucket_of};
 use broky_proto::time::Timestamp;
 use broky_replication::link::PING_PERIOD;
 
 use super::Shard;
-use crate::follower::{Attached, InboundError, check_vbuckets, detach};
+use crate::follower::{InboundError, check_vbuckets, detach};
 use crate::ids::{InboundId, SessionId};
 use crate::leader::{CatchUp, IDLE_AFTER, IDLE_PERIOD, TICK};
 use crate::outbox::Outbox;
@@ -80,12 +80,13 @@ impl Shard {
                 self.catch_up(id, out);
             }
             to_leader::Frame::Ack(ack) => {
-                self.handle_shortage(id, &ack)?;
+                self.leading.set_full_shares(id, &ack);
+                self.retainer().handle_shortage(&ack)?;
                 if self.leader().handle_ack(id, &ack)? {
-                    self.held.handle_ack();
+                    self.admission.held.handle_ack();
                     self.deliver_committed(out);
                 }
-                self.reads.confirmations.handle_ack(id, &ack);
+                self.leading.reads.confirmations.handle_ack(id, &ack);
                 self.serve_reads(out);
                 self.release_held(out);
                 self.catch_up(id, out);
@@ -106,7 +107,7 @@ impl Shard {
     ///
     /// At the end of a catch-up, the leader sends the uncommitted messages, but only from sealed blocks. So this method
     /// flushes before each such end.
-    pub(crate) fn catch_up(&mut self, id: SessionId, out: &mut Outbox) {
+    pub(super) fn catch_up(&mut self, id: SessionId, out: &mut Outbox) {
         if !self.leading.is_open(id) {
             return;
         }
@@ -167,7 +168,7 @@ impl Shard {
             to_follower::Frame::Begin(begin) => Some(self.handle_begin(id, begin, out)?),
             to_follower::Frame::Block(block) => {
                 let header = self.follower().handle_header(id, leader, &block)?;
-                let copy = self.keep_copy(&block.messages, out);
+                let copy = self.allocator().keep_copy(&block.messages, out);
                 Some(self.follower().store_block(id, leader, &block, header, copy, out)?)
             }
             to_follower::Frame::Synced(synced) => Some(self.follower().handle_synced(leader, synced)?),
@@ -200,32 +201,37 @@ impl Shard {
                 // messages first, so that readers get them before the resulting gap.
                 self.deliver_committed(out);
             }
-            let Some(Attached { truncated_from, skipped_to, is_replaced }) = self.follower().attach(vbucket, &entry)?
-            else {
+            let Some(attached) = self.follower().attach(vbucket, &entry)? else {
                 detached.vbuckets.push(entry.vbucket);
                 detached.epochs.push(entry.epoch);
                 continue;
             };
             let lineage = Lineage(entry.lineage);
-            if is_replaced {
-                self.replace_copy(vbucket, lineage, Offset(entry.next), out);
+            if attached.is_replaced {
+                self.close_replica(vbucket, out);
+                self.roles().replace_copy(vbucket, lineage, Offset(entry.next), out);
                 continue;
             }
-            if self.cluster.is_closed(vbucket) {
-                self.delivery.continue_in(vbucket, lineage, self.cluster.base_of(lineage));
-            }
-            if let Some(from) = truncated_from {
-                self.purge(vbucket, from);
-            }
-            if let Some(next) = skipped_to {
-                self.delivery.skip_to(vbucket, next, &mut out.woken_parts);
-                self.drop_values(vbucket, out);
-                self.from_leaders.await_values(vbucket);
-            }
+            self.roles().continue_copy(vbucket, lineage, attached, out);
         }
         detach(id, detached, out);
         self.review_closed(out);
         Ok(begin.seq)
+    }
+
+    /// Appends holes that the leader has sent. A hole also commits the messages before it.
+    fn handle_holes(&mut self, leader: Member, holes: &[Hole], out: &mut Outbox) -> Result<(), InboundError> {
+        check_vbuckets(holes.iter().map(|hole| hole.vbucket), self.config.vbuckets)?;
+        for hole in holes {
+            let vbucket = vbucket_of(hole.vbucket, self.config.vbuckets)?;
+            if !self.follower().follows_in(vbucket, leader, Epoch(hole.epoch)) {
+                continue;
+            }
+            self.roles().commit_to_hole(vbucket, hole)?;
+            self.deliver_committed(out);
+            self.roles().add_hole(vbucket, hole);
+        }
+        Ok(())
     }
 
     /// Stores retained values that the leader sent separately, because they are older than this follower's log.
@@ -239,21 +245,12 @@ impl Shard {
             if !self.follower().follows_in(vbucket, leader, Epoch(epoch)) {
                 continue;
             }
-            self.retain(&messages, out);
+            self.retainer().retain(&messages, out);
             if is_last {
-                self.from_leaders.stop_awaiting_values(vbucket);
+                self.logs.stop_awaiting_values(vbucket);
             }
         }
         Ok(())
-    }
-
-    /// Notifies the leaders when this shard gets its first subscriber or loses its last one. Leaders need to know this,
-    /// because they delay their commit notices while a follower has no subscribers.
-    pub(crate) fn note_readers(&mut self, were_here: bool, out: &mut Outbox) {
-        let is_read = self.upstreams.is_read();
-        if is_read != were_here {
-            self.follower().send_reading(is_read, out);
-        }
     }
 }
 
@@ -299,7 +296,7 @@ impl Shard {
         }
         self.leader().close_laggards(out);
         self.release_held(out);
-        let awaited = self.held.awaited();
+        let awaited = self.admission.held.awaited();
         self.leader().review_strain(&awaited, out);
         if let Some(round) = self.leader().begin_round() {
             // Seal the open blocks first. This round may advance high watermarks, and a high watermark must not pass
@@ -310,8 +307,9 @@ impl Shard {
         self.leader().extend_lineages(out);
         self.flush(out);
         self.send_late_notices(out);
-        self.rewatch(out);
-        self.end_overdue_readers(out);
+        self.relay().rewatch(out);
+        let now = self.now;
+        self.relay().end_overdue_readers(now, out);
         self.settle_subscriptions(out);
         if self.now.since(self.periodic.passed_at) >= PASS_PERIOD {
             self.periodic.passed_at = self.now;
@@ -322,10 +320,10 @@ impl Shard {
             self.delivery.relays().pass_news(News::Some);
             // A worker without subscriptions has no heartbeats.
             if self.delivery.subscriptions() == 0 {
-                self.follow_rounds(out);
+                self.feeder().follow_rounds(out);
             }
         }
-        self.wake_relays(out);
+        out.collect_woken_relays(&mut self.delivery);
         self.periodic.is_idle = is_idle && self.leading.is_acknowledged();
     }
 
@@ -333,7 +331,10 @@ impl Shard {
     /// - Every follower is in sync and answers quickly, and no ISR proposal is due.
     /// - This shard fetches no messages from other nodes for subscribers.
     fn is_calm(&self) -> bool {
-        self.leading.is_calm(self.now) && self.held.is_empty() && self.upstreams.is_unused() && !self.has_histories()
+        self.leading.is_calm(self.now)
+            && self.admission.held.is_empty()
+            && self.upstreams.is_unused()
+            && !self.has_histories()
     }
 
     /// True in each of these cases:
@@ -343,7 +344,7 @@ impl Shard {
     /// - A read waits for its confirmation.
     fn has_traffic(&self) -> bool {
         self.leading.has_sent_messages()
-            || !self.reads.is_empty()
+            || !self.leading.reads.is_empty()
             || self.delivery.has_relays()
             || self.upstreams.lacks_vbuckets
     }

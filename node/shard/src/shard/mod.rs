@@ -1,85 +1,93 @@
-//! The [`Shard`] struct, its constructor and its getters.
+//! The [`Shard`]: its components, its getters and settings, and the handlers to which it lends the components.
 //!
-//! A shard lends its components to *handlers*: [`Store`], [`Leader`] and [`Follower`]. Each handler borrows only the
-//! components of its subject, and calls no other handler.
+//! Only this folder sees all components. Each entry point calls the handlers of several subjects in order:
+//!
+//! - `push` stores, seals, commits and delivers messages.
+//! - `links` handles the replication links and the periodic tick.
+//! - `map` applies the cluster map, and opens recovered vbuckets.
+//! - `subscriptions` serves the readers of this node, and the relays between nodes.
+//! - `values` removes expired and surplus values.
+//! - `posts` connects the workers of one node.
+//! - `saved` carries the replicas over a planned stop, and into a backup.
 
 mod links;
+mod map;
+mod posts;
 mod push;
+pub(crate) mod saved;
+mod subscriptions;
+mod values;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use broky_delivery::{Delivery, DeliveryConfig, DeliveryStats};
+use broky_delivery::{Delivery, DeliveryConfig, DeliveryStats, Quota};
 use broky_proto::id::{MapVersion, VBucketId};
 use broky_proto::time::Timestamp;
-use broky_proto::vbucket_map::VBucketMap;
 use broky_replication::{Replica, Role};
 use broky_ring::lineage::{first_lineage, first_offset};
 
+use crate::budget::GroupUsage;
 use crate::chores::Chores;
 use crate::cluster_view::ClusterView;
 use crate::config::ShardConfig;
+use crate::copies::Copies;
+use crate::feed::{Feeder, Turnover};
 use crate::follower::{Follower, FromLeaders};
-use crate::leader::read::Reads;
+use crate::ids::ShardId;
 use crate::leader::{Leader, Leading};
-use crate::logs::pending::Pending;
-use crate::logs::replies::Replies;
-use crate::logs::reserved::Reserved;
-use crate::logs::writers::Writers;
-use crate::memory::Memory;
-use crate::readers::{Parts, Readers};
-use crate::relay::upstream::Upstreams;
+use crate::logs::Logs;
+use crate::memory::{Allocator, Heap, Memory};
+use crate::outbox::Outbox;
+use crate::post::Item;
+use crate::readers::{Poster, Readers};
+use crate::relay::histories::Fetcher;
+use crate::relay::upstream::{Relay, Upstreams};
+use crate::relay::visible::Switch;
+use crate::roles::Roles;
 use crate::roles::recovery::Recovered;
 use crate::stats::ShardStats;
-use crate::store::Store;
-use crate::store::early::EarlyRejections;
-use crate::store::gates::Gates;
-use crate::store::held::Held;
-use crate::values::Sweep;
-use crate::values::eviction::Eviction;
+use crate::store::gates::{Gate, Gates};
+use crate::store::{Admission, Store};
+use crate::values::{Retainer, Retention};
 
 /// One worker's share of the broker: its vbuckets, and the subscriptions of its connections.
 #[derive(Debug)]
 pub struct Shard {
-    pub(crate) config: ShardConfig,
+    config: ShardConfig,
     /// The latest time that a caller passed in.
-    pub(crate) now: Timestamp,
-    pub(crate) cluster: ClusterView,
-    /// This shard's copy of each vbucket. `None` when another shard owns the vbucket, or this node holds no copy.
-    pub(crate) replicas: VBucketMap<Option<Replica>>,
-    pub(crate) delivery: Delivery,
-    pub(crate) parts: Parts,
-    pub(crate) readers: Readers,
-    pub(crate) writers: Writers,
-    pub(crate) pending: Pending,
-    pub(crate) replies: Replies,
-    pub(crate) reads: Reads,
-    pub(crate) memory: Memory,
-    pub(crate) leading: Leading,
-    pub(crate) held: Held,
-    pub(crate) early: EarlyRejections,
-    pub(crate) gates: Gates,
-    pub(crate) reserved: Reserved,
-    pub(crate) from_leaders: FromLeaders,
-    pub(crate) upstreams: Upstreams,
-    pub(crate) periodic: Periodic,
-    pub(crate) chores: Chores,
-    pub(crate) sweep: Sweep,
-    pub(crate) eviction: Eviction,
-    pub(crate) recovered: BTreeMap<VBucketId, Recovered>,
-    pub(crate) stats: ShardStats,
+    now: Timestamp,
+    periodic: Periodic,
+    stats: ShardStats,
+    /// The recoveries that the caller has not taken yet.
+    recovered: BTreeMap<VBucketId, Recovered>,
+
+    // The components.
+    cluster: ClusterView,
+    delivery: Delivery,
+    chores: Chores,
+    logs: Logs,
+    readers: Readers,
+    memory: Memory,
+    turnover: Turnover,
+    upstreams: Upstreams,
+    from_leaders: FromLeaders,
+    leading: Leading,
+    admission: Admission,
+    retention: Retention,
 }
 
 /// The times at which the shard last did its periodic work.
 #[derive(Default, Debug)]
-pub(crate) struct Periodic {
+struct Periodic {
     /// When the shard last reported its current offsets to the nodes to which it relays messages.
-    pub(crate) passed_at: Timestamp,
+    passed_at: Timestamp,
     /// Like `passed_at`, for the reports of news.
-    pub(crate) passed_news_at: Timestamp,
+    passed_news_at: Timestamp,
     /// The time of the latest tick that found work on the links to other nodes. Pings do not count as work.
-    pub(crate) busy_at: Timestamp,
+    busy_at: Timestamp,
     /// Whether the latest tick found the shard idle, with all frames acknowledged.
-    pub(crate) is_idle: bool,
+    is_idle: bool,
 }
 
 impl Shard {
@@ -98,83 +106,22 @@ impl Shard {
         });
         Self {
             now: Timestamp::default(),
-            cluster: ClusterView::new(config.me, config.cluster, vbuckets),
-            replicas: VBucketMap::new(vbuckets, |_| None),
-            delivery,
-            parts: Parts::default(),
-            readers: Readers::default(),
-            writers: Writers::new(vbuckets),
-            pending: Pending::default(),
-            replies: Replies::default(),
-            reads: Reads::default(),
-            memory: Memory::new(&config),
-            leading: Leading::default(),
-            held: Held::default(),
-            early: EarlyRejections::default(),
-            gates: Gates::new(Vec::new()),
-            reserved: Reserved::default(),
-            from_leaders: FromLeaders::default(),
-            upstreams: Upstreams::new(vbuckets),
             periodic: Periodic::default(),
-            chores: Chores::default(),
-            sweep: Sweep::default(),
-            eviction: Eviction::default(),
-            recovered: BTreeMap::new(),
             stats: ShardStats::default(),
+            recovered: BTreeMap::new(),
+            cluster: ClusterView::new(config.me, config.cluster, vbuckets),
+            delivery,
+            chores: Chores::new(config.shard),
+            logs: Logs::new(vbuckets),
+            readers: Readers::default(),
+            memory: Memory::new(&config),
+            turnover: Turnover::default(),
+            upstreams: Upstreams::new(vbuckets),
+            from_leaders: FromLeaders::default(),
+            leading: Leading::default(),
+            admission: Admission::new(),
+            retention: Retention::default(),
             config,
-        }
-    }
-
-    /// The handler that stores pushed messages.
-    #[inline]
-    pub(crate) fn store(&mut self) -> Store<'_> {
-        Store {
-            config: &self.config,
-            cluster: &self.cluster,
-            retained: self.delivery.retained(),
-            replicas: &mut self.replicas,
-            writers: &mut self.writers,
-            pending: &mut self.pending,
-            replies: &mut self.replies,
-            early: &mut self.early,
-            gates: &mut self.gates,
-            reserved: &mut self.reserved,
-            leading: &self.leading,
-            group_heap_bytes: self.memory.group_heap_bytes,
-            stats: &mut self.stats,
-        }
-    }
-
-    /// The handler for the links to followers. It uses the shard's time at this call.
-    #[inline]
-    pub(crate) fn leader(&mut self) -> Leader<'_> {
-        Leader {
-            now: self.now,
-            config: &self.config,
-            cluster: &self.cluster,
-            feed: self.delivery.feed(),
-            retained: self.delivery.retained(),
-            writers: &self.writers,
-            pending: &self.pending,
-            from_leaders: &self.from_leaders,
-            replicas: &mut self.replicas,
-            leading: &mut self.leading,
-        }
-    }
-
-    /// The handler for the links from leaders.
-    #[inline]
-    pub(crate) fn follower(&mut self) -> Follower<'_> {
-        Follower {
-            vbuckets: self.config.vbuckets,
-            cluster: &self.cluster,
-            replicas: &mut self.replicas,
-            pending: &mut self.pending,
-            evictable: self.delivery.retained().evictable(),
-            arenas: &mut self.memory.arenas,
-            producers: &mut self.memory.producers,
-            from_leaders: &mut self.from_leaders,
-            stats: &mut self.stats,
         }
     }
 
@@ -187,16 +134,7 @@ impl Shard {
     /// This shard's replica of a vbucket, if it holds one.
     #[must_use]
     pub fn replica(&self, vbucket: VBucketId) -> Option<&Replica> {
-        self.replicas.get(vbucket).and_then(Option::as_ref)
-    }
-
-    pub(crate) fn replica_mut(&mut self, vbucket: VBucketId) -> Option<&mut Replica> {
-        self.replicas.get_mut(vbucket).and_then(Option::as_mut)
-    }
-
-    pub(crate) fn count_producers(&mut self, vbucket: VBucketId) {
-        let replica = self.replicas.get(vbucket).and_then(Option::as_ref);
-        self.memory.producers.set(vbucket, replica.map(Replica::dedup));
+        self.logs.replica(vbucket)
     }
 
     /// The feed of this shard's vbuckets, and the parts of subscriptions that read it.
@@ -215,7 +153,7 @@ impl Shard {
     /// or leaders have sent frames, since the last flush.
     #[must_use]
     pub fn needs_flush(&self) -> bool {
-        self.from_leaders.is_turn_due() || !self.writers.is_empty() || self.reads.has_new()
+        self.from_leaders.is_turn_due() || !self.logs.writers.is_empty() || self.leading.reads.has_new()
     }
 
     /// Counters of this shard since its start.
@@ -233,31 +171,31 @@ impl Shard {
     /// Number of vbuckets that this shard leads.
     #[must_use]
     pub fn led(&self) -> usize {
-        self.replicas.values().flatten().filter(|replica| matches!(replica.role(), Role::Leader(_))).count()
+        self.logs.replicas.values().flatten().filter(|replica| matches!(replica.role(), Role::Leader(_))).count()
     }
 
     /// Number of vbuckets that this shard follows.
     #[must_use]
     pub fn followed(&self) -> usize {
-        self.replicas.values().flatten().filter(|replica| matches!(replica.role(), Role::Follower(_))).count()
+        self.logs.replicas.values().flatten().filter(|replica| matches!(replica.role(), Role::Follower(_))).count()
     }
 
     /// Number of replies that wait until blocks are committed.
     #[must_use]
     pub fn waiting(&self) -> usize {
-        self.replies.len()
+        self.logs.replies.len()
     }
 
     /// The log of a vbucket: its start, high watermark and end. `None` when this shard holds no copy.
     #[must_use]
     pub fn log(&self, vbucket: VBucketId) -> Option<&broky_replication::Log> {
-        self.replica(vbucket).map(Replica::log)
+        self.logs.log(vbucket)
     }
 
     /// Number of stored but uncommitted messages in the vbuckets that this shard leads.
     #[must_use]
     pub fn uncommitted_messages(&self) -> u64 {
-        let led = self.replicas.values().flatten().filter(|replica| replica.leader().is_some());
+        let led = self.logs.replicas.values().flatten().filter(|replica| replica.leader().is_some());
         led.map(|replica| replica.log().end().since(replica.log().high_watermark())).sum()
     }
 
@@ -268,30 +206,154 @@ impl Shard {
         self.memory.arenas.pinned_bytes()
     }
 
+    /// Replaces the gates of the groups that reject pushes while their backlog is full. All shards of a node get the
+    /// same gates. Takes O(patterns and key_partitions of all gates).
+    pub fn set_gates(&mut self, gates: Vec<Arc<Gate>>) {
+        self.admission.gates = Gates::new(gates);
+    }
+
+    /// Replaces the users' limits and shares. All shards of a node get the same quotas. Takes O(retained
+    /// values) when a quota is added or removed.
+    pub fn set_quotas(&mut self, quotas: Vec<Arc<Quota>>) {
+        self.config.memory.reserve(quotas.iter().filter(|quota| quota.is_share()).map(|share| share.bytes_max).sum());
+        self.delivery.retained_mut().set_quotas(quotas);
+        self.publish_usage();
+    }
+
+    /// Bytes of this shard that count towards the node's memory budget.
+    #[must_use]
+    pub fn memory_used(&self) -> usize {
+        self.memory.used_bytes(&self.delivery)
+    }
+
+    /// Sets the heap that the coordinators of this worker use, in bytes. It counts towards the budget, so the node
+    /// evicts old messages for it.
+    pub fn set_group_bytes(&mut self, bytes: usize, out: &mut Outbox) {
+        self.allocator().count_heap(Heap::Coordinator, bytes, out);
+    }
+
+    /// Like [`Shard::set_group_bytes`], for the queues that a protocol keeps for its sessions. The worker needs no shard.
+    pub fn set_session_bytes(&mut self, bytes: usize, out: &mut Outbox) {
+        let ShardConfig { shard, shards, .. } = self.config;
+        match ShardId(shard.0 % shards) {
+            own if own == shard => self.allocator().count_heap(Heap::Sessions(shard), bytes, out),
+            other => out.posts.send(other, Item::SessionBytes(bytes)),
+        }
+    }
+
+    /// The memory of this shard's groups outside shares: their records, and the heap of their coordinators, in bytes.
+    #[must_use]
+    pub fn group_bytes(&self) -> usize {
+        self.delivery.retained().common_group_bytes(self.memory.group_heap_bytes)
+    }
+
+    /// The memory of groups at all shards of the node. Takes O(shards).
+    #[must_use]
+    pub fn group_usage(&self) -> GroupUsage {
+        self.memory.group_usage(&self.config, self.delivery.retained())
+    }
+
+    /// Tells all shards of the node the least `--memory` among the nodes of the cluster.
+    pub fn set_smallest_memory(&self, bytes: usize) {
+        self.config.memory.set_smallest(bytes);
+    }
+
     /// Panics when the state of the shard is inconsistent. Takes O(vbuckets + uncommitted runs).
     pub fn check_invariants(&self) {
-        for (vbucket, replica) in self.replicas.iter() {
-            let Some(replica) = replica else { continue };
-            replica.check_invariants();
-            let (log, readable) = (replica.log(), self.delivery.feed().view(vbucket).log());
-            let (start, end) = (readable.start(), readable.end());
-            // Readers must be able to read the whole log, and may have older messages too. `start` is below
-            // `log.start()` after a follower has fallen behind its leader's log start. The follower then restarts its
-            // log at a higher offset, but its older blocks stay readable.
-            assert!(
-                start <= log.start(),
-                "readers of vbucket {vbucket} can read all of its log, from {}, not only from {start} to {end}",
-                log.start()
-            );
-            assert!(end <= log.high_watermark(), "readers of vbucket {vbucket} see committed messages only");
+        self.logs.check_invariants(self.config.me, &self.cluster, self.delivery.feed());
+    }
+}
+
+/// The handlers. Each lives for one call.
+impl Shard {
+    #[inline]
+    fn store(&mut self) -> Store<'_> {
+        let Self { delivery, memory, config, cluster, logs, admission, leading, stats, .. } = self;
+        Store {
+            retained: delivery.retained(),
+            group_heap_bytes: memory.group_heap_bytes,
+            config,
+            cluster,
+            logs,
+            admission,
+            leading,
+            stats,
         }
-        // Outside the ISR, nothing bounds the wait for a commit.
-        for sealed in self.pending.iter() {
-            for vbucket in sealed.block.runs.iter().map(|run| run.vbucket) {
-                let is_awaited = sealed.waiting.iter().any(|it| it.duplicate.is_none_or(|(_, own)| own == vbucket));
-                let is_in_isr = self.cluster.assignment(vbucket).isr.contains(&self.config.me);
-                assert!(is_in_isr || !is_awaited, "a push waits for vbucket {vbucket} at a node outside its ISR");
-            }
+    }
+
+    #[inline]
+    fn leader(&mut self) -> Leader<'_> {
+        let Self { now, delivery, config, cluster, logs, leading, .. } = self;
+        Leader { now: *now, feed: delivery.feed(), retained: delivery.retained(), config, cluster, logs, leading }
+    }
+
+    #[inline]
+    fn follower(&mut self) -> Follower<'_> {
+        let Self { config, delivery, memory, cluster, logs, from_leaders, stats, .. } = self;
+        Follower {
+            vbuckets: config.vbuckets,
+            evictable: delivery.retained().evictable(),
+            arenas: &mut memory.arenas,
+            producers: &mut memory.producers,
+            cluster,
+            logs,
+            from_leaders,
+            stats,
         }
+    }
+
+    fn roles(&mut self) -> Roles<'_> {
+        let Self { config, cluster, logs, delivery, memory, chores, .. } = self;
+        Roles { me: config.me, cluster, logs, delivery, memory, chores }
+    }
+
+    #[inline]
+    fn retainer(&mut self) -> Retainer<'_> {
+        let Self { delivery, config, cluster, logs, retention, stats, .. } = self;
+        Retainer { retained: delivery.retained_mut(), config, cluster, logs, retention, stats }
+    }
+
+    #[inline]
+    fn allocator(&mut self) -> Allocator<'_> {
+        let Self { config, logs, delivery, readers, memory, stats, .. } = self;
+        Allocator { config, logs, delivery, readers, memory, stats }
+    }
+
+    #[inline]
+    fn feeder(&mut self) -> Feeder<'_> {
+        let Self { config, delivery, memory, turnover, stats, .. } = self;
+        Feeder { config, delivery, memory, turnover, stats }
+    }
+
+    #[inline]
+    fn poster(&mut self) -> Poster<'_> {
+        let Self { readers, config, delivery, chores, .. } = self;
+        Poster { parts: &mut readers.parts, config, delivery, chores }
+    }
+
+    fn relay(&mut self) -> Relay<'_> {
+        let Self { config, cluster, delivery, upstreams, .. } = self;
+        Relay { config, cluster, delivery, upstreams }
+    }
+
+    #[inline]
+    fn fetcher(&mut self) -> Fetcher<'_> {
+        let Self { config, upstreams, turnover, cluster, delivery, .. } = self;
+        Fetcher { me: config.me, histories: &mut upstreams.histories, copied: &mut turnover.copied, cluster, delivery }
+    }
+
+    fn switch(&mut self) -> Switch<'_> {
+        let Self { config, delivery, memory, turnover, stats, cluster, logs, upstreams, .. } = self;
+        Switch { feeder: Feeder { config, delivery, memory, turnover, stats }, cluster, logs, upstreams }
+    }
+
+    fn copies(&self) -> Copies<'_> {
+        Copies { logs: &self.logs, delivery: &self.delivery }
+    }
+
+    /// Updates this shard's account in the node's budget.
+    #[inline]
+    fn publish_usage(&mut self) {
+        self.memory.publish(&self.config, &self.delivery, &self.logs);
     }
 }

@@ -5,23 +5,19 @@
 
 use std::sync::Arc;
 
-use broky_delivery::{Kind, Quota, displaced_max};
+use broky_delivery::{Kind, displaced_max};
 use broky_proto::id::VBucketId;
-use broky_proto::planted::Bug;
 use broky_proto::time::PushTime;
 use broky_proto::wire::{self, Push};
-use broky_replication::Replica;
 use bytes::Bytes;
 
 use super::Shard;
 use crate::ids::Ticket;
-use crate::logs::block::entries_of;
 use crate::logs::open_block::Sealed;
-use crate::logs::pending::Progress;
 use crate::logs::writers::SetId;
 use crate::outbox::Outbox;
 use crate::outcome::Reply;
-use crate::store::gates::{Gate, Gates};
+use crate::relay::visible::{split_by_visibility, visibility};
 use crate::store::held::{HeldPush, bytes_of};
 use crate::store::{Storing, ValueLimit, room_needed};
 
@@ -41,14 +37,19 @@ impl Shard {
     /// The shard answers a [read](Push::is_read) instead of storing it.
     pub fn push(&mut self, now: PushTime, request: &Bytes, push: &Push, ticket: Ticket, out: &mut Outbox) {
         if push.is_read {
-            return self.read(now, request, push, ticket, out);
+            return self.leader().read(now, request, push, ticket, out);
         }
         let is_blocked = self.leading.full_links().any(|link| self.leading.carries(link, push, self.config.vbuckets));
-        if self.held.admit(push, is_blocked) {
+        if self.admission.held.admit(push, is_blocked) {
             return self.push_with(ValueLimit::Enforced, now, request, push, ticket, out);
         }
         self.stats.held_requests += 1;
-        self.held.hold(HeldPush { arrival: (now, self.now), request: request.clone(), push: push.clone(), ticket });
+        self.admission.held.hold(HeldPush {
+            arrival: (now, self.now),
+            request: request.clone(),
+            push: push.clone(),
+            ticket,
+        });
     }
 
     /// Whether this shard has a link to a follower.
@@ -59,12 +60,12 @@ impl Shard {
     }
 
     /// Stores the held pushes for which the links have room now.
-    pub(crate) fn release_held(&mut self, out: &mut Outbox) {
+    pub(super) fn release_held(&mut self, out: &mut Outbox) {
         let mut unsent_bytes = 0;
-        while !self.held.is_empty() {
+        while !self.admission.held.is_empty() {
             let full: Vec<_> = self.leading.full_links().collect();
             let needs = |push: &Push, link| self.leading.carries(link, push, self.config.vbuckets);
-            let Some(held) = self.held.release(&full, needs) else { return };
+            let Some(held) = self.admission.held.release(&full, needs) else { return };
             self.push_with(ValueLimit::Enforced, held.time_at(self.now), &held.request, &held.push, held.ticket, out);
             self.config.memory.count_advance();
             unsent_bytes += bytes_of(&held.push);
@@ -78,7 +79,7 @@ impl Shard {
     /// Whether the caller may read more pushes that other nodes forward. The node limits those of its own clients itself.
     #[must_use]
     pub fn takes_forwarded(&self) -> bool {
-        self.held.forwarded_bytes() < self.config.memory.forwarded_bytes_max()
+        self.admission.held.forwarded_bytes() < self.config.memory.forwarded_bytes_max()
     }
 
     /// Does the same as [`Shard::push`], with or without the limit for retained values. The request never waits.
@@ -94,7 +95,7 @@ impl Shard {
         if push.has_retained {
             self.delivery.retained_mut().expire_for(now.cluster_ns, request, push.entries.len());
             // The removals themselves ignore the limit, so this does not recurse.
-            if value_limit == ValueLimit::Enforced && self.has_evictable() {
+            if value_limit == ValueLimit::Enforced && self.retainer().has_evictable() {
                 self.evict(now, displaced_max(push.entries.len(), bytes_of(push)), out);
             }
         }
@@ -120,17 +121,32 @@ impl Shard {
 
     /// Makes room for a request in the open blocks to which its messages go.
     fn make_room_for(&mut self, push: &Push, out: &mut Outbox) -> Result<(), Arc<str>> {
-        if let Some(set) = self.writers.only() {
+        if let Some(set) = self.logs.writers.only() {
             return self.make_room(set, room_needed(bytes_of(push), push.entries.len()), out);
         }
         self.store().room_by_set(push).try_for_each(|(set, need)| self.make_room(set, need, out))
+    }
+
+    /// Makes room for `need` bytes in the open block of a replica set. If the bytes do not fit into the block or into
+    /// its arena, seals the block and starts a new one.
+    fn make_room(&mut self, set: SetId, need: usize, out: &mut Outbox) -> Result<(), Arc<str>> {
+        let max = self.config.block_bytes_max;
+        let open = self.logs.writers.open(set);
+        let is_full = open.len() + need > max || open.room() < need;
+        if is_full && !open.is_empty() {
+            self.flush(out);
+        }
+        if self.logs.writers.open(set).room() >= need {
+            return Ok(());
+        }
+        self.allocator().renew_arena(set, need, out)
     }
 
     /// The slow path: stores consecutive messages of a vbucket individually. It handles duplicates, rejections, gates
     /// and a full block.
     #[cold]
     fn store_each(&mut self, storing: &mut Storing<'_>, run: &[wire::Entry], vbucket: VBucketId, out: &mut Outbox) {
-        let (set, checks_values) = (self.writers.set_of(vbucket), self.store().may_exceed_values(storing));
+        let (set, checks_values) = (self.logs.writers.set_of(vbucket), self.store().may_exceed_values(storing));
         for entry in run {
             if !self.store().meets_condition(storing, entry, vbucket) {
                 continue;
@@ -141,20 +157,6 @@ impl Shard {
             }
             self.store().store(storing, entry, vbucket, charges);
         }
-    }
-
-    /// Replaces the gates of the groups that reject pushes while their backlog is full. All shards of a node get the
-    /// same gates. Takes O(patterns and key_partitions of all gates).
-    pub fn set_gates(&mut self, gates: Vec<Arc<Gate>>) {
-        self.gates = Gates::new(gates);
-    }
-
-    /// Replaces the users' limits and shares. All shards of a node get the same quotas. Takes O(retained
-    /// values) when a quota is added or removed.
-    pub fn set_quotas(&mut self, quotas: Vec<Arc<Quota>>) {
-        self.config.memory.reserve(quotas.iter().filter(|quota| quota.is_share()).map(|share| share.bytes_max).sum());
-        self.delivery.retained_mut().set_quotas(quotas);
-        self.publish_usage();
     }
 
     /// Seals the open blocks, sends them to followers, and delivers all committed messages.
@@ -168,8 +170,8 @@ impl Shard {
 
     /// Seals the open blocks, and sends them to followers.
     fn seal_blocks(&mut self, out: &mut Outbox) {
-        for set in self.writers.sets() {
-            if let Some(sealed) = self.writers.open(set).seal() {
+        for set in self.logs.writers.sets() {
+            if let Some(sealed) = self.logs.writers.open(set).seal() {
                 self.handle_sealed(set, sealed, out);
             }
         }
@@ -179,98 +181,70 @@ impl Shard {
     /// acknowledges the frames that leaders have sent.
     fn advance(&mut self, out: &mut Outbox) {
         self.deliver_committed(out);
-        self.forget_producers();
-        self.forget_retry_keys();
-        self.enforce_budget(out);
+        self.memory.producers.forget_producers(&mut self.logs, &mut self.stats);
+        self.memory.producers.forget_retry_keys(&mut self.logs);
+        self.allocator().enforce_budget(out);
         self.follower().acknowledge(out);
     }
 
     fn handle_sealed(&mut self, set: SetId, mut sealed: Sealed, out: &mut Outbox) {
         self.memory.arenas.note_cut(sealed.block.arena);
         for run in sealed.block.runs.iter() {
-            if let Some(replica) = self.replicas.at_mut(run.vbucket) {
+            if let Some(replica) = self.logs.replicas.at_mut(run.vbucket) {
                 replica.advance_high_watermark();
             }
-            self.count_producers(run.vbucket);
+            self.memory.producers.count(&self.logs, run.vbucket);
         }
         self.leader().send_block(set, &mut sealed, out);
-        self.pending.push(sealed);
+        self.logs.pending.push(sealed);
     }
 
     /// Delivers all newly committed messages, and notifies followers.
-    pub(crate) fn deliver_committed(&mut self, out: &mut Outbox) {
-        while let Some(sealed) = self.next_committed() {
+    pub(super) fn deliver_committed(&mut self, out: &mut Outbox) {
+        while let Some(sealed) = self.logs.next_committed(self.delivery.feed()) {
             self.deliver(sealed, out);
         }
-        for arena in self.pending.take_gone() {
+        for arena in self.logs.pending.take_gone() {
             self.memory.arenas.note_gone(arena);
         }
-        self.reserved.release(&self.replicas);
-        self.replies.take_done(&mut out.replies);
+        self.logs.reserved.release(&self.logs.replicas);
+        self.logs.replies.take_done(&mut out.replies);
         self.publish_usage();
         self.leader().send_notices(out);
         self.serve_reads(out);
         self.delivery.begin_current(&mut out.woken_parts);
     }
 
-    fn next_committed(&mut self) -> Option<Sealed> {
-        let (replicas, feed) = (&self.replicas, self.delivery.feed());
-        let committed = |replica: &Replica| match replica.leader() {
-            // A deliberate bug that tests the simulator: a follower serves uncommitted messages.
-            None if Bug::ServePastHw.is_planted() => replica.log().end(),
-            Some(_) | None => replica.log().high_watermark(),
-        };
-        self.pending.next_committed(|vbucket| {
-            // Use lookups that cannot panic: a faulty leader may have named a vbucket that does not exist.
-            let replica = replicas.get(vbucket).and_then(Option::as_ref);
-            Progress {
-                readable: feed.find(vbucket).map(|view| view.log().end()).unwrap_or_default(),
-                committed: replica.map(committed).unwrap_or_default(),
-            }
-        })
+    #[inline]
+    pub(super) fn serve_reads(&mut self, out: &mut Outbox) {
+        if !self.leading.reads.is_empty() && self.leader().serve_reads(out) {
+            self.delivery.relays().pass();
+            out.collect_woken_relays(&mut self.delivery);
+        }
     }
 
     fn deliver(&mut self, sealed: Sealed, out: &mut Outbox) {
         self.leader().note_commit(&sealed);
-        match self.visibility(&sealed.block) {
+        match visibility(self.delivery.feed(), &sealed.block) {
             Some(kind) => self.deliver_as(kind, sealed, out),
             None => {
-                for (kind, part) in self.split_by_visibility(sealed) {
+                for (kind, part) in split_by_visibility(self.delivery.feed(), &mut self.memory.arenas, sealed) {
                     self.deliver_as(kind, part, out);
                 }
             }
         }
-        self.wake_relays(out);
+        out.collect_woken_relays(&mut self.delivery);
     }
 
     fn deliver_as(&mut self, kind: Kind, sealed: Sealed, out: &mut Outbox) {
         let Sealed { block, mut entries, waiting, .. } = sealed;
         if block.has_retained {
-            self.retain(block.encoded(), out);
+            self.retainer().retain(block.encoded(), out);
         }
-        self.memory.count_block(&block, self.config.memory.arena_bytes());
-        self.stats.blocks += 1;
-        self.stats.block_bytes += block.framed.len() as u64;
-        self.memory.arenas.note_delivered(block.arena, self.delivery.feed().tail());
-        if entries.is_empty() && kind != Kind::Hidden && self.delivery.needs_entries(&block) {
-            entries = entries_of(&block);
-        }
-        self.delivery.handle_block(kind, block, &entries, &mut out.woken_parts);
-        self.count_turnover(out);
-        self.writers.recycle(entries);
+        self.feeder().append_committed(kind, block, &mut entries, out);
+        self.logs.writers.recycle(entries);
         for waiter in waiting {
-            self.replies.done(waiter.reply, &mut out.replies);
+            self.logs.replies.done(waiter.reply, &mut out.replies);
         }
-    }
-
-    /// Acts on opened and closed subscriptions. Notifies the relaying leaders of the added and removed interests
-    /// (subscription filters). If a subscription starts in the past and this node lacks the older messages, requests
-    /// them from other nodes.
-    pub(crate) fn settle_subscriptions(&mut self, out: &mut Outbox) {
-        let wants = self.delivery.take_wants();
-        if !wants.is_empty() {
-            self.handle_wants(wants, out);
-        }
-        self.ask_for_histories(out);
     }
 }

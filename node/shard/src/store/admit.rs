@@ -16,7 +16,6 @@ use broky_replication::Verdict;
 use super::{Store, Storing, ValueLimit};
 use crate::budget::GroupUsage;
 use crate::logs::block::scan;
-use crate::logs::kept::Kept;
 use crate::outcome::reason::Reason;
 use crate::outcome::{Exception, ExceptionKind};
 use crate::shares::node_free_bytes;
@@ -41,7 +40,7 @@ impl Store<'_> {
         storing.has_limits
             && (storing.conditions.is_some()
                 || self.may_exceed_values(storing)
-                || storing.is_gated && self.gates.want_any(storing.request, run))
+                || storing.is_gated && self.admission.gates.want_any(storing.request, run))
     }
 
     /// Whether the request may contain retained values that exceed a limit.
@@ -49,7 +48,7 @@ impl Store<'_> {
         if !storing.push.has_retained || storing.value_limit == ValueLimit::Ignored {
             return false;
         }
-        let (memory, uncommitted, bytes) = (&self.config.memory, self.uncommitted(), storing.request.len());
+        let (memory, uncommitted, bytes) = (&self.config.memory, self.logs.uncommitted(), storing.request.len());
         self.value_bytes() + uncommitted.value_bytes + bytes > memory.retained_bytes_max()
             || self.group_bytes() + uncommitted.record_bytes + bytes > memory.group_bytes_max()
             || self.quota_of(storing).is_some()
@@ -66,7 +65,7 @@ impl Store<'_> {
         checks_values: bool,
     ) -> Option<Charges> {
         let mut charges = Charges::default();
-        let replica = self.replicas.at(vbucket).as_ref().filter(|replica| replica.leader().is_some());
+        let replica = self.logs.replicas.at(vbucket).as_ref().filter(|replica| replica.leader().is_some());
         let Some(replica) = replica.filter(|_| checks_values || storing.is_gated) else { return Some(charges) };
         let (numbered, epoch) = (storing.push.message_of(entry.index), replica.epoch());
         let is_in_order = match numbered.map_or(Verdict::New, |message| replica.dedup().check(message)) {
@@ -81,7 +80,7 @@ impl Store<'_> {
             checked = self.check_gates(storing, entry, (vbucket, epoch), &mut charges);
         }
         let Err((code, reason)) = checked else { return Some(charges) };
-        if let (Some(replica), Some(message)) = (self.replicas.at_mut(vbucket), numbered) {
+        if let (Some(replica), Some(message)) = (self.logs.replicas.at_mut(vbucket), numbered) {
             match is_final(code, entry.message.of(storing.request)) {
                 // An earlier message awaits its retry. So the replica rejects this one too, and it arrives again.
                 true if !is_in_order => return Some(charges),
@@ -99,10 +98,10 @@ impl Store<'_> {
     /// Charges a message that was stored at `place`.
     pub(super) fn charge(&mut self, request: &[u8], entry: &Entry, place: (VBucketId, Offset), charges: Charges) {
         if let Some(bytes) = charges.gate_bytes {
-            self.gates.of(request, entry).for_each(|gate| gate.charge(bytes));
+            self.admission.gates.of(request, entry).for_each(|gate| gate.charge(bytes));
         }
         for (quota, bytes) in charges.quota.into_iter().chain(charges.share) {
-            self.reserved.add(quota, place, bytes);
+            self.logs.reserved.add(quota, place, bytes);
         }
     }
 
@@ -125,6 +124,7 @@ impl Store<'_> {
         let message = entry.message.of(storing.request);
         let restored = storing.push.has_terms.then(|| Terms::of(message, &scan(message)).restored(message)).flatten();
         let mut gates = self
+            .admission
             .gates
             .of(storing.request, entry)
             .filter(|gate| restored.as_ref().is_none_or(|it| it.group == gate.group()));
@@ -166,7 +166,7 @@ impl Store<'_> {
         }
         if is_record(message, &fields) {
             let (used, max) = (self.group_bytes(), self.config.memory.group_bytes_max());
-            if share.is_some() || used + self.uncommitted().record_bytes + message.len() <= max {
+            if share.is_some() || used + self.logs.uncommitted().record_bytes + message.len() <= max {
                 return Ok(());
             }
             self.stats.records_full_messages += 1;
@@ -188,7 +188,7 @@ impl Store<'_> {
             return Ok(());
         }
         let (used, max) = (self.value_bytes(), self.config.memory.retained_bytes_max());
-        if share.is_none() && used + self.uncommitted().value_bytes + message.len() > max {
+        if share.is_none() && used + self.logs.uncommitted().value_bytes + message.len() > max {
             self.stats.values_full_messages += 1;
             return full(format!("retained values use {used} of {max} bytes, and the message does not fit"));
         }
@@ -219,11 +219,6 @@ impl Store<'_> {
 
     fn quota_of(&self, storing: &Storing<'_>) -> Option<&Arc<Quota>> {
         self.retained.quotas().iter().find(|quota| quota.user == storing.push.user)
-    }
-
-    /// The retained values and records in this shard's uncommitted blocks.
-    pub(crate) fn uncommitted(&self) -> Kept {
-        self.writers.kept().chain([self.pending.kept()]).sum()
     }
 
     /// The memory of retained values at the node, without this shard's uncommitted ones.

@@ -91,12 +91,12 @@ impl Store<'_> {
             let scanned = stored_messages(encoded).flatten().filter_map(|(_, it)| Some((it, Fields::scan(it).ok()?)));
             scanned.for_each(|(message, fields)| newest.note(message, fields));
         };
-        let pending = self.pending.iter().map(|sealed| &sealed.block).filter(|block| block.has_retained);
+        let pending = self.logs.pending.iter().map(|sealed| &sealed.block).filter(|block| block.has_retained);
         pending
             .filter(|block| block.runs.iter().any(|run| vbuckets.contains(&run.vbucket)))
             .for_each(|block| read(block.encoded()));
-        for set in self.writers.sets() {
-            let open = self.writers.open(set);
+        for set in self.logs.writers.sets() {
+            let open = self.logs.writers.open(set);
             open.with_retained()
                 .filter(|_| vbuckets.iter().any(|vbucket| open.has(*vbucket)))
                 .into_iter()
@@ -119,7 +119,7 @@ impl Store<'_> {
         let message = entry.message.of(storing.request);
         let fields = scan(message);
         let terms = Terms::of(message, &fields);
-        let led = self.replicas.at_mut(vbucket).as_mut().filter(|it| it.leader().is_some());
+        let led = self.logs.replicas.at_mut(vbucket).as_mut().filter(|it| it.leader().is_some());
         let Some(replica) = led.filter(|_| terms.has_condition()) else { return true };
         let newest = conditions.newest.of(message, &fields);
         let present = newest
@@ -165,7 +165,7 @@ impl Store<'_> {
             storing.outcome.exceptions.push(Exception { index, kind: kind.clone() });
             if let Some(reply) = storing.reply {
                 let waiter = Waiter { reply, duplicate: Some((index, vbucket)) };
-                self.wait_for_last_of(vbucket, self.writers.set_of(vbucket), waiter);
+                self.wait_for_last_of(vbucket, self.logs.writers.set_of(vbucket), waiter);
             }
         }
         storing.outcome.exceptions.sort_unstable_by_key(|exception| exception.index);

@@ -7,5 +7,22 @@ pub(crate) mod gates;
 pub(crate) mod held;
 mod push;
 
+use self::early::EarlyRejections;
+use self::gates::Gates;
+use self::held::Held;
 pub use self::push::ValueLimit;
 pub(crate) use self::push::{Store, Storing, room_needed};
+
+/// The state that decides whether a push is stored now, waits, or is rejected.
+#[derive(Debug)]
+pub(crate) struct Admission {
+    pub(crate) held: Held,
+    pub(crate) early: EarlyRejections,
+    pub(crate) gates: Gates,
+}
+
+impl Admission {
+    pub(crate) fn new() -> Self {
+        Self { held: Held::default(), early: EarlyRejections::default(), gates: Gates::new(Vec::new()) }
+    }
+}

@@ -8,24 +8,21 @@ use broky_proto::id::{Epoch, Offset, VBucketCount, VBucketId};
 use broky_proto::limits::DELIVERY_BYTES_MAX;
 use broky_proto::time::PushTime;
 use broky_proto::v1::{self, Acks, ErrorCode};
-use broky_proto::vbucket_map::VBucketMap;
 use broky_proto::wire::{self, Push, stored_len_max};
 use broky_replication::{Append, Replica};
 use broky_ring::lineage::lineage_at;
 
+use super::Admission;
 use super::admit::Charges;
 use super::conditions::Conditions;
-use super::early::EarlyRejections;
-use super::gates::Gates;
 use crate::cluster_view::ClusterView;
 use crate::config::ShardConfig;
 use crate::ids::Ticket;
 use crate::leader::Leading;
+use crate::logs::Logs;
 use crate::logs::open_block::{OpenBlock, Source, StoredAt, Waiter};
-use crate::logs::pending::Pending;
 use crate::logs::replies::{Replies, ReplyKey};
-use crate::logs::reserved::Reserved;
-use crate::logs::writers::{SetId, Writers};
+use crate::logs::writers::SetId;
 use crate::outbox::Outbox;
 use crate::outcome::reason::Reason;
 use crate::outcome::{Exception, ExceptionKind, PartOutcome, Reply, exception};
@@ -65,13 +62,8 @@ pub(crate) struct Store<'a> {
     pub(crate) config: &'a ShardConfig,
     pub(crate) cluster: &'a ClusterView,
     pub(crate) retained: &'a Retained,
-    pub(crate) replicas: &'a mut VBucketMap<Option<Replica>>,
-    pub(crate) writers: &'a mut Writers,
-    pub(crate) pending: &'a mut Pending,
-    pub(crate) replies: &'a mut Replies,
-    pub(crate) early: &'a mut EarlyRejections,
-    pub(crate) gates: &'a mut Gates,
-    pub(crate) reserved: &'a mut Reserved,
+    pub(crate) logs: &'a mut Logs,
+    pub(crate) admission: &'a mut Admission,
     pub(crate) leading: &'a Leading,
     /// The heap that the coordinators of this worker use.
     pub(crate) group_heap_bytes: usize,
@@ -90,12 +82,12 @@ impl Store<'_> {
         ticket: Ticket,
     ) -> Storing<'a> {
         let reply = match push.acks {
-            Acks::Committed => Some(self.replies.begin(ticket)),
+            Acks::Committed => Some(self.logs.replies.begin(ticket)),
             Acks::Leader | Acks::None => None,
         };
         let (rest, outcome) = (push.entries.as_slice(), PartOutcome::default());
         let conditions = push.has_conditions.then(|| self.begin_conditions(request, rest));
-        let is_gated = value_limit == ValueLimit::Enforced && self.gates.want_any(request, rest);
+        let is_gated = value_limit == ValueLimit::Enforced && self.admission.gates.want_any(request, rest);
         let has_limits = is_gated || push.has_retained;
         Storing { now, request, push, rest, reply, value_limit, is_gated, has_limits, outcome, conditions }
     }
@@ -125,7 +117,7 @@ impl Store<'_> {
     #[inline]
     pub(crate) fn finish(&mut self, storing: Storing<'_>, ticket: Ticket, out: &mut Outbox) {
         match storing.reply {
-            Some(key) => self.replies.settle(key, storing.outcome, &mut out.replies),
+            Some(key) => self.logs.replies.settle(key, storing.outcome, &mut out.replies),
             None => out.replies.push(Reply { ticket, outcome: storing.outcome }),
         }
     }
@@ -143,7 +135,7 @@ impl Store<'_> {
 
     /// Whether the open block of a replica set must be sealed before it can take this message.
     pub(crate) fn is_full_for(&mut self, set: SetId, entry: &wire::Entry) -> bool {
-        let open = self.writers.open(set);
+        let open = self.logs.writers.open(set);
         !fits(std::slice::from_ref(entry), open) && !open.is_empty()
     }
 
@@ -151,16 +143,16 @@ impl Store<'_> {
     /// yet. The sender has a newer map, in which this shard is the leader. Once this shard leads, it rejects the
     /// producer's later messages until the remembered message is resent. That keeps the producer's order.
     ///
-    /// Returns false only when `self.early` has no room for the message.
+    /// Returns false only when `self.admission.early` has no room for the message.
     fn note_early(&mut self, push: &Push, entry: &wire::Entry, epoch: Epoch, vbucket: VBucketId) -> bool {
         let is_ahead = self.cluster.assignment(vbucket).epoch < epoch;
         let message = push.message_of(entry.index).filter(|it| is_ahead && !it.sequence.is_retry_key());
-        message.is_none_or(|message| self.early.note(vbucket, epoch, message))
+        message.is_none_or(|message| self.admission.early.note(vbucket, epoch, message))
     }
 
     /// Whether this shard leads a vbucket in exactly this epoch.
     fn leads_in(&self, vbucket: VBucketId, epoch: Epoch) -> bool {
-        let leader = self.replicas.at(vbucket).as_ref().and_then(Replica::leader);
+        let leader = self.logs.replicas.at(vbucket).as_ref().and_then(Replica::leader);
         leader.is_some_and(|leader| leader.epoch() == epoch)
     }
 
@@ -169,7 +161,7 @@ impl Store<'_> {
         let mut needs: Vec<(SetId, usize, usize)> = Vec::new();
         for entry in &push.entries {
             let vbucket = self.config.vbuckets.vbucket_of(entry.token);
-            let (set, len) = (self.writers.set_of(vbucket), entry.len_to_store());
+            let (set, len) = (self.logs.writers.set_of(vbucket), entry.len_to_store());
             match needs.iter_mut().find(|need| need.0 == set) {
                 Some(need) => (need.1, need.2) = (need.1 + len, need.2 + 1),
                 None => needs.push((set, len, 1)),
@@ -187,12 +179,12 @@ impl Store<'_> {
     /// up the replica and the block only once.
     #[inline(always)]
     fn store_run(&mut self, storing: &mut Storing<'_>, run: &[wire::Entry], vbucket: VBucketId) -> bool {
-        let open = self.writers.open(self.writers.set_of(vbucket));
-        if let (Some(first), Some(replica)) = (run.first(), self.replicas.at_mut(vbucket))
+        let open = self.logs.writers.open(self.logs.writers.set_of(vbucket));
+        if let (Some(first), Some(replica)) = (run.first(), self.logs.replicas.at_mut(vbucket))
             && fits(run, open)
             && let Some(offset) = replica.append_run(storing.push.message_of(first.index), run.len() as u64)
         {
-            storing.write(run, (vbucket, offset), replica, open, self.replies);
+            storing.write(run, (vbucket, offset), replica, open, &mut self.logs.replies);
             self.stats.pushed_messages += run.len() as u64;
             return true;
         }
@@ -207,9 +199,9 @@ impl Store<'_> {
         vbucket: VBucketId,
         charges: Charges,
     ) {
-        let set = self.writers.set_of(vbucket);
+        let set = self.logs.writers.set_of(vbucket);
         let Storing { push, outcome, .. } = storing;
-        let Some(replica) = self.replicas.at_mut(vbucket) else {
+        let Some(replica) = self.logs.replicas.at_mut(vbucket) else {
             outcome.exceptions.extend(exception(entry.index, Append::NotLeader));
             self.stats.rejected_messages += 1;
             return;
@@ -218,8 +210,8 @@ impl Store<'_> {
         outcome.exceptions.extend(exception(entry.index, append));
         match append {
             Append::Stored(offset) => {
-                let (run, open) = (std::slice::from_ref(entry), self.writers.open(set));
-                storing.write(run, (vbucket, offset), replica, open, self.replies);
+                let (run, open) = (std::slice::from_ref(entry), self.logs.writers.open(set));
+                storing.write(run, (vbucket, offset), replica, open, &mut self.logs.replies);
                 self.stats.pushed_messages += 1;
                 self.charge(storing.request, entry, (vbucket, offset), charges);
                 if let Some(conditions) = &mut storing.conditions {
@@ -251,11 +243,11 @@ impl Store<'_> {
     /// Delays the reply to a duplicate message until the vbucket's newest block is committed. By then, the original
     /// message is committed too.
     pub(super) fn wait_for_last_of(&mut self, vbucket: VBucketId, set: SetId, waiter: Waiter) {
-        let open = self.writers.open(set);
-        let waiting = if open.has(vbucket) { Some(&mut open.waiting) } else { self.pending.last_of(vbucket) };
+        let open = self.logs.writers.open(set);
+        let waiting = if open.has(vbucket) { Some(&mut open.waiting) } else { self.logs.pending.last_of(vbucket) };
         if let Some(waiting) = waiting {
             waiting.push(waiter);
-            self.replies.wait(waiter.reply);
+            self.logs.replies.wait(waiter.reply);
         }
     }
 
@@ -268,7 +260,7 @@ impl Store<'_> {
             if let Some(epoch) = push.epochs.get(at) {
                 self.note_early(push, entry, *epoch, vbucket);
             }
-            if let Some(replica) = self.replicas.at_mut(vbucket)
+            if let Some(replica) = self.logs.replicas.at_mut(vbucket)
                 && let Some(message) = push.message_of(entry.index)
             {
                 replica.refuse(message);

@@ -10,15 +10,14 @@
 //!
 //! **Invariant:** a mark removes nothing. Only the leader's [removal message](crate::values) does, so all copies agree.
 
-use broky_delivery::{Quota, Rank, displaced_max};
-use broky_proto::data_v1::Surplus;
+use broky_delivery::{Quota, Rank};
+use broky_proto::data_v1::{Ack, Surplus};
 use broky_proto::id::{Offset, UserId};
 use broky_proto::replicate::{PeerError, vbucket as vbucket_of};
 use broky_proto::time::PushTime;
+use bytes::Bytes;
 
-use super::REMOVALS_PER_REQUEST;
-use crate::outbox::Outbox;
-use crate::shard::Shard;
+use super::Retainer;
 use crate::shares::exchange_oldest;
 
 /// For each value that a step may remove, it may skip this many values of other leaders.
@@ -28,62 +27,46 @@ const CHECK_PERIOD_NS: i64 = 100_000_000;
 /// The shard visits the remaining surplus values again after this time: 1 s.
 const REVISIT_PERIOD_NS: u64 = 1_000_000_000;
 
-#[derive(Default, Debug)]
-pub(crate) struct Eviction {
-    /// On the cluster clock.
-    revisited_ns: i64,
-    /// Set while a shard with shares loads its saved values, because the shares may have changed since the stop.
-    pub(crate) spares_new_values: bool,
-}
-
-impl Shard {
-    /// Evicts values for which this node or a follower has no room. Returns when to call this again, on the cluster clock. After
-    /// `None`, wait for [`Outbox::has_expiring_values`].
-    ///
-    /// One call does one step. If the result is before `now`, call this again after the urgent work.
-    pub fn evict_values(&mut self, now: PushTime, out: &mut Outbox) -> Option<i64> {
-        if !self.has_evictable() {
-            return None;
-        }
-        let mut has_more = self.evict(now, displaced_max(0, 0), out);
+impl Retainer<'_> {
+    /// Returns when to do the next step. `has_more` is true when it can follow at once.
+    pub(crate) fn end_eviction_step(&mut self, now: PushTime, mut has_more: bool) -> i64 {
         // Under steady writes, this is the only moment without a due value.
-        let evictable = self.delivery.retained_mut().evictable_mut();
-        if now.cluster_ns.abs_diff(self.eviction.revisited_ns) >= REVISIT_PERIOD_NS && evictable.revisit_all() {
-            self.eviction.revisited_ns = now.cluster_ns;
+        let evictable = self.retained.evictable_mut();
+        if now.cluster_ns.abs_diff(self.retention.revisited_ns) >= REVISIT_PERIOD_NS && evictable.revisit_all() {
+            self.retention.revisited_ns = now.cluster_ns;
             has_more |= evictable.has_due();
         }
-        Some(now.cluster_ns + if has_more { -1 } else { CHECK_PERIOD_NS })
+        now.cluster_ns + if has_more { -1 } else { CHECK_PERIOD_NS }
     }
 
     pub(crate) fn has_evictable(&self) -> bool {
-        self.delivery.retained().evictable().bytes() > 0
+        self.retained.evictable().bytes() > 0
+    }
+
+    /// Notes the values for which a follower has no room.
+    pub(crate) fn handle_shortage(&mut self, ack: &Ack) -> Result<(), PeerError> {
+        let in_shares = ack.short_shares.iter().filter_map(|share| Some((Some(UserId(share.user)), share.surplus?)));
+        let common = ack.surplus.map(|surplus| (None, surplus));
+        in_shares.chain(common).try_for_each(|(user, surplus)| self.handle_surplus(user, surplus))
     }
 
     /// Notes the newest value for which a follower has no room, in a user's share or outside shares.
-    pub(crate) fn handle_surplus(&mut self, user: Option<UserId>, surplus: Surplus) -> Result<(), PeerError> {
+    fn handle_surplus(&mut self, user: Option<UserId>, surplus: Surplus) -> Result<(), PeerError> {
         let vbucket = vbucket_of(surplus.vbucket, self.config.vbuckets)?;
         let rank = Rank { cluster_ns: surplus.cluster_ns, vbucket, offset: Offset(surplus.offset) };
-        self.delivery.retained_mut().evictable_mut().want(user, rank);
+        self.retained.evictable_mut().want(user, rank);
         Ok(())
-    }
-
-    /// Marks and removes up to `values_max` values. Returns whether another step can follow at once.
-    pub(crate) fn evict(&mut self, now: PushTime, values_max: usize, out: &mut Outbox) -> bool {
-        let has_unmarked = self.mark_surplus(values_max);
-        self.publish_usage();
-        self.remove_surplus(now, values_max, out) && (has_unmarked || self.delivery.retained().evictable().has_due())
     }
 
     /// Marks up to `values_max` values of each pool as surplus. Returns whether it has reached that number.
     pub(crate) fn mark_surplus(&mut self, values_max: usize) -> bool {
-        if self.eviction.spares_new_values {
-            self.delivery.retained_mut().evictable_mut().spare_all();
+        if self.retention.spares_new_values {
+            self.retained.evictable_mut().spare_all();
         }
         let others = self.config.memory.sum_of_others(self.config.shard);
-        let common_room =
-            self.config.memory.evictable_bytes_max(self.delivery.retained().value_bytes() + others.value_bytes);
-        let config = &self.config;
-        self.delivery.retained_mut().evictable_mut().mark(values_max, |pool| {
+        let common_room = self.config.memory.evictable_bytes_max(self.retained.value_bytes() + others.value_bytes);
+        let config = self.config;
+        self.retained.evictable_mut().mark(values_max, |pool| {
             let (room, kept_bytes, others_ns) = match pool.share() {
                 Some(share) => (room_in(share), share.evictable_bytes(), exchange_oldest(config, share, pool)),
                 None => (common_room, pool.kept_bytes() + others.evictable_bytes, others.oldest_evictable_ns),
@@ -96,11 +79,11 @@ impl Shard {
         })
     }
 
-    /// Appends the removals of up to `values_max` surplus values. Returns whether all of them are stored.
-    fn remove_surplus(&mut self, now: PushTime, values_max: usize, out: &mut Outbox) -> bool {
+    /// Up to `values_max` surplus values that this shard can remove, with their messages.
+    pub(crate) fn next_surplus(&mut self, values_max: usize) -> Vec<(Rank, Bytes)> {
         let mut due = Vec::new();
         for _ in 0..values_max * VISITS_PER_REMOVAL {
-            let Some(rank) = self.delivery.retained_mut().evictable_mut().visit() else { break };
+            let Some(rank) = self.retained.evictable_mut().visit() else { break };
             if self.can_append(rank.vbucket) {
                 due.extend(self.value_at(rank.vbucket, rank.offset).map(|message| (rank, message)));
             }
@@ -108,26 +91,20 @@ impl Shard {
                 break;
             }
         }
-        if due.is_empty() {
-            return true;
-        }
-        let newest = self.store().newest(due.iter().map(|(rank, message)| (rank.vbucket, &**message)));
-        due.retain(|(_, message)| newest.is(message));
-        let mut are_stored = true;
-        for values in due.chunks(REMOVALS_PER_REQUEST) {
-            let is_stored = self.remove_values(now, values.iter().map(|(_, message)| message), "evicted", out);
-            are_stored &= is_stored;
-            for (rank, _) in values {
-                if is_stored {
-                    self.stats.evicted_values += 1;
-                    let age_ms = now.cluster_ns.saturating_sub(rank.cluster_ns).max(0).unsigned_abs() / 1_000_000;
-                    self.stats.evicted_value_ages_ms = self.stats.evicted_value_ages_ms.saturating_add(age_ms);
-                } else {
-                    self.delivery.retained_mut().evictable_mut().revisit(*rank);
-                }
+        due
+    }
+
+    /// Counts these values as evicted if their removals are stored. Otherwise they are due again.
+    pub(crate) fn note_removals(&mut self, now: PushTime, values: &[(Rank, Bytes)], is_stored: bool) {
+        for (rank, _) in values {
+            if is_stored {
+                self.stats.evicted_values += 1;
+                let age_ms = now.cluster_ns.saturating_sub(rank.cluster_ns).max(0).unsigned_abs() / 1_000_000;
+                self.stats.evicted_value_ages_ms = self.stats.evicted_value_ages_ms.saturating_add(age_ms);
+            } else {
+                self.retained.evictable_mut().revisit(*rank);
             }
         }
-        are_stored
     }
 }
 

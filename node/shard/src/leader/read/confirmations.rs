@@ -16,24 +16,24 @@ use crate::ids::SessionId;
 
 /// The number of a round of pings. The first one is 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
-pub(super) struct Round(u64);
+pub(super) struct PingRound(u64);
 
 #[derive(Default, Debug)]
 pub(crate) struct Confirmations {
-    latest: Round,
+    latest: PingRound,
     followers: BTreeMap<Member, Follower>,
 }
 
 #[derive(Default, Debug)]
 struct Follower {
-    confirmed: Round,
+    confirmed: PingRound,
     open: Option<Ping>,
 }
 
 /// A ping that does not count yet.
 #[derive(Debug)]
 struct Ping {
-    round: Round,
+    round: PingRound,
     link: SessionId,
     seq: u64,
     /// The follower's map when it acknowledged the ping. `None` until then.
@@ -42,19 +42,19 @@ struct Ping {
 
 impl Confirmations {
     /// The first round that begins after now.
-    pub(super) fn next_round(&self) -> Round {
-        Round(self.latest.0 + 1)
+    pub(super) fn next_round(&self) -> PingRound {
+        PingRound(self.latest.0 + 1)
     }
 
     /// Begins a round, and forgets the processes that are not among `members`.
-    pub(super) fn begin_round(&mut self, members: &[Member]) -> Round {
+    pub(super) fn begin_round(&mut self, members: &[Member]) -> PingRound {
         self.followers.retain(|member, _| members.contains(member));
         self.latest = self.next_round();
         self.latest
     }
 
     /// Whether a follower has confirmed this round, or a later one.
-    pub(super) fn covers(&self, member: Member, round: Round) -> bool {
+    pub(super) fn covers(&self, member: Member, round: PingRound) -> bool {
         self.followers.get(&member).is_some_and(|follower| follower.confirmed >= round)
     }
 
@@ -63,7 +63,7 @@ impl Confirmations {
         self.followers.get(&member).and_then(|follower| follower.open.as_ref()).is_some_and(|ping| ping.link == link)
     }
 
-    pub(super) fn note_ping(&mut self, member: Member, link: SessionId, seq: u64, round: Round) {
+    pub(super) fn note_ping(&mut self, member: Member, link: SessionId, seq: u64, round: PingRound) {
         self.followers.entry(member).or_default().open = Some(Ping { round, link, seq, acknowledged_in: None });
     }
 
@@ -95,7 +95,7 @@ mod tests {
     const LINK: SessionId = SessionId(4);
 
     /// Sends a ping as frame 7, and returns its round.
-    fn ping(confirmations: &mut Confirmations) -> Round {
+    fn ping(confirmations: &mut Confirmations) -> PingRound {
         let round = confirmations.begin_round(&[FOLLOWER]);
         confirmations.note_ping(FOLLOWER, LINK, 7, round);
         round

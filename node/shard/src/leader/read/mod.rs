@@ -25,13 +25,13 @@ use broky_proto::wire::{Entry, Push, stored_messages};
 use broky_replication::Replica;
 use bytes::Bytes;
 
-use self::confirmations::{Confirmations, Round};
-use crate::ids::Ticket;
+use self::confirmations::{Confirmations, PingRound};
+use super::{Leader, Leading};
+use crate::ids::{SessionId, Ticket};
 use crate::logs::block::scan;
 use crate::outbox::Outbox;
 use crate::outcome::answer::NOT_LED;
 use crate::outcome::{Exception, ExceptionKind, PartOutcome, Reply};
-use crate::shard::Shard;
 
 /// A leader refuses a read that is not confirmed after this time. A silent follower leaves the ISR earlier.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -67,7 +67,7 @@ struct Read {
     request: Bytes,
     wants_ends: bool,
     /// The first round of pings after the arrival.
-    round: Round,
+    round: PingRound,
     deadline: Timestamp,
     /// The cluster clock at the arrival.
     cluster_ns: i64,
@@ -97,7 +97,14 @@ impl Reads {
     }
 }
 
-impl Shard {
+impl Leading {
+    /// The newest open link to a follower.
+    fn link_to(&self, member: Member) -> Option<SessionId> {
+        self.sessions.iter().rev().find(|(_, session)| session.member == member).map(|(id, _)| *id)
+    }
+}
+
+impl Leader<'_> {
     /// Takes a request with [`Push::is_read`]. The next flush asks the followers, once for all new reads.
     pub(crate) fn read(&mut self, now: PushTime, request: &Bytes, push: &Push, ticket: Ticket, out: &mut Outbox) {
         let messages = u32::try_from(push.entries.len()).unwrap_or(u32::MAX);
@@ -109,7 +116,7 @@ impl Shard {
                 |it: &&Replica| it.leader().is_some() && push.epochs.get(at).is_none_or(|epoch| *epoch == it.epoch());
             match self.replica(vbucket).filter(is_led) {
                 None => reject(&mut outcome, &entry, NOT_LED),
-                Some(_) if self.reads.waiting.len() >= READS_MAX => reject(&mut outcome, &entry, TOO_MANY),
+                Some(_) if self.leading.reads.waiting.len() >= READS_MAX => reject(&mut outcome, &entry, TOO_MANY),
                 Some(replica) => {
                     open.push(Question { entry, vbucket, epoch: replica.epoch(), end: replica.log().end() })
                 }
@@ -118,12 +125,12 @@ impl Shard {
         if open.is_empty() {
             return out.replies.push(Reply { ticket, outcome });
         }
-        self.reads.has_new = true;
-        self.reads.waiting.push(Read {
+        self.leading.reads.has_new = true;
+        self.leading.reads.waiting.push(Read {
             ticket,
             request: request.clone(),
             wants_ends: push.want_positions,
-            round: self.reads.confirmations.next_round(),
+            round: self.leading.reads.confirmations.next_round(),
             deadline: self.now.plus(PATIENCE),
             cluster_ns: now.cluster_ns,
             open,
@@ -132,17 +139,12 @@ impl Shard {
     }
 
     /// Answers the reads that are confirmed or must fail. Pings the followers that the other reads wait for.
-    #[inline]
-    pub(crate) fn serve_reads(&mut self, out: &mut Outbox) {
-        if !self.reads.is_empty() {
-            self.serve_waiting_reads(out);
-        }
-    }
-
-    fn serve_waiting_reads(&mut self, out: &mut Outbox) {
-        self.reads.has_new = false;
-        self.reads.confirmations.handle_map(self.cluster.version);
-        let mut waiting = std::mem::take(&mut self.reads.waiting);
+    ///
+    /// Returns whether an answer has log ends. The caller must then report its offsets on the relays at once.
+    pub(crate) fn serve_reads(&mut self, out: &mut Outbox) -> bool {
+        self.leading.reads.has_new = false;
+        self.leading.reads.confirmations.handle_map(self.cluster.version);
+        let mut waiting = std::mem::take(&mut self.leading.reads.waiting);
         let mut awaited = Vec::new();
         let mut has_told_ends = false;
         for mut read in waiting.extract_if(.., |read| self.advance_read(read, &mut awaited)) {
@@ -150,14 +152,13 @@ impl Shard {
             read.outcome.exceptions.sort_unstable_by_key(|exception| exception.index);
             out.replies.push(Reply { ticket: read.ticket, outcome: read.outcome });
         }
-        self.reads.waiting = waiting;
+        self.leading.reads.waiting = waiting;
         self.ask_for_confirmations(&awaited, out);
         if has_told_ends {
             // The asking node now waits until it sees these offsets, so report them without the usual delays.
             self.send_late_notices(out);
-            self.delivery.relays().pass();
-            self.wake_relays(out);
         }
+        has_told_ends
     }
 
     /// Gives an outcome to the messages of a read that need not wait. Returns whether all have one.
@@ -177,7 +178,7 @@ impl Shard {
     }
 
     /// Checks the two conditions of the module header. Adds the followers that have not confirmed `round` to `awaited`.
-    fn is_current(&self, question: &Question, round: Round, awaited: &mut Vec<Member>) -> Result<bool, Rejection> {
+    fn is_current(&self, question: &Question, round: PingRound, awaited: &mut Vec<Member>) -> Result<bool, Rejection> {
         let leader = self.replica(question.vbucket).and_then(Replica::leader);
         let leader = leader.filter(|leader| leader.epoch() == question.epoch).ok_or(NOT_LED)?;
         // While the ISR is too small, a former member can be elected too.
@@ -185,14 +186,16 @@ impl Shard {
             return Err(FROZEN);
         }
         let mut is_confirmed = true;
-        for member in leader.maximal().filter(|it| *it != leader.me() && !self.reads.confirmations.covers(*it, round)) {
+        for member in
+            leader.maximal().filter(|it| *it != leader.me() && !self.leading.reads.confirmations.covers(*it, round))
+        {
             // A deliberate bug that tests the simulator: a deposed leader answers.
             is_confirmed = Bug::ReadUnconfirmed.is_planted();
             if !awaited.contains(&member) {
                 awaited.push(member);
             }
         }
-        Ok(is_confirmed && self.delivery.feed().view(question.vbucket).log().end() >= question.end)
+        Ok(is_confirmed && self.feed.view(question.vbucket).log().end() >= question.end)
     }
 
     fn answer_question(&self, &Question { entry, vbucket, epoch, end }: &Question, read: &mut Read) {
@@ -209,7 +212,7 @@ impl Shard {
         let message = read.request.slice_ref(entry.message.of(&read.request));
         let fields = scan(&message);
         let key_partition = message.slice_ref(broky_delivery::effective_partition(&message, &fields));
-        let found = self.delivery.retained().get(vbucket, key_partition, message.slice_ref(fields.key.of(&message)));
+        let found = self.retained.get(vbucket, key_partition, message.slice_ref(fields.key.of(&message)));
         let is_live =
             |stored: &&Bytes| stored_messages(stored).flatten().all(|(_, it)| !scan(it).is_expired(read.cluster_ns));
         if let Some(stored) = found.filter(is_live) {
@@ -222,12 +225,14 @@ impl Shard {
         if awaited.is_empty() {
             return;
         }
-        let round = self.reads.confirmations.begin_round(&self.cluster.members);
+        let round = self.leading.reads.confirmations.begin_round(&self.cluster.members);
         for member in awaited.iter().copied() {
-            let link = self.leading.link_to(member).filter(|link| !self.reads.confirmations.is_asked(member, *link));
+            let link =
+                self.leading.link_to(member).filter(|link| !self.leading.reads.confirmations.is_asked(member, *link));
             if let Some(link) = link {
-                let seq = self.leader().ping_for_reads(link, out);
-                self.reads.confirmations.note_ping(member, link, seq, round);
+                let seq = self.leading.session(link).next_seq();
+                self.ping(link, out);
+                self.leading.reads.confirmations.note_ping(member, link, seq, round);
             }
         }
     }
