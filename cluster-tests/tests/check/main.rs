@@ -10,3 +10,4 @@ mod fixtures;
 mod properties;
 mod sources;
 mod unusable;
+mod walls;

@@ -12,7 +12,6 @@ mod peers;
 mod quiet;
 mod quorum;
 pub(crate) mod rejoin;
-mod walls;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -9,7 +9,6 @@ mod changes;
 mod coordinator;
 mod fair;
 mod gaps;
-mod layers;
 mod limit;
 mod model;
 mod parked;
