@@ -22,9 +22,10 @@ use broky_proto::wire::{Entry, Fields, Terms, stored_messages};
 use broky_replication::{Append, Verdict};
 use bytes::Bytes;
 
-use super::open_block::Waiter;
-use super::outcome::{Exception, ExceptionKind, exception};
 use super::{Store, Storing};
+use crate::logs::block::scan;
+use crate::logs::open_block::Waiter;
+use crate::outcome::{Exception, ExceptionKind, exception};
 
 /// Any irregular number, so that ids which people choose are no shadows of each other.
 const SHADOW_MASK: u64 = 0x6b1d_53c9_e07a_f48d;
@@ -90,12 +91,12 @@ impl Store<'_> {
             let scanned = stored_messages(encoded).flatten().filter_map(|(_, it)| Some((it, Fields::scan(it).ok()?)));
             scanned.for_each(|(message, fields)| newest.note(message, fields));
         };
-        let pending = self.pending.iter().map(|sealed| &sealed.block).filter(|block| block.has_retained);
+        let pending = self.logs.pending.iter().map(|sealed| &sealed.block).filter(|block| block.has_retained);
         pending
             .filter(|block| block.runs.iter().any(|run| vbuckets.contains(&run.vbucket)))
             .for_each(|block| read(block.encoded()));
-        for set in self.writers.sets() {
-            let open = self.writers.open(set);
+        for set in self.logs.writers.sets() {
+            let open = self.logs.writers.open(set);
             open.with_retained()
                 .filter(|_| vbuckets.iter().any(|vbucket| open.has(*vbucket)))
                 .into_iter()
@@ -118,7 +119,7 @@ impl Store<'_> {
         let message = entry.message.of(storing.request);
         let fields = scan(message);
         let terms = Terms::of(message, &fields);
-        let led = self.replicas.at_mut(vbucket).as_mut().filter(|it| it.leader().is_some());
+        let led = self.logs.replicas.at_mut(vbucket).as_mut().filter(|it| it.leader().is_some());
         let Some(replica) = led.filter(|_| terms.has_condition()) else { return true };
         let newest = conditions.newest.of(message, &fields);
         let present = newest
@@ -164,7 +165,7 @@ impl Store<'_> {
             storing.outcome.exceptions.push(Exception { index, kind: kind.clone() });
             if let Some(reply) = storing.reply {
                 let waiter = Waiter { reply, duplicate: Some((index, vbucket)) };
-                self.wait_for_last_of(vbucket, self.writers.set_of(vbucket), waiter);
+                self.wait_for_last_of(vbucket, self.logs.writers.set_of(vbucket), waiter);
             }
         }
         storing.outcome.exceptions.sort_unstable_by_key(|exception| exception.index);
@@ -185,11 +186,6 @@ fn barrier(key_partition: &[u8], shadow: Option<Numbered>) -> PushRequest {
     };
     let (producer_id, sequence) = shadow.map_or((0, 0), |it| (it.producer.0, it.sequence.0));
     PushRequest { messages: vec![message], producer_id, sequence, ..PushRequest::default() }
-}
-
-pub(crate) fn scan(message: &[u8]) -> Fields {
-    Fields::scan(message)
-        .unwrap_or_else(|error| unreachable!("a message was scanned before, and is invalid now: {error}"))
 }
 
 fn identity(message: &[u8], fields: &Fields) -> Vec<u8> {

@@ -9,10 +9,10 @@ use broky_proto::vbucket_map::VBucketMap;
 use broky_proto::wire::{self, Stored, append_stored, stored_len_max};
 use bytes::{BufMut, BytesMut};
 
+use super::block::add_origin;
 use super::kept::Kept;
 use super::replies::ReplyKey;
-use crate::commit::block::add_origin;
-use crate::outbox::SessionId;
+use crate::ids::SessionId;
 
 /// The producer and the request of consecutive messages in a block. The messages are consecutive in the request, too.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -76,6 +76,14 @@ pub(crate) struct Sealed {
     /// The links on which the leader sent this block to followers, each with the sequence number of the frame that
     /// carried it.
     pub(crate) sent: Vec<(SessionId, u64)>,
+}
+
+impl Sealed {
+    /// A block that this shard has not written as a leader, so that no reply waits for it.
+    #[inline]
+    pub(crate) fn new(block: Block, origins: Vec<Origin>) -> Self {
+        Self { kept: Kept::of(&block), block, origins, entries: Vec::new(), waiting: Vec::new(), sent: Vec::new() }
+    }
 }
 
 /// A block to which the shard still appends messages.
