@@ -23,7 +23,7 @@
 //! later than [`REJOIN_MAX`]. It can also redeliver a message whose settlement was not stored yet. At most
 //! [`STORE_INTERVAL`] and one commit pass between a settlement and its record.
 //!
-//! **Components.** Each module imports only those in earlier rows. A test checks this order (`cluster-tests/tests/check/walls.rs`).
+//! **Components.** Each module imports only those in earlier rows. A test checks this order (`cluster-tests/sim/tests/check/walls.rs`).
 //!
 //! | module | subject |
 //! |---|---|

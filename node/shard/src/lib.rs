@@ -11,7 +11,7 @@
 //! [`Shard`] consists of *components*, which hold its state. A *handler* borrows only the components that its subject
 //! needs. Only the module `shard` sees all of them, and calls the handlers in order.
 //!
-//! A module imports only those before it in this list. `cluster-tests/tests/check/walls.rs` reads the list, and checks that.
+//! A module imports only those before it in this list. `cluster-tests/sim/tests/check/walls.rs` reads the list, and checks that.
 //!
 //! | module | subject | component | handlers |
 //! |---|---|---|---|
