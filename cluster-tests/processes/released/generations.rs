@@ -54,7 +54,7 @@ async fn read_news(node: &ServedNode, token: &Value, last: &str) -> Vec<String> 
     let request = SubscribeRequest { patterns: vec!["news".into()], resume_token, ..SubscribeRequest::default() };
     let subscribe = async || client.clone().subscribe(request.clone()).await;
     let mut batches = wait::until("the node accepts the token", subscribe, Result::is_ok).await.unwrap().into_inner();
-    let mut news = Vec::new();
+    let mut news: Vec<String> = Vec::new();
     while news.last().is_none_or(|payload| payload != last) {
         let batch = in_time("a batch", batches.message()).await.unwrap().unwrap();
         news.extend(batch.gaps.iter().map(|gap| format!("gap {}", gap.reason)));
