@@ -10,7 +10,6 @@ use broky_proto::pubsub_v1::pub_sub_client::PubSubClient;
 use serde_json::Value;
 
 use super::Files;
-use super::queues::{ask, assert_partitions_take_turns};
 use crate::node::ServedNode;
 
 #[tokio::test]
@@ -31,11 +30,6 @@ async fn second_generation_of_0_6_0_forms_again_and_takes_in_a_directory_of_the_
     let node = &cluster.nodes[2];
     node.push_lines("news", b"new\n");
     assert_eq!(read_news(node, &written["token"], "new").await, ["gap LOST", "new"]);
-    let address = node.address.parse().unwrap();
-    for partition in ["acme", "acme", "acme", "globex", "globex", "globex"] {
-        ask(address, &format!("POST /v1/groups/tenants/enqueue?partition={partition}"), "").await;
-    }
-    assert_partitions_take_turns(address, 0).await;
 }
 
 /// Checks a cluster that has loaded its saved files.

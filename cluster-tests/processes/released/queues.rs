@@ -104,6 +104,16 @@ async fn restore_finds_the_queues_in_a_saved_file(release: &str) {
     assert_names_are_held(address).await;
 }
 
+#[tokio::test]
+async fn data_directory_of_0_6_0_keeps_its_queue_fair() {
+    let node = Files::unpack("0.6.0", "fair").start_lone();
+    let address = node.address.parse().unwrap();
+    for partition in ["acme", "acme", "acme", "globex", "globex", "globex"] {
+        ask(address, &format!("POST /v1/groups/tenants/enqueue?partition={partition}"), "").await;
+    }
+    assert_partitions_take_turns(address, 0).await;
+}
+
 /// Checks a cluster that has loaded its saved files.
 pub(super) async fn assert_queues_continue(address: SocketAddr, written: &Value) {
     let fields = [&CONTENT[..], &PLACE, &NAMING].concat();
