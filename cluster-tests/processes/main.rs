@@ -41,4 +41,5 @@ mod tokens;
 mod workers;
 mod zones;
 
-use broky_cluster_tests::program::{admin, balancer, cluster, folder, lines, node, process, tls};
+use broky_cluster_tests::launch::{cluster, node};
+use broky_cluster_tests::program::{admin, balancer, folder, lines, process, tls};

@@ -27,9 +27,9 @@ use tokio::task::JoinSet;
 
 use crate::error::HarnessError;
 use crate::grpc::settings;
+use crate::launch::supervisor::Supervisor;
 use crate::metrics::Metrics;
 use crate::secure;
-use crate::supervisor::Supervisor;
 
 /// Time limit of a request.
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);

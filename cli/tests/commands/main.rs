@@ -44,4 +44,5 @@ mod verify;
 mod views;
 mod work;
 
-use broky_cluster_tests::program::{admin, balancer, cluster, folder, lines, node, process, tls};
+use broky_cluster_tests::launch::{cluster, node};
+use broky_cluster_tests::program::{admin, balancer, folder, lines, process, tls};

@@ -15,9 +15,9 @@ use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use broky_cluster_tests::chaos::{self, Conditions, FOR_CONTAINERS, SCENARIOS, Scenario};
+use broky_cluster_tests::launch::supervisor::{Engine, Host, leash};
 use broky_cluster_tests::linux;
 use broky_cluster_tests::secure::use_tls;
-use broky_cluster_tests::supervisor::{Engine, Host, leash};
 use clap::Parser;
 
 /// Time limit for the shutdown of a run's tokio runtime. The shutdown stops leftover tasks, such as clients that still

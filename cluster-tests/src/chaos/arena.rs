@@ -20,9 +20,9 @@ use super::verdict::Verdict;
 use crate::error::HarnessError;
 use crate::history::{End, Event, Heal, Nanos};
 use crate::journal::{Folder, now};
+use crate::launch::supervisor::{Lifetime, Supervisor};
 use crate::observer::{admin, describe_except, is_full, is_settled, newest_map, pull_map, raft_leader, until_map};
 use crate::proxy::Proxy;
-use crate::supervisor::{Lifetime, Supervisor};
 
 /// Time limit for a new cluster to form.
 const FOUNDED_LIMIT: Duration = Duration::from_secs(60);

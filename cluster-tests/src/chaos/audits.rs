@@ -14,7 +14,7 @@ use broky_ring::state::{Ineligible, IsrRefusal};
 use crate::error::HarnessError;
 use crate::history::{Event, IncarnationStart, Meta, Nanos, Pid};
 use crate::journal::{Folder, Journal};
-use crate::supervisor::Lifetime;
+use crate::launch::supervisor::Lifetime;
 
 /// Adds the records from the audit files of all node processes to the history, up to the time `ended`. Returns the
 /// number of files.

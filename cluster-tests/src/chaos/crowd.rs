@@ -11,8 +11,8 @@ use super::workload::{KEYS, Workload};
 use crate::error::HarnessError;
 use crate::history::{CloseReason, ReaderRole};
 use crate::journal::{Folder, Journal};
+use crate::launch::supervisor::Supervisor;
 use crate::secure::{builder, connect};
-use crate::supervisor::Supervisor;
 
 /// The harness waits until a reader has all messages. When the reader gets no new message for this time, the harness
 /// stops waiting, even if messages are missing.

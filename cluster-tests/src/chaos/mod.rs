@@ -52,7 +52,7 @@ pub use self::tolerance::Tolerance;
 pub use self::verdict::{Verdict, Violations};
 use crate::check::Report;
 use crate::error::HarnessError;
-use crate::supervisor::Host;
+use crate::launch::supervisor::Host;
 
 /// The future that runs a scenario's faults.
 pub type Running<'a> = Pin<Box<dyn Future<Output = Result<(), HarnessError>> + 'a>>;

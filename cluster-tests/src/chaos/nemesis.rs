@@ -7,7 +7,7 @@ use super::arena::Arena;
 use crate::error::HarnessError;
 use crate::history::{Continue, Event, Exit, Fault, FaultOutcome, FaultPhase, Pid, Spawn, Stop};
 use crate::journal::Journal;
-use crate::supervisor::SupervisedNode;
+use crate::launch::supervisor::SupervisedNode;
 
 const SIGKILL: i32 = 9;
 /// Time limit for the cluster to forget a stopped node.

@@ -7,7 +7,7 @@ use broky_shard::Budget;
 use super::{Conditions, Scenario, Verdict};
 use crate::check::{CheckOptions, Report};
 use crate::history::{Expectations, Run};
-use crate::supervisor::{ClusterOptions, Host};
+use crate::launch::supervisor::{ClusterOptions, Host};
 
 /// The options of a run. Each scenario changes some of the defaults.
 #[derive(Clone, Debug)]

@@ -1,5 +1,7 @@
 //! Plain HTTP requests to a node, and waits for the answers of its admin port.
 
+#![expect(clippy::indexing_slicing, reason = "for tests: a failure here fails the test")]
+
 use std::io::{Read as _, Write as _};
 use std::net::{TcpStream, ToSocketAddrs};
 

@@ -3,13 +3,9 @@
 //! The test targets `commands` (`cli/tests/commands`) and `processes` (`cluster-tests/processes`) share this code. Both
 //! belong to the package `broky-cli`, because cargo builds a program only for the tests of its own package.
 
-#![expect(clippy::indexing_slicing, reason = "for tests: a failure here fails the test")]
-
 pub mod admin;
 pub mod balancer;
-pub mod cluster;
 pub mod folder;
 pub mod lines;
-pub mod node;
 pub mod process;
 pub mod tls;

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use super::folder::folder;
-use super::node::ServedNode;
 use super::process::{Ended, Process, run};
+use crate::launch::node::ServedNode;
 
 /// A folder with the certificates of the node `n1` and of the clients `app` and `ops`.
 pub struct Folder(PathBuf);

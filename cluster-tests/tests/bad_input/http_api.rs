@@ -1,7 +1,7 @@
 //! Wrong requests to the HTTP API, and foreign web pages.
 
 use broky_cluster_tests::http::{EventStream, call, send};
-use broky_cluster_tests::node::{TestNode, first_offset};
+use broky_cluster_tests::launch::embedded::{TestNode, first_offset};
 use broky_cluster_tests::wait::in_time;
 use broky_cluster_tests::with_one_and_three_workers;
 use tokio::net::TcpStream;

@@ -1,7 +1,7 @@
 //! What generic HTTP clients rely on: RFC 9110 and 9112, and statuses that make their retries safe.
 
 use broky_cluster_tests::http::{EventStream, call, send};
-use broky_cluster_tests::node::{TestNode, first_offset};
+use broky_cluster_tests::launch::embedded::{TestNode, first_offset};
 use broky_cluster_tests::wait::{in_time, until};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;

@@ -1,7 +1,7 @@
 //! Requests with bytes that no encoder produces. When a message is broken, the node rejects only this message. When the
 //! request itself is broken, the node rejects the whole request.
 
-use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::launch::embedded::TestNode;
 use broky_cluster_tests::wire::{FIXED32, FIXED64, GROUP, LEN, VARINT, Wire};
 use broky_cluster_tests::with_one_and_three_workers;
 use broky_proto::v1::{Delivery, ErrorCode, Open, OutcomeKind, Start, SubscribeRequest, start, subscribe_request};

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::launch::embedded::TestNode;
 use broky_cluster_tests::with_one_and_three_workers;
 use tokio::net::TcpSocket;
 

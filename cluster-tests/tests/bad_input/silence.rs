@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use broky_client::Message;
 use broky_cluster_tests::http::get;
-use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::launch::embedded::TestNode;
 use broky_cluster_tests::outcomes::assert_all_ok;
 use broky_cluster_tests::wait::in_time;
 use broky_cluster_tests::wire::claimed;
@@ -125,7 +125,7 @@ async fn small(workers: u16) -> Victim {
 }
 
 async fn fill(victim: &Victim, workers: u16) {
-    let client = broky_cluster_tests::node::client_of(victim.address()).await;
+    let client = broky_cluster_tests::launch::embedded::client_of(victim.address()).await;
     let payload = vec![0; 16 << 10];
     for _ in 0..34 * u32::from(workers) {
         let batch: Vec<_> = (0..60).map(|number| Message::new(format!("fill.{number}"), payload.clone())).collect();

@@ -33,7 +33,7 @@ async fn subscribe(call: &mut Call, start: Option<start::Start>) {
 
 /// Pushes the messages one by one, so that the node does not store them together in one block.
 async fn push_one_by_one(victim: &Victim) {
-    let client = broky_cluster_tests::node::client_of(victim.address()).await;
+    let client = broky_cluster_tests::launch::embedded::client_of(victim.address()).await;
     for number in 0..MESSAGES {
         let message = Message::new("small", number.to_string()).key_partition("one");
         assert_all_ok(&client.push(&[message]).await.unwrap());

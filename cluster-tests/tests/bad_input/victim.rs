@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 
 use broky_client::{Client, Message, SubscribeOptions, Subscription};
 use broky_cluster_tests::grpc::{Call, Connection, End};
+use broky_cluster_tests::launch::embedded::{TestNode, patient};
 use broky_cluster_tests::ledger::Ledger;
 use broky_cluster_tests::metrics::Metrics;
-use broky_cluster_tests::node::{TestNode, patient};
 use broky_cluster_tests::outcomes::assert_all_ok;
 use broky_cluster_tests::wire::{Wire, framed};
 use broky_proto::v1::{OutcomeKind, PushRequest, PushResponse};

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use broky_cluster_tests::grpc::{Call, Connection, End};
 use broky_cluster_tests::http::{EventStream, call};
-use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::launch::embedded::TestNode;
 use broky_node::Access;
 use broky_proto::v1::{self, ErrorCode, OutcomeKind};
 use http::Request;

@@ -1,7 +1,7 @@
 //! A node with many workers holds as much as a node with one.
 
 use broky_client::{Client, Message, Start, SubscribeOptions};
-use broky_cluster_tests::node::{TestNode, first_offset};
+use broky_cluster_tests::launch::embedded::{TestNode, first_offset};
 use broky_cluster_tests::wait::{in_time, until};
 
 const MEMORY_BYTES: usize = 96 << 20;

@@ -3,8 +3,8 @@
 use broky_client::Message;
 use broky_cluster_tests::grpc::{Call, Connection};
 use broky_cluster_tests::http::get;
+use broky_cluster_tests::launch::embedded::TestNode;
 use broky_cluster_tests::metrics::Metrics;
-use broky_cluster_tests::node::TestNode;
 use broky_cluster_tests::wire::{Wire, framed};
 use broky_cluster_tests::with_one_and_three_workers;
 use broky_proto::id::VBucketCount;

@@ -2,8 +2,8 @@
 
 use broky_client::{Message, SubscribeOptions};
 use broky_cluster_tests::grpc::{Call, Connection};
+use broky_cluster_tests::launch::embedded::TestNode;
 use broky_cluster_tests::ledger::Ledger;
-use broky_cluster_tests::node::TestNode;
 use broky_cluster_tests::outcomes::assert_all_ok;
 use broky_cluster_tests::wait::in_time;
 use broky_cluster_tests::with_one_and_three_workers;

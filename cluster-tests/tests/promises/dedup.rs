@@ -1,7 +1,7 @@
 //! A push that is retried with the same producer id and sequence is stored once.
 
 use broky_cluster_tests::grpc::{Call, Connection};
-use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::launch::embedded::TestNode;
 use broky_cluster_tests::with_one_and_three_workers;
 use broky_proto::v1::{ErrorCode, Message, OutcomeKind, PushRequest, PushResponse};
 

@@ -1,7 +1,7 @@
 //! Pushes that another node forwards over links that break. The test plays the other node and sends the frames itself.
 
 use broky_cluster_tests::grpc::{Call, Connection, settings};
-use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::launch::embedded::TestNode;
 use broky_cluster_tests::with_one_and_three_workers;
 use broky_proto::data_v1::{Forward, Forwarded};
 use broky_proto::id::{Incarnation, Member, NodeId};

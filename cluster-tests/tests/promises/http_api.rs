@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use broky_client::{Message, SubscribeOptions};
 use broky_cluster_tests::http::{EventStream, call};
-use broky_cluster_tests::node::{TestNode, first_offset};
+use broky_cluster_tests::launch::embedded::{TestNode, first_offset};
 use broky_cluster_tests::outcomes::assert_all_ok;
 use broky_cluster_tests::wait::in_time;
 use broky_cluster_tests::with_one_and_three_workers;

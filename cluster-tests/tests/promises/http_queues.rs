@@ -1,7 +1,7 @@
 //! HTTP clients enqueue, find, cancel and count jobs, and manage queues.
 
 use broky_cluster_tests::http::call;
-use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::launch::embedded::TestNode;
 use broky_cluster_tests::wait;
 use serde_json::{Value, json};
 

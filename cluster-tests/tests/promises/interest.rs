@@ -1,7 +1,7 @@
 //! Patterns and key_partitions select the messages of a subscription.
 
 use broky_client::{Client, Message, SubscribeError, SubscribeOptions};
-use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::launch::embedded::TestNode;
 use broky_cluster_tests::outcomes::assert_all_ok;
 use broky_cluster_tests::wait::in_time;
 use broky_cluster_tests::with_one_and_three_workers;

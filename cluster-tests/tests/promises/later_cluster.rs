@@ -1,7 +1,7 @@
 //! The offsets that a program keeps from one cluster name nothing in a later one.
 
 use broky_client::{Message, ResumeToken, Start, SubscribeOptions};
-use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::launch::embedded::TestNode;
 use broky_cluster_tests::wait::in_time;
 use broky_proto::resume::encode_token;
 use broky_proto::v1::{Cursor, Resume};

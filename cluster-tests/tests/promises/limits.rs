@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use broky_cluster_tests::grpc::{Call, Connection};
-use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::launch::embedded::TestNode;
 use broky_cluster_tests::wait::until;
 use broky_node::Access;
 use broky_proto::v1::{self, ErrorCode, OutcomeKind};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use broky_client::{Client, Message, SubscribeOptions};
 use broky_cluster_tests::grpc::{Call, Connection};
-use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::launch::embedded::TestNode;
 use broky_cluster_tests::wait::in_time;
 use broky_proto::{HEARTBEATS_HEADER, v1};
 use futures_util::FutureExt as _;

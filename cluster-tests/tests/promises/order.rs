@@ -1,8 +1,8 @@
 //! Messages of one key_partition stay in order and arrive once, with many publishers and across broken connections.
 
 use broky_client::{Client, Message, SubscribeOptions, Subscription};
+use broky_cluster_tests::launch::embedded::{TestNode, client_of, patient};
 use broky_cluster_tests::ledger::Ledger;
-use broky_cluster_tests::node::{TestNode, client_of, patient};
 use broky_cluster_tests::relay::Relay;
 use broky_cluster_tests::with_one_and_three_workers;
 use futures_util::future::join_all;

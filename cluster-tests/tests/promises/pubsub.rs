@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use broky_cluster_tests::http::call;
-use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::launch::embedded::TestNode;
 use broky_cluster_tests::wait::in_time;
 use broky_node::Access;
 use broky_proto::pubsub_v1::pub_sub_client::PubSubClient;

@@ -1,8 +1,8 @@
 //! A node without a disk restarts. It forms a new cluster, because its memory is lost.
 
 use broky_client::{Message, Start, SubscribeError, SubscribeOptions};
+use broky_cluster_tests::launch::embedded::{TestNode, client_of};
 use broky_cluster_tests::ledger::Ledger;
-use broky_cluster_tests::node::{TestNode, client_of};
 use broky_cluster_tests::relay::Relay;
 use broky_cluster_tests::wait::in_time;
 use broky_cluster_tests::with_one_and_three_workers;

@@ -1,8 +1,8 @@
 //! The start of a subscription: live, at the earliest message, or at the position of an earlier subscription.
 
 use broky_client::{Client, GapReason, Message, ResumeToken, Start, SubscribeError, SubscribeOptions};
+use broky_cluster_tests::launch::embedded::TestNode;
 use broky_cluster_tests::ledger::Ledger;
-use broky_cluster_tests::node::TestNode;
 use broky_cluster_tests::wait::in_time;
 use broky_cluster_tests::with_one_and_three_workers;
 use broky_proto::resume::{decode_token, encode_token};

@@ -2,7 +2,7 @@
 
 use broky_client::Message;
 use broky_cluster_tests::grpc::{Call, Connection};
-use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::launch::embedded::TestNode;
 use broky_cluster_tests::wait::in_time;
 use broky_cluster_tests::with_one_and_three_workers;
 use broky_proto::frame::encode;
@@ -58,7 +58,7 @@ async fn stop_of_the_node_sends_the_kept_answers(workers: u16) {
 async fn producer_counts_each_detached_push(workers: u16) {
     let node = TestNode::start(workers);
     let client = node.client().await;
-    let mut subscription = client.subscribe(broky_cluster_tests::node::patient("*")).await.unwrap();
+    let mut subscription = client.subscribe(broky_cluster_tests::launch::embedded::patient("*")).await.unwrap();
     let producer = client.producer().unwrap();
     for number in 0..100 {
         producer.push_detached(Message::new(format!("k{number}"), "x")).await.unwrap();

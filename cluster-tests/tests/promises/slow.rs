@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use broky_client::{Client, GapReason, Message, OnSlow, SubscribeError, SubscribeOptions, Subscription};
+use broky_cluster_tests::launch::embedded::{TestNode, patient};
 use broky_cluster_tests::ledger::Ledger;
-use broky_cluster_tests::node::{TestNode, patient};
 use broky_cluster_tests::outcomes::assert_all_ok;
 use broky_cluster_tests::wait::in_time;
 use broky_cluster_tests::with_one_and_three_workers;

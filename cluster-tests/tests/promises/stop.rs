@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use broky_client::{ConnectError, Message, SubscribeError, SubscribeOptions};
 use broky_cluster_tests::grpc::Connection;
-use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::launch::embedded::TestNode;
 use broky_cluster_tests::wait::{DEADLINE, in_time};
 use broky_cluster_tests::with_one_and_three_workers;
 use broky_proto::v1::subscribe_request::Request;

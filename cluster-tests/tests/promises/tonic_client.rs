@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use broky_cluster_tests::http::get;
-use broky_cluster_tests::node::TestNode;
-use broky_cluster_tests::program::node::free;
+use broky_cluster_tests::launch::embedded::TestNode;
+use broky_cluster_tests::launch::node::free;
 use broky_cluster_tests::wait::{in_time, until};
 use broky_cluster_tests::{member, turns};
 use broky_proto::HEARTBEATS_HEADER;

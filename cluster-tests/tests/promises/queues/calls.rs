@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use broky_client::GroupChangeError;
-use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::launch::embedded::TestNode;
 use broky_cluster_tests::wait::{DEADLINE, until};
 
 use super::{Counts, EMPTY, HOUR, QUEUE, WORKERS, counts, enqueue_numbers, join, next, queue, until_counts};

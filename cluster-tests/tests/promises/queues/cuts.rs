@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use broky_client::{Client, TokenFile};
+use broky_cluster_tests::launch::embedded::{TestNode, client_of};
 use broky_cluster_tests::launch::free_address;
 use broky_cluster_tests::member::{self, Member};
-use broky_cluster_tests::node::{TestNode, client_of};
 use broky_cluster_tests::program::folder::{folder, replace};
 use broky_cluster_tests::relay::Relay;
 use broky_cluster_tests::wait::{DEADLINE, until};

@@ -3,7 +3,7 @@
 use std::future::IntoFuture as _;
 
 use broky_client::{Cancellation, Client, EnqueueError, JobState, Message, OnBacklogFull, PushError};
-use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::launch::embedded::TestNode;
 use broky_cluster_tests::wait::until;
 
 use super::{HOUR, QUEUE, WORKERS, join, next, queue, until_problem};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use broky_client::{EnqueueError, EnqueueOutcome, GroupEvent, GroupSeek, JobState, Message, SubscribeOptions};
-use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::launch::embedded::TestNode;
 use broky_cluster_tests::wait::{in_time, until};
 use serde_json::Value;
 

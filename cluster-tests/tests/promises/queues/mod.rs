@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 
 use broky_client::{Client, GroupError, GroupEvent, GroupMember, GroupMessage, Jobs, Message, Task, Work};
 use broky_cluster_tests::http::get;
+use broky_cluster_tests::launch::embedded::TestNode;
 use broky_cluster_tests::launch::free_address;
-use broky_cluster_tests::node::TestNode;
 use broky_cluster_tests::outcomes::assert_all_ok;
 use broky_cluster_tests::turns;
 use broky_cluster_tests::wait::{DEADLINE, in_time, until};

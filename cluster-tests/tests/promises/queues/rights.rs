@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use broky_client::{Cancellation, Client, EnqueueError, ErrorCode, GroupChangeError, Message};
-use broky_cluster_tests::node::TestNode;
+use broky_cluster_tests::launch::embedded::TestNode;
 use broky_cluster_tests::program::folder::folder;
 use broky_cluster_tests::wait::DEADLINE;
 use broky_node::Access;

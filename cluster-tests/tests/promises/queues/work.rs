@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use broky_client::{Client, GroupBuilder, JobState, Verdict};
-use broky_cluster_tests::node::{TestNode, client_of};
+use broky_cluster_tests::launch::embedded::{TestNode, client_of};
 use broky_cluster_tests::relay::Relay;
 use broky_cluster_tests::wait::in_time;
 use tokio::sync::watch;

@@ -1,13 +1,15 @@
 //! Starts and stops clusters of several `broky serve`.
 
+#![expect(clippy::indexing_slicing, reason = "for tests: a failure here fails the test")]
+
 use std::net::SocketAddr;
 
-use crate::launch::NodeSpec;
+use super::NodeSpec;
 use serde_json::Value;
 
-use super::admin::{until_nodes, until_ready};
 use super::node::{ServedNode, small_node};
-use super::process::until;
+use crate::program::admin::{until_nodes, until_ready};
+use crate::program::process::until;
 
 /// Describes small nodes that found one cluster together.
 pub fn founders(names: &[&str], flags: &[&str]) -> Vec<NodeSpec> {

@@ -1,13 +1,15 @@
 //! Starts and stops a `broky serve`. Every node of these tests starts from a [`NodeSpec`].
 
+#![expect(clippy::indexing_slicing, reason = "for tests: a failure here fails the test")]
+
 use std::process::Command;
 
-use crate::launch::{NodeSpec, free_address};
+use super::{NodeSpec, free_address};
 use broky_client::Client;
 use serde_json::Value;
 
-use super::admin::report;
-use super::process::{DEADLINE, Ended, Process, Signal, command, command_after, run, until};
+use crate::program::admin::report;
+use crate::program::process::{DEADLINE, Ended, Process, Signal, command, command_after, run, until};
 
 /// Returns an address with a free port. The system never assigns this port to another process by itself.
 pub fn free() -> String {
