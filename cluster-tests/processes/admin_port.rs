@@ -14,7 +14,7 @@ use crate::cluster::Cluster;
 use crate::node::ServedNode;
 use crate::process::{run, until};
 use crate::ready::reissue;
-use crate::tls::Folder;
+use crate::tls::{Folder, new_token};
 
 fn code(answer: &str) -> &str {
     answer.split(' ').nth(1).unwrap_or(answer)
@@ -40,7 +40,7 @@ fn one_reachable_address_is_enough_for_every_command() {
         [&["status"][..], &["top", "--once"], &["groups"], &["subscribers"], &["connections"], &["explain", "k"]]
     {
         let ended = ask(args);
-        let text = String::from_utf8(ended.stdout).unwrap() + &ended.stderr;
+        let text = ended.text() + &ended.stderr;
         assert!(!text.contains("not answer") && !text.contains("no answer"), "{args:?}: {text}");
     }
     ask(&["drain", "b", "--force"]);
@@ -137,8 +137,7 @@ fn foreign_page_reads_nothing_and_probes_and_scripts_do() {
 #[test]
 fn with_tls_probes_and_the_page_need_no_identity_and_data_needs_an_admin() {
     let folder = Folder::new();
-    let printed = String::from_utf8(run(&["token"]).stdout).unwrap();
-    let (token, line) = printed.split_once('\n').unwrap();
+    let (token, line) = new_token();
     let access = folder.file("access.toml");
     std::fs::write(&access, format!("[users.ops]\nadmin = true\n{line}")).unwrap();
     let node = folder.serve(&["--access", &access, "--admin-listen", "0.0.0.0:0", "--advertise", "127.0.0.1"]);

@@ -11,13 +11,12 @@ use broky_client::{Client, GroupEvent, GroupMember, Job, JobState, Message, When
 use broky_cluster_tests::http::call;
 use broky_cluster_tests::launch::NodeSpec;
 use broky_cluster_tests::mqtt_client::{Hello, MqttClient};
+use broky_cluster_tests::outcomes::next;
 use broky_cluster_tests::wait;
 use tokio::task::{JoinSet, block_in_place};
 
-use crate::admin::until_ready;
 use crate::cluster::Cluster;
 use crate::folder::folder;
-use crate::jobs::next;
 use crate::node::{ServedNode, small_node};
 use crate::process::{Ended, Process, command_after};
 
@@ -25,12 +24,6 @@ pub(crate) const DAY: Duration = Duration::from_secs(86_400);
 const CHAINS: usize = 20;
 /// With [`reminders`], more than two pages of jobs, and far more than a pipe holds.
 pub(crate) const MANY: usize = 600;
-
-pub(crate) fn start(spec: &NodeSpec) -> ServedNode {
-    let node = ServedNode::spawn(spec);
-    until_ready(&node.admin);
-    node
-}
 
 pub(crate) fn with_folder() -> NodeSpec {
     NodeSpec { data_dir: Some(folder("data")), ..small_node("a") }
@@ -48,7 +41,7 @@ pub(crate) fn run(node: &ServedNode, command: &str, file: &Path, flags: &[&str])
 fn restored_copy(source: &ServedNode, spec: &NodeSpec) -> ServedNode {
     let file = new_file();
     run(source, "backup", &file, &[]).with_code(0);
-    let target = start(spec);
+    let target = ServedNode::start_from(spec);
     run(&target, "restore", &file, &[]).with_code(0);
     target
 }
@@ -179,7 +172,7 @@ async fn backup_under_a_mixed_load_restores_without_a_lost_job_or_value() {
 
     let file = new_file();
     fs::write(&file, content).unwrap();
-    let target = start(&small_node("z"));
+    let target = ServedNode::start_from(&small_node("z"));
     run(&target, "restore", &file, &[]).with_code(0);
     let client = target.client().await;
     until_jobs(&client, "mail", MANY).await;
@@ -199,14 +192,13 @@ async fn backup_under_a_mixed_load_restores_without_a_lost_job_or_value() {
 async fn backup_fails_when_the_cluster_loses_its_data_meanwhile() {
     // With a data directory, the cluster stays the same, and only its lineages change.
     for spec in [with_folder(), small_node("a")] {
-        let node = start(&spec);
+        let node = ServedNode::start_from(&spec);
         fill(&node, MANY).await;
         let mut backup = node.run(&["backup", "-"]);
         let mut content = backup.read(200_000);
         drop(node);
-        let node = start(&spec);
-        let ended = backup.wait().with_code(1);
-        assert!(ended.stderr.contains("has lost data during the run"), "{}", ended.stderr);
+        let node = ServedNode::start_from(&spec);
+        let ended = backup.wait().with_code(1).saying("has lost data during the run");
         content.extend(ended.stdout);
         let file = new_file();
         fs::write(&file, content).unwrap();
@@ -217,7 +209,7 @@ async fn backup_fails_when_the_cluster_loses_its_data_meanwhile() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_after_a_loss_keeps_the_earlier_file() {
     let spec = with_folder();
-    let node = start(&spec);
+    let node = ServedNode::start_from(&spec);
     let client = fill(&node, 10).await;
     let file = new_file();
     let names = || fs::read_dir(file.parent().unwrap()).unwrap().count();
@@ -230,7 +222,7 @@ async fn backup_after_a_loss_keeps_the_earlier_file() {
     let good = fs::read(&file).unwrap();
 
     drop(node);
-    let node = start(&spec);
+    let node = ServedNode::start_from(&spec);
     let said = run(&node, "backup", &file, &[]).with_code(1).stderr;
     assert!(said.contains("is not replaced") && file.with_extension("after-loss").exists(), "{said}");
     assert_eq!(fs::read(&file).unwrap(), good);
@@ -242,7 +234,7 @@ async fn backup_after_a_loss_keeps_the_earlier_file() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_that_cannot_be_written_keeps_the_earlier_file() {
-    let node = start(&small_node("a"));
+    let node = ServedNode::start_from(&small_node("a"));
     fill(&node, 100).await;
     let file = new_file();
     run(&node, "backup", &file, &[]).with_code(0);
@@ -256,11 +248,11 @@ async fn backup_that_cannot_be_written_keeps_the_earlier_file() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restored_value_is_no_job() {
-    let source = start(&small_node("a"));
+    let source = ServedNode::start_from(&small_node("a"));
     push(&source.client().await, prices(3)).await;
     let file = new_file();
     run(&source, "backup", &file, &[]).with_code(0);
-    let target = start(&small_node("z"));
+    let target = ServedNode::start_from(&small_node("z"));
     let client = target.client().await;
     client.create_group("prices", ["price.*"]).await.unwrap();
     run(&target, "restore", &file, &[]).with_code(0);
@@ -274,7 +266,7 @@ async fn restored_value_is_no_job() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_backlogs_fit_into_equal_settings() {
-    let source = start(&small_node("a"));
+    let source = ServedNode::start_from(&small_node("a"));
     let client = source.client().await;
     let mut counts = Vec::new();
     for (name, when_full) in [("dropping", WhenFull::DropOldest), ("rejecting", WhenFull::Reject)] {
@@ -295,7 +287,7 @@ async fn full_backlogs_fit_into_equal_settings() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn group_with_too_high_a_limit_restores_with_the_default() {
-    let source = start(&NodeSpec { memory: Some("256MiB".to_owned()), ..small_node("a") });
+    let source = ServedNode::start_from(&NodeSpec { memory: Some("256MiB".to_owned()), ..small_node("a") });
     let client = fill(&source, 10).await;
     client.create_group("archive", ["mail.*"]).backlog_max(50 << 20).await.unwrap();
     push(&client, reminders(1)).await;
@@ -323,7 +315,7 @@ async fn backup_of_the_only_survivor_is_partial_and_has_its_data() {
     let said = run(&cluster.nodes[0], "backup", &file, &["--timeout", "4", "--server", &silent]).with_code(1).stderr;
     assert!(said.contains("shop.partial is partial") && said.contains("1 of 3 nodes"), "{said}");
     assert_eq!(fs::read(&file).unwrap(), complete);
-    let target = start(&small_node("z"));
+    let target = ServedNode::start_from(&small_node("z"));
     let said = run(&target, "restore", &file.with_extension("partial"), &[]).with_code(0).stderr;
     assert!(said.contains("the backup is partial"), "{said}");
     let client = target.client().await;
@@ -337,7 +329,7 @@ async fn delays_run_through_a_stop() {
     const STOP: Duration = Duration::from_secs(4);
     const LEASE: Duration = Duration::from_secs(3_600);
     let spec = with_folder().with(&["--save-on-stop"]);
-    let node = start(&spec);
+    let node = ServedNode::start_from(&spec);
     let client = node.client().await;
     let mut member = client.group("g", ["job"]).ack_deadline(LEASE).await.unwrap();
     push(&client, [Message::new("job", "failed"), Message::new("job", "postponed")]).await;
@@ -350,7 +342,7 @@ async fn delays_run_through_a_stop() {
     node.stop();
     tokio::time::sleep(STOP).await;
 
-    let node = start(&spec);
+    let node = ServedNode::start_from(&spec);
     let all = jobs(&node.client().await, "g").await;
     assert_eq!(
         all.iter().map(|job| job.state).collect::<Vec<_>>(),

@@ -6,7 +6,7 @@ use std::os::unix::fs::symlink;
 use std::process::Command;
 
 use crate::node::{ServedNode, lone_node, refused_node, serve};
-use crate::process::{Ended, Process, command, until};
+use crate::process::{Ended, Process, command};
 use crate::tls::{Folder, assert_says};
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../cluster-tests/fixtures/certificates");
@@ -60,7 +60,7 @@ fn nodes_share_a_secret_of_cert_manager_and_follow_its_renewal() {
     let _second = ServedNode::start_with(&["--name", "pod-1", "--tls", &secret, "--join", &first.peers]);
     issue("renewed");
     let _third = ServedNode::start_with(&["--name", "pod-2", "--tls", &secret, "--join", &first.peers]);
-    until("the node has the new certificate", || first.stderr().contains("valid_for=").then_some(()));
+    first.process.until_said("valid_for=");
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn client_with_the_uses_of_a_node_cannot_join_nodes_with_a_secret() {
     let node = ServedNode::start_with(&["--name", "pod-0", "--tls", &mount_own(&folder, "pod")]);
     let _client =
         Process::start(&mut serve(&lone_node(&["--name", "shop", "--tls", folder.path(), "--join", &node.peers])));
-    until("the node names the cause", || node.stderr().contains("none of the cluster's names").then_some(()));
+    node.process.until_said("none of the cluster's names");
 }
 
 #[test]

@@ -49,7 +49,7 @@ fn retain(node: &ServedNode, key: &str, ttl: &str) {
 /// The number of messages that a new subscription gets.
 fn count(node: &ServedNode, pattern: &str, from: &str) -> usize {
     let ended = node.run(&["sub", pattern, "--quiet", "--from", from, "--until-end"]).wait().with_code(0);
-    String::from_utf8(ended.stdout).unwrap().lines().count()
+    ended.text().lines().count()
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn requests_succeed_and_nodes_warn_when_one_clock_is_ahead() {
     for (at, node) in cluster.nodes.iter().enumerate() {
         let pattern = format!("k{at}.*");
         let responder = Process::start(&mut command(&["reply", &pattern, "--server", &node.address, "--", "cat"]));
-        until("the responder subscribes", || responder.stderr().contains("subscribed to").then_some(()));
+        responder.until_said("subscribed to");
         for (number, asked) in cluster.nodes.iter().cycle().take(12).enumerate() {
             // The timeout is shorter than the difference of the clocks.
             let request = asked.run(&["request", &format!("k{at}.{number}"), "x", "--timeout", "20"]);
@@ -70,10 +70,10 @@ fn requests_succeed_and_nodes_warn_when_one_clock_is_ahead() {
         }
     }
     for (node, skew) in cluster.nodes.iter().zip([0.0, 0.0, 30.0]) {
-        until("the node warns", || node.stderr().contains(WARNING).then_some(()));
+        node.process.until_said(WARNING);
         assert_eq!(node.stderr().matches(WARNING).count(), 1, "{}", node.stderr());
         assert!((metric(&node.admin, "broky_clock_skew_seconds ") - skew).abs() < 0.5);
-        let status = String::from_utf8(run(&["status", "--admin", &node.admin]).with_code(0).stdout).unwrap();
+        let status = run(&["status", "--admin", &node.admin]).with_code(0).text();
         assert!(status.contains("c is 30 s ahead of the other nodes"), "{status}");
     }
 }
@@ -108,8 +108,7 @@ fn jump_of_the_wall_clock_changes_no_time_to_live() {
         until("the short message has expired", || (count(&node, "k.short", "earliest") == 0).then_some(()));
         assert!(pushed_at.elapsed() >= Duration::from_secs(3), "{jump}");
         assert_eq!((count(&node, "k*", "earliest"), count(&node, "k*", "latest")), (2, 2), "{jump}");
-        let jobs = node.run(&["sub", "k*", "--group", "g", "--count", "2"]).wait().with_code(0).stdout;
-        let jobs = String::from_utf8(jobs).unwrap();
+        let jobs = node.run(&["sub", "k*", "--group", "g", "--count", "2"]).wait().with_code(0).text();
         assert!(jobs.contains("k.long") && jobs.contains("k.later"), "{jump}: {jobs}");
     }
 }
@@ -155,7 +154,7 @@ fn cron_time_follows_most_wall_clocks() {
     let spawn =
         |spec: &NodeSpec| clocks[names.iter().position(|it| spec.name.as_deref() == Some(it)).unwrap()].spawn(spec);
     let cluster = Cluster::start_from(&founders(&names, &[]), spawn);
-    let output = |words: &[&str]| String::from_utf8(cluster.nodes[0].run(words).wait().with_code(0).stdout).unwrap();
+    let output = |words: &[&str]| cluster.nodes[0].run(words).wait().with_code(0).text();
     // With this many queues, each node is likely to coordinate one.
     let queues = ["q1", "q2", "q3", "q4", "q5", "q6", "q7", "q8"];
     let is_scheduled = |queue: &str| output(&["jobs", queue, "--name", "n"]).contains(" scheduled ");
@@ -163,7 +162,7 @@ fn cron_time_follows_most_wall_clocks() {
         output(&["enqueue", queue, "x", "--create", "--name", "n", "--cron", "@daily", "--delay", "3h"]);
     }
     clocks[0].set("+8h");
-    until("the node warns", || cluster.nodes[0].stderr().contains(WARNING).then_some(()));
+    cluster.nodes[0].process.until_said(WARNING);
     assert!(queues.into_iter().all(is_scheduled));
     clocks[1].set("+8h");
     until("the runs are due", || (!queues.into_iter().any(is_scheduled)).then_some(()));

@@ -9,6 +9,7 @@ use broky_proto::v1::{HeldMessage, Join, SettleKind};
 
 use crate::admin::report;
 use crate::cluster::Cluster;
+use crate::lines::lines;
 use crate::node::ServedNode;
 use crate::process::{Process, command, until};
 
@@ -28,10 +29,8 @@ fn address(cluster: &Cluster, at: usize) -> SocketAddr {
 }
 
 fn push(server: SocketAddr, numbers: std::ops::Range<u32>) {
-    let mut push = Process::start(&mut command(&["push", KEY, "--quiet", "--server", &server.to_string()]));
-    numbers.for_each(|number| push.write(format!("{number}\n").as_bytes()));
-    push.close_stdin();
-    push.wait().with_code(0);
+    let push = Process::start(&mut command(&["push", KEY, "--quiet", "--server", &server.to_string()]));
+    push.finish(&lines(numbers)).with_code(0);
 }
 
 /// Waits until the group has stored its progress, and holds this many messages.
@@ -185,12 +184,12 @@ fn member_reports_a_lost_position_and_joins_again() {
     let admin = cluster.admin(other).to_owned();
     let args = ["sub", KEY, "--group", "workers", "--count", "1", "--server", &near.to_string()];
     let member = Process::start(&mut command(&args));
-    until("the member joins", || member.stderr().contains("subscribed to").then_some(()));
+    member.until_said("subscribed to");
     until_stored(&admin, 0);
 
     cluster.kill(leader);
     cluster.join_with(names[leader], &flags);
-    until("the loss is reported", || member.stderr().contains("the position of the group is lost").then_some(()));
+    member.until_said("the position of the group is lost");
     until_stored(&admin, 0);
     push(near, 7..8);
     assert_eq!(member.wait().with_code(0).stdout, b"7\n");

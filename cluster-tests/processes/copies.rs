@@ -6,6 +6,7 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
+use broky_cluster_tests::ledger::assert_once_and_in_order;
 use serde_json::Value;
 
 use crate::admin::{http, metric, until_gone, until_nodes};
@@ -62,13 +63,9 @@ impl Reader {
     fn assert_complete(self, rounds: usize) {
         let is_complete = |text: &String| text.matches('\n').count() >= KEYS * rounds;
         let text = until("all messages arrive", || fs::read_to_string(&self.1).ok().filter(is_complete));
-        let mut next = [0; KEYS];
-        for (key, round) in text.lines().map(|line| line.split_once(' ').unwrap()) {
-            let next = &mut next[key.parse::<usize>().unwrap()];
-            assert_eq!(round, next.to_string(), "key {key}");
-            *next += 1;
-        }
-        assert_eq!(next, [rounds; KEYS]);
+        let number = |text: &str| text.parse::<usize>().unwrap();
+        let arrived = text.lines().map(|line| line.split_once(' ').unwrap()).map(|(key, it)| (number(key), number(it)));
+        assert_once_and_in_order(arrived, (0..KEYS).flat_map(|key| (0..rounds).map(move |round| (key, round))));
         assert!(!self.0.stderr().contains("gap"));
     }
 }
@@ -121,8 +118,7 @@ fn data_directory_keeps_the_settings() {
     let directory = folder("settings");
     let start = || ServedNode::start_with(&["--name", "a", "--data-dir", directory.to_str().unwrap()]);
     let node = start();
-    let ended = set(&node.admin, &["--replicas", "5"]).with_code(0);
-    assert!(ended.stderr.contains("1 replica(s); 5 once there are as many nodes"), "{}", ended.stderr);
+    set(&node.admin, &["--replicas", "5"]).with_code(0).saying("1 replica(s); 5 once there are as many nodes");
     set(&node.admin, &["--replicas", "3", "--min-isr", "3"]).with_code(0);
     let raised = set(&node.admin, &["--replicas", "5"]).with_code(0);
     assert!(raised.stderr.contains("--replicas 5 --min-isr 3"), "more copies keep --min-isr: {}", raised.stderr);
@@ -147,8 +143,7 @@ fn more_copies_are_refused_when_the_retained_values_would_not_fit() {
     let values: Vec<u8> = (0..300).flat_map(|key| format!("k{key}:{}\n", "v".repeat(64 << 10)).into_bytes()).collect();
     let server = cluster.nodes[0].address.clone();
     Process::start(&mut command(&["push", "--keyed=:", "--retain", "--server", &server])).finish(&values).with_code(0);
-    let refused = set(cluster.admin(0), &["--replicas", "2"]).with_code(1);
-    assert!(refused.stderr.contains("the retained values would need 1"), "{}", refused.stderr);
+    set(cluster.admin(0), &["--replicas", "2"]).with_code(1).saying("the retained values would need 1");
     assert_eq!(settings(&cluster.status(0)), [1, 1]);
 }
 
@@ -180,7 +175,7 @@ fn copies_of_a_forgotten_node_are_missing_in_every_report() {
     until_replicas(&cluster, 3);
     assert_eq!(cluster.status(0)["cluster"]["under_replicated"], VBUCKETS);
     assert_eq!(metric(&admin, "broky_cluster_vbuckets{fault=\"under_replicated\"}"), 16.0);
-    let text = String::from_utf8(run(&["status", "--admin", &admin]).with_code(0).stdout).unwrap();
+    let text = run(&["status", "--admin", &admin]).with_code(0).text();
     assert!(text.contains("16 vbuckets under-replicated"), "{text}");
     let page = http(&admin, "GET /overview HTTP/1.0\r\nhost: localhost\r\n\r\n");
     let page: Value = serde_json::from_str(page.split_once("\r\n\r\n").unwrap().1).unwrap();

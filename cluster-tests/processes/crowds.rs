@@ -1,12 +1,11 @@
 //! Tests of many idle groups: the records that other keys cause, their memory, and their failover.
 
 use broky_client::{Client, Message};
-use broky_cluster_tests::outcomes::assert_all_ok;
+use broky_cluster_tests::outcomes::{assert_all_ok, next, push};
 use serde_json::Value;
 
-use crate::admin::{metrics_page, report, until_nodes};
+use crate::admin::{metric, report, until_nodes};
 use crate::cluster::{Cluster, founders};
-use crate::jobs::next;
 use crate::node::ServedNode;
 use crate::process::until;
 
@@ -27,10 +26,6 @@ async fn with_groups(node: &ServedNode, count: usize) -> Client {
     client
 }
 
-async fn push(client: &Client, messages: impl Iterator<Item = Message>) {
-    assert_all_ok(&client.push(&messages.collect::<Vec<_>>()).await.unwrap());
-}
-
 /// Waits until this many running groups fulfil a condition, and returns their reports.
 fn until_all(admin: &str, count: usize, condition: impl Fn(&Value) -> bool) -> Vec<Value> {
     until("all groups are ready", || {
@@ -39,33 +34,28 @@ fn until_all(admin: &str, count: usize, condition: impl Fn(&Value) -> bool) -> V
     })
 }
 
-fn metric(node: &ServedNode, name: &str) -> u64 {
-    let page = metrics_page(&node.admin);
-    page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok()).unwrap()
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unrelated_pushes_make_idle_groups_store_almost_nothing() {
     let node = ServedNode::start_with(&FLAGS);
     let client = with_groups(&node, 60).await;
     until_all(&node.admin, 60, |group| group["is_stored"] == true);
-    let before = metric(&node, "broky_log_block_bytes_total");
+    let before = metric(&node.admin, "broky_log_block_bytes_total ");
     for number in 0..20 {
-        push(&client, [Message::new(format!("other.{number}"), "x")].into_iter()).await;
+        push(&client, [Message::new(format!("other.{number}"), "x")]).await;
         tokio::time::sleep(std::time::Duration::from_millis(100)).await;
     }
-    let bytes = metric(&node, "broky_log_block_bytes_total") - before;
-    assert!(bytes < 60 * 2_000, "20 pushes have stored {bytes} bytes, more than one record per group");
+    let bytes = metric(&node.admin, "broky_log_block_bytes_total ") - before;
+    assert!(bytes < 60.0 * 2_000.0, "20 pushes have stored {bytes} bytes, more than one record per group");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_groups_are_small_and_count_towards_the_memory() {
     let node = ServedNode::start_with(&FLAGS);
-    let before = metric(&node, "broky_memory_used_bytes");
+    let before = metric(&node.admin, "broky_memory_used_bytes ");
     let _client = with_groups(&node, 400).await;
     until_all(&node.admin, 400, |group| group["is_stored"] == true);
-    let each = (metric(&node, "broky_memory_used_bytes") - before) / 400;
-    assert!((8 << 10..24 << 10).contains(&each), "a group counts with {each} bytes");
+    let each = (metric(&node.admin, "broky_memory_used_bytes ") - before) / 400.0;
+    assert!((8.0 * 1024.0..24.0 * 1024.0).contains(&each), "a group counts with {each} bytes");
     #[cfg(target_os = "linux")]
     {
         let status = std::fs::read_to_string(format!("/proc/{}/status", node.process.id())).unwrap();
@@ -80,7 +70,7 @@ async fn new_patterns_of_an_idle_group_match_no_earlier_message() {
     let client = with_groups(&node, 30).await;
     push(&client, (0..20).map(|number| Message::new(format!("refund.{number}"), "old"))).await;
     client.update_group("g1").patterns(["order.1", "refund.*"]).await.unwrap();
-    push(&client, [Message::new("refund.new", "new")].into_iter()).await;
+    push(&client, [Message::new("refund.new", "new")]).await;
     let mut member = client.join_group("g1").await.unwrap();
     assert_eq!(next(&mut member).await.payload(), b"new");
 }
@@ -104,7 +94,7 @@ async fn groups_that_wait_for_a_dead_node_do_not_hold_up_another_group() {
     let updates = names[1..].iter().map(|name| client.update_group(name).patterns(["new"]).into_future());
     assert_all_ok(&updates.collect::<tokio::task::JoinSet<_>>().join_all().await);
     client.update_group(healthy).patterns(["pay", "refund"]).await.unwrap();
-    push(&client, [Message::new("pay", "job").key_partition(partition)].into_iter()).await;
+    push(&client, [Message::new("pay", "job").key_partition(partition)]).await;
     let group_has = |condition: &dyn Fn(&Value) -> bool| {
         report(cluster.admin(0), "/groups")?["groups"].as_array()?.iter().any(condition).then_some(())
     };
@@ -136,7 +126,7 @@ async fn idle_groups_report_no_gap_when_they_return_to_a_restarted_node() {
     for round in 0..40 {
         push(&client, (0..200).map(|number| Message::new(format!("other.{round}.{number}"), payload.clone()))).await;
     }
-    assert!(metric(&cluster.nodes[1], "broky_log_evicted_messages_total") > 0);
+    assert!(metric(&cluster.nodes[1].admin, "broky_log_evicted_messages_total ") > 0.0);
     until_all(&admin, 60, |group| group["is_stored"] == true);
     cluster.stop(0);
     until_all(&admin, 60, |group| group["node"] != "a");
@@ -153,7 +143,7 @@ async fn check_failover_after_flood(mut cluster: Cluster) {
         push(&client, (0..20).map(|number| Message::new(format!("other.{round}.{number}"), payload.clone()))).await;
     }
     let admin = cluster.admin(1).to_owned();
-    assert!(metric(&cluster.nodes[2], "broky_log_evicted_messages_total") > 0);
+    assert!(metric(&cluster.nodes[2].admin, "broky_log_evicted_messages_total ") > 0.0);
     until_all(&admin, 60, |group| group["is_stored"] == true);
     cluster.kill(0);
     until_all(&admin, 60, |group| group["node"] != "a");

@@ -1,10 +1,10 @@
 //! Tests of subscriptions at nodes that lack the requested messages.
 
 use broky_client::{Message, Start, SubscribeOptions};
-use broky_cluster_tests::ledger::Ledger;
+use broky_cluster_tests::ledger::{Ledger, assert_once_and_in_order};
 use broky_cluster_tests::outcomes::assert_all_ok;
 
-use crate::admin::{get, until_nodes};
+use crate::admin::{metric, until_nodes};
 use crate::cluster::{Cluster, founders};
 use crate::node::ServedNode;
 
@@ -26,11 +26,9 @@ fn push(node: &ServedNode, numbers: &std::ops::Range<usize>) {
     (0..KEYS).for_each(|key| node.push_lines(&format!("k{key}"), &lines_of(key, numbers.clone())));
 }
 
-/// Groups the output lines by key. Lines of the same key stay in the order of their arrival.
-fn by_key(output: &[u8]) -> Vec<Vec<u8>> {
-    let of = |key: usize| format!("k{key} ").into_bytes();
-    let lines = || output.split_inclusive(|byte| *byte == b'\n');
-    (0..KEYS).map(|key| lines().filter(|line| line.starts_with(&of(key))).flatten().copied().collect()).collect()
+/// The key and the number in each line.
+fn messages(lines: &[u8]) -> impl Iterator<Item = (&str, &str)> {
+    str::from_utf8(lines).unwrap().lines().map(|line| line.split_once(' ').unwrap())
 }
 
 #[test]
@@ -46,17 +44,15 @@ fn every_node_gives_everything_once_and_in_order() {
     let one: Vec<_> =
         nodes.iter().map(|node| node.run(&["sub", "k3", "--from", "earliest", "--count", "80"])).collect();
     push(&nodes[1], &(40..80));
-    let expected: Vec<_> = (0..KEYS).map(|key| lines_of(key, 0..80)).collect();
+    let expected: Vec<_> = (0..KEYS).flat_map(|key| lines_of(key, 0..80)).collect();
     for sub in all {
-        assert_eq!(by_key(&sub.wait().with_code(0).stdout), expected);
+        assert_once_and_in_order(messages(&sub.wait().with_code(0).stdout), messages(&expected));
     }
     for sub in one {
         assert_eq!(sub.wait().with_code(0).stdout, lines_of(3, 0..80));
     }
     for node in nodes {
-        let metrics = get(&node.admin, "/metrics");
-        let relayed = metrics.lines().find_map(|line| line.strip_prefix("broky_relay_received_messages_total "));
-        assert!(relayed.is_some_and(|count| count != "0"), "a node holds all of it: {relayed:?}");
+        assert!(metric(&node.admin, "broky_relay_received_messages_total ") > 0.0, "a node holds all of it");
     }
 }
 
@@ -85,7 +81,6 @@ async fn subscriber_resumes_at_a_restarted_node_that_has_evicted_recent_messages
     cluster.until_replicated();
     let client = cluster.nodes[restarted].client().await;
     let mut subscription = client.subscribe(orders().start(Start::Resume(token))).await.unwrap();
-    let mut ledger = Ledger::new();
-    ledger.read(&mut subscription, 100).await;
+    let ledger = Ledger::of(&mut subscription, 100).await;
     assert_eq!((ledger.messages, ledger.missed), (100, 0));
 }

@@ -10,9 +10,9 @@ use broky_cluster_tests::wait;
 use futures_util::future::try_join_all;
 use tokio::task::{JoinSet, block_in_place};
 
-use crate::backups::{DAY, MANY, fill, jobs, link, new_file, run, start, with_folder};
+use crate::backups::{DAY, MANY, fill, jobs, link, new_file, run, with_folder};
 use crate::cluster::Cluster;
-use crate::node::small_node;
+use crate::node::{ServedNode, small_node};
 
 const CHAINS: usize = 6;
 
@@ -66,11 +66,11 @@ async fn assert_each_kind(client: &Client, due: &[u8]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn names_windows_schedules_and_the_rate_survive_and_a_second_restore_adds_nothing() {
-    let source = start(&small_node("a"));
+    let source = ServedNode::start_from(&small_node("a"));
     let due = add_each_kind(&source.client().await).await;
     let file = new_file();
     assert!(run(&source, "backup", &file, &[]).with_code(0).stderr.contains("1 groups and 7 jobs"));
-    let target = start(&small_node("z"));
+    let target = ServedNode::start_from(&small_node("z"));
     for (node, jobs) in [(&target, " 7 jobs"), (&target, " 0 jobs"), (&source, " 0 jobs")] {
         let said = run(node, "restore", &file, &[]).with_code(0).stderr;
         assert!(said.contains(jobs), "{said}");
@@ -81,10 +81,10 @@ async fn names_windows_schedules_and_the_rate_survive_and_a_second_restore_adds_
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn enqueued_jobs_return_from_a_saved_file() {
     let spec = with_folder().with(&["--save-on-stop"]);
-    let source = start(&spec);
+    let source = ServedNode::start_from(&spec);
     let due = add_each_kind(&source.client().await).await;
     source.stop();
-    let target = start(&small_node("z"));
+    let target = ServedNode::start_from(&small_node("z"));
     run(&target, "restore", &spec.data_dir.unwrap().join("saved.bin"), &[]).with_code(0);
     assert_each_kind(&target.client().await, &due).await;
 }
@@ -97,7 +97,7 @@ async fn enqueued_jobs_return_from_the_only_survivor() {
     cluster.nodes[1..].iter().for_each(|node| node.process.stop());
     let file = new_file();
     run(&cluster.nodes[0], "backup", &file, &["--timeout", "3"]).with_code(1);
-    let target = start(&small_node("z"));
+    let target = ServedNode::start_from(&small_node("z"));
     run(&target, "restore", &file.with_extension("partial"), &[]).with_code(0);
     assert_each_kind(&target.client().await, &due).await;
 }
@@ -110,7 +110,7 @@ async fn enqueue_link(client: &Client, queue: &str, chain: usize, step: u32) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn busy_backup_loses_no_chain_of_enqueued_jobs() {
-    let source = start(&small_node("a"));
+    let source = ServedNode::start_from(&small_node("a"));
     let client = fill(&source, MANY).await;
     let steps = Arc::new([const { AtomicU32::new(0) }; CHAINS]);
     let mut workers = JoinSet::new();
@@ -148,7 +148,7 @@ async fn busy_backup_loses_no_chain_of_enqueued_jobs() {
 
     let file = new_file();
     fs::write(&file, content).unwrap();
-    let target = start(&small_node("z"));
+    let target = ServedNode::start_from(&small_node("z"));
     run(&target, "restore", &file, &[]).with_code(0);
     let client = target.client().await;
     let chained = [jobs(&client, "even").await, jobs(&client, "odd").await].concat();
@@ -160,7 +160,7 @@ async fn busy_backup_loses_no_chain_of_enqueued_jobs() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn name_that_is_twice_in_a_backup_restores_its_last_job() {
-    let source = start(&small_node("a"));
+    let source = ServedNode::start_from(&small_node("a"));
     let client = fill(&source, MANY).await;
     client.enqueue("a", "old").name("n").create().await.unwrap();
     // The backup has listed `a`, and waits for its reader within `mail`.
@@ -172,7 +172,7 @@ async fn name_that_is_twice_in_a_backup_restores_its_last_job() {
 
     let file = new_file();
     fs::write(&file, content).unwrap();
-    let target = start(&small_node("z"));
+    let target = ServedNode::start_from(&small_node("z"));
     run(&target, "restore", &file, &[]).with_code(0);
     let restored = jobs(&target.client().await, "a").await;
     assert_eq!(restored.iter().map(|job| job.message.payload()).collect::<Vec<_>>(), [b"latest"]);
@@ -180,7 +180,7 @@ async fn name_that_is_twice_in_a_backup_restores_its_last_job() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_queue_restores_in_its_order() {
-    let source = start(&small_node("a"));
+    let source = ServedNode::start_from(&small_node("a"));
     let client = source.client().await;
     client.create_queue("q").backlog_max(3 << 20).await.unwrap();
     let enqueue = |number: u32| client.enqueue("q", number.to_string()).name(number.to_string()).into_future();
@@ -191,7 +191,7 @@ async fn full_queue_restores_in_its_order() {
     assert!(saved.len() > 9_000, "{}", saved.len());
     let file = new_file();
     run(&source, "backup", &file, &[]).with_code(0);
-    let target = start(&small_node("z"));
+    let target = ServedNode::start_from(&small_node("z"));
     for _ in 0..2 {
         run(&target, "restore", &file, &[]).with_code(0);
     }
@@ -201,7 +201,7 @@ async fn full_queue_restores_in_its_order() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_enqueued_jobs_have_an_entry_that_older_programs_reject() {
-    let source = start(&small_node("a"));
+    let source = ServedNode::start_from(&small_node("a"));
     let client = fill(&source, 3).await;
     let file = new_file();
     let has = |text: &str| {

@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::admin::json;
 use crate::cluster::Cluster;
-use crate::process::{Process, command, until};
+use crate::process::{Process, command};
 
 /// The dead node is the leader of the vbucket that events belong to. So no node can publish its death at once.
 #[test]
@@ -17,7 +17,7 @@ fn death_of_the_node_that_publishes_events_is_a_message() {
     let server = cluster.nodes[(leader + 1) % names.len()].address.clone();
     let sub = ["sub", "!system/events/node-died", "--count", "1", "--server", &server];
     let reader = Process::start(&mut command(&sub));
-    until("it is active", || reader.stderr().contains("subscribed to").then_some(()));
+    reader.until_said("subscribed to");
     cluster.kill(leader);
     let event: Value = serde_json::from_slice(&reader.wait().with_code(0).stdout).unwrap();
     assert_eq!((&event["event"], &event["node"]), (&"node-died".into(), &names[leader].into()), "{event}");

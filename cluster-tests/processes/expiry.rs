@@ -6,21 +6,18 @@ use crate::process::{run, until};
 /// All messages that a new subscription gets.
 fn messages(node: &ServedNode, from: &str) -> String {
     let args = ["sub", "k*", "--quiet", "--from", from, "--until-end", "--server", &node.address];
-    String::from_utf8(run(&args).with_code(0).stdout).unwrap()
+    run(&args).with_code(0).text()
 }
 
 fn push(node: &ServedNode, flags: &[&str], line: &str) {
-    let mut push = node.run(&[&["push", "--quiet"], flags].concat());
-    push.write(line.as_bytes());
-    push.close_stdin();
-    push.wait().with_code(0);
+    node.run(&[&["push", "--quiet"], flags].concat()).finish(line.as_bytes()).with_code(0);
 }
 
 #[test]
 fn group_hands_out_no_expired_message() {
     let node = ServedNode::start();
     let member = node.run(&["sub", "k*", "--group", "g", "--count", "1"]);
-    until("the group exists", || member.stderr().contains("subscribed to").then_some(()));
+    member.until_said("subscribed to");
     push(&node, &["k0"], "first\n");
     assert_eq!(member.wait().with_code(0).stdout, b"first\n");
     push(&node, &["k1", "--ttl", "3s"], "short\n");

@@ -8,8 +8,9 @@ use serde_json::Value;
 use crate::admin::{metric, report, until_gone, until_nodes, until_ready};
 use crate::cluster::{Cluster, founders};
 use crate::folder::folder;
+use crate::lines::sorted_lines;
 use crate::node::{ServedNode, small_node};
-use crate::process::{Ended, Signal, run, until};
+use crate::process::{Signal, until};
 
 fn until_state(node: &ServedNode, state: &str) -> Value {
     until(&format!("the state is {state}"), || {
@@ -24,16 +25,13 @@ fn set(node: &ServedNode, key: &str) {
 
 fn keys(node: &ServedNode) -> Vec<String> {
     let read = || node.run(&["sub", "*", "--from", "latest", "--until-end", "--format", r"%k\n"]).wait();
-    let stdout = until("the values can be read", || Some(read()).filter(|ended| ended.code == Some(0))).stdout;
-    let mut keys: Vec<String> = String::from_utf8(stdout).unwrap().lines().map(str::to_owned).collect();
-    keys.sort();
-    keys
+    let ended = until("the values can be read", || Some(read()).filter(|ended| ended.code == Some(0)));
+    sorted_lines(&ended.text())
 }
 
 /// The keys in the partial backup that `broky backup FILE` has written.
 fn keys_in_partial(file: &Path) -> Vec<String> {
-    let target = ServedNode::spawn(&small_node("z"));
-    until_ready(&target.admin);
+    let target = ServedNode::start_from(&small_node("z"));
     target.run(&["restore", file.with_extension("partial").to_str().unwrap()]).wait().with_code(0);
     keys(&target)
 }
@@ -42,10 +40,6 @@ fn offset_of(node: &ServedNode, key: &str) -> u64 {
     let read = || node.run(&["sub", key, "--from", "latest", "--until-end", "--format", "%o"]).wait();
     let stdout = until("the value can be read", || Some(read()).filter(|ended| ended.code == Some(0))).stdout;
     String::from_utf8(stdout).unwrap().trim().parse().unwrap()
-}
-
-fn operate(node: &ServedNode, args: &[&str]) -> Ended {
-    run(&[args, &["--admin", &node.admin]].concat())
 }
 
 #[test]
@@ -61,13 +55,13 @@ fn cluster_grows_from_one_node_to_three_and_five() {
         if size == 3 {
             let expected = "a must not stop: it would not return to this cluster: it has neither --join nor --data-dir";
             until("only the flags are in the way", || {
-                operate(&nodes[1], &["status", "--can-stop", "a"]).stderr.contains(expected).then_some(())
+                nodes[1].operate(&["status", "--can-stop", "a"]).stderr.contains(expected).then_some(())
             });
         }
         // Each earlier node restarts with the longer list.
         for at in 0..size - 2 {
             let name = specs[at].name.as_deref().unwrap();
-            let may_stop = || operate(&nodes[size - 1], &["status", "--can-stop", name]).code == Some(0);
+            let may_stop = || nodes[size - 1].operate(&["status", "--can-stop", name]).code == Some(0);
             until("the node may stop", || (size == 3 || may_stop()).then_some(()));
             nodes.remove(at).stop();
             nodes.insert(at, ServedNode::spawn(&specs[at]));
@@ -83,7 +77,7 @@ fn cluster_grows_from_one_node_to_three_and_five() {
 fn survivor_continues_on_other_machines_only_after_the_operators_word() {
     let mut cluster = Cluster::start(&["a", "b", "c"]);
     set(&cluster.nodes[0], "kept");
-    assert!(operate(&cluster.nodes[0], &["gone", "b"]).with_code(1).stderr.contains("has a majority"));
+    assert!(cluster.nodes[0].operate(&["gone", "b"]).with_code(1).stderr.contains("has a majority"));
     cluster.nodes[1..].iter().for_each(|node| node.process.signal(Signal::STOP));
     cluster.nodes.truncate(1);
     let elsewhere = ["b", "c"].map(|name| cluster.join(name));
@@ -93,8 +87,8 @@ fn survivor_continues_on_other_machines_only_after_the_operators_word() {
         let action = until_state(survivor, "no-majority")["outlook"]["action"].take();
         (has_met && action.as_str()?.contains("`broky gone b`")).then_some(())
     });
-    assert!(operate(survivor, &["gone", "z"]).with_code(1).stderr.contains("does not wait for this node"));
-    operate(survivor, &["gone", "b", "c"]).with_code(0);
+    assert!(survivor.operate(&["gone", "z"]).with_code(1).stderr.contains("does not wait for this node"));
+    survivor.operate(&["gone", "b", "c"]).with_code(0);
     cluster.until_ready();
     until_state(survivor, "recovered");
     assert_eq!(keys(&cluster.nodes[2]), ["kept"]);
@@ -112,7 +106,7 @@ fn both_sides_of_a_split_report_it_and_lose_nothing_when_the_advice_is_followed(
     cluster.nodes[1..].iter().for_each(|node| node.process.signal(Signal::STOP));
     until_gone(cluster.admin(0), &["b", "c"]);
     for name in ["b", "c"] {
-        until("it is forgotten", || (operate(&cluster.nodes[0], &["forget", name]).code == Some(0)).then_some(()));
+        until("it is forgotten", || (cluster.nodes[0].operate(&["forget", name]).code == Some(0)).then_some(()));
     }
     set(&cluster.nodes[0], "minority");
     let abandoned_offset = offset_of(&cluster.nodes[0], "minority");
@@ -124,26 +118,23 @@ fn both_sides_of_a_split_report_it_and_lose_nothing_when_the_advice_is_followed(
     assert_eq!(metric(cluster.admin(0), "broky_split"), 1.0);
     assert!(statuses[0]["outlook"]["action"].as_str().unwrap().contains("`broky resolve --keep GENERATION`"));
     until("no node may stop", || {
-        operate(&cluster.nodes[1], &["status", "--can-stop", "c"]).stderr.contains("the cluster is split").then_some(())
+        cluster.nodes[1].operate(&["status", "--can-stop", "c"]).stderr.contains("the cluster is split").then_some(())
     });
 
     let [minority, majority] = ["minority", "majority"].map(|name| backups.join(name).to_str().unwrap().to_owned());
     cluster.nodes[0].run(&["backup", &minority]).wait().with_code(0);
     until("a backup", || (cluster.nodes[1].run(&["backup", &majority]).wait().code == Some(0)).then_some(()));
-    let unknown = operate(&cluster.nodes[0], &["resolve", "--keep", "00000000"]).with_code(1);
+    let unknown = cluster.nodes[0].operate(&["resolve", "--keep", "00000000"]).with_code(1);
     assert!(unknown.stderr.contains("no side of the split has this generation"), "{}", unknown.stderr);
     let kept = statuses[1]["cluster"]["generation"].as_str().unwrap();
-    operate(&cluster.nodes[0], &["resolve", "--keep", kept]).with_code(0);
-    let ended = cluster.nodes.remove(0).process.wait().with_code(1);
-    assert!(ended.stderr.contains("given up this side of a split"), "{}", ended.stderr);
+    cluster.nodes[0].operate(&["resolve", "--keep", kept]).with_code(0);
+    cluster.nodes.remove(0).process.wait().with_code(1).saying("given up this side of a split");
     assert!(!backups.join("a/saved.bin").exists());
 
     cluster.nodes.push(ServedNode::spawn(&specs[0]));
     until_nodes(specs[0].admin, &[("a", "alive"), ("b", "alive"), ("c", "alive")]);
     cluster.nodes.iter().for_each(|node| drop(until_state(node, "recovered")));
-    until("a names the file with its former side", || {
-        cluster.nodes[2].stderr().contains("a kept file is from before a possible loss").then_some(())
-    });
+    cluster.nodes[2].process.until_said("a kept file is from before a possible loss");
     assert_eq!(keys(&cluster.nodes[2]), ["before", "majority"]);
     cluster.nodes[2].run(&["restore", &minority]).wait().with_code(0);
     assert_eq!(keys(&cluster.nodes[2]), ["before", "majority", "minority"]);
@@ -163,15 +154,14 @@ fn backup_of_a_side_without_a_majority_has_the_values_of_that_side() {
     a.process.signal(Signal::CONT);
     until_gone(&a.admin, &["b", "c"]);
     for name in ["b", "c"] {
-        until("it is forgotten", || (operate(a, &["forget", name]).code == Some(0)).then_some(()));
+        until("it is forgotten", || (a.operate(&["forget", name]).code == Some(0)).then_some(()));
     }
     set(a, "later");
     c.process.signal(Signal::CONT);
     until_state(c, "split");
 
     let file = folder("side").join("c");
-    let ended = c.run(&["backup", file.to_str().unwrap()]).wait().with_code(1);
-    assert!(ended.stderr.contains("this side of a split has no majority"), "{}", ended.stderr);
+    c.run(&["backup", file.to_str().unwrap()]).wait().with_code(1).saying("this side of a split has no majority");
     assert_eq!(keys_in_partial(&file), ["earlier"]);
 }
 
@@ -185,7 +175,7 @@ fn backup_of_a_majority_that_lacks_vbuckets_has_no_value_of_the_other_side() {
     c.process.stop();
     until_gone(&a.admin, &["b", "c"]);
     for name in ["b", "c"] {
-        until("it is forgotten", || (operate(a, &["forget", name]).code == Some(0)).then_some(()));
+        until("it is forgotten", || (a.operate(&["forget", name]).code == Some(0)).then_some(()));
     }
     let at_a = keys(a);
     set(a, "later");

@@ -1,19 +1,15 @@
 //! Tests of the end of a consumer group: `broky groups delete` and `--group-idle`.
 
+use crate::admin::json;
 use crate::cluster::Cluster;
 use crate::node::ServedNode;
 use crate::process::{Process, command, run, until};
-
-fn list(admin: &str) -> serde_json::Value {
-    let ended = run(&["groups", "--json", "--admin", admin]).with_code(0);
-    serde_json::from_slice(&ended.stdout).unwrap()
-}
 
 /// Starts a member, and waits until it has joined.
 fn join(server: &str, group: &str, flags: &[&str]) -> Process {
     let args = [&["sub", "k*", "--group", group, "--server", server], flags].concat();
     let member = Process::start(&mut command(&args));
-    until("the member joins", || member.stderr().contains("subscribed to").then_some(()));
+    member.until_said("subscribed to");
     member
 }
 
@@ -21,7 +17,7 @@ fn join(server: &str, group: &str, flags: &[&str]) -> Process {
 fn leave(member: Process, group: &str, admin: &str) {
     drop(member);
     until("the member has left", || {
-        let groups = list(admin)["groups"].as_array()?.clone();
+        let groups = json(&["groups"], admin)["groups"].as_array()?.clone();
         let group = groups.iter().find(|listed| listed["name"] == group);
         group.is_none_or(|group| group["members"] == serde_json::json!([])).then_some(())
     });
@@ -32,16 +28,14 @@ fn group_without_members_is_deleted_with_its_options() {
     let node = ServedNode::start();
     let member = join(&node.address, "g", &["--affinity", "--name", "first"]);
     let shown = run(&["groups", "show", "g", "--admin", &node.admin]).with_code(0);
-    let shown = String::from_utf8(shown.stdout).unwrap();
+    let shown = shown.text();
     assert!(shown.contains("mode=key_affinity") && shown.contains("first"), "{shown}");
-    let refused = run(&["groups", "delete", "g", "--admin", &node.admin]).with_code(1);
-    assert!(refused.stderr.contains("has members: first"), "{}", refused.stderr);
+    run(&["groups", "delete", "g", "--admin", &node.admin]).with_code(1).saying("has members: first");
     leave(member, "g", &node.admin);
     run(&["groups", "delete", "g", "--admin", &node.admin]).with_code(0);
-    assert_eq!(list(&node.admin)["groups"], serde_json::json!([]));
+    assert_eq!(json(&["groups"], &node.admin)["groups"], serde_json::json!([]));
     for (action, reason) in [("delete", "no group has this name"), ("show", "no group is called \"g\"")] {
-        let unknown = run(&["groups", action, "g", "--admin", &node.admin]).with_code(1);
-        assert!(unknown.stderr.contains(reason), "{}", unknown.stderr);
+        run(&["groups", action, "g", "--admin", &node.admin]).with_code(1).saying(reason);
     }
     // The new group has other options.
     drop(join(&node.address, "g", &["--exclusive"]));
@@ -61,7 +55,7 @@ fn group_that_was_just_used_stays_deleted() {
             (deleted.code == Some(0)).then_some(())
         });
     }
-    assert_eq!(list(&node.admin)["groups"], serde_json::json!([]));
+    assert_eq!(json(&["groups"], &node.admin)["groups"], serde_json::json!([]));
     node.stop();
 }
 
@@ -71,7 +65,7 @@ fn group_ends_after_its_time_without_members() {
     let member = join(&node.address, "used", &[]);
     leave(join(&node.address, "unused", &["--affinity"]), "unused", &node.admin);
     until("the unused group has ended", || {
-        let groups = list(&node.admin)["groups"].as_array()?.clone();
+        let groups = json(&["groups"], &node.admin)["groups"].as_array()?.clone();
         (groups.len() == 1 && groups[0]["name"] == "used").then_some(())
     });
     drop(member);
@@ -84,7 +78,7 @@ fn any_node_deletes_the_groups_of_all() {
     let server = cluster.nodes[0].address.clone();
     let groups = ["g0", "g1", "g2", "g3", "g4", "g5"];
     let members = groups.map(|group| join(&server, group, &[]));
-    let coordinators: std::collections::BTreeSet<_> = list(cluster.admin(0))["groups"]
+    let coordinators: std::collections::BTreeSet<_> = json(&["groups"], cluster.admin(0))["groups"]
         .as_array()
         .unwrap()
         .iter()
@@ -99,5 +93,5 @@ fn any_node_deletes_the_groups_of_all() {
             (deleted.code == Some(0)).then_some(())
         });
     }
-    assert_eq!(list(cluster.admin(1))["groups"], serde_json::json!([]));
+    assert_eq!(json(&["groups"], cluster.admin(1))["groups"], serde_json::json!([]));
 }

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use broky_client::{Client, GroupEvent, GroupMember, GroupMessage, GroupMode, Message};
-use broky_cluster_tests::outcomes::assert_all_ok;
+use broky_cluster_tests::outcomes::{next, push};
 use broky_cluster_tests::wait::in_time;
 use rustix::process::Signal;
 use tokio::task::JoinSet;
@@ -16,20 +16,9 @@ use crate::coordinator::coordinator;
 use crate::node::ServedNode;
 use crate::process::until;
 
-async fn push(client: &Client, messages: impl IntoIterator<Item = Message>) {
-    assert_all_ok(&client.push(&messages.into_iter().collect::<Vec<_>>()).await.unwrap());
-}
-
 /// Jobs with these numbers, all of one key.
 fn jobs(numbers: std::ops::Range<u32>) -> impl Iterator<Item = Message> {
     numbers.map(|number| Message::new("job", number.to_string()))
-}
-
-pub(crate) async fn next(member: &mut GroupMember) -> GroupMessage {
-    match in_time("a job", member.next()).await {
-        Some(Ok(GroupEvent::Message(job))) => job,
-        other => panic!("{other:?}"),
-    }
 }
 
 fn number(job: &GroupMessage) -> u32 {
@@ -220,7 +209,7 @@ async fn next_member_learns_that_an_idle_group_has_ended_with_jobs() {
     push(&client, jobs(0..100)).await;
     node.until_group("backlog_messages", 100);
     member.leave().await;
-    until("the group has ended", || node.stderr().contains("has ended with its backlog").then_some(()));
+    node.process.until_said("has ended with its backlog");
     let mut member = client.group("g", ["job"]).await.unwrap();
     assert!(matches!(in_time("a notice", member.next()).await, Some(Ok(GroupEvent::Gap(_)))));
 }
@@ -234,7 +223,7 @@ async fn failing_job_and_hung_member_show_with_their_cures() {
         until(words, || {
             report(&node.admin, "/groups")?["groups"][0]["problems"].to_string().contains(words).then_some(())
         });
-        until("the log has the problem", || node.stderr().contains(words).then_some(()));
+        node.process.until_said(words);
     };
     push(&client, jobs(0..1)).await;
     for _ in 0..5 {

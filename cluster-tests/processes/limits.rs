@@ -4,7 +4,6 @@ use std::process::{Command, Stdio};
 
 use broky_cluster_tests::launch::NodeSpec;
 
-use crate::admin::is_ok;
 use crate::node::{ServedNode, lone_node, refused_node, serve_after};
 use crate::process::{Process, command, command_after, until};
 
@@ -77,11 +76,7 @@ fn container_of_300_mib_with_default_settings_survives_a_gibibyte() {
     const PUBLISHERS: usize = 4;
     const MESSAGE_BYTES: usize = 64 << 10;
     let container = Container::new();
-    let mut node = container.run("300m", &NodeSpec::on_free_ports().unwrap());
-    until("the node is ready", || {
-        assert!(node.process.is_running(), "{}", node.stderr());
-        is_ok(&node.admin, "/readyz").then_some(())
-    });
+    let node = container.run("300m", &NodeSpec::on_free_ports().unwrap()).ready();
     let client = &node.address;
     // One subscriber reads everything. Nothing reads the stdout of the other one, so the node must keep old messages
     // for it.
@@ -95,8 +90,7 @@ fn container_of_300_mib_with_default_settings_survives_a_gibibyte() {
                 let mut push = Process::start(&mut command(&["push", &key, "--chunk", "raw", "--server", client]));
                 let chunk = vec![b'x'; MESSAGE_BYTES];
                 (0..1024 * MIB / MESSAGE_BYTES / PUBLISHERS).for_each(|_| push.write(&chunk));
-                push.close_stdin();
-                push.wait().with_code(0);
+                push.finish(b"").with_code(0);
             });
         }
     });

@@ -24,11 +24,7 @@ fn spawn_after(setup: &str, spec: &NodeSpec) -> ServedNode {
 #[cfg(target_os = "linux")]
 #[test]
 fn node_whose_log_disk_is_full_serves_and_counts_the_lines() {
-    let mut node = spawn_after("exec 2>/dev/full", &small_node("a"));
-    until("the node is ready", || {
-        assert!(node.process.is_running(), "the node has ended");
-        get(&node.admin, "/readyz").contains(" 200 ").then_some(())
-    });
+    let node = spawn_after("exec 2>/dev/full", &small_node("a")).ready();
     until("lines are counted", || dropped_lines(&node).filter(|lines| *lines > 0));
     node.push_lines("k", b"one\n");
     node.stop();
@@ -57,14 +53,12 @@ fn nodes_with_one_full_log_disk_survive_a_death_and_lose_nothing() {
 #[test]
 fn node_whose_log_nobody_reads_answers_serves_and_stops() {
     let spec = small_node("a");
-    let node = ServedNode::of(&spec, Process::start_unread(serve(&spec).env("BROKY_LOG", "trace")));
-    until("the node is ready", || get(&node.admin, "/readyz").contains(" 200 ").then_some(()));
+    let node = ServedNode::of(&spec, Process::start_unread(serve(&spec).env("BROKY_LOG", "trace"))).ready();
     // Each push over HTTP/2 causes log lines. Once the pipe and the node's queue of lines are full, the node drops lines.
     until("the log is stuck", || {
-        let mut push = Process::start(node.command(&["push", "k", "--quiet"]).env("BROKY_GRPC_ONLY", "1"));
-        push.write(&b"line\n".repeat(1000));
-        push.close_stdin();
-        push.wait().with_code(0);
+        Process::start(node.command(&["push", "k", "--quiet"]).env("BROKY_GRPC_ONLY", "1"))
+            .finish(&b"line\n".repeat(1000))
+            .with_code(0);
         dropped_lines(&node).filter(|lines| *lines > 0)
     });
     assert!(get(&node.admin, "/healthz").contains(" 200 "));
@@ -90,11 +84,9 @@ fn push_and_sub_whose_stderr_is_full_do_their_work() {
     let node = ServedNode::start_with(&["--message-max", "1KiB"]);
     let server = ["--server", &node.address];
     let push = [&["push", "k"], &server[..]].concat();
-    let mut push = Process::start(&mut command_after("exec 2>/dev/full", &push));
+    let push = Process::start(&mut command_after("exec 2>/dev/full", &push));
     // The second line is too large. Reporting that on stderr fails, but the other lines must still be pushed.
-    push.write(format!("one\n{}\ntwo\n", "x".repeat(2048)).as_bytes());
-    push.close_stdin();
-    push.wait().with_code(1);
+    push.finish(format!("one\n{}\ntwo\n", "x".repeat(2048)).as_bytes()).with_code(1);
     let sub = [&["sub", "--from", "earliest", "--count", "2"], &server[..]].concat();
     let sub = Process::start(&mut command_after("exec 2>/dev/full", &sub)).wait().with_code(0);
     assert_eq!(sub.stdout, b"one\ntwo\n");
@@ -104,8 +96,7 @@ fn push_and_sub_whose_stderr_is_full_do_their_work() {
 #[test]
 fn last_lines_of_a_node_arrive_in_order() {
     let node = ServedNode::start().process;
-    node.signal(Signal::TERM);
-    let said = node.wait().with_code(0).stderr;
+    let said = node.end_by(Signal::TERM).with_code(0).stderr;
     let position = |words| said.find(words).unwrap_or_else(|| panic!("{words:?} is not in: {said}"));
     assert!(position("node started") < position("node stopping"), "{said}");
 }

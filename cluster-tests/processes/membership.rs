@@ -13,20 +13,17 @@ fn two_nodes_form_a_cluster_and_one_is_replaced_drained_and_forgotten() {
     let specs = founders(&["a", "b"], &[]);
     let a = ServedNode::spawn(&specs[0]);
     until("it waits, and says so", || get(&a.admin, "/readyz").contains("1 of 2 nodes have met").then_some(()));
-    let ended = run(&["status", "--ready", "--admin", &a.admin]).with_code(1);
-    assert!(ended.stderr.contains("not ready: 1 of 2 nodes have met"), "{}", ended.stderr);
+    run(&["status", "--ready", "--admin", &a.admin]).with_code(1).saying("not ready: 1 of 2 nodes have met");
     let b = ServedNode::spawn(&specs[1]);
     for admin in [&a.admin, &b.admin] {
         until_nodes(admin, &[("a", "alive"), ("b", "alive")]);
         until_ready(admin);
     }
-    let text = run(&["status", "--admin", &b.admin]).with_code(0).stdout;
-    let text = String::from_utf8(text).unwrap();
+    let text = run(&["status", "--admin", &b.admin]).with_code(0).text();
     assert!(text.contains("raft           led by") && text.contains("* b"), "{text}");
     // Start a second process with the same name. The first one must end and report the reason.
     let usurper = ServedNode::spawn(&NodeSpec { join: vec![specs[0].peer], ..small_node("b") });
-    let ended = b.process.wait().with_code(77);
-    assert!(ended.stderr.contains("another process has registered as node \"b\""), "{}", ended.stderr);
+    b.process.wait().with_code(77).saying("another process has registered as node \"b\"");
     until_nodes(&usurper.admin, &[("a", "alive"), ("b", "alive")]);
     // On a busy host, a slow start can get the new process fenced for a moment. `forget` would then succeed.
     until_ready(&usurper.admin);

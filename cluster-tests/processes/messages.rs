@@ -5,8 +5,8 @@ use serde_json::Value;
 use crate::admin::http;
 use crate::cluster::Cluster;
 use crate::node::ServedNode;
-use crate::process::{Process, command, run, until};
-use crate::tls::Folder;
+use crate::process::{Process, command, until};
+use crate::tls::{Folder, new_token};
 
 const OWN_HOST: &str = "host: localhost\r\n";
 
@@ -105,8 +105,7 @@ fn wrong_parameters_and_foreign_pages_are_rejected() {
 #[test]
 fn viewer_on_loopback_needs_the_permission_to_subscribe() {
     let folder = Folder::new();
-    let printed = String::from_utf8(run(&["token"]).with_code(0).stdout).unwrap();
-    let (token, line) = printed.split_once('\n').unwrap();
+    let (token, line) = new_token();
     let file = folder.file("access.toml");
     std::fs::write(&file, format!("[users.viewer]\n{line}subscribe = [\"orders.*\"]\n")).unwrap();
     let node = ServedNode::start_with(&["--access", &file]);

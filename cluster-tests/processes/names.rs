@@ -1,15 +1,16 @@
 //! Tests of nodes that find each other by host names, as in Kubernetes: names that do not resolve yet, names with several
 //! addresses, and load balancers.
 
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::process::Command;
 
 use broky_cluster_tests::launch::NodeSpec;
 
 use crate::admin::{get, is_ok, report, until_nodes, until_ready};
+use crate::balancer::checking_service;
 use crate::folder::folder;
-use crate::node::{ServedNode, free, small_node};
+use crate::node::{ServedNode, small_node};
 use crate::process::{Process, until};
 
 /// Describes nodes on hosts that only this test process uses. All hosts of one test have the same ports.
@@ -31,27 +32,6 @@ fn named(name: &str, host: &NodeSpec, flags: &[&str]) -> NodeSpec {
     NodeSpec { name: Some(name.to_owned()), ..host.with(flags) }
 }
 
-/// Forwards each connection to the next of `backends` that listens. Its threads end with the test process.
-fn load_balancer(backends: Vec<SocketAddr>) -> String {
-    let address = free();
-    let listener = TcpListener::bind(&address).unwrap();
-    std::thread::spawn(move || {
-        let mut turns = backends.iter().cycle();
-        for near in listener.incoming().map_while(Result::ok) {
-            let Some(far) = turns.by_ref().take(backends.len()).find_map(|to| TcpStream::connect(to).ok()) else {
-                continue;
-            };
-            for (mut from, mut to) in [(near.try_clone().unwrap(), far.try_clone().unwrap()), (far, near)] {
-                std::thread::spawn(move || {
-                    let _ = std::io::copy(&mut from, &mut to);
-                    let _ = to.shutdown(std::net::Shutdown::Both);
-                });
-            }
-        }
-    });
-    address
-}
-
 #[test]
 fn nodes_whose_names_do_not_resolve_form_a_cluster_and_return_at_other_addresses() {
     restart_at_other_addresses(|_| None);
@@ -66,7 +46,7 @@ fn nodes_with_data_directories_return_at_other_addresses() {
 /// Starts five nodes behind a load balancer, and restarts one after the other. `data_of` gives the data directory of a node.
 fn restart_at_other_addresses(data_of: impl Fn(&str) -> Option<PathBuf>) {
     let (hosts, names) = (hosts(10), ["a", "b", "c", "d", "e"]);
-    let service = load_balancer(hosts.iter().map(|host| host.peer).collect());
+    let service = checking_service(hosts.iter().map(|host| host.peer.to_string()).collect());
     let start = |name: &str, host: &NodeSpec| {
         // A part of a host name has 63 bytes at most. So this name fails without a request to a name server.
         let flags = ["--advertise", &name.repeat(64), "--join", &service, "--expect", "3"];
@@ -120,7 +100,7 @@ fn node_that_publishes_the_name_of_another_node_does_not_take_its_place() {
         Some(report(hosts[0].admin, "/status")?["cluster"]["raft"]["leader"].as_str()?.to_owned())
     });
     let copy = start("d", &hosts[3], &leader);
-    until("d waits", || copy.stderr().contains("a connection from the raft leader").then_some(()));
+    copy.process.until_said("a connection from the raft leader");
     // Raft does not reach d, so d never gets a vote. The other nodes still reach the leader.
     for host in &hosts[..3] {
         let cluster = until("the node knows d", || {

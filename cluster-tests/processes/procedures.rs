@@ -69,7 +69,7 @@ fn raft_leader_of_three_can_be_restarted_and_no_other_node_meanwhile() {
     let other = cluster.admin((place + 1) % 3).to_owned();
     let second = cluster.status((place + 1) % 3)["name"].as_str().unwrap().to_owned();
     let answer = can_stop(&other, &leader).with_code(0);
-    assert_eq!(String::from_utf8(answer.stdout).unwrap(), format!("{leader} may stop\n"));
+    assert_eq!(answer.text(), format!("{leader} may stop\n"));
     cluster.stop(place);
     // Ask at once, before the cluster has declared the stopped leader dead.
     let refused = until("there is a raft leader again", || {
@@ -85,8 +85,7 @@ fn raft_leader_of_three_can_be_restarted_and_no_other_node_meanwhile() {
 #[test]
 fn lone_node_can_be_replaced_under_a_new_name() {
     let mut cluster = Cluster::start(&["a"]);
-    let refused = can_stop(cluster.admin(0), "a").with_code(1);
-    assert!(refused.stderr.contains("16 vbuckets have their only copy there"), "{}", refused.stderr);
+    can_stop(cluster.admin(0), "a").with_code(1).saying("16 vbuckets have their only copy there");
     can_stop(cluster.admin(0), "z").with_code(68);
     let new = cluster.join("b");
     let admin = cluster.admin(new).to_owned();

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use broky_client::{Cancellation, Client, EnqueueOutcome, JobState, Schedule};
 use broky_cluster_tests::launch::NodeSpec;
+use broky_cluster_tests::outcomes::next;
 
 use crate::cluster::{Cluster, founders};
 use crate::folder::folder;
-use crate::jobs::next;
 use crate::node::ServedNode;
 use crate::process::{DEADLINE, Signal};
 

@@ -99,8 +99,7 @@ fn node_is_not_ready_while_its_certificate_is_expired() {
     reissue(&folder, SystemTime::now() + Duration::from_secs(5));
     let node = folder.serve(&["--vbuckets", "16"]);
     until("the node is not ready", || (!is_ok(&node.admin, "/readyz")).then_some(()));
-    let ended = run(&["status", "--ready", "--admin", &node.admin]).with_code(1);
-    assert!(ended.stderr.contains("certificate of this node has expired"), "{}", ended.stderr);
+    run(&["status", "--ready", "--admin", &node.admin]).with_code(1).saying("certificate of this node has expired");
     assert!(get(&node.admin, "/metrics").contains("\nbroky_ready 0"));
     // The expired certificate stays in the file, as an intermediate that the chain does not need.
     let expired = std::fs::read_to_string(folder.file("n1.pem")).unwrap();

@@ -7,14 +7,10 @@ use crate::folder::folder;
 use crate::node::{ServedNode, free};
 use crate::process::{Process, Signal, command, until};
 
-fn start_at(address: &str) -> ServedNode {
-    ServedNode::start_with(&["--listen", address])
-}
-
 #[test]
 fn subscriber_without_a_position_continues_when_its_broker_is_started_anew() {
     let address = free();
-    let mut node = start_at(&address);
+    let mut node = ServedNode::start_with(&["--listen", &address]);
     let mut readers = [node.subscribe(&[]), node.subscribe(&["--from", "earliest"])];
     for round in ["killed\n", "stopped\n", "last\n"] {
         // The subscribers may still be reconnecting at this moment. They must receive this message nevertheless.
@@ -27,13 +23,12 @@ fn subscriber_without_a_position_continues_when_its_broker_is_started_anew() {
         } else {
             node.stop();
         }
-        node = start_at(&address);
+        node = ServedNode::start_with(&["--listen", &address]);
     }
     for reader in readers {
         let told = || reader.stderr().matches("started anew: messages may be lost").count();
         until("each restart is reported", || (told() == 3).then_some(()));
-        reader.signal(Signal::TERM);
-        reader.wait().with_code(0);
+        reader.end_by(Signal::TERM).with_code(0);
     }
     node.stop();
 }
@@ -42,12 +37,11 @@ fn subscriber_without_a_position_continues_when_its_broker_is_started_anew() {
 fn subscriber_with_a_position_ends_when_its_broker_is_started_anew() {
     let address = free();
     let file = folder("started-anew").join("position");
-    let node = start_at(&address);
+    let node = ServedNode::start_with(&["--listen", &address]);
     let reader = node.subscribe(&["--from", file.to_str().unwrap()]);
     node.stop();
-    let node = start_at(&address);
-    let ended = reader.wait().with_code(1);
-    assert!(ended.stderr.contains(&format!("delete {}", file.display())), "{}", ended.stderr);
+    let node = ServedNode::start_with(&["--listen", &address]);
+    reader.wait().with_code(1).saying(&format!("delete {}", file.display()));
     node.stop();
 }
 

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use broky_cluster_tests::launch::NodeSpec;
 use serde_json::Value;
 
-use crate::admin::until_ready;
 use crate::cluster::{Cluster, founders};
 use crate::folder::folder;
 use crate::node::{ServedNode, serve_after, small_node};
@@ -21,12 +20,6 @@ fn saving(spec: NodeSpec) -> NodeSpec {
 
 fn three() -> Vec<NodeSpec> {
     founders(&["a", "b", "c"], &[]).into_iter().map(saving).collect()
-}
-
-fn start(spec: &NodeSpec) -> ServedNode {
-    let node = ServedNode::spawn(spec);
-    until_ready(&node.admin);
-    node
 }
 
 fn file_of(spec: &NodeSpec) -> PathBuf {
@@ -52,13 +45,8 @@ fn add_noise(node: &ServedNode, bytes: usize) {
     node.run(&["push", "noise", "--chunk", "raw"]).finish(&vec![b'x'; bytes]).with_code(0);
 }
 
-fn values(node: &ServedNode) -> usize {
-    let listed = node.run(&["sub", "price.*", "--from", "latest", "--until-end"]).wait().with_code(0);
-    listed.stdout.iter().filter(|byte| **byte == b'\n').count()
-}
-
 fn until_filled(node: &ServedNode) {
-    until("the values are there", || (values(node) == COUNT).then_some(()));
+    until("the values are there", || (node.values("price.*", "%k").len() == COUNT).then_some(()));
     node.until_group("backlog_messages", COUNT);
 }
 
@@ -114,7 +102,7 @@ fn stale_file_from_last_month_is_kept_and_not_used() {
     let content = fs::read(file_of(&specs[0])).unwrap();
     let cluster = Cluster::start_from(&specs, ServedNode::spawn);
     let kept = file_to_restore(&cluster.nodes[0], "more than an hour old");
-    assert_eq!(values(&cluster.nodes[0]), 0);
+    assert_eq!(cluster.nodes[0].values("price.*", "%k").len(), 0);
     assert!(fs::read(&kept).unwrap() == content);
     cluster.nodes[0].run(&["restore", &kept]).wait().with_code(0);
     until_filled(&cluster.nodes[0]);
@@ -139,7 +127,7 @@ fn files_of_a_later_generation_load_and_restore() {
     cluster.nodes.iter().for_each(|node| node.process.signal(Signal::TERM));
     cluster.nodes.into_iter().for_each(|node| drop(node.process.wait().with_code(0)));
 
-    let other = start(&small_node("other"));
+    let other = ServedNode::start_from(&small_node("other"));
     other.run(&["restore", file_of(&specs[0]).to_str().unwrap()]).wait().with_code(0);
     until_filled(&other);
     until_filled(&Cluster::start_from(&specs, ServedNode::spawn).nodes[1]);
@@ -148,39 +136,39 @@ fn files_of_a_later_generation_load_and_restore() {
 #[test]
 fn complete_file_from_last_month_loads() {
     let spec = saving(small_node("a"));
-    let node = start(&spec);
+    let node = ServedNode::start_from(&spec);
     fill(&node);
     node.stop();
     make_old(&file_of(&spec));
-    until_filled(&start(&spec));
+    until_filled(&ServedNode::start_from(&spec));
 }
 
 #[test]
 fn used_file_that_is_copied_back_is_kept_and_not_used() {
     let spec = saving(small_node("a"));
-    let node = start(&spec);
+    let node = ServedNode::start_from(&spec);
     fill(&node);
     node.stop();
-    drop(start(&spec));
+    drop(ServedNode::start_from(&spec));
     fs::copy(&kept_files(&spec)[0], file_of(&spec)).unwrap();
-    let node = start(&spec);
+    let node = ServedNode::start_from(&spec);
     file_to_restore(&node, "the node has served since");
-    assert_eq!(values(&node), 0);
+    assert_eq!(node.values("price.*", "%k").len(), 0);
     assert_eq!(kept_files(&spec).len(), 2);
 }
 
 #[test]
 fn loaded_file_outlives_a_crash_and_the_logged_command_restores_it() {
     let spec = saving(small_node("a"));
-    let node = start(&spec);
+    let node = ServedNode::start_from(&spec);
     fill(&node);
     node.stop();
-    drop(start(&spec));
+    drop(ServedNode::start_from(&spec));
     // This process saves an empty node, which must not supersede the file.
-    start(&spec).stop();
-    let node = start(&spec);
+    ServedNode::start_from(&spec).stop();
+    let node = ServedNode::start_from(&spec);
     let kept = file_to_restore(&node, "before a possible loss");
-    assert_eq!(values(&node), 0);
+    assert_eq!(node.values("price.*", "%k").len(), 0);
     node.run(&["restore", &kept]).wait().with_code(0);
     until_filled(&node);
 }
@@ -188,12 +176,12 @@ fn loaded_file_outlives_a_crash_and_the_logged_command_restores_it() {
 #[test]
 fn planned_stops_leave_one_file_and_no_warning() {
     let spec = saving(small_node("a"));
-    let mut node = start(&spec);
+    let mut node = ServedNode::start_from(&spec);
     fill(&node);
     for _ in 0..2 {
         node.stop();
         assert_eq!(kept_files(&spec), [] as [PathBuf; 0]);
-        node = start(&spec);
+        node = ServedNode::start_from(&spec);
         until_filled(&node);
         assert!(!node.stderr().contains("broky restore"), "{}", node.stderr());
     }
@@ -202,7 +190,7 @@ fn planned_stops_leave_one_file_and_no_warning() {
 #[test]
 fn kill_during_the_save_keeps_values_and_jobs() {
     let spec = saving(small_node("a"));
-    let mut node = start(&spec);
+    let mut node = ServedNode::start_from(&spec);
     fill(&node);
     until_filled(&node);
     add_noise(&node, 32 << 20);
@@ -211,7 +199,7 @@ fn kill_during_the_save_keeps_values_and_jobs() {
         std::thread::yield_now();
     }
     drop(node);
-    until_filled(&start(&spec));
+    until_filled(&ServedNode::start_from(&spec));
 }
 
 #[test]
@@ -222,7 +210,7 @@ fn disk_without_room_for_the_messages_keeps_values_and_the_newest_jobs() {
     add_noise(&node, 24 << 20);
     fill(&node);
     node.stop();
-    let node = start(&spec);
+    let node = ServedNode::start_from(&spec);
     until_filled(&node);
     assert!(node.stderr().contains("cut short"), "{}", node.stderr());
 }
@@ -233,7 +221,7 @@ fn stalled_reader_does_not_delay_the_save() {
     const STOP_TIMEOUT: Duration = Duration::from_secs(3);
     let is_quick = |_| {
         let spec = saving(small_node("a"));
-        let node = start(&spec);
+        let node = ServedNode::start_from(&spec);
         let reader = node.subscribe(&["noise"]);
         reader.stop();
         add_noise(&node, 8 << 20);
@@ -249,15 +237,14 @@ fn stalled_reader_does_not_delay_the_save() {
 #[test]
 fn jobs_that_a_group_has_just_read_are_in_the_core() {
     let spec = saving(small_node("a"));
-    let node = start(&spec);
+    let node = ServedNode::start_from(&spec);
     fill(&node);
     node.until_group("backlog_messages", COUNT);
-    node.process.signal(Signal::TERM);
-    let log = node.process.wait().with_code(0).stderr;
+    let log = node.process.end_by(Signal::TERM).with_code(0).stderr;
     let (_, size) = log.split_once("groups and sessions bytes=").unwrap();
     let core_bytes = size.split_whitespace().next().unwrap().parse().unwrap();
     fs::File::options().write(true).open(file_of(&spec)).unwrap().set_len(core_bytes).unwrap();
-    until_filled(&start(&spec));
+    until_filled(&ServedNode::start_from(&spec));
 }
 
 #[test]
@@ -265,8 +252,8 @@ fn file_of_a_save_that_ended_within_its_core_is_kept() {
     let spec = saving(small_node("a"));
     let folder = spec.data_dir.as_ref().unwrap();
     fs::write(folder.join("saved.part"), b"broky sa").unwrap();
-    let node = start(&spec);
-    until("the node warns", || node.stderr().contains("before it had saved").then_some(()));
+    let node = ServedNode::start_from(&spec);
+    node.process.until_said("before it had saved");
     node.stop();
     let names = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
     assert_eq!(names.filter(|name| name.ends_with(".cut")).count(), 1);

@@ -7,8 +7,8 @@ use std::process::Command;
 use crate::admin::http;
 use crate::folder::replace;
 use crate::node::{ServedNode, free, lone_node, serve};
-use crate::process::{Ended, Process, Signal, run, until};
-use crate::tls::Folder;
+use crate::process::{Ended, Process, Signal, until};
+use crate::tls::{Folder, new_token};
 
 /// The test searches for each private key in pieces of this length. Any leak of twice this length has a whole piece.
 const PIECE: usize = 12;
@@ -35,9 +35,8 @@ struct Token {
 
 impl Token {
     fn new() -> Self {
-        let printed = String::from_utf8(run(&["token"]).with_code(0).stdout).unwrap();
-        let (token, line) = printed.trim().split_once('\n').unwrap();
-        Self { token: token.to_owned(), line: line.to_owned() }
+        let (token, line) = new_token();
+        Self { token, line: line.trim().to_owned() }
     }
 
     fn hash(&self) -> &str {

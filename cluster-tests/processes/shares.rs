@@ -2,7 +2,7 @@
 
 use broky_cluster_tests::launch::NodeSpec;
 
-use crate::admin::{get, metric, report, until_metric, until_ready};
+use crate::admin::{get, metric, report, until_metric};
 use crate::cluster::Cluster;
 use crate::folder::{folder, replace};
 use crate::node::{ServedNode, lone_node, refused_node};
@@ -34,13 +34,6 @@ fn retain(node: &ServedNode, key: &str, flags: &[&str]) -> Ended {
     node.run(&[&["push", key, "--retain"], flags].concat()).finish(&vec![b'x'; 200_000])
 }
 
-fn keys(node: &ServedNode) -> Vec<String> {
-    let read = node.run(&["sub", "shop.*", "--from", "latest", "--until-end", "--format", "%k\\n"]).wait().with_code(0);
-    let mut keys: Vec<_> = str::from_utf8(&read.stdout).unwrap().lines().map(str::to_owned).collect();
-    keys.sort();
-    keys
-}
-
 #[test]
 fn share_keeps_its_room_beside_full_queues_and_loses_nothing_by_a_change() {
     let files = Folder::new();
@@ -48,11 +41,7 @@ fn share_keeps_its_room_beside_full_queues_and_loses_nothing_by_a_change() {
     replace(&access, access_with("4MiB"));
     let flags = ["--access", &access, "--memory", "16MiB", "--save-on-stop"];
     let spec = NodeSpec { data_dir: Some(folder("shares")), ..lone_node(&flags) };
-    let start = || {
-        let node = ServedNode::spawn(&spec);
-        until_ready(&node.admin);
-        node
-    };
+    let start = || ServedNode::start_from(&spec);
     let node = start();
     retain(&node, "shop.result", &["--evictable"]).with_code(0);
     enqueue(&node, "games.0", 35).with_code(0);
@@ -67,7 +56,7 @@ fn share_keeps_its_room_beside_full_queues_and_loses_nothing_by_a_change() {
     let node = start();
     assert!(metric(&node.admin, USED) > 3_700_000.0);
     replace(&access, access_with("5MiB"));
-    until("the node refuses the file", || node.stderr().contains("the shares add up to").then_some(()));
+    node.process.until_said("the shares add up to");
     assert_eq!(metric(&node.admin, MAX), 4_194_304.0);
     replace(&access, access_with("1MiB"));
     until_metric(&node.admin, MAX, 1_048_576.0);
@@ -76,7 +65,7 @@ fn share_keeps_its_room_beside_full_queues_and_loses_nothing_by_a_change() {
     assert_says(&retain(&node, "shop.more", &[]), "the share of shop (1048576 bytes) is full");
     replace(&access, ANYONE);
     until("the value is in the common room", || (metric(&node.admin, "broky_retained_bytes ") > 0.0).then_some(()));
-    assert_eq!(keys(&node), ["shop.result", "shop.value"]);
+    assert_eq!(node.values("shop.*", "%k"), ["shop.result", "shop.value"]);
     assert!(get(&node.address, "/v1/groups/shop.mail/counts").contains(r#""waiting":35"#));
 }
 
@@ -145,16 +134,15 @@ fn share_that_is_added_during_a_stop_keeps_the_saved_results() {
     replace(&access, ANYONE);
     let flags = ["--access", &access, "--memory", "16MiB", "--save-on-stop"];
     let spec = NodeSpec { data_dir: Some(folder("new-share")), ..lone_node(&flags) };
-    let node = ServedNode::spawn(&spec);
-    until_ready(&node.admin);
+    let node = ServedNode::start_from(&spec);
     (0..9).for_each(|number| drop(retain(&node, &format!("shop.{number}"), &["--evictable"]).with_code(0)));
     node.stop();
 
     replace(&access, access_with("1MiB"));
-    let node = ServedNode::spawn(&spec);
-    until_ready(&node.admin);
+    let node = ServedNode::start_from(&spec);
     retain(&node, "shop.9", &["--evictable"]).with_code(0);
-    let left = until("the write displaces results", || Some(keys(&node)).filter(|keys| keys[0] != "shop.0"));
+    let left =
+        until("the write displaces results", || Some(node.values("shop.*", "%k")).filter(|keys| keys[0] != "shop.0"));
     assert!(left.len() >= 7, "{left:?}");
     assert_eq!(metric(&node.admin, "broky_backlogs_max_bytes "), 5_242_880.0);
     node.groups(&["create", "games", "--queue", "--backlog-max", "5200KiB"]).with_code(0);

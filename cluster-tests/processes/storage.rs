@@ -8,9 +8,9 @@ use std::process::Command;
 
 use broky_cluster_tests::launch::NodeSpec;
 
-use crate::admin::{http, metric, report, until_gone, until_nodes, until_ready};
+use crate::admin::{http, metric, report, until_gone, until_nodes};
 use crate::cluster::{Cluster, founders};
-use crate::folder::folder;
+use crate::folder::{folder, names};
 use crate::node::{ServedNode, refused_node, small_node};
 use crate::process::{run, until};
 
@@ -60,11 +60,6 @@ impl Drop for Disk {
     }
 }
 
-fn files(directory: &str) -> Vec<String> {
-    let name = |entry: std::io::Result<fs::DirEntry>| entry.unwrap().file_name().into_string().unwrap();
-    fs::read_dir(directory).unwrap().map(name).collect()
-}
-
 /// Describes a node that joins the cluster of `first`.
 fn joining(first: &NodeSpec, name: &str) -> NodeSpec {
     NodeSpec { join: vec![first.peer], ..small_node(name) }
@@ -80,7 +75,7 @@ fn first_start_without_room_ends_with_74_and_leaves_no_database() {
     disk.fill();
     let ended = refused_node(&flags).with_code(74);
     assert!(ended.stderr.contains(&data) && ended.stderr.contains("No space left"), "{}", ended.stderr);
-    assert_eq!(files(&data), ["control.lock"]);
+    assert_eq!(names(&data), ["control.lock"]);
     disk.make_room();
     // Start the node twice. The second start reads the database that the first one wrote.
     for _ in 0..2 {
@@ -101,7 +96,7 @@ fn cluster_on_full_disks_fails_over_and_keeps_its_jobs() {
         disks.iter().for_each(Disk::fill);
         run(&["set", "--admin", cluster.admin(0), "--replicas", replicas]).with_code(0);
     }
-    let status = |cluster: &Cluster| String::from_utf8(run(&["status", "--admin", cluster.admin(0)]).stdout).unwrap();
+    let status = |cluster: &Cluster| run(&["status", "--admin", cluster.admin(0)]).text();
     until("the status names all full disks", || (status(&cluster).matches(FULL).count() == 3).then_some(()));
     assert_eq!(metric(cluster.admin(0), "broky_disk_free_bytes "), 0.0);
     assert!(metric(cluster.admin(0), "broky_disk_reserved_bytes ") > 0.0);
@@ -200,7 +195,7 @@ fn push_jobs(node: &ServedNode, batch: usize) {
 fn assert_jobs(node: &ServedNode, batches: usize) {
     let count = batches * JOBS;
     let ended = node.run(&["sub", "--group", "g", "--count", &count.to_string()]).wait().with_code(0);
-    let text = String::from_utf8(ended.stdout).unwrap();
+    let text = ended.text();
     let jobs: BTreeSet<usize> = text.lines().map(|line| line.parse().unwrap()).collect();
     assert_eq!(jobs, (0..count).collect());
 }
@@ -218,14 +213,12 @@ fn replaced_node_that_is_started_again_ends_with_77_and_its_replacement_lives() 
     let first = founders(&["a"], &[]).remove(0);
     let a = ServedNode::spawn(&first);
     let old = joining(&first, "b").with(&["--data-dir", data]);
-    let replaced = ServedNode::spawn(&old);
-    until_ready(old.admin);
+    let replaced = ServedNode::start_from(&old);
     let mut replacement = ServedNode::spawn(&joining(&first, "b"));
     replaced.process.wait().with_code(77);
     // Restart the replaced node twice, because Docker restarts a container whatever its exit code.
     for _ in 0..2 {
-        let ended = ServedNode::spawn(&old).process.wait().with_code(77);
-        assert!(ended.stderr.contains(&format!("remove {data} or choose another --name")), "{}", ended.stderr);
+        ServedNode::spawn(&old).process.wait().with_code(77).saying(&format!("remove {data} or choose another --name"));
     }
     assert!(replacement.process.is_running());
     let renamed = ServedNode::spawn(&joining(&first, "c").with(&["--data-dir", data]));
@@ -243,12 +236,10 @@ fn node_that_was_replaced_while_it_was_away_leaves_its_replacement_alone() {
     until_nodes(first.admin, &[("a", "alive"), ("b", "alive")]);
     drop(away);
     // As long as no other process has the node's name, the node may return.
-    let away = ServedNode::spawn(&old);
-    until_ready(old.admin);
+    let away = ServedNode::start_from(&old);
     drop(away);
     until_gone(first.admin, &["b"]);
-    let mut replacement = ServedNode::spawn(&joining(&first, "b"));
-    until_ready(&replacement.admin);
+    let mut replacement = ServedNode::start_from(&joining(&first, "b"));
     ServedNode::spawn(&old).process.wait().with_code(77);
     assert!(replacement.process.is_running());
 }
@@ -260,8 +251,7 @@ fn disk_with_room_for_one_saved_file_lasts_through_planned_stops() {
     let disk = Disk::mount("size=64m");
     let spec = small_node("a").with(&["--data-dir", &disk.data(), "--save-on-stop", "--memory", "128MiB"]);
     for round in 0..3 {
-        let node = ServedNode::spawn(&spec);
-        until_ready(&node.admin);
+        let node = ServedNode::start_from(&spec);
         let listed = node.run(&["sub", "round.*", "--from", "latest", "--until-end"]).wait().with_code(0);
         assert_eq!(listed.stdout, b"done\n".repeat(round));
         node.run(&["push", &format!("round.{round}"), "--retain"]).finish(b"done").with_code(0);
@@ -271,6 +261,6 @@ fn disk_with_room_for_one_saved_file_lasts_through_planned_stops() {
             disk.fill();
         }
         node.stop();
-        assert_eq!(files(&disk.data()).iter().filter(|name| name.starts_with("saved")).count(), 1);
+        assert_eq!(names(disk.data()).iter().filter(|name| name.starts_with("saved")).count(), 1);
     }
 }

@@ -2,14 +2,13 @@
 
 use crate::folder::replace;
 use crate::node::ServedNode;
-use crate::process::{Process, run, until};
+use crate::process::{Process, until};
 use crate::tls::{Folder, assert_says};
 
 /// A new token, and its hash as a TOML string.
 fn new_token() -> (String, String) {
-    let printed = String::from_utf8(run(&["token"]).with_code(0).stdout).unwrap();
-    let (token, hash) = printed.trim().split_once("\ntoken = ").unwrap();
-    (token.to_owned(), hash.to_owned())
+    let (token, line) = crate::tls::new_token();
+    (token, line.trim().strip_prefix("token = ").unwrap().to_owned())
 }
 
 fn user_with(token: &str) -> String {
@@ -44,7 +43,7 @@ fn rotation_of_a_token_ends_no_reader_and_rejects_no_push() {
     start(&["sub", "k", "--until-end"]).wait().with_code(0);
     pass_on();
     let mut stale = Process::start(node.command(&["sub", "k"]).env("BROKY_TOKEN", &old));
-    until("the old token still works", || stale.stderr().contains("subscribed to").then_some(()));
+    stale.until_said("subscribed to");
     replace(&access, user_with(&new_hash));
     until("the old token is revoked", || {
         pass_on();
@@ -64,5 +63,5 @@ fn access_file_may_be_utf16_and_names_the_cure_for_two_token_lines() {
     replace(&access, text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>());
     let node = ServedNode::start_with(&["--access", &access]);
     replace(&access, format!("{}token = {hash}\n", user_with(&hash)));
-    until("the log names the cure", || node.stderr().contains("as one list").then_some(()));
+    node.process.until_said("as one list");
 }

@@ -27,7 +27,7 @@ fn worker(node: &ServedNode) -> Process {
 fn dead_letters(node: &ServedNode) -> String {
     node.until_group("backlog_messages", 0);
     let ended = node.run(&["sub", "dead", "--from", "earliest", "--until-end"]).wait().with_code(0);
-    String::from_utf8(ended.stdout).unwrap()
+    ended.text()
 }
 
 #[test]
@@ -85,8 +85,7 @@ fn job_that_crashes_its_worker_is_the_only_dead_letter() {
             if job == "500" {
                 crashes += 1;
                 program.close_stdout();
-                program.close_stdin();
-                program.wait();
+                program.finish(b"");
                 program = worker(&node);
                 continue;
             }
@@ -111,8 +110,7 @@ fn jobs_that_wait_in_a_busy_worker_run_once() {
         worker.write(format!("ack {id}\n").as_bytes());
     }
     assert_eq!(dead_letters(&node), "");
-    worker.signal(Signal::TERM);
-    assert_eq!(worker.wait().with_code(0).stdout, b"");
+    assert_eq!(worker.end_by(Signal::TERM).with_code(0).stdout, b"");
 }
 
 #[test]
@@ -124,8 +122,7 @@ fn decision_after_the_deadline_counts() {
     until("a redelivery", || (node.until_group("name", "g")["redelivered_messages"] != 0).then_some(()));
     worker.write(format!("dead-letter {id}\n").as_bytes());
     assert_eq!(dead_letters(&node), "0\n");
-    worker.signal(Signal::TERM);
-    assert_eq!(worker.wait().with_code(0).stdout, b"");
+    assert_eq!(worker.end_by(Signal::TERM).with_code(0).stdout, b"");
 }
 
 #[test]
@@ -174,11 +171,10 @@ fn responder_that_is_ended_at_once_blames_no_request() {
         // The command runs until the responder has ended.
         let script = "echo begun >&2; while kill -0 $PPID; do /bin/sleep 0.05; done";
         let responder = responder_for(&node, &["/bin/sh", "-c", script]);
-        until("the command runs", || responder.stderr().contains("begun").then_some(()));
+        responder.until_said("begun");
         responder.signal(Signal::TERM);
-        until("it waits", || responder.stderr().contains("waiting for 1").then_some(()));
-        responder.signal(Signal::TERM);
-        responder.wait().with_code(0);
+        responder.until_said("waiting for 1");
+        responder.end_by(Signal::TERM).with_code(0);
     }
     // The command needs longer than the deadline, so the responder must extend it.
     node.groups(&["update", "g", "--ack-deadline", "3s", "--max-attempts", "1"]).with_code(0);

@@ -17,7 +17,7 @@ fn cluster_in(zones: [&str; 3]) -> Cluster {
 
 fn until_risks(cluster: &Cluster, expected: &str) {
     until(expected, || {
-        let status = String::from_utf8(run(&["status", "--admin", cluster.admin(0)]).stdout).unwrap();
+        let status = run(&["status", "--admin", cluster.admin(0)]).text();
         let risks: Vec<_> = status.lines().filter_map(|line| line.strip_prefix("risk")).map(str::trim).collect();
         (risks == [expected]).then_some(())
     });
@@ -40,5 +40,5 @@ fn subscriber_reads_in_its_zone_and_warns_of_an_unknown_one() {
         (report(cluster.admin(2), "/status")?["subscriptions"] == 1).then_some(())
     });
     let lost = cluster.nodes[0].run(&["sub", "x", "--zone", "south"]);
-    until("the warning", || lost.stderr().contains("known zones: east, west").then_some(()));
+    lost.until_said("known zones: east, west");
 }

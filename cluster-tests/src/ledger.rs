@@ -1,6 +1,7 @@
 //! Records the messages that a subscriber receives, so that a test can compare them with the pushed messages.
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 
 use broky_client::{Batch, MessageView, Subscription};
 
@@ -24,6 +25,13 @@ impl Ledger {
     #[must_use]
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Creates a ledger, and reads `total` messages into it. See [`Ledger::read`].
+    pub async fn of(subscription: &mut Subscription, total: u64) -> Self {
+        let mut ledger = Self::new();
+        ledger.read(subscription, total).await;
+        ledger
     }
 
     /// Reads until `total` messages were received or reported as missing.
@@ -68,4 +76,26 @@ impl Ledger {
         all.sort_unstable();
         all
     }
+}
+
+/// Asserts that each of the pushed messages has arrived exactly once, and in the order of its stream.
+///
+/// A message is a pair of its stream and its content. A stream is a key, a partition or a producer, for example.
+/// Messages of different streams may overtake each other.
+///
+/// # Panics
+/// When a message is missing, repeated, foreign or out of order.
+#[track_caller]
+pub fn assert_once_and_in_order<S: Ord + Debug, T: PartialEq + Debug>(
+    arrived: impl IntoIterator<Item = (S, T)>,
+    pushed: impl IntoIterator<Item = (S, T)>,
+) {
+    let [arrived, pushed] = [Vec::from_iter(arrived), Vec::from_iter(pushed)].map(|mut messages| {
+        // This sort is stable.
+        messages.sort_by(|one, other| one.0.cmp(&other.0));
+        messages
+    });
+    let difference = arrived.iter().zip(&pushed).find(|(arrived, pushed)| arrived != pushed);
+    assert!(difference.is_none(), "the first difference, as arrived and as pushed: {difference:?}");
+    assert_eq!(arrived.len(), pushed.len(), "the numbers of arrived and of pushed messages");
 }

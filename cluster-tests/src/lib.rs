@@ -1,7 +1,6 @@
 //! Tests of whole nodes over real sockets. The tests are in `tests/`, and their shared code is here:
 //!
-//! - [`node`] starts a node inside the process of the test, on free ports.
-//! - [`launch`] builds the command line of a node that runs as a process.
+//! - [`launch`] starts all nodes: inside the process of a test, as processes, and as containers.
 //! - [`program`] runs the `broky` program, for the tests in `processes/` and those of the command line.
 //! - [`turns`] limits the number of tests that run nodes at the same time.
 //! - [`metrics`] and [`http`] read the node's metrics, and call its HTTP API.
@@ -10,14 +9,14 @@
 //! - [`member`] is a member of a consumer group that sends only the requests that the test wants.
 //! - [`mqtt_client`] is such a client for MQTT.
 //! - [`relay`] is a TCP forwarder. It gives clients a fixed address while a test replaces the node behind it.
-//! - [`ledger`] records the messages that a subscriber receives.
+//! - [`ledger`] records the messages that a subscriber receives, and checks that they arrive once and in order.
 //! - [`outcomes`] asserts that many calls have succeeded, and names the first error.
 //! - [`wait`] waits for conditions. Tests never wait for a fixed time.
 //!
 //! The `chaos` binary injects faults into clusters of real processes, and measures how long pushes are interrupted
 //! ([`chaos`]):
 //!
-//! - [`supervisor`] starts, kills and pauses processes or containers.
+//! - [`launch::supervisor`] starts, kills and pauses processes or containers.
 //! - [`proxy`] forwards all connections to the nodes, and can break the links between nodes.
 //! - [`observer`] reads the cluster map and other state from the nodes.
 //! - [`journal`] writes the history of the run.

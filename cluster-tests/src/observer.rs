@@ -83,7 +83,7 @@ impl Connections {
     async fn newest_map(&mut self, cluster: &Supervisor) -> Result<ClusterMap, HarnessError> {
         let mut newest: Result<ClusterMap, _> = Err(HarnessError::answer("the cluster map", "no node runs"));
         for (_, node) in cluster.running() {
-            match (self.pull_map(node.peer).await, &newest) {
+            match (self.pull_map(node.spec.peer).await, &newest) {
                 (Ok(map), Ok(known)) if map.version() <= known.version() => {}
                 (Ok(map), _) => newest = Ok(map),
                 (Err(error), Err(_)) => newest = Err(error),
@@ -252,7 +252,7 @@ pub fn describe_except(map: &ClusterMap, is_fine: impl Fn(VBucketId) -> bool) ->
 /// # Errors
 /// When the node refuses the request, or when the drain takes longer than `limit`.
 pub async fn drain(cluster: &mut Supervisor, at: usize, limit: Duration) -> Result<(), HarnessError> {
-    let (name, address) = (cluster.node(at)?.name.clone(), cluster.node(at)?.admin);
+    let (name, address) = (cluster.node(at)?.name.clone(), cluster.node(at)?.spec.admin);
     admin(address, "POST", &format!("/nodes/{name}/drain")).await?;
     let is_empty = |map: &ClusterMap| {
         let node = map.nodes().find(|(_, node)| node.name == name).map(|(id, _)| id);
@@ -274,7 +274,7 @@ pub async fn drain(cluster: &mut Supervisor, at: usize, limit: Duration) -> Resu
 /// Whether a node is a voter of the raft group, according to at least one running node.
 async fn votes(cluster: &Supervisor, name: &str) -> bool {
     for (_, node) in cluster.running() {
-        let Ok(status) = status(node.admin).await else { continue };
+        let Ok(status) = status(node.spec.admin).await else { continue };
         let voters = status.pointer("/cluster/raft/voters").and_then(Value::as_array);
         if voters.into_iter().flatten().any(|voter| voter == name) {
             return true;
@@ -286,7 +286,7 @@ async fn votes(cluster: &Supervisor, name: &str) -> bool {
 /// The name of the raft leader, according to the first node that knows the raft leader.
 pub async fn raft_leader(cluster: &Supervisor) -> Option<String> {
     for (_, node) in cluster.running() {
-        let Ok(status) = status(node.admin).await else { continue };
+        let Ok(status) = status(node.spec.admin).await else { continue };
         if let Some(leader) = status.pointer("/cluster/raft/leader").and_then(Value::as_str) {
             return Some(leader.to_owned());
         }

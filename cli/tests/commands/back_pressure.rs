@@ -33,7 +33,7 @@ fn slowed(node: &ServedNode, args: &[&str], count: u32) -> Process {
 
 pub(crate) fn take(node: &ServedNode, count: u32) -> String {
     let ended = node.run(&["sub", "--group", "slow", "--count", &count.to_string()]).wait().with_code(0);
-    String::from_utf8(ended.stdout).unwrap()
+    ended.text()
 }
 
 #[test]
@@ -50,8 +50,7 @@ fn push_waits_for_the_group_and_loses_nothing() {
 fn interrupted_push_saves_exactly_the_rejected_messages() {
     let (node, file) = (node_with_small_backlog("job"), folder("full-backlog").join("failed"));
     let push = slowed(&node, &["push", "job", "--failed", file.to_str().unwrap()], 300);
-    push.signal(Signal::INT);
-    assert!(push.wait().with_code(130).stderr.contains(" 0 unknown"));
+    assert!(push.end_by(Signal::INT).with_code(130).stderr.contains(" 0 unknown"));
     let failed = std::fs::read_to_string(file).unwrap();
     let stored = 300 - u32::try_from(failed.lines().count()).unwrap();
     assert!(take(&node, stored) + &failed == jobs(300));
@@ -73,6 +72,5 @@ fn pubmsg_waits_beyond_its_timeout_and_a_signal_ends_it() {
     assert!(take(&node, 300) == jobs(300));
     publisher.wait().with_code(0);
     let publisher = slowed(&node, &["pubmsg", "news"], 300);
-    publisher.signal(Signal::INT);
-    publisher.wait().with_code(130);
+    publisher.end_by(Signal::INT).with_code(130);
 }

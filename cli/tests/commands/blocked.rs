@@ -75,8 +75,7 @@ fn position_of_a_blocked_subscriber_is_that_of_what_it_wrote() {
     assert!(next <= whole, "lines {whole} to {next} were skipped");
     let rest = lines(next + 1..MANY);
     assert!(second.read(rest.len()) == rest, "the rest differs");
-    second.signal(Signal::TERM);
-    second.wait().with_code(0);
+    second.end_by(Signal::TERM).with_code(0);
     node.stop();
 }
 
@@ -87,8 +86,7 @@ fn position_is_there_once_the_subscription_stands() {
     let from = file.to_str().unwrap();
     let first = node.subscribe(&["--from", from]);
     until("the position is written", || file.exists().then_some(()));
-    first.signal(Signal::KILL);
-    first.wait();
+    first.end_by(Signal::KILL);
     // The first run has written nothing, but has stored its start position. So the second run gets all messages since
     // then.
     node.push_lines("k", &lines(0..10));
@@ -113,8 +111,7 @@ fn killed_reader_goes_on_near_where_it_stopped() {
         let rest = node.run(&["sub", "--from", copy.to_str().unwrap(), "--until-end"]).wait().with_code(0);
         rest.stdout.is_empty().then_some(())
     });
-    first.signal(Signal::KILL);
-    first.wait();
+    first.end_by(Signal::KILL);
     node.push_lines("k", &lines(10..20));
     let second = node.run(&["sub", "--from", from, "--count", "10"]);
     assert_eq!(second.wait().with_code(0).stdout, lines(10..20));
@@ -127,7 +124,7 @@ fn blocked_holder_stops_its_command_when_the_lock_is_lost() {
     let node = ServedNode::start_with(&listen);
     let lock = ["sub", "k", "--group", "l", "--exclusive", "--then", "echo started; cat"];
     let mut holder = node.run(&lock);
-    until("the command runs", || holder.stderr().contains("started\n").then_some(()));
+    holder.until_said("started\n");
     node.push_lines("k", ("x".repeat(1_000) + "\n").repeat(500).as_bytes());
     wait_until_blocked(&holder);
     holder.stop();

@@ -17,10 +17,6 @@ fn chaos(flags: &str, script: &str) -> Command {
     chaos
 }
 
-fn until_said(chaos: &Process, words: &str) {
-    until(words, || chaos.stderr().contains(words).then_some(()));
-}
-
 fn report(folder: &Path) -> Value {
     serde_json::from_slice(&fs::read(folder.join("report")).unwrap()).unwrap()
 }
@@ -34,14 +30,14 @@ fn careful_program_passes_through_the_faults_of_its_seed() {
     let mut pushed = String::new();
     for (number, fault) in (1..).zip(["cut n1", "pause n2", "kill n3", "restart n3"]) {
         for line in [format!("fault {number}: {fault}"), format!("fault {number} is healed")] {
-            until_said(&chaos, &line);
+            chaos.until_said(&line);
             let line = line + "\n";
             chaos.write(line.as_bytes());
             pushed += &line;
         }
     }
     let ended = chaos.finish(b"").with_code(0);
-    assert_eq!(String::from_utf8(ended.stdout).unwrap(), pushed);
+    assert_eq!(ended.text(), pushed);
     for words in ["taken over from n1", "taken over from n2", "--seed 3 --nodes 3 --faults kill,pause,cut,restart"] {
         assert!(ended.stderr.contains(words), "{}", ended.stderr);
     }
@@ -59,9 +55,8 @@ fn program_that_ignores_its_errors_fails() {
         echo second | "$0" push orders
         [ "$("$0" sub orders --from earliest --count 1)" = second ] && exit 7"#;
     let chaos = Process::start(&mut chaos("--seed 3 --faults kill --hold 1h", script));
-    until_said(&chaos, "taken over from n1");
-    let ended = chaos.finish(b"\n").with_code(7);
-    assert!(ended.stderr.contains("the command failed (exit status: 7) after 1 fault"), "{}", ended.stderr);
+    chaos.until_said("taken over from n1");
+    chaos.finish(b"\n").with_code(7).saying("the command failed (exit status: 7) after 1 fault");
 }
 
 #[test]
@@ -78,8 +73,7 @@ fn variables_of_another_cluster_reach_neither_nodes_nor_command() {
 #[test]
 fn wrong_command_or_flag_is_refused() {
     let _turn = take_turn();
-    let ended = run(&["chaos", "--", "/no/such/program"]).with_code(127);
-    assert!(ended.stderr.contains("cannot start /no/such/program"), "{}", ended.stderr);
+    run(&["chaos", "--", "/no/such/program"]).with_code(127).saying("cannot start /no/such/program");
     run(&["chaos", "--nodes", "2", "--", "true"]).with_code(2);
     run(&["chaos", "--json", "/no/such/folder/report", "--", "true"]).with_code(74);
 }

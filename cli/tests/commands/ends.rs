@@ -20,8 +20,7 @@ fn interrupted_subscriber_ends_with_130() {
     let mut reader = node.subscribe(&["--quiet"]);
     node.push_lines("k", b"one\n");
     assert_eq!(reader.read_line(), "one\n");
-    reader.signal(Signal::INT);
-    assert_eq!(reader.wait().with_code(130).stderr, "");
+    assert_eq!(reader.end_by(Signal::INT).with_code(130).stderr, "");
     node.stop();
 }
 
@@ -31,8 +30,7 @@ fn terminated_subscriber_ends_with_0() {
     let mut reader = node.subscribe(&[]);
     node.push_lines("k", b"one\ntwo\n");
     assert_eq!((reader.read_line(), reader.read_line()), ("one\n".to_owned(), "two\n".to_owned()));
-    reader.signal(Signal::TERM);
-    assert_eq!(reader.wait().with_code(0).stdout, b"");
+    assert_eq!(reader.end_by(Signal::TERM).with_code(0).stdout, b"");
     node.stop();
 }
 
@@ -56,8 +54,7 @@ fn busy_subscriber_ends_with_141_when_its_reader_goes() {
     reader.read_line();
     reader.close_stdout();
     assert_eq!(reader.wait().with_code(141).stderr, "");
-    push.close_stdin();
-    push.wait().with_code(0);
+    push.finish(b"").with_code(0);
     node.stop();
 }
 
@@ -68,9 +65,7 @@ fn interrupted_publisher_ends_with_130_and_what_it_read_is_committed() {
     let mut push = node.run(&["push", "k"]);
     push.write(b"one\ntwo\n");
     assert_eq!(reader.wait().with_code(0).stdout, b"one\ntwo\n");
-    push.signal(Signal::INT);
-    let push = push.wait().with_code(130);
-    assert!(push.stderr.contains("2 committed, 0 rejected, 0 unknown"), "{}", push.stderr);
+    push.end_by(Signal::INT).with_code(130).saying("2 committed, 0 rejected, 0 unknown");
     node.stop();
 }
 
@@ -85,8 +80,7 @@ fn node_ends_with_0_under_load_and_its_clients_are_told() {
     serve.signal(Signal::TERM);
     until("the node ends", || (!serve.is_running()).then_some(()));
     serve.wait().with_code(0);
-    reader.signal(Signal::INT);
-    reader.wait().with_code(130);
+    reader.end_by(Signal::INT).with_code(130);
     push.close_stdin();
     // Every message was committed, so the exit code is 0.
     push.wait().with_code(0);
@@ -134,15 +128,13 @@ fn no_server_ends_with_69() {
 #[test]
 fn address_without_a_port_ends_with_2_and_is_named() {
     for command in ["push", "sub"] {
-        let ended = run(&[command, "k", "--server", "localhost"]).with_code(2);
-        assert!(ended.stderr.contains("localhost"), "{}", ended.stderr);
+        run(&[command, "k", "--server", "localhost"]).with_code(2).saying("localhost");
     }
 }
 
 #[test]
 fn unreadable_file_ends_with_66() {
-    let ended = run(&["demo", "/no/such/file"]).with_code(66);
-    assert!(ended.stderr.contains("/no/such/file"), "{}", ended.stderr);
+    run(&["demo", "/no/such/file"]).with_code(66).saying("/no/such/file");
 }
 
 #[test]

@@ -12,10 +12,10 @@ use crate::process::{Process, until};
 fn keys_come_from_lines_and_fields_are_written_as_asked() {
     let node = ServedNode::start();
     let reader = node.subscribe(&["--format", r"%k|%p|%h\n", "--count", "2"]);
-    let mut push = node.run(&["push", "--keyed", "--header", "from=test", "--header", "n=1"]);
-    push.write(b"a\tone\nno key\nb\ttwo\tparts\n");
-    push.close_stdin();
-    let push = push.wait().with_code(1);
+    let push = node
+        .run(&["push", "--keyed", "--header", "from=test", "--header", "n=1"])
+        .finish(b"a\tone\nno key\nb\ttwo\tparts\n")
+        .with_code(1);
     assert!(push.stderr.contains("message 2: the line has no key"), "{}", push.stderr);
     assert!(push.stderr.contains("2 committed, 1 rejected, 0 unknown"), "{}", push.stderr);
     assert_eq!(reader.wait().with_code(0).stdout, b"a|one|from=test,n=1\nb|two\tparts|from=test,n=1\n");
@@ -27,10 +27,7 @@ fn key_and_pattern_can_be_any_bytes() {
     let node = ServedNode::start();
     let key = OsStr::from_bytes(b"\xff\x01");
     let mut push = node.command(&["push"]);
-    let mut push = Process::start(push.arg(key));
-    push.write(b"one\n");
-    push.close_stdin();
-    push.wait().with_code(0);
+    Process::start(push.arg(key)).finish(b"one\n").with_code(0);
     let mut sub = node.command(&["sub", "--from", "earliest", "--until-end"]);
     assert_eq!(Process::start(sub.arg(OsStr::from_bytes(b"\xff?"))).wait().with_code(0).stdout, b"one\n");
     node.stop();
@@ -40,10 +37,8 @@ fn key_and_pattern_can_be_any_bytes() {
 fn whole_input_is_one_message_or_fails_with_the_limit() {
     let node = ServedNode::start();
     let push = |bytes: usize, code: i32| {
-        let mut push = node.run(&["push", "file", "--chunk", "whole"]);
-        push.write(&vec![b'x'; bytes]);
-        push.close_stdin();
-        push.wait().with_code(code).stderr
+        let push = node.run(&["push", "file", "--chunk", "whole"]);
+        push.finish(&vec![b'x'; bytes]).with_code(code).stderr
     };
     push(300_000, 0);
     push(0, 0);

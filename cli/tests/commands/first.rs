@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use crate::ends::nobody;
 use crate::node::{ServedNode, free};
-use crate::process::{Process, command, run, until};
+use crate::process::{Process, command, run};
 
 #[test]
 fn push_and_sub_wait_for_a_node_that_starts_later() {
@@ -17,7 +17,7 @@ fn push_and_sub_wait_for_a_node_that_starts_later() {
     push.write(b"one\n");
     push.close_stdin();
     for process in [&sub, &push] {
-        until("it reports that it retries", || process.stderr().contains("retrying").then_some(()));
+        process.until_said("retrying");
         assert!(process.stderr().contains(&address), "{}", process.stderr());
     }
     let node = ServedNode::start_with(&["--listen", &address]);

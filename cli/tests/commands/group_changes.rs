@@ -2,25 +2,21 @@
 
 use crate::lines::{MANUAL, read_one};
 use crate::node::ServedNode;
-use crate::process::{Ended, Signal, run, until};
-
-fn stdout(ended: Ended) -> String {
-    String::from_utf8(ended.with_code(0).stdout).unwrap()
-}
+use crate::process::{Signal, run};
 
 #[test]
 fn created_group_collects_jobs_and_delete_names_them() {
     let node = ServedNode::start();
     let create = ["create", "g", "job.*", "--backlog-max", "1MiB", "--when-full", "reject"];
-    assert!(stdout(node.groups(&create)).contains("when_full=reject"));
+    assert!(node.groups(&create).with_code(0).text().contains("when_full=reject"));
     node.groups(&create).with_code(0);
     let refused = node.groups(&["create", "g", "other"]).with_code(1);
     assert!(refused.stderr.contains("g is not created") && refused.stderr.contains("patterns"), "{}", refused.stderr);
     node.push_lines("job.a", "x\n".repeat(37).as_bytes());
     node.until_group("backlog_messages", 37);
-    let list = stdout(node.groups(&[]));
+    let list = node.groups(&[]).with_code(0).text();
     assert!(list.contains("backlog") && list.contains("1.0 MiB") && !list.contains('?'), "{list}");
-    let shown = stdout(node.groups(&["show", "g"]));
+    let shown = node.groups(&["show", "g"]).with_code(0).text();
     assert!(shown.contains("of 1.0 MiB  messages=37"), "{shown}");
     let deleted = node.groups(&["delete", "g"]).with_code(0);
     assert!(deleted.stderr.contains("g is deleted") && deleted.stderr.contains("37"), "{}", deleted.stderr);
@@ -33,7 +29,7 @@ fn running_member_follows_an_update() {
     let mut member = node.run(&[&["sub", "a", "--group", "g", "--ack-deadline", "1m"], &MANUAL[..]].concat());
     node.until_members(1);
     let update = ["update", "g", "--pattern", "b", "--dead-letter", "dead", "--ack-deadline", "2m", "--json"];
-    let changed: serde_json::Value = serde_json::from_str(&stdout(node.groups(&update))).unwrap();
+    let changed: serde_json::Value = serde_json::from_str(&node.groups(&update).with_code(0).text()).unwrap();
     assert_eq!(changed["options"]["ack_deadline_ms"], "120000");
     node.push_lines("a", b"old\n");
     node.push_lines("b", b"new\n");
@@ -59,13 +55,12 @@ fn running_member_follows_seeks() {
         assert_eq!(member.read(8), b"one\ntwo\n", "{to}");
     }
     node.until_group("backlog_messages", 0);
-    member.signal(Signal::TERM);
-    let ended = member.wait().with_code(0);
+    let ended = member.end_by(Signal::TERM).with_code(0);
     assert!(ended.stdout.is_empty() && !ended.stderr.contains("lost"), "{ended:?}");
     node.push_lines("job", b"skipped\n");
     node.groups(&["seek", "g", "--to", "live"]).with_code(0);
     node.push_lines("job", b"next\n");
-    assert_eq!(stdout(node.run(&["sub", "--group", "g", "--count", "1"]).wait()), "next\n");
+    assert_eq!(node.run(&["sub", "--group", "g", "--count", "1"]).wait().with_code(0).text(), "next\n");
 }
 
 #[test]
@@ -74,8 +69,8 @@ fn member_accepts_the_options_and_patterns_that_it_does_not_state() {
     node.push_lines("job", b"one\ntwo\nthree\n");
     let take = |flags: &[&str]| node.run(&[&["sub", "--group", "g", "--count", "1"], flags].concat()).wait();
     let first = ["job", "--from", "earliest", "--affinity", "--ack-deadline", "1m", "--backlog-max", "1MiB"];
-    assert_eq!(stdout(take(&first)), "one\n");
-    assert_eq!(stdout(take(&["job"])), "two\n");
+    assert_eq!(take(&first).with_code(0).text(), "one\n");
+    assert_eq!(take(&["job"]).with_code(0).text(), "two\n");
     let last = take(&[]).with_code(0);
     assert!(last.stdout == b"three\n" && last.stderr.contains("subscribed to 'job'"), "{last:?}");
     assert!(take(&["--when-full", "reject"]).with_code(1).stderr.contains("when_full"));
@@ -85,9 +80,9 @@ fn member_accepts_the_options_and_patterns_that_it_does_not_state() {
 fn new_group_without_a_pattern_reads_all_keys() {
     let node = ServedNode::start();
     let member = node.run(&["sub", "--group", "g", "--count", "1"]);
-    until("the member joins", || member.stderr().contains("subscribed to '*'").then_some(()));
+    member.until_said("subscribed to '*'");
     node.push_lines("any", b"one\n");
-    assert_eq!(stdout(member.wait()), "one\n");
+    assert_eq!(member.wait().with_code(0).text(), "one\n");
 }
 
 #[test]

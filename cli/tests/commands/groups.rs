@@ -14,7 +14,7 @@ const BROKY: &str = env!("CARGO_BIN_EXE_broky");
 fn join(node: &ServedNode, args: &[&str]) -> Process {
     let member = node.run(&[&["sub", "k*", "--group", "g"], args].concat());
     // Check stderr, not the list of members: with `--count`, the member may already have its messages and be gone.
-    until("the member joins", || member.stderr().contains("subscribed to").then_some(()));
+    member.until_said("subscribed to");
     member
 }
 
@@ -38,7 +38,7 @@ fn examples_of_the_manual_work() {
         let mut shell = Command::new("sh");
         shell.args(["-ec", &format!("exec 2>&1\n{example}")]).current_dir(&folder);
         shell.env_clear().env("PATH", &path).env("BROKY_SERVER", &node.address);
-        let output = String::from_utf8(Process::start(&mut shell).wait().with_code(0).stdout).unwrap();
+        let output = Process::start(&mut shell).wait().with_code(0).text();
         assert!(expected.lines().all(|line| output.lines().any(|it| it.trim() == line)), "{example}{output}");
     }
     node.stop();
@@ -98,7 +98,7 @@ fn running_groups_are_listed_with_their_members() {
     node.push_lines("k", b"one\ntwo\n");
     let list = |flags: &[&str]| {
         let ended = crate::process::run(&[&["groups", "--admin", &node.admin], flags].concat()).with_code(0);
-        String::from_utf8(ended.stdout).unwrap()
+        ended.text()
     };
     until("both messages are settled", || {
         let list: serde_json::Value = serde_json::from_str(&list(&["--json"])).unwrap();
@@ -130,9 +130,8 @@ fn exclusive_group_is_a_lock_for_a_command() {
         node.run(&[&args[..], &["--then", "echo locked >&2; read line"]].concat())
     };
     let mut holder = lock("holder");
-    until("the command runs", || holder.stderr().contains("locked").then_some(()));
-    let refused = lock("other").wait().with_code(1);
-    assert!(refused.stderr.contains("in use by `holder`"), "{}", refused.stderr);
+    holder.until_said("locked");
+    lock("other").wait().with_code(1).saying("in use by `holder`");
     holder.write(b"done\n");
     holder.wait().with_code(0);
     let mut next = lock("next");
@@ -167,8 +166,7 @@ fn messages_that_the_program_left_open_go_to_the_next_member() {
     let mut member = join(&node, &MANUAL);
     node.push_lines("k", b"one\n");
     read_one(&mut member);
-    member.close_stdin();
-    member.wait().with_code(0);
+    member.finish(b"").with_code(0);
     assert_eq!(join(&node, &["--count", "1"]).wait().with_code(0).stdout, b"one\n");
     node.stop();
 }
@@ -184,8 +182,7 @@ fn message_that_misses_its_deadline_too_often_becomes_a_dead_letter() {
     assert_eq!(first.1, "one");
     assert_eq!(dead.wait().with_code(0).stdout, b"one\n");
     member.write(b"done 1:1\n");
-    let ended = member.wait().with_code(1);
-    assert!(ended.stderr.contains("done 1:1"), "{}", ended.stderr);
+    let ended = member.wait().with_code(1).saying("done 1:1");
     assert_eq!(ended.stdout, b"", "an open message is written only once");
     node.stop();
 }
@@ -198,7 +195,7 @@ fn benchmark_of_a_group_gets_each_message_once() {
     let report: serde_json::Value = serde_json::from_slice(&ended.stdout).unwrap();
     assert!(report["sent"].as_u64().unwrap() >= 5_000, "{report}");
     assert_eq!((&report["lost"], &report["duplicated"]), (&0.into(), &0.into()));
-    let listed = String::from_utf8(node.groups(&[]).with_code(0).stdout).unwrap();
+    let listed = node.groups(&[]).with_code(0).text();
     assert_eq!(listed.matches("bench-").count(), 2, "the group has its name as its pattern: {listed}");
     node.stop();
 }
@@ -214,8 +211,7 @@ fn flags_of_a_group_that_do_not_fit_together_are_refused() {
         let refused = crate::process::run(&[&group[..], flags].concat()).with_code(2);
         assert!(refused.stderr.contains(words), "{flags:?}: {}", refused.stderr);
     }
-    let refused = crate::process::run(&["sub", "--ack-deadline", "1s"]).with_code(2);
-    assert!(refused.stderr.contains("--group"), "{}", refused.stderr);
+    crate::process::run(&["sub", "--ack-deadline", "1s"]).with_code(2).saying("--group");
 }
 
 #[test]

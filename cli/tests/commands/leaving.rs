@@ -5,7 +5,7 @@ use std::net::TcpListener;
 
 use crate::admin::until_nodes;
 use crate::cluster::Cluster;
-use crate::process::{Process, Signal, command, run, until};
+use crate::process::{Process, Signal, command, run};
 
 /// Starts a fake admin port. It accepts every request, but always reports that node `b` still has copies.
 fn admin_of_a_node_that_never_gets_empty() -> String {
@@ -38,15 +38,12 @@ fn admin_of_a_node_that_never_gets_empty() -> String {
 fn drained_node_is_empty_and_can_be_forgotten() {
     let mut cluster = Cluster::start(&["a", "b", "c"]);
     let admin = cluster.admin(0).to_owned();
-    let living = run(&["forget", "c", "--admin", &admin]).with_code(1);
-    assert!(living.stderr.contains("c is not forgotten: the node is alive and holds"), "{}", living.stderr);
-    let drained = run(&["drain", "c", "--admin", &admin]).with_code(0);
-    assert!(drained.stderr.contains("c is empty"), "{}", drained.stderr);
+    run(&["forget", "c", "--admin", &admin]).with_code(1).saying("c is not forgotten: the node is alive and holds");
+    run(&["drain", "c", "--admin", &admin]).with_code(0).saying("c is empty");
     let nodes = cluster.status(0)["cluster"]["nodes"].as_array().unwrap().clone();
     let c = nodes.iter().find(|node| node["name"] == "c").unwrap();
     assert_eq!((c["copies"].as_u64(), c["leads"].as_u64()), (Some(0), Some(0)));
-    let forgotten = run(&["forget", "c", "--admin", &admin]).with_code(0);
-    assert!(forgotten.stderr.contains("c is forgotten"), "{}", forgotten.stderr);
+    run(&["forget", "c", "--admin", &admin]).with_code(0).saying("c is forgotten");
     until_nodes(&admin, &[("a", "alive"), ("b", "alive")]);
     cluster.nodes.remove(2).process.wait().with_code(77);
 }
@@ -65,8 +62,7 @@ fn drain_that_leaves_fewer_than_min_isr_needs_force() {
 fn node_that_nobody_knows_is_neither_drained_nor_forgotten() {
     let cluster = Cluster::start(&["a"]);
     for verb in ["drain", "forget"] {
-        let ended = run(&[verb, "z", "--admin", cluster.admin(0)]).with_code(68);
-        assert!(ended.stderr.contains("no node is called \"z\""), "{}", ended.stderr);
+        run(&[verb, "z", "--admin", cluster.admin(0)]).with_code(68).saying("no node is called \"z\"");
     }
 }
 
@@ -82,8 +78,6 @@ fn drain_that_takes_too_long_says_what_is_left() {
 fn interrupted_drain_goes_on_and_says_so() {
     let admin = admin_of_a_node_that_never_gets_empty();
     let drain = Process::start(&mut command(&["drain", "b", "--admin", &admin]));
-    until("it says what is left", || drain.stderr().contains("5 copies left").then_some(()));
-    drain.signal(Signal::INT);
-    let ended = drain.wait().with_code(130);
-    assert!(ended.stderr.contains("b is still being drained"), "{}", ended.stderr);
+    drain.until_said("5 copies left");
+    drain.end_by(Signal::INT).with_code(130).saying("b is still being drained");
 }

@@ -31,8 +31,7 @@ fn command_stops_when_its_lock_is_removed() {
     ]));
     holder.read_line();
     node.run(&["push", "l", "--retain"]).finish(b"another holder\n").with_code(0);
-    let ended = holder.wait().with_code(69);
-    assert!(ended.stderr.contains("the lock was lost"), "{}", ended.stderr);
+    holder.wait().with_code(69).saying("the lock was lost");
     node.stop();
 }
 

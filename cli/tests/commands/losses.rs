@@ -6,7 +6,7 @@ use std::fs;
 use crate::cluster::Cluster;
 use crate::folder::folder;
 use crate::node::ServedNode;
-use crate::process::{Process, Signal, command, until};
+use crate::process::{Process, Signal, command};
 
 #[test]
 fn push_without_enough_replicas_names_the_cause_and_keeps_every_line() {
@@ -14,8 +14,7 @@ fn push_without_enough_replicas_names_the_cause_and_keeps_every_line() {
     let server = cluster.nodes[0].address.clone();
     cluster.until_replicated();
     for dead in [cluster.nodes.remove(2).process, cluster.nodes.remove(1).process] {
-        dead.signal(Signal::KILL);
-        dead.wait();
+        dead.end_by(Signal::KILL);
     }
     let file = folder("failed").join("lines");
     let flags = ["--keyed=:", "--server", &server, "--timeout", "4", "--failed", file.to_str().unwrap()];
@@ -24,9 +23,8 @@ fn push_without_enough_replicas_names_the_cause_and_keeps_every_line() {
     let line = |n| if n % 1_000 == 7 { format!("no key {n}\n") } else { format!("k:line {n}\n") };
     let lines: Vec<u8> = (0..12_345).flat_map(|n| line(n).into_bytes()).collect();
     push.write(&lines);
-    until("it says why it waits", || push.stderr().contains("no commit for a second: ").then_some(()));
-    push.close_stdin();
-    let ended = push.wait();
+    push.until_said("no commit for a second: ");
+    let ended = push.finish(b"");
     assert_eq!(ended.code, Some(69), "{}", ended.stderr);
     assert!(!ended.stderr.contains("OUT_OF_SEQUENCE"), "{}", ended.stderr);
     assert!(ended.stderr.contains("0 committed, "), "{}", ended.stderr);
@@ -44,8 +42,7 @@ fn interrupt_push(name: &str, failed: &str) -> (String, String) {
     let flags = ["push", "k", "--rate", "10", "--failed", failed.to_str().unwrap()];
     let push = Process::start_reading(&mut node.command(&flags), fs::File::open(&input).unwrap().into());
     node.run(&["sub", "k", "--from", "earliest", "--count", "1"]).wait().with_code(0);
-    push.signal(Signal::INT);
-    push.wait().with_code(130);
+    push.end_by(Signal::INT).with_code(130);
     let committed = node.run(&["sub", "k", "--from", "earliest", "--until-end"]).wait().with_code(0).stdout;
     node.stop();
     (lines.concat().split_off(committed.len()), fs::read_to_string(failed).unwrap())
@@ -73,8 +70,7 @@ fn interrupted_pipeline_saves_no_cut_line_and_keeps_the_previous_file() {
     push.close_stdin();
     node.run(&["sub", "k", "--from", "earliest", "--count", "1"]).wait().with_code(0);
     let previous = file.with_extension(format!("{}.old", push.id()));
-    push.signal(Signal::INT);
-    push.wait().with_code(130);
+    push.end_by(Signal::INT).with_code(130);
     assert!(fs::read_to_string(&file).unwrap().ends_with("line\nline\n"));
     assert_eq!(fs::read_to_string(previous).unwrap(), input);
     node.stop();
@@ -91,8 +87,7 @@ fn only_failed_lines_are_kept_and_the_input_can_be_the_same_file() {
         let stdin = fs::File::open(&file).unwrap().into();
         Process::start_reading(&mut node.command(&flags), stdin).wait().with_code(code)
     };
-    let ended = push(1);
-    assert!(ended.stderr.contains("2 committed, 2 rejected, 0 unknown"), "{}", ended.stderr);
+    let ended = push(1).saying("2 committed, 2 rejected, 0 unknown");
     assert!(ended.stderr.contains("has the 1 messages") && ended.stderr.contains("too long: 1"), "{}", ended.stderr);
     assert_eq!(fs::read_to_string(&file).unwrap(), format!("{long}\n"));
     let previous = ended.stderr.lines().find_map(|line| Some(line.split_once(" is kept as ")?.1)).unwrap();

@@ -7,12 +7,11 @@ use crate::process::{Signal, until};
 fn subscriber_reports_that_it_is_active_and_at_which_node() {
     let node = ServedNode::start_with(&["--name", "nancy"]);
     let mut reader = node.run(&["sub", "log.*", "b"]);
-    until("it is active", || reader.stderr().contains("broky: subscribed to 'log.*', 'b' at nancy\n").then_some(()));
+    reader.until_said("broky: subscribed to 'log.*', 'b' at nancy\n");
     // After this line on stderr, `sub` must receive every matching message.
     node.push_lines("log.a", b"one\n");
     assert_eq!(reader.read_line(), "one\n");
-    reader.signal(Signal::TERM);
-    reader.wait().with_code(0);
+    reader.end_by(Signal::TERM).with_code(0);
     node.stop();
 }
 
@@ -27,7 +26,7 @@ fn subscriber_reports_an_outage_and_its_end() {
     node.push_lines("k", b"one\n");
     assert_eq!(quiet.read_line(), "one\n");
     node.stop();
-    until("the outage is reported", || reader.stderr().contains("broky: no node answers, retrying").then_some(()));
+    reader.until_said("broky: no node answers, retrying");
     let node = start();
     until("its end is reported", || {
         let stderr = reader.stderr();
@@ -36,7 +35,7 @@ fn subscriber_reports_an_outage_and_its_end() {
         Some(())
     });
     for reader in [&reader, &quiet] {
-        until("the loss is reported", || reader.stderr().contains("started anew").then_some(()));
+        reader.until_said("started anew");
         reader.signal(Signal::TERM);
     }
     reader.wait().with_code(0);

@@ -36,8 +36,7 @@ fn node_at_its_limit_logs_the_cure_once() {
     let node = start(130, 130);
     let devices: Vec<_> = (0..8).filter_map(|number| connect(&node, number)).collect();
     assert_eq!(devices.len(), 2);
-    node.process.signal(Signal::TERM);
-    let said = node.process.wait().with_code(0).stderr;
+    let said = node.process.end_by(Signal::TERM).with_code(0).stderr;
     let warnings: Vec<_> = said.lines().filter(|line| line.contains("open files is reached")).collect();
     assert!(matches!(warnings[..], [line] if line.contains("WARN") && line.contains("ulimit -n")), "{said}");
 }
@@ -48,8 +47,8 @@ fn programs_of_the_user_keep_the_soft_limit() {
     let limited =
         |args: &[&str]| Process::start(command_after("ulimit -Sn 300", args).env("BROKY_SERVER", &node.address));
     let responder = limited(&["reply", "limit", "--", "/bin/sh", "-c", "ulimit -Sn"]);
-    until("the responder is ready", || responder.stderr().contains("subscribed").then_some(()));
+    responder.until_said("subscribed");
     assert_eq!(node.run(&["request", "limit", "--timeout", "40"]).wait().with_code(0).stdout, b"300\n");
     let subscriber = limited(&["sub", "k", "--then", "echo files=$(ulimit -Sn)"]);
-    until("the command prints its limit", || subscriber.stderr().contains("files=300\n").then_some(()));
+    subscriber.until_said("files=300\n");
 }

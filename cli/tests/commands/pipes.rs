@@ -4,23 +4,9 @@ use std::fmt::Write as _;
 use std::fs::File;
 
 use crate::folder::folder;
-use crate::lines::lines;
+use crate::lines::{lines, noise};
 use crate::node::ServedNode;
 use crate::process::{Process, until};
-
-/// Returns pseudo-random bytes, the same ones at each call.
-fn noise(bytes: usize) -> Vec<u8> {
-    let mut state = 0x9e37_79b9_7f4a_7c15_u64;
-    let mut all = Vec::with_capacity(bytes + 8);
-    while all.len() < bytes {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        all.extend(state.to_le_bytes());
-    }
-    all.truncate(bytes);
-    all
-}
 
 #[test]
 fn lines_round_trip() {
@@ -53,8 +39,7 @@ fn line_typed_is_delivered_before_the_input_ends() {
     push.write(b"typed\n");
     assert_eq!(reader.wait().with_code(0).stdout, b"typed\n");
     assert!(push.is_running());
-    push.close_stdin();
-    push.wait().with_code(0);
+    push.finish(b"").with_code(0);
     node.stop();
 }
 
@@ -65,8 +50,7 @@ fn full_raw_block_is_delivered_before_more_input_arrives() {
     let mut push = node.run(&["push", "k", "--chunk", "raw", "--block-size", "1KiB"]);
     push.write(&noise(1024));
     assert_eq!(reader.wait().with_code(0).stdout, noise(1024));
-    push.close_stdin();
-    push.wait().with_code(0);
+    push.finish(b"").with_code(0);
     node.stop();
 }
 
@@ -77,10 +61,8 @@ fn raw_bytes_round_trip() {
     // Round up, because the last block is shorter than the others.
     let blocks = input.len().div_ceil(60 << 10).to_string();
     let reader = node.subscribe(&["file", "--format", "payload", "--count", &blocks]);
-    let mut push = node.run(&["push", "file", "--chunk", "raw", "--block-size", "60KiB"]);
-    push.write(&input);
-    push.close_stdin();
-    let summary = push.wait().with_code(0).stderr;
+    let summary =
+        node.run(&["push", "file", "--chunk", "raw", "--block-size", "60KiB"]).finish(&input).with_code(0).stderr;
     assert!(summary.contains(&format!("{blocks} committed, 0 rejected, 0 unknown")), "{summary}");
     assert!(reader.wait().with_code(0).stdout == input, "the copy differs");
     node.stop();
@@ -119,10 +101,7 @@ fn only_what_matches_and_is_of_the_partition_is_written() {
     for (key, partition, line) in
         [("a.1", "p1", "yes"), ("a.12", "p1", "no"), ("a.1", "p2", "no"), ("c", "p1", "no"), ("b.123", "p1", "too")]
     {
-        let mut push = node.run(&["push", key, "--partition", partition, "--quiet"]);
-        push.write(line.as_bytes());
-        push.close_stdin();
-        push.wait().with_code(0);
+        node.run(&["push", key, "--partition", partition, "--quiet"]).finish(line.as_bytes()).with_code(0);
     }
     assert_eq!(reader.wait().with_code(0).stdout, b"yes\ntoo\n");
     node.stop();
@@ -132,10 +111,10 @@ fn only_what_matches_and_is_of_the_partition_is_written() {
 fn message_over_the_limit_is_named_and_the_others_are_committed() {
     let node = ServedNode::start_with(&["--message-max", "1KiB"]);
     let reader = node.subscribe(&["k", "--count", "3"]);
-    let mut push = node.run(&["push", "k"]);
-    push.write(&[b"one\n", "x".repeat(2048).as_bytes(), b"\ntwo\nthree\n"].concat());
-    push.close_stdin();
-    let push = push.wait().with_code(1);
+    let push = node
+        .run(&["push", "k"])
+        .finish(&[b"one\n", "x".repeat(2048).as_bytes(), b"\ntwo\nthree\n"].concat())
+        .with_code(1);
     assert!(push.stderr.contains("message 2: rejected (MESSAGE_TOO_LARGE)"), "{}", push.stderr);
     assert!(push.stderr.contains("3 committed, 1 rejected, 0 unknown"), "{}", push.stderr);
     assert_eq!(reader.wait().with_code(0).stdout, b"one\ntwo\nthree\n");
@@ -156,10 +135,8 @@ fn limit_of_a_message_can_be_raised() {
 fn message_over_any_limit_is_named_and_the_others_are_committed() {
     let node = ServedNode::start();
     let reader = node.subscribe(&["k", "--count", "2"]);
-    let mut push = node.run(&["push", "k"]);
-    push.write(&[b"one\n", "x".repeat(5 << 20).as_bytes(), b"\ntwo\n"].concat());
-    push.close_stdin();
-    let push = push.wait().with_code(1);
+    let push =
+        node.run(&["push", "k"]).finish(&[b"one\n", "x".repeat(5 << 20).as_bytes(), b"\ntwo\n"].concat()).with_code(1);
     assert!(push.stderr.contains("message 2:") && push.stderr.contains("the limit is"), "{}", push.stderr);
     assert_eq!(reader.wait().with_code(0).stdout, b"one\ntwo\n");
     node.stop();
@@ -183,10 +160,7 @@ fn rate_is_not_exceeded() {
     let node = ServedNode::start();
     let reader = node.subscribe(&["k", "--count", "40"]);
     let started = std::time::Instant::now();
-    let mut push = node.run(&["push", "k", "--rate", "100", "--quiet"]);
-    push.write("x\n".repeat(40).as_bytes());
-    push.close_stdin();
-    push.wait().with_code(0);
+    node.run(&["push", "k", "--rate", "100", "--quiet"]).finish("x\n".repeat(40).as_bytes()).with_code(0);
     assert!(started.elapsed().as_millis() >= 390, "{:?}", started.elapsed());
     reader.wait().with_code(0);
     node.stop();

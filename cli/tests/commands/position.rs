@@ -1,20 +1,11 @@
 //! Tests of `sub --from FILE`, which stores its position in a file.
 
 use std::fs;
-use std::path::Path;
 
-use crate::folder::folder;
+use crate::folder::{folder, names};
 use crate::lines::lines;
 use crate::node::ServedNode;
 use crate::process::{Signal, run, until};
-
-/// Returns the names of the files in a folder.
-fn names(folder: &Path) -> Vec<String> {
-    let entries = fs::read_dir(folder).unwrap();
-    let mut names: Vec<_> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
-    names.sort();
-    names
-}
 
 #[test]
 fn three_runs_give_each_message_once() {
@@ -42,8 +33,7 @@ fn interrupted_reader_goes_on_where_it_stopped() {
     let mut first = node.subscribe(&["--from", from]);
     node.push_lines("k", &lines(0..10));
     assert_eq!(first.read(lines(0..10).len()), lines(0..10));
-    first.signal(Signal::INT);
-    first.wait().with_code(130);
+    first.end_by(Signal::INT).with_code(130);
     node.push_lines("k", &lines(10..20));
     let second = node.run(&["sub", "--from", from, "--count", "10"]);
     assert_eq!(second.wait().with_code(0).stdout, lines(10..20));
@@ -63,8 +53,7 @@ fn damaged_position_is_unreadable_input() {
 fn position_without_a_file_is_a_usage_error() {
     let folder = folder("no-file");
     for from in ["", folder.join("new/").to_str().unwrap()] {
-        let ended = run(&["sub", "--from", from]).with_code(2);
-        assert!(ended.stderr.contains("--from"), "{}", ended.stderr);
+        run(&["sub", "--from", from]).with_code(2).saying("--from");
     }
     assert_eq!(names(&folder), [""; 0]);
 }
@@ -104,7 +93,7 @@ fn link_is_followed_and_stays() {
     assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
     assert!(fs::symlink_metadata(&target).unwrap().is_file());
     assert_eq!(
-        (names(&folder), names(&folder.join("other"))),
+        (names(&folder), names(folder.join("other"))),
         (vec!["link".to_owned(), "other".to_owned()], vec!["target".to_owned()])
     );
     node.stop();
@@ -113,8 +102,7 @@ fn link_is_followed_and_stays() {
 #[test]
 fn position_that_cannot_be_kept_is_noticed_at_the_start() {
     let file = folder("unwritable").join("no-such-folder").join("position");
-    let ended = run(&["sub", "--from", file.to_str().unwrap()]).with_code(74);
-    assert!(ended.stderr.contains("cannot keep a position"), "{}", ended.stderr);
+    run(&["sub", "--from", file.to_str().unwrap()]).with_code(74).saying("cannot keep a position");
 }
 
 #[test]
@@ -141,11 +129,10 @@ fn what_was_evicted_meanwhile_is_told() {
     let from = file.to_str().unwrap();
     let first = node.subscribe(&["--from", from, "--count", "1", "--format", "%o"]);
     node.push_lines("k", b"first\n");
-    let offset: u64 = String::from_utf8(first.wait().with_code(0).stdout).unwrap().trim().parse().unwrap();
-    let mut push = node.run(&["push", "k", "--chunk", "raw", "--block-size", "64KiB", "--quiet"]);
-    push.write(&vec![0; 32 << 20]);
-    push.close_stdin();
-    push.wait().with_code(0);
+    let offset: u64 = first.wait().with_code(0).text().trim().parse().unwrap();
+    node.run(&["push", "k", "--chunk", "raw", "--block-size", "64KiB", "--quiet"])
+        .finish(&vec![0; 32 << 20])
+        .with_code(0);
     node.push_lines("k", b"last\n");
     let mut second = node.run(&["sub", "--from", from, "--format", "payload"]);
     // 512 messages were pushed. Each one must arrive, unless the gap reports it as missed.
@@ -158,7 +145,6 @@ fn what_was_evicted_meanwhile_is_told() {
     assert!(missed > 0 && rest.ends_with(b"last"));
     let range = format!("offsets {} to ", offset + 1);
     assert!(second.stderr().contains(&range) && second.stderr().contains("evicted"), "{}", second.stderr());
-    second.signal(Signal::TERM);
-    second.wait().with_code(0);
+    second.end_by(Signal::TERM).with_code(0);
     node.stop();
 }

@@ -12,11 +12,8 @@ const BROKY: &str = env!("CARGO_BIN_EXE_broky");
 /// Starts a responder with this shell command, and waits until it receives requests.
 fn reply(node: &ServedNode, flags: &[&str], shell: &str) -> Process {
     let args = [&["reply", "k*", "--server", &node.address], flags, &["--", "sh", "-c", shell]].concat();
-    let mut responder = Process::start(&mut command(&args));
-    until("the responder subscribes", || {
-        assert!(responder.is_running(), "{}", responder.stderr());
-        responder.stderr().contains("subscribed to").then_some(())
-    });
+    let responder = Process::start(&mut command(&args));
+    responder.until_said("subscribed to");
     responder
 }
 
@@ -38,12 +35,9 @@ fn command_gets_the_key_and_every_byte_of_the_request() {
     let responder = reply(&node, &[], "printf '%s ' \"$BROKY_KEY\"; cat");
     // The request is larger than the pipes of the command.
     let payload: Vec<u8> = (0..300_000_u32).map(|n| n.to_le_bytes()[0]).collect();
-    let mut request = node.run(&["request", "k1", "-"]);
-    request.write(&payload);
-    request.close_stdin();
-    assert!(request.wait().with_code(0).stdout == [b"k1 ", &payload[..]].concat(), "the reply differs");
-    responder.signal(Signal::TERM);
-    responder.wait().with_code(0);
+    let answer = node.run(&["request", "k1", "-"]).finish(&payload).with_code(0).stdout;
+    assert!(answer == [b"k1 ", &payload[..]].concat(), "the reply differs");
+    responder.end_by(Signal::TERM).with_code(0);
     node.stop();
 }
 
@@ -58,8 +52,7 @@ fn responders_in_a_group_run_one_command_for_each_request() {
         assert_eq!(request.wait().with_code(0).stdout, n.to_string().as_bytes());
     }
     for responder in responders {
-        responder.signal(Signal::TERM);
-        responder.wait().with_code(0);
+        responder.end_by(Signal::TERM).with_code(0);
     }
     assert_eq!(std::fs::read(file).unwrap(), b"\n".repeat(8));
     node.stop();
@@ -70,7 +63,7 @@ fn responder_that_is_stopped_still_replies() {
     let node = ServedNode::start();
     let responder = reply(&node, &[], "echo started >&2; sleep 0.3; echo done");
     let request = node.run(&["request", "k"]);
-    until("the command runs", || responder.stderr().contains("started\n").then_some(()));
+    responder.until_said("started\n");
     responder.signal(Signal::TERM);
     assert_eq!(request.wait().with_code(0).stdout, b"done\n");
     responder.wait().with_code(0);
@@ -115,7 +108,7 @@ fn responder_skips_a_request_that_expired_while_it_was_busy() {
     let shell = format!("echo ran $BROKY_KEY >&2; until [ -e {} ]; do sleep .05; done", quoted(&gate));
     let responder = reply(&node, &[], &shell);
     let first = node.run(&["request", "k1", "--timeout", "60"]);
-    until("the command runs", || responder.stderr().contains("ran k1").then_some(()));
+    responder.until_said("ran k1");
     node.run(&["request", "k2", SHORT_TIMEOUT_FLAG]).wait().with_code(75);
     // The responder measures the timeout from the arrival of the request, which can be just before its end.
     std::thread::sleep(SHORT_TIMEOUT);
@@ -136,15 +129,14 @@ fn busy_responder_subscribes_again_at_once_after_a_restart() {
         let shell = format!("echo ran >&2; while [ ! -e {} ] && kill -0 $PPID; do sleep .05; done; cat", quoted(&gate));
         let responder = reply(&node, flags, &shell);
         let first = node.run(&["request", "k1", "--timeout", "60"]);
-        until("the command runs", || responder.stderr().contains("ran\n").then_some(()));
+        responder.until_said("ran\n");
         drop((first, node));
         let node = ServedNode::start_with(&listen);
         until("it subscribes again", || (responder.stderr().matches("subscribed to").count() == 2).then_some(()));
         let second = node.run(&["request", "k2", "tea", "--timeout", "60"]);
         std::fs::write(gate, "").unwrap();
         assert_eq!(second.wait().with_code(0).stdout, b"tea");
-        responder.signal(Signal::TERM);
-        responder.wait().with_code(0);
+        responder.end_by(Signal::TERM).with_code(0);
         node.stop();
     }
 }

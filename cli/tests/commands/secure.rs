@@ -6,7 +6,7 @@ use crate::admin::get;
 use crate::folder::replace;
 use crate::node::{ServedNode, free, lone_node, refused_node, serve};
 use crate::process::{Ended, Process, command, run, until};
-use crate::tls::{Folder, assert_says};
+use crate::tls::{Folder, assert_says, new_token};
 
 fn finish(command: &mut std::process::Command, input: &str) -> Ended {
     Process::start(command).finish(input.as_bytes())
@@ -24,7 +24,7 @@ fn node_with_tls_serves_clients_of_its_ca_and_refuses_all_others() {
     let read = ours.run_as(Some("app"), &node, &["sub", "k", "--from", "earliest", "--until-end"], "").with_code(0);
     assert_eq!(read.stdout, b"one\n");
     for cause in ["no identity", "the client does not use TLS"] {
-        until(cause, || node.stderr().contains(cause).then_some(()));
+        node.process.until_said(cause);
     }
     node.stop();
 }
@@ -35,7 +35,7 @@ fn client_with_tls_names_a_node_without() {
     let node = ServedNode::start();
     let refused = folder.run_as(Some("app"), &node, &["push", "k"], "one\n");
     assert_says(&refused, "does not use TLS");
-    until("the node names the cause", || node.stderr().contains("the client uses TLS").then_some(()));
+    node.process.until_said("the client uses TLS");
     node.stop();
 }
 
@@ -44,8 +44,8 @@ fn node_without_tls_names_a_peer_with_tls() {
     let (folder, plain) = (Folder::new(), ServedNode::start());
     let spec = lone_node(&["--name", "n1", "--tls", folder.path(), "--join", &plain.peers]);
     let secure = Process::start(&mut serve(&spec));
-    until("the plain node names the cause", || plain.stderr().contains("has no --tls").then_some(()));
-    until("the other node names the cause", || secure.stderr().contains("does not use TLS").then_some(()));
+    plain.process.until_said("has no --tls");
+    secure.until_said("does not use TLS");
     plain.stop();
 }
 
@@ -66,8 +66,7 @@ fn wrong_tls_settings_end_a_push_without_a_retry() {
 
 /// Writes the permissions. `feed` has a token, and `app` and `ops` have certificates. Returns the file and the token.
 fn permissions(folder: &Folder) -> (String, String) {
-    let printed = String::from_utf8(run(&["token"]).with_code(0).stdout).unwrap();
-    let (token, line) = printed.split_once('\n').unwrap();
+    let (token, line) = new_token();
     let text = format!(
         "[users.feed]\n{line}push = [\"orders.*\"]\n\n\
          [users.app]\ncertificate = \"app\"\nsubscribe = [\"orders.*\"]\ngroups = [\"billing\"]\n\n\
@@ -75,7 +74,7 @@ fn permissions(folder: &Folder) -> (String, String) {
     );
     let file = folder.file("access.toml");
     std::fs::write(&file, text).unwrap();
-    (file, token.to_owned())
+    (file, token)
 }
 
 #[test]
@@ -113,7 +112,7 @@ fn calls_of_a_removed_user_end() {
     let mut command = node.command(&["sub", "orders.*", "--tls-ca", &folder.file("ca.pem")]);
     command.args(["--tls-cert", &folder.file("app.pem"), "--tls-key", &folder.file("app.key")]);
     let subscriber = Process::start(&mut command);
-    until("it is subscribed", || subscriber.stderr().contains("subscribed to").then_some(()));
+    subscriber.until_said("subscribed to");
     let text = std::fs::read_to_string(&file).unwrap();
     replace(&file, text.replace("certificate = \"app\"", "certificate = \"nobody\""));
     until("the subscription ends", || (node.status()["subscriptions"] == 0).then_some(()));
@@ -133,10 +132,8 @@ fn node_takes_a_renewed_certificate_while_clients_push() {
         std::fs::remove_file(folder.file(file)).unwrap();
     }
     folder.cert(&["n1"]).with_code(0);
-    until("the node has the new certificate", || node.stderr().contains("valid_for=").then_some(()));
-    pusher.write(b"after\n");
-    pusher.close_stdin();
-    let summary = pusher.wait().with_code(0).stderr;
+    node.process.until_said("valid_for=");
+    let summary = pusher.finish(b"after\n").with_code(0).stderr;
     assert!(summary.contains("2 committed"), "{summary}");
     folder.run_as(Some("app"), &node, &["push", "k"], "new connection\n").with_code(0);
     node.stop();
@@ -166,12 +163,12 @@ fn commands_name_the_connection_limit_while_they_retry() {
         // On a busy machine, the client can print "retrying" before the node has answered. Then start another client.
         until("the notice names the limit", || {
             let process = node.run(&[name, "k", "--timeout", "600"]);
-            until("it retries", || process.stderr().contains("retrying").then_some(()));
+            process.until_said("retrying");
             process.stderr().contains("the limit of this user").then_some(process)
         })
     });
     drop((request, first));
-    until("the free place is used", || sub.stderr().contains("subscribed to").then_some(()));
+    sub.until_said("subscribed to");
     node.stop();
 }
 
@@ -180,7 +177,7 @@ fn status_shows_when_the_certificate_expires() {
     let folder = Folder::new();
     let node = folder.serve(&[]);
     let expires = chrono::DateTime::from_timestamp(node.status()["certificate_expires"].as_i64().unwrap(), 0).unwrap();
-    let text = String::from_utf8(run(&["status", "--admin", &node.admin]).with_code(0).stdout).unwrap();
+    let text = run(&["status", "--admin", &node.admin]).with_code(0).text();
     assert!(text.contains(&format!("certificate    expires {expires}")), "{text}");
     node.stop();
 }
@@ -203,14 +200,14 @@ fn admin_port_for_other_hosts_needs_tls_and_an_admin() {
     let [certificate, key] = ["app.pem", "app.key"].map(|name| folder.file(name));
     let identity = ["--tls-ca", &ca, "--tls-cert", &certificate, "--tls-key", &key];
     assert_says(&run(&[&["set", "--replicas", "2", "--admin", &admin], &identity[..]].concat()), "app is no admin");
-    until("the node names the cause", || node.stderr().contains("the client does not use TLS").then_some(()));
+    node.process.until_said("the client does not use TLS");
     let theirs = Folder::new();
     // Repeat the check, because the node's TLS alert races with the client's request.
     for _ in 0..20 {
         assert_says(&status_as(&theirs, "ops").with_code(69), "trusts another CA");
     }
     assert_says(&status(&["--tls-ca", &theirs.file("ca.pem")]), "a certificate of another CA");
-    until("the node names a second cause", || node.stderr().contains("another CA").then_some(()));
+    node.process.until_said("another CA");
     status_as(&folder, "ops").with_code(0);
     node.stop();
 }
@@ -250,8 +247,7 @@ fn secret_in_place_of_a_file_name_is_not_shown() {
 fn token_file_may_have_a_byte_order_mark_and_the_line_with_the_hash() {
     let folder = Folder::new();
     let (access, file) = (folder.file("access.toml"), folder.file("token"));
-    let printed = finish(command(&["token"]).env("BROKY_TOKEN_FILE", &file), "").with_code(0).stdout;
-    let printed = String::from_utf8(printed).unwrap();
+    let printed = finish(command(&["token"]).env("BROKY_TOKEN_FILE", &file), "").with_code(0).text();
     let (token, line) = printed.split_once('\n').unwrap();
     std::fs::write(&access, format!("[users.feed]\n{line}push = [\"k\"]\n")).unwrap();
     let node = folder.serve(&["--access", &access]);

@@ -44,8 +44,7 @@ fn insecure_address_is_served_with_a_warning_if_that_is_wanted() {
         let said = serve.stderr();
         said.lines().any(|line| line.contains("WARN") && line.contains("--listen")).then_some(())
     });
-    serve.signal(Signal::TERM);
-    serve.wait().with_code(0);
+    serve.end_by(Signal::TERM).with_code(0);
 }
 
 #[test]
@@ -99,15 +98,13 @@ fn warned(serve: &Process, words: &[&str]) {
 fn too_few_files_for_its_clients_are_warned_about() {
     let serve = Process::start(&mut serve_after("ulimit -n 150", &lone_node(&[])));
     warned(&serve, &["ulimit -n", "150", "22"]);
-    serve.signal(Signal::TERM);
-    serve.wait().with_code(0);
+    serve.end_by(Signal::TERM).with_code(0);
 }
 
 #[test]
 fn ordinary_node_warns_of_nothing() {
     let ended = ServedNode::start().process;
-    ended.signal(Signal::TERM);
-    let said = ended.wait().with_code(0).stderr;
+    let said = ended.end_by(Signal::TERM).with_code(0).stderr;
     assert!(!said.contains("WARN"), "{said}");
 }
 
@@ -122,8 +119,7 @@ fn every_fault_is_told_at_once() {
 #[test]
 fn interrupted_node_ends_with_0() {
     let serve = ServedNode::start().process;
-    serve.signal(Signal::INT);
-    let ended = serve.wait().with_code(0);
+    let ended = serve.end_by(Signal::INT).with_code(0);
     assert!(ended.stderr.contains("node stopping") && ended.stdout.is_empty(), "{}", ended.stderr);
 }
 

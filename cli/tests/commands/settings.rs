@@ -22,7 +22,7 @@ fn variables(subcommand: &str) -> Vec<(String, &'static str)> {
 
 #[test]
 fn empty_variables_count_as_unset() {
-    let mut serve = serve(&lone_node(&[]));
+    let mut serve = serve(&NodeSpec::on_free_ports().unwrap());
     serve.envs(variables("serve"));
     // `start_as` reads the node's log lines, so it also shows that an empty `BROKY_LOG` keeps the default filter.
     ServedNode::start_as(&mut serve).stop();
@@ -64,8 +64,7 @@ fn unknown_boolean_is_refused_by_name() {
 #[test]
 fn empty_list_of_nodes_to_join_is_refused() {
     // If a node ignored an empty list, it would found a new cluster.
-    let ended = refused_node(&["--join", " , "]).with_code(78);
-    assert!(ended.stderr.contains("--join"), "{}", ended.stderr);
+    refused_node(&["--join", " , "]).with_code(78).saying("--join");
 }
 
 #[test]
@@ -93,10 +92,7 @@ fn ipv6_addresses_work_with_and_without_brackets() {
         for (server, admin) in
             [(node.address.clone(), node.admin.clone()), (without(&node.address), without(&node.admin))]
         {
-            let mut push = Process::start(&mut command(&["push", "k", "--quiet", "--server", &server]));
-            push.write(b"one\n");
-            push.close_stdin();
-            push.wait().with_code(0);
+            Process::start(&mut command(&["push", "k", "--quiet", "--server", &server])).finish(b"one\n").with_code(0);
             Process::start(&mut command(&["status", "--ready", "--admin", &admin])).wait().with_code(0);
         }
         node.stop();
@@ -108,10 +104,7 @@ fn address_that_does_not_resolve_is_named() {
     // A host name with an empty part is invalid, so the test sends no DNS request.
     let name = "no..host:7400";
     for args in [&["push", "k", "--timeout", "1", "--server", name][..], &["status", "--admin", name]] {
-        let mut process = Process::start(&mut command(args));
-        process.close_stdin();
-        let ended = process.wait().with_code(69);
-        assert!(ended.stderr.contains(name), "{}", ended.stderr);
+        Process::start(&mut command(args)).finish(b"").with_code(69).saying(name);
     }
 }
 
@@ -120,7 +113,7 @@ fn boolean_variables_take_the_usual_spellings() {
     for value in ["1", "yes", "True", "ON"] {
         let mut serve = serve(&lone_node(&[]));
         let node = ServedNode::start_as(serve.env("BROKY_INSECURE", value)).process;
-        until("it has started", || node.stderr().contains("node started").then_some(()));
+        node.until_said("node started");
     }
 }
 

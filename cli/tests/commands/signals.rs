@@ -13,22 +13,19 @@ fn node_logs_signals_that_are_not_meant_to_stop_it_and_continues() {
     let process = node.process;
     for (signal, words) in [(Signal::HUP, "SIGHUP"), (Signal::USR1, "SIGUSR1"), (Signal::USR2, "SIGUSR2")] {
         process.signal(signal);
-        until(words, || process.stderr().contains(words).then_some(()));
+        process.until_said(words);
     }
-    let mut push = Process::start(&mut crate::process::command(&["push", "k", "--quiet", "--server", &address]));
-    push.write(b"one\n");
-    push.close_stdin();
-    push.wait().with_code(0);
-    process.signal(Signal::QUIT);
-    let ended = process.wait().with_code(0);
-    assert!(ended.stderr.contains("node stopping"), "{}", ended.stderr);
+    Process::start(&mut crate::process::command(&["push", "k", "--quiet", "--server", &address]))
+        .finish(b"one\n")
+        .with_code(0);
+    process.end_by(Signal::QUIT).with_code(0).saying("node stopping");
 }
 
 #[test]
 fn node_answers_sighup_with_the_files_that_it_reloads() {
     let process = ServedNode::start().process;
     process.signal(Signal::HUP);
-    until("the node logs the signal", || process.stderr().contains("SIGHUP").then_some(()));
+    process.until_said("SIGHUP");
     assert!(process.stderr().contains("reloads its access file and certificates"));
 }
 
@@ -38,9 +35,7 @@ fn publisher_whose_terminal_closes_prints_its_summary(platform: Platform) {
     let mut push = Process::start(node.command(&["push", "k"]).envs(platform.to_vec()));
     push.write(b"one\n");
     assert_eq!(reader.wait().with_code(0).stdout, b"one\n");
-    push.signal(Signal::HUP);
-    let ended = push.wait().with_code(130);
-    assert!(ended.stderr.contains("1 committed, 0 rejected, 0 unknown"), "{}", ended.stderr);
+    push.end_by(Signal::HUP).with_code(130).saying("1 committed, 0 rejected, 0 unknown");
     node.stop();
 }
 
@@ -50,12 +45,11 @@ fn subscriber_whose_terminal_closes_keeps_its_position() {
     let file = folder("hang-up").join("position");
     let from = ["--from", file.to_str().unwrap()];
     let mut first = Process::start(node.command(&["sub"]).args(from));
-    until("it has subscribed", || first.stderr().contains("subscribed to").then_some(()));
+    first.until_said("subscribed to");
     // `sub` also stores its position once a second. Send the signal sooner, so that only the signal can store it.
     node.push_lines("k", b"one\ntwo\n");
     assert_eq!((first.read_line(), first.read_line()), ("one\n".to_owned(), "two\n".to_owned()));
-    first.signal(Signal::HUP);
-    first.wait().with_code(0);
+    first.end_by(Signal::HUP).with_code(0);
     node.push_lines("k", b"three\n");
     let second = node.run(&[&["sub", "--count", "1"], &from[..]].concat());
     assert_eq!(second.wait().with_code(0).stdout, b"three\n");
@@ -71,9 +65,7 @@ fn nohup_protects_a_publisher(platform: Platform) {
     push.write(b"one\n");
     until("the message is stored", || (node.status()["pushed_messages"] == 1).then_some(()));
     push.signal(Signal::HUP);
-    push.write(b"two\n");
-    push.close_stdin();
-    push.wait().with_code(0);
+    push.finish(b"two\n").with_code(0);
     assert_eq!(reader.wait().with_code(0).stdout, b"one\ntwo\n");
     node.stop();
 }

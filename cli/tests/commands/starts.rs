@@ -6,7 +6,7 @@ use chrono::{DateTime, SecondsFormat};
 
 use crate::folder::folder;
 use crate::node::ServedNode;
-use crate::process::{Process, command, until};
+use crate::process::{Process, command};
 
 #[test]
 fn position_of_a_narrower_subscription_is_refused() {
@@ -81,7 +81,7 @@ fn last_messages_are_followed_by_new_ones() {
     let node = ServedNode::start();
     node.push_lines("k", b"1\n2\n3\n");
     let reader = node.run(&["sub", "k", "--last", "2", "--count", "3"]);
-    until("it reads", || reader.stderr().contains("subscribed to").then_some(()));
+    reader.until_said("subscribed to");
     node.push_lines("k", b"4\n");
     assert_eq!(reader.wait().with_code(0).stdout, b"2\n3\n4\n");
     node.stop();

@@ -14,8 +14,7 @@ fn status_tells_of_the_node() {
     let node = ServedNode::start_with(&["--name", "nancy", "--memory", "64MiB", "--workers", "2"]);
     let reader = node.subscribe(&["--count", "2"]);
     node.push_lines("k", b"one\n");
-    let text = Process::start(&mut command(&["status", "--admin", &node.admin])).wait().with_code(0).stdout;
-    let text = String::from_utf8(text).unwrap();
+    let text = Process::start(&mut command(&["status", "--admin", &node.admin])).wait().with_code(0).text();
     let expected = [
         "nancy",
         &node.address,
@@ -77,8 +76,7 @@ fn status_shows_who_is_dead_and_what_lacks_copies() {
     let mut cluster = Cluster::start(&["a", "b", "c"]);
     cluster.kill(2);
     until("it counts as dead", || {
-        let text = run(&["status", "--admin", cluster.admin(0)]).with_code(0).stdout;
-        let text = String::from_utf8(text).unwrap();
+        let text = run(&["status", "--admin", cluster.admin(0)]).with_code(0).text();
         let node = text.lines().find(|line| line.starts_with("  c "))?;
         (node.contains("dead") && text.contains("16 vbuckets under-replicated")).then_some(())
     });
@@ -116,7 +114,7 @@ fn status_names_the_dead_node_with_the_only_complete_copies() {
 
 fn until_says(cluster: &Cluster, parts: &[&str]) {
     until(&format!("the status has {parts:?}"), || {
-        let text = String::from_utf8(run(&["status", "--admin", cluster.admin(0)]).with_code(0).stdout).unwrap();
+        let text = run(&["status", "--admin", cluster.admin(0)]).with_code(0).text();
         parts.iter().all(|part| text.contains(part)).then_some(())
     });
 }
@@ -128,7 +126,7 @@ fn status_names_the_node_with_another_access_file() {
     let mut cluster = Cluster::start(&["a", "b"]);
     cluster.join_with("c", &["--access", file.to_str().unwrap()]);
     let text = until("it is named", || {
-        let text = String::from_utf8(run(&["status", "--admin", cluster.admin(0)]).with_code(0).stdout).unwrap();
+        let text = run(&["status", "--admin", cluster.admin(0)]).with_code(0).text();
         text.contains("c has another access file than other nodes").then_some(text)
     });
     assert_eq!(text.matches("access file").count(), 1, "{text}");
@@ -143,8 +141,7 @@ fn status_names_the_node_with_another_access_file() {
 fn status_of_something_else_fails() {
     let node = ServedNode::start();
     // Ask the client port, which does not answer admin requests.
-    let ended = Process::start(&mut command(&["status", "--admin", &node.address])).wait().with_code(69);
-    assert!(ended.stderr.contains(&node.address), "{}", ended.stderr);
+    Process::start(&mut command(&["status", "--admin", &node.address])).wait().with_code(69).saying(&node.address);
     node.stop();
 }
 
@@ -164,8 +161,7 @@ fn ready_node_says_so_by_its_exit_code() {
     run(&["status", "--ready", "--admin", &node.address]).with_code(69);
     let admin = node.admin.clone();
     node.stop();
-    let ended = run(&["status", "--ready", "--admin", &admin]).with_code(69);
-    assert!(ended.stderr.contains(&admin), "{}", ended.stderr);
+    run(&["status", "--ready", "--admin", &admin]).with_code(69).saying(&admin);
 }
 
 #[cfg(target_os = "linux")]
@@ -185,12 +181,10 @@ fn status_that_cannot_be_written_ends_with_74() {
 fn status_without_a_majority_claims_nothing_about_other_nodes() {
     let mut cluster = Cluster::start(&["a", "b", "c"]);
     for dead in [cluster.nodes.remove(2).process, cluster.nodes.remove(1).process] {
-        dead.signal(Signal::KILL);
-        dead.wait();
+        dead.end_by(Signal::KILL);
     }
     let text = until("no raft leader is heard", || {
-        let text = run(&["status", "--admin", cluster.admin(0)]).with_code(0).stdout;
-        let text = String::from_utf8(text).unwrap();
+        let text = run(&["status", "--admin", cluster.admin(0)]).with_code(0).text();
         text.contains("health         unknown").then_some(text)
     });
     let dead = text.lines().find(|line| line.starts_with("  b ")).unwrap();

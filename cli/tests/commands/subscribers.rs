@@ -32,8 +32,7 @@ fn reader_that_stands_still_is_listed_with_its_lag() {
     let overview = get(&node.admin, "/overview");
     let overview: Value = serde_json::from_str(overview.split_once("\r\n\r\n").unwrap().1).unwrap();
     assert!(near(overview["slowest"][0]["lag_messages"].as_f64().unwrap()), "{overview}");
-    let top = run(&["top", "--once", "--admin", &node.admin]).with_code(0).stdout;
-    let top = String::from_utf8(top).unwrap();
+    let top = run(&["top", "--once", "--admin", &node.admin]).with_code(0).text();
     let row = top.lines().find(|line| line.starts_with("sleeper")).unwrap();
     let lag = row.split_whitespace().nth(2).unwrap().parse().unwrap();
     assert!(near(lag) && top.lines().any(|line| line.ends_with(" turn")), "{top}");
@@ -80,7 +79,7 @@ fn explain_shows_who_gets_a_message() {
         String::from_utf8(out).unwrap()
     };
     let first = node.run(&["sub", "log.a", "--from", "earliest", "--count", "1", "--format", "%o"]).wait();
-    let first: u64 = String::from_utf8(first.with_code(0).stdout).unwrap().trim().parse().unwrap();
+    let first: u64 = first.with_code(0).text().trim().parse().unwrap();
     let both = format!("offsets {first} to {}", first + 1);
     let text = until("the log has both", || Some(explain("log.a")).filter(|text| text.contains(&both)));
     assert!(text.contains("leader") && text.contains("logs: ") && !text.contains("others"), "{text}");

@@ -34,8 +34,7 @@ fn command_of_then_misses_none_of_its_own_messages() {
 #[test]
 fn command_of_then_that_fails_ends_the_subscription_with_1() {
     let node = ServedNode::start();
-    let ended = node.run(&["sub", "--then", "exit 3"]).wait().with_code(1);
-    assert!(ended.stderr.contains("--then failed: exit status: 3"), "{}", ended.stderr);
+    node.run(&["sub", "--then", "exit 3"]).wait().with_code(1).saying("--then failed: exit status: 3");
     node.stop();
 }
 
@@ -44,11 +43,10 @@ fn signal_does_not_wait_for_the_command_of_then() {
     let node = ServedNode::start();
     // The command reads the stdin of `sub` until the test closes it.
     let mut reader = node.run(&["sub", "--then", "echo started; exec cat"]);
-    until("the command runs", || reader.stderr().contains("started\n").then_some(()));
+    reader.until_said("started\n");
     reader.signal(Signal::INT);
     until("the subscription ends", || (!reader.is_running()).then_some(()));
-    reader.close_stdin();
-    reader.wait().with_code(130);
+    reader.finish(b"").with_code(130);
     node.stop();
 }
 
@@ -56,14 +54,13 @@ fn terminated_holder_keeps_the_lock_until_its_command_has_ended(platform: Platfo
     let node = ServedNode::start();
     let lock = |command| Process::start(node.command(&[&LOCK[..], &[command]].concat()).envs(platform.to_vec()));
     // The signal ends the outer shell at once. The inner shell continues until the test closes stdin.
-    let mut holder =
+    let holder =
         lock(r#"sh -c 'trap "echo stopping; cat; exit" TERM; echo started; while :; do sleep .1; done'; true"#);
-    until("the command runs", || holder.stderr().contains("started\n").then_some(()));
+    holder.until_said("started\n");
     holder.signal(Signal::TERM);
-    until("the command gets the signal", || holder.stderr().contains("stopping\n").then_some(()));
+    holder.until_said("stopping\n");
     assert!(lock("true").wait().with_code(1).stderr.contains("in use"));
-    holder.close_stdin();
-    holder.wait().with_code(0);
+    holder.finish(b"").with_code(0);
     lock("true").wait().with_code(0);
     node.stop();
 }
@@ -85,7 +82,7 @@ fn holder_keeps_the_lock_for_the_orphans_of_its_command(platform: Platform) {
     let shell = r#"sh -c 'trap "" TERM; echo started; cat'; true"#;
     let mut holder =
         Process::start(node.command(&[&LOCK[..], &[shell]].concat()).envs(platform.to_vec()).process_group(0));
-    until("the command runs", || holder.stderr().contains("started\n").then_some(()));
+    holder.until_said("started\n");
     // Suspend the holder, so that the outer shell ends first.
     holder.stop();
     kill_process_group(Pid::from_raw(holder.id().try_into().unwrap()).unwrap(), Signal::TERM).unwrap();
@@ -94,8 +91,7 @@ fn holder_keeps_the_lock_for_the_orphans_of_its_command(platform: Platform) {
     holder.signal(Signal::CONT);
     until("it waits or ends", || (holder.stderr().contains("waiting for") || !holder.is_running()).then_some(()));
     try_lock().with_code(1);
-    holder.close_stdin();
-    holder.wait();
+    holder.finish(b"");
     try_lock().with_code(0);
     node.stop();
 }
@@ -106,7 +102,7 @@ fn holder_escalates_on_further_signals(platform: Platform) {
         node.command(&[&LOCK[..], &["trap '' INT TERM; echo started; cat"]].concat()).envs(platform.to_vec()),
     );
     for line in ["started\n", "sends SIGTERM", "sends SIGKILL"] {
-        until(line, || holder.stderr().contains(line).then_some(()));
+        holder.until_said(line);
         holder.signal(Signal::INT);
     }
     holder.wait().with_code(130);

@@ -14,7 +14,7 @@ fn push_that_works(node: &ServedNode, timeout: &str) -> Process {
     let mut push = node.run(&["push", "--keyed=:", timeout]);
     push.write(b"k:one\nno key\n");
     // A push reports failures in the order of its input. So this report shows that it has the first outcome too.
-    until("the push has both outcomes", || push.stderr().contains("message 2: ").then_some(()));
+    push.until_said("message 2: ");
     push
 }
 
@@ -52,18 +52,15 @@ fn node_that_is_silent_ends_a_push_with_69_and_what_was_sent_is_unknown() {
     let serve = node.process;
     serve.stop();
     push.write(b"k:three\nk:four\n");
-    let ended = push.wait().with_code(69);
-    assert!(ended.stderr.contains("1 committed, 1 rejected, 2 unknown"), "{}", ended.stderr);
+    push.wait().with_code(69).saying("1 committed, 1 rejected, 2 unknown");
 }
 
 #[test]
 fn node_that_died_ends_a_push_whose_input_has_ended_with_69() {
     let node = ServedNode::start();
-    let mut push = push_that_works(&node, SHORT_TIMEOUT_FLAG);
+    let push = push_that_works(&node, SHORT_TIMEOUT_FLAG);
     drop(node);
-    push.write(b"k:three\n");
-    push.close_stdin();
-    push.wait().with_code(69);
+    push.finish(b"k:three\n").with_code(69);
 }
 
 #[test]
@@ -89,14 +86,13 @@ fn refused_messages_do_not_end_a_push() {
     // For longer than the delivery timeout, every message is rejected and none is committed.
     for number in 1..=3 {
         push.write(&large);
-        until("the failure is told", || push.stderr().contains(&format!("message {number}: ")).then_some(()));
+        push.until_said(&format!("message {number}: "));
         sleep(SHORT_TIMEOUT * 2 / 5);
     }
     assert!(push.is_running());
     push.write(b"last\n");
     assert_eq!(reader.read_line(), "last\n");
-    push.close_stdin();
-    assert!(push.wait().with_code(1).stderr.contains("1 committed, 3 rejected, 0 unknown"));
+    assert!(push.finish(b"").with_code(1).stderr.contains("1 committed, 3 rejected, 0 unknown"));
     reader.signal(Signal::INT);
     node.stop();
 }
@@ -106,10 +102,9 @@ fn failure_is_told_while_no_input_comes() {
     let node = ServedNode::start_with(&["--message-max", "1KiB"]);
     let mut push = node.run(&["push", "k", NO_TIMEOUT_FLAG]);
     push.write(&["x".repeat(2048).as_bytes(), b"\n"].concat());
-    until("the failure is told", || push.stderr().contains("message 1: rejected (MESSAGE_TOO_LARGE)").then_some(()));
+    push.until_said("message 1: rejected (MESSAGE_TOO_LARGE)");
     assert!(push.is_running());
-    push.close_stdin();
-    push.wait().with_code(1);
+    push.finish(b"").with_code(1);
     node.stop();
 }
 
@@ -125,27 +120,20 @@ fn second_signal_ends_a_push_at_once_and_the_rest_is_unknown() {
     // The stopped node also has unread pings, but these are far fewer bytes than the two messages.
     until("both are sent", || (unread_bytes(&address) > 4096).then_some(()));
     push.signal(Signal::INT);
-    until("the first is noticed", || push.stderr().contains("once more").then_some(()));
+    push.until_said("once more");
     assert!(push.is_running());
-    push.signal(Signal::INT);
-    let ended = push.wait().with_code(130);
-    assert!(ended.stderr.contains("1 committed, 1 rejected, 2 unknown"), "{}", ended.stderr);
+    push.end_by(Signal::INT).with_code(130).saying("1 committed, 1 rejected, 2 unknown");
 }
 
 #[test]
 fn block_that_cannot_fit_a_message_is_refused_with_words_about_the_limit() {
     let node = ServedNode::start();
-    let mut push = node.run(&["push", "k", "--chunk", "raw", "--block-size", "1MiB"]);
-    push.write(&vec![0; 1 << 20]);
-    push.close_stdin();
-    let ended = push.wait().with_code(1);
+    let ended =
+        node.run(&["push", "k", "--chunk", "raw", "--block-size", "1MiB"]).finish(&vec![0; 1 << 20]).with_code(1);
     for words in ["MESSAGE_TOO_LARGE", "encoded", "--block-size"] {
         assert!(ended.stderr.contains(words), "{words:?} is not in: {}", ended.stderr);
     }
     node.push_lines("k", b"small\n");
-    let mut push = node.run(&["push", "k", "--chunk", "raw"]);
-    push.write(&vec![0; 1 << 20]);
-    push.close_stdin();
-    push.wait().with_code(0);
+    node.run(&["push", "k", "--chunk", "raw"]).finish(&vec![0; 1 << 20]).with_code(0);
     node.stop();
 }

@@ -4,10 +4,10 @@ use serde_json::Value;
 
 use crate::admin::{get, json, metric};
 use crate::node::ServedNode;
-use crate::process::{run, until};
+use crate::process::until;
 
 fn text(node: &ServedNode, args: &[&str]) -> String {
-    String::from_utf8(run(&[args, &["--admin", &node.admin]].concat()).with_code(0).stdout).unwrap()
+    node.operate(args).with_code(0).text()
 }
 
 #[test]

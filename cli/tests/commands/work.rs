@@ -20,12 +20,8 @@ fn worker(node: &ServedNode, flags: &[&str], script: &str) -> Command {
 
 fn start(command: &mut Command) -> Process {
     let worker = Process::start(command);
-    until_said(&worker, "working on q");
+    worker.until_said("working on q");
     worker
-}
-
-fn until_said(worker: &Process, words: &str) {
-    until(words, || worker.stderr().contains(words).then_some(()));
 }
 
 #[test]
@@ -37,8 +33,7 @@ fn command_gets_the_job_and_its_variables() {
     assert_eq!(worker.read_line(), format!("one n 1 b due {}\n", id.as_str().unwrap()));
     node.push_lines("q", b"pushed\n");
     assert!(worker.read_line().starts_with("pushed  1   "));
-    worker.signal(Signal::TERM);
-    worker.wait().with_code(0);
+    worker.end_by(Signal::TERM).with_code(0);
     let counts = json(&node, "jobs q --counts");
     assert_eq!([&counts["waiting"], &counts["running"], &counts["scheduled"]], [0, 0, 1]);
 }
@@ -52,8 +47,8 @@ fn failed_command_is_retried_and_its_stderr_becomes_the_error() {
     let job = until("the job is dead", || Some(json(&node, "jobs q --name n")).filter(|job| job["state"] == "dead"));
     let error = job["error"].as_str().unwrap();
     assert!(error.starts_with("exit status: 3") && error.ends_with("1000\nbroken 2"), "{error}");
-    until_said(&worker, "\nbroken 1\n");
-    until_said(&worker, "a job has failed");
+    worker.until_said("\nbroken 1\n");
+    worker.until_said("a job has failed");
 }
 
 #[test]
@@ -66,7 +61,7 @@ fn ctrl_c_lets_the_running_commands_finish() {
     assert_eq!(worker.read(12), b"begun\nbegun\n");
     // A terminal signals the whole group of processes.
     kill_process_group(Pid::from_raw(worker.id().try_into().unwrap()).unwrap(), Signal::INT).unwrap();
-    until_said(&worker, "waiting for 2 running commands");
+    worker.until_said("waiting for 2 running commands");
     fs::write(gate, "").unwrap();
     assert!(worker.wait().with_code(130).stdout.is_empty());
     let left = json(&node, "jobs q");
@@ -80,7 +75,7 @@ fn second_signal_kills_the_commands_and_uses_no_attempt() {
     output(&node, "enqueue q one");
     assert_eq!(worker.read_line(), "begun\n");
     worker.signal(Signal::TERM);
-    until_said(&worker, "waiting for 1");
+    worker.until_said("waiting for 1");
     worker.signal(Signal::TERM);
     // The output ends only when `sleep` has ended too.
     assert!(worker.wait().with_code(0).stdout.is_empty());

@@ -57,7 +57,7 @@ impl Load {
     pub(super) async fn check(self, node: &ServedNode) {
         let address = node.address.parse().unwrap();
         let read = ["sub", "price.*", "--from", "latest", "--until-end", "--format", r"%k\t%p\n"];
-        let values = String::from_utf8(node.run(&read).wait().with_code(0).stdout).unwrap();
+        let values = node.run(&read).wait().with_code(0).text();
         assert_eq!(values.lines().map(str::to_owned).collect::<BTreeSet<_>>(), lines("price"));
         lock(node, "true").wait().with_code(75);
         // A group delivers at least once, so a running job may wait again.

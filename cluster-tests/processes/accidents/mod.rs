@@ -39,7 +39,7 @@ async fn survivor_keeps_everything_when_two_of_three_lose_power() {
         until("the node can stop", || can_stop().then_some(()));
         site.restart(at);
         site.until_ready();
-        until("the node is told", || site.node(at).stderr().contains("reports a recent recovery").then_some(()));
+        site.node(at).process.until_said("reports a recent recovery");
     }
     until("the status still reports all vbuckets", || {
         let outlook = site.until_state(0, "recovered", &[]);

@@ -159,7 +159,7 @@ impl Arena {
     pub async fn until_all_know_the_map(&self, limit: Duration) -> Result<Duration, HarnessError> {
         let (since, newest) = (Instant::now(), self.map().await?.version());
         for (_, node) in self.cluster.running() {
-            while pull_map(node.peer).await?.version() < newest {
+            while pull_map(node.spec.peer).await?.version() < newest {
                 if since.elapsed() > limit {
                     let seen = format!("{} does not know {newest}", node.name);
                     return Err(HarnessError::Late { what: "every node knows the map".to_owned(), limit, seen });
@@ -238,8 +238,8 @@ impl Arena {
         let name = self.cluster.node(at)?.name.clone();
         let deadline = Instant::now() + limit;
         loop {
-            let asked = self.cluster.running().find(|(other, _)| *other != at).map(|(_, node)| node.admin);
-            let asked = asked.unwrap_or(self.cluster.node(at)?.admin);
+            let asked = self.cluster.running().find(|(other, _)| *other != at).map(|(_, node)| node.spec.admin);
+            let asked = asked.unwrap_or(self.cluster.node(at)?.spec.admin);
             let Err(refusal) = admin(asked, "GET", &format!("/nodes/{name}/can-stop")).await else { return Ok(()) };
             // The node leaves for good, so it needs no way back. The answer names this obstacle last.
             if refusal.to_string().contains("must not stop: it would not return") {
@@ -260,7 +260,7 @@ impl Arena {
     /// When there is no such node.
     pub fn watch_tolerance(&self, at: usize) -> Result<Tolerance, HarnessError> {
         let node = self.cluster.node(at)?;
-        Ok(Tolerance::watch(node.peer, node.admin))
+        Ok(Tolerance::watch(node.spec.peer, node.spec.admin))
     }
 
     /// Evaluates the checks that [`Arena::watch_tolerance`] started. Fails the run if the cluster was ever unable to

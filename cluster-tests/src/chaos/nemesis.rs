@@ -203,7 +203,7 @@ impl Arena {
         self.stop(at).await?;
         self.retired.insert(at);
         let name = self.cluster.node(at)?.name.clone();
-        let others: Vec<_> = self.cluster.running().map(|(_, node)| node.admin).collect();
+        let others: Vec<_> = self.cluster.running().map(|(_, node)| node.spec.admin).collect();
         let mut last = HarnessError::answer(format!("forget {name}"), "no node runs");
         let deadline = Instant::now() + FORGET_LIMIT;
         // The cluster refuses to forget the node until it has detected that the node is down. So retry the request.

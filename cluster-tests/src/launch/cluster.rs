@@ -4,9 +4,9 @@
 
 use std::net::SocketAddr;
 
-use super::NodeSpec;
 use serde_json::Value;
 
+use super::NodeSpec;
 use super::node::{ServedNode, small_node};
 use crate::program::admin::{until_nodes, until_ready};
 use crate::program::process::until;

@@ -1,4 +1,4 @@
-//! A broky node inside the test's process.
+//! Nodes inside the test's process.
 
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use broky_client::{Client, SubscribeOptions};
 use broky_node::{Node, NodeConfig};
+use broky_proto::id::VBucketCount;
 use broky_ring::lineage;
 
+use super::cluster::founders;
+use super::{NodeSpec, free_address};
 use crate::http::get;
-use crate::launch::free_address;
 use crate::metrics::Metrics;
 use crate::turns;
 use crate::wait::{DEADLINE, in_time, until};
@@ -26,15 +28,9 @@ const LEFTOVERS: [&str; 6] = [
     "broky_push_inbound_bytes",
 ];
 
-/// A node that runs inside the test's process, on free ports.
+/// A node that runs inside the test's process, on free ports. It holds `None` only during its stop.
 #[derive(Debug)]
-pub struct TestNode {
-    /// The running node. `None` after the test has stopped the node.
-    node: Option<Node>,
-    client_address: SocketAddr,
-    peer_address: SocketAddr,
-    admin_address: SocketAddr,
-}
+pub struct TestNode(Option<Node>);
 
 impl TestNode {
     /// Starts a node with this number of workers.
@@ -50,54 +46,62 @@ impl TestNode {
     }
 
     /// Starts a node with changed settings, when the test has its turn ([`turns`]).
-    ///
-    /// # Panics
-    /// When the node does not start.
     #[must_use]
     pub fn start_with(workers: u16, change: impl FnOnce(&mut NodeConfig)) -> Self {
+        let spec = NodeSpec { name: Some("test".to_owned()), workers: Some(workers), ..NodeSpec::default() };
+        Self::start_all(&[spec], std::iter::once(change)).remove(0)
+    }
+
+    /// Starts small nodes with these names, which found one cluster together. Waits until each is ready.
+    pub async fn start_cluster(names: &[&str], workers: u16, change: fn(&mut NodeConfig)) -> Vec<Self> {
+        let mut specs = founders(names, &[]);
+        specs.iter_mut().for_each(|spec| spec.workers = Some(workers));
+        let nodes = Self::start_all(&specs, std::iter::repeat(change));
+        for node in &nodes {
+            until("the node is ready", async || get(node.admin(), "/readyz").await.status, |it| *it == 200).await;
+        }
+        nodes
+    }
+
+    fn start_all(specs: &[NodeSpec], changes: impl Iterator<Item = impl FnOnce(&mut NodeConfig)>) -> Vec<Self> {
         turns::take();
-        let mut config = NodeConfig::new("test");
-        config.listen = SocketAddr::from(([127, 0, 0, 1], 0));
-        config.peer_listen = config.listen;
-        config.admin_listen = config.listen;
-        config.memory_bytes = MEMORY_BYTES;
-        config.workers = NonZeroU16::new(workers);
-        config.always_moves = true;
-        change(&mut config);
-        // A node creates its own tokio runtimes. Tokio forbids that on a thread of another runtime, so start the node
-        // on a new thread.
-        let node = std::thread::spawn(|| Node::start(config)).join().unwrap().unwrap();
-        let (client_address, peer_address, admin_address) =
-            (node.client_address(), node.peer_address(), node.admin_address());
-        Self { node: Some(node), client_address, peer_address, admin_address }
+        let mut starts = Vec::new();
+        for (spec, change) in specs.iter().zip(changes) {
+            let mut config = config_of(spec);
+            change(&mut config);
+            // A start returns only when the cluster is founded. It also creates tokio runtimes, and tokio forbids that
+            // on a thread of another runtime.
+            starts.push(std::thread::spawn(|| Node::start(config).unwrap()));
+        }
+        starts.into_iter().map(|start| Self(Some(start.join().unwrap()))).collect()
     }
 
     /// The address for clients.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
-        self.client_address
+        self.0.as_ref().unwrap().client_address()
     }
 
     /// The address for other nodes.
     #[must_use]
     pub fn peer_address(&self) -> SocketAddr {
-        self.peer_address
+        self.0.as_ref().unwrap().peer_address()
     }
 
     /// The address of the admin HTTP interface.
     #[must_use]
     pub fn admin(&self) -> SocketAddr {
-        self.admin_address
+        self.0.as_ref().unwrap().admin_address()
     }
 
     /// Connects a client to this node.
     pub async fn client(&self) -> Client {
-        client_of(self.client_address).await
+        client_of(self.address()).await
     }
 
     /// The current metrics of the node. Waits while the node answers with 503, because a worker is too busy to report.
     pub async fn metrics(&self) -> Metrics {
-        let scrape = async || get(self.admin_address, "/metrics").await;
+        let scrape = async || get(self.admin(), "/metrics").await;
         let answer = until("all workers report", scrape, |answer| answer.status != 503).await;
         assert_eq!(answer.status, 200, "{}", answer.body);
         Metrics::parse(&answer.body).unwrap()
@@ -121,7 +125,7 @@ impl TestNode {
 
     /// Stops the node in the same way as SIGTERM.
     pub async fn stop(mut self) {
-        let node = self.node.take().unwrap();
+        let node = self.0.take().unwrap();
         in_time("the node stops", tokio::task::spawn_blocking(|| node.stop())).await.unwrap();
     }
 }
@@ -130,10 +134,25 @@ impl Drop for TestNode {
     fn drop(&mut self) {
         // If the test did not call `stop`, for example after a failure, the node still runs. Stop it on another thread,
         // because a stopping node waits for its clients, which may run on this thread.
-        if let Some(node) = self.node.take() {
+        if let Some(node) = self.0.take() {
             std::thread::spawn(|| drop(node));
         }
     }
+}
+
+/// The settings of a node with this name, these addresses, and this cluster. Flags and folders do not apply.
+fn config_of(spec: &NodeSpec) -> NodeConfig {
+    let mut config = NodeConfig::new(spec.name.as_deref().unwrap());
+    config.listen = spec.client;
+    config.peer_listen = spec.peer;
+    config.admin_listen = spec.admin;
+    config.join = spec.join.iter().map(SocketAddr::to_string).collect();
+    config.expect = spec.expect.map(|count| count.try_into().unwrap());
+    config.workers = spec.workers.and_then(NonZeroU16::new);
+    config.vbuckets = spec.vbuckets.map_or(config.vbuckets, |count| VBucketCount::new(count).unwrap());
+    config.memory_bytes = MEMORY_BYTES;
+    config.always_moves = true;
+    config
 }
 
 /// Connects a client to the node at this address. After a disconnect, the client retries quickly. It waits for a slow

@@ -1,14 +1,15 @@
-//! Starts and stops a `broky serve`. Every node of these tests starts from a [`NodeSpec`].
+//! Starts and stops the `broky serve` of a test.
 
 #![expect(clippy::indexing_slicing, reason = "for tests: a failure here fails the test")]
 
 use std::process::Command;
 
 use super::{NodeSpec, free_address};
+use crate::program::lines::sorted_lines;
 use broky_client::Client;
 use serde_json::Value;
 
-use crate::program::admin::report;
+use crate::program::admin::{is_ok, report};
 use crate::program::process::{DEADLINE, Ended, Process, Signal, command, command_after, run, until};
 
 /// Returns an address with a free port. The system never assigns this port to another process by itself.
@@ -82,16 +83,15 @@ impl ServedNode {
 
     /// Starts a node with this command, waits until it serves, and reads its addresses from its log.
     pub fn start_as(command: &mut Command) -> Self {
-        let mut process = Process::start(command);
-        let started = until("the node starts", || {
-            assert!(process.is_running(), "{}", process.stderr());
-            process.stderr().lines().find(|line| line.contains("node started")).map(str::to_owned)
-        });
-        let field = |name: &str| {
-            let value = started.split_whitespace().find_map(|word| word.strip_prefix(name)).unwrap();
-            value.to_owned()
-        };
+        let process = Process::start(command);
+        let fields = process.until_said("node started");
+        let field = |name: &str| fields.split_whitespace().find_map(|word| word.strip_prefix(name)).unwrap().to_owned();
         Self { address: field("clients="), admin: field("admin="), peers: field("peers="), process }
+    }
+
+    /// Starts a node whose ports are known, and waits until it is ready.
+    pub fn start_from(spec: &NodeSpec) -> Self {
+        Self::spawn(spec).ready()
     }
 
     /// Starts a node whose ports are known, and does not wait for it.
@@ -102,6 +102,15 @@ impl ServedNode {
     /// Wraps the process of a node whose ports are known.
     pub fn of(spec: &NodeSpec, process: Process) -> Self {
         Self { process, address: spec.client.to_string(), admin: spec.admin.to_string(), peers: spec.peer.to_string() }
+    }
+
+    /// Waits until the node is ready. Fails at once when its process ends.
+    pub fn ready(mut self) -> Self {
+        until("the node is ready", || {
+            assert!(self.process.is_running(), "{}", self.stderr());
+            is_ok(&self.admin, "/readyz").then_some(())
+        });
+        self
     }
 
     /// Connects a client to this node. It retries its calls until the tests' deadline, because a busy machine can make a
@@ -139,10 +148,13 @@ impl ServedNode {
 
     /// Pushes each line as a message with this key.
     pub fn push_lines(&self, key: &str, lines: &[u8]) {
-        let mut push = self.run(&["push", key, "--quiet"]);
-        push.write(lines);
-        push.close_stdin();
-        push.wait().with_code(0);
+        self.run(&["push", key, "--quiet"]).finish(lines).with_code(0);
+    }
+
+    /// The retained values with this pattern, sorted. Each has this `--format`.
+    pub fn values(&self, pattern: &str, format: &str) -> Vec<String> {
+        let args = ["sub", pattern, "--from", "latest", "--until-end", "--format", &format!(r"{format}\n")];
+        sorted_lines(&self.run(&args).wait().with_code(0).text())
     }
 
     /// The log of the node so far.
@@ -163,6 +175,11 @@ impl ServedNode {
         });
     }
 
+    /// Runs a `broky` subcommand at this node's admin port.
+    pub fn operate(&self, args: &[&str]) -> Ended {
+        run(&[args, &["--admin", &self.admin]].concat())
+    }
+
     /// Runs `broky groups` with these arguments at this node's admin port.
     pub fn groups(&self, args: &[&str]) -> Ended {
         run(&[&["groups", "--admin", &self.admin], args].concat())
@@ -179,7 +196,6 @@ impl ServedNode {
 
     /// Stops the node with SIGTERM, as an init system does, and expects exit code 0.
     pub fn stop(self) {
-        self.process.signal(Signal::TERM);
-        self.process.wait().with_code(0);
+        self.process.end_by(Signal::TERM).with_code(0);
     }
 }

@@ -1,7 +1,4 @@
 //! Describes a node process, and builds its `broky serve` command line.
-//!
-//! The supervisor and the tests of the `broky` command start every node from a [`NodeSpec`]. The caller chooses the
-//! binary, and may wrap it in a shell or a container. All fixed ports of a process come from [`free_address`].
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};

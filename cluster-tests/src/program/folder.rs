@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::fs;
 use std::io::ErrorKind;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 thread_local! {
@@ -36,6 +36,14 @@ pub fn replace(file: &str, content: impl AsRef<[u8]>) {
     let new = format!("{file}.new");
     fs::write(&new, content).unwrap();
     fs::rename(new, file).unwrap();
+}
+
+/// The names of the files in a folder, sorted.
+pub fn names(folder: impl AsRef<Path>) -> Vec<String> {
+    let entries = fs::read_dir(folder).unwrap();
+    let mut names: Vec<_> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+    names.sort();
+    names
 }
 
 struct Temporary(PathBuf);

@@ -5,20 +5,19 @@ use std::io::{BufRead as _, BufReader, Read, Write as _};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command, Stdio};
+use std::process::{ChildStderr, ChildStdin, ChildStdout, Command, Stdio};
 use std::sync::{Arc, LazyLock, Mutex, Once};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 pub use rustix::process::Signal;
-use rustix::process::{Pid, WaitId, WaitIdOptions, kill_process, waitid};
 use tokio::signal::unix::{SignalKind, signal};
 
+use crate::launch::Child;
 use crate::turns;
+pub use crate::wait::DEADLINE;
 
-/// Time limit for each single wait in these tests.
-pub const DEADLINE: Duration = Duration::from_secs(40);
 /// A `--timeout` that a test waits for. The command must connect and get an answer before it, also on a busy machine.
 pub const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// [`SHORT_TIMEOUT`] as an argument of a command.
@@ -93,9 +92,7 @@ pub fn command_after(setup: &str, args: &[&str]) -> Command {
 
 /// Runs a `broky` command with an empty stdin, and waits for its end.
 pub fn run(args: &[&str]) -> Ended {
-    let mut process = Process::start(&mut command(args));
-    process.close_stdin();
-    process.wait()
+    Process::start(&mut command(args)).finish(b"")
 }
 
 /// A running `broky` process. Dropping this value kills the process.
@@ -127,7 +124,7 @@ impl Process {
     /// Does the same as [`Process::start`], but with this stdin.
     pub fn start_reading(command: &mut Command, stdin: Stdio) -> Self {
         let mut child = spawn(command.stdin(stdin).stdout(Stdio::piped()));
-        let pipe = child.stderr.take().unwrap();
+        let pipe = child.0.stderr.take().unwrap();
         Self::unread(child).listen(pipe)
     }
 
@@ -135,7 +132,7 @@ impl Process {
     pub fn start_with_closed_socket(command: &mut Command) -> Self {
         let (socket, _) = UnixStream::pair().unwrap();
         let mut child = spawn(command.stdin(Stdio::piped()).stdout(OwnedFd::from(socket)));
-        let pipe = child.stderr.take().unwrap();
+        let pipe = child.0.stderr.take().unwrap();
         Self::unread(child).listen(pipe)
     }
 
@@ -145,7 +142,7 @@ impl Process {
     }
 
     fn unread(mut child: Child) -> Self {
-        let (stdin, stdout) = (child.stdin.take(), child.stdout.take().map(Stdout).map(BufReader::new));
+        let (stdin, stdout) = (child.0.stdin.take(), child.0.stdout.take().map(Stdout).map(BufReader::new));
         Self { child, stdin, stdout, stderr: Arc::default(), listener: None }
     }
 
@@ -162,6 +159,17 @@ impl Process {
     /// Returns the process's stderr so far.
     pub fn stderr(&self) -> String {
         self.stderr.lock().unwrap().clone()
+    }
+
+    /// Waits until stderr has these words. Returns the rest of their line.
+    pub fn until_said(&self, words: &str) -> String {
+        until(words, || {
+            let is_closed = self.listener.as_ref().is_some_and(JoinHandle::is_finished);
+            let said = self.stderr();
+            let rest = said.split_once(words).map(|(_, rest)| rest.lines().next().unwrap_or_default().to_owned());
+            assert!(rest.is_some() || !is_closed, "the process has ended without {words:?}: {said}");
+            rest
+        })
     }
 
     /// Writes to the process's stdin.
@@ -210,26 +218,29 @@ impl Process {
 
     /// Whether the process is still running.
     pub fn is_running(&mut self) -> bool {
-        self.child.try_wait().unwrap().is_none()
+        self.child.ended().is_none()
     }
 
     /// The id of the process.
     pub fn id(&self) -> u32 {
-        self.child.id()
+        self.child.0.id()
     }
 
     /// Sends a signal to the process.
     pub fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).unwrap();
+        self.child.signal(signal).unwrap();
     }
 
-    /// Suspends the process, as Ctrl-Z does. Returns when all its threads have stopped, because they continue for a
-    /// moment after the signal.
+    /// Sends a signal to the process, and waits for its end.
+    pub fn end_by(self, signal: Signal) -> Ended {
+        self.signal(signal);
+        self.wait()
+    }
+
+    /// Suspends the process, as Ctrl-Z does. Returns when all its threads have stopped.
     pub fn stop(&self) {
         self.signal(Signal::STOP);
-        let this = || WaitId::Pid(Pid::from_child(&self.child));
-        let has_stopped = || waitid(this(), WaitIdOptions::STOPPED | WaitIdOptions::NOHANG).unwrap();
-        until("it has stopped", has_stopped);
+        until("it has stopped", || self.child.has_stopped().then_some(()));
     }
 
     /// Reads the process's output until the process ends.
@@ -241,7 +252,7 @@ impl Process {
                 all
             })
         });
-        let status = until("the process ends", || self.child.try_wait().unwrap());
+        let status = until("the process ends", || self.child.ended());
         let stdout = stdout.map(|reader| reader.join().unwrap()).unwrap_or_default();
         if let Some(listener) = self.listener.take() {
             listener.join().unwrap();
@@ -255,9 +266,6 @@ impl Drop for Process {
         if std::thread::panicking() {
             eprintln!("process {} of the failed test had said:\n{}", self.id(), self.stderr());
         }
-        // An error means that the process has already ended.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 
@@ -267,6 +275,18 @@ impl Ended {
     pub fn with_code(self, code: i32) -> Self {
         assert_eq!(self.code, Some(code), "stderr: {}", self.stderr);
         self
+    }
+
+    /// Fails unless stderr has these words. Returns the output.
+    #[track_caller]
+    pub fn saying(self, words: &str) -> Self {
+        assert!(self.stderr.contains(words), "{words:?} is not in {}", self.stderr);
+        self
+    }
+
+    /// Stdout as text.
+    pub fn text(&self) -> String {
+        String::from_utf8(self.stdout.clone()).unwrap()
     }
 }
 
@@ -288,7 +308,7 @@ fn spawn(command: &mut Command) -> Child {
     static SIGNALS: Once = Once::new();
     SIGNALS.call_once(handle_ignored_signals);
     turns::take();
-    command.stderr(Stdio::piped()).spawn().unwrap()
+    Child::spawn(command.stderr(Stdio::piped())).unwrap()
 }
 
 /// Gives all later children the default action for the signals that end a command.

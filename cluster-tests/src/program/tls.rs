@@ -50,6 +50,13 @@ impl Folder {
     }
 }
 
+/// Runs `broky token`. Returns the token, and its whole line for the access file.
+pub fn new_token() -> (String, String) {
+    let printed = run(&["token"]).with_code(0).text();
+    let (token, line) = printed.split_once('\n').unwrap();
+    (token.to_owned(), line.to_owned())
+}
+
 /// Fails unless the process has failed, and its stderr has these words.
 #[track_caller]
 pub fn assert_says(ended: &Ended, words: &str) {

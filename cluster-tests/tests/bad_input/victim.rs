@@ -60,8 +60,7 @@ impl Victim {
         let client = self.node.client().await;
         let options = SubscribeOptions::new([key]).start(broky_client::Start::Earliest);
         let mut subscription = client.subscribe(options).await.unwrap();
-        let mut ledger = Ledger::new();
-        ledger.read(&mut subscription, count).await;
+        let ledger = Ledger::of(&mut subscription, count).await;
         client.close().await;
         ledger
     }
@@ -74,8 +73,7 @@ impl Victim {
             let messages: Vec<_> = (0..30).map(|number| Message::new(format!("good.{number}"), "x")).collect();
             assert_all_ok(&client.push(&messages).await.unwrap());
         }
-        let mut ledger = Ledger::new();
-        ledger.read(&mut self.subscription, 60).await;
+        let ledger = Ledger::of(&mut self.subscription, 60).await;
         assert_eq!(ledger.missed, 0);
         assert_eq!(self.subscription.stats().reconnects, 0);
         new.close().await;

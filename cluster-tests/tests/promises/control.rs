@@ -98,8 +98,7 @@ async fn metrics_count_what_was_done(workers: u16) {
     let client = node.client().await;
     let mut subscription = client.subscribe(broky_client::SubscribeOptions::new(["*"])).await.unwrap();
     client.push(&[Message::new("a", "x"), Message::new("b", "y")]).await.unwrap();
-    let mut ledger = broky_cluster_tests::ledger::Ledger::new();
-    ledger.read(&mut subscription, 2).await;
+    broky_cluster_tests::ledger::Ledger::of(&mut subscription, 2).await;
     let during = node.metrics().await;
     assert_eq!(during.get("broky_push_messages_total") - before.get("broky_push_messages_total"), 2.0);
     assert_eq!(during.get("broky_delivery_messages_total") - before.get("broky_delivery_messages_total"), 2.0);

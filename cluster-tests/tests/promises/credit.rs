@@ -71,8 +71,7 @@ async fn client_renews_its_credit_by_itself(workers: u16) {
     let client = node.client().await;
     let mut subscription = client.subscribe(SubscribeOptions::new(["*"]).credit(7)).await.unwrap();
     push(&node, 500).await;
-    let mut ledger = Ledger::new();
-    ledger.read(&mut subscription, 500).await;
+    let ledger = Ledger::of(&mut subscription, 500).await;
     assert_eq!(ledger.missed, 0);
     client.close().await;
     node.stop().await;

@@ -2,7 +2,7 @@
 
 use broky_client::{Client, Message, SubscribeOptions, Subscription};
 use broky_cluster_tests::launch::embedded::{TestNode, client_of, patient};
-use broky_cluster_tests::ledger::Ledger;
+use broky_cluster_tests::ledger::{Ledger, assert_once_and_in_order};
 use broky_cluster_tests::relay::Relay;
 use broky_cluster_tests::with_one_and_three_workers;
 use futures_util::future::join_all;
@@ -18,20 +18,17 @@ with_one_and_three_workers!(
     each_message_arrives_as_it_was_pushed,
 );
 
-/// The publisher and the number in a payload.
-fn decode(payload: &[u8]) -> (usize, usize) {
-    let text = std::str::from_utf8(payload).unwrap();
-    let (publisher, number) = text.split_once(':').unwrap();
-    (publisher.parse().unwrap(), number.parse().unwrap())
+/// All publishers share the same partitions.
+fn partition(publisher: usize, number: usize) -> String {
+    format!("part-{}", (number * 7 + publisher) % PARTITIONS)
 }
 
-/// Pushes the messages of one publisher. All publishers share the same partitions.
+/// Pushes the messages of one publisher.
 async fn publish(client: &Client, publisher: usize) {
     let producer = client.producer().unwrap();
     for number in 0..MESSAGES_EACH {
-        let partition = format!("part-{}", (number * 7 + publisher) % PARTITIONS);
         let message = Message::new(format!("key.{publisher}"), format!("{publisher}:{number}"));
-        producer.push_detached(message.key_partition(partition)).await.unwrap();
+        producer.push_detached(message.key_partition(partition(publisher, number))).await.unwrap();
         if number % 50 == 0 {
             tokio::task::yield_now().await;
         }
@@ -41,26 +38,22 @@ async fn publish(client: &Client, publisher: usize) {
 }
 
 async fn read(mut subscription: Subscription) -> (Ledger, Subscription) {
-    let mut ledger = Ledger::new();
-    ledger.read(&mut subscription, (PUBLISHERS * MESSAGES_EACH) as u64).await;
+    let ledger = Ledger::of(&mut subscription, (PUBLISHERS * MESSAGES_EACH) as u64).await;
     (ledger, subscription)
 }
 
 /// Asserts that each message arrived once, and in each partition in the order in which its publisher pushed it.
 fn check(ledger: &Ledger) {
     assert_eq!(ledger.missed, 0);
-    let mut got: Vec<_> = ledger.payloads().iter().map(|payload| decode(payload)).collect();
-    got.sort_unstable();
-    let pushed: Vec<_> = (0..PUBLISHERS).flat_map(|p| (0..MESSAGES_EACH).map(move |n| (p, n))).collect();
-    assert!(got == pushed, "a message is missing, foreign or repeated");
     assert_eq!(ledger.partitions.len(), PARTITIONS);
-    for (partition, payloads) in &ledger.partitions {
-        let mut last = [None; PUBLISHERS];
-        for (publisher, number) in payloads.iter().map(|payload| decode(payload)) {
-            let last = last[publisher].replace(number);
-            assert!(last < Some(number), "{partition:?}: {number} of {publisher} after {last:?}");
-        }
-    }
+    let arrived = ledger.partitions.iter().flat_map(|(partition, payloads)| {
+        payloads.iter().map(move |payload| {
+            let (publisher, number) = str::from_utf8(payload).unwrap().split_once(':').unwrap();
+            ((partition.clone(), publisher.parse().unwrap()), number.parse().unwrap())
+        })
+    });
+    let pushed = |publisher| (0..MESSAGES_EACH).map(move |n| ((partition(publisher, n).into_bytes(), publisher), n));
+    assert_once_and_in_order(arrived, (0..PUBLISHERS).flat_map(pushed));
 }
 
 async fn ten_subscribers_get_what_ten_publishers_push_once_and_in_order(workers: u16) {

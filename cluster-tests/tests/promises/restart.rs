@@ -52,8 +52,7 @@ async fn subscriber_is_refused_by_the_new_node_and_may_restart(workers: u16) {
     let client = client_of(relay.address()).await;
     let mut subscription = client.subscribe(SubscribeOptions::new(["*"])).await.unwrap();
     client.push(&[Message::new("k", "old")]).await.unwrap();
-    let mut ledger = Ledger::new();
-    ledger.read(&mut subscription, 1).await;
+    Ledger::of(&mut subscription, 1).await;
     let replacement = TestNode::start(workers);
     relay.lead_to(replacement.address());
     node.stop().await;
@@ -64,8 +63,7 @@ async fn subscriber_is_refused_by_the_new_node_and_may_restart(workers: u16) {
     let fresh = client_of(relay.address()).await;
     fresh.push(&[Message::new("k", "new")]).await.unwrap();
     subscription.restart(Start::Earliest).await.unwrap();
-    let mut ledger = Ledger::new();
-    ledger.read(&mut subscription, 1).await;
+    let ledger = Ledger::of(&mut subscription, 1).await;
     assert_eq!(ledger.payloads(), [b"new"]);
     client.close().await;
     fresh.close().await;

@@ -49,8 +49,7 @@ fn numbers(ledger: &Ledger) -> Vec<u32> {
 /// Reads `count` messages from a new subscription. Also returns the position after them.
 async fn read(client: &Client, options: SubscribeOptions, count: u64) -> (Ledger, ResumeToken) {
     let mut subscription = client.subscribe(options).await.unwrap();
-    let mut ledger = Ledger::new();
-    ledger.read(&mut subscription, count).await;
+    let ledger = Ledger::of(&mut subscription, count).await;
     (ledger, subscription.resume_token().unwrap())
 }
 
@@ -60,8 +59,7 @@ async fn live_begins_with_what_is_committed_after_the_confirmation(workers: u16)
     push(&client, 0..100).await;
     let mut subscription = client.subscribe(all()).await.unwrap();
     push(&client, 100..200).await;
-    let mut ledger = Ledger::new();
-    ledger.read(&mut subscription, 100).await;
+    let ledger = Ledger::of(&mut subscription, 100).await;
     assert_eq!(numbers(&ledger), (100..200).collect::<Vec<_>>());
     client.close().await;
     node.stop().await;

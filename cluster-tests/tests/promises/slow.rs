@@ -64,8 +64,7 @@ async fn stopped_subscriber_accounts_for_everything_and_harms_nobody(workers: u1
     let mut others = Ledger::new();
     let pushed = push_much(&client, workers, Some((&mut keen, &mut others))).await;
     assert_eq!((others.messages, others.missed), (pushed, 0));
-    let mut ledger = Ledger::new();
-    ledger.read(&mut stopped, pushed).await;
+    let mut ledger = Ledger::of(&mut stopped, pushed).await;
     assert!(ledger.missed > 0, "the load was too small to show anything");
     assert!(ledger.messages > 0);
     let metrics = node.metrics().await;
@@ -124,8 +123,7 @@ async fn slow_subscriber_of_a_part_is_told_of_no_other_vbucket(workers: u16) {
     let mut stopped = narrow.subscribe(options).await.unwrap();
     let pushed = push_much(&client, workers, None).await;
     // `part-7` is one of forty key_partitions, and the only one in its vbucket.
-    let mut ledger = Ledger::new();
-    ledger.read(&mut stopped, pushed / PARTITIONS).await;
+    let ledger = Ledger::of(&mut stopped, pushed / PARTITIONS).await;
     assert_eq!(ledger.places.keys().map(|(vbucket, _)| vbucket).collect::<std::collections::BTreeSet<_>>().len(), 1);
     client.close().await;
     narrow.close().await;
@@ -146,7 +144,6 @@ async fn late_reader_of_many_tiny_deliveries_keeps_its_connection(workers: u16) 
         // Push one message at a time, so that each one is a separate delivery.
         client.push(&[Message::new("k", "v")]).await.unwrap();
     }
-    let mut ledger = Ledger::new();
-    ledger.read(&mut late, MESSAGES).await;
+    let ledger = Ledger::of(&mut late, MESSAGES).await;
     assert_eq!((ledger.messages, ledger.missed, late.stats().reconnects), (MESSAGES, 0, 0));
 }

@@ -3,14 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
-use broky_cluster_tests::http::get;
 use broky_cluster_tests::launch::embedded::TestNode;
-use broky_cluster_tests::launch::node::free;
+use broky_cluster_tests::member;
 use broky_cluster_tests::wait::{in_time, until};
-use broky_cluster_tests::{member, turns};
 use broky_proto::HEARTBEATS_HEADER;
 use broky_proto::error::CODE_METADATA;
-use broky_proto::id::VBucketCount;
 use broky_proto::v1::broker_client::BrokerClient;
 use broky_proto::v1::{
     ConsumeRequest, ConsumeResponse, Delivery, ErrorCode, GroupAction, HeartbeatsRequest, JobsAction, JobsRequest,
@@ -33,6 +30,7 @@ use crate::backlog::change;
 mod example;
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
+/// The nodes of a test's cluster have 16 vbuckets.
 const VBUCKET_BITS: u32 = 4;
 const GROUP: &str = "jobs";
 
@@ -60,7 +58,8 @@ async fn example_receives_its_message() {
 
 #[tokio::test]
 async fn each_node_serves_every_call() {
-    let nodes = start_cluster().await;
+    // The nodes found their cluster together, so no vbucket moves during the test.
+    let nodes = TestNode::start_cluster(&NAMES, 3, |_| ()).await;
     for node in &nodes {
         let endpoint = Endpoint::new(format!("http://{}", node.address())).unwrap();
         let calls = Calls::default();
@@ -84,29 +83,6 @@ async fn check_copies(broker: &mut Broker) {
     assert!(!summary.ends.is_empty(), "{summary:?}");
     let beyond = broky_proto::v1::CopiesRequest { shard: summary.shards, ..Default::default() };
     assert!(broker.copies(beyond).await.unwrap_err().message().contains("`shard` is below"));
-}
-
-/// The nodes found their cluster together, so no vbucket moves during the test.
-async fn start_cluster() -> [TestNode; 3] {
-    turns::take();
-    let peers = NAMES.map(|_| free());
-    let starts = [0, 1, 2].map(|at| {
-        let peers = peers.clone();
-        std::thread::spawn(move || {
-            TestNode::start_with(3, |config| {
-                config.name = NAMES[at].to_owned();
-                config.peer_listen = peers[at].parse().unwrap();
-                config.join = peers.to_vec();
-                config.expect = Some(3);
-                config.vbuckets = VBucketCount::new(1 << VBUCKET_BITS).unwrap();
-            })
-        })
-    });
-    let nodes = starts.map(|start| start.join().unwrap());
-    for node in &nodes {
-        until("the node is ready", async || get(node.admin(), "/readyz").await.status, |status| *status == 200).await;
-    }
-    nodes
 }
 
 /// Returns one key for each node, whose vbucket this node leads. So each call has local and remote leaders.

@@ -32,8 +32,7 @@ fn one_instance_gets_every_record() {
     assert_eq!(records.iter().map(Record::text).collect::<Vec<_>>(), numbers(3));
     assert_eq!(records.iter().map(|record| record.offset - records[0].offset).collect::<Vec<_>>(), [0, 1, 2]);
     assert!(records.iter().all(|record| record.partition == records[0].partition));
-    daemon.process.signal(Signal::TERM);
-    daemon.process.wait().with_code(0);
+    daemon.process.end_by(Signal::TERM).with_code(0);
     node.stop();
 }
 
@@ -44,10 +43,7 @@ fn record_from_kafka_keeps_its_partition_and_offset() {
     let daemon = Daemon::start_patient(&node);
     let service = Service::start(&daemon.address, "a");
     let headers = ["--header", "kafka-partition=7", "--header", "kafka-offset=123456789012"];
-    let mut push = node.run(&[&["push", "t", "--quiet"], &headers[..]].concat());
-    push.write(b"\0\xff\n");
-    push.close_stdin();
-    push.wait().with_code(0);
+    node.run(&[&["push", "t", "--quiet"], &headers[..]].concat()).finish(b"\0\xff\n").with_code(0);
     let record = service.next();
     assert_eq!((record.partition, record.offset, &record.value[..]), (7, 123_456_789_012, &b"\0\xff"[..]));
 }
@@ -115,7 +111,7 @@ fn instance_without_acks_loses_its_records_and_its_turn() {
     let service = Service::start(&daemon.address, "INSTANCE_1");
     assert_eq!(service.next().text(), "1");
     assert!(sent.elapsed() >= Duration::from_secs(2), "{:?}", sent.elapsed());
-    daemon.until_said("INSTANCE_0: suspended: no acknowledgement within 2s");
+    daemon.process.until_said("INSTANCE_0: suspended: no acknowledgement within 2s");
     // The late acknowledgement changes nothing.
     dead.ack(&record);
     node.push_lines("t", &lines(20));
@@ -176,7 +172,7 @@ fn idle_instance_is_asked_for_an_ack() {
     assert!(started.elapsed() >= Duration::from_millis(75), "{:?}", started.elapsed());
     let minus_one = [0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 1];
     assert_eq!(request[..], [&[24, 0, 0, 0, 8], &minus_one[..], &[16], &minus_one, &[32, 1]].concat());
-    daemon.until_said("silent: suspended: no acknowledgement within 50ms");
+    daemon.process.until_said("silent: suspended: no acknowledgement within 50ms");
     node.until_members(0);
 }
 
@@ -189,7 +185,7 @@ fn newest_connection_of_an_id_wins() {
     node.until_members(1);
     let new = Service::start(&daemon.address, "a");
     assert_eq!(old.next_record(), None, "the older connection ends");
-    daemon.until_said("a: disconnected: a newer connection has its id");
+    daemon.process.until_said("a: disconnected: a newer connection has its id");
     node.push_lines("t", &lines(10));
     // The group can still send records to the older member. It redelivers them later, so ignore the order.
     assert_eq!(collect(&[&new], 10)[0].len(), 10);
@@ -199,8 +195,7 @@ fn newest_connection_of_an_id_wins() {
 /// A new user needs only one command to start the daemon and a node.
 #[test]
 fn daemon_without_a_server_starts_a_node() {
-    let missing = run(&["fanout", "--topic", "t"]).with_code(2);
-    assert!(missing.stderr.contains("--id <ID>"), "{}", missing.stderr);
+    run(&["fanout", "--topic", "t"]).with_code(2).saying("--id <ID>");
     let mut args = vec!["fanout", "--id", "s", "--topic", "t", "--listen", "127.0.0.1:0", "-vvv"];
     let daemon = Daemon::of(Process::start(&mut command(&args)));
     let server = until("it names the node", || {
@@ -208,17 +203,12 @@ fn daemon_without_a_server_starts_a_node() {
         Some(stderr.split_once("broky is at ")?.1.split_once('\n')?.0.to_owned())
     });
     let service = Service::start(&daemon.address, "a");
-    let mut push = Process::start(&mut command(&["push", "t", "--quiet", "--server", &server]));
-    push.write(b"hello\n");
-    push.close_stdin();
-    push.wait().with_code(0);
+    Process::start(&mut command(&["push", "t", "--quiet", "--server", &server])).finish(b"hello\n").with_code(0);
     assert_eq!(service.next().text(), "hello");
-    daemon.until_said("a: gets partition");
+    daemon.process.until_said("a: gets partition");
     args[6] = &daemon.address;
-    let second = run(&args).with_code(78);
-    assert!(second.stderr.contains("cannot listen on"), "{}", second.stderr);
-    daemon.process.signal(Signal::INT);
-    daemon.process.wait().with_code(130);
+    run(&args).with_code(78).saying("cannot listen on");
+    daemon.process.end_by(Signal::INT).with_code(130);
 }
 
 #[test]
@@ -237,10 +227,7 @@ fn topic_can_be_longer_than_the_name_of_a_group() {
     let start = |topic| Daemon::of(node.run(&["fanout", "--id", "s", "--topic", topic, "--listen", "127.0.0.1:0"]));
     for (topic, daemon) in topics.iter().zip(topics.each_ref().map(|topic| start(topic))) {
         let service = Service::start(&daemon.address, "a");
-        let mut publisher = node.run(&["pubmsg", "--prefix", "", topic]);
-        publisher.write(topic.as_bytes());
-        publisher.close_stdin();
-        publisher.wait().with_code(0);
+        node.run(&["pubmsg", "--prefix", "", topic]).finish(topic.as_bytes()).with_code(0);
         assert_eq!(service.next().text().trim_end(), topic);
     }
 }
@@ -252,13 +239,12 @@ fn profile_switch_runs_perf_on_the_daemon() {
     let bin = folder("fanout-perf");
     let args = ["fanout", "--id", "s", "--topic", "t", "--listen", "127.0.0.1:0", "--cpuprofile", "cpu.data"];
     let start = || Process::start(node.command(&args).env("PATH", &bin).current_dir(&bin));
-    let missing = start().wait().with_code(78);
-    assert!(missing.stderr.contains("needs the program perf"), "{}", missing.stderr);
+    start().wait().with_code(78).saying("needs the program perf");
     // `perf record ..` becomes `sh record ..`.
     std::os::unix::fs::symlink("/bin/sh", bin.join("perf")).unwrap();
     std::fs::write(bin.join("record"), "echo \"$*\" >&2").unwrap();
     let daemon = Daemon::of(start());
-    daemon.until_said(&format!("--pid {} --output cpu.data", daemon.process.id()));
+    daemon.process.until_said(&format!("--pid {} --output cpu.data", daemon.process.id()));
 }
 
 /// A service with the client library acknowledges before or after its work, or never. The client skips addresses that

@@ -12,7 +12,8 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::thread;
 
-use crate::folder::folder;
+use crate::folder::{folder, names};
+use crate::lines::noise;
 use crate::process::{Ended, Process, command, until};
 
 /// The only file that may remain after the end of a lossless stream.
@@ -49,11 +50,8 @@ impl Bus {
     }
 
     /// Waits until a process with `-v` reports that it has joined the bus.
-    fn joined(&self, mut process: Process) -> Process {
-        until("it takes part", || {
-            assert!(process.is_running(), "{}", process.stderr());
-            process.stderr().contains(&format!("{}, loss", self.file().display())).then_some(())
-        });
+    fn joined(&self, process: Process) -> Process {
+        process.until_said(&format!("{}, loss", self.file().display()));
         process
     }
 
@@ -73,10 +71,7 @@ impl Bus {
 
     /// The names of the files in the folder.
     fn names(&self) -> Vec<String> {
-        let entries = fs::read_dir(&self.folder).unwrap();
-        let mut names: Vec<_> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
-        names.sort();
-        names
+        names(&self.folder)
     }
 }
 
@@ -96,16 +91,6 @@ fn read(process: &mut Process, bytes: usize) -> Vec<u8> {
 fn wait_for_all(processes: impl IntoIterator<Item = Process>) -> Vec<Ended> {
     let waits: Vec<_> = processes.into_iter().map(|process| thread::spawn(|| process.wait())).collect();
     waits.into_iter().map(|wait| wait.join().unwrap()).collect()
-}
-
-/// Pseudo-random bytes, the same ones at each call.
-fn noise(bytes: usize) -> Vec<u8> {
-    let mut state = 1_u64;
-    let next = || {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        state.to_be_bytes()[0]
-    };
-    std::iter::repeat_with(next).take(bytes).collect()
 }
 
 /// Numbered lines of eight bytes. Each begins with this letter.

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use socket2::{Domain, Socket, Type};
 
 use self::mock::{Api, Batch, Kafka, Marker};
-use self::target::{Target, until_said};
+use self::target::Target;
 use crate::back_pressure::{node_with_small_backlog, take, until_slowed};
 use crate::process::{Process, Signal, run};
 
@@ -30,8 +30,7 @@ fn offsets_without_records_are_no_obstacle() {
     target.expect(&["a", "b", "c"]);
     kafka.log(|log| log.append(&["d"]).append_batch(&marker));
     target.expect(&["d"]);
-    source.signal(Signal::KILL);
-    source.wait();
+    source.end_by(Signal::KILL);
     kafka.log(|log| log.append(&["e"]).append_batch(&marker));
     let _source = target.source(&kafka);
     target.expect(&["e"]);
@@ -58,18 +57,16 @@ fn unreachable_kafka_is_reported_and_retried() {
     socket.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).unwrap();
     let (address, target) = (socket.local_addr().unwrap().as_socket().unwrap(), Target::start());
     let mut source = Process::start(&mut target.command(&address.to_string(), "t"));
-    until_said(&source, "kafka: t: Kafka: ");
+    source.until_said("kafka: t: Kafka: ");
     assert!(source.stderr().contains("; retrying"), "{}", source.stderr());
     assert!(source.is_running());
-    source.signal(Signal::INT);
-    source.wait().with_code(130);
+    source.end_by(Signal::INT).with_code(130);
 }
 
 #[test]
 fn kafka_needs_an_address() {
     assert!(run(&["kafka", "--topic", "t"]).with_code(2).stderr.contains("--kafka <ADDR,..>"));
-    let wrong = run(&["kafka", "--topic", "t", "--kafka", "broker"]).with_code(2);
-    assert!(wrong.stderr.contains("this is not host:port"), "{}", wrong.stderr);
+    run(&["kafka", "--topic", "t", "--kafka", "broker"]).with_code(2).saying("this is not host:port");
     for (address, help) in
         [("me:hunter2@broker:9092", "--kafka-password-file"), ("SSL://broker:9093", "--kafka-tls-ca")]
     {

@@ -4,6 +4,7 @@ use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
+use broky_cluster_tests::ledger::assert_once_and_in_order;
 use serde_json::Value;
 
 use crate::cluster::Cluster;
@@ -20,13 +21,8 @@ impl Gateway {
     /// Starts a server on a free port. Without `--server` in the flags, it starts a node.
     fn start(flags: &[&str]) -> Self {
         let args = [&["lbroker", "server", "-p", "0"], flags].concat();
-        let mut process = Process::start(&mut command(&args));
-        let address = until("the server is ready", || {
-            assert!(process.is_running(), "{}", process.stderr());
-            let stderr = process.stderr();
-            let line = stderr.lines().find_map(|line| line.split_once("can connect to "))?;
-            line.1.split([';', ' ']).next().map(str::to_owned)
-        });
+        let process = Process::start(&mut command(&args));
+        let address = process.until_said("can connect to ").split([';', ' ']).next().unwrap().to_owned();
         Self { process, address }
     }
 
@@ -168,7 +164,7 @@ fn malformed_input_ends_only_its_connection_and_is_logged() {
     }
     // Half a command, and then the end of the connection.
     gateway.connect().send(b"\x81\xa7Publish\x91");
-    until("the log reports it", || gateway.process.stderr().contains("in the middle of a command").then_some(()));
+    gateway.process.until_said("in the middle of a command");
     let long = [b"\xc6\0\x0f\0\0", &vec![7; 0xf_0000][..]].concat();
     good.send(&publish("a", &long));
     good.expect(&message("a", &long));
@@ -178,8 +174,7 @@ fn malformed_input_ends_only_its_connection_and_is_logged() {
 fn used_port_and_dead_cluster_are_reported() {
     let gateway = Gateway::start(&[]);
     let port = gateway.address.rsplit_once(':').unwrap().1;
-    let second = run(&["lbroker", "server", "-p", port]).with_code(78);
-    assert!(second.stderr.contains(&format!("cannot listen at 127.0.0.1:{port}")), "{}", second.stderr);
+    run(&["lbroker", "server", "-p", port]).with_code(78).saying(&format!("cannot listen at 127.0.0.1:{port}"));
     let cut_off = run(&["lbroker", "server", "-p", "0", "--server", "127.0.0.1:1", "--timeout", "0.2"]).with_code(69);
     assert!(cut_off.stderr.contains("127.0.0.1:1"), "{}", cut_off.stderr);
 }
@@ -214,8 +209,7 @@ fn metrics_count_the_commands_and_deliveries_of_the_test_client() {
         // Deliveries can count in a later interval than their commands, so the sums need time to agree.
         (sent > 10_000.0 && (sent / commands / (30.0 / 7.0) - 1.0).abs() < 0.1).then_some(())
     });
-    test.signal(Signal::TERM);
-    let total = String::from_utf8(test.wait().with_code(0).stdout).unwrap();
+    let total = test.end_by(Signal::TERM).with_code(0).text();
     assert!(total.contains("published ") && total.contains(" received "), "{total}");
     until("its clients are gone", || (read("connections") == 1.0).then_some(()));
 }
@@ -303,15 +297,12 @@ fn gateways_of_one_cluster_share_all_messages_in_one_order() {
     };
     let [first, second, third] = readers.each_mut().map(read);
     assert!(first == second && second == third, "all readers see one order");
-    let mut next = [0; 2];
-    for frame in first.chunks(8) {
+    let arrived = first.chunks(8).map(|frame| {
         let at = u32::from_be_bytes(frame[4..].try_into().unwrap()) - LONG;
         // The first writer begins with x, the second with y.
-        let writer = usize::from((frame[2] == b'x') != at.is_multiple_of(2));
-        assert_eq!(at, next[writer], "each writer's messages arrive once and in order");
-        next[writer] += 1;
-    }
-    assert_eq!(next, [MESSAGES; 2]);
+        (usize::from((frame[2] == b'x') != at.is_multiple_of(2)), at)
+    });
+    assert_once_and_in_order(arrived, (0..MESSAGES).flat_map(|at| [(0, at), (1, at)]));
     for (writer, reader) in writers.into_iter().zip(&mut readers) {
         writer.join().unwrap().send(&publish("x", b"\x01"));
         reader.expect(&message("x", b"\x01"));
@@ -369,12 +360,10 @@ fn server_and_its_node_end_together() {
     let gateway = Gateway::start(&[]);
     let id = node(&gateway).parse().unwrap();
     rustix::process::kill_process(rustix::process::Pid::from_raw(id).unwrap(), Signal::KILL).unwrap();
-    let ended = gateway.process.wait().with_code(69);
-    assert!(ended.stderr.contains("the node of this gateway has ended"), "{}", ended.stderr);
+    gateway.process.wait().with_code(69).saying("the node of this gateway has ended");
 
     let gateway = Gateway::start(&[]);
-    gateway.process.signal(Signal::INT);
-    gateway.process.wait().with_code(130);
+    gateway.process.end_by(Signal::INT).with_code(130);
 }
 
 #[test]
@@ -382,9 +371,7 @@ fn clients_beyond_the_limit_are_refused() {
     let gateway = Gateway::start(&["--connections-max", "1"]);
     let first = gateway.subscribe(&["a"]);
     gateway.connect().expect_end();
-    until("the log has the reason", || {
-        gateway.process.stderr().contains("the limit is 1 (--connections-max)").then_some(())
-    });
+    gateway.process.until_said("the limit is 1 (--connections-max)");
     drop(first);
     until("there is room again", || {
         let mut client = gateway.connect();

@@ -6,11 +6,14 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
+use broky_cluster_tests::ledger::assert_once_and_in_order;
+
 use crate::cluster::Cluster;
 use crate::folder::folder;
 use crate::lines::lines;
 use crate::node::{ServedNode, free};
 use crate::process::{Ended, Process, Signal, command, run, until};
+use crate::tls::new_token;
 
 const BROKY: &str = env!("CARGO_BIN_EXE_broky");
 
@@ -27,10 +30,7 @@ fn locked(mut process: Process) -> Process {
 
 /// Publishes these bytes to a topic.
 fn publish(node: &ServedNode, topic: &str, text: impl AsRef<[u8]>) {
-    let mut publisher = publisher(node, &[topic]);
-    publisher.write(text.as_ref());
-    publisher.close_stdin();
-    publisher.wait().with_code(0);
+    publisher(node, &[topic]).finish(text.as_ref()).with_code(0);
 }
 
 /// Starts `submsg`, and waits until it receives new lines.
@@ -38,11 +38,8 @@ fn reader(node: &ServedNode, args: &[&str]) -> Process {
     subscribed(node.run(&[&["submsg"], args].concat()))
 }
 
-fn subscribed(mut process: Process) -> Process {
-    until("submsg subscribes", || {
-        assert!(process.is_running(), "{}", process.stderr());
-        process.stderr().contains("subscribed to").then_some(())
-    });
+fn subscribed(process: Process) -> Process {
+    process.until_said("subscribed to");
     process
 }
 
@@ -54,8 +51,7 @@ fn read_sorted(reader: &mut Process, count: usize) -> String {
 }
 
 fn end(process: Process) -> Ended {
-    process.signal(Signal::TERM);
-    process.wait().with_code(0)
+    process.end_by(Signal::TERM).with_code(0)
 }
 
 #[test]
@@ -96,8 +92,7 @@ fn topic_has_one_publisher_until_it_is_killed() {
     let holder = format!("process {} at ", first.id());
     assert!(refused.stderr.contains("Topic already being used"), "{}", refused.stderr);
     assert!(refused.stderr.contains(&holder), "{}", refused.stderr);
-    first.signal(Signal::KILL);
-    first.wait();
+    first.end_by(Signal::KILL);
     drop(publisher(&node, &["news", "--wait", "30s"]));
     drop(other_topic);
     node.stop();
@@ -118,8 +113,7 @@ fn lock_holds_on_every_node_and_ends_with_its_holder_and_node() {
         Process::start(&mut command(&[&["pubmsg", "news", "--server", server], args].concat()))
     };
     let holder = locked(start(&servers[0], &[]));
-    let refused = start(&servers[1], &[]).wait().with_code(1);
-    assert!(refused.stderr.contains("Topic already being used"), "{}", refused.stderr);
+    start(&servers[1], &[]).wait().with_code(1).saying("Topic already being used");
     let node = cluster.nodes.remove(granting).process;
     node.signal(Signal::KILL);
     holder.signal(Signal::KILL);
@@ -137,23 +131,15 @@ fn static_list_decides_which_topics_exist() {
     let list = ["--static", list.to_str().unwrap()];
     let mut all = reader(&node, &list);
     let mut some = reader(&node, &[&["unknown,news"], &list[..]].concat());
-    let mut unlisted = node.run(&[&["pubmsg", "sport"], &list[..]].concat());
-    unlisted.close_stdin();
-    let refused = unlisted.wait().with_code(1);
-    assert!(refused.stderr.contains("Topic does not exist"), "{}", refused.stderr);
-    let refused = node.run(&[&["submsg", "unknown"], &list[..]].concat()).wait().with_code(1);
-    assert!(refused.stderr.contains("No valid topics"), "{}", refused.stderr);
+    node.run(&[&["pubmsg", "sport"], &list[..]].concat()).finish(b"").with_code(1).saying("Topic does not exist");
+    node.run(&[&["submsg", "unknown"], &list[..]].concat()).wait().with_code(1).saying("No valid topics");
     publish(&node, "sport", "not in the list\n");
     for topic in ["baf-test", "news"] {
-        let mut publisher = publisher(&node, &[&[topic], &list[..]].concat());
-        publisher.write(format!("{topic}\n").as_bytes());
-        publisher.close_stdin();
-        publisher.wait().with_code(0);
+        publisher(&node, &[&[topic], &list[..]].concat()).finish(format!("{topic}\n").as_bytes()).with_code(0);
     }
     assert_eq!(read_sorted(&mut all, 2), "baf-test\nnews\n");
     assert_eq!(some.read_line(), "news\n");
-    let missing = run(&["submsg", "--static", "/no/such/file"]).with_code(66);
-    assert!(missing.stderr.contains("/no/such/file"), "{}", missing.stderr);
+    run(&["submsg", "--static", "/no/such/file"]).with_code(66).saying("/no/such/file");
     drop((all, some));
     node.stop();
 }
@@ -191,13 +177,8 @@ fn lines_of_several_topics_stay_whole_and_in_order() {
             publisher.write(&line.as_bytes()[100..]);
         }
     }
-    let mut next = [0; 3];
-    for _ in 0..900 {
-        let read = reader.read_line();
-        let at = topics.iter().position(|topic| read.starts_with(topic)).unwrap();
-        assert_eq!(read, line(topics[at], next[at]));
-        next[at] += 1;
-    }
+    let arrived = (0..900).map(|_| reader.read_line()).map(|read| (read[..1].to_owned(), read));
+    assert_once_and_in_order(arrived, (0..300).flat_map(|n| topics.map(|topic| (topic.to_owned(), line(topic, n)))));
     drop((publishers, reader));
     node.stop();
 }
@@ -297,9 +278,8 @@ fn raw_publishers_share_a_topic_and_their_writes_stay_whole() {
     let read = reader.read(100 * BLOCK);
     assert!(read.chunks(BLOCK).all(|block| block.iter().all(|byte| *byte == block[0])), "writes are mixed");
     assert_eq!(read.iter().filter(|byte| **byte == 0).count(), 50 * BLOCK);
-    for mut publisher in publishers {
-        publisher.close_stdin();
-        assert_eq!(publisher.wait().with_code(0).stdout, b"");
+    for publisher in publishers {
+        assert_eq!(publisher.finish(b"").with_code(0).stdout, b"");
     }
     // The stream has no end, and a later publisher continues it. A part of a line arrives at once.
     assert!(reader.is_running() && reader.unread_bytes() == 0);
@@ -360,8 +340,7 @@ fn reader_ends_with_its_pipe_and_on_signals() {
     piped.close_stdout();
     piped.wait().with_code(141);
     let interrupted = reader(&node, &["news"]);
-    interrupted.signal(Signal::INT);
-    interrupted.wait().with_code(130);
+    interrupted.end_by(Signal::INT).with_code(130);
     node.stop();
 }
 
@@ -387,10 +366,8 @@ fn stopped_publisher_publishes_only_the_whole_lines_that_it_read() {
 fn line_that_is_too_long_is_reported_and_the_others_arrive() {
     let node = ServedNode::start_with(&["--message-max", "1KiB"]);
     let mut reader = reader(&node, &["news"]);
-    let mut publisher = publisher(&node, &["news"]);
-    publisher.write(format!("one\n{}\ntwo\n", "x".repeat(1_025)).as_bytes());
-    publisher.close_stdin();
-    let ended = publisher.wait().with_code(1);
+    let ended =
+        publisher(&node, &["news"]).finish(format!("one\n{}\ntwo\n", "x".repeat(1_025)).as_bytes()).with_code(1);
     assert!(ended.stderr.contains("line 2 has 1025 bytes"), "{}", ended.stderr);
     assert_eq!([reader.read_line(), reader.read_line()], ["one\n", "two\n"]);
     drop(reader);
@@ -401,8 +378,7 @@ fn line_that_is_too_long_is_reported_and_the_others_arrive() {
 fn commands_without_a_broker_end_with_69() {
     let address = free();
     for tool in ["pubmsg", "submsg"] {
-        let ended = run(&[tool, "news", "--timeout", "0.3", "--server", &address]).with_code(69);
-        assert!(ended.stderr.contains(&address), "{}", ended.stderr);
+        run(&[tool, "news", "--timeout", "0.3", "--server", &address]).with_code(69).saying(&address);
     }
 }
 
@@ -418,8 +394,7 @@ fn tools_run_through_their_links() {
     let mut publisher = locked(start("pubmsg", &["news"]));
     publisher.write(b"one\n");
     assert_eq!(reader.read_line(), "one\n");
-    publisher.close_stdin();
-    publisher.wait().with_code(0);
+    publisher.finish(b"").with_code(0);
     drop(reader);
     node.stop();
 }
@@ -439,7 +414,7 @@ fn run_example(node: &ServedNode, section: &str) -> Ended {
 #[test]
 fn first_example_of_the_manual_prints_three_lines() {
     let node = ServedNode::start();
-    let output = String::from_utf8(run_example(&node, "First command").stdout).unwrap();
+    let output = run_example(&node, "First command").text();
     assert_eq!(output.lines().filter(|line| line.starts_with("tick ")).count(), 3, "{output}");
     node.stop();
 }
@@ -447,7 +422,7 @@ fn first_example_of_the_manual_prints_three_lines() {
 #[test]
 fn named_pipe_of_the_manual_takes_the_output_of_echo() {
     let node = ServedNode::start();
-    let output = String::from_utf8(run_example(&node, "A file instead of a device").stdout).unwrap();
+    let output = run_example(&node, "A file instead of a device").text();
     assert!(output.ends_with("It rains.\n"), "{output}");
     node.stop();
 }
@@ -456,9 +431,8 @@ fn named_pipe_of_the_manual_takes_the_output_of_echo() {
 fn permissions_limit_who_publishes_and_reads_a_topic() {
     let folder = folder("permissions");
     let tokens = ["writer", "reader"].map(|user| {
-        let printed = String::from_utf8(run(&["token"]).with_code(0).stdout).unwrap();
-        let (token, line) = printed.split_once('\n').unwrap();
-        (token.to_owned(), format!("[users.{user}]\n{line}"))
+        let (token, line) = new_token();
+        (token, format!("[users.{user}]\n{line}"))
     });
     let [(writer, of_writer), (reader, of_reader)] = tokens;
     let writes = "push = [\"baf.news\"]\ngroups = [\"pubmsg.baf.news\"]\n";

@@ -25,7 +25,7 @@ async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
         arena.sever(one, other);
         arena.pass(Duration::from_secs(6)).await;
         for at in [one, other] {
-            served.push(serves_all_vbuckets(arena.cluster.node(at)?.client.to_string()).await);
+            served.push(serves_all_vbuckets(arena.cluster.node(at)?.spec.client.to_string()).await);
         }
         arena.mend_network()?;
         arena.until_full(Duration::from_secs(60)).await?;

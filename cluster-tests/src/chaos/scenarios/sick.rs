@@ -57,7 +57,7 @@ async fn stall_until_aside(arena: &mut Arena, sick: usize, healthy: usize) -> Re
     let name = arena.cluster.node(sick)?.name.clone();
     while since.elapsed() < LIMIT {
         stall(arena, sick, 1).await?;
-        let map = pull_map(arena.cluster.node(healthy)?.peer).await?;
+        let map = pull_map(arena.cluster.node(healthy)?.spec.peer).await?;
         let member = map.nodes().find(|(_, node)| node.name == name).and_then(|(id, _)| map.alive(id));
         if member.is_some_and(|member| map.vbuckets().all(|(_, vbucket)| !vbucket.isr.contains(&member))) {
             return Ok(since.elapsed());

@@ -33,7 +33,7 @@ async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
                 followed += messages;
             }
         }
-        let metrics = metrics(node.admin).await?;
+        let metrics = metrics(node.spec.admin).await?;
         let stored = ["broky_push_messages_total", "broky_replication_messages_total"].map(|name| metrics.get(name));
         let measured = format!("{stored:?} stored as leader and as follower, of {led} and {followed}");
         #[expect(clippy::cast_precision_loss, reason = "far fewer messages than a float counts exactly")]

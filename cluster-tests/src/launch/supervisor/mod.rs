@@ -9,9 +9,9 @@
 //! use the real addresses, so a network fault between nodes does not affect them.
 
 mod containers;
+mod leash;
 mod node;
 mod options;
-mod process;
 mod processes;
 mod runner;
 
@@ -19,13 +19,15 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
+use rustix::process::Signal;
+
 use self::containers::Containers;
 pub use self::containers::{Engine, NoEngine};
+pub use self::leash::leash;
 pub use self::node::SupervisedNode;
 pub use self::options::{ClusterOptions, Host};
-pub use self::process::leash;
 use self::processes::Processes;
-use self::runner::{Files, Order, Runner};
+use self::runner::{Files, Runner};
 use crate::error::HarnessError;
 use crate::journal::now;
 use crate::proxy::Proxy;
@@ -70,12 +72,14 @@ impl Supervisor {
         };
         let mut supervisor = Self { runner, nodes: Vec::new(), lifetimes: Vec::new(), options };
         let founders = supervisor.options.nodes;
-        for _ in 0..founders {
-            supervisor.add(Some(founders))?;
+        for at in 0..founders {
+            supervisor.nodes.push(supervisor.runner.place(at)?);
         }
         let join: Vec<_> = supervisor.nodes.iter().map(SupervisedNode::peer_address).collect();
         for at in 0..founders {
-            supervisor.node_mut(at)?.join.clone_from(&join);
+            let spec = &mut supervisor.node_mut(at)?.spec;
+            spec.join.clone_from(&join);
+            spec.expect = Some(founders);
             supervisor.start_node(at)?;
         }
         Ok(supervisor)
@@ -87,16 +91,10 @@ impl Supervisor {
     /// When no port is free, or when the process cannot be started.
     pub fn join_node(&mut self) -> Result<usize, HarnessError> {
         let join = self.nodes.iter().map(SupervisedNode::peer_address).collect();
-        let at = self.add(None)?;
-        self.node_mut(at)?.join = join;
-        self.start_node(at)?;
-        Ok(at)
-    }
-
-    fn add(&mut self, expect: Option<usize>) -> Result<usize, HarnessError> {
         let at = self.nodes.len();
-        let place = self.runner.place(at)?;
-        self.nodes.push(SupervisedNode::new(place, expect));
+        self.nodes.push(self.runner.place(at)?);
+        self.node_mut(at)?.spec.join = join;
+        self.start_node(at)?;
         Ok(at)
     }
 
@@ -125,7 +123,7 @@ impl Supervisor {
     /// When one of the nodes does not exist or cannot be killed.
     pub fn kill_together(&mut self, nodes: &[usize]) -> Result<(), HarnessError> {
         for at in nodes {
-            self.node_mut(*at)?.life.iter_mut().try_for_each(|life| life.order(Order::Kill))?;
+            self.node_mut(*at)?.life.iter_mut().try_for_each(|life| life.signal(Signal::KILL))?;
         }
         for at in nodes {
             if let Some(mut life) = self.node_mut(*at)?.life.take() {
@@ -143,7 +141,7 @@ impl Supervisor {
     pub async fn stop(&mut self, at: usize) -> Result<(), HarnessError> {
         let node = self.node_mut(at)?;
         let Some(life) = &mut node.life else { return Ok(()) };
-        life.order(Order::Terminate)?;
+        life.signal(Signal::TERM)?;
         let deadline = Instant::now() + STOP_LIMIT;
         while life.ended().is_none() {
             if Instant::now() > deadline {
@@ -165,7 +163,7 @@ impl Supervisor {
     pub fn pause(&mut self, at: usize) -> Result<(), HarnessError> {
         let node = self.node_mut(at)?;
         node.is_paused = true;
-        node.life.iter_mut().try_for_each(|life| life.order(Order::Pause))
+        node.life.iter_mut().try_for_each(|life| life.signal(Signal::STOP))
     }
 
     /// Resumes a paused process, in the same way as SIGCONT.
@@ -175,7 +173,7 @@ impl Supervisor {
     pub fn resume(&mut self, at: usize) -> Result<(), HarnessError> {
         let node = self.node_mut(at)?;
         node.is_paused = false;
-        node.life.iter_mut().try_for_each(|life| life.order(Order::Resume))
+        node.life.iter_mut().try_for_each(|life| life.signal(Signal::CONT))
     }
 
     /// Cuts a node off from all other current nodes, in both directions.
@@ -246,7 +244,7 @@ impl Supervisor {
     /// # Errors
     /// When there is no such node.
     pub fn data(&self, at: usize) -> Result<PathBuf, HarnessError> {
-        Ok(processes::data_of(self.directory(), self.node(at)?))
+        Ok(processes::data_of(self.directory(), &self.node(at)?.name))
     }
 
     /// The audit file, in which a node's current process records the decisions of the control plane.

@@ -5,13 +5,16 @@
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::process::ExitStatus;
 
-use super::node::{Place, SupervisedNode};
+use rustix::process::Signal;
+
+use super::leash;
+use super::node::SupervisedNode;
 use super::options::ClusterOptions;
-use super::process::Process;
 use super::runner::{Files, Life, Runner};
 use crate::error::HarnessError;
-use crate::launch::NodeSpec;
+use crate::launch::{Child, NodeSpec};
 use crate::proxy::{self, Proxy};
 use crate::secure::node_flags;
 
@@ -32,48 +35,39 @@ impl Processes {
         let proxy = options.proxy_seed.map(Proxy::start);
         Self { binary, options, proxy }
     }
+}
 
-    fn spec(&self, at: usize, node: &SupervisedNode, audit: &Path) -> NodeSpec {
+impl Runner for Processes {
+    fn place(&mut self, at: usize) -> Result<SupervisedNode, HarnessError> {
+        let name = format!("n{at}");
+        let advertised = self.proxy.is_some().then(|| Proxy::address_of(at));
         // By default, nodes push messages about cluster events. Turn that off: the history checker knows only the
         // messages of the test's producers, and would report the extra offsets as a violation.
         let mut flags = vec!["--events=false".to_owned()];
         flags.push(format!("--shards={}", self.options.shards));
-        flags.push(format!("--audit={}", audit.display()));
-        flags.extend(node.advertised.map(|address| format!("--advertise={address}")));
+        flags.extend(advertised.map(|address| format!("--advertise={address}")));
         // Under the light load of a scenario, the other nodes keep their workers on one thread.
         flags.extend((at % 2 == 1).then(|| "--always-move".to_owned()));
         flags.extend(node_flags());
-        NodeSpec {
-            name: Some(node.name.clone()),
-            client: node.client,
-            peer: node.peer,
-            admin: node.admin,
-            join: node.join.clone(),
-            expect: node.expect,
-            data_dir: self.options.is_durable.then(|| data_of(&self.options.directory, node)),
+        let spec = NodeSpec {
+            data_dir: self.options.is_durable.then(|| data_of(&self.options.directory, &name)),
+            name: Some(name),
             zone: self.options.zones.get(at).map(ToString::to_string),
             workers: Some(self.options.workers_of(at)),
             memory: Some(self.options.memory.clone()),
             vbuckets: Some(self.options.vbuckets),
             flags,
-        }
-    }
-}
-
-impl Runner for Processes {
-    fn place(&mut self, at: usize) -> Result<Place, HarnessError> {
-        let NodeSpec { client, peer, admin, .. } =
-            NodeSpec::on_free_ports().map_err(HarnessError::io("find a free port"))?;
-        let advertised = self.proxy.is_some().then(|| Proxy::address_of(at));
+            ..NodeSpec::on_free_ports().map_err(HarnessError::io("find a free port"))?
+        };
         if let (Some(proxy), Some(advertised)) = (&self.proxy, advertised) {
-            proxy.add_node(proxy::Place { advertised, client, peer });
+            proxy.add_node(proxy::Place { advertised, client: spec.client, peer: spec.peer });
         }
-        Ok(Place { name: format!("n{at}"), client, peer, admin, advertised })
+        Ok(SupervisedNode::new(spec, advertised))
     }
 
     fn start(&mut self, at: usize, node: &SupervisedNode, files: &Files) -> Result<Box<dyn Life>, HarnessError> {
-        let arguments = self.spec(at, node, &files.audit).arguments();
-        let started = File::create(&files.log).and_then(|log| Process::start(&self.binary, &arguments, log));
+        let arguments = node.spec.with(&[&format!("--audit={}", files.audit.display())]).arguments();
+        let started = File::create(&files.log).and_then(|log| leash::spawn(&self.binary, &arguments, log));
         let process = started.map_err(HarnessError::io(format!("start {}", node.name)))?;
         let proxied = self.proxy.iter().try_for_each(|proxy| proxy.set_up(at, process.pid()));
         proxied.map_err(HarnessError::io(format!("put the proxy before {}", node.name)))?;
@@ -103,7 +97,27 @@ impl Runner for Processes {
     }
 }
 
+impl Life for Child {
+    fn pid(&self) -> u32 {
+        self.0.id()
+    }
+
+    fn signal(&mut self, signal: Signal) -> Result<(), HarnessError> {
+        // An error means that the process has ended.
+        let _ = Child::signal(self, signal);
+        Ok(())
+    }
+
+    fn ended(&mut self) -> Option<ExitStatus> {
+        Child::ended(self)
+    }
+
+    fn wait(&mut self) -> Result<(), HarnessError> {
+        self.0.wait().map(|_| ()).map_err(HarnessError::io("wait for the end of a process"))
+    }
+}
+
 /// The data directory of a node, which holds the raft log of the control plane.
-pub(super) fn data_of(directory: &Path, node: &SupervisedNode) -> PathBuf {
-    directory.join(format!("{}.data", node.name))
+pub(super) fn data_of(directory: &Path, name: &str) -> PathBuf {
+    directory.join(format!("{name}.data"))
 }

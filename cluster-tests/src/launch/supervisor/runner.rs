@@ -10,14 +10,16 @@ use std::fmt::Debug;
 use std::path::PathBuf;
 use std::process::ExitStatus;
 
-use super::node::{Place, SupervisedNode};
+use rustix::process::Signal;
+
+use super::node::SupervisedNode;
 use crate::error::HarnessError;
 use crate::proxy::Proxy;
 
 /// Runs the nodes of a cluster.
 pub(super) trait Runner: Debug + Send {
-    /// Assigns a name and addresses to the node with this index.
-    fn place(&mut self, at: usize) -> Result<Place, HarnessError>;
+    /// Describes the node with this index, as a node without a cluster.
+    fn place(&mut self, at: usize) -> Result<SupervisedNode, HarnessError>;
 
     /// Starts a stopped node.
     fn start(&mut self, at: usize, node: &SupervisedNode, files: &Files) -> Result<Box<dyn Life>, HarnessError>;
@@ -40,30 +42,16 @@ pub(super) trait Life: Debug + Send {
     /// The process id on this machine, even if the process runs in a container.
     fn pid(&self) -> u32;
 
-    /// Kills, stops, pauses or resumes the process. Does nothing when the process has ended.
+    /// Sends SIGKILL, SIGTERM, SIGSTOP or SIGCONT. Does nothing when the process has ended.
     ///
-    /// When this method returns, [`Order::Pause`] and [`Order::Resume`] have taken effect. After the other orders, the
-    /// caller must wait until the process has ended.
-    fn order(&mut self, order: Order) -> Result<(), HarnessError>;
+    /// After the first two signals, the caller must wait until the process has ended.
+    fn signal(&mut self, signal: Signal) -> Result<(), HarnessError>;
 
     /// The exit status of the process. `None` while the process runs.
     fn ended(&mut self) -> Option<ExitStatus>;
 
-    /// Waits until the process has ended after [`Order::Kill`].
+    /// Waits until the process has ended after SIGKILL.
     fn wait(&mut self) -> Result<(), HarnessError>;
-}
-
-/// A command to a process.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Order {
-    /// End the process at once (SIGKILL).
-    Kill,
-    /// Let the process shut down gracefully (SIGTERM).
-    Terminate,
-    /// Pause the process (SIGSTOP).
-    Pause,
-    /// Let a paused process continue (SIGCONT).
-    Resume,
 }
 
 /// Output files of a process.

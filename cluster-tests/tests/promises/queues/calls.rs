@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use broky_client::GroupChangeError;
 use broky_cluster_tests::launch::embedded::TestNode;
+use broky_cluster_tests::outcomes::next;
 use broky_cluster_tests::wait::{DEADLINE, until};
 
-use super::{Counts, EMPTY, HOUR, QUEUE, WORKERS, counts, enqueue_numbers, join, next, queue, until_counts};
+use super::{Counts, EMPTY, HOUR, QUEUE, WORKERS, counts, enqueue_numbers, join, queue, until_counts};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn counts_have_each_job_in_one_state() {

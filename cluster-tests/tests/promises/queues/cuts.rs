@@ -7,6 +7,7 @@ use broky_client::{Client, TokenFile};
 use broky_cluster_tests::launch::embedded::{TestNode, client_of};
 use broky_cluster_tests::launch::free_address;
 use broky_cluster_tests::member::{self, Member};
+use broky_cluster_tests::outcomes::next;
 use broky_cluster_tests::program::folder::{folder, replace};
 use broky_cluster_tests::relay::Relay;
 use broky_cluster_tests::wait::{DEADLINE, until};
@@ -14,7 +15,7 @@ use broky_node::{Access, NodeConfig};
 use tokio::sync::watch;
 
 use super::{Cluster, EMPTY, HOUR, QUEUE, Runs, WORKERS, Worker};
-use super::{enqueue_numbers, join, next, queue, until_counts, until_members};
+use super::{enqueue_numbers, join, queue, until_counts, until_members};
 
 /// A group waits 3 s for a member whose call is cut. After this time, it has decided.
 const DECIDED: Duration = Duration::from_millis(3_500);

@@ -4,9 +4,10 @@ use std::future::IntoFuture as _;
 
 use broky_client::{Cancellation, Client, EnqueueError, JobState, Message, OnBacklogFull, PushError};
 use broky_cluster_tests::launch::embedded::TestNode;
+use broky_cluster_tests::outcomes::next;
 use broky_cluster_tests::wait::until;
 
-use super::{HOUR, QUEUE, WORKERS, join, next, queue, until_problem};
+use super::{HOUR, QUEUE, WORKERS, join, queue, until_problem};
 
 const PAYLOAD: [u8; 1_000] = [b'x'; 1_000];
 

@@ -4,12 +4,11 @@ use std::time::Duration;
 
 use broky_client::{EnqueueError, EnqueueOutcome, GroupEvent, GroupSeek, JobState, Message, SubscribeOptions};
 use broky_cluster_tests::launch::embedded::TestNode;
+use broky_cluster_tests::outcomes::next;
 use broky_cluster_tests::wait::{in_time, until};
 use serde_json::Value;
 
-use super::{
-    Cluster, Counts, EMPTY, HOUR, QUEUE, WORKERS, counts, join, next, push, report, until_counts, until_problem,
-};
+use super::{Cluster, Counts, EMPTY, HOUR, QUEUE, WORKERS, counts, join, push, report, until_counts, until_problem};
 
 fn job(key: &'static str, bytes: usize) -> Message {
     Message::new(key, vec![b'x'; bytes])

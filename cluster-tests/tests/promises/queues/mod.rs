@@ -14,15 +14,12 @@ use std::future::IntoFuture as _;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use broky_client::{Client, GroupError, GroupEvent, GroupMember, GroupMessage, Jobs, Message, Task, Work};
+use broky_client::{Client, GroupError, GroupMember, Jobs, Message, Task, Work};
 use broky_cluster_tests::http::get;
 use broky_cluster_tests::launch::embedded::TestNode;
-use broky_cluster_tests::launch::free_address;
 use broky_cluster_tests::outcomes::assert_all_ok;
-use broky_cluster_tests::turns;
 use broky_cluster_tests::wait::{DEADLINE, in_time, until};
 use broky_node::NodeConfig;
-use broky_proto::id::VBucketCount;
 use broky_proto::system::group_partition;
 use serde_json::Value;
 use tokio::sync::oneshot;
@@ -66,29 +63,13 @@ struct Run {
 
 impl Cluster {
     async fn start(change: fn(&mut NodeConfig)) -> Self {
-        turns::take();
-        let peers = ["a", "b", "c"].map(|name| (name, free_address().unwrap()));
-        let start = move |(name, peer): (&'static str, _)| {
-            let node = TestNode::start_with(WORKERS, |config| {
-                config.name = name.to_owned();
-                config.listen = free_address().unwrap();
-                config.peer_listen = peer;
-                config.join = peers.iter().map(|(_, peer)| peer.to_string()).collect();
-                config.expect = Some(3);
-                config.vbuckets = VBucketCount::new(16).unwrap();
-                change(config);
-            });
-            (name, node)
-        };
-        // The start of a node returns only when the cluster is founded.
-        let starts = peers.map(|node| std::thread::spawn(move || start(node)));
-        let cluster = Self(starts.map(|start| start.join().unwrap()).into());
-        for (_, node) in &cluster.0 {
-            until("the node is ready", async || get(node.admin(), "/readyz").await.status, |it| *it == 200).await;
+        let names = ["a", "b", "c"];
+        let nodes = TestNode::start_cluster(&names, WORKERS, change).await;
+        for node in &nodes {
             let status = async || get(node.admin(), "/status").await.json()["cluster"]["under_replicated"].take();
             until("all copies are in sync", status, |missing| *missing == 0).await;
         }
-        cluster
+        Self(names.into_iter().zip(nodes).collect())
     }
 
     async fn client(&self) -> Client {
@@ -166,13 +147,6 @@ async fn queue() -> (TestNode, Client) {
 
 async fn join(client: &Client, credit: u64) -> GroupMember {
     client.group(QUEUE, Vec::<&str>::new()).credit(credit).await.unwrap()
-}
-
-async fn next(member: &mut GroupMember) -> GroupMessage {
-    match in_time("a job", member.next()).await {
-        Some(Ok(GroupEvent::Message(job))) => job,
-        other => panic!("{other:?}"),
-    }
 }
 
 /// Enqueues one job for each number, in one go.

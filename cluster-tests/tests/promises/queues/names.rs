@@ -4,9 +4,10 @@ use std::future::IntoFuture as _;
 use std::time::Duration;
 
 use broky_client::{Cancellation, Client, EnqueueError, EnqueueOutcome, ErrorCode, GroupChangeError, Job, JobState};
+use broky_cluster_tests::outcomes::next;
 use broky_cluster_tests::wait::until;
 
-use super::{Cluster, Counts, EMPTY, HOUR, QUEUE, counts, join, next, queue, until_counts};
+use super::{Cluster, Counts, EMPTY, HOUR, QUEUE, counts, join, queue, until_counts};
 
 async fn get(client: &Client, name: &str) -> Option<Job> {
     client.jobs(QUEUE).get(name).await.unwrap()

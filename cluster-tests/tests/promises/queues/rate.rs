@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use broky_cluster_tests::outcomes::next;
+
 use super::{Cluster, Counts, EMPTY, QUEUE, Runs, Worker};
-use super::{counts, enqueue_numbers, join, next, queue, until_counts, until_members};
+use super::{counts, enqueue_numbers, join, queue, until_counts, until_members};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn five_workers_share_one_rate_also_across_a_failover() {

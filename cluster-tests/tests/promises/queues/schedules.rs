@@ -3,8 +3,9 @@
 use std::time::{Duration, SystemTime};
 
 use broky_client::{Cancellation, EnqueueError, EnqueueOutcome, Schedule};
+use broky_cluster_tests::outcomes::next;
 
-use super::{Counts, EMPTY, HOUR, QUEUE, counts, join, next, queue, until_counts};
+use super::{Counts, EMPTY, HOUR, QUEUE, counts, join, queue, until_counts};
 
 const TICK: Duration = Duration::from_millis(100);
 

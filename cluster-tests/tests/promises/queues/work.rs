@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use broky_client::{Client, GroupBuilder, JobState, Verdict};
 use broky_cluster_tests::launch::embedded::{TestNode, client_of};
+use broky_cluster_tests::outcomes::next;
 use broky_cluster_tests::relay::Relay;
 use broky_cluster_tests::wait::in_time;
 use tokio::sync::watch;
 
 use super::{Counts, EMPTY, HOUR, QUEUE, Runs, WORKERS, Worker};
-use super::{enqueue_numbers, join, next, queue, until_counts, until_members};
+use super::{enqueue_numbers, join, queue, until_counts, until_members};
 
 fn group(client: &Client) -> GroupBuilder {
     client.group(QUEUE, [QUEUE])

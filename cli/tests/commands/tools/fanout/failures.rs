@@ -23,7 +23,7 @@ fn full_socket_delays_no_other_instance() {
     for _ in 0..40 {
         assert_eq!(service.next().value.len(), 500_000);
     }
-    daemon.until_said("stuck: suspended");
+    daemon.process.until_said("stuck: suspended");
 }
 
 /// Instances come and go, and each record is acknowledged by one of them.
@@ -51,8 +51,7 @@ fn killed_instances_lose_nothing() {
             }
         }
     }
-    push.close_stdin();
-    push.wait().with_code(0);
+    push.finish(b"").with_code(0);
     until("each record has arrived", || {
         values.extend(steady.taken().iter().map(super::Record::text));
         let different: std::collections::HashSet<&String> = values.iter().collect();
@@ -71,9 +70,7 @@ fn killed_daemon_loses_nothing() {
     push.write(&lines(1000));
     let before = a.next();
     one.process.signal(Signal::KILL);
-    push.write(b"after\n");
-    push.close_stdin();
-    push.wait().with_code(0);
+    push.finish(b"after\n").with_code(0);
     let mut values = vec![before.text()];
     until("the last record has arrived", || {
         values.extend(b.taken().iter().map(super::Record::text));
@@ -85,8 +82,7 @@ fn killed_daemon_loses_nothing() {
     });
     // Without any daemon, the group keeps its position.
     drop((a, b));
-    two.process.signal(Signal::TERM);
-    two.process.wait().with_code(0);
+    two.process.end_by(Signal::TERM).with_code(0);
     node.push_lines("t", b"while down\n");
     let daemon = Daemon::start(&node, &["--ack-timeout", "1s"]);
     let service = Service::start(&daemon.address, "a");
@@ -112,14 +108,14 @@ fn malformed_frame_ends_only_its_connection() {
         let mut bad = TcpStream::connect(&daemon.address).unwrap();
         bad.set_read_timeout(Some(DEADLINE)).unwrap();
         bad.write_all(bytes).unwrap();
-        daemon.until_said(words);
+        daemon.process.until_said(words);
         assert_eq!(Instance(bad).read(), None, "the connection ends");
     }
     // Half a frame is no error until the connection ends.
     let mut half = Instance::connect(&daemon.address, "half");
     half.0.write_all(&[4, 0]).unwrap();
     drop(half);
-    daemon.until_said("half: disconnected: it closed the connection in the middle of a line or frame");
+    daemon.process.until_said("half: disconnected: it closed the connection in the middle of a line or frame");
     node.push_lines("t", b"still here\n");
     assert_eq!(service.next().text(), "still here");
 }

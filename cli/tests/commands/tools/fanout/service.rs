@@ -29,19 +29,9 @@ impl Daemon {
         Self::start(node, &["--ack-timeout", PATIENT])
     }
 
-    pub(super) fn of(mut process: Process) -> Self {
-        let address = until("the daemon is ready", || {
-            assert!(process.is_running(), "{}", process.stderr());
-            let stderr = process.stderr();
-            let (_, rest) = stderr.split_once("instances connect to ")?;
-            Some(rest.split_once(',')?.0.to_owned())
-        });
+    pub(super) fn of(process: Process) -> Self {
+        let address = process.until_said("instances connect to ").split_once(',').unwrap().0.to_owned();
         Self { process, address }
-    }
-
-    /// Waits until the daemon has reported this.
-    pub(super) fn until_said(&self, words: &str) {
-        until(words, || self.process.stderr().contains(words).then_some(()));
     }
 }
 

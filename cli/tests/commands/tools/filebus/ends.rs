@@ -23,14 +23,12 @@ fn all_consumers_end_with_the_stream() {
 fn stream_ends_with_its_last_producer() {
     let bus = Bus::new("last-producer");
     let mut consumer = bus.join(&["--lossless", "consumer"]);
-    let mut last = bus.join(&["--lossless", "producer"]);
+    let last = bus.join(&["--lossless", "producer"]);
     for line in ["first\n", "second\n"] {
         bus.produce(&["--lossless"], line.as_bytes()).wait().with_code(0);
         assert_eq!(read_line(&mut consumer), line);
     }
-    last.write(b"last\n");
-    last.close_stdin();
-    last.wait().with_code(0);
+    last.finish(b"last\n").with_code(0);
     assert_eq!(consumer.wait().with_code(0).stdout, b"last\n");
     assert_eq!(bus.names(), RESIDUE);
 }
@@ -59,7 +57,7 @@ fn unread_end_stays_for_the_next_consumer() {
     let mut next = bus.start(&["-v", "--lossless", "producer"]);
     next.write(b"next");
     next.close_stdin();
-    until("the next producer waits", || next.stderr().contains("the end of the previous stream").then_some(()));
+    next.until_said("the end of the previous stream");
     for output in [&b""[..], b"next"] {
         assert_eq!(bus.start(&["--lossless", "consumer"]).wait().with_code(0).stdout, output);
     }

@@ -107,8 +107,7 @@ fn signals_end_every_process_and_the_stream_remains() {
     let input = noise(10_000);
     let waiting = bus.produce(&["--lossless"], &input);
     bus.until_holds(&input[..4096]);
-    waiting.signal(Signal::TERM);
-    assert_eq!(waiting.wait().code, None);
+    assert_eq!(waiting.end_by(Signal::TERM).code, None);
     let next = bus.produce(&["--lossless"], b"next");
     let expected = [&input[..4096], b"next"].concat();
     assert!(bus.start(&["--lossless", "consumer"]).wait().with_code(0).stdout == expected, "the copy differs");
@@ -118,9 +117,10 @@ fn signals_end_every_process_and_the_stream_remains() {
 /// Runs a lossless producer and a consumer that must fail. Returns their messages.
 fn errors(file: &Path, code: i32) -> [String; 2] {
     ["producer", "consumer"].map(|side| {
-        let mut process = Process::start(command(&["filebus", "--lossless", side, "--filename"]).arg(file));
-        process.close_stdin();
-        process.wait().with_code(code).stderr
+        Process::start(command(&["filebus", "--lossless", side, "--filename"]).arg(file))
+            .finish(b"")
+            .with_code(code)
+            .stderr
     })
 }
 

@@ -60,7 +60,7 @@ fn flags_can_be_abbreviated() {
 #[test]
 fn help_exists_at_both_levels() {
     for args in [&["filebus", "-h"][..], &["filebus", "producer", "-h"], &["filebus", "consumer", "--help"]] {
-        let help = String::from_utf8(run(args).with_code(0).stdout).unwrap();
+        let help = run(args).with_code(0).text();
         assert!(help.contains("--filename <FILE>"), "{help}");
     }
 }

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use super::mock::Kafka;
-use super::target::{Target, until_said};
+use super::target::Target;
 use crate::node::free;
 use crate::process::{DEADLINE, Process, until};
 
@@ -43,7 +43,7 @@ fn record_right_after_the_pong_arrives() {
 fn record_right_after_the_ready_line_arrives() {
     let (kafka, target) = (slow_kafka(), Target::start());
     let fanout = Process::start(fanout(&target, "127.0.0.1:0").args(["--kafka", &kafka.address(0)]));
-    until_said(&fanout, "fanout: ready");
+    fanout.until_said("fanout: ready");
     kafka.append(&["a"]);
     target.expect(&["a"]);
 }
@@ -55,6 +55,6 @@ fn docker_link_names_the_port_of_a_broker() {
     let (host, port) = address.split_once(':').unwrap();
     let link = [("KAFKA_1_PORT_9092_TCP_ADDR", host), ("KAFKA_1_PORT_9092_TCP_PORT", port)];
     let fanout = Process::start(fanout(&target, "127.0.0.1:0").envs(link));
-    until_said(&fanout, "fanout: ready");
+    fanout.until_said("fanout: ready");
     target.expect_only_new_records(&kafka);
 }

@@ -1,7 +1,7 @@
 //! Tests of leader changes: clean and unclean elections, and deposed leaders that miss their election.
 
 use super::mock::{Api, Kafka, Release};
-use super::target::{Target, terminate, until_said, values};
+use super::target::{Target, terminate, values};
 use crate::process::{DEADLINE, Process};
 
 /// Starts a source, and waits until it has copied five records from broker 0. The second batch begins at offset 2.
@@ -90,7 +90,7 @@ fn source_continues_where_the_logs_diverge_after_an_unclean_election() {
         kafka.log(|log| log.elect_unclean(1, 2).append(&values("new", count)));
         target.expect(&values("new", count));
         target.expect_only_new_records(&kafka);
-        until_said(&source, "truncated");
+        source.until_said("truncated");
     }
 }
 
@@ -106,5 +106,5 @@ fn unclean_election_is_noticed_after_a_restart() {
     let source = target.source(&kafka);
     target.expect(&values("new", 9));
     target.expect_only_new_records(&kafka);
-    until_said(&source, "truncated");
+    source.until_said("truncated");
 }

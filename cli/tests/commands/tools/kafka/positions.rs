@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::mock::Kafka;
-use super::target::{Target, terminate, until_said, values};
+use super::target::{Target, terminate, values};
 use crate::node::{ServedNode, free};
 use crate::process::{Process, Signal, until};
 
@@ -58,7 +58,7 @@ fn second_source_takes_over() {
     let first = target.source(&kafka);
     target.expect_only_new_records(&kafka);
     let second = target.source(&kafka);
-    until_said(&second, "another source copies this topic");
+    second.until_said("another source copies this topic");
     terminate(first);
     target.expect_only_new_records(&kafka);
 }
@@ -70,7 +70,7 @@ fn waiting_source_continues_at_a_position_that_broky_has_lost() {
     target.expect_only_new_records(&kafka);
     until_stored(&target, 2);
     let second = target.node.run(&["kafka", "--topic", "t", "--from", "newest", "--kafka", &kafka.address(0)]);
-    until_said(&second, "another source copies this topic");
+    second.until_said("another source copies this topic");
     let target = lose_everything(target, || {
         drop(first);
         kafka.append(&["meanwhile"]);

@@ -1,7 +1,7 @@
 //! Tests of topics that are deleted and created again.
 
 use super::mock::{Api, Kafka, Release};
-use super::target::{Target, terminate, until_said, values};
+use super::target::{Target, terminate, values};
 use crate::process::{Process, Signal};
 
 /// Releases with topic ids in their metadata. Only the later one also has them in fetches.
@@ -31,7 +31,7 @@ fn topic_that_is_created_again_during_a_retry_is_copied_whole() {
         recreate(&kafka, &values("new", 5));
         target.expect(&values("new", 5));
         target.expect_only_new_records(&kafka);
-        until_said(&source, "created again");
+        source.until_said("created again");
     }
 }
 
@@ -45,7 +45,7 @@ fn topic_that_is_created_again_while_the_broker_is_unreachable_is_copied_whole()
         kafka.with(|cluster| cluster.brokers[0].resume());
         target.expect(&values("new", 5));
         target.expect_only_new_records(&kafka);
-        until_said(&source, "created again");
+        source.until_said("created again");
     }
 }
 
@@ -59,7 +59,7 @@ fn topic_that_is_created_again_while_the_source_is_down_is_copied_whole() {
         recreate(&kafka, &values("new", 5));
         let source = target.source(&kafka);
         target.expect(&values("new", 5));
-        until_said(&source, "created again");
+        source.until_said("created again");
         source.signal(signal);
         source.wait();
         let _source = target.source(&kafka);
@@ -118,5 +118,5 @@ fn tie_about_a_new_topic_is_reported() {
         cluster.freeze(0);
         cluster.create("t", 1).partitions[0].elect(1).append(&values("new", 5));
     });
-    until_said(&source, "disagree");
+    source.until_said("disagree");
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use super::mock::{Account, Api, Authority, ClientAuth, Kafka, Release};
-use super::target::{Target, terminate, until_said};
+use super::target::{Target, terminate};
 use crate::folder::folder;
 use crate::process::{Process, command};
 
@@ -96,7 +96,7 @@ fn missing_tls_or_sasl_is_reported_with_its_flag() {
     let sources =
         [(&tls, "tls"), (&sasl, "sasl")].map(|(kafka, name)| target.source_with(kafka, "t", &["--source", name]));
     for (mut source, flag) in sources.into_iter().zip(["--kafka-tls-ca", "--kafka-sasl"]) {
-        until_said(&source, flag);
+        source.until_said(flag);
         assert!(source.is_running());
     }
 }
@@ -123,8 +123,7 @@ fn wrong_user_or_password_ends_the_source() {
     let (kafka, target) = (with_account(Kafka::start(), account()), Target::start());
     for mechanism in ["plain", "scram-sha-256"] {
         for (user, password) in [(USER, PASSWORD_START), ("stranger", PASSWORD)] {
-            let ended = log_in(&target, &kafka, [mechanism, user, password], &[]).wait().with_code(77);
-            assert!(ended.stderr.contains(REJECTED), "{}", ended.stderr);
+            let ended = log_in(&target, &kafka, [mechanism, user, password], &[]).wait().with_code(77).saying(REJECTED);
             assert_no_password(ended.stderr);
         }
     }
@@ -161,7 +160,7 @@ fn changed_password_is_reported_and_read_again() {
         cluster.account = Some(Account { password: "another", ..account() });
         cluster.brokers[0].disconnect();
     });
-    until_said(&source, REJECTED);
+    source.until_said(REJECTED);
     fs::write(&path, "another").unwrap();
     target.expect_only_new_records(&kafka);
 }

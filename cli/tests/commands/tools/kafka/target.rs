@@ -1,16 +1,18 @@
 //! A node into which sources copy, and a subscriber that checks the copied records.
 
 use std::io::{BufRead as _, BufReader};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
+
+use broky_cluster_tests::launch::Child;
 
 use super::mock::Kafka;
 use crate::node::ServedNode;
-use crate::process::{DEADLINE, Process, Signal, until};
+use crate::process::{DEADLINE, Process, Signal};
 
 pub(super) struct Target {
     pub(super) node: ServedNode,
-    subscriber: Child,
+    _subscriber: Child,
     lines: Receiver<String>,
 }
 
@@ -23,11 +25,11 @@ impl Target {
     /// Starts a subscriber that prints each message as a line with these fields.
     pub(super) fn start_with(node: ServedNode, fields: &str) -> Self {
         let mut command = node.command(&["sub", "--from", "earliest", "--quiet", "--format", &format!(r"{fields}\n")]);
-        let mut subscriber = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
-        let stdout = BufReader::new(subscriber.stdout.take().unwrap());
+        let mut subscriber = Child::spawn(command.stdin(Stdio::null()).stdout(Stdio::piped())).unwrap();
+        let stdout = BufReader::new(subscriber.0.stdout.take().unwrap());
         let (sender, lines) = channel();
         std::thread::spawn(move || stdout.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
-        Self { node, subscriber, lines }
+        Self { node, _subscriber: subscriber, lines }
     }
 
     /// Starts a source for the topic `t`.
@@ -72,26 +74,12 @@ impl Target {
     }
 }
 
-impl Drop for Target {
-    fn drop(&mut self) {
-        // An error means that the process has already ended.
-        let _ = self.subscriber.kill();
-        let _ = self.subscriber.wait();
-    }
-}
-
 /// The values `{name}0`, `{name}1` and so on.
 pub(super) fn values(name: &str, count: usize) -> Vec<String> {
     (0..count).map(|number| format!("{name}{number}")).collect()
 }
 
-/// Waits until the stderr of the process has these words.
-pub(super) fn until_said(process: &Process, words: &str) {
-    until(words, || process.stderr().contains(words).then_some(()));
-}
-
 /// Ends a source with SIGTERM, and returns its stderr.
 pub(super) fn terminate(source: Process) -> String {
-    source.signal(Signal::TERM);
-    source.wait().with_code(0).stderr
+    source.end_by(Signal::TERM).with_code(0).stderr
 }

@@ -12,9 +12,9 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::Pid;
+use rustix::process::{Pid, Signal};
 
-use super::super::runner::{Life, Order};
+use super::super::runner::Life;
 use super::engine::Engine;
 use crate::error::HarnessError;
 use crate::linux;
@@ -72,21 +72,21 @@ impl Life for Container {
         self.pid
     }
 
-    fn order(&mut self, order: Order) -> Result<(), HarnessError> {
+    fn signal(&mut self, signal: Signal) -> Result<(), HarnessError> {
         if self.is_gone(Duration::ZERO) {
             return Ok(());
         }
-        match order {
-            Order::Kill => {
+        match signal {
+            Signal::KILL => {
                 let (engine, id) = (self.engine.clone(), self.id.clone());
                 // `docker kill` waits until the process has ended. Use a thread, because the caller may have to kill
                 // other nodes at the same time.
                 std::thread::spawn(move || engine.docker(&["kill", &id]));
                 Ok(())
             }
-            Order::Terminate => self.engine.docker(&["kill", "--signal", "TERM", &self.id]).map(|_| ()),
-            Order::Pause => self.engine.docker(&["pause", &self.id]).map(|_| ()),
-            Order::Resume => self.engine.docker(&["unpause", &self.id]).map(|_| ()),
+            Signal::STOP => self.engine.docker(&["pause", &self.id]).map(|_| ()),
+            Signal::CONT => self.engine.docker(&["unpause", &self.id]).map(|_| ()),
+            _ => self.engine.docker(&["kill", "--signal", &signal.as_raw().to_string(), &self.id]).map(|_| ()),
         }
     }
 

@@ -24,12 +24,12 @@ use std::path::{Path, PathBuf};
 use self::container::Container;
 pub use self::engine::{Engine, NoEngine};
 use self::inspect::Attachment;
-use self::project::{NAMES, NodePorts, Project};
-use super::node::{Place, SupervisedNode};
+use self::project::{NAMES, Project};
+use super::node::SupervisedNode;
 use super::options::ClusterOptions;
 use super::runner::{Files, Life, Runner};
 use crate::error::HarnessError;
-use crate::launch::free_address;
+use crate::launch::NodeSpec;
 use crate::proxy::Proxy;
 
 /// The containers of a cluster.
@@ -44,7 +44,8 @@ pub(super) struct Containers {
 #[derive(Debug)]
 struct Node {
     id: String,
-    ports: NodePorts,
+    /// Only the name and the addresses apply. The addresses are those of the published ports.
+    spec: NodeSpec,
     network: Attachment,
     is_cut: bool,
 }
@@ -52,17 +53,17 @@ struct Node {
 impl Containers {
     /// Builds the image and creates the containers, without starting them.
     pub(super) fn new(engine: Engine, binary: &Path, options: &ClusterOptions) -> Result<Self, HarnessError> {
-        let free = || free_address().map_err(HarnessError::io("find a free port"));
-        let mut places = Vec::new();
-        for _ in NAMES {
-            places.push(NodePorts { client: free()?, peer: free()?, admin: free()? });
+        let mut specs = Vec::new();
+        for name in NAMES {
+            let ports = NodeSpec::on_free_ports().map_err(HarnessError::io("find a free port"))?;
+            specs.push(NodeSpec { name: Some(name.to_owned()), ..ports });
         }
-        let project = Project::create(engine, binary, options, &places)?;
+        let project = Project::create(engine, binary, options, &specs)?;
         let mut nodes = Vec::new();
-        for (name, ports) in NAMES.iter().zip(places) {
+        for (name, spec) in NAMES.iter().zip(specs) {
             let id = project.container(name)?;
             let network = project.engine().inspect(&id)?.attachment(&id)?;
-            nodes.push(Node { id, ports, network, is_cut: false });
+            nodes.push(Node { id, spec, network, is_cut: false });
         }
         Ok(Self { nodes, project })
     }
@@ -74,10 +75,8 @@ impl Containers {
 }
 
 impl Runner for Containers {
-    fn place(&mut self, at: usize) -> Result<Place, HarnessError> {
-        let NodePorts { client, peer, admin } = self.node(at)?.ports;
-        let name = NAMES.get(at).copied().unwrap_or_default().to_owned();
-        Ok(Place { name, client, peer, admin, advertised: None })
+    fn place(&mut self, at: usize) -> Result<SupervisedNode, HarnessError> {
+        Ok(SupervisedNode::new(self.node(at)?.spec.clone(), None))
     }
 
     fn start(&mut self, at: usize, node: &SupervisedNode, files: &Files) -> Result<Box<dyn Life>, HarnessError> {

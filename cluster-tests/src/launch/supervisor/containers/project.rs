@@ -8,7 +8,6 @@
 //!
 //! The second file is JSON, which is valid YAML.
 
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -18,6 +17,7 @@ use super::super::options::ClusterOptions;
 use super::engine::{Engine, run};
 use super::guard::Guard;
 use crate::error::HarnessError;
+use crate::launch::NodeSpec;
 
 /// The services of `docker-compose.yml`.
 pub(super) const NAMES: [&str; 3] = ["n1", "n2", "n3"];
@@ -25,14 +25,6 @@ pub(super) const NAMES: [&str; 3] = ["n1", "n2", "n3"];
 const PEER_PORT: u16 = 7401;
 /// The path of the log folder inside a container.
 const MOUNT: &str = "/audit";
-
-/// Addresses at which this machine reaches a node.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct NodePorts {
-    pub(super) client: SocketAddr,
-    pub(super) peer: SocketAddr,
-    pub(super) admin: SocketAddr,
-}
 
 /// The docker-compose project of one cluster. Dropping it removes the containers, the image, the network and the
 /// volumes.
@@ -52,7 +44,7 @@ impl Project {
         engine: Engine,
         binary: &Path,
         options: &ClusterOptions,
-        ports: &[NodePorts],
+        ports: &[NodeSpec],
     ) -> Result<Self, HarnessError> {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap_or(Path::new("/"));
         let at = |path: &Path| path.canonicalize().map_err(HarnessError::io(format!("find {}", path.display())));
@@ -109,7 +101,7 @@ pub(super) fn audit_link(name: &str) -> String {
 
 /// A unique project name. The name includes the pid of the harness, and a port that no other cluster of the harness
 /// uses.
-fn project_name(ports: &[NodePorts]) -> String {
+fn project_name(ports: &[NodeSpec]) -> String {
     let first = ports.first().map(|ports| ports.client.port()).unwrap_or_default();
     format!("broky-chaos-{}-{first}", std::process::id())
 }
@@ -119,7 +111,7 @@ fn environment(
     name: &str,
     binary: &Path,
     (memory, workers): (&str, u16),
-    ports: &[NodePorts],
+    ports: &[NodeSpec],
 ) -> Vec<(String, PathBuf)> {
     let fixed = [
         ("COMPOSE_PROJECT_NAME", Path::new(name)),
@@ -141,10 +133,10 @@ fn environment(
 
 /// The text of the second compose file, with the differences from `docker-compose.yml`. `audits` is the folder for
 /// audit files.
-fn override_text(ports: &[NodePorts], vbuckets: u32, audits: &Path) -> String {
+fn override_text(ports: &[NodeSpec], vbuckets: u32, audits: &Path) -> String {
     // Double each `$`, because docker-compose would take it for the start of a variable.
     let source = audits.display().to_string().replace('$', "$$");
-    let service = |(name, ports): (&&str, &NodePorts)| {
+    let service = |(name, ports): (&&str, &NodeSpec)| {
         let audit = format!("{MOUNT}/{}", audit_link(name));
         let command = ["serve", "--events=false", "--vbuckets", &vbuckets.to_string(), "--audit", &audit];
         let volume = json!({"type": "bind", "source": source, "target": MOUNT});
@@ -158,13 +150,14 @@ fn override_text(ports: &[NodePorts], vbuckets: u32, audits: &Path) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::net::Ipv4Addr;
+    use std::net::{Ipv4Addr, SocketAddr};
 
     use super::*;
 
-    fn ports() -> Vec<NodePorts> {
+    fn ports() -> Vec<NodeSpec> {
         let at = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-        let node = |first| NodePorts { client: at(first), peer: at(first + 1), admin: at(first + 2) };
+        let node =
+            |first| NodeSpec { client: at(first), peer: at(first + 1), admin: at(first + 2), ..NodeSpec::default() };
         [100, 200, 300].map(node).into()
     }
 
