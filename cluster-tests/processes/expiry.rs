@@ -1,12 +1,13 @@
 //! Tests of messages with a time to live: `push --ttl`.
 
+use crate::lines::sorted_lines;
 use crate::node::ServedNode;
 use crate::process::{run, until};
 
-/// All messages that a new subscription gets.
-fn messages(node: &ServedNode, from: &str) -> String {
+/// All messages that a new subscription gets, sorted, because different keys have no order.
+fn messages(node: &ServedNode, from: &str) -> Vec<String> {
     let args = ["sub", "k*", "--quiet", "--from", from, "--until-end", "--server", &node.address];
-    run(&args).with_code(0).text()
+    sorted_lines(&run(&args).with_code(0).text())
 }
 
 fn push(node: &ServedNode, flags: &[&str], line: &str) {
@@ -22,7 +23,7 @@ fn group_hands_out_no_expired_message() {
     assert_eq!(member.wait().with_code(0).stdout, b"first\n");
     push(&node, &["k1", "--ttl", "3s"], "short\n");
     push(&node, &["k2"], "unlimited\n");
-    until("the message has expired", || (messages(&node, "earliest") == "first\nunlimited\n").then_some(()));
+    until("the message has expired", || (messages(&node, "earliest") == ["first", "unlimited"]).then_some(()));
     let member = node.run(&["sub", "k*", "--group", "g", "--count", "1"]);
     assert_eq!(member.wait().with_code(0).stdout, b"unlimited\n");
     until("the group shows the expired message", || {
@@ -39,7 +40,7 @@ fn expired_messages_and_values_are_not_delivered() {
     push(&node, &["k2", "--ttl", "1h", "--retain"], "long\n");
     push(&node, &["k3"], "unlimited\n");
     until("the first message has expired", || {
-        (messages(&node, "earliest") == "long\nunlimited\n" && messages(&node, "latest") == "long\n").then_some(())
+        (messages(&node, "earliest") == ["long", "unlimited"] && messages(&node, "latest") == ["long"]).then_some(())
     });
     node.stop();
 }

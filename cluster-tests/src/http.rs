@@ -89,7 +89,8 @@ impl EventStream {
             let mut line = String::new();
             in_time("an event", self.lines.read_line(&mut line)).await.ok()?;
             let line = line.strip_suffix('\n')?;
-            assert!(!line.contains(['\r', '\0']), "a browser would read this differently: {line:?}");
+            // Unoptimized, one search for both characters takes most of the time of a test with large events.
+            assert!(!line.contains('\r') && !line.contains('\0'), "a browser would read this differently: {line:?}");
             match line.split_once(": ") {
                 Some(("id", value)) => id = Some(value.to_owned()),
                 Some(("data", value)) => data.push_str(value),

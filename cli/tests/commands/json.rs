@@ -1,6 +1,7 @@
 //! Tests of `sub --format json`.
 
 use broky_client::{Client, Message};
+use broky_cluster_tests::launch::VBUCKETS;
 use serde_json::{Value, json};
 
 use crate::node::ServedNode;
@@ -37,7 +38,7 @@ fn every_field_is_written() {
     // The time is also there as a string, because jq and JavaScript round such a large number.
     assert_eq!(take("ts_broker_text"), ts_broker.to_string());
     assert!(take("offset").as_u64().unwrap() < 1 << 53, "jq and JavaScript read an offset exactly");
-    assert!(vbucket.as_u64().unwrap() < 1024, "{vbucket}");
+    assert!(vbucket.as_u64().unwrap() < u64::from(VBUCKETS), "{vbucket}");
     assert!(epoch.as_u64().unwrap() > 0, "{epoch}");
     assert_eq!(uid.as_str().unwrap().len(), 27, "a KSUID in its own alphabet: {uid}");
     assert_eq!(

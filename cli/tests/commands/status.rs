@@ -2,6 +2,7 @@
 
 use std::fs::File;
 
+use broky_cluster_tests::launch::VBUCKETS;
 use serde_json::Value;
 
 use crate::cluster::Cluster;
@@ -41,7 +42,7 @@ fn status_as_json_is_one_object() {
     let status: Value = serde_json::from_slice(&out).unwrap();
     assert_eq!(status["address"], node.address);
     assert_eq!(status["cluster_id"].as_str().unwrap().len(), 32);
-    assert_eq!(status["vbuckets_led"], 1024);
+    assert_eq!(status["vbuckets_led"], VBUCKETS);
     node.stop();
 }
 

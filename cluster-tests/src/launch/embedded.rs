@@ -10,7 +10,7 @@ use broky_proto::id::VBucketCount;
 use broky_ring::lineage;
 
 use super::cluster::founders;
-use super::{NodeSpec, free_address};
+use super::{NodeSpec, VBUCKETS, free_address};
 use crate::http::get;
 use crate::metrics::Metrics;
 use crate::turns;
@@ -33,19 +33,22 @@ const LEFTOVERS: [&str; 6] = [
 pub struct TestNode(Option<Node>);
 
 impl TestNode {
-    /// Starts a node with this number of workers.
+    /// Starts a node with this number of workers, and with [`VBUCKETS`].
     #[must_use]
     pub fn start(workers: u16) -> Self {
-        Self::start_with(workers, |_| ())
+        Self::start_with(workers, use_few_vbuckets)
     }
 
     /// Starts a node whose clients outlive it. No other test gets its client port after its stop.
     #[must_use]
     pub fn start_on_own_port(workers: u16) -> Self {
-        Self::start_with(workers, |config| config.listen = free_address().unwrap())
+        Self::start_with(workers, |config| {
+            use_few_vbuckets(config);
+            config.listen = free_address().unwrap();
+        })
     }
 
-    /// Starts a node with changed settings, when the test has its turn ([`turns`]).
+    /// Starts a node with changed settings and the default number of vbuckets, when the test has its turn ([`turns`]).
     #[must_use]
     pub fn start_with(workers: u16, change: impl FnOnce(&mut NodeConfig)) -> Self {
         let spec = NodeSpec { name: Some("test".to_owned()), workers: Some(workers), ..NodeSpec::default() };
@@ -138,6 +141,11 @@ impl Drop for TestNode {
             std::thread::spawn(|| drop(node));
         }
     }
+}
+
+/// Gives a node [`VBUCKETS`], so that it starts faster.
+pub fn use_few_vbuckets(config: &mut NodeConfig) {
+    config.vbuckets = VBucketCount::new(VBUCKETS).unwrap();
 }
 
 /// The settings of a node with this name, these addresses, and this cluster. Flags and folders do not apply.

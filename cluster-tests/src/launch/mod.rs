@@ -17,4 +17,4 @@ mod spec;
 pub mod supervisor;
 
 pub use self::child::Child;
-pub use self::spec::{NodeSpec, free_address};
+pub use self::spec::{NodeSpec, VBUCKETS, free_address};

@@ -4,12 +4,12 @@
 
 use std::process::Command;
 
-use super::{NodeSpec, free_address};
-use crate::program::lines::sorted_lines;
 use broky_client::Client;
 use serde_json::Value;
 
+use super::{NodeSpec, VBUCKETS, free_address};
 use crate::program::admin::{is_ok, report};
+use crate::program::lines::sorted_lines;
 use crate::program::process::{DEADLINE, Ended, Process, Signal, command, command_after, run, until};
 
 /// Returns an address with a free port. The system never assigns this port to another process by itself.
@@ -17,11 +17,13 @@ pub fn free() -> String {
     free_address().unwrap().to_string()
 }
 
-/// Describes a node with default settings and these flags.
+/// Describes a node with these flags and [`VBUCKETS`]. With `--memory` or `--data-dir`, it has the default number of
+/// vbuckets, because they take room in both.
 ///
 /// No later node gets its ports, so the clients of a dead node never reach the node of another test.
 pub fn lone_node(flags: &[&str]) -> NodeSpec {
-    NodeSpec::on_free_ports().unwrap().with(flags)
+    let tests_room = flags.iter().any(|flag| flag.starts_with("--memory") || flag.starts_with("--data-dir"));
+    NodeSpec { vbuckets: (!tests_room).then_some(VBUCKETS), ..NodeSpec::on_free_ports().unwrap() }.with(flags)
 }
 
 /// Describes a node with little memory and few vbuckets. Its ports are known before its start.

@@ -7,6 +7,9 @@ use std::sync::{LazyLock, Mutex};
 
 use broky_node::Ports;
 
+/// The vbuckets of a test's lone node. Unoptimized, a node with the default of 1,024 takes three times the CPU to start.
+pub const VBUCKETS: u32 = 64;
+
 /// The settings of a node process. With `None`, the node uses its own default.
 #[derive(Clone, Debug)]
 pub struct NodeSpec {

@@ -2,6 +2,7 @@
 
 use broky_cluster_tests::grpc::Connection;
 use broky_cluster_tests::http::{exchange, get, send};
+use broky_cluster_tests::launch::VBUCKETS;
 use broky_cluster_tests::metrics::Metrics;
 use broky_cluster_tests::with_one_and_three_workers;
 use http::StatusCode;
@@ -107,7 +108,7 @@ async fn scrapes_at_the_same_time_all_parse(workers: u16) {
     for answer in answers {
         assert_eq!(answer.status, 200);
         let metrics = Metrics::parse(&answer.body).unwrap();
-        assert_eq!(metrics.get("broky_vbuckets_led"), 1024.0);
+        assert_eq!(metrics.get("broky_vbuckets_led"), f64::from(VBUCKETS));
     }
     drop(silent);
     victim.assert_unharmed().await;

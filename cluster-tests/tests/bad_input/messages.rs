@@ -1,6 +1,7 @@
 //! Requests with bytes that no encoder produces. When a message is broken, the node rejects only this message. When the
 //! request itself is broken, the node rejects the whole request.
 
+use broky_cluster_tests::launch::VBUCKETS;
 use broky_cluster_tests::launch::embedded::TestNode;
 use broky_cluster_tests::wire::{FIXED32, FIXED64, GROUP, LEN, VARINT, Wire};
 use broky_cluster_tests::with_one_and_three_workers;
@@ -184,7 +185,7 @@ async fn last_value_of_a_field_wins(workers: u16) {
     assert_eq!(&got.headers["name"][..], b"b");
     // The node computes the vbucket and the checksum from the last values.
     assert_eq!(got.crc32, crc32fast::hash(b"partition btwicepayload b"));
-    assert_eq!(got.vbucket, crc32fast::hash(b"partition b") >> 22);
+    assert_eq!(got.vbucket, crc32fast::hash(b"partition b") >> (32 - VBUCKETS.ilog2()));
     victim.assert_unharmed().await;
 }
 

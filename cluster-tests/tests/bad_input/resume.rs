@@ -1,6 +1,7 @@
 //! Forged resume positions.
 
 use broky_cluster_tests::grpc::{Call, Connection};
+use broky_cluster_tests::launch::VBUCKETS;
 use broky_cluster_tests::with_one_and_three_workers;
 use broky_proto::v1::subscribe_request::Request;
 use broky_proto::v1::{Cursor, Delivery, ErrorCode, Open, Resume, Start, SubscribeRequest, start};
@@ -57,7 +58,7 @@ async fn positions_that_never_were_are_ahead(workers: u16) {
         Cursor { offset: u64::MAX, ..real },
         Cursor { offset: 1 << 63, ..real },
         Cursor { lineage: u64::MAX, ..real },
-        Cursor { vbucket: 1024, ..real },
+        Cursor { vbucket: VBUCKETS, ..real },
         Cursor { vbucket: 65_536, ..real },
         Cursor { vbucket: u32::MAX, ..real },
     ] {

@@ -3,6 +3,7 @@
 use broky_client::Message;
 use broky_cluster_tests::grpc::{Call, Connection};
 use broky_cluster_tests::http::get;
+use broky_cluster_tests::launch::VBUCKETS;
 use broky_cluster_tests::launch::embedded::TestNode;
 use broky_cluster_tests::metrics::Metrics;
 use broky_cluster_tests::wire::{Wire, framed};
@@ -103,7 +104,7 @@ async fn metrics_count_what_was_done(workers: u16) {
     assert_eq!(during.get("broky_push_messages_total") - before.get("broky_push_messages_total"), 2.0);
     assert_eq!(during.get("broky_delivery_messages_total") - before.get("broky_delivery_messages_total"), 2.0);
     assert_eq!(during.get("broky_delivery_subscriptions"), 1.0);
-    assert_eq!(during.get("broky_vbuckets_led"), 1024.0);
+    assert_eq!(during.get("broky_vbuckets_led"), f64::from(VBUCKETS));
     assert!(during.get("broky_connections_open") >= 1.0);
     assert!(before.names().all(|name| name.starts_with("broky_")));
     client.close().await;
@@ -123,7 +124,7 @@ async fn status_and_probes_answer(workers: u16) {
     Metrics::parse(&metrics.body).unwrap();
     let status = get(node.admin(), "/status").await;
     let status: serde_json::Value = serde_json::from_str(&status.body).unwrap();
-    assert_eq!((&status["workers"], &status["vbuckets_led"]), (&workers.into(), &1024.into()));
+    assert_eq!((&status["workers"], &status["vbuckets_led"]), (&workers.into(), &VBUCKETS.into()));
     assert_eq!(status["address"], node.address().to_string());
     node.stop().await;
 }
