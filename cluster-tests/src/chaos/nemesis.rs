@@ -7,7 +7,7 @@ use super::arena::Arena;
 use crate::error::HarnessError;
 use crate::history::{Continue, Event, Exit, Fault, FaultOutcome, FaultPhase, Pid, Spawn, Stop};
 use crate::journal::Journal;
-use crate::supervisor::SupervisedNode;
+use crate::launch::supervisor::SupervisedNode;
 
 const SIGKILL: i32 = 9;
 /// Time limit for the cluster to forget a stopped node.
@@ -203,7 +203,7 @@ impl Arena {
         self.stop(at).await?;
         self.retired.insert(at);
         let name = self.cluster.node(at)?.name.clone();
-        let others: Vec<_> = self.cluster.running().map(|(_, node)| node.admin).collect();
+        let others: Vec<_> = self.cluster.running().map(|(_, node)| node.spec.admin).collect();
         let mut last = HarnessError::answer(format!("forget {name}"), "no node runs");
         let deadline = Instant::now() + FORGET_LIMIT;
         // The cluster refuses to forget the node until it has detected that the node is down. So retry the request.

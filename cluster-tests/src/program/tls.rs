@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use super::folder::folder;
-use super::node::ServedNode;
 use super::process::{Ended, Process, run};
+use crate::launch::node::ServedNode;
 
 /// A folder with the certificates of the node `n1` and of the clients `app` and `ops`.
 pub struct Folder(PathBuf);
@@ -48,6 +48,13 @@ impl Folder {
         }
         Process::start(&mut command).finish(input.as_bytes())
     }
+}
+
+/// Runs `broky token`. Returns the token, and its whole line for the access file.
+pub fn new_token() -> (String, String) {
+    let printed = run(&["token"]).with_code(0).text();
+    let (token, line) = printed.split_once('\n').unwrap();
+    (token.to_owned(), line.to_owned())
 }
 
 /// Fails unless the process has failed, and its stderr has these words.

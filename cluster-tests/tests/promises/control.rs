@@ -3,8 +3,9 @@
 use broky_client::Message;
 use broky_cluster_tests::grpc::{Call, Connection};
 use broky_cluster_tests::http::get;
+use broky_cluster_tests::launch::VBUCKETS;
+use broky_cluster_tests::launch::embedded::TestNode;
 use broky_cluster_tests::metrics::Metrics;
-use broky_cluster_tests::node::TestNode;
 use broky_cluster_tests::wire::{Wire, framed};
 use broky_cluster_tests::with_one_and_three_workers;
 use broky_proto::id::VBucketCount;
@@ -98,13 +99,12 @@ async fn metrics_count_what_was_done(workers: u16) {
     let client = node.client().await;
     let mut subscription = client.subscribe(broky_client::SubscribeOptions::new(["*"])).await.unwrap();
     client.push(&[Message::new("a", "x"), Message::new("b", "y")]).await.unwrap();
-    let mut ledger = broky_cluster_tests::ledger::Ledger::new();
-    ledger.read(&mut subscription, 2).await;
+    broky_cluster_tests::ledger::Ledger::of(&mut subscription, 2).await;
     let during = node.metrics().await;
     assert_eq!(during.get("broky_push_messages_total") - before.get("broky_push_messages_total"), 2.0);
     assert_eq!(during.get("broky_delivery_messages_total") - before.get("broky_delivery_messages_total"), 2.0);
     assert_eq!(during.get("broky_delivery_subscriptions"), 1.0);
-    assert_eq!(during.get("broky_vbuckets_led"), 1024.0);
+    assert_eq!(during.get("broky_vbuckets_led"), f64::from(VBUCKETS));
     assert!(during.get("broky_connections_open") >= 1.0);
     assert!(before.names().all(|name| name.starts_with("broky_")));
     client.close().await;
@@ -124,7 +124,7 @@ async fn status_and_probes_answer(workers: u16) {
     Metrics::parse(&metrics.body).unwrap();
     let status = get(node.admin(), "/status").await;
     let status: serde_json::Value = serde_json::from_str(&status.body).unwrap();
-    assert_eq!((&status["workers"], &status["vbuckets_led"]), (&workers.into(), &1024.into()));
+    assert_eq!((&status["workers"], &status["vbuckets_led"]), (&workers.into(), &VBUCKETS.into()));
     assert_eq!(status["address"], node.address().to_string());
     node.stop().await;
 }

@@ -1,8 +1,8 @@
 //! A node without a disk restarts. It forms a new cluster, because its memory is lost.
 
 use broky_client::{Message, Start, SubscribeError, SubscribeOptions};
+use broky_cluster_tests::launch::embedded::{TestNode, client_of};
 use broky_cluster_tests::ledger::Ledger;
-use broky_cluster_tests::node::{TestNode, client_of};
 use broky_cluster_tests::relay::Relay;
 use broky_cluster_tests::wait::in_time;
 use broky_cluster_tests::with_one_and_three_workers;
@@ -52,8 +52,7 @@ async fn subscriber_is_refused_by_the_new_node_and_may_restart(workers: u16) {
     let client = client_of(relay.address()).await;
     let mut subscription = client.subscribe(SubscribeOptions::new(["*"])).await.unwrap();
     client.push(&[Message::new("k", "old")]).await.unwrap();
-    let mut ledger = Ledger::new();
-    ledger.read(&mut subscription, 1).await;
+    Ledger::of(&mut subscription, 1).await;
     let replacement = TestNode::start(workers);
     relay.lead_to(replacement.address());
     node.stop().await;
@@ -64,8 +63,7 @@ async fn subscriber_is_refused_by_the_new_node_and_may_restart(workers: u16) {
     let fresh = client_of(relay.address()).await;
     fresh.push(&[Message::new("k", "new")]).await.unwrap();
     subscription.restart(Start::Earliest).await.unwrap();
-    let mut ledger = Ledger::new();
-    ledger.read(&mut subscription, 1).await;
+    let ledger = Ledger::of(&mut subscription, 1).await;
     assert_eq!(ledger.payloads(), [b"new"]);
     client.close().await;
     fresh.close().await;

@@ -1,8 +1,8 @@
 //! The start of a subscription: live, at the earliest message, or at the position of an earlier subscription.
 
 use broky_client::{Client, GapReason, Message, ResumeToken, Start, SubscribeError, SubscribeOptions};
+use broky_cluster_tests::launch::embedded::TestNode;
 use broky_cluster_tests::ledger::Ledger;
-use broky_cluster_tests::node::TestNode;
 use broky_cluster_tests::wait::in_time;
 use broky_cluster_tests::with_one_and_three_workers;
 use broky_proto::resume::{decode_token, encode_token};
@@ -49,8 +49,7 @@ fn numbers(ledger: &Ledger) -> Vec<u32> {
 /// Reads `count` messages from a new subscription. Also returns the position after them.
 async fn read(client: &Client, options: SubscribeOptions, count: u64) -> (Ledger, ResumeToken) {
     let mut subscription = client.subscribe(options).await.unwrap();
-    let mut ledger = Ledger::new();
-    ledger.read(&mut subscription, count).await;
+    let ledger = Ledger::of(&mut subscription, count).await;
     (ledger, subscription.resume_token().unwrap())
 }
 
@@ -60,8 +59,7 @@ async fn live_begins_with_what_is_committed_after_the_confirmation(workers: u16)
     push(&client, 0..100).await;
     let mut subscription = client.subscribe(all()).await.unwrap();
     push(&client, 100..200).await;
-    let mut ledger = Ledger::new();
-    ledger.read(&mut subscription, 100).await;
+    let ledger = Ledger::of(&mut subscription, 100).await;
     assert_eq!(numbers(&ledger), (100..200).collect::<Vec<_>>());
     client.close().await;
     node.stop().await;

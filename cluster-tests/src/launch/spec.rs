@@ -1,7 +1,4 @@
 //! Describes a node process, and builds its `broky serve` command line.
-//!
-//! The supervisor and the tests of the `broky` command start every node from a [`NodeSpec`]. The caller chooses the
-//! binary, and may wrap it in a shell or a container. All fixed ports of a process come from [`free_address`].
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -9,6 +6,9 @@ use std::path::PathBuf;
 use std::sync::{LazyLock, Mutex};
 
 use broky_node::Ports;
+
+/// The vbuckets of a test's lone node. Unoptimized, a node with the default of 1,024 takes three times the CPU to start.
+pub const VBUCKETS: u32 = 64;
 
 /// The settings of a node process. With `None`, the node uses its own default.
 #[derive(Clone, Debug)]
