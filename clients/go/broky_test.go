@@ -184,12 +184,17 @@ type tightNode struct {
 	isFull     atomic.Bool
 	isTaken    atomic.Bool
 	joins      atomic.Int32
+	creations  atomic.Int32
 	extendedMs atomic.Int64
 	hasHurried atomic.Bool
 }
 
 func (n *tightNode) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	switch verb := path.Base(r.URL.Path); {
+	verb := path.Base(r.URL.Path)
+	if verb == "create" {
+		n.creations.Add(1)
+	}
+	switch {
 	case n.isFull.Load() && n.joins.Load() > 0:
 		n.refuse(w)
 	case verb == "join":
@@ -261,10 +266,9 @@ func TestBusyWorkerKeepsItsStreamThroughOtherFailures(t *testing.T) {
 	for name, body := range map[string]string{"node": `{"code":"OVERLOADED","reason":"too many reads","retry":true}`, "proxy": ""} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			var refusals atomic.Int32
 			node := &tightNode{}
 			node.refuse = func(w http.ResponseWriter) {
-				node.isFull.Store(refusals.Add(1) < busyRefusalsMax+3)
+				node.isFull.Store(node.creations.Load() < busyRefusalsMax+3)
 				http.Error(w, body, http.StatusServiceUnavailable)
 			}
 			client := startWorker(t, node)

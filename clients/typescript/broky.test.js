@@ -83,7 +83,7 @@ for (const [cause, refuse] of Object.entries(OTHER_FAILURES)) {
   test(`a busy worker keeps its stream while calls fail because of ${cause}`, async (t) => {
     let refusals = 0;
     const node = await startWorker(t, (response) => {
-      node.isFull = ++refusals < 10;
+      if (response.req.url.includes("/create")) node.isFull = ++refusals < 10;
       refuse(response);
     }, false);
     await until("the worker has joined, and has the job", () => node.isTaken && node.joins === 1);
