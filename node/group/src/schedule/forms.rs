@@ -220,7 +220,7 @@ mod tests {
     fn warning_appears_exactly_when_cron_runs_on_other_days() {
         let days_of = |expression: &str| -> Vec<bool> {
             let cron = parse_cron(&stored(expression, "").unwrap()[0], Year::Disallowed).unwrap();
-            let midnight = |days| Timestamp::from_second(days * 86_400).unwrap().to_zoned_datetime(TimeZone::UTC);
+            let midnight = |days: i64| Timestamp::from_second(days * 86_400).unwrap().to_zoned_datetime(TimeZone::UTC);
             (0..90).map(|days| cron.is_time_matching(&midnight(days)).unwrap()).collect()
         };
         for day in ["*", "*,1", "1,*", "*/1", "*/2", "*/9,2", "1/2", "1-7", "1-31", "L"] {
