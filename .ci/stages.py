@@ -94,6 +94,8 @@ TABLE = [
     Stage("demo", GATE, STRAINS, "the README's demo, and one with four workers",
           f"{from_readme('cargo run --release -- demo')}; {BROKY} demo README.md --workers 4 --lines 500000",
           needs=("build-release",), locks="release"),
+    # `cargo run` would compile the program again, because the tests enable more features of its libraries.
+    Stage("quick-look", GATE, STRAINS, "the demo without optimization", "target/debug/broky demo", needs=("clippy",), locks="debug"),
     Stage("build-wheel", (), COMPUTES, "the Python client for manylinux, with clippy and without optimization",
           f"scripts/build-wheel --dev --out {WHEEL}",
           tools=("wheels",), locks="python", variables=CLIPPY),
