@@ -102,9 +102,16 @@ def works_of(text: str) -> list[str]:
     return text.split(",")
 
 
+class SlowBroker(Broker):
+    """Under callgrind, three nodes can take more than a minute to become a cluster."""
+
+    def start(self, seconds: float = PATIENCE_SECONDS) -> None:
+        super().start(seconds)
+
+
 def measure(shape: str, work: str, options: argparse.Namespace) -> dict[str, dict[str, float]]:
     """The counts of each side for one message."""
-    broker = Broker(f"broky-{shape}", options)
+    broker = SlowBroker(f"broky-{shape}", options)
     profiles = {name: broker.folder / f"{shape}-{work}-{name}" for name in (*(node.name for node in broker.nodes), "client")}
     for node in broker.nodes:
         node.wrapper = callgrind(profiles[node.name])
