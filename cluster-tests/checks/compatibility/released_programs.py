@@ -42,6 +42,7 @@ edition = "2024"
 [dependencies]
 broky-client = {{ path = "{ROOT / 'clients/rust'}" }}
 futures-util = "0.3"
+rustix = {{ version = "1", features = ["process"] }}
 serde_json = "1"
 tokio = {{ version = "1", features = ["macros", "rt-multi-thread", "time"] }}
 """
