@@ -124,7 +124,7 @@ class Release:
         hello = self.rust_programs / "hello"
         with Cluster(self.binary, size=1) as cluster:
             said = subprocess.check_output([hello, *cluster.clients], text=True, timeout=60)
-        assert "one chair" in said, f"the example prints {said!r}"
+        assert str(list(b"one chair")) in said, f"the example prints {said!r}"
         return "the release's examples compile, and one gets its message"
 
     def workers(self) -> str:
