@@ -27,8 +27,10 @@ impl Level {
     pub const RETRY_KEYS: Self = Self(7);
     /// 0.6.0: queues can be fair, and users can have shares of the memory.
     pub const SHARING: Self = Self(8);
+    /// 0.7.0: the cluster's state records its losses.
+    pub const LOSSES: Self = Self(9);
     /// The level of this program.
-    pub const CURRENT: Self = Self::SHARING;
+    pub const CURRENT: Self = Self::LOSSES;
 }
 
 impl fmt::Display for Level {
