@@ -31,6 +31,8 @@ x-node: &node
   # whatever the exit code is. A node that was replaced or removed knows that from its data directory: it ends with 77 at
   # once and leaves its replacement alone. Without BROKY_DATA_DIR it would take the name back.
   restart: unless-stopped
+  # A node uses this limit, such as 2g, and stays below it. With 0, there is no limit, and BROKY_MEMORY sizes the node.
+  mem_limit: ${MEMORY_LIMIT:-0}
   # Enough to save 14 GiB at 50 MiB/s. Docker waits only until the node has ended.
   stop_grace_period: 5m
   read_only: true
@@ -51,7 +53,7 @@ x-environment: &environment
   BROKY_EXPECT: "3"
   BROKY_DATA_DIR: /data
   BROKY_SAVE_ON_STOP: ${BROKY_SAVE_ON_STOP:-true}
-  BROKY_MEMORY: ${BROKY_MEMORY:-256MiB}
+  BROKY_MEMORY: ${BROKY_MEMORY:-}
   BROKY_WORKERS: ${BROKY_WORKERS:-}
   BROKY_SHARDS: ${BROKY_SHARDS:-}
   # The network between the containers is theirs alone, and ports are published for this machine alone.

@@ -14,6 +14,7 @@ CHECKS = {
     "python": "clients/python.sh",
     "workers": "clients/workers.py",
     "accept": "cluster/accept.py",
+    "cgroups": "cluster/cgroups.py",
     "connections": "cluster/connections.py",
     "crowd": "cluster/crowd.py",
     "floods": "cluster/floods.py",

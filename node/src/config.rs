@@ -47,8 +47,11 @@ pub struct NodeConfig {
     /// memory, slow and resuming subscribers miss fewer messages.
     pub memory_bytes: usize,
     /// Memory for the connections of clients and their calls, in bytes. Default: half of the memory that the machine or
-    /// the container has beside `memory_bytes`.
+    /// the container has beside `memory_bytes`, or a third of a container.
     pub connection_bytes: Option<usize>,
+    /// Returns the allocator's free memory to the system. With it, the node keeps its whole process below one limit.
+    /// Default: none, for a node that shares its process.
+    pub release_memory: Option<fn()>,
     /// The longest encoded message that the node accepts, in bytes. Default: 1 MiB. With a higher limit, one message
     /// can delay others for longer.
     pub message_bytes_max: usize,
@@ -141,6 +144,7 @@ impl NodeConfig {
             advertise: None,
             memory_bytes: Self::MEMORY_BYTES_DEFAULT,
             connection_bytes: None,
+            release_memory: None,
             message_bytes_max: MESSAGE_BYTES_MAX,
             vbuckets: VBucketCount::DEFAULT,
             join: Vec::new(),
@@ -176,8 +180,9 @@ impl NodeConfig {
 
     /// The limit for the memory of client connections.
     pub(crate) fn connection_bytes(&self) -> usize {
-        let default =
-            || MemoryLimit::current().map_or(self.memory_bytes, |limit| limit.spare_bytes(self.memory_bytes) / 2);
+        let default = || {
+            MemoryLimit::current().map_or(self.memory_bytes, |limit| limit.default_for_connections(self.memory_bytes))
+        };
         self.connection_bytes.unwrap_or_else(default).max(Self::CONNECTION_BYTES_MIN)
     }
 

@@ -28,6 +28,7 @@ mod log;
 mod node;
 pub mod platform;
 mod ports;
+mod process_memory;
 mod ready;
 mod saved;
 mod shell;

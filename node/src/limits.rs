@@ -3,6 +3,9 @@
 //! A container's memory limit is that of its control group (cgroup), version 1 or 2. A cgroup is also bound by the
 //! limits of its ancestors. `ulimit -v` and `-d` limit the memory of a process on any machine. The lowest of these
 //! limits applies.
+//!
+//! A node that is alone in a cgroup with a limit *owns* that limit, and by default uses it all. It shares any other limit with
+//! unknown programs.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,12 +17,14 @@ use crate::config::NodeConfig;
 use crate::platform;
 
 /// The memory that this process may use.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MemoryLimit {
     /// The limit in bytes. When several limits apply, this is the lowest one.
     pub bytes: u64,
     /// Where the limit comes from.
     pub source: LimitSource,
+    /// The folder of the cgroup, if this process owns the limit.
+    own_group: Option<PathBuf>,
 }
 
 /// Where a memory limit comes from.
@@ -39,27 +44,25 @@ impl MemoryLimit {
     pub fn current() -> Option<Self> {
         let read = |path: &Path| fs::read_to_string(path).ok();
         let proc = |name: &str| read(&Path::new("/proc").join(name)).unwrap_or_default();
-        let group = control_group_bytes(&proc("self/cgroup"), &proc("self/mountinfo"), read);
+        let group = control_group(&proc("self/cgroup"), &proc("self/mountinfo"), std::process::id(), read);
         let soft_limit = |resource| getrlimit(resource).current;
         let mapped = soft_limit(Resource::As).map(|bytes| bytes.saturating_sub(UNUSED_ADDRESS_BYTES));
         let process = mapped.into_iter().chain(soft_limit(Resource::Data)).min();
-        let limits = [
-            (platform::memory_bytes(), LimitSource::Machine),
-            (group, LimitSource::ControlGroup),
-            (process, LimitSource::Process),
-        ];
-        let limits = limits.into_iter().filter_map(|(bytes, source)| Some(Self { bytes: bytes?, source }));
-        limits.min_by_key(|limit| limit.bytes)
+        let shared = |bytes: Option<u64>, source| Some(Self { bytes: bytes?, source, own_group: None });
+        let limits =
+            [shared(platform::memory_bytes(), LimitSource::Machine), group, shared(process, LimitSource::Process)];
+        limits.into_iter().flatten().min_by_key(|limit| limit.bytes)
     }
 }
 
 /// The margin that the node subtracts from `ulimit -v` to get its usable memory. That limit also counts address space
 /// that is reserved but never used. A node on two cores reserves 300 MiB in this way.
 const UNUSED_ADDRESS_BYTES: u64 = 350 << 20;
-/// How much memory a busy node usually uses in addition to `--memory`. Measured with a `--memory` of 512 MiB, 32
-/// publishers of 1 MiB messages, one fast subscriber and one stalled subscriber. With one publisher, the extra memory
-/// is 80 MiB.
-const BUSY_BYTES: u64 = 150 << 20;
+/// The least memory that the default `--memory` leaves of a limit that the node owns, and of one that it shares.
+const OWN_REST_BYTES: u64 = 48 << 20;
+const SHARED_REST_BYTES: u64 = 150 << 20;
+/// The fixed part of the process' limit, when that follows from `--memory`.
+const PROCESS_BYTES: usize = 256 << 20;
 /// The fixed part of a node's minimum memory overhead. With a full log, a node needs `--memory`, a further sixteenth of
 /// `--memory`, and this many bytes.
 ///
@@ -68,42 +71,59 @@ const BUSY_BYTES: u64 = 150 << 20;
 const FULL_BYTES: u64 = 16 << 20;
 
 impl MemoryLimit {
-    /// Estimates the largest `--memory`, in bytes, with which a busy node stays below this limit.
-    ///
-    /// The estimate is the limit minus the node's overhead: 150 MiB, or more for limits above about 2 GiB. A small node
-    /// has less overhead, so the estimate is never below a third of the limit.
+    /// The largest `--memory` that leaves the rest of the process enough room under a light load, in bytes. That is seven eighths
+    /// of a large limit, and at least a third of a small one.
     #[must_use]
-    pub fn most_for_messages(self) -> usize {
-        let share = self.bytes.saturating_sub(BUSY_BYTES);
-        // The largest `--memory` that `has_room_for` accepts: solve `memory * 17 / 16 + FULL_BYTES = limit`. For limits
-        // above about 2 GiB, the result is smaller than `share`.
-        let fitting = self.bytes.saturating_sub(FULL_BYTES) / 17 * 16;
-        let share = share.min(fitting).max(self.bytes / 3);
-        usize::try_from(share).unwrap_or(usize::MAX)
+    pub fn most_for_messages(&self) -> usize {
+        let rest = if self.own_group.is_some() { OWN_REST_BYTES } else { SHARED_REST_BYTES };
+        let most = self.bytes.saturating_sub(rest.max(self.bytes / 8)).max(self.bytes / 3);
+        usize::try_from(most).unwrap_or(usize::MAX)
     }
 
-    /// The default memory for messages: 512 MiB, or less if the memory limit of the process is too low for that.
+    /// The default of `--memory`. Under a shared limit, it is at most 512 MiB.
     #[must_use]
-    pub fn default_for_messages(self) -> usize {
-        self.most_for_messages().min(NodeConfig::MEMORY_BYTES_DEFAULT)
+    pub fn default_for_messages(&self) -> usize {
+        let most = self.most_for_messages();
+        if self.own_group.is_some() { most } else { most.min(NodeConfig::MEMORY_BYTES_DEFAULT) }
     }
 
-    /// The memory that is left beside a full log of `memory_bytes`.
-    pub(crate) fn spare_bytes(self, memory_bytes: usize) -> usize {
-        usize::try_from(self.bytes.saturating_sub(full_bytes(memory_bytes))).unwrap_or(usize::MAX)
+    /// The default of `--connection-memory`: half of the memory beside a full log of `memory_bytes`. Under an own limit, the
+    /// history gives way to connections, so they get at least a third of the limit.
+    pub(crate) fn default_for_connections(&self, memory_bytes: usize) -> usize {
+        let half = self.bytes.saturating_sub(full_bytes(memory_bytes)) / 2;
+        let least = if self.own_group.is_some() { self.bytes / 3 } else { 0 };
+        usize::try_from(half.max(least)).unwrap_or(usize::MAX)
+    }
+
+    pub(crate) fn usable_bytes(&self) -> usize {
+        usize::try_from(self.bytes).unwrap_or(usize::MAX).min(usize::MAX / 2)
+    }
+
+    /// The kernel's memory that counts towards an own limit, and that the kernel cannot reclaim.
+    pub(crate) fn kernel_bytes(&self) -> usize {
+        let Some(group) = self.own_group.as_ref().filter(|group| group.join(LIMIT_FILE_2).exists()) else { return 0 };
+        kernel_bytes(&fs::read_to_string(group.join("memory.stat")).unwrap_or_default())
     }
 
     /// Whether this limit has room for a `--memory` of `memory_bytes`, plus the node's minimum overhead. If not, the
     /// operating system kills the node before its log is full.
     #[must_use]
-    pub fn has_room_for(self, memory_bytes: usize) -> bool {
+    pub fn has_room_for(&self, memory_bytes: usize) -> bool {
         full_bytes(memory_bytes) <= self.bytes
     }
 }
 
-/// The memory that a node with a full log needs in addition to `memory_bytes`.
-pub(crate) fn process_bytes(memory_bytes: usize) -> usize {
-    usize::try_from(full_bytes(memory_bytes)).unwrap_or(usize::MAX) - memory_bytes
+/// The limit of a process with this `--memory`, unless the system allows less. `connection_bytes` count twice, because the clients
+/// of other nodes also need memory here.
+pub(crate) fn process_limit_bytes(memory_bytes: usize, connection_bytes: usize) -> usize {
+    memory_bytes.saturating_add(memory_bytes / 4 + PROCESS_BYTES + 2 * connection_bytes)
+}
+
+/// Adds up the sockets and the other kernel memory in the `memory.stat` of a cgroup of version 2.
+fn kernel_bytes(stat: &str) -> usize {
+    let figures = stat.lines().filter_map(|line| line.split_once(' '));
+    let counted = figures.filter(|(name, _)| ["sock", "slab_unreclaimable", "pagetables"].contains(name));
+    counted.filter_map(|(_, bytes)| bytes.parse::<usize>().ok()).sum()
 }
 
 fn full_bytes(memory_bytes: usize) -> u64 {
@@ -115,16 +135,25 @@ fn full_bytes(memory_bytes: usize) -> u64 {
 pub(crate) static CORES: LazyLock<usize> =
     LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
 
-/// The lowest memory limit of a process's cgroup and its ancestors. The arguments are the contents of
+/// The file with the limit of a cgroup of version 2.
+const LIMIT_FILE_2: &str = "memory.max";
+
+/// The lowest memory limit of a process's cgroup and its ancestors. The first arguments are the contents of
 /// `/proc/self/cgroup` and `/proc/self/mountinfo`.
-fn control_group_bytes(cgroup: &str, mountinfo: &str, read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
+fn control_group(
+    cgroup: &str,
+    mountinfo: &str,
+    process: u32,
+    read: impl Fn(&Path) -> Option<String>,
+) -> Option<MemoryLimit> {
     let mut limits = Vec::new();
+    let mut own = None;
     for line in cgroup.lines() {
         // Each line has the form hierarchy-ID:controllers:path.
         let mut fields = line.splitn(3, ':').skip(1);
         let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { continue };
         let (limit_file, mount) = match controllers {
-            "" => ("memory.max", mounts(mountinfo, "cgroup2", "").next()),
+            "" => (LIMIT_FILE_2, mounts(mountinfo, "cgroup2", "").next()),
             _ if has(controllers, "memory") => ("memory.limit_in_bytes", mounts(mountinfo, "cgroup", "memory").next()),
             _ => continue,
         };
@@ -135,13 +164,27 @@ fn control_group_bytes(cgroup: &str, mountinfo: &str, read: impl Fn(&Path) -> Op
         let groups = group.ancestors().take_while(|group| group.starts_with(&mount_point));
         // Without a limit, cgroup v2 reports "max", which does not parse and is skipped. Cgroup v1 reports a number
         // that exceeds the memory of any machine.
-        limits.extend(groups.filter_map(|group| read(&group.join(limit_file))?.trim().parse::<u64>().ok()));
+        let limit_of = |group: &Path| read(&group.join(limit_file))?.trim().parse::<u64>().ok();
+        limits.extend(groups.filter_map(limit_of));
+        if let Some(bytes) = limit_of(&group)
+            && read(&group.join("cgroup.procs")).is_some_and(|processes| is_alone(process, &processes))
+        {
+            own = Some((bytes, group.clone()));
+        }
         // Version 1 also reports the lowest limit of the parent groups, even if they are not mounted here.
         let stat = read(&group.join("memory.stat")).unwrap_or_default();
         let inherited = stat.lines().find_map(|line| line.strip_prefix("hierarchical_memory_limit "));
         limits.extend(inherited.and_then(|bytes| bytes.trim().parse::<u64>().ok()));
     }
-    limits.into_iter().min()
+    let bytes = limits.into_iter().min()?;
+    let own_group = own.filter(|(own_bytes, _)| *own_bytes == bytes).map(|(_, group)| group);
+    Some(MemoryLimit { bytes, source: LimitSource::ControlGroup, own_group })
+}
+
+/// Whether a cgroup has no other process, except the init of its container. A container's own command also counts as alone, because
+/// health checks come and go.
+fn is_alone(process: u32, processes: &str) -> bool {
+    process == 1 || processes.lines().all(|id| id == "1" || id.parse() == Ok(process))
 }
 
 /// Finds the mounts with the file system type `kind` and the mount option `option`. An empty `option` matches any
@@ -171,11 +214,16 @@ mod tests {
 
     /// The cgroup memory limit, read from a fake file system. `files` has pairs of path and content.
     fn limit(cgroup: &str, mountinfo: &str, files: &[(&str, &str)]) -> Option<u64> {
+        group(cgroup, mountinfo, files).map(|limit| limit.bytes)
+    }
+
+    /// The limit of the process 7.
+    fn group(cgroup: &str, mountinfo: &str, files: &[(&str, &str)]) -> Option<MemoryLimit> {
         let read = |path: &Path| {
             let file = files.iter().find(|(name, _)| Path::new(name) == path);
             file.map(|(_, text)| format!("{text}\n"))
         };
-        control_group_bytes(cgroup, mountinfo, read)
+        control_group(cgroup, mountinfo, 7, read)
     }
 
     #[test]
@@ -211,7 +259,8 @@ mod tests {
 
     #[test]
     fn default_memory_is_512_mib_or_less_under_a_low_limit() {
-        let limit = |mebibytes: u64| MemoryLimit { bytes: mebibytes << 20, source: LimitSource::Machine };
+        let limit =
+            |mebibytes: u64| MemoryLimit { bytes: mebibytes << 20, source: LimitSource::Machine, own_group: None };
         let default = |mebibytes| limit(mebibytes).default_for_messages() >> 20;
         assert_eq!([24_000, 700, 662, 300, 120].map(default), [512, 512, 512, 150, 40]);
         assert!(limit(300).has_room_for(260 << 20) && !limit(300).has_room_for(290 << 20));
@@ -219,9 +268,32 @@ mod tests {
     }
 
     #[test]
+    fn only_a_node_alone_in_its_group_uses_the_whole_limit() {
+        let default = |own: &str, parent: &str, processes: &str| {
+            let files = [
+                ("/sys/fs/cgroup/pod/memory.max", parent),
+                ("/sys/fs/cgroup/pod/app/memory.max", own),
+                ("/sys/fs/cgroup/pod/app/cgroup.procs", processes),
+            ];
+            group("0::/pod/app", V2, &files).unwrap().default_for_messages() >> 20
+        };
+        assert_eq!(["268435456", "536870912", "2147483648"].map(|own| default(own, "max", "7")), [208, 448, 1_792]);
+        assert_eq!(default("2147483648", "2147483648", "1\n7"), 1_792);
+        assert_eq!(default("2147483648", "max", "7\n8"), 512);
+        assert_eq!(default("max", "2147483648", "7"), 512);
+    }
+
+    #[test]
+    fn sockets_count_and_the_page_cache_does_not() {
+        let stat =
+            "anon 1000\nfile 2000\nkernel 900\npagetables 5\nsock 300\nslab_reclaimable 800\nslab_unreclaimable 20\n";
+        assert_eq!(kernel_bytes(stat), 325);
+    }
+
+    #[test]
     fn recommended_memory_is_accepted() {
         for mebibytes in [64, 300, 2_048, 8_192, 1 << 20] {
-            let limit = MemoryLimit { bytes: mebibytes << 20, source: LimitSource::Machine };
+            let limit = MemoryLimit { bytes: mebibytes << 20, source: LimitSource::Machine, own_group: None };
             assert!(limit.has_room_for(limit.most_for_messages()), "{mebibytes} MiB");
         }
     }

@@ -3,12 +3,24 @@
 //! Linux has them in `/proc`. Where that folder is missing, as on macOS, the functions ask `/dev/fd` and the program
 //! `sysctl`. Both exist on Linux too, so the tests compare them with `/proc`.
 
-use std::fs;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt as _;
 use std::process::{Command, Stdio};
+use std::sync::LazyLock;
 
 /// The resident memory of this process, in bytes.
 pub(crate) fn resident_bytes() -> u64 {
     memory_stats::memory_stats().map_or(0, |stats| stats.physical_mem as u64)
+}
+
+/// The resident memory of this process that no file backs, in bytes. Only Linux reports it.
+pub(crate) fn anonymous_bytes() -> Option<usize> {
+    // The file stays open, so that a process without a free descriptor can read it.
+    static STATUS: LazyLock<Option<File>> = LazyLock::new(|| File::open("/proc/self/status").ok());
+    let mut text = [0; 4 << 10];
+    let len = STATUS.as_ref()?.read_at(&mut text, 0).ok()?;
+    let (_, rest) = str::from_utf8(text.get(..len)?).ok()?.split_once("RssAnon:")?;
+    first_number::<usize>(rest)?.checked_mul(1024)
 }
 
 /// The number of threads of this process. Only Linux reports it.
@@ -102,6 +114,14 @@ mod tests {
         let range = sysctl("net.ipv4.ip_local_port_range").expect("sysctl is installed (Debian: procps)");
         assert_eq!(first_number(&range), ephemeral_port_first());
         assert_eq!(sysctl("no.such.variable"), None);
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn anonymous_memory_can_be_read_repeatedly() {
+        let used = std::hint::black_box(vec![1_u8; 64 << 20]);
+        assert!(anonymous_bytes().unwrap() >= used.len());
+        assert!(anonymous_bytes().is_some_and(|bytes| bytes >= used.len()));
     }
 
     #[test]

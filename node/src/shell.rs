@@ -27,6 +27,7 @@ use crate::client_memory::ClientMemory;
 use crate::config::{NodeConfig, StartError};
 use crate::gateway::{ClientPort, StandardServices, serve_lobby};
 use crate::limits::CORES;
+use crate::process_memory::Guard;
 use crate::saved::{Saved, keep_reporting};
 use crate::task::{AbortOnDrop, spawn};
 use crate::threads::Running;
@@ -256,6 +257,9 @@ impl Shell {
             tracing::warn!(wanted, shards, "each node has as many shards as the cluster was founded with");
         }
         let memory = budget(&self.config, shards)?;
+        if let Some(release) = self.config.release_memory {
+            Guard::install(release, memory.clone(), self.client_memory.clone(), self.hub.clone());
+        }
         let config = |shard| ShardConfig {
             shard: ShardId(shard),
             shards: shards.get(),

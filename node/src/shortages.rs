@@ -23,6 +23,7 @@ pub(crate) enum Cause {
     Values,
     UserValues,
     Groups,
+    ProcessMemory,
     ConnectionMemory,
     OpenFiles,
     UserConnections,
@@ -122,6 +123,7 @@ impl Cause {
             Self::Values => ("values", Full, "writes are rejected, because the room for values is full"),
             Self::UserValues => ("user_values", Full, "writes are rejected, because a user has reached its limit"),
             Self::Groups => ("groups", Full, "groups cannot start or grow, because the room for queues is full"),
+            Self::ProcessMemory => ("process_memory", Rejects, "clients wait or are disconnected at the memory limit"),
             Self::ConnectionMemory => ("connection_memory", Rejects, "clients are refused for lack of memory"),
             Self::OpenFiles => ("open_files", Rejects, "connections are closed, because the port is full"),
             Self::UserConnections => ("user_connections", Rejects, "a user's limit refuses connections"),
@@ -143,6 +145,9 @@ impl Cause {
             Self::Values => "remove values, write them as evictable, or raise --memory",
             Self::UserValues => "remove values or jobs, or raise the share or retained_max in the access file",
             Self::Groups => "delete unused groups, reduce backlogs, or raise --memory",
+            Self::ProcessMemory => {
+                "use fewer producers or smaller requests, or raise the container's limit or --memory"
+            }
             Self::ConnectionMemory => "raise --connection-memory, or add nodes",
             Self::OpenFiles => "close unused connections, or raise the limit of open files",
             Self::UserConnections => "close connections, or raise the user's limit in the access file",

@@ -90,11 +90,11 @@ pub struct ServeArgs {
     #[arg(long, env = "BROKY_MQTT_ORDER", value_name = "FILTER", value_delimiter = ',')]
     pub mqtt_order: Vec<broky_mqtt::OrderFilter>,
     /// Memory for messages, values and jobs. When it is full, the node evicts history. At least 16MiB for each shard.
-    /// Default: 512MiB, or less when the machine or the container has too little.
+    /// Default: seven eighths of a container's limit. Without such a limit, 512MiB, or less on a small machine.
     #[arg(long, env = "BROKY_MEMORY", value_name = "SIZE", value_parser = SIZE)]
     pub memory: Option<usize>,
     /// Memory for the connections of clients. When it is full, the node refuses further ones. Default: half of the memory
-    /// that the machine or the container has beside --memory.
+    /// that the machine has beside --memory, and at least a third of a container's limit.
     #[arg(long, env = "BROKY_CONNECTION_MEMORY", value_name = "SIZE", value_parser = SIZE)]
     pub connection_memory: Option<usize>,
     /// The longest message that the node accepts: at most 4095KiB.

@@ -182,7 +182,7 @@ fn config(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<NodeConfig> {
         Ok(_) => {}
     }
     let limit = MemoryLimit::current();
-    if let (Some(memory), Some(limit)) = (args.memory, limit)
+    if let (Some(memory), Some(limit)) = (args.memory, &limit)
         && !limit.has_room_for(memory)
     {
         faults.push(describe_memory(memory, limit));
@@ -217,7 +217,9 @@ fn config(args: &ServeArgs, tls: &TlsArgs) -> anyhow::Result<NodeConfig> {
     config.mqtt_queue_bytes_max = args.mqtt_queue_max;
     config.mqtt_session_max = args.mqtt_session_max;
     config.mqtt_order = args.mqtt_order.clone();
-    config.memory_bytes = args.memory.or(limit.map(MemoryLimit::default_for_messages)).unwrap_or(config.memory_bytes);
+    config.memory_bytes =
+        args.memory.or(limit.as_ref().map(MemoryLimit::default_for_messages)).unwrap_or(config.memory_bytes);
+    config.release_memory = Some(broky_allocator::release);
     config.message_bytes_max = args.message_max;
     config.vbuckets = vbuckets.unwrap_or(VBucketCount::DEFAULT);
     config.workers = args.workers.and_then(NonZeroU16::new);
@@ -287,7 +289,7 @@ fn cluster_faults(args: &ServeArgs, copies: Copies) -> Vec<String> {
 }
 
 /// Explains that `--memory` is too much for this machine or container, with the requested and the possible size.
-fn describe_memory(memory: usize, limit: MemoryLimit) -> String {
+fn describe_memory(memory: usize, limit: &MemoryLimit) -> String {
     let (memory, available) = (show_bytes(memory as u64), show_bytes(limit.bytes));
     let most = show_bytes(limit.most_for_messages() as u64);
     let source = match limit.source {
@@ -305,7 +307,7 @@ fn describe_memory(memory: usize, limit: MemoryLimit) -> String {
 /// may never reach them.
 fn warn_of_limits(memory: usize) {
     if let Some(limit) = MemoryLimit::current().filter(|limit| memory > limit.most_for_messages()) {
-        tracing::warn!(target: LOG_TARGET, "{}", describe_memory(memory, limit));
+        tracing::warn!(target: LOG_TARGET, "{}", describe_memory(memory, &limit));
     }
     let files = files_max();
     let clients = clients_max();

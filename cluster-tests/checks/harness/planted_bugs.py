@@ -93,7 +93,7 @@ DEPOSED_LEADER = (
 )
 FLOOD = (
     f"{LIGHT} shop_every_ms=0 link_bytes_per_ms=0 payload_bytes=80000 push_every_ms=80 batch_max=4 vbuckets=2 kill_every_ms=4000 "
-    "total_every_ms=0 seconds=15"
+    "total_every_ms=0 seconds=15 squeeze_per_mille=0"
 )
 # A lost majority stops the cluster for much of a run, and the desk finds only its own bugs.
 # The options of a bug can override this.

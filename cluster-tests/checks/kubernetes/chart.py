@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import os
+import operator
 import re
 import shutil
 import subprocess
@@ -28,12 +29,14 @@ EVERYTHING = ("tls.issuerRef.name=ca,access.secret=users,volume.enabled=true,vol
               "prometheus.labels.release=main,image.pullSecrets={registry},nodeSelector.pool=a,tolerations[0].key=a,"
               "podAnnotations.a=b,priorityClassName=high,env.BROKY_SHARDS=4")
 SAVING = "volume.enabled=true,env.BROKY_SAVE_ON_STOP=true"
+SMALL_VOLUME = "a stop of all nodes can lose data"
 # Values, and texts that the manifests must contain.
 ACCEPTED = {
-    "nodes=3": ["replicas: 3", "BROKY_INSECURE", "value: 522MiB", "kind: PodDisruptionBudget", "kind: NetworkPolicy"],
+    "nodes=3": ["replicas: 3", "BROKY_INSECURE", "value: 672MiB", "kind: PodDisruptionBudget", "kind: NetworkPolicy"],
     "nodes=1": ['[drain, --except, "broky-0",'],
     "nodes=5,tls.secret=mine": ['secretName: "mine"', "scheme: HTTPS", '"broky-0,broky-1,broky-2,broky-3,broky-4"'],
-    "resources.limits.memory=8Gi": ["value: 7018MiB"],
+    "resources.limits.memory=8Gi": ["value: 7168MiB"],
+    "resources.limits.memory=256Mi": ["value: 208MiB"],
     "env.BROKY_MEMORY=100MiB,env.BROKY_ZONE=a": ['value: "100MiB"', 'value: "a"'],
     "mqtt.enabled=true": ["{name: mqtt, port: 1883, targetPort: clients}"],
     "mqtt.enabled=true,mqtt.port=null": ["{name: mqtt, port: 1883,"],
@@ -43,7 +46,7 @@ ACCEPTED = {
     "prometheus.enabled=true,prometheus.labels.release=main,commonLabels.release=other": ["release: main"],
     EVERYTHING: ["kind: Certificate", "kind: PodMonitor", "scheme: https", "whenScaled: Retain", "/access/access.toml"],
     SAVING: ["whenScaled: Retain", "name: BROKY_SAVE_ON_STOP", "terminationGracePeriodSeconds: 30"],
-    f"{SAVING},resources.limits.memory=8Gi,volume.size=7Gi": ["terminationGracePeriodSeconds: 150"],
+    f"{SAVING},resources.limits.memory=8Gi,volume.size=8Gi": ["terminationGracePeriodSeconds: 153"],
     f"{SAVING},resources.limits.memory=8Gi,env.BROKY_MEMORY=1008m,terminationGracePeriodSeconds=90": ["PeriodSeconds: 90"],
     "env.BROKY_SAVE_ON_STOP=off,resources.limits.memory=8Gi": ["terminationGracePeriodSeconds: 30"],
     "env.BROKY_SAVE_ON_STOP=false": ['value: "false"'],
@@ -53,10 +56,12 @@ SAVES = (
     ("nodes=3", None, 30, None),
     ("resources.limits.memory=8Gi", None, 30, None),
     ("volume.enabled=true", "true", 30, None),
-    ("volume.enabled=true,volume.size=538Mi", "true", 30, None),
-    ("volume.enabled=true,volume.size=537Mi", None, 30, "the nodes do not save"),
-    ("volume.enabled=true,resources.limits.memory=8Gi", None, 30, "the nodes do not save"),
-    ("volume.enabled=true,resources.limits.memory=8Gi,volume.size=7Gi", "true", 150, None),
+    ("volume.enabled=true,volume.size=688Mi", "true", 30, None),
+    ("volume.enabled=true,volume.size=687Mi", "true", 30, SMALL_VOLUME),
+    ("volume.enabled=true,resources.limits.memory=8Gi", "true", 153, SMALL_VOLUME),
+    ("volume.enabled=true,resources.limits.memory=8Gi,volume.size=8Gi", "true", 153, None),
+    (f"{SAVING},env.BROKY_MEMORY=1 GiB", "true", 30, SMALL_VOLUME),
+    (f"{SAVING},env.BROKY_MEMORY=2147483648", "true", 50, SMALL_VOLUME),
     ("volume.enabled=true,resources.limits.memory=8Gi,volume.size=7Gi,env.BROKY_SAVE_ON_STOP=false", "false", 30, None),
     ("volume.enabled=true,resources.limits.memory=8Gi,env.BROKY_SAVE_ON_STOP=false", "false", 30, None),
     ("volume.enabled=true,resources.limits.memory=128Mi,env.BROKY_MEMORY=32MiB", "true", 30, None),
@@ -92,10 +97,6 @@ REFUSED = {
     "env.BROKY_SAVE_ON_STOP=true": "needs volume.enabled",
     "env.BROKY_SAVE_ON_STOP=1": "needs volume.enabled",
     "env.BROKY_SAVE_ON_STOP=Yes": "needs volume.enabled",
-    f"{SAVING},volume.size=512Mi": "needs 538Mi",
-    f"{SAVING},resources.limits.memory=8Gi": "needs 7034Mi",
-    f"{SAVING},env.BROKY_MEMORY=1 GiB": "needs 1040Mi",
-    f"{SAVING},env.BROKY_MEMORY=2147483648": "needs 2064Mi",
 }
 
 
@@ -182,7 +183,7 @@ def check_cluster_name() -> None:
 
 
 def check_saving() -> None:
-    """The nodes save by default when their volume holds all messages. A smaller volume causes a warning, and no error."""
+    """The nodes save by default when they have a volume. A small one causes a warning, and no error."""
     with tempfile.TemporaryDirectory() as folder:
         # `helm template` does not print the notes, so a copy of the chart puts them into an object.
         chart = Path(shutil.copytree(CHART, Path(folder, "broky")))
@@ -229,26 +230,32 @@ def check_release(version: str) -> None:
         shutil.copytree(CHART, reusing)
         shutil.copy(old / "values.yaml", reusing)
         for values in RELEASED_VALUES:
-            before = effect(old, values)
+            before, amounts_before = effect(old, values)
             for way, chart in (("--values", CHART), ("--reuse-values", reusing)):
-                after = effect(chart, values)
+                after, amounts = effect(chart, values)
+                assert all(map(operator.ge, amounts, amounts_before)), f"an upgrade from {version} lowers {amounts_before} to {amounts}"
                 changed = [name for name in before | after if before.get(name) != after.get(name)]
                 assert not changed, f"an upgrade from {version} with {way} changes {changed}: {values}"
 
 
-def effect(chart: Path, values: str) -> dict[str, Any]:
-    """The objects without the intended differences between releases: versions, alerts, kept volumes, and added variables."""
+def effect(chart: Path, values: str) -> tuple[dict[str, Any], list[int]]:
+    """The objects without the intended differences between releases: versions, alerts, kept volumes, and added variables.
+
+    Also returns the amounts that a release may raise: the time for a stop, and the memory that the chart chooses.
+    """
     rendered = objects("--set", f"image.tag=t,{values}", chart=chart)
     for item in rendered.values():
         del item["metadata"]["labels"]["helm.sh/chart"]
     rendered.get("PrometheusRule/broky", {}).pop("spec", None)
     rendered["StatefulSet/broky"]["spec"].get("persistentVolumeClaimRetentionPolicy", {}).pop("whenScaled", None)
     pod = node_pod(rendered)
-    pod.setdefault("terminationGracePeriodSeconds", 30)  # the default of Kubernetes
+    amounts = [pod.pop("terminationGracePeriodSeconds", 30)]  # the default of Kubernetes
+    if "BROKY_MEMORY" not in values:
+        amounts.append(int(str(variables_of(pod)["BROKY_MEMORY"]).removesuffix("MiB")))
     container = pod["containers"][0]
-    added = {name for name in ("BROKY_ALLOW_HOST", "BROKY_CLUSTER", "BROKY_SAVE_ON_STOP") if name not in values}
+    added = {name for name in ("BROKY_ALLOW_HOST", "BROKY_CLUSTER", "BROKY_MEMORY", "BROKY_SAVE_ON_STOP") if name not in values}
     container["env"] = [variable for variable in container["env"] if variable["name"] not in added]
-    return rendered
+    return rendered, amounts
 
 
 def check_rules() -> None:

@@ -312,10 +312,12 @@ def check_saving(cluster: Cluster, folder: str) -> Iterator[str]:
     assert creator.returncode == 0, f"groups create: {words}"
     kept = Kept(start)
     before = set(cluster.compose("ps", "--quiet").split())
-    cluster.environment["BROKY_MEMORY"] = "96MiB"
+    cluster.environment.update(BROKY_MEMORY="", MEMORY_LIMIT="256m")
     words = come_up()
-    assert before.isdisjoint(cluster.compose("ps", "--quiet").split()), "a changed BROKY_MEMORY has not replaced every container"
-    yield f"after `up` with another BROKY_MEMORY: {words}"
+    assert before.isdisjoint(cluster.compose("ps", "--quiet").split()), "a changed memory has not replaced every container"
+    metrics = get(f"127.0.0.1:{cluster.admins['n1']}", "/metrics") or ""
+    assert f"broky_memory_max_bytes {208 << 20}" in metrics, "the node has not sized itself by MEMORY_LIMIT"
+    yield f"after `up` with a MEMORY_LIMIT: {words}"
     cluster.compose("down")
     yield f"after `down` and `up`: {come_up()}"
 

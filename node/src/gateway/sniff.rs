@@ -18,6 +18,7 @@ use tokio::net::TcpStream;
 
 use broky_net::handshakes::Handshakes;
 
+use crate::process_memory::{Intake, pressure};
 use crate::threads::Movable;
 use crate::worker::Gauge;
 
@@ -183,11 +184,13 @@ pub(crate) struct Replayed {
     unread: Bytes,
     has_new_member: Arc<AtomicBool>,
     gauge: Option<Arc<Gauge>>,
+    intake: Intake,
 }
 
 impl Replayed {
     fn new(stream: Stream, unread: Bytes) -> Self {
-        Self { stream: Movable::new(stream), unread, has_new_member: Arc::default(), gauge: None }
+        let stream = Movable::new(stream);
+        Self { stream, unread, has_new_member: Arc::default(), gauge: None, intake: Intake::default() }
     }
 
     /// Counts all further bytes.
@@ -263,9 +266,13 @@ impl Replayed {
 
 impl AsyncRead for Replayed {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        std::task::ready!(self.intake.poll_ready(cx, pressure()))?;
         let room = out.remaining();
-        self.poll_bytes(cx, out)
-            .map_ok(|()| self.gauge.iter().for_each(|gauge| gauge.note_received(room - out.remaining())))
+        std::task::ready!(self.poll_bytes(cx, out))?;
+        let bytes = room - out.remaining();
+        self.intake.note_read(bytes);
+        self.gauge.iter().for_each(|gauge| gauge.note_received(bytes));
+        Poll::Ready(Ok(()))
     }
 }
 

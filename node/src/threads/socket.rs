@@ -57,6 +57,7 @@ impl Movable {
 
 fn count(bytes: usize) -> usize {
     TURN.set(TURN.get().plus(Work { transfers: 1, bytes, ..Work::default() }));
+    crate::process_memory::note_transfer(bytes);
     bytes
 }
 

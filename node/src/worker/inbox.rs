@@ -150,7 +150,7 @@ pub(crate) struct WorkerStats {
     pub blocks: usize,
     /// The memory that counts towards the node's budget.
     pub memory_used_bytes: usize,
-    /// The limits of the whole node, by their names in `docs/sizing.md`.
+    /// The limits of the whole node, by their names in the manual.
     pub memory_limits: Vec<(&'static str, usize)>,
     /// The memory of evicted blocks that a connection still holds.
     pub memory_pinned_bytes: usize,
@@ -289,7 +289,7 @@ impl Worker {
         let budget = &shard.config().memory;
         let mut limits = budget.limits();
         limits.extend([
-            ("process", crate::limits::process_bytes(budget.limit_bytes())),
+            ("process", crate::limits::process_limit_bytes(budget.limit_bytes(), 0) - budget.limit_bytes()),
             ("arriving", self.clients.incomplete.max()),
             ("waiting", self.pushes.bytes.waiting_max()),
             ("windows", self.peers.windows.bytes_max()),

@@ -77,6 +77,7 @@ use self::peer::peers::Peers;
 use self::peer::relays::Relays;
 use self::peer::replicate::Replication;
 use crate::backlogs::Hub;
+use crate::process_memory::Guard;
 use crate::threads::{Cell, give_way};
 use connection::{Clients, ConnectionId};
 use groups::{Groups, ResponseReceiver};
@@ -174,6 +175,16 @@ impl Worker {
         }
         self.shard.request_flush();
         done
+    }
+
+    /// Evicts history whenever the rest of the process needs its memory.
+    async fn keep_giving_room(self: Arc<Self>) {
+        let Some(mut lowered) = Guard::get().map(Guard::watch) else { return };
+        while lowered.changed().await.is_ok() {
+            while self.act(Shard::give_room) {
+                give_way().await;
+            }
+        }
     }
 
     /// Frees and announces retained values when they expire, and evicts those that must give way. Otherwise they would keep

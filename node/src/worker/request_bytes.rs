@@ -8,9 +8,14 @@ use broky_net::http2::WindowBudget;
 
 use super::bulk::SmallTraffic;
 use super::openings::Openings;
+use crate::process_memory::{Pressure, pressure};
 
 /// The lowest possible limit on the total size of requests. It applies to nodes with little memory.
 const BYTES_MAX_MIN: usize = 32 << 20;
+/// While the process is short of memory, this limit applies instead. It allows the largest request.
+const PRESSED_BYTES_MAX: usize = 4 << 20;
+/// Requests up to this size keep the usual limit, so that a burst does not lock light clients out.
+const SMALL_BYTES_MAX: usize = 4 << 10;
 
 /// The requests that a node's workers hold. The limits are those of the node, so more workers need no more memory.
 #[derive(Clone)]
@@ -72,7 +77,8 @@ impl RequestBytes {
     /// Whether the requests' total size is below the limit. At or above the limit, a push stream reads its next request
     /// only when all its earlier requests are answered.
     pub(crate) fn may_read(&self) -> bool {
-        self.total() < self.max
+        let total = self.total();
+        total < self.max && (total < PRESSED_BYTES_MAX || pressure() == Pressure::None)
     }
 
     /// Whether the worker may accept a received request of `bytes` bytes. If not, the caller rejects the request.
@@ -80,6 +86,8 @@ impl RequestBytes {
     /// The total may reach twice the limit here. The limit itself only slows streams down: a stream without unanswered
     /// requests may still read one more. The margin leaves room for these requests.
     pub(super) fn may_wait(&self, bytes: usize) -> bool {
-        self.total().saturating_add(bytes) <= self.waiting_max()
+        let total = self.total().saturating_add(bytes);
+        let is_modest = total <= 2 * PRESSED_BYTES_MAX || bytes <= SMALL_BYTES_MAX;
+        total <= self.waiting_max() && (is_modest || pressure() == Pressure::None)
     }
 }

@@ -12,7 +12,7 @@ image:
   # Names of Secrets.
   pullSecrets: []
 
-# Of each node. The CPU limit sets the number of workers. The memory limit, in Mi or Gi, sets the memory for messages.
+# Of each node. The CPU limit sets the number of workers. A node uses its memory limit, in Mi or Gi, and stays below it.
 resources:
   requests:
     cpu: 250m
@@ -45,7 +45,7 @@ mqtt:
 # Scaling keeps the volumes.
 volume:
   enabled: false
-  # The nodes save only when this is at least the memory for messages, and 16Mi more.
+  # With the size of the memory limit, a stop saves everything.
   size: 1Gi
   # Empty: the default class.
   storageClass: ""

@@ -48,6 +48,7 @@ impl Options {
             // The memory must have time to fill.
             majority_every_ms: 8 * self.majority_every_ms,
             kill_every_ms: rng.between(2_000, 8_000),
+            squeeze_per_mille: rng.pick(&[0, 100]).unwrap(),
             link_bytes_per_ms: 0,
             shop_every_ms: 0,
             desk_every_ms: 0,
@@ -64,6 +65,19 @@ impl World {
     pub(super) fn next_of_flood(&mut self, random: VBucketId) -> (VBucketId, u64) {
         let vbucket = if self.rngs.clients.chance(self.options.flood_per_mille) { FLOODED } else { random };
         (vbucket, if vbucket == FLOODED { self.options.ttl_ms } else { 0 })
+    }
+
+    /// Sometimes moves the node's ceiling, as the guard of a real process does. Each shard then gives room in its own time.
+    pub(super) fn squeeze(&mut self, at: WorkerId) {
+        if self.options.squeeze_per_mille == 0 {
+            return;
+        }
+        let budget = self.worker(at).shard.config().memory.clone();
+        if at.shard == 0 && self.rngs.squeezes.chance(self.options.squeeze_per_mille) {
+            let quarters = self.rngs.squeezes.pick(&[0, 2, 3, 4]).unwrap();
+            budget.set_ceiling(budget.limit_bytes() / 4 * quarters);
+        }
+        while self.act(at, |shard, out, _| shard.give_room(out)) {}
     }
 
     /// Checks the evictions of a shard's latest event.
@@ -83,7 +97,8 @@ impl World {
         let shards = || (0..shard.config().shards).map(|shard| &self.worker(WorkerId { shard, ..at }).shard);
         let sizes = || shards().flat_map(|it| it.delivery().feed().holdings()).map(|(id, it)| (id, it.bytes()));
         // A crowded node also evicts smaller histories.
-        if sizes().filter(|(id, _)| *id != FLOODED).map(|(_, bytes)| bytes).sum::<usize>() > memory_bytes / 2 {
+        let crowded_bytes = if self.options.squeeze_per_mille == 0 { memory_bytes / 2 } else { memory_bytes / 5 };
+        if sizes().filter(|(id, _)| *id != FLOODED).map(|(_, bytes)| bytes).sum::<usize>() > crowded_bytes {
             return Ok(());
         }
         // At the limit, a shard cannot wait for another one, and makes room from its own messages.

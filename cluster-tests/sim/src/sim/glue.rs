@@ -59,6 +59,7 @@ impl World {
             }
             Timer::Heartbeat => {
                 self.act(at, |shard, out, _| shard.handle_heartbeat(out));
+                self.squeeze(at);
                 if self.options.shop_every_ms > 0 || self.options.has_teams() {
                     let time = self.push_time(at);
                     self.act(at, |shard, out, now| {

@@ -50,6 +50,8 @@ pub struct Options {
     pub ttl_ms: u64,
     /// The share of the messages that go to the first vbucket. Unless it is 0, exactly its messages have a time to live.
     pub flood_per_mille: u64,
+    /// At this share of a node's heartbeats, the rest of its process needs another part of the memory.
+    pub squeeze_per_mille: u64,
     /// The minimum delay of a frame on a link, in microseconds.
     pub delay_min_us: u64,
     /// The mean delay of a frame on a link, in microseconds.
@@ -267,6 +269,7 @@ impl Options {
             narrow_nodes: of_links.pick(&[1, nodes]).unwrap(),
             zones: of_links.pick(&[0, 0, 0, 1, 2, 3]).unwrap(),
             flood_per_mille: 0,
+            squeeze_per_mille: 0,
             ttl_ms: if of_ttl.chance(300) { of_ttl.pick(&[30, 300, 1_000, 3_000, 10_000]).unwrap() } else { 0 },
             set_every_ms: if of_copies.chance(150) { of_copies.between(1_000, 8_000) } else { 0 },
             shards: of_workers.between(1, 7),
@@ -355,7 +358,7 @@ impl Options {
         Copies { replicas: small(self.replicas), min_isr: small(self.min_isr) }
     }
 
-    fn fields(&mut self) -> [(&'static str, &mut u64); 68] {
+    fn fields(&mut self) -> [(&'static str, &mut u64); 69] {
         [
             ("nodes", &mut self.nodes),
             ("shards", &mut self.shards),
@@ -375,6 +378,7 @@ impl Options {
             ("payload_bytes", &mut self.payload_bytes),
             ("ttl_ms", &mut self.ttl_ms),
             ("flood_per_mille", &mut self.flood_per_mille),
+            ("squeeze_per_mille", &mut self.squeeze_per_mille),
             ("delay_min_us", &mut self.delay_min_us),
             ("delay_mean_us", &mut self.delay_mean_us),
             ("stalls_per_mille", &mut self.stalls_per_mille),

@@ -144,6 +144,8 @@ pub(super) struct Rngs {
     pub(super) control: Rng,
     /// Random numbers for the inboxes of workers, and for the worker that gets a connection.
     pub(super) workers: Rng,
+    /// Random numbers for the memory that processes need beside their shards.
+    pub(super) squeezes: Rng,
 }
 
 /// The output of a run, as [`How`] requests it: the trace, the history, and the first broken rule.
@@ -349,6 +351,7 @@ impl Rngs {
             clients: Rng::stream(seed, "work"),
             control: Rng::stream(seed, "control"),
             workers: Rng::stream(seed, "workers"),
+            squeezes: Rng::stream(seed, "squeezes"),
         }
     }
 }

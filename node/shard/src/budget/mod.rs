@@ -28,6 +28,8 @@ pub(crate) const RETRY_KEYS_DIVISOR: usize = 32;
 pub struct Budget {
     limit_bytes: usize,
     evictable_cap_bytes: usize,
+    /// The part of the limit that the rest of the process leaves to the shards.
+    ceiling_bytes: Arc<AtomicUsize>,
     /// The sum of the users' shares.
     reserved_bytes: Arc<AtomicUsize>,
     accounts: Arc<[Account]>,
@@ -136,6 +138,7 @@ impl Budget {
         Ok(Self {
             limit_bytes,
             evictable_cap_bytes: usize::MAX,
+            ceiling_bytes: Arc::new(AtomicUsize::new(limit_bytes)),
             reserved_bytes: Arc::default(),
             accounts,
             closed: Arc::default(),
@@ -174,6 +177,24 @@ impl Budget {
     #[must_use]
     pub fn limit_bytes(&self) -> usize {
         self.limit_bytes
+    }
+
+    /// The memory that the shards use now, in bytes.
+    #[must_use]
+    pub fn used_bytes(&self) -> usize {
+        self.accounts.iter().map(|account| account.used_bytes.load(Relaxed)).sum()
+    }
+
+    /// The part of the limit that the rest of the process leaves to the shards, in bytes.
+    #[must_use]
+    pub fn ceiling_bytes(&self) -> usize {
+        self.ceiling_bytes.load(Relaxed)
+    }
+
+    /// Asks the shards to keep less history, or allows them more again. After lowering the ceiling, call
+    /// [`Shard::give_room`](crate::Shard::give_room) at each shard.
+    pub fn set_ceiling(&self, bytes: usize) {
+        self.ceiling_bytes.store(bytes.min(self.limit_bytes), Relaxed);
     }
 
     /// An equal share of the limit for each shard, in bytes. It is the base for limits that each shard keeps alone.
@@ -256,7 +277,7 @@ impl Budget {
         self.share_bytes() / 16
     }
 
-    /// The limits of the whole node in bytes, by their names in `docs/sizing.md`.
+    /// The limits of the whole node in bytes, by their names in the manual.
     #[must_use]
     pub fn limits(&self) -> Vec<(&'static str, usize)> {
         let shards = self.accounts.len();
@@ -339,6 +360,14 @@ impl Budget {
         let oldest = usage.oldest.map_or(0, |Stamp(closed)| closed);
         if account.oldest.load(Relaxed) != oldest {
             account.oldest.store(oldest, Relaxed);
+        }
+    }
+
+    /// Like [`Budget::publish`], for the only shard of a node. No other shard reads its account.
+    #[inline]
+    pub(crate) fn publish_alone(&self, shard: ShardId, used_bytes: usize) {
+        if let Some(account) = self.accounts.get(usize::from(shard.0)) {
+            account.used_bytes.store(used_bytes, Relaxed);
         }
     }
 

@@ -69,6 +69,13 @@ impl Allocator<'_> {
         self.cut_holders(out);
     }
 
+    /// Takes one step towards a lower ceiling. Returns whether another step is due.
+    pub(crate) fn give_room(&mut self, out: &mut Outbox) -> bool {
+        let before = self.memory.order.waste_bytes;
+        self.trim(out);
+        self.memory.order.waste_bytes > before
+    }
+
     /// Frees unused arenas, then evicts messages, until the node's memory fits its goal. If `need` is given, an arena
     /// for `need` more bytes has to fit as well. Leaves the rest to other shards when their blocks are older.
     ///
@@ -93,7 +100,7 @@ impl Allocator<'_> {
                 break (true, false);
             }
             was_full = true;
-            let fits = used <= budget.limit_bytes();
+            let fits = used + self.memory.order.yielded_bytes <= budget.limit_bytes();
             let has_progress = self.memory.arenas.release_spare(need)
                 || self.evict_spared(&mut attempt)
                 || if fits { self.sweep_in_turn(&mut attempt) } else { self.evict_urgently(&mut attempt) };
@@ -152,11 +159,14 @@ impl Allocator<'_> {
         self.evictor().take_census(room_bytes);
     }
 
-    /// Sets the memory that the history leaves to the allocator.
+    /// Sets the memory that the history leaves to the allocator, and to the rest of the process.
     ///
     /// The allocator rounds the sizes of values and records up, and cannot release the holes that spared blocks leave between
     /// them. That wastes about a third of their size. But the history keeps half of its room, and at least the eighth of the
     /// memory with which the turnover counts.
+    ///
+    /// Below a ceiling, the history also keeps half of the remaining room. Groups store their positions after each quarter of the
+    /// log, so a sudden larger cut could evict jobs that no record has.
     fn renew_waste(&mut self) {
         let ShardConfig { memory, shard, shards, .. } = self.config;
         let kept_bytes = self.memory.value_and_group_bytes(self.config, self.delivery.retained());
@@ -166,8 +176,12 @@ impl Allocator<'_> {
         let room_bytes = memory.target_bytes().saturating_sub(kept_bytes + pinned_bytes + producer_bytes);
         let history_bytes_min = (room_bytes / 2).max(memory.limit_bytes() / 8);
         let wanted = (kept_bytes.saturating_sub(COVERED_BYTES) / 3).min(room_bytes.saturating_sub(history_bytes_min));
+        let kept_min = ((room_bytes - wanted) / 2).max(memory.limit_bytes() / 8);
+        let yielded = (memory.limit_bytes() - memory.ceiling_bytes()).min(room_bytes.saturating_sub(kept_min));
         // One step evicts the whole increase.
-        self.memory.order.waste_bytes = wanted.min(self.memory.order.waste_bytes + memory.arena_bytes());
+        let order = &mut self.memory.order;
+        order.waste_bytes = wanted.max(yielded).min(order.waste_bytes + memory.arena_bytes());
+        order.yielded_bytes = yielded.min(order.waste_bytes);
     }
 
     /// Thins one spared block whose messages give way.

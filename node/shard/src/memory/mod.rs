@@ -131,6 +131,7 @@ impl Memory {
     pub(crate) fn publish(&mut self, config: &ShardConfig, delivery: &Delivery, logs: &Logs) {
         config.memory.publish_groups(config.shard, self.own_group_usage(delivery.retained()));
         if config.shards == 1 {
+            config.memory.publish_alone(config.shard, self.used_bytes(delivery));
             return;
         }
         let pending_bytes = if self.has_pending_values { logs.uncommitted().value_bytes } else { 0 };

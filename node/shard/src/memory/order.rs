@@ -52,8 +52,10 @@ pub(crate) struct Order {
     has_time_jumped: bool,
     /// The memory that the shard may spare before it gets further messages.
     pub(super) allowance_bytes: usize,
-    /// The node's memory that the history leaves to the allocator. Each census renews it.
+    /// The node's memory that the history leaves to the allocator and the rest of the process. Each census renews it.
     pub(super) waste_bytes: usize,
+    /// The part of `waste_bytes` that the ceiling demands. Even the reserve may not use it.
+    pub(super) yielded_bytes: usize,
     /// The spared histories that give way by the rule.
     regular: Round,
 }

@@ -220,6 +220,11 @@ impl Shard {
         self.publish_usage();
     }
 
+    /// Evicts about one arena towards a lower [ceiling](crate::Budget::set_ceiling). Returns whether to call this again.
+    pub fn give_room(&mut self, out: &mut Outbox) -> bool {
+        self.allocator().give_room(out)
+    }
+
     /// Bytes of this shard that count towards the node's memory budget.
     #[must_use]
     pub fn memory_used(&self) -> usize {

@@ -165,3 +165,26 @@ fn history_leaves_room_for_the_waste_of_large_groups() {
         assert!(expected_mib.contains(&used_mib), "{used_mib} MiB are used with groups of {group_mib} MiB");
     }
 }
+
+#[test]
+fn history_yields_to_the_process_down_to_half_and_grows_back() {
+    let all: Vec<u16> = (0..VBUCKETS).collect();
+    for mut node in Node::all() {
+        let budget = node.0.shards[0].config().memory.clone();
+        let percent = |node: &Node| node.0.memory_used() * 100 / node.memory_bytes();
+        node.push(&all, 150, 0);
+        let full = percent(&node);
+        for (ceiling, expected) in [(75, 55..=75), (0, 38..=57)] {
+            budget.set_ceiling(node.memory_bytes() * ceiling / 100);
+            let step = |shard: &mut broky_shard::Shard| usize::from(shard.give_room(&mut Outbox::default()));
+            while node.0.shards.iter_mut().map(step).sum::<usize>() > 0 {}
+            assert!(expected.contains(&percent(&node)), "{} % are used below {ceiling} %", percent(&node));
+            assert!(budget.used_bytes().abs_diff(node.0.memory_used()) < 64 << 10);
+            node.push(&all, 50, 0);
+            assert!(expected.contains(&percent(&node)), "{} % are used after pushes", percent(&node));
+        }
+        budget.set_ceiling(usize::MAX);
+        node.push(&all, 100, 0);
+        assert!(percent(&node) + 3 >= full, "{} % are used instead of {full} %", percent(&node));
+    }
+}

@@ -23,6 +23,7 @@ use crate::admin::json::GroupReport;
 use crate::latency::Latencies;
 use crate::log::dropped_log_lines;
 use crate::platform;
+use crate::process_memory::Guard;
 use crate::worker::{Lag, Recovered, Recovery, WorkerStats};
 
 /// All metrics of this node, in Prometheus' text format. `groups` are the consumer groups that it coordinates.
@@ -406,6 +407,13 @@ fn record_process(admin: &Admin) {
     }
     labelled(Kind::Gauge, "broky_build_info", ("version", env!("CARGO_PKG_VERSION")), 1)
         .help("Always 1; the labels name the version.");
+    if let Some(guard) = Guard::get() {
+        gauge("broky_process_memory_max_bytes", guard.limit_bytes() as u64)
+            .help("The memory limit of the whole process. Near it, producers wait.");
+        gauge("broky_memory_yielded_bytes", guard.wanted_bytes() as u64).help(
+            "The part of the budget that buffers and connections need. If it stays high, raise the container's limit.",
+        );
+    }
     gauge("broky_memory_max_bytes", admin.config.memory_bytes as u64).help("The memory budget.");
     gauge("broky_process_resident_bytes", platform::resident_bytes()).help("Resident memory of the process.");
     gauge("broky_process_open_files", platform::open_files()).help("Open file descriptors.");

@@ -86,12 +86,12 @@ helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version | replace "+" "_" }}
 {{- end -}}
 
 {{/*
-The memory for messages. A node's own default stays at 512 MiB under any larger limit. A busy node needs 150 MiB more, and an
-eighth of the limit remains for socket buffers and many connections.
+The memory for messages, by the node's own rule for a container. The chart passes it on, because a sandboxed runtime can hide the
+cgroup, and the volume must fit.
 */}}
 {{- define "broky.memory" -}}
 {{- $mebibytes := include "broky.mebibytes" .Values.resources.limits.memory -}}
-{{ sub $mebibytes (add 150 (div $mebibytes 8)) }}MiB
+{{ sub $mebibytes (max 48 (div $mebibytes 8)) }}MiB
 {{- end -}}
 
 {{/* A size in the forms of `--memory`, as whole MiB. The node itself rejects other forms. */}}
@@ -115,39 +115,23 @@ eighth of the limit remains for socket buffers and many connections.
 {{- define "broky.smallVolume" -}}
 {{- $needed := add (include "broky.savedMebibytes" .) 16 -}}
 {{- if and .Values.volume.enabled (lt (include "broky.mebibytes" .Values.volume.size | atoi) $needed) -}}
-volume.size is {{ .Values.volume.size }}, but saving at a stop needs {{ $needed }}Mi: raise it, or lower env.BROKY_MEMORY
+volume.size is {{ .Values.volume.size }}, but saving everything needs {{ $needed }}Mi: raise it, or lower env.BROKY_MEMORY
 {{- end -}}
 {{- end -}}
 
-{{/*
-Not empty when the nodes save at a stop. By default, they do so on a volume that holds all messages. A node that loads a partial file
-does not copy the missing messages back. So with a smaller volume, a rollout would lose messages that it keeps without saving.
-*/}}
+{{/* Not empty when the nodes save at a stop. By default, they do so on a volume of any size. */}}
 {{- define "broky.saves" -}}
 {{- if hasKey .Values.env "BROKY_SAVE_ON_STOP" -}}
 {{ include "broky.isOn" .Values.env.BROKY_SAVE_ON_STOP }}
-{{- else if and .Values.volume.enabled (not (include "broky.smallVolume" .)) -}}
+{{- else if .Values.volume.enabled -}}
 true
 {{- end -}}
 {{- end -}}
 
-{{/*
-Fails when `env` asks for saving, and the nodes could not save. A StatefulSet cannot change its volumes, so a release that already
-saves to a small volume stays upgradable, and NOTES.txt warns.
-*/}}
+{{/* Fails when `env` asks for saving, and the nodes have no volume. */}}
 {{- define "broky.checkSaving" -}}
 {{- if and (include "broky.saves" .) (not .Values.volume.enabled) -}}
 {{- fail "env.BROKY_SAVE_ON_STOP needs volume.enabled" -}}
-{{- end -}}
-{{- with and (include "broky.saves" .) (include "broky.smallVolume" .) -}}
-{{- $running := lookup "apps/v1" "StatefulSet" $.Release.Namespace (include "broky.name" $) -}}
-{{- $savesAlready := false -}}
-{{- range dig "spec" "template" "spec" "containers" list $running -}}
-{{- range .env -}}
-{{- $savesAlready = or $savesAlready (and (eq .name "BROKY_SAVE_ON_STOP") (include "broky.isOn" .value)) -}}
-{{- end -}}
-{{- end -}}
-{{- if not $savesAlready }}{{ fail . }}{{ end -}}
 {{- end -}}
 {{- end -}}
 

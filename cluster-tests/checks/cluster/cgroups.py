@@ -1,0 +1,250 @@
+"""Runs nodes with default settings in real cgroups, and gives them the worst loads. The kernel must kill none of them.
+
+Each size gets one cluster, and its loads follow one another. After each load, the cluster must have its values and jobs, and
+must serve. This needs root.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import selectors
+import signal
+import socket
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+
+from checks.cluster import worst_requests
+from checks.cluster.memory import push
+from checks.nodes import MIB, Cluster, Node, connect_to, post, stop_at_once, wait_for_value
+from checks.script import allow_files, in_turn, new_parser, unavailable
+
+# With its key, such a payload nearly fills the default --message-max.
+LARGEST_BYTES = MIB - 1_000
+PRODUCERS = 1_000
+PAUSE_SECONDS = 3
+VALUES = 200
+JOBS = 50
+
+
+def parent_group() -> tuple[Path, dict[str, str]]:
+    """The folder for new cgroups, and the files that limit one, each with its text."""
+    own = dict(line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines())
+    if "memory" in own:
+        return Path(f"/sys/fs/cgroup/memory{own['memory']}"), {"memory.limit_in_bytes": "{}", "memory.swappiness": "0"}
+    # In version 2, a group with processes cannot limit its children.
+    return Path("/sys/fs/cgroup"), {"memory.max": "{}", "memory.swap.max": "0"}
+
+
+@contextmanager
+def confined(node: Node, limit: int) -> Iterator[None]:
+    """Lets the node start in a cgroup of its own."""
+    parent, files = parent_group()
+    group = parent / f"broky-{os.getpid()}-{node.name}"
+    group.mkdir()
+    try:
+        for name, text in files.items():
+            (group / name).write_text(text.format(limit))
+        node.wrapper = ["/bin/sh", "-c", 'echo $$ > "$0" && exec "$@"', str(group / "cgroup.procs")]
+        yield
+    finally:
+        node.kill()
+        group.rmdir()
+
+
+@contextmanager
+def paused(node: Node) -> Iterator[None]:
+    node.send_signal(signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        node.send_signal(signal.SIGCONT)
+
+
+def pushed_bytes(cluster: Cluster) -> float:
+    """The bytes that a node has committed. 0 while it is too busy to report them."""
+    found = re.search(r"^broky_log_block_bytes_total (\S+)", cluster.nodes[0].get("/metrics") or "", re.MULTILINE)
+    return float(found[1]) if found else 0
+
+
+def burst(cluster: Cluster, seconds: float, **variables: str) -> None:
+    """Producers of broky's own client push the largest message. The cluster must take some, before and after a pause."""
+    flags = ("--publishers", str(PRODUCERS), "--size", str(LARGEST_BYTES), "--keys", "1000", "--window", "2000000000",
+             "--seconds", "600", "--warmup", "0", "--stall", "600")
+    start = partial(cluster.run, "bench", *flags, stdout=subprocess.DEVNULL, env={**os.environ, **variables})
+    producers = [start()]
+
+    def is_stored(goal: float) -> bool:
+        # A node that has no room refuses connections, and the benchmark then ends.
+        if producers[-1].poll() is not None:
+            producers.append(start())
+        return pushed_bytes(cluster) > goal
+
+    def wait_for_progress(what: str) -> None:
+        before = wait_for_value("the metrics", partial(pushed_bytes, cluster), 120)
+        cluster.wait_for(what, partial(is_stored, before + 16 * MIB), 120)
+
+    try:
+        wait_for_progress("the burst begins")
+        with paused(cluster.nodes[-1]):
+            time.sleep(PAUSE_SECONDS)
+        time.sleep(seconds)
+        wait_for_progress("the burst continues")
+    finally:
+        producers[-1].kill()
+
+
+def uploads(cluster: Cluster, seconds: float) -> None:
+    """HTTP clients push the largest message at one node, without a pause and without reading the answers."""
+    head = f"POST /v1/push/upload HTTP/1.1\r\nhost: localhost\r\ncontent-length: {LARGEST_BYTES}\r\n\r\n"
+    request = memoryview(head.encode() + bytes(LARGEST_BYTES))
+    sent: dict[socket.socket, int] = {}
+
+    def upload(until: float) -> None:
+        while time.monotonic() < until:
+            if len(sent) < PRODUCERS:
+                with suppress(OSError):
+                    client = connect_to(cluster.clients[0], 1)
+                    client.setblocking(False)
+                    sent[client] = 0
+                    selector.register(client, selectors.EVENT_WRITE)
+                continue
+            for key, _ in selector.select(0.1):
+                assert isinstance(client := key.fileobj, socket.socket)
+                try:
+                    sent[client] = (sent[client] + client.send(request[sent[client]:])) % len(request)
+                except BlockingIOError:
+                    pass
+                except OSError:
+                    selector.unregister(client)
+                    client.close()
+                    del sent[client]
+
+    with selectors.DefaultSelector() as selector:
+        try:
+            upload(time.monotonic() + seconds)
+            with paused(cluster.nodes[-1]):
+                upload(time.monotonic() + PAUSE_SECONDS)
+            upload(time.monotonic() + seconds)
+        finally:
+            for client in sent:
+                client.close()
+
+
+def requests(cluster: Cluster, seconds: float) -> None:
+    answers = worst_requests.flood(cluster.clients[0], cluster.admins[0], seconds, 16)
+    assert any(answers.values()), f"no route has answered: {answers}"
+
+
+def rooms(cluster: Cluster, _: float) -> None:
+    """Fills the rooms for values and queues with small items, for which the allocator wastes most."""
+    memory = int(cluster.nodes[0].metric("broky_memory_max_bytes"))
+    lines = b"".join(f"filler.{number}:".encode().ljust(1_100, b"x") + b"\n" for number in range(memory // 4 // 1_100))
+    # The room is full before the last line.
+    cluster.keep_pushing(lines, "--keyed=:", "--retain").wait(600)
+    assert cluster.nodes[0].metric("broky_retained_bytes") > memory / 5, "the values do not fill their room"
+    for name in ("a", "b"):
+        cluster.create_group(name, f"{name}.*", when_full="drop_oldest")
+        push(cluster, name, 4_200, memory // 3)
+
+
+def restart(cluster: Cluster, _: float) -> None:
+    stop_at_once(cluster.nodes)
+    cluster.start(300)
+
+
+def check_data(cluster: Cluster) -> None:
+    def has_values() -> bool:
+        reading = cluster.run("sub", "value.*", "--from", "latest", "--until-end", stdout=subprocess.PIPE)
+        return len(reading.communicate(timeout=120)[0].split()) == VALUES
+
+    def takes_push(node: Node) -> bool:
+        with suppress(OSError):
+            return post(node.address, "/v1/push/probe", bytes(100_000))[0] == 200
+        return False
+
+    cluster.wait_for("all values are there", has_values)
+    cluster.wait_for_group("mail", "all jobs are there", lag_messages=JOBS)
+    for node in cluster.nodes:
+        cluster.wait_for(f"{node.name} takes a push", partial(takes_push, node))
+        cluster.wait_until_may_stop(node, 300)
+
+
+@contextmanager
+def peaks(node: Node) -> Iterator[list[int]]:
+    """Samples the memory that the kernel cannot reclaim. The list has the highest value so far, in MiB."""
+    peak = [0]
+    end = threading.Event()
+
+    def sample() -> None:
+        while not end.wait(0.01):
+            with suppress(AssertionError, OSError, IndexError):  # the node restarts
+                peak[0] = max(peak[0], node.memory_bytes("RssAnon") // MIB)
+
+    thread = threading.Thread(target=sample)
+    thread.start()
+    try:
+        yield peak
+    finally:
+        end.set()
+        thread.join()
+
+
+LOADS: dict[str, Callable[[Cluster, float], None]] = {
+    "burst": burst,
+    "grpc": partial(burst, BROKY_GRPC_ONLY="1"),
+    "uploads": uploads,
+    "requests": requests,
+    "rooms": rooms,
+    "full-burst": burst,
+    "restart": restart,
+}
+
+
+def survive(binary: str, limits: list[int], flags: list[str], loads: list[str], seconds: float) -> str:
+    cluster = Cluster(binary, "--save-on-stop", *flags, size=len(limits), has_data=True)
+    with ExitStack() as stack:
+        for node, limit in zip(cluster.nodes, limits):
+            stack.enter_context(confined(node, limit))
+        stack.enter_context(cluster)
+        cluster.push("".join(f"value.{number}:v\n" for number in range(VALUES)).encode(), "--keyed=:", "--retain")
+        cluster.create_group("mail", "mail")
+        cluster.push(b"job\n" * JOBS, "mail")
+        push(cluster, "history", 16 << 10, limits[0] * len(limits) // 3)
+        history = cluster.nodes[0].metric("broky_memory_used_bytes") / limits[0]
+        assert history > 0.65, f"the history fills only {history:.0%} of the limit"
+        texts = [f"the history fills {history:.0%}"]
+        for name in loads:
+            try:
+                with peaks(cluster.nodes[0]) as peak:
+                    LOADS[name](cluster, seconds)
+                    check_data(cluster)
+            except AssertionError as error:
+                raise AssertionError(f"{', '.join(texts)}; in {name}: {error}") from error
+            texts.append(f"{name} takes {peak[0]} MiB")
+    return ", ".join(texts)
+
+
+def main() -> None:
+    parser = new_parser(__doc__)
+    parser.add_argument("--limits", nargs="+", default=["256"], metavar="MIB",
+                        help="the limit of three nodes, or one for each node, the lowest first: 256,512,2048")
+    parser.add_argument("--workers", help="default: the nodes' own choice")
+    parser.add_argument("--loads", nargs="+", choices=LOADS, default=list(LOADS))
+    parser.add_argument("--seconds", type=float, default=2, help="the length of a load, beside its pause")
+    options = parser.parse_args()
+    if os.geteuid():
+        unavailable("this check makes cgroups", "run it as root")
+    allow_files(8 * PRODUCERS)
+    flags = ["--workers", options.workers] if options.workers else []
+
+    def limits(text: str) -> list[int]:
+        sizes = [int(mib) * MIB for mib in text.split(",")]
+        return sizes * 3 if len(sizes) == 1 else sizes
+
+    in_turn({f"{text} MiB": partial(survive, options.binary, limits(text), flags, options.loads, options.seconds) for text in options.limits})

@@ -1,0 +1,95 @@
+//! Decides what a measurement of the process' memory means.
+//!
+//! The marks lie within a *margin* below the limit. Its last half stays free for the program's code, and for the work that is
+//! under way when clients begin to wait.
+
+use super::Pressure;
+
+/// The margin is a sixteenth of the limit, but at least 32 MiB, and at most a quarter.
+const MARGIN_BYTES_MIN: usize = 32 << 20;
+/// A byte of traffic is assumed to allocate at most this many bytes.
+const GROWTH_MAX: usize = 16;
+/// The bounds of the traffic between two measurements.
+const TRAFFIC_BYTES_MIN: usize = 128 << 10;
+const TRAFFIC_BYTES_MAX: usize = 16 << 20;
+
+/// The marks for one limit.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Marks {
+    limit_bytes: usize,
+    margin_bytes: usize,
+}
+
+impl Marks {
+    pub(super) fn of(limit_bytes: usize) -> Self {
+        Self { limit_bytes, margin_bytes: (limit_bytes / 16).max(MARGIN_BYTES_MIN).min(limit_bytes / 4) }
+    }
+
+    /// The mark that lies so many quarters of the margin below the limit.
+    fn mark_bytes(self, quarters: usize) -> usize {
+        self.limit_bytes - self.margin_bytes / 4 * quarters
+    }
+
+    /// Whether a process of this size must return memory to the system.
+    pub(super) fn needs_room(self, used_bytes: usize) -> bool {
+        used_bytes > self.mark_bytes(4)
+    }
+
+    pub(super) fn pressure(self, used_bytes: usize) -> Pressure {
+        if used_bytes > self.mark_bytes(2) {
+            Pressure::Critical
+        } else if used_bytes > self.mark_bytes(3) {
+            Pressure::High
+        } else {
+            Pressure::None
+        }
+    }
+
+    /// The memory that the shards may use from now on. They use `shard_bytes` of the process' `used_bytes`.
+    ///
+    /// The ceiling aims below the first mark, so that the allocator can keep some memory. It falls only above that mark, because
+    /// a lower measurement includes such memory.
+    pub(super) fn ceiling_bytes(self, used_bytes: usize, shard_bytes: usize, before_bytes: usize) -> usize {
+        let fitting = (self.mark_bytes(5) + shard_bytes).saturating_sub(used_bytes);
+        if self.needs_room(used_bytes) { fitting.min(before_bytes) } else { fitting.max(before_bytes) }
+    }
+
+    /// The traffic that cannot take the process beyond its last mark.
+    pub(super) fn traffic_bytes(self, used_bytes: usize) -> usize {
+        (self.mark_bytes(2).saturating_sub(used_bytes) / GROWTH_MAX).clamp(TRAFFIC_BYTES_MIN, TRAFFIC_BYTES_MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    #[test]
+    fn history_gives_way_before_clients_wait() {
+        let marks = Marks::of(256 * MIB);
+        let state = |mib| (marks.needs_room(mib * MIB), marks.pressure(mib * MIB));
+        let expected =
+            [(false, Pressure::None), (true, Pressure::None), (true, Pressure::High), (true, Pressure::Critical)];
+        assert_eq!([224, 225, 233, 241].map(state), expected);
+    }
+
+    #[test]
+    fn ceiling_falls_by_the_excess_once_and_returns_with_the_room() {
+        let marks = Marks::of(256 * MIB);
+        let ceiling = |used, shards, before| marks.ceiling_bytes(used * MIB, shards * MIB, before * MIB) / MIB;
+        assert_eq!(ceiling(222, 208, 208), 208, "a full history alone lowers nothing");
+        assert_eq!(ceiling(230, 208, 208), 194);
+        assert_eq!(ceiling(230, 208, 194), 194, "the shards have not evicted yet");
+        assert_eq!(ceiling(220, 194, 194), 194, "the allocator keeps some memory");
+        assert_eq!(ceiling(204, 194, 194), 206);
+        assert_eq!(ceiling(900, 194, 194), 0);
+    }
+
+    #[test]
+    fn measurements_come_sooner_near_the_limit() {
+        let marks = Marks::of(2_048 * MIB);
+        assert_eq!([0, 1_952, 2_000].map(|mib| marks.traffic_bytes(mib * MIB)), [16 * MIB, 2 * MIB, 128 << 10]);
+    }
+}

@@ -1,0 +1,182 @@
+//! Keeps the whole process below one limit of memory.
+//!
+//! No count covers all memory: libraries buffer frames, the allocator keeps freed pages, and the kernel charges sockets. So the
+//! node measures the process, and answers in three steps as it nears the limit ([`marks`]):
+//!
+//! 1. The allocator returns its free memory, and the shards evict history for the rest of the excess.
+//! 2. Clients that send much wait, and their large requests are rejected ([`intake`]).
+//! 3. All clients wait.
+//!
+//! Traffic triggers the measurements, not a timer. So a busy thread cannot outrun them, and an idle node sleeps.
+//!
+//! The state is global, because its subject is the process. A node that shares its process with others installs no [`Guard`].
+
+mod intake;
+mod marks;
+
+use std::cell::Cell;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU8, AtomicUsize};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
+
+use broky_shard::Budget;
+use tokio::sync::watch;
+
+pub(crate) use self::intake::Intake;
+use self::marks::Marks;
+use crate::backlogs::Hub;
+use crate::client_memory::ClientMemory;
+use crate::limits::{MemoryLimit, process_limit_bytes};
+use crate::platform::anonymous_bytes;
+use crate::shortages::Cause;
+
+/// Each read or write counts as this many more bytes, because a small request also allocates.
+const TRANSFER_BYTES: usize = 1 << 10;
+/// A thread reports its traffic in steps of this size, so that no small message causes a shared write.
+const REPORT_BYTES: usize = 32 << 10;
+/// Under pressure, a measurement is valid for this long.
+const MEASUREMENT_LIFE: Duration = Duration::from_millis(2);
+/// Without pressure, the kernel's figures are valid for this long. They cost more than those of the process.
+const KERNEL_FIGURES_LIFE: Duration = Duration::from_millis(20);
+
+static GUARD: OnceLock<Guard> = OnceLock::new();
+static PRESSURE: AtomicU8 = AtomicU8::new(Pressure::None as u8);
+
+thread_local! {
+    static UNREPORTED_BYTES: Cell<usize> = const { Cell::new(0) };
+}
+
+/// How near the process is to its limit.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Pressure {
+    /// All clients are served.
+    None,
+    /// Clients that send much must wait.
+    High,
+    /// All clients must wait.
+    Critical,
+}
+
+/// Measures the process, and sets the pressure and the ceiling of the shards.
+pub(crate) struct Guard {
+    system: MemoryLimit,
+    /// Returns the allocator's free memory to the system.
+    release: fn(),
+    budget: Budget,
+    clients: Arc<ClientMemory>,
+    hub: Arc<Hub>,
+    /// The traffic that may pass before the next measurement.
+    allowed_bytes: AtomicUsize,
+    latest: Mutex<Latest>,
+    /// Changes when the shards must evict.
+    lowered: watch::Sender<()>,
+}
+
+struct Latest {
+    measured_at: Instant,
+    kernel_at: Instant,
+    kernel_bytes: usize,
+}
+
+/// Counts a read or a write of a node thread, and measures the process when that is due.
+#[inline]
+pub(crate) fn note_transfer(bytes: usize) {
+    let sum = UNREPORTED_BYTES.get() + bytes + TRANSFER_BYTES;
+    if sum < REPORT_BYTES {
+        UNREPORTED_BYTES.set(sum);
+    } else {
+        UNREPORTED_BYTES.set(0);
+        report(sum);
+    }
+}
+
+#[cold]
+fn report(bytes: usize) {
+    let Some(guard) = GUARD.get() else { return };
+    if guard.allowed_bytes.fetch_update(Relaxed, Relaxed, |allowed| allowed.checked_sub(bytes)).is_err() {
+        guard.measure(Duration::ZERO);
+    }
+}
+
+/// The present pressure. Waiting clients cause no traffic, so under pressure this call also measures.
+#[inline]
+pub(crate) fn pressure() -> Pressure {
+    if PRESSURE.load(Relaxed) == Pressure::None as u8 { Pressure::None } else { renewed_pressure() }
+}
+
+#[cold]
+fn renewed_pressure() -> Pressure {
+    GUARD.get().into_iter().for_each(|guard| guard.measure(MEASUREMENT_LIFE));
+    match PRESSURE.load(Relaxed) {
+        0 => Pressure::None,
+        1 => Pressure::High,
+        _ => Pressure::Critical,
+    }
+}
+
+impl Guard {
+    /// Begins to guard this process. Does nothing on a system that does not report its memory.
+    pub(crate) fn install(release: fn(), budget: Budget, clients: Arc<ClientMemory>, hub: Arc<Hub>) {
+        let Some(system) = MemoryLimit::current().filter(|_| anonymous_bytes().is_some()) else { return };
+        let now = Instant::now();
+        let latest = Mutex::new(Latest { measured_at: now, kernel_at: now, kernel_bytes: 0 });
+        let lowered = watch::Sender::new(());
+        let allowed_bytes = AtomicUsize::new(0);
+        GUARD.get_or_init(|| Self { system, release, budget, clients, hub, allowed_bytes, latest, lowered });
+    }
+
+    pub(crate) fn get() -> Option<&'static Self> {
+        GUARD.get()
+    }
+
+    /// The memory that the process may use now.
+    pub(crate) fn limit_bytes(&self) -> usize {
+        process_limit_bytes(self.budget.limit_bytes(), self.clients.used_bytes()).min(self.system.usable_bytes())
+    }
+
+    /// The part of `--memory` that the rest of the process needs now.
+    pub(crate) fn wanted_bytes(&self) -> usize {
+        self.budget.limit_bytes() - self.budget.ceiling_bytes()
+    }
+
+    /// Changes whenever the shards must evict.
+    pub(crate) fn watch(&self) -> watch::Receiver<()> {
+        self.lowered.subscribe()
+    }
+
+    /// Does nothing if the latest measurement is younger than `life`, or if another thread is measuring.
+    fn measure(&self, life: Duration) {
+        let Ok(mut latest) = self.latest.try_lock() else { return };
+        if latest.measured_at.elapsed() < life {
+            return;
+        }
+        if PRESSURE.load(Relaxed) != Pressure::None as u8 || latest.kernel_at.elapsed() >= KERNEL_FIGURES_LIFE {
+            latest.kernel_bytes = self.system.kernel_bytes();
+            latest.kernel_at = Instant::now();
+        }
+        let marks = Marks::of(self.limit_bytes());
+        let Some(mut own_bytes) = anonymous_bytes() else { return };
+        // Read before the release. Otherwise memory that the shards free meanwhile would count as that of others.
+        let shard_bytes = self.budget.used_bytes();
+        if marks.needs_room(own_bytes + latest.kernel_bytes) {
+            (self.release)();
+            own_bytes = anonymous_bytes().unwrap_or(own_bytes);
+        }
+        let used_bytes = own_bytes + latest.kernel_bytes;
+        // Only the system's limit takes history. Below that, `--memory` is the operator's word.
+        let before = self.budget.ceiling_bytes();
+        let ceiling = Marks::of(self.system.usable_bytes()).ceiling_bytes(used_bytes, shard_bytes, before);
+        self.budget.set_ceiling(ceiling);
+        if ceiling < before {
+            self.lowered.send_replace(());
+        }
+        let pressure = marks.pressure(used_bytes);
+        PRESSURE.store(pressure as u8, Relaxed);
+        if pressure != Pressure::None {
+            self.hub.shortages.note(Cause::ProcessMemory);
+        }
+        self.allowed_bytes.store(marks.traffic_bytes(used_bytes), Relaxed);
+        latest.measured_at = Instant::now();
+    }
+}
