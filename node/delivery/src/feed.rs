@@ -43,6 +43,8 @@ pub struct Feed {
 /// How many offsets a client's resume position may be ahead of this shard. The client may have read at a node that got
 /// the newest messages a moment earlier. The limit is generous: even a delay of 100 ms amounts to far fewer messages.
 const LAG_MAX: u64 = 1 << 24;
+/// A node that has not heard of a recovery lags by whole lineages, each of 2^40 offsets. No accident skips more than these.
+const LINEAGES_LAG_MAX: u64 = 1 << 16;
 
 impl Feed {
     pub(crate) fn new(&DeliveryConfig { shard, shards, vbuckets, first_offset, .. }: &DeliveryConfig) -> Self {
@@ -252,7 +254,10 @@ impl Feed {
                 seen.end(),
                 seen.lineage()
             );
-            return Err(Refusal::new(ErrorCode::PositionAhead, reason));
+            let may_lag = self.has_others
+                && lineage.0.saturating_sub(seen.lineage().0) <= LINEAGES_LAG_MAX
+                && offset.since(seen.end()) <= LINEAGES_LAG_MAX << 40;
+            return Err(Refusal::new(if may_lag { ErrorCode::NotReady } else { ErrorCode::PositionAhead }, reason));
         }
         if offset < start {
             gaps.push(gap(vbucket, seen.lineage(), (offset, start), GapReason::Evicted));

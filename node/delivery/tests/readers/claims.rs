@@ -1,7 +1,7 @@
 //! Tests of the guarantees that readers get.
 
 use broky_delivery::Poll;
-use broky_proto::id::ClusterId;
+use broky_proto::id::{ClusterId, MapVersion};
 use broky_proto::v1::{self, ErrorCode, GapReason, start::Start};
 use bytes::Bytes;
 
@@ -87,6 +87,18 @@ fn position_ahead_is_refused() {
     for vbucket in [1, 1 << 16, u32::MAX] {
         elsewhere.cursors = vec![v1::Cursor { vbucket, ..v1::Cursor::default() }];
         assert_eq!(refused(&mut feed, Start::Resume(elsewhere.clone())), ErrorCode::PositionAhead, "{vbucket}");
+    }
+}
+
+#[test]
+fn position_ahead_of_a_node_that_may_lag_can_be_retried() {
+    let mut feed = Feed::new(10);
+    feed.delivery.handle_map(MapVersion(1), true);
+    for (lineage, offset) in [(3, 3 << 40), (2, 3 << 40), (2, 1 << 30)] {
+        assert_eq!(refused(&mut feed, resume(CLUSTER, lineage, offset)), ErrorCode::NotReady, "{lineage} {offset}");
+    }
+    for (lineage, offset) in [(u64::MAX, 10), (2, u64::MAX)] {
+        assert_eq!(refused(&mut feed, resume(CLUSTER, lineage, offset)), ErrorCode::PositionAhead);
     }
 }
 
