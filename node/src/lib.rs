@@ -25,6 +25,7 @@ mod json_line;
 mod latency;
 mod limits;
 mod log;
+mod losses;
 mod node;
 pub mod platform;
 mod ports;

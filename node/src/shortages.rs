@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 /// The status names at most this many groups or users for each cause.
 pub(crate) const NAMES_MAX: usize = 3;
 /// The same for [`Cause::QueueLost`]. One accident hits many queues, and the operator must refill each of them.
-pub(crate) const LOST_NAMES_MAX: usize = 100;
+pub(crate) const LOST_NAMES_MAX: usize = broky_ring::loss::GROUPS_MAX;
 /// The stable name of [`Cause::QueueLost`].
 pub(crate) const QUEUE_LOST: &str = "queue_lost";
 
@@ -91,20 +91,21 @@ impl Shortages {
     pub(crate) fn recent(&self, now: Instant) -> Vec<Sign> {
         let mut signs = Vec::new();
         for (cause, occasions) in self.0.lock().unwrap_or_else(PoisonError::into_inner).iter() {
-            let (id, effect, fault) = cause.describe();
-            signs.extend(occasions.iter().filter(|it| now.duration_since(it.at) < cause.shown_for()).map(|it| Sign {
-                cause: id.to_owned(),
-                effect,
-                fault: fault.to_owned(),
-                cure: it.cure.as_deref().unwrap_or(cause.cure()).to_owned(),
-                name: it.name.clone(),
-            }));
+            let recent = occasions.iter().filter(|it| now.duration_since(it.at) < cause.shown_for());
+            signs.extend(recent.map(|it| cause.sign(&it.name, it.cure.as_deref())));
         }
         signs
     }
 }
 
 impl Cause {
+    /// `cure` replaces the general cure of the cause.
+    pub(crate) fn sign(self, name: &str, cure: Option<&str>) -> Sign {
+        let (id, effect, fault) = self.describe();
+        let cure = cure.unwrap_or(self.cure()).to_owned();
+        Sign { cause: id.to_owned(), effect, fault: fault.to_owned(), cure, name: name.to_owned() }
+    }
+
     /// A full queue reports itself each second, so its end shows sooner. A lost queue shows as long as a recovery.
     fn shown_for(self) -> Duration {
         if self == Self::QueueFull {

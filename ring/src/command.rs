@@ -7,10 +7,11 @@
 
 use std::num::NonZeroU16;
 
-use broky_proto::id::{ClusterId, Epoch, IsrVersion, Lineage, NodeId, VBucketCount, VBucketId};
+use broky_proto::id::{ClusterId, Epoch, IsrVersion, Lineage, MapVersion, NodeId, VBucketCount, VBucketId};
 use serde::{Deserialize, Serialize};
 
 use crate::level::Level;
+use crate::loss::Loss;
 use crate::member::{Addresses, BootId, Copies, LogIndex, Member, Zone};
 use crate::placement::Placement;
 use crate::state::{
@@ -174,6 +175,20 @@ pub enum Command {
         /// The process.
         member: Member,
     },
+    /// Adds the facts that only a node knows to the [record of losses](crate::loss). Needs [`Level::LOSSES`].
+    NoteLosses {
+        /// The results of recoveries, and losses from before that level.
+        vbuckets: Vec<(VBucketId, Loss)>,
+        /// The groups that have started without their records.
+        groups: Vec<String>,
+        /// The calendar clock, in seconds since the Unix epoch.
+        unix_s: i64,
+    },
+    /// Ends an hour of the report of losses, unless it has ended already. Needs [`Level::LOSSES`].
+    AgeLosses {
+        /// The [hour](crate::loss::Losses::hour) that the proposer has known for an hour of elapsed time.
+        hour: MapVersion,
+    },
 }
 
 impl Command {
@@ -275,7 +290,7 @@ pub enum Outcome {
     Reassign(Result<Vec<Result<Effect, ReassignRefusal>>, BatchRefusal>),
     /// The answer to [`Command::Move`], for each step.
     Move(Result<Vec<Result<Effect, MoveRefusal>>, BatchRefusal>),
-    /// The answer to [`Command::Configure`], [`Command::Raise`] and [`Command::Surpass`].
+    /// The answer to [`Command::Configure`], `Raise`, `Surpass`, `NoteLosses` and `AgeLosses`.
     Configure(Result<Effect, ConfigureRefusal>),
 }
 

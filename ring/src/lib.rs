@@ -10,6 +10,7 @@
 //! - [`placement`] decides which nodes should hold copies.
 //! - [`ring`] gives the order in which nodes are candidates for a vbucket.
 //! - [`lineage`] keeps offsets unique when a vbucket loses all its copies and starts a new log.
+//! - [`loss`] records these losses for the status.
 //! - [`saved`] decides which copies of a saved file a new process loads.
 //! - [`majority`] decides how the survivors replace a raft group that has lost its majority.
 //! - [`generation`] decides what a process does when it meets a later or a rival raft group of its cluster.
@@ -28,6 +29,7 @@ pub mod gossip;
 pub mod health;
 pub mod level;
 pub mod lineage;
+pub mod loss;
 pub mod majority;
 pub mod map;
 pub mod member;

@@ -79,6 +79,12 @@ pub fn first_lineage(cluster: ClusterId) -> Lineage {
     Lineage(founding_micros(cluster) >> PHASE_BITS)
 }
 
+/// When a cluster was founded, since the Unix epoch. `None` when its id has no time, or the founder's clock was never set.
+#[must_use]
+pub fn founding_time(cluster: ClusterId) -> Option<Duration> {
+    (first_lineage(cluster) > Lineage(0)).then(|| TIME_ZERO + Duration::from_micros(founding_micros(cluster)))
+}
+
 /// The offset of the first message of a lineage, in a cluster without a re-founding. For any cluster, see
 /// [`ClusterMap::first_offset`](crate::map::ClusterMap::first_offset).
 #[must_use]

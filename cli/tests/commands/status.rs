@@ -90,7 +90,7 @@ fn status_after_one_death_says_that_nothing_is_lost_and_what_to_do() {
     cluster.kill(2);
     let lines = [
         "state          degraded: c is dead; all vbuckets take pushes",
-        "data           nothing is lost\n",
+        "data           nothing is lost since the founding at 20",
         "next failure   a crash of a or b would stop pushes, but lose nothing",
         "to do          start c again",
     ];

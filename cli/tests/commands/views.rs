@@ -73,7 +73,6 @@ fn status_names_evicted_and_rejected_values() {
     };
     (0..6).for_each(|number| write(&format!("result.{number}"), &["--evictable"], 0));
     until("two are evicted", || (metric(&node.admin, "broky_evicted_values_total ") >= 2.0).then_some(()));
-    // The status omits the shortage of a node that answers late.
     let status = until("values give way", || Some(text(&node, &["status"])).filter(|it| it.contains("give way")));
     assert!(["well: ", "give way, and now last", "raise --memory"].iter().all(|it| status.contains(it)), "{status}");
     (0..4).for_each(|number| write(&format!("setting.{number}"), &[], 0));

@@ -5,17 +5,18 @@
 Five nodes with four workers are upgraded as docs/upgrades.md says, each to another number of workers. No message, retained value,
 position of a group or job of a backlog may be lost, and no subscriber may get a gap notice. With three copies on five nodes, each
 node fetches history and values from the other version. Meanwhile, the new binary starts on the data directories of a stopped old
-cluster, whose groups must return. The rest depends on the release:
+cluster, whose groups must return, and whose loss must be reported. At the end, the cluster must refuse an old node.
+The rest depends on the release:
 
     before 0.4.0  MQTT clients are refused until the last node is upgraded.
     from 0.4.0    Scheduled jobs, dead letters, and the queues and QoS 2 state of MQTT sessions must survive. Two more clusters have
-                  an accident in the middle of their upgrade, and only an upgraded node keeps its copies.
+                  an accident in the middle of their upgrade, and only an upgraded node keeps its copies. The status must
+                  report that loss beside an old node, after the last upgrade, and after a further restart.
     only 0.4.0    While an old node lives, an enqueue and a rate are refused. Afterwards they work, and an old worker gets the jobs.
     from 0.5.0    Enqueued jobs, names, schedules, rates and MQTT's bodies must survive. Programs on the released and on today's
                   packages for TypeScript and Go run through the upgrade. They need go, node and npm.
     only 0.5.0    While an old node lives, a time limit and `fair` are refused. Afterwards they work.
-    before 0.6.0  At the end, the cluster must refuse an old node.
-    from 0.6.0    A time limit and `fair` must survive. The feature level stays, so an old node must be able to return at the end.
+    from 0.6.0    A time limit and `fair` must survive.
 
 Release 0.2.0 has no backlogs, and saves no groups. Its nodes can skip messages when their copies fall out of sync, which a busy
 machine causes. So a subscriber at such a node may miss a few messages, and a group may miss the same ones. New
@@ -44,14 +45,14 @@ from checks.compatibility.upgrade_limits import TimeLimits
 from checks.compatibility.upgrade_packages import Programs, install_packages
 from checks.compatibility.upgrade_schedules import StoredSchedules
 from checks.mqtt.wire import PUBCOMP, PUBREC, PUBREL, Reason, connect, equal, publish_packet, resume, short, try_connect
-from checks.nodes import Cluster, Processes, get, post, wait_for
+from checks.nodes import Cluster, Node, Processes, get, post, wait_for
 from checks.script import RELEASES, ROOT, need_binary, new_parser, side_by_side
 from checks.traffic import KEYS, Client, Counts, Group, Producer, Reader, start_client
 
 T = TypeVar("T")
 WITHOUT_MQTT = ("0.2.0", "0.3.0")
 BEFORE_0_5 = (*WITHOUT_MQTT, "0.4.0")
-BELOW_TODAYS_LEVEL = (*BEFORE_0_5, "0.5.0")  # see ring/src/level.rs
+TODAYS_LEVEL = 9  # see ring/src/level.rs
 OLD_WORKERS = 4
 NEW_WORKERS = (1, 4, 16, 2, 7)  # by node
 MEMORY = "256MiB"  # enough for 16 workers, and no message is evicted
@@ -500,26 +501,24 @@ def check_rolling_upgrade(options: argparse.Namespace, drivers: dict[str, list[s
         outcome += f"; {queues.check()}" if queues else ""
         outcome += "".join(f"; {subject.check()}" for subject in subjects)
         check_mqtt(cluster)
-        if options.release in BELOW_TODAYS_LEVEL:
-            check_old_node_is_refused(cluster)
-        else:
-            check_old_node_returns(cluster, work)
+        check_old_node_is_refused(cluster)
+        data = cluster.nodes[0].report("/status")["outlook"]["data"]
+        assert "last loss" not in data, f"the upgrade alone is reported as a loss: {data}"
     return outcome
 
 
-def check_old_node_returns(cluster: MixedCluster, work: Work) -> None:
-    """A node returns to the old release with its data directory, and serves all messages and values."""
-    node = cluster.nodes[-1]
-    cluster.wait_until_may_stop(node)
-    node.stop()
-    node.binary = cluster.old
-    cluster.start()
-    work.read_afresh([cluster.size - 1], work.pushed())
+def wait_for_loss(cluster: Cluster, nodes: list[Node], words: str) -> None:
+    """Waits until the status of each node has these words about the data."""
+    def data(node: Node) -> str:
+        return str(node.report("/status")["outlook"]["data"])
+
+    cluster.wait_for(f"each status has {words!r}", lambda: all(words in data(node) for node in nodes),
+                     explain=lambda: str([data(node) for node in nodes]))
 
 
 def check_old_node_is_refused(cluster: MixedCluster) -> None:
     """A node returns to the old release, with its data directory and without. It must end, and spoil nothing."""
-    cluster.wait_for("the feature level rises", lambda: cluster.nodes[0].report("/status")["cluster"]["level"] > 0)
+    cluster.wait_for("the feature level rises", lambda: cluster.nodes[0].report("/status")["cluster"]["level"] >= TODAYS_LEVEL)
     node = cluster.nodes[-1]
     cluster.wait_until_may_stop(node)
     node.stop()
@@ -572,7 +571,19 @@ def check_accident(options: argparse.Namespace, old: int) -> str:
         for n in range(cluster.size):
             cluster.wait_for_values(n, later)
             assert cluster.latest(n) == kept | later, f"n{n + 1} has other values than n1"
-    return f"{len(kept)} of {len(values)} values are kept, and all nodes agree"
+        # The status of 0.4.0 has no words about the data.
+        wait_for_loss(cluster, cluster.nodes[:2] if may_lose else cluster.nodes, " vbuckets ")
+        if old:
+            cluster.wait_until_may_stop(crashed[1])
+            crashed[1].stop()
+            cluster.start_new(2)
+            cluster.wait_until_ready()
+        wait_for_loss(cluster, cluster.nodes, "the last loss was at")
+        cluster.wait_until_may_stop(survivor)
+        survivor.stop()
+        cluster.start()
+        wait_for_loss(cluster, [survivor], " vbuckets ")
+    return f"{len(kept)} of {len(values)} values are kept, all nodes agree, and the loss stays reported"
 
 
 def check_data_directories(options: argparse.Namespace) -> str:
@@ -610,6 +621,7 @@ def check_data_directories(options: argparse.Namespace) -> str:
         cluster.wait_until_ready()
         for n in nodes:
             assert identity(n) == before, f"n{n + 1} is in the cluster {identity(n)}, not in {before}"
+        wait_for_loss(cluster, cluster.nodes, "had no copy left, and start empty; the last loss was at")
         pushed = push("after")
         for n in nodes:
             Reader(cluster.subscribe("earliest", n, "after.*", "--from", "earliest")).wait_for(pushed)

@@ -326,7 +326,7 @@ def expect_no_loss(cluster: Cluster, name: str) -> None:
     """After a possible loss, the state is `recovered` for a day. The other states except `well` are transient here."""
     wait(f"the status of {name} settles", lambda: cluster.outlook(name).get("state") in ("well", "recovered"))
     outlook = cluster.outlook(name)
-    assert outlook.get("data") == "nothing is lost", f"{name} reports a loss: {outlook}"
+    assert outlook.get("data", "").startswith("nothing is lost since the founding"), f"{name} reports a loss: {outlook}"
 
 
 PARTS = {"failover": check_failover, "saving": check_saving}

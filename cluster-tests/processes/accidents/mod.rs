@@ -2,6 +2,7 @@
 //! say what is left. The simulator runs the whole table of accidents; these tests run a sample on real processes.
 
 mod load;
+mod losses;
 mod site;
 
 use self::load::Load;
@@ -21,8 +22,7 @@ async fn survivor_keeps_everything_when_two_of_three_lose_power() {
     site.until_ready();
     load.check(site.node(0)).await;
 
-    let outlook = site.until_state(0, "recovered", &[]);
-    assert!(outlook["data"].as_str().unwrap().starts_with("16 vbuckets continue from their best copy"), "{outlook}");
+    site.until_loss(0, "16 vbuckets continue from their best copy");
     let events = until("the events name all vbuckets", || {
         let mut events = report(&site.node(0).admin, "/overview")?["events"].as_array()?.clone();
         events.retain(|event| event["event"] == "recovered");
@@ -39,12 +39,8 @@ async fn survivor_keeps_everything_when_two_of_three_lose_power() {
         until("the node can stop", || can_stop().then_some(()));
         site.restart(at);
         site.until_ready();
-        site.node(at).process.until_said("reports a recent recovery");
     }
-    until("the status still reports all vbuckets", || {
-        let outlook = site.until_state(0, "recovered", &[]);
-        outlook["data"].as_str()?.starts_with("16 vbuckets continue").then_some(())
-    });
+    site.until_loss(0, "16 vbuckets continue");
 }
 
 #[tokio::test]
@@ -67,7 +63,8 @@ async fn lone_node_keeps_everything_over_a_planned_stop() {
     site.restart(0);
     site.until_ready();
     load.check(site.node(0)).await;
-    site.until_state(0, "well", &[]);
+    let outlook = site.until_state(0, "well", &[]);
+    assert!(outlook["data"].as_str().unwrap().starts_with("nothing is lost since the founding at 20"), "{outlook}");
 }
 
 #[tokio::test]
@@ -76,6 +73,9 @@ async fn nodes_that_stop_one_by_one_keep_everything_when_the_first_returns_first
     let load = Load::store(site.node(0)).await;
     site.stop(0);
     site.until_state(1, "degraded", &[]);
+    until("the dead node has no groups to miss", || {
+        report(&site.node(1).admin, "/groups")?["silent"].as_array()?.is_empty().then_some(())
+    });
     site.stop(1);
     site.stop(2);
     site.restart(0);
@@ -136,8 +136,7 @@ fn forgetting_the_awaited_node_ends_a_recovery_and_the_status_names_the_loss() {
     site.kill(2);
     run(&["forget", "c", "--admin", &site.node(0).admin]).with_code(0);
     site.until_ready();
-    let outlook = site.until_state(1, "recovered", &[]);
-    assert_eq!(outlook["data"], "16 vbuckets had no copy left, and start empty (summed over all recent recoveries)");
+    let outlook = site.until_loss(1, "16 vbuckets had no copy left, and start empty; the last loss was at 20");
     assert!(outlook["action"].as_str().unwrap().contains("even whole queues"), "{outlook}");
 }
 

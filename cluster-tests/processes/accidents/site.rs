@@ -9,7 +9,7 @@ use crate::folder::folder;
 use crate::node::ServedNode;
 use crate::process::{Signal, until};
 
-const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
+pub(super) const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 
 /// The files of each node.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -59,6 +59,12 @@ impl Site {
         self.nodes[at].take().unwrap().stop();
     }
 
+    /// Replaces the machine of a dead node by one with the same name and an empty disk.
+    pub(super) fn replace(&mut self, at: usize) {
+        std::fs::remove_dir_all(self.specs[at].data_dir.as_ref().unwrap()).unwrap();
+        self.restart(at);
+    }
+
     /// Kills the node's process, if it has one, and starts a new one.
     pub(super) fn restart(&mut self, at: usize) {
         self.kill(at);
@@ -68,6 +74,13 @@ impl Site {
     /// Waits until each node with a process is ready.
     pub(super) fn until_ready(&self) {
         self.nodes.iter().flatten().for_each(|node| until_ready(&node.admin));
+    }
+
+    /// Waits until a node's status has the state `recovered`, and begins with these words about the data. Returns its `outlook`.
+    pub(super) fn until_loss(&self, at: usize, words: &str) -> Value {
+        until(&format!("{} reports: {words}", NAMES[at]), || {
+            Some(self.until_state(at, "recovered", &[])).filter(|it| it["data"].as_str().unwrap().starts_with(words))
+        })
     }
 
     /// Waits until a node's status has this state, and awaits these nodes. Returns the status's `outlook`.

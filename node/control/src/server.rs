@@ -198,7 +198,8 @@ impl Control for Server {
         }
         let diff: MapDiff = map.diff(since);
         let origin = Some(origin_of(&diff));
-        Ok(Response::new(pb::PullMapResponse { diff: encode(&diff)?, clocks: self.parts.gossip.own_clocks(), origin }))
+        let diff = encode(&(&diff, &diff.losses))?;
+        Ok(Response::new(pb::PullMapResponse { diff, clocks: self.parts.gossip.own_clocks(), origin }))
     }
 
     async fn report(&self, request: Request<pb::ReportRequest>) -> Answered<pb::ReportResponse> {

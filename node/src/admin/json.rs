@@ -80,6 +80,8 @@ pub struct Outlook {
     pub evicted_after_seconds: Option<f64>,
     /// The limits that reject or drop data at present. The sentences above include them.
     pub shortages: Vec<Shortage>,
+    /// The living nodes that did not answer. `shortages` has their answers of the last minute, if any.
+    pub silent: Vec<String>,
 }
 
 /// A limit that rejects or drops the data of users.

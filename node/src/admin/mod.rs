@@ -28,7 +28,7 @@ use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
 use self::report::events::keep_watching;
-use self::report::{Journal, keep_history, keep_reminding};
+use self::report::{Journal, keep_history, keep_recording};
 use crate::backlogs::Hub;
 use crate::client_memory::ClientMemory;
 use crate::config::NodeConfig;
@@ -62,7 +62,7 @@ pub(crate) async fn serve(listener: TcpListener, admin: Arc<Admin>) {
     let tls = admin.tls().cloned();
     admin.answer_peers();
     let _keeping =
-        [spawn(keep_history(admin.clone())), spawn(keep_reminding(admin.clone())), spawn(keep_watching(admin.clone()))]
+        [spawn(keep_history(admin.clone())), spawn(keep_recording(admin.clone())), spawn(keep_watching(admin.clone()))]
             .map(AbortOnDrop);
     let routes = routes::routes(&admin);
     let guard = Arc::new(Admission { hosts: foreign::Hosts::new(&admin), admin });

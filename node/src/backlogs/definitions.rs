@@ -11,7 +11,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use broky_group::{Catalog, Definition, GroupName, Options, RecordsVBucket, Roster, vbucket_of};
-use broky_proto::id::{ClusterId, Lineage, Member};
+use broky_proto::id::{ClusterId, Lineage, Member, VBucketId};
 use broky_ring::map::ClusterMap;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
@@ -36,10 +36,16 @@ pub(crate) struct Definitions {
     changed: Notify,
 }
 
+/// The definitions, and the lineage since which the node has those of each vbucket.
+type Contents = (BTreeMap<GroupName, Definition>, BTreeMap<VBucketId, Lineage>);
+
 #[derive(Serialize, Deserialize)]
 struct File {
     version: u32,
     groups: Vec<Entry>,
+    /// See [`Catalog::followed`]. Absent before 0.7.0.
+    #[serde(default)]
+    followed: Vec<(VBucketId, Lineage)>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -55,15 +61,15 @@ impl Definitions {
     /// Reads the file in a data directory. A damaged file causes a warning, because the node can run without it.
     pub(crate) fn open(data_dir: Option<&Path>) -> Self {
         let Some(file) = data_dir.map(|directory| directory.join(FILE)) else { return Self::default() };
-        let known = match std::fs::read(&file).and_then(|bytes| decode(&bytes)) {
-            Ok(known) => known,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => BTreeMap::new(),
+        let (known, followed) = match std::fs::read(&file).and_then(|bytes| decode(&bytes)) {
+            Ok(contents) => contents,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Contents::default(),
             Err(error) => {
                 tracing::warn!(file = %file.display(), %error, "the definitions of groups cannot be read");
-                BTreeMap::new()
+                Contents::default()
             }
         };
-        Self { file: Some(file), catalog: Mutex::new(Catalog::new(known)), changed: Notify::new() }
+        Self { file: Some(file), catalog: Mutex::new(Catalog::new(known, followed)), changed: Notify::new() }
     }
 
     /// The groups that have lost their records.
@@ -79,6 +85,11 @@ impl Definitions {
         catalog.known().get(name).filter(|it| it.is_lost(records_vbucket(map, me, name))).map(|it| it.options.clone())
     }
 
+    /// Whether this node has kept the definitions of a vbucket's groups since before `lineage` began.
+    pub(crate) fn has_followed(&self, vbucket: VBucketId, lineage: Lineage) -> bool {
+        lock(&self.catalog).followed().get(&vbucket).is_some_and(|since| *since < lineage)
+    }
+
     /// Call this at the coordinator when it has stored or removed the roster of a group.
     pub(crate) fn note_changed(&self, name: &GroupName) {
         lock(&self.catalog).handle_changed(name);
@@ -89,10 +100,11 @@ impl Definitions {
 /// Writes the file whenever the definitions have changed. Never returns, unless the node has no data directory.
 pub(super) async fn keep_writing(admin: &Admin) {
     let Definitions { file: Some(file), catalog, changed } = &admin.hub.definitions else { return };
-    let mut written = lock(catalog).known().clone();
+    let contents = |catalog: &Catalog| (catalog.known().clone(), catalog.followed().clone());
+    let mut written = contents(&lock(catalog));
     let mut has_failed = false;
     loop {
-        let extra = PERIOD_PER_GROUP * u32::try_from(written.len()).unwrap_or(u32::MAX);
+        let extra = PERIOD_PER_GROUP * u32::try_from(written.0.len()).unwrap_or(u32::MAX);
         tokio::time::sleep(extra / 10).await;
         let _ = tokio::time::timeout(PERIOD + extra, changed.notified()).await;
         let Some(held) = admin.ask_workers(ToWorker::Definitions).await.filter(|held| !held.is_empty()) else {
@@ -105,7 +117,9 @@ pub(super) async fn keep_writing(admin: &Admin) {
             let held = held.into_iter().flatten().map(definition).collect();
             let mut catalog = lock(catalog);
             catalog.handle_held(admin.hub.now(), held, |name| records_vbucket(&map, me, name));
-            catalog.known().clone()
+            let replicas = map.vbuckets().filter(|(_, vbucket)| vbucket.replicas.contains(&me.node));
+            catalog.handle_replicas(replicas.map(|(id, it)| (id, it.isr.contains(&me).then_some(it.lineage))));
+            contents(&catalog)
         };
         if current == written {
             continue;
@@ -122,8 +136,10 @@ pub(super) async fn keep_writing(admin: &Admin) {
 }
 
 fn records_vbucket(map: &ClusterMap, me: Member, name: &GroupName) -> RecordsVBucket {
-    let vbucket = map.vbucket_count().and_then(|count| map.vbucket(vbucket_of(name, count)));
+    let id = map.vbucket_count().map_or(VBucketId(0), |count| vbucket_of(name, count));
+    let vbucket = map.vbucket(id);
     RecordsVBucket {
+        id,
         cluster: map.cluster(),
         lineage: vbucket.map(|it| it.lineage),
         has_leader: vbucket.is_some_and(|it| it.leader.is_some() && !it.is_frozen()),
@@ -145,17 +161,19 @@ fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     written
 }
 
-fn encode(known: &BTreeMap<GroupName, Definition>) -> Vec<u8> {
+fn encode((known, followed): &Contents) -> Vec<u8> {
     let entry = |(name, Definition { options, cluster, lineage }): (&GroupName, &Definition)| {
         let roster = STANDARD.encode(Roster { options: options.clone(), ..Roster::default() }.encode());
         Entry { name: name.to_string(), cluster: cluster.0, lineage: lineage.0, roster }
     };
+    let followed = followed.clone().into_iter().collect();
     // Strings and numbers always have a JSON form.
-    serde_json::to_vec(&File { version: VERSION, groups: known.iter().map(entry).collect() }).unwrap_or_default()
+    serde_json::to_vec(&File { version: VERSION, groups: known.iter().map(entry).collect(), followed })
+        .unwrap_or_default()
 }
 
-fn decode(bytes: &[u8]) -> io::Result<BTreeMap<GroupName, Definition>> {
-    let File { version, groups } = serde_json::from_slice(bytes)?;
+fn decode(bytes: &[u8]) -> io::Result<Contents> {
+    let File { version, groups, followed } = serde_json::from_slice(bytes)?;
     if version != VERSION {
         return Err(io::Error::other(format!("the file has version {version}; this is version {VERSION}")));
     }
@@ -164,7 +182,7 @@ fn decode(bytes: &[u8]) -> io::Result<BTreeMap<GroupName, Definition>> {
         let definition = Definition { options: roster.options, cluster: ClusterId(cluster), lineage: Lineage(lineage) };
         Ok((GroupName::new(&name).map_err(io::Error::other)?, definition))
     };
-    groups.into_iter().map(definition).collect()
+    Ok((groups.into_iter().map(definition).collect::<io::Result<_>>()?, followed.into_iter().collect()))
 }
 
 #[cfg(test)]
@@ -176,8 +194,9 @@ mod tests {
         let options = Options::parse([("when_full", "reject")]).unwrap().reading(vec![b"\xff*"[..].into()], Vec::new());
         let definition = Definition { options, cluster: ClusterId([7; 16]), lineage: Lineage(u64::MAX) };
         let known = BTreeMap::from([(GroupName::new("g").unwrap(), definition)]);
-        let bytes = encode(&known);
-        assert_eq!(decode(&bytes).unwrap(), known);
+        let contents = (known, BTreeMap::from([(VBucketId(3), Lineage(4))]));
+        let bytes = encode(&contents);
+        assert_eq!(decode(&bytes).unwrap(), contents);
         assert!((0..bytes.len()).all(|len| decode(&bytes[..len]).is_err()));
     }
 }

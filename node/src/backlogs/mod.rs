@@ -29,6 +29,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
 pub(crate) use self::definitions::Definitions;
 use crate::admin::Admin;
+use crate::losses::SeenLosses;
 use crate::shortages::Shortages;
 use crate::task::spawn;
 use crate::worker::{Sought, StreamProgress};
@@ -54,6 +55,7 @@ pub(crate) struct Hub {
     searches: Arc<Semaphore>,
     forwards: Arc<Semaphore>,
     pub(crate) definitions: Definitions,
+    pub(crate) losses: SeenLosses,
     pub(crate) shortages: Shortages,
     pub(crate) zones: Arc<NodeZones>,
     errands: mpsc::UnboundedSender<Errand>,
@@ -86,6 +88,7 @@ impl Hub {
             searches: Arc::new(Semaphore::new(SEARCHES_MAX)),
             forwards: Arc::new(Semaphore::new(FORWARDS_MAX)),
             definitions,
+            losses: SeenLosses::default(),
             shortages: Shortages::default(),
             zones: Arc::new(NodeZones::from_env()),
             errands,

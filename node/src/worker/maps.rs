@@ -11,6 +11,7 @@ impl Worker {
     pub(crate) fn take_map(self: &Arc<Self>, map: Arc<ClusterMap>) {
         self.act(|shard, out| {
             shard.handle_map(&map, out);
+            self.note_recovered(shard);
             // This function starts the groups itself, when the worker has the shard's map.
             out.has_recovered = false;
         });
@@ -27,6 +28,7 @@ impl Worker {
 
     /// Starts the groups and MQTT hosts of the vbuckets that the shard has opened.
     pub(crate) fn handle_recovered(self: &Arc<Self>) {
+        self.note_recovered(&mut self.shard.write());
         Groups::of(self).handle_map();
         Mqtt::of(self).handle_map();
     }

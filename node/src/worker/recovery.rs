@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use broky_ring::loss::{Kept, Loss};
+use broky_shard::Shard;
 use serde::{Deserialize, Serialize};
 
 use super::Worker;
@@ -26,6 +28,8 @@ pub(crate) struct Recovered {
     pub(crate) vbuckets: u64,
     /// The vbuckets that start empty, because no copy was left.
     pub(crate) empty_vbuckets: u64,
+    /// The vbuckets for which the result of the recovery is unknown.
+    pub(crate) unknown_vbuckets: u64,
     /// The messages and the values of the copies.
     pub(crate) messages: u64,
     pub(crate) values: u64,
@@ -44,6 +48,15 @@ impl Recovery {
 }
 
 impl Recovered {
+    pub(crate) fn of(losses: impl IntoIterator<Item = Loss>) -> Self {
+        let one = |loss: Loss| match loss.kept {
+            Kept::Unknown => Self { unknown_vbuckets: 1, ..Self::default() },
+            Kept::Copy { messages, values } => Self { vbuckets: 1, messages, values, ..Self::default() },
+            Kept::Nothing => Self { empty_vbuckets: 1, ..Self::default() },
+        };
+        losses.into_iter().map(one).fold(Self::default(), |sum, it| sum.combine(it, u64::saturating_add))
+    }
+
     /// The recoveries that were added to the sums `earlier`.
     pub(crate) fn since(self, earlier: Self) -> Self {
         self.combine(earlier, u64::saturating_sub)
@@ -53,10 +66,11 @@ impl Recovered {
         self == Self::default()
     }
 
-    pub(crate) fn combine(self, other: Self, operation: fn(u64, u64) -> u64) -> Self {
+    fn combine(self, other: Self, operation: fn(u64, u64) -> u64) -> Self {
         Self {
             vbuckets: operation(self.vbuckets, other.vbuckets),
             empty_vbuckets: operation(self.empty_vbuckets, other.empty_vbuckets),
+            unknown_vbuckets: operation(self.unknown_vbuckets, other.unknown_vbuckets),
             messages: operation(self.messages, other.messages),
             values: operation(self.values, other.values),
         }
@@ -64,19 +78,21 @@ impl Recovered {
 }
 
 impl Worker {
-    pub(super) fn recovery(&self) -> Recovery {
-        let mut finished = self.recovered.get();
-        for recovered in self.shard.write().take_recovered() {
-            finished.vbuckets += u64::from(recovered.has_copy);
-            finished.empty_vbuckets += u64::from(!recovered.has_copy);
-            finished.messages += recovered.messages;
-            finished.values += recovered.values as u64;
+    /// Counts the vbuckets that the shard has opened, and passes them on to the record of losses.
+    pub(super) fn note_recovered(&self, shard: &mut Shard) {
+        for recovered in shard.take_recovered() {
+            let copy = Kept::Copy { messages: recovered.messages, values: recovered.values as u64 };
+            let loss = Loss { lineage: recovered.lineage, kept: if recovered.has_copy { copy } else { Kept::Nothing } };
+            self.recovered.set(self.recovered.get().combine(Recovered::of([loss]), u64::saturating_add));
+            self.hub.losses.add(recovered.vbucket, loss);
         }
-        self.recovered.set(finished);
+    }
+
+    pub(super) fn recovery(&self) -> Recovery {
         let running = self.shard.read().recoveries();
         let map = self.peers.map();
         let awaited: BTreeSet<_> = running.iter().flat_map(|recovery| &recovery.awaited).collect();
         let awaited = awaited.into_iter().map(|node| map.name_of(*node).to_owned()).collect();
-        Recovery { vbuckets: running.len(), awaited, finished }
+        Recovery { vbuckets: running.len(), awaited, finished: self.recovered.get() }
     }
 }

@@ -13,6 +13,7 @@ use thiserror::Error;
 use super::{ClusterMap, Node, VBucket};
 use crate::generation::Ancestry;
 use crate::level::Level;
+use crate::loss::Losses;
 use crate::member::{Copies, Member};
 
 /// The entries of a map that changed after a version.
@@ -46,6 +47,9 @@ pub struct MapDiff {
     /// The process that is set aside.
     #[serde(skip)]
     pub aside: Option<Member>,
+    /// The whole record of losses. Empty in a difference without changes, which no receiver merges.
+    #[serde(skip)]
+    pub losses: Losses,
 }
 
 /// Why a difference was not merged. The map did not change.
@@ -85,6 +89,7 @@ impl ClusterMap {
             ancestry: self.ancestry.clone(),
             level: self.level,
             aside: self.aside,
+            losses: if since < self.version { self.losses.clone() } else { Losses::default() },
             copies: self.copies,
             shards: self.shards,
             vbuckets_len: u16::try_from(self.vbuckets.len()).unwrap_or(u16::MAX),
@@ -120,6 +125,7 @@ impl ClusterMap {
         self.ancestry = diff.ancestry;
         self.level = self.level.max(diff.level);
         self.aside = diff.aside;
+        self.losses = diff.losses;
         self.copies = diff.copies;
         self.shards = diff.shards;
         self.nodes.retain(|id, _| diff.registered.binary_search(id).is_ok());

@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::generation::Ancestry;
 use crate::level::Level;
+use crate::loss::Losses;
 use crate::member::{Addresses, Copies, Member, Zone};
 use crate::placement::Placement;
 
@@ -35,13 +36,15 @@ pub struct ClusterMap {
     pub(crate) shards: Option<NonZeroU16>,
     /// The state of each vbucket, indexed by vbucket id. Empty until the cluster is founded.
     pub(crate) vbuckets: Vec<VBucket>,
-    /// Older nodes decode a map, so these three are stored and sent beside its bytes.
+    /// Older nodes decode a map, so these four are stored and sent beside its bytes.
     #[serde(skip)]
     pub(crate) ancestry: Ancestry,
     #[serde(skip)]
     pub(crate) level: Level,
     #[serde(skip)]
     pub(crate) aside: Option<Member>,
+    #[serde(skip)]
+    pub(crate) losses: Losses,
 }
 
 /// One registered node.
@@ -136,6 +139,12 @@ impl ClusterMap {
     #[must_use]
     pub fn level(&self) -> Level {
         self.level
+    }
+
+    /// The recent losses, and the date of the last one.
+    #[must_use]
+    pub fn losses(&self) -> &Losses {
+        &self.losses
     }
 
     /// The offset of the first message of a lineage.

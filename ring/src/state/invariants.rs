@@ -6,6 +6,8 @@ use broky_proto::id::{Epoch, IsrVersion, NodeId, VBucketId};
 use thiserror::Error;
 
 use super::ClusterState;
+use crate::level::Level;
+use crate::loss::{Kept, Loss};
 use crate::map::VBucket;
 use crate::member::Member;
 
@@ -58,6 +60,7 @@ impl ClusterState {
             (self.applied >= earlier.applied, "applied entries do not go back"),
             (self.map.version >= earlier.map.version, "map versions do not go back"),
             (self.map.level >= earlier.map.level, "the level only rises"),
+            (self.map.losses.continues(&earlier.map.losses), "a loss stays recorded for a day"),
             (self.last_node >= earlier.last_node, "node ids are not given away twice"),
             (!earlier.is_founded() || self.map.cluster == earlier.map.cluster, "a cluster keeps its name"),
         ]);
@@ -65,6 +68,8 @@ impl ClusterState {
         for ((id, now), (_, before)) in self.map.vbuckets().zip(earlier.map.vbuckets()) {
             let lost = before.has_holders()
                 && before.isr.iter().chain(&before.eligible).all(|holder| !self.map.is_current(*holder));
+            let is_unrecorded = self.map.losses.lacks(id, Loss { lineage: now.lineage, kept: Kept::Unknown });
+            let must_record = now.lineage != before.lineage && earlier.map.level >= Level::LOSSES;
             let rules = all([
                 (now.version >= before.version, "vbucket versions do not go back"),
                 (now.epoch >= before.epoch, "epochs do not go back"),
@@ -76,6 +81,7 @@ impl ClusterState {
                 (lost || now.lineage == before.lineage, "a lineage ends only when no replica can hold it"),
                 (now.lineage == before.lineage || now.epoch > before.epoch, "a new lineage has a new epoch"),
                 (now == before || now.version > before.version, "a changed vbucket has a new version"),
+                (!(must_record && is_unrecorded), "each loss is recorded"),
             ]);
             rules.map_err(|rule| Violation { rule, vbucket: Some(Box::new((id, now.clone()))) })?;
         }

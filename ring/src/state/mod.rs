@@ -15,7 +15,7 @@
 //!
 //! One file per concern: `configure`, `register`, `liveness`, `aside`, `membership`, `isr`, `lead`, `reassign`, `moves`.
 //! `election` elects leaders, `proposals` plans moves, `prepare` precedes a loss, `release` follows one, `refound` and
-//! `doubt` handle lost raft entries, `surpass` ends a split, and `invariants` checks the state.
+//! `doubt` handle lost raft entries, `surpass` ends a split, `losses` records losses, and `invariants` checks the state.
 
 mod aside;
 mod configure;
@@ -25,6 +25,7 @@ mod invariants;
 mod isr;
 mod lead;
 mod liveness;
+mod losses;
 mod membership;
 mod moves;
 mod prepare;
@@ -42,6 +43,8 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::command::{BATCH_MAX, Command, Effect, Outcome};
+use crate::level::Level;
+use crate::loss::{Kept, Loss};
 use crate::map::{ClusterMap, Node, VBucket};
 use crate::member::{BootId, Copies, LogIndex};
 
@@ -163,6 +166,10 @@ impl ClusterState {
             Command::Surpass { used } => Outcome::Configure(Ok(self.surpass(used))),
             Command::SetAside { member } => Outcome::Node(Ok(self.set_aside(member))),
             Command::Reinstate { member } => Outcome::Node(Ok(self.reinstate(member))),
+            Command::NoteLosses { vbuckets, groups, unix_s } => {
+                Outcome::Configure(Ok(self.note_losses(vbuckets, groups, unix_s)))
+            }
+            Command::AgeLosses { hour } => Outcome::Configure(Ok(self.age_losses(hour))),
         }
     }
 
@@ -209,6 +216,9 @@ impl ClusterState {
             after.isr_version = IsrVersion(self.applied.0);
         }
         tally.replace(before.leader, after.leader);
+        if after.lineage != before.lineage && self.map.level >= Level::LOSSES {
+            self.map.losses.add(after.version, id, Loss { lineage: after.lineage, kept: Kept::Unknown });
+        }
         self.map.version = after.version;
         if let Some(place) = self.map.vbuckets.get_mut(usize::from(id.0)) {
             *place = after;

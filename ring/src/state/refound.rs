@@ -55,6 +55,8 @@ impl ClusterState {
                 .for_each(|it| *it = *boot);
         }
         let mut founding = state.next_founding(bequest);
+        // The new level decides whether the state records this loss.
+        state.set_level(founding.level);
         // A deliberate bug that tests the simulation: the survivors take their copies for complete.
         if Bug::TrustSurvivors.is_planted() {
             founding.lineage = LINEAGE_END;

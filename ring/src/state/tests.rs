@@ -154,6 +154,7 @@ fn assert_accepted(outcome: &Outcome) {
 mod aside;
 mod copies;
 mod leaving;
+mod losses;
 mod prepare;
 mod refound;
 mod safety;

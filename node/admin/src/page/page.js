@@ -57,7 +57,9 @@ function judge({ cluster, outlook, nodes, groups, groups_omitted: omitted }) {
   if (isTroubled) faults.push(outlook?.summary ?? "copies or nodes are missing");
   else faults.push(...(outlook?.shortages ?? []).map(({ summary }) => summary));
   $("outlook").hidden = !(outlook && (isTroubled || outlook.shortages?.length || Number.isFinite(outlook.evicted_after_seconds)));
-  for (const field of ["data", "next_failure", "action"]) fill($(`outlook-${field}`), outlook?.[field] ?? "");
+  const [data, since] = (outlook?.data ?? "").split(/ (?=since the founding)/);
+  const words = { ...outlook, data, since };
+  for (const field of ["data", "since", "next_failure", "action"]) fill($(`outlook-${field}`), words[field] ?? "");
   const full = nodes.filter(({ report }) => isFull(report?.disk));
   if (full.length) faults.push(`free some space on the disk of ${names(full)}`);
   const silent = inState("alive").filter(({ name }) => nodes.some((node) => node.name === name && !node.answers));

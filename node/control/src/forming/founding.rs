@@ -32,7 +32,7 @@ use crate::ids::generation_id;
 use crate::raft::group::{GroupError, RaftGroup};
 use crate::raft::groups::Promised;
 use crate::raft::ids::{log_id, pb_log_id, random_raft_id};
-use crate::raft::types::{GroupId, LogId, Machine, Peer, RaftId};
+use crate::raft::types::{GroupId, LogId, Machine, Peer, RaftId, decode_with_losses};
 use crate::sync::lock;
 use crate::timing;
 
@@ -86,11 +86,12 @@ impl Forming {
     /// applied the initial cluster state (`Plan::seed`).
     pub(crate) async fn found(self: &Arc<Self>, plan: Plan) -> Result<(), FoundingError> {
         let id = plan.ancestry.id();
+        let seed = (&plan.seed, plan.seed.state().map().losses());
         let mut request = pb::PromiseRequest {
             group: id.0.to_vec().into(),
             cluster: plan.seed.state().map().cluster().0.to_vec().into(),
             founder: Some(self.peers.process()),
-            seed: postcard::to_stdvec(&plan.seed).map_err(|_| FoundingError::Seed)?.into(),
+            seed: postcard::to_stdvec(&seed).map_err(|_| FoundingError::Seed)?.into(),
             ..Default::default()
         };
         if let Some((previous, last, MapVersion(map_version))) = plan.previous {
@@ -232,7 +233,8 @@ impl Forming {
     async fn promise(self: &Arc<Self>, request: &pb::PromiseRequest) -> Result<RaftId, Refusal> {
         let id = generation_id(&request.group).ok_or(Refusal::Malformed)?;
         let cluster = ClusterId::from_bytes(&request.cluster).ok_or(Refusal::Malformed)?;
-        let seed: Machine = postcard::from_bytes(&request.seed).map_err(|_| Refusal::Malformed)?;
+        let (seed, losses) = decode_with_losses::<Machine>(&request.seed).ok_or(Refusal::Malformed)?;
+        let seed = seed.with_losses(losses);
         let _changing = self.groups.changing.lock().await;
         if let Some(Promised { group, .. }) = self.groups.promised() {
             return if group.id == id { Ok(group.raft_id) } else { Err(Refusal::Promised) };

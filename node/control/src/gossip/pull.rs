@@ -13,6 +13,7 @@ use thiserror::Error;
 use super::Gossip;
 use crate::ids::{member, pb_member};
 use crate::peer::Client;
+use crate::raft::types::decode_with_losses;
 use crate::timing;
 
 /// Why the map could not be pulled.
@@ -74,12 +75,13 @@ pub(crate) fn decode_map(
     origin: Option<&pb::MapOrigin>,
     assumed: impl FnOnce() -> Ancestry,
 ) -> Option<MapDiff> {
-    let diff = postcard::from_bytes(bytes).ok()?;
+    let (diff, losses) = decode_with_losses(bytes)?;
     Some(match origin {
         Some(origin) => MapDiff {
             ancestry: postcard::from_bytes(&origin.ancestry).ok()?,
             level: Level(origin.level),
             aside: origin.aside.as_ref().map(member),
+            losses,
             ..diff
         },
         None => MapDiff { ancestry: assumed(), ..diff },

@@ -9,10 +9,12 @@ use broky_ring::command::{Command, Outcome};
 use broky_ring::generation::Ancestry;
 pub(crate) use broky_ring::generation::GenerationId as GroupId;
 use broky_ring::level::Level;
+use broky_ring::loss::Losses;
 use broky_ring::majority::REFOUNDING_GAP;
 use broky_ring::member::LogIndex;
 use broky_ring::saved::Ancestor;
 use broky_ring::state::{Bequest, ClusterState};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 openraft::declare_raft_types!(
@@ -72,6 +74,25 @@ pub(crate) enum Request {
     Command(Command),
     /// A command that registers a process, and the raft id of that process.
     Register { command: Command, raft: RaftId },
+    /// A `Seed` with the losses that its bytes omit. Needs [`Level::LOSSES`].
+    SeedWithLosses(Box<Machine>, Losses),
+}
+
+impl Request {
+    /// The entry that gives a raft group this initial state. Below [`Level::LOSSES`], a state has no losses.
+    pub(crate) fn seed(machine: Machine) -> Self {
+        let losses = machine.state.map().losses().clone();
+        match losses == Losses::default() {
+            true => Self::Seed(Box::new(machine)),
+            false => Self::SeedWithLosses(Box::new(machine), losses),
+        }
+    }
+}
+
+/// Decodes a state or a map, and the losses after it. Older releases write none, and do not read that far.
+pub(crate) fn decode_with_losses<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, Losses)> {
+    let (value, rest) = postcard::take_from_bytes(bytes).ok()?;
+    Some((value, if rest.is_empty() { Losses::default() } else { postcard::from_bytes(rest).ok()? }))
 }
 
 /// The outcome of a log entry.
@@ -119,6 +140,12 @@ impl Machine {
         self.state.set_level(level);
     }
 
+    /// Adds the losses, which the bytes of a state omit too.
+    pub(crate) fn with_losses(mut self, losses: Losses) -> Self {
+        self.state.restore_losses(losses);
+        self
+    }
+
     /// Raises a new cluster above the lineages and epochs of an earlier one.
     pub(crate) fn following(mut self, ancestor: Ancestor) -> Self {
         self.base = ancestor.epoch.0.saturating_add(REFOUNDING_GAP);
@@ -139,6 +166,9 @@ impl Machine {
                     *self = *seed;
                 }
                 return Answer::Seeded;
+            }
+            Request::SeedWithLosses(seed, losses) => {
+                return self.apply(index, Request::Seed(Box::new(seed.with_losses(losses))));
             }
             Request::Command(command) => (command, None),
             Request::Register { command, raft } => (command, Some(raft)),

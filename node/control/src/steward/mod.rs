@@ -137,7 +137,7 @@ impl Steward {
     async fn step(&mut self) -> Result<bool, ProposeError> {
         if !self.group.is_seeded() {
             let Some(seed) = &self.group.seed else { return Ok(false) };
-            self.group.write(Request::Seed(Box::new(seed.clone()))).await?;
+            self.group.write(Request::seed(seed.clone())).await?;
             return Ok(true);
         }
         // A new raft leader may not have applied every committed entry yet, so it may propose a command that is based

@@ -60,6 +60,8 @@ pub enum Note {
     Sought,
     /// The group has lost its position and its backlog, and starts with the oldest messages.
     PositionLost,
+    /// The group is created in a vbucket that had no copy left, so an earlier group of this name may have lost its jobs.
+    MayBeLost,
     /// The group's subscription has ended. The group opens another one at its position.
     ReadsAgain(Refusal),
     /// The group's subscription has not begun. The group tries again.

@@ -54,6 +54,10 @@ pub trait Host {
     fn lost_groups(&self) -> Vec<GroupName>;
     /// The options of one of the [`Host::lost_groups`].
     fn lost_options(&self, group: &GroupName) -> Option<Options>;
+    /// Whether a group of this name may have lost its records, although the node has no definition of it.
+    fn may_have_lost(&self, _group: &GroupName) -> bool {
+        false
+    }
     /// Calls `change` once, with the demands of all groups of the node.
     fn change_demands(&mut self, change: &mut dyn FnMut(&mut Demands));
     /// Shows a step of a group, and the group after it. The simulator compares the steps with a model.

@@ -179,10 +179,12 @@ impl Creation {
         }
         // The record `ended` stays until the gap is stored.
         let ended = self.remains.extract_if(.., |name| name == ENDED).last();
-        if self.reports_loss || ended.is_some() {
+        running.is_new = !self.reports_loss && ended.is_none();
+        if !running.is_new {
             running.group.report_lost_position();
-        } else {
-            running.is_new = true;
+        } else if cx.host.may_have_lost(&cx.site.name) {
+            cx.note(Note::MayBeLost);
+            running.group.report_lost_position();
         }
         running.store_start(cx, removal_of(&cx.site.name, &self.remains, false), ended);
     }

@@ -1,19 +1,19 @@
 //! Lists the consumer groups of the cluster, changes them, and deletes them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use broky_group::{Deletion, First, GroupName, GroupReport, Starts, vbucket_of};
 use broky_proto::error::Refusal;
 use broky_proto::id::Offset;
 use broky_proto::v1::ConsumeResponse;
-use broky_ring::map::Node;
+use broky_ring::map::{Liveness, Node};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
-use super::{Question, gather};
-use crate::admin::json::Groups;
+use super::{ANSWER_WITHIN, Question, gather};
+use crate::admin::json::{Groups, OnNode};
 use crate::admin::{Admin, ask};
 use crate::worker::{ToWorker, shutting_down};
 
@@ -38,7 +38,20 @@ impl Admin {
 
     /// The consumer groups of all nodes, with the largest lag first, and the names of the nodes that did not answer.
     pub(crate) async fn all_groups(self: &Arc<Self>) -> Groups {
-        let (mut groups, silent) = gather::<GroupReport>(self.ask_all(&Question::Groups).await);
+        let map = self.control.map().borrow().clone();
+        // The groups of a dead node run at other nodes, unless their vbucket waits for it.
+        let leaderless = map.vbuckets().filter(|(_, vbucket)| vbucket.leader.is_none());
+        let awaited: BTreeSet<&str> = leaderless.flat_map(|(_, it)| &it.replicas).map(|id| map.name_of(*id)).collect();
+        let is_asked = |node: &Node| node.liveness == Liveness::Alive || awaited.contains(node.name.as_str());
+        let (mut groups, silent) =
+            gather::<GroupReport>(self.ask_some(&Question::Groups, is_asked, ANSWER_WITHIN).await);
+        // A group counts its gaps only since the start of its coordinator.
+        for OnNode { report, .. } in &mut groups {
+            let vbucket = GroupName::new(&report.name).ok().zip(map.vbucket_count());
+            let is_lost =
+                vbucket.is_some_and(|(name, count)| map.losses().has_group(&report.name, vbucket_of(&name, count)));
+            report.uncounted_gaps = report.uncounted_gaps.max(is_lost.into());
+        }
         groups.sort_by_key(|group| std::cmp::Reverse(group.report.lag_messages));
         Groups { groups, silent }
     }

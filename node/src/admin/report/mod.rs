@@ -29,14 +29,14 @@ use broky_proto::id::{Member, Token, VBucketId};
 use broky_ring::map::Node;
 use bytes::Bytes;
 pub(crate) use history::{History, keep_history};
-pub(crate) use recovery::keep_reminding;
+pub(crate) use recovery::keep_recording;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
 use self::events::Event;
 use self::messages::Wanted;
-use self::recovery::{Announcements, Reminder};
+use self::recovery::Announcements;
 use super::Admin;
 use super::json::{
     Explained, Latency, Log, MqttSessions, NodeAnswer, NodeOverview, OnNode, Overview, Replica, Storage, Subscribers,
@@ -69,10 +69,10 @@ pub(crate) enum Question {
     DeleteGroup(String),
     /// Renew the allowances for the asking node's groups, and report the room for backlogs.
     Round(Round),
-    /// The running and the recent recoveries of the vbuckets that the node leads.
+    /// The running recoveries of the node, and the finished ones that the cluster has not recorded.
     Recovery,
-    /// Remember the finished recoveries of these processes.
-    RememberRecovered(Vec<Reminder>),
+    /// A node of 0.6.0 knows of recent recoveries.
+    RememberRecovered(Vec<serde_json::Value>),
     /// Why the node has recently rejected or dropped data.
     Shortage,
     /// Record the progress of the node's event streams.
@@ -171,11 +171,8 @@ impl Admin {
             Question::DeleteGroup(name) => encode(&self.delete_own_group(GroupName::new(&name).ok()?).await),
             Question::Round(round) => encode(&self.answer_round(round).await?),
             Question::Responders(sought, asked) => encode(&self.time_without_responder(sought, &asked).await?),
-            Question::Recovery => encode(&self.recovery_report().await?),
-            Question::RememberRecovered(reminders) => {
-                self.remember_recovered(reminders);
-                encode(&true)
-            }
+            Question::Recovery => encode(&self.own_recovery().await?),
+            Question::RememberRecovered(_) => encode(&self.remember_recovered()?),
             Question::Shortage => encode(&self.own_shortages().await?),
             Question::Progress(reports) => {
                 StreamProgress::deliver(reports, self.inboxes.get()?);

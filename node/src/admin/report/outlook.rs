@@ -8,21 +8,23 @@ use broky_control::{ClusterStatus, Side};
 use broky_proto::id::NodeId;
 use broky_ring::map::{ClusterMap, Liveness, VBucket};
 
+use super::recovery::last_loss;
 use crate::admin::json::Outlook;
 use crate::worker::{Recovered, Recovery};
 
 type Names = BTreeSet<String>;
 
+/// The final outlook replaces this text with the date of the founding or of the last loss.
 pub(super) const NOTHING_LOST: &str = "nothing is lost";
 pub(super) const NOTHING_TO_DO: &str = "nothing";
 
 /// Describes the most serious state that applies.
 pub(super) fn judge(map: &ClusterMap, cluster: &ClusterStatus, recovery: &Recovery) -> Outlook {
     if !cluster.split.is_empty() {
-        return split(cluster);
+        return with_losses(split(cluster), map, recovery.finished);
     }
     if !cluster.is_current || cluster.vbuckets == 0 {
-        return without_leader(cluster);
+        return with_losses(without_leader(cluster), map, recovery.finished);
     }
     let dead: Names =
         map.nodes().filter(|(_, node)| node.liveness != Liveness::Alive).map(|(_, node)| node.name.clone()).collect();
@@ -38,6 +40,8 @@ pub(super) fn judge(map: &ClusterMap, cluster: &ClusterStatus, recovery: &Recove
         let summary = "the cluster has recovered, and all copies are in sync";
         let action = if recovery.finished.empty_vbuckets > 0 {
             "old values and jobs can be lost too, even whole queues: restore your latest backup with `broky restore`"
+        } else if recovery.finished.unknown_vbuckets > 0 {
+            "check your values and queues. If some are missing, restore your latest backup with `broky restore`"
         } else {
             "push the newest messages again, or restore a backup, if you need them"
         };
@@ -46,9 +50,17 @@ pub(super) fn judge(map: &ClusterMap, cluster: &ClusterStatus, recovery: &Recove
         outlook("well", "all copies are in sync", NOTHING_LOST, NOTHING_TO_DO)
     };
     if !recovery.finished.is_empty() {
-        outlook.data = kept(recovery.finished) + " (summed over all recent recoveries)";
+        outlook.data = kept(map, recovery.finished);
     }
     outlook.next_failure = next_failure(map, cluster);
+    outlook
+}
+
+/// Adds the recent losses to an outlook whose own words about the data stay true.
+fn with_losses(mut outlook: Outlook, map: &ClusterMap, finished: Recovered) -> Outlook {
+    if !finished.is_empty() {
+        outlook.data += &format!("; earlier, {}", kept(map, finished));
+    }
     outlook
 }
 
@@ -185,17 +197,17 @@ fn return_or_forget(nodes: &Names) -> String {
     )
 }
 
-fn kept(Recovered { vbuckets, empty_vbuckets, messages, values }: Recovered) -> String {
+fn kept(map: &ClusterMap, finished: Recovered) -> String {
+    let Recovered { vbuckets, empty_vbuckets, unknown_vbuckets, messages, values } = finished;
     let continued = format!(
         "{vbuckets} vbuckets continue from their best copy, with {messages} messages and {values} values; \
          the newest messages may be missing"
     );
     let emptied = format!("{empty_vbuckets} vbuckets had no copy left, and start empty");
-    match (vbuckets, empty_vbuckets) {
-        (_, 0) => continued,
-        (0, _) => emptied,
-        _ => format!("{continued}; {emptied}"),
-    }
+    let unknown = format!("{unknown_vbuckets} vbuckets had no complete copy, and may have lost any part of their data");
+    let parts = [(vbuckets, continued), (empty_vbuckets, emptied), (unknown_vbuckets, unknown)];
+    let parts = parts.into_iter().filter(|(count, _)| *count > 0).map(|(_, part)| part);
+    Vec::from_iter(parts.chain(last_loss(map))).join("; ")
 }
 
 fn next_failure(map: &ClusterMap, cluster: &ClusterStatus) -> String {

@@ -1,154 +1,124 @@
-//! Collects the recoveries of this node and of the cluster, and announces the finished ones.
+//! Completes the cluster's [record of losses](broky_ring::loss), and reports from it.
 //!
-//! The vbuckets of one accident finish one by one. So a node waits until a pause, and then announces their sum.
-//! Each node also passes the sums that it knows on to the other processes, so that no death or rolling restart hides a loss.
+//! The vbuckets of one accident finish one by one. So a node waits until a pause, and then announces their sum as an event.
+//!
+//! While older nodes run, the record stays empty. The status then adds up the recoveries that the nodes report, and counts the
+//! other losses that this process has seen as unknown.
 
-use std::collections::BTreeMap;
-use std::hash::{BuildHasher as _, RandomState};
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
-use broky_control::ClusterStatus;
-use broky_proto::id::Incarnation;
-use broky_ring::lineage::first_lineage;
-use broky_ring::map::{Liveness, Node};
-use serde::{Deserialize, Serialize};
-use tokio::sync::Notify;
+use broky_control::{ClusterStatus, rest};
+use broky_proto::id::{MapVersion, VBucketId};
+use broky_ring::command::{BATCH_MAX, Command};
+use broky_ring::level::Level;
+use broky_ring::lineage::{first_lineage, founding_time};
+use broky_ring::loss::{Kept, Loss};
+use broky_ring::map::{ClusterMap, Liveness, Node};
 
 use super::events::Kind;
-use super::{Question, outlook, shortages};
+use super::outlook::NOTHING_LOST;
+use super::{Question, outlook};
 use crate::admin::Admin;
 use crate::admin::json::Outlook;
-use crate::worker::{Recovered, Recovery, ToWorker};
+use crate::shortages::QUEUE_LOST;
+use crate::worker::{Recovered, Recovery, ToWorker, now_unix_ns};
 
-/// How long the status mentions a finished recovery.
-const SHOWN_FOR: Duration = Duration::from_hours(24);
-/// `/status` waits this long for the recoveries of another node.
+/// `/status` waits this long for another node. A node that is silent for longer soon counts as dead.
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
-/// The same for its shortage of room. Each status asks for that, so a stalling node must not delay it for long.
-const SHORTAGE_WITHIN: Duration = Duration::from_millis(250);
-/// A node remembers the recoveries of at most this many processes.
-const REPORTERS_MAX: usize = 256;
-/// A node waits this long before it sends reminders, so that one round has the news of many nodes.
-const REMIND_AFTER: Duration = Duration::from_millis(100);
-/// The pause before it repeats them for the nodes that did not answer.
-const REMIND_AGAIN: Duration = Duration::from_secs(2);
+/// The pause after a proposal, so that the next one has the news of many vbuckets.
+const NOTE_PAUSE: Duration = Duration::from_millis(100);
+/// How often a node looks whether an hour of the report is over.
+const LOOK_EVERY: Duration = Duration::from_mins(1);
 
-/// A random id of a process. Its incarnation does not serve, because a process can get another one after a lost majority.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Debug)]
-pub(crate) struct Reporter(u64);
-
-impl Default for Reporter {
-    fn default() -> Self {
-        Self(RandomState::new().hash_one(()))
-    }
-}
-
-/// One node's answer to [`Question::Recovery`]. Releases before 0.6.0 know only the fields of `own`.
-#[derive(Serialize, Deserialize)]
-pub(super) struct RecoveryReport {
-    #[serde(flatten)]
-    own: Recovery,
-    reporter: Option<Reporter>,
-    #[serde(default)]
-    remembered: Vec<(Reporter, Recovered)>,
-}
-
-/// The finished recoveries of one process, as nodes pass them on.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
-pub(crate) struct Reminder {
-    reporter: Reporter,
-    sums: Recovered,
-    shown_for: Duration,
-}
-
-/// The finished recoveries that this node knows.
+/// The sums of this node's recoveries.
 #[derive(Default)]
 pub(crate) struct Announcements {
-    reporter: Reporter,
-    /// The sums of each process, and the time until which the status mentions them.
-    remembered: BTreeMap<Reporter, (Recovered, Instant)>,
-    /// Wakes [`keep_reminding`] when a sum in `remembered` has grown.
-    grown: Arc<Notify>,
-    /// The node's own sums at the last look.
+    /// At the last look.
     seen: Recovered,
-    /// At the last event, and the time of that event.
+    /// At the last event.
     announced: Recovered,
-    announced_at: Option<Instant>,
-    /// When the status last stopped mentioning recoveries.
-    expired: Recovered,
 }
 
 impl Announcements {
     /// Takes the node's sums. Returns the recoveries to announce, when none has finished since the last call.
-    fn look(&mut self, now: Instant, sums: Recovered) -> Option<Recovered> {
-        if self.announced_at.is_some_and(|at| now.duration_since(at) > SHOWN_FOR) {
-            self.expired = self.announced;
-        }
-        if std::mem::replace(&mut self.seen, sums) != sums {
-            let reminder = Reminder { reporter: self.reporter, sums: sums.since(self.expired), shown_for: SHOWN_FOR };
-            self.remember(now, reminder);
-            return None;
-        }
-        if sums == self.announced {
-            return None;
-        }
-        self.announced_at = Some(now);
-        Some(sums.since(std::mem::replace(&mut self.announced, sums)))
-    }
-
-    /// A reminder can be older than the known sums, so the larger values count.
-    fn remember(&mut self, now: Instant, reminder: Reminder) {
-        self.remembered.retain(|_, (_, until)| *until > now);
-        let is_full = self.remembered.len() == REPORTERS_MAX;
-        if is_full && !self.remembered.contains_key(&reminder.reporter) {
-            let oldest = self.remembered.iter().min_by_key(|(_, (_, until))| *until).map(|(reporter, _)| *reporter);
-            self.remembered.retain(|reporter, _| Some(*reporter) != oldest);
-        }
-        let (sums, until) = self.remembered.entry(reminder.reporter).or_insert((Recovered::default(), now));
-        let larger = sums.combine(reminder.sums, u64::max);
-        // Full nodes would send each other their evicted entries for ever.
-        if larger != *sums && !is_full {
-            self.grown.notify_one();
-        }
-        *sums = larger;
-        *until = (*until).max(now + reminder.shown_for.min(SHOWN_FOR));
-    }
-
-    fn reminders(&self, now: Instant) -> Vec<Reminder> {
-        let shown = self.remembered.iter().filter(|(_, (_, until))| *until > now);
-        shown.map(|(&reporter, &(sums, until))| Reminder { reporter, sums, shown_for: until - now }).collect()
-    }
-
-    fn report(&self, now: Instant, own: Recovery) -> RecoveryReport {
-        let remembered = self.reminders(now).iter().map(|reminder| (reminder.reporter, reminder.sums)).collect();
-        RecoveryReport { own, reporter: Some(self.reporter), remembered }
+    fn look(&mut self, sums: Recovered) -> Option<Recovered> {
+        let is_settled = std::mem::replace(&mut self.seen, sums) == sums;
+        (is_settled && sums != self.announced).then(|| sums.since(std::mem::replace(&mut self.announced, sums)))
     }
 }
 
-/// Passes the known recoveries on when they grow, and when a process joins the cluster. Never returns.
-pub(crate) async fn keep_reminding(admin: Arc<Admin>) {
-    let grown = admin.journal.recoveries.lock().unwrap_or_else(PoisonError::into_inner).grown.clone();
-    let mut map = admin.control.map();
-    let mut told = BTreeMap::new();
+/// Measures the present hour of the report, from the moment at which this process has learned of it.
+#[derive(Default)]
+struct Hour(Option<(MapVersion, Instant)>);
+
+impl Hour {
+    /// Takes the hour that the record names. Returns the command that ends it, when it is over.
+    fn look(&mut self, now: Instant, hour: Option<MapVersion>) -> Option<Command> {
+        self.0 = hour.map(|hour| self.0.filter(|(known, _)| *known == hour).unwrap_or((hour, now)));
+        let (hour, since) = self.0?;
+        (now.duration_since(since) >= Duration::from_hours(1)).then_some(Command::AgeLosses { hour })
+    }
+}
+
+/// Adds this node's knowledge to the cluster's record of losses, and counts the hours of the report.
+pub(crate) async fn keep_recording(admin: Arc<Admin>) {
+    // Before the registration, the map can change by the replay of old log entries.
+    if admin.control.registered().await.is_err() {
+        return;
+    }
+    let mut maps = admin.control.map();
+    let mut map = maps.borrow().clone();
+    let mut hour = Hour::default();
     loop {
-        let are_all_told = admin.remind(&mut told).await;
-        tokio::select! {
-            () = grown.notified() => told.clear(),
-            Ok(()) = map.changed() => {}
-            () = tokio::time::sleep(REMIND_AGAIN), if !are_all_told => {}
+        let earlier = std::mem::replace(&mut map, maps.borrow_and_update().clone());
+        if earlier.level() < Level::LOSSES {
+            let both = map.vbuckets().zip(earlier.vbuckets());
+            for ((id, vbucket), _) in both.filter(|((_, now), (_, before))| now.lineage != before.lineage) {
+                admin.hub.losses.add(id, Loss { lineage: vbucket.lineage, kept: Kept::Unknown });
+            }
         }
-        tokio::time::sleep(REMIND_AFTER).await;
+        if let Some(command) = admin.next_note(&map).or_else(|| hour.look(Instant::now(), map.losses().hour())) {
+            // Only the map shows that a proposal is done, so the next round repeats a failed one.
+            let _ = admin.control.propose(command).await;
+            tokio::time::sleep(NOTE_PAUSE).await;
+            continue;
+        }
+        tokio::select! {
+            () = admin.hub.losses.news.notified() => {}
+            Ok(()) = maps.changed() => {}
+            () = rest(LOOK_EVERY) => {}
+        }
     }
 }
 
 impl Admin {
+    /// The facts that this process knows, and the record lacks.
+    fn next_note(&self, map: &ClusterMap) -> Option<Command> {
+        // The calendar clock is aligned when the workers start.
+        if map.level() < Level::LOSSES || self.inboxes.get().is_none() {
+            return None;
+        }
+        let record = map.losses();
+        let mut vbuckets = self.hub.losses.unrecorded(record);
+        vbuckets.retain(|(id, loss)| map.vbucket(*id).is_some_and(|vbucket| loss.lineage <= vbucket.lineage));
+        vbuckets.truncate(BATCH_MAX);
+        let signs = self.hub.shortages.recent(Instant::now()).into_iter();
+        let groups: Vec<String> =
+            signs.filter(|it| it.cause == QUEUE_LOST && record.lacks_group(&it.name)).map(|it| it.name).collect();
+        let lacks_date = record.hour().is_some() && record.last_unix_s().is_none();
+        (lacks_date || !vbuckets.is_empty() || !groups.is_empty()).then(|| {
+            let unix_s = self.control.cluster_time().calendar_ns(now_unix_ns()) / 1_000_000_000;
+            Command::NoteLosses { vbuckets, groups, unix_s }
+        })
+    }
+
     /// Logs and publishes the recoveries that have finished. Call this every few seconds.
     pub(super) async fn announce_recovered(self: &Arc<Self>) {
         let Some(workers) = self.ask_workers(ToWorker::Recovery).await else { return };
         let sums = Recovery::sum(workers).finished;
-        let news = self.journal.recoveries.lock().unwrap_or_else(PoisonError::into_inner).look(Instant::now(), sums);
-        let Some(Recovered { vbuckets, empty_vbuckets, messages, values }) = news else { return };
+        let news = self.journal.recoveries.lock().unwrap_or_else(PoisonError::into_inner).look(sums);
+        let Some(Recovered { vbuckets, empty_vbuckets, messages, values, .. }) = news else { return };
         tracing::warn!(
             vbuckets,
             empty_vbuckets,
@@ -159,122 +129,146 @@ impl Admin {
         self.announce(Kind::Recovered { vbuckets, empty_vbuckets, messages, values });
     }
 
-    /// Sends the known recoveries to each living process that is not in `told`. Returns whether all have answered.
-    async fn remind(self: &Arc<Self>, told: &mut BTreeMap<String, Incarnation>) -> bool {
-        let reminders =
-            self.journal.recoveries.lock().unwrap_or_else(PoisonError::into_inner).reminders(Instant::now());
-        if reminders.is_empty() {
-            return true;
-        }
+    /// A node of 0.6.0 knows of a recent recovery. It names no vbuckets, so each one with a past loss counts. `None` while this
+    /// process has no map, and the other node then asks again.
+    pub(super) fn remember_recovered(&self) -> Option<bool> {
         let map = self.control.map().borrow().clone();
-        let is_told = |node: &Node| told.get(&node.name) == Some(&node.incarnation);
-        let is_asked = |node: &Node| node.liveness == Liveness::Alive && !is_told(node);
-        let answers = self.ask_some(&Question::RememberRecovered(reminders), is_asked, ANSWER_WITHIN).await;
-        let has_answered = |node: &Node| answers.contains(&(node.name.clone(), Some(true)));
-        let informed = map.nodes().filter(|(_, node)| is_told(node) || has_answered(node));
-        *told = informed.map(|(_, node)| (node.name.clone(), node.incarnation)).collect();
-        answers.iter().all(|(_, answer)| answer.is_some())
+        past_losses(&map).for_each(|(id, loss)| self.hub.losses.add(id, loss));
+        map.vbucket_count().map(|_| true)
     }
 
-    pub(super) fn remember_recovered(&self, reminders: Vec<Reminder>) {
-        let mut known = self.journal.recoveries.lock().unwrap_or_else(PoisonError::into_inner);
-        if known.remembered.is_empty() {
-            tracing::info!("another node reports a recent recovery: see `broky status`");
-        }
-        for reminder in reminders {
-            known.remember(Instant::now(), reminder);
-        }
-    }
-
-    pub(super) async fn recovery_report(&self) -> Option<RecoveryReport> {
-        let own = self.own_recovery().await?;
-        Some(self.journal.recoveries.lock().unwrap_or_else(PoisonError::into_inner).report(Instant::now(), own))
-    }
-
-    /// The running recoveries of this node, and the finished ones that the status mentions.
+    /// The running recoveries of this node, and the finished ones that the cluster has not recorded.
     pub(super) async fn own_recovery(&self) -> Option<Recovery> {
-        let recovery = Recovery::sum(self.ask_workers(ToWorker::Recovery).await?);
-        let expired = self.journal.recoveries.lock().unwrap_or_else(PoisonError::into_inner).expired;
-        Some(Recovery { finished: recovery.finished.since(expired), ..recovery })
+        let running = Recovery::sum(self.ask_workers(ToWorker::Recovery).await?);
+        let map = self.control.map().borrow().clone();
+        let known = self.hub.losses.unrecorded(map.losses()).into_iter().filter(|(_, it)| it.kept != Kept::Unknown);
+        Some(Recovery { finished: Recovered::of(known.map(|(_, loss)| loss)), ..running })
     }
 
-    /// Judges the cluster. Asks for recoveries only if a vbucket has ever begun a new lineage.
+    /// Judges the cluster.
     pub(crate) async fn outlook(self: &Arc<Self>, cluster: &ClusterStatus) -> Outlook {
+        let has_past = past_losses(&self.control.map().borrow()).next().is_some();
+        let is_asked = |node: &Node| cluster.is_current && node.liveness == Liveness::Alive;
+        let (answers, shortages) = tokio::join!(
+            self.ask_some::<Recovery>(&Question::Recovery, |node| has_past && is_asked(node), ANSWER_WITHIN),
+            self.ask_some(&Question::Shortage, is_asked, ANSWER_WITHIN),
+        );
         let map = self.control.map().borrow().clone();
-        let mut recovery = Recovery::default();
-        if cluster.is_current && map.vbuckets().any(|(_, vbucket)| vbucket.lineage > first_lineage(map.cluster())) {
-            let answers = self.ask_some(&Question::Recovery, |node| node.liveness == Liveness::Alive, ANSWER_WITHIN);
-            recovery = sum_reports(answers.await.into_iter().filter_map(|(_, answer)| answer).collect());
-        }
+        let mut recovery = Recovery::sum(answers.into_iter().filter_map(|(_, answer)| answer));
+        recovery.finished = finished(&map, self.hub.losses.unrecorded(map.losses()), &recovery);
         let mut outlook = outlook::judge(&map, cluster, &recovery);
-        if cluster.is_current {
-            let answers = self.ask_some(&Question::Shortage, |node| node.liveness == Liveness::Alive, SHORTAGE_WITHIN);
-            shortages::add_shortages(&mut outlook, &answers.await);
+        self.add_shortages(&mut outlook, &map, shortages);
+        if outlook.data == NOTHING_LOST {
+            outlook.data = past(&map);
         }
         outlook
     }
 }
 
-/// Counts each process once: by its own report, or else by the memory of the other nodes.
-fn sum_reports(reports: Vec<RecoveryReport>) -> Recovery {
-    let mut absent: BTreeMap<Reporter, Recovered> = BTreeMap::new();
-    for (reporter, sums) in reports.iter().flat_map(|report| &report.remembered) {
-        // A node can have missed the latest announcement.
-        let known = absent.entry(*reporter).or_default();
-        *known = known.combine(*sums, u64::max);
+/// The sums of the recent losses, without those whose recovery still runs. `answered` has the sums of the nodes.
+///
+/// A result counts only when it is recorded, so that a later status cannot know less.
+fn finished(map: &ClusterMap, unrecorded: Vec<(VBucketId, Loss)>, answered: &Recovery) -> Recovered {
+    let recorded = map.losses().vbuckets();
+    let all = recorded.len() + unrecorded.into_iter().filter(|(vbucket, _)| !recorded.contains_key(vbucket)).count();
+    let mut sums =
+        if map.level() < Level::LOSSES { answered.finished } else { Recovered::of(recorded.values().copied()) };
+    let explained = sums.vbuckets.saturating_add(sums.empty_vbuckets).saturating_add(answered.vbuckets as u64);
+    sums.unknown_vbuckets = (all as u64).saturating_sub(explained);
+    sums
+}
+
+/// The vbuckets that have ever had a loss.
+fn past_losses(map: &ClusterMap) -> impl Iterator<Item = (VBucketId, Loss)> {
+    let lost = map.vbuckets().filter(|(_, vbucket)| vbucket.lineage > first_lineage(map.cluster()));
+    lost.map(|(id, vbucket)| (id, Loss { lineage: vbucket.lineage, kept: Kept::Unknown }))
+}
+
+/// The past of a cluster without a recent loss. A new cluster can replace one that has lost everything, and cannot know that.
+fn past(map: &ClusterMap) -> String {
+    if let Some(last) = last_loss(map) {
+        return last;
     }
-    for reporter in reports.iter().filter_map(|report| report.reporter) {
-        absent.remove(&reporter);
+    if past_losses(map).next().is_some() {
+        return "the last loss has no date, because it happened while a release before 0.7.0 ran".to_owned();
     }
-    let remembered = absent.into_values().map(|finished| Recovery { finished, ..Recovery::default() });
-    Recovery::sum(reports.into_iter().map(|report| report.own).chain(remembered))
+    let founded = founding_time(map.cluster()).and_then(|time| date(time.as_secs().try_into().ok()?));
+    let founded = founded.map(|date| format!(" at {date}")).unwrap_or_default();
+    format!("{NOTHING_LOST} since the founding{founded}")
+}
+
+/// The date of the last loss, in a sentence.
+pub(super) fn last_loss(map: &ClusterMap) -> Option<String> {
+    Some(format!("the last loss was at {}", date(map.losses().last_unix_s()?)?))
+}
+
+fn date(unix_s: i64) -> Option<String> {
+    Some(jiff::Timestamp::from_second(unix_s).ok()?.strftime("%Y-%m-%d %H:%M:%S UTC").to_string())
 }
 
 #[cfg(test)]
 mod tests {
+    use std::num::NonZeroU16;
+
+    use broky_proto::id::VBucketCount;
+    use broky_ring::lineage::dated_cluster_id;
+    use broky_ring::member::{Copies, LogIndex};
+    use broky_ring::state::ClusterState;
+
     use super::*;
 
-    fn emptied(empty_vbuckets: u64) -> Recovered {
-        Recovered { empty_vbuckets, ..Recovered::default() }
+    const FOUNDED_UNIX_S: u64 = 1_800_000_000;
+
+    fn apply(state: &mut ClusterState, command: Command) {
+        state.apply(LogIndex(state.applied().0 + 1), command);
+    }
+
+    fn founded(level: Level) -> ClusterState {
+        let mut state = ClusterState::new();
+        let cluster = dated_cluster_id([1; 16], Duration::from_secs(FOUNDED_UNIX_S));
+        let vbuckets = VBucketCount::new(4).unwrap();
+        let shards = NonZeroU16::MIN;
+        apply(&mut state, Command::Found { cluster, vbuckets, shards, copies: Copies::DEFAULT, expect: 1 });
+        state.set_level(level);
+        state
     }
 
     #[test]
-    fn node_remembers_a_bounded_number_of_processes_for_a_day() {
-        let now = Instant::now();
-        let mut node = Announcements::default();
-        for number in 0..1_000 {
-            node.remember(now, Reminder { reporter: Reporter(number), sums: emptied(1), shown_for: SHOWN_FOR });
-        }
-        let shown =
-            |hours| sum_reports(vec![node.report(now + Duration::from_hours(hours), Recovery::default())]).finished;
-        assert_eq!(shown(23), emptied(REPORTERS_MAX as u64));
-        assert_eq!(shown(25), emptied(0));
-    }
-
-    #[test]
-    fn passing_sums_on_neither_lowers_them_nor_prolongs_their_day() {
+    fn report_lasts_a_day_of_elapsed_time_and_then_leaves_its_date() {
+        let mut state = founded(Level::LOSSES);
+        assert_eq!(past(state.map()), "nothing is lost since the founding at 2027-01-15 08:00:00 UTC");
+        state.doubt(LogIndex(10));
+        apply(&mut state, Command::NoteLosses { vbuckets: Vec::new(), groups: Vec::new(), unix_s: 1_800_000_060 });
         let start = Instant::now();
-        let at = |hours| start + Duration::from_hours(hours);
-        let mut first = Announcements::default();
-        first.look(at(0), emptied(1));
-        let outdated = first.reminders(at(20));
-        first.look(at(2), emptied(3));
-        let mut second = Announcements::default();
-        for reminder in [first.reminders(at(20)), outdated].concat() {
-            second.remember(at(20), reminder);
-        }
-        let shown = |hours| sum_reports(vec![second.report(at(hours), Recovery::default())]).finished;
-        assert_eq!(shown(25), emptied(3));
-        assert_eq!(shown(27), emptied(0));
+        let mut nodes = [Hour::default(), Hour::default()];
+        let ends_at = (0..3_000).find(|minute| {
+            if *minute == 30 {
+                nodes = Default::default();
+            }
+            let hour = state.map().losses().hour();
+            let commands = nodes.each_mut().map(|node| node.look(start + Duration::from_mins(*minute), hour));
+            commands.into_iter().flatten().for_each(|command| apply(&mut state, command));
+            finished(state.map(), Vec::new(), &Recovery::default()).is_empty()
+        });
+        assert!((24 * 60 + 30..25 * 60).contains(&ends_at.unwrap()), "{ends_at:?}");
+        assert_eq!(past(state.map()), "the last loss was at 2027-01-15 08:01:00 UTC");
     }
 
     #[test]
-    fn old_and_new_nodes_read_the_reports_of_each_other() {
-        let own = Recovery { finished: emptied(3), ..Recovery::default() };
-        let old = serde_json::to_vec(&own).unwrap();
-        let new = serde_json::to_vec(&Announcements::default().report(Instant::now(), own)).unwrap();
-        assert_eq!(serde_json::from_slice::<Recovery>(&new).unwrap().finished, emptied(3));
-        let both = [old, new].map(|bytes| serde_json::from_slice(&bytes).unwrap());
-        assert_eq!(sum_reports(Vec::from(both)).finished, emptied(6));
+    fn beside_older_nodes_a_loss_without_a_living_reporter_counts_as_unknown() {
+        let mut state = founded(Level::SHARING);
+        state.doubt(LogIndex(10));
+        let old_answer = r#"{"finished":{"empty_vbuckets":1},"reporter":7,"remembered":[]}"#;
+        let sums =
+            finished(state.map(), past_losses(state.map()).collect(), &serde_json::from_str(old_answer).unwrap());
+        assert_eq!(sums, Recovered { empty_vbuckets: 1, unknown_vbuckets: 3, ..Recovered::default() });
+        assert!(past(state.map()).starts_with("the last loss has no date"));
+    }
+
+    #[test]
+    fn reminder_of_0_6_0_is_understood() {
+        let old =
+            r#"{"remember_recovered":[{"reporter":18446744073709551615,"sums":{},"shown_for":{"secs":1,"nanos":0}}]}"#;
+        assert!(matches!(serde_json::from_str(old), Ok(Question::RememberRecovered(_))));
     }
 }

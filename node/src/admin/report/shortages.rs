@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
+use broky_group::{GroupName, vbucket_of};
 use broky_mqtt::Loss;
+use broky_ring::map::ClusterMap;
 use broky_shard::ShardStats;
 use serde::{Deserialize, Serialize};
 
@@ -17,8 +19,14 @@ use crate::worker::{Counts, ToWorker};
 /// How long the status mentions an eviction.
 const EVICTION_SHOWN_FOR: Duration = Duration::from_mins(10);
 
+/// How long the status uses the last answer of a silent node.
+const ANSWER_KEPT_FOR: Duration = Duration::from_mins(1);
+
+/// The name of each node, with its answer.
+type Answers = Vec<(String, Option<NodeShortages>)>;
+
 /// The recent effects of a lack of room at one node.
-#[derive(Default, Serialize, Deserialize, Debug)]
+#[derive(Clone, Default, Serialize, Deserialize, Debug)]
 #[serde(default)]
 pub(super) struct NodeShortages {
     signs: Vec<Sign>,
@@ -34,6 +42,8 @@ pub(super) struct Watch {
     ages_ms: Counter,
     /// The time of the latest evictions, and the mean age of their values.
     eviction: Option<(Instant, Duration)>,
+    /// The last answer of each node, and its time.
+    answers: BTreeMap<String, (Instant, NodeShortages)>,
 }
 
 #[derive(Default)]
@@ -49,6 +59,21 @@ impl Counter {
 }
 
 impl Watch {
+    /// Replaces each missing answer with the node's last one. Returns the nodes that did not answer.
+    fn complete(&mut self, now: Instant, answers: &mut Answers) -> Vec<String> {
+        self.answers.retain(|_, (at, _)| now.duration_since(*at) < ANSWER_KEPT_FOR);
+        let mut silent = Vec::new();
+        for (node, answer) in answers {
+            if let Some(answer) = answer {
+                self.answers.insert(node.clone(), (now, answer.clone()));
+            } else {
+                *answer = self.answers.get(node).map(|(_, last)| last.clone());
+                silent.push(node.clone());
+            }
+        }
+        silent
+    }
+
     fn evicted_after_seconds(&mut self, now: Instant, shards: &[ShardStats]) -> Option<f64> {
         let sum = |of: fn(&ShardStats) -> u64| shards.iter().map(of).fold(0, u64::saturating_add);
         let evicted = self.evicted.update(sum(|it| it.evicted_values));
@@ -59,6 +84,19 @@ impl Watch {
 }
 
 impl Admin {
+    /// Adds the answers of the nodes to an outlook, and the lost queues that the cluster has recorded.
+    pub(super) fn add_shortages(&self, outlook: &mut Outlook, map: &ClusterMap, mut answers: Answers) {
+        let mut watch = self.journal.shortages.lock().unwrap_or_else(PoisonError::into_inner);
+        outlook.silent = watch.complete(Instant::now(), &mut answers);
+        answers.extend(map.losses().groups().iter().filter_map(|name| {
+            let vbucket = map.vbucket(vbucket_of(&GroupName::new(name).ok()?, map.vbucket_count()?))?;
+            let node = vbucket.leader.map(|leader| leader.node).or(vbucket.replicas.first().copied())?;
+            let lost = NodeShortages { signs: vec![Cause::QueueLost.sign(name, None)], evicted_after_seconds: None };
+            Some((map.name_of(node).to_owned(), Some(lost)))
+        }));
+        add_shortages(outlook, &answers);
+    }
+
     pub(super) async fn own_shortages(&self) -> Option<NodeShortages> {
         Some(self.watch_shortages(&self.ask_workers(ToWorker::Counts).await?))
     }
@@ -102,7 +140,7 @@ fn mqtt_losses(counts: &Counts, loss: Loss) -> u64 {
 
 /// Adds the shortages of the named nodes to an outlook. Evictions leave the state as it is: they can last for ever, and scripts
 /// wait for `well`.
-pub(super) fn add_shortages(outlook: &mut Outlook, nodes: &[(String, Option<NodeShortages>)]) {
+fn add_shortages(outlook: &mut Outlook, nodes: &[(String, Option<NodeShortages>)]) {
     let signs: Vec<_> =
         nodes.iter().flat_map(|(node, own)| own.iter().flat_map(|own| &own.signs).map(move |it| (node, it))).collect();
     let is_full = signs.iter().any(|(_, sign)| sign.effect == Effect::Full);
@@ -119,6 +157,10 @@ pub(super) fn add_shortages(outlook: &mut Outlook, nodes: &[(String, Option<Node
         }
         add_sentence(&mut outlook.action, NOTHING_TO_DO, &shortage.action);
         outlook.shortages.push(shortage);
+    }
+    if !outlook.silent.is_empty() {
+        let note = format!("{} did not answer, so rejections and drops may be missing", list(&outlook.silent, "and"));
+        add_sentence(&mut outlook.summary, "", &note);
     }
     outlook.evicted_after_seconds =
         nodes.iter().filter_map(|(_, own)| own.as_ref()?.evicted_after_seconds).min_by(f64::total_cmp);
@@ -183,6 +225,23 @@ mod tests {
         assert_eq!(outlook.shortages[0].names.len(), LOST_NAMES_MAX);
         assert!(outlook.data.ends_with("997, 998 and more)"), "{}", outlook.data);
         assert!(shortages.recent(Instant::now() + Duration::from_hours(24)).is_empty());
+    }
+
+    #[test]
+    fn full_node_that_answers_late_stays_full_for_a_minute_and_is_named() {
+        let start = Instant::now();
+        let mut watch = Watch::default();
+        let mut judge = |after: Duration, answer: Option<NodeShortages>| {
+            let mut answers = vec![("a".to_owned(), answer)];
+            let silent = watch.complete(start + after, &mut answers);
+            let mut outlook = Outlook { state: "well".to_owned(), silent, ..Outlook::default() };
+            add_shortages(&mut outlook, &answers);
+            (outlook.state, outlook.summary.contains("a did not answer"))
+        };
+        let full = NodeShortages { signs: vec![Cause::Values.sign("", None)], evicted_after_seconds: None };
+        assert_eq!(judge(Duration::ZERO, Some(full)), ("full".to_owned(), false));
+        assert_eq!(judge(ANSWER_KEPT_FOR / 2, None), ("full".to_owned(), true));
+        assert_eq!(judge(ANSWER_KEPT_FOR, None), ("well".to_owned(), true));
     }
 
     #[test]

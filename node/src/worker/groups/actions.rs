@@ -126,6 +126,12 @@ impl Driver {
             Note::PositionLost => {
                 tracing::warn!(group = %name, "a group has lost its position and its backlog, and starts with the oldest messages");
                 note_shortage(Cause::QueueLost, None);
+                self.0.hub.losses.news.notify_one();
+            }
+            Note::MayBeLost => {
+                tracing::warn!(group = %name, "a group is created after a loss of all copies: any earlier jobs of it are lost");
+                note_shortage(Cause::QueueLost, None);
+                self.0.hub.losses.news.notify_one();
             }
             Note::ReadsAgain(refusal) => {
                 tracing::info!(group = %name, %refusal, "a group reads again from its position")

@@ -1,7 +1,7 @@
 //! Answers the questions of a coordinator about its node.
 
 use broky_control::ClusterTime;
-use broky_group::{Clock, Demands, GroupName, GroupShare, Host, Options, Patterns, Support, Zones};
+use broky_group::{Clock, Demands, GroupName, GroupShare, Host, Options, Patterns, Support, Zones, vbucket_of};
 use broky_host::group::{NodePatterns, share_of};
 use broky_host::shard_view::MappedShard;
 use broky_records::ShardView;
@@ -83,6 +83,12 @@ impl Host for WorkerHost<'_> {
 
     fn lost_options(&self, group: &GroupName) -> Option<Options> {
         self.hub.definitions.lost(group, self.shard.1, self.shard.0.config().me)
+    }
+
+    fn may_have_lost(&self, group: &GroupName) -> bool {
+        let vbucket = vbucket_of(group, self.shard.vbuckets());
+        let emptied_in = self.hub.losses.emptied_in(self.shard.1.losses(), vbucket);
+        emptied_in.is_some_and(|lineage| !self.hub.definitions.has_followed(vbucket, lineage))
     }
 
     fn change_demands(&mut self, change: &mut dyn FnMut(&mut Demands)) {

@@ -10,6 +10,7 @@ use broky_proto::id::{MapVersion, Member};
 use broky_ring::command::Command;
 use broky_ring::generation::Ancestry;
 use broky_ring::level::Level;
+use broky_ring::loss::Losses;
 use broky_ring::map::ClusterMap;
 use openraft::storage::RaftStateMachine;
 use openraft::{Entry, EntryPayload, LogIdOptionExt as _, RaftSnapshotBuilder};
@@ -29,17 +30,18 @@ const SNAPSHOT: &str = "snapshot";
 #[derive(Clone, Serialize, Deserialize)]
 struct Stored {
     meta: SnapshotMeta,
-    /// The encoded [`Machine`], its feature level and the process that is set aside, with their checksum.
+    /// The encoded [`Machine`], its feature level, the process that is set aside and the losses, with their checksum.
     data: Vec<u8>,
 }
 
 /// Decodes the data of a snapshot. Older releases write less after the state, and do not read the rest.
 fn decode(data: &[u8], ancestry: &Ancestry) -> Result<Machine, StoreError> {
-    let (mut machine, level, aside): (Machine, Level, Option<Member>) = unseal(SNAPSHOT, data)
-        .or_else(|_| unseal(SNAPSHOT, data).map(|(machine, level)| (machine, level, None)))
-        .or_else(|_| unseal(SNAPSHOT, data).map(|machine| (machine, Level::default(), None)))?;
+    let (mut machine, level, aside, losses): (Machine, Level, Option<Member>, Losses) = unseal(SNAPSHOT, data)
+        .or_else(|_| unseal(SNAPSHOT, data).map(|(machine, level, aside)| (machine, level, aside, Losses::default())))
+        .or_else(|_| unseal(SNAPSHOT, data).map(|(machine, level)| (machine, level, None, Losses::default())))
+        .or_else(|_| unseal(SNAPSHOT, data).map(|machine| (machine, Level::default(), None, Losses::default())))?;
     machine.complete(ancestry, level, aside);
-    Ok(machine)
+    Ok(machine.with_losses(losses))
 }
 
 /// Whether the stored snapshot contains this entry.
@@ -139,7 +141,7 @@ impl MachineStore {
     fn carry_out(&self, inner: &mut Inner, at: LogId, request: Request) -> Answer {
         let audited = self.audit.as_ref().and_then(|audit| match &request {
             Request::Command(Command::AlterIsr { changes, .. }) => Some((audit, changes.clone())),
-            Request::Seed(_) | Request::Command(_) | Request::Register { .. } => None,
+            Request::Seed(_) | Request::SeedWithLosses(..) | Request::Command(_) | Request::Register { .. } => None,
         });
         let answer = inner.machine.apply(at.index, request);
         if answer == Answer::Seeded {
@@ -256,7 +258,7 @@ impl MachineStore {
         let snapshot_id = applied.map_or_else(|| "0".to_owned(), |id| format!("{}-{}", id.leader_id, id.index));
         let meta = SnapshotMeta { last_log_id: applied, last_membership: membership, snapshot_id };
         let map = machine.state().map();
-        Stored { meta, data: seal(&(&machine, map.level(), map.aside())) }
+        Stored { meta, data: seal(&(&machine, map.level(), map.aside(), map.losses())) }
     }
 
     /// Stores a snapshot, unless a newer one is stored. While openraft builds a snapshot in the background, a newer one
@@ -320,6 +322,35 @@ mod tests {
         machine.keep(&built).await.unwrap();
         let stored = machine.get_current_snapshot().await.unwrap().unwrap();
         assert_eq!(stored.meta.last_log_id, Some(id(9)));
+    }
+
+    #[tokio::test]
+    async fn losses_pass_through_a_seed_and_a_snapshot_that_older_releases_can_read() {
+        let found = Command::Found {
+            cluster: Default::default(),
+            vbuckets: broky_proto::id::VBucketCount::new(2).unwrap(),
+            shards: std::num::NonZeroU16::MIN,
+            copies: broky_ring::member::Copies::DEFAULT,
+            expect: 1,
+        };
+        let first = Machine::founded(found).unwrap();
+        let seed = first.refounded(&broky_ring::state::Bequest {
+            map: first.state().map(),
+            survivors: &[],
+            consents: &[],
+            level: Level::LOSSES,
+            id: GroupId([2; 16]),
+            unix_time: std::time::Duration::ZERO,
+        });
+        let losses = seed.state().map().losses().clone();
+        assert_eq!(losses.vbuckets().len(), 2);
+        let request = postcard::from_bytes(&postcard::to_stdvec(&Request::seed(seed)).unwrap()).unwrap();
+        let store = store();
+        let mut machine = MachineStore::load(store.clone(), None).unwrap();
+        machine.apply([Entry { log_id: id(1), payload: EntryPayload::Normal(request) }]).await.unwrap();
+        let data = machine.build_snapshot().await.unwrap().snapshot.into_inner();
+        assert_eq!(*MachineStore::load(store, None).unwrap().replicated.map().borrow().losses(), losses);
+        unseal::<(Machine, Level, Option<Member>)>(SNAPSHOT, &data).unwrap();
     }
 
     #[tokio::test]
