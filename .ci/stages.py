@@ -61,6 +61,8 @@ SEED_TESTS = "--profile sim --locked --package broky-sim --test seeds"
 # Without optimization, the harness would need two cores for the usual rate of 5,000 messages a second.
 CHAOS = "target/debug/chaos --untimed --rate-max 1000"
 SHORT_CHAOS = f"{CHAOS} --binary {BROKY} --minutes 0.25"
+# With cgroups of version 2, the harness can limit the memory of nodes only when it is alone in its group.
+OWN_CGROUP = "$([ ! -e /sys/fs/cgroup/cgroup.controllers ] || [ ! -d /run/systemd/system ] || echo systemd-run --scope -p Delegate=yes)"
 # Clippy checks each crate while it is compiled. A separate `cargo clippy` would check all crates a second time.
 CLIPPY = {"RUSTC_WORKSPACE_WRAPPER": str(ROOT / ".ci/clippy-rustc"), "CARGO_INCREMENTAL": "0"}
 HOURS = 12 * 60
@@ -125,6 +127,9 @@ TABLE = [
           {SHORT_CHAOS} --workers 1 --scenario partition""", needs=("clippy", "build-release"), tools=("linux",)),
     Stage("chaos-majority", GATE, WAITS, "chaos scenarios that lose the majority, without and with data directories",
           f"{SHORT_CHAOS} --scenario refound --scenario quorum-disk", needs=("clippy", "build-release"), tools=("linux",)),
+    Stage("chaos-shipped", GATE, STRAINS, "nodes with a memory limit, saves, small disks and a wrong clock: each accident once",
+          f"{OWN_CGROUP} {CHAOS} --binary {BROKY} --minutes 0 --scenario shipped",
+          needs=("clippy", "build-release"), tools=("linux", "root", "faketime")),
     Stage("chaos-more", LONG, STRAINS, "ten more chaos scenarios of 15 seconds", f"""
           BROKY_GRPC_ONLY=1 {SHORT_CHAOS} --scenario replace
           {SHORT_CHAOS} --scenario overlap --scenario total
@@ -372,6 +377,9 @@ TABLE = [
           scripts/control-sim --from "$SEED" --cpu-minutes ${MINUTES:-30}""", minutes_max=HOURS),
     Stage("fuzz-long", LONG, COMPUTES, "each fuzz target with the address sanitizer: for $MINUTES, or 10",
           'scripts/check fuzz --minutes "${MINUTES:-10}"', tools=("linux",), locks="fuzz", minutes_max=HOURS),
+    Stage("chaos-shipped-long", LONG, STRAINS, "new seeds for the accidents of nodes as we ship them: for $MINUTES, or 30",
+          f'{OWN_CGROUP} {CHAOS} --binary {BROKY} --scenario shipped --seed "$SEED" --minutes "${{MINUTES:-30}}"',
+          needs=("clippy", "build-release"), tools=("linux", "root", "faketime"), minutes_max=HOURS),
     Stage("chaos-long", LONG, MEASURES, "all chaos scenarios with their time limits: for $MINUTES each, or 2",
           f'target/release/chaos --binary {BROKY} --all --seed "$SEED" --minutes "${{MINUTES:-2}}"',
           needs=("build-release", "build-harness"), minutes_max=HOURS),

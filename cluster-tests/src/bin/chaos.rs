@@ -6,7 +6,7 @@
 //! | 0 | every invariant held, and every planned fault happened |
 //! | 1 | a scenario failed; the program prints the command that repeats it |
 //! | 2 | the run cannot start, for example because of a wrong option |
-//! | 69 | this machine lacks Linux, or the Docker engine for `--containers` |
+//! | 69 | this machine lacks Linux, the Docker engine for `--containers`, or a need of a named scenario |
 
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "a test tool writes to its terminal")]
 
@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
-use broky_cluster_tests::chaos::{self, Conditions, FOR_CONTAINERS, SCENARIOS, Scenario};
+use broky_cluster_tests::chaos::{self, Conditions, FOR_CONTAINERS, SCENARIOS, Scenario, VARIANTS};
 use broky_cluster_tests::launch::supervisor::{Engine, Host, leash};
 use broky_cluster_tests::linux;
 use broky_cluster_tests::secure::use_tls;
@@ -38,7 +38,7 @@ struct Args {
     /// afterwards.
     #[arg(long)]
     containers: bool,
-    /// Run every scenario.
+    /// Run every scenario that this machine can run, without the parts of `shipped`.
     #[arg(long)]
     all: bool,
     /// List the scenarios and exit.
@@ -88,7 +88,7 @@ fn main() -> ExitCode {
     }
     let args = Args::parse();
     if args.list {
-        known(&args).iter().for_each(|scenario| println!("{:<14} {}", scenario.name, scenario.about));
+        named(&args).for_each(|scenario| println!("{:<14} {}", scenario.name, scenario.about));
         return ExitCode::SUCCESS;
     }
     let engine = match check_machine(&args) {
@@ -99,8 +99,7 @@ fn main() -> ExitCode {
         }
     };
     match run(&args, engine) {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
+        Ok(code) => code,
         Err(words) => {
             eprintln!("chaos: {words}");
             ExitCode::from(2)
@@ -114,19 +113,30 @@ fn check_machine(args: &Args) -> Result<Option<Engine>, String> {
     args.containers.then(Engine::find).transpose().map_err(|lack| format!("--containers cannot run: {lack}"))
 }
 
-fn run(args: &Args, engine: Option<Engine>) -> Result<bool, String> {
+fn run(args: &Args, engine: Option<Engine>) -> Result<ExitCode, String> {
     let scenarios = chosen(args)?;
     let host = match engine {
         Some(engine) => Host::Containers { engine, binary: static_binary(args)? },
         None => Host::Processes { binary: binary(args)? },
     };
     let conditions = conditions(args, host)?;
+    let mut possible = Vec::new();
+    for scenario in scenarios {
+        match chaos::require(scenario, &conditions) {
+            Ok(()) => possible.push(scenario),
+            Err(lack) if args.all => println!("{}: skipped: {lack}", scenario.name),
+            Err(lack) => {
+                eprintln!("chaos: {} cannot run: {lack}", scenario.name);
+                return Ok(ExitCode::from(UNAVAILABLE));
+            }
+        }
+    }
     if args.tls {
         use_tls(&conditions.directory.join("tls")).map_err(|error| error.to_string())?;
     }
     let mut outcomes = Vec::new();
     let mut failed = Vec::new();
-    for scenario in scenarios {
+    for scenario in possible {
         eprintln!("{}: {}", scenario.name, scenario.about);
         match alone(chaos::run(scenario, &conditions))? {
             Ok(outcome) => {
@@ -153,7 +163,7 @@ fn run(args: &Args, engine: Option<Engine>) -> Result<bool, String> {
     if let Some(file) = &args.json {
         std::fs::write(file, serde_json::Value::from(outcomes).to_string()).map_err(|error| error.to_string())?;
     }
-    Ok(failed.is_empty())
+    Ok(if failed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// The shell command that runs one scenario with the conditions of this run, including those from defaults and variables.
@@ -181,7 +191,7 @@ fn chosen(args: &Args) -> Result<Vec<&'static Scenario>, String> {
         return Err("give --scenario NAME, --all or --list".to_owned());
     }
     let find = |name: &String| {
-        let found = known(args).iter().find(|scenario| scenario.name == name);
+        let found = named(args).find(|scenario| scenario.name == name);
         found.ok_or_else(|| format!("there is no scenario {name:?} for this host; --list prints the names"))
     };
     args.scenario.iter().map(find).collect()
@@ -204,6 +214,11 @@ fn alone<T>(work: impl Future<Output = T>) -> Result<T, String> {
 /// The available scenarios: those for containers with `--containers`, otherwise those for local processes.
 fn known(args: &Args) -> &'static [Scenario] {
     if args.containers { FOR_CONTAINERS } else { SCENARIOS }
+}
+
+/// The scenarios that `--scenario` accepts.
+fn named(args: &Args) -> impl Iterator<Item = &'static Scenario> + use<> {
+    known(args).iter().chain(if args.containers { &[] } else { VARIANTS })
 }
 
 /// The path of the `broky` binary: the value of `--binary`, or the file `broky` in the folder of this program.

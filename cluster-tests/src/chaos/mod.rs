@@ -25,6 +25,7 @@
 
 mod arena;
 mod audits;
+mod cores;
 mod crowd;
 mod disk;
 mod members;
@@ -46,13 +47,13 @@ use std::time::Duration;
 pub use self::arena::Arena;
 pub use self::disk::Damage;
 pub use self::outcome::Outcome;
-pub use self::scenarios::{FOR_CONTAINERS, SCENARIOS};
+pub use self::scenarios::{FOR_CONTAINERS, SCENARIOS, VARIANTS};
 pub use self::setup::{ClusterSetup, GroupSetup, Load, Setup, Subscribers};
 pub use self::tolerance::Tolerance;
 pub use self::verdict::{Verdict, Violations};
 use crate::check::Report;
 use crate::error::HarnessError;
-use crate::launch::supervisor::Host;
+use crate::launch::supervisor::{Host, Machine};
 
 /// The future that runs a scenario's faults.
 pub type Running<'a> = Pin<Box<dyn Future<Output = Result<(), HarnessError>> + 'a>>;
@@ -90,20 +91,26 @@ pub struct Conditions {
     pub rate_per_second_max: Option<u32>,
 }
 
-/// The number of cores that the nodes and the harness share.
-fn cores() -> u32 {
-    std::thread::available_parallelism().map_or(1, |cores| u32::try_from(cores.get()).unwrap_or(u32::MAX))
-}
+/// One core for each of five nodes, and one for the harness.
+const OWN_CORES: u64 = 6;
 
-/// Lowers the load of a scenario that judges the latency of five nodes. On full cores, it would measure the wait for a core.
-fn leave_cores_idle(setup: &mut Setup) {
-    const RATE_PER_CORE: u32 = 500;
-    setup.load.rate_per_second = setup.load.rate_per_second.min(RATE_PER_CORE.saturating_mul(cores()));
+/// Turns a scenario that needs [`OWN_CORES`] into one whose time limits apply on any machine.
+fn lighten(setup: &mut Setup) {
+    setup.load.rate_per_second = 1_000;
+    setup.idle_cores_min = 0;
 }
 
 /// Fails the run if any reader got a gap notice. Use it in scenarios in which a copy of every message survives.
 fn without_gaps(report: &Report, verdict: &mut Verdict) {
     verdict.rule("no gap notice", report.counts.gaps, report.counts.gaps == 0);
+}
+
+/// Checks that this machine has the rights and the programs for a scenario.
+///
+/// # Errors
+/// When it lacks one. The text names the need.
+pub fn require(scenario: &Scenario, conditions: &Conditions) -> Result<(), String> {
+    Setup::new(scenario, conditions).cluster.machine_bytes.map_or(Ok(()), |_| Machine::require())
 }
 
 /// Runs a scenario and judges the result.
@@ -112,9 +119,13 @@ fn without_gaps(report: &Report, verdict: &mut Verdict) {
 /// When the run cannot be completed. Broken rules are no errors: they are in the [`Outcome`].
 pub async fn run(scenario: &Scenario, conditions: &Conditions) -> Result<Outcome, HarnessError> {
     let mut setup = Setup::new(scenario, conditions);
-    (scenario.setup)(&mut setup);
-    setup.load.rate_per_second = setup.load.rate_per_second.min(conditions.rate_per_second_max.unwrap_or(u32::MAX));
+    let needed = setup.idle_cores_min;
+    let idle = if conditions.is_timed && needed > 0 { cores::idle().await } else { needed };
+    setup.conditions.is_timed &= idle >= needed;
     let mut arena = Arena::open(setup).await?;
+    if idle < needed {
+        arena.verdict.figure("times NOT JUDGED", format!("{idle} idle cores before the run; they need {needed}"));
+    }
     (scenario.run)(&mut arena).await?;
     arena.heal().await?;
     Outcome::judge(arena.close().await?)

@@ -104,10 +104,32 @@ impl Arena {
     /// # Errors
     /// When the process does not end in time.
     pub async fn stop(&mut self, at: usize) -> Result<(), HarnessError> {
+        self.stop_together(&[at]).await
+    }
+
+    /// Sends SIGTERM to several nodes at the same moment, and waits until all their processes have ended.
+    ///
+    /// # Errors
+    /// When a process does not end in time.
+    pub async fn stop_together(&mut self, nodes: &[usize]) -> Result<(), HarnessError> {
+        nodes.iter().try_for_each(|at| self.ask_to_stop(*at))?;
+        for at in nodes {
+            self.until_stopped(*at).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends SIGTERM. [`Arena::until_stopped`] or a kill must follow.
+    pub(super) fn ask_to_stop(&mut self, at: usize) -> Result<(), HarnessError> {
+        self.log.begin("stop", self.cluster.node(at)?.name.clone());
+        self.cluster.ask_to_stop(at)
+    }
+
+    /// Waits until a node's process has ended after SIGTERM.
+    pub(super) async fn until_stopped(&mut self, at: usize) -> Result<(), HarnessError> {
         let node = self.cluster.node(at)?;
         let (name, pid) = (node.name.clone(), node.pid());
-        self.log.begin("stop", name.clone());
-        self.cluster.stop(at).await?;
+        self.cluster.until_stopped(at).await?;
         pid.iter().for_each(|pid| self.log.exited(&name, *pid, None));
         Ok(())
     }

@@ -35,6 +35,8 @@ pub struct Setup {
     /// For each vbucket, the harness takes the longest interruption of pushes. The 99th percentile of these times must
     /// not exceed this limit. Default: no limit.
     pub interruption_p99_max: Option<Duration>,
+    /// The scenario's own time limits apply only when the machine has this many idle cores before the run. Default 0.
+    pub idle_cores_min: u64,
     /// Applies the scenario's own rules to the checker's report, and adds the results to the verdict. An example is a
     /// time limit for interruptions after a kill. Default: no rules.
     pub judge: fn(&Report, &mut Verdict),
@@ -62,6 +64,9 @@ pub struct ClusterSetup {
     /// Each node's memory for messages, in MiB. A node gets more when its shards need more. The default holds all
     /// messages of the default load, so nodes evict no message.
     pub memory_mib: u64,
+    /// Runs each node as the packages do: in a cgroup with this limit, without `--memory`, and with `--save-on-stop`. That
+    /// needs root, and [`ClusterSetup::is_durable`]. Default: no.
+    pub machine_bytes: Option<u64>,
 }
 
 /// The load that the producers of a run push.
@@ -101,8 +106,9 @@ pub struct GroupSetup {
 }
 
 impl Setup {
+    /// The defaults with the scenario's changes.
     pub(super) fn new(scenario: &Scenario, conditions: &Conditions) -> Self {
-        Self {
+        let mut setup = Self {
             cluster: ClusterSetup {
                 nodes: 3,
                 zones: &[],
@@ -110,6 +116,7 @@ impl Setup {
                 is_direct: false,
                 vbuckets: 64,
                 memory_mib: roomy(conditions.faults_for),
+                machine_bytes: None,
             },
             load: Load { producers: 8, rate_per_second: 5_000, payload_bytes: 1_024 },
             subscribers: Subscribers { readers: 4, filtered: 2, slow: 0, herd: 0 },
@@ -120,10 +127,14 @@ impl Setup {
             min_acked_during_faults: 1_000,
             bounds: if conditions.is_timed { CheckOptions::default() } else { patient() },
             interruption_p99_max: None,
+            idle_cores_min: 0,
             judge: |_, _| (),
             conditions: conditions.clone(),
             scenario: scenario.name,
-        }
+        };
+        (scenario.setup)(&mut setup);
+        setup.load.rate_per_second = setup.load.rate_per_second.min(conditions.rate_per_second_max.unwrap_or(u32::MAX));
+        setup
     }
 
     /// Sets the kinds of faults that the scenario must inject.
@@ -151,6 +162,7 @@ impl Setup {
             is_durable: self.cluster.is_durable,
             vbuckets: self.cluster.vbuckets,
             memory: format!("{}MiB", self.memory_bytes() >> 20),
+            machine_bytes: self.cluster.machine_bytes,
             workers: self.conditions.workers.clone(),
             shards: self.shards(),
             proxy_seed: (!self.cluster.is_direct).then_some(self.conditions.seed),

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use broky_ring::map::ClusterMap;
 
-use crate::chaos::{Arena, Scenario, Violations, cores, leave_cores_idle, without_gaps};
+use crate::chaos::{Arena, OWN_CORES, Scenario, Violations, lighten, without_gaps};
 use crate::error::HarnessError;
 use crate::percentile::percentile;
 
@@ -13,15 +13,13 @@ const QUIET: Duration = Duration::from_secs(5);
 const LIMIT: Duration = Duration::from_secs(180);
 /// Longest allowed interruption of pushes to a vbucket while the cluster moves the vbucket to another node.
 const MOVE_LIMIT: Duration = Duration::from_millis(200);
-/// One core for each of five nodes, and one for the harness.
-const OWN_CORES: u32 = 6;
 
 pub(super) const SCENARIO: Scenario = Scenario {
     name: "grow",
     about: "two nodes join three, then they are drained and leave; interruption p99 <= 200 ms, copies evenly spread",
     setup: |setup| {
         setup.cluster.is_direct = true;
-        leave_cores_idle(setup);
+        setup.idle_cores_min = OWN_CORES;
         setup.plan(&["join", "drain"]);
         setup.judge = |report, verdict| {
             without_gaps(report, verdict);
@@ -31,6 +29,16 @@ pub(super) const SCENARIO: Scenario = Scenario {
         };
     },
     run: |arena| Box::pin(run(arena)),
+};
+
+pub(super) const LIGHT: Scenario = Scenario {
+    name: "grow-light",
+    about: "the same with 1,000 messages a second; its time limits also apply on few cores",
+    setup: |setup| {
+        (SCENARIO.setup)(setup);
+        lighten(setup);
+    },
+    ..SCENARIO
 };
 
 async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
@@ -56,7 +64,7 @@ async fn run(arena: &mut Arena) -> Result<(), HarnessError> {
         check_balance(&arena.map().await?, &mut uneven);
         let quiet = percentile(&quiet_three, 99).max(percentile(&quiet_five, 99));
         // On shared cores, a node that copies takes the time of the other nodes. Only the promised limit applies then.
-        let limit = if cores() >= OWN_CORES { quiet * 3 } else { MOVE_LIMIT };
+        let limit = if arena.setup.idle_cores_min == OWN_CORES { quiet * 3 } else { MOVE_LIMIT };
         for (what, latencies) in [("push while two nodes join", joins), ("push while two are drained", drains)] {
             arena.verdict.bound(what, &latencies, 99, limit);
             arena.verdict.spread(what, &latencies);

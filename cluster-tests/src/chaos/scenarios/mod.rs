@@ -29,6 +29,7 @@ mod refound;
 mod replace;
 mod rolling;
 mod saturated;
+mod shipped;
 mod sick;
 mod slow;
 mod stale;
@@ -46,6 +47,7 @@ pub const SCENARIOS: &[Scenario] = &[
     between::SCENARIO,
     pause::SCENARIO,
     sick::SCENARIO,
+    sick::LIGHT,
     choreography::SCENARIO,
     partition::SCENARIO,
     one_way::SCENARIO,
@@ -56,6 +58,7 @@ pub const SCENARIOS: &[Scenario] = &[
     total::SCENARIO,
     total::IN_MEMORY,
     power::SCENARIO,
+    shipped::SCENARIO,
     stale::SCENARIO,
     quorum::SCENARIO,
     quorum::ON_DISK,
@@ -67,6 +70,7 @@ pub const SCENARIOS: &[Scenario] = &[
     rolling::SCENARIO,
     churn::SCENARIO,
     grow::SCENARIO,
+    grow::LIGHT,
     touch::SCENARIO,
     groups::SCENARIO,
     groups::COORDINATORS,
@@ -82,6 +86,9 @@ pub const SCENARIOS: &[Scenario] = &[
     disk::SCENARIO,
     replace::SCENARIO,
 ];
+
+/// Parts of other scenarios, which narrow a failure down. They run only by their names.
+pub const VARIANTS: &[Scenario] = shipped::VARIANTS;
 
 /// The scenarios that also run on the three containers of `docker-compose.yml`.
 ///

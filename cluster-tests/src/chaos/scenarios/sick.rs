@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::chaos::{Arena, Scenario, leave_cores_idle, without_gaps};
+use crate::chaos::{Arena, OWN_CORES, Scenario, lighten, without_gaps};
 use crate::error::HarnessError;
 use crate::observer::pull_map;
 use crate::percentile::percentile;
@@ -15,13 +15,23 @@ pub(super) const SCENARIO: Scenario = Scenario {
     setup: |setup| {
         setup.cluster.is_direct = true;
         setup.cluster.nodes = 5;
-        leave_cores_idle(setup);
+        setup.idle_cores_min = OWN_CORES;
         setup.plan(&["pause", "kill"]);
         setup.expect.leader_change = true;
         setup.interruption_p99_max = Some(Duration::from_secs(5));
         setup.judge = without_gaps;
     },
     run: |arena| Box::pin(run(arena)),
+};
+
+pub(super) const LIGHT: Scenario = Scenario {
+    name: "sick-light",
+    about: "the same with 1,000 messages a second; its time limits also apply on few cores",
+    setup: |setup| {
+        (SCENARIO.setup)(setup);
+        lighten(setup);
+    },
+    ..SCENARIO
 };
 
 async fn run(arena: &mut Arena) -> Result<(), HarnessError> {

@@ -8,8 +8,11 @@
 //! Nodes and clients connect directly or through a [`Proxy`], which can break links. The harness's own checks always
 //! use the real addresses, so a network fault between nodes does not affect them.
 
+mod cgroup;
 mod containers;
+mod guard;
 mod leash;
+mod machine;
 mod node;
 mod options;
 mod processes;
@@ -24,6 +27,7 @@ use rustix::process::Signal;
 use self::containers::Containers;
 pub use self::containers::{Engine, NoEngine};
 pub use self::leash::leash;
+pub use self::machine::Machine;
 pub use self::node::SupervisedNode;
 pub use self::options::{ClusterOptions, Host};
 use self::processes::Processes;
@@ -134,14 +138,29 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Sends SIGTERM and waits until the process ends.
+    /// Sends SIGTERM. [`Supervisor::until_stopped`] or a kill must follow.
+    ///
+    /// # Errors
+    /// When there is no such node.
+    pub fn ask_to_stop(&mut self, at: usize) -> Result<(), HarnessError> {
+        self.node_mut(at)?.life.iter_mut().try_for_each(|life| life.signal(Signal::TERM))
+    }
+
+    /// Whether the node has no process, or its process has ended.
+    ///
+    /// # Errors
+    /// When there is no such node.
+    pub fn has_ended(&mut self, at: usize) -> Result<bool, HarnessError> {
+        Ok(self.node_mut(at)?.life.as_mut().is_none_or(|life| life.ended().is_some()))
+    }
+
+    /// Waits until the process ends after SIGTERM.
     ///
     /// # Errors
     /// When the process does not end in time. The supervisor then kills it.
-    pub async fn stop(&mut self, at: usize) -> Result<(), HarnessError> {
+    pub async fn until_stopped(&mut self, at: usize) -> Result<(), HarnessError> {
         let node = self.node_mut(at)?;
         let Some(life) = &mut node.life else { return Ok(()) };
-        life.signal(Signal::TERM)?;
         let deadline = Instant::now() + STOP_LIMIT;
         while life.ended().is_none() {
             if Instant::now() > deadline {
@@ -244,7 +263,8 @@ impl Supervisor {
     /// # Errors
     /// When there is no such node.
     pub fn data(&self, at: usize) -> Result<PathBuf, HarnessError> {
-        Ok(processes::data_of(self.directory(), &self.node(at)?.name))
+        let node = self.node(at)?;
+        Ok(node.machine.as_ref().map_or_else(|| processes::data_of(self.directory(), &node.name), Machine::data))
     }
 
     /// The audit file, in which a node's current process records the decisions of the control plane.

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use super::machine::Machine;
 use super::runner::Life;
 use crate::history::Nanos;
 use crate::journal::now;
@@ -21,13 +22,15 @@ pub struct SupervisedNode {
     pub(super) life: Option<Box<dyn Life>>,
     pub(super) is_paused: bool,
     pub(super) since: Nanos,
+    /// The node's memory limit, disk and clock, with [`super::ClusterOptions::machine_bytes`]. It is dropped after the process.
+    pub machine: Option<Machine>,
 }
 
 impl SupervisedNode {
     /// A node that has not been started.
     pub(super) fn new(spec: NodeSpec, advertised: Option<IpAddr>) -> Self {
         let name = spec.name.clone().unwrap_or_default();
-        Self { name, spec, advertised, lifetimes: 0, life: None, is_paused: false, since: now() }
+        Self { name, spec, advertised, lifetimes: 0, life: None, is_paused: false, since: now(), machine: None }
     }
 
     /// The id of the node's process. `None` when no process runs.

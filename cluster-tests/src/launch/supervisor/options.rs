@@ -39,6 +39,9 @@ pub struct ClusterOptions {
     pub vbuckets: u32,
     /// Each node's memory for messages (`--memory`), for example `64MiB`.
     pub memory: String,
+    /// Gives each process a [`super::Machine`] with this much memory, and `--save-on-stop` instead of `--memory`. Containers
+    /// ignore it.
+    pub machine_bytes: Option<u64>,
     /// Numbers of worker threads (`--workers`). The nodes take them in turn, and containers take the first.
     pub workers: Vec<u16>,
     /// Number of shards (`--shards`). Containers have the default of their workers.

@@ -10,6 +10,7 @@ use std::process::ExitStatus;
 use rustix::process::Signal;
 
 use super::leash;
+use super::machine::Machine;
 use super::node::SupervisedNode;
 use super::options::ClusterOptions;
 use super::runner::{Files, Life, Runner};
@@ -49,12 +50,16 @@ impl Runner for Processes {
         // Under the light load of a scenario, the other nodes keep their workers on one thread.
         flags.extend((at % 2 == 1).then(|| "--always-move".to_owned()));
         flags.extend(node_flags());
+        let directory = &self.options.directory;
+        let machine = self.options.machine_bytes.map(|bytes| Machine::new(directory, &name, bytes)).transpose()?;
+        flags.extend(machine.is_some().then(|| "--save-on-stop".to_owned()));
+        let data = machine.as_ref().map_or_else(|| data_of(directory, &name), Machine::data);
         let spec = NodeSpec {
-            data_dir: self.options.is_durable.then(|| data_of(&self.options.directory, &name)),
+            data_dir: self.options.is_durable.then_some(data),
             name: Some(name),
             zone: self.options.zones.get(at).map(ToString::to_string),
             workers: Some(self.options.workers_of(at)),
-            memory: Some(self.options.memory.clone()),
+            memory: machine.is_none().then(|| self.options.memory.clone()),
             vbuckets: Some(self.options.vbuckets),
             flags,
             ..NodeSpec::on_free_ports().map_err(HarnessError::io("find a free port"))?
@@ -62,12 +67,15 @@ impl Runner for Processes {
         if let (Some(proxy), Some(advertised)) = (&self.proxy, advertised) {
             proxy.add_node(proxy::Place { advertised, client: spec.client, peer: spec.peer });
         }
-        Ok(SupervisedNode::new(spec, advertised))
+        Ok(SupervisedNode { machine, ..SupervisedNode::new(spec, advertised) })
     }
 
     fn start(&mut self, at: usize, node: &SupervisedNode, files: &Files) -> Result<Box<dyn Life>, HarnessError> {
         let arguments = node.spec.with(&[&format!("--audit={}", files.audit.display())]).arguments();
-        let started = File::create(&files.log).and_then(|log| leash::spawn(&self.binary, &arguments, log));
+        let started = File::create(&files.log).and_then(|log| match &node.machine {
+            Some(machine) => leash::spawn(Path::new("sh"), &[machine.prepare(&self.binary)?, arguments].concat(), log),
+            None => leash::spawn(&self.binary, &arguments, log),
+        });
         let process = started.map_err(HarnessError::io(format!("start {}", node.name)))?;
         let proxied = self.proxy.iter().try_for_each(|proxy| proxy.set_up(at, process.pid()));
         proxied.map_err(HarnessError::io(format!("put the proxy before {}", node.name)))?;

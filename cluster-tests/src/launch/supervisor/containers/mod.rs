@@ -13,7 +13,6 @@
 
 mod container;
 mod engine;
-mod guard;
 mod inspect;
 mod project;
 

@@ -13,9 +13,9 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
+use super::super::guard::Guard;
 use super::super::options::ClusterOptions;
 use super::engine::{Engine, run};
-use super::guard::Guard;
 use crate::error::HarnessError;
 use crate::launch::NodeSpec;
 

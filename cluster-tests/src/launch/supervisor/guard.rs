@@ -30,7 +30,7 @@ impl Guard {
     /// # Errors
     /// When the log file or the process cannot be created.
     pub(super) fn set(last: &Command, log: &Path) -> Result<Self, HarnessError> {
-        let failed = || HarnessError::io("set up who removes the containers");
+        let failed = || HarnessError::io("set up the clean-up");
         let file = File::create(log).map_err(failed())?;
         let mut command = Command::new("sh");
         command.args(["-c", SCRIPT, "guard"]).arg(last.get_program()).args(last.get_args());
@@ -46,7 +46,7 @@ impl Drop for Guard {
     fn drop(&mut self) {
         drop(self.child.stdin.take());
         if !self.child.wait().is_ok_and(|status| status.success()) {
-            eprintln!("the containers may not have been removed: {}", self.log.display());
+            eprintln!("the clean-up has failed: {}", self.log.display());
         }
     }
 }
