@@ -3,6 +3,7 @@
 use broky_cluster_tests::launch::NodeSpec;
 
 use crate::admin::{get, metric, report, until_metric};
+use crate::backups::new_file;
 use crate::cluster::Cluster;
 use crate::folder::{folder, replace};
 use crate::node::{ServedNode, lone_node, refused_node};
@@ -94,6 +95,30 @@ fn full_share_stays_full_after_the_death_of_its_coordinator() {
     node.groups(&["delete", "shop.mail"]).with_code(0);
     until("the room is free again", || cluster.nodes.iter().all(|it| used(it) < 202_000.0).then_some(()));
     retain(node, "shop.more", &[]).with_code(0);
+}
+
+#[test]
+fn backup_of_a_full_share_restores_whole() {
+    let files = Folder::new();
+    let access = files.file("access.toml");
+    replace(&access, access_with("256KiB").replace("subscribe = [", "subscribe = ['!system*', "));
+    let start = || ServedNode::start_with(&["--access", &access, "--memory", "16MiB"]);
+    let lines =
+        |count: usize| (0..count).map(|it| format!("{{\"key\":\"shop.{it}\",\"payload\":\"v\",\"retain\":true}}\n"));
+    let push_values =
+        |node: &ServedNode, count| node.run(&["push", "--json"]).finish(lines(count).collect::<String>().as_bytes());
+    let enqueue =
+        |node: &ServedNode, queue, jobs| node.run(&["enqueue", queue, "--create"]).finish(&b"j\n".repeat(jobs));
+    let [of_values, of_queues] = [start(), start()];
+    assert_says(&push_values(&of_values, 1_000), "is full");
+    push_values(&of_queues, 100).with_code(0);
+    enqueue(&of_queues, "shop.a", 950).with_code(0);
+    assert_says(&enqueue(&of_queues, "shop.b", 800), "is full");
+    for source in [of_values, of_queues] {
+        let file = new_file();
+        source.run(&["backup", file.to_str().unwrap()]).finish(b"").with_code(0);
+        start().run(&["restore", file.to_str().unwrap()]).finish(b"").with_code(0);
+    }
 }
 
 #[test]

@@ -38,6 +38,7 @@ const BACKLOG_MAX: &str = "backlog_max";
 /// The facts about a whole file.
 #[derive(Default)]
 struct Checked {
+    groups: Vec<(String, GroupDefinition)>,
     /// For each group: the origin of each job, and its room in the backlog.
     sizes: HashMap<String, Vec<(u64, u64)>>,
     /// For each group: the last entry of each name.
@@ -76,6 +77,8 @@ struct Target {
     names_in_use: HashSet<String>,
     /// The names in the backup.
     names: HashMap<String, Named>,
+    /// The room that its missing jobs need.
+    needed_bytes: u64,
     has_room: bool,
 }
 
@@ -131,7 +134,7 @@ fn check(path: &Path) -> io::Result<(Reader, Checked)> {
     while let Some(entry) = Entry::read(&mut reader)? {
         match entry {
             Entry::Value(_, message) => _ = checked.last_entries.insert(identity(&message), reader.position),
-            Entry::Group(..) => {}
+            Entry::Group(name, definition) => checked.groups.push((name, definition)),
             Entry::Job(times, message, state) => {
                 let bytes = times.apply(message, Some(state.clone())).map(|it| it.encoded_len() as u64);
                 let size = bytes.map(|bytes| (state.origin, bytes + JOB_OVERHEAD_BYTES));
@@ -165,9 +168,15 @@ impl Checked {
 }
 
 impl Restore<'_> {
-    /// Restores the values first, so that no job runs without them.
+    /// Creates the groups first, because a full share takes no new one. Restores the values next, so that no job runs without them.
     async fn all(mut self, mut reader: Reader, checked: Checked) -> anyhow::Result<()> {
-        let Checked { mut sizes, mut names, last_entries, .. } = checked;
+        let Checked { groups, mut sizes, mut names, last_entries, .. } = checked;
+        let mut targets = HashMap::new();
+        for (name, definition) in groups {
+            let sizes = sizes.remove(&name).unwrap_or_default();
+            let target = self.target(&name, definition, sizes, names.remove(&name).unwrap_or_default()).await?;
+            targets.insert(name, target);
+        }
         let first = reader.position;
         while let Some(entry) = Entry::read(&mut reader)? {
             if let Entry::Value(times, message) = entry
@@ -179,15 +188,14 @@ impl Restore<'_> {
         }
         drop(last_entries);
         reader.seek(first)?;
-        let mut targets = HashMap::new();
         while let Some(entry) = Entry::read(&mut reader)? {
             match entry {
                 Entry::Value(..) | Entry::Summary(_) => {}
-                Entry::Group(name, definition) => {
+                Entry::Group(name, _) => {
                     self.settle_all().await?;
-                    let sizes = sizes.remove(&name).unwrap_or_default();
-                    let target = self.target(&name, definition, sizes, names.remove(&name).unwrap_or_default()).await?;
-                    targets.insert(name, target);
+                    if let Some(target) = targets.get_mut(&name).filter(|target| target.has_room) {
+                        target.has_room = self.has_room(&name, target.needed_bytes).await?;
+                    }
                 }
                 Entry::Enqueued(times, job, state) => match targets.get(&state.group) {
                     Some(target) => self.enqueue(target, times, job, state).await?,
@@ -224,8 +232,8 @@ impl Restore<'_> {
         };
         let free = names.iter().filter(|(name, _)| !target.names_in_use.contains(*name));
         let sizes = sizes.into_iter().chain(free.map(|(_, named)| (named.origin, named.bytes)));
-        let needed = sizes.filter(|(origin, _)| !target.present.contains(origin)).map(|(_, bytes)| bytes).sum();
-        Ok(Target { has_room: self.has_room(name, needed).await?, names, ..target })
+        let needed_bytes = sizes.filter(|(origin, _)| !target.present.contains(origin)).map(|(_, bytes)| bytes).sum();
+        Ok(Target { needed_bytes, has_room: true, names, ..target })
     }
 
     /// Creates a group, or reads the jobs of the existing one.

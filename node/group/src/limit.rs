@@ -6,7 +6,7 @@
 //! already under way may exceed the limit by a margin.
 //!
 //! A job from a backup is larger than its original. So such jobs may exceed the limit by a margin, and a full backlog
-//! fits into a group with the same options.
+//! fits into a group with the same options. In a user's share, they may also exceed the share by such a margin.
 //!
 //! *History* is the messages from before the group's creation or last seek. The coordinator reads it faster than any
 //! member works. So while it reads history, it pauses at the limit, and drops nothing. But no member makes room in a backlog of
@@ -46,6 +46,8 @@ pub struct Room {
     pub is_short: bool,
     /// Whether the group is in a user's share, whose limit can fall to 0.
     pub is_in_share: bool,
+    /// In a share: the size to which jobs from a backup may fill the backlog, even if the share is full. Otherwise 0.
+    pub restore_bytes: usize,
     /// The group assigns no more messages while its members hold this many bytes.
     pub outstanding_bytes: usize,
     /// When this many messages are unsaved, the group saves them at once. At most [`MESSAGES_HELD_MAX`].
@@ -109,6 +111,7 @@ impl Default for Room {
             backlog_bytes,
             is_short: false,
             is_in_share: false,
+            restore_bytes: 0,
             outstanding_bytes,
             unsaved_messages: MESSAGES_HELD_MAX,
             may_save: true,
@@ -179,11 +182,7 @@ impl Limit {
 
     /// Like [`Limit::free_bytes`], for jobs from a backup.
     pub(crate) fn restore_bytes(&self, jobs: &Jobs, options: &Options) -> usize {
-        if self.may_read(jobs, options) {
-            self.restore_bytes_max(options).saturating_sub(jobs.backlog_bytes())
-        } else {
-            0
-        }
+        if self.may_read(jobs, options) { self.restored_enqueue_bytes(jobs, options) } else { 0 }
     }
 
     /// Whether the group must drop a message with this body at once, because it could never wait in the backlog.
@@ -252,10 +251,15 @@ impl Limit {
         (self.room.may_save && bytes > 0).then_some(Excess { bytes, scheduled_bytes, scheduled_arrivals, is_short })
     }
 
-    /// The bytes of enqueued jobs for which the backlog has room. Restored jobs and schedules have a margin beyond the limit.
+    /// The bytes of enqueued jobs for which the backlog has room. Schedules have a margin beyond the limit.
     pub(crate) fn enqueue_bytes(&self, jobs: &Jobs, options: &Options, has_margin: bool) -> usize {
-        let limit = if has_margin { self.restore_bytes_max(options) } else { self.bytes_max(options) };
+        let limit = if has_margin { with_margin(self.bytes_max(options)) } else { self.bytes_max(options) };
         limit.saturating_sub(jobs.backlog_bytes())
+    }
+
+    /// Like [`Limit::enqueue_bytes`], for jobs from a backup.
+    pub(crate) fn restored_enqueue_bytes(&self, jobs: &Jobs, options: &Options) -> usize {
+        self.restore_bytes_max(options).saturating_sub(jobs.backlog_bytes())
     }
 
     /// Ends the reading of history when the coordinator has read none for [`HISTORY_SILENCE`], although it could.
@@ -274,14 +278,13 @@ impl Limit {
     }
 
     fn restore_bytes_max(&self, options: &Options) -> usize {
-        let limit = self.bytes_max(options);
-        limit.saturating_add((limit / 4).max(limit.min(RESTORE_MARGIN_BYTES)))
+        with_margin(self.bytes_max(options)).max(self.room.restore_bytes)
     }
 
     fn is_paused(&self, jobs: &Jobs, options: &Options) -> bool {
         let limit = self.bytes_max(options);
         let has_margin = options.when_full == WhenFull::DropOldest || self.excess_bytes < limit / 2 + MARGIN_BYTES;
-        let may_pass = || self.is_clogged(jobs, options) && jobs.backlog_bytes() < self.restore_bytes_max(options);
+        let may_pass = || self.is_clogged(jobs, options) && jobs.backlog_bytes() < with_margin(limit);
         jobs.backlog_bytes() >= limit && (self.history_bytes > 0 && !may_pass() || !self.room.may_save || !has_margin)
     }
 
@@ -289,4 +292,9 @@ impl Limit {
     fn is_clogged(&self, jobs: &Jobs, options: &Options) -> bool {
         self.history_bytes > 0 && options.when_full == WhenFull::DropOldest && jobs.backlog().jobs == jobs.parked_len()
     }
+}
+
+/// The size to which jobs from a backup may fill a limit.
+pub(crate) fn with_margin(limit: usize) -> usize {
+    limit.saturating_add((limit / 4).max(limit.min(RESTORE_MARGIN_BYTES)))
 }

@@ -13,7 +13,7 @@ use super::Settings;
 use super::action::Action;
 use super::context::Context;
 use crate::group::Group;
-use crate::limit::Room;
+use crate::limit::{Room, with_margin};
 use crate::options::{BACKLOG_BYTES_MIN, Options, WhenFull};
 use crate::rounds::{GroupShare, Rejects, ShareRoom, limit_for, working_bytes};
 
@@ -120,6 +120,14 @@ fn floor_bytes(share: GroupShare<'_>, backlog_bytes: usize) -> usize {
     left.saturating_sub(CLAIM_BYTES_MIN).max(backlog_bytes).min(BACKLOG_BYTES_MIN)
 }
 
+/// The size to which jobs from a backup may fill a backlog, when its replicas allow `elsewhere` bytes. The margin is that of the whole
+/// share, because the values and groups that were restored earlier have grown too.
+fn restore_bytes(share: GroupShare<'_>, elsewhere: usize) -> usize {
+    let limit_bytes = with_margin(share.room.limit_bytes);
+    let here = ShareRoom { limit_bytes, ..share.room }.left_for(share.own_bytes);
+    here.min(elsewhere.saturating_add(limit_bytes - share.room.limit_bytes))
+}
+
 /// Checks that this node can hold the backlog of a group with these options.
 pub(super) fn check_backlog_max(cx: &Context<'_>, options: &Options) -> Result<(), Refusal> {
     let wanted = backlog_bytes_max(cx.settings, options);
@@ -152,10 +160,12 @@ impl Share {
         let allowed =
             wanted.min(self.limit_in_share.unwrap_or_else(|| self.common_limit(cx, group, has_members, elsewhere)));
         self.allowed_bytes = Some(allowed);
+        let in_share = cx.host.share_of(&cx.site.name).map_or(0, |share| restore_bytes(share, elsewhere));
         Room {
             backlog_bytes: allowed,
             is_short: allowed < wanted,
             is_in_share: self.limit_in_share.is_some(),
+            restore_bytes: in_share.min(with_margin(wanted)),
             outstanding_bytes: cx.settings.outstanding_bytes_max,
             unsaved_messages: cx.settings.unsaved_messages_max,
             step_jobs: cx.settings.step_jobs,

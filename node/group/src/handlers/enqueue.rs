@@ -62,8 +62,12 @@ pub(crate) fn enqueue(life: &mut Lifecycle<'_>, limit: &Limit, mut draft: Draft)
     let slack_bytes = if freed_bytes > 0 && is_within_limit { 32 } else { 0 };
     let added_bytes = draft.cost().saturating_sub(freed_bytes + slack_bytes);
     // Workers set their schedules before they can drain a full queue.
-    let has_margin = draft.is_restored || draft.due.is_some() && draft.cost() <= limit.bytes_max(life.options);
-    if added_bytes > limit.enqueue_bytes(life.jobs, life.options, has_margin) {
+    let has_margin = draft.due.is_some() && draft.cost() <= limit.bytes_max(life.options);
+    let free_bytes = match draft.is_restored {
+        true => limit.restored_enqueue_bytes(life.jobs, life.options),
+        false => limit.enqueue_bytes(life.jobs, life.options, has_margin),
+    };
+    if added_bytes > free_bytes {
         return Err(Full);
     }
     Ok((outcome, insert(life, draft)))

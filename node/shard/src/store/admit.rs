@@ -159,7 +159,9 @@ impl Store<'_> {
         }
         let full = |reason: String| Err((ErrorCode::RetainedFull, reason.into()));
         let share = self.retained.share_of(message, &fields).cloned();
-        if let Some(reason) = share.as_ref().and_then(|share| self.lack_in(share, vbucket, growth, gives_way)) {
+        let is_restored = || Terms::of(message, &fields).restored(message).is_some();
+        let lack = |share: &Arc<Quota>| self.lack_in(share, vbucket, growth, (gives_way, is_restored()));
+        if let Some(reason) = share.as_ref().and_then(lack) {
             self.stats.quota_full_messages += 1;
             share.iter().for_each(|share| share.note_rejection());
             return full(reason);
@@ -198,15 +200,24 @@ impl Store<'_> {
     }
 
     /// Why a share has no room for `growth` more bytes in a vbucket, and the cure. `None` when they fit.
-    fn lack_in(&self, share: &Quota, vbucket: VBucketId, growth: usize, gives_way: bool) -> Option<String> {
+    ///
+    /// A value from a backup is a little larger than its original. So such values may exceed the share by an eighth.
+    fn lack_in(
+        &self,
+        share: &Quota,
+        vbucket: VBucketId,
+        growth: usize,
+        (gives_way, is_restored): (bool, bool),
+    ) -> Option<String> {
         const CURE: &str = "remove values or jobs of this user, or raise its share in the access file";
-        let cause = if growth > share.bytes_max {
+        let bytes_max = share.bytes_max + if is_restored { share.bytes_max / 8 } else { 0 };
+        let cause = if growth > bytes_max {
             "is smaller than this value; raise the share in the access file".to_owned()
         } else if gives_way {
             return None;
-        } else if share.used_bytes() + growth > share.bytes_max {
+        } else if share.used_bytes() + growth > bytes_max {
             format!("is full; {CURE}")
-        } else if self.leading.is_share_full(share.user, vbucket) {
+        } else if !is_restored && self.leading.is_share_full(share.user, vbucket) {
             format!("is full at a node with a copy; {CURE}")
         } else if growth > node_free_bytes(self.config, self.retained, self.group_bytes()) {
             "is not free yet, because older data of other users fills the node; remove that, or raise --memory"
