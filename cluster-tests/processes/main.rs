@@ -5,6 +5,7 @@
 
 mod accidents;
 mod admin_port;
+mod audit;
 mod backups;
 mod certificates;
 mod clocks;

@@ -223,6 +223,12 @@ impl Deframer {
         self.partial.len() + self.chunk.len()
     }
 
+    /// Stops sharing memory with the returned messages. Otherwise the deframer keeps that memory for the next message.
+    pub fn release(&mut self) {
+        self.partial = BytesMut::from(&self.partial[..]);
+        self.chunk = Bytes::copy_from_slice(&self.chunk);
+    }
+
     fn spill(&mut self) {
         let chunk = std::mem::take(&mut self.chunk);
         self.partial.extend_from_slice(&chunk);

@@ -15,6 +15,9 @@ pub const DELIVERY_BYTES_MAX: usize = 2 << 20;
 pub const BATCH_MESSAGES_MAX: usize = 65_536;
 /// Maximum size of one encoded `SubscribeRequest`: 4 MiB.
 pub const SUBSCRIBE_REQUEST_BYTES_MAX: usize = 4 << 20;
+/// The most elements of one request in lists without a limit of their own, such as headers, cursors and settlements.
+/// A message of the default size has room for fewer different headers.
+pub const ELEMENTS_MAX: usize = 200_000;
 /// The most patterns in one subscription.
 pub const PATTERNS_MAX: usize = 4_096;
 /// The most bytes in one pattern.

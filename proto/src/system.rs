@@ -63,6 +63,13 @@ pub fn is_record_key(key: &[u8]) -> bool {
     RECORDS.iter().any(|prefix| key.starts_with(prefix.as_bytes()))
 }
 
+/// Whether a key is that of a record or an event, which the nodes themselves push.
+#[inline]
+#[must_use]
+pub fn is_own_key(key: &[u8]) -> bool {
+    key.starts_with(ROOT.as_bytes()) && (is_record_key(key) || key.starts_with(EVENTS.as_bytes()))
+}
+
 /// Whether a key is that of a record with read positions.
 #[must_use]
 pub fn is_progress(key: &[u8]) -> bool {

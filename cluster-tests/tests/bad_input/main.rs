@@ -13,6 +13,7 @@ mod frames;
 mod framing;
 mod http_api;
 mod http_rules;
+mod lists;
 mod messages;
 mod metadata;
 mod mqtt;

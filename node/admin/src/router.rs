@@ -1,5 +1,6 @@
 //! Passes each request to the handler of its route.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::Router;
@@ -44,6 +45,8 @@ pub struct Call {
     pub query: String,
     /// The name in the client's certificate.
     pub certificate: Option<String>,
+    /// The client's address.
+    pub client: Option<SocketAddr>,
     /// Reads the body, up to axum's limit of 2 MiB.
     pub body: BoxFuture<'static, Result<Bytes, Answer>>,
 }
@@ -69,7 +72,8 @@ async fn call(route: Arc<Route>, name: Option<Path<String>>, request: Request) -
     let name = name.map(|Path(name)| name).unwrap_or_default();
     let query = head.uri.query().unwrap_or_default().to_owned();
     let certificate = head.extensions.remove().and_then(|Certificate(name)| name);
-    let answer = (route.handler)(Call { head, name, query, certificate, body }).await;
+    let client = head.extensions.remove::<Option<SocketAddr>>().flatten();
+    let answer = (route.handler)(Call { head, name, query, certificate, client, body }).await;
     match route.kind {
         Kind::Read | Kind::Change => answer.into_response(),
         Kind::Private => {

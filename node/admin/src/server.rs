@@ -122,14 +122,16 @@ async fn serve_one(
 ) {
     let port = permit.port().clone();
     let tls = tls.as_deref();
+    let client = socket.peer_addr().ok();
     let Some(Some(stream)) = permit.first_request(HEAD_TIMEOUT, begin(socket, tls, &port)).await else { return };
     let certificate = stream.peer_name();
     // The certificate of a node needs no entry in the access file, because it already opens the port for nodes.
     let is_trusted = tls.is_none_or(|tls| tls.is_node(&stream));
     let asked = Arc::new(Notify::new());
     let notice = asked.clone();
-    let on_request = move |request| {
+    let on_request = move |mut request: Request<Incoming>| {
         notice.notify_one();
+        request.extensions_mut().insert(client);
         respond(request, certificate.clone(), is_trusted, guard.clone(), router.clone()).boxed()
     };
     let mut exchange = serve_connection(Box::new(stream), Box::new(on_request), Box::pin(pending()));

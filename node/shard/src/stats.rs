@@ -5,6 +5,8 @@
 pub struct ShardStats {
     /// Messages that producers pushed and this shard stored.
     pub pushed_messages: u64,
+    /// The part of `pushed_messages` that broky itself has written: records, events, and removals of values.
+    pub own_messages: u64,
     /// Messages that this shard copied from leaders, as a follower.
     pub replicated_messages: u64,
     /// Messages that other nodes relayed for subscriptions at this node. Also counts messages that the shard copies
@@ -37,4 +39,12 @@ pub struct ShardStats {
     pub forgotten_producers: u64,
     /// Requests that have waited for room on the link to a follower.
     pub held_requests: u64,
+}
+
+impl ShardStats {
+    /// The stored messages without broky's own.
+    #[must_use]
+    pub fn messages_of_clients(&self) -> u64 {
+        self.pushed_messages - self.own_messages
+    }
 }

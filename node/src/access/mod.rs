@@ -159,6 +159,11 @@ impl Access {
         self.rules().identify(credential).map_err(|reason| self.refuse(reason))
     }
 
+    /// The name for the log. Unlike [`Access::identify`], this counts no failed login.
+    pub(crate) fn name_of(&self, credential: &Credential) -> Option<String> {
+        self.file.as_ref().and_then(|_| self.rules().identify(credential).ok()).map(|user| user.name.clone())
+    }
+
     /// The user with these credentials, by the rules that apply when this returns. `headers` have the token.
     pub(crate) async fn log_in(
         self: &Arc<Self>,

@@ -8,16 +8,32 @@ use broky_proto::error::{Refusal, Status};
 use broky_proto::system;
 use broky_proto::v1::{self, ErrorCode, GroupAction, JobsAction, JobsRequest, Rights};
 use bytes::Bytes;
-use http::StatusCode;
+use http::{StatusCode, header};
 
 use super::Admin;
 use super::json::{GroupChange, GroupChanged, SeekTarget};
 use super::messages::reader;
 use super::report::unix_seconds;
+use crate::client_memory::Purpose;
 use crate::gateway::jobs::{chunks, parse_selection};
 
+/// The server reads no longer body.
+const BODY_BYTES_MAX: usize = 2 << 20;
+/// A body of this size needs no charge, so an operator can change groups at a node that is full of clients.
+const UNCHARGED_BYTES_MAX: usize = 128 << 10;
+
 /// Creates or updates a group. Without `action`, the change is a seek.
-pub(super) async fn edit(admin: Arc<Admin>, Call { name, body, .. }: Call, action: Option<GroupAction>) -> Answer {
+pub(super) async fn edit(
+    admin: Arc<Admin>,
+    Call { name, head, body, .. }: Call,
+    action: Option<GroupAction>,
+) -> Answer {
+    let announced = head.headers.get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
+    let bytes = announced.unwrap_or(BODY_BYTES_MAX).min(BODY_BYTES_MAX);
+    let _charge = match (bytes > UNCHARGED_BYTES_MAX).then(|| admin.client_memory.charge(Purpose::Reader, bytes)) {
+        Some(Err(refusal)) => return refused(refusal),
+        charge => charge,
+    };
     match body.await {
         Ok(body) => change(&admin, name, action, &body).await.unwrap_or_else(refused),
         Err(refusal) => refusal,

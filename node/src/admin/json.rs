@@ -33,7 +33,7 @@ pub struct Status {
     pub connections: u64,
     /// Number of open subscriptions.
     pub subscriptions: u64,
-    /// Number of messages that the node has stored as a leader.
+    /// Number of messages that the node has stored as a leader, without broky's own records and events.
     pub pushed_messages: u64,
     /// Number of messages that the node has handed to subscribers.
     pub delivered_messages: u64,
@@ -250,7 +250,7 @@ pub struct NodeAnswer {
 pub struct NodeOverview {
     /// The time since the node started.
     pub uptime_seconds: f64,
-    /// Number of messages that the node has stored as a leader.
+    /// Number of messages that the node has stored as a leader, without broky's own records and events.
     pub pushed_messages: u64,
     /// Number of messages that the node has handed to subscribers.
     pub delivered_messages: u64,
@@ -353,10 +353,13 @@ pub struct Log {
 #[serde(default, deny_unknown_fields)]
 pub struct GroupChange {
     /// The patterns. An update without patterns keeps the present ones.
+    #[serde(deserialize_with = "crate::json_lists::list")]
     pub patterns: Vec<String>,
     /// The key_partitions of a new group.
+    #[serde(deserialize_with = "crate::json_lists::list")]
     pub key_partitions: Vec<String>,
     /// The names and values of the options to set.
+    #[serde(deserialize_with = "crate::json_lists::pairs")]
     pub options: std::collections::BTreeMap<String, String>,
     /// The target of a seek.
     pub to: Option<SeekTarget>,

@@ -18,6 +18,7 @@ use http::StatusCode;
 use percent_encoding::percent_decode_str;
 
 use super::{Admin, connections, copies, foreign, groups, json, messages, metrics, mqtt};
+use crate::audit::Audit;
 use crate::worker::{Recovery, ToWorker, WorkerStats};
 
 /// The routes of one node.
@@ -34,10 +35,31 @@ impl Routes<'_> {
     {
         let admin = self.0.clone();
         let handler = move |call: Call| match foreign::check_origin(kind, &call.head) {
+            Ok(()) if kind == Kind::Change => {
+                let audit = audit(&admin, &call);
+                handler(admin.clone(), call).inspect(|answer| audit.finish(Some(&outcome_of(answer)))).boxed()
+            }
             Ok(()) => handler(admin.clone(), call).boxed(),
             Err(refusal) => ready(refusal).boxed(),
         };
         self.1.push(Route { kind, path, handler: Arc::new(handler) });
+    }
+}
+
+/// Begins the log line of a change. A port without TLS asks for no identity, so its caller may have none.
+fn audit(admin: &Admin, Call { head, query, certificate, client, .. }: &Call) -> Audit {
+    let access = &admin.config.access;
+    let user = access.name_of(&access.credential(true, certificate.as_deref(), &head.headers));
+    let user = user.as_deref().or(certificate.as_deref()).unwrap_or("anonymous");
+    // No route takes a token in its query, but a caller may try that.
+    let parameters: Vec<_> = query.split('&').filter(|pair| !pair.contains("token=")).collect();
+    Audit::new(user, *client, format!("POST {}?{}", head.uri.path(), parameters.join("&")).trim_end_matches('?'))
+}
+
+fn outcome_of(answer: &Answer) -> String {
+    match answer {
+        Answer::Json(text) | Answer::Metrics(text) => format!("200 {text}"),
+        Answer::Text(status, line) => format!("{} {line}", status.as_u16()),
     }
 }
 
@@ -185,7 +207,7 @@ async fn status(admin: Arc<Admin>, _: Call) -> Answer {
         vbuckets_led: sum(|w| w.led as u64),
         connections: sum(|w| w.connections as u64),
         subscriptions: sum(|w| w.subscriptions as u64),
-        pushed_messages: sum(|w| w.shard.pushed_messages),
+        pushed_messages: sum(|w| w.shard.messages_of_clients()),
         delivered_messages: sum(|w| w.delivery.delivered_messages),
         dropped_messages: sum(|w| w.delivery.dropped_messages),
         memory_used_bytes: sum(|w| w.memory_used_bytes as u64),

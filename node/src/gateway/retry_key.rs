@@ -10,25 +10,42 @@ use broky_proto::v1::Message;
 ///
 /// All nodes must compute the same id, also during an upgrade.
 pub(super) fn producer_of(key: &[u8], messages: &[Message]) -> u64 {
-    let mut content = Vec::new();
-    let mut add = |field: &[u8]| {
-        content.extend_from_slice(&(field.len() as u64).to_le_bytes());
-        content.extend_from_slice(field);
-    };
-    add(key);
-    for message in messages {
-        [&message.key, &message.key_partition, &message.payload].into_iter().for_each(|field| add(field));
+    let mut content = Content::new(key);
+    messages.iter().for_each(|message| content.add_message(message));
+    content.producer()
+}
+
+/// Computes [`producer_of`] one message at a time.
+pub(super) struct Content(Vec<u8>);
+
+impl Content {
+    pub(super) fn new(key: &[u8]) -> Self {
+        let mut content = Self(Vec::new());
+        content.add(key);
+        content
+    }
+
+    pub(super) fn add_message(&mut self, message: &Message) {
+        [&message.key, &message.key_partition, &message.payload].into_iter().for_each(|field| self.add(field));
         for number in [message.retain.into(), message.ttl_ms.into(), message.headers.len() as u64] {
-            add(&number.to_le_bytes());
+            self.add(&number.to_le_bytes());
         }
         for (name, value) in message.headers.iter().collect::<BTreeMap<_, _>>() {
-            add(name.as_bytes());
-            add(value);
+            self.add(name.as_bytes());
+            self.add(value);
         }
-        Some(message.encode_terms()).filter(|terms| !terms.is_empty()).into_iter().for_each(|terms| add(&terms));
+        Some(message.encode_terms()).filter(|terms| !terms.is_empty()).into_iter().for_each(|terms| self.add(&terms));
     }
-    let [a, b, c, d, e, f, g, h, ..] = sha256(&content);
-    u64::from_le_bytes([a, b, c, d, e, f, g, h]).max(1)
+
+    pub(super) fn producer(self) -> u64 {
+        let [a, b, c, d, e, f, g, h, ..] = sha256(&self.0);
+        u64::from_le_bytes([a, b, c, d, e, f, g, h]).max(1)
+    }
+
+    fn add(&mut self, field: &[u8]) {
+        self.0.extend_from_slice(&(field.len() as u64).to_le_bytes());
+        self.0.extend_from_slice(field);
+    }
 }
 
 #[cfg(test)]

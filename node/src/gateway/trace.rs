@@ -1,8 +1,7 @@
 //! Passes the W3C trace context of a request on to its messages.
 
-use broky_proto::limits::BATCH_BYTES_MAX;
 use broky_proto::request::TRACE_HEADERS;
-use broky_proto::v1::{Message, PushRequest};
+use broky_proto::v1::Message;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue};
 use prost::Message as _;
@@ -23,16 +22,12 @@ pub(super) fn trace_of(headers: &HeaderMap) -> Vec<(String, Bytes)> {
         .collect()
 }
 
-/// Adds a trace context to the messages that have none. A request that would exceed a limit with it stays as it is.
-pub(super) fn add_trace(request: &mut PushRequest, trace: &[(String, Bytes)], message_bytes_max: usize) {
-    let Some((parent, _)) = trace.first() else { return };
-    // The length before the message can grow by one byte.
-    let bytes = Message { headers: trace.iter().cloned().collect(), ..Message::default() }.encoded_len() + 1;
-    if request.encoded_len() + request.messages.len() * bytes <= BATCH_BYTES_MAX {
-        let lacking = request
-            .messages
-            .iter_mut()
-            .filter(|it| !it.headers.contains_key(parent) && it.encoded_len() + bytes <= message_bytes_max);
-        lacking.for_each(|message| message.headers.extend(trace.iter().cloned()));
+/// Adds a trace context to a message that has none. A message that would exceed its limit with it stays as it is.
+pub(super) fn add_trace(message: &mut Message, trace: &[(String, Bytes)], message_bytes_max: usize) {
+    if trace.first().is_some_and(|(parent, _)| !message.headers.contains_key(parent)) {
+        let added = Message { headers: trace.iter().cloned().collect(), ..Message::default() };
+        if message.encoded_len() + added.encoded_len() < message_bytes_max {
+            message.headers.extend(added.headers);
+        }
     }
 }

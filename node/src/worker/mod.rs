@@ -68,7 +68,7 @@ pub(crate) use recovery::{Recovered, Recovery};
 pub(crate) use request_bytes::InTransit;
 pub(crate) use responders::Sought;
 pub(crate) use search::Search;
-pub(crate) use session::{Arrival, CallEnd, Membership, MqttCall, PushCall, PushTurn, Session, SubscribeCall};
+pub(crate) use session::{Arrival, CallEnd, Held, Membership, MqttCall, PushCall, PushTurn, Session, SubscribeCall};
 pub(crate) use stop::{StopWatch, shutting_down};
 pub(crate) use stream_progress::{StreamProgress, StreamTicket};
 

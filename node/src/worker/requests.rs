@@ -24,7 +24,7 @@ use tokio::sync::Notify;
 
 use super::bulk::{Intake, SmallTraffic};
 use super::request_bytes::RequestBytes;
-use super::{Gauge, Worker, WorkerConfig, now_unix_ns};
+use super::{Gauge, Held, Worker, WorkerConfig, now_unix_ns};
 use crate::access::User;
 use crate::latency::Timer;
 use crate::shortages::Cause;
@@ -85,10 +85,15 @@ impl Pushes {
         let begun = if push.is_read { None } else { self.timer.begin() };
         // If all its messages are already rejected, the request is complete. Do not count its bytes, because no outcome
         // will arrive to subtract them again.
-        let bytes = if collector.is_complete() { 0 } else { bytes };
+        let bytes = if collector.is_complete() || bytes == 0 { 0 } else { bytes + size_of_val(&push.entries[..]) };
         self.bytes.resize(0, bytes);
         let request = Request { collector, waker: None, is_abandoned: false, counted_bytes: bytes, begun };
         self.requests.borrow_mut().insert(request)
+    }
+
+    fn ticket(&self, key: usize, is_silent: bool) -> PushTicket {
+        let requests = self.requests.clone();
+        PushTicket { requests, key, is_done: false, proof: Proof::Unneeded, is_silent, _rejections: Held::default() }
     }
 
     /// Stops counting a request in [`Pushes::bytes`]. Call this when this worker's shard has copied the messages, and
@@ -154,27 +159,31 @@ impl Worker {
         if push.has_terms {
             self.check_terms(user, &request, &mut push)?;
         }
+        // An empty message takes two bytes, and its rejection or position takes many more.
+        self.check_room(ANSWER_BYTES * if push.want_positions { push.messages() } else { push.rejected.len() })?;
+        let rejections = Held::new(&self.clients.incomplete, ANSWER_BYTES * push.rejected.len());
+        let mut ticket = self.push_admitted(request, push, intake);
+        ticket._rejections = rejections;
+        Ok(ticket)
+    }
+
+    #[inline]
+    fn push_admitted(self: &Arc<Self>, request: Bytes, mut push: Push, intake: Option<&mut Intake>) -> PushTicket {
         let Some(intake) = intake else {
             self.pushes.small_traffic.note_if_small(&request, &push);
             let proof = Proof::demand(&mut push);
             let mut ticket = self.push_scanned(request, push);
             ticket.proof = proof;
-            return Ok(ticket);
+            return ticket;
         };
         let bulk = intake.sort(&self.pushes.small_traffic, &request, &push);
         let Some(guard) = bulk.filter(|_| self.pushes.bytes.may_wait(request.len())) else {
-            return Ok(self.push_scanned(request, push));
+            return self.push_scanned(request, push);
         };
         let key = self.pushes.begin(&push, request.len());
         let is_silent = push.is_silent;
         self.hand_out_bulk(key, request, push, guard);
-        Ok(PushTicket {
-            requests: self.pushes.requests.clone(),
-            key,
-            is_done: false,
-            proof: Proof::Unneeded,
-            is_silent,
-        })
+        self.pushes.ticket(key, is_silent)
     }
 
     /// Rejects the messages whose terms an older node would ignore, or that exceed the user's permissions or a limit.
@@ -230,7 +239,7 @@ impl Worker {
         if self.hand_out(request, push, (Waits::Request(key), handling)) {
             pushes.release(key);
         }
-        PushTicket { requests: pushes.requests.clone(), key, is_done: false, proof: Proof::Unneeded, is_silent }
+        pushes.ticket(key, is_silent)
     }
 
     /// Stores messages that the node itself creates, such as group records. This worker's shard must lead their
@@ -248,13 +257,7 @@ impl Worker {
         let now = self.push_time(&push);
         self.act_quickly(|shard, out| shard.push_with(value_limit, now, &request, &push, ticket, out));
         self.pushes.release(key);
-        Ok(PushTicket {
-            requests: self.pushes.requests.clone(),
-            key,
-            is_done: false,
-            proof: Proof::Unneeded,
-            is_silent: false,
-        })
+        Ok(self.pushes.ticket(key, false))
     }
 
     /// Runs an operation on the router, and carries out the actions that it requests. Returns whether the router has
@@ -340,6 +343,9 @@ impl Worker {
     }
 }
 
+/// The memory of the rejection or the position of one message.
+const ANSWER_BYTES: usize = 96;
+
 /// The shortest pause between two attempts to resend messages.
 const REROUTE_MIN: Duration = Duration::from_millis(1);
 
@@ -355,6 +361,7 @@ pub(crate) struct PushTicket {
     /// Whether the client does not wait for the answer.
     pub(super) is_silent: bool,
     pub(super) proof: Proof,
+    _rejections: Held,
 }
 
 /// How a single call learns that its duplicates are really stored.

@@ -14,12 +14,14 @@
 //!
 //! Source: <https://protobuf.dev/programming-guides/encoding/>.
 
+mod count;
 mod message;
 mod push;
 mod reader;
 mod stored;
 mod terms;
 
+pub use count::Shape;
 pub use message::{Fields, Span};
 pub use push::{Entry, Push, Rejected, scan_push};
 pub use reader::{WireError, delimited_fields};

@@ -2,13 +2,13 @@
 
 use broky_proto::error::Refusal;
 use broky_proto::id::{Offset, Token, VBucketId};
-use broky_proto::job::{ENQUEUED, NEW_JOBS_MAX};
+use broky_proto::job::ENQUEUED;
 use broky_proto::limits::{KEY_PARTITIONS_MAX, NAME_BYTES_MAX, PATTERNS_MAX};
 use broky_proto::system::GROUP_RECORDS;
 use broky_proto::time::Timestamp;
 use broky_proto::v1::consume_request::Request;
 use broky_proto::v1::{self, ConsumeRequest, ErrorCode, GroupAction, GroupChange, JobsRequest, Rights};
-use broky_proto::wire::delimited_fields;
+use broky_proto::wire::Shape;
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -29,9 +29,6 @@ const INTEREST_BYTES_MAX: usize = 64 << 10;
 const REASON_BYTES_MAX: usize = 2_000;
 /// The time of a seek may be this far in the future, because clocks differ: one second.
 const CLOCK_TOLERANCE_NS: i64 = 1_000_000_000;
-/// The numbers of `ConsumeRequest.jobs` and `JobsRequest.new_jobs`.
-const JOBS_FIELD: u32 = 5;
-const NEW_JOBS_FIELD: u32 = 18;
 
 /// The first request of a `Consume` call.
 #[derive(Clone, PartialEq, Debug)]
@@ -111,13 +108,7 @@ impl First {
 }
 
 pub(super) fn decode(request: Bytes) -> Result<Option<Request>, Refusal> {
-    // An empty job takes a hundred times more memory than bytes.
-    let jobs = delimited_fields(&request)
-        .filter(|(field, _)| *field == JOBS_FIELD)
-        .flat_map(|(_, jobs)| delimited_fields(jobs));
-    if jobs.filter(|(field, _)| *field == NEW_JOBS_FIELD).nth(NEW_JOBS_MAX).is_some() {
-        return Err(Refusal::new(ErrorCode::Malformed, format!("give at most {NEW_JOBS_MAX} jobs in one request")));
-    }
+    Shape::CONSUME.weigh(&request)?;
     let request = ConsumeRequest::decode(request);
     request.map(|request| request.request).map_err(|error| Refusal::new(ErrorCode::Malformed, error.to_string()))
 }

@@ -2,7 +2,7 @@
 
 use super::reader::property::*;
 use super::reader::{Frame, Reader, frame};
-use super::{Fault, Options, Packet, PacketId, Properties, Publish, QoS, Reason, Retained, Step, Version};
+use super::{Fault, LISTED_MAX, Options, Packet, PacketId, Properties, Publish, QoS, Reason, Retained, Step, Version};
 use crate::topic::{check_filter, check_topic, split_shared};
 
 /// The packet at the start of `input`, and its length. `None` while it is incomplete.
@@ -77,7 +77,9 @@ fn filters<'a, T>(
     while !body.0.is_empty() {
         let filter = body.text()?;
         check_filter(filter)?;
-        all.push(read(filter, body)?);
+        let entry = read(filter, body)?;
+        // One filter beyond the limit is enough to get the packet rejected.
+        all.extend((all.len() <= LISTED_MAX).then_some(entry));
     }
     Ok(all)
 }

@@ -20,6 +20,8 @@ pub const CONNECT: u8 = 0x10;
 pub(crate) const RECEIVE_MAX: u16 = 256;
 /// The most topic aliases that a client may use.
 pub(crate) const ALIASES_MAX: u16 = 16;
+/// The most filters in one packet. The answer must fit into a frame.
+pub(crate) const LISTED_MAX: usize = 16_384;
 
 /// The version of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -4,10 +4,10 @@ use super::attach::fault_of;
 use super::connection::{Connection, limit_expiry};
 use super::{Common, Input};
 use crate::codec::{
-    ALIASES_MAX, Fault, Options, Packet, PacketId, Publish, QoS, Reason, Reply, Step, Version, decode, property,
+    ALIASES_MAX, Fault, LISTED_MAX, Options, Packet, PacketId, Publish, QoS, Reason, Reply, Step, Version, decode,
+    property,
 };
 use crate::driver::{Context, MESSAGE_BYTES_MAX};
-use crate::hub::FILTERS_MAX;
 use crate::link::{Ack, Change, Ending, Request};
 use crate::message::Pushed;
 use crate::producer::Failure;
@@ -25,8 +25,6 @@ const OUTPUT_MAX: usize = 4_096;
 const SMALL_BYTES: usize = 2 << 10;
 /// The memory of a publish besides its message.
 const SLOT_BYTES: usize = 128;
-/// The most filters in one packet. The answer must fit into a frame.
-const LISTED_MAX: usize = 4 * FILTERS_MAX;
 
 /// A publish, until it is answered.
 pub(super) struct Slot {

@@ -15,7 +15,7 @@ use crate::link::{Change, Signal};
 use crate::records::{Filter, Kind, Number};
 use crate::topic::{SYS, is_read, split_shared};
 
-pub(crate) const FILTERS_MAX: usize = 4_096;
+const FILTERS_MAX: usize = 4_096;
 const FILTER_BYTES_MAX: usize = 8 << 20;
 const SHARED_MAX: usize = 64;
 /// The memory of a level in the tree, of a filter besides its text and its levels, and of a group's member.

@@ -31,7 +31,6 @@ use broky_proto::v1::{Gap, Join, SettleKind};
 use broky_proto::wire::Fields;
 use bytes::Bytes;
 
-pub(crate) use self::filters::FILTERS_MAX;
 use self::queue::{Entry, Keeper, Pool};
 use self::send::Attachment;
 pub(crate) use self::send::WINDOW_BYTES;

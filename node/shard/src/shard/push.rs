@@ -104,9 +104,15 @@ impl Shard {
             out.replies.push(Reply { ticket, outcome });
             return;
         }
+        let pushed_before = self.stats.pushed_messages;
         let mut storing = self.store().begin(value_limit, now, request, push, ticket);
         while let Some((vbucket, run)) = self.store().store_runs(&mut storing) {
             self.store_each(&mut storing, run, vbucket, out);
+        }
+        // No request has messages of both broky and a client.
+        let first_key = push.entries.first().map(|entry| entry.key.of(entry.message.of(request)));
+        if value_limit == ValueLimit::Ignored || first_key.is_some_and(broky_proto::system::is_own_key) {
+            self.stats.own_messages += self.stats.pushed_messages - pushed_before;
         }
         if let Some(mut conditions) = storing.conditions.take() {
             let has_barriers = conditions.take_barriers().all(|barrier| self.push_own(now, barrier, out));

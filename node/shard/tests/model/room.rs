@@ -40,6 +40,18 @@ fn values_and_records_have_separate_limits() {
 }
 
 #[test]
+fn records_are_no_messages_of_clients() {
+    let mut pair = Pair::new(MEMORY_BYTES);
+    for message in
+        [record("g", "roster", 10), message("!system/events/x", 10), message("!system/inbox/1", 10), value("v", 10)]
+    {
+        pair.push(vec![message]);
+    }
+    let stats = pair.leader.stats();
+    assert_eq!((stats.pushed_messages, stats.messages_of_clients()), (4, 2));
+}
+
+#[test]
 fn uncommitted_records_take_no_room_from_values() {
     let mut pair = Pair::new(MEMORY_BYTES);
     pair.add_follower();

@@ -49,7 +49,7 @@ pub(crate) async fn keep_history(admin: Arc<Admin>) {
         let workers = admin.ask_workers(ToWorker::Counts).await;
         let Some(workers) = workers.filter(|workers| !workers.is_empty()) else { continue };
         admin.watch_shortages(&workers);
-        let pushed = workers.iter().map(|it| it.shard.pushed_messages).sum();
+        let pushed = workers.iter().map(|it| it.shard.messages_of_clients()).sum();
         let delivered = workers.iter().map(|it| it.delivery.delivered_messages).sum();
         admin.journal.history.lock().unwrap_or_else(PoisonError::into_inner).note(pushed, delivered);
         let gaps_now: u64 = workers.iter().map(|it| it.delivery.gaps).sum();

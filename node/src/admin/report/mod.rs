@@ -202,7 +202,7 @@ impl Admin {
             Journal::events(&self.journal.own).into_iter().partition(Event::is_known_to_all_releases);
         Some(NodeOverview {
             uptime_seconds: self.started.elapsed().as_secs_f64(),
-            pushed_messages: sum(|w| w.shard.pushed_messages),
+            pushed_messages: sum(|w| w.shard.messages_of_clients()),
             delivered_messages: sum(|w| w.delivery.delivered_messages),
             missed_messages: sum(|w| w.delivery.dropped_messages),
             connections: sum(|w| w.connections as u64),

@@ -5,6 +5,7 @@ use broky_proto::error::Refusal;
 use broky_proto::frame;
 use broky_proto::limits::SUBSCRIBE_REQUEST_BYTES_MAX;
 use broky_proto::v1::{CopiesRequest, ErrorCode};
+use broky_proto::wire::Shape;
 use futures_util::StreamExt as _;
 use http::Request;
 use prost::Message as _;
@@ -17,7 +18,9 @@ use crate::worker::Session;
 pub(super) async fn copies(session: Session, request: Request<Received>) -> Result<ServerBody, Refusal> {
     let first = Messages::new(&session, request, SUBSCRIBE_REQUEST_BYTES_MAX, ErrorCode::LimitExceeded).next().await;
     let first = first.ok_or_else(|| violation("the call holds no request"))??;
+    let _held = session.hold(Shape::COPIES.weigh(&first)?)?;
     let request =
         CopiesRequest::decode(first).map_err(|error| Refusal::new(ErrorCode::Malformed, error.to_string()))?;
-    Ok(ServerBody::Unary(Some(frame::encode(&session.copies(request).await?)), Some(ok_trailers())))
+    let response = frame::encode(&session.copies(request).await?);
+    Ok(ServerBody::Unary(Some(session.charged(response)?), Some(ok_trailers())))
 }

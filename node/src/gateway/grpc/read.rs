@@ -15,6 +15,9 @@ use http_body::Body as _;
 use super::status::{encoding, framing};
 use crate::worker::{Arrival, Session};
 
+/// A call keeps the buffer of a message for its next one only up to this size. No account counts that buffer.
+const REUSED_BYTES_MAX: usize = 192 << 10;
+
 /// Reads the gRPC messages of a request body.
 pub(super) struct Messages {
     arrival: Arrival,
@@ -47,6 +50,9 @@ impl Messages {
         loop {
             match self.deframer.next_message() {
                 Ok(Some(message)) => {
+                    if message.len() > REUSED_BYTES_MAX {
+                        self.deframer.release();
+                    }
                     self.arrival.note_complete();
                     self.arrival.note_buffered(self.deframer.buffered())?;
                     return Poll::Ready(Some(Ok(message)));

@@ -21,6 +21,9 @@ const SERVICE: &str = "broky.v1.Broker";
 /// The path prefix of gRPC health checks. These calls need no token or certificate, because load balancers often have
 /// neither.
 pub(super) const HEALTH: &str = "/grpc.health.v1.Health/";
+/// The longest requests. Each has one name, and tonic buffers it outside the node's accounts.
+const HEALTH_BYTES_MAX: usize = 1 << 10;
+const REFLECTION_BYTES_MAX: usize = 16 << 10;
 /// How often a ready node checks its readiness for open `Watch` calls. An idle node wakes at this interval anyway.
 const WATCH_READY: Duration = Duration::from_secs(2);
 /// The same for a node that is not ready.
@@ -51,10 +54,12 @@ impl StandardServices {
                 .register_encoded_file_descriptor_set(broky_proto::DESCRIPTORS)
                 .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         };
-        let routes = Routes::new(checks)
+        let v1 = reflection().build_v1().map_err(io::Error::other)?;
+        let v1alpha = reflection().build_v1alpha().map_err(io::Error::other)?;
+        let routes = Routes::new(checks.max_decoding_message_size(HEALTH_BYTES_MAX))
             // Serve both versions of the reflection protocol, because older clients know only `v1alpha`.
-            .add_service(reflection().build_v1().map_err(io::Error::other)?)
-            .add_service(reflection().build_v1alpha().map_err(io::Error::other)?);
+            .add_service(v1.max_decoding_message_size(REFLECTION_BYTES_MAX))
+            .add_service(v1alpha.max_decoding_message_size(REFLECTION_BYTES_MAX));
         Ok(Self { routes: routes.prepare(), health, readiness, reported: Arc::default() })
     }
 

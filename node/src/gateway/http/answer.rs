@@ -11,6 +11,7 @@ use http::{HeaderValue, Method, Response, StatusCode, header};
 use http_body::{Body, Frame, SizeHint};
 
 use super::json::Json;
+use crate::worker::Session;
 
 /// A long answer is produced in chunks of about this size: 16 KiB.
 pub(super) const CHUNK_BYTES: usize = 16 << 10;
@@ -32,6 +33,17 @@ pub(crate) enum HttpBody {
 impl HttpBody {
     pub(super) fn chunks(chunks: impl Stream<Item = Result<Bytes, Refusal>> + Send + 'static) -> Self {
         Self::Chunks(Box::pin(chunks))
+    }
+
+    /// Charges the long chunks, which messages with many headers cause. A chunk that does not fit ends the body.
+    pub(super) fn charged_chunks(
+        session: Session,
+        chunks: impl Stream<Item = Result<Bytes, Refusal>> + Send + 'static,
+    ) -> Self {
+        Self::chunks(chunks.map(move |chunk| match chunk? {
+            long if long.len() > 8 * CHUNK_BYTES => session.charged(long),
+            usual => Ok(usual),
+        }))
     }
 
     /// A response with this body.

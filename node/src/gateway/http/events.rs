@@ -67,7 +67,7 @@ pub(super) async fn subscribe(
     if let Some(name) = query.one("name")? {
         open.name = String::from_utf8_lossy(&name).into_owned();
     }
-    let start = start_of(&open, &headers, &mut query)?;
+    let start = start_of(&open, &headers, &mut query, session.vbuckets())?;
     let quiet_heartbeats_max = quiet_heartbeats_of(&mut query)?;
     query.finish("pattern, partition, from, after, ids, heartbeat_ms, name and token")?;
     let mut writer = Writer::new(format, Position::new(&open), matches!(start, Start::Latest(_)));
@@ -85,8 +85,8 @@ pub(super) async fn subscribe(
     // Without a copy, the stream would keep the whole confirmation with its cursors.
     writer.cluster_id = Bytes::copy_from_slice(&confirmed.cluster_id);
     let content_type = if format == Format::Events { EVENTS } else { JSON_LINES };
-    let mut response =
-        HttpBody::chunks(Events { deliveries: Some(deliveries), writer }).respond(StatusCode::OK, content_type);
+    let events = Events { deliveries: Some(deliveries), writer };
+    let mut response = HttpBody::charged_chunks(session, events).respond(StatusCode::OK, content_type);
     response.extensions_mut().insert(Lasting);
     response.headers_mut().extend(ticket.map(|ticket| (TICKET_HEADER, ticket)));
     // nginx then passes each event on at once, whatever its configuration.
@@ -117,7 +117,7 @@ pub(super) fn open_of(query: &mut Query, headers: &HeaderMap) -> Result<v1::Open
     Ok(v1::Open { patterns, key_partitions, name: client_name(headers), ..v1::Open::default() })
 }
 
-fn start_of(open: &v1::Open, headers: &HeaderMap, query: &mut Query) -> Result<Start, Failure> {
+fn start_of(open: &v1::Open, headers: &HeaderMap, query: &mut Query, vbuckets: usize) -> Result<Start, Failure> {
     let from = match query.one("from")?.as_deref() {
         None | Some(b"live") => Start::Live(v1::Live {}),
         Some(b"earliest") => Start::Earliest(v1::Earliest {}),
@@ -127,9 +127,9 @@ fn start_of(open: &v1::Open, headers: &HeaderMap, query: &mut Query) -> Result<S
     let after = query.one("after")?;
     let ids = [headers.get("last-event-id").map(HeaderValue::as_bytes), after.as_deref()];
     match ids.into_iter().flatten().find(|id| !id.is_empty()) {
-        Some(id) => {
-            Position::resume(id, open).map(Start::Resume).map_err(|error| Failure::malformed(error.to_string()))
-        }
+        Some(id) => Position::resume(id, open, vbuckets)
+            .map(Start::Resume)
+            .map_err(|error| Failure::malformed(error.to_string())),
         None => Ok(from),
     }
 }

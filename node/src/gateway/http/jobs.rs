@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_util::stream;
 use http::request::Parts;
 use http::{Method, Response, StatusCode};
+use prost::Message as _;
 
 use super::answer::{Failure, HttpBody, JSON};
 use super::http1::HalfClosed;
@@ -19,12 +20,15 @@ use super::member::{self, Taker};
 use super::query::Query;
 use super::queue;
 use super::read::{RequestBody, read_body};
+use crate::json_lists::List;
 use crate::worker::Session;
 
 /// Shorter than the idle timeouts of common proxies.
 const WAIT_MS_DEFAULT: u32 = 20_000;
 const PAGE_DEFAULT: u32 = 100;
 const RECEIPT_BYTES_MAX: usize = 64;
+/// The memory of a decoded header.
+const HEADER_BYTES: usize = 128;
 /// The names of the states in a selection. An answer has the first name of a state.
 const STATES: [(JobState, &str); 5] = [
     (JobState::Waiting, "waiting"),
@@ -111,13 +115,24 @@ pub(super) async fn serve(
         response = session.jobs_with_definition(request) => response?,
         Some(()) = async { half_closed?.0.wait_for(|it| *it).await.ok().map(drop) } => ConsumeResponse::default(),
     };
-    let mut chunks = chunks(action, response).peekable();
+    let bytes = response.jobs.iter().flat_map(|it| &it.jobs).map(decoded_bytes).sum();
+    // A rejection would cost taken jobs an attempt.
+    let held = if action == JobsAction::Take { session.count(bytes) } else { session.hold(bytes)? };
+    let keep = move |_: &Bytes| {
+        let _until_the_last_chunk = &held;
+    };
+    let mut chunks = chunks(action, response).inspect(keep).peekable();
     let first = chunks.next().unwrap_or_default();
     let body = match chunks.peek() {
         None => HttpBody::Whole(first),
         Some(_) => HttpBody::chunks(stream::iter([first].into_iter().chain(chunks).map(Ok))),
     };
     Ok(body.respond(StatusCode::OK, JSON))
+}
+
+/// About the memory of a job until the client has read it.
+fn decoded_bytes(job: &Job) -> usize {
+    size_of::<Job>() + job.encoded_len() + job.message.as_ref().map_or(0, |it| it.headers.len() * HEADER_BYTES)
 }
 
 /// Reads a request to list, retry or delete jobs, for the admin port. The error is a text for people.
@@ -289,7 +304,7 @@ fn receipts(kind: SettleKind, mut query: Query, body: &[u8]) -> Result<Vec<Recei
         query.all("receipt").iter().map(|it| String::from_utf8_lossy(it).into_owned()).collect();
     query.finish(known)?;
     if !body.trim_ascii().is_empty() {
-        let listed = serde_json::from_slice::<Vec<String>>(body);
+        let listed = serde_json::from_slice::<List<String>>(body).map(|list| list.0);
         texts.extend(
             listed
                 .map_err(|error| Failure::malformed(format!("the body must be a JSON array of receipts: {error}")))?,

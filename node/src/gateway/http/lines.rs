@@ -1,7 +1,5 @@
 //! Reads messages from JSON lines, or from a JSON array. It accepts each form in which broky prints a message.
 
-use std::collections::BTreeMap;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use broky_proto::error::Refusal;
@@ -12,6 +10,8 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::value::RawValue;
 use svix_ksuid::{Ksuid, KsuidLike as _};
+
+use crate::json_lists::{List, Pairs, TOO_MANY};
 
 /// One message. An unknown field is an error, because a misspelt field would silently lose its content.
 #[derive(Deserialize)]
@@ -25,8 +25,8 @@ struct Line<'a> {
     #[serde(borrow)]
     payload: Option<&'a RawValue>,
     payload_base64: Option<String>,
-    headers: Option<BTreeMap<String, String>>,
-    headers_base64: Option<BTreeMap<String, String>>,
+    headers: Option<Pairs>,
+    headers_base64: Option<Pairs>,
     retain: Option<bool>,
     ttl_ms: Option<u32>,
     delay_ms: Option<u64>,
@@ -47,7 +47,7 @@ struct Line<'a> {
     #[serde(borrow)]
     ts_producer_text: Option<&'a RawValue>,
     /// The fields whose text is base64, as `broky sub` lists them.
-    base64: Option<Vec<String>>,
+    base64: Option<List<String>>,
     // A delivered message has these fields too, and can be pushed as it is.
     #[serde(rename = "type")]
     _type: Option<IgnoredAny>,
@@ -82,17 +82,20 @@ struct Line<'a> {
     _receipt: Option<IgnoredAny>,
 }
 
-/// The messages of a body. The error names the first invalid line.
-pub(super) fn messages(body: &[u8]) -> Result<Vec<Message>, Refusal> {
+/// Passes each message of a body to `take`. The error names the first invalid line.
+pub(super) fn messages(body: &[u8], mut take: impl FnMut(Message)) -> Result<(), Refusal> {
     let malformed = |reason: String| Refusal::new(ErrorCode::Malformed, reason);
+    let invalid = |too_many, reason: String| {
+        if reason.contains(TOO_MANY) { Refusal::new(too_many, reason) } else { malformed(reason) }
+    };
     if matches!(body, [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, b'{', ..] | [b'{', 0, ..]) {
         return Err(malformed("the body is UTF-16 or UTF-32: save it as UTF-8".to_owned()));
     }
-    let mut messages = Vec::new();
+    let mut count = 0;
 
     let (noun, texts): (_, Box<dyn Iterator<Item = &[u8]>>) = if is_array(body) {
-        let elements: Vec<&RawValue> = serde_json::from_slice(trim(body))
-            .map_err(|error| malformed(format!("the body is no JSON array: {error}")))?;
+        let List::<&RawValue>(elements) = serde_json::from_slice(trim(body))
+            .map_err(|error| invalid(ErrorCode::BatchTooLarge, format!("the body is no JSON array: {error}")))?;
         ("element", Box::new(elements.into_iter().map(|raw| raw.get().as_bytes())))
     } else {
         ("line", Box::new(body.split(|byte| *byte == b'\n')))
@@ -103,16 +106,18 @@ pub(super) fn messages(body: &[u8]) -> Result<Vec<Message>, Refusal> {
         if line.is_empty() {
             continue;
         }
-        if messages.len() == BATCH_MESSAGES_MAX {
+        if count == BATCH_MESSAGES_MAX {
             let reason = format!("the body has more than {BATCH_MESSAGES_MAX} messages");
             return Err(Refusal::new(ErrorCode::BatchTooLarge, reason));
         }
-        messages.push(message_of_json(line).map_err(|reason| malformed(format!("{noun} {number}: {reason}")))?);
+        let named = |reason| invalid(ErrorCode::MessageTooLarge, format!("{noun} {number}: {reason}"));
+        take(message_of_json(line).map_err(named)?);
+        count += 1;
     }
-    if messages.is_empty() && !is_array(body) {
+    if count == 0 && !is_array(body) {
         return Err(malformed("the body has no message".to_owned()));
     }
-    Ok(messages)
+    Ok(())
 }
 
 pub(super) fn is_array(body: &[u8]) -> bool {
@@ -137,8 +142,9 @@ pub fn message_of_json(line: &[u8]) -> Result<Message, String> {
         true => serde_json::from_str(raw.get()).map_err(|error| describe(&error)),
         false => Ok(raw.get().to_owned()),
     });
-    let texts = line.headers.into_iter().flatten().map(|(name, value)| Ok((name, value.into())));
-    let others = line.headers_base64.into_iter().flatten().map(|(name, value)| Ok((name, decode("headers", &value)?)));
+    let texts = line.headers.into_iter().flat_map(|it| it.0).map(|(name, value)| Ok((name, value.into())));
+    let others =
+        line.headers_base64.into_iter().flat_map(|it| it.0).map(|(name, value)| Ok((name, decode("headers", &value)?)));
     let uid = line.uid.map(|text| text.parse::<Ksuid>().map_err(|_| "`uid` is no KSUID")).transpose()?;
     let mut message = Message {
         key: either("key", line.key, line.key_base64)?.ok_or("the field `key` is missing")?,
@@ -158,7 +164,7 @@ pub fn message_of_json(line: &[u8]) -> Result<Message, String> {
         ts_producer: number("ts_producer", line.ts_producer_text.or(line.ts_producer))?.unwrap_or_default(),
         ..Message::default()
     };
-    for name in line.base64.iter().flatten() {
+    for name in line.base64.iter().flat_map(|it| &it.0) {
         let field = match name.as_str() {
             "key" => Some(&mut message.key),
             "key_partition" => Some(&mut message.key_partition),
@@ -197,7 +203,27 @@ fn describe(error: &serde_json::Error) -> String {
 
 #[cfg(test)]
 mod tests {
+    use broky_proto::limits::ELEMENTS_MAX;
+
     use super::*;
+
+    fn messages(body: &[u8]) -> Result<Vec<Message>, Refusal> {
+        let mut all = Vec::new();
+        super::messages(body, |message| all.push(message)).map(|()| all)
+    }
+
+    #[test]
+    fn long_list_is_refused_before_its_end_is_read() {
+        assert!(TOO_MANY.contains(&ELEMENTS_MAX.to_string()));
+        for (start, element, code) in [
+            ("[", "0,", ErrorCode::BatchTooLarge),
+            (r#"{"headers":{"#, r#""":"","#, ErrorCode::MessageTooLarge),
+            (r#"{"base64":["#, r#""","#, ErrorCode::MessageTooLarge),
+        ] {
+            let cut = format!("{start}{}", element.repeat(ELEMENTS_MAX + 1));
+            assert_eq!(messages(cut.as_bytes()).unwrap_err().code, code, "{start}");
+        }
+    }
 
     fn payloads(body: &str) -> Vec<Bytes> {
         messages(body.as_bytes()).unwrap().into_iter().map(|message| message.payload).collect()

@@ -172,6 +172,7 @@ async fn call(
         return events::subscribe(session, head.headers, query).await;
     }
     let session = session?;
+    let _query = session.hold(query.bytes())?;
     match route {
         Route::Push(key) => push::push_one(session, key, query, &head.headers, body).await,
         Route::PushLines => push::push_lines(session, query, &head.headers, body).await,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use broky_proto::error::{CONDITION_FAILED, Refusal};
 use broky_proto::id::{ProducerId, Sequence};
+use broky_proto::limits::BATCH_BYTES_MAX;
 use broky_proto::v1::{ErrorCode, Message, Outcome, OutcomeKind, PushRequest, PushResponse};
 use bytes::Bytes;
 use futures_util::stream;
@@ -16,15 +17,19 @@ use super::lines;
 use super::query::Query;
 use super::read::{RequestBody, check_encoding, read_body};
 use super::values::etag;
-use crate::gateway::retry_key::producer_of;
+use crate::gateway::retry_key::Content;
 use crate::gateway::trace::{add_trace, trace_of};
 use crate::threads::Cell;
-use crate::worker::Session;
+use crate::worker::{Held, Session};
 
 /// The cause of a message that waits for the retry of an earlier request, and its reason.
 const EARLIER_REJECTED: &str = "EARLIER_REJECTED";
 const EARLIER_REJECTED_REASON: &str = "an earlier message of this producer was rejected: repeat that request first, \
     or give it up and push with a new producer number";
+/// The number of `PushRequest.messages`.
+const MESSAGES_FIELD: u32 = 1;
+/// The tag and the length of a message, and the other fields of its request.
+const FRAMING_BYTES_MAX: usize = 32;
 
 /// How the node recognises a repeated request.
 pub(super) enum Repeats {
@@ -34,6 +39,21 @@ pub(super) enum Repeats {
     ByKey(HeaderValue),
     /// By the producer id and the first sequence, as in gRPC.
     BySequence { producer: u64, sequence: u64 },
+}
+
+/// Encodes each message of a request at once. Decoded, they can take twenty times the size of the body.
+#[derive(Default)]
+pub(super) struct Batch {
+    trace: Vec<(String, Bytes)>,
+    message_bytes_max: usize,
+    /// The producer id and the first sequence, unless `content` decides them.
+    numbers: (u64, u64),
+    content: Option<Content>,
+    /// The messages without and with the trace context.
+    plain: Vec<u8>,
+    traced: Vec<u8>,
+    messages: usize,
+    has_terms: bool,
 }
 
 /// Pushes the body as one message.
@@ -63,9 +83,9 @@ pub(super) async fn push_one(
          header, producer and sequence",
     )?;
     check_encoding(headers)?;
-    let messages = move |payload| Ok(vec![Message { payload, ..message }]);
+    let messages = with_payload(message);
     let mut outcomes =
-        Outcomes::new(push(&session, headers, (body, ErrorCode::MessageTooLarge), messages, repeats).await?);
+        Outcomes::new(&session, push(&session, headers, (body, ErrorCode::MessageTooLarge), messages, repeats).await?);
     let mut response = HttpBody::Whole(outcomes.next().unwrap_or_default()).respond(outcomes.status(), JSON);
     response.headers_mut().extend(outcomes.response.positions.first().filter(|_| retain).map(|it| etag(it.offset)));
     Ok(response)
@@ -87,11 +107,12 @@ pub(super) async fn push_lines(
     let may_repeat = !matches!(repeats, Repeats::Unrecognised);
     let is_array = Arc::new(Cell::new(false));
     let noted = is_array.clone();
-    let messages = move |body: Bytes| {
+    let messages = move |body: Bytes, batch: &mut Batch| {
         noted.set(lines::is_array(&body));
-        lines::messages(&body)
+        lines::messages(&body, |message| batch.add(message))
     };
-    let outcomes = Outcomes::new(push(&session, headers, (body, ErrorCode::BatchTooLarge), messages, repeats).await?);
+    let outcomes =
+        Outcomes::new(&session, push(&session, headers, (body, ErrorCode::BatchTooLarge), messages, repeats).await?);
     let mut status = outcomes.status();
     // Generic clients repeat a request after these statuses, and would store its committed messages again.
     let invites_retry =
@@ -124,6 +145,14 @@ pub(super) fn envelope(key: Bytes, query: &mut Query) -> Result<Message, Failure
     })
 }
 
+/// Makes a body the payload of this message.
+pub(super) fn with_payload(message: Message) -> impl FnOnce(Bytes, &mut Batch) -> Result<(), Refusal> {
+    move |payload, batch| {
+        batch.add(Message { payload, ..message });
+        Ok(())
+    }
+}
+
 /// Applies the headers `If-Match` and `If-None-Match`. A form that a message cannot express is an error.
 fn add_conditions(message: &mut Message, headers: &HeaderMap) -> Result<(), Failure> {
     for tag in headers.get_all(header::IF_MATCH) {
@@ -146,7 +175,7 @@ pub(super) async fn push(
     session: &Session,
     headers: &HeaderMap,
     (body, too_large): (RequestBody, ErrorCode),
-    messages: impl FnOnce(Bytes) -> Result<Vec<Message>, Refusal> + Send + 'static,
+    messages: impl FnOnce(Bytes, &mut Batch) -> Result<(), Refusal> + Send + 'static,
     repeats: Repeats,
 ) -> Result<PushResponse, Refusal> {
     let reader = session.clone();
@@ -158,16 +187,14 @@ pub(super) async fn push(
 
     // The session polls this future only when the user's rate limit allows a request.
     let request = async move {
-        let messages = messages(read_body(&reader, body, too_large).await?)?;
-        let (producer_id, sequence) = repeats.numbers(&reader, &messages);
-        if messages.iter().any(|message| !message.encode_terms().is_empty()) {
+        let body = read_body(&reader, body, too_large).await?;
+        let mut batch = Batch::new(repeats, trace, reader.topology().borrow().message_bytes_max as usize);
+        // The body counts for the batch during the next wait.
+        messages(body.clone(), &mut batch)?;
+        if batch.has_terms {
             reader.check_upgraded().await?;
         }
-        let mut request =
-            PushRequest { messages, producer_id, sequence, want_positions: true, ..PushRequest::default() };
-        // A retry has another trace, so the producer id must not depend on it.
-        add_trace(&mut request, &trace, reader.topology().borrow().message_bytes_max as usize);
-        Ok(Bytes::from(request.encode_to_vec()))
+        Ok(batch.finish(&reader))
     };
     let Some(mut response) = session.push_one(Box::pin(stream::once(request))).await? else {
         unreachable!("the stream had a request")
@@ -202,18 +229,50 @@ impl Repeats {
             (_, _, Some(_)) => Err(Failure::malformed("give either Idempotency-Key, or producer and sequence")),
         }
     }
+}
 
-    /// The producer id and the first sequence.
-    fn numbers(&self, session: &Session, messages: &[Message]) -> (u64, u64) {
-        match self {
-            Self::Unrecognised => (0, 0),
-            Self::BySequence { producer, sequence } => (*producer, *sequence),
-            Self::ByKey(key) if messages.len() == 1 && session.knows_retry_keys() => {
-                (producer_of(key.as_bytes(), messages), Sequence::of_retry_key(0).0)
+impl Batch {
+    fn new(repeats: Repeats, trace: Vec<(String, Bytes)>, message_bytes_max: usize) -> Self {
+        let mut batch = Self { trace, message_bytes_max, ..Self::default() };
+        match repeats {
+            Repeats::Unrecognised => {}
+            Repeats::ByKey(key) => batch.content = Some(Content::new(key.as_bytes())),
+            Repeats::BySequence { producer, sequence } => batch.numbers = (producer, sequence),
+        }
+        batch
+    }
+
+    pub(super) fn add(&mut self, mut message: Message) {
+        let append = |message: &Message, out: &mut Vec<u8>| {
+            out.reserve(message.encoded_len() + FRAMING_BYTES_MAX);
+            prost::encoding::message::encode(MESSAGES_FIELD, message, out);
+        };
+        self.messages += 1;
+        self.has_terms |= !message.encode_terms().is_empty();
+        // A retry has another trace, so the producer id must not depend on it.
+        self.content.iter_mut().for_each(|content| content.add_message(&message));
+        append(&message, &mut self.plain);
+        if !self.trace.is_empty() && self.traced.len() <= BATCH_BYTES_MAX {
+            add_trace(&mut message, &self.trace, self.message_bytes_max);
+            append(&message, &mut self.traced);
+        }
+    }
+
+    /// The encoded `PushRequest`. It has no trace context, if that would make it too large.
+    fn finish(self, session: &Session) -> Bytes {
+        let (producer_id, sequence) = match self.content.map(Content::producer) {
+            None => self.numbers,
+            Some(producer) if self.messages == 1 && session.knows_retry_keys() => {
+                (producer, Sequence::of_retry_key(0).0)
             }
             // The messages of a batch must keep their order, as those of a producer do.
-            Self::ByKey(key) => (producer_of(key.as_bytes(), messages), 1),
-        }
+            Some(producer) => (producer, 1),
+        };
+        let options = PushRequest { producer_id, sequence, want_positions: true, ..PushRequest::default() };
+        let has_trace = !self.trace.is_empty() && self.traced.len() + options.encoded_len() <= BATCH_BYTES_MAX;
+        let mut request = if has_trace { self.traced } else { self.plain };
+        request.extend(options.encode_to_vec());
+        request.into()
     }
 }
 
@@ -234,11 +293,13 @@ struct Outcomes {
     /// The index of the next message.
     next: u32,
     has_commas: bool,
+    _held: Held,
 }
 
 impl Outcomes {
-    fn new(response: PushResponse) -> Self {
-        Self { response, next: 0, has_commas: false }
+    fn new(session: &Session, response: PushResponse) -> Self {
+        let held = session.count(size_of_val(&response.outcomes[..]) + size_of_val(&response.positions[..]));
+        Self { response, next: 0, has_commas: false, _held: held }
     }
 
     /// The status of the first failure that a retry can mend, or else of the first failure.

@@ -7,6 +7,8 @@ use percent_encoding::percent_decode_str;
 
 use super::answer::Failure;
 
+const PARAMETER_BYTES: usize = 128;
+
 /// The parameters that no route has taken yet. The values can hold any bytes.
 pub(super) struct Query(Vec<(Bytes, Bytes)>);
 
@@ -17,6 +19,11 @@ impl Query {
         let pairs = query.split('&').filter(|pair| !pair.is_empty());
         let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
         Self(pairs.map(|(name, value)| (decode(name), decode(value))).collect())
+    }
+
+    /// About the memory of the parameters, or of the lists that a route makes of them.
+    pub(super) fn bytes(&self) -> usize {
+        self.0.iter().map(|(name, value)| PARAMETER_BYTES + name.len() + value.len()).sum()
     }
 
     /// Takes all values of a parameter.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use broky_group::Options;
+use broky_group::{GROUP_NAME_BYTES_MAX, Options};
 use broky_proto::error::{Refusal, Status};
 use broky_proto::job::ENQUEUED;
 use broky_proto::v1::{
@@ -18,7 +18,7 @@ use super::push::{Repeats, envelope};
 use super::query::Query;
 use super::read::{RequestBody, check_encoding, read_body};
 use crate::gateway::retry_key::producer_of;
-use crate::gateway::trace::trace_of;
+use crate::gateway::trace::{add_trace, trace_of};
 use crate::worker::Session;
 
 /// Enqueues the body as one job.
@@ -52,7 +52,8 @@ pub(super) async fn enqueue(
     message.payload = read_body(session, body, ErrorCode::MessageTooLarge).await?;
     // A retry has another trace, so the caller's id must not depend on it.
     let (caller_id, sequence) = caller(repeats, &job.encode_to_vec(), std::slice::from_ref(&message));
-    add_trace(&mut message, headers, session.topology().borrow().message_bytes_max as usize);
+    let bytes_max = session.topology().borrow().message_bytes_max as usize;
+    add_trace(&mut message, &trace_of(headers), bytes_max.saturating_sub(GROUP_NAME_BYTES_MAX));
     let new_jobs = vec![NewJob { message: Some(message), ..job }];
     let action = JobsAction::Enqueue.into();
     order(session, JobsRequest { group, action, new_jobs, is_queue, caller_id, sequence, ..JobsRequest::default() })
@@ -157,18 +158,6 @@ fn caller(repeats: Repeats, terms: &[u8], messages: &[Message]) -> (u64, u64) {
         Repeats::BySequence { producer, sequence } => (producer, sequence),
         // The value of a header has no line break.
         Repeats::ByKey(key) => (producer_of(&[key.as_bytes(), b"\n", terms].concat(), messages), 1),
-    }
-}
-
-/// Adds the request's trace context, unless the message has one or would become too large.
-fn add_trace(message: &mut Message, headers: &HeaderMap, bytes_max: usize) {
-    let trace = trace_of(headers);
-    if trace.first().is_some_and(|(parent, _)| !message.headers.contains_key(parent)) {
-        let mut traced = message.clone();
-        traced.headers.extend(trace);
-        if traced.encoded_len() + broky_group::GROUP_NAME_BYTES_MAX < bytes_max {
-            *message = traced;
-        }
     }
 }
 

@@ -86,7 +86,7 @@ pub(super) fn check_encoding(headers: &HeaderMap) -> Result<(), Failure> {
     }
 }
 
-/// Reads a whole body. `too_large` is the error code for a body over the limit.
+/// Reads a whole body, which counts until it is dropped. `too_large` is the error code for a body over the limit.
 pub(super) async fn read_body(
     session: &Session,
     mut whole: RequestBody,
@@ -108,7 +108,7 @@ pub(super) async fn read_body(
         });
         let Some(frame) = next.await? else {
             whole.rest = None;
-            return Ok(bytes.into());
+            return Ok(session.counted(bytes.into()));
         };
         let frame = frame.map_err(|error| Refusal::new(ErrorCode::Malformed, format!("incomplete body: {error}")))?;
         if let Some(data) = frame.data_ref() {

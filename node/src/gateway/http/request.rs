@@ -13,7 +13,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 
 use super::answer::{Failure, HttpBody};
-use super::push::{Repeats, envelope, push};
+use super::push::{Repeats, envelope, push, with_payload};
 use super::query::Query;
 use super::read::{RequestBody, check_encoding};
 use crate::gateway::deliveries::{Deliveries, Item};
@@ -47,8 +47,8 @@ pub(super) async fn request(
         }
         // The copy releases the shard's memory, which a client that does not read would hold.
         None => {
-            let mut response = HttpBody::Whole(Bytes::copy_from_slice(&reply.payload))
-                .respond(StatusCode::OK, "application/octet-stream");
+            let payload = session.charged(Bytes::copy_from_slice(&reply.payload)).map_err(unanswered)?;
+            let mut response = HttpBody::Whole(payload).respond(StatusCode::OK, "application/octet-stream");
             let traced =
                 |name| Some((HeaderName::from_static(name), HeaderValue::from_bytes(reply.headers.get(name)?).ok()?));
             response.headers_mut().extend(TRACE_HEADERS.into_iter().filter_map(traced));
@@ -76,7 +76,7 @@ async fn exchange(
         groups_only: false,
     };
     let begun = Instant::now();
-    let messages = move |payload| Ok(vec![v1::Message { payload, ..message }]);
+    let messages = with_payload(message);
     let response = push(session, headers, (body, ErrorCode::MessageTooLarge), messages, Repeats::Unrecognised).await?;
     // A request with an unknown outcome may be stored, so its reply can still come.
     if let Some(outcome) = response.outcomes.iter().find(|outcome| outcome.kind() == OutcomeKind::Rejected) {

@@ -20,11 +20,15 @@ use super::answer::{Failure, HttpBody, JSON};
 use super::events::open_of;
 use super::json::Json;
 use super::query::Query;
+use crate::client_memory::Charge;
 use crate::gateway::deliveries::{Deliveries, Item};
 use crate::worker::Session;
 
 /// The request fails after this many heartbeats without a value: another node does not send its values.
 const IDLE_HEARTBEATS_MAX: u8 = 15;
+/// The memory of a sent key, and the number of keys that the charge of the call covers.
+const KEY_BYTES: usize = 11;
+const UNCHARGED_KEYS_MAX: usize = 256;
 
 pub(super) async fn values(
     session: &Session,
@@ -39,12 +43,15 @@ pub(super) async fn values(
         deliveries: Some(deliveries),
         json: Json::default(),
         sent: HashSet::new(),
+        session: session.clone(),
+        charges: Vec::new(),
         hasher: RandomState::new(),
         idle_heartbeats: 0,
     };
     // Until the first chunk is sent, an error can still have its status.
     let first = values.next().await.transpose()?;
-    Ok(HttpBody::chunks(stream::iter(first.map(Ok)).chain(values)).respond(StatusCode::OK, JSON))
+    Ok(HttpBody::charged_chunks(session.clone(), stream::iter(first.map(Ok)).chain(values))
+        .respond(StatusCode::OK, JSON))
 }
 
 pub(super) async fn value(
@@ -146,6 +153,9 @@ struct Values {
     /// The hashes of the sent keys. A key comes again when its value is replaced during the request. The node's limit
     /// for retained values bounds the size.
     sent: HashSet<u64>,
+    /// The session pays for each growth of `sent`.
+    session: Session,
+    charges: Vec<Charge>,
     hasher: RandomState,
     idle_heartbeats: u8,
 }
@@ -156,6 +166,10 @@ impl Values {
             Item::Message(Part::Retained, value) => {
                 self.idle_heartbeats = 0;
                 let partition = if value.key_partition.is_empty() { &value.key } else { &value.key_partition };
+                if self.sent.len() == self.sent.capacity() && self.sent.len() > UNCHARGED_KEYS_MAX {
+                    self.charges.push(self.session.charge_reader(self.sent.len() * KEY_BYTES)?);
+                    self.sent.reserve(1);
+                }
                 if self.sent.insert(self.hasher.hash_one((&value.key, partition))) {
                     self.json.raw(if self.sent.len() == 1 { "[\n{" } else { ",\n{" }).message(value, "");
                 }

@@ -56,8 +56,8 @@ impl Position {
         Self { filter: filter_of(open), packed: pack(&[]).into(), changes: Vec::new() }
     }
 
-    /// Reads an event id for the subscription `open`.
-    pub(super) fn resume(id: &[u8], open: &v1::Open) -> Result<v1::Resume, IdError> {
+    /// Reads an event id for the subscription `open`, in a cluster with this many `vbuckets`.
+    pub(super) fn resume(id: &[u8], open: &v1::Open, vbuckets: usize) -> Result<v1::Resume, IdError> {
         let bytes = URL_SAFE_NO_PAD.decode(id).map_err(|_| IdError::Damaged)?;
         let checked = bytes.split_last_chunk().filter(|(it, crc)| crc32fast::hash(it) == u32::from_le_bytes(**crc));
         let (version, rest) = checked.and_then(|(content, _)| content.split_first()).ok_or(IdError::Damaged)?;
@@ -71,7 +71,8 @@ impl Position {
         }
         let cursor = |(vbucket, offset)| v1::Cursor { vbucket, offset, ..v1::Cursor::default() };
         let offsets = if *version == VERSION { unpack(packed) } else { unpack_with_changes(packed) };
-        let cursors = offsets.ok_or(IdError::Damaged)?.into_iter().map(cursor).collect();
+        // Forty bytes can name 32,768 vbuckets. One that the cluster lacks is enough to get the subscription rejected.
+        let cursors = offsets.ok_or(IdError::Damaged)?.into_iter().take(vbuckets + 1).map(cursor).collect();
         Ok(v1::Resume { cluster_id: Bytes::copy_from_slice(cluster_id), cursors, ..v1::Resume::default() })
     }
 
@@ -179,7 +180,7 @@ mod tests {
     }
 
     fn offsets_of(id: &str) -> Vec<(u32, u64)> {
-        let resume = Position::resume(id.as_bytes(), &open(&["b", "a"])).unwrap();
+        let resume = Position::resume(id.as_bytes(), &open(&["b", "a"]), 1_024).unwrap();
         assert_eq!(resume.cluster_id, CLUSTER[..]);
         resume.cursors.iter().map(|cursor| (cursor.vbucket, cursor.offset)).collect()
     }
@@ -189,6 +190,13 @@ mod tests {
         let many = (0..5_000).map(|number| (number % 3, u64::from(number)));
         let id = id_of([(9, 4), (9, 3), (1, u64::MAX)].into_iter().chain(many).chain([(9, 2)]));
         assert_eq!(offsets_of(&id), [(0, 4_998), (1, u64::MAX), (2, 4_997), (9, 4)]);
+    }
+
+    #[test]
+    fn short_id_expands_only_to_the_first_vbucket_beyond_the_cluster() {
+        let id = id_of((0..1 << 15).map(|vbucket| (vbucket, 0)));
+        assert!(id.len() < 100);
+        assert_eq!(offsets_of(&id).last(), Some(&(1_024, 0)));
     }
 
     #[test]
@@ -229,7 +237,7 @@ mod tests {
         let id = id_of([(1, 2)]);
         let narrowed = v1::Open { key_partitions: vec!["p".into()], ..open(&["a", "b"]) };
         for other in [open(&["a"]), open(&["ab"]), narrowed] {
-            assert_eq!(Position::resume(id.as_bytes(), &other), Err(IdError::OtherSubscription));
+            assert_eq!(Position::resume(id.as_bytes(), &other, 1_024), Err(IdError::OtherSubscription));
         }
     }
 
@@ -237,12 +245,12 @@ mod tests {
     fn every_truncation_and_every_flipped_bit_is_refused() {
         let (id, open) = (id_of([(1, 2), (5, 1 << 41)]).into_bytes(), open(&["a", "b"]));
         for len in 0..id.len() {
-            assert_eq!(Position::resume(&id[..len], &open), Err(IdError::Damaged), "{len} bytes");
+            assert_eq!(Position::resume(&id[..len], &open, 1_024), Err(IdError::Damaged), "{len} bytes");
         }
         for bit in 0..id.len() * 8 {
             let mut wrong = id.clone();
             wrong[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(Position::resume(&wrong, &open), Err(IdError::Damaged), "bit {bit}");
+            assert_eq!(Position::resume(&wrong, &open, 1_024), Err(IdError::Damaged), "bit {bit}");
         }
     }
 }

@@ -121,8 +121,8 @@ impl Driver {
     fn report_note(&self, name: GroupName, note: Note) {
         let note_shortage = |cause, cure| self.0.hub.shortages.note_for(cause, name.as_str(), cure);
         match note {
-            Note::Updated => tracing::info!(group = %name, "a group was updated"),
-            Note::Sought => tracing::info!(group = %name, "a group has a new position"),
+            Note::Updated => tracing::debug!(group = %name, "a group was updated"),
+            Note::Sought => tracing::debug!(group = %name, "a group has a new position"),
             Note::PositionLost => {
                 tracing::warn!(group = %name, "a group has lost its position and its backlog, and starts with the oldest messages");
                 note_shortage(Cause::QueueLost, None);

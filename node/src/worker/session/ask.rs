@@ -8,11 +8,13 @@ use broky_group::{First, group_name};
 use broky_proto::error::Refusal;
 use broky_proto::limits::KEY_BYTES_MAX;
 use broky_proto::v1::{
-    ConsumeResponse, ErrorCode, GroupChange, JobsAction, JobsRequest, JobsResponse, Join, NewJob, RespondersRequest,
+    ConsumeResponse, ErrorCode, GroupAction, GroupChange, JobsAction, JobsRequest, JobsResponse, Join, NewJob,
+    RespondersRequest,
 };
 use prost::Message as _;
 
 use super::Session;
+use crate::audit::Audit;
 use crate::worker::Sought;
 use crate::worker::groups::Groups;
 
@@ -27,6 +29,7 @@ impl Session {
 
     /// Like [`Session::jobs`], but returns the whole response, which can have the group's definition.
     pub(crate) async fn jobs_with_definition(&self, request: JobsRequest) -> Result<ConsumeResponse, Refusal> {
+        let _encoded = self.count(request.encoded_len());
         self.ask_group(First::Jobs(self.admit(request).await?)).await
     }
 
@@ -38,11 +41,52 @@ impl Session {
     async fn ask_group(&self, request: First) -> Result<ConsumeResponse, Refusal> {
         self.check_token()?;
         let mut end = self.call_end();
-        tokio::select! {
+        let audit = self.audit(&request);
+        let response = tokio::select! {
             biased;
             response = Groups::of(&self.worker).ask(request) => response,
             refusal = poll_fn(|cx| end.check(cx).map_or_else(Poll::Ready, |()| Poll::Pending)) => Err(refusal),
+        };
+        if let Some(audit) = audit {
+            audit.finish(outcome_of(response.as_ref()).as_deref());
         }
+        response
+    }
+
+    /// Begins the log line of a request. `None` when the request removes and changes nothing, or is ordinary traffic.
+    pub(super) fn audit(&self, request: &First) -> Option<Audit> {
+        let call = match request {
+            First::Join(_) => return None,
+            First::Change(change) => {
+                let verb = match change.action() {
+                    GroupAction::Unspecified | GroupAction::Create => return None,
+                    GroupAction::Update => "update",
+                    GroupAction::SeekEarliest | GroupAction::SeekLive | GroupAction::SeekTime => "seek",
+                    GroupAction::Delete => "delete",
+                };
+                format!("{verb} the group {}", change.group)
+            }
+            First::Jobs(jobs) => {
+                let selection = || match jobs.job {
+                    Some(job) => format!("the job {}:{}", job.vbucket, job.offset),
+                    None => format!("the {:?} jobs", jobs.state()).to_lowercase(),
+                };
+                match jobs.action() {
+                    JobsAction::Delete => format!("delete {} of {}", selection(), jobs.group),
+                    JobsAction::Retry => format!("retry {} of {}", selection(), jobs.group),
+                    JobsAction::Cancel => format!("cancel the job of {} with the name {}", jobs.group, jobs.name),
+                    JobsAction::Unspecified
+                    | JobsAction::Take
+                    | JobsAction::Settle
+                    | JobsAction::List
+                    | JobsAction::Enqueue
+                    | JobsAction::Get
+                    | JobsAction::Count
+                    | JobsAction::Trail => return None,
+                }
+            }
+        };
+        Some(Audit::new(&self.user.name, self.worker.clients.address(self.connection), &call))
     }
 
     /// Checks that all nodes know the terms of messages. Gives them some time to answer.
@@ -114,5 +158,18 @@ impl Session {
             Join { group: group.clone(), patterns: patterns.clone(), options: options.clone(), ..Join::default() };
         self.worker.clients.access.check_join(&self.user, &join)?;
         Ok(JobsRequest { rights: Some(self.user.rights()), ..request })
+    }
+}
+
+/// The outcome for the log. `None` for a call that any user can make, and that has no effect.
+pub(super) fn outcome_of(response: Result<&ConsumeResponse, &Refusal>) -> Option<String> {
+    match response {
+        Err(Refusal { code: ErrorCode::Denied | ErrorCode::Malformed, .. }) => None,
+        Err(refusal) => Some(refusal.to_string()),
+        Ok(ConsumeResponse { jobs: None, dropped, .. }) => Some(format!("done, {dropped} jobs dropped")),
+        Ok(ConsumeResponse { jobs: Some(jobs), .. }) => Some(match jobs.outcomes.first() {
+            Some(cancellation) => format!("{:?}", cancellation.outcome()).to_lowercase(),
+            None => format!("done, {} jobs", jobs.count),
+        }),
     }
 }

@@ -61,8 +61,10 @@ impl Session {
         let part = Arc::new(part);
         let mut page = ask(inbox, CopiesAsked { part: part.clone(), from: request.from.unwrap_or_default() }).await?;
         let mut messages = page.messages.to_vec();
+        let mut arrival = self.arrival();
         for _ in 1..RESPONSE_PAGES_MAX {
             let Some(from) = page.next.filter(|_| messages.len() < RESPONSE_BYTES) else { break };
+            arrival.note_buffered(messages.len())?;
             give_way().await;
             page = ask(inbox, CopiesAsked { part: part.clone(), from }).await?;
             messages.extend_from_slice(&page.messages);

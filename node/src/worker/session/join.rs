@@ -1,22 +1,26 @@
 //! The call of a consumer group's member. The session passes its requests to the group's coordinator.
 
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use atomic_refcell::AtomicRefCell;
 use broky_group::{First, farewell, group_name, not_upgraded};
 use broky_proto::error::Refusal;
+use broky_proto::frame::PREFIX_LEN;
 use broky_proto::limits::SUBSCRIBE_REQUEST_BYTES_MAX;
 use broky_proto::v1::consume_request::Request;
-use broky_proto::v1::{ConsumeRequest, ErrorCode, Join};
+use broky_proto::v1::{ConsumeRequest, ConsumeResponse, ErrorCode, JobsAction, Join};
+use broky_proto::wire::Shape;
 use broky_ring::level::Level;
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _};
 use prost::Message as _;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
-use super::{Requests, Session};
+use super::ask::outcome_of;
+use super::{Held, Requests, Session};
+use crate::audit::Audit;
 use crate::client_memory::Purpose;
 use crate::threads::spawn;
 use crate::worker::CallEnd;
@@ -34,8 +38,16 @@ pub(crate) struct Membership {
     end: CallEnd,
     /// The task that reads the requests shares it, so that the coordinator's side can outlast an expired token.
     responses: Arc<AtomicRefCell<ResponseReceiver>>,
-    /// Its drop notifies that task.
-    _open: oneshot::Sender<()>,
+    /// That task sends the first request here. Closing this channel ends the task.
+    first: mpsc::Receiver<Box<Unanswered>>,
+}
+
+/// The first request of a call, until its response.
+struct Unanswered {
+    _held: Held,
+    audit: Option<Audit>,
+    /// Pays for the response, if the request only reads jobs.
+    reader: Option<Session>,
 }
 
 impl Session {
@@ -48,9 +60,9 @@ impl Session {
         let (call, to_coordinator, responses) = Groups::of(&self.worker).new_call();
         let responses = Arc::new(AtomicRefCell::new(responses));
         let kept = responses.clone();
-        let (open, closed) = oneshot::channel();
-        spawn(read(self.clone(), requests, agent, call, to_coordinator, closed).map(|()| drop(kept)));
-        Membership { end: self.call_end(), responses, _open: open }
+        let (unanswered, first) = mpsc::channel(1);
+        spawn(read(self.clone(), requests, agent, call, to_coordinator, unanswered).map(|()| drop(kept)));
+        Membership { end: self.call_end(), responses, first }
     }
 }
 
@@ -58,7 +70,26 @@ impl Membership {
     /// The next `ConsumeResponse`, encoded and with a gRPC prefix, or the error that ends the call.
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Refusal>>> {
         self.end.check(cx)?;
-        self.responses.borrow_mut().poll_next(cx)
+        let response = ready!(self.responses.borrow_mut().poll_next(cx));
+        Poll::Ready(response.map(|response| match self.first.try_recv() {
+            Ok(first) => first.finish(response),
+            Err(_) => response,
+        }))
+    }
+}
+
+impl Unanswered {
+    fn finish(self, response: Result<Bytes, Refusal>) -> Result<Bytes, Refusal> {
+        if let Some(audit) = self.audit
+            && let Some(decoded) =
+                response.clone().map(|framed| ConsumeResponse::decode(framed.slice(PREFIX_LEN..)).ok()).transpose()
+        {
+            audit.finish(outcome_of(decoded.as_ref()).as_deref());
+        }
+        match self.reader {
+            Some(session) => session.charged(response?),
+            None => response,
+        }
     }
 }
 
@@ -69,7 +100,7 @@ async fn read(
     agent: String,
     call: MemberCall,
     requests: mpsc::Sender<Bytes>,
-    closed: oneshot::Receiver<()>,
+    unanswered: mpsc::Sender<Box<Unanswered>>,
 ) {
     let responses = call.responses.clone();
     let reading = async {
@@ -81,9 +112,16 @@ async fn read(
         let Some(first) = first else {
             return Err(Refusal::new(ErrorCode::ProtocolViolation, "the stream ended without joining a group"));
         };
+        let held = session.hold(Shape::CONSUME.weigh(&first)?)?;
+        let first = First::decode(first)?;
+        let reads = [JobsAction::List, JobsAction::Get, JobsAction::Trail];
+        let reader = matches!(&first, First::Jobs(jobs) if reads.contains(&jobs.action())).then(|| session.clone());
+        // The send fails only when the call has ended.
+        let _ = unanswered.try_send(Box::new(Unanswered { _held: held, audit: session.audit(&first), reader }));
         join(&session, first, &agent, call, &requests).await?;
         while let Some(request) = next(&mut messages).await? {
             session.check_token()?;
+            let request = session.hold(request.len())?.attach(request);
             // Ignore a failed send: it means that the coordinator has already ended the call.
             let _ = requests.send(request).await;
         }
@@ -91,7 +129,7 @@ async fn read(
     };
     let ended = tokio::select! {
         ended = reading => ended,
-        _ = closed => Ok(()),
+        () = unanswered.closed() => Ok(()),
         // The coordinator has ended the call. The client's responses end only when this task drops its sender.
         () = requests.closed() => Ok(()),
     };
@@ -119,13 +157,13 @@ async fn read(
 /// and checks them against the group's definition.
 async fn join(
     session @ Session { worker, user, .. }: &Session,
-    first: Bytes,
+    first: First,
     agent: &str,
     call: MemberCall,
     requests: &mpsc::Sender<Bytes>,
 ) -> Result<(), Refusal> {
     let (access, rights) = (&worker.clients.access, Some(user.rights()));
-    let (group, request) = match First::decode(first)? {
+    let (group, request) = match first {
         First::Join(join) => {
             let group = group_name(&join.group)?;
             access.check_join(user, &join)?;

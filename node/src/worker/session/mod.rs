@@ -12,6 +12,7 @@
 //! | [`Session::copies`] | subscribe permissions, the permissions for the group, the size of a page |
 //! | [`Session::mqtt`] | permissions for each packet, the user's rate limit, the bounds of the crate `mqtt` |
 //! | [`Session::arrival`] | the bounds of partly received requests; a gateway must report what it buffers |
+//! | [`Session::hold`] | the same bounds, for large requests that have arrived |
 //!
 //! Each call ends when its signed token expires ([`CallEnd`]).
 //!
@@ -24,6 +25,7 @@ mod arrival;
 mod ask;
 mod copies;
 mod end;
+mod held;
 mod join;
 mod mqtt;
 mod pace;
@@ -47,6 +49,7 @@ use tokio::sync::watch;
 pub(crate) use self::arrival::Arrival;
 pub(crate) use self::copies::CopiesAsked;
 pub(crate) use self::end::CallEnd;
+pub(crate) use self::held::Held;
 pub(crate) use self::join::Membership;
 pub(crate) use self::mqtt::MqttCall;
 pub(crate) use self::push::PushCall;
@@ -69,11 +72,11 @@ pub(crate) struct Session {
     connection: ConnectionId,
     gauge: Arc<Gauge>,
     user: Arc<User>,
-    _held: Arc<Held>,
+    _held: Arc<Admitted>,
 }
 
 /// The share of a call in the limits of its node and of its user.
-type Held = (Charge, Option<Arc<CountedConnection>>);
+type Admitted = (Charge, Option<Arc<CountedConnection>>);
 
 impl Session {
     pub(super) fn new(
@@ -81,7 +84,7 @@ impl Session {
         connection: ConnectionId,
         gauge: Arc<Gauge>,
         user: Arc<User>,
-        held: Held,
+        held: Admitted,
     ) -> Self {
         Self { worker, connection, gauge, user, _held: Arc::new(held) }
     }
@@ -93,6 +96,10 @@ impl Session {
 
     pub(crate) fn user_name(&self) -> &str {
         &self.user.name
+    }
+
+    pub(crate) fn vbuckets(&self) -> usize {
+        self.worker.shard.read().config().vbuckets.get().into()
     }
 
     /// Whether all nodes keep retry keys apart from producers.

@@ -97,6 +97,10 @@ impl<R: Requests> PushCall<R> {
         }
     }
 
+    pub(crate) fn session(&self) -> &Session {
+        &self.session
+    }
+
     /// Whether a request waits for its outcome.
     pub(crate) fn has_unanswered(&self) -> bool {
         !self.in_flight.is_empty()

@@ -12,6 +12,7 @@ use broky_proto::limits::SUBSCRIBE_REQUEST_BYTES_MAX;
 use broky_proto::v1::start::Start;
 use broky_proto::v1::subscribe_request::Request;
 use broky_proto::v1::{ErrorCode, Open, SubscribeRequest};
+use broky_proto::wire::Shape;
 use broky_shard::ReaderId;
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _};
@@ -20,7 +21,7 @@ use tokio::time::Sleep;
 
 use super::end::Expiry;
 use super::{Requests, Session};
-use crate::client_memory::{Charge, Purpose};
+use crate::client_memory::Charge;
 use crate::threads::Bulk;
 use crate::worker::responders::common_prefix;
 use crate::worker::{StreamProgress, StreamTicket, Worker};
@@ -28,6 +29,8 @@ use crate::worker::{StreamProgress, StreamTicket, Worker};
 /// The memory of a subscription at each shard, and of each pattern or key_partition there, as measured.
 const PART_BYTES: usize = 1 << 10;
 const FILTER_BYTES: usize = 256;
+/// The memory of the gap that each repeat of a cursor can cause.
+const REPEAT_BYTES: usize = 64;
 /// Time that a client has to send its first request.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// After reading this many requests in one poll, a stream yields to the worker's other tasks.
@@ -95,17 +98,22 @@ impl Session {
         self.worker.route_progress(reports).await
     }
 
-    /// Checks the first request. Returns the next state of its call.
-    fn open(&self, open: Open, agent: &str) -> Result<State, Refusal> {
+    /// Checks the first request. Returns the next state of its call. The request takes `request_bytes` until it is served.
+    fn open(&self, open: Open, request_bytes: usize, agent: &str) -> Result<State, Refusal> {
         self.worker.clients.access.check_patterns(&self.user, &open.patterns)?;
         let filters = open.patterns.iter().chain(&open.key_partitions).map(|it| FILTER_BYTES + 4 * it.len());
         let shards = usize::from(self.worker.shard.read().config().shards);
-        let charge =
-            self.worker.clients.memory.charge(Purpose::Reader, shards * (PART_BYTES + filters.sum::<usize>()))?;
+        let repeats = match open.start.as_ref().and_then(|start| start.start.as_ref()) {
+            Some(Start::Resume(resume)) => resume.cursors.len().saturating_sub(self.vbuckets()),
+            None | Some(Start::Live(_) | Start::Earliest(_) | Start::Latest(_)) => 0,
+        };
+        let charge = self.charge_reader(shards * (PART_BYTES + filters.sum::<usize>()) + repeats * REPEAT_BYTES)?;
+        let request_charge = self.charge_reader(request_bytes)?;
         let current = open.current_vbuckets(self.worker.shard.read().config().vbuckets);
         let session = self.clone();
         let agent = agent.to_owned();
         let opening = async move {
+            let _request_charge = request_charge;
             session.worker.pace_subscription().await;
             let Some(vbuckets) = current else { return session.open_after(open, Vec::new(), &agent, charge) };
             InterestKey::of(&open)?;
@@ -213,18 +221,20 @@ impl<R: Requests> SubscribeCall<R> {
                 let reason = format!("a request has more than {SUBSCRIBE_REQUEST_BYTES_MAX} bytes");
                 return Err(Refusal::new(ErrorCode::LimitExceeded, reason));
             }
-            let request = SubscribeRequest::decode(message)
+            let bytes = Shape::SUBSCRIBE.weigh(&message)?;
+            // Decode a copy, because a slice in the subscription would keep the whole request.
+            let request = SubscribeRequest::decode(&message[..])
                 .map_err(|error| Refusal::new(ErrorCode::Malformed, error.to_string()))?;
-            self.handle(request)?;
+            self.handle(request, bytes)?;
         }
         cx.waker().wake_by_ref();
         Ok(())
     }
 
-    fn handle(&mut self, request: SubscribeRequest) -> Result<(), Refusal> {
+    fn handle(&mut self, request: SubscribeRequest, bytes: usize) -> Result<(), Refusal> {
         match (&mut self.state, request.request) {
             (State::Opening(_), Some(Request::Open(open))) => {
-                self.enter(self.session.open(open, &self.agent)?);
+                self.enter(self.session.open(open, bytes, &self.agent)?);
                 Ok(())
             }
             (State::Open(subscription), Some(Request::Credit(credit))) => {

@@ -253,3 +253,34 @@ async fn partly_received_requests_share_one_bound() {
     drop((one, other));
     assert_eq!(session.arrival().note_buffered(20 << 20), Ok(()));
 }
+
+#[tokio::test(flavor = "local")]
+async fn held_requests_keep_only_large_ones_out() {
+    let session = connect(&worker(), "shop").unwrap();
+    let held = session.hold(1 << 30).unwrap();
+    let join = |name_bytes: usize| {
+        let join = Join { group: "other".into(), name: "n".repeat(name_bytes), ..Join::default() };
+        let request = ConsumeRequest { request: Some(Request::Join(join)) }.encode_to_vec().into();
+        let mut member = session.join(stream::iter([Ok(request)]), String::new());
+        poll_fn(move |cx| member.poll_next(cx)).map(|end| end.unwrap().unwrap_err().code)
+    };
+    assert_eq!([join(1 << 20).await, join(1).await], [ErrorCode::Overloaded, ErrorCode::Denied]);
+    let messages = vec![Message::default(); 1_000];
+    let denied = PushRequest { messages, ..PushRequest::default() }.encode_to_vec();
+    let pushed = session.push_one(stream::iter([Ok(denied.into())])).await;
+    assert_eq!(pushed.map_err(|refusal| refusal.code), Err(ErrorCode::Overloaded));
+    drop(held);
+    assert_eq!(join(1 << 20).await, ErrorCode::Denied);
+    assert_eq!(session.worker.clients.incomplete.total(), 0);
+}
+
+#[tokio::test(flavor = "local")]
+async fn subscription_keeps_no_part_of_its_request() {
+    let session = connect(&worker(), "shop").unwrap();
+    let open = Open { patterns: vec!["orders.*".into()], key_partitions: vec!["p".into()], ..Open::default() };
+    let request =
+        Bytes::from(SubscribeRequest { request: Some(subscribe_request::Request::Open(open)) }.encode_to_vec());
+    let mut call = session.subscribe(stream::iter([Ok(request.clone())]), String::new());
+    poll_fn(|cx| call.poll_next(cx)).await.unwrap().unwrap();
+    assert!(request.is_unique());
+}

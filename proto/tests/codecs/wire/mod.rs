@@ -1,5 +1,6 @@
 //! Tests the in-place scan and the in-place extension of messages against prost.
 
+mod count;
 mod differential;
 
 use broky_proto::id::{ClusterId, Epoch, Offset, VBucketId};

@@ -63,7 +63,7 @@ impl Batches {
             name: if name.is_empty() { agent.to_owned() } else { name },
             ..v1::Open::default()
         };
-        let start = start_of(&open, start, &resume_token)?;
+        let start = start_of(&open, start, resume_token, session.vbuckets())?;
         let position = (!omit_tokens).then(|| Position::new(&open));
         open.start = Some(v1::Start { start: Some(start.clone()) });
         let (mut deliveries, confirmed) = Deliveries::open(session, open).await?;
@@ -201,9 +201,9 @@ impl Builder {
     }
 }
 
-fn start_of(open: &v1::Open, start: i32, resume_token: &str) -> Result<Start, Refusal> {
+fn start_of(open: &v1::Open, start: i32, resume_token: String, vbuckets: usize) -> Result<Start, Refusal> {
     if !resume_token.is_empty() {
-        return Position::resume(resume_token.as_bytes(), open).map(Start::Resume).map_err(bad_token);
+        return Position::resume(resume_token.as_bytes(), open, vbuckets).map(Start::Resume).map_err(bad_token);
     }
     match subscribe_request::Start::try_from(start) {
         Ok(subscribe_request::Start::Live) => Ok(Start::Live(v1::Live {})),
@@ -244,7 +244,7 @@ mod tests {
     }
 
     fn cursors_of(batch: &Batch) -> Vec<v1::Cursor> {
-        Position::resume(batch.resume_token.as_bytes(), &v1::Open::default()).unwrap().cursors
+        Position::resume(batch.resume_token.as_bytes(), &v1::Open::default(), 2).unwrap().cursors
     }
 
     #[test]

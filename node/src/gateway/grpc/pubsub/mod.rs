@@ -19,6 +19,7 @@ use broky_proto::limits::{BATCH_BYTES_MAX, SUBSCRIBE_REQUEST_BYTES_MAX};
 use broky_proto::pubsub_v1::pub_sub_server::{PubSub, PubSubServer};
 use broky_proto::pubsub_v1::{Batch, PushRequest, PushResponse, SubscribeRequest};
 use broky_proto::v1::ErrorCode;
+use broky_proto::wire::Shape;
 use bytes::{Buf as _, Bytes};
 use futures_util::{StreamExt as _, stream};
 use http::{Request, Response};
@@ -89,6 +90,8 @@ impl Call {
     async fn serve(self, path: &'static str, mut requests: Messages) -> Result<Response<StandardBody>, Refusal> {
         let message = requests.next().await.ok_or_else(|| violation("the call holds no request"))??;
         drop(requests);
+        let shape = if path == PUSH { Shape::PUBSUB_PUSH } else { Shape::PUBSUB_SUBSCRIBE };
+        shape.weigh(&message)?;
         let prefix = Bytes::copy_from_slice(&frame::prefix(message.len()));
         let mut request = Request::new(Full::new(prefix.chain(message)));
         *request.uri_mut() = http::Uri::from_static(path);

@@ -32,7 +32,7 @@ pub(super) async fn push(
 
 fn encode(session: &Session, request: PushRequest, trace: &[(String, Bytes)]) -> Result<Bytes, Refusal> {
     let PushRequest { key, payload, retry_key, key_partition, headers, retain, ttl_ms } = request;
-    let message = v1::Message {
+    let mut message = v1::Message {
         key: key.into(),
         key_partition: key_partition.into(),
         payload,
@@ -46,8 +46,8 @@ fn encode(session: &Session, request: PushRequest, trace: &[(String, Bytes)]) ->
         check_key(&retry_key)?;
         (request.producer_id, request.sequence) = numbers(session.user_name(), &retry_key, &message);
     }
+    add_trace(&mut message, trace, session.topology().borrow().message_bytes_max as usize);
     request.messages.push(message);
-    add_trace(&mut request, trace, session.topology().borrow().message_bytes_max as usize);
     Ok(request.encode_to_vec().into())
 }
 

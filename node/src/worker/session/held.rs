@@ -1,0 +1,81 @@
+//! Bounds the large requests that the node holds after their arrival, and the large responses that it cannot reject.
+//!
+//! They count together with the partly received requests ([`super::Arrival`]). While that total is at its limit, the node
+//! rejects further large requests. A request may exceed the limit by its own size, so even the largest one is served.
+
+use broky_proto::error::Refusal;
+use broky_proto::v1::ErrorCode;
+use bytes::Bytes;
+
+use super::Session;
+use crate::shortages::Cause;
+use crate::worker::Worker;
+use crate::worker::request_bytes::RequestBytes;
+
+/// A request or a response of this size is neither counted nor rejected.
+const SMALL_BYTES_MAX: usize = 16 << 10;
+
+/// Bytes that count until this value is dropped.
+#[derive(Default)]
+pub(crate) struct Held(Option<(RequestBytes, usize)>);
+
+struct Counted {
+    bytes: Bytes,
+    _held: Held,
+}
+
+impl Session {
+    /// Admits a request that takes this much memory.
+    pub(crate) fn hold(&self, bytes: usize) -> Result<Held, Refusal> {
+        self.worker.check_room(bytes).map(|()| self.count(bytes))
+    }
+
+    /// Counts memory that the node cannot reject any more.
+    pub(crate) fn count(&self, bytes: usize) -> Held {
+        Held::new(&self.worker.clients.incomplete, bytes)
+    }
+
+    /// Counts these bytes until their last slice is dropped.
+    pub(crate) fn counted(&self, bytes: Bytes) -> Bytes {
+        self.count(bytes.len()).attach(bytes)
+    }
+}
+
+impl Worker {
+    /// Checks that a request may cause the node to hold this much memory.
+    pub(in crate::worker) fn check_room(&self, bytes: usize) -> Result<(), Refusal> {
+        if bytes <= SMALL_BYTES_MAX || self.clients.incomplete.may_read() {
+            return Ok(());
+        }
+        self.hub.shortages.note(Cause::Overload);
+        Err(Refusal::new(ErrorCode::Overloaded, "too many large requests are in progress at once"))
+    }
+}
+
+impl Held {
+    pub(in crate::worker) fn new(total: &RequestBytes, bytes: usize) -> Self {
+        if bytes <= SMALL_BYTES_MAX {
+            return Self(None);
+        }
+        total.resize(0, bytes);
+        Self(Some((total.clone(), bytes)))
+    }
+
+    pub(super) fn attach(self, bytes: Bytes) -> Bytes {
+        if self.0.is_some() { Bytes::from_owner(Counted { bytes, _held: self }) } else { bytes }
+    }
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        if let Some((total, bytes)) = &self.0 {
+            total.resize(*bytes, 0);
+        }
+    }
+}
+
+impl AsRef<[u8]> for Counted {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
