@@ -1,7 +1,7 @@
 """Imitates a host that lacks CPU time: the nodes run in turn, each 0.3 s of every 0.9 s.
 
 The nodes must found a cluster and finish a rolling restart, while a producer pushes and a subscriber reads each message once
-and in order. When the nodes run freely again, their time limits must shrink.
+and in order. `--can-stop` must call no living node dead. When the nodes run freely again, their time limits must shrink.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import signal
 import threading
 import time
 
-from checks.nodes import FOUR_WORKERS, Cluster, Node
+from checks.nodes import FOUR_WORKERS, Cluster, Node, request
 from checks.script import new_parser
 from checks.traffic import Producer, Reader, start_client
 
@@ -59,7 +59,7 @@ class Starved(Cluster):
             node.send_signal(signal.SIGCONT)
 
     def restart(self, node: Node) -> None:
-        self.wait_for(f"{node.name} may stop", node.may_stop, STEP_SECONDS)
+        self.wait_for(f"{node.name} may stop", lambda: may_stop(node), STEP_SECONDS)
         node.stop()
         start_paused(node)
         node.wait_until_ready(STEP_SECONDS)
@@ -73,6 +73,16 @@ class Starved(Cluster):
 def start_paused(node: Node) -> None:
     node.start()
     node.send_signal(signal.SIGSTOP)
+
+
+def may_stop(node: Node) -> bool:
+    """Asks the node. A node may count as dead only if the cluster has changed meanwhile, or does not list it as alive."""
+    before = node.report("/status")["cluster"]
+    status, answer = request(node.admin, "GET", f"/nodes/{node.name}/can-stop")
+    if b"(dead: " in answer and all(other["liveness"] == "alive" for other in before["nodes"]):
+        has_changed = node.report("/status")["cluster"]["map_version"] != before["map_version"]
+        assert has_changed, f"all nodes are alive, but {answer.decode()}"
+    return status == 200
 
 
 def has_usual_limits(node: Node) -> bool:

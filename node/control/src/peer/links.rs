@@ -209,6 +209,18 @@ impl Peers {
     pub(crate) async fn probe(&self, member: Member, address: &str) -> Result<(), DialError> {
         self.dialler.dial(address, &self.hello(Some(member)), timing::PROBE).await.map(drop)
     }
+
+    /// Whether a process answers a new connection before its silence would count as its death.
+    ///
+    /// Two followers rarely talk, so this process may not know the peer's delay. The delays of the other peers count too.
+    pub(crate) async fn is_present(self: &Arc<Self>, member: Member, address: &str) -> bool {
+        let usual = self.patience().limit_without(Some(address), timing::SILENCE);
+        let dialled = self.dialler.dial(address, &self.hello(Some(member)), usual).await;
+        if matches!(dialled, Err(DialError::Silent(_))) {
+            self.measure(address);
+        }
+        dialled.is_ok()
+    }
 }
 
 /// Sends a request over `link`, and waits for the answer until the deadline.

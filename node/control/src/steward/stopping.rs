@@ -8,7 +8,7 @@
 //! - The cluster is split, so the next process could join the other side.
 //!
 //! The map alone is not enough: a node that died a moment ago still counts as alive in the map. So this node first
-//! probes every other node. Nodes that do not answer count as dead.
+//! probes every other node. A node counts as dead when it stays silent for as long as the nodes wait for each other.
 //!
 //! The answer assumes that no other node stops at the same time. To stop several nodes, ask again before each one.
 
@@ -213,7 +213,7 @@ impl Duties {
         for (id, node) in map.nodes() {
             let Some(member) = map.alive(id).filter(|member| Some(*member) != me) else { continue };
             let (peers, address) = (self.peers.clone(), node.addresses.peer.clone());
-            probes.spawn(async move { peers.probe(member, &address).await.is_ok().then_some(id) });
+            probes.spawn(async move { peers.is_present(member, &address).await.then_some(id) });
         }
         present.extend(probes.join_all().await.into_iter().flatten());
         present

@@ -134,6 +134,18 @@ fn member_reported_as_unreachable_is_not_fenced_while_the_leader_reaches_it() {
 }
 
 #[test]
+fn answer_to_a_stop_waits_for_a_slow_node_but_not_for_a_dead_one() {
+    let (_, instances, leader) = three();
+    let [asked, other] = [1, 2].map(|step| &instances[(leader + step) % 3]);
+    let dead_after = |pause| {
+        other.pause(pause);
+        asked.run(asked.control().may_stop(asked.name())).unwrap().dead
+    };
+    assert_eq!(dead_after(2 * timing::PROBE), [""; 0]);
+    assert_eq!(dead_after(DEADLINE), [other.name()]);
+}
+
+#[test]
 fn node_dead_for_long_is_evicted() {
     let mut specs = Spec::many(3);
     for spec in &mut specs {
